@@ -173,6 +173,7 @@ async fn serve(options: Options) -> Result<()> {
         // Tasks, the resolver and the kernel's state keep running.
         tracing::info!("stopping; tasks and traffic go on");
     }
+    node.stop().await;
     let _ = fs::remove_file(&socket);
     if again {
         service::restart();

@@ -327,7 +327,7 @@ fn an_address_must_lead_to_the_joiner(c: &Cluster) -> Result<()> {
 }
 
 /// The node meets two obstacles only after it was admitted: another program holds the gossip port,
-/// or the agent, which starts last, cannot read its state file.
+/// or the resolver, which starts after the packet process, cannot make its directory.
 fn a_join_that_fails_late_leaves_nothing(c: &Cluster) -> Result<()> {
     init(c, "m1")?;
     let look = "ip -brief link; nft list tables; ss -Hlntux | awk '{print $1, $5}' | sort";
@@ -349,9 +349,9 @@ fn a_join_that_fails_late_leaves_nothing(c: &Cluster) -> Result<()> {
     let busy = c.lab.inside("w1", || Ok(std::net::UdpSocket::bind("0.0.0.0:7946")?))?;
     fails("manager", "7946")?;
     drop(busy);
-    fs::create_dir(dir.join("agent.json"))?;
-    let failed = fails("worker", "agent.json");
-    fs::remove_dir(dir.join("agent.json"))?;
+    fs::write(dir.join("dns"), "")?;
+    let failed = fails("worker", "/dns");
+    fs::remove_file(dir.join("dns"))?;
     failed?;
     join(c, "w1", &token(c, "m1", "worker")?)?.ok()?;
     c.wait_node("m1", "w1", "Ready")?;

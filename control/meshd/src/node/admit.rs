@@ -218,7 +218,7 @@ async fn place(
     let address = claim.address();
     // A join through a forwarded port comes from loopback. Storing that address would block all
     // later joins.
-    reachable(address).map_err(|error| invalid(error.message))?;
+    reachable(address).map_err(|error| invalid(error.to_string()))?;
     let Some(applicant) = request.call_back else { return Ok(claim.unverified()) };
     if address != seen && !is_unicast(address) {
         return Err(invalid(format!(

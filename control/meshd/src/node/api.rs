@@ -2,12 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
     sync::Arc,
     time::Duration,
 };
 
 use async_trait::async_trait;
+use futures::{StreamExt as _, stream};
 use mesh_control::{
     command::{Command, Outcome},
     level::Level,
@@ -39,28 +39,29 @@ use mesh_volume::Volumes;
 use tokio::sync::mpsc;
 
 use super::{
-    Node, State, bootstrap, containers::NodeContainers, doctor, exec, logs, manager::Manager,
-    member::Member, recovery, roots,
+    Node, State, bootstrap,
+    containers::NodeContainers,
+    doctor,
+    error::{MembershipError, failed},
+    exec, logs,
+    manager::Manager,
+    member::Member,
+    peer::{CALL_TIMEOUT, Peer, Question, StatsRequest, unless_old},
+    recovery, roots, trace,
 };
 use crate::{
     backup::Backup,
-    gossip::GOSSIP_PORT,
     identity::Identity,
     pki,
     rpc::{
-        CallError, Route, RpcErrorKind,
+        CallError,
         messages::{
             self, DoctorRequest, DoctorResponse, LogsOutput, LogsRequest, ManagerAddress,
             PathsRequest, PathsResponse, StatsResponse, UsageRequest, UsageResponse,
         },
     },
-    tls::Expect,
 };
 
-/// The timeout of a call to another node on behalf of the API.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout of a `doctor` call. Each check has its own timeout, and some run in sequence.
-const DOCTOR_TIMEOUT: Duration = Duration::from_secs(20);
 /// A manager that does not answer within this time does not count towards the quorum.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const BUSY: &str = "this node is joining or leaving already";
@@ -68,16 +69,31 @@ const REMOVED: &str = "this node was removed from the cluster, and its tasks end
     swarm leave` cleans up here, then it can join again. \
     See /usr/share/doc/mesh/docs/troubleshooting.md#a-removed-node";
 
+impl From<MembershipError> for ApiError {
+    fn from(error: MembershipError) -> Self {
+        match error {
+            MembershipError::Invalid(why) => Self::bad_request(why),
+            MembershipError::Conflict(why) => Self::conflict(why),
+            MembershipError::Failed(why) => Self::internal(why),
+            MembershipError::Rejected(rejection) => rejection.into(),
+            MembershipError::InvalidToken => Self::invalid_token(),
+            MembershipError::WrongUnlockKey => Self::invalid_unlock_key(),
+            MembershipError::WrongBackupKey(why) => Self::new(http::StatusCode::UNAUTHORIZED, why),
+            MembershipError::Locked => Self::locked(),
+            MembershipError::NotLocked => Self::not_locked(),
+            MembershipError::NoMember => Self::not_part_of_swarm(),
+            MembershipError::NoManager => Self::worker(),
+            MembershipError::NotResumed(_) => Self::unavailable(error.to_string()),
+        }
+    }
+}
+
 impl Node {
-    pub(super) fn member(&self) -> Result<Arc<Member>, ApiError> {
+    fn member(&self) -> Result<Arc<Member>, ApiError> {
         match self.state() {
             State::Active(member) => Ok(member),
             State::Inactive | State::Pending => Err(ApiError::not_in_swarm()),
-            State::Error(why) => {
-                let why =
-                    format!("this node cannot resume its membership: {why}. It is tried again");
-                Err(ApiError::unavailable(why))
-            }
+            State::Error(why) => Err(MembershipError::NotResumed(why).into()),
         }
     }
 
@@ -93,6 +109,17 @@ impl Node {
             return Err(ApiError::unavailable(REMOVED).because(mesh_api::ErrorCause::NodeRemoved));
         }
         Ok((member, manager))
+    }
+
+    fn peer(&self, node: NodeId) -> Result<Peer, ApiError> {
+        let (member, manager) = self.manager()?;
+        let peer = Peer::find(&manager, &member.client, node);
+        peer.ok_or_else(|| ApiError::not_found(format!("node {node} not found")))
+    }
+
+    async fn ask<Q: Question>(&self, node: NodeId, question: &Q) -> Result<Q::Answer, ApiError> {
+        let peer = self.peer(node)?;
+        peer.ask(question).await.map_err(|error| call_failed(&peer, &error))
     }
 
     /// Runs `work` to completion, even if the requesting client disconnects.
@@ -113,7 +140,7 @@ impl Node {
     /// Changes the membership; one change at a time.
     async fn become_member(
         &self,
-        make: impl Future<Output = Result<Arc<Member>, ApiError>>,
+        make: impl Future<Output = Result<Arc<Member>, MembershipError>>,
     ) -> Result<NodeId, ApiError> {
         let changing = self.changing.try_lock().map_err(|_| ApiError::unavailable(BUSY))?;
         if matches!(self.state(), State::Active(_) | State::Error(_)) {
@@ -132,7 +159,7 @@ impl Node {
             }
             Err(error) => {
                 self.set_state(State::Inactive);
-                Err(error)
+                Err(error.into())
             }
         }
     }
@@ -165,11 +192,20 @@ fn quorum(member: &Member, manager: &Manager) -> Result<(), ApiError> {
     decides.then_some(()).ok_or_else(|| undecided(member, leadership.stopped.as_deref()))
 }
 
-fn call_failed(node: &str, error: &CallError) -> ApiError {
+/// Converts a failed call. A refusal reads as if this node had given it.
+fn call_failed(peer: &Peer, error: &CallError) -> ApiError {
     match error {
         CallError::Refused(refusal) => ApiError::internal(refusal.message.clone()),
-        other => ApiError::unavailable(format!("node {node} does not answer: {other}")),
+        other => unanswered(peer, other),
     }
+}
+
+/// Converts a failed call that went to many nodes, so that the error must name the node.
+fn unanswered(Peer { name, .. }: &Peer, error: &CallError) -> ApiError {
+    ApiError::unavailable(match error {
+        CallError::Refused(refusal) => format!("node {name} refused: {refusal}"),
+        other => format!("node {name} does not answer: {other}"),
+    })
 }
 
 impl Node {
@@ -190,7 +226,6 @@ impl Node {
                 super::member::sweep(&self.machine)
                     .await
                     .map_err(|error| ApiError::internal(whole(&error)))?;
-                self.machine.images.release_all();
                 self.set_state(State::Inactive);
                 return Ok(());
             }
@@ -228,7 +263,7 @@ impl NodeApi for Node {
     }
 
     fn local(&self) -> LocalState {
-        let mut engine = self.machine.engine.clone();
+        let mut engine = self.machine.facts.clone();
         let swarm = match self.state() {
             _ if self.is_locked() => SwarmState::Locked,
             State::Inactive => SwarmState::Inactive,
@@ -237,8 +272,7 @@ impl NodeApi for Node {
             State::Active(member) => {
                 engine.advice.clone_from(&member.dataplane.advice().borrow());
                 engine.ipvs_netns.clone_from(&member.dataplane.ipvs().borrow());
-                let narrow = member.handler.narrow.get();
-                engine.advice.extend(narrow.iter().flat_map(|it| it.said.borrow().clone()));
+                engine.advice.extend_from_slice(&member.narrow.said.borrow());
                 engine.warnings.clone_from(&member.warnings.borrow());
                 if member.is_removed() {
                     return LocalState { engine, swarm: SwarmState::Removed(REMOVED.to_owned()) };
@@ -261,10 +295,15 @@ impl NodeApi for Node {
         LocalState { engine, swarm }
     }
 
+    fn networks(&self) -> Option<Arc<dyn mesh_server::networks::Networks>> {
+        Some(Arc::clone(self.machine.standalone.get()?) as _)
+    }
+
     fn containers(&self) -> Option<Arc<dyn Containers>> {
-        let State::Active(member) = self.state() else { return None };
+        let engine = Arc::clone(self.machine.engine.get()?);
+        let standalone = self.machine.standalone.get().cloned();
         let images = Arc::clone(&self.machine.images);
-        Some(Arc::new(NodeContainers { member, images }))
+        Some(Arc::new(NodeContainers { engine, standalone, images }))
     }
 
     fn attachments(&self) -> Result<Arc<dyn Attachments>, ApiError> {
@@ -332,7 +371,7 @@ impl NodeApi for Node {
     fn managers(&self) -> Vec<KnownManager> {
         let State::Active(member) = self.state() else { return Vec::new() };
         let (own, alive) = (member.identity().node, member.alive());
-        let records = member.handler.records.get().map(|records| Arc::clone(&records.borrow()));
+        let records = member.records();
         let voters =
             member.manager().map(|manager| manager.raft.leadership().borrow().voters.clone());
         // A worker, or a manager whose store has stopped, knows the managers but not the voters.
@@ -342,8 +381,7 @@ impl NodeApi for Node {
             voters.as_ref().is_none_or(|voters| voters.contains_key(&manager.number))
         };
         let known = |manager: ManagerAddress| {
-            let mut records = records.iter().flat_map(|records| records.nodes.values());
-            let record = records.find(|record| record.id == manager.node);
+            let record = records.nodes.values().find(|record| record.id == manager.node);
             KnownManager {
                 node: manager.node,
                 name: record.map_or_else(|| manager.node.to_string(), |record| record.name.clone()),
@@ -398,19 +436,19 @@ impl NodeApi for Node {
                  upgrade them first. See /usr/share/doc/mesh/docs/install.md#upgrade"
             )));
         }
-        roots::next(cluster, root, external, &member.identity()).await
+        Ok(roots::next(cluster, root, external, &member.identity()).await?)
     }
 
     async fn set_unlock_key(&self, key: Option<UnlockKey>) -> Result<(), ApiError> {
         self.propose(Command::SetUnlockKey(key)).await?;
         self.member()?.follow_unlock_key().await.map_err(|error| {
             let what = "autolock is changed, but not on this manager's disk yet: keep the old key";
-            bootstrap::internal(error.context(what))
+            failed(error.context(what)).into()
         })
     }
 
     async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError> {
-        self.run_to_completion(|node| async move { node.unlock_now(key).await }).await
+        self.run_to_completion(|node| async move { Ok(node.unlock_now(key).await?) }).await
     }
 
     async fn backup(&self) -> Result<Vec<u8>, ApiError> {
@@ -422,7 +460,7 @@ impl NodeApi for Node {
         let publishes_everywhere = member.settings.borrow().publishes_everywhere;
         let publishes_at_routes = member.settings.borrow().publishes_at_routes;
         let backup = Backup { node, publishes_everywhere, publishes_at_routes, store };
-        let file = tokio::task::block_in_place(|| backup.encode()).map_err(bootstrap::internal)?;
+        let file = tokio::task::block_in_place(|| backup.encode()).map_err(failed)?;
         tracing::info!(target: AUDIT, "a backup with all secrets and keys was handed out");
         Ok(file)
     }
@@ -453,7 +491,7 @@ impl NodeApi for Node {
         self.run_to_completion(|node| async move {
             if request.force_new {
                 if !matches!(node.state(), State::Inactive) {
-                    return node.force_new(request).await;
+                    return Ok(node.force_new(request).await?);
                 }
                 // A new cluster would erase what was copied here while the daemon ran.
                 if !matches!(Identity::load(&node.machine.options.state_dir), Ok(None)) {
@@ -493,10 +531,10 @@ impl NodeApi for Node {
     }
 
     async fn task_exec(&self, task: TaskId, request: ExecRequest) -> Result<ExecSession, ApiError> {
-        let (member, manager) = self.manager()?;
+        let (_, manager) = self.manager()?;
         let found = manager.raft.read(|store| {
             let task = store.tasks.get(&task)?;
-            let node = task.node.and_then(|id| store.nodes.get(&id)).cloned();
+            let node = task.node.filter(|id| store.nodes.contains_key(id));
             // Allow commands in a task that runs but is not healthy yet, so that it can be
             // debugged.
             let runs = task.status.pid.is_some() && task.status.state == TaskState::Starting;
@@ -510,6 +548,7 @@ impl NodeApi for Node {
                 format!("{state:?}").to_lowercase()
             )));
         };
+        let peer = self.peer(node)?;
         let call = messages::ExecRequest {
             task,
             argv: request.argv,
@@ -521,19 +560,15 @@ impl NodeApi for Node {
             causes: true,
         };
         // An older daemon would silently ignore the user and the terminal.
-        if (call.user.is_some() || call.tty.is_some()) && node.description.level <= Level::FIRST {
+        if (call.user.is_some() || call.tty.is_some()) && peer.may_be_old {
             return Err(ApiError::bad_request(format!(
                 "node {} runs an older version of meshd, which has neither terminals nor other \
                  users for commands: upgrade it, or leave out -t and -u",
-                node.name()
+                peer.name
             )));
         }
-        let address = SocketAddr::new(node.address.ip(), GOSSIP_PORT);
-        let (writer, reader) = member
-            .client
-            .exec(address, Expect::Node(node.id), &call, CALL_TIMEOUT)
-            .await
-            .map_err(|error| call_failed(node.name(), &error))?;
+        let opened = peer.client.exec(peer.address, peer.expect, &call, CALL_TIMEOUT).await;
+        let (writer, reader) = opened.map_err(|error| call_failed(&peer, &error))?;
         Ok(exec::bridge(writer, reader))
     }
 
@@ -543,12 +578,10 @@ impl NodeApi for Node {
         request: LogsRequest,
     ) -> Result<mpsc::Receiver<LogsOutput>, ApiError> {
         let (member, manager) = self.manager()?;
-        let found = manager.raft.read(|store| store.nodes.get(&node).cloned());
         let gone = || ApiError::not_found(format!("node {node} is not in the cluster any more"));
-        let found = found.ok_or_else(gone)?;
-        let address = SocketAddr::new(found.address.ip(), GOSSIP_PORT);
-        let reader = member.client.logs(address, Expect::Node(node), &request, CALL_TIMEOUT).await;
-        Ok(logs::bridge(reader.map_err(|error| call_failed(found.name(), &error))?))
+        let peer = Peer::find(&manager, &member.client, node).ok_or_else(gone)?;
+        let reader = peer.client.logs(peer.address, peer.expect, &request, CALL_TIMEOUT).await;
+        Ok(logs::bridge(reader.map_err(|error| call_failed(&peer, &error))?))
     }
 
     async fn task_usage(
@@ -556,28 +589,11 @@ impl NodeApi for Node {
         node: NodeId,
         request: UsageRequest,
     ) -> Result<UsageResponse, ApiError> {
-        let (member, manager) = self.manager()?;
-        let found = manager.raft.read(|store| store.nodes.get(&node).cloned());
-        let found = found.ok_or_else(|| ApiError::not_found(format!("node {node} not found")))?;
-        let address = SocketAddr::new(found.address.ip(), GOSSIP_PORT);
-        let answer = member
-            .client
-            .call(address, Expect::Node(node), Route::Usage, &request, CALL_TIMEOUT)
-            .await;
-        answer.map_err(|error| call_failed(found.name(), &error))
+        self.ask(node, &request).await
     }
 
     async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, ApiError> {
-        let (member, manager) = self.manager()?;
-        let found = manager.raft.read(|store| store.nodes.get(&node).cloned());
-        let found = found.ok_or_else(|| ApiError::not_found(format!("node {node} not found")))?;
-        let address = SocketAddr::new(found.address.ip(), GOSSIP_PORT);
-        let request = messages::VolumeRequest { name: name.to_owned() };
-        let answer: Result<messages::VolumeResponse, _> = member
-            .client
-            .call(address, Expect::Node(node), Route::Volume, &request, CALL_TIMEOUT)
-            .await;
-        Ok(answer.map_err(|error| call_failed(found.name(), &error))?.exists)
+        Ok(self.ask(node, &messages::VolumeRequest { name: name.to_owned() }).await?.exists)
     }
 
     async fn loads(
@@ -585,8 +601,12 @@ impl NodeApi for Node {
         node: NodeId,
         service: mesh_types::ServiceId,
     ) -> Result<Option<messages::LoadsResponse>, ApiError> {
-        let (member, manager) = self.manager()?;
-        super::loads::ask(&member, &manager, node, service).await
+        let peer = self.peer(node)?;
+        if peer.is_old {
+            return Ok(None);
+        }
+        let answer = peer.ask(&messages::LoadsRequest { service }).await;
+        unless_old(answer).map_err(|error| unanswered(&peer, &error))
     }
 
     async fn traffic(
@@ -594,7 +614,8 @@ impl NodeApi for Node {
         node: NodeId,
         request: &TrafficRequest,
     ) -> Result<Option<TrafficReport>, ApiError> {
-        super::traffic::remote::report(self.manager()?, node, request).await
+        let peer = self.peer(node)?;
+        unless_old(peer.ask(request).await).map_err(|error| unanswered(&peer, &error))
     }
 
     async fn connections(
@@ -602,11 +623,27 @@ impl NodeApi for Node {
         node: NodeId,
         request: &ConnectionsRequest,
     ) -> Result<Option<ConnectionStream>, ApiError> {
-        super::traffic::remote::follow(self.manager()?, node, request).await
+        let peer = self.peer(node)?;
+        let opened = peer.client.connections(peer.address, peer.expect, request, CALL_TIMEOUT);
+        let reader = unless_old(opened.await).map_err(|error| unanswered(&peer, &error))?;
+        let Some(reader) = reader else { return Ok(None) };
+        let batches = stream::unfold(reader, |mut reader| async move {
+            let batch = reader.next().await.ok()??;
+            Some((batch, reader))
+        });
+        Ok(Some(batches.boxed()))
     }
 
     async fn trace(&self, node: NodeId, request: TraceRequest) -> Result<TraceResponse, ApiError> {
-        super::trace::ask(self.manager()?, node, request).await
+        let (member, manager) = self.manager()?;
+        let done = if node == member.identity().node {
+            trace::ask_self(&member, request).await
+        } else {
+            let gone = || ApiError::not_found("it has left the cluster");
+            let peer = Peer::find(&manager, &member.client, node).ok_or_else(gone)?;
+            trace::ask(&peer, &request).await
+        };
+        done.map_err(|error| ApiError::unavailable(whole(&error)))
     }
 
     async fn metrics(&self) -> String {
@@ -620,20 +657,13 @@ impl NodeApi for Node {
             None => {
                 let node_report = member.handler.node_report().await;
                 let node_report = node_report.map_err(|error| ApiError::internal(error.message))?;
-                (own, self.machine.engine.hostname.clone(), node_report)
+                (own, self.machine.facts.hostname.clone(), node_report)
             }
             Some(node) => {
-                let (_, manager) = self.manager()?;
-                let found = manager.raft.read(|store| store.nodes.get(&node).cloned());
-                let found =
-                    found.ok_or_else(|| ApiError::not_found(format!("node {node} not found")))?;
-                let address = SocketAddr::new(found.address.ip(), GOSSIP_PORT);
-                let answer: Result<StatsResponse, _> = member
-                    .client
-                    .call(address, Expect::Node(node), Route::Stats, &(), CALL_TIMEOUT)
-                    .await;
-                let answer = answer.map_err(|error| call_failed(found.name(), &error))?;
-                (node, found.name().to_owned(), answer)
+                let peer = self.peer(node)?;
+                let answer = peer.ask(&StatsRequest::default()).await;
+                let answer = answer.map_err(|error| call_failed(&peer, &error))?;
+                (node, peer.name, answer)
             }
         };
         let StatsResponse { counters, applied, held_ports } = node_report;
@@ -655,24 +685,8 @@ impl NodeApi for Node {
             let answer = doctor::answer(&member.handler, request).await;
             return answer.map(Some).map_err(|error| ApiError::unavailable(error.message));
         }
-        let (_, manager) = self.manager()?;
-        let found = manager.raft.read(|store| store.nodes.get(&node).cloned());
-        let found = found.ok_or_else(|| ApiError::not_found(format!("node {node} not found")))?;
-        let address = SocketAddr::new(found.address.ip(), GOSSIP_PORT);
-        match member
-            .client
-            .call(address, Expect::Node(node), Route::Doctor, &request, DOCTOR_TIMEOUT)
-            .await
-        {
-            Ok(answer) => Ok(Some(answer)),
-            Err(CallError::Refused(refusal))
-                if refusal.kind == RpcErrorKind::Denied
-                    && found.description.level <= Level::FIRST =>
-            {
-                Ok(None)
-            }
-            Err(error) => Err(call_failed(found.name(), &error)),
-        }
+        let peer = self.peer(node)?;
+        unless_old(peer.ask(&request).await).map_err(|error| call_failed(&peer, &error))
     }
 
     async fn paths(&self, node: Option<NodeId>, probe: bool) -> Result<PathsResponse, ApiError> {
@@ -683,14 +697,6 @@ impl NodeApi for Node {
             let paths = member.handler.sealed_paths(request).await;
             return paths.map_err(|error| ApiError::unavailable(error.message));
         };
-        let (_, manager) = self.manager()?;
-        let found = manager.raft.read(|store| store.nodes.get(&node).cloned());
-        let found = found.ok_or_else(|| ApiError::not_found(format!("node {node} not found")))?;
-        let address = SocketAddr::new(found.address.ip(), GOSSIP_PORT);
-        let answer = member
-            .client
-            .call(address, Expect::Node(node), Route::Paths, &request, CALL_TIMEOUT)
-            .await;
-        answer.map_err(|error| call_failed(found.name(), &error))
+        self.ask(node, &request).await
     }
 }

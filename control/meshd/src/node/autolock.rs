@@ -11,13 +11,12 @@ use std::{
 
 use anyhow::{Context, Result};
 use mesh_control::model::UnlockKey;
-use mesh_server::ApiError;
 use mesh_types::whole;
 use tokio::{task::block_in_place, time::timeout};
 
 use super::{
     Machine, Node, State,
-    bootstrap::internal,
+    error::{MembershipError, failed},
     manager::Manager,
     member::{self, Member},
     resume, role,
@@ -70,22 +69,22 @@ impl Node {
         }
     }
 
-    pub(super) async fn unlock_now(&self, key: UnlockKey) -> Result<(), ApiError> {
+    pub(super) async fn unlock_now(&self, key: UnlockKey) -> Result<(), MembershipError> {
         let _changing = self.changing.lock().await;
         if !self.is_locked() {
-            return Err(ApiError::not_locked());
+            return Err(MembershipError::NotLocked);
         }
         let open = |identity: &Identity| {
             identity.unlock(key).ok_or_else(|| {
                 tracing::warn!("this manager was given a wrong unlock key");
-                ApiError::invalid_unlock_key()
+                MembershipError::WrongUnlockKey
             })
         };
         if let State::Active(member) = self.state() {
             let started = member.start_unlocked(open(&member.identity())?).await;
-            started.context("the key is right, but this manager stays locked").map_err(internal)?;
+            started.context("the key is right, but this manager stays locked").map_err(failed)?;
         } else {
-            self.machine.set_lock(open(&self.machine.load_identity().map_err(internal)?)?.lock);
+            self.machine.set_lock(open(&self.machine.load_identity().map_err(failed)?)?.lock);
             self.set_state(resume::attempt(&self.machine, Duration::ZERO).await);
         }
         tracing::info!("this manager is unlocked");

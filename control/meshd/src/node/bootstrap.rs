@@ -16,17 +16,16 @@ use mesh_control::{
     token::JoinToken,
 };
 use mesh_raft::Raft;
-use mesh_server::{
-    ApiError,
-    node_api::{InitRequest, JoinRequest},
-};
+use mesh_server::node_api::{InitRequest, JoinRequest};
 use mesh_types::{ClusterId, NetworkId, NodeId, NodeNumber, whole};
 
 use super::{
     Machine,
     address::{overruled, with_links},
     call_back::{self, Listeners},
-    clock, facts, host_networks,
+    clock,
+    error::{MembershipError, failed},
+    facts, host_networks,
     member::{self, MANAGER_PORT, Member},
     persist::{self, Settings},
     reached::{
@@ -51,30 +50,30 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a manager may take to forget a node whose join has failed.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn internal(error: impl Into<anyhow::Error>) -> ApiError {
-    ApiError::internal(whole(&error.into()))
-}
-
 /// Creates a cluster that has only this node.
-pub(crate) async fn init(machine: &Machine, request: InitRequest) -> Result<Arc<Member>, ApiError> {
-    let Machine { options, engine, .. } = machine;
+pub(crate) async fn init(
+    machine: &Machine,
+    request: InitRequest,
+) -> Result<Arc<Member>, MembershipError> {
+    let options = &machine.options;
     let Reached { listen, advertise, vtep } = Reached::new(options, &request.addresses)?;
     let ip = advertise.map_or_else(default_address, Ok)?;
     let vtep = vtep.unwrap_or(ip);
     compatible("data path", vtep, ip)?;
     let nat = assumed_nat((ip, vtep), listen)?;
     preflight(options)?;
+    let engine = machine.start_engine().await.map_err(failed)?;
 
     let address = SocketAddr::new(ip, request.addresses.port);
     let now = SystemTime::now();
     let (cluster, node) = (ClusterId::from_bits(rand::random()), NodeId::from_bits(rand::random()));
     let root = roots::first(cluster, request.root.as_ref(), now)?;
-    member::forget(options).map_err(internal)?;
+    member::forget(options).map_err(failed)?;
     let unlock_key = request.autolock.then(|| UnlockKey(rand::random()));
-    let key_pem = pki::generate_key().map_err(internal)?;
+    let key_pem = pki::generate_key().map_err(failed)?;
     let subject = Subject { node, role: Role::Manager, cluster };
     let life = Duration::from_secs(request.spec.certificate_secs);
-    let public = pki::public_key(&key_pem).map_err(internal)?;
+    let public = pki::public_key(&key_pem).map_err(failed)?;
     let identity = Identity {
         node,
         // The store gives the first manager this number.
@@ -83,12 +82,13 @@ pub(crate) async fn init(machine: &Machine, request: InitRequest) -> Result<Arc<
         cluster,
         role: Role::Manager,
         ca_pem: root.cert_pem.clone(),
-        cert_pem: root.sign(subject, &public, life, now).map_err(internal)?,
+        cert_pem: root.sign(subject, &public, life, now).map_err(failed)?,
         key_pem,
-        data_key: identity::fresh_data_key().map_err(internal)?,
+        data_key: identity::fresh_data_key().map_err(failed)?,
         lock: unlock_key.into(),
     };
-    let mut description = host_networks::with_routes(facts::describe(engine, options));
+    let mut description =
+        host_networks::with_routes(facts::describe(&machine.facts, options), &engine);
     description.nat = nat;
     let chosen = || GatewayRange::choose(&request.spec, &description);
     let gateway_range = request.spec.gateway_range.unwrap_or_else(chosen);
@@ -138,10 +138,10 @@ pub(crate) async fn init(machine: &Machine, request: InitRequest) -> Result<Arc<
         ingress_encrypted: mesh_control::ENCRYPTED_BY_DEFAULT && !options.clear_ingress,
         first,
     }));
-    let client = RpcClient::new(ClientTls::member(&identity).map_err(internal)?);
+    let client = RpcClient::new(ClientTls::member(&identity).map_err(failed)?);
     let raft = member::start_raft(options, &identity, address, &client, false).await;
-    let raft = raft.map_err(internal)?;
-    raft.bootstrap().await.map_err(internal)?;
+    let raft = raft.map_err(failed)?;
+    raft.bootstrap().await.map_err(failed)?;
     let propose = |command| raft.propose(Proposal { now_ms: clock::wall_ms(), command });
     // The only manager is this one, so the cluster can use this version's level.
     let made = async {
@@ -158,29 +158,33 @@ pub(crate) async fn init(machine: &Machine, request: InitRequest) -> Result<Arc<
         let _ = member::forget(options);
         return Err(match error {
             mesh_raft::ProposeError::Rejected(rejection) => rejection.into(),
-            other => internal(other),
+            other => failed(other),
         });
     }
-    save_membership(options, &identity, &settings).map_err(internal)?;
+    save_membership(options, &identity, &settings).map_err(failed)?;
     tracing::info!(%cluster, %node, %address, "made a cluster");
     begin(machine, identity, settings, Some((raft, client))).await
 }
 
 /// Joins a cluster.
-pub(crate) async fn join(machine: &Machine, request: JoinRequest) -> Result<Arc<Member>, ApiError> {
-    let Machine { options, engine, .. } = machine;
-    let token: JoinToken = request.token.parse().map_err(|_| ApiError::invalid_token())?;
+pub(crate) async fn join(
+    machine: &Machine,
+    request: JoinRequest,
+) -> Result<Arc<Member>, MembershipError> {
+    let options = &machine.options;
+    let token: JoinToken = request.token.parse().map_err(|_| MembershipError::InvalidToken)?;
     let Reached { listen, advertise, vtep } = Reached::new(options, &request.addresses)?;
     [advertise, vtep].into_iter().flatten().try_for_each(reachable)?;
     preflight(options)?;
-    member::forget(options).map_err(internal)?;
+    machine.start_engine().await.map_err(failed)?;
+    member::forget(options).map_err(failed)?;
 
-    let key_pem = pki::generate_key().map_err(internal)?;
+    let key_pem = pki::generate_key().map_err(failed)?;
     let any = IpAddr::from([0, 0, 0, 0]);
     let call = messages::JoinRequest {
         token: request.token,
-        csr: Some(pki::request(&key_pem).map_err(internal)?),
-        description: facts::describe(engine, options),
+        csr: Some(pki::request(&key_pem).map_err(failed)?),
+        description: facts::describe(&machine.facts, options),
         address: SocketAddr::new(advertise.unwrap_or(any), request.addresses.port),
         vtep,
         availability: request.availability,
@@ -192,15 +196,15 @@ pub(crate) async fn join(machine: &Machine, request: JoinRequest) -> Result<Arc<
         node: answer.node,
         number: answer.number,
         voter: answer.number,
-        cluster: pki::subject(&pki::parse_pem(&answer.cert_pem).map_err(internal)?)
-            .map_err(internal)?
+        cluster: pki::subject(&pki::parse_pem(&answer.cert_pem).map_err(failed)?)
+            .map_err(failed)?
             .cluster,
         role: answer.role,
         // These include the root that the token pins: the response was verified against it.
         ca_pem: answer.keys.roots.concat(),
         cert_pem: answer.cert_pem,
         key_pem,
-        data_key: identity::fresh_data_key().map_err(internal)?,
+        data_key: identity::fresh_data_key().map_err(failed)?,
         lock: answer.unlock_key.into(),
     };
     let is_outbound_only = answer.nat.is_some_and(|nat| nat.outbound_only);
@@ -224,7 +228,7 @@ pub(crate) async fn join(machine: &Machine, request: JoinRequest) -> Result<Arc<
         removed: false,
     });
     let (node, role) = (identity.node, identity.role.name());
-    let client = RpcClient::new(ClientTls::member(&identity).map_err(internal)?);
+    let client = RpcClient::new(ClientTls::member(&identity).map_err(failed)?);
     let error = match start_joined(machine, identity, settings, manager).await {
         Ok(member) => {
             tracing::info!(%node, role, "joined");
@@ -239,7 +243,7 @@ pub(crate) async fn join(machine: &Machine, request: JoinRequest) -> Result<Arc<
         (true, Err(_)) => "The managers forget this node within two minutes".to_owned(),
         (false, _) => format!("Managers of an earlier release keep a row: run `node rm -f {node}`"),
     };
-    Err(ApiError::internal(format!("{} ({row}.)", error.message)))
+    Err(MembershipError::Failed(format!("{error} ({row}.)")))
 }
 
 /// Starts a node that the manager at `manager` has admitted. After a failure nothing is left on
@@ -249,11 +253,11 @@ async fn start_joined(
     identity: Identity,
     settings: Settings,
     manager: SocketAddr,
-) -> Result<Arc<Member>, ApiError> {
+) -> Result<Arc<Member>, MembershipError> {
     let options = &machine.options;
     let local = settings.local_address();
     if !is_own(&host_addresses()?, local) {
-        return Err(ApiError::bad_request(format!(
+        return Err(MembershipError::Invalid(format!(
             "{local} is not an address of this host, and the manager is too old for a node behind \
              NAT: upgrade meshd on all nodes, or give another --advertise-addr. {SEE}"
         )));
@@ -278,18 +282,14 @@ async fn start_joined(
             if let Some((raft, _)) = raft {
                 raft.shutdown().await;
             }
-            // The parts that did start have changed the kernel, and have started processes.
-            if let Err(error) = member::sweep(machine).await {
-                tracing::warn!(error = whole(&error), "something of a failed join may be left");
-            }
-            return Err(forgotten(options, &error));
+            return Err(forgotten(machine, &error).await);
         }
     };
     // The address that this node has just called is known to work. Others may be mistyped.
     if !advertised.contains(&manager) && !has_session(&member).await {
-        member.leave().await.map_err(internal)?;
+        member.leave().await.map_err(failed)?;
         let advertised: Vec<_> = advertised.iter().map(ToString::to_string).collect();
-        return Err(ApiError::internal(format!(
+        return Err(MembershipError::Failed(format!(
             "the manager answers at {manager}, but this node reaches none at the addresses that \
              the managers advertise ({}): let firewalls pass those, or correct the managers' \
              --advertise-addr. {SEE}",
@@ -307,7 +307,7 @@ async fn start_joined(
 
 /// Waits until a manager has sent the first records.
 async fn has_session(member: &Member) -> bool {
-    let Some(mut records) = member.handler.records.get().cloned() else { return false };
+    let mut records = member.handler.records.clone();
     let arrived = records.wait_for(|records| !records.nodes.is_empty());
     tokio::time::timeout(SESSION_TIMEOUT, arrived).await.is_ok_and(|arrived| arrived.is_ok())
 }
@@ -321,14 +321,20 @@ pub(super) async fn begin(
     identity: Identity,
     settings: Settings,
     raft: Option<(Raft, RpcClient)>,
-) -> Result<Arc<Member>, ApiError> {
-    let started = Member::start(machine, identity, settings, raft).await;
-    started.map_err(|error| forgotten(&machine.options, &error))
+) -> Result<Arc<Member>, MembershipError> {
+    match Member::start(machine, identity, settings, raft).await {
+        Ok(member) => Ok(member),
+        Err(error) => Err(forgotten(machine, &error).await),
+    }
 }
 
 /// Deletes the state of a member that did not start, and returns the error for the operator.
-fn forgotten(options: &Options, error: &anyhow::Error) -> ApiError {
-    ApiError::internal(match member::forget(options) {
+async fn forgotten(machine: &Machine, error: &anyhow::Error) -> MembershipError {
+    // The parts that did start have changed the kernel, and have started processes.
+    if let Err(error) = member::sweep(machine).await {
+        tracing::warn!(error = whole(&error), "something of a failed join may be left");
+    }
+    MembershipError::Failed(match member::forget(&machine.options) {
         Ok(()) => whole(error),
         Err(more) => format!("{}; and {}", whole(error), whole(&more)),
     })
@@ -348,11 +354,11 @@ impl Joiner<'_> {
         &self,
         remotes: &[String],
         call: &messages::JoinRequest,
-    ) -> Result<(SocketAddr, messages::JoinResponse), ApiError> {
+    ) -> Result<(SocketAddr, messages::JoinResponse), MembershipError> {
         let mut last = None;
         for remote in remotes {
             let addresses = tokio::net::lookup_host(with_port(remote)).await.map_err(|error| {
-                ApiError::bad_request(format!("cannot resolve the manager `{remote}`: {error}"))
+                MembershipError::Invalid(format!("cannot resolve the manager `{remote}`: {error}"))
             })?;
             for address in addresses {
                 match self.ask(address, call).await? {
@@ -360,22 +366,26 @@ impl Joiner<'_> {
                     // A manager's refusal is final. A manager that is starting or has no quorum has
                     // not checked the token, so the next one is tried.
                     Err(CallError::Refused(error)) if error.kind != RpcErrorKind::Unavailable => {
-                        return Err(ApiError::internal(error.message));
+                        return Err(MembershipError::Failed(error.message));
                     }
                     Err(error) => last = Some((address, error)),
                 }
             }
         }
         Err(match last {
-            Some((address, error)) if address.ip().is_loopback() => ApiError::internal(format!(
-                "could not join: {error}. {address} is a loopback address, so it names this \
+            Some((address, error)) if address.ip().is_loopback() => {
+                MembershipError::Failed(format!(
+                    "could not join: {error}. {address} is a loopback address, so it names this \
                  machine and not the manager's. A cluster that advertises such an address has one \
                  node, and no other can join it. {ONE_MACHINE}"
-            )),
-            Some((_, error)) => ApiError::internal(format!(
+                ))
+            }
+            Some((_, error)) => MembershipError::Failed(format!(
                 "could not join: {error}. See /usr/share/doc/mesh/docs/install.md#ports"
             )),
-            None => ApiError::bad_request("no manager to join: give at least one address"),
+            None => {
+                MembershipError::Invalid("no manager to join: give at least one address".into())
+            }
         })
     }
 
@@ -385,7 +395,7 @@ impl Joiner<'_> {
         &self,
         manager: SocketAddr,
         call: &messages::JoinRequest,
-    ) -> Result<Result<messages::JoinResponse, CallError>, ApiError> {
+    ) -> Result<Result<messages::JoinResponse, CallError>, MembershipError> {
         let source = match source_towards(manager.ip()) {
             Ok(source) => source,
             Err(error) => {
@@ -398,7 +408,7 @@ impl Joiner<'_> {
         // A join that names this very machine as the manager must not reach its own listener.
         let managers = (source != manager.ip()).then_some(call.address.port());
         let listeners = Listeners::bind((listen, GOSSIP_PORT).into(), managers, self.key_pem).await;
-        let listeners = listeners.map_err(internal)?;
+        let listeners = listeners.map_err(failed)?;
         let kernel_backend = self.options.encryption_backend == SealerChoice::Kernel;
         let call_back = Some(Applicant { source, kernel_backend });
         let call = messages::JoinRequest { call_back, ..call.clone() };
@@ -431,9 +441,9 @@ fn save_membership(
 }
 
 /// Checks the kernel's features, before anything is changed.
-pub(super) fn preflight(options: &Options) -> Result<(), ApiError> {
+pub(super) fn preflight(options: &Options) -> Result<(), MembershipError> {
     let missing = mesh_linux::preflight(&options.pin_dir);
-    if missing.is_empty() { Ok(()) } else { Err(ApiError::internal(unfit(&missing))) }
+    if missing.is_empty() { Ok(()) } else { Err(MembershipError::Failed(unfit(&missing))) }
 }
 
 fn unfit(missing: &[mesh_linux::Missing]) -> String {

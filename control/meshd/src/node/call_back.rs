@@ -170,7 +170,8 @@ mod tests {
             }
         }
         let tls = ServerTls::new(&Cluster::new(1).node(2, Role::Worker)).unwrap();
-        let member = RpcServer::bind(any, tls, Arc::new(Handler::default())).await.unwrap();
+        let handler = Handler::new(tokio::sync::watch::channel(Arc::default()).1, "/none".into());
+        let member = RpcServer::bind(any, tls, Arc::new(handler)).await.unwrap();
         assert_eq!(call(member.address(), &key, name_of).await, Answer::Node("w1".into()));
         // This socket holds a port, and does not listen.
         let closed = TcpSocket::new_v4().unwrap();

@@ -8,7 +8,7 @@ mod kept;
 mod name_gate;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::{Path, PathBuf},
     time::Duration,
@@ -25,14 +25,22 @@ use tokio::{
     time::timeout,
 };
 
-pub(crate) use self::driver::{load, start};
+pub(crate) use self::driver::{Loaded, load, start};
 use self::kept::{LEASES, PORTS, read_persisted};
+use super::{
+    persist::Settings,
+    records::{AllRecords, Generation},
+    sealed::ForEngine,
+};
 use crate::{options::Options, rpc::messages::CounterValue};
 
 /// How long `swarm init` and `swarm join` wait for the first advice about this machine.
 const FIRST_ADVICE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The facts about this node that the engine needs.
+/// The number of a node outside any cluster.
+pub(crate) const ALONE: NodeNumber = NodeNumber::MIN;
+
+/// The facts about a member that the engine needs.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Facts {
     /// The node's number.
@@ -47,6 +55,53 @@ pub(crate) struct Facts {
     pub(crate) publishes_everywhere: bool,
     /// Whether they then answer at every local address.
     pub(crate) publishes_at_routes: bool,
+}
+
+impl Facts {
+    pub(crate) fn new(node: NodeNumber, settings: &Settings) -> Self {
+        Self {
+            node,
+            vtep: settings.local_vtep(),
+            vxlan_port: settings.data_path_port,
+            gateway_range: settings.gateway_range,
+            publishes_everywhere: settings.publishes_everywhere,
+            publishes_at_routes: settings.publishes_at_routes,
+        }
+    }
+
+    /// Stands in where there are no settings. A teardown finds its objects by pins and names.
+    pub(crate) fn unknown() -> Self {
+        Self {
+            node: ALONE,
+            vtep: IpAddr::from([0, 0, 0, 0]),
+            vxlan_port: 0,
+            gateway_range: GatewayRange::default(),
+            publishes_everywhere: true,
+            publishes_at_routes: true,
+        }
+    }
+}
+
+/// What the driver follows.
+pub(crate) struct Inputs {
+    pub(crate) records: AllRecords,
+    /// Nodes whose clear data path is silent.
+    pub(crate) withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
+    pub(crate) sealed: ForEngine,
+}
+
+impl Inputs {
+    /// The inputs of a node that neither probes nor encrypts.
+    pub(crate) fn without_peers(records: AllRecords) -> Self {
+        let withdrawn = watch::channel(BTreeSet::new()).1;
+        let sealed = ForEngine {
+            link: watch::channel(None).1,
+            withdrawn: withdrawn.clone(),
+            path_mtu: watch::channel(BTreeMap::new()).1,
+            attached: watch::Sender::default(),
+        };
+        Self { records, withdrawn, sealed }
+    }
 }
 
 /// A request to plug a task in.
@@ -64,6 +119,8 @@ enum Request {
     Detach { task: TaskId, done: oneshot::Sender<Result<()>> },
     Counters { done: oneshot::Sender<Vec<CounterValue>> },
     Loads { service: ServiceId, done: oneshot::Sender<LoadsResponse> },
+    Converge { done: oneshot::Sender<Result<()>> },
+    Stop { done: oneshot::Sender<()> },
     Teardown { done: oneshot::Sender<Result<()>> },
     With(Box<dyn FnOnce(&mut Engine) + Send>),
 }
@@ -74,6 +131,7 @@ pub(crate) struct Handle {
     requests: mpsc::Sender<Request>,
     expected: watch::Sender<()>,
     applied: watch::Receiver<Revision>,
+    applied_local: watch::Receiver<Generation>,
     host_routes: watch::Receiver<HostRoutes>,
     underlay_mtu: watch::Receiver<Mtu>,
     flows: watch::Receiver<(u64, u64)>,
@@ -82,8 +140,6 @@ pub(crate) struct Handle {
     pub(super) clear_path_mtu: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
     /// Counts packets that may have gone to other nodes. Updated only while a clear network exists.
     pub(super) traffic: watch::Receiver<u64>,
-    /// Lets new name rules wait for the resolver.
-    pub(super) resolver: name_gate::ResolverStatus,
     held_ports: watch::Receiver<BTreeMap<String, String>>,
     advice: watch::Receiver<Vec<String>>,
     ipvs: watch::Receiver<Option<String>>,
@@ -116,6 +172,11 @@ impl Handle {
     /// Watches the revision that the kernel has applied.
     pub(crate) fn applied(&self) -> watch::Receiver<Revision> {
         self.applied.clone()
+    }
+
+    /// Waits until the kernel has applied these local records, or the driver has stopped.
+    pub(crate) async fn wait_for_local(&self, generation: Generation) {
+        let _ = self.applied_local.clone().wait_for(|applied| *applied >= generation).await;
     }
 
     /// The host's own addresses and routes.
@@ -201,13 +262,35 @@ impl Handle {
         self.ask(|done| Request::With(Box::new(|engine| drop(done.send(work(engine)))))).await
     }
 
+    /// Runs a round, and returns its first failure.
+    pub(crate) async fn converge(&self) -> Result<()> {
+        self.ask(|done| Request::Converge { done }).await?
+    }
+
+    /// Stops the driver, and leaves the kernel's state and the leases to its successor.
+    pub(crate) async fn stop(&self) {
+        // An error means that the driver has stopped already.
+        let _ = self.ask(|done| Request::Stop { done }).await;
+    }
+
     /// Removes all of mesh's state from the kernel, and stops the driver.
     pub(crate) async fn teardown(&self) -> Result<()> {
         self.ask(|done| Request::Teardown { done }).await?
     }
 }
 
-fn engine_config(options: &Options, facts: Facts) -> EngineConfig {
+/// Lists the tasks that the last driver left plugged in. Returns `None` if no driver has plugged in
+/// any since the last teardown.
+pub(crate) fn leased(options: &Options) -> Option<Vec<TaskId>> {
+    let file = options.state_dir.join(LEASES);
+    file.exists().then(|| read_persisted::<BTreeMap<TaskId, Lease>>(&file).into_keys().collect())
+}
+
+fn engine_config(options: &Options, facts: Option<Facts>) -> EngineConfig {
+    let Some(facts) = facts else {
+        let config = engine_config(options, Some(Facts::unknown())).without_cluster();
+        return EngineConfig { encrypt_in_bpf: false, ..config };
+    };
     let unchosen = match (facts.publishes_everywhere, facts.publishes_at_routes) {
         (true, true) => PublishOn::All,
         (true, false) => PublishOn::Assigned,
@@ -233,7 +316,7 @@ fn engine_config(options: &Options, facts: Facts) -> EngineConfig {
 /// Removes all of mesh's state from the kernel when no driver is running. This works even if the
 /// node's own address is gone.
 pub(crate) async fn sweep(options: &Options, facts: Facts) -> Result<()> {
-    let config = engine_config(options, facts);
+    let config = engine_config(options, Some(facts));
     let files = [LEASES, PORTS].map(|name| options.state_dir.join(name));
     let swept = tokio::task::spawn_blocking(move || {
         bpffs(&config)?;

@@ -3,7 +3,8 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
-    sync::{Arc, OnceLock, PoisonError, RwLock},
+    path::PathBuf,
+    sync::{Arc, PoisonError, RwLock},
     time::{Duration, Instant},
 };
 
@@ -80,40 +81,44 @@ const OLD_COPY: &str = "the node knows a later state of the cluster than the man
     manager's state directory was restored from a copy, run `swarm init --force-new-cluster` there";
 const STARTING: &str = "the node is still starting";
 
-/// The parts of the node that answer RPCs. The listener must exist before them, because raft needs
-/// it, so each part is filled in when it starts.
+/// The parts of a member that has started.
+pub(super) struct Parts {
+    pub(super) agent: AgentHandle,
+    pub(super) volumes: Volumes,
+    pub(super) dataplane: dataplane::Handle,
+    /// The peers whose clear data path answers.
+    pub(super) reached: watch::Receiver<BTreeSet<NodeNumber>>,
+    pub(super) narrow: Narrow,
+    pub(super) resolver: Arc<Resolver>,
+    /// The name servers that the resolver was given.
+    pub(super) upstreams: Vec<SocketAddr>,
+    pub(super) flows: traffic::Sources,
+    pub(super) client: RpcClient,
+    pub(super) uplink: Arc<Uplink>,
+    /// This node's identity, which it presents to external CAs.
+    pub(super) identity: watch::Receiver<Arc<Identity>>,
+}
+
+/// What each stage of a member's start has produced. The stages need peers to call back, so the
+/// node listens before them. A call that comes too early is asked to retry.
 #[derive(Default)]
+pub(super) struct Stages {
+    /// Answers anti-entropy calls, and trials of this node's private address.
+    pub(super) control: Option<(Answers, Arc<Finder>)>,
+    /// Exchanges keys, which the data plane waits for.
+    pub(super) sealed: Option<Arc<Sealed>>,
+    pub(super) parts: Option<Arc<Parts>>,
+}
+
+/// Answers the RPCs of other nodes.
 pub(crate) struct Handler {
     /// Set only on managers. It changes when the node is promoted or demoted.
     manager: RwLock<Option<Arc<Manager>>>,
-    /// Runs the tasks.
-    pub(crate) agent: OnceLock<AgentHandle>,
-    /// Answers managers that look for a volume.
-    pub(super) volumes: OnceLock<Volumes>,
-    /// Provides the counters, and serves calls about the data plane.
-    pub(crate) dataplane: OnceLock<dataplane::Handle>,
-    /// The encrypted networks, and the peers whose clear data path answers.
-    pub(crate) sealed: OnceLock<(Arc<Sealed>, watch::Receiver<BTreeSet<NodeNumber>>)>,
-    /// Measures the path MTU to peers.
-    pub(super) narrow: OnceLock<Narrow>,
-    /// Provides the DNS counters.
-    pub(crate) resolver: OnceLock<Arc<Resolver>>,
-    /// The name servers that the resolver was given.
-    pub(super) upstreams: OnceLock<Vec<SocketAddr>>,
-    /// Answers anti-entropy calls.
-    pub(crate) gossip: OnceLock<Answers>,
-    /// The records, from which this node knows the cluster's nodes and managers.
-    pub(crate) records: OnceLock<watch::Receiver<Arc<RecordSet>>>,
-    /// Answers trials of this node's private address.
-    pub(super) finder: OnceLock<Arc<Finder>>,
-    /// Knows how this node reaches the others.
-    pub(super) client: OnceLock<RpcClient>,
+    stages: RwLock<Stages>,
+    /// The cluster's records, from which this node knows the nodes and managers.
+    pub(crate) records: watch::Receiver<Arc<RecordSet>>,
     /// Fetches secrets from external stores.
-    pub(super) drivers: OnceLock<Arc<Drivers>>,
-    /// Which managers this node follows.
-    pub(super) uplink: OnceLock<Arc<Uplink>>,
-    /// This node's identity, which it presents to external CAs.
-    pub(super) identity: OnceLock<watch::Receiver<Arc<Identity>>>,
+    drivers: Arc<Drivers>,
     /// The results of this node's own calls to managers.
     pub(super) contact: Arc<Contact>,
     /// The distance of the farthest other manager.
@@ -147,27 +152,53 @@ pub(super) fn not_proposed(error: &ProposeError) -> RpcError {
 }
 
 impl Handler {
+    pub(super) fn new(records: watch::Receiver<Arc<RecordSet>>, secret_drivers: PathBuf) -> Self {
+        Self {
+            manager: RwLock::default(),
+            stages: RwLock::default(),
+            records,
+            drivers: Drivers::new(secret_drivers),
+            contact: Arc::default(),
+            managers_distance: watch::Sender::default(),
+            tracer: Arc::default(),
+            traffic: Arc::default(),
+            admission: Admission::default(),
+            refusals: Refusals::default(),
+        }
+    }
+
+    /// Adds what a stage of the start has produced.
+    pub(super) fn advance(&self, add: impl FnOnce(&mut Stages)) {
+        add(&mut self.stages.write().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    fn stage<T: Clone>(&self, pick: fn(&Stages) -> &Option<T>) -> Result<T, RpcError> {
+        let stages = self.stages.read().unwrap_or_else(PoisonError::into_inner);
+        pick(&stages).clone().ok_or_else(|| unavailable(STARTING))
+    }
+
+    /// Returns the member's parts, once all have started.
+    pub(super) fn parts(&self) -> Result<Arc<Parts>, RpcError> {
+        self.stage(|stages| &stages.parts)
+    }
+
+    /// Returns a caller's number. It comes from the records, never from the caller.
+    fn number_of(&self, caller: NodeId) -> Option<NodeNumber> {
+        self.records.borrow().nodes.values().find(|node| node.id == caller).map(|it| it.number)
+    }
+
     /// Sets the manager that serves calls from now on.
     pub(crate) fn set_manager(&self, manager: Option<Arc<Manager>>) {
         *self.manager.write().unwrap_or_else(PoisonError::into_inner) = manager;
     }
 
     fn caller(&self) -> Option<Arc<Identity>> {
-        self.identity.get().map(|identity| Arc::clone(&identity.borrow()))
+        self.parts().ok().map(|parts| Arc::clone(&parts.identity.borrow()))
     }
 
     fn manager(&self) -> Result<Arc<Manager>, RpcError> {
         let manager = self.manager.read().unwrap_or_else(PoisonError::into_inner).clone();
         manager.ok_or_else(|| unavailable("this node is no manager, or still starting"))
-    }
-
-    fn traffic_sources(&self) -> Result<traffic::Sources, RpcError> {
-        let starting = || unavailable(STARTING);
-        Ok(traffic::Sources {
-            dataplane: self.dataplane.get().ok_or_else(starting)?.clone(),
-            records: self.records.get().ok_or_else(starting)?.clone(),
-            agent: self.agent.get().ok_or_else(starting)?.clone(),
-        })
     }
 
     /// Refuses a caller unless this node's records list it as a node that satisfies `right`.
@@ -177,8 +208,7 @@ impl Handler {
         what: &str,
         right: impl Fn(&NodeRecord) -> bool,
     ) -> Result<(), RpcError> {
-        let records = self.records.get().ok_or_else(|| unavailable(STARTING))?;
-        let records = records.borrow();
+        let records = self.records.borrow();
         if records.nodes.values().any(|node| node.id == caller && right(node)) {
             return Ok(());
         }
@@ -211,7 +241,7 @@ impl Handler {
     /// Returns the counters, the applied revision, and the published ports that local programs
     /// hold.
     pub(crate) async fn node_report(&self) -> Result<StatsResponse, RpcError> {
-        let dataplane = self.dataplane.get().ok_or_else(|| unavailable(STARTING))?;
+        let dataplane = &self.parts()?.dataplane;
         // Read the revision first: its ports' owners are published before it counts as applied.
         let applied = Some(*dataplane.applied().borrow());
         let held_ports = dataplane.held_ports().borrow().clone();
@@ -220,10 +250,9 @@ impl Handler {
 
     /// Collects the counters of the data plane, gossip, refusals, the resolver and encryption.
     pub(crate) async fn counters(&self) -> Result<Vec<CounterValue>, RpcError> {
-        let starting = || unavailable(STARTING);
-        let dataplane = self.dataplane.get().ok_or_else(starting)?;
-        let mut counters = dataplane.counters().await.map_err(unavailable)?;
-        let gossip = self.gossip.get().into_iter().flat_map(Answers::counters);
+        let parts = self.parts()?;
+        let mut counters = parts.dataplane.counters().await.map_err(unavailable)?;
+        let gossip = self.stage(|stages| &stages.control)?.0.counters().into_iter();
         counters.extend(gossip.map(|(name, value)| CounterValue {
             name: name.to_owned(),
             value,
@@ -235,21 +264,17 @@ impl Handler {
             value,
             is_drop: false,
         }));
-        let resolver = self.resolver.get().map(|resolver| resolver.counters());
-        counters.extend(
-            resolver.into_iter().flatten().map(|(name, value, is_drop)| CounterValue {
-                name: name.to_owned(),
-                value,
-                is_drop,
-            }),
-        );
-        if let Some((sealed, _)) = self.sealed.get() {
-            for (name, value) in sealed.drops().await {
-                // The programs and the packet process drop packets for some of the same reasons.
-                match counters.iter_mut().find(|counter| counter.name == name) {
-                    Some(counter) => counter.value = counter.value.wrapping_add(value),
-                    None => counters.push(CounterValue { name: name.into(), value, is_drop: true }),
-                }
+        counters.extend(parts.resolver.counters().map(|(name, value, is_drop)| CounterValue {
+            name: name.to_owned(),
+            value,
+            is_drop,
+        }));
+        let sealed = self.stage(|stages| &stages.sealed)?;
+        for (name, value) in sealed.drops().await {
+            // The programs and the packet process drop packets for some of the same reasons.
+            match counters.iter_mut().find(|counter| counter.name == name) {
+                Some(counter) => counter.value = counter.value.wrapping_add(value),
+                None => counters.push(CounterValue { name: name.into(), value, is_drop: true }),
             }
         }
         Ok(counters)
@@ -260,12 +285,10 @@ impl Handler {
         &self,
         request: PathsRequest,
     ) -> Result<PathsResponse, RpcError> {
-        let starting = || unavailable(STARTING);
-        let (sealed, reached) = self.sealed.get().ok_or_else(starting)?;
-        let records = Arc::clone(&self.records.get().ok_or_else(starting)?.borrow());
-        let reached = reached.borrow().clone();
-        let advice = self.dataplane.get().map(|dataplane| dataplane.advice().borrow().clone());
-        let advice = advice.unwrap_or_default();
+        let (parts, sealed) = (self.parts()?, self.stage(|stages| &stages.sealed)?);
+        let records = Arc::clone(&self.records.borrow());
+        let reached = parts.reached.borrow().clone();
+        let advice = parts.dataplane.advice().borrow().clone();
         Ok(PathsResponse { advice, ..sealed.paths(request.probe, &records, &reached).await })
     }
 
@@ -332,9 +355,8 @@ impl RpcHandler for Handler {
     }
 
     fn knows(&self, ip: IpAddr) -> bool {
-        let Some(records) = self.records.get() else { return false };
         let ip = ip.to_canonical();
-        records.borrow().nodes.values().any(|node| node.address == ip || node.vtep == ip)
+        self.records.borrow().nodes.values().any(|node| node.address == ip || node.vtep == ip)
     }
 
     fn refusals(&self) -> &Refusals {
@@ -467,9 +489,9 @@ impl RpcHandler for Handler {
         input: FrameReader<ExecInput>,
         output: FrameWriter<ExecOutput>,
     ) {
-        match self.agent.get() {
-            Some(agent) => exec::serve(agent, request, input, output).await,
-            None => {
+        match self.parts() {
+            Ok(parts) => exec::serve(&parts.agent, request, input, output).await,
+            Err(_) => {
                 let _ = output.send(&ExecOutput::Failed(STARTING.to_owned())).await;
             }
         }
@@ -501,9 +523,9 @@ impl RpcHandler for Handler {
     }
 
     async fn logs(&self, _: Subject, request: LogsRequest, output: FrameWriter<LogsOutput>) {
-        let served = match self.agent.get() {
-            Some(agent) => logs::serve(agent, &request, &output).await,
-            None => Err(STARTING.to_owned()),
+        let served = match self.parts() {
+            Ok(parts) => logs::serve(&parts.agent, &request, &output).await,
+            Err(_) => Err(STARTING.to_owned()),
         };
         if let Err(why) = served {
             let _ = output.send(&LogsOutput::Failed(why)).await;
@@ -511,7 +533,7 @@ impl RpcHandler for Handler {
     }
 
     async fn anti_entropy(&self, from: Subject, body: Bytes) -> Result<Bytes, RpcError> {
-        let gossip = self.gossip.get().ok_or_else(|| unavailable(STARTING))?;
+        let (gossip, _) = self.stage(|stages| &stages.control)?;
         gossip.answer(from.node, body).await.map_err(|error| match error {
             Unanswered::Busy(why) => unavailable(why),
             Unanswered::Refused(_) => RpcError::new(RpcErrorKind::Invalid, error),
@@ -519,19 +541,15 @@ impl RpcHandler for Handler {
     }
 
     async fn keys(&self, from: Subject, request: keys::Request) -> Result<keys::Answer, RpcError> {
-        let handle = self.sealed.get().and_then(|(sealed, _)| sealed.keys());
+        let sealed = self.stage(|stages| &stages.sealed).ok();
+        let handle = sealed.as_ref().and_then(|sealed| sealed.keys());
         let handle = handle.ok_or_else(|| unavailable("this node seals nothing yet"))?;
-        // The caller's number comes from the records, never from the caller.
-        let records = self.records.get().map(|records| Arc::clone(&records.borrow()));
-        let known = records.as_ref().and_then(|records| {
-            records.nodes.iter().find(|(_, node)| node.id == from.node).map(|(number, _)| *number)
-        });
-        let number = known.ok_or_else(|| unavailable(STARTING))?;
+        let number = self.number_of(from.node).ok_or_else(|| unavailable(STARTING))?;
         handle.asked(number, request).await.map_err(unavailable)
     }
 
     fn recovery(&self, request: RecoveryRequest) -> Result<RecoveryResponse, RpcError> {
-        Ok(self.uplink.get().ok_or_else(|| unavailable(STARTING))?.answer(request))
+        Ok(self.parts()?.uplink.answer(request))
     }
 
     async fn stats(&self, _: Subject) -> Result<StatsResponse, RpcError> {
@@ -543,12 +561,12 @@ impl RpcHandler for Handler {
     }
 
     async fn loads(&self, _: Subject, request: LoadsRequest) -> Result<LoadsResponse, RpcError> {
-        let dataplane = self.dataplane.get().ok_or_else(|| unavailable(STARTING))?;
+        let dataplane = &self.parts()?.dataplane;
         dataplane.loads(request.service).await.map_err(unavailable)
     }
 
     async fn traffic(&self, request: TrafficRequest) -> Result<TrafficReport, RpcError> {
-        let report = self.traffic.report(&self.traffic_sources()?, request).await;
+        let report = self.traffic.report(&self.parts()?.flows, request).await;
         report.map_err(|error| unavailable(mesh_types::whole(&error)))
     }
 
@@ -556,13 +574,13 @@ impl RpcHandler for Handler {
         &self,
         request: ConnectionsRequest,
     ) -> Result<BoxStream<'static, ConnectionBatch>, RpcError> {
-        let batches = self.traffic.follow(&self.traffic_sources()?, request).await;
+        let batches = self.traffic.follow(&self.parts()?.flows, request).await;
         let batches = batches.map_err(|error| unavailable(mesh_types::whole(&error)))?;
         Ok(ReceiverStream::new(batches).boxed())
     }
 
     async fn volume(&self, request: VolumeRequest) -> Result<VolumeResponse, RpcError> {
-        let volumes = self.volumes.get().ok_or_else(|| unavailable(STARTING))?.clone();
+        let volumes = self.parts()?.volumes.clone();
         let exists = tokio::task::spawn_blocking(move || volumes.get(&request.name).is_ok());
         Ok(VolumeResponse { exists: exists.await.map_err(unavailable)? })
     }
@@ -572,11 +590,7 @@ impl RpcHandler for Handler {
     }
 
     async fn link(&self, from: Subject, request: LinkRequest) -> Result<LinkResponse, RpcError> {
-        let narrow = self.narrow.get().ok_or_else(|| unavailable(STARTING))?;
-        let number = self.records.get().and_then(|records| {
-            records.borrow().nodes.values().find(|node| node.id == from.node).map(|it| it.number)
-        });
-        Ok(narrow.link(number, request).await)
+        Ok(self.parts()?.narrow.link(self.number_of(from.node), request).await)
     }
 
     async fn neighbour(
@@ -585,18 +599,18 @@ impl RpcHandler for Handler {
         remote: IpAddr,
         request: NeighbourRequest,
     ) -> Result<NeighbourResponse, RpcError> {
-        let finder = self.finder.get().ok_or_else(|| unavailable(STARTING))?;
+        let (_, finder) = self.stage(|stages| &stages.control)?;
         Ok(finder.answer(from.node, remote, request).await)
     }
 
     async fn trace(&self, request: TraceRequest) -> Result<TraceResponse, RpcError> {
-        let dataplane = self.dataplane.get().ok_or_else(|| unavailable(STARTING))?;
+        let dataplane = &self.parts()?.dataplane;
         let done = self.tracer.serve(dataplane, request).await;
         done.map_err(|error| unavailable(mesh_types::whole(&error)))
     }
 
     async fn usage(&self, _: Subject, request: UsageRequest) -> Result<UsageResponse, RpcError> {
-        let agent = self.agent.get().ok_or_else(|| unavailable(STARTING))?;
+        let agent = &self.parts()?.agent;
         Ok(containers::usage_of(agent, request).await)
     }
 
@@ -610,10 +624,7 @@ impl RpcHandler for Handler {
         match manager.raft.read(|store| payloads::part(store, from.node, request))? {
             Found::Stored(response) => Ok(response),
             Found::External(_) if !leads => Err(unavailable("only a leader runs secret drivers")),
-            Found::External(question) => {
-                let drivers = self.drivers.get().ok_or_else(|| unavailable(STARTING))?;
-                Ok(drivers.ask(question).await)
-            }
+            Found::External(question) => Ok(self.drivers.ask(question).await),
         }
     }
 

@@ -35,6 +35,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 struct Bench {
     cluster: Cluster,
     handler: Arc<Handler>,
+    records: watch::Sender<Arc<RecordSet>>,
     manager: Arc<Manager>,
     server: RpcServer,
     dir: PathBuf,
@@ -48,7 +49,8 @@ impl Bench {
         let cluster = Cluster::new(1);
         let dir = std::env::temp_dir().join(format!("meshd-handler-{}-{name}", std::process::id()));
         let _ = std::fs::remove_dir_all(&dir);
-        let handler = Arc::new(Handler::default());
+        let records = watch::Sender::default();
+        let handler = Arc::new(Handler::new(records.subscribe(), dir.join("drivers")));
         let identity = cluster.node(1, Role::Manager);
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let tls = ServerTls::new(&identity).unwrap();
@@ -57,7 +59,7 @@ impl Bench {
         let raft = Raft::start(config, Arc::new(Nobody)).await.unwrap();
         let manager = Manager::new(raft);
         handler.set_manager(Some(Arc::clone(&manager)));
-        Self { cluster, handler, manager, server, dir }
+        Self { cluster, handler, records, manager, server, dir }
     }
 
     async fn start(name: &str) -> Self {
@@ -112,7 +114,7 @@ impl Bench {
                 records.nodes.insert(node.number, record);
             }
         });
-        let _ = self.handler.records.set(watch::channel(Arc::new(records)).1);
+        self.records.send_replace(Arc::new(records));
     }
 
     async fn call(&self, caller: &RpcClient, route: Route) -> Answer {

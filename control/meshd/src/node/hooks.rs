@@ -128,27 +128,37 @@ impl Hooks {
         self.notify(&hooks, Stage::BeforeDetach, &attachment).await;
         unplug.await?;
         self.notify(&hooks, Stage::AfterDetach, &attachment).await;
-        self.known().remove(&task);
-        if attachment.on_disk {
-            let _ = fs::remove_file(self.file(task));
-        }
+        self.forget(&attachment);
         Ok(())
     }
 
-    /// Like [`Hooks::detach`], for an `unplug` that removes every known attachment. The caller
-    /// deletes the persisted records.
+    /// Like [`Hooks::detach`], for an `unplug` that removes every attachment except those of the
+    /// tasks that stay.
     ///
     /// # Errors
     /// The error of `unplug`.
-    pub(super) async fn detach_all(self, unplug: impl Future<Output = Result<()>>) -> Result<()> {
-        let all = std::mem::take(&mut *self.known());
+    pub(super) async fn detach_all(
+        &self,
+        stays: impl Fn(TaskId) -> bool,
+        unplug: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        let mut all = self.known().clone();
+        all.retain(|task, _| !stays(*task));
         let Some(any) = all.keys().next() else { return unplug.await };
         let hooks = or_none(call::list(&self.dir), *any);
         let notify = |stage| join_all(all.values().map(|one| self.notify(&hooks, stage, one)));
         notify(Stage::BeforeDetach).await;
         unplug.await?;
         notify(Stage::AfterDetach).await;
+        all.values().for_each(|attachment| self.forget(attachment));
         Ok(())
+    }
+
+    fn forget(&self, attachment: &Attachment) {
+        self.known().remove(&attachment.task);
+        if attachment.on_disk {
+            let _ = fs::remove_file(self.file(attachment.task));
+        }
     }
 
     /// Calls the hooks in order, and stops at the first failure.

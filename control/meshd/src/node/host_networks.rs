@@ -5,6 +5,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6},
 };
 
+use ipnetwork::IpNetwork;
 use mesh_control::{
     model::NodeDescription,
     routes::{Backoff, condensed},
@@ -13,11 +14,18 @@ use mesh_linux::HostRoutes;
 use nix::net::if_::if_nametoindex;
 use tokio::{sync::watch, time::Instant};
 
+use super::engine::Engine;
+
 const DNS_PORT: u16 = 53;
 
 /// The stub address of systemd-resolved, and the file that lists its upstream servers.
 const RESOLVED_STUB: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
 const RESOLVED_FILE: &str = "/run/systemd/resolve/resolv.conf";
+
+/// The node's DNS servers (resolv.conf(5)), for names outside the cluster.
+pub(super) fn upstreams() -> Vec<SocketAddr> {
+    nameservers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
+}
 
 /// The host's DNS servers that a network's subnet could cover.
 pub(super) fn dns_servers() -> BTreeSet<IpAddr> {
@@ -38,7 +46,7 @@ fn remote_servers(read: impl Fn(&str) -> String) -> BTreeSet<IpAddr> {
 }
 
 /// The servers that a resolv.conf(5) names.
-pub(super) fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
+fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
     let server = |line: &str| {
         let mut words = line.split_whitespace();
         words.next().filter(|key| *key == "nameserver")?;
@@ -57,13 +65,23 @@ fn nameserver(text: &str) -> Option<SocketAddr> {
     Some(SocketAddrV6::new(address.parse().ok()?, DNS_PORT, 0, index).into())
 }
 
-/// Adds the host's routes to a description. `swarm init` leases `ingress` before the data plane can
-/// report them.
-pub(super) fn with_routes(mut description: NodeDescription) -> NodeDescription {
-    let routes = mesh_linux::read_host_routes().unwrap_or_else(|error| {
+/// Reads the host's routes.
+pub(super) fn routes() -> HostRoutes {
+    mesh_linux::read_host_routes().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read the host's routes, so a new subnet may overlap them");
         HostRoutes::default()
-    });
+    })
+}
+
+/// Counts the subnets of local networks as routes of the host.
+pub(super) fn with_local(routes: &HostRoutes, local: &BTreeSet<IpNetwork>) -> HostRoutes {
+    HostRoutes { main: &routes.main | local, extra: routes.extra.clone() }
+}
+
+/// Adds the host's routes to a description. `swarm init` leases `ingress` before the data plane can
+/// report them.
+pub(super) fn with_routes(mut description: NodeDescription, engine: &Engine) -> NodeDescription {
+    let routes = with_local(&routes(), &engine.local_subnets.borrow());
     let HostRoutes { main, extra } = within_limits(&routes);
     (description.host_routes, description.extra_routes) = (main, extra);
     description
@@ -82,6 +100,7 @@ pub(super) async fn report_routes(
     description: watch::Sender<NodeDescription>,
 ) {
     let (mut backoff, mut quiet_since) = (Backoff::default(), Instant::now());
+    routes.mark_changed();
     while routes.changed().await.is_ok() {
         let HostRoutes { main, extra } = within_limits(&routes.borrow_and_update());
         let changed = description.send_if_modified(|current| {

@@ -91,11 +91,6 @@ impl NodeImages {
         by_name.or_else(|| self.store.find(ImageId::parse(&task.image)?.digits()))
     }
 
-    /// Releases all holds, after the tasks were removed without [`Images::release`].
-    pub(crate) fn release_all(&self) {
-        self.held().clear();
-    }
-
     fn held(&self) -> MutexGuard<'_, BTreeMap<TaskId, Vec<Hold>>> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -217,10 +212,16 @@ impl Images for NodeImages {
         task: &TaskAssignment,
         progress: &watch::Sender<String>,
     ) -> Result<(), Failure> {
+        let kind = if task.standalone.is_some() { "container" } else { "task" };
+        let holder = format!("{kind} {}", task.name);
+        // A container keeps its image for life.
+        if task.standalone.is_some() && self.made_of(task).is_some() {
+            return Ok(());
+        }
         for _ in 0..PULLS_MAX {
             let image = self.pull(&task.spec, progress).await?;
             // The image may have been removed since the pull.
-            if let Ok(hold) = self.store.hold(image.id, &format!("task {}", task.name)) {
+            if let Ok(hold) = self.store.hold(image.id, &holder) {
                 self.held().insert(task.id, vec![hold]);
                 return Ok(());
             }

@@ -1,4 +1,4 @@
-//! A node that is in a cluster: its parts, and the order in which they start and stop.
+//! A node that is in a cluster: its parts, and the order in which they start.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,39 +10,39 @@ use std::{
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use bytes::Bytes;
-use mesh_agent::{Agent, AgentConfig, AgentHandle};
+use mesh_agent::AgentHandle;
 use mesh_control::{
     level::Level,
     model::{GossipKeys, NodeDescription, NodeKeys},
     warnings::NodeWarning,
 };
-use mesh_executor::{
-    DockerPaths, Executor, ExecutorConfig, Images, NoImages, Runtimes, remove_tree,
-};
 use mesh_gossip::{Expected, GossipKey, Keyring, Member as Peer, Timings};
 use mesh_metrics::list;
 use mesh_paths::probe::Limits;
 use mesh_raft::{Raft, RaftConfig, Timed};
-use mesh_types::{NodeNumber, net::Mtu, record::RecordSet, whole};
+use mesh_types::{NodeNumber, net::Mtu, record::RecordSet};
 use tokio::{sync::watch, task::AbortHandle};
 
 use super::{
     Machine,
-    attachments::{self, Attached, managers::Managers},
-    autolock, clock, dataplane, facts,
-    handler::Handler,
+    attachments::{Attached, managers::Managers},
+    autolock, clock, dataplane,
+    engine::Engine,
+    facts,
+    handler::{Handler, Parts},
     host_networks,
     manager::{AsyncForward, FollowerReport, Manager},
+    narrow::Narrow,
     neighbours::{self, Finder},
     payloads::FromManagers,
     persist::{self, Settings},
-    plumbing::Plumbing,
     probe,
     records::Records,
     redirect::Uplink,
     role::{self, ManagerParts},
     sealed::{self, Sealed},
     session::{Answers, Session, in_ms},
+    traffic::Sources,
     warnings::{self, Contact, Outlets},
 };
 use crate::{
@@ -57,24 +57,16 @@ use crate::{
     tls::{ClientTls, Expect},
 };
 
+mod leave;
 mod stages;
 
+pub(super) use leave::{forget, remove_store, sweep};
 use stages::{Control, Network};
 
 /// The managers' port, as in Swarm.
 pub(crate) const MANAGER_PORT: u16 = 2377;
-/// How long the other managers may take to remove a leaving manager's vote.
-const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long tasks may take to end when the node leaves, beyond their own timeouts.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How much longer than the tasks' own timeouts the node waits for the managers to end the tasks.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long an anti-entropy exchange may take. It may carry a large cluster's whole membership.
 const ANTI_ENTROPY_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long changes to the names of services on other networks are batched. Those names affect only
-/// the resolver's explanations.
-const NAMES_GATHER: Duration = Duration::from_secs(1);
 
 /// A node that is in a cluster.
 pub(crate) struct Member {
@@ -84,7 +76,8 @@ pub(crate) struct Member {
     pub(crate) settings: watch::Receiver<Arc<Settings>>,
     /// Calls other nodes.
     pub(crate) client: RpcClient,
-    /// Runs the node's tasks.
+    engine: Arc<Engine>,
+    /// The engine's agent.
     pub(crate) agent: AgentHandle,
     /// The namespaces attached through CNI.
     pub(super) attached: Arc<Attached>,
@@ -100,6 +93,10 @@ pub(crate) struct Member {
     tasks: Tasks,
     pub(super) probes: probe::Handle,
     pub(super) sealed: Arc<Sealed>,
+    /// Measures the path MTU to peers.
+    pub(super) narrow: Narrow,
+    /// Which managers this node follows.
+    pub(super) uplink: Arc<Uplink>,
     /// The node's current warnings.
     pub(super) warnings: watch::Receiver<Vec<NodeWarning>>,
     /// What the node reports about itself.
@@ -168,13 +165,14 @@ pub(crate) async fn start_raft(
 
 impl Member {
     /// Starts all parts. `raft` is given if `swarm init` or `swarm join` has already started it.
+    /// A failure may leave the engine held, until another start or a [`sweep`].
     pub(crate) async fn start(
         machine: &Machine,
         identity: Identity,
         settings: Settings,
         raft: Option<(Raft, RpcClient)>,
     ) -> Result<Arc<Self>> {
-        let Machine { options, engine, .. } = machine;
+        let (options, engine) = (&machine.options, machine.start_engine().await?);
         mesh_linux::leave_free_ports(&options.pin_dir);
         let (raft, client) = match raft {
             Some((raft, client)) => (Some(raft), client),
@@ -191,22 +189,29 @@ impl Member {
         ));
         let (watched, nat) = (records.subscribe(), records.nat());
         let finder = Arc::new(Finder::new(identity.number, found, &records, client.clone()));
-        let control = Control::start(options, &identity, &settings, raft, client).await?;
+        let control = Control::start(
+            options,
+            &identity,
+            &settings,
+            raft,
+            client,
+            watched.clone(),
+            Arc::clone(&finder),
+        )
+        .await?;
         if let Some(parts) = &control.parts {
             parts.manager.raft.set_electable(!settings.removed);
         }
         let mut tasks = Tasks::default();
-        let _ = control.handler.records.set(watched.clone());
-        let _ = control.handler.finder.set(Arc::clone(&finder));
         control.gossip.set_topology(nat.borrow().topology());
         tasks.spawn(control.client.accept_tunnels(control.server.inlet()));
         let dir = options.state_dir.clone();
         tasks.spawn(Arc::clone(&finder).run(Arc::clone(&records), settings_watched.clone(), dir));
-        let (gossip_keys, advertised) = (settings.gossip, settings.local_address());
-        let gateway_range = settings.gateway_range;
+        let (gossip_keys, gateway_range) = (settings.gossip, settings.gateway_range);
         let whole_until = settings.whole_until(&watched.borrow());
         let network = Network::start(
             options,
+            &engine,
             identity.number,
             &control,
             (&watched, records.history()),
@@ -222,49 +227,60 @@ impl Member {
         };
         let managers =
             Managers::new(identity.node, control.client.clone(), settings_watched.clone());
-        let (resolver, agent, attached) = network
-            .run_tasks(
-                machine,
-                &control.handler,
-                &watched,
-                (payloads, managers),
-                advertised,
-                &mut tasks,
-            )
-            .await?;
         let (applied, paths) = network.reports(&mut tasks);
         tasks.spawn(finder.doubt_silent(paths.clone()));
         let silent = network.silent(watched.clone(), &mut tasks);
         let Control { client, handler, server, gossip, parts } = control;
-        let Network { probes, sealed, dataplane, narrow, mut distances } = network;
+        let Network { probes, sealed, running, narrow, mut distances } = network;
+        let (agent, dataplane) = (engine.agent().clone(), running.dataplane.clone());
+        let (resolver, upstreams) = (Arc::clone(&running.resolver), running.upstreams.clone());
+        let flows = Sources {
+            dataplane: dataplane.clone(),
+            records: running.records.clone(),
+            agent: agent.clone(),
+        };
+        let attached = Arc::new(Attached::new(
+            options,
+            managers,
+            watched.clone(),
+            engine.plumber(),
+            dataplane.clone(),
+            agent.clone(),
+        ));
+        // Nothing below can fail, so the cluster's tasks may move again.
+        engine.join(running, Arc::clone(&attached), payloads).await;
+        tasks.spawn(Arc::clone(&attached).run());
+        let (dir, pairs) = (options.state_dir.clone(), options.flow_metrics_pairs as usize);
+        tasks.spawn(Arc::clone(&handler.traffic).run(flows.clone(), dir, pairs));
         // A node that has just joined has no records yet. It must not declare the members that it
         // has met meanwhile dead, which they would hear of.
         if !watched.borrow().nodes.is_empty() {
             gossip.update_members(expected(&watched.borrow()));
         }
         let identity = watch::Sender::new(Arc::new(identity));
-        let _ = handler.identity.set(identity.subscribe());
         let held = watch::Sender::new(gossip_keys);
         let keys = Keys { identity: identity.subscribe(), gossip: held.subscribe() };
         let base = NodeDescription {
             keys: keys.held(),
             nat: settings.nat,
             gateway_range,
-            ..host_networks::with_routes(facts::describe(engine, options))
+            ..host_networks::with_routes(facts::describe(&machine.facts, options), &engine)
         };
         let (description, described) = watch::channel(base);
         let outlets = Outlets {
-            name: engine.hostname.clone(),
+            name: machine.facts.hostname.clone(),
             own: watch::Sender::default(),
             description: description.clone(),
             events: Arc::clone(&machine.events),
         };
-        tasks.spawn(host_networks::report_routes(dataplane.host_routes(), description.clone()));
+        let local = engine.local_subnets.subscribe();
+        let routes = merged(dataplane.host_routes(), local, &mut tasks, host_networks::with_local);
+        tasks.spawn(host_networks::report_routes(routes, description.clone()));
         tasks.spawn(describe(
             keys,
             dataplane.clone(),
             Arc::clone(&sealed),
-            narrow.said,
+            narrow.said.clone(),
             description,
         ));
         tasks.spawn(follow_mtu(dataplane.underlay(), Arc::clone(&sealed)));
@@ -276,14 +292,27 @@ impl Member {
             decided: Mutex::default(),
             redirect: watch::Sender::default(),
         });
-        let _ = handler.uplink.set(Arc::clone(&uplink));
+        let started = Parts {
+            agent: agent.clone(),
+            volumes: machine.volumes.clone(),
+            dataplane: dataplane.clone(),
+            reached: probes.reached.clone(),
+            narrow: narrow.clone(),
+            resolver: Arc::clone(&resolver),
+            upstreams,
+            flows,
+            client: client.clone(),
+            uplink: Arc::clone(&uplink),
+            identity: identity.subscribe(),
+        };
+        handler.advance(|stages| stages.parts = Some(Arc::new(started)));
         let session = Session {
             node: identity.borrow().node,
             identity: identity.subscribe(),
             options: options.clone(),
             client: client.clone(),
             heard,
-            uplink,
+            uplink: Arc::clone(&uplink),
             contact: Arc::clone(&handler.contact),
             resolver: Arc::clone(&resolver),
             kept: persist::KeptRecords::new(&options.state_dir),
@@ -299,6 +328,7 @@ impl Member {
             identity,
             settings: settings_watched,
             client,
+            engine,
             agent,
             attached,
             dataplane,
@@ -310,6 +340,8 @@ impl Member {
             tasks,
             probes,
             sealed,
+            narrow,
+            uplink,
             warnings: outlets.own.subscribe(),
             description: outlets.description.clone(),
             server,
@@ -338,6 +370,11 @@ impl Member {
     /// Returns the current identity. Its role and certificate change over time.
     pub(crate) fn identity(&self) -> Arc<Identity> {
         Arc::clone(&self.identity.borrow())
+    }
+
+    /// Returns the cluster's records.
+    pub(super) fn records(&self) -> Arc<RecordSet> {
+        Arc::clone(&self.handler.records.borrow())
     }
 
     /// Whether the managers have removed this node.
@@ -384,133 +421,6 @@ impl Member {
         alive.insert(self.identity().number);
         alive
     }
-
-    /// Leaves the cluster: stops the tasks, removes all kernel state, and deletes the membership.
-    /// It continues after a failure and returns the first one, since the node is out either way.
-    pub(crate) async fn leave(self: Arc<Self>) -> Result<()> {
-        *self.leaving.lock().await = true;
-        let mut first = None;
-        let mut note = |what: &str, result: Result<()>| {
-            if let Err(error) = result {
-                tracing::warn!(step = what, error = %whole(&error), "leaving went wrong");
-                first.get_or_insert(error.context(what.to_owned()));
-            }
-        };
-        self.attached.leave().await;
-        // The tasks need their network until they have stopped, however long they may take.
-        let view = self.agent.snapshot();
-        let tasks = view.tasks.values().chain(view.left.values());
-        let running = tasks.filter(|task| !task.status.state.is_final());
-        let stop = running.map(|task| task.assignment.longest_stop()).max().unwrap_or_default();
-        if self.announce_leave().await {
-            // The managers unassign the tasks, and each task's end must be reported while the
-            // session lasts. Otherwise the tasks' addresses stay leased until the node is removed.
-            self.agent.released(stop.saturating_add(RELEASE_TIMEOUT)).await;
-            note("giving the vote back", self.give_vote_back().await);
-        }
-        self.tasks.end();
-        note("ending tasks", self.agent.stop_all(stop.saturating_add(LEAVE_TIMEOUT)).await);
-        let gossip = self.gossip.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(gossip) = gossip {
-            gossip.leave().await;
-        }
-        note("taking down the data plane", self.dataplane.teardown().await);
-        note("ending the encryption backend", self.sealed.shutdown().await);
-        let parts = self.parts().take();
-        if let Some(parts) = parts {
-            parts.manager.raft.shutdown().await;
-        }
-        self.resolver.shutdown().await;
-        note("forgetting the cluster", forget(&self.options));
-        first.map_or(Ok(()), Err)
-    }
-
-    /// Gives up this manager's vote. Otherwise the last of two managers would have no quorum.
-    async fn give_vote_back(&self) -> Result<()> {
-        let Some(manager) = self.manager() else { return Ok(()) };
-        let removed = manager.raft.remove_voter(manager.raft.number());
-        tokio::time::timeout(VOTE_TIMEOUT, removed)
-            .await
-            .context("no majority agreed in time: `node rm --force` this node on a manager")??;
-        Ok(())
-    }
-
-    /// Announces the leave, so that the others need not wait for a timeout. This is best effort,
-    /// and returns whether a manager received the announcement.
-    async fn announce_leave(&self) -> bool {
-        let managers = self.settings.borrow().managers.clone();
-        let own = self.identity().node;
-        for manager in managers.into_iter().filter(|m| m.node != own) {
-            let told: Result<(), _> = self
-                .client
-                .call(
-                    manager.address,
-                    Expect::Node(manager.node),
-                    Route::Leave,
-                    &(),
-                    Duration::from_secs(3),
-                )
-                .await;
-            match told {
-                Ok(()) => return true,
-                Err(error) => {
-                    tracing::debug!(node = %manager.node, %error, "could not tell a manager");
-                }
-            }
-        }
-        false
-    }
-}
-
-/// Cleans up a membership that cannot be resumed: its tasks, resolver and kernel state outlived the
-/// daemon. Its files go last, since they are how running processes are found.
-pub(super) async fn sweep(machine: &Machine) -> Result<()> {
-    let options = &machine.options;
-    let executor = executor(machine, Arc::new(NoImages))?;
-    for (task, _) in executor.list().await? {
-        executor.remove(task).await?;
-    }
-    let dns = options.state_dir.join("dns");
-    if dns.exists() {
-        let exe = std::env::current_exe().context("finding meshd's own executable")?;
-        Resolver::start(&exe, &dns)?.shutdown().await;
-    }
-    // Either may be damaged. Our kernel objects are found by their pins and names anyway.
-    let identity = Identity::load(&options.state_dir).ok().flatten();
-    let settings = persist::settings(&options.state_dir).ok();
-    let facts = dataplane::Facts {
-        node: identity.map_or(NodeNumber::MIN, |identity| identity.number),
-        vtep: settings.as_ref().map_or(IpAddr::from([0, 0, 0, 0]), Settings::local_vtep),
-        vxlan_port: settings.as_ref().map_or(0, |settings| settings.data_path_port),
-        gateway_range: settings.as_ref().map(|it| it.gateway_range).unwrap_or_default(),
-        publishes_at_routes: true,
-        publishes_everywhere: settings.is_none_or(|settings| settings.publishes_everywhere),
-    };
-    super::hooks::Hooks::of(options).detach_all(dataplane::sweep(options, facts)).await?;
-    sealed::sweep(options).await?;
-    forget(options)
-}
-
-/// Removes a manager's raft directory, but not its identity.
-pub(super) fn remove_store(options: &Options) -> Result<()> {
-    let dir = options.raft_dir();
-    remove_tree(&dir).with_context(|| format!("removing {}", dir.display()))
-}
-
-/// Removes a member's persisted state.
-pub(crate) fn forget(options: &Options) -> Result<()> {
-    Identity::remove(&options.state_dir)?;
-    persist::remove(&options.state_dir)?;
-    remove_store(options)?;
-    let hooked = options.state_dir.join(super::hooks::KEPT);
-    let attached = options.state_dir.join(attachments::kept::DIR);
-    for path in
-        [options.state_dir.join("dns"), attached, hooked, options.tasks_dir(), options.logs_dir()]
-    {
-        remove_tree(&path).with_context(|| format!("removing {}", path.display()))?;
-    }
-    let _ = std::fs::remove_file(options.state_dir.join("agent.json"));
-    Ok(())
 }
 
 pub(super) struct Forward {
@@ -543,42 +453,6 @@ impl AsyncForward for Forward {
             Err(error) => tracing::debug!(%error, "could not pass on who is alive"),
         }
     }
-}
-
-/// Creates the executor that runs this node's tasks.
-fn executor(machine: &Machine, images: Arc<dyn Images>) -> Result<Runtimes> {
-    let options = &machine.options;
-    let config = ExecutorConfig {
-        volumes: Some(machine.volumes.clone()),
-        log_driver: options.logging(),
-        ulimits: options.default_ulimits.clone(),
-        node_name: machine.engine.hostname.clone(),
-        docker_paths: Some(DockerPaths {
-            socket: options.socket.clone(),
-            logs: options.logs_dir(),
-            volumes: options.volumes_dir(),
-        }),
-        ..ExecutorConfig::new(options.tasks_dir(), options.cgroup())
-    };
-    Ok(Runtimes::new(config, images)?)
-}
-
-async fn start_agent(
-    machine: &Machine,
-    plumbing: Arc<Plumbing>,
-    payloads: FromManagers,
-) -> Result<AgentHandle> {
-    let Machine { options, engine, images, .. } = machine;
-    let executor = executor(machine, images.clone())?;
-    let config = AgentConfig {
-        state_dir: options.state_dir.clone(),
-        node_name: engine.hostname.clone(),
-        path_dir: options.path_prefix(),
-        resolv_conf: AgentConfig::RESOLV_CONF.to_owned(),
-        step_timeout: AgentConfig::STEP_TIMEOUT,
-        payloads: Arc::new(payloads),
-    };
-    Agent::start(config, Arc::new(executor), plumbing).await
 }
 
 /// Runs gossip's anti-entropy exchange over mutual TLS.
@@ -720,29 +594,6 @@ async fn follow_mtu(mut underlay: watch::Receiver<Mtu>, sealed: Arc<Sealed>) {
     }
 }
 
-/// Pushes a snapshot to the resolver after every change of the records or of the service names.
-async fn names(mut records: watch::Receiver<Arc<RecordSet>>, plumbing: Arc<Plumbing>) {
-    let mut services = plumbing.services();
-    loop {
-        super::records::batch_changes(&records).await;
-        records.borrow_and_update();
-        services.borrow_and_update();
-        plumbing.push_names();
-        let elsewhere = async {
-            let changed = services.changed().await;
-            tokio::time::sleep(NAMES_GATHER).await;
-            changed
-        };
-        let changed = tokio::select! {
-            changed = records.changed() => changed,
-            changed = elsewhere => changed,
-        };
-        if changed.is_err() {
-            return;
-        }
-    }
-}
-
 /// The cluster's keys that this node holds.
 struct Keys {
     identity: watch::Receiver<Arc<Identity>>,
@@ -813,9 +664,4 @@ async fn describe(
             return;
         }
     }
-}
-
-/// The node's DNS servers (resolv.conf(5)), for names outside the cluster.
-pub(super) fn upstreams() -> Vec<SocketAddr> {
-    host_networks::nameservers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
 }

@@ -1,5 +1,6 @@
 //! The node: in no cluster, or a member of one.
 //!
+//! - [`engine`] runs tasks and containers for two sources: the cluster and [`standalone`].
 //! - [`bootstrap`] creates or joins a cluster, and [`admit`] answers a join. [`member`] starts and
 //!   stops a member's parts. [`resume`] handles a restart, [`address`] a changed address.
 //! - [`reached`] resolves the addresses that the operator gives, [`call_back`] verifies them at a
@@ -19,7 +20,8 @@
 //! - [`simulated`] runs the path from a delta to the maps without a cluster, for benchmarks.
 //! - [`traffic`] remembers who talked to whom.
 //! - [`warnings`] detects problems on this node.
-//! - [`manager`] runs the leader's loops; [`handler`] answers other nodes; [`api`] the API.
+//! - [`manager`] runs the leader's loops; [`handler`] answers other nodes; [`api`] the API, for
+//!   which [`peer`] asks other nodes.
 
 mod address;
 mod admit;
@@ -29,10 +31,13 @@ mod autolock;
 mod bootstrap;
 mod call_back;
 mod clock;
+mod container_files;
 mod containers;
 mod dataplane;
 mod distance;
 mod doctor;
+mod engine;
+mod error;
 mod exec;
 mod facts;
 mod handler;
@@ -49,6 +54,7 @@ mod moves;
 mod narrow;
 mod neighbours;
 mod payloads;
+mod peer;
 mod persist;
 mod plumbing;
 mod probe;
@@ -68,6 +74,7 @@ mod session;
 mod shutdown;
 mod signer;
 pub mod simulated;
+mod standalone;
 mod trace;
 mod traffic;
 mod warnings;
@@ -80,9 +87,11 @@ use std::{
 
 use anyhow::{Context, Result};
 use mesh_server::{events::LocalEvents, node_api::EngineFacts};
+use mesh_types::whole;
 use mesh_volume::Volumes;
+use tokio::sync::OnceCell;
 
-use self::{images::NodeImages, member::Member};
+use self::{engine::Engine, images::NodeImages, member::Member, standalone::Standalone};
 use crate::{
     identity::{Identity, Lock},
     options::Options,
@@ -91,12 +100,35 @@ use crate::{
 /// This machine, whether it is in a cluster or not.
 struct Machine {
     options: Options,
-    engine: EngineFacts,
+    facts: EngineFacts,
     images: Arc<NodeImages>,
     events: Arc<LocalEvents>,
     volumes: Volumes,
     /// The identity's lock state, until the membership is resumed.
     lock: Mutex<Lock>,
+    /// Empty only on a machine that cannot run tasks. The daemon stays up to say why.
+    engine: OnceCell<Arc<Engine>>,
+    /// Empty without an engine, and while the local store cannot be read.
+    standalone: OnceCell<Arc<Standalone>>,
+}
+
+impl Machine {
+    /// Returns the engine, after starting it and the local store if that has not succeeded yet.
+    async fn start_engine(&self) -> Result<Arc<Engine>> {
+        let is_new = !self.engine.initialized();
+        let engine = self.engine.get_or_try_init(|| Engine::start(self)).await?;
+        let Self { options, events, .. } = self;
+        let open = || Standalone::open(options, Arc::clone(engine), Arc::clone(events));
+        // The cluster's tasks do not depend on the local store.
+        if let Err(error) = self.standalone.get_or_try_init(open).await {
+            tracing::error!(error = whole(&error), "this node cannot run standalone containers");
+        }
+        // This comes last, because the first round would remove whatever has no records.
+        if is_new && matches!(Identity::load(&options.state_dir), Ok(None)) {
+            engine.run_alone().await;
+        }
+        Ok(Arc::clone(engine))
+    }
 }
 
 /// This node.
@@ -135,7 +167,7 @@ impl Node {
         private_dir(&options.state_dir)
             .with_context(|| format!("making {}", options.state_dir.display()))?;
         clock::set_ahead(Duration::from_secs(options.fault_clock_ahead.into()));
-        let engine = facts::read(&options, version);
+        let facts = facts::read(&options, version);
         let images = Arc::new(NodeImages::open(&options).await?);
         let identity = Identity::load(&options.state_dir)?;
         let directory = options.volumes_dir();
@@ -143,7 +175,19 @@ impl Node {
         let volumes = tokio::task::spawn_blocking(open).await?.context("opening the volumes")?;
         let events = Arc::<LocalEvents>::default();
         events.hear_of(&images.store);
-        let machine = Machine { options, engine, images, events, volumes, lock: Mutex::default() };
+        let machine = Machine {
+            options,
+            facts,
+            images,
+            events,
+            volumes,
+            lock: Mutex::default(),
+            engine: OnceCell::new(),
+            standalone: OnceCell::new(),
+        };
+        if let Err(error) = machine.start_engine().await {
+            tracing::error!(error = whole(&error), "this node cannot run tasks");
+        }
         let state = match identity {
             None => State::Inactive,
             Some(_) => resume::attempt(&machine, Duration::ZERO).await,

@@ -281,6 +281,7 @@ mod tests {
                 ingress: false,
                 encrypted: false,
                 rotated: None,
+                local: None,
             };
             let step = Delta {
                 to: Revision::new(number as u64).unwrap(),

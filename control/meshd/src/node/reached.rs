@@ -8,14 +8,19 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_control::warnings::private_only::{is_private, remedy};
-use mesh_server::{
-    ApiError,
-    node_api::{Addresses, NodeAddress},
-};
+use mesh_dataplane::object::endpoint_of;
+use mesh_server::node_api::{Addresses, NodeAddress};
 use mesh_types::nat::Nat;
-use nix::sys::socket::SockaddrStorage;
+use nix::{
+    ifaddrs::{InterfaceAddress, getifaddrs},
+    sys::socket::SockaddrStorage,
+};
 
-use super::{address::is_local, bootstrap::internal, member::MANAGER_PORT};
+use super::{
+    address::is_local,
+    error::{MembershipError, failed},
+    member::MANAGER_PORT,
+};
 use crate::{options::Options, rpc::messages::ManagerAddress};
 
 /// Ends every message about a cluster on a loopback address.
@@ -31,14 +36,14 @@ pub(super) struct Reached {
 }
 
 impl Reached {
-    pub(super) fn new(options: &Options, given: &Addresses) -> Result<Self, ApiError> {
+    pub(super) fn new(options: &Options, given: &Addresses) -> Result<Self, MembershipError> {
         let own = host_addresses()?;
         let found = |address: &Option<NodeAddress>| {
             address.as_ref().map(|address| resolve_among(&own, address)).transpose()
         };
         let listen = found(&given.listen)?;
         if let Some(listen) = listen.filter(|ip| !is_own(&own, *ip)) {
-            return Err(ApiError::bad_request(format!(
+            return Err(MembershipError::Invalid(format!(
                 "must specify a listening address: {listen} is not an address of this host. Behind \
                  1:1 NAT, give the private one here, and the public one as --advertise-addr"
             )));
@@ -48,7 +53,7 @@ impl Reached {
         let advertise = found(&given.advertise)?.or(local).or(options.advertise_addr).or(listen);
         let vtep = found(&given.data_path)?.or(options.data_path_addr);
         if let Some(vtep) = vtep.filter(|ip| Some(*ip) != advertise && !is_own(&own, *ip)) {
-            return Err(ApiError::bad_request(format!(
+            return Err(MembershipError::Invalid(format!(
                 "the data path address {vtep} is not an address of this host. Behind 1:1 NAT, give \
                  the public address as --advertise-addr too, or leave --data-path-addr out"
             )));
@@ -57,7 +62,7 @@ impl Reached {
             vtep.map_or(Ok(()), |vtep| compatible("data path", vtep, advertise))?;
             listen.map_or(Ok(()), |listen| compatible("listen", listen, advertise))?;
             if let Some(listen) = listen.filter(|it| advertise.is_loopback() && *it != advertise) {
-                return Err(ApiError::bad_request(format!(
+                return Err(MembershipError::Invalid(format!(
                     "a node that listens on {listen} cannot reach itself at the advertised \
                      {advertise}: leave --listen-addr out, or give both the same address"
                 )));
@@ -107,7 +112,7 @@ pub(super) fn source_towards(ip: IpAddr) -> std::io::Result<IpAddr> {
 pub(super) fn assumed_nat(
     (public, vtep): (IpAddr, IpAddr),
     private: Option<IpAddr>,
-) -> Result<Option<Nat>, ApiError> {
+) -> Result<Option<Nat>, MembershipError> {
     if is_own(&host_addresses()?, public) {
         return Ok(None);
     }
@@ -121,8 +126,8 @@ pub(super) fn assumed_nat(
 }
 
 /// Guesses the private address to which a public one is mapped: the source of the route to it.
-fn private_for(public: IpAddr) -> Result<IpAddr, ApiError> {
-    let all = nix::ifaddrs::getifaddrs().map_err(internal)?;
+fn private_for(public: IpAddr) -> Result<IpAddr, MembershipError> {
+    let all = interface_addresses().map_err(failed)?;
     let mut subnets = all.filter_map(|entry| {
         let subnet = IpNetwork::with_netmask(ip_of(entry.address?)?, ip_of(entry.netmask?)?);
         Some((entry.interface_name, subnet.ok()?))
@@ -135,7 +140,7 @@ fn private_for(public: IpAddr) -> Result<IpAddr, ApiError> {
             Err(_) => "there is no route to it".to_owned(),
         },
     };
-    Err(ApiError::bad_request(format!(
+    Err(MembershipError::Invalid(format!(
         "must specify a listening address: {public} is not an address of this host, and {why}. \
          Correct --advertise-addr, or behind 1:1 NAT give the private address as --listen-addr"
     )))
@@ -159,17 +164,23 @@ pub(super) fn private_only(
     })
 }
 
+/// Lists the host's addresses, except the gateways of local networks. Those are on the containers'
+/// links, and no other machine reaches them.
+pub(super) fn interface_addresses() -> nix::Result<impl Iterator<Item = InterfaceAddress>> {
+    Ok(getifaddrs()?.filter(|entry| endpoint_of(&entry.interface_name).is_none()))
+}
+
 pub(super) fn ip_of(address: SockaddrStorage) -> Option<IpAddr> {
     let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
     v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
 }
 
 /// Refuses a loopback address for a node that has, or may have, peers.
-pub(super) fn reachable(address: IpAddr) -> Result<(), ApiError> {
+pub(super) fn reachable(address: IpAddr) -> Result<(), MembershipError> {
     if !address.is_loopback() {
         return Ok(());
     }
-    Err(ApiError::bad_request(format!(
+    Err(MembershipError::Invalid(format!(
         "other nodes cannot reach this one at the loopback address {address}, which serves only \
          for a new cluster of one node: give another --advertise-addr. {ONE_MACHINE}"
     )))
@@ -177,9 +188,13 @@ pub(super) fn reachable(address: IpAddr) -> Result<(), ApiError> {
 
 /// Checks that an address has the family of the advertised one, and is loopback only if the
 /// advertised one is. The advertised address alone then shows whether other nodes can join.
-pub(super) fn compatible(what: &str, address: IpAddr, advertised: IpAddr) -> Result<(), ApiError> {
+pub(super) fn compatible(
+    what: &str,
+    address: IpAddr,
+    advertised: IpAddr,
+) -> Result<(), MembershipError> {
     if address.is_loopback() && !advertised.is_loopback() {
-        return Err(ApiError::bad_request(format!(
+        return Err(MembershipError::Invalid(format!(
             "the {what} address {address} is a loopback address, and the advertised {advertised} \
              is not: give another {what} address, or --advertise-addr {address} for a cluster of \
              one node. {ONE_MACHINE}"
@@ -188,15 +203,15 @@ pub(super) fn compatible(what: &str, address: IpAddr, advertised: IpAddr) -> Res
     if advertised.is_ipv4() == address.is_ipv4() {
         return Ok(());
     }
-    Err(ApiError::bad_request(format!(
+    Err(MembershipError::Invalid(format!(
         "the {what} address {address} and the advertised {advertised} are IPv4 and IPv6: give \
          --advertise-addr, --data-path-addr and --listen-addr of one family"
     )))
 }
 
 /// Lists this host's addresses with their links, except loopback and link-local addresses.
-pub(super) fn host_addresses() -> Result<BTreeSet<(String, IpAddr)>, ApiError> {
-    let all = nix::ifaddrs::getifaddrs().map_err(internal)?;
+pub(super) fn host_addresses() -> Result<BTreeSet<(String, IpAddr)>, MembershipError> {
+    let all = interface_addresses().map_err(failed)?;
     let all = all.filter_map(|entry| Some((entry.interface_name, ip_of(entry.address?)?)));
     Ok(all.filter(|(_, ip)| !ip.is_loopback() && is_unicast(*ip)).collect())
 }
@@ -204,10 +219,10 @@ pub(super) fn host_addresses() -> Result<BTreeSet<(String, IpAddr)>, ApiError> {
 fn resolve_among(
     addresses: &BTreeSet<(String, IpAddr)>,
     address: &NodeAddress,
-) -> Result<IpAddr, ApiError> {
+) -> Result<IpAddr, MembershipError> {
     match address {
         NodeAddress::Ip(ip) if is_unicast(*ip) && !is_broadcast(*ip) => Ok(*ip),
-        NodeAddress::Ip(ip) => Err(ApiError::bad_request(format!(
+        NodeAddress::Ip(ip) => Err(MembershipError::Invalid(format!(
             "must specify a listening address: {ip} is no address of one machine that other nodes \
              could reach"
         ))),
@@ -216,7 +231,7 @@ fn resolve_among(
             // IPv4 sorts before IPv6, so it is preferred where a link has both.
             let loopback = (link == "lo").then_some(IpAddr::V4(Ipv4Addr::LOCALHOST));
             on_link.next().or(loopback).ok_or_else(|| {
-                ApiError::bad_request(format!("interface {link} has no usable address"))
+                MembershipError::Invalid(format!("interface {link} has no usable address"))
             })
         }
     }
@@ -226,7 +241,7 @@ fn resolve_among(
 ///
 /// Of several public addresses this takes the one on the default route. If any of several is
 /// private, the operator may want the cluster on that network and must choose.
-pub(super) fn default_address() -> Result<IpAddr, ApiError> {
+pub(super) fn default_address() -> Result<IpAddr, MembershipError> {
     // No host has a route of its own to this retired anycast address (RFC 7526).
     let outside = Ipv4Addr::new(192, 88, 99, 1);
     choose(&host_addresses()?, source_towards(outside.into()).ok())
@@ -241,7 +256,7 @@ fn is_public(ip: IpAddr) -> bool {
 fn choose(
     addresses: &BTreeSet<(String, IpAddr)>,
     default_source: Option<IpAddr>,
-) -> Result<IpAddr, ApiError> {
+) -> Result<IpAddr, MembershipError> {
     let of = |v4: bool| addresses.iter().filter(move |(_, ip)| ip.is_ipv4() == v4);
     let v4 = of(true).count() > 0;
     let routed = of(v4).find(|(_, ip)| Some(*ip) == default_source);
@@ -250,13 +265,13 @@ fn choose(
     }
     match of(v4).collect::<Vec<_>>().as_slice() {
         [(_, ip)] => Ok(*ip),
-        [] => Err(ApiError::bad_request(
-            "could not find the system's IP address - specify one with --advertise-addr",
+        [] => Err(MembershipError::Invalid(
+            "could not find the system's IP address - specify one with --advertise-addr".into(),
         )),
         several => {
             let list: Vec<String> =
                 several.iter().map(|(link, ip)| format!("{ip} on {link}")).collect();
-            Err(ApiError::bad_request(format!(
+            Err(MembershipError::Invalid(format!(
                 "could not choose an IP address to advertise since this system has multiple \
                  addresses ({}) - specify one with --advertise-addr",
                 list.join(", ")

@@ -3,6 +3,7 @@
 //! The few records that localizing rewrites are also kept as the managers sent them, so NAT costs
 //! no further copy of the set, and a cluster without NAT costs nothing.
 
+mod all;
 mod versions;
 
 use std::{
@@ -22,8 +23,11 @@ use mesh_types::{
 };
 use tokio::sync::watch;
 
-pub(crate) use self::versions::History;
 pub(super) use self::versions::Versions;
+pub(crate) use self::{
+    all::{AllRecords, Generation, LocalRecords, Version},
+    versions::History,
+};
 use super::persist::Settings;
 use crate::{
     gossip::{GOSSIP_PORT, update},

@@ -13,25 +13,20 @@ use std::{
 };
 
 use anyhow::Context;
-use http::StatusCode;
 use mesh_control::{
     command::{Command, Proposal},
     level::Level,
     model::{Availability, Cluster, NodeSpec, Role},
     store::{Marks, Store, Survivor},
 };
-use mesh_server::{
-    ApiError,
-    node_api::{Addresses, InitRequest, RestoreRequest},
-};
+use mesh_server::node_api::{Addresses, InitRequest, RestoreRequest};
 use mesh_types::{NodeId, NodeNumber, Vni};
 use tokio::{task::block_in_place, time::timeout};
 use zeroize::Zeroizing;
 
 use super::{
-    Machine, Node, State,
-    bootstrap::{self, internal},
-    clock,
+    Machine, Node, State, bootstrap, clock,
+    error::{MembershipError, failed},
     member::{self, MANAGER_PORT, Member},
     persist::{self, Settings},
     reached::{self, Reached},
@@ -88,7 +83,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Uses the addresses that the operator gave, or else the former ones if this machine has them.
-    fn placed(self, options: &Options, given: &Addresses) -> Result<Self, ApiError> {
+    fn placed(self, options: &Options, given: &Addresses) -> Result<Self, MembershipError> {
         let Reached { listen, advertise, vtep } = Reached::new(options, given)?;
         let (own, old) = (reached::host_addresses()?, self.survivor);
         let here = |ip: IpAddr| reached::is_own(&own, ip).then_some(ip);
@@ -131,13 +126,13 @@ impl<'a> Plan<'a> {
     }
 
     /// Builds the new store, identity and settings. Nothing is written yet.
-    async fn prepare(self, mut store: Store, seen: Marks) -> Result<Prepared, ApiError> {
+    async fn prepare(self, mut store: Store, seen: Marks) -> Result<Prepared, MembershipError> {
         let (Survivor { id, address, vtep, nat }, now_ms) = (self.survivor, clock::wall_ms());
         let seen = scattered(&store, seen);
         store.recover(self.survivor, seen, now_ms)?;
         let (Some(cluster), Some(node)) = (store.cluster.clone(), store.nodes.get(&id).cloned())
         else {
-            return Err(ApiError::internal("the recovered store lacks its manager"));
+            return Err(MembershipError::Failed("the recovered store lacks its manager".into()));
         };
         let mut apply = |command| store.apply(store.revision, &Proposal { now_ms, command });
         if let Some(availability) = self.availability {
@@ -146,12 +141,13 @@ impl<'a> Plan<'a> {
         }
         // A new key would encrypt the last copy of the state before anybody has seen that key.
         if self.autolock && cluster.unlock_key.is_none() {
-            return Err(ApiError::bad_request(
+            return Err(MembershipError::Invalid(
                 "--force-new-cluster does not turn autolock on: use `swarm update --autolock` \
-                 afterwards",
+                 afterwards"
+                    .into(),
             ));
         }
-        let (cert_pem, key_pem) = self.certificate(cluster.clone()).await.map_err(internal)?;
+        let (cert_pem, key_pem) = self.certificate(cluster.clone()).await.map_err(failed)?;
         let identity = Identity {
             node: id,
             number: node.number,
@@ -161,7 +157,7 @@ impl<'a> Plan<'a> {
             ca_pem: cluster.roots().concat(),
             cert_pem,
             key_pem,
-            data_key: identity::fresh_data_key().map_err(internal)?,
+            data_key: identity::fresh_data_key().map_err(failed)?,
             lock: cluster.unlock_key.into(),
         };
         let settings = super::address::with_links(Settings {
@@ -192,9 +188,9 @@ impl<'a> Plan<'a> {
 
     /// Validates the plan, and asks the store's nodes for the highest revision and ids they have
     /// seen.
-    async fn survey(self, store: &Store) -> Result<Survey, ApiError> {
+    async fn survey(self, store: &Store) -> Result<Survey, MembershipError> {
         let trial = self.prepare(store.clone(), Marks::default()).await?;
-        let client = RpcClient::new(ClientTls::member(&trial.identity).map_err(internal)?);
+        let client = RpcClient::new(ClientTls::member(&trial.identity).map_err(failed)?);
         client.set_directory(redirect::directory(store, self.survivor.id));
         let nodes = store.nodes.values().filter(|node| !node.status.has_left());
         let nodes = nodes.map(redirect::target).collect();
@@ -227,7 +223,7 @@ impl<'a> Plan<'a> {
             }
         }
         if let Some(node) = denied.filter(|_| !accepted) {
-            return Err(ApiError::conflict(format!(
+            return Err(MembershipError::Conflict(format!(
                 "node {} no longer knows {} as a manager, so the cluster has moved on. Use the \
                  state of one of its last managers, or stop meshd on all other nodes first. \
                  See /usr/share/doc/mesh/docs/managers.md#restore",
@@ -239,7 +235,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Prepares a recovery from a copy of the state. Fails if nodes still follow a working manager.
-    async fn prepare_copy(self, store: Store, own: Marks) -> Result<Prepared, ApiError> {
+    async fn prepare_copy(self, store: Store, own: Marks) -> Result<Prepared, MembershipError> {
         let began = Instant::now();
         loop {
             let last = began.elapsed() > redirect::MANAGED;
@@ -248,7 +244,7 @@ impl<'a> Plan<'a> {
                     return self.prepare(store, seen.merge(own)).await;
                 }
                 Survey { managed: Some((node, manager)), .. } if last => {
-                    return Err(ApiError::conflict(format!(
+                    return Err(MembershipError::Conflict(format!(
                         "the cluster is running, or was restored already: node {} follows the \
                          manager at {manager}. Join this node to it, or stop its managers first. \
                          See /usr/share/doc/mesh/docs/managers.md#lost-quorum",
@@ -288,7 +284,7 @@ struct Prepared {
 
 impl Prepared {
     /// Writes the recovery to disk. After an error the node is unchanged.
-    fn commit(self, options: &Options) -> Result<(Identity, Settings), ApiError> {
+    fn commit(self, options: &Options) -> Result<(Identity, Settings), MembershipError> {
         let (Self { store, identity, settings }, dir) = (self, &options.state_dir);
         let write = || {
             mesh_raft::stage(&member::raft_config(options, &identity, settings.address), store)?;
@@ -299,7 +295,7 @@ impl Prepared {
                 _ => Err(anyhow::Error::from(error)),
             })
         };
-        block_in_place(write).context("the cluster was not recovered").map_err(internal)?;
+        block_in_place(write).context("the cluster was not recovered").map_err(failed)?;
         let (cluster, address) = (identity.cluster, settings.address);
         tracing::warn!(%cluster, %address, "recovered the cluster as its only manager");
         Ok((identity, settings))
@@ -310,24 +306,24 @@ async fn salvage(
     options: &Options,
     identity: &Identity,
     plan: Plan<'_>,
-) -> Result<Store, ApiError> {
+) -> Result<Store, MembershipError> {
     let config = member::raft_config(options, identity, plan.survivor.address);
-    mesh_raft::salvage(&config).await.context("reading this manager's log").map_err(internal)
+    mesh_raft::salvage(&config).await.context("reading this manager's log").map_err(failed)
 }
 
 /// `swarm restore`, on a node that is in no cluster.
 pub(super) async fn restore(
     machine: &Machine,
     request: RestoreRequest,
-) -> Result<Arc<Member>, ApiError> {
+) -> Result<Arc<Member>, MembershipError> {
     let options = &machine.options;
     let backup = block_in_place(|| Backup::decode(request.backup.bytes(), request.unlock_key));
     let Backup { node: id, publishes_everywhere, publishes_at_routes, store } =
         backup.map_err(|bad| match bad {
-            BadBackup::Key => ApiError::new(StatusCode::UNAUTHORIZED, bad.to_string()),
-            _ => ApiError::bad_request(bad.to_string()),
+            BadBackup::Key => MembershipError::WrongBackupKey(bad.to_string()),
+            _ => MembershipError::Invalid(bad.to_string()),
         })?;
-    let damaged = || ApiError::bad_request(BadBackup::Damaged.to_string());
+    let damaged = || MembershipError::Invalid(BadBackup::Damaged.to_string());
     let node = store.nodes.get(&id).ok_or_else(damaged)?;
     let plan = Plan {
         old: None,
@@ -346,9 +342,9 @@ pub(super) async fn restore(
     bootstrap::preflight(options)?;
     let prepared =
         plan.placed(options, &request.addresses)?.prepare_copy(store, Marks::default()).await?;
-    member::forget(options).map_err(internal)?;
+    member::forget(options).map_err(failed)?;
     // Without an identity there are no old settings to preserve.
-    persist::save_settings(&options.state_dir, &prepared.settings).map_err(internal)?;
+    persist::save_settings(&options.state_dir, &prepared.settings).map_err(failed)?;
     let (identity, settings) = prepared.commit(options)?;
     settle(options, &identity);
     let member = bootstrap::begin(machine, identity, settings, None).await?;
@@ -365,29 +361,33 @@ fn settle(options: &Options, identity: &Identity) {
 
 impl Node {
     /// `swarm init --force-new-cluster`, on a node that is in a cluster.
-    pub(super) async fn force_new(&self, request: InitRequest) -> Result<NodeId, ApiError> {
+    pub(super) async fn force_new(&self, request: InitRequest) -> Result<NodeId, MembershipError> {
         let _changing = self.changing.lock().await;
         if self.is_locked() {
-            return Err(ApiError::locked());
+            return Err(MembershipError::Locked);
         }
         match self.state() {
             State::Active(member) => member.force_new(&request).await?,
             State::Error(_) => self.force_new_from_disk(&request).await?,
-            State::Inactive | State::Pending => return Err(ApiError::not_part_of_swarm()),
+            State::Inactive | State::Pending => return Err(MembershipError::NoMember),
         }
-        let member = self.member()?;
+        let member = match self.state() {
+            State::Active(member) => member,
+            State::Error(why) => return Err(MembershipError::NotResumed(why)),
+            State::Inactive | State::Pending => return Err(MembershipError::NoMember),
+        };
         member.await_quorum(QUORUM_TIMEOUT).await;
         Ok(member.identity().node)
     }
 
     /// Recovers a manager that could not start, usually from another machine's state directory.
-    async fn force_new_from_disk(&self, request: &InitRequest) -> Result<(), ApiError> {
+    async fn force_new_from_disk(&self, request: &InitRequest) -> Result<(), MembershipError> {
         let (machine, options) = (&self.machine, &self.machine.options);
-        let old = machine.load_identity().map_err(internal)?;
+        let old = machine.load_identity().map_err(failed)?;
         if old.role != Role::Manager {
-            return Err(ApiError::worker());
+            return Err(MembershipError::NoManager);
         }
-        let settings = persist::settings(&options.state_dir).map_err(internal)?;
+        let settings = persist::settings(&options.state_dir).map_err(failed)?;
         let plan = Plan::kept(&old, &settings, request).placed(options, &request.addresses)?;
         bootstrap::preflight(options)?;
         let store = salvage(options, &old, plan).await?;
@@ -400,16 +400,16 @@ impl Node {
 
 impl Member {
     /// Replaces the store of a running manager. Its tasks and data plane are not affected.
-    async fn force_new(&self, request: &InitRequest) -> Result<(), ApiError> {
+    async fn force_new(&self, request: &InitRequest) -> Result<(), MembershipError> {
         let _role = self.leaving.lock().await;
-        let (Some(manager), Some(uplink)) = (self.manager(), self.handler.uplink.get()) else {
-            return Err(ApiError::worker());
+        let (Some(manager), uplink) = (self.manager(), &self.uplink) else {
+            return Err(MembershipError::NoManager);
         };
         let (options, old) = (&self.options, self.identity());
         let plan = Plan::kept(&old, &self.settings.borrow(), request);
         if plan.placed(options, &request.addresses)?.survivor != plan.survivor {
             let Survivor { address, vtep, .. } = plan.survivor;
-            return Err(ApiError::bad_request(format!(
+            return Err(MembershipError::Invalid(format!(
                 "a running manager keeps its addresses: give --advertise-addr {} and \
                  --data-path-addr {vtep}, and no other port than {}",
                 address.ip(),
@@ -438,7 +438,7 @@ impl Member {
             let _ =
                 timeout(QUORUM_TIMEOUT, settings.wait_for(|now| now.managers == managers)).await;
             settle(options, &identity);
-            self.use_identity(identity).map_err(internal)
+            self.use_identity(identity).map_err(failed)
         };
         let replaced = replace.await;
         // This opens the old store after a failure, and the new one otherwise.
@@ -446,6 +446,6 @@ impl Member {
         replaced?;
         started
             .context("the cluster is recovered, but its store does not start yet")
-            .map_err(internal)
+            .map_err(failed)
     }
 }

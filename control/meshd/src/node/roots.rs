@@ -5,14 +5,11 @@ use std::time::SystemTime;
 
 use anyhow::{Context as _, ensure};
 use mesh_control::model::{CaRotation, Cluster, ExternalCa, Role};
-use mesh_server::{
-    ApiError,
-    node_api::{NextRoot, OwnRoot},
-};
+use mesh_server::node_api::{NextRoot, OwnRoot};
 use mesh_types::{ClusterId, NodeId, whole};
 
 use super::{
-    bootstrap::internal,
+    error::{MembershipError, failed},
     signer::{Signer, signing_root},
 };
 use crate::{
@@ -35,8 +32,8 @@ pub(super) fn first(
     cluster: ClusterId,
     own: Option<&OwnRoot>,
     now: SystemTime,
-) -> Result<Root, ApiError> {
-    let Some(own) = own else { return Root::generate(cluster, now).map_err(internal) };
+) -> Result<Root, MembershipError> {
+    let Some(own) = own else { return Root::generate(cluster, now).map_err(failed) };
     let checked = Root::import(&own.cert, own.key.bytes(), now).and_then(|root| {
         if root.key_pem.is_empty() {
             // A root without a key cannot sign, so its external CAs are tested instead.
@@ -45,7 +42,7 @@ pub(super) fn first(
         let tried = tls::accepts(&root.cert_pem, &sample(&root, cluster, now)?, cluster);
         tried.context("nodes would not accept what --ca-cert signs").map(|()| root)
     });
-    checked.map_err(|error| ApiError::bad_request(whole(&error)))
+    checked.map_err(|error| MembershipError::Invalid(whole(&error)))
 }
 
 /// See [`mesh_server::NodeApi::next_root`].
@@ -54,14 +51,14 @@ pub(super) async fn next(
     root: NextRoot,
     external: &mut Vec<ExternalCa>,
     caller: &Identity,
-) -> Result<Option<CaRotation>, ApiError> {
+) -> Result<Option<CaRotation>, MembershipError> {
     let new = match root {
         NextRoot::Same => signing_root(cluster),
         NextRoot::New => first(cluster.id, None, SystemTime::now())?,
         NextRoot::Own(own) => first(cluster.id, Some(&own), SystemTime::now())?,
     };
     let change = change(cluster, new, external, Some(caller)).await;
-    change.map_err(|error| ApiError::bad_request(whole(&error)))
+    change.map_err(|error| MembershipError::Invalid(whole(&error)))
 }
 
 async fn change(
@@ -143,7 +140,8 @@ mod tests {
             (&good.cert_pem, &old.key_pem, "not the key of"),
         ] {
             let error = import(cert, key).unwrap_err();
-            assert!(error.status == 400 && error.message.contains(words), "{words}: {error}");
+            let is_refused = matches!(&error, MembershipError::Invalid(why) if why.contains(words));
+            assert!(is_refused, "{words}: {error}");
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::UNIX_EPOCH};
 
+use mesh_agent::AgentHandle;
 use mesh_control::{
     model::NodeState,
     store::Store,
@@ -101,15 +102,18 @@ impl Node {
         // A concurrent scrape would clear the values that this one has collected.
         let _scraping = self.scraping.lock().await;
         COLLECTED.iter().for_each(|metric| metric.clear());
-        list::BUILD.set(&[self.machine.engine.version.as_str()], 1);
+        list::BUILD.set(&[self.machine.facts.version.as_str()], 1);
         mesh_metrics::look_at_process();
         let (member, manager) = match self.state() {
             State::Active(member) => (Some(member.clone()), member.manager()),
             State::Inactive | State::Pending | State::Error(_) => (None, None),
         };
         let id = member.as_ref().map(|member| member.identity().node.to_string());
-        engine(&self.machine.engine, id.as_deref().unwrap_or_default());
+        engine(&self.machine.facts, id.as_deref().unwrap_or_default());
         list::SWARM_NODE_MANAGER.set(&[], u64::from(manager.is_some()));
+        if let Some(engine) = self.machine.engine.get() {
+            collect_tasks(engine.agent());
+        }
         if let Some(member) = member {
             collect_member(&member).await;
         }
@@ -152,14 +156,30 @@ async fn collect_member(member: &Member) {
     if let Ok(answer) = member.handler.sealed_paths(PathsRequest::default()).await {
         answer.paths.iter().for_each(collect_path);
     }
-    let view = member.agent.snapshot();
-    let states = tally(view.tasks.values().map(|task| task.status.state));
+}
+
+fn collect_tasks(agent: &AgentHandle) {
+    let view = agent.snapshot();
+    let (containers, tasks): (Vec<_>, Vec<_>) =
+        view.tasks.values().partition(|task| task.assignment.standalone.is_some());
+    let states = tally(tasks.iter().map(|task| task.status.state));
     for (state, count) in &states {
         list::TASKS.set(&[state.name()], *count);
     }
-    let ended = states.iter().filter(|(state, _)| state.is_final()).map(|(_, count)| count).sum();
-    let running = states.get(&TaskState::Running).copied().unwrap_or_default();
-    for (state, count) in [("running", running), ("paused", 0), ("stopped", ended)] {
+    let mut stopped: u64 =
+        states.iter().filter(|(state, _)| state.is_final()).map(|(_, count)| count).sum();
+    let mut running = states.get(&TaskState::Running).copied().unwrap_or_default();
+    let mut paused = 0;
+    for container in containers {
+        match container.status.state {
+            TaskState::Running if agent.executor().is_paused(container.assignment.id) => {
+                paused += 1
+            }
+            TaskState::Running => running += 1,
+            _ => stopped += 1,
+        }
+    }
+    for (state, count) in [("running", running), ("paused", paused), ("stopped", stopped)] {
         list::ENGINE_CONTAINERS.set(&[state], count);
     }
 }
@@ -209,7 +229,7 @@ impl Member {
     fn collect_metrics(&self) {
         list::DNS_UP.set(&[], u64::from(self.resolver.status().borrow().is_some()));
         let own = self.warnings.borrow().clone();
-        let narrow = self.handler.narrow.get().map_or(0, |it| it.said.borrow().len());
+        let narrow = self.narrow.said.borrow().len();
         let advice = self.dataplane.advice().borrow().len() + narrow;
         let kinds = own.iter().map(|warning| warning.kind.as_str());
         count_warnings(
@@ -228,10 +248,7 @@ impl Member {
         list::LB_FLOWS.set(&[], flows);
         list::LB_FLOWS_MAX.set(&[], flows_max);
         list::OVERLAY_REVISION.set(&["kernel"], self.dataplane.applied().borrow().get());
-        let Some(records) = self.handler.records.get().map(|records| records.borrow().clone())
-        else {
-            return;
-        };
+        let records = self.records();
         list::OVERLAY_REVISION.set(&["told"], records.revision.get());
         for (kind, count) in [
             ("nodes", records.nodes.len()),

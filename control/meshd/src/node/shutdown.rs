@@ -1,4 +1,4 @@
-//! The daemon's part in a shutdown of the machine, which [`crate::shutdown`] requests.
+//! The daemon's exit, and its part in a shutdown of the machine. See [`crate::shutdown`].
 
 use std::time::Duration;
 
@@ -12,29 +12,48 @@ use super::{Node, State, manager::Manager, member::Member};
 const STORE_QUIET: Duration = Duration::from_millis(500);
 /// The longest wait for a quiet store, and for a new leader.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest delay of the daemon's exit.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Node {
+    /// Prepares the daemon's exit. A node outside a cluster that runs no container leaves nothing
+    /// in the kernel, since no `swarm leave` would ever remove it.
+    pub async fn stop(&self) {
+        let Some(engine) = self.machine.engine.get() else { return };
+        if let Ok(Err(error)) = timeout(STOP_TIMEOUT, engine.network.remove_if_unused()).await {
+            tracing::warn!(error = whole(&error), "a part of the unused data plane is left");
+        }
+    }
+
     /// Has the managers replace this node's tasks, and stops them. The daemon must end afterwards.
     pub async fn shut_down(&self) {
-        let State::Active(member) = self.state() else { return };
+        let Some(engine) = self.machine.engine.get() else { return };
+        let member = match self.state() {
+            State::Active(member) => Some(member),
+            State::Inactive | State::Pending | State::Error(_) => None,
+        };
         tracing::info!("the machine shuts down: stopping this node's tasks");
         // The only node of a cluster keeps its tasks assigned, so that they start after the boot
         // even while the manager is locked.
-        if !is_only_node(&member) {
+        let member = member.filter(|member| !is_only_node(member));
+        if let Some(member) = &member {
             member.description.send_modify(NodeDescription::shut_down);
             member.agent.wait_for_replacements().await;
         }
-        if let Err(error) = member.agent.shut_down().await {
+        if let Some(standalone) = self.machine.standalone.get() {
+            standalone.shut_down();
+        }
+        if let Err(error) = engine.agent().shut_down().await {
             tracing::warn!(error = whole(&error), "not all tasks have stopped");
         }
-        if let Some(manager) = member.manager().filter(|_| !is_only_node(&member)) {
+        if let Some(manager) = member.and_then(|member| member.manager()) {
             step_down(&manager).await;
         }
     }
 }
 
 fn is_only_node(member: &Member) -> bool {
-    member.handler.records.get().is_some_and(|records| records.borrow().nodes.len() == 1)
+    member.records().nodes.len() == 1
 }
 
 /// Waits until the last replacements have started, since the quorum may be lost with this manager.

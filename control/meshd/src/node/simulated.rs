@@ -5,7 +5,6 @@
 //! process are those of a member. There is no session, agent, prober or packet process.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
@@ -28,10 +27,10 @@ use tokio::{
 };
 
 use super::{
-    dataplane::{self, Facts},
+    dataplane::{self, Facts, Inputs},
     persist::KeptRecords,
-    records::{Versions, batch_changes},
-    sealed::{ForEngine, follow_records},
+    records::{AllRecords, LocalRecords, Versions, batch_changes},
+    sealed::follow_records,
 };
 use crate::{dns_process::Resolver, options::Options};
 
@@ -73,17 +72,12 @@ impl SimulatedNode {
             publishes_at_routes: true,
         };
         let records = Versions::new(RecordSet::default());
-        let withdrawn = watch::channel(BTreeSet::new()).1;
-        let sealed = ForEngine {
-            link: watch::channel(None).1,
-            withdrawn: withdrawn.clone(),
-            path_mtu: watch::channel(BTreeMap::new()).1,
-            attached: watch::Sender::default(),
-        };
-        let loaded = dataplane::load(options, facts).await?;
+        let loaded = dataplane::load(options, Some(facts)).await?;
         let feed = (records.subscribe(), records.history());
-        let dataplane = dataplane::start(options, loaded, feed, withdrawn, sealed).await?;
+        let local = watch::channel(LocalRecords::default()).1;
+        let inputs = Inputs::without_peers(AllRecords::new(node, feed, local));
         let resolver = Arc::new(Resolver::start(meshd, &options.state_dir.join("dns"))?);
+        let dataplane = dataplane::start(options, loaded, inputs, resolver.status()).await?;
         let mut consumers = JoinSet::new();
         consumers.spawn(follow_records(records.subscribe(), node, watch::Sender::default()));
         consumers.spawn(push_names(records.subscribe(), Arc::clone(&resolver)));

@@ -1,30 +1,20 @@
 //! A node's part in `meshctl trace`. The node runs one trace at a time, step by step as a manager
 //! directs, and ends the trace itself if the manager falls silent.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, anyhow, bail};
-use mesh_control::level::Level;
 use mesh_linux::{FirewallWatch, Sender, Tap};
-use mesh_server::ApiError;
-use mesh_types::{
-    NodeId,
-    trace::{
-        BEGIN_PATIENCE, Filter, Probe, SIZES, STEP_PATIENCE, TraceRequest, TraceResponse, TraceStep,
-    },
-    whole,
+use mesh_types::trace::{
+    BEGIN_PATIENCE, Filter, Probe, SIZES, STEP_PATIENCE, TraceRequest, TraceResponse, TraceStep,
 };
 use tokio::{
     sync::Mutex,
     time::{Instant, sleep, timeout},
 };
 
-use super::{dataplane::Handle, manager::Manager, member::Member, traffic};
-use crate::{
-    gossip::GOSSIP_PORT,
-    rpc::{CallError, Route},
-    tls::Expect,
-};
+use super::{dataplane::Handle, member::Member, peer::Peer, traffic};
+use crate::rpc::CallError;
 
 /// A trace expires this long after its last step. Between two steps the manager may wait for
 /// another node twice.
@@ -185,36 +175,24 @@ async fn end(dataplane: &Handle) {
     let _ = dataplane.with(|engine| engine.set_traced(None)).await;
 }
 
-/// Asks a node to run a step, on a manager. Errors give the reason without the node's name.
-pub(super) async fn ask(
-    (member, manager): (Arc<Member>, Arc<Manager>),
-    node: NodeId,
-    request: TraceRequest,
-) -> Result<TraceResponse, ApiError> {
+/// Runs a step on the manager that directs the trace.
+pub(super) async fn ask_self(member: &Member, request: TraceRequest) -> Result<TraceResponse> {
     let limit = request.step.patience();
-    if node == member.identity().node {
-        let done = timeout(limit, member.handler.tracer.serve(&member.dataplane, request)).await;
-        let done = done.map_err(|_| ApiError::unavailable(TOO_SLOW))?;
-        return done.map_err(|error| ApiError::unavailable(whole(&error)));
+    let done = timeout(limit, member.handler.tracer.serve(&member.dataplane, request)).await;
+    done.map_err(|_| anyhow!(TOO_SLOW))?
+}
+
+/// Asks another node to run a step. Errors give the reason without the node's name.
+pub(super) async fn ask(peer: &Peer, request: &TraceRequest) -> Result<TraceResponse> {
+    if peer.is_old {
+        bail!(TOO_OLD);
     }
-    let found = manager.raft.read(|store| {
-        let node = store.nodes.get(&node)?;
-        // While any manager is old, the store lists every node as old, and only a call can tell.
-        let is_old = node.description.level <= Level::FIRST && store.level > Level::FIRST;
-        Some((node.address.ip(), is_old))
-    });
-    let (ip, is_old) = found.ok_or_else(|| ApiError::not_found("it has left the cluster"))?;
-    if is_old {
-        return Err(ApiError::unavailable(TOO_OLD));
-    }
-    let address = SocketAddr::new(ip, GOSSIP_PORT);
-    let answer = member.client.call(address, Expect::Node(node), Route::Trace, &request, limit);
-    answer.await.map_err(|error| match error {
-        CallError::Refused(refusal) if refusal.is_unknown_route() => ApiError::unavailable(TOO_OLD),
-        CallError::Refused(refusal) => ApiError::unavailable(refusal.message),
+    peer.ask(request).await.map_err(|error| match error {
+        CallError::Refused(refusal) if refusal.is_unknown_route() => anyhow!(TOO_OLD),
+        CallError::Refused(refusal) => anyhow!(refusal.message),
         // The TLS library's message for this adds nothing useful.
-        CallError::Broken { .. } => ApiError::unavailable("the connection to its meshd broke"),
-        CallError::Timeout { .. } => ApiError::unavailable(TOO_SLOW),
-        other => ApiError::unavailable(format!("it does not answer: {other}")),
+        CallError::Broken { .. } => anyhow!("the connection to its meshd broke"),
+        CallError::Timeout { .. } => anyhow!(TOO_SLOW),
+        other => anyhow!("it does not answer: {other}"),
     })
 }

@@ -12,7 +12,7 @@ use mesh_dataplane::{Answers, PublishedPort};
 use mesh_executor::contract::{write_atomic, write_unsynced};
 use mesh_linux::{Balancer, Engine, HostRoutes, Lease, PublishOn, Report, monotonic_ns};
 use mesh_metrics::list;
-use mesh_types::{NodeNumber, Revision, TaskId, net::Mtu, record::RecordSet};
+use mesh_types::{NodeNumber, Revision, TaskId, net::Mtu, task::InterfaceSpec};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::spawn_blocking,
@@ -20,16 +20,20 @@ use tokio::{
 };
 
 use super::{
-    Attach, Facts, Handle, Request,
+    Attach, Facts, Handle, Inputs, Request,
     advice::Adviser,
     engine_config,
     kept::{KeptPorts, LEASES, PORTS, persist, read_persisted},
-    name_gate::NameGate,
+    name_gate::{NameGate, ResolverStatus},
     nothing_left, open_engine,
 };
 use crate::{
     gossip::update,
-    node::{loads, records::History, sealed::ForEngine},
+    node::{
+        loads,
+        records::{AllRecords, Generation, Version},
+        sealed::ForEngine,
+    },
     options::{self, Options},
     rpc::messages::CounterValue,
 };
@@ -58,13 +62,14 @@ pub(crate) struct Loaded {
     ports: KeptPorts,
     publish_on: PublishOn,
     inherited_all: bool,
+    balancer: Balancer,
 }
 
-/// Opens the engine.
+/// Opens the engine. `facts` is `None` outside a cluster.
 ///
 /// # Errors
 /// The machine lacks something that the engine needs. Nothing has been changed then.
-pub(crate) async fn load(options: &Options, facts: Facts) -> Result<Loaded> {
+pub(crate) async fn load(options: &Options, facts: Option<Facts>) -> Result<Loaded> {
     let mut config = engine_config(options, facts);
     let ports: KeptPorts = read_persisted(&options.state_dir.join(PORTS));
     let inherited_all = ports.inherits_all(options.publish_on.as_ref());
@@ -73,7 +78,12 @@ pub(crate) async fn load(options: &Options, facts: Facts) -> Result<Loaded> {
     }
     let publish_on = config.publish_on.clone();
     let engine = spawn_blocking(|| open_engine(config)).await.context("loading the programs")??;
-    Ok(Loaded { engine, ports, publish_on, inherited_all })
+    // Only services have ports to balance.
+    let balancer = match options.balancer {
+        options::Balancer::Ipvs if facts.is_some() => Balancer::Ipvs,
+        options::Balancer::Ipvs | options::Balancer::Ebpf => Balancer::Ebpf,
+    };
+    Ok(Loaded { engine, ports, publish_on, inherited_all, balancer })
 }
 
 /// Starts driving the engine.
@@ -82,15 +92,15 @@ pub(crate) async fn load(options: &Options, facts: Facts) -> Result<Loaded> {
 /// The engine's thread cannot be started.
 pub(crate) async fn start(
     options: &Options,
-    Loaded { engine, ports, publish_on, inherited_all }: Loaded,
-    (records, history): (watch::Receiver<Arc<RecordSet>>, History),
-    withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
-    sealed: ForEngine,
+    Loaded { engine, ports, publish_on, inherited_all, balancer }: Loaded,
+    Inputs { records, withdrawn, sealed }: Inputs,
+    resolver: ResolverStatus,
 ) -> Result<Handle> {
     let leases_file = options.state_dir.join(LEASES);
     let ports_file = options.state_dir.join(PORTS);
     let (requests, received) = mpsc::channel(64);
     let (applied, applied_watched) = watch::channel(Revision::MIN);
+    let (applied_local, applied_local_watched) = watch::channel(Generation::default());
     let (host_routes, host_routes_watched) = watch::channel(HostRoutes::default());
     let (mtu, mtu_watched) = watch::channel(Mtu::ETHERNET);
     let (flows, flows_watched) = watch::channel((0, 0));
@@ -100,16 +110,10 @@ pub(crate) async fn start(
     let (advice, advice_watched) = watch::channel(Vec::new());
     let (ipvs, ipvs_watched) = watch::channel(None);
     let ipvs_netns = options.ipvs_netns.clone();
-    let balancer = match options.balancer {
-        options::Balancer::Ebpf => Balancer::Ebpf,
-        options::Balancer::Ipvs => Balancer::Ipvs,
-    };
     let expected = watch::Sender::new(());
     let expected_here = expected.clone();
     let (failure, failure_watched) = watch::channel(None);
     let (policy_failures, policy_failures_watched) = watch::channel(Vec::new());
-    let name_gate = NameGate::default();
-    let resolver = Arc::clone(&name_gate.resolver);
     let (opened, open) = oneshot::channel::<Result<()>>();
     std::thread::Builder::new()
         .name("dataplane".into())
@@ -132,11 +136,12 @@ pub(crate) async fn start(
                 ports_file,
                 held_ports,
                 records,
-                history,
-                name_gate,
+                given: Version::default(),
+                name_gate: NameGate::new(resolver),
                 withdrawn,
                 sealed,
                 applied,
+                applied_local,
                 host_routes,
                 mtu,
                 flows,
@@ -170,12 +175,12 @@ pub(crate) async fn start(
         requests,
         expected,
         applied: applied_watched,
+        applied_local: applied_local_watched,
         host_routes: host_routes_watched,
         underlay_mtu: mtu_watched,
         flows: flows_watched,
         clear_path_mtu: limit,
         traffic: traffic_watched,
-        resolver,
         held_ports: held_watched,
         advice: advice_watched,
         ipvs: ipvs_watched,
@@ -204,13 +209,15 @@ struct Driver {
     ports: KeptPorts,
     ports_file: PathBuf,
     held_ports: watch::Sender<BTreeMap<String, String>>,
-    records: watch::Receiver<Arc<RecordSet>>,
-    history: History,
+    records: AllRecords,
+    /// The records that the engine has.
+    given: Version,
     name_gate: NameGate,
     /// Nodes whose data path is silent.
     withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
     sealed: ForEngine,
     applied: watch::Sender<Revision>,
+    applied_local: watch::Sender<Generation>,
     host_routes: watch::Sender<HostRoutes>,
     mtu: watch::Sender<Mtu>,
     /// The number of entries in the flow table, and its capacity.
@@ -254,6 +261,11 @@ impl Driver {
             tokio::select! {
                 request = request => match request {
                     None => return,
+                    Some(Request::Stop { done }) => {
+                        drop(self);
+                        let _ = done.send(());
+                        return;
+                    }
                     Some(Request::Teardown { done }) => {
                         let _ = done.send(self.teardown().await);
                         return;
@@ -279,9 +291,7 @@ impl Driver {
                         self.serve(request).await;
                     }
                 },
-                // The records' sender is dropped before the driver stops, and a teardown can still
-                // follow.
-                Ok(()) = self.records.changed() => {
+                () = self.records.changed() => {
                     if next.is_none() && self.expected.receiver_count() > 0 {
                         next = match timeout(EXPECTED_WITHIN, requests.recv()).await {
                             Ok(Some(Request::Attach(first))) => {
@@ -342,10 +352,15 @@ impl Driver {
                 let _ = done.send(counters.chain([healed]).collect());
             }
             Request::Loads { service, done } => {
-                let records = Arc::clone(&self.records.borrow());
+                let records = self.records.current();
                 let clear = self.withdrawn.borrow().clone();
                 let missed = [&clear, &self.sealed.withdrawn.borrow().clone()];
                 let _ = done.send(loads::count(&self.engine, &records, missed, service));
+            }
+            Request::Converge { done } => {
+                self.round(Cause::Change).await;
+                let failure = self.failure.borrow().clone();
+                let _ = done.send(failure.map_or(Ok(()), |why| Err(anyhow!(why))));
             }
             Request::With(work) => {
                 work(&mut self.engine);
@@ -353,7 +368,10 @@ impl Driver {
                     self.round(Cause::Change).await;
                 }
             }
-            Request::Attach(_) | Request::Detach { .. } | Request::Teardown { .. } => {}
+            Request::Attach(_)
+            | Request::Detach { .. }
+            | Request::Stop { .. }
+            | Request::Teardown { .. } => {}
         }
     }
 
@@ -375,15 +393,19 @@ impl Driver {
     }
 
     /// Plugs in a batch of tasks in one round.
-    async fn attach(&mut self, batch: Vec<Attach>) {
+    async fn attach(&mut self, mut batch: Vec<Attach>) {
         // Without records even the node's first task must wait, because its rules are unknown.
-        if self.records.borrow().revision == Revision::MIN {
-            for Attach { task, netns, interfaces, done } in batch {
+        if self.records.lack_cluster() {
+            let is_frozen = self.lacks_records();
+            let waiting = batch.extract_if(.., |it| is_frozen || need_cluster(&it.interfaces));
+            for Attach { task, netns, interfaces, done } in waiting {
                 let held = self.leases.get(&task);
                 // Succeed only if an earlier daemon plugged in exactly these interfaces.
                 let holds = held.is_some_and(|held| held.path == netns && held.has(&interfaces));
                 let _ = done.send(if holds { Ok(()) } else { Err(anyhow!(RECORDS_LOST)) });
             }
+        }
+        if batch.is_empty() {
             return;
         }
         self.unplug_leaving().await;
@@ -513,10 +535,10 @@ impl Driver {
         }
     }
 
-    /// Whether there are tasks but no records, because the persisted records could not be read. The
-    /// kernel's state is then left alone until a manager sends the records.
+    /// Whether tasks are on the cluster's networks, but the persisted records could not be read.
+    /// The kernel's state is then left alone until a manager sends the records.
     fn lacks_records(&self) -> bool {
-        !self.leases.is_empty() && self.records.borrow().revision == Revision::MIN
+        self.records.lack_cluster() && self.leases.values().any(|it| need_cluster(&it.interfaces))
     }
 
     async fn round(&mut self, cause: Cause) {
@@ -531,7 +553,8 @@ impl Driver {
         self.records.mark_unchanged();
         self.withdrawn.mark_unchanged();
         self.sealed.mark_unchanged();
-        let revision = self.update_engine().await;
+        let is_complete = !self.records.lack_cluster();
+        self.update_engine().await;
         let began = std::time::Instant::now();
         let report = match cause {
             Cause::Timer if self.engine.is_audit_due() => self.engine.round().await,
@@ -548,11 +571,11 @@ impl Driver {
         list::RECONCILER_ROUNDS.count(&["dataplane", if converged { "done" } else { "undone" }]);
         self.undone = if converged { 0 } else { self.undone.saturating_add(1) };
         if converged {
-            self.applied
-                .send_if_modified(|applied| std::mem::replace(applied, revision) != revision);
+            update(&self.applied, self.given.records.revision);
+            update(&self.applied_local, self.given.local.generation);
         }
         // These need records, which hold the published ports and the tasks' outbound addresses.
-        if revision != Revision::MIN {
+        if is_complete {
             // The revision is already acknowledged, so no caller waits for this write.
             self.persist_ports();
             self.adviser.check(&mut self.engine);
@@ -564,25 +587,25 @@ impl Driver {
         for _ in 0..CHECKS_PER_TICK {
             self.engine.check_maps();
             let peers = [&self.withdrawn, &self.sealed.withdrawn].map(watch::Receiver::has_changed);
-            if peers.into_iter().chain([self.records.has_changed()]).any(|it| it.unwrap_or(false)) {
+            if self.records.has_changed() || peers.into_iter().any(|it| it.unwrap_or(false)) {
                 break;
             }
         }
     }
 
-    /// Gives the engine all its inputs, and returns the revision of the records.
-    async fn update_engine(&mut self) -> Revision {
-        let records = Arc::clone(&self.records.borrow());
+    /// Gives the engine all its inputs.
+    async fn update_engine(&mut self) {
+        let version = self.records.version();
+        let records = Arc::clone(&version.records);
         let interfaces = self.leases.values().flat_map(|lease| &lease.interfaces);
         self.name_gate.pass(&records, interfaces.map(|interface| interface.identity)).await;
-        let revision = records.revision;
-        self.engine.update_records(records, |former| self.history.since(former.revision));
+        self.engine.update_records(records, |_| self.records.difference(&self.given, &version));
+        self.given = version;
         self.engine.set_withdrawn(self.withdrawn.borrow().clone());
         self.engine.set_sealed(self.sealed.link.borrow().clone());
         self.engine.set_withdrawn_sealed(self.sealed.withdrawn.borrow().clone());
         self.engine.set_path_mtu(self.sealed.path_mtu.borrow().clone());
         self.engine.set_clear_path_mtu(self.clear_path_mtu.borrow().clone());
-        revision
     }
 
     /// Logs a round's repairs and failures, and returns whether the round converged.
@@ -613,7 +636,7 @@ impl Driver {
     fn collect(&mut self) {
         self.engine.collect_flows(monotonic_ns());
         self.flows.send_replace(self.engine.flows());
-        if self.records.borrow().networks.values().any(|network| !network.encrypted) {
+        if self.records.cluster().borrow().networks.values().any(|network| !network.encrypted) {
             let counters = self.engine.counters().into_iter();
             let sent = counters.filter(|(it, _)| matches!(it.name(), "to_tunnel" | "mesh_in"));
             update(&self.traffic, sent.map(|(_, packets)| packets).sum());
@@ -623,4 +646,9 @@ impl Driver {
     async fn teardown(self) -> Result<()> {
         nothing_left(self.engine.teardown().await, &[self.leases_file, self.ports_file])
     }
+}
+
+/// Whether any of these interfaces is leased by the managers.
+fn need_cluster(interfaces: &[InterfaceSpec]) -> bool {
+    interfaces.iter().any(|interface| !interface.endpoint.is_local())
 }

@@ -1,11 +1,7 @@
 //! Keeps a new name rule from the kernel until the resolver has written the name's known addresses.
 //! In the other order, the rule would reset the open connections that it is meant to allow.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use mesh_dns::{control::Status, snapshot::patterns_of};
 use mesh_types::{record::RecordSet, traffic::Identity};
@@ -14,17 +10,21 @@ use tokio::{sync::watch, time::timeout};
 /// How long new rules wait for the resolver. They must hold within a second even if it is down.
 const RESOLVER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The resolver's status, which is set later because the resolver starts after the data plane.
-pub(crate) type ResolverStatus = Arc<OnceLock<watch::Receiver<Option<Status>>>>;
+/// The resolver's status, which is `None` while it is not connected.
+pub(crate) type ResolverStatus = watch::Receiver<Option<Status>>;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct NameGate {
-    pub(super) resolver: ResolverStatus,
+    resolver: ResolverStatus,
     /// The ids of the local workloads' patterns in the last records that passed.
     passed: BTreeSet<(Identity, u32)>,
 }
 
 impl NameGate {
+    pub(super) fn new(resolver: ResolverStatus) -> Self {
+        Self { resolver, passed: BTreeSet::new() }
+    }
+
     /// Waits until the resolver serves these records, if they give a local workload a new name.
     pub(super) async fn pass(
         &mut self,
@@ -34,13 +34,11 @@ impl NameGate {
         let local: BTreeSet<_> = local.filter(|it| records.policies.contains_key(it)).collect();
         let ids = |workload| patterns_of(records, workload).map(move |it| (workload, it.id()));
         let wanted: BTreeSet<_> = local.into_iter().flat_map(ids).collect();
-        if !wanted.is_subset(&self.passed)
-            && let Some(mut status) = self.resolver.get().cloned()
-        {
+        if !wanted.is_subset(&self.passed) {
             let serves = |status: &Option<Status>| {
                 status.as_ref().is_some_and(|status| status.revision >= records.revision)
             };
-            if timeout(RESOLVER_TIMEOUT, status.wait_for(serves)).await.is_err() {
+            if timeout(RESOLVER_TIMEOUT, self.resolver.wait_for(serves)).await.is_err() {
                 tracing::warn!(
                     "new name rules apply before the resolver has them, so open connections to \
                      those names may be reset"
@@ -53,6 +51,8 @@ impl NameGate {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use futures::FutureExt as _;
     use mesh_types::{
         Revision,
@@ -76,8 +76,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_new_name_of_a_local_workload_waits_for_the_resolver() {
-        let (status, mut gate) = (watch::Sender::new(Some(Status::default())), NameGate::default());
-        gate.resolver.set(status.subscribe()).unwrap();
+        let status = watch::Sender::new(Some(Status::default()));
+        let mut gate = NameGate::new(status.subscribe());
         let mut passes = |revision, name, local| {
             gate.pass(&records(revision, name), [local].into_iter()).now_or_never().is_some()
         };

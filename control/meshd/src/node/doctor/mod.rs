@@ -30,11 +30,7 @@ use nix::{
 use tokio::task::spawn_blocking;
 
 use super::{
-    clock,
-    handler::{Handler, unavailable},
-    member::upstreams,
-    reached::ip_of,
-    traffic,
+    clock, dataplane, handler::Handler, host_networks::upstreams, reached::ip_of, traffic,
 };
 use crate::{
     rpc::{
@@ -51,21 +47,17 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// How many tasks are searched for one that has a route to the gateway.
 const TASKS_MAX: usize = 16;
 
-fn starting() -> RpcError {
-    unavailable("the node is still starting")
-}
-
 /// Runs the requested checks.
 pub(super) async fn answer(
     handler: &Handler,
     request: DoctorRequest,
 ) -> Result<DoctorResponse, RpcError> {
-    let began = clock::wall_ms();
+    let (began, parts) = (clock::wall_ms(), handler.parts()?);
     if request.expect_probes {
-        traffic::expect_probes(handler.dataplane.get().ok_or_else(starting)?).await;
+        traffic::expect_probes(&parts.dataplane).await;
     }
-    let tasks = handler.agent.get().ok_or_else(starting)?.snapshot();
-    let directory = handler.client.get().ok_or_else(starting)?.directory();
+    let tasks = parts.agent.snapshot();
+    let directory = parts.client.directory();
     let listing = request.tries.iter().take(TRIES_MAX).filter(|it| it.what == What::Listeners);
     let queues = listing.filter_map(|it| {
         let task = it.from?;
@@ -91,7 +83,7 @@ pub(super) async fn answer(
     // The gateway's silence would prove nothing about the host if a task's rules dropped the ping.
     let enforcing = enforcing_outbound(handler);
     let open = || {
-        let all = tasks.tasks.values();
+        let all = tasks.cluster_tasks().map(|(_, task)| task);
         all.filter(|task| !enforcing.contains(&Identity::of_service(task.assignment.service)))
     };
     let own = open().filter(|task| !task.assignment.spec.host_network);
@@ -104,7 +96,7 @@ pub(super) async fn answer(
     let node = async {
         match request.node {
             Some(managers) => {
-                let own6 = masqueraded6(handler, interfaces).await.unwrap_or_default();
+                let own6 = masqueraded6(&parts.dataplane, interfaces).await.unwrap_or_default();
                 facts(handler, managers, own, own6).await.map(Some)
             }
             None => Ok(None),
@@ -112,7 +104,7 @@ pub(super) async fn answer(
     };
     let outcomes = stream::iter(made).buffered(CONCURRENT_MAX).collect();
     let (outcomes, queues, node, places) =
-        tokio::join!(outcomes, queues, node, Places::of(handler));
+        tokio::join!(outcomes, queues, node, Places::of(&parts.dataplane));
     let publishes_elsewhere = places.as_ref().is_some_and(Places::exclude_vtep);
     let addresses = match places.filter(|_| request.addresses) {
         Some(places) => spawn_blocking(move || places.addresses()).await.unwrap_or_default(),
@@ -124,8 +116,7 @@ pub(super) async fn answer(
 
 /// The workloads that enforce outbound rules.
 fn enforcing_outbound(handler: &Handler) -> BTreeSet<Identity> {
-    let Some(records) = handler.records.get() else { return BTreeSet::new() };
-    let records = records.borrow();
+    let records = handler.records.borrow();
     let closed = records.policies.values().filter(|it| it.outbound.is_some());
     closed.filter(|it| it.mode == Mode::Enforce).map(|it| it.workload).collect()
 }
@@ -139,8 +130,8 @@ struct Places {
 
 impl Places {
     /// Returns `None` if the data plane does not tell in time.
-    async fn of(handler: &Handler) -> Option<Self> {
-        let asked = handler.dataplane.get()?.with(|engine| {
+    async fn of(dataplane: &dataplane::Handle) -> Option<Self> {
+        let asked = dataplane.with(|engine| {
             let underlay = engine.underlay().ok()?;
             Some(Self { vtep: underlay.vtep, answers: underlay.addresses })
         });
@@ -178,16 +169,16 @@ async fn facts(
     tasks: Vec<PathBuf>,
     tasks6: Vec<PathBuf>,
 ) -> Result<NodeFacts, RpcError> {
-    let identity = handler.identity.get().ok_or_else(starting)?.borrow().clone();
-    let client = handler.client.get().ok_or_else(starting)?;
-    let used = in_use(handler.upstreams.get().ok_or_else(starting)?);
+    let parts = handler.parts()?;
+    let identity = parts.identity.borrow().clone();
+    let used = in_use(&parts.upstreams);
     let servers_changed = used != in_use(&upstreams());
     let servers =
         used.into_iter().map(|server| async move { (server, tries::ask_for_root(server).await) });
     let servers = join_all(servers);
     let (paths, managers, servers, gateway, gateway6) = tokio::join!(
         paths::diagnose(handler, identity.number),
-        reach(client.unconnected(), managers),
+        reach(parts.client.unconnected(), managers),
         servers,
         gateway(tasks),
         gateway6(tasks6),
@@ -274,10 +265,10 @@ async fn ping_from_task(tasks: Vec<PathBuf>, to: IpAddr) -> Option<Outcome> {
 /// The namespaces of those interfaces whose IPv6 packets the data plane masquerades. Routes do not
 /// show that: a task that has IPv6 only for its published ports has a default route too.
 async fn masqueraded6(
-    handler: &Handler,
+    dataplane: &dataplane::Handle,
     interfaces: Vec<(EndpointId, PathBuf)>,
 ) -> Option<Vec<PathBuf>> {
-    let asked = handler.dataplane.get()?.with(move |engine| {
+    let asked = dataplane.with(move |engine| {
         let found = interfaces.into_iter().filter(|(id, _)| engine.masquerades_ipv6(*id));
         found.map(|(_, netns)| netns).take(TASKS_MAX).collect()
     });

@@ -19,7 +19,6 @@ use mesh_types::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use super::starting;
 use crate::{
     node::{
         handler::{Handler, unavailable},
@@ -36,9 +35,9 @@ const KEEPALIVE: [u8; 1] = [0xff];
 
 /// Collects the facts about the paths. The other fields are left empty.
 pub(super) async fn diagnose(handler: &Handler, own: NodeNumber) -> Result<NodeFacts, RpcError> {
-    let narrow = handler.narrow.get().ok_or_else(starting)?;
-    let (_, reached) = handler.sealed.get().ok_or_else(starting)?;
-    let records = Arc::clone(&handler.records.get().ok_or_else(starting)?.borrow());
+    let parts = handler.parts()?;
+    let (narrow, reached) = (&parts.narrow, &parts.reached);
+    let records = Arc::clone(&handler.records.borrow());
     let before = handler.sealed_paths(PathsRequest { probe: false }).await?;
     let peers = records.nodes.keys().copied().filter(|number| *number != own).collect();
     let tunnel = narrow.tunnel;

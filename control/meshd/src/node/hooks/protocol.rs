@@ -121,11 +121,12 @@ impl Attachment {
         let interfaces = task.leases.iter().zip(specs).map(|(lease, spec)| {
             let kind = match lease.kind {
                 InterfaceKind::Overlay { .. } => "overlay",
+                InterfaceKind::Local { .. } => "bridge",
                 InterfaceKind::IngressGateway { .. } => "ingress",
                 InterfaceKind::LocalGateway => "gateway",
             };
             let network = lease.kind.network().and_then(|id| records.networks.get(&id));
-            let gateway6 = spec.address6.and_then(|address| match spec.default_route {
+            let gateway6 = spec.address6.and_then(|address| match lease.kind.is_gateway() {
                 true => Some(IpAddr::V6(ipv6::GATEWAY)),
                 false => gateway_in(network?, address.ip().into()),
             });

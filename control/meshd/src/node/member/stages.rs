@@ -2,8 +2,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
-use anyhow::{Context, Result};
-use mesh_agent::AgentHandle;
+use anyhow::Result;
 use mesh_control::model::Role;
 use mesh_paths::distance::Distances;
 use mesh_raft::Raft;
@@ -11,38 +10,32 @@ use mesh_types::{NodeNumber, Revision, record::RecordSet};
 use tokio::sync::watch;
 
 use super::{
-    Tasks, answers, delayed, limits, merged, names, remove_store, sealed_facts, start_agent,
-    start_gossip, start_raft, upstreams,
+    Tasks, answers, delayed, limits, merged, remove_store, sealed_facts, start_gossip, start_raft,
 };
 use crate::{
-    dns_process::Resolver,
     gossip::{GOSSIP_PORT, Shell},
     identity::Identity,
     node::{
-        Machine,
-        attachments::{Attached, managers::Managers},
-        containers, dataplane, distance,
+        dataplane, distance,
+        engine::{
+            Engine,
+            network::{Cluster, Running},
+        },
         handler::Handler,
         manager::Manager,
         narrow::{self, Narrow},
-        payloads::FromManagers,
+        neighbours::Finder,
         persist::Settings,
-        plumbing::Plumbing,
         probe,
-        records::History,
+        records::{AllRecords, History},
         role::{self, ManagerParts},
         sealed::{Sealed, bpf},
-        secret_driver::Drivers,
         session::DataPaths,
-        traffic::Sources,
     },
     options::Options,
     rpc::{RpcClient, RpcServer},
     tls::ServerTls,
 };
-
-/// How long the resolver process may take to start listening.
-const RESOLVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The first stage: the parts that talk to other daemons.
 pub(super) struct Control {
@@ -60,10 +53,10 @@ impl Control {
         settings: &Settings,
         raft: Option<Raft>,
         client: RpcClient,
+        records: watch::Receiver<Arc<RecordSet>>,
+        finder: Arc<Finder>,
     ) -> Result<Self> {
-        let handler = Arc::new(Handler::default());
-        handler.drivers.get_or_init(|| Drivers::new(options.secret_drivers_dir.clone()));
-        let _ = handler.client.set(client.clone());
+        let handler = Arc::new(Handler::new(records, options.secret_drivers_dir.clone()));
         let tls = ServerTls::new(identity)?;
         let advertised = settings.address;
         let listen = |port| {
@@ -83,7 +76,7 @@ impl Control {
         let gossip = start_gossip(identity, settings, client.clone())?;
         // Until a peer has been measured, it may be far.
         gossip.set_distances(Distances::new());
-        let _ = handler.gossip.set(gossip.answers());
+        handler.advance(|stages| stages.control = Some((gossip.answers(), finder)));
         let parts = match managers_server {
             None => None,
             Some(server) => {
@@ -102,7 +95,7 @@ impl Control {
 pub(super) struct Network {
     pub(super) probes: probe::Handle,
     pub(super) sealed: Arc<Sealed>,
-    pub(super) dataplane: dataplane::Handle,
+    pub(super) running: Running,
     pub(super) narrow: Narrow,
     pub(super) distances: watch::Receiver<Distances>,
 }
@@ -110,6 +103,7 @@ pub(super) struct Network {
 impl Network {
     pub(super) async fn start(
         options: &Options,
+        engine: &Engine,
         node: NodeNumber,
         Control { client, handler, gossip, .. }: &Control,
         (records, history): (&watch::Receiver<Arc<RecordSet>>, History),
@@ -117,14 +111,7 @@ impl Network {
         tasks: &mut Tasks,
     ) -> Result<Self> {
         let settings = Arc::clone(&changing.borrow());
-        let facts = dataplane::Facts {
-            node,
-            vtep: settings.local_vtep(),
-            vxlan_port: settings.data_path_port,
-            gateway_range: settings.gateway_range,
-            publishes_everywhere: settings.publishes_everywhere,
-            publishes_at_routes: settings.publishes_at_routes,
-        };
+        let facts = dataplane::Facts::new(node, &settings);
         let probes = probe::start(
             facts.node,
             limits(options),
@@ -132,8 +119,9 @@ impl Network {
             records.clone(),
             gossip.accusations(),
         )?;
+        engine.network.hold().await;
         // The packet process needs the engine's maps before it gets any keys.
-        let loaded = dataplane::load(options, facts).await?;
+        let loaded = dataplane::load(options, Some(facts)).await?;
         let bpf = bpf::Local::new(options, facts.vtep, &loaded.engine);
         let sealed = Sealed::start(
             options,
@@ -146,7 +134,7 @@ impl Network {
         )
         .await;
         let sealed = Arc::new(sealed);
-        let _ = handler.sealed.set((Arc::clone(&sealed), probes.reached.clone()));
+        handler.advance(|stages| stages.sealed = Some(Arc::clone(&sealed)));
         let distances =
             merged(probes.distances.clone(), sealed.distances(), tasks, distance::combined);
         let managers = handler.managers_distance.clone();
@@ -158,15 +146,20 @@ impl Network {
         ));
         tokio::join!(probes.wait_for_verdicts(), sealed.wait_for_verdicts());
         let withdrawn = probes.withdrawn.clone();
-        let applied_from = match options.fault_apply_late {
-            0 => records.clone(),
-            late => delayed(records.clone(), Duration::from_millis(late), tasks),
+        let with_local = |cluster| {
+            AllRecords::new(node, (cluster, history.clone()), engine.network.local.subscribe())
         };
-        let for_engine = sealed.for_engine();
-        let dataplane =
-            dataplane::start(options, loaded, (applied_from, history), withdrawn, for_engine)
-                .await?;
-        let _ = handler.dataplane.set(dataplane.clone());
+        let all = with_local(records.clone());
+        let applied_from = match options.fault_apply_late {
+            0 => all.clone(),
+            late => with_local(delayed(records.clone(), Duration::from_millis(late), tasks)),
+        };
+        let inputs =
+            dataplane::Inputs { records: applied_from, withdrawn, sealed: sealed.for_engine() };
+        let advertised = settings.local_address();
+        let cluster = Cluster { facts, sealed: Arc::clone(&sealed), advertised };
+        let running = engine.network.start_member(loaded, inputs, all, cluster).await?;
+        let dataplane = &running.dataplane;
         let inputs = narrow::Inputs {
             own: node,
             tunnel: SocketAddr::new(facts.vtep, facts.vxlan_port),
@@ -180,69 +173,7 @@ impl Network {
         };
         let (narrow, measures) = Narrow::new(inputs, client.clone());
         tasks.spawn(measures);
-        let _ = handler.narrow.set(narrow.clone());
-        Ok(Self { probes, sealed, dataplane, narrow, distances })
-    }
-
-    /// The third stage: the resolver, and the agent with the tasks that outlived the last daemon.
-    pub(super) async fn run_tasks(
-        &self,
-        machine: &Machine,
-        handler: &Handler,
-        records: &watch::Receiver<Arc<RecordSet>>,
-        (payloads, managers): (FromManagers, Managers),
-        advertised: std::net::IpAddr,
-        tasks: &mut Tasks,
-    ) -> Result<(Arc<Resolver>, AgentHandle, Arc<Attached>)> {
-        let (Self { sealed, dataplane, .. }, options) = (self, &machine.options);
-        let resolver = Arc::new(Resolver::start(
-            &std::env::current_exe().context("finding meshd's own executable")?,
-            &options.state_dir.join("dns"),
-        )?);
-        let _ = handler.resolver.set(Arc::clone(&resolver));
-        let _ = dataplane.resolver.set(resolver.status());
-        let plumbing = Arc::new(Plumbing::new(
-            records.clone(),
-            dataplane.clone(),
-            Arc::clone(sealed),
-            Arc::clone(&resolver),
-            handler.upstreams.get_or_init(upstreams).clone(),
-            options,
-            advertised,
-        ));
-        let agent = start_agent(machine, Arc::clone(&plumbing), payloads).await;
-        if agent.is_err() {
-            // Whatever cleans up, or starts next, finds the resolver process only once it listens.
-            let mut status = resolver.status();
-            let _ = tokio::time::timeout(RESOLVER_TIMEOUT, status.wait_for(Option::is_some)).await;
-        }
-        let agent = agent?;
-        let found = agent.snapshot();
-        let found = found.tasks.values().filter_map(|t| Some((&t.assignment, t.netns.clone()?)));
-        let plumber = Arc::clone(&plumbing);
-        let attached = Arc::new(Attached::new(
-            options,
-            managers,
-            records.clone(),
-            plumber,
-            dataplane.clone(),
-            agent.clone(),
-        ));
-        let plugged = attached.plugged();
-        plumbing.resume(found.chain(plugged.iter().map(|(task, netns)| (task, netns.clone()))));
-        tasks.spawn(Arc::clone(&attached).run());
-        let _ = handler.agent.set(agent.clone());
-        let _ = handler.volumes.set(machine.volumes.clone());
-        tasks.spawn(containers::watch(agent.watch(), Arc::clone(&machine.events)));
-        tasks.spawn(names(records.clone(), plumbing));
-        let sources = Sources {
-            dataplane: dataplane.clone(),
-            records: records.clone(),
-            agent: agent.clone(),
-        };
-        let (dir, pairs) = (options.state_dir.clone(), options.flow_metrics_pairs as usize);
-        tasks.spawn(Arc::clone(&handler.traffic).run(sources, dir, pairs));
-        Ok((resolver, agent, attached))
+        Ok(Self { probes, sealed, running, narrow, distances })
     }
 
     /// Watches the silent peers that this node reports to all others. Outbound-only nodes have no
@@ -270,7 +201,7 @@ impl Network {
         &self,
         tasks: &mut Tasks,
     ) -> (watch::Receiver<Revision>, watch::Receiver<DataPaths>) {
-        let Self { probes, sealed, dataplane, .. } = self;
+        let Self { probes, sealed, running: Running { dataplane, .. }, .. } = self;
         // A revision counts as applied once both the data plane and the encryption backend have it.
         // A peer counts as reached over either the clear or the encrypted path.
         let applied = merged(dataplane.applied(), sealed.installed(), tasks, |a, b| *a.min(b));

@@ -88,11 +88,7 @@ pub(super) struct Managers {
 
 impl Managers {
     pub(super) fn poll(&mut self, member: &Member, records: &RecordSet, poll: u64) -> Vec<Finding> {
-        let decided = member
-            .handler
-            .uplink
-            .get()
-            .and_then(|uplink| *uplink.decided.lock().unwrap_or_else(PoisonError::into_inner));
+        let decided = *member.uplink.decided.lock().unwrap_or_else(PoisonError::into_inner);
         let session = decided.filter(|(_, at)| at.elapsed() < MANAGED).map(|(address, _)| address);
         let mut others = member.settings.borrow().managers.clone();
         let own = member.identity().node;

@@ -29,7 +29,7 @@ impl CpuLimits {
     async fn read(&mut self, member: &Member) {
         let view = member.agent.snapshot();
         let mut limited = BTreeMap::new();
-        for task in view.tasks.values() {
+        for (_, task) in view.cluster_tasks() {
             let nano_cpus = task.assignment.spec.resources.limits.amount.nano_cpus;
             if nano_cpus > 0 && task.status.state == TaskState::Running {
                 limited.insert(task.assignment.id, (&task.assignment, nano_cpus));

@@ -120,8 +120,7 @@ pub(super) async fn run(member: Weak<Member>, outlets: Outlets) {
     for poll in 1_u64.. {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(member) = member.upgrade() else { return };
-        let records = member.handler.records.get().map(|records| Arc::clone(&records.borrow()));
-        let records = records.unwrap_or_default();
+        let records = member.records();
         let (mut found, mut shared) = (Vec::new(), None);
         // For a removed or locked node, the node's state already explains everything.
         if !(member.is_removed() || member.identity().is_locked()) {

@@ -51,6 +51,7 @@ impl Tasks {
         let watched = |task: &Arc<TaskView>| {
             let it = &task.assignment;
             (task.status.state, it.desired) == (TaskState::Running, TaskState::Running)
+                && it.standalone.is_none()
                 && !(it.ports.is_empty() && it.spec.resources.limits.pids == 0)
         };
         self.visited.retain(|id, _| view.tasks.get(id).is_some_and(watched));
@@ -85,7 +86,10 @@ impl Tasks {
             );
             return vec![Finding::new(Kind::DnsResolver, 5, "", &text)];
         };
-        let of = |task: TaskId| view.tasks.get(&task).map(|task| service(task));
+        let of = |task: TaskId| {
+            let task = view.tasks.get(&task)?;
+            task.assignment.standalone.is_none().then(|| service(task))
+        };
         let mut found = Vec::new();
         let cause = match &status.learning_failure {
             Some(error) => Some(format!("cannot write their addresses to the kernel ({error})")),
@@ -178,7 +182,9 @@ async fn visit(member: &Member, records: &RecordSet, task: &TaskView) -> Vec<Fin
 fn refuses_ipv4(task: &TaskAssignment, sockets: &Sockets, records: &RecordSet) -> Option<Finding> {
     let (network, endpoint) = task.leases.iter().find_map(|lease| match lease.kind {
         InterfaceKind::IngressGateway { network } => Some((network, lease.endpoint)),
-        InterfaceKind::Overlay { .. } | InterfaceKind::LocalGateway => None,
+        InterfaceKind::Overlay { .. }
+        | InterfaceKind::Local { .. }
+        | InterfaceKind::LocalGateway => None,
     })?;
     let refused = |ports: &[PortSpec], bindings: &Bindings| -> Option<(Protocol, u16)> {
         let for_ipv4 = ports.iter().filter(|port| answers_ipv4(bindings, **port));

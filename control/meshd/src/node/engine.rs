@@ -1,0 +1,214 @@
+//! The node's engine: the agent, and the [`network`] that it plugs tasks into.
+//!
+//! The engine lives as long as the daemon, and has two sources of tasks and records: the local
+//! store, and the cluster while the node is a member. It leaves the tasks and the kernel state of
+//! an earlier daemon alone until it is told which case applies, by [`Engine::run_alone`] or by
+//! [`Engine::join`].
+
+mod names;
+pub(super) mod network;
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use anyhow::{Context, Result};
+use async_trait::async_trait;
+use ipnetwork::IpNetwork;
+use mesh_agent::{Agent, AgentConfig, AgentHandle, PayloadError, PayloadSource, Plumber};
+use mesh_executor::{DockerPaths, ExecutorConfig, Runtimes};
+use mesh_linux::HostRoutes;
+use mesh_types::{PayloadId, TaskId, payload::PayloadContent, record::RecordSet};
+use tokio::{sync::watch, time::timeout};
+
+use self::network::{Network, Running};
+pub(crate) use super::records::Generation;
+use super::{
+    Machine, attachments::Attached, containers, dataplane::Facts, host_networks,
+    payloads::FromManagers, plumbing::Plumbing,
+};
+use crate::gossip::update;
+
+/// How long the data plane may take to apply local records.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the agent may take to forget the tasks of a membership that was swept.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Runs this node's tasks and standalone containers.
+pub(crate) struct Engine {
+    agent: AgentHandle,
+    pub(super) network: Arc<Network>,
+    plumbing: Arc<Plumbing>,
+    payloads: Arc<ClusterPayloads>,
+    attached: watch::Sender<Option<Arc<Attached>>>,
+    /// The subnets of the local networks that users have created. The managers avoid them.
+    pub(super) local_subnets: watch::Sender<BTreeSet<IpNetwork>>,
+}
+
+impl Engine {
+    /// Starts the agent, which finds the tasks that outlived the last daemon.
+    ///
+    /// # Errors
+    /// The machine cannot run tasks, or the agent cannot read its state. Nothing has changed then.
+    pub(super) async fn start(machine: &Machine) -> Result<Arc<Self>> {
+        let Machine { options, facts, events, .. } = machine;
+        let network = Arc::new(Network::new(options)?);
+        let plumbing = Arc::new(Plumbing::new(options, Arc::clone(&network)));
+        let payloads = Arc::<ClusterPayloads>::default();
+        let config = AgentConfig {
+            state_dir: options.state_dir.clone(),
+            node_name: facts.hostname.clone(),
+            path_dir: options.path_prefix(),
+            resolv_conf: AgentConfig::RESOLV_CONF.to_owned(),
+            step_timeout: AgentConfig::STEP_TIMEOUT,
+            payloads: Arc::clone(&payloads) as _,
+        };
+        let executor = Arc::new(executor(machine)?);
+        let agent = Agent::start_held(config, executor, Arc::clone(&plumbing) as _).await?;
+        // The resolver closes the sockets of every task that its first snapshot omits.
+        for task in agent.snapshot().tasks.values() {
+            if let Some(netns) = &task.netns {
+                network.names.add(&task.assignment, netns);
+            }
+        }
+        tokio::spawn(Arc::clone(&network).follow_names());
+        tokio::spawn(containers::watch(agent.watch(), Arc::clone(events)));
+        let (attached, local_subnets) = Default::default();
+        Ok(Arc::new(Self { agent, network, plumbing, payloads, attached, local_subnets }))
+    }
+
+    /// The agent, to which each source gives its tasks.
+    pub(crate) fn agent(&self) -> &AgentHandle {
+        &self.agent
+    }
+
+    /// Plugs namespaces in as the agent does.
+    pub(crate) fn plumber(&self) -> Arc<dyn Plumber> {
+        Arc::clone(&self.plumbing) as _
+    }
+
+    /// Watches the attachments to the cluster's networks, which exist while the node is a member.
+    pub(crate) fn attached(&self) -> watch::Receiver<Option<Arc<Attached>>> {
+        self.attached.subscribe()
+    }
+
+    /// Replaces the local store's networks and endpoints. A task that is assigned afterwards is
+    /// plugged in with them.
+    pub(crate) fn set_local_records(&self, records: RecordSet) -> Generation {
+        // Every node has the default network, whether or not it ever runs a container.
+        let created = records.networks.values().filter(|network| network.name != "bridge");
+        let subnets = created.flat_map(|network| network.subnets()).map(|subnet| subnet.range);
+        update(&self.local_subnets, subnets.collect());
+        self.network.local.send_if_modified(|local| local.replace(records));
+        self.network.local.borrow().generation
+    }
+
+    /// Waits until the kernel has these local records. A data plane that does not run needs none.
+    ///
+    /// # Errors
+    /// The data plane does not converge.
+    pub(crate) async fn wait_applied(&self, generation: Generation) -> Result<()> {
+        let Some(running) = self.network.current() else { return Ok(()) };
+        let applied = timeout(APPLY_TIMEOUT, running.dataplane.wait_for_local(generation)).await;
+        applied.ok().with_context(|| {
+            let why = running.dataplane.failure().unwrap_or_else(|| "see the log of meshd".into());
+            format!("the data plane has not applied the change: {why}")
+        })
+    }
+
+    /// The records of both sources.
+    pub(crate) fn records(&self) -> Arc<RecordSet> {
+        self.network.records().current()
+    }
+
+    /// The cluster's records, which are empty outside a cluster.
+    pub(crate) fn cluster_records(&self) -> Arc<RecordSet> {
+        Arc::clone(&self.network.records().cluster().borrow())
+    }
+
+    /// The range from which the cluster's tasks get their `gw0`.
+    pub(crate) fn gateway_range(&self) -> Option<IpNetwork> {
+        Some(self.network.current()?.cluster.as_ref()?.facts.gateway_range.subnet())
+    }
+
+    /// Reads the host's own addresses and routes.
+    pub(crate) fn host_routes(&self) -> HostRoutes {
+        host_networks::routes()
+    }
+
+    /// Serves the local store alone, on a node that has no membership to resume.
+    pub(super) async fn run_alone(&self) {
+        self.network.run_alone().await;
+    }
+
+    /// Adds the cluster as a source. `running` comes from [`Network::start_member`].
+    pub(super) async fn join(
+        &self,
+        running: Running,
+        attached: Arc<Attached>,
+        payloads: FromManagers,
+    ) {
+        for (task, netns) in attached.plugged() {
+            self.network.names.add(&task, &netns);
+        }
+        self.payloads.0.send_replace(Some(Arc::new(payloads)));
+        self.network.serve(running).await;
+        self.attached.send_replace(Some(attached));
+        self.agent.join();
+    }
+
+    /// Removes the cluster as a source, once its tasks have ended. See [`Network::leave`].
+    pub(super) async fn leave(&self, facts: Facts) -> Result<()> {
+        self.attached.send_replace(None);
+        self.payloads.0.send_replace(None);
+        self.network.leave(facts).await
+    }
+
+    /// Like [`Engine::leave`], for a membership that does not run. Its tasks are killed.
+    pub(super) async fn sweep(&self, facts: Facts) -> Result<()> {
+        let executor = self.agent.executor();
+        let stays = |task| executor.files(task).is_some_and(|dir| dir.is_standalone());
+        for (task, _) in executor.list().await? {
+            if !stays(task) {
+                executor.remove(task).await?;
+            }
+        }
+        self.plumbing.hooks.detach_all(stays, self.leave(facts)).await?;
+        self.agent.stop_all(SWEEP_TIMEOUT).await
+    }
+}
+
+/// Creates the executor that runs this node's tasks.
+fn executor(machine: &Machine) -> Result<Runtimes> {
+    let options = &machine.options;
+    let config = ExecutorConfig {
+        volumes: Some(machine.volumes.clone()),
+        log_driver: options.logging(),
+        ulimits: options.default_ulimits.clone(),
+        node_name: machine.facts.hostname.clone(),
+        docker_paths: Some(DockerPaths {
+            socket: options.socket.clone(),
+            logs: options.logs_dir(),
+            volumes: options.volumes_dir(),
+        }),
+        allowed_access: options.allowed_access(),
+        cdi_dirs: options.cdi_spec_dirs.0.iter().map(Into::into).collect(),
+        ..ExecutorConfig::new(options.tasks_dir(), options.cgroup())
+    };
+    Ok(Runtimes::new(config, Arc::clone(&machine.images) as _)?)
+}
+
+/// Fetches secrets and configs from the managers of the cluster that the node is in now.
+#[derive(Debug, Default)]
+struct ClusterPayloads(watch::Sender<Option<Arc<FromManagers>>>);
+
+#[async_trait]
+impl PayloadSource for ClusterPayloads {
+    async fn payload(
+        &self,
+        task: TaskId,
+        id: PayloadId,
+    ) -> Result<Option<PayloadContent>, PayloadError> {
+        let managers = self.0.borrow().clone();
+        let alone = || PayloadError::NotYet("this node is in no cluster".to_owned());
+        managers.ok_or_else(alone)?.payload(task, id).await
+    }
+}

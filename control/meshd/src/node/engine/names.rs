@@ -1,0 +1,121 @@
+//! The tasks that the resolver serves, and the snapshots that tell it so.
+
+use std::{
+    collections::BTreeMap,
+    path::{self, Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use mesh_dns::snapshot::{NameRules, Policy, TaskView};
+use mesh_types::{
+    TaskId,
+    record::RecordSet,
+    task::{EndpointLease, InterfaceKind, TaskAssignment},
+    traffic::Identity,
+};
+
+use super::network::Running;
+use crate::{
+    node::{plumbing::has_interfaces, search_list},
+    options::Options,
+};
+
+/// The tasks that are plugged in.
+pub(in crate::node) struct Names {
+    policy: Policy,
+    tasks_dir: PathBuf,
+    /// An absolute path, because the resolver has another working directory.
+    pin_dir: PathBuf,
+    plugged: Mutex<BTreeMap<TaskId, Plugged>>,
+}
+
+struct Plugged {
+    view: TaskView,
+    is_standalone: bool,
+    /// Whether the task is on a network of the cluster.
+    needs_cluster: bool,
+}
+
+impl Plugged {
+    fn view(&self, records: &RecordSet) -> TaskView {
+        let mut networks = self.view.networks.iter().filter_map(|id| records.networks.get(id));
+        // A local network needs no `gw0` to lead outside.
+        let forward = self.view.forward || networks.any(|it| it.is_local() && !it.internal);
+        TaskView { forward, ..self.view.clone() }
+    }
+}
+
+impl Names {
+    pub(super) fn new(options: &Options) -> Self {
+        Self {
+            policy: Policy { ttl: options.dns_ttl, rate_limit: options.dns_rate_limit },
+            tasks_dir: options.tasks_dir(),
+            pin_dir: path::absolute(&options.pin_dir).unwrap_or_else(|_| options.pin_dir.clone()),
+            plugged: Mutex::default(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<TaskId, Plugged>> {
+        self.plugged.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Includes a task in the snapshots from now on, if it has interfaces.
+    pub(in crate::node) fn add(&self, task: &TaskAssignment, netns: &Path) {
+        if !has_interfaces(task) {
+            return;
+        }
+        let named = |lease: &EndpointLease| match lease.kind {
+            InterfaceKind::Overlay { network, .. } | InterfaceKind::Local { network, .. } => {
+                Some(network)
+            }
+            InterfaceKind::IngressGateway { .. } | InterfaceKind::LocalGateway => None,
+        };
+        let view = TaskView {
+            task: task.id,
+            netns: netns.to_owned(),
+            networks: task.leases.iter().filter_map(named).collect(),
+            // A task that is only on internal networks must not reach the outside by its resolver.
+            forward: task.leases.iter().any(|lease| named(lease).is_none()),
+            servers: task.spec.dns.servers.clone(),
+            search: search_list::of_task(&self.tasks_dir, task.id),
+            workload: Identity::of_task(task.service, task.id),
+        };
+        let is_standalone = task.standalone.is_some();
+        let needs_cluster = task.leases.iter().any(|lease| !lease.endpoint.is_local());
+        self.lock().insert(task.id, Plugged { view, is_standalone, needs_cluster });
+    }
+
+    /// Omits a task from now on. Returns whether it was included.
+    pub(super) fn remove(&self, task: TaskId) -> bool {
+        self.lock().remove(&task).is_some()
+    }
+
+    pub(in crate::node) fn has(&self, task: TaskId) -> bool {
+        self.lock().contains_key(&task)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.lock().is_empty()
+    }
+
+    /// Omits everything but standalone containers.
+    pub(super) fn keep_standalone(&self) {
+        self.lock().retain(|_, task| task.is_standalone);
+    }
+
+    /// Pushes the current state to the resolver. Each snapshot is complete, so a gap cannot last.
+    pub(super) fn push(&self, running: impl FnOnce() -> Option<Arc<Running>>) {
+        // Everything is read and sent under the lock: an older snapshot after a newer one would
+        // close a new task's sockets.
+        let plugged = self.lock();
+        let Some(running) = running() else { return };
+        // The persisted records were unreadable, so leave the resolver with what it knows.
+        if running.records.lack_cluster() && plugged.values().any(|task| task.needs_cluster) {
+            return;
+        }
+        let (records, upstreams) = (running.records.current(), running.upstreams.clone());
+        let tasks: Vec<TaskView> = plugged.values().map(|task| task.view(&records)).collect();
+        let rules = NameRules::new(&records, &tasks, &self.pin_dir);
+        running.resolver.push_records(&records, tasks, upstreams, self.policy, rules);
+    }
+}

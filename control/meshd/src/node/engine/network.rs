@@ -1,0 +1,344 @@
+//! Starts and stops the data plane and the resolver, as the node joins and leaves clusters.
+//!
+//! Outside a cluster both start with the first container. A join or a leave replaces the data
+//! plane's driver as a restart of the daemon does: the pinned programs keep forwarding, and the new
+//! driver takes the leases over. The resolver process stays.
+
+use std::{
+    collections::BTreeSet,
+    mem,
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use futures::future::join_all;
+use mesh_executor::remove_tree;
+use mesh_types::{TaskId, whole};
+use tokio::{
+    sync::{RwLock, RwLockReadGuard, watch},
+    time::{sleep, timeout},
+};
+
+use super::names::Names;
+use crate::{
+    dns_process::Resolver,
+    node::{
+        dataplane::{self, Facts, Inputs, Loaded},
+        host_networks,
+        records::{AllRecords, LocalRecords, batch_changes},
+        sealed::Sealed,
+    },
+    options::Options,
+};
+
+/// How long a task waits for the node to join, or to resume its membership.
+const HELD_TIMEOUT: Duration = Duration::from_secs(30);
+const HELD: &str = "this node's networks wait until it has resumed its membership in the cluster: \
+    `meshctl info` says why it cannot, and `meshctl swarm leave --force` forgets the cluster";
+/// How long changes to the names of services on other networks are batched. Those names affect only
+/// the resolver's explanations.
+const NAMES_GATHER: Duration = Duration::from_secs(1);
+
+/// The node's data plane and resolver.
+pub(in crate::node) struct Network {
+    options: Options,
+    /// The program that runs the resolver. Its path is read early, since an upgrade replaces it.
+    meshd: PathBuf,
+    pub(in crate::node) local: watch::Sender<LocalRecords>,
+    pub(in crate::node) names: Names,
+    state: watch::Sender<State>,
+    /// `state` changes under the write lock. Plugging takes the read lock, so that no driver is
+    /// replaced in the middle of it.
+    changing: RwLock<ResolverSlot>,
+    /// The tasks that were unplugged while no driver ran.
+    unplugged: Mutex<BTreeSet<TaskId>>,
+}
+
+/// The resolver, from the start of the first driver until a teardown.
+type ResolverSlot = Option<Arc<Resolver>>;
+
+#[derive(Clone)]
+enum State {
+    /// The kernel's state may be that of a member, which a driver without the cluster's records
+    /// would remove. So no driver starts until the member does, or is given up.
+    Held,
+    /// The node is in no cluster, and has not needed a data plane yet.
+    Idle,
+    Running(Arc<Running>),
+}
+
+/// A data plane and a resolver that run.
+pub(in crate::node) struct Running {
+    pub(in crate::node) records: AllRecords,
+    pub(in crate::node) dataplane: dataplane::Handle,
+    pub(in crate::node) resolver: Arc<Resolver>,
+    /// The name servers that the resolver forwards to.
+    pub(in crate::node) upstreams: Vec<SocketAddr>,
+    pub(in crate::node) cluster: Option<Cluster>,
+}
+
+/// What only the network of a member has.
+pub(in crate::node) struct Cluster {
+    pub(in crate::node) facts: Facts,
+    pub(in crate::node) sealed: Arc<Sealed>,
+    /// The node's advertised address, or its private one behind NAT.
+    pub(in crate::node) advertised: IpAddr,
+}
+
+/// Keeps the network from being replaced. Its holder must not ask for a second one.
+pub(in crate::node) struct InUse<'a> {
+    pub(in crate::node) running: Arc<Running>,
+    _unchanged: RwLockReadGuard<'a, ResolverSlot>,
+}
+
+impl Network {
+    /// Creates a network that is held.
+    pub(super) fn new(options: &Options) -> Result<Self> {
+        Ok(Self {
+            options: options.clone(),
+            meshd: std::env::current_exe().context("finding meshd's own executable")?,
+            local: watch::Sender::default(),
+            names: Names::new(options),
+            state: watch::Sender::new(State::Held),
+            changing: RwLock::default(),
+            unplugged: Mutex::default(),
+        })
+    }
+
+    /// The parts that run at this moment.
+    pub(in crate::node) fn current(&self) -> Option<Arc<Running>> {
+        match &*self.state.borrow() {
+            State::Running(running) => Some(Arc::clone(running)),
+            State::Held | State::Idle => None,
+        }
+    }
+
+    /// The records of the current sources.
+    pub(in crate::node) fn records(&self) -> AllRecords {
+        self.current().map_or_else(|| self.local_records(), |running| running.records.clone())
+    }
+
+    fn local_records(&self) -> AllRecords {
+        AllRecords::alone(dataplane::ALONE, self.local.subscribe())
+    }
+
+    /// Returns the running network, and starts it if this is its first use.
+    ///
+    /// # Errors
+    /// The machine lacks something, or the network stays held.
+    pub(in crate::node) async fn start_using(&self) -> Result<InUse<'_>> {
+        let mut state = self.state.subscribe();
+        loop {
+            let released = state.wait_for(|state| !matches!(state, State::Held));
+            anyhow::ensure!(timeout(HELD_TIMEOUT, released).await.is_ok(), HELD);
+            let unchanged = self.changing.read().await;
+            if let Some(running) = self.current() {
+                return Ok(InUse { running, _unchanged: unchanged });
+            }
+            drop(unchanged);
+            let mut resolver = self.changing.write().await;
+            if matches!(*state.borrow(), State::Idle) {
+                self.start_alone(&mut resolver).await?;
+            }
+        }
+    }
+
+    /// Unplugs a task. Without a driver the next one does it, so that a container can always stop.
+    pub(in crate::node) async fn unplug(&self, task: TaskId) -> Result<()> {
+        let _unchanged = self.changing.read().await;
+        if self.names.remove(task) {
+            self.push_names();
+        }
+        let state = self.state.borrow().clone();
+        match state {
+            State::Running(running) => return running.dataplane.detach(task).await,
+            State::Held => drop(self.unplugged().insert(task)),
+            State::Idle => {}
+        }
+        Ok(())
+    }
+
+    fn unplugged(&self) -> MutexGuard<'_, BTreeSet<TaskId>> {
+        self.unplugged.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Releases the network of a daemon that starts outside a cluster, and takes over the data
+    /// plane of its predecessor, if that had one.
+    pub(super) async fn run_alone(&self) {
+        let mut resolver = self.changing.write().await;
+        self.state.send_replace(State::Idle);
+        if dataplane::leased(&self.options).is_some()
+            && let Err(error) = self.start_alone(&mut resolver).await
+        {
+            tracing::error!(
+                error = whole(&error),
+                "the data plane does not start; the next container tries again"
+            );
+        }
+    }
+
+    /// Stops the driver of a node that is about to become a member. The kernel's state stays.
+    /// Either [`Self::serve`] or [`Self::leave`] must follow.
+    pub(in crate::node) async fn hold(&self) {
+        let _changing = self.changing.write().await;
+        if let State::Running(running) = self.state.send_replace(State::Held) {
+            running.dataplane.stop().await;
+        }
+    }
+
+    /// Starts the driver of a member, while the network is held.
+    pub(in crate::node) async fn start_member(
+        &self,
+        loaded: Loaded,
+        inputs: Inputs,
+        records: AllRecords,
+        cluster: Cluster,
+    ) -> Result<Running> {
+        let running = self.start(&mut *self.changing.write().await, loaded, inputs).await?;
+        Ok(Running { records, cluster: Some(cluster), ..running })
+    }
+
+    /// Lets tasks use the network of a member.
+    pub(super) async fn serve(&self, running: Running) {
+        let _changing = self.changing.write().await;
+        self.publish(running).await;
+    }
+
+    /// Removes the kernel state of the cluster that `facts` describe. Standalone containers keep
+    /// their networks. Without any, nothing of mesh is left, and the resolver process ends.
+    ///
+    /// # Errors
+    /// Something is left. The network is no longer held even then.
+    pub(super) async fn leave(&self, facts: Facts) -> Result<()> {
+        let mut resolver = self.changing.write().await;
+        let running = self.current();
+        // A join that failed early has not touched the network.
+        if running.as_ref().is_some_and(|running| running.cluster.is_none()) {
+            return Ok(());
+        }
+        self.state.send_replace(State::Idle);
+        self.names.keep_standalone();
+        if !self.names.is_empty() {
+            if let Some(running) = running {
+                running.dataplane.stop().await;
+                running.resolver.services.send_modify(|services| services.clear());
+            }
+            return self.start_alone(&mut resolver).await?.converge().await;
+        }
+        let removed = match running {
+            Some(running) => running.dataplane.teardown().await,
+            None => dataplane::sweep(&self.options, facts).await,
+        };
+        removed.and(self.end_resolver(&mut resolver).await)
+    }
+
+    /// Removes a data plane that nothing uses, when the daemon of a node outside a cluster ends.
+    pub(in crate::node) async fn remove_if_unused(&self) -> Result<()> {
+        // A container that is being plugged in holds the lock.
+        let Ok(mut resolver) = self.changing.try_write() else { return Ok(()) };
+        let unused = self.current().filter(|it| it.cluster.is_none() && self.names.is_empty());
+        let Some(running) = unused else { return Ok(()) };
+        self.state.send_replace(State::Held);
+        running.dataplane.teardown().await.and(self.end_resolver(&mut resolver).await)
+    }
+
+    async fn start_alone(&self, resolver: &mut ResolverSlot) -> Result<dataplane::Handle> {
+        mesh_linux::leave_free_ports(&self.options.pin_dir);
+        let loaded = dataplane::load(&self.options, None).await?;
+        let leased = dataplane::leased(&self.options).unwrap_or_default();
+        let inputs = Inputs::without_peers(self.local_records());
+        let running = self.start(resolver, loaded, inputs).await?;
+        // Nothing else would unplug the tasks and attachments of a membership that was swept.
+        self.unplugged().extend(leased.into_iter().filter(|task| !self.names.has(*task)));
+        let dataplane = running.dataplane.clone();
+        self.publish(running).await;
+        Ok(dataplane)
+    }
+
+    async fn start(
+        &self,
+        resolver: &mut ResolverSlot,
+        loaded: Loaded,
+        inputs: Inputs,
+    ) -> Result<Running> {
+        let (resolver, records) = (self.resolver(resolver)?, inputs.records.clone());
+        let dataplane = dataplane::start(&self.options, loaded, inputs, resolver.status()).await?;
+        let upstreams = host_networks::upstreams();
+        Ok(Running { records, dataplane, resolver, upstreams, cluster: None })
+    }
+
+    /// Makes `running` the current network. The caller holds the write lock.
+    async fn publish(&self, running: Running) {
+        let (running, unplugged) = (Arc::new(running), mem::take(&mut *self.unplugged()));
+        for task in &unplugged {
+            self.names.remove(*task);
+        }
+        self.state.send_replace(State::Running(Arc::clone(&running)));
+        // A detach fails only if the driver has stopped, which the next attach reports.
+        join_all(unplugged.into_iter().map(|task| running.dataplane.detach(task))).await;
+    }
+
+    fn resolver_dir(&self) -> PathBuf {
+        self.options.state_dir.join("dns")
+    }
+
+    /// Returns the resolver, after starting it or connecting to that of an earlier daemon.
+    fn resolver(&self, slot: &mut ResolverSlot) -> Result<Arc<Resolver>> {
+        let resolver = match slot.take() {
+            Some(resolver) => resolver,
+            None => Arc::new(Resolver::start(&self.meshd, &self.resolver_dir())?),
+        };
+        Ok(Arc::clone(slot.insert(resolver)))
+    }
+
+    async fn end_resolver(&self, slot: &mut ResolverSlot) -> Result<()> {
+        let dir = self.resolver_dir();
+        if slot.is_none() && !dir.is_dir() {
+            return Ok(());
+        }
+        self.resolver(slot)?.shutdown().await;
+        *slot = None;
+        remove_tree(&dir).with_context(|| format!("removing {}", dir.display()))
+    }
+
+    /// Pushes a snapshot to the resolver, if one runs.
+    pub(in crate::node) fn push_names(&self) {
+        self.names.push(|| self.current());
+    }
+
+    /// Pushes a snapshot after every change of the records or of the service names.
+    pub(super) async fn follow_names(self: Arc<Self>) {
+        let mut state = self.state.subscribe();
+        loop {
+            state.mark_unchanged();
+            tokio::select! {
+                _ = state.changed() => {}
+                () = self.follow_current_names() => {}
+            }
+        }
+    }
+
+    async fn follow_current_names(&self) {
+        let Some(running) = self.current() else { return std::future::pending().await };
+        let mut records = running.records.clone();
+        let mut services = running.resolver.services.subscribe();
+        loop {
+            batch_changes(records.cluster()).await;
+            records.mark_unchanged();
+            services.mark_unchanged();
+            self.push_names();
+            let elsewhere = async {
+                // This cannot fail, since `running` holds the sender.
+                let _ = services.changed().await;
+                sleep(NAMES_GATHER).await;
+            };
+            tokio::select! {
+                () = records.changed() => {}
+                () = elsewhere => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! Why a node does not create, join, recover or unlock a cluster. [`super::api`] gives each reason
+//! its HTTP status, and Docker's wording where clients expect that.
+
+use mesh_control::command::Rejection;
+use mesh_types::whole;
+
+/// A change of the node's membership was refused, or has failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum MembershipError {
+    /// The request cannot work as it is.
+    #[error("{0}")]
+    Invalid(String),
+    /// The state of the cluster stands against the request.
+    #[error("{0}")]
+    Conflict(String),
+    /// This machine or a manager has failed.
+    #[error("{0}")]
+    Failed(String),
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    #[error("the join token is not valid")]
+    InvalidToken,
+    #[error("the unlock key is wrong")]
+    WrongUnlockKey,
+    #[error("{0}")]
+    WrongBackupKey(String),
+    #[error("this manager is locked")]
+    Locked,
+    #[error("this node is not locked")]
+    NotLocked,
+    #[error("this node is in no cluster")]
+    NoMember,
+    #[error("this node is no manager")]
+    NoManager,
+    #[error("this node cannot resume its membership: {0}. It is tried again")]
+    NotResumed(String),
+}
+
+/// Reports a failure with all its causes.
+pub(super) fn failed(error: impl Into<anyhow::Error>) -> MembershipError {
+    MembershipError::Failed(whole(&error.into()))
+}

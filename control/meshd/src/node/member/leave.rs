@@ -1,0 +1,146 @@
+//! How a membership ends: the order in which its parts stop, and the files that go with it.
+
+use std::{
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use mesh_executor::remove_tree;
+use mesh_types::{NodeNumber, whole};
+
+use super::Member;
+use crate::{
+    identity::Identity,
+    node::{Machine, attachments, dataplane::Facts, hooks, persist, sealed},
+    options::Options,
+    rpc::Route,
+    tls::Expect,
+};
+
+/// How long the other managers may take to remove a leaving manager's vote.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long tasks may take to end when the node leaves, beyond their own timeouts.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How much longer than the tasks' own timeouts the node waits for the managers to end the tasks.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+
+impl Member {
+    /// Leaves the cluster: stops its tasks, removes its kernel state, and deletes the membership.
+    /// It continues after a failure and returns the first one, since the node is out either way.
+    pub(crate) async fn leave(self: Arc<Self>) -> Result<()> {
+        *self.leaving.lock().await = true;
+        let mut first = None;
+        let mut note = |what: &str, result: Result<()>| {
+            if let Err(error) = result {
+                tracing::warn!(step = what, error = %whole(&error), "leaving went wrong");
+                first.get_or_insert(error.context(what.to_owned()));
+            }
+        };
+        self.attached.leave().await;
+        // The tasks need their network until they have stopped, however long they may take.
+        let view = self.agent.snapshot();
+        let tasks = view.tasks.values().chain(view.left.values());
+        let tasks = tasks.filter(|task| task.assignment.standalone.is_none());
+        let running = tasks.filter(|task| !task.status.state.is_final());
+        let stop = running.map(|task| task.assignment.longest_stop()).max().unwrap_or_default();
+        if self.announce_leave().await {
+            // The managers unassign the tasks, and each task's end must be reported while the
+            // session lasts. Otherwise the tasks' addresses stay leased until the node is removed.
+            self.agent.released(stop.saturating_add(RELEASE_TIMEOUT)).await;
+            note("giving the vote back", self.give_vote_back().await);
+        }
+        self.tasks.end();
+        note("ending tasks", self.agent.stop_all(stop.saturating_add(LEAVE_TIMEOUT)).await);
+        let gossip = self.gossip.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(gossip) = gossip {
+            gossip.leave().await;
+        }
+        let facts = Facts::new(self.identity().number, &self.settings.borrow());
+        note("taking down the data plane", self.engine.leave(facts).await);
+        note("ending the encryption backend", self.sealed.shutdown().await);
+        let parts = self.parts().take();
+        if let Some(parts) = parts {
+            parts.manager.raft.shutdown().await;
+        }
+        note("forgetting the cluster", forget(&self.options));
+        first.map_or(Ok(()), Err)
+    }
+
+    /// Gives up this manager's vote. Otherwise the last of two managers would have no quorum.
+    async fn give_vote_back(&self) -> Result<()> {
+        let Some(manager) = self.manager() else { return Ok(()) };
+        let removed = manager.raft.remove_voter(manager.raft.number());
+        tokio::time::timeout(VOTE_TIMEOUT, removed)
+            .await
+            .context("no majority agreed in time: `node rm --force` this node on a manager")??;
+        Ok(())
+    }
+
+    /// Announces the leave, so that the others need not wait for a timeout. This is best effort,
+    /// and returns whether a manager received the announcement.
+    async fn announce_leave(&self) -> bool {
+        let managers = self.settings.borrow().managers.clone();
+        let own = self.identity().node;
+        for manager in managers.into_iter().filter(|m| m.node != own) {
+            let told: Result<(), _> = self
+                .client
+                .call(
+                    manager.address,
+                    Expect::Node(manager.node),
+                    Route::Leave,
+                    &(),
+                    Duration::from_secs(3),
+                )
+                .await;
+            match told {
+                Ok(()) => return true,
+                Err(error) => {
+                    tracing::debug!(node = %manager.node, %error, "could not tell a manager");
+                }
+            }
+        }
+        false
+    }
+}
+
+/// Cleans up a membership that cannot be resumed: its tasks, resolver and kernel state outlived the
+/// daemon. Its files go last, since they are how running processes are found.
+pub(in crate::node) async fn sweep(machine: &Machine) -> Result<()> {
+    let options = &machine.options;
+    let engine = match machine.start_engine().await {
+        Ok(engine) => engine,
+        // The agent's file may be what keeps the membership from resuming. Without the file, the
+        // agent finds the tasks by their directories.
+        Err(_) => {
+            let _ = std::fs::remove_file(options.state_dir.join("agent.json"));
+            machine.start_engine().await?
+        }
+    };
+    // Either may be damaged.
+    let identity = Identity::load(&options.state_dir).ok().flatten();
+    let settings = persist::settings(&options.state_dir).ok();
+    let node = identity.map_or(NodeNumber::MIN, |identity| identity.number);
+    engine.sweep(settings.map_or_else(Facts::unknown, |it| Facts::new(node, &it))).await?;
+    sealed::sweep(options).await?;
+    forget(options)
+}
+
+/// Removes a manager's raft directory, but not its identity.
+pub(in crate::node) fn remove_store(options: &Options) -> Result<()> {
+    let dir = options.raft_dir();
+    remove_tree(&dir).with_context(|| format!("removing {}", dir.display()))
+}
+
+/// Removes a member's persisted state. The engine removes the files of tasks with the tasks.
+pub(in crate::node) fn forget(options: &Options) -> Result<()> {
+    Identity::remove(&options.state_dir)?;
+    persist::remove(&options.state_dir)?;
+    remove_store(options)?;
+    for dir in [options.tasks_dir(), options.logs_dir(), options.state_dir.join(hooks::KEPT)] {
+        // This fails as long as standalone containers have files there.
+        let _ = std::fs::remove_dir(dir);
+    }
+    let attached = options.state_dir.join(attachments::kept::DIR);
+    remove_tree(&attached).with_context(|| format!("removing {}", attached.display()))
+}

@@ -1,0 +1,135 @@
+//! Asks another node on behalf of the API. Only a manager can, since its store locates the node.
+
+use std::{net::SocketAddr, time::Duration};
+
+use mesh_control::level::Level;
+use mesh_types::{
+    NodeId,
+    trace::{TraceRequest, TraceResponse},
+    traffic_report::{TrafficReport, TrafficRequest},
+};
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::manager::Manager;
+use crate::{
+    gossip::GOSSIP_PORT,
+    rpc::{
+        CallError, Route, RpcClient,
+        messages::{
+            DoctorRequest, DoctorResponse, LoadsRequest, LoadsResponse, PathsRequest,
+            PathsResponse, StatsResponse, UsageRequest, UsageResponse, VolumeRequest,
+            VolumeResponse,
+        },
+    },
+    tls::Expect,
+};
+
+/// The timeout of most calls.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of a `doctor` call. Each check has its own timeout, and some run in sequence.
+const DOCTOR_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A request that any node answers. Its type determines the route and the type of the answer.
+pub(super) trait Question: Serialize + Sync {
+    const ROUTE: Route;
+    type Answer: DeserializeOwned;
+
+    fn timeout(&self) -> Duration {
+        CALL_TIMEOUT
+    }
+}
+
+/// Asks for a node's counters. The request has no fields on the wire.
+#[derive(Serialize, Default)]
+#[serde(transparent)]
+pub(super) struct StatsRequest(());
+
+impl Question for StatsRequest {
+    const ROUTE: Route = Route::Stats;
+    type Answer = StatsResponse;
+}
+
+impl Question for UsageRequest {
+    const ROUTE: Route = Route::Usage;
+    type Answer = UsageResponse;
+}
+
+impl Question for VolumeRequest {
+    const ROUTE: Route = Route::Volume;
+    type Answer = VolumeResponse;
+}
+
+impl Question for LoadsRequest {
+    const ROUTE: Route = Route::Loads;
+    type Answer = LoadsResponse;
+}
+
+impl Question for PathsRequest {
+    const ROUTE: Route = Route::Paths;
+    type Answer = PathsResponse;
+}
+
+impl Question for TrafficRequest {
+    const ROUTE: Route = Route::Traffic;
+    type Answer = TrafficReport;
+}
+
+impl Question for DoctorRequest {
+    const ROUTE: Route = Route::Doctor;
+    type Answer = DoctorResponse;
+
+    fn timeout(&self) -> Duration {
+        DOCTOR_TIMEOUT
+    }
+}
+
+impl Question for TraceRequest {
+    const ROUTE: Route = Route::Trace;
+    type Answer = TraceResponse;
+
+    fn timeout(&self) -> Duration {
+        self.step.patience()
+    }
+}
+
+/// A node of the cluster, as a manager calls it.
+pub(super) struct Peer {
+    pub(super) name: String,
+    pub(super) client: RpcClient,
+    pub(super) address: SocketAddr,
+    pub(super) expect: Expect,
+    /// Whether the store lists the node as one of release 1.
+    pub(super) may_be_old: bool,
+    /// Whether that is certain. While any manager is old, the store lists every node as old.
+    pub(super) is_old: bool,
+}
+
+impl Peer {
+    /// Looks a node up in the store.
+    pub(super) fn find(manager: &Manager, client: &RpcClient, node: NodeId) -> Option<Self> {
+        manager.raft.read(|store| {
+            let found = store.nodes.get(&node)?;
+            let may_be_old = found.description.level <= Level::FIRST;
+            Some(Self {
+                name: found.name().to_owned(),
+                client: client.clone(),
+                address: SocketAddr::new(found.address.ip(), GOSSIP_PORT),
+                expect: Expect::Node(node),
+                may_be_old,
+                is_old: may_be_old && store.level > Level::FIRST,
+            })
+        })
+    }
+
+    pub(super) async fn ask<Q: Question>(&self, question: &Q) -> Result<Q::Answer, CallError> {
+        self.client.call(self.address, self.expect, Q::ROUTE, question, question.timeout()).await
+    }
+}
+
+/// Turns the refusal of a release that lacks the route into `None`.
+pub(super) fn unless_old<T>(answer: Result<T, CallError>) -> Result<Option<T>, CallError> {
+    match answer {
+        Err(CallError::Refused(refusal)) if refusal.is_unknown_route() => Ok(None),
+        answer => answer.map(Some),
+    }
+}
