@@ -41,6 +41,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("base2histogram", &[]),
     ("mesh-executor", &["mesh-types", "mesh-volume"]),
     ("mesh-image", &[]),
+    ("mesh-local", &["mesh-types"]),
     ("mesh-volume", &["mesh-types"]),
     // Replaces a dependency of libcontainer.
     ("rust-criu", &[]),
@@ -53,7 +54,15 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mesh-agent", &["mesh-types", "mesh-executor", "mesh-metrics"]),
     (
         "mesh-server",
-        &["mesh-types", "mesh-control", "mesh-api", "mesh-image", "mesh-metrics", "mesh-volume"],
+        &[
+            "mesh-types",
+            "mesh-control",
+            "mesh-api",
+            "mesh-image",
+            "mesh-local",
+            "mesh-metrics",
+            "mesh-volume",
+        ],
     ),
     (
         "meshd",
@@ -66,6 +75,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "mesh-ebpf-abi",
             "mesh-executor",
             "mesh-image",
+            "mesh-local",
             "mesh-volume",
             "mesh-gossip",
             "mesh-control",
@@ -94,6 +104,7 @@ const FREE: &[&str] = &["mesh-tests", "mesh-bench", "mesh-fuzz", "mesh-features"
 const SIMULATED: &[&str] = &[
     "mesh-types",
     "mesh-control",
+    "mesh-local",
     "mesh-dataplane",
     "mesh-esp",
     "mesh-paths",

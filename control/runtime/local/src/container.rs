@@ -1,0 +1,242 @@
+//! A standalone container as the node stores it, and the task that follows from it.
+
+use std::{sync::Arc, time::Duration};
+
+use mesh_types::{
+    NodeId, TaskId,
+    generic::Generic,
+    record::NO_SERVICE,
+    spec::{Labels, TaskSpec},
+    standalone::Standalone,
+    task::{TaskAssignment, TaskState},
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    RestartPolicy,
+    networks::{Leased, Wanted},
+};
+
+/// Stands for no limit. Unlike [`Duration::MAX`], it can be added to a point in time.
+const GRACE_MAX: Duration = Duration::from_secs(u32::MAX as u64);
+
+/// A container that belongs to no service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Container {
+    /// The id, which stays the same over all runs.
+    pub id: TaskId,
+    /// The name, without a leading slash.
+    pub name: String,
+    /// When the container was created. All times are in milliseconds since the Unix epoch.
+    pub created_ms: u64,
+    /// What the user asked for.
+    pub spec: Arc<Spec>,
+    /// The addresses and ports of the current run. Empty between runs.
+    pub leased: Leased,
+    /// Where the container is in its life.
+    pub state: State,
+}
+
+/// What a user asks of a container.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Spec {
+    /// What to run. It names the image by id, because a tag may move.
+    pub task: TaskSpec,
+    /// The image as the user named it.
+    pub image_name: String,
+    /// The networks to join and the ports to publish.
+    pub networking: Wanted,
+    /// The container whose network namespace this container joins.
+    pub network_of: Option<TaskId>,
+    /// When the container starts again.
+    pub restart: RestartPolicy,
+    /// The container and its anonymous volumes are removed when it ends.
+    pub auto_remove: bool,
+    /// The program's input ends with the input of the first client that attaches.
+    pub stdin_once: bool,
+    /// The columns and rows with which the program's terminal begins.
+    pub console_size: Option<(u16, u16)>,
+    /// The API's own description, which clients expect back. The store never looks inside.
+    pub request: serde_json::Value,
+}
+
+/// The part of a container that its runs change.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct State {
+    /// The number of the latest run. Zero before the first start.
+    pub run: u64,
+    /// How far that run has come.
+    pub phase: Phase,
+    /// When the program last started. `None` if it never did.
+    pub started_ms: Option<u64>,
+    /// The end of the latest run that has ended.
+    pub exit: Option<Exit>,
+    /// How often the policy has restarted the container since a user started it.
+    pub restart_count: u32,
+    /// The delay before the latest restart. Zero if a user started the latest run.
+    pub(crate) delay_ms: u64,
+    /// Set while the agent is asked to end the current run.
+    pub(crate) stop: Option<Stop>,
+    /// A user ended the latest run, so the restart policy does not apply.
+    pub(crate) stopped_by_user: bool,
+}
+
+/// How far a container's latest run has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Phase {
+    /// Nothing runs, and nothing will until a user asks.
+    #[default]
+    Idle,
+    /// The agent prepares the run.
+    Starting,
+    /// The program runs.
+    Running,
+    /// The program is frozen.
+    Paused,
+    /// The run has ended, and the policy asks for another.
+    Restarting,
+    /// The agent removes the container's files.
+    Removing,
+}
+
+impl Phase {
+    /// Whether a run has begun and not ended. The container holds its leases for that long.
+    #[must_use]
+    pub fn is_active(self) -> bool {
+        matches!(self, Self::Starting | Self::Running | Self::Paused)
+    }
+}
+
+/// How a run ended.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Exit {
+    /// The number of the run.
+    pub run: u64,
+    /// The exit status. 128 + n means that signal n killed the program.
+    pub code: i32,
+    /// Whether the container ran out of memory.
+    pub oom: bool,
+    /// Why the program did not start. `None` if it did.
+    pub error: Option<String>,
+    /// When the run ended.
+    pub at_ms: u64,
+}
+
+/// A request to end a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Stop {
+    /// Replaces the container's stop signal.
+    pub signal: Option<i32>,
+    /// The time until SIGKILL. `None` means no limit.
+    pub grace: Option<Duration>,
+    /// A start follows, so the end of this run does not remove the container.
+    pub restarts: bool,
+}
+
+impl Stop {
+    /// Sends SIGKILL at once.
+    pub const KILL: Self = Self { signal: Some(9), grace: Some(Duration::ZERO), restarts: false };
+}
+
+/// A container's state in Docker's terms.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Status {
+    /// The program has never run.
+    Created,
+    /// The program runs.
+    Running,
+    /// The program is frozen.
+    Paused,
+    /// The policy is about to start the program again.
+    Restarting,
+    /// The program has ended.
+    Exited,
+    /// The container is being removed.
+    Removing,
+}
+
+impl Status {
+    /// The name that users see.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Created => "created",
+            Self::Running => "running",
+            Self::Paused => "paused",
+            Self::Restarting => "restarting",
+            Self::Exited => "exited",
+            Self::Removing => "removing",
+        }
+    }
+}
+
+impl Container {
+    /// A container that has never been started.
+    #[must_use]
+    pub fn new(id: TaskId, name: String, spec: Spec, created_ms: u64) -> Self {
+        let spec = Arc::new(spec);
+        Self { id, name, created_ms, spec, leased: Leased::default(), state: State::default() }
+    }
+
+    /// Stands in for a container whose record is unreadable, so that its files are not removed as
+    /// leftovers. It has no image, and cannot start.
+    #[must_use]
+    pub fn damaged(id: TaskId) -> Self {
+        Self::new(id, format!("damaged_{}", id.hostname()), Spec::default(), 0)
+    }
+
+    /// The state that users see. A start shows only once it has succeeded.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        match self.state.phase {
+            Phase::Running => Status::Running,
+            Phase::Paused => Status::Paused,
+            Phase::Removing => Status::Removing,
+            Phase::Restarting => Status::Restarting,
+            Phase::Starting if self.state.delay_ms > 0 => Status::Restarting,
+            Phase::Idle | Phase::Starting if self.state.started_ms.is_some() => Status::Exited,
+            Phase::Idle | Phase::Starting => Status::Created,
+        }
+    }
+
+    /// The task that the agent runs for this container.
+    #[must_use]
+    pub fn assignment(&self) -> TaskAssignment {
+        let Spec { stdin_once, auto_remove, console_size, network_of, .. } = *self.spec;
+        let State { run, phase, stop, .. } = self.state;
+        let mut spec = self.spec.task.clone();
+        if let Some(Stop { signal, grace, .. }) = stop {
+            spec.stop_signal = signal.map(|signal| signal.to_string()).or(spec.stop_signal);
+            spec.stop_grace_period = Some(grace.map_or(GRACE_MAX, |grace| grace.min(GRACE_MAX)));
+        }
+        let runs = phase.is_active() && stop.is_none();
+        TaskAssignment {
+            id: self.id,
+            name: self.name.clone(),
+            service: NO_SERVICE,
+            service_name: String::new(),
+            service_labels: Labels::new(),
+            slot: None,
+            // The container outlives any membership, and so any id of its node.
+            node: NodeId::from_bits(0),
+            spec,
+            leases: self.leased.leases.clone(),
+            desired: if runs { TaskState::Running } else { TaskState::Shutdown },
+            drain: Duration::ZERO,
+            ports: Vec::new(),
+            generic: Generic::default(),
+            standalone: Some(Box::new(Standalone {
+                run,
+                stdin_once,
+                auto_remove,
+                console_size,
+                network_of,
+            })),
+        }
+    }
+}

@@ -1,0 +1,329 @@
+//! A container's state machine. Its inputs are the requests of users and the reports of the agent.
+//!
+//! ```text
+//!            begin_run             observe            set_paused
+//!   Idle ──────────────► Starting ────────► Running ◄──────────► Paused
+//!                           ▲ └───────────────┬────────────────────┘
+//!                 begin_run │                 │ observe: the run has ended
+//!                      Restarting ◄───────────┴──► Idle, or Removing
+//! ```
+//!
+//! A run ends only when the agent says so, because its addresses are in use until then.
+
+use std::time::Duration;
+
+use mesh_types::{
+    Cause,
+    signal::parse_signal,
+    task::{TaskState, TaskStatus},
+};
+use thiserror::Error;
+
+use crate::{Container, Exit, Phase, RestartPolicy, Stop, networks::Leased, restart};
+
+/// Docker's exit status for a start that failed for another reason than the program.
+const NOT_STARTED: i32 = 128;
+/// Docker's exit status for a program whose end nobody saw.
+const LOST: i32 = 255;
+/// SIGINT, SIGQUIT, SIGKILL and SIGTERM.
+const ENDING_SIGNALS: [i32; 4] = [2, 3, 9, 15];
+
+/// Why a container's state does not allow a request. The text follows the container's name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub enum Refusal {
+    /// The request needs a running program.
+    #[error("is not running")]
+    NotRunning,
+    /// The request needs a stopped container.
+    #[error("is running: stop the container before removing or force remove")]
+    Running,
+    /// The container is frozen.
+    #[error("is already paused: unpause it first")]
+    Paused,
+    /// The container is not frozen.
+    #[error("is not paused")]
+    NotPaused,
+    /// The container is between two runs.
+    #[error("is restarting: wait until the container is running, or stop it")]
+    Restarting,
+    /// The container has been told to end.
+    #[error("is stopping")]
+    Stopping,
+    /// The container is being removed.
+    #[error("is marked for removal, which is already in progress")]
+    Removing,
+    /// The node has lost the container's settings.
+    #[error("has a damaged record: save its files with `docker cp`, then remove it")]
+    Damaged,
+}
+
+/// What a report of the agent has revealed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Event {
+    /// The program has started.
+    Start,
+    /// The program ran out of memory.
+    Oom,
+    /// The program has ended.
+    Die {
+        /// The exit status.
+        code: i32,
+        /// How long the program ran.
+        ran: Duration,
+    },
+}
+
+/// What must happen to a container without a user asking.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Due {
+    /// The agent's reports go to [`Container::observe`].
+    Report,
+    /// The next run begins after this delay.
+    Restart(Duration),
+    /// The container is forgotten once the agent has removed its files.
+    Removal,
+}
+
+/// What a daemon that starts finds of a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Found {
+    /// The run that the agent remembers.
+    pub run: u64,
+    /// Whether the container's shim lives.
+    pub is_alive: bool,
+    /// Whether the container is frozen.
+    pub is_paused: bool,
+}
+
+impl Container {
+    /// What the container waits for, if not for a user.
+    #[must_use]
+    pub fn due(&self) -> Option<Due> {
+        match self.state.phase {
+            Phase::Idle => None,
+            Phase::Starting | Phase::Running | Phase::Paused => Some(Due::Report),
+            Phase::Restarting => Some(Due::Restart(Duration::from_millis(self.state.delay_ms))),
+            Phase::Removing => Some(Due::Removal),
+        }
+    }
+
+    /// Whether a user's start has anything to do.
+    ///
+    /// # Errors
+    /// The container is paused, damaged or being removed.
+    pub fn needs_start(&self) -> Result<bool, Refusal> {
+        match self.state.phase {
+            Phase::Idle if self.spec.task.image.is_empty() => Err(Refusal::Damaged),
+            Phase::Idle => Ok(true),
+            Phase::Starting | Phase::Running | Phase::Restarting => Ok(false),
+            Phase::Paused => Err(Refusal::Paused),
+            Phase::Removing => Err(Refusal::Removing),
+        }
+    }
+
+    /// Begins the next run: for a user if the container is idle, and else for the restart policy.
+    pub fn begin_run(&mut self, leased: Leased) {
+        let state = &mut self.state;
+        if state.phase == Phase::Idle {
+            (state.restart_count, state.delay_ms) = (0, 0);
+        }
+        state.run += 1;
+        (state.phase, state.stopped_by_user) = (Phase::Starting, false);
+        self.leased = leased;
+    }
+
+    /// Records a run that failed before it reached the agent, such as for a port that is taken.
+    pub fn fail_run(&mut self, error: String, at_ms: u64) {
+        self.begin_run(Leased::default());
+        let run = self.state.run;
+        self.end_run(Exit { run, code: NOT_STARTED, oom: false, error: Some(error), at_ms }, 0);
+    }
+
+    /// Whether [`Self::observe`] would act on the agent's status of this run.
+    #[must_use]
+    pub fn is_news(&self, run: u64, status: &TaskStatus) -> bool {
+        let phase = self.state.phase;
+        let has_started = phase == Phase::Starting && status.state == TaskState::Running;
+        run == self.state.run && (has_started || (phase.is_active() && status.state.is_final()))
+    }
+
+    /// Takes the agent's status of a run. Reports may repeat, and a short run shows only its end.
+    pub fn observe(&mut self, run: u64, status: &TaskStatus) -> Vec<Event> {
+        let mut events = Vec::new();
+        if !self.is_news(run, status) {
+            return events;
+        }
+        let at_ms = status.since_ms;
+        if self.state.phase == Phase::Starting {
+            if let error @ Some(_) = start_error(status) {
+                let code = status.exit_code.unwrap_or(NOT_STARTED);
+                self.end_run(Exit { run, code, oom: false, error, at_ms }, 0);
+                return events;
+            }
+            (self.state.phase, self.state.started_ms) = (Phase::Running, Some(at_ms));
+            events.push(Event::Start);
+        }
+        if status.state.is_final() {
+            // The agent may learn of a start only after the shim has seen the exit.
+            let started_ms = self.state.started_ms.unwrap_or(at_ms).min(at_ms);
+            self.state.started_ms = Some(started_ms);
+            let code = status.exit_code.unwrap_or(LOST);
+            let oom = status.cause == Some(Cause::OutOfMemory);
+            events.extend(oom.then_some(Event::Oom));
+            events.push(Event::Die { code, ran: Duration::from_millis(at_ms - started_ms) });
+            self.end_run(Exit { run, code, oom, error: None, at_ms }, at_ms - started_ms);
+        }
+        events
+    }
+
+    fn end_run(&mut self, exit: Exit, ran_ms: u64) {
+        let state = &mut self.state;
+        let start_follows = state.stop.take().is_some_and(|stop| stop.restarts);
+        // A user gets the error of a failed start. The policy tries again, because after a boot the
+        // container's overlay or the container whose network it joins may not be there yet.
+        let user_knows = state.stopped_by_user || (exit.error.is_some() && state.delay_ms == 0);
+        state.phase = if !user_knows && self.spec.restart.restarts(exit.code, state.restart_count) {
+            state.restart_count = state.restart_count.saturating_add(1);
+            state.delay_ms = restart::next_delay_ms(state.delay_ms, ran_ms);
+            Phase::Restarting
+        } else if self.spec.auto_remove && !start_follows {
+            Phase::Removing
+        } else {
+            Phase::Idle
+        };
+        state.exit = Some(exit);
+        self.leased = Leased::default();
+    }
+
+    /// Ends the current run for a user, or cancels a restart. Returns false if there is neither.
+    pub fn stop(&mut self, stop: Stop) -> bool {
+        let state = &mut self.state;
+        match state.phase {
+            Phase::Idle | Phase::Removing => return false,
+            Phase::Restarting => state.phase = Phase::Idle,
+            Phase::Starting => state.stop = Some(stop),
+            // A stop thaws the program, so that it can handle its signal.
+            Phase::Running | Phase::Paused => {
+                (state.phase, state.stop) = (Phase::Running, Some(stop))
+            }
+        }
+        state.stopped_by_user = true;
+        true
+    }
+
+    /// Notes that a user sends a signal. One that asks the program to end suspends the restart
+    /// policy, and one that asks for a reload does not.
+    ///
+    /// # Errors
+    /// No program runs.
+    pub fn signal(&mut self, signal: i32) -> Result<(), Refusal> {
+        self.require_program()?;
+        let own = self.spec.task.stop_signal.as_deref().and_then(|name| parse_signal(name).ok());
+        self.state.stopped_by_user |= own == Some(signal) || ENDING_SIGNALS.contains(&signal);
+        Ok(())
+    }
+
+    /// Marks the program as frozen or thawed.
+    ///
+    /// # Errors
+    /// No program runs, it is stopping, or it is in that state already.
+    pub fn set_paused(&mut self, paused: bool) -> Result<(), Refusal> {
+        self.state.phase = match (self.state.phase, paused) {
+            (Phase::Paused, true) => return Err(Refusal::Paused),
+            (Phase::Paused, false) => Phase::Running,
+            (_, false) => return Err(Refusal::NotPaused),
+            (_, true) if self.state.stop.is_some() => return Err(Refusal::Stopping),
+            (_, true) => self.require_program().map(|()| Phase::Paused)?,
+        };
+        Ok(())
+    }
+
+    fn require_program(&self) -> Result<(), Refusal> {
+        match self.state.phase {
+            Phase::Running | Phase::Paused => Ok(()),
+            Phase::Restarting => Err(Refusal::Restarting),
+            Phase::Idle | Phase::Starting | Phase::Removing => Err(Refusal::NotRunning),
+        }
+    }
+
+    /// Cancels a pending restart that an updated policy no longer asks for.
+    pub fn review_restart(&mut self) {
+        let state = &mut self.state;
+        let code = state.exit.as_ref().map_or(0, |exit| exit.code);
+        let is_wanted = self.spec.restart.restarts(code, state.restart_count.saturating_sub(1));
+        if state.phase == Phase::Restarting && !is_wanted {
+            state.phase = Phase::Idle;
+        }
+    }
+
+    /// Marks a stopped container for removal.
+    ///
+    /// # Errors
+    /// The container is not stopped, or is marked already.
+    pub fn begin_removal(&mut self) -> Result<(), Refusal> {
+        match self.state.phase {
+            Phase::Idle => self.state.phase = Phase::Removing,
+            Phase::Removing => return Err(Refusal::Removing),
+            _ => return Err(Refusal::Running),
+        }
+        Ok(())
+    }
+
+    /// Squares the stored state with what a starting daemon finds. After a power cut, either the
+    /// store or the agent may lack its latest changes.
+    pub fn recover(&mut self, found: Found) {
+        let state = &mut self.state;
+        // A number that the agent has seen end would never start.
+        state.run = state.run.max(found.run);
+        // The request that would have started the container again has died with its daemon.
+        if let Some(stop) = state.stop.as_mut().filter(|stop| stop.restarts) {
+            (stop.restarts, state.stopped_by_user) = (false, false);
+        }
+        let is_always = self.spec.restart == RestartPolicy::Always && state.started_ms.is_some();
+        match state.phase {
+            // An agent that has lost its record would start this run a second time.
+            phase if phase.is_active() && !found.is_alive => {
+                state.stop = Some(Stop::KILL);
+                state.stopped_by_user &= !is_always;
+                // No user waits for this run any more, so the policy applies even to its start.
+                state.delay_ms = restart::DELAY_MIN_MS;
+            }
+            Phase::Running | Phase::Paused => {
+                state.phase = if found.is_paused { Phase::Paused } else { Phase::Running };
+            }
+            Phase::Idle if self.spec.auto_remove && state.run > 0 => state.phase = Phase::Removing,
+            Phase::Idle if !is_always => {}
+            Phase::Idle | Phase::Restarting => {
+                (state.phase, state.delay_ms) = (Phase::Restarting, restart::DELAY_MIN_MS);
+            }
+            Phase::Starting | Phase::Removing => {}
+        }
+    }
+
+    /// Whether the change since `before` must survive a power cut. Runs end with the power anyway,
+    /// so this holds only for the user's settings, and for what decides about a start after a boot.
+    #[must_use]
+    pub fn needs_sync(&self, before: &Self) -> bool {
+        let after_boot = |it: &Self| {
+            let has_policy = it.spec.restart != RestartPolicy::No;
+            let wish = (it.state.phase == Phase::Idle, it.state.stopped_by_user);
+            (it.state.phase == Phase::Removing, has_policy.then_some(wish))
+        };
+        let settings_differ = self.name != before.name || self.spec != before.spec;
+        !self.spec.auto_remove && (settings_differ || after_boot(self) != after_boot(before))
+    }
+}
+
+/// Why a run ended before its program started, if it did.
+fn start_error(status: &TaskStatus) -> Option<String> {
+    let has_run = match status.cause {
+        Some(Cause::StartFailed) => false,
+        Some(Cause::Lost) => true,
+        _ => !status.state.is_final() || status.exit_code.is_some(),
+    };
+    let why = if status.err.is_empty() { "the start was interrupted" } else { &status.err };
+    (!has_run).then(|| why.to_owned())
+}
+
+#[cfg(test)]
+mod tests;
