@@ -1,0 +1,161 @@
+//! The containers' records on disk: one file per container, with one line of JSON per version.
+//!
+//! The last whole line counts. Appending cannot harm the earlier lines, so a change needs a sync
+//! only if the change itself must survive a power cut. Removing a container needs no free space,
+//! and leaves nothing of its environment behind. All functions block.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+};
+
+use mesh_executor::contract::{write_atomic, write_unsynced};
+use mesh_local::Container;
+use mesh_types::TaskId;
+
+const EXTENSION: &str = "jsonl";
+/// A file with about this many versions is replaced by its latest version.
+const VERSIONS_MAX: u64 = 16;
+
+/// The directory of the records. It is created with the first container.
+#[derive(Debug, Clone)]
+pub(super) struct Disk(pub(super) PathBuf);
+
+impl Disk {
+    fn path(&self, id: TaskId) -> PathBuf {
+        self.0.join(format!("{id}.{EXTENSION}"))
+    }
+
+    /// Reads all containers, and removes the files of writes that a crash cut short.
+    pub(super) fn load(&self) -> io::Result<Vec<Container>> {
+        let entries = match fs::read_dir(&self.0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries?,
+        };
+        let mut containers = Vec::new();
+        for entry in entries {
+            let path = entry?.path();
+            let name = path.file_name().and_then(|name| name.to_str()?.split_once('.'));
+            let Some(id) = name.and_then(|(id, _)| id.parse().ok()) else { continue };
+            if path == self.path(id) {
+                containers.extend(read(&path, id)?);
+            } else if path == temporary(&self.path(id)) {
+                let _ = fs::remove_file(path);
+            }
+        }
+        Ok(containers)
+    }
+
+    /// Writes a container's first version. After an error the container has no file.
+    pub(super) fn create(&self, container: &Container) -> io::Result<()> {
+        if !self.0.is_dir() {
+            fs::create_dir_all(&self.0)?;
+            self.0.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())?;
+        }
+        self.replace(container).inspect_err(|_| drop(self.remove(container.id)))
+    }
+
+    /// Adds a version. After an error the version before still counts.
+    pub(super) fn append(&self, container: &Container, sync: bool) -> io::Result<()> {
+        // The line break comes first, since a crash may have cut the last line short.
+        let mut line = vec![b'\n'];
+        serde_json::to_writer(&mut line, container)?;
+        let mut file = OpenOptions::new().append(true).open(self.path(container.id))?;
+        let length = file.metadata()?.len();
+        if length >= VERSIONS_MAX * line.len() as u64 {
+            return self.replace(container);
+        }
+        let written = file.write_all(&line);
+        let synced = written.and_then(|()| if sync { file.sync_data() } else { Ok(()) });
+        synced.inspect_err(|_| drop(file.set_len(length)))
+    }
+
+    pub(super) fn remove(&self, id: TaskId) -> io::Result<()> {
+        fs::remove_file(self.path(id))
+    }
+
+    fn replace(&self, container: &Container) -> io::Result<()> {
+        let (path, line) = (self.path(container.id), serde_json::to_vec(container)?);
+        let write = if container.spec.auto_remove { write_unsynced } else { write_atomic };
+        write(&path, &line).inspect_err(|_| drop(fs::remove_file(temporary(&path))))
+    }
+}
+
+/// The file that [`write_atomic`] renames.
+fn temporary(path: &Path) -> PathBuf {
+    path.with_added_extension("new")
+}
+
+fn read(path: &Path, id: TaskId) -> io::Result<Option<Container>> {
+    let bytes = fs::read(path)?;
+    // This is what a power cut leaves of a file that was never synced.
+    if bytes.iter().all(|byte| *byte == 0) {
+        let _ = fs::remove_file(path);
+        return Ok(None);
+    }
+    let lines = bytes.rsplit(|byte| *byte == b'\n');
+    let mut versions = lines.filter_map(|line| serde_json::from_slice::<Container>(line).ok());
+    Ok(Some(versions.find(|container| container.id == id).unwrap_or_else(|| {
+        tracing::error!(
+            path = %path.display(),
+            "a container's record is damaged: save its files with `docker cp`, then remove it"
+        );
+        Container::damaged(id)
+    })))
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_local::Spec;
+
+    use super::*;
+
+    const ID: TaskId = TaskId::from_bits(7);
+
+    fn named(name: &str) -> Container {
+        Container::new(ID, name.to_owned(), Spec::default(), 1)
+    }
+
+    fn disk() -> (tempfile::TempDir, Disk) {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk(dir.path().join("records"));
+        assert_eq!(disk.load().unwrap(), []);
+        disk.create(&named("first")).unwrap();
+        (dir, disk)
+    }
+
+    #[test]
+    fn the_last_version_counts_and_the_file_stays_small() {
+        let (_dir, disk) = disk();
+        for number in 0..3 * VERSIONS_MAX {
+            let container = named(&format!("box{number:02}"));
+            disk.append(&container, false).unwrap();
+            assert_eq!(disk.load().unwrap(), [container]);
+            let lines = fs::read_to_string(disk.path(ID)).unwrap().lines().count();
+            assert!(lines as u64 <= VERSIONS_MAX + 1);
+        }
+    }
+
+    #[test]
+    fn a_torn_line_costs_only_its_own_version() {
+        let (_dir, disk) = disk();
+        disk.append(&named("torn"), false).unwrap();
+        let bytes = fs::read(disk.path(ID)).unwrap();
+        fs::write(disk.path(ID), &bytes[..bytes.len() - 9]).unwrap();
+        assert_eq!(disk.load().unwrap(), [named("first")]);
+        disk.append(&named("third"), true).unwrap();
+        assert_eq!(disk.load().unwrap(), [named("third")]);
+    }
+
+    #[test]
+    fn a_damaged_record_keeps_its_container_and_an_unwritten_record_goes() {
+        let (_dir, disk) = disk();
+        fs::write(disk.path(ID), "rubbish").unwrap();
+        assert_eq!(disk.load().unwrap(), [Container::damaged(ID)]);
+        fs::write(disk.path(ID), [0; 64]).unwrap();
+        fs::write(temporary(&disk.path(ID)), "{").unwrap();
+        assert_eq!(disk.load().unwrap(), []);
+        assert_eq!(fs::read_dir(&disk.0).unwrap().count(), 0);
+    }
+}

@@ -1,0 +1,35 @@
+//! Why a request for a standalone container fails. [`super::api`] gives each reason its status.
+
+use std::io;
+
+use mesh_executor::ExecutorError;
+use mesh_local::{NameError, Refusal, networks::NetworkError};
+use mesh_types::{Failure, TaskId};
+
+/// A request for a standalone container was refused, or has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ContainerError {
+    #[error("No such container: {}", .0.container_id())]
+    Gone(TaskId),
+    #[error("container {name} {refusal}")]
+    Refused { name: String, refusal: Refusal },
+    #[error(transparent)]
+    Name(#[from] NameError),
+    #[error(transparent)]
+    Network(#[from] NetworkError),
+    #[error(transparent)]
+    Executor(#[from] ExecutorError),
+    /// The CLI takes its exit status from the words of `reason`.
+    #[error("cannot start container {name}: {reason}")]
+    NotStarted { name: String, reason: String, code: i32 },
+    #[error("cannot change the container's interfaces: {0}")]
+    NotAttached(Failure),
+    #[error("cannot record the container in the state directory of meshd: {0}")]
+    Disk(io::Error),
+    #[error("the container was killed and does not end: it hangs in the kernel")]
+    Hangs,
+    #[error("the container's files are still being removed: see the log of meshd")]
+    SlowRemoval,
+    #[error("the machine shuts down, so no container starts")]
+    ShuttingDown,
+}

@@ -1,0 +1,218 @@
+//! The shell of the local store, which is the engine's source of standalone containers.
+//!
+//! [`mesh_local`] decides. A change takes the container's lock ([`slot`]), edits a draft, writes it
+//! to [`disk`], and only then shows it to the agent and to clients. Containers share no lock that
+//! is held across IO, so they start and stop in parallel.
+//!
+//! [`verbs`] and [`settings`] serve users through [`api`], and [`supervise`] follows the agent.
+//! [`networks`] and [`overlays`] lease addresses and ports.
+
+mod api;
+mod disk;
+mod error;
+mod networks;
+mod overlays;
+mod settings;
+mod slot;
+mod supervise;
+mod verbs;
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use anyhow::Context as _;
+use mesh_agent::AgentHandle;
+use mesh_executor::{Executor, FoundState};
+use mesh_local::{
+    Container, Found, Names, Phase,
+    networks::{Holder, Leased, NetworkError},
+};
+use mesh_server::events::LocalEvents;
+use mesh_types::{TaskId, task::TaskSet};
+
+use self::{
+    disk::Disk,
+    error::ContainerError,
+    networks::Networks,
+    slot::{Edit, Slot},
+};
+use super::engine::Engine;
+use crate::options::Options;
+
+/// The directory of the containers' records, in the state directory.
+const RECORDS_DIR: &str = "standalone";
+
+/// This node's standalone containers and local networks.
+pub(crate) struct Standalone {
+    engine: Arc<Engine>,
+    networks: Arc<Networks>,
+    events: Arc<LocalEvents>,
+    disk: Disk,
+    index: Mutex<Index>,
+    shuts_down: AtomicBool,
+    /// For the supervisors, which outlive the request that creates their container.
+    me: Weak<Self>,
+}
+
+#[derive(Default)]
+struct Index {
+    slots: BTreeMap<TaskId, Arc<Slot>>,
+    names: Names,
+}
+
+impl Standalone {
+    /// Reads the local store, hands its containers to the engine, and resumes their supervision.
+    ///
+    /// # Errors
+    /// The store cannot be read. The agent then leaves the containers as they are.
+    pub(super) async fn open(
+        options: &Options,
+        engine: Arc<Engine>,
+        events: Arc<LocalEvents>,
+    ) -> anyhow::Result<Arc<Self>> {
+        let disk = Disk(options.state_dir.join(RECORDS_DIR));
+        let loaded = on_disk(&disk, Disk::load).await;
+        let mut containers = loaded.with_context(|| format!("reading {}", disk.0.display()))?;
+        recover(engine.agent(), &mut containers).await?;
+        let active = containers.iter().filter(|it| it.state.phase.is_active());
+        let held = active.map(|it| (it.id, it.leased.clone())).collect();
+        let networks = Networks::open(options, Arc::clone(&engine), Arc::clone(&events), held);
+        let assigned = containers.iter().map(Container::assignment).collect();
+        engine.agent().assign_local(TaskSet { assigned, ..TaskSet::default() });
+        let standalone = Arc::new_cyclic(|me| Self {
+            engine,
+            networks,
+            events,
+            disk,
+            index: Mutex::default(),
+            shuts_down: AtomicBool::new(false),
+            me: Weak::clone(me),
+        });
+        // A power cut may bring back a removed container whose name has been reused since.
+        containers.sort_by_key(|it| (it.state.phase == Phase::Removing, Reverse(it.created_ms)));
+        for container in containers {
+            let reserved = standalone.index().names.reserve(Some(&container.name), container.id);
+            if let Err(error) = reserved {
+                tracing::warn!(task = %container.id, %error, "a container is known only by its id");
+            }
+            standalone.adopt(container);
+        }
+        tokio::spawn(overlays::follow(Arc::clone(&standalone)));
+        Ok(standalone)
+    }
+
+    /// Starts no container from now on. Restarts that become due happen after the boot.
+    pub(super) fn shut_down(&self) {
+        self.shuts_down.store(true, Ordering::Relaxed);
+    }
+
+    /// The latest version of every container.
+    pub(super) fn containers(&self) -> Vec<Arc<Container>> {
+        self.index().slots.values().map(|slot| slot.get()).collect()
+    }
+
+    fn is_shutting_down(&self) -> bool {
+        self.shuts_down.load(Ordering::Relaxed)
+    }
+
+    fn index(&self) -> MutexGuard<'_, Index> {
+        self.index.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn slot(&self, id: TaskId) -> Result<Arc<Slot>, ContainerError> {
+        self.index().slots.get(&id).cloned().ok_or(ContainerError::Gone(id))
+    }
+
+    fn executor(&self) -> &Arc<dyn Executor> {
+        self.engine.agent().executor()
+    }
+
+    /// Lists a container that is on disk and assigned, and starts its supervisor.
+    fn adopt(&self, container: Container) {
+        let (id, slot) = (container.id, Arc::new(Slot::new(container)));
+        self.index().slots.insert(id, Arc::clone(&slot));
+        if let Some(standalone) = self.me.upgrade() {
+            tokio::spawn(async move { standalone.supervise(&slot).await });
+        }
+    }
+
+    async fn lease(&self, container: &Container) -> Result<Leased, NetworkError> {
+        let Container { id, name, spec, .. } = container;
+        let holder = Holder { task: *id, name, hostname: spec.task.hostname.as_deref() };
+        self.networks.lease(holder, &spec.networking).await
+    }
+
+    /// Writes a draft that must not take effect unless the next daemon knows of it.
+    async fn save(&self, edit: &Edit<'_>) -> Result<(), ContainerError> {
+        let before = edit.slot.get();
+        if edit.draft == *before {
+            return Ok(());
+        }
+        let (draft, sync) = (edit.draft.clone(), edit.draft.needs_sync(&before));
+        on_disk(&self.disk, move |disk| disk.append(&draft, sync))
+            .await
+            .map_err(ContainerError::Disk)
+    }
+
+    /// Writes a draft that takes effect anyway: containers must stop and go on a full disk too.
+    async fn save_or_warn(&self, edit: &Edit<'_>) {
+        if let Err(error) = self.save(edit).await {
+            tracing::warn!(task = %edit.draft.id, %error, "the next daemon may miss a change");
+        }
+    }
+
+    /// Shows a draft to the agent and to clients.
+    fn publish(&self, edit: &Edit<'_>) {
+        self.assign(&edit.draft);
+        edit.slot.latest.send_replace(Arc::new(edit.draft.clone()));
+    }
+
+    fn assign(&self, container: &Container) {
+        let (assigned, gone) = (vec![container.assignment()], Some(BTreeSet::new()));
+        self.engine.agent().assign_local(TaskSet { assigned, gone, ..TaskSet::default() });
+    }
+
+    /// Records one of Docker's container events.
+    fn tell<const N: usize>(&self, container: &Container, action: &str, more: [(&str, String); N]) {
+        let Container { id, name, spec, .. } = container;
+        let own = [("image", spec.image_name.clone()), ("name", name.clone())];
+        let own = own.into_iter().chain(more).map(|(key, value)| (key.to_owned(), value));
+        let attributes = spec.task.labels.clone().into_iter().chain(own).collect();
+        self.events.tell("container", action, id.container_id(), attributes);
+    }
+}
+
+/// Tells each stored container what has survived of it.
+async fn recover(agent: &AgentHandle, containers: &mut [Container]) -> anyhow::Result<()> {
+    let (view, executor) = (agent.snapshot(), agent.executor());
+    let known = view.tasks.iter().filter(|(_, task)| task.netns.is_some());
+    let mut alive: BTreeSet<TaskId> = known.map(|(id, _)| *id).collect();
+    // The view lacks a container whose assignment the agent has lost, even if it still runs.
+    if containers.iter().any(|it| it.state.phase.is_active() && view.get(it.id).is_none()) {
+        let found = executor.list().await.context("listing this node's containers")?;
+        let running = found.iter().filter(|(_, state)| matches!(state, FoundState::Running { .. }));
+        alive.extend(running.map(|(id, _)| *id));
+    }
+    for container in containers {
+        let id = container.id;
+        let run = view.get(id).and_then(|task| task.assignment.run()).unwrap_or_default();
+        let is_alive = alive.contains(&id);
+        container.recover(Found { run, is_alive, is_paused: is_alive && executor.is_paused(id) });
+    }
+    Ok(())
+}
+
+async fn on_disk<T: Send + 'static>(
+    disk: &Disk,
+    work: impl FnOnce(&Disk) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let disk = disk.clone();
+    tokio::task::spawn_blocking(move || work(&disk)).await.map_err(io::Error::other).flatten()
+}

@@ -1,0 +1,98 @@
+//! The requests that change a container's name, limits or networks, also while it runs. A change
+//! that fails is undone. Callers must run each to its end.
+
+use std::sync::Arc;
+
+use mesh_local::{
+    Container, Spec,
+    networks::{NetworkError, Wanted},
+};
+use mesh_types::{TaskId, task::TaskState};
+
+use super::{ContainerError, Edit, Slot, Standalone};
+
+impl Standalone {
+    pub(super) async fn rename_container(
+        &self,
+        slot: &Slot,
+        name: &str,
+    ) -> Result<(), ContainerError> {
+        let mut edit = slot.edit_settled().await?;
+        let id = edit.draft.id;
+        let new = self.index().names.reserve(Some(name), id)?;
+        let old = std::mem::replace(&mut edit.draft.name, new.clone());
+        let renamed = self.commit_with_leases(&mut edit).await;
+        self.index().names.release(if renamed.is_ok() { &old } else { &new }, id);
+        renamed?;
+        self.tell(&edit.draft, "rename", [("oldName", format!("/{old}"))]);
+        Ok(())
+    }
+
+    /// Changes a container's limits and restart policy.
+    pub(super) async fn update_container<E: From<ContainerError>>(
+        &self,
+        slot: &Slot,
+        change: impl FnOnce(&mut Spec) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut edit = slot.edit_settled().await?;
+        change(Arc::make_mut(&mut edit.draft.spec))?;
+        edit.draft.review_restart();
+        let updated = match self.executor().update(&edit.draft.assignment()).await {
+            Ok(()) => self.save(&edit).await,
+            Err(error) => Err(error.into()),
+        };
+        if updated.is_err()
+            && let Err(error) = self.executor().update(&slot.get().assignment()).await
+        {
+            tracing::warn!(task = %edit.draft.id, %error, "cannot restore a container's limits");
+        }
+        updated?;
+        self.publish(&edit);
+        self.tell(&edit.draft, "update", []);
+        Ok(())
+    }
+
+    /// Changes a container's networks. The leases of a running container are renewed even if
+    /// `change` changes nothing.
+    pub(super) async fn rewire(
+        &self,
+        id: TaskId,
+        change: impl FnOnce(&mut Wanted) -> Result<(), NetworkError> + Send,
+    ) -> Result<(), ContainerError> {
+        let slot = self.slot(id)?;
+        let mut edit = slot.edit_settled().await?;
+        change(&mut Arc::make_mut(&mut edit.draft.spec).networking)?;
+        self.commit_with_leases(&mut edit).await
+    }
+
+    /// Saves and publishes a draft, with the leases that its name and its networks call for.
+    async fn commit_with_leases(&self, edit: &mut Edit<'_>) -> Result<(), ContainerError> {
+        if !edit.draft.state.phase.is_active() {
+            return self.save(edit).await.map(|()| self.publish(edit));
+        }
+        let before = edit.slot.get();
+        edit.draft.leased = self.lease(&edit.draft).await?;
+        let Err(error) = self.plug(edit, &before).await else { return Ok(()) };
+        // The old leases may be another container's by now, so they are asked for again.
+        let leased = self.lease(&before).await.unwrap_or_else(|error| {
+            tracing::warn!(task = %before.id, %error, "cannot restore a container's networks");
+            edit.draft.leased.clone()
+        });
+        edit.draft = Container { leased, ..Container::clone(&before) };
+        self.save_or_warn(edit).await;
+        self.publish(edit);
+        Err(error)
+    }
+
+    async fn plug(&self, edit: &Edit<'_>, before: &Container) -> Result<(), ContainerError> {
+        self.save(edit).await?;
+        self.publish(edit);
+        let task = edit.draft.assignment();
+        // The agent attaches nothing to a container that is stopping.
+        if task.leases == before.leased.leases || task.desired != TaskState::Running {
+            return Ok(());
+        }
+        let attached = self.engine.agent().wait_attached(task.id, &task.leases).await;
+        attached.map_err(ContainerError::NotAttached)
+    }
+}

@@ -1,0 +1,77 @@
+//! One container in memory: its latest version, and the lock that puts its changes in order.
+
+use std::sync::Arc;
+
+use mesh_local::{Container, Phase, Refusal};
+use tokio::sync::{Mutex, MutexGuard, watch};
+
+use super::ContainerError;
+
+/// A container. Readers never wait for a change in progress.
+pub(super) struct Slot {
+    pub(super) latest: watch::Sender<Arc<Container>>,
+    /// Set when nothing is left of the container, not even its name.
+    pub(super) gone: watch::Sender<bool>,
+    changing: Mutex<()>,
+}
+
+/// The sole right to change a container. Dropping it discards what was not published.
+pub(super) struct Edit<'a> {
+    pub(super) slot: &'a Slot,
+    pub(super) draft: Container,
+    _changing: MutexGuard<'a, ()>,
+}
+
+impl Slot {
+    pub(super) fn new(container: Container) -> Self {
+        let latest = watch::Sender::new(Arc::new(container));
+        Self { latest, gone: watch::Sender::new(false), changing: Mutex::new(()) }
+    }
+
+    pub(super) fn get(&self) -> Arc<Container> {
+        Arc::clone(&self.latest.borrow())
+    }
+
+    pub(super) async fn edit(&self) -> Edit<'_> {
+        let changing = self.changing.lock().await;
+        Edit { slot: self, draft: Container::clone(&self.get()), _changing: changing }
+    }
+
+    /// As [`Self::edit`], after any start in progress, which could miss the change.
+    ///
+    /// # Errors
+    /// The container is being removed.
+    pub(super) async fn edit_settled(&self) -> Result<Edit<'_>, ContainerError> {
+        loop {
+            self.until(|container| container.state.phase != Phase::Starting).await;
+            let edit = self.edit().await;
+            match edit.draft.state.phase {
+                Phase::Starting => {}
+                Phase::Removing => return Err(edit.refuse(Refusal::Removing)),
+                _ => return Ok(edit),
+            }
+        }
+    }
+
+    /// Waits for a version that meets the condition, or else for the removal.
+    pub(super) async fn until(&self, condition: impl Fn(&Container) -> bool) -> Arc<Container> {
+        let mut latest = self.latest.subscribe();
+        let met =
+            async move { latest.wait_for(move |it| condition(it)).await.map(|it| Arc::clone(&it)) };
+        tokio::select! {
+            Ok(container) = met => container,
+            () = self.until_gone() => self.get(),
+        }
+    }
+
+    pub(super) async fn until_gone(&self) {
+        // This cannot fail, since `self` holds the sender.
+        let _ = self.gone.subscribe().wait_for(|gone| *gone).await;
+    }
+}
+
+impl Edit<'_> {
+    pub(super) fn refuse(&self, refusal: Refusal) -> ContainerError {
+        ContainerError::Refused { name: self.draft.name.clone(), refusal }
+    }
+}

@@ -1,0 +1,113 @@
+//! What happens to a container without a request: its runs begin and end, its restart policy
+//! applies, and its removal completes. Each container has one supervisor, which acts on the stored
+//! state alone, and so continues where an earlier daemon stopped.
+
+use std::sync::Arc;
+
+use mesh_agent::{AgentView, HealthStatus, TaskView};
+use mesh_local::{Container, Due, Event, Phase};
+use mesh_types::task::TaskSet;
+use tokio::time::sleep;
+
+use super::{Slot, Standalone, on_disk};
+
+/// The run and the verdict of a health check.
+type Verdict = Option<(u64, HealthStatus)>;
+
+impl Standalone {
+    /// Returns when the container is gone.
+    pub(super) async fn supervise(&self, slot: &Slot) {
+        let mut latest = slot.latest.subscribe();
+        let mut told = self.engine.agent().snapshot().get(slot.get().id).and_then(|it| verdict(it));
+        loop {
+            let container = Arc::clone(&latest.borrow_and_update());
+            match container.due() {
+                Some(Due::Report) => tokio::select! {
+                    _ = latest.changed() => {}
+                    Some(task) = self.next_report(&container, told) => {
+                        self.take_report(slot, &task, told).await;
+                        told = verdict(&task).or(told);
+                    }
+                },
+                Some(Due::Restart(delay)) if !self.is_shutting_down() => tokio::select! {
+                    _ = latest.changed() => {}
+                    () = sleep(delay) => self.restart_by_policy(slot).await,
+                },
+                Some(Due::Removal) => return self.complete_removal(slot, &container).await,
+                Some(Due::Restart(_)) | None => drop(latest.changed().await),
+            }
+        }
+    }
+
+    /// Waits until the agent knows something new of a container. `None` if the agent has ended.
+    async fn next_report(&self, container: &Container, told: Verdict) -> Option<Arc<TaskView>> {
+        let is_news = |task: &Arc<TaskView>| {
+            task.assignment.run().is_some_and(|run| container.is_news(run, &task.status))
+                || verdict(task).or(told) != told
+        };
+        let mut view = self.engine.agent().watch();
+        let view = view.wait_for(|view| view.get(container.id).is_some_and(is_news)).await.ok()?;
+        view.get(container.id).cloned()
+    }
+
+    async fn take_report(&self, slot: &Slot, task: &TaskView, told: Verdict) {
+        let mut edit = slot.edit().await;
+        let events = edit.draft.observe(task.assignment.run().unwrap_or_default(), &task.status);
+        // The record gives up the leases before another container can get them, and a client that
+        // sees the exit finds the ports free.
+        self.save_or_warn(&edit).await;
+        let container = &edit.draft;
+        if !container.state.phase.is_active() {
+            self.networks.release(container.id).await;
+        }
+        // Clients inspect a container when they get its event.
+        self.publish(&edit);
+        for event in events {
+            match event {
+                Event::Start => self.tell(container, "start", []),
+                Event::Oom => self.tell(container, "oom", []),
+                Event::Die { code, ran } => {
+                    let ran = ("execDuration", ran.as_secs().to_string());
+                    self.tell(container, "die", [("exitCode", code.to_string()), ran]);
+                }
+            }
+        }
+        if let Some((_, health)) = verdict(task).filter(|verdict| Some(*verdict) != told) {
+            self.tell(container, &format!("health_status: {}", health.name()), []);
+        }
+    }
+
+    async fn restart_by_policy(&self, slot: &Slot) {
+        let mut edit = slot.edit().await;
+        if edit.draft.state.phase == Phase::Restarting
+            && let Err(error) = self.begin_run(&mut edit).await
+        {
+            tracing::warn!(task = %edit.draft.id, %error, "cannot restart a container");
+        }
+    }
+
+    /// Has the agent remove a container's files, and then forgets the container.
+    async fn complete_removal(&self, slot: &Slot, container: &Container) {
+        let (id, agent) = (container.id, self.engine.agent());
+        let is_known = |view: &Arc<AgentView>| view.get(id).is_some();
+        let mut view = agent.watch();
+        // A container that the agent has yet to hear of would look removed already.
+        let _ = view.wait_for(is_known).await;
+        agent.assign_local(TaskSet { gone: Some([id].into()), ..TaskSet::default() });
+        let _ = view.wait_for(|view| !is_known(view)).await;
+        if let Err(error) = on_disk(&self.disk, move |disk| disk.remove(id)).await {
+            tracing::warn!(task = %id, %error, "cannot remove a container's record");
+        }
+        let mut index = self.index();
+        index.slots.remove(&id);
+        index.names.release(&container.name, id);
+        drop(index);
+        self.tell(container, "destroy", []);
+        slot.gone.send_replace(true);
+    }
+}
+
+fn verdict(task: &TaskView) -> Verdict {
+    let status = task.health.as_ref()?.status;
+    (status != HealthStatus::Starting).then_some((task.assignment.run()?, status))
+}

@@ -1,0 +1,189 @@
+//! The requests that move a container through its life. Callers must run each to its end.
+//!
+//! No request holds the container's lock while it waits for the program, so a kill can overtake a
+//! slow start or a patient stop.
+
+use std::time::Duration;
+
+use mesh_executor::{SIGTERM, parse_signal};
+use mesh_local::{Container, Exit, Phase, Refusal, Spec, Stop};
+use mesh_types::TaskId;
+use tokio::time::timeout;
+
+use super::{ContainerError, Edit, Slot, Standalone, on_disk};
+use crate::node::clock::wall_ms;
+
+/// How long a killed container may take to exit and to be unplugged.
+const KILL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a client waits for a removal. The removal itself goes on.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(120);
+
+type Result<T> = std::result::Result<T, ContainerError>;
+
+impl Standalone {
+    pub(super) async fn create_container(
+        &self,
+        name: Option<&str>,
+        mut spec: Spec,
+    ) -> Result<TaskId> {
+        self.networks.check(&mut spec.networking)?;
+        let id = TaskId::from_bits(rand::random());
+        let name = self.index().names.reserve(name, id)?;
+        let container = Container::new(id, name, spec, wall_ms());
+        if let Err(error) = self.create_files(&container).await {
+            self.index().names.release(&container.name, id);
+            return Err(error);
+        }
+        self.assign(&container);
+        self.adopt(container.clone());
+        self.tell(&container, "create", []);
+        Ok(id)
+    }
+
+    /// The record comes last, because the next daemon removes the files that have none.
+    async fn create_files(&self, container: &Container) -> Result<()> {
+        self.engine.agent().create(&container.assignment()).await?;
+        let record = container.clone();
+        let written = on_disk(&self.disk, move |disk| disk.create(&record)).await;
+        if written.is_err()
+            && let Err(error) = self.executor().remove(container.id).await
+        {
+            tracing::warn!(task = %container.id, %error, "cannot clean up after create");
+        }
+        written.map_err(ContainerError::Disk)
+    }
+
+    /// Returns once the program runs or has run, and false if it had been started already.
+    pub(super) async fn start_container(&self, slot: &Slot) -> Result<bool> {
+        let mut edit = slot.edit_settled().await?;
+        if !edit.draft.needs_start().map_err(|refusal| edit.refuse(refusal))? {
+            return Ok(false);
+        }
+        self.begin_run(&mut edit).await?;
+        let run = edit.draft.state.run;
+        drop(edit);
+        let after = slot.until(|it| it.state.run != run || it.state.phase != Phase::Starting).await;
+        match after.state.exit.clone().filter(|exit| exit.run == run) {
+            Some(Exit { error: Some(reason), code, .. }) => {
+                Err(ContainerError::NotStarted { name: after.name.clone(), reason, code })
+            }
+            _ => Ok(true),
+        }
+    }
+
+    /// Hands the next run to the agent, or records why the run could not begin.
+    pub(super) async fn begin_run(&self, edit: &mut Edit<'_>) -> Result<()> {
+        if self.is_shutting_down() {
+            return Err(ContainerError::ShuttingDown);
+        }
+        let begun = match self.lease(&edit.draft).await {
+            Ok(leased) => {
+                edit.draft.begin_run(leased);
+                self.save(edit).await
+            }
+            Err(error) => Err(error.into()),
+        };
+        if let Err(error) = &begun {
+            self.networks.release(edit.draft.id).await;
+            edit.draft = Container::clone(&edit.slot.get());
+            edit.draft.fail_run(error.to_string(), wall_ms());
+            self.save_or_warn(edit).await;
+        }
+        self.publish(edit);
+        begun
+    }
+
+    /// Returns once the program has ended, and false if there was nothing to stop.
+    pub(super) async fn stop_container(&self, slot: &Slot, stop: Stop) -> Result<bool> {
+        let has_stopped = self.end_run(slot, stop).await?;
+        if has_stopped {
+            // The lock puts this event after those of the exit.
+            self.tell(&slot.edit().await.draft, "stop", []);
+        }
+        // Scripts reuse the name of a container with `--rm` right after its stop.
+        if slot.get().state.phase == Phase::Removing {
+            let _ = timeout(REMOVE_TIMEOUT, slot.until_gone()).await;
+        }
+        Ok(has_stopped)
+    }
+
+    async fn end_run(&self, slot: &Slot, stop: Stop) -> Result<bool> {
+        let mut edit = slot.edit().await;
+        if !edit.draft.stop(stop) {
+            return Ok(false);
+        }
+        self.save_or_warn(&edit).await;
+        self.publish(&edit);
+        if edit.draft.state.phase == Phase::Running {
+            let own = || parse_signal(edit.draft.spec.task.stop_signal.as_deref()?).ok();
+            let signal = stop.signal.or_else(own).unwrap_or(SIGTERM);
+            self.tell(&edit.draft, "kill", [("signal", signal.to_string())]);
+        }
+        let run = edit.draft.state.run;
+        drop(edit);
+        let limit = stop.grace.unwrap_or(Duration::MAX).saturating_add(KILL_TIMEOUT);
+        let ended = slot.until(|it| it.state.run != run || !it.state.phase.is_active());
+        timeout(limit, ended).await.map(|_| true).map_err(|_| ContainerError::Hangs)
+    }
+
+    pub(super) async fn restart_container(&self, slot: &Slot, stop: Stop) -> Result<()> {
+        self.stop_container(slot, Stop { restarts: true, ..stop }).await?;
+        self.start_container(slot).await?;
+        self.tell(&slot.edit().await.draft, "restart", []);
+        Ok(())
+    }
+
+    /// After SIGKILL, returns once the program has ended.
+    pub(super) async fn signal_container(&self, slot: &Slot, signal: i32) -> Result<()> {
+        if Some(signal) == Stop::KILL.signal {
+            return match self.end_run(slot, Stop::KILL).await? {
+                true => Ok(()),
+                false => Err(slot.edit().await.refuse(Refusal::NotRunning)),
+            };
+        }
+        let mut edit = slot.edit_settled().await?;
+        edit.draft.signal(signal).map_err(|refusal| edit.refuse(refusal))?;
+        self.executor().signal(edit.draft.id, signal).await?;
+        self.save_or_warn(&edit).await;
+        self.publish(&edit);
+        self.tell(&edit.draft, "kill", [("signal", signal.to_string())]);
+        Ok(())
+    }
+
+    pub(super) async fn pause_container(&self, slot: &Slot, paused: bool) -> Result<()> {
+        let mut edit = slot.edit_settled().await?;
+        edit.draft.set_paused(paused).map_err(|refusal| edit.refuse(refusal))?;
+        // Nothing is written, since the next daemon asks the kernel.
+        self.executor().set_paused(edit.draft.id, paused).await?;
+        self.publish(&edit);
+        self.tell(&edit.draft, if paused { "pause" } else { "unpause" }, []);
+        Ok(())
+    }
+
+    /// `force` kills the container first, and `volumes` removes its anonymous volumes.
+    pub(super) async fn remove_container(
+        &self,
+        slot: &Slot,
+        force: bool,
+        volumes: bool,
+    ) -> Result<()> {
+        loop {
+            let mut edit = slot.edit().await;
+            match edit.draft.begin_removal() {
+                Ok(()) => {
+                    if !volumes {
+                        self.executor().keep_volumes(edit.draft.id).await?;
+                    }
+                    self.save_or_warn(&edit).await;
+                    self.publish(&edit);
+                    break;
+                }
+                Err(refusal) if !force => return Err(edit.refuse(refusal)),
+                Err(Refusal::Removing) => break,
+                Err(_) => drop(edit),
+            }
+            self.end_run(slot, Stop::KILL).await?;
+        }
+        timeout(REMOVE_TIMEOUT, slot.until_gone()).await.map_err(|_| ContainerError::SlowRemoval)
+    }
+}
