@@ -1,5 +1,5 @@
 //! Derives Docker's container events from the differences between successive views of this node's
-//! tasks.
+//! tasks. The local store records the events of standalone containers itself.
 
 use std::sync::Arc;
 
@@ -18,7 +18,9 @@ enum Phase {
 
 fn phase(task: &TaskView) -> Option<Phase> {
     let status = &task.status;
-    if status.exit_code.is_some() {
+    if task.assignment.standalone.is_some() {
+        None
+    } else if status.exit_code.is_some() {
         Some(Phase::Ended)
     } else if status.pid.is_some() {
         Some(Phase::Running)
@@ -95,7 +97,13 @@ mod tests {
     fn view(pid: Option<u32>, exit_code: Option<i32>) -> TaskView {
         let assignment = mesh_types::fixtures::assignment(7, Default::default());
         let status = TaskStatus { pid, exit_code, ..TaskStatus::default() };
-        TaskView { assignment, status, netns: Some("/proc/1/ns/net".into()), health: None }
+        TaskView {
+            assignment,
+            status,
+            netns: Some("/proc/1/ns/net".into()),
+            health: None,
+            attached: None,
+        }
     }
 
     #[test]

@@ -1,0 +1,209 @@
+//! Describes a container for the API, from the agent's view, its files and the node's records.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    path::PathBuf,
+    sync::Arc,
+};
+
+use mesh_agent::{AgentView, HealthResult, TaskView};
+use mesh_api::{ContainerHealth, HealthTest, MountPoint};
+use mesh_executor::{
+    About, Executor,
+    contract::{ContainerMount, ContainerMountSource, ShimSpec},
+};
+use mesh_server::containers::{Container, End, Interface, Program, time};
+use mesh_types::{
+    TaskId,
+    binding::Place,
+    record::RecordSet,
+    spec::{PortSpec, Runtime},
+    task::{InterfaceKind, TaskAssignment},
+};
+
+use crate::node::{images::NodeImages, reached};
+
+/// Where the details of containers come from. The methods block.
+pub(super) struct Sources {
+    pub(super) executor: Arc<dyn Executor>,
+    pub(super) images: Arc<NodeImages>,
+    pub(super) records: Arc<RecordSet>,
+}
+
+impl Sources {
+    /// Describes a task of the cluster. It has a container only while it has files.
+    pub(super) fn task(&self, task: &TaskView) -> Option<Container> {
+        let About { spec, created_ms, started_ms, exit } = self.about(task.assignment.id)?;
+        let end = exit.map(|exit| End {
+            code: exit.code,
+            oom: exit.oom,
+            error: exit.error.unwrap_or_default(),
+            at_ms: exit.at_ms,
+        });
+        let common = self.common(task.assignment.clone(), Some(task), Some(spec));
+        Some(Container { created_ms, started_ms, end, ..common })
+    }
+
+    /// Describes a standalone container, even one without files, so that it can be removed.
+    pub(super) fn standalone(
+        &self,
+        stored: Arc<mesh_local::Container>,
+        view: &AgentView,
+    ) -> Container {
+        let mesh_local::Container { id, created_ms, ref state, .. } = *stored;
+        // A stop in progress overrides the signal and the grace period in the agent's assignment.
+        let assignment = TaskAssignment { spec: stored.spec.task.clone(), ..stored.assignment() };
+        let spec = self.about(id).map(|about| about.spec);
+        let mut common = self.common(assignment, view.get(id).map(|task| &**task), spec);
+        common.assignment.spec.image.clone_from(&stored.spec.image_name);
+        let end = state.exit.clone().map(|exit| End {
+            code: exit.code,
+            oom: exit.oom,
+            error: exit.error.unwrap_or_default(),
+            at_ms: exit.at_ms,
+        });
+        Container { created_ms, started_ms: state.started_ms, end, stored: Some(stored), ..common }
+    }
+
+    fn about(&self, task: TaskId) -> Option<About> {
+        // One unreadable task must not hide the others.
+        About::read(&self.executor.files(task)?).unwrap_or_else(|error| {
+            tracing::warn!(%task, %error, "cannot read a task");
+            None
+        })
+    }
+
+    /// Describes all but a container's history.
+    fn common(
+        &self,
+        assignment: TaskAssignment,
+        task: Option<&TaskView>,
+        mut spec: Option<ShimSpec>,
+    ) -> Container {
+        let of_image = spec.as_mut().and_then(|spec| spec.container.take()).unwrap_or_default();
+        let log = spec.as_mut().and_then(|spec| spec.log.take());
+        let program = spec.map(|spec| Program {
+            argv: spec.argv,
+            env: spec.env,
+            dir: spec.dir.map(|dir| dir.to_string_lossy().into_owned()).unwrap_or_default(),
+            hostname: spec.hostname,
+            user: of_image.user,
+            stop_signal: of_image.stop_signal,
+        });
+        let has_image = assignment.spec.runtime == Runtime::Oci;
+        let dir = self.executor.files(assignment.id);
+        Container {
+            interfaces: interfaces(&assignment, &self.records),
+            host_addresses: host_addresses(&assignment, &self.records).unwrap_or_default(),
+            created_ms: 0,
+            started_ms: None,
+            end: None,
+            program: program.unwrap_or_default(),
+            image: has_image.then(|| self.images.of(&assignment)).flatten(),
+            mounts: of_image.mounts.into_iter().map(mount).collect(),
+            log: log.map(|log| log.driver),
+            health: task.and_then(|task| task.health.clone()).map(|health| ContainerHealth {
+                status: health.status.name().to_owned(),
+                failing_streak: health.failing_streak,
+                log: health.log.into_iter().map(test).collect(),
+            }),
+            netns: task.and_then(|task| task.netns.clone()),
+            dir: dir.map(|dir| dir.path().to_owned()).unwrap_or_default(),
+            status: task.map(|task| task.status.clone()).unwrap_or_default(),
+            stored: None,
+            assignment,
+        }
+    }
+}
+
+fn interfaces(assignment: &TaskAssignment, records: &RecordSet) -> Vec<Interface> {
+    let interfaces = assignment.leases.iter().filter_map(|lease| {
+        let network = lease.kind.network()?;
+        let record = records.networks.get(&network);
+        let gateway = |address: IpAddr| {
+            let mut subnets = record?.subnets();
+            subnets.find(|subnet| subnet.range.contains(address)).map(|subnet| subnet.gateway)
+        };
+        Some(Interface {
+            lease: lease.clone(),
+            network,
+            name: record.map(|record| record.name.clone()).unwrap_or_default(),
+            gateway: gateway(lease.address.ip()),
+            gateway6: lease.address6.and_then(|address| gateway(address.ip().into())),
+        })
+    });
+    interfaces.collect()
+}
+
+/// The addresses at which each host port of a task answers. A link is shown by its addresses,
+/// because Docker's typed clients reject anything else.
+fn host_addresses(
+    task: &TaskAssignment,
+    records: &RecordSet,
+) -> Option<BTreeMap<PortSpec, Vec<IpAddr>>> {
+    let endpoint = task.leases.iter().find_map(|lease| match lease.kind {
+        InterfaceKind::IngressGateway { network } => {
+            records.endpoints.get(&(network, lease.endpoint))
+        }
+        InterfaceKind::Overlay { .. }
+        | InterfaceKind::Local { .. }
+        | InterfaceKind::LocalGateway => None,
+    })?;
+    let has_ipv6 = records.networks.get(&endpoint.network)?.publish_ipv6
+        && records.nodes.get(&endpoint.node)?.ipv6;
+    let answers = |address: &IpAddr| match address {
+        IpAddr::V4(_) => true,
+        IpAddr::V6(address) => has_ipv6 && !address.is_unicast_link_local(),
+    };
+    let is_link = |place: &Place| matches!(place, Place::Link(_));
+    let own = match endpoint.bindings.0.iter().any(|binding| is_link(&binding.place)) {
+        true => reached::host_addresses().unwrap_or_default(),
+        false => BTreeSet::new(),
+    };
+    let at = |place: &Place| match place {
+        Place::Address(address) => vec![*address],
+        Place::Link(name) if name == "lo" => {
+            vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]
+        }
+        Place::Link(name) => {
+            own.iter().filter(|(link, _)| link == name).map(|(_, address)| *address).collect()
+        }
+    };
+    let of = |port: &PortSpec| {
+        let mut places = endpoint.bindings.of(*port).peekable();
+        let all: BTreeSet<IpAddr> = match places.peek() {
+            Some(_) => places.flat_map(at).collect(),
+            None => [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()].into(),
+        };
+        (*port, all.into_iter().filter(answers).collect())
+    };
+    Some(task.spec.host_ports.iter().map(of).collect())
+}
+
+fn mount(mount: ContainerMount) -> MountPoint {
+    let text = |path: PathBuf| path.to_string_lossy().into_owned();
+    let shown =
+        MountPoint { destination: text(mount.target), rw: !mount.read_only, ..Default::default() };
+    match mount.source {
+        ContainerMountSource::Bind { path, propagation, .. } => MountPoint {
+            kind: "bind".into(),
+            source: text(path),
+            propagation: if propagation.is_empty() { "rprivate".into() } else { propagation },
+            ..shown
+        },
+        ContainerMountSource::Volume { name, path, .. } => MountPoint {
+            kind: "volume".into(),
+            name,
+            source: text(path),
+            driver: "local".into(),
+            ..shown
+        },
+        ContainerMountSource::Tmpfs { .. } => MountPoint { kind: "tmpfs".into(), ..shown },
+    }
+}
+
+fn test(result: HealthResult) -> HealthTest {
+    let HealthResult { start_ms, end_ms, exit_code, output } = result;
+    HealthTest { start: time(start_ms), end: time(end_ms), exit_code, output }
+}
