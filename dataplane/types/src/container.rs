@@ -8,7 +8,9 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{payload::PayloadRef, spec::Labels, template::quoted};
+use crate::{
+    host_access::HostAccess, payload::PayloadRef, resources::Tuning, spec::Labels, template::quoted,
+};
 
 /// Container settings. An unset value defaults to the image's, and then to the node's.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -53,6 +55,15 @@ pub struct Container {
     pub health: Option<Health>,
     /// Further confinement: seccomp, AppArmor and `no_new_privileges`.
     pub privileges: Privileges,
+    /// The node's privileges, devices and namespaces that the container may use.
+    #[serde(skip_serializing_if = "HostAccess::is_default")]
+    pub host_access: HostAccess,
+    /// Further cgroup settings. Only standalone containers have them.
+    #[serde(skip_serializing_if = "Tuning::is_default")]
+    pub tuning: Tuning,
+    /// The size of `/dev/shm`, in bytes. Only standalone containers set it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shm_bytes: Option<u64>,
     /// The log driver for the container's output.
     pub log: Option<LogDriver>,
     /// Credentials for the image's registry.

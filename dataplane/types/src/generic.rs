@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::template::quoted;
+use crate::{host_access::is_cdi_name, template::quoted};
 
 /// The resources of one kind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,6 +125,11 @@ impl Generic {
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
+    /// The units that name a CDI device, such as `nvidia.com/gpu=0`.
+    pub fn cdi_devices(&self) -> impl Iterator<Item = &String> {
+        self.0.values().flat_map(Things::names).filter(|name| is_cdi_name(name))
+    }
+
     /// The environment variables that tell a task its resources, in Docker's format:
     /// `DOCKER_RESOURCE_GPU=A,B`.
     #[must_use]
@@ -143,7 +148,7 @@ pub fn is_name(text: &str) -> bool {
     !text.is_empty() && !text.contains(strange)
 }
 
-/// Parses `KIND=NUMBER` or `KIND=NAME`.
+/// Parses `KIND=NUMBER` or `KIND=NAME`. The name may be that of a CDI device.
 fn parse_term(term: &str) -> Option<(&str, Things)> {
     let (kind, value) = term.split_once('=')?;
     let (kind, value) = (kind.trim(), value.trim());
@@ -152,7 +157,7 @@ fn parse_term(term: &str) -> Option<(&str, Things)> {
         Ok(count) => Things::Count(u64::try_from(count).ok()?),
         Err(_) => Things::Names([value.to_owned()].into()),
     };
-    (is_name(kind) && is_name(value)).then_some((kind, things))
+    (is_name(kind) && (is_name(value) || is_cdi_name(value))).then_some((kind, things))
 }
 
 #[cfg(test)]

@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::template::quoted;
+
 /// An amount of CPU time and memory. Zero means none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Amount {
@@ -76,6 +78,62 @@ pub struct Limits {
     pub pids: u64,
 }
 
+/// The cgroup settings that `docker run` has beyond [`Limits`]. Zero or empty means unset.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Tuning {
+    /// The container's weight when CPUs are contended. The kernel's default is 1024.
+    pub cpu_shares: u64,
+    /// The CPU time that the container may use in each period, in microseconds. -1 means no limit.
+    pub cpu_quota_us: i64,
+    /// The period of the quota, in microseconds.
+    pub cpu_period_us: u64,
+    /// The CPUs that the container may run on, such as `0-2,7`.
+    pub cpuset_cpus: String,
+    /// The NUMA nodes whose memory the container may use.
+    pub cpuset_mems: String,
+    /// The memory that the kernel tries not to reclaim from the container, in bytes.
+    pub memory_reservation_bytes: u64,
+}
+
+impl Tuning {
+    /// Whether nothing is set.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Validates the settings beside `limits`. Returns the error message if they are invalid.
+    #[must_use]
+    pub fn fault(&self, limits: &Limits) -> Option<String> {
+        let Amount { nano_cpus, memory_bytes } = limits.amount;
+        for (flag, list) in [("cpus", &self.cpuset_cpus), ("mems", &self.cpuset_mems)] {
+            if !list.is_empty() && !list.split(',').all(is_range) {
+                let list = quoted(list);
+                return Some(format!("invalid --cpuset-{flag} {list}: use a list such as 0-2,7"));
+            }
+        }
+        let fault = if nano_cpus > 0 && (self.cpu_quota_us > 0 || self.cpu_period_us > 0) {
+            "conflicting options: use either --cpus, or --cpu-quota and --cpu-period"
+        } else if !matches!(self.cpu_period_us, 0 | 1_000..=1_000_000) {
+            "invalid --cpu-period: use 1000 to 1000000 microseconds"
+        } else if !matches!(self.cpu_quota_us, -1 | 0 | 1_000..) {
+            "invalid --cpu-quota: use at least 1000 microseconds, or -1 for no limit"
+        } else if memory_bytes > 0 && self.memory_reservation_bytes > memory_bytes {
+            "invalid --memory-reservation: it must not exceed --memory"
+        } else {
+            return None;
+        };
+        Some(fault.to_owned())
+    }
+}
+
+/// Whether `text` is a number, or a range such as `0-2`.
+fn is_range(text: &str) -> bool {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    matches!((first.parse::<u16>(), last.parse::<u16>()), (Ok(first), Ok(last)) if first <= last)
+}
+
 /// A task's resource limits and reservations.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Resources {
@@ -119,6 +177,21 @@ mod tests {
         assert_eq!(small.minus(&most), Stock::default());
         assert_eq!(most.minus(&small).generic, stock(0, 0, &[("gpu", 2), ("ssd", 1)]).generic);
         assert_eq!(most.min(&stock(3, 9, &[("ssd", 2)])), stock(3, 5, &[("ssd", 1)]));
+    }
+
+    #[test]
+    fn invalid_tuning_is_refused_by_its_flag() {
+        let limits = Limits { amount: Amount { nano_cpus: 1, memory_bytes: 9 }, pids: 0 };
+        let valid = Tuning { cpuset_cpus: "0-2,7".into(), cpu_quota_us: -1, ..Tuning::default() };
+        assert_eq!(valid.fault(&limits), None);
+        for (tuning, flag) in [
+            (Tuning { cpuset_mems: "2-1".into(), ..valid.clone() }, "--cpuset-mems"),
+            (Tuning { cpu_period_us: 5_000, ..valid.clone() }, "--cpus"),
+            (Tuning { cpu_quota_us: -2, ..valid.clone() }, "--cpu-quota"),
+            (Tuning { memory_reservation_bytes: 10, ..valid }, "--memory-reservation"),
+        ] {
+            assert!(tuning.fault(&limits).unwrap().contains(flag), "{flag}");
+        }
     }
 
     #[test]
