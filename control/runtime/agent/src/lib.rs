@@ -730,6 +730,9 @@ impl StepRunner {
                     let node = &self.config.node_name;
                     host_network::adapt(&mut context, &assignment.spec, node).await?;
                 }
+                if assignment.spec.container.host_access.uts {
+                    context.hostname.clone_from(&self.config.node_name);
+                }
                 if !assignment.spec.container.node_names.is_empty() {
                     let address = self.plumber.node_address(&assignment)?;
                     let container = &mut assignment.spec.container;

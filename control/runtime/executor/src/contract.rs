@@ -45,13 +45,14 @@ use std::{
 use mesh_types::{
     Cause, Failure, TaskId,
     container::{LogDriver, Privileges, Ulimit},
+    host_access::HostAccess,
     signal::parse_signal,
     spec::TaskSpec,
     stop::GRACE_DEFAULT,
 };
 use serde::{Deserialize, Serialize};
 
-pub use crate::log_server::Writer;
+pub use crate::{grants::Grants, log_server::Writer};
 
 /// The version that this code writes and understands.
 pub const VERSION: u32 = 1;
@@ -387,6 +388,15 @@ pub struct ContainerSpec {
     /// Further confinement: seccomp, AppArmor and `no_new_privileges`.
     #[serde(default)]
     pub privileges: Privileges,
+    /// The node's privileges, devices and namespaces that the container may use.
+    #[serde(default, skip_serializing_if = "HostAccess::is_default")]
+    pub host_access: HostAccess,
+    /// What the devices of `host_access` are on this node.
+    #[serde(default, skip_serializing_if = "Grants::is_empty")]
+    pub grants: Grants,
+    /// The size of `/dev/shm`, in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shm_bytes: Option<u64>,
     /// The AppArmor profile that confines the container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub apparmor: Option<String>,

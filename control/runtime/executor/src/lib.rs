@@ -28,6 +28,7 @@ pub mod fuzz {
 mod docker_paths;
 mod early_attach;
 mod given;
+mod grants;
 mod health;
 mod images;
 pub mod journal;

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use mesh_types::task::TaskAssignment;
+use mesh_types::{container::Container, host_access::Device, task::TaskAssignment};
 
-use crate::{Image, TaskContext, contract::ContainerSpec};
+use crate::{Image, TaskContext, contract::ContainerSpec, grants::Grants};
 
 /// The default PATH of root on Debian, and of containers in Docker.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -67,7 +67,11 @@ pub(crate) fn of_image(
     add(&mut env, &task.spec.env);
     let dir = task.spec.dir.as_ref().or(config.working_dir().as_ref());
     let dir = dir.filter(|dir| !dir.is_empty()).map(|dir| Path::new("/").join(dir));
-    let asked = task.spec.container.clone();
+    let mut asked = task.spec.container.clone();
+    if asked.host_access.privileged {
+        lift_confinement(&mut asked);
+    }
+    asked.host_access.devices.extend(task.generic.cdi_devices().cloned().map(Device::Cdi));
     let user = asked.user.or_else(|| config.user().clone()).unwrap_or_default();
     let stop_signal = config.stop_signal().clone().filter(|signal| !signal.is_empty());
     let container = ContainerSpec {
@@ -85,14 +89,27 @@ pub(crate) fn of_image(
         ulimits: asked.ulimits,
         oom_score_adj: asked.oom_score_adj,
         privileges: asked.privileges,
+        host_access: asked.host_access,
+        grants: Grants::default(),
+        shm_bytes: asked.shm_bytes,
         apparmor: None,
         mounts: Vec::new(),
     };
     Ok(Program { argv, env: with_defaults(env, context), dir, container: Some(container) })
 }
 
+/// Spells out what `--privileged` implies. As in Docker, a profile that the user names stays.
+fn lift_confinement(asked: &mut Container) {
+    asked.cap_add = ["ALL".to_owned()].into();
+    asked.cap_drop.clear();
+    asked.host_access.unmasked = true;
+    let privileges = &mut asked.privileges;
+    privileges.seccomp_unconfined |= privileges.seccomp_profile.is_none();
+    privileges.apparmor_unconfined |= privileges.apparmor_profile.is_none();
+}
+
 /// Adds variables; later ones replace earlier ones.
-fn add(env: &mut Vec<String>, more: &[String]) {
+pub(crate) fn add(env: &mut Vec<String>, more: &[String]) {
     for entry in more {
         // In Docker, `KEY` without a value takes the client's value. There is no client here.
         let Some((key, _)) = entry.split_once('=') else { continue };

@@ -21,6 +21,7 @@ use async_trait::async_trait;
 use mesh_types::{
     Cause, Failure, TaskId,
     container::{LogDriver, Ulimit},
+    host_access::AllowedAccess,
     payload::Sensitive,
     spec::Runtime,
     task::TaskAssignment,
@@ -72,6 +73,10 @@ pub struct ExecutorConfig {
     /// The replacements for Docker's paths in bind mounts. Without them, those paths get no special
     /// treatment.
     pub docker_paths: Option<DockerPaths>,
+    /// The privileges and devices that tasks of services may ask for.
+    pub allowed_access: AllowedAccess,
+    /// The directories of CDI files. A later directory overrides an earlier one.
+    pub cdi_dirs: Vec<PathBuf>,
 }
 
 impl ExecutorConfig {
@@ -88,6 +93,8 @@ impl ExecutorConfig {
             ulimits: BTreeMap::new(),
             node_name: String::new(),
             docker_paths: None,
+            allowed_access: AllowedAccess::default(),
+            cdi_dirs: Vec::new(),
         }
     }
 }

@@ -14,6 +14,8 @@ mod containers;
 mod exec;
 #[path = "process/given.rs"]
 mod given;
+#[path = "process/grants.rs"]
+mod grants;
 #[path = "process/limits.rs"]
 mod limits;
 #[path = "process/logging.rs"]
@@ -70,6 +72,11 @@ use given::{
     a_file_in_a_read_only_mount_says_why, files_are_given_and_on_no_disk,
     files_are_taken_before_the_start, files_come_over_those_of_image_and_volume,
     files_may_be_where_links_lead_to_nothing,
+};
+use grants::{
+    granted_cdi_devices_follow_the_reservation, granted_devices_open_as_far_as_asked,
+    granted_namespaces_are_the_nodes, granted_privileges_lift_the_confinement,
+    tuning_reaches_the_kernel,
 };
 use limits::{
     a_memory_limit_does_not_forbid_real_time, an_ended_task_holds_no_cgroup, cpu_time_is_limited,
@@ -164,6 +171,11 @@ const TESTS: &[Test] = &tests![
     a_lost_container_is_ended,
     containers_are_confined,
     containers_cannot_reach_devices,
+    granted_devices_open_as_far_as_asked,
+    granted_privileges_lift_the_confinement,
+    granted_namespaces_are_the_nodes,
+    granted_cdi_devices_follow_the_reservation,
+    tuning_reaches_the_kernel,
     containers_have_dockers_mounts,
     containers_have_their_limits,
     exec_joins_the_container,

@@ -1,6 +1,10 @@
 //! Moves processes into a task's cgroups.
 
-use std::{fs::File, io::Write as _, path::PathBuf};
+use std::{
+    fs::{self, File},
+    io::Write as _,
+    path::PathBuf,
+};
 
 use nix::unistd::Pid;
 
@@ -13,7 +17,24 @@ pub(crate) struct Cgroups(Vec<(PathBuf, File)>);
 
 impl Cgroups {
     pub(crate) fn open(spec: &ShimSpec) -> Result<Self, String> {
-        let task = Cgroup::new(&spec.cgroup).task();
+        Self::open_with(spec, &Cgroup::new(&spec.cgroup).task())
+    }
+
+    /// The cgroups for a process that joins `init`. An init system in a privileged container moves
+    /// into a cgroup below the task's, after which the task's cgroup may take no processes.
+    pub(crate) fn beside(init: Pid, spec: &ShimSpec) -> Result<Self, String> {
+        let joined = fs::read_to_string(format!("/proc/{init}/cgroup")).unwrap_or_default();
+        let unified = joined.lines().find(|line| line.starts_with("0::"));
+        let leaf = format!("/{}/task/", spec.cgroup.file_name().unwrap_or_default().display());
+        match unified.and_then(|path| path.split_once(&leaf)) {
+            Some((_, below)) => {
+                Self::open_with(spec, &Cgroup::new(&spec.cgroup).task().join(below))
+            }
+            None => Self::open(spec),
+        }
+    }
+
+    fn open_with(spec: &ShimSpec, task: &PathBuf) -> Result<Self, String> {
         let open = |cgroup: &PathBuf| {
             let procs = cgroup.join("cgroup.procs");
             match File::options().write(true).open(&procs) {
@@ -21,7 +42,7 @@ impl Cgroups {
                 Err(error) => Err(format!("cannot open {}: {error}", procs.display())),
             }
         };
-        spec.twins.iter().chain([&task]).map(open).collect::<Result<_, _>>().map(Self)
+        spec.twins.iter().chain([task]).map(open).collect::<Result<_, _>>().map(Self)
     }
 
     /// Moves the calling process.

@@ -12,12 +12,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use mesh_types::{container::Container, resources::Limits};
+use mesh_types::{
+    container::Container,
+    resources::{Limits, Tuning},
+};
 
-use super::Cgroup;
+use super::{Cgroup, tuning};
 
 /// The period of a CPU quota, in microseconds. This is the kernel's default.
-const PERIOD_US: u64 = 100_000;
+pub(super) const PERIOD_US: u64 = 100_000;
 /// The smallest quota that the kernel accepts. A very small CPU limit therefore needs the longest
 /// period.
 const QUOTA_US_MIN: u64 = 1_000;
@@ -33,18 +36,21 @@ const READ_BY_RUNTIMES_V1: [&str; 2] = ["cpuacct", "cpuset"];
 
 /// A cgroup controller that enforces a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Controller {
+pub(super) enum Controller {
     Cpu,
+    Cpuset,
     Memory,
     Pids,
 }
 
 impl Controller {
+    /// The controllers of [`Limits`].
     const ALL: [Self; 3] = [Self::Cpu, Self::Memory, Self::Pids];
 
     fn name(self) -> &'static str {
         match self {
             Self::Cpu => "cpu",
+            Self::Cpuset => "cpuset",
             Self::Memory => "memory",
             Self::Pids => "pids",
         }
@@ -101,6 +107,8 @@ pub struct Plan {
     pub twins: Vec<PathBuf>,
     /// Each `cgroup.subtree_control` from the hierarchy's root down to the task's own cgroup.
     controls: Vec<PathBuf>,
+    /// The root of the version 1 hierarchy of cpusets, whose twin must inherit its CPUs.
+    cpusets: Option<PathBuf>,
     /// Written in this order.
     settings: Vec<Setting>,
 }
@@ -115,6 +123,9 @@ impl Hierarchies {
         let mut found = Self::parse(&mounts, parent);
         let words = fs::read_to_string(found.unified.join("cgroup.controllers"))?;
         found.controllers = Controller::among(words.split_whitespace());
+        if words.split_whitespace().any(|word| word == Controller::Cpuset.name()) {
+            found.controllers.insert(Controller::Cpuset);
+        }
         Ok(found)
     }
 
@@ -158,6 +169,13 @@ impl Hierarchies {
     #[must_use]
     pub fn can_limit(&self) -> [bool; 3] {
         Controller::ALL.map(|one| self.controllers.contains(&one) || self.v1.contains_key(&one))
+    }
+
+    /// Whether containers can be bound to CPUs and NUMA nodes here.
+    #[must_use]
+    pub fn has_cpusets(&self) -> bool {
+        let cpuset = Controller::Cpuset;
+        self.controllers.contains(&cpuset) || self.v1_others.contains_key(cpuset.name())
     }
 
     /// The cgroup version that limits tasks: 1 if any controller is only on version 1, else 2.
@@ -211,7 +229,8 @@ impl Hierarchies {
 
     fn twin(&self, controller: Controller, cgroup: &Path) -> Option<PathBuf> {
         let below = cgroup.strip_prefix(&self.unified).ok()?;
-        Some(self.v1.get(&controller)?.join(below))
+        let root = self.v1.get(&controller).or_else(|| self.v1_others.get(controller.name()))?;
+        Some(root.join(below))
     }
 
     /// Plans the cgroup writes for a task's limits.
@@ -219,10 +238,22 @@ impl Hierarchies {
     /// # Errors
     /// Names the limit that this machine cannot enforce, and why.
     pub fn plan(&self, cgroup: &Path, limits: &Limits, swap: Swap) -> Result<Plan, String> {
-        let mut plan = Plan { controls: self.controls(cgroup), ..Plan::default() };
+        self.plan_tuned(cgroup, limits, swap, &Tuning::default())
+    }
+
+    /// As [`Self::plan`], with the further settings of a standalone container.
+    pub(crate) fn plan_tuned(
+        &self,
+        cgroup: &Path,
+        limits: &Limits,
+        swap: Swap,
+        tuning: &Tuning,
+    ) -> Result<Plan, String> {
+        let cpusets = self.v1_others.get(Controller::Cpuset.name()).cloned();
+        let mut plan = Plan { controls: self.controls(cgroup), cpusets, ..Plan::default() };
         let mut handed_down = String::new();
         let mut on_leaf = Vec::new();
-        for (controller, limit, v2, v1) in files(limits, swap) {
+        for (controller, limit, v2, v1) in [tuning::files(tuning), files(limits, swap)].concat() {
             if self.controllers.contains(&controller) {
                 if controller == Controller::Memory && swap.swappiness.is_some() {
                     return Err("this node cannot set how willingly a task's memory is swapped \
@@ -267,9 +298,11 @@ impl Hierarchies {
 /// A file's name, its value, and whether kernels may lack it.
 type File = (&'static str, String, bool);
 
-/// For each limit that is set: its controller, its name for messages, and its files on versions 2
-/// and 1.
-fn files(limits: &Limits, swap: Swap) -> Vec<(Controller, &'static str, Vec<File>, Vec<File>)> {
+/// A limit's controller, its name for messages, and its files on versions 2 and 1.
+pub(super) type Limit = (Controller, &'static str, Vec<File>, Vec<File>);
+
+/// The limits that are set.
+fn files(limits: &Limits, swap: Swap) -> Vec<Limit> {
     let must = |name, value: String| (name, value, false);
     let mut all = Vec::new();
     if limits.amount.nano_cpus > 0 {
@@ -341,7 +374,14 @@ impl Plan {
             io::Error::new(error.kind(), format!("{}: {error}", path.display()))
         };
         for twin in &self.twins {
-            fs::create_dir_all(twin).map_err(|error| about(twin, error))?;
+            let made = if let Some(root) = &self.cpusets
+                && let Ok(below) = twin.strip_prefix(root)
+            {
+                make_twin(root, below).map(drop)
+            } else {
+                fs::create_dir_all(twin)
+            };
+            made.map_err(|error| about(twin, error))?;
         }
         for Setting { file, value, optional } in &self.settings {
             match set(file, value) {
@@ -353,6 +393,11 @@ impl Plan {
                         file.display()
                     );
                     return Err(io::Error::new(error.kind(), missing));
+                }
+                Err(error) if file.file_stem().is_some_and(|stem| stem == "cpuset") => {
+                    let kind = file.extension().unwrap_or_default().display();
+                    let why = format!("--cpuset-{kind} {value} is not available on this node");
+                    return Err(io::Error::new(error.kind(), format!("{why}: {error}")));
                 }
                 done => done.map_err(|error| about(file, error))?,
             }

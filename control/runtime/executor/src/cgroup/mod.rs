@@ -7,6 +7,7 @@ mod join;
 mod limits;
 mod live;
 mod moves;
+mod tuning;
 mod view;
 
 use std::{
@@ -103,12 +104,12 @@ impl Cgroup {
         let deadline = Instant::now() + timeout;
         self.wait_empty(&self.0, deadline)?;
         for path in [self.task(), self.shim(), self.nursery(), self.0.clone()] {
-            absent_is_fine(fs::remove_dir(path))?;
+            remove_tree(&path)?;
         }
         twins.iter().try_for_each(|twin| {
             // Version 1 does not report when the last process has left.
             loop {
-                match absent_is_fine(fs::remove_dir(twin)) {
+                match remove_tree(twin) {
                     Err(error)
                         if error.kind() == io::ErrorKind::ResourceBusy
                             && Instant::now() < deadline =>
@@ -162,6 +163,20 @@ pub fn check_parent(parent: &Path) -> Result<(), String> {
          /sys/fs/cgroup/unified` and name it with --cgroup-parent",
         parent.display()
     ))
+}
+
+/// Removes a cgroup, and those that a privileged container has created below it.
+fn remove_tree(cgroup: &Path) -> io::Result<()> {
+    match fs::remove_dir(cgroup) {
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
+        done => return absent_is_fine(done),
+    }
+    for entry in fs::read_dir(cgroup).into_iter().flatten().flatten() {
+        if entry.file_type()?.is_dir() {
+            remove_tree(&entry.path())?;
+        }
+    }
+    absent_is_fine(fs::remove_dir(cgroup))
 }
 
 fn absent_is_fine(result: io::Result<()>) -> io::Result<()> {

@@ -3,11 +3,15 @@
 //! Other code handles the network namespace (the shim's own), cgroups and limits, the user,
 //! capabilities and the system call filter ([`super::confine`]), and sysctls ([`super::sysctl`]).
 
-use std::{fs, path::Path};
+use std::{collections::BTreeMap, fs, path::Path};
 
+use mesh_types::host_access::DeviceKind;
 use serde_json::{Value, json};
 
-use crate::contract::{ContainerSpec, ShimSpec, TaskDir};
+use crate::contract::{ContainerSpec, Grants, ShimSpec, TaskDir};
+
+/// The default size of `/dev/shm`.
+const SHM_BYTES: u64 = 64 << 20;
 
 /// Paths in `/proc` and `/sys` that reveal too much about the machine or its other workloads.
 const MASKED: &[&str] = &[
@@ -45,6 +49,13 @@ pub(super) fn config(
     let plain = |kind, to, more: &[&str]| {
         mount(kind, kind, to, &[&["nosuid", "noexec", "nodev"], more].concat())
     };
+    let host = &container.host_access;
+    let shm = if host.ipc {
+        mount("bind", "/dev/shm", "/dev/shm", &["rbind", "rprivate"])
+    } else {
+        let size = format!("size={}", container.shm_bytes.unwrap_or(SHM_BYTES));
+        mount("tmpfs", "shm", "/dev/shm", &["nosuid", "noexec", "nodev", "mode=1777", &size])
+    };
     let mut mounts = vec![
         plain("proc", "/proc", &[]),
         mount("tmpfs", "tmpfs", "/dev", &["nosuid", "strictatime", "mode=755", "size=65536k"]),
@@ -54,26 +65,25 @@ pub(super) fn config(
             "/dev/pts",
             &["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"],
         ),
-        plain("sysfs", "/sys", &["ro"]),
+        plain("sysfs", "/sys", if host.privileged { &[] } else { &["ro"] }),
         plain("mqueue", "/dev/mqueue", &[]),
-        mount(
-            "tmpfs",
-            "shm",
-            "/dev/shm",
-            &["nosuid", "noexec", "nodev", "mode=1777", "size=65536k"],
-        ),
+        shm,
     ];
     for name in OWN_FILES {
         let source = dir.etc().join(name);
         let to = format!("/etc/{name}");
         mounts.push(mount("bind", &source.to_string_lossy(), &to, &["rbind", "rprivate"]));
     }
+    mounts.extend(device_mounts(&container.grants));
     let masked: Vec<String> =
         MASKED.iter().map(|path| (*path).to_owned()).chain(thermal_throttles()).collect();
-    let namespaces = ["mount", "uts", "ipc", "pid"].map(|kind| json!({ "type": kind }));
+    let shared = [("mount", false), ("uts", host.uts), ("ipc", host.ipc), ("pid", host.pid)];
+    let own = shared.iter().filter(|(_, shared)| !shared);
+    let namespaces: Vec<Value> = own.map(|(kind, _)| json!({ "type": kind })).collect();
     json!({
         "ociVersion": "1.0.2",
-        "hostname": spec.hostname,
+        "hostname": (!host.uts).then_some(&spec.hostname),
+        "hooks": hooks(&container.grants),
         "root": { "path": root, "readonly": container.read_only },
         "process": {
             "args": spec.argv,
@@ -84,10 +94,53 @@ pub(super) fn config(
         "linux": {
             "cgroupsPath": nursery,
             "namespaces": namespaces,
-            "maskedPaths": masked,
-            "readonlyPaths": READ_ONLY,
+            "devices": devices(&container.grants),
+            "maskedPaths": (!host.unmasked).then_some(masked),
+            "readonlyPaths": (!host.unmasked).then_some(READ_ONLY),
         },
     })
+}
+
+fn devices(grants: &Grants) -> Vec<Value> {
+    let devices = grants.files.iter().map(|(path, file)| {
+        json!({
+            "path": path,
+            "type": if file.kind == DeviceKind::Block { "b" } else { "c" },
+            "major": file.major,
+            "minor": file.minor,
+            "fileMode": file.mode,
+            "uid": file.uid,
+            "gid": file.gid,
+        })
+    });
+    devices.collect()
+}
+
+/// libcontainer makes these mounts, unlike the user's, because the devices' hooks must see them.
+fn device_mounts(grants: &Grants) -> impl Iterator<Item = Value> {
+    grants.mounts.iter().map(|mount| {
+        let binds = mount.options.iter().any(|option| option == "bind" || option == "rbind");
+        json!({
+            "destination": mount.container_path,
+            "type": if binds { Some("bind") } else { mount.kind.as_deref() },
+            "source": mount.host_path,
+            "options": mount.options,
+        })
+    })
+}
+
+/// `None` without hooks, which saves libcontainer a round trip between its processes.
+fn hooks(grants: &Grants) -> Option<Value> {
+    let mut stages: BTreeMap<_, Vec<Value>> = BTreeMap::new();
+    for hook in &grants.hooks {
+        stages.entry(hook.stage).or_default().push(json!({
+            "path": hook.path,
+            "args": hook.args,
+            "env": hook.env,
+            "timeout": hook.timeout,
+        }));
+    }
+    (!stages.is_empty()).then(|| json!(stages))
 }
 
 /// The thermal state of each core is a side channel that reveals what others compute on it.

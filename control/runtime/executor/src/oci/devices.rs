@@ -3,32 +3,21 @@
 //! Version 2 of cgroups has no files for this. The program stays attached for as long as the cgroup
 //! exists, even after the process that loaded it has exited.
 
-use libc::{S_IFBLK, S_IFCHR};
+use mesh_types::host_access::{DeviceAccess, DeviceKind, DeviceRule};
 
-use crate::sys::Instruction;
+use crate::{contract::ContainerSpec, grants::DeviceFile, sys::Instruction};
 
-/// The kinds of access to a device: `BPF_DEVCG_ACC_*` in linux/bpf.h.
-const MAKE: i32 = 1;
-const ALL: i32 = MAKE | 2 | 4;
+const MKNOD: DeviceAccess = DeviceAccess { read: false, write: false, mknod: true };
 
-/// Allows access to a set of devices. Any access that no rule allows is denied.
-struct Rule {
-    /// `S_IFCHR` or `S_IFBLK`.
-    kind: libc::mode_t,
-    major: Option<i32>,
-    minor: Option<i32>,
-    access: i32,
-}
-
-const fn character(major: i32, minor: Option<i32>) -> Rule {
-    Rule { kind: S_IFCHR, major: Some(major), minor, access: ALL }
+const fn character(major: u32, minor: Option<u32>) -> DeviceRule {
+    let kind = Some(DeviceKind::Character);
+    DeviceRule { kind, major: Some(major), minor, access: DeviceAccess::ALL }
 }
 
 /// Docker's defaults. A node may be created for any device, which is harmless because only the
 /// listed devices can be opened.
-const DEFAULT: &[Rule] = &[
-    Rule { kind: S_IFCHR, major: None, minor: None, access: MAKE },
-    Rule { kind: S_IFBLK, major: None, minor: None, access: MAKE },
+const DEFAULT: &[DeviceRule] = &[
+    DeviceRule { kind: None, major: None, minor: None, access: MKNOD },
     // null, zero, full, random, urandom
     character(1, Some(3)),
     character(1, Some(5)),
@@ -62,12 +51,24 @@ fn instruction(code: u8, to: u8, from: u8, offset: i16, value: i32) -> Instructi
     Instruction { code, registers: to | from << 4, offset, value }
 }
 
-/// The program for Docker's default rules.
-pub(crate) fn program() -> Vec<Instruction> {
-    compile(DEFAULT)
+/// The program for Docker's default rules and the container's devices. Any access that no rule
+/// allows is denied. `None` if the container may use every device.
+pub(crate) fn program(container: &ContainerSpec) -> Option<Vec<Instruction>> {
+    const ANY: DeviceRule =
+        DeviceRule { kind: None, major: None, minor: None, access: DeviceAccess::ALL };
+    let host = &container.host_access;
+    let of_files = container.grants.files.values().map(DeviceFile::rule);
+    let rules = DEFAULT.iter().chain(&host.device_rules).copied().chain(of_files);
+    // The verifier would reject the unreachable instructions after a rule that always matches.
+    (!host.privileged && !host.device_rules.contains(&ANY)).then(|| compile(rules))
 }
 
-fn compile(rules: &[Rule]) -> Vec<Instruction> {
+/// The bits of `BPF_DEVCG_ACC_*` in linux/bpf.h that `access` lacks.
+fn forbidden(access: DeviceAccess) -> i32 {
+    i32::from(!access.mknod) | i32::from(!access.read) << 1 | i32::from(!access.write) << 2
+}
+
+fn compile(rules: impl Iterator<Item = DeviceRule>) -> Vec<Instruction> {
     // `struct bpf_cgroup_dev_ctx`: the access in the upper half of a word, the kind in the lower
     // one (1 for a block device, 2 for a character device), then major and minor number.
     let mut program = vec![
@@ -79,13 +80,14 @@ fn compile(rules: &[Rule]) -> Vec<Instruction> {
         instruction(LOAD_WORD, MINOR, 1, 8, 0),
     ];
     for rule in rules {
-        let kind = if rule.kind == S_IFBLK { 1 } else { 2 };
-        let numbers = [(KIND, Some(kind)), (MAJOR, rule.major), (MINOR, rule.minor)];
+        let kind = rule.kind.map(|kind| if kind == DeviceKind::Block { 1 } else { 2 });
+        let [major, minor] = [rule.major, rule.minor].map(|it| it.map(u32::cast_signed));
+        let numbers = [(KIND, kind), (MAJOR, major), (MINOR, minor)];
         let mut tests: Vec<(u8, i32)> =
             numbers.into_iter().filter_map(|(register, value)| Some((register, value?))).collect();
-        if rule.access != ALL {
+        if rule.access != DeviceAccess::ALL {
             program.push(instruction(MOVE_32, SCRATCH, ACCESS, 0, 0));
-            program.push(instruction(AND_32, SCRATCH, 0, 0, ALL & !rule.access));
+            program.push(instruction(AND_32, SCRATCH, 0, 0, forbidden(rule.access)));
             tests.push((SCRATCH, 0));
         }
         // On a mismatch, skip the remaining tests and the two instructions that allow the access.

@@ -121,9 +121,11 @@ pub(crate) fn make(
     }
     let confinement = Confinement::new(user, container)?;
     let cgroup = Cgroup::new(&spec.cgroup);
-    sys::allow_devices(&cgroup.task(), &devices::program()).map_err(|error| {
-        format!("cannot keep the container from the machine's devices: {error}")
-    })?;
+    if let Some(program) = devices::program(container) {
+        sys::allow_devices(&cgroup.task(), &program).map_err(|error| {
+            format!("cannot keep the container from the machine's devices: {error}")
+        })?;
+    }
 
     let (reader, writer) =
         pipe2(OFlag::O_CLOEXEC).map_err(|error| format!("cannot make a pipe: {error}"))?;
@@ -138,6 +140,7 @@ pub(crate) fn make(
         dir: spec.dir.clone(),
         terminal: stdio.terminal.take(),
         init: container.init,
+        privileged: container.host_access.privileged,
         failure: writer,
     }));
     let container = in_nursery(&cgroup, |nursery| {
@@ -205,7 +208,8 @@ fn create(dir: &TaskDir, entry: Entry, stdio: Stdio) -> Result<Container, String
         .with_root_path(dir.path())
         .and_then(|builder| builder.as_init(dir.path()).with_systemd(false).build());
     // libcontainer makes its caller non-dumpable, which hides it in /proc, where the daemon looks
-    // for the network namespace. Undoing that is safe: nothing in the container sees the shim.
+    // for the network namespace. Undoing that is safe: only a container in the node's PID
+    // namespace sees the shim, and needs CAP_SYS_PTRACE to look into it.
     let _ = set_dumpable(true);
     made.map_err(|error| reason("cannot make the container", &error))
 }
@@ -248,6 +252,8 @@ struct Inner {
     terminal: Option<Terminal>,
     /// The first process stays as the init of the program.
     init: bool,
+    /// The container may write to cgroups.
+    privileged: bool,
     /// Closed when the program runs, or receives the reason why it does not.
     failure: OwnedFd,
 }
@@ -256,6 +262,7 @@ impl Executor for Entry {
     fn exec(&self, _: &Spec) -> Result<(), ExecutorError> {
         let Inner { argv, env, sysctls, confinement, cgroup, mounts, dir, terminal, init, .. } =
             &*self.0;
+        let privileged = self.0.privileged;
         let prepare = || {
             reopen_null_input().map_err(|error| format!("cannot open /dev/null: {error}"))?;
             if let Some(terminal) = terminal {
@@ -263,8 +270,8 @@ impl Executor for Entry {
                 mount_console().map_err(|error| format!("cannot make /dev/console: {error}"))?;
             }
             // First, so that a mount of the host's /sys or /sys/fs/cgroup covers the task's own.
-            cgroup.hide_others(MsFlags::MS_RDONLY)?;
-            mounts.attach(dir.as_deref())?;
+            cgroup.hide_others(if privileged { MsFlags::empty() } else { MsFlags::MS_RDONLY })?;
+            mounts.attach(dir.as_deref(), privileged)?;
             sysctls.apply()?;
             if *init {
                 stay_as_init(|| confinement.apply_now())?;

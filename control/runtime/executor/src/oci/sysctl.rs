@@ -24,6 +24,10 @@ pub(super) struct Sysctls {
 
 impl Sysctls {
     pub(super) fn open(container: &ContainerSpec) -> Result<Self, String> {
+        let of_ipc = container.sysctls.keys().find(|name| !name.starts_with("net."));
+        if let Some(name) = of_ipc.filter(|_| container.host_access.ipc) {
+            return Err(format!("cannot set {name} with --ipc host: set it on the node instead"));
+        }
         let all = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open("/proc/sys");
         let all = all.map_err(|error| format!("cannot open /proc/sys: {error}"))?;
         Ok(Self { all, wanted: container.sysctls.clone() })

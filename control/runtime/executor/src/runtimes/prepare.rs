@@ -17,7 +17,7 @@ use crate::{
     ExecutorError, HealthCheck, Image, ImageHealth, Prepared, TaskContext, TaskFile, apparmor,
     cgroup::{Cgroup, Hierarchies, Plan},
     contract::{self, ShimLog, ShimSpec, StopPolicy, TaskDir},
-    given, log_server, mounts,
+    given, grants, log_server, mounts,
     program::{self, Program},
     rerun, shim,
 };
@@ -61,6 +61,7 @@ impl Runtimes {
         task: &TaskAssignment,
         context: &TaskContext,
     ) -> Result<Described, ExecutorError> {
+        grants::check(task, &self.config.allowed_access).map_err(ExecutorError::Prepare)?;
         let (program, image) = match task.spec.runtime {
             Runtime::Process => (program::of_host(task, context), None),
             Runtime::Oci => match self.images.find(task).await {
@@ -115,7 +116,8 @@ impl Runtimes {
             // Allow one more process for our own init.
             limits.pids = limits.pids.saturating_add(1);
         }
-        let limits = self.hierarchies.plan(&cgroup, &limits, (&task.spec.container).into());
+        let asked = &task.spec.container;
+        let limits = self.hierarchies.plan_tuned(&cgroup, &limits, asked.into(), &asked.tuning);
         limits.map_err(ExecutorError::Prepare)
     }
 
@@ -158,8 +160,11 @@ impl Runtimes {
             let (dir, context, hierarchies) =
                 (dir.clone(), context.clone(), self.hierarchies.clone());
             let hosts = task.spec.container.hosts.clone();
+            let cdi_dirs = self.config.cdi_dirs.clone();
             let lay_out = move || {
                 if let Some(container) = &mut spec.container {
+                    grants::resolve(container, &mut spec.env, &cdi_dirs)
+                        .map_err(ExecutorError::Prepare)?;
                     container.apparmor =
                         apparmor::profile(&container.privileges).map_err(ExecutorError::Prepare)?;
                 }

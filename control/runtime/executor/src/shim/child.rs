@@ -80,7 +80,7 @@ pub(super) fn start_exec(
 ) -> Result<(Pid, OwnedFd), String> {
     launch(0, program, || {
         sys::set_name(c"mesh-exec");
-        let cgroups = Cgroups::open(spec)?;
+        let cgroups = Cgroups::beside(init, spec)?;
         // All are opened before the first is entered: in the task's mount namespace /proc shows
         // other process ids. The mount namespace comes last for the same reason.
         let kinds = ["cgroup", "ipc", "uts", "net", "pid", "mnt"];

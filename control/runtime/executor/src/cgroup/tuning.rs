@@ -1,0 +1,65 @@
+//! Translates a container's CPU shares, quota, cpuset and memory reservation into cgroup files.
+
+use mesh_types::resources::Tuning;
+
+use super::limits::{Controller, Limit, PERIOD_US};
+
+/// The settings that are given. On version 2 a task competes with others one level above its leaf,
+/// so weights and reservations are written there too.
+pub(super) fn files(tuning: &Tuning) -> Vec<Limit> {
+    let file = |name, value: &dyn ToString| (name, value.to_string(), false);
+    let mut all = Vec::new();
+    if tuning.cpu_shares > 0 {
+        // The kernel's range.
+        let shares = tuning.cpu_shares.clamp(2, 1 << 18);
+        let v2 = ["../cpu.weight", "cpu.weight"].map(|name| file(name, &weight(shares)));
+        all.push((Controller::Cpu, "--cpu-shares", v2.into(), vec![file("cpu.shares", &shares)]));
+    }
+    if tuning.cpu_quota_us != 0 || tuning.cpu_period_us > 0 {
+        let period = if tuning.cpu_period_us > 0 { tuning.cpu_period_us } else { PERIOD_US };
+        let (quota, max) = match tuning.cpu_quota_us {
+            quota @ 1.. => (quota, format!("{quota} {period}")),
+            _ => (-1, format!("max {period}")),
+        };
+        let v1 = vec![file("cpu.cfs_period_us", &period), file("cpu.cfs_quota_us", &quota)];
+        all.push((Controller::Cpu, "--cpu-quota", vec![file("cpu.max", &max)], v1));
+    }
+    for (flag, name, list) in [
+        ("--cpuset-cpus", "cpuset.cpus", &tuning.cpuset_cpus),
+        ("--cpuset-mems", "cpuset.mems", &tuning.cpuset_mems),
+    ] {
+        if !list.is_empty() {
+            all.push((Controller::Cpuset, flag, vec![file(name, list)], vec![file(name, list)]));
+        }
+    }
+    if let bytes @ 1.. = tuning.memory_reservation_bytes {
+        let v2 = ["../memory.low", "memory.low"].map(|name| file(name, &bytes));
+        let v1 = vec![file("memory.soft_limit_in_bytes", &bytes)];
+        all.push((Controller::Memory, "--memory-reservation", v2.into(), v1));
+    }
+    all
+}
+
+/// Converts shares to a weight of version 2. On logarithmic scales, the curve is the parabola
+/// through the minimum, the default and the maximum of both.
+fn weight(shares: u64) -> u64 {
+    let log = (shares as f64).log2();
+    10_f64.powf((log - 1.0) * (log + 126.0) / 612.0).round() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn weights_keep_the_minimum_the_default_and_the_maximum() {
+        assert_eq!([2, 1024, 1 << 18].map(weight), [1, 100, 10_000]);
+    }
+
+    #[test]
+    fn a_quota_can_be_lifted_on_both_versions() {
+        assert!(files(&Tuning::default()).is_empty());
+        let (_, _, v2, v1) = files(&Tuning { cpu_quota_us: -1, ..Tuning::default() }).remove(0);
+        assert_eq!((&*v2[0].1, &*v1[1].1), ("max 100000", "-1"));
+    }
+}

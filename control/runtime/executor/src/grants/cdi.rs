@@ -1,0 +1,208 @@
+//! Reads the files of the Container Device Interface (CDI). In them a vendor lists the device
+//! files, libraries, variables and hooks that a container needs for a device.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io::{self, Read as _},
+    path::{Path, PathBuf},
+};
+
+use mesh_types::host_access::{DeviceAccess, DeviceKind};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{DeviceFile, metadata, yaml};
+
+/// The size limit of one file.
+const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// The keys whose values are numbers.
+const NUMBERS: &[&str] = &["additionalGids", "fileMode", "gid", "major", "minor", "timeout", "uid"];
+
+/// One file. Edits are parsed when they are used, so an unsupported edit affects only its device.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Spec {
+    kind: String,
+    devices: Vec<Device>,
+    /// Applies once if any of the devices is used.
+    container_edits: Option<Value>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Device {
+    name: String,
+    container_edits: Option<Value>,
+}
+
+/// Changes to a container. An unknown change is an error, since the device may depend on it.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+pub(super) struct Edits {
+    pub(super) env: Vec<String>,
+    pub(super) device_nodes: Vec<DeviceNode>,
+    pub(super) mounts: Vec<Mount>,
+    pub(super) hooks: Vec<Hook>,
+    pub(super) additional_gids: Vec<u32>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct DeviceNode {
+    pub(super) path: PathBuf,
+    host_path: Option<PathBuf>,
+    #[serde(rename = "type")]
+    kind: Option<String>,
+    major: Option<u32>,
+    minor: Option<u32>,
+    file_mode: Option<u32>,
+    permissions: Option<String>,
+    uid: Option<u32>,
+    gid: Option<u32>,
+}
+
+/// A mount that is made before the hooks run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Mount {
+    pub(crate) host_path: PathBuf,
+    pub(crate) container_path: PathBuf,
+    #[serde(rename = "type")]
+    pub(crate) kind: Option<String>,
+    #[serde(default)]
+    pub(crate) options: Vec<String>,
+}
+
+/// A program of the node that runs while the container is created.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Hook {
+    #[serde(rename = "hookName")]
+    pub(crate) stage: Stage,
+    pub(crate) path: PathBuf,
+    pub(crate) args: Option<Vec<String>>,
+    pub(crate) env: Option<Vec<String>>,
+    pub(crate) timeout: Option<u32>,
+}
+
+/// The supported OCI hooks. `startContainer` would run a program of the image before the container
+/// is confined, and `poststop` needs a runtime that outlives the shim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Stage {
+    Prestart,
+    CreateRuntime,
+    CreateContainer,
+    Poststart,
+}
+
+impl DeviceNode {
+    /// The file to create. The node's own file supplies what the entry leaves out.
+    pub(super) fn file(&self) -> Result<DeviceFile, String> {
+        let source = self.host_path.as_ref().unwrap_or(&self.path);
+        let unsupported = || format!("{} is not a block or character device", source.display());
+        let access = match self.permissions.as_deref() {
+            None | Some("") => DeviceAccess::ALL,
+            Some("none") => DeviceAccess::default(),
+            Some(letters) => letters.parse()?,
+        };
+        let kind = match self.kind.as_deref() {
+            None | Some("") => None,
+            Some("b") => Some(DeviceKind::Block),
+            Some("c" | "u") => Some(DeviceKind::Character),
+            Some(_) => return Err(unsupported()),
+        };
+        let file = match (kind, self.major) {
+            (Some(kind), Some(major @ 1..)) => {
+                let minor = self.minor.unwrap_or(0);
+                DeviceFile { kind, major, minor, mode: 0o666, uid: 0, gid: 0, access }
+            }
+            _ => DeviceFile::like(&metadata(source)?, access).ok_or_else(unsupported)?,
+        };
+        Ok(DeviceFile {
+            mode: self.file_mode.map_or(file.mode, |mode| mode & 0o777),
+            uid: self.uid.unwrap_or(file.uid),
+            gid: self.gid.unwrap_or(file.gid),
+            ..file
+        })
+    }
+}
+
+/// The edits for the named devices, in the order in which they apply.
+///
+/// # Errors
+/// A message for the user.
+pub(super) fn edits(dirs: &[PathBuf], names: &[&str]) -> Result<Vec<Edits>, String> {
+    if names.is_empty() {
+        return Ok(Vec::new());
+    }
+    let registry = Registry::read(dirs);
+    let (mut used_names, mut used_files) = (BTreeSet::new(), BTreeSet::new());
+    let mut all = Vec::new();
+    for name in names.iter().filter(|name| used_names.insert(**name)) {
+        let (path, spec, device) = registry.find(name)?;
+        let common = spec.container_edits.as_ref().filter(|_| used_files.insert(path));
+        for edits in common.into_iter().chain(&device.container_edits) {
+            all.push(Edits::deserialize(edits).map_err(|error| {
+                format!("cannot use CDI device {name} of {}: {error}", path.display())
+            })?);
+        }
+    }
+    Ok(all)
+}
+
+/// The files of all directories. One vendor's broken file does not affect another's devices.
+struct Registry {
+    files: Vec<(PathBuf, Result<Spec, String>)>,
+}
+
+impl Registry {
+    fn read(dirs: &[PathBuf]) -> Self {
+        let entries = dirs.iter().flat_map(fs::read_dir).flatten().flatten();
+        let paths = entries.map(|entry| entry.path());
+        let paths = paths.filter(|it| it.extension().is_some_and(|e| e == "json" || e == "yaml"));
+        Self { files: paths.map(|path| (path.clone(), read(&path))).collect() }
+    }
+
+    /// A later directory overrides an earlier one. Within a directory a name must be unique.
+    fn find(&self, name: &str) -> Result<(&Path, &Spec, &Device), String> {
+        let mut found = self.files.iter().rev().filter_map(|(path, spec)| {
+            let spec = spec.as_ref().ok()?;
+            let own = name.strip_prefix(&spec.kind)?.strip_prefix('=')?;
+            Some((path.as_path(), spec, spec.devices.iter().find(|device| device.name == own)?))
+        });
+        match (found.next(), found.next()) {
+            (Some((one, ..)), Some((other, ..))) if one.parent() == other.parent() => Err(format!(
+                "CDI device {name} is defined in both {} and {}: remove one",
+                one.display(),
+                other.display()
+            )),
+            (Some(found), _) => Ok(found),
+            (None, _) => {
+                let broken = self.files.iter().find_map(|(path, spec)| {
+                    Some(format!(" (cannot read {}: {})", path.display(), spec.as_ref().err()?))
+                });
+                Err(format!(
+                    "no CDI device {name} on this node{}: install its vendor's CDI file. \
+                     See /usr/share/doc/mesh/docs/devices.md#gpus",
+                    broken.unwrap_or_default()
+                ))
+            }
+        }
+    }
+}
+
+fn read(path: &Path) -> Result<Spec, String> {
+    let text = File::open(path).and_then(|file| io::read_to_string(file.take(FILE_BYTES_MAX + 1)));
+    let text = text.map_err(|error| error.to_string())?;
+    if text.len() as u64 > FILE_BYTES_MAX {
+        return Err(format!("the file is larger than {FILE_BYTES_MAX} bytes"));
+    }
+    let spec = if path.extension().is_some_and(|extension| extension == "json") {
+        serde_json::from_str(&text)
+    } else {
+        serde_json::from_value(yaml::to_json(&text, NUMBERS)?)
+    };
+    spec.map_err(|error| error.to_string())
+}
