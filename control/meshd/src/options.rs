@@ -16,6 +16,7 @@ use mesh_linux::PublishOn;
 use mesh_types::{
     container::{LogDriver, Ulimit},
     generic::Generic,
+    host_access::AllowedAccess,
     record::NodeRecord,
     spec::Labels,
 };
@@ -71,6 +72,38 @@ pub struct Options {
         value_name = "KIND=N|KIND=NAME,..."
     )]
     pub generic_resources: Generic,
+    /// Run the tasks of privileged services, which have every capability and every device.
+    #[arg(
+        long,
+        env = "MESH_ALLOW_PRIVILEGED",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        default_value_t = false,
+        value_parser = BoolishValueParser::new(),
+        value_name = "BOOL"
+    )]
+    pub allow_privileged: bool,
+    /// The devices that services may ask for, as paths or CDI names: /dev/dri,/dev/ttyUSB*
+    #[arg(
+        long,
+        env = "MESH_ALLOW_DEVICES",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = devices,
+        value_name = "DEVICE,..."
+    )]
+    pub allow_devices: List,
+    /// The directories of CDI files, which describe devices such as GPUs; a later one wins.
+    #[arg(
+        long,
+        env = "MESH_CDI_SPEC_DIRS",
+        default_value = "/etc/cdi,/var/run/cdi",
+        value_parser = directories,
+        value_name = "DIR,..."
+    )]
+    pub cdi_spec_dirs: List,
     /// The address at which other nodes reach this one, unless `swarm init` or `join` gives one.
     #[arg(long, env = "MESH_ADVERTISE_ADDR", value_parser = own_address, value_name = "IP")]
     pub advertise_addr: Option<IpAddr>,
@@ -395,6 +428,18 @@ fn list(text: &str) -> Result<List, Infallible> {
     Ok(List(items.map(str::to_owned).collect()))
 }
 
+fn devices(text: &str) -> Result<List, String> {
+    let Ok(List(devices)) = list(text);
+    let allowed = AllowedAccess { privileged: false, devices };
+    allowed.check().map(|()| List(allowed.devices))
+}
+
+fn directories(text: &str) -> Result<List, String> {
+    let Ok(dirs) = list(text);
+    dirs.0.iter().try_for_each(|dir| absolute(dir).map(drop))?;
+    Ok(dirs)
+}
+
 /// Subnets that other subnets are leased from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pools(pub Vec<IpNetwork>);
@@ -534,6 +579,11 @@ fn log_filter(text: &str) -> Result<String, String> {
 }
 
 impl Options {
+    /// The privileges and devices that the node grants to the tasks of services.
+    pub(crate) fn allowed_access(&self) -> AllowedAccess {
+        AllowedAccess { privileged: self.allow_privileged, devices: self.allow_devices.0.clone() }
+    }
+
     /// Lists the conflicts between options, each as the option at fault and the reason.
     #[must_use]
     pub fn contradictions(&self) -> Vec<(&'static str, String)> {

@@ -337,9 +337,11 @@ fn task(spec: &TaskSpec) -> Option<Need> {
     let by_id = by_id.then_some(Need(Level(3), "an image's id in place of its name"));
     let node_names = !asked.node_names.is_empty();
     let node_names = node_names.then_some(Need(Level(3), "--host NAME:host-gateway"));
+    let access = !asked.host_access.is_default();
+    let access = access.then_some(Need(Level(3), "--privileged or --device"));
     let needs =
         [container, by_id, node_names, generic, templates, constraint, host_ports, host_network];
-    needs.into_iter().flatten().max().max(sctp)
+    needs.into_iter().flatten().max().max(sctp).max(access)
 }
 
 fn constraint(constraint: &Constraint) -> Option<Need> {
@@ -431,6 +433,7 @@ impl NodeDescription {
             joining,
             conflict,
             copied,
+            allowed_access,
         } = self;
         if to < Level(2) {
             (*level, *runtimes, *engine_labels) = Default::default();
@@ -441,6 +444,7 @@ impl NodeDescription {
         if to < Level(3) {
             extra_routes.clear();
             dns_servers.clear();
+            *allowed_access = Default::default();
             *gateway_range = Default::default();
             (*nat, *ipv6, *joining, *conflict, *copied) = Default::default();
         }

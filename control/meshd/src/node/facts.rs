@@ -63,6 +63,7 @@ pub(crate) fn describe(facts: &EngineFacts, options: &Options) -> NodeDescriptio
         runtimes: [Runtime::Process, Runtime::Oci].map(|runtime| runtime.name().to_owned()).into(),
         engine_labels: facts.labels.clone(),
         generic: options.generic_resources.clone(),
+        allowed_access: options.allowed_access(),
         ..NodeDescription::default()
     }
 }

@@ -55,6 +55,9 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
         payloads: of_payloads,
         health: _,
         privileges,
+        host_access,
+        tuning,
+        shm_bytes: _,
         log: _,
         registry_auth: _,
         templates: _,
@@ -88,6 +91,8 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
             (!ulimits.is_empty(), "--ulimit"),
             (*oom_score_adj != 0, "--oom-score-adj"),
             (*privileges != Default::default(), "--security-opt"),
+            (host_access.privileged, "--privileged"),
+            (!host_access.devices.is_empty(), "--device"),
             (!of_mounts.is_empty(), "--mount"),
             (of_payloads.iter().any(|p| p.kind == PayloadKind::Secret), "--secret"),
             (of_payloads.iter().any(|p| p.kind == PayloadKind::Config), "--config"),
@@ -101,6 +106,8 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
         }));
         return faults;
     }
+    faults.extend(host_access.fault());
+    faults.extend(tuning.fault(limits));
     faults.extend(mounts::faults(of_mounts));
     faults.extend(payloads::faults(of_payloads, of_mounts));
     let names = user.iter().map(|user| ("user", user));

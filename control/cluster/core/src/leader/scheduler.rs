@@ -222,6 +222,7 @@ fn refusal(
         let enough = || reaches_max_per_node(spec, || copies.get(&node.id).copied().unwrap_or(0));
         let clear = Needs::from(task).out_of_reach(round.store, node).map(|it| &it.spec.name);
         let no_ipv6 = Needs::from(task).lacks_ipv6(round.store, node);
+        let denied = node.denies(spec).map(|denied| denied.to_string());
         let why = match (node.status.state, node.spec.availability) {
             (NodeState::Down, _) => Err(0),
             (NodeState::Disconnected, _) => Err(1),
@@ -248,6 +249,7 @@ fn refusal(
             _ if !node.runs(spec) => {
                 Ok((3, format!("no runtime {}", spec.runtime.name()), Cause::NoNode))
             }
+            _ if denied.is_some() => Ok((3, denied.unwrap_or_default(), Cause::NoNode)),
             _ if clear.is_some() => {
                 let name = clear.map_or("", String::as_str);
                 Ok((3, format!("no clear network {name} (outbound-only)"), Cause::NoNode))

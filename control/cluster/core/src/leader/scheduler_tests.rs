@@ -470,3 +470,22 @@ fn check(bench: &Bench) -> Result<(), TestCaseError> {
     }
     Ok(())
 }
+
+#[test]
+fn a_privileged_task_waits_for_a_node_that_allows_it() {
+    let mut bench = Bench::with_nodes(3);
+    (1..=3).for_each(|number| declare(&mut bench, number, ""));
+    let mut spec = service("vpn", 2, &[]);
+    spec.task.runtime = Runtime::Oci;
+    spec.task.container.host_access.privileged = true;
+    let vpn = bench.create_service(1, spec);
+    bench.run();
+    let text = "no suitable node (allow_privileged not set on 3 nodes)";
+    assert_eq!(waits(&bench, vpn), BTreeSet::from([text.to_owned()]));
+    let Node { id, mut description, .. } = bench.store.nodes[&node_id(2)].clone();
+    description.allowed_access.privileged = true;
+    let report = NodeReport { id, status: None, description: Some(description) };
+    bench.apply(Command::ReportNodes(vec![report])).unwrap();
+    bench.run();
+    assert_eq!(by_node(&bench, vpn), BTreeMap::from([(id, 2)]));
+}

@@ -88,6 +88,7 @@ fn unfit(node: &Node, spec: &TaskSpec) -> Vec<String> {
     if !node.understands(spec) {
         lacks.push("its meshd is too old for this task".to_owned());
     }
+    lacks.extend(node.denies(spec).map(|denied| format!("in its meshd.toml: {denied}")));
     if about.is_shutting_down() {
         lacks.push("its machine was told to shut down".to_owned());
     } else if !node.runs(spec) {

@@ -9,6 +9,7 @@ use ipnetwork::IpNetwork;
 use mesh_types::{
     NodeId, NodeNumber,
     generic::Generic,
+    host_access::{AllowedAccess, Denied},
     nat::Nat,
     resources::Stock,
     spec::{Constraint, ConstraintKey, Labels, Platform, TaskSpec},
@@ -86,6 +87,7 @@ impl Node {
     pub fn suits(&self, task: &TaskSpec) -> bool {
         self.understands(task)
             && self.runs(task)
+            && self.denies(task).is_none()
             && self.satisfies(&task.constraints)
             && self.is_one_of(&task.platforms)
     }
@@ -118,6 +120,11 @@ impl Node {
     pub fn runs(&self, task: &TaskSpec) -> bool {
         let runtimes = &self.description.runtimes;
         runtimes.is_empty() || runtimes.contains(task.runtime.name())
+    }
+
+    /// The privilege or device that the task asks for and the node does not grant.
+    pub(crate) fn denies<'a>(&self, task: &'a TaskSpec) -> Option<Denied<'a>> {
+        self.description.allowed_access.denies(&task.container.host_access)
     }
 
     /// Whether the node satisfies all these constraints.
@@ -298,6 +305,9 @@ pub struct NodeDescription {
     /// Set by the node's manager while two machines report as this node: see [`crate::copies`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub copied: bool,
+    /// The privileges and devices that the node's configuration grants to tasks.
+    #[serde(default, skip_serializing_if = "AllowedAccess::is_default")]
+    pub allowed_access: AllowedAccess,
 }
 
 impl NodeDescription {
@@ -435,6 +445,7 @@ impl NodeDescription {
             return Err(format!("the node's private address {ip} is none at which it can work"));
         }
         self.generic.check()?;
+        self.allowed_access.check()?;
         if keys.trusts.len().max(keys.opens.len()) > KEYS_MAX {
             return Err(format!("the node says that it holds more than {KEYS_MAX} keys"));
         }

@@ -1,0 +1,37 @@
+//! A service's privileges and devices. Docker's API has no fields for them, so they are labels.
+
+use mesh_api as api;
+use mesh_control::store::Store;
+use mesh_types::{
+    host_access::{DEVICES_LABEL, HostAccess, PRIVILEGED_LABEL},
+    spec::TaskSpec,
+};
+
+use crate::ApiError;
+
+/// Reads the labels. A new service may wait for a node that grants its access. An update that no
+/// node grants is refused, because it would stop running tasks for successors that cannot start.
+pub(super) fn asked(store: &Store, spec: &api::ServiceSpec) -> Result<HostAccess, ApiError> {
+    let asked = HostAccess::from_labels(&spec.labels).map_err(ApiError::bad_request)?;
+    let denials = store.nodes.values().map(|node| node.description.allowed_access.denies(&asked));
+    if let Some([denied, ..]) = denials.collect::<Option<Vec<_>>>().as_deref()
+        && let Some(old) = store.services.values().find(|old| old.spec.name == spec.name)
+        && old.spec.task.container.host_access != asked
+    {
+        return Err(ApiError::bad_request(format!(
+            "no node allows the privileges and devices of service {} ({denied}): allow them in a \
+             node's meshd.toml first, or leave them out. \
+             See /usr/share/doc/mesh/docs/devices.md#services",
+            spec.name
+        )));
+    }
+    Ok(asked)
+}
+
+/// Warnings about these labels on the container, where they have no effect.
+pub(super) fn misplaced(task: &TaskSpec) -> impl Iterator<Item = String> {
+    let labels = [PRIVILEGED_LABEL, DEVICES_LABEL].into_iter();
+    labels.filter(|label| task.labels.contains_key(*label)).map(|label| {
+        format!("the container label {label} has no effect: set it with --label or deploy.labels")
+    })
+}
