@@ -5,6 +5,7 @@ use mesh_api::{NetworkCreate, Status};
 use mesh_types::{
     balance::{AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, PREFER_LABEL},
     binding::BINDINGS_LABEL,
+    host_access::{DEVICES_LABEL, PRIVILEGED_LABEL},
     policy::{ALLOW_FROM, ALLOW_TO, POLICY},
 };
 
@@ -12,7 +13,7 @@ use crate::client::Client;
 
 const FOR_POLICY: &str = "for network policy (label mesh.policy)";
 /// The labels of services that such a daemon only stores. Each text completes "too old".
-const LABELS: [(&str, &str); 7] = [
+const LABELS: [(&str, &str); 9] = [
     (BINDINGS_LABEL, "to publish a port on one address or link"),
     (AFFINITY_LABEL, "for --lb-affinity (label mesh.lb-affinity)"),
     (AFFINITY_TIMEOUT_LABEL, "for --lb-affinity-timeout (label mesh.lb-affinity-timeout)"),
@@ -20,6 +21,8 @@ const LABELS: [(&str, &str); 7] = [
     (ALLOW_FROM, "for network policy (label mesh.allow-from)"),
     (ALLOW_TO, "for network policy (label mesh.allow-to)"),
     (POLICY, FOR_POLICY),
+    (PRIVILEGED_LABEL, "for --privileged (label mesh.privileged)"),
+    (DEVICES_LABEL, "for --device (label mesh.devices)"),
 ];
 
 /// The first setting among a service's labels that an old daemon would ignore.

@@ -10,6 +10,7 @@ use mesh_types::binding::BINDINGS_LABEL;
 use serde_json::{Map, Value, json};
 
 use super::{
+    access::AccessChangeArgs,
     balance::BalanceChangeArgs,
     health::HealthArgs,
     image::resolved,
@@ -73,6 +74,8 @@ pub(super) struct ChangeArgs {
     #[command(flatten)]
     balance: BalanceChangeArgs,
     #[command(flatten)]
+    access: AccessChangeArgs,
+    #[command(flatten)]
     rules: RuleArgs,
     #[command(flatten)]
     restart: RestartArgs,
@@ -88,7 +91,9 @@ impl ChangeArgs {
         keys.extend(self.rules.labels()?.into_keys());
         keys.extend(key_values(&self.label_add).map(|(key, _)| key));
         keys.extend(self.ports.adds_places().then(|| BINDINGS_LABEL.to_owned()));
-        Ok(old_daemon::label(&keys))
+        let mut of_access = mesh_api::Map::new();
+        self.access.label(&mut of_access)?;
+        Ok(old_daemon::label(keys.iter().chain(of_access.keys())))
     }
 
     /// Looks up the networks that the flags name. They must exist, because specs refer to networks
@@ -111,6 +116,7 @@ impl ChangeArgs {
         self.log.apply(spec)?;
         labels(spec, &[], &self.label_add, &self.label_rm)?;
         self.balance.apply(spec)?;
+        self.access.apply(spec)?;
         for (label, value) in self.rules.labels()?.into_iter().chain(self.restart.drain_label()) {
             object(spec, &["Labels"])?.insert(label, json!(value));
         }

@@ -11,6 +11,7 @@ use mesh_api::{
 };
 
 use super::{
+    access::AccessArgs,
     balance::BalanceArgs,
     container::{self, ContainerArgs, ContainerListArgs},
     generic,
@@ -134,6 +135,8 @@ pub(crate) struct CreateArgs {
     #[command(flatten)]
     container: ContainerArgs,
     #[command(flatten)]
+    access: AccessArgs,
+    #[command(flatten)]
     container_lists: ContainerListArgs,
     /// Mount a volume, a directory of the node or memory: type=volume,source=NAME,target=/PATH,
     /// type=bind,source=/PATH,target=/PATH or type=tmpfs,target=/PATH (may be repeated)
@@ -244,6 +247,7 @@ fn spec(
     };
     let mut service_labels = labels(&args.label);
     args.balance.label(&mut service_labels, &[])?;
+    args.access.label(&mut service_labels)?;
     service_labels.extend(args.rules.labels()?);
     service_labels.extend(args.restart.drain_label());
     let ports = places::gather(args.publish.concat(), &mut service_labels).map_err(Usage)?;

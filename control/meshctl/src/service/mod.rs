@@ -1,5 +1,6 @@
 //! `meshctl service`.
 
+pub(crate) mod access;
 mod balance;
 mod change;
 mod container;

@@ -97,6 +97,7 @@ pub(super) const SERVICE: Fields = &[
     ("configs", Files),
     ("depends_on", Kind::Dependencies),
     ("deploy", Kind::Fields(DEPLOY)),
+    ("devices", List(&Kind::FieldsOr("source", DEVICE))),
     ("dns", Texts),
     ("dns_search", Texts),
     ("entrypoint", Words),
@@ -113,6 +114,7 @@ pub(super) const SERVICE: Fields = &[
     ("networks", Joined),
     ("oom_score_adj", Int),
     ("ports", Ports),
+    ("privileged", Flag),
     ("read_only", Flag),
     ("restart", Kind::Dubious(restart, RESTART_INSTEAD)),
     ("secrets", Files),
@@ -130,7 +132,6 @@ pub(super) const SERVICE: Fields = &[
     ("cgroup_parent", Ignored("")),
     ("cgroupns_mode", Ignored("")),
     ("container_name", Ignored("containers are named after their service")),
-    ("devices", Ignored("reserve them with deploy.resources.reservations.generic_resources")),
     ("domainname", Ignored("")),
     ("expose", Ignored("services on one network reach each other's ports anyway")),
     ("external_links", Ignored("")),
@@ -140,7 +141,6 @@ pub(super) const SERVICE: Fields = &[
     ("mac_address", Ignored("")),
     ("network_mode", Ignored("use networks")),
     ("pid", Ignored("")),
-    ("privileged", Ignored("use cap_add")),
     ("profiles", Ignored("all services are deployed")),
     ("pull_policy", Ignored("use --resolve-image")),
     ("security_opt", Ignored("use `meshctl service update --security-opt`")),
@@ -163,6 +163,9 @@ pub(super) const SERVICE: Fields = &[
     ("volume_driver", Refused("define the volume under the file's own `volumes`")),
     ("volumes_from", Refused("define a volume under the file's own `volumes`")),
 ];
+
+/// The short form `SOURCE:TARGET:PERMISSIONS` is kept whole in `source`.
+const DEVICE: Fields = &[("permissions", Text), ("source", Text), ("target", Text)];
 
 const DEPLOY: Fields = &[
     ("endpoint_mode", Text),

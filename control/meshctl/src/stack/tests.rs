@@ -675,3 +675,14 @@ fn suggested_rules_merge_into_the_stack_as_a_second_file() {
     expected["Labels"].as_object_mut().unwrap().extend(labels.as_object().unwrap().clone());
     assert_eq!(service(&[base, &lines.join("\n")]), expected);
 }
+
+#[test]
+fn privileged_and_devices_become_labels() {
+    let file = "services: {a: {image: x, privileged: true, devices: \
+                ['/dev/a:/dev/a', {source: /dev/b, target: /dev/c, permissions: r}]}}";
+    let labels = &service(&[file])["Labels"];
+    assert_eq!(labels["mesh.privileged"], "true");
+    assert_eq!(labels["mesh.devices"], "/dev/a,/dev/b:/dev/c:r");
+    let error = reported("services: {a: {image: x, devices: [fuse]}}");
+    assert!(error.starts_with("f1:1: services.a.devices: invalid device"), "{error}");
+}
