@@ -13,7 +13,7 @@ use crate::cluster::{Cluster, SOON, Task, eventually};
 group!("container_spec": a_container_is_held_as_its_service_says,
     an_init_and_no_new_privileges, an_update_changes_how,
     an_image_by_id_reaches_its_node_by_name, templates_are_filled_in_on_the_node,
-    what_cannot_work_is_refused);
+    what_cannot_work_is_refused, a_device_needs_a_node_that_allows_it);
 
 /// Returns a field of `/proc/PID/status`.
 fn field<'a>(status: &'a str, name: &str) -> &'a str {
@@ -54,6 +54,33 @@ fn a_container_is_held_as_its_service_says(c: &Cluster) -> Result<()> {
     let hosts = sh(c, "held.1", "grep -w db /etc/hosts")?;
     ensure!(hosts.split_whitespace().eq(["10.9.9.9", "db"]), "{hosts}");
     c.in_task("held.1", &["touch", "/here"])?.refused(&["Read-only file system"])
+}
+
+/// An update that no node allows must not cost the running task.
+fn a_device_needs_a_node_that_allows_it(c: &Cluster) -> Result<()> {
+    let restart = |options: &[&str]| {
+        c.lab.replace_daemon("w1", &c.lab.meshctl().with_file_name("meshd"), options)?;
+        c.wait_node("m1", "w1", "Ready")
+    };
+    push(c, "busybox")?;
+    let line = "service create --detach --name sensor --label mesh.devices=/dev/zero:/dev/sensor \
+                --init busybox sleep 1d";
+    c.docker("m1", line)?.ok()?;
+    eventually("its task to name the missing setting", SOON, || {
+        let shown = c.docker("m1", "service ps --no-trunc sensor")?.ok()?;
+        ensure!(shown.contains("/dev/zero not in allow_devices"), "{shown}");
+        Ok(())
+    })?;
+    restart(&["--allow-devices", "/dev/zero"])?;
+    let tried = (|| {
+        let tasks = c.wait_running("sensor", 1)?;
+        ensure!(tasks[0].node == "w1", "{tasks:?}");
+        let update = c.meshctl("m1", "service update --detach --privileged sensor")?;
+        update.refused(&["allow_privileged not set"])?;
+        sh(c, "sensor.1", "test -c /dev/sensor").map(drop)
+    })();
+    restart(&[])?;
+    tried
 }
 
 /// Without these options a process may gain privileges, and the service's command runs as PID 1.

@@ -67,7 +67,11 @@ pub(super) const FEATURES: &[Feature] = &[
         check: tasks_move_to_the_old_worker_at_a_shutdown,
         ports: &[Port::Everywhere(8105)],
     },
-    Feature { name: "host-gateway, image ids", check: new_specs_avoid_the_old_worker, ports: &[] },
+    Feature {
+        name: "host-gateway, image ids, privileges, devices",
+        check: new_specs_avoid_the_old_worker,
+        ports: &[],
+    },
     Feature { name: "an overlapping --subnet", check: an_overlap_names_the_old_worker, ports: &[] },
     Feature {
         name: "the BPF path",
@@ -128,7 +132,12 @@ fn the_old_workers_figures_are_unknown(c: &Cluster) -> Result<()> {
 /// The old worker would leave the name out, and would try to pull the id.
 fn new_specs_avoid_the_old_worker(c: &Cluster) -> Result<()> {
     let place = format!("--constraint node.hostname=={WORKER} --no-resolve-image");
-    for (name, rest) in [("gateway", "--host me:host-gateway busybox"), ("id", "sha256:85251b55")] {
+    for (name, rest) in [
+        ("gateway", "--host me:host-gateway busybox"),
+        ("id", "sha256:85251b55"),
+        ("privileged", "--privileged busybox"),
+        ("device", "--device /dev/null busybox"),
+    ] {
         c.meshctl("m1", &format!("service create --detach --name {name} {place} {rest}"))?.ok()?;
         eventually("its task to wait for a newer node", SOON, || {
             let tasks = c.meshctl("m1", &format!("service ps --no-trunc {name}"))?.ok()?;
