@@ -54,6 +54,11 @@ pub trait NodeApi: Send + Sync + 'static {
     /// The containers of this node; `None` outside a cluster.
     fn containers(&self) -> Option<Arc<dyn Containers>>;
 
+    /// The networks of this node; `None` if it cannot run containers.
+    fn networks(&self) -> Option<Arc<dyn crate::networks::Networks>> {
+        None
+    }
+
     /// The external namespaces that are attached on this node.
     ///
     /// # Errors
@@ -326,6 +331,8 @@ pub struct EngineFacts {
     pub security: Vec<String>,
     /// Whether tasks can be limited in CPU time, memory and processes.
     pub can_limit: [bool; 3],
+    /// Whether containers can be bound to CPUs.
+    pub has_cpusets: bool,
     /// The cgroup version that enforces these limits.
     pub cgroup_version: u32,
     /// The defaults for a cluster that this node creates.

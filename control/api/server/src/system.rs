@@ -159,7 +159,7 @@ pub(super) async fn info(State(node_api): State<Shared>) -> Json<Value> {
         // Containers keep running without their daemon.
         "LiveRestoreEnabled": true,
         "MemoryLimit": memory, "SwapLimit": memory, "CpuCfsPeriod": cpu, "CpuCfsQuota": cpu,
-        "CPUShares": cpu, "CPUSet": false, "PidsLimit": pids, "IPv4Forwarding": true,
+        "CPUShares": cpu, "CPUSet": engine.has_cpusets, "PidsLimit": pids, "IPv4Forwarding": true,
         "OomKillDisable": false, "Debug": false, "NFd": 0, "NGoroutines": 0, "NEventsListener": 0,
         "LoggingDriver": engine.log_driver, "CgroupDriver": "cgroupfs", "CgroupVersion": version,
         "RegistryConfig": registries,

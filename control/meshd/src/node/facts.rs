@@ -34,6 +34,7 @@ pub(crate) fn read(options: &Options, version: &str) -> EngineFacts {
         warnings: Vec::new(),
         security: security(),
         can_limit: cgroups.can_limit(),
+        has_cpusets: cgroups.has_cpusets(),
         cgroup_version: cgroups.version(),
         cluster: options.cluster(),
         labels: options.engine_labels.clone().unwrap_or_default(),

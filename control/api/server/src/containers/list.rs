@@ -128,6 +128,7 @@ fn choose<'a>(
 fn matches(container: &Container, filters: &Filters) -> bool {
     let shown = show::summary(container, 0);
     let task = &container.assignment;
+    let is_task = container.stored.is_none();
     let code = container.end.as_ref().filter(|_| !container.is_up()).map(|end| end.code);
     let port = |wanted: &str, number: fn(&api::ContainerPort) -> Option<u16>| {
         let (range, protocol) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
@@ -159,7 +160,7 @@ fn matches(container: &Container, filters: &Filters) -> bool {
         })
         && filters.any("expose", |wanted| port(wanted, |port| Some(port.private_port)))
         && filters.any("publish", |wanted| port(wanted, |port| port.public_port))
-        && filters.any("is-task", |wanted| ["1", "true"].contains(&wanted) == container.stored.is_none())
+        && filters.any("is-task", |wanted| ["1", "true"].contains(&wanted) == is_task)
         && filters.any("health", |wanted| wanted == show::health(container))
 }
 

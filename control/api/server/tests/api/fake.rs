@@ -343,6 +343,7 @@ impl NodeApi for Fake {
             warnings: Vec::new(),
             security: vec!["name=apparmor".into()],
             can_limit: [true, true, false],
+            has_cpusets: true,
             cgroup_version: 1,
             cluster: ClusterSpec::default(),
             labels: description().engine_labels,
