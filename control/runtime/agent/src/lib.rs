@@ -710,8 +710,11 @@ impl StepRunner {
     }
 
     /// Expands the task's templates for this node, and adds the environment variables that name its
-    /// generic resources.
+    /// generic resources. A standalone container has neither.
     fn expand_templates(&self, task: TaskAssignment) -> anyhow::Result<TaskAssignment> {
+        if task.standalone.is_some() {
+            return Ok(task);
+        }
         let mut spec = template::expand(&task, self.node()).map_err(anyhow::Error::msg)?;
         spec.env.extend(task.generic.environment());
         Ok(TaskAssignment { spec, ..task })

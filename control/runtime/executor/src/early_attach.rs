@@ -20,6 +20,7 @@ use crate::{
     client::{self, Conn},
     contract::{Request, TaskDir},
     shim::SESSIONS_MAX,
+    start_pipe::NO_PROCESS,
     sys::nonblocking,
 };
 
@@ -138,6 +139,10 @@ impl ExecControl for Control {
     }
 
     async fn wait(&mut self) -> Result<i32, ExecutorError> {
-        self.connected().await?.wait().await
+        match self.connected().await {
+            Ok(control) => control.wait().await,
+            // No run came. The answer to the start has the reason, so the stream just ends.
+            Err(_) => Ok(NO_PROCESS),
+        }
     }
 }

@@ -252,7 +252,8 @@ pub trait Executor: Send + Sync {
         Err(ExecutorError::Lost(task.id))
     }
 
-    /// Lets a container's anonymous volumes outlive its removal.
+    /// Lets a stopped container's anonymous volumes outlive its removal, which must follow: on a
+    /// full disk, the container's writable layer and output are deleted to make room.
     ///
     /// # Errors
     /// [`ExecutorError::Io`], after which the call can be retried.

@@ -9,20 +9,23 @@ use crate::{
 };
 
 /// Writes a task's spec. Only the spec records which anonymous volumes belong to the task, so a
-/// spec with volumes is synced, like the volumes' own records. Tasks without volumes do not wait
-/// for the disk.
+/// spec with volumes is synced, like the volumes' own records. So is the spec of a standalone
+/// container that outlives its run, since the next daemon holds the image that the spec names.
+/// Other tasks do not wait for the disk.
 ///
 /// # Errors
 /// File system errors.
 pub(crate) fn write_spec(dir: &TaskDir, spec: &ShimSpec) -> io::Result<()> {
     let bytes = serde_json::to_vec(spec)?;
+    let is_new = !dir.spec().exists();
     let mut mounts = spec.container.iter().flat_map(|container| &container.mounts);
-    if !mounts.any(|mount| matches!(mount.source, ContainerMountSource::Volume { .. })) {
+    let lasts = spec.standalone.is_some() && !spec.is_volatile();
+    if !lasts && !mounts.any(|mount| matches!(mount.source, ContainerMountSource::Volume { .. })) {
         return write_unsynced(&dir.spec(), &bytes);
     }
     write_atomic(&dir.spec(), &bytes)?;
     // The next daemon removes the anonymous volumes of a task that has no directory.
-    dir.path().parent().map_or(Ok(()), |tasks| fs::File::open(tasks)?.sync_all())
+    dir.path().parent().filter(|_| is_new).map_or(Ok(()), |tasks| fs::File::open(tasks)?.sync_all())
 }
 
 /// The names of the volumes that the task had in its last run, by their targets.

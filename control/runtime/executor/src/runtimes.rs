@@ -604,8 +604,8 @@ impl Executor for Runtimes {
 
     async fn keep_volumes(&self, task: TaskId) -> Result<(), ExecutorError> {
         let Some(volumes) = self.config.volumes.clone() else { return Ok(()) };
-        let kept =
-            blocking(move || volumes.disown(&task.to_string()).map_err(io::Error::other)).await;
+        let dir = self.dir(task);
+        let kept = blocking(move || standalone::disown_volumes(&volumes, task, &dir)).await;
         kept.map_err(|error| ExecutorError::io("keep the volumes of", self.dir(task).path(), error))
     }
 }

@@ -9,6 +9,9 @@ use mesh_types::{Cause, Failure};
 
 use crate::sys;
 
+/// The exit status of a container that never got a process.
+pub(crate) const NO_PROCESS: i32 = 128;
+
 /// Why a task's program does not run.
 pub(crate) struct NotStarted {
     /// Docker's exit status: 127 if the program is missing, 126 if its process could not run it,
@@ -20,7 +23,7 @@ pub(crate) struct NotStarted {
 
 impl From<String> for NotStarted {
     fn from(text: String) -> Self {
-        Self { code: 128, text }
+        Self { code: NO_PROCESS, text }
     }
 }
 

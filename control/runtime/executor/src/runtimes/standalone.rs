@@ -4,6 +4,7 @@
 use std::{fs, io, time::Duration};
 
 use mesh_types::{TaskId, standalone::Standalone, task::TaskAssignment};
+use mesh_volume::{VolumeError, Volumes};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -17,7 +18,7 @@ use crate::{
     Executor as _, ExecutorError, TaskContext,
     cgroup::Cgroup,
     contract::{ShimSpec, StandaloneSpec, TaskDir},
-    rerun,
+    remove_tree, rerun,
 };
 
 const FREEZE_POLL: Duration = Duration::from_millis(1);
@@ -33,6 +34,8 @@ impl Runtimes {
         let Described { mut spec, image, .. } = self.describe(task, &context).await?;
         self.mark_standalone(task.id).await?;
         self.add_mounts(task, image, &mut spec).await?;
+        let auto_remove = task.standalone.as_ref().is_some_and(|asked| asked.auto_remove);
+        spec.standalone = Some(StandaloneSpec { auto_remove, ..StandaloneSpec::default() });
         let dir = self.dir(task.id);
         let written = blocking(move || rerun::write_spec(&dir, &spec)).await;
         written.map_err(|error| ExecutorError::io("write", &self.dir(task.id).spec(), error))?;
@@ -127,6 +130,21 @@ impl Runtimes {
         };
         let updated = blocking(update).await;
         updated.map_err(|error| ExecutorError::Prepare(format!("cannot set the limits: {error}")))
+    }
+}
+
+/// Rewrites the records of a container's anonymous volumes, which needs a little free space.
+pub(super) fn disown_volumes(volumes: &Volumes, task: TaskId, dir: &TaskDir) -> io::Result<()> {
+    let user = task.to_string();
+    match volumes.disown(&user) {
+        Err(VolumeError::Io { source, .. }) if source.kind() == io::ErrorKind::StorageFull => {
+            remove_tree(&dir.upper())?;
+            for log in [dir.log(), dir.log_old()] {
+                let _ = fs::remove_file(log);
+            }
+            volumes.disown(&user).map_err(io::Error::other)
+        }
+        done => done.map_err(io::Error::other),
     }
 }
 

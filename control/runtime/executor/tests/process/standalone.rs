@@ -39,7 +39,7 @@ pub(super) async fn standalone_clients_miss_nothing() {
     }
     let mut late = fixture.executor.attach_standalone(fixture.id(), false).await.unwrap();
     fixture.executor.remove(fixture.id()).await.unwrap();
-    assert!(late.control.wait().await.is_err());
+    assert_eq!(late.control.wait().await.unwrap(), 128);
     fixture.end().await;
 }
 
