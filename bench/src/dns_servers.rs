@@ -266,6 +266,7 @@ fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
             ingress: false,
             encrypted: false,
             rotated: None,
+            local: None,
         }],
         services: (0..names).map(service).collect(),
         endpoints: (0..names).filter_map(endpoint).collect(),

@@ -26,6 +26,7 @@ pub(super) fn network(n: u128, name: &str, subnet: &str) -> NetworkRecord {
         ingress: false,
         encrypted: false,
         rotated: None,
+        local: None,
     }
 }
 

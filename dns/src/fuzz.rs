@@ -37,6 +37,7 @@ pub fn snapshot() -> Snapshot {
         ingress: false,
         encrypted: false,
         rotated: None,
+        local: None,
     };
     let service = |net: u128, id: u128, name: &str, vip: bool| ServiceRecord {
         network: NetworkId::from_bits(net),

@@ -103,7 +103,7 @@ pub struct TaskView {
     pub task: TaskId,
     /// The task's network namespace.
     pub netns: PathBuf,
-    /// The overlay networks that the task is attached to, in the order of its interfaces.
+    /// The task's overlay and local networks, in the order of its interfaces.
     pub networks: Vec<NetworkId>,
     /// Whether the task may resolve external names, which it may if it has a default route (`gw0`).
     /// A task with only internal networks must not reach the outside through its resolver either

@@ -164,6 +164,7 @@ mod tests {
             ingress,
             encrypted,
             rotated: Revision::new(n as u64).ok(),
+            local: None,
         }
     }
 

@@ -1,6 +1,6 @@
 //! Typed identifiers, so that ids of different kinds cannot be mixed up.
 
-use core::{fmt, str::FromStr};
+use core::{fmt, ops::Range, str::FromStr};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use thiserror::Error;
@@ -171,7 +171,10 @@ long_id!(
 );
 
 macro_rules! small_id {
-    ($(#[$doc:meta])* $name:ident, $repr:ty, $what:literal, $min:expr, $max:expr) => {
+    (
+        $(#[$doc:meta])* $name:ident, $repr:ty, $what:literal, $min:expr, $max:expr
+        $(, also $extra:expr)?
+    ) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(try_from = "u64", into = "u64")]
@@ -213,6 +216,9 @@ macro_rules! small_id {
         impl TryFrom<u64> for $name {
             type Error = IdParseError;
             fn try_from(value: u64) -> Result<Self, IdParseError> {
+                $(if $extra.contains(&value) {
+                    return Ok(Self(value as $repr));
+                })?
                 Self::new(value)
             }
         }
@@ -239,6 +245,8 @@ macro_rules! small_id {
 
 /// A MAC address has room for 40 bits after its kind byte.
 const MAX_40: u64 = (1 << 40) - 1;
+/// The VNIs of local networks. They do not fit a VXLAN header, so no tunnel's packet can name one.
+const LOCAL_VNIS: Range<u64> = 1 << 25..(1 << 25) + (1 << 16);
 
 small_id!(
     /// An endpoint: one interface of one task on one network. The id has 40 bits, is leased by the
@@ -255,7 +263,7 @@ small_id!(
 small_id!(
     /// A VXLAN network identifier, 24 bits (RFC 7348 section 5). Values below 4096 are not used,
     /// since other systems use that range for VLAN ids.
-    Vni, u32, "VNI", 4096, (1 << 24) - 1
+    Vni, u32, "VNI", 4096, (1 << 24) - 1, also LOCAL_VNIS
 );
 small_id!(
     /// An ESP security parameters index (RFC 4303 section 2.1). Values below 256 are reserved.
@@ -270,6 +278,32 @@ small_id!(
     /// measures how up to date a node is.
     Revision, u64, "revision", 0, u64::MAX
 );
+
+impl Vni {
+    /// The VNI of a node's local network with this number.
+    #[must_use]
+    pub const fn local(number: u16) -> Self {
+        Self(LOCAL_VNIS.start as u32 + number as u32)
+    }
+
+    /// Whether this is the VNI of a local network.
+    #[must_use]
+    pub const fn is_local(self) -> bool {
+        self.0 > Self::MAX.0
+    }
+}
+
+impl EndpointId {
+    /// The first id that a node leases for its local networks. A cluster counts up from 1, and
+    /// would need 17 years to get here at 1,000 endpoints a second.
+    pub const FIRST_LOCAL: Self = Self(1 << 39);
+
+    /// Whether this is an endpoint of a local network. Its id is unique only on its node.
+    #[must_use]
+    pub const fn is_local(self) -> bool {
+        self.0 >= Self::FIRST_LOCAL.0
+    }
+}
 
 #[cfg(test)]
 mod tests {
@@ -303,6 +337,15 @@ mod tests {
         assert!(Vni::new(4095).is_err());
         assert_eq!(Vni::MAX.next(), None);
         assert!(serde_json::from_str::<Vni>("16777216").is_err());
+    }
+
+    #[test]
+    fn a_local_vni_can_be_stored_but_not_asked_for() {
+        for vni in [Vni::local(0), Vni::local(u16::MAX)] {
+            assert!(vni.is_local() && Vni::new(vni.into()).is_err());
+            assert_eq!(serde_json::from_str::<Vni>(&vni.to_string()).unwrap(), vni);
+        }
+        assert!(!Vni::MAX.is_local());
     }
 
     proptest! {

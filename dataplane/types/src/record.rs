@@ -172,9 +172,34 @@ pub struct NetworkRecord {
     /// older keys.
     #[serde(default)]
     pub rotated: Option<Revision>,
+    /// The settings of a network that belongs to this node alone. Its VNI is [local](Vni::local),
+    /// and its records are never in the revision stream.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub local: Option<LocalOptions>,
+}
+
+/// The settings of a local network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalOptions {
+    /// Whether the network's containers can reach each other.
+    pub icc: bool,
+    /// Whether packets to the outside get the host's address.
+    pub masquerade: bool,
+}
+
+impl Default for LocalOptions {
+    fn default() -> Self {
+        Self { icc: true, masquerade: true }
+    }
 }
 
 impl NetworkRecord {
+    /// Whether the network belongs to this node alone.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        self.local.is_some()
+    }
+
     /// All subnets of the network, beginning with [`Self::subnet`].
     pub fn subnets(&self) -> impl Iterator<Item = Subnet> + '_ {
         let first = Subnet { range: self.subnet, gateway: self.gateway };
@@ -257,7 +282,7 @@ pub struct EndpointRecord {
     /// Whether the endpoint gets new flows.
     pub state: EndpointState,
     /// The host ports (`mode=host`) that lead to the endpoint on its own node. They are set only on
-    /// the ingress network.
+    /// the ingress network and on local networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<PortSpec>,
     /// Where those ports answer.
@@ -421,6 +446,11 @@ impl RecordSet {
     #[must_use]
     pub fn ingress(&self) -> Option<&NetworkRecord> {
         self.networks.values().find(|network| network.ingress)
+    }
+
+    /// The networks that belong to this node alone.
+    pub fn local_networks(&self) -> impl Iterator<Item = &NetworkRecord> {
+        self.networks.values().filter(|network| network.is_local())
     }
 
     /// The endpoints of one service on one network.

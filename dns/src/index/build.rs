@@ -261,8 +261,9 @@ impl<'a> Builder<'a> {
 
     fn add_endpoints(&mut self, endpoints: &[EndpointRecord]) {
         // Attachments choose their own names, so add the tasks first to protect their names.
+        // On a local network only aliases count, and the default network gives none.
         let (of_tasks, attached): (Vec<_>, Vec<_>) =
-            endpoints.iter().partition(|endpoint| endpoint.aliases.is_empty());
+            endpoints.iter().partition(|it| it.aliases.is_empty() && !it.id.is_local());
         let mut named: Vec<_> = of_tasks.into_iter().map(|it| (it, self.add_task(it))).collect();
         named.extend(self.add_attached(&attached));
         for (endpoint, name) in named {

@@ -188,6 +188,7 @@ fn snapshot(names: &[String]) -> Snapshot {
             ingress: false,
             encrypted: false,
             rotated: None,
+            local: None,
         }],
         services: vec![service(1, "web", Some("10.0.0.2")), service(2, "many", None)],
         endpoints: (1..=200).map(endpoint).collect(),

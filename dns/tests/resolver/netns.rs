@@ -173,6 +173,7 @@ pub(crate) fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
             ingress: false,
             encrypted: false,
             rotated: None,
+            local: None,
         }],
         services: vec![ServiceRecord {
             network,

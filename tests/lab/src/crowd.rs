@@ -273,6 +273,7 @@ fn own_records() -> Result<Vec<Record>> {
         ingress: false,
         encrypted: false,
         rotated: None,
+        local: None,
     };
     records.push(Record::Network(NetworkRecord {
         id: INGRESS,

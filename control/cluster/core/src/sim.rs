@@ -482,6 +482,7 @@ fn check_leases(store: &Store) {
                     assert_eq!(lease.address6.is_some(), store.any_routed(&task.networks));
                     assert_eq!(store.networks[&network].leases[&lease.address.ip()], holder);
                 }
+                InterfaceKind::Local { .. } => panic!("managers lease nothing on local networks"),
                 InterfaceKind::LocalGateway => {
                     let node = task.node.expect("a node-local address is on a node");
                     assert_eq!(store.local_gateways[&node][&lease.address.ip()], task.id);

@@ -759,6 +759,7 @@ fn records(modes: &[Mode]) -> RecordSet {
             ingress,
             encrypted,
             rotated: None,
+            local: None,
         }));
     }
     let port = |protocol, published, target| PortSpec { protocol, target, published };
