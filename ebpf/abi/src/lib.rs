@@ -145,7 +145,7 @@ pub struct Port {
 /// The port is a `gw0`. Traffic other than that of published ports is routed and masqueraded by the
 /// host.
 pub const PORT_GATEWAY: u32 = 1;
-/// This is a `gw0` on the ingress network.
+/// Published ports may lead here: to a `gw0` on the ingress network, or to a local network's port.
 pub const PORT_INGRESS: u32 = 2;
 /// The host routes and masquerades this `gw0`'s IPv6 packets too. Without this flag or
 /// [`PORT_ROUTED`], only published ports use IPv6, and other packets get an ICMPv6 error.
@@ -154,6 +154,9 @@ pub const PORT_MASQUERADED6: u32 = 4;
 pub const PORT_ROUTED: u32 = 8;
 /// The endpoint has rules. Its packets are dropped while [`policy::POLICIES`] lacks its identity.
 pub const PORT_FILTERED: u32 = 16;
+/// The port is on a local network. It is a `gw0` only for frames to the gateway's MAC. Other frames
+/// go to the peer that has their destination address.
+pub const PORT_LOCAL: u32 = 32;
 
 /// Value of [`map::NODES`], keyed by node number (u64).
 #[repr(C)]
@@ -326,7 +329,7 @@ pub struct Config {
     pub ingress_vni: u32,
     /// The underlay link.
     pub uplink_ifindex: u32,
-    /// The VXLAN device.
+    /// The VXLAN device, or 0 outside a cluster.
     pub vxlan_ifindex: u32,
     /// The underlay's MTU, bytes.
     pub uplink_mtu: u32,

@@ -1,7 +1,9 @@
 //! `from_task`: what tasks send.
 
 use aya_ebpf::programs::TcContext;
-use mesh_ebpf_abi::{Config, Counter, EP_SEALED, Endpoint, PORT_FILTERED, PORT_GATEWAY, Port};
+use mesh_ebpf_abi::{
+    Config, Counter, EP_SEALED, Endpoint, PORT_FILTERED, PORT_GATEWAY, PORT_LOCAL, Port,
+};
 use mesh_ebpf_core::{
     guard,
     mac::{self, Mac},
@@ -19,7 +21,7 @@ use crate::{
     neighbours,
     packet::{L3, Verdict, carries, header, ifindex, pull, read, to_peer, vlan},
     refuse::oversize,
-    vip,
+    translate, vip,
 };
 
 #[inline(always)]
@@ -45,9 +47,14 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
     if A::IS_V6 && neighbours::is_discovery(ctx) {
         return Ok(neighbours::answer_discovery(ctx, port));
     }
-    let dst = Mac::from_words(eth.dst);
+    let mut dst = Mac::from_words(eth.dst);
     if dst.is_group() {
         return Err(Counter::DropMulticast);
+    }
+    if dst.kind() == mac::DETOUR && port.flags & PORT_LOCAL != 0 {
+        // The frame is from `to_peer`. A container that forges one reaches only itself.
+        translate::ethernet(ctx, Mac::new(mac::ENDPOINT, port.endpoint), Mac::GATEWAY)?;
+        return to_peer(ctx, config()?, ifindex(ctx));
     }
     if !carries::<A>(&eth) {
         return Err(Counter::DropEtherType);
@@ -67,10 +74,11 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
         }
     }
     let config = config()?;
-    if port.flags & PORT_GATEWAY != 0 {
+    if port.flags & PORT_LOCAL != 0 && dst != Mac::GATEWAY {
+        dst = Mac(neighbours::readdress(ctx, port, ip));
+    } else if port.flags & PORT_GATEWAY != 0 {
         return gateway::from_gateway(ctx, config, port, ip, way);
-    }
-    if dst == Mac::GATEWAY {
+    } else if dst == Mac::GATEWAY {
         return vip::from_client(ctx, config, port, ip, way);
     }
     if dst.kind() != mac::ENDPOINT {

@@ -3,8 +3,8 @@
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
     CONFIG_BEHIND_NAT, Config, Counter, FLOW_MESH_REPLY, FLOW_SELF, FLOW_SELF_REPLY, FlowKey,
-    FlowValue, NODE_PORTS, PORT_INGRESS, PORT_MASQUERADED6, PORT_ROUTED, Port, Published,
-    SEALED_PORT,
+    FlowValue, NODE_PORTS, PORT_INGRESS, PORT_LOCAL, PORT_MASQUERADED6, PORT_ROUTED, Port,
+    Published, SEALED_PORT,
 };
 use mesh_ebpf_core::{
     family::{Address, V6},
@@ -51,7 +51,8 @@ pub fn from_gateway<A: Family>(
                     addr: A::narrow(value.addr),
                     port_be: value.port_be,
                     client_port_be: value.client_port_be,
-                    node: value.node,
+                    // A container's flows outlive a join, which changes the node's number.
+                    node: if port.flags & PORT_LOCAL == 0 { value.node } else { config.node },
                 };
                 entry.advance(key, true, flags, now);
                 return reply_out(ctx, config, port, ip, way, &reply);

@@ -1,7 +1,7 @@
 //! ARP and IPv6 neighbour discovery, answered in place.
 
 use aya_ebpf::{bindings::TC_ACT_SHOT, programs::TcContext};
-use mesh_ebpf_abi::{ADDR_ENDPOINT, AddrKey, Counter, PORT_GATEWAY, Port};
+use mesh_ebpf_abi::{ADDR_ENDPOINT, AddrKey, Counter, PORT_GATEWAY, PORT_LOCAL, Port};
 use mesh_ebpf_core::{
     arp,
     family::{Address, V6},
@@ -12,6 +12,7 @@ use mesh_ebpf_core::{
 
 use crate::{
     encode,
+    ip::{Family, Ip},
     ipv6::{Header, ip_header},
     maps::{ADDRESSES, count, get},
     packet::{L3, L4_V6, Verdict, header, ifindex, read, resize, to_link, write},
@@ -21,7 +22,7 @@ use crate::{
 /// The MAC to which a task must send what is for this address.
 #[inline(always)]
 fn resolve<A: Address>(port: &Port, wanted: A) -> Option<Mac> {
-    if port.flags & PORT_GATEWAY != 0 {
+    if port.flags & (PORT_GATEWAY | PORT_LOCAL) == PORT_GATEWAY {
         // Everything that this link leads to is behind the gateway.
         return Some(Mac::GATEWAY);
     }
@@ -31,6 +32,14 @@ fn resolve<A: Address>(port: &Port, wanted: A) -> Option<Mac> {
     } else {
         Mac::GATEWAY
     })
+}
+
+/// Gives a frame the MAC of the peer that has its destination address, and returns that MAC, or 0.
+/// A local network reuses an address at once, so the sender may remember the former owner's MAC.
+#[inline(never)]
+pub fn readdress<A: Family>(ctx: &TcContext, port: &Port, ip: &Ip<A>) -> u64 {
+    let Some(mac) = resolve(port, ip.tuple.dst) else { return 0 };
+    write(ctx, 0, mac.words()).map_or(0, |()| mac.0)
 }
 
 /// ARP is answered here, or not at all.

@@ -236,11 +236,11 @@ pub fn to_peer(ctx: &TcContext, config: &Config, to: u32) -> Verdict {
             return to_link(to);
         }
         // The link would drop the packet. A redirect to its peer would not, but that needs a
-        // program at an ingress.
+        // program at an ingress: that of the VXLAN device, or outside a cluster the link's own.
         let eth: EthHeader = read(ctx, 0).ok_or(Counter::DropHelper)?;
         let dst = Mac::new(mac::DETOUR, to.into()).words();
         write(ctx, 0, EthHeader { dst, src: eth.dst, ..eth })?;
-        return to_ingress(config.vxlan_ifindex);
+        return to_ingress(if config.vxlan_ifindex == 0 { to } else { config.vxlan_ifindex });
     }
     // Before 6.15 the packet keeps its type, and the peer's IP layer drops what is "for another
     // host": a frame of another MAC than the link's it came in by.
