@@ -1,6 +1,7 @@
 //! Computes the kernel state that this node should have from records, attachments and the underlay.
 
 mod identity;
+mod local;
 mod task;
 
 use std::{
@@ -59,7 +60,9 @@ pub struct Underlay {
     /// All addresses of the node on links that are not ours, except loopback. The value says
     /// whether published ports answer at the address.
     pub addresses: BTreeMap<IpAddr, bool>,
-    /// The links that have such addresses, by each of their names: the kernel index, and the
+    /// Like `addresses`, for the gateways of local networks, which are on our own links.
+    pub gateways: BTreeMap<IpAddr, bool>,
+    /// The links that have `addresses`, by each of their names: the kernel index, and the
     /// addresses.
     pub links: BTreeMap<String, (u32, BTreeSet<IpAddr>)>,
     /// Ranges of addresses that the host may have without `addresses` listing them. The value says
@@ -150,10 +153,13 @@ pub enum SealedKind {
     Vxlan,
 }
 
+/// The [`Options::vxlan_port`] of a machine outside any cluster.
+pub const NO_TUNNEL: u16 = 0;
+
 /// A node's settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
-    /// VXLAN's UDP port.
+    /// VXLAN's UDP port, or [`NO_TUNNEL`].
     pub vxlan_port: u16,
     /// ESP's UDP port, which is off limits to tasks.
     pub esp_port: u16,
@@ -301,25 +307,25 @@ impl<'a> Builder<'a> {
     /// Adds the node's own objects. They depend on the endpoints, which must be added first.
     fn node(&mut self) {
         let Input { underlay, options, records, .. } = self.input;
-        let ingress = records.ingress().map(|network| network.subnet);
         for link in &underlay.unforwarded {
             let path = format!("net/ipv4/conf/{link}/forwarding");
             self.sysctl(Ns::Node, None, path, FORWARDING);
         }
-        self.vxlan(Tunnel::Clear, options.vxlan_port, self.clear_mtu());
+        let (vxlan, ranges) = match self.clear_link() {
+            Some(link) => (link, gateway_ranges(options.gateway_range, records)),
+            None => (LinkRef::Index(0), Vec::new()),
+        };
         let sealed = self.encrypted_link();
-        let ranges = gateway_ranges(options.gateway_range, records);
-        let table = nft::table(&ranges, &underlay.unforwarded);
-        if !table.is_empty() {
-            self.put(Key::Nft(Family::V4), Value::Nft(table));
-        }
+        let exceptions = nft::Exceptions::of(records);
+        let table = exceptions.table(&ranges, &underlay.unforwarded);
+        self.put(Key::Nft(Family::V4), Value::Nft(table));
         let mut entrances = underlay.entrances.clone();
         if let Some(host) = &underlay.ipv6 {
             if self.has_masquerade6 {
-                self.put(Key::Nft(Family::V6), Value::Nft(nft::table6(host)));
+                self.put(Key::Nft(Family::V6), Value::Nft(exceptions.table6(host)));
                 self.forwarding6(host, Forwarding6::All);
             }
-            if self.has_routed || self.publishes_ipv6() {
+            if self.has_routed || self.publishes_ipv6() || self.has_local_ports6() {
                 self.forwarding6(host, Forwarding6::Loopback);
                 entrances.extend(&host.entrances);
             }
@@ -332,7 +338,7 @@ impl<'a> Builder<'a> {
                 ingress_vni: self.ingress_vni,
                 ingress_sealed: records.ingress().is_some_and(|network| network.encrypted),
                 uplink: underlay.ifindex,
-                vxlan: LinkRef::Vxlan(Tunnel::Clear),
+                vxlan,
                 sealed,
                 uplink_mtu: underlay.mtu.get(),
                 vxlan_port: options.vxlan_port,
@@ -340,8 +346,7 @@ impl<'a> Builder<'a> {
                 uplink_mac: underlay.mac,
                 via_device: options.via_device,
                 change_type: options.change_type,
-                gateway_ranges: [Some(options.gateway_range), ingress]
-                    .map(|range| range.map(canonical)),
+                gateway_ranges: [0, 1].map(|at| ranges.get(at).copied().map(canonical)),
                 own: own_address(underlay).or_else(|| stand_in_address(underlay, self.input.node)),
                 uplink_closed: underlay.uplink_closed,
                 behind_nat: self.peers.is_behind_nat(),
@@ -353,7 +358,7 @@ impl<'a> Builder<'a> {
             self.sysctl(Ns::Node, None, format!("net/ipv4/conf/lo/{setting}"), LOOPBACK_ON);
         }
         self.hook(Hook::HostLo, LinkRef::Index(LOOPBACK_IFINDEX));
-        for (address, answers) in &underlay.addresses {
+        for (address, answers) in underlay.gateways.iter().chain(&underlay.addresses) {
             self.put(Key::LocalAddr(*address), Value::LocalAddr { answers: *answers });
         }
         for (range, answers) in underlay.ranges.iter().filter(|(range, _)| !aliases_ipv4(**range)) {
@@ -374,7 +379,6 @@ impl<'a> Builder<'a> {
                 self.hook(to, LinkRef::Index(index));
             }
         }
-        self.hook(Hook::FromVxlan, LinkRef::Vxlan(Tunnel::Clear));
         if let Some(index) = self.input.ipvs {
             self.hook(Hook::FromIpvs, LinkRef::Index(index));
             self.put(Key::IpvsLink, Value::IpvsLink(index));
@@ -394,6 +398,17 @@ impl<'a> Builder<'a> {
     fn vxlan(&mut self, tunnel: Tunnel, port: u16, mtu: Mtu) {
         let device = Vxlan { port, mtu, up: true, collects_metadata: true };
         self.put(Key::Vxlan(tunnel), Value::Vxlan(device));
+    }
+
+    /// Adds the VXLAN device of clear networks and returns it, if the machine is in a cluster.
+    fn clear_link(&mut self) -> Option<LinkRef> {
+        let (port, link) = (self.input.options.vxlan_port, LinkRef::Vxlan(Tunnel::Clear));
+        if port == NO_TUNNEL {
+            return None;
+        }
+        self.vxlan(Tunnel::Clear, port, self.clear_mtu());
+        self.hook(Hook::FromVxlan, link);
+        Some(link)
     }
 
     /// Adds the objects of the encrypted link, and returns the link with its MTU.

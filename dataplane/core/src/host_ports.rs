@@ -1,4 +1,4 @@
-//! Ports that are published on one node only (`mode=host`).
+//! Ports that are published on one node only (`mode=host`, and `-p` of a container).
 //!
 //! To the BPF programs such a port is an ordinary published port with one local backend. Only that
 //! node has the port in its maps.
@@ -20,11 +20,13 @@ pub(crate) fn of_node(
     node: NodeNumber,
     serves: impl Fn(&EndpointRecord) -> bool,
 ) -> BTreeMap<PortKey, (&EndpointRecord, u16)> {
-    let mut ports = BTreeMap::new();
-    let Some(ingress) = records.ingress() else { return ports };
-    let all = (ingress.id, EndpointId::MIN)..=(ingress.id, EndpointId::MAX);
+    let mut ports: BTreeMap<_, (&EndpointRecord, _)> = BTreeMap::new();
+    let networks = records.ingress().into_iter().chain(records.local_networks());
+    let all = networks.flat_map(|it| {
+        records.endpoints.range((it.id, EndpointId::MIN)..=(it.id, EndpointId::MAX))
+    });
     // Endpoint ids only grow, so the oldest comes first.
-    for (_, endpoint) in records.endpoints.range(all).filter(|(_, at)| at.node == node) {
+    for (_, endpoint) in all.filter(|(_, at)| at.node == node) {
         for port in &endpoint.host_ports {
             let older = ports.get(&port.key());
             if serves(endpoint) || older.is_none_or(|(older, _)| !serves(older)) {
@@ -33,4 +35,10 @@ pub(crate) fn of_node(
         }
     }
     ports
+}
+
+/// Whether an endpoint is on a local network and has an IPv6 address. Its ports then answer on
+/// IPv6, whatever the cluster's do.
+pub(crate) fn is_local_with_ipv6(endpoint: &EndpointRecord) -> bool {
+    endpoint.id.is_local() && endpoint.addresses().any(|address| address.is_ipv6())
 }

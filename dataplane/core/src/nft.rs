@@ -11,11 +11,14 @@
 //!   other traffic should come in.
 //! - Where only we have enabled forwarding, only those replies are forwarded, so the host does not
 //!   become a router between its links.
+//!
+//! An interface on a local network counts as a `gw0`. The rules know it by its link's name and not
+//! by its subnet, so that an ordinary container starts without a run of `nft`.
 
 use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
-use mesh_types::ipv6::GATEWAY_RANGE;
+use mesh_types::{ipv6::GATEWAY_RANGE, record::RecordSet};
 
 use crate::{desired::HostIpv6, family::Family, object::Forwarding6};
 
@@ -31,17 +34,69 @@ pub const fn table_of(family: Family) -> (&'static str, &'static str) {
     }
 }
 
-/// Builds the body of the IPv4 table for the ranges that `gw0` addresses come from. Without an IPv4
-/// range the body is empty, and no table should exist. We have enabled forwarding on the
-/// `unforwarded` links. The ranges are in the order of `desired::gateway_ranges`.
+/// Matches the host sides of interfaces on local networks, by the first digit of their ids.
+const LOCAL_LINKS: &str = "\"mv8*\"";
+
+/// Builds the body of the IPv4 table for the ranges that `gw0` addresses come from. We have enabled
+/// forwarding on the `unforwarded` links. The ranges are in the order of `desired::gateway_ranges`.
 #[must_use]
 pub fn table(gateway_ranges: &[IpNetwork], unforwarded: &BTreeSet<String>) -> String {
-    let strangers = if unforwarded.is_empty() {
-        String::new()
-    } else {
-        drop_unless_bridged(&format!("iifname {}", set_of(unforwarded)), unforwarded)
-    };
-    body(Family::V4, gateway_ranges, &(drop_to_grown(gateway_ranges) + &strangers))
+    Exceptions::default().table(gateway_ranges, unforwarded)
+}
+
+/// Builds the body of the IPv6 table.
+#[must_use]
+pub fn table6(host: &HostIpv6) -> String {
+    Exceptions::default().table6(host)
+}
+
+/// The subnets of the local networks that need rules of their own.
+#[derive(Default)]
+pub(crate) struct Exceptions {
+    internal: Vec<IpNetwork>,
+    unmasqueraded: Vec<IpNetwork>,
+}
+
+impl Exceptions {
+    pub(crate) fn of(records: &RecordSet) -> Self {
+        let mut all = Self::default();
+        for network in records.local_networks() {
+            let ranges = network.subnets().map(|subnet| subnet.range);
+            if network.internal {
+                all.internal.extend(ranges);
+            } else if network.local.is_some_and(|options| !options.masquerade) {
+                all.unmasqueraded.extend(ranges);
+            }
+        }
+        all
+    }
+
+    /// [`table`] with these exceptions.
+    pub(crate) fn table(
+        &self,
+        gateway_ranges: &[IpNetwork],
+        unforwarded: &BTreeSet<String>,
+    ) -> String {
+        let strangers = if unforwarded.is_empty() {
+            String::new()
+        } else {
+            drop_unless_bridged(&format!("iifname {}", set_of(unforwarded)), unforwarded)
+        };
+        body(self, Family::V4, gateway_ranges, &(drop_to_grown(gateway_ranges) + &strangers))
+    }
+
+    /// [`table6`] with these exceptions. One setting enables forwarding from all links, including
+    /// those that appear later, so the rule names the links that it spares.
+    pub(crate) fn table6(&self, host: &HostIpv6) -> String {
+        let mut from = "iifname != \"mv*\"".to_owned();
+        if !host.forced.is_empty() {
+            from += &format!(" iifname != {}", set_of(&host.forced));
+        }
+        let is_router = host.forwarding.contains(&Forwarding6::All);
+        let strangers =
+            if is_router { String::new() } else { drop_unless_bridged(&from, &host.bridges) };
+        body(self, Family::V6, &[GATEWAY_RANGE.into()], &strangers)
+    }
 }
 
 /// The rule for the ranges that the programs do not know: all but the node-local range and the
@@ -54,20 +109,6 @@ fn drop_to_grown(gateway_ranges: &[IpNetwork]) -> String {
     }
     let all = listed(Family::V4, gateway_ranges);
     format!("\t\tiifname \"mv*\" ip saddr {{ {all} }} ip daddr {{ {grown} }} drop\n")
-}
-
-/// Builds the body of the IPv6 table. One setting enables forwarding from all links, including
-/// those that appear later, so the rule names the exceptions.
-#[must_use]
-pub fn table6(host: &HostIpv6) -> String {
-    let mut from = "iifname != \"mv*\"".to_owned();
-    if !host.forced.is_empty() {
-        from += &format!(" iifname != {}", set_of(&host.forced));
-    }
-    let is_router = host.forwarding.contains(&Forwarding6::All);
-    let strangers =
-        if is_router { String::new() } else { drop_unless_bridged(&from, &host.bridges) };
-    body(Family::V6, &[GATEWAY_RANGE.into()], &strangers)
 }
 
 fn set_of(links: &BTreeSet<String>) -> String {
@@ -100,29 +141,37 @@ fn listed(family: Family, gateway_ranges: &[IpNetwork]) -> String {
 fn accept_routed(ranges: &str) -> String {
     let between = "\t\tiifname \"mv*\" oifname \"mv*\"";
     format!(
-        "{between} ip6 daddr != {{ {ranges} }} accept\n\
+        "{between} oifname != {LOCAL_LINKS} ip6 daddr != {{ {ranges} }} accept\n\
          {between} ct state {{ established, related }} accept\n"
     )
 }
 
-fn body(family: Family, gateway_ranges: &[IpNetwork], more_rules: &str) -> String {
-    let ranges = listed(family, gateway_ranges);
-    if ranges.is_empty() {
-        return String::new();
-    }
+fn body(
+    exceptions: &Exceptions,
+    family: Family,
+    gateway_ranges: &[IpNetwork],
+    more_rules: &str,
+) -> String {
     let (ip, _) = table_of(family);
     let (leaves, routed) = match family {
         Family::V4 => (" oifname != \"mv*\"", String::new()),
-        Family::V6 => ("", accept_routed(&ranges)),
+        Family::V6 => ("", accept_routed(&listed(family, gateway_ranges))),
     };
+    let rule = |sources: &[IpNetwork], rest: String| match listed(family, sources).as_str() {
+        "" => String::new(),
+        sources => format!("\t\t{ip} saddr {{ {sources} }}{rest}\n"),
+    };
+    let gateways = rule(gateway_ranges, format!("{leaves} masquerade"));
+    let unmasqueraded = rule(&exceptions.unmasqueraded, " accept".to_owned());
+    let internal = rule(&exceptions.internal, format!(" iifname {LOCAL_LINKS} drop"));
     format!(
         "\tchain postrouting {{
 \t\ttype nat hook postrouting priority srcnat; policy accept;
-\t\t{ip} saddr {{ {ranges} }}{leaves} masquerade
+{gateways}{unmasqueraded}\t\tiifname {LOCAL_LINKS}{leaves} masquerade
 \t}}
 \tchain forward {{
 \t\ttype filter hook forward priority filter; policy accept;
-{routed}\t\tiifname \"mv*\" oifname \"mv*\" drop
+{internal}{routed}\t\tiifname \"mv*\" oifname \"mv*\" drop
 \t\toifname \"mv*\" ct state != {{ established, related }} drop
 {more_rules}\t}}
 "
@@ -142,6 +191,7 @@ mod tests {
             "\tchain postrouting {
 \t\ttype nat hook postrouting priority srcnat; policy accept;
 \t\tip saddr { 10.0.0.0/24, 172.30.0.0/20 } oifname != \"mv*\" masquerade
+\t\tiifname \"mv8*\" oifname != \"mv*\" masquerade
 \t}
 \tchain forward {
 \t\ttype filter hook forward priority filter; policy accept;
@@ -154,7 +204,8 @@ mod tests {
 "
         );
         assert!(!table(&ranges, &BTreeSet::new()).contains("eth"));
-        assert_eq!(table(&[], &links), "");
+        assert!(!table(&[], &links).contains("saddr"));
+        assert!(crate::host_name(mesh_types::EndpointId::FIRST_LOCAL).starts_with("mv8"));
         assert_eq!(TABLE, ("ip", "mesh"));
     }
 

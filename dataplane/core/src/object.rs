@@ -243,7 +243,7 @@ pub enum Stray {
         /// The link's name.
         name: String,
     },
-    /// An address on the host side of one of our links. By design these links have no address.
+    /// An address on the host side of one of our links, other than a [`Key::HostAddress`].
     Address {
         /// The link's kernel index.
         index: u32,
@@ -343,7 +343,9 @@ pub enum Key {
     Route(NetnsId, RouteTable, IpNetwork),
     /// A task's rule that routes packets from this address to this subnet by [`RouteTable::Reply`].
     ReplyRule(NetnsId, IpAddr, IpNetwork),
-    /// The node's route to a `gw0`.
+    /// A local network's gateway address, on the host side of a veth.
+    HostAddress(EndpointId, IpAddr),
+    /// The node's route to a `gw0`, or to an interface on a local network.
     HostRoute(IpAddr),
     /// The node's permanent neighbour entry for a `gw0`.
     Neighbour(EndpointId, IpAddr),
@@ -545,6 +547,7 @@ impl Key {
             Self::Sysctl { veth, .. } => *veth,
             Self::Address(endpoint, _) | Self::Neighbour(endpoint, _) => Some(*endpoint),
             Self::Hook(Hook::FromTask(endpoint)) | Self::Veth(endpoint) => Some(*endpoint),
+            Self::HostAddress(endpoint, _) => Some(*endpoint),
             Self::Port(LinkRef::Veth(endpoint)) => Some(*endpoint),
             Self::PolicyNetns(LinkRef::Veth(endpoint)) => Some(*endpoint),
             Self::Hook(Hook::ToTask(endpoint)) => Some(*endpoint),
@@ -574,7 +577,7 @@ impl Key {
             Self::Veth(_) => 2,
             Self::Loopback(_) | Self::AltName(..) => 3,
             Self::Sysctl { .. } => 4,
-            Self::Address(..) => 5,
+            Self::Address(..) | Self::HostAddress(..) => 5,
             Self::Route(..) => 6,
             Self::ReplyRule(..) | Self::HostRoute(_) => 7,
             Self::Neighbour(..) => 8,
@@ -637,6 +640,9 @@ impl fmt::Display for Key {
                 }
             }
             Self::ReplyRule(ns, from, to) => write!(f, "rule from {from} to {to} in {ns}"),
+            Self::HostAddress(endpoint, address) => {
+                write!(f, "address {address} on {}", host_name(*endpoint))
+            }
             Self::HostRoute(to) => write!(f, "route to {to}"),
             Self::Neighbour(endpoint, to) => {
                 write!(f, "neighbour {to} on {}", host_name(*endpoint))

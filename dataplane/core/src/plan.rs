@@ -264,6 +264,7 @@ fn is_removed_with_link(key: &Key) -> bool {
             | Key::Address(..)
             | Key::AltName(..)
             | Key::Route(..)
+            | Key::HostAddress(..)
             | Key::HostRoute(_)
             | Key::Neighbour(..)
     )

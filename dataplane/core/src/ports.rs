@@ -25,7 +25,7 @@ use mesh_types::{
     binding::Place,
     ids::{NodeNumber, ServiceId},
     net::Protocol,
-    record::{RecordKey, RecordSet},
+    record::{NO_SERVICE, RecordKey, RecordSet},
     spec::PortSpec,
 };
 use serde::{Deserialize, Serialize};
@@ -129,13 +129,13 @@ impl Ports {
     /// new ports to be checked. A port stops answering at an address at once, and starts only after
     /// a check.
     pub fn follow(&mut self, node: NodeNumber, records: &RecordSet, underlay: &Underlay) {
-        // No records have arrived yet, so the absence of a port does not mean that it is
-        // unpublished.
-        let Some(ingress) = records.ingress() else { return };
+        let ingress = records.ingress();
         let mut claims = Claims::new(ingress, underlay);
-        let from = records.services.range((ingress.id, ServiceId::from_bits(0))..);
-        for (_, service) in from.take_while(|((network, _), _)| *network == ingress.id) {
-            claims.add_service(service);
+        if let Some(ingress) = ingress {
+            let from = records.services.range((ingress.id, ServiceId::from_bits(0))..);
+            for (_, service) in from.take_while(|((network, _), _)| *network == ingress.id) {
+                claims.add_service(service);
+            }
         }
         for ((protocol, published), (endpoint, target)) in
             host_ports::of_node(records, node, |_| true)
@@ -143,7 +143,25 @@ impl Ports {
             claims.add_host_port(endpoint, PortSpec { protocol, target, published });
         }
         self.contested = claims.contested;
-        self.adopt(claims.first);
+        if ingress.is_some() {
+            self.adopt(claims.first);
+        } else {
+            self.adopt_local(claims.first);
+        }
+    }
+
+    /// Like [`Self::adopt`], but keeps what is known of the services' ports. The cluster's records
+    /// may not have arrived yet, so such a port may still be published.
+    fn adopt_local(&mut self, claims: BTreeMap<PortKey, Claim>) {
+        let mut kept = BTreeMap::clone(&self.known);
+        kept.retain(|port, known| known.service != NO_SERVICE && !claims.contains_key(port));
+        let mut answered = self.answered.clone();
+        answered.retain(|port| !claims.contains_key(port));
+        let recheck = self.recheck;
+        self.adopt(claims);
+        self.recheck = recheck && !(kept.is_empty() && answered.is_empty());
+        self.answered = answered;
+        Arc::make_mut(&mut self.known).extend(kept);
     }
 
     /// Like [`Self::follow`] for ports that have followed `was`, but looks only at the `changed`
@@ -158,7 +176,7 @@ impl Ports {
         let Some(ingress) = is.ingress().filter(|it| was.ingress() == Some(it)) else {
             return false;
         };
-        let (mut claims, mut former) = (Claims::new(ingress, underlay), BTreeSet::new());
+        let (mut claims, mut former) = (Claims::new(Some(ingress), underlay), BTreeSet::new());
         for key in changed.iter().filter(|key| ports_differ(node, [was, is], key)) {
             let at = match *key {
                 RecordKey::Service(network, id) if network == ingress.id => (network, id),

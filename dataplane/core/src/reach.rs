@@ -89,7 +89,8 @@ impl Reach {
             }
         }
         addresses.retain(|address, _| {
-            let answers = address.is_loopback() || underlay.addresses.get(address) == Some(&true);
+            let listed = underlay.addresses.get(address).or(underlay.gateways.get(address));
+            let answers = address.is_loopback() || listed == Some(&true);
             answers && exposure.is_bound(Family::of(*address))
         });
         Self { exposure, addresses }

@@ -249,7 +249,7 @@ impl ServiceBuilder<'_> {
             name: endpoint.task_name.clone(),
             keys,
             network: endpoint.network,
-            vni: records.ingress().map_or(0, |network| network.vni.get()),
+            vni: records.networks.get(&endpoint.network).map_or(0, |network| network.vni.get()),
             algorithm: Algorithm::default(),
             affinity: None,
             has_preference: false,

@@ -156,6 +156,10 @@ impl Apply<'_> {
             (Key::ReplyRule(netns, from, to), _) => {
                 Ok(rules::add(self.task_socket(*netns)?, *from, *to)?)
             }
+            (Key::HostAddress(endpoint, address), _) => {
+                let index = self.index(LinkRef::Veth(*endpoint))?;
+                recreate_address(self.socket, index, (*address).into())
+            }
             (Key::HostRoute(to), Value::HostRoute(link)) => {
                 let index = self.index(*link)?;
                 let to = Some(IpNetwork::from(*to));
@@ -217,6 +221,10 @@ impl Apply<'_> {
             }
             Key::ReplyRule(netns, from, to) => {
                 ignore_missing(rules::delete(self.task_socket(*netns)?, *from, *to))
+            }
+            Key::HostAddress(endpoint, address) => {
+                let index = self.index(LinkRef::Veth(*endpoint))?;
+                ignore_missing(rtnl::delete_address(self.socket, index, (*address).into()))
             }
             Key::HostRoute(to) => {
                 let Value::HostRoute(link) = old else { return Ok(()) };

@@ -234,6 +234,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
             vni: port.vni,
             mtu: port.mtu,
             flags: flag(port.gateway, abi::PORT_GATEWAY)
+                | flag(port.local, abi::PORT_LOCAL)
                 | flag(port.ingress, abi::PORT_INGRESS)
                 | flag(port.filtered, abi::PORT_FILTERED)
                 | flag(port.egress6 == Egress6::Masqueraded, abi::PORT_MASQUERADED6)
@@ -434,6 +435,7 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 vni: value.vni,
                 mtu: value.mtu,
                 gateway: value.flags & abi::PORT_GATEWAY != 0,
+                local: value.flags & abi::PORT_LOCAL != 0,
                 ingress: value.flags & abi::PORT_INGRESS != 0,
                 filtered: value.flags & abi::PORT_FILTERED != 0,
                 egress6: match value.flags & (abi::PORT_MASQUERADED6 | abi::PORT_ROUTED) {

@@ -15,7 +15,7 @@ mod trace;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr},
     path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
@@ -25,7 +25,7 @@ use ipnetwork::IpNetwork;
 use mesh_dataplane::{
     Attachment, Desired, Family, Hook, Input, Key, NetnsId, Options, Ports, SealedKind, SealedLink,
     Underlay,
-    desired::{desired, gateway_ranges},
+    desired::{NO_TUNNEL, desired, gateway_ranges},
     object::SEALED_NAME,
     policy::Installer,
 };
@@ -77,7 +77,7 @@ pub struct EngineConfig {
     pub pin_dir: PathBuf,
     /// The name of the network namespace for the IPVS balancer. Only this node may use it.
     pub ipvs_netns: String,
-    /// VXLAN's UDP port (4789).
+    /// VXLAN's UDP port (4789), or 0 [outside a cluster](Self::without_cluster).
     pub vxlan_port: u16,
     /// ESP's UDP port (4500). Tasks may not send to this port of a node.
     pub esp_port: u16,
@@ -91,6 +91,33 @@ pub struct EngineConfig {
     pub gateway_range: IpNetwork,
     /// The sizes of the maps. A map that is already pinned keeps its size.
     pub maps: MapSizes,
+}
+
+impl EngineConfig {
+    /// Returns the settings for a machine outside any cluster, which has only local networks. It
+    /// needs no address or route, and gets no VXLAN device and no range for `gw0`.
+    #[must_use]
+    pub fn without_cluster(self) -> Self {
+        Self {
+            vtep: Ipv4Addr::LOCALHOST.into(),
+            uplink: None,
+            // What an earlier release kept closed concerns the ports of its cluster.
+            publish_on: if self.publish_on.is_inherited() {
+                PublishOn::All
+            } else {
+                self.publish_on
+            },
+            vxlan_port: NO_TUNNEL,
+            esp_port: NO_TUNNEL,
+            via_device: false,
+            encrypt_in_bpf: false,
+            ..self
+        }
+    }
+
+    fn is_in_cluster(&self) -> bool {
+        self.vxlan_port != NO_TUNNEL
+    }
 }
 
 /// A node's data plane. It works in the network namespace of the thread that opened it.
@@ -398,6 +425,9 @@ impl Engine {
         let EngineConfig { publish_on, uplink, vtep, .. } = &self.config;
         let mut underlay =
             underlay::read(&mut self.socket, &host, publish_on, uplink.as_deref(), *vtep, vteps)?;
+        let subnets = self.records.local_networks().flat_map(|network| network.subnets());
+        underlay.gateways =
+            subnets.map(|it| (it.gateway, publish_on.names_gateway(it.gateway))).collect();
         if let Some(ipv6) = &mut underlay.ipv6 {
             ipv6.lacks_nat = self.without_nat6.is_some();
         }
@@ -424,13 +454,19 @@ impl Engine {
         Ok(underlay::host_routes(&*self.host()?))
     }
 
-    /// The address ranges that tasks use for traffic to the outside. The IPv6 range is among them
-    /// while the host masquerades it.
+    /// The address ranges that tasks use for traffic to the outside. IPv6 ranges are among them
+    /// while the host masquerades IPv6.
     #[must_use]
     pub fn gateway_ranges(&self) -> Vec<IpNetwork> {
-        let mut ranges = gateway_ranges(self.config.gateway_range, &self.records);
-        if self.last.as_ref().is_some_and(|last| last.objects.contains_key(&Key::Nft(Family::V6))) {
+        let mut ranges = Vec::new();
+        if self.config.is_in_cluster() {
+            ranges = gateway_ranges(self.config.gateway_range, &self.records);
             ranges.push(GATEWAY_RANGE.into());
+        }
+        let open = self.records.local_networks().filter(|network| !network.internal);
+        ranges.extend(open.flat_map(|network| network.subnets()).map(|subnet| subnet.range));
+        if self.last.as_ref().is_none_or(|last| !last.objects.contains_key(&Key::Nft(Family::V6))) {
+            ranges.retain(IpNetwork::is_ipv4);
         }
         ranges
     }

@@ -362,7 +362,14 @@ impl Round {
         }
         for &(index, address) in &host.addresses {
             let link_local = matches!(address.ip(), IpAddr::V6(ip) if ip.is_unicast_link_local());
-            if self.links.is_ours(index) && !link_local {
+            if let LinkRef::Veth(endpoint) = self.links.link(index)
+                && endpoint.is_local()
+                && is_host(address)
+            {
+                if has_routes(&host.routes, index, address) {
+                    self.put(Key::HostAddress(endpoint, address.ip()), Value::Present);
+                }
+            } else if self.links.is_ours(index) && !link_local {
                 let stray = Stray::Address { index, address };
                 self.put(Key::Stray(Ns::Node, stray), Value::Present);
             }

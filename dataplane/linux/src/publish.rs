@@ -50,6 +50,13 @@ impl PublishOn {
         }
     }
 
+    /// Whether published ports answer at a local network's gateway address.
+    pub(crate) fn names_gateway(&self, address: IpAddr) -> bool {
+        self.is_inherited()
+            || *self == Self::All
+            || self.ranges().iter().any(|range| range.contains(address))
+    }
+
     /// The ranges within which every local address answers, whether or not a link has it.
     fn ranges(&self) -> Vec<IpNetwork> {
         match self {

@@ -79,6 +79,7 @@ pub(crate) fn read(
         mac: uplink.mac.unwrap_or(Mac([0; 6])),
         vtep,
         addresses: places.addresses,
+        gateways: BTreeMap::new(),
         links: places.links,
         ranges: places.ranges,
         uplink_closed: places.uplink_closed,

@@ -24,7 +24,9 @@ fn network_of<'a>(lease: &EndpointLease, records: &'a RecordSet) -> Option<&'a N
 fn gateway(lease: &EndpointLease, records: &RecordSet) -> Option<IpAddr> {
     match lease.kind {
         InterfaceKind::LocalGateway => Some(GatewayRange::gateway_of(lease.address)),
-        InterfaceKind::Overlay { .. } | InterfaceKind::IngressGateway { .. } => {
+        InterfaceKind::Overlay { .. }
+        | InterfaceKind::IngressGateway { .. }
+        | InterfaceKind::Local { .. } => {
             gateway_in(network_of(lease, records)?, lease.address.ip())
         }
     }
@@ -43,6 +45,19 @@ pub(super) fn lead_out_by_ipv6(task: &TaskAssignment, records: &RecordSet) -> bo
     })
 }
 
+/// The lease with the task's default route: its `gw0`, or else its first on a local network that is
+/// not internal.
+pub(super) fn way_out<'a>(
+    task: &'a TaskAssignment,
+    records: &RecordSet,
+) -> Option<&'a EndpointLease> {
+    let is_open = |lease: &&EndpointLease| {
+        network_of(lease, records).is_some_and(|network| network.is_local() && !network.internal)
+    };
+    let gateway = task.leases.iter().find(|lease| lease.kind.is_gateway());
+    gateway.or_else(|| task.leases.iter().find(is_open))
+}
+
 /// Returns one spec for each of the task's leases, in the same order.
 pub(super) fn specs(
     task: &TaskAssignment,
@@ -51,6 +66,7 @@ pub(super) fn specs(
 ) -> Result<Vec<InterfaceSpec>> {
     // This is the upper bound for any tunnel. The data plane knows each tunnel's own overhead.
     let inside = underlay.inside_vxlan(false);
+    let way_out = way_out(task, records);
     let spec = |lease: &EndpointLease| -> Result<InterfaceSpec> {
         let network = network_of(lease, records);
         let unknown = || format!("this node knows no network with the address {}", lease.address);
@@ -61,8 +77,11 @@ pub(super) fn specs(
             address6: lease.address6,
             vni: network.map(|n| n.vni),
             gateway: gateway(lease, records).with_context(unknown)?,
-            default_route: !matches!(lease.kind, InterfaceKind::Overlay { .. }),
-            mtu: network.and_then(|n| n.mtu).map_or(inside, |mtu| mtu.min(inside)),
+            default_route: way_out == Some(lease),
+            mtu: match (lease.kind, network.and_then(|n| n.mtu)) {
+                (InterfaceKind::Local { .. }, mtu) => mtu.unwrap_or(Mtu::ETHERNET),
+                (_, mtu) => mtu.map_or(inside, |mtu| mtu.min(inside)),
+            },
             fixed_mac: lease.fixed_mac,
             ipv6_disabled: task.spec.container.ipv6_disabled_by(&lease.ifname()).is_some(),
             identity: Identity::of_task(task.service, task.id),
@@ -76,7 +95,7 @@ pub(super) mod tests {
     use mesh_types::{
         EndpointId, NetworkId, Vni,
         fixtures::assignment,
-        record::{Record, Subnet},
+        record::{LocalOptions, Record, Subnet},
         spec::TaskSpec,
     };
 
@@ -105,6 +124,7 @@ pub(super) mod tests {
             ingress: false,
             encrypted: false,
             rotated: None,
+            local: None,
         }));
         records
     }
@@ -120,6 +140,27 @@ pub(super) mod tests {
             fixed_mac: None,
         };
         TaskAssignment { leases: vec![lease], ..assignment(1, TaskSpec::default()) }
+    }
+
+    #[test]
+    fn the_default_route_takes_a_gw0_or_else_the_first_open_local_network() {
+        let mut records = records(&[("172.18.0.0/16", "172.18.0.1")]);
+        let mut task = task("172.18.0.2/16", None);
+        let (model, lease) = (records.networks[&NETWORK].clone(), task.leases.remove(0));
+        for index in 0..3 {
+            let (id, local) = (NetworkId::from_bits(index.into()), Some(LocalOptions::default()));
+            let network = NetworkRecord { id, local, internal: index == 0, ..model.clone() };
+            records.insert(Record::Network(network));
+            let kind = InterfaceKind::Local { network: id, index };
+            task.leases.push(EndpointLease { kind, ..lease.clone() });
+        }
+        let ways = |task: &TaskAssignment| -> Vec<_> {
+            let all = specs(task, &records, Mtu::ETHERNET).unwrap().into_iter();
+            all.filter(|it| it.default_route).map(|it| (it.ifname, it.mtu.get())).collect()
+        };
+        assert_eq!(ways(&task), [("eth1".to_owned(), 1500)]);
+        task.leases.push(EndpointLease { kind: InterfaceKind::LocalGateway, ..lease });
+        assert_eq!(ways(&task), [("gw0".to_owned(), 1450)]);
     }
 
     #[test]

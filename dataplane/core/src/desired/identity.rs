@@ -33,7 +33,7 @@ impl Builder<'_> {
             if filtered {
                 self.put(Key::PolicyNetns(link), Value::NetnsBehind(link));
             }
-            if filtered && spec.default_route {
+            if filtered && spec.leads_to_host() {
                 self.hook(Hook::ToTask(id), link);
             }
         }

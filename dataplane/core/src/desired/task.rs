@@ -1,6 +1,6 @@
 //! The objects of a task's namespace and of its interfaces.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnetwork::IpNetwork;
 use mesh_types::{ipv6, mac::Mac, net::Mtu, record::NetworkRecord, task::InterfaceSpec};
@@ -9,7 +9,7 @@ use super::{Attachment, Builder, Input, LOOPBACK_IFINDEX, canonical};
 use crate::{
     family::{Addresses, Family},
     object::{
-        AddressUse, Egress6, EndpointEntry, GSO_MAX, GSO_SEGMENTS_MAX, Hook, Key, LinkRef,
+        AddressUse, Egress6, EndpointEntry, GSO_MAX, GSO_SEGMENTS_MAX, Hook, Key, LinkRef, NetnsId,
         NodeEntry, Ns, PortEntry, RouteTable, TaskRoute, Value, Veth, host_name,
     },
 };
@@ -18,10 +18,10 @@ use crate::{
 const TCP_HEADERS_V6: u32 = 40 + 20;
 
 /// An interface, with the settings that follow from the records.
-struct Interface<'a> {
-    attachment: &'a Attachment,
-    spec: &'a InterfaceSpec,
-    network: Option<&'a NetworkRecord>,
+pub(super) struct Interface<'a> {
+    pub(super) attachment: &'a Attachment,
+    pub(super) spec: &'a InterfaceSpec,
+    pub(super) network: Option<&'a NetworkRecord>,
     /// Whether the interface is a `gw0` on the ingress network.
     ingress: bool,
     /// The leased addresses, and the derived address of a `gw0`.
@@ -34,6 +34,20 @@ struct Interface<'a> {
 impl Interface<'_> {
     fn has_ipv6(&self) -> bool {
         self.addresses.iter().any(IpNetwork::is_ipv6)
+    }
+
+    /// Whether the host's stack exchanges packets of this family with the interface.
+    pub(super) fn reaches_host(&self, family: Family) -> bool {
+        self.spec.leads_to_host() && (family == Family::V4 || self.egress6 != Egress6::Refused)
+    }
+
+    /// Whether the network's other endpoints may send to the interface.
+    fn has_peers(&self) -> bool {
+        if self.spec.is_local() {
+            self.network.and_then(|network| network.local).is_some_and(|options| options.icc)
+        } else {
+            self.spec.vni.is_some()
+        }
     }
 
     fn is_encrypted(&self) -> bool {
@@ -84,7 +98,14 @@ impl<'a> Builder<'a> {
             spec.default_route && spec.vni.is_some_and(|vni| vni.get() == self.ingress_vni);
         let mut addresses: Vec<IpNetwork> = spec.addresses().collect();
         let mut egress6 = Egress6::Refused;
-        if spec.default_route && spec.address6.is_some() {
+        let has_nat = underlay.ipv6.as_ref().is_some_and(|host| !host.lacks_nat);
+        if spec.is_local() {
+            addresses.retain(|address| address.is_ipv4() || !spec.ipv6_disabled);
+            // Without its record the network may be internal, and the nft table would not say so.
+            if has_nat && network.is_some() && addresses.iter().any(IpNetwork::is_ipv6) {
+                egress6 = Egress6::Masqueraded;
+            }
+        } else if spec.default_route && spec.address6.is_some() {
             egress6 = Egress6::Routed;
         } else if spec.default_route && !spec.ipv6_disabled && underlay.ipv6.is_some() {
             let leads_out = attachment.interfaces.iter().any(|it| {
@@ -97,7 +118,6 @@ impl<'a> Builder<'a> {
             // A host without an IPv6 address can neither masquerade nor send the error that makes
             // the task fall back to IPv4. The programs send that error instead, as they do on a
             // host without NAT.
-            let has_nat = underlay.ipv6.as_ref().is_some_and(|host| !host.lacks_nat);
             if leads_out && has_nat && underlay.addresses.keys().any(|address| address.is_ipv6()) {
                 egress6 = Egress6::Masqueraded;
             }
@@ -107,7 +127,7 @@ impl<'a> Builder<'a> {
     }
 
     /// The network of an interface, once the network's record has arrived.
-    fn network(&self, spec: &InterfaceSpec) -> Option<&'a NetworkRecord> {
+    pub(super) fn network(&self, spec: &InterfaceSpec) -> Option<&'a NetworkRecord> {
         self.input.records.networks.values().find(|network| Some(network.vni) == spec.vni)
     }
 
@@ -118,6 +138,7 @@ impl<'a> Builder<'a> {
         let limits = [Some(spec.mtu), network.and_then(|network| network.mtu)];
         let Input { underlay, sealed, .. } = self.input;
         let tunnel = match sealed {
+            _ if spec.is_local() => Mtu::MAX,
             _ if network.is_none_or(|network| !network.encrypted) => self.clear_mtu(),
             Some(link) => link.mtu,
             None => underlay.mtu.inside_esp(underlay.vtep.is_ipv6()),
@@ -131,6 +152,7 @@ impl<'a> Builder<'a> {
         // Over an IPv6 underlay the programs fragment the tunnel's packets, but only single ones.
         let is_fragmented = interface.has_ipv6()
             && !encrypted
+            && !spec.is_local()
             && self.input.underlay.vtep.is_ipv6()
             && (tunnel_mtu < Mtu::MIN || self.has_narrow_path);
         self.put(
@@ -163,14 +185,15 @@ impl<'a> Builder<'a> {
             ((Ns::Node, host_name.as_str()), (Ns::Task(attachment.netns), spec.ifname.as_str()));
         // A link whose MTU is too small for IPv6 has no IPv6 sysctls.
         let has_ipv6_settings = self.input.underlay.ipv6.is_some() && interface.mtu() >= Mtu::MIN;
+        let leads_out = self.leads_out(spec);
         let mut set = |(ns, link): (Ns, &str), version: u8, name: &str, value: &str| {
             let path = format!("net/ipv{version}/conf/{link}/{name}");
             self.sysctl(ns, Some(spec.endpoint), path, value);
         };
         set(host, 4, "rp_filter", "0");
         set(task, 4, "rp_filter", "0");
-        if spec.default_route {
-            set(host, 4, "forwarding", "1");
+        if spec.leads_to_host() {
+            set(host, 4, "forwarding", if leads_out { "1" } else { "0" });
         } else {
             // The programs have checked each packet's source. The kernel would check it again, and
             // beside our reply rules that takes a second route look-up (`fib_validate_source`).
@@ -202,8 +225,15 @@ impl<'a> Builder<'a> {
         let Interface { attachment, spec, .. } = *interface;
         for address in &interface.addresses {
             self.put(Key::Address(spec.endpoint, *address), Value::Present);
-            if spec.default_route {
-                self.gateway_routes(interface, *address);
+            let (id, own) = (spec.endpoint, address.ip());
+            if spec.is_local() {
+                self.local_routes(interface, own);
+            } else if spec.default_route {
+                self.gateway_routes(interface, own);
+            }
+            if interface.reaches_host(Family::of(own)) {
+                self.put(Key::HostRoute(own), Value::HostRoute(LinkRef::Veth(id)));
+                self.put(Key::Neighbour(id, own), Value::Neighbour(id.into()));
             }
         }
         for subnet in self.other_subnets(spec) {
@@ -222,31 +252,45 @@ impl<'a> Builder<'a> {
         subnets.map(|subnet| canonical(subnet.range)).filter(is_other).collect()
     }
 
-    /// Adds the routes of one address of a `gw0`, in the task and on the host.
-    fn gateway_routes(&mut self, interface: &Interface, address: IpNetwork) {
-        let Interface { attachment, spec, ingress, egress6, .. } = *interface;
-        let (netns, id, own) = (attachment.netns, spec.endpoint, address.ip());
-        let family = Family::of(own);
-        let route = Value::Route(interface.default_route(family));
+    /// Adds the task's routes for one address of a `gw0`.
+    fn gateway_routes(&mut self, interface: &Interface, own: IpAddr) {
+        let Interface { attachment, ingress, egress6, .. } = *interface;
+        let (netns, family) = (attachment.netns, Family::of(own));
+        let route = interface.default_route(family);
         // A routed address is also on another interface, whose peers must get their replies there.
         let is_routed = family == Family::V6 && egress6 == Egress6::Routed;
-        if ingress && !is_routed && self.input.options.policy_routing.contains(&family) {
-            // A client of a published port may have an address in one of the task's subnets, where
-            // the main table would look for it. Other destinations are left to the main table,
-            // which may have the task's own routes to a VPN or to nested containers.
-            let mut subnets = BTreeSet::new();
-            for spec in &attachment.interfaces {
-                subnets.extend(spec.addresses().map(canonical).chain(self.other_subnets(spec)));
-            }
-            for to in subnets.into_iter().filter(|to| to.is_ipv4() == own.is_ipv4()) {
-                self.put(Key::Route(netns, RouteTable::Reply, family.everything()), route.clone());
-                self.put(Key::ReplyRule(netns, own, to), Value::Present);
-            }
+        if ingress && !is_routed {
+            self.reply_rules(netns, own, route, attachment.interfaces.iter());
         }
-        self.put(Key::Route(netns, RouteTable::Main, family.everything()), route);
-        if family == Family::V4 || egress6 != Egress6::Refused {
-            self.put(Key::HostRoute(own), Value::HostRoute(LinkRef::Veth(id)));
-            self.put(Key::Neighbour(id, own), Value::Neighbour(id.into()));
+        self.put(Key::Route(netns, RouteTable::Main, family.everything()), Value::Route(route));
+    }
+
+    /// Sends the packets from `own` to the subnets of these interfaces by `route`.
+    ///
+    /// A client of a published port may have an address in one of those subnets, where the main
+    /// table would look for it. Other destinations are left to the main table, which may have the
+    /// task's own routes to a VPN or to nested containers.
+    pub(super) fn reply_rules<'s>(
+        &mut self,
+        netns: NetnsId,
+        own: IpAddr,
+        route: TaskRoute,
+        interfaces: impl Iterator<Item = &'s InterfaceSpec>,
+    ) {
+        let family = Family::of(own);
+        if !self.input.options.policy_routing.contains(&family) {
+            return;
+        }
+        let mut subnets = BTreeSet::new();
+        for spec in interfaces {
+            subnets.extend(spec.addresses().map(canonical).chain(self.other_subnets(spec)));
+        }
+        for to in subnets.into_iter().filter(|to| to.is_ipv4() == own.is_ipv4()) {
+            self.put(
+                Key::Route(netns, RouteTable::Reply, family.everything()),
+                Value::Route(route),
+            );
+            self.put(Key::ReplyRule(netns, own, to), Value::Present);
         }
     }
 
@@ -263,8 +307,9 @@ impl<'a> Builder<'a> {
                 endpoint: id,
                 vni,
                 mtu: tunnel_mtu.get(),
-                gateway: spec.default_route,
-                ingress,
+                gateway: spec.leads_to_host(),
+                local: spec.is_local(),
+                ingress: ingress || spec.is_local(),
                 egress6,
                 identity: spec.identity,
                 filtered: false,
@@ -272,7 +317,9 @@ impl<'a> Builder<'a> {
         );
         // A network whose record has not arrived yet may be encrypted, so it does not count as
         // clear.
-        let is_clear = spec.vni.is_none() || network.is_some_and(|network| !network.encrypted);
+        let is_clear = spec.vni.is_none()
+            || spec.is_local()
+            || network.is_some_and(|network| !network.encrypted);
         let vtep = self.input.underlay.vtep;
         let clear = NodeEntry { vtep, next_hop: vtep, mtu: 0, shared: None };
         self.put(
@@ -293,9 +340,9 @@ impl<'a> Builder<'a> {
             }),
         );
         self.put(Key::MapAddress(vni, spec.gateway), Value::MapAddress(AddressUse::Gateway));
-        if spec.vni.is_some() {
+        if interface.has_peers() {
             for address in spec.addresses() {
-                self.leased_address(id, vni, spec.default_route, address.ip());
+                self.leased_address(id, vni, spec.is_gateway(), address.ip());
             }
         }
         self.hook(Hook::FromTask(id), LinkRef::Veth(id));

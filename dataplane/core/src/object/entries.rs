@@ -71,9 +71,11 @@ pub struct PortEntry {
     pub vni: u32,
     /// The largest IP packet that fits the tunnel.
     pub mtu: u32,
-    /// Whether the interface is a `gw0`.
+    /// Whether the interface leads to the host: it is a `gw0`, or on a local network.
     pub gateway: bool,
-    /// Whether the interface is a `gw0` on the ingress network.
+    /// Whether the interface is on a local network.
+    pub local: bool,
+    /// Whether published ports may lead to the interface.
     pub ingress: bool,
     /// How IPv6 packets leave the cluster through this interface.
     pub egress6: Egress6,
@@ -156,7 +158,7 @@ pub struct Config {
     pub ingress_sealed: bool,
     /// The uplink's kernel index.
     pub uplink: u32,
-    /// The VXLAN device.
+    /// The VXLAN device, or the index 0 outside a cluster.
     pub vxlan: LinkRef,
     /// The encrypted link and its MTU, if there is such a link.
     pub sealed: Option<(LinkRef, u32)>,

@@ -10,10 +10,11 @@ use mesh_types::{
 };
 
 use super::{Claim, PortKey};
-use crate::{desired::Underlay, reach::Reach};
+use crate::{desired::Underlay, host_ports::is_local_with_ipv6, reach::Reach};
 
 pub(super) struct Claims<'a> {
-    ingress: &'a NetworkRecord,
+    /// Whether the cluster's ports answer on IPv6.
+    publish_ipv6: bool,
     underlay: &'a Underlay,
     /// The first claim of each port, which wins.
     pub(super) first: BTreeMap<PortKey, Claim>,
@@ -22,27 +23,30 @@ pub(super) struct Claims<'a> {
 }
 
 impl<'a> Claims<'a> {
-    pub(super) fn new(ingress: &'a NetworkRecord, underlay: &'a Underlay) -> Self {
-        Self { ingress, underlay, first: BTreeMap::new(), contested: BTreeSet::new() }
+    pub(super) fn new(ingress: Option<&NetworkRecord>, underlay: &'a Underlay) -> Self {
+        let publish_ipv6 = ingress.is_some_and(|network| network.publish_ipv6);
+        Self { publish_ipv6, underlay, first: BTreeMap::new(), contested: BTreeSet::new() }
     }
 
     pub(super) fn add_service(&mut self, service: &ServiceRecord) {
         for port in &service.ports {
-            self.add(service.id, &service.bindings, *port);
+            self.add(service.id, &service.bindings, *port, self.publish_ipv6);
         }
     }
 
     pub(super) fn add_host_port(&mut self, endpoint: &EndpointRecord, port: PortSpec) {
-        self.add(endpoint.service, &endpoint.bindings, port);
+        let ipv6 =
+            if endpoint.id.is_local() { is_local_with_ipv6(endpoint) } else { self.publish_ipv6 };
+        self.add(endpoint.service, &endpoint.bindings, port, ipv6);
     }
 
-    fn add(&mut self, service: ServiceId, bindings: &Bindings, port: PortSpec) {
+    fn add(&mut self, service: ServiceId, bindings: &Bindings, port: PortSpec, ipv6: bool) {
         let Entry::Vacant(entry) = self.first.entry(port.key()) else {
             self.contested.insert(port.key());
             return;
         };
         let places: BTreeSet<Place> = bindings.of(port).cloned().collect();
-        let reach = Reach::of(&places, self.underlay, self.ingress.publish_ipv6);
+        let reach = Reach::of(&places, self.underlay, ipv6);
         entry.insert(Claim { service, places, reach, unchecked: BTreeSet::new() });
     }
 }

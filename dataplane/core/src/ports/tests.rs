@@ -22,6 +22,7 @@ fn address(text: &str) -> IpAddr {
 fn underlay() -> Underlay {
     let own = ["192.0.2.1", "2001:db8::1"].map(address);
     Underlay {
+        gateways: BTreeMap::new(),
         ifindex: 2,
         name: "eth0".to_owned(),
         mtu: Mtu::ETHERNET,
@@ -58,6 +59,7 @@ fn records(services: &[(u128, &[PortKey])]) -> RecordSet {
         ingress: true,
         encrypted: false,
         rotated: None,
+        local: None,
     }));
     for (id, ports) in services {
         let port = |(protocol, published): &PortKey| PortSpec {

@@ -73,6 +73,7 @@ impl World {
                 ingress,
                 encrypted: if ingress { self.encrypted.1 } else { self.encrypted.0 },
                 rotated: None,
+                local: None,
             }));
             for service in &self.services {
                 let port = u16::try_from(8000 + service).unwrap();
@@ -132,6 +133,7 @@ impl World {
         let own: [std::net::IpAddr; 2] = ["192.0.2.1", "2001:db8::1"].map(|it| it.parse().unwrap());
         let own = &own[..if self.dual_stack || self.publish_ipv6 { 2 } else { 1 }];
         Underlay {
+            gateways: BTreeMap::new(),
             ifindex: 2,
             name: "eth0".to_owned(),
             mtu: Mtu::new(self.mtu).unwrap(),

@@ -11,7 +11,7 @@ use mesh_dataplane::{
     Answers, Change, Desired, Family, Key, MapId, PortKey, PublishedPort, Reach, SlotKey, Underlay,
     Value,
 };
-use mesh_types::net::Protocol;
+use mesh_types::{net::Protocol, record::NO_SERVICE};
 
 use super::Engine;
 use crate::{
@@ -36,7 +36,8 @@ impl Engine {
     pub fn restore_ports(&mut self, kept: impl IntoIterator<Item = PublishedPort>, on: &PublishOn) {
         self.ports_followed = None;
         let ports = Arc::make_mut(&mut self.ports);
-        ports.restore(kept);
+        let is_in_cluster = self.config.is_in_cluster();
+        ports.restore(kept.into_iter().filter(|port| is_in_cluster || port.service == NO_SERVICE));
         if *on != self.config.publish_on {
             ports.look_again();
         }

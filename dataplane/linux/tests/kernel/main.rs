@@ -17,6 +17,7 @@ mod engine;
 mod family;
 mod host;
 mod ipvs;
+mod local;
 mod migration;
 mod model;
 mod nat;

@@ -34,7 +34,8 @@ pub(crate) enum Damage {
 
 /// One node with its tasks.
 pub(crate) struct Node {
-    prefix: String,
+    /// The name of the node's namespace, with which those of its tasks begin.
+    pub(crate) prefix: String,
     tasks: Vec<String>,
     pub(crate) pins: PathBuf,
     pub(crate) clsact: bool,
@@ -199,6 +200,7 @@ impl Node {
                 ingress,
                 encrypted: false,
                 rotated: None,
+                local: None,
             }));
         }
         set.insert(Record::Service(ServiceRecord {

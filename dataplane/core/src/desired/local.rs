@@ -1,0 +1,60 @@
+//! The routes and the gateway addresses of interfaces on local networks.
+
+use std::net::IpAddr;
+
+use mesh_types::task::InterfaceSpec;
+
+use super::{Attachment, Builder, task::Interface};
+use crate::{
+    family::Family,
+    host_ports,
+    object::{Key, RouteTable, TaskRoute, Value},
+};
+
+impl Builder<'_> {
+    /// Adds the gateway of one address of an interface, and the routes through that gateway.
+    pub(super) fn local_routes(&mut self, interface: &Interface, own: IpAddr) {
+        let Interface { attachment, spec, network, .. } = *interface;
+        let (netns, id, family) = (attachment.netns, spec.endpoint, Family::of(own));
+        let gateway = if own == spec.address.ip() {
+            Some(spec.gateway)
+        } else {
+            let mut subnets = network.into_iter().flat_map(|network| network.subnets());
+            subnets.find(|subnet| subnet.range.contains(own)).map(|subnet| subnet.gateway)
+        };
+        let Some(gateway) = gateway else { return };
+        if interface.reaches_host(family) {
+            // There is no bridge to hold the address, so each link has it. That also makes it the
+            // source of the host's own connections to the container.
+            self.put(Key::HostAddress(id, gateway), Value::Present);
+        }
+        if self.way_out(attachment, family).is_some_and(|way| way.endpoint == id) {
+            let route = TaskRoute { endpoint: id, gateway: Some(gateway), mtu: 0, advmss: 0 };
+            self.put(Key::Route(netns, RouteTable::Main, family.everything()), Value::Route(route));
+            let others = attachment.interfaces.iter().filter(|other| other.endpoint != id);
+            self.reply_rules(netns, own, route, others);
+        }
+    }
+
+    /// Whether the host forwards an interface's packets to the outside.
+    pub(super) fn leads_out(&self, spec: &InterfaceSpec) -> bool {
+        spec.default_route
+            || (spec.is_local() && self.network(spec).is_some_and(|network| !network.internal))
+    }
+
+    /// The interface with a family's default route. If the one that the lease names lacks the
+    /// family, another local network stands in.
+    fn way_out<'s>(&self, attachment: &'s Attachment, family: Family) -> Option<&'s InterfaceSpec> {
+        let has_family = |spec: &InterfaceSpec| {
+            spec.is_gateway() || spec.addresses().any(|address| Family::of(address.ip()) == family)
+        };
+        let ways = attachment.interfaces.iter().filter(|it| self.leads_out(it) && has_family(it));
+        ways.min_by_key(|spec| !spec.default_route)
+    }
+
+    /// Whether a port of a container on a local network answers on IPv6.
+    pub(super) fn has_local_ports6(&self) -> bool {
+        let mut records = self.local_records.values();
+        records.any(|it| !it.host_ports.is_empty() && host_ports::is_local_with_ipv6(it))
+    }
+}

@@ -1,0 +1,333 @@
+//! Local networks, on a machine outside a cluster and while it joins and leaves one.
+
+use std::{
+    io::{Read, Write},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream, UdpSocket},
+    sync::Arc,
+    time::Duration,
+};
+
+use ipnetwork::Ipv6Network;
+use mesh_linux::{Engine, EngineConfig, Lease};
+use mesh_types::{
+    EndpointId, NetworkId, Protocol, TaskId, Vni,
+    record::{
+        EndpointRecord, EndpointState, LocalOptions, NO_SERVICE, NetworkRecord, Record, RecordSet,
+        Subnet,
+    },
+    spec::PortSpec,
+    task::InterfaceSpec,
+};
+
+use crate::{
+    host::{count, inside, ip, sh, timeout},
+    net::{Connection, Server, ask_tcp, ask_udp, exchange_udp, receive_within, udp},
+    node::{Node, endpoint, node},
+};
+
+const FRONT: u8 = 1;
+const BACK: u8 = 2;
+const INTERNAL: u8 = 3;
+const WITHOUT_ICC: u8 = 4;
+const UNMASQUERADED: u8 = 5;
+/// The link between the host, which is its first address, and the world, which is its second.
+const WIRE: u8 = 99;
+
+fn v4(network: u8, host: u8) -> IpAddr {
+    if network == WIRE { [192, 0, 2, host].into() } else { [172, 20, network, host].into() }
+}
+
+fn v6(network: u8, host: u8) -> Ipv6Addr {
+    Ipv6Addr::new(0xfd00, network.into(), 0, 0, 0, 0, 0, host.into())
+}
+
+const FAMILIES: [fn(u8, u8) -> IpAddr; 2] = [v4, |network, host| v6(network, host).into()];
+
+fn network(number: u8) -> NetworkRecord {
+    let range = format!("{}/64", v6(number, 0)).parse().unwrap();
+    NetworkRecord {
+        id: NetworkId::from_bits(100 + u128::from(number)),
+        name: format!("local{number}"),
+        vni: Vni::local(number.into()),
+        subnet: format!("{}/24", v4(number, 0)).parse().unwrap(),
+        gateway: v4(number, 1),
+        more_subnets: vec![Subnet { range, gateway: v6(number, 1).into() }],
+        publish_ipv6: false,
+        mtu: None,
+        internal: number == INTERNAL,
+        ingress: false,
+        encrypted: false,
+        rotated: None,
+        local: Some(LocalOptions {
+            icc: number != WITHOUT_ICC,
+            masquerade: number != UNMASQUERADED,
+        }),
+    }
+}
+
+/// A machine with containers. It starts outside a cluster.
+struct Machine<'a> {
+    net: &'a mut Node,
+    engine: Engine,
+    records: RecordSet,
+    /// The name of the machine's own namespace.
+    host: String,
+}
+
+/// A container, whose name is that of its namespace.
+struct Container {
+    name: String,
+    lease: Lease,
+}
+
+impl<'a> Machine<'a> {
+    fn new(net: &'a mut Node) -> Self {
+        let engine = Engine::open(net.config().without_cluster()).unwrap();
+        Self { host: net.prefix.clone(), net, engine, records: RecordSet::default() }
+    }
+
+    /// Moves the uplink's peer to a namespace that routes everything to the machine.
+    fn world(&mut self) -> String {
+        self.net.task("world");
+        let (world, own, other) = (self.net.name("world"), v6(WIRE, 1), v6(WIRE, 2));
+        sh(&format!(
+            "set -e; sysctl -qw net.ipv6.conf.up0.accept_dad=0; ip link set wire0 netns {world}
+             ip addr add {own}/64 dev up0 nodad; ip netns exec {world} sh -ec '
+             sysctl -qw net.ipv6.conf.wire0.accept_dad=0; ip link set lo up; ip link set wire0 up
+             ip addr add 192.0.2.2/24 dev wire0; ip addr add {other}/64 dev wire0 nodad
+             ip route add default via 192.0.2.1; ip route add default via {own}'"
+        ));
+        world
+    }
+
+    /// Starts a container that has this host number on each of the networks.
+    async fn run(&mut self, name: &str, networks: &[u8], host: u8) -> Container {
+        let path = self.net.task(name);
+        let mut specs = Vec::new();
+        for (index, &number) in networks.iter().enumerate() {
+            let id = endpoint(EndpointId::FIRST_LOCAL.get() + self.records.endpoints.len() as u64);
+            let network = network(number);
+            specs.push(InterfaceSpec {
+                endpoint: id,
+                ifname: format!("eth{index}"),
+                address: format!("{}/24", v4(number, host)).parse().unwrap(),
+                address6: Ipv6Network::new(v6(number, host), 64).ok(),
+                vni: Some(network.vni),
+                gateway: network.gateway,
+                default_route: index == 0 && !network.internal,
+                ..self.net.eth0(1)
+            });
+            self.records.insert(Record::Endpoint(EndpointRecord {
+                id,
+                network: network.id,
+                node: node(1),
+                address: v4(number, host),
+                address6: Some(v6(number, host)),
+                task: TaskId::from_bits(specs[0].endpoint.get().into()),
+                task_name: name.to_owned(),
+                service: NO_SERVICE,
+                state: EndpointState::Ready,
+                host_ports: Vec::new(),
+                bindings: Default::default(),
+                aliases: Vec::new(),
+                hostname: None,
+            }));
+            self.records.insert(Record::Network(network));
+        }
+        self.engine.set_records(Arc::new(self.records.clone()));
+        let lease = self.engine.attach(&path, &specs).await.unwrap();
+        Container { name: self.net.name(name), lease }
+    }
+
+    /// Publishes a container's port 80 at these ports, for TCP and UDP.
+    async fn publish(&mut self, container: &Container, ports: &[u16], bindings: &[&str]) {
+        let id = container.lease.interfaces[0].endpoint;
+        let record = self.records.endpoints.values_mut().find(|it| it.id == id).unwrap();
+        for &published in ports {
+            let spec = |protocol| PortSpec { protocol, target: 80, published };
+            record.host_ports.extend([Protocol::Tcp, Protocol::Udp].map(spec));
+        }
+        record.bindings.0.extend(bindings.iter().map(|binding| binding.parse().unwrap()));
+        self.engine.set_records(Arc::new(self.records.clone()));
+        self.settle().await;
+    }
+
+    /// Replaces the engine, as a join or a leave does. `records` are those of the cluster.
+    async fn reopen(&mut self, config: EngineConfig, mut records: RecordSet) {
+        records.networks.extend(self.records.networks.clone());
+        for record in self.records.endpoints.values() {
+            records
+                .insert(Record::Endpoint(EndpointRecord { node: config.node, ..record.clone() }));
+        }
+        let leases = self.engine.leases().to_vec();
+        self.engine = Engine::open(config).unwrap();
+        self.engine.restore(leases);
+        self.engine.set_records(Arc::new(records));
+        self.settle().await;
+    }
+
+    /// Runs a round, and asserts that it leaves nothing to do.
+    async fn settle(&mut self) {
+        let report = self.engine.round().await;
+        assert!(report.is_converged(), "{report:?}");
+        assert_eq!(self.engine.round().await.applied, [""; 0]);
+    }
+
+    async fn end(self) {
+        let report = self.engine.teardown().await;
+        assert!(report.is_converged(), "{report:?}");
+        assert_eq!(count("ip -o link", "mv8"), 0);
+        self.net.assert_clean();
+    }
+}
+
+/// Asserts that no datagram for `address` gets from one namespace to the other.
+#[track_caller]
+fn assert_cut_off(from: &str, to: &str, address: IpAddr) {
+    let receiver = inside(to, || UdpSocket::bind((address, 0))).unwrap();
+    udp(from, address, receiver.local_addr().unwrap().port()).send(b"?").unwrap();
+    assert_eq!(receive_within(&receiver, Duration::from_millis(100)), None, "{from} to {address}");
+}
+
+#[test]
+fn a_container_reaches_its_peers_the_host_and_the_world() {
+    Node::new("local-reach").inside(async |net| {
+        let mut machine = Machine::new(net);
+        let (world, host) = (machine.world(), machine.host.clone());
+        let a = machine.run("a", &[FRONT], 2).await;
+        let b = machine.run("b", &[BACK, FRONT], 3).await;
+        let plain = machine.run("plain", &[UNMASQUERADED], 2).await;
+        assert_eq!(count("ip -o link", "vxlan"), 0);
+        assert_eq!(count(&format!("ip -n {} -o link", a.name), "gw0"), 0);
+        let servers = [&b.name, &host, &world].map(|it| Server::start_dual(it, it, 80));
+        for at in FAMILIES {
+            for (from, to, seen) in [
+                (&a.name, at(FRONT, 3), at(FRONT, 2)),
+                (&a.name, at(FRONT, 1), at(FRONT, 2)),
+                (&a.name, at(WIRE, 2), at(WIRE, 1)),
+                (&b.name, at(WIRE, 2), at(WIRE, 1)),
+                (&host, at(FRONT, 3), at(FRONT, 1)),
+                (&plain.name, at(WIRE, 2), at(UNMASQUERADED, 2)),
+            ] {
+                println!("{from} to {to}");
+                let connection = Connection::open(from, to, 80).unwrap();
+                assert_eq!(connection.answer.client.ip(), seen);
+                connection.exchange(100_000).unwrap();
+                exchange_udp(&udp(from, to, 80), 4000).unwrap();
+            }
+        }
+        drop(servers);
+
+        // `a` still has the MAC of the address's former owner.
+        machine.engine.detach(&b.lease).await;
+        let heir = machine.run("heir", &[FRONT], 3).await;
+        let _server = Server::start_dual("heir", &heir.name, 80);
+        ip("addr flush dev mv8000000000");
+        machine.settle().await;
+        assert_eq!(count("ip -o addr show dev mv8000000000", "global"), 2);
+        for at in FAMILIES {
+            assert_eq!(ask_udp(&a.name, at(FRONT, 3), 80).server, "heir");
+        }
+        machine.end().await;
+    });
+}
+
+#[test]
+fn networks_are_isolated() {
+    Node::new("local-apart").inside(async |net| {
+        let mut machine = Machine::new(net);
+        let world = machine.world();
+        let front = machine.run("front", &[FRONT], 2).await.name;
+        let back = machine.run("back", &[BACK, INTERNAL, WITHOUT_ICC], 2).await.name;
+        let inner = machine.run("inner", &[INTERNAL], 3).await.name;
+        let lone = machine.run("lone", &[WITHOUT_ICC], 3).await.name;
+        let _servers = [&back, &machine.host, &world].map(|it| Server::start_dual(it, it, 80));
+        // This turns forwarding on for every link, until the next round.
+        sh("sysctl -qw net.ipv4.ip_forward=1");
+        for at in FAMILIES {
+            ask_tcp(&inner, at(INTERNAL, 2), 80);
+            ask_tcp(&inner, at(INTERNAL, 1), 80);
+            ask_tcp(&lone, at(WIRE, 2), 80);
+            assert_cut_off(&front, &back, at(BACK, 2));
+            assert_cut_off(&world, &front, at(FRONT, 2));
+            assert_cut_off(&lone, &back, at(WITHOUT_ICC, 2));
+            // A container with `NET_ADMIN` can add routes.
+            ip(&format!("-n {lone} route add {} via {}", at(WITHOUT_ICC, 2), at(WITHOUT_ICC, 1)));
+            assert_cut_off(&lone, &back, at(WITHOUT_ICC, 2));
+            ip(&format!("-n {inner} route add default via {}", at(INTERNAL, 1)));
+            assert_cut_off(&inner, &world, at(WIRE, 2));
+        }
+        machine.end().await;
+    });
+}
+
+#[test]
+fn published_ports_answer_where_they_are_bound() {
+    Node::new("local-ports").inside(async |net| {
+        let mut machine = Machine::new(net);
+        let (world, host) = (machine.world(), machine.host.clone());
+        let web = machine.run("web", &[FRONT, BACK], 2).await;
+        let peer = machine.run("peer", &[BACK], 3).await;
+        let _server = Server::start_dual("web", &web.name, 80);
+        machine.publish(&web, &[8080, 8081, 8082], &["127.0.0.1:8081", "172.20.2.1:8082"]).await;
+        let loopbacks: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+        for (at, loopback) in FAMILIES.into_iter().zip(loopbacks) {
+            assert_eq!(ask_tcp(&world, at(WIRE, 1), 8080).client.ip(), at(WIRE, 2));
+            for (from, to) in [
+                (&world, at(WIRE, 1)),
+                (&host, loopback),
+                (&host, at(WIRE, 1)),
+                (&peer.name, at(WIRE, 1)),
+                (&peer.name, at(FRONT, 1)),
+                (&web.name, at(FRONT, 1)),
+            ] {
+                println!("{from} to {to}");
+                Connection::open(from, to, 8080).unwrap().exchange(100_000).unwrap();
+                exchange_udp(&udp(from, to, 8080), 4000).unwrap();
+            }
+            // This client is in the subnet of the server's other interface. Only TCP is tried,
+            // because an unbound UDP socket would answer from that interface's address.
+            ask_tcp(&peer.name, at(BACK, 1), 8080);
+            assert!(Connection::open(&world, at(WIRE, 1), 8081).is_err());
+            assert!(Connection::open(&world, at(WIRE, 1), 8082).is_err());
+        }
+        ask_tcp(&host, Ipv4Addr::LOCALHOST, 8081);
+        ask_tcp(&peer.name, v4(BACK, 1), 8082);
+
+        // Loopback answers on a machine without any address or route, too.
+        ip("addr flush dev up0");
+        machine.settle().await;
+        ask_tcp(&host, Ipv4Addr::LOCALHOST, 8080);
+        machine.end().await;
+    });
+}
+
+#[test]
+fn a_connection_outlives_a_join_and_a_leave() {
+    Node::new("local-join").inside(async |net| {
+        let mut machine = Machine::new(net);
+        let world = machine.world();
+        let web = machine.run("web", &[FRONT], 2).await;
+        machine.publish(&web, &[8080], &[]).await;
+        let listener = inside(&web.name, || TcpListener::bind("0.0.0.0:80")).unwrap();
+        let to = (v4(WIRE, 1), 8080).into();
+        let mut client = inside(&world, || TcpStream::connect_timeout(&to, timeout())).unwrap();
+        let (mut server, _) = listener.accept().unwrap();
+        for stream in [&client, &server] {
+            stream.set_read_timeout(Some(timeout())).unwrap();
+        }
+        let member = EngineConfig { node: node(7), encrypt_in_bpf: false, ..machine.net.config() };
+        let cluster = RecordSet { nodes: [].into(), ..Arc::unwrap_or_clone(machine.net.records()) };
+        let alone = machine.net.config().without_cluster();
+        for (config, records, tunnels) in [(member, cluster, 1), (alone, RecordSet::default(), 0)] {
+            machine.reopen(config, records).await;
+            assert_eq!(count("ip -o link", "mesh-vxlan"), tunnels);
+            // The server speaks first, while the flow still has the node's former number.
+            server.write_all(b"?").unwrap();
+            client.read_exact(&mut [0]).unwrap();
+            client.write_all(b"!").unwrap();
+            server.read_exact(&mut [0]).unwrap();
+        }
+        machine.end().await;
+    });
+}
