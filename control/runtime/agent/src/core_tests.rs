@@ -450,7 +450,7 @@ fn a_port_that_refuses_ipv4_is_waited_for_briefly_and_named() {
     single.assert_status(TaskState::Running, "started; port 80/tcp accepts only IPv6", "");
 
     let mut without_ipv4 = server(TaskState::Running, 0);
-    without_ipv4.leases = vec![mesh_types::task::EndpointLease {
+    without_ipv4.leases = vec![EndpointLease {
         endpoint: mesh_types::EndpointId::MIN,
         kind: InterfaceKind::Overlay { network: mesh_types::NetworkId::from_bits(1), index: 0 },
         address: "fd00::5/64".parse().unwrap(),
@@ -478,7 +478,7 @@ fn a_server_that_ends_while_it_starts_has_failed() {
 #[test]
 fn a_task_without_ports_gets_a_short_time_to_listen() {
     let mut assignment = task(1, TaskState::Running);
-    assignment.leases = vec![mesh_types::task::EndpointLease {
+    assignment.leases = vec![EndpointLease {
         endpoint: mesh_types::EndpointId::MIN,
         kind: InterfaceKind::Overlay { network: mesh_types::NetworkId::from_bits(1), index: 0 },
         address: "10.0.1.5/24".parse().unwrap(),
