@@ -5,6 +5,7 @@
 //! (`swarm`, `nodes`, `networks`, `services`, `tasks`, `own`). `convert` translates between the
 //! API's objects and the store's.
 
+mod archive;
 pub mod attachments;
 mod autolock;
 mod backup;
@@ -26,7 +27,7 @@ mod listen;
 mod logs;
 pub mod metrics;
 mod names;
-mod networks;
+pub mod networks;
 pub mod node_api;
 mod nodes;
 mod own;
