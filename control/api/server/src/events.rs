@@ -388,7 +388,7 @@ mod tests {
         let following = tokio::spawn({
             let feed = feed.clone();
             let local = LocalEvents::default();
-            async move { follow(Some(feed), &local, &wanted, &sender).await.is_ok() }
+            async move { follow((Some(feed), 0), (&local, 0), &wanted, &sender).await.is_ok() }
         });
         tokio::task::yield_now().await;
         for number in 1..100_u128 {

@@ -25,9 +25,10 @@ use crate::{
     stock::{Cli, installed},
 };
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Local(Mutex<BTreeMap<TaskId, Entry>>);
 
+#[derive(Debug)]
 struct Entry {
     stored: mesh_local::Container,
     attached: Vec<mpsc::Sender<ExecOutput>>,
