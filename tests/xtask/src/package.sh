@@ -118,6 +118,9 @@ try() {
     $meshctl lab down
     if inside $2; then echo "a member of a cluster was uninstalled"; false; fi
     rm -r "$root/var/lib/mesh/identity"
+    install -D /dev/null "$root/var/lib/mesh/standalone/box.jsonl"
+    if inside $2; then echo "a node with a container was uninstalled"; false; fi
+    rm "$root/var/lib/mesh/standalone/box.jsonl"
     inside $2
     diff <(echo "$before") <(traces)
     echo "✓ $release: ${1/VERSION/new}"
