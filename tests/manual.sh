@@ -34,6 +34,15 @@ soon() { until "$@"; do sleep 0.5; done; }
 # answers ADDRESS:PORT: to the client outside.
 answers() { meshctl lab exec client -- curl -fsS --max-time 2 "http://$1/"; }
 
+# yaml_of PAGE: prints the page's YAML example.
+yaml_of() { sed -n '/^```yaml/,/^```$/{/^```/!p}' "$REPOSITORY/$1"; }
+
+# Gives the stock CLI the Compose plugin that `cargo xtask test` has unpacked.
+install_compose() {
+    mkdir -p "$DOCKER_CONFIG" &&
+        ln -sf "$REPOSITORY/target/peers/docker/package/usr/libexec/docker/cli-plugins" "$DOCKER_CONFIG"
+}
+
 # renew NODE: a new machine with an empty disk takes its name and address.
 renew() {
     meshctl lab node "$1" crash && rm -r --one-file-system "/var/lib/mesh-lab/${MESH_LAB:?}/${1:?}" &&
