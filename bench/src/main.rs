@@ -47,7 +47,7 @@ enum Command {
     /// Containers beside Docker's engine.
     Containers(containers::Containers),
     /// Deployments and rolling updates beside Docker Swarm.
-    Stacks(containers::Containers),
+    Stacks(containers::Options),
     /// What many tasks and many services cost.
     Scale(containers::scale::Scale),
     /// Records what Docker's engine answers, for the tests.

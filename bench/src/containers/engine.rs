@@ -1,63 +1,82 @@
-//! Runs Docker's engine as a two-node swarm in network namespaces, from the packages that
+//! Runs Docker's engine in network namespaces, alone or as a two-node swarm, from the packages that
 //! `cargo xtask bench` unpacks. It can reach only the registry that is started for it.
 
 use std::{
     fs::{self, File},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use mesh_lab::http;
 use serde_json::json;
 
-use super::{DOCKER, PATIENCE, image, side::Side};
-use crate::shell::{Netns, sh};
+use super::{
+    DOCKER, PATIENCE, image,
+    pair::{ADDRESSES, Pair},
+    side::Side,
+};
+use crate::shell::{Netns, retry, sh};
 
 /// Where the packages are unpacked.
-const PEER: &str = "target/peers/docker/package";
-/// The directory for everything that the engine writes.
-const STATE: &str = "/var/tmp/mesh-bench-docker";
-const NODES: [(&str, &str); 2] = [("bench-docker1", "10.99.0.1"), ("bench-docker2", "10.99.0.2")];
+pub(super) const PEER: &str = "target/peers/docker/package";
 const REGISTRY: &str = "127.0.0.1:5000";
 
 /// Stops the running daemons and removes their state when dropped.
-#[derive(Default)]
-struct Guard(Vec<Child>);
+pub(super) struct Engines {
+    pair: Pair,
+    /// The directory for everything that the daemons write.
+    state: PathBuf,
+    daemons: Vec<Child>,
+}
 
-impl Drop for Guard {
+impl Engines {
+    /// Starts one or two engines that have the image `busybox`.
+    fn start(name: &str, nodes: usize) -> Result<Self> {
+        let state = PathBuf::from(format!("/var/tmp/mesh-{name}"));
+        let mut engines = Self { pair: Pair::new(name)?, state, daemons: Vec::new() };
+        let _ = fs::remove_dir_all(&engines.state);
+        for (node, netns) in engines.pair.names.iter().enumerate().take(nodes) {
+            engines.daemons.push(daemon(&engines.state.join(node.to_string()), netns)?);
+        }
+        for socket in (0..nodes).map(|node| engines.socket(node)) {
+            let log = || fs::read_to_string(socket.with_file_name("log")).unwrap_or_default();
+            retry(PATIENCE, || http::call(&socket, "GET", "/version", None))
+                .with_context(|| format!("dockerd does not answer. Its log:\n{}", log()))?;
+            image::load_small(&socket)?;
+        }
+        Ok(engines)
+    }
+
+    /// Starts one engine outside a swarm.
+    pub(super) fn alone() -> Result<Self> {
+        let engines = Self::start("bench-alone", 1)?;
+        // Docker does not load `br_netfilter` by default, but a kernel may have it built in.
+        engines.pair.netns(0).switch_without_netfilter()?;
+        Ok(engines)
+    }
+
+    pub(super) fn socket(&self, node: usize) -> PathBuf {
+        self.state.join(format!("{node}/docker.sock"))
+    }
+}
+
+impl Drop for Engines {
     fn drop(&mut self) {
         // The launchers exec the daemons, so these are the daemons' own PIDs. On SIGTERM a daemon
         // stops its containers.
-        for child in &self.0 {
+        for child in &self.daemons {
             let _ = sh(&format!("kill {}", child.id()));
         }
-        for child in &mut self.0 {
+        for child in &mut self.daemons {
             let _ = child.wait();
         }
-        clear();
+        self.pair.clear();
+        let _ = fs::remove_dir_all(&self.state);
+        for tree in fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten() {
+            let _ = fs::remove_dir(tree.path().join("docker"));
+        }
     }
-}
-
-/// Removes what an earlier run may have left.
-fn clear() {
-    for (netns, _) in NODES {
-        let _ = Command::new("ip").args(["netns", "pids", netns]).output().map(|pids| {
-            for pid in String::from_utf8_lossy(&pids.stdout).split_whitespace() {
-                let _ = sh(&format!("kill -9 {pid}"));
-            }
-        });
-        let _ = Command::new("ip").args(["netns", "del", netns]).output();
-    }
-    let _ = fs::remove_dir_all(STATE);
-    for tree in fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten() {
-        let _ = fs::remove_dir(tree.path().join("docker"));
-    }
-}
-
-fn socket(node: usize) -> PathBuf {
-    Path::new(STATE).join(format!("{node}/docker.sock"))
 }
 
 /// The engine's version.
@@ -69,36 +88,14 @@ pub(super) fn version() -> Result<String> {
 
 /// Starts both nodes and joins them.
 pub(super) fn start() -> Result<Side> {
-    clear();
-    let mut guard = Guard::default();
-    for (netns, _) in NODES {
-        sh(&format!("ip netns add {netns}"))?;
-    }
-    let [(first, address), (second, _)] = NODES;
-    sh(&format!("ip -n {first} link add up0 type veth peer name up0 netns {second}"))?;
-    for (node, (netns, address)) in NODES.iter().enumerate() {
-        for line in ["link set lo up", &format!("addr add {address}/24 dev up0"), "link set up0 up"]
-        {
-            sh(&format!("ip -n {netns} {line}"))?;
-        }
-        sh(&format!("ip -n {netns} route add default via 10.99.0.254"))?;
-        guard.0.push(daemon(node, netns)?);
-    }
-    guard.0.push(registry(first)?);
-    for node in 0..NODES.len() {
-        answers(node)?;
-    }
-    let inside = Netns::named(first);
+    let mut engines = Engines::start("bench-docker", 2)?;
+    engines.daemons.push(registry(&engines.state, &engines.pair.names[0])?);
+    let (inside, address) = (engines.pair.netns(0), ADDRESSES[0]);
+    let socket = |node| engines.socket(node);
     for (layout, name) in [(image::small()?, "busybox"), (image::large()?, image::LARGE)] {
         let to = format!("docker://{REGISTRY}/{name}");
-        inside.sh(&image::copy(&layout, &to).join(" "))?;
-    }
-    let archive = Path::new(STATE).join("busybox.tar");
-    let to = format!("docker-archive:{}:busybox:latest", archive.display());
-    sh(&image::copy(&image::small()?, &to).join(" "))?;
-    for node in 0..NODES.len() {
-        let (socket, archive) = (socket(node), archive.display());
-        sh(&format!("docker --host unix://{} load --quiet --input {archive}", socket.display()))?;
+        // The registry may not listen yet.
+        retry(PATIENCE, || inside.sh(&image::copy(&layout, &to).join(" ")))?;
     }
     let init = json!({ "ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": address });
     http::call(&socket(0), "POST", "/swarm/init", Some(&init))?;
@@ -116,15 +113,14 @@ pub(super) fn start() -> Result<Side> {
         remove: "rm --force one",
         large: format!("{REGISTRY}/{}", image::LARGE),
         programs: &["dockerd", "containerd", "containerd-shim-runc-v2"],
-        _guard: Box::new(guard),
+        _guard: Box::new(engines),
     };
     side.furnish()?;
     Ok(side)
 }
 
-fn daemon(node: usize, netns: &str) -> Result<Child> {
-    let state = Path::new(STATE).join(node.to_string());
-    fs::create_dir_all(&state)?;
+fn daemon(state: &Path, netns: &str) -> Result<Child> {
+    fs::create_dir_all(state)?;
     // Otherwise every image lookup would wait for unreachable DNS servers.
     let resolv = state.join("resolv.conf");
     fs::write(&resolv, "nameserver 127.0.0.1\n")?;
@@ -149,9 +145,9 @@ fn daemon(node: usize, netns: &str) -> Result<Child> {
         .context("start dockerd")
 }
 
-fn registry(netns: &str) -> Result<Child> {
-    let config = Path::new(STATE).join("registry.yml");
-    let storage = json!({ "filesystem": { "rootdirectory": format!("{STATE}/registry") } });
+fn registry(state: &Path, netns: &str) -> Result<Child> {
+    let config = state.join("registry.yml");
+    let storage = json!({ "filesystem": { "rootdirectory": state.join("registry") } });
     let text = json!({ "version": "0.1", "storage": storage, "http": { "addr": REGISTRY } });
     fs::write(&config, text.to_string())?;
     Command::new("ip")
@@ -162,15 +158,4 @@ fn registry(netns: &str) -> Result<Child> {
         .stderr(Stdio::null())
         .spawn()
         .context("start docker-registry")
-}
-
-fn answers(node: usize) -> Result<()> {
-    let begin = Instant::now();
-    while begin.elapsed() < PATIENCE {
-        if http::call(&socket(node), "GET", "/version", None).is_ok() {
-            return Ok(());
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    bail!("dockerd does not answer: see {STATE}/{node}/log")
 }

@@ -9,6 +9,8 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 
+use crate::shell::sh;
+
 /// The directory of the OCI image layouts.
 const DIR: &str = "target/images";
 /// The large image's name, number of layers, and bytes per layer.
@@ -23,6 +25,15 @@ pub(super) fn small() -> Result<PathBuf> {
     let layout = Path::new(DIR).join("busybox");
     ensure!(layout.exists(), "there is no image busybox: `cargo xtask images` makes it");
     Ok(layout)
+}
+
+/// Loads `busybox` into the engine with this API socket.
+pub(super) fn load_small(socket: &Path) -> Result<()> {
+    let archive = socket.with_file_name("busybox.tar");
+    let (socket, file) = (socket.display(), archive.display());
+    sh(&copy(&small()?, &format!("docker-archive:{file}:busybox:latest")).join(" "))?;
+    sh(&format!("docker --host unix://{socket} load --quiet --input {file}"))?;
+    Ok(fs::remove_file(&archive)?)
 }
 
 /// Returns the layout of [`LARGE`], and builds it if it is missing: four layers, 240 MB unpacked.

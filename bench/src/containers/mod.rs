@@ -3,19 +3,22 @@
 //!
 //! Both clusters have two nodes in namespaces of this machine, and the same images. They take turns
 //! in every round, and both are driven through their command lines, as users drive them.
+//! [`standalone`] compares two engines outside any cluster.
 
 mod engine;
 mod image;
+mod pair;
 mod record;
 pub(crate) mod scale;
 mod side;
 pub(crate) mod stacks;
+pub(crate) mod standalone;
 mod watch;
 
 use std::{fmt::Debug, path::PathBuf, time::Duration};
 
-use anyhow::{Context, Result, ensure};
-use clap::Args;
+use anyhow::{Context, Result};
+use clap::{Args, ValueEnum};
 use mesh_lab::{Lab, LabName, Topology, UpOptions, down, registry};
 
 pub(crate) use self::record::{Record, record};
@@ -34,15 +37,41 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// Options of the benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct Containers {
+    /// Only this part. Each part has its own result files.
+    #[arg(long, value_enum, value_name = "PART")]
+    only: Option<Part>,
+    #[command(flatten)]
+    common: Options,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Part {
+    /// `docker run`, `docker compose up`, and traffic between two containers of one node.
+    Standalone,
+    /// The start and the memory of services' tasks, and a pull.
+    Services,
+}
+
+/// Options of every comparison with Docker's engine.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
     /// Rounds; every other one in reverse order.
-    #[arg(long, default_value_t = 5)]
-    rounds: usize,
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: u16,
     /// Where the table and the JSON go.
     #[arg(long, default_value = "bench/results")]
     out: PathBuf,
 }
 
-pub(crate) fn run(options: &Containers) -> Result<()> {
+pub(crate) fn run(Containers { only, common }: &Containers) -> Result<()> {
+    match only {
+        Some(Part::Standalone) => standalone::run(common),
+        Some(Part::Services) => services(common),
+        None => services(common).and_then(|()| standalone::run(common)),
+    }
+}
+
+fn services(options: &Options) -> Result<()> {
     let rounds = in_turns(options, Side::measure)?;
     let row = |at: usize, measure: &str, unit: &str, target: f64| {
         let of = |name, rounds: &Vec<[f64; 4]>| {
@@ -87,19 +116,27 @@ pub(crate) fn run(options: &Containers) -> Result<()> {
 
 /// Starts both clusters and measures them alternately. Returns mesh's rounds, then Docker's.
 fn in_turns<T: Debug>(
-    options: &Containers,
+    options: &Options,
     measure: impl Fn(&Side, usize) -> Result<T>,
 ) -> Result<[Vec<T>; 2]> {
-    ensure!(options.rounds > 0, "--rounds is at least 1");
     let sides = [mesh()?, engine::start()?];
-    let mut rounds = [const { Vec::new() }; 2];
+    interleave(options, [MESH, DOCKER], |at, round| measure(&sides[at], round))
+}
+
+/// Calls `measure` with the index of each name and the number of the round, every other round in
+/// reverse order. Returns the rounds of each name.
+fn interleave<T: Debug, const N: usize>(
+    options: &Options,
+    names: [&'static str; N],
+    measure: impl Fn(usize, usize) -> Result<T>,
+) -> Result<[Vec<T>; N]> {
+    let mut rounds = [const { Vec::new() }; N];
     // Round 0 runs with cold caches, so it is not counted.
-    for round in 0..=options.rounds {
-        for at in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
-            let side = &sides[at];
-            eprintln!("round {round} · {}", side.name);
-            let found = measure(side, round).with_context(|| side.name.to_owned())?;
-            eprintln!("   {found:.1?}");
+    for round in 0..=usize::from(options.rounds) {
+        for turn in 0..N {
+            let at = if round % 2 == 0 { turn } else { N - 1 - turn };
+            let found = measure(at, round).context(names[at])?;
+            eprintln!("round {round} · {}: {found:.1?}", names[at]);
             if round > 0 {
                 rounds[at].push(found);
             }
@@ -119,19 +156,28 @@ impl Drop for Guard {
     }
 }
 
-fn mesh() -> Result<Side> {
+fn meshctl() -> Result<PathBuf> {
+    Ok(std::env::current_exe()?.with_file_name("meshctl"))
+}
+
+/// Starts the lab of a part: a cluster of two nodes with a registry, or one node alone.
+fn lab(part: Part) -> Result<(Lab, Guard)> {
     let name: LabName = LAB.parse()?;
     down(&name)?;
     let guard = Guard(name.clone());
-    let meshctl = std::env::current_exe()?.with_file_name("meshctl");
+    let cluster = matches!(part, Part::Services);
     let up = UpOptions {
-        registry: true,
-        topology: Topology { managers: 1, workers: 1, ..Topology::FIVE },
-        cluster: true,
-        meshctl: meshctl.clone(),
+        registry: cluster,
+        topology: Topology { managers: 1, workers: cluster.into(), ..Topology::FIVE },
+        cluster,
+        meshctl: meshctl()?,
         meshd_args: Vec::new(),
     };
-    let lab = Lab::up(&name, up, &|step| eprintln!("{step}"))?;
+    Ok((Lab::up(&name, up, &|step| eprintln!("{step}"))?, guard))
+}
+
+fn mesh() -> Result<Side> {
+    let (lab, guard) = lab(Part::Services)?;
     for (layout, image) in [(image::small()?, "busybox"), (image::large()?, image::LARGE)] {
         let to = format!("docker://{}/library/{image}", registry::address());
         let copy = image::copy(&layout, &to);
@@ -139,7 +185,7 @@ fn mesh() -> Result<Side> {
     }
     let side = Side {
         name: MESH,
-        cli: meshctl,
+        cli: meshctl()?,
         socket: lab.places().socket("m1"),
         run: "service create --detach --no-resolve-image --name one",
         remove: "service rm one",

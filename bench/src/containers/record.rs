@@ -19,6 +19,9 @@ pub(crate) struct Record {
     /// Where the answers of the API go.
     #[arg(long, default_value = "tests/oracle/engine.json")]
     out: PathBuf,
+    /// Where the answers about standalone containers go.
+    #[arg(long, default_value = "tests/oracle/standalone.json")]
+    standalone_out: PathBuf,
     /// Where what a container sees goes.
     #[arg(long, default_value = "tests/oracle/view.json")]
     view_out: PathBuf,
@@ -33,6 +36,7 @@ pub(crate) fn record(options: &Record) -> Result<()> {
     engine.clear()?;
     if !options.view_only {
         write(&options.out, &oracle::ask(&engine.socket)?)?;
+        write(&options.standalone_out, &oracle::standalone::ask(&engine.socket)?)?;
     }
     write(&options.view_out, &serde_json::to_value(oracle::view::ask(&engine.socket)?)?)
 }

@@ -15,7 +15,7 @@ use mesh_lab::{Lab, http};
 use serde_json::{Map, Value, json};
 
 use super::{
-    Containers, DOCKER, MESH, engine, in_turns,
+    DOCKER, MESH, Options, engine, in_turns,
     side::{NETWORK, Side},
 };
 use crate::table::{self, Figure, Row, Verdict};
@@ -28,7 +28,7 @@ const TARGET: f64 = 0.25;
 const PAUSE: Duration = Duration::from_millis(10);
 const FILE: &str = "target/bench-stack.json";
 
-pub(crate) fn run(options: &Containers) -> Result<()> {
+pub(crate) fn run(options: &Options) -> Result<()> {
     let rounds = in_turns(options, |side, _| Ok([deployment(side)?, rolling_update(side)?]))?;
     let row = |at: usize, measure: &str| {
         let figure = |(name, rounds): (&str, &Vec<[(f64, u64); 2]>)| {

@@ -15,7 +15,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-use crate::{lb::BACKENDS_STEM, policy, selection::RESULTS};
+use crate::{containers::standalone, lb::BACKENDS_STEM, policy, selection::RESULTS};
 
 /// The pages that have tables.
 const PAGES: [&str; 2] = ["README.md", "docs/performance.md"];
@@ -65,6 +65,7 @@ fn block(results: &Path, name: &str) -> Result<String> {
         "trust" => tables::trust(&serde_json::from_str(&read(&results.join("trust.json"))?)?),
         "ipvs" => tables::ipvs(&read(&results.join("ipvs.md"))?),
         BACKENDS_STEM => part("lb --only backends,change"),
+        standalone::STEM => part("containers --only standalone"),
         policy::LB_STEM => part("lb --only policy"),
         policy::OVERLAY_STEM => part("overlay --only policy"),
         _ => tables::side_by_side(name, &results::load(results, name)?),

@@ -1,0 +1,190 @@
+//! `mesh-bench containers --only standalone`: `docker run`, `docker compose up` and the traffic
+//! between two containers, on one node outside any cluster.
+//!
+//! Both engines have their default settings, and get the same commands from the same CLI. A third
+//! figure in each row shows what remains without any engine.
+
+use std::{
+    fs,
+    path::PathBuf,
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::http;
+use serde_json::{Map, json};
+
+use super::{
+    DOCKER, MESH, Options, Part,
+    engine::{self, Engines, PEER},
+    image, interleave, lab,
+    pair::{ADDRESSES, Pair},
+};
+use crate::{
+    peers::Path,
+    shell::{Netns, sh},
+    table::{self, Figure, Row, Verdict},
+};
+
+/// The name of the result files.
+pub(crate) const STEM: &str = "containers-standalone";
+const NO_ENGINE: &str = "no engine";
+const NAMES: [&str; 3] = [MESH, DOCKER, NO_ENGINE];
+
+const PROJECT: &str = "bench";
+const FILE: &str = "target/bench-compose.json";
+const SERVICES: usize = 5;
+/// A round of `docker run` is the median of this many commands.
+const RUNS: usize = 5;
+/// The pause before each timed command. The kernel frees the previous container meanwhile, and its
+/// moves between cgroups become as slow again as they are on an idle machine.
+const PAUSE: Duration = Duration::from_millis(200);
+/// The length of a sample of traffic.
+const SECS: f64 = 1.0;
+
+pub(super) fn run(options: &Options) -> Result<()> {
+    let plugin =
+        cli("compose version --short").context("no Compose plugin: run `cargo xtask bench`")?;
+    write_project()?;
+    let (lab, _guard) = lab(Part::Standalone)?;
+    let docker = Engines::alone()?;
+    let clients = [lab.places().socket("m1"), docker.socket(0)].map(|socket| Client { socket });
+    image::load_small(&clients[0].socket)?;
+    let rows = commands(options, &clients)?.into_iter().chain(traffic(options, &clients)?);
+    let heading = &format!(
+        "# Standalone containers, side by side\n\nMedians (least–greatest) of {} interleaved \
+         rounds in one run. One node each, outside any cluster, image present. *No engine* is \
+         `docker --version`, `docker compose config`, and a bare veth pair.\n",
+        options.rounds,
+    );
+    let details = &[
+        format!("samples of {SECS} s"),
+        format!("Docker {}", engine::version()?),
+        format!("Compose {}", plugin.trim()),
+    ];
+    let report = table::Report { stem: STEM, heading, details, failures: "stalled / errors" };
+    report.write(Some(&options.out), rows.collect())
+}
+
+fn write_project() -> Result<()> {
+    let service = json!({
+        "image": "busybox",
+        "command": "busybox httpd -f -p 80 -h /etc",
+        // As PID 1, httpd ignores SIGTERM, so each `down` would wait for the grace period.
+        "stop_signal": "SIGKILL",
+    });
+    let services: Map<_, _> = (0..SERVICES).map(|n| (format!("s{n}"), service.clone())).collect();
+    let project = json!({ "name": PROJECT, "services": services });
+    fs::write(FILE, project.to_string()).with_context(|| format!("writing {FILE}"))
+}
+
+/// Runs the CLI with the packages' Compose plugin, and without the user's settings.
+fn cli(line: &str) -> Result<String> {
+    sh(&format!("docker --config {PEER}/usr/libexec/docker {line}"))
+}
+
+fn compose(rest: &str) -> String {
+    format!("compose --file {FILE} {rest}")
+}
+
+/// Measures one row. `sample` gets an index into [`NAMES`], and `target` is as in [`Verdict::of`].
+fn row(
+    options: &Options,
+    [measure, unit]: [&str; 2],
+    target: f64,
+    sample: impl Fn(usize) -> Result<f64>,
+) -> Result<Row> {
+    eprintln!("{measure} ({unit})");
+    let rounds = interleave(options, NAMES, |at, _| sample(at)).context(measure.to_owned())?;
+    let figure = |(name, rounds)| Figure::new(name, rounds, 0, 0);
+    let figures: Vec<_> = NAMES.into_iter().zip(rounds).map(figure).collect();
+    let verdicts = Verdict::of(&figures, MESH, DOCKER, target).into_iter().collect();
+    Ok(Row { measure: measure.to_owned(), unit: unit.to_owned(), figures, verdicts })
+}
+
+fn commands(options: &Options, clients: &[Client; 2]) -> Result<[Row; 2]> {
+    // Docker syncs the whole file system when a container ends, and would pay for the last build.
+    sh("sync")?;
+    let run = |at: usize| match clients.get(at) {
+        Some(client) => client.median_time("run --rm busybox true"),
+        None => clients[0].median_time("--version"),
+    };
+    let up = |at: usize| match clients.get(at) {
+        Some(client) => client.time_up(),
+        None => clients[0].time(&compose("config --quiet")),
+    };
+    Ok([
+        row(options, ["`docker run --rm busybox true`", "ms"], -0.3, run)?,
+        row(options, ["`docker compose up -d` of five services", "ms"], -0.4, up)?,
+    ])
+}
+
+fn traffic(options: &Options, [mesh, docker]: &[Client; 2]) -> Result<[Row; 2]> {
+    let bare = Pair::new("bench-bare")?;
+    let (client, server, to) = (bare.netns(0), bare.netns(1), ADDRESSES[1].to_owned());
+    let paths =
+        [mesh.path(MESH)?, docker.path(DOCKER)?, Path { name: NO_ENGINE, client, server, to }];
+    let sample = |path: &Path, work: &str, figure: &str| -> Result<f64> {
+        let _server = path.server.serve(1, &format!("--bind {}", path.wildcard()))?;
+        let out = path.client.work(0, &format!("{work} --to {} --secs {SECS}", path.to))?;
+        out[figure].as_f64().with_context(|| format!("`{work}` gave no {figure}: {out}"))
+    };
+    let packets = |at: usize| Ok(sample(&paths[at], "udp", "received_pps")? / 1000.0);
+    let stream = |at: usize| sample(&paths[at], "bulk", "gbit_s");
+    Ok([
+        row(options, ["UDP, 64 bytes", "kpps received"], 1.3, packets)?,
+        row(options, ["TCP x1", "Gbit/s"], 1.0, stream)?,
+    ])
+}
+
+/// The stock CLI, pointed at one of the engines.
+struct Client {
+    socket: PathBuf,
+}
+
+impl Client {
+    fn docker(&self, line: &str) -> Result<String> {
+        cli(&format!("--host unix://{} {line}", self.socket.display()))
+    }
+
+    /// Returns the milliseconds from the start of the CLI to its exit.
+    fn time(&self, line: &str) -> Result<f64> {
+        thread::sleep(PAUSE);
+        let begin = Instant::now();
+        self.docker(line)?;
+        Ok(begin.elapsed().as_secs_f64() * 1000.0)
+    }
+
+    fn median_time(&self, line: &str) -> Result<f64> {
+        let mut times = (0..RUNS).map(|_| self.time(line)).collect::<Result<Vec<_>>>()?;
+        times.sort_by(f64::total_cmp);
+        Ok(times[RUNS / 2])
+    }
+
+    /// Times the creation of the project with its network, and removes the project again.
+    fn time_up(&self) -> Result<f64> {
+        let took = self.time(&compose("up --detach"))?;
+        let running = self.docker("ps --quiet --filter status=running")?.lines().count();
+        ensure!(running == SERVICES, "only {running} of {SERVICES} containers run");
+        self.docker(&compose("down"))?;
+        Ok(took)
+    }
+
+    /// Starts two of the project's containers, and returns the path between them.
+    fn path(&self, name: &'static str) -> Result<Path> {
+        self.docker(&compose("up --detach s0 s1"))?;
+        let ((client, _), (server, to)) = (self.container("s0")?, self.container("s1")?);
+        Ok(Path { name, client, server, to })
+    }
+
+    /// Returns the network namespace and the address of a service's container.
+    fn container(&self, service: &str) -> Result<(Netns, String)> {
+        let route = format!("/containers/{PROJECT}-{service}-1/json");
+        let shown = http::call(&self.socket, "GET", &route, None)?;
+        let network = &shown["NetworkSettings"]["Networks"][format!("{PROJECT}_default")];
+        let found = shown["State"]["Pid"].as_u64().zip(network["IPAddress"].as_str());
+        let (pid, address) = found.with_context(|| format!("{route} has no pid or address"))?;
+        Ok((Netns(format!("/proc/{pid}/ns/net").into()), address.to_owned()))
+    }
+}
