@@ -12,7 +12,8 @@ use tokio::{
 };
 
 use super::{
-    ALONE_AFTER, AgentHandle, AgentView, Input, STATE_FILE, TaskView, state_file::StateFile,
+    AgentHandle, AgentView, Input, STATE_FILE, TaskView, reachability::ALONE_AFTER,
+    state_file::StateFile,
 };
 
 /// How long tasks keep serving while the managers start their replacements.

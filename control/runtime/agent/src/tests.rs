@@ -1,21 +1,37 @@
 //! Tests of the driver, with a fake executor and plumber that record their calls.
 
-use std::sync::{
-    Mutex,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
-use mesh_executor::{ExecControl, Exit, FoundState, Prepared, SIGTERM};
+use async_trait::async_trait;
+use mesh_executor::{
+    ExecControl, ExecSession, ExecSpec, Executor, ExecutorError, Exit, FoundState, Prepared,
+    SIGTERM, TaskContext,
+};
 use mesh_types::{
-    PayloadId, Protocol,
+    PayloadId, Protocol, TaskId,
+    container::HostEntry,
     fixtures::assignment,
     payload::PayloadContent,
     spec::{Runtime, TaskSpec},
-    task::InterfaceKind,
+    task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState, TaskStatus},
 };
-use tokio::{net::unix::pipe, sync::Notify};
+use tokio::{
+    net::unix::pipe,
+    sync::{Notify, watch},
+    time::{sleep, timeout},
+};
 
-use super::*;
+use super::{
+    runner::{REMOVALS_MAX, context},
+    *,
+};
 
 const DEADLINE: Duration = Duration::from_secs(10);
 

@@ -1,0 +1,297 @@
+//! The event loop around the core. It persists and publishes each change before it acts on it.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use anyhow::Context as _;
+use mesh_executor::{Executor, FoundState};
+use mesh_metrics::list;
+use mesh_types::{TaskId, task::TaskSet};
+use tokio::{
+    sync::{Semaphore, mpsc, oneshot, watch},
+    time::{sleep, timeout_at},
+};
+
+use super::{
+    AgentConfig, AgentHandle, AgentView, Plumber,
+    core::{Action, Core, Managers, Outcome},
+    now_ms,
+    payloads::Payloads,
+    reachability::report_while_member,
+    runner::{REMOVALS_MAX, StepRunner},
+    shutdown,
+    state_file::{Change, StateFile},
+};
+
+/// How long the sync of a standalone container's change is put off, so that no start waits for it.
+const SYNC_DELAY: Duration = Duration::from_secs(1);
+
+pub(super) enum Input {
+    Assign(TaskSet),
+    AssignLocal(TaskSet),
+    Join,
+    Leave,
+    /// The cluster's tasks are gone. The channel is signalled when the state file has no trace of
+    /// them.
+    Purge(oneshot::Sender<()>),
+    /// The machine shuts down. The channel is signalled when every task has stopped.
+    ShutDown(oneshot::Sender<()>),
+    Outcome(TaskId, Outcome),
+    Managers(Managers),
+}
+
+/// Starts agents.
+#[derive(Debug)]
+pub struct Agent;
+
+impl Agent {
+    /// Adopts the running tasks, resumes the saved assignments, and serves the handle.
+    ///
+    /// # Errors
+    /// When the persisted assignments cannot be read or the running tasks cannot be listed. Nothing
+    /// has been changed in that case, and the tasks keep running.
+    pub async fn start(
+        config: AgentConfig,
+        executor: Arc<dyn Executor>,
+        plumber: Arc<dyn Plumber>,
+    ) -> anyhow::Result<AgentHandle> {
+        Self::start_held(config, executor, plumber).await.inspect(AgentHandle::join)
+    }
+
+    /// As [`Self::start`], but leaves the cluster's tasks alone until [`AgentHandle::join`].
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub async fn start_held(
+        config: AgentConfig,
+        executor: Arc<dyn Executor>,
+        plumber: Arc<dyn Plumber>,
+    ) -> anyhow::Result<AgentHandle> {
+        let state_file = StateFile::open(config.file())?;
+        let found = executor.list().await.context("cannot list this node's tasks")?;
+        let payloads = Payloads::default();
+        // The shim of an ended task may be overwriting its secret files, so they are not read.
+        let ended = |state: &FoundState| matches!(state, FoundState::Exited(_) | FoundState::Lost);
+        let lives: BTreeSet<TaskId> =
+            found.iter().filter(|(_, state)| !ended(state)).map(|(id, _)| *id).collect();
+        let kept = state_file.tasks().map(|kept| &kept.assignment);
+        payloads.adopt(&*executor, kept.filter(|task| lives.contains(&task.id)));
+        let mut kept: Vec<_> = state_file.tasks().cloned().collect();
+        // A shutdown may have stopped these tasks while no daemon ran.
+        for task in kept.iter_mut().filter(|task| !lives.contains(&task.assignment.id)) {
+            task.interrupted |= shutdown::is_interrupted(&*executor, task.assignment.id);
+        }
+        let is_standalone = |task| executor.files(task).is_some_and(|dir| dir.is_standalone());
+        let core = Core::restore_held(now_ms(), kept, found, is_standalone);
+        let (inputs, receiver) = mpsc::unbounded_channel();
+        let (publisher, view) = watch::channel(Arc::default());
+        let mut driver = Driver {
+            runner: Arc::new(StepRunner {
+                config,
+                executor: Arc::clone(&executor),
+                plumber,
+                payloads,
+                removals: Semaphore::new(REMOVALS_MAX),
+                view: view.clone(),
+                inputs: inputs.downgrade(),
+            }),
+            core,
+            state_file: Arc::new(Mutex::new(state_file)),
+            sync_at: None,
+            leaves: false,
+            shut_down: None,
+            // Weak, so that the driver ends with the last handle.
+            inputs: inputs.downgrade(),
+            publisher,
+        };
+        driver.settle().await;
+        tokio::spawn(driver.run(receiver));
+        // There is no session yet. That matters only if it lasts.
+        let (managed, changes) = watch::channel(false);
+        let (member, membership) = watch::channel(false);
+        tokio::spawn(report_while_member(membership, changes, inputs.downgrade()));
+        Ok(AgentHandle {
+            inputs,
+            view,
+            executor,
+            managed: Arc::new(managed),
+            member: Arc::new(member),
+        })
+    }
+}
+
+/// The event loop around the core.
+struct Driver {
+    runner: Arc<StepRunner>,
+    core: Core,
+    state_file: Arc<Mutex<StateFile>>,
+    /// When the written changes are synced, if any of them must survive a power cut.
+    sync_at: Option<tokio::time::Instant>,
+    /// The node is leaving. A session that is being aborted may still send assignments, which are
+    /// ignored.
+    leaves: bool,
+    /// Signalled when a shutdown has stopped every task.
+    shut_down: Option<oneshot::Sender<()>>,
+    inputs: mpsc::WeakUnboundedSender<Input>,
+    publisher: watch::Sender<Arc<AgentView>>,
+}
+
+impl Driver {
+    async fn run(mut self, mut receiver: mpsc::UnboundedReceiver<Input>) {
+        loop {
+            self.settle().await;
+            let mut waiting = Vec::new();
+            while let Some(action) = self.core.poll_action() {
+                if self.core.waits_for_disk(&action) {
+                    waiting.push(action);
+                } else {
+                    self.spawn(action);
+                }
+            }
+            // The other steps run during the sync, since a power cut would end their tasks anyway.
+            let is_urgent = !waiting.is_empty() || self.shut_down.is_some();
+            if self.sync_at.take_if(|at| is_urgent || *at <= tokio::time::Instant::now()).is_some()
+            {
+                self.with_state_file(StateFile::sync).await;
+            }
+            waiting.into_iter().for_each(|action| self.spawn(action));
+            if let Some(waiter) = self.shut_down.take_if(|_| self.core.is_shut_down()) {
+                let _ = waiter.send(());
+            }
+            let received = match self.sync_at {
+                Some(at) => timeout_at(at, receiver.recv()).await,
+                None => Ok(receiver.recv().await),
+            };
+            let Ok(received) = received else { continue };
+            let Some(input) = received else { return };
+            self.handle(input).await;
+            // Batch the queued inputs into the same write.
+            while let Ok(input) = receiver.try_recv() {
+                self.handle(input).await;
+            }
+        }
+    }
+
+    /// Persists and publishes the changed tasks.
+    async fn settle(&mut self) {
+        let changed = self.core.take_changed();
+        if changed.is_empty() {
+            return;
+        }
+        // Persist before acting: after a restart, meshd must know every task that has started.
+        self.persist(&changed).await;
+        self.publisher.send_if_modified(|view| {
+            let view = Arc::make_mut(view);
+            let mut notify = false;
+            for id in &changed {
+                notify |= self.core.show(*id, view);
+            }
+            notify
+        });
+        let view = self.publisher.borrow();
+        let is_over =
+            |task: &&TaskId| view.tasks.get(task).is_none_or(|task| task.status.state.is_final());
+        let over = changed.iter().filter(is_over);
+        over.for_each(|task| self.runner.payloads.forget(*task));
+    }
+
+    async fn handle(&mut self, input: Input) {
+        match input {
+            Input::Leave => {
+                self.leaves = true;
+                self.core.handle_leave(now_ms());
+            }
+            Input::Join => {
+                self.leaves = false;
+                self.core.handle_join(now_ms());
+            }
+            Input::AssignLocal(set) => self.core.handle_assign_local(now_ms(), set),
+            Input::Purge(waiter) => {
+                self.with_state_file(StateFile::purge).await;
+                let _ = waiter.send(());
+            }
+            Input::ShutDown(waiter) => {
+                self.shut_down = Some(waiter);
+                self.core.handle_shutdown(now_ms());
+            }
+            Input::Assign(_) if self.leaves => {}
+            Input::Assign(set) => self.core.handle_assign(now_ms(), set),
+            Input::Managers(managers) => self.core.handle_managers(now_ms(), managers),
+            Input::Outcome(task, outcome) => {
+                let ended = matches!(
+                    outcome,
+                    Outcome::Ended(_) | Outcome::Terminated(_) | Outcome::Lost(_)
+                );
+                self.core.handle_outcome(now_ms(), task, outcome);
+                if ended {
+                    self.log_exit(task);
+                }
+            }
+        }
+    }
+
+    /// Counts and logs how a task's process ended.
+    fn log_exit(&self, task: TaskId) {
+        let Some(status) = self.core.status(task) else { return };
+        let service = self.publisher.borrow().tasks.get(&task).map(|view| view.assignment.service);
+        let service = service.map(tracing::field::display);
+        let state = status.state.name();
+        list::TASK_EXITS.count(&[state]);
+        tracing::info!(%task, service, state, reason = status.err, "task ended");
+    }
+
+    fn spawn(&self, action: Action) {
+        let runner = Arc::clone(&self.runner);
+        let inputs = self.inputs.clone();
+        tokio::spawn(async move {
+            let began = Instant::now();
+            // Even a zero sleep takes a millisecond, and starting a task takes several steps.
+            if !action.after.is_zero() {
+                sleep(action.after).await;
+            }
+            let mut outcome = runner.carry_out(action.task, action.step).await;
+            match &mut outcome {
+                Outcome::Polled(_, took) => *took = began.elapsed(),
+                Outcome::Tested(tested) => {
+                    tested.after = began.elapsed().saturating_sub(tested.took);
+                }
+                _ => {}
+            }
+            if let Some(inputs) = inputs.upgrade() {
+                let _ = inputs.send(Input::Outcome(action.task, outcome));
+            }
+        });
+    }
+
+    async fn persist(&mut self, changed: &BTreeSet<TaskId>) {
+        let change = |task: &TaskId| Change { task: *task, kept: self.core.kept(*task) };
+        let changes = changed.iter().map(change).collect();
+        // A removed container is only in the view by now, and a new one only in the core.
+        let is_standalone =
+            |task: &TaskId| self.core.is_standalone(*task) || self.runner.is_standalone(*task);
+        let delay = if changed.iter().all(is_standalone) { SYNC_DELAY } else { Duration::ZERO };
+        if self.with_state_file(|state_file| state_file.persist(changes)).await == Some(true) {
+            let due = tokio::time::Instant::now() + delay;
+            self.sync_at = Some(self.sync_at.map_or(due, |at| at.min(due)));
+        }
+    }
+
+    /// Runs blocking IO on the state file. A failure is only logged, because running tasks matter
+    /// more than recovery after a later restart.
+    async fn with_state_file<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut StateFile) -> std::io::Result<T> + Send + 'static,
+    ) -> Option<T> {
+        let state_file = Arc::clone(&self.state_file);
+        let work = move || work(&mut state_file.lock().unwrap_or_else(PoisonError::into_inner));
+        let done = tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other);
+        let complain = |error: &std::io::Error| {
+            let path = self.runner.config.file();
+            tracing::error!(path = %path.display(), %error, "cannot keep the assignments");
+        };
+        done.flatten().inspect_err(complain).ok()
+    }
+}

@@ -1,0 +1,278 @@
+//! Runs the core's steps through the executor and the plumber.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use mesh_executor::{Executor, ExecutorError, TaskContext, parse_signal};
+use mesh_metrics::list;
+use mesh_types::{
+    Cause, Failure, TaskId,
+    container::HostEntry,
+    task::{EndpointLease, TaskAssignment, TaskState},
+    template,
+};
+use tokio::{
+    sync::{Semaphore, mpsc, watch},
+    time::{sleep, timeout},
+};
+
+use super::{
+    AgentConfig, AgentView, Input, Plumber,
+    core::{Outcome, Step},
+    host_network,
+    payloads::Payloads,
+    resolv, shutdown, test,
+};
+
+/// How often a pull reports progress. Each report is a write to the raft log.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The delay before retrying a watch that failed although the task has not ended.
+const WATCH_RETRY: Duration = Duration::from_secs(1);
+/// The most tasks that are removed concurrently. Each removal occupies a thread.
+pub(super) const REMOVALS_MAX: usize = 8;
+/// How often a due health check looks whether its container is still paused.
+const PAUSED_POLL: Duration = Duration::from_millis(250);
+
+/// Runs the core's steps.
+pub(super) struct StepRunner {
+    pub(super) config: AgentConfig,
+    pub(super) executor: Arc<dyn Executor>,
+    pub(super) plumber: Arc<dyn Plumber>,
+    pub(super) payloads: Payloads,
+    pub(super) removals: Semaphore,
+    pub(super) view: watch::Receiver<Arc<AgentView>>,
+    pub(super) inputs: mpsc::WeakUnboundedSender<Input>,
+}
+
+impl StepRunner {
+    pub(super) async fn carry_out(&self, task: TaskId, step: Step) -> Outcome {
+        if step == Step::Watch {
+            return self.watch(task).await;
+        }
+        if let Step::Poll { netns, connections } = step {
+            let plumber = Arc::clone(&self.plumber);
+            // The process may exit at any time, and then has no sockets.
+            let poll = move || plumber.sockets(&netns, connections).unwrap_or_default();
+            let polled = tokio::task::spawn_blocking(poll).await;
+            return Outcome::Polled(polled.unwrap_or_default(), Duration::ZERO);
+        }
+        if let Step::Test(asked) = step {
+            // The check would be frozen with its container, and fail by its timeout.
+            while self.is_standalone(task) && self.executor.is_paused(task) {
+                sleep(PAUSED_POLL).await;
+            }
+            return Outcome::Tested(Box::new(test::run(&*self.executor, task, *asked).await));
+        }
+        let name = step.name();
+        tracing::debug!(%task, step = name, "task step");
+        let outcome = if let Step::Fetch(assignment) = step {
+            self.fetch(&assignment).await
+        } else if matches!(step, Step::Attach(..) | Step::Detach) {
+            // The plumber has its own timeouts, since it knows how long hooks may take.
+            self.attempt(task, step).await
+        } else {
+            // Waiting for a permit does not count against the step's timeout.
+            let _turn =
+                if step == Step::Remove { self.removals.acquire().await.ok() } else { None };
+            let limit = self.config.step_timeout;
+            let outcome = timeout(limit, self.attempt(task, step)).await;
+            outcome.unwrap_or_else(|_| {
+                Err(anyhow::anyhow!("{name} did not finish within {} s", limit.as_secs()))
+            })
+        };
+        let result = if outcome.is_ok() { "done" } else { "failed" };
+        list::TASK_STEPS.count(&[&name.replace(' ', "_"), result]);
+        outcome.unwrap_or_else(|error| {
+            let reason = mesh_types::whole(&error);
+            tracing::warn!(%task, step = name, reason, "task step failed");
+            let cause = error.downcast_ref().map_or(Cause::Other, ExecutorError::cause);
+            Outcome::Failed(Failure::new(cause, reason))
+        })
+    }
+
+    /// Fetches the task's image, secrets and configs. There is no timeout, but the fetch is
+    /// cancelled when the task is no longer wanted.
+    async fn fetch(&self, assignment: &TaskAssignment) -> anyhow::Result<Outcome> {
+        let task = assignment.id;
+        let mut view = self.view.clone();
+        let unwanted = view.wait_for(|view| {
+            let task = view.tasks.get(&task);
+            task.is_none_or(|task| task.assignment.desired > TaskState::Running)
+        });
+        let (sender, mut progress) = watch::channel(String::new());
+        let report = async {
+            loop {
+                sleep(PROGRESS_INTERVAL).await;
+                if progress.changed().await.is_err() {
+                    return std::future::pending::<()>().await;
+                }
+                let text = progress.borrow_and_update().clone();
+                if let Some(inputs) = self.inputs.upgrade() {
+                    let _ = inputs.send(Input::Outcome(task, Outcome::Fetching(text)));
+                }
+            }
+        };
+        let fetch = async {
+            self.executor.fetch(assignment, &sender).await?;
+            let report = |why| {
+                if let Some(inputs) = self.inputs.upgrade() {
+                    let _ = inputs.send(Input::Outcome(task, Outcome::Waiting(why)));
+                }
+            };
+            let (source, filled) =
+                (&*self.config.payloads, self.expand_templates(assignment.clone())?);
+            let fetched = self.payloads.fetch(source, &filled, self.node(), report).await;
+            fetched.map_err(anyhow::Error::msg)
+        };
+        tokio::select! {
+            fetched = fetch => fetched?,
+            _ = unwanted => anyhow::bail!("it is not wanted any more"),
+            () = report => {}
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn node(&self) -> template::NodeFacts<'_> {
+        let architecture = std::env::consts::ARCH;
+        template::NodeFacts { hostname: &self.config.node_name, architecture }
+    }
+
+    /// Expands the task's templates for this node, and adds the environment variables that name its
+    /// generic resources. A standalone container has neither.
+    fn expand_templates(&self, task: TaskAssignment) -> anyhow::Result<TaskAssignment> {
+        if task.standalone.is_some() {
+            return Ok(task);
+        }
+        let mut spec = template::expand(&task, self.node()).map_err(anyhow::Error::msg)?;
+        spec.env.extend(task.generic.environment());
+        Ok(TaskAssignment { spec, ..task })
+    }
+
+    async fn attempt(&self, task: TaskId, step: Step) -> anyhow::Result<Outcome> {
+        match step {
+            Step::Prepare(assignment) => {
+                check(&assignment)?;
+                let mut assignment = self.expand_templates(*assignment)?;
+                // If the file is unreadable, the task starts without the node's search list.
+                let node_resolv_conf =
+                    host_network::read(resolv::NODE_FILE).await.unwrap_or_default();
+                let mut context = context(&self.config, &assignment, &node_resolv_conf);
+                if assignment.spec.host_network {
+                    let node = &self.config.node_name;
+                    host_network::adapt(&mut context, &assignment.spec, node).await?;
+                }
+                if assignment.spec.container.host_access.uts {
+                    context.hostname.clone_from(&self.config.node_name);
+                }
+                if !assignment.spec.container.node_names.is_empty() {
+                    let address = self.plumber.node_address(&assignment)?;
+                    let container = &mut assignment.spec.container;
+                    let names = std::mem::take(&mut container.node_names);
+                    container.hosts.push(HostEntry { address, names });
+                }
+                let files = self.payloads.files(&assignment);
+                context.files = files.map_err(anyhow::Error::msg)?;
+                let prepared = self.executor.prepare(&assignment, &context).await?;
+                return Ok(Outcome::Prepared(prepared.netns, prepared.health));
+            }
+            Step::Start => return Ok(self.start(task).await?),
+            Step::Attach(assignment, netns) => self.plumber.attach(&assignment, &netns).await?,
+            Step::Close => self.plumber.close(task).await?,
+            Step::Detach => self.plumber.detach(task).await?,
+            Step::Stop { signal, grace } => self.executor.stop(task, signal, grace).await?,
+            Step::Remove => self.executor.remove(task).await?,
+            Step::Fetch(_) | Step::Watch | Step::Poll { .. } | Step::Test(_) | Step::Pause => {}
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(super) fn is_standalone(&self, task: TaskId) -> bool {
+        self.view.borrow().get(task).is_some_and(|task| task.assignment.standalone.is_some())
+    }
+
+    async fn start(&self, task: TaskId) -> Result<Outcome, ExecutorError> {
+        match self.executor.start(task).await {
+            Err(error @ ExecutorError::Start(_)) if self.is_standalone(task) => {
+                self.executor.wait(task).await.map(Outcome::NotStarted).map_err(|_| error)
+            }
+            started => started.map(Outcome::Started),
+        }
+    }
+
+    async fn watch(&self, task: TaskId) -> Outcome {
+        loop {
+            match self.executor.wait(task).await {
+                Ok(exit) if shutdown::is_interrupted(&*self.executor, task) => {
+                    return Outcome::Terminated(exit);
+                }
+                Ok(exit) => return Outcome::Ended(exit),
+                Err(error @ ExecutorError::Lost(_)) => return Outcome::Lost(format!("{error}")),
+                Err(error) => {
+                    tracing::warn!(%task, %error, "cannot watch a task; trying again");
+                    sleep(WATCH_RETRY).await;
+                }
+            }
+        }
+    }
+}
+
+impl Step {
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Fetch(_) => "pulling",
+            Self::Prepare(_) => "preparing",
+            Self::Attach(..) => "attaching the network",
+            Self::Start => "starting",
+            Self::Watch => "watching",
+            Self::Poll { .. } => "looking at the sockets",
+            Self::Test(_) => "testing its health",
+            Self::Stop { .. } => "stopping",
+            Self::Close => "closing to new connections",
+            Self::Detach => "detaching the network",
+            Self::Remove => "removing",
+            Self::Pause => "pausing",
+        }
+    }
+}
+
+/// Rejects settings that the API should have refused already.
+fn check(assignment: &TaskAssignment) -> anyhow::Result<()> {
+    if let Some(signal) = &assignment.spec.stop_signal {
+        parse_signal(signal).map_err(anyhow::Error::msg).context("stop signal")?;
+    }
+    Ok(())
+}
+
+pub(super) fn context(
+    config: &AgentConfig,
+    task: &TaskAssignment,
+    node_resolv_conf: &str,
+) -> TaskContext {
+    let hostname = task.spec.hostname.clone().unwrap_or_else(|| task.id.hostname());
+    // The gateway address is not meant for connections, so it gets the host name only if the task
+    // has no other address.
+    let is_own = |lease: &&EndpointLease| !lease.kind.is_gateway();
+    let has_own = task.leases.iter().any(|lease| is_own(&lease));
+    let leases = task.leases.iter().filter(|lease| !has_own || is_own(lease));
+    let addresses = leases.flat_map(EndpointLease::addresses);
+    let domain = task.standalone.as_ref().and_then(|run| run.domain.as_ref());
+    let full_name =
+        domain.map_or_else(|| hostname.clone(), |domain| format!("{hostname}.{domain}"));
+    TaskContext {
+        hosts: addresses.map(|address| (address.ip(), full_name.clone())).collect(),
+        hostname,
+        resolv_conf: resolv::resolv_conf(&config.resolv_conf, node_resolv_conf, &task.spec.dns),
+        env: if task.standalone.is_some() {
+            Vec::new()
+        } else {
+            vec![
+                format!("MESH_TASK={}", task.name),
+                format!("MESH_TASK_ID={}", task.id),
+                format!("MESH_SERVICE={}", task.service_name),
+                format!("MESH_NODE={}", config.node_name),
+            ]
+        },
+        path_dir: config.path_dir.clone(),
+        files: Vec::new(),
+    }
+}
