@@ -1,6 +1,8 @@
 //! The interface between the HTTP API and the rest of the daemon. Tests implement it with a store
 //! without raft.
 
+mod question;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
@@ -22,7 +24,7 @@ use mesh_types::{
     load::LoadsResponse,
     nat::Nat,
     output::{LogsOutput, LogsRequest},
-    path::PathsResponse,
+    path::{PathsRequest, PathsResponse},
     payload::Sensitive,
     spec::Labels,
     trace::{TraceRequest, TraceResponse},
@@ -32,6 +34,7 @@ use mesh_types::{
 use mesh_volume::Volumes;
 use tokio::sync::mpsc;
 
+pub use self::question::{Answer, Question};
 use super::{
     attachments::Attachments,
     containers::Containers,
@@ -51,7 +54,7 @@ pub trait NodeApi: Send + Sync + 'static {
     /// The client for image registries.
     fn registry(&self) -> &Registry;
 
-    /// The containers of this node; `None` outside a cluster.
+    /// The containers of this node; `None` if it cannot run any.
     fn containers(&self) -> Option<Arc<dyn Containers>>;
 
     /// The networks of this node; `None` if it cannot run containers.
@@ -187,76 +190,6 @@ pub trait NodeApi: Send + Sync + 'static {
     /// 503 if its node does not answer.
     async fn task_exec(&self, task: TaskId, request: ExecRequest) -> Result<ExecSession, ApiError>;
 
-    /// Streams the output of tasks on a node. The channel closes when the output ends. Dropping the
-    /// receiver cancels the stream.
-    ///
-    /// # Errors
-    /// 404 if there is no such node, 503 if it does not answer.
-    async fn task_logs(
-        &self,
-        node: NodeId,
-        request: LogsRequest,
-    ) -> Result<mpsc::Receiver<LogsOutput>, ApiError>;
-
-    /// The resource usage of a node's tasks.
-    ///
-    /// # Errors
-    /// 404 if there is no such node, 503 if it does not answer.
-    async fn task_usage(
-        &self,
-        node: NodeId,
-        request: UsageRequest,
-    ) -> Result<UsageResponse, ApiError>;
-
-    /// Whether a node has a volume of this name.
-    ///
-    /// # Errors
-    /// The node does not answer, or its release does not support the request.
-    async fn has_volume(&self, _node: NodeId, _name: &str) -> Result<bool, ApiError> {
-        Err(ApiError::not_implemented("asking a node for its volumes"))
-    }
-
-    /// The flows that a node has balanced to the backends of a service; `None` if its release does
-    /// not count them.
-    ///
-    /// # Errors
-    /// 404 if there is no such node, 503 if it does not answer.
-    async fn loads(
-        &self,
-        node: NodeId,
-        service: ServiceId,
-    ) -> Result<Option<LoadsResponse>, ApiError>;
-
-    /// A node's counts of who talked to whom; `None` if its release does not keep them.
-    ///
-    /// # Errors
-    /// 404 if there is no such node, 503 if it does not answer.
-    async fn traffic(
-        &self,
-        _node: NodeId,
-        _request: &TrafficRequest,
-    ) -> Result<Option<TrafficReport>, ApiError> {
-        Ok(None)
-    }
-
-    /// Streams the connections that a node sees from now on; `None` if its release cannot.
-    ///
-    /// # Errors
-    /// 404 if there is no such node, 503 if it does not answer.
-    async fn connections(
-        &self,
-        _node: NodeId,
-        _request: &ConnectionsRequest,
-    ) -> Result<Option<ConnectionStream>, ApiError> {
-        Ok(None)
-    }
-
-    /// Runs one step of a trace on a node.
-    ///
-    /// # Errors
-    /// The node is too old, does not answer, or failed. The message does not name the node.
-    async fn trace(&self, node: NodeId, request: TraceRequest) -> Result<TraceResponse, ApiError>;
-
     /// The cluster's events.
     ///
     /// # Errors
@@ -269,18 +202,126 @@ pub trait NodeApi: Send + Sync + 'static {
     /// The daemon's current metrics, in the text format of [`mesh_metrics`].
     async fn metrics(&self) -> String;
 
+    /// Asks a node, or this node for `None`. The methods below are shorthands for this call.
+    ///
+    /// # Errors
+    /// 404 if there is no such node, 503 if it does not answer.
+    async fn ask(&self, _node: Option<NodeId>, _question: Question<'_>) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    /// Streams the output of tasks on a node. The channel closes when the output ends. Dropping the
+    /// receiver cancels the stream.
+    ///
+    /// # Errors
+    /// 404 if there is no such node, 503 if it does not answer.
+    async fn task_logs(
+        &self,
+        node: NodeId,
+        request: LogsRequest,
+    ) -> Result<mpsc::Receiver<LogsOutput>, ApiError> {
+        let mut answer = None;
+        self.ask(Some(node), Question::Logs(request, &mut answer)).await?;
+        answer.ok_or_else(question::unknown)
+    }
+
+    /// The resource usage of a node's tasks.
+    ///
+    /// # Errors
+    /// 404 if there is no such node, 503 if it does not answer.
+    async fn task_usage(
+        &self,
+        node: NodeId,
+        request: UsageRequest,
+    ) -> Result<UsageResponse, ApiError> {
+        let mut answer = None;
+        self.ask(Some(node), Question::Usage(request, &mut answer)).await?;
+        answer.ok_or_else(question::unknown)
+    }
+
+    /// Whether a node has a volume of this name.
+    ///
+    /// # Errors
+    /// The node does not answer, or its release does not support the request.
+    async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, ApiError> {
+        let mut answer = None;
+        self.ask(Some(node), Question::Volume(name, &mut answer)).await?;
+        answer.ok_or_else(question::unknown)
+    }
+
+    /// The flows that a node has balanced to the backends of a service; `None` if its release does
+    /// not count them.
+    ///
+    /// # Errors
+    /// 404 if there is no such node, 503 if it does not answer.
+    async fn loads(
+        &self,
+        node: NodeId,
+        service: ServiceId,
+    ) -> Result<Option<LoadsResponse>, ApiError> {
+        let mut answer = None;
+        self.ask(Some(node), Question::Loads(service, &mut answer)).await?;
+        Ok(answer)
+    }
+
+    /// A node's counts of who talked to whom; `None` if its release does not keep them.
+    ///
+    /// # Errors
+    /// 404 if there is no such node, 503 if it does not answer.
+    async fn traffic(
+        &self,
+        node: NodeId,
+        request: &TrafficRequest,
+    ) -> Result<Option<TrafficReport>, ApiError> {
+        let mut answer = None;
+        self.ask(Some(node), Question::Traffic(request, &mut answer)).await?;
+        Ok(answer)
+    }
+
+    /// Streams the connections that a node sees from now on; `None` if its release cannot.
+    ///
+    /// # Errors
+    /// 404 if there is no such node, 503 if it does not answer.
+    async fn connections(
+        &self,
+        node: NodeId,
+        request: &ConnectionsRequest,
+    ) -> Result<Option<ConnectionStream>, ApiError> {
+        let mut answer = None;
+        self.ask(Some(node), Question::Connections(request, &mut answer)).await?;
+        Ok(answer)
+    }
+
+    /// Runs one step of a trace on a node.
+    ///
+    /// # Errors
+    /// The node is too old, does not answer, or failed. The message does not name the node.
+    async fn trace(&self, node: NodeId, request: TraceRequest) -> Result<TraceResponse, ApiError> {
+        let mut answer = None;
+        self.ask(Some(node), Question::Trace(request, &mut answer)).await?;
+        answer.ok_or_else(question::unknown)
+    }
+
     /// The data plane's counters on a node. `None` means this node.
     ///
     /// # Errors
     /// 404 if there is no such node, 503 if it does not answer.
-    async fn node_stats(&self, node: Option<NodeId>) -> Result<NodeStats, ApiError>;
+    async fn node_stats(&self, node: Option<NodeId>) -> Result<NodeStats, ApiError> {
+        let mut answer = None;
+        self.ask(node, Question::Stats(&mut answer)).await?;
+        answer.ok_or_else(question::unknown)
+    }
 
     /// The state of the encrypted paths from a node to its peers. `None` means this node. With
     /// `probe` each path is probed, which takes a while.
     ///
     /// # Errors
     /// 404 if there is no such node, 503 if it does not answer.
-    async fn paths(&self, node: Option<NodeId>, probe: bool) -> Result<PathsResponse, ApiError>;
+    async fn paths(&self, node: Option<NodeId>, probe: bool) -> Result<PathsResponse, ApiError> {
+        let mut answer = None;
+        self.ask(node, Question::Paths(PathsRequest { probe }, &mut answer)).await?;
+        answer.ok_or_else(question::unknown)
+    }
 
     /// Runs diagnostic checks on a node. Only a manager may run them on another node. Returns
     /// `None` if the node's release is too old for them.
@@ -288,7 +329,11 @@ pub trait NodeApi: Send + Sync + 'static {
         &self,
         node: NodeId,
         request: DoctorRequest,
-    ) -> Result<Option<DoctorResponse>, ApiError>;
+    ) -> Result<Option<DoctorResponse>, ApiError> {
+        let mut answer = None;
+        self.ask(Some(node), Question::Doctor(request, &mut answer)).await?;
+        Ok(answer)
+    }
 }
 
 /// The state of this node.

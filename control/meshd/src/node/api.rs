@@ -1,4 +1,8 @@
 //! Implements [`NodeApi`], through which the API server calls the node.
+//!
+//! Only modules named `api` know HTTP. Each gives a status to the typed errors of its part.
+
+mod ask;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +11,6 @@ use std::{
 };
 
 use async_trait::async_trait;
-use futures::{StreamExt as _, stream};
 use mesh_control::{
     command::{Command, Outcome},
     level::Level,
@@ -23,43 +26,28 @@ use mesh_server::{
     containers::Containers,
     events::{Feed, LocalEvents},
     node_api::{
-        ConnectionStream, Counter, ExecRequest, ExecSession, InitRequest, JoinRequest, JoinTokens,
-        KnownManager, Leadership, LocalState, Membership, NextRoot, NodeApi, NodeStats,
-        RestoreRequest, SwarmState,
+        ExecRequest, ExecSession, InitRequest, JoinRequest, JoinTokens, KnownManager, Leadership,
+        LocalState, Membership, NextRoot, NodeApi, Question, RestoreRequest, SwarmState,
     },
 };
-use mesh_types::{
-    NodeId, NodeNumber, TaskId,
-    task::TaskState,
-    trace::{TraceRequest, TraceResponse},
-    traffic_report::{ConnectionsRequest, TrafficReport, TrafficRequest},
-    whole,
-};
+use mesh_types::{NodeId, NodeNumber, TaskId, task::TaskState, whole};
 use mesh_volume::Volumes;
-use tokio::sync::mpsc;
 
 use super::{
     Node, State, bootstrap,
     containers::NodeContainers,
-    doctor,
     error::{MembershipError, failed},
-    exec, logs,
+    exec,
     manager::Manager,
     member::Member,
-    peer::{CALL_TIMEOUT, Peer, Question, StatsRequest, unless_old},
-    recovery, roots, trace,
+    peer::{CALL_TIMEOUT, Peer},
+    recovery, roots,
 };
 use crate::{
     backup::Backup,
     identity::Identity,
     pki,
-    rpc::{
-        CallError,
-        messages::{
-            self, DoctorRequest, DoctorResponse, LogsOutput, LogsRequest, ManagerAddress,
-            PathsRequest, PathsResponse, StatsResponse, UsageRequest, UsageResponse,
-        },
-    },
+    rpc::messages::{self, ManagerAddress},
 };
 
 /// A manager that does not answer within this time does not count towards the quorum.
@@ -115,11 +103,6 @@ impl Node {
         let (member, manager) = self.manager()?;
         let peer = Peer::find(&manager, &member.client, node);
         peer.ok_or_else(|| ApiError::not_found(format!("node {node} not found")))
-    }
-
-    async fn ask<Q: Question>(&self, node: NodeId, question: &Q) -> Result<Q::Answer, ApiError> {
-        let peer = self.peer(node)?;
-        peer.ask(question).await.map_err(|error| call_failed(&peer, &error))
     }
 
     /// Runs `work` to completion, even if the requesting client disconnects.
@@ -190,22 +173,6 @@ fn quorum(member: &Member, manager: &Manager) -> Result<(), ApiError> {
     let leadership = leadership.borrow();
     let decides = leadership.has_quorum;
     decides.then_some(()).ok_or_else(|| undecided(member, leadership.stopped.as_deref()))
-}
-
-/// Converts a failed call. A refusal reads as if this node had given it.
-fn call_failed(peer: &Peer, error: &CallError) -> ApiError {
-    match error {
-        CallError::Refused(refusal) => ApiError::internal(refusal.message.clone()),
-        other => unanswered(peer, other),
-    }
-}
-
-/// Converts a failed call that went to many nodes, so that the error must name the node.
-fn unanswered(Peer { name, .. }: &Peer, error: &CallError) -> ApiError {
-    ApiError::unavailable(match error {
-        CallError::Refused(refusal) => format!("node {name} refused: {refusal}"),
-        other => format!("node {name} does not answer: {other}"),
-    })
 }
 
 impl Node {
@@ -568,135 +535,15 @@ impl NodeApi for Node {
             )));
         }
         let opened = peer.client.exec(peer.address, peer.expect, &call, CALL_TIMEOUT).await;
-        let (writer, reader) = opened.map_err(|error| call_failed(&peer, &error))?;
+        let (writer, reader) = opened.map_err(|error| ask::call_failed(&peer, &error))?;
         Ok(exec::bridge(writer, reader))
     }
 
-    async fn task_logs(
-        &self,
-        node: NodeId,
-        request: LogsRequest,
-    ) -> Result<mpsc::Receiver<LogsOutput>, ApiError> {
-        let (member, manager) = self.manager()?;
-        let gone = || ApiError::not_found(format!("node {node} is not in the cluster any more"));
-        let peer = Peer::find(&manager, &member.client, node).ok_or_else(gone)?;
-        let reader = peer.client.logs(peer.address, peer.expect, &request, CALL_TIMEOUT).await;
-        Ok(logs::bridge(reader.map_err(|error| call_failed(&peer, &error))?))
-    }
-
-    async fn task_usage(
-        &self,
-        node: NodeId,
-        request: UsageRequest,
-    ) -> Result<UsageResponse, ApiError> {
-        self.ask(node, &request).await
-    }
-
-    async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, ApiError> {
-        Ok(self.ask(node, &messages::VolumeRequest { name: name.to_owned() }).await?.exists)
-    }
-
-    async fn loads(
-        &self,
-        node: NodeId,
-        service: mesh_types::ServiceId,
-    ) -> Result<Option<messages::LoadsResponse>, ApiError> {
-        let peer = self.peer(node)?;
-        if peer.is_old {
-            return Ok(None);
-        }
-        let answer = peer.ask(&messages::LoadsRequest { service }).await;
-        unless_old(answer).map_err(|error| unanswered(&peer, &error))
-    }
-
-    async fn traffic(
-        &self,
-        node: NodeId,
-        request: &TrafficRequest,
-    ) -> Result<Option<TrafficReport>, ApiError> {
-        let peer = self.peer(node)?;
-        unless_old(peer.ask(request).await).map_err(|error| unanswered(&peer, &error))
-    }
-
-    async fn connections(
-        &self,
-        node: NodeId,
-        request: &ConnectionsRequest,
-    ) -> Result<Option<ConnectionStream>, ApiError> {
-        let peer = self.peer(node)?;
-        let opened = peer.client.connections(peer.address, peer.expect, request, CALL_TIMEOUT);
-        let reader = unless_old(opened.await).map_err(|error| unanswered(&peer, &error))?;
-        let Some(reader) = reader else { return Ok(None) };
-        let batches = stream::unfold(reader, |mut reader| async move {
-            let batch = reader.next().await.ok()??;
-            Some((batch, reader))
-        });
-        Ok(Some(batches.boxed()))
-    }
-
-    async fn trace(&self, node: NodeId, request: TraceRequest) -> Result<TraceResponse, ApiError> {
-        let (member, manager) = self.manager()?;
-        let done = if node == member.identity().node {
-            trace::ask_self(&member, request).await
-        } else {
-            let gone = || ApiError::not_found("it has left the cluster");
-            let peer = Peer::find(&manager, &member.client, node).ok_or_else(gone)?;
-            trace::ask(&peer, &request).await
-        };
-        done.map_err(|error| ApiError::unavailable(whole(&error)))
+    async fn ask(&self, node: Option<NodeId>, question: Question<'_>) -> Result<(), ApiError> {
+        ask::ask(self, node, question).await
     }
 
     async fn metrics(&self) -> String {
         self.scrape().await
-    }
-
-    async fn node_stats(&self, node: Option<NodeId>) -> Result<NodeStats, ApiError> {
-        let member = self.member()?;
-        let own = member.identity().node;
-        let (node, hostname, node_report) = match node.filter(|node| *node != own) {
-            None => {
-                let node_report = member.handler.node_report().await;
-                let node_report = node_report.map_err(|error| ApiError::internal(error.message))?;
-                (own, self.machine.facts.hostname.clone(), node_report)
-            }
-            Some(node) => {
-                let peer = self.peer(node)?;
-                let answer = peer.ask(&StatsRequest::default()).await;
-                let answer = answer.map_err(|error| call_failed(&peer, &error))?;
-                (node, peer.name, answer)
-            }
-        };
-        let StatsResponse { counters, applied, held_ports } = node_report;
-        let mut counters: Vec<Counter> = counters
-            .into_iter()
-            .map(|c| Counter { name: c.name, value: c.value, is_drop: c.is_drop })
-            .collect();
-        counters.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(NodeStats { node, hostname, counters, applied, held_ports })
-    }
-
-    async fn doctor(
-        &self,
-        node: NodeId,
-        request: DoctorRequest,
-    ) -> Result<Option<DoctorResponse>, ApiError> {
-        let member = self.member()?;
-        if node == member.identity().node {
-            let answer = doctor::answer(&member.handler, request).await;
-            return answer.map(Some).map_err(|error| ApiError::unavailable(error.message));
-        }
-        let peer = self.peer(node)?;
-        unless_old(peer.ask(&request).await).map_err(|error| call_failed(&peer, &error))
-    }
-
-    async fn paths(&self, node: Option<NodeId>, probe: bool) -> Result<PathsResponse, ApiError> {
-        let member = self.member()?;
-        let request = PathsRequest { probe };
-        let own = member.identity().node;
-        let Some(node) = node.filter(|node| *node != own) else {
-            let paths = member.handler.sealed_paths(request).await;
-            return paths.map_err(|error| ApiError::unavailable(error.message));
-        };
-        self.ask(node, &request).await
     }
 }

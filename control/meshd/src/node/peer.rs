@@ -30,7 +30,7 @@ pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A request that any node answers. Its type determines the route and the type of the answer.
-pub(super) trait Question: Serialize + Sync {
+pub(super) trait Request: Serialize + Sync {
     const ROUTE: Route;
     type Answer: DeserializeOwned;
 
@@ -44,37 +44,37 @@ pub(super) trait Question: Serialize + Sync {
 #[serde(transparent)]
 pub(super) struct StatsRequest(());
 
-impl Question for StatsRequest {
+impl Request for StatsRequest {
     const ROUTE: Route = Route::Stats;
     type Answer = StatsResponse;
 }
 
-impl Question for UsageRequest {
+impl Request for UsageRequest {
     const ROUTE: Route = Route::Usage;
     type Answer = UsageResponse;
 }
 
-impl Question for VolumeRequest {
+impl Request for VolumeRequest {
     const ROUTE: Route = Route::Volume;
     type Answer = VolumeResponse;
 }
 
-impl Question for LoadsRequest {
+impl Request for LoadsRequest {
     const ROUTE: Route = Route::Loads;
     type Answer = LoadsResponse;
 }
 
-impl Question for PathsRequest {
+impl Request for PathsRequest {
     const ROUTE: Route = Route::Paths;
     type Answer = PathsResponse;
 }
 
-impl Question for TrafficRequest {
+impl Request for TrafficRequest {
     const ROUTE: Route = Route::Traffic;
     type Answer = TrafficReport;
 }
 
-impl Question for DoctorRequest {
+impl Request for DoctorRequest {
     const ROUTE: Route = Route::Doctor;
     type Answer = DoctorResponse;
 
@@ -83,7 +83,7 @@ impl Question for DoctorRequest {
     }
 }
 
-impl Question for TraceRequest {
+impl Request for TraceRequest {
     const ROUTE: Route = Route::Trace;
     type Answer = TraceResponse;
 
@@ -121,8 +121,8 @@ impl Peer {
         })
     }
 
-    pub(super) async fn ask<Q: Question>(&self, question: &Q) -> Result<Q::Answer, CallError> {
-        self.client.call(self.address, self.expect, Q::ROUTE, question, question.timeout()).await
+    pub(super) async fn ask<R: Request>(&self, request: &R) -> Result<R::Answer, CallError> {
+        self.client.call(self.address, self.expect, R::ROUTE, request, request.timeout()).await
     }
 }
 

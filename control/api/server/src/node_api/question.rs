@@ -1,0 +1,49 @@
+//! What the API asks of one node of the cluster, through [`super::NodeApi::ask`].
+
+use mesh_types::{
+    ServiceId,
+    doctor::{DoctorRequest, DoctorResponse},
+    load::LoadsResponse,
+    output::{LogsOutput, LogsRequest},
+    path::{PathsRequest, PathsResponse},
+    trace::{TraceRequest, TraceResponse},
+    traffic_report::{ConnectionsRequest, TrafficReport, TrafficRequest},
+    usage::{UsageRequest, UsageResponse},
+};
+use tokio::sync::mpsc;
+
+use super::{ApiError, ConnectionStream, NodeStats};
+
+/// The place for an answer. It stays empty if the node's release does not know the question.
+pub type Answer<'a, T> = &'a mut Option<T>;
+
+/// A request with the place for its answer. That ties the two types together without a generic
+/// method, which a trait object cannot have.
+#[expect(missing_debug_implementations, reason = "a stream of connections has none")]
+pub enum Question<'a> {
+    /// The output of tasks.
+    Logs(LogsRequest, Answer<'a, mpsc::Receiver<LogsOutput>>),
+    /// The resource usage of tasks.
+    Usage(UsageRequest, Answer<'a, UsageResponse>),
+    /// Whether the node has a volume of this name.
+    Volume(&'a str, Answer<'a, bool>),
+    /// The flows that the node has balanced to the backends of a service.
+    Loads(ServiceId, Answer<'a, LoadsResponse>),
+    /// Who talked to whom.
+    Traffic(&'a TrafficRequest, Answer<'a, TrafficReport>),
+    /// The connections that the node sees from now on.
+    Connections(&'a ConnectionsRequest, Answer<'a, ConnectionStream>),
+    /// One step of a trace.
+    Trace(TraceRequest, Answer<'a, TraceResponse>),
+    /// The data plane's counters.
+    Stats(Answer<'a, NodeStats>),
+    /// The state of the encrypted paths to the node's peers.
+    Paths(PathsRequest, Answer<'a, PathsResponse>),
+    /// The results of diagnostic checks.
+    Doctor(DoctorRequest, Answer<'a, DoctorResponse>),
+}
+
+/// The error of a caller that cannot do without the answer.
+pub(super) fn unknown() -> ApiError {
+    ApiError::not_implemented("this request to a node")
+}

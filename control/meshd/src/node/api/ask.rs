@@ -1,0 +1,140 @@
+//! Puts the API's questions to this node or to a peer.
+
+use futures::{StreamExt as _, stream};
+use mesh_server::{
+    ApiError,
+    node_api::{Counter, NodeStats, Question},
+};
+use mesh_types::{NodeId, whole};
+
+use crate::{
+    node::{
+        Node, doctor, logs,
+        peer::{CALL_TIMEOUT, Peer, StatsRequest, unless_old},
+        trace,
+    },
+    rpc::{
+        CallError,
+        messages::{LoadsRequest, StatsResponse, VolumeRequest},
+    },
+};
+
+/// Only a manager can call a node. So the questions that serve a worker too need no call if they
+/// are for this node.
+pub(super) async fn ask(
+    this: &Node,
+    node: Option<NodeId>,
+    question: Question<'_>,
+) -> Result<(), ApiError> {
+    let member = this.member()?;
+    let own = member.identity().node;
+    let node = node.unwrap_or(own);
+    match question {
+        Question::Stats(answer) if node == own => {
+            let report = member.handler.node_report().await;
+            let report = report.map_err(|error| ApiError::internal(error.message))?;
+            *answer = Some(stats(node, &this.machine.facts.hostname, report));
+        }
+        Question::Paths(request, answer) if node == own => {
+            let paths = member.handler.sealed_paths(request).await;
+            *answer = Some(paths.map_err(|error| ApiError::unavailable(error.message))?);
+        }
+        Question::Doctor(request, answer) if node == own => {
+            let checks = doctor::answer(&member.handler, request).await;
+            *answer = Some(checks.map_err(|error| ApiError::unavailable(error.message))?);
+        }
+        Question::Trace(request, answer) if node == own => {
+            *answer = Some(trace::ask_self(&member, request).await.map_err(not_traced)?);
+        }
+        question => {
+            let (_, manager) = this.manager()?;
+            let Some(peer) = Peer::find(&manager, &member.client, node) else {
+                return Err(ApiError::not_found(match question {
+                    Question::Logs(..) => format!("node {node} is not in the cluster any more"),
+                    Question::Trace(..) => "it has left the cluster".to_owned(),
+                    _ => format!("node {node} not found"),
+                }));
+            };
+            ask_peer(node, &peer, question).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn ask_peer(node: NodeId, peer: &Peer, question: Question<'_>) -> Result<(), ApiError> {
+    let failed = |error: CallError| call_failed(peer, &error);
+    let named = |error: CallError| unanswered(peer, &error);
+    match question {
+        Question::Logs(request, answer) => {
+            let opened = peer.client.logs(peer.address, peer.expect, &request, CALL_TIMEOUT);
+            *answer = Some(logs::bridge(opened.await.map_err(failed)?));
+        }
+        Question::Usage(request, answer) => {
+            *answer = Some(peer.ask(&request).await.map_err(failed)?);
+        }
+        Question::Volume(name, answer) => {
+            let request = VolumeRequest { name: name.to_owned() };
+            *answer = Some(peer.ask(&request).await.map_err(failed)?.exists);
+        }
+        Question::Loads(..) if peer.is_old => {}
+        Question::Loads(service, answer) => {
+            *answer = unless_old(peer.ask(&LoadsRequest { service }).await).map_err(named)?;
+        }
+        Question::Traffic(request, answer) => {
+            *answer = unless_old(peer.ask(request).await).map_err(named)?;
+        }
+        Question::Connections(request, answer) => {
+            let opened = peer.client.connections(peer.address, peer.expect, request, CALL_TIMEOUT);
+            let Some(reader) = unless_old(opened.await).map_err(named)? else { return Ok(()) };
+            let batches = stream::unfold(reader, |mut reader| async move {
+                let batch = reader.next().await.ok()??;
+                Some((batch, reader))
+            });
+            *answer = Some(batches.boxed());
+        }
+        Question::Trace(request, answer) => {
+            *answer = Some(trace::ask(peer, &request).await.map_err(not_traced)?);
+        }
+        Question::Stats(answer) => {
+            let report = peer.ask(&StatsRequest::default()).await.map_err(failed)?;
+            *answer = Some(stats(node, &peer.name, report));
+        }
+        Question::Paths(request, answer) => {
+            *answer = Some(peer.ask(&request).await.map_err(failed)?);
+        }
+        Question::Doctor(request, answer) => {
+            *answer = unless_old(peer.ask(&request).await).map_err(failed)?;
+        }
+    }
+    Ok(())
+}
+
+fn stats(node: NodeId, hostname: &str, report: StatsResponse) -> NodeStats {
+    let StatsResponse { counters, applied, held_ports } = report;
+    let mut counters: Vec<Counter> = counters
+        .into_iter()
+        .map(|c| Counter { name: c.name, value: c.value, is_drop: c.is_drop })
+        .collect();
+    counters.sort_by(|a, b| a.name.cmp(&b.name));
+    NodeStats { node, hostname: hostname.to_owned(), counters, applied, held_ports }
+}
+
+fn not_traced(error: anyhow::Error) -> ApiError {
+    ApiError::unavailable(whole(&error))
+}
+
+/// Converts a failed call. A refusal reads as if this node had given it.
+pub(super) fn call_failed(peer: &Peer, error: &CallError) -> ApiError {
+    match error {
+        CallError::Refused(refusal) => ApiError::internal(refusal.message.clone()),
+        other => unanswered(peer, other),
+    }
+}
+
+/// Converts a failed call that went to many nodes, so that the error must name the node.
+fn unanswered(Peer { name, .. }: &Peer, error: &CallError) -> ApiError {
+    ApiError::unavailable(match error {
+        CallError::Refused(refusal) => format!("node {name} refused: {refusal}"),
+        other => format!("node {name} does not answer: {other}"),
+    })
+}
