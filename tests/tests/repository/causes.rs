@@ -80,3 +80,14 @@ fn nothing_decides_by_the_text_of_an_error() {
         wrong.join("\n")
     );
 }
+
+#[test]
+fn only_the_daemons_api_modules_know_http_errors() {
+    for path in files(&[".rs"]) {
+        let name = shown(&path);
+        if name.starts_with("control/meshd/src/") && !name.contains("/api") {
+            let source = fs::read_to_string(&path).unwrap();
+            assert!(!source.contains("ApiError"), "{name}: return a typed error instead");
+        }
+    }
+}

@@ -7,6 +7,8 @@
 //! node.
 
 mod addresses;
+mod api;
+mod error;
 pub(super) mod kept;
 pub(super) mod managers;
 mod namespace;
@@ -24,12 +26,10 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use futures::{StreamExt as _, stream};
 use mesh_agent::{AgentHandle, Plumber};
-use mesh_api::{self as api, Attach, AttachmentKey};
+use mesh_api::{Attach, AttachmentKey};
 use mesh_control::model::{Attachment, AttachmentSpec, Interface};
-use mesh_server::{ApiError, attachments::Attachments};
 use mesh_types::{
     TaskId,
     record::{RecordSet, Subnet},
@@ -42,6 +42,7 @@ use tokio::{
 };
 
 use self::{
+    error::AttachError,
     kept::{Files, Kept},
     managers::{Managers, NotDone},
     namespace::Inside,
@@ -78,7 +79,7 @@ pub(crate) struct Attached {
     containers_changed: watch::Sender<()>,
     boot: String,
     files: Files,
-    /// See [`api::kept_detaches`].
+    /// See [`mesh_api::kept_detaches`].
     detaches: PathBuf,
     managers: Managers,
     records: watch::Receiver<Arc<RecordSet>>,
@@ -108,7 +109,7 @@ impl Attached {
             containers_changed: watch::Sender::default(),
             boot: namespace::boot(),
             files,
-            detaches: api::kept_detaches(&options.socket),
+            detaches: mesh_api::kept_detaches(&options.socket),
             managers,
             records,
             plumber,
@@ -306,26 +307,26 @@ impl Attached {
         Ok(Kept { attachment, ..kept.clone() })
     }
 
-    fn save(&self, kept: &Kept) -> Result<(), ApiError> {
+    fn save(&self, kept: &Kept) -> Result<(), AttachError> {
         self.all().insert(kept.container().to_owned(), kept.clone());
         self.files.save(kept).map_err(|error| self.not_persisted(&error))
     }
 
-    fn not_persisted(&self, error: &std::io::Error) -> ApiError {
-        ApiError::internal(format!("cannot write in {}: {error}", self.files.0.display()))
+    fn not_persisted(&self, error: &std::io::Error) -> AttachError {
+        AttachError::Failed(format!("cannot write in {}: {error}", self.files.0.display()))
     }
 
-    async fn plug(&self, kept: &Kept) -> Result<(), ApiError> {
+    async fn plug(&self, kept: &Kept) -> Result<(), AttachError> {
         if kept.standalone {
             self.containers_changed.send_replace(());
             return Ok(());
         }
         let plugged = self.plumber.attach(&kept.task(), &kept.path).await;
-        plugged.map_err(|error| ApiError::internal(whole(&error)))
+        plugged.map_err(|error| AttachError::Failed(whole(&error)))
     }
 
     /// Removes one interface on this node. The store is updated later.
-    async fn unplug(&self, kept: Kept, ifname: &str) -> Result<(), ApiError> {
+    async fn unplug(&self, kept: Kept, ifname: &str) -> Result<(), AttachError> {
         let rest = kept.without(ifname);
         if rest.attachment.spec.interfaces.is_empty() || !rest.lives(&self.boot) {
             return self.end(&rest, "it was detached").await;
@@ -336,10 +337,10 @@ impl Attached {
     }
 
     /// Removes all of an attachment's interfaces on this node. The store is updated later.
-    async fn end(&self, kept: &Kept, reason: &str) -> Result<(), ApiError> {
+    async fn end(&self, kept: &Kept, reason: &str) -> Result<(), AttachError> {
         if !kept.standalone {
             let detached = self.plumber.detach(kept.attachment.id).await;
-            detached.map_err(|error| ApiError::internal(whole(&error)))?;
+            detached.map_err(|error| AttachError::Failed(whole(&error)))?;
         }
         self.forget(kept, reason);
         Ok(())
@@ -356,19 +357,19 @@ impl Attached {
         }
     }
 
-    fn find(&self, key: &AttachmentKey) -> Option<(Kept, api::Attached)> {
+    fn find(&self, key: &AttachmentKey) -> Option<(Kept, mesh_api::Attached)> {
         let kept = self.get(&key.container)?;
         let shown = kept.shown().find(|shown| shown.key == *key)?;
         Some((kept, shown))
     }
 
-    async fn add(&self, request: Attach) -> Result<api::Attached, ApiError> {
+    async fn add(&self, request: Attach) -> Result<mesh_api::Attached, AttachError> {
         let key = request.key.clone();
         let (address, address6) = addresses::requested(&request, &self.subnets(&key.network))?;
         let mac = request.mac.as_deref().map(str::parse).transpose();
-        let mac = mac.map_err(ApiError::bad_request)?;
+        let mac = mac.map_err(AttachError::Invalid)?;
         if request.dns_servers.len() > DNS_SERVERS_MAX {
-            return Err(ApiError::bad_request(format!(
+            return Err(AttachError::Invalid(format!(
                 "{} DNS servers are too many: at most {DNS_SERVERS_MAX}",
                 request.dns_servers.len()
             )));
@@ -391,7 +392,7 @@ impl Attached {
             let is_earlier = asked.bindings.is_empty() && !request.bindings.needs_support();
             let bindings = if is_earlier { Default::default() } else { request.bindings };
             if *asked != (Attach { netns: asked.netns.clone(), bindings, ..request }) {
-                return Err(ApiError::conflict(format!(
+                return Err(AttachError::Conflict(format!(
                     "container {} has {} on network {} already, with other settings: detach it \
                      first",
                     key.container, key.interface, asked.key.network
@@ -416,7 +417,7 @@ impl Attached {
         wanted.asked.push(request);
         let _expected = self.dataplane.expect_attach();
         let leased = match self.files.begin() {
-            Ok(()) => self.lease(&wanted).await.map_err(ApiError::from),
+            Ok(()) => self.lease(&wanted).await.map_err(AttachError::from),
             Err(error) => Err(self.not_persisted(&error)),
         };
         let (was_leased, first) = (leased.is_ok(), before.asked.is_empty());
@@ -457,7 +458,7 @@ impl Attached {
     }
 
     /// Plugs in the leased interface, and then reports to its service that it is running.
-    async fn finish(&self, mut kept: Kept, key: &AttachmentKey) -> Result<(), ApiError> {
+    async fn finish(&self, mut kept: Kept, key: &AttachmentKey) -> Result<(), AttachError> {
         self.save(&kept)?;
         namespace::prepare(&kept.path).await?;
         self.wait_for_records(&kept).await?;
@@ -481,10 +482,10 @@ impl Attached {
     /// Returns the attachment of the request's container, or creates one without interfaces. A
     /// namespace can have only one owner, since the data plane would remove the first owner's
     /// interfaces.
-    fn claim(&self, request: &Attach, inside: &Inside) -> Result<Kept, ApiError> {
+    fn claim(&self, request: &Attach, inside: &Inside) -> Result<Kept, AttachError> {
         let AttachmentKey { container, interface, .. } = &request.key;
         let taken = |why: String| {
-            Err(ApiError::conflict(format!("cannot attach {}: {why}", request.netns.display())))
+            Err(AttachError::Conflict(format!("cannot attach {}: {why}", request.netns.display())))
         };
         let tasks = self.agent.snapshot();
         let is_it = |path: &PathBuf| namespace::identify(path).is_ok_and(|id| id == inside.id);
@@ -498,7 +499,7 @@ impl Attached {
         }
         let mut all = self.all();
         if self.leaves.load(Ordering::SeqCst) {
-            return Err(ApiError::not_in_swarm());
+            return Err(AttachError::Leaving);
         }
         let owns = |kept: &&Kept| kept.netns == inside.id && kept.boot == self.boot;
         if let Some(other) = all.values().find(owns).filter(|it| it.container() != container) {
@@ -538,11 +539,11 @@ impl Attached {
     }
 
     /// Checks that the namespace's interfaces match their leases, and describes one interface.
-    async fn seen(&self, key: &AttachmentKey) -> Result<api::Attached, ApiError> {
+    async fn seen(&self, key: &AttachmentKey) -> Result<mesh_api::Attached, AttachError> {
         let AttachmentKey { network, container, interface } = key;
         let found = self.find(key).filter(|(kept, _)| kept.lives(&self.boot));
         let (kept, shown) = found.ok_or_else(|| {
-            ApiError::not_found(format!(
+            AttachError::NotFound(format!(
                 "container {container} has no {interface} on network {network}: attach it"
             ))
         })?;
@@ -554,7 +555,7 @@ impl Attached {
             if !expected.iter().all(|address| has(address.ip()))
                 || inside.links.get(&ifname) != Some(&Some(lease.mac()))
             {
-                return Err(ApiError::conflict(format!(
+                return Err(AttachError::Conflict(format!(
                     "{ifname} of container {container} is not up with {} and {}: somebody changed \
                      it, and meshd puts it back within seconds",
                     Vec::from_iter(expected.iter().map(ToString::to_string)).join(", "),
@@ -562,10 +563,10 @@ impl Attached {
                 )));
             }
         }
-        Ok(api::Attached { mtu: inside.mtu, ..shown })
+        Ok(mesh_api::Attached { mtu: inside.mtu, ..shown })
     }
 
-    async fn remove(&self, key: AttachmentKey) -> Result<(), ApiError> {
+    async fn remove(&self, key: AttachmentKey) -> Result<(), AttachError> {
         let _turn = self.turn(&key.container).await;
         let Some((kept, _)) = self.find(&key) else { return Ok(()) };
         let id = kept.attachment.id;
@@ -573,36 +574,5 @@ impl Attached {
         // The next attachment may need the same address or port.
         let _ = timeout(DETACH_TIMEOUT, self.update_store(&key.container, id)).await;
         Ok(())
-    }
-}
-
-/// Runs `work` to completion, even if the requesting client disconnects.
-async fn run_to_completion<T: Send + 'static>(
-    work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
-) -> Result<T, ApiError> {
-    tokio::spawn(work).await.map_err(|error| ApiError::internal(error.to_string()))?
-}
-
-#[async_trait]
-impl Attachments for Attached {
-    async fn attach(self: Arc<Self>, request: Attach) -> Result<api::Attached, ApiError> {
-        run_to_completion(async move { self.add(request).await }).await
-    }
-
-    async fn detach(self: Arc<Self>, key: AttachmentKey) -> Result<(), ApiError> {
-        run_to_completion(async move { self.remove(key).await }).await
-    }
-
-    async fn check(&self, key: AttachmentKey) -> Result<api::Attached, ApiError> {
-        let _turn = self.turn(&key.container).await;
-        self.seen(&key).await
-    }
-
-    async fn ready(&self, network: String, service: Option<String>) -> Result<(), ApiError> {
-        Ok(self.managers.ask(&AttachmentsRequest::Ready { network, service }).await.map(drop)?)
-    }
-
-    fn list(&self) -> Vec<api::Attached> {
-        self.all().values().flat_map(Kept::shown).collect()
     }
 }

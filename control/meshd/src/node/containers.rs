@@ -1,182 +1,16 @@
-//! Presents the cluster's tasks and the standalone containers to this node's API.
+//! This node's containers as others see them: the [`api`], [`events`], and the managers.
 
+mod api;
 mod describe;
 mod events;
 
-use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use async_trait::async_trait;
-use mesh_agent::{AgentHandle, TaskView};
-use mesh_executor::{Executor, ExecutorError, contract::TaskDir, usage};
-use mesh_server::{
-    ApiError,
-    containers::{Container, Containers, Files, standalone::Lifecycle},
-    node_api::{ExecRequest, ExecSession, TerminalSize},
-};
-use mesh_types::{
-    TaskId,
-    output::{LogsOutput, LogsRequest},
-    usage::{Usage, UsageRequest, UsageResponse},
-};
-use tokio::{sync::mpsc, time::timeout};
+use mesh_agent::AgentHandle;
+use mesh_executor::usage;
+use mesh_types::usage::{UsageRequest, UsageResponse};
 
-use self::describe::Sources;
-pub(super) use self::events::watch;
-use super::{engine::Engine, exec, images::NodeImages, logs, standalone::Standalone};
-
-/// How long a removal waits for an exited task to be unplugged.
-const UNPLUG_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The containers of this node.
-pub(super) struct NodeContainers {
-    pub(super) engine: Arc<Engine>,
-    /// `None` while the local store cannot be read. The cluster's tasks are still served.
-    pub(super) standalone: Option<Arc<Standalone>>,
-    pub(super) images: Arc<NodeImages>,
-}
-
-#[async_trait]
-impl Containers for NodeContainers {
-    async fn list(&self) -> Result<Vec<Container>, ApiError> {
-        self.select(|_, _| true).await
-    }
-
-    async fn candidates(&self, needle: &str) -> Result<Vec<Container>, ApiError> {
-        self.select(|id, name| name == needle || id.container_id().starts_with(needle)).await
-    }
-
-    fn lifecycle(&self) -> Option<Arc<dyn Lifecycle>> {
-        Some(self.standalone.clone()?)
-    }
-
-    async fn is_there(&self, task: TaskId) -> bool {
-        let view = self.engine.agent().snapshot();
-        let known = view.tasks.contains_key(&task) || view.left.contains_key(&task);
-        let Some(dir) = self.executor().files(task).filter(|_| known) else { return false };
-        tokio::fs::try_exists(dir.path()).await.unwrap_or(true)
-    }
-
-    async fn exec(&self, task: TaskId, request: ExecRequest) -> Result<ExecSession, ApiError> {
-        let session = self.executor().exec(task, exec::spec(request)).await;
-        let mut session = session.map_err(conflict)?;
-        session.control.started().await.map_err(conflict)?;
-        Ok(exec::carry(session))
-    }
-
-    async fn attach(&self, task: TaskId) -> Result<ExecSession, ApiError> {
-        let session = self.executor().attach(task).await.map_err(conflict)?;
-        Ok(exec::carry(session))
-    }
-
-    async fn resize(&self, task: TaskId, size: TerminalSize) -> Result<(), ApiError> {
-        self.executor().resize(task, (size.columns, size.rows)).await.map_err(conflict)
-    }
-
-    async fn signal(&self, task: TaskId, signal: i32) -> Result<(), ApiError> {
-        self.executor().signal(task, signal).await.map_err(conflict)
-    }
-
-    async fn stop(
-        &self,
-        task: TaskId,
-        signal: Option<i32>,
-        grace: Option<Duration>,
-    ) -> Result<(), ApiError> {
-        tracing::info!(%task, "a task is stopped by hand");
-        let stopped = self.executor().stop(task, signal, grace.unwrap_or(Duration::MAX));
-        stopped.await.map_err(conflict)
-    }
-
-    async fn exit(&self, task: TaskId) -> Result<i32, ApiError> {
-        let exit = self.executor().wait(task).await;
-        exit.map(|exit| exit.code).map_err(|error| ApiError::internal(error.to_string()))
-    }
-
-    async fn remove(&self, task: TaskId) -> Result<(), ApiError> {
-        // Wait for the agent to unplug the task. Only then is its exit reported to the managers.
-        let mut view = self.engine.agent().watch();
-        let over = view
-            .wait_for(|view| view.tasks.get(&task).is_none_or(|task| task.status.state.is_final()));
-        let late = || ApiError::internal(format!("task {task} is still being taken down"));
-        let over = timeout(UNPLUG_TIMEOUT, over).await.map_err(|_| late())?;
-        over.map_err(|_| late())?;
-        let removed = self.executor().remove(task).await;
-        removed.map_err(|error| ApiError::internal(error.to_string()))
-    }
-
-    async fn processes(&self, task: TaskId) -> Result<BTreeSet<u32>, ApiError> {
-        self.read_files(task, usage::processes).await
-    }
-
-    async fn usage(&self, task: TaskId) -> Result<Usage, ApiError> {
-        self.read_files(task, usage::usage).await
-    }
-
-    async fn files(&self, task: TaskId, with_mounts: bool) -> Result<Files, ApiError> {
-        super::container_files::open(&**self.executor(), task, with_mounts).await
-    }
-
-    fn logs(&self, request: LogsRequest) -> mpsc::Receiver<LogsOutput> {
-        let (sender, receiver) = mpsc::channel(4);
-        let agent = self.engine.agent().clone();
-        tokio::spawn(async move {
-            if let Err(why) = logs::serve(&agent, &request, &sender).await {
-                let _ = sender.send(LogsOutput::Failed(why)).await;
-            }
-        });
-        receiver
-    }
-}
-
-impl NodeContainers {
-    fn executor(&self) -> &Arc<dyn Executor> {
-        self.engine.agent().executor()
-    }
-
-    /// Describes the containers that `is_wanted` picks by id and name. Only their files are read.
-    async fn select(
-        &self,
-        is_wanted: impl Fn(TaskId, &str) -> bool,
-    ) -> Result<Vec<Container>, ApiError> {
-        // The store follows the agent, so this order gives every running container its process id.
-        let mut stored = self.standalone.as_ref().map(|it| it.containers()).unwrap_or_default();
-        let view = self.engine.agent().snapshot();
-        stored.retain(|container| is_wanted(container.id, &container.name));
-        let tasks: Vec<Arc<TaskView>> = view
-            .tasks
-            .values()
-            .chain(view.left.values())
-            .filter(|task| task.assignment.standalone.is_none())
-            .filter(|task| is_wanted(task.assignment.id, &task.assignment.name))
-            .cloned()
-            .collect();
-        let sources = Sources {
-            executor: Arc::clone(self.executor()),
-            images: Arc::clone(&self.images),
-            records: self.engine.records(),
-        };
-        let describe = move || {
-            let tasks = tasks.iter().filter_map(|task| sources.task(task));
-            tasks.chain(stored.into_iter().map(|it| sources.standalone(it, &view))).collect()
-        };
-        tokio::task::spawn_blocking(describe).await.map_err(|error| {
-            ApiError::internal(format!("cannot read what this node keeps of its tasks: {error}"))
-        })
-    }
-
-    /// Reads from the files of a running task, on a blocking thread.
-    async fn read_files<T: Send + 'static>(
-        &self,
-        task: TaskId,
-        read_files: fn(&TaskDir) -> io::Result<T>,
-    ) -> Result<T, ApiError> {
-        let gone = |error| ApiError::conflict(format!("task {task} does not run here: {error}"));
-        let dir = self.executor().files(task);
-        let dir = dir.ok_or_else(|| gone(io::ErrorKind::NotFound.into()))?;
-        let result = tokio::task::spawn_blocking(move || read_files(&dir)).await;
-        result.map_err(io::Error::other).flatten().map_err(gone)
-    }
-}
+pub(super) use self::{api::NodeContainers, events::watch};
 
 /// Returns the resource usage of this node's tasks, for managers. Omits tasks that do not run.
 pub(super) async fn usage_of(agent: &AgentHandle, request: UsageRequest) -> UsageResponse {
@@ -189,8 +23,4 @@ pub(super) async fn usage_of(agent: &AgentHandle, request: UsageRequest) -> Usag
         UsageResponse { tasks: used.collect() }
     };
     tokio::task::spawn_blocking(read_files).await.unwrap_or_default()
-}
-
-fn conflict(error: ExecutorError) -> ApiError {
-    ApiError::conflict(error.to_string())
 }

@@ -31,7 +31,6 @@ mod autolock;
 mod bootstrap;
 mod call_back;
 mod clock;
-mod container_files;
 mod containers;
 mod dataplane;
 mod distance;

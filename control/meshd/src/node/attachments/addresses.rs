@@ -4,12 +4,13 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 use mesh_api::Attach;
-use mesh_server::ApiError;
 use mesh_types::{
     ipv6,
     record::{RecordSet, Subnet},
     task::{EndpointLease, InterfaceKind},
 };
+
+use super::AttachError;
 
 /// Parses the requested addresses into the primary address and the second one. A prefix length, if
 /// given, must match the subnet's. The store checks all else, also for a network that this node has
@@ -17,12 +18,12 @@ use mesh_types::{
 pub(super) fn requested(
     request: &Attach,
     subnets: &[Subnet],
-) -> Result<(Option<IpAddr>, Option<Ipv6Addr>), ApiError> {
+) -> Result<(Option<IpAddr>, Option<Ipv6Addr>), AttachError> {
     let name = &request.key.network;
     let (mut ipv4, mut ipv6) = (None, None);
     for text in request.address.iter().chain(&request.address6) {
         let asked: IpNetwork = text.parse().map_err(|_| {
-            ApiError::bad_request(format!(
+            AttachError::Invalid(format!(
                 "`{text}` is no address: write it like 10.0.1.5 or fd00::5"
             ))
         })?;
@@ -44,7 +45,7 @@ pub(super) fn requested(
         } else {
             continue;
         };
-        return Err(ApiError::bad_request(why));
+        return Err(AttachError::Invalid(why));
     }
     match subnets.first().is_some_and(|first| first.range.is_ipv6()) {
         true => Ok((ipv6.map(IpAddr::V6), None)),
@@ -83,7 +84,7 @@ mod tests {
         let request = Attach { address, address6, ..Attach::default() };
         match requested(&request, &Vec::from_iter(ranges.iter().map(subnet))) {
             Ok(addresses) => format!("{addresses:?}"),
-            Err(refusal) => refusal.message,
+            Err(refusal) => refusal.to_string(),
         }
     }
 

@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use http::StatusCode;
 use mesh_control::{
     command::{Command, Rejection},
     model::Attachment,
@@ -14,7 +13,6 @@ use mesh_control::{
     warnings::listed,
 };
 use mesh_raft::ProposeError;
-use mesh_server::ApiError;
 use mesh_types::{NodeId, TaskId};
 use tokio::sync::watch;
 
@@ -87,17 +85,6 @@ pub(super) enum NotDone {
     /// No manager gave a result. The request may still have been applied.
     #[error("no manager decides now ({0}): try again, or see `meshctl status`")]
     Away(String),
-}
-
-impl From<NotDone> for ApiError {
-    fn from(why: NotDone) -> Self {
-        let status = match &why {
-            NotDone::Rejected(Rejection::Exhausted(_)) => StatusCode::INSUFFICIENT_STORAGE,
-            NotDone::Rejected(rejection) => Self::from(rejection.clone()).status,
-            NotDone::Unknown(_) | NotDone::Away(_) => StatusCode::SERVICE_UNAVAILABLE,
-        };
-        Self::new(status, why.to_string())
-    }
 }
 
 /// The client for attachment requests to the managers.

@@ -10,9 +10,10 @@ use std::{
 
 use mesh_dataplane::NetnsId;
 use mesh_linux::netns::Netns;
-use mesh_server::ApiError;
 use mesh_types::mac::Mac;
 use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags};
+
+use super::AttachError;
 
 /// Identifies the namespace at `path`. The path is not opened, since that would keep the namespace
 /// alive, or block on a pipe.
@@ -38,27 +39,24 @@ pub(super) struct Inside {
 }
 
 /// Inspects the namespace at `path`, and one interface in it.
-pub(super) async fn inspect(path: &Path, interface: &str) -> Result<Inside, ApiError> {
+pub(super) async fn inspect(path: &Path, interface: &str) -> Result<Inside, AttachError> {
     let (owned, interface): (PathBuf, _) = (path.to_owned(), interface.to_owned());
     let inspected = tokio::task::spawn_blocking(move || inspect_blocking(&owned, &interface)).await;
     inspected.map_err(io::Error::other).flatten().map_err(|error| {
-        ApiError::new(
-            http::StatusCode::GONE,
-            format!(
-                "{} is no network namespace to attach: {error}. Give the path of the container's \
+        AttachError::NoNamespace(format!(
+            "{} is no network namespace to attach: {error}. Give the path of the container's \
                  own, as meshd sees it",
-                path.display()
-            ),
-        )
+            path.display()
+        ))
     })
 }
 
 /// Sets `lo` up, as executors do for tasks. The resolver needs `lo` from the start.
-pub(super) async fn prepare(path: &Path) -> Result<(), ApiError> {
+pub(super) async fn prepare(path: &Path) -> Result<(), AttachError> {
     let owned = path.to_owned();
     let done = tokio::task::spawn_blocking(move || Netns::open(&owned)?.set_loopback_up()).await;
     done.map_err(io::Error::other).flatten().map_err(|error| {
-        ApiError::internal(format!("cannot set lo up in {}: {error}", path.display()))
+        AttachError::Failed(format!("cannot set lo up in {}: {error}", path.display()))
     })
 }
 

@@ -86,7 +86,7 @@ impl Attached {
     }
 
     async fn lease_and_persist(&self, wanted: &Kept) -> Result<Kept, NetworkError> {
-        let failed = |error| NetworkError::Failed(self.not_persisted(&error).message);
+        let failed = |error| NetworkError::Failed(self.not_persisted(&error).to_string());
         self.files.begin().map_err(failed)?;
         let kept = self.lease(wanted).await?;
         self.wait_for_records(&kept).await?;

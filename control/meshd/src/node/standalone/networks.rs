@@ -1,6 +1,8 @@
 //! The shell of [`mesh_local::networks`]: stores the local networks, gives their records to the
 //! engine, asks the managers for overlay leases, and records the events.
 
+mod api;
+
 use std::{
     fs, io,
     net::{Ipv4Addr, TcpListener, UdpSocket},
@@ -9,20 +11,15 @@ use std::{
     time::SystemTime,
 };
 
-use async_trait::async_trait;
 use ipnetwork::IpNetwork;
 use mesh_executor::contract::write_atomic;
 use mesh_local::networks::{
     self as local, Holder, Join, Leased, Network, NetworkError, Spec, Surroundings, Wanted,
 };
-use mesh_server::{
-    ApiError,
-    events::LocalEvents,
-    networks::{self as server, LocalNetwork, Overlay},
-};
+use mesh_server::{events::LocalEvents, networks as server};
 use mesh_types::{NetworkId, NodeId, Protocol, TaskId, record::RecordSet};
 
-use super::{Standalone, overlays};
+use super::overlays;
 use crate::{
     node::{
         attachments::{Attached, kept},
@@ -261,49 +258,5 @@ impl Surroundings for Host<'_> {
             Protocol::Sctp => None,
         };
         error.is_some_and(|error| error.kind() == io::ErrorKind::AddrInUse)
-    }
-}
-
-#[async_trait]
-impl server::Networks for Standalone {
-    fn local(&self) -> Vec<LocalNetwork> {
-        LocalNetwork::all(&self.networks.state())
-    }
-
-    fn overlays(&self) -> Vec<Overlay> {
-        let Host { cluster, node, .. } = Host::of(&self.networks.engine);
-        node.map(|node| Overlay::all_on(node, &cluster)).unwrap_or_default()
-    }
-
-    fn find(&self, needle: &str) -> Result<(NetworkId, String), NetworkError> {
-        self.networks.state().find(needle, &self.networks.engine.cluster_records())
-    }
-
-    async fn wait_for_overlay(&self, id: NetworkId) {
-        if let Some(attached) = self.networks.attached() {
-            attached.wait_for_network(id).await;
-        }
-    }
-
-    async fn create(&self, spec: Spec) -> Result<NetworkId, NetworkError> {
-        self.networks.write(move |networks| networks.create(spec)).await
-    }
-
-    async fn remove(&self, id: NetworkId) -> Result<(), NetworkError> {
-        self.networks.write(move |networks| networks.remove(id)).await
-    }
-
-    async fn connect(self: Arc<Self>, task: TaskId, join: Join) -> Result<(), ApiError> {
-        let networks = Arc::clone(&self.networks);
-        let connect = move |wanted: &mut Wanted| {
-            let running = networks.state().held().get(&task).map(|held| held.name.clone());
-            wanted.connect(join, running.as_deref())?;
-            networks.check(wanted)
-        };
-        Ok(self.rewire(task, connect).await?)
-    }
-
-    async fn disconnect(self: Arc<Self>, task: TaskId, join: Join) -> Result<(), ApiError> {
-        Ok(self.rewire(task, move |wanted| wanted.disconnect(task, &join)).await?)
     }
 }

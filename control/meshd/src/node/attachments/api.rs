@@ -1,0 +1,67 @@
+//! Serves the API's requests for attachments, and gives their errors an HTTP status.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use http::StatusCode;
+use mesh_api::{self as api, Attach, AttachmentKey};
+use mesh_control::command::Rejection;
+use mesh_server::{ApiError, attachments::Attachments};
+
+use super::{AttachError, Attached, AttachmentsRequest, Kept, NotDone};
+
+/// Runs `work` to completion, even if the requesting client disconnects.
+async fn run_to_completion<T: Send + 'static>(
+    work: impl Future<Output = Result<T, AttachError>> + Send + 'static,
+) -> Result<T, ApiError> {
+    Ok(tokio::spawn(work).await.map_err(|error| ApiError::internal(error.to_string()))??)
+}
+
+#[async_trait]
+impl Attachments for Attached {
+    async fn attach(self: Arc<Self>, request: Attach) -> Result<api::Attached, ApiError> {
+        run_to_completion(async move { self.add(request).await }).await
+    }
+
+    async fn detach(self: Arc<Self>, key: AttachmentKey) -> Result<(), ApiError> {
+        run_to_completion(async move { self.remove(key).await }).await
+    }
+
+    async fn check(&self, key: AttachmentKey) -> Result<api::Attached, ApiError> {
+        let _turn = self.turn(&key.container).await;
+        Ok(self.seen(&key).await?)
+    }
+
+    async fn ready(&self, network: String, service: Option<String>) -> Result<(), ApiError> {
+        Ok(self.managers.ask(&AttachmentsRequest::Ready { network, service }).await.map(drop)?)
+    }
+
+    fn list(&self) -> Vec<api::Attached> {
+        self.all().values().flat_map(Kept::shown).collect()
+    }
+}
+
+impl From<AttachError> for ApiError {
+    fn from(error: AttachError) -> Self {
+        match error {
+            AttachError::Invalid(why) => Self::bad_request(why),
+            AttachError::Conflict(why) => Self::conflict(why),
+            AttachError::NotFound(why) => Self::not_found(why),
+            AttachError::NoNamespace(why) => Self::new(StatusCode::GONE, why),
+            AttachError::Failed(why) => Self::internal(why),
+            AttachError::Managers(why) => why.into(),
+            AttachError::Leaving => Self::not_in_swarm(),
+        }
+    }
+}
+
+impl From<NotDone> for ApiError {
+    fn from(why: NotDone) -> Self {
+        let status = match &why {
+            NotDone::Rejected(Rejection::Exhausted(_)) => StatusCode::INSUFFICIENT_STORAGE,
+            NotDone::Rejected(rejection) => Self::from(rejection.clone()).status,
+            NotDone::Unknown(_) | NotDone::Away(_) => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self::new(status, why.to_string())
+    }
+}

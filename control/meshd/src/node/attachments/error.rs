@@ -1,0 +1,27 @@
+//! Why a namespace is not attached or detached. [`super::api`] gives each reason its status.
+
+use super::NotDone;
+
+/// A request for an attachment was refused, or has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AttachError {
+    /// The request cannot work as it is.
+    #[error("{0}")]
+    Invalid(String),
+    /// The namespace has another owner, or other interfaces than the request expects.
+    #[error("{0}")]
+    Conflict(String),
+    /// The container has no such interface.
+    #[error("{0}")]
+    NotFound(String),
+    /// The path leads to no network namespace.
+    #[error("{0}")]
+    NoNamespace(String),
+    /// The disk, the data plane or a hook has failed.
+    #[error("{0}")]
+    Failed(String),
+    #[error(transparent)]
+    Managers(#[from] NotDone),
+    #[error("this node is leaving its cluster")]
+    Leaving,
+}
