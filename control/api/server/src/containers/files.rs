@@ -199,12 +199,15 @@ fn refusal(error: &io::Error, path: &str, id: &str) -> ApiError {
         Kind::ReadOnlyFilesystem => ApiError::bad_request(format!(
             "{what}: the rootfs or the volume is marked read-only, so copy to a writable volume"
         )),
-        Kind::NotADirectory
-        | Kind::IsADirectory
-        | Kind::InvalidData
-        | Kind::InvalidInput
-        | Kind::InvalidFilename
-        | Kind::UnexpectedEof => ApiError::bad_request(what),
+        Kind::ResourceBusy => ApiError::conflict(format!(
+            "{what}: a mount cannot be replaced, so change its source or use `docker exec`"
+        )),
+        Kind::InvalidData | Kind::UnexpectedEof => ApiError::bad_request(format!(
+            "{what}: send a whole tar archive, plain or compressed by gzip or zstd"
+        )),
+        Kind::NotADirectory | Kind::IsADirectory | Kind::InvalidInput | Kind::InvalidFilename => {
+            ApiError::bad_request(what)
+        }
         _ => ApiError::internal(what),
     }
 }

@@ -322,6 +322,9 @@ impl Tree {
     fn clear(&mut self, parent: &OwnedFd, name: &[u8], for_directory: bool) -> io::Result<()> {
         // The removal may affect the cached directory or one of its ancestors.
         self.parent = None;
+        if self.purpose != Purpose::Layer && is_mount_point(parent, name) {
+            return Err(Errno::BUSY.into());
+        }
         let path = within(parent, name);
         let there = fs::symlink_metadata(&path)?;
         if self.purpose == (Purpose::Container { keep_kinds: true })
@@ -331,6 +334,13 @@ impl Tree {
         }
         if there.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
     }
+}
+
+/// The kernel protects only the mount points of the caller's own namespace. Removing one of a
+/// container would succeed, and detach the mount there.
+fn is_mount_point(parent: &OwnedFd, name: &[u8]) -> bool {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    matches!(openat2(parent, name, flags, Mode::empty(), ResolveFlags::NO_XDEV), Err(Errno::XDEV))
 }
 
 /// Returns a handle to a path, which is resolved as if `root` were the root directory.
