@@ -75,6 +75,8 @@ fn a_device_needs_a_node_that_allows_it(c: &Cluster) -> Result<()> {
     let tried = (|| {
         let tasks = c.wait_running("sensor", 1)?;
         ensure!(tasks[0].node == "w1", "{tasks:?}");
+        let node = c.meshctl("m1", "node inspect --pretty w1")?.ok()?;
+        ensure!(node.contains("/dev/zero"), "{node}");
         let update = c.meshctl("m1", "service update --detach --privileged sensor")?;
         update.refused(&["allow_privileged not set"])?;
         sh(c, "sensor.1", "test -c /dev/sensor").map(drop)

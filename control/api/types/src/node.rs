@@ -95,6 +95,12 @@ pub struct NodeDescription {
     /// A mesh extension: the range of the tasks' `gw0`, if it is not the cluster's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gateway_range: Option<String>,
+    /// A mesh extension: the node runs privileged tasks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_privileged: bool,
+    /// A mesh extension: the paths and CDI names of the devices that tasks may ask for.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub allow_devices: Vec<String>,
 }
 
 /// The platform of a machine or of an image. For an image, an empty field matches any value.

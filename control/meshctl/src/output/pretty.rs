@@ -43,6 +43,12 @@ Platform:
 Resources:
  CPUs:                  {{.Description.Resources.CPUs}}
  Memory:                {{.Description.Resources.Memory}}
+{{- if .Description.AllowPrivileged}}
+Allows Privileged:      Yes
+{{- end}}
+{{- with .Description.AllowDevices}}
+Allows Devices:         {{join . \", \"}}
+{{- end}}
 Engine Version:         {{.Description.Engine.EngineVersion}}
 {{- with .Balancer}}
 Balancer:               {{.Name}} ({{.Command}})

@@ -80,6 +80,8 @@ fn description(node: &Node, cluster: Option<&Cluster>) -> api::NodeDescription {
         },
         tls_info: cluster.map(|cluster| tls_info(&about.keys, cluster)).unwrap_or_default(),
         gateway_range: (about.gateway_range != usual).then(|| about.gateway_range.to_string()),
+        allow_privileged: about.allowed_access.privileged,
+        allow_devices: about.allowed_access.devices.clone(),
     }
 }
 
