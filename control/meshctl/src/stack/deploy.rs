@@ -13,7 +13,7 @@ use mesh_types::whole;
 use serde_json::Value;
 
 use super::{
-    FileArgs, IMAGE,
+    FileArgs, IMAGE, access,
     compare::{differences, fixed_setting},
     name, of_stack,
     order::{Dependency, Step, order},
@@ -80,7 +80,8 @@ pub(super) struct ImageArgs {
 }
 
 pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
-    let file = args.files.load()?;
+    let mut file = args.files.load()?;
+    access::keep_allowed(client, &mut file).await?;
     let (wanted, steps) = (stack(&args.stack, &file)?, order(&file)?);
     let switches = unnamed::switches(client, &args.stack, &file, &wanted.services).await?;
     if !switches.is_empty() {

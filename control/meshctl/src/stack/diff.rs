@@ -6,7 +6,7 @@ use mesh_api::{Network, Payload, PayloadSpec, ServiceSpec};
 use serde_json::Value;
 
 use super::{
-    FileArgs,
+    FileArgs, access,
     compare::{differences, fixed_setting},
     deploy::{ImageArgs, fill_in_ids, pin},
     name, of_stack, services_of,
@@ -33,7 +33,8 @@ pub(crate) struct DiffArgs {
 }
 
 pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
-    let file = args.files.load()?;
+    let mut file = args.files.load()?;
+    access::keep_allowed(client, &mut file).await?;
     let wanted = stack(&args.stack, &file)?;
     let switches = unnamed::switches(client, &args.stack, &file, &wanted.services).await?;
     let mut lines: Vec<String> = switches.iter().map(|why| format!("! {why}")).collect();

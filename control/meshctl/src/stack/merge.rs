@@ -40,6 +40,7 @@ pub(super) fn merge(base: &mut Node, over: Node, kind: Kind) {
         // The later file's aliases replace the earlier ones.
         Kind::Joined | Kind::Dependencies => each(base, over, |_| Kind::Labels),
         Kind::Texts | Kind::Hosts | Kind::List(_) => items(base).extend(list(over)),
+        Kind::Tolerant(of) => merge(base, over, *of),
         Kind::Ports => {
             // The later file's entries for a port replace all earlier ones, whatever their places.
             let new = list(over.clone());

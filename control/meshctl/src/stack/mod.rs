@@ -1,6 +1,7 @@
 //! `meshctl stack`: manages the services of a Compose file under one name. Objects are named and
 //! labelled as by the stock CLI, so either client can manage a stack that the other deployed.
 
+mod access;
 mod compare;
 mod deploy;
 mod diff;

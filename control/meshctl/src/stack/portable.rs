@@ -5,12 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use mesh_types::{
-    binding::BINDINGS_LABEL,
-    host_access::{DEVICES_LABEL, PRIVILEGED_LABEL},
-};
+use mesh_types::binding::BINDINGS_LABEL;
 
 use super::{
+    access,
     load::below,
     print, spec,
     yaml::{Node, Value},
@@ -33,8 +31,8 @@ pub(super) fn make_portable(file: &mut Node) {
     below(file, "networks").for_each(|(_, network)| families_to_options(network));
     for (name, service) in below(file, "services") {
         places_to_label(name, service);
-        access_to_labels(name, service);
-        for key in ["cap_add", "cap_drop", "dns", "dns_search", "extra_hosts", "ports"] {
+        shorten_devices(service);
+        for key in ["cap_add", "cap_drop", "devices", "dns", "dns_search", "extra_hosts", "ports"] {
             remove_repeats(service, key);
         }
         below(service, "networks").for_each(|(_, joined)| remove_repeats(joined, "aliases"));
@@ -84,18 +82,11 @@ fn places_to_label(name: &str, service: &mut Node) {
     }
 }
 
-/// `docker stack` ignores `privileged` and `devices`, so the labels take their place. Devices that
-/// a deployment would refuse stay as they are.
-fn access_to_labels(name: &str, service: &mut Node) {
-    let labels = service.get("deploy").map(|deploy| spec::texts(deploy, "labels"));
-    let mut labels = labels.unwrap_or_default();
-    if spec::access(name, service, &mut labels).is_err() {
-        return;
-    }
-    for (key, label) in [("privileged", PRIVILEGED_LABEL), ("devices", DEVICES_LABEL)] {
-        if let Some(value) = labels.remove(label) {
-            service.take(key);
-            set_below(service, &["deploy", "labels"], label, value);
+/// Docker's schema has only the short form of a device.
+fn shorten_devices(service: &mut Node) {
+    if let Some(Node { value: Value::List(devices), .. }) = service.get_mut("devices") {
+        for device in devices {
+            device.value = Value::Text(access::short_form(device));
         }
     }
 }

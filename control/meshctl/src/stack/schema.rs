@@ -50,6 +50,9 @@ pub(super) enum Kind {
     /// Like `Checked`, but the key seldom does what the user intends. It takes effect, with a
     /// warning that names the alternative.
     Dubious(fn(&str) -> Result<(), String>, &'static str),
+    /// A key that `docker stack` ignores, so working files may have any value there. A value of
+    /// another kind is ignored with a warning.
+    Tolerant(&'static Self),
     /// A key that has no meaning in a cluster. It is ignored with a warning.
     Ignored(&'static str),
     /// A key that is rejected. The text says what to do instead.
@@ -97,7 +100,7 @@ pub(super) const SERVICE: Fields = &[
     ("configs", Files),
     ("depends_on", Kind::Dependencies),
     ("deploy", Kind::Fields(DEPLOY)),
-    ("devices", List(&Kind::FieldsOr("source", DEVICE))),
+    ("devices", Kind::Tolerant(&List(&Kind::FieldsOr("source", DEVICE)))),
     ("dns", Texts),
     ("dns_search", Texts),
     ("entrypoint", Words),
@@ -114,7 +117,7 @@ pub(super) const SERVICE: Fields = &[
     ("networks", Joined),
     ("oom_score_adj", Int),
     ("ports", Ports),
-    ("privileged", Flag),
+    ("privileged", Kind::Tolerant(&Flag)),
     ("read_only", Flag),
     ("restart", Kind::Dubious(restart, RESTART_INSTEAD)),
     ("secrets", Files),

@@ -37,6 +37,15 @@ pub(super) fn shape(node: Node, kind: Kind, path: &str, notes: &mut Vec<String>)
             notes.push(format!("{at}: {path} {why}"));
             return shape(Node { at, value }, Kind::Checked(check), path, notes);
         }
+        (Kind::Tolerant(of), value) => {
+            match shape(Node { at: at.clone(), value }, *of, path, notes) {
+                Ok(node) => node.value,
+                Err(err) => {
+                    notes.push(format!("{err}; {path} is ignored"));
+                    Value::Null
+                }
+            }
+        }
         (Kind::Int, value) => match whole(&value) {
             Some(number) => Value::Int(number),
             None => wrong("a whole number", &value)?,

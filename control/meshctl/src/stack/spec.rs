@@ -18,9 +18,7 @@ use super::{
 };
 use crate::{
     flags::duration,
-    service::{
-        self, ContainerArgs, ContainerListArgs, Published, access::AccessArgs, bytes, cpus, host,
-    },
+    service::{self, ContainerArgs, ContainerListArgs, Published, bytes, cpus, host},
 };
 
 /// The API objects of a stack.
@@ -63,17 +61,6 @@ pub(super) fn stack(name: &str, file: &Node) -> Result<Stack> {
         }
     }
     Ok(made)
-}
-
-/// Adds a service's `privileged` and `devices` to its labels.
-pub(super) fn access(name: &str, service: &Node, labels: &mut Map) -> Result<()> {
-    let parse = |item: &Node| {
-        let parts = ["source", "target", "permissions"].iter().filter_map(|key| item.text(key));
-        let device = parts.collect::<Vec<_>>().join(":").parse();
-        device.map_err(|why: String| anyhow!("{}: services.{name}.devices: {why}", item.at))
-    };
-    let device = service.items("devices").iter().map(parse).collect::<Result<_>>()?;
-    AccessArgs { privileged: service.flag("privileged") == Some(true), device }.label(labels)
 }
 
 pub(super) fn is_external(node: &Node) -> bool {
@@ -172,7 +159,7 @@ impl Convert<'_> {
         let mut labels = self.labels(Some(deploy));
         labels.insert(IMAGE.to_owned(), image);
         let ports = ports(name, node, &mut labels)?;
-        access(name, node, &mut labels)?;
+        super::access::label(node, &mut labels)?;
         let network = |(network, joined): (&str, Option<&Node>)| {
             let mut aliases = joined.map(|joined| joined.texts("aliases")).unwrap_or_default();
             let target = self.name_of("networks", network);

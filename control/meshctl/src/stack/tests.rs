@@ -3,9 +3,11 @@
 use std::{fs, path::PathBuf};
 
 use anyhow::Result;
+use mesh_types::host_access::AllowedAccess;
 use serde_json::{Value, json};
 
 use super::{
+    access::remove_denied,
     load::Reading,
     print::yaml,
     spec::{Stack, stack},
@@ -683,6 +685,26 @@ fn privileged_and_devices_become_labels() {
     let labels = &service(&[file])["Labels"];
     assert_eq!(labels["mesh.privileged"], "true");
     assert_eq!(labels["mesh.devices"], "/dev/a,/dev/b:/dev/c:r");
-    let error = reported("services: {a: {image: x, devices: [fuse]}}");
-    assert!(error.starts_with("f1:1: services.a.devices: invalid device"), "{error}");
+}
+
+#[test]
+fn access_that_no_node_allows_is_ignored_with_a_warning() {
+    let node = AllowedAccess { privileged: false, devices: vec!["/dev/a".into()] };
+    for (keys, words, devices) in [
+        ("privileged: true, devices: [/dev/a]", "allow_privileged not set", Some("/dev/a")),
+        ("privileged: false, devices: [/dev/b]", "/dev/b not in allow_devices", None),
+        ("devices: [fuse]", "invalid device", None),
+        ("devices: /dev/a", "services.a.devices", None),
+        ("privileged: maybe", "true or false", None),
+    ] {
+        let text = format!("services: {{a: {{image: x, {keys}}}}}");
+        let (file, mut notes) = load_in("/srv", &[text.as_bytes()]);
+        let mut file = file.unwrap();
+        notes.extend(remove_denied(&mut file, &[AllowedAccess::default(), node.clone()]));
+        let [note] = &notes[..] else { panic!("{keys}: {notes:?}") };
+        assert!(note.contains(words) && note.contains("is ignored"), "{note}");
+        let labels = stack("app", &file).unwrap().services.remove(0).labels;
+        assert_eq!(labels.get("mesh.devices").map(String::as_str), devices);
+        assert!(!labels.contains_key("mesh.privileged"));
+    }
 }

@@ -1,0 +1,74 @@
+//! The keys `privileged` and `devices` of a service.
+//!
+//! `docker stack` ignores both, so many working files have them. They take effect only if a node
+//! allows what they ask for. Otherwise the service is deployed without them, with a warning.
+
+use anyhow::{Error, Result};
+use mesh_api::Map;
+use mesh_types::host_access::{AllowedAccess, HostAccess};
+
+use super::{load::below, yaml::Node};
+use crate::{client::Client, output::warning, service::access::AccessArgs};
+
+/// Adds the keys to the service's labels.
+pub(super) fn label(service: &Node, labels: &mut Map) -> Result<()> {
+    let devices = service.items("devices").iter().map(|device| short_form(device).parse());
+    let device = devices.collect::<Result<_, String>>().map_err(Error::msg)?;
+    AccessArgs { privileged: service.flag("privileged") == Some(true), device }.label(labels)
+}
+
+/// A device as `SOURCE:TARGET:PERMISSIONS`.
+pub(super) fn short_form(device: &Node) -> String {
+    let parts = ["source", "target", "permissions"].iter().filter_map(|key| device.text(key));
+    parts.collect::<Vec<_>>().join(":")
+}
+
+/// Removes the keys that no node of the cluster allows, and prints a warning for each.
+pub(super) async fn keep_allowed(client: &Client, file: &mut Node) -> Result<()> {
+    if !below(file, "services").any(|(_, service)| refusal(service, &[]).is_some()) {
+        return Ok(());
+    }
+    let nodes: Vec<mesh_api::Node> = client.get("/nodes").await?;
+    let allowed = nodes.into_iter().map(|node| AllowedAccess {
+        privileged: node.description.allow_privileged,
+        devices: node.description.allow_devices,
+    });
+    remove_denied(file, &allowed.collect::<Vec<_>>()).iter().for_each(warning);
+    Ok(())
+}
+
+/// Returns the warnings. Each key is judged alone: a node that allows privileged tasks allows every
+/// device, so some node allows all that remains.
+pub(super) fn remove_denied(file: &mut Node, nodes: &[AllowedAccess]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (name, service) in below(file, "services") {
+        for (key, other) in [("privileged", "devices"), ("devices", "privileged")] {
+            let mut alone = service.clone();
+            alone.take(other);
+            if let Some(why) = refusal(&alone, nodes)
+                && let Some(Node { at, .. }) = service.take(key)
+            {
+                warnings.push(format!(
+                    "{at}: services.{name}.{key} is ignored: {why}. \
+                     See /usr/share/doc/mesh/docs/devices.md#services"
+                ));
+            }
+        }
+    }
+    warnings
+}
+
+/// Why the service's keys cannot take effect on any of the nodes.
+fn refusal(service: &Node, nodes: &[AllowedAccess]) -> Option<String> {
+    let mut labels = Map::new();
+    let labelled = label(service, &mut labels).map_err(|err| err.to_string());
+    let asked = match labelled.and_then(|()| HostAccess::from_labels(&labels)) {
+        Ok(asked) => asked,
+        Err(why) => return Some(why),
+    };
+    let mut denied = AllowedAccess::default().denies(&asked)?;
+    for node in nodes {
+        denied = node.denies(&asked)?;
+    }
+    Some(format!("no node's meshd.toml allows it ({denied})"))
+}
