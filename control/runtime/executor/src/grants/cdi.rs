@@ -199,10 +199,25 @@ fn read(path: &Path) -> Result<Spec, String> {
     if text.len() as u64 > FILE_BYTES_MAX {
         return Err(format!("the file is larger than {FILE_BYTES_MAX} bytes"));
     }
-    let spec = if path.extension().is_some_and(|extension| extension == "json") {
-        serde_json::from_str(&text)
+    // Editors on Windows begin a file with a byte order mark.
+    let text = text.trim_start_matches('\u{feff}');
+    let mut spec = if path.extension().is_some_and(|extension| extension == "json") {
+        serde_json::from_str(text).map_err(|error| error.to_string())?
     } else {
-        serde_json::from_value(yaml::to_json(&text, NUMBERS)?)
+        yaml::to_json(text, NUMBERS)?
     };
-    spec.map_err(|error| error.to_string())
+    drop_nulls(&mut spec);
+    serde_json::from_value(spec).map_err(|error| error.to_string())
+}
+
+/// A key without a value counts as absent. Go writes an empty list as `null`.
+fn drop_nulls(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(drop_nulls),
+        Value::Object(fields) => {
+            fields.retain(|_, value| !value.is_null());
+            fields.values_mut().for_each(drop_nulls);
+        }
+        _ => {}
+    }
 }

@@ -83,3 +83,13 @@ fn errors_name_what_is_wrong() {
         assert!(error.contains(expected), "{error}");
     }
 }
+
+#[test]
+fn a_byte_order_mark_and_null_lists_are_ignored() {
+    let json = OTHER.replace(r#""env""#, r#""hooks": null, "env""#);
+    for (file, text, env) in [("etc/a.json", &*json, "DRIVER=2"), ("etc/a.yaml", GPUS, "DRIVER=1")]
+    {
+        let text = format!("\u{feff}{text}");
+        assert_eq!(resolved(&["example.com/gpu=0"], &[(file, &text)]).unwrap().1, [env]);
+    }
+}

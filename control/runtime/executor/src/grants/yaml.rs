@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 const DEPTH_MAX: usize = 16;
 
 /// Converts the first document. Scalars below the keys in `numbers` become numbers, and all others
-/// become strings, so `name: 0` needs no quotes. Keys without a value are left out.
+/// become strings, so `name: 0` needs no quotes.
 pub(super) fn to_json(text: &str, numbers: &[&str]) -> Result<Value, String> {
     let mut reader = Reader { events: Parser::new_from_str(text), numbers };
     Ok(reader.value("", 0)?.unwrap_or_default())
@@ -42,7 +42,7 @@ impl Reader<'_> {
                 let mut fields = Map::new();
                 while let Some(key) = self.value("", depth + 1)? {
                     let Value::String(key) = key else { return Err(invalid("expected a key")) };
-                    let value = self.value(&key, depth + 1)?.filter(|value| !value.is_null());
+                    let value = self.value(&key, depth + 1)?;
                     fields.extend(value.map(|value| (key, value)));
                 }
                 Value::Object(fields)
