@@ -34,6 +34,8 @@ pub struct HostAccess {
     pub ipc: bool,
     /// The container shares the node's UTS namespace, and so its host name.
     pub uts: bool,
+    /// The container shares the node's cgroup namespace, and sees all cgroups.
+    pub cgroup: bool,
     /// No path in `/proc` or `/sys` is masked, and all of `/proc` is writable.
     pub unmasked: bool,
 }
@@ -326,11 +328,12 @@ impl AllowedAccess {
     /// The first thing in `asked` that the node does not grant.
     #[must_use]
     pub fn denies<'a>(&self, asked: &'a HostAccess) -> Option<Denied<'a>> {
-        let HostAccess { privileged, devices, device_rules, pid, ipc, uts, unmasked } = asked;
+        let HostAccess { privileged, devices, device_rules, pid, ipc, uts, cgroup, unmasked } =
+            asked;
         if self.privileged {
             return None;
         }
-        if *privileged || *pid || *ipc || *uts || *unmasked || !device_rules.is_empty() {
+        if *privileged || *pid || *ipc || *uts || *cgroup || *unmasked || !device_rules.is_empty() {
             return Some(Denied::Privileged);
         }
         let denied = |device: &&Device| device.fault().is_some() || !self.lists(device.source());

@@ -5,7 +5,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ids::TaskId, task::TaskAssignment};
+use crate::{
+    ids::{NetworkId, TaskId},
+    task::TaskAssignment,
+};
 
 /// The life cycle and the namespaces of a container that belongs to no service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -22,6 +25,21 @@ pub struct Standalone {
     pub console_size: Option<(u16, u16)>,
     /// The running container whose network namespace this one joins (`--network container:X`).
     pub network_of: Option<TaskId>,
+    /// The container's own names for other containers, each with its network.
+    pub links: Vec<(NetworkId, Link)>,
+    /// The container whose PID namespace this container joins (`--pid container:X`).
+    pub pid_of: Option<TaskId>,
+    /// The domain of the container's host name.
+    pub domain: Option<String>,
+}
+
+/// A name by which one container finds another (`--link`).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Link {
+    /// The other container's name, alias or id.
+    pub container: String,
+    /// The name that stands for that container.
+    pub alias: String,
 }
 
 impl TaskAssignment {

@@ -12,6 +12,7 @@ use crate::{EndpointConfig, Healthcheck, LogConfig, Map, Mount, Ulimit, is_defau
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct ContainerCreate {
     pub hostname: String,
+    pub domainname: String,
     pub user: String,
     pub attach_stdin: bool,
     pub attach_stdout: bool,
@@ -72,6 +73,8 @@ pub struct HostSettings {
     pub dns_search: Vec<String>,
     /// `NAME:ADDRESS`.
     pub extra_hosts: Vec<String>,
+    /// `CONTAINER[:ALIAS]`.
+    pub links: Option<Vec<String>>,
     /// `SOURCE:TARGET[:OPTIONS]`.
     pub binds: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]

@@ -295,6 +295,10 @@ pub struct StandaloneSpec {
     pub console_size: Option<(u16, u16)>,
     /// The network namespace to join instead of a new one.
     pub netns: Option<PathBuf>,
+    /// The PID namespace to join instead of a new one.
+    pub pidns: Option<PathBuf>,
+    /// The domain name of the container's UTS namespace.
+    pub domain: Option<String>,
 }
 
 /// How a service wants its tasks to be stopped.

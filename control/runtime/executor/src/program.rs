@@ -1,6 +1,9 @@
 //! Derives from a task, for each runtime, the program that its shim runs.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use mesh_types::{container::Container, host_access::Device, task::TaskAssignment};
 
@@ -95,7 +98,21 @@ pub(crate) fn of_image(
         apparmor: None,
         mounts: Vec::new(),
     };
-    Ok(Program { argv, env: with_defaults(env, context), dir, container: Some(container) })
+    let mut env = with_defaults(env, context);
+    // Services have always kept the image's value, and may depend on it.
+    if task.standalone.is_some() {
+        unset(&mut env, &task.spec.env);
+    }
+    Ok(Program { argv, env, dir, container: Some(container) })
+}
+
+/// Removes each variable whose last entry in `asked` is a name without a value.
+fn unset(env: &mut Vec<String>, asked: &[String]) {
+    fn name(entry: &str) -> &str {
+        entry.split_once('=').map_or(entry, |(name, _)| name)
+    }
+    let last: BTreeMap<_, _> = asked.iter().map(|entry| (name(entry), entry)).collect();
+    env.retain(|entry| last.get(name(entry)).is_none_or(|last| last.contains('=')));
 }
 
 /// Spells out what `--privileged` implies. As in Docker, a profile that the user names stays.
@@ -139,6 +156,13 @@ mod tests {
 
     fn strings(texts: &[&str]) -> Vec<String> {
         texts.iter().map(|text| (*text).to_owned()).collect()
+    }
+
+    #[test]
+    fn a_name_without_a_value_unsets_the_variable() {
+        let mut env = strings(&["A=image", "AB=image", "C=own"]);
+        unset(&mut env, &strings(&["A", "C", "C=own"]));
+        assert_eq!(env, ["AB=image", "C=own"]);
     }
 
     #[test]

@@ -49,6 +49,10 @@ pub struct Spec {
     pub networking: Wanted,
     /// The container whose network namespace this container joins.
     pub network_of: Option<TaskId>,
+    /// The container whose PID namespace this container joins (`--pid container:X`).
+    pub pid_of: Option<TaskId>,
+    /// The domain of the container's host name.
+    pub domain: Option<String>,
     /// When the container starts again.
     pub restart: RestartPolicy,
     /// The container and its anonymous volumes are removed when it ends.
@@ -207,7 +211,7 @@ impl Container {
     /// The task that the agent runs for this container.
     #[must_use]
     pub fn assignment(&self) -> TaskAssignment {
-        let Spec { stdin_once, auto_remove, console_size, network_of, .. } = *self.spec;
+        let Spec { stdin_once, auto_remove, console_size, network_of, pid_of, .. } = *self.spec;
         let State { run, phase, stop, .. } = self.state;
         let mut spec = self.spec.task.clone();
         if let Some(Stop { signal, grace, .. }) = stop {
@@ -232,10 +236,13 @@ impl Container {
             generic: Generic::default(),
             standalone: Some(Box::new(Standalone {
                 run,
+                links: self.leased.links().collect(),
                 stdin_once,
                 auto_remove,
                 console_size,
                 network_of,
+                pid_of,
+                domain: self.spec.domain.clone(),
             })),
         }
     }

@@ -13,7 +13,7 @@ use mesh_image::{Image, Platform, Reference, ReferenceError};
 use mesh_types::{TaskId, template::quoted};
 
 use super::{
-    find,
+    Container, find,
     standalone::{Change, Lifecycle},
 };
 use crate::{
@@ -34,17 +34,31 @@ pub(crate) async fn create(
     let image = image(&node_api, &sent.image, params.text("platform"))?;
     let mut context = Context::default();
     if let Some(other) = sent.host_config.network_mode.strip_prefix("container:") {
-        context.network_of = Some(find(&node_api, other).await?.1.task());
+        context.network_of = Some(named(&node_api, other).await?.task());
+    }
+    if let Some(other) = sent.host_config.pid_mode.strip_prefix("container:") {
+        context.pid_of = Some(named(&node_api, other).await?.task());
     }
     for entry in &sent.host_config.volumes_from {
         let (other, mode) = entry.split_once(':').unwrap_or((entry, "rw"));
-        context.inherit(find(&node_api, other).await?.1.mounts, mode)?;
+        context.inherit(named(&node_api, other).await?.mounts, mode)?;
     }
     let (spec, warnings) = run::container(sent, &image, context)?;
     let lifecycle = node_api.containers().and_then(|containers| containers.lifecycle());
-    let lifecycle = lifecycle.ok_or_else(|| ApiError::not_implemented("docker run"))?;
+    let why = "this node cannot run containers: the log of meshd says why, at its start";
+    let lifecycle = lifecycle.ok_or_else(|| ApiError::unavailable(why))?;
     let task = lifecycle.create(name, spec).await?;
     Ok((StatusCode::CREATED, Json(api::ContainerCreated { id: task.container_id(), warnings })))
+}
+
+/// Finds a container that the request names. A 404 would make the client pull the image.
+async fn named(node_api: &Shared, name: &str) -> Result<Container, ApiError> {
+    match find(node_api, name).await {
+        Err(error) if error.status == StatusCode::NOT_FOUND => {
+            Err(ApiError::bad_request(error.message))
+        }
+        found => Ok(found?.1),
+    }
 }
 
 /// Finds the image of a new container. Clients pull the image if the status is 404.

@@ -146,6 +146,12 @@ async fn only_a_missing_image_makes_a_client_pull() {
         ("", json!({}), 400, "config cannot be empty"),
         ("", json!({"Image": "web"}), 404, "No such image: web:latest"),
         ("", json!({"Image": "a b"}), 400, "a b"),
+        (
+            "",
+            json!({"Image": "web:1", "HostConfig": {"VolumesFrom": ["db"]}}),
+            400,
+            "container: db",
+        ),
         ("?platform=linux/s390x", json!({"Image": "web:1"}), 404, "does not match"),
     ] {
         let (got, answer) = server.post(&format!("/containers/create{query}"), body).await;

@@ -28,6 +28,15 @@ impl Cgroup {
         let _ = mount_all(&twins, flags);
         Ok(())
     }
+
+    /// Mounts all hierarchies whole, for a process that stays in the node's cgroup namespace.
+    pub(crate) fn show_all(flags: MsFlags) -> Result<(), String> {
+        let failed = |error| format!("cannot mount the node's cgroups: {error}");
+        let joined = fs::read_to_string("/proc/self/cgroup").map_err(failed)?;
+        let hierarchies = joined.lines().filter_map(|line| line.split(':').nth(1));
+        let hierarchies: Vec<_> = hierarchies.filter(|names| !names.is_empty()).collect();
+        mount_all(&hierarchies, flags).map_err(failed)
+    }
 }
 
 /// Parses `/proc/self/cgroup`, and returns the controllers of each version 1 hierarchy on which the
@@ -52,7 +61,7 @@ fn mount_all(hierarchies: &[&str], flags: MsFlags) -> io::Result<()> {
     }
     attach("tmpfs", place, MsFlags::empty(), Some("mode=755"))?;
     for controllers in hierarchies {
-        let at = place.join(controllers);
+        let at = place.join(controllers.trim_start_matches("name="));
         fs::create_dir(&at)?;
         attach("cgroup", &at, flags, Some(controllers))?;
         // `cpu,cpuacct` is also found as `cpu` and as `cpuacct`.

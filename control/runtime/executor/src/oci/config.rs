@@ -77,12 +77,21 @@ pub(super) fn config(
     mounts.extend(device_mounts(&container.grants));
     let masked: Vec<String> =
         MASKED.iter().map(|path| (*path).to_owned()).chain(thermal_throttles()).collect();
-    let shared = [("mount", false), ("uts", host.uts), ("ipc", host.ipc), ("pid", host.pid)];
-    let own = shared.iter().filter(|(_, shared)| !shared);
-    let namespaces: Vec<Value> = own.map(|(kind, _)| json!({ "type": kind })).collect();
+    let run = spec.standalone.as_ref();
+    let pidns = run.and_then(|run| run.pidns.as_ref());
+    let kinds = [
+        ("mount", false, None),
+        ("uts", host.uts, None),
+        ("ipc", host.ipc, None),
+        ("pid", host.pid, pidns),
+    ];
+    let own = kinds.iter().filter(|(_, of_node, _)| !of_node);
+    let namespaces: Vec<Value> =
+        own.map(|(kind, _, path)| json!({ "type": kind, "path": path })).collect();
     json!({
         "ociVersion": "1.0.2",
         "hostname": (!host.uts).then_some(&spec.hostname),
+        "domainname": run.and_then(|run| run.domain.as_ref()),
         "hooks": hooks(&container.grants),
         "root": { "path": root, "readonly": container.read_only },
         "process": {

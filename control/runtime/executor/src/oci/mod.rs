@@ -141,6 +141,7 @@ pub(crate) fn make(
         terminal: stdio.terminal.take(),
         init: container.init,
         privileged: container.host_access.privileged,
+        sees_all_cgroups: container.host_access.cgroup,
         failure: writer,
     }));
     let container = in_nursery(&cgroup, |nursery| {
@@ -254,6 +255,7 @@ struct Inner {
     init: bool,
     /// The container may write to cgroups.
     privileged: bool,
+    sees_all_cgroups: bool,
     /// Closed when the program runs, or receives the reason why it does not.
     failure: OwnedFd,
 }
@@ -270,7 +272,12 @@ impl Executor for Entry {
                 mount_console().map_err(|error| format!("cannot make /dev/console: {error}"))?;
             }
             // First, so that a mount of the host's /sys or /sys/fs/cgroup covers the task's own.
-            cgroup.hide_others(if privileged { MsFlags::empty() } else { MsFlags::MS_RDONLY })?;
+            let flags = if privileged { MsFlags::empty() } else { MsFlags::MS_RDONLY };
+            if self.0.sees_all_cgroups {
+                Cgroup::show_all(flags)?;
+            } else {
+                cgroup.hide_others(flags)?;
+            }
             mounts.attach(dir.as_deref(), privileged)?;
             sysctls.apply()?;
             if *init {

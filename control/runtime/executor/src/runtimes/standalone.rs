@@ -1,7 +1,7 @@
 //! What only standalone containers need: creation without a start, another container's network,
 //! pausing, and new limits while they run.
 
-use std::{fs, io, time::Duration};
+use std::{fs, io, path::PathBuf, time::Duration};
 
 use mesh_types::{TaskId, standalone::Standalone, task::TaskAssignment};
 use mesh_volume::{VolumeError, Volumes};
@@ -61,8 +61,20 @@ impl Runtimes {
         asked: &Standalone,
         spec: &mut ShimSpec,
     ) -> Result<Option<TaskDir>, ExecutorError> {
-        let Standalone { stdin_once, auto_remove, console_size, network_of, run: _ } = *asked;
-        let run = StandaloneSpec { stdin_once, auto_remove, console_size, netns: None };
+        let Standalone {
+            stdin_once,
+            auto_remove,
+            console_size,
+            network_of,
+            pid_of,
+            ref domain,
+            run: _,
+            links: _,
+        } = *asked;
+        let pidns = pid_of.map(|owner| self.pidns(owner)).transpose()?;
+        let domain = domain.clone();
+        let run =
+            StandaloneSpec { stdin_once, auto_remove, console_size, netns: None, pidns, domain };
         let run = spec.standalone.insert(run);
         let Some(owner) = network_of else { return Ok(None) };
         if !self.is_running(owner) {
@@ -90,6 +102,20 @@ impl Runtimes {
             )));
         }
         Ok(Some(dir))
+    }
+
+    fn pidns(&self, owner: TaskId) -> Result<PathBuf, ExecutorError> {
+        if !self.is_running(owner) {
+            return Err(ExecutorError::Prepare(format!(
+                "cannot join the PID namespace of container {}, which is not running: start it \
+                 first",
+                owner.hostname()
+            )));
+        }
+        let file = self.dir(owner).pid();
+        let pid =
+            fs::read_to_string(&file).map_err(|error| ExecutorError::io("read", &file, error))?;
+        Ok(format!("/proc/{pid}/ns/pid").into())
     }
 
     fn is_running(&self, task: TaskId) -> bool {

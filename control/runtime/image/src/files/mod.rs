@@ -151,7 +151,7 @@ impl Found {
 }
 
 /// Makes a path absolute, and removes `.` and `..` without looking at any file.
-fn clean(path: impl AsRef<Path>) -> PathBuf {
+pub fn clean(path: impl AsRef<Path>) -> PathBuf {
     let mut clean = PathBuf::from("/");
     for part in path.as_ref().components() {
         match part {

@@ -31,7 +31,11 @@ pub(super) fn privileges(options: &[String]) -> Result<api::Privileges, ApiError
             ("apparmor", profile) => all.app_armor = apparmor("custom", profile),
             // Containers never get an SELinux label.
             ("label", "disable") | ("disable", "") => {}
-            ("label" | "credentialspec" | "writable-cgroups", _) => {
+            ("label", _) => {
+                let what = format!("an SELinux label (--security-opt {})", quoted(option));
+                return Err(ApiError::not_implemented(what));
+            }
+            ("credentialspec" | "writable-cgroups", _) => {
                 let what = format!("--security-opt {} (HostConfig.SecurityOpt)", quoted(option));
                 return Err(ApiError::not_implemented(what));
             }
@@ -70,6 +74,7 @@ pub(super) fn host_access(host: &api::HostSettings) -> Result<HostAccess, ApiErr
         pid: host.pid_mode == "host",
         ipc: host.ipc_mode == "host",
         uts: host.uts_mode == "host",
+        cgroup: host.cgroupns_mode == "host",
         // The CLI turns `--security-opt systempaths=unconfined` into two empty lists.
         unmasked: host.masked_paths.as_ref().is_some_and(Vec::is_empty),
     })

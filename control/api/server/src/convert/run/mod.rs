@@ -4,6 +4,8 @@
 
 mod access;
 mod defaults;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fixtures;
 mod limits;
 mod networking;
 mod storage;
@@ -15,7 +17,7 @@ use std::time::Duration;
 
 use mesh_api as api;
 use mesh_control::check::task_fault;
-use mesh_image::Image;
+use mesh_image::{Image, files};
 use mesh_local::{RestartPolicy, Spec};
 use mesh_types::{
     TaskId,
@@ -28,6 +30,9 @@ use serde_json::{Value, json};
 pub(crate) use self::access::shown_device;
 use super::{dns, health, log_driver, spec::is_empty};
 use crate::{ApiError, request::typed};
+
+/// The kernel's limit for a domain name, in bytes.
+const DOMAIN_MAX: usize = 64;
 
 /// The fields of `HostConfig` that `docker update` can change.
 const UPDATABLE: [&str; 12] = [
@@ -50,6 +55,8 @@ const UPDATABLE: [&str; 12] = [
 pub(crate) struct Context {
     /// `--network container:X`.
     pub(crate) network_of: Option<TaskId>,
+    /// `--pid container:X`.
+    pub(crate) pid_of: Option<TaskId>,
     /// `--volumes-from`.
     inherited: Vec<api::Mount>,
 }
@@ -72,19 +79,22 @@ pub(crate) fn container(
     image: &Image,
     context: Context,
 ) -> Result<(Spec, Vec<String>), ApiError> {
-    let Context { network_of, inherited } = context;
+    let Context { network_of, pid_of, inherited } = context;
     // The executor adds the image's volumes, so the mounts come before the image's defaults.
     let mounts = storage::mounts(&sent, inherited)?;
     defaults::of_image(&mut sent, image);
     defaults::of_engine(&mut sent.host_config);
     let mut warnings = Vec::new();
     let networking = networking::wanted(&mut sent, network_of, &mut warnings)?;
+    normalize_pid_mode(&mut sent.host_config.pid_mode, pid_of)?;
     let [rows, columns] = sent.host_config.console_size;
     let mut spec = Spec {
         task: task(&sent, image, mounts)?,
         image_name: sent.image.clone(),
         networking,
         network_of,
+        pid_of,
+        domain: domain(&sent)?,
         auto_remove: sent.host_config.auto_remove,
         // As in Docker, a terminal outlives the client that detaches from it.
         stdin_once: sent.stdin_once && !sent.tty,
@@ -131,6 +141,35 @@ fn conflicting(one: &str, other: &str) -> ApiError {
     ApiError::bad_request(format!("conflicting options: use either {one} or {other}"))
 }
 
+/// Names the other container by its id, which survives a rename.
+fn normalize_pid_mode(mode: &mut String, pid_of: Option<TaskId>) -> Result<(), ApiError> {
+    if let Some(other) = pid_of {
+        *mode = format!("container:{}", other.container_id());
+    } else if !["", "host"].contains(&mode.as_str()) {
+        let message = format!("invalid --pid {}: use host or container:NAME", quoted(mode));
+        return Err(ApiError::bad_request(message));
+    }
+    Ok(())
+}
+
+fn domain(sent: &api::ContainerCreate) -> Result<Option<String>, ApiError> {
+    let name = &sent.domainname;
+    if name.is_empty() {
+        return Ok(None);
+    }
+    if sent.host_config.uts_mode == "host" {
+        return Err(conflicting("--domainname", "--uts host"));
+    }
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    if name.len() > DOMAIN_MAX || !name.bytes().all(is_valid) {
+        return Err(ApiError::bad_request(format!(
+            "invalid --domainname {}: use up to {DOMAIN_MAX} letters, digits, `-`, `_` and `.`",
+            quoted(name)
+        )));
+    }
+    Ok(Some(name.clone()))
+}
+
 fn restart_policy(sent: &api::ContainerRestart) -> Result<RestartPolicy, ApiError> {
     match (sent.name.as_str(), sent.maximum_retry_count) {
         ("no", 0) => Ok(RestartPolicy::No),
@@ -173,7 +212,7 @@ fn task(
         runtime: Runtime::Oci,
         command,
         env: sent.env.clone(),
-        dir: text(&sent.working_dir),
+        dir: text(&sent.working_dir).map(cleaned),
         hostname: text(&sent.hostname),
         labels: sent.labels.clone(),
         stop_signal: text(&sent.stop_signal),
@@ -187,6 +226,12 @@ fn task(
         host_network: host.network_mode == api::HOST_NETWORK,
         ..TaskSpec::default()
     })
+}
+
+/// Resolves `..` as in `-w $PWD/../src`, where the container need not have `$PWD`. The validation
+/// refuses a relative path.
+fn cleaned(dir: String) -> String {
+    if dir.starts_with('/') { files::clean(dir).to_string_lossy().into_owned() } else { dir }
 }
 
 fn settings(sent: &api::ContainerCreate, mounts: Vec<api::Mount>) -> Result<Container, ApiError> {

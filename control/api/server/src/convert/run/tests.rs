@@ -1,29 +1,8 @@
 //! Tests of the conversion, from a request's JSON to the spec.
 
-use mesh_image::{Config, Digest};
 use mesh_types::{container::MountSource, host_access::Device};
 
-use super::*;
-
-fn image() -> Image {
-    let config = json!({
-        "architecture": "amd64", "os": "linux", "rootfs": {"type": "layers", "diff_ids": []},
-        "config": {
-            "Entrypoint": ["/entry"], "Cmd": ["serve"], "Env": ["A=image", "B=image"],
-            "ExposedPorts": {"80/tcp": {}, "53/udp": {}}, "WorkingDir": "srv",
-            "Labels": {"mesh.runtime": "process", "mesh.privileged": "true"},
-        },
-    });
-    Image {
-        id: Digest::of(b"image"),
-        config: Config::parse(config.to_string()).unwrap().into(),
-        repo_tags: Vec::new(),
-        repo_digests: Vec::new(),
-        size: 0,
-        layer_sizes: Vec::new(),
-        layers: Vec::new(),
-    }
-}
+use super::{fixtures::image, *};
 
 fn made(mut body: Value) -> Result<Spec, ApiError> {
     body["Image"] = json!("web");
@@ -120,7 +99,8 @@ fn an_update_changes_only_what_it_names() {
 fn invalid_and_unsupported_settings_are_refused_by_name() {
     for (host, status, words) in [
         (json!({"blkioweight": 10}), 501, "--blkio-weight"),
-        (json!({"PidMode": "container:x"}), 501, "--pid"),
+        (json!({"IpcMode": "container:x"}), 501, "--ipc"),
+        (json!({"PidMode": "guest"}), 400, "--pid"),
         (json!({"SecurityOpt": ["label=level:s0"]}), 501, "label=level"),
         (json!({"SecurityOpt": ["nosuch"]}), 400, "nosuch"),
         (json!({"AutoRemove": true, "RestartPolicy": {"Name": "always"}}), 400, "--rm"),
@@ -138,5 +118,13 @@ fn invalid_and_unsupported_settings_are_refused_by_name() {
     ] {
         let error = with_host(host).unwrap_err();
         assert!(error.status == status && error.message.contains(words), "{words}: {error}");
+    }
+}
+
+#[test]
+fn a_domain_name_cannot_add_lines_to_the_hosts_file() {
+    assert_eq!(made(json!({"Domainname": "a.test"})).unwrap().domain.unwrap(), "a.test");
+    for name in ["a\n192.0.2.1 b".to_owned(), "a".repeat(DOMAIN_MAX + 1)] {
+        assert_eq!(made(json!({"Domainname": name})).unwrap_err().status, 400);
     }
 }

@@ -7,7 +7,6 @@ use crate::{ApiError, convert::spec::is_empty, keys};
 
 /// Each field, the flag that sets it, and the values that are supported beside its zero value.
 const FIELDS: &[(&str, &str, &[&str])] = &[
-    ("/Domainname", "--domainname", &[]),
     ("/HostConfig/Annotations", "--annotation", &[]),
     ("/HostConfig/BlkioDeviceReadBps", "--device-read-bps", &[]),
     ("/HostConfig/BlkioDeviceReadIOps", "--device-read-iops", &[]),
@@ -17,21 +16,19 @@ const FIELDS: &[(&str, &str, &[&str])] = &[
     ("/HostConfig/BlkioWeightDevice", "--blkio-weight-device", &[]),
     ("/HostConfig/Cgroup", "the cgroup", &[]),
     ("/HostConfig/CgroupParent", "--cgroup-parent", &[]),
-    ("/HostConfig/CgroupnsMode", "--cgroupns", &["private"]),
+    ("/HostConfig/CgroupnsMode", "--cgroupns", &["private", "host"]),
     ("/HostConfig/CpuCount", "--cpu-count", &[]),
     ("/HostConfig/CpuPercent", "--cpu-percent", &[]),
     ("/HostConfig/CpuRealtimePeriod", "--cpu-rt-period", &[]),
     ("/HostConfig/CpuRealtimeRuntime", "--cpu-rt-runtime", &[]),
     ("/HostConfig/IOMaximumBandwidth", "--io-maxbandwidth", &[]),
     ("/HostConfig/IOMaximumIOps", "--io-maxiops", &[]),
-    ("/HostConfig/IpcMode", "--ipc", &["private", "host"]),
+    ("/HostConfig/IpcMode", "--ipc", &["private", "shareable", "host"]),
     ("/HostConfig/Isolation", "--isolation", &["default"]),
     ("/HostConfig/KernelMemory", "--kernel-memory", &[]),
     ("/HostConfig/KernelMemoryTCP", "a limit of TCP buffers", &[]),
-    ("/HostConfig/Links", "--link", &[]),
     ("/HostConfig/MaskedPaths", "a list of masked paths", &[]),
     ("/HostConfig/OomKillDisable", "--oom-kill-disable", &[]),
-    ("/HostConfig/PidMode", "--pid", &["host"]),
     ("/HostConfig/ReadonlyPaths", "a list of read-only paths", &[]),
     // Scripts name runc to get Docker's default runtime.
     ("/HostConfig/Runtime", "--runtime", &["oci", "runc"]),
