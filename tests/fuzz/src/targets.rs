@@ -42,6 +42,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "rpc", run: mesh_rpc::fuzz::message, seeds: mesh_rpc::fuzz::examples },
     Target { name: "frames", run: mesh_rpc::fuzz::frames, seeds: frame_seeds },
     Target { name: "api", run: api, seeds: api_seeds },
+    Target { name: "container", run: mesh_server::fuzz::container, seeds: container_seeds },
     Target { name: "config", run: config, seeds: config_seeds },
     Target { name: "text", run: text, seeds: text_seeds },
     Target { name: "rules", run: rules, seeds: rule_seeds },
@@ -212,6 +213,10 @@ fn api_seeds() -> Vec<Vec<u8>> {
         of(3, include_str!("../seeds/init.json")),
         of(4, r#"{"JoinToken":"SWMTKN-1-x","RemoteAddrs":["192.0.2.1:2377"],"AdvertiseAddr":""}"#),
     ]
+}
+
+fn container_seeds() -> Vec<Vec<u8>> {
+    text_of(&[include_str!("../seeds/container.json"), r#"{"Image":"a","Cmd":"b"}"#])
 }
 
 fn config(data: &[u8]) {

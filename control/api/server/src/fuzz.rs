@@ -2,9 +2,10 @@
 
 use mesh_api as api;
 use mesh_control::{model::ClusterSpec, store::Store};
+use serde_json::json;
 
 use super::{
-    convert,
+    convert::{self, run},
     request::{Body, Filters, typed},
 };
 
@@ -20,7 +21,11 @@ pub fn body(store: &Store, data: &[u8]) {
             let shown = convert::service::raw_spec(&spec);
             assert_eq!(shown["Name"].as_str().unwrap_or_default(), spec.name);
         }
-        1 => drop(typed::<api::NetworkCreate>(value).and_then(convert::network::spec)),
+        1 => {
+            let Ok(request) = typed::<api::NetworkCreate>(value) else { return };
+            drop(convert::local_network::spec(request.clone()));
+            drop(convert::network::spec(request));
+        }
         2 => drop(typed::<api::NodeSpec>(value).and_then(convert::node::spec)),
         3 => {
             let request = typed::<api::SwarmInit>(value);
@@ -28,6 +33,25 @@ pub fn body(store: &Store, data: &[u8]) {
         }
         4 => drop(typed::<api::SwarmJoin>(value).and_then(convert::cluster::join)),
         _ => drop(typed::<api::ClusterSpec>(value)),
+    }
+}
+
+/// Fuzzes the request that creates a container, and an update by the request's key `Update`.
+///
+/// # Panics
+/// If the spec does not survive the local store's format, or if an update that names nothing
+/// changes it.
+pub fn container(json: &[u8]) {
+    let Ok(value) = Body::of(json).value() else { return };
+    let change = value["Update"].clone();
+    let convert = |sent| run::container(sent, &run::fixtures::image(), run::Context::default());
+    let Ok((spec, _)) = run::parse(value).and_then(convert) else { return };
+    let mut stored: mesh_local::Spec =
+        serde_json::from_value(json!(spec)).expect("a stored spec can be read");
+    run::update(&mut stored, json!({})).expect("an accepted spec stays valid");
+    assert_eq!(stored, spec);
+    if run::update(&mut stored, change).is_ok() {
+        assert_eq!(stored.task.container.host_access, spec.task.container.host_access);
     }
 }
 
