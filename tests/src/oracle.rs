@@ -2,6 +2,7 @@
 //! answers are compared field by field. `mesh-bench record` saves the engine's answers in
 //! `tests/oracle/engine.json`, so that the tests need no engine.
 
+pub mod standalone;
 mod updates;
 pub mod view;
 

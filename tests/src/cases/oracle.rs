@@ -10,7 +10,8 @@ use crate::{
     oracle,
 };
 
-group!("oracle": answers_are_those_of_docker, a_container_sees_what_it_sees_in_docker);
+group!("oracle": answers_are_those_of_docker, a_container_sees_what_it_sees_in_docker,
+    standalone_containers_answer_as_in_docker);
 
 fn answers_are_those_of_docker(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
@@ -34,6 +35,14 @@ fn a_container_sees_what_it_sees_in_docker(c: &Cluster) -> Result<()> {
     let engine = serde_json::from_str(&read("view.json")?).context("view.json")?;
     let ours = oracle::view::ask(&c.lab.places().socket("m1"))?;
     oracle::judge(&oracle::view::differences(&engine, &ours), &read("view-differences.txt")?)
+}
+
+fn standalone_containers_answer_as_in_docker(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    c.docker("m1", "pull --quiet busybox")?.ok()?;
+    let engine = serde_json::from_str(&read("standalone.json")?).context("standalone.json")?;
+    let ours = oracle::standalone::ask(&c.lab.places().socket("m1"))?;
+    oracle::judge(&oracle::differences(&engine, &ours), &read("standalone-differences.txt")?)
 }
 
 fn read(name: &str) -> Result<String> {
