@@ -247,6 +247,7 @@ pub fn desired(input: &Input) -> Desired {
     for attachment in input.attachments {
         out.namespace(attachment);
     }
+    out.rings();
     out.cluster();
     for endpoint in input.records.endpoints.values() {
         out.endpoint(endpoint);

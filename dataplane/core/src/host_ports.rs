@@ -2,31 +2,37 @@
 //!
 //! To the BPF programs such a port is an ordinary published port with one local backend. Only that
 //! node has the port in its maps.
+//!
+//! The managers do not know the ports of containers on local networks, so such a port can have
+//! several owners. Containers share it by address. The cluster does not answer there meanwhile, but
+//! keeps the port's entry for the clients that other nodes forward.
 
-use std::collections::BTreeMap;
-
-use mesh_types::{
-    ids::{EndpointId, NodeNumber},
-    record::{EndpointRecord, RecordSet},
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
 };
 
-use crate::ports::PortKey;
+use mesh_types::{
+    binding::Place,
+    ids::{EndpointId, NetworkId, NodeNumber},
+    record::{EndpointRecord, RecordSet},
+    spec::PortSpec,
+};
 
-/// The host ports of a node, each with its endpoint and target port. During an update a task and
-/// its successor claim the same port. The newest endpoint for which `serves` is true gets the new
-/// flows.
+use crate::{family::Family, ports::PortKey};
+
+/// The cluster's host ports on a node, each with its endpoint and target port. During an update a
+/// task and its successor claim the same port. The newest endpoint for which `serves` is true gets
+/// the new flows.
 pub(crate) fn of_node(
     records: &RecordSet,
     node: NodeNumber,
     serves: impl Fn(&EndpointRecord) -> bool,
 ) -> BTreeMap<PortKey, (&EndpointRecord, u16)> {
     let mut ports: BTreeMap<_, (&EndpointRecord, _)> = BTreeMap::new();
-    let networks = records.ingress().into_iter().chain(records.local_networks());
-    let all = networks.flat_map(|it| {
-        records.endpoints.range((it.id, EndpointId::MIN)..=(it.id, EndpointId::MAX))
-    });
+    let all = records.ingress().into_iter().flat_map(|it| endpoints(records, it.id));
     // Endpoint ids only grow, so the oldest comes first.
-    for (_, endpoint) in all.filter(|(_, at)| at.node == node) {
+    for endpoint in all.filter(|at| at.node == node) {
         for port in &endpoint.host_ports {
             let older = ports.get(&port.key());
             if serves(endpoint) || older.is_none_or(|(older, _)| !serves(older)) {
@@ -35,6 +41,53 @@ pub(crate) fn of_node(
         }
     }
     ports
+}
+
+fn endpoints(records: &RecordSet, network: NetworkId) -> impl Iterator<Item = &EndpointRecord> {
+    let keys = (network, EndpointId::MIN)..=(network, EndpointId::MAX);
+    records.endpoints.range(keys).map(|(_, endpoint)| endpoint)
+}
+
+/// A container on a local network, with one of its ports.
+#[derive(Clone, Copy)]
+pub(crate) struct Owner<'a> {
+    pub(crate) endpoint: &'a EndpointRecord,
+    pub(crate) port: PortSpec,
+}
+
+impl Owner<'_> {
+    /// The host's addresses that lead to the container. An unspecified one stands for its family.
+    pub(crate) fn addresses(&self) -> BTreeSet<IpAddr> {
+        let named = self.endpoint.bindings.of(self.port).filter_map(|place| match place {
+            Place::Address(address) => Some(*address),
+            Place::Link(_) => None,
+        });
+        let named = BTreeSet::from_iter(named);
+        if named.is_empty() { Family::ALL.map(Family::unspecified).into() } else { named }
+    }
+}
+
+/// The ports of containers on local networks, each with at least one owner.
+pub(crate) fn of_containers(records: &RecordSet) -> BTreeMap<PortKey, Vec<Owner<'_>>> {
+    let mut ports: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for endpoint in records.local_networks().flat_map(|it| endpoints(records, it.id)) {
+        for &port in &endpoint.host_ports {
+            ports.entry(port.key()).or_default().push(Owner { endpoint, port });
+        }
+    }
+    ports
+}
+
+/// The cluster's ports that do not answer on this node because a container has them, each with that
+/// container's name.
+#[must_use]
+pub fn held_by_containers(records: &RecordSet) -> BTreeMap<PortKey, String> {
+    let containers = of_containers(records);
+    let Some(any) = containers.values().flatten().next() else { return BTreeMap::new() };
+    let of_services = records.services.values().flat_map(|it| &it.ports).map(|port| port.key());
+    let wanted = of_services.chain(of_node(records, any.endpoint.node, |_| true).into_keys());
+    let holder = |port| Some((port, containers.get(&port)?.first()?.endpoint.task_name.clone()));
+    wanted.filter_map(holder).collect()
 }
 
 /// Whether an endpoint is on a local network and has an IPv6 address. Its ports then answer on

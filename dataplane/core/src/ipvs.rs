@@ -153,7 +153,8 @@ pub fn table(desired: &Desired) -> Result<Table, TooLarge> {
                 !target.exposure.bound4
                     || desired.objects.contains_key(&Key::Binding(protocol, port, *address))
             };
-            if service.suits_ipvs(protocol) && target.answers != Answers::Nowhere {
+            let is_served = target.answers != Answers::Nowhere && !target.for_containers;
+            if service.suits_ipvs(protocol) && is_served {
                 let own: Vec<IpAddr> = addresses.iter().copied().filter(answers).collect();
                 let target = if target.port == 0 { port } else { target.port };
                 ports.push((service, protocol, port, target, own));

@@ -44,6 +44,7 @@ pub use desired::{
     Attachment, Desired, HostIpv6, Input, Options, SealedKind, SealedLink, Underlay, desired,
 };
 pub use family::{Addresses, Family};
+pub use host_ports::held_by_containers;
 pub use index::EndpointIndex;
 pub use object::{
     AddressUse, Choice, Config, Egress6, EndpointEntry, Forwarding6, Hook, Key, LinkRef, MapId,

@@ -205,7 +205,9 @@ mod tests {
         );
         assert!(!table(&ranges, &BTreeSet::new()).contains("eth"));
         assert!(!table(&[], &links).contains("saddr"));
-        assert!(crate::host_name(mesh_types::EndpointId::FIRST_LOCAL).starts_with("mv8"));
+        for id in [0, u64::MAX].map(mesh_types::EndpointId::local) {
+            assert!(crate::host_name(id).starts_with("mv8"));
+        }
         assert_eq!(TABLE, ("ip", "mesh"));
     }
 

@@ -183,6 +183,7 @@ pub enum MapId {
     Services,
     Published,
     Bindings,
+    SharedPorts,
     LocalAddrs,
     LocalRanges,
     FixedMacs,
@@ -193,7 +194,7 @@ pub enum MapId {
 
 impl MapId {
     /// All these maps.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Addresses,
         Self::Endpoints,
         Self::Ports,
@@ -202,6 +203,7 @@ impl MapId {
         Self::Services,
         Self::Published,
         Self::Bindings,
+        Self::SharedPorts,
         Self::LocalAddrs,
         Self::LocalRanges,
         Self::FixedMacs,
@@ -222,6 +224,7 @@ impl MapId {
             Self::Services => "SERVICES",
             Self::Published => "PUBLISHED",
             Self::Bindings => "BINDINGS",
+            Self::SharedPorts => "SHARED_PORTS",
             Self::LocalAddrs => "LOCAL_ADDRS",
             Self::LocalRanges => "LOCAL_RANGES",
             Self::FixedMacs => "FIXED_MACS",
@@ -381,6 +384,8 @@ pub enum Key {
     Published(Protocol, u16),
     /// `BINDINGS`.
     Binding(Protocol, u16, IpAddr),
+    /// `SHARED_PORTS`.
+    SharedPort(Protocol, u16, IpAddr),
     /// `IPVS`.
     IpvsLink,
     /// A map entry with a key that we would never write.
@@ -437,7 +442,7 @@ pub enum Value {
     Service(ServiceEntry),
     /// [`Key::MapAddress`].
     MapAddress(AddressUse),
-    /// [`Key::Published`].
+    /// [`Key::Published`] and [`Key::SharedPort`].
     Published {
         /// Index in `SERVICES`.
         service: u32,
@@ -591,7 +596,7 @@ impl Key {
             Self::Port(_) => 14,
             Self::Table(_) => 15,
             Self::Service(_) => 16,
-            Self::MapAddress(..) => 17,
+            Self::MapAddress(..) | Self::SharedPort(..) => 17,
             Self::Published(..) => 18,
             // A new binding opens an address, so the port must lead to its service by then.
             Self::Binding(..) | Self::Unknown(..) => 19,
@@ -666,6 +671,9 @@ impl fmt::Display for Key {
             Self::MapAddress(vni, address) => write!(f, "ADDRESSES[{vni}, {address}]"),
             Self::Published(protocol, port) => write!(f, "PUBLISHED[{port}/{protocol}]"),
             Self::Binding(protocol, port, at) => write!(f, "BINDINGS[{at}, {port}/{protocol}]"),
+            Self::SharedPort(protocol, port, at) => {
+                write!(f, "SHARED_PORTS[{at}, {port}/{protocol}]")
+            }
             Self::IpvsLink => write!(f, "IPVS"),
             Self::Hook(Hook::FromIpvs) => write!(f, "program from_ipvs"),
             Self::Unknown(map, key) => write!(f, "{}[{key:02x?}]", map.name()),

@@ -96,6 +96,7 @@ pub struct Ports {
     known: Arc<BTreeMap<PortKey, PublishedPort>>,
     /// See [`Claims::contested`].
     contested: BTreeSet<PortKey>,
+    held_by_containers: BTreeMap<PortKey, String>,
     /// Ports to check for host programs: new ports, ports that are to answer at more addresses, and
     /// ports that the mesh has taken but that are not yet protected against `bind`.
     unsure: BTreeMap<PortKey, Claim>,
@@ -131,6 +132,10 @@ impl Ports {
     pub fn follow(&mut self, node: NodeNumber, records: &RecordSet, underlay: &Underlay) {
         let ingress = records.ingress();
         let mut claims = Claims::new(ingress, underlay);
+        for (port, owners) in host_ports::of_containers(records) {
+            claims.add_containers(port, &owners);
+        }
+        self.held_by_containers = host_ports::held_by_containers(records);
         if let Some(ingress) = ingress {
             let from = records.services.range((ingress.id, ServiceId::from_bits(0))..);
             for (_, service) in from.take_while(|((network, _), _)| *network == ingress.id) {
@@ -297,6 +302,12 @@ impl Ports {
     #[must_use]
     pub fn answers(&self, port: PortKey) -> Answers {
         self.known.get(&port).map_or(Answers::Nowhere, |known| known.answers)
+    }
+
+    /// See [`held_by_containers`](crate::held_by_containers).
+    #[must_use]
+    pub fn held_by_containers(&self) -> &BTreeMap<PortKey, String> {
+        &self.held_by_containers
     }
 
     pub(crate) fn known(&self) -> &BTreeMap<PortKey, PublishedPort> {

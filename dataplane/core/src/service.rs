@@ -19,7 +19,7 @@ use mesh_types::{
 
 use crate::{
     desired::Input,
-    host_ports,
+    host_ports::{self, Owner},
     object::{Key, Value},
     ports::{Answers, PortKey},
     reach::Exposure,
@@ -32,6 +32,8 @@ pub enum SlotKey {
     Vip(u32, IpAddr),
     /// A published port.
     Published(Protocol, u16),
+    /// One address of a port that has several owners. It takes precedence over the port itself.
+    Shared(Protocol, u16, IpAddr),
 }
 
 impl SlotKey {
@@ -40,6 +42,7 @@ impl SlotKey {
         match self {
             Self::Vip(vni, address) => Key::MapAddress(vni, address),
             Self::Published(protocol, port) => Key::Published(protocol, port),
+            Self::Shared(protocol, port, address) => Key::SharedPort(protocol, port, address),
         }
     }
 }
@@ -53,6 +56,8 @@ pub struct Target {
     pub answers: Answers,
     /// The published port's families, and which of them are bound.
     pub exposure: Exposure,
+    /// Whether the port's clients on this node belong to containers on local networks.
+    pub for_containers: bool,
 }
 
 /// A service to balance, on one network.
@@ -144,7 +149,8 @@ pub(crate) fn services(input: &Input, objects: &BTreeMap<Key, Value>) -> (Vec<Se
     for endpoint in input.records.endpoints.values() {
         endpoints.entry((endpoint.network, endpoint.service)).or_default().push(endpoint);
     }
-    let builder = ServiceBuilder { input, objects };
+    let builder =
+        ServiceBuilder { input, objects, containers: host_ports::of_containers(input.records) };
     let mut taken = BTreeSet::new();
     let (mut services, mut contested) = (Vec::new(), false);
     for (key, record) in &input.records.services {
@@ -160,13 +166,17 @@ pub(crate) fn services(input: &Input, objects: &BTreeMap<Key, Value>) -> (Vec<Se
     }
     let own = host_ports::of_node(input.records, input.node, |_| true);
     contested |= own.keys().any(|port| taken.contains(&SlotKey::Published(port.0, port.1)));
-    services.extend(builder.host_ports(&taken));
+    let of_hosts = builder.host_ports(taken);
+    let mut keys = of_hosts.iter().flat_map(|service| service.keys.keys());
+    contested |= keys.any(|key| matches!(key, SlotKey::Shared(..)));
+    services.extend(of_hosts);
     (services, contested)
 }
 
 struct ServiceBuilder<'a> {
     input: &'a Input<'a>,
     objects: &'a BTreeMap<Key, Value>,
+    containers: BTreeMap<PortKey, Vec<Owner<'a>>>,
 }
 
 impl ServiceBuilder<'_> {
@@ -186,7 +196,8 @@ impl ServiceBuilder<'_> {
 
     fn target(&self, published: PortKey, port: u16) -> Target {
         let (answers, reach) = self.input.ports.opening(published);
-        Target { port, answers, exposure: reach.exposure }
+        let for_containers = self.containers.contains_key(&published);
+        Target { port, answers, exposure: reach.exposure, for_containers }
     }
 
     fn service(
@@ -228,15 +239,29 @@ impl ServiceBuilder<'_> {
 
     /// One service for each local endpoint that has host ports. Ports in `taken` stay with the
     /// routing mesh, because other nodes send their clients here.
-    fn host_ports(&self, taken: &BTreeSet<SlotKey>) -> Vec<Service> {
+    fn host_ports(&self, mut taken: BTreeSet<SlotKey>) -> Vec<Service> {
         let Input { records, node, .. } = *self.input;
         let mut by_endpoint = BTreeMap::new();
         for (port, (endpoint, target)) in host_ports::of_node(records, node, |e| self.serves(e)) {
             let key = SlotKey::Published(port.0, port.1);
-            if !taken.contains(&key) {
+            if taken.insert(key) {
                 let (_, keys) =
                     by_endpoint.entry(endpoint.id).or_insert((endpoint, BTreeMap::new()));
                 keys.insert(key, self.target(port, target));
+            }
+        }
+        for (&(protocol, number), owners) in &self.containers {
+            for owner @ Owner { endpoint, port } in owners {
+                let (_, keys) =
+                    by_endpoint.entry(endpoint.id).or_insert((*endpoint, BTreeMap::new()));
+                let target = self.target(port.key(), port.target);
+                let whole =
+                    Some(SlotKey::Published(protocol, number)).filter(|it| taken.insert(*it));
+                keys.extend(whole.map(|key| (key, target)));
+                if whole.is_none() || owners.len() > 1 {
+                    let shared = |address| (SlotKey::Shared(protocol, number, address), target);
+                    keys.extend(owner.addresses().into_iter().map(shared));
+                }
             }
         }
         let service = |(endpoint, keys): (&EndpointRecord, _)| Service {

@@ -84,7 +84,7 @@ pub(crate) fn place(
     let mut refusals = Vec::new();
     // Handle services that keep their index first, so that it is not reallocated.
     let kept: Vec<Option<u32>> =
-        desired.services.iter().map(|service| slots.claim_existing(service)).collect();
+        desired.services.iter().map(|service| slots.claim_existing(service, observed)).collect();
     let mut waiting = Vec::new();
     for ((service, form), kept) in desired.services.iter().zip(forms).zip(kept) {
         let index = kept.unwrap_or_else(|| slots.free_index());
@@ -145,12 +145,13 @@ fn write(
                 let used = Value::MapAddress(AddressUse::Vip(index));
                 objects.insert(Key::MapAddress(vni, address), used);
             }
-            SlotKey::Published(protocol, port) => {
-                let Target { port: target, answers, exposure } = *target;
-                let (idle, ipvs) = (service.idle, ipvs && service.suits_ipvs(protocol));
+            SlotKey::Published(protocol, _) | SlotKey::Shared(protocol, ..) => {
+                let Target { port: target, answers, exposure, for_containers } = *target;
+                let idle = service.idle && !for_containers;
+                let ipvs = ipvs && service.suits_ipvs(protocol) && !for_containers;
                 let value =
                     Value::Published { service: index, target, answers, exposure, idle, ipvs };
-                objects.insert(Key::Published(protocol, port), value);
+                objects.insert(key.entry(), value);
             }
         }
     }
@@ -234,6 +235,9 @@ impl Slots {
                 (Key::Published(protocol, port), Value::Published { service, .. }) => {
                     slots.index_of.insert(SlotKey::Published(*protocol, *port), *service);
                 }
+                (Key::SharedPort(protocol, port, at), Value::Published { service, .. }) => {
+                    slots.index_of.insert(SlotKey::Shared(*protocol, *port, *at), *service);
+                }
                 (Key::Service(index), value) => {
                     slots.indexes.insert(*index);
                     if let Value::Service(entry) = value {
@@ -259,9 +263,16 @@ impl Slots {
         self.slices.range(..end).next_back().is_none_or(|(_, used_to)| *used_to <= start)
     }
 
-    /// Claims the service's current index.
-    fn claim_existing(&mut self, service: &Service) -> Option<u32> {
-        let indexes = service.keys.keys().filter_map(|key| self.index_of.get(key).copied());
+    /// Claims the service's current index. A new owner of a container's port must not take the
+    /// container's index, which would give it the container's clients for a moment.
+    fn claim_existing(&mut self, service: &Service, observed: &Observed) -> Option<u32> {
+        let is_own = |index: u32| match observed.objects.get(&Key::Service(index)) {
+            Some(Value::Service(entry)) => entry.identity == service.identity,
+            _ => true,
+        };
+        let indexes = service.keys.iter().filter_map(|(key, target)| {
+            self.index_of.get(key).copied().filter(|index| !target.for_containers || is_own(*index))
+        });
         let index = { indexes }.find(|index| !self.claimed.contains(index))?;
         self.claimed.insert(index);
         self.indexes.insert(index);

@@ -138,6 +138,7 @@ pub(crate) fn sizes(map: MapId) -> (usize, usize) {
         MapId::Services => (4, size_of::<abi::Service>()),
         MapId::Published => (size_of::<abi::PublishedKey>(), size_of::<abi::Published>()),
         MapId::Bindings => (size_of::<abi::BindingKey>(), 4),
+        MapId::SharedPorts => (size_of::<abi::BindingKey>(), size_of::<abi::Published>()),
         MapId::LocalAddrs => (16, 4),
         MapId::LocalRanges => (size_of::<abi::RangeKey>(), 4),
         MapId::FixedMacs => (8, 6),
@@ -163,6 +164,10 @@ pub(crate) fn encode_key(key: &Key, links: &LinkTable) -> Option<(MapId, Vec<u8>
         Key::Binding(protocol, port, address) => {
             let key = abi::BindingKey { addr: wide(*address), port: port_key(*protocol, *port) };
             (MapId::Bindings, bytes(&key))
+        }
+        Key::SharedPort(protocol, port, address) => {
+            let key = abi::BindingKey { addr: wide(*address), port: port_key(*protocol, *port) };
+            (MapId::SharedPorts, bytes(&key))
         }
         Key::LocalAddr(address) => (MapId::LocalAddrs, bytes(&wide(*address))),
         Key::LocalRange(range) => {
@@ -381,6 +386,10 @@ fn decode_key(map: MapId, key: &[u8], links: &LinkTable) -> Option<Key> {
             let abi::BindingKey { addr, port } = parse(key)?;
             Key::Binding(protocol_of(port.protocol)?, u16::from_be(port.port_be), narrow(addr))
         }
+        MapId::SharedPorts => {
+            let abi::BindingKey { addr, port } = parse(key)?;
+            Key::SharedPort(protocol_of(port.protocol)?, u16::from_be(port.port_be), narrow(addr))
+        }
         MapId::LocalAddrs => Key::LocalAddr(narrow(parse(key)?)),
         MapId::LocalRanges => {
             let key: abi::RangeKey = parse(key)?;
@@ -473,7 +482,7 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 identity: Identity::from_bits(value.identity),
             })
         }
-        MapId::Published => {
+        MapId::Published | MapId::SharedPorts => {
             let value: abi::Published = parse(value)?;
             Value::Published {
                 service: value.service,

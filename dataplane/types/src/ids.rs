@@ -298,6 +298,13 @@ impl EndpointId {
     /// would need 17 years to get here at 1,000 endpoints a second.
     pub const FIRST_LOCAL: Self = Self(1 << 39);
 
+    /// The local id with this number, which wraps around. All these ids begin with the hexadecimal
+    /// digit 8, by which the nft tables know their links.
+    #[must_use]
+    pub const fn local(number: u64) -> Self {
+        Self(Self::FIRST_LOCAL.0 + number % (1 << 36))
+    }
+
     /// Whether this is an endpoint of a local network. Its id is unique only on its node.
     #[must_use]
     pub const fn is_local(self) -> bool {

@@ -314,6 +314,15 @@ pub struct BindingKey {
     pub port: PublishedKey,
 }
 
+/// The capacity of [`map::SHARED_PORTS`].
+pub const SHARED_PORTS_CAPACITY: u32 = 8192;
+
+/// With this bit, a local network's VNI names its ring in [`map::ADDRESSES`]. There each member's
+/// address leads to the next member, and the broadcast addresses are gateways.
+pub const RING_VNI: u32 = 1 << 26;
+/// The maximum number of members of a ring.
+pub const RING_MAX: usize = 128;
+
 /// The MAC of IPVS's end of its link.
 pub const IPVS_MAC: [u8; 6] = [0x0a, 0, 0, 0, 0, 0];
 
@@ -506,7 +515,7 @@ pub mod map {
     pub fn version(name: &str) -> u32 {
         match name {
             ADDRESSES | ENDPOINTS | PORTS | SERVICES | MAGLEV | LOADS | EXPIRED => 3,
-            FLOWS | FLOWS_NEW | COUNTERS | AFFINITY | BINDINGS => 3,
+            FLOWS | FLOWS_NEW | COUNTERS | AFFINITY | BINDINGS | SHARED_PORTS => 3,
             super::esp::PEERS | super::esp::INBOUND => 3,
             _ if super::traffic::MAPS.contains(&name) => 3,
             _ if super::policy::MAPS.contains(&name) => 3,
@@ -530,6 +539,9 @@ pub mod map {
     pub const PUBLISHED: &str = "PUBLISHED";
     /// hash: `BindingKey` -> the ifindex `u32` by which clients must arrive, or 0 for any link.
     pub const BINDINGS: &str = "BINDINGS";
+    /// hash: `BindingKey` -> `Published`; the container that a port with several owners leads to at
+    /// an address. The unspecified address stands for the rest of its family.
+    pub const SHARED_PORTS: &str = "SHARED_PORTS";
     /// LRU hash: `AffinityKey` -> `Affinity`. The programs write it.
     pub const AFFINITY: &str = "AFFINITY";
     /// array, mmapable: the tables of all algorithms, in slices of `u64` that `SERVICES` names.

@@ -12,7 +12,7 @@ use mesh_ebpf_core::{
 
 use crate::{
     encap::Way,
-    fixed_mac,
+    fixed_mac, flood,
     fragments::{self, Origin, role},
     gateway,
     interface::{self, peer},
@@ -48,7 +48,7 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
         return Ok(neighbours::answer_discovery(ctx, port));
     }
     let mut dst = Mac::from_words(eth.dst);
-    if dst.is_group() {
+    if dst.is_group() && port.flags & PORT_LOCAL == 0 {
         return Err(Counter::DropMulticast);
     }
     if dst.kind() == mac::DETOUR && port.flags & PORT_LOCAL != 0 {
@@ -63,6 +63,9 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
         return Err(Counter::DropIpv6);
     }
     ip.parse(ctx, L3)?;
+    if dst.is_group() {
+        return flood::run(ctx, port, ip);
+    }
     guard::source_addr_any(port, ip.tuple.src)?;
     if ip.is_fragment() {
         let origin = Origin { node: 0, mac: Mac::new(mac::ENDPOINT, port.endpoint).0 };

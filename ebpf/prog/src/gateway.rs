@@ -105,6 +105,10 @@ pub fn from_gateway<A: Family>(
 /// pass for the node's own: a task could forge any frame of its neighbours.
 #[inline(always)]
 fn is_node_port<A: Family>(config: &Config, ip: &Ip<A>) -> bool {
+    // Outside a cluster these ports are ordinary ones.
+    if config.vxlan_port_be == 0 {
+        return false;
+    }
     let (port, hidden) = (ip.tuple.dport_be, !ip.is(shape::TRANSPORT));
     // Behind NAT the tunnel reaches a node at addresses that the maps do not have.
     let tunnel = ip.tuple.protocol == PROTOCOL_UDP && (hidden || port == config.vxlan_port_be);
@@ -228,6 +232,7 @@ pub fn from_here<A: Family>(
     if client_port_be == 0 {
         return Err(Counter::DropFlowTable);
     }
+    ip.called = ip.tuple.dst;
     if ip.tuple.dst != node {
         let port_be = ip.tuple.dport_be;
         translate::end(ctx, ip, End::Destination, node, port_be)?;

@@ -65,6 +65,8 @@ pub struct Ip<A> {
     pub observed: Tuple<A>,
     /// Valid while and after [`policy`](crate::policy) filters the packet.
     pub check: Check,
+    /// The address at which this host or its task has called a published port, before translation.
+    pub called: A,
     /// Room for the key of the look-up at hand.
     slot: MaybeUninit<FlowKey>,
 }

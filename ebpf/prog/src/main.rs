@@ -18,6 +18,7 @@ mod errors;
 mod esp;
 mod fib;
 mod fixed_mac;
+mod flood;
 mod flows;
 mod fragments;
 mod from_task;

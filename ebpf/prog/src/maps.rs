@@ -14,7 +14,7 @@ use aya_ebpf::{
 use mesh_ebpf_abi::{
     AFFINITY_CAPACITY, Addr, AddrKey, AddrValue, Affinity, AffinityKey, BindingKey,
     COUNTERS_CAPACITY, Config, Counter, ENDPOINTS_CAPACITY, Endpoint, Load, Node, Port, Published,
-    PublishedKey, Service, TURNS_CAPACITY, VIP_CLIENTS_CAPACITY,
+    PublishedKey, SHARED_PORTS_CAPACITY, Service, TURNS_CAPACITY, VIP_CLIENTS_CAPACITY,
 };
 use mesh_ebpf_core::family::V6;
 
@@ -46,6 +46,9 @@ pub static SERVICES: HashMap<u32, Service> = HashMap::with_max_entries(RECORDS, 
 #[map]
 pub static PUBLISHED: HashMap<PublishedKey, Published> =
     HashMap::with_max_entries(RECORDS, BPF_F_NO_PREALLOC);
+#[map]
+pub static SHARED_PORTS: HashMap<BindingKey, Published> =
+    HashMap::with_max_entries(SHARED_PORTS_CAPACITY, BPF_F_NO_PREALLOC);
 #[map]
 pub static BINDINGS: HashMap<BindingKey, u32> =
     HashMap::with_max_entries(RECORDS, BPF_F_NO_PREALLOC);

@@ -122,6 +122,12 @@ pub fn ingress<A: Family, const FROM: u8>(
         let holds = FROM == FROM_IPVS && get!(ENDPOINTS, &chosen).is_some_and(serves);
         let mut arrival = asked.arrival(published, config.node, if holds { chosen } else { 0 });
         arrival.state = FLOW_STATE_COUNTED.into();
+        let called = if FROM == FROM_HERE { ip.called } else { ip.tuple.dst };
+        if FROM != FROM_IPVS
+            && let Some(owner) = published::owner(ip.tuple.protocol, ip.tuple.dport_be, called)
+        {
+            arrival.published = owner;
+        }
         admit::<A>(
             ctx,
             scope::apply(config, ip.key(FLOW_MESH, 0), config.node),

@@ -8,7 +8,7 @@ pub mod deny;
 mod rules;
 
 use aya_ebpf::programs::TcContext;
-use mesh_ebpf_abi::{Counter, PublishedKey, policy};
+use mesh_ebpf_abi::{Counter, Published, policy};
 use mesh_ebpf_core::{
     hash::Tuple,
     icmp,
@@ -22,9 +22,9 @@ use crate::{
     host_lo,
     interface::{NO_LINK, peer},
     ip::{Family, Ip, shape},
-    maps::{PUBLISHED, SERVICES, config, count, get},
+    maps::{SERVICES, config, count, get},
     packet::{L3, settle, skb, zero},
-    quote, traffic,
+    published, quote, traffic,
 };
 
 const AUDIT: u32 = policy::AUDIT as u32;
@@ -157,9 +157,9 @@ fn decide<A: Family>(ip: &mut Ip<A>) {
 fn decide_at_own_port<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
     let Ip { check, observed, .. } = ip;
     (check.violation, check.source) = (0, connections::source::PLACE);
-    let key = PublishedKey { port_be: observed.dport_be, protocol: observed.protocol, pad: 0 };
-    let Some(published) = get!(PUBLISHED, &key) else { return };
-    check.other = get!(SERVICES, &published.service).map_or(0, |service| service.identity);
+    let owner = published::owner(observed.protocol, observed.dport_be, observed.dst);
+    let Some(Published { service, target_be, .. }) = owner else { return };
+    check.other = get!(SERVICES, &service).map_or(0, |service| service.identity);
     check.query.set_address(observed.dst);
     if observed.dst.is_loopback()
         && let Ok(config) = config()
@@ -171,7 +171,7 @@ fn decide_at_own_port<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
     (query.workload, query.peer, query.direction) = (check.other, check.own, INBOUND);
     query.also = also::NO_POLICY | if check.link == NO_LINK { also::NODE } else { 0 };
     query.name = 0;
-    query.set_port(observed.protocol, published.target_be);
+    query.set_port(observed.protocol, target_be);
     check.violation = rules::violation(query);
     if check.bits & peer::IS_FILTERED == 0 || !check.passes() {
         return;
@@ -191,6 +191,6 @@ fn decide_at_own_port<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
         return;
     }
     (query.peer, query.address_kind) = (check.other, 0);
-    query.set_port(observed.protocol, published.target_be);
+    query.set_port(observed.protocol, target_be);
     check.violation = rules::violation(query);
 }

@@ -4,9 +4,14 @@ use mesh_ebpf_abi::{
     BindingKey, PUBLISHED_BOUND4, PUBLISHED_BOUND6, PUBLISHED_HELD, PUBLISHED_IDLE, PUBLISHED_IPV6,
     Published, PublishedKey,
 };
-use mesh_ebpf_core::{family::Address, hash::Tuple, wire::has_ports};
+use mesh_ebpf_core::{
+    addr::MAPPED,
+    family::{Address, V6},
+    hash::Tuple,
+    wire::has_ports,
+};
 
-use crate::maps::{BINDINGS, PUBLISHED, get};
+use crate::maps::{BINDINGS, PUBLISHED, SHARED_PORTS, get};
 
 /// What a port is published for in this family, unless a program of this host had it first.
 #[inline(always)]
@@ -46,4 +51,30 @@ pub fn is_bound<A: Address>(published: &Published) -> bool {
 pub fn is_bound_to<A: Address>(port: PublishedKey, address: A, link: u32) -> bool {
     get!(BINDINGS, &BindingKey { addr: address.wide(), port })
         .is_some_and(|only| *only == 0 || link == 0 || *only == link)
+}
+
+/// The service and the target that a port leads to at one of this node's addresses. The result has
+/// no flags.
+#[inline(always)]
+pub fn owner<A: Address>(protocol: u8, port_be: u16, address: A) -> Option<Published> {
+    let V6 { prefix_be, interface_be } = V6::narrow(address.wide());
+    let found = port_owner(prefix_be, interface_be, protocol.into(), port_be.into());
+    let (service, target_be) = (found as u32, (found >> 32) as u16);
+    (found != 0).then_some(Published { service, target_be, flags: 0 })
+}
+
+/// Packs the result of [`owner`], as a [global](crate::global) function. Returns 0 for none.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn port_owner(prefix_be: u64, interface_be: u64, protocol: u32, port_be: u32) -> u64 {
+    let port = PublishedKey { port_be: port_be as u16, protocol: protocol as u8, pad: 0 };
+    let mut key = BindingKey { addr: V6 { prefix_be, interface_be }.wide(), port };
+    let mut found = get!(SHARED_PORTS, &key);
+    if found.is_none() {
+        let is_ipv4 = prefix_be == 0 && interface_be as u32 == MAPPED;
+        key.addr =
+            V6 { prefix_be: 0, interface_be: if is_ipv4 { MAPPED.into() } else { 0 } }.wide();
+        found = get!(SHARED_PORTS, &key).or_else(|| get!(PUBLISHED, &key.port));
+    }
+    found.map_or(0, |it| 1 << 48 | u64::from(it.target_be) << 32 | u64::from(it.service))
 }

@@ -11,7 +11,7 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use mesh_ebpf_abi::{
-    ADDR_VIP, AddrKey, PublishedKey,
+    ADDR_VIP, AddrKey,
     traffic::{Event, PEER_ADDRESS, PEER_NODE, PEER_WORKLOAD, RECENT_SETS, Words},
 };
 use mesh_ebpf_core::{
@@ -32,9 +32,9 @@ use crate::{
     interface::{NO_LINK, peer},
     ip::{Family, Ip, shape},
     local,
-    maps::{ADDRESSES, PUBLISHED, SERVICES, get},
+    maps::{ADDRESSES, SERVICES, get},
     packet::{L3, settle, zero},
-    quote,
+    published, quote,
     scratch::{self, Slots},
 };
 
@@ -195,8 +195,7 @@ fn name_ends(sighting: &mut Sighting) -> Option<()> {
         event.refused = event.opened;
     }
     let index = if *peer & peer::IS_PUBLISHED != 0 {
-        let port = PublishedKey { port_be: tuple.dport_be, protocol: tuple.protocol, pad: 0 };
-        let published = get!(PUBLISHED, &port)?;
+        let published = published::owner(tuple.protocol, tuple.dport_be, tuple.dst)?;
         event.key.port_be = published.target_be;
         published.service
     } else if *peer == peer::EMPTY_VIP {

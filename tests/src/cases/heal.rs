@@ -252,6 +252,7 @@ const WAVES: &[Wave] = &[
         "rm $ANY/maps/SERVICES",
         "rm $PINS/maps/PUBLISHED",
         "rm $ANY/maps/BINDINGS",
+        "rm $ANY/maps/SHARED_PORTS",
         "rm $ANY/maps/AFFINITY",
         "rm $PINS/maps/LOCAL_ADDRS",
         "rm $PINS/maps/LOCAL_RANGES",

@@ -1,14 +1,15 @@
-//! The routes and the gateway addresses of interfaces on local networks.
+//! The routes, the gateway addresses and the rings of interfaces on local networks.
 
-use std::net::IpAddr;
+use std::{collections::BTreeMap, net::IpAddr};
 
+use mesh_ebpf_abi::{RING_MAX, RING_VNI};
 use mesh_types::task::InterfaceSpec;
 
 use super::{Attachment, Builder, task::Interface};
 use crate::{
     family::Family,
     host_ports,
-    object::{Key, RouteTable, TaskRoute, Value},
+    object::{AddressUse, Key, RouteTable, TaskRoute, Value},
 };
 
 impl Builder<'_> {
@@ -50,6 +51,31 @@ impl Builder<'_> {
         };
         let ways = attachment.interfaces.iter().filter(|it| self.leads_out(it) && has_family(it));
         ways.min_by_key(|spec| !spec.default_route)
+    }
+
+    /// Links the interfaces of each local subnet to the ring that broadcast and multicast follow.
+    pub(super) fn rings(&mut self) {
+        let mut rings: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+        let interfaces = self.input.attachments.iter().flat_map(|it| &it.interfaces);
+        for spec in interfaces.filter(|spec| spec.is_local()) {
+            let network = self.network(spec).filter(|it| it.local.is_some_and(|local| local.icc));
+            let Some(vni) = network.map(|it| it.vni.get() | RING_VNI) else { continue };
+            for own in spec.addresses().filter(|it| it.is_ipv4() || !spec.ipv6_disabled) {
+                rings.entry((vni, own.broadcast())).or_default().insert(own.ip(), spec.endpoint);
+            }
+        }
+        for ((vni, broadcast), members) in rings {
+            let members = members.iter().take(RING_MAX);
+            for ((own, _), (_, next)) in members.clone().zip(members.cycle().skip(1)) {
+                self.put(
+                    Key::MapAddress(vni, *own),
+                    Value::MapAddress(AddressUse::Endpoint(*next)),
+                );
+            }
+            if broadcast.is_ipv4() {
+                self.put(Key::MapAddress(vni, broadcast), Value::MapAddress(AddressUse::Gateway));
+            }
+        }
     }
 
     /// Whether a port of a container on a local network answers on IPv6.

@@ -5,12 +5,16 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use mesh_types::{
     binding::{Bindings, Place},
     ids::{NodeNumber, ServiceId},
-    record::{EndpointRecord, NetworkRecord, RecordKey, RecordSet, ServiceRecord},
+    record::{EndpointRecord, NO_SERVICE, NetworkRecord, RecordKey, RecordSet, ServiceRecord},
     spec::PortSpec,
 };
 
 use super::{Claim, PortKey};
-use crate::{desired::Underlay, host_ports::is_local_with_ipv6, reach::Reach};
+use crate::{
+    desired::Underlay,
+    host_ports::{Owner, is_local_with_ipv6},
+    reach::Reach,
+};
 
 pub(super) struct Claims<'a> {
     /// Whether the cluster's ports answer on IPv6.
@@ -30,23 +34,30 @@ impl<'a> Claims<'a> {
 
     pub(super) fn add_service(&mut self, service: &ServiceRecord) {
         for port in &service.ports {
-            self.add(service.id, &service.bindings, *port, self.publish_ipv6);
+            self.add(service.id, &service.bindings, *port);
         }
     }
 
     pub(super) fn add_host_port(&mut self, endpoint: &EndpointRecord, port: PortSpec) {
-        let ipv6 =
-            if endpoint.id.is_local() { is_local_with_ipv6(endpoint) } else { self.publish_ipv6 };
-        self.add(endpoint.service, &endpoint.bindings, port, ipv6);
+        self.add(endpoint.service, &endpoint.bindings, port);
     }
 
-    fn add(&mut self, service: ServiceId, bindings: &Bindings, port: PortSpec, ipv6: bool) {
+    /// Claims a port at the addresses of all its owners. This must come before the other claims.
+    pub(super) fn add_containers(&mut self, port: PortKey, owners: &[Owner]) {
+        let places = owners.iter().flat_map(Owner::addresses).map(Place::Address).collect();
+        let ipv6 = owners.iter().any(|owner| is_local_with_ipv6(owner.endpoint));
+        let reach = Reach::of(&places, self.underlay, ipv6);
+        let claim = Claim { service: NO_SERVICE, places, reach, unchecked: BTreeSet::new() };
+        self.first.insert(port, claim);
+    }
+
+    fn add(&mut self, service: ServiceId, bindings: &Bindings, port: PortSpec) {
         let Entry::Vacant(entry) = self.first.entry(port.key()) else {
             self.contested.insert(port.key());
             return;
         };
         let places: BTreeSet<Place> = bindings.of(port).cloned().collect();
-        let reach = Reach::of(&places, self.underlay, ipv6);
+        let reach = Reach::of(&places, self.underlay, self.publish_ipv6);
         entry.insert(Claim { service, places, reach, unchecked: BTreeSet::new() });
     }
 }

@@ -118,6 +118,7 @@ impl Model {
         let key = match key {
             SlotKey::Vip(vni, address) => Key::MapAddress(vni, address),
             SlotKey::Published(protocol, port) => Key::Published(protocol, port),
+            SlotKey::Shared(protocol, port, at) => Key::SharedPort(protocol, port, at),
         };
         match self.0.objects.get(&key) {
             Some(Value::MapAddress(AddressUse::Vip(index))) => *index,

@@ -32,6 +32,12 @@ impl Engine {
         self.ports.iter()
     }
 
+    /// See [`mesh_dataplane::held_by_containers`].
+    #[must_use]
+    pub fn ports_held_by_containers(&self) -> &BTreeMap<PortKey, String> {
+        self.ports.held_by_containers()
+    }
+
     /// Restores an earlier daemon's [`Engine::ports`]. `on` is where its ports were published.
     pub fn restore_ports(&mut self, kept: impl IntoIterator<Item = PublishedPort>, on: &PublishOn) {
         self.ports_followed = None;

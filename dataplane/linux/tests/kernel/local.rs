@@ -262,6 +262,39 @@ fn networks_are_isolated() {
 }
 
 #[test]
+fn a_datagram_for_a_group_reaches_each_peer_once() {
+    Node::new("local-group").inside(async |net| {
+        let mut machine = Machine::new(net);
+        let group6 = Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0, 9);
+        let group = Ipv4Addr::new(239, 0, 0, 9);
+        let (mut names, mut receivers) = (Vec::new(), Vec::new());
+        for (host, network) in (2..).zip([FRONT, FRONT, FRONT, WITHOUT_ICC, WITHOUT_ICC]) {
+            let name = machine.run(&format!("c{host}"), &[network], host).await.name;
+            let receiver = inside(&name, || UdpSocket::bind("[::]:9")).unwrap();
+            receiver.join_multicast_v4(&group, &Ipv4Addr::UNSPECIFIED).unwrap();
+            receiver.join_multicast_v6(&group6, 0).unwrap();
+            receivers.push(receiver);
+            names.push(name);
+        }
+        for to in [v4(FRONT, 255), Ipv4Addr::BROADCAST.into(), group.into(), group6.into()] {
+            for name in [&names[1], &names[3]] {
+                let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+                let sender = inside(name, || UdpSocket::bind(any)).unwrap();
+                sender.set_broadcast(true).unwrap();
+                sender.send_to(&[0; 3000], (to, 9)).unwrap();
+            }
+            for at in [0, 2] {
+                assert!(receive_within(&receivers[at], timeout()).is_some(), "{to}");
+            }
+        }
+        for at in [0, 2, 4] {
+            assert_eq!(receive_within(&receivers[at], Duration::from_millis(50)), None, "{at}");
+        }
+        machine.end().await;
+    });
+}
+
+#[test]
 fn published_ports_answer_where_they_are_bound() {
     Node::new("local-ports").inside(async |net| {
         let mut machine = Machine::new(net);

@@ -468,13 +468,18 @@ impl Driver {
         persist(&self.leases_file, &self.leases, write_unsynced);
     }
 
-    /// Lists the published ports that a local program had bound first.
+    /// Lists the published ports that a local program or a container had first.
     fn held(&self) -> BTreeMap<String, String> {
         let held = self.engine.ports().filter(|port| port.answers == Answers::Nowhere);
         let named = |held: &PublishedPort| {
             (format!("{}/{}", held.port, held.protocol), held.program.clone().unwrap_or_default())
         };
-        held.map(named).collect()
+        // The managers limit the length of a holder's name.
+        let containers = self.engine.ports_held_by_containers().iter();
+        let containers = containers.map(|((protocol, port), name)| {
+            (format!("{port}/{protocol}"), format!("container {name:.64}"))
+        });
+        containers.chain(held.map(named)).collect()
     }
 
     /// Publishes the ports that local programs hold, and logs each new one.

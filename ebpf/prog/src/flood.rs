@@ -1,0 +1,56 @@
+//! Broadcast and multicast on local networks: each other member of the network's ring gets a copy.
+//!
+//! Only UDP is carried, so a container cannot pose as a router. Copies pass no rules, so a
+//! container with rules takes no part.
+
+use aya_ebpf::{bindings::TC_ACT_SHOT, helpers::generated as bpf, programs::TcContext};
+use mesh_ebpf_abi::{
+    ADDR_ENDPOINT, AddrKey, Counter, EP_FILTERED, PORT_FILTERED, Port, RING_MAX, RING_VNI,
+};
+use mesh_ebpf_core::{guard, wire::PROTOCOL_UDP};
+
+use crate::{
+    global::global,
+    ip::{Family, Ip},
+    maps::{ADDRESSES, ENDPOINTS, count, get},
+    packet::{Verdict, ifindex, skb},
+};
+
+/// Handles a packet to a group's MAC.
+#[inline(always)]
+pub fn run<A: Family>(ctx: &TcContext, port: &Port, ip: &mut Ip<A>) -> Verdict {
+    let is_sent = ip.tuple.protocol == PROTOCOL_UDP
+        && port.flags & PORT_FILTERED == 0
+        && guard::source_addr_any(port, ip.tuple.src).is_ok()
+        && copy::<A>(ctx, ip, port.vni) != 0;
+    if is_sent { Ok(TC_ACT_SHOT as i32) } else { Err(Counter::DropMulticast) }
+}
+
+global! {
+    /// Walks the ring from the sender on. Returns 0 if the walk does not get back to the sender.
+    fn copy(ctx, ip: &mut Ip<A>; vni: u32) = try_copy as flood4, flood6
+}
+
+#[inline(always)]
+fn try_copy<A: Family>(ctx: &TcContext, ip: &Ip<A>, vni: u32) -> u32 {
+    let mut key = AddrKey { vni: vni | RING_VNI, addr: ip.tuple.dst.wide() };
+    // A peer would also accept a packet for its address on another network.
+    if !ip.tuple.dst.is_group() && get!(ADDRESSES, &key).is_none_or(|it| it.kind == ADDR_ENDPOINT) {
+        return 0;
+    }
+    key.addr = ip.tuple.src.wide();
+    for _ in 0..RING_MAX {
+        let Some(next) = get!(ADDRESSES, &key) else { return 0 };
+        let Some(peer) = get!(ENDPOINTS, &next.endpoint) else { return 0 };
+        if peer.ifindex == ifindex(ctx) {
+            count(Counter::ToLocal);
+            return 1;
+        }
+        key.addr = A::of_endpoint(peer).wide();
+        if peer.vni == vni && peer.flags & EP_FILTERED == 0 {
+            // SAFETY: takes the context and plain numbers. The copy waits in the CPU's backlog.
+            unsafe { bpf::bpf_clone_redirect(skb(ctx), peer.ifindex, 0) };
+        }
+    }
+    0
+}
