@@ -278,6 +278,7 @@ fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
             servers: Vec::new(),
             search: Vec::new(),
             workload: Default::default(),
+            links: Vec::new(),
         }],
         all_services: Vec::new(),
         sctp_ports: Vec::new(),

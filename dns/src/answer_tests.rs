@@ -114,6 +114,7 @@ pub(crate) fn snapshot() -> Snapshot {
                 servers: Vec::new(),
                 search: Vec::new(),
                 workload: Default::default(),
+                links: Vec::new(),
             },
             TaskView {
                 task: isolated_client(),
@@ -123,6 +124,7 @@ pub(crate) fn snapshot() -> Snapshot {
                 servers: Vec::new(),
                 search: Vec::new(),
                 workload: Default::default(),
+                links: Vec::new(),
             },
         ],
         all_services: vec!["db".to_owned(), "web".to_owned()],

@@ -76,6 +76,7 @@ pub fn snapshot() -> Snapshot {
         servers: Vec::new(),
         search: Vec::new(),
         workload: Default::default(),
+        links: Vec::new(),
     };
     // More addresses than fit in a UDP reply.
     let many = (10..80).map(|id| endpoint(2, id, 14, "many"));

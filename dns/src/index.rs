@@ -26,7 +26,7 @@
 //!
 //! A name is searched in this order, and within each step in the order of the task's networks:
 //!
-//! 1. the services and aliases of the task's own stack;
+//! 1. the services and aliases of the task's own stack, or a container's links;
 //! 2. the host names of that stack, unless one is a service's full name;
 //! 3. all services, aliases, tasks and attachments;
 //! 4. all host names.
@@ -171,8 +171,8 @@ enum Place {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Client {
     zones: Vec<ZoneIndex>,
-    /// The tables of the task's own stack, in search order.
-    stack: Vec<Table>,
+    /// The tables of the task's own stack or links, in search order.
+    own: Vec<Table>,
     /// Whether the task may resolve external names.
     pub(crate) forward: bool,
     /// The task's search list; empty if the task may not resolve external names.
@@ -245,7 +245,10 @@ impl Index {
             let domains = domains.filter_map(|it| Key::from_text(it.trim_end_matches('.')));
             let client = Client {
                 service: service.map(|service| service.name.clone()),
-                stack: stack.map(|stack| builder.stack(stack, &zones)).unwrap_or_default(),
+                own: match stack {
+                    Some(stack) => builder.stack(stack, &zones),
+                    None => builder.links(view, &snapshot.endpoints),
+                },
                 zones,
                 forward,
                 search: domains.map(|key| key.as_bytes().into()).collect(),
@@ -361,7 +364,7 @@ impl Index {
     /// Searches some networks of a task for a name, in the order given at the top of this file.
     fn search(&self, client: &Client, zones: &[ZoneIndex], key: &[u8]) -> Option<Place> {
         let in_stack = |key: &[u8]| {
-            let mut tables = client.stack.iter().filter(|table| zones.contains(&table.zone));
+            let mut tables = client.own.iter().filter(|table| zones.contains(&table.zone));
             tables.find_map(|it| Some(Place::Name(it.zone, self.names.find(it.number, key)?)))
         };
         if let Some(own) = in_stack(key) {

@@ -10,6 +10,7 @@ use mesh_types::{
     NetworkId, Protocol, Revision, ServiceId, TaskId,
     policy::{NamePattern, RulePeer},
     record::{EndpointRecord, NetworkRecord, RecordSet, ServiceRecord},
+    standalone::Link,
     traffic::Identity,
 };
 use serde::{Deserialize, Serialize};
@@ -120,6 +121,9 @@ pub struct TaskView {
     /// The service or the attachment whose rules apply to the task.
     #[serde(default)]
     pub workload: Identity,
+    /// The task's own names for containers, each with its network.
+    #[serde(default)]
+    pub links: Vec<(NetworkId, Link)>,
 }
 
 impl Snapshot {

@@ -571,6 +571,7 @@ mod tests {
                 servers: Vec::new(),
                 search: Vec::new(),
                 workload: Default::default(),
+                links: Vec::new(),
             }],
             upstreams: vec![(Ipv4Addr::LOCALHOST, 53).into()],
             policy: Policy::default(),

@@ -160,6 +160,10 @@ pub struct Options {
     /// --gateway-range` overrides it.
     #[arg(long, env = "MESH_GATEWAY_RANGE", value_name = "SUBNET")]
     pub gateway_range: Option<GatewayRange>,
+    /// The pools of local networks, with the prefix length of their subnets: 10.200.0.0/16:24. The
+    /// network `bridge` takes the first free subnet. Docker's pools if not given.
+    #[arg(long, env = "MESH_LOCAL_ADDR_POOLS", value_name = "RANGE[:BITS],...")]
+    pub local_addr_pools: Option<mesh_local::networks::Pools>,
     /// Where BPF objects are pinned.
     #[arg(
         long,

@@ -15,7 +15,7 @@ use mesh_types::{
 use super::{SrvEntry, Table, Zone, ZoneIndex};
 use crate::{
     names::{NameIndex, Names, TableIndex},
-    snapshot::Snapshot,
+    snapshot::{Snapshot, TaskView},
     wire::{Key, labels},
 };
 
@@ -84,6 +84,32 @@ impl<'a> Builder<'a> {
         let tables: Vec<_> = zones.iter().map(|zone| self.stack_on(*zone, stack)).collect();
         let services = tables.iter().filter_map(|tables| tables.services);
         services.chain(tables.iter().filter_map(|tables| tables.hosts)).collect()
+    }
+
+    /// The tables of a container's links, one for each network that has any.
+    pub(super) fn links(&mut self, view: &TaskView, endpoints: &[EndpointRecord]) -> Vec<Table> {
+        let mut tables = Vec::new();
+        for network in &view.networks {
+            let mut names: BTreeMap<String, Vec<&EndpointRecord>> = BTreeMap::new();
+            for (_, link) in view.links.iter().filter(|(on, _)| on == network) {
+                let peers = endpoints.iter().filter(|it| it.network == *network);
+                for peer in peers.filter(|it| is_called(it, &link.container)) {
+                    // On the default network, a link also makes the container's own name known.
+                    for name in [&link.alias, &peer.task_name] {
+                        names.entry(name.to_ascii_lowercase()).or_default().push(peer);
+                    }
+                }
+            }
+            let zone = self.numbers.get(network).copied().filter(|_| !names.is_empty());
+            let Some(table) = zone.map(|zone| self.new_table(zone)) else { continue };
+            for (name, peers) in names {
+                if let Some(set) = self.add_set_of(&peers) {
+                    self.name(table.number, &name, set);
+                }
+            }
+            tables.push(table);
+        }
+        tables
     }
 
     pub(super) fn finish(mut self) -> (Names, HashMap<NameIndex, SrvEntry>) {
@@ -338,6 +364,13 @@ impl<'a> Builder<'a> {
             zone.addresses.entry(address).or_insert(name);
         }
     }
+}
+
+/// Whether this is a container's name, one of its aliases, or its short or whole id.
+fn is_called(endpoint: &EndpointRecord, name: &str) -> bool {
+    endpoint.aliases.iter().chain([&endpoint.task_name]).any(|it| it.eq_ignore_ascii_case(name))
+        || endpoint.task.hostname() == name
+        || endpoint.task.container_id() == name
 }
 
 fn tasks_of<'a>(service: &ServiceRecord, backends: &'a PerService<Vec<IpAddr>>) -> &'a [IpAddr] {

@@ -203,6 +203,7 @@ fn snapshot(names: &[String]) -> Snapshot {
                 servers: Vec::new(),
                 search: Vec::new(),
                 workload: Default::default(),
+                links: Vec::new(),
             })
             .collect(),
         all_services: Vec::new(),

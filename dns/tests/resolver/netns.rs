@@ -152,6 +152,7 @@ pub(crate) fn task(n: u128, netns: &str) -> TaskView {
         servers: Vec::new(),
         search: Vec::new(),
         workload: Default::default(),
+        links: Vec::new(),
     }
 }
 

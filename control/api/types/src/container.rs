@@ -67,6 +67,8 @@ pub struct SummaryNetworks {
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct EndpointSettings {
     pub aliases: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub links: Vec<String>,
     #[serde(rename = "DNSNames", skip_serializing_if = "is_default")]
     pub dns_names: Vec<String>,
     /// The fixed addresses, with the keys `IPv4Address` and `IPv6Address`.

@@ -34,7 +34,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("seccomp-profile", "give `meshctl service create --security-opt seccomp=FILE`"),
     ("cgroup-parent", "set `cgroup_parent` to the directory of a cgroup (v2)"),
     ("mtu", "give `network create --opt com.docker.network.driver.mtu=…`"),
-    ("bip", "give `network create --driver bridge --subnet`"),
+    ("bip", "make its subnet the first of `local_addr_pools`"),
     ("fixed-cidr", "give `network create --driver bridge --ip-range`"),
     ("bridge", "local networks use no bridge device"),
     ("icc", "give `network create --opt com.docker.network.bridge.enable_icc=false`"),
@@ -123,7 +123,7 @@ fn ulimits(value: &Value) -> Result<String, String> {
 }
 
 impl Imported {
-    /// Translates the address pools. Unlike Docker, mesh has one subnet size for all pools.
+    /// Translates the address pools. The pools of overlays must have one subnet size.
     fn pools(&mut self, sent: &Value) {
         let key = "default-address-pools";
         let pool = |pool: &Value| Some((pool["base"].as_str()?.to_owned(), pool["size"].as_u64()?));
@@ -132,9 +132,11 @@ impl Imported {
             return self.left_out.push(format!("`{key}`: not a list of pools with base and size"));
         };
         let Some((_, size)) = pools.first() else { return };
+        let local = Vec::from_iter(pools.iter().map(|(base, size)| format!("{base}:{size}")));
+        self.set(key, "local_addr_pools", &quoted(&local.join(",")));
         if pools.iter().any(|(_, other)| other != size) {
             return self.left_out.push(format!(
-                "`{key}`: the pools have subnets of different sizes, and here one holds for all: \
+                "`{key}`: the pools have subnets of different sizes, and overlays have one size: \
                  set `default_addr_pool` and `default_addr_pool_mask_length`"
             ));
         }
@@ -256,6 +258,7 @@ log_opts = "labels=a,b,max-file=3,max-size=10m"
             r#"socket = "/run/m.sock""#,
             r#"default_addr_pool = "10.10.0.0/16""#,
             "default_addr_pool_mask_length = 26",
+            r#"local_addr_pools = "10.10.0.0/16:26""#,
             r#"default_ulimits = "nofile=1024:64000""#,
             r#"generic_resources = "gpu=UUID1,gpu=UUID2,ssd=4""#,
         ] {
@@ -271,7 +274,7 @@ log_opts = "labels=a,b,max-file=3,max-size=10m"
             "`seccomp-profile`: give `meshctl service create --security-opt",
             "`cgroup-parent`: set `cgroup_parent`",
             "`metrics-addr`: ",
-            "`bip`: give `network create",
+            "`bip`: make its subnet the first",
             "`shiny`: there is nothing like it here",
         ] {
             assert!(left_out.contains(said), "{said}: {left_out}");

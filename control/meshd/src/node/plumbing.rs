@@ -61,7 +61,12 @@ async fn check_host_ports(running: &Running, task: &TaskAssignment) -> Result<()
         let leases = task.leases.iter().filter(|lease| lease.endpoint.is_local());
         let keys = leases.filter_map(|lease| Some((lease.kind.network()?, lease.endpoint)));
         let endpoints = keys.filter_map(|key| version.records.endpoints.get(&key));
-        let ports: Vec<_> = endpoints.flat_map(|it| &it.host_ports).copied().collect();
+        let mut ports: Vec<_> = endpoints.flat_map(|it| &it.host_ports).copied().collect();
+        if !ports.is_empty() {
+            // These ports are held against the cluster, and not against their own container.
+            let own = mesh_dataplane::held_by_containers(&version.records);
+            ports.retain(|port| !own.contains_key(&port.key()));
+        }
         (version.local.generation, ports)
     };
     // A lagging data plane must not fail the task. `status` reports held ports later.
@@ -74,14 +79,20 @@ async fn check_host_ports(running: &Running, task: &TaskAssignment) -> Result<()
         | InterfaceKind::Local { .. }
         | InterfaceKind::LocalGateway => None,
     });
-    if let Some(endpoint) = on_ingress.filter(|_| !task.spec.host_ports.is_empty()) {
+    // A container's ports are only in its record, which has arrived with its lease.
+    let leased = match on_ingress.filter(|_| task.standalone.is_some()) {
+        Some(key) => records.current().endpoints.get(&key).map(|it| it.host_ports.clone()),
+        None => None,
+    };
+    let of_cluster = leased.as_ref().unwrap_or(&task.spec.host_ports);
+    if let Some(endpoint) = on_ingress.filter(|_| !of_cluster.is_empty()) {
         let looked = async {
             let recorded = records.wait_for(|set| set.endpoints.contains_key(&endpoint));
             let since = recorded.await.records.revision;
             dataplane.applied().wait_for(|applied| *applied >= since).await.map(drop)
         };
         let _ = timeout(RECORDS_TIMEOUT, looked).await;
-        ports.extend(&task.spec.host_ports);
+        ports.extend(of_cluster);
     }
     let held = dataplane.held_ports();
     for port in ports {

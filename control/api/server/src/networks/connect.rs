@@ -9,7 +9,7 @@ use axum::{
 use mesh_api::{self as api, AttachmentKey};
 use mesh_control::{model::Task, store::Store};
 use mesh_local::networks::{Join, NetworkError};
-use mesh_types::{Mac, TaskId};
+use mesh_types::{Mac, TaskId, standalone::Link, template::quoted};
 
 use super::of_node;
 use crate::{ApiError, Shared, containers, find, read, request::Body};
@@ -20,15 +20,6 @@ const IFNAME_OPTION: &str = "com.docker.network.endpoint.ifname";
 /// Reads a container's settings on a network.
 pub(crate) fn join(network: &str, config: &api::EndpointConfig) -> Result<Join, ApiError> {
     let ipam = config.ipam_config.clone().unwrap_or_default();
-    if let Some(link) = config.links.iter().flatten().next() {
-        return Err(ApiError::new(
-            StatusCode::NOT_IMPLEMENTED,
-            format!(
-                "--link {link} (Links) is not implemented by mesh: give the other container that \
-                 name with --network-alias"
-            ),
-        ));
-    }
     if ipam.link_local_ips.is_some_and(|addresses| !addresses.is_empty()) {
         return Err(ApiError::not_implemented("--link-local-ip (LinkLocalIPs)"));
     }
@@ -45,6 +36,7 @@ pub(crate) fn join(network: &str, config: &api::EndpointConfig) -> Result<Join, 
     let mac = parsed("MAC address", &config.mac_address)?.map(Mac::for_interface);
     Ok(Join {
         aliases: config.aliases.clone().unwrap_or_default(),
+        links: config.links.iter().flatten().map(|text| link(text)).collect::<Result<_, _>>()?,
         address: parsed("IPv4 address", &ipam.ipv4_address)?,
         address6: parsed("IPv6 address", &ipam.ipv6_address)?,
         mac: mac.transpose().map_err(ApiError::bad_request)?,
@@ -52,6 +44,17 @@ pub(crate) fn join(network: &str, config: &api::EndpointConfig) -> Result<Join, 
         priority: config.gw_priority,
         ..Join::to(network)
     })
+}
+
+/// Reads `CONTAINER[:ALIAS]`, or `/CONTAINER:/OWNER/ALIAS` as Docker shows a link.
+fn link(text: &str) -> Result<Link, ApiError> {
+    let (container, alias) = text.split_once(':').unwrap_or((text, text));
+    let [container, alias] = [container, alias].map(|it| it.rsplit('/').next().unwrap_or(it));
+    if container.is_empty() || alias.is_empty() || alias.contains(':') {
+        let why = format!("invalid --link {}: use CONTAINER or CONTAINER:ALIAS", quoted(text));
+        return Err(ApiError::bad_request(why));
+    }
+    Ok(Link { container: container.to_owned(), alias: alias.to_owned() })
 }
 
 fn parsed<T: FromStr>(what: &str, text: &str) -> Result<Option<T>, ApiError> {
@@ -152,7 +155,7 @@ mod tests {
         let fixed = joined(json!({"IPAMConfig": {"IPv4Address": "10.0.0.5"}}));
         assert_eq!(fixed.unwrap().address, "10.0.0.5".parse().ok());
         for (config, status, words) in [
-            (json!({"Links": ["a:b"]}), 501, "--link a:b"),
+            (json!({"Links": ["a:b:c"]}), 400, "invalid --link"),
             (json!({"DriverOpts": {"x": ""}}), 501, "--driver-opt x"),
             (json!({"DriverOpts": {IFNAME_OPTION: "a/b"}}), 400, "interface name"),
             (json!({"IPAMConfig": {"IPv4Address": "fd00::1"}}), 400, "invalid IPv4 address"),

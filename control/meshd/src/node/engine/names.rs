@@ -16,7 +16,7 @@ use mesh_types::{
 
 use super::network::Running;
 use crate::{
-    node::{plumbing::has_interfaces, search_list},
+    node::{host_networks, plumbing::has_interfaces, search_list},
     options::Options,
 };
 
@@ -78,6 +78,7 @@ impl Names {
             forward: task.leases.iter().any(|lease| named(lease).is_none()),
             servers: task.spec.dns.servers.clone(),
             search: search_list::of_task(&self.tasks_dir, task.id),
+            links: task.standalone.as_ref().map(|own| own.links.clone()).unwrap_or_default(),
             workload: Identity::of_task(task.service, task.id),
         };
         let is_standalone = task.standalone.is_some();
@@ -113,7 +114,12 @@ impl Names {
         if running.records.lack_cluster() && plugged.values().any(|task| task.needs_cluster) {
             return;
         }
-        let (records, upstreams) = (running.records.current(), running.upstreams.clone());
+        let records = running.records.current();
+        // A machine outside a cluster may roam. As in Docker, a new container gets its new servers.
+        let upstreams = match running.cluster {
+            Some(_) => running.upstreams.clone(),
+            None => host_networks::upstreams(),
+        };
         let tasks: Vec<TaskView> = plugged.values().map(|task| task.view(&records)).collect();
         let rules = NameRules::new(&records, &tasks, &self.pin_dir);
         running.resolver.push_records(&records, tasks, upstreams, self.policy, rules);

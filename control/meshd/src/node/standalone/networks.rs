@@ -5,7 +5,7 @@ mod api;
 
 use std::{
     fs, io,
-    net::{Ipv4Addr, TcpListener, UdpSocket},
+    net::{SocketAddr, TcpListener, UdpSocket},
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::SystemTime,
@@ -53,7 +53,9 @@ impl Networks {
     ) -> Arc<Self> {
         let state_dir = options.state_dir.clone();
         let stored = read_all::<Network>(&state_dir.join(DIR)).into_iter().map(|(_, it)| it);
-        let state = local::Networks::restore(stored, held, rand::random(), &Host::of(&engine));
+        let pools = options.local_addr_pools.clone().unwrap_or_default();
+        let state =
+            local::Networks::restore(pools, stored, held, rand::random(), &Host::of(&engine));
         engine.set_local_records(state.records());
         let (state, writing) = (Mutex::new(state), Mutex::default());
         Arc::new(Self { state, writing, state_dir, engine, events })
@@ -251,10 +253,14 @@ impl Surroundings for Host<'_> {
         own.chain(peers).collect()
     }
 
-    fn is_bound(&self, protocol: Protocol, port: u16) -> bool {
+    fn is_bound(&self, protocol: Protocol, at: SocketAddr) -> bool {
+        // A socket on `::` would ask for IPv4 too. The data plane checks that address later.
+        if at.is_ipv6() && at.ip().is_unspecified() {
+            return false;
+        }
         let error = match protocol {
-            Protocol::Tcp => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).err(),
-            Protocol::Udp => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).err(),
+            Protocol::Tcp => TcpListener::bind(at).err(),
+            Protocol::Udp => UdpSocket::bind(at).err(),
             Protocol::Sctp => None,
         };
         error.is_some_and(|error| error.kind() == io::ErrorKind::AddrInUse)

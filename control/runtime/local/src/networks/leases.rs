@@ -135,8 +135,7 @@ impl Networks {
         if let Some(NetworkRecord { id, .. }) = way_out {
             // The data plane gives the default route to the first lease that can carry it.
             leases.sort_by_key(|lease| lease.kind.network() != Some(*id));
-            let host_ip = self.networks.get(id).and_then(|network| network.spec.host_ip);
-            ports = self.choose_ports(task, &wanted.ports, host_ip, around)?;
+            ports = self.choose_ports(task, &wanted.ports, *id, around)?;
         }
         let leased = Leased { leases, ports, name: holder.name.to_owned(), joins: wanted.joins };
         self.reserved.insert(task, leased.clone());
@@ -186,7 +185,7 @@ impl Networks {
 
     fn fresh_endpoint(&mut self) -> EndpointId {
         loop {
-            let id = self.last_endpoint.next().unwrap_or(EndpointId::FIRST_LOCAL);
+            let id = EndpointId::local(self.last_endpoint.get() + 1);
             self.last_endpoint = id;
             if self.taken().flat_map(|(_, leased)| &leased.leases).all(|it| it.endpoint != id) {
                 return id;

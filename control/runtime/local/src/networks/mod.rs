@@ -12,7 +12,10 @@ mod ports;
 mod tests;
 mod wanted;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
@@ -24,6 +27,7 @@ pub use self::{
     error::NetworkError,
     leases::Plan,
     network::{BRIDGE, HOST, NONE, Network, Spec, is_local, shown_id},
+    pools::Pools,
     wanted::{Holder, Join, Leased, PortRequest, Published, Wanted},
 };
 
@@ -38,13 +42,14 @@ pub trait Surroundings {
     fn node(&self) -> Option<NodeId>;
     /// The host's own routes and addresses. Only the choice of a subnet asks for them.
     fn routes(&self) -> Vec<IpNetwork>;
-    /// Whether a program of the host has bound this port.
-    fn is_bound(&self, protocol: Protocol, port: u16) -> bool;
+    /// Whether a program of the host has bound this port at this address.
+    fn is_bound(&self, protocol: Protocol, at: SocketAddr) -> bool;
 }
 
 /// The local networks and their leases.
 #[derive(Debug)]
 pub struct Networks {
+    pools: Pools,
     networks: BTreeMap<NetworkId, Network>,
     held: BTreeMap<TaskId, Leased>,
     /// The leases of plans that wait for the managers. No other container gets them meanwhile.
@@ -57,18 +62,19 @@ impl Networks {
     /// Restores the stored networks and leases. Endpoint ids count up from a `random` start, so
     /// that no counter has to be written when a container starts.
     pub fn restore(
+        pools: Pools,
         stored: impl IntoIterator<Item = Network>,
         held: impl IntoIterator<Item = (TaskId, Leased)>,
         random: u64,
         around: &impl Surroundings,
     ) -> Self {
-        let first = EndpointId::FIRST_LOCAL;
         let networks = stored.into_iter().chain(Network::predefined());
         let mut all = Self {
+            pools,
             networks: networks.map(|network| (network.id, network)).collect(),
             held: held.into_iter().filter(|(_, leased)| !leased.joins.is_empty()).collect(),
             reserved: BTreeMap::new(),
-            last_endpoint: EndpointId::new(first.get() + random % first.get()).unwrap_or(first),
+            last_endpoint: EndpointId::local(random),
             last_port: 0,
         };
         all.place_bridge(around);

@@ -1,6 +1,9 @@
 //! Chooses and checks the subnets of local networks.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::{
+    net::{IpAddr, Ipv6Addr},
+    str::FromStr,
+};
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
@@ -23,11 +26,54 @@ const POOLS: [(&str, u8); 5] = [
 /// A wider route, such as a VPN's `128.0.0.0/1`, says nothing about where hosts are.
 const WIDEST_ROUTE: u8 = 8;
 
+/// The ranges that IPv4 subnets are chosen from, written as `RANGE[:BITS],...`. `BITS` is the
+/// prefix length of a range's subnets. Without it, the range is one subnet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pools {
+    ranges: Vec<(IpNetwork, u8)>,
+    /// An operator's pool may lie within a wider route, as a `--subnet` may.
+    is_configured: bool,
+}
+
+impl Default for Pools {
+    fn default() -> Self {
+        let ranges = POOLS.iter().filter_map(|(pool, bits)| Some((pool.parse().ok()?, *bits)));
+        Self { ranges: ranges.collect(), is_configured: false }
+    }
+}
+
+impl FromStr for Pools {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let ranges = text.split(',').map(str::trim).map(parse_pool).collect::<Result<_, _>>()?;
+        Ok(Self { ranges, is_configured: true })
+    }
+}
+
+fn parse_pool(text: &str) -> Result<(IpNetwork, u8), String> {
+    let (range, bits) = text.split_once(':').unzip();
+    let Ok(range) = range.unwrap_or(text).parse().map(IpNetwork::V4) else {
+        return Err(format!("`{text}` is no IPv4 pool: write it like 10.200.0.0/16:24"));
+    };
+    if range.ip() != range.network() {
+        return Err(format!("{range}: it should be {}/{}", range.network(), range.prefix()));
+    }
+    if let Some(what) = subnets::not_unicast(range) {
+        return Err(format!("{range} overlaps {what}: hosts cannot have those"));
+    }
+    match bits.map_or(Ok(range.prefix()), str::parse::<u8>) {
+        Ok(bits) if (range.prefix()..=30).contains(&bits) => Ok((range, bits)),
+        _ => Err(format!("the subnets of {text} must fit in the range, and be /30 or larger")),
+    }
+}
+
 /// The addresses that a new subnet must avoid.
 pub(super) struct Obstacles {
     /// The subnets of other networks, each with its owner.
     subnets: Vec<(IpNetwork, String)>,
     routes: Vec<IpNetwork>,
+    pools: Pools,
 }
 
 impl Networks {
@@ -41,7 +87,7 @@ impl Networks {
         }
         let mut routes = around.routes();
         routes.retain(|route| route.prefix() >= WIDEST_ROUTE);
-        Obstacles { subnets, routes }
+        Obstacles { subnets, routes, pools: self.pools.clone() }
     }
 
     /// Gives `bridge` the subnet that its containers are in. Without containers it takes the first
@@ -136,12 +182,14 @@ impl Obstacles {
     }
 
     fn first_free(&self, pool: IpNetwork, prefix: u8) -> Option<IpNetwork> {
-        let taken = self.subnets.iter().map(|(range, _)| range).chain(&self.routes);
+        let routes =
+            self.routes.iter().filter(|it| !self.pools.is_configured || within(**it, pool));
+        let taken = self.subnets.iter().map(|(range, _)| range).chain(routes);
         subnets::first_free(pool, prefix, &Vec::from_iter(taken.copied()))
     }
 
     fn free_ipv4(&self) -> Option<IpNetwork> {
-        POOLS.iter().find_map(|(pool, prefix)| self.first_free(pool.parse().ok()?, *prefix))
+        self.pools.ranges.iter().find_map(|(pool, prefix)| self.first_free(*pool, *prefix))
     }
 
     /// RFC 4193 asks for 40 random bits after `fd`, and the high bits of the id are random.
@@ -158,7 +206,7 @@ fn first_host(range: IpNetwork) -> IpAddr {
 pub(super) fn pools_exhausted() -> NetworkError {
     NetworkError::Exhausted(
         "all predefined address pools have been fully subnetted, or are routed by this host: run \
-         `network prune`, or create a network with --subnet"
+         `network prune`, create a network with --subnet, or set `local_addr_pools` in meshd.toml"
             .into(),
     )
 }

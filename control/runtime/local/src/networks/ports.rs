@@ -1,15 +1,15 @@
-//! Chooses the host's ports for `--publish`. On a node, a port leads to one port of one container,
-//! whatever the host's address.
+//! Chooses the host's ports for `--publish`. Containers on local networks may have the same port at
+//! different addresses of the host. Any other owner has a port at all addresses.
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     ops::RangeInclusive,
 };
 
-use mesh_types::{Protocol, TaskId, binding::Place, record::NodeRecord, spec::PortSpec};
+use mesh_types::{NetworkId, Protocol, TaskId, binding::Place, record::NodeRecord, spec::PortSpec};
 
-use super::{NetworkError, Networks, PortRequest, Published, Surroundings};
+use super::{Network, NetworkError, Networks, PortRequest, Published, Surroundings};
 
 /// The ports for requests that name none. They lie above the ports that a cluster chooses for its
 /// services, and above those that Linux gives to the host's own connections.
@@ -17,8 +17,33 @@ const DYNAMIC: RangeInclusive<u16> = 61_000..=u16::MAX;
 /// The maximum number of published ports of a container.
 const PORTS_MAX: usize = 1024;
 
-/// The kind and the name of each port's owner.
-type Owners<'a> = BTreeMap<(Protocol, u16), (&'static str, &'a str)>;
+/// Whoever has a port.
+#[derive(Clone, Copy)]
+struct Owner<'a> {
+    kind: &'static str,
+    name: &'a str,
+    /// The host's address, or `None` for all of them.
+    host_ip: Option<IpAddr>,
+}
+
+#[derive(Default)]
+struct Owners<'a>(BTreeMap<(Protocol, u16), Vec<Owner<'a>>>);
+
+impl<'a> Owners<'a> {
+    fn add(&mut self, ports: impl IntoIterator<Item = (Protocol, u16)>, owner: Owner<'a>) {
+        for port in ports {
+            self.0.entry(port).or_default().push(owner);
+        }
+    }
+
+    /// An owner that is in the way of this port at this address.
+    fn at(&self, port: (Protocol, u16), host_ip: Option<IpAddr>) -> Option<&Owner<'a>> {
+        let overlap = |(a, b): (IpAddr, IpAddr)| {
+            a.is_ipv4() == b.is_ipv4() && (a == b || a.is_unspecified() || b.is_unspecified())
+        };
+        self.0.get(&port)?.iter().find(|owner| owner.host_ip.zip(host_ip).is_none_or(overlap))
+    }
+}
 
 /// The checks that do not depend on other containers.
 pub(super) fn check(requests: &[PortRequest]) -> Result<(), NetworkError> {
@@ -59,7 +84,7 @@ impl Networks {
         &mut self,
         task: TaskId,
         requests: &[PortRequest],
-        default_ip: Option<IpAddr>,
+        way_out: NetworkId,
         around: &impl Surroundings,
     ) -> Result<Vec<Published>, NetworkError> {
         let held = self.held.get(&task).map(|held| held.ports.clone()).unwrap_or_default();
@@ -67,59 +92,107 @@ impl Networks {
             return Ok(held);
         }
         let (owners, mut last) = (self.owners(task, around), self.last_port);
+        let local = self.networks.get(&way_out);
+        let default_ip = local.and_then(default_host_ip);
         // Fixed ports go first, so that a choice from a range does not take one of them.
         let mut requests = Vec::from_iter(requests);
         requests.sort_by_key(|request| candidates(request).len());
         let (mut chosen, mut targets) = (Vec::new(), BTreeMap::new());
         for request in requests {
             let (protocol, target, range) = (request.protocol, request.target, candidates(request));
-            // The data plane names the program that holds a fixed port.
-            let is_free = |port: &u16| match targets.get(&(protocol, *port)) {
-                Some(other) => *other == target,
-                None if owners.contains_key(&(protocol, *port)) => false,
-                None => range.len() == 1 || !around.is_bound(protocol, *port),
+            let host_ip = request.host_ip.or(default_ip).map(|ip| ip.to_canonical());
+            let claimed = host_ip.filter(|_| local.is_some() && range.len() == 1);
+            let address = claimed.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+            let is_free = |port: &u16| {
+                let key = (protocol, *port);
+                // The data plane names the program that holds a fixed port. But it gives that
+                // program the whole port, which other containers would lose too.
+                let is_checked_later = range.len() == 1 && owners.at(key, None).is_none();
+                targets.get(&key).is_none_or(|other| *other == target)
+                    && owners.at(key, claimed).is_none()
+                    && (is_checked_later || !around.is_bound(protocol, (address, *port).into()))
             };
             // A dynamic port is reused late, because clients may still call its last owner.
             let after = if range == DYNAMIC { last } else { 0 };
             let (later, earlier) = (range.clone().filter(|port| *port > after), range.clone());
             let free = later.chain(earlier.filter(|port| *port <= after)).find(is_free);
-            let published = free.ok_or_else(|| refusal(request, &owners))?;
+            let published = free.ok_or_else(|| {
+                let key = (protocol, *range.start());
+                let holder = match owners.at(key, claimed) {
+                    Some(Owner { kind, name, .. }) => format!("{kind} {name}"),
+                    None if targets.contains_key(&key) => "this container".to_owned(),
+                    None => "a program of the host".to_owned(),
+                };
+                refusal(request, &holder)
+            })?;
             if range == DYNAMIC {
                 last = published;
             }
             targets.insert((protocol, published), target);
-            let host_ip = request.host_ip.or(default_ip).map(|ip| ip.to_canonical());
             chosen.push(Published { port: PortSpec { protocol, target, published }, host_ip });
         }
+        local.map_or(Ok(()), |network| check_families(network, &chosen))?;
         self.last_port = last;
         Ok(chosen)
     }
 
     /// The ports of this node that others than `task` have.
     fn owners<'a>(&'a self, task: TaskId, around: &'a impl Surroundings) -> Owners<'a> {
-        let (cluster, mut owners) = (around.cluster(), Owners::new());
+        let (cluster, mut owners) = (around.cluster(), Owners::default());
+        let everywhere = |kind, name: &'a str| Owner { kind, name, host_ip: None };
         for service in cluster.services.values() {
-            owners.extend(service.ports.iter().map(|it| (it.key(), ("service", &*service.name))));
+            let owner = everywhere("service", &service.name);
+            owners.add(service.ports.iter().map(|it| it.key()), owner);
         }
         if let Some(node) = cluster.nodes.values().find(|node| Some(node.id) == around.node()) {
             let (tcp, udp, gossip) = (Protocol::Tcp, Protocol::Udp, NodeRecord::GOSSIP_PORT);
             let own = [(tcp, gossip), (udp, gossip), (udp, node.esp_port)];
-            owners.extend(own.map(|key| (key, ("meshd on", &*node.name))));
+            owners.add(own, everywhere("meshd on", &node.name));
             let here = cluster.endpoints.values().filter(|it| it.node == node.number);
             for endpoint in here.filter(|it| it.task != task) {
-                let owner = ("container", &*endpoint.task_name);
-                owners.extend(endpoint.host_ports.iter().map(|it| (it.key(), owner)));
+                let owner = everywhere("container", &endpoint.task_name);
+                owners.add(endpoint.host_ports.iter().map(|it| it.key()), owner);
             }
         }
         for (_, other) in self.taken().filter(|(other, _)| *other != task) {
-            let owner = ("container", &*other.name);
-            owners.extend(other.ports.iter().map(|it| (it.port.key(), owner)));
+            for &Published { port, host_ip } in &other.ports {
+                owners.add([port.key()], Owner { kind: "container", name: &other.name, host_ip });
+            }
         }
         owners
     }
 }
 
-fn refusal(request: &PortRequest, owners: &Owners<'_>) -> NetworkError {
+fn has_family_of(network: &Network, address: IpAddr) -> bool {
+    network.subnets.iter().any(|subnet| subnet.range.is_ipv4() == address.is_ipv4())
+}
+
+/// The host's address for the ports that name none. A network without IPv4 leaves that family to
+/// the host, which refuses clients at once.
+fn default_host_ip(network: &Network) -> Option<IpAddr> {
+    let lacks_ipv4 = !has_family_of(network, Ipv4Addr::UNSPECIFIED.into());
+    network.spec.host_ip.or(lacks_ipv4.then_some(Ipv6Addr::UNSPECIFIED.into()))
+}
+
+/// Refuses a port that would answer nowhere. Many Compose files publish a port once for each
+/// family, so one address that works is enough.
+fn check_families(network: &Network, ports: &[Published]) -> Result<(), NetworkError> {
+    let (working, others): (Vec<&Published>, _) =
+        ports.iter().partition(|it| it.host_ip.is_none_or(|ip| has_family_of(network, ip)));
+    let Some(lost) =
+        others.iter().find(|lost| working.iter().all(|it| it.port.target != lost.port.target))
+    else {
+        return Ok(());
+    };
+    Err(NetworkError::Invalid(format!(
+        "port {} cannot be published on an address of a family that network {} lacks: name another \
+         address, or use a network with both IPv4 and IPv6",
+        lost.port.target,
+        network.name()
+    )))
+}
+
+fn refusal(request: &PortRequest, holder: &str) -> NetworkError {
     let (protocol, (first, last)) = (request.protocol, candidates(request).into_inner());
     if first != last {
         return NetworkError::Exhausted(format!(
@@ -127,8 +200,7 @@ fn refusal(request: &PortRequest, owners: &Owners<'_>) -> NetworkError {
         ));
     }
     let at = SocketAddr::new(request.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), first);
-    let (kind, name) = owners.get(&(protocol, first)).unwrap_or(&("this", "container"));
     NetworkError::Taken(format!(
-        "Bind for {at} failed: port is already allocated to {kind} {name}: publish another port"
+        "Bind for {at} failed: port is already allocated to {holder}: publish another port"
     ))
 }

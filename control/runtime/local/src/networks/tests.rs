@@ -25,8 +25,8 @@ impl Surroundings for Around {
         self.routes.iter().map(|route| route.parse().unwrap()).collect()
     }
 
-    fn is_bound(&self, _: Protocol, port: u16) -> bool {
-        self.bound.contains(&port)
+    fn is_bound(&self, _: Protocol, at: SocketAddr) -> bool {
+        self.bound.contains(&at.port())
     }
 }
 
@@ -40,7 +40,7 @@ impl Node {
     /// A node whose cluster has the overlay `app`.
     fn new() -> Self {
         let mut around = Around::default();
-        let store = Networks::restore([], [], 7, &around);
+        let store = Networks::restore(Pools::default(), [], [], 7, &around);
         around.cluster.insert(Record::Network(NetworkRecord {
             id: NetworkId::from_bits(1),
             name: "app".into(),
@@ -127,7 +127,7 @@ fn the_default_network_moves_only_while_it_is_empty() {
     node.around.routes.clear();
     let records = node.store.records();
     assert!(records.endpoints.values().all(|endpoint| endpoint.aliases.is_empty()));
-    node.store = Networks::restore([], node.store.held.clone(), 7, &node.around);
+    node.store = Networks::restore(Pools::default(), [], node.store.held.clone(), 7, &node.around);
     assert_eq!(node.store.records(), records);
     assert_eq!(interfaces(&node.run(2, &wanted).unwrap()), ["eth0 172.18.0.3/16"]);
     assert_eq!(node.store.records().endpoints.len(), 2);
@@ -170,6 +170,43 @@ fn a_port_has_one_owner() {
 }
 
 #[test]
+fn containers_share_a_port_by_address() {
+    let mut node = Node::new();
+    let at = |network: &str, address: &str| {
+        let mut wanted = on(&[network], &[80]);
+        wanted.ports[0].host_ip = address.parse().ok();
+        wanted
+    };
+    refused(node.run(1, &at("bridge", "::1")), "family that network bridge lacks");
+    node.create("dual", |spec| spec.common.ipv6 = Some(Ipv6Spec::default())).unwrap();
+    for (number, address) in [(1, "127.0.0.1"), (2, "192.0.2.1"), (3, "::")] {
+        node.run(number, &at("dual", address)).unwrap();
+    }
+    for (address, owner) in [("", "c1"), ("0.0.0.0", "c1"), ("192.0.2.1", "c2"), ("::1", "c3")] {
+        refused(node.run(4, &at("bridge", address)), owner);
+    }
+    refused(node.run(4, &at("app", "192.0.2.2")), "container c1");
+    node.around.bound = vec![80];
+    refused(node.run(4, &at("bridge", "192.0.2.2")), "a program of the host");
+}
+
+#[test]
+fn the_operator_chooses_the_pools() {
+    let mut node = Node::new();
+    node.around.routes = vec!["10.0.0.0/8", "10.8.1.0/24"];
+    let pools = "10.7.0.0/25, 10.8.0.0/22:24".parse().unwrap();
+    node.store = Networks::restore(pools, [], [], 7, &node.around);
+    assert_eq!(interfaces(&node.run(1, &on(&["bridge"], &[])).unwrap()), ["eth0 10.7.0.2/25"]);
+    for range in ["10.8.0.0/24", "10.8.2.0/24", "10.8.3.0/24"] {
+        assert_eq!(node.create(range, |_| ()).unwrap().subnets[0].range.to_string(), range);
+    }
+    refused(node.create("x", |_| ()), "local_addr_pools");
+    for bad in ["", "10.0.0.1/8", "10.0.0.0/16:8", "10.0.0.0/8:31", "fd00::/8", "127.0.0.0/8"] {
+        assert!(bad.parse::<Pools>().is_err(), "{bad}");
+    }
+}
+
+#[test]
 fn impossible_joins_are_refused() {
     let mut node = Node::new();
     node.create("tiny", subnet("10.9.0.0/30")).unwrap();
@@ -206,6 +243,14 @@ fn only_running_containers_hold_a_network() {
 }
 
 proptest! {
+    #[test]
+    fn the_nft_tables_know_every_link(random in prop_oneof![Just(u64::MAX), any::<u64>()]) {
+        let mut node = Node::new();
+        node.store = Networks::restore(Pools::default(), [], [], random, &node.around);
+        let id = node.run(1, &on(&["bridge"], &[])).unwrap().leases[0].endpoint;
+        prop_assert_eq!(id.get() >> 36, 8);
+    }
+
     #[test]
     fn nothing_is_leased_twice(
         steps in prop::collection::vec((0..8_u128, 0..4_u8, 0..4_u16), 0..60)

@@ -9,6 +9,7 @@ use mesh_types::{
     Mac, NetworkId, Protocol, TaskId,
     binding::{Binding, Bindings, Place},
     spec::PortSpec,
+    standalone::Link,
     task::EndpointLease,
 };
 use serde::{Deserialize, Serialize};
@@ -77,9 +78,11 @@ impl Wanted {
             if count <= most { Ok(()) } else { Err(NetworkError::Invalid(refusal())) }
         };
         within(self.joins.len(), JOINS_MAX, "networks of a container")?;
-        self.joins.iter().try_for_each(|Join { aliases, .. }| {
+        self.joins.iter().try_for_each(|Join { aliases, links, .. }| {
             within(aliases.len(), ALIASES_MAX, "aliases")?;
-            aliases.iter().try_for_each(|it| within(it.len(), ALIAS_MAX, "characters of an alias"))
+            within(links.len(), ALIASES_MAX, "links")?;
+            let mut names = links.iter().flat_map(|it| [&it.container, &it.alias]).chain(aliases);
+            names.try_for_each(|it| within(it.len(), ALIAS_MAX, "characters of an alias"))
         })
     }
 
@@ -116,6 +119,8 @@ pub struct Join {
     pub id: Option<NetworkId>,
     /// More names of the container on this network.
     pub aliases: Vec<String>,
+    /// The container's own names for other containers on this network.
+    pub links: Vec<Link>,
     /// A fixed IPv4 address.
     pub address: Option<Ipv4Addr>,
     /// A fixed IPv6 address.
@@ -204,6 +209,12 @@ impl Leased {
     #[must_use]
     pub fn on(&self, network: NetworkId) -> Option<&EndpointLease> {
         self.leases.iter().find(|lease| lease.kind.network() == Some(network))
+    }
+
+    /// All links, each with its network.
+    pub fn links(&self) -> impl Iterator<Item = (NetworkId, Link)> {
+        let joins = self.joins.iter();
+        joins.flat_map(|join| join.links.iter().filter_map(|link| Some((join.id?, link.clone()))))
     }
 
     /// The published ports as records have them: each port once, and where the ports answer.

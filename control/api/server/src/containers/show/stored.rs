@@ -28,13 +28,16 @@ pub(super) fn networks(
         let leased = stored.leased.joins.iter().find(|it| it.network == join.network);
         let held = leased.and_then(|leased| leased.id);
         let interface = interfaces.iter().find(|it| Some(it.network) == held);
+        let mac_address = join.mac.map(|mac| mac.to_string()).unwrap_or_default();
+        let unplugged = api::EndpointSettings { mac_address, ..api::EndpointSettings::default() };
         let settings = api::EndpointSettings {
             network_id: held.or(join.id).map(shown_id).unwrap_or_default(),
             aliases: join.aliases.clone(),
+            links: join.links.iter().map(|it| format!("{}:{}", it.container, it.alias)).collect(),
             dns_names: leased.map(|leased| leased.aliases.clone()).unwrap_or_default(),
             ipam_config: join.addresses().map(fixed).collect(),
             gw_priority: join.priority,
-            ..interface.map(endpoint_settings).unwrap_or_default()
+            ..interface.map_or(unplugged, endpoint_settings)
         };
         (join.network.clone(), settings)
     };

@@ -23,7 +23,15 @@ pub(super) fn wanted(
     }
     let mode = if sent.network_disabled { "none" } else { name(&sent.host_config.network_mode) };
     let mode = mode.to_owned();
-    let joins = joins(&mode, networks, &sent.mac_address)?;
+    let joins = joins(&mode, networks, sent)?;
+    for Join { network, .. } in joins.iter().filter(|join| !join.links.is_empty()) {
+        if is_exclusive(network) {
+            return Err(conflicting("--link", &format!("--network {network}")));
+        }
+        if network == "bridge" {
+            warnings.push("--link gives names, but sets no environment variables".to_owned());
+        }
+    }
     let mut ports = ports(sent)?;
     if is_exclusive(&mode) && !ports.is_empty() {
         warnings.push(format!("Published ports are discarded when using {mode} network mode"));
@@ -54,6 +62,7 @@ fn check_shared(
     let flags = [
         ("--hostname", !sent.hostname.is_empty()),
         ("--mac-address", !sent.mac_address.is_empty()),
+        ("--link", host.links.as_ref().is_some_and(|links| !links.is_empty())),
         ("--dns", !host.dns.is_empty()),
         ("--add-host", !host.extra_hosts.is_empty()),
         ("--publish", !host.port_bindings.is_empty() || host.publish_all_ports),
@@ -66,7 +75,11 @@ fn check_shared(
 
 /// The networks to join, that of the mode first. As in Docker, the mode adds no network to a
 /// request that lists its networks.
-fn joins(mode: &str, networks: api::NetworkingConfig, mac: &str) -> Result<Vec<Join>, ApiError> {
+fn joins(
+    mode: &str,
+    networks: api::NetworkingConfig,
+    sent: &api::ContainerCreate,
+) -> Result<Vec<Join>, ApiError> {
     let mut all: Vec<_> = networks.endpoints_config.into_iter().collect();
     let mut others = all.iter().map(|(network, _)| name(network)).filter(|it| *it != mode);
     if let Some(other) = others.find(|other| is_exclusive(mode) || is_exclusive(other)) {
@@ -76,8 +89,13 @@ fn joins(mode: &str, networks: api::NetworkingConfig, mac: &str) -> Result<Vec<J
         all.push((mode.to_owned(), api::EndpointConfig::default()));
     }
     all.sort_by_key(|(network, _)| name(network) != mode);
-    if let Some((_, first)) = all.first_mut().filter(|(_, it)| it.mac_address.is_empty()) {
-        mac.clone_into(&mut first.mac_address);
+    if let Some((_, first)) = all.first_mut() {
+        if first.mac_address.is_empty() {
+            first.mac_address.clone_from(&sent.mac_address);
+        }
+        if first.links.as_ref().is_none_or(Vec::is_empty) {
+            first.links.clone_from(&sent.host_config.links);
+        }
     }
     all.iter().map(|(network, config)| join(name(network), config)).collect()
 }
