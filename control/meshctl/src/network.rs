@@ -1,10 +1,16 @@
 //! `meshctl network`.
 
-use std::io;
+use std::{
+    io,
+    net::{Ipv4Addr, Ipv6Addr},
+};
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use mesh_api::{Ipam, IpamConfig, Map, Network, NetworkCreate, NetworkCreated, NetworksPruned};
+use mesh_api::{
+    EndpointAddresses, EndpointConfig, Ipam, IpamConfig, Map, Network, NetworkConnect,
+    NetworkCreate, NetworkCreated, NetworksPruned,
+};
 
 use crate::{
     Usage,
@@ -23,6 +29,18 @@ use crate::{
 pub(crate) enum Command {
     /// Create a network
     Create(CreateArgs),
+    /// Connect a container of this node to a network
+    Connect(ConnectArgs),
+    /// Disconnect a container of this node from a network
+    Disconnect {
+        /// Has no effect, since no endpoint outlives its container
+        #[arg(short, long)]
+        force: bool,
+        /// The network's name or id
+        network: String,
+        /// The container's name or id
+        container: String,
+    },
     /// List networks
     #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, MORE]))]
     Ls(ListArgs),
@@ -124,6 +142,32 @@ pub(crate) struct CreateArgs {
     name: String,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct ConnectArgs {
+    /// Another name of the container on this network (may be repeated)
+    #[arg(long, value_delimiter = ',', value_name = "NAME")]
+    alias: Vec<String>,
+    /// `com.docker.network.endpoint.ifname=NAME` names the interface
+    #[arg(long, value_name = "KEY=VALUE")]
+    driver_opt: Vec<String>,
+    /// The network with the highest priority carries the default route
+    #[arg(long, default_value_t = 0, allow_negative_numbers = true, value_name = "N")]
+    gw_priority: i64,
+    /// A fixed IPv4 address
+    #[arg(long, value_name = "IP")]
+    ip: Option<Ipv4Addr>,
+    /// A fixed IPv6 address
+    #[arg(long, value_name = "IP")]
+    ip6: Option<Ipv6Addr>,
+    /// The container's own name for another container (may be repeated)
+    #[arg(long, value_name = "CONTAINER:ALIAS")]
+    link: Vec<String>,
+    /// The network's name or id
+    network: String,
+    /// The container's name or id
+    container: String,
+}
+
 const COLUMNS: &[(&str, &str)] =
     &[("NETWORK ID", "ID"), ("NAME", "Name"), ("DRIVER", "Driver"), ("SCOPE", "Scope")];
 const MORE: &[(&str, &str)] = &[
@@ -139,6 +183,13 @@ const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope",
 pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     match command {
         Command::Create(args) => create(client, args).await,
+        Command::Connect(args) => connect(client, args).await,
+        Command::Disconnect { force: _, network, container } => {
+            let path = format!("/networks/{}/disconnect", escape(&network));
+            client
+                .post_unit(&path, Some(&NetworkConnect { container, endpoint_config: None }))
+                .await
+        }
         Command::Ls(args) => list(client, args).await,
         Command::Inspect { networks, verbose, format } => {
             let query = if verbose { "?verbose=true" } else { "" };
@@ -228,6 +279,24 @@ async fn create(client: &Client, args: CreateArgs) -> Result<()> {
         warning(&created.warning);
     }
     print_line(created.id)
+}
+
+async fn connect(client: &Client, args: ConnectArgs) -> Result<()> {
+    let addresses = EndpointAddresses {
+        ipv4_address: args.ip.map(|ip| ip.to_string()).unwrap_or_default(),
+        ipv6_address: args.ip6.map(|ip| ip.to_string()).unwrap_or_default(),
+        link_local_ips: None,
+    };
+    let config = EndpointConfig {
+        ipam_config: Some(addresses),
+        links: Some(args.link),
+        aliases: Some(args.alias),
+        driver_opts: Some(key_values(&args.driver_opt).collect()),
+        gw_priority: args.gw_priority,
+        ..EndpointConfig::default()
+    };
+    let request = NetworkConnect { container: args.container, endpoint_config: Some(config) };
+    client.post_unit(&format!("/networks/{}/connect", escape(&args.network)), Some(&request)).await
 }
 
 async fn prune(client: &Client, filter: &[String], force: bool) -> Result<()> {
