@@ -1,12 +1,15 @@
 //! Standalone containers on a node that joins a cluster, works in it, and leaves it.
 
+use std::net::TcpListener;
+
 use anyhow::Result;
 
 use super::{NODE, Node, all, cases};
 use crate::cases::join;
 
 cases!("cluster": containers_survive_join_and_leave, a_container_runs_on_an_overlay,
-    an_overlay_is_connected_and_disconnected, a_leave_takes_only_the_overlay);
+    an_overlay_is_connected_and_disconnected, a_leave_takes_only_the_overlay,
+    the_first_owner_keeps_a_port);
 
 /// Makes the node a worker of a new cluster with the attachable overlay `app`.
 fn form(n: &Node<'_>) -> Result<()> {
@@ -71,4 +74,20 @@ fn a_leave_takes_only_the_overlay(n: &Node<'_>) -> Result<()> {
         n.soon_prints("docker exec box ls /sys/class/net | grep eth", "eth0"),
         n.answers("client", &n.port(8080)?, "box"),
     ])
+}
+
+fn the_first_owner_keeps_a_port(n: &Node<'_>) -> Result<()> {
+    form(n)?;
+    let _held = n.c.lab.inside(NODE, || Ok(TcpListener::bind("0.0.0.0:8081")?))?;
+    n.refuses("docker run -d --network app -p 8081:80 $SERVER", &["8081", "in use"])?;
+    n.serve("box", "-p 8080:80")?;
+    // The task is beside the container, and has another target port.
+    let create = "docker -H $MANAGER service create -d --name web --hostname web -p 8080:81 \
+                  --constraint node.role==worker ${SERVER/80/81} 2>&1";
+    n.prints(&format!("{create} | grep -c 'container box had port 8080/tcp first'"), "1")?;
+    n.answers("client", &format!("{}:8080", n.c.lab.node("m1")?.address), "web")?;
+    n.ok("docker network connect app box")?;
+    all([n.answers("client", &n.port(8080)?, "box"), n.answers(NODE, "127.0.0.1:8080", "box")])?;
+    n.ok("docker stop box")?;
+    n.answers("client", &n.port(8080)?, "web")
 }

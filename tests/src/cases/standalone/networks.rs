@@ -7,10 +7,24 @@ use anyhow::{Result, ensure};
 use super::{NODE, Node, all, cases};
 use crate::cluster::{field, host_of};
 
-cases!("networks": the_predefined_networks_are_dockers, the_bridge_reaches_peers_and_the_host,
+cases!("networks": a_firewall_that_drops_is_reported,
+    the_predefined_networks_are_dockers, the_bridge_reaches_peers_and_the_host,
     the_world_sees_the_nodes_address, names_aliases_and_fixed_addresses, ipv6_between_containers,
     networks_are_isolated, connect_and_disconnect_while_running, ports_answer_where_they_are_bound,
-    a_taken_port_is_refused, host_none_and_container_modes, bad_networks_are_refused);
+    a_taken_port_is_refused, host_none_and_container_modes, bad_networks_are_refused,
+    containers_share_a_port_by_address, a_link_is_a_name_for_one_container);
+
+/// Docker's engine leaves such a firewall behind.
+fn a_firewall_that_drops_is_reported(n: &Node<'_>) -> Result<()> {
+    let table =
+        "table ip wall { chain out { type filter hook forward priority 0; policy drop; }; }";
+    n.serve("one", "")?;
+    n.c.on(NODE, &["nft", table])?.ok()?;
+    n.soon_prints("docker info 2>&1 | grep -c 'WARNING.*ip wall'", "1")?;
+    let status = n.c.on(NODE, &["meshctl", "status"])?.stdout;
+    ensure!(status.contains("ip wall"), "the firewall is not in {status}");
+    n.c.on(NODE, &["nft", "delete table ip wall"])?.ok().map(drop)
+}
 
 fn the_predefined_networks_are_dockers(n: &Node<'_>) -> Result<()> {
     let listed = "docker network ls --format '{{.Name}}:{{.Driver}}:{{.Scope}}'";
@@ -62,15 +76,16 @@ fn ipv6_between_containers(n: &Node<'_>) -> Result<()> {
 
 fn networks_are_isolated(n: &Node<'_>) -> Result<()> {
     n.ok("docker network create own; docker network create --internal closed")?;
-    for (name, network) in [("a", "bridge"), ("b", "own"), ("c", "closed"), ("d", "closed")] {
+    for (name, network) in [("one", "bridge"), ("two", "own"), ("in1", "closed"), ("in2", "closed")]
+    {
         n.serve(name, &format!("--network {network}"))?;
     }
     let client = n.c.lab.member("client")?.address.to_string();
     all([
-        n.ok(&format!("docker exec a ping -c 1 -W 5 {client}")).map(drop),
-        n.cannot_reach("a", &n.address("b", "own")?),
-        n.reaches("c", "d", "d"),
-        n.cannot_reach("c", &client),
+        n.ok(&format!("docker exec one ping -c 1 -W 5 {client}")).map(drop),
+        n.cannot_reach("one", &n.address("two", "own")?),
+        n.reaches("in1", "in2", "in2"),
+        n.cannot_reach("in1", &client),
     ])
 }
 
@@ -135,4 +150,28 @@ fn bad_networks_are_refused(n: &Node<'_>) -> Result<()> {
         n.refuses("docker network rm own", &["active endpoints"]),
         n.refuses("docker run --rm --network own --ip 172.30.0.9 busybox true", &["172.30.0.9"]),
     ])
+}
+
+fn containers_share_a_port_by_address(n: &Node<'_>) -> Result<()> {
+    let outer = n.port(8080)?;
+    let owners = [("one", "127.0.0.1:8080"), ("two", "127.0.0.2:8080"), ("three", outer.as_str())];
+    for (name, at) in owners {
+        n.serve(name, &format!("-p {at}:80"))?;
+    }
+    all(owners.map(|(name, at)| n.answers(NODE, at, name)))?;
+    n.ok("docker stop one")?;
+    ensure!(n.ask(NODE, "127.0.0.1:8080").is_err(), "another container answers for a stopped one");
+    all([n.answers("client", &outer, "three"), n.reaches("two", &outer, "three")])
+}
+
+fn a_link_is_a_name_for_one_container(n: &Node<'_>) -> Result<()> {
+    n.ok("docker network create own")?;
+    n.serve("one", "")?;
+    n.serve("two", "--link one:db")?;
+    all([n.reaches("two", "db", "one"), n.reaches("two", "one", "one")])?;
+    n.c.meshctl(NODE, "network connect --link two:web own one")?.ok()?;
+    n.c.meshctl(NODE, "network connect own two")?.ok()?;
+    all([n.reaches("one", "web", "two"), n.cannot_reach("two", "web")])?;
+    n.c.meshctl(NODE, "network disconnect own one")?.ok()?;
+    n.cannot_reach("one", "web")
 }
