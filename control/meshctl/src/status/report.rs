@@ -158,7 +158,11 @@ pub(super) fn report(seen: &Seen) -> Report {
                  cluster with `meshctl swarm leave --force`"
                     .to_owned()
             }
-            "none" => "this node is in no cluster: `meshctl swarm init` or `join`".to_owned(),
+            "none" => {
+                // The daemon turns its advice into warnings only for a member.
+                report.warnings.extend_from_slice(&seen.info.advice);
+                "this node is in no cluster: `meshctl swarm init` or `join`".to_owned()
+            }
             _ => "this node is a worker: ask a manager for the cluster's status".to_owned(),
         };
         report.warnings.push(advice);

@@ -233,7 +233,13 @@ impl NodeApi for Node {
         let mut engine = self.machine.facts.clone();
         let swarm = match self.state() {
             _ if self.is_locked() => SwarmState::Locked,
-            State::Inactive => SwarmState::Inactive,
+            State::Inactive => {
+                let running = self.machine.engine.get().and_then(|it| it.network.current());
+                if let Some(running) = running {
+                    engine.advice.clone_from(&running.dataplane.advice().borrow());
+                }
+                SwarmState::Inactive
+            }
             State::Pending => SwarmState::Pending,
             State::Error(why) => SwarmState::Error(why),
             State::Active(member) => {
