@@ -69,19 +69,16 @@ pub(crate) fn describe(facts: &EngineFacts, options: &Options) -> NodeDescriptio
     }
 }
 
-/// Loads the containers' AppArmor profile, and returns the resulting security options.
+/// Loads the containers' AppArmor profile, and returns what confines a container by default.
 fn security() -> Vec<String> {
-    if !apparmor::is_enabled() {
-        return Vec::new();
-    }
-    let option = match apparmor::load() {
+    let apparmor = apparmor::is_enabled().then(|| match apparmor::load() {
         Ok(()) => "name=apparmor",
         Err(reason) => {
             tracing::warn!(reason, "containers run without a profile of AppArmor");
             "name=apparmor,profile=unconfined"
         }
-    };
-    vec![option.to_owned()]
+    });
+    apparmor.into_iter().chain(["name=seccomp,profile=builtin"]).map(str::to_owned).collect()
 }
 
 /// Reads a value from os-release(5).
