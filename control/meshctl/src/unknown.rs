@@ -151,6 +151,7 @@ pub(crate) fn explain(err: &clap::Error, raw: &[String]) -> Option<String> {
 /// The stock CLI's top-level commands for single containers, and what to use instead with meshctl.
 const CONTAINER_VERBS: &[(&str, &str)] = &[
     ("attach", "`meshctl task exec -it TASK -- CMD`"),
+    ("compose", "`meshctl stack deploy`"),
     ("exec", "`meshctl task exec TASK -- CMD`"),
     ("kill", "`meshctl service rm` or `scale`"),
     ("logs", "`meshctl task logs TASK` or `service logs SERVICE`"),
@@ -189,7 +190,8 @@ fn explain_short_form(word: &str, raw: &[String]) -> Option<String> {
     }
     let (_, instead) = CONTAINER_VERBS.iter().find(|(verb, _)| *verb == word)?;
     Some(format!(
-        "`docker {word}` is about single containers; meshctl runs services: use {instead}"
+        "meshctl has no `{word}`: use `docker {word}` for this node's containers; for services, \
+         use {instead}"
     ))
 }
 
