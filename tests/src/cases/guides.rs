@@ -6,15 +6,17 @@ use anyhow::{Context, Result, bail, ensure};
 use mesh_lab::DaemonSignal;
 
 use super::{containers::push_as, group};
-use crate::cluster::{Cluster, SOON, eventually};
+use crate::{
+    cluster::{Cluster, SOON, eventually},
+    manual::root,
+};
 
 group!("guides": every_command_works);
 
-const COMMANDS: &str = include_str!("../../guides.txt");
-
 /// Each test image, with the image names from the guides that it stands in for.
-const IMAGES: [(&str, &str); 3] = [
-    ("redis", "redis"),
+const IMAGES: [(&str, &str); 4] = [
+    ("busybox", "docker/docker-bench-security"),
+    ("redis", "redis db"),
     ("postgres", "postgres postgres:15"),
     (
         "nginx",
@@ -39,8 +41,8 @@ fn every_command_works(c: &Cluster) -> Result<()> {
     }
     let dir = c.lab.places().state.join("guides");
     fs::create_dir_all(&dir)?;
-    let (mut work, mut refused, mut failures) = (0, 0, Vec::new());
-    let script = COMMANDS.replace("\n    ", " ");
+    let (mut work, mut refused, mut missing, mut failures) = (0, 0, 0, Vec::new());
+    let script = fs::read_to_string(root().join("tests/guides.txt"))?.replace("\n    ", " ");
     let mut lines = script.lines().filter(|l| !l.is_empty() && !l.starts_with('#')).peekable();
     while let Some(line) = lines.next() {
         if line == "restart" {
@@ -57,6 +59,7 @@ fn every_command_works(c: &Cluster) -> Result<()> {
         let result = match mark {
             "$" => run(true).and_then(converged).map(|()| work += 1),
             "!" => run(false).map(|()| refused += 1),
+            "-" => run(false).map(|()| missing += 1),
             "+" => eventually("it to succeed", SOON, || run(true)),
             _ => bail!("unknown mark: {line}"),
         };
@@ -69,7 +72,7 @@ fn every_command_works(c: &Cluster) -> Result<()> {
         }
     }
     let failed = failures.len();
-    println!("    {work} work, {refused} are refused by the stock CLI itself, {failed} fail here");
+    println!("    {work} work, the stock CLI refuses {refused}, mesh {missing}, {failed} fail");
     ensure!(failed == 0, "{}", failures.join("\n"));
     Ok(())
 }
