@@ -16,9 +16,6 @@ const INSTALLED: &str = "/usr/share/doc/mesh/";
 /// The subcommands of `docker` whose verbs and flags `meshctl` shares.
 const SHARED: &[&str] = &["service", "stack", "swarm", "node", "network", "secret", "volume"];
 
-/// The verbs of `docker network` for standalone containers, which `meshctl` leaves to `docker`.
-const NOT_SHARED: &[&str] = &["connect", "disconnect"];
-
 /// How much of a command is written out.
 #[derive(Clone, Copy, PartialEq)]
 enum Written {
@@ -30,8 +27,7 @@ enum Written {
 
 /// Returns the error with which `meshctl`, `meshd` or `docker` would reject these words, if any.
 fn refusal(words: &[String], written: Written) -> Option<clap::Error> {
-    let shared = words.get(1).is_some_and(|noun| SHARED.contains(&noun.as_str()))
-        && words.get(2).is_none_or(|verb| !NOT_SHARED.contains(&verb.as_str()));
+    let shared = words.get(1).is_some_and(|noun| SHARED.contains(&noun.as_str()));
     let error = match words[0].as_str() {
         "meshd" => meshd::cli::Cli::try_parse_from(words).err()?,
         "meshctl" => meshctl::parse_only(words).err()?,
