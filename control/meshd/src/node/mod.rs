@@ -114,13 +114,14 @@ struct Machine {
 impl Machine {
     /// Returns the engine, after starting it and the local store if that has not succeeded yet.
     async fn start_engine(&self) -> Result<Arc<Engine>> {
-        let is_new = !self.engine.initialized();
+        let is_new = !self.standalone.initialized();
         let engine = self.engine.get_or_try_init(|| Engine::start(self)).await?;
         let Self { options, events, .. } = self;
         let open = || Standalone::open(options, Arc::clone(engine), Arc::clone(events));
         // The cluster's tasks do not depend on the local store.
         if let Err(error) = self.standalone.get_or_try_init(open).await {
             tracing::error!(error = whole(&error), "this node cannot run standalone containers");
+            return Ok(Arc::clone(engine));
         }
         // This comes last, because the first round would remove whatever has no records.
         if is_new && matches!(Identity::load(&options.state_dir), Ok(None)) {

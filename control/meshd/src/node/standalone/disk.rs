@@ -5,6 +5,7 @@
 //! and leaves nothing of its environment behind. All functions block.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File, OpenOptions},
     io::{self, Write as _},
     path::{Path, PathBuf},
@@ -28,7 +29,7 @@ impl Disk {
     }
 
     /// Reads all containers, and removes the files of writes that a crash cut short.
-    pub(super) fn load(&self) -> io::Result<Vec<Container>> {
+    fn load(&self) -> io::Result<Vec<Container>> {
         let entries = match fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
@@ -39,10 +40,28 @@ impl Disk {
             let name = path.file_name().and_then(|name| name.to_str()?.split_once('.'));
             let Some(id) = name.and_then(|(id, _)| id.parse().ok()) else { continue };
             if path == self.path(id) {
-                containers.extend(read(&path, id)?);
+                containers.extend(read(&path, id));
             } else if path == temporary(&self.path(id)) {
                 let _ = fs::remove_file(path);
             }
+        }
+        Ok(containers)
+    }
+
+    /// As [`Self::load`], with a stand-in for each of the `expected` containers that has no record.
+    pub(super) fn load_expecting(
+        &self,
+        mut expected: BTreeSet<TaskId>,
+    ) -> io::Result<Vec<Container>> {
+        let mut containers = self.load()?;
+        for container in &containers {
+            expected.remove(&container.id);
+        }
+        for id in expected {
+            let container = damaged(&self.path(id), id, "the file is missing or empty");
+            // After a failure the next daemon expects the container again.
+            let _ = self.create(&container);
+            containers.push(container);
         }
         Ok(containers)
     }
@@ -87,22 +106,30 @@ fn temporary(path: &Path) -> PathBuf {
     path.with_added_extension("new")
 }
 
-fn read(path: &Path, id: TaskId) -> io::Result<Option<Container>> {
-    let bytes = fs::read(path)?;
+/// A file that cannot be read affects only its own container.
+fn read(path: &Path, id: TaskId) -> Option<Container> {
+    let bytes = match fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) => return Some(damaged(path, id, &error.to_string())),
+    };
     // This is what a power cut leaves of a file that was never synced.
     if bytes.iter().all(|byte| *byte == 0) {
         let _ = fs::remove_file(path);
-        return Ok(None);
+        return None;
     }
     let lines = bytes.rsplit(|byte| *byte == b'\n');
     let mut versions = lines.filter_map(|line| serde_json::from_slice::<Container>(line).ok());
-    Ok(Some(versions.find(|container| container.id == id).unwrap_or_else(|| {
-        tracing::error!(
-            path = %path.display(),
-            "a container's record is damaged: save its files with `docker cp`, then remove it"
-        );
-        Container::damaged(id)
-    })))
+    let latest = versions.find(|container| container.id == id);
+    Some(latest.unwrap_or_else(|| damaged(path, id, "no line is a whole version")))
+}
+
+fn damaged(path: &Path, id: TaskId, reason: &str) -> Container {
+    tracing::error!(
+        path = %path.display(),
+        reason,
+        "a container's record is damaged: save its files with `docker cp`, then remove it"
+    );
+    Container::damaged(id)
 }
 
 #[cfg(test)]
@@ -157,5 +184,18 @@ mod tests {
         fs::write(temporary(&disk.path(ID)), "{").unwrap();
         assert_eq!(disk.load().unwrap(), []);
         assert_eq!(fs::read_dir(&disk.0).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn an_unreadable_or_missing_record_affects_only_its_container() {
+        let (_dir, disk) = disk();
+        let [unreadable, missing] = [8, 9].map(TaskId::from_bits);
+        fs::create_dir(disk.path(unreadable)).unwrap();
+        let mut found = disk.load_expecting([ID, missing].into()).unwrap();
+        found.sort_by_key(|container| container.id);
+        assert_eq!(
+            found,
+            [named("first"), Container::damaged(unreadable), Container::damaged(missing)]
+        );
     }
 }

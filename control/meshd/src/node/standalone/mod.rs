@@ -78,7 +78,8 @@ impl Standalone {
         events: Arc<LocalEvents>,
     ) -> anyhow::Result<Arc<Self>> {
         let disk = Disk(options.state_dir.join(RECORDS_DIR));
-        let loaded = on_disk(&disk, Disk::load).await;
+        let expected = lasting(engine.agent());
+        let loaded = on_disk(&disk, move |disk| disk.load_expecting(expected)).await;
         let mut containers = loaded.with_context(|| format!("reading {}", disk.0.display()))?;
         recover(engine.agent(), &mut containers).await?;
         let active = containers.iter().filter(|it| it.state.phase.is_active());
@@ -187,6 +188,18 @@ impl Standalone {
         let attributes = spec.task.labels.clone().into_iter().chain(own).collect();
         self.events.tell("container", action, id.container_id(), attributes);
     }
+}
+
+/// The containers whose files must not go as leftovers. The agent hears of a container only after
+/// its record is synced, and the record goes last, so only damage can have taken one of theirs.
+fn lasting(agent: &AgentHandle) -> BTreeSet<TaskId> {
+    let view = agent.snapshot();
+    let tasks = view.tasks.values().map(|task| &task.assignment);
+    tasks
+        .filter(|task| task.standalone.as_ref().is_some_and(|it| !it.auto_remove))
+        .filter(|task| agent.executor().files(task.id).is_some_and(|dir| dir.is_standalone()))
+        .map(|task| task.id)
+        .collect()
 }
 
 /// Tells each stored container what has survived of it.
