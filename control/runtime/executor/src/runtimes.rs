@@ -471,6 +471,10 @@ impl Executor for Runtimes {
     }
 
     async fn remove(&self, task: TaskId) -> Result<(), ExecutorError> {
+        // A copy in progress would skip the vanished files, and still succeed. But a slow client
+        // must not keep a node from dropping the tasks of its cluster.
+        let dir = self.dir(task);
+        let _no_views = if dir.is_standalone() { crate::view::exclude(&dir).await? } else { None };
         self.clear(task, false).await?;
         self.waiting.dismiss(task);
         self.images.release(task);
