@@ -139,6 +139,13 @@ impl Container {
         self.end_run(Exit { run, code: NOT_STARTED, oom: false, error: Some(error), at_ms }, 0);
     }
 
+    /// As [`Self::fail_run`], but uses up none of the policy's retries. After a boot they would all
+    /// be spent before the node has reached its managers.
+    pub fn postpone_run(&mut self, error: String, at_ms: u64) {
+        self.state.restart_count = self.state.restart_count.saturating_sub(1);
+        self.fail_run(error, at_ms);
+    }
+
     /// Whether [`Self::observe`] would act on the agent's status of this run.
     #[must_use]
     pub fn is_news(&self, run: u64, status: &TaskStatus) -> bool {

@@ -6,7 +6,10 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 use futures::future::join_all;
 use mesh_control::model::{AttachmentSpec, Interface};
 use mesh_local::networks::{Join, Plan, Wanted};
-use mesh_types::{TaskId, task::EndpointLease};
+use mesh_types::{
+    TaskId,
+    task::{EndpointLease, TaskState},
+};
 use tokio::time::sleep;
 
 use super::Standalone;
@@ -70,7 +73,12 @@ async fn compare(store: &Arc<Standalone>, attached: &Attached) {
     let unused = Vec::from_iter(leased.keys().copied().filter(|task| !held.contains_key(task)));
     join_all(unused.into_iter().map(|task| store.networks.release_overlays(task))).await;
     for (task, leases) in held {
-        if leased.get(&task) == Some(&leases) {
+        // A run that a reboot has ended holds its leases until the agent reports that. Without a
+        // manager, the container would lose its overlays for all later runs.
+        let goes_on = store
+            .slot(task)
+            .is_ok_and(|slot| slot.get().assignment().desired == TaskState::Running);
+        if !goes_on || leased.get(&task) == Some(&leases) {
             continue;
         }
         let Err(error) = store.rewire(task, |_| Ok(())).await else { continue };

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use mesh_executor::{SIGTERM, parse_signal};
-use mesh_local::{Container, Exit, Phase, Refusal, Spec, Stop};
+use mesh_local::{Container, Exit, Phase, Refusal, Spec, Stop, networks::NetworkError};
 use mesh_types::TaskId;
 use tokio::time::timeout;
 
@@ -15,6 +15,8 @@ use crate::node::clock::wall_ms;
 
 /// How long a killed container may take to exit and to be unplugged.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a stop lets a start in progress go on. The start's client fails if it is interrupted.
+const START_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a client waits for a removal. The removal itself goes on.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -86,7 +88,11 @@ impl Standalone {
         if let Err(error) = &begun {
             self.networks.release(edit.draft.id).await;
             edit.draft = Container::clone(&edit.slot.get());
-            edit.draft.fail_run(error.to_string(), wall_ms());
+            if matches!(error, ContainerError::Network(NetworkError::Unavailable(_))) {
+                edit.draft.postpone_run(error.to_string(), wall_ms());
+            } else {
+                edit.draft.fail_run(error.to_string(), wall_ms());
+            }
             self.save_or_warn(edit).await;
         }
         self.publish(edit);
@@ -108,7 +114,11 @@ impl Standalone {
     }
 
     async fn end_run(&self, slot: &Slot, stop: Stop) -> Result<bool> {
-        let mut edit = slot.edit().await;
+        let patience = if stop == Stop::KILL { Duration::ZERO } else { START_PATIENCE };
+        let mut edit = match timeout(patience, slot.edit_settled()).await {
+            Ok(Ok(edit)) => edit,
+            Ok(Err(_)) | Err(_) => slot.edit().await,
+        };
         if !edit.draft.stop(stop) {
             return Ok(false);
         }

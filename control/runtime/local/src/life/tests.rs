@@ -67,6 +67,19 @@ fn only_the_policy_retries_a_failed_start() {
 }
 
 #[test]
+fn waiting_for_managers_uses_up_no_retry() {
+    let mut container = running(OnFailure { max_retries: 1 }, false);
+    exit(&mut container, 255);
+    for delay_ms in [200, 400, 800] {
+        container.postpone_run("no manager".into(), 0);
+        assert_eq!(container.due(), Some(Due::Restart(Duration::from_millis(delay_ms))));
+    }
+    begin(&mut container);
+    exit(&mut container, 1);
+    assert_eq!((container.due(), container.state.restart_count), (None, 1));
+}
+
+#[test]
 fn the_delay_is_capped_and_a_stable_run_resets_it() {
     assert_eq!(restart::next_delay_ms(51_200, 9_999), 60_000);
     assert_eq!(restart::next_delay_ms(60_000, 10_000), 100);
