@@ -9,7 +9,7 @@ use std::{
 use anyhow::Context as _;
 use mesh_executor::{Executor, FoundState};
 use mesh_metrics::list;
-use mesh_types::{TaskId, task::TaskSet};
+use mesh_types::{TaskId, record::NO_SERVICE, task::TaskSet};
 use tokio::{
     sync::{Semaphore, mpsc, oneshot, watch},
     time::{sleep, timeout_at},
@@ -237,7 +237,7 @@ impl Driver {
     fn log_exit(&self, task: TaskId) {
         let Some(status) = self.core.status(task) else { return };
         let service = self.publisher.borrow().tasks.get(&task).map(|view| view.assignment.service);
-        let service = service.map(tracing::field::display);
+        let service = service.filter(|service| *service != NO_SERVICE).map(tracing::field::display);
         let state = status.state.name();
         list::TASK_EXITS.count(&[state]);
         tracing::info!(%task, service, state, reason = status.err, "task ended");
