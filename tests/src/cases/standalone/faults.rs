@@ -1,6 +1,6 @@
 //! Standalone containers while the daemon is killed, the machine crashes or the disk is full.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fs};
 
 use anyhow::{Context, Result, ensure};
 use mesh_lab::DaemonSignal;
@@ -12,7 +12,9 @@ use crate::{
 };
 
 cases!("faults": containers_outlive_the_daemon, a_reboot_follows_the_restart_policies,
-    removal_leaves_nothing, the_daemon_may_die_at_any_step, a_full_disk_is_refused_and_recovers);
+    removal_leaves_nothing, the_daemon_may_die_at_any_step, a_full_disk_is_refused_and_recovers,
+    a_damaged_store_costs_no_files, a_removal_waits_for_a_copy, new_name_servers_are_used,
+    restarts_may_overlap);
 
 const STATES: &str = "docker ps -a --format '{{.Names}}:{{.State}}' | sort";
 /// The whole life of a container that has every kind of resource.
@@ -134,4 +136,47 @@ fn a_full_disk_is_refused_and_recovers(n: &Node<'_>) -> Result<()> {
     lab.start(NODE)?;
     n.soon_prints(STATES, "box:running new:exited")?;
     n.reinstall()
+}
+
+fn a_damaged_store_costs_no_files(n: &Node<'_>) -> Result<()> {
+    let (lab, records) = (&n.c.lab, n.c.lab.places().state_dir(NODE).join("standalone"));
+    n.serve("box", "-p 8080:80")?;
+    let id = n.ok("docker exec box touch /kept; docker ps -q")?;
+    lab.end_daemon(NODE, DaemonSignal::Kill)?;
+    fs::remove_dir_all(&records)?;
+    fs::write(&records, "no directory")?;
+    lab.start(NODE)?;
+    n.refuses("docker run busybox true", &["cannot run containers"])?;
+    n.answers("client", &n.port(8080)?, "box")?;
+    lab.crash(NODE)?;
+    fs::remove_file(&records)?;
+    lab.start(NODE)?;
+    n.refuses(&format!("docker start {id}"), &["damaged record"])?;
+    n.prints(&format!("docker cp {id}:/kept - | tar t"), "kept")
+}
+
+fn a_removal_waits_for_a_copy(n: &Node<'_>) -> Result<()> {
+    let fill = "mkdir /d; for n in 1 2 3 4 5 6 7 8; do head -c 2000000 /dev/zero >/d/$n; done";
+    n.ok(&format!("docker run --name box busybox sh -c '{fill}'"))?;
+    let remove = "docker rm box >&2 & while [ $(docker ps -qf status=exited) ]; do :; done";
+    let copy = format!("docker cp box:/d - | (head -c 512; {remove}; cat; wait) >copy.tar");
+    n.prints(&format!("{copy}; tar tf copy.tar | wc -l; docker ps -aq"), "9")
+}
+
+fn new_name_servers_are_used(n: &Node<'_>) -> Result<()> {
+    let path = n.c.lab.places().machine_file(NODE, "resolv.conf");
+    let usual = fs::read(&path)?;
+    n.c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
+    fs::write(&path, "")?;
+    n.c.lab.start(NODE)?;
+    let offline = n.serve("early", "");
+    fs::write(&path, usual)?;
+    offline?;
+    n.ok("docker run --rm busybox busybox nslookup www.example.test").map(drop)
+}
+
+fn restarts_may_overlap(n: &Node<'_>) -> Result<()> {
+    n.serve("box", "")?;
+    n.ok("seq 12 | xargs -P 4 -I{} docker restart box")?;
+    n.prints(STATES, "box:running")
 }

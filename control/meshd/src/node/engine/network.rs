@@ -75,7 +75,7 @@ pub(in crate::node) struct Running {
     pub(in crate::node) records: AllRecords,
     pub(in crate::node) dataplane: dataplane::Handle,
     pub(in crate::node) resolver: Arc<Resolver>,
-    /// The name servers that the resolver forwards to.
+    /// The name servers that a member's resolver forwards to.
     pub(in crate::node) upstreams: Vec<SocketAddr>,
     pub(in crate::node) cluster: Option<Cluster>,
 }
