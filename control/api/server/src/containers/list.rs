@@ -46,12 +46,17 @@ pub(crate) async fn list(
             usize::try_from(limit).ok().filter(|limit| *limit > 0)
         }
     };
-    let mut found = all(&node_api).await?;
+    let with_ended = params.flag("all") || limit.is_some() || filters.values("status").is_some();
+    // These filters may name a stopped container.
+    let compares = filters.values("before").is_some() || filters.values("since").is_some();
+    let mut found = match node_api.containers() {
+        Some(containers) if !with_ended && !compares => containers.list_live().await?,
+        _ => all(&node_api).await?,
+    };
     // The newest first.
     found.sort_by_key(|container| {
         (std::cmp::Reverse(container.created_ms), container.assignment.id)
     });
-    let with_ended = params.flag("all") || limit.is_some() || filters.values("status").is_some();
     let chosen = choose(&found, &filters, with_ended)?;
     let mut shown = Vec::new();
     for container in chosen.into_iter().take(limit.unwrap_or(usize::MAX)) {

@@ -7,6 +7,7 @@
 mod act;
 mod attach;
 mod change;
+mod detach;
 mod exec;
 pub(super) mod files;
 mod list;
@@ -73,6 +74,11 @@ pub trait Containers: Send + Sync {
     /// # Errors
     /// 500 if the node cannot read its records.
     async fn list(&self) -> Result<Vec<Container>, ApiError>;
+
+    /// As [`Self::list`], but may omit stopped containers, of which a node can have thousands.
+    async fn list_live(&self) -> Result<Vec<Container>, ApiError> {
+        self.list().await
+    }
 
     /// Lists at least the containers whose name is `needle`, or whose id begins with it.
     ///

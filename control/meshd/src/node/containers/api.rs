@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use mesh_agent::TaskView;
 use mesh_executor::{Executor, ExecutorError, contract::TaskDir, usage};
+use mesh_local::Phase;
 use mesh_server::{
     ApiError,
     containers::{Container, Containers, Files, standalone::Lifecycle},
@@ -34,11 +35,15 @@ pub(in crate::node) struct NodeContainers {
 #[async_trait]
 impl Containers for NodeContainers {
     async fn list(&self) -> Result<Vec<Container>, ApiError> {
-        self.select(|_, _| true).await
+        self.select(|_, _, _| true).await
+    }
+
+    async fn list_live(&self) -> Result<Vec<Container>, ApiError> {
+        self.select(|_, _, phase| phase != Some(Phase::Idle)).await
     }
 
     async fn candidates(&self, needle: &str) -> Result<Vec<Container>, ApiError> {
-        self.select(|id, name| name == needle || id.container_id().starts_with(needle)).await
+        self.select(|id, name, _| name == needle || id.container_id().starts_with(needle)).await
     }
 
     fn lifecycle(&self) -> Option<Arc<dyn Lifecycle>> {
@@ -136,21 +141,24 @@ impl NodeContainers {
         self.engine.agent().executor()
     }
 
-    /// Describes the containers that `is_wanted` picks by id and name. Only their files are read.
+    /// Describes the containers that `is_wanted` picks by id, name and, if they are standalone,
+    /// phase. Only their files are read.
     async fn select(
         &self,
-        is_wanted: impl Fn(TaskId, &str) -> bool,
+        is_wanted: impl Fn(TaskId, &str, Option<Phase>) -> bool,
     ) -> Result<Vec<Container>, ApiError> {
         // The store follows the agent, so this order gives every running container its process id.
         let mut stored = self.standalone.as_ref().map(|it| it.containers()).unwrap_or_default();
         let view = self.engine.agent().snapshot();
-        stored.retain(|container| is_wanted(container.id, &container.name));
+        stored.retain(|container| {
+            is_wanted(container.id, &container.name, Some(container.state.phase))
+        });
         let tasks: Vec<Arc<TaskView>> = view
             .tasks
             .values()
             .chain(view.left.values())
             .filter(|task| task.assignment.standalone.is_none())
-            .filter(|task| is_wanted(task.assignment.id, &task.assignment.name))
+            .filter(|task| is_wanted(task.assignment.id, &task.assignment.name, None))
             .cloned()
             .collect();
         let sources = Sources {
