@@ -9,6 +9,7 @@ use mesh_types::output::{LogsOutput, LogsRequest};
 use tokio::sync::mpsc;
 
 use super::{
+    detach::DetachKeys,
     find, record_event,
     stream::{Connection, Wanted, relay},
 };
@@ -32,6 +33,7 @@ pub(crate) async fn attach(
     let (streams, stdout, stderr) =
         (params.flag("stream"), params.flag("stdout"), params.flag("stderr"));
     let stdin = streams && params.flag("stdin") && connection.has_input();
+    let detach_keys = tty.then_some(DetachKeys::parse(params.text("detachKeys"))?);
     let mut session = match container.lifecycle(&*containers) {
         _ if !streams => ended(),
         Some(lifecycle) => lifecycle.attach(task, stdin).await?,
@@ -49,7 +51,7 @@ pub(crate) async fn attach(
         session.output = after_logs(containers.logs(past), session.output);
     }
     record_event(&node_api, &container.assignment, "attach", []);
-    let wanted = Wanted { stdin, stdout, stderr, tty, ends_with_client: true };
+    let wanted = Wanted { stdin, stdout, stderr, tty, ends_with_client: true, detach_keys };
     Ok(connection.begin(tty, move |stream| relay(stream, session, wanted, |_| {})))
 }
 

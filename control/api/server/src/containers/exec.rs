@@ -17,7 +17,9 @@ use mesh_types::{TaskId, task::TaskAssignment};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    Containers, find, record_event,
+    Containers,
+    detach::DetachKeys,
+    find, record_event,
     stream::{Connection, Wanted, relay},
 };
 use crate::{
@@ -114,19 +116,20 @@ pub(crate) async fn create(
     if asked.cmd.first().is_none_or(String::is_empty) {
         return Err(ApiError::bad_request("No exec command specified"));
     }
+    DetachKeys::parse(&asked.detach_keys)?;
     let length: usize = asked.cmd.iter().chain(&asked.env).map(String::len).sum();
     if length > COMMAND_MAX {
         return Err(ApiError::bad_request(format!(
             "the command and its environment have {length} bytes: at most {COMMAND_MAX} are taken"
         )));
     }
-    if asked.privileged {
+    let (_, container) = find(&node_api, &id).await?;
+    if asked.privileged && !container.assignment.spec.container.host_access.privileged {
         return Err(ApiError::not_implemented(
             "a command with more privileges than its container \
                                               (--privileged)",
         ));
     }
-    let (_, container) = find(&node_api, &id).await?;
     container.check_responsive()?;
     if !container.runs() {
         return Err(not_running(&container.task().container_id()));
@@ -197,16 +200,9 @@ pub(crate) async fn start(
                 Err(error) => return drop(began.send(Err(error))),
             };
             let _ = began.send(Ok(()));
-            let wanted = Wanted {
-                stdin: false,
-                stdout: false,
-                stderr: false,
-                tty: false,
-                ends_with_client: false,
-            };
             let (nobody, _) = tokio::io::duplex(1);
             exec.record_event(&node_api, format!("exec_start: {}", exec.command()));
-            relay(nobody.into(), session, wanted, |last| exec.ended(last)).await;
+            relay(nobody.into(), session, Wanted::default(), |last| exec.ended(last)).await;
             exec.record_event(&node_api, "exec_die".to_owned());
         });
         begins.await.map_err(|_| ApiError::internal("the command was abandoned"))??;
@@ -217,10 +213,12 @@ pub(crate) async fn start(
         stdin: asked.attach_stdin && connection.has_input(),
         stdout: asked.attach_stdout,
         stderr: asked.attach_stderr,
-        tty: asked.tty,
+        // As in Docker, this request chooses the framing, even if the command has a terminal.
+        tty: how.tty,
         ends_with_client: false,
+        detach_keys: asked.tty.then_some(DetachKeys::parse(&asked.detach_keys)?),
     };
-    Ok(connection.begin(asked.tty, move |stream| async move {
+    Ok(connection.begin(how.tty, move |stream| async move {
         let exec = &running.0;
         // From here on, errors are reported in the stream.
         let session = match exec.run(&*containers).await {
@@ -312,7 +310,7 @@ pub(crate) async fn inspect(
             tty: asked.tty,
             entrypoint: program.cloned().unwrap_or_default(),
             arguments: arguments.unwrap_or_default().to_vec(),
-            privileged: false,
+            privileged: asked.privileged,
             user: asked.user.clone(),
         },
         open_stdin: asked.attach_stdin,

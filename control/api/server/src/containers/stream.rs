@@ -1,6 +1,12 @@
 //! Connections that carry the streams of a process, in both directions.
 
-use std::{io, os::fd::AsFd as _, pin::Pin, time::Duration};
+use std::{
+    io,
+    os::fd::{AsFd as _, AsRawFd as _},
+    pin::Pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use axum::{
     body::Body,
@@ -17,6 +23,7 @@ use tokio::{
     sync::{mpsc, oneshot},
 };
 
+use super::detach::DetachKeys;
 use crate::{
     AskedVersion,
     listen::ConnectionPermit,
@@ -31,6 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client may take to notice the end of the stream. Its input is drained meanwhile,
 /// because it would otherwise lose the last output.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long output waits for a client that does not read the head of the response.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size of a frame's header, in bytes.
 const HEADER: usize = 8;
 
@@ -43,11 +52,13 @@ pub(super) struct Stream {
     /// Completes when the client has disconnected. The end of its input does not mean that: the
     /// stock CLI closes that direction at once if it has no input.
     gone: Pin<Box<dyn Future<Output = ()> + Send>>,
+    /// The socket of an upgraded connection.
+    socket: Option<Arc<UnixStream>>,
 }
 
 impl From<tokio::io::DuplexStream> for Stream {
     fn from(stream: tokio::io::DuplexStream) -> Self {
-        Self { both: Box::pin(stream), gone: Box::pin(std::future::pending()) }
+        Self { both: Box::pin(stream), gone: Box::pin(std::future::pending()), socket: None }
     }
 }
 
@@ -58,7 +69,7 @@ impl Stream {
             Ok(parts) => Self::socket(parts.io.into_inner(), parts.read_buf),
             Err(other) => {
                 let gone = Box::pin(std::future::pending());
-                Ok(Self { both: Box::pin(TokioIo::new(other)), gone })
+                Ok(Self { both: Box::pin(TokioIo::new(other)), gone, socket: None })
             }
         }
     }
@@ -66,7 +77,8 @@ impl Stream {
     /// Wraps a socket from which the bytes in `read` have already been read.
     fn socket(socket: UnixStream, read: Bytes) -> io::Result<Self> {
         let watched = std::os::unix::net::UnixStream::from(socket.as_fd().try_clone_to_owned()?);
-        let watched = UnixStream::from_std(watched)?;
+        let watched = Arc::new(UnixStream::from_std(watched)?);
+        let kept = Arc::clone(&watched);
         let gone = Box::pin(async move {
             // The socket is nearly always writable, so there is no event to wait for. Poll it.
             while let Ok(ready) = watched.ready(Interest::WRITABLE).await
@@ -77,8 +89,25 @@ impl Stream {
         });
         let (reader, writer) = socket.into_split();
         let both = tokio::io::join(io::Cursor::new(read).chain(reader), writer);
-        Ok(Self { both: Box::pin(both), gone })
+        Ok(Self { both: Box::pin(both), gone, socket: Some(kept) })
     }
+}
+
+/// Waits until the client has read the head of the response. docker-py reads the head through a
+/// buffer and the stream from the bare socket, so it loses output that arrives with the head.
+async fn head_is_read(socket: &UnixStream) {
+    let deadline = tokio::time::Instant::now() + HEAD_TIMEOUT;
+    while has_unread_output(socket) && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+#[expect(unsafe_code, reason = "no crate of ours wraps TIOCOUTQ")]
+fn has_unread_output(socket: &UnixStream) -> bool {
+    let mut queued: libc::c_int = 0;
+    // SAFETY: the socket is open, and this request writes one int to the given address.
+    let done = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut queued) };
+    done == 0 && queued > 0
 }
 
 /// The connection of a request that is about to become a stream.
@@ -122,7 +151,7 @@ impl Connection {
             let (ours, theirs) = tokio::io::duplex(CHUNK);
             let (held, dropped) = oneshot::channel::<()>();
             let gone = Box::pin(async move { drop(dropped.await) });
-            tokio::spawn(relay(Stream { both: Box::pin(ours), gone }));
+            tokio::spawn(relay(Stream { both: Box::pin(ours), gone, socket: None }));
             return (headers, Body::from_stream(chunks(theirs, held))).into_response();
         };
         set(header::CONNECTION, "Upgrade");
@@ -163,7 +192,7 @@ fn chunks(
 }
 
 /// Which streams a client wants, and how.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Default)]
 pub(super) struct Wanted {
     pub(super) stdin: bool,
     pub(super) stdout: bool,
@@ -172,6 +201,8 @@ pub(super) struct Wanted {
     pub(super) tty: bool,
     /// Whether the session ends when the client disconnects.
     pub(super) ends_with_client: bool,
+    /// Present if the process has a terminal.
+    pub(super) detach_keys: Option<DetachKeys>,
 }
 
 /// Relays a process's streams until it exits. Calls `ended` with the final item before it closes
@@ -183,17 +214,27 @@ pub(super) async fn relay(
     ended: impl FnOnce(&ExecOutput),
 ) {
     let ExecSession { input, mut output } = session;
-    let Stream { both, mut gone } = stream;
+    let Stream { both, mut gone, socket } = stream;
+    if let Some(socket) = socket {
+        head_is_read(&socket).await;
+    }
     let (mut reader, mut writer) = tokio::io::split(both);
     let mut listens = true;
-    let mut reading = Box::pin(read(&mut reader, input.clone(), wanted));
+    let mut reading = Box::pin(read(&mut reader, input.clone(), &wanted));
     let mut reads = true;
     let last = loop {
         let item = tokio::select! {
             item = output.recv() => item,
             () = &mut gone, if wanted.ends_with_client => return,
-            () = &mut reading, if reads => {
+            end = &mut reading, if reads => {
                 reads = false;
+                if end == InputEnd::Detached {
+                    listens = false;
+                    let _ = writer.shutdown().await;
+                    if wanted.ends_with_client {
+                        return;
+                    }
+                }
                 continue;
             }
         };
@@ -245,19 +286,39 @@ async fn write(
     writer.flush().await
 }
 
+/// Why a client sends no more input.
+#[derive(PartialEq, Eq)]
+enum InputEnd {
+    Closed,
+    Detached,
+}
+
 /// Forwards the client's input to the process, and then the end of input.
-async fn read(mut reader: impl AsyncRead + Unpin, input: mpsc::Sender<ExecInput>, wanted: Wanted) {
+async fn read(
+    mut reader: impl AsyncRead + Unpin,
+    input: mpsc::Sender<ExecInput>,
+    wanted: &Wanted,
+) -> InputEnd {
+    let mut keys = wanted.detach_keys.clone();
     // If the client did not ask for stdin, the end of input is sent at once.
     let mut open = wanted.stdin;
     while open {
         let mut chunk = BytesMut::with_capacity(CHUNK);
         // A read error counts as the end of input.
         open = reader.read_buf(&mut chunk).await.unwrap_or(0) > 0;
-        if open && input.send(ExecInput::Stdin(chunk.freeze())).await.is_err() {
-            return;
+        let (chunk, detached) = match &mut keys {
+            Some(keys) => keys.filter(&chunk),
+            None => (Vec::from(chunk), false),
+        };
+        if !chunk.is_empty() && input.send(ExecInput::Stdin(chunk.into())).await.is_err() {
+            return InputEnd::Closed;
+        }
+        if detached {
+            return InputEnd::Detached;
         }
     }
     let _ = input.send(ExecInput::Eof).await;
+    InputEnd::Closed
 }
 
 #[cfg(test)]
@@ -270,8 +331,7 @@ mod tests {
         let (input, _inputs) = mpsc::channel(1);
         let (outputs, output) = mpsc::channel(1);
         let stream = Stream::from(ours);
-        let wanted =
-            Wanted { stdin: true, stdout: true, stderr: false, tty: false, ends_with_client };
+        let wanted = Wanted { stdin: true, stdout: true, ends_with_client, ..Wanted::default() };
         let mut seen = None;
         let talk = async {
             let said = |text: &'static str| ExecOutput::Stdout(Bytes::from_static(text.as_bytes()));
@@ -298,8 +358,42 @@ mod tests {
         assert_eq!(exit_seen_by(true).await, None);
     }
 
-    const ALL: Wanted =
-        Wanted { stdin: true, stdout: true, stderr: true, tty: true, ends_with_client: false };
+    const ALL: Wanted = Wanted {
+        stdin: true,
+        stdout: true,
+        stderr: true,
+        tty: true,
+        ends_with_client: false,
+        detach_keys: None,
+    };
+
+    #[tokio::test]
+    async fn output_does_not_arrive_with_the_head() {
+        let (mut ours, mut theirs) = UnixStream::pair().unwrap();
+        ours.write_all(b"head").await.unwrap();
+        let ((input, _inputs), (outputs, output)) = (mpsc::channel(1), mpsc::channel(1));
+        outputs.try_send(ExecOutput::Stdout(Bytes::from_static(b"output"))).unwrap();
+        let stream = Stream::socket(ours, Bytes::new()).unwrap();
+        let mut relayed = Box::pin(relay(stream, ExecSession { input, output }, ALL, |_| {}));
+        assert!(futures::FutureExt::now_or_never(&mut relayed).is_none());
+        tokio::spawn(relayed);
+        for expected in ["head", "output"] {
+            let mut read = Vec::<u8>::with_capacity(CHUNK);
+            theirs.read_buf(&mut read).await.unwrap();
+            assert_eq!(read, expected.as_bytes());
+        }
+    }
+
+    #[tokio::test]
+    async fn detach_keys_end_the_stream_but_not_the_input_of_the_process() {
+        let (ours, mut theirs) = tokio::io::duplex(64);
+        let ((input, mut inputs), (_outputs, output)) = (mpsc::channel(2), mpsc::channel(1));
+        let wanted = Wanted { detach_keys: DetachKeys::parse("").ok(), ..ALL };
+        tokio::spawn(relay(ours.into(), ExecSession { input, output }, wanted, |_| {}));
+        theirs.write_all(b"\x10\x11").await.unwrap();
+        assert_eq!(theirs.read(&mut [0]).await.unwrap(), 0);
+        assert!(matches!(inputs.try_recv(), Err(mpsc::error::TryRecvError::Empty)));
+    }
 
     #[tokio::test]
     async fn input_that_nobody_read_does_not_break_the_end() {

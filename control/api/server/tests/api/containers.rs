@@ -275,7 +275,10 @@ async fn a_command_is_made_started_and_asked_about() {
     let make = format!("/containers/{id}/exec");
     let (status, answer) = server.post(&make, json!({"Cmd": []})).await;
     assert_eq!((status, message(&answer)), (400, "No exec command specified"));
-    let (status, made) = server.post(&make, json!({"Cmd": ["id"], "AttachStdout": true})).await;
+    assert_eq!(server.post(&make, json!({"Cmd": ["id"], "DetachKeys": "ctrl-"})).await.0, 400);
+    // The output has frames despite the terminal, because the start does not set `Tty`.
+    let command = json!({"Cmd": ["id"], "AttachStdout": true, "Tty": true});
+    let (status, made) = server.post(&make, command).await;
     assert_eq!(status, 201);
     let exec = made["Id"].as_str().unwrap();
     let (_, before) = server.get(&format!("/exec/{exec}/json")).await;
