@@ -186,9 +186,18 @@ fn main() -> ExitCode {
                 cases::standalone::options::GROUP,
                 cases::standalone::files::GROUP,
                 cases::standalone::networks::GROUP,
+                cases::standalone::clients::GROUP,
                 cases::standalone::cluster::GROUP,
                 cases::standalone::faults::GROUP,
             ],
+            ..USUAL
+        },
+        Plan {
+            name: "long-clients",
+            topology: Topology { managers: 1, workers: 1, ..FIVE },
+            cluster: false,
+            registry: true,
+            groups: &[cases::standalone::clients::long::GROUP],
             ..USUAL
         },
         Plan {

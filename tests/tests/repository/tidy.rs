@@ -227,8 +227,8 @@ fn simulated_crates_do_no_io() {
 #[test]
 fn every_crate_is_a_member() {
     let members: BTreeSet<_> = packages().into_values().map(|(_, directory)| directory).collect();
-    // The BPF programs have a workspace of their own.
-    let excluded = [root(), root().join("ebpf"), root().join("ebpf/prog")];
+    // The BPF programs and the test of bollard have workspaces of their own.
+    let excluded = ["", "ebpf", "ebpf/prog", "tests/clients/bollard"].map(|it| root().join(it));
     for manifest in files(&["Cargo.toml"]) {
         let directory = manifest.parent().unwrap();
         if !excluded.iter().any(|other| other == directory) {

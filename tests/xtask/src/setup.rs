@@ -114,8 +114,12 @@ const TUNNELS: &str = "target/peers/tunnels";
 /// The runtime for Docker's engine. It comes from this Debian release, because the runc of a newer
 /// one needs a newer C library.
 const CONTAINER_PEERS: &[Tool] = &[tool("runc", &["runc"])];
-/// Where Docker's engine is unpacked.
+/// Where Docker's engine is unpacked, with the newest Compose.
 const ENGINE: &str = "target/peers/docker";
+/// Where the Compose of the standard labs is unpacked.
+const COMPOSE: &str = "target/peers/compose";
+/// The suite that pins that Compose to 2.26.1: a released Debian keeps its upstream versions.
+const COMPOSE_SUITE: &str = "trixie";
 /// The Debian suite with the newest versions of the peers.
 const UNSTABLE: &str = "sid";
 /// The script that decides whether a package may start its daemon (invoke-rc.d(8)).
@@ -125,6 +129,7 @@ const POLICY: &str = "/usr/sbin/policy-rc.d";
 /// mesh.
 pub(crate) fn install_all() -> Result<()> {
     install(ALL)?;
+    unpack(COMPOSE_SUITE, COMPOSE, &["docker-compose"], "docker-compose")?;
     install_peers("cni")?;
     install_peers("containers")
 }
@@ -145,7 +150,7 @@ pub(crate) fn install_peers(benchmark: &str) -> Result<()> {
         unpack_tunnels()?;
     }
     if benchmark == "containers" {
-        unpack_newest(ENGINE, &["docker.io", "containerd"], "containerd")?;
+        unpack(UNSTABLE, ENGINE, &["docker.io", "containerd", "docker-compose"], "docker-compose")?;
     }
     install_idle(peers, daemons)
 }
@@ -157,7 +162,7 @@ pub(crate) fn install_wireguard() -> Result<()> {
 }
 
 fn unpack_tunnels() -> Result<()> {
-    unpack_newest(TUNNELS, &["wireguard-go", "nebula"], "nebula")
+    unpack(UNSTABLE, TUNNELS, &["wireguard-go", "nebula"], "nebula")
 }
 
 /// Installs tools whose packages include daemons, and keeps those from starting now or at boot.
@@ -225,15 +230,15 @@ pub(crate) fn cargo_deny() -> Result<PathBuf> {
     Ok(program)
 }
 
-/// Unpacks packages of Debian's unstable suite without installing them, unless `program` of the
-/// last one is already there. Their programs must need only a C library.
-fn unpack_newest(directory: &str, packages: &[&str], program: &str) -> Result<()> {
+/// Unpacks packages of a Debian suite without installing them, unless `program` of the last one
+/// is already there. Their programs must need only a C library.
+fn unpack(suite: &str, directory: &str, packages: &[&str], program: &str) -> Result<()> {
     if Path::new(directory).join("package/usr/bin").join(program).exists() {
         return Ok(());
     }
     println!("set-up: fetching {}", packages.join(", "));
-    let newest = apt::Suites::new(directory, UNSTABLE)?;
-    packages.iter().try_for_each(|package| newest.unpack(package).map(drop))
+    let suite = apt::Suites::new(directory, suite)?;
+    packages.iter().try_for_each(|package| suite.unpack(package).map(drop))
 }
 
 /// Installs the packages of tools that are not on this machine; does nothing if all are.

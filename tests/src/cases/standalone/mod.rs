@@ -3,6 +3,7 @@
 //! No case depends on another. Each begins outside a cluster, on a node that has the image
 //! `busybox` and no container. After a case that failed, the nodes are installed anew.
 
+pub mod clients;
 pub mod cluster;
 pub mod faults;
 pub mod files;
@@ -32,7 +33,7 @@ macro_rules! cases {
             name: $name,
             cases: &[$(crate::runner::Case {
                 name: stringify!($case),
-                run: |c| super::isolated(c, $case),
+                run: |c| crate::cases::standalone::isolated(c, $case),
             }),*],
         };
     };

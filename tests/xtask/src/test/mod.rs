@@ -5,6 +5,7 @@
 //! timing, which gets idle priority. The remaining unit tests run beside a virtual machine.
 
 pub(crate) mod changed;
+mod clients;
 mod dashboard;
 mod processes;
 pub(crate) mod programs;
@@ -137,6 +138,9 @@ impl Run<'_> {
         if self.scope.has(Part::LongLabs) {
             setup::install_wireguard()?;
         }
+        if self.scope.has_clients() {
+            clients::set_up()?;
+        }
         if self.scope.has_vms() && self.scope.filter.is_none() {
             vm::fetch_kernels()?;
         }
@@ -191,6 +195,9 @@ impl Run<'_> {
         });
         if has_page_tools && self.scope.checks_page(Part::Lints) {
             self.report.part("tsc and eslint", dashboard::lint);
+        }
+        if self.scope.has_clients() {
+            self.report.part("lints of the clients' tests", clients::lint);
         }
         let (pure, others): (Vec<_>, _) =
             programs.into_iter().flatten().partition(Program::is_pure);

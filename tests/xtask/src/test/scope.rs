@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use clap::ValueEnum;
+use xtask::LONG_PLANS;
 
 /// A part of the tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -114,6 +115,12 @@ impl Scope {
         };
         let is_named = self.filter.as_deref().is_none_or(|filter| filter == "dashboard");
         self.has(part) && has_meshctl && is_named
+    }
+
+    /// Whether the run has the lab plan `long-clients`, whose clients take minutes to install.
+    pub(super) fn has_clients(&self) -> bool {
+        let names_it = |name: &String| name.trim_start_matches(LONG_PLANS).starts_with("clients");
+        self.has(Part::LongLabs) || self.labs.iter().any(names_it)
     }
 
     pub(super) fn has_vms(&self) -> bool {

@@ -1,0 +1,107 @@
+//! Other clients than the CLI, as their registries ship them. `tests/clients` has their inputs.
+
+use std::{env, fs, os::unix::fs::symlink, path::Path};
+
+use anyhow::{Context, Result, ensure};
+
+use super::{NODE, Node, cases};
+use crate::{cases::containers::push, cluster::run, runner::Skipped};
+
+cases!("clients": compose_runs_a_project);
+
+/// The clients that take long to install.
+pub mod long {
+    use super::{
+        ansible_changes_only_what_differs, bollard_parses_every_answer, cases,
+        docker_py_manages_containers, testcontainers_serves_tests,
+        the_newest_compose_runs_a_project,
+    };
+
+    cases!("clients": the_newest_compose_runs_a_project, docker_py_manages_containers,
+        testcontainers_serves_tests, ansible_changes_only_what_differs,
+        bollard_parses_every_answer);
+}
+
+const INPUTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
+/// The directory below which `cargo xtask` installs the clients.
+const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target");
+
+/// Runs a command on the node's machine, where clients expect published ports. The command sees
+/// none of the user's settings, because those could point it at another engine.
+fn client(n: &Node<'_>, command: &[&str]) -> Result<String> {
+    let mut client = n.c.lab.exec(NODE, &["env", "-i", "-C", INPUTS, "LANG=C.UTF-8"]);
+    client.arg(format!("DOCKER_HOST=unix://{}", n.c.lab.places().socket(NODE).display()));
+    client.arg(format!("HOME={}", n.scratch().display()));
+    client.arg(format!("PATH={}", env::var("PATH")?)).args(command);
+    run(client, b"")?.ok()
+}
+
+/// Returns the path of a program that only the long labs install, or skips the case.
+fn installed(program: &str) -> Result<String> {
+    let path = format!("{TARGET}/clients/{program}");
+    let remedy = "`cargo xtask test long-clients` installs it";
+    ensure!(Path::new(&path).exists(), Skipped(format!("there is no {path}; {remedy}")));
+    Ok(path)
+}
+
+fn compose_runs_a_project(n: &Node<'_>) -> Result<()> {
+    compose_session(n, "compose")
+}
+
+fn the_newest_compose_runs_a_project(n: &Node<'_>) -> Result<()> {
+    compose_session(n, "docker")
+}
+
+/// Replays `session.txt` with the plugin that is unpacked in the directory of `peer`.
+fn compose_session(n: &Node<'_>, peer: &str) -> Result<()> {
+    let plugins = format!("{TARGET}/peers/{peer}/package/usr/libexec/docker/cli-plugins");
+    let plugin = Path::new(&plugins).join("docker-compose");
+    ensure!(plugin.exists(), "there is no {}: run `cargo xtask setup`", plugin.display());
+    let settings = n.scratch().join(".docker");
+    fs::create_dir(&settings)?;
+    symlink(plugins, settings.join("cli-plugins"))?;
+    let session = fs::read_to_string(format!("{INPUTS}/compose/session.txt"))?;
+    for step in session.split("\n$ ").skip(1) {
+        let mut lines = step.lines().filter(|line| !line.starts_with('#'));
+        let script = format!("cd compose; {}", lines.next().context("an empty command")?);
+        let expected: Vec<_> = lines.flat_map(str::split_whitespace).collect();
+        let printed = client(n, &["timeout", "60", "bash", "-euo", "pipefail", "-c", &script])?;
+        let printed: Vec<_> = printed.split_whitespace().collect();
+        ensure!(printed == expected, "{script}: printed {printed:?}, not {expected:?}");
+    }
+    Ok(())
+}
+
+fn docker_py_manages_containers(n: &Node<'_>) -> Result<()> {
+    client(n, &[&installed("python/bin/python")?, "with_docker_py.py"]).map(drop)
+}
+
+fn testcontainers_serves_tests(n: &Node<'_>) -> Result<()> {
+    let python = installed("python/bin/python")?;
+    push(n.c, "nginx")?;
+    push(n.c, "redis")?;
+    client(n, &[&python, "with_testcontainers.py"])?;
+    n.soon_prints("docker ps -aq; docker volume ls -q; docker network ls -qf type=custom", "")
+}
+
+fn ansible_changes_only_what_differs(n: &Node<'_>) -> Result<()> {
+    let ansible = installed("python/bin/ansible-playbook")?;
+    let play = |variables: &str, changes: u8| -> Result<()> {
+        let report = client(n, &[&ansible, "--diff", "--extra-vars", variables, "playbook.yml"])?;
+        ensure!(report.contains(&format!(" changed={changes} ")), "{variables}: {report}");
+        Ok(())
+    };
+    play("state=healthy", 4)?;
+    play("state=started", 0)?;
+    let pid = n.inspect("plain", "State.Pid")?;
+    play("release=second memory=128M", 2)?;
+    ensure!(n.inspect("plain", "State.Pid")? == pid, "a new limit restarted its container");
+    n.prints("docker exec web sh -c 'echo $RELEASE'", "second")?;
+    n.answers("client", &n.port(8080)?, "web")?;
+    play("state=absent", 2)?;
+    n.prints("docker ps -aq", "")
+}
+
+fn bollard_parses_every_answer(n: &Node<'_>) -> Result<()> {
+    client(n, &[&installed("bollard/debug/with-bollard")?]).map(drop)
+}

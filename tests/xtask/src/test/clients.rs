@@ -1,0 +1,65 @@
+//! Installs the clients of the lab plan `long-clients`, and lints the programs that use them.
+
+use std::{
+    fs,
+    path::{self, Path},
+    process::Command,
+};
+
+use anyhow::{Context as _, Result};
+use xtask::cargo;
+
+use crate::{
+    apt,
+    shell::{output, visible},
+};
+
+const SOURCES: &str = "tests/clients";
+/// The virtual environment of the Python clients and their linters.
+const PYTHON: &str = "target/clients/python";
+
+/// Installs the clients at the versions of the lock files.
+pub(super) fn set_up() -> Result<()> {
+    install_python_clients()?;
+    visible(&mut bollard(&["build", "--locked", "--quiet"])?)
+}
+
+pub(super) fn lint() -> Result<()> {
+    visible(&mut python(&["ruff", "format", "--check"])?)?;
+    visible(&mut python(&["ruff", "check"])?)?;
+    visible(&mut python(&["mypy", "."])?)?;
+    visible(&mut bollard(&["fmt", "--check"])?)?;
+    visible(&mut bollard(&["clippy", "--locked", "--quiet", "--", "-D", "warnings"])?)
+}
+
+fn install_python_clients() -> Result<()> {
+    let wanted = fs::read(Path::new(SOURCES).join("requirements.txt"))?;
+    let installed = Path::new(PYTHON).join("requirements.txt");
+    if fs::read(&installed).is_ok_and(|installed| installed == wanted) {
+        return Ok(());
+    }
+    println!("set-up: installing the Python clients");
+    // Debian's Python lacks this module until another package adds it.
+    if output("python3", &["-c", "import ensurepip"]).is_err() {
+        apt::update()?;
+        apt::install(&["python3-venv"])?;
+    }
+    output("python3", &["-m", "venv", "--clear", PYTHON])?;
+    // Ansible has thousands of modules that no test loads.
+    let install = ["pip", "install", "--quiet", "--no-compile", "-r", "requirements.txt"];
+    visible(&mut python(&install)?)?;
+    fs::write(&installed, wanted).with_context(|| format!("write {}", installed.display()))
+}
+
+fn python(module_and_args: &[&str]) -> Result<Command> {
+    let mut python = Command::new(path::absolute(PYTHON)?.join("bin/python"));
+    python.arg("-m").args(module_and_args).current_dir(SOURCES);
+    Ok(python)
+}
+
+fn bollard(args: &[&str]) -> Result<Command> {
+    let mut cargo = cargo(args);
+    cargo.current_dir(Path::new(SOURCES).join("bollard"));
+    cargo.env("CARGO_TARGET_DIR", path::absolute("target/clients/bollard")?);
+    Ok(cargo)
+}
