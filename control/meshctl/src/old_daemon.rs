@@ -13,7 +13,8 @@ use crate::client::Client;
 
 const FOR_POLICY: &str = "for network policy (label mesh.policy)";
 /// The labels of services that such a daemon only stores. Each text completes "too old".
-const LABELS: [(&str, &str); 9] = [
+const LABELS: [(&str, &str); 10] = [
+    ("mesh.rebalance", "for rebalancing (label mesh.rebalance)"),
     (BINDINGS_LABEL, "to publish a port on one address or link"),
     (AFFINITY_LABEL, "for --lb-affinity (label mesh.lb-affinity)"),
     (AFFINITY_TIMEOUT_LABEL, "for --lb-affinity-timeout (label mesh.lb-affinity-timeout)"),

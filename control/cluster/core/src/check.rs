@@ -28,7 +28,7 @@ use mesh_types::{
 pub(crate) use self::ports::sctp_fault;
 use crate::{
     command::{Command, Rejection},
-    model::Service,
+    model::{REBALANCE_LABEL, Service},
     store::{Store, asks_for_bindings},
 };
 
@@ -188,6 +188,7 @@ fn faults(spec: &ServiceSpec) -> Vec<String> {
     faults.extend(ports::all(spec).find_map(sctp_fault));
     faults.extend(balancing_faults(&spec.labels));
     faults.extend(drain_fault(&spec.labels));
+    faults.extend(rebalance_fault(spec));
     faults.extend(limits_fault(&resources.limits));
     faults.extend(container::faults(of_container, *runtime, &resources.limits));
     faults.extend(template::faults(&spec.task, &spec.name, &spec.labels));
@@ -207,6 +208,15 @@ fn balancing_faults(labels: &Labels) -> impl Iterator<Item = String> {
 fn drain_fault(labels: &Labels) -> Option<String> {
     let error = parse_drain_timeout(labels.get(DRAIN_LABEL)?).err()?;
     Some(format!("invalid label {DRAIN_LABEL}: {error}"))
+}
+
+fn rebalance_fault(spec: &ServiceSpec) -> Option<String> {
+    let why = match (spec.labels.get(REBALANCE_LABEL)?.as_str(), spec.mode) {
+        ("off", _) | ("auto", ServiceMode::Replicated { .. }) => return None,
+        ("auto", _) => "only the tasks of a replicated service can move, so remove it".to_owned(),
+        (other, _) => format!("use auto or off, not {}", quoted(other)),
+    };
+    Some(format!("invalid label {REBALANCE_LABEL}: {why}"))
 }
 
 fn hostname_fault(name: &str, container: bool) -> Option<String> {

@@ -19,6 +19,7 @@ mod memory;
 mod placement;
 mod places;
 mod reaper;
+mod rebalance;
 mod replicated;
 mod restart;
 mod room;
@@ -37,6 +38,7 @@ use mesh_types::{ServiceId, spec::ServiceMode, task::TaskState};
 pub use self::{
     job::JobProgress,
     memory::LeaderMemory,
+    rebalance::{Immovable, plan_moves},
     restart::attempts_spent,
     succession::{awaited_node, replacement_deferred},
     why::{Fit, why},
@@ -85,6 +87,7 @@ pub fn decide(
             }
             ServiceMode::Replicated { replicas } => {
                 replicated::plan(&mut round, service, of_service, replicas);
+                rebalance::advance(&mut round, service, of_service);
             }
             ServiceMode::Global => global::plan(&mut round, service, of_service),
             ServiceMode::ReplicatedJob { max_concurrent, completions } => {
@@ -103,9 +106,12 @@ pub fn decide(
     memory.work_queue.settle(all.into_keys(), found);
     let (steps, keys_wake_ms) = store.key_steps(now_ms);
     commands.extend(steps);
+    let (plans, plans_wake_ms) = rebalance::start_due(store, now_ms);
+    commands.extend(plans);
     commands.extend(store.failed_joins(now_ms).map(|id| Command::RemoveNode { id, force: true }));
     commands.extend(level::next(store, &memory.members).map(Command::RaiseLevel));
-    let wake_at_ms = memory.work_queue.wake_at_ms().into_iter().chain(keys_wake_ms).min();
+    let wake_at_ms =
+        memory.work_queue.wake_at_ms().into_iter().chain(keys_wake_ms).chain(plans_wake_ms).min();
     Decision { commands, wake_at_ms }
 }
 

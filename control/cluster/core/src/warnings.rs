@@ -89,6 +89,7 @@ kinds! {
     TasksFailing "tasks_failing" "Tasks run, but have failed lately or report an error.";
     TasksWaiting "tasks_waiting" "Tasks wait for a node whose daemon is silent.";
     Update "update" "An update is paused, or was rolled back.";
+    Rebalance "rebalance" "A task could not be moved to another node.";
     Job "job" "Tasks of a job failed, or cannot run.";
     Templates "templates" "A service of an earlier release does not fill in its templates.";
 }

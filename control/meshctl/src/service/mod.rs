@@ -21,6 +21,7 @@ mod ports;
 pub(crate) mod progress;
 pub(crate) mod ps;
 mod publish;
+mod rebalance;
 mod resources;
 mod restart;
 mod rules;
@@ -98,6 +99,11 @@ pub(crate) enum Command {
     Update(Box<update::UpdateArgs>),
     /// Return a service to its previous spec
     Rollback(update::RollbackArgs),
+    /// Spread running tasks over the nodes again, such as after a node's return
+    ///
+    /// Each new task starts before its old task stops, at the pace of the service's update
+    /// settings. Tasks with a writable volume or bind mount stay.
+    Rebalance(rebalance::RebalanceArgs),
     /// Remove services and their tasks
     #[command(alias = "remove")]
     Rm {
@@ -130,6 +136,7 @@ pub(crate) async fn run(client: &Client, command: Command, raw: &[String]) -> Re
         Command::Scale { wait, services } => scale(client, wait, &services).await,
         Command::Update(args) => update::run(client, *args).await,
         Command::Rollback(args) => update::roll_back(client, args).await,
+        Command::Rebalance(args) => rebalance::run(client, args).await,
         Command::Rm { services } => {
             for_each(&services, async |service| {
                 client.delete(&format!("/services/{}", escape(&service))).await?;

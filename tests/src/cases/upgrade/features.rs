@@ -89,6 +89,7 @@ pub(super) const FEATURES: &[Feature] = &[
     Feature { name: "loss, throttling", check: the_old_workers_figures_are_unknown, ports: &[] },
     Feature { name: "flows", check: the_old_worker_is_named_as_uncounted, ports: &[] },
     Feature { name: "network policy", check: rules_wait_for_the_old_worker, ports: &[] },
+    Feature { name: "rebalancing", check: a_task_is_rebalanced_to_the_old_worker, ports: &[] },
     Feature { name: "SCTP", check: sctp_waits_for_the_old_worker, ports: &[] },
     Feature {
         name: "--lb-affinity, --lb-prefer",
@@ -100,6 +101,18 @@ pub(super) const FEATURES: &[Feature] = &[
 /// Flags of `service create` that are refused by name while a manager runs the last release.
 pub(super) const NEED_NEW_MANAGERS: &[(&str, &str)] =
     &[("--host", "me:host-gateway"), ("--drain-timeout", "1m")];
+
+fn a_task_is_rebalanced_to_the_old_worker(c: &Cluster) -> Result<()> {
+    let set = |state| c.meshctl("m1", &format!("node update --availability {state} {WORKER}"));
+    let place = "--constraint node.hostname!=m1 --constraint node.hostname!=m2";
+    set("pause")?.ok()?;
+    let created = c.service(&format!("--name even --replicas 2 {place}"), "sleep 1d");
+    set("active")?.ok()?;
+    created?;
+    c.meshctl("m1", "service rebalance even")?.ok()?;
+    ensure!(c.running("even")?.iter().any(|task| task.node == WORKER), "no task has moved");
+    Ok(())
+}
 
 /// Creates a service of busybox containers on a node, and does not wait for it.
 fn create(c: &Cluster, node: &str, options: &str, script: &str) -> Result<()> {

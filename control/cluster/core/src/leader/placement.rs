@@ -17,6 +17,11 @@ use crate::{
 const RECONNECT_TIMEOUT_MS: u64 = 7_000;
 
 impl Node {
+    /// Whether the node accepts new tasks at all.
+    pub(crate) fn accepts_tasks(&self) -> bool {
+        self.status.state == NodeState::Ready && self.spec.availability == Availability::Active
+    }
+
     /// Whether the node's daemon is silent, so that it receives no commands now.
     pub(crate) fn is_daemon_silent(&self) -> bool {
         self.is_down() && !self.is_cut_off()
@@ -104,12 +109,7 @@ impl Needs<'_> {
 
 /// Whether a node accepts a new task with these needs.
 pub(super) fn takes(store: &Store, node: &Node, needs: Needs<'_>) -> bool {
-    available(node) && needs.are_met_by(store, node)
-}
-
-/// Whether a node accepts new tasks at all.
-pub(super) fn available(node: &Node) -> bool {
-    node.status.state == NodeState::Ready && node.spec.availability == Availability::Active
+    node.accepts_tasks() && needs.are_met_by(store, node)
 }
 
 /// Whether a task counts as a replica of this service on this node.

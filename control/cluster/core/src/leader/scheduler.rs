@@ -12,7 +12,7 @@ use mesh_types::{
 };
 
 use super::{
-    placement::{Needs, available, is_replica_on, placed, reaches_max_per_node},
+    placement::{Needs, is_replica_on, placed, reaches_max_per_node},
     places::Places,
     restart::{is_held, ran},
     room::{MEMORY, Room},
@@ -150,7 +150,7 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], use_of: &m
     }
     let count = |map: &BTreeMap<NodeId, usize>, node| map.get(&node).copied().unwrap_or(0);
     let nodes = (store.nodes.values())
-        .filter(|node| available(node))
+        .filter(|node| node.accepts_tasks())
         .map(|node| {
             let id = node.id;
             let last = round.is_silent(id) || count(&failures, id) >= FAILURES;
@@ -165,16 +165,16 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], use_of: &m
     let mut refused: BTreeMap<Like, Failure> = BTreeMap::new();
     for task in tasks {
         let ports = |node| store.choose_host_ports(&Claim::of(task), node, &use_of.ports);
-        let needs = Needs::from(*task);
+        let (needs, required) = (Needs::from(*task), store.required_node(task));
         let fits = |(_, copies, _, id): &Rank| {
-            task.node.is_none_or(|chosen| chosen == *id)
+            required.is_none_or(|chosen| chosen == *id)
                 && use_of.room.lacks(*id, task).is_empty()
                 && !reaches_max_per_node(&task.spec, || *copies)
                 && store.nodes.get(id).is_some_and(|node| needs.are_met_by(store, node))
                 && ports(*id).is_some()
         };
         let heir = store.inherits_host_ports(task).then_some(task.id);
-        let like = (task.spec_version, task.node, use_of.room.kept_on(task.id), heir);
+        let like = (task.spec_version, required, use_of.room.kept_on(task.id), heir);
         let best = if refused.contains_key(&like) { None } else { branches.best(fits) };
         let Some((path, rank)) = best else {
             let why = refused.entry(like).or_insert_with(|| refusal(round, task, use_of, &copies));
@@ -203,8 +203,8 @@ fn refusal(
     Use { room, ports, .. }: &Use,
     copies: &BTreeMap<NodeId, usize>,
 ) -> Failure {
-    let nodes = round.store.nodes.values();
-    let asked = nodes.filter(|node| task.node.is_none_or(|chosen| chosen == node.id));
+    let (nodes, required) = (round.store.nodes.values(), round.store.required_node(task));
+    let asked = nodes.filter(|node| required.is_none_or(|chosen| chosen == node.id));
     // The number in each key orders the reasons in the message.
     let mut unfit: BTreeMap<(u8, String, Cause), usize> = BTreeMap::new();
     let mut failing: BTreeMap<String, usize> = BTreeMap::new();

@@ -73,6 +73,8 @@ impl WorkQueue {
             return store.services.keys().copied().chain(with_tasks).collect();
         };
         let mut due = self.requeued.clone();
+        let moving = store.rebalances.iter().filter(|(_, it)| !it.moves.is_empty());
+        due.extend(moving.map(|(service, _)| *service));
         due.extend(
             self.by_time
                 .range(..(now_ms.saturating_add(1), ServiceId::from_bits(0)))

@@ -44,6 +44,9 @@ impl Store {
             TaskChange::Release { id } => self.release(at, *id),
             TaskChange::Overdue { id } => self.count_overdue(at, *id),
             TaskChange::RunJob { service, version } => self.run_job(at, *service, *version),
+            TaskChange::EndMove { service, task, error } => {
+                self.end_move(*service, *task, error.as_deref());
+            }
             TaskChange::Delete { id } => self.forget(*id),
             TaskChange::Update { service, spec_version, state, message } => {
                 self.advance_update(at, *service, *spec_version, *state, message);

@@ -57,6 +57,10 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
     said.extend(
         held_ports::known(store, service).into_iter().map(|text| (Kind::PortHeld, text.into())),
     );
+    if let Some(failed) = store.rebalances.get(&service.id).filter(|it| it.failures > 0) {
+        let text = format!("{}; fix that and run `meshctl service rebalance {name}`", failed.error);
+        said.push((Kind::Rebalance, text.into()));
+    }
     if !service.binds && service.spec.labels.contains_key(BINDINGS_LABEL) {
         let text = format!(
             "its label {BINDINGS_LABEL} was set under an earlier release and is ignored, so its \

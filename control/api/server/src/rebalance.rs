@@ -1,0 +1,107 @@
+//! Starts the rebalancing of services, and shows its progress.
+
+use axum::{
+    Json,
+    extract::{Path, State},
+};
+use mesh_api as api;
+use mesh_control::{
+    command::{Command, Rejection},
+    leader::{Immovable, plan_moves},
+    model::{Moves, Service},
+    store::Store,
+};
+
+use super::{ApiError, Shared, access::Access, find, read, request::Params};
+
+type Answer = Result<Json<Vec<api::Rebalance>>, ApiError>;
+
+/// `POST /mesh/rebalance[?dry-run=1]`: all replicated services that the caller may change.
+pub(super) async fn start_all(
+    State(node_api): State<Shared>,
+    access: Access,
+    params: Params,
+) -> Answer {
+    start(&node_api, &access, None, &params).await
+}
+
+/// `POST /mesh/service/{id}/rebalance[?dry-run=1]`.
+pub(super) async fn start_one(
+    State(node_api): State<Shared>,
+    access: Access,
+    Path(id): Path<String>,
+    params: Params,
+) -> Answer {
+    start(&node_api, &access, Some(&id), &params).await
+}
+
+/// `GET /mesh/rebalance`: the services whose tasks are moving, or have failed to move.
+pub(super) async fn list(State(node_api): State<Shared>) -> Answer {
+    read(&node_api, |store| {
+        let all = store.rebalances.iter().filter_map(|(id, it)| {
+            Some(show(store, store.services.get(id)?, &it.moves, it.error.clone()))
+        });
+        Json(all.filter(is_of_interest).collect())
+    })
+}
+
+async fn start(node_api: &Shared, access: &Access, only: Option<&str>, params: &Params) -> Answer {
+    let (commands, shown) = read(node_api, |store| plan(store, access, only))??;
+    if !params.flag("dry-run") {
+        for command in commands {
+            access.propose(node_api, command).await?;
+        }
+    }
+    Ok(Json(shown))
+}
+
+fn plan(
+    store: &Store,
+    access: &Access,
+    only: Option<&str>,
+) -> Result<(Vec<Command>, Vec<api::Rebalance>), ApiError> {
+    let plans = if let Some(name) = only {
+        let service = find::service(store, name)?;
+        access.check_service(service)?;
+        plan_moves(store, std::iter::once(service))
+    } else {
+        plan_moves(store, store.services.values().filter(|it| access.check_service(it).is_ok()))
+    };
+    let (mut commands, mut shown) = (Vec::new(), Vec::new());
+    for (id, plan) in plans {
+        let Some(service) = store.services.get(&id) else { continue };
+        match plan {
+            Err(why) if only.is_some() => {
+                let refusal = format!("cannot rebalance service {}: {why}", service.spec.name);
+                return Err(Rejection::Precondition(refusal).into());
+            }
+            Err(Immovable::Mode) => {}
+            Err(why) => shown.push(show(store, service, &Moves::new(), why.to_string())),
+            // An empty plan is stored only to clear the failure of an earlier plan.
+            Ok(moves) if moves.is_empty() && !store.rebalances.contains_key(&id) => {}
+            Ok(moves) => {
+                shown.push(show(store, service, &moves, String::new()));
+                commands.push(Command::Rebalance { service: id, moves });
+            }
+        }
+    }
+    shown.retain(is_of_interest);
+    Ok((commands, shown))
+}
+
+fn is_of_interest(shown: &api::Rebalance) -> bool {
+    !shown.moves.is_empty() || !shown.error.is_empty()
+}
+
+fn show(store: &Store, service: &Service, moves: &Moves, error: String) -> api::Rebalance {
+    let moves = moves.iter().map(|(task, planned)| api::TaskMove {
+        task_id: task.to_string(),
+        slot: planned.slot,
+        from: store.node_name(planned.from),
+        to: store.node_name(planned.to),
+    });
+    let mut moves: Vec<_> = moves.collect();
+    moves.sort_by_key(|it| it.slot);
+    let (service_id, name) = (service.id.to_string(), service.spec.name.clone());
+    api::Rebalance { service_id, name, moves, error }
+}

@@ -1,0 +1,160 @@
+//! Moves running tasks to the nodes that a [`plan`] has chosen, at the pace of the service's update
+//! settings. A move always starts the new task first, and a move that fails leaves the old task
+//! running.
+
+mod plan;
+
+use std::time::Duration;
+
+use mesh_types::{TaskId, spec::FailureAction, task::TaskState};
+
+pub use self::plan::{Immovable, plan_moves};
+use super::{
+    placement::takes,
+    places::{Places, occupant},
+    restart,
+    view::{Pause, Round},
+};
+use crate::{
+    command::{Command, TaskChange},
+    model::{Move, Place, Rebalance, Service, Task},
+    store::{Store, rebalances_itself},
+};
+
+/// The state of one move.
+enum Progress<'a> {
+    /// The move of this task has not begun.
+    Waiting(&'a Task),
+    /// The move counts against the parallelism.
+    Busy,
+    /// The new task serves, and its monitoring period has not ended.
+    Monitored,
+    /// The task has moved, or no longer needs to.
+    Over,
+    Failed(String),
+}
+
+/// Plans the automatic rebalancing that is due. Also returns when more will be due.
+pub(super) fn start_due(store: &Store, now_ms: u64) -> (Vec<Command>, Option<u64>) {
+    let idle = store.rebalances.iter().filter(|(_, it)| it.moves.is_empty());
+    let times = idle.filter_map(|(id, it)| Some((store.services.get(id)?, it.due_ms?)));
+    let (due, later): (Vec<_>, Vec<_>) = times
+        .filter(|(service, _)| service.rolls().is_none())
+        .partition(|(_, due_ms)| *due_ms <= now_ms);
+    // The label may have been removed since the node arrived.
+    let labelled = due.iter().map(|(service, _)| *service).filter(|it| rebalances_itself(&it.spec));
+    let mut plans = plan_moves(store, labelled);
+    let commands = due.iter().map(|(service, _)| Command::Rebalance {
+        service: service.id,
+        moves: plans.remove(&service.id).and_then(Result::ok).unwrap_or_default(),
+    });
+    (commands.collect(), later.iter().map(|(_, due_ms)| *due_ms).min())
+}
+
+/// Begins and ends the moves of a service.
+pub(super) fn advance(round: &mut Round<'_>, service: &Service, places: &Places<'_>) {
+    let Some(rebalance) = round.store.rebalances.get(&service.id) else { return };
+    let end = |task, error| TaskChange::EndMove { service: service.id, task, error };
+    let (mut busy, mut failures, mut waiting) = (0, rebalance.failures, Vec::new());
+    for (id, planned) in &rebalance.moves {
+        let tasks = places.get(&Place::Slot(planned.slot)).map_or(&[][..], Vec::as_slice);
+        match progress(round, service, rebalance, (*id, planned), tasks) {
+            Progress::Waiting(task) => waiting.push((planned.slot, task, tasks)),
+            Progress::Busy => busy += 1,
+            Progress::Monitored => {}
+            Progress::Over => round.push(end(*id, None)),
+            Progress::Failed(why) => {
+                failures += 1;
+                let (name, node) = (&service.spec.name, round.store.node_name(planned.to));
+                let error = format!("cannot move {name}.{} to node {node}: {why}", planned.slot);
+                round.push(end(*id, Some(error)));
+            }
+        }
+    }
+    let policy = &service.spec.update;
+    let tolerated = (places.len() as u64).saturating_mul(policy.max_failure_ppm.into());
+    let gives_up = policy.on_failure != FailureAction::Continue
+        && failures.saturating_mul(1_000_000) > tolerated;
+    waiting.sort_by_key(|(slot, ..)| *slot);
+    for (slot, task, tasks) in waiting {
+        if gives_up {
+            round.push(end(task.id, None));
+        } else if policy.parallelism == 0 || busy < policy.parallelism {
+            busy += 1;
+            round.create(service, Place::Slot(slot), tasks, Pause::NONE, Some(task.id));
+        }
+    }
+}
+
+fn progress<'a>(
+    round: &mut Round<'_>,
+    service: &Service,
+    rebalance: &Rebalance,
+    (id, planned): (TaskId, &Move),
+    tasks: &[&'a Task],
+) -> Progress<'a> {
+    let succeeds = |task: &&&Task| task.replaces == Some(id) && task.made > rebalance.planned;
+    if let Some(new) = tasks.iter().find(succeeds) {
+        return follow(round, service, new, tasks);
+    }
+    // An update, a restart or a drain replaces the task anyway.
+    let stays = |task: &&Task| {
+        (task.id, task.status.state) == (id, TaskState::Running)
+            && !(round.ends(id) || round.leaves(task) || service.outdates(task))
+    };
+    let Some(task) = occupant(tasks).filter(stays) else { return Progress::Over };
+    match round.store.nodes.get(&planned.to) {
+        Some(node) if takes(round.store, node, task.into()) => Progress::Waiting(task),
+        _ => Progress::Failed("the node no longer accepts the task".to_owned()),
+    }
+}
+
+/// The progress of a move whose new task exists.
+fn follow<'a>(
+    round: &mut Round<'_>,
+    service: &Service,
+    new: &Task,
+    tasks: &[&Task],
+) -> Progress<'a> {
+    let (policy, status) = (&service.spec.update, &new.status);
+    if new.desired > TaskState::Running {
+        return Progress::Over;
+    }
+    if status.state.is_final() {
+        let why = if status.err.is_empty() { "the new task has ended" } else { &status.err };
+        return Progress::Failed(why.to_owned());
+    }
+    let Some((_, since_ms)) = new.running else {
+        let why = if status.state <= TaskState::Pending && !status.err.is_empty() {
+            &status.err
+        } else if round.stranded(new) {
+            "the node has become unreachable"
+        } else if policy.deadline.is_some_and(|it| has_passed(round, new.meta.created_ms, it)) {
+            "the new task has missed the progress deadline"
+        } else {
+            return Progress::Busy;
+        };
+        round.end(new, TaskState::Shutdown);
+        return Progress::Failed(why.to_owned());
+    };
+    let hands_over = restart::predecessor(tasks, new).is_some() || restart::stopping(round, tasks);
+    if hands_over || !has_passed(round, since_ms, policy.delay) {
+        Progress::Busy
+    } else if has_passed(round, since_ms, policy.monitor) {
+        Progress::Over
+    } else {
+        Progress::Monitored
+    }
+}
+
+/// Whether a period has ended. If not, the leader wakes at its end.
+fn has_passed(round: &mut Round<'_>, since_ms: u64, period: Duration) -> bool {
+    let end_ms = since_ms.saturating_add(u64::try_from(period.as_millis()).unwrap_or(u64::MAX));
+    if round.now_ms < end_ms {
+        round.wake(end_ms);
+    }
+    round.now_ms >= end_ms
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,235 @@
+//! Chooses the tasks to move, by the scheduler's own preferences.
+//!
+//! First each service is spread over the values of its placement labels, and then over the nodes.
+//! Then tasks leave the nodes with the most tasks overall, if that makes no service less even. So
+//! a returning node also gets its share of the services that have one replica.
+
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use mesh_types::{
+    NodeId, ServiceId,
+    container::{Mount, MountSource},
+    spec::{ServiceMode, Spread},
+    task::TaskState,
+};
+use thiserror::Error;
+
+use crate::{
+    leader::{
+        placement::{placed, reaches_max_per_node, takes},
+        places::{occupant, places},
+        restart::predecessor,
+        room::{NodeLoads, Room},
+    },
+    model::{Move, Moves, Service, Task},
+    store::{Claim, Claims, Store},
+};
+
+/// The most moves of one service in one plan, which must fit into a log entry.
+const MOVES_MAX: usize = 5_000;
+
+/// Why the tasks of a service stay where they are.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum Immovable {
+    #[error("only the tasks of a replicated service can move")]
+    Mode,
+    #[error("its tasks write to the mount at {0}, whose files would stay behind")]
+    WritableMount(String),
+    #[error("an update is in progress or paused: finish it or roll it back first")]
+    Updating,
+    #[error("its tasks are moving already")]
+    Moving,
+}
+
+/// Plans the moves that spread these services evenly. The tasks of other services stay, but count.
+pub fn plan_moves<'a>(
+    store: &'a Store,
+    services: impl Iterator<Item = &'a Service>,
+) -> BTreeMap<ServiceId, Result<Moves, Immovable>> {
+    let (mut plans, mut layouts) = (BTreeMap::new(), Vec::new());
+    for service in services {
+        match immovable(store, service) {
+            Some(why) => plans.extend([(service.id, Err(why))]),
+            None => layouts.push(Layout::of(store, service)),
+        }
+    }
+    if !layouts.is_empty() {
+        let mut usage = Usage::of(store);
+        layouts.iter_mut().for_each(|layout| usage.spread(layout));
+        usage.level(&mut layouts);
+    }
+    plans.extend(layouts.into_iter().map(|layout| (layout.service.id, Ok(layout.moves))));
+    plans
+}
+
+fn immovable(store: &Store, service: &Service) -> Option<Immovable> {
+    let writes = |mount: &&Mount| {
+        !mount.read_only
+            && matches!(mount.source, MountSource::Bind { .. } | MountSource::Volume { .. })
+    };
+    let is_outdated = |task: &Task| task.desired <= TaskState::Running && service.outdates(task);
+    if !matches!(service.spec.mode, ServiceMode::Replicated { .. }) {
+        Some(Immovable::Mode)
+    } else if let Some(mount) = service.spec.task.container.mounts.iter().find(writes) {
+        Some(Immovable::WritableMount(mount.target.clone()))
+    } else if store.tasks.of(service.id).any(is_outdated) {
+        Some(Immovable::Updating)
+    } else {
+        let moves = store.rebalances.get(&service.id).is_some_and(|it| !it.moves.is_empty());
+        moves.then_some(Immovable::Moving)
+    }
+}
+
+/// Where the tasks of one service are, after the moves so far.
+struct Layout<'a> {
+    service: &'a Service,
+    /// The groups of each node that accepts the tasks, as indices of `counts`. There is one group
+    /// for each placement label, and the last group is the node alone.
+    groups: BTreeMap<NodeId, Vec<usize>>,
+    /// The number of the service's tasks in each group.
+    counts: Vec<usize>,
+    /// The running tasks that may move, with their slots.
+    movable: BTreeMap<NodeId, Vec<(u64, &'a Task)>>,
+    moves: Moves,
+}
+
+impl<'a> Layout<'a> {
+    fn of(store: &'a Store, service: &'a Service) -> Self {
+        let (mut indices, mut groups) = (BTreeMap::new(), BTreeMap::new());
+        for node in store.nodes.values().filter(|node| takes(store, node, service.into())) {
+            let value = |spread: &Spread| node.spec.labels.get(&spread.label).map_or("", |v| v);
+            let path: Vec<&str> = service.spec.task.spread.iter().map(value).collect();
+            let keys = (1..=path.len()).map(|depth| (path[..depth].to_vec(), None));
+            let own = keys.chain([(Vec::new(), Some(node.id))]).map(|key| {
+                let next = indices.len();
+                *indices.entry(key).or_insert(next)
+            });
+            groups.insert(node.id, own.collect::<Vec<_>>());
+        }
+        let mut counts = vec![0; indices.len()];
+        let mut movable: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for tasks in places(store, service.id).values() {
+            let Some(task) = occupant(tasks) else { continue };
+            let Some(node) = placed(task).filter(|it| groups.contains_key(it)) else { continue };
+            groups[&node].iter().for_each(|group| counts[*group] += 1);
+            if task.status.state == TaskState::Running && predecessor(tasks, task).is_none() {
+                movable.entry(node).or_default().extend(task.slot.map(|slot| (slot, task)));
+            }
+        }
+        Self { service, groups, counts, movable, moves: Moves::new() }
+    }
+
+    fn counts(&self, node: NodeId) -> impl Iterator<Item = usize> {
+        self.groups[&node].iter().map(|group| self.counts[*group])
+    }
+
+    /// `Greater` if a move makes the service more even, and `Less` if it makes it less even.
+    fn gain(&self, from: NodeId, to: NodeId) -> Ordering {
+        let pairs = self.groups[&from].iter().zip(&self.groups[&to]).filter(|(a, b)| a != b);
+        let gains = pairs.map(|(from, to)| self.counts[*from].cmp(&(self.counts[*to] + 1)));
+        gains.fold(Ordering::Equal, Ordering::then)
+    }
+}
+
+/// The use of the nodes by all services, once the moves so far have been made.
+struct Usage<'a> {
+    store: &'a Store,
+    tasks: BTreeMap<NodeId, usize>,
+    /// A move frees nothing here, because moves can happen in any order.
+    room: Room,
+    ports: Claims,
+}
+
+impl<'a> Usage<'a> {
+    fn of(store: &'a Store) -> Self {
+        let mut loads = NodeLoads::default();
+        store.tasks.values().for_each(|task| loads.update(task.id, Some(task)));
+        let mut room = Room::of(store, &loads, &BTreeMap::new());
+        let staying = || {
+            let wanted = store.tasks.values().filter(|task| task.desired <= TaskState::Running);
+            wanted.filter_map(|task| Some((task, placed(task)?)))
+        };
+        let replaced: BTreeSet<_> = staying().filter_map(|(task, _)| task.replaces).collect();
+        let mut tasks = BTreeMap::new();
+        for (task, node) in staying().filter(|(task, _)| !replaced.contains(&task.id)) {
+            let destination = store.destination(task.service, task.id);
+            destination.iter().for_each(|to| room.take(*to, &task.spec.resources.reserved));
+            *tasks.entry(destination.unwrap_or(node)).or_default() += 1;
+        }
+        Self { store, tasks, room, ports: Claims::new() }
+    }
+
+    fn load(&self, node: NodeId) -> usize {
+        self.tasks.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Orders nodes as the scheduler does, the emptiest first.
+    fn compare(&self, layout: &Layout<'_>, a: NodeId, b: NodeId) -> Ordering {
+        layout.counts(a).cmp(layout.counts(b)).then_with(|| self.load(a).cmp(&self.load(b)))
+    }
+
+    /// Makes one service even.
+    fn spread(&mut self, layout: &mut Layout<'_>) {
+        let mut sources: BTreeSet<NodeId> = layout.movable.keys().copied().collect();
+        while let Some(&from) = sources.iter().max_by(|a, b| self.compare(layout, **a, **b)) {
+            if !self.move_one(layout, from, |gain, _| gain.is_gt()) {
+                sources.remove(&from);
+            }
+        }
+    }
+
+    /// Makes the nodes' numbers of tasks even.
+    fn level(&mut self, layouts: &mut [Layout<'_>]) {
+        let mut sources: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+        for (index, layout) in layouts.iter().enumerate() {
+            layout.movable.keys().for_each(|node| sources.entry(*node).or_default().push(index));
+        }
+        while let Some((&from, left)) = sources.iter_mut().max_by_key(|(it, _)| self.load(**it)) {
+            let Some(&index) = left.last() else {
+                sources.remove(&from);
+                continue;
+            };
+            let load = self.load(from);
+            let helps = |gain: Ordering, other: usize| gain.then(load.cmp(&(other + 1))).is_gt();
+            if !self.move_one(&mut layouts[index], from, helps) {
+                left.pop();
+            }
+        }
+    }
+
+    /// Moves a task to the best node that has room for it. `helps` decides by the move's
+    /// [gain](Layout::gain) and that node's number of tasks. Returns whether a task has moved.
+    fn move_one(
+        &mut self,
+        layout: &mut Layout<'_>,
+        from: NodeId,
+        helps: impl Fn(Ordering, usize) -> bool,
+    ) -> bool {
+        let next = layout.movable.get(&from).and_then(|tasks| tasks.last());
+        let Some(&(slot, task)) = next.filter(|_| layout.moves.len() < MOVES_MAX) else {
+            return false;
+        };
+        let ports = |to| self.store.choose_host_ports(&Claim::of(task), to, &self.ports);
+        let best = (layout.groups.keys().copied())
+            .filter(|to| helps(layout.gain(from, *to), self.load(*to)))
+            .filter(|to| self.room.lacks(*to, task).is_empty())
+            .filter(|to| {
+                !reaches_max_per_node(&task.spec, || layout.counts(*to).last().unwrap_or(0))
+            })
+            .filter_map(|to| Some((to, ports(to)?)))
+            .min_by(|(a, _), (b, _)| self.compare(layout, *a, *b));
+        let Some((to, ports)) = best else { return false };
+        self.ports.extend(ports.iter().map(|port| (to, port.key())));
+        self.room.take(to, &task.spec.resources.reserved);
+        self.tasks.insert(from, self.load(from).saturating_sub(1));
+        self.tasks.insert(to, self.load(to) + 1);
+        layout.groups[&from].iter().for_each(|group| layout.counts[*group] -= 1);
+        layout.groups[&to].iter().for_each(|group| layout.counts[*group] += 1);
+        layout.movable.entry(from).or_default().pop();
+        layout.moves.insert(task.id, Move { slot, from, to });
+        true
+    }
+}

@@ -1,0 +1,182 @@
+//! Which tasks move, how fast, and what a failure leaves behind.
+
+use mesh_types::{
+    ServiceId,
+    spec::{ServiceMode, ServiceSpec, Spread},
+};
+
+use super::*;
+use crate::{
+    fixtures::{Bench, network, node_id, service, service_id, volume},
+    leader::LeaderMemory,
+    level::Level,
+    model::{NodeState, REBALANCE_LABEL},
+};
+
+/// Runs the services on the first `up` nodes, and then lets the other nodes return.
+fn skewed(up: u8, nodes: u8, specs: impl IntoIterator<Item = ServiceSpec>) -> Bench {
+    let mut bench = Bench::with_current_nodes(nodes);
+    (up + 1..=nodes).for_each(|node| bench.node_state(node, NodeState::Down));
+    for (number, spec) in (1..).zip(specs) {
+        bench.create_service(number, spec);
+    }
+    bench.run();
+    (up + 1..=nodes).for_each(|node| bench.node_state(node, NodeState::Ready));
+    bench
+}
+
+/// Plans for all services and stores the plans. Returns the number of moves.
+fn start(bench: &mut Bench) -> usize {
+    let mut count = 0;
+    for (service, moves) in plan_moves(&bench.store, bench.store.services.values()) {
+        let Ok(moves) = moves else { continue };
+        count += moves.len();
+        bench.apply(Command::Rebalance { service, moves }).unwrap();
+    }
+    count
+}
+
+/// The number of running tasks on each node, after that time.
+fn after(bench: &mut Bench, ms: u64) -> Vec<usize> {
+    bench.now_ms += ms;
+    bench.run();
+    let running = || bench.store.tasks.values().filter(|it| it.status.state == TaskState::Running);
+    let on = |node: &mesh_types::NodeId| running().filter(|it| it.node == Some(*node)).count();
+    bench.store.nodes.keys().map(on).collect()
+}
+
+fn starting(bench: &Bench, service: ServiceId) -> Vec<TaskId> {
+    let live = bench.live(service).into_iter();
+    live.filter(|it| it.status.state < TaskState::Running).map(|it| it.id).collect()
+}
+
+#[test]
+fn the_fewest_tasks_move() {
+    for (up, nodes) in [(1, 2), (1, 3), (2, 3), (2, 5), (3, 4)] {
+        for tasks in 1..=11_usize {
+            let one = vec![service("web", tasks as u64, &[])];
+            let many = (0..tasks).map(|n| service(&format!("s{n}"), 1, &[])).collect();
+            for specs in [one, many] {
+                let mut bench = skewed(up, nodes, specs);
+                let (share, rest) = (tasks / usize::from(nodes), tasks % usize::from(nodes));
+                let staying = share * usize::from(up) + rest.min(up.into());
+                assert_eq!(start(&mut bench), tasks - staying, "{tasks} on {up} of {nodes}");
+                assert_eq!(start(&mut bench), 0, "the planned moves count");
+                let counts = after(&mut bench, 0);
+                assert!(counts.iter().all(|it| (share..=share + 1).contains(it)), "{counts:?}");
+                assert_eq!(after(&mut bench, 60_000), counts);
+                assert!(bench.store.rebalances.is_empty());
+                assert_eq!(start(&mut bench), 0);
+            }
+        }
+    }
+}
+
+#[test]
+fn placement_labels_and_constraints_hold() {
+    let mut web = service("web", 8, &[]);
+    web.task.spread.push(Spread { label: "zone".into() });
+    web.task.constraints.push("node.labels.zone!=c".parse().unwrap());
+    let mut bench = skewed(1, 4, [web]);
+    for (id, zone) in (1..).map(node_id).zip(["a", "a", "b", "c"]) {
+        let mut node = bench.store.nodes[&id].clone();
+        node.spec.labels.insert("zone".into(), zone.into());
+        let (version, spec) = (node.meta.version, node.spec);
+        bench.apply(Command::UpdateNode { id, version, spec }).unwrap();
+    }
+    assert_eq!(start(&mut bench), 6);
+    assert_eq!(after(&mut bench, 0), [2, 2, 4, 0]);
+}
+
+#[test]
+fn a_new_leader_continues_at_the_update_pace() {
+    let mut web = service("web", 8, &[]);
+    (web.update.parallelism, web.update.delay) = (2, Duration::from_secs(30));
+    let (mut bench, web) = (skewed(1, 2, [web]), service_id(1));
+    let version = bench.version(web);
+    start(&mut bench);
+    bench.settle();
+    assert_eq!(starting(&bench, web).len(), 2);
+    assert!(bench.live(web).iter().all(|it| it.desired == TaskState::Running), "start-first");
+    assert_eq!(after(&mut bench, 0), [6, 2]);
+    bench.memory = LeaderMemory::default();
+    assert_eq!(after(&mut bench, 29_999), [6, 2]);
+    assert_eq!(bench.settle(), Some(bench.now_ms + 1));
+    assert_eq!(after(&mut bench, 1), [4, 4]);
+    assert_eq!(bench.version(web), version);
+}
+
+#[test]
+fn a_failed_move_keeps_the_old_task_and_follows_the_failure_action() {
+    for (action, counts) in [(FailureAction::Pause, [6, 0]), (FailureAction::Continue, [4, 2])] {
+        let mut web = service("web", 6, &[]);
+        web.update.on_failure = action;
+        let (mut bench, web) = (skewed(1, 2, [web]), service_id(1));
+        start(&mut bench);
+        bench.settle();
+        bench.report(starting(&bench, web)[0], TaskState::Rejected);
+        assert_eq!(after(&mut bench, 0), counts);
+        assert!(bench.warnings().contains("cannot move web.4 to node"));
+        bench.apply(Command::RemoveService { id: web }).unwrap();
+        assert!(bench.store.rebalances.is_empty());
+    }
+}
+
+#[test]
+fn a_full_subnet_stops_no_task() {
+    let mut bench = Bench::with_current_nodes(2);
+    bench.node_state(2, NodeState::Down);
+    let small = bench.create_network(2, network("small", Some("10.9.0.0/29")));
+    let web = bench.create_service(1, service("web", 4, &[small]));
+    assert_eq!(after(&mut bench, 0), [4, 0]);
+    bench.node_state(2, NodeState::Ready);
+    assert_eq!(start(&mut bench), 2);
+    assert_eq!(after(&mut bench, 0), [4, 0]);
+    assert_eq!((bench.store.rebalances[&web].failures, bench.live(web).len()), (1, 4));
+}
+
+#[test]
+fn writers_and_updating_services_stay() {
+    let mounting = |name, read_only| {
+        let mut spec = service(name, 2, &[]);
+        spec.task.container.mounts.push(volume(read_only));
+        spec
+    };
+    let global = ServiceSpec { mode: ServiceMode::Global, ..service("agent", 0, &[]) };
+    let specs = [mounting("db", false), mounting("reader", true), global, service("web", 2, &[])];
+    let mut bench = skewed(1, 2, specs);
+    bench.update_service(service_id(4), |spec| spec.task.force_update += 1).unwrap();
+    let plans = plan_moves(&bench.store, bench.store.services.values()).into_values();
+    let plans: Vec<_> = plans.map(|plan| plan.map(|moves| moves.len())).collect();
+    let writes = Immovable::WritableMount(volume(false).target);
+    assert_eq!(plans, [Err(writes), Ok(1), Err(Immovable::Mode), Err(Immovable::Updating)]);
+}
+
+#[test]
+fn the_label_moves_tasks_once_a_node_has_stayed() {
+    let mut web = service("web", 4, &[]);
+    web.labels.insert(REBALANCE_LABEL.into(), "auto".into());
+    let mut bench = skewed(1, 2, [web, service("other", 2, &[])]);
+    assert_eq!(after(&mut bench, 9_000), [6, 0]);
+    bench.node_state(2, NodeState::Disconnected);
+    bench.node_state(2, NodeState::Ready);
+    assert_eq!(after(&mut bench, 9_000), [6, 0]);
+    assert_eq!(bench.settle(), Some(bench.now_ms + 1_000));
+    assert_eq!(after(&mut bench, 1_000), [4, 2]);
+    assert_eq!(after(&mut bench, 60_000), [4, 2]);
+    assert!(bench.store.rebalances.is_empty());
+}
+
+#[test]
+fn a_label_without_effect_is_refused() {
+    let create = |value: &str, mode| {
+        let mut spec = ServiceSpec { mode, ..service("web", 1, &[]) };
+        spec.labels.insert(REBALANCE_LABEL.into(), value.into());
+        Command::CreateService { id: service_id(1), spec: Box::new(spec) }
+    };
+    let (store, one) = (Bench::with_current_nodes(1).store, service("web", 1, &[]).mode);
+    assert!(create("auto", one).check(&store).is_ok());
+    assert!(create("yes", one).check(&store).is_err());
+    assert!(create("auto", ServiceMode::Global).check(&store).is_err());
+    assert!(create("auto", one).fit(Level::from(2)).is_err());
+}

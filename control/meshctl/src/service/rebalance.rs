@@ -1,0 +1,93 @@
+//! `meshctl service rebalance`: spreads running tasks over the nodes again.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use http::StatusCode;
+use mesh_api::Rebalance;
+use serde_json::json;
+
+use crate::{
+    client::{Client, Refused, escape},
+    old_daemon,
+    output::{Format, Table, natural, note},
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct RebalanceArgs {
+    /// Print the moves, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not wait for the tasks to move
+    #[arg(short, long)]
+    detach: bool,
+    /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
+    #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
+    format: Format,
+    /// Name or id (default: all services)
+    service: Option<String>,
+}
+
+const COLUMNS: &[(&str, &str)] = &[("TASK", "Task"), ("FROM", "From"), ("TO", "To")];
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The number of polls in a row that may find the cluster without a leader.
+const UNAVAILABLE_MAX: u32 = 20;
+
+pub(super) async fn run(client: &Client, args: RebalanceArgs) -> Result<()> {
+    old_daemon::check(client, Some("for `service rebalance`")).await?;
+    let service = args.service.map(|name| format!("/service/{}", escape(&name)));
+    let path = format!("/mesh{}/rebalance?dry-run={}", service.unwrap_or_default(), args.dry_run);
+    let mut plans: Vec<Rebalance> = client.post(&path, None::<&()>).await?;
+    plans.sort_by_key(|plan| natural(&plan.name));
+    for skipped in plans.extract_if(.., |plan| plan.moves.is_empty()) {
+        note(format!("Service {} is skipped: {}.", skipped.name, skipped.error));
+    }
+    if plans.is_empty() {
+        note("No move would spread the tasks more evenly.");
+        return Ok(());
+    }
+    let mut table = Table::with_more(COLUMNS, &[("TASK ID", "TaskID")]);
+    for plan in &plans {
+        for it in &plan.moves {
+            let task = format!("{}.{}", plan.name, it.slot);
+            table.values(vec![json!(task), json!(it.from), json!(it.to), json!(it.task_id)]);
+        }
+    }
+    table.print(&args.format)?;
+    if args.dry_run || args.detach { Ok(()) } else { wait(client, &plans).await }
+}
+
+async fn wait(client: &Client, plans: &[Rebalance]) -> Result<()> {
+    let count = |all: &[Rebalance]| all.iter().map(|it| it.moves.len()).sum::<usize>();
+    let (total, mut shown) = (count(plans), None);
+    loop {
+        let mut open = poll(client).await.context("cannot follow the moves, which continue")?;
+        open.retain(|it| plans.iter().any(|plan| plan.service_id == it.service_id));
+        let left = count(&open);
+        if left == 0 {
+            let errors: Vec<_> = open.into_iter().map(|it| it.error).collect();
+            ensure!(errors.is_empty(), "{}. Fix that, and rebalance again", errors.join("; "));
+            note("The tasks have moved.");
+            return Ok(());
+        }
+        if shown.replace(left) != Some(left) {
+            note(format!("Moves left: {left} of {total}"));
+        }
+    }
+}
+
+/// Reads the progress after a pause, and outlasts the election of a new leader.
+async fn poll(client: &Client) -> Result<Vec<Rebalance>> {
+    let is_unavailable = |refused: &Refused| refused.status == StatusCode::SERVICE_UNAVAILABLE;
+    let mut retries = UNAVAILABLE_MAX;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        match client.get("/mesh/rebalance").await {
+            Err(err) if retries > 0 && err.downcast_ref().is_some_and(is_unavailable) => {
+                retries -= 1;
+            }
+            answer => return answer,
+        }
+    }
+}
