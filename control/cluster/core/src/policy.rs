@@ -21,7 +21,7 @@ pub(crate) use self::index::PolicyIndex;
 pub use self::labels::label_warnings;
 use self::{index::Relation, selector::Selector};
 use crate::{
-    model::{Attachment, Service},
+    model::{Attachment, Network, Service},
     store::{ObjectId, Store},
 };
 
@@ -107,6 +107,31 @@ pub(crate) fn unknown_services(store: &Store, id: ServiceId, direction: Directio
         _ => None,
     });
     BTreeSet::from_iter(names).into_iter().collect()
+}
+
+/// The service's part of a name such as `tasks.db` or `db.app`, which the cluster's DNS answers.
+pub fn service_in_name(name: &str, is_network: impl Fn(&str) -> bool) -> Option<&str> {
+    let rest = name.strip_prefix("tasks.").unwrap_or(name);
+    match rest.split_once('.') {
+        Some((service, network)) => is_network(network).then_some(service),
+        None => (rest != name).then_some(rest),
+    }
+}
+
+/// The ranges and DNS names in a service's rules that lie inside its own networks. They allow
+/// nothing, because peers there are known by their identity.
+pub(crate) fn inner_peers(store: &Store, service: &Service, direction: Direction) -> Vec<String> {
+    let joined = || service.spec.networks.iter().filter_map(|it| store.networks.get(&it.network));
+    let is_network = |name: &str| joined().any(|it| it.spec.name.eq_ignore_ascii_case(name));
+    let is_inside = |peer: &RulePeer| match peer {
+        RulePeer::Name(name) => service_in_name(&name.to_string(), is_network).is_some(),
+        RulePeer::Range(range) => (joined().flat_map(Network::subnets))
+            .any(|it| it.range.contains(range.ip()) && it.range.prefix() <= range.prefix()),
+        _ => false,
+    };
+    let rules = ServiceView::of(store, service.id).and_then(|it| it.rules(direction));
+    let peers = rules.into_iter().flatten().map(|rule| rule.peer).filter(is_inside);
+    BTreeSet::from_iter(peers.map(|peer| peer.to_string())).into_iter().collect()
 }
 
 /// What policy reads of a service, or of a removed service whose tasks have not all ended.

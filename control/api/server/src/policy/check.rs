@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnetwork::IpNetwork;
 use mesh_api::{FlowPeerKind as Kind, PolicyCheck, PolicyEnd, PolicyResult};
+use mesh_control::policy::service_in_name;
 use mesh_types::{
     NodeId,
     policy::{Direction, Remote, Rule, RulePeer},
@@ -124,7 +125,12 @@ impl<'a> Question<'a> {
                  the host: give `own-node` or its node's address"
             )));
         }
-        Ok(Self { all, client, server, port: to.ports.map(|it| (it.protocol, it.first)) })
+        let mut port = to.ports.map(|it| (it.protocol, it.first));
+        // A client outside the cluster calls the published port, and the rules see its target.
+        if let (End::Address(_), End::Workload(server)) = (&client, &server) {
+            port = port.map(|called| target_of(server, called).unwrap_or(called));
+        }
+        Ok(Self { all, client, server, port })
     }
 
     /// The nodes on which the client may be, with their addresses.
@@ -215,17 +221,23 @@ impl<'a> Question<'a> {
             return None;
         }
         let (name, shown) = (&server.name, single(port));
-        match server.ports.iter().find(|(it, _)| (it.protocol, it.published) == port) {
-            Some((spec, _)) => Some(format!(
+        match target_of(server, port) {
+            Some(target) => Some(format!(
                 "{shown} is a published port of {name}, but rules name the target port: check \
                  {name}:{}",
-                single((spec.protocol, spec.target))
+                single(target)
             )),
             None => matches!(self.client, End::Address(_)).then(|| {
                 format!("{name} does not publish {shown}, so only a routed network leads there")
             }),
         }
     }
+}
+
+/// The target of a published port, unless the port's number is a target itself.
+fn target_of(server: &Workload, port: Port) -> Option<Port> {
+    let (spec, _) = server.ports.iter().find(|(it, _)| (it.protocol, it.published) == port)?;
+    server.targets().all(|target| target != port).then_some((spec.protocol, spec.target))
 }
 
 fn find<'a>(all: &'a Workloads, peer: &RulePeer, stack: Option<&str>) -> Result<End<'a>, ApiError> {
@@ -241,7 +253,10 @@ fn find<'a>(all: &'a Workloads, peer: &RulePeer, stack: Option<&str>) -> Result<
         }
         RulePeer::Name(name) if !name.to_string().starts_with('*') => {
             let name = name.to_string();
-            Ok(find_name(all, &name, stack).unwrap_or(End::Name(name)))
+            let service = service_in_name(&name, |network| all.networks.contains(network));
+            let mut names = std::iter::once(name.as_str()).chain(service);
+            let found = names.find_map(|name| find_name(all, name, stack).ok());
+            Ok(found.unwrap_or(End::Name(name)))
         }
         _ => Err(ApiError::bad_request(format!(
             "`{peer}` stands for many peers: give one service, attached container, address or DNS \

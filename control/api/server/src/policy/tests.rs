@@ -95,6 +95,8 @@ fn both_ends_decide_for_every_kind_of_peer() {
         ("api", "pay.example.com:443", &[Allowed]),
         ("api", "example.com:443", &[Denied]),
         ("198.51.100.7", "web:80", &[Allowed]),
+        ("198.51.100.7", "web:8080", &[Allowed]),
+        ("web", "tasks.db:5432", &[Allowed, Denied]),
         ("198.51.100.7", "n2:8080", &[Allowed]),
         ("2001:db8::1:7", "web:80", &[Denied]),
         ("own-node", "web:80", &[Allowed]),
@@ -136,7 +138,7 @@ fn the_printed_fix_allows_the_connection_and_keeps_the_other_rules() {
 fn notes_say_what_else_decides() {
     for (from, to, note) in [
         ("web", "blog_db:5432", "share no network"),
-        ("198.51.100.7", "web:8080", "check shop_web:80"),
+        ("api", "web:8080", "check shop_web:80"),
         ("198.51.100.7", "api:80", "does not publish 80"),
         ("api", "203.0.113.9:443", "`*.example.com:443` may still allow"),
         ("api", "db", "checks a ping"),

@@ -29,6 +29,8 @@ pub(crate) struct Workloads {
     by_name: BTreeMap<(Kind, String), Identity>,
     /// Each node's name and addresses, the advertised address first.
     pub(super) nodes: BTreeMap<NodeId, (String, [IpAddr; 2])>,
+    /// The names of the networks, in lower case.
+    pub(super) networks: BTreeSet<String>,
 }
 
 /// A service, or an attachment that serves for no service.
@@ -60,6 +62,7 @@ impl Workloads {
         let mut all = Self::default();
         let nodes = store.nodes.values().filter(|node| !node.status.has_left());
         all.nodes.extend(nodes.map(|it| (it.id, (it.name().into(), [it.address.ip(), it.vtep]))));
+        all.networks.extend(store.networks.values().map(|it| it.spec.name.to_ascii_lowercase()));
         all.add_services(store);
         all.add_attachments(store);
         let may_deny = store.networks.values().any(|it| it.spec.labels.contains_key(POLICY));

@@ -367,3 +367,15 @@ fn misspelt_and_misplaced_labels_get_a_warning_at_once_and_in_status() {
         assert!(bench.warnings().contains(&at_once[0]));
     }
 }
+
+#[test]
+fn a_range_or_name_inside_the_own_network_gets_a_warning() {
+    let mut bench = Bench::with_current_nodes(1);
+    let app = bench.create_network(2, network("app", Some("10.9.0.0/24")));
+    let web = bench.create_service(1, service("web", 1, &[app]));
+    let inside = ["tasks.db", "db.app", "tasks.db.app", "10.9.0.0/25"];
+    for peer in inside.into_iter().chain(["tasks.example.org", "x.run.app", "10.0.0.0/8"]) {
+        relabel(&mut bench, web, &[(ALLOW_TO, peer)]).unwrap();
+        assert_eq!(bench.warnings().contains(peer), inside.contains(&peer), "{peer}");
+    }
+}

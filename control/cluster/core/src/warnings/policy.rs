@@ -6,7 +6,7 @@ use super::{Kind, Warning, listed};
 use crate::{
     model::{Network, Service},
     policy::{
-        denying_networks, label_warnings,
+        denying_networks, inner_peers, label_warnings,
         labels::{LABELS, network_label_warnings},
         opened_since, unknown_services,
     },
@@ -83,6 +83,17 @@ pub(super) fn ignored_labels(store: &Store, service: &Service) -> Vec<String> {
             "the label {POLICY} has no effect without rules: set {ALLOW_FROM} or {ALLOW_TO}, or \
              remove it"
         ));
+    }
+    for direction in Direction::BOTH {
+        let peers = inner_peers(store, service, direction);
+        if !peers.is_empty() {
+            all.push(format!(
+                "its label {} names {}, but ranges and DNS names never match a task of its own \
+                 networks: name the service instead",
+                direction.label(),
+                listed(&peers)
+            ));
+        }
     }
     all
 }
