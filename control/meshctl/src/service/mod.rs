@@ -24,7 +24,7 @@ mod publish;
 mod rebalance;
 mod resources;
 mod restart;
-mod rules;
+pub(crate) mod rules;
 mod spec;
 mod task_state;
 mod update;

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use clap::Args;
 use mesh_api::Map;
-use mesh_types::policy::{Direction, POLICY, parse_rules};
+use mesh_types::policy::{Direction, Mode, POLICY, parse_rules};
 
 use crate::Usage;
 
@@ -29,10 +29,20 @@ impl RuleArgs {
         let mut labels = Map::from_iter(self.policy_mode.clone().map(|it| (POLICY.to_owned(), it)));
         let given = Direction::BOTH.into_iter().zip([&self.allow_from, &self.allow_to]);
         for (direction, values) in given.filter(|(_, values)| !values.is_empty()) {
-            let text = values.join(", ");
-            parse_rules(&text, direction).map_err(|error| Usage(error.to_string()))?;
-            labels.insert(direction.label().to_owned(), text);
+            labels.insert(direction.label().to_owned(), values.join(", "));
         }
-        Ok(labels)
+        fault(&labels).map_or(Ok(labels), |(_, why)| Err(Usage(why).into()))
     }
+}
+
+/// The first policy label whose value cannot be read, and why.
+pub(crate) fn fault(labels: &Map) -> Option<(&'static str, String)> {
+    let rules = Direction::BOTH.into_iter().find_map(|direction| {
+        let error = parse_rules(labels.get(direction.label())?, direction).err()?;
+        Some((direction.label(), error.to_string()))
+    });
+    rules.or_else(|| {
+        let why = labels.get(POLICY)?.parse::<Mode>().err()?;
+        Some((POLICY, format!("invalid label {POLICY}: {why}")))
+    })
 }

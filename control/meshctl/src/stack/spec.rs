@@ -157,6 +157,11 @@ impl Convert<'_> {
         let placement = deploy.get("placement").unwrap_or(&empty);
         let image = node.text("image").unwrap_or_default();
         let mut labels = self.labels(Some(deploy));
+        // The daemon would refuse this service only after others have got their rules.
+        if let Some((label, why)) = service::rules::fault(&labels) {
+            let at = &deploy.get("labels").and_then(|all| all.get(label)).unwrap_or(deploy).at;
+            bail!("{at}: services.{name}: {why}");
+        }
         labels.insert(IMAGE.to_owned(), image);
         let ports = ports(name, node, &mut labels)?;
         super::access::label(node, &mut labels)?;

@@ -345,6 +345,13 @@ fn ports_in_other_bases_are_numbers_or_named_as_faults() {
 }
 
 #[test]
+fn an_invalid_rule_is_refused_before_anything_is_deployed() {
+    let rules = "services: {db: {deploy: {labels: {mesh.allow-from: 'api:5432 web:5432'}}}}";
+    let error = made_in("/srv", &["services: {db: {image: x}}", rules]).unwrap_err().to_string();
+    assert!(error.starts_with("f2:1") && error.contains("mesh.allow-from"), "{error}");
+}
+
+#[test]
 fn places_of_ports_become_the_label() {
     let made = |files: &[&str]| {
         let made = service(files);
