@@ -46,7 +46,7 @@ function matrix({ rows, omitted }) {
     }),
   ]);
   return [
-    hint("The round trip, loss and MTU of the encrypted path from each row's node to each column's."),
+    hint("The encrypted path from each row's node to each column's: round trip, loss there and back, and MTU."),
     omitted > 0 && hint(`Omitted: ${plural(omitted, "node")} with fewer problems. \`meshctl network stats\` has all.`),
     html("div", { class: "matrix" }, table(["From / to", ...rows.map((row) => row.name)], cells)),
     ...errors,
