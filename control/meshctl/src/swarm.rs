@@ -2,18 +2,18 @@
 
 pub(crate) mod autolock;
 mod backup;
+mod token;
 
-use std::net::SocketAddr;
-
-use anyhow::{Context, Result, bail};
+use anyhow::Result;
 use clap::{Args, Subcommand, ValueEnum};
 use mesh_api::{
-    CaConfig, ClusterSpec, Dispatcher, ExternalCa, Info, Node, Orchestration, RaftConfig, Swarm,
+    CaConfig, ClusterSpec, Dispatcher, ExternalCa, Info, Orchestration, RaftConfig, Swarm,
     SwarmInit, SwarmJoin,
 };
 
+use self::token::{TokenRole, join_line, manager_address, secret, why_none_can_join};
 use crate::{
-    client::{Client, NO_BODY, escape},
+    client::{Client, NO_BODY},
     flags::duration,
     old_daemon,
     output::{InspectFormat, objects, print_line, print_lines, warning},
@@ -61,23 +61,8 @@ pub(crate) enum Command {
     /// This node must be in no cluster, and the cluster's managers must be gone. The unlock key of
     /// an encrypted backup is read from standard input.
     Restore(backup::RestoreArgs),
-    /// Show or rotate a join token
-    JoinToken {
-        /// The role that the token grants
-        role: TokenRole,
-        /// Print only the token
-        #[arg(short, long)]
-        quiet: bool,
-        /// Replace the token; nodes that have joined stay in the cluster
-        #[arg(long)]
-        rotate: bool,
-    },
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum TokenRole {
-    Worker,
-    Manager,
+    /// Show or rotate a join token, or manage tokens that expire
+    JoinToken(token::TokenArgs),
 }
 
 /// Whether a node takes tasks.
@@ -199,7 +184,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::UnlockKey(args) => autolock::key(client, &args).await,
         Command::Backup(args) => backup::save(client, &args).await,
         Command::Restore(args) => backup::restore(client, args).await,
-        Command::JoinToken { role, quiet, rotate } => token(client, role, quiet, rotate).await,
+        Command::JoinToken(args) => token::run(client, args).await,
     }
 }
 
@@ -251,7 +236,7 @@ async fn init(client: &Client, args: InitArgs) -> Result<()> {
     if let Some(why) = why_none_can_join(&address) {
         print_line(why)?;
     } else {
-        join_line(&address, &swarm, TokenRole::Worker)?;
+        join_line(&address, &secret(&swarm, TokenRole::Worker)?, TokenRole::Worker)?;
         print_lines([
             "",
             "To add a manager, run 'meshctl swarm join-token manager' and follow the instructions.",
@@ -310,68 +295,4 @@ fn warn_unverified(info: &Info) {
 /// Prints the daemon's advice on this machine's problems, which includes the remedies.
 fn warn(info: &Info) {
     info.advice.iter().for_each(|what| warning(format!("this node: {what}")));
-}
-
-async fn token(client: &Client, role: TokenRole, quiet: bool, rotate: bool) -> Result<()> {
-    let mut swarm: Swarm = client.get("/swarm").await?;
-    if rotate {
-        let path = format!(
-            "/swarm/update?version={}&rotateWorkerToken={}&rotateManagerToken={}",
-            swarm.version.index,
-            role == TokenRole::Worker,
-            role == TokenRole::Manager
-        );
-        client.post_unit(&path, Some(&swarm.spec)).await?;
-        swarm = client.get("/swarm").await?;
-        if !quiet {
-            print_lines([&format!("Successfully rotated {} join token.", role_word(role)), ""])?;
-        }
-    }
-    if quiet {
-        return print_line(secret(&swarm, role)?);
-    }
-    let info: Info = client.get("/info").await?;
-    let address = manager_address(client, &info.swarm.node_id).await?;
-    match why_none_can_join(&address) {
-        Some(why) => print_line(why),
-        None => join_line(&address, &swarm, role),
-    }
-}
-
-fn role_word(role: TokenRole) -> &'static str {
-    match role {
-        TokenRole::Worker => "worker",
-        TokenRole::Manager => "manager",
-    }
-}
-
-fn secret(swarm: &Swarm, role: TokenRole) -> Result<String> {
-    let Some(tokens) = &swarm.join_tokens else { bail!("the daemon did not tell its join tokens") };
-    Ok(match role {
-        TokenRole::Worker => tokens.worker.clone(),
-        TokenRole::Manager => tokens.manager.clone(),
-    })
-}
-
-async fn manager_address(client: &Client, node: &str) -> Result<String> {
-    let me: Node = client.get(&format!("/nodes/{}", escape(node))).await?;
-    me.manager_status.map(|status| status.addr).context("this node is no manager")
-}
-
-fn why_none_can_join(manager: &str) -> Option<String> {
-    let address = manager.parse::<SocketAddr>().ok()?.ip();
-    address.is_loopback().then(|| {
-        format!(
-            "No other node can join this swarm: it advertises the loopback address {address}. \
-             See /usr/share/doc/mesh/docs/install.md#one-machine"
-        )
-    })
-}
-
-fn join_line(address: &str, swarm: &Swarm, role: TokenRole) -> Result<()> {
-    print_lines([
-        &format!("To add a {} to this swarm, run the following command:", role_word(role)),
-        "",
-        &format!("    meshctl swarm join --token {} {address}", secret(swarm, role)?),
-    ])
 }

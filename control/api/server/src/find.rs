@@ -30,6 +30,11 @@ pub(super) fn service<'a>(store: &'a Store, needle: &str) -> Result<&'a Service,
     named("service", &store.services, needle, |service| &service.spec.name)
 }
 
+pub(super) fn join_token(store: &Store, needle: &str) -> Result<mesh_types::TokenId, ApiError> {
+    let all = store.join_tokens.keys().map(|id| (id.to_string(), id.to_string(), id));
+    pick("join token", needle, all, |_| true).copied()
+}
+
 /// Looks up a row in a table that is indexed by id and by name. The table is scanned only if
 /// `needle` is neither an id nor an exact name.
 fn named<'a, R: Row<Id: FromStr + Display, Rank = (String, u128)>>(

@@ -4,6 +4,7 @@
 
 use core::{fmt, hint, str::FromStr};
 
+use mesh_types::TokenId;
 use ring::digest;
 use thiserror::Error;
 
@@ -36,6 +37,14 @@ impl JoinToken {
     #[must_use]
     pub fn new(root_der: &[u8], secret: [u8; 16]) -> Self {
         Self { digest: root_digest(root_der), secret }
+    }
+
+    /// The id under which a token that expires is stored: half of the SHA-256 of its secret.
+    #[must_use]
+    pub fn id(&self) -> TokenId {
+        let mut half = [0; 16];
+        half.copy_from_slice(&digest::digest(&digest::SHA256, &self.secret).as_ref()[..16]);
+        TokenId::from_bits(u128::from_be_bytes(half))
     }
 
     /// Whether a certificate (DER) is the root that the token pins.

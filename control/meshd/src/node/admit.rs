@@ -15,10 +15,11 @@ use mesh_control::{
     admission::{Answer, Claim, Placement, SEE},
     command::{Command, NewNode, Outcome},
     limit::{Allowances, Exceeded, Rate},
-    model::{Cluster, NodeDescription, NodeSpec, Role},
+    model::{Cluster, Lapsed, NodeDescription, NodeSpec, Role},
+    store::Store,
     token::JoinToken,
 };
-use mesh_types::NodeId;
+use mesh_types::{NodeId, TokenId};
 
 use super::{
     call_back, clock,
@@ -60,19 +61,36 @@ impl Default for Admission {
     }
 }
 
-/// Why a token is invalid. This goes only to this node's log, never to the caller.
-type Wrong = &'static str;
+/// Why a token is invalid.
+enum Wrong {
+    /// The reason goes only to this node's log, never to the caller.
+    Unknown(&'static str),
+    /// The token was valid once, so its holder may know the reason.
+    Lapsed(Lapsed),
+}
 
-/// Validates a token, and returns the role that it grants.
-fn validate_token(token: &str, cluster: &Cluster) -> Result<Role, Wrong> {
-    let token: JoinToken = token.parse().map_err(|_| "it is no token")?;
-    let root = pki::parse_pem(&cluster.ca_cert_pem).map_err(|_| "the root cannot be read")?;
-    // Both checks always run, so the timing does not reveal which failed.
-    match (token.role(cluster), token.pins(&root)) {
-        (Ok(role), true) => Ok(role),
-        (_, false) => Err("its root is another one: it is of another cluster, or out of date"),
-        (Err(_), true) => Err("its secret is none of this cluster, or was rotated"),
-    }
+/// What a valid token grants.
+struct Ticket {
+    role: Role,
+    /// The token's id, if the token expires.
+    temporary: Option<TokenId>,
+}
+
+fn validate_token(token: &str, store: &Store, cluster: &Cluster) -> Result<Ticket, Wrong> {
+    let token: JoinToken = token.parse().map_err(|_| Wrong::Unknown("it is no token"))?;
+    let root = pki::parse_pem(&cluster.ca_cert_pem);
+    let root = root.map_err(|_| Wrong::Unknown("the root cannot be read"))?;
+    // All checks always run, so the timing does not reveal which failed.
+    let why = match (token.pins(&root), token.role(cluster), store.join_tokens.get(&token.id())) {
+        (false, ..) => "its root is another one: it is of another cluster, or out of date",
+        (true, Ok(role), _) => return Ok(Ticket { role, temporary: None }),
+        (true, Err(_), Some(stored)) => {
+            let role = stored.grants(clock::wall_ms()).map_err(Wrong::Lapsed)?;
+            return Ok(Ticket { role, temporary: Some(token.id()) });
+        }
+        (true, Err(_), None) => "its secret is none of this cluster, or was rotated or revoked",
+    };
+    Err(Wrong::Unknown(why))
 }
 
 impl Admission {
@@ -105,24 +123,30 @@ impl Admission {
         manager: &Manager,
         remote: SocketAddr,
         token: &str,
-    ) -> Result<(Cluster, Role), RpcError> {
+    ) -> Result<(Cluster, Ticket), RpcError> {
         let source = source(remote.ip());
-        let cluster = || {
-            let cluster = manager.raft.read(|store| store.cluster.clone());
-            cluster.ok_or_else(|| unavailable("the cluster is not initialised yet"))
+        let validate = || {
+            let found = manager.raft.read(|store| {
+                let cluster = store.cluster.as_ref()?;
+                Some(validate_token(token, store, cluster).map(|it| (cluster.clone(), it)))
+            });
+            found.ok_or_else(|| unavailable("the cluster is not initialised yet"))
         };
         // First a cheap check against this manager's local store.
-        let wrong = cluster().is_ok_and(|cluster| validate_token(token, &cluster).is_err());
+        let wrong = validate().is_ok_and(|result| result.is_err());
         if wrong {
             self.tries(|tries| tries.take(source, clock::monotonic()))
                 .map_err(|exceeded| self.too_many(exceeded))?;
         }
         // The final decision needs a current store: the token may just have been rotated.
         manager.raft.read_barrier().await.map_err(unavailable)?;
-        let cluster = cluster()?;
-        match validate_token(token, &cluster) {
-            Ok(role) => Ok((cluster, role)),
+        match validate()? {
+            Ok(valid) => Ok(valid),
             Err(why) => {
+                let (why, refusal) = match why {
+                    Wrong::Unknown(why) => (why, denied("invalid join token")),
+                    Wrong::Lapsed(it) => ("it has expired or is used up", denied(it)),
+                };
                 if !wrong {
                     // The token passed the first check, so this attempt has not been counted yet.
                     let _ = self.tries(|tries| tries.take(source, clock::monotonic()));
@@ -133,7 +157,7 @@ impl Admission {
                     reason = why,
                     "refused to admit a node: its token is wrong"
                 );
-                Err(denied("invalid join token"))
+                Err(refusal)
             }
         }
     }
@@ -146,7 +170,8 @@ impl Admission {
         request: JoinRequest,
         caller: Option<&Identity>,
     ) -> Result<JoinResponse, RpcError> {
-        let (cluster, role) = self.validate_token(manager, from.remote, &request.token).await?;
+        let (cluster, Ticket { role, temporary }) =
+            self.validate_token(manager, from.remote, &request.token).await?;
         let invalid = |why| RpcError::new(RpcErrorKind::Invalid, why);
         request.description.check().map_err(invalid)?;
         let loopback = manager.raft.read(|store| {
@@ -178,7 +203,11 @@ impl Admission {
             address,
             vtep,
         };
-        let outcome = manager.propose(Command::AddNode(Box::new(new))).await;
+        let command = match temporary {
+            Some(id) => Command::RedeemJoinToken { id, node: Box::new(new) },
+            None => Command::AddNode(Box::new(new)),
+        };
+        let outcome = manager.propose(command).await;
         let Outcome::Node(number) = outcome.map_err(|error| not_proposed(&error))? else {
             return Err(RpcError::new(RpcErrorKind::Internal, "the store gave the node no number"));
         };

@@ -130,6 +130,7 @@ impl Store {
         role: Role,
         secret: [u8; 16],
     ) -> Result<Outcome, Rejection> {
+        self.join_tokens.retain(|_, token| token.role != role);
         if let Some(cluster) = &mut self.cluster {
             match role {
                 Role::Worker => cluster.worker_secret = secret,

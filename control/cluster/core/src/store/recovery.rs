@@ -136,6 +136,8 @@ impl Store {
         cluster.next_vni = Vni::new(u64::from(vni.get()) + NARROW_GAP).unwrap_or(Vni::MIN);
         cluster.recovered = Some(Recovered { revision, at_ms: now_ms });
         at.touch(&mut cluster.meta);
+        // These tokens may have been used or revoked since this copy was current.
+        self.join_tokens.clear();
         // The only manager runs this version.
         self.level = Level::OWN;
         for other in self.nodes.keys().copied().collect::<Vec<_>>() {
