@@ -170,7 +170,9 @@ pub(crate) async fn start(
     mut request: Request,
 ) -> Result<Response, ApiError> {
     let connection = Connection::of(&mut request);
-    let how: api::ExecStart = Body::from_request(request, &()).await?.parse()?;
+    let body = Body::from_request(request, &()).await?;
+    let how: api::ExecStart = body.parse()?;
+    let chooses_framing = body.value()?.get("Tty").is_some();
     let exec = execs.find(&id)?;
     let containers =
         node_api.containers().ok_or_else(|| not_running(&exec.task.id.container_id()))?;
@@ -213,12 +215,12 @@ pub(crate) async fn start(
         stdin: asked.attach_stdin && connection.has_input(),
         stdout: asked.attach_stdout,
         stderr: asked.attach_stderr,
-        // As in Docker, this request chooses the framing, even if the command has a terminal.
-        tty: how.tty,
+        // As in Docker, this request may ask for frames although the command has a terminal.
+        tty: if chooses_framing { how.tty } else { asked.tty },
         ends_with_client: false,
         detach_keys: asked.tty.then_some(DetachKeys::parse(&asked.detach_keys)?),
     };
-    Ok(connection.begin(how.tty, move |stream| async move {
+    Ok(connection.begin(wanted.tty, move |stream| async move {
         let exec = &running.0;
         // From here on, errors are reported in the stream.
         let session = match exec.run(&*containers).await {

@@ -276,7 +276,7 @@ async fn a_command_is_made_started_and_asked_about() {
     let (status, answer) = server.post(&make, json!({"Cmd": []})).await;
     assert_eq!((status, message(&answer)), (400, "No exec command specified"));
     assert_eq!(server.post(&make, json!({"Cmd": ["id"], "DetachKeys": "ctrl-"})).await.0, 400);
-    // The output has frames despite the terminal, because the start does not set `Tty`.
+    // The output has frames despite the terminal, because the start turns `Tty` off.
     let command = json!({"Cmd": ["id"], "AttachStdout": true, "Tty": true});
     let (status, made) = server.post(&make, command).await;
     assert_eq!(status, 201);
@@ -284,7 +284,7 @@ async fn a_command_is_made_started_and_asked_about() {
     let (_, before) = server.get(&format!("/exec/{exec}/json")).await;
     assert_eq!((&before["Running"], &before["ExitCode"]), (&json!(false), &json!(null)));
     let start = format!("/exec/{exec}/start");
-    let body = json!({"Detach": false}).to_string().into_bytes();
+    let body = json!({"Detach": false, "Tty": false}).to_string().into_bytes();
     let answer = crate::http::send(&server.dir, "POST", &start, "application/json", body).await;
     assert_eq!((answer.status, answer.text()), (200, "\u{1}\0\0\0\0\0\0\u{b}id by None\n".into()));
     let (_, after) = server.get(&format!("/exec/{exec}/json")).await;
