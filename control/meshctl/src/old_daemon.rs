@@ -3,8 +3,10 @@
 use anyhow::{Result, ensure};
 use mesh_api::{NetworkCreate, Status};
 use mesh_types::{
+    autoscale::AUTOSCALE_LABEL,
     balance::{AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, PREFER_LABEL},
     binding::BINDINGS_LABEL,
+    container::API_LABEL,
     host_access::{DEVICES_LABEL, PRIVILEGED_LABEL},
     policy::{ALLOW_FROM, ALLOW_TO, POLICY},
 };
@@ -13,7 +15,9 @@ use crate::client::Client;
 
 const FOR_POLICY: &str = "for network policy (label mesh.policy)";
 /// The labels of services that such a daemon only stores. Each text completes "too old".
-const LABELS: [(&str, &str); 10] = [
+const LABELS: [(&str, &str); 12] = [
+    (API_LABEL, "for the read-only socket (label mesh.api)"),
+    (AUTOSCALE_LABEL, "for --autoscale (label mesh.autoscale)"),
     ("mesh.rebalance", "for rebalancing (label mesh.rebalance)"),
     (BINDINGS_LABEL, "to publish a port on one address or link"),
     (AFFINITY_LABEL, "for --lb-affinity (label mesh.lb-affinity)"),

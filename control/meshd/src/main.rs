@@ -12,7 +12,7 @@ use meshd::{
     config,
     log::{self, LogFormat},
     memory,
-    node::Node,
+    node::{Node, RemoteApi, TaskApi},
     options::Options,
     service, shutdown,
 };
@@ -136,11 +136,17 @@ async fn serve(options: Options) -> Result<()> {
     let group = service::socket_group(options.socket_group.as_deref())?;
     let listener = service::listen(&options.socket, group)?;
     let socket = options.socket.clone();
+    let task_api = TaskApi::bind(&socket)?;
     let metrics = match options.metrics_addr {
         Some(address) => Some(metrics::listen(address).await?),
         None => None,
     };
+    let remote = match options.api_addr {
+        Some(address) => Some(RemoteApi::bind(address).await?),
+        None => None,
+    };
     let node = Node::start(options, VERSION).await?;
+    let remote = remote.map(|listener| tokio::spawn(listener.serve(Arc::clone(&node))));
     if let Some(listener) = metrics {
         tokio::spawn(metrics::serve(listener, Arc::clone(&node) as _));
     }
@@ -158,6 +164,7 @@ async fn serve(options: Options) -> Result<()> {
         served = mesh_server::serve(listener, Limits::default(), Arc::clone(&node) as _) => {
             served.context("serving the API")?;
         }
+        () = task_api.serve(Arc::clone(&node)) => {}
         reason = node.must_restart() => {
             tracing::error!(reason, "the daemon ends, to start with that");
             again = true;
@@ -167,6 +174,9 @@ async fn serve(options: Options) -> Result<()> {
         _ = int.recv() => {}
     }
     service::notify("STOPPING=1");
+    if let Some(listener) = remote {
+        listener.abort();
+    }
     if drained {
         tracing::info!("stopping; the node is ready for the machine's shutdown");
     } else {

@@ -58,6 +58,9 @@ pub struct Container {
     /// The node's privileges, devices and namespaces that the container may use.
     #[serde(skip_serializing_if = "HostAccess::is_default")]
     pub host_access: HostAccess,
+    /// Whether the container gets a viewer's socket of the cluster's API ([`API_LABEL`]).
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub reads_api: bool,
     /// Further cgroup settings. Only standalone containers have them.
     #[serde(skip_serializing_if = "Tuning::is_default")]
     pub tuning: Tuning,
@@ -72,6 +75,12 @@ pub struct Container {
     /// is false for a service of the first release until the service is updated.
     pub templates: bool,
 }
+
+/// The label of a service whose tasks get the read-only socket. Its only value is `read`.
+pub const API_LABEL: &str = "mesh.api";
+
+/// Where clients look for Docker's socket. The first path is their default.
+pub const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
 /// Docker's placeholder for the address of the node that a container runs on.
 pub const HOST_GATEWAY: &str = "host-gateway";

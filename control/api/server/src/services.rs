@@ -10,17 +10,19 @@ use mesh_control::{
     command::{Command, Outcome},
     model::Service,
     policy::enforced_directions,
-    warnings::{overlaps, policy},
+    warnings::{discovery, overlaps, policy},
 };
 use mesh_image::{Credentials, Reference};
 use mesh_types::{
     NetworkId, Revision, ServiceId,
     container::RegistryAuth,
+    host_access::HostAccess,
     spec::{Runtime, ServiceSpec},
 };
 
 use super::{
     ApiError, Shared,
+    access::{Access, images::share_repository, redact},
     balancing::advice,
     convert::{self, places, spec::service_spec},
     distribution::credentials,
@@ -31,6 +33,7 @@ use super::{
 /// `GET /services`.
 pub(super) async fn list(
     State(node_api): State<Shared>,
+    access: Access,
     params: Params,
 ) -> Result<Json<Vec<api::Service>>, ApiError> {
     let filters = params.filters(&["id", "name", "label", "mode", "runtime"])?;
@@ -41,7 +44,7 @@ pub(super) async fn list(
             .services
             .values()
             .filter(|service| matches(&filters, service))
-            .map(|service| convert::service::service(store, service, defaults, status))
+            .map(|service| redact::service(&access, store, service, defaults, status))
             .collect()
     })?;
     Ok(Json(services))
@@ -59,13 +62,14 @@ fn matches(filters: &Filters, service: &Service) -> bool {
 /// `GET /services/{id}`.
 pub(super) async fn inspect(
     State(node_api): State<Shared>,
+    access: Access,
     Path(id): Path<String>,
     params: Params,
 ) -> Result<Json<api::Service>, ApiError> {
     let defaults = params.flag("insertDefaults");
     read(&node_api, |store| {
         let service = find::service(store, &id)?;
-        Ok(Json(convert::service::service(store, service, defaults, false)))
+        Ok(Json(redact::service(&access, store, service, defaults, false)))
     })?
 }
 
@@ -77,7 +81,8 @@ fn standing_warnings(node_api: &Shared, id: ServiceId, joined: &[NetworkId]) -> 
         let ineffective = convert::spec::without_effect(&service.spec);
         let overlaps = overlaps::of_service(store, service, joined);
         let policy = policy::of_service(store, service);
-        Some([advice::of(store, service), overlaps, ineffective, policy].concat())
+        let discovery = discovery::of(&service.spec).collect();
+        Some([advice::of(store, service), overlaps, ineffective, policy, discovery].concat())
     });
     found.ok().flatten().unwrap_or_default()
 }
@@ -144,6 +149,10 @@ fn keep_tasks(spec: &mut ServiceSpec, before: &ServiceSpec) {
         let sent = std::mem::replace(&mut spec.task, before.task.clone());
         // Clients send these outside of the template.
         (spec.task.host_ports, spec.task.host_network) = (sent.host_ports, sent.host_network);
+        spec.task.container.reads_api = sent.container.reads_api;
+        if HostAccess::from_labels(&spec.labels) != HostAccess::from_labels(&before.labels) {
+            spec.task.container.host_access = sent.container.host_access;
+        }
     }
 }
 
@@ -156,6 +165,7 @@ fn registry(spec: &ServiceSpec) -> Option<String> {
 /// `POST /services/create`.
 pub(super) async fn create(
     State(node_api): State<Shared>,
+    access: Access,
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<api::ServiceCreated>), ApiError> {
@@ -173,7 +183,8 @@ pub(super) async fn create(
         Ok::<_, ApiError>(spec)
     })??;
     let id = ServiceId::from_bits(node_api.fresh_id());
-    let outcome = node_api.propose(Command::CreateService { id, spec: Box::new(spec) }).await?;
+    let outcome =
+        access.propose(&node_api, Command::CreateService { id, spec: Box::new(spec) }).await?;
     let mut held = held_ports::ask(&node_api, id).await;
     held.extend(standing_warnings(&node_api, id, &[]));
     let created = api::ServiceCreated { id: id.to_string(), warnings: warnings(outcome, held) };
@@ -183,6 +194,7 @@ pub(super) async fn create(
 /// `POST /services/{id}/update`.
 pub(super) async fn update(
     State(node_api): State<Shared>,
+    access: Access,
     Path(id): Path<String>,
     params: Params,
     headers: HeaderMap,
@@ -206,6 +218,7 @@ pub(super) async fn update(
     let sent = if rollback { None } else { Some(body.value()?) };
     let (id, before, restricted, enforced, joined, command) = read(&node_api, |store| {
         let service = find::service(store, &id)?;
+        access.check_service(service)?;
         let id = service.id;
         let command = match sent {
             None => Command::RollBackService { id, version },
@@ -216,6 +229,8 @@ pub(super) async fn update(
                     previous if from_previous => previous.as_deref(),
                     _ => Some(&service.spec),
                 };
+                // The stored login may be an admin's, which opens other repositories too.
+                let before = before.filter(|it| access.is_admin() || share_repository(it, &spec));
                 keep_tasks(&mut spec, &service.spec);
                 authorize(&mut spec, &headers, before)?;
                 Command::UpdateService { id, version, spec: Box::new(spec) }
@@ -227,7 +242,7 @@ pub(super) async fn update(
         Ok::<_, ApiError>((id, service.ports.clone(), restricted, enforced, joined, command))
     })??;
     let known = standing_warnings(&node_api, id, &joined);
-    let outcome = node_api.propose(command).await?;
+    let outcome = access.propose(&node_api, command).await?;
     // The update is committed, so a store that cannot be read only means no warnings.
     let updated = read(&node_api, |store| {
         let now = store.services.get(&id)?;
@@ -247,10 +262,11 @@ pub(super) async fn update(
 /// `DELETE /services/{id}`.
 pub(super) async fn remove(
     State(node_api): State<Shared>,
+    access: Access,
     Path(id): Path<String>,
 ) -> Result<(), ApiError> {
     let id = read(&node_api, |store| find::service(store, &id).map(|service| service.id))??;
-    node_api.propose(Command::RemoveService { id }).await?;
+    access.propose(&node_api, Command::RemoveService { id }).await?;
     Ok(())
 }
 
@@ -282,6 +298,39 @@ mod tests {
         };
         assert_eq!(updated(made(3, "A={{.Task.Slot}}")), before.task);
         assert!(updated(made(3, "B={{.Task.Slot}}")).container.templates);
+    }
+
+    #[test]
+    fn removing_only_the_label_ends_a_privilege() {
+        let made = |labels: serde_json::Value| {
+            let sent = json!({
+                "Name": "web", "Labels": labels, "Mode": {"Replicated": {}},
+                "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}},
+            });
+            service_spec(&Store::default(), sent).unwrap()
+        };
+        let mut spec = made(json!({}));
+        keep_tasks(&mut spec, &made(json!({"mesh.privileged": "true"})));
+        assert!(spec.task.container.host_access.is_default());
+    }
+
+    #[test]
+    fn the_label_alone_gives_and_takes_the_read_only_socket() {
+        let made = |labels: serde_json::Value| {
+            let sent = json!({
+                "Name": "web", "Labels": labels, "Mode": {"Replicated": {}},
+                "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}},
+            });
+            service_spec(&Store::default(), sent)
+        };
+        let with = made(json!({"mesh.api": "read"})).unwrap();
+        let without = made(json!({})).unwrap();
+        for (sent, before, reads) in [(&with, &without, true), (&without, &with, false)] {
+            let mut spec = sent.clone();
+            keep_tasks(&mut spec, before);
+            assert_eq!(spec.task.container.reads_api, reads);
+        }
+        assert!(made(json!({"mesh.api": "write"})).unwrap_err().message.contains("use `read`"));
     }
 
     #[test]

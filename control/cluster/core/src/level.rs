@@ -40,6 +40,7 @@ use std::{
 
 use mesh_types::{
     NodeNumber, Protocol,
+    autoscale::Autoscale,
     image_id::ImageId,
     record::{Delta, Record, RecordKey},
     spec::{Constraint, ConstraintKey, NetworkSpec, PortSpec, Runtime, ServiceSpec, TaskSpec},
@@ -53,7 +54,7 @@ use crate::{
         AttachmentSpec, ClusterSpec, InertSettings, Node, NodeDescription, NodeSpec, NodeState,
         NodeStatus, Role,
     },
-    store::Store,
+    store::{Store, rebalances_itself},
 };
 
 /// How much of the model a version understands, or a cluster may use.
@@ -75,6 +76,16 @@ impl Level {
     /// Whether the log has the causes of tasks. A new [`mesh_types::Cause`] needs a level of its
     /// own: older managers would store it as `Other`.
     pub(crate) fn has_causes(self) -> bool {
+        self >= Self(3)
+    }
+
+    /// Whether the label `mesh.autoscale` takes effect.
+    pub(crate) fn has_autoscaling(self) -> bool {
+        self >= Self(3)
+    }
+
+    /// Whether a node's arrival schedules automatic rebalancing.
+    pub(crate) fn has_rebalancing(self) -> bool {
         self >= Self(3)
     }
 
@@ -181,7 +192,9 @@ impl Command {
             Self::Init(init) => init.first.description.lower(level),
             // A node behind NAT cannot work without its private addresses, so it is refused below.
             Self::AddNode(new) if new.description.nat.is_some() && !level.has_nat() => {}
-            Self::AddNode(new) => new.description.lower(level),
+            Self::AddNode(new) | Self::RedeemJoinToken { node: new, .. } => {
+                new.description.lower(level);
+            }
             Self::ReportNodes(reports) => {
                 for report in reports {
                     report.description.iter_mut().for_each(|said| said.lower(level));
@@ -230,10 +243,16 @@ impl Command {
             Self::CreateNetwork { spec, .. } => network(spec),
             Self::UpdateNode { spec, .. } => node(spec),
             Self::UpdateCluster { spec, .. } => cluster(spec),
+            Self::Autoscale { .. } => Some(Need(Level(3), "autoscaling")),
+            Self::Rebalance { .. } => Some(Need(Level(3), "rebalancing")),
+            Self::CreateJoinToken { .. }
+            | Self::RedeemJoinToken { .. }
+            | Self::RevokeJoinToken { .. } => Some(Need(Level(3), "a join token that expires")),
             Self::SetUnlockKey(_) => Some(Need(Level(2), "--autolock")),
             Self::MoveNode { .. } => Some(Need(Level(2), "another address of a node")),
             Self::CreatePayload { kind, .. } => Some(Need(Level(2), kind.name())),
             Self::Attach { spec, .. } => attachment(spec),
+            Self::ChangeUser { .. } => Some(Need(Level(3), "a user")),
             Self::Detach { .. } => Some(Need(Level(2), "an attachment")),
             Self::AddNode(new) => new.description.nat.map(|_| Need(Level(3), "a node behind NAT")),
             // The leader proposes this only once all managers understand it.
@@ -277,9 +296,11 @@ fn service(spec: &ServiceSpec) -> Option<Need> {
     // An older manager would give the nodes that it serves the default. Workers of every level
     // apply the timeout that they receive.
     let drain = stop::drain_timeout(labels).map(|_| Need(Level(3), "--drain-timeout"));
+    let autoscale = Autoscale::from_labels(labels).map(|_| Need(Level(3), "--autoscale"));
+    let rebalance = rebalances_itself(spec).then_some(Need(Level(3), "the label mesh.rebalance"));
     // Bindings and policy are checked against the store, because a service may keep an older
     // release's labels.
-    task(of_task).max(job).max(deadline).max(drain).max(sctp(ports))
+    task(of_task).max(job).max(deadline).max(drain).max(autoscale).max(rebalance).max(sctp(ports))
 }
 
 pub(crate) fn uses_sctp(ports: &[PortSpec]) -> bool {
@@ -339,9 +360,10 @@ fn task(spec: &TaskSpec) -> Option<Need> {
     let node_names = node_names.then_some(Need(Level(3), "--host NAME:host-gateway"));
     let access = !asked.host_access.is_default();
     let access = access.then_some(Need(Level(3), "--privileged or --device"));
+    let api = asked.reads_api.then_some(Need(Level(3), "the label mesh.api"));
     let needs =
         [container, by_id, node_names, generic, templates, constraint, host_ports, host_network];
-    needs.into_iter().flatten().max().max(sctp).max(access)
+    needs.into_iter().flatten().max().max(sctp).max(access).max(api)
 }
 
 fn constraint(constraint: &Constraint) -> Option<Need> {

@@ -6,6 +6,7 @@
 
 mod board;
 pub mod conflicts;
+pub mod discovery;
 mod full_subnets;
 pub mod held_ports;
 mod lossy_paths;
@@ -89,7 +90,9 @@ kinds! {
     TasksFailing "tasks_failing" "Tasks run, but have failed lately or report an error.";
     TasksWaiting "tasks_waiting" "Tasks wait for a node whose daemon is silent.";
     Update "update" "An update is paused, or was rolled back.";
+    Autoscale "autoscale" "Autoscaling lacks measurements, or its label is ignored.";
     Rebalance "rebalance" "A task could not be moved to another node.";
+    Discovery "discovery" "Traefik bypasses a VIP, or the label mesh.api is ignored.";
     Job "job" "Tasks of a job failed, or cannot run.";
     Templates "templates" "A service of an earlier release does not fill in its templates.";
 }

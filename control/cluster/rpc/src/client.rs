@@ -40,6 +40,7 @@ use super::{
         ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, LogsOutput, LogsRequest,
         NeighbourRequest, NeighbourResponse, NodeUpdate, SessionRequest,
     },
+    task_api::{TaskApiOutput, TaskApiRequest},
     tunnel,
 };
 
@@ -121,6 +122,8 @@ struct Shared {
     directory: watch::Sender<Arc<Directory>>,
     distances: Distances,
     slots: Mutex<HashMap<Key, Arc<tokio::sync::Mutex<Slot>>>>,
+    /// Holds the connections of [`RpcClient::task_api`].
+    for_tasks: Mutex<Option<RpcClient>>,
 }
 
 impl std::fmt::Debug for RpcClient {
@@ -142,6 +145,7 @@ impl RpcClient {
             directory: watch::Sender::default(),
             distances: Distances::default(),
             slots: Mutex::default(),
+            for_tasks: Mutex::default(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -215,6 +219,7 @@ impl RpcClient {
     pub fn set_tls(&self, tls: ClientTls) {
         *self.shared.tls.write().unwrap_or_else(PoisonError::into_inner) = tls;
         self.slots().clear();
+        *self.for_tasks() = None;
     }
 
     /// Sets the distance of the node at each address: its round-trip time beyond that of a LAN.
@@ -232,6 +237,10 @@ impl RpcClient {
     /// Drops the pooled connections to a peer that has left permanently.
     pub fn forget(&self, address: SocketAddr) {
         self.slots().retain(|(at, _), _| *at != address);
+    }
+
+    fn for_tasks(&self) -> std::sync::MutexGuard<'_, Option<Self>> {
+        self.shared.for_tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn slots(&self) -> std::sync::MutexGuard<'_, HashMap<Key, Arc<tokio::sync::Mutex<Slot>>>> {
@@ -330,6 +339,24 @@ impl RpcClient {
         timeout: Duration,
     ) -> Result<FrameReader<ConnectionBatch>, CallError> {
         self.stream((address, expect), Route::Connections, request, timeout, FRAME_LIMIT).await
+    }
+
+    /// Passes a task's request to a manager. These calls have a connection of their own, so that a
+    /// task cannot use up the streams or the flow control window of the node's session. The timeout
+    /// applies only to opening the stream.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn task_api(
+        &self,
+        address: SocketAddr,
+        request: &TaskApiRequest,
+        timeout: Duration,
+    ) -> Result<FrameReader<TaskApiOutput>, CallError> {
+        let client = self.for_tasks().get_or_insert_with(|| self.unconnected()).clone();
+        client.shared.directory.send_replace(self.directory());
+        let (key, timeout) = ((address, Expect::Manager), self.timeout(address, timeout));
+        client.stream(key, Route::TaskApi, request, timeout, FRAME_LIMIT).await
     }
 
     /// Sends one request whose response is a stream of messages of at most `limit` bytes each.

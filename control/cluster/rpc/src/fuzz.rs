@@ -62,6 +62,10 @@ const KINDS: &[fn(&[u8])] = &[
     round_trip::<mesh_types::traffic_report::TrafficReport>,
     round_trip::<mesh_types::traffic_report::ConnectionsRequest>,
     round_trip::<mesh_types::traffic_report::ConnectionBatch>,
+    round_trip::<crate::task_api::TaskApiRequest>,
+    round_trip::<crate::task_api::TaskApiOutput>,
+    round_trip::<mesh_types::audit::AuditRequest>,
+    round_trip::<mesh_types::audit::AuditPage>,
 ];
 
 /// Returns example messages, as the fuzzer's seed corpus.

@@ -21,6 +21,7 @@ pub mod neighbours;
 pub mod policy;
 pub mod raft;
 pub mod server;
+pub mod task_api;
 pub mod tunnel;
 
 use std::fmt;
@@ -66,6 +67,8 @@ pub enum Route {
     Usage,
     /// Counts the flows that a node has sent to each backend of a service.
     Loads,
+    /// Reads a node's audit trail.
+    Audit,
     /// Reads a node's counts of who talked to whom.
     Traffic,
     /// Streams the single connections that a node sees.
@@ -80,6 +83,8 @@ pub enum Route {
     Keys,
     /// A node asks for the secrets and configs of one of its tasks.
     Payloads,
+    /// A node passes on a request from the read-only socket of one of its tasks.
+    TaskApi,
     /// A node creates, removes or lists its attachments.
     Attachments,
     /// A manager is recovering the cluster, or announces that it has recovered it.
@@ -111,6 +116,7 @@ impl Route {
             Self::Trace => "/trace".into(),
             Self::Usage => "/usage".into(),
             Self::Loads => "/loads".into(),
+            Self::Audit => "/audit".into(),
             Self::Traffic => "/traffic".into(),
             Self::Connections => "/connections".into(),
             Self::Volume => "/volume".into(),
@@ -118,6 +124,7 @@ impl Route {
             Self::AntiEntropy => "/antientropy".into(),
             Self::Keys => "/keys".into(),
             Self::Payloads => "/payloads".into(),
+            Self::TaskApi => "/task-api".into(),
             Self::Attachments => "/attachments".into(),
             Self::Recovery => "/recovery".into(),
             Self::Neighbour => "/neighbour".into(),
@@ -144,6 +151,7 @@ impl Route {
             "/trace" => Self::Trace,
             "/usage" => Self::Usage,
             "/loads" => Self::Loads,
+            "/audit" => Self::Audit,
             "/traffic" => Self::Traffic,
             "/connections" => Self::Connections,
             "/volume" => Self::Volume,
@@ -151,6 +159,7 @@ impl Route {
             "/antientropy" => Self::AntiEntropy,
             "/keys" => Self::Keys,
             "/payloads" => Self::Payloads,
+            "/task-api" => Self::TaskApi,
             "/attachments" => Self::Attachments,
             "/recovery" => Self::Recovery,
             "/neighbour" => Self::Neighbour,
@@ -173,7 +182,8 @@ impl Route {
             Self::Keys | Self::Link | Self::Payloads | Self::Loads | Self::Volume => 4 << 10,
             Self::Attachments | Self::Doctor => MIB,
             Self::Traffic | Self::Connections => 4 << 10,
-            Self::Trace => 16 << 10,
+            Self::Trace | Self::Audit => 16 << 10,
+            Self::TaskApi => 128 << 10,
             Self::Neighbour => 1 << 10,
             // A tunnel's body is passed on, never collected.
             Self::Tunnel(_) => 0,

@@ -66,6 +66,7 @@ impl Route {
             | Self::Renew
             | Self::Leave
             | Self::Payloads
+            | Self::TaskApi
             | Self::Tunnel(_)
             | Self::Attachments => (Caller::Node, Standing::Stored),
             Self::AntiEntropy | Self::Keys | Self::Link | Self::Neighbour => {
@@ -79,6 +80,7 @@ impl Route {
             | Self::Paths
             | Self::Usage
             | Self::Loads
+            | Self::Audit
             | Self::Traffic
             | Self::Connections
             | Self::Volume

@@ -34,6 +34,7 @@ use mesh_pki::{
 use mesh_raft::RpcKind;
 use mesh_types::{
     NodeId,
+    audit::{AuditPage, AuditRequest},
     trace::{TraceRequest, TraceResponse},
     traffic_report::{ConnectionBatch, ConnectionsRequest, TrafficReport, TrafficRequest},
 };
@@ -61,6 +62,7 @@ use super::{
         ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
         VolumeRequest, VolumeResponse,
     },
+    task_api::{TaskApiOutput, TaskApiRequest},
 };
 
 /// A connection whose TLS handshake takes longer is closed.
@@ -222,6 +224,11 @@ pub trait RpcHandler: Send + Sync + 'static {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
     }
 
+    /// Records of this node's audit trail.
+    async fn audit(&self, _: AuditRequest) -> Result<AuditPage, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node keeps no audit trail"))
+    }
+
     /// This node's counts of who talked to whom.
     async fn traffic(&self, _: TrafficRequest) -> Result<TrafficReport, RpcError> {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
@@ -238,6 +245,15 @@ pub trait RpcHandler: Send + Sync + 'static {
     /// Whether this node has a volume.
     async fn volume(&self, _: VolumeRequest) -> Result<VolumeResponse, RpcError> {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node keeps no volumes"))
+    }
+
+    /// Answers a request from the read-only socket of one of the caller's tasks.
+    async fn task_api(
+        &self,
+        _: Subject,
+        _: TaskApiRequest,
+    ) -> Result<BoxStream<'static, TaskApiOutput>, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node serves no API to tasks"))
     }
 
     /// Handles the caller's announcement that it is leaving the cluster.
@@ -701,6 +717,10 @@ async fn member_call(
             let request = message(&read(body, route).await?)?;
             done(&handler.payloads(from, request).await?)
         }
+        Route::TaskApi => {
+            let request = message(&read(body, route).await?)?;
+            Ok(streamed(handler.task_api(from, request).await?, from.node, route))
+        }
         Route::Attachments => {
             let request = message(&read(body, route).await?)?;
             done(&handler.attachments(from, request).await?)
@@ -742,6 +762,7 @@ async fn member_call(
             let request = SessionRequest { seen: Some(remote.ip()), ..request };
             Ok(streamed(handler.session(from, request).await?, from.node, route))
         }
+        Route::Audit => done(&handler.audit(message(&read(body, route).await?)?).await?),
         Route::Traffic => done(&handler.traffic(message(&read(body, route).await?)?).await?),
         Route::Connections => {
             let request = message(&read(body, route).await?)?;

@@ -275,6 +275,7 @@ async fn a_worker_cannot_call_manager_routes() {
                 | Route::Keys
                 | Route::Link
                 | Route::Payloads
+                | Route::TaskApi
                 | Route::Attachments
                 | Route::Neighbour
                 | Route::Tunnel(_)

@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     path::PathBuf,
-    sync::{Arc, PoisonError, RwLock},
+    sync::{Arc, PoisonError, RwLock, Weak},
     time::{Duration, Instant},
 };
 
@@ -23,6 +23,7 @@ use mesh_esp::keys;
 use mesh_raft::{ProposeError, RpcKind};
 use mesh_types::{
     Encryption, NodeId, NodeNumber, Revision, TaskId,
+    audit::{AuditPage, AuditRequest},
     record::{NodeRecord, RecordSet, Scope},
     task::{TaskSet, TaskStatus},
     trace::{TraceRequest, TraceResponse},
@@ -44,6 +45,7 @@ use super::{
     sealed::Sealed,
     secret_driver::Drivers,
     signer::sign,
+    task_api::{ApiSlot, answer},
     trace::Tracer,
     traffic,
     warnings::Contact,
@@ -66,6 +68,7 @@ use crate::{
             SessionRequest, StatsResponse, UsageRequest, UsageResponse, VolumeRequest,
             VolumeResponse,
         },
+        task_api::{TaskApiOutput, TaskApiRequest},
     },
 };
 
@@ -85,6 +88,7 @@ const STARTING: &str = "the node is still starting";
 pub(super) struct Parts {
     pub(super) agent: AgentHandle,
     pub(super) volumes: Volumes,
+    pub(super) audit: mesh_server::audit::Trail,
     pub(super) dataplane: dataplane::Handle,
     /// The peers whose clear data path answers.
     pub(super) reached: watch::Receiver<BTreeSet<NodeNumber>>,
@@ -108,6 +112,8 @@ pub(super) struct Stages {
     /// Exchanges keys, which the data plane waits for.
     pub(super) sealed: Option<Arc<Sealed>>,
     pub(super) parts: Option<Arc<Parts>>,
+    /// Answers the read-only sockets of tasks.
+    pub(super) api: Option<ApiSlot>,
 }
 
 /// Answers the RPCs of other nodes.
@@ -565,6 +571,10 @@ impl RpcHandler for Handler {
         dataplane.loads(request.service).await.map_err(unavailable)
     }
 
+    async fn audit(&self, request: AuditRequest) -> Result<AuditPage, RpcError> {
+        self.parts()?.audit.read(request).await.map_err(unavailable)
+    }
+
     async fn traffic(&self, request: TrafficRequest) -> Result<TrafficReport, RpcError> {
         let report = self.traffic.report(&self.parts()?.flows, request).await;
         report.map_err(|error| unavailable(mesh_types::whole(&error)))
@@ -626,6 +636,18 @@ impl RpcHandler for Handler {
             Found::External(_) if !leads => Err(unavailable("only a leader runs secret drivers")),
             Found::External(question) => Ok(self.drivers.ask(question).await),
         }
+    }
+
+    async fn task_api(
+        &self,
+        from: Subject,
+        request: TaskApiRequest,
+    ) -> Result<BoxStream<'static, TaskApiOutput>, RpcError> {
+        let manager = self.manager()?;
+        answer::authorize(&manager, from.node, request.task).await?;
+        let api = self.stage(|stages| &stages.api)?.get().and_then(Weak::upgrade);
+        let api = api.ok_or_else(|| unavailable(STARTING))?;
+        answer::start(Arc::unwrap_or_clone(api), &manager, from.node, request)
     }
 
     async fn attachments(

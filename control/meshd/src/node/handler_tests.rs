@@ -233,6 +233,7 @@ async fn everybody_gets_as_far_as_certificate_and_store_say() {
             Route::Keys,
             Route::Link,
             Route::Payloads,
+            Route::TaskApi,
             Route::Attachments,
             Route::Neighbour,
         ];
@@ -250,6 +251,7 @@ async fn everybody_gets_as_far_as_certificate_and_store_say() {
         | Route::Renew
         | Route::Leave
         | Route::Payloads
+        | Route::TaskApi
         | Route::Tunnel(_)
         | Route::Attachments => Answer::Gone,
         _ => Answer::Denied,
@@ -533,6 +535,46 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
     bench.propose(Command::ChangeTasks(vec![done])).await;
     bench.propose(Command::RemovePayload { id }).await;
     assert_eq!(ask(&worker, id, 0).await.unwrap(), PayloadsResponse::Removed);
+    bench.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_reads_the_api_only_while_it_has_a_task_with_the_socket() {
+    let bench = Bench::start("task-api").await;
+    let (worker, other) = (bench.add(2, Role::Worker).await, bench.add(3, Role::Worker).await);
+    bench.propose(Command::RaiseLevel(Level::OWN)).await;
+    for (bits, reads_api) in [(1, true), (2, false)] {
+        let (id, service) = (TaskId::from_bits(bits), ServiceId::from_bits(bits));
+        let mut spec = Box::new(ServiceSpec { name: format!("proxy{bits}"), ..program() });
+        (spec.task.runtime, spec.task.container.reads_api) = (Runtime::Oci, reads_api);
+        bench.propose(Command::CreateService { id: service, spec }).await;
+        let made = TaskChange::Create {
+            id,
+            service,
+            slot: Some(1),
+            node: None,
+            desired: TaskState::Running,
+            start_at_ms: None,
+            replaces: None,
+        };
+        let assigned = TaskChange::Assign { id, node: NodeId::from_bits(2) };
+        bench.propose(Command::ChangeTasks(vec![made, assigned])).await;
+    }
+    let refusal = async |caller: &RpcClient, bits| {
+        let task = TaskId::from_bits(bits);
+        let request = TaskApiRequest { task, method: "GET".into(), target: "/services".into() };
+        match caller.task_api(bench.server.address(), &request, TIMEOUT).await {
+            Err(CallError::Refused(error)) => error,
+            answer => panic!("{answer:?}"),
+        }
+    };
+    // The bench has no API, so this is as far as an authorized request gets.
+    assert_eq!(refusal(&worker, 1).await.message, STARTING);
+    for (caller, task) in [(&other, 1), (&worker, 2), (&worker, 3)] {
+        assert_eq!(refusal(caller, task).await.kind, RpcErrorKind::Denied, "task {task}");
+    }
+    bench.propose(Command::RemoveService { id: ServiceId::from_bits(1) }).await;
+    assert_eq!(refusal(&worker, 1).await.kind, RpcErrorKind::Denied);
     bench.stop().await;
 }
 

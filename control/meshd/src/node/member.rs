@@ -219,6 +219,7 @@ impl Member {
             &mut tasks,
         )
         .await?;
+        control.handler.advance(|stages| stages.api = Some(Arc::clone(&machine.task_api)));
         let payloads = FromManagers {
             node: identity.node,
             client: control.client.clone(),
@@ -295,6 +296,7 @@ impl Member {
         let started = Parts {
             agent: agent.clone(),
             volumes: machine.volumes.clone(),
+            audit: machine.audit.clone(),
             dataplane: dataplane.clone(),
             reached: probes.reached.clone(),
             narrow: narrow.clone(),

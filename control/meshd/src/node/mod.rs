@@ -17,7 +17,9 @@
 //! - [`role`] promotes and demotes this node. [`shutdown`] drains it when the machine shuts down.
 //! - [`autolock`] encrypts a manager's keys. [`recovery`] handles a lost quorum or restores a
 //!   backup, and [`redirect`] notifies the other nodes.
+//! - [`remote`] serves the API to users on other machines, and [`task_api`] to tasks.
 //! - [`simulated`] runs the path from a delta to the maps without a cluster, for benchmarks.
+//! - [`autoscale`] measures the load of services for the leader.
 //! - [`traffic`] remembers who talked to whom.
 //! - [`warnings`] detects problems on this node.
 //! - [`manager`] runs the leader's loops; [`handler`] answers other nodes; [`api`] the API, for
@@ -28,6 +30,7 @@ mod admit;
 mod api;
 mod attachments;
 mod autolock;
+mod autoscale;
 mod bootstrap;
 mod call_back;
 mod clock;
@@ -62,6 +65,7 @@ mod reached;
 pub(crate) mod records;
 mod recovery;
 mod redirect;
+mod remote;
 mod resume;
 mod role;
 mod roots;
@@ -74,6 +78,7 @@ mod shutdown;
 mod signer;
 pub mod simulated;
 mod standalone;
+mod task_api;
 mod trace;
 mod traffic;
 mod warnings;
@@ -85,12 +90,13 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use mesh_server::{events::LocalEvents, node_api::EngineFacts};
+use mesh_server::{audit::Trail, events::LocalEvents, node_api::EngineFacts};
 use mesh_types::whole;
 use mesh_volume::Volumes;
 use tokio::sync::OnceCell;
 
 use self::{engine::Engine, images::NodeImages, member::Member, standalone::Standalone};
+pub use self::{remote::RemoteApi, task_api::TaskApi};
 use crate::{
     identity::{Identity, Lock},
     options::Options,
@@ -103,6 +109,8 @@ struct Machine {
     images: Arc<NodeImages>,
     events: Arc<LocalEvents>,
     volumes: Volumes,
+    audit: Trail,
+    task_api: task_api::ApiSlot,
     /// The identity's lock state, until the membership is resumed.
     lock: Mutex<Lock>,
     /// Empty only on a machine that cannot run tasks. The daemon stays up to say why.
@@ -176,11 +184,13 @@ impl Node {
         let events = Arc::<LocalEvents>::default();
         events.hear_of(&images.store);
         let machine = Machine {
+            audit: Trail::new(&options.state_dir.join("audit"), options.audit_to_log),
             options,
             facts,
             images,
             events,
             volumes,
+            task_api: Arc::default(),
             lock: Mutex::default(),
             engine: OnceCell::new(),
             standalone: OnceCell::new(),

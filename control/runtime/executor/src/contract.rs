@@ -272,6 +272,10 @@ pub struct ShimSpec {
     /// The node's API socket, to which [`TaskDir::api_socket`] leads if the container mounts it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api: Option<PathBuf>,
+    /// Whether `api` is the daemon's socket for read-only access. Each connection to that socket
+    /// begins with the task's id, as 16 big-endian bytes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reads_api: bool,
     /// The directory in which the task's output is linked in Docker's layout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_links: Option<PathBuf>,

@@ -6,11 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use mesh_types::TaskId;
+use mesh_types::{TaskId, container::DOCKER_SOCKETS};
 
 use crate::contract::TaskDir;
 
-const SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 const LOGS: &str = "/var/lib/docker/containers";
 const VOLUMES: &str = "/var/lib/docker/volumes";
 
@@ -26,13 +25,19 @@ pub struct DockerPaths {
 }
 
 impl DockerPaths {
+    /// Where the daemon with this API socket serves the tasks' read-only sockets.
+    #[must_use]
+    pub fn read_only_socket(socket: &Path) -> PathBuf {
+        socket.with_added_extension("ro")
+    }
+
     /// The path to mount when a task binds `source`, which must contain no `..`. `None` means
     /// `source` itself.
     ///
     /// # Errors
     /// A message for the user.
     pub(crate) fn source(&self, source: &Path, task: &TaskDir) -> Result<Option<PathBuf>, String> {
-        if source == self.socket || SOCKETS.iter().any(|socket| source == Path::new(socket)) {
+        if source == self.socket || DOCKER_SOCKETS.map(Path::new).contains(&source) {
             return Ok(Some(task.api_socket()));
         }
         let (ours, below) = match source.strip_prefix(LOGS) {

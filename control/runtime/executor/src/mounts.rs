@@ -10,7 +10,7 @@ use std::{
 };
 
 use mesh_types::{
-    container::{Mount, MountSource},
+    container::{DOCKER_SOCKETS, Mount, MountSource},
     task::TaskAssignment,
 };
 use mesh_volume::{NewVolume, Volumes};
@@ -69,6 +69,19 @@ pub(crate) async fn ready(
 pub(crate) fn binds(mounts: &[ContainerMount], source: &Path) -> bool {
     let mut sources = mounts.iter().map(|mount| &mount.source);
     sources.any(|of| matches!(of, ContainerMountSource::Bind { path, .. } if path == source))
+}
+
+/// Mounts the task's API socket at Docker's path. It comes last, so that no other mount hides it.
+pub(crate) fn add_api_socket(mounts: &mut Vec<ContainerMount>, dir: &TaskDir) {
+    let target = PathBuf::from(DOCKER_SOCKETS[0]);
+    let source = ContainerMountSource::Bind {
+        path: dir.api_socket(),
+        propagation: String::new(),
+        non_recursive: false,
+        writable_below: false,
+    };
+    mounts.retain(|mount| mount.target != target);
+    mounts.push(ContainerMount { target, read_only: true, source });
 }
 
 /// Populates the task's named volumes from the image. The copy may be large, so it runs during the

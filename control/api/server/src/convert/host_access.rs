@@ -1,10 +1,13 @@
-//! A service's privileges and devices. Docker's API has no fields for them, so they are labels.
+//! A service's privileges, devices and read-only socket. Docker's API has no fields for them, so
+//! they are labels.
 
 use mesh_api as api;
 use mesh_control::store::Store;
 use mesh_types::{
+    container::API_LABEL,
     host_access::{DEVICES_LABEL, HostAccess, PRIVILEGED_LABEL},
     spec::TaskSpec,
+    template::quoted,
 };
 
 use crate::ApiError;
@@ -28,9 +31,24 @@ pub(super) fn asked(store: &Store, spec: &api::ServiceSpec) -> Result<HostAccess
     Ok(asked)
 }
 
+/// Whether the tasks get the read-only socket. An unchanged label keeps its meaning, so a label
+/// that an earlier release stored neither opens the socket nor blocks an update.
+pub(super) fn reads_api(store: &Store, spec: &api::ServiceSpec) -> Result<bool, ApiError> {
+    let Some(value) = spec.labels.get(API_LABEL) else { return Ok(false) };
+    match store.services.named(&spec.name).map(|old| &old.spec) {
+        Some(old) if old.labels.get(API_LABEL) == Some(value) => Ok(old.task.container.reads_api),
+        _ if value == "read" => Ok(true),
+        _ => Err(ApiError::bad_request(format!(
+            "invalid value {} of the label {API_LABEL}: use `read`, or leave the label out. \
+             See /usr/share/doc/mesh/docs/discovery.md",
+            quoted(value)
+        ))),
+    }
+}
+
 /// Warnings about these labels on the container, where they have no effect.
 pub(super) fn misplaced(task: &TaskSpec) -> impl Iterator<Item = String> {
-    let labels = [PRIVILEGED_LABEL, DEVICES_LABEL].into_iter();
+    let labels = [PRIVILEGED_LABEL, DEVICES_LABEL, API_LABEL].into_iter();
     labels.filter(|label| task.labels.contains_key(*label)).map(|label| {
         format!("the container label {label} has no effect: set it with --label or deploy.labels")
     })

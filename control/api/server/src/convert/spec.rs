@@ -56,6 +56,7 @@ pub(crate) fn service_spec(store: &Store, mut sent: Value) -> Result<ServiceSpec
     };
     let mut task = task_spec(container, &spec.task_template)?;
     task.container.host_access = host_access::asked(store, &spec)?;
+    task.container.reads_api = host_access::reads_api(store, &spec)?;
     let mode = mode::mode(&spec)?;
     let mut targets = if spec.task_template.networks.is_empty() {
         spec.networks
@@ -202,7 +203,7 @@ fn task_spec(
         container: Container {
             // `NONE` disables the image's health check, and a process has no image.
             health: health.filter(|health| runtime == Runtime::Oci || health.test != ["NONE"]),
-            log: log_driver::log_driver(asked.log_driver.as_ref())?,
+            log: log_driver::log_driver("TaskTemplate: LogDriver", asked.log_driver.as_ref())?,
             ..of_container
         },
         host_ports: Vec::new(),

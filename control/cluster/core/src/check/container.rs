@@ -1,7 +1,9 @@
 //! Validation of a service's container settings.
 
+use std::path::Path;
+
 use mesh_types::{
-    container::{CAPABILITIES, Container, HostEntry},
+    container::{CAPABILITIES, Container, DOCKER_SOCKETS, HostEntry, Mount, MountSource},
     payload::PayloadKind,
     resources::Limits,
     spec::Runtime,
@@ -32,6 +34,20 @@ const SYSCTLS: &[&str] = &[
 const OWN_SYSCTLS: &[(&str, &str, &str)] =
     &[("ipv4", "rp_filter", "0"), ("ipv6", "accept_ra", "0")];
 
+/// Refuses a mount that would take the place of the read-only socket. A bind of Docker's socket may
+/// stay, because the node makes that one read-only.
+fn api_socket_fault(mount: &Mount) -> Option<String> {
+    let is_socket = |path: &str| DOCKER_SOCKETS.map(Path::new).contains(&Path::new(path));
+    let is_api = matches!(&mount.source, MountSource::Bind { path, .. } if is_socket(path));
+    (is_socket(&mount.target) && !is_api).then(|| {
+        format!(
+            "the label mesh.api puts a socket at {}, where the service has another mount: remove \
+             the mount or the label",
+            mount.target
+        )
+    })
+}
+
 /// All validation errors, one sentence each.
 pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -> Vec<String> {
     // List every field, so that a new field does not compile until its validation is considered.
@@ -56,6 +72,7 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
         health: _,
         privileges,
         host_access,
+        reads_api,
         tuning,
         shm_bytes: _,
         log: _,
@@ -93,6 +110,7 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
             (*privileges != Default::default(), "--security-opt"),
             (host_access.privileged, "--privileged"),
             (!host_access.devices.is_empty(), "--device"),
+            (*reads_api, "--label mesh.api"),
             (!of_mounts.is_empty(), "--mount"),
             (of_payloads.iter().any(|p| p.kind == PayloadKind::Secret), "--secret"),
             (of_payloads.iter().any(|p| p.kind == PayloadKind::Config), "--config"),
@@ -109,6 +127,7 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
     faults.extend(host_access.fault());
     faults.extend(tuning.fault(limits));
     faults.extend(mounts::faults(of_mounts));
+    faults.extend(of_mounts.iter().filter(|_| *reads_api).find_map(api_socket_fault));
     faults.extend(payloads::faults(of_payloads, of_mounts));
     let names = user.iter().map(|user| ("user", user));
     for (what, name) in names.chain(groups.iter().map(|group| ("group", group))) {

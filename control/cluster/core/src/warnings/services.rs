@@ -4,15 +4,16 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::{
-    Cause, ServiceId, binding::BINDINGS_LABEL, container::Health, spec::ServiceMode,
-    task::TaskState, template,
+    Cause, ServiceId, autoscale::AUTOSCALE_LABEL, binding::BINDINGS_LABEL, container::Health,
+    spec::ServiceMode, task::TaskState, template,
 };
 
 use super::{
-    Kind, Warning, held_ports, one_line, policy,
+    Kind, Warning, discovery, held_ports, one_line, policy,
     remedy::{Diagnosis, diagnose},
 };
 use crate::{
+    check,
     leader::{JobProgress, awaited_node, node_of_unstopped_writer, replacement_deferred},
     model::{Node, NodeState, Place, Service, Task, UpdateState},
     store::Store,
@@ -57,7 +58,12 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
     said.extend(
         held_ports::known(store, service).into_iter().map(|text| (Kind::PortHeld, text.into())),
     );
-    if let Some(failed) = store.rebalances.get(&service.id).filter(|it| it.failures > 0) {
+    said.extend(autoscaling(store, service).map(|text| (Kind::Autoscale, text.into())));
+    // An update places all tasks anew, and may leave a service that cannot be rebalanced again.
+    let rebalance = store.rebalances.get(&service.id);
+    if let Some(failed) =
+        rebalance.filter(|it| it.failures > 0 && it.planned > service.spec_version)
+    {
         let text = format!("{}; fix that and run `meshctl service rebalance {name}`", failed.error);
         said.push((Kind::Rebalance, text.into()));
     }
@@ -69,6 +75,7 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
         );
         said.push((Kind::BindingsIgnored, text.into()));
     }
+    said.extend(discovery::of(&service.spec).map(|text| (Kind::Discovery, text.into())));
     said.extend(policy::opened_by_rollback(service).map(|text| (Kind::Update, text.into())));
     let ignored = policy::ignored_labels(store, service).into_iter();
     said.extend(ignored.map(|text| (Kind::PolicyIgnored, text.into())));
@@ -90,6 +97,21 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
         Warning { service: Some((service.id, name.clone())), cause, ..warning }
     };
     said.into_iter().map(warning).collect()
+}
+
+fn autoscaling(store: &Store, service: &Service) -> Option<String> {
+    let Some(state) = &service.autoscaling else {
+        let remedy = check::autoscale::settings(&service.spec).transpose()?.err();
+        return Some(format!(
+            "its label {AUTOSCALE_LABEL} was set under an earlier release and is ignored; {}",
+            remedy.as_deref().unwrap_or("any update of the service turns autoscaling on")
+        ));
+    };
+    Some(format!(
+        "it is not scaled down, because node {} does not report its load; check that meshd runs \
+         there, is upgraded, and can be reached by the managers",
+        store.node_name(state.unmeasured?)
+    ))
 }
 
 fn places(store: &Store, service: ServiceId) -> Vec<History<'_>> {

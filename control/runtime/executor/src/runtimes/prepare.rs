@@ -14,7 +14,8 @@ use tokio::{io::AsyncReadExt, process::Command, time::timeout};
 
 use super::{Runtimes, standalone::share_etc};
 use crate::{
-    ExecutorError, HealthCheck, Image, ImageHealth, Prepared, TaskContext, TaskFile, apparmor,
+    DockerPaths, ExecutorError, HealthCheck, Image, ImageHealth, Prepared, TaskContext, TaskFile,
+    apparmor,
     cgroup::{Cgroup, Hierarchies, Plan},
     contract::{self, ShimLog, ShimSpec, StopPolicy, TaskDir},
     given, grants, log_server, mounts,
@@ -102,6 +103,7 @@ impl Runtimes {
             container,
             host_network: task.spec.host_network,
             api: None,
+            reads_api: task.spec.container.reads_api,
             log_links: docker.filter(|_| json).map(|paths| paths.logs_of(task.id)),
             stop: Some(StopPolicy::of(&task.spec)),
             standalone: None,
@@ -137,8 +139,13 @@ impl Runtimes {
         container.mounts.extend(
             ready.map_err(|reason| ExecutorError::Failed(Failure::new(Cause::Mount, reason)))?,
         );
-        let api = mounts::binds(&container.mounts, &dir.api_socket());
-        spec.api = paths.filter(|_| api).map(|paths| paths.socket.clone());
+        if spec.reads_api {
+            let no_api = || ExecutorError::Prepare("this node serves no API to tasks".to_owned());
+            spec.api = Some(DockerPaths::read_only_socket(&paths.ok_or_else(no_api)?.socket));
+            mounts::add_api_socket(&mut container.mounts, &dir);
+        } else if mounts::binds(&container.mounts, &dir.api_socket()) {
+            spec.api = paths.map(|paths| paths.socket.clone());
+        }
         Ok(())
     }
 

@@ -10,13 +10,14 @@ use std::{
         fd::AsRawFd as _,
         unix::{
             self,
-            fs::{MetadataExt as _, chown},
+            fs::{MetadataExt as _, PermissionsExt as _, chown},
         },
     },
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
+use mesh_types::TaskId;
 use tokio::{
     io::{AsyncWriteExt as _, copy},
     net::{UnixListener, UnixStream},
@@ -31,22 +32,32 @@ use crate::{
 
 /// Further connections wait, so that one task cannot use up the API's connections.
 const CONNECTIONS_MAX: usize = 448;
+/// The same for a read-only socket, whose task is trusted less.
+const READER_CONNECTIONS_MAX: usize = 64;
 /// A connection waits this long for a daemon that is being restarted.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Creates the task's socket, with the owner and mode of `api`, and starts the relay process.
-pub(super) fn start(dir: &TaskDir, api: &Path) -> io::Result<()> {
-    let (socket, about) = (dir.api_socket(), fs::metadata(api)?);
+/// Creates the task's socket and starts the relay process. `reader` is the task, if its socket is
+/// read-only. Every user of the container may use such a socket. A full one has the owner and mode
+/// of `api`.
+pub(super) fn start(dir: &TaskDir, api: &Path, reader: Option<TaskId>) -> io::Result<()> {
+    let socket = dir.api_socket();
     let listener = {
         let (_held, short) = dir.socket()?;
         unix::net::UnixListener::bind(short.with_file_name(socket.file_name().unwrap_or_default()))?
     };
     listener.set_nonblocking(true)?;
-    chown(&socket, Some(about.uid()), Some(about.gid()))?;
-    fs::set_permissions(&socket, about.permissions())?;
+    if reader.is_some() {
+        // The task's directory keeps the host's users out.
+        fs::set_permissions(&socket, fs::Permissions::from_mode(0o666))?;
+    } else {
+        let about = fs::metadata(api)?;
+        chown(&socket, Some(about.uid()), Some(about.gid()))?;
+        fs::set_permissions(&socket, about.permissions())?;
+    }
     if let Fork::Child = sys::fork_into(0)? {
-        if let Err(error) = run(listener, api) {
+        if let Err(error) = run(listener, api, reader) {
             eprintln!("task shim: relay to {}: {error}", api.display());
         }
         sys::exit_now(1);
@@ -54,7 +65,7 @@ pub(super) fn start(dir: &TaskDir, api: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn run(listener: unix::net::UnixListener, api: &Path) -> io::Result<()> {
+fn run(listener: unix::net::UnixListener, api: &Path, reader: Option<TaskId>) -> io::Result<()> {
     sys::die_with_parent();
     sys::set_name(c"mesh-api");
     // Standard input has the task's secrets, and meshd reads standard output to its end.
@@ -64,10 +75,11 @@ fn run(listener: unix::net::UnixListener, api: &Path) -> io::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let listener = UnixListener::from_std(listener)?;
         let mut relays = JoinSet::new();
+        let most = if reader.is_some() { READER_CONNECTIONS_MAX } else { CONNECTIONS_MAX };
         loop {
             tokio::select! {
-                accepted = listener.accept(), if relays.len() < CONNECTIONS_MAX => match accepted {
-                    Ok((client, _)) => drop(relays.spawn(relay(client, api.to_owned()))),
+                accepted = listener.accept(), if relays.len() < most => match accepted {
+                    Ok((client, _)) => drop(relays.spawn(relay(client, api.to_owned(), reader))),
                     Err(_) => sleep(RETRY).await,
                 },
                 Some(_) = relays.join_next() => {}
@@ -76,7 +88,7 @@ fn run(listener: unix::net::UnixListener, api: &Path) -> io::Result<()> {
     })
 }
 
-async fn relay(mut client: UnixStream, api: PathBuf) {
+async fn relay(mut client: UnixStream, api: PathBuf, reader: Option<TaskId>) {
     let began = Instant::now();
     let mut daemon = loop {
         match UnixStream::connect(&api).await {
@@ -85,6 +97,11 @@ async fn relay(mut client: UnixStream, api: PathBuf) {
             Err(_) => return,
         }
     };
+    if let Some(task) = reader
+        && daemon.write_u128(task.bits()).await.is_err()
+    {
+        return;
+    }
     let (mut from_client, mut to_client) = client.split();
     let (mut from_daemon, mut to_daemon) = daemon.split();
     let requests = async {
@@ -120,7 +137,7 @@ mod tests {
             stream.write_all(&asked).await.unwrap();
         };
         // The relay is polled first, and finds no socket.
-        let both = async { tokio::join!(relay(accepted, api.clone()), daemon) };
+        let both = async { tokio::join!(relay(accepted, api.clone(), None), daemon) };
         tokio::time::timeout(CONNECT_TIMEOUT, both).await.unwrap();
         let mut answer = String::new();
         client.read_to_string(&mut answer).await.unwrap();

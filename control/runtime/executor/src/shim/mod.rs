@@ -191,7 +191,8 @@ impl Shim {
             what("join the task's cgroup", cgroup.join_as_shim())?;
         }
         if let Some(api) = &spec.api {
-            what("make the socket of the API", api_relay::start(&dir, api))?;
+            let reader = spec.reads_api.then_some(spec.id);
+            what("make the socket of the API", api_relay::start(&dir, api, reader))?;
         }
         // Fork the log process first, so that it reaches log servers through the host's network.
         let forward = spec.log.as_ref().map(Forward::start).transpose();

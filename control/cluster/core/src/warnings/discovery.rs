@@ -1,0 +1,83 @@
+//! Warnings about the labels with which proxies discover services.
+
+use mesh_types::{
+    container::API_LABEL,
+    spec::{EndpointMode, Labels, ServiceSpec},
+};
+
+/// The warnings about one service.
+pub fn of(spec: &ServiceSpec) -> impl Iterator<Item = String> {
+    ignored_label(spec).into_iter().chain(traefik(&spec.labels, spec.endpoint_mode))
+}
+
+fn ignored_label(spec: &ServiceSpec) -> Option<String> {
+    (spec.labels.contains_key(API_LABEL) && !spec.task.container.reads_api).then(|| {
+        format!(
+            "the label {API_LABEL} was set under an earlier release and is ignored; run `meshctl \
+             service update --label-rm {API_LABEL} {}`, and set the label again if it should apply",
+            spec.name
+        )
+    })
+}
+
+/// Warns unless Traefik uses the service's VIP, or the labels say that it should not.
+fn traefik(labels: &Labels, mode: EndpointMode) -> Option<String> {
+    let has = |prefix: &str| labels.keys().any(|key| key.starts_with(prefix));
+    // These are the spellings of Go's `strconv.ParseBool`.
+    let flag = |name: &str| {
+        let (_, value) = labels.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
+        match value.as_str() {
+            "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
+            "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
+            _ => None,
+        }
+    };
+    let has_routes = || ["traefik.http.", "traefik.tcp.", "traefik.udp."].into_iter().any(has);
+    if !flag("traefik.enable").unwrap_or_else(has_routes) {
+        return None;
+    }
+    // Traefik drops a service that has labels with both prefixes.
+    let label =
+        if has("traefik.docker.") { "traefik.docker.lbswarm" } else { "traefik.swarm.lbswarm" };
+    let remedy = match (flag(label), mode) {
+        (Some(false), _) | (Some(true), EndpointMode::Vip) => return None,
+        (Some(true), EndpointMode::Dnsrr) => {
+            return Some(format!("the label {label}=true needs a VIP; use --endpoint-mode vip"));
+        }
+        (None, EndpointMode::Vip) => "add",
+        (None, EndpointMode::Dnsrr) => "use --endpoint-mode vip with",
+    };
+    Some(format!(
+        "Traefik polls for tasks every 15 s, so requests can fail during an update; {remedy} the \
+         label {label}=true. See /usr/share/doc/mesh/docs/discovery.md#traefik"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_routed_service_without_its_vip_is_warned_of() {
+        use EndpointMode::{Dnsrr, Vip};
+        for (labels, mode, words) in [
+            ("", Vip, None),
+            ("enable=true", Vip, Some("add the label traefik.swarm.lbswarm=true")),
+            ("http.routers.a.rule=x", Vip, Some("traefik.swarm.lbswarm=true")),
+            ("http.routers.a.rule=x enable=false", Vip, None),
+            ("enable=true docker.network=edge", Vip, Some("traefik.docker.lbswarm=true")),
+            ("enable=true docker.lbswarm=true", Vip, None),
+            ("enable=true swarm.LBSwarm=1", Vip, None),
+            ("enable=true swarm.lbswarm=false", Dnsrr, None),
+            ("enable=true swarm.lbswarm=true", Dnsrr, Some("needs a VIP")),
+            ("enable=true", Dnsrr, Some("--endpoint-mode vip with")),
+        ] {
+            let pairs = labels.split(' ').filter_map(|pair| pair.split_once('='));
+            let pairs = pairs.map(|(key, value)| (format!("traefik.{key}"), value.to_owned()));
+            match (traefik(&pairs.collect(), mode), words) {
+                (Some(text), Some(words)) => assert!(text.contains(words), "{labels}: {text}"),
+                (text, words) => assert_eq!(text.as_deref(), words, "{labels}"),
+            }
+        }
+    }
+}

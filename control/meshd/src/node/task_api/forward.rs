@@ -1,0 +1,207 @@
+//! Passes a task's requests to the managers. None of them changes anything, so each may be retried.
+
+use std::{
+    io,
+    net::SocketAddr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
+use http::{HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE, response};
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::{Frame, Incoming};
+use mesh_api::ErrorBody;
+use mesh_server::ApiError;
+use mesh_types::TaskId;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    time::{Instant, sleep, timeout},
+};
+
+use crate::{
+    node::{Node, session::candidates},
+    rpc::{
+        CallError, Route, RpcClient, RpcErrorKind,
+        frames::FrameReader,
+        task_api::{TaskApiOutput, TaskApiRequest},
+    },
+};
+
+/// The most open requests of all tasks. They fit into the streams of one connection to a manager.
+const REQUESTS_MAX: usize = 240;
+/// A manager that takes longer to accept a request is skipped.
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a request is retried. This outlasts an election.
+const RETRY_FOR: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// A response that its task does not read for this long is cut. Unread data fills the flow control
+/// window that all tasks of the node share.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+type Body = StreamBody<BoxStream<'static, io::Result<Frame<Bytes>>>>;
+/// A response's head, and its other parts.
+type Opened = (response::Builder, FrameReader<TaskApiOutput>);
+
+/// Answers the requests of all tasks of this node.
+pub(super) struct Forwarder {
+    node: Arc<Node>,
+    requests: Arc<Semaphore>,
+    /// The manager that answered last. It is tried first, since a dead manager costs a timeout.
+    preferred: Mutex<Option<SocketAddr>>,
+}
+
+impl Forwarder {
+    pub(super) fn new(node: Arc<Node>) -> Self {
+        Self { node, requests: Arc::new(Semaphore::new(REQUESTS_MAX)), preferred: Mutex::default() }
+    }
+
+    pub(super) async fn respond(&self, task: TaskId, request: Request<Incoming>) -> Response<Body> {
+        let (head, mut body) = request.into_parts();
+        // A client that is still sending would see a broken pipe instead of the refusal.
+        let discard = async { while let Some(Ok(_)) = body.frame().await {} };
+        let _ = timeout(STALL_TIMEOUT, discard).await;
+        let target = head.uri.path_and_query().map_or("/", |it| it.as_str()).to_owned();
+        let request = TaskApiRequest { task, method: head.method.to_string(), target };
+        self.forward(&request).await.unwrap_or_else(error_response)
+    }
+
+    async fn forward(&self, request: &TaskApiRequest) -> Result<Response<Body>, ApiError> {
+        let permit = Arc::clone(&self.requests).try_acquire_owned().map_err(|_| {
+            ApiError::unavailable(format!(
+                "this node's tasks have {REQUESTS_MAX} requests open on their read-only sockets, \
+                 which is the limit: close some"
+            ))
+        })?;
+        let deadline = Instant::now() + RETRY_FOR;
+        let may_retry = |error: &ApiError| {
+            error.status == StatusCode::SERVICE_UNAVAILABLE && Instant::now() < deadline
+        };
+        let (head, parts) = loop {
+            match self.ask_managers(request).await {
+                Err(error) if may_retry(&error) => sleep(RETRY_PAUSE).await,
+                opened => break opened?,
+            }
+        };
+        let invalid = |error| ApiError::internal(format!("a manager's answer is invalid: {error}"));
+        head.body(body(read_ahead(parts, permit))).map_err(invalid)
+    }
+
+    async fn ask_managers(&self, request: &TaskApiRequest) -> Result<Opened, ApiError> {
+        let (client, mut managers) = {
+            let member = self.node.member()?;
+            let managers = candidates(&member.settings.borrow().managers, member.identity().node);
+            (member.client.clone(), managers)
+        };
+        let preferred = *self.preferred();
+        managers.sort_by_key(|manager| Some(*manager) != preferred);
+        let mut why = "none is known".to_owned();
+        for manager in managers {
+            match ask(&client, manager, request).await {
+                Ok(opened) => {
+                    *self.preferred() = Some(manager);
+                    return Ok(opened);
+                }
+                Err(CallError::Refused(error)) if error.kind == RpcErrorKind::Denied => {
+                    return Err(ApiError::new(StatusCode::FORBIDDEN, error.message));
+                }
+                Err(error) => why = error.to_string(),
+            }
+        }
+        Err(ApiError::unavailable(format!(
+            "no manager answers the read-only socket ({why}): run `meshctl status` on this node"
+        )))
+    }
+
+    fn preferred(&self) -> MutexGuard<'_, Option<SocketAddr>> {
+        self.preferred.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+async fn ask(
+    client: &RpcClient,
+    address: SocketAddr,
+    request: &TaskApiRequest,
+) -> Result<Opened, CallError> {
+    let broken = |why| CallError::Broken { route: Route::TaskApi, address, why };
+    let mut parts = client.task_api(address, request, CALL_TIMEOUT).await?;
+    // Some routes wait for every node. The connection's pings detect a manager that dies meanwhile.
+    let first = parts.next().await.map_err(|error| broken(error.to_string()))?;
+    let Some(TaskApiOutput::Head { status, headers }) = first else {
+        return Err(broken("no response came".to_owned()));
+    };
+    let head = Response::builder().status(status);
+    Ok((headers.iter().fold(head, |head, (name, value)| head.header(name, &value[..])), parts))
+}
+
+/// Reads a response apart from the task's connection, so that a stalled task can be cut off.
+fn read_ahead(
+    mut parts: FrameReader<TaskApiOutput>,
+    permit: OwnedSemaphorePermit,
+) -> mpsc::Receiver<TaskApiOutput> {
+    let (sender, receiver) = mpsc::channel(2);
+    tokio::spawn(async move {
+        let copy = async {
+            while let Ok(Some(part)) = parts.next().await {
+                if sender.send_timeout(part, STALL_TIMEOUT).await.is_err() {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            () = copy => {}
+            () = sender.closed() => {}
+        }
+        drop(permit);
+    });
+    receiver
+}
+
+/// A response that was cut ends with an error, so that its client cannot take it for complete.
+fn body(mut parts: mpsc::Receiver<TaskApiOutput>) -> Body {
+    let frames = stream::poll_fn(move |context| {
+        parts.poll_recv(context).map(|part| match part {
+            Some(TaskApiOutput::Data(data)) => Some(Ok(Frame::data(data))),
+            Some(TaskApiOutput::End) => None,
+            Some(TaskApiOutput::Head { .. }) | None => {
+                Some(Err(io::ErrorKind::UnexpectedEof.into()))
+            }
+        })
+    });
+    StreamBody::new(frames.fuse().boxed())
+}
+
+fn error_response(error: ApiError) -> Response<Body> {
+    let ApiError { status, message, cause, .. } = error;
+    let json = serde_json::to_vec(&ErrorBody { message, cause }).map_err(io::Error::from);
+    let frames = stream::iter([json.map(|json| Frame::data(Bytes::from(json)))]);
+    let mut response = Response::new(StreamBody::new(frames.boxed()));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_cut_response_is_not_taken_for_complete() {
+        for is_complete in [true, false] {
+            let (sender, parts) = mpsc::channel(2);
+            sender.send(TaskApiOutput::Data("[]".into())).await.unwrap();
+            if is_complete {
+                sender.send(TaskApiOutput::End).await.unwrap();
+            }
+            drop(sender);
+            let read = BodyExt::collect(body(parts)).await.ok().map(|all| all.to_bytes());
+            assert_eq!(read, is_complete.then(|| Bytes::from("[]")));
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! The read-only socket of tasks with the label `mesh.api=read`.
+//!
+//! A task's shim relays each connection to this listener, and names the task first. The node
+//! [`forward`]s each request to a manager, which decides whether to [`answer`] it. A manager's own
+//! tasks take the same path.
+
+pub(super) mod answer;
+mod forward;
+
+use std::{
+    convert::Infallible,
+    fs,
+    path::{Path, PathBuf},
+    sync::{Arc, OnceLock, Weak},
+    time::Duration,
+};
+
+use anyhow::Result;
+use hyper::{server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use mesh_executor::DockerPaths;
+use mesh_server::{Api, Limits};
+use mesh_types::TaskId;
+use tokio::{
+    io::AsyncReadExt as _,
+    net::{UnixListener, UnixStream},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use self::forward::Forwarder;
+use super::Node;
+use crate::service;
+
+/// The API with which a manager answers tasks. The reference is weak, since the API holds the node.
+pub(super) type ApiSlot = Arc<OnceLock<Weak<Api>>>;
+
+/// The listener behind the read-only sockets of this node's tasks.
+#[derive(Debug)]
+pub struct TaskApi {
+    listener: UnixListener,
+    path: PathBuf,
+}
+
+impl TaskApi {
+    /// Binds a socket for root beside the API's `socket`.
+    ///
+    /// # Errors
+    /// The socket cannot be created.
+    pub fn bind(socket: &Path) -> Result<Self> {
+        let path = DockerPaths::read_only_socket(socket);
+        Ok(Self { listener: service::listen(&path, None)?, path })
+    }
+
+    /// Serves until dropped.
+    pub async fn serve(self, node: Arc<Node>) {
+        let api = Arc::new(Api::new(Arc::clone(&node) as _));
+        node.machine.task_api.get_or_init(|| Arc::downgrade(&api));
+        let forwarder = Arc::new(Forwarder::new(node));
+        // Each shim limits the connections of its task.
+        let mut connections = JoinSet::new();
+        loop {
+            tokio::select! {
+                accepted = self.listener.accept() => match accepted {
+                    Ok((stream, _)) => {
+                        connections.spawn(serve_connection(Arc::clone(&forwarder), stream));
+                    }
+                    Err(error) => {
+                        // The usual cause is a lack of file descriptors, which takes time to pass.
+                        tracing::warn!(%error, "cannot accept connections of tasks to the API");
+                        sleep(Duration::from_millis(100)).await;
+                    }
+                },
+                Some(_) = connections.join_next() => {}
+            }
+        }
+    }
+}
+
+impl Drop for TaskApi {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+async fn serve_connection(forwarder: Arc<Forwarder>, mut stream: UnixStream) {
+    let limits = Limits::default();
+    let Ok(Ok(bits)) = timeout(limits.request, stream.read_u128()).await else { return };
+    let task = TaskId::from_bits(bits);
+    let service = service_fn(move |request| {
+        let forwarder = Arc::clone(&forwarder);
+        async move { Ok::<_, Infallible>(forwarder.respond(task, request).await) }
+    });
+    let served = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(limits.request)
+        .max_buf_size(limits.headers)
+        .serve_connection(TokioIo::new(stream), service)
+        .await;
+    if let Err(error) = served {
+        tracing::debug!(%task, %error, "a task's connection to the API broke");
+    }
+}
