@@ -15,6 +15,9 @@ services:
     image: nginx
     deploy:
       replicas: ${REPLICAS:-1}
-      labels: [traefik.enable=true, traefik.http.services.app.loadbalancer.server.port=80]
+      labels:
+        - traefik.enable=true
+        - traefik.swarm.lbswarm=true
+        - traefik.http.services.app.loadbalancer.server.port=80
 configs:
   routes: {file: ./proxy.conf}

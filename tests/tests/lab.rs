@@ -144,6 +144,23 @@ fn main() -> ExitCode {
             ..USUAL
         },
         Plan {
+            name: "team",
+            meshd_args: &["--api-addr", "0.0.0.0:2376"],
+            topology: Topology { managers: 3, workers: 1, ..FIVE },
+            registry: true,
+            groups: &[
+                // Each case leaves the cluster as it found it.
+                cases::team::rebalance::GROUP,
+                cases::team::autoscale::GROUP,
+                cases::team::remote::GROUP,
+                cases::team::roles::GROUP,
+                cases::team::socket::GROUP,
+                cases::team::audit::GROUP,
+                cases::team::tokens::GROUP,
+            ],
+            ..USUAL
+        },
+        Plan {
             name: "clear",
             clear: true,
             ipv6: true,
@@ -202,7 +219,7 @@ fn main() -> ExitCode {
         },
         Plan {
             name: "long-manual",
-            meshd_args: &["--generic-resources", "gpu=UUID1"],
+            meshd_args: &["--generic-resources", "gpu=UUID1", "--api-addr", "0.0.0.0:2376"],
             registry: true,
             groups: &[cases::manual::GROUP],
             ..USUAL
@@ -351,6 +368,19 @@ fn main() -> ExitCode {
             topology: Topology { managers: 1, workers: 2, ..FIVE },
             alone: true,
             groups: &[cases::balance::GROUP],
+            ..USUAL
+        },
+        Plan {
+            name: "long-team",
+            meshd_args: &["--api-addr", "0.0.0.0:2376"],
+            topology: Topology { managers: 3, workers: 1, ..FIVE },
+            registry: true,
+            groups: &[
+                cases::team::rebalance::LONG,
+                cases::team::autoscale::LONG,
+                cases::team::socket::LONG,
+                cases::team::remote::LONG,
+            ],
             ..USUAL
         },
         Plan {

@@ -161,6 +161,19 @@ pub(crate) fn install_wireguard() -> Result<()> {
     install(&[WG])
 }
 
+/// Fetches Traefik and Prometheus, which a long plan of labs runs in tasks. Debian 12 has no
+/// Traefik. Without micromamba only those two cases fail, and say what is missing.
+pub(crate) fn install_discovery() -> Result<()> {
+    let prefix = env::current_dir()?.join("target/peers/discovery");
+    let has = |program| prefix.join("bin").join(program).exists();
+    if (has("traefik") && has("prometheus")) || !on_path("micromamba") {
+        return Ok(());
+    }
+    println!("set-up: fetching traefik, prometheus");
+    let create = ["create", "-qy", "-c", "conda-forge", "traefik=3.7", "prometheus", "-p"];
+    visible(Command::new("micromamba").args(create).arg(&prefix))
+}
+
 fn unpack_tunnels() -> Result<()> {
     unpack(UNSTABLE, TUNNELS, &["wireguard-go", "nebula"], "nebula")
 }

@@ -89,7 +89,10 @@ pub(super) const FEATURES: &[Feature] = &[
     Feature { name: "loss, throttling", check: the_old_workers_figures_are_unknown, ports: &[] },
     Feature { name: "flows", check: the_old_worker_is_named_as_uncounted, ports: &[] },
     Feature { name: "network policy", check: rules_wait_for_the_old_worker, ports: &[] },
+    Feature { name: "--autoscale", check: the_old_workers_load_is_measured, ports: &[] },
     Feature { name: "rebalancing", check: a_task_is_rebalanced_to_the_old_worker, ports: &[] },
+    Feature { name: "audit", check: the_old_worker_is_named_as_unaudited, ports: &[] },
+    Feature { name: "users", check: users_need_only_new_managers, ports: &[] },
     Feature { name: "SCTP", check: sctp_waits_for_the_old_worker, ports: &[] },
     Feature {
         name: "--lb-affinity, --lb-prefer",
@@ -100,7 +103,18 @@ pub(super) const FEATURES: &[Feature] = &[
 
 /// Flags of `service create` that are refused by name while a manager runs the last release.
 pub(super) const NEED_NEW_MANAGERS: &[(&str, &str)] =
-    &[("--host", "me:host-gateway"), ("--drain-timeout", "1m")];
+    &[("--host", "me:host-gateway"), ("--drain-timeout", "1m"), ("--autoscale", "max=2,cpu=70%")];
+
+/// A service is scaled down only if no measurement is missing.
+fn the_old_workers_load_is_measured(c: &Cluster) -> Result<()> {
+    let place = format!("--network app --constraint node.hostname=={WORKER}");
+    let scale = "--replicas 2 --autoscale max=2,cpu=70%,rate=10,calm=5s";
+    c.service(&format!("--name idle {place} {scale}"), "sleep 1d")?;
+    eventually("a task to be removed", SOON * 2, || {
+        ensure!(c.running("idle")?.len() == 1, "both tasks run");
+        Ok(())
+    })
+}
 
 fn a_task_is_rebalanced_to_the_old_worker(c: &Cluster) -> Result<()> {
     let set = |state| c.meshctl("m1", &format!("node update --availability {state} {WORKER}"));
@@ -112,6 +126,22 @@ fn a_task_is_rebalanced_to_the_old_worker(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "service rebalance even")?.ok()?;
     ensure!(c.running("even")?.iter().any(|task| task.node == WORKER), "no task has moved");
     Ok(())
+}
+
+fn the_old_worker_is_named_as_unaudited(c: &Cluster) -> Result<()> {
+    let ran = c.meshctl("m1", "audit")?;
+    ensure!(ran.stderr.contains(&format!("node {WORKER} runs an older version")), "{ran:?}");
+    c.meshctl(WORKER, "audit")?.refused(&["too old"])
+}
+
+fn users_need_only_new_managers(c: &Cluster) -> Result<()> {
+    let meshctl = |node, line| Cli::current(c).run(node, line, &[], "");
+    meshctl("m1", "user create ann --role viewer --output -")?.ok()?;
+    meshctl(WORKER, "user ls")?.refused(&["too old"])?;
+    let m1 = c.lab.node("m1")?.address;
+    let listens = c.lab.inside("client", || Ok(TcpStream::connect((m1, 2376)).is_ok()))?;
+    ensure!(!listens, "the remote API is on without api_addr");
+    meshctl("m1", "user rm ann")?.ok().map(drop)
 }
 
 /// Creates a service of busybox containers on a node, and does not wait for it.
@@ -150,6 +180,7 @@ fn new_specs_avoid_the_old_worker(c: &Cluster) -> Result<()> {
         ("id", "sha256:85251b55"),
         ("privileged", "--privileged busybox"),
         ("device", "--device /dev/null busybox"),
+        ("reader", "--label mesh.api=read busybox"),
     ] {
         c.meshctl("m1", &format!("service create --detach --name {name} {place} {rest}"))?.ok()?;
         eventually("its task to wait for a newer node", SOON, || {

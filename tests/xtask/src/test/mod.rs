@@ -137,6 +137,7 @@ impl Run<'_> {
         images::make()?;
         if self.scope.has(Part::LongLabs) {
             setup::install_wireguard()?;
+            setup::install_discovery()?;
         }
         if self.scope.has_clients() {
             clients::set_up()?;
