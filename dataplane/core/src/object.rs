@@ -295,6 +295,9 @@ pub enum RouteTable {
     Main,
     /// The table that [`Key::ReplyRule`] selects.
     Reply,
+    /// A table that no rule selects. A copy of a route here records that the task got that route,
+    /// and may do with it as it likes. The copy outlives the daemon, and goes with the link.
+    Receipt,
 }
 
 /// A sysctl `net.ipv6.conf.*.forwarding` of the host that we enable while it is needed.
@@ -640,6 +643,7 @@ impl fmt::Display for Key {
                 match (table, to.prefix()) {
                     (RouteTable::Main, 0) => write!(f, "{family}default route in {ns}"),
                     (RouteTable::Main, _) => write!(f, "route to {to} in {ns}"),
+                    (RouteTable::Receipt, _) => write!(f, "{family}route receipt in {ns}"),
                     (RouteTable::Reply, 0) => write!(f, "{family}reply route in {ns}"),
                     (RouteTable::Reply, _) => write!(f, "reply route to {to} in {ns}"),
                 }

@@ -10,7 +10,7 @@ use mesh_types::ids::EndpointId;
 use crate::{
     desired::Desired,
     family::Family,
-    object::{Hook, Key, LinkRef, NetnsId, Program, Tunnel, Value, Veth},
+    object::{Hook, Key, LinkRef, NetnsId, Program, RouteTable, Tunnel, Value, Veth},
     reach::ANY_LINK,
     room,
     slots::{self, Taken},
@@ -156,6 +156,7 @@ pub(crate) fn ops(
 
     let mut puts: Vec<Op> =
         want.iter().filter_map(|(key, value)| put(key, value, &seen, &observed.maglev)).collect();
+    puts.retain(|op| !overrules_task(op, &seen));
     puts.sort_by_key(|op| creation_rank(op.key(), &want, &seen));
     ops.append(&mut puts);
 
@@ -176,6 +177,15 @@ pub(crate) fn ops(
     gone.sort_by_key(|op| op.key().delete_rank());
     ops.append(&mut gone);
     ops
+}
+
+/// Whether the operation would restore a route that its task owns and has removed. That would send
+/// a VPN client's traffic past its tunnel.
+fn overrules_task(op: &Op, seen: &BTreeMap<&Key, &Value>) -> bool {
+    let Op::Put { key, value: Value::Route(route), old: None } = op else { return false };
+    let Key::Route(netns, RouteTable::Main, to) = *key else { return false };
+    let receipt = seen.get(&Key::Route(netns, RouteTable::Receipt, to)).copied();
+    matches!(receipt, Some(Value::Route(given)) if given.endpoint == route.endpoint)
 }
 
 /// Like [`Key::rank`], but a filtered veth gets its first programs directly after the link, because

@@ -24,7 +24,7 @@ use crate::{
     observe::{Round, TaskNs, sysctl_path, write_sysctl},
     rtnl::{
         self, LinkChange, MAIN_TABLE, Metrics, VethEnd,
-        rules::{self, REPLY_TABLE},
+        rules::{self, RECEIPT_TABLE, REPLY_TABLE},
     },
     unlink::unlink,
 };
@@ -444,6 +444,7 @@ fn number_of(table: RouteTable) -> u32 {
     match table {
         RouteTable::Main => MAIN_TABLE,
         RouteTable::Reply => REPLY_TABLE,
+        RouteTable::Receipt => RECEIPT_TABLE,
     }
 }
 

@@ -25,7 +25,10 @@ use crate::{
     netlink::Socket,
     netns::Netns,
     nft::NftTables,
-    rtnl::{self, Filter, Link, Metrics, Route, rules::REPLY_TABLE},
+    rtnl::{
+        self, Filter, Link, Metrics, Route,
+        rules::{RECEIPT_TABLE, REPLY_TABLE},
+    },
     seen::{Tables, TaskCache, TaskTables},
 };
 
@@ -289,6 +292,8 @@ impl Round {
                 RouteTable::Main
             } else if route.is_in(REPLY_TABLE) {
                 RouteTable::Reply
+            } else if route.is_in(RECEIPT_TABLE) {
+                RouteTable::Receipt
             } else {
                 continue;
             };

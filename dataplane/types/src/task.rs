@@ -319,6 +319,10 @@ pub struct InterfaceSpec {
     /// Whether the default route uses this interface. A `gw0` has it, or else one interface on a
     /// local network.
     pub default_route: bool,
+    /// Whether the task may delete or replace its default route, as a VPN client does. Otherwise
+    /// the route is repaired.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub owns_route: bool,
     /// The interface's MTU.
     pub mtu: Mtu,
     /// A MAC that replaces the endpoint's MAC inside the namespace. It never appears in a frame

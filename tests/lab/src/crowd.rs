@@ -162,6 +162,7 @@ impl Crowd {
                 vni: Some(Vni::new(VNI)?),
                 gateway: GATEWAY.into(),
                 default_route: false,
+                owns_route: false,
                 mtu: Mtu::ETHERNET,
                 fixed_mac: None,
                 ipv6_disabled: false,

@@ -78,6 +78,7 @@ pub(super) fn specs(
             vni: network.map(|n| n.vni),
             gateway: gateway(lease, records).with_context(unknown)?,
             default_route: way_out == Some(lease),
+            owns_route: task.standalone.is_some(),
             mtu: match (lease.kind, network.and_then(|n| n.mtu)) {
                 (InterfaceKind::Local { .. }, mtu) => mtu.unwrap_or(Mtu::ETHERNET),
                 (_, mtu) => mtu.map_or(inside, |mtu| mtu.min(inside)),

@@ -9,7 +9,7 @@ use super::{Attachment, Builder, task::Interface};
 use crate::{
     family::Family,
     host_ports,
-    object::{AddressUse, Key, RouteTable, TaskRoute, Value},
+    object::{AddressUse, Key, TaskRoute, Value},
 };
 
 impl Builder<'_> {
@@ -31,7 +31,7 @@ impl Builder<'_> {
         }
         if self.way_out(attachment, family).is_some_and(|way| way.endpoint == id) {
             let route = TaskRoute { endpoint: id, gateway: Some(gateway), mtu: 0, advmss: 0 };
-            self.put(Key::Route(netns, RouteTable::Main, family.everything()), Value::Route(route));
+            self.default_route(interface, family, route);
             let others = attachment.interfaces.iter().filter(|other| other.endpoint != id);
             self.reply_rules(netns, own, route, others);
         }

@@ -262,7 +262,16 @@ impl<'a> Builder<'a> {
         if ingress && !is_routed {
             self.reply_rules(netns, own, route, attachment.interfaces.iter());
         }
-        self.put(Key::Route(netns, RouteTable::Main, family.everything()), Value::Route(route));
+        self.default_route(interface, family, route);
+    }
+
+    /// Adds a default route, and its receipt if the task owns the route.
+    pub(super) fn default_route(&mut self, of: &Interface, family: Family, route: TaskRoute) {
+        let key = |table| Key::Route(of.attachment.netns, table, family.everything());
+        self.put(key(RouteTable::Main), Value::Route(route));
+        if of.spec.owns_route && self.input.options.policy_routing.contains(&family) {
+            self.put(key(RouteTable::Receipt), Value::Route(route));
+        }
     }
 
     /// Sends the packets from `own` to the subnets of these interfaces by `route`.

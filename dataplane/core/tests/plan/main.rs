@@ -17,6 +17,7 @@ mod policy;
 mod properties;
 mod publishing;
 mod room;
+mod routes;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -164,6 +164,7 @@ impl World {
                 vni: Some(Vni::new(if ingress { 4096 } else { 5000 }).unwrap()),
                 gateway: if ingress { "10.255.255.254" } else { "10.0.255.254" }.parse().unwrap(),
                 default_route: ingress,
+                owns_route: false,
                 mtu: Mtu::ETHERNET,
                 fixed_mac: None,
                 ipv6_disabled: false,

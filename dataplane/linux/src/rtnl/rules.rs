@@ -18,6 +18,8 @@ use crate::netlink::{NetlinkError, Socket};
 
 /// The table that the rules select. The number is far from those that programs commonly choose.
 pub(crate) const REPLY_TABLE: u32 = 28_005;
+/// The number of [`mesh_dataplane::RouteTable::Receipt`].
+pub(crate) const RECEIPT_TABLE: u32 = 28_006;
 /// The last priority before the main table's rule. Rules that a task adds itself come first.
 const PRIORITY: u32 = 32_765;
 

@@ -115,6 +115,7 @@ impl<'a> Machine<'a> {
                 vni: Some(network.vni),
                 gateway: network.gateway,
                 default_route: index == 0 && !network.internal,
+                owns_route: true,
                 ..self.net.eth0(1)
             });
             self.records.insert(Record::Endpoint(EndpointRecord {
@@ -360,6 +361,27 @@ fn a_connection_outlives_a_join_and_a_leave() {
             client.read_exact(&mut [0]).unwrap();
             client.write_all(b"!").unwrap();
             server.read_exact(&mut [0]).unwrap();
+        }
+        machine.end().await;
+    });
+}
+
+/// A VPN client's traffic must not leave by `eth0`, whether its tunnel is up or down.
+#[test]
+fn a_container_keeps_the_default_route_that_it_chose() {
+    Node::new("local-vpn").inside(async |net| {
+        let mut machine = Machine::new(net);
+        let vpn = machine.run("vpn", &[FRONT], 2).await.name;
+        let ours = || count(&format!("ip -n {vpn} route show default"), "eth0");
+        assert_eq!(ours(), 1);
+        for (change, left) in [
+            ("route replace default dev lo", 0),
+            ("route del default", 0),
+            ("link set eth0 down", 1),
+        ] {
+            ip(&format!("-n {vpn} {change}"));
+            machine.settle().await;
+            assert_eq!(ours(), left, "{change}");
         }
         machine.end().await;
     });

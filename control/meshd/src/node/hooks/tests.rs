@@ -62,6 +62,7 @@ impl Bench {
                 vni: None,
                 gateway: "10.0.1.1".parse().unwrap(),
                 default_route: *ifname == "gw0",
+                owns_route: false,
                 mtu: Mtu::ETHERNET,
                 fixed_mac: None,
                 ipv6_disabled: false,
