@@ -24,6 +24,9 @@ const IPV4_ONLY: &str = "published ports do not answer on IPv6; `meshctl swarm u
 /// A small cluster may have one manager on purpose, so this is no warning.
 const ONE_MANAGER: &str =
     "The cluster has one manager. If it fails, nothing can be changed. Add two more.";
+/// A machine that has containers is in use without a cluster, so this is no warning.
+const STANDALONE: &str =
+    "This node runs only standalone containers. Services need `meshctl swarm init` or `join`.";
 
 /// The output of `meshctl status`.
 #[derive(Debug, Default, Serialize)]
@@ -40,7 +43,7 @@ pub(super) struct Report {
     /// Settings that the operator may want to change.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     hints: Vec<&'static str>,
-    /// Risks of a cluster that is healthy.
+    /// Risks and limits of a healthy cluster or node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<&'static str>,
     pub(super) warnings: Vec<String>,
@@ -161,6 +164,10 @@ pub(super) fn report(seen: &Seen) -> Report {
             "none" => {
                 // The daemon turns its advice into warnings only for a member.
                 report.warnings.extend_from_slice(&seen.info.advice);
+                if seen.info.containers > 0 {
+                    report.notes.push(STANDALONE);
+                    return report;
+                }
                 "this node is in no cluster: `meshctl swarm init` or `join`".to_owned()
             }
             _ => "this node is a worker: ask a manager for the cluster's status".to_owned(),

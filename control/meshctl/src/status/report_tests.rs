@@ -252,6 +252,16 @@ fn outbound_only_nodes_are_named_with_a_remedy_but_no_warning() {
 }
 
 #[test]
+fn a_machine_with_containers_needs_no_cluster() {
+    let mut seen = Seen { warnings: Some(Vec::new()), ..Seen::default() };
+    seen.info.containers = 1;
+    seen.info.advice = vec!["the disk is full".into()];
+    let report = report(&seen);
+    assert_eq!(report.warnings, seen.info.advice);
+    assert!(report.text(false, false).contains("only standalone containers"));
+}
+
+#[test]
 fn a_worker_reports_only_itself() {
     let mut seen = Seen { warnings: Some(Vec::new()), ..Seen::default() };
     seen.info.name = "w1".into();
