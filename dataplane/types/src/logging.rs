@@ -155,7 +155,9 @@ impl LogDriver {
                 .to_owned());
         }
         if options.flag("compress")? {
-            return Err("log option compress=true: output is not compressed here".to_owned());
+            return Err(
+                "log option compress=true: output is not compressed here: leave it out".into()
+            );
         }
         let kept_bytes = match self.name.as_str() {
             "none" => None,

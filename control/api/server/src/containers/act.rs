@@ -252,7 +252,10 @@ pub(crate) async fn remove(
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     if params.flag("link") {
-        return Err(ApiError::not_implemented("links between containers (--link)"));
+        return Err(ApiError::new(
+            StatusCode::NOT_IMPLEMENTED,
+            "mesh cannot remove a link (rm --link): create the container again without that link",
+        ));
     }
     let (containers, container) = find(&node_api, &id).await?;
     if let Some(lifecycle) = container.lifecycle(&*containers) {

@@ -6,7 +6,11 @@ use mesh_types::{container::LogDriver, logging::DRIVERS};
 use crate::ApiError;
 
 /// Validates a client's log driver. A driver or option that no node supports is refused by name.
-pub(super) fn log_driver(sent: Option<&api::DriverConfig>) -> Result<Option<LogDriver>, ApiError> {
+/// `field` says where the request has the driver.
+pub(super) fn log_driver(
+    field: &str,
+    sent: Option<&api::DriverConfig>,
+) -> Result<Option<LogDriver>, ApiError> {
     let Some(sent) = sent.filter(|sent| **sent != api::DriverConfig::default()) else {
         return Ok(None);
     };
@@ -24,7 +28,7 @@ pub(super) fn log_driver(sent: Option<&api::DriverConfig>) -> Result<Option<LogD
     };
     match checked {
         Ok(_) => Ok(Some(driver)),
-        Err(why) => Err(ApiError::bad_request(format!("TaskTemplate: LogDriver: {why}"))),
+        Err(why) => Err(ApiError::bad_request(format!("{field}: {why}"))),
     }
 }
 
@@ -42,7 +46,7 @@ mod tests {
         let sent = |name: &str, options: &[(&str, &str)]| {
             let options = options.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
             let sent = api::DriverConfig { name: name.to_owned(), options };
-            let made = log_driver(Some(&sent)).map_err(|error| error.message)?;
+            let made = log_driver("LogDriver", Some(&sent)).map_err(|error| error.message)?;
             let any = sent != api::DriverConfig::default();
             assert_eq!(made.as_ref().map(config), any.then_some(sent));
             Ok::<_, String>(())

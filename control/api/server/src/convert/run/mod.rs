@@ -257,7 +257,7 @@ fn settings(sent: &api::ContainerCreate, mounts: Vec<api::Mount>) -> Result<Cont
     let api::LogConfig { kind: name, config: options } = host.log_config.clone();
     Ok(Container {
         health: health::health(sent.healthcheck.as_ref())?,
-        log: log_driver::log_driver(Some(&api::DriverConfig { name, options }))?,
+        log: log_driver::log_driver("LogConfig", Some(&api::DriverConfig { name, options }))?,
         host_access: access::host_access(host)?,
         shm_bytes: Some(host.shm_size),
         ..super::container::container(&as_service, None)?

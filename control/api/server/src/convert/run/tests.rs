@@ -106,6 +106,7 @@ fn invalid_and_unsupported_settings_are_refused_by_name() {
         (json!({"AutoRemove": true, "RestartPolicy": {"Name": "always"}}), 400, "--rm"),
         (json!({"RestartPolicy": {"Name": "often"}}), 400, "often"),
         (json!({"Memory": 1}), 400, "6MB"),
+        (json!({"LogConfig": {"Type": "splunk"}}), 400, "LogConfig: there is no log driver"),
         (json!({"MemorySwap": 1 << 30}), 400, "needs --memory"),
         (json!({"Binds": ["/a:/b:ro,rw"]}), 400, "either ro or rw"),
         (json!({"Binds": ["/a:b"]}), 400, "must be absolute"),
