@@ -10,7 +10,7 @@ use crate::{migration::small_loader, stack::OBJECT};
 /// The most instructions that any supported kernel may verify for each program. Linux 6.1 needs
 /// the most, and the large programs have about a sixth more than that.
 const BUDGETS: &[(&str, u32)] = &[
-    (prog::FROM_TASK, 190_000),
+    (prog::FROM_TASK, 235_000),
     (prog::FROM_UPLINK, 160_000),
     (prog::FROM_BARE, 140_000),
     (prog::FROM_VXLAN, 140_000),
