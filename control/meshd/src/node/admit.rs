@@ -211,7 +211,9 @@ impl Admission {
         let Outcome::Node(number) = outcome.map_err(|error| not_proposed(&error))? else {
             return Err(RpcError::new(RpcErrorKind::Internal, "the store gave the node no number"));
         };
-        tracing::info!(%node, %number, role = role.name(), %address, "admitted a node");
+        // After a leak, the operator must find the nodes that the token admitted.
+        let token_id = temporary.map(tracing::field::display);
+        tracing::info!(%node, %number, role = role.name(), %address, token_id, "admitted a node");
         Ok(JoinResponse {
             node,
             number,
