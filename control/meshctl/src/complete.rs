@@ -98,6 +98,7 @@ enum Kind {
     Service,
     Stack,
     Task,
+    User,
     Volume,
 }
 
@@ -121,6 +122,8 @@ impl Kind {
             "service_or_task" => &[Self::Service, Self::Task],
             "stack" | "stacks" => &[Self::Stack],
             "task" | "tasks" => &[Self::Task],
+            "user" | "users" if matches!(group, "user" | "audit") => &[Self::User],
+            "object" if group == "audit" => &[Self::Service, Self::Stack],
             "volume" | "volumes" => &[Self::Volume],
             _ => &[],
         }
@@ -138,6 +141,7 @@ impl Kind {
             Self::Node => ("/nodes", "", "/Description/Hostname"),
             Self::Secret => ("/secrets", "", "/Spec/Name"),
             Self::Service => ("/services", "", "/Spec/Name"),
+            Self::User => ("/mesh/users", "", "/Name"),
             Self::Volume => ("/volumes", "/Volumes", "/Name"),
         };
         let answer: Value = Client::new(None)?.get(path).await?;

@@ -8,6 +8,7 @@
 // Text reaches the terminal through `output`, which escapes it.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+mod audit;
 mod client;
 mod cni;
 mod complete;
@@ -20,6 +21,7 @@ mod flags;
 mod flows;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
+mod host;
 mod image;
 mod inspect;
 mod json_lines;
@@ -33,6 +35,7 @@ mod output;
 mod paths;
 mod payload;
 mod policy;
+mod private_file;
 mod role;
 mod service;
 mod settings;
@@ -45,6 +48,7 @@ mod task;
 mod text;
 mod trace;
 mod unknown;
+mod user;
 mod volume;
 mod wait;
 mod warnings;
@@ -68,8 +72,9 @@ const TIMED_OUT: u8 = 124;
 
 /// Operate a mesh cluster.
 ///
-/// The daemon's socket, `unix://PATH`, comes from --host, MESH_HOST or DOCKER_HOST, in that order.
-/// The default is unix:///run/mesh/mesh.sock.
+/// The daemon comes from --host or --context, MESH_HOST, DOCKER_HOST or DOCKER_CONTEXT, in that
+/// order. The default is Docker's current context if it came from `meshctl user`, and otherwise
+/// unix:///run/mesh/mesh.sock.
 ///
 /// Exit status: 0; 1 when the daemon refused or cannot be reached; 124 when `wait` timed out; 125
 /// for a bad command line. `task exec` and `lab exec` exit as their command does. Output is
@@ -79,9 +84,12 @@ const TIMED_OUT: u8 = 124;
 #[command(args_override_self = true)]
 #[command(after_help = "The manual: /usr/share/doc/mesh/README.md")]
 struct Cli {
-    /// The daemon's socket; overrides MESH_HOST and DOCKER_HOST
+    /// The daemon: unix://PATH, ssh://USER@HOST, or tcp://HOST:PORT with DOCKER_CERT_PATH
     #[arg(short = 'H', long, value_name = "URL")]
     host: Option<String>,
+    /// The Docker context that has the daemon's address and your certificate
+    #[arg(short, long, value_name = "NAME", conflicts_with = "host")]
+    context: Option<String>,
     #[command(subcommand)]
     command: Command,
 }
@@ -98,6 +106,9 @@ enum Command {
     /// Manage nodes
     #[command(subcommand)]
     Node(node::Command),
+    /// Manage the users of the remote API, and their certificates
+    #[command(subcommand)]
+    User(user::Command),
     /// Manage overlay networks
     #[command(subcommand)]
     Network(network::Command),
@@ -133,6 +144,10 @@ enum Command {
     ///
     /// Shows changes of services, nodes and networks. `--filter type=task` shows those of tasks.
     Events(events::EventsArgs),
+    /// Show who changed what, and who was refused
+    ///
+    /// Every node records the writes, execs and refusals of its API. A manager shows all nodes.
+    Audit(audit::AuditArgs),
     /// Show the cluster on one screen: quorum, nodes, services, networks, warnings
     Status(status::StatusArgs),
     Dashboard(dashboard::DashboardArgs),
@@ -260,6 +275,9 @@ fn run(cli: Cli, raw: &[String], version: &str) -> Result<ExitCode> {
     let command = match cli.command {
         Command::Lab(args) => return lab::run(args),
         Command::Whoami(args) => return whoami::run(args).map(|()| ExitCode::SUCCESS),
+        Command::User(user::Command::Offline(command)) => {
+            return command.run().map(|()| ExitCode::SUCCESS);
+        }
         Command::Completion { shell } => {
             return complete::script(shell).map(|()| ExitCode::SUCCESS);
         }
@@ -268,17 +286,19 @@ fn run(cli: Cli, raw: &[String], version: &str) -> Result<ExitCode> {
         }
         other => other,
     };
-    let client = Client::new(cli.host.as_deref())?;
+    let client = Client::from(host::Host::choose(cli.host.as_deref(), cli.context.as_deref())?);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("cannot start the runtime")?;
     let result = runtime.block_on(async {
+        user::renew_if_due(&client).await;
         match command {
             Command::Version(args) => system::version(&client, args, version).await,
             Command::Info(args) => system::info(&client, args).await,
             Command::Swarm(command) => swarm::run(&client, command).await,
             Command::Node(command) => node::run(&client, command).await,
+            Command::User(command) => user::run(&client, command).await,
             Command::Network(command) => network::run(&client, command).await,
             Command::Cni(command) => cni::run(&client, command).await,
             Command::Image(command) => image::run(&client, command).await,
@@ -294,6 +314,7 @@ fn run(cli: Cli, raw: &[String], version: &str) -> Result<ExitCode> {
             Command::Trace(args) => return trace::run(&client, args).await,
             Command::Flows(args) => flows::run(&client, args).await,
             Command::Policy(command) => return policy::run(&client, command).await,
+            Command::Audit(args) => audit::run(&client, args).await,
             Command::Events(args) => events::run(&client, args).await,
             Command::Status(args) => status::run(&client, args).await,
             Command::Dashboard(args) => dashboard::run(&client, args).await,

@@ -368,6 +368,19 @@ pub struct Options {
         value_name = "PERCENT"
     )]
     pub image_free_percent: u32,
+    /// On a manager, also serve the API to users at this address, with mutual TLS: 0.0.0.0:2376.
+    #[arg(long, env = "MESH_API_ADDR", value_parser = fixed_port, value_name = "IP:PORT")]
+    pub api_addr: Option<SocketAddr>,
+    /// Further names and addresses at which users reach that API; new bundles get the first.
+    #[arg(
+        long,
+        env = "MESH_API_NAMES",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = hosts,
+        value_name = "HOST,..."
+    )]
+    pub api_names: List,
     /// Also serve Prometheus metrics at this address (`/metrics`), without authentication. The
     /// API's socket always has them.
     #[arg(long, env = "MESH_METRICS_ADDR", value_name = "IP:PORT")]
@@ -421,6 +434,19 @@ pub struct Options {
         value_name = "FORMAT"
     )]
     pub log_format: LogFormat,
+    /// Also write each record of the audit trail to the log.
+    #[arg(
+        long,
+        env = "MESH_AUDIT_TO_LOG",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        default_value_t = false,
+        value_parser = BoolishValueParser::new(),
+        value_name = "BOOL"
+    )]
+    pub audit_to_log: bool,
 }
 
 /// A comma-separated list of values.
@@ -436,6 +462,19 @@ fn devices(text: &str) -> Result<List, String> {
     let Ok(List(devices)) = list(text);
     let allowed = AllowedAccess { privileged: false, devices };
     allowed.check().map(|()| List(allowed.devices))
+}
+
+fn fixed_port(text: &str) -> Result<SocketAddr, &'static str> {
+    let address = text.parse().ok().filter(|address: &SocketAddr| address.port() != 0);
+    address.ok_or("give an address and a port, such as 0.0.0.0:2376 or [::]:2376")
+}
+
+fn hosts(text: &str) -> Result<List, String> {
+    let Ok(hosts) = list(text);
+    match hosts.0.iter().find(|it| rustls_pki_types::ServerName::try_from(it.as_str()).is_err()) {
+        Some(bad) => Err(format!("`{bad}`: give a host name or an address, without a port")),
+        None => Ok(hosts),
+    }
 }
 
 fn directories(text: &str) -> Result<List, String> {

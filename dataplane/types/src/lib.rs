@@ -9,6 +9,8 @@
 
 #![forbid(unsafe_code)]
 
+pub mod audit;
+pub mod autoscale;
 pub mod balance;
 pub mod binding;
 pub mod cause;
@@ -53,7 +55,7 @@ pub use cause::{Cause, Failure, whole, with_sources};
 pub use encryption::{Encryption, Suite};
 pub use ids::{
     ClusterId, EndpointId, Epoch, IdParseError, NetworkId, NodeId, NodeNumber, PayloadId, Revision,
-    ServiceId, Spi, TaskId, Vni,
+    ServiceId, Spi, TaskId, TokenId, UserId, Vni,
 };
 pub use mac::{Mac, MacKind};
 pub use net::{Mtu, Protocol};

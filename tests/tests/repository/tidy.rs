@@ -337,10 +337,11 @@ fn the_licence_and_the_readme_are_there() {
 /// it: ids (`node`), numbers of nodes and voters (`number`), a peer's location (`address`) and
 /// request (`route`), what happened and why (`state`, `reason`), and objects of this machine.
 const LOG_FIELDS: &[&str] = &[
-    "address", "at", "cluster", "dropped", "epoch", "error", "event", "group", "healed", "image",
-    "kind", "left_out", "log", "lost", "most", "network", "node", "number", "numbers", "objects",
-    "path", "payload", "peer", "place", "reason", "role", "route", "service", "socket", "state",
-    "status", "step", "suite", "task", "term", "uid", "version",
+    "address", "at", "cluster", "details", "dropped", "epoch", "error", "event", "group", "healed",
+    "image", "kind", "left_out", "log", "lost", "most", "network", "node", "number", "numbers",
+    "object", "objects", "path", "payload", "peer", "place", "reason", "result", "role", "route",
+    "service", "socket", "state", "status", "step", "suite", "task", "term", "token_id", "uid",
+    "user", "version",
 ];
 
 /// Returns the field names of every logging call in a source text.

@@ -1,7 +1,7 @@
 //! Errors in the form that Docker's clients expect: an HTTP status and a message.
 
 use axum::{
-    Json,
+    Extension, Json,
     http::StatusCode,
     response::{IntoResponse, Response},
 };
@@ -215,6 +215,8 @@ impl From<Rejection> for ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        (self.status, Json(ErrorBody { message: self.message, cause: self.cause })).into_response()
+        let body = ErrorBody { message: self.message.clone(), cause: self.cause };
+        // The audit trail takes a refusal's reason from the extension.
+        (self.status, Extension(self), Json(body)).into_response()
     }
 }

@@ -5,8 +5,10 @@
 //! (`swarm`, `nodes`, `networks`, `services`, `tasks`, `own`). `convert` translates between the
 //! API's objects and the store's.
 
+pub mod access;
 mod archive;
 pub mod attachments;
+pub mod audit;
 mod autolock;
 mod backup;
 mod balancing;
@@ -22,6 +24,7 @@ mod flows;
 pub mod fuzz;
 mod held_ports;
 mod images;
+mod join_tokens;
 mod keys;
 mod listen;
 mod logs;
@@ -34,6 +37,7 @@ mod own;
 mod paths;
 mod policy;
 mod quorum;
+mod rebalance;
 mod refused;
 mod request;
 mod rest;
@@ -47,6 +51,7 @@ mod task_stats;
 mod tasks;
 mod trace;
 pub mod usage;
+pub mod users;
 mod volumes;
 mod warnings;
 
@@ -69,8 +74,9 @@ use mesh_metrics::list;
 use tokio::{net::UnixListener, time::timeout_at};
 use tower::ServiceExt as _;
 
+pub use access::Caller;
 pub use error::ApiError;
-pub use listen::Limits;
+pub use listen::{Api, Limits};
 pub use node_api::NodeApi;
 
 /// The target of the audit log. Neither the log's filter nor its rate limit applies to it.
@@ -88,7 +94,7 @@ pub async fn serve(
     limits: Limits,
     node_api: Arc<dyn NodeApi>,
 ) -> io::Result<()> {
-    listen::serve(listener, limits, router(node_api), strip_version).await
+    listen::serve(listener, limits, Api::new(node_api)).await
 }
 
 fn router(node_api: Shared) -> Router {

@@ -68,6 +68,16 @@ pub trait NodeApi: Send + Sync + 'static {
     /// [`ApiError::not_in_swarm`].
     fn attachments(&self) -> Result<Arc<dyn Attachments>, ApiError>;
 
+    /// Signs users' certificates; `None` if this node cannot.
+    fn issuer(&self) -> Option<&dyn crate::users::Issuer> {
+        None
+    }
+
+    /// The audit trail of this node; `None` if it keeps none.
+    fn audit(&self) -> Option<&crate::audit::Trail> {
+        None
+    }
+
     /// The volumes of this node.
     fn volumes(&self) -> &Volumes;
 

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::{ApiError, keys};
+use super::{ApiError, audit::SeenBody, keys};
 
 /// How long a request's body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -54,6 +54,7 @@ impl<S: Send + Sync> FromRequest<S> for Body {
         if announced.is_some_and(|length| length > limit as u64) {
             return Err(too_large());
         }
+        let seen = request.extensions().get::<SeenBody>().cloned();
         let bytes = timeout(BODY_TIMEOUT, to_bytes(request.into_body(), limit)).await;
         let late = |_| {
             ApiError::new(
@@ -68,6 +69,9 @@ impl<S: Send + Sync> FromRequest<S> for Body {
             return Err(ApiError::bad_request(format!(
                 "unsupported Content-Type header ({content_type}): must be 'application/json'"
             )));
+        }
+        if let Some(SeenBody(seen)) = seen {
+            seen.get_or_init(|| Self(bytes.clone()));
         }
         Ok(Self(bytes))
     }

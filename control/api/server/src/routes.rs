@@ -1,20 +1,22 @@
-//! The table of all API routes, with each route's requirements and body limit. The router is built
-//! from this table.
+//! The table of all API routes, with each route's role, requirements and body limit. The router is
+//! built from this table.
 
 use axum::{
     Router,
     extract::{Request, State},
     handler::Handler,
     middleware::{self, Next},
-    response::Response,
+    response::{IntoResponse as _, Response},
     routing::{MethodFilter, MethodRouter, on},
 };
 use mesh_api::BODY_BYTES_MAX;
+use mesh_control::model::UserRole;
 
 use super::{
-    ApiError, Shared, attachments, autolock, backup, containers, distribution, doctor, events,
-    images, logs, metrics, networks, nodes, own, paths, read, refused, request::BodyLimit, secrets,
-    services, swarm, system, task_stats, tasks, trace, usage, volumes, warnings,
+    ApiError, Shared, access::Access, attachments, audit, autolock, backup, containers,
+    distribution, doctor, events, images, join_tokens, logs, metrics, networks, nodes, own, paths,
+    read, rebalance, refused, request::BodyLimit, secrets, services, swarm, system, task_stats,
+    tasks, trace, usage, users, volumes, warnings,
 };
 
 /// What a route requires of the node.
@@ -35,6 +37,9 @@ pub struct Rule {
     pub method: &'static str,
     /// The path, as a pattern.
     pub path: &'static str,
+    /// The least role that may call the route. Below an admin, the handler must limit what it
+    /// shows and changes: see [`crate::access`].
+    pub role: UserRole,
     /// What the route requires of the node.
     pub needs: Needs,
     /// The maximum size of the body, in bytes.
@@ -52,153 +57,170 @@ const JSON: usize = BODY_BYTES_MAX;
 fn row<T: 'static>(
     (method, filter): (&'static str, MethodFilter),
     path: &'static str,
+    role: UserRole,
     (needs, body): (Needs, usize),
     handler: impl Handler<T, Shared>,
 ) -> Row {
-    let rule = Rule { method, path, needs, body };
+    let rule = Rule { method, path, role, needs, body };
     Row { rule, handler: on(filter, handler) }
 }
 
 fn table() -> Vec<Row> {
     use Needs::{Manager, Nothing, Store};
+    use UserRole::{Admin, Deployer, Viewer};
     const GET: (&str, MethodFilter) = ("GET", MethodFilter::GET);
     const POST: (&str, MethodFilter) = ("POST", MethodFilter::POST);
     const PUT: (&str, MethodFilter) = ("PUT", MethodFilter::PUT);
     const DELETE: (&str, MethodFilter) = ("DELETE", MethodFilter::DELETE);
     vec![
-        row(GET, "/_ping", (Nothing, 0), system::ping),
-        row(GET, "/version", (Nothing, 0), system::version),
-        row(GET, "/info", (Nothing, 0), system::info),
+        row(GET, "/_ping", Viewer, (Nothing, 0), system::ping),
+        row(GET, "/version", Viewer, (Nothing, 0), system::version),
+        row(GET, "/info", Viewer, (Nothing, 0), system::info),
         // Events come from this manager's own history, which needs no quorum.
-        row(GET, "/events", (Nothing, 0), events::stream),
-        row(GET, "/system/df", (Nothing, 0), usage::disk),
-        row(GET, "/distribution/{*image}", (Nothing, 0), distribution::inspect),
-        row(POST, "/auth", (Nothing, JSON), images::login),
-        row(GET, "/images/json", (Nothing, 0), images::list),
-        row(POST, "/images/create", (Nothing, 0), images::create),
-        row(POST, "/images/prune", (Nothing, 0), images::prune),
-        row(GET, "/images/get", (Nothing, 0), images::get),
-        row(GET, "/images/search", (Nothing, 0), refused::always),
+        row(GET, "/events", Viewer, (Nothing, 0), events::stream),
+        row(GET, "/system/df", Admin, (Nothing, 0), usage::disk),
+        row(GET, "/distribution/{*image}", Deployer, (Nothing, 0), distribution::inspect),
+        row(POST, "/auth", Admin, (Nothing, JSON), images::login),
+        row(GET, "/images/json", Admin, (Nothing, 0), images::list),
+        row(POST, "/images/create", Admin, (Nothing, 0), images::create),
+        row(POST, "/images/prune", Admin, (Nothing, 0), images::prune),
+        row(GET, "/images/get", Admin, (Nothing, 0), images::get),
+        row(GET, "/images/search", Admin, (Nothing, 0), refused::always),
         // The handler streams an archive of any size.
-        row(POST, "/images/load", (Nothing, 0), images::load),
-        row(GET, "/images/{*image}", (Nothing, 0), images::one),
-        row(POST, "/images/{*image}", (Nothing, 0), images::change),
-        row(DELETE, "/images/{*image}", (Nothing, 0), images::remove),
-        row(POST, "/build/prune", (Nothing, 0), usage::prune_builds),
-        row(POST, "/build", (Nothing, 0), refused::always),
-        row(POST, "/build/cancel", (Nothing, 0), refused::always),
+        row(POST, "/images/load", Admin, (Nothing, 0), images::load),
+        row(GET, "/images/{*image}", Admin, (Nothing, 0), images::one),
+        row(POST, "/images/{*image}", Admin, (Nothing, 0), images::change),
+        row(DELETE, "/images/{*image}", Admin, (Nothing, 0), images::remove),
+        row(POST, "/build/prune", Admin, (Nothing, 0), usage::prune_builds),
+        row(POST, "/build", Admin, (Nothing, 0), refused::always),
+        row(POST, "/build/cancel", Admin, (Nothing, 0), refused::always),
         // BuildKit uses these two routes.
-        row(POST, "/session", (Nothing, 0), refused::always),
-        row(POST, "/grpc", (Nothing, 0), refused::always),
-        row(POST, "/swarm/init", (Nothing, JSON), swarm::init),
-        row(POST, "/swarm/join", (Nothing, JSON), swarm::join),
-        row(POST, "/swarm/leave", (Nothing, 0), swarm::leave),
-        row(GET, "/swarm", (Manager, 0), swarm::inspect),
-        row(POST, "/swarm/update", (Manager, JSON), swarm::update),
-        row(GET, "/swarm/unlockkey", (Manager, 0), autolock::key),
-        row(POST, "/swarm/unlock", (Nothing, JSON), autolock::unlock),
-        row(GET, "/nodes", (Manager, 0), nodes::list),
-        row(GET, "/nodes/{id}", (Manager, 0), nodes::inspect),
-        row(DELETE, "/nodes/{id}", (Manager, 0), nodes::remove),
-        row(POST, "/nodes/{id}/update", (Manager, JSON), nodes::update),
+        row(POST, "/session", Admin, (Nothing, 0), refused::always),
+        row(POST, "/grpc", Admin, (Nothing, 0), refused::always),
+        row(POST, "/swarm/init", Admin, (Nothing, JSON), swarm::init),
+        row(POST, "/swarm/join", Admin, (Nothing, JSON), swarm::join),
+        row(POST, "/swarm/leave", Admin, (Nothing, 0), swarm::leave),
+        row(GET, "/swarm", Viewer, (Manager, 0), swarm::inspect),
+        row(POST, "/swarm/update", Admin, (Manager, JSON), swarm::update),
+        row(GET, "/swarm/unlockkey", Admin, (Manager, 0), autolock::key),
+        row(POST, "/swarm/unlock", Admin, (Nothing, JSON), autolock::unlock),
+        row(GET, "/nodes", Viewer, (Manager, 0), nodes::list),
+        row(GET, "/nodes/{id}", Viewer, (Manager, 0), nodes::inspect),
+        row(DELETE, "/nodes/{id}", Admin, (Manager, 0), nodes::remove),
+        row(POST, "/nodes/{id}/update", Admin, (Manager, JSON), nodes::update),
         // Every node has local networks. A request for one of them needs no quorum.
-        row(GET, "/networks", (Store, 0), networks::list),
-        row(POST, "/networks/create", (Nothing, JSON), networks::create),
-        row(POST, "/networks/prune", (Store, 0), networks::prune),
-        row(GET, "/networks/{id}", (Nothing, 0), networks::inspect),
-        row(POST, "/networks/{id}/connect", (Nothing, JSON), networks::connect),
-        row(POST, "/networks/{id}/disconnect", (Nothing, JSON), networks::disconnect),
-        row(DELETE, "/networks/{id}", (Nothing, 0), networks::remove),
-        row(GET, "/services", (Manager, 0), services::list),
-        row(POST, "/services/create", (Manager, JSON), services::create),
-        row(GET, "/services/{id}", (Manager, 0), services::inspect),
-        row(DELETE, "/services/{id}", (Manager, 0), services::remove),
-        row(POST, "/services/{id}/update", (Manager, JSON), services::update),
-        row(GET, "/services/{id}/logs", (Manager, 0), logs::of_service),
-        row(GET, "/secrets", (Manager, 0), secrets::list),
-        row(POST, "/secrets/create", (Manager, JSON), secrets::create),
-        row(GET, "/secrets/{id}", (Manager, 0), secrets::inspect),
-        row(DELETE, "/secrets/{id}", (Manager, 0), secrets::remove),
-        row(POST, "/secrets/{id}/update", (Manager, JSON), secrets::update),
-        row(GET, "/configs", (Manager, 0), secrets::list),
-        row(POST, "/configs/create", (Manager, JSON), secrets::create),
-        row(GET, "/configs/{id}", (Manager, 0), secrets::inspect),
-        row(DELETE, "/configs/{id}", (Manager, 0), secrets::remove),
-        row(POST, "/configs/{id}/update", (Manager, JSON), secrets::update),
-        row(GET, "/tasks", (Manager, 0), tasks::list),
-        row(GET, "/tasks/{id}", (Manager, 0), tasks::inspect),
-        row(GET, "/tasks/{id}/logs", (Manager, 0), logs::of_task),
+        row(GET, "/networks", Viewer, (Store, 0), networks::list),
+        row(POST, "/networks/create", Deployer, (Nothing, JSON), networks::create),
+        row(POST, "/networks/prune", Admin, (Store, 0), networks::prune),
+        row(GET, "/networks/{id}", Viewer, (Nothing, 0), networks::inspect),
+        row(POST, "/networks/{id}/connect", Admin, (Nothing, JSON), networks::connect),
+        row(POST, "/networks/{id}/disconnect", Admin, (Nothing, JSON), networks::disconnect),
+        row(DELETE, "/networks/{id}", Deployer, (Nothing, 0), networks::remove),
+        row(GET, "/services", Viewer, (Manager, 0), services::list),
+        row(POST, "/services/create", Deployer, (Manager, JSON), services::create),
+        row(GET, "/services/{id}", Viewer, (Manager, 0), services::inspect),
+        row(DELETE, "/services/{id}", Deployer, (Manager, 0), services::remove),
+        row(POST, "/services/{id}/update", Deployer, (Manager, JSON), services::update),
+        row(GET, "/services/{id}/logs", Deployer, (Manager, 0), logs::of_service),
+        row(GET, "/secrets", Deployer, (Manager, 0), secrets::list),
+        row(POST, "/secrets/create", Deployer, (Manager, JSON), secrets::create),
+        row(GET, "/secrets/{id}", Deployer, (Manager, 0), secrets::inspect),
+        row(DELETE, "/secrets/{id}", Deployer, (Manager, 0), secrets::remove),
+        row(POST, "/secrets/{id}/update", Deployer, (Manager, JSON), secrets::update),
+        row(GET, "/configs", Deployer, (Manager, 0), secrets::list),
+        row(POST, "/configs/create", Deployer, (Manager, JSON), secrets::create),
+        row(GET, "/configs/{id}", Deployer, (Manager, 0), secrets::inspect),
+        row(DELETE, "/configs/{id}", Deployer, (Manager, 0), secrets::remove),
+        row(POST, "/configs/{id}/update", Deployer, (Manager, JSON), secrets::update),
+        row(GET, "/tasks", Viewer, (Manager, 0), tasks::list),
+        row(GET, "/tasks/{id}", Viewer, (Manager, 0), tasks::inspect),
+        row(GET, "/tasks/{id}/logs", Deployer, (Manager, 0), logs::of_task),
         // A node shows its own containers without a manager.
-        row(GET, "/containers/json", (Nothing, 0), containers::list),
-        row(POST, "/containers/create", (Nothing, JSON), containers::create),
-        row(GET, "/containers/{id}/json", (Nothing, 0), containers::inspect),
-        row(GET, "/containers/{id}/logs", (Nothing, 0), containers::logs),
-        row(POST, "/containers/{id}/exec", (Nothing, JSON), containers::create_exec),
-        row(POST, "/containers/prune", (Nothing, 0), containers::prune),
-        row(DELETE, "/containers/{id}", (Nothing, 0), containers::remove),
-        row(POST, "/containers/{id}/attach", (Nothing, 0), containers::attach),
-        row(POST, "/containers/{id}/resize", (Nothing, 0), containers::resize),
-        row(POST, "/containers/{id}/wait", (Nothing, 0), containers::wait),
-        row(POST, "/containers/{id}/start", (Nothing, 0), containers::start),
-        row(POST, "/containers/{id}/stop", (Nothing, 0), containers::stop),
-        row(POST, "/containers/{id}/restart", (Nothing, 0), containers::restart),
-        row(POST, "/containers/{id}/kill", (Nothing, 0), containers::kill),
-        row(GET, "/containers/{id}/top", (Nothing, 0), containers::top),
-        row(GET, "/containers/{id}/stats", (Nothing, 0), containers::stats),
-        row(POST, "/containers/{id}/rename", (Nothing, 0), containers::rename),
-        row(POST, "/containers/{id}/pause", (Nothing, 0), containers::set_paused::<true>),
-        row(POST, "/containers/{id}/unpause", (Nothing, 0), containers::set_paused::<false>),
-        row(POST, "/containers/{id}/update", (Nothing, JSON), containers::update),
-        row(GET, "/containers/{id}/archive", (Nothing, 0), containers::files::read),
-        row(PUT, "/containers/{id}/archive", (Nothing, 0), containers::files::write),
-        row(GET, "/containers/{id}/changes", (Nothing, 0), containers::files::changes),
-        row(GET, "/containers/{id}/export", (Nothing, 0), containers::files::export),
-        row(GET, "/containers/{id}/attach/ws", (Nothing, 0), refused::of_container),
-        row(GET, "/containers/{id}/checkpoints", (Nothing, 0), refused::always),
-        row(POST, "/containers/{id}/checkpoints", (Nothing, 0), refused::always),
-        row(DELETE, "/containers/{id}/checkpoints/{name}", (Nothing, 0), refused::always),
-        row(POST, "/commit", (Nothing, 0), refused::always),
-        row(GET, "/exec/{id}/json", (Nothing, 0), containers::inspect_exec),
-        row(POST, "/exec/{id}/start", (Nothing, JSON), containers::start_exec),
-        row(POST, "/exec/{id}/resize", (Nothing, 0), containers::resize_exec),
-        row(GET, "/volumes", (Nothing, 0), volumes::list),
-        row(POST, "/volumes/create", (Nothing, JSON), volumes::create),
-        row(POST, "/volumes/prune", (Nothing, 0), volumes::prune),
-        row(GET, "/volumes/{name}", (Nothing, 0), volumes::inspect),
-        row(DELETE, "/volumes/{name}", (Nothing, 0), volumes::remove),
-        row(PUT, "/volumes/{name}", (Nothing, JSON), volumes::update),
-        row(GET, "/plugins", (Nothing, 0), refused::no_plugins),
-        row(GET, "/plugins/{*name}", (Nothing, 0), refused::plugin),
-        row(POST, "/plugins/{*name}", (Nothing, 0), refused::always),
-        row(DELETE, "/plugins/{*name}", (Nothing, 0), refused::always),
-        row(GET, "/metrics", (Nothing, 0), metrics::answer),
-        row(GET, "/mesh/status", (Nothing, 0), own::status),
-        row(GET, "/mesh/warnings", (Nothing, 0), warnings::list),
-        row(GET, "/mesh/service/{id}/why", (Manager, 0), warnings::why),
-        row(GET, "/mesh/node/stats", (Nothing, 0), own::stats),
-        row(GET, "/mesh/service/{id}/lb", (Manager, 0), super::balancing::show),
-        row(GET, "/mesh/flows", (Manager, 0), super::flows::list),
-        row(GET, "/mesh/flows/follow", (Manager, 0), super::flows::follow::stream),
-        row(GET, "/mesh/policy", (Manager, 0), super::policy::list),
-        row(GET, "/mesh/policy/check", (Manager, 0), super::policy::check),
-        row(GET, "/mesh/policy/suggest", (Manager, 0), super::policy::suggest),
-        row(GET, "/mesh/volume/{name}/nodes", (Manager, 0), volumes::nodes),
-        row(GET, "/mesh/task/stats", (Manager, 0), task_stats::all),
-        row(POST, "/mesh/task/{id}/exec", (Manager, JSON), own::exec),
-        row(POST, "/mesh/gossip-key/rotate", (Manager, 0), own::rotate_gossip_key),
-        row(GET, "/mesh/attachments", (Nothing, 0), attachments::list),
-        row(POST, "/mesh/attachments", (Nothing, JSON), attachments::attach),
-        row(POST, "/mesh/attachments/detach", (Nothing, JSON), attachments::detach),
-        row(POST, "/mesh/attachments/check", (Nothing, JSON), attachments::check),
-        row(GET, "/mesh/attachments/ready", (Nothing, 0), attachments::ready),
+        row(GET, "/containers/json", Admin, (Nothing, 0), containers::list),
+        row(POST, "/containers/create", Admin, (Nothing, JSON), containers::create),
+        row(GET, "/containers/{id}/json", Admin, (Nothing, 0), containers::inspect),
+        row(GET, "/containers/{id}/logs", Admin, (Nothing, 0), containers::logs),
+        row(POST, "/containers/{id}/exec", Admin, (Nothing, JSON), containers::create_exec),
+        row(POST, "/containers/prune", Admin, (Nothing, 0), containers::prune),
+        row(DELETE, "/containers/{id}", Admin, (Nothing, 0), containers::remove),
+        row(POST, "/containers/{id}/attach", Admin, (Nothing, 0), containers::attach),
+        row(POST, "/containers/{id}/resize", Admin, (Nothing, 0), containers::resize),
+        row(POST, "/containers/{id}/wait", Admin, (Nothing, 0), containers::wait),
+        row(POST, "/containers/{id}/start", Admin, (Nothing, 0), containers::start),
+        row(POST, "/containers/{id}/stop", Admin, (Nothing, 0), containers::stop),
+        row(POST, "/containers/{id}/restart", Admin, (Nothing, 0), containers::restart),
+        row(POST, "/containers/{id}/kill", Admin, (Nothing, 0), containers::kill),
+        row(GET, "/containers/{id}/top", Admin, (Nothing, 0), containers::top),
+        row(GET, "/containers/{id}/stats", Admin, (Nothing, 0), containers::stats),
+        row(POST, "/containers/{id}/rename", Admin, (Nothing, 0), containers::rename),
+        row(POST, "/containers/{id}/pause", Admin, (Nothing, 0), containers::set_paused::<true>),
+        row(POST, "/containers/{id}/unpause", Admin, (Nothing, 0), containers::set_paused::<false>),
+        row(POST, "/containers/{id}/update", Admin, (Nothing, JSON), containers::update),
+        row(GET, "/containers/{id}/archive", Admin, (Nothing, 0), containers::files::read),
+        row(PUT, "/containers/{id}/archive", Admin, (Nothing, 0), containers::files::write),
+        row(GET, "/containers/{id}/changes", Admin, (Nothing, 0), containers::files::changes),
+        row(GET, "/containers/{id}/export", Admin, (Nothing, 0), containers::files::export),
+        row(GET, "/containers/{id}/attach/ws", Admin, (Nothing, 0), refused::of_container),
+        row(GET, "/containers/{id}/checkpoints", Admin, (Nothing, 0), refused::always),
+        row(POST, "/containers/{id}/checkpoints", Admin, (Nothing, 0), refused::always),
+        row(DELETE, "/containers/{id}/checkpoints/{name}", Admin, (Nothing, 0), refused::always),
+        row(POST, "/commit", Admin, (Nothing, 0), refused::always),
+        row(GET, "/exec/{id}/json", Admin, (Nothing, 0), containers::inspect_exec),
+        row(POST, "/exec/{id}/start", Admin, (Nothing, JSON), containers::start_exec),
+        row(POST, "/exec/{id}/resize", Admin, (Nothing, 0), containers::resize_exec),
+        row(GET, "/volumes", Admin, (Nothing, 0), volumes::list),
+        row(POST, "/volumes/create", Admin, (Nothing, JSON), volumes::create),
+        row(POST, "/volumes/prune", Admin, (Nothing, 0), volumes::prune),
+        row(GET, "/volumes/{name}", Admin, (Nothing, 0), volumes::inspect),
+        row(DELETE, "/volumes/{name}", Admin, (Nothing, 0), volumes::remove),
+        row(PUT, "/volumes/{name}", Admin, (Nothing, JSON), volumes::update),
+        row(GET, "/plugins", Admin, (Nothing, 0), refused::no_plugins),
+        row(GET, "/plugins/{*name}", Admin, (Nothing, 0), refused::plugin),
+        row(POST, "/plugins/{*name}", Admin, (Nothing, 0), refused::always),
+        row(DELETE, "/plugins/{*name}", Admin, (Nothing, 0), refused::always),
+        row(GET, "/metrics", Viewer, (Nothing, 0), metrics::answer),
+        row(GET, "/mesh/status", Viewer, (Nothing, 0), own::status),
+        row(GET, "/mesh/warnings", Viewer, (Nothing, 0), warnings::list),
+        row(GET, "/mesh/service/{id}/why", Viewer, (Manager, 0), warnings::why),
+        row(POST, "/mesh/service/{id}/rebalance", Deployer, (Manager, 0), rebalance::start_one),
+        row(GET, "/mesh/rebalance", Viewer, (Manager, 0), rebalance::list),
+        row(POST, "/mesh/rebalance", Deployer, (Manager, 0), rebalance::start_all),
+        row(GET, "/mesh/join-tokens", Admin, (Manager, 0), join_tokens::list),
+        row(POST, "/mesh/join-tokens", Admin, (Manager, JSON), join_tokens::create),
+        row(DELETE, "/mesh/join-tokens/{id}", Admin, (Manager, 0), join_tokens::revoke),
+        row(GET, "/mesh/node/stats", Viewer, (Nothing, 0), own::stats),
+        row(GET, "/mesh/service/{id}/lb", Viewer, (Manager, 0), super::balancing::show),
+        row(GET, "/mesh/flows", Viewer, (Manager, 0), super::flows::list),
+        row(GET, "/mesh/flows/follow", Viewer, (Manager, 0), super::flows::follow::stream),
+        row(GET, "/mesh/policy", Viewer, (Manager, 0), super::policy::list),
+        row(GET, "/mesh/policy/check", Viewer, (Manager, 0), super::policy::check),
+        row(GET, "/mesh/policy/suggest", Viewer, (Manager, 0), super::policy::suggest),
+        row(GET, "/mesh/volume/{name}/nodes", Deployer, (Manager, 0), volumes::nodes),
+        row(GET, "/mesh/task/stats", Viewer, (Manager, 0), task_stats::all),
+        row(POST, "/mesh/task/{id}/exec", Deployer, (Manager, JSON), own::exec),
+        row(POST, "/mesh/gossip-key/rotate", Admin, (Manager, 0), own::rotate_gossip_key),
+        row(GET, "/mesh/attachments", Admin, (Nothing, 0), attachments::list),
+        row(POST, "/mesh/attachments", Admin, (Nothing, JSON), attachments::attach),
+        row(POST, "/mesh/attachments/detach", Admin, (Nothing, JSON), attachments::detach),
+        row(POST, "/mesh/attachments/check", Admin, (Nothing, JSON), attachments::check),
+        row(GET, "/mesh/attachments/ready", Admin, (Nothing, 0), attachments::ready),
         // These diagnostics help to find out why there is no quorum.
-        row(GET, "/mesh/network-paths", (Nothing, 0), paths::all),
-        row(GET, "/mesh/doctor", (Nothing, 0), doctor::all),
-        row(GET, "/mesh/trace", (Nothing, 0), trace::run),
-        row(POST, "/mesh/network-keys/rotate", (Manager, 0), own::rotate_keys),
+        row(GET, "/mesh/network-paths", Viewer, (Nothing, 0), paths::all),
+        row(GET, "/mesh/audit", Admin, (Nothing, 0), audit::list),
+        row(GET, "/mesh/doctor", Admin, (Nothing, 0), doctor::all),
+        row(GET, "/mesh/trace", Admin, (Nothing, 0), trace::run),
+        row(POST, "/mesh/network-keys/rotate", Admin, (Manager, 0), own::rotate_keys),
         // A manager without a quorum can be backed up too. The restore handler reads its own body.
-        row(GET, "/mesh/swarm/backup", (Nothing, 0), backup::make),
-        row(POST, "/mesh/swarm/restore", (Nothing, 0), backup::restore),
+        row(GET, "/mesh/users", Admin, (Manager, 0), users::list),
+        row(POST, "/mesh/users", Admin, (Manager, JSON), users::create),
+        row(GET, "/mesh/users/{id}", Admin, (Manager, 0), users::inspect),
+        row(DELETE, "/mesh/users/{id}", Admin, (Manager, 0), users::remove),
+        row(POST, "/mesh/users/{id}/update", Admin, (Manager, JSON), users::update),
+        row(POST, "/mesh/users/{id}/issue", Admin, (Manager, JSON), users::issue),
+        row(GET, "/mesh/self", Viewer, (Manager, 0), users::inspect_self),
+        row(POST, "/mesh/self/renew", Viewer, (Manager, JSON), users::renew),
+        row(GET, "/mesh/swarm/backup", Admin, (Nothing, 0), backup::make),
+        row(POST, "/mesh/swarm/restore", Admin, (Nothing, 0), backup::restore),
     ]
 }
 
@@ -233,15 +255,33 @@ pub(super) fn escape_slashes_in_name(mut request: Request) -> Request {
     request
 }
 
-/// Checks a request against its rule, before the handler runs.
+/// Runs the handler if the request meets its rule. The audit trail sees the request either way.
 async fn guard(
     State((node_api, rule)): State<(Shared, Rule)>,
     mut request: Request,
     next: Next,
-) -> Result<Response, ApiError> {
+) -> Response {
+    let mut entry = audit::Entry::begin(&node_api, rule, &mut request).await;
+    let response = match check(&node_api, rule, &mut request).await {
+        Ok(()) => {
+            entry.admit().await;
+            next.run(request).await
+        }
+        Err(error) => error.into_response(),
+    };
+    entry.finish(&response);
+    response
+}
+
+/// Checks a request against its rule, and gives it its body limit and its rights.
+async fn check(node_api: &Shared, rule: Rule, request: &mut Request) -> Result<(), ApiError> {
     request.extensions_mut().insert(BodyLimit(rule.body));
-    admit(&node_api, rule.needs).await?;
-    Ok(next.run(request).await)
+    admit(node_api, rule.needs).await?;
+    // The store has caught up by now, so a write never passes with rights that were taken away.
+    let access = Access::of(node_api, request.extensions().get().copied())?;
+    access.check_route(&rule)?;
+    request.extensions_mut().insert(access);
+    Ok(())
 }
 
 /// Fails unless the node meets a route's requirements.

@@ -35,7 +35,7 @@ pub(super) fn is_away(node: &Node) -> bool {
 }
 
 impl Asked {
-    fn new(node: &Node) -> Self {
+    pub(super) fn new(node: &Node) -> Self {
         let name = node.name().to_owned();
         let away = is_away(node).then(|| format!("node {name} is {}", node.status.state.name()));
         Self { id: node.id, number: node.number, name, away }

@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 mod attachment;
+mod audit;
+mod autoscale;
 mod balancing;
 mod container;
 mod container_create;
@@ -23,21 +25,26 @@ mod events;
 mod flows;
 mod image;
 mod job;
+mod join_token;
 mod limits;
 mod network;
 mod node;
 mod own;
 mod payload;
 mod policy;
+mod rebalance;
 mod service;
 mod swarm;
 mod system;
 mod task;
 mod trace;
+mod user;
 mod volume;
 mod warning;
 
 pub use attachment::{Attach, Attached, AttachmentKey, kept_detaches};
+pub use audit::Audit;
+pub use autoscale::{AutoscaleDecision, AutoscaleStatus};
 pub use balancing::{Backend, ServiceBalancing, UncountedNode};
 pub use container::{
     Container, ContainerConfig, ContainerEnd, ContainerHealth, ContainerPort, ContainerState,
@@ -64,6 +71,7 @@ pub use image::{
     GraphDriver, ImageDeleted, ImageHistory, ImageInspect, ImageSummary, ImagesPruned, RootFs,
 };
 pub use job::{JobStatus, ReplicatedJob};
+pub use join_token::{JoinTokenCreate, TemporaryToken};
 pub use limits::{
     API_VERSION, BACKUP_BYTES_MAX, BACKUP_STALE, BODY_BYTES_MAX, DEFAULT_SOCKET, MIN_API_VERSION,
 };
@@ -87,6 +95,7 @@ pub use policy::{
     PolicyCheck, PolicyEnd, PolicyResult, PolicyRule, PolicySuggestion, SuggestedPolicy,
     WorkloadPolicy,
 };
+pub use rebalance::{Rebalance, TaskMove};
 pub use service::{
     ContainerSpec, DiscreteResource, DnsConfig, Endpoint, EndpointSpec, GenericResource,
     GlobalMode, Limit, NamedResource, NetworkTarget, Placement, PlacementPreference, Port,
@@ -104,6 +113,10 @@ pub use task::{
     TaskStatus,
 };
 pub use trace::{Trace, TraceHop, TraceNews, TraceResult, Unwatched};
+pub use user::{
+    CertificateRenewal, CertificateRequest, IssuedCertificate, REMOTE_API_PORT, User,
+    UserCertificate, UserCreate, UserSpec,
+};
 pub use volume::{
     ClusterVolume, Volume, VolumeCreate, VolumeList, VolumeNodes, VolumeUsage, VolumesPruned,
 };

@@ -77,7 +77,7 @@ impl From<MembershipError> for ApiError {
 }
 
 impl Node {
-    fn member(&self) -> Result<Arc<Member>, ApiError> {
+    pub(super) fn member(&self) -> Result<Arc<Member>, ApiError> {
         match self.state() {
             State::Active(member) => Ok(member),
             State::Inactive | State::Pending => Err(ApiError::not_in_swarm()),
@@ -85,7 +85,7 @@ impl Node {
         }
     }
 
-    fn manager(&self) -> Result<(Arc<Member>, Arc<Manager>), ApiError> {
+    pub(super) fn manager(&self) -> Result<(Arc<Member>, Arc<Manager>), ApiError> {
         if self.is_locked() {
             return Err(ApiError::locked());
         }
@@ -221,8 +221,16 @@ impl Node {
 
 #[async_trait]
 impl NodeApi for Node {
+    fn audit(&self) -> Option<&mesh_server::audit::Trail> {
+        Some(&self.machine.audit)
+    }
+
     fn local_events(&self) -> Arc<LocalEvents> {
         Arc::clone(&self.machine.events)
+    }
+
+    fn issuer(&self) -> Option<&dyn mesh_server::users::Issuer> {
+        Some(self)
     }
 
     fn events(&self) -> Result<Feed, ApiError> {
@@ -408,6 +416,11 @@ impl NodeApi for Node {
                 "--external-ca needs this version of meshd on all managers and on node {node}: \
                  upgrade them first. See /usr/share/doc/mesh/docs/install.md#upgrade"
             )));
+        }
+        // Clients send the outgoing root's external CAs back unchanged.
+        let adds_external = external.iter().any(|ca| !cluster.spec.external_cas.contains(ca));
+        if adds_external && manager.raft.read(|store| !store.users.is_empty()) {
+            return Err(ApiError::bad_request(super::remote::NO_EXTERNAL_CA));
         }
         Ok(roots::next(cluster, root, external, &member.identity()).await?)
     }

@@ -5,6 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 use mesh_control::level::Level;
 use mesh_types::{
     NodeId,
+    audit::{AuditPage, AuditRequest},
     trace::{TraceRequest, TraceResponse},
     traffic_report::{TrafficReport, TrafficRequest},
 };
@@ -72,6 +73,11 @@ impl Request for PathsRequest {
 impl Request for TrafficRequest {
     const ROUTE: Route = Route::Traffic;
     type Answer = TrafficReport;
+}
+
+impl Request for AuditRequest {
+    const ROUTE: Route = Route::Audit;
+    type Answer = AuditPage;
 }
 
 impl Request for DoctorRequest {

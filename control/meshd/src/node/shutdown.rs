@@ -19,6 +19,8 @@ impl Node {
     /// Prepares the daemon's exit. A node outside a cluster that runs no container leaves nothing
     /// in the kernel, since no `swarm leave` would ever remove it.
     pub async fn stop(&self) {
+        // A disk that hangs must not hold up the rest.
+        let _ = timeout(STOP_TIMEOUT, self.machine.audit.flush()).await;
         let Some(engine) = self.machine.engine.get() else { return };
         if let Ok(Err(error)) = timeout(STOP_TIMEOUT, engine.network.remove_if_unused()).await {
             tracing::warn!(error = whole(&error), "a part of the unused data plane is left");

@@ -91,6 +91,11 @@ impl Execs {
         found.ok_or_else(|| ApiError::not_found(format!("No such exec instance: {id}")))
     }
 
+    /// The name of an instance's container.
+    pub(crate) fn container_name(&self, id: &str) -> Option<String> {
+        self.find(id).ok().map(|exec| exec.task.name.clone())
+    }
+
     /// The ids of the instances that run in a container.
     pub(super) fn running_in(&self, task: TaskId) -> Vec<String> {
         let all = lock(&self.0);

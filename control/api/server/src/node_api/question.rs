@@ -2,6 +2,7 @@
 
 use mesh_types::{
     ServiceId,
+    audit::{AuditPage, AuditRequest},
     doctor::{DoctorRequest, DoctorResponse},
     load::LoadsResponse,
     output::{LogsOutput, LogsRequest},
@@ -33,6 +34,8 @@ pub enum Question<'a> {
     Traffic(&'a TrafficRequest, Answer<'a, TrafficReport>),
     /// The connections that the node sees from now on.
     Connections(&'a ConnectionsRequest, Answer<'a, ConnectionStream>),
+    /// Records of the node's audit trail.
+    Audit(&'a AuditRequest, Answer<'a, AuditPage>),
     /// One step of a trace.
     Trace(TraceRequest, Answer<'a, TraceResponse>),
     /// The data plane's counters.

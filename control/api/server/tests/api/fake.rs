@@ -22,6 +22,7 @@ use mesh_control::{
 use mesh_image::{Registry, RegistryConfig, Store as Images};
 use mesh_server::{
     ApiError, NodeApi,
+    audit::Trail,
     containers::Containers,
     events::{Feed, LocalEvents},
     node_api::{
@@ -78,7 +79,7 @@ pub(crate) struct NodeTraffic {
 }
 
 #[derive(Debug)]
-pub(crate) struct Fake(Mutex<State>, Events, Registry, OwnVolumes, Images);
+pub(crate) struct Fake(Mutex<State>, Events, Registry, OwnVolumes, Images, Trail);
 
 /// Volumes in a temporary directory, which is removed with them.
 #[derive(Debug)]
@@ -101,7 +102,8 @@ impl Fake {
         let images = Images::open(&dir.join("images")).unwrap();
         let events = Events::default();
         events.local.hear_of(&images);
-        Self(Mutex::default(), events, registry, OwnVolumes::default(), images)
+        let audit = Trail::new(&dir.join("audit"), false);
+        Self(Mutex::default(), events, registry, OwnVolumes::default(), images, audit)
     }
 }
 
@@ -457,6 +459,11 @@ impl NodeApi for Fake {
         outcome
     }
 
+    /// Every node has the volumes whose names end in `_left`.
+    async fn has_volume(&self, _: NodeId, name: &str) -> Result<bool, ApiError> {
+        Ok(name.ends_with("_left"))
+    }
+
     fn fresh_id(&self) -> u128 {
         self.lock().fresh()
     }
@@ -628,6 +635,10 @@ impl NodeApi for Fake {
             traffic.follower = Some(sender);
             Box::pin(tokio_stream::wrappers::ReceiverStream::new(receiver)) as ConnectionStream
         }))
+    }
+
+    fn audit(&self) -> Option<&Trail> {
+        Some(&self.5)
     }
 
     fn local_events(&self) -> Arc<LocalEvents> {

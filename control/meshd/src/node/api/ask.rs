@@ -80,6 +80,9 @@ async fn ask_peer(node: NodeId, peer: &Peer, question: Question<'_>) -> Result<(
         Question::Loads(service, answer) => {
             *answer = unless_old(peer.ask(&LoadsRequest { service }).await).map_err(named)?;
         }
+        Question::Audit(request, answer) => {
+            *answer = unless_old(peer.ask(request).await).map_err(named)?;
+        }
         Question::Traffic(request, answer) => {
             *answer = unless_old(peer.ask(request).await).map_err(named)?;
         }

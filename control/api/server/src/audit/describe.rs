@@ -1,0 +1,219 @@
+//! What the trail says of a request. A new route that writes is recorded without an edit here, but
+//! a parameter or a field is recorded only if this file names it.
+
+use std::collections::BTreeMap;
+
+use axum::{extract::Query, http::Uri};
+use mesh_api as api;
+use mesh_control::store::Store;
+use mesh_types::{UserId, audit::AuditRecord, payload::PayloadKind};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::Value;
+
+use crate::{find, request::Body, routes::Rule};
+
+/// The reads that hand out keys or a container's files.
+const RECORDED_READS: &[&str] = &[
+    "/swarm/unlockkey",
+    "/mesh/swarm/backup",
+    "/containers/{id}/archive",
+    "/containers/{id}/export",
+];
+/// The routes that use POST, but change no object.
+const UNRECORDED_POSTS: &[&str] = &[
+    "/containers/{id}/wait",
+    "/containers/{id}/resize",
+    "/exec/{id}/resize",
+    "/mesh/attachments/check",
+];
+
+type Details = BTreeMap<String, String>;
+
+/// Whether a route's requests are recorded even if they are not refused.
+pub(super) fn is_recorded(rule: &Rule) -> bool {
+    match rule.method {
+        "GET" => RECORDED_READS.contains(&rule.path),
+        _ => !UNRECORDED_POSTS.contains(&rule.path),
+    }
+}
+
+fn words(path: &str) -> impl Iterator<Item = &str> {
+    path.split('/').filter(|word| !matches!(*word, "" | "mesh") && !word.starts_with('{'))
+}
+
+/// The kind of a route's objects, in the singular.
+pub(super) fn kind(rule: &Rule) -> &'static str {
+    match words(rule.path).next().unwrap_or_default() {
+        "status" => "status",
+        word => word.strip_suffix('s').unwrap_or(word),
+    }
+}
+
+/// Names a request as the CLIs would: `POST /services/{id}/update` is `service update`.
+pub(super) fn action(rule: &Rule, needle: &str) -> String {
+    let verb = match (rule.method, rule.path) {
+        ("POST", "/auth") => return "registry login".to_owned(),
+        ("POST", "/mesh/rebalance") => return "service rebalance".to_owned(),
+        ("POST", "/images/create") => "pull",
+        ("POST", "/images/{*image}") if needle.ends_with("/push") => "push",
+        ("POST", "/images/{*image}") => "tag",
+        ("GET", "/containers/{id}/archive") => "copy-from",
+        ("PUT", "/containers/{id}/archive") => "copy-to",
+        (method, path) => match (method, words(path).nth(1)) {
+            ("GET", None | Some("json")) => "read",
+            (_, Some(verb)) => verb,
+            ("DELETE", None) => "remove",
+            ("PUT", None) => "update",
+            (_, None) => "create",
+        },
+    };
+    format!("{} {verb}", kind(rule))
+}
+
+/// The name of the stored object that a path means. Clients mostly send ids.
+pub(super) fn stored_name(store: &Store, rule: &Rule, needle: &str) -> Option<String> {
+    let payload = |kind| find::payload(store, kind, needle).ok();
+    Some(match kind(rule) {
+        _ if needle.is_empty() => return None,
+        "service" => find::service(store, needle).ok()?.spec.name.clone(),
+        // Anything shorter than a whole id may be the name of a local network.
+        "network" => store.networks.get(&needle.parse().ok()?)?.spec.name.clone(),
+        "node" => find::node(store, needle).ok()?.name().to_owned(),
+        "task" => find::task(store, needle).ok()?.name(),
+        "secret" => payload(PayloadKind::Secret)?.spec.name.clone(),
+        "config" => payload(PayloadKind::Config)?.spec.name.clone(),
+        "user" => store.users.get(&needle.parse::<UserId>().ok()?)?.name.clone(),
+        "join-token" => find::join_token(store, needle).ok()?.to_string(),
+        _ => return None,
+    })
+}
+
+/// The object as the path names it.
+pub(super) fn given_name<'a>(rule: &Rule, needle: &'a str) -> &'a str {
+    match (rule.method, kind(rule)) {
+        // The caller may have given the token instead of its id.
+        (_, "join-token") => "",
+        ("POST", "image") => needle.rsplit_once('/').map_or(needle, |(name, _verb)| name),
+        _ => needle,
+    }
+}
+
+/// Adds the chosen parameters and fields. A new object gets its name from them.
+pub(super) fn add_details(record: &mut AuditRecord, rule: &Rule, uri: &Uri, body: Option<&Body>) {
+    let mut details = Query::<Details>::try_from_uri(uri).map(|it| it.0).unwrap_or_default();
+    let chosen = parameters(&record.action);
+    details.retain(|key, value| chosen.contains(&key.as_str()) && !value.is_empty());
+    // A rollback ignores the spec that comes with it.
+    if let Some(body) = body.filter(|_| details.get("rollback").is_none_or(|to| to != "previous")) {
+        details.extend(fields(&record.action, body).unwrap_or_default());
+    }
+    if !rule.path.contains('{') {
+        let name = details.remove("name").or_else(|| details.remove("fromImage"));
+        record.object = name.unwrap_or_default();
+    }
+    // An invalid request may have a confidential value in the wrong field.
+    if record.status != Some(400) {
+        record.details = details;
+    }
+}
+
+/// Only parameters that the handler reads are listed, so that a client cannot mislead with others.
+fn parameters(action: &str) -> &'static [&'static str] {
+    match action {
+        "service update" => &["rollback"],
+        "service rebalance" => &["dry-run"],
+        "swarm update" => &["rotateWorkerToken", "rotateManagerToken", "rotateManagerUnlockKey"],
+        "swarm leave" | "node remove" => &["force"],
+        "user issue" => &["revoke"],
+        "container create" | "container rename" => &["name"],
+        "container kill" => &["signal"],
+        "container copy-from" | "container copy-to" => &["path"],
+        "image pull" => &["fromImage", "tag"],
+        "image push" => &["tag"],
+        "image tag" => &["repo", "tag"],
+        _ => &[],
+    }
+}
+
+/// Any body that names a new object.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Named {
+    name: String,
+}
+
+fn fields(action: &str, body: &Body) -> Option<Details> {
+    const NAME: (&str, &str) = ("name", "/Name");
+    const ROLE: (&str, &str) = ("role", "/Role");
+    const IMAGE: (&str, &str) = ("image", "/TaskTemplate/ContainerSpec/Image");
+    const REPLICAS: (&str, &str) = ("replicas", "/Mode/Replicated/Replicas");
+    match action {
+        "service create" => pick::<api::ServiceSpec>(body, &[NAME, IMAGE, REPLICAS]),
+        "service update" => pick::<api::ServiceSpec>(body, &[IMAGE, REPLICAS]),
+        "network create" | "volume create" | "secret create" | "config create" => {
+            pick::<Named>(body, &[NAME])
+        }
+        "node update" => pick::<api::NodeSpec>(body, &[ROLE, ("availability", "/Availability")]),
+        "user create" => pick::<api::UserCreate>(
+            body,
+            &[NAME, ("role", "/Spec/Role"), ("stacks", "/Spec/Stacks"), ("grants", "/Spec/Grants")],
+        ),
+        "user update" => {
+            pick::<api::UserSpec>(body, &[ROLE, ("stacks", "/Stacks"), ("grants", "/Grants")])
+        }
+        "join-token create" => pick::<api::JoinTokenCreate>(body, &[ROLE, ("uses", "/Uses")]),
+        "attachment create" => Some(attachment(body.parse::<api::Attach>().ok()?.key)),
+        "attachment detach" => body.parse().ok().map(attachment),
+        "task exec" => program(&body.parse::<api::ExecRequest>().ok()?.cmd),
+        "container exec" => program(&body.parse::<api::ExecCreate>().ok()?.cmd),
+        _ => None,
+    }
+}
+
+/// Copies fields by their JSON pointers. The body passes through the handler's type, so that both
+/// read the same value from keys in another case.
+fn pick<T: Serialize + DeserializeOwned>(body: &Body, fields: &[(&str, &str)]) -> Option<Details> {
+    let json = serde_json::to_value(body.parse::<T>().ok()?).ok()?;
+    let found = fields.iter().filter_map(|&(key, pointer)| {
+        let text = match json.pointer(pointer)? {
+            Value::String(text) => text.clone(),
+            Value::Number(number) => number.to_string(),
+            Value::Array(all) => all.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(","),
+            _ => return None,
+        };
+        (!text.is_empty()).then(|| (key.to_owned(), text))
+    });
+    Some(found.collect())
+}
+
+fn attachment(key: api::AttachmentKey) -> Details {
+    [("name".to_owned(), key.container), ("network".to_owned(), key.network)].into()
+}
+
+/// Arguments often hold passwords. So does a shell's line that was given as the program by mistake.
+fn program(command: &[String]) -> Option<Details> {
+    let program = command.first()?.split(|c: char| c.is_whitespace() || c == '=').next()?;
+    Some([("program".to_owned(), program.to_owned())].into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::routes::rules;
+
+    #[test]
+    fn the_exceptions_name_routes() {
+        for (method, paths) in [("GET", RECORDED_READS), ("POST", UNRECORDED_POSTS)] {
+            for path in paths {
+                assert!(rules().any(|rule| (rule.method, rule.path) == (method, *path)), "{path}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_image_is_parted_from_its_verb() {
+        let rule = rules().find(|it| (it.method, it.path) == ("POST", "/images/{*image}")).unwrap();
+        assert_eq!(action(&rule, "team/web/push"), "image push");
+        assert_eq!(given_name(&rule, "team/web/push"), "team/web");
+    }
+}

@@ -1,0 +1,154 @@
+//! Follows one request, and records it when it ends.
+
+use std::{
+    mem,
+    sync::{Arc, OnceLock},
+};
+
+use axum::{
+    RequestExt as _,
+    extract::{RawPathParams, Request},
+    http::{StatusCode, Uri},
+    response::Response,
+};
+use mesh_control::model::UserRole;
+use mesh_types::audit::{AuditRecord, AuditResult};
+
+use super::{describe, trail::Class};
+use crate::{
+    ApiError, Caller, Shared,
+    containers::{self, Execs},
+    request::Body,
+    routes::Rule,
+};
+
+/// Receives a request's JSON body if the handler reads it. The audit never reads a body itself.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SeenBody(pub(crate) Arc<OnceLock<Body>>);
+
+/// A request in progress. It is recorded on drop, so a client cannot hide a write by disconnecting.
+pub(crate) struct Entry {
+    node_api: Shared,
+    rule: Rule,
+    caller: Option<Caller>,
+    /// The caller's role, once it is known to be a user.
+    role: Option<UserRole>,
+    uri: Uri,
+    /// The object as the path names it.
+    needle: String,
+    body: SeenBody,
+    execs: Option<Arc<Execs>>,
+    /// Whether the request is of a recorded kind, and has passed its route's checks.
+    is_admitted: bool,
+    status: Option<StatusCode>,
+    record: AuditRecord,
+}
+
+impl Entry {
+    pub(crate) async fn begin(node_api: &Shared, rule: Rule, request: &mut Request) -> Self {
+        let params = request.extract_parts::<RawPathParams>().await.ok();
+        let needle = params.and_then(|all| all.iter().next().map(|(_, value)| value.to_owned()));
+        let body = SeenBody::default();
+        request.extensions_mut().insert(body.clone());
+        Self {
+            node_api: Arc::clone(node_api),
+            rule,
+            caller: request.extensions().get().copied(),
+            role: None,
+            uri: request.uri().clone(),
+            needle: needle.unwrap_or_default(),
+            body,
+            execs: request.extensions().get().cloned(),
+            is_admitted: false,
+            status: None,
+            record: AuditRecord::default(),
+        }
+    }
+
+    /// Notes that the handler runs next. Names are looked up now, because it may remove them.
+    pub(crate) async fn admit(&mut self) {
+        if !describe::is_recorded(&self.rule) {
+            return;
+        }
+        self.look_up_names();
+        if let Some(name) = self.container_name().await {
+            self.record.object = name;
+        }
+        self.is_admitted = true;
+    }
+
+    pub(crate) fn finish(mut self, response: &Response) {
+        self.status = Some(response.status());
+        // Any other error may quote a value of the request.
+        if let Some(error) = response.extensions().get::<ApiError>().filter(|_| self.is_refused()) {
+            self.record.reason.clone_from(&error.message);
+        }
+    }
+
+    fn is_refused(&self) -> bool {
+        AuditResult::of(self.status.map(u16::from)) == AuditResult::Refused
+    }
+
+    fn look_up_names(&mut self) {
+        let Self { node_api, rule, caller, role, needle, record, .. } = self;
+        let (mut user, mut object) = (None, None);
+        // A node without a store keeps the names that the request gave.
+        let _ = node_api.recall(&mut |store| {
+            if let Some(Caller::User(id)) = *caller {
+                let found = store.users.get(&id);
+                (user, *role) = found.map(|it| (it.name.clone(), it.rights.role)).unzip();
+            }
+            object = describe::stored_name(store, rule, needle);
+        });
+        record.object = object.unwrap_or_else(|| describe::given_name(rule, needle).to_owned());
+        record.user = user.unwrap_or_else(|| match *caller {
+            Some(Caller::Local { uid: Some(uid) }) => format!("uid:{uid}"),
+            Some(Caller::User(id)) => format!("user:{id}"),
+            Some(Caller::Task(id)) => format!("task:{id}"),
+            Some(Caller::Local { uid: None }) | None => "uid:unknown".to_owned(),
+        });
+    }
+
+    async fn container_name(&self) -> Option<String> {
+        match describe::kind(&self.rule) {
+            "container" if !self.needle.is_empty() => {
+                let (_, found) = containers::find(&self.node_api, &self.needle).await.ok()?;
+                Some(found.assignment.name)
+            }
+            "exec" => self.execs.as_ref()?.container_name(&self.needle),
+            _ => None,
+        }
+    }
+
+    /// After a server's error or a disconnect, a write may still have been applied.
+    fn class(&self) -> Class {
+        if !self.is_admitted || self.status.is_some_and(|status| status.is_client_error()) {
+            Class::Rejected
+        } else if matches!(self.caller, Some(Caller::Local { .. })) {
+            Class::Local
+        } else if self.rule.role == UserRole::Viewer {
+            Class::Logins
+        } else if self.role == Some(UserRole::Admin) {
+            Class::Admins
+        } else {
+            Class::Deployers
+        }
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        if !describe::is_recorded(&self.rule) && !self.is_refused() {
+            return;
+        }
+        let Some(trail) = self.node_api.audit().cloned() else { return };
+        if !self.is_admitted {
+            self.look_up_names();
+        }
+        let mut record = mem::take(&mut self.record);
+        record.action = describe::action(&self.rule, &self.needle);
+        record.status = self.status.map(u16::from);
+        describe::add_details(&mut record, &self.rule, &self.uri, self.body.0.get());
+        trail.record(self.class(), record);
+    }
+}

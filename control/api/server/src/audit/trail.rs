@@ -1,0 +1,241 @@
+//! One node's trail. Records wait in bounded queues, so that no request waits for the disk.
+
+use std::{
+    io, mem,
+    net::IpAddr,
+    path::Path,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use jiff::Timestamp;
+use mesh_types::audit::{AuditPage, AuditRecord, AuditRequest, AuditResult, RECORDS_MAX};
+use tokio::{runtime::Handle, task::spawn_blocking};
+
+use super::files::{self, FILE_BYTES, Files};
+use crate::{AUDIT, ApiError};
+
+/// How many records of one class may wait for the disk.
+const QUEUED_MAX: usize = 4096;
+/// The maximum size of each text in a record, in bytes.
+pub(super) const TEXT_MAX: usize = 300;
+/// The log's target for the classes that anybody can flood. The log's rate limit applies to it.
+const AUDIT_LIMITED: &str = "audit::limited";
+
+/// Each class of records has its own queue and files, so a flood displaces only its own class.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Class {
+    /// Requests on the node's socket that may have had an effect.
+    Local,
+    /// Such requests of admins.
+    Admins,
+    /// Such requests of deployers.
+    Deployers,
+    /// Requests that were refused or invalid.
+    Rejected,
+    /// Refused connections, and renewals of certificates, which even a viewer can ask for.
+    Logins,
+}
+
+impl Class {
+    const ALL: [Self; 5] =
+        [Self::Local, Self::Admins, Self::Deployers, Self::Rejected, Self::Logins];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Local => "local",
+            Self::Admins => "admins",
+            Self::Deployers => "deployers",
+            Self::Rejected => "rejected",
+            Self::Logins => "logins",
+        }
+    }
+}
+
+/// The records of one class.
+#[derive(Debug)]
+struct Journal {
+    class: Class,
+    /// Whether every record goes to the log too.
+    to_log: bool,
+    queue: Mutex<Vec<AuditRecord>>,
+    files: Mutex<Files>,
+    unstored: AtomicU64,
+}
+
+/// The audit trail of this node. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Trail(Arc<[Journal; Class::ALL.len()]>);
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Trail {
+    /// Continues the trail in `dir`, which is created with the first record. With `to_log`, the
+    /// daemon's log gets each record too.
+    #[must_use]
+    pub fn new(dir: &Path, to_log: bool) -> Self {
+        Self(Arc::new(Class::ALL.map(|class| Journal {
+            class,
+            to_log,
+            queue: Mutex::default(),
+            files: Mutex::new(Files {
+                dir: dir.into(),
+                name: class.name(),
+                file_bytes: FILE_BYTES,
+            }),
+            unstored: AtomicU64::new(0),
+        })))
+    }
+
+    /// Records that the remote API has turned a client away.
+    pub fn record_login(&self, from: IpAddr, error: &ApiError) {
+        let record = AuditRecord {
+            user: format!("address:{}", from.to_canonical()),
+            action: "user login".to_owned(),
+            status: Some(error.status.as_u16()),
+            reason: error.message.clone(),
+            ..AuditRecord::default()
+        };
+        self.record(Class::Logins, record);
+    }
+
+    /// Gives a record its time and result, and queues it.
+    pub(super) fn record(&self, class: Class, mut record: AuditRecord) {
+        let AuditRecord { object, reason, details, .. } = &mut record;
+        details.values_mut().chain([object, reason]).for_each(shorten);
+        record.result = AuditResult::of(record.status);
+        let journal = &self.0[class as usize];
+        if journal.to_log {
+            journal.log(&record);
+        }
+        let mut queue = lock(&journal.queue);
+        if queue.len() >= QUEUED_MAX {
+            drop(queue);
+            return journal.give_up(&record, &io::Error::other("the disk is too slow"));
+        }
+        // The clock is read under the lock, so that the files are in the order of time.
+        record.time_nano = Timestamp::now().as_nanosecond().try_into().unwrap_or(i64::MAX);
+        queue.push(record);
+        // A longer queue has a writer on its way already.
+        if queue.len() == 1
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let trail = self.clone();
+            runtime.spawn_blocking(move || trail.0[class as usize].flush());
+        }
+    }
+
+    /// Writes the queued records.
+    pub async fn flush(&self) {
+        let trail = self.clone();
+        // This fails only if the runtime is ending.
+        let _ = spawn_blocking(move || trail.0.iter().for_each(Journal::flush)).await;
+    }
+
+    /// Searches the trail, including all requests that have been answered by now.
+    ///
+    /// # Errors
+    /// The files cannot be read.
+    pub async fn read(&self, request: AuditRequest) -> io::Result<AuditPage> {
+        let (trail, limit) = (self.clone(), request.limit.min(RECORDS_MAX));
+        let search = move || -> io::Result<AuditPage> {
+            let mut page = AuditPage::default();
+            for journal in trail.0.iter() {
+                journal.flush();
+                let opened = lock(&journal.files).open_all()?;
+                // One record beyond the limit shows that there are more.
+                page.merge(files::search(opened, &request, limit + 1)?, limit);
+                page.unstored += journal.unstored.load(Ordering::Relaxed);
+            }
+            Ok(page)
+        };
+        spawn_blocking(search).await?.map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot read the audit trail: {error}"))
+        })
+    }
+}
+
+impl Journal {
+    fn flush(&self) {
+        // The files are locked first, so that no later batch overtakes this one.
+        let mut files = lock(&self.files);
+        let batch = mem::take(&mut *lock(&self.queue));
+        for record in batch {
+            if let Err(error) = files.append(&record) {
+                self.give_up(&record, &error);
+            }
+        }
+    }
+
+    /// A full disk must not stop the API, which is needed to make room.
+    fn give_up(&self, record: &AuditRecord, error: &io::Error) {
+        self.unstored.fetch_add(1, Ordering::Relaxed);
+        tracing::warn!(%error, "cannot store a record of the audit trail; only the log has it");
+        if !self.to_log {
+            self.log(record);
+        }
+    }
+
+    fn log(&self, record: &AuditRecord) {
+        let AuditRecord { user, action, object, details, result, status, reason, .. } = record;
+        let details = serde_json::to_string(details).ok().filter(|_| !details.is_empty());
+        let (result, reason) = (result.name(), (!reason.is_empty()).then_some(reason));
+        match self.class {
+            Class::Local | Class::Admins | Class::Deployers => {
+                tracing::info!(target: AUDIT, user, object, details, result, status, "{action}");
+            }
+            Class::Rejected | Class::Logins => tracing::info!(
+                target: AUDIT_LIMITED, user, object, details, result, status, reason, "{action}"
+            ),
+        }
+    }
+}
+
+fn shorten(text: &mut String) {
+    if text.len() > TEXT_MAX {
+        let end = (0..=TEXT_MAX).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
+        *text = format!("{}…", &text[..end]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn about(object: &str) -> AuditRecord {
+        AuditRecord { object: object.to_owned(), ..AuditRecord::default() }
+    }
+
+    async fn read(trail: &Trail) -> AuditPage {
+        trail.read(AuditRequest { limit: 1000, ..AuditRequest::default() }).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_write_outlasts_a_flood_of_refusals_and_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let trail = Trail::new(dir.path(), false);
+        trail.0.iter().for_each(|journal| lock(&journal.files).file_bytes = 1000);
+        trail.record(Class::Deployers, about("web"));
+        (0..100).for_each(|_| trail.record(Class::Rejected, about(&"é.€".repeat(9000))));
+        trail.flush().await;
+        let records = read(&Trail::new(dir.path(), false)).await.records;
+        assert_eq!(records[0].object, "web");
+        assert!(records.len() < 20 && records[1].object.ends_with('…'), "{records:?}");
+    }
+
+    #[tokio::test]
+    async fn records_that_cannot_be_stored_are_counted() {
+        let dir = tempfile::tempdir().unwrap();
+        let trail = Trail::new(&dir.path().join("state/audit"), false);
+        trail.record(Class::Local, about("lost"));
+        trail.flush().await;
+        std::fs::create_dir(dir.path().join("state")).unwrap();
+        trail.record(Class::Local, about("kept"));
+        let page = read(&trail).await;
+        assert_eq!((page.unstored, page.records.len()), (1, 1));
+    }
+}
