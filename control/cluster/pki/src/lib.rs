@@ -14,6 +14,7 @@ pub mod fixtures;
 pub mod identity;
 mod import;
 pub mod tls;
+pub mod user;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -5,6 +5,7 @@
 //! certificate cannot outlive the connection that it opened.
 
 pub mod call_back;
+pub mod remote_api;
 
 use std::{fmt, sync::Arc, time::SystemTime};
 

@@ -102,7 +102,7 @@ fn translate_key(key: &str, value: &Value) -> Result<(&'static str, String), Str
         "log-format" => ("log_format", text()?),
         "hosts" => match list()?.as_slice() {
             [host] if host.starts_with("unix://") => ("socket", quoted(&host["unix://".len()..])),
-            _ => return Err("the API has one unix socket alone: `socket`".to_owned()),
+            _ => return Err("set `socket` for one unix socket, and `api_addr` for TCP".to_owned()),
         },
         "default-ulimits" => ("default_ulimits", quoted(&ulimits(value)?)),
         _ => {

@@ -43,9 +43,12 @@ impl Store {
             && let Some(rotation) = cluster.ca_rotation.take()
         {
             cluster.ca_id = Some(rotation.id);
-            cluster.ca_cert_pem = rotation.cert_pem;
-            cluster.ca_key_pem = rotation.key_pem;
+            let cert_pem = std::mem::replace(&mut cluster.ca_cert_pem, rotation.cert_pem);
+            let key_pem = std::mem::replace(&mut cluster.ca_key_pem, rotation.key_pem);
             at.touch(&mut cluster.meta);
+            self.retire_root(at, cert_pem, key_pem);
+            // These tokens pin the old root.
+            self.join_tokens.clear();
         }
         Outcome::Done
     }

@@ -1,0 +1,234 @@
+//! `/mesh/users`, for admins, and `/mesh/self`, where a user sees itself and renews its
+//! certificate.
+
+use std::time::Duration;
+
+use axum::{
+    Json,
+    extract::{Path, State},
+    http::StatusCode,
+};
+use mesh_api as api;
+use mesh_control::{
+    command::{Command, UserChange},
+    model::{Cluster, Rights, User, UserCertificate},
+};
+use mesh_types::{Revision, UserId, template::quoted};
+
+use super::{
+    ApiError, Shared,
+    access::Access,
+    convert, read,
+    request::{Body, Params},
+};
+
+/// The default and maximum lifetime of a user's certificate.
+const LIFE_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
+/// A certificate's dates are in whole seconds.
+const LIFE_MIN: Duration = Duration::from_secs(1);
+
+/// Signs users' certificates. A certificate identifies nobody until the store lists it.
+pub trait Issuer: Send + Sync {
+    /// Issues a certificate for the key of a signing request (PEM).
+    ///
+    /// # Errors
+    /// 400 for a bad request, and if the cluster has an external CA.
+    fn issue(
+        &self,
+        cluster: &Cluster,
+        name: &str,
+        csr: &str,
+        life: Duration,
+    ) -> Result<UserCertificate, ApiError>;
+
+    /// Returns the digest of the certificate `held` (PEM), and the certificate to use from now on.
+    /// The user may have that one already.
+    ///
+    /// # Errors
+    /// 400 if `held` is not a valid certificate of this user.
+    fn renew(
+        &self,
+        cluster: &Cluster,
+        user: &User,
+        held: &str,
+    ) -> Result<([u8; 32], UserCertificate), ApiError>;
+
+    /// Where clients find this manager, as `HOST:PORT`, and whether it listens there.
+    fn endpoint(&self) -> (String, bool);
+}
+
+/// `GET /mesh/users`.
+pub(super) async fn list(
+    State(node_api): State<Shared>,
+    params: Params,
+) -> Result<Json<Vec<api::User>>, ApiError> {
+    let filters = params.filters(&["name", "role"])?;
+    let wanted = |user: &&User| {
+        filters.any("name", |name| user.name.starts_with(name))
+            && filters.any("role", |role| user.rights.role.name() == role)
+    };
+    read(&node_api, |store| Json(store.users.values().filter(wanted).map(show).collect()))
+}
+
+/// `GET /mesh/users/{id}`.
+pub(super) async fn inspect(
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+) -> Result<Json<api::User>, ApiError> {
+    Ok(Json(show(&find(&node_api, &id)?)))
+}
+
+/// `POST /mesh/users`.
+pub(super) async fn create(
+    State(node_api): State<Shared>,
+    body: Body,
+) -> Result<(StatusCode, Json<api::IssuedCertificate>), ApiError> {
+    let api::UserCreate { name, spec, certificate: request } = body.parse()?;
+    let (rights, life) = (rights(&spec)?, life(&request)?);
+    let (issuer, cluster) = issuer(&node_api)?;
+    let certificate = issuer.issue(&cluster, &name, &request.csr, life)?;
+    let answer = issued(issuer, &cluster, &certificate);
+    let id = UserId::from_bits(node_api.fresh_id());
+    change(&node_api, id, UserChange::Create { name, rights, certificate }).await?;
+    Ok((StatusCode::CREATED, answer))
+}
+
+/// `POST /mesh/users/{id}/update`.
+pub(super) async fn update(
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+    params: Params,
+    body: Body,
+) -> Result<(), ApiError> {
+    let version = Revision::new(params.version("user")?).unwrap_or(Revision::MAX);
+    let (user, rights) = (find(&node_api, &id)?, rights(&body.parse()?)?);
+    change(&node_api, user.id, UserChange::SetRights { version, rights }).await
+}
+
+/// `POST /mesh/users/{id}/issue`. With `revoke`, the user's other certificates stop working.
+pub(super) async fn issue(
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+    params: Params,
+    body: Body,
+) -> Result<Json<api::IssuedCertificate>, ApiError> {
+    let request: api::CertificateRequest = body.parse()?;
+    let user = find(&node_api, &id)?;
+    let (issuer, cluster) = issuer(&node_api)?;
+    let certificate = issuer.issue(&cluster, &user.name, &request.csr, life(&request)?)?;
+    let answer = issued(issuer, &cluster, &certificate);
+    let revoke_others = params.flag("revoke");
+    change(&node_api, user.id, UserChange::AddCertificate { certificate, revoke_others }).await?;
+    Ok(answer)
+}
+
+/// `DELETE /mesh/users/{id}`.
+pub(super) async fn remove(
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    change(&node_api, find(&node_api, &id)?.id, UserChange::Remove).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `GET /mesh/self`.
+pub(super) async fn inspect_self(access: Access) -> Result<Json<api::User>, ApiError> {
+    Ok(Json(show(caller(&access)?)))
+}
+
+/// `POST /mesh/self/renew`. Every role may make this one write: it keeps the key and the rights.
+pub(super) async fn renew(
+    State(node_api): State<Shared>,
+    access: Access,
+    body: Body,
+) -> Result<Json<api::IssuedCertificate>, ApiError> {
+    let request: api::CertificateRenewal = body.parse()?;
+    let user = caller(&access)?;
+    let (issuer, cluster) = issuer(&node_api)?;
+    let (replaces, certificate) = issuer.renew(&cluster, user, &request.certificate)?;
+    let answer = issued(issuer, &cluster, &certificate);
+    if !user.certificates.contains(&certificate) {
+        change(&node_api, user.id, UserChange::Renew { replaces, certificate }).await?;
+    }
+    Ok(answer)
+}
+
+fn caller(access: &Access) -> Result<&User, ApiError> {
+    access.user().ok_or_else(|| {
+        ApiError::bad_request("a node's socket has no user: connect with a user's context")
+    })
+}
+
+fn find(node_api: &Shared, id_or_name: &str) -> Result<User, ApiError> {
+    let found = read(node_api, |store| {
+        let by_id = id_or_name.parse::<UserId>().ok().and_then(|id| store.users.get(&id));
+        by_id.or_else(|| store.user_named(id_or_name)).cloned()
+    })?;
+    found.ok_or_else(|| ApiError::not_found(format!("user {} not found", quoted(id_or_name))))
+}
+
+async fn change(node_api: &Shared, id: UserId, change: UserChange) -> Result<(), ApiError> {
+    let proposed = node_api.propose(Command::ChangeUser { id, change }).await;
+    proposed.map(drop).map_err(ApiError::without_grpc)
+}
+
+fn issuer(node_api: &Shared) -> Result<(&dyn Issuer, Cluster), ApiError> {
+    let issuer = node_api.issuer().ok_or_else(|| ApiError::not_implemented("the remote API"))?;
+    let cluster = read(node_api, |store| store.cluster.clone())?;
+    Ok((issuer, cluster.ok_or_else(ApiError::not_in_swarm)?))
+}
+
+fn rights(spec: &api::UserSpec) -> Result<Box<Rights>, ApiError> {
+    let invalid = |rejection| ApiError::from(rejection).without_grpc();
+    let grants = spec.grants.iter().map(|grant| grant.parse().map_err(invalid));
+    Ok(Box::new(Rights {
+        role: spec.role.parse().map_err(invalid)?,
+        stacks: spec.stacks.clone(),
+        grants: grants.collect::<Result<_, _>>()?,
+    }))
+}
+
+fn life(request: &api::CertificateRequest) -> Result<Duration, ApiError> {
+    let life = request.expiry.map_or(LIFE_MAX, Duration::from_nanos);
+    if !(LIFE_MIN..=LIFE_MAX).contains(&life) {
+        return Err(ApiError::bad_request("invalid --cert-expiry: give 1s to 2160h (90 days)"));
+    }
+    Ok(life)
+}
+
+fn issued(
+    issuer: &dyn Issuer,
+    cluster: &Cluster,
+    certificate: &UserCertificate,
+) -> Json<api::IssuedCertificate> {
+    let (addr, listening) = issuer.endpoint();
+    Json(api::IssuedCertificate {
+        certificate: certificate.pem.clone(),
+        expires_at: convert::time(certificate.expires_ms),
+        trust_root: cluster.roots().concat(),
+        addr,
+        listening,
+    })
+}
+
+fn show(user: &User) -> api::User {
+    let Rights { role, stacks, grants } = &user.rights;
+    let certificate = |certificate: &UserCertificate| api::UserCertificate {
+        fingerprint: certificate.digest.map(|byte| format!("{byte:02x}")).concat(),
+        expires_at: convert::time(certificate.expires_ms),
+    };
+    api::User {
+        id: user.id.to_string(),
+        version: convert::version(&user.meta),
+        created_at: convert::time(user.meta.created_ms),
+        updated_at: convert::time(user.meta.updated_ms),
+        name: user.name.clone(),
+        spec: api::UserSpec {
+            role: role.to_string(),
+            stacks: stacks.clone(),
+            grants: grants.iter().map(ToString::to_string).collect(),
+        },
+        owned_stacks: user.owns.keys().cloned().collect(),
+        certificates: user.certificates.iter().map(certificate).collect(),
+    }
+}

@@ -1,0 +1,91 @@
+//! Users of the remote API: `/mesh/users` and `/mesh/self`.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::Version;
+
+/// The conventional port of the remote API.
+pub const REMOTE_API_PORT: u16 = 2376;
+
+/// A user.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct User {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub version: Version,
+    pub created_at: String,
+    pub updated_at: String,
+    pub name: String,
+    pub spec: UserSpec,
+    /// The stacks that the user was the first to deploy.
+    pub owned_stacks: BTreeSet<String>,
+    /// Oldest first.
+    pub certificates: Vec<UserCertificate>,
+}
+
+/// A user's rights. An unknown field is an error, because a misspelt limit must not be dropped.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
+pub struct UserSpec {
+    /// `viewer`, `deployer` or `admin`.
+    pub role: String,
+    /// The stacks that a deployer is limited to.
+    pub stacks: BTreeSet<String>,
+    /// What a deployer may use beyond its role.
+    pub grants: BTreeSet<String>,
+}
+
+/// A certificate that identifies a user.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct UserCertificate {
+    /// SHA-256 of the certificate (DER), in hexadecimal.
+    pub fingerprint: String,
+    pub expires_at: String,
+}
+
+/// The body of `POST /mesh/users`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
+pub struct UserCreate {
+    pub name: String,
+    pub spec: UserSpec,
+    pub certificate: CertificateRequest,
+}
+
+/// The body of `POST /mesh/users/{id}/issue`. The daemon never sees a user's private key.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
+pub struct CertificateRequest {
+    /// A signing request, PEM. Only its key is used.
+    #[serde(rename = "CSR")]
+    pub csr: String,
+    /// The certificate's lifetime in nanoseconds. The default is the maximum, 90 days.
+    pub expiry: Option<u64>,
+}
+
+/// The body of `POST /mesh/self/renew`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct CertificateRenewal {
+    /// The caller's certificate, PEM.
+    pub certificate: String,
+}
+
+/// What a client needs, apart from its key, to reach the remote API.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct IssuedCertificate {
+    /// The user's certificate, PEM.
+    pub certificate: String,
+    pub expires_at: String,
+    /// The cluster's root certificate, or both roots during a rotation, PEM.
+    pub trust_root: String,
+    /// The manager that answered, as `HOST:PORT`.
+    pub addr: String,
+    /// Whether that manager has `api_addr` set.
+    pub listening: bool,
+}

@@ -1,0 +1,62 @@
+//! Keeps a replaced root for as long as a user's bundle may depend on it. A cluster without users
+//! keeps none, so this needs no level of its own.
+
+use super::{At, Store};
+use crate::model::RetiredRoot;
+
+/// Each retired root adds a certificate to every handshake of the remote API.
+const RETIRED_ROOTS_MAX: usize = 8;
+
+impl Store {
+    pub(super) fn retire_root(&mut self, at: At, cert_pem: String, key_pem: String) {
+        if let Some(until_ms) = self.user_expiries(at).max() {
+            self.retired_roots.insert(0, RetiredRoot { cert_pem, key_pem, until_ms });
+        }
+        self.prune_retired_roots(at);
+    }
+
+    pub(super) fn prune_retired_roots(&mut self, at: At) {
+        let first = self.user_expiries(at).min();
+        self.retired_roots.retain(|root| first.is_some_and(|first| first <= root.until_ms));
+        self.retired_roots.truncate(RETIRED_ROOTS_MAX);
+    }
+
+    /// When each valid certificate of a user expires.
+    fn user_expiries(&self, at: At) -> impl Iterator<Item = u64> {
+        let certificates = self.users.values().flat_map(|user| &user.certificates);
+        certificates.map(|it| it.expires_ms).filter(move |expiry| *expiry > at.now_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_types::UserId;
+
+    use super::*;
+    use crate::{
+        command::UserChange,
+        model::{UserCertificate, UserRole},
+    };
+
+    #[test]
+    fn a_root_is_kept_only_while_an_older_certificate_is_valid() {
+        let (mut store, id) = (Store::default(), UserId::from_bits(1));
+        let revision = store.revision;
+        let at = |now_ms| At { revision, now_ms };
+        let until = |expires_ms| UserCertificate { expires_ms, ..UserCertificate::default() };
+        store.retire_root(at(1), "unused".into(), "key".into());
+        assert!(store.retired_roots.is_empty());
+
+        let rights = Box::new(UserRole::Viewer.into());
+        let create = UserChange::Create { name: "ann".into(), rights, certificate: until(100) };
+        store.change_user(at(2), id, &create).unwrap();
+        store.retire_root(at(3), "used".into(), "key".into());
+        let renew = |replaces| UserChange::Renew { replaces, certificate: until(150) };
+        assert!(store.change_user(at(50), id, &renew([1; 32])).is_err());
+        store.change_user(at(50), id, &renew([0; 32])).unwrap();
+        store.prune_retired_roots(at(99));
+        assert_eq!(store.retired_roots.len(), 1);
+        store.prune_retired_roots(at(100));
+        assert!(store.retired_roots.is_empty());
+    }
+}

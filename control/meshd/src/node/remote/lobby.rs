@@ -1,0 +1,86 @@
+//! The connections that have not proven a user yet. A full lobby never turns a newcomer away,
+//! because idle connections could then lock everybody out. It drops the oldest connection of the
+//! source that has the most.
+
+use std::{
+    cmp::Reverse,
+    collections::HashMap,
+    net::{IpAddr, Ipv6Addr, SocketAddr},
+};
+
+use tokio::task::{AbortHandle, JoinSet};
+
+const WAITING_MAX: usize = 256;
+
+pub(super) struct Lobby<T> {
+    tasks: JoinSet<(SocketAddr, T)>,
+    /// Each task with its [`source`], oldest first.
+    waiting: Vec<(IpAddr, AbortHandle)>,
+}
+
+impl<T: Send + 'static> Lobby<T> {
+    pub(super) fn new() -> Self {
+        Self { tasks: JoinSet::new(), waiting: Vec::new() }
+    }
+
+    /// Runs `work` for a client, unless it has to make room for others.
+    pub(super) fn enter(
+        &mut self,
+        client: SocketAddr,
+        work: impl Future<Output = T> + Send + 'static,
+    ) {
+        self.waiting.retain(|(_, task)| !task.is_finished());
+        if self.waiting.len() >= WAITING_MAX {
+            self.make_room();
+        }
+        let task = self.tasks.spawn(async move { (client, work.await) });
+        self.waiting.push((source(client.ip()), task));
+    }
+
+    /// Returns the next result, or `None` if nobody waits. It is safe to cancel.
+    pub(super) async fn next(&mut self) -> Option<(SocketAddr, T)> {
+        loop {
+            if let Ok(done) = self.tasks.join_next().await? {
+                return Some(done);
+            }
+        }
+    }
+
+    fn make_room(&mut self) {
+        let mut sources = HashMap::new();
+        for (at, (source, _)) in self.waiting.iter().enumerate() {
+            sources.entry(*source).or_insert((0_usize, Reverse(at))).0 += 1;
+        }
+        if let Some((_, Reverse(oldest))) = sources.into_values().max() {
+            self.waiting.remove(oldest).1.abort();
+        }
+    }
+}
+
+/// An IPv6 host can use any address of its /64, so that prefix counts as one source.
+fn source(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & (u128::MAX << 64)).into(),
+        v4 @ IpAddr::V4(_) => v4,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn idle_connections_displace_only_their_own_source() {
+        let mut lobby = Lobby::new();
+        let crowd = |host| SocketAddr::from(([0x2001, 0xdb8, 0, 0, 0, 0, 0, host], 1));
+        lobby.enter(([192, 0, 2, 1], 1).into(), ready("early"));
+        (0..1000_u16).for_each(|host| lobby.enter(crowd(host), pending()));
+        lobby.enter(crowd(0), ready("late"));
+        assert_eq!(lobby.waiting.len(), WAITING_MAX);
+        let mut served = [lobby.next().await.unwrap().1, lobby.next().await.unwrap().1];
+        served.sort_unstable();
+        assert_eq!(served, ["early", "late"]);
+    }
+}

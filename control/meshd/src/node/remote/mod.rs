@@ -1,0 +1,209 @@
+//! The remote API: mutual TLS on `api_addr`, served while this node is a manager.
+//!
+//! A new connection waits in the [`lobby`] until its certificate is found in the store. It then
+//! becomes a [`session`], which ends when the user's rights do. [`certificates`] signs for both
+//! sides.
+
+mod certificates;
+mod lobby;
+mod session;
+
+use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
+
+use http::StatusCode;
+use mesh_api::ErrorBody;
+use mesh_control::limit::{Allowance, Rate};
+use mesh_server::{Api, ApiError, NodeApi as _};
+use mesh_types::{UserId, whole};
+use nix::sys::socket::{setsockopt, sockopt};
+use rustls::ServerConfig;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+    time::timeout,
+};
+use tokio_rustls::{TlsAcceptor, server::TlsStream};
+
+pub(super) use self::certificates::NO_EXTERNAL_CA;
+use self::{certificates::ServerConfigs, lobby::Lobby, session::Login};
+use super::{Node, clock};
+use crate::pki;
+
+/// How long a connection may stay in the lobby.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+const SESSIONS_MAX: usize = 2048;
+const SESSIONS_OF_USER_MAX: usize = 256;
+/// The silence after which TCP probes a client, so that a vanished one gives up its sessions.
+const KEEPALIVE_SECS: u32 = 60;
+/// The rate limit for log messages about refused connections.
+const LOG_RATE: Rate = Rate { burst: 5, every: Duration::from_secs(10) };
+
+type Stream = TlsStream<TcpStream>;
+
+/// How a connection leaves the lobby.
+enum Arrival {
+    /// The handshake is complete, and the store has been asked.
+    Checked(Box<Stream>, Result<Login, ApiError>),
+    Failed(io::Error),
+    /// The client has gone, or its time is up.
+    Closed,
+}
+
+/// The listener on `api_addr`.
+#[derive(Debug)]
+pub struct RemoteApi(TcpListener);
+
+impl RemoteApi {
+    /// Binds the address. A worker does so too, so that the port is free when it is promoted.
+    ///
+    /// # Errors
+    /// The kernel's error, with the address added.
+    pub async fn bind(address: SocketAddr) -> io::Result<Self> {
+        TcpListener::bind(address).await.map(Self).map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot listen on api_addr {address}: {error}"))
+        })
+    }
+
+    /// Serves until dropped.
+    pub async fn serve(self, node: Arc<Node>) {
+        let mut server = Server {
+            api: Api::new(Arc::clone(&node) as _),
+            node,
+            configs: ServerConfigs::default(),
+            lobby: Lobby::new(),
+            sessions: JoinSet::new(),
+            users: HashMap::new(),
+            logged: Allowance::default(),
+        };
+        loop {
+            tokio::select! {
+                accepted = self.0.accept() => match accepted {
+                    Ok((stream, address)) => server.greet(stream, address),
+                    Err(error) => {
+                        // The usual cause is a lack of file descriptors, which takes time to pass.
+                        tracing::warn!(%error, "cannot accept connections to the remote API");
+                        tokio::time::sleep(Duration::from_millis(100)).await;
+                    }
+                },
+                Some((address, arrival)) = server.lobby.next() => server.admit(address, arrival),
+                Some(ended) = server.sessions.join_next_with_id() => {
+                    server.users.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));
+                }
+            }
+        }
+    }
+}
+
+struct Server {
+    node: Arc<Node>,
+    api: Api,
+    configs: ServerConfigs,
+    lobby: Lobby<Arrival>,
+    sessions: JoinSet<()>,
+    /// The user of each session.
+    users: HashMap<tokio::task::Id, UserId>,
+    logged: Allowance,
+}
+
+impl Server {
+    fn greet(&mut self, stream: TcpStream, address: SocketAddr) {
+        let Ok(local) = stream.local_addr() else { return };
+        match self.configs.get(&self.node, local.ip().to_canonical()) {
+            Ok(config) => self.wait_for(address, log_in(Arc::clone(&self.node), config, stream)),
+            Err(error) => self.log_refusal(address, &whole(&error)),
+        }
+    }
+
+    fn wait_for(
+        &mut self,
+        address: SocketAddr,
+        step: impl Future<Output = io::Result<Arrival>> + Send + 'static,
+    ) {
+        self.lobby.enter(address, async {
+            match timeout(LOGIN_TIMEOUT, step).await {
+                Ok(Ok(arrival)) => arrival,
+                Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+                    Arrival::Failed(error)
+                }
+                // A load balancer's health check connects and leaves, which is not worth a warning.
+                Ok(Err(_)) | Err(_) => Arrival::Closed,
+            }
+        });
+    }
+
+    fn admit(&mut self, address: SocketAddr, arrival: Arrival) {
+        let (stream, login) = match arrival {
+            Arrival::Checked(stream, login) => (*stream, login),
+            Arrival::Failed(error) => return self.log_refusal(address, &error.to_string()),
+            Arrival::Closed => return,
+        };
+        match login.and_then(|login| self.check_room(login.user).map(|()| login)) {
+            Ok(login) => {
+                let user = login.user;
+                let session = session::run(Arc::clone(&self.node), self.api.clone(), login, stream);
+                let task = self.sessions.spawn(async move {
+                    if let Err(error) = session.await {
+                        tracing::warn!(%address, %error, "cannot serve a user's connection");
+                    }
+                });
+                self.users.insert(task.id(), user);
+            }
+            Err(error) => {
+                self.node.machine.audit.record_login(address.ip(), &error);
+                self.log_refusal(address, &error.message);
+                self.wait_for(address, refuse(stream, error));
+            }
+        }
+    }
+
+    fn check_room(&self, user: UserId) -> Result<(), ApiError> {
+        let own = self.users.values().filter(|it| **it == user).count();
+        if own < SESSIONS_OF_USER_MAX && self.users.len() < SESSIONS_MAX {
+            return Ok(());
+        }
+        let why = format!(
+            "too many connections to this manager (at most {SESSIONS_OF_USER_MAX} of one user, \
+             and {SESSIONS_MAX} in all): close some, or use another manager"
+        );
+        Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, why))
+    }
+
+    fn log_refusal(&mut self, address: SocketAddr, reason: &str) {
+        if self.logged.take(LOG_RATE, clock::monotonic()) {
+            tracing::warn!(%address, reason, "the remote API refused a connection");
+        }
+    }
+}
+
+async fn log_in(node: Arc<Node>, config: Arc<ServerConfig>, tcp: TcpStream) -> io::Result<Arrival> {
+    tcp.set_nodelay(true)?;
+    setsockopt(&tcp, sockopt::KeepAlive, &true)?;
+    setsockopt(&tcp, sockopt::TcpKeepIdle, &KEEPALIVE_SECS)?;
+    let stream = TlsAcceptor::from(config).accept(tcp).await?;
+    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let digest = pki::digest(shown.ok_or(io::ErrorKind::InvalidData)?);
+    // Another manager may just have created or removed the user.
+    let login = node.catch_up().await.and_then(|()| {
+        node.manager()?.1.raft.read(|store| Login::find(store, digest, clock::wall_ms()))
+    });
+    Ok(Arrival::Checked(Box::new(stream), login))
+}
+
+/// Answers with an error. The request is not parsed, because its sender may be anybody.
+async fn refuse(mut stream: Stream, error: ApiError) -> io::Result<Arrival> {
+    let ApiError { status, message, cause, .. } = error;
+    let body = serde_json::to_string(&ErrorBody { message, cause })?;
+    let head = format!(
+        "HTTP/1.1 {status}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\
+         Connection: close\r\n\r\n",
+        body.len()
+    );
+    // Clients discard a response that comes before their request.
+    stream.read_u8().await?;
+    stream.write_all((head + &body).as_bytes()).await?;
+    stream.shutdown().await?;
+    // Closing with unread data would reset the connection, and could lose the response.
+    tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
+    Ok(Arrival::Closed)
+}

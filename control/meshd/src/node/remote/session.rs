@@ -1,0 +1,206 @@
+//! A user's connection. The API gets one end of a socket pair and never the client's socket, so the
+//! session can end whatever a handler has made of it: a stream of logs, or an `exec`.
+
+use std::{future::pending, io::ErrorKind, os::fd::AsFd as _, sync::Arc, time::Duration};
+
+use http::StatusCode;
+use mesh_control::{
+    model::{Rights, User},
+    store::Store,
+};
+use mesh_server::{Api, ApiError, Caller, Limits};
+use mesh_types::UserId;
+use tokio::{
+    io::{self, AsyncRead, AsyncWrite, AsyncWriteExt as _, Interest},
+    net::{TcpStream, UnixStream},
+    time::{Instant, sleep},
+};
+
+use super::Stream;
+use crate::node::{Node, clock};
+
+/// How often a session checks the clock and the quorum. A change of the store is seen at once.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+/// How long sessions outlive the quorum. An election should not end them, but a manager that is cut
+/// off would never learn of a removal.
+const QUORUM_GRACE: Duration = Duration::from_secs(3);
+/// How long output may still leave once input is cut. An admin who removes itself gets its answer.
+const FLUSH: Duration = Duration::from_millis(200);
+/// How long a client has to read the end of the output and to close its side.
+const LINGER: Duration = Duration::from_secs(2);
+
+/// The terms on which a connection was admitted.
+#[derive(Debug)]
+pub(super) struct Login {
+    pub(super) user: UserId,
+    rights: Rights,
+    digest: [u8; 32],
+}
+
+impl Login {
+    /// Finds the user of a certificate.
+    pub(super) fn find(store: &Store, digest: [u8; 32], now_ms: u64) -> Result<Self, ApiError> {
+        let found = store.users.values().find_map(|user| Some((user, expiry(user, digest)?)));
+        let why = match found {
+            Some((user, expiry)) if now_ms < expiry => {
+                return Ok(Self { user: user.id, rights: user.rights.clone(), digest });
+            }
+            Some((User { name, .. }, _)) => format!(
+                "the certificate of user {name} has expired: ask an admin to run `meshctl user \
+                 issue {name}`"
+            ),
+            None => "this certificate belongs to no user (it was revoked or replaced, or its user \
+                     was removed): ask an admin for a new bundle"
+                .to_owned(),
+        };
+        Err(ApiError::new(StatusCode::UNAUTHORIZED, why))
+    }
+
+    fn holds(&self, store: &Store, now_ms: u64) -> bool {
+        let user = store.users.get(&self.user).filter(|user| user.rights == self.rights);
+        user.and_then(|user| expiry(user, self.digest)).is_some_and(|expiry| now_ms < expiry)
+    }
+
+    /// Returns once the login no longer holds, or this node can no longer tell.
+    async fn lapsed(&self, node: &Node) {
+        let mut confirmed = Instant::now();
+        loop {
+            let mut revisions = {
+                let Ok((_, manager)) = node.manager() else { return };
+                let mut revisions = manager.raft.watch();
+                revisions.mark_unchanged();
+                if manager.raft.leadership().borrow().has_quorum {
+                    confirmed = Instant::now();
+                }
+                let holds = manager.raft.read(|store| self.holds(store, clock::wall_ms()));
+                if !holds || confirmed.elapsed() > QUORUM_GRACE {
+                    return;
+                }
+                revisions
+            };
+            tokio::select! {
+                Ok(()) = revisions.changed() => {}
+                () = sleep(CHECK_EVERY) => {}
+            }
+        }
+    }
+}
+
+fn expiry(user: &User, digest: [u8; 32]) -> Option<u64> {
+    user.certificates.iter().find(|it| it.digest == digest).map(|it| it.expires_ms)
+}
+
+/// Serves a connection until it closes or its login lapses.
+pub(super) async fn run(node: Arc<Node>, api: Api, login: Login, client: Stream) -> io::Result<()> {
+    // On a unix socket, handlers can tell the end of the input from a client that has gone.
+    let (near, far) = UnixStream::pair()?;
+    // Nothing reads from a client whose input has ended, so its loss shows only as an error here.
+    let watched = TcpStream::from_std(client.get_ref().0.as_fd().try_clone_to_owned()?.into())?;
+    let serve = async {
+        api.serve_connection(far, Caller::User(login.user), Limits::default(), None).await;
+        // After an upgrade, a handler still uses the connection.
+        pending().await
+    };
+    tokio::select! {
+        () = serve => {}
+        () = relay(client, near, login.lapsed(&node)) => {}
+        _ = watched.ready(Interest::ERROR) => {}
+    }
+    Ok(())
+}
+
+/// Copies both ways until the API's output ends, the client is lost, or `lapsed` returns.
+async fn relay(
+    client: impl AsyncRead + AsyncWrite,
+    api: impl AsyncRead + AsyncWrite,
+    lapsed: impl Future<Output = ()>,
+) {
+    let (mut from_client, mut to_client) = io::split(client);
+    let (mut from_api, mut to_api) = io::split(api);
+    let input = async {
+        let copied = io::copy(&mut from_client, &mut to_api).await.map_err(|error| error.kind());
+        // Output continues after the client's input has ended, or the API has stopped reading it.
+        if let Ok(_) | Err(ErrorKind::BrokenPipe) = copied {
+            let _ = to_api.shutdown().await;
+            pending::<()>().await;
+        }
+    };
+    let permitted_input = async {
+        tokio::select! {
+            biased;
+            () = lapsed => sleep(FLUSH).await,
+            () = input => {}
+        }
+    };
+    tokio::select! {
+        () = permitted_input => return,
+        _ = io::copy(&mut from_api, &mut to_client) => {}
+    }
+    // Closing with unread input would reset the connection, and could lose the last output.
+    let close = async {
+        to_client.shutdown().await?;
+        io::copy(&mut from_client, &mut io::sink()).await
+    };
+    let _ = tokio::time::timeout(LINGER, close).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::BTreeMap, future::ready};
+
+    use mesh_control::model::{Meta, UserCertificate, UserRole};
+    use tokio::io::{AsyncReadExt as _, DuplexStream};
+
+    use super::*;
+
+    #[test]
+    fn a_login_ends_with_its_certificate_or_its_rights() {
+        let (mut store, id, digest) = (Store::default(), UserId::from_bits(1), [1; 32]);
+        let ann = User {
+            id,
+            meta: Meta { version: store.revision, created_ms: 0, updated_ms: 0 },
+            name: "ann".into(),
+            rights: UserRole::Admin.into(),
+            certificates: vec![UserCertificate { digest, expires_ms: 100, pem: String::new() }],
+            owns: BTreeMap::new(),
+        };
+        store.users.insert(id, ann.clone());
+        assert!(Login::find(&store, digest, 100).is_err());
+        assert!(Login::find(&store, [2; 32], 1).is_err());
+        let login = Login::find(&store, digest, 1).unwrap();
+        assert!(login.holds(&store, 99) && !login.holds(&store, 100));
+        assert!(!login.holds(&Store::default(), 1));
+        let demoted = User { rights: UserRole::Viewer.into(), ..ann.clone() };
+        for changed in [demoted, User { certificates: Vec::new(), ..ann }] {
+            store.users.insert(id, changed);
+            assert!(!login.holds(&store, 1));
+        }
+    }
+
+    async fn rest(stream: &mut DuplexStream) -> String {
+        let mut text = String::new();
+        stream.read_to_string(&mut text).await.unwrap();
+        text
+    }
+
+    #[tokio::test]
+    async fn output_continues_after_the_input_has_ended() {
+        let ((mut client, outer), (inner, mut api)) = (io::duplex(64), io::duplex(64));
+        tokio::spawn(relay(outer, inner, pending()));
+        client.write_all(b"in").await.unwrap();
+        client.shutdown().await.unwrap();
+        assert_eq!(rest(&mut api).await, "in");
+        api.write_all(b"out").await.unwrap();
+        drop(api);
+        assert_eq!(rest(&mut client).await, "out");
+    }
+
+    #[tokio::test]
+    async fn a_lapse_passes_no_more_input_and_closes_both_ends() {
+        let ((mut client, outer), (inner, mut api)) = (io::duplex(64), io::duplex(64));
+        client.write_all(b"request").await.unwrap();
+        api.write_all(b"answer").await.unwrap();
+        relay(outer, inner, ready(())).await;
+        assert_eq!([rest(&mut api).await, rest(&mut client).await], ["", "answer"]);
+    }
+}
