@@ -1,6 +1,10 @@
-//! The HTTP client: one connection per request over the daemon's unix socket.
+//! The HTTP client: requests to one [`Host`], and the daemon's refusals as errors.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::Path,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, bail};
 use http::{Method, Request, StatusCode, header};
@@ -11,20 +15,27 @@ use hyper::{
     upgrade::Upgraded,
 };
 use hyper_util::rt::TokioIo;
-use mesh_api::{API_VERSION, DEFAULT_SOCKET, ErrorBody, ErrorCause};
+use mesh_api::{API_VERSION, ErrorBody, ErrorCause};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
-use tokio::net::UnixStream;
+
+use crate::host::{Host, Transport};
 
 /// A client of one daemon.
 #[derive(Clone)]
 pub(crate) struct Client {
-    socket: PathBuf,
-    /// Where the socket's path came from, for error messages.
-    source: &'static str,
+    host: Arc<Host>,
+    /// The open connections to a remote host, where each new one costs a handshake or a login.
+    pool: Arc<Mutex<Vec<Pooled>>>,
     /// Registry credentials, encoded for the `X-Registry-Auth` header.
     login: Option<String>,
 }
+
+/// A connection, and when its last response began.
+type Pooled = (http1::SendRequest<Body>, Instant);
+
+/// How long a connection is kept for another request. The daemon closes it after twice that.
+const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// A request body.
 pub(crate) type Body = UnsyncBoxBody<Bytes, std::io::Error>;
@@ -75,41 +86,29 @@ pub(crate) fn is_missing(err: &anyhow::Error) -> bool {
     err.downcast_ref::<Refused>().is_some_and(|refused| refused.status == StatusCode::NOT_FOUND)
 }
 
-/// The environment variables that name the daemon's socket. The first one that is set wins.
-const HOST_VARIABLES: [&str; 2] = ["MESH_HOST", "DOCKER_HOST"];
-
-/// Returns the socket path in a URL. `source` names the URL's origin in error messages.
-fn socket(url: &str, source: &str) -> Result<PathBuf> {
-    let (scheme, path) = url.split_once("://").unwrap_or(("", url));
-    match scheme {
-        "unix" if !path.is_empty() => Ok(path.into()),
-        "tcp" | "http" | "https" | "ssh" | "npipe" | "fd" => bail!(crate::Usage(format!(
-            "`{url}` ({source}): meshd serves its API on a unix socket alone, for who reaches it \
-             rules the cluster; carry it over with `ssh -nNT -L \
-             /tmp/mesh.sock:{DEFAULT_SOCKET} MACHINE` and use unix:///tmp/mesh.sock"
-        ))),
-        _ => bail!(crate::Usage(format!(
-            "`{url}` ({source}) is no socket of a daemon: use unix://PATH"
-        ))),
+impl From<Host> for Client {
+    fn from(host: Host) -> Self {
+        Self { host: Arc::new(host), pool: Arc::default(), login: None }
     }
 }
 
 impl Client {
-    /// Creates a client for `host`, or else for MESH_HOST, DOCKER_HOST or the default socket.
+    /// Creates a client for `host`, or else for the daemon that the environment names.
     pub(crate) fn new(host: Option<&str>) -> Result<Self> {
-        let from = |name: &'static str| {
-            std::env::var(name).ok().filter(|value| !value.is_empty()).map(|value| (value, name))
-        };
-        let given = host.map(|host| (host.to_owned(), "--host"));
-        match given.or_else(|| HOST_VARIABLES.into_iter().find_map(from)) {
-            Some((url, source)) => Ok(Self { socket: socket(&url, source)?, source, login: None }),
-            None => Ok(Self { socket: DEFAULT_SOCKET.into(), source: "the default", login: None }),
-        }
+        Host::choose(host, None).map(Self::from)
     }
 
-    /// The path of the daemon's socket.
-    pub(crate) fn socket(&self) -> &std::path::Path {
-        &self.socket
+    /// The daemon's address.
+    pub(crate) fn host(&self) -> &Host {
+        &self.host
+    }
+
+    /// The path of the daemon's socket, for commands that work only on its machine.
+    pub(crate) fn socket(&self) -> Result<&Path> {
+        let Transport::Unix(path) = &self.host.transport else {
+            bail!("this command does not work through {}: run it on the node", self.host);
+        };
+        Ok(path)
     }
 
     /// Returns a client of the same daemon that sends registry credentials with each request.
@@ -295,24 +294,50 @@ impl Client {
         }
     }
 
-    async fn exchange(&self, request: Request<Body>) -> Result<http::Response<Incoming>> {
-        let stream = UnixStream::connect(&self.socket).await.with_context(|| {
-            format!(
-                "cannot reach the daemon at unix://{} ({}): is meshd running there? (--host or \
-                 MESH_HOST names another socket)",
-                self.socket.display(),
-                self.source
-            )
-        })?;
-        let (mut sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.with_context(|| self.broken())?;
+    async fn exchange(&self, mut request: Request<Body>) -> Result<http::Response<Incoming>> {
+        loop {
+            let (mut sender, is_reused) = match self.take_idle() {
+                Some(sender) => (sender, true),
+                None => (self.connect().await?, false),
+            };
+            let mut failed = match sender.try_send_request(request).await {
+                Ok(answer) => {
+                    if !matches!(self.host.transport, Transport::Unix(_)) {
+                        self.pool().push((sender, Instant::now()));
+                    }
+                    return Ok(answer);
+                }
+                Err(failed) => failed,
+            };
+            // The request comes back only if none of it was sent, so it cannot apply twice.
+            match failed.take_message() {
+                Some(unsent) if is_reused => request = unsent,
+                _ => return Err(failed.into_error()).with_context(|| self.broken()),
+            }
+        }
+    }
+
+    async fn connect(&self) -> Result<http1::SendRequest<Body>> {
+        let stream = TokioIo::new(self.host.connect().await?);
+        let (sender, connection) = http1::handshake(stream).await.with_context(|| self.broken())?;
         // This task ends when the connection closes. The request reports any error.
         tokio::spawn(async move { connection.with_upgrades().await.ok() });
-        sender.send_request(request).await.with_context(|| self.broken())
+        Ok(sender)
+    }
+
+    fn take_idle(&self) -> Option<http1::SendRequest<Body>> {
+        let mut pool = self.pool();
+        pool.retain(|(sender, used)| !sender.is_closed() && used.elapsed() < IDLE_MAX);
+        let idle = pool.iter().position(|(sender, _)| sender.is_ready())?;
+        Some(pool.swap_remove(idle).0)
+    }
+
+    fn pool(&self) -> MutexGuard<'_, Vec<Pooled>> {
+        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn broken(&self) -> String {
-        format!("the connection to the daemon at unix://{} broke", self.socket.display())
+        format!("the connection to the daemon at {} broke", self.host)
     }
 }
 
@@ -359,22 +384,6 @@ pub(crate) fn filter_query(filters: &[String]) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_unix_sockets_are_accepted() {
-        assert_eq!(socket("unix:///a/b.sock", "--host").unwrap(), PathBuf::from("/a/b.sock"));
-        for (url, fragment) in [
-            ("tcp://10.0.0.1:2375", "unix socket alone"),
-            ("ssh://m1", "ssh -nNT -L"),
-            ("unix://", "use unix://PATH"),
-            ("/run/mesh.sock", "use unix://PATH"),
-        ] {
-            let err = socket(url, "DOCKER_HOST").unwrap_err();
-            assert!(err.is::<crate::Usage>(), "{url}");
-            let text = err.to_string();
-            assert!(text.contains(fragment) && text.contains("DOCKER_HOST"), "{text}");
-        }
-    }
 
     #[test]
     fn names_are_escaped() {

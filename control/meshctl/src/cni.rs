@@ -77,7 +77,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 
 fn install(client: &Client, args: &InstallArgs) -> Result<()> {
     let Places { bin_dir, conf_dir } = &args.places;
-    let socket = path::absolute(client.socket()).context("cannot find the daemon's socket")?;
+    let socket = path::absolute(client.socket()?).context("cannot find the daemon's socket")?;
     let mut files = vec![(bin_dir.join(PLUGIN), own_plugin()?, 0o755)];
     for network in &args.networks {
         if !AttachmentKey::is_name(network) {

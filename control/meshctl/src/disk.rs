@@ -27,6 +27,9 @@ pub(crate) enum Command {
     Events(events::EventsArgs),
     /// The same as `meshctl info`
     Info(system::FormatArgs),
+    /// Connect standard input and output to the daemon; clients run this for ssh:// hosts
+    #[command(hide = true)]
+    DialStdio,
 }
 
 #[derive(Debug, Args)]
@@ -83,6 +86,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Prune(args) => prune(client, args).await,
         Command::Events(args) => events::run(client, args).await,
         Command::Info(args) => system::info(client, args).await,
+        Command::DialStdio => client.host().dial_stdio().await,
     }
 }
 

@@ -65,6 +65,18 @@ impl Login {
     }
 }
 
+/// The stock CLI's configuration directory.
+pub(crate) fn config_dir() -> Result<PathBuf> {
+    let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".docker"));
+    let dir = env::var_os("DOCKER_CONFIG").filter(|dir| !dir.is_empty());
+    dir.map(PathBuf::from).or_else(home).context("neither HOME nor DOCKER_CONFIG")
+}
+
+/// The context that `docker context use` has chosen.
+pub(crate) fn current_context() -> Option<String> {
+    Config::read().ok()?.content.get("currentContext")?.as_str().map(str::to_owned)
+}
+
 /// The stock CLI's `config.json`.
 struct Config {
     path: PathBuf,
@@ -73,10 +85,7 @@ struct Config {
 
 impl Config {
     fn read() -> Result<Self> {
-        let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".docker"));
-        let dir = env::var_os("DOCKER_CONFIG").filter(|dir| !dir.is_empty());
-        let dir = dir.map(PathBuf::from).or_else(home).context("neither HOME nor DOCKER_CONFIG")?;
-        let path = dir.join("config.json");
+        let path = config_dir()?.join("config.json");
         let content = match fs::read(&path) {
             Ok(text) => serde_json::from_slice(&text)
                 .with_context(|| format!("{} is damaged", path.display()))?,

@@ -1,9 +1,8 @@
 //! `meshctl swarm backup` and `swarm restore`.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{self, IsTerminal as _, Read as _, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
 };
 
@@ -18,6 +17,7 @@ use super::{AddressArgs, autolock, warn};
 use crate::{
     client::{Client, Refused},
     output::{print_line, warning},
+    private_file, user,
 };
 
 #[derive(Debug, Args)]
@@ -50,24 +50,8 @@ pub(super) async fn save(client: &Client, BackupArgs { file }: &BackupArgs) -> R
         let written = io::stdout().write_all(&backup).and_then(|()| io::stdout().flush());
         return written.context("cannot write the backup");
     }
-    replace(file, &backup).with_context(|| format!("cannot write {}", file.display()))?;
+    private_file::replace(file, &backup)?;
     print_line(format!("Saved the cluster's state to {} ({} bytes).", file.display(), backup.len()))
-}
-
-/// Writes a temporary file and renames it, so that a failure leaves the previous backup intact.
-fn replace(file: &Path, bytes: &[u8]) -> Result<()> {
-    let file = fs::canonicalize(file).or_else(|_| std::path::absolute(file))?;
-    let special = fs::symlink_metadata(&file).is_ok_and(|found| !found.is_file());
-    ensure!(!special, "it is not a regular file (`-` writes to standard output)");
-    let dir = file.parent().context("it is in no directory")?;
-    let draft = dir.join(format!(".mesh-backup-{:x}", rand::random::<u64>()));
-    let mut out = File::options().write(true).create_new(true).mode(0o600).open(&draft)?;
-    let written = out.write_all(bytes).and_then(|()| out.sync_all());
-    if let Err(error) = written.and_then(|()| fs::rename(&draft, &file)) {
-        let _ = fs::remove_file(&draft);
-        return Err(error.into());
-    }
-    Ok(File::open(dir)?.sync_all()?)
 }
 
 pub(super) async fn restore(client: &Client, args: RestoreArgs) -> Result<()> {
@@ -98,7 +82,11 @@ pub(super) async fn restore(client: &Client, args: RestoreArgs) -> Result<()> {
     print_line(format!(
         "Swarm restored: current node ({}) is now its only manager.",
         info.swarm.node_id
-    ))
+    ))?;
+    if let Err(error) = user::print_restored(client).await {
+        warning(format!("check the restored users with `meshctl user ls`: {error}"));
+    }
+    Ok(())
 }
 
 async fn send(client: &Client, request: &SwarmRestore, backup: &[u8]) -> Result<()> {

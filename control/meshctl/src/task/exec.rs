@@ -101,7 +101,8 @@ pub(super) async fn run(client: &Client, args: ExecArgs) -> Result<ExitCode> {
 
 async fn write_frames(mut writer: impl AsyncWrite + Unpin, mut frames: mpsc::Receiver<Frame>) {
     while let Some(frame) = frames.recv().await {
-        if writer.write_all(&frame.encode()).await.is_err() {
+        // TLS may hold back what was written until it is flushed.
+        if writer.write_all(&frame.encode()).await.is_err() || writer.flush().await.is_err() {
             break;
         }
     }

@@ -1,0 +1,98 @@
+//! The stock CLI's contexts. Both clients use the same files, so a renewal serves both.
+
+use std::{
+    fs::{self, DirBuilder},
+    os::unix::fs::DirBuilderExt as _,
+    path::PathBuf,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use ring::digest::{SHA256, digest};
+use serde_json::{Value, json};
+
+use super::{Host, tls::Credentials};
+use crate::{Usage, login, private_file};
+
+/// The name that stands for no context.
+pub(super) const DEFAULT: &str = "default";
+/// The file that describes a context, also in a bundle.
+pub(crate) const META: &str = "meta.json";
+/// The field of a context's metadata that marks it as made from a bundle.
+const USER_FIELD: &str = "MeshUser";
+
+/// A context, which may not exist yet.
+pub(crate) struct Context {
+    name: String,
+    meta_dir: PathBuf,
+    tls_dir: PathBuf,
+}
+
+/// The content of [`META`] for a user of the manager at `url`.
+pub(crate) fn describe(user: &str, url: &str) -> Value {
+    json!({
+        "Name": user,
+        "Metadata": {"Description": format!("mesh user {user}"), USER_FIELD: user},
+        "Endpoints": {"docker": {"Host": url, "SkipTLSVerify": false}},
+    })
+}
+
+/// The daemon's address in the content of [`META`].
+pub(crate) fn url(meta: &Value) -> Option<&str> {
+    meta["Endpoints"]["docker"]["Host"].as_str()
+}
+
+impl Context {
+    pub(crate) fn named(name: &str) -> Result<Self> {
+        let valid = name.len() > 1
+            && name != DEFAULT
+            && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && name.chars().all(|it| it.is_ascii_alphanumeric() || "_.+-".contains(it));
+        let rule = "use two or more letters, digits and `_.+-`, other than `default`";
+        ensure!(valid, Usage(format!("invalid context name `{name}`: {rule}")));
+        let hash = digest(&SHA256, name.as_bytes());
+        let id: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        let all = login::config_dir()?.join("contexts");
+        Ok(Self {
+            name: name.to_owned(),
+            meta_dir: all.join("meta").join(&id),
+            tls_dir: all.join("tls").join(&id).join("docker"),
+        })
+    }
+
+    /// The choice of `docker context use`, if it came from a bundle. Any other context probably
+    /// leads to Docker's own engine, and must not redirect meshctl.
+    pub(super) fn current() -> Option<Self> {
+        let context = Self::named(&login::current_context()?).ok()?;
+        context.meta().ok()?["Metadata"][USER_FIELD].is_string().then_some(context)
+    }
+
+    pub(crate) fn exists(&self) -> bool {
+        self.meta_dir.join(META).exists()
+    }
+
+    fn meta(&self) -> Result<Value> {
+        let (name, path) = (&self.name, self.meta_dir.join(META));
+        ensure!(self.exists(), "there is no context `{name}`: `meshctl user import` creates one");
+        let text = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        serde_json::from_slice(&text).with_context(|| format!("{} is damaged", path.display()))
+    }
+
+    pub(super) fn host(&self) -> Result<Host> {
+        let (meta, source) = (self.meta()?, format!("context {}", self.name));
+        Host::parse(url(&meta).unwrap_or_default(), &source, || Ok(self.tls_dir.clone()))
+    }
+
+    /// Writes the context. `meta` must be an object.
+    pub(crate) fn save(&self, mut meta: Value, credentials: &Credentials) -> Result<()> {
+        meta["Name"] = self.name.as_str().into();
+        for dir in [&self.tls_dir, &self.meta_dir] {
+            let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+            made.with_context(|| format!("cannot create {}", dir.display()))?;
+        }
+        for (name, text) in credentials.files() {
+            private_file::replace(&self.tls_dir.join(name), text.as_bytes())?;
+        }
+        // This file comes last, because the context exists once it does.
+        private_file::replace(&self.meta_dir.join(META), meta.to_string().as_bytes())
+    }
+}

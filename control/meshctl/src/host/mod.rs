@@ -1,0 +1,159 @@
+//! Which daemon a command talks to, and how it connects: by a unix socket, [`tls`] or [`ssh`].
+
+pub(crate) mod context;
+mod ssh;
+pub(crate) mod tls;
+
+use std::{env, fmt, path::PathBuf};
+
+use anyhow::{Context as _, Result, bail};
+use http::uri::Authority;
+use mesh_api::{DEFAULT_SOCKET, REMOTE_API_PORT};
+use tokio::{
+    io::{self, AsyncRead, AsyncWrite, AsyncWriteExt as _},
+    net::UnixStream,
+};
+
+use self::{context::Context, ssh::Ssh};
+use crate::{Usage, login};
+
+/// The environment variables that name the daemon. The first one that is set wins.
+const HOST_VARIABLES: [&str; 2] = ["MESH_HOST", "DOCKER_HOST"];
+
+/// A connection to a daemon.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// A daemon's address.
+#[derive(Debug)]
+pub(crate) struct Host {
+    pub(crate) transport: Transport,
+    url: String,
+    /// Where the address came from, for error messages.
+    source: String,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Transport {
+    Unix(PathBuf),
+    /// `dir` holds the user's [`tls::Credentials`].
+    Tls {
+        name: String,
+        port: u16,
+        dir: PathBuf,
+    },
+    Ssh(Ssh),
+}
+
+fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+impl Host {
+    /// Chooses the daemon from the flags `--host` and `--context`, or else from the environment.
+    pub(crate) fn choose(host: Option<&str>, context: Option<&str>) -> Result<Self> {
+        let dir =
+            || variable("DOCKER_CERT_PATH").map_or_else(login::config_dir, |it| Ok(it.into()));
+        let given = host.map(|url| (url.to_owned(), "--host"));
+        let given = given.or(HOST_VARIABLES.into_iter().find_map(|it| Some((variable(it)?, it))));
+        let named = context.map(str::to_owned);
+        let named = named.or_else(|| variable("DOCKER_CONTEXT").filter(|_| given.is_none()));
+        match (named.as_deref(), given) {
+            (Some(name), _) if name != context::DEFAULT => Context::named(name)?.host(),
+            (_, Some((url, source))) => Self::parse(&url, source, dir),
+            (None, None) if let Some(current) = Context::current() => current.host(),
+            _ => Self::parse(&format!("unix://{DEFAULT_SOCKET}"), "the default", dir),
+        }
+    }
+
+    fn parse(url: &str, source: &str, dir: impl FnOnce() -> Result<PathBuf>) -> Result<Self> {
+        let transport = match url.split_once("://") {
+            Some(("unix", path)) if !path.is_empty() => Transport::Unix(path.into()),
+            Some(("tcp", rest)) if let Some((name, port)) = split(rest.trim_end_matches('/')) => {
+                Transport::Tls { name, port: port.unwrap_or(REMOTE_API_PORT), dir: dir()? }
+            }
+            Some(("ssh", rest)) if let Some(ssh) = Ssh::parse(rest) => Transport::Ssh(ssh),
+            _ => bail!(Usage(format!(
+                "`{url}` ({source}) is not the address of a daemon: use unix://PATH, \
+                 tcp://HOST[:PORT] or ssh://[USER@]HOST[:PORT][/SOCKET]"
+            ))),
+        };
+        Ok(Self { transport, url: url.to_owned(), source: source.to_owned() })
+    }
+
+    /// Opens a connection.
+    pub(crate) async fn connect(&self) -> Result<Box<dyn Stream>> {
+        let stream: Result<Box<dyn Stream>> = match &self.transport {
+            Transport::Unix(path) => UnixStream::connect(path)
+                .await
+                .map(|stream| Box::new(stream) as _)
+                .context("is meshd running there? (--host or MESH_HOST names another socket)"),
+            Transport::Tls { name, port, dir } => tls::connect(name, *port, dir).await,
+            Transport::Ssh(ssh) => ssh.connect().context("cannot run ssh"),
+        };
+        stream.with_context(|| format!("cannot reach the daemon at {self} ({})", self.source))
+    }
+
+    /// `meshctl system dial-stdio`: connects standard input and output to the daemon.
+    pub(crate) async fn dial_stdio(&self) -> Result<()> {
+        let (mut from_daemon, mut to_daemon) = io::split(self.connect().await?);
+        // The output goes on after the input has ended, and reports a broken connection.
+        tokio::spawn(async move {
+            let _ = io::copy(&mut io::stdin(), &mut to_daemon).await;
+            let _ = to_daemon.shutdown().await;
+        });
+        let copied = io::copy(&mut from_daemon, &mut io::stdout()).await;
+        copied.map(drop).with_context(|| format!("the connection to the daemon at {self} broke"))
+    }
+}
+
+impl fmt::Display for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.url)
+    }
+}
+
+/// Splits `HOST[:PORT]`. An IPv6 address loses its brackets.
+pub(crate) fn split(text: &str) -> Option<(String, Option<u16>)> {
+    let authority: Authority = text.parse().ok()?;
+    let (host, port) = (authority.host(), authority.port_u16());
+    // `Authority` takes an invalid port for no port.
+    let valid = !host.is_empty() && !text.contains('@') && (port.is_some() || host == text);
+    valid.then(|| (host.trim_matches(['[', ']']).to_owned(), port))
+}
+
+/// The URL of a remote API. It always has a port, because the stock CLI would assume 2375.
+pub(crate) fn tcp_url(name: &str, port: u16) -> String {
+    if name.contains(':') {
+        format!("tcp://[{name}]:{port}")
+    } else {
+        format!("tcp://{name}:{port}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(url: &str) -> Result<Transport> {
+        Host::parse(url, "DOCKER_HOST", || Ok("certs".into())).map(|host| host.transport)
+    }
+
+    #[test]
+    fn tcp_always_means_tls() {
+        let tls =
+            |name: &str, port| Transport::Tls { name: name.into(), port, dir: "certs".into() };
+        assert_eq!(parse("unix:///a/b.sock").unwrap(), Transport::Unix("/a/b.sock".into()));
+        assert_eq!(parse("tcp://m1/").unwrap(), tls("m1", 2376));
+        assert_eq!(parse(&tcp_url("2001:db8::1", 2375)).unwrap(), tls("2001:db8::1", 2375));
+    }
+
+    #[test]
+    fn a_bad_address_is_a_usage_error_that_names_its_source() {
+        for url in ["unix://", "/a.sock", "http://m1", "tcp://", "tcp://m1:99999", "tcp://a@m1:1"] {
+            let err = parse(url).unwrap_err();
+            assert!(err.is::<Usage>() && err.to_string().contains("DOCKER_HOST"), "{url}");
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! `tcp://` hosts: mutual TLS 1.3, with the three files that the stock CLI uses too.
+
+use std::{fs, path::Path, sync::Arc, time::Duration};
+
+use anyhow::{Context as _, Result};
+use rustls::{
+    ClientConfig, RootCertStore,
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _},
+};
+use tokio::{net::TcpStream, time::timeout};
+use tokio_rustls::TlsConnector;
+
+use super::Stream;
+
+pub(crate) const CA: &str = "ca.pem";
+pub(crate) const CERT: &str = "cert.pem";
+pub(crate) const KEY: &str = "key.pem";
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The roots that a user trusts, its certificate and its key, all PEM.
+#[derive(Default)]
+pub(crate) struct Credentials {
+    pub(crate) ca: String,
+    pub(crate) cert: String,
+    /// Empty in a bundle for a key that stayed on the user's machine.
+    pub(crate) key: String,
+}
+
+impl Credentials {
+    pub(crate) fn read(dir: &Path) -> Result<Self> {
+        let read = |name| {
+            fs::read_to_string(dir.join(name)).with_context(|| {
+                format!(
+                    "tcp:// needs a user's certificate, from `meshctl user import` or \
+                     DOCKER_CERT_PATH: cannot read {}",
+                    dir.join(name).display()
+                )
+            })
+        };
+        Ok(Self { ca: read(CA)?, cert: read(CERT)?, key: read(KEY)? })
+    }
+
+    /// Each file's name and content.
+    pub(crate) fn files(&self) -> [(&'static str, &str); 3] {
+        [(CA, &self.ca), (CERT, &self.cert), (KEY, &self.key)]
+    }
+
+    /// Builds the client's configuration, which checks that the files belong together.
+    pub(crate) fn config(&self) -> Result<ClientConfig> {
+        let mut roots = RootCertStore::empty();
+        for root in certificates(CA, &self.ca)? {
+            roots.add(root).with_context(|| format!("{CA} is damaged"))?;
+        }
+        let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes());
+        let key = key.context("the key is not an unencrypted private key in PEM")?;
+        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_protocol_versions(&[&rustls::version::TLS13])?
+            .with_root_certificates(roots)
+            .with_client_auth_cert(certificates(CERT, &self.cert)?, key)
+            .context("the key does not belong to the certificate")
+    }
+}
+
+fn certificates(name: &str, pem: &str) -> Result<Vec<CertificateDer<'static>>> {
+    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+    all.ok().filter(|all| !all.is_empty()).with_context(|| format!("{name} has no certificate"))
+}
+
+/// Connects to a manager. The files are read each time, because a renewal may have replaced them.
+pub(super) async fn connect(name: &str, port: u16, dir: &Path) -> Result<Box<dyn Stream>> {
+    let config = Credentials::read(dir)?.config().with_context(|| dir.display().to_string())?;
+    let server = ServerName::try_from(name.to_owned())?;
+    let connect = async {
+        let tcp = TcpStream::connect((name, port)).await.context("is `api_addr` set there?")?;
+        tcp.set_nodelay(true)?;
+        TlsConnector::from(Arc::new(config)).connect(server, tcp).await.context(
+            "is it an unlocked manager of this cluster, with that name among its `api_names`?",
+        )
+    };
+    let stream = timeout(CONNECT_TIMEOUT, connect).await.ok();
+    Ok(Box::new(stream.context("no answer: is the port open in its firewall?")??))
+}

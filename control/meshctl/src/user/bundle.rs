@@ -1,0 +1,82 @@
+//! A bundle: the tar archive that `docker context import` takes.
+
+use std::io::{self, Read};
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+
+use crate::host::{
+    context::{self, META},
+    tls::{CA, CERT, Credentials, KEY},
+};
+
+const TLS_DIR: &str = "tls/docker/";
+const BYTES_MAX: u64 = 1 << 20;
+
+#[derive(Default)]
+pub(super) struct Bundle {
+    /// See [`context::describe`].
+    pub(super) meta: Value,
+    pub(super) credentials: Credentials,
+}
+
+impl Bundle {
+    pub(super) fn pack(&self) -> io::Result<Vec<u8>> {
+        let mut archive = tar::Builder::new(Vec::new());
+        let mut add = |path: &str, text: &str| {
+            let mut header = tar::Header::new_ustar();
+            header.set_entry_type(tar::EntryType::Regular);
+            header.set_mode(0o600);
+            header.set_mtime(jiff::Timestamp::now().as_second().unsigned_abs());
+            header.set_size(text.len() as u64);
+            archive.append_data(&mut header, path, text.as_bytes())
+        };
+        add(META, &self.meta.to_string())?;
+        for (name, text) in self.credentials.files() {
+            if !text.is_empty() {
+                add(&format!("{TLS_DIR}{name}"), text)?;
+            }
+        }
+        archive.into_inner()
+    }
+
+    /// Reads the four known files into memory. No path of the archive reaches the disk.
+    pub(super) fn unpack(archive: impl Read) -> Result<Self> {
+        let (mut meta, mut credentials) = (String::new(), Credentials::default());
+        for entry in tar::Archive::new(archive.take(BYTES_MAX)).entries()? {
+            let entry = entry?;
+            let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+            let text = match path.strip_prefix(TLS_DIR) {
+                Some(CA) => &mut credentials.ca,
+                Some(CERT) => &mut credentials.cert,
+                Some(KEY) => &mut credentials.key,
+                None if path == META => &mut meta,
+                _ => continue,
+            };
+            // A sparse entry can be far larger than its archive.
+            *text = io::read_to_string(entry.take(BYTES_MAX))?;
+        }
+        let meta: Value = serde_json::from_str(&meta).unwrap_or_default();
+        let is_remote = context::url(&meta).is_some_and(|url| url.starts_with("tcp://"));
+        ensure!(is_remote, "it has no {META} with a tcp:// address");
+        Ok(Self { meta, credentials })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_bundle_is_unpacked() {
+        let credentials = Credentials { ca: "a".into(), cert: "b".into(), key: String::new() };
+        let bundle = Bundle { meta: context::describe("ann", "tcp://m1:2376"), credentials };
+        let packed = bundle.pack().unwrap();
+        let back = Bundle::unpack(packed.as_slice()).unwrap();
+        assert_eq!(back.meta, bundle.meta);
+        assert_eq!(back.credentials.files(), bundle.credentials.files());
+        for bad in [&packed[..0], &packed[..520], &Bundle::default().pack().unwrap()] {
+            assert!(Bundle::unpack(bad).is_err());
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! The admin's side of a certificate: asks a manager for one, and writes the bundle.
+
+use std::{
+    fs,
+    io::{self, IsTerminal as _, Write as _},
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Args;
+use mesh_api::{CertificateRequest, IssuedCertificate, REMOTE_API_PORT};
+use rcgen::KeyPair;
+
+use super::{bundle::Bundle, own, to_the_second};
+use crate::{
+    client::Client,
+    flags,
+    host::{self, Transport, context, tls::Credentials},
+    output::{note, print_line, warning},
+    private_file,
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct BundleArgs {
+    /// The bundle to write, or `-` for standard output [default: NAME.dockercontext]
+    #[arg(short, long, value_name = "FILE")]
+    output: Option<PathBuf>,
+    /// Certify the key of this request from `user request`; the bundle then holds no key
+    #[arg(long, value_name = "FILE")]
+    csr: Option<PathBuf>,
+    /// Where the user reaches a manager [default: this manager]
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = url)]
+    addr: Option<String>,
+    /// How long the certificate and each renewal of it last [default and maximum: 2160h]
+    #[arg(long, value_name = "DURATION", value_parser = flags::duration)]
+    cert_expiry: Option<u64>,
+}
+
+fn url(addr: &str) -> Result<String, &'static str> {
+    let parts = host::split(addr.strip_prefix("tcp://").unwrap_or(addr));
+    let (name, port) = parts.ok_or("use HOST[:PORT], with an IPv6 address in brackets")?;
+    Ok(host::tcp_url(&name, port.unwrap_or(REMOTE_API_PORT)))
+}
+
+impl BundleArgs {
+    /// Writes a bundle with the certificate that `ask` obtains.
+    pub(super) async fn write(
+        &self,
+        client: &Client,
+        user: &str,
+        ask: impl AsyncFnOnce(CertificateRequest) -> Result<IssuedCertificate>,
+    ) -> Result<()> {
+        let default = || format!("{}.dockercontext", user.replace('/', "_")).into();
+        let path = self.output.clone().unwrap_or_else(default);
+        if path == Path::new("-") {
+            ensure!(!io::stdout().is_terminal(), "a bundle is binary: give a file or a pipe");
+            let (bundle, _) = self.make(client, user, ask).await?;
+            let written = io::stdout().write_all(&bundle).and_then(|()| io::stdout().flush());
+            return written.context("cannot write the bundle");
+        }
+        // The file comes first, so that a bad path does not leave a user without a bundle.
+        let shown = path.display();
+        let mut file = private_file::create(&path)
+            .with_context(|| format!("cannot create {shown} (--output names another file)"))?;
+        let written = self.make(client, user, ask).await.and_then(|(bundle, until)| {
+            let failed = || format!("cannot write {shown} (`user issue` makes another bundle)");
+            file.write_all(&bundle).map(|()| until).with_context(failed)
+        });
+        let until = written.inspect_err(|_| drop(fs::remove_file(&path)))?;
+        let import = match self.csr {
+            Some(_) => "meshctl user import --key KEY",
+            None => "docker context import",
+        };
+        note(format!("Wrote {shown}, valid until {until}. On the user's machine, run:"));
+        note(format!("    {import} CONTEXT {shown}"));
+        print_line(user)
+    }
+
+    /// Returns the bundle, and when its certificate expires.
+    async fn make(
+        &self,
+        client: &Client,
+        user: &str,
+        ask: impl AsyncFnOnce(CertificateRequest) -> Result<IssuedCertificate>,
+    ) -> Result<(Vec<u8>, String)> {
+        let (csr, key) = if let Some(file) = &self.csr {
+            (own::read_pem(file)?, String::new())
+        } else {
+            let key = KeyPair::generate()?;
+            (own::signing_request(&key)?, key.serialize_pem())
+        };
+        ensure!(!csr.contains("PRIVATE KEY"), "--csr holds a private key: give only the request");
+        let issued = ask(CertificateRequest { csr, expiry: self.cert_expiry }).await?;
+        let url = match (&self.addr, &client.host().transport) {
+            (Some(url), _) => url.clone(),
+            (None, Transport::Tls { name, port, .. }) => host::tcp_url(name, *port),
+            (None, _) => format!("tcp://{}", issued.addr),
+        };
+        if !issued.listening && self.addr.is_none() {
+            warning(format!(
+                "nothing listens at {url} until this manager has `api_addr`. \
+                 See /usr/share/doc/mesh/docs/access.md#turn-it-on"
+            ));
+        }
+        let credentials = Credentials { ca: issued.trust_root, cert: issued.certificate, key };
+        let bundle = Bundle { meta: context::describe(user, &url), credentials };
+        Ok((bundle.pack()?, to_the_second(&issued.expires_at)))
+    }
+}

@@ -1,0 +1,254 @@
+//! `meshctl user`: manages the users of the remote API.
+
+mod bundle;
+mod issue;
+mod own;
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, ensure};
+use clap::{Args, Subcommand};
+use jiff::Timestamp;
+use mesh_api::{ErrorCause, User, UserCreate, UserSpec};
+use serde_json::Value;
+
+use self::issue::BundleArgs;
+pub(crate) use self::own::renew_if_due;
+use crate::{
+    client::{Client, cause_of, escape},
+    inspect::inspect_all,
+    output::{
+        Format, InspectFormat, ListArgs, Table, fields, for_each, natural, objects, print_line,
+    },
+};
+
+const USERS: &str = "/mesh/users";
+const ROLES: [&str; 3] = ["viewer", "deployer", "admin"];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Create a user, and write a bundle with its certificate
+    Create {
+        /// What the user may do
+        #[arg(long, value_parser = ROLES)]
+        role: String,
+        /// Limit a deployer to this stack (may be repeated)
+        #[arg(long)]
+        stack: Vec<String>,
+        /// Allow a deployer something beyond its role (may be repeated)
+        #[arg(long, value_name = "GRANT")]
+        allow: Vec<String>,
+        #[command(flatten)]
+        bundle: BundleArgs,
+        /// What to call the user
+        name: String,
+    },
+    /// List users
+    #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, MORE]))]
+    Ls(ListArgs),
+    /// Show details of users
+    Inspect {
+        /// Names or ids; without any, the user of this connection
+        users: Vec<String>,
+        #[command(flatten)]
+        format: InspectFormat,
+    },
+    /// Change a user's rights, which ends its open connections
+    Update(UpdateArgs),
+    /// Write another bundle for a user: for a second machine, or after a loss or an expiry
+    Issue {
+        /// Revoke all other certificates of the user
+        #[arg(long)]
+        revoke: bool,
+        #[command(flatten)]
+        bundle: BundleArgs,
+        /// Name or id
+        user: String,
+    },
+    /// Remove users and end their connections; their stacks keep running
+    #[command(alias = "remove")]
+    Rm {
+        /// Names or ids
+        #[arg(required = true)]
+        users: Vec<String>,
+    },
+    #[command(flatten)]
+    Offline(own::Offline),
+    /// Renew your certificate, if half its lifetime is over or the cluster has a new root
+    Renew,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UpdateArgs {
+    /// The new role; a user that stops being a deployer loses its stacks and grants
+    #[arg(long, value_parser = ROLES)]
+    role: Option<String>,
+    /// Give a deployer a stack (may be repeated)
+    #[arg(long, value_name = "STACK")]
+    stack_add: Vec<String>,
+    /// Take a stack away (may be repeated)
+    #[arg(long, value_name = "STACK")]
+    stack_rm: Vec<String>,
+    /// Allow a deployer something beyond its role (may be repeated)
+    #[arg(long, value_name = "GRANT")]
+    allow_add: Vec<String>,
+    /// Take a grant away (may be repeated)
+    #[arg(long, value_name = "GRANT")]
+    allow_rm: Vec<String>,
+    /// Name or id
+    user: String,
+}
+
+const COLUMNS: &[(&str, &str)] = &[
+    ("NAME", "Name"),
+    ("ROLE", "Role"),
+    ("STACKS", "Stacks"),
+    ("OWNS", "OwnedStacks"),
+    ("GRANTS", "Grants"),
+    ("EXPIRES", "ExpiresAt"),
+];
+const MORE: &[(&str, &str)] = &[("ID", "ID")];
+const FILTERS: &[&str] = &["name", "role"];
+
+pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
+    let result = dispatch(client, command).await;
+    ensure!(!is_too_old(&result), "this daemon is too old for users: upgrade meshd");
+    result
+}
+
+fn is_too_old<T>(result: &Result<T>) -> bool {
+    result.as_ref().is_err_and(|error| cause_of(error) == Some(ErrorCause::UnknownRoute))
+}
+
+async fn dispatch(client: &Client, command: Command) -> Result<()> {
+    let path = |user: &str| format!("{USERS}/{}", escape(user));
+    match command {
+        Command::Create { role, stack, allow, bundle, name } => {
+            let [stacks, grants] = [stack, allow].map(BTreeSet::from_iter);
+            let spec = UserSpec { role, stacks, grants };
+            let create = async |certificate| {
+                client
+                    .post(USERS, Some(&UserCreate { name: name.clone(), spec, certificate }))
+                    .await
+            };
+            bundle.write(client, &name, create).await
+        }
+        Command::Ls(args) => {
+            let query = args.query(FILTERS, std::iter::empty())?;
+            let users = list(client, &query).await?;
+            if args.ids_alone() {
+                return users.iter().try_for_each(|user| print_line(&user.name));
+            }
+            table(users).print(&args.format)
+        }
+        Command::Inspect { users, format } if users.is_empty() => {
+            objects(&[client.get::<Value>("/mesh/self").await?], &format)
+        }
+        Command::Inspect { users, format } => {
+            let (found, failed) = inspect_all(client, &users, |it| format!("{USERS}/{it}")).await;
+            objects(&found, &format)?;
+            failed
+        }
+        Command::Update(args) => {
+            let edit = |spec: &mut Value| {
+                *spec = serde_json::to_value(args.apply(serde_json::from_value(spec.take())?)?)?;
+                Ok(())
+            };
+            client.modify(USERS, &path(&args.user), "", edit).await?;
+            print_line(&args.user)
+        }
+        Command::Issue { revoke, bundle, user } => {
+            let path = format!("{}/issue?revoke={revoke}", path(&user));
+            bundle.write(client, &user, async |it| client.post(&path, Some(&it)).await).await
+        }
+        Command::Rm { users } => {
+            for_each(&users, async |user| {
+                client.delete(&path(&user)).await?;
+                print_line(user)
+            })
+            .await
+        }
+        Command::Offline(command) => command.run(),
+        Command::Renew => {
+            print_line(format!("Your certificate is valid until {}.", own::renew(client).await?))
+        }
+    }
+}
+
+impl UpdateArgs {
+    fn apply(&self, mut spec: UserSpec) -> Result<UserSpec> {
+        let user = &self.user;
+        for stack in &self.stack_rm {
+            ensure!(spec.stacks.remove(stack), "user {user} was not given the stack {stack}");
+        }
+        for grant in &self.allow_rm {
+            ensure!(spec.grants.remove(grant), "user {user} does not have the grant {grant}");
+        }
+        if let Some(role) = self.role.as_ref().filter(|role| **role != spec.role) {
+            spec = UserSpec { role: role.clone(), ..UserSpec::default() };
+        }
+        spec.stacks.extend(self.stack_add.iter().cloned());
+        spec.grants.extend(self.allow_add.iter().cloned());
+        ensure!(
+            self.stack_rm.is_empty() || !spec.stacks.is_empty() || self.role.is_some(),
+            "without a stack, user {user} could create any new stack: add `--role deployer` to \
+             allow that, or `--role viewer`"
+        );
+        Ok(spec)
+    }
+}
+
+async fn list(client: &Client, query: &str) -> Result<Vec<User>> {
+    let mut users: Vec<User> = client.get(&format!("{USERS}?{query}")).await?;
+    users.sort_by_key(|user| natural(&user.name));
+    Ok(users)
+}
+
+/// Lists the users after a restore, which undoes the removals since the backup.
+pub(crate) async fn print_restored(client: &Client) -> Result<()> {
+    let users = list(client, "").await;
+    if is_too_old(&users) || users.as_ref().is_ok_and(Vec::is_empty) {
+        return Ok(());
+    }
+    let table = table(users?);
+    print_line("These users have access again, even if they were removed after the backup:")?;
+    table.print(&Format::Table)
+}
+
+fn table(users: Vec<User>) -> Table {
+    let mut table = Table::with_more(COLUMNS, MORE);
+    for User { id, name, spec, owned_stacks, certificates, .. } in users {
+        let [stacks, owned, grants] =
+            [spec.stacks, owned_stacks, spec.grants].map(|set| Vec::from_iter(set).join(","));
+        let expires = certificates.iter().map(|it| to_the_second(&it.expires_at)).max();
+        table.row(vec![name, spec.role, stacks, owned, grants, expires.unwrap_or_default(), id]);
+    }
+    table
+}
+
+fn to_the_second(time: &str) -> String {
+    time.parse::<Timestamp>().map_or_else(|_| time.to_owned(), |time| format!("{time:.0}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[test]
+    fn taking_a_right_away_never_widens_the_rest() {
+        let update = |flags: &str| {
+            let cli = crate::Cli::parse_from(format!("meshctl user update ann {flags}").split(' '));
+            let crate::Command::User(Command::Update(args)) = cli.command else { panic!() };
+            let stacks = ["shop".to_owned()].into();
+            let spec = UserSpec { role: "deployer".into(), stacks, ..UserSpec::default() };
+            args.apply(spec).ok().map(|spec| spec.stacks.len())
+        };
+        assert_eq!(update("--stack-rm shop"), None);
+        assert_eq!(update("--stack-rm typo"), None);
+        assert_eq!(update("--stack-rm shop --stack-add blog"), Some(1));
+        assert_eq!(update("--role deployer"), Some(1));
+        assert_eq!(update("--role viewer"), Some(0));
+    }
+}

@@ -1,0 +1,160 @@
+//! The user's side of a certificate: makes a key, imports a bundle, and renews.
+
+use std::{
+    fs::File,
+    io::{self, Read as _, Write as _},
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Subcommand;
+use jiff::Timestamp;
+use mesh_api::{CertificateRenewal, ErrorCause, IssuedCertificate};
+use mesh_types::whole;
+use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+
+use super::{bundle::Bundle, to_the_second};
+use crate::{
+    client::{Client, cause_of},
+    host::{
+        Transport,
+        context::Context,
+        tls::{CA, CERT, Credentials},
+    },
+    output::{print_line, verbatim, warning},
+    private_file, text,
+};
+
+const PEM_BYTES_MAX: u64 = 64 << 10;
+
+// These verbs need no daemon.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Offline {
+    /// Make a key that stays on this machine, and print a request for an admin's --csr
+    Request {
+        /// The key's file; it is created unless it exists
+        key: PathBuf,
+    },
+    /// Store a bundle as a context, for meshctl and for docker
+    Import {
+        /// The key from `user request`, if the bundle holds none
+        #[arg(long, value_name = "FILE")]
+        key: Option<PathBuf>,
+        /// Replace the context if it exists
+        #[arg(short, long)]
+        force: bool,
+        /// What to call the context
+        context: String,
+        /// The bundle's file, or `-` for standard input
+        bundle: PathBuf,
+    },
+}
+
+impl Offline {
+    pub(crate) fn run(self) -> Result<()> {
+        match self {
+            Self::Request { key } => request(&key),
+            Self::Import { key, force, context: name, bundle } => {
+                let context = Context::named(&name)?;
+                ensure!(force || !context.exists(), "context {name} exists: --force replaces it");
+                import(&context, &bundle, key.as_deref())?;
+                print_line(name)
+            }
+        }
+    }
+}
+
+pub(super) fn read_pem(file: &Path) -> Result<String> {
+    let read = || {
+        let mut bytes = Vec::new();
+        File::open(file)?.take(PEM_BYTES_MAX).read_to_end(&mut bytes)?;
+        text::decode(&bytes)
+    };
+    read().with_context(|| format!("cannot read {}", file.display()))
+}
+
+/// The request's subject is empty, because the manager sets the names.
+pub(super) fn signing_request(key: &KeyPair) -> Result<String> {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    Ok(params.serialize_request(key)?.pem()?)
+}
+
+fn request(file: &Path) -> Result<()> {
+    if !file.exists() {
+        let pem = KeyPair::generate()?.serialize_pem();
+        let written = private_file::create(file).and_then(|mut it| it.write_all(pem.as_bytes()));
+        written.with_context(|| format!("cannot write {}", file.display()))?;
+    }
+    let key = KeyPair::from_pem(&read_pem(file)?).ok().with_context(|| {
+        format!("{} is not an unencrypted PKCS #8 key: name a new file", file.display())
+    })?;
+    verbatim(signing_request(&key)?.trim_end())
+}
+
+fn import(context: &Context, file: &Path, key: Option<&Path>) -> Result<()> {
+    let shown = file.display();
+    let bundle = if file == Path::new("-") {
+        Bundle::unpack(io::stdin())
+    } else {
+        Bundle::unpack(File::open(file).with_context(|| format!("cannot read {shown}"))?)
+    };
+    let Bundle { meta, mut credentials } =
+        bundle.with_context(|| format!("{shown} is not a bundle from `meshctl user create`"))?;
+    if let Some(key) = key {
+        credentials.key = read_pem(key)?;
+    }
+    ensure!(!credentials.key.is_empty(), "{shown} holds no key: give yours with --key");
+    credentials.config().with_context(|| format!("cannot use {shown}"))?;
+    context.save(meta, &credentials)
+}
+
+/// Replaces the client's certificate and roots with the current ones. Returns the expiry. The key
+/// stays, so the files fit together at every moment, whichever client reads them.
+pub(super) async fn renew(client: &Client) -> Result<String> {
+    let Transport::Tls { dir, .. } = &client.host().transport else {
+        bail!("{} uses no certificate: name a user's context with --context", client.host());
+    };
+    let request = CertificateRenewal { certificate: Credentials::read(dir)?.cert };
+    // The files may be one file under three names, whose key must be neither sent nor overwritten.
+    ensure!(!request.certificate.contains("PRIVATE KEY"), "{CERT} holds a key: move it out");
+    let issued: IssuedCertificate = client.post("/mesh/self/renew", Some(&request)).await?;
+    private_file::replace(&dir.join(CA), issued.trust_root.as_bytes())?;
+    private_file::replace(&dir.join(CERT), issued.certificate.as_bytes())?;
+    Ok(to_the_second(&issued.expires_at))
+}
+
+/// Renews the client's certificate in the second half of its lifetime. A failure is only a warning,
+/// because the certificate still works.
+pub(crate) async fn renew_if_due(client: &Client) {
+    let Transport::Tls { dir, .. } = &client.host().transport else { return };
+    if Credentials::read(dir).is_ok_and(|held| is_due(&held.cert, Timestamp::now()))
+        && let Err(error) = renew(client).await
+        && cause_of(&error) != Some(ErrorCause::UnknownRoute)
+    {
+        warning(format!("your certificate is due for renewal, which failed: {}", whole(&error)));
+    }
+}
+
+fn is_due(cert: &str, now: Timestamp) -> bool {
+    let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(cert.as_bytes()) else { return false };
+    let Ok(cert) = pem.parse_x509() else { return false };
+    let [from, to] =
+        [cert.validity().not_before, cert.validity().not_after].map(|it| it.timestamp());
+    (from.midpoint(to)..to).contains(&now.as_second())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn renewal_is_due_from_half_the_lifetime_until_its_end() {
+        let mut params = CertificateParams::default();
+        params.not_before = rcgen::date_time_ymd(2030, 1, 1);
+        params.not_after = rcgen::date_time_ymd(2030, 1, 21);
+        let cert = params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem();
+        let due = |day| is_due(&cert, format!("2030-01-{day}T00:00:00Z").parse().unwrap());
+        assert_eq!([10, 11, 20, 21].map(due), [false, true, true, false]);
+    }
+}
