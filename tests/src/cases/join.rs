@@ -271,9 +271,12 @@ fn a_cluster_on_loopback_has_one_node(c: &Cluster) -> Result<()> {
         let as_printed = format!("swarm join --token {token} 127.0.0.1:2377");
         c.docker("w1", &as_printed)?.refused(&["loopback", "one node"])?;
         let backup = c.lab.places().state.join("loopback.bak").display().to_string();
+        c.meshctl("m1", "user create returning --role viewer --output -")?.ok()?;
         c.meshctl("m1", &format!("swarm backup {backup}"))?.ok()?;
         leave(c, "m1")?;
-        c.meshctl("m1", &format!("swarm restore --advertise-addr 192.0.2.11 {backup}"))?.ok()?;
+        let restore = format!("swarm restore --advertise-addr 192.0.2.11 {backup}");
+        let told = c.meshctl("m1", &restore)?.ok()?;
+        ensure!(told.contains("returning"), "the restore does not list its user: {told}");
         join(c, "w1", &token)?.ok()?;
         eventually("the new node to serve", SOON, || {
             c.fetch("client", "http://192.0.2.21:8080/").map(drop)

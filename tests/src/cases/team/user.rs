@@ -1,0 +1,66 @@
+//! A user who works on the lab's client machine, with its own Docker configuration.
+
+use std::{fs, process::Command};
+
+use anyhow::Result;
+
+use crate::cluster::{Cluster, Ran, run};
+
+/// The user's context. It leads to m1, unless `--addr` named another manager.
+pub(super) const CONTEXT: &str = "lab";
+
+/// A user, who is removed on drop.
+pub(super) struct User<'a> {
+    c: &'a Cluster,
+    name: String,
+    /// The user's own directory.
+    pub(super) home: String,
+}
+
+impl<'a> User<'a> {
+    /// Prepares the directory of a user that the cluster does not know yet.
+    pub(super) fn unknown(c: &'a Cluster, name: &str) -> Result<Self> {
+        let home = c.lab.places().state.join(format!("user-{name}"));
+        fs::create_dir_all(&home)?;
+        Ok(Self { c, name: name.to_owned(), home: home.display().to_string() })
+    }
+
+    /// Creates a user with these flags, and lets the stock CLI import its bundle.
+    pub(super) fn create(c: &'a Cluster, name: &str, flags: &str) -> Result<Self> {
+        let user = Self::unknown(c, name)?;
+        let bundle = format!("{}/bundle", user.home);
+        c.meshctl("m1", &format!("user create {name} {flags} --output {bundle}"))?.ok()?;
+        user.docker(&format!("context import {CONTEXT} {bundle}"))?.ok()?;
+        user.docker(&format!("context use {CONTEXT}"))?.ok()?;
+        Ok(user)
+    }
+
+    /// A command of this user. `line` is split at whitespace.
+    pub(super) fn command(&self, program: &str, line: &str) -> Command {
+        let own = self.c.lab.meshctl().to_str().filter(|_| program == "meshctl");
+        let mut command = self.c.lab.exec("client", &[own.unwrap_or(program)]);
+        command.args(line.split_whitespace()).env("DOCKER_CONFIG", &self.home);
+        command.env_remove("DOCKER_CONTEXT").envs([("NO_PROXY", "*"), ("no_proxy", "*")]);
+        command
+    }
+
+    pub(super) fn run(&self, program: &str, line: &str, stdin: impl AsRef<[u8]>) -> Result<Ran> {
+        run(self.command(program, line), stdin.as_ref())
+    }
+
+    pub(super) fn docker(&self, line: &str) -> Result<Ran> {
+        self.run("docker", line, "")
+    }
+
+    pub(super) fn meshctl(&self, line: &str) -> Result<Ran> {
+        self.run("meshctl", line, "")
+    }
+}
+
+impl Drop for User<'_> {
+    fn drop(&mut self) {
+        // The case may have removed the user itself.
+        let _ = self.c.meshctl("m1", &format!("user rm {}", self.name));
+        let _ = fs::remove_dir_all(&self.home);
+    }
+}
