@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    ConfigReference, DriverConfig, Healthcheck, JobStatus, Map, Mount, Platform, Privileges,
-    ReplicatedJob, SecretReference, Ulimit, Version, is_default,
+    AutoscaleStatus, ConfigReference, DriverConfig, Healthcheck, JobStatus, Map, Mount, Platform,
+    Privileges, ReplicatedJob, SecretReference, Ulimit, Version, is_default,
 };
 
 /// A service.
@@ -33,6 +33,9 @@ pub struct Service {
     /// Only for jobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job_status: Option<JobStatus>,
+    /// Only for autoscaled services.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub autoscale_status: Option<AutoscaleStatus>,
     /// The spec predates templates, so its `{{…}}` placeholders are not expanded.
     #[serde(skip_serializing_if = "is_default")]
     pub plain_templates: bool,

@@ -4,6 +4,7 @@
 //! without these checks must produce the same store on every manager. A service may keep invalid
 //! values that it already has, so that its other settings can still be updated.
 
+pub(crate) mod autoscale;
 mod container;
 pub(crate) mod disabled_ipv6;
 mod host;
@@ -188,6 +189,7 @@ fn faults(spec: &ServiceSpec) -> Vec<String> {
     faults.extend(ports::all(spec).find_map(sctp_fault));
     faults.extend(balancing_faults(&spec.labels));
     faults.extend(drain_fault(&spec.labels));
+    faults.extend(autoscale::settings(spec).err());
     faults.extend(rebalance_fault(spec));
     faults.extend(limits_fault(&resources.limits));
     faults.extend(container::faults(of_container, *runtime, &resources.limits));

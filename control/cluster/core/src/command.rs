@@ -7,6 +7,7 @@ use std::{
 
 use mesh_types::{
     ClusterId, Epoch, NetworkId, NodeId, NodeNumber, PayloadId, Revision, ServiceId, TaskId,
+    TokenId, UserId,
     payload::PayloadKind,
     spec::{Labels, NetworkSpec, ServiceSpec},
     task::{TaskState, TaskStatus},
@@ -17,8 +18,9 @@ use thiserror::Error;
 use crate::{
     level::Level,
     model::{
-        AttachmentSpec, CaRotation, ClusterSpec, NodeDescription, NodeSpec, NodeStatus,
-        PayloadSpec, Role, RootId, UnlockKey, UpdateState,
+        AttachmentSpec, CaRotation, ClusterSpec, Moves, NodeDescription, NodeSpec, NodeStatus,
+        PayloadSpec, Rights, Role, RootId, ScalingStep, TemporaryToken, UnlockKey, UpdateState,
+        UserCertificate,
     },
 };
 
@@ -96,6 +98,10 @@ pub enum Command {
     },
     /// Removes a service and its tasks.
     RemoveService { id: ServiceId },
+    /// A decision of the autoscaler. It is skipped if the service has changed since `version`.
+    Autoscale { service: ServiceId, version: Revision, step: ScalingStep },
+    /// Starts to move tasks of a service, unless some are moving already.
+    Rebalance { service: ServiceId, moves: Moves },
     /// The leader's decisions, as one transaction. A change is skipped if its task is gone or has
     /// moved on, so a decision from a stale view does no harm.
     ChangeTasks(Vec<TaskChange>),
@@ -113,12 +119,18 @@ pub enum Command {
         /// All settings. The address pools, subnet length and data path port cannot change.
         spec: Box<ClusterSpec>,
     },
-    /// Replaces the secret of a join token.
+    /// Replaces the secret of a role's lasting join token, and revokes the role's other tokens.
     RotateToken {
         role: Role,
         /// A fresh secret.
         secret: [u8; 16],
     },
+    /// Adds a join token that expires.
+    CreateJoinToken { id: TokenId, token: TemporaryToken },
+    /// Like [`Self::AddNode`], but spends one use of such a token.
+    RedeemJoinToken { id: TokenId, node: Box<NewNode> },
+    /// Removes such a token.
+    RevokeJoinToken { id: TokenId },
     /// Starts a rotation of the root certificate, replacing any rotation in progress.
     RotateCa {
         /// How many rotations have been requested, including this one.
@@ -179,6 +191,33 @@ pub enum Command {
         node: NodeId,
         id: TaskId,
     },
+    /// Creates, changes or removes a user of the remote API.
+    ChangeUser { id: UserId, change: UserChange },
+}
+
+/// See [`Command::ChangeUser`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum UserChange {
+    /// Creates the user under a fresh id.
+    Create { name: String, rights: Box<Rights>, certificate: UserCertificate },
+    /// Replaces the user's rights.
+    SetRights {
+        /// The user's version when the admin read it.
+        version: Revision,
+        rights: Box<Rights>,
+    },
+    /// Adds a certificate. Expired certificates are dropped, and so is the oldest of too many.
+    AddCertificate {
+        certificate: UserCertificate,
+        /// Whether all other certificates stop working.
+        revoke_others: bool,
+    },
+    /// Adds the successor of a certificate, unless that certificate has been revoked meanwhile.
+    Renew { replaces: [u8; 32], certificate: UserCertificate },
+    /// Makes a deployer the owner of a stack that is free or already its own, and of new volumes.
+    Claim { stack: String, volumes: BTreeSet<String> },
+    /// Removes the user. Its stacks keep running.
+    Remove,
 }
 
 /// See [`Command::Init`].
@@ -322,6 +361,13 @@ pub enum TaskChange {
         /// only one run.
         version: Revision,
     },
+    /// Removes a task's move from the plan of a [`Command::Rebalance`].
+    EndMove {
+        service: ServiceId,
+        task: TaskId,
+        /// Why the move has failed, if it has.
+        error: Option<String>,
+    },
     /// Deletes an ended task.
     Delete { id: TaskId },
     /// Advances a service's update, unless the spec has changed again since the decision.
@@ -387,6 +433,7 @@ pub fn touched(changes: &[TaskChange]) -> BTreeSet<TaskId> {
             | TaskChange::Conclude { id, .. }
             | TaskChange::Release { id }
             | TaskChange::Overdue { id }
+            | TaskChange::EndMove { task: id, .. }
             | TaskChange::Delete { id } => Some(*id),
             TaskChange::Update { .. } | TaskChange::RunJob { .. } => None,
         })

@@ -89,7 +89,7 @@ pub struct Event {
     /// The object's id.
     pub id: String,
     /// `name`; for tasks also `service` and `node`; and `FIELD.old` and `FIELD.new` for each field
-    /// that changed.
+    /// that changed. A decision of the autoscaler has a `reason`.
     pub attributes: Labels,
 }
 
@@ -196,6 +196,7 @@ impl EventLog {
                 attributes.insert(format!("{what}.new"), new);
             }
         }
+        attributes.extend(object.reason(before.version).map(|it| ("reason".to_owned(), it)));
         event(meta.updated_ms, Action::Update, attributes)
     }
 
@@ -232,6 +233,11 @@ trait Observed {
     fn meta(&self) -> &Meta;
     fn about(&self) -> Labels;
     fn now(&self) -> BTreeMap<&'static str, String>;
+
+    /// Why the cluster itself has changed the object after this version, if it has.
+    fn reason(&self, _after: Revision) -> Option<String> {
+        None
+    }
 }
 
 fn named(name: &str) -> Labels {
@@ -302,6 +308,11 @@ impl Observed for Service {
             now.insert("updatestate", update.state.name().to_owned());
         }
         now
+    }
+
+    fn reason(&self, after: Revision) -> Option<String> {
+        let scaled = self.last_scaled().filter(|it| *it.versions.end() > after)?;
+        Some(format!("autoscaled: {}", scaled.reason))
     }
 }
 

@@ -3,9 +3,11 @@
 //! - [`model`]: the objects. [`command`]: the only way to change them. [`store`]: applies commands
 //!   deterministically, so every manager that applies the same log holds the same store.
 //! - [`check`]: validates specs before they are written. [`admission`]: a joining node's addresses.
+//! - [`access`]: which commands a deployer may propose.
 //! - [`level`]: which features a cluster of mixed versions may use, and how to add one.
 //! - [`leader`]: orchestrators, allocator retries, scheduler, restart: pure functions from a store
 //!   view (and leader memory) to commands.
+//! - [`autoscale`]: how many replicas a service's load needs.
 //! - [`liveness`]: which nodes are ready, disconnected or down, by their heartbeats and probes.
 //! - [`copies`]: which nodes run on two machines.
 //! - [`stream`]: the revision stream and assignments, derived from the store.
@@ -19,7 +21,9 @@
 
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod admission;
+pub mod autoscale;
 pub mod check;
 pub mod command;
 pub mod copies;

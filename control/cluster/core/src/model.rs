@@ -19,23 +19,35 @@ use mesh_types::{
 use serde::{Deserialize, Serialize};
 
 mod attachment;
+mod autoscaling;
 mod gateway_range;
+mod grant;
 mod job;
 mod managers;
 mod node;
 mod pause;
 mod payload;
+mod rebalance;
 mod removed_service;
+mod retired_root;
+mod temporary_token;
+mod user;
 
 pub use attachment::{Attachment, AttachmentSpec, Interface};
+pub use autoscaling::{Autoscaling, Scaled, ScalingStep};
 pub use gateway_range::GatewayRange;
+pub use grant::{Grant, GrantKind};
 pub use job::JobRun;
 pub use managers::{ExternalCa, InertSettings, Recovered, UnlockKey};
 pub use node::{
     Availability, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role, Silent,
 };
 pub use payload::{Payload, PayloadSpec};
+pub use rebalance::{Move, Moves, REBALANCE_LABEL, Rebalance};
 pub use removed_service::RemovedService;
+pub use retired_root::RetiredRoot;
+pub use temporary_token::{Lapsed, TemporaryToken};
+pub use user::{Rights, User, UserCertificate, UserRole};
 
 /// The metadata of every object. Times are milliseconds since the Unix epoch, by the proposer's
 /// clock.
@@ -418,6 +430,10 @@ pub struct Service {
     /// rollback, so `status` warns until the next update.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub opened_by_rollback: Vec<Direction>,
+    /// Set while the label `mesh.autoscale` is in effect. A label that an earlier release stored is
+    /// not, until the service is updated: the upgrade alone must not remove tasks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub autoscaling: Option<Autoscaling>,
 }
 
 impl Service {

@@ -6,6 +6,7 @@
 
 mod addresses;
 mod attachments;
+mod autoscaling;
 mod aux_addresses;
 mod bindings;
 mod changes;
@@ -15,6 +16,7 @@ mod families;
 mod growth;
 mod host_ports;
 mod ingress;
+mod join_tokens;
 mod keys;
 pub mod leases;
 pub(crate) mod legacy_causes;
@@ -23,23 +25,29 @@ mod networks;
 mod nodes;
 mod payloads;
 mod policy;
+mod rebalances;
 mod recovery;
+mod retired_roots;
 mod services;
 mod table;
 mod tasks;
+mod users;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
 
-use mesh_types::{NodeId, Revision, TaskId};
+use mesh_types::{NodeId, Revision, ServiceId, TaskId, TokenId, UserId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     command::{Command, Outcome, Proposal, Rejection},
     level::Level,
-    model::{Attachment, Cluster, Meta, Network, Node, Payload, RemovedService, Service, Task},
+    model::{
+        Attachment, Cluster, Meta, Network, Node, Payload, Rebalance, RemovedService, RetiredRoot,
+        Service, Task, TemporaryToken, User,
+    },
 };
 
 pub(crate) use self::{
@@ -47,12 +55,14 @@ pub(crate) use self::{
     families::Family,
     host_ports::{Claim, Claims},
     policy::asks_for_policy,
+    rebalances::rebalances_itself,
+    services::MAX_REPLICAS,
     tasks::first_task,
 };
 
 pub use changes::ObjectId;
-pub use recovery::{Marks, Survivor};
 pub use mesh_types::subnets::{self, NODE_LOCAL_GATEWAY, NODE_LOCAL_RANGE};
+pub use recovery::{Marks, Survivor};
 pub use table::{Row, Table};
 
 /// The range of ports for services that do not choose their published port.
@@ -84,11 +94,23 @@ pub struct Store {
     /// Namespaces attached through CNI.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub attachments: Table<Attachment>,
+    /// The users of the remote API.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub users: BTreeMap<UserId, User>,
+    /// The former roots that users' bundles may still trust, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub retired_roots: Vec<RetiredRoot>,
     /// Node-local `gw0` addresses in use, by node.
     pub local_gateways: BTreeMap<NodeId, BTreeMap<IpAddr, TaskId>>,
     /// The tasks that hold host ports, by node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub host_ports: BTreeMap<NodeId, BTreeSet<TaskId>>,
+    /// The services whose tasks are about to move, are moving, or have failed to move.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub rebalances: BTreeMap<ServiceId, Rebalance>,
+    /// The join tokens that expire, including some that have lapsed.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub join_tokens: BTreeMap<TokenId, TemporaryToken>,
     /// See [`Store::changes`].
     #[serde(skip)]
     changes: changes::Changes,
@@ -124,7 +146,9 @@ impl Store {
     pub fn apply(&mut self, revision: Revision, proposal: &Proposal) -> Result<Outcome, Rejection> {
         let before = std::mem::replace(&mut self.revision, revision);
         let at = At { revision, now_ms: proposal.now_ms };
+        let arrivals = self.possible_arrivals(&proposal.command);
         let outcome = self.execute(at, proposal);
+        self.note_arrivals(at, &arrivals);
         let may_make_room = matches!(
             proposal.command,
             Command::RaiseLevel(_)
@@ -168,6 +192,11 @@ impl Store {
             }
             Command::RollBackService { id, version } => self.roll_back_service(at, *id, *version),
             Command::RemoveService { id } => self.remove_service(at, *id),
+            Command::Autoscale { service, version, step } => {
+                self.autoscale(at, *service, *version, step);
+                Ok(Outcome::Done)
+            }
+            Command::Rebalance { service, moves } => self.start_rebalance(at, *service, moves),
             Command::ChangeTasks(changes) => {
                 self.change_tasks(at, changes);
                 Ok(Outcome::Done)
@@ -178,6 +207,12 @@ impl Store {
             }
             Command::UpdateCluster { version, spec } => self.update_cluster(at, *version, spec),
             Command::RotateToken { role, secret } => self.rotate_token(at, *role, *secret),
+            Command::CreateJoinToken { id, token } => self.create_join_token(at, *id, *token),
+            Command::RedeemJoinToken { id, node } => self.redeem_join_token(at, *id, node),
+            Command::RevokeJoinToken { id } => {
+                self.join_tokens.remove(id);
+                Ok(Outcome::Done)
+            }
             Command::SetUnlockKey(key) => Ok(self.set_unlock_key(at, *key)),
             Command::RotateCa { forced, rotation } => self.rotate_ca(at, *forced, rotation),
             Command::FinishCaRotation { id } => Ok(self.finish_ca_rotation(at, id)),
@@ -192,6 +227,9 @@ impl Store {
                 self.update_payload(at, *id, *version, labels)
             }
             Command::RemovePayload { id } => self.remove_payload(*id),
+            Command::ChangeUser { id, change } => {
+                self.change_user(at, *id, change).inspect(|_| self.prune_retired_roots(at))
+            }
             Command::Attach { node, id, spec } => self.attach(at, *node, *id, spec),
             Command::Detach { node, id } => {
                 self.detach(*node, *id);

@@ -5,7 +5,10 @@ use mesh_control::{
     command::{Command, Rejection},
     store::Store,
 };
-use mesh_types::spec::{ServiceMode, ServiceSpec};
+use mesh_types::{
+    autoscale::Autoscale,
+    spec::{ServiceMode, ServiceSpec},
+};
 use serde::Serialize;
 
 use crate::{
@@ -72,7 +75,9 @@ fn check_growth(
 ) -> Result<(), ProposeError> {
     let measure = |spec: &ServiceSpec| {
         let tasks = match spec.mode {
-            ServiceMode::Replicated { replicas } => replicas,
+            ServiceMode::Replicated { replicas } => {
+                Autoscale::from_labels(&spec.labels).map_or(replicas, |settings| settings.max)
+            }
             ServiceMode::ReplicatedJob { completions, .. } => completions,
             ServiceMode::Global | ServiceMode::GlobalJob => nodes,
         };

@@ -43,13 +43,17 @@ impl fmt::Display for Write {
         // Print only the name, because commands may contain secrets.
         let name = match &self.proposal.command {
             Command::Init(_) => "init",
-            Command::AddNode(_) => "add-node",
+            Command::AddNode(_) | Command::RedeemJoinToken { .. } => "add-node",
+            Command::CreateJoinToken { .. } => "create-join-token",
+            Command::RevokeJoinToken { .. } => "revoke-join-token",
             Command::UpdateNode { .. } => "update-node",
             Command::MoveNode { .. } => "move-node",
             Command::ReportNodes(_) => "report-nodes",
             Command::RemoveNode { .. } => "remove-node",
             Command::CreateNetwork { .. } => "create-network",
             Command::RemoveNetwork { .. } => "remove-network",
+            Command::Autoscale { .. } => "autoscale",
+            Command::Rebalance { .. } => "rebalance",
             Command::RotateKeys { .. } => "rotate-keys",
             Command::CreateService { .. } => "create-service",
             Command::UpdateService { .. } => "update-service",
@@ -63,6 +67,7 @@ impl fmt::Display for Write {
             Command::UpdatePayload { .. } => "update-payload",
             Command::RemovePayload { .. } => "remove-payload",
             Command::Attach { .. } => "attach",
+            Command::ChangeUser { .. } => "change-user",
             Command::Detach { .. } => "detach",
             #[allow(unreachable_patterns, reason = "commands are added by others at any time")]
             _ => "command",

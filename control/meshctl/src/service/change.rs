@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 
 use super::{
     access::AccessChangeArgs,
+    autoscale::AutoscaleArgs,
     balance::BalanceChangeArgs,
     health::HealthArgs,
     image::resolved,
@@ -72,6 +73,8 @@ pub(super) struct ChangeArgs {
     #[arg(long, value_enum)]
     endpoint_mode: Option<EndpointMode>,
     #[command(flatten)]
+    autoscale: AutoscaleArgs,
+    #[command(flatten)]
     balance: BalanceChangeArgs,
     #[command(flatten)]
     access: AccessChangeArgs,
@@ -89,6 +92,7 @@ impl ChangeArgs {
     pub(super) fn new_setting(&self) -> Result<Option<&'static str>> {
         let mut keys: Vec<String> = self.balance.labels()?.into_keys().collect();
         keys.extend(self.rules.labels()?.into_keys());
+        keys.extend(self.autoscale.label().map(|(key, _)| key));
         keys.extend(key_values(&self.label_add).map(|(key, _)| key));
         keys.extend(self.ports.adds_places().then(|| BINDINGS_LABEL.to_owned()));
         let mut of_access = mesh_api::Map::new();
@@ -117,7 +121,8 @@ impl ChangeArgs {
         labels(spec, &[], &self.label_add, &self.label_rm)?;
         self.balance.apply(spec)?;
         self.access.apply(spec)?;
-        for (label, value) in self.rules.labels()?.into_iter().chain(self.restart.drain_label()) {
+        let single = [self.restart.drain_label(), self.autoscale.label()].into_iter().flatten();
+        for (label, value) in self.rules.labels()?.into_iter().chain(single) {
             object(spec, &["Labels"])?.insert(label, json!(value));
         }
         let container = &["TaskTemplate", "ContainerSpec"];
@@ -363,6 +368,7 @@ mod old_daemon_tests {
         for (flags, words) in [
             ("--lb-affinity client-ip", "--lb-affinity "),
             ("--lb-affinity-timeout 1h", "--lb-affinity-timeout"),
+            ("--autoscale max=3,cpu=70%", "--autoscale"),
             ("--lb-prefer node", "--lb-prefer"),
             ("--label-add mesh.lb-prefer=node", "--lb-prefer"),
             ("--label-add a=b --label-add mesh.publish-on=lo", "one address or link"),

@@ -12,6 +12,7 @@ use mesh_api::{
 
 use super::{
     access::AccessArgs,
+    autoscale::AutoscaleArgs,
     balance::BalanceArgs,
     container::{self, ContainerArgs, ContainerListArgs},
     generic,
@@ -69,6 +70,8 @@ pub(crate) struct CreateArgs {
     /// The number of tasks; 1 if not given
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     replicas: Option<u64>,
+    #[command(flatten)]
+    autoscale: AutoscaleArgs,
     /// Tasks of a replicated job that run at a time; all if not given
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     max_concurrent: Option<u64>,
@@ -249,6 +252,7 @@ fn spec(
     args.balance.label(&mut service_labels, &[])?;
     args.access.label(&mut service_labels)?;
     service_labels.extend(args.rules.labels()?);
+    service_labels.extend(args.autoscale.label());
     service_labels.extend(args.restart.drain_label());
     let ports = places::gather(args.publish.concat(), &mut service_labels).map_err(Usage)?;
     Ok(ServiceSpec {

@@ -1,6 +1,7 @@
 //! `meshctl service`.
 
 pub(crate) mod access;
+mod autoscale;
 mod balance;
 mod change;
 mod container;
@@ -238,7 +239,10 @@ async fn scale(client: &Client, wait: WaitArgs, pairs: &[String]) -> Result<()> 
 
 async fn scale_one(client: &Client, name: &str, replicas: u64) -> Result<String> {
     let path = format!("/services/{}", escape(name));
-    let change = |spec: &mut Value| set_replicas(spec, name, replicas);
+    let change = |spec: &mut Value| {
+        autoscale::check_manual_scaling(spec, name)?;
+        set_replicas(spec, name, replicas)
+    };
     let (id, answer) = client.modify("/services", &path, "", change).await?;
     warn(&answer["Warnings"]);
     Ok(id)

@@ -8,13 +8,14 @@ use jiff::Timestamp;
 use mesh_api::{Node, Port, Service, Task};
 
 use super::{
+    autoscale,
     ports::shown_places,
     spec::{image_name, spec_of},
     task_state::preparation,
 };
 use crate::{
     client::{Client, escape, filter_query},
-    output::{ListArgs, Table, ago, natural, print_error, print_line, short, title},
+    output::{ListArgs, Table, ago, natural, note, print_error, print_line, short, title},
 };
 
 #[derive(Debug, Args)]
@@ -54,12 +55,16 @@ const ERROR_LEN: usize = 30;
 pub(super) async fn run(client: &Client, args: PsArgs) -> Result<()> {
     let mut names = BTreeMap::new();
     let mut warnings = Vec::new();
+    let mut decisions = Vec::new();
     let mut missing = None;
     for needle in &args.services {
         let path = format!("/services/{}?insertDefaults=false", escape(needle));
         match client.get::<Service>(&path).await {
             Ok(service) => {
                 let name = spec_of(&service)?.name;
+                if let Some(status) = &service.autoscale_status {
+                    decisions.push(autoscale::describe(&name, status, Timestamp::now()));
+                }
                 if let Some(found) = crate::warnings::read(client, Some(&service.id)).await? {
                     warnings.extend(found.into_iter().map(|warning| warning.text));
                 } else {
@@ -77,6 +82,9 @@ pub(super) async fn run(client: &Client, args: PsArgs) -> Result<()> {
     if !names.is_empty() {
         let of = names.keys().map(|id| format!("service={id}"));
         print(client, &args.list, &names, of).await?;
+    }
+    if !args.list.list.ids_alone() {
+        decisions.iter().for_each(note);
     }
     crate::warnings::print(warnings);
     match missing {

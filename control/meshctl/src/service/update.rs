@@ -7,6 +7,7 @@ use mesh_api::UpdateConfig;
 use serde_json::{Value, json};
 
 use super::{
+    autoscale::check_manual_scaling,
     change::ChangeArgs,
     container::{ContainerArgs, ContainerListChangeArgs},
     generic::GenericArgs,
@@ -106,6 +107,9 @@ pub(super) async fn run(client: &Client, mut args: UpdateArgs) -> Result<()> {
         edit(spec, &args, command.as_deref(), environment)?;
         args.change.apply(spec, &networks)?;
         args.payloads.apply(spec, &payloads)?;
+        if args.replicas.is_some() {
+            check_manual_scaling(spec, &args.service)?;
+        }
         if before.is_some_and(|before| before != *spec) {
             bail!(Usage("other flags may not be combined with --rollback".to_owned()));
         }

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result};
 use mesh_api::{Map, Network, NetworkCreate, ServiceSpec, UpdateConfig};
+use mesh_types::autoscale::Autoscale;
 use serde_json::Value;
 
 /// A field that would change, with its path and both values. Null means that the field is absent.
@@ -18,8 +19,15 @@ pub(super) fn differences(
     new: &ServiceSpec,
     networks: &[Network],
 ) -> Result<Vec<Difference>> {
+    let mut new = new.clone();
+    // The daemon keeps the replicas of an autoscaled service, whatever the files say.
+    if let Some(settings) = Autoscale::from_labels(&new.labels)
+        && let (Some(old), Some(new)) = (&old.mode.replicated, &mut new.mode.replicated)
+    {
+        new.replicas = old.replicas.map(|replicas| settings.bound(replicas));
+    }
     let mut found = Vec::new();
-    collect("", normalized(old, networks)?, normalized(new, networks)?, &mut found);
+    collect("", normalized(old, networks)?, normalized(&new, networks)?, &mut found);
     Ok(found)
 }
 
@@ -198,6 +206,16 @@ mod tests {
         let routed = json!({"EnableIPv4": true, "EnableIPv6": true, "Options": {"routed": ""}});
         assert!(said(&routed, json!({"EnableIPv6": true})).contains("`routed`"));
         assert_eq!(said(&routed, json!({"EnableIPv6": true, "Options": {"routed": "true"}})), "");
+    }
+
+    #[test]
+    fn the_replicas_of_an_autoscaled_service_do_not_differ() {
+        let spec = |replicas: u64, label: &str| {
+            let mode = json!({"Replicated": {"Replicas": replicas}});
+            json!({"Labels": {"mesh.autoscale": label}, "Mode": mode})
+        };
+        assert_eq!(between(spec(8, "max=9,cpu=70"), spec(2, "max=9,cpu=70")), []);
+        assert_eq!(between(spec(8, "off"), spec(2, "off")).len(), 1);
     }
 
     #[test]

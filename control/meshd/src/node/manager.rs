@@ -513,7 +513,7 @@ impl Manager {
 
     /// Proposes as the leader of `term`, so that a decision of this term cannot apply in a later
     /// one.
-    async fn propose_logged(&self, term: u64, command: Command) {
+    pub(super) async fn propose_logged(&self, term: u64, command: Command) {
         let proposal = Proposal { now_ms: clock::wall_ms(), command };
         let proposed = self.raft.propose_leading(term, proposal).await;
         list::LEADER_COMMANDS.count(&[if proposed.is_ok() { "done" } else { "failed" }]);

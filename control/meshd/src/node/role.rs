@@ -85,6 +85,7 @@ fn begin(
         tokio::join!(
             Arc::clone(&manager).run(forward),
             redirect::announce(&manager, &client),
+            super::autoscale::run(&manager, &client),
             super::distance::pace(&manager.raft, distance),
         );
     };

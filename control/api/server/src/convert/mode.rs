@@ -46,6 +46,18 @@ pub(super) fn mode(spec: &api::ServiceSpec) -> Result<ServiceMode, ApiError> {
     Ok(mode)
 }
 
+/// The bounds and the last decision of an autoscaled service.
+pub(super) fn autoscale_status(service: &Service) -> Option<api::AutoscaleStatus> {
+    let settings = service.autoscale()?;
+    let last_decision = service.last_scaled().map(|last| api::AutoscaleDecision {
+        at: time(last.at_ms),
+        from: last.from,
+        to: last.to,
+        reason: last.reason.clone(),
+    });
+    Some(api::AutoscaleStatus { min: settings.min, max: settings.max, last_decision })
+}
+
 /// Converts a mode for clients. All numbers are filled in, since the stock CLI does not check for
 /// missing ones.
 pub(super) fn shown(mode: ServiceMode) -> api::ServiceMode {

@@ -48,6 +48,7 @@ pub(crate) fn service(
         update_status: service.update.as_ref().map(update::status),
         service_status: status.then(|| service_status(store, service, job_status.as_ref())),
         job_status,
+        autoscale_status: mode::autoscale_status(service),
         plain_templates: !service.spec.task.container.templates
             && template::has_any(&service.spec.task),
         port_warnings: held_ports::known(store, service),
@@ -81,6 +82,10 @@ pub(crate) fn raw_spec(spec: &ServiceSpec) -> Value {
 fn normalize(sent: &mut Value, spec: &ServiceSpec) {
     api::strip_nulls(sent);
     sent["Labels"] = json!(spec.labels);
+    // The autoscaler changes the number without a client.
+    if let ServiceMode::Replicated { .. } = spec.mode {
+        sent["Mode"] = json!(mode::shown(spec.mode));
+    }
     let always_shown = [
         ("/TaskTemplate", "ForceUpdate", json!(0)),
         ("/TaskTemplate", "Runtime", json!("container")),

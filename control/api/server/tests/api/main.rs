@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail by panicking")]
 
+mod autoscale;
 mod balancing;
 mod containers;
 mod fake;
@@ -14,6 +15,7 @@ mod limits;
 mod logs;
 mod networks;
 mod policy;
+mod roles;
 mod round_trip;
 mod secrets;
 mod standalone;

@@ -57,7 +57,7 @@ impl Store {
         let ports = self.choose_ports(id, spec, &[])?;
         let vips = self.choose_vips(spec, &[])?;
         self.move_vips(at, id, &[], &vips);
-        let service = Service {
+        let mut service = Service {
             id,
             meta: at.made(),
             spec: spec.clone(),
@@ -75,7 +75,9 @@ impl Store {
             has_policy: in_effect.policy,
             previous_has_policy: false,
             opened_by_rollback: Vec::new(),
+            autoscaling: None,
         };
+        service.adopt_autoscaling(self.level, spec.mode);
         self.services.insert(id, service);
         Ok(Outcome::Warnings(Vec::new()))
     }
@@ -88,7 +90,7 @@ impl Store {
         spec: &ServiceSpec,
     ) -> Result<Outcome, Rejection> {
         let old = self.services.get(&id).ok_or_else(|| not_found(id))?;
-        if old.meta.version != version {
+        if !old.is_current(version) {
             return Err(Rejection::OutOfSequence);
         }
         if old.spec.name != spec.name {
@@ -98,8 +100,10 @@ impl Store {
             return Err(Rejection::Precondition("service mode change is not allowed".into()));
         }
         let in_effect = self.in_effect(spec, Some(old));
+        let asked = Some(spec.mode).filter(|mode| *mode != old.spec.mode);
         self.replace_spec(at, id, spec, in_effect)?;
-        Ok(Outcome::Warnings(Vec::new()))
+        let overruled = asked.and_then(|mode| self.services.get(&id)?.overrules(mode));
+        Ok(Outcome::Warnings(Vec::from_iter(overruled)))
     }
 
     /// Replaces a service's spec. Tasks that become out of date are replaced according to the
@@ -127,6 +131,7 @@ impl Store {
         self.hand_down_bindings(at, id, &spec.task.host_ports);
         if let Some(mut service) = self.services.remove(&id) {
             let previous = std::mem::replace(&mut service.spec, spec.clone());
+            service.adopt_autoscaling(self.level, previous.mode);
             service.previous_spec = Some(Box::new(previous));
             service.previous_binds = std::mem::replace(&mut service.binds, in_effect.bindings);
             service.previous_has_policy =
@@ -214,7 +219,7 @@ impl Store {
         version: Revision,
     ) -> Result<Outcome, Rejection> {
         let service = self.services.get(&id).ok_or_else(|| not_found(id))?;
-        if service.meta.version != version {
+        if !service.is_current(version) {
             return Err(Rejection::OutOfSequence);
         }
         self.roll_back(at, id, "manually requested rollback")?;
@@ -252,6 +257,7 @@ impl Store {
             self.release(at, task);
             self.forget(task);
         }
+        self.rebalances.remove(&id);
         self.keep_removed_service(service);
         Ok(Outcome::Done)
     }
@@ -520,7 +526,7 @@ fn leased_by_target(old: &[PortSpec], asked: &[PortSpec]) -> BTreeMap<PortKey, V
 }
 
 /// Each slot gets a task. More tasks would swamp the store.
-const MAX_REPLICAS: u64 = 10_000;
+pub(crate) const MAX_REPLICAS: u64 = 10_000;
 
 /// The gossip port.
 pub(super) const MEMBERSHIP_PORT: u16 = 7946;

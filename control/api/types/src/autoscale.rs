@@ -1,0 +1,30 @@
+//! The state of an autoscaled service.
+
+use serde::{Deserialize, Serialize};
+
+/// The bounds that are in effect, and the last decision.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct AutoscaleStatus {
+    /// The fewest replicas.
+    pub min: u64,
+    /// The most replicas.
+    pub max: u64,
+    /// Absent until the load has changed the number of replicas.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_decision: Option<AutoscaleDecision>,
+}
+
+/// A change of the number of replicas.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct AutoscaleDecision {
+    /// The time, in RFC 3339.
+    pub at: String,
+    /// The number before.
+    pub from: u64,
+    /// The number afterwards.
+    pub to: u64,
+    /// The measured load and its target, for people to read.
+    pub reason: String,
+}

@@ -1,0 +1,150 @@
+//! Sets the number of a service's replicas by its load.
+//!
+//! Every [`INTERVAL`] the leader sends the [`probes`] to the nodes, and gives their answers to its
+//! [`Autoscaler`]. There a [`meter`] turns the counters into a service's demand, and a [`governor`]
+//! turns the history of that demand into a decision. Only decisions are stored.
+
+mod governor;
+mod meter;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use mesh_types::{
+    NodeId, ServiceId, TaskId,
+    autoscale::{Autoscale, Metric},
+    load::LoadsResponse,
+    spec::ServiceMode,
+    usage::Usage,
+};
+
+pub(crate) use self::meter::full_cpu;
+use self::{governor::Governor, meter::Meter};
+use crate::{
+    command::Command,
+    model::{ScalingStep, Service},
+    store::Store,
+};
+
+/// The time between two measurements.
+pub const INTERVAL: Duration = Duration::from_secs(2);
+/// After a longer pause between two measurements, the history says nothing about the present.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// How long measurements may be missing without a warning.
+const WARN_AFTER: Duration = Duration::from_secs(30);
+
+/// What to ask one node.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Probe {
+    /// The tasks whose CPU time is needed.
+    pub tasks: Vec<TaskId>,
+    /// The services whose flows are needed.
+    pub services: Vec<ServiceId>,
+}
+
+/// The parts of a [`Probe`] that its node has answered.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Reading {
+    pub tasks: BTreeMap<TaskId, Usage>,
+    pub services: BTreeMap<ServiceId, LoadsResponse>,
+}
+
+/// The answers of all nodes in one measurement.
+pub type Readings = BTreeMap<NodeId, Reading>;
+
+fn autoscaled(store: &Store) -> impl Iterator<Item = (&Service, Autoscale)> {
+    store.services.values().filter_map(|service| Some((service, service.autoscale()?)))
+}
+
+/// The questions of one measurement. There are none unless a service is autoscaled.
+#[must_use]
+pub fn probes(store: &Store) -> BTreeMap<NodeId, Probe> {
+    let mut probes = BTreeMap::<NodeId, Probe>::new();
+    for (service, settings) in autoscaled(store) {
+        if settings.targets.contains_key(&Metric::Cpu) {
+            for (node, task) in meter::serving(store, service.id) {
+                probes.entry(node).or_default().tasks.push(task.id);
+            }
+        }
+        if settings.counts_flows() {
+            for node in meter::balancers(store) {
+                probes.entry(node).or_default().services.push(service.id);
+            }
+        }
+    }
+    // Waiting for such a node would delay every measurement. Its answers still count as missing.
+    probes.retain(|id, _| store.nodes.get(id).is_some_and(|node| !node.is_daemon_silent()));
+    probes
+}
+
+/// The leader's memory of the load. A new leader starts with none, and so with a new calm period.
+#[derive(Debug, Default)]
+pub struct Autoscaler {
+    measured_at: Duration,
+    readings: Readings,
+    services: BTreeMap<ServiceId, Tracked>,
+}
+
+#[derive(Debug)]
+struct Tracked {
+    governor: Governor,
+    /// The last time at which no measurement was missing.
+    complete_at: Duration,
+}
+
+impl Autoscaler {
+    /// Records a measurement, and returns the commands to propose. `now` is monotonic, and `now_ms`
+    /// counts from the epoch.
+    pub fn decide(
+        &mut self,
+        store: &Store,
+        readings: Readings,
+        now: Duration,
+        now_ms: u64,
+    ) -> Vec<Command> {
+        let mut before = std::mem::take(self);
+        if now.saturating_sub(before.measured_at) > PAUSE_MAX {
+            before = Self::default();
+        }
+        let meter = Meter { store, earlier: &before.readings, latest: &readings, now_ms };
+        let mut commands = Vec::new();
+        for (service, settings) in autoscaled(store) {
+            let known = before.services.remove(&service.id);
+            let mut tracked =
+                (known.filter(|it| it.governor.settings == settings)).unwrap_or_else(|| Tracked {
+                    governor: Governor::new(settings, now),
+                    complete_at: now,
+                });
+            let step = tracked.step(&meter, service, now);
+            let (service, version) = (service.id, service.meta.version);
+            commands.extend(step.map(|step| Command::Autoscale { service, version, step }));
+            self.services.insert(service, tracked);
+        }
+        (self.measured_at, self.readings) = (now, readings);
+        commands
+    }
+}
+
+impl Tracked {
+    fn step(&mut self, meter: &Meter<'_>, service: &Service, now: Duration) -> Option<ScalingStep> {
+        let ServiceMode::Replicated { replicas } = service.spec.mode else { return None };
+        let sample = meter.sample(service.id, &self.governor.settings)?;
+        if sample.missing.is_empty() {
+            self.complete_at = now;
+        }
+        if sample.is_lower_bound || service.rolls().is_some() {
+            self.governor.restart_calm(now);
+        }
+        self.governor.decide(sample.demand, replicas, now).or_else(|| {
+            let is_overdue = now.saturating_sub(self.complete_at) >= WARN_AFTER;
+            let stored = service.autoscaling.as_ref()?.unmeasured;
+            let still = stored.filter(|node| sample.missing.contains(node));
+            let node = still.or(sample.missing.first().copied().filter(|_| is_overdue));
+            (node != stored).then_some(ScalingStep::Unmeasured(node))
+        })
+    }
+}
+
+#[cfg(test)]
+mod sim;
+#[cfg(test)]
+mod tests;

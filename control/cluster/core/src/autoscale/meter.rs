@@ -1,0 +1,144 @@
+//! Turns two readings of the nodes' counters into the demand on a service.
+//!
+//! The demand is a sum, not an average. So it does not change while new tasks start, or when old
+//! connections stay on the old tasks, and a missing reading can only make it too low.
+
+use std::collections::BTreeSet;
+
+use mesh_types::{
+    EndpointId, NodeId, ServiceId,
+    autoscale::{Autoscale, Metric},
+    load::LoadsResponse,
+    spec::TaskSpec,
+    task::TaskState,
+};
+
+use super::{Readings, governor::Demand};
+use crate::{
+    model::{Node, Task},
+    store::Store,
+    stream::backends,
+};
+
+/// For this long, a new task counts as using at most its CPU target. Otherwise the work of starting
+/// would ask for more tasks, and their start for even more.
+const WARM_UP_MS: u64 = 10_000;
+const ONE_CPU: u64 = 1_000_000_000;
+
+/// The CPU use that counts as 100% for a task, in billionths of a CPU.
+pub(crate) fn full_cpu(spec: &TaskSpec) -> u64 {
+    let given = [spec.resources.reserved.nano_cpus, spec.resources.limits.amount.nano_cpus];
+    given.into_iter().find(|nano_cpus| *nano_cpus > 0).unwrap_or(ONE_CPU)
+}
+
+/// A lost node has no load. If its silence counted, one dead machine would stop all scaling down.
+fn may_have_load(node: &Node) -> bool {
+    !node.status.lost && !node.status.has_left()
+}
+
+/// The nodes that may balance flows. Each counts only its own.
+pub(super) fn balancers(store: &Store) -> impl Iterator<Item = NodeId> {
+    store.nodes.values().filter(|node| may_have_load(node)).map(|node| node.id)
+}
+
+/// The tasks that share a service's load, with their nodes.
+pub(super) fn serving(store: &Store, service: ServiceId) -> impl Iterator<Item = (NodeId, &Task)> {
+    store.tasks.of(service).filter_map(move |task| {
+        let node = store.nodes.get(&task.node?)?;
+        let runs = task.status.state == TaskState::Running && task.desired == TaskState::Running;
+        (runs && may_have_load(node)).then_some((node.id, task))
+    })
+}
+
+/// One measurement of one service.
+pub(super) struct Sample {
+    /// The demand by the metric that needs the most tasks.
+    pub(super) demand: Demand,
+    /// The nodes whose share is not included.
+    pub(super) missing: BTreeSet<NodeId>,
+    /// Whether the real demand may be higher.
+    pub(super) is_lower_bound: bool,
+}
+
+/// The load of a task or a balancer on this node, if it is known.
+type Share = (NodeId, Option<f64>);
+
+/// Two consecutive measurements of the cluster.
+pub(super) struct Meter<'a> {
+    pub(super) store: &'a Store,
+    pub(super) earlier: &'a Readings,
+    pub(super) latest: &'a Readings,
+    pub(super) now_ms: u64,
+}
+
+impl Meter<'_> {
+    /// Returns `None` if the settings have no target.
+    pub(super) fn sample(&self, service: ServiceId, settings: &Autoscale) -> Option<Sample> {
+        let tasks: Vec<_> = serving(self.store, service).collect();
+        let mut missing = BTreeSet::new();
+        let demands = settings.targets.iter().map(|(&metric, &target)| {
+            let shares: Vec<Share> = match metric {
+                Metric::Cpu => {
+                    tasks.iter().map(|&(node, task)| (node, self.cpu(node, task, target))).collect()
+                }
+                Metric::Connections => self.flows(service, open),
+                Metric::Rate => self.flows(service, rate),
+            };
+            missing.extend(shares.iter().filter(|(_, load)| load.is_none()).map(|(node, _)| *node));
+            let total = shares.iter().fold(0.0, |sum, (_, load)| sum + load.unwrap_or(0.0));
+            Demand { metric, target, tasks: total / target as f64 }
+        });
+        let demand = demands.max_by(Demand::compare)?;
+        let warms_up = settings.targets.contains_key(&Metric::Cpu)
+            && tasks.iter().any(|(_, task)| self.warms_up(task));
+        // When most tasks have failed, the load of the others shows only what those can handle.
+        let is_saturated = demand.tasks >= tasks.len() as f64;
+        let is_lower_bound = !missing.is_empty() || warms_up || is_saturated;
+        Some(Sample { demand, missing, is_lower_bound })
+    }
+
+    fn warms_up(&self, task: &Task) -> bool {
+        // The start has the time of another manager, whose clock may be ahead.
+        task.running.is_some_and(|(_, since_ms)| self.now_ms.abs_diff(since_ms) < WARM_UP_MS)
+    }
+
+    fn cpu(&self, node: NodeId, task: &Task, target: u64) -> Option<f64> {
+        let earlier = self.earlier.get(&node)?.tasks.get(&task.id)?;
+        let latest = self.latest.get(&node)?.tasks.get(&task.id)?;
+        let used_ns = latest.cpu_ns.checked_sub(earlier.cpu_ns)? as f64;
+        let nano_cpus = used_ns / seconds(earlier.at_ns, latest.at_ns)?;
+        let percent = 100.0 * nano_cpus / full_cpu(&task.spec) as f64;
+        Some(if self.warms_up(task) { percent.min(target as f64) } else { percent })
+    }
+
+    fn flows(&self, service: ServiceId, count: Count) -> Vec<Share> {
+        // Attachments can be backends too, but their flows need no task.
+        let all = backends(self.store, service).into_iter();
+        let attached = all.filter(|it| !self.store.tasks.contains_key(&it.task));
+        let attached: BTreeSet<_> = attached.map(|it| it.id).collect();
+        let share = |node: NodeId| {
+            let earlier = self.earlier.get(&node)?.services.get(&service)?;
+            let latest = self.latest.get(&node)?.services.get(&service)?;
+            let endpoints = latest.flows.keys().filter(|id| !attached.contains(id));
+            endpoints.map(|id| count(earlier, latest, *id)).sum::<Option<f64>>()
+        };
+        balancers(self.store).map(|node| (node, share(node))).collect()
+    }
+}
+
+/// Computes a backend's load from a node's earlier and latest counters.
+type Count = fn(&LoadsResponse, &LoadsResponse, EndpointId) -> Option<f64>;
+
+fn open(_: &LoadsResponse, latest: &LoadsResponse, backend: EndpointId) -> Option<f64> {
+    Some(latest.flows.get(&backend)?.open as f64)
+}
+
+fn rate(earlier: &LoadsResponse, latest: &LoadsResponse, backend: EndpointId) -> Option<f64> {
+    let total = |loads: &LoadsResponse| loads.flows.get(&backend).map_or(0, |flows| flows.total);
+    Some(total(latest).checked_sub(total(earlier))? as f64 / seconds(earlier.at_ns, latest.at_ns)?)
+}
+
+/// The time between two readings of a node's clock, unless that clock was set back.
+fn seconds(earlier_ns: u64, latest_ns: u64) -> Option<f64> {
+    (latest_ns > earlier_ns).then(|| (latest_ns - earlier_ns) as f64 / 1e9)
+}

@@ -1,0 +1,94 @@
+//! The replicas of an autoscaled service. Only the autoscaler and its bounds change their number.
+//! Clients always send a number, so a deployment or a rollback would otherwise undo its decisions.
+
+use mesh_types::{
+    Revision, ServiceId,
+    autoscale::{AUTOSCALE_LABEL, Autoscale},
+    spec::ServiceMode,
+};
+
+use super::{At, Store};
+use crate::{
+    check,
+    level::Level,
+    model::{Scaled, ScalingStep, Service},
+};
+
+impl Service {
+    /// The settings of autoscaling, if they are in effect.
+    #[must_use]
+    pub fn autoscale(&self) -> Option<Autoscale> {
+        self.autoscaling.as_ref().and_then(|_| Autoscale::from_labels(&self.spec.labels))
+    }
+
+    /// The autoscaler's last change.
+    #[must_use]
+    pub fn last_scaled(&self) -> Option<&Scaled> {
+        self.autoscaling.as_ref()?.last.as_ref()
+    }
+
+    /// Whether an update that is based on this version overwrites nobody's change.
+    pub(super) fn is_current(&self, version: Revision) -> bool {
+        (self.oldest_current_version()..=self.meta.version).contains(&version)
+    }
+
+    /// The autoscaler's changes do not count, because the stock CLI does not retry an update.
+    fn oldest_current_version(&self) -> Revision {
+        let latest = self.last_scaled().filter(|it| *it.versions.end() == self.meta.version);
+        latest.map_or(self.meta.version, |it| *it.versions.start())
+    }
+
+    /// Turns autoscaling on or off for a spec that has just been written. `before` has the number
+    /// of replicas to continue with.
+    pub(super) fn adopt_autoscaling(&mut self, level: Level, before: ServiceMode) {
+        match (check::autoscale::settings(&self.spec), before) {
+            (Ok(Some(settings)), ServiceMode::Replicated { replicas })
+                if level.has_autoscaling() =>
+            {
+                self.spec.mode = ServiceMode::Replicated { replicas: settings.bound(replicas) };
+                self.autoscaling.get_or_insert_default();
+            }
+            _ => self.autoscaling = None,
+        }
+    }
+
+    /// The warning for a client that has not got the number of replicas that it asked for.
+    pub(super) fn overrules(&self, asked: ServiceMode) -> Option<String> {
+        let ServiceMode::Replicated { replicas } = self.spec.mode else { return None };
+        (asked != self.spec.mode).then(|| {
+            format!(
+                "service {} is autoscaled, so its number of replicas is {replicas}: to set \
+                 another, change min and max in its label {AUTOSCALE_LABEL}, or remove the label",
+                self.spec.name
+            )
+        })
+    }
+}
+
+impl Store {
+    /// Unlike an update, this leaves the previous spec and the state of a rollout alone.
+    pub(super) fn autoscale(
+        &mut self,
+        at: At,
+        id: ServiceId,
+        version: Revision,
+        step: &ScalingStep,
+    ) {
+        let service = self.services.get_mut(&id).filter(|it| it.meta.version == version);
+        let Some(service) = service else { return };
+        let versions = service.oldest_current_version()..=at.revision;
+        let (Some(state), ServiceMode::Replicated { replicas }) =
+            (&mut service.autoscaling, &mut service.spec.mode)
+        else {
+            return;
+        };
+        match step {
+            ScalingStep::Unmeasured(node) => state.unmeasured = *node,
+            ScalingStep::Scale { replicas: to, reason } => {
+                let (from, reason) = (std::mem::replace(replicas, *to), reason.clone());
+                state.last = Some(Scaled { from, to: *to, reason, at_ms: at.now_ms, versions });
+                at.touch(&mut service.meta);
+            }
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Measures the load of autoscaled services while this node leads, and proposes the decisions.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use mesh_control::autoscale::{Autoscaler, INTERVAL, Probe, Reading, probes};
+use mesh_types::{NodeId, load::LoadsRequest, usage::UsageRequest};
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use super::{clock, manager::Manager, peer::Peer};
+use crate::rpc::RpcClient;
+
+/// How long a node may take to answer. A rise of the load is noticed within five measurements,
+/// which must fit into 15 s even while a node hangs.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// The most calls to one node at a time. Other calls share the connection.
+const CALLS_MAX: usize = 16;
+
+/// Runs until aborted. It is apart from the leader's other loops, which a slow node must not delay.
+pub(super) async fn run(manager: &Manager, client: &RpcClient) {
+    let mut ticks = interval(INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut autoscaler, mut last_term) = (Autoscaler::default(), None);
+    loop {
+        ticks.tick().await;
+        let leading = manager.raft.leadership().borrow().clone();
+        if last_term.replace(leading.term) != Some(leading.term) {
+            autoscaler = Autoscaler::default();
+        }
+        if !leading.me_leader {
+            continue;
+        }
+        let asked = manager.raft.read(probes).into_iter();
+        let answers = join_all(asked.map(|(node, probe)| read(manager, client, node, probe))).await;
+        let (readings, now) = (answers.into_iter().collect(), clock::monotonic());
+        let commands =
+            manager.raft.read(|store| autoscaler.decide(store, readings, now, clock::wall_ms()));
+        join_all(commands.into_iter().map(|it| manager.propose_logged(leading.term, it))).await;
+    }
+}
+
+/// Returns what a node has answered in time. The autoscaler warns about what stays missing.
+async fn read(
+    manager: &Manager,
+    client: &RpcClient,
+    node: NodeId,
+    probe: Probe,
+) -> (NodeId, Reading) {
+    let mut reading = Reading::default();
+    if let Some(peer) = Peer::find(manager, client, node)
+        && timeout(PROBE_TIMEOUT, ask(&peer, probe, &mut reading)).await.is_err()
+    {
+        tracing::debug!(%node, "a node did not report its load in time");
+    }
+    (node, reading)
+}
+
+async fn ask(peer: &Peer, Probe { tasks, services }: Probe, reading: &mut Reading) {
+    if !tasks.is_empty() {
+        reading.tasks = peer.ask(&UsageRequest { tasks }).await.unwrap_or_default().tasks;
+    }
+    let loads = |service| async move {
+        peer.ask(&LoadsRequest { service }).await.ok().map(|loads| (service, loads))
+    };
+    for some in services.chunks(CALLS_MAX) {
+        let calls: Vec<_> = some.iter().copied().map(loads).collect();
+        reading.services.extend(join_all(calls).await.into_iter().flatten());
+    }
+}
