@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     command::{Command, TaskChange},
-    model::{Move, Place, Rebalance, Service, Task},
+    model::{Move, Place, Rebalance, Service, Task, UpdateState},
     store::{Store, rebalances_itself},
 };
 
@@ -39,7 +39,7 @@ pub(super) fn start_due(store: &Store, now_ms: u64) -> (Vec<Command>, Option<u64
     let idle = store.rebalances.iter().filter(|(_, it)| it.moves.is_empty());
     let times = idle.filter_map(|(id, it)| Some((store.services.get(id)?, it.due_ms?)));
     let (due, later): (Vec<_>, Vec<_>) = times
-        .filter(|(service, _)| service.rolls().is_none())
+        .filter(|(service, _)| !has_unfinished_update(service))
         .partition(|(_, due_ms)| *due_ms <= now_ms);
     // The label may have been removed since the node arrived.
     let labelled = due.iter().map(|(service, _)| *service).filter(|it| rebalances_itself(&it.spec));
@@ -51,6 +51,12 @@ pub(super) fn start_due(store: &Store, now_ms: u64) -> (Vec<Command>, Option<u64
     (commands.collect(), later.iter().map(|(_, due_ms)| *due_ms).min())
 }
 
+/// A paused update counts too. Its tasks cannot move, so a plan would forget the node's arrival.
+fn has_unfinished_update(service: &Service) -> bool {
+    let finished = [UpdateState::Completed, UpdateState::RollbackCompleted];
+    service.update.as_ref().is_some_and(|update| !finished.contains(&update.state))
+}
+
 /// Begins and ends the moves of a service.
 pub(super) fn advance(round: &mut Round<'_>, service: &Service, places: &Places<'_>) {
     let Some(rebalance) = round.store.rebalances.get(&service.id) else { return };
@@ -59,7 +65,7 @@ pub(super) fn advance(round: &mut Round<'_>, service: &Service, places: &Places<
     for (id, planned) in &rebalance.moves {
         let tasks = places.get(&Place::Slot(planned.slot)).map_or(&[][..], Vec::as_slice);
         match progress(round, service, rebalance, (*id, planned), tasks) {
-            Progress::Waiting(task) => waiting.push((planned.slot, task, tasks)),
+            Progress::Waiting(task) => waiting.push((planned, task, tasks)),
             Progress::Busy => busy += 1,
             Progress::Monitored => {}
             Progress::Over => round.push(end(*id, None)),
@@ -75,13 +81,19 @@ pub(super) fn advance(round: &mut Round<'_>, service: &Service, places: &Places<
     let tolerated = (places.len() as u64).saturating_mul(policy.max_failure_ppm.into());
     let gives_up = policy.on_failure != FailureAction::Continue
         && failures.saturating_mul(1_000_000) > tolerated;
-    waiting.sort_by_key(|(slot, ..)| *slot);
-    for (slot, task, tasks) in waiting {
-        if gives_up {
+    let has_room = |busy| policy.parallelism == 0 || busy < policy.parallelism;
+    if waiting.is_empty() || !(gives_up || has_room(busy)) {
+        return;
+    }
+    waiting.sort_by_key(|(planned, ..)| planned.slot);
+    let moves = waiting.iter().map(|(planned, task, _)| (task.id, *planned));
+    let outdated = plan::outdated_moves(round.store, service, moves);
+    for (planned, task, tasks) in waiting {
+        if gives_up || outdated.contains(&task.id) {
             round.push(end(task.id, None));
-        } else if policy.parallelism == 0 || busy < policy.parallelism {
+        } else if has_room(busy) {
             busy += 1;
-            round.create(service, Place::Slot(slot), tasks, Pause::NONE, Some(task.id));
+            round.create(service, Place::Slot(planned.slot), tasks, Pause::NONE, Some(task.id));
         }
     }
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use mesh_types::{
-    NodeId, ServiceId,
+    NodeId, ServiceId, TaskId,
     container::{Mount, MountSource},
     spec::{ServiceMode, Spread},
     task::TaskState,
@@ -65,6 +65,24 @@ pub fn plan_moves<'a>(
     plans
 }
 
+/// Picks the moves that would now make their service less even, from those that have not begun. A
+/// service that is scaled up, for example, fills the empty nodes with its new tasks.
+pub(super) fn outdated_moves<'a>(
+    store: &Store,
+    service: &Service,
+    waiting: impl Iterator<Item = (TaskId, &'a Move)>,
+) -> BTreeSet<TaskId> {
+    let (mut layout, mut outdated) = (Layout::of(store, service), BTreeSet::new());
+    for (task, &Move { from, to, .. }) in waiting {
+        let are_known = [from, to].iter().all(|node| layout.groups.contains_key(node));
+        if are_known && layout.gain(to, from).is_gt() {
+            layout.shift(to, from);
+            outdated.insert(task);
+        }
+    }
+    outdated
+}
+
 fn immovable(store: &Store, service: &Service) -> Option<Immovable> {
     let writes = |mount: &&Mount| {
         !mount.read_only
@@ -113,7 +131,11 @@ impl<'a> Layout<'a> {
         let mut movable: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for tasks in places(store, service.id).values() {
             let Some(task) = occupant(tasks) else { continue };
-            let Some(node) = placed(task).filter(|it| groups.contains_key(it)) else { continue };
+            let planned = store.destination(service.id, task.id);
+            let node = planned
+                .or(placed(task))
+                .or_else(|| store.required_node(task).filter(|_| !task.status.state.is_final()));
+            let Some(node) = node.filter(|it| groups.contains_key(it)) else { continue };
             groups[&node].iter().for_each(|group| counts[*group] += 1);
             if task.status.state == TaskState::Running && predecessor(tasks, task).is_none() {
                 movable.entry(node).or_default().extend(task.slot.map(|slot| (slot, task)));
@@ -124,6 +146,11 @@ impl<'a> Layout<'a> {
 
     fn counts(&self, node: NodeId) -> impl Iterator<Item = usize> {
         self.groups[&node].iter().map(|group| self.counts[*group])
+    }
+
+    fn shift(&mut self, from: NodeId, to: NodeId) {
+        self.groups[&from].iter().for_each(|group| self.counts[*group] -= 1);
+        self.groups[&to].iter().for_each(|group| self.counts[*group] += 1);
     }
 
     /// `Greater` if a move makes the service more even, and `Less` if it makes it less even.
@@ -226,8 +253,7 @@ impl<'a> Usage<'a> {
         self.room.take(to, &task.spec.resources.reserved);
         self.tasks.insert(from, self.load(from).saturating_sub(1));
         self.tasks.insert(to, self.load(to) + 1);
-        layout.groups[&from].iter().for_each(|group| layout.counts[*group] -= 1);
-        layout.groups[&to].iter().for_each(|group| layout.counts[*group] += 1);
+        layout.shift(from, to);
         layout.movable.entry(from).or_default().pop();
         layout.moves.insert(task.id, Move { slot, from, to });
         true

@@ -117,9 +117,40 @@ fn a_failed_move_keeps_the_old_task_and_follows_the_failure_action() {
         bench.report(starting(&bench, web)[0], TaskState::Rejected);
         assert_eq!(after(&mut bench, 0), counts);
         assert!(bench.warnings().contains("cannot move web.4 to node"));
+        bench.update_service(web, |spec| spec.task.container.mounts.push(volume(false))).unwrap();
+        assert!(!bench.warnings().contains("cannot move"), "no command could clear this warning");
         bench.apply(Command::RemoveService { id: web }).unwrap();
         assert!(bench.store.rebalances.is_empty());
     }
+}
+
+#[test]
+fn moves_are_dropped_once_new_replicas_have_filled_their_node() {
+    let mut web = service("web", 8, &[]);
+    (web.update.parallelism, web.update.delay) = (1, Duration::from_secs(30));
+    let mut bench = skewed(1, 2, [web]);
+    start(&mut bench);
+    assert_eq!(after(&mut bench, 0), [7, 1]);
+    let mode = ServiceMode::Replicated { replicas: 12 };
+    bench.update_service(service_id(1), |spec| spec.mode = mode).unwrap();
+    assert_eq!(after(&mut bench, 0), [7, 5]);
+    assert_eq!(after(&mut bench, 30_000), [6, 6]);
+    assert_eq!(after(&mut bench, 60_000), [6, 6]);
+    assert!(bench.store.rebalances.is_empty());
+}
+
+#[test]
+fn an_arrival_outlasts_a_paused_update() {
+    let mut web = service("web", 6, &[]);
+    web.labels.insert(REBALANCE_LABEL.into(), "auto".into());
+    let (mut bench, id) = (skewed(1, 2, [web]), service_id(1));
+    bench.update_service(id, |spec| spec.task.force_update += 1).unwrap();
+    let (spec_version, state) = (bench.store.services[&id].spec_version, UpdateState::Paused);
+    let pause = TaskChange::Update { service: id, spec_version, state, message: String::new() };
+    bench.apply(Command::ChangeTasks(vec![pause])).unwrap();
+    assert_eq!(after(&mut bench, 60_000), [6, 0]);
+    bench.apply(Command::RollBackService { id, version: bench.version(id) }).unwrap();
+    assert_eq!(after(&mut bench, 60_000), [3, 3]);
 }
 
 #[test]
