@@ -138,6 +138,14 @@ long_id!(
     NodeId
 );
 long_id!(
+    /// A user of the remote API. A user that is removed and created again gets a new id.
+    UserId
+);
+long_id!(
+    /// A join token that expires.
+    TokenId
+);
+long_id!(
     /// A network.
     NetworkId
 );

@@ -134,6 +134,14 @@ pub(crate) fn inner_peers(store: &Store, service: &Service, direction: Direction
     BTreeSet::from_iter(peers.map(|peer| peer.to_string())).into_iter().collect()
 }
 
+/// The peers in the rules of those services whose labels pass the filter.
+pub(crate) fn named_peers(store: &Store, filter: impl Fn(&Labels) -> bool) -> Vec<RulePeer> {
+    let ids = store.services.keys().chain(store.removed_services.keys());
+    let services = ids.filter_map(|id| ServiceView::of(store, *id)).filter(|it| filter(it.labels));
+    let rules = services.flat_map(|it| Direction::BOTH.map(|direction| it.rules(direction)));
+    rules.flatten().flatten().map(|rule| rule.peer).collect()
+}
+
 /// What policy reads of a service, or of a removed service whose tasks have not all ended.
 #[derive(Clone, Copy)]
 struct ServiceView<'a> {

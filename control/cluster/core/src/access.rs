@@ -1,0 +1,177 @@
+//! What a deployer may do to the store.
+//!
+//! The checks read commands, in which names are already resolved to ids, so no spelling of a
+//! request can get around them. [`stacks`] says whose an object is. `fields` classes each field of
+//! a spec as free, or as needing a [`Grant`].
+
+mod fields;
+pub mod stacks;
+
+use std::collections::BTreeSet;
+
+use mesh_types::{
+    Revision, ServiceId,
+    autoscale::AUTOSCALE_LABEL,
+    payload::PayloadKind,
+    spec::{Labels, ServiceSpec},
+    template::quoted,
+};
+use thiserror::Error;
+
+use self::{fields::Review, stacks::STACK_LABEL};
+use crate::{
+    command::Command,
+    model::{Grant, GrantKind, Payload, Service, Task, User},
+    store::Store,
+};
+
+/// Why a deployer may not do something.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum Denial {
+    #[error("only an admin may {0}")]
+    AdminOnly(&'static str),
+    /// Holds the object's kind and name.
+    #[error("{0} is in none of this user's stacks")]
+    ForeignObject(String),
+    #[error("the stack {} is not this user's: choose another name, or ask an admin", quoted(.0))]
+    ForeignStack(String),
+    #[error("{0} is in no stack: use `stack deploy`, or add the label {STACK_LABEL}=STACK")]
+    NoStack(String),
+    #[error("{object} needs an admin's grant: `meshctl user update USER{}`", flags(.grants))]
+    NotGranted { object: String, grants: BTreeSet<Grant> },
+    /// The command is about an object or a version that this store does not have.
+    #[error("the object has changed meanwhile: try again")]
+    Stale,
+}
+
+fn flags(grants: &BTreeSet<Grant>) -> String {
+    // An admin may paste the flags into a shell, and the deployer has chosen their values.
+    let flag = |grant: &Grant| {
+        let text = grant.to_string();
+        let is_plain = text.chars().all(|it| it.is_ascii_alphanumeric() || "=/-_.:".contains(it));
+        match is_plain {
+            true => format!(" --allow-add {text}"),
+            false => format!(" --allow-add '{}'", text.replace('\'', r"'\''")),
+        }
+    };
+    grants.iter().map(flag).collect()
+}
+
+/// What a deployer must come to own before its command is proposed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Claim {
+    pub stack: String,
+    /// The store does not know the nodes' volumes. The caller must check that none of these exists.
+    pub volumes: BTreeSet<String>,
+}
+
+/// Checks a deployer's command. A command that is not listed here is the admin's alone.
+///
+/// # Errors
+/// Why the user may not propose the command.
+pub fn check(store: &Store, user: &User, command: &Command) -> Result<Option<Claim>, Denial> {
+    match command {
+        Command::CreateService { spec, .. } => Review::service(store, user, spec, None),
+        Command::UpdateService { id, version, spec } => {
+            check_update(store, user, own_service_at(store, user, *id, *version)?, spec)
+        }
+        Command::RollBackService { id, version } => {
+            let service = own_service_at(store, user, *id, *version)?;
+            let previous = service.previous_spec.as_deref().unwrap_or(&service.spec);
+            check_update(store, user, service, previous)
+        }
+        Command::RemoveService { id } | Command::Rebalance { service: id, .. } => {
+            own_service(store, user, *id).map(|_| None)
+        }
+        Command::CreateNetwork { spec, .. } => Review::network(store, user, spec),
+        Command::RemoveNetwork { id } => {
+            let spec = &store.networks.get(id).ok_or(Denial::Stale)?.spec;
+            check_own(user, "network", &spec.name, &spec.labels).map(|()| None)
+        }
+        Command::CreatePayload { kind, spec, .. } => {
+            Review::payload(store, user, *kind, spec, None)
+        }
+        Command::UpdatePayload { id, labels, .. } => {
+            let Payload { kind, spec, .. } = store.payloads.get(id).ok_or(Denial::Stale)?;
+            check_own(user, kind.name(), &spec.name, &spec.labels)?;
+            Review::payload(store, user, *kind, spec, Some(labels))
+        }
+        Command::RemovePayload { id } => {
+            let Payload { kind, spec, .. } = store.payloads.get(id).ok_or(Denial::Stale)?;
+            check_own(user, kind.name(), &spec.name, &spec.labels).map(|()| None)
+        }
+        _ => Err(Denial::AdminOnly("make this change")),
+    }
+}
+
+/// Checks that an object with these labels is in one of the user's stacks.
+///
+/// # Errors
+/// [`Denial::ForeignObject`].
+pub fn check_own(user: &User, kind: &str, name: &str, labels: &Labels) -> Result<(), Denial> {
+    if stacks::is_own(user, labels) {
+        return Ok(());
+    }
+    Err(Denial::ForeignObject(format!("{kind} {name}")))
+}
+
+/// Checks that the user could have started this task, because a command in it has all its access.
+///
+/// # Errors
+/// Why the user may not run a command in the task.
+pub fn check_exec(store: &Store, user: &User, task: &Task) -> Result<(), Denial> {
+    let now = &own_service(store, user, task.service)?.spec;
+    let (task, networks) = (task.spec.clone(), task.networks.clone());
+    let started = ServiceSpec { task, networks, ..now.clone() };
+    Review::service(store, user, &started, Some(now)).map(drop)
+}
+
+/// Whether the user's services may refer to a secret or config.
+#[must_use]
+pub fn may_use(user: &User, payload: &Payload) -> bool {
+    stacks::is_own(user, &payload.spec.labels)
+        || user.rights.allow(&payload_grant(payload.kind).of(&payload.spec.name))
+}
+
+fn payload_grant(kind: PayloadKind) -> GrantKind {
+    match kind {
+        PayloadKind::Secret => GrantKind::Secret,
+        PayloadKind::Config => GrantKind::Config,
+    }
+}
+
+fn own_service<'a>(store: &'a Store, user: &User, id: ServiceId) -> Result<&'a Service, Denial> {
+    let service = store.services.get(&id).ok_or(Denial::Stale)?;
+    check_own(user, "service", &service.spec.name, &service.spec.labels).map(|()| service)
+}
+
+/// A version from the future could match a service that was changed after this check.
+fn own_service_at<'a>(
+    store: &'a Store,
+    user: &User,
+    id: ServiceId,
+    version: Revision,
+) -> Result<&'a Service, Denial> {
+    let service = own_service(store, user, id)?;
+    if version > service.meta.version { Err(Denial::Stale) } else { Ok(service) }
+}
+
+/// A service to which an admin gave more can still be scaled and restarted. Any other change could
+/// make it run the deployer's code.
+fn check_update(
+    store: &Store,
+    user: &User,
+    service: &Service,
+    spec: &ServiceSpec,
+) -> Result<Option<Claim>, Denial> {
+    let mut scaled = ServiceSpec { mode: spec.mode, raw: spec.raw.clone(), ..service.spec.clone() };
+    scaled.task.force_update = spec.task.force_update;
+    scaled.labels.remove(AUTOSCALE_LABEL);
+    if let Some(limits) = spec.labels.get(AUTOSCALE_LABEL) {
+        scaled.labels.insert(AUTOSCALE_LABEL.to_owned(), limits.clone());
+    }
+    if scaled == *spec {
+        return Ok(None);
+    }
+    Review::service(store, user, spec, Some(&service.spec))
+}

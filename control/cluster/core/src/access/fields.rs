@@ -1,0 +1,465 @@
+//! The allow-list of a deployer's specs.
+//!
+//! Each spec is destructured without `..`, so a new field does not compile until it is classed
+//! here. Bind a field to `_` only if no value of it reaches the node or another stack.
+
+use std::collections::BTreeSet;
+
+use mesh_types::{
+    container::{API_LABEL, Container, Mount, MountSource, Privileges},
+    host_access::{DEVICES_LABEL, HostAccess, PRIVILEGED_LABEL},
+    image_id::ImageId,
+    ipv6::Ipv6Spec,
+    payload::PayloadKind,
+    policy::RulePeer,
+    resources::{Resources, Stock},
+    spec::{Labels, NetworkAttachment, NetworkSpec, PortSpec, Runtime, ServiceSpec, TaskSpec},
+    template::quoted,
+};
+
+use super::{
+    Claim, Denial, may_use, payload_grant,
+    stacks::{self, STACK_LABEL, has_prefix, is_own},
+};
+use crate::{
+    model::{Grant, GrantKind, PayloadSpec, User},
+    policy::named_peers,
+    store::Store,
+};
+
+/// The labels below `mesh.` that need no grant of their own. The last three set fields, which do.
+const FREE_LABELS: &[&str] = &[
+    "mesh.allow-from",
+    "mesh.allow-to",
+    "mesh.autoscale",
+    "mesh.drain-timeout",
+    "mesh.lb",
+    "mesh.lb-affinity",
+    "mesh.lb-affinity-timeout",
+    "mesh.lb-prefer",
+    "mesh.lb-weight",
+    "mesh.policy",
+    "mesh.progress-deadline",
+    "mesh.publish-on",
+    "mesh.rebalance",
+    "mesh.schedule",
+    "mesh.runtime",
+    DEVICES_LABEL,
+    PRIVILEGED_LABEL,
+];
+/// Every container has these by default. Careful specs drop all capabilities and add some back.
+const FREE_CAPABILITIES: &[&str] = &[
+    "AUDIT_WRITE",
+    "CHOWN",
+    "DAC_OVERRIDE",
+    "FOWNER",
+    "FSETID",
+    "KILL",
+    "MKNOD",
+    "NET_BIND_SERVICE",
+    "NET_RAW",
+    "SETFCAP",
+    "SETGID",
+    "SETPCAP",
+    "SETUID",
+    "SYS_CHROOT",
+];
+/// The other drivers write to a socket of the node, or connect from the node's own network.
+const FREE_LOG_DRIVERS: &[&str] = &["json-file", "local", "none"];
+/// The options of a log driver without a name go to the node's default driver, whichever it is.
+const FREE_LOG_OPTIONS: &[&str] = &["max-size", "max-file", "mode", "max-buffer-size", "tag"];
+const FREE_NETWORK_OPTIONS: &[&str] = &["encrypted", "com.docker.network.driver.mtu"];
+
+/// Collects what one object needs beyond a deployer's rights.
+pub(super) struct Review<'a> {
+    store: &'a Store,
+    user: &'a User,
+    /// The object's kind and name, for messages.
+    object: String,
+    stack: &'a str,
+    /// Foreign stacks that have a part of this stack's names, as `shop_eu` has of `shop`.
+    nested: Vec<&'a str>,
+    /// What the policies of foreign services name.
+    trusted: Vec<RulePeer>,
+    missing: BTreeSet<Grant>,
+    new_volumes: BTreeSet<String>,
+}
+
+impl<'a> Review<'a> {
+    /// Reviews a service, which had the spec `before` unless it is new.
+    pub(super) fn service(
+        store: &'a Store,
+        user: &'a User,
+        spec: &'a ServiceSpec,
+        before: Option<&ServiceSpec>,
+    ) -> Result<Option<Claim>, Denial> {
+        let ServiceSpec {
+            name,
+            labels,
+            mode: _,
+            task,
+            networks,
+            endpoint_mode: _,
+            ports,
+            update: _,
+            rollback: _,
+            raw: _,
+        } = spec;
+        let mut review = Self::begin(store, user, "service", name, labels)?;
+        if before.is_none() {
+            review.name(name);
+        }
+        review.trusted_labels(labels, before.map(|before| &before.labels));
+        // A label that has no effect yet would get one with an admin's next update.
+        review.host_access(&HostAccess::from_labels(labels).unwrap_or_default());
+        review.task(task);
+        review.ports(ports);
+        networks.iter().try_for_each(|it| review.attachment(it))?;
+        review.finish()
+    }
+
+    pub(super) fn network(
+        store: &'a Store,
+        user: &'a User,
+        spec: &'a NetworkSpec,
+    ) -> Result<Option<Claim>, Denial> {
+        let NetworkSpec {
+            name,
+            labels,
+            subnet,
+            gateway: _,
+            ip_range: _,
+            ipv6,
+            aux_addresses: _,
+            mtu: _,
+            attachable: _,
+            internal: _,
+            ingress,
+            encrypted: _,
+            options,
+        } = spec;
+        if *ingress {
+            return Err(Denial::AdminOnly("create the ingress network"));
+        }
+        let mut review = Self::begin(store, user, "network", name, labels)?;
+        review.name(name);
+        // A chosen subnet can take a whole pool, or hide outside addresses from a shared proxy.
+        let has_subnet = subnet.is_some()
+            || ipv6.as_ref().is_some_and(|ipv6| {
+                let Ipv6Spec { subnet, gateway: _, ip_range: _, only: _, routed } = ipv6;
+                subnet.is_some() || *routed
+            });
+        let has_options = !has_only(options, FREE_NETWORK_OPTIONS);
+        review.need_if(has_subnet || has_options, GrantKind::NetworkOptions);
+        review.finish()
+    }
+
+    /// Reviews a new secret or config, or an existing one that gets `new_labels`.
+    pub(super) fn payload(
+        store: &'a Store,
+        user: &'a User,
+        kind: PayloadKind,
+        spec: &'a PayloadSpec,
+        new_labels: Option<&'a Labels>,
+    ) -> Result<Option<Claim>, Denial> {
+        // A template reads only the secrets and configs of its own task.
+        let PayloadSpec { name, labels, data: _, template: _, driver, template_options: _ } = spec;
+        let mut review = Self::begin(store, user, kind.name(), name, new_labels.unwrap_or(labels))?;
+        if new_labels.is_none() {
+            review.name(name);
+        }
+        // The labels tell a driver which value to fetch.
+        if let Some(driver) = driver.as_ref().filter(|_| new_labels != Some(labels)) {
+            review.need(GrantKind::SecretDriver, driver);
+        }
+        review.finish()
+    }
+
+    fn begin(
+        store: &'a Store,
+        user: &'a User,
+        kind: &str,
+        name: &str,
+        labels: &'a Labels,
+    ) -> Result<Self, Denial> {
+        let object = format!("{kind} {}", quoted(name));
+        let Some(stack) = labels.get(STACK_LABEL) else { return Err(Denial::NoStack(object)) };
+        let trusted = named_peers(store, |labels| !is_own(user, labels));
+        let is_free = || {
+            stacks::is_free_for(store, user, stack)
+                && !trusted.iter().any(|peer| names_stack(peer, stack))
+        };
+        if !user.deploys(stack) && !is_free() {
+            return Err(Denial::ForeignStack(stack.clone()));
+        }
+        let foreign = stacks::foreign(store, user).into_iter();
+        let nested = foreign.filter(|other| has_prefix(other, stack)).collect();
+        let (missing, new_volumes) = (BTreeSet::new(), BTreeSet::new());
+        let mut review = Self { store, user, object, stack, nested, trusted, missing, new_volumes };
+        review.labels(labels);
+        Ok(review)
+    }
+
+    fn finish(self) -> Result<Option<Claim>, Denial> {
+        if !self.missing.is_empty() {
+            return Err(Denial::NotGranted { object: self.object, grants: self.missing });
+        }
+        let claims = !self.user.deploys(self.stack) || !self.new_volumes.is_empty();
+        Ok(claims.then(|| Claim { stack: self.stack.to_owned(), volumes: self.new_volumes }))
+    }
+
+    fn need(&mut self, kind: GrantKind, value: &str) {
+        let grant = kind.of(if is_steerable(value) { "*" } else { value });
+        if !self.user.rights.allow(&grant) {
+            self.missing.insert(grant);
+        }
+    }
+
+    fn need_if(&mut self, is_needed: bool, kind: GrantKind) {
+        if is_needed {
+            self.need(kind, "");
+        }
+    }
+
+    /// Whether a name is this stack's, whatever a template in it expands to.
+    fn has_name(&self, name: &str) -> bool {
+        // Most names are unique regardless of case, so no spelling may take another stack's.
+        let lower = name.to_ascii_lowercase();
+        let fixed = lower.split_once("{{").map(|(fixed, _)| fixed.trim_end());
+        let may_be_of = |other: String| {
+            has_prefix(&lower, &other) || fixed.is_some_and(|fixed| other.starts_with(fixed))
+        };
+        has_prefix(name, self.stack)
+            && !self.nested.iter().map(|it| it.to_ascii_lowercase()).any(may_be_of)
+    }
+
+    fn name(&mut self, name: &str) {
+        if !self.has_name(name) {
+            self.need(GrantKind::Name, name);
+        }
+    }
+
+    fn labels(&mut self, labels: &Labels) {
+        for (key, value) in labels {
+            let is_unlisted = key.starts_with("mesh.") && !FREE_LABELS.contains(&key.as_str());
+            if is_unlisted || (key == STACK_LABEL && value != self.stack) {
+                self.need(GrantKind::Label, key);
+            }
+        }
+    }
+
+    /// A service keeps the labels that it has. Otherwise any deployer could block another's updates
+    /// by naming one of them in a rule.
+    fn trusted_labels(&mut self, labels: &Labels, before: Option<&Labels>) {
+        for (key, value) in labels {
+            let selects = |peer: &RulePeer| {
+                matches!(peer, RulePeer::Label(name, wanted)
+                    if name == key && wanted.as_ref().is_none_or(|wanted| wanted == value))
+            };
+            let is_new = before.is_none_or(|before| before.get(key) != Some(value));
+            if is_new && key != STACK_LABEL && self.trusted.iter().any(selects) {
+                self.need(GrantKind::Label, key);
+            }
+        }
+    }
+
+    /// A published port must not stand in for a node's SSH, DNS or API.
+    fn ports(&mut self, ports: &[PortSpec]) {
+        for PortSpec { protocol: _, target: _, published } in ports {
+            if !matches!(published, 0 | 80 | 443 | 1024..=2374 | 2377..) {
+                self.need(GrantKind::Port, &published.to_string());
+            }
+        }
+    }
+
+    fn attachment(&mut self, attachment: &NetworkAttachment) -> Result<(), Denial> {
+        let NetworkAttachment { network, aliases } = attachment;
+        let (store, user) = (self.store, self.user);
+        let spec = &store.networks.get(network).ok_or(Denial::Stale)?.spec;
+        let is_foreign = !is_own(user, &spec.labels);
+        if is_foreign {
+            self.need(GrantKind::Network, &spec.name);
+        }
+        let mut others = store.services.values().filter(|it| !is_own(user, &it.spec.labels));
+        if is_foreign || others.any(|it| it.spec.networks.iter().any(|to| to.network == *network)) {
+            // Such an alias would take an outside name from the network's other members.
+            for alias in aliases.iter().filter(|alias| alias.contains(['.', '*'])) {
+                self.need(GrantKind::Name, alias);
+            }
+        }
+        Ok(())
+    }
+
+    fn task(&mut self, task: &TaskSpec) {
+        let TaskSpec {
+            image,
+            runtime,
+            command: _,
+            args: _,
+            env: _,
+            dir: _,
+            hostname: _,
+            labels,
+            stop_signal: _,
+            stop_grace_period: _,
+            restart: _,
+            constraints: _,
+            force_update: _,
+            dns: _,
+            resources,
+            spread: _,
+            max_per_node: _,
+            platforms: _,
+            container,
+            host_ports,
+            host_network,
+        } = task;
+        match runtime {
+            Runtime::Process => self.need(GrantKind::HostPrograms, ""),
+            // An id finds any image of a node, whoever pulled it.
+            Runtime::Oci if ImageId::parse(image).is_some() => self.need(GrantKind::Image, image),
+            Runtime::Oci => {}
+        }
+        let Resources { limits: _, reserved } = resources;
+        let Stock { nano_cpus: _, memory_bytes: _, generic } = reserved;
+        for kind in generic.keys() {
+            self.need(GrantKind::Resource, kind);
+        }
+        self.need_if(*host_network, GrantKind::HostNetwork);
+        self.labels(labels);
+        self.ports(host_ports);
+        self.container(container);
+    }
+
+    fn container(&mut self, container: &Container) {
+        let Container {
+            user: _,
+            groups: _,
+            tty: _,
+            stdin: _,
+            read_only: _,
+            init: _,
+            hosts: _,
+            node_names: _,
+            cap_add,
+            cap_drop: _,
+            // Validation admits only the sysctls of the container's own namespaces.
+            sysctls: _,
+            ulimits,
+            oom_score_adj,
+            swap_bytes: _,
+            swappiness: _,
+            mounts,
+            payloads,
+            health: _,
+            privileges,
+            host_access,
+            reads_api,
+            tuning,
+            shm_bytes: _,
+            log,
+            registry_auth: _,
+            templates: _,
+        } = container;
+        for name in cap_add {
+            if !FREE_CAPABILITIES.contains(&name.trim_start_matches("CAP_")) {
+                self.need(GrantKind::Capability, name);
+            }
+        }
+        let outranks_daemons =
+            *oom_score_adj < 0 || ulimits.contains_key("rtprio") || ulimits.contains_key("nice");
+        let loosened = Privileges { no_new_privileges: false, ..privileges.clone() };
+        let is_loose = loosened != Privileges::default() || !tuning.is_default();
+        self.need_if(outranks_daemons || is_loose, GrantKind::Privileged);
+        self.host_access(host_access);
+        if *reads_api {
+            self.need(GrantKind::Label, API_LABEL);
+        }
+        for mount in mounts {
+            self.mount(mount);
+        }
+        for wanted in payloads {
+            // The store refuses a reference whose name or kind is not that of its id.
+            if !self.store.payloads.get(&wanted.id).is_some_and(|it| may_use(self.user, it)) {
+                self.need(payload_grant(wanted.kind), &wanted.name);
+            }
+        }
+        match log.as_ref().map(|log| (log.name.as_str(), &log.options)) {
+            Some(("", options)) if has_only(options, FREE_LOG_OPTIONS) => {}
+            Some(("", _)) => self.need(GrantKind::LogDriver, "*"),
+            Some((name, _)) if !FREE_LOG_DRIVERS.contains(&name) => {
+                self.need(GrantKind::LogDriver, name);
+            }
+            _ => {}
+        }
+    }
+
+    fn host_access(&mut self, access: &HostAccess) {
+        for device in &access.devices {
+            self.need(GrantKind::Device, device.source());
+        }
+        let rest = HostAccess { devices: Vec::new(), ..access.clone() };
+        self.need_if(!rest.is_default(), GrantKind::Privileged);
+    }
+
+    fn mount(&mut self, mount: &Mount) {
+        let Mount { target: _, read_only, source } = mount;
+        match source {
+            MountSource::Bind {
+                path,
+                propagation,
+                non_recursive: _,
+                writable_below,
+                create: _,
+            } => {
+                let is_shared = matches!(propagation.as_deref(), Some("shared" | "rshared"));
+                let writes = !read_only || *writable_below || is_shared;
+                self.need(if writes { GrantKind::Bind } else { GrantKind::BindReadOnly }, path);
+            }
+            MountSource::Volume { name, no_copy: _, subpath: _, driver, options, labels: _ } => {
+                let is_local = matches!(driver.as_deref(), None | Some("" | "local"));
+                self.need_if(!is_local || !options.is_empty(), GrantKind::VolumeOptions);
+                if let Some(name) = name {
+                    self.volume(name);
+                }
+            }
+            MountSource::Tmpfs { size_bytes: _, mode: _, options: _ } => {}
+        }
+    }
+
+    /// An admin who names a stack gives away its volumes. A deployer who picks the name could pick
+    /// that of a removed stack or a Compose project, so it gets only volumes that are new.
+    fn volume(&mut self, name: &str) {
+        let User { rights, owns, .. } = self.user;
+        let is_given = rights.stacks.contains(self.stack);
+        let is_owned = owns.get(self.stack).is_some_and(|volumes| volumes.contains(name));
+        if !self.has_name(name) || (!is_given && name.contains("{{")) {
+            self.need(GrantKind::Volume, name);
+        } else if !is_given && !is_owned && !rights.allow(&GrantKind::Volume.of(name)) {
+            self.new_volumes.insert(name.to_owned());
+        }
+    }
+}
+
+/// Whether a value has a template that the deployer could make expand to anything, as by a label.
+fn is_steerable(value: &str) -> bool {
+    const FIXED: [&str; 4] = [".Task.Slot", ".Task.ID", ".Node.ID", ".Node.Hostname"];
+    let mut actions = value.split("{{").skip(1).map(|rest| rest.split_once("}}"));
+    actions.any(|action| action.is_none_or(|(action, _)| !FIXED.contains(&action.trim())))
+}
+
+fn has_only(options: &Labels, allowed: &[&str]) -> bool {
+    options.keys().all(|key| allowed.contains(&key.as_str()))
+}
+
+/// Whether a rule trusts a stack, or one of its services, by name.
+fn names_stack(peer: &RulePeer, stack: &str) -> bool {
+    match peer {
+        RulePeer::Stack(name) => name == stack,
+        RulePeer::Label(key, Some(name)) => key == STACK_LABEL && name == stack,
+        RulePeer::Service(name) => {
+            has_prefix(&name.to_ascii_lowercase(), &stack.to_ascii_lowercase())
+        }
+        _ => false,
+    }
+}

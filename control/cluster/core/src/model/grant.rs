@@ -1,0 +1,205 @@
+//! Grants: the exceptions that an admin makes for a deployer.
+
+use std::{fmt, str::FromStr};
+
+use mesh_types::template::quoted;
+use serde::{Deserialize, Serialize};
+
+use crate::command::Rejection;
+
+/// The maximum length of a grant's value, in bytes.
+const VALUE_MAX: usize = 512;
+/// The value that stands for all values.
+const ANY: &str = "*";
+
+/// One exception, written as `KIND` or `KIND=VALUE`: `host-network`, `network=proxy`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Grant {
+    pub kind: GrantKind,
+    /// Empty for a kind that takes no value.
+    pub value: String,
+}
+
+/// What a [`Grant`] allows. A new kind needs a level of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum GrantKind {
+    /// A bind mount of exactly this path.
+    Bind,
+    /// The same, but only for reading.
+    BindReadOnly,
+    /// A capability beyond the default set.
+    Capability,
+    /// A config outside the deployer's stacks.
+    Config,
+    /// A device of the node, by its path or its CDI name.
+    Device,
+    /// The node's network namespace.
+    HostNetwork,
+    /// A program of the node in place of a container.
+    HostPrograms,
+    /// An image that nodes may hold for another stack.
+    Image,
+    /// A label that mesh acts on, or that a policy trusts.
+    Label,
+    /// A log driver that connects from the node.
+    LogDriver,
+    /// A name that is not the stack's own, for an object or in DNS.
+    Name,
+    /// A network outside the deployer's stacks.
+    Network,
+    /// A network's subnets and driver options.
+    NetworkOptions,
+    /// A published port that the nodes may need themselves.
+    Port,
+    /// A privileged container, or less confinement than the default.
+    Privileged,
+    /// A generic resource, such as a GPU.
+    Resource,
+    /// A secret outside the deployer's stacks.
+    Secret,
+    /// A program on the leader that supplies secrets.
+    SecretDriver,
+    /// A volume outside the deployer's stacks.
+    Volume,
+    /// A volume's driver and options, which can mount any path of the node.
+    VolumeOptions,
+}
+
+impl GrantKind {
+    pub const ALL: [Self; 20] = [
+        Self::Bind,
+        Self::BindReadOnly,
+        Self::Capability,
+        Self::Config,
+        Self::Device,
+        Self::HostNetwork,
+        Self::HostPrograms,
+        Self::Image,
+        Self::Label,
+        Self::LogDriver,
+        Self::Name,
+        Self::Network,
+        Self::NetworkOptions,
+        Self::Port,
+        Self::Privileged,
+        Self::Resource,
+        Self::Secret,
+        Self::SecretDriver,
+        Self::Volume,
+        Self::VolumeOptions,
+    ];
+
+    /// The name that users write, and the placeholder of the value if the kind takes one.
+    #[must_use]
+    pub fn syntax(self) -> (&'static str, Option<&'static str>) {
+        match self {
+            Self::Bind => ("bind", Some("PATH")),
+            Self::BindReadOnly => ("bind-ro", Some("PATH")),
+            Self::Capability => ("cap", Some("NAME")),
+            Self::Config => ("config", Some("NAME")),
+            Self::Device => ("device", Some("PATH")),
+            Self::HostNetwork => ("host-network", None),
+            Self::HostPrograms => ("host-programs", None),
+            Self::Image => ("image", Some("NAME")),
+            Self::Label => ("label", Some("KEY")),
+            Self::LogDriver => ("log-driver", Some("NAME")),
+            Self::Name => ("name", Some("NAME")),
+            Self::Network => ("network", Some("NAME")),
+            Self::NetworkOptions => ("network-options", None),
+            Self::Port => ("port", Some("NUMBER")),
+            Self::Privileged => ("privileged", None),
+            Self::Resource => ("resource", Some("KIND")),
+            Self::Secret => ("secret", Some("NAME")),
+            Self::SecretDriver => ("secret-driver", Some("NAME")),
+            Self::Volume => ("volume", Some("NAME")),
+            Self::VolumeOptions => ("volume-options", None),
+        }
+    }
+
+    /// The grant of this kind for one value.
+    #[must_use]
+    pub fn of(self, value: &str) -> Grant {
+        let value = match self {
+            Self::Capability => value.to_ascii_uppercase().trim_start_matches("CAP_").to_owned(),
+            _ => value.to_owned(),
+        };
+        Grant { kind: self, value }
+    }
+}
+
+impl Grant {
+    /// Whether this grant allows `needed`. A path does not include the paths below it, because a
+    /// task could replace one of those with a link to `/`.
+    #[must_use]
+    pub fn covers(&self, needed: &Self) -> bool {
+        let is_wider = (self.kind, needed.kind) == (GrantKind::Bind, GrantKind::BindReadOnly);
+        (self.kind == needed.kind || is_wider) && (self.value == needed.value || self.value == ANY)
+    }
+}
+
+impl fmt::Display for Grant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.kind.syntax() {
+            (name, Some(_)) => write!(f, "{name}={}", self.value),
+            (name, None) => f.write_str(name),
+        }
+    }
+}
+
+impl FromStr for Grant {
+    type Err = Rejection;
+
+    fn from_str(text: &str) -> Result<Self, Rejection> {
+        let invalid = |fix| Rejection::Invalid(format!("invalid grant {}: {fix}", quoted(text)));
+        let (name, value) = text.split_once('=').unwrap_or((text, ""));
+        let Some(kind) = GrantKind::ALL.into_iter().find(|kind| kind.syntax().0 == name) else {
+            let all = GrantKind::ALL.map(|kind| kind.syntax().0);
+            return Err(invalid(format!("use one of {}", all.join(", "))));
+        };
+        let is_valid = match kind {
+            _ if value == ANY => true,
+            _ if value.len() > VALUE_MAX || value.contains(ANY) => false,
+            _ if value.contains(char::is_control) => false,
+            GrantKind::Bind | GrantKind::BindReadOnly => value.starts_with('/'),
+            GrantKind::Port => value.parse::<u16>().is_ok(),
+            _ => !value.is_empty(),
+        };
+        match kind.syntax().1 {
+            None if text != name => Err(invalid(format!("write {name} without a value"))),
+            Some(placeholder) if !is_valid => {
+                Err(invalid(format!("write {name}={placeholder}, or {name}={ANY} for all")))
+            }
+            _ => Ok(kind.of(value)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_grant_covers_only_what_it_names() {
+        let grant = |text: &str| text.parse::<Grant>().unwrap();
+        for (given, needed, covers) in [
+            ("bind=/srv", "bind-ro=/srv", true),
+            ("bind-ro=/srv", "bind=/srv", false),
+            ("bind=/srv", "bind=/srv/a", false),
+            ("cap=cap_net_admin", "cap=NET_ADMIN", true),
+            ("secret=*", "secret=a", true),
+            ("secret=a", "secret=*", false),
+            ("config=*", "secret=a", false),
+            ("host-network", "host-network", true),
+        ] {
+            assert_eq!(grant(given).covers(&grant(needed)), covers, "{given}, {needed}");
+            assert_eq!(grant(needed).to_string(), needed);
+        }
+    }
+
+    #[test]
+    fn malformed_grants_are_refused() {
+        for text in ["", "root", "bind", "bind=srv", "bind=/a/*", "port=x", "privileged=false"] {
+            assert!(text.parse::<Grant>().is_err(), "{text}");
+        }
+    }
+}

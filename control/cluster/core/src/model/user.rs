@@ -1,0 +1,119 @@
+//! Users of the remote API, and their rights.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    str::FromStr,
+};
+
+use mesh_types::{UserId, template::quoted};
+use serde::{Deserialize, Serialize};
+
+use super::{Grant, Meta};
+use crate::command::Rejection;
+
+/// A person or a program that calls the API with a certificate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct User {
+    pub id: UserId,
+    pub meta: Meta,
+    /// Unique, ignoring case. The name never changes.
+    pub name: String,
+    pub rights: Rights,
+    /// The certificates that identify the user, oldest first.
+    pub certificates: Vec<UserCertificate>,
+    /// The stacks that the user was the first to deploy, each with the volumes that it created.
+    pub owns: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl User {
+    /// Whether the user is a deployer of this stack.
+    #[must_use]
+    pub fn deploys(&self, stack: &str) -> bool {
+        self.rights.stacks.contains(stack) || (self.may_claim() && self.owns.contains_key(stack))
+    }
+
+    /// Whether the user may become the owner of a new stack.
+    #[must_use]
+    pub fn may_claim(&self) -> bool {
+        self.rights.role == UserRole::Deployer && self.rights.stacks.is_empty()
+    }
+}
+
+/// What an admin has allowed a user. Only a deployer has stacks and grants.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rights {
+    pub role: UserRole,
+    /// The stacks that the deployer is limited to. Without any, it has the stacks that it creates.
+    pub stacks: BTreeSet<String>,
+    /// What the deployer's stacks may use beyond the role's own list.
+    pub grants: BTreeSet<Grant>,
+}
+
+impl Rights {
+    /// Whether one of the grants covers `needed`.
+    #[must_use]
+    pub fn allow(&self, needed: &Grant) -> bool {
+        self.grants.iter().any(|grant| grant.covers(needed))
+    }
+}
+
+impl From<UserRole> for Rights {
+    fn from(role: UserRole) -> Self {
+        Self { role, stacks: BTreeSet::new(), grants: BTreeSet::new() }
+    }
+}
+
+/// A user's role. Each role includes the roles before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum UserRole {
+    /// Reads the cluster's state, without the values that may be confidential.
+    Viewer,
+    /// Also manages its own stacks.
+    Deployer,
+    /// May do everything.
+    Admin,
+}
+
+impl UserRole {
+    pub const ALL: [Self; 3] = [Self::Viewer, Self::Deployer, Self::Admin];
+
+    /// The name that users write.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Viewer => "viewer",
+            Self::Deployer => "deployer",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+impl fmt::Display for UserRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl FromStr for UserRole {
+    type Err = Rejection;
+
+    fn from_str(text: &str) -> Result<Self, Rejection> {
+        Self::ALL.into_iter().find(|role| role.name() == text).ok_or_else(|| {
+            let role = quoted(text);
+            Rejection::Invalid(format!("invalid role {role}: use viewer, deployer or admin"))
+        })
+    }
+}
+
+/// A certificate that was issued to a user.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct UserCertificate {
+    /// SHA-256 of the certificate (DER).
+    pub digest: [u8; 32],
+    /// When the certificate expires, in ms since the epoch.
+    pub expires_ms: u64,
+    /// The certificate itself, which a repeated renewal returns again.
+    pub pem: String,
+}

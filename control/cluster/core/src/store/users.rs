@@ -1,0 +1,150 @@
+//! Commands about users, and about the stacks that they own.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_types::{UserId, template::quoted};
+
+use super::{At, Store};
+use crate::{
+    access::stacks,
+    command::{Outcome, Rejection, UserChange},
+    model::{Rights, User, UserCertificate, UserRole},
+};
+
+const USERS_MAX: usize = 1000;
+/// The maximum length of the name of a user or a stack.
+const NAME_MAX: usize = 63;
+/// The maximum number of one user's stacks, of its grants, and of one owned stack's volumes.
+const LIST_MAX: usize = 256;
+/// A renewal leaves the earlier certificates valid, because a Docker context may still hold one.
+const CERTIFICATES_MAX: usize = 8;
+
+impl Store {
+    /// The user with this name, ignoring case.
+    #[must_use]
+    pub fn user_named(&self, name: &str) -> Option<&User> {
+        self.users.values().find(|user| user.name.eq_ignore_ascii_case(name))
+    }
+
+    pub(super) fn change_user(
+        &mut self,
+        at: At,
+        id: UserId,
+        change: &UserChange,
+    ) -> Result<Outcome, Rejection> {
+        let known = self.users.get(&id).cloned();
+        let known = known.ok_or_else(|| Rejection::NotFound(format!("user {id} not found")));
+        let mut user = match change {
+            UserChange::Create { name, rights, certificate } => {
+                self.check_new_user(id, name)?;
+                User {
+                    id,
+                    meta: at.made(),
+                    name: name.clone(),
+                    rights: checked(rights)?,
+                    certificates: vec![certificate.clone()],
+                    owns: BTreeMap::new(),
+                }
+            }
+            UserChange::SetRights { version, rights } => {
+                let mut user = User { rights: checked(rights)?, ..known? };
+                if user.meta.version != *version {
+                    return Err(Rejection::OutOfSequence);
+                }
+                if !user.rights.stacks.is_empty() {
+                    user.owns.retain(|stack, _| rights.stacks.contains(stack));
+                }
+                user
+            }
+            UserChange::AddCertificate { certificate, revoke_others } => {
+                with_certificate(known?, at, certificate.clone(), *revoke_others)
+            }
+            UserChange::Renew { replaces, certificate } => {
+                let user = known?;
+                if !user.certificates.iter().any(|held| held.digest == *replaces) {
+                    return Err(Rejection::OutOfSequence);
+                }
+                with_certificate(user, at, certificate.clone(), false)
+            }
+            UserChange::Claim { stack, volumes } => self.with_claim(known?, stack, volumes)?,
+            UserChange::Remove => {
+                self.users.remove(&known?.id);
+                return Ok(Outcome::Done);
+            }
+        };
+        at.touch(&mut user.meta);
+        self.users.insert(id, user);
+        Ok(Outcome::Done)
+    }
+
+    fn check_new_user(&self, id: UserId, name: &str) -> Result<(), Rejection> {
+        check_name("user", name, "-_.@")?;
+        if self.users.contains_key(&id) || self.user_named(name).is_some() {
+            return Err(Rejection::Exists(format!("user {name} already exists")));
+        }
+        check_count("users", self.users.len() + 1, USERS_MAX)
+    }
+
+    fn with_claim(
+        &self,
+        mut user: User,
+        stack: &str,
+        volumes: &BTreeSet<String>,
+    ) -> Result<User, Rejection> {
+        check_name("stack", stack, "-_.")?;
+        if !user.deploys(stack) && !stacks::is_free_for(self, &user, stack) {
+            return Err(Rejection::Forbidden(format!(
+                "the stack {stack} belongs to someone else: choose another name"
+            )));
+        }
+        let owned = user.owns.entry(stack.to_owned()).or_default();
+        owned.extend(volumes.iter().cloned());
+        check_count("volumes in one stack", owned.len(), LIST_MAX)?;
+        check_count("stacks of one user", user.owns.len(), LIST_MAX)?;
+        Ok(user)
+    }
+}
+
+fn with_certificate(mut user: User, at: At, new: UserCertificate, revoke_others: bool) -> User {
+    user.certificates.retain(|old| !revoke_others && old.expires_ms > at.now_ms);
+    if user.certificates.len() >= CERTIFICATES_MAX {
+        user.certificates.remove(0);
+    }
+    user.certificates.push(new);
+    user
+}
+
+fn checked(rights: &Rights) -> Result<Rights, Rejection> {
+    let Rights { role, stacks, grants } = rights;
+    if *role != UserRole::Deployer && !(stacks.is_empty() && grants.is_empty()) {
+        return Err(Rejection::Invalid(format!(
+            "the role {role} takes no stacks and no grants: leave them out, or use the role \
+             deployer"
+        )));
+    }
+    check_count("stacks of one user", stacks.len(), LIST_MAX)?;
+    check_count("grants of one user", grants.len(), LIST_MAX)?;
+    stacks.iter().try_for_each(|stack| check_name("stack", stack, "-_."))?;
+    Ok(rights.clone())
+}
+
+fn check_name(kind: &str, name: &str, punctuation: &str) -> Result<(), Rejection> {
+    if name.len() <= NAME_MAX
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.chars().all(|it| it.is_ascii_alphanumeric() || punctuation.contains(it))
+    {
+        return Ok(());
+    }
+    Err(Rejection::Invalid(format!(
+        "invalid {kind} name {}: use up to {NAME_MAX} letters, digits and `{punctuation}`, and \
+         begin with a letter or a digit",
+        quoted(name)
+    )))
+}
+
+fn check_count(what: &str, count: usize, max: usize) -> Result<(), Rejection> {
+    if count > max {
+        return Err(Rejection::Invalid(format!("too many {what}: at most {max} are allowed")));
+    }
+    Ok(())
+}
