@@ -30,6 +30,7 @@ use tokio_stream::wrappers::ReceiverStream;
 pub use self::local::LocalEvents;
 use super::{
     ApiError, Shared,
+    access::{Access, redact},
     images::forms,
     logs::unix_ns,
     request::{Filters, Params},
@@ -73,6 +74,7 @@ struct Wanted {
 /// `GET /events`.
 pub(super) async fn stream(
     State(node_api): State<Shared>,
+    access: Access,
     params: Params,
 ) -> Result<Response, ApiError> {
     let filters = params.filters(&FILTERS)?;
@@ -101,7 +103,7 @@ pub(super) async fn stream(
     let local_place = if past { local.oldest() } else { *local.watch().borrow() };
     tokio::spawn(async move {
         // An error only means that the client disconnected.
-        let _ = follow((feed, place), (&local, local_place), &wanted, &sender).await;
+        let _ = follow((feed, place), (&local, local_place), &wanted, &access, &sender).await;
     });
     let body = Body::from_stream(ReceiverStream::new(receiver).map(Ok::<_, Infallible>));
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
@@ -114,6 +116,7 @@ async fn follow(
     (mut feed, mut place): (Option<Feed>, u64),
     (local, mut local_place): (&LocalEvents, u64),
     wanted: &Wanted,
+    access: &Access,
     sender: &mpsc::Sender<Bytes>,
 ) -> Result<(), Gone> {
     let send = async |event: &api::Event| {
@@ -124,12 +127,17 @@ async fn follow(
     let mut local_next = local.watch();
     loop {
         let events = feed.as_ref().map_or(Ok(Vec::new()), |feed| feed.look(|log| log.from(place)));
-        let (events, here) = match (events, local.from(local_place)) {
+        let (mut events, mut here) = match (events, local.from(local_place)) {
             (Ok(events), Ok(here)) => (events, here),
             (Err(Forgotten(count)), _) | (_, Err(count)) => return send(&lost(count)).await,
         };
         place += events.len() as u64;
         local_place += here.len() as u64;
+        if !access.is_admin() {
+            // The node's own events are about its containers, and quote the commands of `exec`.
+            here.clear();
+            events = events.iter().filter_map(|it| redact::event(it)).map(Arc::new).collect();
+        }
         let events = events.iter().filter(|event| wanted.has(event)).map(|event| shown(event));
         let here = here.iter().filter(|event| wanted.has_local(event)).map(|e| (**e).clone());
         let mut all: Vec<api::Event> = events.chain(here).collect();
@@ -388,7 +396,9 @@ mod tests {
         let following = tokio::spawn({
             let feed = feed.clone();
             let local = LocalEvents::default();
-            async move { follow((Some(feed), 0), (&local, 0), &wanted, &sender).await.is_ok() }
+            async move {
+                follow((Some(feed), 0), (&local, 0), &wanted, &Access::Local, &sender).await.is_ok()
+            }
         });
         tokio::task::yield_now().await;
         for number in 1..100_u128 {

@@ -8,12 +8,15 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mesh_control::limit::{Allowance, Rate};
 use tokio::{
+    io::{AsyncRead, AsyncWrite},
     net::{UnixListener, UnixStream},
     sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinSet,
     time::Instant,
 };
 use tower::ServiceExt as _;
+
+use super::{Caller, NodeApi, router, strip_version};
 
 /// The limits on clients.
 #[derive(Debug, Clone, Copy)]
@@ -39,23 +42,61 @@ pub(super) struct ConnectionPermit {
     _permit: Arc<OwnedSemaphorePermit>,
 }
 
-/// The user at the other end of a connection, from the socket's peer credentials. Every request has
-/// it among its extensions.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Caller {
-    pub(super) uid: u32,
+/// The API of one node, for any transport. Clones share their `exec` sessions.
+#[derive(Debug, Clone)]
+pub struct Api(Router);
+
+impl Api {
+    /// Builds the router.
+    #[must_use]
+    pub fn new(node_api: Arc<dyn NodeApi>) -> Self {
+        Self(router(node_api))
+    }
+
+    /// Answers one request of `caller`.
+    pub async fn answer(self, caller: Caller, request: Request) -> Response {
+        let mut request = strip_version(request);
+        request.extensions_mut().insert(caller);
+        let Ok(response) = self.0.oneshot(request).await;
+        response
+    }
+
+    /// Serves the requests of `caller` on one connection. A request that upgrades the connection
+    /// takes `stream` and `permit` with it, so both can outlive this call.
+    pub async fn serve_connection(
+        self,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        caller: Caller,
+        limits: Limits,
+        permit: Option<OwnedSemaphorePermit>,
+    ) {
+        let place = permit.map(|permit| ConnectionPermit { _permit: Arc::new(permit) });
+        let service = service_fn(move |request: http::Request<Incoming>| {
+            let mut request = request.map(Body::new);
+            if let Some(place) = &place {
+                request.extensions_mut().insert(place.clone());
+            }
+            let answer = self.clone().answer(caller, request);
+            async move { Ok::<_, Infallible>(answer.await) }
+        });
+        let served = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(limits.request)
+            .max_buf_size(limits.headers)
+            .serve_connection(TokioIo::new(stream), service)
+            .with_upgrades()
+            .await;
+        if let Err(error) = served {
+            tracing::debug!(%error, "a connection to the API broke");
+        }
+    }
 }
 
 /// The rate limit for log messages about refused connections.
 const LOG_RATE: Rate = Rate { burst: 5, every: Duration::from_secs(10) };
 
 /// Serves until the listener fails.
-pub(super) async fn serve(
-    listener: UnixListener,
-    limits: Limits,
-    router: Router,
-    prepare: fn(Request) -> Request,
-) -> io::Result<()> {
+pub(super) async fn serve(listener: UnixListener, limits: Limits, api: Api) -> io::Result<()> {
     let permits = Arc::new(Semaphore::new(limits.connections));
     let (mut logged, start) = (Allowance::default(), Instant::now());
     // Dropping the set closes all connections together with the listener.
@@ -81,36 +122,8 @@ pub(super) async fn serve(
             reject(&stream, limits.connections);
             continue;
         };
-        let place = ConnectionPermit { _permit: Arc::new(permit) };
-        let router = router.clone();
-        connections.spawn(connection(stream, limits, place, router, prepare));
-    }
-}
-
-async fn connection(
-    stream: UnixStream,
-    limits: Limits,
-    place: ConnectionPermit,
-    router: Router,
-    prepare: fn(Request) -> Request,
-) {
-    let caller = stream.peer_cred().ok().map(|peer| Caller { uid: peer.uid() });
-    let service = service_fn(move |request: http::Request<Incoming>| {
-        let mut request = prepare(request.map(Body::new));
-        request.extensions_mut().insert(place.clone());
-        caller.map(|caller| request.extensions_mut().insert(caller));
-        let answer = router.clone().oneshot(request);
-        async move { answer.await as Result<Response, Infallible> }
-    });
-    let served = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(limits.request)
-        .max_buf_size(limits.headers)
-        .serve_connection(TokioIo::new(stream), service)
-        .with_upgrades()
-        .await;
-    if let Err(error) = served {
-        tracing::debug!(%error, "a connection to the API broke");
+        let caller = Caller::Local { uid: stream.peer_cred().ok().map(|peer| peer.uid()) };
+        connections.spawn(api.clone().serve_connection(stream, caller, limits, Some(permit)));
     }
 }
 

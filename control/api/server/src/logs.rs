@@ -26,7 +26,7 @@ use mesh_types::{
 use tokio::{sync::mpsc, time::interval};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{ApiError, Shared, find, read, request::Params};
+use super::{ApiError, Shared, access::Access, find, read, request::Params};
 
 /// How often a followed stream checks for new tasks, and retries nodes that were unreachable.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -97,6 +97,7 @@ fn placed(store: &Store, target: Target) -> Vec<Placed> {
 /// `GET /services/{id}/logs`.
 pub(super) async fn of_service(
     State(node_api): State<Shared>,
+    access: Access,
     Path(id): Path<String>,
     params: Params,
     headers: HeaderMap,
@@ -104,6 +105,7 @@ pub(super) async fn of_service(
     let wanted = wanted(&params)?;
     let (target, tty) = read(&node_api, |store| {
         let service = find::service(store, &id)?;
+        access.check_service(service)?;
         Ok::<_, ApiError>((Target::Service(service.id), service.spec.task.container.tty))
     })??;
     start(node_api, target, wanted, is_raw(tty, &headers))
@@ -112,6 +114,7 @@ pub(super) async fn of_service(
 /// `GET /tasks/{id}/logs`. A name like `web.1` means the slot, with its earlier and later tasks.
 pub(super) async fn of_task(
     State(node_api): State<Shared>,
+    access: Access,
     Path(id): Path<String>,
     params: Params,
     headers: HeaderMap,
@@ -119,6 +122,7 @@ pub(super) async fn of_task(
     let wanted = wanted(&params)?;
     let (target, tty) = read(&node_api, |store| {
         let task = find::task(store, &id)?;
+        access.check_task(store, task)?;
         let target = match task.slot {
             Some(slot) if format!("{}.{slot}", task.service_name) == id => {
                 Target::Slot(task.service, slot)

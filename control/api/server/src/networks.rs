@@ -3,6 +3,7 @@
 
 mod connect;
 mod node;
+mod patterns;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -27,14 +28,16 @@ use mesh_types::{
 
 pub(crate) use self::connect::{connect, disconnect, join};
 pub use self::node::{LocalNetwork, Networks, Overlay, driver};
+use self::patterns::Patterns;
 use super::{
     ApiError, Shared,
+    access::Access,
     convert::{self, local_network, network::PREDEFINED},
     find,
     logs::unix_ns,
     node_api::SwarmState,
     paths, read,
-    request::{Body, Filters, Params, like},
+    request::{Body, Filters, Params},
     wait_while,
 };
 
@@ -84,11 +87,14 @@ fn is_predefined(network: &api::Network) -> bool {
 /// `GET /networks`.
 pub(super) async fn list(
     State(node_api): State<Shared>,
+    access: Access,
     params: Params,
 ) -> Result<Json<Vec<api::Network>>, ApiError> {
     let known = ["id", "name", "driver", "label", "scope", "type", "dangling"];
     let filters = params.filters(&known)?;
     filters.only("type", &["custom", "builtin"])?;
+    let ids = Patterns::new(&filters, "id", &access)?;
+    let names = Patterns::new(&filters, "name", &access)?;
     let mut networks = known_here(&node_api);
     networks.retain_mut(|network| {
         // As in Docker, a list shows no containers.
@@ -103,6 +109,7 @@ pub(super) async fn list(
             }));
         })?;
     }
+    networks.retain(|network| ids.matches(&network.id) && names.matches(&network.name));
     Ok(Json(networks))
 }
 
@@ -115,13 +122,13 @@ fn used(store: &Store, id: NetworkId) -> bool {
 }
 
 fn matches(filters: &Filters, network: &api::Network, is_used: impl Fn() -> bool) -> bool {
-    filters.any("id", |id| like(id, &network.id))
-        && filters.any("name", |name| like(name, &network.name))
-        && filters.any("driver", |driver| network.driver == driver)
+    // The test scans all tasks, and a client can send thousands of values.
+    let is_used = std::cell::LazyCell::new(is_used);
+    filters.any("driver", |driver| network.driver == driver)
         && filters.any("scope", |scope| network.scope == scope)
         && filters.any("type", |kind| (kind == "builtin") == is_predefined(network))
         && filters.labels("label", &network.labels)
-        && filters.any("dangling", |wanted| ["1", "true"].contains(&wanted) != is_used())
+        && filters.any("dangling", |wanted| ["1", "true"].contains(&wanted) != *is_used)
 }
 
 /// `GET /networks/{id}`.
@@ -186,10 +193,12 @@ pub(super) async fn inspect(
 /// `POST /networks/create`.
 pub(super) async fn create(
     State(node_api): State<Shared>,
+    access: Access,
     body: Body,
 ) -> Result<(StatusCode, Json<api::NetworkCreated>), ApiError> {
     let request: api::NetworkCreate = body.parse()?;
     if local_network::is_asked(&request) {
+        access.check_admin("create a network of one node: use --driver overlay")?;
         let spec = local_network::spec(request)?;
         let id = shown_id(of_node(&node_api)?.create(spec).await?);
         return Ok((StatusCode::CREATED, Json(api::NetworkCreated { id, warning: String::new() })));
@@ -218,7 +227,7 @@ pub(super) async fn create(
     }
     let id = NetworkId::from_bits(node_api.fresh_id());
     let is_attachable = spec.attachable;
-    node_api.propose(Command::CreateNetwork { id, spec }).await.map_err(without_grpc)?;
+    access.propose(&node_api, Command::CreateNetwork { id, spec }).await.map_err(without_grpc)?;
     if let Some(networks) = node_api.networks().filter(|_| is_attachable) {
         networks.wait_for_overlay(id).await;
     }
@@ -242,6 +251,7 @@ fn without_grpc(err: ApiError) -> ApiError {
 /// `DELETE /networks/{id}`.
 pub(super) async fn remove(
     State(node_api): State<Shared>,
+    access: Access,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     if PREDEFINED.contains(&id.as_str()) {
@@ -252,6 +262,7 @@ pub(super) async fn remove(
     }
     match find_here(&node_api, &id).await {
         Some(id) if is_local(id) => {
+            access.check_admin("remove a network of one node")?;
             of_node(&node_api)?.remove(id).await?;
             return Ok(StatusCode::NO_CONTENT);
         }
@@ -264,7 +275,7 @@ pub(super) async fn remove(
     let timeout =
         read(&node_api, |store| removal_timeout(store.tasks_left_on(id).map(|t| &t.spec)))?;
     wait_while(&node_api, timeout, |store| soon_free(store, id)).await?;
-    node_api.propose(Command::RemoveNetwork { id }).await?;
+    access.propose(&node_api, Command::RemoveNetwork { id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

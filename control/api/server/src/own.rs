@@ -18,7 +18,9 @@ use tokio::{
 };
 
 use super::{
-    ApiError, Shared, find,
+    ApiError, Shared,
+    access::Access,
+    find,
     listen::ConnectionPermit,
     node_api::{
         ExecInput, ExecOutput, ExecRequest, ExecSession, KnownManager, SwarmState, TerminalSize,
@@ -148,6 +150,7 @@ pub(super) async fn rotate_keys(
 /// `POST /mesh/task/{id}/exec`: an upgraded connection that carries [`Frame`]s.
 pub(super) async fn exec(
     State(node_api): State<Shared>,
+    access: Access,
     Path(id): Path<String>,
     mut request: Request,
 ) -> Result<Response, ApiError> {
@@ -164,7 +167,10 @@ pub(super) async fn exec(
             "exec needs a connection of its own: send `Connection: Upgrade` and `Upgrade: tcp`",
         ));
     }
-    let task = read(&node_api, |store| find::task(store, &id).map(|task| task.id))??;
+    let task = read(&node_api, |store| {
+        let task = find::task(store, &id)?;
+        access.check_exec(store, task).map(|()| task.id)
+    })??;
     let given = |text: String| (!text.is_empty()).then_some(text);
     let wanted = ExecRequest {
         argv: asked.cmd,

@@ -12,7 +12,7 @@ use mesh_types::{
     path::{PathReport, PathRoute, PathState, PathsResponse},
 };
 
-use super::{ApiError, Shared, convert, read, request::Params};
+use super::{ApiError, Shared, access::Access, convert, read, request::Params};
 
 /// How many nodes are queried concurrently.
 const CONCURRENCY: usize = 16;
@@ -23,9 +23,13 @@ const SUMMARY_TIMEOUT: Duration = Duration::from_secs(1);
 /// answer is listed with the reason. A node that has left is omitted.
 pub(super) async fn all(
     State(node_api): State<Shared>,
+    access: Access,
     params: Params,
 ) -> Result<Json<api::NetworkPaths>, ApiError> {
     let probe = params.flag("probe");
+    if probe {
+        access.check_admin("probe all paths")?;
+    }
     let (mut nodes, mut left) = (Vec::new(), BTreeSet::new());
     // Do not require a quorum: the paths may explain why there is none.
     node_api.recall(&mut |store| {

@@ -12,7 +12,12 @@ use mesh_control::{
     store::Store,
 };
 
-use super::{ApiError, Shared, access::Access, find, read, request::Params};
+use super::{
+    ApiError, Shared,
+    access::{Access, redact},
+    find, read,
+    request::Params,
+};
 
 type Answer = Result<Json<Vec<api::Rebalance>>, ApiError>;
 
@@ -36,10 +41,12 @@ pub(super) async fn start_one(
 }
 
 /// `GET /mesh/rebalance`: the services whose tasks are moving, or have failed to move.
-pub(super) async fn list(State(node_api): State<Shared>) -> Answer {
+pub(super) async fn list(State(node_api): State<Shared>, access: Access) -> Answer {
     read(&node_api, |store| {
         let all = store.rebalances.iter().filter_map(|(id, it)| {
-            Some(show(store, store.services.get(id)?, &it.moves, it.error.clone()))
+            let service = store.services.get(id)?;
+            let error = redact::move_error(&access, store, service, &it.error);
+            Some(show(store, service, &it.moves, error))
         });
         Json(all.filter(is_of_interest).collect())
     })

@@ -16,9 +16,9 @@ use mesh_control::{
 use mesh_types::{PayloadId, Revision, payload::PayloadKind};
 
 use super::{
-    AUDIT, ApiError, Shared, convert, find,
-    listen::Caller,
-    networks, read,
+    AUDIT, ApiError, Shared,
+    access::{Access, Caller},
+    convert, find, networks, read,
     request::{Body, Params},
     wait_while,
 };
@@ -38,7 +38,10 @@ impl<S: Send + Sync> FromRequestParts<S> for Requester {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        Ok(Self(parts.extensions.get().map(|caller: &Caller| caller.uid)))
+        Ok(Self(match parts.extensions.get::<Caller>() {
+            Some(Caller::Local { uid }) => *uid,
+            _ => None,
+        }))
     }
 }
 
@@ -64,6 +67,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Kind {
 pub(super) async fn list(
     Kind(kind): Kind,
     State(node_api): State<Shared>,
+    access: Access,
     params: Params,
 ) -> Result<Json<Vec<api::Payload>>, ApiError> {
     let known: &[&str] = match kind {
@@ -72,7 +76,7 @@ pub(super) async fn list(
     };
     let filters = params.filters(known)?;
     let payloads = read(&node_api, |store| {
-        let all = store.payloads.of_kind(kind);
+        let all = store.payloads.of_kind(kind).filter(|payload| access.sees(payload));
         let wanted = all.filter(|payload| {
             let spec = &payload.spec;
             filters.any("id", |id| payload.id.to_string().starts_with(id))
@@ -89,10 +93,15 @@ pub(super) async fn list(
 pub(super) async fn inspect(
     Kind(kind): Kind,
     State(node_api): State<Shared>,
+    access: Access,
     Path(id): Path<String>,
 ) -> Result<Json<api::Payload>, ApiError> {
     read(&node_api, |store| {
-        find::payload(store, kind, &id).map(convert::payloads::payload).map(Json)
+        let payload = find::payload(store, kind, &id)?;
+        if !access.sees(payload) {
+            access.check_payload(payload)?;
+        }
+        Ok(Json(convert::payloads::payload(payload)))
     })?
 }
 
@@ -101,11 +110,12 @@ pub(super) async fn create(
     Kind(kind): Kind,
     who: Requester,
     State(node_api): State<Shared>,
+    access: Access,
     body: Body,
 ) -> Result<(StatusCode, Json<api::PayloadCreated>), ApiError> {
     let spec = convert::payloads::spec(body.parse()?)?;
     let (id, name) = (PayloadId::from_bits(node_api.fresh_id()), spec.name.clone());
-    node_api.propose(Command::CreatePayload { id, kind, spec }).await?;
+    access.propose(&node_api, Command::CreatePayload { id, kind, spec }).await?;
     who.audit(&node_api, "created", kind, &name);
     Ok((StatusCode::CREATED, Json(api::PayloadCreated { id: id.to_string() })))
 }
@@ -116,6 +126,7 @@ pub(super) async fn update(
     Kind(kind): Kind,
     who: Requester,
     State(node_api): State<Shared>,
+    access: Access,
     Path(id): Path<String>,
     params: Params,
     body: Body,
@@ -125,6 +136,8 @@ pub(super) async fn update(
     let sent: api::PayloadSpec = body.parse()?;
     let id = read(&node_api, |store| {
         let known = find::payload(store, kind, &id)?;
+        // The comparison below would tell a stranger whether a guess of the value is right.
+        access.check_payload(known)?;
         let data = sent.data.as_ref().map(|data| data.0.bytes()).filter(|data| !data.is_empty());
         let same = data.is_none_or(|data| data == known.spec.data.bytes());
         let driver = sent.driver.as_ref().map(|it| &it.name).filter(|name| !name.is_empty());
@@ -142,7 +155,7 @@ pub(super) async fn update(
         }
         Ok(known.id)
     })??;
-    node_api.propose(Command::UpdatePayload { id, version, labels: sent.labels }).await?;
+    access.propose(&node_api, Command::UpdatePayload { id, version, labels: sent.labels }).await?;
     who.audit(&node_api, "changed the labels", kind, &sent.name);
     Ok(())
 }
@@ -152,13 +165,15 @@ pub(super) async fn remove(
     Kind(kind): Kind,
     who: Requester,
     State(node_api): State<Shared>,
+    access: Access,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let (id, name) = read(&node_api, |store| {
-        find::payload(store, kind, &id).map(|known| (known.id, known.spec.name.clone()))
+        let known = find::payload(store, kind, &id)?;
+        access.check_payload(known).map(|()| (known.id, known.spec.name.clone()))
     })??;
     wait_while(&node_api, UPDATE_TIMEOUT, |store| soon_free(store, id)).await?;
-    node_api.propose(Command::RemovePayload { id }).await?;
+    access.propose(&node_api, Command::RemovePayload { id }).await?;
     who.audit(&node_api, "removed", kind, &name);
     Ok(StatusCode::NO_CONTENT)
 }

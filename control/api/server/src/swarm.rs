@@ -12,7 +12,9 @@ use mesh_control::{
 use mesh_types::NodeId;
 
 use super::{
-    ApiError, Shared, autolock, convert,
+    ApiError, Shared,
+    access::{Access, redact},
+    autolock, convert,
     node_api::{InitRequest, NextRoot},
     read,
     request::{Body, Params},
@@ -23,12 +25,15 @@ use super::{
 const FIRST_CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `GET /swarm`.
-pub(super) async fn inspect(State(node_api): State<Shared>) -> Result<Json<api::Swarm>, ApiError> {
+pub(super) async fn inspect(
+    State(node_api): State<Shared>,
+    access: Access,
+) -> Result<Json<api::Swarm>, ApiError> {
     let tokens = node_api.join_tokens()?;
     let swarm = read(&node_api, |store| {
         store.cluster.as_ref().map(|cluster| convert::cluster::swarm(cluster, Some(tokens)))
     })?;
-    swarm.map(Json).ok_or_else(ApiError::no_leader)
+    swarm.map(|swarm| Json(redact::swarm(&access, swarm))).ok_or_else(ApiError::no_leader)
 }
 
 /// `POST /swarm/init`: returns the node's id as a JSON string.

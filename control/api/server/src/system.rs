@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 
 use super::{
     Shared,
+    access::{Access, redact},
     containers::{self, DRIVER},
     convert,
     node_api::{EngineFacts, LocalState, Membership, SwarmState},
@@ -102,9 +103,10 @@ fn built(seconds: &str) -> Option<String> {
 
 /// `GET /info`. A manager includes the cluster. Without a leader the request still succeeds, and
 /// the response has an error in place of the cluster.
-pub(super) async fn info(State(node_api): State<Shared>) -> Json<Value> {
+pub(super) async fn info(State(node_api): State<Shared>, access: Access) -> Json<Value> {
     let local = node_api.local();
-    let swarm = swarm_info(&node_api, &local);
+    let mut swarm = swarm_info(&node_api, &local);
+    swarm.cluster = swarm.cluster.map(|cluster| redact::swarm(&access, cluster));
     let engine = local.engine;
     let [cpu, memory, pids] = engine.can_limit;
     let lacking = [(cpu, "cpu cfs quota"), (memory, "memory limit"), (pids, "pids limit")];
@@ -172,7 +174,7 @@ pub(super) async fn info(State(node_api): State<Shared>) -> Json<Value> {
     {
         full.extend(info);
     }
-    Json(full)
+    Json(redact::info(&access, full))
 }
 
 /// The node's insecure registries and mirrors, as Docker's `RegistryConfig`.

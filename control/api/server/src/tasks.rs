@@ -11,13 +11,16 @@ use mesh_control::{model::Task, store::Store};
 use mesh_types::{spec::Labels, task::TaskState};
 
 use super::{
-    ApiError, Shared, convert, find, read,
+    ApiError, Shared,
+    access::{Access, redact},
+    convert, find, read,
     request::{Filters, Params},
 };
 
 /// `GET /tasks`.
 pub(super) async fn list(
     State(node_api): State<Shared>,
+    access: Access,
     params: Params,
 ) -> Result<Json<Vec<api::Task>>, ApiError> {
     let filters = params.filters(&[
@@ -47,7 +50,7 @@ pub(super) async fn list(
             nodes.as_ref().is_none_or(|ids| task.node.is_some_and(|id| ids.contains(&id)))
                 && matches(&filters, store, task)
         });
-        Ok(Json(tasks.map(|task| convert::task::task(store, task)).collect()))
+        Ok(Json(tasks.map(|task| redact::task(&access, store, task)).collect()))
     })?
 }
 
@@ -84,7 +87,8 @@ fn matches(filters: &Filters, store: &Store, task: &Task) -> bool {
 /// `GET /tasks/{id}`.
 pub(super) async fn inspect(
     State(node_api): State<Shared>,
+    access: Access,
     Path(id): Path<String>,
 ) -> Result<Json<api::Task>, ApiError> {
-    read(&node_api, |store| Ok(Json(convert::task::task(store, find::task(store, &id)?))))?
+    read(&node_api, |store| Ok(Json(redact::task(&access, store, find::task(store, &id)?))))?
 }

@@ -105,14 +105,19 @@ pub(super) async fn nodes(
     State(node_api): State<Shared>,
     Path(name): Path<String>,
 ) -> Result<Json<api::VolumeNodes>, ApiError> {
-    let mut nodes = read(&node_api, |store| {
+    locate(&node_api, &name).await.map(Json)
+}
+
+/// Asks every node whether it has a volume.
+pub(super) async fn locate(node_api: &Shared, name: &str) -> Result<api::VolumeNodes, ApiError> {
+    let mut nodes = read(node_api, |store| {
         let members = store.nodes.values().filter(|node| !node.status.has_left());
         Vec::from_iter(members.map(|node| (node.name().to_owned(), node.id)))
     })?;
     nodes.sort();
     let mut calls = Vec::new();
     for (_, id) in &nodes {
-        calls.push(tokio::time::timeout(NODE_TIMEOUT, node_api.has_volume(*id, &name)));
+        calls.push(tokio::time::timeout(NODE_TIMEOUT, node_api.has_volume(*id, name)));
     }
     let answers = join_all(calls).await;
     let mut result = api::VolumeNodes::default();
@@ -123,7 +128,7 @@ pub(super) async fn nodes(
             Ok(Err(_)) | Err(_) => result.unknown.push(node),
         }
     }
-    Ok(Json(result))
+    Ok(result)
 }
 
 /// `POST /volumes/create`.

@@ -15,7 +15,9 @@ use mesh_control::{
 };
 
 use super::{
-    ApiError, Shared, find,
+    ApiError, Shared,
+    access::{Access, redact},
+    find,
     node_api::{LocalState, SwarmState},
     read,
     request::Params,
@@ -26,6 +28,7 @@ use super::{
 /// what its subnet overlaps; the nodes themselves report that only seconds after its creation.
 pub(super) async fn list(
     State(node_api): State<Shared>,
+    access: Access,
     params: Params,
 ) -> Result<Json<Vec<api::Warning>>, ApiError> {
     let LocalState { engine, swarm } = node_api.local();
@@ -39,11 +42,14 @@ pub(super) async fn list(
         _ => None,
     };
     let now_ms = Timestamp::now().as_millisecond().unsigned_abs();
+    let visible = |store: &Store, all| redact::warnings(&access, store, all);
     let found = match (params.text("service"), params.text("network")) {
-        ("", "") => read(&node_api, |store| warnings::all(store, own, now_ms))
+        ("", "") => read(&node_api, |store| visible(store, warnings::all(store, own, now_ms)))
             .unwrap_or_else(|_| own.iter().flat_map(Own::alone).collect()),
         ("", name) => read(&node_api, |store| of_network(store, name))??,
-        (name, _) => read(&node_api, |store| of_service(store, name, own, now_ms))??,
+        (name, _) => read(&node_api, |store| {
+            of_service(store, name, own, now_ms).map(|all| visible(store, all))
+        })??,
     };
     let shown = |Warning { kind, nodes, service, peer, text, cause, brief }| api::Warning {
         kind,

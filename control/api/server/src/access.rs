@@ -1,0 +1,244 @@
+//! Who sent a request, and what that caller may do.
+//!
+//! The route table names the least role of each route. Below an admin, a handler also writes only
+//! through `Access::propose`, and passes what may be confidential through `redact`.
+
+pub(crate) mod images;
+pub(crate) mod redact;
+
+use std::{fmt::Display, sync::Arc};
+
+use axum::{
+    extract::FromRequestParts,
+    http::{StatusCode, request::Parts},
+};
+use mesh_control::{
+    access::{self as rules, Claim, Denial, stacks},
+    command::{Command, Outcome, Rejection, UserChange},
+    model::{Payload, Service, Task, User, UserRole},
+    store::Store,
+};
+use mesh_types::{
+    ServiceId, TaskId, UserId,
+    spec::{Labels, ServiceSpec},
+    template::quoted,
+};
+
+use super::{
+    ApiError, Shared, convert::service::raw_spec, read, request::typed, routes::Rule, volumes,
+};
+
+/// The other end of a connection, as its listener has established it. Every request has it among
+/// its extensions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Caller {
+    /// A process on the node's own socket, which has full access.
+    Local {
+        /// The user in the socket's peer credentials.
+        uid: Option<u32>,
+    },
+    /// A user with a certificate. Its rights are read from the store at each request.
+    User(UserId),
+    /// A task with the read-only socket.
+    Task(TaskId),
+}
+
+/// A caller's rights during one request.
+#[derive(Debug, Clone)]
+pub(crate) enum Access {
+    Local,
+    User(Arc<User>),
+    Task,
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Access {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        parts.extensions.get().cloned().ok_or_else(unknown_caller)
+    }
+}
+
+fn unknown_caller() -> ApiError {
+    let message = "the caller is no user of this cluster: ask an admin for a new certificate";
+    ApiError::new(StatusCode::UNAUTHORIZED, message)
+}
+
+/// Reduces a spec's JSON to what the checks have seen. An admin's client sends that JSON back with
+/// its next update, and may read a key that this server ignores, such as `mounts` beside `Mounts`.
+fn keep_checked_json(spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    let mut known: mesh_api::ServiceSpec = typed(raw_spec(spec))?;
+    if !known.task_template.networks.is_empty() {
+        known.networks.clear();
+    }
+    spec.raw = serde_json::to_value(known).ok().map(|json| json.to_string());
+    Ok(())
+}
+
+impl Access {
+    /// Looks up the caller's present rights.
+    pub(crate) fn of(node_api: &Shared, caller: Option<Caller>) -> Result<Self, ApiError> {
+        match caller.ok_or_else(unknown_caller)? {
+            Caller::Local { .. } => Ok(Self::Local),
+            Caller::Task(_) => Ok(Self::Task),
+            Caller::User(id) => {
+                let mut user = None;
+                node_api.recall(&mut |store| user = store.users.get(&id).cloned())?;
+                user.map(|user| Self::User(Arc::new(user))).ok_or_else(unknown_caller)
+            }
+        }
+    }
+
+    pub(crate) fn user(&self) -> Option<&User> {
+        match self {
+            Self::User(user) => Some(user),
+            Self::Local | Self::Task => None,
+        }
+    }
+
+    fn role(&self) -> UserRole {
+        match self {
+            Self::Local => UserRole::Admin,
+            Self::User(user) => user.rights.role,
+            Self::Task => UserRole::Viewer,
+        }
+    }
+
+    pub(crate) fn is_admin(&self) -> bool {
+        self.role() == UserRole::Admin
+    }
+
+    /// Whether the caller sees all of a service and its tasks.
+    fn sees_all_of(&self, store: &Store, id: ServiceId) -> bool {
+        let is_own =
+            |user| store.services.get(&id).is_some_and(|it| stacks::is_own(user, &it.spec.labels));
+        self.is_admin() || self.user().is_some_and(is_own)
+    }
+
+    /// Whether the caller sees a secret or config.
+    pub(crate) fn sees(&self, payload: &Payload) -> bool {
+        self.is_admin() || self.user().is_some_and(|user| rules::may_use(user, payload))
+    }
+
+    fn refusal(&self, why: impl Display) -> ApiError {
+        let who = match self {
+            Self::Local => "the local socket".to_owned(),
+            Self::User(user) => format!("{} {}", user.rights.role, user.name),
+            Self::Task => "a task's read-only socket".to_owned(),
+        };
+        let message =
+            format!("permission denied for {who}: {why}. See /usr/share/doc/mesh/docs/roles.md");
+        ApiError::new(StatusCode::FORBIDDEN, message)
+    }
+
+    pub(crate) fn check_route(&self, rule: &Rule) -> Result<(), ApiError> {
+        let Rule { method, path, role, .. } = *rule;
+        if self.role() < role {
+            return Err(self.refusal(format!("{method} {path} needs the role {role}")));
+        }
+        // Even a viewer may renew its certificate, but a task writes nothing.
+        if matches!(self, Self::Task) && method != "GET" {
+            return Err(self.refusal(format!("{method} {path} needs a user")));
+        }
+        Ok(())
+    }
+
+    /// Applies a rule to a deployer. An admin always passes, and a viewer never does.
+    fn check<T: Default>(
+        &self,
+        rule: impl FnOnce(&User) -> Result<T, Denial>,
+    ) -> Result<T, ApiError> {
+        match (self.role(), self.user()) {
+            (UserRole::Admin, _) => Ok(T::default()),
+            (UserRole::Deployer, Some(user)) => rule(user).map_err(|denial| match denial {
+                Denial::Stale => Rejection::OutOfSequence.into(),
+                denial => self.refusal(denial),
+            }),
+            _ => Err(self.refusal("this needs the role deployer")),
+        }
+    }
+
+    /// Fails unless the caller is an admin. `action` completes "only an admin may".
+    pub(crate) fn check_admin(&self, action: &'static str) -> Result<(), ApiError> {
+        if self.is_admin() { Ok(()) } else { Err(self.refusal(Denial::AdminOnly(action))) }
+    }
+
+    /// Fails unless the caller manages the object that has these labels.
+    pub(crate) fn check_own(
+        &self,
+        kind: &str,
+        name: &str,
+        labels: &Labels,
+    ) -> Result<(), ApiError> {
+        self.check(|user| rules::check_own(user, kind, name, labels))
+    }
+
+    pub(crate) fn check_service(&self, service: &Service) -> Result<(), ApiError> {
+        self.check_own("service", &service.spec.name, &service.spec.labels)
+    }
+
+    pub(crate) fn check_payload(&self, payload: &Payload) -> Result<(), ApiError> {
+        self.check_own(payload.kind.name(), &payload.spec.name, &payload.spec.labels)
+    }
+
+    pub(crate) fn check_task(&self, store: &Store, task: &Task) -> Result<(), ApiError> {
+        match store.services.get(&task.service) {
+            Some(service) => self.check_service(service),
+            None => self.check_admin("reach the tasks of a removed service"),
+        }
+    }
+
+    pub(crate) fn check_exec(&self, store: &Store, task: &Task) -> Result<(), ApiError> {
+        self.check_task(store, task)?;
+        self.check(|user| rules::check_exec(store, user, task))
+    }
+
+    /// Proposes a command, if the caller may.
+    pub(crate) async fn propose(
+        &self,
+        node_api: &Shared,
+        mut command: Command,
+    ) -> Result<Outcome, ApiError> {
+        // A slow body or a wait may have outlasted the rights that the request began with.
+        let access = match self.user() {
+            Some(user) => Self::of(node_api, Some(Caller::User(user.id)))?,
+            None => self.clone(),
+        };
+        if !access.is_admin() {
+            let claim =
+                read(node_api, |store| access.check(|user| rules::check(store, user, &command)))??;
+            if let Command::CreateService { spec, .. } | Command::UpdateService { spec, .. } =
+                &mut command
+            {
+                keep_checked_json(spec)?;
+            }
+            images::check(&access, node_api, &command).await?;
+            if let Some((claim, user)) = claim.zip(access.user()) {
+                // An invalid spec should not take a stack's name.
+                read(node_api, |store| command.check(store))??;
+                access.claim(node_api, user.id, claim).await?;
+            }
+        }
+        node_api.propose(command).await
+    }
+
+    /// Records the owner of a new stack or of new volumes. The store decides between two users who
+    /// claim one stack at once.
+    async fn claim(&self, node_api: &Shared, id: UserId, claim: Claim) -> Result<(), ApiError> {
+        let Claim { stack, volumes } = claim;
+        for name in &volumes {
+            let nodes = volumes::locate(node_api, name).await?;
+            let fact = match (nodes.found.first(), nodes.unknown.first()) {
+                (Some(node), _) => format!("already exists on node {node}"),
+                (None, Some(node)) => format!("may exist on node {node}, which gives no answer"),
+                (None, None) => continue,
+            };
+            return Err(self.refusal(format!(
+                "volume {} {fact}, so it may hold someone else's data: ask an admin to allow it",
+                quoted(name)
+            )));
+        }
+        let change = UserChange::Claim { stack, volumes };
+        node_api.propose(Command::ChangeUser { id, change }).await.map(drop)
+    }
+}

@@ -1,0 +1,253 @@
+//! Tries every route and every guarded field as every role.
+
+mod audit;
+mod fields;
+mod moves;
+mod stacks;
+
+use axum::{body::Body, http::Request, response::Response};
+use http_body_util::BodyExt as _;
+use mesh_control::{
+    command::{Command, NodeReport, UserChange},
+    level::Level,
+    model::{NodeDescription, Rights, UserCertificate, UserRole},
+};
+use mesh_server::{Api, Caller, NodeApi, routes::rules};
+use mesh_types::{TaskId, UserId};
+use serde_json::{Value, json};
+
+use crate::{Server, message};
+
+const STACK: &str = "com.docker.stack.namespace";
+const CONTAINER: &str = "/TaskTemplate/ContainerSpec";
+
+/// The routes of the lesser roles. They are repeated here, so that opening a route takes two edits.
+const VIEWER: &[&str] = &[
+    "GET /_ping",
+    "GET /version",
+    "GET /info",
+    "GET /events",
+    "GET /swarm",
+    "GET /nodes",
+    "GET /nodes/{id}",
+    "GET /networks",
+    "GET /networks/{id}",
+    "GET /services",
+    "GET /services/{id}",
+    "GET /tasks",
+    "GET /tasks/{id}",
+    "GET /metrics",
+    "GET /mesh/status",
+    "GET /mesh/warnings",
+    "GET /mesh/service/{id}/why",
+    "GET /mesh/rebalance",
+    "GET /mesh/node/stats",
+    "GET /mesh/service/{id}/lb",
+    "GET /mesh/flows",
+    "GET /mesh/flows/follow",
+    "GET /mesh/policy",
+    "GET /mesh/policy/check",
+    "GET /mesh/policy/suggest",
+    "GET /mesh/task/stats",
+    "GET /mesh/network-paths",
+    "GET /mesh/self",
+    "POST /mesh/self/renew",
+];
+const DEPLOYER: &[&str] = &[
+    "GET /distribution/{*image}",
+    "POST /networks/create",
+    "DELETE /networks/{id}",
+    "POST /services/create",
+    "DELETE /services/{id}",
+    "POST /services/{id}/update",
+    "GET /services/{id}/logs",
+    "GET /secrets",
+    "POST /secrets/create",
+    "GET /secrets/{id}",
+    "DELETE /secrets/{id}",
+    "POST /secrets/{id}/update",
+    "GET /configs",
+    "POST /configs/create",
+    "GET /configs/{id}",
+    "DELETE /configs/{id}",
+    "POST /configs/{id}/update",
+    "GET /tasks/{id}/logs",
+    "POST /mesh/service/{id}/rebalance",
+    "POST /mesh/rebalance",
+    "GET /mesh/volume/{name}/nodes",
+    "POST /mesh/task/{id}/exec",
+];
+
+struct Client {
+    api: Api,
+    caller: Caller,
+}
+
+async fn cluster(name: &str) -> Server {
+    let server = Server::manager(name).await;
+    server.fake.propose(Command::RaiseLevel(Level::OWN)).await.unwrap();
+    let id = server.get("/info").await.1["ID"].as_str().unwrap().parse().unwrap();
+    let description = Some(NodeDescription { level: Level::OWN, ..Default::default() });
+    let report = NodeReport { id, status: None, description };
+    server.fake.propose(Command::ReportNodes(vec![report])).await.unwrap();
+    server
+}
+
+impl Client {
+    fn new(server: &Server, caller: Caller) -> Self {
+        Self { api: Api::new(server.fake.clone()), caller }
+    }
+
+    async fn user(server: &Server, rights: Rights) -> Self {
+        let id = UserId::from_bits(server.fake.fresh_id());
+        let (name, certificate) = (id.to_string(), UserCertificate::default());
+        let change = UserChange::Create { name, rights: Box::new(rights), certificate };
+        server.fake.propose(Command::ChangeUser { id, change }).await.unwrap();
+        Self::new(server, Caller::User(id))
+    }
+
+    async fn deployer(server: &Server, stack: &str, grants: &[&str]) -> Self {
+        let grants = grants.iter().map(|grant| grant.parse().unwrap()).collect();
+        let stacks = [stack.to_owned()].into();
+        Self::user(server, Rights { role: UserRole::Deployer, stacks, grants }).await
+    }
+
+    async fn send(&self, route: &str, body: &Value) -> Response {
+        let (method, path) = route.split_once(' ').unwrap();
+        let request = Request::builder().method(method).uri(path);
+        let request = request.header("content-type", "application/json").header("upgrade", "tcp");
+        let request = request.body(Body::from(body.to_string())).unwrap();
+        self.api.clone().answer(self.caller, request).await
+    }
+
+    async fn text(&self, route: &str, body: &Value) -> (u16, String) {
+        let (parts, body) = self.send(route, body).await.into_parts();
+        let body = body.collect().await.unwrap().to_bytes();
+        (parts.status.as_u16(), String::from_utf8_lossy(&body).into_owned())
+    }
+
+    /// Asserts the status of a request, and returns its answer.
+    async fn expect(&self, status: u16, route: &str, body: &Value) -> Value {
+        let (got, text) = self.text(route, body).await;
+        assert_eq!(got, status, "{route} {body}: {text}");
+        serde_json::from_str(&text).unwrap_or_default()
+    }
+
+    /// Reads a service, sets one field and sends the spec back, as the CLIs do.
+    async fn update(&self, status: u16, name: &str, path: &str, value: Value) {
+        let now = self.expect(200, &format!("GET /services/{name}"), &Value::Null).await;
+        let route = format!("POST /services/{name}/update?version={}", now["Version"]["Index"]);
+        self.expect(status, &route, &with(now["Spec"].clone(), path, value)).await;
+    }
+}
+
+fn service(stack: &str, name: &str) -> Value {
+    json!({
+        "Name": format!("{stack}_{name}"), "Labels": {STACK: stack},
+        "TaskTemplate": {"ContainerSpec": {"Image": "nginx", "Args": ["serve"]}},
+        "Mode": {"Replicated": {"Replicas": 1}},
+    })
+}
+
+/// Sets a field. A path without a leading slash is one of the container.
+fn with(mut spec: Value, path: &str, value: Value) -> Value {
+    let path = if path.starts_with('/') { path.to_owned() } else { format!("{CONTAINER}/{path}") };
+    *path.split('/').skip(1).fold(&mut spec, |parent, key| &mut parent[key]) = value;
+    spec
+}
+
+async fn create(server: &Server, kind: &str, spec: Value) -> Value {
+    let (status, answer) = server.post(&format!("/{kind}/create"), spec).await;
+    assert_eq!(status, 201, "{answer}");
+    server.fake.tick();
+    answer["ID"].clone()
+}
+
+#[tokio::test]
+async fn every_route_admits_exactly_its_roles() {
+    let server = cluster("roles-routes").await;
+    let task = Client::new(&server, Caller::Task(TaskId::from_bits(1)));
+    let stranger = Client::new(&server, Caller::User(UserId::from_bits(1)));
+    let mut users = Vec::new();
+    for role in UserRole::ALL {
+        users.push((role, Client::user(&server, role.into()).await));
+    }
+    let body = json!("no object");
+    for rule in rules() {
+        let route = format!("{} {}", rule.method, rule.path);
+        let least = match route.as_str() {
+            route if VIEWER.contains(&route) => UserRole::Viewer,
+            route if DEPLOYER.contains(&route) => UserRole::Deployer,
+            _ => UserRole::Admin,
+        };
+        assert_eq!(rule.role, least, "{route}");
+        // This is no valid name of an image, so no registry is asked.
+        let route = route.replace(['{', '}'], "-").replace('*', "");
+        for (role, user) in &users {
+            let status = user.send(&route, &body).await.status();
+            assert_eq!(status == 403, *role < least, "{role}: {route}: {status}");
+        }
+        let reads = least == UserRole::Viewer && rule.method == "GET";
+        if !reads {
+            task.expect(403, &route, &body).await;
+        }
+        stranger.expect(401, &route, &body).await;
+    }
+}
+
+#[tokio::test]
+async fn lesser_roles_see_no_confidential_value() {
+    let server = cluster("roles-values").await;
+    let options = json!({"DriverConfig": {"Options": {
+        "type": "cifs", "device": "//files/a", "o": "password=hunter2",
+    }}});
+    let container = json!({
+        "Image": "nginx", "Env": ["PASSWORD=hunter2"], "Command": ["hunter2"], "Args": ["hunter2"],
+        "Healthcheck": {"Test": ["CMD", "hunter2"]}, "Unknown": "hunter2",
+        "Mounts": [{"Type": "volume", "Source": "data", "Target": "/a", "VolumeOptions": options}],
+    });
+    create(&server, "services", with(service("blog", "db"), CONTAINER, container)).await;
+    create(&server, "configs", json!({"Name": "hunter2", "Data": "YQ=="})).await;
+    let owner = Client::deployer(&server, "blog", &[]).await;
+    owner.update(200, "blog_db", "/Mode/Replicated/Replicas", json!(2)).await;
+    let own = owner.expect(200, "GET /services/blog_db", &Value::Null).await;
+    assert_eq!(own["Spec"].pointer(CONTAINER).unwrap()["Env"][0], "PASSWORD=hunter2");
+
+    let events = format!("/events?since=1&until={}", jiff::Timestamp::now().as_second() + 1);
+    for client in [
+        Client::user(&server, UserRole::Viewer.into()).await,
+        Client::deployer(&server, "shop", &[]).await,
+        Client::new(&server, Caller::Task(TaskId::from_bits(1))),
+    ] {
+        for (path, shown) in [
+            ("/services", "PASSWORD"),
+            ("/services/blog_db?insertDefaults=true", "PreviousSpec"),
+            ("/tasks", "PASSWORD"),
+            ("/tasks/blog_db.1", "nginx"),
+            ("/swarm", "TLSInfo"),
+            ("/info", "ControlAvailable"),
+            (events.as_str(), ""),
+        ] {
+            let (status, text) = client.text(&format!("GET {path}"), &Value::Null).await;
+            assert!(status == 200 && text.contains(shown), "{path}: {text}");
+            assert!(!text.contains("hunter2") && !text.contains("SWMTKN"), "{path}: {text}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn changed_rights_apply_to_the_next_request() {
+    let server = cluster("roles-change").await;
+    let user = Client::user(&server, UserRole::Admin.into()).await;
+    let Caller::User(id) = user.caller else { unreachable!() };
+    user.expect(200, "GET /secrets", &Value::Null).await;
+    let mut version = None;
+    server.fake.read(&mut |store| version = Some(store.users[&id].meta.version)).unwrap();
+    let rights = Box::new(UserRole::Viewer.into());
+    let change = UserChange::SetRights { version: version.unwrap(), rights };
+    server.fake.propose(Command::ChangeUser { id, change }).await.unwrap();
+    let refusal = user.expect(403, "GET /secrets", &Value::Null).await;
+    assert!(message(&refusal).contains("needs the role deployer"), "{refusal}");
+    server.fake.propose(Command::ChangeUser { id, change: UserChange::Remove }).await.unwrap();
+    user.expect(401, "GET /_ping", &Value::Null).await;
+}
