@@ -1,0 +1,70 @@
+//! Both CLIs work for the lesser roles, and get no further than the role.
+
+use anyhow::{Result, ensure};
+
+use super::user::User;
+use crate::{
+    cases::group,
+    cluster::{Cluster, SOON, eventually},
+};
+
+group!("roles": a_deployer_runs_a_stack_that_a_viewer_only_sees);
+
+const STACK: &str = "
+services:
+  app:
+    image: busybox
+    command: [sh, -c, 'echo started; sleep 1d']
+    stop_signal: SIGKILL
+    environment: {PASSWORD: hunter2}
+    volumes: ['data:/data']
+volumes:
+  data:
+";
+
+fn a_deployer_runs_a_stack_that_a_viewer_only_sees(c: &Cluster) -> Result<()> {
+    let owner = User::create(c, "olga", "--role deployer")?;
+    let other = User::create(c, "otto", "--role deployer")?;
+    let viewer = User::create(c, "vera", "--role viewer")?;
+    let deploy = "stack deploy --detach -c - wiki";
+    owner.run("docker", deploy, STACK.as_bytes())?.ok()?;
+    c.wait_running("wiki_app", 1)?;
+    owner.docker("service scale --detach wiki_app=2")?.ok()?;
+    c.wait_running("wiki_app", 2)?;
+    let environment = owner.meshctl("task exec wiki_app.2 env")?.ok()?;
+    ensure!(environment.contains("PASSWORD=hunter2"), "scaling lost a value: {environment}");
+    eventually("the log", SOON, || {
+        let log = owner.docker("service logs wiki_app")?.ok()?;
+        ensure!(log.contains("started"), "{log}");
+        Ok(())
+    })?;
+    let bind = "service update --detach --mount-add type=bind,src=/etc,dst=/host wiki_app";
+    owner.docker(bind)?.refused(&["--allow-add bind=/etc"])?;
+
+    for program in ["docker", "meshctl"] {
+        for line in [
+            "info",
+            "node ls",
+            "stack ps wiki",
+            "service inspect wiki_app",
+            "service inspect --pretty wiki_app",
+        ] {
+            let seen = viewer.run(program, line, b"")?.ok()?;
+            ensure!(!seen.contains("hunter2"), "{program} {line}: {seen}");
+        }
+        for user in [&viewer, &other] {
+            user.run(program, deploy, STACK.as_bytes())?.refused(&["permission denied"])?;
+            user.run(program, "service logs wiki_app", b"")?.refused(&["permission denied"])?;
+        }
+    }
+
+    // By now the volume exists, and it is the owner's.
+    owner.run("meshctl", deploy, STACK.as_bytes())?.ok()?;
+    owner.docker("stack rm wiki")?.ok()?;
+    other.run("docker", deploy, STACK.as_bytes())?.refused(&["is not this user's"])?;
+    for node in ["m1", "m2", "m3", "w1"] {
+        let remove = || c.docker(node, "volume rm --force wiki_data")?.ok();
+        eventually("the volume's removal", SOON, remove)?;
+    }
+    Ok(())
+}
