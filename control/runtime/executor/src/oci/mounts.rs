@@ -24,7 +24,7 @@ use nix::{
     mount::{MsFlags, mount},
     unistd::{chdir, getcwd},
 };
-use rustix::fs::{Mode, OFlags, ResolveFlags, fstat, openat2};
+use rustix::fs::{Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, fstat, fstatfs, openat2};
 
 use super::{CGROUPS, config::OWN_FILES, rootfs::Files};
 use crate::{
@@ -185,7 +185,7 @@ impl Place {
     }
 
     fn attach(&self, files: &Files) -> Result<(), String> {
-        let at = files.find(&self.target)?;
+        let at = find_target(files, &self.target)?;
         match &self.what {
             What::Tree { tree, .. } => {
                 let flags = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH;
@@ -200,6 +200,20 @@ impl Place {
             }
         }
     }
+}
+
+/// Resolves a mount's target. A link of the image can lead it into the container's `/proc`, where a
+/// mount could divert the write that sets the AppArmor profile. A bind of the host's `/proc` is
+/// another file system.
+fn find_target(files: &Files, target: &Path) -> Result<OwnedFd, String> {
+    let at = files.find(target)?;
+    let device = |of: &OwnedFd| fstat(of).ok().map(|about| about.st_dev);
+    if fstatfs(&at).is_ok_and(|about| about.f_type == PROC_SUPER_MAGIC)
+        && files.find(Path::new("/proc")).is_ok_and(|own| device(&own) == device(&at))
+    {
+        return Err("it leads into /proc: choose another target".to_owned());
+    }
+    Ok(at)
 }
 
 /// Makes all that is mounted at `/sys/fs/cgroup` read-only. A bind of the host's `/sys` brings the
@@ -346,6 +360,15 @@ fn words(options: &[String]) -> (MsFlags, String) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_link_leads_a_mount_into_proc() {
+        let (dir, files) = (tempfile::tempdir().unwrap(), Files::open("/".into()).unwrap());
+        let link = dir.path().join("link");
+        std::os::unix::fs::symlink("/proc", &link).unwrap();
+        assert!(find_target(&files, &link).unwrap_err().contains("leads into /proc"));
+        assert!(find_target(&files, dir.path()).is_ok());
+    }
 
     #[test]
     fn the_users_options_override_the_defaults() {
