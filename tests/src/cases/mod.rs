@@ -79,6 +79,7 @@ pub mod six;
 pub mod slow;
 pub mod standalone;
 pub mod swarm;
+pub mod team;
 pub mod trace;
 pub mod trace_ends;
 pub mod trust;
