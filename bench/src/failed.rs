@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 
 use crate::subject::Subject;
 
-/// What could not be measured, and why: one sentence each.
+/// The measurements that failed, each as a sentence with the reason.
 #[derive(Default)]
 pub(crate) struct Failed(Vec<String>);
 

@@ -150,7 +150,8 @@ impl Learner {
         self.history.insert(source, reply);
     }
 
-    /// The same for a reply from the cache. The history has seen it, so only name rules need it.
+    /// Learns from a cached reply. The history already has the reply, so only tasks with name rules
+    /// need this.
     pub(crate) fn cached(&mut self, task: TaskId, source: Source, reply: &[u8]) {
         if self.tasks.contains_key(&task) {
             self.forwarded(task, source, reply);

@@ -106,7 +106,7 @@ impl Door {
         }
     }
 
-    /// Returns a UDP socket that is connected to the destination, and so hears no other sender.
+    /// Returns a UDP socket that is connected to the destination, and so ignores other senders.
     pub(crate) fn udp(&self) -> Result<UdpSocket> {
         Lab::inside_netns(&self.from, || {
             let socket = UdpSocket::bind(any_socket(self.to.ip()))?;

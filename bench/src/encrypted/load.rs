@@ -31,7 +31,7 @@ const VALUE: usize = 100;
 /// second that a sample should take.
 const REDIS_REQUESTS: f64 = 30_000.0;
 
-/// What is sent over a path.
+/// The kind of traffic that is sent over a path.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Load {
     /// One of our own workloads, with its arguments, to the server's own address.

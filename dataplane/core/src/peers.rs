@@ -24,7 +24,7 @@ enum Claim {
     Stored,
     /// A neighbour has proved its identity at this private address.
     Tried,
-    /// It is this node's address.
+    /// The address is this node's own.
     Own,
 }
 

@@ -21,8 +21,8 @@ pub struct Exposure {
     pub ipv6: bool,
     /// Whether the port answers on IPv4 only at its bindings.
     pub bound4: bool,
-    /// The same for IPv6. Without `ipv6` it means that a host program has the port on IPv6, and
-    /// must be able to bind it again.
+    /// Whether the port answers on IPv6 only at its bindings. If `ipv6` is false, this means that a
+    /// host program has the port on IPv6, and must be able to bind it again.
     pub bound6: bool,
 }
 

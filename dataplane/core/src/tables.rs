@@ -32,7 +32,7 @@ pub const CAPACITY: u32 = (1 << 20) + (1 << 20) / 7;
 /// The maximum number of turns in a round; larger weights are scaled down. Every backend gets at
 /// least one turn, so a round can be longer by up to one turn per backend.
 const TURNS_MAX: u64 = 8192;
-/// The same limit for [`Form::Turns`], per backend.
+/// The maximum number of turns per backend in [`Form::Turns`].
 pub(crate) const FEW_TURNS: usize = 4;
 
 /// One entry of a table.

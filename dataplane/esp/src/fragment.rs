@@ -17,7 +17,7 @@ use crate::{
 const UDP_HEADER: usize = 8;
 /// The length of IPv6's fragment header.
 const FRAGMENT_HEADER: usize = 8;
-/// The same as in the packets of the BPF path.
+/// Matches the hop limit of packets on the BPF path.
 const HOP_LIMIT: u8 = 64;
 
 /// The source and the destination address.

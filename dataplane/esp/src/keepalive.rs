@@ -16,7 +16,7 @@ const INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_s
 const PER_PEER: Duration = Duration::from_millis(10);
 /// The most keepalives in one tick. A router makes only so many mappings at once.
 const BURST_MAX: usize = 64;
-/// The source port is given up when no peer was heard for two intervals and this time.
+/// The source port is given up when no peer's packet arrives for two intervals plus this time.
 const GRACE: Duration = Duration::from_secs(2);
 
 /// The current state of the traffic with one peer.
@@ -54,7 +54,7 @@ struct Mapping {
 #[derive(Debug, Default)]
 pub struct Keepalives {
     mappings: BTreeMap<NodeNumber, Mapping>,
-    /// When any peer was last heard, or the wait for one began.
+    /// When a packet last arrived from any peer, or when the wait for the first packet began.
     heard: Duration,
 }
 

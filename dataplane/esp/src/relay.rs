@@ -40,7 +40,7 @@ struct Candidate {
     wins: u8,
     /// When the last of these probes was sent.
     won: Option<Duration>,
-    /// It is not chosen for its nearness until this time.
+    /// Until this time, a shorter round trip is no reason to switch to this relay.
     held: Duration,
 }
 

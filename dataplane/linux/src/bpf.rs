@@ -141,7 +141,7 @@ const OWN_MAPS: [&str; 9] = [
 const NOT_CARRIED: [&str; 5] =
     [map::COUNTERS, map::FLOWS, map::FLOWS_NEW, map::MAGLEV, traffic::EVENTS];
 
-/// Those of the others that the programs write.
+/// The maps that are carried over and that the programs write.
 const WRITTEN_BY_PROGRAMS: [&str; 8] = [
     map::VIP_CLIENTS,
     map::TURNS,

@@ -34,7 +34,7 @@ const ROTATION_PERIOD: Duration = Duration::from_secs(30);
 pub(crate) struct Tables {
     pub(crate) links: Vec<Link>,
     pub(crate) addresses: Vec<(u32, IpNetwork)>,
-    /// Those of the addresses that cannot be used yet, or are another host's too.
+    /// The addresses that cannot be used yet, or that another host has too.
     pub(crate) tentative: BTreeSet<(u32, IpNetwork)>,
     pub(crate) routes: Vec<Route>,
 }

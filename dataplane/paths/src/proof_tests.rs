@@ -125,7 +125,7 @@ fn new_keys_keep_the_verdict_and_are_tried_at_once() {
     path.reach();
     path.run(SECOND, |_| false);
     assert_eq!(path.verdict(), Some(Unverified));
-    // They also end the pause after a failure.
+    // New keys also end the pause after a failure.
     path.rotate(3);
     path.reach();
     path.run(STEP, |_| true);

@@ -110,16 +110,16 @@ impl Loss {
 pub struct BpfReport {
     /// Whether single packets take it.
     pub state: BpfState,
-    /// Those of the sent packets that the BPF programs encrypted.
+    /// The number of sent packets that the BPF programs encrypted.
     pub tx_packets: u64,
-    /// Those of the received packets that the BPF programs decrypted.
+    /// The number of received packets that the BPF programs decrypted.
     pub rx_packets: u64,
 }
 
 /// Whether single packets to a peer take the BPF path, or else why not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum BpfState {
-    /// They take it.
+    /// Single packets take the BPF path.
     On,
     /// The node's release has no BPF path.
     #[default]
@@ -174,17 +174,17 @@ impl BpfState {
 /// The way that encrypted packets take to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum PathRoute {
-    /// They are sent to the peer.
+    /// Packets go straight to the peer.
     #[default]
     Direct,
-    /// They are sent to a relay, because both nodes are outbound-only.
+    /// Packets go through a relay, because both nodes are outbound-only.
     Relayed {
         /// The relay's number.
         number: NodeNumber,
         /// The relay's name.
         name: String,
     },
-    /// They need a relay, and none reaches the peer.
+    /// Packets need a relay, but no relay reaches the peer.
     NoRelay,
 }
 

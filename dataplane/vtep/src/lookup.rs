@@ -56,8 +56,8 @@ pub(crate) enum Place {
     Nowhere,
 }
 
-/// Stands for the announced address of an outbound-only peer. So its learned address stays when the
-/// managers report another, which is older news.
+/// A placeholder for the announced address of an outbound-only peer. It keeps the address that was
+/// learned from packets when the managers report another, since their report is older.
 const UNKNOWN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// A peer's current address. It follows the source of the peer's authentic packets, and is saved in

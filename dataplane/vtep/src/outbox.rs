@@ -65,7 +65,7 @@ impl<'a> Outbox<'a> {
         }
     }
 
-    /// Forgets what it knew of the previous tables.
+    /// Clears the addresses that were cached from the previous tables.
     pub(crate) fn tables_changed(&mut self) {
         self.addresses.clear();
     }

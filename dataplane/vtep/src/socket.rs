@@ -256,9 +256,9 @@ const NO_GSO_PERIOD: Duration = Duration::from_secs(1);
 /// What a send does if the socket's buffer is full.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum WhenFull {
-    /// It waits, which slows the tasks that send.
+    /// The send blocks, which slows the sending tasks.
     Wait,
-    /// It fails, because the thread has other work that must not wait for a slow link.
+    /// The send fails, because the thread has other work that must not wait for a slow link.
     Drop,
 }
 

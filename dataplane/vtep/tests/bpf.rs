@@ -348,7 +348,8 @@ fn the_destination_follows_the_peer(test: Test) {
     assert_eq!(test.send_from(&moved, &packet(1, 1)), "accepted");
     wait(|| test.maps.destination() == there);
 
-    // The programs accept packet 100. A packet before it is valid, but no news of the address.
+    // The programs accept packet 100. An earlier packet is valid, but must not change the peer's
+    // address.
     test.maps.inbound.change(index(1), |it| it.window[window::index(100)] = window::record(0, 100));
     assert_eq!(test.send_from(&stranger, &packet(1, 50)), "accepted");
     assert_eq!(test.send_from(&stranger, &packet(1, 100)), "esp_replay");

@@ -38,7 +38,7 @@ pub enum Shape {
     Nat(Option<String>),
     /// A device without Ethernet headers.
     Vpn,
-    /// A private address behind a router that masquerades it and lets nobody in.
+    /// A private address behind a router that masquerades it and blocks inbound connections.
     Home(Option<String>),
 }
 
@@ -135,9 +135,9 @@ impl SiteId {
 /// What a site's gateway does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Gateway {
-    /// It maps a public address to each node.
+    /// The gateway maps a public address to each node.
     Cloud,
-    /// It masquerades all nodes to this address.
+    /// The gateway masquerades all nodes to this address.
     Home(Ipv4Addr),
 }
 

@@ -13,19 +13,19 @@ use crate::shape::SiteId;
 
 /// The router's address on the underlay: everyone's default gateway there.
 pub const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
-/// The same in IPv6.
+/// The router's IPv6 address on the underlay.
 pub const ROUTER6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 1);
 /// The router's address on the client's link.
 pub const ROUTER_OUTSIDE: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
-/// The same in IPv6.
+/// The router's IPv6 address on the client's link.
 pub const ROUTER_OUTSIDE6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 1);
 /// The client: a host outside the cluster, and the nodes' upstream resolver.
 pub const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
-/// The same in IPv6.
+/// The client's IPv6 address.
 pub const CLIENT6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 7);
 /// The router's address on the nodes' second link.
 pub const ROUTER_SECOND: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
-/// The same in IPv6.
+/// The router's IPv6 address on the nodes' second link.
 pub const ROUTER_SECOND6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 3, 0, 0, 0, 0, 1);
 /// Prefix lengths of the networks.
 pub const PREFIX: u8 = 24;
@@ -220,7 +220,7 @@ impl Member {
         Ipv4Addr::new(a, b, c, host)
     }
 
-    /// The same in IPv6.
+    /// A node's IPv6 address on its second link.
     #[must_use]
     pub fn second_address6(&self) -> Ipv6Addr {
         let ([a, b, c, ..], [.., host]) = (ROUTER_SECOND6.segments(), self.address6.segments());
@@ -322,7 +322,7 @@ impl Families {
         if self.has(Family::Ipv4) { Family::Ipv4 } else { Family::Ipv6 }
     }
 
-    /// Those of a link's two addresses that it has in such a lab, beginning with IPv4.
+    /// Returns a link's addresses in the families that the lab uses, IPv4 first.
     pub fn select(self, (v4, v6): (Ipv4Addr, Ipv6Addr)) -> impl Iterator<Item = IpAddr> {
         let v4 = self.has(Family::Ipv4).then_some(IpAddr::V4(v4));
         let v6 = (self.has(Family::Ipv6) && !v6.is_unspecified()).then_some(IpAddr::V6(v6));

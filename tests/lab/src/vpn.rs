@@ -86,7 +86,7 @@ pub(crate) fn tun(name: &str) -> Result<File> {
     tun_or_tap(name, libc::IFF_TUN)
 }
 
-/// The same for a device of either `kind`, `IFF_TUN` or `IFF_TAP`.
+/// Like [`tun`], but `kind` chooses between `IFF_TUN` and `IFF_TAP`.
 #[expect(unsafe_code, reason = "no crate of ours wraps TUNSETIFF for a TUN device")]
 pub(crate) fn tun_or_tap(name: &str, kind: libc::c_int) -> Result<File> {
     let file = File::options().read(true).write(true).open("/dev/net/tun");

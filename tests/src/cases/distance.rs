@@ -23,7 +23,7 @@ const SETTLED: Duration = Duration::from_secs(5);
 const OUT_WITHIN: Duration = Duration::from_secs(3);
 const SILENT_CLEAR: &str = "peers whose data path is silent";
 const SILENT_ENCRYPTED: &str = "peers that are silent inside the tunnel";
-/// What a daemon logs when it doubts a peer, or when the leader changes.
+/// The log messages of a daemon that suspects a peer, or sees the leader change.
 const DOUBTS: [&str; 5] = [SILENT_CLEAR, SILENT_ENCRYPTED, "membership", "node state", "leading"];
 
 /// How long each daemon's log was at some moment.
@@ -94,7 +94,7 @@ fn stays_steady(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// It has measured nothing yet.
+/// A daemon that has just started has not measured the distance to its peers yet.
 fn a_started_daemon_doubts_nobody(c: &Cluster) -> Result<()> {
     c.lab.end_daemon("w1", DaemonSignal::Kill)?;
     let logs = Logs::from_now(c)?;

@@ -133,7 +133,7 @@ fn tarball(dir: &Path, version: &str, architecture: Architecture) -> Result<Path
     Ok(file)
 }
 
-/// Puts all that is installed below `root`, and the maintainer scripts into `scripts` there.
+/// Puts the files to install below `root`, and the maintainer scripts in its directory `scripts`.
 fn lay_out(root: &Path, scripts: &str, architecture: Architecture) -> Result<()> {
     for program in PROGRAMS {
         let built = architecture.programs("release").join(program);

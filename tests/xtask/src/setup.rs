@@ -77,7 +77,7 @@ const CNI_DAEMONS: &[&str] =
 /// The tool that creates the empty Debian system in which packages are tested.
 pub(crate) const PACKAGES: &[Tool] = &[tool("mmdebstrap", &["mmdebstrap"])];
 
-/// What lints and tests the dashboard's page.
+/// The tools that lint and test the dashboard's page.
 pub(crate) const NODE: &[Tool] = &[tool("node", &["nodejs"]), tool("npm", &["npm"])];
 /// The browser in which that page is tested.
 pub(crate) const BROWSER: &[Tool] = &[tool("chromium", &["chromium"])];

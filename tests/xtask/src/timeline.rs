@@ -51,12 +51,12 @@ pub struct Span {
     began: Instant,
 }
 
-/// What a timeline holds.
+/// The contents of a timeline.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Recorded {
-    /// What began and has not ended, oldest first.
+    /// The steps that began and have not ended, oldest first.
     pub running: Vec<(Kind, String)>,
-    /// What ended, and how long it took.
+    /// The steps that ended, with their durations.
     pub ended: Vec<(Kind, String, Duration)>,
 }
 

@@ -351,7 +351,7 @@ impl Kernel {
         Ok(Self { series, architecture: Architecture::Amd64, release, root })
     }
 
-    /// The files of a module and all that it needs, in loading order.
+    /// The files of a module and of its dependencies, in loading order.
     fn module_files(&self, module: &str) -> Result<Vec<PathBuf>> {
         let root = self.root.to_string_lossy();
         let args = ["-d", &root, "-S", &self.release, "--show-depends", module];

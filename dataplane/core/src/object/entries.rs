@@ -88,7 +88,7 @@ pub struct PortEntry {
 /// How an interface's IPv6 packets leave the cluster, apart from the replies of published ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Egress6 {
-    /// They do not leave it.
+    /// The packets cannot leave the cluster.
     Refused,
     /// The host routes and masquerades them.
     Masqueraded,

@@ -26,7 +26,7 @@ pub(super) const NAMES: [&str; 2] = [esp::PEERS, esp::INBOUND];
 /// Whether the programs encrypt and decrypt single packets themselves.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BpfPath {
-    /// They do, once the packet process has given them keys.
+    /// The programs encrypt and decrypt, once the packet process has given them keys.
     On,
     /// [`EngineConfig::encrypt_in_bpf`](crate::EngineConfig::encrypt_in_bpf) is off.
     Off,

@@ -43,7 +43,7 @@ pub(super) type ProgramIds = BTreeMap<&'static str, u32>;
 pub(super) struct LoadError {
     /// The whole error, which may hold the verifier's log.
     pub(super) error: OpenError,
-    /// The same in one line.
+    /// A one-line summary of the error.
     pub(super) summary: String,
 }
 

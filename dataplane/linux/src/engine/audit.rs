@@ -18,7 +18,8 @@ const STEPWISE_FROM: usize = 2000;
 /// Audits also replace the patched desired state with one that is computed from all records. So
 /// they run without a difference too, after a pause of this length for each record.
 const PAUSE_PER_RECORD: Duration = Duration::from_millis(20);
-/// The same pause while rounds fail. Steps cannot run then, since the last plan is not in the maps.
+/// The pause per record while rounds fail. Stepwise audits cannot run then, since the last plan is
+/// not in the maps.
 const PAUSE_WHILE_FAILING: Duration = Duration::from_micros(500);
 /// A step ends once it has compared this many slots of `MAGLEV`.
 const SLOTS_PER_STEP: usize = 1 << 17;

@@ -164,8 +164,8 @@ impl Engine {
         mut whole: Arc<Desired>,
         tasks: BTreeMap<NetnsId, Netns>,
     ) -> Report {
-        // Without these references the state is changed in place. The old records may take long to
-        // free, so they stay until the kernel is done.
+        // Dropping the other references to the desired state lets `make_mut` change it in place.
+        // Freeing the old records may be slow, so that waits until the kernel is updated.
         let _old = self.wanted.take().map(|(old, _)| old);
         (self.last, self.changed) = (None, Some(BTreeSet::new()));
         if !change.is_empty() {

@@ -94,11 +94,11 @@ enum Verdict<'a> {
 /// A rule that may match the tasks' packets.
 struct Rule<'a> {
     verdict: Verdict<'a>,
-    /// It matches by a source that includes the range.
+    /// Whether the rule matches a source prefix that includes the range.
     names_range: bool,
-    /// It matches by the link on which a packet leaves.
+    /// Whether the rule matches on the outgoing link.
     is_for_some_links: bool,
-    /// It has a condition that is not understood here.
+    /// Whether the rule has a condition that this parser does not understand.
     is_unclear: bool,
 }
 

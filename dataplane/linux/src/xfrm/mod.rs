@@ -50,7 +50,7 @@ use crate::{
 
 const NETLINK_XFRM: i32 = 6;
 const STATE_FILE: &str = "esp-kernel.json";
-/// The table that drops cleartext even without policies, followed by its rules.
+/// The nftables table whose `RULES` drop cleartext even if the XFRM policies are missing.
 const TABLE: (&str, &str) = ("inet", "mesh-esp");
 const RULES: &str = "\tchain output {
 \t\ttype filter hook output priority filter; policy accept;

@@ -37,7 +37,7 @@ const PIECE: usize = 32;
 enum Entrance {
     /// The link of the frame's source.
     Task,
-    /// The uplink, from a client. The frame's MACs do not count.
+    /// The uplink, from a client. The frame's MACs are ignored.
     Uplink,
     /// The uplink, in a tunnel packet from node 2.
     Tunnel,
@@ -50,32 +50,32 @@ struct Frame {
     packet: Packet,
 }
 
-/// What is sent of a packet.
+/// The part of a packet that is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
     Whole,
-    /// The fragment with this number, after all that come before it.
+    /// The fragment with this number, sent after all earlier fragments.
     Fragment(usize),
     /// The second fragment, without the first.
     Orphan,
-    /// The IP header, and so many bytes that are too few for the ports.
+    /// The IP header and this many further bytes, which are too few to hold the ports.
     Cut(usize),
 }
 
 #[derive(Debug, Clone)]
 enum Fate {
     Dropped(Counter),
-    /// It goes on to the stack, unchanged.
+    /// The packet goes on to the host's stack, unchanged.
     Passed,
-    /// It waits for its first fragment.
+    /// The fragment is held until the first fragment arrives.
     Held,
-    /// It waits, and the stack gets it too.
+    /// The fragment is held, and also passed to the host's stack.
     HeldAndPassed,
-    /// It goes to a task on this node.
+    /// The frame is delivered to a task on this node.
     Delivered(Counter, Frame),
-    /// It goes to node 2.
+    /// The frame is tunnelled to node 2.
     Tunnelled(Counter, Frame),
-    /// It leaves the cluster by the host's routes.
+    /// The packet leaves the cluster by the host's routes.
     Routed(Packet),
 }
 
@@ -83,12 +83,13 @@ struct Model {
     underlay: Family,
     /// The only backend that is ready.
     backend: Mac,
-    /// By a reply's source and destination: what its client called, and through which node.
+    /// Maps a reply's source and destination to the address that the client called, and to the
+    /// ingress node.
     flows: HashMap<(SocketAddr, SocketAddr), (SocketAddr, u8)>,
 }
 
 impl Model {
-    /// All that may become of one part of a frame.
+    /// Lists the acceptable outcomes for one part of a frame.
     fn fates(&mut self, entrance: Entrance, frame: &Frame, part: Part) -> Vec<Fate> {
         let whole = self.decide(entrance, frame.clone());
         let malformed = Fate::Dropped(Counter::DropMalformed);
@@ -110,7 +111,7 @@ impl Model {
         }
     }
 
-    /// What becomes of a whole packet.
+    /// Returns the expected outcome for an unfragmented packet.
     fn decide(&mut self, entrance: Entrance, mut frame: Frame) -> Fate {
         let Packet { from, to, transport, extension, .. } = frame.packet;
         let (family, is_echo) = (frame.packet.family(), matches!(transport, Transport::Icmp(_)));
@@ -176,7 +177,7 @@ impl Model {
     }
 }
 
-/// A sound packet that begins a flow from this port.
+/// Generates a valid packet that begins a flow from this port.
 fn request(random: &mut Random, port: u16) -> (Entrance, Frame) {
     let family = random.pick(&Family::BOTH);
     let (client, task) = (family.client(), |mac: Mac| family.task(mac.1));
@@ -205,7 +206,7 @@ fn payload(random: &mut Random) -> Vec<u8> {
     noise(random.next() as usize, PIECE + random.below(3 * PIECE))
 }
 
-/// The answer of whoever got the frame.
+/// Builds the reply that the frame's receiver would send.
 fn reply(random: &mut Random, Frame { from, to, packet }: Frame) -> Frame {
     let transport = match packet.transport {
         Transport::Tcp(_) => Transport::Tcp(TCP_SYN | TCP_ACK),
@@ -219,8 +220,8 @@ fn all_fragments(packet: &Packet) -> Vec<Part> {
     (0..packet.fragments(PIECE).len()).map(Part::Fragment).collect()
 }
 
-/// Gives a request one oddity at most, and returns the parts of it that are sent. Of two faults,
-/// the programs may name either.
+/// Gives a request at most one anomaly, and returns the parts to send. With two anomalies, the
+/// programs could report either.
 fn vary(random: &mut Random, entrance: Entrance, frame: &mut Frame) -> Vec<Part> {
     let Frame { to, packet, .. } = frame;
     let (family, is_echo) = (packet.family(), matches!(packet.transport, Transport::Icmp(_)));

@@ -362,13 +362,13 @@ impl Random {
             return self.as_ipv6(&frame);
         }
         if self.below(8) == 0 {
-            // It is a first, a middle or a last fragment.
+            // Make the packet a first, a middle or a last fragment.
             frame[20..22].copy_from_slice(&self.pick(&[[0x20, 0], [0x20, 9], [0, 9]]));
         }
         frame
     }
 
-    /// The same packet in IPv6, at times with an extension header.
+    /// Converts a packet to IPv6, sometimes with an extension header.
     fn as_ipv6(&mut self, frame: &[u8]) -> Vec<u8> {
         let addresses = [counterpart(&frame[26..30]), counterpart(&frame[30..34])].concat();
         let header = |next: u8, len: usize| {

@@ -28,7 +28,7 @@ const BUDGETS: &[(&str, u32)] = &[
     (prog::BIND6, 1_000),
 ];
 
-/// The same for the programs that contain the cipher while the BPF path is on.
+/// The budgets of the programs that contain the cipher while the BPF path is on.
 const WITH_CIPHER: &[(&str, u32)] =
     &[(prog::FROM_UPLINK, 285_000), (prog::FROM_BARE, 265_000), (prog::TO_TAP, 130_000)];
 

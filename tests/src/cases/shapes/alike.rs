@@ -60,7 +60,7 @@ fn published_ports_answer(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// It has only what it stored to find its addresses and its link by.
+/// After a crash, the manager must find its addresses and its link from its stored state alone.
 fn a_crashed_manager_returns(c: &Cluster) -> Result<()> {
     let before = on_each(c, "")?;
     c.lab.crash("m1")?;

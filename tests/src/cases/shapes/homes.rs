@@ -51,7 +51,7 @@ fn one_home_needs_no_loop_back(c: &Cluster) -> Result<()> {
     let tasks = on_each(c, "")?;
     reaches(c, task_on(&tasks, "w2")?, task_on(&tasks, "w3")?, "app")?;
     is_direct(c, "w2", "w3")?;
-    // The same subnet in another home makes no neighbour.
+    // Nodes in different homes are not neighbours, even if their subnets are equal.
     ensure!(relay_of(c, "w2", "w4")?.is_some(), "w2 claims a direct path to another home");
     Ok(())
 }

@@ -51,7 +51,7 @@ fn reaches(c: &Cluster, from: &Task, to: &Task, network: &str) -> Result<()> {
     })
 }
 
-/// The same for every pair of tasks, in both directions.
+/// Checks [`reaches`] for every pair of tasks, in both directions.
 fn all_reach_all(c: &Cluster, tasks: &[Task], network: &str) -> Result<()> {
     for from in tasks {
         let mut others = tasks.iter().filter(|to| to.id != from.id);

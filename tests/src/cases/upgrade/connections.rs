@@ -24,7 +24,7 @@ const MIGRATED: Duration = Duration::from_secs(60);
 /// The maps that have version 2 in the last release, and version 3 now.
 const MOVED: &str = "FLOWS FLOWS_NEW ADDRESSES ENDPOINTS PORTS SERVICES LOADS EXPIRED";
 
-/// Connections, each with what it goes through.
+/// Open connections, each with a description of its path.
 type Streams = Vec<(String, TcpStream)>;
 
 /// An idle and a busy connection through each node's published port, and through a VIP.

@@ -38,7 +38,7 @@ pub(super) fn new_features_beside_an_old_worker(c: &Cluster) -> Result<()> {
     daemons::wait_level_raised(c)?;
     c.wait_node("m1", WORKER, "Ready")?;
 
-    // One run shows all rows that fail.
+    // Failures are collected, so that one run shows every row that fails.
     let mut failures = Vec::new();
     for feature in FEATURES {
         let begin = Instant::now();

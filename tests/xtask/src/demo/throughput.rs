@@ -11,7 +11,7 @@ use crate::{
     shell::{eventually, output},
 };
 
-/// The number of interleaved rounds. The next constant is the length of each.
+/// The number of interleaved rounds, each of which lasts `ROUND_SECONDS`.
 const ROUNDS: usize = 3;
 const ROUND_SECONDS: &str = "2";
 

@@ -132,7 +132,7 @@ impl Program {
         Ok(None)
     }
 
-    /// Returns whether it passed, and all that it printed.
+    /// Runs the command, and returns whether it passed and its output.
     fn execute(&self, command: &mut Command, timeout: Duration) -> Result<(bool, String)> {
         // Output goes to a file, because a daemon left behind by a failed test would keep a pipe
         // open.

@@ -68,7 +68,7 @@ impl Packages {
 pub(crate) struct Scope {
     pub(super) parts: BTreeSet<Part>,
     pub(super) packages: Packages,
-    /// A lab case runs if its name contains one of these, or if there are none.
+    /// Name filters: a lab case runs if its name contains any of them. An empty set runs all cases.
     pub(super) labs: BTreeSet<String>,
     /// Any other test runs if its name contains this.
     pub(super) filter: Option<String>,
@@ -97,7 +97,7 @@ impl Scope {
         Self { labs: [filter.clone()].into(), filter: Some(filter), ..whole }
     }
 
-    /// The same without virtual machines.
+    /// Removes the parts that boot a virtual machine.
     pub(crate) fn without_vms(mut self) -> Self {
         self.parts.retain(|part| !part.boots_a_vm());
         self

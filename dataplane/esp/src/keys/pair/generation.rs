@@ -54,7 +54,7 @@ impl Rx {
         self.sas.iter().chain(&self.bpf)
     }
 
-    /// The generation `epoch` among restored keys. It is added if it is not there yet.
+    /// Returns the generation `epoch` of the restored keys, and adds it if it is missing.
     pub(super) fn restored(all: &mut Vec<Self>, epoch: Epoch) -> &mut Self {
         let at = all.iter().position(|rx| rx.epoch == epoch).unwrap_or_else(|| {
             all.push(Self { epoch, sas: Vec::new(), bpf: None, offered: false, retire: None });

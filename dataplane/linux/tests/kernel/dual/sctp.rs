@@ -28,7 +28,8 @@ fn open(family: Family) -> nix::Result<OwnedFd> {
     socket(family.domain(), SockType::Stream, SockFlag::SOCK_CLOEXEC, SockProtocol::Sctp)
 }
 
-/// A socket with a single address. One with several would tell its peer those that no VIP has.
+/// Opens a socket with a single address. A multihomed socket would announce addresses to its peer
+/// that no VIP has.
 fn bound(netns: &str, address: IpAddr, port: u16) -> OwnedFd {
     let socket = inside(netns, || open(Family::of(address)).unwrap());
     bind(socket.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(address, port))).unwrap();

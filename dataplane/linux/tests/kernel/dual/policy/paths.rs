@@ -1,4 +1,4 @@
-//! Every way from a client to a server, and what the model of the rules says about it.
+//! Every path from a client to a server, and the policy model's verdict on each.
 
 use std::{
     fmt,
