@@ -68,7 +68,8 @@ impl Daemon {
             Err(Failure { code: Code::TryAgain, message }) => {
                 self.queue_detach(key).map_err(|error| {
                     let dir = kept_detaches(&self.0);
-                    let what = format!("and the DEL cannot be kept in {}: {error}", dir.display());
+                    let what =
+                        format!("and the DEL cannot be queued in {}: {error}", dir.display());
                     Code::TryAgain.with(format!("{message}; {what}"))
                 })
             }

@@ -71,8 +71,9 @@ fn read(input: impl Read) -> Result<Value, Failure> {
         return Err(Code::Config.with(format!("the configuration has over {INPUT_MAX} bytes")));
     }
     let config = serde_json::from_slice(&bytes).map(Value::Object);
-    config
-        .map_err(|error| Code::Decode.with(format!("the configuration is no JSON object: {error}")))
+    config.map_err(|error| {
+        Code::Decode.with(format!("the configuration is not a JSON object: {error}"))
+    })
 }
 
 fn execute(call: Call) -> Result<Option<Value>, Failure> {

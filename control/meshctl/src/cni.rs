@@ -81,7 +81,7 @@ fn install(client: &Client, args: &InstallArgs) -> Result<()> {
     let mut files = vec![(bin_dir.join(PLUGIN), own_plugin()?, 0o755)];
     for network in &args.networks {
         if !AttachmentKey::is_name(network) {
-            bail!(Usage(format!("`{network}` is no name of a network")));
+            bail!(Usage(format!("`{network}` is not a valid network name")));
         }
         let capabilities = json!({"portMappings": true, "ips": true, "mac": true, "aliases": true,
             "dns": true});

@@ -61,7 +61,7 @@ pub(crate) fn script(shell: Shell) -> Result<()> {
     let completer = shells.completer(name).with_context(|| format!("no completion for {name}"))?;
     let mut text = Vec::new();
     completer.write_registration(VARIABLE, BIN, BIN, BIN, &mut text)?;
-    verbatim(String::from_utf8(text).context("the script is no text")?)
+    verbatim(String::from_utf8(text).context("the script is not UTF-8")?)
 }
 
 /// `meshctl man`.
@@ -82,7 +82,7 @@ pub(crate) fn man(args: &ManArgs, command: clap::Command) -> Result<()> {
     }
     let mut page = Vec::new();
     clap_mangen::Man::new(of.clone()).render(&mut page).context("cannot make the page")?;
-    verbatim(String::from_utf8(page).context("the page is no text")?)
+    verbatim(String::from_utf8(page).context("the page is not UTF-8")?)
 }
 
 /// The kinds of object that an argument can name.

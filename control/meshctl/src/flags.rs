@@ -61,7 +61,7 @@ pub(crate) fn words(text: &str) -> Result<Vec<String>> {
 }
 
 fn unfinished(text: &str, what: &str) -> Usage {
-    Usage(format!("invalid command `{text}`: a {what} without its other half"))
+    Usage(format!("invalid command `{text}`: unmatched {what}"))
 }
 
 #[cfg(test)]

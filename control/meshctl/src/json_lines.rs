@@ -18,11 +18,10 @@ pub(crate) async fn for_each<T: DeserializeOwned>(
         let part = part.context("the stream of the daemon broke")?.into_data().unwrap_or_default();
         for piece in part.split_inclusive(|byte| *byte == b'\n') {
             line.extend_from_slice(piece);
-            ensure!(line.len() <= LINE_BYTES_MAX, "an event of the daemon's has no end");
+            ensure!(line.len() <= LINE_BYTES_MAX, "an event from the daemon is too long");
             if line.ends_with(b"\n") {
-                let value = serde_json::from_slice(&line).context(
-                    "an event of the daemon's is not understood: is it another version?",
-                )?;
+                let value = serde_json::from_slice(&line)
+                    .context("cannot parse an event from the daemon: is it another version?")?;
                 line.clear();
                 act(value)?;
             }

@@ -295,8 +295,8 @@ pub(crate) fn run(args: LabArgs) -> Result<ExitCode> {
 fn capture(lab: &Lab, node: &str, file: Option<PathBuf>) -> Result<()> {
     if file.is_none() && io::stdout().is_terminal() {
         bail!(
-            "pcap is nothing to read on a terminal: write it to a file with -w FILE, or pipe it \
-             (… | tcpdump -nr -)"
+            "cannot write pcap to a terminal: write it to a file with -w FILE, or pipe it (… | \
+             tcpdump -nr -)"
         );
     }
     lab.node(node)?;
@@ -376,7 +376,7 @@ fn tick() -> &'static str {
 }
 
 fn this_binary() -> Result<PathBuf> {
-    std::env::current_exe().context("find this binary, beside which meshd is")
+    std::env::current_exe().context("find the directory of meshctl and meshd")
 }
 
 fn ps(rows: &[Row], format: Format) -> Result<()> {

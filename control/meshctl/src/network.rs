@@ -228,7 +228,7 @@ fn options(args: &CreateArgs) -> Result<Map> {
     let mut options: Map = key_values(&args.opt).collect();
     let Some(encrypt) = args.encrypt else { return Ok(options) };
     if options.insert("encrypted".into(), encrypt.to_string()).is_some() {
-        bail!(Usage("--encrypt and --opt encrypted say the same: give one of them".into()));
+        bail!(Usage("--encrypt and --opt encrypted are equivalent: give one of them".into()));
     }
     Ok(options)
 }

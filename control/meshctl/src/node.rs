@@ -254,7 +254,9 @@ fn edit(spec: &mut Value, args: &UpdateArgs) -> Result<()> {
     if labels.is_null() {
         *labels = json!({});
     }
-    let Some(labels) = labels.as_object_mut() else { bail!("the node's labels are no object") };
+    let Some(labels) = labels.as_object_mut() else {
+        bail!("the node's labels are not a JSON object")
+    };
     for key in &args.label_rm {
         labels.remove(key);
     }

@@ -8,8 +8,8 @@ use crate::flags::duration;
 pub(crate) fn unix(text: &str, now: Timestamp) -> Result<String, String> {
     let at = parse(text, now).ok_or_else(|| {
         format!(
-            "`{text}` is no point in time: use 2026-01-02T15:04:05Z, Unix seconds, or a duration \
-             like 10m for how long ago"
+            "`{text}` is not a valid point in time: use 2026-01-02T15:04:05Z, Unix seconds, or a \
+             duration like 10m for how long ago"
         )
     })?;
     Ok(format!("{}.{:09}", at.as_second(), at.subsec_nanosecond().max(0)))

@@ -285,8 +285,8 @@ async fn join(client: &Client, args: JoinArgs) -> Result<()> {
 fn warn_unverified(info: &Info) {
     if let Some(nat) = &info.swarm.nat {
         warning(format!(
-            "{} is no address of this host, so it is taken for the public address of {} behind 1:1 \
-             NAT. Nothing has verified that: if it is mistyped, no node can join",
+            "{} is not an address of this host, so it is taken for the public address of {} \
+             behind 1:1 NAT. Nothing has verified that: if it is mistyped, no node can join",
             info.swarm.node_addr, nat.private_addr
         ));
     }

@@ -139,9 +139,9 @@ pub(crate) fn explain(err: &clap::Error, raw: &[String]) -> Option<String> {
             Some(match why.kind() {
                 IntErrorKind::PosOverflow => format!("`{value}` is too large for {flag}"),
                 _ if value.parse::<i64>().is_ok() => {
-                    format!("`{value}` is no number for {flag}: use 0 or more")
+                    format!("`{value}` is not a number for {flag}: use 0 or more")
                 }
-                _ => format!("`{value}` is no whole number, which {flag} wants"),
+                _ => format!("`{value}` is not an integer, which {flag} requires"),
             })
         }
         _ => None,
@@ -311,9 +311,9 @@ mod tests {
     #[test]
     fn invalid_numbers_are_explained() {
         for (value, text) in [
-            ("-1", "`-1` is no number for --replicas: use 0 or more"),
-            ("two", "`two` is no whole number, which --replicas wants"),
-            ("1.5", "`1.5` is no whole number, which --replicas wants"),
+            ("-1", "`-1` is not a number for --replicas: use 0 or more"),
+            ("two", "`two` is not an integer, which --replicas requires"),
+            ("1.5", "`1.5` is not an integer, which --replicas requires"),
             ("99999999999999999999", "`99999999999999999999` is too large for --replicas"),
         ] {
             let line = format!("meshctl service create --replicas={value} nginx");

@@ -5,10 +5,10 @@
 //! | 12 | `mesh-backup\n` |
 //! | 1 | the version of this layout |
 //! | 1 | the store's [`Level`] |
-//! | 1 | 1 if the body is sealed with the unlock key, else 0 |
+//! | 1 | 1 if the body is encrypted with the unlock key, else 0 |
 //! | 8 | the length of the body, big-endian |
 //! | | the body, msgpack |
-//! | 32 | SHA-256 of all before, which tells damage from a wrong key |
+//! | 32 | SHA-256 of all preceding bytes, to distinguish damage from a wrong key |
 
 use std::borrow::Cow;
 
@@ -53,7 +53,7 @@ pub(crate) enum BadBackup {
     )]
     Version(u8, u8),
     #[error(
-        "the backup is sealed, and the key is missing or wrong: give the unlock key that the \
+        "the backup is encrypted, and the key is missing or wrong: give the unlock key that the \
          cluster had when it was made"
     )]
     Key,

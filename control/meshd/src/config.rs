@@ -223,7 +223,7 @@ fn read(file: Option<&Path>) -> Result<BTreeMap<String, Entry>, Mistakes> {
         Err(error) => return Err(mistake(&error)),
     };
     if size > BYTES_MAX {
-        return Err(mistake(&format!("{size} bytes are more than a configuration has")));
+        return Err(mistake(&format!("{size} bytes is too large for a configuration file")));
     }
     let text = fs::read_to_string(&path).map_err(|error| mistake(&error))?;
     parse(&text, &path.display().to_string())

@@ -58,7 +58,7 @@ const GOOD_CONNECTION: Duration = Duration::from_millis(500);
 /// The longest interval between attempts to connect to the resolver.
 const POLL_MAX: Duration = Duration::from_millis(100);
 
-/// What `meshd dns` is told on its command line.
+/// The command line arguments of `meshd dns`.
 #[derive(Debug, Clone, Args)]
 pub struct DnsArgs {
     /// The unix socket on which meshd finds the resolver.

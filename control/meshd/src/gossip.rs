@@ -132,7 +132,8 @@ impl Answers {
         if request.len() > MAX_SYNC {
             return Err(Unanswered::Refused(format!("more than {MAX_SYNC} bytes")));
         }
-        let full = |_| Unanswered::Busy("this node compares notes with too many others");
+        let full =
+            |_| Unanswered::Busy("this node has too many anti-entropy exchanges in progress");
         let _place = self.room.try_acquire().map_err(full)?;
         let (done, answer) = oneshot::channel();
         let gone = Unanswered::Busy("gossip has ended on this node");
@@ -402,7 +403,7 @@ impl Driver {
         };
         count.fetch_add(1, Ordering::Relaxed);
         if let Err(reason) = taken {
-            tracing::debug!(number = %peer.number, %reason, "could not compare notes");
+            tracing::debug!(number = %peer.number, %reason, "an anti-entropy exchange failed");
         }
     }
 

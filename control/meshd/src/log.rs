@@ -82,7 +82,11 @@ pub async fn tell_left_out() {
         // Release the lock first, because logging a line takes it too.
         let suppressed: Vec<_> = lock().values_mut().filter_map(CallSite::take_left_out).collect();
         for (place, left_out) in suppressed {
-            tracing::warn!(place, left_out, "a line was repeated too often: not all are here");
+            tracing::warn!(
+                place,
+                left_out,
+                "a line was repeated too often: some repeats were suppressed"
+            );
         }
     }
 }

@@ -116,7 +116,7 @@ fn daemon(options: Options) -> Result<()> {
         "meshd makes namespaces, links and BPF programs: run it as root"
     );
     // A core dump would contain the tasks' secrets and the cluster's keys.
-    nix::sys::prctl::set_dumpable(false).context("ruling out core dumps")?;
+    nix::sys::prctl::set_dumpable(false).context("disabling core dumps")?;
     // The modes of containers' files must not depend on the caller's umask.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     service::take_descriptors();

@@ -394,13 +394,13 @@ pub struct Options {
         value_name = "N"
     )]
     pub flow_metrics_pairs: u32,
-    /// For tests of slow nodes: the kernel hears of every change this many milliseconds late.
+    /// For tests of slow nodes: every change reaches the kernel this many milliseconds late.
     #[arg(long, hide = true, default_value_t = 0, value_name = "MS")]
     pub fault_apply_late: u64,
     /// For tests of large clusters: so many nodes alone probe each data path, however few exist.
     #[arg(long, hide = true, default_value_t = 0, value_name = "N")]
     pub fault_watchers: usize,
-    /// For tests of wrong clocks: the time that this node tells is so many seconds ahead.
+    /// For tests of wrong clocks: this node's clock runs this many seconds ahead.
     #[arg(long, hide = true, default_value_t = 0, value_name = "SECONDS")]
     pub fault_clock_ahead: u32,
     /// For tests of clear networks: the ingress network of a cluster made here is one.
@@ -562,7 +562,7 @@ fn publish_on(text: &str) -> Result<PublishOn, String> {
         prefix if prefix.contains('/') && prefix.parse::<IpNetwork>().is_ok() => {
             Ok(prefix.to_owned())
         }
-        name => link(name).map_err(|why| format!("`{name}` is no address, and {why}")),
+        name => link(name).map_err(|why| format!("`{name}` is not a valid address, and {why}")),
     };
     text.split(',').map(place).collect::<Result<_, _>>().map(PublishOn::Only)
 }

@@ -101,7 +101,7 @@ pub fn listen(path: &Path, group: Option<Gid>) -> Result<UnixListener> {
 pub fn notify(state: &str) {
     let Some(socket) = env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send_state(&socket, state) {
-        tracing::warn!(%error, ?socket, state, "systemd cannot be told");
+        tracing::warn!(%error, ?socket, state, "cannot notify systemd");
     }
 }
 

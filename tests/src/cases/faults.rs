@@ -447,7 +447,7 @@ fn nodes_that_are_away_are_named(c: &Cluster) -> Result<()> {
         // A mount point cannot be replaced, so m3 fails to store its renewed certificate.
         sh(c, "m3", &format!("mount --bind {identity} {identity}"))?;
         c.lab.end_daemon("w2", DaemonSignal::Stop)?;
-        faults.made("m1", "node w2 is disconnected: its daemon is not heard|start meshd");
+        faults.made("m1", "node w2 is disconnected: its daemon sends no heartbeats|start meshd");
         firewall(c, "w1", "output", "tcp dport 2377 reject with tcp reset")?;
         faults.made("w1", "node w1: no session with a manager|:2377");
         c.meshctl("m1", "swarm ca --rotate --detach")?.ok()?;

@@ -141,7 +141,7 @@ fn a_backup_and_a_copied_directory_restore_elsewhere(c: &Cluster) -> Result<()> 
     };
     fs::write(format!("{file}.cut"), fs::read(&file)?.split_last().context("it is empty")?.1)?;
     restore(".cut", &key)?.refused(&["truncated"])?;
-    restore("", &format!("SWMKEY-1-{}", "A".repeat(43)))?.refused(&["sealed"])?;
+    restore("", &format!("SWMKEY-1-{}", "A".repeat(43)))?.refused(&["encrypted"])?;
     restore("", &key)?.refused(&["the cluster is running"])?;
     for node in ["m1", "m2", "m3"] {
         c.lab.end_daemon(node, DaemonSignal::Kill)?;

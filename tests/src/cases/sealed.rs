@@ -406,7 +406,7 @@ fn who_cannot_seal_takes_no_task(c: &Cluster) -> Result<()> {
     }
     eventually("managers to say why", SOON, || {
         let status = c.meshctl("m1", "status")?;
-        let said = [NODE, "it cannot seal packets", "in use"].iter().all(|word| {
+        let said = [NODE, "it cannot encrypt packets", "in use"].iter().all(|word| {
             status.stdout.lines().any(|line| line.contains(NODE) && line.contains(word))
         });
         ensure!(said, "{status:?}");

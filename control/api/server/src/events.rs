@@ -81,7 +81,7 @@ pub(super) async fn stream(
     let time = |name: &str| match params.text(name) {
         "" | "0" => Ok(None),
         text => unix_ns(text).map(Some).ok_or_else(|| {
-            let message = format!("invalid value for \"{name}\": `{text}` is no Unix time");
+            let message = format!("invalid value for \"{name}\": `{text}` is not a Unix time");
             ApiError::bad_request(message)
         }),
     };
@@ -287,7 +287,7 @@ fn shown(event: &Event) -> api::Event {
 /// The last event that a client gets if it read too slowly.
 fn lost(count: u64) -> api::Event {
     let now = Timestamp::now();
-    let why = format!("{count} events were forgotten before they were read: begin again");
+    let why = format!("{count} events were discarded before they were read: begin again");
     api::Event {
         kind: "daemon".into(),
         action: "lost".into(),
@@ -413,7 +413,7 @@ mod tests {
         }
         assert!(following.await.unwrap(), "it ended by itself");
         assert!(lines.len() < 20, "{lines:?}");
-        assert!(lines.pop().unwrap().contains("were forgotten before they were read"));
+        assert!(lines.pop().unwrap().contains("were discarded before they were read"));
         assert!(lines[0].contains(r#""Type":"node","Action":"create""#), "{lines:?}");
     }
 

@@ -163,7 +163,9 @@ fn wanted(params: &Params) -> Result<Wanted, ApiError> {
     let since_ns = match params.text("since") {
         "" | "0" => i64::MIN,
         text => unix_ns(text).ok_or_else(|| {
-            ApiError::bad_request(format!("invalid value for \"since\": `{text}` is no Unix time"))
+            ApiError::bad_request(format!(
+                "invalid value for \"since\": `{text}` is not a Unix time"
+            ))
         })?,
     };
     Ok(Wanted {

@@ -20,7 +20,7 @@ fn reason(path: &str) -> (&'static str, &'static str) {
         _ => {}
     }
     match path.rsplit('/').next().unwrap_or_default() {
-        "ws" => ("an attachment by WebSocket", "`docker attach` does without"),
+        "ws" => ("an attachment by WebSocket", "use `docker attach`, which needs no WebSocket"),
         "commit" => ("docker commit", "build an image, and push it to a registry"),
         "search" => ("docker search", "look at the registry's own pages"),
         _ => ("docker build", "build images elsewhere, and push or load them"),

@@ -32,7 +32,7 @@ pub(super) async fn disk(State(node_api): State<Shared>) -> Result<Json<Value>, 
         }
     });
     let cannot = |error: io::Error| {
-        ApiError::internal(format!("cannot look at what {state_dir} takes: {error}"))
+        ApiError::internal(format!("cannot measure the disk usage of {state_dir}: {error}"))
     };
     let (raft, rest, volumes) =
         looked.await.map_err(io::Error::other).and_then(|looked| looked).map_err(cannot)?;

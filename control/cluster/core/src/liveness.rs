@@ -523,19 +523,19 @@ impl Verdict {
                  nothing is moved. Does a firewall drop such packets?"
             ),
             Silent::Nothing => String::new(),
-            Silent::Daemon => "its daemon is not heard; its data path answers".to_owned(),
+            Silent::Daemon => "its daemon sends no heartbeats; its data path answers".to_owned(),
             Silent::DataPath => {
                 let why = match &node.description.unsealed {
                     _ if node.description.copied => "two machines run as this node",
                     _ if store.running_rival(node).is_some() => "another node has the same address",
                     _ if which == SilentPorts::Clear => "a firewall may drop its packets",
-                    Some(why) => &format!("it cannot seal packets: {why}"),
+                    Some(why) => &format!("it cannot encrypt packets: {why}"),
                     None if which == SilentPorts::Encrypted => "a firewall may drop its packets",
-                    None => "a firewall may drop them, or its address is another one by now",
+                    None => "a firewall may drop them, or its address has changed",
                 };
                 format!("most nodes get no answer from {ports}: {why}")
             }
-            Silent::Both => "neither its daemon nor its data path is heard".to_owned(),
+            Silent::Both => "neither its daemon nor its data path answers".to_owned(),
         };
         let lasts_ms = u64::try_from(lasts.as_millis()).unwrap_or(u64::MAX);
         let since_ms = match silent {

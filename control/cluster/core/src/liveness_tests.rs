@@ -176,7 +176,7 @@ fn a_node_that_most_cannot_reach_is_cut_off_despite_heartbeats() {
     apply(&mut store, Command::ReportNodes(vec![report]));
     assert_eq!(watch(&mut liveness, &mut store, &all, 9..10), disconnected);
     let message = &store.nodes[&NODE].status.message;
-    assert!(message.ends_with("it cannot seal packets: UDP port 4500 is in use"), "{message}");
+    assert!(message.ends_with("it cannot encrypt packets: UDP port 4500 is in use"), "{message}");
 
     // A new leader has not received the peers' reports yet.
     let mut liveness = Liveness::default();

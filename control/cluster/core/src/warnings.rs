@@ -55,7 +55,7 @@ macro_rules! kinds {
 }
 
 kinds! {
-    NodeAway "node_away" "A node's daemon or data path is not heard.";
+    NodeAway "node_away" "A node's daemon or data path does not answer.";
     AddressConflict "address_conflict" "Two running machines have one address, or are one node.";
     PathSilent "path_silent" "A node gets no answer from another one's data path.";
     PathLoss "path_loss" "The path between two nodes keeps losing packets.";
@@ -64,7 +64,7 @@ kinds! {
     NoSession "no_session" "A node follows no manager.";
     Store "store" "A manager's store has stopped.";
     Host "host" "The machine's firewall, links or programs are in the way.";
-    Kernel "kernel" "The kernel does not take what the node wants of it.";
+    Kernel "kernel" "The kernel rejects the node's network configuration.";
     Seal "seal" "A node cannot encrypt.";
     BpfPath "bpf_path" "A node cannot use the programs that encrypt single packets.";
     SubnetOverlap "subnet_overlap" "A network hides addresses that a host has or routes.";

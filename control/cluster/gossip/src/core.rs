@@ -121,7 +121,7 @@ pub enum Reject {
     #[error("the sender claims to be this node")]
     OwnNumber,
     /// A sync request names another sender than the node that its stream authenticated.
-    #[error("node {0} sent it, in the name of another")]
+    #[error("node {0} sent a datagram in the name of another node")]
     Name(NodeId),
     /// foca rejected the message.
     #[error("refused: {0}")]

@@ -80,16 +80,16 @@ impl Keyring {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OpenError {
     /// The datagram is shorter than a header and a tag, or longer than [`MAX_DATAGRAM`].
-    #[error("{0} bytes are no gossip datagram")]
+    #[error("{0} bytes are not a valid gossip datagram")]
     Length(usize),
     /// The datagram has another version of the format.
     #[error("gossip format version {0} is not known here (this node speaks {VERSION})")]
     Version(u8),
     /// The datagram names a key that this node does not hold.
-    #[error("sealed with the gossip key of epoch {0}, which this node does not hold")]
+    #[error("encrypted with the gossip key of epoch {0}, which this node does not hold")]
     UnknownKey(u32),
     /// Authentication failed: the datagram is from another cluster, or was tampered with.
-    #[error("not sealed by a member of this cluster")]
+    #[error("not encrypted by a member of this cluster")]
     Forged,
     /// The datagram was received before, or is older than the replay window.
     #[error("a replay")]

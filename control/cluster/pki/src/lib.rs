@@ -331,7 +331,7 @@ pub fn parse_pems(pem: &str) -> Result<Vec<CertificateDer<'static>>, PkiError> {
     let certs: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     let certs = certs.map_err(|error| PkiError::Parse(error.to_string()))?;
     if certs.is_empty() {
-        return Err(PkiError::Parse("there is none in the text".into()));
+        return Err(PkiError::Parse("the text contains no certificate".into()));
     }
     Ok(certs)
 }

@@ -55,7 +55,7 @@ pub enum ProposeError {
     },
     /// The write exceeds the size limit, and was not submitted to raft.
     #[error(
-        "what is sent is too large: {bytes} bytes, and the cluster keeps at most {limit} of one \
+        "the object is too large: {bytes} bytes, and the cluster stores at most {limit} per \
          object: shorten its labels, environment or other long values"
     )]
     TooLarge {

@@ -250,7 +250,7 @@ impl Raft {
         let leads = leadership.wait_for(|now| now.has_quorum);
         match timeout(config.timers.propose, leads).await {
             Ok(Ok(_)) => Ok(()),
-            _ => Err(BootstrapError("no leader came about in time".into())),
+            _ => Err(BootstrapError("no leader was elected in time".into())),
         }
     }
 

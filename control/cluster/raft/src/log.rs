@@ -460,7 +460,7 @@ impl Shared {
             }
         });
         let scan = scan.map_err(|damage| match damage {
-            Damage::NotALog => damaged("it does not begin as such".to_owned()),
+            Damage::NotALog => damaged("its header is invalid".to_owned()),
             Damage::Header(at) => damaged(format!("the record at byte {at} is damaged")),
             Damage::Lost(at) => damaged(format!("there are records missing from byte {at} on")),
             Damage::Record(index) => {

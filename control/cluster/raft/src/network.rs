@@ -92,7 +92,7 @@ impl FromStr for RpcKind {
 
 /// The error for a name that is not a kind of raft call.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is no raft call")]
+#[error("`{0}` is not a raft call")]
 pub struct UnknownKind(String);
 
 /// Why a call got no response.

@@ -18,7 +18,7 @@ pub enum SealError {
     #[error("the system's random source failed")]
     Random,
     /// The record is damaged, was moved, or was encrypted with another key.
-    #[error("it is damaged, or was sealed with another data key")]
+    #[error("it is damaged, or was encrypted with another data key")]
     Open,
 }
 

@@ -20,7 +20,7 @@ pub const FRAME_LIMIT: usize = 16 << 20;
 #[derive(Debug, Error)]
 pub enum FrameError {
     /// A message exceeds the size limit.
-    #[error("a message of {length} bytes came, at most {limit} are taken")]
+    #[error("a message of {length} bytes exceeds the limit of {limit}")]
     TooLong {
         /// The length in the frame's header.
         length: usize,

@@ -589,7 +589,7 @@ async fn connection(
     tokio::select! {
         served = served => served.map_err(broken),
         why = invalidated(trust, &certs) => Err(refused(format!("a connection is cut: {why}"))),
-        () = late => Err(broken("a joiner stayed too long")),
+        () = late => Err(broken("a joining node's connection timed out")),
     }
 }
 

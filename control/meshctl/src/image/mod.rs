@@ -296,7 +296,7 @@ async fn prune(client: &Client, all: bool, mut filter: Vec<String>, force: bool)
     let question =
         format!("WARNING! This will remove {which}.\nAre you sure you want to continue? [y/N] ");
     if filter.iter().any(|filter| filter.starts_with("dangling")) {
-        bail!(Usage("--all says it in place of the filter `dangling`".to_owned()));
+        bail!(Usage("--all replaces the filter `dangling`".to_owned()));
     }
     if !force && !confirmed(&question)? {
         bail!("nothing was removed");

@@ -104,7 +104,7 @@ pub(super) async fn push(client: &Client, args: PushArgs) -> Result<()> {
 
 pub(super) async fn save(client: &Client, args: SaveArgs) -> Result<()> {
     if args.output.is_none() && io::stdout().is_terminal() {
-        bail!(Usage("an archive is nothing for a terminal: give --output, or a pipe".into()));
+        bail!(Usage("cannot write an archive to a terminal: give --output, or a pipe".into()));
     }
     let names = args.images.iter().map(|name| format!("names={}", escape(name)));
     let path = format!("/images/get?{}", names.collect::<Vec<_>>().join("&"));
@@ -131,7 +131,7 @@ pub(super) async fn save(client: &Client, args: SaveArgs) -> Result<()> {
 
 async fn copy(archive: &mut Incoming, to: &mut impl io::Write) -> Result<()> {
     while let Some(piece) = archive.frame().await {
-        let piece = piece.context("the archive broke off")?;
+        let piece = piece.context("the archive is truncated")?;
         to.write_all(piece.data_ref().map(AsRef::as_ref).unwrap_or_default())?;
     }
     Ok(to.flush()?)
@@ -144,7 +144,7 @@ pub(super) async fn load(client: &Client, args: LoadArgs) -> Result<()> {
             Box::new(file.with_context(|| format!("cannot read {}", path.display()))?)
         }
         None if io::stdin().is_terminal() => {
-            bail!(Usage("there is no archive at a terminal: give --input, or a pipe".into()))
+            bail!(Usage("cannot read an archive from a terminal: give --input, or a pipe".into()))
         }
         None => Box::new(tokio::io::stdin()),
     };
@@ -183,14 +183,14 @@ async fn follow(mut answer: Incoming, quiet: bool) -> Result<()> {
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = rest.drain(..=end).collect();
             let line: Value = serde_json::from_slice(&line)
-                .context("a line of the daemon's is not understood: is it another version?")?;
+                .context("cannot parse a line from the daemon: is it another version?")?;
             if let Some(error) = error_of(&line) {
                 bail!("{error}");
             }
             screen.show(&line)?;
         }
         if rest.len() > LINE_BYTES_MAX {
-            bail!("a line of the daemon's has no end: is it another version?");
+            bail!("a line from the daemon is too long: is it another version?");
         }
     }
     Ok(())

@@ -210,7 +210,7 @@ fn functions(heading: bool) -> FuncMap {
 }
 
 fn first_argument(name: &str, args: &[Value]) -> gotmpl::Result<Value> {
-    args.first().cloned().ok_or_else(|| failed(format!("{name} needs something to work on")))
+    args.first().cloned().ok_or_else(|| failed(format!("{name} needs an argument")))
 }
 
 fn failed(text: String) -> TemplateError {

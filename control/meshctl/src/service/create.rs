@@ -239,7 +239,7 @@ fn spec(
     };
     let max_replicas = args.resources.replicas_max_per_node.unwrap_or(0);
     if max_replicas > 0 && matches!(args.mode, Mode::Global | Mode::GlobalJob) {
-        let what = "--replicas-max-per-node goes with --mode replicated or replicated-job";
+        let what = "--replicas-max-per-node requires --mode replicated or replicated-job";
         bail!(Usage(what.to_owned()));
     }
     let placement = Placement {
@@ -321,12 +321,12 @@ fn image_and_command(words: &[String], raw: &[String]) -> (Option<String>, Vec<S
 
 fn mode(mode: Mode, replicas: Option<u64>, max_concurrent: Option<u64>) -> Result<ServiceMode> {
     if max_concurrent.is_some() && mode != Mode::ReplicatedJob {
-        bail!(Usage("--max-concurrent goes with --mode replicated-job alone".to_owned()));
+        bail!(Usage("--max-concurrent requires --mode replicated-job".to_owned()));
     }
     let mut made = ServiceMode::default();
     match mode {
         Mode::Global | Mode::GlobalJob if replicas.is_some() => {
-            bail!(Usage("--replicas goes with --mode replicated or replicated-job".to_owned()))
+            bail!(Usage("--replicas requires --mode replicated or replicated-job".to_owned()))
         }
         Mode::Replicated => {
             made.replicated = Some(ReplicatedMode { replicas: replicas.or(Some(1)) })

@@ -15,7 +15,10 @@ pub(super) fn parse(text: &str) -> Result<GenericResource, String> {
         Some(DiscreteResource { kind: kind.trim().to_owned(), value })
     });
     let discrete = number.filter(|of| !of.kind.is_empty()).ok_or_else(|| {
-        format!("`{text}` says not how many: use KIND=NUMBER; which ones a task gets it is told")
+        format!(
+            "`{text}` has no count: use KIND=NUMBER; the scheduler chooses which resources a \
+             task gets"
+        )
     })?;
     Ok(GenericResource { discrete_resource_spec: Some(discrete), named_resource_spec: None })
 }

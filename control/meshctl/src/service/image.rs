@@ -23,8 +23,8 @@ pub(crate) async fn resolved(client: &Client, image: &str) -> (String, Vec<Platf
             // A digest or an id means the same image on every node.
             if !image.contains('@') && ImageId::parse(image).is_none() {
                 warning(format!(
-                    "cannot tell which image {image} is now ({}): each node asks the \
-                     registry itself, and they may come to run different ones",
+                    "cannot resolve image {image} to a digest ({}): each node asks the registry \
+                     itself, and nodes may run different images",
                     mesh_types::whole(&error)
                 ));
             }

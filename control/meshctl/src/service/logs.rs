@@ -56,7 +56,7 @@ fn tail(text: &str) -> Result<String, String> {
     if text == "all" || text.parse::<u64>().is_ok() {
         Ok(text.to_owned())
     } else {
-        Err(format!("`{text}` is no number of lines: use a number, or `all`"))
+        Err(format!("`{text}` is not a number of lines: use a number, or `all`"))
     }
 }
 
@@ -242,13 +242,15 @@ impl Printer<'_> {
 pub(crate) fn id_in<'a>(details: &'a str, kind: &str) -> Result<&'a str> {
     let key = format!("com.docker.swarm.{kind}.id=");
     let found = details.split(',').find_map(|pair| pair.strip_prefix(&key));
-    found.with_context(|| format!("the daemon does not say whose a line is: missing {key}"))
+    found.with_context(|| {
+        format!("a log line from the daemon does not name its source: missing {key}")
+    })
 }
 
 /// Splits a line at its first space.
 pub(crate) fn word(bytes: &[u8]) -> Result<(&[u8], &[u8])> {
     let end = bytes.iter().position(|byte| *byte == b' ');
-    let end = end.context("a line of the daemon is not understood: is it another version?")?;
+    let end = end.context("cannot parse a log line from the daemon: is it another version?")?;
     Ok((&bytes[..end], &bytes[end + 1..]))
 }
 

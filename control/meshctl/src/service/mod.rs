@@ -222,7 +222,7 @@ async fn scale(client: &Client, wait: WaitArgs, pairs: &[String]) -> Result<()> 
         match replicas.parse() {
             Ok(replicas) => wanted.push((name, replicas)),
             Err(_) => bail!(Usage(format!(
-                "`{replicas}` is no number of replicas for {name}: use 0 or more, like {name}=3"
+                "`{replicas}` is not a number of replicas for {name}: use 0 or more, like {name}=3"
             ))),
         }
     }

@@ -86,8 +86,9 @@ pub(super) fn parse(text: &str) -> Result<Mount, String> {
             "volume-opt" => driver.options.extend([pair(value)]),
             "tmpfs-size" => tmpfs.size_bytes = bytes(value)?,
             "tmpfs-mode" => {
-                tmpfs.mode = u32::from_str_radix(value, 8)
-                    .map_err(|_| format!("invalid value for {key}: `{value}`: use 1777 or such"))?;
+                tmpfs.mode = u32::from_str_radix(value, 8).map_err(|_| {
+                    format!("invalid value for {key}: `{value}`: use an octal mode, like 1777")
+                })?;
             }
             "image-subpath" => return Err("images cannot be mounted yet by mesh".to_owned()),
             _ => return Err(format!("unexpected key `{key}` in `{field}`")),
@@ -106,10 +107,10 @@ pub(super) fn parse(text: &str) -> Result<Mount, String> {
         return Err(format!("cannot mix '{other}-*' options with mount type '{kind}'"));
     }
     if bind.read_only_non_recursive && !mount.read_only {
-        return Err("bind-recursive=writable goes with readonly alone".to_owned());
+        return Err("bind-recursive=writable requires readonly".to_owned());
     }
     if bind.read_only_force_recursive && !mount.read_only {
-        return Err("bind-recursive=readonly goes with readonly alone".to_owned());
+        return Err("bind-recursive=readonly requires readonly".to_owned());
     }
     volume.driver_config = (driver != DriverConfig::default()).then_some(driver);
     mount.bind_options = (bind != BindOptions::default()).then_some(bind);

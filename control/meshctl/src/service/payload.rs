@@ -135,8 +135,9 @@ fn parse(text: &str) -> Result<Requested, String> {
                 "gid" => value.clone_into(&mut file.gid),
                 "mode" => {
                     let mode = u32::from_str_radix(value.trim_start_matches("0o"), 8);
-                    file.mode =
-                        mode.map_err(|_| format!("invalid mode `{value}`: use 0440 or such"))?;
+                    file.mode = mode.map_err(|_| {
+                        format!("invalid mode `{value}`: use an octal mode, like 0440")
+                    })?;
                 }
                 key => return Err(format!("unexpected key `{key}` in `{field}`")),
             }
@@ -167,7 +168,7 @@ mod tests {
             ("target=x", "source is required"),
             ("source=a,loud", "key=value"),
             ("source=a,colour=red", "unexpected key"),
-            ("source=a,mode=rwx", "use 0440"),
+            ("source=a,mode=rwx", "like 0440"),
         ] {
             assert!(parse(text).unwrap_err().contains(words), "{text}");
         }

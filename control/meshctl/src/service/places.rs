@@ -151,8 +151,8 @@ impl Places {
             if let Some(place) = given.symmetric_difference(wanted).next() {
                 return Err(format!(
                     "port {} would answer at {place} too, because the label {BINDINGS_LABEL} \
-                     cannot tell it from a port with the same target or number: give each of them \
-                     a published number of its own",
+                     cannot distinguish it from a port with the same target or number: give each \
+                     of them a published number of its own",
                     name(*port)
                 ));
             }

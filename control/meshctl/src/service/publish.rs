@@ -144,7 +144,11 @@ fn number(text: &str) -> Result<u16, String> {
 fn range(text: &str) -> Result<(u16, u16), String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (number(first)?, number(last)?);
-    if first <= last { Ok((first, last)) } else { Err(format!("the range {text} is upside down")) }
+    if first <= last {
+        Ok((first, last))
+    } else {
+        Err(format!("the range {text} ends before it starts"))
+    }
 }
 
 /// Parses `NAME` or `name=NAME,alias=ALIAS`.
@@ -218,7 +222,7 @@ mod tests {
             ("[fe80::1]:80:80", "link-local"),
             ("0:80", "`0`"),
             ("70000:80", "70000"),
-            ("82-80:80-82", "upside down"),
+            ("82-80:80-82", "ends before it starts"),
             ("80-81:80", "different lengths"),
             ("published=80", "target"),
             ("target=80,name=x", "name=x"),

@@ -167,7 +167,7 @@ fn edit(
     }
     if let Some(most) = args.max_concurrent {
         let Some(Value::Object(job)) = spec.pointer_mut("/Mode/ReplicatedJob") else {
-            bail!("service {} is no replicated job: leave out --max-concurrent", args.service)
+            bail!("service {} is not a replicated job: leave out --max-concurrent", args.service)
         };
         job.insert("MaxConcurrent".into(), json!(most));
     }

@@ -46,7 +46,7 @@ pub(super) fn fixed_setting(there: &Network, wanted: &NetworkCreate) -> Option<S
     ];
     let (key, ..) = settings.into_iter().find(|(_, wanted, is)| *wanted == Some(!is))?;
     Some(format!(
-        "network {}: `{key}` is another one, and stays: remove the stack first",
+        "network {}: `{key}` differs, and cannot be changed: remove the stack first",
         there.name
     ))
 }

@@ -115,7 +115,9 @@ async fn external(client: &Client, name: &str) -> Result<()> {
     match client.get::<Network>(&format!("/networks/{}", escape(name))).await {
         Ok(network) if network.scope == "swarm" => Ok(()),
         Ok(_) if network::overlays(client).await?.iter().any(|it| it.name == name) => Ok(()),
-        Ok(_) => bail!("the external network {name} is of one node alone: make an overlay"),
+        Ok(_) => {
+            bail!("the external network {name} is local to one node: create an overlay network")
+        }
         Err(err) if is_missing(&err) => bail!(
             "the external network {name} is not there: make it with `meshctl network create {name}`"
         ),
@@ -275,8 +277,9 @@ async fn create_or_update(
                     if crate::client::cause_of(&err) == Some(mesh_api::ErrorCause::Immutable) =>
                 {
                     bail!(
-                        "{what} {name}: its file has changed, or its driver or template_driver, and \
-                     what is kept cannot ({}): give it another name with `name:`",
+                        "{what} {name}: its file has changed, or its driver or template_driver, \
+                         and the stored object is immutable ({}): give it another name with \
+                         `name:`",
                         whole(&err)
                     )
                 }

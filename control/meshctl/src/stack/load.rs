@@ -53,7 +53,7 @@ pub(super) fn read(file: &str) -> Result<Vec<u8>> {
 /// standard input.
 pub(super) fn directory(files: &[String]) -> Result<PathBuf> {
     let first = files.first().map_or(Path::new("-"), Path::new);
-    let absolute = std::path::absolute(first).context("cannot tell which directory this is")?;
+    let absolute = std::path::absolute(first).context("cannot determine the working directory")?;
     Ok(cleaned(absolute.parent().unwrap_or(Path::new("/"))))
 }
 
@@ -73,7 +73,10 @@ impl Reading<'_> {
         let text = decode(bytes).with_context(|| format!("cannot read {name}"))?;
         let mut file = parse(name, &text, &mut self.notes)?;
         if !matches!(file.value, Value::Map(_)) {
-            bail!("{}: this is no stack's file: it begins with `services:` or such", file.at);
+            bail!(
+                "{}: this is not a Compose file: expected top-level keys such as `services:`",
+                file.at
+            );
         }
         if !self.keep_variables {
             let mut found = Findings::default();
@@ -294,7 +297,7 @@ fn check(file: &Node) -> Result<()> {
     for (name, service) in services {
         let at = &service.at;
         if service.text("image").is_none_or(|image| image.is_empty()) {
-            bail!("{at}: services.{name} has no image; stacks run those of registries");
+            bail!("{at}: services.{name} has no image; stacks need an image from a registry");
         }
         let joined = service.get("networks").map(Node::fields).unwrap_or_default();
         let joined = joined.iter().map(|(name, node)| ("networks", name.clone(), &node.at));

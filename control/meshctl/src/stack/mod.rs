@@ -288,7 +288,7 @@ async fn has_ended(client: &Client, id: &str) -> Result<bool> {
     match client.get::<Task>(&format!("/tasks/{id}")).await {
         Ok(task) => Ok(is_ended(&task)),
         Err(err) if is_missing(&err) => Ok(true),
-        Err(err) => Err(err).context("cannot tell whether the tasks have ended"),
+        Err(err) => Err(err).context("cannot determine whether the tasks have ended"),
     }
 }
 

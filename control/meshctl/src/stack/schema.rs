@@ -316,7 +316,7 @@ fn version(text: &str) -> Result<(), String> {
     if text == "3" || minor.is_some_and(|minor| minor <= 13) {
         return Ok(());
     }
-    Err(format!("`{text}` is no version of a stack's file: use 3 to 3.13, or leave it out"))
+    Err(format!("`{text}` is not a supported Compose file version: use 3 to 3.13, or leave it out"))
 }
 
 /// Validates `restart`, for which `deploy.restart_policy` is the better choice.

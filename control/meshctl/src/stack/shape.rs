@@ -243,7 +243,10 @@ fn each(value: Value, of: Kind, at: &Place, path: &str, notes: &mut Vec<String>)
         }
         let known = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         if name.is_empty() || !name.chars().all(known) {
-            bail!("{}: {path}: `{name}` is no name: use letters, digits, `.`, `_`, `-`", node.at);
+            bail!(
+                "{}: {path}: `{name}` is not a valid name: use letters, digits, `.`, `_`, `-`",
+                node.at
+            );
         }
         // A name without a value, such as `data:`, is a definition with all defaults.
         if node.value == Value::Null {
@@ -312,13 +315,13 @@ fn pairs(
                     Value::Null => Value::Text(String::new()),
                     Value::Text(text) => Value::Text(text),
                     Value::Plain(text) if scalar::is_flag(&text) => bail!(
-                        "{at}: {path}.{name}: `{text}` is a truth value, and a text is wanted: put \
-                         it in quotes"
+                        "{at}: {path}.{name}: `{text}` is a boolean, but must be a string: put it \
+                         in quotes"
                     ),
                     Value::Plain(text) if scalar::is_date(&text) => {
                         notes.push(format!(
-                            "{at}: {path}.{name}: the stock CLI makes another text of the date \
-                             `{text}`: put it in quotes if both are used"
+                            "{at}: {path}.{name}: the stock CLI reformats the date `{text}`: put \
+                             it in quotes if both are used"
                         ));
                         Value::Text(text)
                     }

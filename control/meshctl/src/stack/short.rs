@@ -77,8 +77,8 @@ pub(super) fn mount(item: Node, path: &str) -> Result<Node> {
     };
     if !target.starts_with('/') || parts.contains(&"") {
         bail!(
-            "{}: {path}: `{text}` is no mount: use SOURCE:/PATH, where the path in the containers \
-             begins with `/`",
+            "{}: {path}: `{text}` is not a valid mount: use SOURCE:/PATH, where the path in the \
+             containers begins with `/`",
             item.at
         );
     }

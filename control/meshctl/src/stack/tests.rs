@@ -497,7 +497,7 @@ fn errors_have_a_line_and_a_remedy() {
         ("healthcheck: {disable: true, test: x}", "leave one of them out"),
         ("extra_hosts: [a]", "`NAME:IP`"),
         ("extra_hosts: {a: b}", "is not a host"),
-        ("command: \"sh 'x\"", "quote without its other half"),
+        ("command: \"sh 'x\"", "unmatched quote"),
         ("mem_limit: 1G", "services.web.mem_limit is refused: use deploy.resources"),
         ("extends: x", "f1 has no service `x`"),
         ("extends: web", "has a cycle, web of f1 -> web of f1"),
@@ -516,11 +516,11 @@ fn errors_have_a_line_and_a_remedy() {
     for (text, words) in [
         ("services: {web: {build: .}}", "services.web has no image"),
         ("services: ", "there are no services"),
-        ("[1]", "this is no stack's file"),
-        ("version: '2.4'\nservices: {web: {image: a}}", "`2.4` is no version"),
+        ("[1]", "this is not a Compose file"),
+        ("version: '2.4'\nservices: {web: {image: a}}", "`2.4` is not a supported"),
         ("services: {web: {image: a}}\nsecrets: {x: {}}", "needs `file: PATH`"),
         ("services: {web: {image: a}}\nsecrets: {x: {file: nosuch}}", "cannot read /srv/nosuch"),
-        ("services: {'a b': {image: a}}", "`a b` is no name"),
+        ("services: {'a b': {image: a}}", "`a b` is not a valid name"),
         ("services: {web: {image: '${NO:?set NO}'}}", "NO has to be set: set NO"),
     ] {
         let reported = reported(text);

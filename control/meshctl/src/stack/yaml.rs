@@ -148,7 +148,7 @@ pub(super) fn parse(file: &str, text: &str, notes: &mut Vec<String>) -> Result<N
     }
     match document {
         Some(node) => Ok(node),
-        None => bail!("{file}: there is nothing in it"),
+        None => bail!("{file}: the file is empty"),
     }
 }
 
@@ -170,7 +170,7 @@ impl<'a> Composer<'a> {
             Some(Err(err)) => {
                 let line = err.marker().line().max(1);
                 let hint = self.hint(line);
-                bail!("{}:{line}: this is no YAML: {}{hint}", self.file, err.info())
+                bail!("{}:{line}: this is not valid YAML: {}{hint}", self.file, err.info())
             }
         }
     }
@@ -199,17 +199,17 @@ impl<'a> Composer<'a> {
         let at = self.place(span);
         self.nodes += 1;
         if depth > DEPTH_MAX || self.nodes > NODES_MAX {
-            bail!("{at}: this is more than a stack's file may have");
+            bail!("{at}: the file is too large or too deeply nested");
         }
         let before = self.nodes;
         let (value, anchor) = match event {
             Event::Alias(anchor) => {
                 let Some((node, nodes)) = self.anchors.get(&anchor) else {
-                    bail!("{at}: this is a cycle: the alias stands in what it stands for");
+                    bail!("{at}: this is a cycle: the alias is inside its own anchor");
                 };
                 self.nodes += nodes;
                 if self.nodes > NODES_MAX {
-                    bail!("{at}: this is more than a stack's file may have");
+                    bail!("{at}: the file is too large or too deeply nested");
                 }
                 return Ok(Node { at, value: node.value.clone() });
             }
@@ -238,7 +238,7 @@ impl<'a> Composer<'a> {
                 self.tag(tag.as_deref(), &at)?;
                 (Value::Map(self.fields(depth)?), anchor)
             }
-            _ => bail!("{at}: this is no YAML: a value is missing"),
+            _ => bail!("{at}: this is not valid YAML: a value is missing"),
         };
         let node = Node { at, value };
         if anchor > 0 {
@@ -262,7 +262,7 @@ impl<'a> Composer<'a> {
             let key = match self.node(event, &span, depth + 1)?.value {
                 Value::Plain(key) | Value::Text(key) => key,
                 Value::Null => "null".to_owned(),
-                _ => bail!("{at}: a key is a text, not a list or a mapping"),
+                _ => bail!("{at}: a key must be a string, not a list or a mapping"),
             };
             let (event, span) = self.next()?;
             let mut value = self.node(event, &span, depth + 1)?;
@@ -284,7 +284,7 @@ impl<'a> Composer<'a> {
         };
         for source in sources {
             let Value::Map(more) = source.value else {
-                bail!("{}: `<<` merges mappings alone", source.at);
+                bail!("{}: `<<` merges only mappings", source.at);
             };
             for (key, value) in more {
                 if !fields.iter().any(|(own, _)| *own == key) {
@@ -426,13 +426,13 @@ mod tests {
             ("a: &a\n  b: *a\n", "f:2: this is a cycle"),
             ("a:\n\tb: 1\n", "not tabs"),
             ("a: [1\n", "f:"),
-            ("a: [\n1\n]\nb: c: d\n", "f:4: this is no YAML"),
+            ("a: [\n1\n]\nb: c: d\n", "f:4: this is not valid YAML"),
             ("a: !reset 1\n", "f:1: the tag `!reset`"),
-            ("{[a]: b}\n", "a key is a text"),
-            ("a: {<<: 1}\n", "merges mappings alone"),
-            ("# nothing\n", "there is nothing in it"),
-            (&bomb, "more than a stack"),
-            (&deep, "more than a stack"),
+            ("{[a]: b}\n", "a key must be a string"),
+            ("a: {<<: 1}\n", "merges only mappings"),
+            ("# nothing\n", "the file is empty"),
+            (&bomb, "too large or too"),
+            (&deep, "too large or too"),
         ] {
             let err = parse("f", text, &mut Vec::new()).unwrap_err().to_string();
             assert!(err.contains(fragment), "{text}: {err}");

@@ -48,7 +48,7 @@ pub fn import(path: &Path) -> Result<Imported, Mistakes> {
     let mistake = |why: String| Mistakes(vec![format!("cannot import {}: {why}", path.display())]);
     let size = fs::metadata(path).map_err(|error| mistake(error.to_string()))?.len();
     if size > BYTES_MAX {
-        return Err(mistake(format!("{size} bytes are more than a configuration has")));
+        return Err(mistake(format!("{size} bytes is too large for a configuration file")));
     }
     let text = fs::read_to_string(path).map_err(|error| mistake(error.to_string()))?;
     let name = path.display().to_string();

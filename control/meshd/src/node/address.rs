@@ -237,7 +237,7 @@ pub(super) async fn lost(member: Weak<Member>) -> Option<String> {
             // Otherwise the next start would wait for the old address to return.
             if let Err(error) = persist::save_settings(&member.options.state_dir, &new) {
                 let error = mesh_types::whole(&error);
-                tracing::warn!(error, "this node's new address is not kept");
+                tracing::warn!(error, "cannot persist this node's new address");
             }
             let (old, new) = (settings.local_address(), new.local_address());
             return Some(format!("this node's address changed from {old} to {new}"));

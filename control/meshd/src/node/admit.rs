@@ -77,18 +77,20 @@ struct Ticket {
 }
 
 fn validate_token(token: &str, store: &Store, cluster: &Cluster) -> Result<Ticket, Wrong> {
-    let token: JoinToken = token.parse().map_err(|_| Wrong::Unknown("it is no token"))?;
+    let token: JoinToken = token.parse().map_err(|_| Wrong::Unknown("it is not a valid token"))?;
     let root = pki::parse_pem(&cluster.ca_cert_pem);
     let root = root.map_err(|_| Wrong::Unknown("the root cannot be read"))?;
     // All checks always run, so the timing does not reveal which failed.
     let why = match (token.pins(&root), token.role(cluster), store.join_tokens.get(&token.id())) {
-        (false, ..) => "its root is another one: it is of another cluster, or out of date",
+        (false, ..) => {
+            "its root certificate differs: it belongs to another cluster, or is out of date"
+        }
         (true, Ok(role), _) => return Ok(Ticket { role, temporary: None }),
         (true, Err(_), Some(stored)) => {
             let role = stored.grants(clock::wall_ms()).map_err(Wrong::Lapsed)?;
             return Ok(Ticket { role, temporary: Some(token.id()) });
         }
-        (true, Err(_), None) => "its secret is none of this cluster, or was rotated or revoked",
+        (true, Err(_), None) => "its secret is unknown to this cluster, or was rotated or revoked",
     };
     Err(Wrong::Unknown(why))
 }
@@ -253,7 +255,7 @@ async fn place(
     let Some(applicant) = request.call_back else { return Ok(claim.unverified()) };
     if address != seen && !is_unicast(address) {
         return Err(invalid(format!(
-            "{address} is no address of one machine that all nodes could reach: give another \
+            "{address} is not an address of one machine that all nodes could reach: give another \
              --advertise-addr. {SEE}"
         )));
     }

@@ -193,7 +193,7 @@ impl Attached {
                 None => self.plug(&kept).await,
             };
             if let Err(error) = done {
-                tracing::warn!(%error, "an attachment is not taken over");
+                tracing::warn!(%error, "cannot restore an attachment");
             }
         };
         futures::future::join_all(containers.iter().map(resume)).await;
@@ -213,7 +213,7 @@ impl Attached {
             };
             match done {
                 Ok(()) => drop(std::fs::remove_file(path)),
-                Err(error) => tracing::warn!(%error, "a detach that was kept is not done yet"),
+                Err(error) => tracing::warn!(%error, "a queued detach is not done yet"),
             }
         }
     }
@@ -226,7 +226,7 @@ impl Attached {
             if let Some(kept) = self.get(container).filter(&is_over)
                 && let Err(error) = self.end(&kept, reason).await
             {
-                tracing::warn!(task = %kept.attachment.id, %error, "an attachment does not end");
+                tracing::warn!(task = %kept.attachment.id, %error, "cannot remove an attachment");
             }
         };
         // Remove them concurrently, so that the data plane handles many in one round.
@@ -294,7 +294,7 @@ impl Attached {
             Err(why) => return Err(why),
         };
         if let Err(error) = followed {
-            tracing::warn!(task = %id, %error, "an attachment is not as the store has it");
+            tracing::warn!(task = %id, %error, "an attachment differs from the store");
         }
         Ok(())
     }
@@ -433,7 +433,7 @@ impl Attached {
                 false => self.save(&before).and(self.plug(&before).await),
             };
             if let Err(error) = undone {
-                tracing::warn!(%error, "an attachment that failed is not undone");
+                tracing::warn!(%error, "cannot roll back a failed attachment");
             }
             // Release the lease now, so that a retry finds its address free.
             let _ =
@@ -472,7 +472,7 @@ impl Attached {
         self.save(&Kept { unfinished: None, ..kept })
     }
 
-    /// The subnets of a network, or none if this node has not heard of the network.
+    /// The subnets of a network, or none if this node has not received its record.
     fn subnets(&self, name: &str) -> Vec<Subnet> {
         let records = self.records.borrow();
         let network = records.networks.values().find(|it| it.name.eq_ignore_ascii_case(name));

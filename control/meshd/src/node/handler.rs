@@ -549,7 +549,8 @@ impl RpcHandler for Handler {
     async fn keys(&self, from: Subject, request: keys::Request) -> Result<keys::Answer, RpcError> {
         let sealed = self.stage(|stages| &stages.sealed).ok();
         let handle = sealed.as_ref().and_then(|sealed| sealed.keys());
-        let handle = handle.ok_or_else(|| unavailable("this node seals nothing yet"))?;
+        let handle =
+            handle.ok_or_else(|| unavailable("this node has not started encryption yet"))?;
         let number = self.number_of(from.node).ok_or_else(|| unavailable(STARTING))?;
         handle.asked(number, request).await.map_err(unavailable)
     }

@@ -220,7 +220,7 @@ impl Hooks {
 /// Treats an unreadable hooks directory as empty, because nothing may block a detach.
 fn or_none(hooks: Result<Vec<PathBuf>>, task: TaskId) -> Vec<PathBuf> {
     hooks.unwrap_or_else(|error| {
-        tracing::warn!(%task, error = %whole(&error), "no hook hears of a detach");
+        tracing::warn!(%task, error = %whole(&error), "cannot notify the hooks of a detach");
         Vec::new()
     })
 }

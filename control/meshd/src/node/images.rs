@@ -153,7 +153,7 @@ impl NodeImages {
         tracing::warn!(
             image = task.image,
             reason = failure.text,
-            "no newer image can be had; taking the one here"
+            "cannot pull a newer image; using the local image"
         );
         Ok(here)
     }

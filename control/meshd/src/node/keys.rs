@@ -128,7 +128,7 @@ impl Handle {
     ) -> Result<Answer, &'static str> {
         let (answer, answered) = oneshot::channel();
         let asked = self.asks.try_send(Asked { from, request, answer });
-        asked.map_err(|_| "too many wait for keys")?;
+        asked.map_err(|_| "too many key exchanges are pending")?;
         answered.await.map_err(|_| "this node ends")
     }
 

@@ -57,7 +57,7 @@ pub(crate) async fn serve(
     output: &impl Listener,
 ) -> Result<(), String> {
     if request.tasks.len() > LOGS_TASKS_MAX {
-        return Err(format!("output of at most {LOGS_TASKS_MAX} tasks is told at a time"));
+        return Err(format!("output of at most {LOGS_TASKS_MAX} tasks can be read at a time"));
     }
     let mut files = Vec::new();
     for (task, since_ns) in &request.tasks {

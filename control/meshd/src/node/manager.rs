@@ -223,7 +223,7 @@ impl Manager {
         if level < Level::OWN && self.raft.leadership().borrow().me_leader {
             tracing::info!(
                 number = %manager,
-                "this manager runs an older version of meshd: what came later is used once all \
+                "this manager runs an older version of meshd: newer features are used once all \
                  managers are upgraded"
             );
         }

@@ -452,7 +452,7 @@ impl AsyncForward for Forward {
             .await;
         match sent {
             Ok(answer) => self.contact.compare(address, asked_ms, answer.now_ms),
-            Err(error) => tracing::debug!(%error, "could not pass on who is alive"),
+            Err(error) => tracing::debug!(%error, "could not forward the nodes' heartbeats"),
         }
     }
 }

@@ -172,7 +172,7 @@ impl Finder {
                 log(&published, &found);
                 records.set_neighbours(found.clone());
                 if let Err(error) = tokio::task::block_in_place(|| persist(&dir, &found)) {
-                    tracing::warn!(%error, "the neighbours are not kept; a restart looks anew");
+                    tracing::warn!(%error, "cannot persist the neighbours for a restart");
                 }
                 published = found;
                 sleep(GATHER).await;

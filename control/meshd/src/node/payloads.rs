@@ -49,7 +49,7 @@ pub(super) fn part(
     // This manager may lag the one that assigned the task, so the node should retry.
     let its = its.filter(|task| task.desired <= TaskState::Running);
     let its = its.ok_or_else(|| {
-        unavailable(format!("task {task} is to run on another node, or none, by what it knows"))
+        unavailable(format!("task {task} is not assigned to this node in the manager's store"))
     })?;
     let invalid = |why: String| RpcError::new(RpcErrorKind::Invalid, why);
     let wanted = its.spec.container.payloads.iter().find(|wanted| wanted.id == payload);

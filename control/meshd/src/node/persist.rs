@@ -181,7 +181,7 @@ pub(crate) fn records(dir: &Path) -> RecordSet {
     let mut records: RecordSet = match rmp_serde::from_read(&mut bytes) {
         Ok(records) => records,
         Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "kept state cannot be read; starting without");
+            tracing::warn!(path = %path.display(), %error, "ignoring an unreadable state file");
             return RecordSet::default();
         }
     };
@@ -237,7 +237,7 @@ pub(super) fn read_all<T: DeserializeOwned>(dir: &Path) -> Vec<(PathBuf, T)> {
     let read = |path: PathBuf| match serde_json::from_slice(&fs::read(&path).ok()?) {
         Ok(value) => Some((path, value)),
         Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "what was kept cannot be read");
+            tracing::warn!(path = %path.display(), %error, "cannot read a state file");
             let _ = fs::remove_file(path);
             None
         }

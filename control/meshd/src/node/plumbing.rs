@@ -114,7 +114,7 @@ async fn records_for(running: &Running, task: &TaskAssignment) -> Result<Arc<Rec
     match timeout(RECORDS_TIMEOUT, complete).await {
         Ok(version) => Ok(version.records),
         Err(_) => anyhow::bail!(
-            "this node has not heard of the task's networks after {} s: no manager reached?",
+            "this node has not received the task's networks after {} s: no manager reached?",
             RECORDS_TIMEOUT.as_secs()
         ),
     }
@@ -165,7 +165,7 @@ impl Plumber for Plumbing {
             && let Some(why) = sealed.missing()
         {
             anyhow::bail!(
-                "network {} is encrypted, and this node cannot seal its packets: {why}",
+                "network {} is encrypted, and this node cannot encrypt its packets: {why}",
                 network.name
             );
         }

@@ -29,7 +29,7 @@ pub(super) const ONE_MACHINE: &str = "See /usr/share/doc/mesh/docs/install.md#on
 /// The node's addresses, as far as the request or the configuration specifies them.
 pub(super) struct Reached {
     pub(super) listen: Option<IpAddr>,
-    /// Behind 1:1 NAT this is no address of this host.
+    /// Behind 1:1 NAT this is not an address of this host.
     pub(super) advertise: Option<IpAddr>,
     /// An address of this host, or else the advertised one.
     pub(super) vtep: Option<IpAddr>,
@@ -223,8 +223,8 @@ fn resolve_among(
     match address {
         NodeAddress::Ip(ip) if is_unicast(*ip) && !is_broadcast(*ip) => Ok(*ip),
         NodeAddress::Ip(ip) => Err(MembershipError::Invalid(format!(
-            "must specify a listening address: {ip} is no address of one machine that other nodes \
-             could reach"
+            "must specify a listening address: {ip} is not an address of one machine that other \
+             nodes could reach"
         ))),
         NodeAddress::Link(link) => {
             let mut on_link = addresses.iter().filter(|(l, _)| l == link).map(|(_, ip)| *ip);

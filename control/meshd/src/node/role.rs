@@ -303,7 +303,7 @@ impl Member {
         // The store must exist on disk before the identity that requires it.
         if let Err(error) = new.save(&self.options.state_dir) {
             raft.shutdown().await;
-            return Err(error).context("keeping the manager's identity");
+            return Err(error).context("persisting the manager's identity");
         }
         self.use_identity(new)?;
         *self.parts() = Some(lead(&self.handler, &client, Manager::new(raft), server));

@@ -404,7 +404,7 @@ fn is_of_another_root(error: &str) -> bool {
 /// thread: there are few worker threads, and raft's heartbeats must not wait for the disk.
 fn persist_blocking(save: impl FnOnce() -> Result<()>) {
     if let Err(error) = tokio::task::block_in_place(save) {
-        tracing::error!(error = %whole(&error), "state is not kept; a restart without managers would miss it");
+        tracing::error!(error = %whole(&error), "cannot persist state for a restart");
     }
 }
 

@@ -117,7 +117,7 @@ impl Running {
                 .ok();
         }
         if let Some(filter) = &self.filter {
-            self.tap.look(filter, LEASE).context("telling the programs what to trace")?;
+            self.tap.look(filter, LEASE).context("setting the trace filter")?;
         }
         match step {
             TraceStep::Send => self.sender.as_mut().context("it has nothing to send")?.send(),
@@ -125,7 +125,7 @@ impl Running {
                 // Read the socket first, so that the programs' sightings cover all that it
                 // received.
                 response.heard = self.sender.as_mut().and_then(Sender::heard);
-                let taken = self.tap.take().context("reading what the programs saw")?;
+                let taken = self.tap.take().context("reading the trace events")?;
                 (response.sightings, response.crowded) = taken;
                 response.firewall = self.firewall.as_mut().and_then(FirewallWatch::take);
             }

@@ -290,7 +290,7 @@ impl Driver {
         let done = tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other);
         let complain = |error: &std::io::Error| {
             let path = self.runner.config.file();
-            tracing::error!(path = %path.display(), %error, "cannot keep the assignments");
+            tracing::error!(path = %path.display(), %error, "cannot persist the assignments");
         };
         done.flatten().inspect_err(complain).ok()
     }

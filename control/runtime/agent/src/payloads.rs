@@ -161,7 +161,7 @@ fn expand_templates(
             return Ok(content.data.clone());
         }
         let text = std::str::from_utf8(content.data.bytes());
-        let text = text.map_err(|_| about("a template must be a text"))?;
+        let text = text.map_err(|_| about("a template must be UTF-8 text"))?;
         let lookup =
             template_lookup(task, &contents, (wanted.kind == PayloadKind::Config).then_some(text));
         let made = template::expand_payload(text, task, node, &lookup);
@@ -193,7 +193,8 @@ fn template_lookup(task: &TaskAssignment, held: &Arc<Contents>, public: Option<&
         let content =
             content.ok_or_else(|| format!("the service has no {function} with {}", target()))?;
         let text = std::str::from_utf8(content.data.bytes());
-        text.map(str::to_owned).map_err(|_| format!("the {function} with {} is no text", target()))
+        text.map(str::to_owned)
+            .map_err(|_| format!("the {function} with {} is not UTF-8 text", target()))
     })
 }
 

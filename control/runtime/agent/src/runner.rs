@@ -224,7 +224,7 @@ impl Step {
             Self::Attach(..) => "attaching the network",
             Self::Start => "starting",
             Self::Watch => "watching",
-            Self::Poll { .. } => "looking at the sockets",
+            Self::Poll { .. } => "inspecting the sockets",
             Self::Test(_) => "testing its health",
             Self::Stop { .. } => "stopping",
             Self::Close => "closing to new connections",

@@ -119,7 +119,7 @@ impl ExecControl for Process {
         let Ok(answer) = timeout(START_TIMEOUT, self.conn.receive()).await else {
             let seconds = START_TIMEOUT.as_secs();
             return Err(ExecutorError::Exec(format!(
-                "the command did not start within {seconds} s: do its files answer?"
+                "the command did not start within {seconds} s: check for a hung file system"
             )));
         };
         match answer {

@@ -192,7 +192,7 @@ impl Drop for Given {
 }
 
 fn storage_error(error: &io::Error) -> String {
-    format!("cannot keep the task's secrets and configs: {error}")
+    format!("cannot store the task's secrets and configs: {error}")
 }
 
 /// Creates a detached tmpfs.

@@ -266,7 +266,7 @@ fn check_source(path: &Path, create: bool) -> Result<(), String> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             Err(invalid(&"bind source path does not exist"))
         }
-        Err(error) => Err(invalid(&format_args!("cannot look at the source path ({error})"))),
+        Err(error) => Err(invalid(&format_args!("cannot stat the source path ({error})"))),
     }
 }
 

@@ -102,7 +102,7 @@ pub(crate) fn become_program(
     // Otherwise the program's path could name a file through one of our descriptors.
     let writer = match sys::keep_only(writer) {
         Ok(writer) => writer,
-        Err(error) => fail(writer, format!("cannot close what is not for the program: {error}")),
+        Err(error) => fail(writer, format!("cannot close inherited file descriptors: {error}")),
     };
     // Set this again, because a change of user clears it.
     sys::die_with_parent();

@@ -134,7 +134,7 @@ impl Runtimes {
         let observed = Hierarchies::observe(&config.cgroup_parent);
         let observed = observed.and_then(|all| Ok((QuickMoves::new(all.unified())?, all)));
         let (moves, hierarchies) = observed.map_err(|error| {
-            unsupported(&format!("cannot tell its cgroup controllers: {error}"))
+            unsupported(&format!("cannot read its cgroup controllers: {error}"))
         })?;
         let shim_program = sys::read_only_program(&config.shim_program)
             .map_err(|error| ExecutorError::io("mount, read-only,", &config.shim_program, error))?;
@@ -142,7 +142,7 @@ impl Runtimes {
         if let Some(volumes) = &config.volumes {
             // A task whose directory is gone was removed while no daemon ran.
             if let Err(error) = volumes.keep_users(|user| tasks_dir.join(user).exists()) {
-                tracing::warn!(%error, "cannot let go of the volumes of tasks that are gone");
+                tracing::warn!(%error, "cannot release the volumes of tasks that are gone");
             }
         }
         let reclaimer = Arc::default();
@@ -281,7 +281,7 @@ impl Runtimes {
         let released = released.map_err(io::Error::other);
         let released = released.and_then(|released| released.map_err(io::Error::other));
         let dir = self.dir(task);
-        released.map_err(|error| ExecutorError::io("let go of the volumes of", dir.path(), error))
+        released.map_err(|error| ExecutorError::io("release the volumes of", dir.path(), error))
     }
 
     /// Releases what an ended task no longer needs. Volumes that were mounted only for this task
@@ -497,7 +497,7 @@ impl Executor for Runtimes {
                 continue;
             };
             let state = self.found(task).await.unwrap_or_else(|error| {
-                tracing::warn!(%task, %error, "cannot tell the state of a task; taken as lost");
+                tracing::warn!(%task, %error, "cannot read a task's state; treating it as lost");
                 FoundState::Lost
             });
             if matches!(state, FoundState::Exited(_) | FoundState::Lost) {

@@ -72,7 +72,7 @@ impl fmt::Debug for Digest {
 
 /// The text is not a valid digest.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is no digest: write sha256: and 64 hexadecimal digits in lower case")]
+#[error("`{0}` is not a valid digest: write sha256: and 64 hexadecimal digits in lower case")]
 pub struct DigestError(String);
 
 impl FromStr for Digest {

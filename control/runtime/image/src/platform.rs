@@ -75,7 +75,7 @@ impl fmt::Display for Platform {
 
 /// The text is not a valid platform.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is no platform: write OS/ARCHITECTURE[/VARIANT], such as linux/arm64")]
+#[error("`{0}` is not a valid platform: write OS/ARCHITECTURE[/VARIANT], such as linux/arm64")]
 pub struct PlatformError(String);
 
 impl FromStr for Platform {

@@ -112,7 +112,7 @@ pub enum ReferenceError {
     #[error("the image's name is longer than {REPOSITORY_BYTES_MAX} characters")]
     Long,
     /// The registry is not a valid host with an optional port.
-    #[error("`{0}` is no registry: write HOST or HOST:PORT in front of the first slash")]
+    #[error("`{0}` is not a valid registry: write HOST or HOST:PORT in front of the first slash")]
     Registry(String),
     /// The repository has capital letters, which registries do not accept.
     #[error("`{0}` has capital letters: the name of an image is in lower case")]
@@ -125,8 +125,8 @@ pub enum ReferenceError {
     Name(String),
     /// The tag is invalid.
     #[error(
-        "`{0}` is no tag: up to {TAG_BYTES_MAX} letters, digits, `_`, `.` and `-`, not beginning \
-         with `.` or `-`"
+        "`{0}` is not a valid tag: up to {TAG_BYTES_MAX} letters, digits, `_`, `.` and `-`, not \
+         beginning with `.` or `-`"
     )]
     Tag(String),
     /// The name could be mistaken for an image id.

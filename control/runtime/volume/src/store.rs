@@ -340,7 +340,7 @@ impl Inner {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads a damaged record again, since the operator may have mended it.
+    /// Reads a damaged record again, since the operator may have repaired it.
     fn reread_if_damaged(
         &self,
         known: &mut BTreeMap<String, Entry>,

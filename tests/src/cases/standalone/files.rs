@@ -59,7 +59,7 @@ fn bad_copies_are_refused(n: &Node<'_>) -> Result<()> {
         n.refuses("docker cp a box:/ro", &["read-only"]),
         n.refuses("docker cp a box:/rw/no/where", &["/rw/no"]),
         n.refuses("docker cp box:/missing .", &["could not find", "/missing"]),
-        n.refuses("seq 999 | docker cp - box:/rw", &["no tar archive"]),
+        n.refuses("seq 999 | docker cp - box:/rw", &["not a tar archive"]),
         n.refuses("tar -cP --transform s,^,../, a | docker cp - box:/rw", &["`..`"]),
         n.prints("docker cp a box:/rw; docker cp box:/rw - | tar -t; ls host", "rw/ rw/a"),
     ])

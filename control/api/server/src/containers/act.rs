@@ -43,7 +43,9 @@ fn grace(params: &Params, container: &Container) -> Result<Option<Duration>, Api
         return Ok(Some(container.assignment.spec.stop_grace_period.unwrap_or(DEFAULT_GRACE)));
     }
     let seconds: i64 = text.parse().map_err(|_| {
-        ApiError::bad_request(format!("invalid value for \"t\": `{text}` is no number of seconds"))
+        ApiError::bad_request(format!(
+            "invalid value for \"t\": `{text}` is not a number of seconds"
+        ))
     })?;
     Ok(u64::try_from(seconds).ok().map(Duration::from_secs))
 }
@@ -102,8 +104,11 @@ pub(crate) async fn restart(
     let replaced = task.spec.restart.condition == RestartCondition::Any;
     if !container.runs() || !replaced {
         let service = &task.service_name;
-        let why =
-            if replaced { "it has ended" } else { "its service replaces none that ends well" };
+        let why = if replaced {
+            "it has ended"
+        } else {
+            "its service does not replace a task that exits with status 0"
+        };
         return Err(ApiError::conflict(format!(
             "Cannot restart container {id}: {why}; `docker service update --force {service}` makes \
              new ones"

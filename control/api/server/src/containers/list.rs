@@ -41,7 +41,9 @@ pub(crate) async fn list(
         "" => None,
         text => {
             let limit: i64 = text.parse().map_err(|_| {
-                ApiError::bad_request(format!("invalid value for \"limit\": `{text}` is no number"))
+                ApiError::bad_request(format!(
+                    "invalid value for \"limit\": `{text}` is not a number"
+                ))
             })?;
             usize::try_from(limit).ok().filter(|limit| *limit > 0)
         }
@@ -86,7 +88,7 @@ pub(crate) async fn usage(node_api: &Shared) -> Result<Vec<api::ContainerSummary
         found.iter().map(with_size).collect::<io::Result<_>>()
     });
     counted.await.map_err(io::Error::other).flatten().map_err(|error| {
-        ApiError::internal(format!("cannot tell what containers take of the disk: {error}"))
+        ApiError::internal(format!("cannot measure the disk usage of containers: {error}"))
     })
 }
 

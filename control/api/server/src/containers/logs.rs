@@ -46,7 +46,9 @@ pub(crate) async fn logs(
     let time = |name: &str, none: i64| match params.text(name) {
         "" | "0" => Ok(none),
         text => unix_ns(text).ok_or_else(|| {
-            ApiError::bad_request(format!("invalid value for \"{name}\": `{text}` is no Unix time"))
+            ApiError::bad_request(format!(
+                "invalid value for \"{name}\": `{text}` is not a Unix time"
+            ))
         }),
     };
     let (since_ns, until_ns) = (time("since", i64::MIN)?, time("until", i64::MAX)?);

@@ -405,7 +405,7 @@ pub(super) async fn size(container: &Container) -> Result<u64, ApiError> {
     let counted = tokio::task::spawn_blocking(move || bytes(&upper)).await;
     counted.map_err(io::Error::other).flatten().map_err(|error| {
         let name = &container.assignment.name;
-        ApiError::internal(format!("cannot tell how much container {name} wrote: {error}"))
+        ApiError::internal(format!("cannot measure how much container {name} wrote: {error}"))
     })
 }
 

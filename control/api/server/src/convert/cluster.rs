@@ -194,8 +194,8 @@ fn set(spec: &mut ClusterSpec, sent: &api::ClusterSpec) -> Result<(), ApiError> 
     if let Some(nanos) = sent.orchestration.reschedule_after {
         if nanos < NANOS {
             return Err(ApiError::bad_request(
-                "invalid --reschedule-after: nodes are heard once a second, so it must be at \
-                 least 1s",
+                "invalid --reschedule-after: nodes send a heartbeat once a second, so it must be \
+                 at least 1s",
             ));
         }
         spec.reschedule_after_secs = nanos.div_ceil(NANOS);
@@ -369,7 +369,9 @@ fn node_address(flag: &str, text: &str) -> Result<(Option<NodeAddress>, Option<u
     let number = |port: &str| port.parse::<u16>().ok().filter(|port| *port > 0);
     let port = port.map(|port| {
         number(port).ok_or_else(|| {
-            ApiError::bad_request(format!("{flag} {text}: `{port}` is no port: use 1 to 65535"))
+            ApiError::bad_request(format!(
+                "{flag} {text}: `{port}` is not a valid port: use 1 to 65535"
+            ))
         })
     });
     let port = port.transpose()?;

@@ -28,7 +28,7 @@ pub(super) fn config(sent: Option<api::DnsConfig>) -> Result<DnsSpec, ApiError> 
         let bad = |why: &str| ApiError::bad_request(format!("DNSConfig: server `{text}` {why}"));
         let ip: IpAddr = text.parse().map_err(|_| bad("is no IP address"))?;
         if ip.is_unspecified() || ip.is_multicast() {
-            return Err(bad("is no address of a server"));
+            return Err(bad("is not a valid server address"));
         }
         // A task's loopback address is that of its own resolver.
         if ip.is_loopback() {
@@ -40,8 +40,8 @@ pub(super) fn config(sent: Option<api::DnsConfig>) -> Result<DnsSpec, ApiError> 
     let is_none = |domain: &String| domain == ".";
     if let Some(bad) = search.iter().find(|domain| !is_none(domain) && !is_domain(domain)) {
         return Err(ApiError::bad_request(format!(
-            "DNSConfig: search domain `{bad}` is no domain name: expected one like corp.example, \
-             or `.` for none"
+            "DNSConfig: search domain `{bad}` is not a valid domain name: expected one like \
+             corp.example, or `.` for none"
         )));
     }
     for option in &options {
@@ -66,7 +66,7 @@ fn check_option(option: &str) -> Result<(), ApiError> {
         && option.bytes().all(|byte| byte.is_ascii_graphic() && !b"#;".contains(&byte));
     if !is_word {
         return Err(ApiError::bad_request(format!(
-            "DNSConfig: option `{}` is no option of resolv.conf(5): expected one like ndots:2",
+            "DNSConfig: option `{}` is not an option of resolv.conf(5): expected one like ndots:2",
             option.escape_debug()
         )));
     }
@@ -86,8 +86,8 @@ pub(super) fn check_alias(alias: &str) -> Result<(), ApiError> {
         return Ok(());
     }
     Err(ApiError::bad_request(format!(
-        "Networks: alias `{}` is no name: expected labels of letters, digits, `-` and `_`, with dots \
-         between them, or such a name behind `*.`",
+        "Networks: alias `{}` is not a valid name: expected labels of letters, digits, `-` and \
+         `_`, with dots between them, or such a name behind `*.`",
         alias.escape_debug()
     )))
 }
@@ -138,7 +138,7 @@ mod tests {
         };
         check(sent(&["dns.example"], &[], &[]), "`dns.example`");
         check(sent(&["127.0.0.53"], &[], &[]), "loopback");
-        check(sent(&["0.0.0.0"], &[], &[]), "no address of a server");
+        check(sent(&["0.0.0.0"], &[], &[]), "not a valid server address");
         check(sent(&["1.1.1.1"; 4], &[], &[]), "--dns");
         check(sent(&[], &["a b"], &[]), "`a b`");
         check(sent(&[], &["x"; 7], &[]), "--dns-search");

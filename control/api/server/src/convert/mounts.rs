@@ -54,7 +54,7 @@ fn bind(sent: &api::Mount) -> Result<MountSource, &'static str> {
     // Read-only mounts are recursive by default, so this option only needs validation.
     if options.read_only_force_recursive {
         if !sent.read_only {
-            return Err("ReadOnlyForceRecursive goes with ReadOnly alone");
+            return Err("ReadOnlyForceRecursive requires ReadOnly");
         }
         if options.read_only_non_recursive {
             return Err("ReadOnlyForceRecursive and ReadOnlyNonRecursive contradict each other");
@@ -184,7 +184,7 @@ mod tests {
             (
                 json!({"Type": "bind", "BindOptions": {"ReadOnlyForceRecursive": true}}),
                 400,
-                "goes with ReadOnly",
+                "requires ReadOnly",
             ),
         ];
         for (value, status, words) in cases {

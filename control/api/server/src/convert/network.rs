@@ -36,7 +36,7 @@ pub(crate) fn refused(name: &str) -> Option<ApiError> {
     let instead = match name {
         api::HOST_NETWORK => return None,
         "none" => "let it join a network that was created with --internal",
-        _ => "leave it out, and tasks reach the world all the same",
+        _ => "leave it out, since tasks have outbound access without it",
     };
     PREDEFINED.contains(&name).then(|| {
         let message = format!("--network {name} is not implemented by mesh: {instead}");

@@ -45,9 +45,9 @@ fn wanted(sent: &[api::GenericResource]) -> Result<BTreeMap<String, u64>, ApiErr
         let count = of.and_then(|of| Some((&of.kind, u64::try_from(of.value).ok()?)));
         let Some((kind, count)) = count else {
             return Err(ApiError::bad_request(
-                "Reservations: invalid GenericResources: of each kind a service says how many \
-                 things a task needs, in a DiscreteResourceSpec like {\"Kind\": \"gpu\", \
-                 \"Value\": 2}; nodes have names for them",
+                "Reservations: invalid GenericResources: give the count that a task needs of each \
+                 kind, in a DiscreteResourceSpec like {\"Kind\": \"gpu\", \"Value\": 2}; only \
+                 nodes have named resources",
             ));
         };
         let sum: &mut u64 = all.entry(kind.clone()).or_default();
@@ -212,7 +212,7 @@ mod tests {
         ] {
             let json = format!(r#"{{"Reservations":{{"GenericResources":[{{"{spec}":{of}}}]}}}}"#);
             let err = sent(&json).unwrap_err();
-            assert!(err.status == 400 && err.message.contains("how many"), "{}", err.message);
+            assert!(err.status == 400 && err.message.contains("the count"), "{}", err.message);
         }
         let of_node = generic(&Generic::parse("gpu=UUID1,ssd=4").unwrap());
         let expected = serde_json::json!([

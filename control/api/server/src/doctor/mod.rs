@@ -52,8 +52,8 @@ const ORDER: [&str; 17] = [
     "node", "manager", "clock", "path", "loss", "mtu", "dns", "way out", "host", "alias", "task",
     "cpu", "listen", "name", "policy", "call", "port",
 ];
-const TOO_OLD: &str = "its meshd is too old to try things: upgrade it. `meshctl doctor network` \
-    tries its encrypted paths";
+const TOO_OLD: &str = "its meshd is too old to run checks: upgrade it. `meshctl doctor network` \
+                       tries its encrypted paths";
 
 fn finding(
     check: &str,
@@ -252,9 +252,8 @@ async fn run(node_api: &Shared, plan: Plan, managers: Option<Vec<(NodeId, Socket
             Ok(Some(mut answer)) => {
                 let more = steps.len().saturating_sub(answer.outcomes.len());
                 if more > 0 {
-                    let why = format!(
-                        "a node makes {TRIES_MAX} tries at most: {more} more were left out"
-                    );
+                    let why =
+                        format!("a node runs at most {TRIES_MAX} checks: {more} more were skipped");
                     ran.found.push(finding("node", ("", &name), Verdict::Skipped, why));
                 }
                 ran.elsewhere.extend(answer.publishes_elsewhere.then_some(id));

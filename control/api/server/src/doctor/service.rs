@@ -49,7 +49,7 @@ pub(super) async fn follow(node_api: &Shared, params: &Params) -> Result<Vec<Fin
     let port = match params.text("port") {
         "" => None,
         text => Some(text.parse::<u16>().ok().filter(|port| *port > 0).ok_or_else(|| {
-            ApiError::bad_request(format!("port {text:?} is no number from 1 to 65535"))
+            ApiError::bad_request(format!("port {text:?} is not a number from 1 to 65535"))
         })?),
     };
     let caller = recall(node_api, |store| {

@@ -166,7 +166,7 @@ fn plan(store: &Store, service: &Service) -> Plan {
             let state = format!("{:?}", status.state).to_lowercase();
             (Verdict::Failed, format!("it is {state}: {why}"))
         } else if !has_callable_node(store, task) {
-            (Verdict::Failed, "its node is not heard: see `meshctl node ls`".to_owned())
+            (Verdict::Failed, "its node sends no heartbeats: see `meshctl node ls`".to_owned())
         } else if status.unhealthy {
             (Verdict::Failed, format!("its health check fails: {why}"))
         } else {
@@ -182,7 +182,8 @@ fn plan(store: &Store, service: &Service) -> Plan {
         // A task that does not listen where it should may still count as starting.
         let has_process = matches!(status.state, TaskState::Starting | TaskState::Running);
         if has_process && task.spec.host_network {
-            let why = "it is on the host's network, where its sockets are not told from others";
+            let why = "it is on the host's network, where its sockets cannot be distinguished \
+                       from the host's";
             plan.found.push(finding("listen", ("", &to), Verdict::Skipped, why));
         } else if has_process && has_callable_node(store, task) {
             let node = task.node.and_then(|node| store.nodes.get(&node));

@@ -355,7 +355,7 @@ pub(super) async fn login(
     let sent = body.value()?;
     let address = sent["serveraddress"].as_str().unwrap_or_default().to_owned();
     let credentials = Credentials::from_json(sent)
-        .map_err(|_| ApiError::bad_request("name and password of a login must be texts"))?;
+        .map_err(|_| ApiError::bad_request("the user name and password must be strings"))?;
     if credentials == Credentials::Anonymous {
         return Err(ApiError::bad_request("a login needs a name and a password"));
     }

@@ -70,7 +70,7 @@ const NODES_MAX: usize = 128;
 const SIGHTINGS_MAX: usize = 1 << 16;
 /// The maximum length of `from` and of `to`, in bytes.
 const NAME_MAX: usize = 300;
-const CROWDED: &str = "more packets matched than it could tell: name a narrower sender";
+const CROWDED: &str = "more packets matched than it could report: name a more specific sender";
 
 /// `GET /mesh/trace?from=&to=[&family=4|6][&watch=true][&timeout=MS][&size=BYTES]`: streams lines
 /// of [`TraceNews`]. It needs no quorum, since a trace may show why there is none.

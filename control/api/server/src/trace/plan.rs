@@ -320,8 +320,8 @@ fn source<'a>(all: &'a Directory, name: &str) -> Result<Source<'a>, ApiError> {
         all.parties_of(service.id).next().map(of).ok_or_else(|| no_task(service))
     } else {
         Err(ApiError::not_found(format!(
-            "`{name}` is no running task, service or node: name one of those, an address or `any` \
-             as the sender"
+            "`{name}` is not a running task, service or node: name one of those, an address or \
+             `any` as the sender"
         )))
     }
 }
@@ -374,7 +374,7 @@ fn goal<'a>(
         ))),
         _ => host_named(all, name).map(|host| Goal::Node(Some(host), None)).ok_or_else(|| {
             ApiError::not_found(format!(
-                "`{name}` is no service, running task or node, and DNS has no {}address for it",
+                "`{name}` is not a service, running task or node, and DNS has no {}address for it",
                 target.family_word()
             ))
         }),

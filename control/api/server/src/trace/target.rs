@@ -39,7 +39,8 @@ impl Target {
             && (address.is_none() || (port.is_some() && !name.starts_with('[')))
         {
             return Err(ApiError::bad_request(format!(
-                "`{to}` is no destination: write an IPv6 address and a port as [2001:db8::1]:80"
+                "`{to}` is not a valid destination: write an IPv6 address and a port as \
+                 [2001:db8::1]:80"
             )));
         }
         for address in literal(from).into_iter().chain(address) {
@@ -51,8 +52,8 @@ impl Target {
             let chosen = *family.get_or_insert(Family::of(address));
             if chosen != Family::of(address) {
                 return Err(ApiError::bad_request(format!(
-                    "{address} is no {chosen} address: a trace is of one family, which -4, -6 or \
-                     an address chooses"
+                    "{address} is not an {chosen} address: a trace is of one family, which -4, -6 \
+                     or an address chooses"
                 )));
             }
         }
@@ -75,7 +76,9 @@ fn parse_port(text: &str) -> Result<(Protocol, u16), ApiError> {
     let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = protocol.parse::<Protocol>().map_err(ApiError::bad_request)?;
     let number = number.parse().ok().filter(|number| *number != 0).ok_or_else(|| {
-        ApiError::bad_request(format!("`{number}` is no port: use a number from 1 to 65535"))
+        ApiError::bad_request(format!(
+            "`{number}` is not a valid port: use a number from 1 to 65535"
+        ))
     })?;
     Ok((protocol, number))
 }

@@ -286,20 +286,20 @@ fn what_cannot_be_traced_is_refused_with_its_cause() {
     for (from, to, words) in [
         ("front.1", "db:5432", "db shares no network with front.1"),
         ("front.1", "db.1", "db.1 shares no network"),
-        ("front.2", "web", "`front.2` is no running task"),
-        ("front.1", "wbe:80", "`wbe` is no service"),
+        ("front.2", "web", "`front.2` is not a running task"),
+        ("front.1", "wbe:80", "`wbe` is not a service"),
         ("n1", "web.1:80", "only tasks on its networks"),
         ("n1", "web:80", "a port that web publishes: 8080/tcp"),
         ("any", "db:5432", "db publishes no port"),
         ("front.1", "127.0.0.1:80", "never leaves"),
-        ("front.1", "web:0", "`0` is no port"),
-        ("front.1", "web:65536", "is no port"),
+        ("front.1", "web:0", "`0` is not a valid port"),
+        ("front.1", "web:65536", "is not a valid port"),
         ("front.1", "web:80/dccp", "use tcp, udp or sctp"),
         ("front.1", "[::1]:80", "never leaves"),
         ("front.1", "2001:db8::1:53/udp", "[2001:db8::1]:80"),
-        ("front.1", "[::1", "is no destination"),
+        ("front.1", "[::1", "is not a valid destination"),
         ("front.1", "fe80::1", "link-local"),
-        ("2001:db8::7", "192.0.2.1:80", "192.0.2.1 is no IPv6 address"),
+        ("2001:db8::7", "192.0.2.1:80", "192.0.2.1 is not an IPv6 address"),
     ] {
         let said = plan(from, to).unwrap_err();
         assert!(said.contains(words), "{from} {to}: {said}");

@@ -289,9 +289,9 @@ impl Facts<'_> {
         };
         let summary = match self.heard {
             Some(Heard::Unsent(why)) => format!("{from} could not send it: {why}"),
-            Some(Heard::Error(why)) => format!("{from} was told before it left: {why}"),
+            Some(Heard::Error(why)) => format!("{from} got an error before the packet left: {why}"),
             Some(Heard::Answer) => {
-                let summary = "an answer came, by a way that has no program of mesh";
+                let summary = "an answer came, by a path that mesh cannot trace";
                 return verdict(TraceResult::Answered, summary, "");
             }
             Some(Heard::Refused) => {
@@ -315,7 +315,7 @@ impl Facts<'_> {
         if fate == Fate::Turned && after.kind.is_too_big() {
             let (size, mtu) = (last.it.before.length, after.sequence);
             let summary = format!("{what} has {size} bytes, and the path from {node} takes {mtu}");
-            let advice = "its sender was told, and should send smaller ones; `meshctl doctor \
+            let advice = "its sender was notified, and should send smaller ones; `meshctl doctor \
                           network` shows what passes";
             return verdict(TraceResult::Dropped, summary, advice);
         }
@@ -350,7 +350,8 @@ impl Facts<'_> {
             return verdict(TraceResult::Unknown, summary, format!("look at the counters of {to}"));
         }
         if blind(last.node) {
-            let summary = format!("{what} was last seen on {node}, which did not tell all it saw");
+            let summary =
+                format!("{what} was last seen on {node}, which did not report all its events");
             return verdict(TraceResult::Unknown, summary, "trace again");
         }
         if next.is_some() { self.lost_between(last, what) } else { self.stopped(last, what) }
@@ -420,7 +421,7 @@ impl Facts<'_> {
             }
             (None, Some(Heard::Error(why))) => {
                 let advice = format!("look at the routes, links and firewall of {node}");
-                verdict(TraceResult::Refused, format!("the sender was told: {why}"), advice)
+                verdict(TraceResult::Refused, format!("the sender got an error: {why}"), advice)
             }
             _ if connects => {
                 verdict(TraceResult::Answered, format!("{who} accepted the connection"), "")

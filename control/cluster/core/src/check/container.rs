@@ -82,8 +82,8 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
     let mut faults = Vec::new();
     if swap_bytes.is_some() && limits.amount.memory_bytes == 0 {
         faults.push(
-            "--memory-swap goes with --limit-memory alone: it says how much more a task \
-                     may have of swap space"
+            "--memory-swap requires --limit-memory: it sets the swap space that a task may use \
+             beyond that limit"
                 .to_owned(),
         );
     }
@@ -133,7 +133,7 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
     for (what, name) in names.chain(groups.iter().map(|group| ("group", group))) {
         if name.is_empty() || name.contains(|c: char| c.is_control() || c.is_whitespace()) {
             faults.push(format!(
-                "invalid {what} {}: give a name of the image's own files, or a number",
+                "invalid {what} {}: give a name that the image defines, or a number",
                 quoted(name)
             ));
         }

@@ -69,7 +69,7 @@ pub(super) fn target(target: &str) -> Option<String> {
     } else if !target.starts_with('/') {
         Some(format!("invalid mount path {shown}: mount path must be absolute"))
     } else if target.contains('\0') || target.len() > PATH_MAX {
-        Some(format!("invalid mount path {shown}: it is no path"))
+        Some(format!("invalid mount path {shown}: it is not a valid path"))
     } else if target.split('/').any(|part| part == "..") {
         Some(format!("invalid mount path {shown}: leave out `..`"))
     } else if first.is_none() {
@@ -89,7 +89,7 @@ fn bind(path: &str, propagation: Option<&str>) -> Option<String> {
     } else if !path.starts_with('/') && !path.starts_with("{{") {
         Some(format!("invalid mount path {shown}: mount path must be absolute"))
     } else if path.contains('\0') || path.len() > PATH_MAX {
-        Some(format!("invalid mount path {shown}: it is no path"))
+        Some(format!("invalid mount path {shown}: it is not a valid path"))
     } else {
         let wrong = propagation.filter(|word| !KNOWN.contains(word))?;
         Some(format!("invalid propagation mode {}: use {}", quoted(wrong), KNOWN.join(", ")))

@@ -90,7 +90,7 @@ fn unfit(node: &Node, spec: &TaskSpec) -> Vec<String> {
     }
     lacks.extend(node.denies(spec).map(|denied| format!("in its meshd.toml: {denied}")));
     if about.is_shutting_down() {
-        lacks.push("its machine was told to shut down".to_owned());
+        lacks.push("its machine is shutting down".to_owned());
     } else if !node.runs(spec) {
         lacks.push(format!("it has no runtime {}", spec.runtime.name()));
     }

@@ -400,12 +400,12 @@ impl NodeDescription {
         }
         if self.unsealed.iter().any(|why| why.chars().count() > Self::REASON_MAX) {
             let max = Self::REASON_MAX;
-            return Err(format!("the node says why it cannot seal in more than {max} characters"));
+            return Err(format!("the node's encryption error is longer than {max} characters"));
         }
         // The name is shown to operators as part of a shell command.
         let plain = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
         if self.ipvs_netns.iter().any(|name| name.len() > TEXT_MAX || !name.chars().all(plain)) {
-            return Err("the node's name for IPVS's namespace is too long, or no name".to_owned());
+            return Err("the name of the node's IPVS namespace is too long or invalid".to_owned());
         }
         let long = |what: &String| what.chars().count() > Self::ADVICE_LENGTH_MAX;
         if self.advice.len() > Self::ADVICE_MAX || self.advice.iter().any(long) {
@@ -442,12 +442,12 @@ impl NodeDescription {
         let mut private = self.nat.iter().flat_map(|nat| [nat.address, nat.vtep]);
         let is_odd = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified() || ip.is_multicast();
         if let Some(ip) = private.find(|ip| is_odd(ip.to_canonical())) {
-            return Err(format!("the node's private address {ip} is none at which it can work"));
+            return Err(format!("the node's private address {ip} is not usable"));
         }
         self.generic.check()?;
         self.allowed_access.check()?;
         if keys.trusts.len().max(keys.opens.len()) > KEYS_MAX {
-            return Err(format!("the node says that it holds more than {KEYS_MAX} keys"));
+            return Err(format!("the node reports more than {KEYS_MAX} keys"));
         }
         Ok(())
     }

@@ -78,11 +78,11 @@ impl PayloadSpec {
         }
         let fault = match std::str::from_utf8(bytes) {
             Ok(text) => template::payload_fault(text)?,
-            Err(_) => "it is no text".to_owned(),
+            Err(_) => "it is not UTF-8 text".to_owned(),
         };
         let fault = match (kind, fault.split_once(": ")) {
             // The error's details may quote the secret, so only its position is shown.
-            (PayloadKind::Secret, Some((place, _))) => format!("{place} is no template"),
+            (PayloadKind::Secret, Some((place, _))) => format!("{place} is not a valid template"),
             _ => fault,
         };
         Some(format!("template in {} {}: {fault}", kind.name(), self.name))
@@ -121,7 +121,10 @@ mod tests {
 
     #[test]
     fn template_errors_do_not_quote_a_secret() {
-        assert_eq!(fault("a", 9, true), "template in secret a: line 1, column 3 is no template");
+        assert_eq!(
+            fault("a", 9, true),
+            "template in secret a: line 1, column 3 is not a valid template"
+        );
         let data = b"x {{hunter2".to_vec().into();
         let spec = PayloadSpec {
             name: "a".into(),
@@ -133,9 +136,9 @@ mod tests {
         };
         let said = spec.fault(PayloadKind::Secret).unwrap();
         assert!(said.starts_with("template in secret a: line 1, column "), "{said}");
-        assert!(said.ends_with(" is no template"), "{said}");
+        assert!(said.ends_with(" is not a valid template"), "{said}");
         let said = spec.fault(PayloadKind::Config).unwrap();
         assert!(said.starts_with("template in config a: line 1, column "), "{said}");
-        assert!(!said.ends_with(" is no template"), "others see it: {said}");
+        assert!(!said.ends_with(" is not a valid template"), "others see it: {said}");
     }
 }

@@ -41,7 +41,7 @@ impl Store {
         }
         let old = self.attachments.get(&id);
         if self.tasks.contains_key(&id) || old.is_some_and(|old| old.node != node) {
-            return Err(Rejection::Forbidden(format!("{id} is no attachment of node {node}")));
+            return Err(Rejection::Forbidden(format!("{id} is not an attachment of node {node}")));
         }
         if old.is_none() && self.attachments.on(node).count() >= Attachment::PER_NODE_MAX {
             return Err(Rejection::Exhausted(format!(
@@ -214,7 +214,7 @@ impl Store {
             return Ok(());
         };
         Err(Rejection::Precondition(format!(
-            "node {} cannot attach this container: {lack}. Mend that there, or use a network \
+            "node {} cannot attach this container: {lack}. Fix that there, or use a network \
              without IPv6",
             self.node_name(node)
         )))
@@ -378,7 +378,7 @@ fn asked_addresses(network: &Network, interface: &Interface) -> Result<Vec<IpAdd
     if let Some(address) = asked.iter().find(|address| !is_host(**address)) {
         let all: Vec<String> = network.subnets().map(|subnet| subnet.range.to_string()).collect();
         return Err(Rejection::Invalid(format!(
-            "{address} is no host address of network {name}: choose one in {}",
+            "{address} is not a host address of network {name}: choose one in {}",
             all.join(" or ")
         )));
     }
@@ -409,8 +409,8 @@ fn check(spec: &AttachmentSpec) -> Result<(), Rejection> {
             // name outside the cluster.
             if name.contains('.') || names::check(name).is_err() {
                 return Err(Rejection::Invalid(format!(
-                    "`{name}` is no name for DNS: use letters, digits, `-` and `_` without dots, \
-                     and begin and end with a letter or digit"
+                    "`{name}` is not a valid name for DNS: use letters, digits, `-` and `_` \
+                     without dots, and begin and end with a letter or digit"
                 )));
             }
         }

@@ -86,7 +86,7 @@ fn interfaces_keep_their_leases_while_others_come_and_go() {
 fn attachments_belong_to_one_node_and_are_removed_with_it() {
     let (mut bench, app) = bench();
     attach(&mut bench, 1, vec![on("app")]);
-    refused(&mut bench, command(1, 1, vec![on("db")]), "is no attachment of node");
+    refused(&mut bench, command(1, 1, vec![on("db")]), "is not an attachment of node");
     bench.apply(Command::Detach { node: node_id(1), id: id(1) }).unwrap();
     assert_eq!(bench.store.attached_to(app).count(), 1);
     bench.apply(Command::RemoveNode { id: node_id(2), force: true }).unwrap();
@@ -107,11 +107,11 @@ fn invalid_attachments_are_rejected_with_the_remedy() {
         (vec![on("ingress")], "carries the published ports"),
         (vec![on("db"), at("10.9.0.4")], "taken by a task or a container"),
         (vec![at("10.9.0.1")], "taken by the gateway"),
-        (vec![at("10.9.0.7")], "no host address"),
-        (vec![at("::a09:3")], "no host address"),
+        (vec![at("10.9.0.7")], "not a host address"),
+        (vec![at("::a09:3")], "not a host address"),
         (vec![of("nosuch")], "service nosuch not found"),
         (vec![of("elsewhere")], "--network-add app elsewhere"),
-        (vec![Interface { aliases: vec!["a b".into()], ..on("app") }], "`a b` is no name"),
+        (vec![Interface { aliases: vec!["a b".into()], ..on("app") }], "`a b` is not a valid name"),
         (vec![Interface { aliases: vec!["a".into(); 33], ..on("app") }], "at most 32"),
         (vec![Interface { mac: "01:00:5e:00:00:01".parse().ok(), ..on("app") }], "no MAC of one"),
         (vec![Interface { ifname: "gw0".into(), ..on("app") }], "gw0 is taken"),

@@ -100,13 +100,15 @@ impl Store {
             |spec: &ClusterSpec| (spec.address_pools.clone(), spec.subnet_len, spec.data_path_port);
         if made(&cluster.spec) != made(spec) {
             return Err(Rejection::Invalid(
-                "address pools and the data path port are chosen when a cluster is made, and stay"
+                "address pools and the data path port are chosen when a cluster is created, and \
+                 cannot be changed"
                     .into(),
             ));
         }
         if cluster.spec.gateway_range != spec.gateway_range {
             return Err(Rejection::Invalid(
-                "the gateway range is chosen when a cluster is made, and stays".into(),
+                "the gateway range is chosen when a cluster is created, and cannot be changed"
+                    .into(),
             ));
         }
         check_encryption(spec)?;

@@ -184,7 +184,7 @@ fn an_attachment_asks_for_an_ipv6_address_in_either_field() {
         (on("dual", "fd01::9", ""), "10.0.1.9/24 fd01::9/64"),
         (on("dual", "", "fd01::1"), "taken by the gateway"),
         (on("dual", "", "fd02::9"), "choose one in 10.0.1.0/24 or fd01::/64"),
-        (on("only", "10.0.1.8", ""), "no host address"),
+        (on("only", "10.0.1.8", ""), "not a host address"),
         (on("only", "fd02::8", "fd02::9"), "one IPv6 address"),
     ] {
         let got = attach(&mut bench, vec![interface]);

@@ -60,7 +60,7 @@ fn warning(pair: [(&str, NodeId); 2], address: IpAddr) -> Warning {
 }
 
 /// The remedy for a silent node whose address another node has by now. The managers cannot tell a
-/// machine that joined again from two machines of which only one is heard.
+/// machine that joined again from two machines of which only one sends heartbeats.
 #[must_use]
 pub fn superseded(store: &Store, node: &Node) -> Option<String> {
     let (other, address) = store.rival(node)?;

@@ -14,7 +14,7 @@ use super::AttachError;
 
 /// Parses the requested addresses into the primary address and the second one. A prefix length, if
 /// given, must match the subnet's. The store checks all else, also for a network that this node has
-/// not heard of yet.
+/// not received yet.
 pub(super) fn requested(
     request: &Attach,
     subnets: &[Subnet],
@@ -24,7 +24,7 @@ pub(super) fn requested(
     for text in request.address.iter().chain(&request.address6) {
         let asked: IpNetwork = text.parse().map_err(|_| {
             AttachError::Invalid(format!(
-                "`{text}` is no address: write it like 10.0.1.5 or fd00::5"
+                "`{text}` is not a valid address: write it like 10.0.1.5 or fd00::5"
             ))
         })?;
         let (ranges, ip) = (subnets.iter().map(|subnet| subnet.range), asked.ip());
@@ -100,7 +100,7 @@ mod tests {
             (&dual[..1], "10.0.1.5", Some("fd00::5"), "has no IPv6"),
             (&dual[..], "fd00::5/80", None, "another prefix length"),
             (&dual[..], "fd00::5", Some("fd00::6"), "a second IPv6"),
-            (&dual[..], "[fd00::5]", None, "is no address"),
+            (&dual[..], "[fd00::5]", None, "is not a valid address"),
         ] {
             let said = asked(ranges, address, address6);
             assert!(said.contains(expected), "{address}: {said}");

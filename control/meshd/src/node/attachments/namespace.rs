@@ -44,8 +44,8 @@ pub(super) async fn inspect(path: &Path, interface: &str) -> Result<Inside, Atta
     let inspected = tokio::task::spawn_blocking(move || inspect_blocking(&owned, &interface)).await;
     inspected.map_err(io::Error::other).flatten().map_err(|error| {
         AttachError::NoNamespace(format!(
-            "{} is no network namespace to attach: {error}. Give the path of the container's \
-                 own, as meshd sees it",
+            "{} is not a network namespace to attach: {error}. Give the path of the container's \
+             own, as meshd sees it",
             path.display()
         ))
     })
@@ -63,7 +63,7 @@ pub(super) async fn prepare(path: &Path) -> Result<(), AttachError> {
 fn inspect_blocking(path: &Path, interface: &str) -> io::Result<Inside> {
     let (own, id) = (Netns::current()?.id(), identify(path)?);
     if !path.is_absolute() || id.dev != own.dev {
-        return Err(io::Error::other("it is no absolute path of a namespace"));
+        return Err(io::Error::other("it is not an absolute path of a namespace"));
     }
     if id == own {
         return Err(io::Error::other("it is the node's own"));

@@ -171,7 +171,7 @@ impl NodeContainers {
             tasks.chain(stored.into_iter().map(|it| sources.standalone(it, &view))).collect()
         };
         tokio::task::spawn_blocking(describe).await.map_err(|error| {
-            ApiError::internal(format!("cannot read what this node keeps of its tasks: {error}"))
+            ApiError::internal(format!("cannot read this node's task records: {error}"))
         })
     }
 

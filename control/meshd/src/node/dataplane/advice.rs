@@ -26,11 +26,11 @@ const NOT_NAMED: &str = "since a link's name does not cover `local` routes: add 
 /// The most addresses or ports that the advice names.
 const NAMED_MAX: usize = 8;
 /// The advice when the kernel does not consult mesh before a program binds a port.
-const UNGUARDED: &str = "programs that bind a published port are not told that it is in use, and \
-    hear of nobody there";
+const UNGUARDED: &str = "programs that bind a published port get no error, and receive no traffic \
+                         on it";
 /// The advice when the kernel may choose a published port as an ephemeral port.
-const UNRESERVED: &str = "programs that ask for any port may be given a published one, and hear of \
-    nobody there";
+const UNRESERVED: &str = "programs that ask for any port may be given a published one, and \
+                          receive no traffic on it";
 /// The advice when the owners of ports cannot be determined.
 const UNSEEN: &str = "new published ports may not answer on this node, since it cannot be seen \
     whether programs have them";
@@ -125,7 +125,7 @@ impl Adviser {
         let own = own.chain(no_ipvs).chain(unguarded).chain(unreserved).chain(unseen);
         let advice: Vec<_> = own.chain(self.without_ipv6.iter().cloned()).chain(found).collect();
         for reason in advice.iter().filter(|what| !self.published.borrow().contains(what)) {
-            tracing::warn!(reason, "this machine needs a look");
+            tracing::warn!(reason, "this machine needs attention");
         }
         self.published.send_replace(advice);
     }

@@ -549,7 +549,8 @@ impl Driver {
     async fn round(&mut self, cause: Cause) {
         if self.lacks_records() {
             self.complain(
-                "the kept records are lost: nothing heals until managers send them".into(),
+                "the persisted records are lost: nothing is repaired until managers send them"
+                    .into(),
             );
             return;
         }

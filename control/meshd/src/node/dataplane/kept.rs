@@ -78,7 +78,7 @@ pub(super) fn read_persisted<T: DeserializeOwned + Default>(path: &Path) -> T {
         return T::default();
     }
     serde_json::from_slice(&bytes).unwrap_or_else(|error| {
-        tracing::error!(path = %path.display(), %error, "what was kept cannot be read");
+        tracing::error!(path = %path.display(), %error, "cannot read a state file");
         T::default()
     })
 }
@@ -93,7 +93,7 @@ pub(super) fn persist(
         .map_err(anyhow::Error::from)
         .and_then(|bytes| Ok(write(path, &bytes)?));
     if let Err(error) = &kept {
-        tracing::error!(path = %path.display(), error = %whole(error), "this is not kept");
+        tracing::error!(path = %path.display(), error = %whole(error), "cannot persist state");
     }
     kept.is_ok()
 }

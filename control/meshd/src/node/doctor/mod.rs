@@ -129,7 +129,7 @@ struct Places {
 }
 
 impl Places {
-    /// Returns `None` if the data plane does not tell in time.
+    /// Returns `None` if the data plane does not answer in time.
     async fn of(dataplane: &dataplane::Handle) -> Option<Self> {
         let asked = dataplane.with(|engine| {
             let underlay = engine.underlay().ok()?;

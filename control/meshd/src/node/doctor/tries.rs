@@ -170,7 +170,7 @@ async fn ask(
 ) -> Outcome {
     let id = rand::random();
     let Some(question) = question(id) else {
-        return Outcome::Untried("DNS cannot spell that name".to_owned());
+        return Outcome::Untried("that is not a valid DNS name".to_owned());
     };
     let any = unspecified(server.ip());
     let read = move |datagram: &[u8]| match ask::said(id, datagram)? {

@@ -1,4 +1,4 @@
-//! The tasks that the resolver serves, and the snapshots that tell it so.
+//! The tasks that the resolver serves, and the snapshots that list them.
 
 use std::{
     collections::BTreeMap,

@@ -56,7 +56,7 @@ pub(super) async fn run(hook: &Path, request: &Request, limit: Duration) -> Resu
             format!("was killed after {} s (hook_timeout)", limit.as_secs_f32())
         }
         Err(Fault::Flood) => format!("was killed for printing {} MiB", OUTPUT_MAX >> 20),
-        Err(Fault::Read(error)) => format!("could not be listened to: {error}"),
+        Err(Fault::Read(error)) => format!("has unreadable output: {error}"),
     };
     let Request { stage, ifname, .. } = request;
     let mut why = format!("hook {} at {} of {ifname} {what}", hook.display(), stage.name());

@@ -96,7 +96,7 @@ impl Member {
             match told {
                 Ok(()) => return true,
                 Err(error) => {
-                    tracing::debug!(node = %manager.node, %error, "could not tell a manager");
+                    tracing::debug!(node = %manager.node, %error, "could not notify a manager");
                 }
             }
         }

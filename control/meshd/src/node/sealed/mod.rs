@@ -166,7 +166,10 @@ impl Sealed {
         let bpf = Arc::new(bpf);
         let opened = open(options, facts, &bpf).await;
         if let Err(reason) = &opened {
-            tracing::warn!(reason, "this node cannot seal: no task of an encrypted network");
+            tracing::warn!(
+                reason,
+                "this node cannot encrypt, so it runs no tasks of encrypted networks"
+            );
         }
         let first = Arc::new(View::new(facts.node, &records.borrow()));
         let (view, viewed) = watch::channel(first);
@@ -403,7 +406,7 @@ impl Sealed {
             return;
         }
         if let Err(error) = sealer.set_mtu(mtu).await {
-            tracing::warn!(error = %whole(&error), "the sealed link keeps its MTU");
+            tracing::warn!(error = %whole(&error), "cannot change the MTU of the encrypted link");
             return;
         }
         self.links.publish(&sealer);
@@ -429,7 +432,7 @@ struct Installs {
 impl Install for Installs {
     async fn install(&self, peers: Vec<Peer>) -> Result<()> {
         let (done, answer) = oneshot::channel();
-        let stopped = "what installs has stopped";
+        let stopped = "the key installer has stopped";
         self.asks.send(Peers { peers, done }).await.ok().context(stopped)?;
         answer.await.context(stopped)?
     }
@@ -482,7 +485,7 @@ async fn retry(
         let opened = open(options, facts, bpf).await;
         let _ = opens.send_replace(opened.clone());
         if let Ok(sealer) = opened {
-            tracing::info!("this node can seal now");
+            tracing::info!("this node can encrypt now");
             return sealer;
         }
     }

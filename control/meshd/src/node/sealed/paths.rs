@@ -115,7 +115,7 @@ impl Known<'_> {
         let usage = self.usage.get(&number).copied().unwrap_or_default();
         let found = self.found.get(&number).copied().unwrap_or_default();
         let state = match (self.missing, keyed) {
-            (Some(why), _) => PathState::NoKeys(format!("this node cannot seal: {why}")),
+            (Some(why), _) => PathState::NoKeys(format!("this node cannot encrypt: {why}")),
             (None, None) => PathState::NoKeys(
                 said.error.unwrap_or_else(|| "keys are being agreed on".to_owned()),
             ),
@@ -281,7 +281,7 @@ mod tests {
         assert_eq!((report.state, report.suite), (PathState::NoKeys("refused".into()), None));
         assert_eq!(report.backend, "user");
         let none = one(Known { missing: Some("no TAP"), ..known }).state;
-        assert_eq!(none, PathState::NoKeys("this node cannot seal: no TAP".into()));
+        assert_eq!(none, PathState::NoKeys("this node cannot encrypt: no TAP".into()));
 
         let mut view = view.clone();
         (view.routes.outbound_only, view.routes.outbound_peers) = (true, peer.clone());

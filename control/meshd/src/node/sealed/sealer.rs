@@ -176,7 +176,7 @@ impl PacketSealer {
         let failures: BTreeSet<String> = installed.failures.into_iter().collect();
         let mut logged = lock(&self.logged);
         for reason in failures.difference(&logged.failures) {
-            tracing::warn!(reason, "the kernel does not seal all that it should");
+            tracing::warn!(reason, "the kernel does not encrypt all the traffic that it should");
         }
         logged.failures = failures;
     }
@@ -328,7 +328,7 @@ fn kernel(options: &Options, facts: Facts) -> Result<Kind> {
     if let Err(missing) = KernelSealer::probe(facts.esp.ip()) {
         let list: Vec<String> =
             missing.iter().map(|m| format!("{} ({})", m.what, m.remedy)).collect();
-        bail!("this kernel does not seal: {}", list.join("; "));
+        bail!("this kernel cannot encrypt: {}", list.join("; "));
     }
     let directory = dir(options);
     std::fs::create_dir_all(&directory)

@@ -117,7 +117,7 @@ impl Answer {
                 return Err(plain.take(ERROR_MAX).collect());
             }
             _ if !status.success() => return Err(format!("it failed ({status})")),
-            Err(_) => return Err("its answer is no JSON object with Value or Err".to_owned()),
+            Err(_) => return Err("its answer is not a JSON object with Value or Err".to_owned()),
             Ok(sent) => sent,
         };
         let encoded = Zeroizing::new(sent.value.unwrap_or_default());

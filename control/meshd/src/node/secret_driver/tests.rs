@@ -94,7 +94,7 @@ async fn bad_answers_are_named_and_not_quoted() {
     for (script, words) in [
         (r#"echo '{"Err":"sealed"}'; exit 1"#, "driver d: sealed"),
         (r#"echo '{"Value":"eA=="}'; echo hunter2 >&2; exit 3"#, "exit status: 3"),
-        (r#"echo '"hunter2"'"#, "no JSON object"),
+        (r#"echo '"hunter2"'"#, "not a JSON object"),
         (r#"echo '{"Value":"hunter2!"}'"#, "not in base64"),
         ("echo {}", "larger than 0"),
         (r#"printf '{"Value":"%s"}' $(head -c 512000 /dev/zero | base64 -w0)"#, "less than"),

@@ -1,7 +1,7 @@
 //! The requests that move a container through its life. Callers must run each to its end.
 //!
 //! No request holds the container's lock while it waits for the program, so a kill can overtake a
-//! slow start or a patient stop.
+//! slow start or a stop with a long timeout.
 
 use std::time::Duration;
 

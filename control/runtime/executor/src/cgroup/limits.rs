@@ -256,10 +256,9 @@ impl Hierarchies {
         for (controller, limit, v2, v1) in [tuning::files(tuning), files(limits, swap)].concat() {
             if self.controllers.contains(&controller) {
                 if controller == Controller::Memory && swap.swappiness.is_some() {
-                    return Err("this node cannot set how willingly a task's memory is swapped \
-                                out: version 2 of cgroups has no such setting. Leave \
-                                --memory-swappiness out, and bound what is swapped with \
-                                --memory-swap"
+                    return Err("this node cannot set a task's swappiness: version 2 of cgroups \
+                                has no such setting. Leave --memory-swappiness out, and bound \
+                                what is swapped with --memory-swap"
                         .to_owned());
                 }
                 handed_down.push_str(&format!(" +{}", controller.name()));

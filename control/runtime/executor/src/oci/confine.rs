@@ -64,7 +64,7 @@ pub(crate) struct Confinement {
 impl Confinement {
     pub(super) fn new(user: User, asked: &ContainerSpec) -> Result<Self, String> {
         let all = caps::read(None, CapSet::Bounding)
-            .map_err(|error| format!("cannot read what capabilities there are: {error}"))?;
+            .map_err(|error| format!("cannot read the available capabilities: {error}"))?;
         let capabilities = capabilities(asked, &all)?;
         let privileges = &asked.privileges;
         let filter = match &privileges.seccomp_profile {
@@ -148,7 +148,7 @@ fn text(path: &str) -> Result<String, String> {
     let read = || -> io::Result<String> {
         // Check the type first, because opening a device may have side effects.
         if !fs::metadata(path)?.is_file() {
-            return Err(io::Error::other("it is no file"));
+            return Err(io::Error::other("it is not a file"));
         }
         let file = fs::OpenOptions::new().read(true).custom_flags(flags).open(path)?;
         let mut bytes = Vec::new();

@@ -123,7 +123,7 @@ pub(crate) fn make(
     let cgroup = Cgroup::new(&spec.cgroup);
     if let Some(program) = devices::program(container) {
         sys::allow_devices(&cgroup.task(), &program).map_err(|error| {
-            format!("cannot keep the container from the machine's devices: {error}")
+            format!("cannot restrict the container's access to the machine's devices: {error}")
         })?;
     }
 

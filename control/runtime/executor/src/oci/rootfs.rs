@@ -104,7 +104,7 @@ impl Files {
         // An image may have a device there, and opening a device may have side effects on the host.
         let about_it = fstat(&handle).map_err(|error| about(&error))?;
         if about_it.st_mode & libc::S_IFMT != libc::S_IFREG {
-            return Err(about(&"it is no file"));
+            return Err(about(&"it is not a file"));
         }
         let flags = OpenFlags::O_RDONLY | OpenFlags::O_CLOEXEC;
         let file = handle.reopen(flags).map_err(|error| about(&reason(&error)))?;

@@ -137,7 +137,7 @@ impl Runtimes {
         if timeout(ANSWER_TIMEOUT, settled).await.is_err() {
             // The other processes must not stay frozen after a pause that failed.
             cgroup.set_frozen(false).map_err(failed)?;
-            let reason = "a process hangs in the kernel: see whether its files answer";
+            let reason = "a process hangs in the kernel: check for a hung file system";
             return Err(failed(io::Error::new(io::ErrorKind::TimedOut, reason)));
         }
         Ok(())

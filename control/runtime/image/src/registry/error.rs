@@ -88,8 +88,8 @@ pub enum RegistryError {
     },
     /// 429: the registry's rate limit was reached.
     #[error(
-        "toomanyrequests: registry {host} lets no more pulls through for now: {said}; wait{}, or \
-         log in for a higher limit", .wait.map_or(String::new(), |wait| format!(" {} s", wait.as_secs()))
+        "toomanyrequests: registry {host} is rate-limiting pulls: {said}; wait{}, or log in for a \
+         higher limit", .wait.map_or(String::new(), |wait| format!(" {} s", wait.as_secs()))
     )]
     TooMany {
         /// The registry.
@@ -125,7 +125,7 @@ pub enum RegistryError {
         reason: String,
     },
     /// The content does not match its digest.
-    #[error("registry {host} sent something else than {wanted}: push the image again")]
+    #[error("registry {host} sent content that does not match {wanted}: push the image again")]
     Digest {
         /// The registry.
         host: String,

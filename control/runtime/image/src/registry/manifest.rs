@@ -59,7 +59,7 @@ pub enum ManifestError {
     #[error("its manifest is neither an image nor a list of images ({0}): build and push it again")]
     Unknown(String),
     /// It is both a manifest and a list, so two parsers could see different images.
-    #[error("its manifest is an image and a list of images at once: nobody can say which is meant")]
+    #[error("its manifest is an image and a list of images at once: that is ambiguous")]
     Ambiguous,
 }
 

@@ -304,13 +304,15 @@ impl<'a> Repository<'a> {
                 response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
             let Some(location) = location else { return Ok(response) };
             let next = location.to_str().ok().and_then(|location| redirected(&uri, location));
-            let Some(next) = next else { return Err(self.unusable("it redirects to nowhere")) };
+            let Some(next) = next else {
+                return Err(self.unusable("it redirects without a valid location"));
+            };
             if !same_origin(&next, &uri) {
                 (authorization, elsewhere) = (None, true);
             }
             uri = next;
         }
-        Err(self.unusable("it redirects in a circle"))
+        Err(self.unusable("it redirects too many times"))
     }
 
     async fn exchange(

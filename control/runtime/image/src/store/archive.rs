@@ -387,7 +387,7 @@ impl Spool {
         let Manifest::List(entries) =
             Manifest::parse(&self.json(INDEX)?).map_err(invalid_archive)?
         else {
-            return Err(invalid_archive(format!("{INDEX} is no list of images")));
+            return Err(invalid_archive(format!("{INDEX} is not a list of images")));
         };
         let mut images: BTreeMap<Digest, Found> = BTreeMap::new();
         for entry in entries {

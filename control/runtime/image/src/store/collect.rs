@@ -87,7 +87,7 @@ impl Inner {
     ) -> Result<Collected, StoreError> {
         // This fails on a full disk. Carry on, because the steps below free space.
         if let Err(error) = self.persist_uses() {
-            tracing::warn!(%error, "cannot write down when images were used");
+            tracing::warn!(%error, "cannot record when images were used");
         }
         let retains_any = self.holds().retains_any();
         let is_urgent = retains_any && is_low_on_space()?;

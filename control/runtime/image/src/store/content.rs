@@ -37,8 +37,8 @@ pub enum ContentError {
     NotFound(String),
     /// Only the unpacked layer is left, and its blob cannot be downloaded again.
     #[error(
-        "layer {} of {name} was dropped as it was downloaded, for want of space, and cannot be had \
-         again: {reason}", .layer.short()
+        "layer {} of {name} was dropped as it was downloaded, for want of space, and cannot be \
+         downloaded again: {reason}", .layer.short()
     )]
     Dropped {
         /// The image.

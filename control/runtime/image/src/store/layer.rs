@@ -25,14 +25,14 @@ use crate::{
 #[derive(Debug, Error)]
 pub enum LayerError {
     /// The received bytes do not match the layer's digest.
-    #[error("the registry sent something else than its digest says: push the image again")]
+    #[error("the registry sent content that does not match its digest: push the image again")]
     Blob,
     /// A resumed download does not match the digest. The part that was already on disk may be at
     /// fault.
     #[error("what an earlier pull left of it is damaged")]
     Part,
     /// The uncompressed layer does not match the diff id in the image's configuration.
-    #[error("it unpacks to something else than the image's configuration says: build it again")]
+    #[error("its unpacked content does not match the image's configuration: build it again")]
     DiffId,
     /// The layer cannot be unpacked.
     #[error(transparent)]

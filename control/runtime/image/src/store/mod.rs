@@ -105,7 +105,7 @@ pub enum StoreError {
         source: serde_json::Error,
     },
     /// Something outside the store has removed or damaged an image's files.
-    #[error("image {} is damaged, {what} is missing: remove it and have it again", .id.short())]
+    #[error("image {} is damaged, {what} is missing: remove it and fetch it again", .id.short())]
     Lost {
         /// The image.
         id: Digest,

@@ -152,7 +152,7 @@ fn is_header_only(kind: EntryType) -> bool {
 /// Parses a numeric field. It is octal, or binary if the value does not fit. An empty field is
 /// zero.
 fn number(header: &Header, field: Range<usize>) -> io::Result<i64> {
-    let wrong = || invalid("a header has something else where a number belongs");
+    let wrong = || invalid("a header has an invalid numeric field");
     let field = &header.as_bytes()[field];
     let Some((first, rest)) = field.split_first().filter(|(first, _)| **first & 0x80 != 0) else {
         let digits = field.split(|byte| *byte == 0).find(|part| !part.is_empty());
@@ -191,7 +191,7 @@ fn read_header(archive: &mut impl Read) -> io::Result<Option<Header>> {
     let block = header.as_bytes();
     let expected = sum(&block[..148]) + 8 * u32::from(b' ') + sum(&block[156..]);
     if number(&header, CHECKSUM).ok() != Some(expected.into()) {
-        return Err(invalid("a header's checksum is wrong: it is no tar archive, or damaged"));
+        return Err(invalid("a header's checksum is wrong: it is not a tar archive, or damaged"));
     }
     Ok(Some(header))
 }

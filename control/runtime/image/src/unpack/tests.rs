@@ -390,7 +390,7 @@ fn numbers_are_read_in_every_form() {
     let wrong: [&[u8]; 2] = [b"00000000019\0", &[191; 12]];
     for wrong in wrong {
         let archive = Archive::default().changed(EntryType::Regular, "a", "", b"", number(wrong));
-        archive.unpack().refused("where a number belongs");
+        archive.unpack().refused("an invalid numeric field");
     }
 }
 

@@ -119,7 +119,7 @@ impl Tree {
         let parent = self.directory(directory)?;
         if name.is_empty() {
             if entry.kind != EntryType::Directory {
-                return Err(invalid("its root is no directory"));
+                return Err(invalid("its root is not a directory"));
             }
             self.remember(&path)?;
             self.times.push((path, times(entry)));

@@ -70,9 +70,9 @@ async fn a_digest_mismatch_is_refused() {
     let made = push(&server, "v1", &[Layer::of(&[("a", b"text")])]);
     let other = push(&server, "v2", &[Layer::of(&[("a", b"lies")])]);
     let lies = [
-        (made.manifest, other.manifest, "sent something else than sha256:"),
-        (made.config, other.config, "sent something else than sha256:"),
-        (made.layers[0], other.layers[0], "the registry sent something else"),
+        (made.manifest, other.manifest, "does not match sha256:"),
+        (made.config, other.config, "does not match sha256:"),
+        (made.layers[0], other.layers[0], "does not match its digest"),
     ];
     for (asked, given, why) in lies {
         let given = server.content(given);
@@ -92,7 +92,7 @@ async fn a_diff_id_mismatch_is_refused() {
     let (server, node) = (Server::start(), Node::new());
     let Layer { sent, .. } = Layer::of(&[("a", b"text")]);
     push(&server, "v1", &[Layer { archive: b"another".to_vec(), sent }]);
-    node.refused(&server, "a:v1", "something else than the image's configuration says").await;
+    node.refused(&server, "a:v1", "does not match the image's configuration").await;
     let (archive, sent) = (b"no archive".to_vec(), b"no archive".to_vec());
     push(&server, "v2", &[Layer { archive, sent }]);
     node.refused(&server, "a:v2", "cannot be used").await;

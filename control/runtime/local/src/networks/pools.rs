@@ -54,7 +54,7 @@ impl FromStr for Pools {
 fn parse_pool(text: &str) -> Result<(IpNetwork, u8), String> {
     let (range, bits) = text.split_once(':').unzip();
     let Ok(range) = range.unwrap_or(text).parse().map(IpNetwork::V4) else {
-        return Err(format!("`{text}` is no IPv4 pool: write it like 10.200.0.0/16:24"));
+        return Err(format!("`{text}` is not a valid IPv4 pool: write it like 10.200.0.0/16:24"));
     };
     if range.ip() != range.network() {
         return Err(format!("{range}: it should be {}/{}", range.network(), range.prefix()));
