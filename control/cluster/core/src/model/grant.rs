@@ -2,7 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
-use mesh_types::template::quoted;
+use mesh_types::{container::API_LABEL, template::quoted};
 use serde::{Deserialize, Serialize};
 
 use crate::command::Rejection;
@@ -133,7 +133,10 @@ impl Grant {
     #[must_use]
     pub fn covers(&self, needed: &Self) -> bool {
         let is_wider = (self.kind, needed.kind) == (GrantKind::Bind, GrantKind::BindReadOnly);
-        (self.kind == needed.kind || is_wider) && (self.value == needed.value || self.value == ANY)
+        // An admin who frees the labels of policies does not mean to open the API to tasks.
+        let must_be_named = needed.kind == GrantKind::Label && needed.value == API_LABEL;
+        let has_value = self.value == needed.value || (self.value == ANY && !must_be_named);
+        (self.kind == needed.kind || is_wider) && has_value
     }
 }
 
@@ -189,6 +192,8 @@ mod tests {
             ("secret=*", "secret=a", true),
             ("secret=a", "secret=*", false),
             ("config=*", "secret=a", false),
+            ("label=*", "label=tier", true),
+            ("label=*", "label=mesh.api", false),
             ("host-network", "host-network", true),
         ] {
             assert_eq!(grant(given).covers(&grant(needed)), covers, "{given}, {needed}");
