@@ -49,6 +49,10 @@ pub struct Container {
     pub swappiness: Option<u8>,
     /// Directories and files to mount into the container.
     pub mounts: Vec<Mount>,
+    /// The names of the volumes that the node must refuse if they have options, which can mount any
+    /// of its paths. The managers set this for a deployer, and clients never see it.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub plain_volumes: BTreeSet<String>,
     /// The secrets and configs that the container receives.
     pub payloads: Vec<PayloadRef>,
     /// The health check.
@@ -154,6 +158,21 @@ impl Container {
     #[must_use]
     pub fn is_default(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// The names of the volumes that are mounted without options, in the order of the mounts.
+    pub fn bare_volumes(&self) -> impl Iterator<Item = &String> {
+        self.mounts.iter().filter_map(|mount| match &mount.source {
+            MountSource::Volume { name, options, .. } if options.is_empty() => name.as_ref(),
+            _ => None,
+        })
+    }
+
+    /// The first mount through which the container can leave files on its node.
+    #[must_use]
+    pub fn writable_mount(&self) -> Option<&Mount> {
+        let mut writable = self.mounts.iter().filter(|mount| !mount.read_only);
+        writable.find(|mount| !matches!(mount.source, MountSource::Tmpfs { .. }))
     }
 
     /// The name of the sysctl that asks for no IPv6 on this interface, if there is one.

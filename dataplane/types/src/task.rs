@@ -128,6 +128,10 @@ pub struct TaskStatus {
     /// connections.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub unhealthy: bool,
+    /// Whether the container has a writable volume, including one that only its image declares.
+    /// `None` until it is prepared, for a host program, and from releases up to level 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writes_volume: Option<bool>,
 }
 
 impl TaskStatus {

@@ -83,10 +83,14 @@ pub fn expand(task: &TaskAssignment, node: NodeFacts<'_>) -> Result<TaskSpec, St
     if !spec.container.templates {
         return Ok(spec);
     }
-    match expand_spec(&mut spec, &facts(task, node)).into_iter().next() {
-        None => Ok(spec),
-        Some(fault) => Err(fault),
+    if let Some(fault) = expand_spec(&mut spec, &facts(task, node)).into_iter().next() {
+        return Err(fault);
     }
+    let written = &task.spec.container;
+    let names = written.bare_volumes().zip(spec.container.bare_volumes());
+    let plain = names.filter(|(name, _)| written.plain_volumes.contains(*name));
+    spec.container.plain_volumes = plain.map(|(_, expanded)| expanded.clone()).collect();
+    Ok(spec)
 }
 
 /// A task, as templates see it.

@@ -207,10 +207,13 @@ impl Access {
         if !access.is_admin() {
             let claim =
                 read(node_api, |store| access.check(|user| rules::check(store, user, &command)))??;
-            if let Command::CreateService { spec, .. } | Command::UpdateService { spec, .. } =
+            if let Command::CreateService { id, spec } | Command::UpdateService { id, spec, .. } =
                 &mut command
+                && let Some(user) = access.user()
             {
                 keep_checked_json(spec)?;
+                let before = read(node_api, |store| Some(store.services.get(id)?.spec.clone()))?;
+                rules::volumes::restrict(user, spec, before.as_ref());
             }
             images::check(&access, node_api, &command).await?;
             if let Some((claim, user)) = claim.zip(access.user()) {

@@ -7,6 +7,7 @@ use axum::{
 };
 use mesh_api as api;
 use mesh_control::{
+    access::volumes,
     command::{Command, Outcome},
     model::Service,
     policy::enforced_directions,
@@ -232,6 +233,7 @@ pub(super) async fn update(
                 // The stored login may be an admin's, which opens other repositories too.
                 let before = before.filter(|it| access.is_admin() || share_repository(it, &spec));
                 keep_tasks(&mut spec, &service.spec);
+                volumes::inherit(&mut spec, &service.spec);
                 authorize(&mut spec, &headers, before)?;
                 Command::UpdateService { id, version, spec: Box::new(spec) }
             }

@@ -6,6 +6,7 @@
 
 mod fields;
 pub mod stacks;
+pub mod volumes;
 
 use std::collections::BTreeSet;
 
@@ -78,7 +79,11 @@ pub fn check(store: &Store, user: &User, command: &Command) -> Result<Option<Cla
         Command::RollBackService { id, version } => {
             let service = own_service_at(store, user, *id, *version)?;
             let previous = service.previous_spec.as_deref().unwrap_or(&service.spec);
-            check_update(store, user, service, previous)
+            let claim = check_update(store, user, service, previous)?;
+            if !only_scales(&service.spec, previous) {
+                volumes::check(user, previous)?;
+            }
+            Ok(claim)
         }
         Command::RemoveService { id } | Command::Rebalance { service: id, .. } => {
             own_service(store, user, *id).map(|_| None)
@@ -123,7 +128,8 @@ pub fn check_exec(store: &Store, user: &User, task: &Task) -> Result<(), Denial>
     let now = &own_service(store, user, task.service)?.spec;
     let (task, networks) = (task.spec.clone(), task.networks.clone());
     let started = ServiceSpec { task, networks, ..now.clone() };
-    Review::service(store, user, &started, Some(now)).map(drop)
+    Review::service(store, user, &started, Some(now))?;
+    volumes::check(user, &started)
 }
 
 /// Whether the user's services may refer to a secret or config.
@@ -164,14 +170,19 @@ fn check_update(
     service: &Service,
     spec: &ServiceSpec,
 ) -> Result<Option<Claim>, Denial> {
-    let mut scaled = ServiceSpec { mode: spec.mode, raw: spec.raw.clone(), ..service.spec.clone() };
+    if only_scales(&service.spec, spec) {
+        return Ok(None);
+    }
+    Review::service(store, user, spec, Some(&service.spec))
+}
+
+/// Whether an update does no more than scale or restart the service.
+fn only_scales(before: &ServiceSpec, spec: &ServiceSpec) -> bool {
+    let mut scaled = ServiceSpec { mode: spec.mode, raw: spec.raw.clone(), ..before.clone() };
     scaled.task.force_update = spec.task.force_update;
     scaled.labels.remove(AUTOSCALE_LABEL);
     if let Some(limits) = spec.labels.get(AUTOSCALE_LABEL) {
         scaled.labels.insert(AUTOSCALE_LABEL.to_owned(), limits.clone());
     }
-    if scaled == *spec {
-        return Ok(None);
-    }
-    Review::service(store, user, spec, Some(&service.spec))
+    scaled == *spec
 }

@@ -10,9 +10,9 @@ pub(crate) mod disabled_ipv6;
 mod host;
 mod mounts;
 mod networks;
-mod payloads;
 mod policy;
 mod ports;
+mod secrets;
 
 use mesh_types::{
     balance::{
@@ -214,7 +214,12 @@ fn drain_fault(labels: &Labels) -> Option<String> {
 
 fn rebalance_fault(spec: &ServiceSpec) -> Option<String> {
     let why = match (spec.labels.get(REBALANCE_LABEL)?.as_str(), spec.mode) {
-        ("off", _) | ("auto", ServiceMode::Replicated { .. }) => return None,
+        ("off", _) => return None,
+        ("auto", ServiceMode::Replicated { .. }) => format!(
+            "tasks that write to the mount at {} never move, so remove the label or make the mount \
+             read-only",
+            quoted(&spec.task.container.writable_mount()?.target)
+        ),
         ("auto", _) => "only the tasks of a replicated service can move, so remove it".to_owned(),
         (other, _) => format!("use auto or off, not {}", quoted(other)),
     };

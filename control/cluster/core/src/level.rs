@@ -204,6 +204,7 @@ impl Command {
             Self::ReportTasks { statuses, .. } => {
                 for (_, status) in statuses {
                     status.unhealthy &= level >= Level(2);
+                    status.writes_volume = status.writes_volume.filter(|_| level.has_rebalancing());
                     status.cause = status.cause.filter(|_| level.has_causes());
                 }
             }
@@ -361,9 +362,10 @@ fn task(spec: &TaskSpec) -> Option<Need> {
     let access = !asked.host_access.is_default();
     let access = access.then_some(Need(Level(3), "--privileged or --device"));
     let api = asked.reads_api.then_some(Need(Level(3), "the label mesh.api"));
+    let plain = (!asked.plain_volumes.is_empty()).then_some(Need(Level(3), "a deployer's volume"));
     let needs =
         [container, by_id, node_names, generic, templates, constraint, host_ports, host_network];
-    needs.into_iter().flatten().max().max(sctp).max(access).max(api)
+    needs.into_iter().flatten().max().max(sctp).max(access).max(api).max(plain)
 }
 
 fn constraint(constraint: &Constraint) -> Option<Need> {

@@ -73,7 +73,7 @@ pub(crate) struct Session {
     /// The records; this module alone applies deltas to them.
     pub(super) records: Arc<Records>,
     /// Persists the records.
-    pub(crate) kept: persist::KeptRecords,
+    pub(crate) kept: persist::PersistedRecords,
     /// The revision up to which the records are complete; this module alone writes it.
     pub(crate) heard: watch::Sender<Revision>,
     /// The settings that follow the cluster; this module alone writes them after the start.
@@ -443,9 +443,9 @@ impl Reporter {
     }
 
     async fn run(&mut self) -> Result<()> {
-        // Send the description again when the level rises, since the managers may have stored only
-        // a part of it.
-        let (mut level, mut risen) = (Level::FIRST, false);
+        // Send the description and the statuses again when the level rises, since the managers may
+        // have stored only a part of them.
+        let (mut level, mut risen) = (None, false);
         let (mut sent, mut distance) = (Instant::now(), Distance::default());
         loop {
             let mut description = risen.then(|| self.description.borrow().clone());
@@ -505,9 +505,12 @@ impl Reporter {
                 distance.record(sent.elapsed());
             }
             self.contact.compare(self.manager, asked_ms, answer.now_ms);
-            risen = answer.level > level;
-            level = answer.level;
+            let before = level.replace(answer.level);
+            risen = answer.level > before.unwrap_or(Level::FIRST);
             self.statuses.confirm(request.statuses);
+            if risen && before.is_some() {
+                self.statuses.restart();
+            }
         }
     }
 }

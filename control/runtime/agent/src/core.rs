@@ -105,6 +105,8 @@ struct Task {
     kept: bool,
     /// The task's image is on this node.
     fetched: bool,
+    /// See [`TaskStatus::writes_volume`].
+    writes_volume: Option<bool>,
     process: Process,
     netns: Option<PathBuf>,
     attached: Attached,
@@ -154,6 +156,7 @@ impl Task {
             named: false,
             kept: false,
             fetched: false,
+            writes_volume: None,
             process: Process::Absent,
             netns: None,
             attached: Attached::No,
@@ -219,6 +222,7 @@ impl Task {
             pid: self.status.pid,
             // Managers of every release remove an unhealthy task from load balancing.
             unhealthy: self.is(HealthStatus::Unhealthy) || self.interrupted,
+            writes_volume: self.writes_volume,
             ..TaskStatus::default()
         }
     }
@@ -383,6 +387,10 @@ impl Core {
                     task.report_error(why.into());
                 }
                 self.changed.insert(id);
+                return;
+            }
+            Outcome::Mounted { writes_volume } => {
+                task.writes_volume = Some(writes_volume);
                 return;
             }
             Outcome::Ended(exit) => task.ended(now_ms, &exit),

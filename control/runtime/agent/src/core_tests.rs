@@ -157,6 +157,18 @@ fn a_change_touches_the_tasks_that_it_names_and_no_others() {
 }
 
 #[test]
+fn a_volume_stays_in_the_status_across_a_restart_of_the_daemon() {
+    let mut single = Single::new(TaskState::Running);
+    single.core.handle_outcome(2, single.id, Outcome::Mounted { writes_volume: true });
+    single.step("prepare", Outcome::Prepared(netns(), None));
+    single.step("attach", Outcome::Done);
+    single.step("start", Outcome::Started(42));
+    let found = vec![(single.id, FoundState::Running { netns: netns(), pid: 42 })];
+    single.core = Core::restore_held(4, single.core.all_kept(), found, |_| false);
+    assert_eq!(single.status().writes_volume, Some(true));
+}
+
+#[test]
 fn a_task_goes_through_swarms_states() {
     let mut single = Single::new(TaskState::Running);
     single.assert_status(TaskState::Preparing, "preparing", "");

@@ -19,9 +19,9 @@ use super::{
     AgentConfig, AgentHandle, AgentView, Plumber,
     core::{Action, Core, Managers, Outcome},
     now_ms,
-    payloads::Payloads,
     reachability::report_while_member,
     runner::{REMOVALS_MAX, StepRunner},
+    secrets::Payloads,
     shutdown,
     state_file::{Change, StateFile},
 };
@@ -83,6 +83,12 @@ impl Agent {
         // A shutdown may have stopped these tasks while no daemon ran.
         for task in kept.iter_mut().filter(|task| !lives.contains(&task.assignment.id)) {
             task.interrupted |= shutdown::is_interrupted(&*executor, task.assignment.id);
+        }
+        // An earlier release did not record this.
+        for task in kept.iter_mut().filter(|task| lives.contains(&task.assignment.id)) {
+            let known = task.status.writes_volume;
+            task.status.writes_volume =
+                known.or_else(|| executor.writes_volume(task.assignment.id));
         }
         let is_standalone = |task| executor.files(task).is_some_and(|dir| dir.is_standalone());
         let core = Core::restore_held(now_ms(), kept, found, is_standalone);

@@ -19,9 +19,9 @@ use tokio::{
 use super::{
     AgentConfig, AgentView, Input, Plumber,
     core::{Outcome, Step},
-    host_network,
-    payloads::Payloads,
-    resolv, shutdown, test,
+    host_network, resolv,
+    secrets::Payloads,
+    shutdown, test,
 };
 
 /// How often a pull reports progress. Each report is a write to the raft log.
@@ -173,6 +173,11 @@ impl StepRunner {
                 let files = self.payloads.files(&assignment);
                 context.files = files.map_err(anyhow::Error::msg)?;
                 let prepared = self.executor.prepare(&assignment, &context).await?;
+                if let Some(writes_volume) = self.executor.writes_volume(task)
+                    && let Some(inputs) = self.inputs.upgrade()
+                {
+                    let _ = inputs.send(Input::Outcome(task, Outcome::Mounted { writes_volume }));
+                }
                 return Ok(Outcome::Prepared(prepared.netns, prepared.health));
             }
             Step::Start => return Ok(self.start(task).await?),

@@ -27,7 +27,6 @@ pub mod fuzz {
 }
 mod docker_paths;
 mod early_attach;
-mod given;
 mod grants;
 mod health;
 mod images;
@@ -40,6 +39,7 @@ mod program;
 mod reclaim;
 mod rerun;
 mod runtimes;
+mod secret_files;
 pub mod shim;
 mod signal;
 mod start_pipe;
@@ -66,10 +66,10 @@ pub use self::{
     about::About,
     contract::Exit,
     docker_paths::DockerPaths,
-    given::TaskFile,
     health::{HealthCheck, ImageHealth},
     images::{Image, Images, NoImages},
     runtimes::{ExecutorConfig, Runtimes},
+    secret_files::TaskFile,
     signal::{SIGTERM, parse_signal},
     view::View,
 };
@@ -180,6 +180,11 @@ pub trait Executor: Send + Sync {
     /// The task's directory, if this executor keeps one.
     fn files(&self, _task: TaskId) -> Option<contract::TaskDir> {
         None
+    }
+
+    /// Whether a prepared container has a writable volume, if that is known.
+    fn writes_volume(&self, task: TaskId) -> Option<bool> {
+        mounts::writes_volume(&self.files(task)?)
     }
 
     /// Mounts the files of a container in any state, with or without its binds and volumes. The

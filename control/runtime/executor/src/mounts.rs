@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use crate::{
     DockerPaths, Image,
-    contract::{ContainerMount, ContainerMountSource, TaskDir},
+    contract::{ContainerMount, ContainerMountSource, ShimSpec, TaskDir},
 };
 
 /// The bind sources that are being checked, with the start time of each check. A source's file
@@ -50,13 +50,14 @@ pub(crate) async fn ready(
         return Ok(Vec::new());
     }
     let user = task.id.to_string();
+    let plain = task.spec.container.plain_volumes.clone();
     // Dropped when the caller gives up, so that no further volume is acquired for the task.
     let waiting = Arc::new(());
     let awaited = Arc::downgrade(&waiting);
     let work = move || {
         let each = wanted.iter().map(|mount| match awaited.strong_count() {
             0 => Err("it took too long".to_owned()),
-            _ => prepare_mount(mount, &image, volumes.as_ref(), docker.as_ref(), &user),
+            _ => prepare_mount(mount, &image, volumes.as_ref(), docker.as_ref(), &user, &plain),
         });
         each.collect::<Result<Vec<_>, _>>()
     };
@@ -69,6 +70,13 @@ pub(crate) async fn ready(
 pub(crate) fn binds(mounts: &[ContainerMount], source: &Path) -> bool {
     let mut sources = mounts.iter().map(|mount| &mount.source);
     sources.any(|of| matches!(of, ContainerMountSource::Bind { path, .. } if path == source))
+}
+
+/// Whether the container in this directory has a writable volume, if its spec can be read.
+pub(crate) fn writes_volume(dir: &TaskDir) -> Option<bool> {
+    let container = TaskDir::read_json::<ShimSpec>(&dir.spec()).ok()??.container?;
+    let mut writable = container.mounts.iter().filter(|mount| !mount.read_only);
+    Some(writable.any(|mount| matches!(mount.source, ContainerMountSource::Volume { .. })))
 }
 
 /// Mounts the task's API socket at Docker's path. It comes last, so that no other mount hides it.
@@ -174,6 +182,7 @@ fn prepare_mount(
     volumes: Option<&Volumes>,
     docker: Option<&(DockerPaths, TaskDir)>,
     user: &str,
+    plain: &BTreeSet<String>,
 ) -> Result<ContainerMount, String> {
     let target = clean(&mount.target);
     // A template may expand to a target that the API would have refused.
@@ -205,6 +214,15 @@ fn prepare_mount(
             let volumes = volumes.ok_or("this node has no store of volumes")?;
             let volume =
                 volumes.take(new_volume(&mount.source), user).map_err(|error| error.to_string())?;
+            // The task holds the volume by now, so nobody can replace it after this check.
+            if !volume.options.is_empty() && plain.contains(&volume.name) {
+                return Err(format!(
+                    "volume {} has mount options on this node, so a deployer needs a grant for it: \
+                     ask an admin, and then run `service update --force`. \
+                     See /usr/share/doc/mesh/docs/roles.md#volumes",
+                    volume.name
+                ));
+            }
             if !no_copy && subpath.is_none() {
                 let filled = volumes.fill(&volume.name, &image.layers, &target);
                 filled.map_err(|error| error.to_string())?;

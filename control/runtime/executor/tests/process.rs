@@ -89,11 +89,11 @@ use logging::{
 };
 use mounts::{
     a_directory_of_the_host_stays_as_it_is, a_missing_bind_source_is_reported,
-    a_task_that_runs_again_keeps_its_volumes_and_output, a_volume_begins_with_what_the_image_has,
-    an_ended_task_keeps_no_device_mounted, mounts_are_where_and_as_they_should_be,
-    mounts_lead_nowhere_else, mounts_of_the_host_come_through,
-    mounts_win_over_what_every_container_has, templates_of_volumes_wait_for_their_task,
-    the_hosts_cgroups_are_read_only_in_their_usual_place,
+    a_plain_volume_has_no_options, a_task_that_runs_again_keeps_its_volumes_and_output,
+    a_volume_begins_with_what_the_image_has, an_ended_task_keeps_no_device_mounted,
+    mounts_are_where_and_as_they_should_be, mounts_lead_nowhere_else,
+    mounts_of_the_host_come_through, mounts_win_over_what_every_container_has,
+    templates_of_volumes_wait_for_their_task, the_hosts_cgroups_are_read_only_in_their_usual_place,
 };
 use sigterm::{
     sigterm_ends_a_shim_whose_task_has_not_started, sigterm_to_a_shim_kills_after_the_grace_period,
@@ -193,6 +193,7 @@ const TESTS: &[Test] = &tests![
     templates_of_volumes_wait_for_their_task,
     a_directory_of_the_host_stays_as_it_is,
     an_ended_task_keeps_no_device_mounted,
+    a_plain_volume_has_no_options,
     files_are_given_and_on_no_disk,
     files_are_taken_before_the_start,
     files_may_be_where_links_lead_to_nothing,

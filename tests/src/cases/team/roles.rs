@@ -4,11 +4,12 @@ use anyhow::{Result, ensure};
 
 use super::user::User;
 use crate::{
-    cases::group,
+    cases::{containers::push, group},
     cluster::{Cluster, SOON, eventually},
 };
 
-group!("roles": a_deployer_runs_a_stack_that_a_viewer_only_sees);
+group!("roles": a_deployer_runs_a_stack_that_a_viewer_only_sees,
+    an_admins_volume_with_options_needs_a_grant);
 
 const STACK: &str = "
 services:
@@ -23,6 +24,7 @@ volumes:
 ";
 
 fn a_deployer_runs_a_stack_that_a_viewer_only_sees(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
     let owner = User::create(c, "olga", "--role deployer")?;
     let other = User::create(c, "otto", "--role deployer")?;
     let viewer = User::create(c, "vera", "--role viewer")?;
@@ -67,4 +69,24 @@ fn a_deployer_runs_a_stack_that_a_viewer_only_sees(c: &Cluster) -> Result<()> {
         eventually("the volume's removal", SOON, remove)?;
     }
     Ok(())
+}
+
+fn an_admins_volume_with_options_needs_a_grant(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    let user = User::create(c, "dora", "--role deployer --stack depot")?;
+    c.docker("w1", "volume create --opt type=tmpfs --opt device=tmpfs depot_1")?.ok()?;
+    let create = "service create --detach --name depot_app --stop-signal SIGKILL \
+                  --label com.docker.stack.namespace=depot --constraint node.hostname==w1 \
+                  --restart-delay 1s --mount src=depot_{{.Task.Slot}},dst=/data busybox sleep 1d";
+    user.docker(create)?.ok()?;
+    eventually("the node's refusal", SOON, || {
+        let tasks = user.docker("service ps --no-trunc depot_app")?.ok()?;
+        ensure!(tasks.contains("volume depot_1 has mount options"), "{tasks}");
+        Ok(())
+    })?;
+    c.meshctl("m1", "user update --allow-add volume-options dora")?.ok()?;
+    user.docker("service update --detach --force depot_app")?.ok()?;
+    c.wait_running("depot_app", 1)?;
+    user.docker("service rm depot_app")?.ok()?;
+    eventually("the volume's removal", SOON, || c.docker("w1", "volume rm depot_1")?.ok().map(drop))
 }

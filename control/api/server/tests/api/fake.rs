@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -79,7 +79,7 @@ pub(crate) struct NodeTraffic {
 }
 
 #[derive(Debug)]
-pub(crate) struct Fake(Mutex<State>, Events, Registry, OwnVolumes, Images, Trail);
+pub(crate) struct Fake(Mutex<State>, Events, OnceLock<Registry>, OwnVolumes, Images, Trail);
 
 /// Volumes in a temporary directory, which is removed with them.
 #[derive(Debug)]
@@ -98,12 +98,17 @@ impl Default for OwnVolumes {
 impl Fake {
     /// Creates a node that stores its images below `dir`.
     pub(crate) fn at(dir: &Path) -> Self {
-        let registry = Registry::new(&RegistryConfig::default()).unwrap();
         let images = Images::open(&dir.join("images")).unwrap();
         let events = Events::default();
         events.local.hear_of(&images);
         let audit = Trail::new(&dir.join("audit"), false);
-        Self(Mutex::default(), events, registry, OwnVolumes::default(), images, audit)
+        Self(Mutex::default(), events, OnceLock::new(), OwnVolumes::default(), images, audit)
+    }
+
+    /// Sets the mirror of docker.io, before any registry is asked.
+    pub(crate) fn use_mirror(&self, url: String) {
+        let config = RegistryConfig { mirrors: vec![url], ..RegistryConfig::default() };
+        self.2.set(Registry::new(&config).unwrap()).unwrap();
     }
 }
 
@@ -303,7 +308,7 @@ impl NodeApi for Fake {
     }
 
     fn registry(&self) -> &Registry {
-        &self.2
+        self.2.get_or_init(|| Registry::new(&RegistryConfig::default()).unwrap())
     }
 
     fn containers(&self) -> Option<Arc<dyn Containers>> {

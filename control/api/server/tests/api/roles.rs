@@ -4,8 +4,9 @@ mod audit;
 mod fields;
 mod moves;
 mod stacks;
+mod volumes;
 
-use axum::{body::Body, http::Request, response::Response};
+use axum::{Router, body::Body, http::Request, response::Response};
 use http_body_util::BodyExt as _;
 use mesh_control::{
     command::{Command, NodeReport, UserChange},
@@ -15,6 +16,7 @@ use mesh_control::{
 use mesh_server::{Api, Caller, NodeApi, routes::rules};
 use mesh_types::{TaskId, UserId};
 use serde_json::{Value, json};
+use tokio::net::TcpListener;
 
 use crate::{Server, message};
 
@@ -83,8 +85,22 @@ struct Client {
     caller: Caller,
 }
 
+/// The smallest manifest.
+const MANIFEST: &str = r#"{"schemaVersion": 2, "manifests": []}"#;
+
+/// Serves a registry for as long as the server runs, and returns its address.
+async fn registry(server: &mut Server, routes: Router) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    server.tasks.push(tokio::spawn(async { axum::serve(listener, routes).await.unwrap() }));
+    address
+}
+
+/// A manager for which every image of docker.io is public.
 async fn cluster(name: &str) -> Server {
-    let server = Server::manager(name).await;
+    let mut server = Server::manager(name).await;
+    let mirror = registry(&mut server, Router::new().fallback(async || MANIFEST)).await;
+    server.fake.use_mirror(format!("http://{mirror}"));
     server.fake.propose(Command::RaiseLevel(Level::OWN)).await.unwrap();
     let id = server.get("/info").await.1["ID"].as_str().unwrap().parse().unwrap();
     let description = Some(NodeDescription { level: Level::OWN, ..Default::default() });
@@ -138,6 +154,13 @@ impl Client {
         let now = self.expect(200, &format!("GET /services/{name}"), &Value::Null).await;
         let route = format!("POST /services/{name}/update?version={}", now["Version"]["Index"]);
         self.expect(status, &route, &with(now["Spec"].clone(), path, value)).await;
+    }
+
+    async fn roll_back(&self, status: u16, name: &str) {
+        let now = self.expect(200, &format!("GET /services/{name}"), &Value::Null).await;
+        let version = &now["Version"]["Index"];
+        let route = format!("POST /services/{name}/update?rollback=previous&version={version}");
+        self.expect(status, &route, &Value::Null).await;
     }
 }
 

@@ -350,6 +350,8 @@ impl<'a> Review<'a> {
             swap_bytes: _,
             swappiness: _,
             mounts,
+            // No client can set this: see `volumes`.
+            plain_volumes: _,
             payloads,
             health: _,
             privileges,
@@ -442,7 +444,7 @@ impl<'a> Review<'a> {
 }
 
 /// Whether a value has a template that the deployer could make expand to anything, as by a label.
-fn is_steerable(value: &str) -> bool {
+pub(super) fn is_steerable(value: &str) -> bool {
     const FIXED: [&str; 4] = [".Task.Slot", ".Task.ID", ".Node.ID", ".Node.Hostname"];
     let mut actions = value.split("{{").skip(1).map(|rest| rest.split_once("}}"));
     actions.any(|action| action.is_none_or(|(action, _)| !FIXED.contains(&action.trim())))

@@ -9,7 +9,7 @@ use mesh_types::{
     spec::Runtime,
 };
 
-use super::{mounts, payloads, quoted};
+use super::{mounts, quoted, secrets};
 
 /// The maximum length of a host name (RFC 1035).
 const NAME_MAX: usize = 253;
@@ -68,6 +68,7 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
         swap_bytes,
         swappiness,
         mounts: of_mounts,
+        plain_volumes: _,
         payloads: of_payloads,
         health: _,
         privileges,
@@ -128,7 +129,7 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
     faults.extend(tuning.fault(limits));
     faults.extend(mounts::faults(of_mounts));
     faults.extend(of_mounts.iter().filter(|_| *reads_api).find_map(api_socket_fault));
-    faults.extend(payloads::faults(of_payloads, of_mounts));
+    faults.extend(secrets::faults(of_payloads, of_mounts));
     let names = user.iter().map(|user| ("user", user));
     for (what, name) in names.chain(groups.iter().map(|group| ("group", group))) {
         if name.is_empty() || name.contains(|c: char| c.is_control() || c.is_whitespace()) {

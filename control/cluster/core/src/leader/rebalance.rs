@@ -112,6 +112,7 @@ fn progress<'a>(
     // An update, a restart or a drain replaces the task anyway.
     let stays = |task: &&Task| {
         (task.id, task.status.state) == (id, TaskState::Running)
+            && plan::leaves_no_volume(task)
             && !(round.ends(id) || round.leaves(task) || service.outdates(task))
     };
     let Some(task) = occupant(tasks).filter(stays) else { return Progress::Over };

@@ -23,6 +23,7 @@ impl Task {
             Outcome::Done
             | Outcome::Fetching(_)
             | Outcome::Waiting(_)
+            | Outcome::Mounted { .. }
             | Outcome::Ended(_)
             | Outcome::Terminated(_)
             | Outcome::Lost(_)

@@ -32,6 +32,7 @@ impl Core {
             let id = assignment.id;
             task.assignment = Some(assignment);
             task.named = true;
+            task.writes_volume = status.writes_volume;
             task.status = status;
             (task.restarts, task.health, task.interrupted) = (restarts, health, interrupted);
             core.tasks.insert(id, task);

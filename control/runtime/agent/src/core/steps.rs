@@ -74,6 +74,10 @@ pub(crate) enum Outcome {
     /// The reason why a fetch cannot continue yet.
     Waiting(String),
     Prepared(PathBuf, Option<HealthCheck>),
+    /// The container has its mounts. [`Self::Prepared`] follows.
+    Mounted {
+        writes_volume: bool,
+    },
     Started(u32),
     /// A standalone container's program could not be run. The exit status says why.
     NotStarted(Exit),

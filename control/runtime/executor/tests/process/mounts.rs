@@ -285,3 +285,24 @@ pub(super) async fn an_ended_task_keeps_no_device_mounted() {
     }
     fixture.end().await;
 }
+
+pub(super) async fn a_plain_volume_has_no_options() {
+    let mut fixture = Fixture::with_mounts("ls /data", vec![volume(Some("disk"), "/data")]);
+    let device = fixture.dir.join("device");
+    fs::create_dir(&device).unwrap();
+    fs::write(device.join("row"), "").unwrap();
+    let options = [("type", "none"), ("o", "bind"), ("device", device.to_str().unwrap())];
+    let options = options.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+    let disk = NewVolume { name: Some("disk".into()), options, ..NewVolume::default() };
+    Volumes::open(&fixture.dir.join("volumes")).unwrap().create(disk).unwrap();
+    fixture.reopen();
+    fixture.task.spec.container.plain_volumes = ["disk".to_owned()].into();
+    let error = fixture.executor.prepare(&fixture.task, &fixture.context).await.unwrap_err();
+    assert!(error.to_string().contains("volume disk has mount options"), "{error}");
+    assert!(!fixture.dir.join("volumes/disk/_data/row").exists(), "it is still mounted");
+    fixture.task.spec.container.mounts.push(volume(Some("new"), "/new"));
+    fixture.task.spec.container.plain_volumes = ["new".to_owned()].into();
+    assert_eq!(fixture.run().await, "row\n");
+    assert_eq!(fixture.executor.writes_volume(fixture.id()), Some(true));
+    fixture.end().await;
+}

@@ -11,8 +11,7 @@ use std::{
 
 use mesh_types::{
     NodeId, ServiceId, TaskId,
-    container::{Mount, MountSource},
-    spec::{ServiceMode, Spread},
+    spec::{Runtime, ServiceMode, Spread},
     task::TaskState,
 };
 use thiserror::Error;
@@ -38,6 +37,8 @@ pub enum Immovable {
     Mode,
     #[error("its tasks write to the mount at {0}, whose files would stay behind")]
     WritableMount(String),
+    #[error("its image declares a volume, whose files would stay behind")]
+    ImageVolume,
     #[error("an update is in progress or paused: finish it or roll it back first")]
     Updating,
     #[error("its tasks are moving already")]
@@ -83,18 +84,23 @@ pub(super) fn outdated_moves<'a>(
     outdated
 }
 
+/// Whether a task is known to have no writable volume. Only its node knows those of its image.
+pub(super) fn leaves_no_volume(task: &Task) -> bool {
+    task.spec.runtime == Runtime::Process || task.status.writes_volume == Some(false)
+}
+
 fn immovable(store: &Store, service: &Service) -> Option<Immovable> {
-    let writes = |mount: &&Mount| {
-        !mount.read_only
-            && matches!(mount.source, MountSource::Bind { .. } | MountSource::Volume { .. })
-    };
+    let writes =
+        |task: &Task| task.desired <= TaskState::Running && task.status.writes_volume == Some(true);
     let is_outdated = |task: &Task| task.desired <= TaskState::Running && service.outdates(task);
     if !matches!(service.spec.mode, ServiceMode::Replicated { .. }) {
         Some(Immovable::Mode)
-    } else if let Some(mount) = service.spec.task.container.mounts.iter().find(writes) {
+    } else if let Some(mount) = service.spec.task.container.writable_mount() {
         Some(Immovable::WritableMount(mount.target.clone()))
     } else if store.tasks.of(service.id).any(is_outdated) {
         Some(Immovable::Updating)
+    } else if store.tasks.of(service.id).any(writes) {
+        Some(Immovable::ImageVolume)
     } else {
         let moves = store.rebalances.get(&service.id).is_some_and(|it| !it.moves.is_empty());
         moves.then_some(Immovable::Moving)
@@ -137,7 +143,10 @@ impl<'a> Layout<'a> {
                 .or_else(|| store.required_node(task).filter(|_| !task.status.state.is_final()));
             let Some(node) = node.filter(|it| groups.contains_key(it)) else { continue };
             groups[&node].iter().for_each(|group| counts[*group] += 1);
-            if task.status.state == TaskState::Running && predecessor(tasks, task).is_none() {
+            if task.status.state == TaskState::Running
+                && predecessor(tasks, task).is_none()
+                && leaves_no_volume(task)
+            {
                 movable.entry(node).or_default().extend(task.slot.map(|slot| (slot, task)));
             }
         }

@@ -2,7 +2,8 @@
 
 use mesh_types::{
     ServiceId,
-    spec::{ServiceMode, ServiceSpec, Spread},
+    spec::{Runtime, ServiceMode, ServiceSpec, Spread},
+    task::TaskStatus,
 };
 
 use super::*;
@@ -210,4 +211,37 @@ fn a_label_without_effect_is_refused() {
     assert!(create("yes", one).check(&store).is_err());
     assert!(create("auto", ServiceMode::Global).check(&store).is_err());
     assert!(create("auto", one).fit(Level::from(2)).is_err());
+}
+
+#[test]
+fn the_label_is_refused_beside_a_writable_mount() {
+    let store = Bench::with_current_nodes(1).store;
+    for read_only in [false, true] {
+        let mut spec = Box::new(service("db", 1, &[]));
+        spec.task.runtime = Runtime::Oci;
+        spec.task.container.mounts.push(volume(read_only));
+        spec.labels.insert(REBALANCE_LABEL.into(), "auto".into());
+        let checked = Command::CreateService { id: service_id(1), spec }.check(&store);
+        assert_eq!(checked.is_err_and(|it| it.to_string().contains("never move")), !read_only);
+    }
+}
+
+#[test]
+fn a_container_moves_only_if_its_node_reports_no_volume() {
+    let mut db = service("db", 2, &[]);
+    db.task.runtime = Runtime::Oci;
+    let (mut bench, db) = (skewed(1, 2, [db]), service_id(1));
+    for (level, writes_volume, moves) in [
+        (3, None, Ok(0)),
+        (2, Some(false), Ok(0)),
+        (3, Some(false), Ok(1)),
+        (3, Some(true), Err(Immovable::ImageVolume)),
+    ] {
+        let status = |task: &Task| (task.id, TaskStatus { writes_volume, ..task.status.clone() });
+        let statuses = bench.store.tasks.of(db).map(status).collect();
+        let report = Command::ReportTasks { node: node_id(1), statuses };
+        bench.apply(report.fit(Level::from(level)).unwrap()).unwrap();
+        let plan = plan_moves(&bench.store, bench.store.services.values()).remove(&db).unwrap();
+        assert_eq!(plan.map(|moves| moves.len()), moves);
+    }
 }
