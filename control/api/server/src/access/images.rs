@@ -1,13 +1,16 @@
-//! Keeps a deployer from the private images of other stacks.
+//! Keeps a deployer from the images that nodes hold for others.
 //!
-//! A node runs its own copy of an image if the pull fails. So where another stack has pulled an
-//! image with a login, the registry must accept the deployer's login for it too.
+//! A node runs its own copy of an image if the pull fails, and the managers do not know how a copy
+//! got there. So the registry must give the image to the deployer too.
 
 use std::time::Duration;
 
-use mesh_control::{command::Command, model::GrantKind, store::Store};
+use mesh_control::{command::Command, model::GrantKind};
 use mesh_image::{Credentials, Reference};
-use mesh_types::spec::ServiceSpec;
+use mesh_types::{
+    image_id::ImageId,
+    spec::{Runtime, ServiceSpec},
+};
 use tokio::time::timeout;
 
 use super::Access;
@@ -35,11 +38,15 @@ pub(super) async fn check(
     else {
         return Ok(());
     };
+    // No registry knows a host program or an id, and both have needed a grant already.
+    if spec.task.runtime == Runtime::Process || ImageId::parse(&spec.task.image).is_some() {
+        return Ok(());
+    }
     let Some(image) = reference(spec) else { return Ok(()) };
     let grant = GrantKind::Image.of(&image.familiar_name());
     let needs_proof = read(node_api, |store| {
-        store.services.get(id).is_none_or(|old| old.spec.task.image != spec.task.image)
-            && is_private(access, store, &image)
+        let old = store.services.get(id).map(|old| &old.spec.task);
+        old.is_none_or(|old| old.runtime != Runtime::Oci || old.image != spec.task.image)
     })?;
     if !needs_proof || access.user().is_some_and(|user| user.rights.allow(&grant)) {
         return Ok(());
@@ -53,19 +60,8 @@ pub(super) async fn check(
         Err(_) => format!("no answer within {REGISTRY_TIMEOUT:?}"),
     };
     Err(access.refusal(format!(
-        "another stack pulls {} with a login, and the registry does not give it to this user \
-         ({why}): log in and use --with-registry-auth, or ask an admin for the grant {grant}",
-        grant.value
+        "the registry does not give {image} to this user ({why}), and a node's copy may be someone \
+         else's: check the name, log in and use --with-registry-auth, or ask an admin for the \
+         grant {grant}"
     )))
-}
-
-/// Whether a foreign service pulls this repository or digest with a login.
-fn is_private(access: &Access, store: &Store, image: &Reference) -> bool {
-    let foreign = store.services.values().filter(|it| !access.sees_all_of(store, it.id));
-    let specs = foreign.flat_map(|it| it.previous_spec.as_deref().into_iter().chain([&it.spec]));
-    let private = specs.filter(|spec| spec.task.container.registry_auth.is_some());
-    private.filter_map(reference).any(|theirs| {
-        theirs.familiar_name() == image.familiar_name()
-            || (image.digest().is_some() && theirs.digest() == image.digest())
-    })
 }

@@ -1,14 +1,10 @@
 //! A deployer stays within its stacks.
 
 use axum::{Router, http::StatusCode};
-use base64::prelude::{BASE64_URL_SAFE, Engine as _};
-use mesh_control::{command::Command, model::UserRole};
-use mesh_server::NodeApi;
-use mesh_types::container::RegistryAuth;
+use mesh_control::model::UserRole;
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
 
-use super::{Client, STACK, cluster, create, service, with};
+use super::{Client, STACK, cluster, create, registry, service, with};
 use crate::message;
 
 const CREATE: &str = "POST /services/create";
@@ -59,9 +55,7 @@ async fn what_an_admin_added_runs_no_code_of_the_deployer() {
     deployer.update(403, "shop_a", "Image", json!("busybox")).await;
     deployer.update(403, "shop_a", "Env", json!(["A=b"])).await;
     deployer.update(200, "shop_a", "Mounts", json!([])).await;
-    let version = server.get("/services/shop_a").await.1["Version"]["Index"].clone();
-    let rollback = format!("POST /services/shop_a/update?rollback=previous&version={version}");
-    deployer.expect(403, &rollback, &Value::Null).await;
+    deployer.roll_back(403, "shop_a").await;
 }
 
 #[tokio::test]
@@ -87,24 +81,38 @@ async fn the_first_deployer_owns_a_new_stack() {
 }
 
 #[tokio::test]
-async fn another_stacks_private_image_needs_a_login() {
+async fn an_image_that_the_registry_withholds_needs_a_grant() {
     let mut server = cluster("roles-image").await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let image = format!("{}/private", listener.local_addr().unwrap());
-    let registry = Router::new().fallback(async || StatusCode::FORBIDDEN);
-    server.tasks.push(tokio::spawn(async { axum::serve(listener, registry).await.unwrap() }));
-    create(&server, "services", with(service("blog", "a"), "Image", json!(image))).await;
-    let mut found = None;
-    server.fake.read(&mut |store| found = store.services.named("blog_a").cloned()).unwrap();
-    let found = found.unwrap();
-    let (id, version, mut spec) = (found.id, found.meta.version, Box::new(found.spec));
-    let login = BASE64_URL_SAFE.encode(r#"{"username":"a","password":"b"}"#);
-    spec.task.container.registry_auth = Some(RegistryAuth(login));
-    server.fake.propose(Command::UpdateService { id, version, spec }).await.unwrap();
-
-    let spec = with(service("shop", "a"), "Image", json!(format!("{image}:2")));
+    let routes = Router::new().fallback(async || StatusCode::FORBIDDEN);
+    let image = format!("{}/private", registry(&mut server, routes).await);
     let grant = format!("image={image}");
-    let refusal = Client::deployer(&server, "shop", &[]).await.expect(403, CREATE, &spec).await;
-    assert!(message(&refusal).contains(&grant), "{refusal}");
-    Client::deployer(&server, "shop", &[&grant]).await.expect(201, CREATE, &spec).await;
+    let deployer = Client::deployer(&server, "shop", &[]).await;
+    deployer.expect(201, CREATE, &service("shop", "public")).await;
+    // No service names the image, but any node may still hold it.
+    let spec = |image: &str| with(service("shop", "a"), "Image", json!(image));
+    for image in [format!("{image}:2"), format!("{image}@sha256:{}", "a".repeat(64))] {
+        let refusal = deployer.expect(403, CREATE, &spec(&image)).await;
+        assert!(message(&refusal).contains(&grant), "{refusal}");
+        deployer.update(403, "shop_public", "Image", json!(image)).await;
+    }
+    Client::deployer(&server, "shop", &[&grant]).await.expect(201, CREATE, &spec(&image)).await;
+    deployer.update(200, "shop_a", "Env", json!(["A=b"])).await;
+}
+
+#[tokio::test]
+async fn only_its_own_grant_gives_the_socket() {
+    const LABEL: &str = "/Labels/mesh.api";
+    let server = cluster("roles-socket").await;
+    let reader = |name| with(service("shop", name), LABEL, json!("read"));
+    create(&server, "services", reader("a")).await;
+    let deployer = Client::deployer(&server, "shop", &["label=*"]).await;
+    deployer.expect(403, CREATE, &reader("b")).await;
+    deployer.update(403, "shop_a", "Args", json!(["other"])).await;
+    deployer.update(200, "shop_a", "/Labels", json!({STACK: "shop"})).await;
+    // The task with the socket has not been replaced yet.
+    deployer.expect(403, "POST /mesh/task/shop_a.1/exec", &json!({"Cmd": ["id"]})).await;
+    deployer.update(403, "shop_a", LABEL, json!("read")).await;
+    deployer.update(403, "shop_a", "Labels/mesh.api", json!("read")).await;
+    deployer.roll_back(403, "shop_a").await;
+    Client::deployer(&server, "shop", &["label=mesh.api"]).await.roll_back(200, "shop_a").await;
 }
