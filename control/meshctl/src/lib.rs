@@ -33,10 +33,10 @@ mod node;
 mod old_daemon;
 mod output;
 mod paths;
-mod payload;
 mod policy;
 mod private_file;
 mod role;
+mod secret;
 mod service;
 mod settings;
 mod since;
@@ -133,10 +133,10 @@ enum Command {
     Stack(stack::Command),
     /// Manage secrets: passwords and keys for containers
     #[command(subcommand)]
-    Secret(payload::Command),
+    Secret(secret::Command),
     /// Manage configs: configuration files for containers
-    #[command(subcommand, mut_subcommand("create", payload::hide_driver))]
-    Config(payload::Command),
+    #[command(subcommand, mut_subcommand("create", secret::hide_driver))]
+    Config(secret::Command),
     /// Manage the volumes of this node
     #[command(subcommand)]
     Volume(volume::Command),
@@ -307,8 +307,8 @@ fn run(cli: Cli, raw: &[String], version: &str) -> Result<ExitCode> {
             Command::System(command) => disk::run(&client, command).await,
             Command::Service(command) => service::run(&client, command, raw).await,
             Command::Stack(command) => stack::run(&client, command).await,
-            Command::Secret(command) => payload::run(&client, payload::Kind::Secret, command).await,
-            Command::Config(command) => payload::run(&client, payload::Kind::Config, command).await,
+            Command::Secret(command) => secret::run(&client, secret::Kind::Secret, command).await,
+            Command::Config(command) => secret::run(&client, secret::Kind::Config, command).await,
             Command::Volume(command) => volume::run(&client, command).await,
             Command::Task(command) => return task::run(&client, command).await,
             Command::Trace(args) => return trace::run(&client, args).await,

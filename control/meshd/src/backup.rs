@@ -83,7 +83,7 @@ impl Backup {
         use BadBackup::{Damaged, Foreign, Key, Truncated, Version};
         let rest = file.strip_prefix(MAGIC);
         let rest = rest.ok_or(if MAGIC.starts_with(file) { Truncated } else { Foreign })?;
-        let (&[layout, level, sealed], rest) = rest.split_first_chunk().ok_or(Truncated)?;
+        let (&[layout, level, encrypted], rest) = rest.split_first_chunk().ok_or(Truncated)?;
         if layout != LAYOUT || Level::from(level) > Level::OWN {
             return Err(Version(layout, level));
         }
@@ -95,7 +95,7 @@ impl Backup {
         if digest(&SHA256, &file[..file.len() - sum.len()]).as_ref() != sum {
             return Err(Damaged);
         }
-        let body = if sealed == 0 {
+        let body = if encrypted == 0 {
             Cow::Borrowed(body)
         } else {
             let sealer = Sealer::new(&key.ok_or(Key)?.0);

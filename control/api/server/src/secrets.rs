@@ -84,7 +84,7 @@ pub(super) async fn list(
                 && filters.any("names", |name| spec.name == name)
                 && filters.labels("label", &spec.labels)
         });
-        wanted.map(convert::payloads::payload).collect()
+        wanted.map(convert::secrets::payload).collect()
     })?;
     Ok(Json(payloads))
 }
@@ -101,7 +101,7 @@ pub(super) async fn inspect(
         if !access.sees(payload) {
             access.check_payload(payload)?;
         }
-        Ok(Json(convert::payloads::payload(payload)))
+        Ok(Json(convert::secrets::payload(payload)))
     })?
 }
 
@@ -113,7 +113,7 @@ pub(super) async fn create(
     access: Access,
     body: Body,
 ) -> Result<(StatusCode, Json<api::PayloadCreated>), ApiError> {
-    let spec = convert::payloads::spec(body.parse()?)?;
+    let spec = convert::secrets::spec(body.parse()?)?;
     let (id, name) = (PayloadId::from_bits(node_api.fresh_id()), spec.name.clone());
     access.propose(&node_api, Command::CreatePayload { id, kind, spec }).await?;
     who.audit(&node_api, "created", kind, &name);
@@ -144,7 +144,7 @@ pub(super) async fn update(
         let same_driver = driver.is_none() || driver == known.spec.driver.as_ref();
         let templating = sent.templating.as_ref().map(|it| &it.name).filter(|it| !it.is_empty());
         let same_templating = match templating {
-            Some(name) => known.spec.template && name == convert::payloads::GOLANG,
+            Some(name) => known.spec.template && name == convert::secrets::GOLANG,
             // A client that sends only labels does not ask to turn templating off.
             None => !known.spec.template || (data.is_none() && driver.is_none()),
         };

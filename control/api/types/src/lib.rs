@@ -30,9 +30,9 @@ mod limits;
 mod network;
 mod node;
 mod own;
-mod payload;
 mod policy;
 mod rebalance;
+mod secret;
 mod service;
 mod swarm;
 mod system;
@@ -88,14 +88,14 @@ pub use own::{
     Counter, EncryptionInfo, ExecRequest, Frame, FrameError, FrameKind, GossipKey, NetworkPath,
     NetworkPaths, NodePaths, NodeStats, Status, StatusManager, StatusNode,
 };
-pub use payload::{
-    ConfigReference, Data, FileTarget, Payload, PayloadCreated, PayloadSpec, SecretReference,
-};
 pub use policy::{
     PolicyCheck, PolicyEnd, PolicyResult, PolicyRule, PolicySuggestion, SuggestedPolicy,
     WorkloadPolicy,
 };
 pub use rebalance::{Rebalance, TaskMove};
+pub use secret::{
+    ConfigReference, Data, FileTarget, Payload, PayloadCreated, PayloadSpec, SecretReference,
+};
 pub use service::{
     ContainerSpec, DiscreteResource, DnsConfig, Endpoint, EndpointSpec, GenericResource,
     GlobalMode, Limit, NamedResource, NetworkTarget, Placement, PlacementPreference, Port,

@@ -26,10 +26,10 @@ mod job;
 mod managers;
 mod node;
 mod pause;
-mod payload;
 mod rebalance;
 mod removed_service;
 mod retired_root;
+mod secret;
 mod temporary_token;
 mod user;
 
@@ -42,10 +42,10 @@ pub use managers::{ExternalCa, InertSettings, Recovered, UnlockKey};
 pub use node::{
     Availability, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role, Silent,
 };
-pub use payload::{Payload, PayloadSpec};
 pub use rebalance::{Move, Moves, REBALANCE_LABEL, Rebalance};
 pub use removed_service::RemovedService;
 pub use retired_root::RetiredRoot;
+pub use secret::{Payload, PayloadSpec};
 pub use temporary_token::{Lapsed, TemporaryToken};
 pub use user::{Rights, User, UserCertificate, UserRole};
 

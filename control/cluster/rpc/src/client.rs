@@ -257,7 +257,7 @@ impl RpcClient {
         expect: Expect,
         route: Route,
         request: &Req,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Resp, CallError> {
         let broken = |why: &dyn std::fmt::Display| CallError::Broken {
             route,
@@ -265,7 +265,7 @@ impl RpcClient {
             why: why.to_string(),
         };
         let body = rmp_serde::to_vec_named(request).map_err(|e| broken(&e))?;
-        let answer = self.call_bytes(address, expect, route, body.into(), patience).await?;
+        let answer = self.call_bytes(address, expect, route, body.into(), timeout).await?;
         rmp_serde::from_slice(&answer).map_err(|e| broken(&e))
     }
 
@@ -279,20 +279,21 @@ impl RpcClient {
         expect: Expect,
         route: Route,
         body: Bytes,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Bytes, CallError> {
-        let patience = self.timeout(address, patience);
-        let deadline = Instant::now() + patience;
+        let timeout = self.timeout(address, timeout);
+        let deadline = Instant::now() + timeout;
         let broken = |why: &dyn std::fmt::Display| CallError::Broken {
             route,
             address,
             why: why.to_string(),
         };
         let body = BoxBody::new(Full::new(body));
-        let response = self.send((address, expect), route, None, body, patience).await?;
+        let response = self.send((address, expect), route, None, body, timeout).await?;
         let answer = Limited::new(response, RESPONSE_LIMIT).collect();
         let answer = timeout_at(deadline, answer).await;
-        let answer = answer.map_err(|_| CallError::Timeout { route, address, patience })?;
+        let answer =
+            answer.map_err(|_| CallError::Timeout { route, address, patience: timeout })?;
         Ok(answer.map_err(|e| broken(&mesh_types::with_sources(&*e)))?.to_bytes())
     }
 
@@ -305,10 +306,10 @@ impl RpcClient {
         &self,
         address: SocketAddr,
         request: &SessionRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<FrameReader<NodeUpdate>, CallError> {
         let key = (address, Expect::Manager);
-        self.stream(key, Route::Session, request, patience, SESSION_LIMIT).await
+        self.stream(key, Route::Session, request, timeout, SESSION_LIMIT).await
     }
 
     /// Streams the output of tasks on a node. The stream ends with the output, or when either side
@@ -321,9 +322,9 @@ impl RpcClient {
         address: SocketAddr,
         expect: Expect,
         request: &LogsRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<FrameReader<LogsOutput>, CallError> {
-        self.stream((address, expect), Route::Logs, request, patience, FRAME_LIMIT).await
+        self.stream((address, expect), Route::Logs, request, timeout, FRAME_LIMIT).await
     }
 
     /// Streams the connections that a node sees, until either side drops the stream. The timeout
@@ -365,16 +366,16 @@ impl RpcClient {
         key: Key,
         route: Route,
         request: &Req,
-        patience: Duration,
+        timeout: Duration,
         limit: usize,
     ) -> Result<FrameReader<T>, CallError> {
         let address = key.0;
-        let patience = self.timeout(address, patience);
+        let timeout = self.timeout(address, timeout);
         let broken =
             |e: rmp_serde::encode::Error| CallError::Broken { route, address, why: e.to_string() };
         let body = rmp_serde::to_vec_named(request).map_err(broken)?;
         let body = BoxBody::new(Full::new(body.into()));
-        let response = self.send(key, route, None, body, patience).await?;
+        let response = self.send(key, route, None, body, timeout).await?;
         Ok(FrameReader::new(response, limit))
     }
 
@@ -388,14 +389,14 @@ impl RpcClient {
         address: SocketAddr,
         expect: Expect,
         request: &ExecRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(FrameWriter<ExecInput>, FrameReader<ExecOutput>), CallError> {
         let route = Route::Exec;
-        let patience = self.timeout(address, patience);
+        let timeout = self.timeout(address, timeout);
         let (writer, body) = frames::channel::<ExecRequest>();
         let sent = writer.send(request).await;
         sent.map_err(|e| CallError::Broken { route, address, why: e.to_string() })?;
-        let sent = self.send((address, expect), route, None, BoxBody::new(body), patience);
+        let sent = self.send((address, expect), route, None, BoxBody::new(body), timeout);
         let response = sent.await?;
         Ok((writer.then(), FrameReader::new(response, FRAME_LIMIT)))
     }
@@ -407,14 +408,14 @@ impl RpcClient {
         route: Route,
         header: Option<String>,
         body: Body,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<ResponseBody, CallError> {
-        let (address, deadline) = (key.0, Instant::now() + patience);
-        let late = || CallError::Timeout { route, address, patience };
+        let (address, deadline) = (key.0, Instant::now() + timeout);
+        let late = || CallError::Timeout { route, address, patience: timeout };
         let Connection { mut sender, users } = match timeout_at(deadline, self.connected(key)).await
         {
             Ok(connection) => connection?,
-            Err(_) => return Err(unreachable(key, format!("no connection within {patience:?}"))),
+            Err(_) => return Err(unreachable(key, format!("no connection within {timeout:?}"))),
         };
         let uri = format!("https://{address}{}", route.path());
         let mut request = Request::builder().method(Method::POST).uri(uri);
@@ -521,13 +522,13 @@ pub async fn join(
     key_pem: &str,
     root_digest: [u8; 32],
     request: &JoinRequest,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<JoinResponse, CallError> {
     let key = (address, Expect::Manager);
     let tls = ClientTls::joiner(key_pem, root_digest).map_err(|e| unreachable(key, e))?;
     let client = RpcClient::new(tls);
     let answer: JoinResponse =
-        client.call(address, Expect::Manager, Route::Join, request, patience).await?;
+        client.call(address, Expect::Manager, Route::Join, request, timeout).await?;
     let broken = |why: String| CallError::Broken { route: Route::Join, address, why };
     let root = pki::parse_pem(&answer.ca_pem).map_err(|e| broken(e.to_string()))?;
     if pki::digest(&root) != root_digest {

@@ -19,15 +19,14 @@ use super::{
     health::HealthArgs,
     image::resolved,
     log_driver::LogArgs,
-    mount,
-    payload::PayloadArgs,
-    places,
+    mount, places,
     policy::PolicyArgs,
     progress::{self, WaitArgs},
     publish::{self, EndpointMode, Published},
     resources::{ResourceArgs, preference},
     restart::RestartArgs,
     rules::RuleArgs,
+    secret::SecretArgs,
     spec::RUNTIME_LABEL,
 };
 use crate::{
@@ -146,7 +145,7 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_parser = mount::parse, value_name = "MOUNT")]
     mount: Vec<Mount>,
     #[command(flatten)]
-    payloads: PayloadArgs,
+    payloads: SecretArgs,
     #[command(flatten)]
     resources: ResourceArgs,
     /// Reserve resources that nodes declare, like gpu=2, for each task (may be repeated)

@@ -13,10 +13,10 @@ use super::{
     generic::GenericArgs,
     mount::MountChangeArgs,
     names::NameArgs,
-    payload::PayloadChangeArgs,
     policy::PolicyArgs,
     progress::{self, WaitArgs, warn},
     resources::{PreferenceArgs, ResourceArgs},
+    secret::SecretChangeArgs,
     spec::{list, object, set_replicas},
 };
 use crate::{
@@ -63,7 +63,7 @@ pub(crate) struct UpdateArgs {
     #[command(flatten)]
     mounts: MountChangeArgs,
     #[command(flatten)]
-    payloads: PayloadChangeArgs,
+    payloads: SecretChangeArgs,
     #[command(flatten)]
     names: NameArgs,
     #[command(flatten)]

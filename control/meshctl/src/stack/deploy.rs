@@ -27,7 +27,7 @@ use crate::{
     flags::duration,
     login, network, old_daemon,
     output::{print_line, warning},
-    payload::Kind,
+    secret::Kind,
     service::{
         progress::{self, Goal, fetch_view},
         resolved, same_image, spec_of,

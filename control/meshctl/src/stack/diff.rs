@@ -17,7 +17,7 @@ use crate::{
     client::{Client, escape, is_missing},
     network,
     output::{note, print_line, warning},
-    payload::Kind,
+    secret::Kind,
     service::spec_of,
 };
 

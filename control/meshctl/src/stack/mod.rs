@@ -40,7 +40,7 @@ use crate::{
         Format, ListArgs, Table, fields, for_each, natural, note, print_error, print_line,
         verbatim, warning,
     },
-    payload::Kind,
+    secret::Kind,
     service::{self, ps},
 };
 

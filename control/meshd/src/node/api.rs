@@ -253,7 +253,7 @@ impl NodeApi for Node {
             State::Active(member) => {
                 engine.advice.clone_from(&member.dataplane.advice().borrow());
                 engine.ipvs_netns.clone_from(&member.dataplane.ipvs().borrow());
-                engine.advice.extend_from_slice(&member.narrow.said.borrow());
+                engine.advice.extend_from_slice(&member.mtu_discovery.advice.borrow());
                 engine.warnings.clone_from(&member.warnings.borrow());
                 if member.is_removed() {
                     return LocalState { engine, swarm: SwarmState::Removed(REMOVED.to_owned()) };

@@ -9,10 +9,10 @@
 mod addresses;
 mod api;
 mod error;
-pub(super) mod kept;
 pub(super) mod managers;
 mod namespace;
 mod standalone;
+pub(super) mod state_file;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,9 +43,9 @@ use tokio::{
 
 use self::{
     error::AttachError,
-    kept::{Files, Kept},
     managers::{Managers, NotDone},
     namespace::Inside,
+    state_file::{Files, Kept},
 };
 use super::{dataplane, persist::read_all};
 use crate::{options::Options, rpc::messages::AttachmentsRequest};
@@ -98,7 +98,7 @@ impl Attached {
         dataplane: dataplane::Handle,
         agent: AgentHandle,
     ) -> Self {
-        let files = Files(options.state_dir.join(kept::DIR));
+        let files = Files(options.state_dir.join(state_file::DIR));
         let all = read_all::<Kept>(&files.0).into_iter();
         Self {
             all: Mutex::new(all.map(|(_, kept)| (kept.container().to_owned(), kept)).collect()),

@@ -4,8 +4,8 @@
 
 mod advice;
 mod driver;
-mod kept;
 mod name_gate;
+mod state_file;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,11 +26,11 @@ use tokio::{
 };
 
 pub(crate) use self::driver::{Loaded, load, start};
-use self::kept::{LEASES, PORTS, read_persisted};
+use self::state_file::{LEASES, PORTS, read_persisted};
 use super::{
+    encryption::ForEngine,
     persist::Settings,
     records::{AllRecords, Generation},
-    sealed::ForEngine,
 };
 use crate::{options::Options, rpc::messages::CounterValue};
 
@@ -87,20 +87,20 @@ pub(crate) struct Inputs {
     pub(crate) records: AllRecords,
     /// Nodes whose clear data path is silent.
     pub(crate) withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
-    pub(crate) sealed: ForEngine,
+    pub(crate) encryptor: ForEngine,
 }
 
 impl Inputs {
     /// The inputs of a node that neither probes nor encrypts.
     pub(crate) fn without_peers(records: AllRecords) -> Self {
         let withdrawn = watch::channel(BTreeSet::new()).1;
-        let sealed = ForEngine {
+        let encryptor = ForEngine {
             link: watch::channel(None).1,
             withdrawn: withdrawn.clone(),
             path_mtu: watch::channel(BTreeMap::new()).1,
             attached: watch::Sender::default(),
         };
-        Self { records, withdrawn, sealed }
+        Self { records, withdrawn, encryptor }
     }
 }
 
@@ -306,7 +306,7 @@ fn engine_config(options: &Options, facts: Option<Facts>) -> EngineConfig {
         vxlan_port: facts.vxlan_port,
         esp_port: options.esp_port,
         via_device: options.vxlan_via_device,
-        encrypt_in_bpf: super::sealed::bpf::is_wanted(options, facts.vtep),
+        encrypt_in_bpf: super::encryption::bpf::is_wanted(options, facts.vtep),
         force_clsact: false,
         gateway_range: facts.gateway_range.subnet(),
         maps: MapSizes { flows: options.conntrack_entries, ..MapSizes::default() },

@@ -23,7 +23,7 @@ use self::network::{Network, Running};
 pub(crate) use super::records::Generation;
 use super::{
     Machine, attachments::Attached, containers, dataplane::Facts, host_networks,
-    payloads::FromManagers, plumbing::Plumbing,
+    plumbing::Plumbing, secrets::FromManagers,
 };
 use crate::gossip::update;
 
@@ -37,7 +37,7 @@ pub(crate) struct Engine {
     agent: AgentHandle,
     pub(super) network: Arc<Network>,
     plumbing: Arc<Plumbing>,
-    payloads: Arc<ClusterPayloads>,
+    payloads: Arc<ClusterSecrets>,
     attached: watch::Sender<Option<Arc<Attached>>>,
     /// The subnets of the local networks that users have created. The managers avoid them.
     pub(super) local_subnets: watch::Sender<BTreeSet<IpNetwork>>,
@@ -52,7 +52,7 @@ impl Engine {
         let Machine { options, facts, events, .. } = machine;
         let network = Arc::new(Network::new(options)?);
         let plumbing = Arc::new(Plumbing::new(options, Arc::clone(&network)));
-        let payloads = Arc::<ClusterPayloads>::default();
+        let payloads = Arc::<ClusterSecrets>::default();
         let config = AgentConfig {
             state_dir: options.state_dir.clone(),
             node_name: facts.hostname.clone(),
@@ -198,10 +198,10 @@ fn executor(machine: &Machine) -> Result<Runtimes> {
 
 /// Fetches secrets and configs from the managers of the cluster that the node is in now.
 #[derive(Debug, Default)]
-struct ClusterPayloads(watch::Sender<Option<Arc<FromManagers>>>);
+struct ClusterSecrets(watch::Sender<Option<Arc<FromManagers>>>);
 
 #[async_trait]
-impl PayloadSource for ClusterPayloads {
+impl PayloadSource for ClusterSecrets {
     async fn payload(
         &self,
         task: TaskId,

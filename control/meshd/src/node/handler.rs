@@ -35,15 +35,16 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
     admit::Admission,
-    attachments, clock, containers, dataplane, doctor, exec, logs,
+    attachments, clock, containers, dataplane, doctor,
+    encryption::Encryptor,
+    exec, logs,
     manager::Manager,
     moves,
-    narrow::Narrow,
     neighbours::Finder,
-    payloads::{self, Found},
+    path_mtu::MtuDiscovery,
     redirect::Uplink,
-    sealed::Sealed,
     secret_driver::Drivers,
+    secrets::{self, Found},
     signer::sign,
     task_api::{ApiSlot, answer},
     trace::Tracer,
@@ -92,7 +93,7 @@ pub(super) struct Parts {
     pub(super) dataplane: dataplane::Handle,
     /// The peers whose clear data path answers.
     pub(super) reached: watch::Receiver<BTreeSet<NodeNumber>>,
-    pub(super) narrow: Narrow,
+    pub(super) mtu_discovery: MtuDiscovery,
     pub(super) resolver: Arc<Resolver>,
     /// The name servers that the resolver was given.
     pub(super) upstreams: Vec<SocketAddr>,
@@ -110,7 +111,7 @@ pub(super) struct Stages {
     /// Answers anti-entropy calls, and trials of this node's private address.
     pub(super) control: Option<(Answers, Arc<Finder>)>,
     /// Exchanges keys, which the data plane waits for.
-    pub(super) sealed: Option<Arc<Sealed>>,
+    pub(super) encryptor: Option<Arc<Encryptor>>,
     pub(super) parts: Option<Arc<Parts>>,
     /// Answers the read-only sockets of tasks.
     pub(super) api: Option<ApiSlot>,
@@ -275,8 +276,8 @@ impl Handler {
             value,
             is_drop,
         }));
-        let sealed = self.stage(|stages| &stages.sealed)?;
-        for (name, value) in sealed.drops().await {
+        let encryptor = self.stage(|stages| &stages.encryptor)?;
+        for (name, value) in encryptor.drops().await {
             // The programs and the packet process drop packets for some of the same reasons.
             match counters.iter_mut().find(|counter| counter.name == name) {
                 Some(counter) => counter.value = counter.value.wrapping_add(value),
@@ -287,15 +288,15 @@ impl Handler {
     }
 
     /// Reports the state of the encrypted paths from this node to its peers.
-    pub(crate) async fn sealed_paths(
+    pub(crate) async fn encrypted_paths(
         &self,
         request: PathsRequest,
     ) -> Result<PathsResponse, RpcError> {
-        let (parts, sealed) = (self.parts()?, self.stage(|stages| &stages.sealed)?);
+        let (parts, encryptor) = (self.parts()?, self.stage(|stages| &stages.encryptor)?);
         let records = Arc::clone(&self.records.borrow());
         let reached = parts.reached.borrow().clone();
         let advice = parts.dataplane.advice().borrow().clone();
-        Ok(PathsResponse { advice, ..sealed.paths(request.probe, &records, &reached).await })
+        Ok(PathsResponse { advice, ..encryptor.paths(request.probe, &records, &reached).await })
     }
 
     /// Returns the manager if `node` is in the cluster. `NotFound` is final: the node was removed.
@@ -547,8 +548,8 @@ impl RpcHandler for Handler {
     }
 
     async fn keys(&self, from: Subject, request: keys::Request) -> Result<keys::Answer, RpcError> {
-        let sealed = self.stage(|stages| &stages.sealed).ok();
-        let handle = sealed.as_ref().and_then(|sealed| sealed.keys());
+        let encryptor = self.stage(|stages| &stages.encryptor).ok();
+        let handle = encryptor.as_ref().and_then(|encryptor| encryptor.keys());
         let handle =
             handle.ok_or_else(|| unavailable("this node has not started encryption yet"))?;
         let number = self.number_of(from.node).ok_or_else(|| unavailable(STARTING))?;
@@ -564,7 +565,7 @@ impl RpcHandler for Handler {
     }
 
     async fn paths(&self, _: Subject, request: PathsRequest) -> Result<PathsResponse, RpcError> {
-        self.sealed_paths(request).await
+        self.encrypted_paths(request).await
     }
 
     async fn loads(&self, _: Subject, request: LoadsRequest) -> Result<LoadsResponse, RpcError> {
@@ -601,7 +602,7 @@ impl RpcHandler for Handler {
     }
 
     async fn link(&self, from: Subject, request: LinkRequest) -> Result<LinkResponse, RpcError> {
-        Ok(self.parts()?.narrow.link(self.number_of(from.node), request).await)
+        Ok(self.parts()?.mtu_discovery.link(self.number_of(from.node), request).await)
     }
 
     async fn neighbour(
@@ -632,7 +633,7 @@ impl RpcHandler for Handler {
     ) -> Result<PayloadsResponse, RpcError> {
         let manager = self.manager()?;
         let leads = manager.raft.leadership().borrow().me_leader;
-        match manager.raft.read(|store| payloads::part(store, from.node, request))? {
+        match manager.raft.read(|store| secrets::part(store, from.node, request))? {
             Found::Stored(response) => Ok(response),
             Found::External(_) if !leads => Err(unavailable("only a leader runs secret drivers")),
             Found::External(question) => Ok(self.drivers.ask(question).await),

@@ -22,8 +22,8 @@ use tokio::{
 };
 
 use super::{
+    encryption::{Install, View},
     persist,
-    sealed::{Install, View},
 };
 use crate::{
     gossip::update,

@@ -9,12 +9,12 @@ use mesh_types::{
     record::{NetworkRecord, RecordSet},
 };
 
-/// Counts the flows that this node has balanced. `clear` and `sealed` are the nodes that are
+/// Counts the flows that this node has balanced. `clear` and `encrypted` are the nodes that are
 /// unreachable over the clear and the encrypted data path.
 pub(super) fn count(
     engine: &Engine,
     records: &RecordSet,
-    [clear, sealed]: [&BTreeSet<NodeNumber>; 2],
+    [clear, encrypted]: [&BTreeSet<NodeNumber>; 2],
     service: ServiceId,
 ) -> LoadsResponse {
     let loads = engine.loads(service).into_iter();
@@ -22,6 +22,6 @@ pub(super) fn count(
     let flows = used.map(|load| (load.endpoint, Flows { open: load.flows, total: load.total }));
     let balances = |network: &&NetworkRecord| records.services.contains_key(&(network.id, service));
     let unreached = (records.networks.values().filter(balances))
-        .map(|network| (network.id, if network.encrypted { sealed } else { clear }.clone()));
+        .map(|network| (network.id, if network.encrypted { encrypted } else { clear }.clone()));
     LoadsResponse { at_ns: monotonic_ns(), unreached: unreached.collect(), flows: flows.collect() }
 }

@@ -27,20 +27,20 @@ use super::{
     Machine,
     attachments::{Attached, managers::Managers},
     autolock, clock, dataplane,
+    encryption::{self, Encryptor},
     engine::Engine,
     facts,
     handler::{Handler, Parts},
     host_networks,
     manager::{AsyncForward, FollowerReport, Manager},
-    narrow::Narrow,
     neighbours::{self, Finder},
-    payloads::FromManagers,
+    path_mtu::MtuDiscovery,
     persist::{self, Settings},
     probe,
     records::Records,
     redirect::Uplink,
     role::{self, ManagerParts},
-    sealed::{self, Sealed},
+    secrets::FromManagers,
     session::{Answers, Session, in_ms},
     traffic::Sources,
     warnings::{self, Contact, Outlets},
@@ -92,9 +92,9 @@ pub(crate) struct Member {
     pub(super) options: Options,
     tasks: Tasks,
     pub(super) probes: probe::Handle,
-    pub(super) sealed: Arc<Sealed>,
+    pub(super) encryptor: Arc<Encryptor>,
     /// Measures the path MTU to peers.
-    pub(super) narrow: Narrow,
+    pub(super) mtu_discovery: MtuDiscovery,
     /// Which managers this node follows.
     pub(super) uplink: Arc<Uplink>,
     /// The node's current warnings.
@@ -229,10 +229,10 @@ impl Member {
         let managers =
             Managers::new(identity.node, control.client.clone(), settings_watched.clone());
         let (applied, paths) = network.reports(&mut tasks);
-        tasks.spawn(finder.doubt_silent(paths.clone()));
+        tasks.spawn(finder.recheck_silent(paths.clone()));
         let silent = network.silent(watched.clone(), &mut tasks);
         let Control { client, handler, server, gossip, parts } = control;
-        let Network { probes, sealed, running, narrow, mut distances } = network;
+        let Network { probes, encryptor, running, mtu_discovery, mut distances } = network;
         let (agent, dataplane) = (engine.agent().clone(), running.dataplane.clone());
         let (resolver, upstreams) = (Arc::clone(&running.resolver), running.upstreams.clone());
         let flows = Sources {
@@ -280,11 +280,11 @@ impl Member {
         tasks.spawn(describe(
             keys,
             dataplane.clone(),
-            Arc::clone(&sealed),
-            narrow.said.clone(),
+            Arc::clone(&encryptor),
+            mtu_discovery.advice.clone(),
             description,
         ));
-        tasks.spawn(follow_mtu(dataplane.underlay(), Arc::clone(&sealed)));
+        tasks.spawn(follow_mtu(dataplane.underlay(), Arc::clone(&encryptor)));
         let heard = watch::Sender::new(whole_until);
         let uplink = Arc::new(Uplink {
             heard: heard.subscribe(),
@@ -299,7 +299,7 @@ impl Member {
             audit: machine.audit.clone(),
             dataplane: dataplane.clone(),
             reached: probes.reached.clone(),
-            narrow: narrow.clone(),
+            mtu_discovery: mtu_discovery.clone(),
             resolver: Arc::clone(&resolver),
             upstreams,
             flows,
@@ -317,7 +317,7 @@ impl Member {
             uplink: Arc::clone(&uplink),
             contact: Arc::clone(&handler.contact),
             resolver: Arc::clone(&resolver),
-            kept: persist::KeptRecords::new(&options.state_dir),
+            kept: persist::PersistedRecords::new(&options.state_dir),
             records,
             settings: changing,
             agent: agent.clone(),
@@ -341,8 +341,8 @@ impl Member {
             options: options.clone(),
             tasks,
             probes,
-            sealed,
-            narrow,
+            encryptor,
+            mtu_discovery,
             uplink,
             warnings: outlets.own.subscribe(),
             description: outlets.description.clone(),
@@ -398,14 +398,14 @@ impl Member {
     fn follow<T: Send + Sync + 'static>(
         &self,
         mut value: watch::Receiver<T>,
-        tell: impl Fn(&Shell, &T) + Send + 'static,
+        notify: impl Fn(&Shell, &T) + Send + 'static,
     ) {
         let gossip = Arc::clone(&self.gossip);
         tokio::spawn(async move {
             while value.changed().await.is_ok() {
                 let new = value.borrow_and_update();
                 match gossip.lock().unwrap_or_else(PoisonError::into_inner).as_ref() {
-                    Some(shell) => tell(shell, &new),
+                    Some(shell) => notify(shell, &new),
                     None => return,
                 }
             }
@@ -508,8 +508,12 @@ fn limits(options: &Options) -> Limits {
     }
 }
 
-fn sealed_facts(options: &Options, facts: dataplane::Facts, settings: &Settings) -> sealed::Facts {
-    sealed::Facts {
+fn encryption_facts(
+    options: &Options,
+    facts: dataplane::Facts,
+    settings: &Settings,
+) -> encryption::Facts {
+    encryption::Facts {
         node: facts.node,
         esp: SocketAddr::new(facts.vtep, options.esp_port),
         outbound_only: settings.nat.is_some_and(|nat| nat.outbound_only),
@@ -586,10 +590,10 @@ where
 }
 
 /// Adjusts the encrypted link's MTU whenever the underlay's MTU changes.
-async fn follow_mtu(mut underlay: watch::Receiver<Mtu>, sealed: Arc<Sealed>) {
+async fn follow_mtu(mut underlay: watch::Receiver<Mtu>, encryptor: Arc<Encryptor>) {
     loop {
         let mtu = *underlay.borrow_and_update();
-        sealed.set_underlay_mtu(mtu).await;
+        encryptor.set_underlay_mtu(mtu).await;
         if underlay.changed().await.is_err() {
             return;
         }
@@ -620,12 +624,12 @@ impl Keys {
 async fn describe(
     mut keys: Keys,
     dataplane: dataplane::Handle,
-    sealed: Arc<Sealed>,
-    mut narrow: watch::Receiver<Vec<String>>,
+    encryptor: Arc<Encryptor>,
+    mut mtu_advice: watch::Receiver<Vec<String>>,
     description: watch::Sender<NodeDescription>,
 ) {
     let mut ports = dataplane.held_ports();
-    let (mut seals, mut advice) = (sealed.opened(), dataplane.advice());
+    let (mut seals, mut advice) = (encryptor.opened(), dataplane.advice());
     let mut ipvs = dataplane.ipvs();
     loop {
         keys.identity.borrow_and_update();
@@ -636,7 +640,7 @@ async fn describe(
         let unsealed = why.map(|why| why.chars().take(NodeDescription::REASON_MAX).collect());
         let held = keys.held();
         let said = advice.borrow_and_update().clone().into_iter();
-        let said = said.chain(narrow.borrow_and_update().clone());
+        let said = said.chain(mtu_advice.borrow_and_update().clone());
         let said = said.map(|what| what.chars().take(NodeDescription::ADVICE_LENGTH_MAX).collect());
         let advised = said.take(NodeDescription::ADVICE_MAX).collect();
         let ipvs_netns = ipvs.borrow_and_update().clone();
@@ -658,7 +662,7 @@ async fn describe(
             changed = seals.changed() => changed,
             changed = advice.changed() => changed,
             changed = ipvs.changed() => changed,
-            changed = narrow.changed() => changed,
+            changed = mtu_advice.changed() => changed,
             changed = keys.identity.changed() => changed,
             changed = keys.gossip.changed() => changed,
         };

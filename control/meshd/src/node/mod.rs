@@ -9,8 +9,8 @@
 //!   drives the kernel. [`hooks`] calls the operator's programs around each attach and detach.
 //! - [`records`] localizes the records for all of those, with the [`neighbours`] found behind NAT.
 //! - [`attachments`] are other runtimes' namespaces, attached through CNI.
-//! - [`sealed`] encrypts overlay packets, with the keys that [`keys`] exchanges.
-//! - [`narrow`] discovers path MTUs, and finds which node's link causes a low one.
+//! - [`encryption`] encrypts overlay packets, with the keys that [`keys`] exchanges.
+//! - [`path_mtu`] discovers path MTUs, and finds which node's link causes a low one.
 //! - [`distance`] lets the timers between nodes follow their round-trip times.
 //! - [`doctor`] checks the node's dependencies on request.
 //! - [`images`] and [`containers`] are this node's images and containers.
@@ -38,6 +38,7 @@ mod containers;
 mod dataplane;
 mod distance;
 mod doctor;
+mod encryption;
 mod engine;
 mod error;
 mod exec;
@@ -53,9 +54,8 @@ mod logs;
 mod manager;
 mod member;
 mod moves;
-mod narrow;
 mod neighbours;
-mod payloads;
+mod path_mtu;
 mod peer;
 mod persist;
 mod plumbing;
@@ -70,9 +70,9 @@ mod resume;
 mod role;
 mod roots;
 mod scrape;
-mod sealed;
 mod search_list;
 mod secret_driver;
+mod secrets;
 mod session;
 mod shutdown;
 mod signer;

@@ -124,7 +124,7 @@ impl Finder {
     }
 
     /// Has a neighbour checked whenever its data path falls silent.
-    pub(super) async fn doubt_silent(self: Arc<Self>, mut paths: watch::Receiver<DataPaths>) {
+    pub(super) async fn recheck_silent(self: Arc<Self>, mut paths: watch::Receiver<DataPaths>) {
         let mut missed = BTreeSet::new();
         while paths.changed().await.is_ok() {
             let silent = paths.borrow_and_update().missed.clone();

@@ -194,9 +194,9 @@ pub(crate) fn records(dir: &Path) -> RecordSet {
 
 /// Persists the records as a snapshot followed by deltas.
 #[derive(Debug)]
-pub(crate) struct KeptRecords(Journal);
+pub(crate) struct PersistedRecords(Journal);
 
-impl KeptRecords {
+impl PersistedRecords {
     /// Uses the records file in `dir`.
     pub(crate) fn new(dir: &Path) -> Self {
         Self(Journal::new(dir.join(RECORDS)))
@@ -265,7 +265,7 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("meshd-persist-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
         assert_eq!(records(&dir), RecordSet::default());
-        let mut kept = KeptRecords::new(&dir);
+        let mut kept = PersistedRecords::new(&dir);
         let mut held = RecordSet::default();
         for number in 1..=5_u128 {
             let network = NetworkRecord {

@@ -160,9 +160,9 @@ impl Plumber for Plumbing {
         let in_use = self.network.start_using().await?;
         let running @ Running { dataplane, resolver, cluster, .. } = &*in_use.running;
         let records = records_for(running, task).await?;
-        let encrypted = encrypted(task, &records).zip(cluster.as_ref().map(|it| &it.sealed));
-        if let Some((network, sealed)) = encrypted
-            && let Some(why) = sealed.missing()
+        let encrypted = encrypted(task, &records).zip(cluster.as_ref().map(|it| &it.encryptor));
+        if let Some((network, encryptor)) = encrypted
+            && let Some(why) = encryptor.missing()
         {
             anyhow::bail!(
                 "network {} is encrypted, and this node cannot encrypt its packets: {why}",
@@ -173,10 +173,10 @@ impl Plumber for Plumbing {
         let attachment = Attachment::new(task, netns, &records, &interfaces);
         let plugged = async {
             dataplane.attach(task.id, netns.to_owned(), interfaces).await?;
-            if let Some((_, sealed)) = encrypted {
+            if let Some((_, encryptor)) = encrypted {
                 // Otherwise the task's first packets would reach the encryption backend before its
                 // endpoint does.
-                let mut installed = sealed.installed();
+                let mut installed = encryptor.installed();
                 let known = installed.wait_for(|installed| *installed >= records.revision);
                 let known = timeout(RECORDS_TIMEOUT, known).await;
                 known.context("this node's encryption backend does not answer")??;

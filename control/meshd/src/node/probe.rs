@@ -49,7 +49,7 @@ pub(crate) struct Handle {
     pub(crate) distances: watch::Receiver<Distances>,
     /// Peers whose paths keep losing packets.
     pub(crate) lossy: watch::Receiver<BTreeSet<NodeNumber>>,
-    judged: watch::Receiver<bool>,
+    has_verdicts: watch::Receiver<bool>,
     task: AbortHandle,
 }
 
@@ -57,8 +57,8 @@ impl Handle {
     /// Waits until each peer has answered or been withdrawn, or until a timeout. A daemon that
     /// starts must not briefly put a dead peer back into the balancers.
     pub(crate) async fn wait_for_verdicts(&self) {
-        let mut judged = self.judged.clone();
-        let _ = timeout(VERDICT_TIMEOUT, judged.wait_for(|judged| *judged)).await;
+        let mut has_verdicts = self.has_verdicts.clone();
+        let _ = timeout(VERDICT_TIMEOUT, has_verdicts.wait_for(|has_verdicts| *has_verdicts)).await;
     }
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn start(
     let (report_silent, silent) = watch::channel(BTreeSet::new());
     let (measure, distances) = watch::channel(Distances::new());
     let (report_lossy, lossy) = watch::channel(BTreeSet::new());
-    let (judge, judged) = watch::channel(false);
+    let (has_verdicts_tx, has_verdicts) = watch::channel(false);
     let probes = Probes::new(own, limits);
     let shell = Shell {
         own,
@@ -99,10 +99,10 @@ pub(crate) fn start(
         report_silent,
         measure,
         report_lossy,
-        judge,
+        has_verdicts_tx,
     };
     let task = tokio::spawn(shell.run()).abort_handle();
-    Ok(Handle { withdrawn, reached, silent, distances, lossy, judged, task })
+    Ok(Handle { withdrawn, reached, silent, distances, lossy, has_verdicts, task })
 }
 
 /// Returns the nodes with which `own` has a clear path, and itself. An outbound-only node has none,
@@ -144,7 +144,7 @@ struct Shell {
     report_silent: watch::Sender<BTreeSet<NodeNumber>>,
     measure: watch::Sender<Distances>,
     report_lossy: watch::Sender<BTreeSet<NodeNumber>>,
-    judge: watch::Sender<bool>,
+    has_verdicts_tx: watch::Sender<bool>,
 }
 
 impl Shell {
@@ -234,6 +234,6 @@ impl Shell {
         update(&self.report_silent, self.probes.silent());
         update(&self.measure, self.probes.distances());
         update(&self.report_lossy, self.probes.lossy());
-        update(&self.judge, self.probes.judged());
+        update(&self.has_verdicts_tx, self.probes.judged());
     }
 }

@@ -153,7 +153,7 @@ async fn collect_member(member: &Member) {
         let labels: &[&str] = if metric.labels().is_empty() { &[] } else { &[label] };
         metric.set(labels, value);
     }
-    if let Ok(answer) = member.handler.sealed_paths(PathsRequest::default()).await {
+    if let Ok(answer) = member.handler.encrypted_paths(PathsRequest::default()).await {
         answer.paths.iter().for_each(collect_path);
     }
 }
@@ -229,8 +229,8 @@ impl Member {
     fn collect_metrics(&self) {
         list::DNS_UP.set(&[], u64::from(self.resolver.status().borrow().is_some()));
         let own = self.warnings.borrow().clone();
-        let narrow = self.narrow.said.borrow().len();
-        let advice = self.dataplane.advice().borrow().len() + narrow;
+        let about_mtu = self.mtu_discovery.advice.borrow().len();
+        let advice = self.dataplane.advice().borrow().len() + about_mtu;
         let kinds = own.iter().map(|warning| warning.kind.as_str());
         count_warnings(
             &list::WARNINGS,

@@ -28,9 +28,9 @@ use tokio::{
 
 use super::{
     dataplane::{self, Facts, Inputs},
-    persist::KeptRecords,
+    encryption::follow_records,
+    persist::PersistedRecords,
     records::{AllRecords, LocalRecords, Versions, batch_changes},
-    sealed::follow_records,
 };
 use crate::{dns_process::Resolver, options::Options};
 
@@ -40,7 +40,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The node. It needs a multi-threaded runtime whose threads are in the node's network namespace.
 pub struct SimulatedNode {
     records: Versions,
-    kept: KeptRecords,
+    kept: PersistedRecords,
     dataplane: dataplane::Handle,
     resolver: Arc<Resolver>,
     _consumers: JoinSet<()>,
@@ -81,7 +81,7 @@ impl SimulatedNode {
         let mut consumers = JoinSet::new();
         consumers.spawn(follow_records(records.subscribe(), node, watch::Sender::default()));
         consumers.spawn(push_names(records.subscribe(), Arc::clone(&resolver)));
-        let kept = KeptRecords::new(&options.state_dir);
+        let kept = PersistedRecords::new(&options.state_dir);
         Ok(Self { records, kept, dataplane, resolver, _consumers: consumers })
     }
 

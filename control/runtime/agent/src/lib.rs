@@ -9,13 +9,13 @@ mod core;
 mod driver;
 mod handle;
 mod host_network;
-mod payloads;
 mod plumber;
 mod reachability;
 mod report;
 mod resolv;
 mod restarts;
 mod runner;
+mod secrets;
 mod shutdown;
 mod sockets;
 mod standalone;
@@ -34,9 +34,9 @@ pub use self::{
     core::{Health, HealthResult, HealthStatus},
     driver::Agent,
     handle::AgentHandle,
-    payloads::{PayloadError, PayloadSource},
     plumber::Plumber,
     report::StatusFeed,
+    secrets::{PayloadError, PayloadSource},
     shutdown::stop_remaining_tasks,
     sockets::Sockets,
     view::{AgentView, TaskView},

@@ -36,9 +36,9 @@ use crate::{
     client::{self, Conn, START_TIMEOUT, is_gone},
     contract::{Request, Response, ShimSpec, ShimStatus, TaskDir},
     early_attach::Waiting,
-    given, log_links, mounts,
+    log_links, mounts,
     reclaim::Reclaimer,
-    remove_tree, rerun, sys,
+    remove_tree, rerun, secret_files, sys,
 };
 
 /// The timeout for a request that the shim answers immediately.
@@ -555,7 +555,7 @@ impl Executor for Runtimes {
     }
 
     fn given(&self, task: TaskId, count: usize) -> io::Result<Vec<Sensitive>> {
-        given::from_shim(&self.dir(task), count)
+        secret_files::from_shim(&self.dir(task), count)
     }
 
     async fn signal(&self, task: TaskId, signal: i32) -> Result<(), ExecutorError> {

@@ -11,7 +11,7 @@ use mesh_types::{
     seccomp::Profile,
 };
 
-use super::{mounts, payloads};
+use super::{mounts, secrets};
 use crate::ApiError;
 
 /// Converts a container spec to the store's form.
@@ -40,7 +40,7 @@ pub(super) fn container(
         ulimits,
         oom_score_adj,
         mounts: mounts::mounts(&sent.mounts)?,
-        payloads: payloads::references(sent)?,
+        payloads: secrets::references(sent)?,
         swap_bytes: resources.and_then(|sent| sent.swap_bytes),
         swappiness: swappiness(resources.and_then(|sent| sent.memory_swappiness))?,
         privileges: sent.privileges.as_ref().map(privileges).transpose()?.unwrap_or_default(),
@@ -51,7 +51,7 @@ pub(super) fn container(
 /// The inverse of [`container`]. Fills in only the fields that this module handles.
 pub(crate) fn spec(container: &Container) -> api::ContainerSpec {
     let limit = |value: Option<u64>| value.map_or(-1, |v| i64::try_from(v).unwrap_or(i64::MAX));
-    let (secrets, configs) = payloads::lists(&container.payloads);
+    let (secrets, configs) = secrets::lists(&container.payloads);
     let of_node = container.node_names.iter().map(|name| format!("{HOST_GATEWAY} {name}"));
     api::ContainerSpec {
         user: container.user.clone().unwrap_or_default(),

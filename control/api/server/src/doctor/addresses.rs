@@ -14,7 +14,7 @@ use super::CONCURRENCY;
 use crate::Shared;
 
 /// The timeout for one node. It is short because the real work waits for this step.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The addresses of each node that has reported them.
 pub(crate) type Addresses = BTreeMap<NodeId, Vec<NodeAddress>>;
@@ -29,7 +29,7 @@ pub(super) fn lacks_ipv4(own: &[NodeAddress]) -> bool {
 pub(crate) async fn ask(node_api: &Shared, nodes: Vec<NodeId>) -> Addresses {
     let calls = nodes.into_iter().map(|node| async move {
         let request = DoctorRequest { addresses: true, ..DoctorRequest::default() };
-        match timeout(PATIENCE, node_api.doctor(node, request)).await {
+        match timeout(TIMEOUT, node_api.doctor(node, request)).await {
             Ok(Ok(Some(answer))) => Some((node, answer.addresses)),
             _ => None,
         }

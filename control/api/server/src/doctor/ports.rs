@@ -28,7 +28,7 @@ use super::{
     plan::{Plan, Purpose, Step, Tolerance},
 };
 
-fn is_heard(node: &Node) -> bool {
+fn is_present(node: &Node) -> bool {
     is_callable(node) && !node.status.has_left()
 }
 
@@ -43,7 +43,7 @@ pub(super) fn nodes_to_ask<'a>(
         let has_ports = !service.ports.is_empty() || !service.spec.task.host_ports.is_empty();
         has_ports && (has_ipv6 || !service.bindings().is_empty())
     });
-    store.nodes.values().filter(|node| needs_more && is_heard(node)).map(|node| node.id).collect()
+    store.nodes.values().filter(|node| needs_more && is_present(node)).map(|node| node.id).collect()
 }
 
 /// Plans the calls to published ports.
@@ -71,7 +71,8 @@ struct Site<'a> {
 impl<'a> Planner<'a> {
     /// The nodes in `away` are left out.
     pub(super) fn new(store: &'a Store, away: &BTreeSet<NodeId>, addresses: &'a Addresses) -> Self {
-        let nodes = store.nodes.values().filter(|node| is_heard(node) && !away.contains(&node.id));
+        let nodes =
+            store.nodes.values().filter(|node| is_present(node) && !away.contains(&node.id));
         Self { store, nodes: nodes.collect(), addresses, called: BTreeSet::new(), said_off: false }
     }
 

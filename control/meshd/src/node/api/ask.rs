@@ -36,7 +36,7 @@ pub(super) async fn ask(
             *answer = Some(stats(node, &this.machine.facts.hostname, report));
         }
         Question::Paths(request, answer) if node == own => {
-            let paths = member.handler.sealed_paths(request).await;
+            let paths = member.handler.encrypted_paths(request).await;
             *answer = Some(paths.map_err(|error| ApiError::unavailable(error.message))?);
         }
         Question::Doctor(request, answer) if node == own => {

@@ -23,16 +23,16 @@ use super::{
     Attach, Facts, Handle, Inputs, Request,
     advice::Adviser,
     engine_config,
-    kept::{KeptPorts, LEASES, PORTS, persist, read_persisted},
     name_gate::{NameGate, ResolverStatus},
     nothing_left, open_engine,
+    state_file::{LEASES, PORTS, PersistedPorts, persist, read_persisted},
 };
 use crate::{
     gossip::update,
     node::{
+        encryption::ForEngine,
         loads,
         records::{AllRecords, Generation, Version},
-        sealed::ForEngine,
     },
     options::{self, Options},
     rpc::messages::CounterValue,
@@ -59,7 +59,7 @@ const RECORDS_LOST: &str = "this node's records are lost, and no manager has sen
 /// An engine whose programs and maps are loaded, but which has attached nothing yet.
 pub(crate) struct Loaded {
     pub(crate) engine: Engine,
-    ports: KeptPorts,
+    ports: PersistedPorts,
     publish_on: PublishOn,
     inherited_all: bool,
     balancer: Balancer,
@@ -71,7 +71,7 @@ pub(crate) struct Loaded {
 /// The machine lacks something that the engine needs. Nothing has been changed then.
 pub(crate) async fn load(options: &Options, facts: Option<Facts>) -> Result<Loaded> {
     let mut config = engine_config(options, facts);
-    let ports: KeptPorts = read_persisted(&options.state_dir.join(PORTS));
+    let ports: PersistedPorts = read_persisted(&options.state_dir.join(PORTS));
     let inherited_all = ports.inherits_all(options.publish_on.as_ref());
     if inherited_all {
         config.publish_on = PublishOn::Assigned;
@@ -93,7 +93,7 @@ pub(crate) async fn load(options: &Options, facts: Option<Facts>) -> Result<Load
 pub(crate) async fn start(
     options: &Options,
     Loaded { engine, ports, publish_on, inherited_all, balancer }: Loaded,
-    Inputs { records, withdrawn, sealed }: Inputs,
+    Inputs { records, withdrawn, encryptor }: Inputs,
     resolver: ResolverStatus,
 ) -> Result<Handle> {
     let leases_file = options.state_dir.join(LEASES);
@@ -139,7 +139,7 @@ pub(crate) async fn start(
                 given: Version::default(),
                 name_gate: NameGate::new(resolver),
                 withdrawn,
-                sealed,
+                encryptor,
                 applied,
                 applied_local,
                 host_routes,
@@ -206,7 +206,7 @@ struct Driver {
     /// The leases of detached tasks that the engine still holds, because the records are lost.
     leaving: Vec<Lease>,
     /// The owners of published ports, as last persisted.
-    ports: KeptPorts,
+    ports: PersistedPorts,
     ports_file: PathBuf,
     held_ports: watch::Sender<BTreeMap<String, String>>,
     records: AllRecords,
@@ -215,7 +215,7 @@ struct Driver {
     name_gate: NameGate,
     /// Nodes whose data path is silent.
     withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
-    sealed: ForEngine,
+    encryptor: ForEngine,
     applied: watch::Sender<Revision>,
     applied_local: watch::Sender<Generation>,
     host_routes: watch::Sender<HostRoutes>,
@@ -227,7 +227,7 @@ struct Driver {
     /// Recent failures and when each was logged, so that each is logged about once a minute.
     complaints: BTreeMap<String, Instant>,
     publish_on: PublishOn,
-    /// See [`KeptPorts::inherits_all`].
+    /// See [`PersistedPorts::inherits_all`].
     inherited_all: bool,
     adviser: Adviser,
     /// See [`Handle::ipvs`]. `ipvs_netns` holds the name even while IPVS does not balance.
@@ -303,7 +303,7 @@ impl Driver {
                     self.round(Cause::Change).await;
                 }
                 Ok(()) = self.withdrawn.changed() => self.round(Cause::Change).await,
-                () = self.sealed.changed() => self.round(Cause::Change).await,
+                () = self.encryptor.changed() => self.round(Cause::Change).await,
                 Ok(()) = self.clear_path_mtu.changed() => self.round(Cause::Change).await,
                 found = self.adviser.found() => self.adviser.advise(&mut self.engine, found),
                 _ = tick.tick() => {
@@ -354,7 +354,7 @@ impl Driver {
             Request::Loads { service, done } => {
                 let records = self.records.current();
                 let clear = self.withdrawn.borrow().clone();
-                let missed = [&clear, &self.sealed.withdrawn.borrow().clone()];
+                let missed = [&clear, &self.encryptor.withdrawn.borrow().clone()];
                 let _ = done.send(loads::count(&self.engine, &records, missed, service));
             }
             Request::Converge { done } => {
@@ -513,7 +513,7 @@ impl Driver {
             return;
         }
         let ports = self.engine.ports().cloned().collect();
-        let ports = KeptPorts::new(self.publish_on.clone(), self.inherited_all, ports);
+        let ports = PersistedPorts::new(self.publish_on.clone(), self.inherited_all, ports);
         if persist(&self.ports_file, &ports, write_atomic) {
             self.ports = ports;
         }
@@ -558,7 +558,7 @@ impl Driver {
         // Mark the inputs before reading them, so that a concurrent change causes another round.
         self.records.mark_unchanged();
         self.withdrawn.mark_unchanged();
-        self.sealed.mark_unchanged();
+        self.encryptor.mark_unchanged();
         let is_complete = !self.records.lack_cluster();
         self.update_engine().await;
         let began = std::time::Instant::now();
@@ -570,7 +570,7 @@ impl Driver {
         let warnings = report.policy_failures.iter().take(POLICY_WARNINGS_MAX);
         self.policy_failures.send_replace(warnings.cloned().collect());
         let converged = self.log_round(report);
-        update(&self.sealed.attached, Some(self.engine.bpf_path()));
+        update(&self.encryptor.attached, Some(self.engine.bpf_path()));
         self.publish_held_ports();
         self.publish_balancer();
         list::RECONCILER_SECONDS.observe_since(&["dataplane"], began);
@@ -592,7 +592,8 @@ impl Driver {
     fn check_maps(&mut self) {
         for _ in 0..CHECKS_PER_TICK {
             self.engine.check_maps();
-            let peers = [&self.withdrawn, &self.sealed.withdrawn].map(watch::Receiver::has_changed);
+            let peers =
+                [&self.withdrawn, &self.encryptor.withdrawn].map(watch::Receiver::has_changed);
             if self.records.has_changed() || peers.into_iter().any(|it| it.unwrap_or(false)) {
                 break;
             }
@@ -608,9 +609,9 @@ impl Driver {
         self.engine.update_records(records, |_| self.records.difference(&self.given, &version));
         self.given = version;
         self.engine.set_withdrawn(self.withdrawn.borrow().clone());
-        self.engine.set_sealed(self.sealed.link.borrow().clone());
-        self.engine.set_withdrawn_sealed(self.sealed.withdrawn.borrow().clone());
-        self.engine.set_path_mtu(self.sealed.path_mtu.borrow().clone());
+        self.engine.set_sealed(self.encryptor.link.borrow().clone());
+        self.engine.set_withdrawn_sealed(self.encryptor.withdrawn.borrow().clone());
+        self.engine.set_path_mtu(self.encryptor.path_mtu.borrow().clone());
         self.engine.set_clear_path_mtu(self.clear_path_mtu.borrow().clone());
     }
 

@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::{
     node::{
         handler::{Handler, unavailable},
-        narrow::is_on_vpn,
+        path_mtu::is_on_vpn,
         probe::clear_nodes,
     },
     rpc::RpcError,
@@ -36,21 +36,21 @@ const KEEPALIVE: [u8; 1] = [0xff];
 /// Collects the facts about the paths. The other fields are left empty.
 pub(super) async fn diagnose(handler: &Handler, own: NodeNumber) -> Result<NodeFacts, RpcError> {
     let parts = handler.parts()?;
-    let (narrow, reached) = (&parts.narrow, &parts.reached);
+    let (mtu_discovery, reached) = (&parts.mtu_discovery, &parts.reached);
     let records = Arc::clone(&handler.records.borrow());
-    let before = handler.sealed_paths(PathsRequest { probe: false }).await?;
+    let before = handler.encrypted_paths(PathsRequest { probe: false }).await?;
     let peers = records.nodes.keys().copied().filter(|number| *number != own).collect();
-    let tunnel = narrow.tunnel;
+    let tunnel = mtu_discovery.tunnel;
     let (seen, after, _) = tokio::join!(
         overhear(own, tunnel.is_ipv6()),
-        handler.sealed_paths(PathsRequest { probe: true }),
-        narrow.measure(peers),
+        handler.encrypted_paths(PathsRequest { probe: true }),
+        mtu_discovery.measure(peers),
     );
     let seen = seen.map_err(|error| unavailable(format!("watching for probes: {error}")))?;
     after?;
     // By now all path MTU searches have finished, and any failure has had time to show.
-    let after = handler.sealed_paths(PathsRequest { probe: false }).await?;
-    let measured = narrow.measure(BTreeSet::new()).await;
+    let after = handler.encrypted_paths(PathsRequest { probe: false }).await?;
+    let measured = mtu_discovery.measure(BTreeSet::new()).await;
     let reached = reached.borrow().clone();
     let arrived = |path: &PathReport| path.rx_packets + path.auth_drops + path.replay_drops;
     let before: BTreeMap<_, _> = before.paths.iter().map(|it| (it.number, arrived(it))).collect();

@@ -27,9 +27,9 @@ use crate::{
     dns_process::Resolver,
     node::{
         dataplane::{self, Facts, Inputs, Loaded},
+        encryption::Encryptor,
         host_networks,
         records::{AllRecords, LocalRecords, batch_changes},
-        sealed::Sealed,
     },
     options::Options,
 };
@@ -83,7 +83,7 @@ pub(in crate::node) struct Running {
 /// What only the network of a member has.
 pub(in crate::node) struct Cluster {
     pub(in crate::node) facts: Facts,
-    pub(in crate::node) sealed: Arc<Sealed>,
+    pub(in crate::node) encryptor: Arc<Encryptor>,
     /// The node's advertised address, or its private one behind NAT.
     pub(in crate::node) advertised: IpAddr,
 }

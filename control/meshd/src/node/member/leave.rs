@@ -12,7 +12,7 @@ use mesh_types::{NodeNumber, whole};
 use super::Member;
 use crate::{
     identity::Identity,
-    node::{Machine, attachments, dataplane::Facts, hooks, persist, sealed},
+    node::{Machine, attachments, dataplane::Facts, encryption, hooks, persist},
     options::Options,
     rpc::Route,
     tls::Expect,
@@ -58,7 +58,7 @@ impl Member {
         }
         let facts = Facts::new(self.identity().number, &self.settings.borrow());
         note("taking down the data plane", self.engine.leave(facts).await);
-        note("ending the encryption backend", self.sealed.shutdown().await);
+        note("ending the encryption backend", self.encryptor.shutdown().await);
         let parts = self.parts().take();
         if let Some(parts) = parts {
             parts.manager.raft.shutdown().await;
@@ -122,7 +122,7 @@ pub(in crate::node) async fn sweep(machine: &Machine) -> Result<()> {
     let settings = persist::settings(&options.state_dir).ok();
     let node = identity.map_or(NodeNumber::MIN, |identity| identity.number);
     engine.sweep(settings.map_or_else(Facts::unknown, |it| Facts::new(node, &it))).await?;
-    sealed::sweep(options).await?;
+    encryption::sweep(options).await?;
     forget(options)
 }
 
@@ -141,6 +141,6 @@ pub(in crate::node) fn forget(options: &Options) -> Result<()> {
         // This fails as long as standalone containers have files there.
         let _ = std::fs::remove_dir(dir);
     }
-    let attached = options.state_dir.join(attachments::kept::DIR);
+    let attached = options.state_dir.join(attachments::state_file::DIR);
     remove_tree(&attached).with_context(|| format!("removing {}", attached.display()))
 }

@@ -10,26 +10,27 @@ use mesh_types::{NodeNumber, Revision, record::RecordSet};
 use tokio::sync::watch;
 
 use super::{
-    Tasks, answers, delayed, limits, merged, remove_store, sealed_facts, start_gossip, start_raft,
+    Tasks, answers, delayed, encryption_facts, limits, merged, remove_store, start_gossip,
+    start_raft,
 };
 use crate::{
     gossip::{GOSSIP_PORT, Shell},
     identity::Identity,
     node::{
         dataplane, distance,
+        encryption::{Encryptor, bpf},
         engine::{
             Engine,
             network::{Cluster, Running},
         },
         handler::Handler,
         manager::Manager,
-        narrow::{self, Narrow},
         neighbours::Finder,
+        path_mtu::{self, MtuDiscovery},
         persist::Settings,
         probe,
         records::{AllRecords, History},
         role::{self, ManagerParts},
-        sealed::{Sealed, bpf},
         session::DataPaths,
     },
     options::Options,
@@ -94,9 +95,9 @@ impl Control {
 /// The second stage: the parts that carry packets.
 pub(super) struct Network {
     pub(super) probes: probe::Handle,
-    pub(super) sealed: Arc<Sealed>,
+    pub(super) encryptor: Arc<Encryptor>,
     pub(super) running: Running,
-    pub(super) narrow: Narrow,
+    pub(super) mtu_discovery: MtuDiscovery,
     pub(super) distances: watch::Receiver<Distances>,
 }
 
@@ -123,9 +124,9 @@ impl Network {
         // The packet process needs the engine's maps before it gets any keys.
         let loaded = dataplane::load(options, Some(facts)).await?;
         let bpf = bpf::Local::new(options, facts.vtep, &loaded.engine);
-        let sealed = Sealed::start(
+        let encryptor = Encryptor::start(
             options,
-            (sealed_facts(options, facts, &settings), bpf),
+            (encryption_facts(options, facts, &settings), bpf),
             records.clone(),
             changing.clone(),
             client.clone(),
@@ -133,10 +134,10 @@ impl Network {
             probes.reached.clone(),
         )
         .await;
-        let sealed = Arc::new(sealed);
-        handler.advance(|stages| stages.sealed = Some(Arc::clone(&sealed)));
+        let encryptor = Arc::new(encryptor);
+        handler.advance(|stages| stages.encryptor = Some(Arc::clone(&encryptor)));
         let distances =
-            merged(probes.distances.clone(), sealed.distances(), tasks, distance::combined);
+            merged(probes.distances.clone(), encryptor.distances(), tasks, distance::combined);
         let managers = handler.managers_distance.clone();
         tasks.spawn(distance::publish(
             distances.clone(),
@@ -144,7 +145,7 @@ impl Network {
             client.clone(),
             managers,
         ));
-        tokio::join!(probes.wait_for_verdicts(), sealed.wait_for_verdicts());
+        tokio::join!(probes.wait_for_verdicts(), encryptor.wait_for_verdicts());
         let withdrawn = probes.withdrawn.clone();
         let with_local = |cluster| {
             AllRecords::new(node, (cluster, history.clone()), engine.network.local.subscribe())
@@ -154,13 +155,16 @@ impl Network {
             0 => all.clone(),
             late => with_local(delayed(records.clone(), Duration::from_millis(late), tasks)),
         };
-        let inputs =
-            dataplane::Inputs { records: applied_from, withdrawn, sealed: sealed.for_engine() };
+        let inputs = dataplane::Inputs {
+            records: applied_from,
+            withdrawn,
+            encryptor: encryptor.for_engine(),
+        };
         let advertised = settings.local_address();
-        let cluster = Cluster { facts, sealed: Arc::clone(&sealed), advertised };
+        let cluster = Cluster { facts, encryptor: Arc::clone(&encryptor), advertised };
         let running = engine.network.start_member(loaded, inputs, all, cluster).await?;
         let dataplane = &running.dataplane;
-        let inputs = narrow::Inputs {
+        let inputs = path_mtu::Inputs {
             own: node,
             tunnel: SocketAddr::new(facts.vtep, facts.vxlan_port),
             records: records.clone(),
@@ -168,12 +172,12 @@ impl Network {
             distances: probes.distances.clone(),
             mtu: dataplane.underlay(),
             traffic: dataplane.traffic.clone(),
-            sealed: Arc::clone(&sealed),
+            encryptor: Arc::clone(&encryptor),
             limits: dataplane.clear_path_mtu.clone(),
         };
-        let (narrow, measures) = Narrow::new(inputs, client.clone());
+        let (mtu_discovery, measures) = MtuDiscovery::new(inputs, client.clone());
         tasks.spawn(measures);
-        Ok(Self { probes, sealed, running, narrow, distances })
+        Ok(Self { probes, encryptor, running, mtu_discovery, distances })
     }
 
     /// Watches the silent peers that this node reports to all others. Outbound-only nodes have no
@@ -185,7 +189,7 @@ impl Network {
     ) -> watch::Receiver<BTreeSet<NodeNumber>> {
         merged(
             self.probes.silent.clone(),
-            self.sealed.reported(),
+            self.encryptor.reported(),
             tasks,
             move |clear, encrypted| {
                 let records = records.borrow();
@@ -201,12 +205,12 @@ impl Network {
         &self,
         tasks: &mut Tasks,
     ) -> (watch::Receiver<Revision>, watch::Receiver<DataPaths>) {
-        let Self { probes, sealed, running: Running { dataplane, .. }, .. } = self;
+        let Self { probes, encryptor, running: Running { dataplane, .. }, .. } = self;
         // A revision counts as applied once both the data plane and the encryption backend have it.
         // A peer counts as reached over either the clear or the encrypted path.
-        let applied = merged(dataplane.applied(), sealed.installed(), tasks, |a, b| *a.min(b));
+        let applied = merged(dataplane.applied(), encryptor.installed(), tasks, |a, b| *a.min(b));
         let clear = merged(probes.withdrawn.clone(), probes.reached.clone(), tasks, answers);
-        let inside = merged(sealed.silent(), sealed.reached(), tasks, answers);
+        let inside = merged(encryptor.silent(), encryptor.reached(), tasks, answers);
         let paths = merged(clear, inside, tasks, DataPaths::of);
         (applied, paths)
     }

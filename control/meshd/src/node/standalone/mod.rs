@@ -181,7 +181,7 @@ impl Standalone {
     }
 
     /// Records one of Docker's container events.
-    fn tell<const N: usize>(&self, container: &Container, action: &str, more: [(&str, String); N]) {
+    fn emit<const N: usize>(&self, container: &Container, action: &str, more: [(&str, String); N]) {
         let Container { id, name, spec, .. } = container;
         let own = [("image", spec.image_name.clone()), ("name", name.clone())];
         let own = own.into_iter().chain(more).map(|(key, value)| (key.to_owned(), value));

@@ -22,7 +22,7 @@ use mesh_types::{NetworkId, NodeId, Protocol, TaskId, record::RecordSet};
 use super::overlays;
 use crate::{
     node::{
-        attachments::{Attached, kept},
+        attachments::{Attached, state_file},
         engine::Engine,
         host_networks,
         persist::read_all,
@@ -71,7 +71,7 @@ impl Networks {
 
     /// Whether the node has leased an attachment since it joined, and has not left since.
     pub(super) fn may_have_attachments(&self) -> bool {
-        self.state_dir.join(kept::DIR).exists()
+        self.state_dir.join(state_file::DIR).exists()
     }
 
     /// See [`local::Networks::check`].

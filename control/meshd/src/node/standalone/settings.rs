@@ -24,7 +24,7 @@ impl Standalone {
         let renamed = self.commit_with_leases(&mut edit).await;
         self.index().names.release(if renamed.is_ok() { &old } else { &new }, id);
         renamed?;
-        self.tell(&edit.draft, "rename", [("oldName", format!("/{old}"))]);
+        self.emit(&edit.draft, "rename", [("oldName", format!("/{old}"))]);
         Ok(())
     }
 
@@ -48,7 +48,7 @@ impl Standalone {
         }
         updated?;
         self.publish(&edit);
-        self.tell(&edit.draft, "update", []);
+        self.emit(&edit.draft, "update", []);
         Ok(())
     }
 

@@ -18,15 +18,16 @@ impl Standalone {
     /// Returns when the container is gone.
     pub(super) async fn supervise(&self, slot: &Slot) {
         let mut latest = slot.latest.subscribe();
-        let mut told = self.engine.agent().snapshot().get(slot.get().id).and_then(|it| verdict(it));
+        let mut reported =
+            self.engine.agent().snapshot().get(slot.get().id).and_then(|it| verdict(it));
         loop {
             let container = Arc::clone(&latest.borrow_and_update());
             match container.due() {
                 Some(Due::Report) => tokio::select! {
                     _ = latest.changed() => {}
-                    Some(task) = self.next_report(&container, told) => {
-                        self.take_report(slot, &task, told).await;
-                        told = verdict(&task).or(told);
+                    Some(task) = self.next_report(&container, reported) => {
+                        self.take_report(slot, &task, reported).await;
+                        reported = verdict(&task).or(reported);
                     }
                 },
                 Some(Due::Restart(delay)) if !self.is_shutting_down() => tokio::select! {
@@ -40,17 +41,17 @@ impl Standalone {
     }
 
     /// Waits until the agent knows something new of a container. `None` if the agent has ended.
-    async fn next_report(&self, container: &Container, told: Verdict) -> Option<Arc<TaskView>> {
+    async fn next_report(&self, container: &Container, reported: Verdict) -> Option<Arc<TaskView>> {
         let is_news = |task: &Arc<TaskView>| {
             task.assignment.run().is_some_and(|run| container.is_news(run, &task.status))
-                || verdict(task).or(told) != told
+                || verdict(task).or(reported) != reported
         };
         let mut view = self.engine.agent().watch();
         let view = view.wait_for(|view| view.get(container.id).is_some_and(is_news)).await.ok()?;
         view.get(container.id).cloned()
     }
 
-    async fn take_report(&self, slot: &Slot, task: &TaskView, told: Verdict) {
+    async fn take_report(&self, slot: &Slot, task: &TaskView, reported: Verdict) {
         let mut edit = slot.edit().await;
         let events = edit.draft.observe(task.assignment.run().unwrap_or_default(), &task.status);
         // The record gives up the leases before another container can get them, and a client that
@@ -64,16 +65,16 @@ impl Standalone {
         self.publish(&edit);
         for event in events {
             match event {
-                Event::Start => self.tell(container, "start", []),
-                Event::Oom => self.tell(container, "oom", []),
+                Event::Start => self.emit(container, "start", []),
+                Event::Oom => self.emit(container, "oom", []),
                 Event::Die { code, ran } => {
                     let ran = ("execDuration", ran.as_secs().to_string());
-                    self.tell(container, "die", [("exitCode", code.to_string()), ran]);
+                    self.emit(container, "die", [("exitCode", code.to_string()), ran]);
                 }
             }
         }
-        if let Some((_, health)) = verdict(task).filter(|verdict| Some(*verdict) != told) {
-            self.tell(container, &format!("health_status: {}", health.name()), []);
+        if let Some((_, health)) = verdict(task).filter(|verdict| Some(*verdict) != reported) {
+            self.emit(container, &format!("health_status: {}", health.name()), []);
         }
     }
 
@@ -102,7 +103,7 @@ impl Standalone {
         index.slots.remove(&id);
         index.names.release(&container.name, id);
         drop(index);
-        self.tell(container, "destroy", []);
+        self.emit(container, "destroy", []);
         slot.gone.send_replace(true);
     }
 }

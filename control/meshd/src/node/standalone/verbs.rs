@@ -16,7 +16,7 @@ use crate::node::clock::wall_ms;
 /// How long a killed container may take to exit and to be unplugged.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a stop lets a start in progress go on. The start's client fails if it is interrupted.
-const START_PATIENCE: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a client waits for a removal. The removal itself goes on.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -38,7 +38,7 @@ impl Standalone {
         }
         self.assign(&container);
         self.adopt(container.clone());
-        self.tell(&container, "create", []);
+        self.emit(&container, "create", []);
         Ok(id)
     }
 
@@ -104,7 +104,7 @@ impl Standalone {
         let has_stopped = self.end_run(slot, stop).await?;
         if has_stopped {
             // The lock puts this event after those of the exit.
-            self.tell(&slot.edit().await.draft, "stop", []);
+            self.emit(&slot.edit().await.draft, "stop", []);
         }
         // Scripts reuse the name of a container with `--rm` right after its stop.
         if slot.get().state.phase == Phase::Removing {
@@ -114,8 +114,8 @@ impl Standalone {
     }
 
     async fn end_run(&self, slot: &Slot, stop: Stop) -> Result<bool> {
-        let patience = if stop == Stop::KILL { Duration::ZERO } else { START_PATIENCE };
-        let mut edit = match timeout(patience, slot.edit_settled()).await {
+        let start_timeout = if stop == Stop::KILL { Duration::ZERO } else { START_TIMEOUT };
+        let mut edit = match timeout(start_timeout, slot.edit_settled()).await {
             Ok(Ok(edit)) => edit,
             Ok(Err(_)) | Err(_) => slot.edit().await,
         };
@@ -127,7 +127,7 @@ impl Standalone {
         if edit.draft.state.phase == Phase::Running {
             let own = || parse_signal(edit.draft.spec.task.stop_signal.as_deref()?).ok();
             let signal = stop.signal.or_else(own).unwrap_or(SIGTERM);
-            self.tell(&edit.draft, "kill", [("signal", signal.to_string())]);
+            self.emit(&edit.draft, "kill", [("signal", signal.to_string())]);
         }
         let run = edit.draft.state.run;
         drop(edit);
@@ -139,7 +139,7 @@ impl Standalone {
     pub(super) async fn restart_container(&self, slot: &Slot, stop: Stop) -> Result<()> {
         self.stop_container(slot, Stop { restarts: true, ..stop }).await?;
         self.start_container(slot).await?;
-        self.tell(&slot.edit().await.draft, "restart", []);
+        self.emit(&slot.edit().await.draft, "restart", []);
         Ok(())
     }
 
@@ -156,7 +156,7 @@ impl Standalone {
         self.executor().signal(edit.draft.id, signal).await?;
         self.save_or_warn(&edit).await;
         self.publish(&edit);
-        self.tell(&edit.draft, "kill", [("signal", signal.to_string())]);
+        self.emit(&edit.draft, "kill", [("signal", signal.to_string())]);
         Ok(())
     }
 
@@ -166,7 +166,7 @@ impl Standalone {
         // Nothing is written, since the next daemon asks the kernel.
         self.executor().set_paused(edit.draft.id, paused).await?;
         self.publish(&edit);
-        self.tell(&edit.draft, if paused { "pause" } else { "unpause" }, []);
+        self.emit(&edit.draft, if paused { "pause" } else { "unpause" }, []);
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use crate::node::{address::is_local, member::Member};
 /// Returns the finding and the address. Packets for such a peer never leave this machine, so only
 /// the peers that do not answer are looked at.
 pub(super) fn poll(member: &Member, records: &RecordSet) -> Option<(Finding, IpAddr)> {
-    let silent = &*member.probes.withdrawn.borrow() | &*member.sealed.silent().borrow();
+    let silent = &*member.probes.withdrawn.borrow() | &*member.encryptor.silent().borrow();
     let own = records.nodes.get(&member.identity().number)?;
     let mut peers = silent.iter().filter_map(|it| records.nodes.get(it));
     let (peer, address) = peers.find_map(|peer| Some((peer, shared(own, peer, is_local)?)))?;

@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use super::Finding;
 use crate::{
     identity::Identity,
-    node::{member::Member, sealed::bpf::Refusal},
+    node::{encryption::bpf::Refusal, member::Member},
     pki,
 };
 
@@ -79,7 +79,7 @@ impl Machine {
             );
             Finding::new(Kind::Kernel, 4, "", &text)
         }));
-        found.extend(member.sealed.bpf_refusal().as_ref().map(bpf_refused));
+        found.extend(member.encryptor.bpf_refusal().as_ref().map(bpf_refused));
         found
     }
 

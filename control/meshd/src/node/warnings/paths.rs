@@ -7,7 +7,7 @@ use mesh_types::{
 };
 
 use super::Finding;
-use crate::node::{member::Member, sealed::Obstacle};
+use crate::node::{encryption::Obstacle, member::Member};
 
 /// Longer than the leader takes to detect a node that no peer reaches, which is the better warning.
 const POLLS: u64 = 5;
@@ -16,17 +16,17 @@ const PEERS_MAX: usize = 8;
 
 /// Finds the paths that do not answer.
 pub(super) fn silent(member: &Member, records: &RecordSet) -> Vec<Finding> {
-    let sealed = &*member.sealed.silent().borrow() - &*member.sealed.reached().borrow();
+    let encrypted = &*member.encryptor.silent().borrow() - &*member.encryptor.reached().borrow();
     let clear = &*member.probes.withdrawn.borrow() - &*member.probes.reached.borrow();
-    if sealed.is_empty() && clear.is_empty() {
+    if encrypted.is_empty() && clear.is_empty() {
         return Vec::new();
     }
     let (alive, vxlan) = (member.alive(), member.settings.borrow().data_path_port);
     let own = records.nodes.get(&member.identity().number);
-    let obstacles = member.sealed.obstacles();
+    let obstacles = member.encryptor.obstacles();
     let silent = |peer: &NodeRecord| {
         if let Some(obstacle) =
-            obstacles.get(&peer.number).filter(|_| sealed.contains(&peer.number))
+            obstacles.get(&peer.number).filter(|_| encrypted.contains(&peer.number))
         {
             let kind = match obstacle {
                 Obstacle::OwnKernel => Kind::Seal,
@@ -35,12 +35,12 @@ pub(super) fn silent(member: &Member, records: &RecordSet) -> Vec<Finding> {
                 Obstacle::NoRelay => Kind::NoRelay,
                 Obstacle::NotHeard => Kind::PathSilent,
             };
-            let text = obstacle.explain(peer, member.sealed.port());
+            let text = obstacle.explain(peer, member.encryptor.port());
             return Some(Finding::new(kind, POLLS, "", &text).about(peer.id));
         }
-        let sealed = sealed.contains(&peer.number);
+        let encrypted = encrypted.contains(&peer.number);
         let clear = clear.contains(&peer.number) && shares_clear(records, peer.number);
-        let (ports, networks) = match (clear, sealed) {
+        let (ports, networks) = match (clear, encrypted) {
             (false, false) => return None,
             (true, false) => (format!("port {vxlan}"), "clear networks"),
             (false, true) => (format!("port {}", peer.esp_port), "encrypted networks"),
@@ -57,14 +57,14 @@ pub(super) fn silent(member: &Member, records: &RecordSet) -> Vec<Finding> {
         );
         Some(Finding::new(Kind::PathSilent, POLLS, ports, &text).about(peer.id))
     };
-    let peers = sealed.union(&clear).filter(|number| alive.contains(number));
+    let peers = encrypted.union(&clear).filter(|number| alive.contains(number));
     peers.filter_map(|number| silent(records.nodes.get(number)?)).take(PEERS_MAX).collect()
 }
 
 /// Finds the paths that keep losing packets. The text has no figure, so that it stays the same in
 /// the managers' log, and so that all nodes which lose packets to one peer share a line.
 pub(super) fn lossy(member: &Member, records: &RecordSet) -> Vec<Finding> {
-    let (encrypted, clear) = (member.sealed.lossy(), member.probes.lossy.borrow().clone());
+    let (encrypted, clear) = (member.encryptor.lossy(), member.probes.lossy.borrow().clone());
     let finding = |number: &NodeNumber| {
         let peer = records.nodes.get(number)?;
         let (port, figures) = if encrypted.contains(number) {

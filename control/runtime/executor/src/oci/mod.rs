@@ -49,8 +49,8 @@ use self::{mounts::Mounts, sysctl::Sysctls};
 use crate::{
     cgroup::{Cgroup, Cgroups},
     contract::{ContainerSpec, ShimSpec, TaskDir},
-    given::Given,
     process::{Stdio, become_program, stay_as_init},
+    secret_files::SecretFiles,
     start_pipe::{NotStarted, wait_for_start},
     sys,
     terminal::Terminal,
@@ -91,15 +91,15 @@ pub(crate) fn make(
     dir: &TaskDir,
     spec: &ShimSpec,
     container: &ContainerSpec,
-    given: &Given,
+    secrets: &SecretFiles,
     mut stdio: Stdio,
 ) -> Result<Made, String> {
     // Open the sources while still in the host's mount namespace, since some mounts must share
     // propagation with the host's.
     let mut mounts = Mounts::open(&container.mounts, dir)?;
     own_mounts().map_err(|error| format!("cannot make a mount namespace: {error}"))?;
-    given.attach(dir)?;
-    mounts.give(given)?;
+    secrets.attach(dir)?;
+    mounts.give(secrets)?;
     let stack = if spec.is_volatile() { rootfs::stack_volatile } else { rootfs::stack };
     let files = stack(dir, &container.layers)?;
     let (passwd, group) = (files.text("/etc/passwd")?, files.text("/etc/group")?);

@@ -29,7 +29,7 @@ use rustix::fs::{Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, fstat, fstatfs, o
 use super::{CGROUPS, config::OWN_FILES, rootfs::Files};
 use crate::{
     contract::{ContainerMount, ContainerMountSource, TaskDir},
-    given::Given,
+    secret_files::SecretFiles,
 };
 
 /// `AT_EMPTY_PATH`: the call applies to the descriptor itself.
@@ -100,9 +100,9 @@ impl Mounts {
     ///
     /// # Errors
     /// A message for the user.
-    pub(super) fn give(&mut self, given: &Given) -> Result<(), String> {
+    pub(super) fn give(&mut self, secrets: &SecretFiles) -> Result<(), String> {
         let flags = MOUNT_ATTR_RDONLY | MOUNT_ATTR_NOSUID | MOUNT_ATTR_NODEV;
-        for (target, file) in given.files() {
+        for (target, file) in secrets.files() {
             let tree = tree(file, false, &attributes(flags, libc::MS_PRIVATE), false)?;
             let what = What::Tree { tree, is_dir: false, need: Need::Required };
             self.0.push(Place { target: target.clone(), what });

@@ -18,9 +18,9 @@ use crate::{
     apparmor,
     cgroup::{Cgroup, Hierarchies, Plan},
     contract::{self, ShimLog, ShimSpec, StopPolicy, TaskDir},
-    given, grants, log_server, mounts,
+    grants, log_server, mounts,
     program::{self, Program},
-    rerun, shim,
+    rerun, secret_files, shim,
 };
 
 /// The timeout for a shim to become ready.
@@ -280,7 +280,7 @@ impl Runtimes {
     /// readiness.
     async fn start_shim(&self, task: TaskId, files: &[TaskFile]) -> Result<(), ExecutorError> {
         let dir = self.dir(task);
-        let files = given::input(files).map_err(|error| {
+        let files = secret_files::input(files).map_err(|error| {
             ExecutorError::io("hand its files to the shim in", dir.path(), error)
         })?;
         let program = format!("/proc/self/fd/{}", self.shim_program.as_raw_fd());

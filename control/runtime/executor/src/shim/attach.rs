@@ -30,7 +30,7 @@ impl Shim {
             self.input_requests.push(socket);
             self.give_input();
         }
-        Ok(if self.spec.standalone.is_some() { listener.patient() } else { listener })
+        Ok(if self.spec.standalone.is_some() { listener.with_long_timeout() } else { listener })
     }
 
     /// Sends a running program's input to the clients that wait for it.

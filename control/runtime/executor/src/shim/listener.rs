@@ -16,7 +16,7 @@ use crate::sys::nonblocking;
 /// long is disconnected.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for a standalone container, whose output may be piped into a pager.
-const STALL_TIMEOUT_PATIENT: Duration = Duration::from_secs(7 * 86400);
+const LONG_STALL_TIMEOUT: Duration = Duration::from_secs(7 * 86400);
 /// Room for the output that is still on its way when a program ends.
 const LAST_OUTPUT_BYTES: i32 = 1 << 20;
 
@@ -50,8 +50,8 @@ impl Listener {
     }
 
     /// Lets the client hold up the program as the reader of a pipe does.
-    pub(super) fn patient(self) -> Self {
-        Self { stall_timeout: STALL_TIMEOUT_PATIENT, ..self }
+    pub(super) fn with_long_timeout(self) -> Self {
+        Self { stall_timeout: LONG_STALL_TIMEOUT, ..self }
     }
 
     /// Enlarges the pipes for the rest of an ended program's output. A slow client then gets all of

@@ -50,9 +50,9 @@ use crate::{
         ContainerMount, ContainerMountSource, Exit, Request, Response, ShimSpec, ShimStatus,
         TaskDir, VERSION, write_atomic, write_unsynced,
     },
-    given::Given,
     oci::{self, Confinement},
     process::Stdio,
+    secret_files::SecretFiles,
     start_pipe::NotStarted,
     sys::{self, nonblocking},
     terminal::{self, Terminal},
@@ -142,7 +142,7 @@ struct Shim {
     /// The confinement of a running container's processes.
     confinement: Option<Confinement>,
     /// The container's secrets and configs.
-    given: Given,
+    secrets: SecretFiles,
     /// HOME was set explicitly, not derived from the user.
     home_given: bool,
     /// The write end of the program's input if that stays open, or its terminal's master.
@@ -225,7 +225,7 @@ impl Shim {
             phase: Phase::Created,
             made: None,
             confinement: None,
-            given: Given::default(),
+            secrets: SecretFiles::default(),
             home_given: false,
             input: None,
             input_requests: Vec::new(),
@@ -248,7 +248,7 @@ impl Shim {
         if let Err(error) = Cgroup::kill(&self.cgroup.task()) {
             eprintln!("task shim: kill {}: {error}", self.spec.cgroup.display());
         }
-        drop(std::mem::take(&mut self.given));
+        drop(std::mem::take(&mut self.secrets));
         self.drain_outputs();
         // What an `exec` started dies with the task.
         for conn in self.conns.iter_mut().filter(|conn| conn.exec.is_some()) {
@@ -278,10 +278,10 @@ impl Shim {
             |mount: &ContainerMount| matches!(mount.source, ContainerMountSource::Bind { .. });
         let early =
             self.spec.container.as_ref().is_some_and(|asked| !asked.mounts.iter().any(is_bind));
-        let taken = joined.and_then(|()| Given::take());
+        let taken = joined.and_then(|()| SecretFiles::take());
         self.made = match taken {
-            Ok(given) => {
-                self.given = given;
+            Ok(secrets) => {
+                self.secrets = secrets;
                 early.then(|| self.make_container())
             }
             Err(message) => Some(Err(message)),
@@ -518,7 +518,7 @@ impl Shim {
         }
         let (stdio, master) = self.streams().map_err(no_streams)?;
         let Some(asked) = &self.spec.container else { return Err("it is none".to_owned()) };
-        let container = oci::make(&self.dir, &self.spec, asked, &self.given, stdio)?;
+        let container = oci::make(&self.dir, &self.spec, asked, &self.secrets, stdio)?;
         Ok(Made { container, master })
     }
 

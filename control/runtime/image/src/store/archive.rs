@@ -127,7 +127,7 @@ impl Store {
         let mut loaded = Vec::new();
         for found in found {
             let (image, names) = self.import_image(&spool, found).await?;
-            self.0.tell(Action::Load, image.id, None);
+            self.0.emit(Action::Load, image.id, None);
             loaded.push((image, names));
         }
         Ok(loaded)
@@ -256,7 +256,7 @@ impl Saved {
         }
         archive.into_inner()?.flush()?;
         for (hold, ..) in &self.images {
-            self.store.tell(Action::Save, hold.key.0, None);
+            self.store.emit(Action::Save, hold.key.0, None);
         }
         Ok(())
     }

@@ -71,28 +71,28 @@ impl Store {
 }
 
 impl Inner {
-    pub(super) fn tell(&self, action: Action, id: Digest, name: Option<&Reference>) {
+    pub(super) fn emit(&self, action: Action, id: Digest, name: Option<&Reference>) {
         if let Some(config) = self.now().configs.get(&id) {
             self.dispatch(Event { action, id, config, name });
         }
     }
 
     /// Emits an event for each name and each image that was removed.
-    pub(super) fn tell_removed(&self, before: &Snapshot, now: &State) {
+    pub(super) fn emit_removed(&self, before: &Snapshot, now: &State) {
         for (id, record) in &before.state.images {
             let Some(config) = before.configs.get(id) else { continue };
-            let tell = |action, name| self.dispatch(Event { action, id: *id, config, name });
+            let emit = |action, name| self.dispatch(Event { action, id: *id, config, name });
             let left = now.images.get(id);
             // As in Docker, names with digests are reported only if the image has no tag.
             let tagged = !record.repo_tags.is_empty();
             for name in if tagged { &record.repo_tags } else { &record.repo_digests } {
                 let has = |r: &Record| r.repo_tags.contains(name) || r.repo_digests.contains(name);
                 if !left.is_some_and(has) {
-                    tell(Action::Untag, Some(name));
+                    emit(Action::Untag, Some(name));
                 }
             }
             if left.is_none() {
-                tell(Action::Delete, None);
+                emit(Action::Delete, None);
             }
         }
     }

@@ -241,7 +241,7 @@ impl Store {
         let name = name.tagged().unwrap_or_else(|| name.clone());
         self.blocking(move |inner| {
             inner.tag(id, &name)?;
-            inner.tell(Action::Tag, id, Some(&name));
+            inner.emit(Action::Tag, id, Some(&name));
             Ok(())
         })
         .await
@@ -338,7 +338,7 @@ impl Inner {
         let trees = next.state.sweep(|layer| holds.is_needed(layer));
         self.publish(next.clone());
         drop(holds);
-        self.tell_removed(&before, &next.state);
+        self.emit_removed(&before, &next.state);
         // On a full disk, the state can be written only after the files are deleted, so a failed
         // write is retried below. Opening the store tolerates a state that lists missing files.
         let written = self.files.write_state(&next.state);

@@ -112,7 +112,7 @@ impl Store {
             None => pull.pull_under_lock(digest).await?,
         };
         if emits_event {
-            self.0.tell(Action::Pull, image.id, Some(reference));
+            self.0.emit(Action::Pull, image.id, Some(reference));
         }
         Ok(image)
     }

@@ -95,7 +95,7 @@ impl Store {
             })
         })
         .await?;
-        self.0.tell(Action::Push, image.id, Some(reference));
+        self.0.emit(Action::Push, image.id, Some(reference));
         Ok(Pushed { digest: content.digest, size: content.manifest.len() })
     }
 }

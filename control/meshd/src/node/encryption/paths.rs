@@ -80,7 +80,7 @@ pub(super) struct Known<'a> {
     pub(super) view: &'a View,
     pub(super) records: &'a RecordSet,
     pub(super) keyed: &'a BTreeMap<NodeNumber, Keyed>,
-    pub(super) said: &'a BTreeMap<NodeNumber, Negotiation>,
+    pub(super) negotiations: &'a BTreeMap<NodeNumber, Negotiation>,
     pub(super) usage: &'a BTreeMap<NodeNumber, Usage>,
     pub(super) found: &'a BTreeMap<NodeNumber, Found>,
     /// The peers that get no new flows.
@@ -111,16 +111,16 @@ impl Known<'_> {
     fn report(&self, number: NodeNumber) -> Option<PathReport> {
         let record = self.records.nodes.get(&number)?;
         let keyed = self.keyed.get(&number);
-        let said = self.said.get(&number).cloned().unwrap_or_default();
+        let negotiation = self.negotiations.get(&number).cloned().unwrap_or_default();
         let usage = self.usage.get(&number).copied().unwrap_or_default();
         let found = self.found.get(&number).copied().unwrap_or_default();
         let state = match (self.missing, keyed) {
             (Some(why), _) => PathState::NoKeys(format!("this node cannot encrypt: {why}")),
             (None, None) => PathState::NoKeys(
-                said.error.unwrap_or_else(|| "keys are being agreed on".to_owned()),
+                negotiation.error.unwrap_or_else(|| "keys are being agreed on".to_owned()),
             ),
             (None, Some(_)) if self.withdrawn.contains(&number) => {
-                PathState::Silent(self.silence(record, said.error))
+                PathState::Silent(self.silence(record, negotiation.error))
             }
             (None, Some(_)) => PathState::Up,
         };
@@ -142,7 +142,7 @@ impl Known<'_> {
             node: record.id,
             number,
             name: record.name.clone(),
-            backend: said.backend.unwrap_or("none").to_owned(),
+            backend: negotiation.backend.unwrap_or("none").to_owned(),
             suite: keyed.map(|keyed| keyed.suite),
             epoch: keyed.map(|keyed| keyed.epoch),
             keys_age_secs: keyed.map(|keyed| self.now.as_secs().saturating_sub(keyed.at_secs)),
@@ -243,12 +243,12 @@ mod tests {
         };
         let found = BTreeMap::from([(PEER, found)]);
         let failed = Negotiation { backend: Some("user"), error: Some("refused".into()) };
-        let said = BTreeMap::from([(PEER, failed)]);
+        let negotiations = BTreeMap::from([(PEER, failed)]);
         let known = Known {
             view: &view,
             records: &records,
             keyed: &keys,
-            said: &BTreeMap::new(),
+            negotiations: &BTreeMap::new(),
             usage: &BTreeMap::new(),
             found: &found,
             withdrawn: &nobody,
@@ -265,7 +265,7 @@ mod tests {
         let report = one(Known { ..known });
         assert_eq!((report.state, report.keys_age_secs), (PathState::Up, Some(60)));
         assert_eq!((report.rtt_us, report.mtu.map(Mtu::get)), (Some(250), Some(1400)));
-        let state = one(Known { withdrawn: &peer, said: &said, ..known }).state;
+        let state = one(Known { withdrawn: &peer, negotiations: &negotiations, ..known }).state;
         let PathState::Silent(why) = state else { panic!("{state:?}") };
         assert!(why.starts_with("no answer inside the tunnel, only outside"), "{why}");
         assert!(why.contains("4501 there and 4500 here") && why.ends_with("refused"), "{why}");
@@ -273,11 +273,11 @@ mod tests {
         assert_eq!((report.rtt_us, report.mtu), (None, None), "they are of before it failed");
         let silent = Known { withdrawn: &peer, reached: &nobody, ..known };
         assert!(matches!(one(silent).state, PathState::Silent(why) if why.contains("neither")));
-        let state = one(Known { said: &said, ..silent }).state;
+        let state = one(Known { negotiations: &negotiations, ..silent }).state;
         assert!(
             matches!(state, PathState::Silent(why) if why.ends_with("side. New keys: refused"))
         );
-        let report = one(Known { keyed: &BTreeMap::new(), said: &said, ..known });
+        let report = one(Known { keyed: &BTreeMap::new(), negotiations: &negotiations, ..known });
         assert_eq!((report.state, report.suite), (PathState::NoKeys("refused".into()), None));
         assert_eq!(report.backend, "user");
         let none = one(Known { missing: Some("no TAP"), ..known }).state;

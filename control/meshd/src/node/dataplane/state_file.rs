@@ -14,7 +14,7 @@ pub(super) const PORTS: &str = "ports.json";
 
 /// The contents of [`PORTS`].
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct KeptPorts {
+pub(super) struct PersistedPorts {
     /// Never [`PublishOn::Assigned`], which release 2 could not read. It wrote `All` for that.
     publish_on: PublishOn,
     /// Whether `All` means [`PublishOn::All`]. Release 2 did not write this.
@@ -26,7 +26,7 @@ pub(super) struct KeptPorts {
     pub(super) ports: Vec<PublishedPort>,
 }
 
-impl KeptPorts {
+impl PersistedPorts {
     pub(super) fn new(
         publish_on: PublishOn,
         inherited_all: bool,
@@ -62,7 +62,7 @@ impl KeptPorts {
 }
 
 /// The default matches the behaviour of the releases that wrote no such file.
-impl Default for KeptPorts {
+impl Default for PersistedPorts {
     fn default() -> Self {
         Self::new(PublishOn::Uplink, false, Vec::new())
     }
@@ -114,11 +114,12 @@ mod tests {
     #[test]
     fn only_an_all_that_was_set_before_the_upgrade_keeps_its_old_meaning() {
         let all = Some(&PublishOn::All);
-        let old: KeptPorts = serde_json::from_str(r#"{"publish_on":"all","ports":[]}"#).unwrap();
+        let old: PersistedPorts =
+            serde_json::from_str(r#"{"publish_on":"all","ports":[]}"#).unwrap();
         assert!(old.inherits_all(all) && !old.inherits_all(None));
         assert!(!old.has_settings(&PublishOn::Assigned, false), "the upgrade must be recorded");
-        let upgraded = |inherited| KeptPorts::new(PublishOn::Assigned, inherited, Vec::new());
+        let upgraded = |inherited| PersistedPorts::new(PublishOn::Assigned, inherited, Vec::new());
         assert!(upgraded(true).inherits_all(all));
-        assert!(!upgraded(false).inherits_all(all) && !KeptPorts::default().inherits_all(all));
+        assert!(!upgraded(false).inherits_all(all) && !PersistedPorts::default().inherits_all(all));
     }
 }

@@ -1,5 +1,5 @@
 //! Detects paths whose MTU is lower than that of this node's link. [`prober`] measures the clear
-//! paths, as [`sealed`](super::sealed) measures the encrypted ones, and [`blame`] decides whose
+//! paths, as [`super::encryption`] measures the encrypted ones, and [`blame`] decides whose
 //! link is the cause. The two ends of such a path ask each other about their links, so that one bad
 //! link produces one warning instead of one on each node.
 
@@ -48,27 +48,28 @@ type Search = (BTreeSet<NodeNumber>, oneshot::Sender<()>);
 
 /// A handle to the path MTU measurements.
 #[derive(Debug, Clone)]
-pub(crate) struct Narrow {
+pub(crate) struct MtuDiscovery {
     /// This node's tunnel endpoint, with VXLAN's port.
     pub(super) tunnel: SocketAddr,
     searches: mpsc::Sender<Search>,
     measured: watch::Receiver<Measured>,
     /// The warnings for the operator, one sentence each.
-    pub(super) said: watch::Receiver<Vec<String>>,
+    pub(super) advice: watch::Receiver<Vec<String>>,
 }
 
-impl Narrow {
+impl MtuDiscovery {
     /// Returns the handle, and the future that the caller must run for it.
     pub(super) fn new(inputs: Inputs, client: RpcClient) -> (Self, impl Future<Output = ()>) {
         let (searches, asked) = mpsc::channel(16);
         let (measure, measured) = watch::channel(Measured::nothing(*inputs.mtu.borrow()));
-        let (say, said) = watch::channel(Vec::new());
+        let (advice_tx, advice) = watch::channel(Vec::new());
         let (tunnel, records) = (inputs.tunnel, inputs.records.clone());
-        let explains = explain((inputs.own, tunnel.ip()), measured.clone(), records, client, say);
+        let explains =
+            explain((inputs.own, tunnel.ip()), measured.clone(), records, client, advice_tx);
         let run = async move {
             tokio::join!(prober::run(inputs, asked, measure), explains);
         };
-        (Self { tunnel, searches, measured, said }, run)
+        (Self { tunnel, searches, measured, advice }, run)
     }
 
     /// Measures the paths to these peers again, and returns all measurements.
@@ -108,7 +109,7 @@ async fn explain(
     mut measured: watch::Receiver<Measured>,
     records: watch::Receiver<Arc<RecordSet>>,
     client: RpcClient,
-    say: watch::Sender<Vec<String>>,
+    advice_tx: watch::Sender<Vec<String>>,
 ) {
     // The local MTU that was last compared with the peers' MTUs.
     let mut compared = None;
@@ -117,7 +118,7 @@ async fn explain(
         while let Ok(Ok(())) = timeout(SETTLE_TIME, measured.changed()).await {}
         let now = measured.borrow_and_update().clone();
         let records = Arc::clone(&records.borrow());
-        let compare = compared != Some(now.mtu) || !say.borrow().is_empty();
+        let compare = compared != Some(now.mtu) || !advice_tx.borrow().is_empty();
         let asked = now.to_ask(compare).into_iter().filter_map(|peer| records.nodes.get(&peer));
         let asked = asked.map(|node| {
             let (client, request) = (&client, LinkRequest { narrow: now.is_narrow(node.number) });
@@ -145,16 +146,16 @@ async fn explain(
             Some(node) => node.name.clone(),
             None => format!("node {number}"),
         };
-        let said = now.explain(own, &answers, name);
+        let advice = now.explain(own, &answers, name);
         drop(records);
-        for reason in said.iter().filter(|what| !say.borrow().contains(what)) {
+        for reason in advice.iter().filter(|what| !advice_tx.borrow().contains(what)) {
             tracing::warn!(reason, "large packets do not pass");
         }
-        let again = match said.is_empty() {
+        let again = match advice.is_empty() {
             false => Some(RECHECK_INTERVALS.0),
             true => now.narrow().next().map(|_| RECHECK_INTERVALS.1),
         };
-        update(&say, said);
+        update(&advice_tx, advice);
         tokio::select! {
             changed = measured.changed() => {
                 if changed.is_err() {

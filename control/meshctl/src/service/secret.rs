@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::spec::{list, object};
 use crate::{
     client::{Client, escape},
-    payload::Kind,
+    secret::Kind,
 };
 
 /// A parsed flag: the name of the secret or config, and the file that containers see.
@@ -21,7 +21,7 @@ struct Requested {
 }
 
 #[derive(Debug, Default, Args)]
-pub(super) struct PayloadArgs {
+pub(super) struct SecretArgs {
     /// A secret as a file in /run/secrets: NAME, or source=NAME,target=FILE,uid=0,gid=0,mode=0444
     /// (may be repeated)
     #[arg(long, value_parser = parse, value_name = "SECRET")]
@@ -33,7 +33,7 @@ pub(super) struct PayloadArgs {
 }
 
 #[derive(Debug, Default, Args)]
-pub(super) struct PayloadChangeArgs {
+pub(super) struct SecretChangeArgs {
     /// Add a secret, as `service create --secret`; it replaces one at the same target (may be
     /// repeated)
     #[arg(long, value_parser = parse, value_name = "SECRET")]
@@ -57,14 +57,14 @@ pub(super) struct References {
     pub(super) configs: Vec<ConfigReference>,
 }
 
-impl PayloadArgs {
+impl SecretArgs {
     /// Looks up the secrets and configs that the flags name.
     pub(super) async fn references(&self, client: &Client) -> Result<References> {
         find(client, &self.secret, &self.config).await
     }
 }
 
-impl PayloadChangeArgs {
+impl SecretChangeArgs {
     /// Looks up the secrets and configs that the flags add.
     pub(super) async fn references(&self, client: &Client) -> Result<References> {
         find(client, &self.secret_add, &self.config_add).await
@@ -185,12 +185,12 @@ mod tests {
             "Secrets": [reference("key.1", "key"), reference("other", "other")]}}});
         let added =
             References { secrets: vec![reference("key.2", "key")], ..References::default() };
-        PayloadChangeArgs::default().apply(&mut spec, &added).unwrap();
+        SecretChangeArgs::default().apply(&mut spec, &added).unwrap();
         let secrets = &spec["TaskTemplate"]["ContainerSpec"]["Secrets"];
         assert_eq!(*secrets, json!([reference("other", "other"), reference("key.2", "key")]));
-        let rm = |names: &[&str]| PayloadChangeArgs {
+        let rm = |names: &[&str]| SecretChangeArgs {
             secret_rm: names.iter().map(|name| (*name).to_owned()).collect(),
-            ..PayloadChangeArgs::default()
+            ..SecretChangeArgs::default()
         };
         rm(&["other", "key.2"]).apply(&mut spec, &References::default()).unwrap();
         assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Secrets"], json!(null));

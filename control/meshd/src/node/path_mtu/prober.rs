@@ -24,7 +24,7 @@ use tokio::{
 use super::{Measured, Search};
 use crate::{
     gossip::update,
-    node::{clock, probe::clear_nodes, sealed::Sealed},
+    node::{clock, encryption::Encryptor, probe::clear_nodes},
 };
 
 /// The inputs of the prober.
@@ -40,7 +40,7 @@ pub(crate) struct Inputs {
     pub(crate) mtu: watch::Receiver<Mtu>,
     /// Changes while packets of clear networks may go to other nodes.
     pub(crate) traffic: watch::Receiver<u64>,
-    pub(crate) sealed: Arc<Sealed>,
+    pub(crate) encryptor: Arc<Encryptor>,
     /// Gives the engine the clear path MTUs that are lower than the underlay allows.
     pub(crate) limits: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
 }
@@ -49,9 +49,9 @@ struct Shell {
     inputs: Inputs,
     paths: PathMtus,
     socket: Option<UdpSocket>,
-    /// The encrypted path MTUs. `sealed_before` holds their values at the last check.
-    sealed: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
-    sealed_before: BTreeMap<NodeNumber, Mtu>,
+    /// The encrypted path MTUs. `encrypted_before` holds their values at the last check.
+    encrypted: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
+    encrypted_before: BTreeMap<NodeNumber, Mtu>,
     /// The callers that wait for a search to finish.
     waiting: Vec<oneshot::Sender<()>>,
     measured: watch::Sender<Measured>,
@@ -66,8 +66,8 @@ pub(super) async fn run(
     let mut shell = Shell {
         paths: PathMtus::new(Mtu::MIN),
         socket: None,
-        sealed: inputs.sealed.direct_mtu(),
-        sealed_before: BTreeMap::new(),
+        encrypted: inputs.encryptor.direct_mtu(),
+        encrypted_before: BTreeMap::new(),
         waiting: Vec::new(),
         inputs,
         measured,
@@ -84,7 +84,7 @@ pub(super) async fn run(
             }
             Some((peers, done)) = asked.recv() => {
                 peers.iter().for_each(|peer| shell.paths.search(*peer));
-                shell.inputs.sealed.suspect(peers);
+                shell.inputs.encryptor.suspect(peers);
                 shell.waiting.retain(|done| !done.is_closed());
                 shell.waiting.push(done);
                 ticked = Duration::ZERO;
@@ -135,12 +135,13 @@ impl Shell {
         }
         // Clear and encrypted packets mostly cross the same links, so a change in one starts a
         // search for the other.
-        if self.sealed.has_changed().unwrap_or(false) {
-            let sealed = self.sealed.borrow_and_update().clone();
-            let before = &self.sealed_before;
-            let others = sealed.iter().filter(|(n, mtu)| before.get(n).is_some_and(|b| b != *mtu));
+        if self.encrypted.has_changed().unwrap_or(false) {
+            let encrypted = self.encrypted.borrow_and_update().clone();
+            let before = &self.encrypted_before;
+            let others =
+                encrypted.iter().filter(|(n, mtu)| before.get(n).is_some_and(|b| b != *mtu));
             others.for_each(|(peer, _)| self.paths.search(*peer));
-            self.sealed_before = sealed;
+            self.encrypted_before = encrypted;
         }
         if self.socket.is_none() {
             self.socket = open(tunnel.ip())
@@ -166,7 +167,7 @@ impl Shell {
         if before != limits {
             let peers = before.keys().chain(limits.keys());
             let changed = peers.filter(|peer| before.get(peer) != limits.get(peer));
-            self.inputs.sealed.suspect(changed.copied().collect());
+            self.inputs.encryptor.suspect(changed.copied().collect());
             self.inputs.limits.send_replace(limits);
         }
         if !self.paths.stands(clock::monotonic()) {
@@ -175,12 +176,12 @@ impl Shell {
         let mut reached = self.inputs.reached.borrow().clone();
         // Measurements of a path that is silent now are stale.
         let clear = found.into_iter().filter(|(peer, _)| reached.contains(peer)).collect();
-        let inside = self.inputs.sealed.reached().borrow().clone();
-        let mut sealed = self.sealed.borrow().clone();
-        sealed.retain(|peer, _| inside.contains(peer));
+        let inside = self.inputs.encryptor.reached().borrow().clone();
+        let mut encrypted = self.encrypted.borrow().clone();
+        encrypted.retain(|peer, _| inside.contains(peer));
         reached.extend(inside);
         let link = (*self.inputs.mtu.borrow(), self.inputs.tunnel.is_ipv6());
-        update(&self.measured, Measured::new(link, &reached, &clear, &sealed));
+        update(&self.measured, Measured::new(link, &reached, &clear, &encrypted));
         if self.paths.in_doubt() {
             return;
         }

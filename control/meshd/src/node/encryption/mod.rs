@@ -127,7 +127,7 @@ pub(crate) type Opened = Result<Arc<PacketSealer>, String>;
 
 /// The encrypted networks of a running node.
 #[derive(Debug)]
-pub(crate) struct Sealed {
+pub(crate) struct Encryptor {
     facts: Facts,
     bpf: Arc<bpf::Local>,
     settings: watch::Receiver<Arc<persist::Settings>>,
@@ -148,7 +148,7 @@ struct Peers {
     done: oneshot::Sender<Result<()>>,
 }
 
-impl Sealed {
+impl Encryptor {
     /// Starts the encryption backend or reconnects to it, and continues from the records and the
     /// tables that were installed before. If encryption is unavailable, the node keeps running,
     /// refuses tasks of encrypted networks, and retries. `reached` holds the peers that answer
@@ -315,13 +315,14 @@ impl Sealed {
         let mtu = self.links.link.borrow().as_ref().map(|link| link.mtu);
         let view = Arc::clone(&self.view.borrow());
         let pairs = self.keys().as_ref().map(keys::Handle::pairs).unwrap_or_default();
-        let said = pairs.into_iter().map(|(number, pair)| (number, Negotiation::from(pair.status)));
-        let said = said.collect();
+        let negotiations =
+            pairs.into_iter().map(|(number, pair)| (number, Negotiation::from(pair.status)));
+        let negotiations = negotiations.collect();
         let known = Known {
             view: &view,
             records,
             keyed: &self.keyed.borrow().clone(),
-            said: &said,
+            negotiations: &negotiations,
             usage: &usage,
             found: &found,
             withdrawn: &self.probes.withdrawn.borrow().clone(),
@@ -511,7 +512,7 @@ async fn follow_path_mtus(
 
 /// Periodically checks the backend and its link, and repairs them.
 async fn heal_link(sealer: Arc<PacketSealer>, links: Links) {
-    let mut said = String::new();
+    let mut last_error = String::new();
     loop {
         sleep(HEAL_INTERVAL).await;
         match sealer.heal().await {
@@ -525,14 +526,14 @@ async fn heal_link(sealer: Arc<PacketSealer>, links: Links) {
             }
             Err(error) => {
                 let error = whole(&error);
-                if said != error {
+                if last_error != error {
                     tracing::warn!(error, "cannot heal the encryption backend");
                 }
-                said = error;
+                last_error = error;
                 continue;
             }
         }
-        said.clear();
+        last_error.clear();
     }
 }
 

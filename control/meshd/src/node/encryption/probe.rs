@@ -99,7 +99,7 @@ pub(super) struct Handle {
     pub(super) direct_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
     /// Peers whose paths keep losing packets.
     pub(super) lossy: watch::Receiver<BTreeSet<NodeNumber>>,
-    judged: watch::Receiver<bool>,
+    has_verdicts: watch::Receiver<bool>,
     asks: mpsc::Sender<Ask>,
     task: AbortHandle,
 }
@@ -107,8 +107,8 @@ pub(super) struct Handle {
 impl Handle {
     /// Waits until each peer has answered or been withdrawn, or until a timeout.
     pub(super) async fn wait_for_verdicts(&self) {
-        let mut judged = self.judged.clone();
-        let _ = timeout(VERDICT_TIMEOUT, judged.wait_for(|judged| *judged)).await;
+        let mut has_verdicts = self.has_verdicts.clone();
+        let _ = timeout(VERDICT_TIMEOUT, has_verdicts.wait_for(|has_verdicts| *has_verdicts)).await;
     }
 
     /// Returns the measurements of the peers' paths, after a new search if `search` is set.
@@ -149,7 +149,7 @@ pub(super) fn start(inputs: Inputs) -> Handle {
     let (report, reported) = watch::channel(BTreeSet::new());
     let (fit_direct, direct_mtu) = watch::channel(BTreeMap::new());
     let (report_lossy, lossy) = watch::channel(BTreeSet::new());
-    let (judge, judged) = watch::channel(false);
+    let (has_verdicts_tx, has_verdicts) = watch::channel(false);
     let (asks, asked) = mpsc::channel(16);
     let shell = Shell {
         probes: Probes::new(inputs.own, inputs.limits),
@@ -170,7 +170,7 @@ pub(super) fn start(inputs: Inputs) -> Handle {
         report,
         fit_direct,
         report_lossy,
-        judge,
+        has_verdicts_tx,
     };
     let task = tokio::spawn(shell.run(asked)).abort_handle();
     Handle {
@@ -182,7 +182,7 @@ pub(super) fn start(inputs: Inputs) -> Handle {
         distances,
         reported,
         lossy,
-        judged,
+        has_verdicts,
         asks,
         task,
     }
@@ -210,7 +210,7 @@ struct Shell {
     report: watch::Sender<BTreeSet<NodeNumber>>,
     fit_direct: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
     report_lossy: watch::Sender<BTreeSet<NodeNumber>>,
-    judge: watch::Sender<bool>,
+    has_verdicts_tx: watch::Sender<bool>,
 }
 
 impl Shell {
@@ -420,7 +420,7 @@ impl Shell {
         update(&self.measure, self.probes.distances());
         self.publish_mtus();
         update(&self.report_lossy, self.probes.lossy());
-        update(&self.judge, self.probes.judged() || self.inputs.link.borrow().is_none());
+        update(&self.has_verdicts_tx, self.probes.judged() || self.inputs.link.borrow().is_none());
     }
 
     fn publish_mtus(&self) {

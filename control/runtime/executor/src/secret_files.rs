@@ -106,14 +106,14 @@ fn read_intact(mut file: &File) -> io::Result<Sensitive> {
 
 /// The shim's copies of the files. They are overwritten on drop.
 #[derive(Default)]
-pub(crate) struct Given {
+pub(crate) struct SecretFiles {
     /// The tmpfs that holds the files, if there are any.
     memory: Option<OwnedFd>,
     /// Each file with its path in the container. A file's name on the tmpfs is its index.
     files: Vec<(PathBuf, File)>,
 }
 
-impl Given {
+impl SecretFiles {
     /// Reads the files, if any, that the daemon passed on this shim's standard input.
     ///
     /// # Errors
@@ -179,7 +179,7 @@ impl Given {
     }
 }
 
-impl Drop for Given {
+impl Drop for SecretFiles {
     fn drop(&mut self) {
         let Some(memory) = &self.memory else { return };
         for number in 0..self.files.len() {
@@ -232,7 +232,7 @@ mod tests {
         input.write_all(b"hunter2x=1").unwrap();
         input.rewind().unwrap();
         let memory = Some(File::open(dir.given()).unwrap().into());
-        let mut given = Given { memory, files: Vec::new() };
+        let mut given = SecretFiles { memory, files: Vec::new() };
         let (uid, gid) = (nix::unistd::getuid().as_raw(), nix::unistd::getgid().as_raw());
         for bytes in [7, 3] {
             let listed = Listed { path: "/run/secrets/key".into(), uid, gid, mode: 0o600, bytes };
