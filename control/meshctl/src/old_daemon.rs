@@ -14,7 +14,8 @@ use mesh_types::{
 use crate::client::Client;
 
 const FOR_POLICY: &str = "for network policy (label mesh.policy)";
-/// The labels of services that such a daemon only stores. Each text completes "too old".
+/// The service labels that an old daemon stores but ignores. Each text follows the words "too old"
+/// in the error message.
 const LABELS: [(&str, &str); 12] = [
     (API_LABEL, "for the read-only socket (label mesh.api)"),
     (AUTOSCALE_LABEL, "for --autoscale (label mesh.autoscale)"),

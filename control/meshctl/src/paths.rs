@@ -126,10 +126,10 @@ pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
                 json!(path.auth_drops),
                 json!(path.mtu),
                 json!(path.round_trip.map(micros).unwrap_or_default()),
-                // A daemon that knows no relays names no route.
+                // A daemon that predates relays reports no route.
                 json!(if path.route.is_empty() { "direct" } else { path.route.as_str() }),
                 json!(path.relay),
-                // A daemon that knows no BPF path says nothing about it.
+                // A daemon that predates the BPF path leaves this field empty.
                 json!(Some(&*path.bpf_path).filter(|it| !it.is_empty()).unwrap_or(unknown)),
                 json!(path.bpf_sent_packets),
                 json!(path.bpf_received_packets),

@@ -1,7 +1,7 @@
 //! Who sent a request, and what that caller may do.
 //!
-//! The route table names the least role of each route. Below an admin, a handler also writes only
-//! through `Access::propose`, and passes what may be confidential through `redact`.
+//! The route table names the minimum role of each route. A handler that non-admins may call must
+//! write only through `Access::propose`, and pass confidential data through `redact`.
 
 pub(crate) mod images;
 pub(crate) mod redact;
@@ -64,8 +64,9 @@ fn unknown_caller() -> ApiError {
     ApiError::new(StatusCode::UNAUTHORIZED, message)
 }
 
-/// Reduces a spec's JSON to what the checks have seen. An admin's client sends that JSON back with
-/// its next update, and may read a key that this server ignores, such as `mounts` beside `Mounts`.
+/// Removes the keys that the access checks never saw from a spec's JSON. An admin's client sends
+/// that JSON back with its next update, and may act on a key that this server ignores, such as
+/// `mounts` beside `Mounts`.
 fn keep_checked_json(spec: &mut ServiceSpec) -> Result<(), ApiError> {
     let mut known: mesh_api::ServiceSpec = typed(raw_spec(spec))?;
     if !known.task_template.networks.is_empty() {
@@ -199,7 +200,7 @@ impl Access {
         node_api: &Shared,
         mut command: Command,
     ) -> Result<Outcome, ApiError> {
-        // A slow body or a wait may have outlasted the rights that the request began with.
+        // The user's rights may have changed during a slow upload or a wait, so read them again.
         let access = match self.user() {
             Some(user) => Self::of(node_api, Some(Caller::User(user.id)))?,
             None => self.clone(),
@@ -217,7 +218,7 @@ impl Access {
             }
             images::check(&access, node_api, &command).await?;
             if let Some((claim, user)) = claim.zip(access.user()) {
-                // An invalid spec should not take a stack's name.
+                // Validate first, so that an invalid spec does not claim a stack's name.
                 read(node_api, |store| command.check(store))??;
                 access.claim(node_api, user.id, claim).await?;
             }

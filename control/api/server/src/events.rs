@@ -134,7 +134,7 @@ async fn follow(
         place += events.len() as u64;
         local_place += here.len() as u64;
         if !access.is_admin() {
-            // The node's own events are about its containers, and quote the commands of `exec`.
+            // Hide the node's own events: they describe its containers, and quote `exec` commands.
             here.clear();
             events = events.iter().filter_map(|it| redact::event(it)).map(Arc::new).collect();
         }

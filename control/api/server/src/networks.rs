@@ -72,7 +72,8 @@ fn known_here(node_api: &Shared) -> Vec<api::Network> {
 /// The network that `needle` means on this node. A local network hides an overlay of its name.
 async fn find_here(node_api: &Shared, needle: &str) -> Option<NetworkId> {
     let (id, name) = node_api.networks()?.find(needle).ok()?;
-    // A prefix yields to the name of an overlay, which the node's records may not have yet.
+    // An overlay's name takes precedence over an id prefix. Look in the store, because the node's
+    // records may not have the overlay yet.
     let is_prefix = name != needle && shown_id(id) != needle;
     let yields = is_prefix
         && node_api.catch_up().await.is_ok()

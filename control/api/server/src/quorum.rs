@@ -8,7 +8,7 @@ use mesh_types::{NodeId, NodeNumber};
 
 use super::{ApiError, Shared, node_api::Leadership, read};
 
-/// How a manager stops being one.
+/// How a node stops being a manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Departure {
     /// The manager takes part in raft until its vote has been removed.

@@ -37,7 +37,7 @@ pub struct Rule {
     pub method: &'static str,
     /// The path, as a pattern.
     pub path: &'static str,
-    /// The least role that may call the route. Below an admin, the handler must limit what it
+    /// The minimum role that may call the route. For non-admins, the handler must limit what it
     /// shows and changes: see [`crate::access`].
     pub role: UserRole,
     /// What the route requires of the node.

@@ -136,7 +136,7 @@ pub(super) async fn update(
     let sent: api::PayloadSpec = body.parse()?;
     let id = read(&node_api, |store| {
         let known = find::payload(store, kind, &id)?;
-        // The comparison below would tell a stranger whether a guess of the value is right.
+        // Check access first: the comparison below reveals whether a guess of the value is right.
         access.check_payload(known)?;
         let data = sent.data.as_ref().map(|data| data.0.bytes()).filter(|data| !data.is_empty());
         let same = data.is_none_or(|data| data == known.spec.data.bytes());

@@ -230,7 +230,7 @@ pub(super) async fn update(
                     previous if from_previous => previous.as_deref(),
                     _ => Some(&service.spec),
                 };
-                // The stored login may be an admin's, which opens other repositories too.
+                // The stored credentials may be an admin's, with access to other repositories too.
                 let before = before.filter(|it| access.is_admin() || share_repository(it, &spec));
                 keep_tasks(&mut spec, &service.spec);
                 volumes::inherit(&mut spec, &service.spec);

@@ -41,8 +41,8 @@ pub trait Issuer: Send + Sync {
         life: Duration,
     ) -> Result<UserCertificate, ApiError>;
 
-    /// Returns the digest of the certificate `held` (PEM), and the certificate to use from now on.
-    /// The user may have that one already.
+    /// Returns the digest of the certificate `held` (PEM), and the certificate to use from now on,
+    /// which may have been issued earlier.
     ///
     /// # Errors
     /// 400 if `held` is not a valid certificate of this user.

@@ -125,8 +125,8 @@ pub struct Port {
     /// `ingress` or `host`; empty: `ingress`.
     #[serde(skip_serializing_if = "is_default")]
     pub publish_mode: String,
-    /// A mesh extension: the addresses and links at which the port answers, if not at all of them.
-    /// It is only shown. A spec says the same with the label `mesh.publish-on`.
+    /// A mesh extension: the addresses and links that the port is bound to; empty means all. The
+    /// field is read-only. A spec sets the bindings with the label `mesh.publish-on`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub publish_on: Vec<String>,
 }

@@ -1,5 +1,5 @@
-//! Limits the load on the cluster: all open pages share one reading of each view, and a view that
-//! is slow to read is read less often.
+//! Limits the load on the cluster: all open pages share one cached copy of each view, and a view
+//! that is slow to fetch is fetched less often.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ use crate::client::Client;
 
 const VIEWS_MAX: usize = 64;
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
-/// A reading is kept for this many times as long as it took.
+/// A view stays cached for the duration of its fetch, multiplied by this factor.
 const LIFETIME_FACTOR: u32 = 10;
 const LIFETIME_MAX: Duration = Duration::from_secs(30);
 
@@ -38,7 +38,7 @@ struct Reading {
     expires: Instant,
 }
 
-/// It is locked during a reading, so that concurrent requests wait for the same result.
+/// An entry is locked during a fetch, so that concurrent requests wait for the same result.
 type Entry = Arc<Mutex<Option<Reading>>>;
 
 pub(super) struct Cache {

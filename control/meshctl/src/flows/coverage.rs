@@ -22,7 +22,7 @@ pub(crate) fn nodes(count: usize) -> String {
     format!("{count} node{}", if count == 1 { "" } else { "s" })
 }
 
-/// How far back the counts go on the node that has the most, in nanoseconds.
+/// The longest period that any node's counts cover, in nanoseconds.
 pub(crate) fn longest(answer: &Flows) -> Option<u64> {
     answer.nodes.iter().map(|node| node.covered).max()
 }

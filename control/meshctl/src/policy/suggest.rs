@@ -51,7 +51,8 @@ pub(crate) fn compose(answer: &PolicySuggestion, stack: &str) -> Vec<String> {
     lines
 }
 
-/// A shell script for the services outside stacks. A deployment would undo it for the others.
+/// A shell script that labels the services outside stacks. In a stack, the next deployment would
+/// undo the change.
 pub(super) fn commands(answer: &PolicySuggestion) -> Vec<String> {
     let mut lines = basis(answer);
     let (single, stacked): (Vec<_>, Vec<_>) =

@@ -24,7 +24,7 @@ pub(super) struct Places {
     original: Option<String>,
     bindings: Bindings,
     is_changed: bool,
-    /// Each port, with the places that are meant for it by number.
+    /// Each port, with the addresses and links that are requested for that port specifically.
     ports: BTreeMap<PortSpec, BTreeSet<Place>>,
 }
 
@@ -41,7 +41,7 @@ impl Places {
         Ok(Self { original: label.map(str::to_owned), bindings, is_changed: false, ports })
     }
 
-    /// The places that are meant for a port by number.
+    /// The addresses and links that are requested for this port specifically.
     pub(super) fn named(&self, port: PortSpec) -> BTreeSet<Place> {
         self.ports.get(&port).cloned().unwrap_or_default()
     }
@@ -57,7 +57,7 @@ impl Places {
         let before = if self.ports.contains_key(&port) {
             self.of(port)
         } else {
-            // An entry that stands for a port without a number is not meant for the new port.
+            // Skip entries that belong to another port, whose published number the cluster chooses.
             let is_taken = |binding: &Binding| {
                 binding.published.is_none()
                     && self.ports.keys().any(|other| other.published == 0 && binding.matches(other))
@@ -91,7 +91,7 @@ impl Places {
         is_last
     }
 
-    /// Puts back all that a removed entry said about ports other than `port`.
+    /// Restores a removed entry's bindings for all ports except `port`.
     fn keep_others(&mut self, binding: &Binding, port: PortSpec) {
         self.is_changed = true;
         let by_published = binding.published.is_some();

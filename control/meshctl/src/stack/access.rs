@@ -37,8 +37,8 @@ pub(super) async fn keep_allowed(client: &Client, file: &mut Node) -> Result<()>
     Ok(())
 }
 
-/// Returns the warnings. Each key is judged alone: a node that allows privileged tasks allows every
-/// device, so some node allows all that remains.
+/// Removes the keys that no node allows, and returns the warnings. Each key can be checked
+/// separately, because a node that allows privileged tasks also allows every device.
 pub(super) fn remove_denied(file: &mut Node, nodes: &[AllowedAccess]) -> Vec<String> {
     let mut warnings = Vec::new();
     for (name, service) in below(file, "services") {

@@ -13,7 +13,8 @@ use crate::{client::Client, output::print_line};
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Removes `services`, and waits for those of their tasks that write to a volume or a bind mount. A
-/// node only holds back its own tasks, and a renamed service may reach the same files from another.
+/// node delays only its own new tasks, but a renamed service may reach the same files from another
+/// node.
 pub(super) async fn prune(
     client: &Client,
     stack: &str,

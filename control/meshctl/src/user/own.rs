@@ -116,7 +116,8 @@ pub(super) async fn renew(client: &Client) -> Result<String> {
         bail!("{} uses no certificate: name a user's context with --context", client.host());
     };
     let request = CertificateRenewal { certificate: Credentials::read(dir)?.cert };
-    // The files may be one file under three names, whose key must be neither sent nor overwritten.
+    // The three names may link to one combined file, whose key must be neither sent nor
+    // overwritten.
     ensure!(!request.certificate.contains("PRIVATE KEY"), "{CERT} holds a key: move it out");
     let issued: IssuedCertificate = client.post("/mesh/self/renew", Some(&request)).await?;
     private_file::replace(&dir.join(CA), issued.trust_root.as_bytes())?;

@@ -307,7 +307,8 @@ impl Core {
             .collect();
         named.extend(assigned.into_iter().map(|assignment| (assignment.id, Some(assignment))));
         named.retain(|id, assignment| {
-            // A power cut may have taken the mark from a standalone container's directory.
+            // After a power cut, a standalone container's directory may lack its `standalone`
+            // marker.
             let claims = source == Source::Local && assignment.is_some();
             let is_own =
                 |task: &Task| task.source == source || (claims && task.assignment.is_none());

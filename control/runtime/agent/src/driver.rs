@@ -84,7 +84,7 @@ impl Agent {
         for task in kept.iter_mut().filter(|task| !lives.contains(&task.assignment.id)) {
             task.interrupted |= shutdown::is_interrupted(&*executor, task.assignment.id);
         }
-        // An earlier release did not record this.
+        // Earlier releases did not record `writes_volume`.
         for task in kept.iter_mut().filter(|task| lives.contains(&task.assignment.id)) {
             let known = task.status.writes_volume;
             task.status.writes_volume =
@@ -275,7 +275,7 @@ impl Driver {
     async fn persist(&mut self, changed: &BTreeSet<TaskId>) {
         let change = |task: &TaskId| Change { task: *task, kept: self.core.kept(*task) };
         let changes = changed.iter().map(change).collect();
-        // A removed container is only in the view by now, and a new one only in the core.
+        // Ask both: a removed container is only in the view, and a new container only in the core.
         let is_standalone =
             |task: &TaskId| self.core.is_standalone(*task) || self.runner.is_standalone(*task);
         let delay = if changed.iter().all(is_standalone) { SYNC_DELAY } else { Duration::ZERO };

@@ -1,4 +1,4 @@
-//! Tells the core whether managers decide about the tasks that end.
+//! Reports to the core whether managers are reachable to replace ended tasks.
 
 use std::time::Duration;
 

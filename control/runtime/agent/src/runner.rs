@@ -30,7 +30,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const WATCH_RETRY: Duration = Duration::from_secs(1);
 /// The most tasks that are removed concurrently. Each removal occupies a thread.
 pub(super) const REMOVALS_MAX: usize = 8;
-/// How often a due health check looks whether its container is still paused.
+/// How often a due health check polls whether its container is still paused.
 const PAUSED_POLL: Duration = Duration::from_millis(250);
 
 /// Runs the core's steps.

@@ -11,8 +11,8 @@ use mesh_types::{
 use super::{AgentHandle, AgentView, Input};
 
 impl AgentHandle {
-    /// Creates a container without starting it. Call this before a set names the container. If no
-    /// set ever does, the next agent removes the container.
+    /// Creates a container without starting it. Call this before the container is assigned. If it
+    /// is never assigned, the agent removes the container after its next restart.
     ///
     /// # Errors
     /// See [`mesh_executor::Executor::create`].

@@ -294,7 +294,7 @@ async fn names_of_the_node_are_ordinary_host_entries() {
     fixture.until(&handle, TaskState::Running).await;
     let entry = HostEntry { address: [192, 0, 2, 11].into(), names };
     assert_eq!(*fixture.fake.hosts.lock().unwrap(), [entry]);
-    // The executor would add the short form `api` to a name among the task's own.
+    // The user's entry must not be among the task's own, where it would gain the short name `api`.
     let context = fixture.fake.context.lock().unwrap().clone().unwrap();
     assert_eq!(context.hosts, [("10.0.0.5".parse().unwrap(), fixture.task.id.hostname())]);
     handle.stop_all(DEADLINE).await.unwrap();

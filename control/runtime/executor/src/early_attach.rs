@@ -141,7 +141,7 @@ impl ExecControl for Control {
     async fn wait(&mut self) -> Result<i32, ExecutorError> {
         match self.connected().await {
             Ok(control) => control.wait().await,
-            // No run came. The answer to the start has the reason, so the stream just ends.
+            // The container never started. The start request reports why, so the stream just ends.
             Err(_) => Ok(NO_PROCESS),
         }
     }

@@ -20,7 +20,7 @@ use crate::{
     oci::view::{Mounted, mount_files, stored_mounts},
 };
 
-/// How long a start or a view waits for the views before it. Their clients set their pace.
+/// How long a start or a view waits for earlier views, which a slow client can keep open.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 const LOCK_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -126,8 +126,8 @@ impl Drop for Lock {
     }
 }
 
-/// Keeps the device of a volume mounted, which a stopped container does not. The next daemon
-/// releases what a killed one held, because no task has the user's name.
+/// Keeps a volume's device mounted, even if the container is stopped. If the daemon is killed, the
+/// next daemon releases the volume, because `user` names no task.
 #[derive(Debug)]
 struct Device {
     volumes: Volumes,

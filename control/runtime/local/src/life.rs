@@ -8,7 +8,7 @@
 //!                      Restarting ◄───────────┴──► Idle, or Removing
 //! ```
 //!
-//! A run ends only when the agent says so, because its addresses are in use until then.
+//! A run ends only when the agent reports its end, because its addresses are in use until then.
 
 use std::time::Duration;
 
@@ -73,7 +73,7 @@ pub enum Event {
     },
 }
 
-/// What must happen to a container without a user asking.
+/// The next step that a container needs without a user's request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Due {
     /// The agent's reports go to [`Container::observe`].
@@ -84,7 +84,7 @@ pub enum Due {
     Removal,
 }
 
-/// What a daemon that starts finds of a container.
+/// A container's actual state, as the daemon finds it at its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Found {
     /// The run that the agent remembers.
@@ -96,7 +96,7 @@ pub struct Found {
 }
 
 impl Container {
-    /// What the container waits for, if not for a user.
+    /// The container's next automatic step, or `None` if it waits for a user.
     #[must_use]
     pub fn due(&self) -> Option<Due> {
         match self.state.phase {
@@ -218,8 +218,8 @@ impl Container {
         true
     }
 
-    /// Notes that a user sends a signal. One that asks the program to end suspends the restart
-    /// policy, and one that asks for a reload does not.
+    /// Records that a user sends a signal. A terminating signal suspends the restart policy, but a
+    /// reload signal does not.
     ///
     /// # Errors
     /// No program runs.
@@ -276,11 +276,11 @@ impl Container {
         Ok(())
     }
 
-    /// Squares the stored state with what a starting daemon finds. After a power cut, either the
-    /// store or the agent may lack its latest changes.
+    /// Reconciles the stored state with the actual state when the daemon starts. After a power cut,
+    /// either the store or the agent may lack its latest changes.
     pub fn recover(&mut self, found: Found) {
         let state = &mut self.state;
-        // A number that the agent has seen end would never start.
+        // Never reuse a run number: the agent would not start a run that it has seen end.
         state.run = state.run.max(found.run);
         // The request that would have started the container again has died with its daemon.
         if let Some(stop) = state.stop.as_mut().filter(|stop| stop.restarts) {
@@ -292,7 +292,8 @@ impl Container {
             phase if phase.is_active() && !found.is_alive => {
                 state.stop = Some(Stop::KILL);
                 state.stopped_by_user &= !is_always;
-                // No user waits for this run any more, so the policy applies even to its start.
+                // No user waits for this run any more, so the restart policy also covers a failed
+                // start.
                 state.delay_ms = restart::DELAY_MIN_MS;
             }
             Phase::Running | Phase::Paused => {

@@ -1,7 +1,7 @@
-//! Keeps a deployer from the images that nodes hold for others.
+//! Prevents a deployer from running private images that nodes have pulled for other users.
 //!
-//! A node runs its own copy of an image if the pull fails, and the managers do not know how a copy
-//! got there. So the registry must give the image to the deployer too.
+//! A node runs its cached image if the pull fails, and the managers do not know who pulled that
+//! image. So the deployer must have access to the image in its registry.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ pub(super) async fn check(
     else {
         return Ok(());
     };
-    // No registry knows a host program or an id, and both have needed a grant already.
+    // A host program or an image id has no registry to ask. Both already require a grant.
     if spec.task.runtime == Runtime::Process || ImageId::parse(&spec.task.image).is_some() {
         return Ok(());
     }

@@ -1,8 +1,8 @@
-//! The viewer's form of the answers that can hold confidential values.
+//! Redacts the responses that can hold confidential values.
 //!
-//! Each form is built from the fields that are named here, so a new field stays hidden until it is
-//! added. A deployer gets the viewer's form of other stacks, and its own stacks whole, because
-//! clients send a spec back to update it.
+//! A redacted response copies only the fields that are named here, so new fields are hidden by
+//! default. A deployer sees its own stacks unredacted, because clients send a spec back to update
+//! it.
 
 use mesh_api as api;
 use mesh_control::{
@@ -208,7 +208,8 @@ pub(crate) fn task(access: &Access, store: &Store, task: &Task) -> api::Task {
     }
 }
 
-/// The errors of other causes can quote a command, a volume's options or a program's output.
+/// Whether every role may read errors with this cause. Other errors can quote a command, a volume's
+/// options or a program's output.
 fn has_public_text(cause: Cause) -> bool {
     matches!(
         cause,
@@ -255,7 +256,7 @@ pub(crate) fn warnings(access: &Access, store: &Store, mut all: Vec<Warning>) ->
     all
 }
 
-/// An event as the lesser roles get it, if they do.
+/// Redacts an event for non-admins. Returns `None` if they may not see the event.
 pub(crate) fn event(full: &Event) -> Option<Event> {
     let has_text = match full.kind {
         EventKind::Node | EventKind::Network | EventKind::Service | EventKind::Task => false,

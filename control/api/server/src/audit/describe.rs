@@ -1,5 +1,5 @@
-//! What the trail says of a request. A new route that writes is recorded without an edit here, but
-//! a parameter or a field is recorded only if this file names it.
+//! Chooses the fields of a request's audit record. A new route that writes is recorded without an
+//! edit here, but a parameter or a field is recorded only if this file names it.
 
 use std::collections::BTreeMap;
 
@@ -190,7 +190,8 @@ fn attachment(key: api::AttachmentKey) -> Details {
     [("name".to_owned(), key.container), ("network".to_owned(), key.network)].into()
 }
 
-/// Arguments often hold passwords. So does a shell's line that was given as the program by mistake.
+/// Records only a command's first word. Arguments often hold passwords, and a client may pass a
+/// whole shell command as the program by mistake.
 fn program(command: &[String]) -> Option<Details> {
     let program = command.first()?.split(|c: char| c.is_whitespace() || c == '=').next()?;
     Some([("program".to_owned(), program.to_owned())].into())

@@ -29,9 +29,9 @@ const AUDIT_LIMITED: &str = "audit::limited";
 pub(super) enum Class {
     /// Requests on the node's socket that may have had an effect.
     Local,
-    /// Such requests of admins.
+    /// Admins' requests that may have had an effect.
     Admins,
-    /// Such requests of deployers.
+    /// Deployers' requests that may have had an effect.
     Deployers,
     /// Requests that were refused or invalid.
     Rejected,
@@ -120,7 +120,7 @@ impl Trail {
         // The clock is read under the lock, so that the files are in the order of time.
         record.time_nano = Timestamp::now().as_nanosecond().try_into().unwrap_or(i64::MAX);
         queue.push(record);
-        // A longer queue has a writer on its way already.
+        // If the queue was not empty, a flush is already scheduled.
         if queue.len() == 1
             && let Ok(runtime) = Handle::try_current()
         {

@@ -114,7 +114,7 @@ fn stored_backends(store: &Store, service: &Service, balancing: &Balancing) -> V
         let name = first.task_name.strip_suffix(&format!(".{id}")).unwrap_or(&first.task_name);
         let listed =
             endpoints.iter().filter(|it| endpoints.len() == 1 || Some(it.network) != ingress);
-        // The second address of a `gw0` is one of another network, and is listed there.
+        // The second address of a `gw0` belongs to another network, and is listed there.
         let addresses = listed
             .flat_map(|it| it.addresses().take(if Some(it.network) == ingress { 1 } else { 2 }));
         let any = |state| endpoints.iter().any(|it| it.state == state);

@@ -267,7 +267,7 @@ pub(super) fn inspected(container: &Container) -> api::Container {
     let at = |ms: Option<u64>| ms.map_or_else(|| "0001-01-01T00:00:00Z".to_owned(), time);
     let runs = container.runs();
     let lost = container.state() == Status::Exited && container.end.is_none();
-    // Of an earlier run, only the time of its end is shown.
+    // If the last exit belongs to an earlier run, only its time is shown.
     let end = container.end.as_ref().filter(|_| !runs);
     let ports = ports(container).into_iter().map(|(port, protocol)| format!("{port}/{protocol}"));
     let ports: Vec<String> = ports.collect();

@@ -93,8 +93,8 @@ impl Stream {
     }
 }
 
-/// Waits until the client has read the head of the response. docker-py reads the head through a
-/// buffer and the stream from the bare socket, so it loses output that arrives with the head.
+/// Waits until the client has read the response's headers. docker-py reads them through a buffer,
+/// but the stream from the raw socket, so it loses output that arrives with them.
 async fn head_is_read(socket: &UnixStream) {
     let deadline = tokio::time::Instant::now() + HEAD_TIMEOUT;
     while has_unread_output(socket) && tokio::time::Instant::now() < deadline {

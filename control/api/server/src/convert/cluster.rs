@@ -118,10 +118,10 @@ pub(crate) fn init(
     if request.spec.ca_config.force_rotate != 0 {
         return Err(ApiError::not_implemented("ForceRotate in a cluster that is being made"));
     }
-    // A stored spec without this setting is of an earlier release, so only a new cluster has it on.
+    // `publish_ipv6` defaults to off for the specs of earlier releases. New clusters turn it on.
     let defaults = ClusterSpec { publish_ipv6: true, ..defaults };
     let mut spec = ClusterSpec { labels: request.spec.labels.clone(), ..defaults.clone() };
-    // Clients always send a subnet length, and send this one unless the user gave another.
+    // Clients always send a subnet length: this default, unless the user chose another.
     let usual = ClusterSpec::default().subnet_len;
     if !request.default_addr_pool.is_empty() {
         let pools = request.default_addr_pool.iter().map(|pool| ClusterSpec::pool(pool));

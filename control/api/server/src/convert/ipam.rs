@@ -16,11 +16,11 @@ use mesh_types::{
 
 use crate::ApiError;
 
-/// `docker stack deploy` has no key for a family, so its files say the same with driver options.
+/// `docker stack deploy` has no key that enables an address family, so files use driver options.
 pub(super) const IPV4_OPTION: &str = "com.docker.network.enable_ipv4";
 pub(super) const IPV6_OPTION: &str = "com.docker.network.enable_ipv6";
 const ROUTED_OPTION: &str = "routed";
-/// The option by which Docker's bridge driver says what [`ROUTED_OPTION`] says.
+/// The equivalent of [`ROUTED_OPTION`] in Docker's bridge driver.
 pub(super) const GATEWAY_MODE_OPTION: &str = "com.docker.network.bridge.gateway_mode_ipv6";
 /// The driver options that [`addressing`] reads.
 pub(super) const OPTIONS: [&str; 4] =

@@ -36,7 +36,7 @@ pub(crate) fn widened(before: &[PortSpec], service: &Service) -> Option<String> 
         published => (port.protocol, published, 0),
     };
     let current: BTreeSet<_> = ports(service).map(|port| key(&port)).collect();
-    // A port with a new number leaves its entry of the label behind.
+    // If a port's published number changes, its entry in the label no longer matches.
     let is_renumbered = |old: &PortSpec, port: &PortSpec| {
         (old.protocol, old.target) == (port.protocol, port.target) && !current.contains(&key(old))
     };

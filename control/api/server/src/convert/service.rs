@@ -126,7 +126,7 @@ fn endpoint_spec(spec: &ServiceSpec) -> api::EndpointSpec {
         EndpointMode::Vip => "vip",
         EndpointMode::Dnsrr => "dnsrr",
     };
-    // Clients send a spec back, so its ports show no places.
+    // Clients send the spec back in updates, so its ports omit the read-only `PublishOn`.
     api::EndpointSpec { mode: mode.into(), ports: ports(&spec.ports, spec, &Bindings::default()) }
 }
 

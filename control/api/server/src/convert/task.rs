@@ -15,8 +15,8 @@ use super::{container, health, host, ipam, log_driver, resources, time, version}
 /// Whether a task matches its service's current spec. Clients that wait for an update count only
 /// such tasks, and a rollback keeps the tasks that were never replaced.
 pub(crate) fn up_to_date(store: &Store, task: &Task) -> bool {
-    // The stock CLI judges a job's slot by its least advanced task. It would wait for ever for a
-    // task that was given up on a lost node.
+    // The stock CLI takes the state of a job's slot from its least advanced task. It would wait for
+    // ever for a task that was abandoned on a lost node.
     let given_up = task.iteration.is_some()
         && task.desired > TaskState::Running
         && !task.status.state.is_final();

@@ -27,7 +27,8 @@ pub(super) fn services<'a>(
     let stack = caller.and_then(|caller| caller.spec.stack());
     let rank = |it: &Service| (has_alias(it, caller), stack.is_some() && it.spec.stack() == stack);
     let best = owners.iter().map(|it| rank(it)).max();
-    // An alias beats the start of an id. As in DNS, one in the caller's stack beats a name too.
+    // An alias takes precedence over an id prefix. As in DNS, an alias in the caller's stack also
+    // takes precedence over a service's name.
     let is_exact = |it: &&Service| {
         it.id.to_string() == name
             || (it.spec.name.eq_ignore_ascii_case(name) && best != Some((true, true)))
@@ -41,7 +42,7 @@ pub(super) fn services<'a>(
     Ok(owners)
 }
 
-/// The owner of an alias, where only one service can be meant.
+/// Returns the owner of an alias, if any. Fails if the alias has several owners.
 pub(crate) fn only_owner<'a, T>(
     alias: &str,
     mut owners: Vec<&'a T>,

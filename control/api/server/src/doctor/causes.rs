@@ -43,8 +43,8 @@ pub(super) struct Causes {
 }
 
 impl Causes {
-    /// Names the fault that explains the outcome of a call, if any does, and says whether that
-    /// is certain. It is not if a balancer may have chosen a healthy task.
+    /// Returns the fault that explains a call's outcome, if any, and whether the explanation is
+    /// certain. It is uncertain if a balancer may have chosen a healthy task.
     pub(super) fn of(
         &self,
         callee: Callee,

@@ -1,4 +1,4 @@
-//! The faults that one try cannot show, and that nodes measure all the time instead.
+//! Reports the faults that nodes measure continuously, because a single probe cannot show them.
 
 use mesh_api::{Finding, Verdict};
 use mesh_control::{
@@ -11,7 +11,8 @@ use super::finding;
 
 const CHECKS: [(Kind, &str); 2] = [(Kind::PathLoss, "loss"), (Kind::CpuLimit, "cpu")];
 
-/// Repeats those warnings of `status`: all, or those about one service and the nodes of its tasks.
+/// Converts the warnings about measured faults to findings. With `service`, includes only the
+/// warnings about that service and the nodes of its tasks.
 pub(super) fn findings(store: &Store, service: Option<ServiceId>) -> Vec<Finding> {
     let concerns = |warning: &Warning, service: ServiceId| {
         if let Some((id, _)) = &warning.service {

@@ -219,7 +219,7 @@ struct Ran {
 
 impl Ran {
     fn findings(&self, mut causes: Causes) -> Vec<Finding> {
-        // Ports answer without a daemon, so a failed RPC alone explains no call.
+        // Published ports work without the daemon, so a failed RPC alone explains no failed call.
         let silent = self.silent.iter().filter(|node| paths::is_unreachable(&self.answers, **node));
         causes.silent_nodes.extend(silent);
         let steps = plan::evaluate(&self.tried, &self.elsewhere, &causes);

@@ -51,8 +51,8 @@ pub(super) struct Planner<'a> {
     store: &'a Store,
     nodes: Vec<&'a Node>,
     addresses: &'a Addresses,
-    /// The nodes that another node already calls at an IPv6 address. One such call each is enough,
-    /// and more would make the doctor slow where they time out.
+    /// The nodes that another node already calls over IPv6. One call per node is enough, and more
+    /// would slow the doctor down if they time out.
     called: BTreeSet<NodeId>,
     /// Whether the plan already says that the cluster does not publish on IPv6.
     said_off: bool,

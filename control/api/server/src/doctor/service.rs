@@ -200,7 +200,8 @@ fn calls_on(
     let mut all = service.vips.iter().filter(|(_, vip)| Family::of(*vip) == family);
     let vips: Vec<IpAddr> = all.clone().map(|(_, vip)| *vip).collect();
     let vip = all.find(|(on, _)| *on == network.id).map(|(_, vip)| *vip);
-    // The resolver does not offer a clear network for a family that an encrypted one lacks.
+    // DNS omits an unencrypted network's addresses if the service also has an encrypted network
+    // that lacks this family.
     let mut joined = service.spec.networks.iter().filter_map(|it| store.networks.get(&it.network));
     if network.spec.encrypted || !joined.any(|it| it.spec.encrypted && !family.is_on(it)) {
         let (what, how) = match family {

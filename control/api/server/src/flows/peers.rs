@@ -21,7 +21,8 @@ pub(super) struct Peers {
     /// A node behind NAT is left out: other machines may have its public or private addresses too.
     nodes: BTreeMap<NodeId, FlowPeer>,
     advertised: BTreeMap<IpAddr, NodeId>,
-    /// The nodes' other addresses. `None` stands for several nodes, as for Docker's 172.17.0.1.
+    /// Maps the nodes' other addresses to their nodes. `None` means that several nodes have the
+    /// address, as with Docker's 172.17.0.1.
     reported: BTreeMap<IpAddr, Option<NodeId>>,
 }
 

@@ -28,7 +28,7 @@ pub trait Networks: Send + Sync {
     /// No network matches, or several do.
     fn find(&self, needle: &str) -> Result<(NetworkId, String), NetworkError>;
 
-    /// Waits briefly until this node has heard of a new overlay, so that a container can join it.
+    /// Waits briefly until this node has a new overlay's record, so that a container can join it.
     async fn wait_for_overlay(&self, id: NetworkId);
 
     /// Creates a local network.

@@ -7,7 +7,7 @@ use regex::bytes::{Regex, RegexBuilder};
 
 use crate::{ApiError, access::Access, request::Filters};
 
-/// The maximum length of all expressions of one filter below an admin, in bytes.
+/// The maximum total length of one filter's expressions for non-admins, in bytes.
 const TEXT_MAX: usize = 256;
 /// The maximum size of one such expression once it is compiled, in bytes.
 const COMPILED_MAX: usize = 64 << 10;

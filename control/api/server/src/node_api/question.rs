@@ -15,10 +15,10 @@ use tokio::sync::mpsc;
 
 use super::{ApiError, ConnectionStream, NodeStats};
 
-/// The place for an answer. It stays empty if the node's release does not know the question.
+/// The output parameter for an answer. It stays `None` if the node is too old for the question.
 pub type Answer<'a, T> = &'a mut Option<T>;
 
-/// A request with the place for its answer. That ties the two types together without a generic
+/// A request with the output parameter for its answer. This pairs the two types without a generic
 /// method, which a trait object cannot have.
 #[expect(missing_debug_implementations, reason = "a stream of connections has none")]
 pub enum Question<'a> {
@@ -46,7 +46,7 @@ pub enum Question<'a> {
     Doctor(DoctorRequest, Answer<'a, DoctorResponse>),
 }
 
-/// The error of a caller that cannot do without the answer.
+/// The error for a question that the node's release does not support.
 pub(super) fn unknown() -> ApiError {
     ApiError::not_implemented("this request to a node")
 }

@@ -105,7 +105,8 @@ impl<'a> Question<'a> {
                 "give the client without a port and the server with one, as in `api db:5432`",
             ));
         }
-        // The server is named as in the client's rules. Its stack settles an ambiguous client.
+        // The server's name is resolved in the client's stack, as in the client's rules. If the
+        // client's name is ambiguous, it is resolved in the server's stack.
         let stack_of = |end: &End| end.workload()?.stack.clone();
         let client = find(all, &from.peer, None).or_else(|error| {
             let stack = find(all, &to.peer, None).ok().as_ref().and_then(stack_of).ok_or(error)?;

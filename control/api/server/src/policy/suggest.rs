@@ -173,7 +173,7 @@ impl Draft<'_> {
         if let Some(why) = self.exclusion(flow, ports, &rule.peer) {
             return self.remark(why, rule);
         }
-        // Whoever has limited the clients of a published port does not want it opened to all.
+        // If rules already limit the clients of a published port, do not suggest opening it to all.
         let present = self.owner.policy.inbound.as_ref();
         let has_label = present.is_some_and(|it| !it.is_empty() || self.owner.closed_by.is_empty());
         let is_published = is_inbound && self.owner.targets().any(|it| single(it) == ports);
@@ -216,7 +216,8 @@ impl Draft<'_> {
         if !has_passed {
             return Some(Remark::Refused);
         }
-        // A flow lacks the DNS name, and may lack the address. The nodes knew both.
+        // A flow has no DNS name, and may have no address. So a rule that names either may have
+        // matched on the node, which knew both.
         let may_match = |present: &ResolvedRule| match present.rule.peer {
             RulePeer::Name(_) => matches!(peer, RulePeer::Range(_) | RulePeer::Outside),
             RulePeer::Range(_) => matches!(peer, RulePeer::Outside | RulePeer::OwnNode),

@@ -25,7 +25,7 @@ pub(crate) type Port = (Protocol, u16);
 #[derive(Debug, Default)]
 pub(crate) struct Workloads {
     by_identity: BTreeMap<Identity, Workload>,
-    /// The names are in lower case. An attachment that serves for a service leads to that service.
+    /// The names are in lower case. An attachment that is a service's backend maps to that service.
     by_name: BTreeMap<(Kind, String), Identity>,
     /// Each node's name and addresses, the advertised address first.
     pub(super) nodes: BTreeMap<NodeId, (String, [IpAddr; 2])>,
@@ -33,7 +33,7 @@ pub(crate) struct Workloads {
     pub(super) networks: BTreeSet<String>,
 }
 
-/// A service, or an attachment that serves for no service.
+/// A service, or an attachment that is not a backend of any service.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Workload {
     pub(crate) identity: Identity,
@@ -53,7 +53,7 @@ pub(crate) struct Workload {
     pub(crate) policy: PolicyRecord,
     /// The names of its networks that have `mesh.policy=deny`.
     pub(crate) closed_by: Vec<String>,
-    /// The services that the other interfaces of an attachment serve for.
+    /// The services that have an attachment's other interfaces as backends.
     pub(crate) serves: Vec<Identity>,
 }
 
@@ -110,7 +110,8 @@ impl Workloads {
             let served = spec.interfaces.iter().map(|it| attachment.services.get(&it.ifname));
             let owners: Vec<_> =
                 served.map(|it| it.map_or(own, |id| Identity::of_service(*id))).collect();
-            // `gw0` and the host ports belong to the first service that the attachment serves for.
+            // `gw0` and the host ports belong to the first service with this attachment as a
+            // backend.
             let gateway = owners.iter().copied().find(|it| *it != own).unwrap_or(own);
             self.by_name.insert((Kind::Attachment, spec.name.to_ascii_lowercase()), gateway);
             if owners.contains(&own) {

@@ -82,7 +82,7 @@ pub(super) struct Interface {
     pub(super) endpoint: EndpointId,
     /// `None` for a `gw0` interface.
     pub(super) network: Option<NetworkId>,
-    /// An IPv4 address comes first. Only on a routed network has a `gw0` an IPv6 address here.
+    /// The IPv4 address comes first. A `gw0` has an IPv6 address here only on a routed network.
     pub(super) addresses: Vec<IpAddr>,
 }
 

@@ -108,7 +108,8 @@ impl Seen {
             _ => false,
         };
         let asks = match (packet.kind, plan.transport) {
-            // If the question for the MAC is dropped, the packet itself is never sent.
+            // If the ARP request or neighbour solicitation is dropped, the packet itself is never
+            // sent.
             (Kind::Arp | Kind::Solicitation, _) => *action == Action::Drop,
             (Kind::Syn, Transport::Tcp)
             | (Kind::Init, Transport::Sctp)
@@ -159,7 +160,7 @@ impl<'a> Journey<'a> {
 
     /// The first sighting of the answer to the packet that `last` sent on.
     fn answer_to(&self, last: &Seen, all: &'a [Seen]) -> Option<&'a Seen> {
-        // The outside may send the answer for a routed address to any node, which then takes it.
+        // An outside host's answer to a routed address may enter the cluster at any node.
         let has_left = last.fate() == Fate::Out && !last.it.after.tunnelled;
         let enters = |Seen { it, .. }: &Seen| {
             (it.place, it.action) == (Place::LinkIn, Action::Redirect) && !it.before.tunnelled

@@ -201,7 +201,7 @@ impl Plan {
         if host.is_none() {
             self.nodes.extend(all.hosts.iter().map(|host| host.id));
         }
-        // Without an address, the unspecified one stands for all of its family.
+        // Without a destination address, the unspecified address stands for the whole family.
         let called = self.addresses.first().copied().unwrap_or(self.family.unspecified());
         self.closed = published.and_then(|(what, exposure)| closed(&what, &exposure, called));
         Ok(())
@@ -233,7 +233,7 @@ impl Plan {
         Some((what, Exposure::new(bindings, spec, all.publish_ipv6)))
     }
 
-    /// What is traced, if nodes of release 2 cannot trace it.
+    /// Names the traced protocol if nodes of release 2 cannot trace it.
     pub(super) fn novelty(&self) -> Option<&'static str> {
         match (self.family, self.transport) {
             (Family::V6, _) => Some("IPv6"),
@@ -342,7 +342,7 @@ fn goal<'a>(
         return goal;
     }
     let (mut service, party) = (service_named(all, name), party_named(all, name));
-    // Away from its network, an alias with a dot is a name of the outside.
+    // Outside the alias's network, a name with a dot is treated as an external DNS name.
     if service.is_none()
         && party.is_none()
         && host_named(all, name).is_none()

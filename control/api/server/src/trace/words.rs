@@ -102,7 +102,7 @@ impl Facts<'_> {
         })
     }
 
-    /// The verdict if the sender looked for the address on its own link, where nobody has it.
+    /// The verdict if the address is in the sender's own subnet, but no endpoint there has it.
     fn hidden_by_subnet(&self) -> Option<Verdict> {
         let subnet = self.plan.subnet.as_ref().filter(|subnet| !subnet.is_taken)?;
         let last = self.journey.steps.last()?;
@@ -180,7 +180,7 @@ impl Facts<'_> {
         let fate = seen.fate();
         let unwrapped = *place == Place::LinkIn && before.tunnelled && fate != Fate::Host;
         let enters = seen.counted("mesh_in");
-        // A routed task's own packet enters too, as the refusal that answers it.
+        // A routed task's refused packet comes back as the refusal, so it counts as entering too.
         let has_task = |address| self.all.routed_at(address).is_some();
         let is_refusal = reason.is_some() && has_task(before.src.ip());
         let is_routed = enters && (is_refusal || has_task(receiver(before)));

@@ -68,7 +68,7 @@ struct State {
     traffic: BTreeMap<NodeId, NodeTraffic>,
 }
 
-/// A node's side of the calls about traffic. A node without one is too old for these calls.
+/// A fake node's state for traffic requests. A node without this state acts as too old for them.
 #[derive(Debug, Default)]
 pub(crate) struct NodeTraffic {
     pub(crate) report: TrafficReport,

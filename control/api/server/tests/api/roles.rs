@@ -172,7 +172,7 @@ fn service(stack: &str, name: &str) -> Value {
     })
 }
 
-/// Sets a field. A path without a leading slash is one of the container.
+/// Sets a field. A path without a leading slash is relative to the container spec.
 fn with(mut spec: Value, path: &str, value: Value) -> Value {
     let path = if path.starts_with('/') { path.to_owned() } else { format!("{CONTAINER}/{path}") };
     *path.split('/').skip(1).fold(&mut spec, |parent, key| &mut parent[key]) = value;

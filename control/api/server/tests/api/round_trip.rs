@@ -84,7 +84,7 @@ async fn a_service_shows_every_field() {
     let (_, shown) = server.get("/services/web").await;
     assert_eq!(shown["Spec"]["TaskTemplate"]["ForceUpdate"], 0);
     assert_has(&shown["Endpoint"], &json!({"Ports": ports, "Spec": {"Ports": ports}}), "Endpoint");
-    // A change of nothing but a field without effect is stored too.
+    // An update is stored even if it changes only a field that has no effect.
     sent["EndpointSpec"]["Ports"][0]["Name"] = json!("http");
     server.update("/services/web", &sent).await;
     server.round_trip("/services/web", &sent).await;

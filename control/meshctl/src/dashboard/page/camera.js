@@ -8,7 +8,7 @@ import { byId } from "./dom.js";
 const SCALE = { min: 0.05, legible: 0.5, far: 0.68, revealed: 0.9, fitted: 1.25, max: 2.5 };
 const MARGIN = { x: 24, y: 64 };
 const ZOOM_STEP = 1.3;
-/** A pointer that moves less than this many pixels clicks. */
+/** A pointer movement of fewer pixels than this counts as a click. */
 const DRAG_MIN = 4;
 
 const [canvas, scene] = [byId("canvas"), byId("scene")];
@@ -85,7 +85,7 @@ canvas.addEventListener("pointerenter", (event) => (grip = { x: event.clientX, y
 canvas.addEventListener("pointermove", (event) => {
   const [dx, dy] = [event.clientX - grip.x, event.clientY - grip.y];
   if (event.buttons !== 1 || Math.hypot(dx, dy) < DRAG_MIN) return;
-  // With the capture, the end of a drag is no click on the card below the pointer.
+  // Pointer capture keeps the end of a drag from clicking the card below the pointer.
   canvas.setPointerCapture(event.pointerId);
   moved = true;
   show(grip.view.x + dx, grip.view.y + dy, view.scale);

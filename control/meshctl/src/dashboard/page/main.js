@@ -1,4 +1,4 @@
-// Renders the place that the address names, `#PAGE/SERVICE/SECTION`, and handles the keyboard.
+// Renders the page that the URL names, `#PAGE/SERVICE/SECTION`, and handles the keyboard.
 
 import { ZOOM_KEYS } from "./camera.js";
 import { byId, focusKey, html, update } from "./dom.js";

@@ -1,4 +1,4 @@
-// What became of a flow's connections, where they were not simply accepted.
+// The outcomes of a flow's connections, other than plain acceptance.
 
 import { count } from "./format.js";
 

@@ -44,7 +44,7 @@ impl View {
         }
     }
 
-    /// The shortest time between two readings. It is longer for views that call other nodes.
+    /// The minimum time between two fetches. It is longer for views that call other nodes.
     pub(super) fn interval(&self) -> Duration {
         Duration::from_secs(match self {
             Self::Cluster | Self::Service(_) | Self::Rules(_) => 2,

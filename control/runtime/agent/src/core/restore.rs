@@ -17,8 +17,9 @@ pub(crate) struct Kept {
 }
 
 impl Core {
-    /// Rebuilds the core from the persisted tasks and those that the executor found. Both sources
-    /// are held. `is_standalone` says whose a task is if only its directory is left.
+    /// Rebuilds the core from the persisted tasks and those that the executor found. No step runs
+    /// until a task's source is ready. `is_standalone` determines the source of a task that has
+    /// only a directory left.
     pub(crate) fn restore_held(
         now_ms: u64,
         kept: Vec<Kept>,

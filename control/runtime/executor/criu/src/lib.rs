@@ -1,6 +1,6 @@
-//! In the place of a crate of this name, which libcontainer has for checkpoints of containers. It
-//! brings nine more crates, among them a compiler for protobuf that runs in each build, and nothing
-//! here makes a checkpoint. So [`Criu`] is a type without values, and libcontainer is told so.
+//! A stub for the crate `rust-criu`, which libcontainer uses to checkpoint containers. mesh makes
+//! no checkpoints, and the real crate adds nine dependencies, including a protobuf compiler that
+//! runs in each build. So [`Criu`] is uninhabited, and its constructor always fails.
 
 use std::os::fd::RawFd;
 
@@ -8,11 +8,11 @@ use std::os::fd::RawFd;
 #[derive(Debug, Clone)]
 pub enum CgMode {}
 
-/// A checkpoint in the making. There is none.
+/// A CRIU client. No value of this type can exist.
 #[derive(Debug)]
 pub enum Criu {}
 
-/// The names of namespaces in a checkpoint.
+/// Returns a namespace's key in a checkpoint.
 #[must_use]
 pub fn criu_ns_to_key(name: &str) -> String {
     name.to_owned()
@@ -52,7 +52,7 @@ never! {
 }
 
 impl Criu {
-    /// Says why not.
+    /// Fails, because checkpoints are not supported.
     ///
     /// # Errors
     /// Always.

@@ -4,8 +4,8 @@ use mesh_types::resources::Tuning;
 
 use super::limits::{Controller, Limit, PERIOD_US};
 
-/// The settings that are given. On version 2 a task competes with others one level above its leaf,
-/// so weights and reservations are written there too.
+/// The cgroup files for the requested settings. On version 2, tasks compete one level above their
+/// leaf cgroups, so weights and reservations are written there too.
 pub(super) fn files(tuning: &Tuning) -> Vec<Limit> {
     let file = |name, value: &dyn ToString| (name, value.to_string(), false);
     let mut all = Vec::new();

@@ -79,7 +79,7 @@ impl Mounts {
                     Need::Optional
                 }
             };
-            // Before its first start, a container has none of them.
+            // These files do not exist before the container's first start.
             for name in OWN_FILES.iter().filter(|_| dir.etc().exists()) {
                 let target = Path::new("/etc").join(name);
                 if !places.iter().any(|place| place.target == target) {
@@ -216,9 +216,9 @@ fn find_target(files: &Files, target: &Path) -> Result<OwnedFd, String> {
     Ok(at)
 }
 
-/// Makes all that is mounted at `/sys/fs/cgroup` read-only. A bind of the host's `/sys` brings the
-/// host's cgroups there, where a container could lift its own limits or end other tasks. Earlier
-/// releases covered them, so services with such a bind have never had that power.
+/// Makes all mounts at `/sys/fs/cgroup` read-only. A bind of the host's `/sys` exposes the host's
+/// cgroups there, through which a container could lift its own limits or kill other tasks. Earlier
+/// releases hid these cgroups, so no existing service depends on writing to them.
 fn protect_cgroups(files: &Files) -> Result<(), String> {
     let place = Path::new(CGROUPS);
     if !is_mounted(place) {

@@ -44,7 +44,8 @@ impl Runtimes {
         let described = self.describe(task, context).await?;
         let dir = self.dir(task.id);
         if task.standalone.is_some() {
-            // The mark protects the writable layer, and a power cut may have lost it.
+            // The `standalone` marker protects the writable layer, and a power cut may have lost
+            // it.
             self.mark_standalone(task.id).await?;
         }
         let _no_views = crate::view::exclude(&dir).await?;

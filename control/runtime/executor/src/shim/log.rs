@@ -171,8 +171,8 @@ impl LogFile {
 
     fn rotate(&mut self) {
         if fs::rename(&self.current, &self.old).is_err() {
-            // The bound holds even then: the file is replaced, and its lines are lost. The older
-            // one goes first, or a follower would take it for the file that was just rotated.
+            // If the rename fails, delete both files to stay within the size limit. The older file
+            // goes first, or a follower would mistake it for the file that was just rotated.
             let _ = fs::remove_file(&self.old);
             let _ = fs::remove_file(&self.current);
         }

@@ -35,7 +35,7 @@ impl Shim {
         }
     }
 
-    /// Stops the task as its service says. The shim ends when the task has.
+    /// Stops the task by its service's stop policy. The shim exits after the task.
     fn terminate(&mut self) {
         match self.phase {
             Phase::Created => self.phase = Phase::Quit,

@@ -42,7 +42,8 @@ pub(super) async fn granted_privileges_lift_the_confinement() {
         "mount -t tmpfs none /tmp",
         "mknod /dev/made c 10 237 && true < /dev/made",
         "grep -q '^sysfs /sys sysfs rw' /proc/mounts && ! grep -q ' /proc/sys ' /proc/mounts",
-        // An init system does this. The new cgroup takes commands, and is removed with the task.
+        // Move into a child cgroup, as an init system does. `exec` must still work, and the cgroup
+        // must be removed with the task.
         "cd /sys/fs/cgroup; cd unified 2>/dev/null; mkdir init && echo 1 > init/cgroup.procs",
         "grep -qx 0::/init /proc/self/cgroup",
     ] {

@@ -172,7 +172,7 @@ impl RegistryError {
         }
     }
 
-    /// The error without a remedy, for one that is about to be retried.
+    /// Formats the error without its remedy, for a request that is about to be retried.
     pub(super) fn brief(&self) -> String {
         match self {
             Self::TooMany { host, .. } => {
@@ -190,9 +190,9 @@ impl RegistryError {
     }
 
     /// Merges the errors of two endpoints into one that names both. `before` comes from the
-    /// endpoint that was tried first. An error response takes precedence over a connection failure,
-    /// and the last endpoint's does if it is worth a retry. A mirror is also worth a retry if its
-    /// registry is unreachable, as it always is in a closed network.
+    /// endpoint that was tried first. If it is an error response, it takes precedence unless `self`
+    /// is a transient error response. A transient `before` also takes precedence if the second
+    /// endpoint is unreachable, so that a mirror is retried in a closed network.
     pub(super) fn merge(self, before: Self) -> Self {
         let is_busy = self.is_answer() && self.is_transient();
         let is_only_hope = before.is_transient() && matches!(self, Self::Unreachable { .. });

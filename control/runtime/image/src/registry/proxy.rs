@@ -20,9 +20,9 @@ pub struct Proxies {
     pub no_proxy: String,
 }
 
-/// The URL of a proxy, or none if the text was empty. Parsing never fails, because the callers of
-/// parsers quote what they refuse: see [`Self::check`]. Neither `Display` nor `Debug` shows the
-/// user name or the password.
+/// The URL of a proxy, or none if the text was empty. Parsing never fails, because a parse error
+/// would be shown with the text and its password. [`Self::check`] validates instead. Neither
+/// `Display` nor `Debug` shows the user name or the password.
 #[derive(Debug, Clone, Default)]
 pub struct ProxyUrl(Option<Result<Proxy, &'static str>>);
 
@@ -125,7 +125,7 @@ impl fmt::Display for ProxyUrl {
         match &self.0 {
             None => Ok(()),
             Some(Ok(proxy)) => write!(f, "{proxy}"),
-            // There is no telling which part of it is a password.
+            // Any part of an invalid URL may be a password, so none is shown.
             Some(Err(why)) => write!(f, "unusable: {why}"),
         }
     }

@@ -12,7 +12,7 @@ use tokio::{sync::watch, time::sleep};
 use super::{RegistryConfig, RegistryError};
 use crate::{Progress, Retry};
 
-/// The retries and the longest wait of a client that can show no progress meanwhile.
+/// The number of retries and the longest wait, for a client that cannot show progress.
 const BRIEF: (usize, Duration) = (2, Duration::from_secs(3));
 
 /// How often and after how long the requests of one operation are retried.

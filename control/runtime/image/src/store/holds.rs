@@ -29,7 +29,7 @@ pub(super) struct Holds {
     /// The content that pulls need or create, with the number of claims on it. Layers are keyed by
     /// diff id, and blobs by digest.
     content: BTreeMap<Digest, (usize, Arc<Slot>)>,
-    /// The layers and blobs of pulls that a registry has failed, with the time of the failure.
+    /// The layers and blobs of pulls that ended with a registry error, and the time of the error.
     retained: BTreeMap<Digest, Instant>,
 }
 

@@ -12,15 +12,15 @@ use serde::{Deserialize, Serialize};
 
 use super::NetworkError;
 
-/// The default network. Its containers have no names.
+/// The default network. Its containers have no DNS names.
 pub const BRIDGE: NetworkId = local_id(0xb41d_6e52_7c03 << 80);
 /// The network that stands for the node's own namespace.
 pub const HOST: NetworkId = local_id(0x4057_a9c1_e836 << 80);
 /// The network that stands for a namespace without interfaces.
 pub const NONE: NetworkId = local_id(0x909e_35fb_d148 << 80);
 
-/// The low bits of every local network's id. They tell it from an overlay's id, even after the
-/// network is gone.
+/// The low bits of every local network's id. They distinguish it from an overlay's id, even after
+/// the network is gone.
 const MARK: u128 = 0x10ca_17e3_9d5b;
 const MARK_MASK: u128 = (1 << 48) - 1;
 const NAME_MAX: usize = 255;

@@ -17,7 +17,7 @@ const DYNAMIC: RangeInclusive<u16> = 61_000..=u16::MAX;
 /// The maximum number of published ports of a container.
 const PORTS_MAX: usize = 1024;
 
-/// Whoever has a port.
+/// The owner of a host port.
 #[derive(Clone, Copy)]
 struct Owner<'a> {
     kind: &'static str,
@@ -105,8 +105,9 @@ impl Networks {
             let address = claimed.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
             let is_free = |port: &u16| {
                 let key = (protocol, *port);
-                // The data plane names the program that holds a fixed port. But it gives that
-                // program the whole port, which other containers would lose too.
+                // The data plane later reports a host program that holds a fixed port. But it
+                // leaves the port to that program at all addresses, so check now if other
+                // containers use it too.
                 let is_checked_later = range.len() == 1 && owners.at(key, None).is_none();
                 targets.get(&key).is_none_or(|other| *other == target)
                     && owners.at(key, claimed).is_none()
@@ -136,7 +137,7 @@ impl Networks {
         Ok(chosen)
     }
 
-    /// The ports of this node that others than `task` have.
+    /// The ports of this node that have an owner other than `task`.
     fn owners<'a>(&'a self, task: TaskId, around: &'a impl Surroundings) -> Owners<'a> {
         let (cluster, mut owners) = (around.cluster(), Owners::default());
         let everywhere = |kind, name: &'a str| Owner { kind, name, host_ip: None };
@@ -167,8 +168,8 @@ fn has_family_of(network: &Network, address: IpAddr) -> bool {
     network.subnets.iter().any(|subnet| subnet.range.is_ipv4() == address.is_ipv4())
 }
 
-/// The host's address for the ports that name none. A network without IPv4 leaves that family to
-/// the host, which refuses clients at once.
+/// The host address for ports that are published without an address. If the network has no IPv4,
+/// IPv4 is left to the host, which refuses clients at once.
 fn default_host_ip(network: &Network) -> Option<IpAddr> {
     let lacks_ipv4 = !has_family_of(network, Ipv4Addr::UNSPECIFIED.into());
     network.spec.host_ip.or(lacks_ipv4.then_some(Ipv6Addr::UNSPECIFIED.into()))

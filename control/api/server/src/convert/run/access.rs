@@ -60,7 +60,7 @@ pub(super) fn host_access(host: &api::HostSettings) -> Result<HostAccess, ApiErr
     }
     for request in &host.device_requests {
         devices.extend(cdi_names(request)?.into_iter().map(Device::Cdi));
-        // The validation of the task reports the excess.
+        // Keep one device too many, so that the task's validation reports the limit.
         devices.truncate(DEVICES_MAX + 1);
     }
     let rules: Result<_, String> = host.device_cgroup_rules.iter().map(|it| it.parse()).collect();

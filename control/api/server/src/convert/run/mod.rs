@@ -197,7 +197,7 @@ fn task(
     if host.uts_mode == "host" && !sent.hostname.is_empty() {
         return Err(conflicting("--hostname", "--uts host"));
     }
-    // The checks for services let a template pass, and nothing would expand it here.
+    // The validation for services accepts templates, but standalone containers never expand them.
     let paths = mounts.iter().flat_map(|mount| [&mount.source, &mount.target]);
     if let Some(text) = paths.chain([&sent.hostname]).find(|text| text.contains("{{")) {
         return Err(ApiError::bad_request(format!(
