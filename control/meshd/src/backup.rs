@@ -32,7 +32,7 @@ pub(crate) struct Backup {
     /// Whether that manager's published ports answered on all links. A restore must not expose them
     /// on more links than before.
     pub(crate) publishes_everywhere: bool,
-    /// The same for addresses that no link has.
+    /// Whether those ports also answered at local addresses that are on no link.
     #[serde(default)]
     pub(crate) publishes_at_routes: bool,
     pub(crate) store: Store,

@@ -269,7 +269,7 @@ impl Shell {
         self.command(Command::Silent(silent));
     }
 
-    /// Sets the distances of the nodes that have been measured. Any other may be far.
+    /// Sets the distances of the nodes that have been measured. Other nodes are assumed to be far.
     pub fn set_distances(&self, distances: Distances) {
         self.command(Command::Distances(distances));
     }

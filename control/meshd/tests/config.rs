@@ -95,7 +95,7 @@ fn proxies_come_from_the_usual_variables_last_and_show_no_password() {
         let (found, _, found_at) = setting(&settings, key);
         assert_eq!((&*found, &*found_at), (value, place));
     }
-    // Only the daemon's own variable stops it.
+    // An invalid value stops the daemon only if it is in the daemon's own variable.
     for (args, variable, expected) in [
         (&["config", "check", "/dev/null"][..], "MESH_HTTPS_PROXY", 1),
         (&["config", "check", "/dev/null"], "HTTPS_PROXY", 0),

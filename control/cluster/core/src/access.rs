@@ -1,8 +1,8 @@
 //! What a deployer may do to the store.
 //!
 //! The checks read commands, in which names are already resolved to ids, so no spelling of a
-//! request can get around them. [`stacks`] says whose an object is. `fields` classes each field of
-//! a spec as free, or as needing a [`Grant`].
+//! request can get around them. [`stacks`] decides who owns an object. `fields` classes each field
+//! of a spec as free, or as needing a [`Grant`].
 
 mod fields;
 pub mod stacks;
@@ -58,7 +58,7 @@ fn flags(grants: &BTreeSet<Grant>) -> String {
     grants.iter().map(flag).collect()
 }
 
-/// What a deployer must come to own before its command is proposed.
+/// The stack and volumes that a deployer must claim before its command is proposed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claim {
     pub stack: String,
@@ -66,7 +66,7 @@ pub struct Claim {
     pub volumes: BTreeSet<String>,
 }
 
-/// Checks a deployer's command. A command that is not listed here is the admin's alone.
+/// Checks a deployer's command. Only admins may propose a command that is not listed here.
 ///
 /// # Errors
 /// Why the user may not propose the command.
@@ -120,7 +120,7 @@ pub fn check_own(user: &User, kind: &str, name: &str, labels: &Labels) -> Result
     Err(Denial::ForeignObject(format!("{kind} {name}")))
 }
 
-/// Checks that the user could have started this task, because a command in it has all its access.
+/// Checks that the user could have started this task, because `exec` has all the task's privileges.
 ///
 /// # Errors
 /// Why the user may not run a command in the task.
@@ -162,8 +162,8 @@ fn own_service_at<'a>(
     if version > service.meta.version { Err(Denial::Stale) } else { Ok(service) }
 }
 
-/// A service to which an admin gave more can still be scaled and restarted. Any other change could
-/// make it run the deployer's code.
+/// A deployer may still scale and restart a service to which an admin gave extra privileges. Any
+/// other change could run the deployer's code with those privileges.
 fn check_update(
     store: &Store,
     user: &User,

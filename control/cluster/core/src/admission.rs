@@ -14,7 +14,7 @@ use crate::model::Role;
 /// Ends every refusal of a join that is about addresses.
 pub const SEE: &str = "See /usr/share/doc/mesh/docs/troubleshooting.md#a-refused-join";
 
-/// What a joining node that waits for the call back says about itself.
+/// The facts that a joining node reports about itself for the call back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applicant {
     /// The node's own address from which it calls the manager.
@@ -85,8 +85,8 @@ impl Claim {
         Placement { address, vtep: self.vtep.unwrap_or(address.ip()), nat: None }
     }
 
-    /// Decides from the answer at `port`, which is the first of [`Self::ports`] at which the node
-    /// did not answer, or else any of them.
+    /// Decides the placement from the answer at `port`. Pass the first of [`Self::ports`] at which
+    /// the node did not answer, or any port if it answered at all of them.
     ///
     /// # Errors
     /// The cause of the refusal and its remedy.
@@ -122,7 +122,7 @@ impl Claim {
             false => format!("let firewalls and routers pass TCP port {port} to this machine"),
         };
         let remedy = match self.advertised {
-            // At a router's address others may answer, but not at the node's own.
+            // Other machines may answer at a router's address, but not at the node's own.
             _ if is_taken && public == applicant.source => "Two machines may have this address: \
                 give this one another, or name another with --advertise-addr"
                 .to_owned(),

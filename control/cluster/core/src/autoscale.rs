@@ -32,7 +32,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// How long measurements may be missing without a warning.
 const WARN_AFTER: Duration = Duration::from_secs(30);
 
-/// What to ask one node.
+/// The measurements to request from one node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Probe {
     /// The tasks whose CPU time is needed.
@@ -55,7 +55,7 @@ fn autoscaled(store: &Store) -> impl Iterator<Item = (&Service, Autoscale)> {
     store.services.values().filter_map(|service| Some((service, service.autoscale()?)))
 }
 
-/// The questions of one measurement. There are none unless a service is autoscaled.
+/// The requests of one measurement. There are none unless a service is autoscaled.
 #[must_use]
 pub fn probes(store: &Store) -> BTreeMap<NodeId, Probe> {
     let mut probes = BTreeMap::<NodeId, Probe>::new();
@@ -76,7 +76,7 @@ pub fn probes(store: &Store) -> BTreeMap<NodeId, Probe> {
     probes
 }
 
-/// The leader's memory of the load. A new leader starts with none, and so with a new calm period.
+/// The leader's history of the load. A new leader has no history, so it starts a new calm period.
 #[derive(Debug, Default)]
 pub struct Autoscaler {
     measured_at: Duration,

@@ -119,7 +119,7 @@ pub enum Command {
         /// All settings. The address pools, subnet length and data path port cannot change.
         spec: Box<ClusterSpec>,
     },
-    /// Replaces the secret of a role's lasting join token, and revokes the role's other tokens.
+    /// Replaces the secret of a role's permanent join token, and revokes the role's other tokens.
     RotateToken {
         role: Role,
         /// A fresh secret.
@@ -127,9 +127,9 @@ pub enum Command {
     },
     /// Adds a join token that expires.
     CreateJoinToken { id: TokenId, token: TemporaryToken },
-    /// Like [`Self::AddNode`], but spends one use of such a token.
+    /// Like [`Self::AddNode`], but spends one use of an expiring join token.
     RedeemJoinToken { id: TokenId, node: Box<NewNode> },
-    /// Removes such a token.
+    /// Removes an expiring join token.
     RevokeJoinToken { id: TokenId },
     /// Starts a rotation of the root certificate, replacing any rotation in progress.
     RotateCa {

@@ -8,8 +8,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::NodeId;
 
-/// How long a node counts as copied after a number came back. Two machines with one address take
-/// turns only as fast as their neighbours' ARP caches change.
+/// How long a node counts as copied after an earlier daemon's number reappears. Two machines with
+/// one address take turns only as fast as their neighbours' ARP caches change.
 const HOLD: Duration = Duration::from_secs(60);
 
 /// The daemons that have reported to one manager. Copies choose the same manager, since the order

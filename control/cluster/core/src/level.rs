@@ -219,8 +219,8 @@ impl Command {
             Self::UpdateCluster { spec, .. } if level < Level(3) => {
                 spec.inert = InertSettings::default();
             }
-            // At these levels no port answers on IPv6, so `0.0.0.0` says nothing. Other places are
-            // refused below.
+            // At these levels no port answers on IPv6, so `0.0.0.0` has no effect. Other bindings
+            // are refused below.
             Self::Attach { spec, .. } if level < Level(3) && !spec.bindings().needs_support() => {
                 spec.interfaces.iter_mut().for_each(|interface| interface.bindings.0.clear());
             }

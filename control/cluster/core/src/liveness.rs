@@ -6,7 +6,7 @@
 //! of leader declares no node dead.
 //!
 //! A far node may be silent for longer, because TCP takes seconds to repair a few losses on a long
-//! path. Outbound-only nodes are judged by encrypted probes alone.
+//! path. Outbound-only nodes are checked by encrypted probes alone.
 
 mod reach;
 
@@ -40,7 +40,7 @@ const SILENT_AFTER: Duration = Duration::from_secs(2);
 /// A daemon may be silent for longer by this multiple of its distance. That covers a segment that
 /// is lost three times in a row.
 const DISTANCES: u32 = 10;
-/// The limit on what the distance adds.
+/// The maximum that a node's distance adds to its timeout.
 const EXTENSION_MAX: Duration = Duration::from_secs(5);
 
 /// A node without any heartbeat counts as last seen this long ago: neither ready nor disconnected.
@@ -55,7 +55,7 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub struct Liveness {
     heard: BTreeMap<NodeId, Duration>,
-    /// The distance that each far node's heartbeats travel, there and back.
+    /// The round-trip time of each far node's heartbeats, beyond that of a LAN.
     distances: BTreeMap<NodeId, Duration>,
     /// When each node's data path last answered a probe.
     reached: BTreeMap<NodeId, Duration>,
@@ -111,7 +111,7 @@ impl Liveness {
         }
     }
 
-    /// What was last given to [`Self::set_distance`].
+    /// The value last passed to [`Self::set_distance`].
     #[must_use]
     pub fn distance(&self, node: &NodeId) -> Duration {
         self.distances.get(node).copied().unwrap_or_default()
@@ -463,8 +463,9 @@ impl Seen {
         };
         let lasts = if daemon { silent } else { missed.unwrap_or_default() };
         let long = silent_at_all >= lost_after || missed.is_some_and(|lasts| lasts >= lost_after);
-        // A lost node with a silent daemon is given up, and writers start in place of its own. A
-        // node that was only cut off still runs its tasks, so its daemon gets the full time too.
+        // A lost node with a silent daemon is given up, and even its tasks that write files are
+        // replaced. A node that was only cut off still runs its tasks, so its daemon gets the full
+        // time too.
         let lost = match daemon {
             true => {
                 before.lost && before.silent != Silent::DataPath || long && silent >= lost_after
@@ -503,7 +504,7 @@ impl Verdict {
         };
         let outbound_only = node.is_outbound_only();
         let message = match silent {
-            // Nobody calls such a node, so no port of its public address can be to blame.
+            // An outbound-only node accepts no connections, so its ports are not the cause.
             Silent::Nothing if among_most && outbound_only => {
                 "most nodes get no answer to encrypted probes of this outbound-only node, and no \
                  answer from one another either: nothing is moved"

@@ -193,7 +193,7 @@ fn a_node_that_most_cannot_reach_is_cut_off_despite_heartbeats() {
     assert_eq!(watch(&mut liveness, &mut store, &all, 27..28), [READY]);
 }
 
-/// The node still runs its tasks, so the successors of its writers must go on waiting.
+/// The node still runs its tasks, so the successors of tasks that write files must wait.
 #[test]
 fn a_node_that_is_cut_off_is_not_given_up_while_its_daemon_restarts() {
     // The daemon stops just before the node is lost, or long after.

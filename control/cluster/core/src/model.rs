@@ -349,7 +349,7 @@ pub struct Network {
     pub leases: BTreeMap<IpAddr, Holder>,
     /// Where the next search for a free primary address begins, so that addresses are reused late.
     pub cursor: u128,
-    /// The same for the IPv6 addresses of a dual-stack network.
+    /// The search cursor for the IPv6 addresses of a dual-stack network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cursor6: Option<u128>,
     /// The revision at which a key rotation was last requested.
@@ -426,7 +426,7 @@ pub struct Service {
     /// The same for `previous_spec`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub previous_has_policy: bool,
-    /// The directions that an automatic rollback has opened. Nobody receives an answer to such a
+    /// The directions that an automatic rollback has opened. No client gets a response for such a
     /// rollback, so `status` warns until the next update.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub opened_by_rollback: Vec<Direction>,

@@ -1,7 +1,7 @@
 //! Network policy: turns the labels of services and networks into the records that nodes enforce.
 //!
-//! A workload is a service, or an attachment with an interface that serves for no service. Here it
-//! is named by its [`ObjectId`].
+//! A workload is a service, or an attachment with an interface that is no service's backend. Here
+//! it is named by its [`ObjectId`].
 
 mod index;
 pub(crate) mod labels;
@@ -87,7 +87,7 @@ pub(crate) fn enforced_on(
         .collect()
 }
 
-/// Those of the directions that a service enforced `before` which it no longer enforces.
+/// The directions that a service enforced `before` and no longer enforces.
 pub(crate) fn opened_since(store: &Store, id: ServiceId, before: &[Direction]) -> Vec<Direction> {
     let Some(service) = store.services.get(&id) else { return Vec::new() };
     let now = enforced_directions(store, service);
@@ -142,7 +142,7 @@ pub(crate) fn named_peers(store: &Store, filter: impl Fn(&Labels) -> bool) -> Ve
     rules.flatten().flatten().map(|rule| rule.peer).collect()
 }
 
-/// What policy reads of a service, or of a removed service whose tasks have not all ended.
+/// The fields that policy needs of a service, or of a removed service that still has live tasks.
 #[derive(Clone, Copy)]
 struct ServiceView<'a> {
     name: &'a str,

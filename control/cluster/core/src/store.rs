@@ -67,8 +67,8 @@ pub use table::{Row, Table};
 
 /// The range of ports for services that do not choose their published port.
 pub const LEASED_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
-/// The ports that such services get once those are used up. The ports above are Linux's ephemeral
-/// ports, so these lie below.
+/// The fallback range once [`LEASED_PORTS`] is used up. It lies below that range, because Linux's
+/// ephemeral ports lie above.
 const MORE_LEASED_PORTS: std::ops::RangeInclusive<u16> = 20_000..=29_999;
 
 /// All objects. Serialised whole as a raft snapshot.
@@ -241,7 +241,8 @@ impl Store {
     /// The ingress network.
     #[must_use]
     pub fn ingress(&self) -> Option<&Network> {
-        // Every task and service with ports asks, so the usual name saves a scan of all networks.
+        // This is called for every task and service with ports, so try the usual name before a
+        // scan.
         let usual = self.networks.named("ingress").filter(|network| network.spec.ingress);
         usual.or_else(|| self.networks.values().find(|network| network.spec.ingress))
     }

@@ -281,8 +281,8 @@ fn is_troubled(node: &Node) -> bool {
     node.is_down() || !node.status.message.is_empty()
 }
 
-/// The word by which a command finds this node. A machine that has joined again leaves a node of
-/// the same name behind, and that name then means the running one.
+/// The name or id to use for this node in a suggested command. A machine that has joined again
+/// leaves a node of the same name behind, and that name then means the running one.
 fn in_commands(store: &Store, node: &Node) -> String {
     let is_namesake = |other: &Node| other.id != node.id && other.name() == node.name();
     match store.nodes.values().any(is_namesake) {

@@ -52,7 +52,7 @@ impl FarProbe {
         }
     }
 
-    /// Takes a due timer that belongs to the probe. Returns any other.
+    /// Holds back a due timer if it belongs to the probe. Otherwise returns the timer.
     pub(crate) fn hold(&mut self, timer: Timer<Member>) -> Option<Timer<Member>> {
         match timer {
             Timer::SendIndirectProbe { .. } => self.indirect = Some(timer),

@@ -1,10 +1,10 @@
 //! Decides where a datagram for a member goes when the cluster spans NAT.
 //!
-//! A neighbour gets its datagrams at its private address. An outbound-only member has no address:
-//! a datagram reaches it only through the mapping that one of its own has opened in its router.
-//! Keeping a mapping open towards every member would cost as much as the cluster is large, and all
-//! would be dead after the router's restart. So each outbound-only member has a few *forwarders*,
-//! to which it sends frequent keep-alives. Other members send through those, unless they have just
+//! A neighbour gets its datagrams at its private address. An outbound-only member has no address: a
+//! datagram reaches it only through the mapping that its outgoing datagrams have opened in its
+//! router. The cost of a mapping towards every member would grow with the cluster, and a restart of
+//! the router would break all mappings. So each outbound-only member has a few *forwarders*, to
+//! which it sends frequent keep-alives. Other members send through those, unless they have just
 //! received a datagram from the member itself.
 
 use std::{
@@ -30,7 +30,7 @@ const EXPIRED: Duration = Duration::from_secs(20);
 /// What a member knows about NAT in its cluster. The default describes a cluster without NAT.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Topology {
-    /// The outbound-only nodes, including this node and its neighbours if they are.
+    /// The outbound-only nodes, which may include this node and its neighbours.
     pub outbound_only: BTreeSet<NodeNumber>,
     /// The private addresses of this node's neighbours.
     pub neighbours: BTreeMap<NodeNumber, SocketAddr>,
@@ -73,7 +73,7 @@ impl Routes {
     }
 
     /// Records the source of an authentic datagram that names this very instance as its receiver.
-    /// Only the sender's newest datagram counts, so one that was held back moves nothing.
+    /// Only the sender's newest datagram counts, so a delayed datagram changes no route.
     pub(crate) fn learn(&mut self, from: &Member, count: u64, address: SocketAddr) {
         let (now, order) = (self.now, (from.bump, count));
         let is_older = |known: &Source| known.order < order || now > known.at + EXPIRED;
@@ -105,7 +105,7 @@ impl Routes {
     }
 
     /// Picks the forwarders of node `of` by rendezvous hashing. So members that agree on who is
-    /// active agree on the forwarders, and the death of one changes only that one.
+    /// active agree on the forwarders, and a forwarder's death does not change the others.
     pub(crate) fn forwarders(
         &self,
         of: NodeNumber,

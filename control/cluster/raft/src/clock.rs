@@ -33,7 +33,7 @@ fn now() -> std::time::Instant {
     std::time::Instant::now()
 }
 
-/// Each such share of the distance adds the timeouts of a LAN once more.
+/// Each step of this much distance extends the timeouts by their length on a LAN.
 const DISTANCE_STEP: Duration = Duration::from_millis(100);
 /// The largest stretch, which a distance of one second reaches.
 const STRETCH_MAX: u32 = 11;

@@ -571,7 +571,7 @@ impl Raft {
     }
 
     /// Sets the distance of the farthest other manager: its round-trip time beyond that of a LAN.
-    /// Each 100 ms of it add the [timeouts](crate::Timers) of heartbeats and elections once more.
+    /// Each 100 ms extends the heartbeat and election [timeouts](crate::Timers) by their LAN value.
     pub fn set_distance(&self, distance: Duration) {
         self.0.clock.set_distance(distance);
     }
@@ -608,7 +608,7 @@ fn fresh_id() -> Result<WriteId, ProposeError> {
 }
 
 /// Sends heartbeats at the interval of a LAN while the clock runs slower. A follower's timeouts may
-/// be shorter than its leader's: it has measured less, or runs an older release.
+/// be shorter than its leader's: it has measured a shorter distance, or runs an older release.
 async fn keep_heartbeat_interval(core: Core, clock: Clock, interval: Duration) {
     loop {
         clock.tick_while_slow(interval).await;

@@ -240,7 +240,7 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         // A heartbeat uses openraft's own timeout. Entries need longer, because they wait for the
-        // peer's disk. On a far path so does news of a commit, which may need a retransmission.
+        // peer's disk. On a far path, a commit notification also needs time for a retransmission.
         let timeout = if request.entries.is_empty() && !self.network.clock.is_slow() {
             option.hard_ttl()
         } else {

@@ -158,7 +158,7 @@ impl RpcClient {
         client
     }
 
-    /// Sets what decides the paths of new connections. Open ones stay for as long as they work.
+    /// Sets the directory that chooses the paths of new connections. Open connections are kept.
     pub fn set_directory(&self, directory: Directory) {
         self.shared.directory.send_if_modified(|known| {
             let changed = **known != directory;
@@ -227,8 +227,8 @@ impl RpcClient {
         self.shared.distances.set(distances);
     }
 
-    /// Extends a timeout that suits a LAN by what the distance of `address` needs. Every call does
-    /// this with the timeout that it is given.
+    /// Extends a LAN timeout for the distance to `address`. Every call extends its timeout this
+    /// way.
     #[must_use]
     pub fn timeout(&self, address: SocketAddr, on_a_lan: Duration) -> Duration {
         self.shared.distances.extend(address.ip(), on_a_lan)

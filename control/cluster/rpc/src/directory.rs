@@ -99,7 +99,7 @@ impl Directory {
     fn find(&self, ip: IpAddr, expect: Expect) -> Option<(NodeId, &BehindNat)> {
         let found = match expect {
             Expect::Node(id) => self.nodes.get_key_value(&id),
-            // Outbound-only nodes may share this address, but are not what it leads to.
+            // Outbound-only nodes may share this address, but cannot be reached at it.
             Expect::Manager | Expect::Member => {
                 self.nodes.iter().find(|(_, node)| node.public == ip && !node.outbound_only)
             }

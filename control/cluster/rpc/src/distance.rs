@@ -20,7 +20,7 @@ impl Distances {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = distances;
     }
 
-    /// Returns the timeout of a call to `address`. An unknown one may be as far as any other.
+    /// Returns the timeout of a call to `address`. An unknown address may be as far as any other.
     pub(crate) fn extend(&self, address: IpAddr, on_a_lan: Duration) -> Duration {
         let distances = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let distance = distances.get(&address).or_else(|| distances.values().max());

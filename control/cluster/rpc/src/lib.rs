@@ -69,9 +69,9 @@ pub enum Route {
     Loads,
     /// Reads a node's audit trail.
     Audit,
-    /// Reads a node's counts of who talked to whom.
+    /// Reads a node's counts of connections between workloads.
     Traffic,
-    /// Streams the single connections that a node sees.
+    /// Streams the individual connections that a node sees.
     Connections,
     /// Asks whether a node has a volume.
     Volume,

@@ -43,7 +43,7 @@ pub enum Verdict {
     Near,
     /// The peer runs, but the private addresses do not work.
     Far,
-    /// The peer was not reached. It may be restarting, so a neighbour stays one.
+    /// The peer was not reached. It may be restarting, so it keeps its status.
     Unknown,
 }
 
@@ -69,7 +69,7 @@ pub struct Neighbours {
 }
 
 impl Neighbours {
-    /// Starts with the neighbours from before a restart. They count until a trial says otherwise.
+    /// Starts with the neighbours from before a restart. They stay until a trial disproves them.
     #[must_use]
     pub fn new(own: NodeNumber, persisted: Found) -> Self {
         Self { own, addresses: None, peers: BTreeMap::new(), persisted }

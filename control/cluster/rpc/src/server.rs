@@ -229,12 +229,12 @@ pub trait RpcHandler: Send + Sync + 'static {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node keeps no audit trail"))
     }
 
-    /// This node's counts of who talked to whom.
+    /// This node's counts of connections between workloads.
     async fn traffic(&self, _: TrafficRequest) -> Result<TrafficReport, RpcError> {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
     }
 
-    /// Streams single connections. The server drops the stream when the caller disconnects.
+    /// Streams individual connections. The server drops the stream when the caller disconnects.
     async fn connections(
         &self,
         _: ConnectionsRequest,
@@ -398,7 +398,7 @@ impl RpcServer {
         Ok(Self { address, task, shared, inlet: Inlet(inlet) })
     }
 
-    /// Returns the way in for [`RpcClient::accept_tunnels`](super::RpcClient::accept_tunnels).
+    /// Returns the inlet for [`RpcClient::accept_tunnels`](super::RpcClient::accept_tunnels).
     #[must_use]
     pub fn inlet(&self) -> Inlet {
         self.inlet.clone()

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use mesh_types::TaskId;
 use serde::{Deserialize, Serialize};
 
-/// A task's request. Its headers and body stay behind, because a read needs neither.
+/// A task's request. Its headers and body are not forwarded, because a read needs neither.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskApiRequest {
     /// The task, which must be on the calling node.

@@ -145,8 +145,7 @@ impl Imported {
         self.set(key, "default_addr_pool_mask_length", &size.to_string());
     }
 
-    /// Translates the proxies. No reason for leaving one out quotes it, since it may have a
-    /// password.
+    /// Translates the proxies. Messages never quote a proxy's URL, which may contain a password.
     fn proxies(&mut self, sent: &Value) {
         let Some(sent) = sent.as_object() else {
             return self.left_out.push("`proxies`: not an object".to_owned());

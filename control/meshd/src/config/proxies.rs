@@ -16,11 +16,11 @@ pub(super) fn masked(key: &str, value: &str) -> String {
     }
 }
 
-/// Takes the proxies that are not set from `HTTP_PROXY` and its like. As in Docker, upper case goes
-/// before lower case, and an empty variable does not count.
+/// Takes the proxies that are not set from `HTTP_PROXY` and related variables. As in Docker, upper
+/// case takes precedence, and an empty variable does not count.
 ///
-/// These variables are often set for all services of a host. So one that cannot be used does not
-/// stop the daemon: it fails the pulls that need it.
+/// These variables are often set for all services of a host. So an invalid value does not stop the
+/// daemon: it fails the pulls that need it.
 pub(super) fn inherit(options: &mut Options, settings: &mut [Setting]) {
     let mut inherited = |key: &str| {
         let set = |name: String| Some((env::var(&name).ok().filter(|it| !it.is_empty())?, name));

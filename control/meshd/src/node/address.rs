@@ -42,8 +42,8 @@ fn link_of(own: &Own, ip: IpAddr) -> Option<&String> {
     own.iter().find(|(_, there)| *there == ip).map(|(link, _)| link)
 }
 
-/// Returns the address at which a task reaches this machine. Every task with a way out has IPv4, so
-/// an IPv6 address is chosen only on a machine without IPv4, and if the task has `ipv6`.
+/// Returns the address at which a task reaches this machine. Every task with outside access has
+/// IPv4, so an IPv6 address is chosen only on a machine without IPv4, and if the task has `ipv6`.
 pub(super) fn for_tasks(advertised: IpAddr, ipv6: bool) -> Option<IpAddr> {
     if advertised.is_ipv4() && !advertised.is_loopback() {
         return Some(advertised);

@@ -16,7 +16,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The most calls to one node at a time. Other calls share the connection.
 const CALLS_MAX: usize = 16;
 
-/// Runs until aborted. It is apart from the leader's other loops, which a slow node must not delay.
+/// Runs until aborted. This is a separate task, so that a slow node delays no other leader loop.
 pub(super) async fn run(manager: &Manager, client: &RpcClient) {
     let mut ticks = interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -39,7 +39,7 @@ pub(super) async fn run(manager: &Manager, client: &RpcClient) {
     }
 }
 
-/// Returns what a node has answered in time. The autoscaler warns about what stays missing.
+/// Returns the measurements that a node sent in time. The autoscaler warns about missing ones.
 async fn read(
     manager: &Manager,
     client: &RpcClient,

@@ -37,7 +37,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const LONGEST: Duration = CONNECT_TIMEOUT.saturating_add(ANSWER_TIMEOUT);
 /// The number of connections that a joining node answers at a time.
 const CONCURRENT_MAX: usize = 64;
-/// How long to wait for the listener of a membership that has just ended, and how often to look.
+/// The timeout and poll interval for the previous membership's listener to release its port.
 const RELEASE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
 
 /// The listeners of a joining node. Dropping them frees the ports.
@@ -124,7 +124,7 @@ pub(super) async fn call(
 
 enum Peer {
     Joiner(IpAddr),
-    /// The node that the certificate names. It is not verified, since it only words a refusal.
+    /// The node that the certificate names. It is not verified, and only used in an error message.
     Node(NodeId),
 }
 

@@ -53,7 +53,7 @@ pub(crate) struct Facts {
     pub(crate) gateway_range: GatewayRange,
     /// Whether published ports answer on all links when `publish_on` is not set.
     pub(crate) publishes_everywhere: bool,
-    /// Whether they then answer at every local address.
+    /// Whether those ports also answer at every local address.
     pub(crate) publishes_at_routes: bool,
 }
 
@@ -69,7 +69,7 @@ impl Facts {
         }
     }
 
-    /// Stands in where there are no settings. A teardown finds its objects by pins and names.
+    /// Placeholder values for a node without settings. A teardown needs only pins and names.
     pub(crate) fn unknown() -> Self {
         Self {
             node: ALONE,
@@ -82,7 +82,7 @@ impl Facts {
     }
 }
 
-/// What the driver follows.
+/// The inputs that the driver watches.
 pub(crate) struct Inputs {
     pub(crate) records: AllRecords,
     /// Nodes whose clear data path is silent.

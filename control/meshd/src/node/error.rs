@@ -7,10 +7,10 @@ use mesh_types::whole;
 /// A change of the node's membership was refused, or has failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum MembershipError {
-    /// The request cannot work as it is.
+    /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// The state of the cluster stands against the request.
+    /// The cluster's state does not allow the request.
     #[error("{0}")]
     Conflict(String),
     /// This machine or a manager has failed.

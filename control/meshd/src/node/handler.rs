@@ -132,7 +132,7 @@ pub(crate) struct Handler {
     pub(super) managers_distance: watch::Sender<Duration>,
     /// Traces a packet for a manager.
     pub(super) tracer: Arc<Tracer>,
-    /// Remembers who talked to whom.
+    /// Records the connections between workloads.
     pub(super) traffic: Arc<traffic::Monitor>,
     /// Admits new nodes.
     admission: Admission,
@@ -228,7 +228,7 @@ impl Handler {
 
     /// Refuses a caller that may not take part in raft. The store decides, so a demoted or removed
     /// node is refused. An unknown caller is refused only by the leader, whose store is complete: a
-    /// new manager has no store until it hears from the leader, and a lagging manager may not know
+    /// new manager has no store until the leader contacts it, and a lagging manager may not know
     /// its leader yet.
     fn check_raft_peer(&self, caller: NodeId) -> Result<(), RpcError> {
         let manager = self.manager()?;
@@ -672,7 +672,7 @@ struct Feed {
     revision: Revision,
     held: BTreeSet<Scope>,
     tasks: NodeTasks,
-    /// What the daemon of this session understands. The store may still hold an earlier daemon's.
+    /// The level of this session's daemon. The store may still hold an earlier daemon's level.
     level: Level,
     managers: Vec<ManagerAddress>,
     keys: Option<(ClusterKeys, Common)>,

@@ -36,7 +36,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a failed installation is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often the SAs' packet counts are polled. This bounds the time until a lost BPF SA is
-/// noticed. A BPF SA has 2^31 packets left when it is due, which last for minutes at any rate.
+/// noticed. A BPF SA has 2^31 packets left when its rotation is due, which last for minutes at any
+/// rate.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of queued requests from other nodes.
 const ASKED_MAX: usize = 256;

@@ -253,8 +253,8 @@ impl Manager {
         lock(&self.liveness).reaches_clear_only(by, peers.into_iter().collect());
     }
 
-    /// Collects the report for the leader: the nodes recently heard and reached, and their
-    /// revisions. The leader is at `distance`.
+    /// Collects the report for the leader: the nodes with recent heartbeats or probe replies, and
+    /// their revisions. The leader is at `distance`.
     fn follower_report(&self, distance: Duration) -> FollowerReport {
         let (now, window) = (clock::monotonic(), HEARTBEAT * 2);
         let liveness = lock(&self.liveness);

@@ -254,7 +254,7 @@ impl Member {
         let (dir, pairs) = (options.state_dir.clone(), options.flow_metrics_pairs as usize);
         tasks.spawn(Arc::clone(&handler.traffic).run(flows.clone(), dir, pairs));
         // A node that has just joined has no records yet. It must not declare the members that it
-        // has met meanwhile dead, which they would hear of.
+        // has met meanwhile dead, because gossip would spread that.
         if !watched.borrow().nodes.is_empty() {
             gossip.update_members(expected(&watched.borrow()));
         }

@@ -113,7 +113,7 @@ struct Machine {
     task_api: task_api::ApiSlot,
     /// The identity's lock state, until the membership is resumed.
     lock: Mutex<Lock>,
-    /// Empty only on a machine that cannot run tasks. The daemon stays up to say why.
+    /// Empty only on a machine that cannot run tasks. The daemon stays up to report why.
     engine: OnceCell<Arc<Engine>>,
     /// Empty without an engine, and while the local store cannot be read.
     standalone: OnceCell<Arc<Standalone>>,

@@ -123,7 +123,7 @@ impl Finder {
         })
     }
 
-    /// Has a neighbour checked whenever its data path falls silent.
+    /// Starts a new trial of a neighbour whenever its data path falls silent.
     pub(super) async fn recheck_silent(self: Arc<Self>, mut paths: watch::Receiver<DataPaths>) {
         let mut missed = BTreeSet::new();
         while paths.changed().await.is_ok() {

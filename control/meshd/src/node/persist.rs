@@ -59,8 +59,9 @@ pub(crate) struct Settings {
     /// exposes nothing new.
     #[serde(default)]
     pub(crate) publishes_everywhere: bool,
-    /// Whether they then also answer at the addresses of `local` routes, on a macvlan's parent and
-    /// on an uplink without Ethernet headers. This is false on nodes that joined under release 2.
+    /// Whether those ports also answer at the addresses of `local` routes, on a macvlan's parent
+    /// and on an uplink without Ethernet headers. This is false on nodes that joined under release
+    /// 2.
     #[serde(default)]
     pub(crate) publishes_at_routes: bool,
     /// The gossip keys.
@@ -88,7 +89,7 @@ impl Settings {
         self.nat.map_or(self.vtep, |nat| nat.vtep)
     }
 
-    /// Replaces the local addresses. An address that is advertised as it is changes with them.
+    /// Replaces the local addresses. Advertised addresses that NAT does not translate change too.
     pub(crate) fn set_local(&mut self, address: IpAddr, vtep: IpAddr) {
         let Some(nat) = &mut self.nat else {
             self.address.set_ip(address);

@@ -63,7 +63,7 @@ async fn check_host_ports(running: &Running, task: &TaskAssignment) -> Result<()
         let endpoints = keys.filter_map(|key| version.records.endpoints.get(&key));
         let mut ports: Vec<_> = endpoints.flat_map(|it| &it.host_ports).copied().collect();
         if !ports.is_empty() {
-            // These ports are held against the cluster, and not against their own container.
+            // A container's ports are closed to the cluster's services, not to itself.
             let own = mesh_dataplane::held_by_containers(&version.records);
             ports.retain(|port| !own.contains_key(&port.key()));
         }
@@ -120,7 +120,8 @@ async fn records_for(running: &Running, task: &TaskAssignment) -> Result<Arc<Rec
     }
 }
 
-/// The address at which a container reaches the host on its first local network that leads out.
+/// The address at which a container reaches the host on its first local network that is not
+/// internal.
 fn local_gateway(task: &TaskAssignment, records: &RecordSet) -> Option<IpAddr> {
     task.leases.iter().filter(|lease| lease.endpoint.is_local()).find_map(|lease| {
         let network = records.networks.get(&lease.kind.network()?).filter(|it| !it.internal)?;

@@ -147,8 +147,8 @@ fn private_for(public: IpAddr) -> Result<IpAddr, MembershipError> {
 }
 
 /// The advice for a node that advertises a private address, although a manager behind NAT has a
-/// public one. A join at that manager's private address ends so, since the manager then sees and
-/// calls back the node's private address.
+/// public one. This happens after a join at that manager's private address, since the manager then
+/// sees and calls back the node's private address.
 pub(super) fn private_only(
     (advertised, nat): (IpAddr, Option<Nat>),
     managers: &[ManagerAddress],

@@ -53,8 +53,7 @@ impl NatView {
         Self { nodes: behind_nat.map(|node| (node.number, node.clone())).collect(), found }
     }
 
-    /// Lists the neighbours with their private addresses. A trial of a former address counts for
-    /// nothing.
+    /// Lists the neighbours with their private addresses. A trial of a former address is ignored.
     fn neighbours(&self) -> impl Iterator<Item = (NodeNumber, IpAddr)> {
         self.found.iter().map(|(number, at)| (*number, *at)).filter(|(number, at)| {
             self.nodes.get(number).and_then(|node| node.nat).is_some_and(|nat| nat.address == *at)

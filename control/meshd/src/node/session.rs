@@ -57,7 +57,7 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_
 /// restored from an older backup and then from a newer one know it again.
 const PAUSE_WHEN_REMOVED: Duration = Duration::from_secs(60);
 
-/// Tells this daemon from one that runs on a copy of its state directory.
+/// Distinguishes this daemon from one that runs on a copy of its state directory.
 static DAEMON: LazyLock<u64> = LazyLock::new(rand::random);
 
 /// The state and the channels of a session.

@@ -27,7 +27,7 @@ use crate::{
     store::Store,
 };
 
-/// The labels below `mesh.` that need no grant of their own. The last three set fields, which do.
+/// The `mesh.*` labels that need no grant. The last three set fields that need a grant themselves.
 const FREE_LABELS: &[&str] = &[
     "mesh.allow-from",
     "mesh.allow-to",
@@ -70,16 +70,16 @@ const FREE_LOG_DRIVERS: &[&str] = &["json-file", "local", "none"];
 const FREE_LOG_OPTIONS: &[&str] = &["max-size", "max-file", "mode", "max-buffer-size", "tag"];
 const FREE_NETWORK_OPTIONS: &[&str] = &["encrypted", "com.docker.network.driver.mtu"];
 
-/// Collects what one object needs beyond a deployer's rights.
+/// Collects the grants that an object needs and the deployer lacks.
 pub(super) struct Review<'a> {
     store: &'a Store,
     user: &'a User,
     /// The object's kind and name, for messages.
     object: String,
     stack: &'a str,
-    /// Foreign stacks that have a part of this stack's names, as `shop_eu` has of `shop`.
+    /// Other users' stacks whose names extend this stack's prefix, as `shop_eu` does for `shop`.
     nested: Vec<&'a str>,
-    /// What the policies of foreign services name.
+    /// The peers that the policy rules of other users' services name.
     trusted: Vec<RulePeer>,
     missing: BTreeSet<Grant>,
     new_volumes: BTreeSet<String>,
@@ -110,7 +110,7 @@ impl<'a> Review<'a> {
             review.name(name);
         }
         review.trusted_labels(labels, before.map(|before| &before.labels));
-        // A label that has no effect yet would get one with an admin's next update.
+        // A label that has no effect yet would take effect at an admin's next update.
         review.host_access(&HostAccess::from_labels(labels).unwrap_or_default());
         review.task(task);
         review.ports(ports);
@@ -221,9 +221,9 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// Whether a name is this stack's, whatever a template in it expands to.
+    /// Whether a name belongs to this stack, however its templates expand.
     fn has_name(&self, name: &str) -> bool {
-        // Most names are unique regardless of case, so no spelling may take another stack's.
+        // Most names are case-insensitive, so the comparison with other stacks must be too.
         let lower = name.to_ascii_lowercase();
         let fixed = lower.split_once("{{").map(|(fixed, _)| fixed.trim_end());
         let may_be_of = |other: String| {
@@ -263,7 +263,7 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// A published port must not stand in for a node's SSH, DNS or API.
+    /// A published port must not impersonate a node's SSH, DNS or API.
     fn ports(&mut self, ports: &[PortSpec]) {
         for PortSpec { protocol: _, target: _, published } in ports {
             if !matches!(published, 0 | 80 | 443 | 1024..=2374 | 2377..) {
@@ -282,7 +282,7 @@ impl<'a> Review<'a> {
         }
         let mut others = store.services.values().filter(|it| !is_own(user, &it.spec.labels));
         if is_foreign || others.any(|it| it.spec.networks.iter().any(|to| to.network == *network)) {
-            // Such an alias would take an outside name from the network's other members.
+            // Such an alias would shadow an external name for the network's other members.
             for alias in aliases.iter().filter(|alias| alias.contains(['.', '*'])) {
                 self.need(GrantKind::Name, alias);
             }
@@ -429,8 +429,8 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// An admin who names a stack gives away its volumes. A deployer who picks the name could pick
-    /// that of a removed stack or a Compose project, so it gets only volumes that are new.
+    /// A stack that an admin assigned includes its existing volumes. A deployer who names a stack
+    /// gets only new volumes, because the name could be that of a removed stack or Compose project.
     fn volume(&mut self, name: &str) {
         let User { rights, owns, .. } = self.user;
         let is_given = rights.stacks.contains(self.stack);

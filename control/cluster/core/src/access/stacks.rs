@@ -1,4 +1,4 @@
-//! Whose a stack is, and what belongs to it.
+//! Who owns a stack, and which objects belong to it.
 //!
 //! A stored object belongs to the stack in its label. The label can be trusted, because a deployer
 //! can only write the name of its own stack, and only on its own objects. Volumes are not in the

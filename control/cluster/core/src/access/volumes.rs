@@ -1,6 +1,6 @@
-//! Keeps a deployer from the options of existing volumes.
+//! Prevents a deployer from using the mount options of existing volumes.
 //!
-//! A volume keeps the options that it was created with, so its bare name can stand for any path of
+//! A volume keeps the options that it was created with, so its name alone can refer to any path of
 //! a node. Asking the nodes beforehand would miss templates, nodes that join later, and volumes
 //! that are created later. So the spec lists [`Container::plain_volumes`], and the node checks them
 //! when it mounts them.
@@ -48,7 +48,7 @@ pub(super) fn check(user: &User, spec: &ServiceSpec) -> Result<(), Denial> {
 }
 
 /// The volumes whose options the user may not use. `volume=*` does not count, because the admin who
-/// gave it has looked at no volume.
+/// gave it has not reviewed any particular volume.
 fn ungranted<'a>(user: &'a User, container: &'a Container) -> impl Iterator<Item = &'a String> {
     let has_all = user.rights.allow(&GrantKind::VolumeOptions.of(""));
     container.bare_volumes().filter(move |name| {

@@ -76,7 +76,7 @@ impl Governor {
         let mut sorted = Vec::from(self.recent.clone());
         sorted.sort_by(|a, b| b.compare(a));
         let median = *sorted.get(WINDOW / 2)?;
-        // The median hides bursts and the start of a rise. Those add no task, but keep tasks.
+        // The median hides bursts and the start of a rise. They only prevent scaling down.
         let mean = sorted.iter().map(|it| it.tasks).sum::<f64>() / sorted.len() as f64;
         let kept = Demand { tasks: mean.max(median.tasks), ..median };
         self.needed.insert(self.settings.bound(kept.replicas()), (now, kept));

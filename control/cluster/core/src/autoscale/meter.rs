@@ -20,8 +20,8 @@ use crate::{
     stream::backends,
 };
 
-/// For this long, a new task counts as using at most its CPU target. Otherwise the work of starting
-/// would ask for more tasks, and their start for even more.
+/// For this long, a new task counts as using at most its CPU target. Otherwise the CPU use of
+/// starting tasks would cause ever more scaling up.
 const WARM_UP_MS: u64 = 10_000;
 const ONE_CPU: u64 = 1_000_000_000;
 
@@ -91,14 +91,14 @@ impl Meter<'_> {
         let demand = demands.max_by(Demand::compare)?;
         let warms_up = settings.targets.contains_key(&Metric::Cpu)
             && tasks.iter().any(|(_, task)| self.warms_up(task));
-        // When most tasks have failed, the load of the others shows only what those can handle.
+        // When most tasks have failed, the rest are saturated and understate the demand.
         let is_saturated = demand.tasks >= tasks.len() as f64;
         let is_lower_bound = !missing.is_empty() || warms_up || is_saturated;
         Some(Sample { demand, missing, is_lower_bound })
     }
 
     fn warms_up(&self, task: &Task) -> bool {
-        // The start has the time of another manager, whose clock may be ahead.
+        // Another manager may have recorded the start time, and its clock may be ahead.
         task.running.is_some_and(|(_, since_ms)| self.now_ms.abs_diff(since_ms) < WARM_UP_MS)
     }
 

@@ -1,6 +1,7 @@
 //! Refuses autoscaling that could never follow the load.
 //!
-//! The store also asks here whether a label takes effect. So a change of these rules needs a level.
+//! The store also uses these rules to decide whether a label takes effect, so changing them needs a
+//! new level.
 
 use mesh_types::{
     autoscale::{AUTOSCALE_LABEL, Autoscale, Metric, OFF},
@@ -9,7 +10,8 @@ use mesh_types::{
 
 use crate::{autoscale::full_cpu, store::MAX_REPLICAS};
 
-/// The highest target, in percent of the CPU limit, that a task can exceed beyond the tolerance.
+/// The highest target, in percent of the CPU limit. A task could not exceed a higher target by the
+/// autoscaler's tolerance.
 const OF_LIMIT_MAX: u64 = 90;
 
 /// The settings that a spec asks for, or the message that refuses them.

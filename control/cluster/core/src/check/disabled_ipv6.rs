@@ -36,7 +36,7 @@ pub(crate) fn sysctl_for_ports(spec: &ServiceSpec) -> Option<String> {
     container.ipv6_disabled_by(GATEWAY_IFNAME).or_else(on_eth0)
 }
 
-/// Why a service that disables IPv6 cannot publish on the places that it names.
+/// Why a service that disables IPv6 cannot publish on the addresses and links that it names.
 pub(super) fn bindings_fault(spec: &ServiceSpec) -> Option<String> {
     let name = sysctl_for_ports(spec)?;
     let mut places = Bindings::from_labels(&spec.labels).ok()?.0.into_iter().map(|it| it.place);

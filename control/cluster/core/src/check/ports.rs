@@ -28,8 +28,8 @@ pub(crate) fn sctp_fault(port: &PortSpec) -> Option<String> {
     ))
 }
 
-/// An entry that the service has `before` may stay when its port goes, because the stock CLI's
-/// `--publish-rm` leaves the label alone.
+/// An existing binding (in `before`) may outlive its port, because the stock CLI's `--publish-rm`
+/// does not update the label.
 pub(super) fn bindings_fault(spec: &ServiceSpec, before: &Bindings) -> Option<String> {
     let is_idle = |binding: &&Binding| {
         !before.0.contains(binding) && !all(spec).any(|port| binding.matches(port))

@@ -51,7 +51,8 @@ pub(super) fn start_due(store: &Store, now_ms: u64) -> (Vec<Command>, Option<u64
     (commands.collect(), later.iter().map(|(_, due_ms)| *due_ms).min())
 }
 
-/// A paused update counts too. Its tasks cannot move, so a plan would forget the node's arrival.
+/// A paused update counts too. Its tasks cannot move, so a plan made now would leave a new node
+/// empty.
 fn has_unfinished_update(service: &Service) -> bool {
     let finished = [UpdateState::Completed, UpdateState::RollbackCompleted];
     service.update.as_ref().is_some_and(|update| !finished.contains(&update.state))

@@ -70,8 +70,8 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
     }
     let missing = replicas.saturating_sub(slots.len());
     let free: Vec<u64> = (1..).filter(|slot| !slots.contains_key(slot)).take(missing).collect();
-    // A writer that is still stopping in a slot that stays empty counts as a replica until it has
-    // ended. Otherwise scaling down and up again would start its replacement in another slot.
+    // A task that writes files and is still stopping in a vacated slot counts as a replica until it
+    // has ended. Otherwise scaling down and up again would start its replacement in another slot.
     let is_vacated = |place: &Place| {
         matches!(place, Place::Slot(slot)
             if !slots.contains_key(slot) && free.binary_search(slot).is_err())

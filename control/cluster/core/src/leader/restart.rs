@@ -204,7 +204,7 @@ pub(super) fn hand_over(round: &mut Round<'_>, service: &Service, old: &Task, ne
 /// then reserved for the new task. An old task that must leave its node is stopped even if no
 /// successor fits.
 fn is_stuck(round: &mut Round<'_>, old: &Task, new: &Task) -> bool {
-    // Rebalancing gives up a move instead.
+    // Rebalancing cancels the move instead of stopping the old task.
     let is_optional = round.store.destination(old.service, old.id).is_some();
     let waits = !new.status.err.is_empty() && !is_held(new) && !is_optional;
     match new.status.state {

@@ -296,7 +296,7 @@ fn refusal(
     Failure::new(cause, format!("no suitable node ({}){colon}{failing}", reasons.join("; ")))
 }
 
-/// The cause of a refusal, from those of its nodes. Nodes that lack only room count first.
+/// Picks one of the nodes' causes for refusing a task. A lack of capacity comes first.
 pub(crate) fn easiest_to_fix(causes: impl Iterator<Item = Cause>) -> Cause {
     const ORDER: [Cause; 5] = [
         Cause::InsufficientMemory,

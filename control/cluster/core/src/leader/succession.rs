@@ -119,8 +119,8 @@ pub fn awaited_node<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     node_of(store, old).filter(|node| node.is_daemon_silent())
 }
 
-/// The node whose silent daemon has not reported the end of a writer that was scaled down. Scaling
-/// up again waits for that report, and creates no task meanwhile.
+/// The node whose silent daemon has not reported the end of a scaled-down task that writes files.
+/// Scaling up again waits for that report, and creates no task meanwhile.
 pub(crate) fn node_of_unstopped_writer<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     let node = node_of(store, task).filter(|node| node.is_daemon_silent() && !node.is_given_up());
     node.filter(|_| task.desired == TaskState::Remove && is_exclusive(store, task))

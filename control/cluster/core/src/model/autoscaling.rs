@@ -21,7 +21,7 @@ pub struct Scaled {
     pub reason: String,
     /// The time in ms since the epoch.
     pub at_ms: u64,
-    /// The versions of the service that differ only by such changes. This change wrote the last.
+    /// The service's versions that differ only by autoscaling. This change wrote the last version.
     pub versions: RangeInclusive<Revision>,
 }
 

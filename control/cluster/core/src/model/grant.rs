@@ -25,7 +25,7 @@ pub struct Grant {
 pub enum GrantKind {
     /// A bind mount of exactly this path.
     Bind,
-    /// The same, but only for reading.
+    /// A read-only bind mount of exactly this path.
     BindReadOnly,
     /// A capability beyond the default set.
     Capability,
@@ -133,7 +133,7 @@ impl Grant {
     #[must_use]
     pub fn covers(&self, needed: &Self) -> bool {
         let is_wider = (self.kind, needed.kind) == (GrantKind::Bind, GrantKind::BindReadOnly);
-        // An admin who frees the labels of policies does not mean to open the API to tasks.
+        // The grant `label=*` is meant for policy labels, and must not open the API to tasks.
         let must_be_named = needed.kind == GrantKind::Label && needed.value == API_LABEL;
         let has_value = self.value == needed.value || (self.value == ANY && !must_be_named);
         (self.kind == needed.kind || is_wider) && has_value

@@ -337,8 +337,9 @@ impl NodeDescription {
         self.nat.is_some_and(|nat| nat.outbound_only)
     }
 
-    /// Keeps what the call back at the join found out, as `stored` has it. A node may change its
-    /// private addresses, but it must not claim to be reachable at an address that it only shares.
+    /// Restores from `stored` the reachability that was verified when the node joined. A node may
+    /// change its private addresses, but it must not claim to be reachable at an address that it
+    /// only shares.
     pub fn keep_reach(&mut self, stored: &Self) {
         let private =
             |old: Nat| Nat { outbound_only: old.outbound_only, ..self.nat.unwrap_or(old) };
@@ -438,7 +439,7 @@ impl NodeDescription {
         if self.dns_servers.len() > Self::DNS_SERVERS_MAX {
             return Err(format!("the node names more than {} DNS servers", Self::DNS_SERVERS_MAX));
         }
-        // Other nodes try these addresses, which must not lead them to themselves.
+        // Other nodes dial these addresses, and must not end up calling themselves.
         let mut private = self.nat.iter().flat_map(|nat| [nat.address, nat.vtep]);
         let is_odd = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified() || ip.is_multicast();
         if let Some(ip) = private.find(|ip| is_odd(ip.to_canonical())) {

@@ -44,9 +44,9 @@ impl User {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
     pub role: UserRole,
-    /// The stacks that the deployer is limited to. Without any, it has the stacks that it creates.
+    /// The stacks that the deployer is limited to. If empty, it owns the stacks that it creates.
     pub stacks: BTreeSet<String>,
-    /// What the deployer's stacks may use beyond the role's own list.
+    /// What the deployer's stacks may use beyond the role's allow-list.
     pub grants: BTreeSet<Grant>,
 }
 

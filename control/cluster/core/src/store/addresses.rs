@@ -159,8 +159,8 @@ impl Store {
         others.find(|(other, _)| !other.is_daemon_silent()).or(first)
     }
 
-    /// Like [`Self::rival`], but only if both machines are known to run: their daemons are heard,
-    /// or one of them has reported the conflict.
+    /// Like [`Self::rival`], but only if both machines are known to run: their daemons send
+    /// heartbeats, or one of them has reported the conflict.
     pub(crate) fn running_rival(&self, node: &Node) -> Option<(&Node, IpAddr)> {
         self.rival(node).filter(|(other, address)| {
             let pair = [node, *other];
@@ -170,7 +170,7 @@ impl Store {
     }
 }
 
-/// Refuses the role of a manager to an outbound-only node.
+/// The rejection for making an outbound-only node a manager.
 pub(super) fn no_manager(name: &str) -> Rejection {
     Rejection::Precondition(format!(
         "node {name} is outbound-only and cannot be a manager, which all nodes must be able to \

@@ -27,7 +27,7 @@ impl Service {
         self.autoscaling.as_ref()?.last.as_ref()
     }
 
-    /// Whether an update that is based on this version overwrites nobody's change.
+    /// Whether an update that is based on this version overwrites no other user's change.
     pub(super) fn is_current(&self, version: Revision) -> bool {
         (self.oldest_current_version()..=self.meta.version).contains(&version)
     }
@@ -52,7 +52,7 @@ impl Service {
         }
     }
 
-    /// The warning for a client that has not got the number of replicas that it asked for.
+    /// The warning for a client whose requested number of replicas was overridden.
     pub(super) fn overrules(&self, asked: ServiceMode) -> Option<String> {
         let ServiceMode::Replicated { replicas } = self.spec.mode else { return None };
         (asked != self.spec.mode).then(|| {

@@ -53,8 +53,8 @@ impl Service {
     }
 
     /// Where the service's ports answer. Only a task's own node knows that the task disables IPv6,
-    /// and that node drops the IPv6 packets that others forward. So a port of such a service keeps
-    /// to IPv4 unless it names places, and every node refuses its IPv6 clients at once.
+    /// and that node drops the IPv6 packets that others forward. So a port of such a service uses
+    /// only IPv4 unless it has bindings, and every node refuses its IPv6 clients at once.
     #[must_use]
     pub fn answers_at(&self) -> Bindings {
         let mut bindings = self.bindings();
@@ -174,7 +174,7 @@ impl Store {
         }
     }
 
-    /// Leaves a service's bindings to its tasks, before its host ports change to `next`.
+    /// Copies a service's bindings to its tasks, before its host ports change to `next`.
     pub(super) fn hand_down_bindings(&mut self, at: At, id: ServiceId, next: &[PortSpec]) {
         let Some(service) = self.services.get(&id) else { return };
         let ports = service.spec.task.host_ports.as_slice();

@@ -20,13 +20,14 @@ pub(super) const UPGRADE: &str = "See /usr/share/doc/mesh/docs/install.md#upgrad
 struct Feature {
     /// Whether a level has the feature.
     has: fn(Level) -> bool,
-    /// Completes "a cluster with".
+    /// The feature's name in messages, where it follows "a cluster with".
     what: &'static str,
     /// The names of the objects that use the feature.
     users: fn(&Store) -> BTreeSet<&str>,
 }
 
-/// A message names only the first feature in use. Policy leads, since nothing else shows its lack.
+/// A message names only the first feature in use. Policy comes first, because unenforced policy has
+/// no other symptom.
 const FEATURES: [Feature; 5] = [
     Feature { has: Level::has_policy, what: "network policy", users: Store::policy_users },
     Feature { has: Level::has_nat, what: "nodes behind NAT", users: behind_nat },
@@ -48,7 +49,7 @@ fn grown(store: &Store) -> BTreeSet<&str> {
 
 fn with_sctp(store: &Store) -> BTreeSet<&str> {
     let services = store.services.values().filter(|service| publishes_sctp(&service.spec));
-    // A task's host ports are in its record until it has ended, whatever its service says by then.
+    // A task's host ports are in its record until it has ended, even if its service has changed.
     let live = store.tasks.values().filter(|task| !task.status.state.is_final());
     let tasks = live.filter(|task| uses_sctp(&task.spec.host_ports));
     let attached = store.attachments.values().filter(|it| uses_sctp(&it.spec.ports()));

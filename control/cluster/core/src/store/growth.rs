@@ -1,7 +1,7 @@
-//! Networks whose IPv4 subnet nobody named get further subnets before they are full.
+//! Adds subnets to a network before it is full, unless the user chose its IPv4 subnet.
 //!
-//! A network grows in the transaction whose lease crowds it. A network that could not grow then is
-//! tried again whenever an obstacle may have gone: see [`Store::grow_all`].
+//! A network grows in the transaction whose lease takes its usage to the threshold. A network that
+//! could not grow then is tried again whenever an obstacle may have gone: see [`Store::grow_all`].
 
 use ipnetwork::IpNetwork;
 use mesh_types::{NetworkId, record::Subnet};
@@ -74,7 +74,7 @@ impl Store {
         })
     }
 
-    /// A free subnet as large as all that the network has, or else the largest that is left.
+    /// A free subnet as large as the network's subnets together, or else the largest free subnet.
     fn room_beside(&self, network: &Network) -> Option<IpNetwork> {
         let spec = &self.cluster.as_ref()?.spec;
         let pools: Vec<IpNetwork> =
@@ -87,8 +87,8 @@ impl Store {
         // grows at that very moment.
         let own = self.nodes.values().flat_map(|node| [node.address.ip(), node.vtep]);
         used.extend(own.map(IpNetwork::from));
-        // Nobody reads a warning at this moment, so a network must not grow into a host's link. As
-        // a last resort it grows inside a wide route, such as a VPN's, that covers it already.
+        // No user is present to see a warning, so a network must not grow into a host's link. As a
+        // last resort it grows inside a wide route, such as a VPN's, that covers it already.
         [false, true].into_iter().find_map(|last_resort| {
             let is_avoided =
                 |used: &IpNetwork| !(last_resort && subnets::within(network.subnet, *used));

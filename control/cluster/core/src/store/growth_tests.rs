@@ -1,4 +1,4 @@
-//! When networks grow, by which subnets, and what they say when they cannot.
+//! When networks grow, by which subnets, and which errors they report when they cannot.
 
 use mesh_types::{
     ServiceId, TaskId,

@@ -21,7 +21,7 @@ use crate::{
     model::{Network, NodeDescription, Task},
 };
 
-/// What a user asks for in one family.
+/// The user's request for the subnet of one address family.
 #[derive(Clone, Copy)]
 struct Wish {
     family: Family,
@@ -31,7 +31,7 @@ struct Wish {
 }
 
 impl Wish {
-    /// The wishes for a network's primary subnet, and for the second one of a dual-stack network.
+    /// The requests for a network's primary subnet, and for a dual-stack network's second subnet.
     fn of(spec: &NetworkSpec) -> (Self, Option<Self>) {
         let (subnet, gateway, ip_range) = (spec.subnet, spec.gateway, spec.ip_range);
         let v4 = Self { family: Family::V4, subnet, gateway, ip_range };

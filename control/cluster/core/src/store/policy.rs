@@ -70,7 +70,7 @@ impl Store {
     }
 
     /// Refuses an attachment that a denying network could not close on all its interfaces. An
-    /// interface that serves for a service has that service's rules, and one container must not
+    /// interface that is a service's backend has that service's rules, and one container must not
     /// close a whole service.
     pub(super) fn check_attached_policy(&self, new: &Attachment) -> Result<(), Rejection> {
         let denying = new.interfaces().filter_map(|(interface, lease)| {

@@ -1,4 +1,4 @@
-//! What one more service costs a manager does not depend on how many it has.
+//! The cost of adding a service does not depend on the number of existing services.
 
 use std::time::{Duration, Instant};
 
@@ -19,8 +19,8 @@ use crate::{
 
 const REPLICAS: u64 = 10;
 
-/// A store with what a manager derives from it after each write. [`Bench`] would copy the store for
-/// each command.
+/// A store, and the state that a manager derives from it after each write. [`Bench`] would copy the
+/// store for each command.
 struct Manager {
     store: Store,
     memory: LeaderMemory,

@@ -41,8 +41,8 @@ pub struct Table<R: Row> {
     rows: BTreeMap<R::Id, R>,
     /// An index that is rebuilt from the rows on deserialisation. It is not replicated state.
     ranks: BTreeMap<R::Rank, R::Id>,
-    /// Another such index. No entry has the id `None`, which is the lower bound of a search for a
-    /// port.
+    /// The index of ports, also rebuilt on deserialisation. No entry has the id `None`, which is
+    /// the lower bound of a search for a port.
     ports: BTreeSet<(PortKey, Option<R::Id>)>,
     touched: BTreeSet<R::Id>,
 }

@@ -1,11 +1,11 @@
-//! Nodes of an earlier release in a cluster that uses what they lack.
+//! Warnings about nodes of an earlier release that lack a feature which the cluster uses.
 
 use super::{Kind, Warning, named_nodes};
 use crate::{level::Level, model::Node, store::Store};
 
 pub(super) fn all(store: &Store) -> Vec<Warning> {
     let mut old: Vec<&Node> = store.older_nodes(Level::has_ipv6).collect();
-    // Below that level, the cluster uses nothing that they lack.
+    // Below that level, the cluster uses no feature that old nodes lack.
     if old.is_empty() || !store.level.has_ipv6() {
         return Vec::new();
     }

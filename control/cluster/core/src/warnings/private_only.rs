@@ -1,9 +1,10 @@
 //! Nodes that are known only by a private address, in a cluster whose managers have public ones.
 //!
-//! A join at a manager's private address ends so, since the manager then sees the node's private
-//! address and can call it back there. Nodes elsewhere have no route to that address. Even nodes of
-//! the same network drop its clear packets if they are behind NAT, because it sends to their public
-//! addresses and so arrives from its own. All of that looks like a firewall.
+//! This happens when a node joins at a manager's private address, since the manager then sees the
+//! node's private address and can call it back there. Nodes elsewhere have no route to that
+//! address. Even nodes of the same network drop its clear packets if they are behind NAT, because
+//! it sends to their public addresses and so arrives from its own. All of that looks like a
+//! firewall.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +28,7 @@ pub fn is_private(ip: IpAddr) -> bool {
     }
 }
 
-/// What to do about such a node. `manager` is the public address of a manager.
+/// What to do about a private-only node. `manager` is the public address of a manager.
 #[must_use]
 pub fn remedy(manager: SocketAddr) -> String {
     format!("leave, and join again at {manager} or with --advertise-addr and its public address")
@@ -38,7 +39,7 @@ pub fn remedy(manager: SocketAddr) -> String {
 pub struct PrivateOnly(BTreeMap<NodeId, String>);
 
 impl PrivateOnly {
-    /// Finds those nodes. There are none unless a manager is behind NAT.
+    /// Finds the private-only nodes. There are none unless a manager is behind NAT.
     #[must_use]
     pub fn of(store: &Store) -> Self {
         let nodes = || store.nodes.values().filter(|node| !node.status.has_left());
@@ -61,13 +62,13 @@ impl PrivateOnly {
         Self(unmapped.filter(|node| is_private(node.address.ip())).map(explain).collect())
     }
 
-    /// The cause and the remedy, if this is such a node.
+    /// The cause and the remedy, if this node is private-only.
     #[must_use]
     pub fn why(&self, node: NodeId) -> Option<&str> {
         self.0.get(&node).map(String::as_str)
     }
 
-    /// The end whose address explains a silent path. Two such nodes should reach each other.
+    /// The private-only end of a silent path. Two private-only nodes should reach each other.
     #[must_use]
     pub fn blamed(&self, one: NodeId, other: NodeId) -> Option<NodeId> {
         match [one, other].map(|node| self.0.contains_key(&node)) {
@@ -77,8 +78,8 @@ impl PrivateOnly {
         }
     }
 
-    /// Takes the silent paths that such nodes explain out of `said`, which has each warning with
-    /// the node that reported it. Returns one warning for each of those nodes instead.
+    /// Removes the warnings about silent paths that private-only nodes explain from `said`, which
+    /// pairs each warning with its reporter. Returns one warning for each of those nodes instead.
     pub(super) fn explain(
         &self,
         store: &Store,

@@ -61,7 +61,7 @@ impl Gossip {
         self.accept(now, &sender)?;
         let source = match envelope {
             None => source,
-            // The source is the forwarder's.
+            // The source address belongs to the forwarder.
             Some(Envelope::Forwarded) => None,
             Some(Envelope::Forward(to)) => {
                 if let Some(address) = self.routes.last_resort(to) {
@@ -71,7 +71,7 @@ impl Gossip {
             }
         };
         // All members share the key, so a datagram for another member or for an earlier instance
-        // could be replayed here from anywhere. Such a datagram gets its answer, and nothing more.
+        // could be replayed here from anywhere. Such a datagram is answered, but changes no route.
         if let (Some(source), Some(count)) = (source, seal::count(datagram))
             && message.receiver() == Some(self.swim.identity())
         {
@@ -98,7 +98,8 @@ impl Gossip {
         }
     }
 
-    /// Returns a member's distance. A detour through a forwarder adds at most the forwarder's.
+    /// Returns a member's distance. A detour through a forwarder adds at most the forwarder's
+    /// distance.
     pub(super) fn distance(&self, member: NodeNumber) -> Duration {
         let forwarders = self.routes.needs_mapping(member).then(|| self.other_forwarders(member));
         let detours = forwarders.iter().flatten().map(|it| self.direct_distance(it.number));
@@ -144,7 +145,7 @@ impl Gossip {
     }
 }
 
-/// Wraps a payload for a forwarder. Only foca fills datagrams to the brim, and such a packet loses
+/// Wraps a payload for a forwarder. Only foca fills datagrams completely, and such a packet loses
 /// its last update, which is larger than the envelope. Updates are sent many times.
 fn enveloped(to: NodeNumber, payload: &[u8]) -> Vec<u8> {
     let wrapped = Envelope::Forward(to).wrap(payload);

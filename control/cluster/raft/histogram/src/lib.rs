@@ -1,12 +1,12 @@
 //! Stands in for the crate of this name, with which openraft counts the sizes of its batches.
 //!
-//! That one makes tables for sixteen resolutions when the first histogram is made, and openraft
-//! uses one of them: 26 MiB of each manager's memory for numbers that nobody reads. This is the
-//! part of its interface that openraft needs, with one resolution: powers of two.
+//! The original builds tables for sixteen resolutions with its first histogram, although openraft
+//! uses only one. That costs each manager 26 MiB for unused statistics. This crate has the part of
+//! the interface that openraft needs, with one resolution: powers of two.
 
 use std::{fmt, marker::PhantomData};
 
-/// One for each number of significant bits of a `u64`, zero among them.
+/// One bucket for each number of significant bits in a `u64`, including zero.
 const BUCKETS: usize = u64::BITS as usize + 1;
 
 /// How often values of each magnitude were recorded.
@@ -23,7 +23,7 @@ impl<T> Default for Histogram<T> {
 }
 
 impl<T> Histogram<T> {
-    /// Nothing recorded.
+    /// Creates an empty histogram.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -34,7 +34,7 @@ impl<T> Histogram<T> {
         self.record_n(value, 1);
     }
 
-    /// Counts a value so many times.
+    /// Counts a value several times.
     pub fn record_n(&mut self, value: u64, times: u64) {
         let bits = (u64::BITS - value.leading_zeros()) as usize;
         if let Some(count) = self.counts.get_mut(bits) {
@@ -48,8 +48,8 @@ impl<T> Histogram<T> {
         self.counts.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// The least value of the magnitude that `permille` of a thousand values do not exceed; 0 if
-    /// nothing was recorded.
+    /// The quantile at `permille` thousandths, rounded down to a power of two. Returns 0 if the
+    /// histogram is empty.
     fn quantile(&self, permille: u64) -> u64 {
         let rank = u128::from(self.total()) * u128::from(permille);
         let mut passed = 0;
@@ -101,18 +101,18 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// Histograms one below the other, a line each.
+/// A text chart with one line for each histogram.
 #[derive(Debug, Clone, Default)]
 pub struct AsciiChart(Vec<(String, PercentileStats)>);
 
 impl AsciiChart {
-    /// Of none.
+    /// Creates an empty chart.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// With another one.
+    /// Adds a histogram to the chart.
     #[must_use]
     pub fn add<T>(mut self, name: impl Into<String>, histogram: Histogram<T>) -> Self {
         self.0.push((name.into(), histogram.percentile_stats()));

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::Timers;
 
-/// What the probes measure at the least, when jitter makes a round trip take 240 to 360 ms.
+/// The lowest distance that probes measure when jitter makes a round trip take 240 to 360 ms.
 const DISTANCE: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -38,7 +38,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(4);
 pub(super) type Opened = (SendRequest<Body>, Path);
 
 impl RpcClient {
-    /// Connects over one of `paths`. The error is that of the first, which should have worked.
+    /// Connects over one of `paths`. If all fail, returns the error of the preferred path.
     ///
     /// The future is boxed because it is recursive: a tunnel needs a connection to its manager.
     pub(super) fn connect(
@@ -100,7 +100,7 @@ impl RpcClient {
         }
     }
 
-    /// Starts TLS and HTTP/2. The peer must be what the caller expects, and also `node`.
+    /// Starts TLS and HTTP/2. The peer must match both the expected identity and `node`.
     async fn handshake(
         &self,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,

@@ -26,8 +26,8 @@ const PAUSE_WHEN_REMOVED: Duration = Duration::from_secs(60);
 /// The maximum size of an encoded ticket, in bytes.
 const TICKET_LIMIT: usize = 16;
 
-/// Tunnels name their manager, which sessions and raft do not. So tunnels have a connection of
-/// their own, and cannot use up the streams or the flow control window of those.
+/// The pool key of a tunnel has the manager's id, unlike the keys of sessions and raft. So tunnels
+/// get their own connection, and cannot use up other calls' streams or flow control window.
 fn key(manager: ManagerAddress) -> super::Key {
     (manager.address, Expect::Node(manager.node))
 }

@@ -151,8 +151,8 @@ impl Tunnels {
         Ok(Response::new(BoxBody::new(passed)))
     }
 
-    /// Registers a listener. It replaces the node's earlier one, whose connection a NAT router may
-    /// have forgotten without a word.
+    /// Registers a listener. It replaces the node's earlier listener, whose connection a NAT router
+    /// may have dropped silently.
     fn listen(self: Arc<Self>, subject: Subject, mut request: Incoming) -> Answer {
         let (tickets, body) = frames::channel();
         let node = subject.node;

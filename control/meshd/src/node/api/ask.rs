@@ -1,4 +1,4 @@
-//! Puts the API's questions to this node or to a peer.
+//! Sends the API's queries to this node or to a peer.
 
 use futures::{StreamExt as _, stream};
 use mesh_server::{
@@ -19,8 +19,8 @@ use crate::{
     },
 };
 
-/// Only a manager can call a node. So the questions that serve a worker too need no call if they
-/// are for this node.
+/// Only a manager can call a node. So a query that also works on workers is answered without a call
+/// if it is for this node.
 pub(super) async fn ask(
     this: &Node,
     node: Option<NodeId>,
@@ -126,7 +126,7 @@ fn not_traced(error: anyhow::Error) -> ApiError {
     ApiError::unavailable(whole(&error))
 }
 
-/// Converts a failed call. A refusal reads as if this node had given it.
+/// Converts a call's error. A peer's refusal keeps the wording of a local refusal.
 pub(super) fn call_failed(peer: &Peer, error: &CallError) -> ApiError {
     match error {
         CallError::Refused(refusal) => ApiError::internal(refusal.message.clone()),
@@ -134,7 +134,7 @@ pub(super) fn call_failed(peer: &Peer, error: &CallError) -> ApiError {
     }
 }
 
-/// Converts a failed call that went to many nodes, so that the error must name the node.
+/// Converts the error of a call that went to many nodes. The message names the node.
 fn unanswered(Peer { name, .. }: &Peer, error: &CallError) -> ApiError {
     ApiError::unavailable(match error {
         CallError::Refused(refusal) => format!("node {name} refused: {refusal}"),

@@ -5,7 +5,7 @@ use super::NotDone;
 /// A request for an attachment was refused, or has failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AttachError {
-    /// The request cannot work as it is.
+    /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
     /// The namespace has another owner, or other interfaces than the request expects.

@@ -77,7 +77,7 @@ impl Attached {
             unfinished: None,
             standalone: true,
         };
-        // After a failure, the next comparison takes back what the store may have leased.
+        // After a failure, the next comparison releases any leases that the store made.
         let kept = self.lease_and_persist(&wanted).await;
         let kept = kept.inspect_err(|_| self.unsure.store(true, Ordering::SeqCst))?;
         let leases = kept.attachment.leases.clone();
@@ -94,8 +94,8 @@ impl Attached {
         Ok(kept)
     }
 
-    /// Ends a container's attachment, even if no manager answers. `is_needed` is asked when no
-    /// lease can be under way, and may keep the attachment.
+    /// Ends a container's attachment, even if no manager answers. `is_needed` runs under the
+    /// container's lock, and the attachment stays if it returns true.
     pub(in crate::node) async fn release_container(
         &self,
         id: TaskId,
@@ -116,7 +116,7 @@ impl Attached {
         let _ = timeout(DETACH_TIMEOUT, released).await;
     }
 
-    /// Tells the local store that the node leaves, and waits until it has released all leases.
+    /// Notifies the local store that the node leaves, and waits until it has released all leases.
     pub(super) async fn disconnect_containers(&self) {
         self.containers_changed.send_replace(());
         let mut changes = self.watch_containers();

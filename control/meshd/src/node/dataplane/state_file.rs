@@ -15,7 +15,7 @@ pub(super) const PORTS: &str = "ports.json";
 /// The contents of [`PORTS`].
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PersistedPorts {
-    /// Never [`PublishOn::Assigned`], which release 2 could not read. It wrote `All` for that.
+    /// Never [`PublishOn::Assigned`], which release 2 could not read. Release 2 calls it `All`.
     publish_on: PublishOn,
     /// Whether `All` means [`PublishOn::All`]. Release 2 did not write this.
     #[serde(default)]

@@ -1,4 +1,4 @@
-//! What this node can do with the BPF path, and why single packets to a peer do not take it.
+//! This node's support for the BPF path, and why single packets to a peer do not take that path.
 
 use std::{
     io,
@@ -25,7 +25,7 @@ pub(crate) fn is_wanted(options: &Options, vtep: IpAddr) -> bool {
     options.encrypt_in_bpf && options.encryption_backend != SealerChoice::Kernel && vtep.is_ipv4()
 }
 
-/// Why a node that wants the BPF path does without it.
+/// Why a node that wants the BPF path cannot use it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Refusal {
     /// The kernel refused the programs, for this reason.
@@ -41,8 +41,9 @@ pub(crate) struct Local {
     ipv6: bool,
     /// The state of the programs when they were loaded.
     loaded: BpfPath,
-    /// Their state after the engine's last round, which may have loaded more of them. It is `None`
-    /// before the first round, while the hooks have no programs or those of an earlier daemon.
+    /// The programs' state after the engine's last round, which may have loaded more of them. It is
+    /// `None` before the first round, while the hooks have no programs or those of an earlier
+    /// daemon.
     pub(super) attached: watch::Sender<Option<BpfPath>>,
     /// The maps of peers and of inbound SAs, if the programs were loaded with the cipher.
     maps: Option<(OwnedFd, OwnedFd)>,
@@ -147,7 +148,7 @@ pub(super) struct ToPeer {
 }
 
 impl ToPeer {
-    /// Of several reasons, returns the one that would have to go first.
+    /// Returns the path's state. Of several obstacles, it names the one to fix first.
     pub(super) fn state(self) -> BpfState {
         match self {
             Self { local, .. } if local != BpfState::On => local,

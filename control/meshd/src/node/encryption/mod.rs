@@ -348,7 +348,7 @@ impl Encryptor {
         self.sealer().map_or(BpfState::NoKeys, |sealer| self.bpf.state(sealer.ability().0))
     }
 
-    /// What failed, if only that failure keeps this node off the BPF path.
+    /// The failure that keeps this node off the BPF path, if that is the only obstacle.
     pub(crate) fn bpf_refusal(&self) -> Option<bpf::Refusal> {
         self.bpf.refusal().filter(|_| self.bpf_state() == BpfState::Refused)
     }
@@ -358,7 +358,7 @@ impl Encryptor {
         self.facts.esp.port()
     }
 
-    /// What NAT may have to do with it if a peer is silent. Peers on other routes are omitted.
+    /// For each peer, the NAT problem that would explain its silence. Other peers are omitted.
     pub(crate) fn obstacles(&self) -> BTreeMap<NodeNumber, Obstacle> {
         let view = Arc::clone(&self.view.borrow());
         let (Ok(sealer), Some(keys)) = (self.sealer(), self.keys()) else { return BTreeMap::new() };
@@ -370,8 +370,8 @@ impl Encryptor {
         keys.pairs().into_iter().filter_map(obstacle).collect()
     }
 
-    /// Watches the path MTU to each peer that needs no relay. Only these say something about the
-    /// links between two nodes.
+    /// Watches the path MTU to each peer that needs no relay. Only those paths measure the links
+    /// between two nodes.
     pub(crate) fn direct_mtu(&self) -> watch::Receiver<BTreeMap<NodeNumber, Mtu>> {
         self.probes.direct_mtu.clone()
     }

@@ -87,7 +87,7 @@ pub(super) struct Known<'a> {
     pub(super) withdrawn: &'a BTreeSet<NodeNumber>,
     /// The peers that answer outside the tunnel.
     pub(super) reached: &'a BTreeSet<NodeNumber>,
-    /// What NAT may have to do with a peer's silence.
+    /// For each peer, the NAT problem that would explain its silence.
     pub(super) obstacles: &'a BTreeMap<NodeNumber, Obstacle>,
     /// This node's ESP port.
     pub(super) port: u16,

@@ -95,7 +95,7 @@ pub(super) struct Handle {
     pub(super) distances: watch::Receiver<Distances>,
     /// Those of the `silent` peers that this node watches for the others in a large cluster.
     pub(super) reported: watch::Receiver<BTreeSet<NodeNumber>>,
-    /// The same, without the peers that need a relay.
+    /// The path MTU to each peer that needs no relay.
     pub(super) direct_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
     /// Peers whose paths keep losing packets.
     pub(super) lossy: watch::Receiver<BTreeSet<NodeNumber>>,
@@ -191,7 +191,7 @@ pub(super) fn start(inputs: Inputs) -> Handle {
 struct Shell {
     inputs: Inputs,
     probes: Probes,
-    /// Its sizes include a relay's envelope, so that the full size is the same on every route.
+    /// Path MTU discovery. Sizes include a relay's envelope, so all routes have the same maximum.
     paths: PathMtus,
     prover: Prover,
     /// The peers that have keys for sending.

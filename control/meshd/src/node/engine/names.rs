@@ -39,7 +39,7 @@ struct Plugged {
 impl Plugged {
     fn view(&self, records: &RecordSet) -> TaskView {
         let mut networks = self.view.networks.iter().filter_map(|id| records.networks.get(id));
-        // A local network needs no `gw0` to lead outside.
+        // A local network reaches the outside without `gw0`.
         let forward = self.view.forward || networks.any(|it| it.is_local() && !it.internal);
         TaskView { forward, ..self.view.clone() }
     }

@@ -80,7 +80,7 @@ pub(in crate::node) struct Running {
     pub(in crate::node) cluster: Option<Cluster>,
 }
 
-/// What only the network of a member has.
+/// The parts of the network that only a cluster member has.
 pub(in crate::node) struct Cluster {
     pub(in crate::node) facts: Facts,
     pub(in crate::node) encryptor: Arc<Encryptor>,
@@ -88,14 +88,14 @@ pub(in crate::node) struct Cluster {
     pub(in crate::node) advertised: IpAddr,
 }
 
-/// Keeps the network from being replaced. Its holder must not ask for a second one.
+/// A guard that keeps the network from being replaced. Never hold two at once.
 pub(in crate::node) struct InUse<'a> {
     pub(in crate::node) running: Arc<Running>,
     _unchanged: RwLockReadGuard<'a, ResolverSlot>,
 }
 
 impl Network {
-    /// Creates a network that is held.
+    /// Creates a network in the `Held` state.
     pub(super) fn new(options: &Options) -> Result<Self> {
         Ok(Self {
             options: options.clone(),
@@ -146,7 +146,8 @@ impl Network {
         }
     }
 
-    /// Unplugs a task. Without a driver the next one does it, so that a container can always stop.
+    /// Unplugs a task. If no driver runs, the next driver does it, so that a container can always
+    /// stop.
     pub(in crate::node) async fn unplug(&self, task: TaskId) -> Result<()> {
         let _unchanged = self.changing.read().await;
         if self.names.remove(task) {
@@ -211,7 +212,7 @@ impl Network {
     /// their networks. Without any, nothing of mesh is left, and the resolver process ends.
     ///
     /// # Errors
-    /// Something is left. The network is no longer held even then.
+    /// Some kernel state is left. The network is no longer held even then.
     pub(super) async fn leave(&self, facts: Facts) -> Result<()> {
         let mut resolver = self.changing.write().await;
         let running = self.current();

@@ -117,7 +117,7 @@ pub(in crate::node) async fn sweep(machine: &Machine) -> Result<()> {
             machine.start_engine().await?
         }
     };
-    // Either may be damaged.
+    // The identity and the settings may be damaged.
     let identity = Identity::load(&options.state_dir).ok().flatten();
     let settings = persist::settings(&options.state_dir).ok();
     let node = identity.map_or(NodeNumber::MIN, |identity| identity.number);

@@ -181,7 +181,7 @@ impl Network {
     }
 
     /// Watches the silent peers that this node reports to all others. Outbound-only nodes have no
-    /// clear paths, so the encrypted probes speak for them.
+    /// clear paths, so the encrypted probes decide for them.
     pub(super) fn silent(
         &self,
         records: watch::Receiver<Arc<RecordSet>>,

@@ -2,7 +2,8 @@
 //!
 //! The set is built when it is read, so a reader never lags behind a source. That matters because
 //! each source publishes a task's records, rules included, before it assigns the task. Without
-//! local records the cluster's set is passed on as it is. With them, the cost follows the change.
+//! local records the cluster's set is passed on as it is. With them, the cost is proportional to
+//! the change.
 
 use std::{
     collections::BTreeSet,
@@ -151,7 +152,7 @@ impl AllRecords {
         new
     }
 
-    /// At least the keys at which two versions differ, or `None` if they are not known.
+    /// A superset of the keys at which two versions differ, or `None` if they are not known.
     pub(crate) fn difference(&self, old: &Version, new: &Version) -> Option<BTreeSet<RecordKey>> {
         let mut keys = match Arc::ptr_eq(&old.cluster, &new.cluster) {
             true => BTreeSet::new(),

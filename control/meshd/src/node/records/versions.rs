@@ -1,4 +1,4 @@
-//! Publishes versions of the records at a cost that follows each delta.
+//! Publishes versions of the records at a cost proportional to each delta.
 //!
 //! Readers hold on to the current version, so it can seldom be changed in place. Instead of a copy,
 //! an earlier version that no reader holds any more is brought up to date.
@@ -39,8 +39,8 @@ struct Keys {
 }
 
 impl History {
-    /// At least the keys at which records of this revision differ from any later version, or `None`
-    /// if the history does not reach back so far.
+    /// A superset of the keys at which records of this revision differ from any later version, or
+    /// `None` if the history does not reach back so far.
     pub(crate) fn since(&self, revision: Revision) -> Option<BTreeSet<RecordKey>> {
         let Keys { keys, forgotten } = &*lock(&self.0);
         let later = keys.iter().rev().take_while(|(before, _)| *before >= revision);
@@ -84,7 +84,7 @@ impl Spare {
     }
 }
 
-/// The current records, and what makes their next version cheap.
+/// The current records, and the spare versions from which the next version is built.
 pub(crate) struct Versions {
     current: watch::Sender<Arc<RecordSet>>,
     /// The oldest comes first. They are used under the lock of `current`.

@@ -1,4 +1,4 @@
-//! The connections that have not proven a user yet. A full lobby never turns a newcomer away,
+//! The connections that are not authenticated yet. A full lobby never rejects a new connection,
 //! because idle connections could then lock everybody out. It drops the oldest connection of the
 //! source that has the most.
 
@@ -23,7 +23,7 @@ impl<T: Send + 'static> Lobby<T> {
         Self { tasks: JoinSet::new(), waiting: Vec::new() }
     }
 
-    /// Runs `work` for a client, unless it has to make room for others.
+    /// Runs `work` for a client. The work is aborted if the lobby needs room for other clients.
     pub(super) fn enter(
         &mut self,
         client: SocketAddr,

@@ -43,10 +43,10 @@ type Stream = TlsStream<TcpStream>;
 
 /// How a connection leaves the lobby.
 enum Arrival {
-    /// The handshake is complete, and the store has been asked.
+    /// The handshake is complete, and the certificate was looked up in the store.
     Checked(Box<Stream>, Result<Login, ApiError>),
     Failed(io::Error),
-    /// The client has gone, or its time is up.
+    /// The client has disconnected or timed out.
     Closed,
 }
 

@@ -1,5 +1,5 @@
 //! A user's connection. The API gets one end of a socket pair and never the client's socket, so the
-//! session can end whatever a handler has made of it: a stream of logs, or an `exec`.
+//! session can close the connection even during a log stream or an `exec`.
 
 use std::{future::pending, io::ErrorKind, os::fd::AsFd as _, sync::Arc, time::Duration};
 
@@ -24,7 +24,8 @@ const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// How long sessions outlive the quorum. An election should not end them, but a manager that is cut
 /// off would never learn of a removal.
 const QUORUM_GRACE: Duration = Duration::from_secs(3);
-/// How long output may still leave once input is cut. An admin who removes itself gets its answer.
+/// How long output is still sent after input is cut, so that an admin's own removal gets a
+/// response.
 const FLUSH: Duration = Duration::from_millis(200);
 /// How long a client has to read the end of the output and to close its side.
 const LINGER: Duration = Duration::from_secs(2);
@@ -61,7 +62,7 @@ impl Login {
         user.and_then(|user| expiry(user, self.digest)).is_some_and(|expiry| now_ms < expiry)
     }
 
-    /// Returns once the login no longer holds, or this node can no longer tell.
+    /// Returns once the login is no longer valid, or this node can no longer verify it.
     async fn lapsed(&self, node: &Node) {
         let mut confirmed = Instant::now();
         loop {
@@ -98,7 +99,7 @@ pub(super) async fn run(node: Arc<Node>, api: Api, login: Login, client: Stream)
     let watched = TcpStream::from_std(client.get_ref().0.as_fd().try_clone_to_owned()?.into())?;
     let serve = async {
         api.serve_connection(far, Caller::User(login.user), Limits::default(), None).await;
-        // After an upgrade, a handler still uses the connection.
+        // After an HTTP upgrade, a handler still uses the connection.
         pending().await
     };
     tokio::select! {

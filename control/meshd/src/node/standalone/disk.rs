@@ -48,7 +48,7 @@ impl Disk {
         Ok(containers)
     }
 
-    /// As [`Self::load`], with a stand-in for each of the `expected` containers that has no record.
+    /// Like [`Self::load`], with a placeholder for each `expected` container that has no record.
     pub(super) fn load_expecting(
         &self,
         mut expected: BTreeSet<TaskId>,
@@ -75,7 +75,7 @@ impl Disk {
         self.replace(container).inspect_err(|_| drop(self.remove(container.id)))
     }
 
-    /// Adds a version. After an error the version before still counts.
+    /// Appends a version. After an error the previous version stays valid.
     pub(super) fn append(&self, container: &Container, sync: bool) -> io::Result<()> {
         // The line break comes first, since a crash may have cut the last line short.
         let mut line = vec![b'\n'];

@@ -162,14 +162,15 @@ impl Standalone {
             .map_err(ContainerError::Disk)
     }
 
-    /// Writes a draft that takes effect anyway: containers must stop and go on a full disk too.
+    /// Writes a draft that takes effect anyway: containers must stop and be removed even on a full
+    /// disk.
     async fn save_or_warn(&self, edit: &Edit<'_>) {
         if let Err(error) = self.save(edit).await {
             tracing::warn!(task = %edit.draft.id, %error, "the next daemon may miss a change");
         }
     }
 
-    /// Shows a draft to the agent and to clients.
+    /// Publishes a draft to the agent and to clients.
     fn publish(&self, edit: &Edit<'_>) {
         self.assign(&edit.draft);
         edit.slot.latest.send_replace(Arc::new(edit.draft.clone()));
@@ -190,8 +191,8 @@ impl Standalone {
     }
 }
 
-/// The containers whose files must not go as leftovers. The agent hears of a container only after
-/// its record is synced, and the record goes last, so only damage can have taken one of theirs.
+/// The containers whose files must not be removed as leftovers. The agent gets a container only
+/// after its record is synced, and the record is deleted last. So a missing record means damage.
 fn lasting(agent: &AgentHandle) -> BTreeSet<TaskId> {
     let view = agent.snapshot();
     let tasks = view.tasks.values().map(|task| &task.assignment);
@@ -202,7 +203,7 @@ fn lasting(agent: &AgentHandle) -> BTreeSet<TaskId> {
         .collect()
 }
 
-/// Tells each stored container what has survived of it.
+/// Updates each stored container's state by whether it has survived the daemon's restart.
 async fn recover(agent: &AgentHandle, containers: &mut [Container]) -> anyhow::Result<()> {
     let (view, executor) = (agent.snapshot(), agent.executor());
     let known = view.tasks.iter().filter(|(_, task)| task.netns.is_some());

@@ -221,7 +221,7 @@ fn not_resumed() -> NetworkError {
     )
 }
 
-/// The node as it is now.
+/// The node's current state.
 struct Host<'a> {
     engine: &'a Engine,
     cluster: Arc<RecordSet>,

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use super::Standalone;
 use crate::node::attachments::Attached;
 
-/// How often a member compares without a cause, which repeats a step that has failed.
+/// The interval of periodic comparisons with the attachments, which retry failed steps.
 const COMPARE_EVERY: Duration = Duration::from_secs(30);
 
 /// The request to the managers, or `None` if the container is on no overlay.
@@ -83,7 +83,7 @@ async fn compare(store: &Arc<Standalone>, attached: &Attached) {
         }
         let Err(error) = store.rewire(task, |_| Ok(())).await else { continue };
         tracing::warn!(%task, %error, "a container's overlay leases are not renewed");
-        // Without a lease, its addresses may go to others.
+        // Without a lease, the container's addresses may be leased to others.
         if !attached.containers().contains_key(&task) {
             disconnect(store, task).await;
         }

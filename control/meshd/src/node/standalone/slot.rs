@@ -15,7 +15,7 @@ pub(super) struct Slot {
     changing: Mutex<()>,
 }
 
-/// The sole right to change a container. Dropping it discards what was not published.
+/// An exclusive lock on a container. Dropping it discards unpublished changes.
 pub(super) struct Edit<'a> {
     pub(super) slot: &'a Slot,
     pub(super) draft: Container,
@@ -37,7 +37,7 @@ impl Slot {
         Edit { slot: self, draft: Container::clone(&self.get()), _changing: changing }
     }
 
-    /// As [`Self::edit`], after any start in progress, which could miss the change.
+    /// Like [`Self::edit`], but first waits for a start in progress, which could miss the change.
     ///
     /// # Errors
     /// The container is being removed.

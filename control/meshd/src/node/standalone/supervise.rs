@@ -40,7 +40,7 @@ impl Standalone {
         }
     }
 
-    /// Waits until the agent knows something new of a container. `None` if the agent has ended.
+    /// Waits until the agent reports a change of a container. `None` if the agent has ended.
     async fn next_report(&self, container: &Container, reported: Verdict) -> Option<Arc<TaskView>> {
         let is_news = |task: &Arc<TaskView>| {
             task.assignment.run().is_some_and(|run| container.is_news(run, &task.status))
@@ -92,7 +92,7 @@ impl Standalone {
         let (id, agent) = (container.id, self.engine.agent());
         let is_known = |view: &Arc<AgentView>| view.get(id).is_some();
         let mut view = agent.watch();
-        // A container that the agent has yet to hear of would look removed already.
+        // A container that the agent has not received yet would appear to be removed already.
         let _ = view.wait_for(is_known).await;
         agent.assign_local(TaskSet { gone: Some([id].into()), ..TaskSet::default() });
         let _ = view.wait_for(|view| !is_known(view)).await;

@@ -1,4 +1,4 @@
-//! The requests that move a container through its life. Callers must run each to its end.
+//! The requests of a container's life cycle. Callers must run each request to completion.
 //!
 //! No request holds the container's lock while it waits for the program, so a kill can overtake a
 //! slow start or a stop with a long timeout.
@@ -15,7 +15,7 @@ use crate::node::clock::wall_ms;
 
 /// How long a killed container may take to exit and to be unplugged.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a stop lets a start in progress go on. The start's client fails if it is interrupted.
+/// How long a stop waits for a start in progress. Interrupting the start fails its request.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a client waits for a removal. The removal itself goes on.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -42,7 +42,7 @@ impl Standalone {
         Ok(id)
     }
 
-    /// The record comes last, because the next daemon removes the files that have none.
+    /// The record is written last, because the next daemon removes files without a record.
     async fn create_files(&self, container: &Container) -> Result<()> {
         self.engine.agent().create(&container.assignment()).await?;
         let record = container.clone();
@@ -55,7 +55,7 @@ impl Standalone {
         written.map_err(ContainerError::Disk)
     }
 
-    /// Returns once the program runs or has run, and false if it had been started already.
+    /// Waits until the program has started. Returns false if it had been started already.
     pub(super) async fn start_container(&self, slot: &Slot) -> Result<bool> {
         let mut edit = slot.edit_settled().await?;
         if !edit.draft.needs_start().map_err(|refusal| edit.refuse(refusal))? {
@@ -99,7 +99,7 @@ impl Standalone {
         begun
     }
 
-    /// Returns once the program has ended, and false if there was nothing to stop.
+    /// Waits until the program has ended. Returns false if there was nothing to stop.
     pub(super) async fn stop_container(&self, slot: &Slot, stop: Stop) -> Result<bool> {
         let has_stopped = self.end_run(slot, stop).await?;
         if has_stopped {

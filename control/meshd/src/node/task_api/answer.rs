@@ -105,7 +105,7 @@ async fn respond(
     Ok(output.send(TaskApiOutput::End).await?)
 }
 
-/// Returns once the task may no longer read, or this manager can no longer tell.
+/// Returns once the task may no longer read, or this manager can no longer verify that.
 async fn lapsed(manager: Weak<Manager>, node: NodeId, task: TaskId) {
     let mut confirmed = Instant::now();
     loop {

@@ -138,7 +138,7 @@ async fn ask(
     Ok((headers.iter().fold(head, |head, (name, value)| head.header(name, &value[..])), parts))
 }
 
-/// Reads a response apart from the task's connection, so that a stalled task can be cut off.
+/// Reads a response independently of the task's connection, so that a stalled task can be cut off.
 fn read_ahead(
     mut parts: FrameReader<TaskApiOutput>,
     permit: OwnedSemaphorePermit,

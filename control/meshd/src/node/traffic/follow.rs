@@ -1,5 +1,5 @@
-//! Streams single connections to managers. All followers share one subscription, and the programs
-//! stop producing events when the last follower leaves.
+//! Streams individual connections to managers. All followers share one subscription, and the
+//! programs stop producing events when the last follower leaves.
 
 use std::{
     sync::{Arc, MutexGuard, PoisonError},

@@ -1,5 +1,5 @@
 //! Reads the connection counts of the BPF programs into this node's history, and reports them to
-//! managers and to the metrics. [`follow`] streams single connections.
+//! managers and to the metrics. [`follow`] streams individual connections.
 
 mod follow;
 
@@ -31,7 +31,7 @@ use super::{
     records::AllRecords,
 };
 
-/// Idle entries and unused names are removed at every so many periodic readings.
+/// Idle entries and unused names are removed once in this many periodic readings.
 const CLEAN_EVERY: u64 = 6;
 /// How long after their announcement the probes of `doctor` and `trace` may begin.
 const PROBE_WINDOW: Duration = Duration::from_secs(60);
@@ -80,12 +80,12 @@ impl Sources {
     }
 }
 
-/// This node's knowledge of who talks to whom.
+/// This node's history of connections between workloads.
 #[derive(Default)]
 pub(super) struct Monitor {
     /// It is held during a reading, so waiting for it must not block a thread of the runtime.
     state: Arc<tokio::sync::Mutex<State>>,
-    /// Set only while somebody follows. It is locked after `state`.
+    /// Set only while there are followers. Lock it after `state`.
     following: Mutex<Option<follow::Following>>,
 }
 

@@ -84,7 +84,7 @@ pub(super) fn outdated_moves<'a>(
     outdated
 }
 
-/// Whether a task is known to have no writable volume. Only its node knows those of its image.
+/// Whether a task is known to have no writable volume. Only its node knows the image's volumes.
 pub(super) fn leaves_no_volume(task: &Task) -> bool {
     task.spec.runtime == Runtime::Process || task.status.writes_volume == Some(false)
 }
