@@ -416,14 +416,14 @@ pub struct Service {
     /// stored is not: any word is a link's name, so the upgrade could close the service's ports.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub binds: bool,
-    /// The same for `previous_spec`.
+    /// Like `binds`, for `previous_spec`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub previous_binds: bool,
     /// Whether `spec` has policy labels that are in effect. Labels that an earlier release stored
     /// are not, until one is added or changed: the upgrade alone must not cut traffic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_policy: bool,
-    /// The same for `previous_spec`.
+    /// Like `has_policy`, for `previous_spec`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub previous_has_policy: bool,
     /// The directions that an automatic rollback has opened. No client gets a response for such a
