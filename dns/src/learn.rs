@@ -63,7 +63,7 @@ struct Grant {
 #[derive(PartialEq, Eq)]
 struct Workload {
     patterns: Vec<NamePattern>,
-    /// The servers that its tasks use. The answers of other servers never count for it.
+    /// The servers that its tasks use. The answers of other servers are ignored for this workload.
     sources: BTreeSet<Source>,
 }
 
@@ -73,8 +73,8 @@ impl Workload {
         self.patterns.iter().filter(|it| it.matches(name)).map(NamePattern::id).collect()
     }
 
-    /// Adds patterns to an entry, or extends their time. A full entry first loses the names that
-    /// are in no rule any more, and then those that expire first. A valid answer gets a slot,
+    /// Adds patterns to an entry, or postpones their expiry. A full entry first loses the names
+    /// that are in no rule any more, and then those that expire first. A valid answer gets a slot,
     /// because its client is about to connect.
     fn merge(&self, entry: &Resolved, ids: &[u32], until_secs: u32, now_secs: u32) -> Resolved {
         let mut names: Vec<_> = entry.iter().copied().filter(|name| name.id != 0).collect();
@@ -103,7 +103,8 @@ pub(crate) struct Learner {
     tasks: HashMap<TaskId, Identity>,
     workloads: HashMap<Identity, Workload>,
     history: History,
-    /// Why the map may lack entries. Only writing all of them again clears it.
+    /// Why the map may lack entries. The error is cleared only after all entries have been
+    /// rewritten.
     failure: Option<String>,
 }
 

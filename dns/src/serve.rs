@@ -276,7 +276,8 @@ impl Shared {
         }
     }
 
-    /// Every answer for an outside name comes from here, so this is where name rules learn.
+    /// Every answer for an outside name comes from here, so the addresses for name rules are
+    /// recorded here.
     pub(crate) async fn forward(
         self: &Arc<Self>,
         task: TaskId,

@@ -115,7 +115,7 @@ pub struct TaskView {
     /// for a task with only internal networks.
     #[serde(default)]
     pub servers: Vec<IpAddr>,
-    /// The domains in which the resolver looks for a single label that is no cluster name.
+    /// The domains in which the resolver looks for a single label that is not a cluster name.
     #[serde(default)]
     pub search: Vec<String>,
     /// The service or the attachment whose rules apply to the task.

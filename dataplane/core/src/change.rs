@@ -1,4 +1,4 @@
-//! Narrows a round to the part of the desired state that a change concerns.
+//! Restricts a round to the part of the desired state that a change affects.
 //!
 //! A service's record and its endpoints' records on one network determine map entries that no other
 //! records affect. So [`desired`] is run on only the changed services, before and after.
@@ -27,8 +27,8 @@ use crate::{
     tables::{Form, Made, Tables},
 };
 
-/// A change computes its groups twice. If they are more than this many, and more than a third of
-/// all, computing everything is faster.
+/// A change computes each group twice. Computing everything is faster if the changed groups exceed
+/// both this number and a third of all groups.
 const FEW_GROUPS: usize = 100;
 
 /// The part of the desired state that a change concerns.
@@ -87,7 +87,8 @@ impl Change {
         change.is_apart_in(whole).then_some(change)
     }
 
-    /// Whether the rest of `whole` neither affects this part nor has a key that it is to take.
+    /// Whether this part is independent of the rest of `whole`: the rest does not affect it, and
+    /// uses none of its new keys.
     fn is_apart_in(&self, whole: &Desired) -> bool {
         let had: BTreeSet<Key> = keys(&self.before).collect();
         let is_taken =
@@ -135,7 +136,8 @@ impl Change {
         let former = std::mem::replace(&mut tables.granted, forms);
         for (at, (service, &form)) in whole.services.iter().zip(&tables.granted).enumerate() {
             if !changed.contains(&at) {
-                // In a cramped map, a table may be smaller than the form that it was granted.
+                // If `MAGLEV` is short of space, a table may be smaller than the form that it was
+                // granted.
                 let has = if tables.cramped { tables.form_of(service) } else { Some(former[at]) };
                 if has == Some(form) {
                     continue;
@@ -260,7 +262,7 @@ fn differing_records(
 }
 
 /// The groups with an endpoint on a peer that was withdrawn or has returned. The pass over all
-/// endpoints costs little beside the work for a peer's groups, so it has no index.
+/// endpoints costs little compared with the work for a peer's groups, so it has no index.
 fn on_withdrawn_or_returned(old: &Input, new: &Input) -> Vec<Group> {
     let peers = &(old.withdrawn ^ new.withdrawn) | &(old.withdrawn_sealed ^ new.withdrawn_sealed);
     if peers.is_empty() {
@@ -297,7 +299,7 @@ fn differing<K: Ord + Copy, V: PartialEq>(old: &BTreeMap<K, V>, new: &BTreeMap<K
     }
 }
 
-/// The keys that the records of attached, detached and closed interfaces can have.
+/// The possible record keys of the interfaces that were attached, detached or closed.
 fn replugged(old: &Input, new: &Input) -> Vec<EndpointKey> {
     let mut keys = Vec::new();
     for (one, other) in [(old.attachments, new.attachments), (new.attachments, old.attachments)] {
@@ -372,7 +374,8 @@ fn position(service: &Service) -> (bool, Option<Group>) {
     (service.host_mode, (!service.host_mode).then_some((service.network, service.id)))
 }
 
-/// Where the services of a position are in a sorted list, or would be.
+/// The index range of the services with this position in a sorted list. An empty range marks the
+/// insertion point.
 fn span(services: &[Service], at: (bool, Option<Group>)) -> Range<usize> {
     services.partition_point(|it| position(it) < at)
         ..services.partition_point(|it| position(it) <= at)

@@ -66,8 +66,8 @@ pub struct Underlay {
     /// addresses.
     pub links: BTreeMap<String, (u32, BTreeSet<IpAddr>)>,
     /// Ranges of addresses that the host may have without `addresses` listing them. The value says
-    /// whether published ports answer at those that the kernel finds to be local. The narrowest
-    /// range counts.
+    /// whether published ports answer at the addresses that the kernel finds to be local. The
+    /// longest prefix wins.
     pub ranges: BTreeMap<IpNetwork, bool>,
     /// Whether published ports stay closed on the uplink. It is then an L3 device, where earlier
     /// releases did not answer.
@@ -221,9 +221,10 @@ pub struct Desired {
     pub objects: BTreeMap<Key, Value>,
     /// Services, in a fixed order. Each balancer derives its own objects from them.
     pub services: Vec<Service>,
-    /// Whether two records claim the same entry. A change of one can then uncover the other.
+    /// Whether two records claim the same entry. If the winning record changes, the other may take
+    /// effect.
     pub contested: bool,
-    /// Where a change finds the endpoints' records.
+    /// The index in which a change looks up endpoint records.
     pub index: EndpointIndex,
 }
 
@@ -481,8 +482,8 @@ impl<'a> Builder<'a> {
         }
         let withdrawn = self.input.withdrawn_on(network).contains(&record.node);
         // The record stays until its node reports, which a crashed node never does. Leaving the
-        // entry out ends the endpoint's flows. The managers' verdict alone is not enough for that,
-        // because the managers may be the ones that were cut off.
+        // entry out ends the endpoint's flows. It is not enough that the managers consider the node
+        // lost, because they may be cut off themselves.
         if node.lost && draining && withdrawn {
             return;
         }

@@ -1,5 +1,4 @@
-//! An index of the endpoints' records, by which a [`Change`](crate::Change) finds those that it
-//! needs without a pass over all.
+//! An index of endpoint records, so that a [`Change`](crate::Change) need not scan them all.
 
 use std::collections::BTreeSet;
 

@@ -34,7 +34,8 @@ pub const fn table_of(family: Family) -> (&'static str, &'static str) {
     }
 }
 
-/// Matches the host sides of interfaces on local networks, by the first digit of their ids.
+/// Matches the host sides of interfaces on local networks, by the first digit of their endpoint
+/// ids.
 const LOCAL_LINKS: &str = "\"mv8*\"";
 
 /// Builds the body of the IPv4 table for the ranges that `gw0` addresses come from. We have enabled
@@ -86,7 +87,7 @@ impl Exceptions {
     }
 
     /// [`table6`] with these exceptions. One setting enables forwarding from all links, including
-    /// those that appear later, so the rule names the links that it spares.
+    /// those that appear later, so the rule names the exempt links.
     pub(crate) fn table6(&self, host: &HostIpv6) -> String {
         let mut from = "iifname != \"mv*\"".to_owned();
         if !host.forced.is_empty() {

@@ -296,7 +296,7 @@ pub enum RouteTable {
     /// The table that [`Key::ReplyRule`] selects.
     Reply,
     /// A table that no rule selects. A copy of a route here records that the task got that route,
-    /// and may do with it as it likes. The copy outlives the daemon, and goes with the link.
+    /// and may change or delete it. The copy outlives the daemon, and is removed with the link.
     Receipt,
 }
 
@@ -592,7 +592,8 @@ impl Key {
             Self::Node(_) => 9,
             Self::Vtep(_) => 10,
             Self::LocalAddr(_) | Self::FixedMac(_) | Self::PolicyNetns(_) => 11,
-            // The narrow ranges, which exclude addresses, exist for as long as the wide ones.
+            // A range with a prefix may exclude addresses from the catch-all range, so it is
+            // created first and removed last.
             Self::LocalRange(range) if range.prefix() > 0 => 11,
             Self::Config | Self::LocalRange(_) => 12,
             Self::Endpoint(_) => 13,

@@ -1,5 +1,5 @@
-//! How this node reaches each other node: whether there is a clear tunnel, who sends into it, and
-//! what size fits.
+//! How this node reaches each other node: whether there is a clear tunnel, whether the programs or
+//! the VXLAN device encapsulate, and the path MTU.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,7 @@ use crate::{
 /// What supports a node's claim to a tunnel address, from the weakest to the strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Claim {
-    /// The node is lost, so another may have its address by now.
+    /// The node is lost, so another node may have its address by now.
     Stale,
     /// A neighbour reports the address, and nothing has checked it.
     Reported,
@@ -65,9 +65,10 @@ impl<'a> Peers<'a> {
         (!node.is_outbound_only()).then_some(node.vtep)
     }
 
-    /// The node that each source of clear packets stands for. The managers cannot keep private
-    /// addresses apart, so a node could report that of another, whose packets would then be dropped
-    /// as forged. The strongest claim gets the address, and the newest node among equal ones.
+    /// The node that each source of clear packets stands for. The managers cannot make private
+    /// addresses unique, so a node could report another node's address. That node's packets would
+    /// then be dropped as forged. The strongest claim gets the address. On a tie, the newest node
+    /// wins.
     pub(crate) fn sources(&self) -> BTreeMap<IpAddr, NodeNumber> {
         let claim = |node: &NodeRecord| match self.input.records.neighbours.get(&node.number) {
             _ if node.number == self.input.node => Claim::Own,
@@ -112,8 +113,8 @@ impl<'a> Peers<'a> {
         }
     }
 
-    /// The largest inner IP packet that reaches a node, or 0 if the uplink is the limit. A narrower
-    /// link on this host counts at once, before any probe has found it.
+    /// The largest inner IP packet that reaches a node, or 0 if the uplink is the limit. A lower
+    /// MTU on one of this host's links applies at once, before any probe has found it.
     pub(crate) fn path_mtu(&self, node: &NodeRecord, encrypted: bool) -> u32 {
         let Input { underlay, path_mtu, clear_path_mtu, .. } = self.input;
         let probed = if encrypted { path_mtu } else { clear_path_mtu }.get(&node.number).copied();
@@ -123,7 +124,7 @@ impl<'a> Peers<'a> {
         probed.into_iter().chain(link.map(inside)).min().map_or(0, Mtu::get)
     }
 
-    /// Whether the clear tunnel to some node is too narrow for IPv6's minimum MTU.
+    /// Whether the clear tunnel to some node has a path MTU below IPv6's minimum.
     pub(crate) fn has_narrow_path(&self) -> bool {
         let mut nodes = self.input.records.nodes.values();
         nodes.any(|node| (1..Mtu::MIN.get()).contains(&self.path_mtu(node, false)))

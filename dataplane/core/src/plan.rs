@@ -217,7 +217,8 @@ fn narrow_port<'a>(
         Key::Binding(_, _, address) => Family::of(*address),
         _ => Family::V4,
     };
-    // In a family that is to be open, a binding keeps its address answering until then.
+    // If the port will answer at all addresses of a family, its bindings stay until then, so that
+    // their addresses keep answering.
     let is_lost =
         |binding: &Key| !want.contains_key(binding) && wanted.is_bound(family_of(binding));
     let present = seen.range::<Key, _>(bindings.clone()).map(|(binding, _)| *binding);

@@ -7,7 +7,7 @@
 //! on other nodes. If the program listened only on loopback, it keeps only loopback. If it listened
 //! only on IPv6, it keeps IPv6.
 //!
-//! A program is in the way only where the port would answer. So a port is checked again before it
+//! A program conflicts only where the port would answer. So a port is checked again before it
 //! answers at more addresses, and its owner is decided anew when the service names other places.
 //!
 //! This module is pure. The caller looks up which programs hold sockets, and only for the ports in
@@ -169,7 +169,7 @@ impl Ports {
         Arc::make_mut(&mut self.known).extend(kept);
     }
 
-    /// Like [`Self::follow`] for ports that have followed `was`, but looks only at the `changed`
+    /// Like [`Self::follow`] after an earlier call with `was`, but reads only the `changed`
     /// records. Changes nothing and returns false if other records may claim the same ports.
     pub fn follow_changes(
         &mut self,
@@ -216,7 +216,7 @@ impl Ports {
         true
     }
 
-    /// Makes these the only claims.
+    /// Replaces all claims with these.
     fn adopt(&mut self, claims: BTreeMap<PortKey, Claim>) {
         let all = Arc::make_mut(&mut self.known);
         all.retain(|port, known| claims.get(port).is_some_and(|it| it.service == known.service));

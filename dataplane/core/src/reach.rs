@@ -41,7 +41,7 @@ impl Exposure {
         (family == Family::V4 || self.ipv6) && !self.is_bound(family)
     }
 
-    /// Closes what `other` does not open.
+    /// The intersection of both exposures.
     pub(crate) fn narrowed_to(self, other: Self) -> Self {
         Self {
             ipv6: self.ipv6 && other.ipv6,
@@ -124,7 +124,7 @@ impl Reach {
             || self.bound_in(family).any(|address| !other.covers(address))
     }
 
-    /// The part that `other` has too.
+    /// The intersection with `other`.
     pub(crate) fn narrowed_to(&self, other: &Self) -> Self {
         let mut addresses = self.addresses.clone();
         addresses.extend(&other.addresses);

@@ -11,8 +11,8 @@ use crate::{
     tables::{FEW_TURNS, Form, hashed_len},
 };
 
-/// What sharing the map needs to know of a service. These are kept between plans, so that a change
-/// does not read the backends of other services.
+/// A service's space requirements in `MAGLEV`. They are cached between plans, so that a change does
+/// not read the backends of other services.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Demand {
     /// See [`Form::lens`].
@@ -77,7 +77,7 @@ fn published(demands: &[Demand], budget: usize) -> Vec<Form> {
     forms
 }
 
-/// A service's wish for a larger table. Wishes are granted in their order.
+/// A service's request for a larger table. Requests are granted in sort order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Wish {
     can_wait: bool,
@@ -89,9 +89,9 @@ struct Wish {
     extra: usize,
 }
 
-/// The positions of the services whose wishes fit.
+/// The positions of the services whose requests fit.
 fn grant(mut wishes: Vec<Wish>, mut room: usize) -> Vec<usize> {
-    // The wishes come in long sorted runs, which the stable sort only has to merge.
+    // The requests come in long sorted runs, which the stable sort only has to merge.
     wishes.sort();
     let mut granted = Vec::new();
     for wish in wishes {

@@ -83,7 +83,8 @@ pub struct Service {
     pub has_preference: bool,
     /// The backends, sorted by endpoint. Tasks that are still starting are not included.
     pub backends: Vec<Backend>,
-    /// The number of endpoints that the records call ready. No node has more active backends.
+    /// The number of endpoints that are ready according to the records. No node has more active
+    /// backends.
     pub ready: usize,
     /// Whether the service's record sets weights.
     pub weighted: bool,
@@ -266,7 +267,8 @@ impl ServiceBuilder<'_> {
         }
         let service = |(endpoint, keys): (&EndpointRecord, _)| Service {
             id: endpoint.service,
-            // The record of an attachment's `gw0` lacks the service, which its entry has.
+            // The record of an attachment's `gw0` names no service, so the identity comes from its
+            // map entry.
             identity: match self.objects.get(&Key::Endpoint(endpoint.id)) {
                 Some(Value::Endpoint(entry)) => entry.identity,
                 _ => Identity::of_endpoint(endpoint),

@@ -26,7 +26,8 @@ use crate::{
 };
 
 /// The number of entries that `MAGLEV` should have. Full tables get seven eighths of it, which is
-/// the whole map of releases 1 and 2. So whatever fits there has the same tables here.
+/// the whole map of releases 1 and 2. So services that fit in those releases get the same tables in
+/// this release.
 pub const CAPACITY: u32 = (1 << 20) + (1 << 20) / 7;
 
 /// The maximum number of turns in a round; larger weights are scaled down. Every backend gets at
@@ -187,7 +188,7 @@ pub struct Tables {
     pub(crate) refused: BTreeSet<Option<SlotKey>>,
     /// The demand of each service of the last plan's desired state, in that state's order.
     pub(crate) demands: Vec<room::Demand>,
-    /// The form that each of those was granted.
+    /// The form that each of those services was granted.
     pub(crate) granted: Vec<Form>,
 }
 

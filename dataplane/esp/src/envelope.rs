@@ -9,7 +9,7 @@
 //! The SPI, the sequence number and the key are those of an ordinary SA from the sender to the
 //! relay. So envelopes share its counter and its replay window with its ESP packets, and no nonce
 //! is used twice. The tag is the SA's AEAD over an empty text. Its additional data is longer than
-//! that of ESP, so neither passes as the other.
+//! that of ESP, so an envelope never authenticates as an ESP packet, or the reverse.
 //!
 //! The tag covers the packet's length, header and ICV, but not its encrypted bytes. The ICV already
 //! protects those, and the destination checks it. So an envelope costs the same for every size.
@@ -45,7 +45,7 @@ pub struct Header {
     pub spi: Spi,
     /// The low half of the sequence number.
     pub sequence_low: u32,
-    /// The node for which the ESP packet is.
+    /// The ESP packet's destination node.
     pub destination: NodeNumber,
     /// Whether the relay may fragment the packet. It cannot see for itself whether the packet is a
     /// probe of the path MTU.
@@ -111,7 +111,7 @@ fn write(
 }
 
 /// Parses an envelope. Returns `None` unless it holds what looks like an ESP packet. No envelope
-/// looks like one, so a packet is forwarded at most once.
+/// looks like an ESP packet, so a packet is forwarded at most once.
 #[must_use]
 pub fn parse(datagram: &[u8]) -> Option<Header> {
     let (first, rest) = datagram.split_first_chunk()?;

@@ -76,7 +76,7 @@ impl Addresses {
 /// fragmenting. Returns the length of each packet but the last, which may be shorter.
 ///
 /// The datagram must end with an ESP packet's ICV, because the fragments take their id from there.
-/// So strangers cannot predict ids (RFC 7739), and no counter has to outlive the process.
+/// So off-path attackers cannot predict ids (RFC 7739), and no counter has to outlive the process.
 ///
 /// Returns `None` if the datagram exceeds [`DATAGRAM_MAX`], or the addresses differ in family.
 #[must_use]

@@ -14,7 +14,7 @@ use crate::SaId;
 const INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
 /// The interval grows by this much with each peer, which keeps the rate near 100 a second.
 const PER_PEER: Duration = Duration::from_millis(10);
-/// The most keepalives in one tick. A router makes only so many mappings at once.
+/// The most keepalives in one tick. A router may limit the rate of new NAT mappings.
 const BURST_MAX: usize = 64;
 /// The source port is given up when no peer's packet arrives for two intervals plus this time.
 const GRACE: Duration = Duration::from_secs(2);

@@ -6,7 +6,7 @@
 //!
 //! While the relay in use answers, the others are measured in turn, and one that is clearly nearer
 //! takes over. When it stops answering, all are probed at once, and the first to answer takes over.
-//! A relay is only ever left for one that has just answered.
+//! The node switches only to a relay that has just answered.
 
 use std::time::Duration;
 
@@ -22,21 +22,21 @@ const IDLE_PERIOD: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_millis(500);
 /// The longest pause between two searches. The peer may be down for days.
 const SEARCH_PERIOD_MAX: Duration = Duration::from_secs(2);
-/// One of the other relays is measured with every so many probes of the relay in use.
+/// After this many probes of the relay in use, one of the other relays is measured.
 const COMPARE_EVERY: u32 = 5;
 /// A relay is nearer if it saves a quarter of the round trip, and at least this much.
 const GAIN_MIN: Duration = Duration::from_millis(5);
 /// A change reorders packets, so a relay must be nearer this many times in a row.
 const WINS: u8 = 3;
-/// A relay that has failed is not chosen for its nearness for this long.
+/// For this long after a relay has failed, a shorter round trip is no reason to switch to it.
 const HOLD: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 struct Candidate {
     node: NodeNumber,
-    /// When it was last probed.
+    /// When the relay was last probed.
     probed: Option<Duration>,
-    /// How many of its answers in a row were nearer than the relay in use.
+    /// How many consecutive round trips were clearly shorter than those of the relay in use.
     wins: u8,
     /// When the last of these probes was sent.
     won: Option<Duration>,
@@ -48,7 +48,7 @@ struct Candidate {
 #[derive(Debug)]
 struct Current {
     node: NodeNumber,
-    /// The round trip without queueing: it follows a shorter sample at once, and a longer slowly.
+    /// The round trip without queueing: the estimate falls at once, and rises slowly.
     round_trip: Option<Duration>,
     /// When the first probe after the last answered one was sent.
     unanswered: Option<Duration>,
@@ -69,7 +69,7 @@ pub struct Choice {
     candidates: Vec<Candidate>,
     current: Option<Current>,
     state: State,
-    /// The probes of the relay in use so far, which give the others their turns.
+    /// The number of probes of the relay in use. It schedules the probes of the other relays.
     probes: u32,
 }
 

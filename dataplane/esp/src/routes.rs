@@ -1,4 +1,4 @@
-//! The way that packets take to each peer when NAT is involved.
+//! The route that packets take to each peer when NAT is involved.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ pub enum Route {
     /// To the announced address, until the peer's authentic packets come from another.
     Announced,
     /// To the peer's private address, wherever its packets come from. A packet that is still on its
-    /// way from the public address must not lead the pair back there.
+    /// way from the public address must not switch the route back to that address.
     Neighbour,
     /// To the source of the peer's authentic packets, and nowhere before the first. The peer is
     /// outbound-only, so its announced address may be out of date or lead to another node.

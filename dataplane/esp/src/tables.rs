@@ -165,7 +165,7 @@ pub struct Tables {
     pub peers: Vec<Peer>,
     /// All endpoints on encrypted networks, including the local ones.
     pub endpoints: Vec<Endpoint>,
-    /// How NAT changes the way to the peers.
+    /// How NAT changes the routes to the peers.
     #[serde(default)]
     pub routes: Routes,
 }

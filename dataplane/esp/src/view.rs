@@ -35,7 +35,7 @@ pub struct View {
     pub endpoints: Vec<Endpoint>,
     /// The nodes that need keys with this one.
     pub wanted: BTreeMap<NodeNumber, Wanted>,
-    /// The ways to these nodes. The relays are all that the records allow, with or without keys.
+    /// The routes to these nodes. The relays are all that the records allow, with or without keys.
     pub routes: Routes,
 }
 

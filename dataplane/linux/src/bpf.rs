@@ -596,7 +596,7 @@ impl Bpf {
     /// Removes the pins of the maps' other versions, once no attached program uses them. Returns
     /// what it removed.
     pub(crate) fn remove_other_versions(&self) -> io::Result<Vec<String>> {
-        // The earlier programs have gone on writing since the first copy.
+        // The earlier programs have kept writing since the first copy.
         for name in WRITTEN_BY_PROGRAMS {
             pins::carry_over(&self.pins.directory, name)?;
         }

@@ -548,7 +548,7 @@ pub(crate) fn flow_key(key: &[u8]) -> Option<abi::FlowKey> {
     parse(key)
 }
 
-/// Decodes a flow's value of any version. The fields that an earlier one lacks are zero.
+/// Decodes a flow's value of any version. The fields that an earlier version lacks are zero.
 pub(crate) fn flow(value: &[u8]) -> Option<abi::Flow> {
     let mut grown = [0; size_of::<abi::Flow>()];
     grown.get_mut(..value.len())?.copy_from_slice(value);

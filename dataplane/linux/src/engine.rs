@@ -101,7 +101,7 @@ impl EngineConfig {
         Self {
             vtep: Ipv4Addr::LOCALHOST.into(),
             uplink: None,
-            // What an earlier release kept closed concerns the ports of its cluster.
+            // Restrictions inherited from an earlier release apply only to a cluster's ports.
             publish_on: if self.publish_on.is_inherited() {
                 PublishOn::All
             } else {
@@ -166,7 +166,7 @@ pub struct Engine {
     seen: TaskCache,
     /// The owner of each published port on this host.
     ports: Arc<Ports>,
-    /// The underlay that `ports` last followed, unless they must follow the records again.
+    /// The underlay from which `ports` was last updated. `None` forces an update from the records.
     ports_followed: Option<Underlay>,
     /// The published ports that the kernel must not assign as ephemeral ports.
     reserved: Reserved,
@@ -333,9 +333,9 @@ impl Engine {
         self.update_records(records, |_| None);
     }
 
-    /// Like [`Engine::set_records`], but spares the next round the comparison of all records. Given
-    /// the engine's former records, `changed` returns at least the keys of all services and
-    /// endpoints that differ, or `None` if it does not know them.
+    /// Like [`Engine::set_records`], but the next round need not compare all records. Given the
+    /// engine's former records, `changed` returns at least the keys of all services and endpoints
+    /// that differ, or `None` if it does not know them.
     pub fn update_records(
         &mut self,
         records: Arc<RecordSet>,

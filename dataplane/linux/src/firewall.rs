@@ -217,7 +217,7 @@ impl<'a> Chains<'a> {
     }
 
     /// Whether a rule, or a chain that it jumps to, names the range and accepts some of its
-    /// packets. If so, the firewall's owner has allowed for the tasks.
+    /// packets. If so, the firewall's owner has made an exception for the tasks.
     fn admits(&self, rule: &'a str, range: &str, seen: &mut BTreeSet<&'a str>) -> bool {
         // After a jump that names the range, later rules need not name it again.
         let range = if rule.contains(range) { "" } else { range };

@@ -90,7 +90,7 @@ impl Nft {
         }
     }
 
-    /// Whether the kernel says that there is no such table. Most nodes have no IPv6 table, and
+    /// Whether the kernel reports that there is no such table. Most nodes have no IPv6 table, and
     /// running `nft` in every round to learn that would be slow.
     fn is_absent(&mut self) -> bool {
         let family = match self.table.0 {

@@ -87,7 +87,7 @@ pub(crate) fn observe(
 ) -> Result<Round, OpError> {
     let mut round = Round::default();
     let veths = round.node_links(&host.links, desired);
-    // The maps come first, because `PORTS` tells which addresses of a task are ours.
+    // The maps come first, because `PORTS` shows which addresses of a task are ours.
     round.maps(bpf, change)?;
     round.tasks = tasks.into_iter().map(|(id, netns)| (id, TaskNs::new(netns))).collect();
     let fixed = with_fixed_macs(desired);
@@ -168,7 +168,7 @@ fn is_stray(link: &Link) -> bool {
         }
 }
 
-/// Tells which of our VXLAN devices a link is, if any.
+/// Returns which of our VXLAN devices a link is, if any.
 fn tunnel(link: &Link) -> Option<Tunnel> {
     Tunnel::ALL.into_iter().find(|tunnel| link.kind == "vxlan" && link.name == tunnel.name())
 }
@@ -503,7 +503,7 @@ impl Round {
 
 fn stray_route(route: &Route) -> Stray {
     let Route { to, gateway, oif, metric, v4, .. } = *route;
-    // The destination tells the deletion which family the route has.
+    // Deleting the route needs its family, which the destination supplies.
     let to = if v4 { to } else { Some(route.destination()) };
     Stray::Route { to, gateway, oif, metric }
 }

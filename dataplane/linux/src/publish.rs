@@ -38,7 +38,7 @@ pub enum PublishOn {
 }
 
 impl PublishOn {
-    /// Whether this keeps what an earlier release did, so that an upgrade opens nothing.
+    /// Whether this preserves an earlier release's behaviour, so that an upgrade opens nothing.
     pub(crate) fn is_inherited(&self) -> bool {
         matches!(self, Self::Assigned | Self::Uplink)
     }
@@ -166,8 +166,8 @@ impl Places {
                 }
             }
         }
-        // The kernel gives the programs one answer for a local address and for one without a
-        // route. So they may ask only about addresses that a route covers.
+        // The programs' route look-up returns the same result for a local address as for an
+        // unroutable address. So they may use it only for addresses that a route covers.
         let foreign = |route: &&Route| route.is_main() && route.protocol != rtnl::ROUTE_PROTOCOL;
         let has_default = routes().filter(foreign).any(|route| route.to.is_none());
         let covers =
@@ -228,7 +228,7 @@ fn is_special(range: IpNetwork) -> bool {
     special().any(|it| it.prefix() <= range.prefix() && it.contains(range.ip()))
 }
 
-/// The addresses that two prefixes have in common, which are those of the narrower one or none.
+/// The intersection of two prefixes: the longer prefix, or `None` if they are disjoint.
 fn overlap(one: IpNetwork, other: IpNetwork) -> Option<IpNetwork> {
     let (wide, narrow) = if one.prefix() <= other.prefix() { (one, other) } else { (other, one) };
     wide.contains(narrow.ip()).then_some(narrow)

@@ -60,7 +60,8 @@ pub(crate) fn programs_at(
     }
     let names = names(&found.iter().map(|conflict| conflict.inode).collect());
     let mut programs = Programs::new();
-    // Among several sockets on one port, the first in sort order leaves the least to the mesh.
+    // Among several sockets on one port, the first in sort order restricts the published port the
+    // most.
     for Conflict { port, family, left, inode } in found {
         let name = || names.get(&inode).map_or(KERNEL, String::as_str).to_owned();
         programs.entry((port, family)).or_insert_with(|| (left, name()));
@@ -161,7 +162,8 @@ fn listener(protocol: Protocol, at: SocketAddr, inode: u64) -> Listener {
 fn listening_sockets() -> io::Result<Vec<Listener>> {
     let tables = Path::new(TABLES);
     // For `/proc` the kernel walks the connections of all namespaces, which takes milliseconds on
-    // an idle host and seconds on a busy one. It serves kernels without the module `tcp_diag`.
+    // an idle host and seconds on a busy one. So `/proc` is only the fallback for kernels without
+    // the module `tcp_diag`.
     let mut found = dump_tcp_listeners().map_or_else(|| read_tcp_listeners(tables), Ok)?;
     found.extend(read_other_listeners(tables)?);
     Ok(found)

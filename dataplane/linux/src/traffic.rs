@@ -85,7 +85,7 @@ impl Traffic {
             state,
             is_subscribed: false.into(),
         }));
-        // The time of an earlier daemon stays, because its counts do.
+        // Keep the start time that an earlier daemon set, because its counts are kept too.
         let _ = this.state(state::SINCE_NS).compare_exchange(0, monotonic_ns(), SeqCst, SeqCst);
         Ok(this)
     }
@@ -130,9 +130,10 @@ impl Traffic {
         })
     }
 
-    /// Removes the entries that have been idle for `max_idle`, and returns their number. Where room
-    /// has run out, outside addresses go after ten minutes, and so do ports that were called only
-    /// once or always refused, and all entries of a table that is three quarters full.
+    /// Removes the entries that have been idle for `max_idle`, and returns their number. Where a
+    /// quota is exhausted, the timeout is ten minutes for outside addresses, and for ports that
+    /// were called only once or always refused. That timeout also applies to all entries of a table
+    /// that is three quarters full.
     ///
     /// The quotas are counted anew, so the next call corrects a race with the programs.
     ///

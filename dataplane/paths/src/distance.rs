@@ -1,8 +1,8 @@
 //! The *distance* of a peer: the part of its round-trip time that the path itself causes. Timers
 //! between nodes add a multiple of it to the value that they have on a LAN.
 //!
-//! A mean would not do, because a busy node answers late and would teach its peers long timers.
-//! Load only ever adds to a round trip, so the distance follows the shortest of the latest few. One
+//! A mean would not do, because a busy node answers late and would inflate its peers' timers. Load
+//! only ever adds to a round trip, so the distance follows the shortest of the latest few. One
 //! quick answer brings it down, and only a series of slow ones raises it.
 
 use std::{collections::BTreeMap, time::Duration};

@@ -2,11 +2,10 @@
 //!
 //! A missing answer has other causes than a lossy path, and three rules exclude them:
 //!
-//! - No timeout declares a probe lost. Only the answer to a much later probe does, as in RACK
-//!   (RFC 8985). So the late answers of an overloaded machine are no loss.
-//! - A long series of lost probes is an outage, and is not counted.
-//! - A restart or a change of keys may cost a probe or two. So loss is reported only when short
-//!   gaps recur.
+//! - No timeout declares a probe lost. Only the answer to a much later probe does, as in RACK (RFC
+//! 8985). So the late answers of an overloaded machine do not count as loss. - A long series of
+//! lost probes is an outage, and is not counted. - A restart or a change of keys may cost a probe
+//! or two. So loss is reported only when short gaps recur.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -31,8 +30,9 @@ const INCIDENTS_MIN: usize = 3;
 /// A path becomes lossy with this many incidents and [`LOSSY_FROM`] lost probes in the window.
 const LOSSY_INCIDENTS: usize = 6;
 const LOSSY_FROM: usize = WINDOW * 5 / 100;
-/// The loss has ended when no probe is lost in a series that should have had this many gaps, or
-/// in a whole window. A lower rate is not enough, because chance would then toggle the warning.
+/// The loss has ended when no probe is lost for a whole window, or for as long as this many gaps
+/// would take at the earlier rate. A lower rate is not enough, because chance would then toggle the
+/// warning.
 const ABSENT_GAPS: usize = 9;
 
 #[derive(Debug)]

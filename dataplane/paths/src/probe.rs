@@ -195,7 +195,7 @@ impl Probes {
     }
 
     /// Like [`Probes::look`], for peers to which no probe could be sent until now. Those that have
-    /// never answered are no longer held to be silent, and get their whole timeout.
+    /// never answered no longer count as silent, and get their whole timeout.
     pub fn start_over(&mut self, peers: impl IntoIterator<Item = NodeNumber>) {
         for number in peers {
             if let Some(peer) = self.peers.get_mut(&number).filter(|peer| !peer.is_known()) {
@@ -269,7 +269,7 @@ impl Probes {
         let Some(peer) = self.peers.get_mut(&number).filter(|peer| peer.vtep == from) else {
             return;
         };
-        // An answer that is too late to keep the peer in balancing is still no lost packet.
+        // An answer may be too late to prevent withdrawal, but its probe does not count as lost.
         peer.meter.answered(nonce);
         // Ignore the answer if its probe was never sent or has been answered already.
         let Some(sent) = peer.sent.remove(&nonce) else { return };
@@ -369,8 +369,9 @@ impl Peer {
         self.distance.get().is_some()
     }
 
-    /// The distance that the timers allow for. A peer that its watchers report as silent has had
-    /// that time from them, and a second wait would keep a crashed node in balancing for too long.
+    /// The distance that the timers allow for. If the peer's watchers report it as silent, they
+    /// have already waited that long. A second wait would keep a crashed node in balancing for too
+    /// long.
     fn grace(&self) -> Duration {
         self.distance.get().filter(|_| !self.accused).unwrap_or_default()
     }
@@ -386,8 +387,8 @@ impl Peer {
         (self.grace() * DISTANCES).min(EXTENSION_MAX)
     }
 
-    /// Discounts a stall of this node. The peer gets the timeout of a LAN again, but a far one not
-    /// its extension too, or a busy node would take many seconds to withdraw it.
+    /// Discounts a stall of this node. The LAN timeout restarts, but the extension for distance
+    /// does not. Otherwise a busy node would take many seconds to withdraw a far peer.
     fn excuse(&mut self, now: Duration, stall: Duration) {
         if self.withdrawn || self.extension().is_zero() {
             self.silent = self.silent.filter(|_| self.withdrawn);

@@ -2,14 +2,15 @@
 //!
 //! The programs bypass the host's firewall, IPsec policies and source NAT, so a path that works for
 //! the packet process may not work for them. A *trial* sends a probe that only the programs may
-//! encrypt, and repeats it a few times. An answer verifies the path. A trial without one returns
-//! the peer to the packet process, and so does a failure of the ordinary [probes](crate::probe).
+//! encrypt, and repeats it a few times. An answer verifies the path. A trial without an answer
+//! returns the peer to the packet process, and so does a failure of the ordinary
+//! [probes](crate::probe).
 //!
 //! Only the answer to an ordinary probe starts a trial. So trials need no rounds of their own, they
 //! follow the slower rate of a large cluster, and none is wasted on a peer that is down.
 //!
 //! There is no verdict until there is evidence. So a restarted daemon leaves the verdicts of the
-//! last one in place.
+//! previous daemon in place.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -81,7 +82,7 @@ impl Proofs {
             if known.is_some_and(|peer| peer.keys == *keys) {
                 continue;
             }
-            // A rotation does not change the way that packets take, so the verdict stays.
+            // A rotation does not change the route that packets take, so the verdict stays.
             let verdict = known.and_then(|peer| peer.verdict);
             let peer = Peer { keys: *keys, verdict, next: Duration::ZERO, backoff: Duration::ZERO };
             self.peers.insert(*number, peer);
@@ -126,7 +127,8 @@ impl Proofs {
         if let Some(peer) = self.peers.get_mut(&number) {
             (peer.next, peer.backoff) = (now + STEADY, Duration::ZERO);
             peer.verdict = Some(Verdict::Verified);
-            // Each proof is reported, because a map entry that was written anew has lost the last.
+            // Every successful trial is reported, because rewriting a map entry clears its verified
+            // flag.
             self.verdicts.insert(number, Verdict::Verified);
         }
         true

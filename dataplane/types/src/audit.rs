@@ -13,7 +13,7 @@ pub const RECORDS_MAX: usize = 10_000;
 pub struct AuditRecord {
     /// When the request was answered, in nanoseconds since the epoch by the node's clock.
     pub time_nano: i64,
-    /// The node's name. Whoever collects the records sets it, so no node can speak for another.
+    /// The node's name. The collecting node sets it, so no node can impersonate another.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub node: String,
     /// A user's name. Other callers have a prefix that no name can have, as in `uid:0`.

@@ -322,7 +322,7 @@ impl Balancing {
         })
     }
 
-    /// Returns the settings that apply to a stored service. The first release stored labels without
+    /// Returns the settings that apply to a stored service. Release 1 stored labels without
     /// validating them, so an invalid value counts as unset.
     #[must_use]
     pub fn in_effect(labels: &Labels) -> Self {

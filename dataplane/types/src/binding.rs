@@ -32,7 +32,7 @@ pub enum BindingError {
     /// No client can connect to the address through a published port.
     #[error("ports cannot be published on {0}: it is a multicast, broadcast or link-local address")]
     Unusable(IpAddr),
-    /// What follows the place names no port.
+    /// The text after the address or link is not a valid port.
     #[error("{0:?} names no port: write PLACE[:PUBLISHED[:TARGET]][/PROTOCOL]")]
     Port(String),
     /// The list is too long.
@@ -207,7 +207,7 @@ impl Bindings {
     }
 
     /// Whether a place other than `0.0.0.0` is named. A node of an earlier release answers at all
-    /// IPv4 addresses and at no others, so it is right about that place alone.
+    /// IPv4 addresses and at no others, so it handles only that place correctly.
     #[must_use]
     pub fn needs_support(&self) -> bool {
         self.0.iter().any(|binding| binding.place != Place::Address(Ipv4Addr::UNSPECIFIED.into()))

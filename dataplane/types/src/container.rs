@@ -76,7 +76,7 @@ pub struct Container {
     /// Credentials for the image's registry.
     pub registry_auth: Option<RegistryAuth>,
     /// Whether `{{…}}` is expanded in the environment variables, the host name and the mounts. This
-    /// is false for a service of the first release until the service is updated.
+    /// is false for a service created by release 1 until the service is updated.
     pub templates: bool,
 }
 

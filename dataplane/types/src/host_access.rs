@@ -57,7 +57,7 @@ impl HostAccess {
         Ok(Self { privileged, devices, ..Self::default() })
     }
 
-    /// The inverse of [`Self::from_labels`]. Removes a label that would say nothing.
+    /// The inverse of [`Self::from_labels`]. Removes a label that would have its default value.
     pub fn write_labels(&self, labels: &mut Labels) {
         labels.retain(|key, _| key != PRIVILEGED_LABEL && key != DEVICES_LABEL);
         if self.privileged {
@@ -172,7 +172,7 @@ impl fmt::Display for Device {
     }
 }
 
-/// Whether `text` is an absolute path that stays below each of its prefixes.
+/// Whether `text` is an absolute path without `..` components.
 fn is_path(text: &str) -> bool {
     text.starts_with('/')
         && (2..=NAME_BYTES_MAX).contains(&text.len())
@@ -285,7 +285,7 @@ pub struct AllowedAccess {
     /// Tasks may be privileged. That includes every device.
     pub privileged: bool,
     /// The paths and CDI names that tasks may ask for. A path includes the files below it, and a
-    /// final `*` matches any rest.
+    /// final `*` matches any suffix.
     pub devices: Vec<String>,
 }
 

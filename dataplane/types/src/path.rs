@@ -69,7 +69,7 @@ pub struct PathReport {
     pub rtt_us: Option<u64>,
     /// Whether packets get through.
     pub state: PathState,
-    /// Which way the packets take.
+    /// The route to the peer.
     #[serde(default)]
     pub route: PathRoute,
     /// Packets of the peer that the reporting node forwarded as a relay.
@@ -78,7 +78,7 @@ pub struct PathReport {
     /// Bytes of those packets, counted as ESP packets.
     #[serde(default)]
     pub forwarded_bytes: u64,
-    /// The share of the BPF path.
+    /// The state and counters of the BPF path.
     #[serde(default)]
     pub bpf: BpfReport,
     /// The packet loss. `None` while it is unknown, and from nodes of releases 1 and 2.
@@ -108,7 +108,7 @@ impl Loss {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BpfReport {
-    /// Whether single packets take it.
+    /// Whether single packets take the BPF path.
     pub state: BpfState,
     /// The number of sent packets that the BPF programs encrypted.
     pub tx_packets: u64,
@@ -144,7 +144,7 @@ pub enum BpfState {
     NoRoom,
     /// The probes of the BPF path get no answer.
     Unanswered,
-    /// A reason of a later release.
+    /// A reason that only a later release knows.
     #[serde(other)]
     Other,
 }
@@ -171,7 +171,7 @@ impl BpfState {
     }
 }
 
-/// The way that encrypted packets take to a peer.
+/// The route that encrypted packets take to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum PathRoute {
     /// Packets go straight to the peer.

@@ -64,7 +64,7 @@ pub enum Mode {
     Audit,
 }
 
-/// Says that the rules of one end forbid a connection.
+/// Records that the rules of one end forbid a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Violation {
     /// `Inbound` for the server's rules, and `Outbound` for the client's.
@@ -86,14 +86,14 @@ pub struct Rule {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RulePeer {
-    /// `NAME` or `service=NAME`: the own stack's service of that name, or else the service with
-    /// exactly that name.
+    /// `NAME` or `service=NAME`: the service of that name in the same stack, or else the service
+    /// with exactly that name.
     Service(String),
     /// `stack=NAME`: all services of a stack.
     Stack(String),
     /// `label=KEY` or `label=KEY=VALUE`: all services with that label.
     Label(String, Option<String>),
-    /// `container=NAME`: the attached containers of that name that serve for no service.
+    /// `container=NAME`: the attached containers of that name that are not backends of a service.
     Container(String),
     /// An address or a range. It never matches a task on an overlay network.
     Range(IpNetwork),

@@ -243,7 +243,7 @@ pub struct ServiceRecord {
     /// are refused.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub idle: bool,
-    /// How new flows are balanced. Nodes of the first release ignore this and use Maglev.
+    /// How new flows are balanced. Nodes of release 1 ignore this and use Maglev.
     #[serde(default, skip_serializing_if = "Balancing::is_default")]
     pub balancing: Balancing,
     /// The stack that the service belongs to. A task's own stack wins when a name is ambiguous.
@@ -305,7 +305,7 @@ impl EndpointRecord {
 }
 
 /// The [`EndpointRecord::service`] of an attachment that is not a backend of any service. Nodes of
-/// the first release cannot read a record without a service id.
+/// release 1 cannot read a record without a service id.
 pub const NO_SERVICE: ServiceId = ServiceId::from_bits(0);
 
 /// Whether new flows go to an endpoint.
@@ -360,8 +360,8 @@ pub struct RecordSet {
     /// The rules of the workloads that have a closed direction.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub policies: BTreeMap<Identity, Arc<PolicyRecord>>,
-    /// The nodes that [`RecordSet::localize`] has made ordinary nodes, with what their records said
-    /// about NAT.
+    /// The nodes that [`RecordSet::localize`] has made ordinary nodes, with their original NAT
+    /// settings.
     #[serde(skip)]
     pub neighbours: BTreeMap<NodeNumber, Nat>,
 }

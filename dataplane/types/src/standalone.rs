@@ -1,7 +1,7 @@
-//! What a standalone container has beyond a task of a service.
+//! The settings that a standalone container has in addition to those of a service's task.
 //!
 //! Such a container keeps its [`TaskId`] for life, and may be started many times. Each start is a
-//! *run*. Its states rise within a run, and begin anew with the next.
+//! *run*. The state only advances within a run, and is reset for the next run.
 
 use serde::{Deserialize, Serialize};
 

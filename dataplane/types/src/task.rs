@@ -288,7 +288,7 @@ pub struct TaskAssignment {
     /// this stays at `Running` until the nodes that balance to the task have applied its draining
     /// state.
     pub desired: TaskState,
-    /// How long open connections may take to end before the task is told to stop.
+    /// How long open connections may take to end before the task gets its stop signal.
     #[serde(default)]
     pub drain: Duration,
     /// The target ports of the service's published ports. The task counts as running once it

@@ -80,7 +80,7 @@ pub enum Peer {
     OtherOutside,
 }
 
-/// What connections are counted by.
+/// The key under which connections are counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TrafficKey {
     /// The client.

@@ -105,7 +105,7 @@ struct Link {
     running: Option<Running>,
     tables: Option<(OwnedFd, Arc<Tables>)>,
     /// The maps of the BPF path. Their entries are published and unpublished only while this lock
-    /// is held, so an entry that is found under the lock stays its peer's.
+    /// is held, so an entry that is found under the lock keeps belonging to the same peer.
     maps: Option<Arc<Maps>>,
     /// The path MTUs that probes have found.
     path_mtus: BTreeMap<NodeNumber, Mtu>,

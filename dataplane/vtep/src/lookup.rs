@@ -260,7 +260,8 @@ impl Lookup {
             for sa in peer.rx.iter().chain(&peer.bpf_rx) {
                 let slot = Slot::of(sa.spi);
                 let in_map = if state.rx_home(slot, sa.id) == Some(Home::Map) {
-                    // An SA that has lost its window would accept replays, so it is left out.
+                    // An SA that has lost its replay window would accept replays, so it is left
+                    // out.
                     let Some(at) = maps.and_then(|maps| maps.find_inbound(sa)) else { continue };
                     Some(at)
                 } else {
@@ -438,7 +439,7 @@ mod tests {
         let public = SocketAddr::from(([198, 51, 100, 1], 4500));
         let first = Lookup::new(&tables, &Lookup::empty(), &state, None);
         first.peers[0].address.set(public, state.peer(node));
-        // The tables are those of the same process, and those of its successor.
+        // Check both cases: the same process gets new tables, and a restarted process does.
         let addresses = |tables: &Tables| {
             [&first, &Lookup::empty()]
                 .map(|it| Lookup::new(tables, it, &state, None).peers[0].address.get())

@@ -30,7 +30,7 @@ const ROOM: usize = BATCH_BYTES + (256 << 10);
 pub(crate) const WHOLE: usize = usize::MAX;
 
 /// The packets that a thread has yet to send. They name peers by their index, so the outbox must be
-/// flushed before the tables change, and told of new ones.
+/// flushed before the tables change, and notified after they have changed.
 pub(crate) struct Outbox<'a> {
     shared: &'a Shared,
     socket: &'a OwnedFd,

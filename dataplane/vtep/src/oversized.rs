@@ -44,7 +44,7 @@ impl Oversized {
         let all = Send { start: 0, len, segment, count: len.div_ceil(segment), peer: 0 };
         self.sends.clear();
         self.sends.extend(all.pieces());
-        // A raw socket would take a port for a protocol number.
+        // A raw socket would interpret the port as a protocol number.
         let address = to_sockaddr((to.ip(), 0).into());
         let mut result = Ok(());
         let failed = |_: &Send, error: io::Error| result = Err(Drop::of_send(&error));

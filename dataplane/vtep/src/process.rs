@@ -92,8 +92,8 @@ struct Work {
 }
 
 impl Work {
-    /// Brings the BPF maps and then the packet threads to these tables. Without tables, the maps
-    /// must be empty too: what they hold is left from a process whose state is lost.
+    /// Applies these tables to the BPF maps, and then to the packet threads. Without tables, the
+    /// maps must be empty too: their entries are left from a process whose state is lost.
     fn apply(&mut self, tables: Option<&Tables>) {
         let Self { shared, writer, .. } = self;
         if let Some(writer) = writer {
@@ -152,7 +152,7 @@ impl Process {
             drop(work);
             Programs.wait();
             work = self.work();
-            // The batch means nothing to the writer of other maps.
+            // The batch is invalid if the maps were replaced meanwhile.
             if let Some(writer) = writer(&mut work).filter(|it| Arc::ptr_eq(it.maps(), &maps)) {
                 writer.erase(batch);
             }

@@ -267,7 +267,8 @@ impl Batch<'_> {
             run.newest |= arrival == Some(Arrival::Newest) && !relayed && !is_stray;
             let opened = if arrival == Some(Arrival::Again) { Err(Drop::Replay) } else { opened };
             let result = opened.and_then(|opened| {
-                // The sender counts the loss, and it is no drop of anybody's traffic.
+                // The sender counts the lost probe. No task's packet is lost, so no drop is
+                // counted.
                 if is_stray {
                     return Ok(None);
                 }
@@ -353,11 +354,12 @@ fn part(buffers: &[Box<[u8]>], place: Place) -> &[u8] {
 
 /// Whether a packet is a probe of the BPF path from another source than the peer's process, as when
 /// the peer's host translates only the packets of its sockets. Such a probe must neither be
-/// answered nor followed, or the peer's address would alternate between the two sources.
+/// answered nor update the peer's address, or the peer's address would alternate between the two
+/// sources.
 fn is_stray_probe(lookup: &Lookup, sa: &RxEntry, vni: u32, from: Option<SocketAddr>) -> bool {
     let is_elsewhere =
         |peer: &PeerEntry| peer.route != Route::Neighbour && peer.address.get() != from;
-    // Probes are all that the programs send outside any network.
+    // The only packets that the programs send with VNI 0 are probes.
     vni == 0 && sa.in_map.is_some() && lookup.peers.get(sa.peer).is_some_and(is_elsewhere)
 }
 

@@ -436,7 +436,7 @@ pub(crate) struct Receiver {
     names: Vec<libc::sockaddr_storage>,
     /// How many buffers the next call offers to the kernel.
     offered: usize,
-    /// The calls that received one packet, since the last that looked for more.
+    /// The number of single-packet calls since the last call that polled for more packets.
     lone: u32,
 }
 

@@ -38,9 +38,9 @@ impl SparePort {
         Some(name.map_or(0, |name| name.port()))
     }
 
-    /// Changes from the ESP port to a new random port, or back. The ESP port gets every second turn
-    /// because a firewall may pass no other. Call this from one thread only. Returns the socket if
-    /// it was just created, and so needs a thread that receives from it.
+    /// Changes from the ESP port to a new random port, or back. The ESP port is used every second
+    /// time, because a firewall may block all other ports. Call this from one thread only. Returns
+    /// the socket if it was just created, and so needs a thread that receives from it.
     pub(crate) fn change(&self, local: IpAddr) -> io::Result<Option<&OwnedFd>> {
         if self.in_use.swap(false, Ordering::Relaxed) {
             return Ok(None);

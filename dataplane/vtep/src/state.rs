@@ -58,7 +58,7 @@ pub enum Drop {
     TooBig,
     /// The kernel refused to send the packet.
     NotSent,
-    /// The packet is not our ESP, judging by its length or SPI.
+    /// The packet's length or SPI is invalid for our ESP.
     NotEsp,
     /// No SA has the packet's SPI.
     UnknownSpi,

@@ -138,7 +138,7 @@ impl<'a> Upkeep<'a> {
         let shared = self.shared;
         let traffic = |peer: &PeerEntry| {
             let counters = shared.state.peer(peer.node);
-            // Packets of the BPF path keep the same mapping open, and may be all that there are.
+            // Packets of the BPF path keep the same mapping open, and may be the only traffic.
             let [bpf_sent, _, bpf_received, ..] =
                 lookup.bpf_peer(peer).map(bpf::Peer::counts).unwrap_or_default();
             let sent = counters.tx_packets.load(Ordering::Relaxed) + bpf_sent;
@@ -149,7 +149,8 @@ impl<'a> Upkeep<'a> {
         let due = self.keepalives.tick(now, &peers.filter_map(traffic).collect());
         let mut created = None;
         if due.new_port {
-            // A packet that the programs sent from the old port would lead the peer back there.
+            // A packet that the programs sent from the old port would make the peer reply to that
+            // port again.
             shared.set_source_port(lookup, 0);
             match shared.spare_port.change(local) {
                 Ok(socket) => created = socket,

@@ -1,4 +1,4 @@
-//! What meshd reads of a peer's traffic and of the wear of its keys, on both paths.
+//! A peer's traffic counters and key usage on both encryption paths, as meshd reads them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -37,7 +37,7 @@ pub struct PeerStats {
     pub forwarded_packets: u64,
     /// Bytes in the forwarded ESP packets.
     pub forwarded_bytes: u64,
-    /// The share of the BPF path.
+    /// The counters of the BPF path alone.
     pub bpf: BpfStats,
 }
 
@@ -51,7 +51,8 @@ pub struct BpfStats {
     /// Whether the programs encrypt for the peer now: they have its keys and its address, and the
     /// path is verified.
     pub sending: bool,
-    /// Whether the peer has a BPF SA for sending, but other peers hold all its places in the map.
+    /// Whether the peer has a BPF SA for sending, but other peers occupy all its candidate entries
+    /// in the map.
     pub no_room: bool,
 }
 
@@ -84,7 +85,7 @@ pub(crate) fn stats(state: &State, maps: Option<&Maps>, peer: &Peer) -> PeerStat
 }
 
 /// Returns how many packets each outbound SA of a peer has sent. All of them count as used up if
-/// the pair needs new keys for the sake of a BPF SA.
+/// the pair needs new keys because of a BPF SA.
 pub(crate) fn sent(state: &State, maps: Option<&Maps>, peer: &Peer) -> Vec<(SaId, u64)> {
     let bpf = peer.bpf_tx.iter().filter(|sa| state.is_tx_placed(sa.slot, sa.id));
     let bpf =

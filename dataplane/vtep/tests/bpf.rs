@@ -375,7 +375,7 @@ fn the_destination_follows_the_peer(test: Test) {
 fn a_probe_from_elsewhere_is_ignored(test: Test) {
     UdpSocket::bind("127.0.0.3:0").unwrap().send_to(&probe(2), NODE).unwrap();
     wait(|| test.maps.inbound(1).window[0] != 0);
-    // This probe is the older one, so it would not lead the address back.
+    // This probe is older, so it would not change the peer's address back.
     assert_eq!(test.send_from(&test.peer, &probe(1)), "accepted");
     assert_eq!((test.stats().rx_packets, test.maps.destination()), (1, Some((PEER, 4500))));
 }

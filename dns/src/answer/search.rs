@@ -1,4 +1,4 @@
-//! Applies a task's search list to a single label that is no cluster name.
+//! Applies a task's search list to a single label that is not a cluster name.
 //!
 //! Tasks have `ndots:0`, so that cluster names take precedence. musl then never uses the search
 //! list, so the resolver applies it: `db01` is answered as an alias of `db01.corp.example`. glibc

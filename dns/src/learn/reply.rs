@@ -34,7 +34,7 @@ impl Reply {
             return None;
         }
         let question = Query::read(&mut decoder).ok()?;
-        // As text, a label with a dot in it would pass for a name in another zone.
+        // As text, a label with a dot in it would be mistaken for a name in another zone.
         if question.name.iter().any(|label| label.contains(&b'.')) {
             return None;
         }

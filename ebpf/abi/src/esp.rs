@@ -1,7 +1,7 @@
 //! The maps of the BPF path, on which the programs encrypt and decrypt single packets.
 //!
 //! Both maps are arrays that the packet process maps into its memory and writes. The programs may
-//! read an entry at any time, so the writer keeps three rules:
+//! read an entry at any time, so the writer follows three rules:
 //!
 //! 1. It fills an entry, and then publishes it with one release store ([`Peer::node`],
 //!    [`Peer::active`] or [`Inbound::spi_be`]).
@@ -162,8 +162,8 @@ pub struct Inbound {
 ///
 /// Sequence numbers form blocks of 32. Each word holds a block's number in its high half, and the
 /// block's bitmap in its low half. A word's block only ever grows, and a receiver changes the word
-/// with one compare-and-swap. So no number is accepted twice, whoever is killed at whichever
-/// instruction. Zeroed memory is an empty window.
+/// with one compare-and-swap. So no number is accepted twice, even if a process is killed during an
+/// update. Zeroed memory is an empty window.
 pub mod window {
     /// The number of words. A packet may lag behind the newest one by 63 blocks at least.
     pub const WORDS: usize = 64;

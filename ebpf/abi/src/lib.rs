@@ -90,7 +90,7 @@ pub struct Endpoint {
     /// The next hop towards `vtep` ([`Node::next_hop`]; unused for a local endpoint). Zero on an
     /// encrypted network.
     pub next_hop: Addr,
-    /// The number of the node that it is on.
+    /// The number of the endpoint's node.
     pub node: u64,
     /// Its network; 0 on a node-local `gw0`.
     pub vni: u32,
@@ -102,7 +102,7 @@ pub struct Endpoint {
     pub mtu: u32,
     /// Its IPv6 address, or zero.
     pub addr6: Addr,
-    /// The number that stands for its service on all nodes, or 0 if that is unknown.
+    /// The cluster-wide identity of the endpoint's service, or 0 if that is unknown.
     pub identity: u64,
 }
 /// The endpoint is a `gw0` on the ingress network.
@@ -131,7 +131,7 @@ pub struct Port {
     /// Its network; 0 on a node-local `gw0`.
     pub vni: u32,
     /// The largest IP packet that fits this network's tunnel, in bytes. An interface with IPv6 has
-    /// an MTU of at least 1,280 all the same.
+    /// an MTU of at least 1,280 even if this is lower.
     pub mtu: u32,
     /// `PORT_*`.
     pub flags: u32,
@@ -179,7 +179,7 @@ pub struct Node {
 pub struct Service {
     /// Where its table begins in [`map::MAGLEV`].
     pub maglev_offset: u32,
-    /// The length of its table; 0: no backend.
+    /// The length of the service's table, or 0 if it has no backend.
     pub maglev_len: u32,
     /// Its first virtual address (unused for a published port).
     pub vip: Addr,
@@ -199,7 +199,7 @@ pub struct Service {
 }
 /// The service is scaled to zero, so clients are refused.
 pub const SERVICE_IDLE: u32 = 1;
-/// Its table is empty, but it has draining backends, which may still hold connections.
+/// The service's table is empty, but it has draining backends, which may still hold connections.
 pub const SERVICE_DRAINING: u32 = 2;
 /// The mask of the bits that select the algorithm. With none set, the flow's hash picks the slot.
 pub const SERVICE_ALGORITHM: u32 = 3 << 8;
@@ -234,7 +234,7 @@ pub struct Affinity {
     pub endpoint: u64,
     /// When the client's last flow began: CLOCK_MONOTONIC, nanoseconds.
     pub last_ns: u64,
-    /// The service's timeout at that time. A longer one must not revive an expired entry.
+    /// The service's timeout at that time. A longer timeout must not revive an expired entry.
     pub timeout_ns: u64,
 }
 
@@ -372,7 +372,7 @@ pub struct Config {
 pub struct Subnet {
     /// The network address, IPv4 mapped.
     pub addr: Addr,
-    /// The mask; of an IPv4 range the first 12 bytes are `ff`.
+    /// The mask. For an IPv4 range, the first 12 bytes are `ff`.
     pub mask: Addr,
 }
 
@@ -401,7 +401,7 @@ pub struct FlowKey {
     pub src: Addr,
     /// Destination address.
     pub dst: Addr,
-    /// The network; 0: the underlay. See also [`FLOW_STATE_SCOPED`].
+    /// The network's VNI, or 0 for the underlay. See also [`FLOW_STATE_SCOPED`].
     pub vni: u32,
     /// Network order.
     pub sport_be: u16,
@@ -409,7 +409,7 @@ pub struct FlowKey {
     pub dport_be: u16,
     /// IP protocol number.
     pub protocol: u8,
-    /// `FLOW_*`: which hook's view this is.
+    /// A `FLOW_*` constant: the direction, and the kind of hook that sees it.
     pub kind: u8,
     /// Must be zero.
     pub pad: u16,
@@ -458,7 +458,8 @@ pub struct Flow {
 pub struct FlowValue {
     /// The address that replaces the destination (forward entry) or the source (reply entry).
     pub addr: Addr,
-    /// Forward: the backend's endpoint. [`FLOW_SELF_REPLY`]: the client's; 0: this host itself.
+    /// In a forward entry, the backend's endpoint. In a [`FLOW_SELF_REPLY`] entry, the client's
+    /// endpoint, or 0 if the client is this host.
     pub endpoint: u64,
     /// [`FLOW_MESH_REPLY`]: the number of the ingress node. [`FLOW_SELF`], [`FLOW_SELF_REPLY`]: the
     /// IPv4 address that the client called, in network order, or 1 if the client called `::1`.
@@ -629,7 +630,7 @@ macro_rules! counters {
         pub enum Counter { $($(#[$doc])* $variant = $value,)* }
 
         impl Counter {
-            /// All of them, in order.
+            /// All counters, in order.
             pub const ALL: &'static [Self] = &[$(Self::$variant),*];
 
             /// The label in metrics and `meshctl node stats`.
@@ -669,7 +670,8 @@ counters! {
     IcmpRelayed = 11, "icmp_relayed";
     /// Probes of other nodes answered in place.
     ProbeReflected = 12, "probe_reflected";
-    /// Packets to published ports that were sent to another backend because theirs left this node.
+    /// Packets to published ports that were sent to another backend because their backend left this
+    /// node.
     MeshRebalanced = 13, "mesh_rebalanced";
     /// Packets sent to the encrypted link.
     ToSealed = 14, "to_sealed";
@@ -711,7 +713,7 @@ counters! {
     DropNoNode = 38, "no_node";
     /// A service without a live backend.
     DropNoBackend = 39, "no_backend";
-    /// The tunnel's outer source is no node of the cluster.
+    /// The tunnel's outer source is not a node of the cluster.
     DropTunnelSource = 40, "tunnel_source";
     /// The tunnel's outer source does not own the inner source.
     DropTunnelOwner = 41, "tunnel_owner";
@@ -758,7 +760,7 @@ counters! {
     DropEspInner = 61, "esp_inner";
     /// An authentic frame came from an endpoint or a network that is not its sender's.
     DropEspNotPeers = 62, "esp_not_peers";
-    /// An authentic frame was for nobody on this node.
+    /// An authentic frame's destination is not on this node.
     DropEspNotHere = 63, "esp_not_here";
     /// A neighbour solicitation for an address that nobody has here.
     DropNeighbour = 64, "neighbour";
@@ -783,7 +785,7 @@ impl Counter {
         end.next_multiple_of(8)
     };
 
-    /// Whether it counts drops.
+    /// Whether this counter counts drops.
     #[must_use]
     pub const fn is_drop(self) -> bool {
         self as u32 >= Self::FIRST_DROP

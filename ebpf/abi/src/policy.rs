@@ -143,8 +143,8 @@ pub struct ConnectionKey {
     pub peer_port_be: u32,
 }
 
-/// Value of [`STREAMS`] and [`DATAGRAMS`]. It holds no verdict, so that every packet meets the
-/// present rules.
+/// Value of [`STREAMS`] and [`DATAGRAMS`]. It holds no verdict, so that every packet is checked
+/// against the current rules.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Connection {
@@ -152,7 +152,8 @@ pub struct Connection {
     pub last_ns: u64,
     /// The direction of the first packet.
     pub direction: u32,
-    /// The [`Name::id`] that allowed the connection, or 0. It holds after the answer has expired.
+    /// The [`Name::id`] that allowed the connection, or 0. It stays valid after the DNS answer has
+    /// expired.
     pub name: u32,
 }
 

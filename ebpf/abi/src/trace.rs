@@ -29,8 +29,8 @@ pub struct Filter {
     pub version: u32,
 }
 
-/// An address as a number of 128 bits, of which IPv4 uses the lowest 32. It is two words and no
-/// array, so that LLVM copies and compares it without a loop.
+/// An address as a number of 128 bits, of which IPv4 uses the lowest 32. It is two words instead of
+/// an array, so that LLVM copies and compares it without a loop.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Address {
@@ -103,7 +103,7 @@ pub struct Event {
     pub ifindex: u32,
     /// What the program returned: `TC_ACT_*`.
     pub action: i32,
-    /// The frame's length when it came, in bytes.
+    /// The frame's length on arrival, in bytes.
     pub frame: u32,
     /// The headers before the program ran.
     pub before: Headers,
@@ -151,13 +151,13 @@ pub struct Headers {
     /// The source address. For an ICMP error, the addresses and ports are those of the quoted
     /// packet.
     pub src: Address,
-    /// The destination address; of [`IS_ARP`], the one that is asked for.
+    /// The destination address. For [`IS_ARP`], the address to resolve.
     pub dst: Address,
     /// The sender of an ICMP error.
     pub reporter: Address,
-    /// The source port; of an echo request, its identifier.
+    /// The source port, or an echo request's identifier.
     pub sport: u16,
-    /// The destination port; of an echo reply, its identifier.
+    /// The destination port, or an echo reply's identifier.
     pub dport: u16,
     /// The sequence number of TCP or of an echo; SCTP's initiate tag; the MTU that an ICMP error
     /// names.
@@ -166,24 +166,24 @@ pub struct Headers {
     pub id: u16,
     /// The length of the IP packet with its header.
     pub length: u16,
-    /// `IS_*`; 0: nothing that is traced.
+    /// An `IS_*` constant, or 0 for a packet that cannot be traced.
     pub kind: u8,
-    /// IP protocol number; of an ICMP error, the quoted packet's.
+    /// The IP protocol number. For an ICMP error, that of the quoted packet.
     pub protocol: u8,
     /// TCP's flags, the type of SCTP's first chunk, or ICMP's type.
     pub flags: u8,
     /// ICMP's code.
     pub code: u8,
-    /// 1: it has the outer headers of VXLAN.
+    /// 1 if the packet has outer VXLAN headers.
     pub tunnelled: u32,
     /// The IP version. It is 4 for ARP.
     pub version: u16,
-    /// 1: it is the first fragment of a longer datagram.
+    /// 1 if the packet is the first fragment of a longer datagram.
     pub fragment: u16,
 }
 /// TCP, UDP, SCTP, or an ICMP echo.
 pub const IS_FLOW: u8 = 1;
-/// An ICMP error about one of those.
+/// An ICMP error about an [`IS_FLOW`] packet.
 pub const IS_ERROR: u8 = 2;
 /// An ARP request, or IPv6's neighbour solicitation.
 pub const IS_ARP: u8 = 3;

@@ -7,8 +7,8 @@ pub const COUNTS: &str = "TRAFFIC";
 /// The same for the keys that have a [`Key::violation`]. They have their own table, quotas and
 /// pools, so that allowed connections never take their room.
 pub const VIOLATIONS: &str = "TRAFFIC_DENIED";
-/// hash: [`Key::quota`] -> `u64`; how many entries of those two are charged to that quota. The
-/// programs add to it, and user space counts it anew.
+/// hash: [`Key::quota`] -> `u64`; how many entries of [`COUNTS`] and [`VIOLATIONS`] are charged to
+/// that quota. The programs add to it, and user space recomputes it.
 pub const QUOTAS: &str = "TRAFFIC_QUOTAS";
 /// array of sets of four `u64`: the local tasks' recent connections. Only the programs use it.
 pub const RECENT: &str = "TRAFFIC_RECENT";
@@ -53,7 +53,7 @@ pub mod state {
     pub const VIOLATION_ADDRESSES: u32 = 4;
     /// Like [`EXTRA_PORTS`], for violations.
     pub const VIOLATION_PORTS: u32 = 5;
-    /// Until when the daemon expects probes. At other times no sender can hide by its TOS.
+    /// Until when the daemon expects probes. At other times the TOS of probes has no effect.
     pub const PROBES_UNTIL_NS: u32 = 6;
     /// Connections that were counted without their address or port. The counts from here on change
     /// often, so they have a cache line of their own.
@@ -99,7 +99,7 @@ pub const PEER_ADDRESS: u16 = 3;
 pub const PEER_OTHER: u16 = 4;
 
 impl Key {
-    /// Whether an entry with this key is charged to a quota. One that is fully folded is not.
+    /// Whether an entry with this key is charged to a quota. A fully folded key is not.
     #[inline(always)]
     #[must_use]
     pub const fn has_quota(&self) -> bool {
@@ -121,7 +121,7 @@ impl Key {
 pub struct Counts {
     /// Attempts to connect.
     pub connections: u64,
-    /// Those of them that were refused.
+    /// The attempts that were refused.
     pub refused: u64,
     /// When the entry was created: CLOCK_MONOTONIC, nanoseconds.
     pub created_ns: u64,

@@ -3,7 +3,7 @@
 
 use mesh_ebpf_abi::{Addr, Subnet};
 
-/// Widens an IPv4 address.
+/// Converts an IPv4 address to its 16-byte mapped form.
 #[inline(always)]
 #[must_use]
 pub const fn wide(v4: u32) -> Addr {
@@ -51,7 +51,7 @@ pub const fn v4(addr: &Addr) -> u32 {
     if is_mapped(addr) { low(addr) } else { 0 }
 }
 
-/// Whether it is no address: 16 bytes of zeros.
+/// Whether the address is unset, which is 16 zero bytes.
 #[inline(always)]
 #[must_use]
 pub const fn is_none(addr: &Addr) -> bool {

@@ -17,7 +17,7 @@ pub const fn addr(words: [u16; 2]) -> u32 {
     u32::from_ne_bytes([a, b, c, d])
 }
 
-/// Whether it is ARP for IPv4 over Ethernet.
+/// Whether the packet is ARP for IPv4 over Ethernet.
 #[inline(always)]
 #[must_use]
 pub const fn is_valid(packet: &ArpPacket) -> bool {

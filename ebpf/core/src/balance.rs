@@ -18,7 +18,7 @@ pub const fn endpoint(slot: u64) -> u64 {
     slot & !(u64::MAX << SLOT_WEIGHT_SHIFT)
 }
 
-/// The weight in a slot. One that has none counts as 1.
+/// The weight in a slot. A slot without a weight counts as 1.
 #[inline(always)]
 #[must_use]
 pub const fn weight(slot: u64) -> u64 {

@@ -1,6 +1,7 @@
 //! The internet checksum (RFC 1071) and its incremental update (RFC 1624).
 //!
-//! Sums are of 16-bit words as they lie in memory: one's complement sums do not mind byte order.
+//! Sums are of 16-bit words as they lie in memory: one's complement sums are independent of byte
+//! order.
 
 use crate::{
     family::Address,

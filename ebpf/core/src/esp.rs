@@ -1,7 +1,7 @@
 //! ESP on the BPF path: its headers, where a frame goes, and what a peer may send.
 //!
 //! The packet process makes the same decisions, in `mesh_esp::wire` and in `frame.rs` of
-//! `mesh-vtep`. A change there needs one here.
+//! `mesh-vtep`. A change there must be made here too.
 //!
 //! ```text
 //! | IPv4 | UDP | SPI | seq | IV | UDP | VXLAN | frame | 1, 2, … | pad len | 17 | tag |
@@ -20,7 +20,8 @@ use crate::{
     wire::{EthHeader, IPV4_DF, Ipv4Header, PROTOCOL_UDP, UdpHeader, VxlanHeader},
 };
 
-/// The bytes from the outer IP header to the text: IPv4, UDP, SPI, sequence number and IV.
+/// The bytes from the outer IP header to the encrypted part, called the *text*: IPv4, UDP, SPI,
+/// sequence number and IV.
 pub const HEADERS: usize = Ipv4Header::LEN + UdpHeader::LEN + 16;
 /// The bytes of the text before the frame.
 pub const TUNNEL: usize = UdpHeader::LEN + VxlanHeader::LEN;
@@ -71,10 +72,10 @@ pub const fn outer(src: u32, to: Destination, text_len: usize) -> (Ipv4Header, U
 }
 
 /// The length of a received packet's text, if the programs can decrypt it: the packet comes from
-/// where the peer is known to be, its headers are sound, and its frame is not too long. `present`
+/// where the peer is known to be, its headers are valid, and its frame is not too long. `present`
 /// is the number of bytes from the IP header on, with any padding of the link.
 ///
-/// The UDP checksum is not checked, because the tag covers all that matters of the payload.
+/// The UDP checksum is not checked, because the tag covers every part of the payload that is used.
 #[inline(always)]
 #[must_use]
 pub const fn received(
@@ -152,7 +153,7 @@ pub enum Content {
     },
     /// More padding than any node sends. RFC 4303 allows it, and the packet process checks it.
     Padded,
-    /// Nothing valid.
+    /// The text holds no valid frame.
     Invalid,
 }
 

@@ -115,7 +115,7 @@ const fn on(node: u64, vni: u32, flags: u32) -> Endpoint {
     }
 }
 
-/// By id.
+/// The endpoints, indexed by id.
 static ENDPOINTS: [Endpoint; 7] = [
     on(HERE, NET, EP_SEALED),
     on(THERE, NET, EP_SEALED),

@@ -297,14 +297,14 @@ pub const fn is_answered(state: u16) -> bool {
     state & (FLOW_STATE_REPLIED | FLOW_STATE_FIN_REPLY | FLOW_STATE_RESET) != 0
 }
 
-/// Whether a hairpin's entry is that of the replies.
+/// Whether this is the reply entry of a hairpin flow.
 #[inline(always)]
 #[must_use]
 pub const fn is_hairpin_reply(state: u16) -> bool {
     state & FLOW_STATE_HAIRPIN_REPLY != 0
 }
 
-/// Whether entries of this kind are of replies.
+/// Whether entries of this kind track the reply direction.
 #[inline(always)]
 #[must_use]
 pub const fn is_reply(kind: u8) -> bool {

@@ -225,7 +225,7 @@ fn a_connection_from_syn_to_the_last_ack() {
     flow.packet(false, FIN);
     assert!(!flow.established && !flow.gone);
     assert!(flow.state.into_iter().all(is_answered), "else it is taken for half-open");
-    // The last packets still find their way, and change nothing.
+    // The last packets still match the flow, and change nothing.
     assert_eq!(flow.packet(true, ACK), Step::Keep);
     assert_eq!(flow.packet(false, ACK), Step::Keep);
     assert!(!flow.established);
@@ -324,7 +324,7 @@ fn a_void_decision_is_told_before_it_is_followed() {
     }
 }
 
-/// A state that flows of the host's own can have.
+/// A state that a flow opened by the host can have.
 fn host_state() -> impl Strategy<Value = u16> {
     (0u16..8, any::<bool>()).prop_map(|(state, reset)| {
         state | FLOW_STATE_ALONE | if reset { FLOW_STATE_RESET } else { 0 }

@@ -21,8 +21,8 @@ pub const fn source_mac(port: &Port, source: Mac) -> Result<(), Counter> {
     }
 }
 
-/// Whether a packet's address is this own address. An interface without an address of the family
-/// has the unspecified one in the maps, which must match nothing.
+/// Whether a packet's address equals the interface's address. An interface without an address of
+/// the family has the unspecified address in the maps, which must match nothing.
 #[inline(always)]
 fn is_own<A: Address>(own: A, found: A) -> bool {
     own == found && own != A::NONE
@@ -232,7 +232,7 @@ mod tests {
     }
 
     proptest! {
-        /// Only the endpoint's own pair passes; every other single change is refused.
+        /// Only the endpoint's own MAC and address pass. A change to either is refused.
         #[test]
         fn a_task_is_held_to_its_own(
             id in 1u64..1 << 40,
@@ -284,7 +284,8 @@ mod tests {
             prop_assert!(owner_by_node(&sealed, vni, a, node).is_err());
         }
 
-        /// Neither kind of tunnel brings packets of the other's endpoints.
+        /// The clear tunnel rejects encrypted endpoints, and the encrypted tunnel rejects clear
+        /// endpoints.
         #[test]
         fn sealed_senders(vni: u32, other_vni: u32, a in 1u32.., b: u32, node in 1u64..9,
                           other in 0u64..9) {

@@ -51,7 +51,7 @@ pub const fn flow(tuple: &Tuple) -> u32 {
     (h >> 32) as u32
 }
 
-/// A slot of a table of `len` entries, evenly (Lemire's multiply-shift); 0 if it is empty.
+/// Maps a hash uniformly to one of `len` slots (Lemire's multiply-shift). Returns 0 if `len` is 0.
 #[inline(always)]
 #[must_use]
 pub const fn slot(hash: u32, len: u32) -> u32 {

@@ -26,7 +26,7 @@ pub const QUOTE: usize = 28;
 /// Length of the IP packet of an error.
 pub const ERROR_LEN: u16 = 20 + 8 + 28;
 
-/// Whether it is an error about another packet.
+/// Whether this ICMP type is an error about another packet.
 #[inline(always)]
 #[must_use]
 pub const fn is_error(kind: u8) -> bool {

@@ -37,7 +37,7 @@ pub const ADVERTISEMENT_LEN: u16 = 8 + 16 + 8;
 /// The hop limit that proves that a neighbour's message has passed no router.
 pub const NEIGHBOUR_HOPS: u8 = 255;
 
-/// Whether it is an error about another packet.
+/// Whether this ICMPv6 type is an error about another packet.
 #[inline(always)]
 #[must_use]
 pub const fn is_error(kind: u8) -> bool {

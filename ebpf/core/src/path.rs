@@ -5,7 +5,8 @@
 //! *held* there for a bounded time. That time suits a process that keeps up. A busy machine can
 //! delay it for much longer, so a TCP flow also stays until its data has arrived.
 //!
-//! CPUs share this state without a lock. A lost update can only misjudge a packet's path.
+//! CPUs share this state without a lock. A lost update can at worst send a packet by the other
+//! path.
 
 use mesh_ebpf_abi::esp::FRAME_MAX;
 
@@ -60,9 +61,9 @@ pub enum Earlier {
     /// The sender's TCP socket still waits for an acknowledgement.
     InFlight,
     /// The flow is TCP, but its socket is on another host. A segment that acknowledges new data is
-    /// taken to answer a peer that has received them.
+    /// assumed to be a response, so the peer has received the earlier frames.
     Forwarded,
-    /// The flow is not TCP, so only time tells.
+    /// The flow is not TCP, so only the hold's timeout applies.
     Unknown,
 }
 
@@ -74,7 +75,7 @@ pub const fn is_bulk(frame_len: u32, gso_size: u32) -> bool {
 }
 
 /// Whether a segment only acknowledges. It takes no sequence number, so it may overtake its flow's
-/// data, and it takes the BPF path without a look at the clock or at its [`Bucket`].
+/// data, and it takes the BPF path without reading the clock or its [`Bucket`].
 #[inline(always)]
 #[must_use]
 pub const fn is_pure_ack(ip: &Ipv4Header, tcp: &TcpHeader) -> bool {
@@ -89,7 +90,7 @@ pub const fn is_empty_ack(len: u16, tcp: &TcpHeader) -> bool {
     tcp.flags & (TCP_SYN | TCP_FIN | TCP_RST) == 0 && len == header
 }
 
-/// The end of a hold after a packet at `now` that needs one of `hold` nanoseconds.
+/// Returns the later of `held_until` and `now + hold`: the end of a hold after another packet.
 #[inline(always)]
 #[must_use]
 pub const fn extended(held_until: u64, now: u64, hold: u64) -> u64 {
@@ -101,7 +102,8 @@ pub const fn extended(held_until: u64, now: u64, hold: u64) -> u64 {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Bucket {
-    /// Until then the flow's packets go to the process. It is 0 once one has taken the BPF path.
+    /// Until then the flow's packets go to the process. It is 0 once a packet has taken the BPF
+    /// path.
     held_until_ns: u64,
     /// A packet before this time is dense.
     dense_until_ns: u64,
@@ -206,7 +208,7 @@ mod tests {
         bucket.bulk(START, 0);
         let mut send = |ms: u64, earlier| bucket.small(START + ms * 1000 * US, 100, 0, || earlier);
         assert_eq!([send(150, InFlight), send(300, InFlight)], [Process; 2]);
-        // What is in flight after that has taken the BPF path itself.
+        // After that, the segments in flight have all taken the BPF path.
         assert_eq!([send(301, Acknowledged), send(302, InFlight)], [Bpf; 2]);
     }
 

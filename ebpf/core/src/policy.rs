@@ -29,7 +29,7 @@ pub mod relation {
     pub const UNTRACKED: u32 = 3;
 }
 
-/// The [`relation`] of a packet that is no ICMP error. `is_parsed` says whether its transport
+/// The [`relation`] of a packet that is not an ICMP error. `is_parsed` says whether its transport
 /// header was read.
 #[inline(always)]
 #[must_use]
@@ -65,7 +65,7 @@ pub const fn direction_of_socket(has_listener: bool, own_port: u16, peer_port: u
     if has_listener || looks_like_server(own_port, peer_port) { INBOUND } else { OUTBOUND }
 }
 
-/// Whether only the peer's port is one that Linux gives to clients.
+/// Whether the peer's port is ephemeral and the task's own port is not.
 #[inline(always)]
 #[must_use]
 pub const fn looks_like_server(own_port: u16, peer_port: u16) -> bool {

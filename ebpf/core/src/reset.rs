@@ -1,4 +1,4 @@
-//! The TCP reset that refuses a connection, or ends one which no backend has any more.
+//! The TCP reset that refuses a connection, or ends a connection whose backend is gone.
 
 use crate::{
     checksum::{self, fold, sum32},

@@ -10,7 +10,7 @@ use crate::{
     },
 };
 
-/// A packet's bytes, wherever they lie.
+/// Read access to a packet's bytes.
 pub trait Frame {
     /// Returns the four bytes at this offset as a big-endian word, or 0 beyond the end.
     fn word(&self, at: u32) -> u32;
@@ -64,7 +64,7 @@ fn ipv6(frame: &impl Frame, header: u32, at: u32) -> Address {
     }
 }
 
-/// What an IP header says about its payload.
+/// The IP header's fields that describe its payload.
 #[derive(Clone, Copy)]
 struct Payload {
     /// The payload's offset in the frame.
@@ -182,7 +182,7 @@ fn addresses(frame: &impl Frame, ip: u32, headers: &mut Headers) {
     }
 }
 
-/// Reads the ports, and what tells the packets of a flow apart.
+/// Reads the ports, and the fields that distinguish the packets of a flow.
 #[inline(always)]
 fn transport(frame: &impl Frame, Payload { at, protocol, .. }: Payload, headers: &mut Headers) {
     headers.protocol = protocol;

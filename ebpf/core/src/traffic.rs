@@ -32,8 +32,9 @@ pub mod packet {
     pub const PROBE: u32 = 64;
 }
 
-/// The bits that say what to count. They come with the direction of the connection's first packet,
-/// or with both directions if that is unknown. A direction alone asks to update the time last seen.
+/// The bits that select the counters to increment. They are combined with the direction of the
+/// connection's first packet, or with both directions if that is unknown. A direction alone asks to
+/// update the time last seen.
 pub mod report {
     /// The connection is new.
     pub const OPENED: u32 = 4;

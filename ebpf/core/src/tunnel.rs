@@ -34,9 +34,9 @@ pub struct Encap {
 
 /// The outer IP, UDP and VXLAN headers.
 ///
-/// DF is set: the overlay's MTU is derived from the underlay's, so a packet that does not fit is an
-/// error to be seen, not to be fragmented. With DF the IP id may be 0 (RFC 6864 section 4.1). The
-/// UDP checksum is 0, as RFC 7348 recommends for IPv4.
+/// DF is set: the overlay's MTU is derived from the underlay's, so a packet that does not fit
+/// should cause a visible error instead of being fragmented. With DF the IP id may be 0 (RFC 6864
+/// section 4.1). The UDP checksum is 0, as RFC 7348 recommends for IPv4.
 #[inline(always)]
 #[must_use]
 pub const fn outer(encap: &Encap) -> (Ipv4Header, UdpHeader, VxlanHeader) {
@@ -103,7 +103,8 @@ pub const fn vni(header: &VxlanHeader) -> Option<u32> {
 const ECN_MASK: u8 = 0b11;
 const ECN_CE: u8 = 0b11;
 
-/// Whether the outer header has a congestion mark that the inner header can take and lacks.
+/// Whether the outer header has a congestion mark, and the inner header is ECN-capable but
+/// unmarked.
 #[inline(always)]
 #[must_use]
 pub const fn passes_congestion(outer_tos: u8, inner_tos: u8) -> bool {

@@ -1,7 +1,7 @@
 //! The headers that we read and write, laid out as on the wire.
 //!
 //! Fields hold the bytes as they are in the packet: those named `*_be`, and addresses, are in
-//! network order. Checksums need no order (RFC 1071 section 2 B).
+//! network order. Checksums are independent of byte order (RFC 1071 section 2 B).
 
 /// Conversion of one field from and to its bytes.
 trait Field: Sized {
@@ -53,16 +53,16 @@ macro_rules! headers {
         pub struct $name { $($(#[$field_doc])* pub $field: $ty,)* }
 
         impl $name {
-            /// Its length on the wire, bytes.
+            /// The header's length on the wire, in bytes.
             pub const LEN: usize = $len;
 
-            /// Reads it from the front of `bytes`; `None` when they are too few.
+            /// Parses the header at the start of `bytes`. Returns `None` if `bytes` is too short.
             #[must_use]
             pub fn from_bytes(mut bytes: &[u8]) -> Option<Self> {
                 Some(Self { $($field: Field::get(&mut bytes)?,)* })
             }
 
-            /// Its bytes.
+            /// Encodes the header.
             #[must_use]
             pub fn to_bytes(&self) -> [u8; $len] {
                 let mut out = [0; $len];
@@ -82,7 +82,7 @@ headers! {
         dst: [u16; 3],
         /// Source.
         src: [u16; 3],
-        /// What follows: `ETHERTYPE_*`.
+        /// The payload's protocol: `ETHERTYPE_*`.
         ethertype_be: u16,
     }
     /// IPv4 without options (RFC 791 section 3.1).
@@ -99,7 +99,7 @@ headers! {
         frag_be: u16,
         /// Time to live.
         ttl: u8,
-        /// What follows: `PROTOCOL_*`.
+        /// The payload's protocol: `PROTOCOL_*`.
         protocol: u8,
         /// Header checksum.
         checksum: u16,
@@ -112,9 +112,9 @@ headers! {
     Ipv6Header, 40 {
         /// Version, traffic class, flow label.
         version_class_flow_be: u32,
-        /// Bytes that follow.
+        /// The payload's length, in bytes.
         payload_len_be: u16,
-        /// What follows.
+        /// The protocol number of the next header.
         next_header: u8,
         /// Hop limit.
         hop_limit: u8,
@@ -125,7 +125,7 @@ headers! {
     }
     /// IPv6's fragment header (RFC 8200 section 4.5).
     FragmentHeader, 8 {
-        /// What the datagram carries.
+        /// The protocol number of the fragmented payload.
         next_header: u8,
         /// Sent as zero.
         reserved: u8,
@@ -179,7 +179,7 @@ headers! {
         kind: u8,
         /// The message's code, which refines its type.
         code: u8,
-        /// Over the whole message.
+        /// The checksum of the whole message.
         checksum: u16,
         /// Echo: the identifier. Errors: unused.
         id_be: u16,
@@ -193,11 +193,11 @@ headers! {
         /// The network, in the upper 24 bits.
         vni_be: u32,
     }
-    /// What begins a probe of the data path: see [`crate::probe`].
+    /// The header of a data path probe: see [`crate::probe`].
     ProbeHeader, 8 {
         /// `mshP`.
         magic: [u16; 2],
-        /// 1.
+        /// The format's version, which is 1.
         version: u8,
         /// Request or reply.
         kind: u8,
@@ -309,7 +309,7 @@ impl Ipv4Header {
         ((self.version_ihl & 0x0f) as u16).wrapping_mul(4)
     }
 
-    /// Whether it is a fragment, the first included.
+    /// Whether the packet is a fragment, which may be the first.
     #[inline(always)]
     #[must_use]
     pub const fn is_fragment(&self) -> bool {

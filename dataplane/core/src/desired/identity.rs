@@ -39,15 +39,15 @@ impl Builder<'_> {
         }
     }
 
-    /// Records take precedence over the lease: other nodes go by them, an attachment can change its
-    /// service, and the leases of releases 1 and 2 have no identity.
+    /// Records take precedence over the lease: other nodes use the records, an attachment can
+    /// change its service, and the leases of releases 1 and 2 have no identity.
     fn identity(&self, attachment: &Attachment, spec: &InterfaceSpec) -> Identity {
         let record = |of: &InterfaceSpec| self.local_records.get(&of.endpoint).copied();
         let all = || attachment.interfaces.iter();
         let has_service = |record: &&EndpointRecord| record.service != NO_SERVICE;
         let found = if spec.default_route {
             // An attachment's `gw0` has no record, or one without a service. It must still obey the
-            // rules of the service that the attachment serves for.
+            // rules of the service of which the attachment is a backend.
             let served = std::iter::once(spec).chain(all()).filter_map(record).find(has_service);
             let has_all_records = all().all(|it| it.vni.is_none() || record(it).is_some());
             served.or_else(|| all().find_map(record).filter(|_| has_all_records))

@@ -43,8 +43,8 @@ impl Builder<'_> {
             || (spec.is_local() && self.network(spec).is_some_and(|network| !network.internal))
     }
 
-    /// The interface with a family's default route. If the one that the lease names lacks the
-    /// family, another local network stands in.
+    /// The interface with a family's default route. If the interface named in the lease lacks the
+    /// family, an interface on another local network is used.
     fn way_out<'s>(&self, attachment: &'s Attachment, family: Family) -> Option<&'s InterfaceSpec> {
         let has_family = |spec: &InterfaceSpec| {
             spec.is_gateway() || spec.addresses().any(|address| Family::of(address.ip()) == family)

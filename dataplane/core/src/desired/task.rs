@@ -101,7 +101,8 @@ impl<'a> Builder<'a> {
         let has_nat = underlay.ipv6.as_ref().is_some_and(|host| !host.lacks_nat);
         if spec.is_local() {
             addresses.retain(|address| address.is_ipv4() || !spec.ipv6_disabled);
-            // Without its record the network may be internal, and the nft table would not say so.
+            // Without its record the network may be internal, and the nft table would not restrict
+            // it.
             if has_nat && network.is_some() && addresses.iter().any(IpNetwork::is_ipv6) {
                 egress6 = Egress6::Masqueraded;
             }
@@ -149,7 +150,7 @@ impl<'a> Builder<'a> {
     fn veth(&mut self, interface: &Interface) {
         let Interface { attachment, spec, tunnel_mtu, .. } = *interface;
         let (mtu, encrypted) = (interface.mtu(), interface.is_encrypted());
-        // Over an IPv6 underlay the programs fragment the tunnel's packets, but only single ones.
+        // Over an IPv6 underlay the programs fragment the tunnel's packets, but not GSO packets.
         let is_fragmented = interface.has_ipv6()
             && !encrypted
             && !spec.is_local()
@@ -265,7 +266,7 @@ impl<'a> Builder<'a> {
         self.default_route(interface, family, route);
     }
 
-    /// Adds a default route, and its receipt if the task owns the route.
+    /// Adds a default route. If the task owns the route, also records it in the receipt table.
     pub(super) fn default_route(&mut self, of: &Interface, family: Family, route: TaskRoute) {
         let key = |table| Key::Route(of.attachment.netns, table, family.everything());
         self.put(key(RouteTable::Main), Value::Route(route));

@@ -17,10 +17,10 @@ const INHERITED_MAX: usize = 4 * ENTRIES_MAX;
 /// The bits of a protocol number and a port.
 const PORT_BITS: u32 = 8 + 16;
 
-/// The first and the last of some ports. Each number has its protocol above the port's 16 bits.
+/// An inclusive port range. Each number has its protocol above the port's 16 bits.
 type Span = (u32, u32);
 
-/// Summarises entries in any order. So the entries in a map show whether their set is whole.
+/// An order-independent hash of entries. It shows whether a map holds a complete rule set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Digest {
     pub(super) len: usize,

@@ -68,7 +68,8 @@ enum Obstacle {
     Kernel(#[from] io::Error),
 }
 
-/// What is remembered of a wanted workload, so that its rules are compiled only to be written.
+/// The cached result of compiling a workload's rules. They are compiled again only when they must
+/// be written.
 #[derive(Debug)]
 struct Compiled {
     record: Arc<PolicyRecord>,
@@ -76,14 +77,15 @@ struct Compiled {
     digest: Option<Digest>,
 }
 
-/// Keeps the two maps as the records want them. A round calls [`Self::install`] before it applies
-/// its plan, and [`Self::retire`] afterwards.
+/// Reconciles the two maps with the records. A round calls [`Self::install`] before it applies its
+/// plan, and [`Self::retire`] afterwards.
 #[derive(Debug, Default)]
 pub struct Installer {
     compiled: BTreeMap<Identity, Compiled>,
     /// What `POLICY_RULES` holds under each id, or `None` if the map must be read.
     held: Option<BTreeMap<u64, Digest>>,
-    /// The entries of `POLICIES` as the last round left them, by which a repair is recognised.
+    /// The entries of `POLICIES` as the last round left them. They distinguish a repair from a
+    /// change.
     written: BTreeMap<Identity, Policy>,
     /// Since when each entry of `POLICIES` has been unused.
     unused_policies: BTreeMap<Identity, Duration>,
@@ -137,7 +139,7 @@ impl Installer {
                 Err(obstacle) => {
                     let held = self.held(maps)?;
                     let is_whole = |id: &u64| held.get(id).is_some_and(|it| it.id() == *id);
-                    // An entry without flags is left from rules that were lifted.
+                    // An entry without flags is left from rules that were removed.
                     let in_force = old.filter(|old| old.flags != 0);
                     let earlier = in_force.map(|old| old.rules).filter(is_whole);
                     let state = match earlier {
@@ -154,8 +156,8 @@ impl Installer {
         result
     }
 
-    /// Lifts the rules that the last [`Self::install`] did not want, and removes entries that have
-    /// been unused for a while. No other map may refer to those rules any more. `now` is a
+    /// Disables the rules that the last [`Self::install`] did not want, and removes entries that
+    /// have been unused for a while. No other map may refer to those rules any more. `now` is a
     /// monotonic time.
     ///
     /// # Errors

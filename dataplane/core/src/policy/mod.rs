@@ -43,9 +43,9 @@ pub fn wanted<'a>(desired: &Desired, records: &'a RecordSet) -> Wanted<'a> {
     all.filter_map(|identity| Some((identity, rules(identity)?))).collect()
 }
 
-/// The rules for those interfaces of these endpoints' owners that serve for no service. Such an
-/// interface keeps the attachment's identity, by which all nodes know it, but must not be a way
-/// around the rules of a service that another interface serves for.
+/// Finds the rules that an attachment's interfaces inherit. An interface that is not a backend
+/// keeps the attachment's identity, by which all nodes know it. But if another interface is a
+/// service's backend, the first must not bypass that service's rules.
 pub(crate) fn inherited<'a>(
     records: &'a RecordSet,
     endpoints: impl Iterator<Item = &'a EndpointRecord>,

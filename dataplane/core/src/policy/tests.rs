@@ -231,7 +231,7 @@ fn unchanged_rules_are_neither_read_nor_written() {
 #[test]
 fn removed_rules_open_at_once_and_go_later() {
     let (mut maps, mut installer) = (Maps::default(), Installer::default());
-    // A set that was in force again in between waits anew.
+    // The grace period restarts for a set that was used again in between.
     for entries in [5, 4, 5] {
         maps.round(&mut installer, &[sized(1, entries)]);
     }
@@ -252,7 +252,7 @@ fn a_set_that_does_not_fit_affects_only_its_workload() {
     assert_eq!((maps.in_force(), failures.len()), (vec![8, 0, 3], 2));
     assert!(failures[0].starts_with("s1 keeps") && failures[1].starts_with("s2 has"));
     assert!(maps.policies.values().all(|policy| policy.flags == u64::from(OUTBOUND)));
-    // The room of a replaced set serves in the same round.
+    // The space of a replaced set is reused in the same round.
     let failures = maps.round(&mut installer, &[sized(1, 2), sized(2, 14), sized(3, 3)]).failures;
     assert_eq!((maps.in_force(), failures.len()), (vec![2, 14, 3], 0));
 }

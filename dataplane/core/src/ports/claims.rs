@@ -22,7 +22,7 @@ pub(super) struct Claims<'a> {
     underlay: &'a Underlay,
     /// The first claim of each port, which wins.
     pub(super) first: BTreeMap<PortKey, Claim>,
-    /// The ports with several claims. Removing one claim uncovers another.
+    /// The ports with several claims. If the winning claim is removed, the next takes effect.
     pub(super) contested: BTreeSet<PortKey>,
 }
 

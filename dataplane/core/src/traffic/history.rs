@@ -113,8 +113,8 @@ impl History {
             let spans = selected.iter().flat_map(|(_, row)| row.series.since(time));
             spans.map(|span| span.from).fold(time, u64::min)
         };
-        // The totals from before the daemon's start cannot be divided. If they reach too far beyond
-        // the window, they are left out, and the report covers less than was asked for.
+        // The totals from before the daemon's start cannot be split by time. If they reach too far
+        // beyond the window, they are left out, and the report covers less than was asked for.
         let tolerance = (window / PRECISION).max(nanos(SAMPLE_INTERVAL));
         let is_part = request.window.is_some_and(|window| window < ago(self.counting_since));
         let is_too_coarse = is_part && wanted - start_of(wanted) > tolerance;

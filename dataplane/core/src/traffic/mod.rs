@@ -1,7 +1,7 @@
-//! What a node remembers about who talked to whom.
+//! The history of a node's connections, by client and server.
 //!
 //! The BPF programs keep only running totals. [`History`] turns periodic readings of them into
-//! counts for any window, [`Names`] keeps removed services readable, and [`Pairs`] bounds the
+//! counts for any window, [`Names`] retains the names of removed services, and [`Pairs`] bounds the
 //! series of the metrics. All times are nanoseconds of CLOCK_MONOTONIC.
 
 mod history;

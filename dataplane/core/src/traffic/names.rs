@@ -67,7 +67,7 @@ impl Names {
         name.clone_into(&mut self.entry(Identity::of_service(service)).name);
     }
 
-    /// Learns a standalone container. A short run may fall between two looks at the records.
+    /// Learns a standalone container. A short run may fall between two polls of the records.
     pub fn learn_container(&mut self, task: TaskId, name: &str) {
         let known = self.entry(Identity::of_task(NO_SERVICE, task));
         name.clone_into(&mut known.name);

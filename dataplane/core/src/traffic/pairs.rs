@@ -10,7 +10,7 @@ use mesh_types::{
 
 use super::{Names, SECOND};
 
-/// A pair without a new connection for this long gives up its place.
+/// A pair without a new connection for this long is evicted.
 const IDLE_MAX: u64 = 24 * 3600 * SECOND;
 /// The label of the pairs beyond the limit. No service's name has parentheses.
 const OTHER: &str = "(other)";
@@ -20,7 +20,7 @@ const OTHER: &str = "(other)";
 pub struct Pairs {
     limit: usize,
     attempts: Totals,
-    /// Violations have their own places, which allowed connections never take.
+    /// Violations have a separate limit, so allowed connections never displace them.
     violations: Totals,
 }
 
@@ -32,7 +32,8 @@ struct Totals {
 }
 
 impl Pairs {
-    /// Keeps up to `limit` pairs apart, and sums all others. A limit of zero keeps nothing.
+    /// Tracks up to `limit` pairs separately, and sums all others. A limit of zero disables
+    /// tracking.
     #[must_use]
     pub fn new(limit: usize) -> Self {
         Self { limit, ..Self::default() }

@@ -26,7 +26,8 @@ impl Series {
         self.0.extend(spans);
         self.0.sort_by_key(|span| span.to);
         self.merge(|length, to| length <= now.saturating_sub(to) / PRECISION);
-        // Very frequent readings, or the spans of many keys, need more. The shortest merge first.
+        // Very frequent readings, or the spans of many keys, can exceed the limit. The shortest
+        // spans are then merged first.
         let mut length_max = 1_u64 << 20;
         while self.0.len() > SPANS_MAX {
             self.merge(|length, _| length <= length_max);

@@ -13,7 +13,7 @@ fn withdrawn_nodes_get_nothing_while_others_are_there() {
     assert_eq!(active(&world.desired().services[0]), [endpoint(1), endpoint(3)]);
 }
 
-/// Neither the managers' verdict nor this node's own probes end a flow alone.
+/// A flow ends only if the managers consider the node lost and this node's probes fail too.
 #[test]
 fn an_endpoint_goes_once_its_node_is_lost_and_out_of_reach() {
     for case in 0..16 {

@@ -66,7 +66,7 @@ fn an_outbound_only_node_has_no_clear_tunnels() {
     let desired = world.desired_of(&records, &[]);
     assert_eq!([2, 3, 4].map(|id| node(&desired, id).vtep), [NO_ADDRESS; 3]);
     assert!((3..=8u64).all(|id| entry(&desired, id).is_some() == id.is_multiple_of(2)));
-    // Its tasks must still be kept from the peers' own ports.
+    // The node's tasks must still be blocked from the peers' cluster ports.
     assert_eq!(desired.objects[&Key::Vtep(address(2))], Value::Vtep(number(2)));
 }
 

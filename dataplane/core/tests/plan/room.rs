@@ -53,7 +53,8 @@ fn a_full_maglev_map_is_refused_by_name() {
     assert!(plan.refusals[0].to_string().contains("a fixed limit"), "no option raises it");
 }
 
-/// Every second one of 40 lists goes, which leaves gaps of two slots, and then two long lists come.
+/// Every second list of 40 is removed, which leaves gaps of two slots. Then two long lists are
+/// added.
 #[test]
 fn tables_make_way_for_lists_that_fit_in_no_gap() {
     let (mut tables, mut model) = (Tables::new(84), Model::default());

@@ -135,7 +135,7 @@ pub struct Confirm {
     /// that has lost its state may reuse an epoch for different keys.
     pub id: SaId,
     /// The id of the sender's inbound BPF SA of this epoch, if it has one installed. The recipient
-    /// sends on no other.
+    /// uses no other BPF SA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bpf: Option<SaId>,
 }

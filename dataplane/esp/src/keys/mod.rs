@@ -46,7 +46,8 @@ use crate::{Peer, Queue, RxSa, SaId, Slot, Tables, TxSa, suite::BPF_SUITE};
 
 /// A BPF SA is replaced after this many packets, which is half of its sequence numbers.
 pub const BPF_PACKETS: u64 = 1 << 31;
-/// The packet count that tells [`Keyring::sent`] that an SA has lost its counter or replay window.
+/// The packet count that signals to [`Keyring::sent`] that an SA has lost its counter or replay
+/// window.
 pub const LOST: u64 = u64::MAX;
 
 /// The maximum number of concurrent calls to other nodes. Calls to unreachable peers are slow to
@@ -219,7 +220,7 @@ impl Own {
         pause.saturating_mul(384 + u32::from(byte)) / 512
     }
 
-    /// What the backend and the settings leave of this node's ability. `None` if that is not known.
+    /// This node's BPF ability, as restricted by its backend and the settings. `None` if unknown.
     fn bpf_ability(&self) -> Option<BpfAbility> {
         if self.settings.suite.is_some_and(|suite| suite != BPF_SUITE) {
             return Some(BpfAbility::default());

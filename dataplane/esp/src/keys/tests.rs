@@ -212,7 +212,7 @@ fn restored_keys_are_confirmed_with_the_peer() {
     a.tick(later);
     assert_eq!(a.poll(), None);
     assert_eq!(pair_of(&a).since, NOW, "they are as old as they were");
-    // A peer that has lost the keys says so.
+    // A peer that has lost the keys reports that.
     let mut b = node(2, 2, 1);
     let unknown = ask(&mut b, later, &confirm).unwrap();
     assert_eq!(unknown, Answer::Unknown(Epoch::MIN));

@@ -10,9 +10,9 @@
 //! 3. Their entries are copied, a part in each round.
 //! 4. The old tables are unpinned, and the usual programs are attached.
 //!
-//! Packets find their flows at every moment, so the daemon may die at any. The next one finds the
-//! old tables pinned and repeats all steps, which undoes nothing: the word of step 2 is pinned too,
-//! and a copy never replaces an entry.
+//! Packets find their flows at every moment, so the daemon may die at any step. The next daemon
+//! finds the old tables pinned and repeats all steps, which undoes nothing: the flag of step 2 is
+//! pinned too, and a copy never replaces an entry.
 
 use std::{
     io,
@@ -70,7 +70,7 @@ impl Source {
     /// Makes a loader load the copy of the programs that uses both versions.
     pub(super) fn configure(&self, loader: &mut EbpfLoader<'_>, sizes: &MapSizes) {
         loader.override_global(MIGRATING, &1u64, true);
-        // The size counts only if somebody has removed this table's pin.
+        // The size matters only if somebody has removed this table's pin.
         loader.map_max_entries(OLD_FLOWS_NEW, sizes.flows_new.max(1));
         for (name, path) in self.pins() {
             loader.map_pin_path(name, path.to_owned());
@@ -82,7 +82,7 @@ impl Source {
 enum Stage {
     /// Programs that know only the old tables may be attached.
     Sharing,
-    /// None is, but new flows may still go to the old tables.
+    /// All old programs are detached, but new flows may still go to the old tables.
     Replaced,
     Copying(Table, Cursor),
     Copied,
@@ -165,7 +165,8 @@ impl Migration {
             Stage::Sharing | Stage::Copied => {}
             Stage::Replaced => {
                 self.insert_new()?;
-                // A program that has read the word before may be about to enter a flow.
+                // A program that read the flag before this write may still insert a flow in the old
+                // tables.
                 bpf_sys::wait_for_running_programs();
                 self.stage = Stage::Copying(Table::Established, Cursor::default());
             }
@@ -196,13 +197,13 @@ impl Migration {
         let (Some(parsed), Some(mut flow)) = (codec::flow_key(key), codec::flow(value)) else {
             return Ok(());
         };
-        // Most of an LRU is of ended flows, whose copies would push out entries of live ones.
+        // Most LRU entries belong to ended flows. Copying them would evict live flows.
         if table == Table::Lru && flow::is_forgotten(now_ns, parsed.protocol, &flow.base) {
             return Ok(());
         }
         let (old, new) = (self.old.get(table), self.new.get(table));
         match copy_entry(old, new, key, value) {
-            // As in the programs, a flow for which there is no room goes on in the LRU.
+            // As in the programs, a flow for which there is no room stays in the LRU.
             Err(error) if error.raw_os_error() == Some(libc::E2BIG) => {
                 flow.base.state |= FLOW_STATE_REPLIED;
                 self.new.lru.put(key, &codec::flow_value_bytes(&flow))

@@ -162,7 +162,8 @@ impl Variant {
         ebpf: &mut Ebpf,
     ) -> Result<(ProgramIds, Option<String>), LoadError> {
         let (mut ids, mut unguarded) = (BTreeMap::new(), None);
-        // The node announces the BPF path before it has a TAP, so it must know the verdict by then.
+        // The node announces the BPF path before it has a TAP, so it must know by then whether the
+        // verifier accepts the TAP's program.
         for name in self.cipher.then_some(prog::TO_TAP).into_iter().chain(PROGRAMS) {
             ids.insert(name, load_program(ebpf, name)?);
         }

@@ -1,4 +1,4 @@
-//! Where maps are pinned, and what becomes of the pins of their other versions.
+//! Where maps are pinned, and how the pins of other versions are migrated and removed.
 //!
 //! A map is pinned at `<pin_dir>/v<version>/maps/<NAME>`. Releases 1 and 2 know only `v2` and
 //! remove every other directory, so a downgrade leaves no stale map for the next upgrade to find.
@@ -106,7 +106,7 @@ impl Pins {
         Self { directory: pin_dir.to_owned(), held: Vec::new() }
     }
 
-    /// Opens a pin, and keeps it in place from now on.
+    /// Opens a pin, and registers it to be restored if it is removed.
     pub(super) fn hold(&mut self, name: &'static str, path: PathBuf) -> io::Result<()> {
         let map = bpf_sys::open_pin(&path)?;
         let id = bpf_sys::map_id(map.as_fd())?;
@@ -114,7 +114,7 @@ impl Pins {
         Ok(())
     }
 
-    /// Removes a pin for good. The kernel frees the map once no program uses it.
+    /// Removes a pin permanently. The kernel frees the map once no program uses it.
     pub(super) fn release(&mut self, path: &Path) -> io::Result<()> {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -13,7 +13,7 @@ use mesh_dataplane::{Change, MapId};
 use super::Engine;
 use crate::mirror::Position;
 
-/// With fewer records than this an audit is short, and every periodic round is one.
+/// With fewer records than this an audit is short, and every periodic round is an audit.
 const STEPWISE_FROM: usize = 2000;
 /// Audits also replace the patched desired state with one that is computed from all records. So
 /// they run without a difference too, after a pause of this length for each record.

@@ -42,7 +42,7 @@ impl Engine {
     /// Removes ended flows. Each call scans only a part of the table, so calling it every second is
     /// cheap. Returns the number of removed entries. `now_ns` is CLOCK_MONOTONIC.
     pub fn collect_flows(&mut self, now_ns: u64) -> usize {
-        // An entry whose partner is not copied yet would pass for an orphan.
+        // An entry whose partner is not copied yet would be mistaken for an orphan.
         if self.is_migrating() {
             return 0;
         }

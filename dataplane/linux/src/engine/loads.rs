@@ -83,7 +83,8 @@ impl Bpf {
 
     /// Removes the counts of the endpoints that a plan removes.
     pub(super) fn forget_loads(&self, ops: &[Op]) {
-        // An entry that stayed in the earlier version would be carried over again, for good.
+        // An entry that stayed in the earlier version would be carried over again, and never be
+        // removed.
         let earlier = LazyCell::new(|| self.earlier_loads());
         for op in ops {
             if let Op::Delete { key: Key::Endpoint(endpoint), .. } = op {

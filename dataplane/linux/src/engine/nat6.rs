@@ -1,4 +1,4 @@
-//! Does without masquerading IPv6 on a kernel that cannot do it.
+//! Disables IPv6 masquerading on a kernel that lacks IPv6 NAT.
 //!
 //! The preflight does not probe for this, because that would load the modules of IPv6 NAT on every
 //! node, and most nodes never need them.
@@ -28,8 +28,8 @@ impl Engine {
         matches!(entry, Some(Value::Port(port)) if port.egress6 == Egress6::Masqueraded)
     }
 
-    /// Whether this round has shown that the kernel lacks IPv6 NAT. The next round then does
-    /// without. A failure that does not repeat in an empty namespace has another cause, and is
+    /// Whether this round has shown that the kernel lacks IPv6 NAT. The next round then omits IPv6
+    /// masquerading. A failure that does not repeat in an empty namespace has another cause, and is
     /// retried as usual.
     pub(super) fn gives_up_nat6(&mut self, report: &Report) -> bool {
         let failed = report.failures.iter().any(|it| it.key == Some(Key::Nft(Family::V6)));

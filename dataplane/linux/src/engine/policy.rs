@@ -1,4 +1,4 @@
-//! The steps of a round that keep the rule sets of network policy, before and after its plan.
+//! The steps of a round that reconcile the rule sets of network policy, before and after its plan.
 
 use std::{collections::BTreeSet, io, time::Duration};
 

@@ -91,7 +91,7 @@ impl Engine {
     /// connections. They bound the port while no guard was attached, for example before the host's
     /// first daemon started. Any thread in this namespace may run the closure.
     pub fn look_for_unheard(&mut self) -> impl FnOnce() -> Vec<Missing> + Send + use<> {
-        // For UDP, a server's socket cannot be told from a client's.
+        // For UDP, a server's socket cannot be distinguished from a client's.
         let ours = |port: &&PublishedPort| {
             port.protocol == Protocol::Tcp && port.answers != Answers::Nowhere
         };

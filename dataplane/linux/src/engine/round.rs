@@ -173,7 +173,7 @@ impl Engine {
             self.patched = true;
         }
         change.share_room(&whole, &mut self.tables);
-        // The round tells repairs from changes by comparing the same part of both states.
+        // The round distinguishes repairs from changes by comparing the same part of both states.
         self.last = Some(Arc::new(change.before.clone()));
         let report = self.reconcile_now(Arc::clone(&whole), Some(&change), tasks);
         self.last = Some(Arc::clone(&whole));

@@ -44,11 +44,11 @@ pub(super) fn check_table(name: &str, table: &str, ranges: &[String]) -> Vec<Mis
     found
 }
 
-/// How the tasks' packets end.
+/// The firewall's final verdict on the tasks' packets.
 enum End<'a> {
-    /// In this chain and rule, which drops them for their source.
+    /// This chain and rule drop the packets because of their source address.
     Named(&'a str, &'a str),
-    /// In a rule that accepts them, or that drops everybody's packets.
+    /// A rule accepts the packets, or drops packets from every source.
     Other,
 }
 
@@ -69,7 +69,8 @@ fn walk<'a>(
             Verdict::Drop if rule.names_range && !rule.is_unclear => {
                 return Some(End::Named(chain, text));
             }
-            // If a rule accepts some of the range by name, its owner has allowed for the tasks.
+            // If a rule accepts some of the range by name, its owner has made an exception for the
+            // tasks.
             Verdict::Accept if rule.names_range => return Some(End::Other),
             Verdict::Accept | Verdict::Drop if for_all => return Some(End::Other),
             Verdict::Return if for_all => return None,

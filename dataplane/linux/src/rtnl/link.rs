@@ -120,7 +120,7 @@ fn parse_field(attribute: &NlaBuffer<&[u8]>, link: &mut Link) {
     }
 }
 
-/// Reads the link's kind, and the options of no kind but VXLAN.
+/// Reads the link's kind, and the options if the kind is VXLAN.
 fn parse_info(info: &[u8], link: &mut Link) {
     for attribute in attributes(info) {
         match attribute.kind() {

@@ -132,7 +132,8 @@ impl Route {
 
 /// The routes of all tables.
 pub(crate) fn routes(socket: &mut Socket) -> Result<Vec<Route>, NetlinkError> {
-    // A cached IPv6 entry has the protocol of its route, so it would pass for one of our routes.
+    // A cached IPv6 entry has the protocol of its route, so it would be mistaken for one of our
+    // routes.
     let parse = |body: &[u8]| parse_route(body).filter(|route| !route.is_cached);
     dump(socket, &RouteNetlinkMessage::GetRoute(RouteMessage::default()), parse)
 }
@@ -187,7 +188,7 @@ fn parse_route(body: &[u8]) -> Option<Route> {
             _ => {}
         }
     }
-    // A route whose destination is unreadable must not pass for a default route.
+    // A route whose destination is unreadable must not be mistaken for a default route.
     (route.to.is_some() || prefix == 0).then_some(route)
 }
 

@@ -181,8 +181,9 @@ fn sighting(event: &Event, link: &str) -> Option<Sighting> {
     let before = packet(&event.before)?;
     let grew = |counter: &Counter| event.counted.get(*counter as usize).is_some_and(|by| *by != 0);
     let counted = || Counter::ALL.iter().copied().filter(grew);
-    // Whoever encrypts it, a packet leaves `to_tap` for the tunnel, and the next node sees the same
-    // inner headers. The counters say which path it took. Managers of release 2 follow it that way.
+    // On both encryption paths, a packet leaves `to_tap` for the tunnel, and the next node sees the
+    // same inner headers. The counters show which path it took. Managers of release 2 rely on this
+    // to follow the packet.
     let is_encrypted = grew(&Counter::BpfEncrypted);
     // The filter has not checked the packet that left, and a manager of release 2 cannot read IPv6.
     let is_readable = !is_encrypted && event.after.version == event.before.version;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use mesh_ebpf_abi::traffic::{CAPACITY, Counts, Key, PEER_ADDRESS, POOL, QUOTA};
 use mesh_ebpf_core::traffic::pool;
 
-/// How long the remains of a scan or a flood stay, if they keep other entries out.
+/// The idle timeout of entries that a scan or a flood has left, if they block new entries.
 const CROWDED_IDLE: Duration = Duration::from_secs(600);
 /// Idle entries stay in the kernel, where they outlive the daemon, until their table has this many.
 const CROWDED_ENTRIES: usize = CAPACITY as usize / 4 * 3;
@@ -34,7 +34,7 @@ impl Usage {
         self.pools.get(&index).copied().unwrap_or(0)
     }
 
-    /// Whether the programs would fold another key of this one's quota.
+    /// Whether this key's quota or pool is exhausted, so that the programs would fold further keys.
     fn is_crowded(&self, key: &Key) -> bool {
         let used = self.quotas.get(&key.quota()).copied().unwrap_or(0);
         used >= QUOTA || pool(key, used).is_some_and(|index| self.pool(index) >= POOL)

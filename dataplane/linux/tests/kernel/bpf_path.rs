@@ -124,7 +124,7 @@ impl Keys {
     fn install(pins: &Path, own: u64, other: u64, at: SocketAddrV4) -> Self {
         let (tx, rx) = (Sa::between(own, other), Sa::between(other, own));
         let peer = Entry::open(pins, esp::PEERS, esp::peer_index(other, 0));
-        // The second place shows that the programs search.
+        // Using the second candidate entry tests that the programs search beyond the first.
         let inbound = Entry::open(pins, esp::INBOUND, esp::inbound_index(rx.spi.get(), 1));
         let outbound = offset_of!(Peer, outbound);
         tx.write_secret(&peer, outbound + offset_of!(Outbound, secret));

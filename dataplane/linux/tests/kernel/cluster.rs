@@ -48,7 +48,7 @@ use crate::{
     xfrm,
 };
 
-/// The service of the tasks that are no backends.
+/// The service of the tasks that are not backends.
 pub(crate) const OTHER: ServiceId = ServiceId::from_bits(1);
 pub(crate) const OVERLAY_VNI: u32 = 5000;
 pub(crate) const INGRESS_VNI: u32 = 4096;
@@ -616,7 +616,7 @@ impl Cluster {
         self.records.nodes.get_mut(&node(number)).unwrap().lost = lost;
     }
 
-    /// Tells a node which other nodes are unreachable, and runs a round on it.
+    /// Sets a node's unreachable peers, and runs a round on that node.
     pub(crate) fn set_withdrawn(&mut self, number: u64, others: &[u64]) {
         let member = self.members.iter_mut().find(|member| member.number == number).unwrap();
         let nodes: BTreeSet<_> = others.iter().map(|other| node(*other)).collect();

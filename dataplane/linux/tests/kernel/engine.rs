@@ -720,7 +720,8 @@ fn a_firewall_in_the_way_is_named() {
     });
 }
 
-/// If another device has the data path port, the failure says so and everything else still works.
+/// If another device has the data path port, the failure names the conflict and everything else
+/// still works.
 #[test]
 fn a_taken_port_is_reported() {
     run("port", async |net| {

@@ -356,7 +356,7 @@ fn a_connection_outlives_a_join_and_a_leave() {
         for (config, records, tunnels) in [(member, cluster, 1), (alone, RecordSet::default(), 0)] {
             machine.reopen(config, records).await;
             assert_eq!(count("ip -o link", "mesh-vxlan"), tunnels);
-            // The server speaks first, while the flow still has the node's former number.
+            // The server sends first, while the flow still has the node's former number.
             server.write_all(b"?").unwrap();
             client.read_exact(&mut [0]).unwrap();
             client.write_all(b"!").unwrap();

@@ -321,7 +321,7 @@ fn the_object_names_no_directory_of_its_builder() {
     let text = String::from_utf8_lossy(OBJECT);
     let files: Vec<_> = text.split('\0').filter(|name| name.ends_with(".rs")).collect();
     assert!(files.contains(&"./prog/src/main.rs"), "{files:?}");
-    // The compiler's own sources go by its commit.
+    // The paths of the compiler's own sources contain its commit hash.
     let is_absolute = |name: &&&str| name.starts_with('/') && !name.starts_with("/rustc/");
     assert_eq!(files.iter().find(is_absolute), None);
 }

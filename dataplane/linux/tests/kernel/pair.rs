@@ -80,7 +80,7 @@ impl<'a> Pair<'a> {
         self.carry(&self.server, &self.client, len, order);
     }
 
-    /// A sender that is told a smaller path MTU sends again, and then forgets that MTU.
+    /// A sender that learns a smaller path MTU sends again, and then forgets that MTU.
     fn carry(&self, sender: &End, receiver: &End, len: usize, order: Order) {
         let (from, to) = (sender.socket.local_addr().unwrap(), sender.socket.peer_addr().unwrap());
         let netns = self.cluster.netns(&sender.name);

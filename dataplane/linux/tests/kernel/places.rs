@@ -105,7 +105,7 @@ fn forwarded_traffic_is_never_captured() {
     ip(&format!("-n {node} addr del {SINGLE}/32 dev up0"));
     assert_eq!(ask_tcp(&client, SINGLE, 8080).server, "behind");
 
-    // The kernel does not forward a broadcast either, nor what has no route.
+    // The kernel does not forward a broadcast either, nor an unroutable packet.
     ip(&format!("-n {node} route del default"));
     ip(&format!("-n {node} route add {CLIENT} via 192.0.2.1"));
     ip(&format!("-n {router} route add 203.0.113.0/24 via {}", vtep(1)));
@@ -115,7 +115,7 @@ fn forwarded_traffic_is_never_captured() {
     for to in [IN_PREFIX, Ipv4Addr::new(203, 0, 113, 255)] {
         sender.send_to(b"not ours", (to, 8080)).unwrap();
     }
-    // This follows them on the same way.
+    // This connection takes the same path after those packets.
     assert_eq!(ask_tcp(&client, SINGLE, 8080).server, "behind");
     assert_eq!(cluster.counted(1, Counter::MeshIn), before);
     // A floating address in a link's subnet needs no default route.

@@ -597,7 +597,7 @@ fn probes_inside() {
     }
 }
 
-/// If the path MTU is below the link's, both tasks and external clients are told so.
+/// If the path MTU is below the link's, both tasks and external clients learn the lower value.
 #[test]
 fn a_low_path_mtu_is_reported() {
     low_path_mtu("narrow", Seal::Tap);
@@ -630,7 +630,7 @@ fn low_path_mtu(name: &str, seal: Seal) {
         let route = ip(&format!("-n {netns} route get {to}"));
         assert!(route.contains("mtu 1300"), "{route}");
         exchange_udp(&socket, 1272).unwrap();
-        // TCP segments fit in both directions, because the other side is told as well.
+        // TCP segments fit in both directions, because the other side learns the path MTU as well.
         Connection::open(netns, to, port).unwrap().exchange(300_000).unwrap();
     }
     // A VXLAN device's packets do not cross the simulated wire.

@@ -128,14 +128,14 @@ impl Storm<'_> {
         let has = |counter| counted.iter().any(|(of, _)| *of == counter);
         let drops: Vec<_> = counted.iter().copied().filter(|(of, _)| of.is_drop()).collect();
         let is_sound = match (action, &drops[..]) {
-            // A fragment that begins to wait may end the wait of others.
+            // Holding a new fragment may evict others.
             (PASS | SHOT | STOLEN, [] | [(Counter::DropFragment, _)])
                 if has(Counter::FragmentHeld) =>
             {
                 true
             }
             (PASS | REDIRECT, []) | (SHOT, [(_, 1)]) => true,
-            // The host's stack gets a fragment that cannot wait, too.
+            // A fragment that cannot be held is still passed to the host's stack.
             (PASS, [(Counter::DropFragment, 1)]) => true,
             (SHOT, []) => has(Counter::NeighbourIgnored),
             (REDIRECT, [(reason, 1)]) => ANSWERED.contains(reason),

@@ -1,4 +1,4 @@
-//! Holds the verifier's work on each program under a budget. The kernel's limit is a million
+//! Checks the verifier's work on each program against a budget. The kernel's limit is a million
 //! instructions, and the verifier of Linux 6.1 needs more of them than later ones. The count also
 //! decides how long a daemon takes to start.
 
@@ -7,8 +7,8 @@ use mesh_ebpf_abi::{esp, prog};
 
 use crate::{migration::small_loader, stack::OBJECT};
 
-/// The most instructions that any supported kernel may verify for each program. Linux 6.1 needs
-/// the most, and the large programs have about a sixth more than that.
+/// The most instructions that any supported kernel may verify for each program. Linux 6.1 needs the
+/// most, and the large programs have a margin of about a sixth.
 const BUDGETS: &[(&str, u32)] = &[
     (prog::FROM_TASK, 235_000),
     (prog::FROM_UPLINK, 160_000),

@@ -30,8 +30,8 @@ pub(crate) fn assert_probed(cluster: &Cluster, (own, from): (u64, IpAddr), peer:
     assert_eq!(probe::decode_reply(&reply), Some((node(peer), 7)));
 }
 
-/// Both uplinks are Ethernet, but the nodes reach each other only through a narrower VPN, whose
-/// routes are in a table of their own.
+/// Both uplinks are Ethernet, but the nodes reach each other only through a VPN with a lower MTU,
+/// whose routes are in a table of their own.
 #[test]
 fn peers_are_routed_through_a_link_without_ethernet() {
     let mut cluster = Cluster::new("detour", &[Mode::default(); 2]);
@@ -120,7 +120,7 @@ fn the_port_inside_esp_does_not_cross_a_vpn() {
     }
 }
 
-/// Release 2 refused at the address of such an uplink, though the host's own calls worked.
+/// Release 2 refused clients at the address of such an uplink, though the host's own calls worked.
 #[test]
 fn an_upgrade_leaves_a_vpn_uplink_closed() {
     let mut cluster = Cluster::over("tun-old", &[Mode::default(); 2], &[Uplink::Tun(1280); 2]);

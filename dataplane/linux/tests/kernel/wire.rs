@@ -337,7 +337,7 @@ fn errors(cluster: &mut Cluster) {
     }
 }
 
-/// A packet that fills the link does not fit the tunnel, so the client is told the path MTU.
+/// A packet that fills the link does not fit the tunnel, so the client learns the path MTU.
 fn path_mtu(cluster: &mut Cluster) {
     let client = cluster.netns("client");
     let before = cluster.counted(3, Counter::TooBigSent);
@@ -650,8 +650,9 @@ fn lost(cluster: &mut Cluster) {
     cluster.set_withdrawn(3, &[1, 2]);
     to_b.into_iter().for_each(assert_reset);
     assert!(cluster.counted(3, Counter::DropBackendGone) >= places.len() as u64);
-    // A veth verifies no checksum that was left to a device. Without offloading on the way back,
-    // the client verifies the reset's; on the way there too, the programs get a complete one.
+    // A veth verifies no checksum that was left to a device. Without offloads on the return path,
+    // the client verifies the reset's checksum. Without them on the forward path too, the programs
+    // receive complete checksums.
     if !in_vm() && !cluster.has_tun() {
         let links = [(&host, "up0"), (&client, "eth0")];
         let offload =

@@ -33,7 +33,7 @@ impl Remote<'_> {
     }
 }
 
-/// What the rules of one end say about a connection, whatever their mode.
+/// The verdict of one end's rules on a connection, whatever their mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision<'a> {
     /// The direction has no label.

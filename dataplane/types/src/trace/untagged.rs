@@ -2,7 +2,7 @@
 //! `SocketAddrV4`, which release 2 reads and writes.
 //!
 //! In binary formats, serde puts the family's name before an `IpAddr`. Here the number of octets
-//! tells the family instead. Text formats need no help.
+//! identifies the family instead. Text formats need no help.
 
 use std::net::{IpAddr, SocketAddr};
 

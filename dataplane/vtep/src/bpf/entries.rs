@@ -123,7 +123,7 @@ impl Peer {
             .encode(),
             _ => 0,
         };
-        // A store would take the cache line from the CPUs that send.
+        // Skip a redundant store, which would invalidate the cache line on the sending CPUs.
         if self.destination.load(Ordering::Relaxed) != word {
             self.destination.store(word, Ordering::Relaxed);
         }
@@ -140,8 +140,8 @@ impl Inbound {
         window::record(self.word(sequence).load(Ordering::Relaxed), sequence) != 0
     }
 
-    /// Records an authentic packet. Returns `false` if the number is not new, which it may have
-    /// stopped being since [`Self::check`].
+    /// Records an authentic packet. Returns `false` if the number is a duplicate. Another receiver
+    /// may have recorded it since [`Self::check`].
     pub(crate) fn accept(&self, sequence: u32) -> bool {
         let record = |word| Some(window::record(word, sequence)).filter(|word| *word != 0);
         self.word(sequence).fetch_update(Ordering::Relaxed, Ordering::Relaxed, record).is_ok()

@@ -69,7 +69,7 @@ fn read(secret: &Secret) -> KeyMaterial {
     KeyMaterial { key, salt: secret.salt.load(Relaxed).to_ne_bytes() }
 }
 
-/// What a reader has found, and may use at any moment.
+/// An entry that a program has looked up, and may still use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Found {
     Peer { node: u64, at: u32 },
@@ -77,7 +77,7 @@ enum Found {
     Inbound { spi: u32, at: u32 },
 }
 
-/// The payload of the unwinding that stands for a kill.
+/// The panic payload that simulates a kill.
 struct Killed;
 
 struct Model {
@@ -249,7 +249,7 @@ fn life(model: &Model, erases_between: bool) {
 
 #[test]
 fn the_writer_may_be_killed_after_any_store() {
-    // Each life ends with erased maps, so the next can use them.
+    // Each run ends with erased maps, so the next can use them.
     let maps = Arc::new(Maps::in_memory());
     for erases_between in [false, true] {
         let whole = Model::new(&maps, &[]);

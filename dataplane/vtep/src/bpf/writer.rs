@@ -103,7 +103,8 @@ impl<R: Readers> Writer<R> {
         }
         for at in 0..PEERS_CAPACITY {
             let peer = maps.peer_at(at);
-            // Nothing tells a peer that was just unpublished from an entry that was never used.
+            // A peer that was just unpublished cannot be distinguished from an entry that was never
+            // used.
             note(Entry::Peer(at), !is_zero(&peer.node), false);
             for (side, sa) in peer.outbound.iter().enumerate() {
                 note(Entry::Outbound(at, side), peer.side() == Some(side), is_zero(&sa.id));
@@ -238,7 +239,7 @@ impl<R: Readers> Writer<R> {
                 Entry::Inbound(at) => self.store_half(&self.maps.inbound_at(at).spi_be, 0),
                 Entry::Outbound(at, side) => {
                     let peer = self.maps.peer_at(at);
-                    // Otherwise its successor has unpublished it.
+                    // Otherwise the SA was already unpublished when its successor was activated.
                     if peer.side() == Some(side) {
                         self.store_half(&peer.active, 0);
                     }

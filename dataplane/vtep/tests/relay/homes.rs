@@ -156,7 +156,7 @@ impl Homes {
             script +=
                 &format!("; ip neigh add 10.77.0.{peer} lladdr 02:00:00:00:00:0{peer} dev tap");
             if node >= A && peer >= A {
-                // On a real node the BPF programs tell the tasks this MTU.
+                // On a real node the BPF programs report this MTU to the tasks.
                 script += &format!("; ip route add 10.77.0.{peer} dev tap mtu 1372");
             }
         }

@@ -113,7 +113,7 @@ impl Pair {
             {
                 tx.check_bpf(own, now, confirm);
                 self.switch_tx(own, now, tx);
-                // The peer already knows everything that this node's own `Confirm` would say.
+                // The peer already knows everything that this node's own `Confirm` would report.
                 if matches!(self.mine, Initiator::Installing { .. } | Initiator::Confirming { .. })
                 {
                     self.mine = Initiator::Idle;

@@ -4,14 +4,14 @@ use super::*;
 
 /// The initial and the maximum backoff after a failure. Each failure doubles it.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
-/// The initial and the maximum time that new keys get to make a silent peer answer. The time
-/// doubles whenever they fail to.
+/// The initial and the maximum wait for a silent peer to answer after a rekey. The wait doubles
+/// after each rekey that does not help.
 const SILENCE_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// The time that new keys get if the peer does not answer outside the tunnel either. A node that
-/// has just started agrees on keys before its programs answer any probe.
+/// The wait after a rekey if the peer does not answer outside the tunnel either. A node that has
+/// just started agrees on keys before its programs answer any probe.
 const STARTING: Duration = Duration::from_secs(10);
-/// The initial and the maximum time between two agreements for the sake of BPF SAs. The packet
-/// process carries the traffic meanwhile, so a lasting fault need not be retried often.
+/// The initial and the maximum time between two agreements that BPF SAs trigger. The packet process
+/// carries the traffic meanwhile, so a lasting fault need not be retried often.
 const BPF_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
 /// Error messages, which may come from the peer, are truncated to this many characters for the log.
 const REASON_MAX: usize = 200;
@@ -20,7 +20,7 @@ const REASON_MAX: usize = 200;
 #[derive(Debug, Default)]
 pub(super) struct Backoff {
     tries: u32,
-    /// The earliest time for the next one.
+    /// The earliest time for the next agreement.
     pub(super) next: Duration,
 }
 

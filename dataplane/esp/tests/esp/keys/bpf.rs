@@ -7,8 +7,8 @@ use super::*;
 pub(super) const ABLE: BpfAbility = BpfAbility { sends: true, receives: true };
 
 impl Sim {
-    /// Restarts the daemon as the current release, or with `None` as an earlier one. That has no
-    /// ability, and reads the tables without the fields that it does not know.
+    /// Restarts the daemon as the current release, or with `None` as an earlier release, which has
+    /// no BPF ability, and reads the tables without the fields that it does not know.
     pub(super) fn restart_as(&mut self, n: u64, bpf: Option<BpfAbility>) {
         let node = self.nodes.get_mut(&n).unwrap();
         node.bpf = bpf;

@@ -96,7 +96,7 @@ fn packets_stay_decryptable_under_random_faults() {
         });
         assert!(took < 30 * SEC, "seed {seed}: whole after {took:?}");
         sim.traffic(2 * SEC);
-        // Faults of BPF SAs are polled for, and new keys for their sake may be minutes away.
+        // Faults of BPF SAs are polled for, and the resulting rekey may be minutes away.
         for _ in 0..2 {
             (1..=count).for_each(|n| sim.count(n));
             sim.run(400 * SEC);

@@ -103,7 +103,7 @@ fn tasks_talk_over_the_bpf_path() {
 
 /// A task leaves its checksums to the link. The programs must finish them before they encrypt, and
 /// must keep the kernel from writing them into the encrypted packet later. A veth verifies nothing,
-/// so the test opens the packets itself.
+/// so the test decrypts the packets itself.
 fn checksum_offload(pair: &Pair) {
     let Pair { cluster, keys, .. } = pair;
     let (a, b) = (cluster.task("a"), cluster.task("b"));

@@ -1,5 +1,5 @@
-//! Holds the compiled cipher to the list of its jumps in `ebpf/README.md`. The compiler is free to
-//! turn arithmetic on a secret into a jump, and no vector would show that.
+//! Checks the compiled cipher against the list of its jumps in `ebpf/README.md`. The compiler is
+//! free to turn arithmetic on a secret into a jump, and no vector would show that.
 
 use mesh_ebpf_abi::esp::cipher_test::SYMBOL;
 use object::{Object, ObjectSection, ObjectSymbol, SymbolKind, read::elf::ElfFile64};

@@ -218,7 +218,7 @@ fn every_kind_of_frame(rig: &Rig) {
     rig.assert_encrypts(&frame((MESH_FORWARD, 101), (MESH_RETURN, 2), 81), INGRESS_VNI);
 }
 
-/// Each case is followed by the same frame without its obstacle, so that no other reason counts.
+/// Each case is followed by the same frame without its obstacle, which rules out other causes.
 fn frames_for_the_process(rig: &Rig) {
     let good = frame(HERE, THERE, 100);
     let untouched = |what: &str, frame: &[u8]| {
@@ -284,7 +284,7 @@ fn packets_for_the_process(rig: &mut Rig) {
 }
 
 fn forgeries(rig: &mut Rig) {
-    // Far from all earlier numbers, so that no flipped bit makes one of those.
+    // Far from all earlier numbers, so that no flipped bit produces a used sequence number.
     rig.received = 0x5555_0000;
     let inner = frame(THERE, HERE, 47);
     let packet = rig.packet(OVERLAY_VNI, &inner);

@@ -51,7 +51,8 @@ fn on_loopback() {
         for (node, task, number) in [("n1", "c", 1), ("n2", "d", 2)] {
             ask(cluster, node, bound.localhost(), 8080);
             assert_refused(cluster, node, other.localhost(), 8080);
-            // The backend's client is an address of the node, which must not answer for all that.
+            // The backend sees an address of the node as its client, but the port must not answer
+            // at that address.
             for from in ["client", node, task] {
                 assert_refused(cluster, from, bound.node(number), 8080);
             }

@@ -20,7 +20,7 @@ use crate::{
     node::node,
 };
 
-/// Backends take turns, so a client that is not held to one meets them all.
+/// Round-robin, so a client without affinity reaches every backend.
 const IN_TURN: (&str, &str) = (ALGORITHM_LABEL, "round-robin");
 const AFFINITY: (&str, &str) = (AFFINITY_LABEL, "client-ip");
 

@@ -107,10 +107,10 @@ pub(super) fn too_big_for_the_tunnel(cluster: &mut Cluster) {
     assert_eq!(sizes(cluster), [0, 1]);
 }
 
-/// Fragments whose first fragment never comes take more than all room for waiting ones.
+/// Fragments whose first fragment never arrives overflow the table of held fragments.
 #[test]
 fn a_flood_of_orphans_harms_no_flow() {
-    // The host's own stack gets a copy of some, and this many stay below its limit.
+    // The host's stack gets copies of some fragments. This number stays below its reassembly limit.
     const ORPHANS: u64 = 1000;
     let Bed { cluster, .. } = &Bed::new("orphans", Overlay::DualStack);
     for family in Family::BOTH {
@@ -157,7 +157,7 @@ fn ipv6_crosses_a_narrow_ipv6_underlay() {
     cross_a_narrow_underlay("narrow-v6", Seal::NoneV6);
 }
 
-/// The tunnel has no room for the least MTU of IPv6, so it fragments beneath the tasks.
+/// The tunnel's MTU is below IPv6's minimum, so the outer packets are fragmented.
 fn cross_a_narrow_underlay(name: &str, seal: Seal) {
     let Bed { cluster, .. } = &Bed::over(name, Overlay::DualStack, seal, Uplink::Narrow);
     assert_eq!(count(&format!("ip -n {} link show eth0", cluster.netns("d")), " mtu 1280 "), 1);
@@ -179,6 +179,6 @@ fn cross_a_narrow_underlay(name: &str, seal: Seal) {
     for (from, to, _, port) in paths {
         assert_carries_bulk(cluster, from, to, port);
     }
-    // IPv4 learns that the tunnel is narrower than the interface.
+    // An IPv4 sender learns that the path MTU is below its interface's MTU.
     assert_carries_bulk(cluster, "d", Family::V4.task(A), 80);
 }

@@ -1,4 +1,4 @@
-//! Tests that IPv6 for tasks costs the host nothing of its own configuration.
+//! Tests that IPv6 for tasks leaves the host's own configuration intact.
 
 use std::{
     net::{IpAddr, UdpSocket},

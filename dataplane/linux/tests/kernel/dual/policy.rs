@@ -53,7 +53,8 @@ const PORTS: [u16; 2] = [80, 81];
 const SPARE: u16 = 82;
 /// A port without a server.
 const CLOSED: u16 = 83;
-/// A server's port that is above its clients' ports, so that no rule of thumb finds the client.
+/// A server's port that is above its clients' ports, so that comparing ports cannot identify the
+/// client.
 const HIGH: u16 = 50_051;
 /// What is added to each of these ports of `web` to give its published port, and its host port.
 const PUBLISHED_OFFSET: u16 = 8000;

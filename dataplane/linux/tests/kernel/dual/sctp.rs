@@ -36,7 +36,7 @@ fn bound(netns: &str, address: IpAddr, port: u16) -> OwnedFd {
     socket
 }
 
-/// SCTP's sockets of this type take the calls of TCP's, so the standard library's types serve.
+/// One-to-one SCTP sockets use the same calls as TCP, so the standard library's TCP types work.
 fn listener(cluster: &Cluster, at: IpAddr) -> TcpListener {
     let socket = bound(&cluster.netns("a"), at, PORT);
     listen(&socket, Backlog::MAXCONN).unwrap();

@@ -218,7 +218,7 @@ fn floods_fold_and_leave_room_for_services() {
     assert!(first.expire(Duration::ZERO).unwrap() >= after.len());
     assert_adds(cluster, both(Peer::Outside(V4.client()), WEB, 80, 0), call);
 
-    // A full table loses counts and says so, but it drops no packet.
+    // A full table loses counts and reports that, but it drops no packet.
     let table = RawMap::open(&cluster.pin(1, abi::COUNTS)).unwrap();
     for nth in 0..u128::from(abi::CAPACITY) {
         let _ = table.put(&[nth.to_ne_bytes(), [0; 16]].concat(), &[0; 32]);

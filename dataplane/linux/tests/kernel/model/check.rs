@@ -56,7 +56,8 @@ impl<'a> Programs<'a> {
         Self { engine, underlay, counters: engine.counters() }
     }
 
-    /// Sends a part of a frame, and returns which of the fates it met. Panics if it met none.
+    /// Sends a part of a frame, and returns the expected outcome that matches. Panics if none
+    /// matches.
     pub(super) fn check(
         &mut self,
         entrance: Entrance,
@@ -122,7 +123,7 @@ impl<'a> Programs<'a> {
     fn has_met(&self, run: &Run, fate: &Fate, part: Part) -> bool {
         let Run { input, action, output, counted } = run;
         let is_held = counted.contains(&Counter::FragmentHeld);
-        // A fragment that begins to wait may end the wait of another one.
+        // Holding a new fragment may evict another.
         let is_own_drop = |of: &Counter| of.is_drop() && !(is_held && *of == Counter::DropFragment);
         let drops: Vec<_> = counted.iter().copied().filter(is_own_drop).collect();
         // A datagram may be counted once, or with each of its fragments.
@@ -148,7 +149,8 @@ impl<'a> Programs<'a> {
         }
     }
 
-    /// A fate with the bytes that should leave, aligned with those of a whole frame.
+    /// Describes an expected outcome with the bytes that should leave, aligned with those of a
+    /// whole frame.
     fn describe(&self, fate: &Fate, part: Part) -> String {
         let unframed = |packet: Vec<u8>| hex(&[vec![0; ETHERNET], packet].concat());
         match fate {

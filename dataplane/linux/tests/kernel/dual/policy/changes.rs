@@ -158,7 +158,7 @@ fn a_connection_to_a_name_outlives_the_answer(site: &mut Site) {
     assert_eq!(site.check(&by_address), 0);
     Family::BOTH.iter().for_each(|family| answer(family.client(), now + 3600));
     assert_eq!(site.check(&by_name), 4);
-    // The answer holds neither for another service nor for another address.
+    // The DNS answer is valid neither for another service nor for another address.
     assert_eq!(site.check(&paths(&[("b", Target::Outside), ("d", Target::Host(1))])), 0);
 
     let mut streams = Streams::open(&site.cluster, &by_name, SPARE);

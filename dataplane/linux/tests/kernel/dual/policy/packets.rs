@@ -232,7 +232,8 @@ fn closed_ports_refuse_allowed_clients(site: &mut Site) {
     }
 }
 
-/// No rule names the router. Its route to the client stays narrow, so this scenario comes last.
+/// No rule names the router. Its route to the client keeps its low MTU, so this scenario comes
+/// last.
 fn a_router_can_report_a_smaller_mtu(site: &mut Site) {
     let rules = "198.51.100.7:82, 198.51.100.7:82/udp, [2001:db8:c::7]:82, [2001:db8:c::7]:82/udp";
     site.enforce(&[("web", rules, "none"), ("api", "none", rules), ("db", "none", rules)]);

@@ -79,7 +79,7 @@ pub(super) fn paths(calls: &[(&'static str, Target)]) -> Vec<Path> {
     of(V4).filter(|path| path.target != Target::Routed).chain(of(V6)).collect()
 }
 
-/// Every pair, in every way.
+/// Every pair of client and server, over every kind of path.
 pub(super) fn every_path() -> Vec<Path> {
     use Target::{Gateway, Host, HostPort, Outside, Published, Routed, Task, Vip};
     let mut calls = vec![("client", Routed), ("r", Outside), ("r", Task("c")), ("d", Task("r"))];

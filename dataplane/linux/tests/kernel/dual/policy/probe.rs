@@ -1,7 +1,8 @@
 //! Probes many paths at once, and compares the results with the model.
 //!
-//! One thread drives all clients and servers. A denial takes no timeout: probing ends when every
-//! probe that the model allows has its result, and the nodes have counted a drop for each other.
+//! One thread drives all clients and servers. A denial needs no timeout: probing ends when every
+//! probe that the model allows has its result, and the nodes have counted a drop for each remaining
+//! probe.
 
 use std::{
     cell::Cell,
