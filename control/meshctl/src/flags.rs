@@ -6,6 +6,20 @@ pub(crate) use mesh_types::duration::parse_nanos as duration;
 
 use crate::Usage;
 
+/// Parses a [`duration`] that may begin with whole days, such as `30d` or `1d12h`. Labels and stack
+/// files have no days, because the stock CLI and older nodes read them too.
+pub(crate) fn long_duration(text: &str) -> Result<u64, String> {
+    const DAY_NANOS: u64 = 86_400 * 1_000_000_000;
+    let parse = || {
+        let Some((days, rest)) = text.split_once('d') else { return duration(text).ok() };
+        let rest = if rest.is_empty() { 0 } else { duration(rest).ok()? };
+        days.parse::<u64>().ok()?.checked_mul(DAY_NANOS)?.checked_add(rest)
+    };
+    parse().ok_or_else(|| {
+        format!("`{text}` is not a duration: use a number and a unit, like 1h30m or 7d")
+    })
+}
+
 /// Splits `KEY=VALUE` flags into pairs. A key without `=` gets an empty value.
 pub(crate) fn key_values(flags: &[String]) -> impl Iterator<Item = (String, String)> {
     flags.iter().map(|flag| {

@@ -2,7 +2,7 @@
 
 use jiff::{Timestamp, civil, tz::TimeZone};
 
-use crate::flags::duration;
+use crate::flags::long_duration;
 
 /// Converts a point in time to the daemon's format, which is Unix time as `seconds.nanoseconds`.
 pub(crate) fn unix(text: &str, now: Timestamp) -> Result<String, String> {
@@ -27,7 +27,7 @@ fn parse(text: &str, now: Timestamp) -> Option<Timestamp> {
         let nanos = format!("{nanos:0<9}").parse().ok()?;
         return Timestamp::new(seconds.parse().ok()?, nanos).ok();
     }
-    if let Ok(nanos) = duration(text) {
+    if let Ok(nanos) = long_duration(text) {
         return now.checked_sub(std::time::Duration::from_nanos(nanos)).ok();
     }
     if let Ok(at) = text.parse::<Timestamp>() {
@@ -41,6 +41,17 @@ fn parse(text: &str, now: Timestamp) -> Option<Timestamp> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_duration_may_begin_with_days() {
+        let now: Timestamp = "2026-01-02T15:04:05Z".parse().unwrap();
+        for (days, hours) in [("7d", "168h"), ("1d12h", "36h")] {
+            assert_eq!(parse(days, now).unwrap(), parse(hours, now).unwrap());
+        }
+        for bad in ["d", "-1d", "1d1d", "1h1d", "1day", "999999999d"] {
+            assert_eq!(parse(bad, now), None, "{bad}");
+        }
+    }
 
     #[test]
     fn times_are_absolute_or_ago() {

@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::{
     Usage,
     client::{Client, escape},
-    flags::duration,
+    flags::long_duration,
     old_daemon,
     output::{Format, Table, print_line, print_lines, short},
 };
@@ -28,7 +28,7 @@ pub(crate) struct TokenArgs {
     #[arg(long, conflicts_with_all = ["ttl", "uses"])]
     rotate: bool,
     /// Create a token that expires after this time (default with --uses: 24h)
-    #[arg(long, value_parser = duration, value_name = "DURATION")]
+    #[arg(long, value_parser = long_duration, value_name = "DURATION")]
     ttl: Option<u64>,
     /// Create a token that admits only this many nodes
     #[arg(long, value_name = "COUNT")]

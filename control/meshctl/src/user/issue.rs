@@ -31,8 +31,8 @@ pub(crate) struct BundleArgs {
     /// Where the user reaches a manager [default: this manager]
     #[arg(long, value_name = "HOST[:PORT]", value_parser = url)]
     addr: Option<String>,
-    /// How long the certificate and each renewal of it last [default and maximum: 2160h]
-    #[arg(long, value_name = "DURATION", value_parser = flags::duration)]
+    /// How long the certificate and each renewal of it last [default and maximum: 90d]
+    #[arg(long, value_name = "DURATION", value_parser = flags::long_duration)]
     cert_expiry: Option<u64>,
 }
 
