@@ -12,6 +12,7 @@ use crate::host::{
 
 const TLS_DIR: &str = "tls/docker/";
 const BYTES_MAX: u64 = 1 << 20;
+const BLOCK_BYTES: u64 = 512;
 
 #[derive(Default)]
 pub(super) struct Bundle {
@@ -43,7 +44,9 @@ impl Bundle {
     /// Reads the four known files into memory. No path of the archive reaches the disk.
     pub(super) fn unpack(archive: impl Read) -> Result<Self> {
         let (mut meta, mut credentials) = (String::new(), Credentials::default());
-        for entry in tar::Archive::new(archive.take(BYTES_MAX)).entries()? {
+        // `docker context export` omits the last file's padding and the archive's end marker.
+        let padded = archive.take(BYTES_MAX).chain(io::repeat(0).take(2 * BLOCK_BYTES));
+        for entry in tar::Archive::new(padded).entries()? {
             let entry = entry?;
             let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
             let text = match path.strip_prefix(TLS_DIR) {
@@ -55,6 +58,7 @@ impl Bundle {
             };
             // A sparse entry can be far larger than its archive.
             *text = io::read_to_string(entry.take(BYTES_MAX))?;
+            ensure!(!text.ends_with('\0'), "its {path} is truncated");
         }
         let meta: Value = serde_json::from_str(&meta).unwrap_or_default();
         let is_remote = context::url(&meta).is_some_and(|url| url.starts_with("tcp://"));
@@ -66,6 +70,16 @@ impl Bundle {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_archive_may_end_right_after_its_last_file() {
+        let credentials = Credentials { ca: "a".into(), cert: "b".into(), key: "key".into() };
+        let bundle = Bundle { meta: context::describe("ann", "tcp://m1:2376"), credentials };
+        let packed = bundle.pack().unwrap();
+        let last = packed.iter().rposition(|byte| *byte != 0).unwrap();
+        assert_eq!(Bundle::unpack(&packed[..=last]).unwrap().credentials.key, "key");
+        assert!(Bundle::unpack(&packed[..last]).is_err());
+    }
 
     #[test]
     fn only_a_bundle_is_unpacked() {

@@ -65,10 +65,13 @@ impl Offline {
 }
 
 pub(super) fn read_pem(file: &Path) -> Result<String> {
-    let read = || {
+    let read = || -> Result<String> {
         let mut bytes = Vec::new();
         File::open(file)?.take(PEM_BYTES_MAX).read_to_end(&mut bytes)?;
-        text::decode(&bytes)
+        let pem = text::decode(&bytes)?;
+        ensure!(!pem.trim().is_empty(), "it is empty");
+        // The stock CLI shares an imported key, and finds none if its lines end in a lone CR.
+        Ok(pem.replace("\r\n", "\n").replace('\r', "\n"))
     };
     read().with_context(|| format!("cannot read {}", file.display()))
 }
@@ -148,6 +151,14 @@ fn is_due(cert: &str, now: Timestamp) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pem_file_gets_unix_line_ends_and_must_not_be_empty() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        assert!(format!("{:#}", read_pem(file.path()).unwrap_err()).contains("is empty"));
+        std::fs::write(file.path(), "a\rb\r\nc\n").unwrap();
+        assert_eq!(read_pem(file.path()).unwrap(), "a\nb\nc\n");
+    }
 
     #[test]
     fn renewal_is_due_from_half_the_lifetime_until_its_end() {
