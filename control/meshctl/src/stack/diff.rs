@@ -1,8 +1,8 @@
 //! `meshctl stack diff`: shows what a deployment would change, without changing anything.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Args;
-use mesh_api::{Network, Payload, PayloadSpec, ServiceSpec};
+use mesh_api::{Network, Payload, PayloadSpec, ServiceSpec, User};
 use serde_json::Value;
 
 use super::{
@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     client::{Client, escape, is_missing},
+    host::Transport,
     network,
     output::{note, print_line, warning},
     secret::Kind,
@@ -36,6 +37,10 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
     let mut file = args.files.load()?;
     access::keep_allowed(client, &mut file).await?;
     let wanted = stack(&args.stack, &file)?;
+    let services = services_of(client, &args.stack).await?;
+    if !services.is_empty() && matches!(client.host().transport, Transport::Tls { .. }) {
+        check_sees_whole_specs(&client.get("/mesh/self").await?, &args.stack)?;
+    }
     let switches = unnamed::switches(client, &args.stack, &file, &wanted.services).await?;
     let mut lines: Vec<String> = switches.iter().map(|why| format!("! {why}")).collect();
     let mut hidden = Vec::new();
@@ -64,7 +69,6 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
         }
     }
     let networks = network::overlays(client).await?;
-    let services = services_of(client, &args.stack).await?;
     for service in &services {
         let name = service.spec["Name"].as_str().unwrap_or_default();
         if !wanted.services.iter().any(|wanted| wanted.name == name) {
@@ -95,6 +99,18 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
     if lines.is_empty() {
         note(format!("Nothing {}would change.", if hidden.is_empty() { "" } else { "else " }));
     }
+    Ok(())
+}
+
+/// A comparison with redacted specs would invent some changes and miss others.
+fn check_sees_whole_specs(user: &User, stack: &str) -> Result<()> {
+    let is_own = user.spec.stacks.contains(stack) || user.owned_stacks.contains(stack);
+    let (role, name) = (&user.spec.role, &user.name);
+    ensure!(
+        role == "admin" || (role == "deployer" && is_own),
+        "cannot compare stack {stack}, because {role} {name} sees only a part of its specs: \
+         ask its deployer or an admin"
+    );
     Ok(())
 }
 
@@ -129,4 +145,23 @@ fn changes(old: &ServiceSpec, new: &ServiceSpec, networks: &[Network]) -> Result
         }),
     );
     Ok(lines)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_admin_or_its_deployer_compares_a_stack() {
+        let compares = |role: &str| {
+            let mut user = User::default();
+            user.spec.role = role.into();
+            user.spec.stacks.insert("given".into());
+            user.owned_stacks.insert("owned".into());
+            ["given", "owned", "other"].map(|stack| check_sees_whole_specs(&user, stack).is_ok())
+        };
+        assert_eq!(compares("admin"), [true; 3]);
+        assert_eq!(compares("deployer"), [true, true, false]);
+        assert_eq!(compares("viewer"), [false; 3]);
+    }
 }
