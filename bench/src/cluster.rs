@@ -44,7 +44,8 @@ pub(crate) struct Setup<'a> {
     pub(crate) mtu: u32,
     /// Whether the tasks' network and the ingress network are clear.
     pub(crate) clear: bool,
-    /// Whether client and server are in two homes, so that the manager relays between them.
+    /// Whether client and server are behind different home routers, so that the manager relays
+    /// between them.
     pub(crate) relayed: bool,
     pub(crate) meshd_args: &'a [&'a str],
     /// More flags for `network create`.
@@ -56,7 +57,7 @@ pub(crate) struct Setup<'a> {
 }
 
 impl Setup<'_> {
-    /// mesh as it is installed.
+    /// mesh's default settings.
     pub(crate) const DEFAULT: Self = Self {
         mtu: 1500,
         clear: false,

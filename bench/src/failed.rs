@@ -1,4 +1,4 @@
-//! Collects the failures of a benchmark, so that one of them does not cost the other figures.
+//! Collects the failures of a benchmark, so that the other figures are still reported.
 
 use anyhow::{Result, ensure};
 

@@ -156,7 +156,8 @@ fn setup(options: &Overlay) -> Setup<'static> {
     Setup { clear: true, meshd_args, ..Setup::DEFAULT }
 }
 
-/// Prints a table, and saves it if the run is `whole` or has a directory of its own.
+/// Prints a table, and saves it if the run is complete (`whole`) or an output directory was
+/// specified.
 fn report(options: &Overlay, stem: &str, heading: &str, whole: bool, rows: Vec<Row>) -> Result<()> {
     let stem = &format!("{stem}{}", if options.via_device { "-via-device" } else { "" });
     let details = &[format!("samples of {} s", options.secs)];

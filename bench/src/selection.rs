@@ -44,7 +44,7 @@ impl<M: ValueEnum + PartialEq + Send + Sync + 'static> Selection<M> {
         self.only.is_empty() || self.only.contains(measure)
     }
 
-    /// Returns those of `all` that are selected and available.
+    /// Returns the subjects in `all` that are selected and available.
     pub(crate) fn paths(&self, all: &[Subject]) -> Vec<Subject> {
         let selected = |subject: &Subject| self.path.is_empty() || self.path.contains(subject);
         let available = |subject: &Subject| !subject.is_baseline() || self.baseline.is_some();

@@ -6,8 +6,8 @@ use clap::ValueEnum;
 
 use crate::cluster::{Cluster, Setup};
 
-/// By how much a figure may be worse than the earlier release's and still count as unchanged. Two
-/// identical labs can differ by as much in one run.
+/// The fraction by which a figure may be worse than the earlier release's and still count as
+/// unchanged. Two identical labs can differ by this much in one run.
 pub(crate) const AS_BEFORE: f64 = 0.1;
 
 /// The least speed of IPv6, as a share of IPv4's.

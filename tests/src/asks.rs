@@ -53,7 +53,7 @@ impl Question {
 
     /// How long to wait for outstanding answers after the last request was sent. A request that is
     /// still unanswered then counts as lost.
-    fn patience(&self) -> Duration {
+    fn answer_timeout(&self) -> Duration {
         Duration::from_secs(match self {
             Self::Ping(_) => 1,
             // A libc resolver retries after the same time.
@@ -153,7 +153,7 @@ fn ask(socket: &UdpSocket, question: &Question, stop: &AtomicBool) -> Result<Ans
         let now = Instant::now();
         let due = begin + interval * u32::try_from(open.len()).context("too many questions")?;
         if stop.load(Ordering::Relaxed) {
-            if open.iter().all(Option::is_none) || now >= last + question.patience() {
+            if open.iter().all(Option::is_none) || now >= last + question.answer_timeout() {
                 break;
             }
         } else if now >= due {

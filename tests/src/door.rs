@@ -24,7 +24,7 @@ use serde_json::Value;
 
 use crate::{
     cluster::{Cluster, SOON, any_socket, field, text},
-    load::PATIENCE,
+    load::TIMEOUT,
     wire::MARKER,
 };
 
@@ -76,8 +76,8 @@ impl Door {
             bind(fd.as_raw_fd(), &SockaddrStorage::from(source))?;
             let stream = TcpStream::from(fd);
             // The write timeout also limits connect(2).
-            stream.set_write_timeout(Some(PATIENCE))?;
-            stream.set_read_timeout(Some(PATIENCE))?;
+            stream.set_write_timeout(Some(TIMEOUT))?;
+            stream.set_read_timeout(Some(TIMEOUT))?;
             connect(stream.as_raw_fd(), &SockaddrStorage::from(self.to))?;
             Ok(stream)
         });
@@ -88,7 +88,7 @@ impl Door {
             .with_context(|| format!("an answer {self}"))?;
         let who: Value = serde_json::from_str(&line).with_context(|| format!("{line:?} {self}"))?;
         let (seen, own): (SocketAddr, _) = (field(&who, "client")?.parse()?, stream.local_addr()?);
-        // The servers of the lab's client are no tasks, and name neither.
+        // The servers on the lab's client are not tasks, so their answers name no task and no node.
         let [task, node] = ["task", "node"].map(|name| text(&who[name]).unwrap_or_default());
         let task = task.rsplit_once('.').map_or("", |(name, _id)| name).to_owned();
         let keeps_source = (seen.ip(), seen.port()) == (own.ip(), own.port());
@@ -97,7 +97,8 @@ impl Door {
 
     /// Checks that a connection is refused, so that the caller need not wait for a timeout.
     pub(crate) fn is_closed(&self) -> Result<()> {
-        /// What a reset and the ICMP errors for a port, a route and a policy become.
+        /// The errors caused by a TCP reset and by the ICMP errors for a closed port, a missing
+        /// route and a policy.
         const REFUSALS: [Errno; 3] = [Errno::ECONNREFUSED, Errno::ENETUNREACH, Errno::EACCES];
         match self.call() {
             Ok(call) => bail!("{call:?} is answered {self}"),

@@ -29,7 +29,7 @@ use crate::{cluster::Cluster, wire::MARKER};
 /// New connections per second, unless a test needs another rate.
 pub const RATE: u32 = 300;
 /// The timeout for a request to get its complete answer.
-pub const PATIENCE: Duration = Duration::from_secs(5);
+pub const TIMEOUT: Duration = Duration::from_secs(5);
 /// The most failures that a message lists. The rest are only counted.
 const LISTED_MAX: usize = 20;
 
@@ -42,7 +42,7 @@ pub enum Outcome {
     Refused,
     /// The connection was reset, or ended before the answer was whole.
     Reset,
-    /// No whole answer within [`PATIENCE`].
+    /// No whole answer within [`TIMEOUT`].
     Timeout,
     /// Another status, or another error.
     Other(String),
@@ -271,7 +271,7 @@ async fn generate(
 
 async fn request(target: SocketAddrV4, begin: Instant) -> Request {
     let start = Instant::now();
-    let answer = tokio::time::timeout(PATIENCE, fetch(target)).await;
+    let answer = tokio::time::timeout(TIMEOUT, fetch(target)).await;
     let latency = start.elapsed();
     let (outcome, body) = match answer {
         Err(_) => (Outcome::Timeout, Value::Null),

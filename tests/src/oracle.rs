@@ -342,7 +342,7 @@ fn compare(at: &str, engine: &Value, ours: &Value, found: &mut BTreeMap<String, 
 ///
 /// # Errors
 /// Fails if a difference is not listed, or if a listed one no longer exists.
-pub fn judge(differences: &BTreeMap<String, String>, meant: &str) -> Result<()> {
+pub fn validate(differences: &BTreeMap<String, String>, meant: &str) -> Result<()> {
     let lines = meant.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let places: BTreeSet<&str> =
         lines.map(|line| line.split_once("  ").map_or(line, |(place, _)| place)).collect();
@@ -389,8 +389,8 @@ mod tests {
         let found = differences(&engine, &ours);
         let places: Vec<_> = found.keys().map(String::as_str).collect();
         assert_eq!(places, ["one: .body.A", "one: .body.C"]);
-        assert!(judge(&found, "").is_err());
-        assert!(judge(&found, "one: .body  all of it").is_ok());
-        assert!(judge(&found, "one: .body  all\none: .status  a code").is_err());
+        assert!(validate(&found, "").is_err());
+        assert!(validate(&found, "one: .body  all of it").is_ok());
+        assert!(validate(&found, "one: .body  all\none: .status  a code").is_err());
     }
 }

@@ -33,7 +33,8 @@ pub fn program(release: Release, name: &str) -> Result<PathBuf> {
         return Err(Skipped(format!("no {name} of release {commit} here; {remedy}")).into());
     }
     fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
-    // Another run or plan may unpack it at the same time, and must never start half a program.
+    // Another run or plan may unpack the program at the same time, and must never execute a partly
+    // written file.
     let part = dir.join(format!("{name}.{}.{:?}", std::process::id(), std::thread::current().id()));
     // xz writes the file itself. A descriptor of ours could be inherited by a process that another
     // thread is starting, and the program could then not be executed (ETXTBSY).

@@ -17,8 +17,8 @@ pub const MARKER: &str = "attack-at-dawn";
 /// The text that nodes send unencrypted to prove that the tap captures their traffic.
 const CONTROL: &str = "can-you-read-me";
 /// The indices of `MARKER` and `CONTROL` among the tap's search strings.
-const MARKED: usize = 0;
-const HEARD: usize = 1;
+const MARKER_INDEX: usize = 0;
+const CONTROL_INDEX: usize = 1;
 /// The discard port (RFC 863), on which nothing listens.
 const DISCARD: u16 = 9;
 /// On a busy machine the tap may miss one in this many frames.
@@ -49,13 +49,17 @@ impl Wire {
     pub fn settle(&self, lab: &Lab) -> Result<()> {
         let nodes = lab.nodes();
         let [from, to, ..] = &nodes[..] else { anyhow::bail!("{nodes:?} are not two nodes") };
-        let (before, family) = (self.tap.found(HEARD), lab.topology().underlay);
+        let (before, family) = (self.tap.found(CONTROL_INDEX), lab.topology().underlay);
         eventually("the tap to hear what is said in the clear", SOON, || {
             lab.inside(&from.name, || {
                 let socket = UdpSocket::bind(any_socket(family.of(to)))?;
                 Ok(socket.send_to(CONTROL.as_bytes(), (family.of(to), DISCARD))?)
             })?;
-            ensure!(self.tap.found(HEARD) > before, "{} frames were heard", self.tap.frames());
+            ensure!(
+                self.tap.found(CONTROL_INDEX) > before,
+                "{} frames were heard",
+                self.tap.frames()
+            );
             Ok(())
         })
     }
@@ -63,7 +67,7 @@ impl Wire {
     /// Returns the number of frames so far in which the marker was readable.
     #[must_use]
     pub fn marked(&self) -> u64 {
-        self.tap.found(MARKED)
+        self.tap.found(MARKER_INDEX)
     }
 
     /// Returns the SPIs of the packets from node `from` to node `to` since the last call.

@@ -15,7 +15,7 @@ const FIVE: Topology = Topology::FIVE;
 const IPV6_ONLY: Topology =
     Topology { managers: 1, underlay: Family::Ipv6, families: Families::Ipv6, ..FIVE };
 
-/// What a plan has unless it says otherwise.
+/// The default settings of a plan.
 const USUAL: Plan = Plan {
     name: "",
     topology: FIVE,

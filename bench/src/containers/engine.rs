@@ -12,7 +12,7 @@ use mesh_lab::http;
 use serde_json::json;
 
 use super::{
-    DOCKER, PATIENCE, image,
+    DOCKER, TIMEOUT, image,
     pair::{ADDRESSES, Pair},
     side::Side,
 };
@@ -41,7 +41,7 @@ impl Engines {
         }
         for socket in (0..nodes).map(|node| engines.socket(node)) {
             let log = || fs::read_to_string(socket.with_file_name("log")).unwrap_or_default();
-            retry(PATIENCE, || http::call(&socket, "GET", "/version", None))
+            retry(TIMEOUT, || http::call(&socket, "GET", "/version", None))
                 .with_context(|| format!("dockerd does not answer. Its log:\n{}", log()))?;
             image::load_small(&socket)?;
         }
@@ -95,7 +95,7 @@ pub(super) fn start() -> Result<Side> {
     for (layout, name) in [(image::small()?, "busybox"), (image::large()?, image::LARGE)] {
         let to = format!("docker://{REGISTRY}/{name}");
         // The registry may not listen yet.
-        retry(PATIENCE, || inside.sh(&image::copy(&layout, &to).join(" ")))?;
+        retry(TIMEOUT, || inside.sh(&image::copy(&layout, &to).join(" ")))?;
     }
     let init = json!({ "ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": address });
     http::call(&socket(0), "POST", "/swarm/init", Some(&init))?;
@@ -115,7 +115,7 @@ pub(super) fn start() -> Result<Side> {
         programs: &["dockerd", "containerd", "containerd-shim-runc-v2"],
         _guard: Box::new(engines),
     };
-    side.furnish()?;
+    side.populate()?;
     Ok(side)
 }
 

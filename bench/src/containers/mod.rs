@@ -32,7 +32,7 @@ const LAB: &str = "benchbox";
 /// The number of tasks that are started at once.
 const MANY: usize = 20;
 /// The timeout for every wait. Anything that takes longer is broken.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Options of the benchmark.
 #[derive(Debug, Args)]
@@ -55,7 +55,7 @@ enum Part {
 /// Options of every comparison with Docker's engine.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Rounds; every other one in reverse order.
+    /// The number of rounds. Every other round runs in reverse order.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     /// Where the table and the JSON go.
@@ -193,6 +193,6 @@ fn mesh() -> Result<Side> {
         programs: &["meshd"],
         _guard: Box::new(guard),
     };
-    side.furnish()?;
+    side.populate()?;
     Ok(side)
 }

@@ -12,7 +12,7 @@ use clap::Args;
 use mesh_lab::{Lab, LabName, Topology, UpOptions, down};
 use serde_json::{Value, json};
 
-use super::{Guard, MESH, PATIENCE};
+use super::{Guard, MESH, TIMEOUT};
 use crate::table::{self, Figure, Row, Verdict};
 
 const HEADING: &str = "# Scale\n\nOne manager and two workers in namespaces of this machine. Tasks \
@@ -113,7 +113,7 @@ fn start(lab: &Lab, name: &str, replicas: u64) -> Result<f64> {
         if own.is_some_and(|own| own["ServiceStatus"]["RunningTasks"] == replicas) {
             return Ok(begin.elapsed().as_secs_f64());
         }
-        ensure!(begin.elapsed() < PATIENCE, "{name} does not run after {PATIENCE:?}");
+        ensure!(begin.elapsed() < TIMEOUT, "{name} does not run after {TIMEOUT:?}");
         thread::sleep(Duration::from_millis(100));
     }
 }

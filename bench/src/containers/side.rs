@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use mesh_lab::http;
 use serde_json::Value;
 
-use super::{MANY, PATIENCE, image, watch};
+use super::{MANY, TIMEOUT, image, watch};
 
 /// The name of the service with [`MANY`] tasks, and of its network.
 pub(super) const NETWORK: &str = "many";
@@ -36,7 +36,7 @@ pub(super) struct Side {
 }
 
 impl Side {
-    pub(super) fn tell(&self, line: &str) -> Result<()> {
+    pub(super) fn run_cli(&self, line: &str) -> Result<()> {
         self.with(&self.cli, line)
     }
 
@@ -55,23 +55,23 @@ impl Side {
     }
 
     /// Creates the network, and the prober's task on the manager.
-    pub(super) fn furnish(&self) -> Result<()> {
-        self.tell(&format!("network create --driver overlay {NETWORK}"))?;
-        self.tell(&format!(
+    pub(super) fn populate(&self) -> Result<()> {
+        self.run_cli(&format!("network create --driver overlay {NETWORK}"))?;
+        self.run_cli(&format!(
             "service create --detach --no-resolve-image --name {PROBER} --network {NETWORK} \
              --constraint node.role==manager busybox sleep 1d"
         ))?;
         self.until("the prober to run", || self.prober().map(|_| true))
     }
 
-    /// Removes what [`Self::furnish`] made.
+    /// Removes what [`Self::populate`] made.
     pub(super) fn clear(&self) -> Result<()> {
-        self.tell(&format!("service rm {PROBER}"))?;
+        self.run_cli(&format!("service rm {PROBER}"))?;
         self.until("the prober to go", || {
             let left = http::call(&self.socket, "GET", "/containers/json?all=true", None)?;
             Ok(left.as_array().is_some_and(Vec::is_empty))
         })?;
-        self.tell(&format!("network rm {NETWORK}"))
+        self.run_cli(&format!("network rm {NETWORK}"))
     }
 
     /// The network namespace of the prober.
@@ -87,9 +87,9 @@ impl Side {
     pub(super) fn until(&self, what: &str, done: impl Fn() -> Result<bool>) -> Result<()> {
         let begin = Instant::now();
         while !done().unwrap_or(false) {
-            ensure!(begin.elapsed() < PATIENCE, "{}: waited in vain for {what}", self.name);
+            ensure!(begin.elapsed() < TIMEOUT, "{}: waited in vain for {what}", self.name);
             // The interval grows with the wait: short operations are timed precisely, and slow ones
-            // are not burdened by polling.
+            // get little extra load from polling.
             std::thread::sleep((begin.elapsed() / 20).max(Duration::from_millis(10)));
         }
         Ok(())
@@ -101,21 +101,21 @@ impl Side {
         let ms = |time: Duration| time.as_secs_f64() * 1000.0;
         // This argument is unique on the machine, so it identifies the container's process.
         let seconds = (1_000_000 + round).to_string();
-        let start = || self.tell(&format!("{} busybox sleep {seconds}", self.run));
+        let start = || self.run_cli(&format!("{} busybox sleep {seconds}", self.run));
         let one = watch::until_runs(&seconds, start)?;
-        self.tell(self.remove)?;
+        self.run_cli(self.remove)?;
 
         let before = watch::memory(self.programs)?;
         let prober = self.prober()?;
         let start = || {
-            self.tell(&format!(
+            self.run_cli(&format!(
                 "service create --detach --no-resolve-image --name {NETWORK} --replicas {MANY} \
                  --network {NETWORK} busybox busybox httpd -f -p 80 -h /"
             ))
         };
         let many = watch::until_answer(MANY, &prober, start, || self.addresses())?;
         let memory = (watch::memory(self.programs)? - before) / MANY as f64;
-        self.tell(&format!("service rm {NETWORK}"))?;
+        self.run_cli(&format!("service rm {NETWORK}"))?;
         self.until("the tasks to go", || Ok(watch::memory(&["busybox", "httpd"])? == 0.0))?;
 
         let begin = Instant::now();

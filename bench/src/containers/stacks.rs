@@ -94,13 +94,13 @@ fn deploy(side: &Side, services: usize, replicas: usize, version: &str) -> Resul
     let networks = json!({ "default": { "external": true, "name": NETWORK } });
     fs::write(FILE, json!({ "services": all, "networks": networks }).to_string())?;
     let begin = Instant::now();
-    side.tell(&format!("stack deploy --detach --resolve-image never -c {FILE} bench"))?;
+    side.run_cli(&format!("stack deploy --detach --resolve-image never -c {FILE} bench"))?;
     side.until("the stack to run", || Ok(running(side)? == vec![version; services * replicas]))?;
     Ok(begin.elapsed().as_secs_f64() * 1000.0)
 }
 
 fn remove(side: &Side) -> Result<()> {
-    side.tell("stack rm bench")?;
+    side.run_cli("stack rm bench")?;
     side.until("the stack to go", || Ok(running(side)?.is_empty()))
 }
 

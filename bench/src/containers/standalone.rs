@@ -2,7 +2,7 @@
 //! between two containers, on one node outside any cluster.
 //!
 //! Both engines have their default settings, and get the same commands from the same CLI. A third
-//! figure in each row shows what remains without any engine.
+//! figure in each row is the baseline without any engine.
 
 use std::{
     fs,
@@ -37,8 +37,8 @@ const FILE: &str = "target/bench-compose.json";
 const SERVICES: usize = 5;
 /// A round of `docker run` is the median of this many commands.
 const RUNS: usize = 5;
-/// The pause before each timed command. The kernel frees the previous container meanwhile, and its
-/// moves between cgroups become as slow again as they are on an idle machine.
+/// The pause before each timed command. The kernel frees the previous container meanwhile, and
+/// moving a process between cgroups becomes as slow again as it is on an idle machine.
 const PAUSE: Duration = Duration::from_millis(200);
 /// The length of a sample of traffic.
 const SECS: f64 = 1.0;

@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context, Result, anyhow, bail};
 use mesh_lab::Lab;
 
-use super::PATIENCE;
+use super::TIMEOUT;
 
 /// The timeout for a running server to accept a connection.
 const ANSWER: Duration = Duration::from_millis(50);
@@ -26,7 +26,7 @@ pub(super) fn until_runs(argument: &str, start: impl FnOnce() -> Result<()>) -> 
     let wanted = format!("sleep\0{argument}\0").into_bytes();
     let begin = Instant::now();
     let watching = thread::spawn(move || {
-        while begin.elapsed() < PATIENCE {
+        while begin.elapsed() < TIMEOUT {
             for pid in before + 1..=newest()? {
                 if fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line == wanted) {
                     return Ok(begin.elapsed());
@@ -34,32 +34,32 @@ pub(super) fn until_runs(argument: &str, start: impl FnOnce() -> Result<()>) -> 
             }
             thread::sleep(Duration::from_micros(500));
         }
-        bail!("no process runs it within {PATIENCE:?}")
+        bail!("no process runs it within {TIMEOUT:?}")
     });
     start()?;
     watching.join().map_err(|_| anyhow!("the watch panicked"))?
 }
 
 /// Calls `start` and returns the time until port 80 of `count` servers accepts connections from
-/// `netns`. `look` returns the servers' addresses that are known so far.
+/// `netns`. `poll_addresses` returns the servers' addresses that are known so far.
 pub(super) fn until_answer(
     count: usize,
     netns: &Path,
     start: impl FnOnce() -> Result<()>,
-    look: impl Fn() -> Result<Vec<String>>,
+    poll_addresses: impl Fn() -> Result<Vec<String>>,
 ) -> Result<Duration> {
     let begin = Instant::now();
     start()?;
     let mut answered = BTreeSet::new();
-    while begin.elapsed() < PATIENCE {
-        let new: Vec<_> = look()?.into_iter().filter(|a| !answered.contains(a)).collect();
+    while begin.elapsed() < TIMEOUT {
+        let new: Vec<_> = poll_addresses()?.into_iter().filter(|a| !answered.contains(a)).collect();
         answered.extend(Lab::inside_netns(netns, || Ok(answering(new)))?);
         if answered.len() == count {
             return Ok(begin.elapsed());
         }
         thread::sleep(Duration::from_millis(5));
     }
-    bail!("{} of {count} tasks answer after {PATIENCE:?}", answered.len())
+    bail!("{} of {count} tasks answer after {TIMEOUT:?}", answered.len())
 }
 
 /// Returns the addresses that accept a connection. They are tried in parallel, because waiting for

@@ -17,7 +17,7 @@ use super::load;
 const EACH: usize = 8;
 /// The timeout for a write. etcd holds a write that went to a dead leader for seven seconds, but a
 /// real client would not wait that long.
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Options of the writers.
 #[derive(Debug, Args)]
@@ -45,7 +45,7 @@ impl Writer {
                 let connection = connections[n / EACH].clone();
                 async move {
                     let put = put(to, connection, n, count);
-                    match tokio::time::timeout(PATIENCE, put).await {
+                    match tokio::time::timeout(TIMEOUT, put).await {
                         Ok(done) => done.map_err(|error| format!("{error:#}")),
                         Err(_) => Err("no answer in time".to_owned()),
                     }

@@ -26,9 +26,9 @@ pub(super) fn value(writer: usize, count: usize) -> String {
     format!("{:x<VALUE$}", format!("{writer}-{count}-"))
 }
 
-/// Runs `writers` loops for the duration `patience`. Each calls `write(writer, count)` as soon as
+/// Runs `writers` loops for the duration `duration`. Each calls `write(writer, count)` as soon as
 /// its previous write has finished.
-pub(super) async fn drive<F, W>(writers: usize, patience: Duration, write: F) -> Seen
+pub(super) async fn drive<F, W>(writers: usize, duration: Duration, write: F) -> Seen
 where
     F: Fn(usize, usize) -> W + Send + Sync + 'static,
     W: Future<Output = Result<(), String>> + Send,
@@ -41,7 +41,7 @@ where
             let (mut done, mut failed) = (Vec::new(), 0);
             for count in 0.. {
                 let asked = Instant::now();
-                if asked >= begin + patience {
+                if asked >= begin + duration {
                     break;
                 }
                 match write(writer, count).await {
@@ -71,7 +71,7 @@ where
     let at = |share: usize| times.get(times.len() * share / 100).copied().unwrap_or(f64::NAN);
     let mut ends: Vec<Instant> = done.iter().map(|(_, at)| *at).collect();
     ends.sort();
-    let gap = ends.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(patience);
+    let gap = ends.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(duration);
     Seen {
         per_second: done.len() as f64 / took,
         p50_us: at(50),

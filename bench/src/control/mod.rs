@@ -111,8 +111,13 @@ pub(crate) fn run(options: &Control) -> Result<()> {
             names.clone().zip(&rounds).map(figure).collect()
         };
         let who = if clients == 1 { "1 client".to_owned() } else { format!("{clients} clients") };
-        rows.push(judged(format!("writes, {who}"), "per second", of(|round| round.0.clone()), 1.0));
-        rows.push(judged(
+        rows.push(row_with_target(
+            format!("writes, {who}"),
+            "per second",
+            of(|round| round.0.clone()),
+            1.0,
+        ));
+        rows.push(row_with_target(
             format!("p50 of a write, {who}"),
             "µs",
             of(|round| round.1.clone()),
@@ -138,7 +143,7 @@ pub(crate) fn run(options: &Control) -> Result<()> {
             Figure::new(name, rounds, 0, failed)
         },
     );
-    rows.push(judged(
+    rows.push(row_with_target(
         "without writes after the leader's death".into(),
         "ms",
         figures.collect(),
@@ -166,7 +171,7 @@ pub(crate) fn run(options: &Control) -> Result<()> {
     report.write(Some(&options.out), rows)
 }
 
-fn judged(measure: String, unit: &str, figures: Vec<Figure>, target: f64) -> Row {
+fn row_with_target(measure: String, unit: &str, figures: Vec<Figure>, target: f64) -> Row {
     let verdicts = Verdict::of(&figures, MESH, ETCD, target).into_iter().collect();
     Row { measure, unit: unit.to_owned(), figures, verdicts }
 }

@@ -140,8 +140,8 @@ async fn order(raft: &Raft, line: &str) -> Result<String> {
             leader.map_or(0, |(number, _)| number.get()).to_string()
         }
         ["load", writers, millis] => {
-            let (raft, patience) = (raft.clone(), Duration::from_millis(millis.parse()?));
-            let seen = load::drive(writers.parse()?, patience, move |writer, count| {
+            let (raft, duration) = (raft.clone(), Duration::from_millis(millis.parse()?));
+            let seen = load::drive(writers.parse()?, duration, move |writer, count| {
                 let raft = raft.clone();
                 async move { write(&raft, report(load::value(writer, count))).await }
             });

@@ -104,8 +104,8 @@ fn inside(number: u64, program: impl AsRef<std::ffi::OsStr>) -> Command {
 pub(super) trait Store {
     /// Waits until there is a leader, and returns it.
     fn leader(&mut self) -> Result<Member>;
-    /// Runs writers against a member for the duration `patience`, and returns their statistics.
-    fn load(&mut self, whom: Member, writers: usize, patience: Duration) -> Result<Value>;
+    /// Runs writers against a member for the duration `duration`, and returns their statistics.
+    fn load(&mut self, whom: Member, writers: usize, duration: Duration) -> Result<Value>;
     /// Kills the leader while writers write through a follower, and then restarts it. Returns the
     /// writers' statistics.
     fn kill_leader_under(&mut self, writers: usize) -> Result<Value>;
@@ -141,7 +141,7 @@ impl Manager {
         Ok(manager)
     }
 
-    fn say(&mut self, order: &str) -> Result<()> {
+    fn send_line(&mut self, order: &str) -> Result<()> {
         Ok(writeln!(self.orders, "{order}")?)
     }
 
@@ -153,7 +153,7 @@ impl Manager {
     }
 
     fn ask(&mut self, order: &str) -> Result<String> {
-        self.say(order)?;
+        self.send_line(order)?;
         self.answer().with_context(|| format!("`{order}`"))
     }
 }
@@ -198,9 +198,9 @@ impl Store for Rc<RefCell<Mesh>> {
         })
     }
 
-    fn load(&mut self, whom: Member, writers: usize, patience: Duration) -> Result<Value> {
+    fn load(&mut self, whom: Member, writers: usize, duration: Duration) -> Result<Value> {
         let mut mesh = self.borrow_mut();
-        let order = format!("load {writers} {}", patience.as_millis());
+        let order = format!("load {writers} {}", duration.as_millis());
         Ok(serde_json::from_str(&mesh.manager(whom)?.ask(&order)?)?)
     }
 
@@ -208,7 +208,7 @@ impl Store for Rc<RefCell<Mesh>> {
         let leader = self.leader()?;
         let mut mesh = self.borrow_mut();
         let order = format!("load {writers} {}", UNDER.as_millis());
-        mesh.manager(leader.other())?.say(&order)?;
+        mesh.manager(leader.other())?.send_line(&order)?;
         std::thread::sleep(DIES_AFTER);
         mesh.manager(leader)?.child.kill()?;
         let seen = mesh.manager(leader.other())?.answer()?;
@@ -266,11 +266,11 @@ impl Etcd {
             .context("starting etcd: `cargo xtask bench control` installs it")
     }
 
-    fn write(whom: Member, writers: usize, patience: Duration) -> Result<Child> {
+    fn write(whom: Member, writers: usize, duration: Duration) -> Result<Child> {
         let to = format!("{}:{CLIENTS}", ip(whom.0));
         Ok(inside(whom.0, std::env::current_exe()?)
             .args(["control-part", "etcd", "--to", &to, "--writers", &writers.to_string()])
-            .args(["--millis", &patience.as_millis().to_string()])
+            .args(["--millis", &duration.as_millis().to_string()])
             .stdout(Stdio::piped())
             .spawn()?)
     }
@@ -301,8 +301,8 @@ impl Store for Etcd {
         })
     }
 
-    fn load(&mut self, whom: Member, writers: usize, patience: Duration) -> Result<Value> {
-        said(Self::write(whom, writers, patience)?)
+    fn load(&mut self, whom: Member, writers: usize, duration: Duration) -> Result<Value> {
+        said(Self::write(whom, writers, duration)?)
     }
 
     fn kill_leader_under(&mut self, writers: usize) -> Result<Value> {

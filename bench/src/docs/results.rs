@@ -6,13 +6,15 @@ use anyhow::{Context, Result, bail};
 
 use crate::table::{Results, Row};
 
-/// Paths that have another name in files without conditions: the benchmark, that name, and today's.
+/// Paths that release 2's result files name differently: the benchmark, the old name, and the
+/// current name.
 const RENAMED: [(&str, &str, &str); 3] = [
     ("encrypted", "mesh, AES-256-GCM", "mesh"),
     ("lb", "mesh", "mesh, clear"),
     ("lb", "mesh, encrypted", "mesh"),
 ];
-/// A measure of `overlay` in such files. It is left out because `lb` has the same one.
+/// A measure of `overlay` in release 2's result files. It is left out because `lb` has the same
+/// measure.
 const DUPLICATE: &str = "new connections, from outside";
 
 /// Reads a benchmark's results. The file may also be a bare list of rows, as release 2 writes it.

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::table::median;
 
-/// Each row has its text (the measure, mesh's network, and what mesh is compared with), and the
+/// Each row has its labels (the measure, mesh's network, and what mesh is compared with), and the
 /// source of its ratio (the benchmark, its measure, and the two paths).
 const ROWS: &[([&str; 3], [&str; 4])] = &[
     (
@@ -100,7 +100,7 @@ pub(super) fn table(dir: &Path) -> Result<String> {
             Some((&row.unit, median(&row.figures, path)? / median(&row.figures, against)?))
         });
         let Some((unit, ratio)) = found else {
-            // A file without conditions is older than some of the measures.
+            // A file without conditions comes from release 2, which lacks some of the measures.
             ensure!(
                 results.conditions.is_empty(),
                 "{benchmark}.json lacks {measure:?} of {path} or {against}: run that benchmark again"

@@ -1,4 +1,5 @@
-//! Sets up what carries a subject's traffic: a lab for mesh, or two hosts for a peer.
+//! Sets up the machines that carry a subject's traffic: a lab for mesh, or two hosts for a
+//! competing tunnel.
 
 use anyhow::{Result, bail};
 
@@ -16,7 +17,7 @@ const LAB: &str = "benche";
 const PEERS: [(Subject, &str); 3] =
     [(Subject::Wireguard, "wg"), (Subject::Nebula, "ne"), (Subject::NftablesWireguard, "nw")];
 
-/// A subject that is up, until it is dropped.
+/// A subject's running lab or hosts, which are removed when dropped.
 #[derive(Debug)]
 pub(super) enum Carrier {
     Lab(Cluster),

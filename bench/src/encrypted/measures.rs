@@ -62,11 +62,11 @@ pub(super) struct Shown {
 
 /// A bound on a figure: a maximum if less is better, and otherwise a minimum.
 enum Target {
-    /// On the ratio of the first path to the second.
+    /// A bound on the ratio of the first path to the second.
     Ratio(Subject, Subject, f64),
-    /// On the ratio of mesh to the best competing tunnel.
+    /// A bound on the ratio of mesh to the best competing tunnel.
     BestPeer(f64),
-    /// On mesh's figure itself, as a maximum.
+    /// A maximum for mesh's figure itself.
     Absolute(f64),
 }
 

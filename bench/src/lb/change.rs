@@ -16,12 +16,13 @@ use crate::table::{Figure, Row, Verdict};
 /// What each round removes and adds again, in the order of [`Crowd::sample`].
 const KINDS: [&str; 2] = ["a backend", "a service with its backends"];
 const TARGET_MS: f64 = 20.0;
-/// The pause in a stream of changes. It does not divide a second, so some changes meet the daemon's
-/// timer.
+/// The pause in a stream of changes. A second is not a multiple of it, so some changes coincide
+/// with the daemon's timer.
 const PAUSE: Duration = Duration::from_millis(130);
-/// The pause before a single change, for each service. The resolver finishes its work in this time.
+/// The pause before a single change is this time multiplied by the number of services. It lets the
+/// resolver finish its work.
 const REST_PER_SERVICE: Duration = Duration::from_micros(153);
-/// The most rounds of single changes, since each waits for seconds.
+/// The maximum number of rounds of single changes. Each round waits for seconds.
 const SINGLE_ROUNDS: u16 = 7;
 
 /// The milliseconds of each change, for each of [`KINDS`].
@@ -119,7 +120,7 @@ async fn measure(
             }
         }
     }
-    // Every removal was undone, so maps that had never changed would pass the audit.
+    // Every removal was undone, so the audit alone would also pass if the maps had never changed.
     let [backend, _] = Crowd::sample(services, 0)?;
     node.apply(&Delta { removals: backend.iter().map(Record::key).collect(), ..next()? }).await?;
     node.audit().await?;
@@ -130,7 +131,8 @@ async fn measure(
 mod tests {
     use super::*;
 
-    /// The run ends with an audit. It has enough records for all that a node does among many.
+    /// The run ends with an audit of the maps. It has enough records to reach the code paths of a
+    /// large cluster.
     #[test]
     fn deltas_leave_the_maps_as_a_full_round_would() {
         let name = format!("change-{}", std::process::id());

@@ -24,7 +24,8 @@ pub(crate) const LB_STEM: &str = "lb-policy";
 const TARGETS: [(Rules, Rules, f64); 2] =
     [(Rules::One, Rules::Open, 0.93), (Rules::Many, Rules::One, 0.97)];
 const CHANGE_TARGET_MS: f64 = 1000.0;
-/// The most rounds in which a change is timed, since each waits for the nodes to clean up.
+/// The maximum number of rounds in which a change is timed. Each round waits for the nodes to clean
+/// up.
 const CHANGE_ROUNDS: usize = 7;
 /// The timeout for a path to start working, and for rules to take effect.
 const TIMEOUT: Duration = Duration::from_secs(30);

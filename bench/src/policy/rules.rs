@@ -43,7 +43,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 /// A node deletes a replaced rule set within this time, which must not fall into a sample.
 const CLEANUP: Duration = Duration::from_millis(1400);
 
-/// The rules of each end. Each is one path of the table.
+/// The rule set of the client and the server. Each variant is one path in the result table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rules {
     Open,
@@ -140,8 +140,8 @@ impl<'a> Pair<'a> {
         Ok(())
     }
 
-    /// Gives the open server these rules, and returns the time from the request to the first denied
-    /// probe.
+    /// Applies these rules to a server that allows everything, and returns the time from the
+    /// request to the first denied probe.
     pub(super) fn time_to_close(&mut self, rules: Rules) -> Result<Duration> {
         self.switch(Rules::Open)?;
         self.rules = rules;

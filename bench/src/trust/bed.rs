@@ -24,7 +24,7 @@ pub(crate) const SERVICE: &str = "web";
 pub(crate) const REPLICAS: usize = 5;
 const PORT: u16 = 8080;
 /// The timeout for a small roll-out on a busy machine, including draining, or for a node's return.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A cluster under test.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ impl Bed {
     }
 
     /// Creates the network and the service.
-    pub(crate) fn furnish(&self) -> Result<()> {
+    pub(crate) fn populate(&self) -> Result<()> {
         self.cluster.network("app")?;
         let options =
             format!("--name {SERVICE} --replicas {REPLICAS} --network app --publish {PORT}:80");
@@ -67,7 +67,7 @@ impl Bed {
     /// Waits until the cluster has fully recovered from earlier events.
     pub(crate) fn settle(&self) -> Result<()> {
         self.step("waiting for a cluster at rest");
-        eventually("all nodes to be ready and to follow one leader", PATIENCE, || {
+        eventually("all nodes to be ready and to follow one leader", TIMEOUT, || {
             let nodes = self.cluster.api("GET", "/nodes")?;
             for node in list(&nodes) {
                 let ready = node["Status"]["State"] == "ready";
@@ -78,7 +78,7 @@ impl Bed {
             self.leader().map(drop)
         })?;
         self.wait_for_replicas(REPLICAS)?;
-        eventually("every node to answer the client", PATIENCE, || {
+        eventually("every node to answer the client", TIMEOUT, || {
             for node in self.lab().nodes() {
                 self.cluster.fetch("client", &format!("http://{}:{PORT}/", node.address))?;
             }
@@ -91,7 +91,7 @@ impl Bed {
     /// after a leader change, so a second roll-out may be needed.
     pub(crate) fn settle_spread(&self) -> Result<()> {
         self.settle()?;
-        eventually("a task on every node", PATIENCE, || {
+        eventually("a task on every node", TIMEOUT, || {
             let tasks = self.cluster.running(SERVICE)?;
             let on: BTreeSet<_> = tasks.into_iter().map(|task| task.node).collect();
             if on.len() == REPLICAS {
@@ -105,7 +105,7 @@ impl Bed {
 
     /// Waits until exactly `count` tasks run, including any that are still shutting down.
     pub(crate) fn wait_for_replicas(&self, count: usize) -> Result<()> {
-        self.cluster.wait_replaced(SERVICE, count, &BTreeSet::new(), PATIENCE)
+        self.cluster.wait_replaced(SERVICE, count, &BTreeSet::new(), TIMEOUT)
     }
 
     /// Replaces all tasks, and waits until the old ones have ended.
@@ -114,7 +114,7 @@ impl Bed {
             self.cluster.running(SERVICE)?.into_iter().map(|task| task.id).collect();
         let update = format!("service update --detach --force {options} {SERVICE}");
         self.cluster.meshctl("m1", &update)?.ok()?;
-        self.cluster.wait_replaced(SERVICE, old.len(), &old, PATIENCE)
+        self.cluster.wait_replaced(SERVICE, old.len(), &old, TIMEOUT)
     }
 
     /// Scales the service and waits until `count` tasks run.
@@ -218,8 +218,8 @@ pub(crate) fn kill(lab: &Lab, node: &str) -> Result<Instant> {
     Ok(begin)
 }
 
-/// By this time every balancer must have long noticed that a node is down, but the node's tasks
-/// have not been moved yet.
+/// By this time every balancer must have detected that a node is down, but the node's tasks have
+/// not been moved yet.
 pub(crate) const NOTICED: Duration = Duration::from_secs(10);
 
 /// Returns how long after `at` the last request to an unreachable backend began. Such a request
@@ -227,13 +227,13 @@ pub(crate) const NOTICED: Duration = Duration::from_secs(10);
 /// are printed. Requests that begin after `within` are ignored, as they have other causes.
 pub(crate) fn last_astray(report: &Report, at: Duration, within: Duration) -> Duration {
     const RETRY: Duration = Duration::from_millis(900);
-    const TOLD_MAX: usize = 5;
+    const PRINTED_MAX: usize = 5;
     let astray = |request: &&Request| {
         let lost = request.outcome != Outcome::Ok || request.latency > RETRY;
         lost && (at..at + within).contains(&request.start)
     };
     let astray: Vec<_> = report.requests.iter().filter(astray).collect();
-    for request in astray.iter().rev().take(TOLD_MAX).rev() {
+    for request in astray.iter().rev().take(PRINTED_MAX).rev() {
         let after = request.start.as_secs_f64() - at.as_secs_f64();
         eprintln!("   astray {after:.3} s after: {request}");
     }

@@ -24,7 +24,7 @@ use super::{
 
 /// How long a link stays cut: long enough for all nodes to notice, but too short to move tasks.
 const CUT: Duration = Duration::from_secs(3);
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Counts the failed requests. There is no target, as requests in flight to a dead node are lost.
 fn failed(report: &Report) -> Figure {
@@ -35,7 +35,7 @@ fn failed(report: &Report) -> Figure {
 /// Returns the time of the successful write.
 fn write(bed: &Bed, manager: &str) -> Result<Instant> {
     let mut attempts = 0;
-    let written = eventually("a write", PATIENCE, || {
+    let written = eventually("a write", TIMEOUT, || {
         attempts += 1;
         // Each attempt uses a new name, since a write that reported failure may still be committed.
         let body = json!({ "Name": format!("written-{attempts}"), "Driver": "overlay" });
@@ -102,7 +102,7 @@ pub(super) fn worker_crashed(bed: &Bed) -> Result<Vec<Figure>> {
     let replaced = and_back(bed.lab(), NODE, || {
         bed.lab().crash(NODE)?;
         bed.step("waiting for its tasks to be replaced");
-        let replaced = eventually("the tasks to be replaced", PATIENCE, || {
+        let replaced = eventually("the tasks to be replaced", TIMEOUT, || {
             let tasks = bed.cluster.running(super::bed::SERVICE)?;
             let alive = tasks.iter().filter(|task| task.node != NODE).count();
             ensure!(alive == REPLICAS, "{alive} run");
@@ -164,7 +164,7 @@ pub(super) fn daemon_killed(bed: &Bed) -> Result<Vec<Figure>> {
         pause();
         Ok(())
     })?;
-    eventually("the daemon to be in the cluster again", PATIENCE, || {
+    eventually("the daemon to be in the cluster again", TIMEOUT, || {
         let said = bed.lab().call(NODE, "GET", "/info", None)?;
         ensure!(said["Swarm"]["LocalNodeState"] == "active", "{}", said["Swarm"]);
         Ok(())
@@ -190,7 +190,7 @@ pub(super) fn resolver_killed(bed: &Bed) -> Result<Vec<Figure>> {
     let lookups = Asks::start(&task.netns, Question::Lookup(super::bed::SERVICE.to_owned()))?;
     pause();
     signal(Pid::from_raw(old), Signal::SIGKILL).context("kill the resolver")?;
-    eventually("another resolver", PATIENCE, || {
+    eventually("another resolver", TIMEOUT, || {
         ensure!(bed.resolver(NODE)? != old, "it lives");
         Ok(())
     })?;

@@ -21,7 +21,7 @@ pub(crate) enum Unit {
 /// Which of many rounds must meet a target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Judged {
+pub(crate) enum Criterion {
     /// The median round.
     ByMedian,
     /// Every round.
@@ -32,7 +32,8 @@ pub(crate) enum Judged {
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct Target {
     most: f64,
-    judged: Judged,
+    #[serde(rename = "judged")]
+    criterion: Criterion,
 }
 
 /// One figure of one event.
@@ -63,13 +64,13 @@ impl Figure {
 
     /// Sets the target that the median of all rounds is at most `most`.
     pub(crate) fn median_at_most(mut self, most: f64) -> Self {
-        self.target = Some(Target { most, judged: Judged::ByMedian });
+        self.target = Some(Target { most, criterion: Criterion::ByMedian });
         self
     }
 
     /// Sets the target that no round exceeds `most`.
     pub(crate) fn at_most(mut self, most: f64) -> Self {
-        self.target = Some(Target { most, judged: Judged::ByWorst });
+        self.target = Some(Target { most, criterion: Criterion::ByWorst });
         self
     }
 
@@ -150,9 +151,9 @@ impl Row {
         // With an even number of rounds, take the upper middle value, which is the less flattering.
         self.median = sorted.get(sorted.len() / 2).copied().unwrap_or(f64::NAN);
         self.worst = sorted.last().copied().unwrap_or(f64::NAN);
-        self.met = self.target.map(|Target { most, judged }| match judged {
-            Judged::ByMedian => self.median <= most,
-            Judged::ByWorst => self.worst <= most,
+        self.met = self.target.map(|Target { most, criterion }| match criterion {
+            Criterion::ByMedian => self.median <= most,
+            Criterion::ByWorst => self.worst <= most,
         });
     }
 
@@ -167,8 +168,8 @@ impl Row {
             Unit::Of(_) => format!("{} of {}", rounds.iter().sum::<f64>(), self.of),
             _ => String::new(),
         };
-        let target = target.map_or_else(String::new, |Target { most, judged }| {
-            let which = if judged == Judged::ByMedian { "median" } else { "worst" };
+        let target = target.map_or_else(String::new, |Target { most, criterion }| {
+            let which = if criterion == Criterion::ByMedian { "median" } else { "worst" };
             if most == 0.0 { "none".to_owned() } else { format!("{which} ≤ {}", shown(most)) }
         });
         let mark = met.map_or("", |met| if met { "✓" } else { "✗" });
@@ -177,7 +178,7 @@ impl Row {
     }
 }
 
-/// All figures, in the order in which they first came.
+/// All figures, in the order in which they were first added.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Table {
     rows: Vec<Row>,

@@ -112,7 +112,7 @@ pub(crate) fn run(options: &Trust) -> Result<()> {
         meshd_args: Vec::new(),
     };
     let bed = Bed::of(Lab::up(&name, up, &|step| eprintln!("{step}"))?);
-    bed.furnish()?;
+    bed.populate()?;
     let (begin, before) = (Instant::now(), load_average());
     let (mut table, mut broken) = (Table::default(), Vec::new());
     for round in 1..=options.rounds {

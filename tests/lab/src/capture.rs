@@ -27,7 +27,7 @@ pub(crate) const ETHERNET: u32 = 1;
 /// LINKTYPE_RAW: IP packets without a header before them.
 pub(crate) const RAW: u32 = 101;
 
-/// The header of a pcap file with microseconds, as draft-ietf-opsawg-pcap has it.
+/// The header of a pcap file with microseconds, as draft-ietf-opsawg-pcap specifies it.
 fn header(link_type: u32) -> [u8; 24] {
     let mut out = [0; 24];
     out[..4].copy_from_slice(&0xa1b2_c3d4_u32.to_le_bytes());

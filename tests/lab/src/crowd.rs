@@ -1,5 +1,5 @@
-//! One node whose data plane is given made-up records, without a daemon. It shows what packets cost
-//! among more backends than a machine could run.
+//! A single node without a daemon, whose data plane is filled with synthetic records. It measures
+//! the cost of packets with more backends than a machine could run.
 //!
 //! The node has two tasks: a caller, and the only backend of the service at [`Crowd::VIP`]. Every
 //! other service has [`Crowd::BACKENDS`] backends, spread over [`Crowd::PEERS`] nodes that do not
@@ -40,8 +40,8 @@ const VIPS: u32 = 1 << 8;
 const ENDPOINTS: u32 = 1 << 17;
 const INGRESS: NetworkId = NetworkId::from_bits(2);
 const INGRESS_VNI: u64 = 4096;
-/// The ingress network's subnet follows the other. A task's endpoint there is this far from its
-/// other one, in its address and in its number.
+/// The ingress subnet comes directly after the network's subnet. A task's ingress endpoint has this
+/// offset from its other endpoint, both in its address and in its number.
 const INGRESS_OFFSET: u32 = 1 << (32 - PREFIX);
 /// A service publishes this port plus its number.
 const PORTS: u32 = 10_000;
@@ -77,7 +77,7 @@ impl Crowd {
     /// One in this many of the other services publishes a port, beginning with the first.
     pub const PUBLISHED_EVERY: u32 = 5;
 
-    /// Builds a node with this many services. `name` begins the names of its namespaces.
+    /// Builds a node with this many services. `name` is the prefix of its namespaces' names.
     ///
     /// # Errors
     /// When the data plane cannot be loaded, or the records do not fit its default sizes.
@@ -143,7 +143,7 @@ impl Crowd {
             encrypt_in_bpf: false,
             force_clsact: false,
             gateway_range: "10.59.0.0/16".parse()?,
-            // The nodes of a lab have as many flows.
+            // The flow tables have the same size as on a lab's nodes.
             maps: MapSizes { flows: 1 << 16, ..MapSizes::default() },
         })
     }
@@ -196,7 +196,7 @@ impl Crowd {
         Ok([remote_task(service, 0)?, remote_service(service)?])
     }
 
-    /// Removes what a node of this name has left, if anything.
+    /// Removes any resources that a node of this name left behind.
     pub fn remove(name: &str) {
         // Errors are expected, since usually nothing is there.
         let _ = fs::remove_dir_all(pins(name));

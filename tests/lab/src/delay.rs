@@ -73,7 +73,7 @@ fn set_up(lab: &LabName, node: &str) -> Result<(Vec<End>, Delay)> {
 
 /// One end of a delayed link.
 pub(crate) struct End {
-    /// Gets the packets that are sent on the link.
+    /// The TAP device that receives the link's outgoing packets.
     device: File,
     link: PacketSocket,
 }

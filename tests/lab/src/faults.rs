@@ -31,7 +31,7 @@ const TABLE: &str = "mesh-lab-faults";
 const BURST: u32 = 32 << 10;
 /// How long a packet may wait for its turn at a limited rate.
 const LATENCY: &str = "50ms";
-/// Packets that a delayed link holds: 1 s at 100,000 a second.
+/// The queue limit of a delayed link: one second's worth at 100,000 packets per second.
 const HELD_MAX: &str = "100000";
 /// The default number of segments in a GSO packet (the kernel's `GSO_MAX_SEGS`). An impaired link
 /// gets one segment at a time, so that each fault hits a single packet on the wire.
@@ -100,17 +100,17 @@ pub fn parse_rate(text: &str) -> Result<u64> {
 /// The faults of a link. They apply in each direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Impairment {
-    /// Packets dropped.
+    /// The share of packets that are dropped.
     pub loss: Option<Share>,
-    /// How much later packets come.
+    /// The delay that is added to each packet.
     pub delay: Option<Duration>,
     /// How much the delay varies.
     pub jitter: Option<Duration>,
-    /// Packets that overtake the delayed ones.
+    /// The share of packets that overtake the delayed ones.
     pub reorder: Option<Share>,
-    /// Packets that come twice.
+    /// The share of packets that are duplicated.
     pub duplicate: Option<Share>,
-    /// Bits per second at most.
+    /// The rate limit in bits per second.
     pub rate: Option<u64>,
 }
 

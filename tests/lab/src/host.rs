@@ -47,7 +47,7 @@ pub struct Places {
 }
 
 impl Places {
-    /// The places of lab `name`.
+    /// Returns the directories of lab `name`.
     ///
     /// # Errors
     /// When the host has no cgroup2 mounted.
@@ -116,7 +116,7 @@ impl Places {
     }
 }
 
-/// The path of a network namespace by name, as `ip netns` has it.
+/// Returns the path at which `ip netns` keeps a named network namespace.
 #[must_use]
 pub fn netns_path(netns: &str) -> PathBuf {
     Path::new(NETNS_DIR).join(netns)

@@ -152,7 +152,7 @@ impl Lab {
         Self::up_shaped(name, options, &Shapes::default(), progress)
     }
 
-    /// As [`Self::up`], with nodes of other shapes than the flat one.
+    /// Like [`Self::up`], but nodes may have shapes other than flat.
     ///
     /// # Errors
     /// Also when the shapes name an unknown node, or put a manager where a node cannot call it.

@@ -9,8 +9,8 @@
 //! A node of another [`Shape`] than the flat one is not on that switch itself: it is behind the
 //! router, or behind the gateway of its site.
 //!
-//! Everything that a lab makes is named after it, and `down` goes by these names, not by what was
-//! recorded: that is why it also clears a lab whose `up` was killed.
+//! Every resource of a lab is named after the lab. `down` finds resources by name and not through
+//! the lab's record, so it also removes a lab whose `up` was killed.
 //!
 //! Read [`topology`] for names and addresses, then [`Lab`].
 

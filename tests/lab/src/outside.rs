@@ -1,5 +1,6 @@
-//! The world outside, as the client plays it: a DNS server for the zone `example.test`, and small
-//! servers that say which address a request came from, so that a task can prove that it got out.
+//! The servers with which the client simulates the internet: a DNS server for the zone
+//! `example.test`, and small servers that report each request's source address. Tasks use them to
+//! test outbound traffic.
 //!
 //! | port | answers |
 //! |---|---|
@@ -206,7 +207,7 @@ struct Question {
     end: usize,
 }
 
-/// The first question; names in questions are not compressed.
+/// Parses the first question. Names in questions are not compressed.
 fn question(query: &[u8]) -> Option<Question> {
     let mut at = 12;
     let mut labels = Vec::new();

@@ -1,6 +1,6 @@
 //! Shapes: how each node is attached to the underlay, and which addresses follow from that.
 //!
-//! [`Shapes`] is what a user asks for. A [`Layout`] is what a lab has: it also remembers the
+//! [`Shapes`] holds the user's request. A [`Layout`] describes the resulting lab, including the
 //! *sites*, the private networks that `nat` and `home` nodes are on. Nothing here touches a kernel.
 
 use std::{
@@ -200,7 +200,7 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Places one more node, given with the addresses that it would have if it were flat.
+    /// Adds a node to the layout. `node` has the addresses that it would have as a flat node.
     pub(crate) fn add(&mut self, node: &Member, shape: &Shape, underlay: Family) -> Result<()> {
         let number = last(node.address);
         let place = match shape {
@@ -240,7 +240,7 @@ impl Layout {
         self.sites.contains_key(&SiteId(last(node.address)))
     }
 
-    /// Refuses a cluster with a manager that some node cannot call.
+    /// Refuses a cluster with a manager that some node cannot connect to.
     pub(crate) fn check_managers(&self, nodes: &[Member]) -> Result<()> {
         for manager in nodes.iter().filter(|node| node.role == Role::Manager) {
             let Some(home) = self.home_of(&manager.name) else { continue };

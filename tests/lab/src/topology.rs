@@ -41,7 +41,7 @@ pub const MTU_MIN: u32 = 1280;
 /// The largest MTU of a veth device.
 pub const MTU_MAX: u32 = 65535;
 
-/// A lab's name: it begins the names of its namespaces.
+/// A lab's name, which is the prefix of its namespaces' names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct LabName(String);
@@ -162,8 +162,7 @@ impl Role {
     }
 }
 
-/// One machine of a lab. Its links have only those of its addresses that are of the lab's
-/// [`Families`].
+/// One machine of a lab. Only the addresses in the lab's [`Families`] are assigned to its links.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// Its name and hostname (`m1`, `client`).
@@ -343,7 +342,7 @@ impl FromStr for Families {
     }
 }
 
-/// How big a lab is, and what joins its nodes.
+/// A lab's size and the settings of its underlay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topology {
     /// Managers, 1 to [`MANAGERS_MAX`].

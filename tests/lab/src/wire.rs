@@ -229,7 +229,7 @@ async fn index_of(handle: &Handle, name: &str) -> Result<u32> {
     Ok(link.with_context(|| format!("there is no link {name}"))?.header.index)
 }
 
-/// Gives a link those of its two addresses that are of the lab's families.
+/// Assigns a link its IPv4 and IPv6 addresses, skipping a family that the lab does not use.
 async fn add_addresses(
     handle: &Handle,
     link: &str,
@@ -256,7 +256,7 @@ pub(crate) fn probe(work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
     })
 }
 
-/// Tries out whether the kernel can make a switch, in a namespace that ends with the thread.
+/// Checks whether the kernel can create a bridge, in a temporary namespace.
 pub(crate) fn probe_bridge() -> Result<()> {
     let probe = || {
         unshare(CloneFlags::CLONE_NEWNET).context("network namespaces")?;

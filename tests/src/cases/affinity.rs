@@ -1,6 +1,6 @@
-//! Who gets a connection: a client's own backend, or one near the caller. The services balance by
-//! round robin, which by itself never chooses a backend twice in a row. The cases' labs have the
-//! nodes `m1`, `w1` and `w2`.
+//! Client affinity, and the preference for backends near the caller. The services balance by round
+//! robin, which by itself never chooses a backend twice in a row. The cases' labs have the nodes
+//! `m1`, `w1` and `w2`.
 
 use std::{collections::BTreeSet, net::Ipv4Addr, thread, time::Duration};
 
@@ -68,8 +68,8 @@ fn a_client_keeps_its_backend(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Waits until `w1` balances to the fourth or the fifth task. Each address is a new client only
-/// once.
+/// Waits until `w1` balances to the fourth or the fifth task. Each attempt uses new source
+/// addresses, which have no affinity yet.
 fn new_clients_reach_new_tasks(c: &Cluster) -> Result<()> {
     let door = door(c, "w1")?;
     let reached = sources(c)?.chunks(4).find_map(|sources| {
@@ -99,7 +99,7 @@ fn near_backends_come_first(c: &Cluster) -> Result<()> {
             Ok(())
         })
     };
-    // m1 has no task of its own, so all are equal to it.
+    // m1 has no local task, so it prefers no backend.
     leads("m1", &["w1", "w2"])?;
     leads("w1", &["w1"])?;
     leads("w2", &["w2"])?;

@@ -1,4 +1,5 @@
-//! The BPF path: which packets take it, that it needs no process, and each way to fall back.
+//! The BPF encryption path: which packets take it, that it works without the packet process, and
+//! each kind of fallback.
 
 use anyhow::{Context, Result, ensure};
 use mesh_lab::DaemonSignal;
@@ -10,7 +11,7 @@ use nix::{
 use super::{
     group, metrics,
     restart::netns,
-    sealed::{connected, epoch, lost, on_each, packet_process, path, says},
+    sealed::{connected, epoch, lost, on_each, packet_process, path, send_marker},
 };
 use crate::{
     asks::Asks,
@@ -101,7 +102,7 @@ fn requests_take_it_and_bulk_does_not(c: &Cluster) -> Result<()> {
     let marked = wire.marked();
     let fields = ["BPFSentPackets", "BPFReceivedPackets"];
     // Each of the 20 connections has at least a handshake, a message and a FIN each way.
-    let counted = growth(c, ("m1", "w1"), fields, || says(c, &from, &address))?;
+    let counted = growth(c, ("m1", "w1"), fields, || send_marker(c, &from, &address))?;
     ensure!(counted.iter().all(|count| *count >= 40), "{counted:?} packets took the BPF path");
 
     let url = format!("http://{address}/?size=10MB");
@@ -153,7 +154,7 @@ fn single_packets_need_no_process(c: &Cluster) -> Result<()> {
     flowed?;
     is_taken(c, &from, "w1", &address)?;
 
-    // A new daemon keeps the keys and the verdict.
+    // A restarted daemon keeps the keys, and the BPF path stays on.
     let keys = epoch(c, "w1", "m1")?;
     let pings = Asks::ping(&netns, &address)?;
     c.lab.end_daemon("w1", DaemonSignal::Kill)?;

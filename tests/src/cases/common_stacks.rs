@@ -128,7 +128,7 @@ fn deploy(c: &Cluster, client: &Path, release: usize) -> Result<()> {
 fn they_work(c: &Cluster, replicas: usize) -> Result<()> {
     let nodes = c.lab.nodes().len();
     let get = |url: &str| eventually(url, SOON, || c.on("client", &["curl", "-sfm3", url])?.ok());
-    let says = |task: &str, script: &str, words: &str| {
+    let prints = |task: &str, script: &str, words: &str| {
         eventually(script, SOON, || {
             let said = sh(c, task, script)?;
             ensure!(said.contains(words), "no `{words}` in {said}");
@@ -142,23 +142,23 @@ fn they_work(c: &Cluster, replicas: usize) -> Result<()> {
     get("http://192.0.2.21:8190/")?;
     let query =
         "PGPASSWORD=$(cat $POSTGRES_PASSWORD_FILE) psql -h db -U postgres -tAc 'select 6*7'";
-    says("shop_db.1", query, "42")?;
+    prints("shop_db.1", query, "42")?;
 
     let release = format!("release {replicas}");
-    says("admin_console.1", "echo release $(redis-cli -h queue_redis get release)", &release)?;
-    says("peers_member.1", "wget -qO- member", "member-")?;
+    prints("admin_console.1", "echo release $(redis-cli -h queue_redis get release)", &release)?;
+    prints("peers_member.1", "wget -qO- member", "member-")?;
     let page = get("http://192.0.2.22:8192/")?;
     ensure!(page == release, "{page}");
     c.meshctl("m1", "wait service --timeout 20s batch_prepare batch_convert batch_report")?.ok()?;
 
     let traefik = c.wait_running("proxy_traefik", 1)?;
-    says(&traefik[0].id, &api("services"), "traefik.enable")?;
+    prints(&traefik[0].id, &api("services"), "traefik.enable")?;
     get(&format!("http://192.0.2.11:8191/?mark{replicas}"))?;
 
     let beats = c.wait_running("logging_filebeat", nodes)?;
     let beat = beats.iter().find(|task| task.node == "m1").context("no collector on m1")?;
     let marks = "grep mark /var/lib/docker/containers/*/*-json.log";
-    says(&beat.id, marks, &format!("GET /?mark{replicas}"))?;
+    prints(&beat.id, marks, &format!("GET /?mark{replicas}"))?;
 
     c.wait_running("monitoring_exporter", nodes)?;
     for node in c.lab.nodes() {
@@ -167,7 +167,7 @@ fn they_work(c: &Cluster, replicas: usize) -> Result<()> {
     }
     for agent in c.wait_running("portainer_agent", nodes)? {
         let script = format!("curl -sfm5 tasks.agent && {}", api("info"));
-        says(&agent.id, &script, &format!(r#""Name":"{}""#, agent.node))?;
+        prints(&agent.id, &script, &format!(r#""Name":"{}""#, agent.node))?;
     }
     Ok(())
 }

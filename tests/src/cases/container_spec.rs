@@ -56,7 +56,7 @@ fn a_container_is_held_as_its_service_says(c: &Cluster) -> Result<()> {
     c.in_task("held.1", &["touch", "/here"])?.refused(&["Read-only file system"])
 }
 
-/// An update that no node allows must not cost the running task.
+/// An update that no node allows must not stop the running task.
 fn a_device_needs_a_node_that_allows_it(c: &Cluster) -> Result<()> {
     let restart = |options: &[&str]| {
         c.lab.replace_daemon("w1", &c.lab.meshctl().with_file_name("meshd"), options)?;

@@ -31,10 +31,10 @@ const BETWEEN: usize = 1450;
 const PORT: u16 = 9;
 const PUBLISHED: u16 = 8009;
 
-/// Sends a datagram to [`PORT`] in the namespace `at`, and sends it back from there. whoami would
-/// not do, since its answers are small.
+/// Sends a datagram to [`PORT`] in the namespace `at`, and sends it back from there. whoami cannot
+/// be used, since its answers are small.
 fn exchange(door: &Door, at: &Path, size: usize) -> Result<()> {
-    // The numbers show a fragment that is in the wrong place.
+    // The datagram holds a sequence of numbers, which reveals a misplaced fragment.
     let words = (0..size).flat_map(|number| format!("{MARKER}{number}").into_bytes());
     let sent: Vec<u8> = words.take(size).collect();
     let own = SocketAddr::new(any_socket(door.to.ip()).ip(), PORT);

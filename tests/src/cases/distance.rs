@@ -18,13 +18,14 @@ use crate::{
 group!("distance": far_nodes_are_steady_and_a_crash_is_noticed);
 
 const WATCHED: Duration = Duration::from_secs(60);
-/// Long enough for every node to have measured every other, and for their keys.
+/// Long enough for all nodes to measure their round-trip times and to exchange keys.
 const SETTLED: Duration = Duration::from_secs(5);
 const OUT_WITHIN: Duration = Duration::from_secs(3);
 const SILENT_CLEAR: &str = "peers whose data path is silent";
 const SILENT_ENCRYPTED: &str = "peers that are silent inside the tunnel";
 /// The log messages of a daemon that suspects a peer, or sees the leader change.
-const DOUBTS: [&str; 5] = [SILENT_CLEAR, SILENT_ENCRYPTED, "membership", "node state", "leading"];
+const SUSPICIONS: [&str; 5] =
+    [SILENT_CLEAR, SILENT_ENCRYPTED, "membership", "node state", "leading"];
 
 /// How long each daemon's log was at some moment.
 struct Logs<'a>(&'a Cluster, BTreeMap<String, usize>);
@@ -36,7 +37,7 @@ impl<'a> Logs<'a> {
         Ok(Self(c, lengths.collect::<Result<_>>()?))
     }
 
-    /// The lines since then that have one of the `words`.
+    /// Returns the lines that a node has logged since that moment and that contain one of `words`.
     fn lines(&self, node: &str, words: &[&str]) -> Result<Vec<String>> {
         let log = fs::read(self.0.lab.places().log(node))?;
         let new = String::from_utf8_lossy(log.get(self.1[node]..).unwrap_or_default());
@@ -44,8 +45,8 @@ impl<'a> Logs<'a> {
         Ok(lines.map(|line| format!("{node}: {line}")).collect())
     }
 
-    fn doubts(&self) -> Result<Vec<String>> {
-        let lines = self.1.keys().map(|node| self.lines(node, &DOUBTS));
+    fn suspicions(&self) -> Result<Vec<String>> {
+        let lines = self.1.keys().map(|node| self.lines(node, &SUSPICIONS));
         Ok(lines.collect::<Result<Vec<_>>>()?.concat())
     }
 }
@@ -74,14 +75,14 @@ fn stays_steady(c: &Cluster) -> Result<()> {
         ensure!(nodes.matches("Reachable").count() == 2, "{nodes}");
         let logs = Logs::from_now(c)?;
         thread::sleep(SETTLED);
-        let doubts = logs.doubts()?;
-        ensure!(doubts.is_empty(), "{}", doubts.join("\n"));
+        let suspicions = logs.suspicions()?;
+        ensure!(suspicions.is_empty(), "{}", suspicions.join("\n"));
         Ok(())
     })?;
     let (logs, begin) = (Logs::from_now(c)?, Instant::now());
     let task = c.running("web")?.into_iter().find(|task| task.node == "w1");
     while begin.elapsed() < WATCHED {
-        // Each of these makes calls to other nodes.
+        // Each of these commands sends RPCs to other nodes.
         for manager in ["m1", "m2", "m3"] {
             c.meshctl(manager, "network stats")?.ok()?;
             c.meshctl(manager, "status")?.ok()?;
@@ -89,20 +90,20 @@ fn stays_steady(c: &Cluster) -> Result<()> {
         task.iter().try_for_each(|task| c.in_task(&task.id, &["true"])?.ok().map(drop))?;
         thread::sleep(SETTLED);
     }
-    let doubts = logs.doubts()?;
-    ensure!(doubts.is_empty(), "{}", doubts.join("\n"));
+    let suspicions = logs.suspicions()?;
+    ensure!(suspicions.is_empty(), "{}", suspicions.join("\n"));
     Ok(())
 }
 
-/// A daemon that has just started has not measured the distance to its peers yet.
+/// A daemon that has just started has not measured the round-trip time to its peers yet.
 fn a_started_daemon_doubts_nobody(c: &Cluster) -> Result<()> {
     c.lab.end_daemon("w1", DaemonSignal::Kill)?;
     let logs = Logs::from_now(c)?;
     c.lab.start("w1")?;
     c.wait_node("m1", "w1", "Ready")?;
     thread::sleep(SETTLED);
-    let doubts = logs.lines("w1", &[SILENT_CLEAR, SILENT_ENCRYPTED, "suspect"])?;
-    ensure!(doubts.is_empty(), "{}", doubts.join("\n"));
+    let suspicions = logs.lines("w1", &[SILENT_CLEAR, SILENT_ENCRYPTED, "suspect"])?;
+    ensure!(suspicions.is_empty(), "{}", suspicions.join("\n"));
     Ok(())
 }
 

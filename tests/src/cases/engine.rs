@@ -32,7 +32,7 @@ struct Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        let _ = self.tell("rm --force web");
+        let _ = self.run_cli("rm --force web");
         // The `lab exec` process has become dockerd by now, through exec.
         let pid = self.daemon.id().try_into().map(Pid::from_raw);
         let _ = pid.map(|pid| kill(pid, Signal::SIGTERM));
@@ -60,14 +60,14 @@ impl Engine {
         );
         let daemon = c.lab.exec(NODE, &["sh", "-c", &script]).spawn().context("start dockerd")?;
         let engine = Self { daemon, directory };
-        eventually("Docker's engine to answer", SOON, || engine.tell("version")?.ok())
+        eventually("Docker's engine to answer", SOON, || engine.run_cli("version")?.ok())
             .with_context(|| {
                 fs::read_to_string(engine.directory.join("log")).unwrap_or_default()
             })?;
         Ok(engine)
     }
 
-    fn tell(&self, line: &str) -> Result<Ran> {
+    fn run_cli(&self, line: &str) -> Result<Ran> {
         let mut docker = std::process::Command::new("docker");
         docker.env("DOCKER_HOST", format!("unix://{}/socket", self.directory.display()));
         docker.args(line.split_whitespace());
@@ -82,11 +82,11 @@ impl Engine {
         let mut copy = std::process::Command::new("skopeo");
         copy.args(["--insecure-policy", "copy", "--quiet", &from, &to]);
         run(copy, b"")?.ok()?;
-        self.tell(&format!("load --quiet --input {}", archive.display()))?.ok()?;
-        self.tell("network create own")?.ok()?;
+        self.run_cli(&format!("load --quiet --input {}", archive.display()))?.ok()?;
+        self.run_cli("network create own")?.ok()?;
         let web = "run --detach --name web --hostname dockers --network own --publish 8081:80 \
                    busybox busybox httpd -f -p 80 -h /etc";
-        self.tell(web)?.ok().map(drop)
+        self.run_cli(web)?.ok().map(drop)
     }
 
     /// Checks that the container serves the client and can reach external hosts.
@@ -95,7 +95,7 @@ impl Engine {
             let url = format!("http://{}:8081/hostname", c.lab.node(NODE)?.address);
             let served = c.on("client", &["curl", "-sS", "--max-time", "2", &url])?.ok()?;
             ensure!(served == "dockers", "{url} answers {served:?}");
-            let pid = self.tell("inspect --format {{.State.Pid}} web")?.ok()?;
+            let pid = self.run_cli("inspect --format {{.State.Pid}} web")?.ok()?;
             let mut world = std::process::Command::new("nsenter");
             world.arg(format!("--net=/proc/{pid}/ns/net"));
             world.args(["curl", "-sS", "--max-time", "2", "http://198.51.100.7/"]);

@@ -20,7 +20,7 @@ group!("events": what_happens_is_told_as_it_happens, the_past_is_remembered_and_
 /// A client that watches events, and the lines that it has printed so far.
 struct Watch {
     child: Child,
-    said: Arc<Mutex<Vec<String>>>,
+    printed: Arc<Mutex<Vec<String>>>,
 }
 
 impl Watch {
@@ -30,28 +30,28 @@ impl Watch {
         command.args(line.split_whitespace()).stdout(Stdio::piped());
         let mut child = command.spawn().context("start it")?;
         let out = child.stdout.take().context("no output")?;
-        let said = Arc::new(Mutex::new(Vec::new()));
-        let kept = Arc::clone(&said);
+        let printed = Arc::new(Mutex::new(Vec::new()));
+        let kept = Arc::clone(&printed);
         thread::spawn(move || {
             for line in BufReader::new(out).lines().map_while(Result::ok) {
-                if let Ok(mut said) = kept.lock() {
-                    said.push(line);
+                if let Ok(mut printed) = kept.lock() {
+                    printed.push(line);
                 }
             }
         });
-        Ok(Self { child, said })
+        Ok(Self { child, printed })
     }
 
-    fn said(&self) -> Vec<String> {
-        self.said.lock().map(|said| said.clone()).unwrap_or_default()
+    fn printed(&self) -> Vec<String> {
+        self.printed.lock().map(|printed| printed.clone()).unwrap_or_default()
     }
 
     /// Waits for a line that has all of these words.
-    fn hears(&self, words: &[&str]) -> Result<()> {
+    fn wait_for_line(&self, words: &[&str]) -> Result<()> {
         eventually(&format!("an event with {words:?}"), SOON, || {
-            let said = self.said();
+            let printed = self.printed();
             let has = |line: &String| words.iter().all(|word| line.contains(word));
-            ensure!(said.iter().any(has), "{said:#?}");
+            ensure!(printed.iter().any(has), "{printed:#?}");
             Ok(())
         })
     }
@@ -66,12 +66,12 @@ impl Drop for Watch {
 
 /// Creates networks until the watcher reports one. This proves that it is subscribed, so it will
 /// miss no later event.
-fn tuned_in(c: &Cluster, watch: &Watch, name: &str) -> Result<()> {
+fn wait_subscribed(c: &Cluster, watch: &Watch, name: &str) -> Result<()> {
     let mut number = 0;
     eventually("the first event", SOON, || {
         number += 1;
         c.network(&format!("{name}{number}"))?;
-        ensure!(watch.said().iter().any(|line| line.contains(name)), "{:?}", watch.said());
+        ensure!(watch.printed().iter().any(|line| line.contains(name)), "{:?}", watch.printed());
         Ok(())
     })
 }
@@ -87,7 +87,7 @@ fn what_happens_is_told_as_it_happens(c: &Cluster) -> Result<()> {
         "events --filter type=task --filter type=network --format json",
     )?;
     for watch in [&stock, &own, &tasks] {
-        tuned_in(c, watch, "tune")?;
+        wait_subscribed(c, watch, "tune")?;
     }
     c.service("--name web --replicas 1", "sleep infinity")?;
     c.scale("web", 2)?;
@@ -95,14 +95,14 @@ fn what_happens_is_told_as_it_happens(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "node update --availability active w1")?.ok()?;
     c.meshctl("m1", "service rm web")?.ok()?;
     for watch in [&stock, &own] {
-        watch.hears(&["service create", "name=web"])?;
-        watch.hears(&["service update", "replicas.old=1", "replicas.new=2"])?;
-        watch.hears(&["service remove", "name=web"])?;
+        watch.wait_for_line(&["service create", "name=web"])?;
+        watch.wait_for_line(&["service update", "replicas.old=1", "replicas.new=2"])?;
+        watch.wait_for_line(&["service remove", "name=web"])?;
     }
-    stock.hears(&["node update", "name=w1", "availability.new=pause"])?;
-    ensure!(!own.said().iter().any(|line| line.contains(" node ")), "{:?}", own.said());
-    ensure!(!stock.said().iter().any(|line| line.contains(" task ")), "{:?}", stock.said());
-    tasks.hears(&[r#""Type":"task""#, r#""state.new":"running""#, r#""name":"web.2."#])?;
+    stock.wait_for_line(&["node update", "name=w1", "availability.new=pause"])?;
+    ensure!(!own.printed().iter().any(|line| line.contains(" node ")), "{:?}", own.printed());
+    ensure!(!stock.printed().iter().any(|line| line.contains(" task ")), "{:?}", stock.printed());
+    tasks.wait_for_line(&[r#""Type":"task""#, r#""state.new":"running""#, r#""name":"web.2."#])?;
     Ok(())
 }
 
@@ -112,9 +112,9 @@ fn the_past_is_remembered_and_has_an_end(c: &Cluster) -> Result<()> {
         eventually("the past", SOON, || {
             let begin = Instant::now();
             let line = ["events", "--since", "1m", "--until", "0s", "--filter", "network=before"];
-            let said = c.client(client, node, &line)?.ok()?;
-            ensure!(said.contains("network create"), "{client} on {node}: {said:?}");
-            ensure!(said.lines().count() == 1, "{said}");
+            let printed = c.client(client, node, &line)?.ok()?;
+            ensure!(printed.contains("network create"), "{client} on {node}: {printed:?}");
+            ensure!(printed.lines().count() == 1, "{printed}");
             ensure!(begin.elapsed() < Duration::from_secs(5), "it did not end by itself");
             Ok(())
         })?;
@@ -134,7 +134,7 @@ fn the_past_is_remembered_and_has_an_end(c: &Cluster) -> Result<()> {
 
 fn watching_ends_with_the_managers_office(c: &Cluster) -> Result<()> {
     let mut watch = Watch::start(c, "meshctl", "m3", "events")?;
-    tuned_in(c, &watch, "office")?;
+    wait_subscribed(c, &watch, "office")?;
     c.meshctl("m1", "node demote m3")?.ok()?;
     let ended =
         eventually("the stream to end", SOON, || watch.child.try_wait()?.context("it goes on"));
@@ -153,12 +153,12 @@ fn networks_that_nothing_uses_are_pruned(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "network prune")?.refused(&["nothing was removed"])?;
     let old = c.meshctl("m1", "network prune --force --filter until=10m")?.ok()?;
     ensure!(old.is_empty() && names(c)?.contains("idle"), "{old}");
-    let said = c.meshctl("m1", "network prune --force --filter label!=keep")?.ok()?;
-    ensure!(said.contains("Deleted Networks:") && said.contains("idle"), "{said}");
+    let printed = c.meshctl("m1", "network prune --force --filter label!=keep")?.ok()?;
+    ensure!(printed.contains("Deleted Networks:") && printed.contains("idle"), "{printed}");
     let left = names(c)?;
     ensure!(left.contains("used") && left.contains("kept") && left.contains("ingress"), "{left}");
-    let said = c.docker("m1", "network prune --force")?.ok()?;
-    ensure!(said.contains("kept") && !said.contains("used"), "{said}");
+    let printed = c.docker("m1", "network prune --force")?.ok()?;
+    ensure!(printed.contains("kept") && !printed.contains("used"), "{printed}");
     ensure!(names(c)?.contains("used"), "{}", names(c)?);
     Ok(())
 }
@@ -177,12 +177,16 @@ fn what_is_no_container_is_refused_with_the_remedy(c: &Cluster) -> Result<()> {
 fn disk_use_and_facts_are_told(c: &Cluster) -> Result<()> {
     c.service("--name all --mode global", "sleep infinity")?;
     for node in ["m1", "w1"] {
-        let said = c.docker(node, "system df")?.ok()?;
-        let row = |kind: &str| said.lines().find(|line| line.starts_with(kind)).unwrap_or_default();
-        ensure!(row("Containers").contains(" 1 "), "{node}: {said}");
-        ensure!(row("Local Volumes").contains(" 0 "), "{node}: {said}");
-        let said = c.meshctl(node, "system df -v --format {{.Type}}|{{.Name}}")?.ok()?;
-        ensure!(said.contains("daemon|raft") && said.contains("daemon|state"), "{node}: {said}");
+        let printed = c.docker(node, "system df")?.ok()?;
+        let row =
+            |kind: &str| printed.lines().find(|line| line.starts_with(kind)).unwrap_or_default();
+        ensure!(row("Containers").contains(" 1 "), "{node}: {printed}");
+        ensure!(row("Local Volumes").contains(" 0 "), "{node}: {printed}");
+        let printed = c.meshctl(node, "system df -v --format {{.Type}}|{{.Name}}")?.ok()?;
+        ensure!(
+            printed.contains("daemon|raft") && printed.contains("daemon|state"),
+            "{node}: {printed}"
+        );
         let info = c.docker(node, "info")?;
         ensure!(!info.stdout.contains("WARNING") && !info.stderr.contains("WARNING"), "{info:?}");
         let managers = if node == "m1" { "Managers: 3" } else { "Is Manager: false" };

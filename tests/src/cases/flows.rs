@@ -1,4 +1,5 @@
-//! `meshctl flows`, from real connections to the sums, the stream and the metrics.
+//! Checks that real connections appear in the totals, the stream and the metrics of `meshctl
+//! flows`.
 
 use std::{
     collections::BTreeSet,
@@ -30,7 +31,8 @@ fn flows(c: &Cluster, arguments: &str) -> Result<BTreeSet<String>> {
     Ok(listed.lines().map(str::to_owned).collect())
 }
 
-/// The services have names of their own, because the nodes remember those of other cases.
+/// The services have unique names, because the nodes still hold the counts of other cases'
+/// services.
 fn each_connection_is_counted_once(c: &Cluster) -> Result<()> {
     c.network_by("meshctl", "--ipv6 app")?;
     let called = start(c, ("called", "w1"), "--network app -p 8007:7", WHOAMI)?;
@@ -93,7 +95,7 @@ fn each_connection_is_counted_once(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Two clients share the subscription of a node, which ends with them.
+/// Two clients share one subscription to a node. It ends when both have disconnected.
 fn connections_are_streamed(c: &Cluster, closed: &Door) -> Result<()> {
     let followers = [Follower::start(c, "m1")?, Follower::start(c, "m2")?];
     closed.is_closed()?;

@@ -172,7 +172,8 @@ fn is_masqueraded(c: &Cluster, task: &Task) -> Result<()> {
     Ok(())
 }
 
-/// Its tasks still have IPv4 on `gw0`, for published ports and the way out.
+/// The tasks of an IPv6-only network still have IPv4 on `gw0`, for published ports and outbound
+/// traffic.
 fn a_network_may_lack_ipv4(c: &Cluster) -> Result<()> {
     c.network_by("meshctl", "--ipv6 --ipv4=false --subnet fd00:71::/64 app")?;
     let network = c.api("GET", "/networks/app")?;

@@ -7,7 +7,7 @@ use mesh_lab::{Role, Shape};
 
 use super::{
     group,
-    sealed::{connected, on_each, path, says},
+    sealed::{connected, on_each, path, send_marker},
 };
 use crate::cluster::{Cluster, SOON, eventually, field, row_of};
 
@@ -232,13 +232,13 @@ fn by_other_ports_and_another_cipher(c: &Cluster) -> Result<()> {
     })?;
     let sealed = on_each(c, "--encrypt")?;
     let (from, _, address) = connected(c, &sealed, "m1", "w1")?;
-    says(c, &from, &address)?;
+    send_marker(c, &from, &address)?;
     let path = path(c, "m1", "w1")?;
     ensure!(path["Cipher"] == "chacha20-poly1305", "{path}");
     c.empty()?;
     let clear = on_each(c, "--encrypt=false")?;
     let (from, _, address) = connected(c, &clear, "m1", "w1")?;
-    let seen = c.wire()?.in_the_clear(&c.lab, || says(c, &from, &address))?;
+    let seen = c.wire()?.in_the_clear(&c.lab, || send_marker(c, &from, &address))?;
     ensure!(seen > 0, "nothing is said in the clear");
     let sockets = c.on("w1", &["ss", "-Hltun"])?.ok()?;
     for port in [":4600 ", ":5789 ", ":2399 "] {
@@ -329,8 +329,8 @@ fn an_address_must_lead_to_the_joiner(c: &Cluster) -> Result<()> {
     leave(c, "m1")
 }
 
-/// The node meets two obstacles only after it was admitted: another program holds the gossip port,
-/// or the resolver, which starts after the packet process, cannot make its directory.
+/// The join fails after the node was admitted, in two ways: another program holds the gossip port,
+/// or the resolver, which starts after the packet process, cannot create its directory.
 fn a_join_that_fails_late_leaves_nothing(c: &Cluster) -> Result<()> {
     init(c, "m1")?;
     let look = "ip -brief link; nft list tables; ss -Hlntux | awk '{print $1, $5}' | sort";

@@ -44,11 +44,11 @@ const GOLDEN: u64 = 618;
 type Things = BTreeSet<String>;
 
 pub(super) fn things(c: &Cluster) -> Result<Things> {
-    c.lab.inside(NODE, || Ok(look(c)))
+    c.lab.inside(NODE, || Ok(list_things(c)))
 }
 
 /// Lists the node's [`Things`]. Must be called inside the node's network namespace.
-fn look(c: &Cluster) -> Things {
+fn list_things(c: &Cluster) -> Things {
     let (state, cgroup) = (c.lab.places().state_dir(NODE), c.lab.places().cgroup_of(NODE));
     let mut found = Things::new();
     for directory in [state.join("tasks"), state.join("volumes"), state.join("images"), cgroup] {
@@ -91,7 +91,7 @@ pub(super) fn dies_after(
         let seen = c.lab.inside(NODE, || {
             let mut seen = 0;
             while seen < steps && !done.is_finished() {
-                let now = look(c);
+                let now = list_things(c);
                 seen += now.symmetric_difference(&last).count() as u64;
                 last = now;
             }

@@ -202,7 +202,7 @@ fn a_worker_leaves_with_damaged_settings(c: &Cluster) -> Result<()> {
 fn leaves_all_the_same(
     c: &Cluster,
     harm: &dyn Fn() -> Result<()>,
-    mend: &dyn Fn() -> Result<()>,
+    repair: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
     const NODE: &str = "w1";
     let placed = format!("--name there --constraint node.hostname=={NODE} --publish 8080:80");
@@ -225,7 +225,7 @@ fn leaves_all_the_same(
         ensure!(!tables.contains("mesh"), "{tables}");
         Ok(())
     });
-    mend()?;
+    repair()?;
     left?;
     c.meshctl("m1", &format!("node rm --force {old}"))?.ok()?;
     c.meshctl(NODE, &format!("swarm join --token {token} 192.0.2.11:2377"))?.ok()?;

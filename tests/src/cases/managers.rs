@@ -36,11 +36,14 @@ fn with_key(c: &Cluster, node: &str, line: &str, key: &str) -> Result<Ran> {
     run(command, format!("{key}\n").as_bytes())
 }
 
-fn wait_sealed(c: &Cluster, sealed: bool) -> Result<()> {
+fn wait_encrypted(c: &Cluster, encrypted: bool) -> Result<()> {
     eventually("the managers' keys to follow autolock", SOON, || {
         for node in ["m1", "m2", "m3"] {
             let has = |file| c.lab.places().state_dir(node).join("identity").join(file).exists();
-            ensure!(has("keys.sealed") == sealed && has("key.pem") != sealed, "not on {node}");
+            ensure!(
+                has("keys.sealed") == encrypted && has("key.pem") != encrypted,
+                "not on {node}"
+            );
         }
         Ok(())
     })
@@ -52,7 +55,7 @@ fn a_locked_manager_keeps_its_tasks(c: &Cluster) -> Result<()> {
     let said = c.docker("m1", "swarm update --autolock=true")?.ok()?;
     let old = c.meshctl("m3", "swarm unlock-key -q")?.ok()?;
     ensure!(old.starts_with("SWMKEY-1-") && said.contains(&old), "{said}");
-    wait_sealed(c, true)?;
+    wait_encrypted(c, true)?;
     let key = c.docker("m2", "swarm unlock-key --rotate -q")?.ok()?;
     c.lab.end_daemon("m2", DaemonSignal::Kill)?;
     c.lab.start("m2")?;
@@ -68,7 +71,7 @@ fn a_locked_manager_keeps_its_tasks(c: &Cluster) -> Result<()> {
     with_key(c, "m2", "docker swarm unlock", &key)?.ok()?;
     wait_role(c, "m1", "m2", true)?;
     c.meshctl("m2", "swarm update --autolock=false")?.ok()?;
-    wait_sealed(c, false)?;
+    wait_encrypted(c, false)?;
     untouched(c, "m1", &before)
 }
 

@@ -90,8 +90,7 @@ pub mod wireguard;
 
 /// Declares a group of cases from a module's functions. Each case is named after its function. The
 /// cases after `tunnel:` depend on how packets travel between nodes, so the plans with other kinds
-/// of tunnel repeat them. The cases after `long:` take long for what they add, so only long plans
-/// have them.
+/// of tunnel repeat them. The cases after `long:` are slow, so only the long plans run them.
 macro_rules! group {
     ($name:literal: $($case:ident),*; long: $($slow:ident),* $(,)?) => {
         crate::cases::group!($name: $($case),*);

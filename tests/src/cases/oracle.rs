@@ -27,14 +27,14 @@ fn answers_are_those_of_docker(c: &Cluster) -> Result<()> {
     })?;
     let ours = oracle::ask(&c.lab.places().socket("m1"))?;
     let differences = oracle::differences(&engine, &ours);
-    oracle::judge(&differences, &read("differences.txt")?)
+    oracle::validate(&differences, &read("differences.txt")?)
 }
 
 fn a_container_sees_what_it_sees_in_docker(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     let engine = serde_json::from_str(&read("view.json")?).context("view.json")?;
     let ours = oracle::view::ask(&c.lab.places().socket("m1"))?;
-    oracle::judge(&oracle::view::differences(&engine, &ours), &read("view-differences.txt")?)
+    oracle::validate(&oracle::view::differences(&engine, &ours), &read("view-differences.txt")?)
 }
 
 fn standalone_containers_answer_as_in_docker(c: &Cluster) -> Result<()> {
@@ -42,7 +42,7 @@ fn standalone_containers_answer_as_in_docker(c: &Cluster) -> Result<()> {
     c.docker("m1", "pull --quiet busybox")?.ok()?;
     let engine = serde_json::from_str(&read("standalone.json")?).context("standalone.json")?;
     let ours = oracle::standalone::ask(&c.lab.places().socket("m1"))?;
-    oracle::judge(&oracle::differences(&engine, &ours), &read("standalone-differences.txt")?)
+    oracle::validate(&oracle::differences(&engine, &ours), &read("standalone-differences.txt")?)
 }
 
 fn read(name: &str) -> Result<String> {

@@ -39,7 +39,7 @@ const MESSAGES: [&[usize]; 5] =
 const COUNTERS: [(&str, u64); 4] =
     [("TCPOFOQueue", 12), ("TCPSACKReorder", 12), ("TCPTSReorder", 12), ("RetransSegs", 120)];
 
-/// Longer than a GSO frame holds its flow, and too short for the probes to fail.
+/// Longer than a GSO frame keeps its flow off the BPF path, but too short for the probes to fail.
 const PAUSE: Duration = Duration::from_millis(20);
 
 fn a_small_write_waits_for_a_stalled_process(c: &Cluster) -> Result<()> {
@@ -64,7 +64,7 @@ fn a_small_write_waits_for_a_stalled_process(c: &Cluster) -> Result<()> {
     server.read_exact(&mut [0; 5100])?;
     ensure!(out_of_order()? == before, "the small write overtook the large one");
 
-    // All is acknowledged now, so the flow needs no process any more.
+    // All data is acknowledged now, so the flow no longer needs the packet process.
     thread::sleep(PAUSE);
     server.set_read_timeout(Some(10 * PAUSE))?;
     while_stalled(&mut || {

@@ -152,7 +152,7 @@ struct Register {
 }
 
 /// Returns a register's value, and its service's version and spec, as one manager reports them.
-fn look(c: &Cluster, manager: &str, name: &str) -> Result<(u64, u64, Value)> {
+fn read_register(c: &Cluster, manager: &str, name: &str) -> Result<(u64, u64, Value)> {
     let service = c.lab.call(manager, "GET", &format!("/services/{name}"), None)?;
     let value = service["Spec"]["Labels"]["value"].as_str().unwrap_or("0");
     let value = value.parse().with_context(|| format!("{service}"))?;
@@ -163,7 +163,7 @@ fn look(c: &Cluster, manager: &str, name: &str) -> Result<(u64, u64, Value)> {
 impl Register {
     fn read(&self, c: &Cluster, manager: &str) -> Option<(u64, u64, Value)> {
         let called = self.history.call();
-        let seen = look(c, manager, &self.name).ok()?;
+        let seen = read_register(c, manager, &self.name).ok()?;
         self.history.answered(called, Action::Read(seen.0));
         Some(seen)
     }
@@ -261,7 +261,7 @@ fn what_clients_see_is_linearizable(c: &Cluster) -> Result<()> {
     for Register { name, history } in registers {
         for manager in MANAGERS {
             let called = history.call();
-            history.answered(called, Action::Read(look(c, manager, &name)?.0));
+            history.answered(called, Action::Read(read_register(c, manager, &name)?.0));
         }
         let operations = history.into_operations();
         let answered = operations.iter().filter(|o| o.answered.is_some()).count();

@@ -1,5 +1,5 @@
-//! Addresses that change after the join: behind NAT, and to the address of another node. In a lab
-//! without a cluster.
+//! A node's address changes after it has joined: behind NAT, or to the address of another node.
+//! These cases run in a lab without a cluster.
 
 use std::process::Command;
 
@@ -75,7 +75,7 @@ fn two_nodes_with_one_address(c: &Cluster) -> Result<()> {
             is_named(c, "the same address 192.0.2.21")
         })?;
         readdress(c, "w2", ("192.0.2.21", "192.0.2.22"), "192.0.2.1")?;
-        // The others may have learned the wrong machine for the address.
+        // Other machines may have cached the wrong MAC for this address.
         c.on("m1", &["ip", "neigh", "flush", "dev", "eth0"])?.ok()?;
         eventually("the warnings to end", SOON * 2, || {
             let warnings = c.api("GET", "/mesh/warnings")?;
@@ -101,7 +101,8 @@ fn a_clone_of_a_node(c: &Cluster) -> Result<()> {
         // The lab gives the clone another host name, which shows when it has taken over.
         c.wait_node("m1", "w2", "Ready")?;
         eventually("the clone to be named", SOON * 2, || {
-            // The original takes its turn when its ARP entry for the manager expires.
+            // The original node reaches the manager again when its ARP entry for the manager
+            // expires.
             c.on("w1", &["ip", "neigh", "flush", "dev", "eth0"])?.ok()?;
             is_named(c, "two machines run as node")
         })?;
@@ -157,7 +158,7 @@ fn map(c: &Cluster, public: &str, private: &str) -> Result<()> {
     run(command, rules.as_bytes())?.ok().map(drop)
 }
 
-/// As when a machine without a fixed public address is stopped and started.
+/// Simulates stopping and starting a cloud machine that has no fixed public address.
 fn a_cloud_changes_a_workers_addresses(c: &Cluster) -> Result<()> {
     with_a_node(c, &Shape::Nat(None), || {
         init(c, "m1")?;
@@ -184,7 +185,8 @@ fn a_home_gets_another_address(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Nobody can verify the address at `init`. A node that knows the right one must not seem to join.
+/// `swarm init` cannot verify a public address. If it is mistyped, a join through the correct
+/// address must fail visibly.
 fn a_mistyped_public_address_fails_the_first_join(c: &Cluster) -> Result<()> {
     with_a_node(c, &Shape::Nat(None), || {
         c.meshctl("w2", "swarm init --advertise-addr 192.0.2.99")?.ok()?;

@@ -19,7 +19,7 @@ use crate::{
     asks::Asks,
     cluster::{Cluster, SOON, Task, WHOAMI, eventually, list},
     going::Going,
-    load::{Load, PATIENCE, RATE},
+    load::{Load, RATE, TIMEOUT},
 };
 
 group!("restart": a_killed_daemon_is_not_felt, lost_records_are_not_felt,
@@ -41,7 +41,7 @@ fn lookups(netns: PathBuf) -> Going<Tally> {
         Lab::inside_netns(&netns, || {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             socket.connect("127.0.0.11:53")?;
-            socket.set_read_timeout(Some(PATIENCE))?;
+            socket.set_read_timeout(Some(TIMEOUT))?;
             let mut tally = Tally { done: 0, longest: Duration::ZERO };
             while !stop.load(Ordering::Relaxed) {
                 let id = u16::try_from(tally.done % 60_000)?.to_be_bytes();
@@ -81,8 +81,8 @@ fn stream(c: &Cluster, to: SocketAddr) -> Going<Tally> {
     let lab = c.lab.clone();
     Going::start(move |stop| {
         lab.inside("client", || {
-            let mut stream = TcpStream::connect_timeout(&to, PATIENCE)?;
-            stream.set_read_timeout(Some(PATIENCE))?;
+            let mut stream = TcpStream::connect_timeout(&to, TIMEOUT)?;
+            stream.set_read_timeout(Some(TIMEOUT))?;
             stream.set_nodelay(true)?;
             let mut byte = [0];
             while byte != *b"\n" {

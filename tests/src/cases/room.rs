@@ -24,14 +24,14 @@ use super::{
 use crate::{
     cluster::{Cluster, SOON, WHOAMI, eventually},
     door::Door,
-    load::PATIENCE,
+    load::TIMEOUT,
     runner::Skipped,
 };
 
 group!("room": networks_grow_under_running_tasks;
     long: two_thousand_services_are_published, a_thousand_published_tasks_get_traffic);
 
-/// Runs in a lab without a cluster, to make one whose subnets hold only five tasks.
+/// Runs in a lab without a cluster, and creates a cluster whose subnets hold only five tasks.
 fn networks_grow_under_running_tasks(c: &Cluster) -> Result<()> {
     const TASKS: usize = 8;
     leave_all(c)?;
@@ -113,7 +113,7 @@ fn a_thousand_published_tasks_get_traffic(c: &Cluster) -> Result<()> {
     let options = format!("--name web --stop-grace-period 0s {options}");
     c.create(&Vec::from_iter(options.split(' ')), &["sleep", "infinity"])?;
     let tasks = eventually("all tasks to run", STARTED, || {
-        // Listing so many tasks takes the manager's time from starting them.
+        // Poll slowly, because listing so many tasks delays the manager in starting them.
         thread::sleep(Duration::from_secs(5));
         let tasks = c.running("web")?;
         ensure!(tasks.len() == TASKS, "{} do", tasks.len());
@@ -130,13 +130,13 @@ fn a_thousand_published_tasks_get_traffic(c: &Cluster) -> Result<()> {
         let mut waiting = Vec::from_iter(&listeners);
         eventually(&format!("all tasks to be called through {address}"), SOON * 3, || {
             let connect =
-                |_| TcpStream::connect_timeout(&(address, ECHO).into(), PATIENCE).map(drop);
+                |_| TcpStream::connect_timeout(&(address, ECHO).into(), TIMEOUT).map(drop);
             c.lab.inside("client", || Ok((0..TASKS).try_for_each(connect)?))?;
             waiting.retain(|listener| accept_all(listener) == 0);
             ensure!(waiting.is_empty(), "{} got no connection", waiting.len());
             Ok(())
         })?;
-        // What is still queued must not count for the next family.
+        // Connections that are still queued must not count for the next address family.
         listeners.iter().for_each(|listener| _ = accept_all(listener));
     }
     Ok(())

@@ -58,7 +58,7 @@ pub(super) fn connected(
 }
 
 /// Sends twenty HTTP requests, each containing the marker.
-pub(super) fn says(c: &Cluster, from: &Task, address: &str) -> Result<()> {
+pub(super) fn send_marker(c: &Cluster, from: &Task, address: &str) -> Result<()> {
     for _ in 0..20 {
         c.fetch_in_task(&from.id, &format!("http://{address}/"))?;
     }
@@ -72,7 +72,7 @@ fn nobody_on_the_way_reads_it(c: &Cluster) -> Result<()> {
     let wire = c.wire()?;
     wire.settle(&c.lab)?;
     let (before, _) = (wire.marked(), wire.take_spis(&c.lab, &from.node, &to.node)?);
-    says(c, &from, &address)?;
+    send_marker(c, &from, &address)?;
     wire.settle(&c.lab)?;
     let (spis, after) = (wire.take_spis(&c.lab, &from.node, &to.node)?, wire.marked());
     ensure!(!spis.is_empty(), "no ESP from {} to {}", from.node, to.node);
@@ -82,7 +82,7 @@ fn nobody_on_the_way_reads_it(c: &Cluster) -> Result<()> {
 
 fn networks_may_be_clear(c: &Cluster) -> Result<()> {
     let (from, _, address) = pair(c, "--opt encrypted=false")?;
-    let seen = c.wire()?.in_the_clear(&c.lab, || says(c, &from, &address))?;
+    let seen = c.wire()?.in_the_clear(&c.lab, || send_marker(c, &from, &address))?;
     // The marker must be in at least the 20 requests.
     ensure!(seen >= 20, "{MARKER:?} is on the wire in {seen} frames");
     Ok(())
@@ -353,8 +353,8 @@ fn the_packet_process_is_replaced(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// After any change to the encrypted link, packets pass again as soon as other repairs would be
-/// made.
+/// After any change to the encrypted link, packets pass again within the time allowed for other
+/// repairs.
 fn its_link_is_put_right(c: &Cluster) -> Result<()> {
     let (from, to, address) = pair(c, "")?;
     // Use small pings: the node may measure a lower path MTU meanwhile, and probes it again only

@@ -26,7 +26,7 @@ group!("secrets": a_secret_is_where_it_should_be_and_nowhere_else, a_stack_comes
 const SECRET: &str = "hunter2-on-no-disk";
 
 /// Runs a client against `m1`, with `input` on its standard input.
-fn given(c: &Cluster, program: &str, line: &str, input: &str) -> Result<Ran> {
+fn with_stdin(c: &Cluster, program: &str, line: &str, input: &str) -> Result<Ran> {
     let meshctl = (program == "meshctl").then(|| c.lab.meshctl().to_owned());
     let mut command = c.host_command(meshctl.unwrap_or_else(|| program.into()), "m1");
     command.args(line.split_whitespace());
@@ -89,10 +89,10 @@ fn logged(c: &Cluster, words: &[&str]) -> Result<()> {
 
 fn a_secret_is_where_it_should_be_and_nowhere_else(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
-    given(c, "docker", "secret create key.1 -", SECRET)?.ok()?;
-    given(c, "docker", "secret create key.2 -", "another")?.ok()?;
+    with_stdin(c, "docker", "secret create key.1 -", SECRET)?.ok()?;
+    with_stdin(c, "docker", "secret create key.2 -", "another")?.ok()?;
     let template = "{{.Service.Name}} on {{.Node.Hostname}} has {{secret \"key\"}}\n";
-    given(c, "docker", "config create --template-driver golang site -", template)?.ok()?;
+    with_stdin(c, "docker", "config create --template-driver golang site -", template)?.ok()?;
     c.docker(
         "m1",
         "service create --detach --name vault --constraint node.hostname==w1 \
@@ -160,7 +160,7 @@ fn a_driver_gives_the_value(c: &Cluster) -> Result<()> {
 /// restart the container with its secret.
 fn a_task_starts_again_with_them(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
-    given(c, "docker", "secret create key -", SECRET)?.ok()?;
+    with_stdin(c, "docker", "secret create key -", SECRET)?.ok()?;
     c.docker(
         "m1",
         "service create --detach --name lone --restart-delay 1s --secret key \
@@ -369,7 +369,7 @@ fn goes_on_after_a_failure(c: &Cluster, dir: &Path) -> Result<()> {
     ensure!(said.starts_with(goes_on), "{said}");
     let typo =
         "{services: {c: {image: busybox, secrets: [tpyo]}}, secrets: {tpyo: {external: true}}}";
-    given(c, "meshctl", "stack deploy --prune -c - half", typo)?.refused(&["tpyo"])?;
+    with_stdin(c, "meshctl", "stack deploy --prune -c - half", typo)?.refused(&["tpyo"])?;
     changed_files_prune_nothing(c, dir)?;
     c.meshctl("m1", "service inspect half_a")?.ok()?;
     c.meshctl("m1", "stack rm half")?.ok()?;
@@ -384,7 +384,7 @@ fn an_empty_name_switches_no_volume(c: &Cluster) -> Result<()> {
             "services: {{db: {{image: busybox, volumes: ['data:/d'], deploy: {{replicas: 0}}}}}}\n\
              volumes: {{data: {{external: true, name: '{name}'}}}}"
         );
-        given(c, "meshctl", &format!("stack {verb} -c - old"), &text)
+        with_stdin(c, "meshctl", &format!("stack {verb} -c - old"), &text)
     };
     with_name("deploy --detach", "old_data")?.ok()?;
     with_name("deploy --detach", "")?.refused(&["means volume data", "uses volume old_data"])?;
@@ -403,17 +403,17 @@ fn an_empty_name_switches_no_volume(c: &Cluster) -> Result<()> {
 /// `stack diff` shows what would be removed and what it cannot compare. A refused secret stops the
 /// deployment before anything is pruned.
 fn changed_files_prune_nothing(c: &Cluster, dir: &Path) -> Result<()> {
-    given(c, "meshctl", "secret create half_key -", "earlier")?.ok()?;
+    with_stdin(c, "meshctl", "secret create half_key -", "earlier")?.ok()?;
     let file = dir.join("password").display().to_string();
     let text = format!("services: {{c: {{image: busybox}}}}\nsecrets: {{key: {{file: {file}}}}}");
-    let diff = given(c, "meshctl", "stack diff -c - half", &text)?;
+    let diff = with_stdin(c, "meshctl", "stack diff -c - half", &text)?;
     ensure!(diff.stderr.contains("secret half_key cannot be compared"), "{}", diff.stderr);
     let diff = diff.ok()?;
     ensure!(diff.contains("- service half_a"), "{diff}");
     let templated = text.replace("{file:", "{template_driver: golang, file:");
-    let diff = given(c, "meshctl", "stack diff -c - half", &templated)?.ok()?;
+    let diff = with_stdin(c, "meshctl", "stack diff -c - half", &templated)?.ok()?;
     ensure!(diff.contains("! secret half_key: its template_driver"), "{diff}");
-    given(c, "meshctl", "stack deploy --prune -c - half", &text)?.refused(&["has changed"])?;
+    with_stdin(c, "meshctl", "stack deploy --prune -c - half", &text)?.refused(&["has changed"])?;
     c.meshctl("m1", "secret rm half_key")?.ok().map(drop)
 }
 
@@ -440,7 +440,7 @@ fn services_wait_for_their_dependencies(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     let deploy = |file: &str, timeout: &str| {
         let line = format!("stack deploy --detach --dependency-timeout {timeout} -c - chain");
-        given(c, "meshctl", &line, &DEPENDENT.replace("${FILE}", file))
+        with_stdin(c, "meshctl", &line, &DEPENDENT.replace("${FILE}", file))
     };
     deploy("ready", "1s")?.refused(&["chain_init was not deployed", "chain_db is not healthy"])?;
     c.meshctl("m1", "service inspect chain_init")?.refused(&["chain_init"])?;
@@ -452,9 +452,9 @@ fn services_wait_for_their_dependencies(c: &Cluster) -> Result<()> {
 
 fn meshctl_has_the_same_verbs(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
-    given(c, "meshctl", "secret create --label tier=db key -", SECRET)?.ok()?;
-    given(c, "meshctl", "config create site -", "x=1\n")?.ok()?;
-    given(c, "meshctl", "secret create empty -", "")?.refused(&["larger than 0"])?;
+    with_stdin(c, "meshctl", "secret create --label tier=db key -", SECRET)?.ok()?;
+    with_stdin(c, "meshctl", "config create site -", "x=1\n")?.ok()?;
+    with_stdin(c, "meshctl", "secret create empty -", "")?.refused(&["larger than 0"])?;
     let listed = c.meshctl("m1", "secret ls --filter label=tier=db --format {{.Name}}")?.ok()?;
     ensure!(listed == "key", "{listed}");
     let shown = c.meshctl("m1", "secret inspect key")?.ok()?;
@@ -477,7 +477,7 @@ fn meshctl_has_the_same_verbs(c: &Cluster) -> Result<()> {
 /// A config of 900 kB takes 7 s on the slow link. The node must stay connected meanwhile.
 fn large_ones_come_over_a_slow_link(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
-    given(c, "docker", "config create large -", &"x".repeat(900_000))?.ok()?;
+    with_stdin(c, "docker", "config create large -", &"x".repeat(900_000))?.ok()?;
     let create = "service create --detach --name slow --constraint node.hostname==w2 busybox \
                   sleep 1d";
     c.docker("m1", create)?.ok()?;
@@ -496,7 +496,7 @@ fn large_ones_come_over_a_slow_link(c: &Cluster) -> Result<()> {
 /// A machine reboots while no manager answers. Only the tasks that need secrets wait for one.
 fn tasks_wait_for_their_secrets_alone(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
-    given(c, "docker", "secret create key -", SECRET)?.ok()?;
+    with_stdin(c, "docker", "secret create key -", SECRET)?.ok()?;
     let on_w2 = "service create --detach --restart-delay 1s --constraint node.hostname==w2";
     c.docker("m1", &format!("{on_w2} --name open busybox sleep 1d"))?.ok()?;
     c.docker("m1", &format!("{on_w2} --name shut --secret key busybox sleep 1d"))?.ok()?;

@@ -106,9 +106,9 @@ fn ends_v4(frame: &[u8]) -> Option<(Ipv4Addr, Ipv4Addr)> {
     (frame.get(12..14) == Some(&[8, 0])).then(|| Some((of(26)?, of(30)?))).flatten()
 }
 
-fn says(frames: &[Vec<u8>], word: &str) -> bool {
-    let says = |frame: &Vec<u8>| frame.windows(word.len()).any(|at| at == word.as_bytes());
-    frames.iter().any(says)
+fn any_contains(frames: &[Vec<u8>], word: &str) -> bool {
+    let contains = |frame: &Vec<u8>| frame.windows(word.len()).any(|at| at == word.as_bytes());
+    frames.iter().any(contains)
 }
 
 /// Every node address that the API and the clients show is an IPv6 address.
@@ -152,7 +152,7 @@ fn tasks_meet(c: &Cluster) -> Result<()> {
     })?;
     let sealed: usize = frames.iter().filter(|f| is_udp6(f, 4500)).map(Vec::len).sum();
     ensure!(sealed > 1_000_000, "{sealed} bytes of ESP");
-    ensure!(!says(&frames, MARKER), "the wire tells");
+    ensure!(!any_contains(&frames, MARKER), "the wire tells");
     let by_v4 = frames.iter().filter_map(|frame| ends_v4(frame)).find(|(from, to)| {
         let nodes = c.lab.nodes();
         let is_node = |ip: &Ipv4Addr| nodes.iter().any(|node| node.address == *ip);
@@ -229,7 +229,7 @@ fn a_clear_network_too(c: &Cluster) -> Result<()> {
         Ok(())
     })?;
     let clear: usize = frames.iter().filter(|f| is_udp6(f, 4789)).map(Vec::len).sum();
-    ensure!(clear > 1_000_000 && says(&frames, MARKER), "{clear} bytes in the clear");
+    ensure!(clear > 1_000_000 && any_contains(&frames, MARKER), "{clear} bytes in the clear");
     // The node's probes are answered too, so no peer is considered dead.
     let path = path(c, &from.node, &to.node)?;
     ensure!(path["State"] == "up", "{path}");

@@ -10,7 +10,7 @@ use crate::cluster::{eventually, list};
 
 const REPLICAS: usize = 3;
 /// The timeout is long because the engine is slow when it runs all these services at once.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The tasks' programs: two keep running, one cannot start, and one exits after the `monitor`
 /// period that these cases use by default.
@@ -106,7 +106,7 @@ impl Service<'_> {
     /// Waits until the update has completed or paused in a state that starts with `state`, and
     /// returns the service.
     fn ended(&self, state: &str) -> Result<Value> {
-        eventually("the update's end", PATIENCE, || {
+        eventually("the update's end", TIMEOUT, || {
             let service = self.get(&format!("/services/{}", self.name))?;
             let now = service["UpdateStatus"]["State"].as_str().unwrap_or_default();
             let over = now.ends_with("completed") || now.ends_with("paused");
@@ -131,7 +131,7 @@ impl Service<'_> {
     }
 
     fn until(&self, what: &str, is_so: impl Fn() -> Result<bool>) -> Result<()> {
-        eventually(what, PATIENCE, || is_so()?.then_some(()).context("not yet"))
+        eventually(what, TIMEOUT, || is_so()?.then_some(()).context("not yet"))
     }
 
     fn running(&self) -> Result<BTreeSet<String>> {

@@ -1,6 +1,6 @@
 //! What a process sees of its container: files, mounts, links, variables, limits, sysctls and its
 //! own status. The same script runs on Docker's engine and on mesh. The engine's view is recorded
-//! in `tests/oracle/view.json`, without anything that is the machine's.
+//! in `tests/oracle/view.json`, without the values that depend on the machine.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -159,7 +159,8 @@ fn changed_limit(name: &str, seen: &str, inherited: &str) -> Option<String> {
     Some(seen.split(' ').take(2).map(told).collect::<Vec<_>>().join(" "))
 }
 
-/// Where the views differ, as `PLACE[VIEW]` with both values. What only one side sees counts too.
+/// Lists where the views differ, as `PLACE[VIEW]` with both values. A property that only one view
+/// has counts as a difference.
 #[must_use]
 pub fn differences(engine: &Views, ours: &Views) -> BTreeMap<String, String> {
     let (mut found, nothing) = (BTreeMap::new(), View::new());

@@ -31,7 +31,7 @@ pub struct Case {
     pub run: fn(&Cluster) -> Result<()>,
 }
 
-/// Why a case cannot run here, which is no failure of mesh.
+/// Why a case cannot run on this machine. A skipped case does not count as a failure.
 #[derive(Debug)]
 pub struct Skipped(pub String);
 

@@ -119,7 +119,7 @@ impl<'a> Job<'a> {
             let (_span, begin) = (timeline.begin(Kind::Case, case_name), Instant::now());
             let result = watchdog.step(&name, case_name, || run_case(&cluster, *case));
             removed = result.as_ref().is_err_and(|error| error.is::<TimedOut>());
-            tried.judge(case_name, begin.elapsed(), result);
+            tried.record(case_name, begin.elapsed(), result);
             *rest = others;
             if removed || (careful && !tried.failed.is_empty()) {
                 break;
@@ -135,10 +135,10 @@ impl<'a> Job<'a> {
             wire.stop();
             let name = |case| format!("{}/wire/{case}", plan.name);
             let searched = heard.and(wire.searched());
-            tried.judge(&name("is-searched"), begin.elapsed(), searched);
+            tried.record(&name("is-searched"), begin.elapsed(), searched);
             let before = tried.failed.len();
-            tried.judge(&name("shows-nothing-that-is-said"), begin.elapsed(), wire.silent());
-            // A leak of plaintext is a fact, which a retry that passes cannot undo.
+            tried.record(&name("shows-nothing-that-is-said"), begin.elapsed(), wire.silent());
+            // A plaintext leak fails the run even if a retry passes.
             tried.failed[before..].iter_mut().for_each(|failure| failure.proven = true);
         }
         if !tried.failed.is_empty() {
@@ -150,7 +150,7 @@ impl<'a> Job<'a> {
 
 impl Tried {
     /// Records and prints the result of a case.
-    fn judge(&mut self, name: &str, took: Duration, result: Result<()>) {
+    fn record(&mut self, name: &str, took: Duration, result: Result<()>) {
         let took = took.as_secs_f64();
         match result {
             Ok(()) => {
@@ -204,14 +204,14 @@ fn raise_cpu_weight(lab: &Lab) -> Result<()> {
 
 fn run_case(cluster: &Cluster, case: Case) -> Result<()> {
     let result = catch_unwind(AssertUnwindSafe(|| (case.run)(cluster)))
-        .unwrap_or_else(|panic| Err(anyhow!("panicked: {}", said(&*panic))));
+        .unwrap_or_else(|panic| Err(anyhow!("panicked: {}", panic_message(&*panic))));
     // Always remove what the case created. An error in the cleanup is reported only if the case
     // itself passed.
     let cleaned = cluster.empty().context("clean up after the case");
     result.and(cleaned)
 }
 
-fn said(panic: &(dyn std::any::Any + Send)) -> String {
+fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
 }

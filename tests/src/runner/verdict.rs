@@ -114,11 +114,11 @@ impl Verdict {
         let cases: BTreeSet<_> = self.failed.iter().flat_map(|failure| &failure.cases).collect();
         let (passed, failed) = (self.passed, cases.len());
         let took = took.as_secs_f64();
-        let mut said = format!("lab tests: {passed} passed, {failed} failed in {took:.1} s");
+        let mut summary = format!("lab tests: {passed} passed, {failed} failed in {took:.1} s");
         for Failure { name, reason, .. } in &self.failed {
-            said += &format!("\n    {name}: {reason}");
+            summary += &format!("\n    {name}: {reason}");
         }
-        said
+        summary
     }
 }
 
@@ -144,7 +144,7 @@ mod tests {
         Tried { passed: names(passed), failed, ..Tried::default() }
     }
 
-    fn said(verdict: &Verdict) -> String {
+    fn summary(verdict: &Verdict) -> String {
         verdict.after(Duration::from_secs(9))
     }
 
@@ -162,14 +162,14 @@ mod tests {
         assert_eq!(first.again(), BTreeSet::from(["b", "c"]));
         let well = Verdict::new(first.clone(), Some(tried(&["b", "c"], &[])));
         assert!(well.holds());
-        assert_eq!(said(&well), "lab tests: 3 passed, 0 failed in 9.0 s");
+        assert_eq!(summary(&well), "lab tests: 3 passed, 0 failed in 9.0 s");
         assert_eq!(well.notes().unstable, ["lab: lab broke"]);
         let ill = Verdict::new(first.clone(), Some(tried(&["b"], &["c"])));
         assert!(!ill.holds());
-        assert_eq!(said(&ill), "lab tests: 2 passed, 1 failed in 9.0 s\n    c: c broke");
+        assert_eq!(summary(&ill), "lab tests: 2 passed, 1 failed in 9.0 s\n    c: c broke");
         let none = Tried { failed: vec![failure("lab", &["b", "c"])], ..Tried::default() };
         assert!(
-            said(&Verdict::new(first, Some(none))).starts_with("lab tests: 1 passed, 2 failed")
+            summary(&Verdict::new(first, Some(none))).starts_with("lab tests: 1 passed, 2 failed")
         );
     }
 

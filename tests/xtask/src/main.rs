@@ -83,23 +83,23 @@ enum Command {
         /// How many seeds
         #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
         seeds: u64,
-        /// The first of them
+        /// The first seed
         #[arg(long, default_value_t = 1)]
         first: u64,
-        /// Only one of them: gossip, store, raft or upgrade
+        /// Run only one suite: gossip, store, raft or upgrade
         name: Option<String>,
     },
-    /// Feed every parser, and the BPF programs, with what nobody should send
+    /// Fuzz every parser and the BPF programs with malformed input
     ///
     /// An input that fails is kept in target/fuzz/found. Once it is fixed, append it as a line of
     /// Base64 to tests/fuzz/corpus/TARGET.base64, which every test run replays.
     Fuzz {
         /// Only one target
         target: Option<String>,
-        /// How long each runs
+        /// How long each target runs
         #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..))]
         seconds: u64,
-        /// How many at a time
+        /// How many targets run in parallel
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..))]
         jobs: u16,
         /// Add the inputs that reach new code to tests/fuzz/corpus
@@ -117,11 +117,11 @@ enum Command {
         /// Install each into an empty Debian, run a lab from it, and remove it
         #[arg(long)]
         test: bool,
-        /// The architecture to build for; another than this machine's installs a cross-compiler
+        /// The architecture to build for. A cross-compiler is installed if needed
         #[arg(long, value_enum, default_value_t = Architecture::HOST)]
         arch: Architecture,
     },
-    /// Make the images that labs run as containers, of Debian's packages
+    /// Build the labs' container images from Debian's packages
     Images,
     /// Install the system packages that demo, tests and benchmarks use
     Setup,
@@ -131,7 +131,7 @@ enum Command {
 #[derive(Debug, Args)]
 #[group(multiple = false)]
 struct Selection {
-    /// Run only tests whose name contains it (no lints then)
+    /// Run only the tests whose name contains this text, and no lints
     filter: Option<String>,
     /// Also the long parts: more labs, systemd, fuzzing, all kernels, arm64, IPVS clusters,
     /// packages and cargo deny
@@ -140,7 +140,7 @@ struct Selection {
     /// Run only these parts
     #[arg(long, value_name = "PART", value_delimiter = ',')]
     only: Vec<scope::Part>,
-    /// Run what the difference between the working tree and a commit can affect
+    /// Run only the tests that the changes since a commit can affect
     #[arg(long, value_name = "COMMIT", num_args = 0..=1, default_missing_value = "HEAD")]
     changed: Option<String>,
 }
@@ -162,8 +162,8 @@ impl Selection {
 enum Part {
     /// Only the tests that boot other kernels in virtual machines
     Vm {
-        /// Of the labs of IPVS and the data plane's tests those whose name contains it, also such
-        /// that do not run there by themselves
+        /// Run the IPVS lab cases and data plane tests whose name contains this text, including
+        /// those that do not run in virtual machines by default
         filter: Option<String>,
     },
 }

@@ -95,13 +95,13 @@ const DNS_PEERS: &[Tool] = &[
     tool("nsd", &["nsd"]),
     tool("dnsmasq", &["dnsmasq-base"]),
 ];
-/// The peer of `bench control`, likewise.
+/// The peer of `bench control`, which is also a daemon.
 const CONTROL_PEERS: &[Tool] = &[tool("etcd", &["etcd-server"])];
-/// The peers of `bench lb`, likewise.
+/// The peers of `bench lb`. For their daemons, see [`install_peers`].
 const LB_PEERS: &[Tool] = &[tool("haproxy", &["haproxy"]), tool("iptables-restore", &["iptables"])];
 /// WireGuard's configuration tool.
 const WG: Tool = tool("wg", &["wireguard-tools"]);
-/// That, and the programs that `bench encrypted` runs over each tunnel.
+/// WireGuard's tool, and the programs that `bench encrypted` runs over each tunnel.
 const ENCRYPTED_PEERS: &[Tool] = &[
     WG,
     tool("wrk", &["wrk"]),
@@ -178,8 +178,8 @@ fn unpack_tunnels() -> Result<()> {
     unpack(UNSTABLE, TUNNELS, &["wireguard-go", "nebula"], "nebula")
 }
 
-/// Installs tools whose packages include daemons, and keeps those from starting now or at boot.
-/// A daemon that the machine had before is its owner's, and is left as it is.
+/// Installs tools whose packages include daemons, and keeps those from starting now or at boot. A
+/// daemon that was already installed is left unchanged.
 pub(crate) fn install_idle(tools: &[Tool], daemons: &[&str]) -> Result<()> {
     if tools.iter().all(|tool| on_path(tool.program)) {
         return Ok(());
@@ -191,7 +191,7 @@ pub(crate) fn install_idle(tools: &[Tool], daemons: &[&str]) -> Result<()> {
     visible(Command::new("systemctl").args(["disable", "--now", "--quiet"]).args(added))
 }
 
-/// Runs an installation, and returns those of the units that it has added.
+/// Runs an installation, and returns which of the systemd units it added.
 fn added_units<'a>(
     units: &[&'a str],
     exists: impl Fn(&str) -> Result<bool>,

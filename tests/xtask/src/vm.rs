@@ -94,7 +94,7 @@ const ESSENTIAL: &[&str] = &[
     "dual::policy::table::each_kind_of_path_once",
     "dual::sctp::over_a_clear",
 ];
-/// The other tests that depend much on the kernel.
+/// The other tests that depend heavily on the kernel.
 const THOROUGH: &[&str] = &[
     "wire::via_device",
     "wire::over_tun",
@@ -424,7 +424,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Makes `root` anew, with busybox and [`TOOLS`].
+/// Recreates `root` with busybox and [`TOOLS`].
 fn lay_out(root: &Path) -> Result<()> {
     let _ = fs::remove_dir_all(root);
     for sub in ["bin", "dev", "proc", "sys", "run", "tmp", "modules", "var/lib", "etc"] {
@@ -561,9 +561,9 @@ struct Machine<'a> {
 }
 
 impl Machine<'_> {
-    /// Runs the machine until it powers off, and passes each line of output to `log` and `hear`.
+    /// Runs the machine until it powers off, and passes each line of output to `log` and `on_line`.
     /// Returns whether it was killed for taking longer than `within`.
-    fn run(&self, log: &Path, within: Duration, mut hear: impl FnMut(&str)) -> Result<bool> {
+    fn run(&self, log: &Path, within: Duration, mut on_line: impl FnMut(&str)) -> Result<bool> {
         let mut log = fs::File::create(log).with_context(|| format!("make {}", log.display()))?;
         let processors = match self.clock {
             Clock::Host => ["-accel", "tcg,thread=multi", "-smp", &cpus()].map(str::to_owned),
@@ -606,7 +606,7 @@ impl Machine<'_> {
             match received.recv_timeout(within.saturating_sub(start.elapsed())) {
                 Ok(line) => {
                     writeln!(log, "[{:6.1}] {line}", start.elapsed().as_secs_f32())?;
-                    hear(&line);
+                    on_line(&line);
                 }
                 Err(error) => break error == RecvTimeoutError::Timeout,
             }
@@ -648,8 +648,8 @@ impl Guest<'_> {
     }
 
     /// Boots, and shows what the guest prints. The log's name is `name`.
-    fn boot(&self, name: &str, initrd: &Path) -> Result<Heard> {
-        let mut heard = Heard::default();
+    fn boot(&self, name: &str, initrd: &Path) -> Result<Console> {
+        let mut heard = Console::default();
         let machine = Machine { kernel: self.kernel, initrd, clock: Clock::Host };
         heard.late = machine.run(&self.log(name), DEADLINE, |line| {
             if heard.line(line) {
@@ -668,7 +668,7 @@ impl Guest<'_> {
     }
 
     /// Formats the error message for a failed run.
-    fn failure(&self, name: &str, Heard { passed, failed, late, .. }: &Heard) -> String {
+    fn failure(&self, name: &str, Console { passed, failed, late, .. }: &Console) -> String {
         let late = match late {
             true => format!(", ended after {} s", DEADLINE.as_secs()),
             false => String::new(),
@@ -690,7 +690,7 @@ const WHY: usize = 150;
 
 /// The results parsed from a guest's console output.
 #[derive(Default)]
-struct Heard {
+struct Console {
     /// The number of test programs that passed. `ended` counts those that finished with failed
     /// tests.
     passed: usize,
@@ -708,7 +708,7 @@ struct Heard {
     tail: VecDeque<String>,
 }
 
-impl Heard {
+impl Console {
     /// Parses a line of output, and returns whether to show it at once.
     fn line(&mut self, line: &str) -> bool {
         if self.tail.len() == WHY / 5 {
@@ -769,10 +769,10 @@ impl Heard {
 mod tests {
     use anyhow::anyhow;
 
-    use super::{Heard, Notes, UNSTABLE_MAX, WHY, sum_up};
+    use super::{Console, Notes, UNSTABLE_MAX, WHY, sum_up};
 
-    fn heard(text: &str) -> (Heard, Vec<&str>) {
-        let mut heard = Heard::default();
+    fn heard(text: &str) -> (Console, Vec<&str>) {
+        let mut heard = Console::default();
         let shown = text.lines().filter(|line| heard.line(line)).collect();
         (heard, shown)
     }

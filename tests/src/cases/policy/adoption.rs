@@ -1,5 +1,5 @@
-//! The way that the manual recommends: watch a stack, take the suggested rules, audit them, and
-//! enforce them.
+//! Adopts network policy as the manual recommends: observe a stack, apply the suggested rules,
+//! audit them, and enforce them.
 
 use std::{
     collections::BTreeSet,
@@ -74,7 +74,7 @@ pub(super) fn suggested_rules_are_audited_and_enforced(c: &Cluster) -> Result<()
     ensure!(flow["Denied"].as_u64() > Some(0) && flow["Audited"].as_u64() > Some(0), "{flow}");
     the_map_shows_the_denial(c)?;
 
-    // The load goes on until each of the four is seen to enforce its rules.
+    // The load continues until all four services enforce their rules.
     let tasks = [web, api, db, jobs];
     let outward = tasks.iter().map(|task| from_task(c, task, CLIENT.into(), 80));
     become_denied(&outward.collect::<Result<Vec<_>>>()?)?;

@@ -1,4 +1,4 @@
-//! Labels that are wrong, and labels that close everything.
+//! Invalid policy labels, and labels that deny all traffic.
 
 use anyhow::{Result, ensure};
 use mesh_lab::topology::CLIENT;
@@ -15,7 +15,7 @@ use crate::{
 
 const CREATE: &str = "service create --detach --no-resolve-image --replicas 0";
 
-/// The stock CLI knows no rules, so its refusals and warnings are the daemon's.
+/// The stock CLI does not validate rules, so these errors and warnings come from the daemon.
 pub(super) fn mistakes_are_refused_or_flagged(c: &Cluster) -> Result<()> {
     for (options, words) in [
         ("--label mesh.allow-from=api:http", ["api:http", "not a port"]),

@@ -17,7 +17,8 @@ use crate::{
 
 const NODE: &str = "w2";
 
-/// Resolves a name where a path begins, without the daemon. It must lead to the path's end.
+/// Resolves a name in the path's source namespace, without the daemon. The answer must have the
+/// path's destination address.
 fn resolve(c: &Cluster, door: &Door, name: &str) -> Result<()> {
     let kind = if door.to.is_ipv4() { "A" } else { "AAAA" };
     let enter = format!("--net={}", door.from.display());

@@ -21,7 +21,7 @@ use crate::{
     door::Door,
 };
 
-/// The rules are older than the services that they select.
+/// The rules are created before the services that they select.
 pub(super) fn rules_follow_services(c: &Cluster) -> Result<()> {
     c.network("app")?;
     let rules = "--allow-from stack=crew:7,label=role=backup:7";
@@ -38,7 +38,7 @@ pub(super) fn rules_follow_services(c: &Cluster) -> Result<()> {
     become_denied(&[by_label, to_vips(c, &member, "vault", 80)?].concat())?;
     held.iter().try_for_each(|call| call.gets_reset())?;
 
-    // Replaced rule sets may still go meanwhile, but more tasks must add nothing.
+    // Replaced rule sets may still be deleted meanwhile, but scaling up must add no entries.
     let before = rule_entries(c, "w1")?;
     c.scale("vault", 2)?;
     for task in c.scale("crew_one", 3)? {

@@ -52,7 +52,7 @@ fn a_published_port_admits_only_its_peers(c: &Cluster) -> Result<()> {
         }
     }
 
-    // The node's own port is no way around the client's rules either.
+    // The client cannot bypass its rules through a port on its own node either.
     update(c, "guest", "--allow-to none")?;
     become_denied(&own_task)?;
     update(c, "guest", "--allow-to gate:7")?;

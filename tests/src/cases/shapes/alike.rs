@@ -1,4 +1,5 @@
-//! Clusters whose nodes all have one shape, and can all be called: routed, on a VPN, or in clouds.
+//! Clusters whose nodes all have the same shape and accept inbound connections: routed, on a VPN,
+//! or behind a cloud's 1:1 NAT.
 
 use anyhow::{Result, ensure};
 use mesh_lab::Shape;
@@ -50,7 +51,8 @@ fn published_ports_answer(c: &Cluster) -> Result<()> {
         serves(c, node, 8080, &names)?;
         serves(c, node, 8081, &[node])?;
     }
-    // A task calls the port at the address that the world knows, of its own node and of another.
+    // A task connects to the port at the public address of its own node, and at that of another
+    // node.
     let tasks = c.wait_running("web", nodes.len())?;
     for node in &nodes {
         let url = format!("http://{}:8080/", node.address);

@@ -1,4 +1,4 @@
-//! The ways in which other systems fail nodes behind NAT.
+//! Nodes behind home routers, in the situations in which other systems fail.
 //!
 //! `m1` is behind 1:1 NAT and `w1` is flat, so there are two relays. `w2` and `w3` share a home,
 //! and `w4` has another with the same private subnet.
@@ -23,10 +23,10 @@ group!("homes": a_plain_join_gives_working_networks, a_cloud_node_has_its_public
     one_restart_needs_no_other, neighbours_part_only_when_their_lan_fails,
     a_new_home_learns_the_cluster, another_relay_takes_over);
 
-/// How long two homes may be apart when their relay dies.
+/// How long two homes may be unable to reach each other after their relay dies.
 const TAKE_OVER: Duration = Duration::from_secs(2);
 
-/// The lab's homes joined with nothing but a token and the manager's address.
+/// The nodes behind home routers joined with nothing but a token and the manager's address.
 fn a_plain_join_gives_working_networks(c: &Cluster) -> Result<()> {
     all_reach_all(c, &on_each(c, "")?, "app")?;
     nothing_is_wrong(c)
@@ -41,7 +41,7 @@ fn a_cloud_node_has_its_public_address(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Their peers see both at one address.
+/// Peers see both nodes at the same public address.
 fn both_nodes_of_one_home_serve(c: &Cluster) -> Result<()> {
     c.service("--name web --mode global --publish 8080:80", WHOAMI)?;
     ["m1", "w1"].into_iter().try_for_each(|node| serves(c, node, 8080, &["w2", "w3", "w4"]))
@@ -70,7 +70,7 @@ fn neighbours_part_only_when_their_lan_fails(c: &Cluster) -> Result<()> {
     reaches(c, from, to, "app")?;
     ensure!(changes()? == before, "a restart changed the neighbours");
 
-    // As when an access point begins to isolate its clients.
+    // Simulate an access point that begins to isolate its clients.
     let other = format!("{}/32", c.lab.local_address("w3")?);
     let route = |verb| c.on("w2", &["ip", "route", verb, "blackhole", &other])?.ok();
     route("add")?;
@@ -157,7 +157,7 @@ fn another_relay_takes_over(c: &Cluster) -> Result<()> {
     let relay = relay_of(c, "w2", "w4")?.context("two homes have a direct path")?;
     let pings = Asks::ping(&netns(c, from)?, address_in(to, "app")?)?;
     pause();
-    // The relay may be the only manager, so nothing asks the cluster until it is back.
+    // The relay may be the only manager, so make no API call until the relay is back.
     c.lab.set_link(&relay, false)?;
     (0..8).for_each(|_| pause());
     let answers = pings.count();

@@ -68,7 +68,8 @@ fn a_stack_is_updated_under_load(c: &Cluster) -> Result<()> {
     nothing_is_wrong(c)
 }
 
-/// Nobody can call a home, so each of these goes through a connection that the node opened.
+/// A node behind a home router accepts no inbound connections, so each command goes through a
+/// connection that the node opened.
 fn a_home_is_managed_like_any_node(c: &Cluster) -> Result<()> {
     let tasks = running(c)?;
     let (one, other) = (&task_on(&tasks, "w2")?.id, &task_on(&tasks, "w3")?.id);
@@ -81,7 +82,7 @@ fn a_home_is_managed_like_any_node(c: &Cluster) -> Result<()> {
     ensure!(c.task_sh(one, "echo $MESH_NODE")? == "w2");
     let stats = c.meshctl("m1", &format!("task stats --format {{{{.Node}}}} {other}"))?.ok()?;
     ensure!(stats == "w3", "{stats}");
-    // On its own, a worker cannot see that its narrow path to `w1` is as wide as the VPN.
+    // A worker cannot determine by itself that the low path MTU to `w1` is just the VPN's MTU.
     eventually("the home's own doctor to find nothing", SOON, || c.meshctl("w2", "doctor")?.ok())?;
     eventually("a trace from home to home", SOON, || {
         let traced = trace(c, "m1", &format!("{one} {other}"))?;

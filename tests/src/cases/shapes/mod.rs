@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::{doctor::doctor, sealed::path};
 use crate::cluster::{Cluster, SOON, Task, eventually, field, host_of, list};
 
-/// The plans whose labs are not flat, with what `lab up --shape` would be given.
+/// The plans whose labs are not flat, each with its argument for `lab up --shape`.
 const PLANS: &[(&str, &str)] = &[
     ("shapes", "m1=nat,w1=vpn,w2=home,w3=home"),
     ("long-routed", "routed"),
@@ -24,7 +24,7 @@ const PLANS: &[(&str, &str)] = &[
     ("long-underlay", "m2=routed,m3=nat,w1=vpn,w2=home:a,w3=home:a"),
 ];
 
-/// Words of the advice that every lab with fewer than three managers gets.
+/// Phrases that identify the advice about having fewer than three managers.
 const FEW_MANAGERS: [&str; 2] = ["no margin", "have an odd number"];
 
 /// The shapes of a plan's nodes.
@@ -40,7 +40,7 @@ fn address_in<'a>(task: &'a Task, network: &str) -> Result<&'a String> {
     task.addresses.get(network).with_context(|| format!("{} is not on {network}", task.name))
 }
 
-/// Waits until one task fetches from another an answer of many full packets.
+/// Waits until one task can download a response of many full-size packets from another task.
 fn reaches(c: &Cluster, from: &Task, to: &Task, network: &str) -> Result<()> {
     let url = format!("http://{}/?size=200KB", address_in(to, network)?);
     let curl = ["curl", "-sSf", "-m", "3", "-o", "/dev/null", "-w", "%{size_download}", &url];

@@ -1,4 +1,4 @@
-//! The lab's shapes themselves, and its faults in each of them. In a lab without a cluster.
+//! Tests the lab's node shapes, and fault injection for each shape, in a lab without a cluster.
 //!
 //! `m1` is flat, `m2` routed, `m3` behind 1:1 NAT and `w1` on the VPN. `w2` and `w3` share a home.
 

@@ -1,4 +1,5 @@
-//! Other clients than the CLI, as their registries ship them. `tests/clients` has their inputs.
+//! API clients other than the CLI, unmodified from their package registries. `tests/clients` has
+//! their inputs.
 
 use std::{env, fs, os::unix::fs::symlink, path::Path};
 

@@ -81,7 +81,7 @@ fn the_first_owner_keeps_a_port(n: &Node<'_>) -> Result<()> {
     let _held = n.c.lab.inside(NODE, || Ok(TcpListener::bind("0.0.0.0:8081")?))?;
     n.refuses("docker run -d --network app -p 8081:80 $SERVER", &["8081", "in use"])?;
     n.serve("box", "-p 8080:80")?;
-    // The task is beside the container, and has another target port.
+    // The task runs on the container's node, and has a different target port.
     let create = "docker -H $MANAGER service create -d --name web --hostname web -p 8080:81 \
                   --constraint node.role==worker ${SERVER/80/81} 2>&1";
     n.prints(&format!("{create} | grep -c 'container box had port 8080/tcp first'"), "1")?;

@@ -28,7 +28,8 @@ fn cp_before_the_first_start(n: &Node<'_>) -> Result<()> {
     round_trip(n, "")
 }
 
-/// The container has looked for the file before, so a write past its overlay would stay hidden.
+/// The container has already looked up the missing file, so it would not see a write that bypassed
+/// its overlay mount.
 fn cp_while_running(n: &Node<'_>) -> Result<()> {
     round_trip(n, "docker start box; docker exec box test ! -e /new")
 }

@@ -1,4 +1,4 @@
-//! The verbs of a container's life. The containers have no network, so these cases need no data
+//! A container's life cycle commands. The containers have no network, so these cases need no data
 //! plane.
 
 use anyhow::{Result, ensure};
@@ -111,7 +111,7 @@ fn a_container_holds_its_image(n: &Node<'_>) -> Result<()> {
     n.ok("docker create --name box --network none busybox echo here")?;
     n.refuses("docker rmi busybox", &["conflict"])?;
     n.prints("docker start -a box", "here")?;
-    // Force may take the image's name, but not the files that the container needs.
+    // A forced removal may untag the image, but must keep the files that the container needs.
     n.ok("docker rmi -f busybox || true; docker image prune -af")?;
     n.prints("docker start -a box", "here")
 }

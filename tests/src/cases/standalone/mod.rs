@@ -20,7 +20,7 @@ use crate::cluster::{Cluster, Ran, SOON, eventually, run};
 
 /// The node that runs the containers.
 const NODE: &str = "w1";
-/// The end of a `docker run` whose container serves `/etc` over HTTP, and stops at once.
+/// The last arguments of a `docker run` whose container serves `/etc` over HTTP, and stops at once.
 const SERVER: &str = "--stop-signal KILL busybox busybox httpd -f -p 80 -h /etc";
 /// A client that waits for ever fails its case after this many seconds.
 const SCRIPT_SECONDS_MAX: &str = "40";
@@ -62,7 +62,7 @@ fn isolated(c: &Cluster, case: fn(&Node<'_>) -> Result<()>) -> Result<()> {
     Ok(())
 }
 
-/// A user's shell whose `docker` speaks to [`NODE`].
+/// A user's shell whose `docker` connects to [`NODE`].
 struct Node<'a> {
     c: &'a Cluster,
 }
@@ -152,7 +152,8 @@ impl Node<'_> {
         self.ok("docker network prune -f; docker volume prune -af").map(drop)
     }
 
-    /// Boots every node with an empty disk, which needs nothing of the daemon that ran there.
+    /// Boots every node with an empty disk. This works even if the node's previous daemon is
+    /// broken.
     fn reinstall(&self) -> Result<()> {
         let lab = &self.c.lab;
         for node in lab.nodes() {

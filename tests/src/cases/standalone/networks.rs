@@ -14,7 +14,7 @@ cases!("networks": a_firewall_that_drops_is_reported,
     a_taken_port_is_refused, host_none_and_container_modes, bad_networks_are_refused,
     containers_share_a_port_by_address, a_link_is_a_name_for_one_container);
 
-/// Docker's engine leaves such a firewall behind.
+/// Docker's engine leaves behind a firewall like this one, which drops forwarded packets.
 fn a_firewall_that_drops_is_reported(n: &Node<'_>) -> Result<()> {
     let table =
         "table ip wall { chain out { type filter hook forward priority 0; policy drop; }; }";

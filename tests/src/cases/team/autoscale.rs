@@ -17,7 +17,7 @@ use crate::{
 group!("autoscale": from_two_to_eight_and_back_fails_no_request, bad_settings_are_refused;
     long: busy_tasks_get_company, a_new_leader_waits_for_its_own_calm_period);
 
-/// How soon a rise of the load must be followed.
+/// The time within which the service must scale up after its load rises.
 const UP_WITHIN: Duration = Duration::from_secs(15);
 
 const STACK: &str = "

@@ -1,4 +1,4 @@
-//! What a team needs of a cluster: access with roles, and tasks that follow the load.
+//! Features for teams: remote access with roles, autoscaling and rebalancing.
 
 pub mod audit;
 pub mod autoscale;

@@ -24,7 +24,8 @@ group!("remote": a_deployer_works_on_its_own_stack_alone, streams_end_with_the_u
     a_manager_that_is_cut_off_ends_its_sessions);
 
 const PORT: u16 = 2376;
-/// The promised second, and as long again for the client to exit on a busy machine.
+/// The promised second to close a connection, plus a second for the client to exit on a busy
+/// machine.
 const AT_ONCE: Duration = Duration::from_secs(2);
 const STACK: &str = "services: {web: {image: busybox, init: true, command: sleep 1000}}";
 const EVENTS: &str = "events --since 1h";

@@ -1,4 +1,4 @@
-//! Both CLIs work for the lesser roles, and get no further than the role.
+//! Both CLIs work for non-admin roles, and can do only what the role permits.
 
 use anyhow::{Result, ensure};
 

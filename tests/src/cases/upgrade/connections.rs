@@ -31,7 +31,7 @@ type Streams = Vec<(String, TcpStream)>;
 pub(super) struct Connections {
     idle: Streams,
     busy: JoinHandle<Result<()>>,
-    /// The busy ones end when this is dropped.
+    /// The busy connections end when this sender is dropped.
     running: mpsc::Sender<()>,
     /// A counter of the worker before the upgrade.
     counted: u64,
@@ -52,7 +52,7 @@ impl Connections {
         Ok(Self { idle, busy, running, counted })
     }
 
-    /// Waits until every node has given up the maps of the last release whose layout has changed,
+    /// Waits until every node has removed the maps of the last release whose layout has changed,
     /// checks the connections, and closes them.
     pub(super) fn survive_the_migration(mut self, c: &Cluster) -> Result<()> {
         for node in c.lab.nodes() {
@@ -81,7 +81,7 @@ fn connect(c: &Cluster, workload: &Workload<'_>) -> Result<Streams> {
     };
     let mut streams: Streams =
         c.lab.inside("client", || c.lab.nodes().into_iter().map(through).collect())?;
-    // The backends take turns, so one of these is on the caller's own node.
+    // The backends take turns, so one of these connections goes to the caller's own node.
     for _ in c.lab.nodes() {
         streams.push(("the VIP".to_owned(), workload.connect_to_vip()?));
     }

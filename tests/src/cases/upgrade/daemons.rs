@@ -158,8 +158,8 @@ pub(super) fn wait_level_raised(c: &Cluster) -> Result<()> {
     })
 }
 
-/// A manager of an earlier release would drop what it does not know, so it must stay out of a
-/// cluster whose level has risen. Installing this build again brings it back.
+/// A manager of an earlier release would drop unknown fields, so it must stay out of a cluster
+/// whose level has risen. Installing this build again brings it back.
 pub(super) fn a_downgraded_manager_stays_out(c: &Cluster, release: Release) -> Result<()> {
     const NODE: &str = "m3";
     // A manager that has not stored the new level yet would start, and stop only later.

@@ -152,7 +152,7 @@ fn create(c: &Cluster, node: &str, options: &str, script: &str) -> Result<()> {
     Cli::current(c).run("m1", &line, &[script], "")?.ok().map(drop)
 }
 
-/// The same, and waits for its only task.
+/// Like [`create`], but waits for the service's only task.
 fn start(c: &Cluster, node: &str, name: &str, options: &str, script: &str) -> Result<Task> {
     create(c, node, &format!("--name {name} {options}"), script)?;
     Ok(c.wait_running(name, 1)?.remove(0))
@@ -160,7 +160,7 @@ fn start(c: &Cluster, node: &str, name: &str, options: &str, script: &str) -> Re
 
 const HTTPD: &str = "exec busybox httpd -f -h /etc";
 
-/// The old worker measures neither figure, which must not read as zero.
+/// The old worker measures neither figure, so both must be shown as unknown and not as zero.
 fn the_old_workers_figures_are_unknown(c: &Cluster) -> Result<()> {
     start(c, WORKER, "limited", "--limit-cpu 0.5", HTTPD)?;
     let task =
@@ -172,7 +172,7 @@ fn the_old_workers_figures_are_unknown(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The old worker would leave the name out, and would try to pull the id.
+/// The old worker would omit the `host-gateway` entry, and would try to pull an image by its id.
 fn new_specs_avoid_the_old_worker(c: &Cluster) -> Result<()> {
     let place = format!("--constraint node.hostname=={WORKER} --no-resolve-image");
     for (name, rest) in [
@@ -219,7 +219,7 @@ fn keys_rotate_under_load_beside_the_old_worker(c: &Cluster) -> Result<()> {
     load.stop()?.none_failed()
 }
 
-/// The old worker would not find such a node at its private address.
+/// The old worker would not find a node behind NAT at its private address.
 fn nat_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
     let added = c.lab.add_shaped_node(Role::Worker, &Shape::Nat(None), Vec::new());
     let listed = c.meshctl("m1", "node ls --format {{.Hostname}}")?.ok()?;
@@ -235,7 +235,7 @@ fn ipv6_tasks_avoid_the_old_worker(c: &Cluster) -> Result<()> {
     c.network_by("meshctl", "--ipv6 six")?;
     let place = format!("node.hostname=={WORKER}");
     c.create(&["--name", "waits", "--network", "six", "--constraint", &place], &["sleep", "1d"])?;
-    // As many tasks as nodes would otherwise be spread over all of them.
+    // The service has as many tasks as there are nodes, so one would normally go to the old worker.
     c.service("--name six --network six --replicas 4", WHOAMI)?;
     let tasks = c.wait_running("six", 4)?;
     ensure!(tasks.iter().all(|task| task.node != WORKER), "{tasks:?}");
@@ -291,7 +291,7 @@ fn the_old_worker_is_named_as_balancing_alike(c: &Cluster) -> Result<()> {
         Ok(())
     };
     warns(&create)?;
-    // An update does not repeat a warning that held before it.
+    // An update does not repeat a warning that already applied before the update.
     c.meshctl("m1", "service update --detach --lb-prefer none near")?.ok()?;
     warns("service update --detach --lb-affinity client-ip near")
 }
@@ -368,7 +368,8 @@ fn the_old_worker_applies_the_drain_timeout(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The old worker sends only texts. A path with `health` in it once got the wrong remedy.
+/// The old worker sends errors only as text. A file path that contains `health` must not select the
+/// wrong remedy.
 fn the_old_workers_errors_get_causes(c: &Cluster) -> Result<()> {
     let failures = [
         ("mount", "--mount type=bind,src=/nosuch/healthdata,dst=/data busybox true"),
@@ -402,8 +403,8 @@ fn the_old_workers_errors_get_causes(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Two stacks each have a `db` on the old worker. Its resolver answers as it did, and
-/// `status` says so; a caller on a new node gets the new answers.
+/// Two stacks each have a `db` on the old worker. Its resolver keeps its old behaviour, and
+/// `status` reports that. A caller on a new node gets the new answers.
 fn new_nodes_resolve_new_names(c: &Cluster) -> Result<()> {
     let start = |name: &str, node: &str, options: &str| {
         let (stack, _) = name.split_once('_').context("the name has no stack")?;
@@ -444,14 +445,15 @@ fn new_nodes_resolve_new_names(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// `stack deploy` looks for a volume on all nodes, and warns of those that cannot tell.
+/// `stack deploy` looks for a volume on all nodes, and warns about nodes that are too old to
+/// answer.
 fn the_old_worker_is_named_as_unasked(c: &Cluster) -> Result<()> {
     let nodes = c.api("GET", "/mesh/volume/nosuch/nodes")?;
     ensure!(nodes == json!({"Found": [], "Unknown": [WORKER]}), "{nodes}");
     Ok(())
 }
 
-/// The old worker would neither add the alternative name `gw0` nor tell that name to its hooks.
+/// The old worker would neither add the alternative name `gw0` nor pass that name to its hooks.
 fn the_old_worker_keeps_gw0(c: &Cluster) -> Result<()> {
     for (node, name) in [(WORKER, "gw0"), ("m1", "eth0")] {
         c.service(&format!("--name {name} --constraint node.hostname=={node}"), "sleep 1d")?;

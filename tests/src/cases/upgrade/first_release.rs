@@ -23,7 +23,7 @@ use crate::{
 
 /// A service with a constraint that the first release does not know.
 const NEW: &str = "--name labelled --constraint engine.labels.disk==ssd --network app";
-/// Plain text to the first release.
+/// The first release treats this template as plain text.
 const TEMPLATE: &str = "{{.Node.Hostname}}";
 
 const FIELDS: &Fields = &[
@@ -72,7 +72,7 @@ pub(super) fn from_the_first_release(c: &Cluster) -> Result<()> {
     daemons::a_downgraded_manager_stays_out(c, Release::FIRST)
 }
 
-/// While m1 and w1 are old.
+/// Runs while m1 and w1 still have the first release.
 fn diagnostics_name_the_old_nodes(c: &Cluster) -> Result<()> {
     eventually("only the old nodes to go uncounted", SOON, || {
         let warning = c.meshctl("m2", "service lb web")?.stderr;

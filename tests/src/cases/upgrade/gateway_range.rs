@@ -43,7 +43,7 @@ fn join_and_upgrade(c: &Cluster) -> Result<()> {
         c.service(&format!("--name {name} --constraint node.hostname=={node}"), WHOAMI)?;
         c.wait_running(name, 1).map(drop)
     };
-    // The DNS server outside could not answer an address that was not masqueraded.
+    // The external DNS server can reply only if the task's address was masqueraded.
     let goes_out = |task: &str, gateway: &str| -> Result<()> {
         let script = format!("timeout 10 bash -c ': </dev/tcp/{outside}/53' && ip route");
         let routes = c.task_sh(task, &script)?;

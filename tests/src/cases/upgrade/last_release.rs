@@ -54,7 +54,7 @@ const STILL_WORK: &[&str] = &[
     "system df",
 ];
 
-/// With autolock, as docs/install.md describes it.
+/// Upgrades with autolock on, as docs/install.md describes.
 pub(super) fn node_by_node_under_load(c: &Cluster) -> Result<()> {
     daemons::form_cluster(c, Release::LAST)?;
     let mut workload = Workload::create(c, 4)?;
@@ -97,7 +97,7 @@ pub(super) fn node_by_node_under_load(c: &Cluster) -> Result<()> {
     workload.old.ok("m1", "stack rm shop").map(drop)
 }
 
-/// The tasks of the last release are then replaced, still under load.
+/// After the upgrade, the tasks that the last release started are replaced, still under load.
 pub(super) fn all_at_once(c: &Cluster) -> Result<()> {
     daemons::form_cluster(c, Release::LAST)?;
     let workload = Workload::create(c, 4)?;

@@ -96,7 +96,7 @@ impl Listeners {
         Ok(Self(all))
     }
 
-    /// Checks that no socket listens that did not when this list was made.
+    /// Checks that no listening socket was added since this list was made.
     pub(super) fn none_added(&self, c: &Cluster) -> Result<()> {
         eventually("no further socket to listen", SOON, || {
             let now = Self::list(c)?;

@@ -43,7 +43,8 @@ impl Snapshot {
 
     /// Checks that every recorded value is still shown. Objects and fields may have been added.
     pub(super) fn is_preserved(&self, c: &Cluster) -> Result<()> {
-        // A node is not ready until its session is back. Lost data does not come back by waiting.
+        // Retry, because a node is not ready until its session is back. Retrying cannot hide lost
+        // data.
         eventually("the cluster to show what it showed before", SOON, || {
             let now = Self::take(c, self.fields, |_, _| true)?;
             let mut found = Vec::new();

@@ -64,7 +64,8 @@ pub(super) struct Workload<'a> {
 }
 
 impl<'a> Workload<'a> {
-    /// Creates it all, and waits until it runs. `shop_web` runs on each of the `active` nodes.
+    /// Creates all objects, and waits until the tasks run. `shop_web` runs on each of the `active`
+    /// nodes.
     pub(super) fn create(c: &'a Cluster, active: usize) -> Result<Self> {
         let old = Cli::released(c, Release::LAST)?;
         registry::start(&c.lab)?;
@@ -124,8 +125,8 @@ impl<'a> Workload<'a> {
         })
     }
 
-    /// Checks that the upgraded cluster can go on with what the last release made. It replaces the
-    /// tasks of `shop_store`.
+    /// Checks that the upgraded cluster can use the objects that the last release created. It
+    /// replaces the tasks of `shop_store`.
     pub(super) fn goes_on(&mut self) -> Result<()> {
         self.serves()?;
         self.jobs_follow_their_schedules()?;

@@ -35,7 +35,7 @@ const NODES: [(&str, &str); 5] = [
 const CLIENT: &str = "198.51.100.7";
 const REPLICAS: usize = 5;
 /// How long a fresh service may take until its name, VIP and ports work everywhere.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs the demo, and fails if any of its claims fails.
 pub(crate) fn run(keep: bool) -> Result<()> {

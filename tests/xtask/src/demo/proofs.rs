@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use super::{CLIENT, Demo, LAB, NODES, PATIENCE, REPLICAS};
+use super::{CLIENT, Demo, LAB, NODES, REPLICAS, TIMEOUT};
 use crate::{
     images,
     shell::{eventually, output},
@@ -75,14 +75,14 @@ impl Demo {
         while served_by.len() < REPLICAS {
             for (node, address) in NODES {
                 let get = ["curl", "-sSi", "--max-time", "5", &format!("http://{address}/")];
-                let page = eventually(PATIENCE, || {
+                let page = eventually(TIMEOUT, || {
                     self.on("client", &get).with_context(|| format!("through {node}"))
                 })?;
                 ensure!(page.contains("Welcome to nginx!"), "{node} answers {page}");
                 let by = page.lines().find_map(|line| line.strip_prefix("X-Served-By: "));
                 served_by.insert(by.unwrap_or_default().trim().to_owned());
             }
-            ensure!(begin.elapsed() < PATIENCE, "only {served_by:?} answer");
+            ensure!(begin.elapsed() < TIMEOUT, "only {served_by:?} answer");
         }
         let took = begin.elapsed().as_secs_f64();
         Ok(format!(
@@ -98,7 +98,7 @@ impl Demo {
     }
 
     pub(super) fn name_resolves(&self) -> Result<String> {
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let vip = self.in_task("iperf.1", &["dig", "+short", "+time=1", "web"])?;
             let tasks = self.in_task("iperf.1", &["dig", "+short", "+time=1", "tasks.web"])?;
             let tasks: BTreeSet<_> = tasks.lines().collect();
@@ -113,7 +113,7 @@ impl Demo {
         let script = format!(
             "for i in $(seq {REQUESTS}); do curl -s --max-time 5 http://web/ || exit 1; echo; done"
         );
-        let answers = eventually(PATIENCE, || self.in_task("iperf.1", &["sh", "-c", &script]))?;
+        let answers = eventually(TIMEOUT, || self.in_task("iperf.1", &["sh", "-c", &script]))?;
         let mut tasks = BTreeMap::<String, usize>::new();
         let mut nodes = BTreeSet::new();
         for line in answers.lines().filter(|line| !line.trim().is_empty()) {
@@ -137,7 +137,7 @@ impl Demo {
         let mut slowest = Duration::ZERO;
         for (node, address) in NODES {
             let url = format!("http://{address}:8080/");
-            let answer = eventually(PATIENCE, || {
+            let answer = eventually(TIMEOUT, || {
                 let begin = Instant::now();
                 let said = self.on("client", &["curl", "-sS", "--max-time", "5", &url]);
                 let said = said.with_context(|| format!("through {node}"))?;
@@ -156,7 +156,7 @@ impl Demo {
 
     pub(super) fn outside(&self) -> Result<String> {
         let url = "http://www.example.test/";
-        let said = eventually(PATIENCE, || {
+        let said = eventually(TIMEOUT, || {
             self.in_task("iperf.1", &["curl", "-sS", "-4", "--max-time", "5", url])
         })?;
         let answer: Value = serde_json::from_str(&said).with_context(|| format!("{said:?}"))?;

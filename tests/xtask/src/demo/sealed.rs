@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{Demo, LAB, PATIENCE};
+use super::{Demo, LAB, TIMEOUT};
 use crate::shell::{eventually, output};
 
 /// A string that a task sends, and that must not appear on the wire.
@@ -58,7 +58,7 @@ impl<'a> Capture<'a> {
             .context("start a capture")?;
         let capture = Self { child, file };
         // The capture writes the file's header once its socket is open.
-        eventually(PATIENCE, || {
+        eventually(TIMEOUT, || {
             let length = fs::metadata(file).map_or(0, |meta| meta.len());
             ensure!(length > 0, "nothing is captured");
             Ok(())

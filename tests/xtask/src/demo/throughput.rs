@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use super::{Demo, LAB, PATIENCE, REPLICAS};
+use super::{Demo, LAB, REPLICAS, TIMEOUT};
 use crate::{
     peer::{self, BridgeVxlan},
     shell::{eventually, output},
@@ -27,10 +27,10 @@ impl Demo {
                 .find(|task| node_of(task).is_ok_and(|node| node != server_node));
             client.with_context(|| format!("no task of {clients} is on another node"))
         };
-        let sealed_client = elsewhere("iperf.1", "web")?;
+        let encrypted_client = elsewhere("iperf.1", "web")?;
         let clear_client = elsewhere("clear-server.1", "clear-client")?;
         let to = |client: &str, server: &str| {
-            let report = eventually(PATIENCE, || {
+            let report = eventually(TIMEOUT, || {
                 self.in_task(client, &["iperf3", "-J", "-t", ROUND_SECONDS, "-c", server])
             });
             gbits(report?)
@@ -38,11 +38,11 @@ impl Demo {
         let bridge = BridgeVxlan::build(LAB)?;
         let _server = Background::start("ip", &["netns", "exec", &bridge.task(1), "iperf3", "-s"])?;
         let bridge_client = bridge.task(0);
-        let (mut ours, mut sealed, mut theirs) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut ours, mut encrypted, mut theirs) = (Vec::new(), Vec::new(), Vec::new());
         for _ in 0..ROUNDS {
             ours.push(to(&clear_client, "tasks.clear-server")?);
-            sealed.push(to(&sealed_client, "tasks.iperf")?);
-            theirs.push(gbits(eventually(PATIENCE, || {
+            encrypted.push(to(&encrypted_client, "tasks.iperf")?);
+            theirs.push(gbits(eventually(TIMEOUT, || {
                 let head = ["netns", "exec", &bridge_client];
                 output(
                     "ip",
@@ -51,9 +51,9 @@ impl Demo {
                 )
             })?)?);
         }
-        let (ours, sealed, theirs) = (median(ours), median(sealed), median(theirs));
+        let (ours, encrypted, theirs) = (median(ours), median(encrypted), median(theirs));
         Ok(format!(
-            "{ours:.1} against {theirs:.1} Gbit/s, {:.2} times; encrypted {sealed:.1}",
+            "{ours:.1} against {theirs:.1} Gbit/s, {:.2} times; encrypted {encrypted:.1}",
             ours / theirs
         ))
     }

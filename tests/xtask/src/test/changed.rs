@@ -1,4 +1,4 @@
-//! `cargo xtask test --changed`: from the files that differ to the tests that they can affect.
+//! `cargo xtask test --changed`: maps changed files to the tests that they can affect.
 //!
 //! Lints and unit tests follow the dependencies between packages, so none is missed. Every lab
 //! runs the whole product, so lab cases are chosen by subject; only a whole run tries them all.
@@ -132,7 +132,7 @@ fn affected(files: &[&str], workspace: &BTreeMap<String, Package>) -> Scope {
     scope
 }
 
-/// The rows of a table whose path the file is below.
+/// Returns the rows of a table whose path is a prefix of the file's path.
 fn below<'a, T>(
     table: &'a [(&'a str, T)],
     file: &'a str,

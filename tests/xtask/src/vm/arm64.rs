@@ -38,7 +38,7 @@ const TOOLING: [&str; 6] =
 const NO_SIMULATIONS: &str = "--skip sim:: --skip tests::histories --skip tests::distance \
                               --skip tests::cluster:: --skip tests::every_two_nodes \
                               --skip tests::hours_of";
-/// Leaves out the tests that need extended attributes of users. The guest has only tmpfs, which
+/// Leaves out the tests that need `user.*` extended attributes. The guest has only tmpfs, which
 /// lacks them before Linux 6.6.
 const NO_ATTRIBUTES: &str = "--skip logs::tests::a_gap_is --skip logs::tests::a_rotation_while \
                              --skip logs::tests::an_older_file --skip logs::tests::only_a_reader \
@@ -74,7 +74,7 @@ pub(super) fn fetch(dir: &Path) -> Result<Kernel> {
     Ok(Kernel { series: NAME, architecture: Arm64, release, root })
 }
 
-/// Makes `root` anew, with the guest's system and this repository's files, which unit tests read.
+/// Recreates `root` with the guest's system and this repository's files, which unit tests read.
 pub(super) fn lay_out(kernel: &Kernel, root: &Path) -> Result<()> {
     let _ = fs::remove_dir_all(root);
     quiet(Command::new("cp").arg("-a").arg(&kernel.root).arg(root))?;

@@ -58,17 +58,17 @@ pub(super) struct Script<'a> {
 }
 
 impl Script<'_> {
-    /// Boots the machine, passes each line that the script prints to `hear`, and returns the
+    /// Boots the machine, passes each line that the script prints to `on_line`, and returns the
     /// script's exit status.
-    pub(super) fn run(&self, dir: &Path, mut hear: impl FnMut(&str)) -> Result<i32> {
+    pub(super) fn run(&self, dir: &Path, mut on_line: impl FnMut(&str)) -> Result<i32> {
         let Self { kernel, within, .. } = *self;
         let name = format!("{}-{}", self.name, kernel.series);
         let log = dir.join(format!("{name}.log"));
         let initrd = self.image(dir, &name).with_context(|| format!("lay out machine {name}"))?;
-        let mut said = Said::default();
+        let mut said = ScriptOutput::default();
         let machine = Machine { kernel, initrd: &initrd, clock: Clock::Instructions };
         let late =
-            machine.run(&log, within, |line| said.line(line).into_iter().for_each(&mut hear));
+            machine.run(&log, within, |line| said.line(line).into_iter().for_each(&mut on_line));
         let _ = fs::remove_file(initrd);
         let log = log.display();
         match (late?, said.status) {
@@ -117,12 +117,12 @@ impl Script<'_> {
 
 /// Separates a script's output from that of the firmware and the kernel.
 #[derive(Default)]
-struct Said {
+struct ScriptOutput {
     begun: bool,
     status: Option<i32>,
 }
 
-impl Said {
+impl ScriptOutput {
     /// Returns the part of a console line that the script printed, if any.
     fn line<'a>(&mut self, line: &'a str) -> Option<&'a str> {
         if !self.begun || self.status.is_some() {
@@ -215,11 +215,11 @@ const UNSTABLE: &str = "VM-UNSTABLE ";
 
 #[cfg(test)]
 mod tests {
-    use super::Said;
+    use super::ScriptOutput;
 
     #[test]
     fn a_script_is_heard_from_its_beginning_to_its_end() {
-        let mut said = Said::default();
+        let mut said = ScriptOutput::default();
         let all = "SeaBIOS\nVM-KERNEL 6.1\none\n\ntwoVM-RESULT 3\nreboot: Power down";
         let heard: Vec<_> = all.lines().filter_map(|line| said.line(line)).collect();
         assert_eq!((heard, said.status), (vec!["one", "", "two"], Some(3)));
@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn a_machine_that_dies_gives_no_status() {
-        let mut said = Said::default();
+        let mut said = ScriptOutput::default();
         assert_eq!(["VM-KERNEL 6.1", "panic"].map(|line| said.line(line)), [None, Some("panic")]);
         assert_eq!(said.status, None);
     }
