@@ -554,7 +554,7 @@ fn a_name_on_other_networks_is_explained() {
     let mut snapshot = snapshot();
     snapshot.endpoints.push(endpoint(1, 1000, 12, "API.1", "10.0.0.99"));
     let index = Index::new(&snapshot);
-    for (name, said) in [
+    for (name, explanation) in [
         ("db.", Some("db exists, but shares no network with API")),
         ("tasks.db.", Some("db exists, but shares no network with API")),
         ("db.front.", Some("db exists, but shares no network with API")),
@@ -565,7 +565,7 @@ fn a_name_on_other_networks_is_explained() {
     ] {
         let reply = reply(answer(&index, client(), &with_edns(name), Transport::Udp, 0));
         assert_eq!(reply.metadata.response_code, ResponseCode::NXDomain, "{name}");
-        assert_eq!(explained(&reply).as_deref(), said, "{name}");
+        assert_eq!(explained(&reply).as_deref(), explanation, "{name}");
     }
     assert!(reply(decide(client(), "db.", RecordType::A)).edns.is_none(), "it asked without");
 }
@@ -573,20 +573,20 @@ fn a_name_on_other_networks_is_explained() {
 #[test]
 fn a_failure_names_the_servers() {
     let ask = with_edns("example.test.");
-    let said = |unanswered: &Unanswered| {
+    let failure_of = |unanswered: &Unanswered| {
         let reply = Message::from_vec(&failure(&ask, unanswered).unwrap()).unwrap();
         (reply.metadata.response_code, explained(&reply).unwrap())
     };
     let server = |last: u8| ([192, 0, 2, last], 53).into();
     let mut unanswered = Unanswered { failed: vec![(server(1), Failure::Silent)], refusal: None };
     let silent = "DNS server 192.0.2.1 does not answer";
-    assert_eq!(said(&unanswered), (ResponseCode::ServFail, silent.to_owned()));
+    assert_eq!(failure_of(&unanswered), (ResponseCode::ServFail, silent.to_owned()));
     let mut refusal = ask.clone();
     (refusal[2], refusal[3]) = (0x81, ResponseCode::Refused.low());
     unanswered.refusal = Some(refusal);
     unanswered.failed.push((server(2), Failure::Refused));
     let both = format!("{silent}; DNS server 192.0.2.2 answers REFUSED");
-    assert_eq!(said(&unanswered), (ResponseCode::Refused, both));
+    assert_eq!(failure_of(&unanswered), (ResponseCode::Refused, both));
 }
 
 #[test]

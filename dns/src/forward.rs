@@ -329,8 +329,8 @@ mod tests {
         let ask = |upstreams| forward(&query, upstreams, Transport::Udp, None, |_| ());
         let upstreams = [[silent, good], [forgetful, silent], [late, silent]];
         let [one, two, three] = &upstreams;
-        let said = tokio::join!(ask(one), ask(two), ask(three));
-        assert!(said.0.is_ok() && said.1.is_ok() && said.2.is_ok(), "{said:?}");
+        let results = tokio::join!(ask(one), ask(two), ask(three));
+        assert!(results.0.is_ok() && results.1.is_ok() && results.2.is_ok(), "{results:?}");
     }
 
     proptest! {

@@ -235,7 +235,7 @@ pub fn desired(input: &Input) -> Desired {
     let peers = Peers::new(input);
     let mut out = Builder {
         input,
-        has_narrow_path: peers.has_narrow_path(),
+        has_low_path_mtu: peers.has_low_path_mtu(),
         peers,
         ingress_vni: input.records.ingress().map_or(0, |network| network.vni.get()),
         objects: BTreeMap::new(),
@@ -274,8 +274,8 @@ pub fn gateway_ranges(local: IpNetwork, records: &RecordSet) -> Vec<IpNetwork> {
 struct Builder<'a> {
     input: &'a Input<'a>,
     peers: Peers<'a>,
-    /// See [`Peers::has_narrow_path`].
-    has_narrow_path: bool,
+    /// See [`Peers::has_low_path_mtu`].
+    has_low_path_mtu: bool,
     ingress_vni: u32,
     objects: BTreeMap<Key, Value>,
     /// Endpoints that are attached on this node.

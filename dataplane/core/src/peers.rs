@@ -125,7 +125,7 @@ impl<'a> Peers<'a> {
     }
 
     /// Whether the clear tunnel to some node has a path MTU below IPv6's minimum.
-    pub(crate) fn has_narrow_path(&self) -> bool {
+    pub(crate) fn has_low_path_mtu(&self) -> bool {
         let mut nodes = self.input.records.nodes.values();
         nodes.any(|node| (1..Mtu::MIN.get()).contains(&self.path_mtu(node, false)))
     }

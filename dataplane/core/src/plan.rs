@@ -151,7 +151,7 @@ pub(crate) fn ops(
         }
     }
     for (key, value) in &want {
-        narrow_port(key, value, &want, &mut seen, &mut ops);
+        restrict_port(key, value, &want, &mut seen, &mut ops);
     }
 
     let mut puts: Vec<Op> =
@@ -201,7 +201,7 @@ fn creation_rank(key: &Key, want: &BTreeMap<&Key, &Value>, seen: &BTreeMap<&Key,
 /// If the object is a published port, closes it at the addresses that it is about to lose, and at
 /// no others. The port may be passing to another service. So it is closed before its table changes,
 /// and opened at new addresses afterwards: neither service ever answers at the other's addresses.
-fn narrow_port<'a>(
+fn restrict_port<'a>(
     key: &Key,
     value: &Value,
     want: &BTreeMap<&'a Key, &'a Value>,
@@ -229,8 +229,8 @@ fn narrow_port<'a>(
         }
     }
     let Some(old) = seen.get(key).copied() else { return };
-    let mut narrowed = old.clone();
-    let Value::Published { exposure, .. } = &mut narrowed else { return };
+    let mut restricted = old.clone();
+    let Value::Published { exposure, .. } = &mut restricted else { return };
     for (&binding, &link) in want.range::<Key, _>(bindings) {
         let restricts = seen.contains_key(binding) && *link != Value::Binding(ANY_LINK);
         if restricts || !exposure.is_bound(family_of(binding)) {
@@ -238,9 +238,9 @@ fn narrow_port<'a>(
             seen.insert(binding, link);
         }
     }
-    *exposure = exposure.narrowed_to(*wanted);
-    if narrowed != *old {
-        ops.push(Op::Put { key: key.clone(), value: narrowed, old: Some(old.clone()) });
+    *exposure = exposure.intersection(*wanted);
+    if restricted != *old {
+        ops.push(Op::Put { key: key.clone(), value: restricted, old: Some(old.clone()) });
     }
 }
 

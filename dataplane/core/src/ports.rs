@@ -246,8 +246,11 @@ impl Ports {
             if let Some(known) = known {
                 known.places.clone_from(&claim.places);
                 let grows = Family::ALL.iter().any(|it| claim.reach.exceeds(&known.reach, *it));
-                known.reach =
-                    if grows { known.reach.narrowed_to(&claim.reach) } else { claim.reach.clone() };
+                known.reach = if grows {
+                    known.reach.intersection(&claim.reach)
+                } else {
+                    claim.reach.clone()
+                };
             }
             if !unchecked.is_empty() {
                 claim.unchecked = unchecked;
@@ -266,9 +269,9 @@ impl Ports {
     /// Gives each unsure port to the host program that has it, or otherwise to the mesh. Returns
     /// whether any port's owner or addresses changed.
     ///
-    /// `told` holds the ports at which a program's `bind` already fails. A port that the mesh takes
-    /// stays unsure until it is in `told`, because a program may bind it before then.
-    pub fn settle(&mut self, mut programs: Programs, told: &BTreeSet<PortKey>) -> bool {
+    /// `guarded` holds the ports at which a program's `bind` already fails. A port that the mesh
+    /// takes stays unsure until it is in `guarded`, because a program may bind it before then.
+    pub fn settle(&mut self, mut programs: Programs, guarded: &BTreeSet<PortKey>) -> bool {
         let mut changed = false;
         for (key, claim) in std::mem::take(&mut self.unsure) {
             let before = self.known.get(&key);
@@ -281,7 +284,7 @@ impl Ports {
                 }
             }
             let is_new = before != Some(&port);
-            if port.opening().0 != Answers::Nowhere && (is_new || !told.contains(&key)) {
+            if port.opening().0 != Answers::Nowhere && (is_new || !guarded.contains(&key)) {
                 self.unsure.insert(key, claim);
             }
             if is_new {

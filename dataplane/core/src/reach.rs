@@ -42,7 +42,7 @@ impl Exposure {
     }
 
     /// The intersection of both exposures.
-    pub(crate) fn narrowed_to(self, other: Self) -> Self {
+    pub(crate) fn intersection(self, other: Self) -> Self {
         Self {
             ipv6: self.ipv6 && other.ipv6,
             bound4: self.bound4 || other.bound4,
@@ -125,10 +125,10 @@ impl Reach {
     }
 
     /// The intersection with `other`.
-    pub(crate) fn narrowed_to(&self, other: &Self) -> Self {
+    pub(crate) fn intersection(&self, other: &Self) -> Self {
         let mut addresses = self.addresses.clone();
         addresses.extend(&other.addresses);
         addresses.retain(|address, _| self.covers(*address) && other.covers(*address));
-        Self { exposure: self.exposure.narrowed_to(other.exposure), addresses }
+        Self { exposure: self.exposure.intersection(other.exposure), addresses }
     }
 }

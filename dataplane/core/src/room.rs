@@ -49,12 +49,12 @@ pub(crate) fn share(demands: &[Demand], capacity: u32) -> Vec<Form> {
     for (form, budget) in [(Form::Turns, budget + capacity / 16), (Form::Full, budget)] {
         let used: usize = demands.iter().zip(&forms).map(|(it, has)| it.lens[*has as usize]).sum();
         let open = demands.iter().enumerate().filter(|(_, demand)| demand.agreed.is_none());
-        let wishes = open.map(|(at, demand)| {
+        let requests = open.map(|(at, demand)| {
             let len = demand.lens[form as usize];
             let extra = len.saturating_sub(demand.lens[forms[at] as usize]);
-            Wish { can_wait: demand.can_wait, len, at, extra }
+            Request { can_wait: demand.can_wait, len, at, extra }
         });
-        for at in grant(wishes.collect(), budget.saturating_sub(used)) {
+        for at in grant(requests.collect(), budget.saturating_sub(used)) {
             forms[at] = form;
         }
     }
@@ -64,14 +64,19 @@ pub(crate) fn share(demands: &[Demand], capacity: u32) -> Vec<Form> {
 /// Decides the forms on which all nodes must agree, and gives the other services lists.
 fn published(demands: &[Demand], budget: usize) -> Vec<Form> {
     let mut forms = vec![Form::List; demands.len()];
-    let (mut used, mut wishes) = (0, Vec::new());
+    let (mut used, mut requests) = (0, Vec::new());
     for (at, demand) in demands.iter().enumerate() {
         let Some((small, len)) = demand.agreed else { continue };
         used += small;
         forms[at] = Form::Turns;
-        wishes.push(Wish { can_wait: demand.can_wait, len, at, extra: len.saturating_sub(small) });
+        requests.push(Request {
+            can_wait: demand.can_wait,
+            len,
+            at,
+            extra: len.saturating_sub(small),
+        });
     }
-    for at in grant(wishes, budget.saturating_sub(used)) {
+    for at in grant(requests, budget.saturating_sub(used)) {
         forms[at] = Form::Full;
     }
     forms
@@ -79,7 +84,7 @@ fn published(demands: &[Demand], budget: usize) -> Vec<Form> {
 
 /// A service's request for a larger table. Requests are granted in sort order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Wish {
+struct Request {
     can_wait: bool,
     /// The length of the larger table. Unlike `extra`, it seldom changes with one backend.
     len: usize,
@@ -90,14 +95,14 @@ struct Wish {
 }
 
 /// The positions of the services whose requests fit.
-fn grant(mut wishes: Vec<Wish>, mut room: usize) -> Vec<usize> {
+fn grant(mut requests: Vec<Request>, mut room: usize) -> Vec<usize> {
     // The requests come in long sorted runs, which the stable sort only has to merge.
-    wishes.sort();
+    requests.sort();
     let mut granted = Vec::new();
-    for wish in wishes {
-        if let Some(left) = room.checked_sub(wish.extra) {
+    for request in requests {
+        if let Some(left) = room.checked_sub(request.extra) {
             room = left;
-            granted.push(wish.at);
+            granted.push(request.at);
         }
     }
     granted

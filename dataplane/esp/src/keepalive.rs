@@ -55,30 +55,30 @@ struct Mapping {
 pub struct Keepalives {
     mappings: BTreeMap<NodeNumber, Mapping>,
     /// When a packet last arrived from any peer, or when the wait for the first packet began.
-    heard: Duration,
+    last_received: Duration,
 }
 
 impl Keepalives {
     /// Records that a peer has answered a keepalive.
     pub fn answered(&mut self, now: Duration) {
-        self.heard = now;
+        self.last_received = now;
     }
 
     /// Returns what is due. `peers` are those beyond the router. Call it several times a second,
     /// and at once after new keys.
     pub fn tick(&mut self, now: Duration, peers: &BTreeMap<NodeNumber, Traffic>) -> Due {
         self.mappings.retain(|peer, _| peers.contains_key(peer));
-        let heard = |(peer, mapping): (&NodeNumber, &Mapping)| {
+        let has_received = |(peer, mapping): (&NodeNumber, &Mapping)| {
             peers.get(peer).is_some_and(|traffic| traffic.received != mapping.received)
         };
-        if self.mappings.is_empty() || self.mappings.iter().any(heard) {
-            self.heard = now;
+        if self.mappings.is_empty() || self.mappings.iter().any(has_received) {
+            self.last_received = now;
         }
         let count = u32::try_from(peers.len()).unwrap_or(u32::MAX);
         let interval = PER_PEER.saturating_mul(count).clamp(INTERVAL.0, INTERVAL.1);
-        let new_port = now.saturating_sub(self.heard) >= 2 * interval + GRACE;
+        let new_port = now.saturating_sub(self.last_received) >= 2 * interval + GRACE;
         if new_port {
-            self.heard = now;
+            self.last_received = now;
             self.mappings.clear();
         }
         let mut due = Vec::new();

@@ -44,7 +44,7 @@ fn obstacles_of(family: Family, ranges: &[IpNetwork]) -> Vec<Missing> {
         found.extend(by_source::check_table(name, table, &ranges));
     };
     for kind in [ip, "inet"] {
-        let listing = said("nft", &["-s", "-t", "list", "ruleset", kind]);
+        let listing = stdout_of("nft", &["-s", "-t", "list", "ruleset", kind]);
         // Our own table drops some packets of tasks on purpose.
         let others = tables(&listing).filter(|(name, _)| *name != own);
         others.for_each(|(name, table)| check(name, table));
@@ -53,7 +53,7 @@ fn obstacles_of(family: Family, ranges: &[IpNetwork]) -> Vec<Missing> {
     let old =
         fs::read_to_string(format!("/proc/thread-self/net/{ip}_tables_names")).unwrap_or_default();
     if old.lines().any(|name| name == "filter") {
-        let table = said(&format!("{iptables}-legacy-save"), &["-t", "filter"]);
+        let table = stdout_of(&format!("{iptables}-legacy-save"), &["-t", "filter"]);
         check(&format!("filter of {iptables}-legacy"), &table);
     }
     found
@@ -69,7 +69,7 @@ fn family_of(range: &str) -> Family {
 }
 
 /// Returns a program's standard output, or an empty string if it cannot be run.
-fn said(program: &str, args: &[&str]) -> String {
+fn stdout_of(program: &str, args: &[&str]) -> String {
     let output = Command::new(program).args(args).output();
     output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
 }
@@ -296,11 +296,11 @@ mod tests {
             ("\tchain DOCKER-USER {\n\t}\n", "iptables -I DOCKER-USER -s 172.30.0.0/20"),
             ("\tchain ufw-user-forward {\n\t}\n", "ufw route allow from 172.30.0.0/20"),
         ] {
-            let said = remedies(&filter("drop", more));
-            assert!(said.len() == 1 && said[0].starts_with(remedy), "{said:?}");
+            let advice = remedies(&filter("drop", more));
+            assert!(advice.len() == 1 && advice[0].starts_with(remedy), "{advice:?}");
             let known = format!("\tchain x {{\n\t\tip saddr {RANGE} accept\n\t}}\n");
             let table = filter("drop", &format!("{more}{known}"));
-            assert_eq!(remedies(&table), said, "forwarded packets do not come to that chain");
+            assert_eq!(remedies(&table), advice, "forwarded packets do not come to that chain");
             for jump in ["jump x", "oifname \"eth0\" jump x"] {
                 let table = table.replace("drop;\n", &format!("drop;\n\t\t{jump}\n"));
                 assert!(remedies(&table).is_empty(), "{jump}");
@@ -345,7 +345,7 @@ mod tests {
             );
             remedies(&table)
                 .iter()
-                .any(|said| said.contains("accept what comes from 172.30.0.0/20"))
+                .any(|advice| advice.contains("accept what comes from 172.30.0.0/20"))
         };
         let some = "ct state established,related accept";
         assert!(!listed("accept", &[]) && listed("drop", &[some]));

@@ -318,8 +318,8 @@ impl Round {
         for (from, to) in rules {
             self.put(Key::ReplyRule(id, *from, *to), Value::Present);
         }
-        let (told, unread) = settings(desired, Ns::Task(id), links.iter().chain([all]));
-        self.observed.objects.extend(told);
+        let (dumped, unread) = settings(desired, Ns::Task(id), links.iter().chain([all]));
+        self.observed.objects.extend(dumped);
         if !unread.is_empty() {
             let values = task.netns.visit(home, || Ok(read_sysctls(&unread)))?;
             self.observed.objects.extend(values);
@@ -343,8 +343,8 @@ impl Round {
         host: &Tables,
         desired: &Desired,
     ) -> Result<(), OpError> {
-        let (told, unread) = settings(desired, Ns::Node, host.links.iter());
-        for (key, value) in told.into_iter().chain(read_sysctls(&unread)) {
+        let (dumped, unread) = settings(desired, Ns::Node, host.links.iter());
+        for (key, value) in dumped.into_iter().chain(read_sysctls(&unread)) {
             // A setting that the host enabled itself counts as enabled, and is left to the host.
             let wanted = desired.objects.get(&key).filter(|wanted| **wanted == loopback_on());
             let on = wanted.filter(|_| value != Value::Sysctl("0".to_owned()));
@@ -524,7 +524,7 @@ fn settings<'a>(
     links: impl Iterator<Item = &'a Link>,
 ) -> (Vec<(Key, Value)>, Vec<Key>) {
     let links: BTreeMap<&str, &Link> = links.map(|link| (link.name.as_str(), link)).collect();
-    let (mut told, mut unread) = (Vec::new(), Vec::new());
+    let (mut dumped, mut unread) = (Vec::new(), Vec::new());
     // A namespace's sysctl keys are adjacent, so thousands of other namespaces can be skipped.
     let first = Key::Sysctl { ns: of, veth: None, path: String::new() };
     for key in desired.objects.range(first..).map(|(key, _)| key) {
@@ -540,14 +540,14 @@ fn settings<'a>(
             (_, Some(None)) => {}
             (Some((version, (_, setting))), Some(Some(link))) => {
                 match link.setting(version, setting) {
-                    Some(value) => told.push((key.clone(), Value::Sysctl(value.to_string()))),
+                    Some(value) => dumped.push((key.clone(), Value::Sysctl(value.to_string()))),
                     None => unread.push(key.clone()),
                 }
             }
             _ => unread.push(key.clone()),
         }
     }
-    (told, unread)
+    (dumped, unread)
 }
 
 fn loopback_on() -> Value {

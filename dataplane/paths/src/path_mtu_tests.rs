@@ -301,14 +301,14 @@ fn a_busy_node_sends_twenty_probes_a_second_and_leaves_no_path_out() {
 fn a_limit_on_the_local_link_is_reported_during_constant_searches() {
     let mut world = World::at_full_size(100);
     world.passes.values_mut().for_each(|passes| *passes = 1270);
-    let told = (0..150).any(|tick| {
+    let reported = (0..150).any(|tick| {
         world.paths.search(number(1 + tick % 100));
         world.tick();
         assert!(world.paths.in_doubt());
         assert!(tick > 50 || !world.paths.stands(world.now), "a search is waited for");
         world.paths.stands(world.now) && world.is_correct()
     });
-    assert!(told, "{:?}", world.paths.found());
+    assert!(reported, "{:?}", world.paths.found());
 }
 
 proptest! {

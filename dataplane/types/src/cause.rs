@@ -99,17 +99,17 @@ pub fn whole(error: &impl AsRef<dyn Error>) -> String {
 /// that. Such a source is printed once.
 #[must_use]
 pub fn with_sources(error: &dyn Error) -> String {
-    let mut said = error.to_string();
+    let mut message = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
         let text = cause.to_string();
-        if !said.contains(&text) {
+        if !message.contains(&text) {
             // Writing to a string cannot fail.
-            let _ = write!(said, ": {text}");
+            let _ = write!(message, ": {text}");
         }
         next = cause.source();
     }
-    said
+    message
 }
 
 #[cfg(test)]

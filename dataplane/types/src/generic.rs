@@ -183,7 +183,7 @@ mod tests {
     fn errors_name_the_invalid_term() {
         let long = format!("gpu={}", "x".repeat(129));
         let many: String = (0..257).map(|number| format!("gpu=g{number},")).collect();
-        for (text, said) in [
+        for (text, expected) in [
             ("gpu", "`gpu` is not KIND=NUMBER"),
             ("gpu=", "`gpu=` is not"),
             ("=1", "`=1` is not"),
@@ -197,7 +197,7 @@ mod tests {
             (&many, "at most 256"),
         ] {
             let refused = Generic::parse(text).unwrap_err();
-            assert!(refused.contains(said), "{text}: {refused}");
+            assert!(refused.contains(expected), "{text}: {refused}");
         }
     }
 }

@@ -422,7 +422,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_invalid_driver_or_option() {
-        for (name, option, said) in [
+        for (name, option, expected) in [
             ("splunk", None, "there is no log driver `splunk`: use one of json-file"),
             ("journald", Some(("max-size", "1m")), "no option `max-size`"),
             ("json-file", Some(("max-size", "big")), "max-size=big"),
@@ -438,7 +438,7 @@ mod tests {
             ("fluentd", Some(("fluentd-retry-wait", "1h")), "fluentd-retry-wait"),
         ] {
             let error = check(name, option.as_slice()).unwrap_err();
-            assert!(error.contains(said), "{name} {option:?}: {error}");
+            assert!(error.contains(expected), "{name} {option:?}: {error}");
         }
     }
 

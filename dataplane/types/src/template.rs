@@ -596,8 +596,11 @@ mod tests {
             ("A=1", "{{.Service.ID}}{{.Service.ID}}{{.Service.ID}}", "host name", "1 to 64"),
             ("A=1", "a b{{.Task.Slot}}", "`a b1`", "letters"),
         ] {
-            let said = fault(env, hostname);
-            assert!(said.contains(place) && said.contains(words), "{env} {hostname}: {said}");
+            let reported = fault(env, hostname);
+            assert!(
+                reported.contains(place) && reported.contains(words),
+                "{env} {hostname}: {reported}"
+            );
         }
     }
 

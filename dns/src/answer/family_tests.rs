@@ -84,10 +84,14 @@ fn check(snapshot: &Snapshot, expected: &[(&str, &str, &str)]) {
         for (kind, addresses) in
             [(RecordType::A, a), (RecordType::AAAA, aaaa), (RecordType::ANY, both.trim())]
         {
-            let said = ask(snapshot, name, kind);
-            assert_eq!(said.metadata.response_code, ResponseCode::NoError, "{name} {kind}");
-            assert_eq!(data(&said.answers), addresses, "{name} {kind}");
-            assert_eq!(said.authorities.len(), usize::from(addresses.is_empty()), "{name} {kind}");
+            let response = ask(snapshot, name, kind);
+            assert_eq!(response.metadata.response_code, ResponseCode::NoError, "{name} {kind}");
+            assert_eq!(data(&response.answers), addresses, "{name} {kind}");
+            assert_eq!(
+                response.authorities.len(),
+                usize::from(addresses.is_empty()),
+                "{name} {kind}"
+            );
         }
     }
 }
@@ -138,8 +142,8 @@ fn the_other_family_leads_to_no_other_service_and_stays_encrypted() {
 fn addresses_of_all_subnets_have_names_and_are_never_forwarded() {
     let pointer = |networks: &[u128], address: &str| {
         let name = Name::from(address.parse::<IpAddr>().unwrap()).to_ascii();
-        let said = ask(&cluster(networks), &name, RecordType::PTR);
-        (said.metadata.response_code, data(&said.answers))
+        let response = ask(&cluster(networks), &name, RecordType::PTR);
+        (response.metadata.response_code, data(&response.answers))
     };
     let task = format!("rr.1.{}.dual.", TaskId::from_bits(2));
     let missing = (ResponseCode::NXDomain, String::new());
@@ -173,9 +177,9 @@ fn sctp_ports_have_srv_records_but_stay_out_of_the_records() {
     let sent = Snapshot::new(&records, all.tasks, Vec::new(), Policy::default());
     let json = serde_json::to_string(&sent).unwrap();
     assert!(!json.contains(r#""sctp""#), "{json}");
-    let said = ask(&serde_json::from_str(&json).unwrap(), "_3868._sctp.web.", RecordType::SRV);
-    assert_eq!(said.answers.len(), 1);
-    assert_eq!(data(&said.additionals), "10.0.1.101 2001:db8::1:1");
+    let response = ask(&serde_json::from_str(&json).unwrap(), "_3868._sctp.web.", RecordType::SRV);
+    assert_eq!(response.answers.len(), 1);
+    assert_eq!(data(&response.additionals), "10.0.1.101 2001:db8::1:1");
 }
 
 #[test]

@@ -155,23 +155,23 @@ mod tests {
     #[test]
     fn the_short_name_is_an_alias_of_the_name_that_exists() {
         let (index, asked) = (index(), bytes("db01.", RecordType::A));
-        let said = |upstream: &Message| {
+        let concluded = |upstream: &Message| {
             let mut found = Found::default();
             found.add(&upstream.to_vec().unwrap());
-            let said = reply(conclude(&index, client(), &asked, Transport::Udp, &found));
-            assert_eq!(said.queries[0].name.to_string(), "db01.");
-            let data = said.answers.iter().map(|record| record.data.to_string());
-            (said.metadata.response_code, Vec::from_iter(data).join(" "))
+            let concluded = reply(conclude(&index, client(), &asked, Transport::Udp, &found));
+            assert_eq!(concluded.queries[0].name.to_string(), "db01.");
+            let data = concluded.answers.iter().map(|record| record.data.to_string());
+            (concluded.metadata.response_code, Vec::from_iter(data).join(" "))
         };
         let mut upstream = query("db01.b.test.", RecordType::A);
         // A lone CNAME would end glibc's own search, though a later domain may have the host.
-        assert_eq!(said(&upstream), (ResponseCode::NoError, String::new()));
+        assert_eq!(concluded(&upstream), (ResponseCode::NoError, String::new()));
         let (name, address) = (upstream.queries[0].name.clone(), A::new(192, 0, 2, 5));
         upstream.answers.push(Record::from_rdata(name, 60, RData::A(address)));
-        assert_eq!(said(&upstream), (ResponseCode::NoError, "db01.b.test. 192.0.2.5".into()));
+        assert_eq!(concluded(&upstream), (ResponseCode::NoError, "db01.b.test. 192.0.2.5".into()));
         for code in [ResponseCode::NXDomain, ResponseCode::ServFail] {
             upstream.metadata.response_code = code;
-            assert_eq!(said(&upstream), (ResponseCode::NXDomain, String::new()));
+            assert_eq!(concluded(&upstream), (ResponseCode::NXDomain, String::new()));
         }
     }
 

@@ -110,8 +110,8 @@ async fn every_kind_of_answer_reaches_the_map() {
     drop(control);
 
     let resolve = |args: &str| {
-        let said = dig(NETNS, &format!("{args} +short +noedns"));
-        assert!(said.ends_with(ADDRESS), "{args}: {said}");
+        let printed = dig(NETNS, &format!("{args} +short +noedns"));
+        assert!(printed.ends_with(ADDRESS), "{args}: {printed}");
     };
     for args in ["api.a.test", "api.a.test", "api.a.test +tcp", "db01"] {
         resolve(args);

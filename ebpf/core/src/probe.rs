@@ -107,7 +107,7 @@ mod tests {
         out
     }
 
-    fn judge(bytes: &[u8], own: u64, sender: u64) -> Result<(), Counter> {
+    fn validate(bytes: &[u8], own: u64, sender: u64) -> Result<(), Counter> {
         let udp = UdpHeader { len_be: 62_u16.to_be(), ..UdpHeader::default() };
         check(
             &VxlanHeader::from_bytes(bytes).unwrap(),
@@ -124,14 +124,14 @@ mod tests {
         fn only_a_request_of_the_sender_to_us_is_answered(own in 1u64..1 << 40,
                 sender in 1u64..1 << 40, other in 1u64..1 << 40, at in 0usize..30, bit in 0u8..8) {
             let good = request(own, sender);
-            prop_assert_eq!(judge(&good, own, sender), Ok(()));
-            prop_assert_eq!(judge(&good, other, sender).is_ok(), other == own);
-            prop_assert_eq!(judge(&good, own, other).is_ok(), other == sender);
+            prop_assert_eq!(validate(&good, own, sender), Ok(()));
+            prop_assert_eq!(validate(&good, other, sender).is_ok(), other == own);
+            prop_assert_eq!(validate(&good, own, other).is_ok(), other == sender);
             let mut bad = good;
             bad[at] ^= 1 << bit;
             // Reserved VXLAN and probe bits are ignored, and the caller checks the EtherType.
             let ignored = (at < 4 && (at, bit) != (0, 3)) || [7, 20, 21, 28, 29].contains(&at);
-            prop_assert_eq!(judge(&bad, own, sender).is_ok(), ignored);
+            prop_assert_eq!(validate(&bad, own, sender).is_ok(), ignored);
         }
 
         #[test]

@@ -62,10 +62,10 @@ impl Interface<'_> {
     /// The default route of a `gw0`. Its metrics keep TCP segments within the tunnel's MTU. An IPv6
     /// route cannot have an MTU below 1,280, so it only asks the peer for smaller segments.
     fn default_route(&self, family: Family) -> TaskRoute {
-        let narrow = if self.tunnel_mtu < self.mtu() { self.tunnel_mtu.get() } else { 0 };
+        let route_mtu = if self.tunnel_mtu < self.mtu() { self.tunnel_mtu.get() } else { 0 };
         let (gateway, mtu, advmss) = match family {
-            Family::V4 => (self.spec.gateway, narrow, 0),
-            Family::V6 => (ipv6::GATEWAY.into(), 0, narrow.saturating_sub(TCP_HEADERS_V6)),
+            Family::V4 => (self.spec.gateway, route_mtu, 0),
+            Family::V6 => (ipv6::GATEWAY.into(), 0, route_mtu.saturating_sub(TCP_HEADERS_V6)),
         };
         TaskRoute { endpoint: self.spec.endpoint, gateway: Some(gateway), mtu, advmss }
     }
@@ -155,7 +155,7 @@ impl<'a> Builder<'a> {
             && !encrypted
             && !spec.is_local()
             && self.input.underlay.vtep.is_ipv6()
-            && (tunnel_mtu < Mtu::MIN || self.has_narrow_path);
+            && (tunnel_mtu < Mtu::MIN || self.has_low_path_mtu);
         self.put(
             Key::Veth(spec.endpoint),
             Value::Veth(Veth {

@@ -91,9 +91,9 @@ fn program(port: PortKey, leaves: Answers) -> Programs {
 
 /// Settles the ports against `found` until no port is unsure.
 fn settle_all(ports: &mut Ports, found: &Programs) {
-    let told = BTreeSet::from([SSH, WEB]);
+    let guarded = BTreeSet::from([SSH, WEB]);
     while !ports.unsure().is_empty() {
-        ports.settle(found.clone(), &told);
+        ports.settle(found.clone(), &guarded);
     }
 }
 
@@ -164,17 +164,17 @@ fn the_mesh_takes_no_port_before_checking_its_owner() {
     let mut ports = Ports::default();
     ports.follow(NodeNumber::MIN, &records(&[(1, &[SSH])]), &underlay());
     assert_eq!(ports.answers(SSH), Answers::Nowhere);
-    let (nobody, told) = (BTreeSet::new(), BTreeSet::from([SSH]));
+    let (nobody, guarded) = (BTreeSet::new(), BTreeSet::from([SSH]));
     assert!(ports.settle(Programs::new(), &nobody));
     assert_eq!(ports.answers(SSH), Answers::Everywhere);
     // The port stays unsure until it is protected against `bind`.
     assert!(!ports.settle(Programs::new(), &nobody));
     let mut alone = ports.clone();
-    assert!(!alone.settle(Programs::new(), &told) && alone.unsure().is_empty());
+    assert!(!alone.settle(Programs::new(), &guarded) && alone.unsure().is_empty());
     // A program bound the port before it was protected.
-    assert!(ports.settle(program(SSH, Answers::Nowhere), &told));
+    assert!(ports.settle(program(SSH, Answers::Nowhere), &guarded));
     assert_eq!(ports.answers(SSH), Answers::Nowhere);
-    assert!(ports.unsure().is_empty() && !ports.settle(Programs::new(), &told));
+    assert!(ports.unsure().is_empty() && !ports.settle(Programs::new(), &guarded));
     assert_eq!(ports.answers(SSH), Answers::Nowhere);
 }
 
@@ -293,7 +293,7 @@ fn following_changes_equals_following_everything() {
     let choices: [&[PortKey]; 4] = [&[], &[SSH], &[WEB], &[SSH, WEB]];
     let states = choices.iter().flat_map(|one| choices.map(|two| records(&[(1, one), (2, two)])));
     let (states, node) = (Vec::from_iter(states), NodeNumber::new(1).unwrap());
-    let mut narrow = 0;
+    let mut incremental = 0;
     for (was, is) in states.iter().flat_map(|was| states.iter().map(move |is| (was, is))) {
         let keys = is.services.keys().map(|(network, id)| RecordKey::Service(*network, *id));
         let (keys, mut ports) = (BTreeSet::from_iter(keys), Ports::default());
@@ -304,10 +304,10 @@ fn following_changes_equals_following_everything() {
             all.follow(node, is, &underlay());
             let is_done = some.follow_changes(node, [was, is], &keys, &underlay());
             assert_eq!(&some, if is_done { &all } else { &ports }, "from {was:?} to {is:?}");
-            narrow += usize::from(is_done);
+            incremental += usize::from(is_done);
             ports.settle(Programs::new(), &[SSH, WEB].into());
         }
     }
     // In nine states no port has two claims.
-    assert!(narrow >= 3 * 9 * 9, "only {narrow} changes were followed");
+    assert!(incremental >= 3 * 9 * 9, "only {incremental} changes were followed");
 }

@@ -129,7 +129,7 @@ fn changes_arrive_where_whole_plans_do_and_are_safe_on_the_way() {
     use proptest::{strategy::ValueTree, test_runner::TestRunner};
     let mut runner = TestRunner::deterministic();
     let steps = prop::collection::vec((0u8..12, 1u64..16, 1u64..4, 1u64..4, 0u8..4), 10);
-    let (runs, mut narrowed) = ((worlds(), steps), 0);
+    let (runs, mut incremental) = ((worlds(), steps), 0);
     for _ in 0..40 {
         let (mut world, steps) = runs.new_tree(&mut runner).unwrap().current();
         world.nodes = [1, 2, 3].into();
@@ -153,12 +153,12 @@ fn changes_arrive_where_whole_plans_do_and_are_safe_on_the_way() {
             let mut attached = BTreeSet::new();
             world.attached.values_mut().for_each(|ids| ids.retain(|id| attached.insert(*id)));
             if node.follow(state(&world, &odd), true).is_some() {
-                narrowed += 1;
+                incremental += 1;
                 assert_eq!(node.left_to_do(), []);
             }
         }
     }
-    assert!(narrowed > 200, "{narrowed}");
+    assert!(incremental > 200, "{incremental}");
 }
 
 #[test]

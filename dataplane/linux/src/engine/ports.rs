@@ -106,24 +106,24 @@ impl Engine {
         move || {
             // Without the node's addresses, we cannot tell which traffic a process receives.
             let programs = addresses.ok().and_then(|at| sockets::programs_at(&ours, &at).ok());
-            let unheard = programs.into_iter().flatten();
+            let shadowed = programs.into_iter().flatten();
             let is_reached =
                 |port: PortKey, family: Family| ours.get(&port).is_some_and(|it| it.has(family));
             // A process that listens in both families is named once.
-            let unheard: BTreeMap<PortKey, String> = unheard
+            let shadowed: BTreeMap<PortKey, String> = shadowed
                 .filter(|((port, family), (left, _))| {
                     *left == Answers::Nowhere && is_reached(*port, *family)
                 })
                 .map(|((port, _), (_, program))| (port, program))
                 .collect();
-            let said = |((protocol, port), program)| Missing {
+            let describe = |((protocol, port), program)| Missing {
                 what: format!(
                     "{program} waits at port {port}/{protocol}, which is published: who calls it \
                      reaches the service"
                 ),
                 remedy: format!("give {program} another port, or publish another one"),
             };
-            unheard.into_iter().map(said).collect()
+            shadowed.into_iter().map(describe).collect()
         }
     }
 
@@ -136,9 +136,9 @@ impl Engine {
         let unsure = self.ports.unsure().iter().map(|(port, claim)| (*port, claim.reach.clone()));
         let programs = sockets::programs_at(&unsure.collect(), &underlay.addresses);
         // A process that binds a port listed in the maps gets "address in use".
-        let told = answered_among(&self.bpf, self.ports.unsure().keys().copied());
-        match programs.and_then(|programs| Ok((programs, told?))) {
-            Ok((programs, told)) => Arc::make_mut(&mut self.ports).settle(programs, &told),
+        let guarded = answered_among(&self.bpf, self.ports.unsure().keys().copied());
+        match programs.and_then(|programs| Ok((programs, guarded?))) {
+            Ok((programs, guarded)) => Arc::make_mut(&mut self.ports).settle(programs, &guarded),
             Err(error) => {
                 self.unseen = Some(error.to_string());
                 false

@@ -25,7 +25,7 @@ const TASKS_PER_SECOND: usize = 50;
 /// A round is due after this time, however many tasks there are.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 /// With fewer records than this, computing everything is about as fast as finding what changed.
-const NARROW_FROM: usize = 500;
+const INCREMENTAL_FROM: usize = 500;
 
 /// What one round did.
 #[derive(Debug, Default)]
@@ -149,7 +149,7 @@ impl Engine {
     fn change_to(&self, inputs: &Inputs) -> Option<(Change, Arc<Desired>)> {
         let (old, whole) = self.wanted.as_ref()?;
         let is_installed = self.settled && Arc::ptr_eq(self.last.as_ref()?, whole);
-        if !is_installed || self.record_count() < NARROW_FROM {
+        if !is_installed || self.record_count() < INCREMENTAL_FROM {
             return None;
         }
         let change =

@@ -191,12 +191,12 @@ mod tests {
     #[test]
     fn tailscales_rules_are_named_for_the_original_range_alone() {
         let table = TAILSCALE.replace("FIRST", "");
-        let said = found(&table, "100.127.0.0/16");
+        let reports = found(&table, "100.127.0.0/16");
         let expected = "tasks do not reach this host: Tailscale's rule `ip saddr 100.64.0.0/10 \
                         iifname != \"tailscale0\" counter drop` (table ip filter, chain ts-input) \
                         drops their addresses, 100.127.0.0/16";
-        assert_eq!(said[0], expected);
-        assert!(said.len() == 2 && said[1].contains("chain ts-forward"), "{said:?}");
+        assert_eq!(reports[0], expected);
+        assert!(reports.len() == 2 && reports[1].contains("chain ts-forward"), "{reports:?}");
         assert!(found(&table, "10.59.0.0/16").is_empty());
         for remedy in ["ip saddr 100.127.0.0/16 iifname \"mv*\" accept", "iifname \"mv*\" accept"] {
             assert!(found(&TAILSCALE.replace("FIRST", remedy), "100.127.0.0/16").is_empty());

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
     use crate::{
         Sender,
-        firewall::said,
+        firewall::stdout_of,
         netns::{self, Netns},
         nft,
     };
@@ -160,7 +160,7 @@ mod tests {
         let mut sender = Sender::open(Probe { from: None, transport, to, size: None }, 77).unwrap();
         let from = SocketAddr::new(to.ip(), sender.port());
         let filter = Filter { transport, flows: [(from, to); 2], arp: None };
-        let before = said("nft", &["list", "ruleset"]);
+        let before = stdout_of("nft", &["list", "ruleset"]);
         let mut watch = FirewallWatch::start(&filter).unwrap();
         assert!(FirewallWatch::start(&filter).is_err(), "the kernel's refusal is lost");
         Sender::open(Probe { from: None, transport, to, size: None }, 78).unwrap().send();
@@ -170,7 +170,7 @@ mod tests {
         drop(watch);
         // A child process of another test may hold the socket until it calls `exec`.
         let deadline = Instant::now() + Duration::from_secs(10);
-        while said("nft", &["list", "ruleset"]) != before {
+        while stdout_of("nft", &["list", "ruleset"]) != before {
             assert!(Instant::now() < deadline, "the table stays");
         }
         found.map(|it| (format!("{} {}", it.table, it.chain), it.handle.is_some()))

@@ -39,10 +39,10 @@ pub(crate) use self::{
     report::risen,
 };
 use crate::{
+    encrypted::EncryptedWire,
     family::Family,
     host::{block_on, inside, ip, sh},
     node::{INGRESS, OVERLAY, WEB, endpoint, node, vni},
-    sealed::SealedWire,
     tube::Tube,
     uplink::{PRIVATE, Uplink},
     xfrm,
@@ -134,7 +134,7 @@ pub(crate) struct Cluster {
     tasks: BTreeMap<&'static str, Task>,
     records: RecordSet,
     /// The connection between the encrypted links, if there are any.
-    wire: Option<SealedWire>,
+    wire: Option<EncryptedWire>,
     kernels: Vec<KernelSealer>,
     overlay: Overlay,
     step: Mutex<Step>,
@@ -175,7 +175,7 @@ impl Cluster {
             cluster.start(number, *mode, *uplink);
         }
         if modes.iter().any(|mode| mode.seal.seals()) {
-            cluster.wire = Some(SealedWire::new());
+            cluster.wire = Some(EncryptedWire::new());
         }
         for (number, mode) in (1..).zip(modes) {
             cluster.seal(number, mode.seal);
@@ -293,7 +293,7 @@ impl Cluster {
     }
 
     /// The simulated connection between the encrypted links.
-    pub(crate) fn sealed_wire(&self) -> &SealedWire {
+    pub(crate) fn encrypted_wire(&self) -> &EncryptedWire {
         self.wire.as_ref().expect("a sealed cluster")
     }
 

@@ -93,11 +93,11 @@ impl<'a> Pair<'a> {
             _ => send_packets(&netns, to.ip(), &fragments(&packet, order)),
         };
         send();
-        let (mut buffer, mut received, mut was_told) = (vec![0; 1 << 16], None, false);
+        let (mut buffer, mut received, mut learned_mtu) = (vec![0; 1 << 16], None, false);
         eventually("the datagram arrives", || {
             if let Some(error) = sender.socket.take_error().unwrap() {
                 assert_eq!(error.raw_os_error(), Some(libc::EMSGSIZE), "{error}");
-                was_told = true;
+                learned_mtu = true;
                 send();
             }
             received = receiver.socket.recv_from(&mut buffer).ok();
@@ -108,7 +108,7 @@ impl<'a> Pair<'a> {
         if receiver.socket.peer_addr().is_err() {
             receiver.socket.connect(source).unwrap();
         }
-        if was_told {
+        if learned_mtu {
             forget_path_mtus(&netns, Family::of(to.ip()));
         }
     }

@@ -132,8 +132,8 @@ fn a_published_port_is_in_use() {
     let (local, local6) = (Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into());
     for protocol in [Protocol::Tcp, Protocol::Udp] {
         for address in [own, any, any6] {
-            let told = binds(&node, address, PORT, protocol);
-            assert_eq!(told, Err(io::ErrorKind::AddrInUse), "{protocol} {address}");
+            let outcome = binds(&node, address, PORT, protocol);
+            assert_eq!(outcome, Err(io::ErrorKind::AddrInUse), "{protocol} {address}");
             assert_eq!(binds(&node, address, PORT + 9, protocol), Ok(()), "{protocol} {address}");
         }
         for address in [local, local6] {

@@ -56,7 +56,7 @@ fn sealed() {
 
 fn storm(name: &str, mode: Mode) {
     let seconds = std::env::var("MESH_FUZZ_SECONDS").map_or(3, |text| text.parse().unwrap());
-    let (seed, patience) = (seed(), Duration::from_secs(seconds));
+    let (seed, duration) = (seed(), Duration::from_secs(seconds));
     let mut cluster = Cluster::new(name, &[mode, mode]).with_ipv6(Overlay::DualStack);
     cluster.set_uplink_mac(1);
     for (task, on, id, backend) in [("a", 1, 1, true), ("b", 2, 2, true), ("c", 1, 3, false)] {
@@ -75,10 +75,10 @@ fn storm(name: &str, mode: Mode) {
             hooks.push((Hook::FromVxlan, link("mesh-vxlan")));
         }
         if mode.seal == Seal::Tap {
-            hooks.push((Hook::FromSealed, link(crate::sealed::TAP)));
+            hooks.push((Hook::FromSealed, link(crate::encrypted::TAP)));
         }
         let mut storm = Storm { engine, random, counters: engine.counters() };
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + duration;
         let mut runs = 0u64;
         while Instant::now() < deadline {
             for (hook, link) in &hooks {
@@ -94,7 +94,7 @@ fn storm(name: &str, mode: Mode) {
         runs
     });
     println!("{runs} frames, seed {seed}\n{}", cluster.all_counters());
-    assert!(runs > 1000, "only {runs} frames in {patience:?}");
+    assert!(runs > 1000, "only {runs} frames in {duration:?}");
     // Valid traffic still works: the fuzzed flows can be evicted, and the tables are unchanged.
     let c = cluster.task("c");
     for to in [cluster.task("a").address, VIP] {

@@ -11,8 +11,8 @@ use std::{
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::{
+    encrypted::open_device,
     host::{inside, ip},
-    sealed::open_device,
 };
 
 /// The device's name at both ends.

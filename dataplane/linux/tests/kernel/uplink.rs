@@ -20,7 +20,7 @@ pub(crate) enum Uplink {
     /// A port of the router's switch.
     Ethernet,
     /// Like `Ethernet`, with the least MTU of IPv6.
-    Narrow,
+    LowMtu,
     /// A TUN device with this MTU, whose other end is the router's.
     Tun(u32),
     /// [`PRIVATE`], behind a gateway of its own that translates 1:1.
@@ -31,7 +31,7 @@ impl Uplink {
     pub(crate) fn mtu(self) -> u32 {
         match self {
             Self::Ethernet | Self::Nat => 1500,
-            Self::Narrow => 1280,
+            Self::LowMtu => 1280,
             Self::Tun(mtu) => mtu,
         }
     }
@@ -56,7 +56,7 @@ impl Uplink {
         let mut tube = None;
         let mut script = match self {
             Self::Ethernet => plug(node),
-            Self::Narrow => format!(
+            Self::LowMtu => format!(
                 "{}ip -n {node} link set up0 mtu {mtu}
                 ip -n {router} link set p{number} mtu {mtu}\n",
                 plug(node),

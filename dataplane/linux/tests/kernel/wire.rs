@@ -29,8 +29,8 @@ const DIRECT: Mode = Mode { via_device: false, clsact: false, seal: Seal::None }
 const DEVICE: Mode = Mode { via_device: true, clsact: false, seal: Seal::None };
 const CLSACT: Mode = Mode { via_device: false, clsact: true, seal: Seal::None };
 
-const SEALED: Mode = Mode { seal: Seal::Tap, ..DIRECT };
-const SEALED_CLSACT: Mode = Mode { seal: Seal::Tap, ..CLSACT };
+const ENCRYPTED: Mode = Mode { seal: Seal::Tap, ..DIRECT };
+const ENCRYPTED_CLSACT: Mode = Mode { seal: Seal::Tap, ..CLSACT };
 
 /// A transfer size that is large enough to show segmentation.
 fn bulk() -> usize {
@@ -63,7 +63,7 @@ fn over_ipv6() {
 /// Encrypted networks over a TAP.
 #[test]
 fn sealed() {
-    run_in_new_cluster("sealed", [SEALED, SEALED, SEALED_CLSACT]);
+    run_in_new_cluster("sealed", [ENCRYPTED, ENCRYPTED, ENCRYPTED_CLSACT]);
 }
 
 /// Encrypted networks over a VXLAN device, which the programs steer with tunnel keys.
@@ -404,8 +404,8 @@ fn strangers(cluster: &mut Cluster) {
     assert_eq!(receive_within(&client, timeout()).as_deref(), Some(&b"newer"[..]));
     // The genuine packet arrives from its own node, and nothing else does.
     good.send(&n3, end3, end1);
-    let heard = receive_within(&target, timeout());
-    assert_eq!(heard.as_deref(), Some(&b"genuine"[..]));
+    let arrival = receive_within(&target, timeout());
+    assert_eq!(arrival.as_deref(), Some(&b"genuine"[..]));
     assert_eq!(receive_within(&target, Duration::from_millis(50)), None);
 }
 
@@ -488,7 +488,7 @@ fn spoofing(cluster: &mut Cluster) {
 /// tunnel would select a VLAN in the task.
 fn tags(cluster: &mut Cluster) {
     let (a, b, c) = (cluster.task("a"), cluster.task("b"), cluster.task("c"));
-    let heard =
+    let receivers =
         [&a, &b].map(|task| inside(&task.netns, || UdpSocket::bind((task.address, 9998)).unwrap()));
     let frame = |to: &crate::cluster::Task, tag: &[u8]| {
         let forged = Forged {
@@ -522,11 +522,11 @@ fn tags(cluster: &mut Cluster) {
     eventually("a tagged frame in a tunnel is refused", || {
         cluster.counted(b.on, Counter::DropEtherType) > before
     });
-    for socket in &heard {
+    for socket in &receivers {
         assert_eq!(receive_within(socket, Duration::from_millis(50)), None);
     }
     // Without the tag, the same frames are delivered.
-    for (to, socket) in [&a, &b].into_iter().zip(&heard) {
+    for (to, socket) in [&a, &b].into_iter().zip(&receivers) {
         send_frame(&c.netns, "eth0", &frame(to, &[])[8..]);
         assert!(receive_within(socket, timeout()).is_some());
     }
@@ -543,13 +543,13 @@ fn withdrawn(cluster: &mut Cluster) {
     });
     let goes_to = |socket: &UdpSocket| {
         socket.send(b"hello").unwrap();
-        let mut heard = None;
+        let mut arrival = None;
         eventually("a backend hears it", || {
             let a_moment = Duration::from_millis(1);
-            heard = mute.iter().find(|(_, socket)| receive_within(socket, a_moment).is_some());
-            heard.is_some()
+            arrival = mute.iter().find(|(_, socket)| receive_within(socket, a_moment).is_some());
+            arrival.is_some()
         });
-        heard.map(|(task, _)| *task).unwrap()
+        arrival.map(|(task, _)| *task).unwrap()
     };
     for (netns, to, deaf, port) in [(&client, vtep(3), 8081, 8080), (&d.netns, VIP, 81, 80)] {
         let established = (0..40)

@@ -558,9 +558,9 @@ fn clear_text_and_other_keys_are_dropped() {
     assert!(!sealed());
     send_frame(&a, "up0", &clear_frame(&pair, 1, "without policies"));
     listener.set_read_timeout(Some(timeout())).unwrap();
-    let mut heard = [0; 64];
-    let (len, _) = listener.recv_from(&mut heard).unwrap();
-    assert_eq!(String::from_utf8_lossy(&heard[..len]), "without policies");
+    let mut datagram = [0; 64];
+    let (len, _) = listener.recv_from(&mut datagram).unwrap();
+    assert_eq!(String::from_utf8_lossy(&datagram[..len]), "without policies");
 }
 
 /// The packets are those of the BPF path: ChaCha20-Poly1305 beside bulk SAs with AES, no outer UDP

@@ -103,7 +103,7 @@ fn parse_rule(text: &str) -> Result<Rule, String> {
             .ok_or("brackets go around one IPv6 address or range, as in `[2001:db8::/32]:443`")?;
         (RulePeer::Range(parse_range(range)?), ports)
     } else if text.matches(':').count() > 1 {
-        (RulePeer::Range(parse_bare_ipv6(text)?), None)
+        (RulePeer::Range(parse_unbracketed_ipv6(text)?), None)
     } else {
         let (peer, ports) = split(text, ':');
         (parse_peer(peer)?, ports)
@@ -204,7 +204,7 @@ fn split_ipv6_port(text: &str) -> Option<(IpNetwork, PortRange)> {
     Some((parse_range(range).ok()?, parse_ports(ports).ok()?))
 }
 
-fn parse_bare_ipv6(text: &str) -> Result<IpNetwork, String> {
+fn parse_unbracketed_ipv6(text: &str) -> Result<IpNetwork, String> {
     if let Some((range, ports)) = split_ipv6_port(text) {
         let meant = Rule { peer: RulePeer::Range(range), ports: Some(ports) };
         let whole = text.parse::<Ipv6Addr>().map(|it| format!(", or `[{it}]` if it has no port"));

@@ -40,10 +40,10 @@ pub(crate) struct Bed {
 
 fn run(program: &str, args: &[&str]) -> String {
     let output = Command::new(program).args(args).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     let error = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{program} {}: {said}{error}", args.join(" "));
-    said
+    assert!(output.status.success(), "{program} {}: {printed}{error}", args.join(" "));
+    printed
 }
 
 /// Returns the IP address of a node's endpoint.
@@ -265,9 +265,9 @@ impl Bed {
     pub(crate) fn ping(&self, from: usize, args: &[&str]) {
         let output =
             self.inside(from, "ping").args(args).arg(inner(self.inner, 1 - from)).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
         let stats = [0, 1].map(|node| self.nodes[node].vtep.stats());
-        assert!(said.contains(" 0% packet loss"), "{said}\n{stats:#?}");
+        assert!(printed.contains(" 0% packet loss"), "{printed}\n{stats:#?}");
     }
 
     pub(crate) fn ping_in_background(&self, from: usize, args: &[&str]) -> Pings {
@@ -302,13 +302,13 @@ impl Bed {
             .unwrap();
         lines.for_each(drop);
         server.wait().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        let rate = said.lines().rfind(|line| line.contains("receiver"));
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        let rate = printed.lines().rfind(|line| line.contains("receiver"));
         let rate = rate.and_then(|line| {
             let mut words = line.split_whitespace().skip_while(|word| !word.ends_with("Bytes"));
             words.nth(1).and_then(|kbits| kbits.parse::<f64>().ok())
         });
-        rate.unwrap_or_else(|| panic!("iperf3: {said}")) * 1e3
+        rate.unwrap_or_else(|| panic!("iperf3: {printed}")) * 1e3
     }
 
     /// Advances all sequence counters and replay windows to `taken`.
@@ -353,8 +353,8 @@ impl Pings {
     /// Waits for `ping` to exit, and returns how many requests got no reply.
     pub(crate) fn lost(self) -> u64 {
         let output = self.0.wait_with_output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        let line = said.lines().find(|line| line.contains("packets transmitted")).unwrap();
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        let line = printed.lines().find(|line| line.contains("packets transmitted")).unwrap();
         let numbers: Vec<u64> =
             line.split(|c: char| !c.is_ascii_digit()).filter_map(|n| n.parse().ok()).collect();
         numbers[0] - numbers[1]

@@ -217,8 +217,8 @@ impl Homes {
     /// How many datagrams have reached a node in fragments.
     pub(crate) fn reassembled(&self, node: u8) -> u64 {
         let output = self.command(node, "nstat -asz IpReasmOKs").output().unwrap();
-        let said = String::from_utf8(output.stdout).unwrap();
-        said.split_whitespace().find_map(|word| word.parse().ok()).unwrap()
+        let printed = String::from_utf8(output.stdout).unwrap();
+        printed.split_whitespace().find_map(|word| word.parse().ok()).unwrap()
     }
 
     pub(crate) fn stats(&self, node: u8, peer: u8) -> PeerStats {

@@ -18,13 +18,13 @@ use nix::sys::socket::{
 use super::{Keys, PORT, checksum};
 use crate::{
     cluster::{Cluster, Mode, OVERLAY_VNI, ROUTER, Seal, VIP, vtep},
+    encrypted::TAP,
     host::{eventually, inside, ip, ping, timeout},
     net::{
         Connection, ENDPOINT, Forged, Server, ask_tcp, ask_udp, receive_within, send_marked_frame,
         send_unfinished_frame, udp,
     },
     node::node,
-    sealed::TAP,
     uplink::Uplink,
 };
 

@@ -13,10 +13,10 @@ use mesh_types::net::Mtu;
 
 use super::{Entry, Keys, PORT, pin};
 use crate::{
+    encrypted::{TAP, open_tap},
     host::{count, in_vm, ip, ping, sh},
     migration::pin_map,
     node::Node,
-    sealed::{TAP, open_tap},
 };
 
 const PEER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 2), PORT);

@@ -24,10 +24,10 @@ use nix::net::if_::if_nametoindex;
 use super::{Keys, PORT, SEQUENCE, checksum, noise};
 use crate::{
     cluster::{INGRESS_VNI, OVERLAY_VNI},
+    encrypted::{TAP, open_tap},
     host::{eventually, in_vm, ip},
     net::{ENDPOINT, MESH_FORWARD, MESH_RELAYED, MESH_RETURN},
     node::{INGRESS, Node, OVERLAY, endpoint, node},
-    sealed::{TAP, open_tap},
     storm::{PASS, REDIRECT, SHOT, ethernet},
 };
 

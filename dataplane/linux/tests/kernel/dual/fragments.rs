@@ -149,17 +149,17 @@ fn a_flood_of_orphans_harms_no_flow() {
 
 #[test]
 fn ipv6_crosses_a_narrow_ipv4_underlay() {
-    cross_a_narrow_underlay("narrow-v4", Seal::None);
+    cross_a_low_mtu_underlay("narrow-v4", Seal::None);
 }
 
 #[test]
 fn ipv6_crosses_a_narrow_ipv6_underlay() {
-    cross_a_narrow_underlay("narrow-v6", Seal::NoneV6);
+    cross_a_low_mtu_underlay("narrow-v6", Seal::NoneV6);
 }
 
 /// The tunnel's MTU is below IPv6's minimum, so the outer packets are fragmented.
-fn cross_a_narrow_underlay(name: &str, seal: Seal) {
-    let Bed { cluster, .. } = &Bed::over(name, Overlay::DualStack, seal, Uplink::Narrow);
+fn cross_a_low_mtu_underlay(name: &str, seal: Seal) {
+    let Bed { cluster, .. } = &Bed::over(name, Overlay::DualStack, seal, Uplink::LowMtu);
     assert_eq!(count(&format!("ip -n {} link show eth0", cluster.netns("d")), " mtu 1280 "), 1);
     let paths = [
         ("d", Family::V6.task(A), BACKEND.1, 80),

@@ -45,7 +45,7 @@ pub(crate) const TAP: &str = "mesh-vtep";
 const HEADER: usize = 10;
 
 /// The nodes' TAPs, and the threads that carry frames between them.
-pub(crate) struct SealedWire {
+pub(crate) struct EncryptedWire {
     shared: Arc<Shared>,
     /// Closing this socket stops all threads.
     stop: Option<UnixStream>,
@@ -65,7 +65,7 @@ struct Shared {
     longest: AtomicU64,
 }
 
-impl SealedWire {
+impl EncryptedWire {
     pub(crate) fn new() -> Self {
         let (stop, stopped) = UnixStream::pair().unwrap();
         let stopped = Arc::new(stopped);
@@ -120,7 +120,7 @@ impl SealedWire {
     }
 }
 
-impl Drop for SealedWire {
+impl Drop for EncryptedWire {
     fn drop(&mut self) {
         drop(self.stop.take());
         for thread in self.threads.drain(..) {
@@ -318,7 +318,7 @@ fn clear_frames(name: &str, seal: Seal) {
     }
     if seal == Seal::Tap {
         // The same frame is accepted from the encrypted link.
-        cluster.sealed_wire().deliver(1, &good.bytes()[8..]);
+        cluster.encrypted_wire().deliver(1, &good.bytes()[8..]);
         assert_eq!(receive_within(&target, timeout()).as_deref(), Some(MARKER.as_bytes()));
     }
     assert_eq!(ask_tcp(&d.netns, a.address, 80).client.ip(), d.address);
@@ -390,7 +390,7 @@ fn without_a_link_nothing_leaves() {
     let (a, b, c, d) = (cluster.task("a"), cluster.task("b"), cluster.task("c"), cluster.task("d"));
     let servers = [("a", &a), ("b", &b)].map(|(name, task)| Server::start(name, &task.netns, 80));
     let capture = Capture::start(&cluster.netns("router"));
-    let link = cluster.sealed_wire().link(1);
+    let link = cluster.encrypted_wire().link(1);
     cluster.engine(1).set_sealed(None);
     cluster.settle();
     assert!(cluster.round(1).applied.is_empty(), "nothing more to do");
@@ -549,7 +549,7 @@ fn forged_frames_of_the_link() {
         ("a question of another version", spoilt(18), Counter::DropProbe),
         ("half a question", question[..20].to_vec(), Counter::DropProbe),
     ];
-    let wire = cluster.sealed_wire();
+    let wire = cluster.encrypted_wire();
     let frames_before = wire.frames();
     for (what, bytes, counter) in cases {
         let before = cluster.counted(1, counter);
@@ -634,7 +634,7 @@ fn low_path_mtu(name: &str, seal: Seal) {
         Connection::open(netns, to, port).unwrap().exchange(300_000).unwrap();
     }
     // A VXLAN device's packets do not cross the simulated wire.
-    assert!(cluster.sealed_wire().longest() <= 1314, "{}", cluster.sealed_wire().longest());
+    assert!(cluster.encrypted_wire().longest() <= 1314, "{}", cluster.encrypted_wire().longest());
     // A node whose path is not limited can use the link's full MTU.
     ping(&cluster.task("b").netns, &a.address.to_string());
     let socket = udp(&cluster.task("b").netns, a.address, 80);
