@@ -96,7 +96,7 @@ impl Measured {
         if let Some(carries) = self.own_link().filter(|_| lost) {
             return vec![format!(
                 "the link of {me} carries {carries} bytes, though its MTU is {mtu}: larger packets \
-                 are lost. {ADAPTS}. Mend the link, or set its MTU to {carries}"
+                 are lost. {ADAPTS}. Fix the link, or set its MTU to {carries}"
             )];
         }
         let mut warnings = Vec::new();

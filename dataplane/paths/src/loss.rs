@@ -2,10 +2,11 @@
 //!
 //! A missing answer has other causes than a lossy path, and three rules exclude them:
 //!
-//! - No timeout declares a probe lost. Only the answer to a much later probe does, as in RACK (RFC
-//! 8985). So the late answers of an overloaded machine do not count as loss. - A long series of
-//! lost probes is an outage, and is not counted. - A restart or a change of keys may cost a probe
-//! or two. So loss is reported only when short gaps recur.
+//! - No timeout declares a probe lost. Only the answer to a much later probe does, as in RACK
+//!   (RFC 8985). So the late answers of an overloaded machine do not count as loss.
+//! - A long series of lost probes is an outage, and is not counted.
+//! - A restart or a change of keys may cost a probe or two. So loss is reported only when short
+//!   gaps recur.
 
 use std::{collections::VecDeque, time::Duration};
 
