@@ -1,25 +1,15 @@
-//! Signs the certificates of users, and those of the listener.
+//! Signs the certificates of the listener.
 
-use std::{
-    collections::HashMap,
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{collections::HashMap, net::IpAddr, sync::Arc, time::SystemTime};
 
 use anyhow::{Context as _, Result};
-use mesh_api::REMOTE_API_PORT;
-use mesh_control::{
-    model::{Cluster, User, UserCertificate},
-    store::Store,
-};
-use mesh_server::{ApiError, users::Issuer};
+use mesh_control::{model::Cluster, store::Store};
 use rustls::ServerConfig;
 use rustls_pki_types::ServerName;
 
 use crate::{
-    node::{Node, clock, signer::signing_root},
-    pki::{self, PkiError, Root},
+    node::{Node, signer::signing_root},
+    pki::Root,
     tls::remote_api::{self, SERVER_LIFE},
 };
 
@@ -30,67 +20,10 @@ pub(in crate::node) const NO_EXTERNAL_CA: &str = "a cluster cannot have both use
     See /usr/share/doc/mesh/docs/access.md#certificates";
 const CONFIGS_MAX: usize = 64;
 
-fn own_root(cluster: &Cluster) -> Result<Root, ApiError> {
+/// The root that signs, unless an external CA signs for it.
+pub(super) fn own_root(cluster: &Cluster) -> Option<Root> {
     let root = signing_root(cluster);
-    if cluster.spec.external_cas.iter().any(|ca| ca.root == root.cert_pem) {
-        return Err(ApiError::bad_request(NO_EXTERNAL_CA));
-    }
-    Ok(root)
-}
-
-fn unsigned(error: PkiError) -> ApiError {
-    ApiError::internal(error.to_string())
-}
-
-impl Issuer for Node {
-    fn issue(
-        &self,
-        cluster: &Cluster,
-        name: &str,
-        csr: &str,
-        life: Duration,
-    ) -> Result<UserCertificate, ApiError> {
-        let key = pki::user::requested_key(csr).ok_or_else(|| {
-            ApiError::bad_request(
-                "--csr is not a signing request (PEM) for an ECDSA P-256 key: make one with \
-                 `meshctl user request`",
-            )
-        })?;
-        let root = own_root(cluster)?;
-        root.sign_user((name, cluster.id), &key, life, SystemTime::now()).map_err(unsigned)
-    }
-
-    fn renew(
-        &self,
-        cluster: &Cluster,
-        User { name, certificates, .. }: &User,
-        held: &str,
-    ) -> Result<([u8; 32], UserCertificate), ApiError> {
-        let mut valid = certificates.iter().filter(|it| it.expires_ms > clock::wall_ms());
-        let held = pki::parse_pem(held).ok();
-        let Some(held) = held.filter(|held| valid.any(|it| it.digest == pki::digest(held))) else {
-            return Err(ApiError::bad_request(format!(
-                "this is not a valid certificate of user {name}: send the one of this connection"
-            )));
-        };
-        let root = own_root(cluster)?;
-        let next = root.renew_user((name, cluster.id), &held, certificates, SystemTime::now());
-        Ok((pki::digest(&held), next.map_err(unsigned)?))
-    }
-
-    fn endpoint(&self) -> (String, bool) {
-        let options = &self.machine.options;
-        let port = options.api_addr.map_or(REMOTE_API_PORT, |address| address.port());
-        let bound = options.api_addr.map(|address| address.ip()).filter(|ip| !ip.is_unspecified());
-        let own = bound.or_else(|| Some(self.member().ok()?.settings.borrow().address.ip()));
-        let host = options.api_names.0.first().cloned().or(own.map(|ip| ip.to_string()));
-        let host = host.unwrap_or_else(|| self.machine.facts.hostname.clone());
-        let addr = match host.parse() {
-            Ok(ip) => SocketAddr::new(ip, port).to_string(),
-            Err(_) => format!("{host}:{port}"),
-        };
-        (addr, options.api_addr.is_some())
-    }
+    cluster.spec.external_cas.iter().all(|ca| ca.root != root.cert_pem).then_some(root)
 }
 
 /// The listener's TLS configurations. Each address that clients dial gets its own certificate, so
@@ -145,5 +78,5 @@ fn roots(store: &Store) -> Result<(Root, Vec<Root>)> {
         cert_pem: cert.clone(),
         key_pem: key.clone().into(),
     };
-    Ok((own_root(cluster)?, former.map(root).collect()))
+    Ok((own_root(cluster).context(NO_EXTERNAL_CA)?, former.map(root).collect()))
 }

@@ -4,6 +4,7 @@
 //! becomes a [`session`], which ends when the user's rights do. [`certificates`] signs for both
 //! sides.
 
+mod api;
 mod certificates;
 mod lobby;
 mod session;
