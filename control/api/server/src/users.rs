@@ -101,7 +101,7 @@ pub(super) async fn update(
     body: Body,
 ) -> Result<(), ApiError> {
     let version = Revision::new(params.version("user")?).unwrap_or(Revision::MAX);
-    let (user, rights) = (find(&node_api, &id)?, rights(&body.parse()?)?);
+    let (rights, user) = (rights(&body.parse()?)?, find(&node_api, &id)?);
     change(&node_api, user.id, UserChange::SetRights { version, rights }).await
 }
 

@@ -286,7 +286,7 @@ async fn a_command_is_made_started_and_asked_about() {
     let start = format!("/exec/{exec}/start");
     let body = json!({"Detach": false, "Tty": false}).to_string().into_bytes();
     let answer = crate::http::send(&server.dir, "POST", &start, "application/json", body).await;
-    assert_eq!((answer.status, answer.text()), (200, "\u{1}\0\0\0\0\0\0\u{b}id by None\n".into()));
+    assert_eq!((answer.status, answer.text()), (200, "\u{1}\0\0\0\0\0\0\u{b}ID BY NONE\n".into()));
     let (_, after) = server.get(&format!("/exec/{exec}/json")).await;
     assert_eq!((&after["Running"], &after["ExitCode"]), (&json!(false), &json!(3)));
     assert_eq!(server.post(&start, json!({})).await.0, 409);

@@ -87,6 +87,8 @@ async fn every_route_keeps_its_rule() {
         "/exec/{id}/resize",
         "/volumes/prune",
         "/plugins/{*name}",
+        "/mesh/service/{id}/rebalance",
+        "/mesh/rebalance",
         "/mesh/gossip-key/rotate",
         "/mesh/network-keys/rotate",
         "/mesh/swarm/restore",

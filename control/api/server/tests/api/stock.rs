@@ -94,7 +94,7 @@ async fn swarm_and_node_verbs() {
     assert!(version.contains("1.51 (minimum version 1.24)"), "{version}");
     assert!(!version.contains("1970"), "{version}");
     let info = docker.ok("info").await;
-    for told in ["Managers: 1", "Storage Driver: overlay2", "Volume: local", "Network: overlay"] {
+    for told in ["Managers: 1", "Storage Driver: overlay2", "Volume: local", "null overlay"] {
         assert!(info.contains(told), "{told}: {info}");
     }
     assert!(info.contains("Log: json-file local none journald"), "{info}");
@@ -128,7 +128,7 @@ async fn network_verbs() {
     assert!(info.contains("overlay-encryption") && info.contains("MTU 1408"), "{info}");
     let refused = docker.fails("network create -d overlay --opt encrypted=maybe e").await;
     assert!(refused.contains("use true or false"), "{refused}");
-    assert!(docker.fails("network create x").await.contains("--driver overlay"));
+    assert!(docker.fails("network create -d macvlan x").await.contains("macvlan"));
     assert_eq!(docker.ok("network rm app").await, "app");
 }
 
