@@ -85,7 +85,8 @@ fn nothing_decides_by_the_text_of_an_error() {
 fn only_the_daemons_api_modules_know_http_errors() {
     for path in files(&[".rs"]) {
         let name = shown(&path);
-        if name.starts_with("control/meshd/src/") && !name.contains("/api") {
+        let serves_api = name.contains("/api") || name.contains("_api/");
+        if name.starts_with("control/meshd/src/") && !serves_api {
             let source = fs::read_to_string(&path).unwrap();
             assert!(!source.contains("ApiError"), "{name}: return a typed error instead");
         }

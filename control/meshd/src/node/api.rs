@@ -420,7 +420,7 @@ impl NodeApi for Node {
         // Clients send the outgoing root's external CAs back unchanged.
         let adds_external = external.iter().any(|ca| !cluster.spec.external_cas.contains(ca));
         if adds_external && manager.raft.read(|store| !store.users.is_empty()) {
-            return Err(ApiError::bad_request(super::remote::NO_EXTERNAL_CA));
+            return Err(ApiError::bad_request(super::remote_api::NO_EXTERNAL_CA));
         }
         Ok(roots::next(cluster, root, external, &member.identity()).await?)
     }

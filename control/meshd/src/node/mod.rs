@@ -65,7 +65,7 @@ mod reached;
 pub(crate) mod records;
 mod recovery;
 mod redirect;
-mod remote;
+mod remote_api;
 mod resume;
 mod role;
 mod roots;
@@ -96,7 +96,7 @@ use mesh_volume::Volumes;
 use tokio::sync::OnceCell;
 
 use self::{engine::Engine, images::NodeImages, member::Member, standalone::Standalone};
-pub use self::{remote::RemoteApi, task_api::TaskApi};
+pub use self::{remote_api::RemoteApi, task_api::TaskApi};
 use crate::{
     identity::{Identity, Lock},
     options::Options,

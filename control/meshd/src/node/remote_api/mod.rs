@@ -1,11 +1,11 @@
 //! The remote API: mutual TLS on `api_addr`, served while this node is a manager.
 //!
 //! A new connection waits in the [`lobby`] until its certificate is found in the store. It then
-//! becomes a [`session`], which ends when the user's rights do. [`certificates`] signs for both
-//! sides.
+//! becomes a [`session`], which ends when the user's rights do. [`certificates`] signs for the
+//! listener, and [`issuer`] for users.
 
-mod api;
 mod certificates;
+mod issuer;
 mod lobby;
 mod session;
 
