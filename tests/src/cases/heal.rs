@@ -159,7 +159,7 @@ const WAVES: &[Wave] = &[
     keeps(&["nft add rule ip mesh forward iifname '\"mv*\"' oifname '\"mv*\"' drop"]),
     keeps(&["nft add chain ip mesh more"]),
     // Maps: delete, corrupt and add entries.
-    keeps(&["invent IPVS", "invent FIXED_MACS", "invent POLICY_NETNS"]),
+    keeps(&["invent IPVS", "invent FIXED_MACS", "invent POLICY_NETNS", "invent SHARED_PORTS"]),
     keeps(&["bpftool map update pinned $ANY/maps/MAGLEV key $(slot) value 9 9 0 0 0 0 0 0"]),
     remakes(&[
         "erase ADDRESSES",
@@ -328,7 +328,7 @@ n ip -o -6 addr show scope global | grep -oE '[a-z]+[0-9]* +inet6 [^ ]+'
 ip -6 route show proto 109; n ip -6 route show | grep -v ^fe80
 # Each bridge of the host rightly gets a rule.
 { nft -s list table ip mesh; nft -s list table ip6 mesh; } | grep -v bridge0
-for m in NODES VTEPS LOCAL_ADDRS LOCAL_RANGES IPVS FIXED_MACS POLICY_NETNS; do
+for m in NODES VTEPS LOCAL_ADDRS LOCAL_RANGES IPVS FIXED_MACS POLICY_NETNS SHARED_PORTS; do
     echo $m; dump $m
 done
 for m in PORTS ENDPOINTS CONFIG ADDRESSES SERVICES PUBLISHED BINDINGS; do
@@ -488,7 +488,7 @@ fn every_object_heals(c: &Cluster) -> Result<()> {
             // The daemon cannot restore these keys, because an old counter would repeat nonces.
             "ESP_PEERS" | "ESP_INBOUND" => 0,
             // These maps are empty on this node, so there is no entry to delete or corrupt.
-            "IPVS" | "FIXED_MACS" | "POLICY_NETNS" => 1,
+            "IPVS" | "FIXED_MACS" | "POLICY_NETNS" | "SHARED_PORTS" => 1,
             // No service has rules here. The tests of `mesh_dataplane::policy` damage rule sets.
             "POLICIES" | "POLICY_RULES" | "POLICY_RESOLVED" => 0,
             // The kernel refuses a key whose prefix is longer than its address.
