@@ -146,7 +146,9 @@ fn a_key_stays_with_its_user(c: &Cluster) -> Result<()> {
         c.meshctl("m2", &format!("user create ann --role viewer -o {bundle} {flags}"))
     };
     create(&format!("--csr {key}"))?.refused(&["private key"])?;
-    create("--csr /dev/null")?.refused(&["signing request"])?;
+    create("--csr /dev/null")?.refused(&["empty"])?;
+    create(concat!("--csr ", env!("CARGO_MANIFEST_DIR"), "/Cargo.toml"))?
+        .refused(&["signing request"])?;
     create("--cert-expiry 2161h")?.refused(&["90 days"])?;
     create(&format!("--csr {csr}"))?.ok()?;
 
