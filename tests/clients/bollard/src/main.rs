@@ -92,8 +92,8 @@ async fn expect(docker: &Docker, status: Status) -> Result<()> {
     assert_eq!(shown.state.and_then(|state| state.status), Some(status));
     let all = ListContainersOptions { all: true, ..Default::default() };
     let listed = docker.list_containers(Some(all)).await.context("list the containers")?;
-    let states: Vec<_> = listed.iter().filter_map(|it| Some(it.state?.to_string())).collect();
-    assert_eq!(states, [status.to_string()]);
+    let found: Vec<_> = listed.iter().filter_map(|it| Some(it.state?.to_string())).collect();
+    assert_eq!(found, [status.to_string()]);
     Ok(())
 }
 
