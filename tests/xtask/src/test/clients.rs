@@ -25,6 +25,8 @@ pub(super) fn set_up() -> Result<()> {
 }
 
 pub(super) fn lint() -> Result<()> {
+    // The environment has the linters, and the types that mypy reads.
+    install_python_clients()?;
     visible(&mut python(&["ruff", "format", "--check"])?)?;
     visible(&mut python(&["ruff", "check"])?)?;
     visible(&mut python(&["mypy", "."])?)?;

@@ -197,7 +197,7 @@ impl Run<'_> {
         if has_page_tools && self.scope.checks_page(Part::Lints) {
             self.report.part("tsc and eslint", dashboard::lint);
         }
-        if self.scope.has_clients() {
+        if self.scope.lints_clients() {
             self.report.part("lints of the clients' tests", clients::lint);
         }
         let (pure, others): (Vec<_>, _) =

@@ -123,6 +123,11 @@ impl Scope {
         self.has(Part::LongLabs) || self.labs.iter().any(names_it)
     }
 
+    /// Whether the run lints the programs of that plan, which are outside the workspace.
+    pub(super) fn lints_clients(&self) -> bool {
+        self.has_clients() || self.has(Part::Lints) && matches!(self.packages, Packages::All)
+    }
+
     pub(super) fn has_vms(&self) -> bool {
         self.parts.iter().any(|part| part.boots_a_vm())
     }
