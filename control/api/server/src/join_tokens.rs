@@ -24,7 +24,7 @@ const LIFETIMES: RangeInclusive<Duration> = Duration::from_secs(1)..=DAY.saturat
 pub(super) async fn list(
     State(node_api): State<Shared>,
 ) -> Result<Json<Vec<api::TemporaryToken>>, ApiError> {
-    let now_ms = Timestamp::now().as_millisecond().unsigned_abs();
+    let now_ms = crate::now_ms();
     read(&node_api, |store| {
         let valid = store.join_tokens.iter().filter(|(_, token)| token.grants(now_ms).is_ok());
         let mut valid: Vec<_> = valid.collect();

@@ -242,6 +242,11 @@ fn read<T>(node_api: &Shared, look: impl FnOnce(&Store) -> T) -> Result<T, ApiEr
     seen.ok_or_else(ApiError::no_leader)
 }
 
+/// The time in ms since the epoch.
+fn now_ms() -> u64 {
+    jiff::Timestamp::now().as_millisecond().unsigned_abs()
+}
+
 /// Waits while a condition holds in the store, for at most `limit`. A timeout is no error.
 async fn wait_while(
     node_api: &Shared,

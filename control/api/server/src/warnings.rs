@@ -6,7 +6,6 @@ use axum::{
     Json,
     extract::{Path, State},
 };
-use jiff::Timestamp;
 use mesh_api as api;
 use mesh_control::{
     leader,
@@ -41,7 +40,7 @@ pub(super) async fn list(
         }),
         _ => None,
     };
-    let now_ms = Timestamp::now().as_millisecond().unsigned_abs();
+    let now_ms = crate::now_ms();
     let visible = |store: &Store, all| redact::warnings(&access, store, all);
     let found = match (params.text("service"), params.text("network")) {
         ("", "") => read(&node_api, |store| visible(store, warnings::all(store, own, now_ms)))

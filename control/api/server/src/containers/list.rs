@@ -1,9 +1,6 @@
 //! `GET /containers/json`: lists and filters containers.
 
-use std::{
-    io,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::io;
 
 use axum::{Json, extract::State};
 use mesh_api as api;
@@ -24,11 +21,6 @@ const FILTERS: [&str; 14] = [
 /// Docker's container states.
 const STATES: [&str; 7] =
     ["created", "dead", "exited", "paused", "removing", "restarting", "running"];
-
-pub(super) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
 
 /// `GET /containers/json`.
 pub(crate) async fn list(
@@ -62,7 +54,7 @@ pub(crate) async fn list(
     let chosen = choose(&found, &filters, with_ended)?;
     let mut shown = Vec::new();
     for container in chosen.into_iter().take(limit.unwrap_or(usize::MAX)) {
-        let mut summary = show::summary(container, now_ms());
+        let mut summary = show::summary(container, crate::now_ms());
         if params.flag("size") {
             let written = show::size(container).await?;
             summary.size_rw = Some(written);
@@ -82,7 +74,7 @@ pub(crate) async fn usage(node_api: &Shared) -> Result<Vec<api::ContainerSummary
             Ok(api::ContainerSummary {
                 size_rw: Some(written),
                 size_root_fs: Some(show::root_size(container, written)),
-                ..show::summary(container, now_ms())
+                ..show::summary(container, crate::now_ms())
             })
         };
         found.iter().map(with_size).collect::<io::Result<_>>()

@@ -39,7 +39,7 @@ pub(super) fn mode(spec: &api::ServiceSpec) -> Result<ServiceMode, ApiError> {
         if !mode.is_job() {
             return Err(refuse("only jobs have a schedule: use --mode replicated-job"));
         }
-        let now_ms = jiff::Timestamp::now().as_millisecond().unsigned_abs();
+        let now_ms = crate::now_ms();
         schedule::next(cron, now_ms)
             .map_err(|why| refuse(&format!("{why}; use a cron expression like `30 2 * * *`")))?;
     }

@@ -21,7 +21,6 @@ mod tasks;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    time::{SystemTime, UNIX_EPOCH},
 };
 
 use axum::{Json, extract::State};
@@ -239,9 +238,9 @@ async fn run(node_api: &Shared, plan: Plan, managers: Option<Vec<(NodeId, Socket
         let (node, addresses) = (managers.clone(), managers.is_some());
         let request = DoctorRequest { node, tries, addresses, expect_probes: false };
         async move {
-            let began = now_ms();
+            let began = crate::now_ms();
             let answer = node_api.doctor(id, request).await;
-            (id, name, steps, answer, (began, now_ms()))
+            (id, name, steps, answer, (began, crate::now_ms()))
         }
     });
     let asked: Vec<_> = asked.collect();
@@ -272,9 +271,4 @@ async fn run(node_api: &Shared, plan: Plan, managers: Option<Vec<(NodeId, Socket
         ran.tried.extend(steps.into_iter().map(|step| (step, Outcome::Untried(why.to_owned()))));
     }
     ran
-}
-
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

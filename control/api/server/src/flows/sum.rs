@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use jiff::Timestamp;
 use mesh_api::{Flow, FlowNode, FlowPeer, FlowPeerKind, Flows, NoFlows, UncountedNode};
 use mesh_types::{
     Protocol,
@@ -45,7 +44,7 @@ struct Total {
 
 impl Sum {
     pub(super) fn add(&mut self, node: &Asked, report: &TrafficReport, peers: &Peers) {
-        let now_ms = Timestamp::now().as_millisecond().unsigned_abs();
+        let now_ms = crate::now_ms();
         let mut unlisted = report.unlisted;
         for row in &report.rows {
             let key = (peers.ends(&row.key, node, &report.names), row.key.port, row.key.protocol);
