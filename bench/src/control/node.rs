@@ -29,8 +29,8 @@ use meshd::{
             DoctorRequest, DoctorResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest,
             JoinResponse, KeysAnswer, KeysRequest, LinkRequest, LinkResponse, LoadsRequest,
             LoadsResponse, LogsOutput, LogsRequest, NodeUpdate, PathsRequest, PathsResponse,
-            PayloadsRequest, PayloadsResponse, RenewRequest, RenewResponse, ReportRequest,
-            ReportResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
+            RenewRequest, RenewResponse, ReportRequest, ReportResponse, SecretRequest,
+            SecretResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
         },
     },
     tls::{ClientTls, ServerTls},
@@ -251,7 +251,7 @@ impl RpcHandler for Handler {
         nothing()
     }
 
-    async fn payloads(&self, _: Subject, _: PayloadsRequest) -> Result<PayloadsResponse, RpcError> {
+    async fn payloads(&self, _: Subject, _: SecretRequest) -> Result<SecretResponse, RpcError> {
         nothing()
     }
 

@@ -3,7 +3,7 @@
 
 use std::{fs, io, os::unix::fs::DirBuilderExt, path::PathBuf, time::Duration};
 
-use mesh_api::{Attach, Attached, AttachmentKey, ErrorBody, ErrorCause, Status, kept_detaches};
+use mesh_api::{Attach, Attached, AttachmentKey, ErrorBody, ErrorCause, Status, pending_detaches};
 use mesh_http::Client;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -67,7 +67,7 @@ impl Daemon {
         match self.ask("POST", DETACH, Some(key), Code::UnknownContainer) {
             Err(Failure { code: Code::TryAgain, message }) => {
                 self.queue_detach(key).map_err(|error| {
-                    let dir = kept_detaches(&self.0);
+                    let dir = pending_detaches(&self.0);
                     let what =
                         format!("and the DEL cannot be queued in {}: {error}", dir.display());
                     Code::TryAgain.with(format!("{message}; {what}"))
@@ -80,7 +80,7 @@ impl Daemon {
     }
 
     fn queue_detach(&self, key: &AttachmentKey) -> io::Result<()> {
-        let dir = kept_detaches(&self.0);
+        let dir = pending_detaches(&self.0);
         match fs::DirBuilder::new().mode(0o700).create(&dir) {
             // No daemon has run since the machine started, so nothing is attached.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

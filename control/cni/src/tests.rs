@@ -194,7 +194,8 @@ fn a_del_is_queued_while_the_daemon_is_down() {
         let del = env(&[("CNI_COMMAND", "DEL"), ("CNI_NETNS", ""), ("CNI_CONTAINERID", container)]);
         assert_eq!(answer(&del, input.as_bytes()), Ok(None));
     }
-    let kept = std::fs::read_dir(mesh_api::kept_detaches(&dir.path().join("mesh.sock"))).unwrap();
+    let kept =
+        std::fs::read_dir(mesh_api::pending_detaches(&dir.path().join("mesh.sock"))).unwrap();
     let kept: Vec<_> = kept.map(|file| file.unwrap().file_name()).collect();
     assert_eq!(kept, ["app+c1+eth0.json"]);
 }

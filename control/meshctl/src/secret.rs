@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
-use mesh_api::{Data, DriverConfig, Payload, PayloadCreated, PayloadSpec};
+use mesh_api::{Data, DriverConfig, Secret, SecretCreated, SecretSpec};
 
 use crate::{
     client::{Client, escape},
@@ -114,7 +114,7 @@ pub(crate) async fn run(client: &Client, kind: Kind, command: Command) -> Result
             let (found, failed) =
                 inspect_all(client, &payloads, |name| format!("{all}/{name}")).await;
             match for_people {
-                true => pretty(&found, Screen::Payload)?,
+                true => pretty(&found, Screen::Secret)?,
                 false => objects(&found, &format)?,
             }
             failed
@@ -141,7 +141,7 @@ fn read(file: &str) -> Result<Data> {
 
 async fn create(client: &Client, kind: Kind, args: CreateArgs) -> Result<()> {
     let driver = |name| DriverConfig { name, ..DriverConfig::default() };
-    let spec = PayloadSpec {
+    let spec = SecretSpec {
         name: args.name,
         labels: key_values(&args.label).collect(),
         data: args.file.as_deref().map(read).transpose()?,
@@ -149,20 +149,20 @@ async fn create(client: &Client, kind: Kind, args: CreateArgs) -> Result<()> {
         templating: args.template_driver.map(driver),
     };
     let path = format!("{}/create", kind.path());
-    let created: PayloadCreated = client.post(&path, Some(&spec)).await?;
+    let created: SecretCreated = client.post(&path, Some(&spec)).await?;
     print_line(created.id)
 }
 
 async fn list(client: &Client, kind: Kind, args: ListArgs) -> Result<()> {
     let query = args.query(FILTERS, std::iter::empty())?;
-    let mut payloads: Vec<Payload> = client.get(&format!("{}?{query}", kind.path())).await?;
+    let mut payloads: Vec<Secret> = client.get(&format!("{}?{query}", kind.path())).await?;
     payloads.sort_by_key(|payload| natural(&payload.spec.name));
     if args.ids_alone() {
         return payloads.iter().try_for_each(|payload| print_line(&payload.id));
     }
     let now = Timestamp::now();
     let mut table = Table::with_more(COLUMNS, MORE);
-    for Payload { id, created_at, updated_at, spec, .. } in payloads {
+    for Secret { id, created_at, updated_at, spec, .. } in payloads {
         let labels: Vec<_> = spec.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
         let since = |time: &str| format!("{} ago", ago(time, now));
         let (created, updated) = (since(&created_at), since(&updated_at));

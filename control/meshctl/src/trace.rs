@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use http_body_util::BodyExt as _;
-use mesh_api::{Trace, TraceNews, TraceResult};
+use mesh_api::{Trace, TraceProgress, TraceResult};
 use serde_json::json;
 
 use crate::{
@@ -87,9 +87,9 @@ async fn ask(client: &Client, args: &TraceArgs) -> Result<Trace> {
             let news = serde_json::from_slice(&line)
                 .context("the daemon's trace is not understood: is it another version?")?;
             match news {
-                TraceNews { trace: Some(trace), .. } => return Ok(trace),
-                TraceNews { error, .. } if !error.is_empty() => bail!("{error}"),
-                TraceNews { waiting, .. } => note(format!("Waiting for {waiting}")),
+                TraceProgress { trace: Some(trace), .. } => return Ok(trace),
+                TraceProgress { error, .. } if !error.is_empty() => bail!("{error}"),
+                TraceProgress { waiting, .. } => note(format!("Waiting for {waiting}")),
             }
         }
     }

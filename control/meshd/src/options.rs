@@ -211,7 +211,7 @@ pub struct Options {
         value_enum,
         value_name = "BACKEND"
     )]
-    pub encryption_backend: SealerChoice,
+    pub encryption_backend: BackendChoice,
     /// Encrypt and decrypt single packets in the BPF programs, which shortens requests. If false,
     /// the packet process takes all packets.
     #[arg(
@@ -506,7 +506,7 @@ fn ulimits(text: &str) -> Result<BTreeMap<String, Ulimit>, String> {
 
 /// What encrypts a node's overlay packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum SealerChoice {
+pub enum BackendChoice {
     /// The packet process if the kernel has TAP links, else the kernel.
     Auto,
     /// The packet process, `meshd vtep`.

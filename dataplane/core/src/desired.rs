@@ -25,8 +25,8 @@ use crate::{
     index::EndpointIndex,
     nft,
     object::{
-        AddressUse, Config, EndpointEntry, Forwarding6, Hook, Key, LinkRef, NetnsId, Ns, Program,
-        SEALED_PORT, Tunnel, Value, Vxlan,
+        AddressUse, Config, ENCRYPTED_VXLAN_PORT, EndpointEntry, Forwarding6, Hook, Key, LinkRef,
+        NetnsId, Ns, Program, Tunnel, Value, Vxlan,
     },
     peers::Peers,
     ports::Ports,
@@ -110,7 +110,7 @@ pub struct HostIpv6 {
 impl Underlay {
     /// Whether the uplink is an L3 device, such as a VPN's.
     #[must_use]
-    pub fn is_bare(&self) -> bool {
+    pub fn is_l3_device(&self) -> bool {
         self.bare.contains(&self.ifindex)
     }
 }
@@ -131,16 +131,16 @@ pub const LOOPBACK_ON: &str = "3";
 /// is plain Ethernet, and the MACs encode each frame's kind. The backend behind the link encrypts
 /// and decrypts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SealedLink {
+pub struct EncryptedLink {
     /// The encryption backend behind the link.
-    pub kind: SealedKind,
+    pub kind: EncryptedLinkKind,
     /// The largest inner IP packet that fits the underlay.
     pub mtu: Mtu,
 }
 
 /// The backend that encrypts and decrypts packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SealedKind {
+pub enum EncryptedLinkKind {
     /// The packet process, at the other end of a TAP device that it created.
     Tap {
         /// The TAP's kernel index.
@@ -193,7 +193,7 @@ pub struct Input<'a> {
     /// this set applies instead of `withdrawn`.
     pub withdrawn_sealed: &'a BTreeSet<NodeNumber>,
     /// The encrypted link. If there is none, packets of encrypted networks cannot leave this node.
-    pub sealed: Option<&'a SealedLink>,
+    pub sealed: Option<&'a EncryptedLink>,
     /// The largest inner IP packet that reaches each node through the encrypted tunnel. Only nodes
     /// whose path MTU is below the link's MTU are listed.
     pub path_mtu: &'a BTreeMap<NodeNumber, Mtu>,
@@ -415,9 +415,9 @@ impl<'a> Builder<'a> {
 
     /// Adds the objects of the encrypted link, and returns the link with its MTU.
     fn encrypted_link(&mut self) -> Option<(LinkRef, u32)> {
-        let SealedLink { kind, mtu } = self.input.sealed?;
+        let EncryptedLink { kind, mtu } = self.input.sealed?;
         let link = match kind {
-            SealedKind::Tap { ifindex, name } => {
+            EncryptedLinkKind::Tap { ifindex, name } => {
                 // With IPv6 enabled, the kernel would send packets of its own on the link.
                 let path = format!("net/ipv6/conf/{name}/disable_ipv6");
                 if self.input.underlay.ipv6.is_some() && *mtu >= Mtu::MIN {
@@ -429,9 +429,9 @@ impl<'a> Builder<'a> {
                 }
                 link
             }
-            SealedKind::Vxlan => {
+            EncryptedLinkKind::Vxlan => {
                 let link = LinkRef::Vxlan(Tunnel::Sealed);
-                self.vxlan(Tunnel::Sealed, SEALED_PORT, *mtu);
+                self.vxlan(Tunnel::Sealed, ENCRYPTED_VXLAN_PORT, *mtu);
                 self.hook(Hook::ToSealed, link);
                 link
             }

@@ -41,7 +41,8 @@ pub mod traffic;
 
 pub use change::Change;
 pub use desired::{
-    Attachment, Desired, HostIpv6, Input, Options, SealedKind, SealedLink, Underlay, desired,
+    Attachment, Desired, EncryptedLink, EncryptedLinkKind, HostIpv6, Input, Options, Underlay,
+    desired,
 };
 pub use family::{Addresses, Family};
 pub use host_ports::held_by_containers;

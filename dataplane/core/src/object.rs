@@ -106,7 +106,7 @@ impl Tunnel {
     pub const fn name(self) -> &'static str {
         match self {
             Self::Clear => VXLAN_NAME,
-            Self::Sealed => SEALED_NAME,
+            Self::Sealed => ENCRYPTED_LINK_NAME,
         }
     }
 }
@@ -114,9 +114,9 @@ impl Tunnel {
 /// The name of the VXLAN device of clear networks.
 pub const VXLAN_NAME: &str = "mesh-vxlan";
 /// The name of the VXLAN device of encrypted networks.
-pub const SEALED_NAME: &str = "mesh-esp";
+pub const ENCRYPTED_LINK_NAME: &str = "mesh-esp";
 /// VXLAN's UDP port inside ESP.
-pub const SEALED_PORT: u16 = 4790;
+pub const ENCRYPTED_VXLAN_PORT: u16 = 4790;
 /// The alias that marks our links.
 pub const LINK_ALIAS: &str = "mesh";
 

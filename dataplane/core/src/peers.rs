@@ -94,7 +94,7 @@ impl<'a> Peers<'a> {
             return None;
         }
         // The programs send only on the uplink, and only with Ethernet headers.
-        let next_hop = if underlay.is_bare() || underlay.detours.contains_key(&vtep) {
+        let next_hop = if underlay.is_l3_device() || underlay.detours.contains_key(&vtep) {
             NO_ADDRESS
         } else {
             underlay.next_hops.get(&vtep).copied().unwrap_or(vtep)

@@ -122,7 +122,7 @@ impl Ports {
 
     /// Marks all the mesh's ports to be checked again, because they are about to answer at other
     /// addresses. A host program may be reachable there now, such as sshd on a management link.
-    pub fn look_again(&mut self) {
+    pub fn recheck_all(&mut self) {
         self.recheck = true;
     }
 

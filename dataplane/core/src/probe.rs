@@ -65,7 +65,7 @@ pub fn padded_request(own: NodeNumber, peer: NodeNumber, nonce: u64, packet: usi
 /// Encodes a request as a frame for the encrypted link. It is padded to the size of a frame with an
 /// IP packet of `packet` bytes, but is never shorter than the probe itself.
 #[must_use]
-pub fn sealed_request(own: NodeNumber, peer: NodeNumber, nonce: u64, packet: usize) -> Vec<u8> {
+pub fn encrypted_request(own: NodeNumber, peer: NodeNumber, nonce: u64, packet: usize) -> Vec<u8> {
     let whole = encode_request(own, peer, nonce);
     let (_, frame) = whole.split_at(VXLAN);
     let mut out = frame.to_vec();
@@ -77,7 +77,7 @@ pub fn sealed_request(own: NodeNumber, peer: NodeNumber, nonce: u64, packet: usi
 /// if the frame is not a reply. The link authenticates the sender, but the caller must check that
 /// it sent a request with this nonce.
 #[must_use]
-pub fn decode_sealed_reply(frame: &[u8]) -> Option<(NodeNumber, u64)> {
+pub fn decode_encrypted_reply(frame: &[u8]) -> Option<(NodeNumber, u64)> {
     let (frame, _padding) = frame.split_first_chunk()?;
     decode_frame(frame, REPLY)
 }
@@ -222,21 +222,21 @@ mod tests {
         fn encrypted_probes_round_trip(own in 1u64..1 << 40, peer in 1u64..1 << 40,
                                                nonce: u64, packet in 0usize..9000) {
             let (own, peer) = (node(own), node(peer));
-            let request = sealed_request(own, peer, nonce, packet);
+            let request = encrypted_request(own, peer, nonce, packet);
             prop_assert_eq!(request.len(), (packet + 14).max(LEN - VXLAN));
-            prop_assert_eq!(decode_sealed_reply(&request), None);
+            prop_assert_eq!(decode_encrypted_reply(&request), None);
             let whole = encode_request(own, peer, nonce);
             prop_assert_eq!(&whole[VXLAN..], &request[..LEN - VXLAN]);
             let mut reply = reflected(whole)[VXLAN..].to_vec();
             reply.resize(request.len(), 0);
-            prop_assert_eq!(decode_sealed_reply(&reply), Some((peer, nonce)));
-            prop_assert_eq!(decode_sealed_reply(&reply[..LEN - VXLAN - 1]), None);
+            prop_assert_eq!(decode_encrypted_reply(&reply), Some((peer, nonce)));
+            prop_assert_eq!(decode_encrypted_reply(&reply[..LEN - VXLAN - 1]), None);
         }
 
         #[test]
         fn anything_may_arrive(bytes: Vec<u8>) {
             prop_assert_eq!(decode_reply(&bytes), None);
-            prop_assert_eq!(decode_sealed_reply(&bytes), None);
+            prop_assert_eq!(decode_encrypted_reply(&bytes), None);
         }
     }
 }

@@ -8,7 +8,7 @@ use mesh_types::{
     record::{NodeRecord, RecordSet},
 };
 
-use crate::{Endpoint, Peer, Routes, Tables, keys::SealerKind, routes::RELAYS_MAX};
+use crate::{Endpoint, Peer, Routes, Tables, keys::BackendKind, routes::RELAYS_MAX};
 
 /// A peer with which this node needs keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,7 +89,7 @@ impl View {
     /// The tables for the encryption backend. `peers` comes from the keyring.
     pub fn tables(&self, node: NodeNumber, peers: Vec<Peer>) -> Tables {
         let can_relay = |peer: &&Peer| {
-            !peer.tx.is_empty() && peer.made.peer.is_some_and(|it| it.backend == SealerKind::User)
+            !peer.tx.is_empty() && peer.made.peer.is_some_and(|it| it.backend == BackendKind::User)
         };
         let able: BTreeSet<_> = peers.iter().filter(can_relay).map(|peer| peer.node).collect();
         let mut routes = self.routes.clone();
@@ -99,7 +99,7 @@ impl View {
     }
 
     /// Whether both views give the same tables, apart from the peers.
-    pub fn says_the_same(&self, other: &Self) -> bool {
+    pub fn has_same_tables(&self, other: &Self) -> bool {
         self.ingress == other.ingress
             && self.endpoints == other.endpoints
             && self.routes == other.routes

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, net::Ipv6Addr};
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
     AddressUse, Addresses, Answers, Choice, Config, Egress6, EndpointEntry, Exposure, Key, LinkRef,
-    MapId, NodeEntry, PortEntry, ServiceEntry, Slot, Tunnel, Value, object::SEALED_PORT,
+    MapId, NodeEntry, PortEntry, ServiceEntry, Slot, Tunnel, Value, object::ENCRYPTED_VXLAN_PORT,
 };
 use mesh_ebpf_abi as abi;
 use mesh_types::{
@@ -24,7 +24,7 @@ use mesh_types::{
 
 use crate::{notifications::PeerId, rtnl::Link};
 
-const _: () = assert!(SEALED_PORT == abi::SEALED_PORT);
+const _: () = assert!(ENCRYPTED_VXLAN_PORT == abi::ENCRYPTED_VXLAN_PORT);
 const _: () = assert!(Slot::WEIGHT_SHIFT == abi::SLOT_WEIGHT_SHIFT);
 
 /// The bits before an IPv4 address that is mapped into IPv6.
@@ -228,7 +228,7 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
                 | flag(entry.withdrawn, abi::EP_WITHDRAWN)
                 | flag(entry.closed, abi::EP_CLOSED)
                 | flag(entry.filtered, abi::EP_FILTERED)
-                | flag(entry.clear.is_none(), abi::EP_SEALED),
+                | flag(entry.clear.is_none(), abi::EP_ENCRYPTED),
             mtu: entry.mtu,
             addr6: addr6(entry.addresses),
             identity: entry.identity.bits(),
@@ -317,7 +317,7 @@ fn encode_config(config: &Config, links: &LinkTable) -> Option<abi::Config> {
         uplink_mac: config.uplink_mac.0,
         flags: flag(config.via_device, abi::CONFIG_VIA_DEVICE)
             | flag(config.change_type, abi::CONFIG_CHANGE_TYPE)
-            | flag(device, abi::CONFIG_SEALED_DEVICE)
+            | flag(device, abi::CONFIG_ENCRYPTED_DEVICE)
             | flag(config.uplink_closed, abi::CONFIG_UPLINK_CLOSED)
             | flag(config.behind_nat, abi::CONFIG_BEHIND_NAT)
             | flag(config.shared_addresses, abi::CONFIG_SHARED_ADDRESSES)
@@ -419,7 +419,7 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
             Value::Endpoint(EndpointEntry {
                 addresses: addresses_of(value.addr, value.addr6),
                 node: NodeNumber::new(value.node).ok()?,
-                clear: (value.flags & abi::EP_SEALED == 0).then(|| NodeEntry {
+                clear: (value.flags & abi::EP_ENCRYPTED == 0).then(|| NodeEntry {
                     vtep: narrow(value.vtep),
                     next_hop: narrow(value.next_hop),
                     mtu: 0,
@@ -692,7 +692,7 @@ mod tests {
                 let parsed: abi::Config = parse(&bytes).unwrap();
                 let vnis = (parsed.ingress_vni, parsed.sealed_ingress_vni);
                 assert_eq!(vnis, if ingress_sealed { (0, 4096) } else { (4096, 0) });
-                let by_key = parsed.flags & abi::CONFIG_SEALED_DEVICE != 0;
+                let by_key = parsed.flags & abi::CONFIG_ENCRYPTED_DEVICE != 0;
                 assert_eq!(by_key, sealed.is_some_and(|(link, _)| link == device));
                 assert_eq!(decode(MapId::Config, &[0; 4], &bytes, &links()), (Key::Config, value));
             }

@@ -23,10 +23,10 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::{
-    Attachment, Desired, Family, Hook, Input, Key, NetnsId, Options, Ports, SealedKind, SealedLink,
-    Underlay,
+    Attachment, Desired, EncryptedLink, EncryptedLinkKind, Family, Hook, Input, Key, NetnsId,
+    Options, Ports, Underlay,
     desired::{NO_TUNNEL, desired, gateway_ranges},
-    object::SEALED_NAME,
+    object::ENCRYPTED_LINK_NAME,
     policy::Installer,
 };
 use mesh_ebpf_abi::Counter;
@@ -139,7 +139,7 @@ pub struct Engine {
     changed: Option<BTreeSet<RecordKey>>,
     withdrawn: BTreeSet<NodeNumber>,
     withdrawn_sealed: BTreeSet<NodeNumber>,
-    sealed: Option<SealedLink>,
+    sealed: Option<EncryptedLink>,
     /// Whether the maps of the BPF path were erased since the encrypted link last was a TAP.
     keys_erased: bool,
     path_mtu: BTreeMap<NodeNumber, Mtu>,
@@ -197,7 +197,7 @@ struct Inputs {
     attachments: Vec<Attachment>,
     withdrawn: BTreeSet<NodeNumber>,
     withdrawn_sealed: BTreeSet<NodeNumber>,
-    sealed: Option<SealedLink>,
+    sealed: Option<EncryptedLink>,
     path_mtu: BTreeMap<NodeNumber, Mtu>,
     clear_path_mtu: BTreeMap<NodeNumber, Mtu>,
     ports: Arc<Ports>,
@@ -362,7 +362,7 @@ impl Engine {
 
     /// Like [`Engine::set_withdrawn`], for endpoints on encrypted networks: sets the nodes that
     /// encrypted packets do not reach.
-    pub fn set_withdrawn_sealed(&mut self, nodes: BTreeSet<NodeNumber>) {
+    pub fn set_withdrawn_encrypted(&mut self, nodes: BTreeSet<NodeNumber>) {
         self.withdrawn_sealed = nodes;
     }
 
@@ -370,7 +370,7 @@ impl Engine {
     /// packets to other nodes are dropped and counted. A starting daemon must call this before its
     /// first round, or that round detaches the programs from the link that the previous daemon
     /// left.
-    pub fn set_sealed(&mut self, link: Option<SealedLink>) {
+    pub fn set_encrypted_link(&mut self, link: Option<EncryptedLink>) {
         self.sealed = link;
     }
 
@@ -378,9 +378,9 @@ impl Engine {
     /// only after a round has created it.
     pub fn sealed_ifindex(&mut self) -> Option<u32> {
         match &self.sealed.as_ref()?.kind {
-            SealedKind::Tap { ifindex, .. } => Some(*ifindex),
-            SealedKind::Vxlan => {
-                let link = rtnl::link_named(&mut self.socket, SEALED_NAME);
+            EncryptedLinkKind::Tap { ifindex, .. } => Some(*ifindex),
+            EncryptedLinkKind::Vxlan => {
+                let link = rtnl::link_named(&mut self.socket, ENCRYPTED_LINK_NAME);
                 link.ok().flatten().map(|link| link.index)
             }
         }

@@ -59,4 +59,4 @@ pub use sockets::{accept_queues, listeners};
 pub use trace::{Sender, Tap, Traced};
 pub use traffic::{Subscription, Traffic, mark_as_probe};
 pub use underlay::{HostRoutes, read_host_routes, uplink_mtu};
-pub use xfrm::{Installed, KernelConfig, KernelError, KernelSealer, PeerUsage, Usage};
+pub use xfrm::{Installed, KernelConfig, KernelEncryptor, KernelError, PeerUsage, Usage};

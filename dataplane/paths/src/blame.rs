@@ -52,7 +52,7 @@ impl Measured {
         Self { mtu, paths: reached.iter().filter_map(path).collect() }
     }
 
-    pub fn is_narrow(&self, peer: NodeNumber) -> bool {
+    pub fn has_low_mtu(&self, peer: NodeNumber) -> bool {
         self.paths.get(&peer).is_some_and(|carries| *carries < self.mtu)
     }
 

@@ -227,7 +227,7 @@ impl PathMtus {
 
     /// Whether there is reason to think that a result of [`PathMtus::found`] is out of date.
     #[must_use]
-    pub fn in_doubt(&self) -> bool {
+    pub fn may_be_stale(&self) -> bool {
         let is_uncertain = |path: &Path| path.search.as_ref().is_some_and(|search| !search.routine);
         self.shared.changed || self.paths.values().any(|path| path.reached && is_uncertain(path))
     }
@@ -236,7 +236,7 @@ impl PathMtus {
     /// some have been uncertain for too long to wait any more.
     #[must_use]
     pub fn stands(&self, now: Duration) -> bool {
-        !self.in_doubt()
+        !self.may_be_stale()
             || self.uncertain_since.is_some_and(|at| now.saturating_sub(at) >= REPORT_DELAY_MAX)
     }
 
@@ -264,7 +264,7 @@ impl PathMtus {
             let sent = search.round.send(now, interval, nonce).into_iter();
             probes.extend(sent.map(|(size, nonce)| (*number, size, nonce)));
         }
-        self.uncertain_since = self.in_doubt().then_some(self.uncertain_since.unwrap_or(now));
+        self.uncertain_since = self.may_be_stale().then_some(self.uncertain_since.unwrap_or(now));
         probes
     }
 

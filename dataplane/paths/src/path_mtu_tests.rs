@@ -96,7 +96,7 @@ impl World {
     /// took.
     fn until_correct(&mut self) -> f32 {
         let began = self.now;
-        while !self.is_correct() || self.paths.in_doubt() {
+        while !self.is_correct() || self.paths.may_be_stale() {
             self.tick();
             assert!(self.now < began + Duration::from_secs(120), "{:?}", self.paths.found());
         }
@@ -176,7 +176,7 @@ fn an_unreachable_peer_is_not_probed() {
     // The peer comes back over a different route.
     world.passes.insert(number(1), 1350);
     world.paths.set_peers(&peer, &peer);
-    assert!(world.paths.in_doubt() && world.until_correct() < 3.0);
+    assert!(world.paths.may_be_stale() && world.until_correct() < 3.0);
     // The underlay's own MTU shrinks.
     world.paths.set_want(Mtu::new(1000).unwrap());
     assert_eq!(world.found(1), Some(1000));
@@ -304,7 +304,7 @@ fn a_limit_on_the_local_link_is_reported_during_constant_searches() {
     let reported = (0..150).any(|tick| {
         world.paths.search(number(1 + tick % 100));
         world.tick();
-        assert!(world.paths.in_doubt());
+        assert!(world.paths.may_be_stale());
         assert!(tick > 50 || !world.paths.stands(world.now), "a search is waited for");
         world.paths.stands(world.now) && world.is_correct()
     });

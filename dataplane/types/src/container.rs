@@ -9,7 +9,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    host_access::HostAccess, payload::PayloadRef, resources::Tuning, spec::Labels, template::quoted,
+    host_access::HostAccess, resources::Tuning, secret::SecretRef, spec::Labels, template::quoted,
 };
 
 /// Container settings. An unset value defaults to the image's, and then to the node's.
@@ -54,7 +54,7 @@ pub struct Container {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub plain_volumes: BTreeSet<String>,
     /// The secrets and configs that the container receives.
-    pub payloads: Vec<PayloadRef>,
+    pub payloads: Vec<SecretRef>,
     /// The health check.
     pub health: Option<Health>,
     /// Further confinement: seccomp, AppArmor and `no_new_privileges`.
@@ -161,7 +161,7 @@ impl Container {
     }
 
     /// The names of the volumes that are mounted without options, in the order of the mounts.
-    pub fn bare_volumes(&self) -> impl Iterator<Item = &String> {
+    pub fn volumes_without_options(&self) -> impl Iterator<Item = &String> {
         self.mounts.iter().filter_map(|mount| match &mount.source {
             MountSource::Volume { name, options, .. } if options.is_empty() => name.as_ref(),
             _ => None,

@@ -175,7 +175,7 @@ impl TaskId {
 }
 long_id!(
     /// A secret or a config.
-    PayloadId
+    SecretId
 );
 
 macro_rules! small_id {

@@ -31,13 +31,13 @@ pub mod nat;
 pub mod net;
 pub mod output;
 pub mod path;
-pub mod payload;
 pub mod placement;
 pub mod plain_text;
 pub mod policy;
 pub mod record;
 pub mod resources;
 pub mod seccomp;
+pub mod secret;
 pub mod signal;
 pub mod spec;
 pub mod standalone;
@@ -54,7 +54,7 @@ pub mod volume;
 pub use cause::{Cause, Failure, whole, with_sources};
 pub use encryption::{Encryption, Suite};
 pub use ids::{
-    ClusterId, EndpointId, Epoch, IdParseError, NetworkId, NodeId, NodeNumber, PayloadId, Revision,
+    ClusterId, EndpointId, Epoch, IdParseError, NetworkId, NodeId, NodeNumber, Revision, SecretId,
     ServiceId, Spi, TaskId, TokenId, UserId, Vni,
 };
 pub use mac::{Mac, MacKind};

@@ -12,7 +12,7 @@ pub const DRIVERS: [&str; 7] =
     ["json-file", "local", "none", "journald", "syslog", "gelf", "fluentd"];
 
 /// How many bytes of a task's output a node retains by default.
-pub const KEPT_BYTES: u64 = 20 << 20;
+pub const RETAINED_BYTES: u64 = 20 << 20;
 /// The minimum to retain. Anything smaller has no room for a line.
 const KEPT_BYTES_MIN: u64 = 4 << 10;
 /// The default size of the buffer for a slow log server.
@@ -163,9 +163,9 @@ impl LogDriver {
             "none" => None,
             // Docker's default for this driver is 5 files of 20 MB.
             "local" => Some(options.kept("max-size", "max-file", 20 << 20, 5)?),
-            "json-file" => Some(options.kept("max-size", "max-file", KEPT_BYTES, 1)?),
+            "json-file" => Some(options.kept("max-size", "max-file", RETAINED_BYTES, 1)?),
             _ if options.flag("cache-disabled")? => None,
-            _ => Some(options.kept("cache-max-size", "cache-max-file", KEPT_BYTES, 1)?),
+            _ => Some(options.kept("cache-max-size", "cache-max-file", RETAINED_BYTES, 1)?),
         };
         let buffer_bytes = options.size("max-buffer-size")?.unwrap_or(BUFFER_BYTES);
         if !(BUFFER_BYTES_MIN..=BUFFER_BYTES_MAX).contains(&buffer_bytes) {
@@ -391,12 +391,12 @@ mod tests {
     #[test]
     fn retained_output_is_bounded() {
         let kept = |name, options: &[_]| check(name, options).unwrap().kept_bytes;
-        assert_eq!(kept("json-file", &[]), Some(KEPT_BYTES));
+        assert_eq!(kept("json-file", &[]), Some(RETAINED_BYTES));
         assert_eq!(kept("json-file", &[("max-size", "10m"), ("max-file", "3")]), Some(30 << 20));
         assert_eq!(kept("local", &[]), Some(100 << 20));
         assert_eq!(kept("none", &[]), None);
         let address = ("gelf-address", "udp://logs:12201");
-        assert_eq!(kept("gelf", &[address]), Some(KEPT_BYTES));
+        assert_eq!(kept("gelf", &[address]), Some(RETAINED_BYTES));
         assert_eq!(kept("gelf", &[address, ("cache-disabled", "true")]), None);
     }
 

@@ -1,6 +1,6 @@
 //! Go templates in task specs, such as `{{.Task.Slot}}` in an environment variable, the host name
 //! or a mount. They are validated when a service is created ([`faults`]), and expanded on the
-//! task's node ([`expand`]). A whole secret or config may also be a template ([`expand_payload`]).
+//! task's node ([`expand`]). A whole secret or config may also be a template ([`expand_secret`]).
 //!
 //! The engine is `gotmpl`, which limits depth and width. This module defines the available fields
 //! and functions, which are the same as Swarm's, and limits the length of the result.
@@ -16,7 +16,7 @@ use gotmpl::{
 use crate::{
     container::MountSource,
     ids::{NodeId, ServiceId, TaskId},
-    payload::PayloadKind,
+    secret::SecretKind,
     spec::{Labels, TaskSpec},
     task::TaskAssignment,
 };
@@ -87,7 +87,7 @@ pub fn expand(task: &TaskAssignment, node: NodeFacts<'_>) -> Result<TaskSpec, St
         return Err(fault);
     }
     let written = &task.spec.container;
-    let names = written.bare_volumes().zip(spec.container.bare_volumes());
+    let names = written.volumes_without_options().zip(spec.container.volumes_without_options());
     let plain = names.filter(|(name, _)| written.plain_volumes.contains(*name));
     spec.container.plain_volumes = plain.map(|(_, expanded)| expanded.clone()).collect();
     Ok(spec)
@@ -168,7 +168,7 @@ pub type Asked = Arc<dyn Fn(&str, &str) -> Result<String, String> + Send + Sync>
 ///
 /// # Errors
 /// A message with the position in the template and the reason.
-pub fn expand_payload(
+pub fn expand_secret(
     text: &str,
     task: &TaskAssignment,
     node: NodeFacts<'_>,
@@ -185,13 +185,13 @@ pub fn expand_payload(
         (name.to_owned(), answer)
     };
     let functions = LOOKUP_FUNCTIONS.iter().map(function).collect();
-    render(text, &facts(task, node), functions, PayloadKind::Config.limit())
+    render(text, &facts(task, node), functions, SecretKind::Config.limit())
 }
 
 /// Validates a templated secret or config, as far as that is possible without a task. Returns the
 /// error message if it is invalid.
 #[must_use]
-pub fn payload_fault(text: &str) -> Option<String> {
+pub fn secret_template_error(text: &str) -> Option<String> {
     parse_and_validate(text, LOOKUP_FUNCTIONS).err()
 }
 
@@ -612,11 +612,11 @@ mod tests {
             _ => Ok(format!("<{function} {what}>")),
         });
         let node = NodeFacts { hostname: "w1", architecture: "x86_64" };
-        let made = |text: &str| expand_payload(text, &task(&[], ""), node, &asked);
+        let made = |text: &str| expand_secret(text, &task(&[], ""), node, &asked);
         let text =
             "{{env \"A\"}} {{secret \"key\"}} {{.Task.Slot}} {{if eq (env \"A\") \"b\"}}c{{end}}";
         assert_eq!(made(text).as_deref(), Ok("<env A> <secret key> 2 "));
-        assert_eq!(payload_fault(text), None);
+        assert_eq!(secret_template_error(text), None);
         for (text, expected) in [
             ("{{secret \"pw\" | urlquery}}", "%3Csecret+pw%3E"),
             ("{{or (env \"A\") (env \"B\")}}", "<env A>"),
@@ -640,7 +640,9 @@ mod tests {
             assert!(made(text).unwrap_err().contains(words), "{text}: {:?}", made(text));
         }
         assert!(
-            payload_fault("a\n{{range .Service.Labels}}{{end}}").unwrap().starts_with("line 2")
+            secret_template_error("a\n{{range .Service.Labels}}{{end}}")
+                .unwrap()
+                .starts_with("line 2")
         );
     }
 

@@ -17,9 +17,9 @@ use crate::{EndpointId, Mac, Protocol};
 
 /// A manager's timeout for [`TraceStep::Begin`]. It is long because the kernel verifies BPF
 /// programs in that step.
-pub const BEGIN_PATIENCE: Duration = Duration::from_secs(30);
+pub const BEGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// A manager's timeout for every other step.
-pub const STEP_PATIENCE: Duration = Duration::from_secs(3);
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The valid sizes of a probe's IP packet, in bytes. The headers of IPv6 need 20 bytes more.
 pub const SIZES: std::ops::RangeInclusive<u16> = 28..=65_000;
 
@@ -57,7 +57,7 @@ impl TraceStep {
     /// A manager's timeout for this step.
     #[must_use]
     pub const fn patience(&self) -> Duration {
-        if matches!(self, Self::Begin { .. }) { BEGIN_PATIENCE } else { STEP_PATIENCE }
+        if matches!(self, Self::Begin { .. }) { BEGIN_TIMEOUT } else { STEP_TIMEOUT }
     }
 }
 

@@ -14,7 +14,7 @@ use std::{
 use mesh_esp::{
     Route, SaId, Slot, Tables,
     aead::{OpeningKey, SealingKey},
-    keys::SealerKind,
+    keys::BackendKind,
     replay::Window,
 };
 use mesh_types::{NodeNumber, Spi};
@@ -254,7 +254,7 @@ impl Lookup {
             });
             let tx = tx.collect();
             new.nodes.insert(peer.node.get(), index);
-            let echoes = peer.made.peer.is_none_or(|it| it.backend == SealerKind::User);
+            let echoes = peer.made.peer.is_none_or(|it| it.backend == BackendKind::User);
             let in_map = maps.and_then(|maps| maps.find_peer(peer.node));
             new.peers.push(PeerEntry { node: peer.node, route, echoes, address, tx, in_map });
             for sa in peer.rx.iter().chain(&peer.bpf_rx) {

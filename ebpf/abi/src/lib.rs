@@ -29,7 +29,7 @@ pub const SCHEMA: u32 = 2;
 /// VXLAN's UDP port (RFC 7348).
 pub const VXLAN_PORT: u16 = 4789;
 /// VXLAN's UDP port inside ESP. Unencrypted packets to this port are dropped on underlay links.
-pub const SEALED_PORT: u16 = 4790;
+pub const ENCRYPTED_VXLAN_PORT: u16 = 4790;
 /// The managers' port and the gossip port. Tasks may not send to them on any node.
 pub const NODE_PORTS: [u16; 2] = [2377, 7946];
 /// Where the resolver listens on 127.0.0.11 in every task; the program on the task's `lo` rewrites
@@ -85,7 +85,7 @@ pub struct Endpoint {
     pub addr: Addr,
     /// The VTEP of the endpoint's node, copied from [`Node::vtep`] (this node's own for a local
     /// endpoint) to save a look-up when sending and in the source check. It is zero on an encrypted
-    /// network ([`EP_SEALED`]), so that the endpoint can neither send nor receive in the clear.
+    /// network ([`EP_ENCRYPTED`]), so that the endpoint can neither send nor receive in the clear.
     pub vtep: Addr,
     /// The next hop towards `vtep` ([`Node::next_hop`]; unused for a local endpoint). Zero on an
     /// encrypted network.
@@ -115,7 +115,7 @@ pub const EP_WITHDRAWN: u32 = 4;
 /// backends even if another node chose this one. Only local endpoints have this flag.
 pub const EP_CLOSED: u32 = 8;
 /// The endpoint is on an encrypted network. Between nodes its packets use only the encrypted link.
-pub const EP_SEALED: u32 = 16;
+pub const EP_ENCRYPTED: u32 = 16;
 /// The endpoint is local, and has [`PORT_FILTERED`].
 pub const EP_FILTERED: u32 = 32;
 
@@ -382,7 +382,7 @@ pub const CONFIG_VIA_DEVICE: u32 = 1;
 pub const CONFIG_CHANGE_TYPE: u32 = 2;
 /// The encrypted link is a VXLAN device, and each packet's tunnel key carries the VNI and the peer.
 /// Without this flag the link is a TAP, and the packet process derives both from the MACs.
-pub const CONFIG_SEALED_DEVICE: u32 = 4;
+pub const CONFIG_ENCRYPTED_DEVICE: u32 = 4;
 /// Published ports do not answer on the uplink, which has no Ethernet headers.
 pub const CONFIG_UPLINK_CLOSED: u32 = 8;
 /// This node is behind NAT.

@@ -9,7 +9,7 @@
 //! ```
 
 use mesh_ebpf_abi::{
-    Config, Counter, EP_SEALED, Endpoint, SEALED_PORT,
+    Config, Counter, ENCRYPTED_VXLAN_PORT, EP_ENCRYPTED, Endpoint,
     esp::{Destination, FRAME_MAX},
 };
 
@@ -119,7 +119,7 @@ impl Tunnel {
     #[inline(always)]
     #[must_use]
     pub const fn new(vni: u32, frame_len: usize) -> Self {
-        let port = SEALED_PORT.to_be();
+        let port = ENCRYPTED_VXLAN_PORT.to_be();
         let len_be = (frame_len.wrapping_add(TUNNEL) as u16).to_be();
         let udp = UdpHeader { sport_be: port, dport_be: port, len_be, checksum: 0 };
         Self { udp, vxlan: tunnel::vxlan(vni) }
@@ -165,7 +165,7 @@ pub const fn content(head: &Tunnel, last: u64, text_len: usize) -> Content {
     let len = (u16::from_be(head.udp.len_be) as usize).wrapping_sub(TUNNEL);
     let padding = (last >> 48) as u8 as usize;
     let Some(vni) = tunnel::vni(&head.vxlan) else { return Content::Invalid };
-    if head.udp.dport_be != SEALED_PORT.to_be()
+    if head.udp.dport_be != ENCRYPTED_VXLAN_PORT.to_be()
         || len < EthHeader::LEN
         || len > FRAME_MAX
         || len.wrapping_add(padding).wrapping_add(TUNNEL + TRAILER) != text_len
@@ -183,7 +183,7 @@ pub const fn content(head: &Tunnel, last: u64, text_len: usize) -> Content {
 /// Returns an endpoint's network and node, if the network is encrypted.
 #[inline(always)]
 fn place(endpoint: Option<&Endpoint>) -> Option<(u32, u64)> {
-    endpoint.filter(|it| it.flags & EP_SEALED != 0).map(|it| (it.vni, it.node))
+    endpoint.filter(|it| it.flags & EP_ENCRYPTED != 0).map(|it| (it.vni, it.node))
 }
 
 #[inline(always)]

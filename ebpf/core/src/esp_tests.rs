@@ -117,12 +117,12 @@ const fn on(node: u64, vni: u32, flags: u32) -> Endpoint {
 
 /// The endpoints, indexed by id.
 static ENDPOINTS: [Endpoint; 7] = [
-    on(HERE, NET, EP_SEALED),
-    on(THERE, NET, EP_SEALED),
-    on(THIRD, NET, EP_SEALED),
-    on(HERE, INGRESS, EP_SEALED),
-    on(THERE, INGRESS, EP_SEALED),
-    on(THIRD, INGRESS, EP_SEALED),
+    on(HERE, NET, EP_ENCRYPTED),
+    on(THERE, NET, EP_ENCRYPTED),
+    on(THIRD, NET, EP_ENCRYPTED),
+    on(HERE, INGRESS, EP_ENCRYPTED),
+    on(THERE, INGRESS, EP_ENCRYPTED),
+    on(THIRD, INGRESS, EP_ENCRYPTED),
     on(THERE, 5000, 0),
 ];
 

@@ -3,7 +3,7 @@
 //! A `const fn` cannot call the methods of [`Address`]. So a check of an address is `const` for
 //! IPv4, and has a generic form whose name ends in `_any`.
 
-use mesh_ebpf_abi::{Addr, Config, Counter, EP_SEALED, Endpoint, Port};
+use mesh_ebpf_abi::{Addr, Config, Counter, EP_ENCRYPTED, Endpoint, Port};
 
 use crate::{
     addr,
@@ -124,19 +124,24 @@ pub fn owner_by_node_any<A: Address>(
 
 #[inline(always)]
 const fn is_clear_on(endpoint: &Endpoint, node: u64) -> bool {
-    endpoint.flags & EP_SEALED == 0 && endpoint.node == node
+    endpoint.flags & EP_ENCRYPTED == 0 && endpoint.node == node
 }
 
 /// Like [`owner`], for a decrypted packet. `node` is the node whose key decrypted it, or 0 if the
 /// packet process has already checked the sender.
 #[inline(always)]
-pub const fn sealed_owner(source: &Endpoint, vni: u32, src: u32, node: u64) -> Result<(), Counter> {
+pub const fn check_encrypted_source(
+    source: &Endpoint,
+    vni: u32,
+    src: u32,
+    node: u64,
+) -> Result<(), Counter> {
     require(is_sealed_on(source, node) && has_v4(source, vni, src), Counter::DropTunnelOwner)
 }
 
-/// [`sealed_owner`] for either family.
+/// [`check_encrypted_source`] for either family.
 #[inline(always)]
-pub fn sealed_owner_any<A: Address>(
+pub fn check_encrypted_source_any<A: Address>(
     source: &Endpoint,
     vni: u32,
     src: A,
@@ -147,7 +152,7 @@ pub fn sealed_owner_any<A: Address>(
 
 #[inline(always)]
 const fn is_sealed_on(endpoint: &Endpoint, node: u64) -> bool {
-    endpoint.flags & EP_SEALED != 0 && (node == 0 || endpoint.node == node)
+    endpoint.flags & EP_ENCRYPTED != 0 && (node == 0 || endpoint.node == node)
 }
 
 /// Returns the smaller of the network's MTU and the path MTU. A path MTU of 0 sets no limit.
@@ -280,7 +285,7 @@ mod tests {
             prop_assert_eq!(owner_by_node(&ep, vni, a, node), Ok(()));
             let good = vni == other_vni && a == b && node == other;
             prop_assert_eq!(owner_by_node(&ep, other_vni, b, other).is_ok(), good);
-            let sealed = Endpoint { flags: EP_SEALED, ..ep };
+            let sealed = Endpoint { flags: EP_ENCRYPTED, ..ep };
             prop_assert!(owner_by_node(&sealed, vni, a, node).is_err());
         }
 
@@ -290,11 +295,11 @@ mod tests {
         fn sealed_senders(vni: u32, other_vni: u32, a in 1u32.., b: u32, node in 1u64..9,
                           other in 0u64..9) {
             let clear = Endpoint { node, ..endpoint(vni, a, 7) };
-            let mut ep = Endpoint { flags: EP_SEALED, vtep: [0; 16], next_hop: [0; 16], ..clear };
-            prop_assert_eq!(sealed_owner(&ep, vni, a, node), Ok(()));
-            prop_assert!(sealed_owner(&clear, vni, a, node).is_err());
+            let mut ep = Endpoint { flags: EP_ENCRYPTED, vtep: [0; 16], next_hop: [0; 16], ..clear };
+            prop_assert_eq!(check_encrypted_source(&ep, vni, a, node), Ok(()));
+            prop_assert!(check_encrypted_source(&clear, vni, a, node).is_err());
             let good = vni == other_vni && a == b && (other == 0 || other == node);
-            prop_assert_eq!(sealed_owner(&ep, other_vni, b, other).is_ok(), good);
+            prop_assert_eq!(check_encrypted_source(&ep, other_vni, b, other).is_ok(), good);
             // No outer IPv4 source matches an encrypted endpoint, not even 0.0.0.0.
             for outer in [0, b, 7] {
                 prop_assert!(owner(&ep, vni, a, outer).is_err());
@@ -306,11 +311,11 @@ mod tests {
         #[test]
         fn the_generic_checks_agree_on_ipv4(vni in 1u32..3, a in 0u32..3, outer in 6u32..8,
                                             node in 0u64..3, sealed: bool) {
-            let ep = Endpoint { flags: if sealed { EP_SEALED } else { 0 }, ..endpoint(1, 1, 7) };
+            let ep = Endpoint { flags: if sealed { EP_ENCRYPTED } else { 0 }, ..endpoint(1, 1, 7) };
             prop_assert_eq!(destination_any(&ep, vni, a), destination(&ep, vni, a));
             prop_assert_eq!(owner_any(&ep, vni, a, outer), owner(&ep, vni, a, outer));
             prop_assert_eq!(owner_by_node_any(&ep, vni, a, node), owner_by_node(&ep, vni, a, node));
-            prop_assert_eq!(sealed_owner_any(&ep, vni, a, node), sealed_owner(&ep, vni, a, node));
+            prop_assert_eq!(check_encrypted_source_any(&ep, vni, a, node), check_encrypted_source(&ep, vni, a, node));
         }
 
         #[test]
@@ -328,9 +333,12 @@ mod tests {
     /// Releases 1 and 2 export these checks as `const`.
     const _: () = {
         let (clear, sealed) =
-            (endpoint(1, 5, 7), Endpoint { flags: EP_SEALED, ..endpoint(1, 5, 7) });
+            (endpoint(1, 5, 7), Endpoint { flags: EP_ENCRYPTED, ..endpoint(1, 5, 7) });
         assert!(destination(&clear, 1, 5).is_ok() && owner(&clear, 1, 5, 7).is_ok());
-        assert!(owner_by_node(&clear, 1, 5, 1).is_ok() && sealed_owner(&sealed, 1, 5, 1).is_ok());
+        assert!(
+            owner_by_node(&clear, 1, 5, 1).is_ok()
+                && check_encrypted_source(&sealed, 1, 5, 1).is_ok()
+        );
     };
 
     #[test]

@@ -62,7 +62,7 @@ pub const fn check(
 ///
 /// Returns the drop reason if the probe must not be answered.
 #[inline(always)]
-pub const fn check_sealed(
+pub const fn check_encrypted(
     inner: &EthHeader,
     head: &ProbeHeader,
     own: u64,
@@ -140,13 +140,13 @@ mod tests {
             let bytes = request(own, sender);
             let inner = EthHeader::from_bytes(&bytes[8..]).unwrap();
             let head = ProbeHeader::from_bytes(&bytes[22..]).unwrap();
-            let ok = |own, vni, sender| check_sealed(&inner, &head, own, vni, sender).is_ok();
+            let ok = |own, vni, sender| check_encrypted(&inner, &head, own, vni, sender).is_ok();
             prop_assert!(ok(own, 0, sender) && ok(own, 0, 0));
             prop_assert_eq!(ok(own, vni, sender), vni == 0);
             prop_assert_eq!(ok(other, 0, sender), other == own);
             prop_assert_eq!(ok(own, 0, other), other == sender);
             let reply = ProbeHeader { kind: REPLY, ..head };
-            prop_assert!(check_sealed(&inner, &reply, own, 0, sender).is_err());
+            prop_assert!(check_encrypted(&inner, &reply, own, 0, sender).is_err());
         }
 
         #[test]

@@ -10,8 +10,8 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use mesh_ebpf_abi::{
-    Addr, CONFIG_SEALED_DEVICE, CONFIG_VIA_DEVICE, Config, Counter, ENCAP_LEN_V4, ENCAP_LEN_V6,
-    EP_SEALED, Endpoint, Node,
+    Addr, CONFIG_ENCRYPTED_DEVICE, CONFIG_VIA_DEVICE, Config, Counter, ENCAP_LEN_V4, ENCAP_LEN_V6,
+    EP_ENCRYPTED, Endpoint, Node,
 };
 use mesh_ebpf_core::{
     addr,
@@ -96,7 +96,7 @@ impl Way {
         ip: &Ip<A>,
         mtu: u32,
     ) -> Verdict {
-        self.sealed = if endpoint.flags & EP_SEALED != 0 { endpoint.node } else { 0 };
+        self.sealed = if endpoint.flags & EP_ENCRYPTED != 0 { endpoint.node } else { 0 };
         (self.vtep, self.next_hop) = (v4(endpoint.vtep), u32::narrow(endpoint.next_hop));
         self.describe(vni, dst, src, ip, mtu)
     }
@@ -111,7 +111,7 @@ impl Way {
         endpoint: &Endpoint,
         ip: &Ip<A>,
     ) -> Verdict {
-        let sealed = endpoint.flags & EP_SEALED != 0;
+        let sealed = endpoint.flags & EP_ENCRYPTED != 0;
         let vni = if sealed { config.sealed_ingress_vni } else { config.ingress_vni };
         let (dst, src) = (Mac::new(mac::MESH_FORWARD, id), Mac::new(mac::MESH_RETURN, ingress));
         self.lead(vni, dst, src, endpoint, ip, mesh_mtu(config, endpoint))
@@ -189,7 +189,7 @@ fn v4(field: Addr) -> u32 {
 /// The largest packet that the routing mesh forwards to an endpoint's node unfragmented.
 #[inline(always)]
 pub fn mesh_mtu(config: &Config, endpoint: &Endpoint) -> u32 {
-    let link = if endpoint.flags & EP_SEALED != 0 {
+    let link = if endpoint.flags & EP_ENCRYPTED != 0 {
         config.sealed_mtu
     } else {
         let headers = if guard::is_over_v6(config) { ENCAP_LEN_V6 } else { ENCAP_LEN_V4 };
@@ -350,7 +350,7 @@ fn seal(ctx: &TcContext, config: &Config, way: &Way, oversized: bool) -> Verdict
     // By it the link chooses the queue, or the outer port: not every sender gives one.
     // SAFETY: the context is this program's own.
     unsafe { bpf::bpf_set_hash(ctx.skb.skb, way.hash) };
-    if config.flags & CONFIG_SEALED_DEVICE != 0 {
+    if config.flags & CONFIG_ENCRYPTED_DEVICE != 0 {
         to_node(ctx, config, way.vni, way.sealed, oversized)?;
     } else if oversized {
         // SAFETY: as above.

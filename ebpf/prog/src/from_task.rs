@@ -2,7 +2,7 @@
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
-    Config, Counter, EP_SEALED, Endpoint, PORT_FILTERED, PORT_GATEWAY, PORT_LOCAL, Port,
+    Config, Counter, EP_ENCRYPTED, Endpoint, PORT_FILTERED, PORT_GATEWAY, PORT_LOCAL, Port,
 };
 use mesh_ebpf_core::{
     guard,
@@ -107,7 +107,7 @@ fn unicast<A: Family>(
         return to_local(ctx, config, port, ip, endpoint);
     }
     let mtu = guard::path_mtu(port.mtu, endpoint.mtu);
-    if let Some(verdict) = oversize(ctx, config, ip, mtu, endpoint.flags & EP_SEALED != 0) {
+    if let Some(verdict) = oversize(ctx, config, ip, mtu, endpoint.flags & EP_ENCRYPTED != 0) {
         return verdict;
     }
     count(Counter::ToTunnel);

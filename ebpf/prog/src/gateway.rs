@@ -2,9 +2,9 @@
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
-    CONFIG_BEHIND_NAT, Config, Counter, FLOW_MESH_REPLY, FLOW_SELF, FLOW_SELF_REPLY, FlowKey,
-    FlowValue, NODE_PORTS, PORT_INGRESS, PORT_LOCAL, PORT_MASQUERADED6, PORT_ROUTED, Port,
-    Published, SEALED_PORT,
+    CONFIG_BEHIND_NAT, Config, Counter, ENCRYPTED_VXLAN_PORT, FLOW_MESH_REPLY, FLOW_SELF,
+    FLOW_SELF_REPLY, FlowKey, FlowValue, NODE_PORTS, PORT_INGRESS, PORT_LOCAL, PORT_MASQUERADED6,
+    PORT_ROUTED, Port, Published,
 };
 use mesh_ebpf_core::{
     family::{Address, V6},
@@ -119,7 +119,7 @@ fn is_node_port<A: Family>(config: &Config, ip: &Ip<A>) -> bool {
         // With options the ports are not where we look; no honest packet to a node has any.
         PROTOCOL_TCP | PROTOCOL_UDP if hidden => true,
         PROTOCOL_UDP if port == config.vxlan_port_be || port == config.esp_port_be => true,
-        PROTOCOL_UDP if port == SEALED_PORT.to_be() => true,
+        PROTOCOL_UDP if port == ENCRYPTED_VXLAN_PORT.to_be() => true,
         PROTOCOL_TCP | PROTOCOL_UDP => NODE_PORTS.iter().any(|of| of.to_be() == port),
         protocol => A::IS_V6 && is_extension(protocol),
     };

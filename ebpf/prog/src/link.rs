@@ -5,8 +5,8 @@
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
-    CONFIG_SEALED_DEVICE, CONFIG_UPLINK_CLOSED, CONFIG_VIA_DEVICE, Config, Counter, FLOW_MESH,
-    SEALED_PORT,
+    CONFIG_ENCRYPTED_DEVICE, CONFIG_UPLINK_CLOSED, CONFIG_VIA_DEVICE, Config, Counter,
+    ENCRYPTED_VXLAN_PORT, FLOW_MESH,
 };
 use mesh_ebpf_core::{
     family::{Address, V6},
@@ -201,7 +201,7 @@ fn check_tunnel_ports<A: Family>(
     let reason = if is_extended || shape & shape::TRANSPORT == 0 {
         // Options or extension headers hide the port.
         is_node(tuple.src).then_some(Counter::DropMalformed)
-    } else if tuple.dport_be == SEALED_PORT.to_be() {
+    } else if tuple.dport_be == ENCRYPTED_VXLAN_PORT.to_be() {
         // What ESP brought does not pass here again, and nothing else is of this port.
         Some(Counter::DropClearPort)
     } else {
@@ -230,8 +230,11 @@ fn leaves<A: Family, const AT: usize>(ctx: &TcContext) -> Verdict {
         A::head(ctx, AT).filter(|it| is_of::<A, AT>(ctx) && it.shape & shape::TRANSPORT != 0);
     let Some(Head { tuple, .. }) = head else { return Ok(PASS) };
     let config = config()?;
-    let sealed = tuple.protocol == PROTOCOL_UDP && tuple.dport_be == SEALED_PORT.to_be();
-    if config.flags & CONFIG_SEALED_DEVICE != 0 && sealed && guard::is_vtep_any(config, tuple.src) {
+    let sealed = tuple.protocol == PROTOCOL_UDP && tuple.dport_be == ENCRYPTED_VXLAN_PORT.to_be();
+    if config.flags & CONFIG_ENCRYPTED_DEVICE != 0
+        && sealed
+        && guard::is_vtep_any(config, tuple.src)
+    {
         return Err(Counter::DropClearPort);
     }
     let group = if AT == BARE {

@@ -6,7 +6,7 @@
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
-    Config, Counter, EP_CLOSED, EP_INGRESS, EP_SEALED, EP_WITHDRAWN, Endpoint, FLOW_MESH,
+    Config, Counter, EP_CLOSED, EP_ENCRYPTED, EP_INGRESS, EP_WITHDRAWN, Endpoint, FLOW_MESH,
     FLOW_STATE_ALONE, FLOW_STATE_COUNTED, FLOW_STATE_SCOPED, FlowKey, FlowValue, PUBLISHED_BOUND6,
     PUBLISHED_IPV6, Published, PublishedKey,
 };
@@ -156,7 +156,7 @@ pub fn ingress<A: Family, const FROM: u8>(
     if endpoint.ifindex != 0 {
         return deliver(ctx, config, ip, &target, endpoint);
     }
-    let (sealed, mtu) = (endpoint.flags & EP_SEALED != 0, encap::mesh_mtu(config, endpoint));
+    let (sealed, mtu) = (endpoint.flags & EP_ENCRYPTED != 0, encap::mesh_mtu(config, endpoint));
     if sealed && config.sealed_ifindex == 0 {
         return Err(Counter::DropNoSeal);
     }

@@ -58,7 +58,7 @@ pub fn reflect_sealed(ctx: &TcContext, config: &Config, vni: u32, node: u64) -> 
     if head.kind == probe::REPLY {
         return Ok(PASS);
     }
-    probe::check_sealed(eth, head, config.node, vni, node)?;
+    probe::check_encrypted(eth, head, config.node, vni, node)?;
     (eth.dst, eth.src) = (eth.src, eth.dst);
     head.kind = probe::REPLY;
     count(Counter::ProbeReflected);

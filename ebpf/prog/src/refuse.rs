@@ -1,7 +1,7 @@
 //! Turning a packet into the ICMP error or the TCP reset that answers it.
 
 use aya_ebpf::{bindings::BPF_F_PSEUDO_HDR, programs::TcContext};
-use mesh_ebpf_abi::{CONFIG_SEALED_DEVICE, Config, Counter};
+use mesh_ebpf_abi::{CONFIG_ENCRYPTED_DEVICE, Config, Counter};
 use mesh_ebpf_core::{
     guard, icmp6, reset,
     wire::{PROTOCOL_TCP, TCP_ACK, TCP_RST, TcpHeader},
@@ -47,7 +47,7 @@ pub fn oversize<A: Family>(
         ifindex(ctx) == LOOPBACK || A::IS_V6 && encap::fits(ctx, ip.headers, icmp6::MTU_MIN);
     // Linux does not fragment a VXLAN device's packets over IPv6.
     let can_carry =
-        !(sealed && config.flags & CONFIG_SEALED_DEVICE != 0 && guard::is_over_v6(config));
+        !(sealed && config.flags & CONFIG_ENCRYPTED_DEVICE != 0 && guard::is_over_v6(config));
     if can_carry && (must_carry || !ip.is(shape::DONT_FRAGMENT)) {
         return None;
     }

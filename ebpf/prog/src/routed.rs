@@ -4,7 +4,9 @@
 //! can deliver a packet for it as the routing mesh would, but without flows or translation.
 
 use aya_ebpf::programs::TcContext;
-use mesh_ebpf_abi::{ADDR_ENDPOINT, AddrKey, CONFIG_ROUTED, Config, Counter, EP_SEALED, Endpoint};
+use mesh_ebpf_abi::{
+    ADDR_ENDPOINT, AddrKey, CONFIG_ROUTED, Config, Counter, EP_ENCRYPTED, Endpoint,
+};
 use mesh_ebpf_core::{
     family::{Address, V6},
     guard,
@@ -75,7 +77,7 @@ pub fn deliver<A: Family>(
         return to_local(ctx, config, ip, id, endpoint);
     }
     let mtu = encap::mesh_mtu(config, endpoint);
-    if let Some(verdict) = oversize(ctx, config, ip, mtu, endpoint.flags & EP_SEALED != 0) {
+    if let Some(verdict) = oversize(ctx, config, ip, mtu, endpoint.flags & EP_ENCRYPTED != 0) {
         return verdict;
     }
     way.forward(config, id, config.node, endpoint, ip)

@@ -67,7 +67,7 @@ pub fn before(skb: *mut __sk_buff, place: u32) {
     if now >= filter.until_ns {
         return;
     }
-    read(skb, u32::from(!is_bare(place)), &mut event.before);
+    read(skb, u32::from(!is_l3_device(place)), &mut event.before);
     if !trace::is_wanted(filter, &event.before) {
         return;
     }
@@ -101,7 +101,7 @@ pub fn after(skb: *mut __sk_buff, place: u32, action: i32) {
     let Some(event) = scratch(place).filter(|event| event.place != UNWANTED) else { return };
     event.action = action;
     // `from_bare` puts an Ethernet header before what is the mesh's. No MAC of ours begins like IP.
-    let bare = is_bare(event.place) && matches!(Skb(skb).word(0) >> 28, 4 | 6);
+    let bare = is_l3_device(event.place) && matches!(Skb(skb).word(0) >> 28, 4 | 6);
     read(skb, u32::from(!bare), &mut event.after);
     count(event, u32::MAX);
     // That the queue was full its reader sees by how much it holds.
@@ -115,7 +115,7 @@ fn scratch(place: u32) -> Option<&'static mut Event> {
 }
 
 #[inline(always)]
-const fn is_bare(place: u32) -> bool {
+const fn is_l3_device(place: u32) -> bool {
     matches!(place, AT_FROM_BARE | AT_TO_BARE)
 }
 

@@ -2,7 +2,7 @@
 //! bring.
 
 use aya_ebpf::programs::TcContext;
-use mesh_ebpf_abi::{CONFIG_SEALED_DEVICE, Config, Counter, EP_SEALED, Endpoint};
+use mesh_ebpf_abi::{CONFIG_ENCRYPTED_DEVICE, Config, Counter, EP_ENCRYPTED, Endpoint};
 use mesh_ebpf_core::{
     addr, guard,
     mac::{self, Mac},
@@ -83,7 +83,7 @@ pub fn from_vxlan<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
 #[inline(always)]
 pub fn from_sealed<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
     let (config, frame) = (config()?, &mut work.frame);
-    if config.flags & CONFIG_SEALED_DEVICE == 0 {
+    if config.flags & CONFIG_ENCRYPTED_DEVICE == 0 {
         (frame.vni, frame.vtep, frame.node, frame.tos) = (config.sealed_ingress_vni, 0, zero(), 0);
     } else if device::source(ctx, config, frame, 1) != Source::Known {
         return Err(Counter::DropTunnelSource);
@@ -199,7 +199,7 @@ fn allowed<A: Family, const VIA: u8>(
     if endpoint.vni != frame.vni && !by_mac {
         return Err(Counter::DropTunnelVni);
     }
-    if (endpoint.flags & EP_SEALED != 0) != (VIA == SEALED) {
+    if (endpoint.flags & EP_ENCRYPTED != 0) != (VIA == SEALED) {
         return Err(Counter::DropClear);
     }
     let src = Mac::from_words(frame.eth.src);
@@ -208,7 +208,7 @@ fn allowed<A: Family, const VIA: u8>(
     }
     let source = get!(ENDPOINTS, &src.id()).ok_or(Counter::DropTunnelOwner)?;
     if VIA == SEALED {
-        guard::sealed_owner_any(source, endpoint.vni, ip.tuple.src, frame.node)?;
+        guard::check_encrypted_source_any(source, endpoint.vni, ip.tuple.src, frame.node)?;
     } else if frame.node != 0 {
         guard::owner_by_node_any(source, endpoint.vni, ip.tuple.src, frame.node)?;
     } else {
@@ -247,7 +247,7 @@ pub fn to_sealed(ctx: &TcContext) -> Verdict {
     }
     let config = config()?;
     let dst = Mac::from_words(eth.dst);
-    if config.flags & CONFIG_SEALED_DEVICE == 0 || dst.kind() != mac::MESH_RETURN {
+    if config.flags & CONFIG_ENCRYPTED_DEVICE == 0 || dst.kind() != mac::MESH_RETURN {
         return Err(Counter::DropProbe);
     }
     to_node(ctx, config, probe::VNI, dst.id(), false)?;

@@ -3,7 +3,7 @@
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
-    ADDR_GATEWAY, ADDR_VIP, AddrKey, Config, Counter, EP_SEALED, EP_WITHDRAWN, Endpoint,
+    ADDR_GATEWAY, ADDR_VIP, AddrKey, Config, Counter, EP_ENCRYPTED, EP_WITHDRAWN, Endpoint,
     FLOW_STATE_COUNTED, FLOW_STATE_HAIRPIN, FLOW_VIP, FLOW_VIP_REPLY, FlowKey, FlowValue, Port,
     SERVICE_IDLE, VIP_CLIENTS_CAPACITY,
 };
@@ -176,7 +176,7 @@ fn forward<A: Family>(
     let backend = Mac::new(mac::ENDPOINT, id);
     let mtu = guard::path_mtu(port.mtu, endpoint.mtu);
     if endpoint.ifindex == 0
-        && let Some(verdict) = oversize(ctx, config, ip, mtu, endpoint.flags & EP_SEALED != 0)
+        && let Some(verdict) = oversize(ctx, config, ip, mtu, endpoint.flags & EP_ENCRYPTED != 0)
     {
         return verdict;
     }

@@ -23,7 +23,7 @@ use prometheus_client::{
 };
 
 pub use list::ALL;
-pub use process::look as look_at_process;
+pub use process::look as update_process_metrics;
 
 /// The `Content-Type` of [`text`](text()).
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -35,22 +35,22 @@ metrics! {
     OVERLAY_RECORDS = Gauge "mesh_overlay_records" ["kind"]
         "Records on this node: nodes, networks, services, endpoints";
 
-    SEALED_PACKETS = Counter "mesh_encrypted_packets_total" ["peer", "direction"]
+    ENCRYPTION_PACKETS = Counter "mesh_encrypted_packets_total" ["peer", "direction"]
         "Packets of encrypted networks, `out` to another node and `in` from it; `peer` is the \
          number of that node";
-    SEALED_BYTES = Counter "mesh_encrypted_bytes_total" ["peer", "direction"]
+    ENCRYPTION_BYTES = Counter "mesh_encrypted_bytes_total" ["peer", "direction"]
         "Bytes of these packets, as tasks sent them";
-    SEALED_DROPS = Counter "mesh_encrypted_drops_total" ["peer", "reason"]
+    ENCRYPTION_DROPS = Counter "mesh_encrypted_drops_total" ["peer", "reason"]
         "Encrypted packets that came twice or too late (`replay`), or failed authentication \
          (`auth`)";
-    SEALED_UP = Gauge "mesh_encrypted_up" ["peer"]
+    ENCRYPTION_UP = Gauge "mesh_encrypted_up" ["peer"]
         "1 while encrypted packets pass to that node and back, 0 without keys or answers";
-    SEALED_EPOCH = Gauge "mesh_encrypted_keys_epoch" ["peer"]
+    ENCRYPTION_EPOCH = Gauge "mesh_encrypted_keys_epoch" ["peer"]
         "The generation of the keys that packets to that node are sent with";
-    SEALED_KEYS_AGE = Gauge "mesh_encrypted_keys_age_seconds" ["peer"] "Age of these keys";
-    SEALED_MTU = Gauge "mesh_encrypted_mtu_bytes" ["peer"]
+    ENCRYPTION_KEYS_AGE = Gauge "mesh_encrypted_keys_age_seconds" ["peer"] "Age of these keys";
+    ENCRYPTION_MTU = Gauge "mesh_encrypted_mtu_bytes" ["peer"]
         "The largest packet of a task that was seen to pass to that node";
-    SEALED_ROUND_TRIP = Gauge "mesh_encrypted_round_trip_seconds" ["peer"]
+    ENCRYPTION_ROUND_TRIP = Gauge "mesh_encrypted_round_trip_seconds" ["peer"]
         "Round-trip time of the last probe to that node";
     BPF_PATH = Gauge "mesh_encrypted_bpf_path" ["peer", "state"]
         "Always 1; `state` is `on` while single packets to that node take the BPF path, or else \

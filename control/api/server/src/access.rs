@@ -15,7 +15,7 @@ use axum::{
 use mesh_control::{
     access::{self as rules, Claim, Denial, stacks},
     command::{Command, Outcome, Rejection, UserChange},
-    model::{Payload, Service, Task, User, UserRole},
+    model::{Secret, Service, Task, User, UserRole},
     store::Store,
 };
 use mesh_types::{
@@ -117,7 +117,7 @@ impl Access {
     }
 
     /// Whether the caller sees a secret or config.
-    pub(crate) fn sees(&self, payload: &Payload) -> bool {
+    pub(crate) fn sees(&self, payload: &Secret) -> bool {
         self.is_admin() || self.user().is_some_and(|user| rules::may_use(user, payload))
     }
 
@@ -178,7 +178,7 @@ impl Access {
         self.check_own("service", &service.spec.name, &service.spec.labels)
     }
 
-    pub(crate) fn check_payload(&self, payload: &Payload) -> Result<(), ApiError> {
+    pub(crate) fn check_payload(&self, payload: &Secret) -> Result<(), ApiError> {
         self.check_own(payload.kind.name(), &payload.spec.name, &payload.spec.labels)
     }
 

@@ -6,10 +6,10 @@ use std::{fmt::Display, str::FromStr};
 
 use axum::http::StatusCode;
 use mesh_control::{
-    model::{Network, Node, NodeState, Payload, Service, Task},
+    model::{Network, Node, NodeState, Secret, Service, Task},
     store::{Row, Store, Table},
 };
-use mesh_types::{TaskId, payload::PayloadKind};
+use mesh_types::{TaskId, secret::SecretKind};
 
 use super::ApiError;
 
@@ -51,9 +51,9 @@ fn named<'a, R: Row<Id: FromStr + Display, Rank = (String, u128)>>(
 
 pub(super) fn payload<'a>(
     store: &'a Store,
-    kind: PayloadKind,
+    kind: SecretKind,
     needle: &str,
-) -> Result<&'a Payload, ApiError> {
+) -> Result<&'a Secret, ApiError> {
     let all = store.payloads.of_kind(kind).map(|p| (p.id.to_string(), p.spec.name.clone(), p));
     pick(kind.name(), needle, all, |_| true)
 }

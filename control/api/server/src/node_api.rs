@@ -25,7 +25,7 @@ use mesh_types::{
     nat::Nat,
     output::{LogsOutput, LogsRequest},
     path::{PathsRequest, PathsResponse},
-    payload::Sensitive,
+    secret::Sensitive,
     spec::Labels,
     trace::{TraceRequest, TraceResponse},
     traffic_report::{ConnectionBatch, ConnectionsRequest, TrafficReport, TrafficRequest},

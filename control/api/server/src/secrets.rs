@@ -13,7 +13,7 @@ use mesh_control::{
     model::UpdateState,
     store::Store,
 };
-use mesh_types::{PayloadId, Revision, payload::PayloadKind};
+use mesh_types::{Revision, SecretId, secret::SecretKind};
 
 use super::{
     AUDIT, ApiError, Shared,
@@ -29,7 +29,7 @@ use super::{
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether a request is about secrets or configs, according to its path.
-pub(super) struct Kind(PayloadKind);
+pub(super) struct Kind(SecretKind);
 
 /// The uid of the user who sent a request, for the audit log.
 pub(super) struct Requester(Option<u32>);
@@ -47,7 +47,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Requester {
 
 impl Requester {
     /// Writes an action to the audit log, with the user and the node.
-    fn audit(&self, node_api: &Shared, what: &str, kind: PayloadKind, name: &str) {
+    fn audit(&self, node_api: &Shared, what: &str, kind: SecretKind, name: &str) {
         let (kind, uid) = (kind.name(), self.0);
         let node = networks::manager(node_api).map(tracing::field::display);
         tracing::info!(target: AUDIT, kind, payload = name, node, uid, "{what}");
@@ -59,7 +59,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Kind {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         let configs = parts.uri.path().starts_with("/configs");
-        Ok(Self(if configs { PayloadKind::Config } else { PayloadKind::Secret }))
+        Ok(Self(if configs { SecretKind::Config } else { SecretKind::Secret }))
     }
 }
 
@@ -69,10 +69,10 @@ pub(super) async fn list(
     State(node_api): State<Shared>,
     access: Access,
     params: Params,
-) -> Result<Json<Vec<api::Payload>>, ApiError> {
+) -> Result<Json<Vec<api::Secret>>, ApiError> {
     let known: &[&str] = match kind {
-        PayloadKind::Secret => &["id", "label", "name", "names"],
-        PayloadKind::Config => &["id", "label", "name"],
+        SecretKind::Secret => &["id", "label", "name", "names"],
+        SecretKind::Config => &["id", "label", "name"],
     };
     let filters = params.filters(known)?;
     let payloads = read(&node_api, |store| {
@@ -95,7 +95,7 @@ pub(super) async fn inspect(
     State(node_api): State<Shared>,
     access: Access,
     Path(id): Path<String>,
-) -> Result<Json<api::Payload>, ApiError> {
+) -> Result<Json<api::Secret>, ApiError> {
     read(&node_api, |store| {
         let payload = find::payload(store, kind, &id)?;
         if !access.sees(payload) {
@@ -112,12 +112,12 @@ pub(super) async fn create(
     State(node_api): State<Shared>,
     access: Access,
     body: Body,
-) -> Result<(StatusCode, Json<api::PayloadCreated>), ApiError> {
+) -> Result<(StatusCode, Json<api::SecretCreated>), ApiError> {
     let spec = convert::secrets::spec(body.parse()?)?;
-    let (id, name) = (PayloadId::from_bits(node_api.fresh_id()), spec.name.clone());
+    let (id, name) = (SecretId::from_bits(node_api.fresh_id()), spec.name.clone());
     access.propose(&node_api, Command::CreatePayload { id, kind, spec }).await?;
     who.audit(&node_api, "created", kind, &name);
-    Ok((StatusCode::CREATED, Json(api::PayloadCreated { id: id.to_string() })))
+    Ok((StatusCode::CREATED, Json(api::SecretCreated { id: id.to_string() })))
 }
 
 /// `POST /secrets/{id}/update`, `POST /configs/{id}/update`. Only labels may change, but
@@ -133,7 +133,7 @@ pub(super) async fn update(
 ) -> Result<(), ApiError> {
     let version = params.version(kind.name())?;
     let version = Revision::new(version).map_err(|err| ApiError::bad_request(err.to_string()))?;
-    let sent: api::PayloadSpec = body.parse()?;
+    let sent: api::SecretSpec = body.parse()?;
     let id = read(&node_api, |store| {
         let known = find::payload(store, kind, &id)?;
         // Check access first: the comparison below reveals whether a guess of the value is right.
@@ -179,7 +179,7 @@ pub(super) async fn remove(
 }
 
 /// Whether the secret or config is held only by running updates, which might roll back to it.
-fn soon_free(store: &Store, id: PayloadId) -> bool {
+fn soon_free(store: &Store, id: SecretId) -> bool {
     let mut held = store.may_return_to(id).peekable();
     held.peek().is_some()
         && held.all(|(_, state)| state == UpdateState::Updating)

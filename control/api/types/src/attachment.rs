@@ -94,6 +94,6 @@ pub struct Attached {
 /// client writes each [`AttachmentKey`] to a `*.json` file there. The daemon detaches those
 /// interfaces before it attaches any other.
 #[must_use]
-pub fn kept_detaches(socket: &Path) -> PathBuf {
+pub fn pending_detaches(socket: &Path) -> PathBuf {
     socket.with_added_extension("detach")
 }

@@ -42,7 +42,7 @@ mod user;
 mod volume;
 mod warning;
 
-pub use attachment::{Attach, Attached, AttachmentKey, kept_detaches};
+pub use attachment::{Attach, Attached, AttachmentKey, pending_detaches};
 pub use audit::Audit;
 pub use autoscale::{AutoscaleDecision, AutoscaleStatus};
 pub use balancing::{Backend, ServiceBalancing, UncountedNode};
@@ -94,7 +94,7 @@ pub use policy::{
 };
 pub use rebalance::{Rebalance, TaskMove};
 pub use secret::{
-    ConfigReference, Data, FileTarget, Payload, PayloadCreated, PayloadSpec, SecretReference,
+    ConfigReference, Data, FileTarget, Secret, SecretCreated, SecretReference, SecretSpec,
 };
 pub use service::{
     ContainerSpec, DiscreteResource, DnsConfig, Endpoint, EndpointSpec, GenericResource,
@@ -112,7 +112,7 @@ pub use task::{
     ContainerStatus, IpamOptions, NetworkAttachment, NetworkRef, NetworkRefSpec, PortStatus, Task,
     TaskStatus,
 };
-pub use trace::{Trace, TraceHop, TraceNews, TraceResult, Unwatched};
+pub use trace::{Trace, TraceHop, TraceProgress, TraceResult, Unwatched};
 pub use user::{
     CertificateRenewal, CertificateRequest, IssuedCertificate, REMOTE_API_PORT, User,
     UserCertificate, UserCreate, UserSpec,

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use mesh_types::payload::Sensitive;
+use mesh_types::secret::Sensitive;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::{DriverConfig, Map, Version, is_default};
@@ -12,20 +12,20 @@ use crate::{DriverConfig, Map, Version, is_default};
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
-pub struct Payload {
+pub struct Secret {
     #[serde(rename = "ID")]
     pub id: String,
     pub version: Version,
     pub created_at: String,
     pub updated_at: String,
-    pub spec: PayloadSpec,
+    pub spec: SecretSpec,
 }
 
 /// The name, labels and content of a secret or config.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
-pub struct PayloadSpec {
+pub struct SecretSpec {
     pub name: String,
     pub labels: Map,
     /// Responses include the data only for configs.
@@ -42,7 +42,7 @@ pub struct PayloadSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
-pub struct PayloadCreated {
+pub struct SecretCreated {
     #[serde(rename = "ID")]
     pub id: String,
 }
@@ -117,11 +117,11 @@ mod tests {
     #[test]
     fn data_is_base64_and_never_printed() {
         let sent = r#"{"Name":"a","Labels":{},"Data":"aHVudGVyMg=="}"#;
-        let spec: PayloadSpec = serde_json::from_str(sent).unwrap();
+        let spec: SecretSpec = serde_json::from_str(sent).unwrap();
         assert_eq!(spec.data.as_ref().unwrap().0.bytes(), b"hunter2");
         assert_eq!(serde_json::to_string(&spec).unwrap(), sent);
         assert!(!format!("{spec:?}").contains("hunter2") && !format!("{spec:?}").contains("aHVu"));
-        let wrong = serde_json::from_str::<PayloadSpec>(r#"{"Data":"hunter2!"}"#).unwrap_err();
+        let wrong = serde_json::from_str::<SecretSpec>(r#"{"Data":"hunter2!"}"#).unwrap_err();
         assert!(!wrong.to_string().contains("hunter2"), "{wrong}");
     }
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// One line of the streamed response. Exactly one field is set.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct TraceNews {
+pub struct TraceProgress {
     /// The nodes are ready, and wait for the packet that this text describes.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub waiting: String,

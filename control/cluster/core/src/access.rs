@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use mesh_types::{
     Revision, ServiceId,
     autoscale::AUTOSCALE_LABEL,
-    payload::PayloadKind,
+    secret::SecretKind,
     spec::{Labels, ServiceSpec},
     template::quoted,
 };
@@ -22,7 +22,7 @@ use thiserror::Error;
 use self::{fields::Review, stacks::STACK_LABEL};
 use crate::{
     command::Command,
-    model::{Grant, GrantKind, Payload, Service, Task, User},
+    model::{Grant, GrantKind, Secret, Service, Task, User},
     store::Store,
 };
 
@@ -97,12 +97,12 @@ pub fn check(store: &Store, user: &User, command: &Command) -> Result<Option<Cla
             Review::payload(store, user, *kind, spec, None)
         }
         Command::UpdatePayload { id, labels, .. } => {
-            let Payload { kind, spec, .. } = store.payloads.get(id).ok_or(Denial::Stale)?;
+            let Secret { kind, spec, .. } = store.payloads.get(id).ok_or(Denial::Stale)?;
             check_own(user, kind.name(), &spec.name, &spec.labels)?;
             Review::payload(store, user, *kind, spec, Some(labels))
         }
         Command::RemovePayload { id } => {
-            let Payload { kind, spec, .. } = store.payloads.get(id).ok_or(Denial::Stale)?;
+            let Secret { kind, spec, .. } = store.payloads.get(id).ok_or(Denial::Stale)?;
             check_own(user, kind.name(), &spec.name, &spec.labels).map(|()| None)
         }
         _ => Err(Denial::AdminOnly("make this change")),
@@ -134,15 +134,15 @@ pub fn check_exec(store: &Store, user: &User, task: &Task) -> Result<(), Denial>
 
 /// Whether the user's services may refer to a secret or config.
 #[must_use]
-pub fn may_use(user: &User, payload: &Payload) -> bool {
+pub fn may_use(user: &User, payload: &Secret) -> bool {
     stacks::is_own(user, &payload.spec.labels)
         || user.rights.allow(&payload_grant(payload.kind).of(&payload.spec.name))
 }
 
-fn payload_grant(kind: PayloadKind) -> GrantKind {
+fn payload_grant(kind: SecretKind) -> GrantKind {
     match kind {
-        PayloadKind::Secret => GrantKind::Secret,
-        PayloadKind::Config => GrantKind::Config,
+        SecretKind::Secret => GrantKind::Secret,
+        SecretKind::Config => GrantKind::Config,
     }
 }
 

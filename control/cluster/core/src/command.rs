@@ -6,9 +6,9 @@ use std::{
 };
 
 use mesh_types::{
-    ClusterId, Epoch, NetworkId, NodeId, NodeNumber, PayloadId, Revision, ServiceId, TaskId,
+    ClusterId, Epoch, NetworkId, NodeId, NodeNumber, Revision, SecretId, ServiceId, TaskId,
     TokenId, UserId,
-    payload::PayloadKind,
+    secret::SecretKind,
     spec::{Labels, NetworkSpec, ServiceSpec},
     task::{TaskState, TaskStatus},
 };
@@ -19,7 +19,7 @@ use crate::{
     level::Level,
     model::{
         AttachmentSpec, CaRotation, ClusterSpec, Moves, NodeDescription, NodeSpec, NodeStatus,
-        PayloadSpec, Rights, Role, RootId, ScalingStep, TemporaryToken, UnlockKey, UpdateState,
+        Rights, Role, RootId, ScalingStep, SecretSpec, TemporaryToken, UnlockKey, UpdateState,
         UserCertificate,
     },
 };
@@ -162,20 +162,20 @@ pub enum Command {
     /// Creates a secret or a config.
     CreatePayload {
         /// A fresh id.
-        id: PayloadId,
-        kind: PayloadKind,
-        spec: PayloadSpec,
+        id: SecretId,
+        kind: SecretKind,
+        spec: SecretSpec,
     },
     /// Replaces the labels of a secret or config.
     UpdatePayload {
-        id: PayloadId,
+        id: SecretId,
         /// The object's version when the user read it.
         version: Revision,
         /// The complete new set of labels.
         labels: Labels,
     },
     /// Removes a secret or config that no service refers to.
-    RemovePayload { id: PayloadId },
+    RemovePayload { id: SecretId },
     /// Creates or changes an attachment. Its existing interfaces keep their leases.
     Attach {
         /// The requesting node, which has the namespace.

@@ -11,12 +11,12 @@ use std::{
 
 use mesh_types::{
     Revision,
-    payload::PayloadKind,
+    secret::SecretKind,
     spec::{Labels, ServiceMode},
 };
 
 use crate::{
-    model::{Meta, Network, Node, Payload, Service, Task},
+    model::{Meta, Network, Node, Secret, Service, Task},
     store::{ObjectId, Store},
 };
 
@@ -316,11 +316,11 @@ impl Observed for Service {
     }
 }
 
-impl Observed for Payload {
+impl Observed for Secret {
     fn kind(&self) -> EventKind {
         match self.kind {
-            PayloadKind::Secret => EventKind::Secret,
-            PayloadKind::Config => EventKind::Config,
+            SecretKind::Secret => EventKind::Secret,
+            SecretKind::Config => EventKind::Config,
         }
     }
 
@@ -433,9 +433,9 @@ mod tests {
         let mut bench = Bench::with_nodes(1);
         let mut log = EventLog::keeping(100);
         log.look(&bench.store, 0);
-        let (id, kind) = (mesh_types::PayloadId::from_bits(1), PayloadKind::Secret);
+        let (id, kind) = (mesh_types::SecretId::from_bits(1), SecretKind::Secret);
         let (labels, data) = (Labels::new(), b"hunter2".to_vec().into());
-        let spec = crate::model::PayloadSpec {
+        let spec = crate::model::SecretSpec {
             name: "key".into(),
             labels,
             data,

@@ -45,7 +45,7 @@ pub use node::{
 pub use rebalance::{Move, Moves, REBALANCE_LABEL, Rebalance};
 pub use removed_service::RemovedService;
 pub use retired_root::RetiredRoot;
-pub use secret::{Payload, PayloadSpec};
+pub use secret::{Secret, SecretSpec};
 pub use temporary_token::{Lapsed, TemporaryToken};
 pub use user::{Rights, User, UserCertificate, UserRole};
 

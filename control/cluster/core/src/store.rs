@@ -45,7 +45,7 @@ use crate::{
     command::{Command, Outcome, Proposal, Rejection},
     level::Level,
     model::{
-        Attachment, Cluster, Meta, Network, Node, Payload, Rebalance, RemovedService, RetiredRoot,
+        Attachment, Cluster, Meta, Network, Node, Rebalance, RemovedService, RetiredRoot, Secret,
         Service, Task, TemporaryToken, User,
     },
 };
@@ -90,7 +90,7 @@ pub struct Store {
     pub tasks: Table<Task>,
     /// Secrets and configs.
     #[serde(default)]
-    pub payloads: Table<Payload>,
+    pub payloads: Table<Secret>,
     /// Namespaces attached through CNI.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub attachments: Table<Attachment>,

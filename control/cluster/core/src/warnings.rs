@@ -235,7 +235,7 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
         if own.is_none() && node.is_down() && !node.is_cut_off() {
             continue;
         }
-        let is_news = |said: &NodeWarning| {
+        let is_changed_by = |said: &NodeWarning| {
             let is_gone = |(id, _): &(ServiceId, String)| !store.services.contains_key(id);
             let is_cut_off = said.is_about_path() && is_troubled(node);
             let is_symptom =
@@ -251,7 +251,7 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
         });
         let derived = unsealed.chain(overlaps::of_gateway_range(about));
         let own = own.unwrap_or(stored);
-        said.extend(own.said().filter(is_news).chain(derived).map(|it| (it, node.id, name)));
+        said.extend(own.said().filter(is_changed_by).chain(derived).map(|it| (it, node.id, name)));
     }
     all.extend(private_only.explain(store, &mut said));
     lossy_paths::deduplicate(&mut said);

@@ -20,10 +20,10 @@ use mesh_control::{
 };
 pub use mesh_esp::keys::{Answer as KeysAnswer, Request as KeysRequest};
 use mesh_types::{
-    Encryption, NodeId, NodeNumber, PayloadId, Revision, ServiceId, TaskId,
+    Encryption, NodeId, NodeNumber, Revision, SecretId, ServiceId, TaskId,
     nat::Nat,
-    payload::Sensitive,
     record::{Delta, Scope},
+    secret::Sensitive,
     task::{TaskAssignment, TaskStatus},
 };
 pub use mesh_types::{
@@ -516,20 +516,20 @@ pub type AttachmentsResponse = Result<Vec<Attachment>, Rejection>;
 /// The request of [`Route::Payloads`](super::Route::Payloads). The caller's certificate identifies
 /// the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PayloadsRequest {
+pub struct SecretRequest {
     /// The caller's task that needs the secret or config.
     pub task: TaskId,
     /// The secret or config, which the task must refer to.
-    pub payload: PayloadId,
+    pub payload: SecretId,
     /// The byte offset to read from.
     pub from: usize,
 }
 
-/// The answer to a [`PayloadsRequest`].
+/// The answer to a [`SecretRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PayloadsResponse {
+pub enum SecretResponse {
     /// The data at the requested offset.
-    Part(PayloadPart),
+    Part(SecretChunk),
     /// The secret or config was removed from the cluster.
     Removed,
     /// The secret's driver has not answered yet. The caller should retry.
@@ -541,7 +541,7 @@ pub enum PayloadsResponse {
 /// A chunk of a secret or config. It is small enough for a slow link to carry in a few seconds,
 /// alongside other calls.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PayloadPart {
+pub struct SecretChunk {
     /// The chunk's bytes.
     pub data: Sensitive,
     /// The number of bytes that follow this chunk.

@@ -57,9 +57,9 @@ use super::{
         AttachmentsRequest, AttachmentsResponse, DoctorRequest, DoctorResponse, ExecInput,
         ExecOutput, ExecRequest, JoinRequest, JoinResponse, KeysAnswer, KeysRequest, LinkRequest,
         LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest, NeighbourRequest,
-        NeighbourResponse, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest,
-        PayloadsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
-        ReportRequest, ReportResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
+        NeighbourResponse, NodeUpdate, PathsRequest, PathsResponse, RecoveryRequest,
+        RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
+        SecretRequest, SecretResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
         VolumeRequest, VolumeResponse,
     },
     task_api::{TaskApiOutput, TaskApiRequest},
@@ -266,8 +266,8 @@ pub trait RpcHandler: Send + Sync + 'static {
     async fn payloads(
         &self,
         from: Subject,
-        request: PayloadsRequest,
-    ) -> Result<PayloadsResponse, RpcError>;
+        request: SecretRequest,
+    ) -> Result<SecretResponse, RpcError>;
 
     /// Creates, removes or lists the caller's own attachments.
     async fn attachments(

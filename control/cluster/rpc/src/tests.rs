@@ -40,9 +40,9 @@ use super::{
     messages::{
         DoctorRequest, DoctorResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest,
         JoinResponse, LinkRequest, LinkResponse, LoadsRequest, LoadsResponse, LogLine, LogsOutput,
-        LogsRequest, NodeUpdate, PathsRequest, PathsResponse, PayloadsRequest, PayloadsResponse,
-        RenewRequest, RenewResponse, ReportRequest, ReportResponse, SessionRequest, StatsResponse,
-        UsageRequest, UsageResponse,
+        LogsRequest, NodeUpdate, PathsRequest, PathsResponse, RenewRequest, RenewResponse,
+        ReportRequest, ReportResponse, SecretRequest, SecretResponse, SessionRequest,
+        StatsResponse, UsageRequest, UsageResponse,
     },
 };
 
@@ -118,9 +118,9 @@ impl RpcHandler for Echo {
         Ok(ReportResponse { revision: request.acked, ..ReportResponse::default() })
     }
 
-    async fn payloads(&self, _: Subject, _: PayloadsRequest) -> Result<PayloadsResponse, RpcError> {
+    async fn payloads(&self, _: Subject, _: SecretRequest) -> Result<SecretResponse, RpcError> {
         self.count();
-        Ok(PayloadsResponse::Removed)
+        Ok(SecretResponse::Removed)
     }
 
     async fn exec(

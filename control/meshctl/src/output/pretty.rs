@@ -270,7 +270,7 @@ Data:
 pub(crate) enum Screen {
     Node,
     Service,
-    Payload,
+    Secret,
 }
 
 /// Prints objects as readable text.
@@ -278,7 +278,7 @@ pub(crate) fn pretty(objects: &[Value], screen: Screen) -> Result<()> {
     let text = match screen {
         Screen::Node => NODE,
         Screen::Service => SERVICE,
-        Screen::Payload => PAYLOAD,
+        Screen::Secret => PAYLOAD,
     };
     let template: Template = text.parse().map_err(anyhow::Error::msg)?;
     objects

@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result};
 use clap::Args;
-use mesh_api::{ConfigReference, FileTarget, Payload, SecretReference};
+use mesh_api::{ConfigReference, FileTarget, Secret, SecretReference};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -113,7 +113,7 @@ async fn find(client: &Client, secrets: &[Requested], configs: &[Requested]) -> 
 }
 
 async fn named(client: &Client, kind: Kind, name: &str) -> Result<(String, String)> {
-    let found: Payload = client.get(&format!("{}/{}", kind.path(), escape(name))).await?;
+    let found: Secret = client.get(&format!("{}/{}", kind.path(), escape(name))).await?;
     Ok((found.id, found.spec.name))
 }
 

@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, time::Duration};
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
 use mesh_api::{
-    ConfigReference, Network, NetworkCreated, Payload, PayloadCreated, PayloadSpec,
-    SecretReference, Service, ServiceCreated, ServiceSpec,
+    ConfigReference, Network, NetworkCreated, Secret, SecretCreated, SecretReference, SecretSpec,
+    Service, ServiceCreated, ServiceSpec,
 };
 use mesh_types::whole;
 use serde_json::Value;
@@ -258,12 +258,12 @@ fn named<T>(what: &str, name: &str, result: Result<T>) -> Result<T> {
 async fn create_or_update(
     client: &Client,
     kind: Kind,
-    wanted: &PayloadSpec,
+    wanted: &SecretSpec,
     made: &mut Vec<String>,
 ) -> Result<String> {
     let (what, name) = (kind.word(), &wanted.name);
     let path = format!("{}/{}", kind.path(), escape(name));
-    match client.get::<Payload>(&path).await {
+    match client.get::<Secret>(&path).await {
         Ok(there) => {
             // The API never returns a secret's content, so the daemon compares it during the
             // update.
@@ -290,7 +290,7 @@ async fn create_or_update(
         Err(err) if is_missing(&err) => {
             print_line(format!("Creating {what} {name}"))?;
             let path = format!("{}/create", kind.path());
-            let created = client.post::<PayloadCreated>(&path, Some(wanted)).await;
+            let created = client.post::<SecretCreated>(&path, Some(wanted)).await;
             let created = named(what, name, created)?;
             made.push(format!("{what} {name}"));
             Ok(created.id)
@@ -322,7 +322,7 @@ async fn id_of(client: &Client, kind: Kind, name: &str, ids: &mut Ids) -> Result
     if let Some(id) = ids.get(&key) {
         return Ok(id.clone());
     }
-    let found = client.get::<Payload>(&format!("{}/{}", kind.path(), escape(name))).await?;
+    let found = client.get::<Secret>(&format!("{}/{}", kind.path(), escape(name))).await?;
     ids.insert(key, found.id.clone());
     Ok(found.id)
 }

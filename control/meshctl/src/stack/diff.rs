@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use mesh_api::{Network, Payload, PayloadSpec, ServiceSpec, User};
+use mesh_api::{Network, Secret, SecretSpec, ServiceSpec, User};
 use serde_json::Value;
 
 use super::{
@@ -56,7 +56,7 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
     for (kind, payloads) in [(Kind::Secret, &wanted.secrets), (Kind::Config, &wanted.configs)] {
         for payload in payloads {
             let (what, name) = (kind.word(), &payload.name);
-            match client.get::<Payload>(&format!("{}/{}", kind.path(), escape(name))).await {
+            match client.get::<Secret>(&format!("{}/{}", kind.path(), escape(name))).await {
                 Err(err) if is_missing(&err) => lines.push(format!("+ {what} {name}")),
                 Err(err) => return Err(err),
                 Ok(there) => {
@@ -115,7 +115,7 @@ fn check_sees_whole_specs(user: &User, stack: &str) -> Result<()> {
 }
 
 /// Describes how a secret or config differs, as far as the API reveals.
-fn payload_change(what: &str, old: &PayloadSpec, new: &PayloadSpec) -> Option<String> {
+fn payload_change(what: &str, old: &SecretSpec, new: &SecretSpec) -> Option<String> {
     let name = &new.name;
     let fixed = [
         ("file", old.data.is_some() && old.data != new.data),

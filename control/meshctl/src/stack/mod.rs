@@ -28,7 +28,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use mesh_api::{Network, Payload, Service, Task};
+use mesh_api::{Network, Secret, Service, Task};
 
 use load::Reading;
 pub(crate) use print::quoted;
@@ -237,7 +237,7 @@ async fn remove(client: &Client, stack: &str, detach: bool) -> Result<()> {
         found.push(("service", "/services", service.id, name));
     }
     for (what, kind) in [("secret", Kind::Secret), ("config", Kind::Config)] {
-        let payloads: Vec<Payload> = client.get(&of_stack(kind.path(), stack)?).await?;
+        let payloads: Vec<Secret> = client.get(&of_stack(kind.path(), stack)?).await?;
         found.extend(payloads.into_iter().map(|one| (what, kind.path(), one.id, one.spec.name)));
     }
     let networks: Vec<Network> = client.get(&of_stack("/networks", stack)?).await?;

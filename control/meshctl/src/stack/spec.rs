@@ -5,10 +5,10 @@ use anyhow::{Result, anyhow, bail};
 use mesh_api::{
     BindOptions, ConfigReference, ContainerSpec, Data, DiscreteResource, DnsConfig, DriverConfig,
     EndpointSpec, FileTarget, GenericResource, GlobalMode, Healthcheck, Ipam, IpamConfig, Limit,
-    Map, Mount, NetworkCreate, NetworkTarget, PayloadSpec, Placement, PlacementPreference, Port,
-    ReplicatedJob, ReplicatedMode, Reservation, ResourceRequirements, RestartPolicy,
-    SecretReference, ServiceMode, ServiceSpec, SpreadOver, TaskTemplate, TmpfsOptions, Ulimit,
-    UpdateConfig, VolumeOptions,
+    Map, Mount, NetworkCreate, NetworkTarget, Placement, PlacementPreference, Port, ReplicatedJob,
+    ReplicatedMode, Reservation, ResourceRequirements, RestartPolicy, SecretReference, SecretSpec,
+    ServiceMode, ServiceSpec, SpreadOver, TaskTemplate, TmpfsOptions, Ulimit, UpdateConfig,
+    VolumeOptions,
 };
 
 use super::{
@@ -27,8 +27,8 @@ pub(super) struct Stack {
     pub(super) networks: Vec<NetworkCreate>,
     /// The names of the external networks, which must exist already.
     pub(super) external: Vec<String>,
-    pub(super) secrets: Vec<PayloadSpec>,
-    pub(super) configs: Vec<PayloadSpec>,
+    pub(super) secrets: Vec<SecretSpec>,
+    pub(super) configs: Vec<SecretSpec>,
     /// These specs refer to secrets, configs and networks by name only.
     pub(super) services: Vec<ServiceSpec>,
 }
@@ -130,7 +130,7 @@ impl Convert<'_> {
         }
     }
 
-    fn payload(&self, kind: &str, name: &str, node: &Node) -> Result<PayloadSpec> {
+    fn payload(&self, kind: &str, name: &str, node: &Node) -> Result<SecretSpec> {
         let at = &node.at;
         if node.get("driver").is_some() && (kind != "secrets" || node.get("file").is_some()) {
             bail!("{at}: {kind}.{name}: `driver` is for secrets without a `file`");
@@ -142,7 +142,7 @@ impl Convert<'_> {
             bail!("{at}: {kind}.{name}: its file is empty");
         }
         let driver = |name| DriverConfig { name, ..DriverConfig::default() };
-        Ok(PayloadSpec {
+        Ok(SecretSpec {
             name: self.name_of(kind, name),
             labels: self.labels(Some(node)),
             data: data.map(|data| Data(data.into())),

@@ -79,7 +79,7 @@ pub(crate) struct Attached {
     containers_changed: watch::Sender<()>,
     boot: String,
     files: Files,
-    /// See [`mesh_api::kept_detaches`].
+    /// See [`mesh_api::pending_detaches`].
     detaches: PathBuf,
     managers: Managers,
     records: watch::Receiver<Arc<RecordSet>>,
@@ -109,7 +109,7 @@ impl Attached {
             containers_changed: watch::Sender::default(),
             boot: namespace::boot(),
             files,
-            detaches: mesh_api::kept_detaches(&options.socket),
+            detaches: mesh_api::pending_detaches(&options.socket),
             managers,
             records,
             plumber,

@@ -37,7 +37,7 @@ use super::{
 use crate::{
     gossip::GOSSIP_PORT,
     identity::{self, Identity},
-    options::{Options, SealerChoice},
+    options::{BackendChoice, Options},
     pki::{self, Subject},
     rpc::{CallError, Route, RpcClient, RpcErrorKind, client, messages},
     tls::{ClientTls, Expect},
@@ -409,7 +409,7 @@ impl Joiner<'_> {
         let managers = (source != manager.ip()).then_some(call.address.port());
         let listeners = Listeners::bind((listen, GOSSIP_PORT).into(), managers, self.key_pem).await;
         let listeners = listeners.map_err(failed)?;
-        let kernel_backend = self.options.encryption_backend == SealerChoice::Kernel;
+        let kernel_backend = self.options.encryption_backend == BackendChoice::Kernel;
         let call_back = Some(Applicant { source, kernel_backend });
         let call = messages::JoinRequest { call_back, ..call.clone() };
         let answer = client::join(manager, self.key_pem, self.token.digest, &call, JOIN_TIMEOUT);

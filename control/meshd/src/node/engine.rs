@@ -13,10 +13,10 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use ipnetwork::IpNetwork;
-use mesh_agent::{Agent, AgentConfig, AgentHandle, PayloadError, PayloadSource, Plumber};
+use mesh_agent::{Agent, AgentConfig, AgentHandle, Plumber, SecretError, SecretSource};
 use mesh_executor::{DockerPaths, ExecutorConfig, Runtimes};
 use mesh_linux::HostRoutes;
-use mesh_types::{PayloadId, TaskId, payload::PayloadContent, record::RecordSet};
+use mesh_types::{SecretId, TaskId, record::RecordSet, secret::SecretContent};
 use tokio::{sync::watch, time::timeout};
 
 use self::network::{Network, Running};
@@ -201,14 +201,14 @@ fn executor(machine: &Machine) -> Result<Runtimes> {
 struct ClusterSecrets(watch::Sender<Option<Arc<FromManagers>>>);
 
 #[async_trait]
-impl PayloadSource for ClusterSecrets {
+impl SecretSource for ClusterSecrets {
     async fn payload(
         &self,
         task: TaskId,
-        id: PayloadId,
-    ) -> Result<Option<PayloadContent>, PayloadError> {
+        id: SecretId,
+    ) -> Result<Option<SecretContent>, SecretError> {
         let managers = self.0.borrow().clone();
-        let alone = || PayloadError::NotYet("this node is in no cluster".to_owned());
+        let alone = || SecretError::NotYet("this node is in no cluster".to_owned());
         managers.ok_or_else(alone)?.payload(task, id).await
     }
 }

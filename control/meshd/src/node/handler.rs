@@ -64,8 +64,8 @@ use crate::{
             DoctorResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse,
             LinkRequest, LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest,
             ManagerAddress, NeighbourRequest, NeighbourResponse, NodeUpdate, PathsRequest,
-            PathsResponse, PayloadsRequest, PayloadsResponse, RecoveryRequest, RecoveryResponse,
-            RenewRequest, RenewResponse, ReportRequest, ReportResponse, ServiceNames,
+            PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
+            ReportRequest, ReportResponse, SecretRequest, SecretResponse, ServiceNames,
             SessionRequest, StatsResponse, UsageRequest, UsageResponse, VolumeRequest,
             VolumeResponse,
         },
@@ -629,8 +629,8 @@ impl RpcHandler for Handler {
     async fn payloads(
         &self,
         from: Subject,
-        request: PayloadsRequest,
-    ) -> Result<PayloadsResponse, RpcError> {
+        request: SecretRequest,
+    ) -> Result<SecretResponse, RpcError> {
         let manager = self.manager()?;
         let leads = manager.raft.leadership().borrow().me_leader;
         match manager.raft.read(|store| secrets::part(store, from.node, request))? {

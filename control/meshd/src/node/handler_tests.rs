@@ -7,15 +7,15 @@ use std::{net::SocketAddr, path::PathBuf, time::SystemTime};
 use mesh_control::{
     command::{Command, InitCluster, NewNode, NodeReport, Proposal, TaskChange},
     model::{
-        Availability, NodeDescription, NodeSpec, NodeState, NodeStatus, PayloadSpec, UpdateState,
+        Availability, NodeDescription, NodeSpec, NodeState, NodeStatus, SecretSpec, UpdateState,
     },
     token::JoinToken,
 };
 use mesh_raft::{Raft, RaftConfig};
 use mesh_types::{
-    NodeNumber, PayloadId, ServiceId,
+    NodeNumber, SecretId, ServiceId,
     nat::Nat,
-    payload::{PayloadKind, PayloadRef},
+    secret::{SecretKind, SecretRef},
     spec::{EndpointMode, Runtime, ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy},
     task::TaskState,
 };
@@ -473,9 +473,9 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
     let bench = Bench::start("secrets").await;
     let (worker, other) = (bench.add(2, Role::Worker).await, bench.add(3, Role::Worker).await);
     bench.propose(Command::RaiseLevel(Level::OWN)).await;
-    let (id, kind, name) = (PayloadId::from_bits(1), PayloadKind::Secret, "key".to_owned());
+    let (id, kind, name) = (SecretId::from_bits(1), SecretKind::Secret, "key".to_owned());
     let (labels, data) = (Default::default(), vec![7; 300_000].into());
-    let spec = PayloadSpec {
+    let spec = SecretSpec {
         name: name.clone(),
         labels,
         data,
@@ -485,7 +485,7 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
     };
     bench.propose(Command::CreatePayload { id, kind, spec }).await;
     let target = name.clone();
-    let wanted = PayloadRef { kind, id, name, target, uid: 0, gid: 0, mode: 0o444 };
+    let wanted = SecretRef { kind, id, name, target, uid: 0, gid: 0, mode: 0o444 };
     let mut spec = Box::new(program());
     (spec.task.runtime, spec.task.container.payloads) = (Runtime::Oci, vec![wanted]);
     let service = ServiceId::from_bits(7);
@@ -501,8 +501,8 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
         replaces: None,
     };
     bench.propose(Command::ChangeTasks(vec![made, TaskChange::Assign { id: task, node }])).await;
-    let ask = async |caller: &RpcClient, payload, from| -> Result<PayloadsResponse, _> {
-        let (at, request) = (bench.server.address(), PayloadsRequest { task, payload, from });
+    let ask = async |caller: &RpcClient, payload, from| -> Result<SecretResponse, _> {
+        let (at, request) = (bench.server.address(), SecretRequest { task, payload, from });
         caller.call(at, Expect::Manager, Route::Payloads, &request, TIMEOUT).await
     };
     let refused = async |caller, payload, from| match ask(caller, payload, from).await {
@@ -510,7 +510,7 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
         answer => panic!("{answer:?}"),
     };
     let part_from = async |from| match ask(&worker, id, from).await {
-        Ok(PayloadsResponse::Part(part)) => part,
+        Ok(SecretResponse::Part(part)) => part,
         answer => panic!("{answer:?}"),
     };
     let part = part_from(0).await;
@@ -519,7 +519,7 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
     let part = part_from(299_999).await;
     assert_eq!((part.data.bytes(), part.left), (&[7][..], 0));
     assert_eq!(refused(&worker, id, 300_001).await, RpcErrorKind::Invalid);
-    let unused = PayloadId::from_bits(2);
+    let unused = SecretId::from_bits(2);
     assert_eq!(refused(&worker, unused, 0).await, RpcErrorKind::Invalid, "not the task's");
     assert_eq!(refused(&other, id, 0).await, RpcErrorKind::Unavailable);
 
@@ -534,7 +534,7 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
     let done = TaskChange::Update { service, spec_version, state, message };
     bench.propose(Command::ChangeTasks(vec![done])).await;
     bench.propose(Command::RemovePayload { id }).await;
-    assert_eq!(ask(&worker, id, 0).await.unwrap(), PayloadsResponse::Removed);
+    assert_eq!(ask(&worker, id, 0).await.unwrap(), SecretResponse::Removed);
     bench.stop().await;
 }
 

@@ -194,7 +194,7 @@ impl Manager {
             let is_down = |peer: NodeId| store.nodes.get(&peer).is_none_or(Node::is_down);
             description.warnings.retain(|warning| !warning.peer.is_some_and(is_down));
             if let Some(stored) = store.nodes.get(&node) {
-                description.keep_reach(&stored.description);
+                description.preserve_reachability(&stored.description);
             }
         });
         let known = self

@@ -182,7 +182,7 @@ impl Node {
         let open = move || Volumes::open(&directory);
         let volumes = tokio::task::spawn_blocking(open).await?.context("opening the volumes")?;
         let events = Arc::<LocalEvents>::default();
-        events.hear_of(&images.store);
+        events.subscribe_to(&images.store);
         let machine = Machine {
             audit: Trail::new(&options.state_dir.join("audit"), options.audit_to_log),
             options,

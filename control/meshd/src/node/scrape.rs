@@ -28,14 +28,14 @@ const COLLECTED: &[&Metric] = &[
     &list::OVERLAY_EVENTS,
     &list::OVERLAY_REVISION,
     &list::OVERLAY_RECORDS,
-    &list::SEALED_PACKETS,
-    &list::SEALED_BYTES,
-    &list::SEALED_DROPS,
-    &list::SEALED_UP,
-    &list::SEALED_EPOCH,
-    &list::SEALED_KEYS_AGE,
-    &list::SEALED_MTU,
-    &list::SEALED_ROUND_TRIP,
+    &list::ENCRYPTION_PACKETS,
+    &list::ENCRYPTION_BYTES,
+    &list::ENCRYPTION_DROPS,
+    &list::ENCRYPTION_UP,
+    &list::ENCRYPTION_EPOCH,
+    &list::ENCRYPTION_KEYS_AGE,
+    &list::ENCRYPTION_MTU,
+    &list::ENCRYPTION_ROUND_TRIP,
     &list::BPF_PATH,
     &list::BPF_PACKETS,
     &list::RELAY,
@@ -103,7 +103,7 @@ impl Node {
         let _scraping = self.scraping.lock().await;
         COLLECTED.iter().for_each(|metric| metric.clear());
         list::BUILD.set(&[self.machine.facts.version.as_str()], 1);
-        mesh_metrics::look_at_process();
+        mesh_metrics::update_process_metrics();
         let (member, manager) = match self.state() {
             State::Active(member) => (Some(member.clone()), member.manager()),
             State::Inactive | State::Pending | State::Error(_) => (None, None),
@@ -187,23 +187,23 @@ fn collect_tasks(agent: &AgentHandle) {
 fn collect_path(path: &PathReport) {
     let peer = &path.number.to_string();
     for (metric, label, value) in [
-        (&list::SEALED_PACKETS, "out", path.tx_packets),
-        (&list::SEALED_PACKETS, "in", path.rx_packets),
+        (&list::ENCRYPTION_PACKETS, "out", path.tx_packets),
+        (&list::ENCRYPTION_PACKETS, "in", path.rx_packets),
         (&list::BPF_PACKETS, "out", path.bpf.tx_packets),
         (&list::BPF_PACKETS, "in", path.bpf.rx_packets),
         (&list::BPF_PATH, path.bpf.state.name(), 1),
-        (&list::SEALED_BYTES, "out", path.tx_bytes),
-        (&list::SEALED_BYTES, "in", path.rx_bytes),
-        (&list::SEALED_DROPS, "replay", path.replay_drops),
-        (&list::SEALED_DROPS, "auth", path.auth_drops),
+        (&list::ENCRYPTION_BYTES, "out", path.tx_bytes),
+        (&list::ENCRYPTION_BYTES, "in", path.rx_bytes),
+        (&list::ENCRYPTION_DROPS, "replay", path.replay_drops),
+        (&list::ENCRYPTION_DROPS, "auth", path.auth_drops),
     ] {
         metric.set(&[peer, label], value);
     }
-    list::SEALED_UP.set(&[peer], u64::from(path.state == PathState::Up));
+    list::ENCRYPTION_UP.set(&[peer], u64::from(path.state == PathState::Up));
     for (metric, value) in [
-        (&list::SEALED_EPOCH, path.epoch.map(|epoch| epoch.get())),
-        (&list::SEALED_KEYS_AGE, path.keys_age_secs),
-        (&list::SEALED_MTU, path.mtu.map(|mtu| u64::from(mtu.get()))),
+        (&list::ENCRYPTION_EPOCH, path.epoch.map(|epoch| epoch.get())),
+        (&list::ENCRYPTION_KEYS_AGE, path.keys_age_secs),
+        (&list::ENCRYPTION_MTU, path.mtu.map(|mtu| u64::from(mtu.get()))),
     ] {
         if let Some(value) = value {
             metric.set(&[peer], value);
@@ -220,7 +220,7 @@ fn collect_path(path: &PathReport) {
     }
     if let Some(micros) = path.rtt_us {
         let seconds = std::time::Duration::from_micros(micros).as_secs_f64();
-        list::SEALED_ROUND_TRIP.set_float(&[peer], seconds);
+        list::ENCRYPTION_ROUND_TRIP.set_float(&[peer], seconds);
     }
 }
 

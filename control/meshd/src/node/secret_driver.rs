@@ -14,7 +14,7 @@ use std::{
 };
 
 use mesh_server::AUDIT;
-use mesh_types::{TaskId, payload::Sensitive};
+use mesh_types::{TaskId, secret::Sensitive};
 use tokio::{
     sync::{Semaphore, watch},
     time::{Instant, sleep, timeout},
@@ -24,7 +24,7 @@ use zeroize::Zeroizing;
 pub(super) use self::protocol::Question;
 use self::protocol::{Answer, Scope};
 use super::program::{self, Fault, Listen, OUTPUT_MAX};
-use crate::rpc::messages::{PayloadPart, PayloadsResponse};
+use crate::rpc::messages::{SecretChunk, SecretResponse};
 
 /// A program that takes longer is killed.
 const RUN_MAX: Duration = Duration::from_secs(30);
@@ -75,22 +75,22 @@ impl Drivers {
 
     /// Answers a node's request. A value is sent in one part, since another leader could fetch a
     /// different value.
-    pub(super) async fn ask(self: &Arc<Self>, question: Question) -> PayloadsResponse {
+    pub(super) async fn ask(self: &Arc<Self>, question: Question) -> SecretResponse {
         let Some((mut outcome, wait)) = self.begin(&question) else {
-            return PayloadsResponse::Pending("too many tasks ask secret drivers".to_owned());
+            return SecretResponse::Pending("too many tasks ask secret drivers".to_owned());
         };
         let _ = timeout(wait, outcome.changed()).await;
         let outcome = outcome.borrow().clone();
         let Question { driver, name: payload, task, template, scope, .. } = question;
         let Scope { node, service, .. } = scope;
         match outcome {
-            None => PayloadsResponse::Pending(format!("driver {driver} has not answered yet")),
-            Some(Err(why)) => PayloadsResponse::Failed(format!("driver {driver}: {why}")),
+            None => SecretResponse::Pending(format!("driver {driver} has not answered yet")),
+            Some(Err(why)) => SecretResponse::Failed(format!("driver {driver}: {why}")),
             Some(Ok(data)) => {
                 tracing::info!(
                     target: AUDIT, %task, %node, %service, payload, "gave a task a secret"
                 );
-                PayloadsResponse::Part(PayloadPart { data, left: 0, template })
+                SecretResponse::Part(SecretChunk { data, left: 0, template })
             }
         }
     }

@@ -4,12 +4,12 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use mesh_agent::{PayloadError, PayloadSource};
+use mesh_agent::{SecretError, SecretSource};
 use mesh_control::store::Store;
 use mesh_server::AUDIT;
 use mesh_types::{
-    NodeId, PayloadId, TaskId,
-    payload::{PayloadContent, PayloadKind, Sensitive},
+    NodeId, SecretId, TaskId,
+    secret::{SecretContent, SecretKind, Sensitive},
     task::TaskState,
 };
 use tokio::sync::{Mutex, watch};
@@ -20,7 +20,7 @@ use super::{
 use crate::{
     rpc::{
         CallError, Route, RpcClient, RpcError, RpcErrorKind,
-        messages::{PayloadPart, PayloadsRequest, PayloadsResponse},
+        messages::{SecretChunk, SecretRequest, SecretResponse},
     },
     tls::Expect,
 };
@@ -33,18 +33,14 @@ const PART_MAX: usize = 100 << 10;
 /// Where the content of a secret or config comes from.
 pub(super) enum Found {
     /// The store has the answer.
-    Stored(PayloadsResponse),
+    Stored(SecretResponse),
     /// A secret driver must be asked.
     External(Question),
 }
 
 /// Looks up a part of a secret or config on a manager, for a task of the calling node.
-pub(super) fn part(
-    store: &Store,
-    node: NodeId,
-    request: PayloadsRequest,
-) -> Result<Found, RpcError> {
-    let PayloadsRequest { task, payload, from } = request;
+pub(super) fn part(store: &Store, node: NodeId, request: SecretRequest) -> Result<Found, RpcError> {
+    let SecretRequest { task, payload, from } = request;
     let its = store.tasks.get(&task).filter(|task| task.node == Some(node));
     // This manager may lag the one that assigned the task, so the node should retry.
     let its = its.filter(|task| task.desired <= TaskState::Running);
@@ -57,7 +53,7 @@ pub(super) fn part(
         wanted.ok_or_else(|| invalid(format!("task {task} does not refer to {payload}")))?;
     // The secret or config is older than the task, so if it is missing it was removed.
     let Some(found) = store.payloads.get(&payload) else {
-        return Ok(Found::Stored(PayloadsResponse::Removed));
+        return Ok(Found::Stored(SecretResponse::Removed));
     };
     if let Some(driver) = &found.spec.driver {
         let service = store.services.get(&its.service).filter(|_| !its.status.state.is_final());
@@ -67,13 +63,13 @@ pub(super) fn part(
     let rest = found.spec.data.bytes().get(from..);
     let rest = rest.ok_or_else(|| invalid(format!("{payload} has no byte {from}")))?;
     let data = &rest[..rest.len().min(PART_MAX)];
-    if wanted.kind == PayloadKind::Secret && from == 0 {
+    if wanted.kind == SecretKind::Secret && from == 0 {
         let (service, payload) = (its.service, &wanted.name);
         tracing::info!(target: AUDIT, %task, %node, %service, payload, "gave a task a secret");
     }
     let (left, template) = (rest.len() - data.len(), found.spec.template);
-    let part = PayloadPart { data: data.to_vec().into(), left, template };
-    Ok(Found::Stored(PayloadsResponse::Part(part)))
+    let part = SecretChunk { data: data.to_vec().into(), left, template };
+    Ok(Found::Stored(SecretResponse::Part(part)))
 }
 
 /// Fetches secrets and configs from the managers.
@@ -97,18 +93,18 @@ impl FromManagers {
     async fn complete(
         &self,
         manager: SocketAddr,
-        (task, payload): (TaskId, PayloadId),
+        (task, payload): (TaskId, SecretId),
         parts: &mut Vec<Sensitive>,
-    ) -> Result<Result<Option<bool>, PayloadError>, CallError> {
+    ) -> Result<Result<Option<bool>, SecretError>, CallError> {
         loop {
             let from = parts.iter().map(|part| part.bytes().len()).sum();
-            let (route, request) = (Route::Payloads, PayloadsRequest { task, payload, from });
+            let (route, request) = (Route::Payloads, SecretRequest { task, payload, from });
             let asked = self.client.call(manager, Expect::Manager, route, &request, PART_TIMEOUT);
-            let PayloadPart { data, left, template } = match asked.await? {
-                PayloadsResponse::Part(part) => part,
-                PayloadsResponse::Removed => return Ok(Ok(None)),
-                PayloadsResponse::Pending(why) => return Ok(Err(PayloadError::NotYet(why))),
-                PayloadsResponse::Failed(why) => return Ok(Err(PayloadError::Failed(why))),
+            let SecretChunk { data, left, template } = match asked.await? {
+                SecretResponse::Part(part) => part,
+                SecretResponse::Removed => return Ok(Ok(None)),
+                SecretResponse::Pending(why) => return Ok(Err(SecretError::NotYet(why))),
+                SecretResponse::Failed(why) => return Ok(Err(SecretError::Failed(why))),
             };
             parts.push(data);
             if left == 0 {
@@ -119,12 +115,12 @@ impl FromManagers {
 }
 
 #[async_trait]
-impl PayloadSource for FromManagers {
+impl SecretSource for FromManagers {
     async fn payload(
         &self,
         task: TaskId,
-        id: PayloadId,
-    ) -> Result<Option<PayloadContent>, PayloadError> {
+        id: SecretId,
+    ) -> Result<Option<SecretContent>, SecretError> {
         let mut answers = self.turn.lock().await;
         let (mut why, mut parts) = ("this node knows no manager".to_owned(), Vec::new());
         let mut managers = candidates(&self.settings.borrow().managers, self.node);
@@ -134,12 +130,12 @@ impl PayloadSource for FromManagers {
                 Ok(template) => {
                     *answers = Some(manager);
                     let whole = || parts.iter().map(Sensitive::bytes).collect::<Vec<_>>().concat();
-                    let content = |template| PayloadContent { id, data: whole().into(), template };
+                    let content = |template| SecretContent { id, data: whole().into(), template };
                     return Ok(template?.map(content));
                 }
                 Err(error) => why = error.to_string(),
             }
         }
-        Err(PayloadError::NotYet(why))
+        Err(SecretError::NotYet(why))
     }
 }

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use anyhow::{Context, Result, anyhow, bail};
 use mesh_linux::{FirewallWatch, Sender, Tap};
 use mesh_types::trace::{
-    BEGIN_PATIENCE, Filter, Probe, SIZES, STEP_PATIENCE, TraceRequest, TraceResponse, TraceStep,
+    BEGIN_TIMEOUT, Filter, Probe, SIZES, STEP_TIMEOUT, TraceRequest, TraceResponse, TraceStep,
 };
 use tokio::{
     sync::Mutex,
@@ -18,9 +18,9 @@ use crate::rpc::CallError;
 
 /// A trace expires this long after its last step. Between two steps the manager may wait for
 /// another node twice.
-const LEASE: Duration = Duration::from_secs(2 * STEP_PATIENCE.as_secs() + 2);
+const LEASE: Duration = Duration::from_secs(2 * STEP_TIMEOUT.as_secs() + 2);
 /// The expiry after the first step, for which other nodes may take longer.
-const FIRST_LEASE: Duration = Duration::from_secs(BEGIN_PATIENCE.as_secs() + 5);
+const FIRST_LEASE: Duration = Duration::from_secs(BEGIN_TIMEOUT.as_secs() + 5);
 /// The maximum length of a trace's title, in bytes.
 const TITLE_MAX: usize = 512;
 const TOO_OLD: &str = "its meshd is too old to trace";

@@ -36,7 +36,7 @@ pub use self::{
     handle::AgentHandle,
     plumber::Plumber,
     report::StatusFeed,
-    secrets::{PayloadError, PayloadSource},
+    secrets::{SecretError, SecretSource},
     shutdown::stop_remaining_tasks,
     sockets::Sockets,
     view::{AgentView, TaskView},
@@ -57,7 +57,7 @@ pub struct AgentConfig {
     /// The `nameserver` lines of the tasks' `/etc/resolv.conf` are taken from this text.
     pub resolv_conf: String,
     /// The source of the tasks' secrets and configs.
-    pub payloads: Arc<dyn PayloadSource>,
+    pub payloads: Arc<dyn SecretSource>,
     /// The timeout of a step, so that no task hangs in a state without a reason.
     pub step_timeout: Duration,
 }

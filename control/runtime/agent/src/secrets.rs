@@ -11,8 +11,8 @@ use std::{
 use async_trait::async_trait;
 use mesh_executor::{Executor, TaskFile};
 use mesh_types::{
-    PayloadId, TaskId,
-    payload::{PayloadContent, PayloadKind, PayloadRef, Sensitive},
+    SecretId, TaskId,
+    secret::{SecretContent, SecretKind, SecretRef, Sensitive},
     task::TaskAssignment,
     template::{self, Asked, NodeFacts},
 };
@@ -23,7 +23,7 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// Why a secret or config is unavailable.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PayloadError {
+pub enum SecretError {
     /// It may become available, so the task waits.
     NotYet(String),
     /// The secret's driver returned no value, so the task fails.
@@ -32,7 +32,7 @@ pub enum PayloadError {
 
 /// Provides secrets and configs.
 #[async_trait]
-pub trait PayloadSource: Send + Sync + fmt::Debug {
+pub trait SecretSource: Send + Sync + fmt::Debug {
     /// Fetches a secret or config that a task of this node refers to. Returns `None` if it was
     /// removed from the cluster.
     ///
@@ -41,11 +41,11 @@ pub trait PayloadSource: Send + Sync + fmt::Debug {
     async fn payload(
         &self,
         task: TaskId,
-        id: PayloadId,
-    ) -> Result<Option<PayloadContent>, PayloadError>;
+        id: SecretId,
+    ) -> Result<Option<SecretContent>, SecretError>;
 }
 
-type Contents = BTreeMap<PayloadId, PayloadContent>;
+type Contents = BTreeMap<SecretId, SecretContent>;
 
 /// The contents of each task's secret and config files, in the order of the task's spec.
 #[derive(Default)]
@@ -63,7 +63,7 @@ impl Payloads {
     /// When a secret or config is permanently unavailable, or its template cannot be expanded.
     pub(super) async fn fetch(
         &self,
-        source: &dyn PayloadSource,
+        source: &dyn SecretSource,
         task: &TaskAssignment,
         node: NodeFacts<'_>,
         report: impl Fn(String),
@@ -73,15 +73,15 @@ impl Payloads {
             return Ok(());
         }
         let (mut contents, mut reported) = (Contents::new(), String::new());
-        for PayloadRef { id, kind, name, .. } in wanted {
+        for SecretRef { id, kind, name, .. } in wanted {
             while !contents.contains_key(id) {
                 match source.payload(task.id, *id).await {
                     Ok(Some(content)) => drop(contents.insert(*id, content)),
                     Ok(None) => return Err(format!("{} {name} was removed", kind.name())),
-                    Err(PayloadError::Failed(why)) => {
+                    Err(SecretError::Failed(why)) => {
                         return Err(format!("{} {name}: {why}", kind.name()));
                     }
-                    Err(PayloadError::NotYet(why)) => {
+                    Err(SecretError::NotYet(why)) => {
                         if reported != why {
                             report(format!("its secrets and configs are with the managers: {why}"));
                             reported = why;
@@ -134,8 +134,8 @@ impl Payloads {
         if held.len() != wanted.len() {
             return Err("this node did not get its secrets and configs".to_owned());
         }
-        let file = |(wanted, data): (&PayloadRef, Sensitive)| {
-            let PayloadRef { uid, gid, mode, .. } = *wanted;
+        let file = |(wanted, data): (&SecretRef, Sensitive)| {
+            let SecretRef { uid, gid, mode, .. } = *wanted;
             TaskFile { path: wanted.path().into(), uid, gid, mode, data }
         };
         Ok(wanted.iter().zip(held).map(file).collect())
@@ -154,7 +154,7 @@ fn expand_templates(
     contents: Contents,
 ) -> Result<Vec<Sensitive>, String> {
     let contents = Arc::new(contents);
-    let file = |wanted: &PayloadRef| {
+    let file = |wanted: &SecretRef| {
         let about = |why: &str| format!("{} {}: {why}", wanted.kind.name(), wanted.name);
         let content = contents.get(&wanted.id).ok_or_else(|| about("this node did not get it"))?;
         if !content.template {
@@ -163,8 +163,8 @@ fn expand_templates(
         let text = std::str::from_utf8(content.data.bytes());
         let text = text.map_err(|_| about("a template must be UTF-8 text"))?;
         let lookup =
-            template_lookup(task, &contents, (wanted.kind == PayloadKind::Config).then_some(text));
-        let made = template::expand_payload(text, task, node, &lookup);
+            template_lookup(task, &contents, (wanted.kind == SecretKind::Config).then_some(text));
+        let made = template::expand_secret(text, task, node, &lookup);
         Ok(made.map_err(|why| about(&why))?.into_bytes().into())
     };
     task.spec.container.payloads.iter().map(file).collect()
@@ -206,37 +206,37 @@ mod tests {
 
     /// A fake source of secrets and configs. `None` means that no manager answers.
     #[derive(Debug, Default)]
-    struct FakeSource(Mutex<Option<Vec<PayloadContent>>>);
+    struct FakeSource(Mutex<Option<Vec<SecretContent>>>);
 
     impl FakeSource {
-        fn set(&self, there: Option<Vec<PayloadContent>>) {
+        fn set(&self, there: Option<Vec<SecretContent>>) {
             *self.0.lock().unwrap() = there;
         }
     }
 
     #[async_trait]
-    impl PayloadSource for FakeSource {
+    impl SecretSource for FakeSource {
         async fn payload(
             &self,
             _: TaskId,
-            id: PayloadId,
-        ) -> Result<Option<PayloadContent>, PayloadError> {
+            id: SecretId,
+        ) -> Result<Option<SecretContent>, SecretError> {
             let there = self.0.lock().unwrap().clone();
-            let there = there.ok_or(PayloadError::NotYet("no manager answers".into()))?;
+            let there = there.ok_or(SecretError::NotYet("no manager answers".into()))?;
             Ok(there.into_iter().find(|content| content.id == id))
         }
     }
 
-    fn content(number: u128, data: &str, template: bool) -> PayloadContent {
+    fn content(number: u128, data: &str, template: bool) -> SecretContent {
         let data = data.as_bytes().to_vec().into();
-        PayloadContent { id: PayloadId::from_bits(number), data, template }
+        SecretContent { id: SecretId::from_bits(number), data, template }
     }
 
-    fn task(number: u128, targets: &[(PayloadKind, &str)]) -> TaskAssignment {
+    fn task(number: u128, targets: &[(SecretKind, &str)]) -> TaskAssignment {
         let mut spec = TaskSpec { env: vec!["A=b=c".into()], ..TaskSpec::default() };
-        let payloads = targets.iter().zip(1..).map(|((kind, target), number)| PayloadRef {
+        let payloads = targets.iter().zip(1..).map(|((kind, target), number)| SecretRef {
             kind: *kind,
-            id: PayloadId::from_bits(number),
+            id: SecretId::from_bits(number),
             name: format!("p{number}"),
             target: (*target).to_owned(),
             uid: 5,
@@ -251,7 +251,7 @@ mod tests {
 
     #[tokio::test]
     async fn secrets_are_awaited_and_held_until_the_task_is_gone() {
-        let task = task(1, &[(PayloadKind::Secret, "key"), (PayloadKind::Config, "/etc/site")]);
+        let task = task(1, &[(SecretKind::Secret, "key"), (SecretKind::Config, "/etc/site")]);
         let (payloads, source, reported) =
             (Payloads::default(), FakeSource::default(), Mutex::new(vec![]));
         let fetch = payloads.fetch(&source, &task, NODE, |why| reported.lock().unwrap().push(why));
@@ -282,22 +282,22 @@ mod tests {
     async fn permanent_failures_are_reported() {
         let template = || vec![content(1, "{{secret \"hunter2\"}}", true)];
         for (kind, there, words) in [
-            (PayloadKind::Config, template(), "no secret with target hunter2"),
-            (PayloadKind::Secret, template(), "no secret with the target that it names"),
-            (PayloadKind::Config, Vec::new(), "config p1 was removed"),
+            (SecretKind::Config, template(), "no secret with target hunter2"),
+            (SecretKind::Secret, template(), "no secret with the target that it names"),
+            (SecretKind::Config, Vec::new(), "config p1 was removed"),
         ] {
             let task = task(1, &[(kind, "site")]);
             let (payloads, source) = (Payloads::default(), FakeSource(Mutex::new(Some(there))));
             let refused = payloads.fetch(&source, &task, NODE, |_| ()).await.unwrap_err();
             let about = format!("{} p1", kind.name());
             assert!(refused.starts_with(&about) && refused.contains(words), "{refused}");
-            assert!(kind == PayloadKind::Config || !refused.contains("hunter2"), "{refused}");
+            assert!(kind == SecretKind::Config || !refused.contains("hunter2"), "{refused}");
         }
     }
 
     #[test]
     fn no_error_quotes_a_secrets_value() {
-        let task = task(1, &[(PayloadKind::Secret, "key"), (PayloadKind::Config, "site")]);
+        let task = task(1, &[(SecretKind::Secret, "key"), (SecretKind::Config, "site")]);
         for text in [
             "{{secret (secret \"key\")}}",
             "{{secret \"key\" | config}}",
@@ -316,7 +316,7 @@ mod tests {
     async fn tasks_share_the_memory_of_equal_secrets() {
         let (payloads, source) = (Payloads::default(), FakeSource::default());
         let at = async |number| {
-            let task = task(number, &[(PayloadKind::Secret, "key")]);
+            let task = task(number, &[(SecretKind::Secret, "key")]);
             source.set(Some(vec![content(1, "k", false)]));
             payloads.fetch(&source, &task, NODE, |_| ()).await.unwrap();
             payloads.files(&task).unwrap()[0].data.bytes().as_ptr()

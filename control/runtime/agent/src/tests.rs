@@ -15,10 +15,10 @@ use mesh_executor::{
     SIGTERM, TaskContext,
 };
 use mesh_types::{
-    PayloadId, Protocol, TaskId,
+    Protocol, SecretId, TaskId,
     container::HostEntry,
     fixtures::assignment,
-    payload::PayloadContent,
+    secret::SecretContent,
     spec::{Runtime, TaskSpec},
     task::{EndpointLease, InterfaceKind, TaskAssignment, TaskSet, TaskState, TaskStatus},
 };
@@ -214,13 +214,9 @@ impl Plumber for Fake {
 struct EmptySource;
 
 #[async_trait]
-impl PayloadSource for EmptySource {
-    async fn payload(
-        &self,
-        _: TaskId,
-        _: PayloadId,
-    ) -> Result<Option<PayloadContent>, PayloadError> {
-        Err(PayloadError::NotYet("nobody is there".to_owned()))
+impl SecretSource for EmptySource {
+    async fn payload(&self, _: TaskId, _: SecretId) -> Result<Option<SecretContent>, SecretError> {
+        Err(SecretError::NotYet("nobody is there".to_owned()))
     }
 }
 

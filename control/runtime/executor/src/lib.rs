@@ -56,7 +56,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use mesh_types::{Cause, Failure, TaskId, payload::Sensitive, task::TaskAssignment};
+use mesh_types::{Cause, Failure, TaskId, secret::Sensitive, task::TaskAssignment};
 use thiserror::Error;
 use tokio::{net::unix::pipe, sync::watch};
 

@@ -22,7 +22,7 @@ use mesh_types::{
     Cause, Failure, TaskId,
     container::{LogDriver, Ulimit},
     host_access::AllowedAccess,
-    payload::Sensitive,
+    secret::Sensitive,
     spec::Runtime,
     task::TaskAssignment,
 };
@@ -141,7 +141,7 @@ impl Runtimes {
         let tasks_dir = &config.tasks_dir;
         if let Some(volumes) = &config.volumes {
             // A task whose directory is gone was removed while no daemon ran.
-            if let Err(error) = volumes.keep_users(|user| tasks_dir.join(user).exists()) {
+            if let Err(error) = volumes.retain_users(|user| tasks_dir.join(user).exists()) {
                 tracing::warn!(%error, "cannot release the volumes of tasks that are gone");
             }
         }

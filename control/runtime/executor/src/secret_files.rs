@@ -18,7 +18,7 @@ use std::{
     process::Stdio,
 };
 
-use mesh_types::payload::Sensitive;
+use mesh_types::secret::Sensitive;
 use rustix::{
     fs::{AtFlags, CWD, MemfdFlags, Mode, OFlags, memfd_create, openat, unlinkat},
     mount::{

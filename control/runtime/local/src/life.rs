@@ -148,7 +148,7 @@ impl Container {
 
     /// Whether [`Self::observe`] would act on the agent's status of this run.
     #[must_use]
-    pub fn is_news(&self, run: u64, status: &TaskStatus) -> bool {
+    pub fn is_changed_by(&self, run: u64, status: &TaskStatus) -> bool {
         let phase = self.state.phase;
         let has_started = phase == Phase::Starting && status.state == TaskState::Running;
         run == self.state.run && (has_started || (phase.is_active() && status.state.is_final()))
@@ -157,7 +157,7 @@ impl Container {
     /// Takes the agent's status of a run. Reports may repeat, and a short run shows only its end.
     pub fn observe(&mut self, run: u64, status: &TaskStatus) -> Vec<Event> {
         let mut events = Vec::new();
-        if !self.is_news(run, status) {
+        if !self.is_changed_by(run, status) {
             return events;
         }
         let at_ms = status.since_ms;

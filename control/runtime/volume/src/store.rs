@@ -296,7 +296,7 @@ impl Volumes {
     ///
     /// # Errors
     /// An I/O error. The caller should retry.
-    pub fn keep_users(&self, is_there: impl Fn(&str) -> bool) -> Result<(), VolumeError> {
+    pub fn retain_users(&self, is_there: impl Fn(&str) -> bool) -> Result<(), VolumeError> {
         let (unused, store) = (self.0.forget(is_there)?, Arc::clone(&self.0));
         in_background(move || unused.iter().for_each(|name| store.settle(name)));
         Ok(())
@@ -536,7 +536,7 @@ mod tests {
         assert!(volumes.get(&own.name).is_err() && !own.path.exists());
         assert!(volumes.remove("data").is_err());
         // As after a restart at which web.2 no longer exists.
-        volumes.keep_users(|_| false).unwrap();
+        volumes.retain_users(|_| false).unwrap();
         volumes.remove("data").unwrap();
         assert!(matches!(volumes.remove("data"), Err(VolumeError::NotFound(_))));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "only {STAGING_DIR} is left");

@@ -151,7 +151,7 @@ fn a_port_of_the_mesh_stays_its_own() {
 #[test]
 fn a_program_keeps_a_port_that_is_to_answer_in_more_places() {
     let mut ports = Ports::new([SSH, WEB].into());
-    ports.look_again();
+    ports.recheck_all();
     ports.follow(NodeNumber::MIN, &RecordSet::default(), &underlay());
     ports.follow(NodeNumber::MIN, &records(&[(1, &[SSH, WEB])]), &underlay());
     assert_eq!(ports.answers(WEB), Answers::Everywhere, "it answers meanwhile");

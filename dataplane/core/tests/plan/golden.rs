@@ -54,7 +54,7 @@ fn golden_changes() {
         DETACHED
     );
     assert_eq!(diff(&|world| world.sealed = tap()), TAP);
-    assert_eq!(diff(&|world| world.sealed = Some(SealedKind::Vxlan)), DEVICE);
+    assert_eq!(diff(&|world| world.sealed = Some(EncryptedLinkKind::Vxlan)), DEVICE);
     // Encrypting the ingress network updates all its endpoints, so no traffic stays in the clear.
     assert_eq!(
         diff(&|world| world.encrypted.1 = true),

@@ -18,7 +18,7 @@ fn mtus_depend_on_the_tunnel() {
     world.encrypted = (true, true);
     // The sizes are known before the encrypted link exists, so they do not change when it appears.
     assert_eq!(sizes(&world), (1408, Some(60_312), 1300, 1300));
-    for kind in [tap(), Some(SealedKind::Vxlan)] {
+    for kind in [tap(), Some(EncryptedLinkKind::Vxlan)] {
         world.sealed = kind;
         assert_eq!(sizes(&world), (1408, Some(60_312), 1300, 1300));
     }

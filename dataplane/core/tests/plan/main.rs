@@ -23,9 +23,9 @@ mod world;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_dataplane::{
-    AddressUse, Attachment, Desired, Family, Hook, HostIpv6, Input, Key, LinkRef, MapId, NetnsId,
-    Ns, Observed, Op, Options, Plan, Ports, Program, Programs, SealedKind, SealedLink, Service,
-    Slot, SlotKey, Stray, Tables, Underlay, Value, desired,
+    AddressUse, Attachment, Desired, EncryptedLink, EncryptedLinkKind, Family, Hook, HostIpv6,
+    Input, Key, LinkRef, MapId, NetnsId, Ns, Observed, Op, Options, Plan, Ports, Program, Programs,
+    Service, Slot, SlotKey, Stray, Tables, Underlay, Value, desired,
 };
 use mesh_types::{
     balance::{Algorithm, Balancing},

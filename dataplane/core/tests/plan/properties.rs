@@ -127,12 +127,12 @@ proptest! {
                 prop_assert!(entry.mtu == 0 || encrypted == (entry.mtu < 1342), "{}", key);
             }
             // If the kernel encrypts by XFRM policies, no packet may bypass them.
-            let device = world.sealed == Some(SealedKind::Vxlan);
+            let device = world.sealed == Some(EncryptedLinkKind::Vxlan);
             if matches!(key, Key::Hook(Hook::ToSealed)) {
                 prop_assert!(device);
             }
             if matches!(key, Key::Hook(Hook::ToTap(_))) {
-                let has_tap = matches!(world.sealed, Some(SealedKind::Tap { .. }));
+                let has_tap = matches!(world.sealed, Some(EncryptedLinkKind::Tap { .. }));
                 prop_assert!(has_tap);
             }
             prop_assert!(want.objects.contains_key(&Key::Hook(Hook::ToUplink)));

@@ -20,7 +20,7 @@ pub(crate) struct World {
     pub(crate) closed: BTreeSet<u64>,
     /// Whether the overlay and the ingress network are encrypted.
     pub(crate) encrypted: (bool, bool),
-    pub(crate) sealed: Option<SealedKind>,
+    pub(crate) sealed: Option<EncryptedLinkKind>,
     pub(crate) withdrawn_sealed: BTreeSet<u64>,
     /// The path MTU of the encrypted tunnel to each node.
     pub(crate) path_mtu: BTreeMap<u64, u32>,
@@ -219,7 +219,7 @@ impl World {
             attachments,
             withdrawn: &self.withdrawn.iter().map(|id| number(*id)).collect(),
             withdrawn_sealed: &self.withdrawn_sealed.iter().map(|id| number(*id)).collect(),
-            sealed: self.sealed.clone().map(|kind| SealedLink { kind, mtu: tunnel }).as_ref(),
+            sealed: self.sealed.clone().map(|kind| EncryptedLink { kind, mtu: tunnel }).as_ref(),
             path_mtu: &path_mtu.clone().collect(),
             // VXLAN has less overhead than ESP.
             clear_path_mtu: &path_mtu
@@ -251,8 +251,8 @@ pub(crate) fn small() -> World {
     }
 }
 
-pub(crate) fn tap() -> Option<SealedKind> {
-    Some(SealedKind::Tap { ifindex: 9, name: "tap0".to_owned() })
+pub(crate) fn tap() -> Option<EncryptedLinkKind> {
+    Some(EncryptedLinkKind::Tap { ifindex: 9, name: "tap0".to_owned() })
 }
 
 pub(crate) fn worlds() -> impl Strategy<Value = World> {
@@ -262,7 +262,7 @@ pub(crate) fn worlds() -> impl Strategy<Value = World> {
     let attached = prop::collection::btree_map(1u64..16, 100u64..103, 0..5);
     let withdrawn = prop::collection::btree_set(1u64..4, 0..2);
     let closed = prop::collection::btree_set(100u64..103, 0..2);
-    let links = prop::sample::select(vec![None, tap(), Some(SealedKind::Vxlan)]);
+    let links = prop::sample::select(vec![None, tap(), Some(EncryptedLinkKind::Vxlan)]);
     let withdrawn_sealed = prop::collection::btree_set(1u64..4, 0..2);
     let path_mtu = prop::collection::btree_map(1u64..4, 1300u32..1302, 0..2);
     let seal = (any::<(bool, bool)>(), links, withdrawn_sealed, path_mtu);

@@ -32,7 +32,7 @@ impl Bytes<'_> {
             boot: [self.byte(); 16],
             spis: (0..count).filter_map(|_| spi(self.byte())).collect(),
             queues: self.byte() % 20,
-            backend: SealerKind::User,
+            backend: BackendKind::User,
             aes: self.byte().is_multiple_of(2),
             revision: Revision::new(self.byte().into()).unwrap_or_default(),
             bpf_sends: false,
@@ -58,7 +58,7 @@ pub fn keyring(data: &[u8]) {
             *byte = (drawn >> 56) as u8;
         }
     };
-    let facts = Facts { node: number(2), queues: 2, backend: SealerKind::User, aes: true };
+    let facts = Facts { node: number(2), queues: 2, backend: BackendKind::User, aes: true };
     let mut keyring = Keyring::new(facts, Settings::default(), Box::new(entropy));
     keyring.set_bpf(BpfAbility { sends: true, receives: true });
     let mut now = Duration::from_secs(1000);

@@ -16,14 +16,14 @@ pub const EPOCH_MAX: u64 = 1 << 40;
 /// A node's encryption backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum SealerKind {
+pub enum BackendKind {
     /// The packet process encrypts.
     User,
     /// The kernel encrypts, with XFRM.
     Kernel,
 }
 
-impl SealerKind {
+impl BackendKind {
     /// The name that users see.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -79,7 +79,7 @@ pub struct Half {
     /// The node's number of queues.
     pub queues: u8,
     /// The node's encryption backend.
-    pub backend: SealerKind,
+    pub backend: BackendKind,
     /// Whether the node's processor has AES instructions.
     pub aes: bool,
     /// The latest revision of the records that the node knows ([`Made::revision`](crate::Made)).
@@ -96,7 +96,7 @@ pub struct Half {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Abilities {
     /// The node's encryption backend.
-    pub backend: SealerKind,
+    pub backend: BackendKind,
     /// Whether the node's processor has AES instructions.
     pub aes: bool,
     /// The node's number of queues.
@@ -295,7 +295,7 @@ mod tests {
         parts.prop_map(|((public, boot), spis, rest, (bpf_sends, bpf_spi))| {
             let (queues, user, aes, revision) = rest;
             let revision = Revision::new(revision).unwrap();
-            let backend = if user { SealerKind::User } else { SealerKind::Kernel };
+            let backend = if user { BackendKind::User } else { BackendKind::Kernel };
             Half { public, boot, spis, queues, backend, aes, revision, bpf_sends, bpf_spi }
         })
     }
@@ -336,7 +336,7 @@ mod tests {
             boot: [2; 16],
             spis: (0..queues).map(spi).collect(),
             queues,
-            backend: SealerKind::User,
+            backend: BackendKind::User,
             aes: true,
             revision: Revision::MIN,
             bpf_sends: false,
@@ -374,7 +374,7 @@ mod tests {
         boot: [u8; 16],
         spis: Vec<Spi>,
         queues: u8,
-        backend: SealerKind,
+        backend: BackendKind,
         aes: bool,
         revision: Revision,
     }

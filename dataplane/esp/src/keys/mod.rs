@@ -40,7 +40,7 @@ use mesh_types::{Epoch, NodeNumber, Revision, Spi, Suite};
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroize;
 
-pub use self::message::{Abilities, Answer, Body, BpfAbility, EPOCH_MAX, Request, SealerKind};
+pub use self::message::{Abilities, Answer, BackendKind, Body, BpfAbility, EPOCH_MAX, Request};
 use self::{pair::Pair, slots::Slots};
 use crate::{Peer, Queue, RxSa, SaId, Slot, Tables, TxSa, suite::BPF_SUITE};
 
@@ -73,10 +73,10 @@ impl<F: FnMut(&mut [u8]) + Send> Entropy for F {
 pub struct Facts {
     /// The node's number.
     pub node: NodeNumber,
-    /// The number of queues: 1 to [`Queue::MAX`], and 1 with [`SealerKind::Kernel`].
+    /// The number of queues: 1 to [`Queue::MAX`], and 1 with [`BackendKind::Kernel`].
     pub queues: u8,
     /// The encryption backend.
-    pub backend: SealerKind,
+    pub backend: BackendKind,
     /// Whether the processor has AES instructions.
     pub aes: bool,
 }
@@ -157,7 +157,7 @@ pub enum Failure {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     /// The peer's encryption backend. `None` until the peer has announced it.
-    pub backend: Option<SealerKind>,
+    pub backend: Option<BackendKind>,
     /// The current outbound keys, if there are any.
     pub keys: Option<Current>,
     /// Whether no key agreement is in progress.
@@ -226,7 +226,7 @@ impl Own {
             return Some(BpfAbility::default());
         }
         // The programs encrypt at the packet process's TAP, which the kernel backend lacks.
-        let has_tap = self.facts.backend == SealerKind::User;
+        let has_tap = self.facts.backend == BackendKind::User;
         self.bpf.map(|bpf| BpfAbility { sends: bpf.sends && has_tap, ..bpf })
     }
 

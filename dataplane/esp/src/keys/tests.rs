@@ -19,7 +19,7 @@ fn epoch(n: u64) -> Epoch {
 }
 
 fn facts(n: u64, queues: u8) -> Facts {
-    Facts { node: number(n), queues, backend: SealerKind::User, aes: true }
+    Facts { node: number(n), queues, backend: BackendKind::User, aes: true }
 }
 
 /// A deterministic pseudo-random generator, which is good enough for tests.
@@ -205,7 +205,7 @@ fn restored_keys_are_confirmed_with_the_peer() {
     let mut a = Keyring::restore(facts(1, 2), Settings::default(), entropy(9), later, kept);
     assert_eq!(a.poll_peers(), None, "they are in use");
     let status = a.status().remove(&number(2)).unwrap();
-    assert_eq!(status.backend, Some(SealerKind::User), "it was said before");
+    assert_eq!(status.backend, Some(BackendKind::User), "it was said before");
     let (id, confirm) = call(&mut a, later);
     assert_eq!(ask(&mut b, later, &confirm), Some(Answer::Confirmed(epoch(1))));
     a.answered(later, id, Ok(Answer::Confirmed(epoch(1))));

@@ -2,7 +2,7 @@
 
 use std::os::fd::OwnedFd;
 
-use mesh_dataplane::SealedKind;
+use mesh_dataplane::EncryptedLinkKind;
 
 use super::{Engine, Report};
 use crate::{bpf::BpfPath, error::Failure};
@@ -27,7 +27,10 @@ impl Engine {
 
     /// Erases the keys that a packet process has left in the maps, once it and its TAP are gone.
     pub(super) fn erase_orphaned_keys(&mut self, report: &mut Report) {
-        if matches!(self.sealed.as_ref().map(|link| &link.kind), Some(SealedKind::Tap { .. })) {
+        if matches!(
+            self.sealed.as_ref().map(|link| &link.kind),
+            Some(EncryptedLinkKind::Tap { .. })
+        ) {
             self.keys_erased = false;
             return;
         }

@@ -45,7 +45,7 @@ impl Engine {
         let is_in_cluster = self.config.is_in_cluster();
         ports.restore(kept.into_iter().filter(|port| is_in_cluster || port.service == NO_SERVICE));
         if *on != self.config.publish_on {
-            ports.look_again();
+            ports.recheck_all();
         }
     }
 
@@ -90,7 +90,7 @@ impl Engine {
     /// Returns a closure that finds processes which listen on a published port and so receive no
     /// connections. They bound the port while no guard was attached, for example before the host's
     /// first daemon started. Any thread in this namespace may run the closure.
-    pub fn look_for_unheard(&mut self) -> impl FnOnce() -> Vec<Missing> + Send + use<> {
+    pub fn scan_unguarded_listeners(&mut self) -> impl FnOnce() -> Vec<Missing> + Send + use<> {
         // For UDP, a server's socket cannot be distinguished from a client's.
         let ours = |port: &&PublishedPort| {
             port.protocol == Protocol::Tcp && port.answers != Answers::Nowhere

@@ -1,7 +1,7 @@
 //! Encrypts overlays in the kernel: XFRM protects the traffic of a dedicated VXLAN device on UDP
 //! port 4790.
 //!
-//! [`KernelSealer`] takes the same [`Tables`] as the packet process, and implements the part that a
+//! [`KernelEncryptor`] takes the same [`Tables`] as the packet process, and implements the part that a
 //! kernel can: SAs and policies (`plan`), and a socket for ESP in UDP (`holder`). The BPF programs
 //! on the device check what each endpoint may send. Peers behind NAT are unreachable, because their
 //! packets come from a different address than the policies name.
@@ -25,7 +25,7 @@ use std::{
 
 use mesh_dataplane::{
     desired::LOOPBACK_IFINDEX,
-    object::{SEALED_NAME, SEALED_PORT},
+    object::{ENCRYPTED_LINK_NAME, ENCRYPTED_VXLAN_PORT},
 };
 use mesh_esp::{KeyMaterial, SaId, Suite, Tables, keys::LOST};
 use mesh_types::{NodeNumber, Spi};
@@ -61,7 +61,7 @@ const RULES: &str = "\tchain output {
 \t\tudp dport 4790 meta ipsec missing counter drop
 \t}
 ";
-const _: () = assert!(SEALED_PORT == 4790, "RULES has it too");
+const _: () = assert!(ENCRYPTED_VXLAN_PORT == 4790, "RULES has it too");
 
 /// A node's settings for encryption in the kernel.
 #[derive(Debug, Clone)]
@@ -78,7 +78,7 @@ pub struct KernelConfig {
 /// The SAs, policies and socket of a node. All calls must come from the network namespace that it
 /// was opened in.
 #[derive(Debug)]
-pub struct KernelSealer {
+pub struct KernelEncryptor {
     config: KernelConfig,
     socket: Socket,
     nft: Nft,
@@ -128,7 +128,7 @@ pub enum KernelError {
     #[error("XFRM: {0}")]
     Xfrm(#[from] NetlinkError),
     /// The encrypted link could not be removed.
-    #[error("removing the link {SEALED_NAME}: {0}")]
+    #[error("removing the link {ENCRYPTED_LINK_NAME}: {0}")]
     Link(OpError),
     /// `nft` refused the table that drops clear text.
     #[error("dropping clear text: {0}")]
@@ -146,7 +146,7 @@ pub enum KernelError {
     },
 }
 
-impl KernelSealer {
+impl KernelEncryptor {
     /// Probes, in a temporary namespace, whether this kernel can encrypt for the address family of
     /// `local`.
     ///
@@ -408,7 +408,7 @@ fn remove_all(socket: &mut Socket, nft: &mut Nft) -> Result<(), KernelError> {
 
 fn remove_link() -> Result<(), OpError> {
     let mut socket = Socket::open(libc::NETLINK_ROUTE)?;
-    let Some(link) = rtnl::link_named(&mut socket, SEALED_NAME)? else { return Ok(()) };
+    let Some(link) = rtnl::link_named(&mut socket, ENCRYPTED_LINK_NAME)? else { return Ok(()) };
     ignore_missing(rtnl::delete_link(&mut socket, link.index))
 }
 

@@ -14,14 +14,14 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use mesh_dataplane::object::SEALED_PORT;
+use mesh_dataplane::object::ENCRYPTED_VXLAN_PORT;
 use mesh_esp::{KeyMaterial, SaId, Suite, Tables};
 use mesh_types::{NodeNumber, Spi};
 
 use super::message::{Action, Direction, Policy, Sa, Selector, Usage, WINDOW};
 
 /// The port of the inner VXLAN (see `mesh_dataplane`).
-const PORT: u16 = SEALED_PORT;
+const PORT: u16 = ENCRYPTED_VXLAN_PORT;
 /// The first byte of our reqids. The other three bytes are the peer's node number.
 const REQID: u32 = 0x6d << 24;
 /// The lowest number wins, so foreign policies for other traffic between the nodes come after ours.

@@ -16,10 +16,10 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use mesh_dataplane::{SealedKind, SealedLink};
+use mesh_dataplane::{EncryptedLink, EncryptedLinkKind};
 use mesh_ebpf_abi::Counter;
 use mesh_linux::{
-    Engine, EngineConfig, KernelConfig, KernelSealer, Lease, MapSizes, PublishOn, Report, netns,
+    Engine, EngineConfig, KernelConfig, KernelEncryptor, Lease, MapSizes, PublishOn, Report, netns,
 };
 use mesh_types::{
     ids::{NodeId, ServiceId, TaskId},
@@ -135,7 +135,7 @@ pub(crate) struct Cluster {
     records: RecordSet,
     /// The connection between the encrypted links, if there are any.
     wire: Option<EncryptedWire>,
-    kernels: Vec<KernelSealer>,
+    kernels: Vec<KernelEncryptor>,
     overlay: Overlay,
     step: Mutex<Step>,
 }
@@ -188,11 +188,11 @@ impl Cluster {
         let (name, router) = (self.netns(&format!("n{number}")), self.netns("router"));
         let v6 = tunnel_end(number, seal).is_ipv6();
         let mtu = self.link_mtu().inside_esp(v6);
-        let device = SealedLink { kind: SealedKind::Vxlan, mtu };
+        let device = EncryptedLink { kind: EncryptedLinkKind::Vxlan, mtu };
         let link = match seal {
             Seal::None | Seal::NoneV6 => None,
             Seal::Tap => {
-                Some(SealedLink { mtu, ..self.wire.as_mut().unwrap().plug(&name, number) })
+                Some(EncryptedLink { mtu, ..self.wire.as_mut().unwrap().plug(&name, number) })
             }
             Seal::Broken | Seal::BrokenV6 => Some(device),
             Seal::Kernel => {
@@ -204,7 +204,7 @@ impl Cluster {
                 let others: Vec<_> = others.filter(|n| *n != number).map(at).collect();
                 let tables = xfrm::tables(number, &others, xfrm::SUITES[0], Some(1), &[1]);
                 let kernel = inside(&name, || {
-                    let mut kernel = KernelSealer::open(config).unwrap();
+                    let mut kernel = KernelEncryptor::open(config).unwrap();
                     let done = kernel.install(&tables).unwrap();
                     assert!(done.failures.is_empty(), "{done:?}");
                     kernel
@@ -239,7 +239,7 @@ impl Cluster {
                 Some(device)
             }
         };
-        self.engine(number).set_sealed(link);
+        self.engine(number).set_encrypted_link(link);
     }
 
     /// The MTU of the cluster's networks.
@@ -622,7 +622,7 @@ impl Cluster {
         let nodes: BTreeSet<_> = others.iter().map(|other| node(*other)).collect();
         // Clear and encrypted networks each have their own set, and ignore the other.
         if self.wire.is_some() {
-            member.engine.set_withdrawn_sealed(nodes);
+            member.engine.set_withdrawn_encrypted(nodes);
         } else {
             member.engine.set_withdrawn(nodes);
         }

@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_dataplane::{SealedKind, SealedLink, host_name, probe};
+use mesh_dataplane::{EncryptedLink, EncryptedLinkKind, host_name, probe};
 use mesh_ebpf_abi::Counter;
 use mesh_types::net::Mtu;
 use nix::{
@@ -51,7 +51,7 @@ pub(crate) struct EncryptedWire {
     stop: Option<UnixStream>,
     stopped: Arc<UnixStream>,
     threads: Vec<JoinHandle<()>>,
-    links: BTreeMap<u64, SealedLink>,
+    links: BTreeMap<u64, EncryptedLink>,
 }
 
 #[derive(Default)]
@@ -79,7 +79,7 @@ impl EncryptedWire {
     }
 
     /// Creates a node's TAP.
-    pub(crate) fn plug(&mut self, netns: &str, number: u64) -> SealedLink {
+    pub(crate) fn plug(&mut self, netns: &str, number: u64) -> EncryptedLink {
         let tap = inside(netns, open_tap);
         let size = Mtu::new(1408).unwrap().gso_inside_esp();
         ip(&format!("-n {netns} link set {TAP} mtu 1408 gso_max_size {size} up"));
@@ -88,14 +88,14 @@ impl EncryptedWire {
         self.shared.taps.lock().unwrap().insert(number, tap);
         let (shared, stopped) = (Arc::clone(&self.shared), Arc::clone(&self.stopped));
         self.threads.push(std::thread::spawn(move || shared.carry(number, reader, &stopped)));
-        let kind = SealedKind::Tap { ifindex, name: TAP.to_owned() };
-        let link = SealedLink { kind, mtu: Mtu::ETHERNET.inside_esp(false) };
+        let kind = EncryptedLinkKind::Tap { ifindex, name: TAP.to_owned() };
+        let link = EncryptedLink { kind, mtu: Mtu::ETHERNET.inside_esp(false) };
         self.links.insert(number, link.clone());
         link
     }
 
     /// The link that [`Self::plug`] returned.
-    pub(crate) fn link(&self, number: u64) -> SealedLink {
+    pub(crate) fn link(&self, number: u64) -> EncryptedLink {
         self.links[&number].clone()
     }
 
@@ -391,7 +391,7 @@ fn without_a_link_nothing_leaves() {
     let servers = [("a", &a), ("b", &b)].map(|(name, task)| Server::start(name, &task.netns, 80));
     let capture = Capture::start(&cluster.netns("router"));
     let link = cluster.encrypted_wire().link(1);
-    cluster.engine(1).set_sealed(None);
+    cluster.engine(1).set_encrypted_link(None);
     cluster.settle();
     assert!(cluster.round(1).applied.is_empty(), "nothing more to do");
     let client = cluster.netns("client");
@@ -417,7 +417,7 @@ fn without_a_link_nothing_leaves() {
         assert_eq!(ask_udp(&d.netns, b.address, 80).client.ip(), d.address);
         cluster.round(1);
     }
-    cluster.engine(1).set_sealed(Some(link));
+    cluster.engine(1).set_encrypted_link(Some(link));
     cluster.settle();
     assert_eq!(ask_tcp(&d.netns, a.address, 80).client.ip(), d.address);
     send_marker(&c.netns, b.address, 80);
@@ -477,7 +477,7 @@ fn forged_frames_of_the_link() {
         bytes
     };
     let (forward, back) = (Forged::forward(9, MARKER), Forged::back(22, MARKER));
-    let question = probe::sealed_request(node(3), node(1), 7, 0);
+    let question = probe::encrypted_request(node(3), node(1), 7, 0);
     let spoilt = |at: usize| {
         let mut bytes = question.clone();
         bytes[at] ^= 4;
@@ -581,13 +581,13 @@ fn probes_inside() {
         let mut nonce = 0;
         for (peer, packet) in [(1, 0), (2, 0), (1, 500), (1, cluster.mtu())] {
             nonce += 1;
-            let question = probe::sealed_request(node(3), node(peer), nonce, packet);
+            let question = probe::encrypted_request(node(3), node(peer), nonce, packet);
             send_frame(&n3, link, &question);
             let mut buffer = vec![0; 2000];
             eventually("an answer", || {
                 let len = recv(replies.as_raw_fd(), &mut buffer, MsgFlags::empty()).unwrap_or(0);
                 let reply = &buffer[..len];
-                let answered = probe::decode_sealed_reply(reply) == Some((node(peer), nonce));
+                let answered = probe::decode_encrypted_reply(reply) == Some((node(peer), nonce));
                 answered && len == question.len()
             });
         }

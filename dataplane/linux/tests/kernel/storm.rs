@@ -310,7 +310,7 @@ impl Random {
     /// A probe inside the tunnel.
     fn question(&mut self) -> Vec<u8> {
         let packet = self.pick(&[0, 0, 60, 1300]);
-        probe::sealed_request(node(self.pick(&[2, 2, 9])), node(1), self.next(), packet)
+        probe::encrypted_request(node(self.pick(&[2, 2, 9])), node(1), self.next(), packet)
     }
 
     fn of_client(&mut self) -> Vec<u8> {

@@ -17,7 +17,7 @@ use mesh_esp::{
     Endpoint, KeyMaterial, Peer, Queue, RxSa, SaId, Slot, Suite, Tables, TxSa, aead::SealingKey,
     keys::LOST, tables::Made, wire,
 };
-use mesh_linux::{KernelConfig, KernelSealer, Usage, netns};
+use mesh_linux::{KernelConfig, KernelEncryptor, Usage, netns};
 use mesh_types::{
     Epoch, Spi,
     mac::{Mac, MacKind},
@@ -40,7 +40,7 @@ pub(crate) const SUITES: [Suite; 2] = [Suite::Aes256Gcm, Suite::Chacha20Poly1305
 /// Whether this kernel can encrypt. In a virtual machine it must.
 pub(crate) fn can_encrypt() -> bool {
     let families = [address(1, false), address(1, true)];
-    match families.into_iter().try_for_each(KernelSealer::probe) {
+    match families.into_iter().try_for_each(KernelEncryptor::probe) {
         Ok(()) => true,
         Err(missing) if !in_vm() => {
             println!("skipped: this kernel cannot seal: {missing:?}");
@@ -217,7 +217,7 @@ impl Pair {
         self.vxlan(number);
         let config = self.config(number, &[]);
         let netns = self.netns(number);
-        let sealer = inside(&netns, || on_free_port(|| KernelSealer::open(config.clone())));
+        let sealer = inside(&netns, || on_free_port(|| KernelEncryptor::open(config.clone())));
         End { netns, sealer: Sealer::Kernel(Box::new(sealer)) }
     }
 
@@ -265,7 +265,7 @@ impl Drop for Pair {
 }
 
 enum Sealer {
-    Kernel(Box<KernelSealer>),
+    Kernel(Box<KernelEncryptor>),
     User(Vtep),
 }
 
@@ -597,7 +597,7 @@ fn the_kernel_receives_a_bpf_sa() {
             send(sequence, text);
             assert_eq!(receive_within(&listener, timeout()).as_deref(), Some(text.as_bytes()));
         };
-        let mut first = KernelSealer::open(config.clone()).unwrap();
+        let mut first = KernelEncryptor::open(config.clone()).unwrap();
         first.install(&now).unwrap();
         arrives(1, "the first");
         send(1, "replayed");
@@ -610,7 +610,7 @@ fn the_kernel_receives_a_bpf_sa() {
         // The next daemon finds the key in the kernel, and only there.
         let state = fs::read_to_string(config.directory.join("esp-kernel.json")).unwrap();
         assert!(state.contains("bpf_rx") && !state.contains("7,7,7,7"), "{state}");
-        let mut second = KernelSealer::open(config.clone()).unwrap();
+        let mut second = KernelEncryptor::open(config.clone()).unwrap();
         assert_eq!(second.tables(), Some(&now));
         arrives((1 << 31) + 1, "after a restart");
 
@@ -637,7 +637,7 @@ fn a_restart_cuts_nothing() {
     let config = pair.config(1, &["sleep", "100000"]);
     let now = pair.tables(1, Some(1), &[1]);
     inside(&a, || {
-        let mut first = KernelSealer::open(config.clone()).unwrap();
+        let mut first = KernelEncryptor::open(config.clone()).unwrap();
         assert_eq!(first.tables(), None);
         first.install(&now).unwrap();
         ping(&a, &to);
@@ -645,7 +645,7 @@ fn a_restart_cuts_nothing() {
         drop(first);
         ping(&a, &to);
 
-        let mut second = KernelSealer::open(config.clone()).unwrap();
+        let mut second = KernelEncryptor::open(config.clone()).unwrap();
         assert_eq!(second.tables(), Some(&now), "the kernel has the keys");
         let done = second.install(&now).unwrap();
         assert!(done.failures.is_empty() && done.lost.is_empty(), "{done:?}");
@@ -669,7 +669,7 @@ fn a_restart_cuts_nothing() {
 
         // The holder is killed when the port changes.
         let local = SocketAddr::new(config.local.ip(), PORT + 1);
-        let third = KernelSealer::open(KernelConfig { local, ..config.clone() }).unwrap();
+        let third = KernelEncryptor::open(KernelConfig { local, ..config.clone() }).unwrap();
         let restored = third.tables().unwrap();
         assert!(restored.peers[0].tx.is_empty() && restored.peers[0].rx.is_empty());
         UdpSocket::bind(config.local).expect("nobody holds the port");
@@ -692,12 +692,12 @@ fn switching_backends_leaves_nothing_behind() {
         drop(pair.user(1));
         Vtep::sweep(&config.directory).unwrap();
         inside(&pair.netns(1), || {
-            let mut kernel = on_free_port(|| KernelSealer::open(config.clone()));
+            let mut kernel = on_free_port(|| KernelEncryptor::open(config.clone()));
             kernel.install(&pair.tables(1, Some(1), &[1])).unwrap();
             drop(kernel);
-            assert!(KernelSealer::is_left(&config.directory));
-            KernelSealer::sweep(&config.directory).unwrap();
-            assert!(!KernelSealer::is_left(&config.directory));
+            assert!(KernelEncryptor::is_left(&config.directory));
+            KernelEncryptor::sweep(&config.directory).unwrap();
+            assert!(!KernelEncryptor::is_left(&config.directory));
             assert_eq!(count("ip xfrm state", "src"), 0);
             assert_eq!(count("ip xfrm policy", "src"), 0);
         });

@@ -11,7 +11,7 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use mesh_ebpf_abi::{
-    CONFIG_SEALED_DEVICE, Config, Counter,
+    CONFIG_ENCRYPTED_DEVICE, Config, Counter,
     esp::{Destination, Inbound, PLACES, Peer, inbound_index, window},
 };
 use mesh_ebpf_core::{
@@ -124,7 +124,7 @@ fn try_copy(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     // SAFETY: these are the fields from `ip` to the end of the headers.
     if unsafe { bpf::bpf_skb_load_bytes(skb.cast(), at as u32, to, esp::HEADERS as u32) } != 0
         || config.sealed_ifindex == 0
-        || config.flags & CONFIG_SEALED_DEVICE != 0
+        || config.flags & CONFIG_ENCRYPTED_DEVICE != 0
     {
         return Ok(PASS);
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use axum::{extract::Query, http::Uri};
 use mesh_api as api;
 use mesh_control::store::Store;
-use mesh_types::{UserId, audit::AuditRecord, payload::PayloadKind};
+use mesh_types::{UserId, audit::AuditRecord, secret::SecretKind};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
@@ -80,8 +80,8 @@ pub(super) fn stored_name(store: &Store, rule: &Rule, needle: &str) -> Option<St
         "network" => store.networks.get(&needle.parse().ok()?)?.spec.name.clone(),
         "node" => find::node(store, needle).ok()?.name().to_owned(),
         "task" => find::task(store, needle).ok()?.name(),
-        "secret" => payload(PayloadKind::Secret)?.spec.name.clone(),
-        "config" => payload(PayloadKind::Config)?.spec.name.clone(),
+        "secret" => payload(SecretKind::Secret)?.spec.name.clone(),
+        "config" => payload(SecretKind::Config)?.spec.name.clone(),
         "user" => store.users.get(&needle.parse::<UserId>().ok()?)?.name.clone(),
         "join-token" => find::join_token(store, needle).ok()?.to_string(),
         _ => return None,

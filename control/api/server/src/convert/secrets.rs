@@ -5,11 +5,11 @@
 use mesh_api as api;
 use mesh_control::{
     command::Rejection,
-    model::{Payload, PayloadSpec},
+    model::{Secret, SecretSpec},
 };
 use mesh_types::{
-    PayloadId,
-    payload::{PayloadKind, PayloadRef},
+    SecretId,
+    secret::{SecretKind, SecretRef},
 };
 
 use super::{time, version};
@@ -19,19 +19,19 @@ use crate::ApiError;
 pub(crate) const GOLANG: &str = "golang";
 
 /// Converts a secret or config for clients. A secret's data is left out.
-pub(crate) fn payload(payload: &Payload) -> api::Payload {
-    let PayloadSpec { name, labels, data, template, driver, template_options } =
+pub(crate) fn payload(payload: &Secret) -> api::Secret {
+    let SecretSpec { name, labels, data, template, driver, template_options } =
         payload.spec.clone();
     let templating = api::DriverConfig { name: GOLANG.into(), options: template_options };
-    api::Payload {
+    api::Secret {
         id: payload.id.to_string(),
         version: version(&payload.meta),
         created_at: time(payload.meta.created_ms),
         updated_at: time(payload.meta.updated_ms),
-        spec: api::PayloadSpec {
+        spec: api::SecretSpec {
             name,
             labels,
-            data: (payload.kind == PayloadKind::Config).then_some(api::Data(data)),
+            data: (payload.kind == SecretKind::Config).then_some(api::Data(data)),
             driver: driver.map(|name| api::DriverConfig { name, ..Default::default() }),
             templating: template.then_some(templating),
         },
@@ -39,7 +39,7 @@ pub(crate) fn payload(payload: &Payload) -> api::Payload {
 }
 
 /// Converts the spec of a secret or config to the store's form.
-pub(crate) fn spec(sent: api::PayloadSpec) -> Result<PayloadSpec, ApiError> {
+pub(crate) fn spec(sent: api::SecretSpec) -> Result<SecretSpec, ApiError> {
     let driver = sent.driver.unwrap_or_default();
     if !driver.options.is_empty() {
         return Err(ApiError::bad_request(
@@ -52,7 +52,7 @@ pub(crate) fn spec(sent: api::PayloadSpec) -> Result<PayloadSpec, ApiError> {
             "invalid --template-driver {templating} (Templating.Name): use {GOLANG}"
         )));
     }
-    Ok(PayloadSpec {
+    Ok(SecretSpec {
         name: sent.name,
         labels: sent.labels,
         data: sent.data.map_or_else(|| Vec::new().into(), |data| data.0),
@@ -63,22 +63,22 @@ pub(crate) fn spec(sent: api::PayloadSpec) -> Result<PayloadSpec, ApiError> {
 }
 
 /// The secrets and configs that a container's spec refers to.
-pub(super) fn references(sent: &api::ContainerSpec) -> Result<Vec<PayloadRef>, ApiError> {
+pub(super) fn references(sent: &api::ContainerSpec) -> Result<Vec<SecretRef>, ApiError> {
     let secrets = sent.secrets.iter().map(|one| {
-        reference(PayloadKind::Secret, &one.secret_id, &one.secret_name, one.file.as_ref())
+        reference(SecretKind::Secret, &one.secret_id, &one.secret_name, one.file.as_ref())
     });
     let configs = sent.configs.iter().map(|one| {
-        reference(PayloadKind::Config, &one.config_id, &one.config_name, one.file.as_ref())
+        reference(SecretKind::Config, &one.config_id, &one.config_name, one.file.as_ref())
     });
     secrets.chain(configs).collect()
 }
 
 fn reference(
-    kind: PayloadKind,
+    kind: SecretKind,
     id: &str,
     name: &str,
     file: Option<&api::FileTarget>,
-) -> Result<PayloadRef, ApiError> {
+) -> Result<SecretRef, ApiError> {
     let of = kind.name();
     let refuse = |why: String| ApiError::from(Rejection::Invalid(why));
     if id.is_empty() || name.is_empty() {
@@ -96,9 +96,9 @@ fn reference(
             refuse(format!("{of} {name}: invalid {what} `{text}`: give a number, like 1000"))
         }),
     };
-    Ok(PayloadRef {
+    Ok(SecretRef {
         kind,
-        id: id.parse::<PayloadId>().map_err(|_| refuse(format!("{of} not found: {name}")))?,
+        id: id.parse::<SecretId>().map_err(|_| refuse(format!("{of} not found: {name}")))?,
         name: name.to_owned(),
         target: file.name.clone(),
         uid: owner("uid", &file.uid)?,
@@ -109,7 +109,7 @@ fn reference(
 
 /// The inverse of [`references`].
 pub(super) fn lists(
-    payloads: &[PayloadRef],
+    payloads: &[SecretRef],
 ) -> (Vec<api::SecretReference>, Vec<api::ConfigReference>) {
     let (mut secrets, mut configs) = (Vec::new(), Vec::new());
     for payload in payloads {
@@ -121,10 +121,10 @@ pub(super) fn lists(
         });
         let (id, name) = (payload.id.to_string(), payload.name.clone());
         match payload.kind {
-            PayloadKind::Secret => {
+            SecretKind::Secret => {
                 secrets.push(api::SecretReference { file, secret_id: id, secret_name: name });
             }
-            PayloadKind::Config => {
+            SecretKind::Config => {
                 configs.push(api::ConfigReference { file, config_id: id, config_name: name });
             }
         }
@@ -138,13 +138,13 @@ mod tests {
 
     use super::*;
 
-    fn read(container: Value) -> Result<Vec<PayloadRef>, ApiError> {
+    fn read(container: Value) -> Result<Vec<SecretRef>, ApiError> {
         references(&serde_json::from_value(container).unwrap())
     }
 
     #[test]
     fn references_come_back_as_they_were_sent() {
-        let id = PayloadId::from_bits(7).to_string();
+        let id = SecretId::from_bits(7).to_string();
         let file = json!({"Name": "/etc/x", "UID": "33", "GID": "0", "Mode": 0o440});
         let secret = json!([{"File": file, "SecretID": id, "SecretName": "key"}]);
         let config = json!([{"File": file, "ConfigID": id, "ConfigName": "site"}]);
@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn half_a_reference_is_refused_in_dockers_words() {
-        let id = PayloadId::from_bits(7).to_string();
+        let id = SecretId::from_bits(7).to_string();
         let file = |uid: &str| json!({"Name": "x", "UID": uid});
         for (secret, words) in [
             (json!({"SecretName": "key"}), "malformed secret reference"),

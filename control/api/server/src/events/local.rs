@@ -61,7 +61,7 @@ impl LocalEvents {
     }
 
     /// Records all future events of this image store.
-    pub fn hear_of(self: &Arc<Self>, images: &Images) {
+    pub fn subscribe_to(self: &Arc<Self>, images: &Images) {
         let events = Arc::clone(self);
         images.listen(move |event| {
             let (id, name) = image(&event);

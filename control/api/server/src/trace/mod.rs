@@ -30,10 +30,10 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures::{StreamExt as _, future::join_all};
-use mesh_api::{Trace, TraceNews, TraceResult, Unwatched};
+use mesh_api::{Trace, TraceProgress, TraceResult, Unwatched};
 use mesh_types::{
     NodeId,
-    trace::{Heard, Probe, SIZES, STEP_PATIENCE, TraceRequest, TraceResponse, TraceStep},
+    trace::{Heard, Probe, SIZES, STEP_TIMEOUT, TraceRequest, TraceResponse, TraceStep},
 };
 use tokio::{
     sync::mpsc,
@@ -73,7 +73,7 @@ const NAME_MAX: usize = 300;
 const CROWDED: &str = "more packets matched than it could report: name a more specific sender";
 
 /// `GET /mesh/trace?from=&to=[&family=4|6][&watch=true][&timeout=MS][&size=BYTES]`: streams lines
-/// of [`TraceNews`]. It needs no quorum, since a trace may show why there is none.
+/// of [`TraceProgress`]. It needs no quorum, since a trace may show why there is none.
 pub(super) async fn run(
     State(node_api): State<Shared>,
     params: Params,
@@ -99,12 +99,12 @@ pub(super) async fn run(
         // End the trace on the nodes first: a client that has the result may trace again at once.
         tracing.nodes.end().await;
         let last = match traced {
-            Ok(trace) => TraceNews { trace: Some(trace), ..TraceNews::default() },
-            Err(error) => TraceNews { error, ..TraceNews::default() },
+            Ok(trace) => TraceProgress { trace: Some(trace), ..TraceProgress::default() },
+            Err(error) => TraceProgress { error, ..TraceProgress::default() },
         };
         let _ = news.send(last).await;
     });
-    let line = |news: TraceNews| serde_json::to_string(&news).unwrap_or_default() + "\n";
+    let line = |news: TraceProgress| serde_json::to_string(&news).unwrap_or_default() + "\n";
     let body = Body::from_stream(ReceiverStream::new(lines).map(line).map(Ok::<_, Infallible>));
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
 }
@@ -266,7 +266,7 @@ struct Reports {
 }
 
 impl Tracing {
-    async fn follow(&mut self, news: &mpsc::Sender<TraceNews>) -> Result<Trace, String> {
+    async fn follow(&mut self, news: &mpsc::Sender<TraceProgress>) -> Result<Trace, String> {
         let port = self.begin().await?;
         let (filter, origin) = (self.plan.filter(port), self.plan.origin.node());
         self.nodes.round(|_| Some(TraceStep::Look(filter))).await;
@@ -278,7 +278,7 @@ impl Tracing {
             // start a journey.
             self.take(&mut reports).await;
             let waiting = format!("a packet from {} to {}", self.plan.from, self.plan.to);
-            let _ = news.send(TraceNews { waiting, ..TraceNews::default() }).await;
+            let _ = news.send(TraceProgress { waiting, ..TraceProgress::default() }).await;
         }
         let mut deadline = Instant::now() + self.time_limit;
         loop {
@@ -325,7 +325,7 @@ impl Tracing {
             .collect();
         let mut calls = Vec::new();
         for node in &senders {
-            calls.push(timeout(STEP_PATIENCE, self.nodes.node_api.paths(Some(*node), false)));
+            calls.push(timeout(STEP_TIMEOUT, self.nodes.node_api.paths(Some(*node), false)));
         }
         let answers = join_all(calls).await;
         for (node, answer) in senders.into_iter().zip(answers) {

@@ -100,7 +100,7 @@ impl Fake {
     pub(crate) fn at(dir: &Path) -> Self {
         let images = Images::open(&dir.join("images")).unwrap();
         let events = Events::default();
-        events.local.hear_of(&images);
+        events.local.subscribe_to(&images);
         let audit = Trail::new(&dir.join("audit"), false);
         Self(Mutex::default(), events, OnceLock::new(), OwnVolumes::default(), images, audit)
     }

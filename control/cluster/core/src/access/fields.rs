@@ -10,9 +10,9 @@ use mesh_types::{
     host_access::{DEVICES_LABEL, HostAccess, PRIVILEGED_LABEL},
     image_id::ImageId,
     ipv6::Ipv6Spec,
-    payload::PayloadKind,
     policy::RulePeer,
     resources::{Resources, Stock},
+    secret::SecretKind,
     spec::{Labels, NetworkAttachment, NetworkSpec, PortSpec, Runtime, ServiceSpec, TaskSpec},
     template::quoted,
 };
@@ -22,7 +22,7 @@ use super::{
     stacks::{self, STACK_LABEL, has_prefix, is_own},
 };
 use crate::{
-    model::{Grant, GrantKind, PayloadSpec, User},
+    model::{Grant, GrantKind, SecretSpec, User},
     policy::named_peers,
     store::Store,
 };
@@ -158,12 +158,12 @@ impl<'a> Review<'a> {
     pub(super) fn payload(
         store: &'a Store,
         user: &'a User,
-        kind: PayloadKind,
-        spec: &'a PayloadSpec,
+        kind: SecretKind,
+        spec: &'a SecretSpec,
         new_labels: Option<&'a Labels>,
     ) -> Result<Option<Claim>, Denial> {
         // A template reads only the secrets and configs of its own task.
-        let PayloadSpec { name, labels, data: _, template: _, driver, template_options: _ } = spec;
+        let SecretSpec { name, labels, data: _, template: _, driver, template_options: _ } = spec;
         let mut review = Self::begin(store, user, kind.name(), name, new_labels.unwrap_or(labels))?;
         if new_labels.is_none() {
             review.name(name);

@@ -16,7 +16,7 @@ use crate::model::{GrantKind, User};
 /// tasks still run the deployer's code.
 pub fn inherit(spec: &mut ServiceSpec, before: &ServiceSpec) {
     let (container, plain) = (&mut spec.task.container, &before.task.container.plain_volumes);
-    let kept = container.bare_volumes().filter(|name| plain.contains(*name));
+    let kept = container.volumes_without_options().filter(|name| plain.contains(*name));
     container.plain_volumes = kept.cloned().collect();
 }
 
@@ -51,7 +51,7 @@ pub(super) fn check(user: &User, spec: &ServiceSpec) -> Result<(), Denial> {
 /// gave it has not reviewed any particular volume.
 fn ungranted<'a>(user: &'a User, container: &'a Container) -> impl Iterator<Item = &'a String> {
     let has_all = user.rights.allow(&GrantKind::VolumeOptions.of(""));
-    container.bare_volumes().filter(move |name| {
+    container.volumes_without_options().filter(move |name| {
         let is_named = user.rights.grants.contains(&GrantKind::Volume.of(name));
         !has_all && (!is_named || is_steerable(name))
     })

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use mesh_types::{
     container::{CAPABILITIES, Container, DOCKER_SOCKETS, HostEntry, Mount, MountSource},
-    payload::PayloadKind,
     resources::Limits,
+    secret::SecretKind,
     spec::Runtime,
 };
 
@@ -113,8 +113,8 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
             (!host_access.devices.is_empty(), "--device"),
             (*reads_api, "--label mesh.api"),
             (!of_mounts.is_empty(), "--mount"),
-            (of_payloads.iter().any(|p| p.kind == PayloadKind::Secret), "--secret"),
-            (of_payloads.iter().any(|p| p.kind == PayloadKind::Config), "--config"),
+            (of_payloads.iter().any(|p| p.kind == SecretKind::Secret), "--secret"),
+            (of_payloads.iter().any(|p| p.kind == SecretKind::Config), "--config"),
         ];
         let given = given.into_iter().filter(|(given, _)| *given);
         faults.extend(given.map(|(_, flag)| {

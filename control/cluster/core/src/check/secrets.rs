@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use mesh_types::{container::Mount, payload::PayloadRef};
+use mesh_types::{container::Mount, secret::SecretRef};
 
 use super::{mounts, quoted};
 
 /// All validation errors, one sentence each.
-pub(super) fn faults(payloads: &[PayloadRef], of_mounts: &[Mount]) -> Vec<String> {
+pub(super) fn faults(payloads: &[SecretRef], of_mounts: &[Mount]) -> Vec<String> {
     let mut faults: Vec<String> = payloads.iter().filter_map(fault).collect();
     if payloads.len() > mounts::MOUNTS_MAX {
         let count = payloads.len();
@@ -17,10 +17,10 @@ pub(super) fn faults(payloads: &[PayloadRef], of_mounts: &[Mount]) -> Vec<String
     // A target is a file, so no other target may lie below it. Paths compare by components, however
     // they are spelled, so a nested path sorts right after its ancestor.
     let good = payloads.iter().filter(|payload| fault(payload).is_none());
-    let mut targets: Vec<(PathBuf, &PayloadRef)> =
+    let mut targets: Vec<(PathBuf, &SecretRef)> =
         good.map(|payload| (payload.path().into(), payload)).collect();
     targets.sort_by(|(one, _), (other, _)| one.cmp(other));
-    for (path, PayloadRef { kind, name, .. }) in &targets {
+    for (path, SecretRef { kind, name, .. }) in &targets {
         let mut mounted = of_mounts.iter().map(|mount| &mount.target);
         if let Some(target) = mounted.find(|target| Path::new(target).starts_with(path)) {
             let (kind, target) = (kind.name(), quoted(target));
@@ -43,7 +43,7 @@ pub(super) fn faults(payloads: &[PayloadRef], of_mounts: &[Mount]) -> Vec<String
     faults
 }
 
-fn fault(payload: &PayloadRef) -> Option<String> {
+fn fault(payload: &SecretRef) -> Option<String> {
     let (kind, name) = (payload.kind.name(), &payload.name);
     if let Some(why) = mounts::target(&payload.path()) {
         return Some(format!("{kind} {name}: {why}"));
@@ -55,23 +55,23 @@ fn fault(payload: &PayloadRef) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use mesh_types::{PayloadId, container::MountSource, payload::PayloadKind};
+    use mesh_types::{SecretId, container::MountSource, secret::SecretKind};
 
     use super::*;
 
-    fn payload(kind: PayloadKind, target: &str) -> PayloadRef {
-        let (id, name) = (PayloadId::from_bits(1), target.replace('/', "-"));
-        PayloadRef { kind, id, name, target: target.to_owned(), uid: 0, gid: 0, mode: 0o440 }
+    fn payload(kind: SecretKind, target: &str) -> SecretRef {
+        let (id, name) = (SecretId::from_bits(1), target.replace('/', "-"));
+        SecretRef { kind, id, name, target: target.to_owned(), uid: 0, gid: 0, mode: 0o440 }
     }
 
     #[test]
     fn invalid_targets_and_modes_are_named() {
-        use PayloadKind::{Config, Secret};
+        use SecretKind::{Config, Secret};
         let source = MountSource::Tmpfs { size_bytes: None, mode: None, options: Vec::new() };
         let mount = Mount { target: "/etc/x/".into(), read_only: false, source };
         let fine = [payload(Secret, "a"), payload(Config, "a"), payload(Config, "/etc/x/y")];
         assert_eq!(faults(&fine, std::slice::from_ref(&mount)), Vec::<String>::new());
-        let setuid = PayloadRef { mode: 0o4444, ..payload(Secret, "a") };
+        let setuid = SecretRef { mode: 0o4444, ..payload(Secret, "a") };
         for (payloads, words) in [
             (vec![payload(Secret, "../x")], "secret ..-x: invalid mount path"),
             (vec![payload(Config, "proc/x")], "inside /proc"),

@@ -340,7 +340,7 @@ impl NodeDescription {
     /// Restores from `stored` the reachability that was verified when the node joined. A node may
     /// change its private addresses, but it must not claim to be reachable at an address that it
     /// only shares.
-    pub fn keep_reach(&mut self, stored: &Self) {
+    pub fn preserve_reachability(&mut self, stored: &Self) {
         let private =
             |old: Nat| Nat { outbound_only: old.outbound_only, ..self.nat.unwrap_or(old) };
         self.nat = stored.nat.map(private);

@@ -1,8 +1,8 @@
 //! Stored secrets and configs.
 
 use mesh_types::{
-    PayloadId,
-    payload::{PayloadKind, Sensitive},
+    SecretId,
+    secret::{SecretKind, Sensitive},
     spec::Labels,
     template,
 };
@@ -15,16 +15,16 @@ const NAME_MAX: usize = 64;
 
 /// A secret or a config. Only its labels ever change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Payload {
-    pub id: PayloadId,
-    pub kind: PayloadKind,
+pub struct Secret {
+    pub id: SecretId,
+    pub kind: SecretKind,
     pub meta: Meta,
-    pub spec: PayloadSpec,
+    pub spec: SecretSpec,
 }
 
 /// The user's definition of a secret or config.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PayloadSpec {
+pub struct SecretSpec {
     /// Unique within its kind, ignoring case.
     pub name: String,
     /// User labels.
@@ -48,10 +48,10 @@ fn is_name(name: &str) -> bool {
     edge(name.first()) && edge(name.last()) && name.iter().all(inner) && name.len() <= NAME_MAX
 }
 
-impl PayloadSpec {
+impl SecretSpec {
     /// Why the spec is invalid, if it is. The messages are Docker's where Docker has one.
     #[must_use]
-    pub fn fault(&self, kind: PayloadKind) -> Option<String> {
+    pub fn fault(&self, kind: SecretKind) -> Option<String> {
         let bytes = self.data.bytes();
         if !is_name(&self.name) {
             return Some(format!(
@@ -61,10 +61,10 @@ impl PayloadSpec {
         }
         if let Some(driver) = &self.driver {
             let why = match kind {
-                PayloadKind::Config => "configs have no drivers: make it a secret",
+                SecretKind::Config => "configs have no drivers: make it a secret",
                 _ if !is_name(driver) => "give the name of a program in secret_drivers_dir",
                 _ if !bytes.is_empty() => "the driver gives the value: leave out the file",
-                PayloadKind::Secret => return None,
+                SecretKind::Secret => return None,
             };
             return Some(format!("invalid --driver {driver}: {why}"));
         }
@@ -77,12 +77,12 @@ impl PayloadSpec {
             return None;
         }
         let fault = match std::str::from_utf8(bytes) {
-            Ok(text) => template::payload_fault(text)?,
+            Ok(text) => template::secret_template_error(text)?,
             Err(_) => "it is not UTF-8 text".to_owned(),
         };
         let fault = match (kind, fault.split_once(": ")) {
             // The error's details may quote the secret, so only its position is shown.
-            (PayloadKind::Secret, Some((place, _))) => format!("{place} is not a valid template"),
+            (SecretKind::Secret, Some((place, _))) => format!("{place} is not a valid template"),
             _ => fault,
         };
         Some(format!("template in {} {}: {fault}", kind.name(), self.name))
@@ -95,7 +95,7 @@ mod tests {
 
     fn fault(name: &str, bytes: usize, template: bool) -> String {
         let data = "{{.Nope}}".bytes().cycle().take(bytes).collect::<Vec<u8>>().into();
-        let spec = PayloadSpec {
+        let spec = SecretSpec {
             name: name.into(),
             labels: Labels::new(),
             data,
@@ -103,7 +103,7 @@ mod tests {
             driver: None,
             template_options: Labels::new(),
         };
-        spec.fault(PayloadKind::Secret).unwrap_or_default()
+        spec.fault(SecretKind::Secret).unwrap_or_default()
     }
 
     #[test]
@@ -126,7 +126,7 @@ mod tests {
             "template in secret a: line 1, column 3 is not a valid template"
         );
         let data = b"x {{hunter2".to_vec().into();
-        let spec = PayloadSpec {
+        let spec = SecretSpec {
             name: "a".into(),
             labels: Labels::new(),
             data,
@@ -134,10 +134,10 @@ mod tests {
             driver: None,
             template_options: Labels::new(),
         };
-        let said = spec.fault(PayloadKind::Secret).unwrap();
+        let said = spec.fault(SecretKind::Secret).unwrap();
         assert!(said.starts_with("template in secret a: line 1, column "), "{said}");
         assert!(said.ends_with(" is not a valid template"), "{said}");
-        let said = spec.fault(PayloadKind::Config).unwrap();
+        let said = spec.fault(SecretKind::Config).unwrap();
         assert!(said.starts_with("template in config a: line 1, column "), "{said}");
         assert!(!said.ends_with(" is not a valid template"), "others see it: {said}");
     }

@@ -5,7 +5,7 @@ use std::{
     fmt,
 };
 
-use mesh_types::{NetworkId, NodeId, PayloadId, Revision, ServiceId, TaskId};
+use mesh_types::{NetworkId, NodeId, Revision, SecretId, ServiceId, TaskId};
 
 use super::Store;
 
@@ -24,7 +24,7 @@ pub enum ObjectId {
     /// A task.
     Task(TaskId),
     /// A secret or a config.
-    Payload(PayloadId),
+    Payload(SecretId),
     /// An attachment.
     Attachment(TaskId),
 }

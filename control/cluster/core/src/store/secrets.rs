@@ -2,15 +2,15 @@
 //! to them.
 
 use mesh_types::{
-    PayloadId, Revision,
-    payload::{PAYLOADS_BYTES_MAX, PayloadKind, PayloadRef},
+    Revision, SecretId,
+    secret::{SECRETS_BYTES_MAX, SecretKind, SecretRef},
     spec::{Labels, ServiceSpec},
 };
 
 use super::{At, Store};
 use crate::{
     command::{Outcome, Rejection},
-    model::{Payload, PayloadSpec, Service, UpdateState},
+    model::{Secret, SecretSpec, Service, UpdateState},
 };
 
 /// The maximum total size of all secrets and configs, in bytes. They are part of every snapshot,
@@ -21,8 +21,8 @@ impl Store {
     pub(super) fn create_payload(
         &mut self,
         at: At,
-        (id, kind): (PayloadId, PayloadKind),
-        spec: &PayloadSpec,
+        (id, kind): (SecretId, SecretKind),
+        spec: &SecretSpec,
     ) -> Result<Outcome, Rejection> {
         if self.payloads.contains_key(&id) || self.payloads.called(kind, &spec.name).is_some() {
             let (kind, name) = (kind.name(), &spec.name);
@@ -38,14 +38,14 @@ impl Store {
                  service needs any more"
             )));
         }
-        self.payloads.insert(id, Payload { id, kind, meta: at.made(), spec: spec.clone() });
+        self.payloads.insert(id, Secret { id, kind, meta: at.made(), spec: spec.clone() });
         Ok(Outcome::Done)
     }
 
     pub(super) fn update_payload(
         &mut self,
         at: At,
-        id: PayloadId,
+        id: SecretId,
         version: Revision,
         labels: &Labels,
     ) -> Result<Outcome, Rejection> {
@@ -60,7 +60,7 @@ impl Store {
     }
 
     /// Only services block the removal. Tasks of an older spec already have the data.
-    pub(super) fn remove_payload(&mut self, id: PayloadId) -> Result<Outcome, Rejection> {
+    pub(super) fn remove_payload(&mut self, id: SecretId) -> Result<Outcome, Rejection> {
         let payload = self.payloads.get(&id).ok_or_else(|| not_found(id))?;
         let (kind, name) = (payload.kind.name(), &payload.spec.name);
         let users: Vec<&str> = self.users_of(id).map(|user| user.spec.name.as_str()).collect();
@@ -84,13 +84,13 @@ impl Store {
     }
 
     /// The services that refer to a secret or config.
-    pub fn users_of(&self, id: PayloadId) -> impl Iterator<Item = &Service> {
+    pub fn users_of(&self, id: SecretId) -> impl Iterator<Item = &Service> {
         self.services.values().filter(move |service| refers(&service.spec, id))
     }
 
     /// The services whose previous spec refers to a secret or config, and whose unfinished update
     /// may still roll back to that spec. Each comes with the state of its update.
-    pub fn may_return_to(&self, id: PayloadId) -> impl Iterator<Item = (&Service, UpdateState)> {
+    pub fn may_return_to(&self, id: SecretId) -> impl Iterator<Item = (&Service, UpdateState)> {
         self.services.values().filter_map(move |service| {
             let state = service.update.as_ref()?.state;
             let unfinished = matches!(state, UpdateState::Updating | UpdateState::Paused);
@@ -101,12 +101,12 @@ impl Store {
 
     /// Rejects references that match no secret or config by kind, id and name, and references that
     /// are too large in total.
-    pub(super) fn check_payloads(&self, wanted: &[PayloadRef]) -> Result<(), Rejection> {
-        let find = |wanted: &PayloadRef| {
+    pub(super) fn check_payloads(&self, wanted: &[SecretRef]) -> Result<(), Rejection> {
+        let find = |wanted: &SecretRef| {
             let found = self.payloads.get(&wanted.id);
             found.filter(|found| found.kind == wanted.kind && found.spec.name == wanted.name)
         };
-        for kind in [PayloadKind::Secret, PayloadKind::Config] {
+        for kind in [SecretKind::Secret, SecretKind::Config] {
             let missing = wanted.iter().filter(|one| one.kind == kind && find(one).is_none());
             let missing: Vec<&str> = missing.map(|one| one.name.as_str()).collect();
             if !missing.is_empty() {
@@ -117,21 +117,21 @@ impl Store {
         }
         let sizes = wanted.iter().filter_map(find).map(|found| found.spec.data.bytes().len());
         let bytes: usize = sizes.sum();
-        if bytes > PAYLOADS_BYTES_MAX {
+        if bytes > SECRETS_BYTES_MAX {
             return Err(Rejection::Invalid(format!(
                 "the service's secrets and configs have {bytes} bytes together, which each of its \
-                 nodes keeps in memory: give at most {PAYLOADS_BYTES_MAX}"
+                 nodes keeps in memory: give at most {SECRETS_BYTES_MAX}"
             )));
         }
         Ok(())
     }
 }
 
-fn refers(spec: &ServiceSpec, id: PayloadId) -> bool {
+fn refers(spec: &ServiceSpec, id: SecretId) -> bool {
     spec.task.container.payloads.iter().any(|wanted| wanted.id == id)
 }
 
-fn not_found(id: PayloadId) -> Rejection {
+fn not_found(id: SecretId) -> Rejection {
     Rejection::NotFound(format!("there is no secret or config {id}"))
 }
 
@@ -145,13 +145,13 @@ mod tests {
         fixtures::{Bench, service, service_id},
     };
 
-    fn id(number: u128) -> PayloadId {
-        PayloadId::from_bits(3000 + number)
+    fn id(number: u128) -> SecretId {
+        SecretId::from_bits(3000 + number)
     }
 
     fn create(bench: &mut Bench, number: u128, name: &str) -> Result<Outcome, Rejection> {
         let (labels, data) = (Labels::new(), vec![7; 400 << 10].into());
-        let spec = PayloadSpec {
+        let spec = SecretSpec {
             name: name.into(),
             labels,
             data,
@@ -159,20 +159,20 @@ mod tests {
             driver: None,
             template_options: Default::default(),
         };
-        let kind = if name.starts_with("conf") { PayloadKind::Config } else { PayloadKind::Secret };
+        let kind = if name.starts_with("conf") { SecretKind::Config } else { SecretKind::Secret };
         bench.apply(Command::CreatePayload { id: id(number), kind, spec })
     }
 
-    fn refer(bench: &Bench, number: u128) -> PayloadRef {
-        let Payload { id, kind, spec, .. } = bench.store.payloads[&id(number)].clone();
+    fn refer(bench: &Bench, number: u128) -> SecretRef {
+        let Secret { id, kind, spec, .. } = bench.store.payloads[&id(number)].clone();
         let (name, target) = (spec.name.clone(), spec.name);
-        PayloadRef { kind, id, name, target, uid: 0, gid: 0, mode: 0o444 }
+        SecretRef { kind, id, name, target, uid: 0, gid: 0, mode: 0o444 }
     }
 
     fn serve(
         bench: &mut Bench,
         number: u128,
-        payloads: Vec<PayloadRef>,
+        payloads: Vec<SecretRef>,
     ) -> Result<ServiceId, Rejection> {
         let mut spec = service(&format!("s{number}"), 1, &[]);
         spec.task.container.payloads = payloads;
@@ -191,10 +191,10 @@ mod tests {
         assert_eq!(said(create(&mut bench, 2, "KEY")), "secret KEY already exists");
         create(&mut bench, 2, "conf").unwrap();
         let named = |kind, name| bench.store.payloads.called(kind, name).map(|found| found.id);
-        assert_eq!(named(PayloadKind::Secret, "Key"), Some(id(1)));
-        assert_eq!(named(PayloadKind::Config, "key"), None);
+        assert_eq!(named(SecretKind::Secret, "Key"), Some(id(1)));
+        assert_eq!(named(SecretKind::Config, "key"), None);
         let of_kind = |kind| bench.store.payloads.of_kind(kind).map(|p| p.id).collect::<Vec<_>>();
-        assert_eq!(of_kind(PayloadKind::Config), [id(2)]);
+        assert_eq!(of_kind(SecretKind::Config), [id(2)]);
     }
 
     #[test]
@@ -230,9 +230,9 @@ mod tests {
         create(&mut bench, 1, "key").unwrap();
         create(&mut bench, 2, "conf").unwrap();
         let (key, conf) = (refer(&bench, 1), refer(&bench, 2));
-        let other = PayloadRef { name: "other".into(), ..key.clone() };
+        let other = SecretRef { name: "other".into(), ..key.clone() };
         assert_eq!(said(serve(&mut bench, 1, vec![other.clone()])), "secret not found: other");
-        let swapped = PayloadRef { kind: PayloadKind::Config, ..key.clone() };
+        let swapped = SecretRef { kind: SecretKind::Config, ..key.clone() };
         assert_eq!(said(serve(&mut bench, 1, vec![swapped])), "config not found: key");
         let both = vec![other.clone(), other];
         assert_eq!(said(serve(&mut bench, 1, both)), "secrets not found: other, other");

@@ -7,12 +7,12 @@ use std::{
 };
 
 use mesh_types::{
-    NetworkId, NodeId, PayloadId, Protocol, Revision, ServiceId, TaskId, payload::PayloadKind,
+    NetworkId, NodeId, Protocol, Revision, SecretId, ServiceId, TaskId, secret::SecretKind,
     spec::PortSpec, task::TaskState,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::model::{Attachment, Network, Node, Payload, Place, RemovedService, Service, Task};
+use crate::model::{Attachment, Network, Node, Place, RemovedService, Secret, Service, Task};
 
 /// A published port.
 pub(super) type PortKey = (Protocol, u16);
@@ -201,25 +201,25 @@ impl<R: Row<Rank = (String, u128)>> Table<R> {
 }
 
 /// Sorted by kind, then by name, ignoring case.
-impl Row for Payload {
-    type Id = PayloadId;
-    type Rank = (PayloadKind, String, u128);
+impl Row for Secret {
+    type Id = SecretId;
+    type Rank = (SecretKind, String, u128);
 
     fn rank(&self) -> Self::Rank {
         (self.kind, self.spec.name.to_ascii_lowercase(), self.id.bits())
     }
 }
 
-impl Table<Payload> {
+impl Table<Secret> {
     /// All secrets or all configs, sorted by name.
-    pub fn of_kind(&self, kind: PayloadKind) -> impl Iterator<Item = &Payload> {
+    pub fn of_kind(&self, kind: SecretKind) -> impl Iterator<Item = &Secret> {
         let payloads = self.ranked((kind, String::new(), 0));
         payloads.take_while(move |((of, ..), _)| *of == kind).map(|(_, payload)| payload)
     }
 
     /// The secret or config with this name, ignoring case.
     #[must_use]
-    pub fn called(&self, kind: PayloadKind, name: &str) -> Option<&Payload> {
+    pub fn called(&self, kind: SecretKind, name: &str) -> Option<&Secret> {
         let name = name.to_ascii_lowercase();
         let ((of, other, _), payload) = self.ranked((kind, name.clone(), 0)).next()?;
         (*of == kind && *other == name).then_some(payload)

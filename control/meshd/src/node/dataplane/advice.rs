@@ -91,7 +91,7 @@ impl Adviser {
         }
         self.last = Some((Instant::now(), rules));
         let ranges = engine.gateway_ranges();
-        let unheard = engine.look_for_unheard();
+        let unheard = engine.scan_unguarded_listeners();
         let (done, found) = oneshot::channel();
         // Use a separate thread, so that rounds continue: some hosts have tens of thousands of
         // rules.

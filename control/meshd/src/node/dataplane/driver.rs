@@ -609,8 +609,8 @@ impl Driver {
         self.engine.update_records(records, |_| self.records.difference(&self.given, &version));
         self.given = version;
         self.engine.set_withdrawn(self.withdrawn.borrow().clone());
-        self.engine.set_sealed(self.encryptor.link.borrow().clone());
-        self.engine.set_withdrawn_sealed(self.encryptor.withdrawn.borrow().clone());
+        self.engine.set_encrypted_link(self.encryptor.link.borrow().clone());
+        self.engine.set_withdrawn_encrypted(self.encryptor.withdrawn.borrow().clone());
         self.engine.set_path_mtu(self.encryptor.path_mtu.borrow().clone());
         self.engine.set_clear_path_mtu(self.clear_path_mtu.borrow().clone());
     }

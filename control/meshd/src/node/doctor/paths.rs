@@ -42,7 +42,7 @@ pub(super) async fn diagnose(handler: &Handler, own: NodeNumber) -> Result<NodeF
     let peers = records.nodes.keys().copied().filter(|number| *number != own).collect();
     let tunnel = mtu_discovery.tunnel;
     let (seen, after, _) = tokio::join!(
-        overhear(own, tunnel.is_ipv6()),
+        capture_matching(own, tunnel.is_ipv6()),
         handler.encrypted_paths(PathsRequest { probe: true }),
         mtu_discovery.measure(peers),
     );
@@ -104,11 +104,12 @@ fn silence(from: IpAddr, to: SocketAddr, datagram: &[u8]) -> WayState {
 }
 
 /// Captures the clear probes for this node on its links, before any BPF program or firewall.
-async fn overhear(own: NodeNumber, v6: bool) -> io::Result<BTreeSet<Seen>> {
+async fn capture_matching(own: NodeNumber, v6: bool) -> io::Result<BTreeSet<Seen>> {
     let until = Instant::now() + WATCH;
     // The UDP payload follows the Ethernet, IP and UDP headers.
     let payload = 14 + if v6 { 40 } else { 20 } + 8;
-    let socket = PacketSocket::overhear(payload + probe::MAGIC_AT, probe::MAGIC)?.registered()?;
+    let socket =
+        PacketSocket::capture_matching(payload + probe::MAGIC_AT, probe::MAGIC)?.registered()?;
     let (mut seen, mut head) = (BTreeSet::new(), [0; 128]);
     while Instant::now() < until {
         let Ok(ready) = timeout_at(until, socket.readable()).await else { break };

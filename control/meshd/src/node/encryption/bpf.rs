@@ -9,7 +9,7 @@ use std::{
 
 use mesh_esp::{
     Route, Suite,
-    keys::{BpfAbility, SealerKind},
+    keys::{BackendKind, BpfAbility},
 };
 use mesh_linux::{BpfPath, Engine};
 use mesh_types::path::BpfState;
@@ -17,12 +17,12 @@ use tokio::sync::watch;
 
 use crate::{
     gossip::update,
-    options::{Options, SealerChoice},
+    options::{BackendChoice, Options},
 };
 
 /// Whether the engine should load the cipher, which takes the verifier some time.
 pub(crate) fn is_wanted(options: &Options, vtep: IpAddr) -> bool {
-    options.encrypt_in_bpf && options.encryption_backend != SealerChoice::Kernel && vtep.is_ipv4()
+    options.encrypt_in_bpf && options.encryption_backend != BackendChoice::Kernel && vtep.is_ipv4()
 }
 
 /// Why a node that wants the BPF path cannot use it.
@@ -87,8 +87,8 @@ impl Local {
     }
 
     /// Whether this node can send on the BPF path at all, or else why not.
-    pub(super) fn state(&self, backend: SealerKind) -> BpfState {
-        if backend == SealerKind::Kernel {
+    pub(super) fn state(&self, backend: BackendKind) -> BpfState {
+        if backend == BackendKind::Kernel {
             BpfState::KernelBackend
         } else if !self.enabled {
             BpfState::Off
@@ -103,9 +103,9 @@ impl Local {
 
     /// What the keyring offers to peers. XFRM receives a BPF SA like any other. The packet process
     /// needs the maps for it, because they hold the replay window.
-    fn ability(&self, backend: SealerKind) -> BpfAbility {
+    fn ability(&self, backend: BackendKind) -> BpfAbility {
         let sends = self.state(backend) == BpfState::On;
-        let by_kernel = backend == SealerKind::Kernel && self.enabled && !self.ipv6;
+        let by_kernel = backend == BackendKind::Kernel && self.enabled && !self.ipv6;
         BpfAbility { sends, receives: sends || by_kernel }
     }
 
@@ -113,7 +113,7 @@ impl Local {
     /// first use. The task that follows it ends with the last receiver.
     pub(super) fn watch_ability(
         self: Arc<Self>,
-        backend: SealerKind,
+        backend: BackendKind,
     ) -> watch::Receiver<Option<BpfAbility>> {
         let mut attached = self.attached.subscribe();
         let (sender, receiver) = watch::channel(Some(self.ability(backend)));
@@ -165,7 +165,7 @@ impl ToPeer {
 
 #[cfg(test)]
 mod tests {
-    use SealerKind::{Kernel, User};
+    use BackendKind::{Kernel, User};
 
     use super::*;
 

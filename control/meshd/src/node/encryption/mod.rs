@@ -17,7 +17,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
-use mesh_dataplane::SealedLink;
+use mesh_dataplane::EncryptedLink;
 pub(crate) use mesh_esp::view::View;
 use mesh_esp::{Peer, SaId, keys as esp};
 use mesh_linux::BpfPath;
@@ -32,7 +32,7 @@ use tokio::{
 pub(crate) use self::nat::Obstacle;
 use self::{
     paths::{Keyed, Known, Negotiation, Usage, keyed},
-    sealer::PacketSealer,
+    sealer::ProcessEncryptor,
 };
 use super::{keys, persist};
 use crate::{
@@ -61,7 +61,7 @@ const UNANSWERED_BYTES: u64 = 512;
 #[derive(Debug, Clone)]
 pub(crate) struct ForEngine {
     /// The link, or `None` if this node cannot encrypt.
-    pub(crate) link: watch::Receiver<Option<SealedLink>>,
+    pub(crate) link: watch::Receiver<Option<EncryptedLink>>,
     /// Peers that are silent inside the tunnel, or that have no keys with this node.
     pub(crate) withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The known path MTU to each peer.
@@ -123,7 +123,7 @@ impl Drop for Tasks {
 }
 
 /// The encryption backend, or the reason why there is none, with the remedy.
-pub(crate) type Opened = Result<Arc<PacketSealer>, String>;
+pub(crate) type Opened = Result<Arc<ProcessEncryptor>, String>;
 
 /// The encrypted networks of a running node.
 #[derive(Debug)]
@@ -207,7 +207,7 @@ impl Encryptor {
         let (has_keys, keys) = watch::channel(None);
         let (view, silent) = (viewed.clone(), probes.silent.clone());
         let (local, own_settings) = (Arc::clone(&bpf), settings.clone());
-        let agree = move |sealer: &Arc<PacketSealer>| {
+        let agree = move |sealer: &Arc<ProcessEncryptor>| {
             let (how, queues) = sealer.ability();
             let facts = esp::Facts { node: facts.node, queues, backend: how, aes: keys::has_aes() };
             let restored = sealer.tables();
@@ -425,7 +425,7 @@ impl Encryptor {
 /// Forwards requests to install peers to the [`Installer`].
 #[derive(Debug)]
 struct Installs {
-    sealer: Arc<PacketSealer>,
+    sealer: Arc<ProcessEncryptor>,
     asks: mpsc::Sender<Peers>,
 }
 
@@ -445,7 +445,7 @@ impl Install for Installs {
 
 /// Removes the encryption backend of a membership that cannot be resumed.
 pub(crate) async fn sweep(options: &Options) -> Result<()> {
-    PacketSealer::sweep(options).await
+    ProcessEncryptor::sweep(options).await
 }
 
 impl Tasks {
@@ -457,21 +457,21 @@ impl Tasks {
 /// Publishes the encrypted link to the rest of the node.
 #[derive(Debug, Clone, Default)]
 struct Links {
-    link: watch::Sender<Option<SealedLink>>,
+    link: watch::Sender<Option<EncryptedLink>>,
     /// The link's name and MTU.
     named: watch::Sender<Option<(String, Mtu)>>,
 }
 
 impl Links {
     /// Publishes the current link, and returns whether it changed.
-    fn publish(&self, sealer: &PacketSealer) -> bool {
+    fn publish(&self, sealer: &ProcessEncryptor) -> bool {
         update(&self.named, Some(sealer.named()));
         update(&self.link, Some(sealer.link()))
     }
 }
 
 async fn open(options: &Options, facts: Facts, bpf: &Arc<bpf::Local>) -> Opened {
-    PacketSealer::open(options, facts, bpf).await.map(Arc::new).map_err(|error| whole(&error))
+    ProcessEncryptor::open(options, facts, bpf).await.map(Arc::new).map_err(|error| whole(&error))
 }
 
 /// Retries until a backend starts.
@@ -480,7 +480,7 @@ async fn retry(
     facts: Facts,
     bpf: &Arc<bpf::Local>,
     opens: &watch::Sender<Opened>,
-) -> Arc<PacketSealer> {
+) -> Arc<ProcessEncryptor> {
     loop {
         sleep(RETRY).await;
         let opened = open(options, facts, bpf).await;
@@ -493,14 +493,14 @@ async fn retry(
 }
 
 /// Repairs the backend when needed, gives it the path MTUs, and monitors its traffic.
-async fn supervise(sealer: Arc<PacketSealer>, links: Links, probes: Arc<probe::Handle>) {
+async fn supervise(sealer: Arc<ProcessEncryptor>, links: Links, probes: Arc<probe::Handle>) {
     let follows = follow_path_mtus(Arc::clone(&sealer), probes.path_mtu.clone());
     tokio::join!(heal_link(Arc::clone(&sealer), links), follows, poll_usage(sealer, probes));
 }
 
 /// Gives the backend the same path MTUs as the BPF programs, which leave oversized frames to it.
 async fn follow_path_mtus(
-    sealer: Arc<PacketSealer>,
+    sealer: Arc<ProcessEncryptor>,
     mut mtus: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
 ) {
     mtus.mark_changed();
@@ -511,7 +511,7 @@ async fn follow_path_mtus(
 }
 
 /// Periodically checks the backend and its link, and repairs them.
-async fn heal_link(sealer: Arc<PacketSealer>, links: Links) {
+async fn heal_link(sealer: Arc<ProcessEncryptor>, links: Links) {
     let mut last_error = String::new();
     loop {
         sleep(HEAL_INTERVAL).await;
@@ -538,7 +538,7 @@ async fn heal_link(sealer: Arc<PacketSealer>, links: Links) {
 }
 
 /// Reports the peers to which tasks send traffic, since their path MTU matters most.
-async fn poll_usage(sealer: Arc<PacketSealer>, probes: Arc<probe::Handle>) {
+async fn poll_usage(sealer: Arc<ProcessEncryptor>, probes: Arc<probe::Handle>) {
     let mut before: BTreeMap<NodeNumber, Usage> = BTreeMap::new();
     loop {
         sleep(USAGE_INTERVAL).await;
@@ -589,7 +589,7 @@ fn since_boot() -> Duration {
 /// Combines endpoints and peers into tables, and installs one version at a time.
 struct Installer {
     node: NodeNumber,
-    sealer: Option<Arc<PacketSealer>>,
+    sealer: Option<Arc<ProcessEncryptor>>,
     view: watch::Receiver<Arc<View>>,
     /// The view that was installed last.
     last: Option<Arc<View>>,
@@ -600,7 +600,7 @@ struct Installer {
 
 impl Installer {
     /// Continues from the tables that the backend already has.
-    fn adopt(&mut self, sealer: Arc<PacketSealer>) {
+    fn adopt(&mut self, sealer: Arc<ProcessEncryptor>) {
         let restored = sealer.tables();
         self.last = restored.as_ref().map(|tables| {
             Arc::new(View {
@@ -658,7 +658,7 @@ impl Installer {
 
     /// Whether the endpoints of this view are installed.
     fn is_known(&self, view: &View) -> bool {
-        self.last.as_ref().is_some_and(|last| last.says_the_same(view))
+        self.last.as_ref().is_some_and(|last| last.has_same_tables(view))
     }
 
     /// Installs the current view, with `peers` or else with the previous peers.

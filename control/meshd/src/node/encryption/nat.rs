@@ -1,6 +1,6 @@
 //! Explains why NAT keeps encrypted packets from a peer, and what the operator can do.
 
-use mesh_esp::{Route, keys::SealerKind};
+use mesh_esp::{Route, keys::BackendKind};
 use mesh_types::record::NodeRecord;
 
 const USE_PROCESS: &str = "set `encryption_backend = \"user\"`";
@@ -30,13 +30,13 @@ pub(crate) enum Obstacle {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct End {
     pub(super) outbound_only: bool,
-    pub(super) backend: Option<SealerKind>,
+    pub(super) backend: Option<BackendKind>,
 }
 
 impl Obstacle {
     /// Returns `None` if NAT explains nothing on this route.
-    pub(super) fn of(route: Route, own: End, peer: Option<SealerKind>) -> Option<Self> {
-        let is_kernel = |backend| backend == Some(SealerKind::Kernel);
+    pub(super) fn of(route: Route, own: End, peer: Option<BackendKind>) -> Option<Self> {
+        let is_kernel = |backend| backend == Some(BackendKind::Kernel);
         match route {
             Route::Learned | Route::Relayed if is_kernel(own.backend) => Some(Self::OwnKernel),
             Route::Announced | Route::Relayed if own.outbound_only && is_kernel(peer) => {
@@ -75,7 +75,7 @@ impl Obstacle {
 
 #[cfg(test)]
 mod tests {
-    use SealerKind::{Kernel, User};
+    use BackendKind::{Kernel, User};
 
     use super::*;
 

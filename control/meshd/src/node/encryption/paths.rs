@@ -7,7 +7,7 @@ use std::{
 
 use mesh_esp::{
     Peer, Route, Suite,
-    keys::{SealerKind, Status},
+    keys::{BackendKind, Status},
 };
 use mesh_types::{
     Epoch, NodeNumber,
@@ -59,7 +59,7 @@ pub(super) struct Negotiation {
 
 impl From<Status> for Negotiation {
     fn from(status: Status) -> Self {
-        Self { backend: status.backend.map(SealerKind::name), error: status.error }
+        Self { backend: status.backend.map(BackendKind::name), error: status.error }
     }
 }
 

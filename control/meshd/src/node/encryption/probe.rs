@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_dataplane::probe::{ETHERTYPE, decode_sealed_reply, sealed_request};
+use mesh_dataplane::probe::{ETHERTYPE, decode_encrypted_reply, encrypted_request};
 use mesh_esp::Route;
 use mesh_linux::{BpfPath, PacketSocket};
 use mesh_paths::{
@@ -378,7 +378,7 @@ impl Shell {
                 continue;
             }
             let Some(socket) = &self.socket else { break };
-            match socket.get_ref().send(&sealed_request(self.inputs.own, peer, nonce, size)) {
+            match socket.get_ref().send(&encrypted_request(self.inputs.own, peer, nonce, size)) {
                 // A full queue or an oversized packet has the same effect as a lost probe.
                 Ok(()) => {}
                 Err(error) if is_gone(&error) => self.socket = None,
@@ -388,7 +388,7 @@ impl Shell {
         self.prover.proofs.set_failing(&self.probes.withdrawn());
         self.prover.act();
         self.publish();
-        if !self.searching.is_empty() && !self.paths.in_doubt() {
+        if !self.searching.is_empty() && !self.paths.may_be_stale() {
             let found = self.found();
             for done in self.searching.drain(..) {
                 let _ = done.send(found.clone());
@@ -448,7 +448,7 @@ async fn receive(socket: Option<&AsyncFd<PacketSocket>>) -> io::Result<Vec<(Node
         while replies.len() < REPLIES_MAX {
             match socket.get_ref().receive(&mut head) {
                 Ok(length) => {
-                    replies.extend(decode_sealed_reply(head.get(..length).unwrap_or(&[])))
+                    replies.extend(decode_encrypted_reply(head.get(..length).unwrap_or(&[])))
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     ready.clear_ready();

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, io};
 
-use mesh_dataplane::probe::sealed_request;
+use mesh_dataplane::probe::encrypted_request;
 use mesh_linux::PacketSocket;
 use mesh_paths::proof::{Proofs, Verdict};
 use mesh_types::NodeNumber;
@@ -60,7 +60,7 @@ impl Prover {
         for (peer, nonce) in self.proofs.tick(clock::monotonic()) {
             if let Some(socket) = &self.socket {
                 // A probe that the programs cannot send is a lost probe.
-                let _ = socket.send(&sealed_request(self.own, peer, nonce, 0));
+                let _ = socket.send(&encrypted_request(self.own, peer, nonce, 0));
             }
         }
         if !self.writing.is_empty() {

@@ -9,16 +9,16 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use mesh_dataplane::{SealedKind, SealedLink, object::SEALED_NAME};
+use mesh_dataplane::{EncryptedLink, EncryptedLinkKind, object::ENCRYPTED_LINK_NAME};
 use mesh_esp::{SaId, Tables, keys};
-use mesh_linux::{Installed, KernelConfig, KernelSealer, PeerUsage};
+use mesh_linux::{Installed, KernelConfig, KernelEncryptor, PeerUsage};
 use mesh_metrics::list;
 use mesh_types::{NodeNumber, net::Mtu, whole};
 use mesh_vtep::Vtep;
 use tokio::task::spawn_blocking;
 
 use super::{Facts, bpf, paths::Usage};
-use crate::options::{Options, SealerChoice};
+use crate::options::{BackendChoice, Options};
 
 /// The TAP's name.
 const LINK: &str = mesh_linux::TAP_NAME;
@@ -27,7 +27,7 @@ const QUEUES_MAX: usize = 4;
 
 /// This node's encryption backend. It keeps running when dropped, since packets need no daemon.
 #[derive(Debug)]
-pub(crate) struct PacketSealer {
+pub(crate) struct ProcessEncryptor {
     kind: Kind,
     mtu: Mutex<Mtu>,
     logged: Mutex<Logged>,
@@ -37,7 +37,7 @@ pub(crate) struct PacketSealer {
 enum Kind {
     User(Arc<Vtep>),
     /// `None` after the teardown.
-    Kernel(Arc<Mutex<Option<KernelSealer>>>),
+    Kernel(Arc<Mutex<Option<KernelEncryptor>>>),
 }
 
 /// What has already been logged.
@@ -66,7 +66,7 @@ async fn blocking<T: Send + 'static>(
     spawn_blocking(work).await.context("a call to the encryption backend did not finish")?
 }
 
-impl PacketSealer {
+impl ProcessEncryptor {
     /// Starts the backend that the options select, or reconnects to it.
     ///
     /// # Errors
@@ -83,13 +83,13 @@ impl PacketSealer {
             let mtu = underlay.inside_esp(facts.esp.is_ipv6());
             let (user, kernel) = (|| user(&options, facts, mtu, &bpf), || kernel(&options, facts));
             let kind = match options.encryption_backend {
-                SealerChoice::User => user()?,
-                SealerChoice::Kernel => kernel()?,
+                BackendChoice::User => user()?,
+                BackendChoice::Kernel => kernel()?,
                 // If an earlier daemon used the kernel, keep using it.
-                SealerChoice::Auto if KernelSealer::is_left(&dir(&options)) => {
+                BackendChoice::Auto if KernelEncryptor::is_left(&dir(&options)) => {
                     kernel().or_else(|_| user())?
                 }
-                SealerChoice::Auto => user().or_else(|first| {
+                BackendChoice::Auto => user().or_else(|first| {
                     kernel().map_err(|second| {
                         anyhow::anyhow!("{}; and the kernel: {}", whole(&first), whole(&second))
                     })
@@ -104,37 +104,37 @@ impl PacketSealer {
     pub(super) async fn sweep(options: &Options) -> Result<()> {
         let dir = dir(options);
         blocking(move || {
-            KernelSealer::sweep(&dir)?;
+            KernelEncryptor::sweep(&dir)?;
             Vtep::sweep(&dir).context("ending the packet process")
         })
         .await
     }
 
     /// Describes the encrypted link for the engine.
-    pub(super) fn link(&self) -> SealedLink {
+    pub(super) fn link(&self) -> EncryptedLink {
         let kind = match &self.kind {
             Kind::User(vtep) => {
-                SealedKind::Tap { ifindex: vtep.ifindex(), name: vtep.link().to_owned() }
+                EncryptedLinkKind::Tap { ifindex: vtep.ifindex(), name: vtep.link().to_owned() }
             }
-            Kind::Kernel(_) => SealedKind::Vxlan,
+            Kind::Kernel(_) => EncryptedLinkKind::Vxlan,
         };
-        SealedLink { kind, mtu: *lock(&self.mtu) }
+        EncryptedLink { kind, mtu: *lock(&self.mtu) }
     }
 
     /// The link's name and MTU.
     pub(super) fn named(&self) -> (String, Mtu) {
         let name = match &self.kind {
             Kind::User(vtep) => vtep.link(),
-            Kind::Kernel(_) => SEALED_NAME,
+            Kind::Kernel(_) => ENCRYPTED_LINK_NAME,
         };
         (name.to_owned(), *lock(&self.mtu))
     }
 
     /// Returns the kind of backend and its number of queues, which other nodes need to know.
-    pub(super) fn ability(&self) -> (keys::SealerKind, u8) {
+    pub(super) fn ability(&self) -> (keys::BackendKind, u8) {
         match &self.kind {
-            Kind::User(vtep) => (keys::SealerKind::User, u8::try_from(vtep.queues()).unwrap_or(1)),
-            Kind::Kernel(_) => (keys::SealerKind::Kernel, 1),
+            Kind::User(vtep) => (keys::BackendKind::User, u8::try_from(vtep.queues()).unwrap_or(1)),
+            Kind::Kernel(_) => (keys::BackendKind::Kernel, 1),
         }
     }
 
@@ -298,7 +298,7 @@ impl PacketSealer {
 
 fn user(options: &Options, facts: Facts, mtu: Mtu, bpf: &bpf::Local) -> Result<Kind> {
     // Only one backend can own the ESP port.
-    KernelSealer::sweep(&dir(options)).context("removing the kernel's encryption state")?;
+    KernelEncryptor::sweep(&dir(options)).context("removing the kernel's encryption state")?;
     let config = mesh_vtep::Config {
         node: facts.node,
         link: LINK.to_owned(),
@@ -325,7 +325,7 @@ fn kernel(options: &Options, facts: Facts) -> Result<Kind> {
     if facts.outbound_only {
         bail!(super::nat::kernel_on_outbound_only());
     }
-    if let Err(missing) = KernelSealer::probe(facts.esp.ip()) {
+    if let Err(missing) = KernelEncryptor::probe(facts.esp.ip()) {
         let list: Vec<String> =
             missing.iter().map(|m| format!("{} ({})", m.what, m.remedy)).collect();
         bail!("this kernel cannot encrypt: {}", list.join("; "));
@@ -335,7 +335,7 @@ fn kernel(options: &Options, facts: Facts) -> Result<Kind> {
         .with_context(|| format!("making {}", directory.display()))?;
     Vtep::sweep(&directory).context("ending the packet process")?;
     let holder = vec![exe()?.into_os_string(), "hold".into()];
-    let sealer = KernelSealer::open(KernelConfig { local: facts.esp, directory, holder })?;
+    let sealer = KernelEncryptor::open(KernelConfig { local: facts.esp, directory, holder })?;
     Ok(Kind::Kernel(Arc::new(Mutex::new(Some(sealer)))))
 }
 

@@ -87,7 +87,7 @@ impl MtuDiscovery {
     /// Answers a peer's question about this node's link.
     pub(super) async fn link(&self, from: Option<NodeNumber>, asks: LinkRequest) -> LinkResponse {
         // Do not measure a path that is already known to be low: all peers of such a link will ask.
-        let news = from.filter(|peer| asks.narrow && !self.measured.borrow().is_narrow(*peer));
+        let news = from.filter(|peer| asks.narrow && !self.measured.borrow().has_low_mtu(*peer));
         let measured = self.measure(news.into_iter().collect()).await;
         LinkResponse { mtu: measured.mtu, carries: measured.own_link() }
     }
@@ -121,7 +121,7 @@ async fn explain(
         let compare = compared != Some(now.mtu) || !advice_tx.borrow().is_empty();
         let asked = now.to_ask(compare).into_iter().filter_map(|peer| records.nodes.get(&peer));
         let asked = asked.map(|node| {
-            let (client, request) = (&client, LinkRequest { narrow: now.is_narrow(node.number) });
+            let (client, request) = (&client, LinkRequest { narrow: now.has_low_mtu(node.number) });
             let address = SocketAddr::new(node.address, GOSSIP_PORT);
             async move {
                 let peer = Expect::Node(node.id);

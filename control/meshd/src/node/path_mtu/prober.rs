@@ -182,7 +182,7 @@ impl Shell {
         reached.extend(inside);
         let link = (*self.inputs.mtu.borrow(), self.inputs.tunnel.is_ipv6());
         update(&self.measured, Measured::new(link, &reached, &clear, &encrypted));
-        if self.paths.in_doubt() {
+        if self.paths.may_be_stale() {
             return;
         }
         for done in self.waiting.drain(..) {

@@ -3,10 +3,10 @@
 use std::process::ExitStatus;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use mesh_control::model::{Payload, Service, Task};
+use mesh_control::model::{Secret, Service, Task};
 use mesh_types::{
-    NodeId, PayloadId, Protocol, Revision, ServiceId, TaskId,
-    payload::{PayloadKind, Sensitive},
+    NodeId, Protocol, Revision, SecretId, ServiceId, TaskId,
+    secret::{SecretKind, Sensitive},
     spec::{EndpointMode, PortSpec},
 };
 use serde::Deserialize;
@@ -20,7 +20,7 @@ const ERROR_MAX: usize = 512;
 /// replaces tasks asks the driver again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Scope {
-    pub(super) secret: PayloadId,
+    pub(super) secret: SecretId,
     pub(super) service: ServiceId,
     pub(super) spec_version: Revision,
     pub(super) node: NodeId,
@@ -41,7 +41,7 @@ pub(in crate::node) struct Question {
 impl Question {
     pub(in crate::node) fn new(
         driver: &str,
-        secret: &Payload,
+        secret: &Secret,
         service: &Service,
         task: &Task,
         node: NodeId,
@@ -122,7 +122,7 @@ impl Answer {
         };
         let encoded = Zeroizing::new(sent.value.unwrap_or_default());
         let value = BASE64_STANDARD.decode(&*encoded).map_err(|_| "its Value is not in base64")?;
-        let (value, limit) = (Sensitive::from(value), PayloadKind::Secret.limit());
+        let (value, limit) = (Sensitive::from(value), SecretKind::Secret.limit());
         if !(1..limit).contains(&value.bytes().len()) {
             return Err(format!("its Value must be larger than 0 and less than {limit} bytes"));
         }

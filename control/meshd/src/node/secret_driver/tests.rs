@@ -2,7 +2,7 @@
 
 use std::{fs, process::Command};
 
-use mesh_types::{NodeId, PayloadId, Revision, ServiceId};
+use mesh_types::{NodeId, Revision, SecretId, ServiceId};
 use serde_json::json;
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
@@ -29,12 +29,12 @@ impl Bench {
     async fn get(&self, question: Question) -> Result<String, String> {
         loop {
             match self.0.ask(question.clone()).await {
-                PayloadsResponse::Part(part) => {
+                SecretResponse::Part(part) => {
                     return Ok(String::from_utf8_lossy(part.data.bytes()).into());
                 }
-                PayloadsResponse::Failed(why) => return Err(why),
-                PayloadsResponse::Pending(_) => sleep(Duration::from_millis(20)).await,
-                PayloadsResponse::Removed => panic!("no driver says that"),
+                SecretResponse::Failed(why) => return Err(why),
+                SecretResponse::Pending(_) => sleep(Duration::from_millis(20)).await,
+                SecretResponse::Removed => panic!("no driver says that"),
             }
         }
     }
@@ -47,7 +47,7 @@ impl Drop for Bench {
 }
 
 fn question(task: u128, node: u128) -> Question {
-    let (secret, service) = (PayloadId::from_bits(1), ServiceId::from_bits(1));
+    let (secret, service) = (SecretId::from_bits(1), ServiceId::from_bits(1));
     let scope =
         Scope { secret, service, spec_version: Revision::MIN, node: NodeId::from_bits(node) };
     let (task, json) = (TaskId::from_bits(task), "{}".to_owned());
@@ -84,7 +84,7 @@ async fn a_slow_driver_is_waited_for_within_a_limit() {
     let bench = Bench::new("slow", script);
     let late = run(&bench.0.dir.join("d"), b"", Duration::from_millis(50)).await;
     assert!(late.is_err_and(|why| why.contains("did not answer")));
-    assert!(matches!(bench.0.ask(question(1, 1)).await, PayloadsResponse::Pending(_)));
+    assert!(matches!(bench.0.ask(question(1, 1)).await, SecretResponse::Pending(_)));
     fs::write(bench.0.dir.join("d.go"), "").unwrap();
     assert_eq!(bench.get(question(1, 1)).await.unwrap(), "x");
 }

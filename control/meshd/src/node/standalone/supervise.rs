@@ -42,12 +42,13 @@ impl Standalone {
 
     /// Waits until the agent reports a change of a container. `None` if the agent has ended.
     async fn next_report(&self, container: &Container, reported: Verdict) -> Option<Arc<TaskView>> {
-        let is_news = |task: &Arc<TaskView>| {
-            task.assignment.run().is_some_and(|run| container.is_news(run, &task.status))
+        let is_changed_by = |task: &Arc<TaskView>| {
+            task.assignment.run().is_some_and(|run| container.is_changed_by(run, &task.status))
                 || verdict(task).or(reported) != reported
         };
         let mut view = self.engine.agent().watch();
-        let view = view.wait_for(|view| view.get(container.id).is_some_and(is_news)).await.ok()?;
+        let view =
+            view.wait_for(|view| view.get(container.id).is_some_and(is_changed_by)).await.ok()?;
         view.get(container.id).cloned()
     }
 

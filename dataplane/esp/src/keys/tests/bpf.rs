@@ -69,7 +69,7 @@ fn a_direction_needs_a_sender_and_a_receiver() {
 
 #[test]
 fn the_kernel_backend_only_receives() {
-    let facts = Facts { backend: SealerKind::Kernel, ..facts(2, 1) };
+    let facts = Facts { backend: BackendKind::Kernel, ..facts(2, 1) };
     let (mut a, mut b) = (able(1, 2), Keyring::new(facts, Settings::default(), entropy(2)));
     b.set_wanted(NOW, Revision::MIN, &wanted(1));
     b.set_bpf(ABLE);

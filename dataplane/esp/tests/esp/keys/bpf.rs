@@ -1,6 +1,6 @@
 //! The BPF SAs in the simulation: what can happen to them, and the state in which they must end.
 
-use mesh_esp::keys::{BpfAbility, SealerKind};
+use mesh_esp::keys::{BackendKind, BpfAbility};
 
 use super::*;
 
@@ -48,7 +48,7 @@ impl Sim {
             node.process.peers.iter().all(|peer| {
                 let other = &self.nodes[&peer.node.get()];
                 let expected = node.bpf.is_some_and(|bpf| bpf.sends)
-                    && node.facts.backend == SealerKind::User
+                    && node.facts.backend == BackendKind::User
                     && other.bpf.is_some_and(|bpf| bpf.receives);
                 let intact = peer.bpf_tx.iter().all(|sa| {
                     self.opens(*n, peer.node.get(), sa)

@@ -10,7 +10,7 @@ use std::{
 use mesh_esp::{
     Peer, SaId, Slot, Tables, TxSa,
     keys::{
-        Answer, BpfAbility, Facts, Failure, Keyring, LOST, Output, Request, SealerKind, Settings,
+        Answer, BackendKind, BpfAbility, Facts, Failure, Keyring, LOST, Output, Request, Settings,
         Wanted,
     },
 };
@@ -167,7 +167,7 @@ impl Sim {
             let facts = Facts {
                 node: number(n),
                 queues: if kernel { 1 } else { sim.rng.random_range(1..=4) },
-                backend: if kernel { SealerKind::Kernel } else { SealerKind::User },
+                backend: if kernel { BackendKind::Kernel } else { BackendKind::User },
                 aes: sim.rng.random_bool(0.8),
             };
             let settings = Settings { rotate, ..Settings::default() };

@@ -182,7 +182,7 @@ fn marked_probes(pair: &Pair) {
     let Pair { cluster, keys, .. } = pair;
     let (n1, capture) = (cluster.netns("n1"), Capture::start(&cluster.netns("router")));
     let send = |nonce, mark| {
-        let request = probe::sealed_request(node(1), node(2), nonce, 0);
+        let request = probe::encrypted_request(node(1), node(2), nonce, 0);
         let before = pair.counted(Counter::ProbeReflected)[1];
         inside(&n1, || send_marked_frame(TAP, &request, mark));
         eventually("the peer answers", || pair.counted(Counter::ProbeReflected)[1] == before + 1);

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use mesh_dataplane::{SealedKind, SealedLink};
+use mesh_dataplane::{EncryptedLink, EncryptedLinkKind};
 use mesh_ebpf_abi::esp;
 use mesh_linux::{BpfPath, Engine, EngineConfig, RawMap};
 use mesh_types::net::Mtu;
@@ -31,16 +31,16 @@ fn pin_peers(path: &Path, flags: u32) {
     pin_map(path, [ARRAY, 4, size_of::<esp::Peer>() as u32, esp::PEERS_CAPACITY, flags]);
 }
 
-fn tap_link() -> Option<SealedLink> {
+fn tap_link() -> Option<EncryptedLink> {
     let ifindex = nix::net::if_::if_nametoindex(TAP).unwrap();
-    let kind = SealedKind::Tap { ifindex, name: TAP.to_owned() };
-    Some(SealedLink { kind, mtu: Mtu::ETHERNET.inside_esp(false) })
+    let kind = EncryptedLinkKind::Tap { ifindex, name: TAP.to_owned() };
+    Some(EncryptedLink { kind, mtu: Mtu::ETHERNET.inside_esp(false) })
 }
 
 fn start(net: &Node, encrypt_in_bpf: bool) -> Engine {
     let mut engine = Engine::open(EngineConfig { encrypt_in_bpf, ..net.config() }).unwrap();
     engine.set_records(net.records());
-    engine.set_sealed(tap_link());
+    engine.set_encrypted_link(tap_link());
     engine
 }
 
@@ -109,21 +109,24 @@ fn follow_the_setting(name: &str, clsact: bool) {
         assert_eq!(changes(&mut engine, "to_tap").await, ["change"]);
         assert_eq!(engine.round().await.applied, [""; 0]);
         // The packet process may still be at work while its TAP exists.
-        engine.set_sealed(None);
+        engine.set_encrypted_link(None);
         assert_eq!(changes(&mut engine, "to_tap").await, ["delete"]);
         let peer = Entry::open(&net.pins, esp::PEERS, keys.peer.index);
         assert!((peer.bytes(), keys.inbound.bytes()) == written, "the keys have changed");
-        engine.set_sealed(tap_link());
+        engine.set_encrypted_link(tap_link());
         assert_eq!(changes(&mut engine, "to_tap").await, ["create"]);
 
         ip(&format!("link del {TAP}"));
-        engine.set_sealed(Some(SealedLink { kind: SealedKind::Vxlan, mtu: Mtu::MIN }));
+        engine.set_encrypted_link(Some(EncryptedLink {
+            kind: EncryptedLinkKind::Vxlan,
+            mtu: Mtu::MIN,
+        }));
         assert_eq!(changes(&mut engine, "keys").await, ["delete"]);
         assert!(keys.peer.is_erased() && keys.inbound.is_erased());
         assert_eq!(pins_of_the_path(net).len(), 2, "only the maps are pinned");
 
         let _tap = open_tap();
-        engine.set_sealed(tap_link());
+        engine.set_encrypted_link(tap_link());
         assert_eq!(changes(&mut engine, "to_tap").await, ["create"]);
         drop(engine);
         let mut engine = start(net, false);

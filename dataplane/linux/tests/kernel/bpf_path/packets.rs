@@ -8,7 +8,7 @@ use std::{
     thread,
 };
 
-use mesh_dataplane::{Hook, SealedKind, SealedLink, probe};
+use mesh_dataplane::{EncryptedLink, EncryptedLinkKind, Hook, probe};
 use mesh_ebpf_abi::{
     Counter,
     esp::{self, Inbound, Peer},
@@ -105,8 +105,8 @@ impl Rig {
         let mut engine = Engine::open(config).unwrap();
         assert_eq!(engine.bpf_path(), mesh_linux::BpfPath::On);
         engine.set_records(Arc::new(records));
-        let kind = SealedKind::Tap { ifindex: tap, name: TAP.to_owned() };
-        engine.set_sealed(Some(SealedLink { kind, mtu: Mtu::new(8908).unwrap() }));
+        let kind = EncryptedLinkKind::Tap { ifindex: tap, name: TAP.to_owned() };
+        engine.set_encrypted_link(Some(EncryptedLink { kind, mtu: Mtu::new(8908).unwrap() }));
         let task = net.task("a");
         engine.attach(&task, &[net.eth0(1)]).await.unwrap();
         assert!(engine.round().await.is_converged());
@@ -258,7 +258,7 @@ fn frames_for_the_process(rig: &Rig) {
     untouched("a frame for a node without keys", &frame(HERE, THIRD, 100));
     untouched("a frame for nobody", &frame(HERE, (ENDPOINT, 77), 100));
     untouched("a frame for this node", &frame(THERE, HERE, 100));
-    untouched("an ordinary probe", &probe::sealed_request(node(1), node(2), 7, 0));
+    untouched("an ordinary probe", &probe::encrypted_request(node(1), node(2), 7, 0));
 }
 
 fn packets_for_the_process(rig: &mut Rig) {
@@ -322,7 +322,7 @@ fn guards(rig: &mut Rig) {
     use Counter::{DropEspInner, DropEspNotHere, DropEspNotPeers};
     let between = |from, to| frame(from, to, 70);
     let (ingress, backend, own) = ((MESH_RETURN, 2), (MESH_FORWARD, 101), (MESH_RETURN, 1));
-    let probe = |from, to| probe::sealed_request(node(from), node(to), 7, 0);
+    let probe = |from, to| probe::encrypted_request(node(from), node(to), 7, 0);
     for (what, vni, inner) in [
         ("a frame of its ingress node", INGRESS_VNI, between(ingress, backend)),
         ("a reply of its backend", INGRESS_VNI, between((MESH_FORWARD, 109), own)),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use zeroize::Zeroizing;
 
-use crate::ids::PayloadId;
+use crate::ids::SecretId;
 
 /// Bytes that may be secret. They are never printed, and serialize only to binary formats, which
 /// are encrypted wherever they are stored. The memory is zeroed when the last clone is dropped.
@@ -65,14 +65,14 @@ impl<'de> Deserialize<'de> for Sensitive {
 /// Distinguishes secrets from configs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum PayloadKind {
+pub enum SecretKind {
     /// Only containers can read a secret's content.
     Secret,
     /// API clients can also read a config's content.
     Config,
 }
 
-impl PayloadKind {
+impl SecretKind {
     /// The name that users write.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -94,18 +94,18 @@ impl PayloadKind {
 
 /// The maximum total size of one service's secrets and configs, in bytes. Each node that runs the
 /// service's tasks holds them in memory.
-pub const PAYLOADS_BYTES_MAX: usize = 32 << 20;
+pub const SECRETS_BYTES_MAX: usize = 32 << 20;
 
 /// A service's reference to a secret or config, which its containers get as a read-only file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PayloadRef {
+pub struct SecretRef {
     /// Whether this is a secret or a config.
-    pub kind: PayloadKind,
+    pub kind: SecretKind,
     /// The id of the secret or config.
-    pub id: PayloadId,
+    pub id: SecretId,
     /// The name of the secret or config.
     pub name: String,
-    /// The file's path as the user gave it. See [`PayloadRef::path`].
+    /// The file's path as the user gave it. See [`SecretRef::path`].
     pub target: String,
     /// The file's owner.
     pub uid: u32,
@@ -115,14 +115,14 @@ pub struct PayloadRef {
     pub mode: u32,
 }
 
-impl PayloadRef {
+impl SecretRef {
     /// The file's path in the container. A relative target is resolved as Docker resolves it.
     #[must_use]
     pub fn path(&self) -> String {
         let dir = match self.kind {
             _ if self.target.starts_with('/') => return self.target.clone(),
-            PayloadKind::Secret => "/run/secrets",
-            PayloadKind::Config => "",
+            SecretKind::Secret => "/run/secrets",
+            SecretKind::Config => "",
         };
         format!("{dir}/{}", self.target)
     }
@@ -130,9 +130,9 @@ impl PayloadRef {
 
 /// The content of a secret or config, as it is sent to a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PayloadContent {
+pub struct SecretContent {
     /// The id of the secret or config.
-    pub id: PayloadId,
+    pub id: SecretId,
     /// The content.
     pub data: Sensitive,
     /// Whether the content is a template that the node expands.
@@ -146,22 +146,22 @@ mod tests {
     #[test]
     fn sensitive_bytes_never_appear_in_text() {
         let data = Sensitive::from(b"hunter2".to_vec());
-        let content = PayloadContent { id: PayloadId::from_bits(1), data, template: false };
+        let content = SecretContent { id: SecretId::from_bits(1), data, template: false };
         assert!(format!("{content:?}").contains("Sensitive(7 bytes)"), "{content:?}");
         assert!(serde_json::to_string(&content).is_err());
         let packed = rmp_serde::to_vec_named(&content).unwrap();
-        assert_eq!(rmp_serde::from_slice::<PayloadContent>(&packed).unwrap(), content);
+        assert_eq!(rmp_serde::from_slice::<SecretContent>(&packed).unwrap(), content);
     }
 
     #[test]
     fn files_are_where_docker_has_them() {
         let path = |kind, target: &str| {
-            let (id, name) = (PayloadId::from_bits(1), String::new());
+            let (id, name) = (SecretId::from_bits(1), String::new());
             let target = target.to_owned();
-            PayloadRef { kind, id, name, target, uid: 0, gid: 0, mode: 0o444 }.path()
+            SecretRef { kind, id, name, target, uid: 0, gid: 0, mode: 0o444 }.path()
         };
-        assert_eq!(path(PayloadKind::Secret, "key"), "/run/secrets/key");
-        assert_eq!(path(PayloadKind::Secret, "/etc/key"), "/etc/key");
-        assert_eq!(path(PayloadKind::Config, "site.conf"), "/site.conf");
+        assert_eq!(path(SecretKind::Secret, "key"), "/run/secrets/key");
+        assert_eq!(path(SecretKind::Secret, "/etc/key"), "/etc/key");
+        assert_eq!(path(SecretKind::Config, "site.conf"), "/site.conf");
     }
 }
