@@ -94,7 +94,7 @@ struct Inner {
     ifindex: AtomicU32,
     link: Mutex<Link>,
     /// Signalled when a restarted process has received the current tables, and at shutdown.
-    back: Condvar,
+    tables_installed: Condvar,
     restarts: AtomicU64,
 }
 
@@ -109,11 +109,11 @@ struct Link {
     maps: Option<Arc<Maps>>,
     /// The path MTUs that probes have found.
     path_mtus: BTreeMap<NodeNumber, Mtu>,
-    /// `wanted` counts the calls to install tables. `known` is its value when the process last
-    /// acknowledged tables.
-    wanted: u64,
-    known: u64,
-    ended: bool,
+    /// `requested` counts the calls to install tables. `acknowledged` is its value when the
+    /// process last acknowledged tables.
+    requested: u64,
+    acknowledged: u64,
+    is_shut_down: bool,
     /// When the process was last started.
     started: Option<Instant>,
 }
@@ -126,7 +126,7 @@ impl Vtep {
     pub fn open(config: Config) -> io::Result<Self> {
         let invalid = |what| Err(io::Error::new(io::ErrorKind::InvalidInput, what));
         if !(1..=Queue::MAX).contains(&config.queues) {
-            return invalid(format!("{} queues; 1 to {}", config.queues, Queue::MAX));
+            return invalid(format!("{} queues is not from 1 to {}", config.queues, Queue::MAX));
         }
         fs::create_dir_all(&config.dir)?;
         fs::set_permissions(&config.dir, fs::Permissions::from_mode(0o700))?;
@@ -148,7 +148,7 @@ impl Vtep {
             mtu,
             ifindex: AtomicU32::new(ifindex),
             link: Mutex::new(link),
-            back: Condvar::new(),
+            tables_installed: Condvar::new(),
             restarts: AtomicU64::new(0),
         });
         let mut link = inner.link();
@@ -177,7 +177,7 @@ impl Vtep {
     /// # Errors
     /// Fails if the process could not be killed, or does not exit in time.
     pub fn sweep(dir: &Path) -> io::Result<()> {
-        Running::dial(dir).map_or(Ok(()), |running| end_and_erase(&running))
+        Running::dial(dir).map_or(Ok(()), |running| kill_and_erase(&running))
     }
 
     /// Returns the TAP's interface index, which changes when the TAP is recreated.
@@ -211,8 +211,8 @@ impl Vtep {
         self.0.state.set_peers(&nodes(tables), &before)?;
         link.tables = Some((memory, Arc::new(tables.clone())));
         self.0.share_mtus(&link);
-        link.wanted += 1;
-        let wanted = link.wanted;
+        link.requested += 1;
+        let requested = link.requested;
         let result = match (&link.running, &link.tables) {
             (Some(running), Some((memory, _))) => {
                 running.execute(&Request::Install, &[memory.as_fd()])
@@ -221,7 +221,7 @@ impl Vtep {
         };
         match result {
             Ok(()) => {
-                link.known = wanted;
+                link.acknowledged = requested;
                 return Ok(());
             }
             // The process rejected the tables, so a restart would not help.
@@ -231,10 +231,12 @@ impl Vtep {
         // The process died. The supervisor thread passes the tables to its replacement.
         let (link, timeout) = self
             .0
-            .back
-            .wait_timeout_while(link, TIMEOUT, |link| link.known < wanted && !link.ended)
+            .tables_installed
+            .wait_timeout_while(link, TIMEOUT, |link| {
+                link.acknowledged < requested && !link.is_shut_down
+            })
             .unwrap_or_else(PoisonError::into_inner);
-        if timeout.timed_out() || link.known < wanted {
+        if timeout.timed_out() || link.acknowledged < requested {
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,
                 format!(
@@ -254,8 +256,8 @@ impl Vtep {
     /// Fails if the maps cannot be mapped into memory. The previous ones then stay in use.
     pub fn use_maps(&self, fds: (OwnedFd, OwnedFd)) -> io::Result<()> {
         let mut link = self.0.link();
-        let is_unchanged = link.maps.as_ref().map_or(Ok(false), |maps| maps.are(&fds))?;
-        if is_unchanged || link.ended {
+        let is_unchanged = link.maps.as_ref().map_or(Ok(false), |maps| maps.is_same_as(&fds))?;
+        if is_unchanged || link.is_shut_down {
             return Ok(());
         }
         let maps = Arc::new(Maps::open(fds)?);
@@ -323,7 +325,7 @@ impl Vtep {
         let mtu = Mtu::new(self.0.mtu.load(Ordering::Relaxed)).map_err(io::Error::other)?;
         match tap::heal(&self.0.config.link, mtu) {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {
-                self.0.make_anew(mtu).map(|()| true)
+                self.0.recreate_tap(mtu).map(|()| true)
             }
             healed => healed,
         }
@@ -367,13 +369,13 @@ impl Vtep {
     /// Fails if the process could not be killed.
     pub fn shutdown(&self) -> io::Result<()> {
         let mut link = self.0.link();
-        link.ended = true;
+        link.is_shut_down = true;
         if let Some(running) = &link.running {
             running.end()?;
         }
         erase(link.maps.take());
         drop(link);
-        self.0.back.notify_all();
+        self.0.tables_installed.notify_all();
         let _ = fs::remove_file(self.0.config.dir.join(SOCKET));
         Ok(())
     }
@@ -385,8 +387,8 @@ impl Link {
     }
 
     fn peer_stats(&self, state: &State) -> BTreeMap<NodeNumber, PeerStats> {
-        let of = |peer: &Peer| (peer.node, usage::stats(state, self.maps.as_deref(), peer));
-        self.peers().iter().map(of).collect()
+        let stats_of = |peer: &Peer| (peer.node, usage::stats(state, self.maps.as_deref(), peer));
+        self.peers().iter().map(stats_of).collect()
     }
 }
 
@@ -405,7 +407,7 @@ fn maps_of(running: &Running, setup: &Setup) -> io::Result<Option<Arc<Maps>>> {
 
 /// Kills a process that gets no successor. The BPF programs would go on encrypting without it, so
 /// its maps are erased, unless it does not answer.
-fn end_and_erase(running: &Running) -> io::Result<()> {
+fn kill_and_erase(running: &Running) -> io::Result<()> {
     let maps = match running.call(&Request::Hello, &[]) {
         Ok((Reply::Hello(Some(setup)), _)) => maps_of(running, &setup).ok().flatten(),
         _ => None,
@@ -432,9 +434,9 @@ impl Resources {
         match Self::take_over(config, &running) {
             Ok(found) => Some((found, running)),
             Err(error) => {
-                tracing::warn!(%error, "nothing is taken over from the packet process that runs");
-                if let Err(error) = end_and_erase(&running) {
-                    tracing::warn!(%error, "it could not be ended");
+                tracing::warn!(%error, "cannot take over the running packet process");
+                if let Err(error) = kill_and_erase(&running) {
+                    tracing::warn!(%error, "cannot kill the old packet process");
                 }
                 None
             }
@@ -442,25 +444,25 @@ impl Resources {
     }
 
     fn take_over(config: &Config, running: &Running) -> io::Result<Self> {
-        let other = |what: &str| io::Error::other(what.to_owned());
+        let mismatch = |reason: &str| io::Error::other(reason.to_owned());
         let (reply, fds) = running.call(&Request::Hello, &[])?;
         let Reply::Hello(Some(setup)) = reply else {
-            return Err(other("it has nothing to work with"));
+            return Err(mismatch("the process is not configured"));
         };
         if setup.link != config.link || setup.local != config.local {
-            return Err(other("it has another link or address"));
+            return Err(mismatch("the process uses another link or address"));
         }
         if fds.len() != 1 + usize::from(setup.tables) + 2 * setup.queues {
-            return Err(other("its descriptors did not all come"));
+            return Err(mismatch("the process did not send all its descriptors"));
         }
         let mut fds = fds.into_iter();
-        let state = State::open(fds.next().ok_or_else(|| other("no counters came"))?)?;
+        let state = State::open(fds.next().ok_or_else(|| mismatch("the counters are missing"))?)?;
         let tables = if setup.tables { fds.next() } else { None };
         let tables = tables
             .map(|memory| unpack(&memory).map(|tables| (memory, Arc::new(tables))))
             .transpose()?;
         if tables.as_ref().is_some_and(|(_, tables)| tables.node != config.node) {
-            return Err(other("it works for another node"));
+            return Err(mismatch("the process belongs to another node"));
         }
         let taps: Vec<_> = fds.by_ref().take(setup.queues).collect();
         // A TAP that an earlier version created may lack the steering program.
@@ -477,7 +479,7 @@ impl Resources {
             tables: None,
             maps: None,
             taps: tap::create(&config.link, config.queues, config.mtu)
-                .map_err(what(format!("cannot make the TAP {}", config.link)))?,
+                .map_err(what(format!("cannot create the TAP {}", config.link)))?,
             sockets: udp::create(config.local, config.queues)
                 .map_err(what(format!("cannot listen on UDP {}", config.local)))?,
         })
@@ -512,7 +514,7 @@ impl Inner {
             return Err(error);
         }
         link.running = Some(next);
-        link.known = link.wanted;
+        link.acknowledged = link.requested;
         Ok(())
     }
 
@@ -566,7 +568,7 @@ impl Inner {
             if let Some(status) = child.try_wait()? {
                 let log = dir.join("log");
                 return Err(io::Error::other(format!(
-                    "the packet process ended at once ({status}); its log: {}",
+                    "the packet process exited at once ({status}); its log: {}",
                     log.display()
                 )));
             }
@@ -581,9 +583,9 @@ impl Inner {
 
     /// Replaces a TAP that was removed. The process has only descriptors of the old TAP, so it is
     /// killed, and the supervisor thread hands the new descriptors to its replacement.
-    fn make_anew(&self, mtu: Mtu) -> io::Result<()> {
+    fn recreate_tap(&self, mtu: Mtu) -> io::Result<()> {
         let mut link = self.link();
-        if link.ended {
+        if link.is_shut_down {
             return Ok(());
         }
         link.taps = tap::create(&self.config.link, self.queues, mtu)?;
@@ -599,33 +601,33 @@ impl Inner {
     /// Replaces a process that has exited. Returns `false` if supervision should stop.
     fn replace(&self) -> bool {
         let mut link = self.link();
-        if link.ended {
+        if link.is_shut_down {
             return false;
         }
-        tracing::warn!("the packet process ended; another one takes over");
+        tracing::warn!("the packet process exited; restarting it");
         if link.started.is_some_and(|at| at.elapsed() < UPTIME_MIN) {
             // An immediate restart would probably fail too: the TAP may be gone.
             drop(link);
             thread::sleep(UPTIME_MIN);
             link = self.link();
-            if link.ended {
+            if link.is_shut_down {
                 return false;
             }
         }
         let mut pause = Duration::from_millis(5);
         while let Err(error) = self.start(&mut link) {
-            tracing::error!(%error, "the packet process does not start");
+            tracing::error!(%error, "cannot start the packet process");
             drop(link);
             thread::sleep(pause);
             pause = (2 * pause).min(BACKOFF_MAX);
             link = self.link();
-            if link.ended {
+            if link.is_shut_down {
                 return false;
             }
         }
         self.restarts.fetch_add(1, Ordering::Relaxed);
         drop(link);
-        self.back.notify_all();
+        self.tables_installed.notify_all();
         true
     }
 }

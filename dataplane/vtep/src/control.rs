@@ -127,10 +127,10 @@ pub(crate) fn pack(tables: &Tables) -> io::Result<OwnedFd> {
         peer.tx.len() + peer.rx.len() + usize::from(peer.bpf_tx.is_some()) + peer.bpf_rx.len()
     };
     let sas: usize = tables.peers.iter().map(sas).sum();
-    let room = 1024 + 256 * sas + 384 * tables.peers.len() + 64 * tables.endpoints.len();
-    let mut bytes = zeroize::Zeroizing::new(Vec::with_capacity(room));
+    let capacity = 1024 + 256 * sas + 384 * tables.peers.len() + 64 * tables.endpoints.len();
+    let mut bytes = zeroize::Zeroizing::new(Vec::with_capacity(capacity));
     rmp_serde::encode::write_named(&mut *bytes, tables).map_err(io::Error::other)?;
-    debug_assert!(bytes.len() <= room, "{} bytes in {room}", bytes.len());
+    debug_assert!(bytes.len() <= capacity, "{} bytes in {capacity}", bytes.len());
     let memory = memfd_create("mesh-vtep-tables", MFdFlags::MFD_CLOEXEC)?;
     let mut file = std::fs::File::from(memory);
     file.write_all(&bytes)?;

@@ -77,7 +77,7 @@ pub(crate) fn admit(lookup: &Lookup, peer: usize, vni: u32, frame: &mut [u8]) ->
         return Err(Drop::NotPeers);
     };
     let owns = |id| match lookup.endpoint(id) {
-        Some((of, Place::Peer(at))) => of == vni && at == peer,
+        Some((endpoint_vni, Place::Peer(at))) => endpoint_vni == vni && at == peer,
         _ => false,
     };
     let ingress = vni != 0 && vni == lookup.ingress;

@@ -13,8 +13,8 @@
 //!
 //! A packet that exceeds the path MTU leaves in IP fragments (`oversized`).
 //!
-//! On a relay, the receiving threads also forward other nodes' packets (`forward`). On an
-//! outbound-only node, one more thread sends keepalives and chooses relays (`upkeep`).
+//! On a relay, the receiving threads also forward other nodes' packets (`relay`). On an
+//! outbound-only node, one more thread sends keepalives and chooses relays (`timers`).
 //!
 //! The BPF programs encrypt and decrypt single packets without the process. It writes their keys
 //! and addresses, and shares their replay windows (`bpf`).
@@ -22,13 +22,13 @@
 mod bpf;
 mod client;
 mod control;
-mod forward;
 mod frame;
 mod lookup;
 mod outbox;
 mod oversized;
 mod priority;
 pub mod process;
+mod relay;
 mod rtnl;
 mod running;
 mod rx;
@@ -37,8 +37,8 @@ mod socket;
 mod spare_port;
 pub mod state;
 mod tap;
+mod timers;
 mod tx;
-mod upkeep;
 mod usage;
 
 pub use client::{Config, Stats, Vtep};

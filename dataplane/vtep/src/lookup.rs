@@ -21,7 +21,7 @@ use mesh_types::{NodeNumber, Spi};
 
 use crate::{
     bpf::{self, Maps},
-    state::{Home, PeerCounters, State},
+    state::{PeerCounters, State, WindowLocation},
 };
 
 /// A cheap hasher for endpoint ids and node numbers. One multiplication and a rotation spread a
@@ -259,7 +259,7 @@ impl Lookup {
             new.peers.push(PeerEntry { node: peer.node, route, echoes, address, tx, in_map });
             for sa in peer.rx.iter().chain(&peer.bpf_rx) {
                 let slot = Slot::of(sa.spi);
-                let in_map = if state.rx_home(slot, sa.id) == Some(Home::Map) {
+                let in_map = if state.rx_location(slot, sa.id) == Some(WindowLocation::Map) {
                     // An SA that has lost its replay window would accept replays, so it is left
                     // out.
                     let Some(at) = maps.and_then(|maps| maps.find_inbound(sa)) else { continue };
@@ -281,10 +281,10 @@ impl Lookup {
                     id: sa.id,
                     locked,
                 });
-                if let (Some(at), Ok(one_more)) =
+                if let (Some(at), Ok(index_plus_one)) =
                     (new.slots.get_mut(usize::from(slot.0)), u32::try_from(new.rx.len()))
                 {
-                    *at = one_more;
+                    *at = index_plus_one;
                 }
             }
         }
@@ -301,8 +301,8 @@ impl Lookup {
 
     /// Returns the inbound SA with this SPI.
     pub(crate) fn rx(&self, spi: Spi) -> Option<&RxEntry> {
-        let one_more = *self.slots.get(usize::from(Slot::of(spi).0))?;
-        let sa = self.rx.get(usize::try_from(one_more.checked_sub(1)?).ok()?)?;
+        let index_plus_one = *self.slots.get(usize::from(Slot::of(spi).0))?;
+        let sa = self.rx.get(usize::try_from(index_plus_one.checked_sub(1)?).ok()?)?;
         (sa.spi == spi).then_some(sa)
     }
 

@@ -25,9 +25,9 @@ const BATCH_BYTES: usize = 48 << 10;
 const BATCH_SENDS: usize = 64;
 /// The size of the packet buffer. It holds a batch and the GSO frame that overflows it: 64 KiB in
 /// segments of 500 bytes, plus the overhead of each segment.
-const ROOM: usize = BATCH_BYTES + (256 << 10);
+const BUFFER_LEN: usize = BATCH_BYTES + (256 << 10);
 /// The limit for a datagram that must not be fragmented.
-pub(crate) const WHOLE: usize = usize::MAX;
+pub(crate) const NO_FRAGMENTS: usize = usize::MAX;
 
 /// The packets that a thread has yet to send. They name peers by their index, so the outbox must be
 /// flushed before the tables change, and notified after they have changed.
@@ -58,7 +58,7 @@ impl<'a> Outbox<'a> {
             sender: Sender::new(when_full),
             oversized: Oversized::default(),
             queue,
-            packets: vec![0; ROOM],
+            packets: vec![0; BUFFER_LEN],
             used: 0,
             sends: Vec::with_capacity(2 * BATCH_SENDS),
             addresses: Vec::new(),
@@ -89,8 +89,8 @@ impl<'a> Outbox<'a> {
         let hop_entry = self.resolve(lookup, hop)?;
         let count = segments.count();
         self.reserve(count * (start + wire::sealed_len(segments.full_len()) + TAILROOM))?;
-        let (sa, first) = self.take_numbers(entry, count)?;
-        let outer = relay.map(|_| self.take_numbers(hop_entry, count)).transpose()?;
+        let (sa, first) = self.reserve_sequences(entry, count)?;
+        let outer = relay.map(|_| self.reserve_sequences(hop_entry, count)).transpose()?;
         let mut bytes = 0;
         for index in 0..count {
             let datagram = self.packets.get_mut(self.used..).unwrap_or_default();
@@ -126,7 +126,7 @@ impl<'a> Outbox<'a> {
         };
         let frame = echo.encode();
         if let Ok(segments) = Segmenter::new(&VnetHdr::default(), &frame) {
-            let _ = self.encrypt(lookup, (peer, relay), echo::VNI, &segments, WHOLE);
+            let _ = self.encrypt(lookup, (peer, relay), echo::VNI, &segments, NO_FRAGMENTS);
         }
         if self.is_full() {
             self.flush();
@@ -147,8 +147,8 @@ impl<'a> Outbox<'a> {
         }
         let entry = self.resolve(lookup, peer)?;
         self.reserve(packet.len())?;
-        let room = self.packets.get_mut(self.used..self.used + packet.len());
-        room.ok_or(Drop::TooBig)?.copy_from_slice(packet);
+        let space = self.packets.get_mut(self.used..self.used + packet.len());
+        space.ok_or(Drop::TooBig)?.copy_from_slice(packet);
         self.add((peer, entry), packet.len(), limit);
         Ok(())
     }
@@ -178,7 +178,7 @@ impl<'a> Outbox<'a> {
     }
 
     /// Reserves `count` sequence numbers of this thread's SA to a peer, and returns the first.
-    fn take_numbers<'l>(
+    fn reserve_sequences<'l>(
         &self,
         peer: &'l PeerEntry,
         count: usize,

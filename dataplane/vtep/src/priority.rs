@@ -7,7 +7,7 @@
 //!   sending task can send the next. That suits requests and GSO frames, but cuts the throughput of
 //!   small packets to a tenth. At normal priority they arrive in batches.
 
-#![allow(unsafe_code, reason = "scheduling classes, that nix has no words for")]
+#![allow(unsafe_code, reason = "nix does not wrap the scheduling calls")]
 
 use std::{
     io,
@@ -61,17 +61,17 @@ impl Priority {
     pub(crate) fn update(&mut self, small: usize) {
         let (Some(realtime), now) = (self.realtime, Instant::now()) else { return };
         self.small += small as u64;
-        let passed = now.duration_since(self.since);
-        if passed < BURST {
+        let elapsed = now.duration_since(self.since);
+        if elapsed < BURST {
             return;
         }
         let used = Usage::now();
-        let bursts = passed.as_micros() as u64 / BURST.as_micros() as u64;
-        let busy = used.time.saturating_sub(self.used.time) > passed / 4;
+        let bursts = elapsed.as_micros() as u64 / BURST.as_micros() as u64;
+        let busy = used.time.saturating_sub(self.used.time) > elapsed / 4;
         let stream = self.small > bursts * if busy { BUSY_STREAM } else { STREAM };
-        let may = used.waits != self.used.waits && !stream;
-        if may != realtime && set(may).is_ok() {
-            self.realtime = Some(may);
+        let wants_realtime = used.waits != self.used.waits && !stream;
+        if wants_realtime != realtime && set(wants_realtime).is_ok() {
+            self.realtime = Some(wants_realtime);
         }
         (self.since, self.used, self.small) = (now, used, 0);
     }

@@ -28,8 +28,8 @@ use crate::{
     rx,
     shared::Shared,
     state::State,
+    timers::{self, Event},
     tx,
-    upkeep::{self, Event},
 };
 
 /// The name of the control socket in the process's directory.
@@ -75,7 +75,7 @@ pub fn run(dir: &Path) -> io::Result<()> {
     }
 }
 
-#[allow(unsafe_code, reason = "nix gives a bare number")]
+#[allow(unsafe_code, reason = "nix returns a raw descriptor")]
 fn owned(fd: i32) -> OwnedFd {
     // SAFETY: `accept4` has just created the descriptor, and nothing else owns it.
     unsafe { OwnedFd::from_raw_fd(fd) }
@@ -106,7 +106,8 @@ impl Work {
     }
 
     fn install(&mut self, fds: Vec<OwnedFd>) -> io::Result<()> {
-        let memory = fds.into_iter().next().ok_or_else(|| io::Error::other("no tables came"))?;
+        let memory =
+            fds.into_iter().next().ok_or_else(|| io::Error::other("the tables are missing"))?;
         self.apply(Some(&unpack(&memory)?));
         self.tables = Some(memory);
         Ok(())
@@ -160,7 +161,7 @@ impl Process {
     }
 
     fn serve(&self, connection: &OwnedFd) -> io::Result<()> {
-        let idle = || io::Error::other("it has nothing to work with");
+        let idle = || io::Error::other("the packet process is not configured");
         loop {
             let (request, fds) = receive::<Request>(connection)?;
             let mut work = self.work();
@@ -188,7 +189,7 @@ impl Process {
                     continue;
                 }
                 Request::Adopt(_) if work.is_some() => {
-                    Err(io::Error::other("it has something to work with"))
+                    Err(io::Error::other("the packet process is already configured"))
                 }
                 Request::Adopt(setup) => adopt(setup, fds).map(|new| *work = Some(new)),
                 Request::Install => work.as_mut().ok_or_else(idle).and_then(|it| it.install(fds)),
@@ -230,32 +231,32 @@ fn adopt(setup: Setup, fds: Vec<OwnedFd>) -> io::Result<Work> {
         spawn_worker(format!("tx-{queue}"), tx::run, queue)?;
         spawn_worker(format!("rx-{queue}"), rx::run, setup.queues + queue)?;
     }
-    spawn_upkeep(&work, events)?;
+    spawn_timers(&work, events)?;
     Ok(work)
 }
 
 /// Starts the timers' thread, which in turn starts the spare port's thread when that is needed.
-fn spawn_upkeep(work: &Work, events: Receiver<Event>) -> io::Result<()> {
+fn spawn_timers(work: &Work, events: Receiver<Event>) -> io::Result<()> {
     let (shared, taps, sockets) =
         (Arc::clone(&work.shared), Arc::clone(&work.taps), Arc::clone(&work.sockets));
     let (local, worker) = (work.setup.local, 2 * work.setup.queues);
-    let upkeep = move || {
+    let timers = move || {
         let (Some(tap), Some(socket)) = (taps.first(), sockets.first()) else { return };
         let shared = &*shared;
         thread::scope(|scope| {
-            let error = upkeep::run(shared, &events, (socket, local), worker, |spare| {
+            let error = timers::run(shared, &events, (socket, local), worker, |spare| {
                 let receive = move || exit("rx-spare", &rx::run(shared, tap, spare, worker + 1));
                 thread::Builder::new().name("rx-spare".into()).spawn_scoped(scope, receive)?;
                 Ok(())
             });
-            exit("upkeep", &error);
+            exit("timers", &error);
         });
     };
-    thread::Builder::new().name("upkeep".into()).spawn(upkeep).map(drop)
+    thread::Builder::new().name("timers".into()).spawn(timers).map(drop)
 }
 
 /// Ends the process because one of its threads has failed. The supervisor starts a new one.
 fn exit(name: &str, error: &io::Error) {
-    tracing::error!(%error, "{name} ended, and so does the packet process");
+    tracing::error!(%error, "thread {name} failed, so the packet process exits");
     std::process::exit(1);
 }

@@ -1,4 +1,6 @@
 //! The rtnetlink requests about the TAP device for which there is no ioctl.
+//!
+//! Each request opens a socket of its own, so it acts in the calling thread's network namespace.
 
 use std::io;
 

@@ -1,6 +1,6 @@
 //! meshd's connection to a running packet process, with the means to kill it and wait for it.
 
-#![allow(unsafe_code, reason = "descriptors of processes, that nix has no words for")]
+#![allow(unsafe_code, reason = "nix does not wrap the pidfd calls")]
 
 use std::{
     fs, io,
@@ -78,9 +78,10 @@ impl Running {
         answer.map_err(|error| {
             let _ = self.kill();
             match error.kind() {
-                io::ErrorKind::WouldBlock => {
-                    io::Error::new(io::ErrorKind::TimedOut, "it did not answer, and was killed")
-                }
+                io::ErrorKind::WouldBlock => io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "the packet process did not answer and was killed",
+                ),
                 _ => error,
             }
         })
@@ -92,7 +93,7 @@ impl Running {
         match self.call(request, fds)?.0 {
             Reply::Done => Ok(()),
             Reply::Failed(why) => Err(io::Error::new(io::ErrorKind::InvalidData, why)),
-            Reply::Hello(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "no answer to that")),
+            Reply::Hello(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected reply")),
         }
     }
 
@@ -112,10 +113,10 @@ impl Running {
     /// Kills the process, and waits until it has exited and its descriptors are closed.
     pub(crate) fn end(&self) -> io::Result<()> {
         self.kill()?;
-        if !is_gone(&self.process, PollTimeout::try_from(TIMEOUT).unwrap_or(PollTimeout::MAX))? {
+        if !has_exited(&self.process, PollTimeout::try_from(TIMEOUT).unwrap_or(PollTimeout::MAX))? {
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("process {} was killed, and does not end", self.pid),
+                format!("process {} was killed but has not exited", self.pid),
             ));
         }
         // Reap the process if it is our child. A process that an earlier meshd started is not.
@@ -131,10 +132,10 @@ impl Running {
 
 /// Waits until the process with this pidfd has exited.
 pub(crate) fn wait(process: &OwnedFd) {
-    while matches!(is_gone(process, PollTimeout::NONE), Ok(false)) {}
+    while matches!(has_exited(process, PollTimeout::NONE), Ok(false)) {}
 }
 
-fn is_gone(process: &OwnedFd, timeout: PollTimeout) -> io::Result<bool> {
+fn has_exited(process: &OwnedFd, timeout: PollTimeout) -> io::Result<bool> {
     loop {
         match poll(&mut [PollFd::new(process.as_fd(), PollFlags::POLLIN)], timeout) {
             Err(Errno::EINTR) => {}

@@ -17,15 +17,16 @@ use mesh_esp::{
 };
 
 use crate::{
-    bpf, forward, frame,
+    bpf, frame,
     lookup::{Lookup, PeerEntry, RxEntry, WindowGuard},
     outbox::Outbox,
     priority::{Priority, SMALL},
+    relay,
     shared::{Shared, View},
     socket::{Received, Receiver, WhenFull},
     state::{Drop, State},
     tap,
-    upkeep::Event,
+    timers::Event,
 };
 
 /// The most buffers that one call fills. Each holds one packet, or a GRO batch of up to 64 KiB.
@@ -38,7 +39,7 @@ const FRAMES: usize = 2048;
 
 /// Forwards the packets that arrive at a socket to the TAP, until the socket fails.
 pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, worker: usize) -> io::Error {
-    let udp = tap::takes_udp(tap);
+    let udp = tap::supports_udp_gso(tap);
     let mut batch = Batch {
         tap: tap::Queue::new(tap),
         shared,
@@ -54,25 +55,25 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, worker: usiz
     let mut unwritten = 0;
     let mut priority = Priority::new();
     loop {
-        let got = match receiver.wait() {
-            Ok(got) => got,
+        let filled = match receiver.wait() {
+            Ok(filled) => filled,
             Err(error) => return error,
         };
-        let (lookup, new) = view.begin();
-        if new {
+        let (lookup, tables_changed) = view.begin();
+        if tables_changed {
             batch.outbox.tables_changed();
             addresses.clear();
             addresses.resize(lookup.peers.len(), (0, None));
         }
         let mut small = 0;
-        for at in 0..got {
+        for at in 0..filled {
             let received = receiver.received(at);
             if received.segment <= SMALL {
                 small += received.len / received.segment.max(1);
             }
             batch.open(&lookup, &mut receiver.buffers, at, received, &mut addresses);
             unwritten += received.len;
-            if unwritten >= FLUSH_BYTES || at + 1 == got {
+            if unwritten >= FLUSH_BYTES || at + 1 == filled {
                 batch.outbox.flush();
                 batch.write(&receiver.buffers);
                 unwritten = 0;
@@ -129,7 +130,7 @@ enum Window<'a> {
 enum Arrival {
     Newest,
     Late,
-    Again,
+    Duplicate,
 }
 
 impl Window<'_> {
@@ -159,7 +160,7 @@ impl Window<'_> {
         match (is_new, is_newest) {
             (true, true) => Arrival::Newest,
             (true, false) => Arrival::Late,
-            (false, _) => Arrival::Again,
+            (false, _) => Arrival::Duplicate,
         }
     }
 }
@@ -184,7 +185,7 @@ impl Batch<'_> {
                 Err(Reason::Keepalive) => return,
                 Err(_) => (envelope::parse(first).map(|header| header.spi), true),
             };
-            // The programs make no envelopes, and nobody else sends with their SAs.
+            // Only the BPF programs send with a BPF SA, and they never send relay envelopes.
             let find = |spi| lookup.rx(spi).filter(|sa| !wrapped || sa.in_map.is_none());
             let sa = spi.ok_or(Drop::NotEsp).and_then(|spi| find(spi).ok_or(Drop::UnknownSpi));
             match sa {
@@ -192,7 +193,7 @@ impl Batch<'_> {
                     let mut run = Run::default();
                     start = if wrapped {
                         let (tables, datagrams) = ((lookup, self.state), (bytes, received.segment));
-                        start + forward::run(tables, sa, datagrams, &mut self.outbox, &mut run)
+                        start + relay::run(tables, sa, datagrams, &mut self.outbox, &mut run)
                     } else {
                         self.open_run(lookup, sa, buffers, at, received, start, &mut run)
                     };
@@ -265,7 +266,8 @@ impl Batch<'_> {
             let is_stray =
                 opened.as_ref().is_ok_and(|it| is_stray_probe(lookup, sa, it.vni, received.from));
             run.newest |= arrival == Some(Arrival::Newest) && !relayed && !is_stray;
-            let opened = if arrival == Some(Arrival::Again) { Err(Drop::Replay) } else { opened };
+            let opened =
+                if arrival == Some(Arrival::Duplicate) { Err(Drop::Replay) } else { opened };
             let result = opened.and_then(|opened| {
                 // The sender counts the lost probe. No task's packet is lost, so no drop is
                 // counted.

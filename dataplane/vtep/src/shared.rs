@@ -13,7 +13,7 @@ use crate::{
     lookup::{Lookup, PeerEntry},
     spare_port::SparePort,
     state::State,
-    upkeep::Event,
+    timers::Event,
 };
 
 /// The most threads that use tables: one per queue and direction, one for the timers, and one for

@@ -1,7 +1,7 @@
 //! The UDP sockets: one per queue, all on the ESP port. An incoming packet is steered to the queue
 //! that its SPI names. Outgoing packets are segmented by the kernel or the NIC (UDP GSO).
 
-#![allow(unsafe_code, reason = "socket options and messages that nix has no words for")]
+#![allow(unsafe_code, reason = "socket options and messages that nix does not wrap")]
 
 use std::{
     io,
@@ -103,8 +103,8 @@ fn open(v6: bool, kind: libc::c_int, protocol: libc::c_int) -> io::Result<OwnedF
 fn bound(fd: OwnedFd, local: SocketAddr) -> io::Result<OwnedFd> {
     let (address, length) = to_sockaddr(local);
     // SAFETY: the address has this length, and is borrowed for the call.
-    let done = unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), length) };
-    if done < 0 { Err(io::Error::last_os_error()) } else { Ok(fd) }
+    let status = unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), length) };
+    if status < 0 { Err(io::Error::last_os_error()) } else { Ok(fd) }
 }
 
 /// Returns the address and the port from which a socket sends.
@@ -114,8 +114,8 @@ pub(crate) fn local_address(socket: &OwnedFd) -> Option<SocketAddr> {
     let mut length = size_of_val(&name) as libc::socklen_t;
     let (fd, to) = (socket.as_raw_fd(), (&raw mut name).cast());
     // SAFETY: the kernel writes at most `length` bytes into `name`, which is borrowed for the call.
-    let got = unsafe { libc::getsockname(fd, to, &raw mut length) };
-    from_sockaddr(&name).filter(|_| got == 0)
+    let status = unsafe { libc::getsockname(fd, to, &raw mut length) };
+    from_sockaddr(&name).filter(|_| status == 0)
 }
 
 /// Makes a socket that was bound to port 0 give up its port. Its next send gets a new random port,
@@ -124,17 +124,17 @@ pub(crate) fn release_port(socket: &OwnedFd) -> io::Result<()> {
     let nowhere = libc::sockaddr { sa_family: libc::AF_UNSPEC as u16, sa_data: [0; 14] };
     let length = size_of::<libc::sockaddr>() as libc::socklen_t;
     // SAFETY: the address has this length, and is borrowed for the call.
-    let done = unsafe { libc::connect(socket.as_raw_fd(), &raw const nowhere, length) };
-    if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    let status = unsafe { libc::connect(socket.as_raw_fd(), &raw const nowhere, length) };
+    if status < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 fn set<T>(fd: &OwnedFd, level: libc::c_int, option: libc::c_int, value: &T) -> io::Result<()> {
     let length = size_of::<T>() as libc::socklen_t;
     // SAFETY: the value is borrowed for the call, and its size is given.
-    let done = unsafe {
+    let status = unsafe {
         libc::setsockopt(fd.as_raw_fd(), level, option, (&raw const *value).cast(), length)
     };
-    if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    if status < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Returns how many packets were dropped because the socket's receive buffer was full.
@@ -143,8 +143,8 @@ pub(crate) fn dropped(socket: &OwnedFd) -> u64 {
     let mut length = size_of_val(&info) as libc::socklen_t;
     let (fd, to) = (socket.as_raw_fd(), (&raw mut info).cast());
     // SAFETY: the kernel writes at most `length` bytes into `info`, which is borrowed for the call.
-    let got = unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, SO_MEMINFO, to, &raw mut length) };
-    info.last().filter(|_| got == 0).map_or(0, |drops| u64::from(*drops))
+    let status = unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, SO_MEMINFO, to, &raw mut length) };
+    info.last().filter(|_| status == 0).map_or(0, |drops| u64::from(*drops))
 }
 
 /// Steers each packet to the socket that the low bits of its SPI name. The SPI is the first word of
@@ -370,7 +370,7 @@ impl Sender {
                 iov_base: bytes.as_ptr().cast_mut().cast(),
                 iov_len: bytes.len(),
             });
-            controls.push(segment_of(send));
+            controls.push(gso_control(send));
         }
         if parts.is_empty() {
             return (0, Some(io::Error::from_raw_os_error(libc::EFAULT)));
@@ -402,7 +402,7 @@ impl Sender {
     }
 }
 
-fn segment_of(send: &Send) -> Control {
+fn gso_control(send: &Send) -> Control {
     let mut control = NO_CONTROL;
     // SAFETY: the union is large enough for a header and a u16, and aligned for the header.
     unsafe {
@@ -437,7 +437,7 @@ pub(crate) struct Receiver {
     /// How many buffers the next call offers to the kernel.
     offered: usize,
     /// The number of single-packet calls since the last call that polled for more packets.
-    lone: u32,
+    single_calls: u32,
 }
 
 impl Receiver {
@@ -458,7 +458,7 @@ impl Receiver {
             controls: vec![NO_CONTROL; buffers],
             names: vec![name; buffers],
             offered: 1,
-            lone: 0,
+            single_calls: 0,
         }
     }
 
@@ -485,7 +485,7 @@ impl Receiver {
         loop {
             // SAFETY: there are `count` headers, whose pointers were just set to memory that `self`
             // owns.
-            let got = unsafe {
+            let filled = unsafe {
                 libc::recvmmsg(
                     self.fd,
                     self.headers.as_mut_ptr(),
@@ -494,9 +494,9 @@ impl Receiver {
                     std::ptr::null_mut(),
                 )
             };
-            if let Ok(got) = usize::try_from(got) {
-                self.offer_after(got);
-                return Ok(got);
+            if let Ok(filled) = usize::try_from(filled) {
+                self.offer_after(filled);
+                return Ok(filled);
             }
             let error = io::Error::last_os_error();
             if error.raw_os_error() != Some(libc::EINTR) {
@@ -509,16 +509,16 @@ impl Receiver {
     /// seldom wait while the kernel checks for more. A stream should get all buffers within a few
     /// calls. A bulk transfer should get one buffer, which stays in the CPU's cache until it is
     /// decrypted.
-    fn offer_after(&mut self, got: usize) {
-        let bytes: usize = self.headers.iter().take(got).map(|h| h.msg_len as usize).sum();
-        let offered = if bytes > got * BULK {
+    fn offer_after(&mut self, filled: usize) {
+        let bytes: usize = self.headers.iter().take(filled).map(|h| h.msg_len as usize).sum();
+        let offered = if bytes > filled * BULK {
             1
-        } else if got > 1 {
-            2 * got
+        } else if filled > 1 {
+            2 * filled
         } else {
             // A call with one buffer cannot show that more packets are queued.
-            self.lone = (self.lone + 1) % LOOK_AHEAD_EVERY;
-            1 + usize::from(self.lone == 0)
+            self.single_calls = (self.single_calls + 1) % LOOK_AHEAD_EVERY;
+            1 + usize::from(self.single_calls == 0)
         };
         self.offered = offered.min(self.headers.len());
     }

@@ -150,7 +150,7 @@ struct RxSlot {
 
 /// Where an inbound SA's replay window is. It never moves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Home {
+pub(crate) enum WindowLocation {
     /// In the SA's slot.
     State,
     /// In a BPF map, unless it is lost.
@@ -316,7 +316,7 @@ impl State {
         }
         let state = Self::map(fd)?;
         if state.memory().layout.load(Ordering::Acquire) != LAYOUT {
-            let why = "its counters are of another layout";
+            let why = "the counters have another layout";
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         Ok(state)
@@ -419,9 +419,9 @@ impl State {
         }
         for (counters, saved) in self.memory().peers.iter().zip(&self.memory().bpf) {
             let owner = counters.owner.load(Ordering::Relaxed);
-            let kept = NodeNumber::new(owner)
+            let is_retained = NodeNumber::new(owner)
                 .is_ok_and(|node| peers.contains(&node) || before.contains(&node));
-            if owner != UNOWNED && owner != TOMBSTONE && !kept {
+            if owner != UNOWNED && owner != TOMBSTONE && !is_retained {
                 counters.clear();
                 saved.0.iter().for_each(|count| count.store(0, Ordering::Relaxed));
                 counters.owner.store(TOMBSTONE, Ordering::Relaxed);
@@ -509,10 +509,10 @@ impl State {
     }
 
     /// Returns where an inbound SA's replay window is, or `None` if the SA is new.
-    pub(crate) fn rx_home(&self, slot: Slot, id: SaId) -> Option<Home> {
+    pub(crate) fn rx_location(&self, slot: Slot, id: SaId) -> Option<WindowLocation> {
         match self.rx_owner(slot).load(Ordering::Acquire) {
-            owner if owner == id.0 => Some(Home::State),
-            owner if owner == placed(id) => Some(Home::Map),
+            owner if owner == id.0 => Some(WindowLocation::State),
+            owner if owner == placed(id) => Some(WindowLocation::Map),
             _ => None,
         }
     }
@@ -590,7 +590,7 @@ mod tests {
     /// A thread that still uses old tables gets no number from the new owner's restarted counter.
     /// Such a number could repeat one that the old keys have used.
     #[test]
-    fn a_slot_gives_numbers_to_its_owner_alone() {
+    fn only_a_slots_owner_gets_sequence_numbers() {
         let state = State::create().expect("memory");
         let (slot, old, new) = (Slot(7), SaId(1), SaId(2));
         state.claim_tx(slot, old);

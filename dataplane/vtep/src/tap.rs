@@ -56,13 +56,11 @@ fn first_queue(name: &str) -> io::Result<OwnedFd> {
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
             // Attaching fails if the link is not a TAP like ours. Such a link is left alone.
             drop(queue(name, 0)?);
-            tracing::warn!(
-                "a packet process that nobody finds has the link {name}: it is made anew"
-            );
+            tracing::warn!("recreating the link {name}, which an unreachable packet process holds");
             rtnl::delete_link(name)?;
             queue(name, libc::IFF_TUN_EXCL)
         }
-        made => made,
+        result => result,
     }
 }
 
@@ -143,7 +141,7 @@ fn offload(fd: i32) -> io::Result<bool> {
 }
 
 /// Returns whether the TAP accepts UDP GSO frames.
-pub(crate) fn takes_udp(queue: &impl AsRawFd) -> bool {
+pub(crate) fn supports_udp_gso(queue: &impl AsRawFd) -> bool {
     offload(queue.as_raw_fd()).unwrap_or(false)
 }
 

@@ -11,7 +11,7 @@ use mesh_esp::{Route, gso::Segmenter, vnet::VnetHdr};
 use crate::{
     frame,
     lookup::Lookup,
-    outbox::{Outbox, WHOLE},
+    outbox::{NO_FRAGMENTS, Outbox},
     priority::{Priority, SMALL},
     shared::{Shared, View},
     socket::WhenFull,
@@ -97,8 +97,11 @@ fn add(state: &State, lookup: &Lookup, outbox: &mut Outbox<'_>, read: &[u8]) -> 
             Some(relay.ok_or(Drop::NoRelay)?)
         }
     };
-    let limit =
-        if frame::may_fragment(segments.ethernet()) { counters.datagram_max() } else { WHOLE };
+    let limit = if frame::may_fragment(segments.ethernet()) {
+        counters.datagram_max()
+    } else {
+        NO_FRAGMENTS
+    };
     let bytes = outbox.encrypt(lookup, (peer, relay), vni, &segments, limit)?;
     counters.tx_packets.fetch_add(segments.count() as u64, Ordering::Relaxed);
     counters.tx_bytes.fetch_add(bytes, Ordering::Relaxed);

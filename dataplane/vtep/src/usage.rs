@@ -7,7 +7,7 @@ use mesh_types::NodeNumber;
 
 use crate::{
     bpf::Maps,
-    state::{Home, State},
+    state::{State, WindowLocation},
 };
 
 /// A BPF SA is replaced when it has used half of its sequence numbers.
@@ -94,7 +94,7 @@ pub(crate) fn sent(state: &State, maps: Option<&Maps>, peer: &Peer) -> Vec<(SaId
     // A lost SA of an earlier generation has a successor already, and stays only for a minute.
     let epoch = peer.tx.first().map(|sa| sa.epoch);
     let is_inbound_lost = peer.bpf_rx.iter().filter(|sa| Some(sa.epoch) == epoch).any(|sa| {
-        state.rx_home(Slot::of(sa.spi), sa.id) == Some(Home::Map)
+        state.rx_location(Slot::of(sa.spi), sa.id) == Some(WindowLocation::Map)
             && maps.and_then(|maps| maps.find_inbound(sa)).is_none()
     });
     let needs_keys = is_inbound_lost || sent.iter().any(|(_, taken)| *taken >= BPF_PACKETS_MAX);

@@ -72,8 +72,8 @@ impl Sa {
         let mut packet = vec![0; HEADROOM + frame.len() + TAILROOM];
         packet[HEADROOM..][..frame.len()].copy_from_slice(&frame);
         let (spi, number) = (self.rx.spi, self.sequence);
-        let sealed = wire::seal(&self.key, spi, number, VNI as u32, &mut packet, frame.len());
-        packet.truncate(sealed.unwrap());
+        let length = wire::seal(&self.key, spi, number, VNI as u32, &mut packet, frame.len());
+        packet.truncate(length.unwrap());
         packet
     }
 }
@@ -249,9 +249,9 @@ fn hostile(suite: Suite) {
             .iter()
             .sum::<u64>()
     };
-    let (kept, before) = (new.packet(), stats(&test));
-    for bit in 0..kept.len() * 8 {
-        let mut changed = kept.clone();
+    let (original, before) = (new.packet(), stats(&test));
+    for bit in 0..original.len() * 8 {
+        let mut changed = original.clone();
         changed[bit / 8] ^= 1 << (bit % 8);
         test.peer.send(&changed).unwrap();
         // Do not overflow the socket's buffer.
@@ -259,8 +259,8 @@ fn hostile(suite: Suite) {
             test.wait("all looked at", |_| stats(&test) == before + bit as u64 + 1);
         }
     }
-    test.good(&kept);
-    assert_eq!(stats(&test) - before, kept.len() as u64 * 8);
+    test.good(&original);
+    assert_eq!(stats(&test) - before, original.len() as u64 * 8);
 
     flood(&mut test, &mut new);
     assert_eq!(test.vtep.stats().restarts, 1);

@@ -120,8 +120,8 @@ fn encrypt(sequence: u64, relayed: bool) -> Vec<u8> {
     packet[HEADROOM..][..frame.len()].copy_from_slice(&frame);
     let key = SealingKey::new(SUITE, &keys(2));
     let seal = if relayed { wire::seal_relayed } else { wire::seal };
-    let sealed = seal(&key, spi(), sequence, VNI as u32, &mut packet, frame.len());
-    packet.truncate(sealed.unwrap());
+    let length = seal(&key, spi(), sequence, VNI as u32, &mut packet, frame.len());
+    packet.truncate(length.unwrap());
     packet
 }
 

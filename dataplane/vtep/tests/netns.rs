@@ -2,32 +2,35 @@
 //! serves as the packet process, when it is run as `netns vtep --dir DIR`.
 #![expect(clippy::unwrap_used, reason = "a test")]
 
-mod bed;
+mod testbed;
 
 use std::{
     net::UdpSocket,
     time::{Duration, Instant},
 };
 
-use bed::{Bed, Family, inside, number};
 use mesh_esp::{
     Suite,
     wire::{INNER_MAX, SEQUENCE_MAX},
 };
 use mesh_types::net::Mtu;
+use testbed::{Family, Testbed, inside, number};
 
 type Case = (&'static str, fn());
 
 const CASES: &[Case] = &[
     ("packets_pass_both_ways", packets_pass_both_ways),
     ("ipv6_is_segmented_and_coalesced", ipv6_is_segmented_and_coalesced),
-    ("oversized_packets_cross_a_narrow_path", oversized_packets_cross_a_narrow_path),
+    (
+        "oversized_packets_cross_a_path_with_a_low_mtu",
+        oversized_packets_cross_a_path_with_a_low_mtu,
+    ),
     ("a_flow_keeps_its_queue", a_flow_keeps_its_queue),
-    ("a_link_that_does_not_sum", a_link_that_does_not_sum),
+    ("a_link_without_checksum_offload", a_link_without_checksum_offload),
     ("a_killed_process_is_replaced", a_killed_process_is_replaced),
-    ("one_that_hangs_is_replaced", one_that_hangs_is_replaced),
+    ("a_hung_process_is_replaced", a_hung_process_is_replaced),
     ("an_upgrade_takes_over", an_upgrade_takes_over),
-    ("one_that_nobody_finds_is_replaced", one_that_nobody_finds_is_replaced),
+    ("an_unreachable_process_is_replaced", an_unreachable_process_is_replaced),
     ("rotation_loses_nothing", rotation_loses_nothing),
     ("numbers_cross_32_bits", numbers_cross_32_bits),
     ("numbers_end", numbers_end),
@@ -60,14 +63,14 @@ fn main() {
 fn packets_pass_both_ways() {
     for family in [Family::V4, Family::V6] {
         for suite in [Suite::Aes256Gcm, Suite::Chacha20Poly1305] {
-            let bed = Bed::new(family);
-            bed.install(1, suite);
-            bed.ping(0, &["-c", "3", "-i", "0.01", "-W", "2"]);
-            bed.ping(1, &["-c", "3", "-i", "0.01", "-W", "2", "-s", "1300", "-M", "do"]);
-            let bits = bed.iperf(&["-t", "1"]);
+            let testbed = Testbed::new(family);
+            testbed.install(1, suite);
+            testbed.ping(0, &["-c", "3", "-i", "0.01", "-W", "2"]);
+            testbed.ping(1, &["-c", "3", "-i", "0.01", "-W", "2", "-s", "1300", "-M", "do"]);
+            let bits = testbed.iperf(&["-t", "1"]);
             println!("{family:?} {suite}: {:.2} Gbit/s", bits / 1e9);
             assert!(bits > 1e6, "{bits} bit/s");
-            bed.assert_no_drops();
+            testbed.assert_no_drops();
         }
     }
 }
@@ -75,85 +78,86 @@ fn packets_pass_both_ways() {
 /// Both TAPs pass far fewer frames than the tunnel has packets, as the speed of bulk transfers
 /// requires.
 fn ipv6_is_segmented_and_coalesced() {
-    let mut bed = Bed::new(Family::V4);
-    bed.install(1, Suite::Aes256Gcm);
-    bed.use_inner_ipv6();
+    let mut testbed = Testbed::new(Family::V4);
+    testbed.install(1, Suite::Aes256Gcm);
+    testbed.use_inner_ipv6();
     // The endpoints fragment this request and its reply.
-    bed.ping(0, &["-c", "1", "-W", "2", "-s", "5000"]);
-    bed.iperf(&["-n", "20M"]);
-    let packets: u64 = bed.nodes[1].vtep.stats().peers.values().map(|it| it.rx_packets).sum();
+    testbed.ping(0, &["-c", "1", "-W", "2", "-s", "5000"]);
+    testbed.iperf(&["-n", "20M"]);
+    let packets: u64 = testbed.nodes[1].vtep.stats().peers.values().map(|it| it.rx_packets).sum();
     for (node, counter) in [(0, "tx_packets"), (1, "rx_packets")] {
-        let frames = bed.sh(node, &format!("cat /sys/class/net/mesh-vtep/statistics/{counter}"));
+        let frames =
+            testbed.sh(node, &format!("cat /sys/class/net/mesh-vtep/statistics/{counter}"));
         let frames: u64 = frames.trim().parse().unwrap();
         assert!(packets > 4 * frames, "{counter}: {frames} frames for {packets} packets");
     }
-    bed.assert_no_drops();
+    testbed.assert_no_drops();
     // The process cannot finish a CRC, so the kernel must.
-    assert!(bed.sh(0, "ethtool -k mesh-vtep").contains("tx-checksum-sctp: off [fixed]"));
+    assert!(testbed.sh(0, "ethtool -k mesh-vtep").contains("tx-checksum-sctp: off [fixed]"));
 }
 
 /// The path carries 1,320 bytes. It drops node 0's larger packets silently, so that node's kernel
 /// does not know its MTU.
-fn oversized_packets_cross_a_narrow_path() {
+fn oversized_packets_cross_a_path_with_a_low_mtu() {
     for family in [Family::V4, Family::V6] {
-        let mut bed = Bed::new(family);
-        bed.install(1, Suite::Aes256Gcm);
-        bed.sh(1, "ip link set up0 mtu 1320");
+        let mut testbed = Testbed::new(family);
+        testbed.install(1, Suite::Aes256Gcm);
+        testbed.sh(1, "ip link set up0 mtu 1320");
         let path = Mtu::new(1320).unwrap().inside_esp(family == Family::V6);
         for node in 0..2 {
-            bed.nodes[node].vtep.set_path_mtus([(number(1 - node), path)].into());
+            testbed.nodes[node].vtep.set_path_mtus([(number(1 - node), path)].into());
             // On a real node the BPF programs pass frames to the TAP whatever its MTU.
-            bed.sh(node, "ip link set mesh-vtep mtu 65500");
+            testbed.sh(node, "ip link set mesh-vtep mtu 65500");
         }
         let ping = |size: usize| {
-            bed.ping(0, &["-c", "1", "-W", "2", "-M", "do", "-s", &(size - 28).to_string()]);
+            testbed.ping(0, &["-c", "1", "-W", "2", "-M", "do", "-s", &(size - 28).to_string()]);
         };
-        let reassembled = |bed: &Bed| {
-            let counters = bed.sh(1, "nstat -asz IpReasmOKs Ip6ReasmOKs");
+        let reassembled = |testbed: &Testbed| {
+            let counters = testbed.sh(1, "nstat -asz IpReasmOKs Ip6ReasmOKs");
             counters.split_whitespace().filter_map(|it| it.parse::<u64>().ok()).sum::<u64>()
         };
         ping(path.get() as usize);
-        assert_eq!(reassembled(&bed), 0);
+        assert_eq!(reassembled(&testbed), 0);
         ping(path.get() as usize + 1);
         ping(INNER_MAX - 14);
-        assert_eq!(reassembled(&bed), 2);
+        assert_eq!(reassembled(&testbed), 2);
 
-        let receiver = inside(&bed.nodes[1].netns, || UdpSocket::bind("10.77.0.2:9")).unwrap();
+        let receiver = inside(&testbed.nodes[1].netns, || UdpSocket::bind("10.77.0.2:9")).unwrap();
         receiver.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-        let sender = inside(&bed.nodes[0].netns, || UdpSocket::bind("10.77.0.1:0")).unwrap();
+        let sender = inside(&testbed.nodes[0].netns, || UdpSocket::bind("10.77.0.1:0")).unwrap();
         let (sizes, mut buffer) = ([100_usize, 101, 3000, 102, 1300, 1301, 103], [0_u8; 3000]);
         // The frames wait in the TAP meanwhile, and so form one batch.
-        bed.signal(0, "-STOP");
+        testbed.signal(0, "-STOP");
         for size in sizes {
             sender.send_to(&buffer[..size], "10.77.0.2:9").unwrap();
         }
-        bed.signal(0, "-CONT");
+        testbed.signal(0, "-CONT");
         assert_eq!(sizes.map(|_| receiver.recv(&mut buffer).unwrap()), sizes);
 
         // Each full segment of these GSO frames is oversized.
-        bed.use_inner_ipv6();
-        bed.iperf(&["-n", "2M", "-M", "1220"]);
-        assert!(reassembled(&bed) > 100);
-        bed.assert_no_drops();
+        testbed.use_inner_ipv6();
+        testbed.iperf(&["-n", "2M", "-M", "1220"]);
+        assert!(reassembled(&testbed) > 100);
+        testbed.assert_no_drops();
     }
 }
 
 /// A flow stays on its queue wherever its replies arrive, also on a link that an earlier version
 /// created. Otherwise its packets would be reordered.
 fn a_flow_keeps_its_queue() {
-    let mut bed = Bed::new(Family::V4);
-    bed.install(1, Suite::Aes256Gcm);
-    bed.cross_queues(1);
+    let mut testbed = Testbed::new(Family::V4);
+    testbed.install(1, Suite::Aes256Gcm);
+    testbed.cross_queues(1);
     for round in 0..4 {
         if round == 2 {
             for node in 0..2 {
-                bed.remove_steering(node);
-                bed.reopen(node, std::env::current_exe().unwrap());
+                testbed.remove_steering(node);
+                testbed.reopen(node, std::env::current_exe().unwrap());
             }
         }
-        let before = bed.nodes[0].vtep.sent();
-        bed.iperf(&["-n", "50M"]);
-        let after = bed.nodes[0].vtep.sent();
+        let before = testbed.nodes[0].vtep.sent();
+        testbed.iperf(&["-n", "50M"]);
+        let after = testbed.nodes[0].vtep.sent();
         let sent = after.iter().map(|(id, sent)| sent - before.get(id).unwrap_or(&0));
         let (most, all) = (sent.clone().max().unwrap(), sent.sum::<u64>());
         println!("{most} of {all} packets by one queue");
@@ -163,26 +167,26 @@ fn a_flow_keeps_its_queue() {
 }
 
 /// The kernel refuses UDP GSO on a link without checksum offload.
-fn a_link_that_does_not_sum() {
-    let bed = Bed::new(Family::V4);
-    bed.install(1, Suite::Aes256Gcm);
-    bed.disable_checksum_offload(0);
-    let bits = bed.iperf(&["-t", "1"]);
+fn a_link_without_checksum_offload() {
+    let testbed = Testbed::new(Family::V4);
+    testbed.install(1, Suite::Aes256Gcm);
+    testbed.disable_checksum_offload(0);
+    let bits = testbed.iperf(&["-t", "1"]);
     println!("without checksums of the link: {:.2} Gbit/s", bits / 1e9);
     assert!(bits > 1e8, "{bits} bit/s");
-    bed.assert_no_drops();
+    testbed.assert_no_drops();
 }
 
 fn a_killed_process_is_replaced() {
-    let bed = Bed::new(Family::V4);
-    bed.install(1, Suite::Aes256Gcm);
-    let flood = bed.ping_in_background(0, &["-c", "1000", "-i", "0.002", "-W", "1"]);
+    let testbed = Testbed::new(Family::V4);
+    testbed.install(1, Suite::Aes256Gcm);
+    let flood = testbed.ping_in_background(0, &["-c", "1000", "-i", "0.002", "-W", "1"]);
     for _ in 0..5 {
         std::thread::sleep(Duration::from_millis(200));
-        let restarts = bed.nodes[1].vtep.stats().restarts;
-        bed.signal(1, "-KILL");
+        let restarts = testbed.nodes[1].vtep.stats().restarts;
+        testbed.signal(1, "-KILL");
         let deadline = Instant::now() + Duration::from_secs(3);
-        while bed.nodes[1].vtep.stats().restarts == restarts {
+        while testbed.nodes[1].vtep.stats().restarts == restarts {
             assert!(Instant::now() < deadline, "nobody replaced it");
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -190,64 +194,64 @@ fn a_killed_process_is_replaced() {
     let lost = flood.lost();
     println!("{lost} of 1000 pings were lost over 5 kills");
     assert!(lost <= 5 * 25, "{lost} lost: more than 50 ms each");
-    bed.assert_no_drops();
+    testbed.assert_no_drops();
 }
 
 /// `install` waits for the hung process to be replaced, and succeeds only once the tables apply.
-fn one_that_hangs_is_replaced() {
-    let bed = Bed::new(Family::V4);
-    bed.install(1, Suite::Aes256Gcm);
-    let before = bed.pid(1);
-    bed.signal(1, "-STOP");
-    bed.install(2, Suite::Aes256Gcm);
-    assert_ne!(bed.pid(1), before);
-    bed.ping(0, &["-c", "3", "-i", "0.01", "-W", "2"]);
+fn a_hung_process_is_replaced() {
+    let testbed = Testbed::new(Family::V4);
+    testbed.install(1, Suite::Aes256Gcm);
+    let before = testbed.pid(1);
+    testbed.signal(1, "-STOP");
+    testbed.install(2, Suite::Aes256Gcm);
+    assert_ne!(testbed.pid(1), before);
+    testbed.ping(0, &["-c", "3", "-i", "0.01", "-W", "2"]);
 }
 
 fn an_upgrade_takes_over() {
-    let mut bed = Bed::new(Family::V4);
-    bed.install(1, Suite::Aes256Gcm);
+    let mut testbed = Testbed::new(Family::V4);
+    testbed.install(1, Suite::Aes256Gcm);
     let own = std::env::current_exe().unwrap();
-    let before = bed.pid(1);
-    bed.reopen(1, own.clone());
-    assert_eq!(bed.pid(1), before, "the same program goes on");
+    let before = testbed.pid(1);
+    testbed.reopen(1, own.clone());
+    assert_eq!(testbed.pid(1), before, "the same program goes on");
 
     let upgraded = std::env::temp_dir().join(format!("mvt-upgraded-{}", std::process::id()));
     std::fs::copy(own, &upgraded).unwrap();
-    let flood = bed.ping_in_background(0, &["-c", "500", "-i", "0.002", "-W", "1"]);
+    let flood = testbed.ping_in_background(0, &["-c", "500", "-i", "0.002", "-W", "1"]);
     std::thread::sleep(Duration::from_millis(200));
-    bed.reopen(1, upgraded.clone());
-    let after = bed.pid(1);
+    testbed.reopen(1, upgraded.clone());
+    let after = testbed.pid(1);
     let runs = std::fs::read_link(format!("/proc/{after}/exe")).unwrap();
     std::fs::remove_file(&upgraded).unwrap();
     assert_eq!(runs, upgraded);
     let lost = flood.lost();
     println!("{lost} of 500 pings were lost over an upgrade");
     assert!(lost <= 25, "{lost} lost: more than 50 ms");
-    bed.assert_no_drops();
+    testbed.assert_no_drops();
 }
 
 /// If the unreachable process stayed, it would share the TAP and the port, and take half the
 /// packets.
-fn one_that_nobody_finds_is_replaced() {
-    let mut bed = Bed::new(Family::V4);
-    bed.install(1, Suite::Aes256Gcm);
-    let before = bed.pid(1);
-    bed.remove_dir(1);
-    bed.reopen(1, std::env::current_exe().unwrap());
-    assert_ne!(bed.pid(1), before);
-    bed.address(1);
-    bed.install(2, Suite::Aes256Gcm);
-    bed.ping(0, &["-c", "20", "-i", "0.01", "-W", "2"]);
-    bed.ping(1, &["-c", "20", "-i", "0.01", "-W", "2"]);
+fn an_unreachable_process_is_replaced() {
+    let mut testbed = Testbed::new(Family::V4);
+    testbed.install(1, Suite::Aes256Gcm);
+    let before = testbed.pid(1);
+    testbed.remove_dir(1);
+    testbed.reopen(1, std::env::current_exe().unwrap());
+    assert_ne!(testbed.pid(1), before);
+    testbed.address(1);
+    testbed.install(2, Suite::Aes256Gcm);
+    testbed.ping(0, &["-c", "20", "-i", "0.01", "-W", "2"]);
+    testbed.ping(1, &["-c", "20", "-i", "0.01", "-W", "2"]);
 }
 
 fn rotation_loses_nothing() {
-    let bed = Bed::new(Family::V4);
-    bed.install(1, Suite::Aes256Gcm);
-    let flood = bed.ping_in_background(0, &["-c", "1500", "-i", "0.002", "-W", "1"]);
+    let testbed = Testbed::new(Family::V4);
+    testbed.install(1, Suite::Aes256Gcm);
+    let flood = testbed.ping_in_background(0, &["-c", "1500", "-i", "0.002", "-W", "1"]);
     for generation in 2..30 {
-        bed.install(generation, Suite::Aes256Gcm);
+        testbed.install(generation, Suite::Aes256Gcm);
         std::thread::sleep(Duration::from_millis(100));
     }
     assert_eq!(flood.lost(), 0);
@@ -255,32 +259,32 @@ fn rotation_loses_nothing() {
 
 /// Packets carry only the low 32 bits of their sequence number.
 fn numbers_cross_32_bits() {
-    let bed = Bed::new(Family::V4);
-    bed.install(1, Suite::Aes256Gcm);
-    bed.continue_after((1 << 32) - 1000);
-    let flood = bed.ping_in_background(0, &["-c", "2000", "-i", "0.001", "-W", "1"]);
+    let testbed = Testbed::new(Family::V4);
+    testbed.install(1, Suite::Aes256Gcm);
+    testbed.continue_after((1 << 32) - 1000);
+    let flood = testbed.ping_in_background(0, &["-c", "2000", "-i", "0.001", "-W", "1"]);
     assert_eq!(flood.lost(), 0);
-    assert!(bed.nodes.iter().all(|node| node.vtep.sent().values().any(|sent| *sent > 1 << 32)));
-    bed.assert_no_drops();
+    assert!(testbed.nodes.iter().all(|node| node.vtep.sent().values().any(|sent| *sent > 1 << 32)));
+    testbed.assert_no_drops();
 }
 
 /// Once the sequence numbers are used up, packets are dropped until new keys arrive. No packet is
 /// encrypted with a number beyond the limit.
 fn numbers_end() {
-    let bed = Bed::new(Family::V4);
-    bed.install(1, Suite::Aes256Gcm);
-    bed.continue_after(SEQUENCE_MAX - 100);
-    let flood = bed.ping_in_background(0, &["-c", "200", "-i", "0.002", "-W", "1"]);
+    let testbed = Testbed::new(Family::V4);
+    testbed.install(1, Suite::Aes256Gcm);
+    testbed.continue_after(SEQUENCE_MAX - 100);
+    let flood = testbed.ping_in_background(0, &["-c", "200", "-i", "0.002", "-W", "1"]);
     let lost = flood.lost();
-    let [from, to] = [0, 1].map(|node| bed.nodes[node].vtep.stats());
-    let (sealed, opened) = (
+    let [from, to] = [0, 1].map(|node| testbed.nodes[node].vtep.stats());
+    let (encrypted, decrypted) = (
         from.peers.values().map(|peer| peer.tx_packets).sum::<u64>(),
         to.peers.values().map(|peer| peer.rx_packets).sum::<u64>(),
     );
-    assert!((90..=100).contains(&sealed) && opened == sealed, "{sealed}, {opened}");
+    assert!((90..=100).contains(&encrypted) && decrypted == encrypted, "{encrypted}, {decrypted}");
     let exhausted = |(reason, count): &(&str, u64)| *count > 0 && *reason == "esp_exhausted";
     let drops: Vec<_> = from.drops.into_iter().filter(|(_, count)| *count > 0).collect();
-    assert!(drops.iter().all(exhausted) && lost == 200 - sealed, "{lost} lost: {drops:?}");
-    bed.install(2, Suite::Aes256Gcm);
-    bed.ping(0, &["-c", "20", "-i", "0.01", "-W", "2"]);
+    assert!(drops.iter().all(exhausted) && lost == 200 - encrypted, "{lost} lost: {drops:?}");
+    testbed.install(2, Suite::Aes256Gcm);
+    testbed.ping(0, &["-c", "20", "-i", "0.01", "-W", "2"]);
 }

@@ -100,7 +100,7 @@ impl Maps {
     }
 
     /// Whether these descriptors refer to the same two maps.
-    pub(crate) fn are(&self, (peers, inbound): &(OwnedFd, OwnedFd)) -> io::Result<bool> {
+    pub(crate) fn is_same_as(&self, (peers, inbound): &(OwnedFd, OwnedFd)) -> io::Result<bool> {
         Ok(identity(&self.peers.fd)? == identity(peers)?
             && identity(&self.inbound.fd)? == identity(inbound)?)
     }
@@ -115,7 +115,7 @@ impl Maps {
 
     /// The index of a node's published entry.
     pub(crate) fn find_peer(&self, node: NodeNumber) -> Option<u32> {
-        peer_places(node).find(|at| self.peer_at(*at).node.load(Ordering::Acquire) == node.get())
+        peer_indexes(node).find(|at| self.peer_at(*at).node.load(Ordering::Acquire) == node.get())
     }
 
     /// A node's published entry.
@@ -125,7 +125,7 @@ impl Maps {
 
     /// The index of an SA's published entry.
     pub(crate) fn find_inbound(&self, sa: &RxSa) -> Option<u32> {
-        inbound_places(sa).find(|at| {
+        inbound_indexes(sa).find(|at| {
             let entry = self.inbound_at(*at);
             entry.spi_be.load(Ordering::Acquire) == sa.spi.get().to_be()
                 && entry.id.load(Ordering::Relaxed) == sa.id.0
@@ -141,12 +141,12 @@ impl Maps {
 }
 
 /// The indexes at which the programs search for a node.
-pub(super) fn peer_places(node: NodeNumber) -> impl Iterator<Item = u32> + Clone {
+pub(super) fn peer_indexes(node: NodeNumber) -> impl Iterator<Item = u32> + Clone {
     (0..PLACES).map(move |nth| esp::peer_index(node.get(), nth))
 }
 
 /// The indexes at which the programs search for an SA.
-pub(super) fn inbound_places(sa: &RxSa) -> impl Iterator<Item = u32> + Clone + use<> {
+pub(super) fn inbound_indexes(sa: &RxSa) -> impl Iterator<Item = u32> + Clone + use<> {
     let spi = sa.spi.get();
     (0..PLACES).map(move |nth| esp::inbound_index(spi, nth))
 }

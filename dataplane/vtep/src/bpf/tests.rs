@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     lookup::Lookup,
-    state::{Home, State},
+    state::{State, WindowLocation},
     usage,
 };
 
@@ -201,7 +201,7 @@ fn needs_keys(state: &State, maps: Option<&Maps>, peer: &Peer) -> bool {
 }
 
 /// Takes a writer and its successors through rotations, changes of peers and a teardown.
-fn life(model: &Model, erases_between: bool) {
+fn run_lifecycle(model: &Model, erases_between: bool) {
     let steps = [
         vec![peer(1, 1, &[1])],
         vec![peer(1, 1, &[1, 2])],
@@ -234,9 +234,9 @@ fn life(model: &Model, erases_between: bool) {
             let tx = peer.bpf_tx.iter().filter(|sa| maps.taken(peer.node, sa).is_none());
             let rx: Vec<_> =
                 peer.bpf_rx.iter().filter(|sa| maps.find_inbound(sa).is_none()).collect();
-            let is_hurt =
+            let has_lost_sa =
                 tx.clone().count() > 0 || rx.iter().any(|it| it.epoch == peer.tx[0].epoch);
-            assert_eq!(needs_keys(&state, Some(maps), peer), is_hurt, "{:?}", model.kills);
+            assert_eq!(needs_keys(&state, Some(maps), peer), has_lost_sa, "{:?}", model.kills);
             assert!(peer.bpf_tx.is_some() || maps.peer(peer.node).unwrap().side().is_none());
             found += peer.bpf_rx.len() - rx.len();
             lost.extend(tx.map(|sa| ("tx", sa.id)).chain(rx.iter().map(|sa| ("rx", sa.id))));
@@ -253,11 +253,11 @@ fn the_writer_may_be_killed_after_any_store() {
     let maps = Arc::new(Maps::in_memory());
     for erases_between in [false, true] {
         let whole = Model::new(&maps, &[]);
-        life(&whole, erases_between);
+        run_lifecycle(&whole, erases_between);
         assert_eq!(whole.accepted.borrow().len(), 7);
         for store in 1..=whole.stores.get() {
             // The successor is killed too, early in its work.
-            life(&Model::new(&maps, &[store, store + 1 + store % 11]), erases_between);
+            run_lifecycle(&Model::new(&maps, &[store, store + 1 + store % 11]), erases_between);
         }
     }
 }
@@ -294,7 +294,7 @@ fn an_entry_that_retires_during_a_grace_period_waits_for_the_next() {
 }
 
 #[test]
-fn what_finds_no_room_stays_with_the_process() {
+fn an_sa_that_does_not_fit_stays_with_the_process() {
     let (state, model) = (State::create().unwrap(), Model::new(&Arc::new(Maps::in_memory()), &[]));
     let (mut writer, maps) = (model.writer(), &model.maps);
     let mut install = |peers: Vec<Peer>| {
@@ -315,19 +315,19 @@ fn what_finds_no_room_stays_with_the_process() {
     // With room, the outbound SA gets a place, since it is unused. The inbound one has a window.
     let [_, lookup] = [(); 2].map(|()| install(vec![peer(5, 5, &[5])]));
     assert!(maps.taken(node(5), &tx(5, 5)).is_some() && !in_map(&lookup, rx(5, 5).spi));
-    assert_eq!(state.rx_home(Slot::of(rx(5, 5).spi), rx(5, 5).id), Some(Home::State));
+    assert_eq!(state.rx_location(Slot::of(rx(5, 5).spi), rx(5, 5).id), Some(WindowLocation::State));
 }
 
 #[test]
-fn a_worn_or_lost_sa_asks_for_new_keys_once() {
+fn an_exhausted_or_lost_sa_asks_for_new_keys_once() {
     let (state, model) = (State::create().unwrap(), Model::new(&Arc::new(Maps::in_memory()), &[]));
     let (old, new) = ([peer(1, 1, &[1])], [peer(1, 2, &[1, 2])]);
     assert!(!needs_keys(&state, None, &old[0]), "an SA that had no place is not lost");
     model.writer().apply(&old, &state);
     let sequence = &model.maps.peer_at(0).in_use().unwrap().sequence;
-    for (taken, is_worn) in [((1 << 31) - 1, false), (1 << 31, true)] {
+    for (taken, is_exhausted) in [((1 << 31) - 1, false), (1 << 31, true)] {
         sequence.store(taken, Relaxed);
-        assert_eq!(needs_keys(&state, Some(&model.maps), &old[0]), is_worn);
+        assert_eq!(needs_keys(&state, Some(&model.maps), &old[0]), is_exhausted);
     }
     assert_eq!(state.take(tx(1, 1).slot, tx(1, 1).id, 1), None, "the process cannot use it");
 

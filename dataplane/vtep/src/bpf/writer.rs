@@ -26,9 +26,9 @@ use mesh_types::NodeNumber;
 use super::{
     Maps,
     entries::Secret,
-    maps::{inbound_places, peer_places},
+    maps::{inbound_indexes, peer_indexes},
 };
-use crate::state::{Home, State};
+use crate::state::{State, WindowLocation};
 
 /// The only cipher that the programs have.
 const SUITE: Suite = Suite::Chacha20Poly1305;
@@ -143,7 +143,7 @@ impl<R: Readers> Writer<R> {
     /// Unpublishes and erases everything. No packet thread may use the maps any more.
     pub(crate) fn clear(mut self) {
         self.retire_all_but(BTreeSet::new());
-        self.settle();
+        self.erase_retired();
     }
 
     /// The entries that wait to be erased, if there are any. Pass them to [`Self::erase`] after a
@@ -161,7 +161,7 @@ impl<R: Readers> Writer<R> {
     }
 
     /// Waits for a grace period, and erases all retired entries.
-    fn settle(&mut self) {
+    fn erase_retired(&mut self) {
         if let Some(batch) = self.retired() {
             self.readers.wait();
             self.erase(batch);
@@ -169,21 +169,21 @@ impl<R: Readers> Writer<R> {
     }
 
     /// Returns the first of these places that is not published, once it is erased.
-    fn vacancy<P: Copy>(
+    fn claim_free_entry<P: Copy>(
         &mut self,
         mut places: impl Iterator<Item = P>,
         entry: impl Fn(P) -> Entry,
     ) -> Option<P> {
         let place = places.find(|place| !self.published.contains(&entry(*place)))?;
         if self.retired.contains_key(&entry(place)) {
-            self.settle();
+            self.erase_retired();
         }
         self.published.insert(entry(place));
         Some(place)
     }
 
     fn add_peer(&mut self, node: NodeNumber, state: &State) -> Option<u32> {
-        let at = self.vacancy(peer_places(node), Entry::Peer)?;
+        let at = self.claim_free_entry(peer_indexes(node), Entry::Peer)?;
         let peer = self.maps.peer_at(at);
         // The counters continue from those of the peer's entry in earlier maps.
         for (counter, count) in peer.counters().into_iter().zip(state.bpf_counts(node, None)) {
@@ -196,12 +196,12 @@ impl<R: Readers> Writer<R> {
     /// Returns an inbound SA's entry, which is written if the SA is new and there is room.
     fn inbound(&mut self, peer: u32, sa: &RxSa, state: &State) -> Option<Entry> {
         let slot = Slot::of(sa.spi);
-        match state.rx_home(slot, sa.id) {
-            Some(Home::Map) => return self.maps.find_inbound(sa).map(Entry::Inbound),
-            Some(Home::State) => return None,
+        match state.rx_location(slot, sa.id) {
+            Some(WindowLocation::Map) => return self.maps.find_inbound(sa).map(Entry::Inbound),
+            Some(WindowLocation::State) => return None,
             None => {}
         }
-        let at = self.vacancy(inbound_places(sa), Entry::Inbound)?;
+        let at = self.claim_free_entry(inbound_indexes(sa), Entry::Inbound)?;
         let entry = self.maps.inbound_at(at);
         self.store(&entry.id, sa.id.0);
         self.store_half(&entry.peer, peer);
@@ -219,7 +219,7 @@ impl<R: Readers> Writer<R> {
             let is_in_use = peer.in_use()?.id.load(Ordering::Relaxed) == sa.id.0;
             return peer.side().filter(|_| is_in_use).map(|side| Entry::Outbound(at, side));
         }
-        let side = self.vacancy(0..2, |side| Entry::Outbound(at, side))?;
+        let side = self.claim_free_entry(0..2, |side| Entry::Outbound(at, side))?;
         let peer = self.maps.peer_at(at);
         let entry = &peer.outbound[side];
         self.store(&entry.id, sa.id.0);

@@ -47,7 +47,7 @@ struct Relayed {
     sent: (u64, Option<Duration>),
 }
 
-struct Upkeep<'a> {
+struct Timers<'a> {
     shared: &'a Shared,
     outbox: Outbox<'a>,
     start: Instant,
@@ -64,7 +64,7 @@ pub(crate) fn run<'a>(
     receive: impl Fn(&'a OwnedFd) -> io::Result<()>,
 ) -> io::Error {
     let mut view = View::new(shared, worker);
-    let mut upkeep = Upkeep {
+    let mut timers = Timers {
         shared,
         outbox: Outbox::new(shared, socket, 0, WhenFull::Drop),
         start: Instant::now(),
@@ -75,18 +75,18 @@ pub(crate) fn run<'a>(
     loop {
         let (lookup, new) = view.begin();
         if new {
-            upkeep.tables_changed(&lookup);
+            timers.tables_changed(&lookup);
         }
         let pause = if lookup.outbound_only { TICK } else { Duration::MAX };
         if lookup.outbound_only {
-            let now = upkeep.time(Instant::now());
-            if let Some(socket) = upkeep.keep_alive(&lookup, now, local.ip())
+            let now = timers.time(Instant::now());
+            if let Some(socket) = timers.keep_alive(&lookup, now, local.ip())
                 && let Err(error) = receive(socket)
             {
                 return error;
             }
-            upkeep.probe_relays(&lookup, now);
-            upkeep.outbox.flush();
+            timers.probe_relays(&lookup, now);
+            timers.outbox.flush();
             // A new spare port gets its number from the first send, so this follows the flush.
             shared.set_source_port(&lookup, shared.spare_port.number().unwrap_or(local.port()));
         }
@@ -98,7 +98,7 @@ pub(crate) fn run<'a>(
         loop {
             match events.recv_timeout(pause.saturating_sub(ticked.elapsed())) {
                 Ok(Event::Reply(peer, echo, at)) => {
-                    upkeep.answered(peer, echo, at);
+                    timers.answered(peer, echo, at);
                     // A stream of replies must not keep the timers from running.
                     if at.saturating_duration_since(ticked) >= TICK {
                         break;
@@ -111,7 +111,7 @@ pub(crate) fn run<'a>(
     }
 }
 
-impl<'a> Upkeep<'a> {
+impl<'a> Timers<'a> {
     /// The time in whole microseconds, as an echo carries it.
     fn time(&self, at: Instant) -> Duration {
         Duration::from_micros(at.saturating_duration_since(self.start).as_micros() as u64)

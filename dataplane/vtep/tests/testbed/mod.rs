@@ -32,9 +32,9 @@ pub(crate) struct Node {
     dir: PathBuf,
 }
 
-pub(crate) struct Bed {
+pub(crate) struct Testbed {
     pub(crate) nodes: Vec<Node>,
-    /// The family of the packets that [`Bed::ping`] and [`Bed::iperf`] send through the tunnel.
+    /// The family of the inner packets of [`Testbed::ping`] and [`Testbed::iperf`].
     inner: Family,
 }
 
@@ -72,17 +72,17 @@ pub(crate) fn number(node: usize) -> NodeNumber {
     NodeNumber::new(node as u64 + 1).unwrap()
 }
 
-impl Bed {
+impl Testbed {
     pub(crate) fn new(family: Family) -> Self {
         static BEDS: AtomicU32 = AtomicU32::new(0);
-        let bed = BEDS.fetch_add(1, Ordering::Relaxed);
-        let name = |node: usize| format!("mvt-{}-{bed}-{node}", std::process::id());
+        let testbed = BEDS.fetch_add(1, Ordering::Relaxed);
+        let name = |node: usize| format!("mvt-{}-{testbed}-{node}", std::process::id());
         for node in 0..2 {
             run("ip", &["netns", "add", &name(node)]);
             run("ip", &["-n", &name(node), "link", "set", "lo", "up"]);
             // Otherwise each retransmission changes a flow's hash, and possibly its queue.
-            let keep = "echo 0 > /proc/sys/net/core/txrehash";
-            run("ip", &["netns", "exec", &name(node), "sh", "-c", keep]);
+            let disable_rehash = "echo 0 > /proc/sys/net/core/txrehash";
+            run("ip", &["netns", "exec", &name(node), "sh", "-c", disable_rehash]);
         }
         let (a, b) = (name(0), name(1));
         run("ip", &["-n", &a, "link", "add", "up0", "type", "veth", "peer", "up0", "netns", &b]);
@@ -102,10 +102,10 @@ impl Bed {
             let vtep = Self::open(node, &netns, local, dir.clone(), env::current_exe().unwrap());
             Node { netns, vtep, local, dir }
         });
-        let bed = Self { nodes: nodes.into(), inner: Family::V4 };
-        bed.address(0);
-        bed.address(1);
-        bed
+        let testbed = Self { nodes: nodes.into(), inner: Family::V4 };
+        testbed.address(0);
+        testbed.address(1);
+        testbed
     }
 
     /// Gives a node's TAP its MAC and IP address, and a neighbour entry for the other node.
@@ -361,7 +361,7 @@ impl Pings {
     }
 }
 
-impl Drop for Bed {
+impl Drop for Testbed {
     fn drop(&mut self) {
         for node in &self.nodes {
             let _ = node.vtep.shutdown();

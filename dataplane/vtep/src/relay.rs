@@ -6,7 +6,7 @@ use mesh_esp::envelope;
 
 use crate::{
     lookup::{Lookup, RxEntry},
-    outbox::{Outbox, WHOLE},
+    outbox::{NO_FRAGMENTS, Outbox},
     rx::Run,
     state::{Drop, State},
 };
@@ -44,7 +44,7 @@ pub(crate) fn run(
             let limit = if header.oversized {
                 state.peer(header.destination).datagram_max()
             } else {
-                WHOLE
+                NO_FRAGMENTS
             };
             outbox.forward(lookup, to, packet, limit).map(|()| packet.len())
         };
