@@ -55,13 +55,13 @@ struct Path {
     config: Value,
 }
 
-fn beside(program: &str) -> Result<PathBuf> {
+fn sibling_program(program: &str) -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name(program))
 }
 
 /// Removes the lab, if there is one.
 pub(crate) fn clean() {
-    if let Ok(meshctl) = beside("meshctl") {
+    if let Ok(meshctl) = sibling_program("meshctl") {
         let _ = sh(&format!("{} lab down --name {LAB}", meshctl.display()));
     }
 }
@@ -113,7 +113,7 @@ pub(crate) fn run(options: &Cni) -> Result<()> {
 fn set_up() -> Result<(Lab, Vec<Path>)> {
     let program = std::path::Path::new(PLUGINS).join(BRIDGE);
     ensure!(program.exists(), "{} is missing: run `cargo xtask setup`", program.display());
-    let meshctl = beside("meshctl")?;
+    let meshctl = sibling_program("meshctl")?;
     let meshctl = meshctl.display();
     sh(&format!("{meshctl} lab up --name {LAB} --managers 1 --workers 1"))?;
     let lab = Lab::open(&LAB.parse::<LabName>()?)?;
@@ -132,7 +132,7 @@ fn set_up() -> Result<(Lab, Vec<Path>)> {
             let config = json!({"cniVersion": "1.0.0", "name": network, "type": "mesh-cni",
                 "socket": lab.places().socket(machine)});
             let name = format!("mesh, {network}, {role}");
-            paths.push(Path { name, machine, program: beside("mesh-cni")?, config });
+            paths.push(Path { name, machine, program: sibling_program("mesh-cni")?, config });
         }
     }
     Ok((lab, paths))
@@ -142,10 +142,10 @@ fn set_up() -> Result<(Lab, Vec<Path>)> {
 /// time that it returns.
 fn add_and_del(path: &Path) -> Result<[f64; 2]> {
     thread::scope(|scope| {
-        let (made, namespace) = mpsc::channel();
+        let (sender, namespace) = mpsc::channel();
         let (_holds, held) = mpsc::channel::<()>();
         scope.spawn(move || {
-            let _ = made.send(unshare(CloneFlags::CLONE_NEWNET).map(|()| gettid()));
+            let _ = sender.send(unshare(CloneFlags::CLONE_NEWNET).map(|()| gettid()));
             let _ = held.recv();
         });
         let id = namespace.recv()?.context("making a namespace")?.to_string();

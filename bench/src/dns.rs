@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 
 use crate::{
-    dns_servers::{MESH, Place, Server, name},
+    dns_servers::{MESH, Server, Testbed, name},
     shell::sh,
     table::{self, Figure, Row, Verdict},
 };
@@ -47,18 +47,18 @@ struct Run {
 }
 
 pub(crate) fn run(options: &Dns) -> Result<()> {
-    ensure!((2..=30_000).contains(&options.names), "--names is 2 to 30000");
-    ensure!(options.rounds > 0 && options.secs > 0, "--rounds and --secs are at least 1");
-    let place = Place::make()?;
-    let questions = place.path("questions");
-    fs::write(&questions, questions_in_disorder(options.names))?;
-    let servers = Server::start_all(&place, options.names, SERVER_CPU)?;
+    ensure!((2..=30_000).contains(&options.names), "--names must be 2 to 30000");
+    ensure!(options.rounds > 0 && options.secs > 0, "--rounds and --secs must be at least 1");
+    let testbed = Testbed::make()?;
+    let questions = testbed.path("questions");
+    fs::write(&questions, shuffled_questions(options.names))?;
+    let servers = Server::start_all(&testbed, options.names, SERVER_CPU)?;
 
     let mut load = Measured::of(&servers);
     in_turns(&servers, options.rounds, |at, round| {
         let server = &servers[at];
         eprintln!("queries per second · {} · round {}", server.name, round + 1);
-        let run = dnsperf(&place, server, &questions, options.secs, None)?;
+        let run = dnsperf(&testbed, server, &questions, options.secs, None)?;
         load.add(at, run.per_second / 1e3, &run);
         Ok(())
     })?;
@@ -74,8 +74,8 @@ pub(crate) fn run(options: &Dns) -> Result<()> {
     in_turns(&servers, options.rounds, |at, round| {
         let server = &servers[at];
         eprintln!("time to the answer at {half}/s · {} · round {}", server.name, round + 1);
-        let times = place.path("times");
-        let run = dnsperf(&place, server, &questions, options.secs, Some((half, &times)))?;
+        let times = testbed.path("times");
+        let run = dnsperf(&testbed, server, &questions, options.secs, Some((half, &times)))?;
         let [p50, p99] = percentiles(&times)?;
         median.add(at, p50, &run);
         late.add(at, p99, &run);
@@ -153,7 +153,7 @@ impl Measured {
 }
 
 /// Returns about eight queries per name, in a pseudo-random order that defeats caches.
-fn questions_in_disorder(names: usize) -> String {
+fn shuffled_questions(names: usize) -> String {
     let mut text = String::new();
     let mut number = 1_u64;
     for _ in 0..names * 8 {
@@ -169,7 +169,7 @@ fn questions_in_disorder(names: usize) -> String {
 /// Runs dnsperf once against a server. `timed` gives a fixed query rate, and a file that receives
 /// one line per answer.
 fn dnsperf(
-    place: &Place,
+    testbed: &Testbed,
     server: &Server,
     questions: &Path,
     secs: u64,
@@ -177,11 +177,11 @@ fn dnsperf(
 ) -> Result<Run> {
     let (rate, to) = match timed {
         Some((rate, to)) => (format!(" -v -Q {rate}"), to.to_owned()),
-        None => (String::new(), place.path("summary")),
+        None => (String::new(), testbed.path("summary")),
     };
     // A shell redirects the output to a file. It must not pass through this process, which has no
     // CPU of its own.
-    let script = place.path("dnsperf.sh");
+    let script = testbed.path("dnsperf.sh");
     let line = format!(
         "exec taskset -c {CLIENT_CPU} dnsperf -s {} -p {} -d {} -l {secs} -c 8 -q 200{rate} >{} 2>&1\n",
         server.address,
@@ -190,14 +190,14 @@ fn dnsperf(
         to.display()
     );
     fs::write(&script, line)?;
-    sh(&format!("nsenter --net={} sh {}", place.netns.0.display(), script.display()))?;
+    sh(&format!("nsenter --net={} sh {}", testbed.netns.0.display(), script.display()))?;
     let summary = summary_of(&to)?;
     let number = |key: &str| {
         let line = summary.iter().find_map(|line| line.trim().strip_prefix(key));
         let word = line.and_then(|line| line.split_whitespace().next());
         word.and_then(|word| word.parse::<f64>().ok())
     };
-    let per_second = number("Queries per second:").context("dnsperf says no rate")?;
+    let per_second = number("Queries per second:").context("dnsperf printed no rate")?;
     let lost = number("Queries lost:").unwrap_or(0.0) as u64;
     let completed = number("Queries completed:").unwrap_or(0.0) as u64;
     let codes = summary.iter().find_map(|line| line.trim().strip_prefix("Response codes:"));

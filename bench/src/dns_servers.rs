@@ -34,28 +34,28 @@ pub(crate) const MESH: &str = "mesh";
 
 /// The servers' namespace and directory, which are removed when dropped.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct Testbed {
     pub(crate) netns: Netns,
     pub(crate) dir: PathBuf,
 }
 
-impl Drop for Place {
+impl Drop for Testbed {
     fn drop(&mut self) {
         let _ = sh(&format!("ip netns del {NAMESPACE}"));
         let _ = fs::remove_dir_all(&self.dir);
     }
 }
 
-impl Place {
+impl Testbed {
     pub(crate) fn make() -> Result<Self> {
         let _ = sh(&format!("ip netns del {NAMESPACE}"));
         sh(&format!("ip netns add {NAMESPACE}"))?;
         // The directory is in memory, because dnsperf writes a line for every timed answer.
         let dir = PathBuf::from(format!("/dev/shm/{NAMESPACE}-{}", std::process::id()));
         fs::create_dir_all(&dir)?;
-        let place = Self { netns: Netns::named(NAMESPACE), dir };
-        place.netns.sh("ip link set lo up")?;
-        Ok(place)
+        let testbed = Self { netns: Netns::named(NAMESPACE), dir };
+        testbed.netns.sh("ip link set lo up")?;
+        Ok(testbed)
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -96,29 +96,29 @@ impl Drop for Server {
 
 impl Server {
     /// Starts all servers and waits until they answer.
-    pub(crate) fn start_all(place: &Place, names: usize, cpu: usize) -> Result<Vec<Self>> {
+    pub(crate) fn start_all(testbed: &Testbed, names: usize, cpu: usize) -> Result<Vec<Self>> {
         let servers = vec![
-            mesh(place, names, cpu)?,
-            unbound(place, names, cpu)?,
-            nsd(place, names, cpu)?,
-            dnsmasq(place, names, cpu)?,
+            mesh(testbed, names, cpu)?,
+            unbound(testbed, names, cpu)?,
+            nsd(testbed, names, cpu)?,
+            dnsmasq(testbed, names, cpu)?,
         ];
         for server in &servers {
-            server.wait_for(place, names)?;
+            server.wait_for(testbed, names)?;
         }
         Ok(servers)
     }
 
     fn start(
-        place: &Place,
+        testbed: &Testbed,
         name: &'static str,
         (address, port): (Ipv4Addr, u16),
         cpu: usize,
         words: &[&str],
     ) -> Result<Self> {
-        let log = fs::File::create(place.path(&format!("{name}.log")))?;
+        let log = fs::File::create(testbed.path(&format!("{name}.log")))?;
         let child = Command::new("nsenter")
-            .arg(format!("--net={}", place.netns.0.display()))
+            .arg(format!("--net={}", testbed.netns.0.display()))
             .args(["taskset", "-c", &cpu.to_string()])
             .args(words)
             .stdin(Stdio::null())
@@ -130,7 +130,7 @@ impl Server {
     }
 
     /// Waits until the first and the last name are served.
-    fn wait_for(&self, place: &Place, names: usize) -> Result<()> {
+    fn wait_for(&self, testbed: &Testbed, names: usize) -> Result<()> {
         let end = Instant::now() + START;
         for number in [0, names - 1] {
             let (name, address) = name(number);
@@ -138,9 +138,9 @@ impl Server {
                 "dig @{} -p {} +short +tries=1 +time=1 {name}.app",
                 self.address, self.port
             );
-            while place.netns.sh(&ask).unwrap_or_default().trim() != address.to_string() {
+            while testbed.netns.sh(&ask).unwrap_or_default().trim() != address.to_string() {
                 if Instant::now() > end {
-                    let log = fs::read_to_string(place.path(&format!("{}.log", self.name)));
+                    let log = fs::read_to_string(testbed.path(&format!("{}.log", self.name)));
                     bail!("{} does not serve {name}.app: {}", self.name, log.unwrap_or_default());
                 }
                 std::thread::sleep(Duration::from_millis(50));
@@ -176,9 +176,9 @@ impl Server {
     }
 }
 
-fn mesh(place: &Place, names: usize, cpu: usize) -> Result<Server> {
+fn mesh(testbed: &Testbed, names: usize, cpu: usize) -> Result<Server> {
     let exe = std::env::current_exe()?.with_file_name("meshd");
-    let (socket, state) = (place.path("control.sock"), place.path("last.json"));
+    let (socket, state) = (testbed.path("control.sock"), testbed.path("last.json"));
     let words = ["dns", "--control-socket"].map(str::to_owned);
     let words: Vec<String> = [exe.display().to_string()]
         .into_iter()
@@ -186,7 +186,7 @@ fn mesh(place: &Place, names: usize, cpu: usize) -> Result<Server> {
         .chain([socket.display().to_string(), "--state-file".into(), state.display().to_string()])
         .collect();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let server = Server::start(place, MESH, (RESOLVER_ADDRESS, RESOLVER_PORT), cpu, &words)?;
+    let server = Server::start(testbed, MESH, (RESOLVER_ADDRESS, RESOLVER_PORT), cpu, &words)?;
     let end = Instant::now() + START;
     let mut control = loop {
         match UnixStream::connect(&socket) {
@@ -195,7 +195,7 @@ fn mesh(place: &Place, names: usize, cpu: usize) -> Result<Server> {
             Err(_) => std::thread::sleep(Duration::from_millis(20)),
         }
     };
-    let request = Request::Snapshot(Box::new(snapshot(place, names)?));
+    let request = Request::Snapshot(Box::new(snapshot(testbed, names)?));
     let body = serde_json::to_vec(&request)?;
     control.write_all(&u32::try_from(body.len())?.to_be_bytes())?;
     control.write_all(&body)?;
@@ -213,7 +213,7 @@ fn mesh(place: &Place, names: usize, cpu: usize) -> Result<Server> {
 }
 
 /// Builds a resolver snapshot with `names` services, each with a VIP and one task.
-fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
+fn snapshot(testbed: &Testbed, names: usize) -> Result<Snapshot> {
     let network = NetworkId::from_bits(1);
     let service = |number: usize| {
         let (name, vip) = name(number);
@@ -272,7 +272,7 @@ fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
         endpoints: (0..names).filter_map(endpoint).collect(),
         tasks: vec![TaskView {
             task: TaskId::from_bits(1 << 64),
-            netns: place.netns.0.clone(),
+            netns: testbed.netns.0.clone(),
             networks: vec![network],
             forward: true,
             servers: Vec::new(),
@@ -289,39 +289,39 @@ fn snapshot(place: &Place, names: usize) -> Result<Snapshot> {
     })
 }
 
-fn unbound(place: &Place, names: usize, cpu: usize) -> Result<Server> {
+fn unbound(testbed: &Testbed, names: usize, cpu: usize) -> Result<Server> {
     let port = 5301;
     let data: String = (0..names)
         .map(name)
         .map(|(name, address)| format!("  local-data: \"{name}.app. 5 IN A {address}\"\n"))
         .collect();
-    let path = place.write(
+    let path = testbed.write(
         "unbound.conf",
         &format!(
             "server:\n  interface: 127.0.0.1@{port}\n  num-threads: 1\n  do-daemonize: no\n  \
              username: \"\"\n  chroot: \"\"\n  directory: \"{0}\"\n  pidfile: \"\"\n  \
              use-syslog: no\n  logfile: \"\"\n  verbosity: 0\n  module-config: \"iterator\"\n  \
              local-zone: \"app.\" static\n{data}remote-control:\n  control-enable: no\n",
-            place.dir.display()
+            testbed.dir.display()
         ),
     )?;
     let words = ["unbound", "-d", "-c", &path.display().to_string()];
-    Server::start(place, "unbound", (Ipv4Addr::LOCALHOST, port), cpu, &words)
+    Server::start(testbed, "unbound", (Ipv4Addr::LOCALHOST, port), cpu, &words)
 }
 
-fn nsd(place: &Place, names: usize, cpu: usize) -> Result<Server> {
+fn nsd(testbed: &Testbed, names: usize, cpu: usize) -> Result<Server> {
     let port = 5302;
     let records: String =
         (0..names).map(name).map(|(name, address)| format!("{name} 5 IN A {address}\n")).collect();
-    place.write(
+    testbed.write(
         "app.zone",
         &format!(
             "$ORIGIN app.\n@ 5 IN SOA app. app. 1 5 5 5 5\n@ 5 IN NS ns.app.\nns 5 IN A 127.0.0.1\n\
              {records}"
         ),
     )?;
-    let dir = place.dir.display();
-    let path = place.write(
+    let dir = testbed.dir.display();
+    let path = testbed.write(
         "nsd.conf",
         &format!(
             "server:\n  ip-address: 127.0.0.1@{port}\n  server-count: 1\n  username: \"\"\n  \
@@ -333,14 +333,14 @@ fn nsd(place: &Place, names: usize, cpu: usize) -> Result<Server> {
         ),
     )?;
     let words = ["nsd", "-d", "-c", &path.display().to_string()];
-    Server::start(place, "nsd", (Ipv4Addr::LOCALHOST, port), cpu, &words)
+    Server::start(testbed, "nsd", (Ipv4Addr::LOCALHOST, port), cpu, &words)
 }
 
-fn dnsmasq(place: &Place, names: usize, cpu: usize) -> Result<Server> {
+fn dnsmasq(testbed: &Testbed, names: usize, cpu: usize) -> Result<Server> {
     let port = 5303;
     let hosts: String =
         (0..names).map(name).map(|(name, address)| format!("{address} {name}.app\n")).collect();
-    let path = place.write("hosts", &hosts)?;
+    let path = testbed.write("hosts", &hosts)?;
     let hosts = format!("--addn-hosts={}", path.display());
     let words = [
         "dnsmasq",
@@ -358,5 +358,5 @@ fn dnsmasq(place: &Place, names: usize, cpu: usize) -> Result<Server> {
         "--pid-file=",
         &hosts,
     ];
-    Server::start(place, "dnsmasq", (Ipv4Addr::LOCALHOST, port), cpu, &words)
+    Server::start(testbed, "dnsmasq", (Ipv4Addr::LOCALHOST, port), cpu, &words)
 }

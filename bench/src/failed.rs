@@ -31,7 +31,7 @@ impl Failed {
 
     /// Fails if anything was not measured.
     pub(crate) fn result(&self) -> Result<()> {
-        ensure!(self.0.is_empty(), "not all was measured: {}", self.0.join("; "));
+        ensure!(self.0.is_empty(), "some measurements failed: {}", self.0.join("; "));
         Ok(())
     }
 }

@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn numbers_have_three_digits() {
-        let shown = [0.134, 4.912, 9.996, 131.8, 999.6, 19_010.9].map(number);
-        assert_eq!(shown, ["0.13", "4.91", "10.0", "132", "1,000", "19,011"]);
+        let formatted = [0.134, 4.912, 9.996, 131.8, 999.6, 19_010.9].map(number);
+        assert_eq!(formatted, ["0.13", "4.91", "10.0", "132", "1,000", "19,011"]);
     }
 }

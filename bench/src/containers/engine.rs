@@ -81,8 +81,8 @@ impl Drop for Engines {
 
 /// The engine's version.
 pub(super) fn version() -> Result<String> {
-    let said = sh(&format!("{PEER}/usr/sbin/dockerd --version"))?;
-    let version = said.split_whitespace().nth(2).context("dockerd says no version")?;
+    let output = sh(&format!("{PEER}/usr/sbin/dockerd --version"))?;
+    let version = output.split_whitespace().nth(2).context("dockerd printed no version")?;
     Ok(version.trim_end_matches(',').to_owned())
 }
 

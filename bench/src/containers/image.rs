@@ -42,13 +42,13 @@ pub(super) fn large() -> Result<PathBuf> {
     if layout.exists() {
         return Ok(layout);
     }
-    eprintln!("making an image of 240 MB");
+    eprintln!("building an image of 240 MB");
     let work = layout.with_extension("work");
     let _ = fs::remove_dir_all(&work);
     fs::create_dir_all(&work)?;
-    let made = work.join("layout");
-    let image = format!("{}:latest", made.display());
-    umoci(&["init", "--layout", &made.display().to_string()])?;
+    let staging = work.join("layout");
+    let image = format!("{}:latest", staging.display());
+    umoci(&["init", "--layout", &staging.display().to_string()])?;
     umoci(&["new", "--image", &image])?;
     let mut files = Vec::new();
     collect(Path::new(FROM), &mut files)?;
@@ -70,7 +70,7 @@ pub(super) fn large() -> Result<PathBuf> {
             .arg(&list))?;
         umoci(&["raw", "add-layer", "--image", &image, &tar.display().to_string()])?;
     }
-    fs::rename(&made, &layout)?;
+    fs::rename(&staging, &layout)?;
     fs::remove_dir_all(&work)?;
     Ok(layout)
 }
@@ -103,7 +103,7 @@ pub(super) fn copy(layout: &Path, to: &str) -> [String; 7] {
 /// Runs a command to completion. If it fails, the error includes its standard error.
 pub(super) fn run(command: &mut Command) -> Result<()> {
     let output = command.output().with_context(|| format!("run {command:?}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?}: {}: {}", output.status, said.trim());
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?}: {}: {}", output.status, stderr.trim());
     Ok(())
 }

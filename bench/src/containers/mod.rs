@@ -151,7 +151,7 @@ struct Guard(LabName);
 impl Drop for Guard {
     fn drop(&mut self) {
         if let Err(e) = down(&self.0) {
-            eprintln!("the lab {} stays: {e:#}", self.0);
+            eprintln!("cannot remove the lab {}: {e:#}", self.0);
         }
     }
 }

@@ -121,8 +121,8 @@ fn commands(options: &Options, clients: &[Client; 2]) -> Result<[Row; 2]> {
 }
 
 fn traffic(options: &Options, [mesh, docker]: &[Client; 2]) -> Result<[Row; 2]> {
-    let bare = Pair::new("bench-bare")?;
-    let (client, server, to) = (bare.netns(0), bare.netns(1), ADDRESSES[1].to_owned());
+    let veth = Pair::new("bench-bare")?;
+    let (client, server, to) = (veth.netns(0), veth.netns(1), ADDRESSES[1].to_owned());
     let paths =
         [mesh.path(MESH)?, docker.path(DOCKER)?, Path { name: NO_ENGINE, client, server, to }];
     let sample = |path: &Path, work: &str, figure: &str| -> Result<f64> {
@@ -181,9 +181,9 @@ impl Client {
     /// Returns the network namespace and the address of a service's container.
     fn container(&self, service: &str) -> Result<(Netns, String)> {
         let route = format!("/containers/{PROJECT}-{service}-1/json");
-        let shown = http::call(&self.socket, "GET", &route, None)?;
-        let network = &shown["NetworkSettings"]["Networks"][format!("{PROJECT}_default")];
-        let found = shown["State"]["Pid"].as_u64().zip(network["IPAddress"].as_str());
+        let inspected = http::call(&self.socket, "GET", &route, None)?;
+        let network = &inspected["NetworkSettings"]["Networks"][format!("{PROJECT}_default")];
+        let found = inspected["State"]["Pid"].as_u64().zip(network["IPAddress"].as_str());
         let (pid, address) = found.with_context(|| format!("{route} has no pid or address"))?;
         Ok((Netns(format!("/proc/{pid}/ns/net").into()), address.to_owned()))
     }

@@ -8,7 +8,7 @@
 mod etcd;
 mod load;
 mod node;
-mod place;
+mod testbed;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -16,7 +16,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
-use self::place::{Member, Place, Store};
+use self::testbed::{Member, Store, Testbed};
 use crate::table::{self, Figure, Row, Verdict};
 
 /// The names of the paths in the table.
@@ -75,11 +75,11 @@ enum At {
 }
 
 pub(crate) fn run(options: &Control) -> Result<()> {
-    ensure!(options.rounds > 0 && options.secs > 0, "--rounds and --secs are at least 1");
-    let place = Place::make(&options.disk)?;
+    ensure!(options.rounds > 0 && options.secs > 0, "--rounds and --secs must be at least 1");
+    let testbed = Testbed::make(&options.disk)?;
     let stores: [(&str, At, Box<dyn Store>); 3] = {
-        let mesh = std::rc::Rc::new(std::cell::RefCell::new(place::Mesh::start(&place)?));
-        let etcd = place::Etcd::start(&place)?;
+        let mesh = std::rc::Rc::new(std::cell::RefCell::new(testbed::Mesh::start(&testbed)?));
+        let etcd = testbed::Etcd::start(&testbed)?;
         [
             (MESH, At::Leader, Box::new(std::rc::Rc::clone(&mesh))),
             (FORWARDED, At::Follower, Box::new(mesh)),
@@ -96,10 +96,10 @@ pub(crate) fn run(options: &Control) -> Result<()> {
                 order.reverse();
             }
             for at in order {
-                let (name, whom, store) = &mut stores[at];
+                let (name, endpoint, store) = &mut stores[at];
                 eprintln!("{clients} clients · {name} · round {}", round + 1);
-                let whom = member(&mut **store, *whom)?;
-                let done = store.load(whom, clients, Duration::from_secs(options.secs))?;
+                let endpoint = member(&mut **store, *endpoint)?;
+                let done = store.load(endpoint, clients, Duration::from_secs(options.secs))?;
                 rounds[at].0.push(number(&done, "per_second")?);
                 rounds[at].1.push(number(&done, "p50_us")?);
                 rounds[at].2 += number(&done, "failed")? as u64;
@@ -126,9 +126,9 @@ pub(crate) fn run(options: &Control) -> Result<()> {
     }
     let mut gaps = vec![(Vec::new(), 0); stores.len()];
     for death in 0..options.deaths {
-        for (at, (name, whom, store)) in stores.iter_mut().enumerate() {
+        for (at, (name, endpoint, store)) in stores.iter_mut().enumerate() {
             // A dead leader cannot answer, so this measurement always writes through a follower.
-            if (*name, *whom) == (MESH, At::Leader) {
+            if (*name, *endpoint) == (MESH, At::Leader) {
                 continue;
             }
             eprintln!("the leader dies · {name} · {}", death + 1);
@@ -180,9 +180,9 @@ fn number(of: &Value, key: &str) -> Result<f64> {
     of[key].as_f64().with_context(|| format!("no `{key}` in {of}"))
 }
 
-fn member(store: &mut dyn Store, whom: At) -> Result<Member> {
+fn member(store: &mut dyn Store, endpoint: At) -> Result<Member> {
     let leader = store.leader()?;
-    Ok(match whom {
+    Ok(match endpoint {
         At::Leader => leader,
         At::Follower => leader.other(),
     })

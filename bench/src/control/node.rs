@@ -59,7 +59,7 @@ pub(crate) struct Node {
 }
 
 pub(super) fn address(number: u64) -> SocketAddr {
-    (super::place::ip(number), PORT).into()
+    (super::testbed::ip(number), PORT).into()
 }
 
 /// Generates a root CA, and writes a key and a certificate to each node's directory.

@@ -94,7 +94,7 @@ fn target(
 /// Returns the table of `trust`, in which every figure is a time, a cost or a count of failures.
 pub(super) fn trust(results: &Value) -> Result<String> {
     let line = |row: &Value| {
-        let shown = |value: &Value| {
+        let format_value = |value: &Value| {
             let value = value.as_f64()?;
             Some(match row["unit"].as_str() {
                 Some("seconds") => format!("{value:.2} s"),
@@ -107,14 +107,15 @@ pub(super) fn trust(results: &Value) -> Result<String> {
         if let Some(total) = row["of"].as_f64().filter(|total| *total > 0.0) {
             figure = format!("{figure}, of {} in all rounds", number(total));
         }
-        let judged = if row["target"]["judged"] == "by_median" { "median" } else { "worst" };
-        let target = shown(&row["target"]["most"]).map(|most| format!("{judged} ≤ {most}"));
+        let criterion = if row["target"]["judged"] == "by_median" { "median" } else { "worst" };
+        let target =
+            format_value(&row["target"]["most"]).map(|most| format!("{criterion} ≤ {most}"));
         Some(vec![
             row["event"].as_str()?.to_owned(),
             figure,
             Better::Less.word(),
-            shown(&row["median"])?,
-            shown(&row["worst"])?,
+            format_value(&row["median"])?,
+            format_value(&row["worst"])?,
             target.unwrap_or_default(),
             row["met"].as_bool().map(verdict).unwrap_or_default(),
         ])

@@ -38,7 +38,7 @@ impl Carrier {
             return Cluster::up(&subject.lab(LAB), Setup { mtu, ..setup }).map(Self::Lab);
         }
         let Some(&(_, short)) = PEERS.iter().find(|(peer, _)| *peer == subject) else {
-            bail!("{} is no tunnel", subject.name());
+            bail!("{} is not a tunnel", subject.name());
         };
         let mut hosts = Hosts::up(short, mtu)?;
         match subject {

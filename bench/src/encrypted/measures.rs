@@ -46,11 +46,11 @@ pub(super) struct Measure {
     /// The MTU of the underlay.
     pub(super) mtu: u32,
     pub(super) subjects: &'static [Subject],
-    pub(super) figures: &'static [Shown],
+    pub(super) figures: &'static [Metric],
 }
 
 /// One figure of a load's output, which becomes a row of the table.
-pub(super) struct Shown {
+pub(super) struct Metric {
     pub(super) measure: &'static str,
     unit: &'static str,
     /// Its key in the load's output.
@@ -74,16 +74,16 @@ const fn more(
     measure: &'static str,
     (unit, key, scale): (&'static str, &'static str, f64),
     targets: &'static [Target],
-) -> Shown {
-    Shown { measure, unit, key, scale, less_is_better: false, targets }
+) -> Metric {
+    Metric { measure, unit, key, scale, less_is_better: false, targets }
 }
 
 const fn less(
     measure: &'static str,
     (unit, key): (&'static str, &'static str),
     targets: &'static [Target],
-) -> Shown {
-    Shown { measure, unit, key, scale: 1.0, less_is_better: true, targets }
+) -> Metric {
+    Metric { measure, unit, key, scale: 1.0, less_is_better: true, targets }
 }
 
 const GBIT: (&str, &str, f64) = ("Gbit/s", "gbit_s", 1.0);
@@ -184,7 +184,7 @@ pub(super) const MEASURES: &[Measure] = &[
     },
 ];
 
-impl Shown {
+impl Metric {
     /// Builds the row, with a verdict on each target whose paths were measured.
     pub(super) fn row(&self, figures: Vec<Figure>) -> Row {
         let sign = if self.less_is_better { -1.0 } else { 1.0 };
@@ -216,9 +216,9 @@ mod tests {
     fn the_best_peer_and_the_bounds_depend_on_what_is_better() {
         const TARGETS: &[Target] = &[Target::BestPeer(0.5)];
         let medians = [(Mesh, 40.0), (Baseline, 50.0), (Wireguard, 200.0), (Nebula, 100.0)];
-        let verdicts = |shown: Shown| {
+        let verdicts = |metric: Metric| {
             let figures = medians.map(|(it, value)| Figure::new(it.name(), vec![value], 0, 0));
-            let verdicts = shown.row(figures.into()).verdicts.into_iter();
+            let verdicts = metric.row(figures.into()).verdicts.into_iter();
             Vec::from_iter(verdicts.map(|it| format!("{} {} {}", it.against, it.target, it.met)))
         };
         let (time, rate) = (less("time", ("s", ""), TARGETS), more("rate", GBIT, TARGETS));

@@ -96,9 +96,9 @@ struct Series<'a> {
 impl Series<'_> {
     fn sample(&mut self, measure: &Measure, size: Size) -> Result<()> {
         let out = self.session.sample(size)?;
-        for (shown, rounds) in measure.figures.iter().zip(&mut self.rounds) {
-            let value = out[shown.key].as_f64().with_context(|| format!("no {}", shown.key))?;
-            rounds.push(value * shown.scale);
+        for (metric, rounds) in measure.figures.iter().zip(&mut self.rounds) {
+            let value = out[metric.key].as_f64().with_context(|| format!("no {}", metric.key))?;
+            rounds.push(value * metric.scale);
         }
         self.errors += out["errors"].as_u64().unwrap_or(0);
         Ok(())
@@ -133,11 +133,11 @@ fn interleaved<'a>(
         all.reverse();
     }
     all.sort_by_key(|series| series.subject);
-    let rows = measure.figures.iter().enumerate().map(|(index, shown)| {
+    let rows = measure.figures.iter().enumerate().map(|(index, metric)| {
         let figure = |it: &Series<'_>| {
             Figure::new(it.subject.name(), it.rounds[index].clone(), 0, it.errors)
         };
-        shown.row(all.iter().map(figure).collect())
+        metric.row(all.iter().map(figure).collect())
     });
     rows.collect()
 }

@@ -19,7 +19,7 @@ const NEBULA: u32 = 60;
 /// directory.
 fn unpacked(name: &str) -> Result<PathBuf> {
     let exe = env::current_exe()?;
-    let target = exe.ancestors().nth(2).context("this program is in no target directory")?;
+    let target = exe.ancestors().nth(2).context("this program is not in a target directory")?;
     let file = target.join("peers/tunnels").join(name);
     ensure!(file.exists(), "{} is missing: run `cargo xtask bench encrypted`", file.display());
     Ok(file)
@@ -40,7 +40,9 @@ pub(super) fn versions() -> String {
 }
 
 fn wait_for_packets(hosts: &mut Hosts) -> Result<()> {
-    hosts.eventually(1, &format!("ping -c 1 -W 1 {SERVER}")).context("it carries no packet")
+    hosts
+        .eventually(1, &format!("ping -c 1 -W 1 {SERVER}"))
+        .context("the tunnel carries no packets")
 }
 
 /// Starts wireguard-go, and waits until it carries packets. Host N may also send for 10.90.N.0/24.
@@ -60,7 +62,7 @@ pub(super) fn wireguard(hosts: &mut Hosts, underlay_mtu: u32) -> Result<()> {
              allowed-ips 10.99.0.{other}/32,10.90.{other}.0/24 endpoint 192.0.2.{other}:51820",
             key(node).display(),
         );
-        hosts.eventually(node, &line).context("it takes no settings")?;
+        hosts.eventually(node, &line).context("the tunnel rejects its settings")?;
         hosts.host(node).sh(&format!("ip link set {link} up mtu {}", underlay_mtu - WIREGUARD))?;
         hosts.host(node).sh(&format!("ip addr add 10.99.0.{node}/24 dev {link}"))?;
     }

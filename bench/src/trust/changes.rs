@@ -6,13 +6,13 @@ use anyhow::{Result, ensure};
 use mesh_tests::cluster::{SOON, eventually};
 
 use super::{
-    bed::{Bed, REPLICAS, SERVICE, pause},
     figure::Figure,
+    testbed::{REPLICAS, SERVICE, Testbed, pause},
 };
 
 /// Makes a change under load. The target is that no request fails.
-fn under_load(bed: &Bed, change: impl FnOnce() -> Result<()>) -> Result<Vec<Figure>> {
-    let load = bed.load()?;
+fn under_load(testbed: &Testbed, change: impl FnOnce() -> Result<()>) -> Result<Vec<Figure>> {
+    let load = testbed.load()?;
     let begin = Instant::now();
     let changed = change();
     let took = begin.elapsed();
@@ -25,37 +25,37 @@ fn under_load(bed: &Bed, change: impl FnOnce() -> Result<()>) -> Result<Vec<Figu
     ])
 }
 
-pub(super) fn roll_out(bed: &Bed) -> Result<Vec<Figure>> {
-    bed.settle()?;
-    bed.step("replacing all tasks, two at a time");
-    under_load(bed, || bed.roll("--update-parallelism 2"))
+pub(super) fn roll_out(testbed: &Testbed) -> Result<Vec<Figure>> {
+    testbed.settle()?;
+    testbed.step("replacing all tasks, two at a time");
+    under_load(testbed, || testbed.roll("--update-parallelism 2"))
 }
 
-pub(super) fn scale(bed: &Bed) -> Result<Vec<Figure>> {
-    bed.settle()?;
-    under_load(bed, || {
+pub(super) fn scale(testbed: &Testbed) -> Result<Vec<Figure>> {
+    testbed.settle()?;
+    under_load(testbed, || {
         for count in [REPLICAS + 3, 2, REPLICAS] {
-            bed.step(&format!("scaling to {count}"));
-            bed.scale(count)?;
+            testbed.step(&format!("scaling to {count}"));
+            testbed.scale(count)?;
         }
         Ok(())
     })
 }
 
-pub(super) fn drain(bed: &Bed) -> Result<Vec<Figure>> {
+pub(super) fn drain(testbed: &Testbed) -> Result<Vec<Figure>> {
     const NODE: &str = "w1";
-    bed.settle_spread()?;
-    bed.step(&format!("draining {NODE}"));
-    let figures = under_load(bed, || {
-        bed.cluster.meshctl("m1", &format!("node update --availability drain {NODE}"))?.ok()?;
+    testbed.settle_spread()?;
+    testbed.step(&format!("draining {NODE}"));
+    let figures = under_load(testbed, || {
+        testbed.cluster.meshctl("m1", &format!("node update --availability drain {NODE}"))?.ok()?;
         eventually("the node to be left", SOON * 3, || {
-            let tasks = bed.cluster.tasks(SERVICE)?;
+            let tasks = testbed.cluster.tasks(SERVICE)?;
             let alive: Vec<_> = tasks.iter().filter(|task| task.state == "running").collect();
             ensure!(alive.len() == REPLICAS, "{} run", alive.len());
             ensure!(alive.iter().all(|task| task.node != NODE), "not left yet");
             Ok(())
         })
     });
-    bed.cluster.meshctl("m1", &format!("node update --availability active {NODE}"))?.ok()?;
+    testbed.cluster.meshctl("m1", &format!("node update --availability active {NODE}"))?.ok()?;
     figures
 }

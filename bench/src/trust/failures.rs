@@ -18,8 +18,8 @@ use nix::{
 use serde_json::json;
 
 use super::{
-    bed::{Bed, NOTICED, REPLICAS, and_back, kill, last_astray, pause},
     figure::Figure,
+    testbed::{NOTICED, REPLICAS, Testbed, and_back, kill, last_misrouted, pause},
 };
 
 /// How long a link stays cut: long enough for all nodes to notice, but too short to move tasks.
@@ -33,37 +33,37 @@ fn failed(report: &Report) -> Figure {
 
 /// Creates a network through `manager`'s API, retrying until that succeeds, and removes it again.
 /// Returns the time of the successful write.
-fn write(bed: &Bed, manager: &str) -> Result<Instant> {
+fn write(testbed: &Testbed, manager: &str) -> Result<Instant> {
     let mut attempts = 0;
     let written = eventually("a write", TIMEOUT, || {
         attempts += 1;
         // Each attempt uses a new name, since a write that reported failure may still be committed.
         let body = json!({ "Name": format!("written-{attempts}"), "Driver": "overlay" });
-        bed.lab().call(manager, "POST", "/networks/create", Some(&body))?;
+        testbed.lab().call(manager, "POST", "/networks/create", Some(&body))?;
         Ok(Instant::now())
     })?;
     for attempt in 1..=attempts {
         let path = format!("/networks/written-{attempt}");
-        let _ = bed.lab().call(manager, "DELETE", &path, None);
+        let _ = testbed.lab().call(manager, "DELETE", &path, None);
     }
     Ok(written)
 }
 
 /// Some manager that is not `leader`.
-fn other_manager(bed: &Bed, leader: &str) -> Result<String> {
-    let others = bed.all_but(leader);
+fn other_manager(testbed: &Testbed, leader: &str) -> Result<String> {
+    let others = testbed.all_but(leader);
     others.into_iter().find(|name| name.starts_with('m')).context("no other manager")
 }
 
-pub(super) fn leader_killed(bed: &Bed) -> Result<Vec<Figure>> {
-    bed.settle()?;
-    let leader = bed.leader()?;
-    let other = other_manager(bed, &leader)?;
-    bed.step(&format!("killing the daemon of {leader}"));
-    let load = bed.load()?;
-    let gap = and_back(bed.lab(), &leader, || {
-        let begin = kill(bed.lab(), &leader)?;
-        let gap = write(bed, &other)? - begin;
+pub(super) fn leader_killed(testbed: &Testbed) -> Result<Vec<Figure>> {
+    testbed.settle()?;
+    let leader = testbed.leader()?;
+    let other = other_manager(testbed, &leader)?;
+    testbed.step(&format!("killing the daemon of {leader}"));
+    let load = testbed.load()?;
+    let gap = and_back(testbed.lab(), &leader, || {
+        let begin = kill(testbed.lab(), &leader)?;
+        let gap = write(testbed, &other)? - begin;
         pause();
         Ok(gap)
     })?;
@@ -71,39 +71,39 @@ pub(super) fn leader_killed(bed: &Bed) -> Result<Vec<Figure>> {
     Ok(vec![Figure::time("next write", gap).median_at_most(2.0), failed(&report).at_most(0.0)])
 }
 
-pub(super) fn leader_cut_off(bed: &Bed) -> Result<Vec<Figure>> {
-    bed.settle()?;
-    let leader = bed.leader()?;
-    let other = other_manager(bed, &leader)?;
-    bed.step(&format!("partitioning {leader} from all others"));
-    let load = bed.load_past(&leader)?;
+pub(super) fn leader_cut_off(testbed: &Testbed) -> Result<Vec<Figure>> {
+    testbed.settle()?;
+    let leader = testbed.leader()?;
+    let other = other_manager(testbed, &leader)?;
+    testbed.step(&format!("partitioning {leader} from all others"));
+    let load = testbed.load_past(&leader)?;
     let at = load.elapsed();
     let begin = Instant::now();
-    bed.lab().partition(&[vec![leader.clone()], bed.all_but(&leader)], false)?;
-    let written = write(bed, &other);
+    testbed.lab().partition(&[vec![leader.clone()], testbed.all_but(&leader)], false)?;
+    let written = write(testbed, &other);
     pause();
-    bed.lab().heal()?;
+    testbed.lab().heal()?;
     let report = load.stop()?;
     Ok(vec![
         Figure::time("next write", written? - begin).median_at_most(3.0),
-        Figure::time("no request goes to the other side", last_astray(&report, at, NOTICED))
+        Figure::time("no request goes to the other side", last_misrouted(&report, at, NOTICED))
             .at_most(1.0),
         failed(&report),
     ])
 }
 
-pub(super) fn worker_crashed(bed: &Bed) -> Result<Vec<Figure>> {
+pub(super) fn worker_crashed(testbed: &Testbed) -> Result<Vec<Figure>> {
     const NODE: &str = "w1";
-    bed.settle_spread()?;
-    bed.step(&format!("crashing {NODE}"));
-    let load = bed.load_past(NODE)?;
+    testbed.settle_spread()?;
+    testbed.step(&format!("crashing {NODE}"));
+    let load = testbed.load_past(NODE)?;
     let at = load.elapsed();
     let begin = Instant::now();
-    let replaced = and_back(bed.lab(), NODE, || {
-        bed.lab().crash(NODE)?;
-        bed.step("waiting for its tasks to be replaced");
+    let replaced = and_back(testbed.lab(), NODE, || {
+        testbed.lab().crash(NODE)?;
+        testbed.step("waiting for its tasks to be replaced");
         let replaced = eventually("the tasks to be replaced", TIMEOUT, || {
-            let tasks = bed.cluster.running(super::bed::SERVICE)?;
+            let tasks = testbed.cluster.running(super::testbed::SERVICE)?;
             let alive = tasks.iter().filter(|task| task.node != NODE).count();
             ensure!(alive == REPLICAS, "{alive} run");
             Ok(begin.elapsed())
@@ -115,7 +115,7 @@ pub(super) fn worker_crashed(bed: &Bed) -> Result<Vec<Figure>> {
     let report = load.stop()?;
     let later = report.failed.iter().filter(|request| request.start > at + NOTICED).count();
     Ok(vec![
-        Figure::time("no request goes there", last_astray(&report, at, NOTICED)).at_most(1.0),
+        Figure::time("no request goes there", last_misrouted(&report, at, NOTICED)).at_most(1.0),
         failed(&report),
         Figure::count("requests failed later, as tasks moved", later, report.requests.len())
             .at_most(0.0),
@@ -123,17 +123,17 @@ pub(super) fn worker_crashed(bed: &Bed) -> Result<Vec<Figure>> {
     ])
 }
 
-pub(super) fn link_cut(bed: &Bed) -> Result<Vec<Figure>> {
+pub(super) fn link_cut(testbed: &Testbed) -> Result<Vec<Figure>> {
     const NODE: &str = "w2";
-    bed.settle_spread()?;
-    bed.step(&format!("cutting the link of {NODE}"));
-    let load = bed.load_past(NODE)?;
+    testbed.settle_spread()?;
+    testbed.step(&format!("cutting the link of {NODE}"));
+    let load = testbed.load_past(NODE)?;
     let cut = load.elapsed();
-    bed.lab().set_link(NODE, false)?;
+    testbed.lab().set_link(NODE, false)?;
     thread::sleep(CUT);
     let back = load.elapsed();
-    bed.lab().set_link(NODE, true)?;
-    bed.step("waiting for requests to go there again");
+    testbed.lab().set_link(NODE, true)?;
+    testbed.step("waiting for requests to go there again");
     thread::sleep(CUT);
     let report = load.stop()?;
     let there = |request: &&mesh_tests::load::Request| {
@@ -144,36 +144,36 @@ pub(super) fn link_cut(bed: &Bed) -> Result<Vec<Figure>> {
     let first = report.requests.iter().find(there);
     let first = first.with_context(|| format!("no request went to {NODE} within {CUT:?}"))?;
     Ok(vec![
-        Figure::time("no request goes there", last_astray(&report, cut, CUT)).at_most(1.0),
+        Figure::time("no request goes there", last_misrouted(&report, cut, CUT)).at_most(1.0),
         failed(&report),
         Figure::time("link restored: requests go there again", first.start - back).at_most(1.0),
     ])
 }
 
-pub(super) fn daemon_killed(bed: &Bed) -> Result<Vec<Figure>> {
+pub(super) fn daemon_killed(testbed: &Testbed) -> Result<Vec<Figure>> {
     const NODE: &str = "w1";
-    bed.settle_spread()?;
-    let (task, peer) = (bed.spot(NODE)?, bed.spot("w2")?);
-    bed.step(&format!("killing the daemon of {NODE}, and starting it again"));
-    let load = bed.load()?;
+    testbed.settle_spread()?;
+    let (task, peer) = (testbed.spot(NODE)?, testbed.spot("w2")?);
+    testbed.step(&format!("killing the daemon of {NODE}, and starting it again"));
+    let load = testbed.load()?;
     let pings = Asks::start(&task.netns, Question::Ping(peer.address))?;
-    let lookups = Asks::start(&task.netns, Question::Lookup(super::bed::SERVICE.to_owned()))?;
+    let lookups = Asks::start(&task.netns, Question::Lookup(super::testbed::SERVICE.to_owned()))?;
     pause();
-    and_back(bed.lab(), NODE, || {
-        kill(bed.lab(), NODE)?;
+    and_back(testbed.lab(), NODE, || {
+        kill(testbed.lab(), NODE)?;
         pause();
         Ok(())
     })?;
     eventually("the daemon to be in the cluster again", TIMEOUT, || {
-        let said = bed.lab().call(NODE, "GET", "/info", None)?;
-        ensure!(said["Swarm"]["LocalNodeState"] == "active", "{}", said["Swarm"]);
+        let info = testbed.lab().call(NODE, "GET", "/info", None)?;
+        ensure!(info["Swarm"]["LocalNodeState"] == "active", "{}", info["Swarm"]);
         Ok(())
     })?;
     // Let the new daemon reconcile a few times, which would remove any state that it does not know.
     thread::sleep(Duration::from_secs(2));
     let (pings, lookups) = (pings.count()?, lookups.count()?);
     let report = load.stop()?;
-    ensure!(bed.spot(NODE)?.id == task.id, "the task on {NODE} was replaced");
+    ensure!(testbed.spot(NODE)?.id == task.id, "the task on {NODE} was replaced");
     Ok(vec![
         Figure::count("pings between tasks lost", pings.lost.len(), pings.asked).at_most(0.0),
         failed(&report).at_most(0.0),
@@ -181,17 +181,17 @@ pub(super) fn daemon_killed(bed: &Bed) -> Result<Vec<Figure>> {
     ])
 }
 
-pub(super) fn resolver_killed(bed: &Bed) -> Result<Vec<Figure>> {
+pub(super) fn resolver_killed(testbed: &Testbed) -> Result<Vec<Figure>> {
     const NODE: &str = "w1";
-    bed.settle_spread()?;
-    let task = bed.spot(NODE)?;
-    let old = bed.resolver(NODE)?;
-    bed.step(&format!("killing the resolver of {NODE}"));
-    let lookups = Asks::start(&task.netns, Question::Lookup(super::bed::SERVICE.to_owned()))?;
+    testbed.settle_spread()?;
+    let task = testbed.spot(NODE)?;
+    let old = testbed.resolver(NODE)?;
+    testbed.step(&format!("killing the resolver of {NODE}"));
+    let lookups = Asks::start(&task.netns, Question::Lookup(super::testbed::SERVICE.to_owned()))?;
     pause();
     signal(Pid::from_raw(old), Signal::SIGKILL).context("kill the resolver")?;
     eventually("another resolver", TIMEOUT, || {
-        ensure!(bed.resolver(NODE)? != old, "it lives");
+        ensure!(testbed.resolver(NODE)? != old, "it lives");
         Ok(())
     })?;
     thread::sleep(Duration::from_secs(1));

@@ -159,7 +159,7 @@ impl Row {
 
     fn markdown(&self) -> String {
         let Self { event, figure, unit, target, median, worst, met, rounds, .. } = self;
-        let shown = |value: f64| match unit {
+        let format_value = |value: f64| match unit {
             Unit::Seconds => format!("{value:.2} s"),
             Unit::Of(_) => format!("{value}"),
             Unit::Mebibytes | Unit::Percent => format!("{value:.1} {}", symbol(*unit)),
@@ -170,10 +170,14 @@ impl Row {
         };
         let target = target.map_or_else(String::new, |Target { most, criterion }| {
             let which = if criterion == Criterion::ByMedian { "median" } else { "worst" };
-            if most == 0.0 { "none".to_owned() } else { format!("{which} ≤ {}", shown(most)) }
+            if most == 0.0 {
+                "none".to_owned()
+            } else {
+                format!("{which} ≤ {}", format_value(most))
+            }
         });
         let mark = met.map_or("", |met| if met { "✓" } else { "✗" });
-        let (median, worst) = (shown(*median), shown(*worst));
+        let (median, worst) = (format_value(*median), format_value(*worst));
         format!("| {event} | {figure} | {median} | {worst} | {all} | {target} | {mark} |")
     }
 }
@@ -247,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn one_figure_says_what_it_should_have_been() {
+    fn a_missed_figure_shows_its_target() {
         let write = Figure::time("next write", Duration::from_millis(920)).median_at_most(2.0);
         assert_eq!(write.to_string(), "next write after 0.92 s");
         let failed = Figure::count("requests failed", 2, 1512).at_most(0.0);

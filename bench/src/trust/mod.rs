@@ -1,11 +1,11 @@
 //! `mesh-bench trust`: measures how failures and changes affect users, under a load of 300 new
 //! connections a second. Each event is repeated many times and compared with its target.
 
-mod bed;
+mod background;
 mod changes;
 mod failures;
 mod figure;
-mod upkeep;
+mod testbed;
 
 use std::{fs, path::PathBuf, time::Instant};
 
@@ -14,8 +14,8 @@ use clap::Args;
 use mesh_lab::{Lab, LabName, Topology, UpOptions, down};
 use serde_json::json;
 
-use bed::{Bed, REPLICAS};
 use figure::{Figure, Table};
+use testbed::{REPLICAS, Testbed};
 
 /// The lab's name.
 const LAB: &str = "trust";
@@ -49,10 +49,10 @@ struct Event {
     name: &'static str,
     /// Whether it runs only in the last round, because its result does not vary.
     once: bool,
-    run: fn(&Bed) -> Result<Vec<Figure>>,
+    run: fn(&Testbed) -> Result<Vec<Figure>>,
 }
 
-const fn event(name: &'static str, run: fn(&Bed) -> Result<Vec<Figure>>) -> Event {
+const fn event(name: &'static str, run: fn(&Testbed) -> Result<Vec<Figure>>) -> Event {
     Event { name, once: false, run }
 }
 
@@ -62,13 +62,13 @@ const EVENTS: &[Event] = &[
     event("leader cut off", failures::leader_cut_off),
     event("meshd killed and restarted", failures::daemon_killed),
     event("resolver killed", failures::resolver_killed),
-    event("kernel state harmed", upkeep::kernel_harmed),
+    event("kernel state harmed", background::kernel_state_damaged),
     event("worker's link cut for 3 s", failures::link_cut),
     event("worker crashed", failures::worker_crashed),
     event("roll-out", changes::roll_out),
     event("scaled 5 → 8 → 2 → 5", changes::scale),
     event("node drained", changes::drain),
-    Event { name: "idle, 30 s", once: true, run: upkeep::idle },
+    Event { name: "idle, 30 s", once: true, run: background::idle },
 ];
 
 /// Runs one event in a running lab. It prints the result as JSON, and progress on standard error.
@@ -76,14 +76,14 @@ pub(crate) fn one(options: &One) -> Result<()> {
     let names: Vec<_> = EVENTS.iter().map(|event| event.name).collect();
     let event = EVENTS.iter().find(|event| options.name.as_deref() == Some(event.name));
     let Some(event) = event else { bail!("the events are: {}", names.join(", ")) };
-    let (said, met) = match (event.run)(&Bed::of(Lab::open(&options.lab)?)) {
+    let (summary, met) = match (event.run)(&Testbed::of(Lab::open(&options.lab)?)) {
         Ok(figures) => {
-            let said: Vec<_> = figures.iter().map(Figure::to_string).collect();
-            (said.join(", "), figures.iter().all(Figure::met))
+            let summary: Vec<_> = figures.iter().map(Figure::to_string).collect();
+            (summary.join(", "), figures.iter().all(Figure::met))
         }
         Err(e) => (format!("{e:#}"), false),
     };
-    println!("{}", json!({ "said": said, "met": met }));
+    println!("{}", json!({ "said": summary, "met": met }));
     Ok(())
 }
 
@@ -93,7 +93,7 @@ struct Guard(LabName);
 impl Drop for Guard {
     fn drop(&mut self) {
         if let Err(e) = down(&self.0) {
-            eprintln!("the lab {} stays: {e:#}", self.0);
+            eprintln!("cannot remove the lab {}: {e:#}", self.0);
         }
     }
 }
@@ -111,24 +111,24 @@ pub(crate) fn run(options: &Trust) -> Result<()> {
         meshctl: std::env::current_exe()?.with_file_name("meshctl"),
         meshd_args: Vec::new(),
     };
-    let bed = Bed::of(Lab::up(&name, up, &|step| eprintln!("{step}"))?);
-    bed.populate()?;
+    let testbed = Testbed::of(Lab::up(&name, up, &|step| eprintln!("{step}"))?);
+    testbed.populate()?;
     let (begin, before) = (Instant::now(), load_average());
     let (mut table, mut broken) = (Table::default(), Vec::new());
     for round in 1..=options.rounds {
         let last = round == options.rounds;
         for event in events.iter().filter(|event| last || !event.once) {
             eprintln!("== round {round} of {} · {}", options.rounds, event.name);
-            match (event.run)(&bed) {
+            match (event.run)(&testbed) {
                 Ok(figures) => {
                     figures.iter().for_each(|figure| eprintln!("   {figure}"));
                     table.add(event.name, &figures);
                 }
                 // Continue, since the other figures are still useful. The report lists this error.
                 Err(e) => {
-                    let said = format!("round {round}, {}: {e:#}", event.name);
-                    eprintln!("   ✗ {said}");
-                    broken.push(said);
+                    let summary = format!("round {round}, {}: {e:#}", event.name);
+                    eprintln!("   ✗ {summary}");
+                    broken.push(summary);
                 }
             }
         }

@@ -43,16 +43,16 @@ pub(super) fn ip(number: u64) -> Ipv4Addr {
 
 /// The members' namespaces and files, which are removed when dropped.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct Testbed {
     dir: PathBuf,
 }
 
-impl Place {
+impl Testbed {
     pub(super) fn make(disk: &Path) -> Result<Self> {
         let dir = disk.join(format!("{PREFIX}-{}", std::process::id()));
         fs::create_dir_all(&dir).with_context(|| format!("making {}", dir.display()))?;
-        let place = Self { dir };
-        place.remove_namespaces();
+        let testbed = Self { dir };
+        testbed.remove_namespaces();
         sh(&format!("ip netns add {PREFIX}-bridge"))?;
         let bridge = Netns::named(&format!("{PREFIX}-bridge"));
         bridge.sh("ip link add b0 type bridge")?;
@@ -68,7 +68,7 @@ impl Place {
             netns.sh("ip link set eth0 up")?;
             netns.sh("ip link set lo up")?;
         }
-        Ok(place)
+        Ok(testbed)
     }
 
     fn netns(number: u64) -> Netns {
@@ -86,7 +86,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Testbed {
     fn drop(&mut self) {
         self.remove_namespaces();
         let _ = fs::remove_dir_all(&self.dir);
@@ -96,7 +96,7 @@ impl Drop for Place {
 /// Returns a command that runs a program in a member's namespace.
 fn inside(number: u64, program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new("nsenter");
-    command.arg(format!("--net={}", Place::netns(number).0.display())).arg(program);
+    command.arg(format!("--net={}", Testbed::netns(number).0.display())).arg(program);
     command
 }
 
@@ -105,7 +105,7 @@ pub(super) trait Store {
     /// Waits until there is a leader, and returns it.
     fn leader(&mut self) -> Result<Member>;
     /// Runs writers against a member for the duration `duration`, and returns their statistics.
-    fn load(&mut self, whom: Member, writers: usize, duration: Duration) -> Result<Value>;
+    fn load(&mut self, endpoint: Member, writers: usize, duration: Duration) -> Result<Value>;
     /// Kills the leader while writers write through a follower, and then restarts it. Returns the
     /// writers' statistics.
     fn kill_leader_under(&mut self, writers: usize) -> Result<Value>;
@@ -165,8 +165,8 @@ pub(super) struct Mesh {
 }
 
 impl Mesh {
-    pub(super) fn start(place: &Place) -> Result<Self> {
-        let dirs = place.dirs("mesh");
+    pub(super) fn start(testbed: &Testbed) -> Result<Self> {
+        let dirs = testbed.dirs("mesh");
         node::certify(&dirs)?;
         let start = |(number, dir): (u64, &PathBuf)| Manager::start(number, dir, false);
         let managers = (1..).zip(&dirs).map(start).collect::<Result<_>>()?;
@@ -188,20 +188,20 @@ impl Store for Rc<RefCell<Mesh>> {
     fn leader(&mut self) -> Result<Member> {
         let mut mesh = self.borrow_mut();
         until("mesh has no leader", || {
-            let said: Result<Vec<_>> =
+            let leaders: Result<Vec<_>> =
                 mesh.managers.iter_mut().map(|manager| manager.ask("leader")).collect();
-            let said = said?;
-            let first = said.first().map_or("0", String::as_str);
+            let leaders = leaders?;
+            let first = leaders.first().map_or("0", String::as_str);
             // All managers must name the same leader, which shows that none is still starting.
-            let agreed = first != "0" && said.iter().all(|of| of == first);
+            let agreed = first != "0" && leaders.iter().all(|leader| leader == first);
             Ok(if agreed { Some(Member(first.parse()?)) } else { None })
         })
     }
 
-    fn load(&mut self, whom: Member, writers: usize, duration: Duration) -> Result<Value> {
+    fn load(&mut self, endpoint: Member, writers: usize, duration: Duration) -> Result<Value> {
         let mut mesh = self.borrow_mut();
         let order = format!("load {writers} {}", duration.as_millis());
-        Ok(serde_json::from_str(&mesh.manager(whom)?.ask(&order)?)?)
+        Ok(serde_json::from_str(&mesh.manager(endpoint)?.ask(&order)?)?)
     }
 
     fn kill_leader_under(&mut self, writers: usize) -> Result<Value> {
@@ -238,8 +238,8 @@ impl Drop for Etcd {
 }
 
 impl Etcd {
-    pub(super) fn start(place: &Place) -> Result<Self> {
-        let mut etcd = Self { dirs: place.dirs("etcd"), members: Vec::new() };
+    pub(super) fn start(testbed: &Testbed) -> Result<Self> {
+        let mut etcd = Self { dirs: testbed.dirs("etcd"), members: Vec::new() };
         for number in 1..=MEMBERS {
             let member = etcd.member(number)?;
             etcd.members.push(member);
@@ -266,9 +266,9 @@ impl Etcd {
             .context("starting etcd: `cargo xtask bench control` installs it")
     }
 
-    fn write(whom: Member, writers: usize, duration: Duration) -> Result<Child> {
-        let to = format!("{}:{CLIENTS}", ip(whom.0));
-        Ok(inside(whom.0, std::env::current_exe()?)
+    fn write(endpoint: Member, writers: usize, duration: Duration) -> Result<Child> {
+        let to = format!("{}:{CLIENTS}", ip(endpoint.0));
+        Ok(inside(endpoint.0, std::env::current_exe()?)
             .args(["control-part", "etcd", "--to", &to, "--writers", &writers.to_string()])
             .args(["--millis", &duration.as_millis().to_string()])
             .stdout(Stdio::piped())
@@ -276,7 +276,7 @@ impl Etcd {
     }
 }
 
-fn said(child: Child) -> Result<Value> {
+fn wait_for_result(child: Child) -> Result<Value> {
     let output = child.wait_with_output()?;
     ensure!(output.status.success(), "the writers to etcd ended with {}", output.status);
     Ok(serde_json::from_slice(&output.stdout)?)
@@ -289,7 +289,7 @@ impl Store for Etcd {
             for number in 1..=MEMBERS {
                 let url = format!("http://{}:{CLIENTS}/v3/maintenance/status", ip(number));
                 let ask = format!("curl -s -m 1 -X POST {url} -d {{}}");
-                let status = Place::netns(number).sh(&ask).unwrap_or_default();
+                let status = Testbed::netns(number).sh(&ask).unwrap_or_default();
                 let status: Value = serde_json::from_str(&status).unwrap_or_default();
                 let (own, leader) = (&status["header"]["member_id"], &status["leader"]);
                 if leader.is_string() {
@@ -301,8 +301,8 @@ impl Store for Etcd {
         })
     }
 
-    fn load(&mut self, whom: Member, writers: usize, duration: Duration) -> Result<Value> {
-        said(Self::write(whom, writers, duration)?)
+    fn load(&mut self, endpoint: Member, writers: usize, duration: Duration) -> Result<Value> {
+        wait_for_result(Self::write(endpoint, writers, duration)?)
     }
 
     fn kill_leader_under(&mut self, writers: usize) -> Result<Value> {
@@ -312,7 +312,7 @@ impl Store for Etcd {
         let member = &mut self.members[leader.0 as usize - 1];
         member.kill()?;
         member.wait()?;
-        let seen = said(writing)?;
+        let seen = wait_for_result(writing)?;
         self.members[leader.0 as usize - 1] = self.member(leader.0)?;
         Ok(seen)
     }

@@ -28,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A cluster under test.
 #[derive(Debug)]
-pub(crate) struct Bed {
+pub(crate) struct Testbed {
     pub(crate) cluster: Cluster,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct Spot {
     pub(crate) address: Ipv4Addr,
 }
 
-impl Bed {
+impl Testbed {
     /// Wraps a running lab.
     pub(crate) fn of(lab: Lab) -> Self {
         Self { cluster: Cluster::new(lab, Duration::ZERO, false) }
@@ -225,7 +225,7 @@ pub(crate) const NOTICED: Duration = Duration::from_secs(10);
 /// Returns how long after `at` the last request to an unreachable backend began. Such a request
 /// either failed, or lost its first packet, which a client retransmits after a second. The last few
 /// are printed. Requests that begin after `within` are ignored, as they have other causes.
-pub(crate) fn last_astray(report: &Report, at: Duration, within: Duration) -> Duration {
+pub(crate) fn last_misrouted(report: &Report, at: Duration, within: Duration) -> Duration {
     const RETRY: Duration = Duration::from_millis(900);
     const PRINTED_MAX: usize = 5;
     let astray = |request: &&Request| {

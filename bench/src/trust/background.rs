@@ -11,8 +11,8 @@ use nix::unistd::{SysconfVar, sysconf};
 use serde_json::Value;
 
 use super::{
-    bed::Bed,
     figure::{Figure, Unit},
+    testbed::Testbed,
 };
 
 /// How long idle daemons are watched.
@@ -39,11 +39,11 @@ const HARMS: [(&str, &str, &str); 4] = [
     ),
 ];
 
-pub(super) fn kernel_harmed(bed: &Bed) -> Result<Vec<Figure>> {
+pub(super) fn kernel_state_damaged(testbed: &Testbed) -> Result<Vec<Figure>> {
     const NODE: &str = "w1";
-    bed.settle_spread()?;
-    let sh = |script: &str| bed.cluster.on(NODE, &["sh", "-c", script])?.ok();
-    let pins = bed.lab().places().pins_of(NODE);
+    testbed.settle_spread()?;
+    let sh = |script: &str| testbed.cluster.on(NODE, &["sh", "-c", script])?.ok();
+    let pins = testbed.lab().places().pins_of(NODE);
     let map = sh(&format!("find {} -name ENDPOINTS", pins.display()))?;
     let entries: Value = serde_json::from_str(&sh(&format!("bpftool -j map dump pinned {map}"))?)?;
     let key = entries[0]["key"].as_array().context("no entry in ENDPOINTS")?;
@@ -53,7 +53,7 @@ pub(super) fn kernel_harmed(bed: &Bed) -> Result<Vec<Figure>> {
     let names = format!("MAP={map}; KEY='{}'; VXLAN={vxlan}; VETH={veth};", key.join(" "));
     let mut figures = Vec::new();
     for (what, harm, healed) in HARMS {
-        bed.step(what);
+        testbed.step(what);
         sh(&format!("{names} {healed}")).with_context(|| format!("before {harm}"))?;
         let begin = Instant::now();
         let wait = format!("n=0; until {healed}; do n=$((n+1)); [ $n -lt 1000 ]; sleep 0.01; done");
@@ -86,18 +86,18 @@ fn resident(pid: i32) -> Result<f64> {
     Ok(kib.trim().parse::<f64>().context("VmRSS")? / 1024.0)
 }
 
-pub(super) fn idle(bed: &Bed) -> Result<Vec<Figure>> {
-    bed.settle_spread()?;
-    bed.step(&format!("watching idle daemons for {WATCH:?}"));
+pub(super) fn idle(testbed: &Testbed) -> Result<Vec<Figure>> {
+    testbed.settle_spread()?;
+    testbed.step(&format!("watching idle daemons for {WATCH:?}"));
     let mut watched = Vec::new();
-    for row in bed.lab().ps().into_iter().filter(|row| row.role.is_node()) {
+    for row in testbed.lab().ps().into_iter().filter(|row| row.role.is_node()) {
         let pid = row.pid.with_context(|| format!("{} has no daemon", row.name))?;
         let (cpu, memory) = match row.role {
             Role::Manager => ("meshd of a manager: CPU", "meshd of a manager: RSS"),
             _ => ("meshd of a worker: CPU", "meshd of a worker: RSS"),
         };
         watched.push((pid, cpu, memory, 40.0));
-        watched.push((bed.resolver(&row.name)?, "resolver: CPU", "resolver: RSS", 15.0));
+        watched.push((testbed.resolver(&row.name)?, "resolver: CPU", "resolver: RSS", 15.0));
     }
     let begin = Instant::now();
     let before = watched.iter().map(|(pid, ..)| used(*pid)).collect::<Result<Vec<_>>>()?;
