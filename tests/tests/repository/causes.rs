@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::tidy::{files, shown};
+use crate::tidy::{files, relative_path};
 
 /// The variables and expressions that hold an error's text in this workspace.
 const TEXTS: &[&str] = &[
@@ -65,7 +65,7 @@ fn nothing_decides_by_the_text_of_an_error() {
     assert_eq!(offences(sample), [3]);
     let mut wrong = Vec::new();
     for path in files(&[".rs"]) {
-        let name = shown(&path);
+        let name = relative_path(&path);
         // Tests check texts. Modules named `legacy` classify the texts of older releases.
         let exempt = ["tests", "bench/", "/sim", "legacy"].iter().any(|part| name.contains(part));
         if !exempt {
@@ -84,7 +84,7 @@ fn nothing_decides_by_the_text_of_an_error() {
 #[test]
 fn only_the_daemons_api_modules_know_http_errors() {
     for path in files(&[".rs"]) {
-        let name = shown(&path);
+        let name = relative_path(&path);
         let serves_api = name.contains("/api") || name.contains("_api/");
         if name.starts_with("control/meshd/src/") && !serves_api {
             let source = fs::read_to_string(&path).unwrap();

@@ -35,8 +35,8 @@ fn refusal(words: &[String], written: Written) -> Option<clap::Error> {
         "docker" if shared && written == Written::Whole => meshctl::parse_only(words).err()?,
         _ => return None,
     };
-    let said = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
-    let value = said(ContextKind::InvalidValue);
+    let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let value = context(ContextKind::InvalidValue);
     let partly = written == Written::Partly;
     let fine = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => true,
@@ -44,9 +44,9 @@ fn refusal(words: &[String], written: Written) -> Option<clap::Error> {
             shell::is_placeholder(&value) || (partly && value.is_empty())
         }
         ErrorKind::InvalidSubcommand => {
-            shell::is_placeholder(&said(ContextKind::InvalidSubcommand))
+            shell::is_placeholder(&context(ContextKind::InvalidSubcommand))
         }
-        ErrorKind::UnknownArgument => said(ContextKind::InvalidArg).contains('…'),
+        ErrorKind::UnknownArgument => context(ContextKind::InvalidArg).contains('…'),
         ErrorKind::MissingRequiredArgument
         | ErrorKind::MissingSubcommand
         | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => partly,

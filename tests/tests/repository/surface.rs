@@ -116,14 +116,14 @@ fn the_table_has_every_verb_and_flag_of_docker() {
         }
     }
     for (verb, flags) in &table {
-        let Some(Verb { flags: theirs, .. }) = docker.get(verb) else {
+        let Some(Verb { flags: docker_flags, .. }) = docker.get(verb) else {
             wrong.push(format!("{verb} is not in docker"));
             continue;
         };
-        for missing in theirs.difference(flags) {
+        for missing in docker_flags.difference(flags) {
             wrong.push(format!("{verb} {missing} is missing"));
         }
-        for more in flags.difference(theirs).filter(|flag| !LATER.contains(&flag.as_str())) {
+        for more in flags.difference(docker_flags).filter(|flag| !LATER.contains(&flag.as_str())) {
             wrong.push(format!("{verb} {more} is not in docker"));
         }
     }

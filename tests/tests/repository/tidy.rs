@@ -136,7 +136,7 @@ pub(crate) fn files(suffixes: &[&str]) -> Vec<PathBuf> {
     paths
 }
 
-pub(crate) fn shown(path: &Path) -> String {
+pub(crate) fn relative_path(path: &Path) -> String {
     path.strip_prefix(root()).unwrap_or(path).display().to_string()
 }
 
@@ -232,7 +232,11 @@ fn every_crate_is_a_member() {
     for manifest in files(&["Cargo.toml"]) {
         let directory = manifest.parent().unwrap();
         if !excluded.iter().any(|other| other == directory) {
-            assert!(members.contains(directory), "{} is not in the workspace", shown(&manifest));
+            assert!(
+                members.contains(directory),
+                "{} is not in the workspace",
+                relative_path(&manifest)
+            );
         }
     }
 }
@@ -241,7 +245,7 @@ fn every_crate_is_a_member() {
 fn every_member_is_explained_and_inherits_the_lints() {
     let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
     for (name, (_, directory)) in packages() {
-        let path = format!("\"{}\",", shown(&directory));
+        let path = format!("\"{}\",", relative_path(&directory));
         let line = manifest.lines().find(|line| line.trim_start().starts_with(&path));
         let line = line.unwrap_or_else(|| panic!("{name}: no line for {path} in Cargo.toml"));
         assert!(line.contains('#'), "{name}: say in Cargo.toml why it is a crate of its own");
@@ -263,12 +267,12 @@ fn lines_and_files_are_short_enough() {
         let text = fs::read_to_string(&path).unwrap();
         let lines = text.lines().count();
         if lines > LINES_MAX {
-            wrong.push(format!("{}: {lines} lines", shown(&path)));
+            wrong.push(format!("{}: {lines} lines", relative_path(&path)));
         }
         for (number, line) in text.lines().enumerate() {
             let columns = line.chars().count();
             if columns > COLUMNS_MAX && !may_be_long(line) {
-                wrong.push(format!("{}:{}: {columns} columns", shown(&path), number + 1));
+                wrong.push(format!("{}:{}: {columns} columns", relative_path(&path), number + 1));
             }
         }
     }
@@ -289,7 +293,7 @@ fn every_todo_has_an_owner() {
             for mark in marks {
                 let owned = line.contains(&format!("{mark}("));
                 if line.split(|c: char| !c.is_alphanumeric()).any(|word| word == mark) && !owned {
-                    wrong.push(format!("{}:{}: {}", shown(&path), number + 1, line.trim()));
+                    wrong.push(format!("{}:{}: {}", relative_path(&path), number + 1, line.trim()));
                 }
             }
         }
@@ -298,13 +302,13 @@ fn every_todo_has_an_owner() {
 }
 
 #[test]
-fn nothing_is_of_one_machine() {
+fn no_file_has_a_machine_specific_path() {
     let words = [concat!("/wo", "rk/"), concat!("/tmp/", "setup"), concat!("/ro", "ot/.")];
     let mut wrong = Vec::new();
     for path in files(&[".rs", ".toml", ".md", ".sh", ".ci/run", ".json"]) {
         for (number, line) in fs::read_to_string(&path).unwrap().lines().enumerate() {
             if words.iter().any(|word| line.contains(word)) {
-                wrong.push(format!("{}:{}: {}", shown(&path), number + 1, line.trim()));
+                wrong.push(format!("{}:{}: {}", relative_path(&path), number + 1, line.trim()));
             }
         }
     }
@@ -312,12 +316,12 @@ fn nothing_is_of_one_machine() {
 }
 
 #[test]
-fn every_module_says_what_it_is() {
+fn every_module_has_a_header() {
     let mut wrong = Vec::new();
     for path in files(&[".rs"]) {
         let text = fs::read_to_string(&path).unwrap();
         if !text.trim_start().starts_with("//!") {
-            wrong.push(shown(&path));
+            wrong.push(relative_path(&path));
         }
     }
     assert!(wrong.is_empty(), "these begin without `//!`:\n{}", wrong.join("\n"));
@@ -386,10 +390,12 @@ fn log_lines_have_one_word_per_thing() {
     let call = "tracing::warn!(%task, error = %f(a, \"b\"), ?number, \"said, {x}\")";
     assert_eq!(log_fields(call), ["task", "error", "number"]);
     let mut wrong = Vec::new();
-    for path in files(&[".rs"]).into_iter().filter(|path| !shown(path).starts_with("tests/")) {
+    for path in
+        files(&[".rs"]).into_iter().filter(|path| !relative_path(path).starts_with("tests/"))
+    {
         let fields = log_fields(&fs::read_to_string(&path).unwrap());
         let unknown = fields.into_iter().filter(|field| !LOG_FIELDS.contains(&field.as_str()));
-        wrong.extend(unknown.map(|field| format!("{}: `{field}`", shown(&path))));
+        wrong.extend(unknown.map(|field| format!("{}: `{field}`", relative_path(&path))));
     }
     assert!(wrong.is_empty(), "fields of log lines that are not listed:\n{}", wrong.join("\n"));
 }

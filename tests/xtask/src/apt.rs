@@ -24,7 +24,7 @@ fn apt_get() -> Command {
 pub(crate) fn update() -> Result<()> {
     require_root("installing packages")?;
     if !on_path("apt-get") {
-        bail!("this is no Debian, which has apt-get: install what set-up names by hand");
+        bail!("apt-get is missing: install the packages that the set-up names by hand");
     }
     visible(apt_get().args(["update", "--quiet=2"])).context("update the list of packages")
 }

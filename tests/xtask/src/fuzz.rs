@@ -19,7 +19,7 @@ use xtask::cargo;
 
 use crate::{
     setup,
-    shell::{output, shown, visible},
+    shell::{command_line, output, visible},
 };
 
 /// A rustc wrapper that adds the coverage flags which cargo-fuzz uses.
@@ -133,16 +133,17 @@ impl Fuzzers {
         let words = fs::File::create(&log).with_context(|| format!("create {}", log.display()))?;
         let mut command = if name == PROGRAMS { programs(plan) } else { self.parser(name, plan)? };
         command.stdin(Stdio::null()).stdout(words.try_clone()?).stderr(words);
-        let status = command.status().with_context(|| format!("run {}", shown(&command)))?;
-        let said = String::from_utf8_lossy(&fs::read(&log)?).into_owned();
+        let status = command.status().with_context(|| format!("run {}", command_line(&command)))?;
+        let log_text = String::from_utf8_lossy(&fs::read(&log)?).into_owned();
         ensure!(
             status.success(),
             "{status}\n{}\n  again: {command:?} and the file that it names",
-            tail(&said)
+            tail(&log_text)
         );
         // Find the summary: `#1048576 DONE cov: 873 ft: 2981 …` from libFuzzer, or `… frames, …`
         // from the BPF test.
-        let sum = said.lines().rev().find(|line| line.contains("DONE") || line.contains("frames"));
+        let sum =
+            log_text.lines().rev().find(|line| line.contains("DONE") || line.contains("frames"));
         println!("✓ {name:<14} {}", sum.unwrap_or_default().replace('\t', " "));
         if plan.save && name != PROGRAMS {
             self.save(name).with_context(|| format!("add to the corpus of {name}"))?;

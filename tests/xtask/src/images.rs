@@ -215,12 +215,12 @@ pub(crate) fn make() -> Result<()> {
 impl Image {
     fn make(&self) -> Result<()> {
         let layout = Path::new(DIR).join(self.name);
-        let made_of = format!("{self:?} {BASE:?} {COMMANDS} {DROPPED:?}");
+        let inputs = format!("{self:?} {BASE:?} {COMMANDS} {DROPPED:?}");
         let recipe = layout.with_extension("recipe");
-        if fs::read_to_string(&recipe).is_ok_and(|last| last == made_of) {
+        if fs::read_to_string(&recipe).is_ok_and(|last| last == inputs) {
             return Ok(());
         }
-        println!("making the image {}", self.name);
+        println!("building the image {}", self.name);
         let work = layout.with_extension("work");
         for old in [&layout, &work] {
             if old.exists() {
@@ -232,7 +232,7 @@ impl Image {
         self.fill(&work, &root)?;
         pack(&layout, &work.join("bundle"), &root, self.config)?;
         fs::remove_dir_all(&work)?;
-        fs::write(&recipe, made_of).with_context(|| format!("write {}", recipe.display()))
+        fs::write(&recipe, inputs).with_context(|| format!("write {}", recipe.display()))
     }
 
     /// Lays out the root directory.

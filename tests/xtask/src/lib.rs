@@ -45,7 +45,7 @@ mod tests {
     use super::cargo;
 
     #[test]
-    fn cargo_hears_nothing_of_the_package_that_calls_it() {
+    fn cargo_inherits_no_package_variables() {
         // This test is meaningful only as long as cargo sets the variables for tests.
         assert!(std::env::var_os("CARGO_MANIFEST_DIR").is_some());
         let cargo = cargo(&["build"]);

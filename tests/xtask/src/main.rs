@@ -219,11 +219,11 @@ mod tests {
             panic!("no part");
         };
         assert_eq!(filter.as_deref(), Some("xfrm"));
-        let named = test("xtask test sealed --no-vm");
+        let named = test("xtask test encryption --no-vm");
         let Ok(Command::Test { selection, no_vm: true, part: None }) = named else {
             panic!("no name");
         };
-        assert_eq!(selection.filter.as_deref(), Some("sealed"));
-        assert!(test("xtask test sealed --all").is_err(), "one selection would be dropped");
+        assert_eq!(selection.filter.as_deref(), Some("encryption"));
+        assert!(test("xtask test encryption --all").is_err(), "one selection would be dropped");
     }
 }

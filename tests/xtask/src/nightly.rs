@@ -144,21 +144,22 @@ impl Suite {
         let output = self.command(seeds).output().context("run cargo")?;
         if output.status.success() {
             // Without this check, a renamed test would match nothing and always pass.
-            let said = String::from_utf8_lossy(&output.stdout);
-            ensure!(said.contains(" ... ok"), "{}: no test ran: {said}", self.name);
+            let printed = String::from_utf8_lossy(&output.stdout);
+            ensure!(printed.contains(" ... ok"), "{}: no test ran: {printed}", self.name);
             return Ok(None);
         }
-        let said =
+        let printed =
             [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
-        let about = said.iter().flat_map(|text| text.lines()).filter(|l| l.contains("seed "));
-        let about: Vec<_> = about.take(20).collect();
+        let seed_lines =
+            printed.iter().flat_map(|text| text.lines()).filter(|l| l.contains("seed "));
+        let seed_lines: Vec<_> = seed_lines.take(20).collect();
         Ok(Some(format!(
             "{}: a seed of {} to {} fails; all of them again: {}\n  {}",
             self.name,
             seeds.start,
             seeds.end.saturating_sub(1),
             self.line(seeds),
-            about.join("\n  ")
+            seed_lines.join("\n  ")
         )))
     }
 

@@ -62,11 +62,11 @@ pub(crate) fn run(architecture: Architecture, test: bool) -> Result<()> {
     visible(build.env("MESH_BUILD_VERSION", &version))?;
     let dir = path::absolute(DIR)?;
     clear(&dir, architecture)?;
-    let made = [debian(&dir, &version, architecture)?, tarball(&dir, &version, architecture)?];
-    made.iter().for_each(|file| println!("{}", file.display()));
+    let artifacts = [debian(&dir, &version, architecture)?, tarball(&dir, &version, architecture)?];
+    artifacts.iter().for_each(|file| println!("{}", file.display()));
     if test {
         let script = "tests/xtask/src/package.sh";
-        visible(Command::new("bash").arg(script).args(made).arg(dir.join("root")))?;
+        visible(Command::new("bash").arg(script).args(artifacts).arg(dir.join("root")))?;
     }
     Ok(())
 }

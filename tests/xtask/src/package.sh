@@ -11,13 +11,13 @@ trap 'echo "failed in line $LINENO: $BASH_COMMAND"; $meshctl lab down; ip netns 
 
 inside() { chroot "$root" "$@"; }
 on() { $meshctl lab exec "$1" -- "${@:2}"; }
-# All but what dpkg and the tools for users keep for themselves.
+# Lists all files except the state of dpkg and of the user management tools.
 traces() {
     find "$root" | grep -Ev '/var/(lib/dpkg|log|cache)/|/etc/[a-z]+-$|/\.pwd\.lock' | sort
     cat "$root/etc/group"
 }
 
-# Both, in /opt/new, and an older version of both in /opt/old: its programs have other bytes.
+# Puts the package and the tarball in /opt/new, and older versions with other binaries in /opt/old.
 stage() {
     mkdir "$root/opt/new" "$root/opt/old"
     cp "$deb" "$root/opt/new/mesh.deb"
@@ -50,7 +50,7 @@ is_complete() {
     while read -r path; do diff -r "$path" "$root/usr/share/doc/mesh/$path"; done < dist/package/manual
 }
 
-# As a runtime on w1 calls the copy that `meshctl cni install` made.
+# Calls the plugin that `meshctl cni install` copied, as a runtime on w1 would.
 cni=$root/opt/cni
 install_plugin() { on w1 meshctl cni install --bin-dir "$cni" --conf-dir "$cni" app; }
 call_plugin() {
@@ -62,7 +62,7 @@ pod_reaches_web() {
     ip netns exec $namespace curl -fsS --noproxy '*' --retry 3 --max-time 5 "http://$address/" > /dev/null
 }
 
-# resolvers_run VERSION: soon, each node's resolver is that version's program.
+# resolvers_run VERSION: waits until each node's resolver runs that version's binary.
 resolvers_run() {
     local node pid deadline=$((SECONDS + 30))
     for node in m1 w1; do
@@ -76,7 +76,7 @@ resolvers_run() {
     done
 }
 
-# try INSTALL REMOVE: VERSION in the first stands for `old` and `new`.
+# try INSTALL REMOVE: VERSION in the command INSTALL stands for `old` and `new`.
 try() {
     before=$(traces)
     inside ${1/VERSION/old}

@@ -20,21 +20,21 @@ pub(crate) fn output(program: impl AsRef<Path>, args: &[&str]) -> Result<String>
         .output()
         .with_context(|| format!("run {}", program.display()))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        bail!("{} {}: {} ({})", program.display(), args.join(" "), said.trim(), output.status);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        bail!("{} {}: {} ({})", program.display(), args.join(" "), stderr.trim(), output.status);
     }
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// Runs a command whose output the user sees.
 pub(crate) fn visible(command: &mut Command) -> Result<()> {
-    let status = command.status().with_context(|| format!("run {}", shown(command)))?;
-    ensure!(status.success(), "{}: {status}", shown(command));
+    let status = command.status().with_context(|| format!("run {}", command_line(command)))?;
+    ensure!(status.success(), "{}: {status}", command_line(command));
     Ok(())
 }
 
 /// Formats a command line for messages, without its environment.
-pub(crate) fn shown(command: &Command) -> String {
+pub(crate) fn command_line(command: &Command) -> String {
     let words = [command.get_program()].into_iter().chain(command.get_args());
     words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
 }
@@ -62,7 +62,7 @@ pub(crate) fn executables(test: &str) -> Result<Vec<PathBuf>> {
 }
 
 /// Moves this thread, and all that it starts from now on, to idle scheduling priority.
-pub(crate) fn give_way() -> Result<()> {
+pub(crate) fn lower_priority() -> Result<()> {
     let thread = std::fs::read_link("/proc/thread-self").context("read /proc/thread-self")?;
     let id = thread.file_name().unwrap_or_default().to_string_lossy();
     output("chrt", &["--idle", "--pid", "0", &id]).map(drop)
@@ -85,7 +85,7 @@ pub(crate) fn require_root(what: &str) -> Result<()> {
     let status = std::fs::read_to_string("/proc/self/status").context("read /proc/self/status")?;
     let uid = status.lines().find_map(|line| line.strip_prefix("Uid:"));
     let root = uid.is_some_and(|ids| ids.split_whitespace().nth(1) == Some("0"));
-    ensure!(root, "{what} needs root: it makes network namespaces and loads BPF programs");
+    ensure!(root, "{what} needs root: it creates network namespaces and loads BPF programs");
     Ok(())
 }
 

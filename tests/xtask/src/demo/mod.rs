@@ -1,10 +1,10 @@
 //! The demo: five nodes on this machine, and a line of proof for each thing that they do.
 
+mod encryption;
+mod leftovers;
 mod proofs;
-mod sealed;
 mod stack;
 mod throughput;
-mod traces;
 mod trust;
 
 use std::{
@@ -22,7 +22,7 @@ use crate::{
     images, setup,
     shell::{build_release, output, require_root, visible},
 };
-use traces::Traces;
+use leftovers::Leftovers;
 
 const LAB: &str = "demo";
 const NODES: [(&str, &str); 5] = [
@@ -72,7 +72,7 @@ struct Demo {
 impl Demo {
     fn play(mut self, keep: bool) -> Result<()> {
         self.ctl(&["lab", "down", "--name", LAB])?;
-        let before = Traces::now()?;
+        let before = Leftovers::now()?;
         let begin = Instant::now();
         println!();
         let up = ["lab", "up", "--registry", "--name", LAB];
@@ -92,7 +92,7 @@ impl Demo {
         self.line("requests to the VIP are spread", Self::spread);
         self.line("every node answers the client", Self::mesh);
         self.line("a task reaches the world outside", Self::outside);
-        self.line("nobody on the way reads it", Self::sealed);
+        self.line("traffic between nodes is encrypted", Self::encryption);
         self.line("overlay beside bridge+VXLAN, TCP", Self::throughput);
         for (event, claim) in trust::EVENTS {
             self.line(claim, |demo| demo.survives(event));
@@ -105,7 +105,7 @@ impl Demo {
         }
         ensure!(
             self.failed == 0,
-            "{} lines failed; `--keep` leaves the lab for a look",
+            "{} lines failed; `--keep` leaves the lab running for inspection",
             self.failed
         );
         Ok(())
@@ -149,10 +149,10 @@ impl Demo {
         self.on("m1", &[&["meshctl", "task", "exec", task, "--"], command].concat())
     }
 
-    fn gone(&self, before: &Traces) -> Result<String> {
+    fn gone(&self, before: &Leftovers) -> Result<String> {
         let begin = Instant::now();
         self.ctl(&["lab", "down", "--name", LAB])?;
-        let left = Traces::now()?.beyond(before);
+        let left = Leftovers::now()?.beyond(before);
         ensure!(left.is_empty(), "left over: {}", left.join(", "));
         Ok(format!(
             "in {:.1} s: namespaces, links, mounts, cgroups, pins, processes, files",

@@ -139,10 +139,10 @@ impl Demo {
             let url = format!("http://{address}:8080/");
             let answer = eventually(TIMEOUT, || {
                 let begin = Instant::now();
-                let said = self.on("client", &["curl", "-sS", "--max-time", "5", &url]);
-                let said = said.with_context(|| format!("through {node}"))?;
+                let stdout = self.on("client", &["curl", "-sS", "--max-time", "5", &url]);
+                let stdout = stdout.with_context(|| format!("through {node}"))?;
                 slowest = slowest.max(begin.elapsed());
-                serde_json::from_str::<Value>(&said).with_context(|| format!("{said:?}"))
+                serde_json::from_str::<Value>(&stdout).with_context(|| format!("{stdout:?}"))
             })?;
             let seen = text(&answer, "client")?;
             ensure!(
@@ -156,15 +156,15 @@ impl Demo {
 
     pub(super) fn outside(&self) -> Result<String> {
         let url = "http://www.example.test/";
-        let said = eventually(TIMEOUT, || {
+        let stdout = eventually(TIMEOUT, || {
             self.in_task("iperf.1", &["curl", "-sS", "-4", "--max-time", "5", url])
         })?;
-        let answer: Value = serde_json::from_str(&said).with_context(|| format!("{said:?}"))?;
+        let answer: Value = serde_json::from_str(&stdout).with_context(|| format!("{stdout:?}"))?;
         let seen = text(&answer, "client")?;
         let address = seen.rsplit_once(':').map_or(seen.as_str(), |(address, _)| address);
         let node = NODES.iter().find(|(_, a)| *a == address);
         let (node, _) =
-            node.with_context(|| format!("seen there as {address}, which is no node"))?;
+            node.with_context(|| format!("seen there as {address}, which is not a node"))?;
         Ok(format!("www.example.test by name; seen there as {address}, node {node}"))
     }
 }

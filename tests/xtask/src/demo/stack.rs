@@ -19,9 +19,9 @@ impl Demo {
             let query = "psql -h db -U postgres -Atc 'select name from releases order by name'";
             self.in_task("shop_db.1", &["sh", "-c", &format!("PGPASSWORD={password} {query}")])
         };
-        let kept = rows("$(cat /run/secrets/password)")?;
-        ensure!(kept == "1\n2", "the rows of two deployments are {kept:?}");
-        ensure!(rows("wrong").is_err(), "the database takes a wrong password");
-        Ok("PostgreSQL takes its secret alone, and keeps its rows over an update".to_owned())
+        let persisted = rows("$(cat /run/secrets/password)")?;
+        ensure!(persisted == "1\n2", "the rows of two deployments are {persisted:?}");
+        ensure!(rows("wrong").is_err(), "the database accepts a wrong password");
+        Ok("PostgreSQL accepts only its secret, and keeps its rows across an update".to_owned())
     }
 }

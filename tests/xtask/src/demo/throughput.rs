@@ -38,11 +38,11 @@ impl Demo {
         let bridge = BridgeVxlan::build(LAB)?;
         let _server = Background::start("ip", &["netns", "exec", &bridge.task(1), "iperf3", "-s"])?;
         let bridge_client = bridge.task(0);
-        let (mut ours, mut encrypted, mut theirs) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut ours, mut encrypted, mut baseline) = (Vec::new(), Vec::new(), Vec::new());
         for _ in 0..ROUNDS {
             ours.push(to(&clear_client, "tasks.clear-server")?);
             encrypted.push(to(&encrypted_client, "tasks.iperf")?);
-            theirs.push(gbits(eventually(TIMEOUT, || {
+            baseline.push(gbits(eventually(TIMEOUT, || {
                 let head = ["netns", "exec", &bridge_client];
                 output(
                     "ip",
@@ -51,10 +51,10 @@ impl Demo {
                 )
             })?)?);
         }
-        let (ours, encrypted, theirs) = (median(ours), median(encrypted), median(theirs));
+        let (ours, encrypted, baseline) = (median(ours), median(encrypted), median(baseline));
         Ok(format!(
-            "{ours:.1} against {theirs:.1} Gbit/s, {:.2} times; encrypted {encrypted:.1}",
-            ours / theirs
+            "{ours:.1} against {baseline:.1} Gbit/s, {:.2} times; encrypted {encrypted:.1}",
+            ours / baseline
         ))
     }
 }

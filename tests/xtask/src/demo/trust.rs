@@ -37,14 +37,14 @@ impl Demo {
             last = step.context("read what goes on")?;
             self.progress(&last);
         }
-        let mut said = String::new();
+        let mut stdout = String::new();
         let mut out = child.stdout.take().context("no standard output")?;
-        out.read_to_string(&mut said).context("read the figures")?;
+        out.read_to_string(&mut stdout).context("read the figures")?;
         let status = child.wait().context("wait for the event")?;
         ensure!(status.success(), "{last}");
-        let said: Value = serde_json::from_str(&said).with_context(|| format!("{said:?}"))?;
-        let figures = said["said"].as_str().context("no figures")?.to_owned();
-        if said["met"] != true {
+        let stdout: Value = serde_json::from_str(&stdout).with_context(|| format!("{stdout:?}"))?;
+        let figures = stdout["said"].as_str().context("no figures")?.to_owned();
+        if stdout["met"] != true {
             bail!("{figures}");
         }
         Ok(figures)

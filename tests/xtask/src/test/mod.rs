@@ -35,7 +35,7 @@ use self::{
 use crate::{
     architecture::Architecture,
     fuzz, images, package, setup,
-    shell::{executables, give_way, require_root, visible},
+    shell::{executables, lower_priority, require_root, visible},
     vm,
 };
 
@@ -184,7 +184,7 @@ impl Run<'_> {
     /// Runs the lints, the test builds and the tests that read no clock, at idle priority beside
     /// the labs. Returns the test programs that remain to be run, and those that failed.
     fn at_idle_priority(&self, has_page_tools: bool) -> (Vec<Program>, Vec<Failure>) {
-        if let Err(error) = give_way() {
+        if let Err(error) = lower_priority() {
             println!("the builds keep their priority beside the labs: {error:#}");
         }
         let packages = &self.scope.packages;
@@ -282,7 +282,7 @@ pub(crate) fn lab_programs() -> Result<(PathBuf, PathBuf)> {
     let lab = executables(LAB_TEST)?.pop().context("the labs' test is not built")?;
     // The test is target/debug/deps/lab-…, so the programs are two levels up.
     let lab = fs::canonicalize(lab)?;
-    let built = lab.ancestors().nth(2).context("the labs' test is in no target directory")?;
+    let built = lab.ancestors().nth(2).context("the labs' test is not in a target directory")?;
     Ok((lab.clone(), built.to_owned()))
 }
 

@@ -17,7 +17,7 @@ use xtask::{
 };
 
 use super::{LAB_TEST, processes, scope::Packages};
-use crate::shell::shown;
+use crate::shell::command_line;
 
 /// Packages that read no clock, so their tests pass however long they wait for a processor.
 const PURE: &[&str] = &[
@@ -66,7 +66,7 @@ pub(super) fn build(packages: &Packages) -> Result<Vec<Program>> {
 pub(crate) fn built_by(mut build: Command) -> Result<Vec<Program>> {
     build.args(["--quiet", "--no-run", "--message-format=json-render-diagnostics"]);
     let built = build.stderr(Stdio::inherit()).output().context("run cargo")?;
-    ensure!(built.status.success(), "{}: {}", shown(&build), built.status);
+    ensure!(built.status.success(), "{}: {}", command_line(&build), built.status);
     let messages = String::from_utf8_lossy(&built.stdout);
     let mut programs: Vec<_> = messages.lines().filter_map(Program::of_message).collect();
     programs.retain(|program| program.target != format!("--test {LAB_TEST}"));

@@ -105,7 +105,7 @@ pub(crate) fn run() -> Result<()> {
     println!("vm {NAME}: booting {}", kernel.release);
     let start = Instant::now();
     let script =
-        Script { name: "tests", kernel, programs: &programs, text: &text, within: TIMEOUT };
+        Script { name: "tests", kernel, programs: &programs, text: &text, timeout: TIMEOUT };
     let status = script.run(&dir, |line| println!("  {NAME}: {line}"));
     println!("vm {NAME}: {} s", start.elapsed().as_secs());
     ensure!(status? == 0, "tests failed on arm64; see target/vm/tests-{NAME}.log");

@@ -60,11 +60,11 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
     let built = Path::new("target/release");
     let programs = &[products(built), vec![built.join("mesh-bench")]].concat();
     let text = &format!("ROUNDS={rounds} SECS={SECONDS}\n{SCRIPT}");
-    let within = Duration::from_secs(900 + 300 * rounds);
-    let mut said = String::new();
-    let status = Script { name: "bench", kernel, programs, text, within }.run(&dir, |line| {
+    let timeout = Duration::from_secs(900 + 300 * rounds);
+    let mut output = String::new();
+    let status = Script { name: "bench", kernel, programs, text, timeout }.run(&dir, |line| {
         println!("{line}");
-        said.extend([line, "\n"]);
+        output.extend([line, "\n"]);
     })?;
     ensure!(status == 0, "the benchmark's script ended with status {status}");
     let table = format!(
@@ -72,16 +72,16 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
          nanosecond. Medians of {rounds} interleaved rounds of {SECONDS} s, order reversed every \
          other round.\n\n{}",
         kernel.release,
-        table(&figures(&said)?)
+        table(&figures(&output)?)
     );
     print!("\n{table}");
     fs::write(RESULTS, table).with_context(|| format!("write {RESULTS}"))
 }
 
 /// Parses the script's output into one figure per path, in order of first appearance.
-fn figures(said: &str) -> Result<Vec<Figure>> {
+fn figures(output: &str) -> Result<Vec<Figure>> {
     let mut figures: Vec<Figure> = Vec::new();
-    for line in said.lines().filter_map(|line| line.strip_prefix("ROUND ")) {
+    for line in output.lines().filter_map(|line| line.strip_prefix("ROUND ")) {
         let unknown = || format!("a round's result is not understood: {line}");
         let (path, result) = line.split_once(": ").with_context(unknown)?;
         let result: Value = serde_json::from_str(result).with_context(unknown)?;
@@ -126,9 +126,9 @@ mod tests {
     #[test]
     fn rounds_come_to_medians_and_ratios() {
         let round = |(path, rate)| format!("ROUND {path}: {{\"per_s\":{rate},\"errors\":1}}\n");
-        let said =
+        let output =
             [("a", 9), ("b", 8), ("b", 10), ("a", 1), ("a", 4), ("b", 2)].map(round).concat();
-        let table = table(&figures(&format!("lab is up\n{said}")).unwrap());
+        let table = table(&figures(&format!("lab is up\n{output}")).unwrap());
         assert!(table.ends_with("| a | 4 | 1–9 | 3 | 1.00 |\n| b | 8 | 2–10 | 3 | 0.50 |\n"));
         assert!(figures("lab is up").is_err() && figures("ROUND a: {}").is_err());
     }

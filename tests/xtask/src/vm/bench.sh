@@ -13,7 +13,7 @@ eval "$(meshctl lab env m1)"
 meshctl service create --quiet --name server --publish 7002:7002 --constraint node.hostname==w1 \
   --runtime process -- mesh-bench work serve --bind 0.0.0.0
 
-# host NAME NUMBER GATEWAY: one more on the lab's switch.
+# host NAME NUMBER GATEWAY: adds a host to the lab's switch.
 host() {
   ip netns add "$1"
   ip -n lab-router link add "$1" type veth peer name eth0 netns "$1"
@@ -34,7 +34,7 @@ director() {
   inside "$1" ipvsadm -A -t "$service:7002" -s mh -b mh-port,mh-fallback
   inside "$1" ipvsadm -a -t "$service:7002" -r "192.0.2.$(($2 + 1))" "$3" -w 1
 }
-# Direct routing: the server has the service's address too, and keeps quiet about it.
+# Direct routing: the server has the service's address too, but answers no ARP for it.
 director direct 201 -g
 host direct-real 202 1
 inside direct-real sysctl -qw net.ipv4.conf.all.arp_ignore=1 net.ipv4.conf.all.arp_announce=2

@@ -14,8 +14,10 @@ use anyhow::{Context, Result, bail, ensure};
 use xtask::{IN_VM, notes::NOTES};
 
 use super::{
-    Clock, DEADLINE, Kernel, Machine, arm64, copy, copy_with_libraries, directory, init_script,
-    lay_out, load_modules, pack, quiet, which,
+    DEADLINE, Kernel, arm64, directory,
+    initramfs::{copy, copy_with_libraries, init_script, lay_out, load_modules, pack, which},
+    machine::{Clock, Machine},
+    quiet,
 };
 use crate::{
     architecture::Architecture,
@@ -54,26 +56,26 @@ pub(super) struct Script<'a> {
     /// The programs that are put on the script's `PATH`, in addition to the tools.
     pub(super) programs: &'a [PathBuf],
     pub(super) text: &'a str,
-    pub(super) within: Duration,
+    pub(super) timeout: Duration,
 }
 
 impl Script<'_> {
     /// Boots the machine, passes each line that the script prints to `on_line`, and returns the
     /// script's exit status.
     pub(super) fn run(&self, dir: &Path, mut on_line: impl FnMut(&str)) -> Result<i32> {
-        let Self { kernel, within, .. } = *self;
+        let Self { kernel, timeout, .. } = *self;
         let name = format!("{}-{}", self.name, kernel.series);
         let log = dir.join(format!("{name}.log"));
         let initrd = self.image(dir, &name).with_context(|| format!("lay out machine {name}"))?;
-        let mut said = ScriptOutput::default();
+        let mut script_output = ScriptOutput::default();
         let machine = Machine { kernel, initrd: &initrd, clock: Clock::Instructions };
-        let late =
-            machine.run(&log, within, |line| said.line(line).into_iter().for_each(&mut on_line));
+        let late = machine
+            .run(&log, timeout, |line| script_output.line(line).into_iter().for_each(&mut on_line));
         let _ = fs::remove_file(initrd);
         let log = log.display();
-        match (late?, said.status) {
+        match (late?, script_output.status) {
             (_, Some(status)) => Ok(status),
-            (true, _) => bail!("{name} was ended after {} s; see {log}", within.as_secs()),
+            (true, _) => bail!("{name} was killed after {} s; see {log}", timeout.as_secs()),
             (false, _) => bail!("{name} went down before its work was done; see {log}"),
         }
     }
@@ -160,7 +162,7 @@ pub(crate) fn script(series: &str, path: &Path) -> Result<i32> {
         &if series == arm64::NAME { arm64::fetch(&dir)? } else { Kernel::of(&dir, series)? };
     let programs = &build_products(kernel.architecture)?;
     println!("vm {series}: booting {}", kernel.release);
-    let script = Script { name: "script", kernel, programs, text: &text, within: SCRIPT_MAX };
+    let script = Script { name: "script", kernel, programs, text: &text, timeout: SCRIPT_MAX };
     script.run(&dir, |line| println!("{line}"))
 }
 
@@ -199,7 +201,7 @@ impl Cases {
         let (start, mut unstable) = (Instant::now(), Vec::new());
         let Self { programs, script: text } = self;
         // The timeout is doubled because guests share the host, and a lab may be tried twice.
-        let script = Script { name: "labs", kernel, programs, text, within: DEADLINE * 2 };
+        let script = Script { name: "labs", kernel, programs, text, timeout: DEADLINE * 2 };
         let status = script.run(dir, |line| match line.strip_prefix(UNSTABLE) {
             Some(case) => unstable.push(format!("{series}: {case}")),
             None => println!("  {series} labs: {line}"),
@@ -218,17 +220,20 @@ mod tests {
     use super::ScriptOutput;
 
     #[test]
-    fn a_script_is_heard_from_its_beginning_to_its_end() {
-        let mut said = ScriptOutput::default();
+    fn a_scripts_whole_output_is_captured() {
+        let mut script_output = ScriptOutput::default();
         let all = "SeaBIOS\nVM-KERNEL 6.1\none\n\ntwoVM-RESULT 3\nreboot: Power down";
-        let heard: Vec<_> = all.lines().filter_map(|line| said.line(line)).collect();
-        assert_eq!((heard, said.status), (vec!["one", "", "two"], Some(3)));
+        let lines: Vec<_> = all.lines().filter_map(|line| script_output.line(line)).collect();
+        assert_eq!((lines, script_output.status), (vec!["one", "", "two"], Some(3)));
     }
 
     #[test]
     fn a_machine_that_dies_gives_no_status() {
-        let mut said = ScriptOutput::default();
-        assert_eq!(["VM-KERNEL 6.1", "panic"].map(|line| said.line(line)), [None, Some("panic")]);
-        assert_eq!(said.status, None);
+        let mut script_output = ScriptOutput::default();
+        assert_eq!(
+            ["VM-KERNEL 6.1", "panic"].map(|line| script_output.line(line)),
+            [None, Some("panic")]
+        );
+        assert_eq!(script_output.status, None);
     }
 }

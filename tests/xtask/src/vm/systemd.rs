@@ -7,7 +7,11 @@ use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 use anyhow::{Context, Result};
 use xtask::cargo;
 
-use super::{Guest, Kernel, copy, copy_with_libraries, load_modules, pack, quiet, text, which};
+use super::{
+    Guest, Kernel,
+    initramfs::{copy, copy_with_libraries, load_modules, pack, which},
+    quiet, text,
+};
 use crate::{apt, images, shell::visible};
 
 /// The filter that selects this machine's tests.

@@ -1,19 +1,19 @@
-# What a container finds under systemd. Each line that begins with `test` is a result.
+# Tests the daemon and its containers under systemd. Each line that begins with `test` is a result.
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root
 
-# How test programs of Rust end: 101 if a test failed.
+# The exit status follows Rust's test programs: 101 if a test failed.
 failed=0
-# check NAME COMMAND…: whether the command succeeds within a minute. After a failure the others say
-# nothing.
+# check NAME COMMAND…: whether the command succeeds within a minute. After a failure, the remaining
+# checks are skipped.
 check() {
   name=$1; shift
   [ $failed = 0 ] || return
   for _ in $(seq 60); do
-    if "$@" > /run/said 2>&1; then echo "test $name ... ok"; return; fi
+    if "$@" > /run/output 2>&1; then echo "test $name ... ok"; return; fi
     sleep 1
   done
   failed=101
-  echo "test $name ... FAILED"; cat /run/said
+  echo "test $name ... FAILED"; cat /run/output
 }
 in_box() { meshctl task exec box.1 "$@"; }
 has_ipc_lock() { in_box sh -c 'test $(( 0x$(grep CapPrm /proc/self/status | cut -f2) >> 14 & 1 )) = 1'; }
@@ -21,7 +21,7 @@ runs_32_bits() { in_box /home/program-32; test $? = 7; }
 is_held() { in_box sh -c 'grep mesh-default /proc/1/attr/current && ! grep unconfined /proc/[0-9]*/attr/current'; }
 drop_profile() { printf mesh-default > /sys/kernel/security/apparmor/.remove; }
 cannot_mount() { in_box test -d /dev/shm && ! in_box mount -t tmpfs none /dev/shm; }
-# refused SERVICE COMMAND…: whether its container may not do that, by the kernel's own word for it.
+# refused SERVICE COMMAND…: whether the kernel denies the command in the service's container.
 refused() { ! meshctl task exec "$@" > /run/refused 2>&1 && grep 'Operation not permitted' /run/refused; }
 makes_disk() { meshctl task exec "$1" sh -c 'test -b /dev/disk || busybox mknod /dev/disk b 7 0'; }
 is_counted() {
@@ -30,18 +30,18 @@ is_counted() {
 }
 restarts() { systemctl restart meshd; }
 same_mounts() { test "$(readlink /proc/1/ns/mnt)" = "$(readlink /proc/$(systemctl show --value -p MainPID meshd)/ns/mnt)"; }
-# journal PRIORITY: the lines of `told.1` that the journal has, by every field that docs/logging.md names.
+# journal PRIORITY: the lines of `logger.1` that the journal has, by every field that docs/logging.md names.
 journal() {
-  id=$(meshctl service ps --quiet --no-trunc told)
+  id=$(meshctl service ps --quiet --no-trunc logger)
   # A container's host name is its short id.
-  short=$(meshctl task exec told.1 busybox hostname)
+  short=$(meshctl task exec logger.1 busybox hostname)
   full=$(journalctl --field CONTAINER_ID_FULL | grep -xE "$short.{52}")
-  journalctl --output cat PRIORITY=$1 CONTAINER_NAME=told.1.$id IMAGE_NAME=busybox \
+  journalctl --output cat PRIORITY=$1 CONTAINER_NAME=logger.1.$id IMAGE_NAME=busybox \
     CONTAINER_ID_FULL=$full CONTAINER_ID=$short CONTAINER_TAG=word SYSLOG_IDENTIFIER=word \
-    WORD=said COM_DOCKER_SWARM_SERVICE_NAME=told
+    WORD=hello COM_DOCKER_SWARM_SERVICE_NAME=logger
 }
 is_in_the_journal() { test "$(journal 6) $(journal 3)" = "good bad"; }
-is_kept() { test "$(meshctl task logs --raw told.1 2>&1 | sort | xargs)" = "bad good"; }
+is_stored() { test "$(meshctl task logs --raw logger.1 2>&1 | sort | xargs)" = "bad good"; }
 nothing_is_left() { ! grep -q /var/lib/mesh/tasks /proc/self/mountinfo && test -z "$(ls /var/lib/mesh/tasks)"; }
 
 finish() {
@@ -107,13 +107,13 @@ for task in plain.1 free.1; do
   check "systemd::opens_no_disk_in_$task" refused $task cat /dev/disk
 done
 check systemd::removes_them meshctl service rm plain open free
-check systemd::starts_one_that_writes meshctl service create --detach --name told --no-resolve-image \
-  --log-driver journald --log-opt tag=word --log-opt env=WORD --env WORD=said \
+check systemd::starts_a_task_that_logs meshctl service create --detach --name logger --no-resolve-image \
+  --log-driver journald --log-opt tag=word --log-opt env=WORD --env WORD=hello \
   --log-opt labels=com.docker.swarm.service.name busybox sh -c 'echo good; echo bad >&2; sleep 1d'
 check systemd::has_its_lines_in_the_journal is_in_the_journal
-check systemd::keeps_them_too is_kept
+check systemd::stores_the_lines_too is_stored
 if [ $failed != 0 ]; then journalctl --output verbose CONTAINER_TAG=word; fi
-check systemd::removes_it meshctl service rm told
+check systemd::removes_it meshctl service rm logger
 before=$(meshctl service ps --quiet box)
 pid=/var/lib/mesh/tasks/$(meshctl service ps --quiet --no-trunc box)/pid
 process=$(cat $pid)

@@ -9,9 +9,9 @@ use crate::shell::output;
 
 /// A snapshot of the host's resources, one line each, so that two snapshots can be compared.
 #[derive(Debug)]
-pub(super) struct Traces(BTreeSet<String>);
+pub(super) struct Leftovers(BTreeSet<String>);
 
-impl Traces {
+impl Leftovers {
     pub(super) fn now() -> Result<Self> {
         let mut lines = BTreeSet::new();
         for (kind, program, args) in [
@@ -96,7 +96,7 @@ mod tests {
     use super::is_of;
 
     #[test]
-    fn what_belongs_to_another_lab_is_told_by_its_name() {
+    fn another_labs_objects_are_recognised_by_name() {
         for line in [
             "directory /sys/fs/bpf/mesh/mine/m1/v1",
             "namespace mine-w1",

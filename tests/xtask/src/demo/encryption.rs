@@ -20,7 +20,7 @@ const ESP_PORT: u16 = 4500;
 impl Demo {
     /// Sends requests that contain the marker while capturing on the sender's node. The capture
     /// must hold ESP packets, and must not hold the marker.
-    pub(super) fn sealed(&self) -> Result<String> {
+    pub(super) fn encryption(&self) -> Result<String> {
         let node = self.in_task("iperf.1", &["sh", "-c", "echo $MESH_NODE"])?;
         let node = node.trim();
         let file = std::env::temp_dir().join(format!("mesh-{LAB}-{}.pcap", std::process::id()));
@@ -33,11 +33,11 @@ impl Demo {
         let _ = fs::remove_file(&file);
         asked?;
         let captured = captured?;
-        let sealed = packets(&captured).filter(|packet| is_udp_to(packet, ESP_PORT)).count();
+        let encrypted = packets(&captured).filter(|packet| is_udp_to(packet, ESP_PORT)).count();
         let read = captured.windows(MARKER.len()).filter(|at| *at == MARKER.as_bytes()).count();
-        ensure!(sealed > REQUESTS, "only {sealed} ESP packets on the wire of {node}");
+        ensure!(encrypted > REQUESTS, "only {encrypted} ESP packets on the wire of {node}");
         ensure!(read == 0, "{MARKER:?} is {read} times on the wire of {node}");
-        Ok(format!("{sealed} ESP packets on {node}'s wire, {MARKER:?} in none of them"))
+        Ok(format!("{encrypted} ESP packets on {node}'s wire, {MARKER:?} in none of them"))
     }
 }
 
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_of_a_capture_are_told_apart() {
+    fn a_capture_is_split_into_packets() {
         let mut pcap = vec![0; 24];
         let mut esp = [0; 60];
         esp[12..15].copy_from_slice(&[0x08, 0x00, 0x45]);

@@ -1,0 +1,107 @@
+//! Boots QEMU, and passes on the lines of its console.
+
+use std::{
+    fs,
+    io::{BufRead, BufReader, Write},
+    path::Path,
+    process::{Command, Stdio},
+    sync::mpsc::{self, RecvTimeoutError},
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result};
+
+use super::kernel::Kernel;
+use crate::architecture::Architecture;
+
+/// The guest's kernel command line. Without KVM on a busy host the guest's timer may be late, and
+/// without `no_timer_check` the kernel would panic. The last two options save the emulator work
+/// that changes no result.
+const COMMAND_LINE: &str = "panic=-1 quiet no_timer_check mitigations=off init_on_alloc=0";
+
+/// The number of processors of a guest: the host's, divided among the kernels, but one or two.
+fn cpus() -> String {
+    let all = thread::available_parallelism().map_or(1, usize::from);
+    (all / KERNELS.len()).clamp(1, 2).to_string()
+}
+
+/// The source of a guest's time.
+#[derive(Clone, Copy)]
+pub(super) enum Clock {
+    /// The host's clock. The busier the host is, the slower the guest's processors appear.
+    Host,
+    /// The guest's instruction count, at one nanosecond each. While the guest is idle, time jumps
+    /// to its next timer. It thus sees one 1 GHz processor whatever the host's load is, and
+    /// timeouts need no adjustment.
+    Instructions,
+}
+
+/// What QEMU boots.
+pub(super) struct Machine<'a> {
+    pub(super) kernel: &'a Kernel,
+    pub(super) initrd: &'a Path,
+    pub(super) clock: Clock,
+}
+
+impl Machine<'_> {
+    /// Runs the machine until it powers off, and passes each line of output to `log` and `on_line`.
+    /// Returns whether it was killed for taking longer than `timeout`.
+    pub(super) fn run(
+        &self,
+        log: &Path,
+        timeout: Duration,
+        mut on_line: impl FnMut(&str),
+    ) -> Result<bool> {
+        let mut log = fs::File::create(log).with_context(|| format!("make {}", log.display()))?;
+        let processors = match self.clock {
+            Clock::Host => ["-accel", "tcg,thread=multi", "-smp", &cpus()].map(str::to_owned),
+            Clock::Instructions => {
+                ["-accel", "tcg", "-icount", "shift=0,sleep=off"].map(str::to_owned)
+            }
+        };
+        let qemu = format!("qemu-system-{}", self.kernel.architecture.machine());
+        let (board, processor, console) = match self.kernel.architecture {
+            Architecture::Amd64 => ("q35", "qemu64", "ttyS0"),
+            // The processor of a Raspberry Pi 4.
+            Architecture::Arm64 => ("virt", "cortex-a72", "ttyAMA0"),
+        };
+        let mut child = Command::new(&qemu)
+            .args(["-M", board, "-cpu", processor])
+            .args(processors)
+            .args(["-m", "3072", "-nographic", "-no-reboot", "-nic", "none"])
+            .arg("-kernel")
+            .arg(self.kernel.root.join(format!("boot/vmlinuz-{}", self.kernel.release)))
+            .arg("-initrd")
+            .arg(self.initrd)
+            .args(["-append", &format!("console={console} {COMMAND_LINE}")])
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::inherit())
+            .spawn()
+            .with_context(|| format!("starting {qemu}: `cargo xtask setup` installs it"))?;
+        let stdout = child.stdout.take().context("qemu has no standard output")?;
+        let (lines, received) = mpsc::channel();
+        thread::spawn(move || {
+            for line in BufReader::new(stdout).split(b'\n').map_while(Result::ok) {
+                let line = String::from_utf8_lossy(&line).trim_end().to_owned();
+                if lines.send(line).is_err() {
+                    return;
+                }
+            }
+        });
+        let start = Instant::now();
+        let timed_out = loop {
+            match received.recv_timeout(timeout.saturating_sub(start.elapsed())) {
+                Ok(line) => {
+                    writeln!(log, "[{:6.1}] {line}", start.elapsed().as_secs_f32())?;
+                    on_line(&line);
+                }
+                Err(error) => break error == RecvTimeoutError::Timeout,
+            }
+        };
+        let _ = child.kill();
+        let _ = child.wait();
+        Ok(timed_out)
+    }
+}
