@@ -22,7 +22,7 @@ push() {
         "oci:$PWD/target/images/$1:latest" "docker://198.51.100.7:5000/library/$2"
 }
 
-# These create what does not exist yet.
+# These functions create an object unless it exists.
 network() { meshctl network inspect "$1" || meshctl network create "$1"; }
 service() { meshctl service inspect "$1" || meshctl service create --name "$@"; }
 
@@ -31,7 +31,7 @@ remove() { meshctl service rm "$@" && meshctl wait service --for removed "$@"; }
 # soon COMMAND: waits until it succeeds.
 soon() { until "$@"; do sleep 0.5; done; }
 
-# answers ADDRESS:PORT: to the client outside.
+# answers ADDRESS:PORT: checks that the outside client gets an answer there.
 answers() { meshctl lab exec client -- curl -fsS --max-time 2 "http://$1/"; }
 
 # yaml_of PAGE: prints the page's YAML example.
@@ -49,5 +49,5 @@ renew() {
         meshctl lab node "$1" start
 }
 
-# What docs/secrets.md reads.
+# Creates the files that the commands of docs/secrets.md read.
 PASSWORD=old NEW=new

@@ -5,7 +5,7 @@ cd "$(dirname "$0")"
 fail() { echo "install.sh: $*" >&2; exit 1; }
 [ "$(id -u)" = 0 ] || fail "run it as root"
 ! dpkg-query --search /usr/bin/meshd >/dev/null 2>&1 || fail "mesh is installed as a package: use apt"
-# What was installed, and the directories that were made for it.
+# The list of installed files, and of the directories that were created for them.
 files=/usr/share/mesh/files
 directories=/usr/share/mesh/directories
 
@@ -20,7 +20,7 @@ case "${1-}" in
         [ -d "/$directory" ] || { install -d "/$directory"; echo "/$directory"; }
     done >> $directories
     find usr -type f | while read -r file; do
-        # By a rename: the running daemon starts its own program for each task.
+        # Replace files atomically, because the running daemon executes its own binary for each task.
         install -m "$(stat -c %a "$file")" "$file" "/$file.new"
         mv "/$file.new" "/$file"
         echo "/$file"
