@@ -10,6 +10,7 @@ mod forward;
 use std::{
     convert::Infallible,
     fs,
+    os::unix::net::SocketAddr,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock, Weak},
     time::Duration,
@@ -38,30 +39,42 @@ pub(super) type ApiSlot = Arc<OnceLock<Weak<Api>>>;
 /// The listener behind the read-only sockets of this node's tasks.
 #[derive(Debug)]
 pub struct TaskApi {
-    listener: UnixListener,
+    /// `None` if `path` is too long for a socket.
+    listener: Option<UnixListener>,
     path: PathBuf,
 }
 
 impl TaskApi {
-    /// Binds a socket for root beside the API's `socket`.
+    /// Binds a socket for root beside the API's `socket`. Its path is three bytes longer. If that
+    /// exceeds the kernel's limit, the daemon runs without read-only sockets.
     ///
     /// # Errors
     /// The socket cannot be created.
     pub fn bind(socket: &Path) -> Result<Self> {
         let path = DockerPaths::read_only_socket(socket);
-        Ok(Self { listener: service::listen(&path, None)?, path })
+        if SocketAddr::from_pathname(&path).is_err() {
+            tracing::warn!(
+                path = %path.display(),
+                "this path is too long for a socket, so this node's tasks with `mesh.api=read` \
+                 cannot reach the API: shorten the option `socket` by 3 bytes"
+            );
+            return Ok(Self { listener: None, path });
+        }
+        Ok(Self { listener: Some(service::listen(&path, None)?), path })
     }
 
     /// Serves until dropped.
     pub async fn serve(self, node: Arc<Node>) {
         let api = Arc::new(Api::new(Arc::clone(&node) as _));
         node.machine.task_api.get_or_init(|| Arc::downgrade(&api));
+        // Without a listener, a manager still needs `api` to answer the tasks of other nodes.
+        let Some(listener) = &self.listener else { return std::future::pending().await };
         let forwarder = Arc::new(Forwarder::new(node));
         // Each shim limits the connections of its task.
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
-                accepted = self.listener.accept() => match accepted {
+                accepted = listener.accept() => match accepted {
                     Ok((stream, _)) => {
                         connections.spawn(serve_connection(Arc::clone(&forwarder), stream));
                     }
@@ -79,7 +92,9 @@ impl TaskApi {
 
 impl Drop for TaskApi {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
+        if self.listener.is_some() {
+            let _ = fs::remove_file(&self.path);
+        }
     }
 }
 
@@ -99,5 +114,27 @@ async fn serve_connection(forwarder: Arc<Forwarder>, mut stream: UnixStream) {
         .await;
     if let Err(error) = served {
         tracing::debug!(%task, %error, "a task's connection to the API broke");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_longest_api_socket_paths_do_not_stop_the_daemon() {
+        let dir = std::env::temp_dir().join(format!("meshd-task-api-{}", std::process::id()));
+        let bind = |length: usize| {
+            TaskApi::bind(&dir.join("s".repeat(length - dir.as_os_str().len() - 1))).unwrap()
+        };
+        for length in 105..=107 {
+            assert!(bind(length).listener.is_none(), "{length}");
+        }
+        // Only root may set the socket's group.
+        if nix::unistd::geteuid().is_root() {
+            let api = bind(104);
+            UnixStream::connect(&api.path).await.unwrap();
+            fs::remove_dir_all(&dir).unwrap();
+        }
     }
 }
