@@ -1,0 +1,191 @@
+//! The trait through which the daemon answers calls.
+
+use std::net::{IpAddr, SocketAddr};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use mesh_pki::{PublicKey, Subject};
+use mesh_raft::RpcKind;
+use mesh_types::{
+    audit::{AuditPage, AuditRequest},
+    trace::{TraceRequest, TraceResponse},
+    traffic_report::{ConnectionBatch, ConnectionsRequest, TrafficReport, TrafficRequest},
+};
+
+use super::Refusals;
+use crate::{
+    RpcError, RpcErrorKind, Standing,
+    frames::{FrameReader, FrameWriter},
+    messages::{
+        AttachmentsRequest, AttachmentsResponse, DoctorRequest, DoctorResponse, ExecInput,
+        ExecOutput, ExecRequest, JoinRequest, JoinResponse, KeysAnswer, KeysRequest, LinkRequest,
+        LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest, NeighbourRequest,
+        NeighbourResponse, NodeUpdate, PathsRequest, PathsResponse, RecoveryRequest,
+        RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
+        SecretRequest, SecretResponse, SessionRequest, StatsResponse, UsageRequest, UsageResponse,
+        VolumeRequest, VolumeResponse,
+    },
+    task_api::{TaskApiOutput, TaskApiRequest},
+};
+
+/// A node that asks to join.
+#[derive(Debug, Clone)]
+pub struct Joiner {
+    /// The key that the node presented in the handshake, which the manager will sign.
+    pub public_key: PublicKey,
+    /// The source address of the call.
+    pub remote: SocketAddr,
+}
+
+/// Answers calls from other nodes. Before a call reaches its method, the server has verified the
+/// caller's certificate and checked the call against its [policy](crate::Route::policy).
+#[async_trait]
+pub trait RpcHandler: Send + Sync + 'static {
+    /// Returns an error unless the caller has this standing on this node.
+    async fn vouch(&self, from: Subject, standing: Standing) -> Result<(), RpcError>;
+
+    /// Whether this address belongs to a node of the cluster. Handshakes from such an address do
+    /// not count towards the limits on unauthenticated connections.
+    fn knows(&self, _: IpAddr) -> bool {
+        false
+    }
+
+    /// Returns the counters in which the server records refusals.
+    fn refusals(&self) -> &Refusals;
+
+    /// Admits a node.
+    async fn join(&self, from: Joiner, request: JoinRequest) -> Result<JoinResponse, RpcError>;
+
+    /// Serves a raft call: see [`mesh_raft::Raft::serve`].
+    async fn raft(&self, from: Subject, kind: RpcKind, body: Bytes) -> Result<Bytes, RpcError>;
+
+    /// Opens a node's session, which ends with the returned stream. The server drops the stream
+    /// when the node disconnects.
+    async fn session(
+        &self,
+        from: Subject,
+        request: SessionRequest,
+    ) -> Result<BoxStream<'static, NodeUpdate>, RpcError>;
+
+    /// Handles a node's report.
+    async fn report(
+        &self,
+        from: Subject,
+        request: ReportRequest,
+    ) -> Result<ReportResponse, RpcError>;
+
+    /// Runs a command in a task on this node. The last message is `Exit`, `Failed` or `Error`.
+    async fn exec(
+        &self,
+        from: Subject,
+        request: ExecRequest,
+        input: FrameReader<ExecInput>,
+        output: FrameWriter<ExecOutput>,
+    );
+
+    /// Signs a node's new key, with the role that the store records.
+    async fn renew(&self, from: Subject, request: RenewRequest) -> Result<RenewResponse, RpcError>;
+
+    /// Sends the output of tasks on this node. The stream ends when the writer is dropped.
+    async fn logs(&self, from: Subject, request: LogsRequest, output: FrameWriter<LogsOutput>);
+
+    /// The counters of this node's data plane.
+    async fn stats(&self, from: Subject) -> Result<StatsResponse, RpcError>;
+
+    /// The state of the encrypted paths from this node to its peers.
+    async fn paths(&self, from: Subject, request: PathsRequest) -> Result<PathsResponse, RpcError>;
+
+    /// The flows that this node has sent to each backend of a service.
+    async fn loads(&self, from: Subject, request: LoadsRequest) -> Result<LoadsResponse, RpcError>;
+
+    /// Runs the requested checks on this node and returns their results.
+    async fn doctor(
+        &self,
+        from: Subject,
+        request: DoctorRequest,
+    ) -> Result<DoctorResponse, RpcError>;
+
+    /// The configured and the effective MTU of this node's link.
+    async fn link(&self, from: Subject, request: LinkRequest) -> Result<LinkResponse, RpcError>;
+
+    /// The resource usage of tasks on this node.
+    async fn usage(&self, from: Subject, request: UsageRequest) -> Result<UsageResponse, RpcError>;
+
+    /// Runs one step of a trace.
+    async fn trace(&self, _: TraceRequest) -> Result<TraceResponse, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
+    }
+
+    /// Records of this node's audit trail.
+    async fn audit(&self, _: AuditRequest) -> Result<AuditPage, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node keeps no audit trail"))
+    }
+
+    /// This node's counts of connections between workloads.
+    async fn traffic(&self, _: TrafficRequest) -> Result<TrafficReport, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
+    }
+
+    /// Streams individual connections. The server drops the stream when the caller disconnects.
+    async fn connections(
+        &self,
+        _: ConnectionsRequest,
+    ) -> Result<BoxStream<'static, ConnectionBatch>, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
+    }
+
+    /// Whether this node has a volume.
+    async fn volume(&self, _: VolumeRequest) -> Result<VolumeResponse, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node keeps no volumes"))
+    }
+
+    /// Answers a request from the read-only socket of one of the caller's tasks.
+    async fn task_api(
+        &self,
+        _: Subject,
+        _: TaskApiRequest,
+    ) -> Result<BoxStream<'static, TaskApiOutput>, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node serves no API to tasks"))
+    }
+
+    /// Handles the caller's announcement that it is leaving the cluster.
+    async fn leave(&self, from: Subject) -> Result<(), RpcError>;
+
+    /// Handles one step of the key negotiation between the caller and this node.
+    async fn keys(&self, from: Subject, request: KeysRequest) -> Result<KeysAnswer, RpcError>;
+
+    /// Returns a chunk of a secret or config for one of the caller's tasks.
+    async fn payloads(
+        &self,
+        from: Subject,
+        request: SecretRequest,
+    ) -> Result<SecretResponse, RpcError>;
+
+    /// Creates, removes or lists the caller's own attachments.
+    async fn attachments(
+        &self,
+        _: Subject,
+        _: AttachmentsRequest,
+    ) -> Result<AttachmentsResponse, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no store"))
+    }
+
+    /// Handles a call from a manager that is recovering the cluster, or has recovered it.
+    fn recovery(&self, _: RecoveryRequest) -> Result<RecoveryResponse, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node follows no managers"))
+    }
+
+    /// Answers a trial of this node's private address, which came from the address `remote`.
+    async fn neighbour(
+        &self,
+        _: Subject,
+        _remote: IpAddr,
+        _: NeighbourRequest,
+    ) -> Result<NeighbourResponse, RpcError> {
+        Ok(NeighbourResponse { near: false })
+    }
+
+    /// Exchanges the full gossip state with the caller.
+    async fn anti_entropy(&self, from: Subject, body: Bytes) -> Result<Bytes, RpcError>;
+}
