@@ -231,7 +231,7 @@ fn inner(text: &[u8]) -> Option<(u32, usize)> {
         && length == datagram.len()
         && head[8] & VNI_FLAG != 0
         && frame.len() >= INNER_MIN
-        && padding.iter().zip(1..).all(|(&byte, at): (_, u8)| byte == at);
+        && padding.iter().zip(1..=u8::MAX).all(|(&byte, at)| byte == at);
     valid.then(|| (u32::from_be_bytes([head[12], head[13], head[14], head[15]]), length))
 }
 

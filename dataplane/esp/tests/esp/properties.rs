@@ -225,10 +225,12 @@ fn an_authentic_packet_with_invalid_content_is_rejected() {
         assert_eq!(with(at, byte), Err(Reason::Inner), "byte {at} as {byte}");
     }
     // Extra padding is valid if its bytes count up. A frame shorter than an Ethernet header is not.
-    let mut padded = text(1, 77, &[5; 14]);
-    padded.truncate(30);
-    padded.extend((1..=100).chain([100, 17]));
-    assert_eq!(open(&padded), Ok(77));
+    for (frame_len, padding) in [(14, 100), (15, u8::MAX)] {
+        let mut padded = text(1, 77, &vec![5; frame_len]);
+        padded.truncate(16 + frame_len);
+        padded.extend((1..=padding).chain([padding, 17]));
+        assert_eq!(open(&padded), Ok(77));
+    }
     assert_eq!(open(&text(1, 77, &[5; 13])), Err(Reason::Inner));
 }
 
