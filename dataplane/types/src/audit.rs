@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
-/// The most records in one answer.
+/// The maximum number of records in one response.
 pub const RECORDS_MAX: usize = 10_000;
 
 /// One request to a node's API.
@@ -18,11 +18,11 @@ pub struct AuditRecord {
     pub node: String,
     /// A user's name. Other callers have a prefix that no name can have, as in `uid:0`.
     pub user: String,
-    /// What was asked, as in `service update`.
+    /// The operation, as in `service update`.
     pub action: String,
     /// The name of the object, if the request has one.
     pub object: String,
-    /// Chosen parts of the request, none of them confidential.
+    /// Selected parts of the request, none of them confidential.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub details: BTreeMap<String, String>,
     /// How the request ended.
@@ -89,7 +89,8 @@ impl fmt::Display for AuditResult {
 pub struct AuditRequest {
     /// The earliest time.
     pub since_ns: Option<i64>,
-    /// The end of the period. It is exclusive, so an answer's oldest time asks for the next page.
+    /// The end of the period. It is exclusive, so passing a page's oldest time fetches the next
+    /// page.
     pub until_ns: Option<i64>,
     /// The caller.
     pub user: Option<String>,
@@ -99,7 +100,7 @@ pub struct AuditRequest {
     pub object: Option<String>,
     /// How the request ended.
     pub result: Option<AuditResult>,
-    /// The most records to return.
+    /// The maximum number of records to return.
     pub limit: usize,
 }
 
@@ -112,7 +113,7 @@ impl AuditRequest {
             && self.until_ns.is_none_or(|until| record.time_nano < until)
             && self.user.as_ref().is_none_or(|user| *user == record.user)
             && self.action.as_ref().is_none_or(|words| words.split_whitespace().all(has_word))
-            && self.object.as_ref().is_none_or(|start| record.object.starts_with(start))
+            && self.object.as_ref().is_none_or(|prefix| record.object.starts_with(prefix))
             && self.result.is_none_or(|result| result == record.result)
     }
 }

@@ -56,9 +56,10 @@ impl Metric {
 /// How the number of a service's replicas follows its load: `min=2,max=10,cpu=70%`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Autoscale {
-    /// The fewest replicas. It is at least 1, because only a task's load can be measured.
+    /// The minimum number of replicas. It is at least 1, because only a task's load can be
+    /// measured.
     pub min: u64,
-    /// The most replicas.
+    /// The maximum number of replicas.
     pub max: u64,
     /// The load that the average task should have.
     pub targets: BTreeMap<Metric, u64>,
@@ -69,7 +70,7 @@ pub struct Autoscale {
 /// Why a text is not an [`Autoscale`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum AutoscaleError {
-    #[error("{} is no setting: use min=, max=, cpu=, connections=, rate= or calm=", quoted(.0))]
+    #[error("{} is not a setting: use min=, max=, cpu=, connections=, rate= or calm=", quoted(.0))]
     Unknown(String),
     #[error("{} is given twice: remove one", quoted(.0))]
     Repeated(String),
@@ -77,7 +78,7 @@ pub enum AutoscaleError {
     Number(String),
     #[error("{} needs a duration from 5s to 24h", quoted(.0))]
     Calm(String),
-    #[error("the largest number of replicas is missing: add it, like max=10")]
+    #[error("the maximum number of replicas is missing: add it, like max=10")]
     NoMax,
     #[error("a task's target load is missing: add one, like cpu=70%, connections=100 or rate=50")]
     NoTarget,
@@ -93,7 +94,7 @@ impl Autoscale {
         labels.get(AUTOSCALE_LABEL)?.parse().ok()
     }
 
-    /// The nearest number of replicas that is allowed.
+    /// Clamps a number of replicas to the allowed range.
     #[must_use]
     pub fn bound(&self, replicas: u64) -> u64 {
         replicas.max(self.min).min(self.max)
@@ -162,8 +163,8 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_the_setting() {
-        for (text, words) in [
+    fn errors_name_the_invalid_setting() {
+        for (text, expected) in [
             ("", "max=10"),
             ("max=3", "cpu=70%"),
             ("min=4,max=3,cpu=1", "min=4 is above max=3"),
@@ -175,10 +176,10 @@ mod tests {
             ("cpu=1,cpu=2", "`cpu` is given twice"),
             ("calm=1s", "`calm=1s`"),
             ("calm=60", "`calm=60`"),
-            ("memory=1G", "`memory=1G` is no setting"),
+            ("memory=1G", "`memory=1G` is not a setting"),
         ] {
-            let refusal = text.parse::<Autoscale>().unwrap_err().to_string();
-            assert!(refusal.contains(words), "{text}: {refusal}");
+            let error = text.parse::<Autoscale>().unwrap_err().to_string();
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

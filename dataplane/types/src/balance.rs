@@ -25,27 +25,30 @@ pub const PREFER_LABEL: &str = "mesh.lb-prefer";
 pub enum BalanceError {
     /// The algorithm is unknown.
     #[error(
-        "{0:?} is no balancing algorithm: use round-robin, weighted, least-connections, \
+        "{0:?} is not a balancing algorithm: use round-robin, weighted, least-connections, \
          source-hash or maglev"
     )]
     Algorithm(String),
     /// The weight is not a number, or is out of range.
-    #[error("{0:?} is no weight: use N, TASK=N or NODE=N, with N from 1 to {max}", max = Weight::MAX)]
+    #[error(
+        "{0:?} is not a weight: use N, TASK=N or NODE=N, with N from 1 to {max}",
+        max = Weight::MAX
+    )]
     Weight(String),
     /// The same name has two weights.
-    #[error("{0} has two weights: give one")]
+    #[error("{0} has two weights: remove one")]
     Twice(String),
     /// The list has too many names.
     #[error("more than {max} weights are named: give weights by node", max = Weights::NAMED_MAX)]
     TooMany,
     /// The kind of affinity is unknown.
-    #[error("{0:?} is no kind of affinity: use client-ip or none")]
+    #[error("{0:?} is not a kind of affinity: use client-ip or none")]
     Affinity(String),
-    /// The timeout of affinity is not a duration, or is out of range.
-    #[error("{0:?} is no timeout of affinity: use a duration from 1s to 168h, like 30m")]
+    /// The affinity timeout is not a duration, or is out of range.
+    #[error("{0:?} is not an affinity timeout: use a duration from 1s to 168h, like 30m")]
     AffinityTimeout(String),
     /// The preference is unknown.
-    #[error("{0:?} is no preference for backends: use node, label:KEY or none")]
+    #[error("{0:?} is not a backend preference: use node, label:KEY or none")]
     Preference(String),
 }
 
@@ -143,8 +146,8 @@ impl TryFrom<u16> for Weight {
     type Error = BalanceError;
 
     fn try_from(weight: u16) -> Result<Self, Self::Error> {
-        let fits = (Self::ONE.0..=Self::MAX.0).contains(&weight);
-        fits.then_some(Self(weight)).ok_or_else(|| BalanceError::Weight(weight.to_string()))
+        let in_range = (Self::ONE.0..=Self::MAX.0).contains(&weight);
+        in_range.then_some(Self(weight)).ok_or_else(|| BalanceError::Weight(weight.to_string()))
     }
 }
 
@@ -189,19 +192,19 @@ impl FromStr for Weights {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut weights = Self::default();
         for entry in text.split(',').map(str::trim) {
-            let bad = || BalanceError::Weight(entry.to_owned());
+            let invalid = || BalanceError::Weight(entry.to_owned());
             let (name, number) = match entry.split_once('=') {
                 Some((name, number)) => (Some(name.trim()), number.trim()),
                 None => (None, entry),
             };
             let weight = number.parse::<u16>().ok().and_then(|it| Weight::try_from(it).ok());
-            let weight = weight.ok_or_else(bad)?;
-            let before = match name {
-                Some("") => return Err(bad()),
+            let weight = weight.ok_or_else(invalid)?;
+            let previous = match name {
+                Some("") => return Err(invalid()),
                 Some(name) => weights.named.insert(name.to_owned(), weight),
                 None => weights.others.replace(weight),
             };
-            if before.is_some() {
+            if previous.is_some() {
                 return Err(BalanceError::Twice(name.unwrap_or("the service").to_owned()));
             }
             if weights.named.len() > Self::NAMED_MAX {
@@ -229,7 +232,7 @@ pub struct Affinity {
 }
 
 impl Affinity {
-    /// The timeout if none is given. Kubernetes has the same.
+    /// The default timeout, as in Kubernetes.
     pub const TIMEOUT: Duration = Duration::from_secs(3 * 3600);
     /// The longest timeout.
     pub const TIMEOUT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -237,8 +240,9 @@ impl Affinity {
     fn from_labels(labels: &Labels) -> Result<Option<Self>, BalanceError> {
         let parse = |text: &String| {
             let timeout = duration::parse_nanos(text).ok().map(Duration::from_nanos);
-            let fits = |it: &Duration| (Duration::from_secs(1)..=Self::TIMEOUT_MAX).contains(it);
-            timeout.filter(fits).ok_or_else(|| BalanceError::AffinityTimeout(text.clone()))
+            let in_range =
+                |it: &Duration| (Duration::from_secs(1)..=Self::TIMEOUT_MAX).contains(it);
+            timeout.filter(in_range).ok_or_else(|| BalanceError::AffinityTimeout(text.clone()))
         };
         let timeout = labels.get(AFFINITY_TIMEOUT_LABEL).map_or(Ok(Self::TIMEOUT), parse)?;
         match labels.get(AFFINITY_LABEL).map(String::as_str) {
@@ -368,8 +372,11 @@ mod tests {
     #[test]
     fn a_task_weight_overrides_a_node_weight() {
         let weights: Weights = "2, big=8, web.3=1".parse().unwrap();
-        let of = |task, node| weights.of(task, node).get();
-        assert_eq!([of("web.3.x", "big"), of("web.2.x", "big"), of("web.30.x", "w1")], [1, 8, 2]);
+        let weight = |task, node| weights.of(task, node).get();
+        assert_eq!(
+            [weight("web.3.x", "big"), weight("web.2.x", "big"), weight("web.30.x", "w1")],
+            [1, 8, 2]
+        );
         assert_eq!(Weights::default().of("web.1.x", "w1"), Weight::ONE);
     }
 
@@ -382,28 +389,28 @@ mod tests {
 
     #[test]
     fn affinity_and_preference_come_from_labels() {
-        let of = |labels: &[(&str, &str)]| {
+        let parse = |labels: &[(&str, &str)]| {
             Balancing::from_labels(
                 &labels.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect(),
             )
         };
-        let timeout = |labels| of(labels).unwrap().affinity.map(|it| it.timeout.as_secs());
+        let timeout = |labels| parse(labels).unwrap().affinity.map(|it| it.timeout.as_secs());
         assert_eq!(timeout(&[(AFFINITY_LABEL, "client-ip")]), Some(10_800));
         assert_eq!(
             timeout(&[(AFFINITY_LABEL, "client-ip"), (AFFINITY_TIMEOUT_LABEL, "1m")]),
             Some(60)
         );
         assert_eq!(timeout(&[(AFFINITY_LABEL, "none"), (AFFINITY_TIMEOUT_LABEL, "1m")]), None);
-        let prefer = of(&[(PREFER_LABEL, "label:zone")]).unwrap().prefer;
+        let prefer = parse(&[(PREFER_LABEL, "label:zone")]).unwrap().prefer;
         assert_eq!(prefer, Preference::Label("zone".into()));
-        for bad in [
+        for invalid in [
             (AFFINITY_LABEL, "cookie"),
             (AFFINITY_TIMEOUT_LABEL, "500ms"),
             (AFFINITY_TIMEOUT_LABEL, "169h"),
             (PREFER_LABEL, "label:"),
             (PREFER_LABEL, "zone"),
         ] {
-            assert!(of(&[bad]).is_err(), "{bad:?}");
+            assert!(parse(&[invalid]).is_err(), "{invalid:?}");
         }
     }
 

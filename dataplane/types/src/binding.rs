@@ -33,7 +33,7 @@ pub enum BindingError {
     #[error("ports cannot be published on {0}: it is a multicast, broadcast or link-local address")]
     Unusable(IpAddr),
     /// The text after the address or link is not a valid port.
-    #[error("{0:?} names no port: write PLACE[:PUBLISHED[:TARGET]][/PROTOCOL]")]
+    #[error("{0:?} has an invalid port: write PLACE[:PUBLISHED[:TARGET]][/PROTOCOL]")]
     Port(String),
     /// The list is too long.
     #[error("more than {max} places are named: name links or ranges of ports", max = Bindings::MAX)]
@@ -57,22 +57,22 @@ impl Place {
     /// # Errors
     /// The text does not begin with a usable address or with a valid name of a link.
     pub fn split(text: &str) -> Result<(Self, &str), BindingError> {
-        let bad = || BindingError::Place(text.to_owned());
+        let invalid = || BindingError::Place(text.to_owned());
         let (place, rest) = if let Ok(address) = text.parse() {
             (Self::Address(address), "")
         } else if let Some(bracketed) = text.strip_prefix('[') {
-            let (address, rest) = bracketed.split_once(']').ok_or_else(bad)?;
-            (Self::Address(IpAddr::V6(address.parse().map_err(|_| bad())?)), rest)
+            let (address, rest) = bracketed.split_once(']').ok_or_else(invalid)?;
+            (Self::Address(IpAddr::V6(address.parse().map_err(|_| invalid())?)), rest)
         } else {
             let (name, rest) = text.split_at(text.find([':', '/']).unwrap_or(text.len()));
             match name.parse() {
                 Ok(address) => (Self::Address(address), rest),
                 Err(_) if is_link_name(name) => (Self::Link(name.to_owned()), rest),
-                Err(_) => return Err(bad()),
+                Err(_) => return Err(invalid()),
             }
         };
         match place {
-            _ if !rest.is_empty() && !rest.starts_with([':', '/']) => Err(bad()),
+            _ if !rest.is_empty() && !rest.starts_with([':', '/']) => Err(invalid()),
             Self::Address(address) if !is_usable(address.to_canonical()) => {
                 Err(BindingError::Unusable(address))
             }
@@ -123,7 +123,7 @@ pub struct Binding {
 }
 
 impl Binding {
-    /// Whether this binding is about the port.
+    /// Whether this binding applies to the port.
     #[must_use]
     pub fn matches(&self, port: &PortSpec) -> bool {
         self.published.as_ref().is_none_or(|ports| ports.contains(&port.published))
@@ -142,20 +142,20 @@ impl FromStr for Binding {
     type Err = BindingError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let bad = || BindingError::Port(text.to_owned());
+        let invalid = || BindingError::Port(text.to_owned());
         let (place, rest) = Place::split(text)?;
         let (ports, protocol) = match rest.split_once('/') {
-            Some((ports, protocol)) => (ports, Some(protocol.parse().map_err(|_| bad())?)),
+            Some((ports, protocol)) => (ports, Some(protocol.parse().map_err(|_| invalid())?)),
             None => (rest, None),
         };
         let mut parts = ports.splitn(3, ':').skip(1).map(|part| match part {
             "" => Ok(None),
-            part => port_range(part).map(Some).ok_or_else(bad),
+            part => port_range(part).map(Some).ok_or_else(invalid),
         });
         let published = parts.next().transpose()?.flatten();
         let target = parts.next().transpose()?.flatten();
         let binding = Self { place, published, target, protocol };
-        if ports.is_empty() || binding.names_ports() { Ok(binding) } else { Err(bad()) }
+        if ports.is_empty() || binding.names_ports() { Ok(binding) } else { Err(invalid()) }
     }
 }
 
@@ -217,8 +217,10 @@ impl Bindings {
     /// name the port by number take precedence over those for all ports.
     pub fn of(&self, port: PortSpec) -> impl Iterator<Item = &Place> {
         let matching = self.0.iter().filter(move |binding| binding.matches(&port));
-        let named = matching.clone().any(Binding::names_ports);
-        matching.filter(move |binding| binding.names_ports() == named).map(|binding| &binding.place)
+        let has_specific = matching.clone().any(Binding::names_ports);
+        matching
+            .filter(move |binding| binding.names_ports() == has_specific)
+            .map(|binding| &binding.place)
     }
 }
 

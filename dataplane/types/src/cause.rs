@@ -8,11 +8,11 @@ use core::{error::Error, fmt::Write as _};
 use serde::{Deserialize, Serialize};
 
 macro_rules! causes {
-    ($($cause:ident $name:literal $about:literal;)*) => {
+    ($($cause:ident $name:literal $doc:literal;)*) => {
         /// Why a task is not running, or why a command in the task did not start.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         pub enum Cause {
-            $(#[doc = $about] #[serde(rename = $name)] $cause,)*
+            $(#[doc = $doc] #[serde(rename = $name)] $cause,)*
             /// Only the text explains the failure. Unknown causes of later releases deserialize as
             /// this variant.
             #[serde(other, rename = "other")]
@@ -43,7 +43,7 @@ causes! {
     MaxReplicas "max_replicas" "Nodes run as many of the service's tasks as they may.";
     Constraints "constraints" "Nodes do not meet its constraints.";
     NoNode "no_node" "No available node has its platform, runtime and features.";
-    Pulling "pulling" "Its image is being pulled, or copied into its volumes. This is no error.";
+    Pulling "pulling" "Its image is being pulled, or copied into its volumes. Not an error.";
     ImageNotFound "image_not_found" "The registry has no such image.";
     ImageDenied "image_denied" "The registry refuses access to the image.";
     Mount "mount" "The source of a mount is missing or cannot be used.";
@@ -89,7 +89,7 @@ impl From<&str> for Failure {
 
 /// Like [`with_sources`], for boxed errors and `anyhow` errors.
 #[must_use]
-pub fn whole(error: &impl AsRef<dyn Error>) -> String {
+pub fn error_chain(error: &impl AsRef<dyn Error>) -> String {
     with_sources(error.as_ref())
 }
 
@@ -110,6 +110,12 @@ pub fn with_sources(error: &dyn Error) -> String {
         next = cause.source();
     }
     message
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `error_chain`")]
+pub fn whole(error: &impl AsRef<dyn Error>) -> String {
+    error_chain(error)
 }
 
 #[cfg(test)]
@@ -140,15 +146,15 @@ mod tests {
 
     #[test]
     fn a_source_is_printed_once() {
-        let full = || std::io::Error::from_raw_os_error(28);
-        let inner = TestError::RepeatsSource { path: "/a", source: full() };
-        let all = "cannot write /a: No space left on device (os error 28)";
+        let disk_full = || std::io::Error::from_raw_os_error(28);
+        let inner = TestError::RepeatsSource { path: "/a", source: disk_full() };
+        let expected = "cannot write /a: No space left on device (os error 28)";
         let boxed = |error: TestError| -> Box<dyn Error> { error.into() };
-        assert_eq!(whole(&boxed(inner)), all);
+        assert_eq!(error_chain(&boxed(inner)), expected);
         let outer = TestError::OmitsSource(Box::new(TestError::RepeatsSource {
             path: "/a",
-            source: full(),
+            source: disk_full(),
         }));
-        assert_eq!(whole(&boxed(outer)), format!("no disk: {all}"));
+        assert_eq!(error_chain(&boxed(outer)), format!("no disk: {expected}"));
     }
 }

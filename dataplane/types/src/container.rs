@@ -49,8 +49,8 @@ pub struct Container {
     pub swappiness: Option<u8>,
     /// Directories and files to mount into the container.
     pub mounts: Vec<Mount>,
-    /// The names of the volumes that the node must refuse if they have options, which can mount any
-    /// of its paths. The managers set this for a deployer, and clients never see it.
+    /// The volumes that the node must refuse if they have options, because options can mount any
+    /// path of the node. The managers set this for a deployer, and clients never see it.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub plain_volumes: BTreeSet<String>,
     /// The secrets and configs that the container receives.
@@ -175,7 +175,7 @@ impl Container {
         writable.find(|mount| !matches!(mount.source, MountSource::Tmpfs { .. }))
     }
 
-    /// The name of the sysctl that asks for no IPv6 on this interface, if there is one.
+    /// The name of the sysctl that disables IPv6 on this interface, if there is one.
     #[must_use]
     pub fn ipv6_disabled_by(&self, link: &str) -> Option<String> {
         let names = ["all", "default", link].map(|it| format!("net.ipv6.conf.{it}.disable_ipv6"));
@@ -221,12 +221,12 @@ impl Ulimit {
 
     /// Validates the limit and its `name`. Returns the error message if either is invalid.
     #[must_use]
-    pub fn fault(&self, name: &str) -> Option<String> {
+    pub fn validation_error(&self, name: &str) -> Option<String> {
         if !ULIMITS.contains(&name) {
             return Some(format!("invalid ulimit {}: use {}", quoted(name), ULIMITS.join(", ")));
         }
-        let upside_down = self.hard.is_some_and(|hard| self.soft.is_none_or(|soft| soft > hard));
-        upside_down.then(|| {
+        let is_inverted = self.hard.is_some_and(|hard| self.soft.is_none_or(|soft| soft > hard));
+        is_inverted.then(|| {
             format!(
                 "invalid ulimit {name}: the soft limit is above the hard one; write \
                  {name}=SOFT:HARD"
@@ -249,11 +249,11 @@ pub struct Mount {
 impl Container {
     /// Whether the container has a writable bind mount or named volume, whose files outlive it.
     #[must_use]
-    pub fn keeps_files(&self) -> bool {
-        let keeps = |source: &MountSource| {
+    pub fn has_persistent_mount(&self) -> bool {
+        let is_persistent = |source: &MountSource| {
             matches!(source, MountSource::Bind { .. } | MountSource::Volume { name: Some(_), .. })
         };
-        self.mounts.iter().any(|mount| !mount.read_only && keeps(&mount.source))
+        self.mounts.iter().any(|mount| !mount.read_only && is_persistent(&mount.source))
     }
 }
 

@@ -18,7 +18,7 @@ pub struct DoctorRequest {
     /// If set, the node checks everything that it depends on, including these managers.
     pub node: Option<Vec<(NodeId, SocketAddr)>>,
     /// Additional checks.
-    pub tries: Vec<Try>,
+    pub tries: Vec<NodeCheck>,
     /// Whether the node reports its addresses.
     #[serde(default)]
     pub addresses: bool,
@@ -29,16 +29,16 @@ pub struct DoctorRequest {
 
 /// One check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Try {
+pub struct NodeCheck {
     /// The task in whose network namespace the check runs. `None` means the node's namespace.
     pub from: Option<TaskId>,
     /// The kind of check, with its target.
-    pub what: What,
+    pub what: CheckKind,
 }
 
 /// The kind of a check, with its target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum What {
+pub enum CheckKind {
     /// Opens a TCP connection and closes it at once.
     Connect(SocketAddr),
     /// Sends an ICMP echo request.
@@ -53,7 +53,7 @@ pub enum What {
     Resolve6(String),
 }
 
-impl What {
+impl CheckKind {
     /// Sends an echo request of the address's family.
     #[must_use]
     pub const fn ping(to: IpAddr) -> Self {
@@ -64,7 +64,7 @@ impl What {
     }
 }
 
-/// The result of a [`Try`].
+/// The result of a [`NodeCheck`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// A reply arrived after this many microseconds.
@@ -103,8 +103,8 @@ pub struct DoctorResponse {
     /// Those of the uplink come before those of other links. Release 2 reports none.
     #[serde(default)]
     pub addresses: Vec<NodeAddress>,
-    /// The accept queues that stayed occupied, in the tasks whose [`What::Listeners`] were asked
-    /// for. Release 2 reports none.
+    /// The accept queues that stayed occupied, in the tasks whose [`CheckKind::Listeners`] were
+    /// asked for. Release 2 reports none.
     #[serde(default)]
     pub queues: Vec<(TaskId, AcceptQueue)>,
 }
@@ -178,25 +178,25 @@ pub struct PathFacts {
     /// The path MTU: the largest underlay packet that makes the round trip.
     pub carries: Option<Mtu>,
     /// The tunnel for clear networks.
-    pub clear: Way,
+    pub clear: TunnelFacts,
     /// The tunnel for encrypted networks, if the two nodes share any.
-    pub sealed: Option<Way>,
+    pub sealed: Option<TunnelFacts>,
 }
 
 /// One tunnel to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Way {
+pub struct TunnelFacts {
     /// The peer's UDP port.
     pub port: u16,
     /// Whether packets that the peer originates arrive at this node.
     pub heard: bool,
     /// The result of this node's probes.
-    pub state: WayState,
+    pub state: TunnelState,
 }
 
 /// The result of probing a tunnel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum WayState {
+pub enum TunnelState {
     /// The probes are answered.
     Answered,
     /// The local kernel refuses to send the probes, with this error.
@@ -225,3 +225,19 @@ pub struct Gateway<A = Ipv4Addr> {
     /// The result of a ping from a task, if a task on this node has external connectivity.
     pub from_task: Option<Outcome>,
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `NodeCheck`")]
+pub type Try = NodeCheck;
+
+#[doc(hidden)]
+#[deprecated(note = "use `CheckKind`")]
+pub type What = CheckKind;
+
+#[doc(hidden)]
+#[deprecated(note = "use `TunnelFacts`")]
+pub type Way = TunnelFacts;
+
+#[doc(hidden)]
+#[deprecated(note = "use `TunnelState`")]
+pub type WayState = TunnelState;

@@ -48,9 +48,7 @@ impl FromStr for Suite {
         [Self::Aes256Gcm, Self::Chacha20Poly1305]
             .into_iter()
             .find(|suite| suite.name() == text)
-            .ok_or_else(|| {
-                format!("cipher `{text}` is not known: use aes-256-gcm or chacha20-poly1305")
-            })
+            .ok_or_else(|| format!("unknown cipher `{text}`: use aes-256-gcm or chacha20-poly1305"))
     }
 }
 

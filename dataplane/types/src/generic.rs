@@ -11,14 +11,14 @@ use crate::{host_access::is_cdi_name, template::quoted};
 /// The resources of one kind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Things {
+pub enum Units {
     /// A number of interchangeable units.
     Count(u64),
     /// Named units. Each belongs to one task at a time.
     Names(BTreeSet<String>),
 }
 
-impl Things {
+impl Units {
     /// The number of units.
     #[must_use]
     pub fn count(&self) -> u64 {
@@ -40,19 +40,19 @@ impl Things {
     /// Picks `count` units, skipping the names in `taken`. Returns `None` if there are too few.
     #[must_use]
     pub fn take(&self, count: u64, taken: &BTreeSet<&String>) -> Option<Self> {
-        let got = match self {
-            Self::Count(all) => Self::Count(count.min(*all)),
+        let picked = match self {
+            Self::Count(available) => Self::Count(count.min(*available)),
             Self::Names(names) => {
                 let free = names.iter().filter(|name| !taken.contains(name)).cloned();
                 Self::Names(free.take(usize::try_from(count).unwrap_or(usize::MAX)).collect())
             }
         };
-        (got.count() == count).then_some(got)
+        (picked.count() == count).then_some(picked)
     }
 }
 
 /// Prints the count, or the names separated by commas.
-impl fmt::Display for Things {
+impl fmt::Display for Units {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Count(count) => count.fmt(f),
@@ -67,7 +67,7 @@ impl fmt::Display for Things {
 /// The generic resources that a node has, or that a task was assigned, by kind.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Generic(pub BTreeMap<String, Things>);
+pub struct Generic(pub BTreeMap<String, Units>);
 
 impl Generic {
     /// The maximum number of kinds plus names on one node. Every manager stores them.
@@ -80,25 +80,27 @@ impl Generic {
     /// # Errors
     /// A message that names the invalid term and the valid syntax, or the limits that are exceeded.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let mut all = Self::default();
+        let mut resources = Self::default();
         for term in text.split(',').map(str::trim).filter(|term| !term.is_empty()) {
             let (kind, new) = parse_term(term)
                 .ok_or_else(|| format!("{} is not KIND=NUMBER or KIND=NAME", quoted(term)))?;
-            match (all.0.get_mut(kind), new) {
-                (None, new) => drop(all.0.insert(kind.to_owned(), new)),
-                (Some(Things::Names(have)), Things::Names(more)) if more.is_disjoint(have) => {
-                    have.extend(more);
+            match (resources.0.get_mut(kind), new) {
+                (None, new) => drop(resources.0.insert(kind.to_owned(), new)),
+                (Some(Units::Names(existing)), Units::Names(added))
+                    if added.is_disjoint(existing) =>
+                {
+                    existing.extend(added);
                 }
                 _ => {
                     return Err(format!(
-                        "{} does not go with what is in front of it: of each kind give one \
-                         number, or names, each once",
+                        "{} conflicts with an earlier entry: each kind takes either one number or \
+                         distinct names",
                         quoted(term)
                     ));
                 }
             }
         }
-        all.check().map(|()| all)
+        resources.check().map(|()| resources)
     }
 
     /// Validates the resources against the limits for one node.
@@ -106,13 +108,13 @@ impl Generic {
     /// # Errors
     /// A message that states the limits.
     pub fn check(&self) -> Result<(), String> {
-        let names = self.0.values().flat_map(Things::names);
+        let names = self.0.values().flat_map(Units::names);
         let names: Vec<&String> = self.0.keys().chain(names).collect();
         if names.len() <= Self::NAMES_MAX && names.iter().all(|name| name.len() <= Self::NAME_MAX) {
             return Ok(());
         }
         Err(format!(
-            "a node has at most {} kinds and names of generic resources, of {} bytes each",
+            "a node can have at most {} kinds and names of generic resources, of {} bytes each",
             Self::NAMES_MAX,
             Self::NAME_MAX
         ))
@@ -121,21 +123,21 @@ impl Generic {
     /// The number of units of each kind. Kinds without any units are left out.
     #[must_use]
     pub fn counts(&self) -> BTreeMap<String, u64> {
-        let counts = self.0.iter().map(|(kind, things)| (kind.clone(), things.count()));
+        let counts = self.0.iter().map(|(kind, units)| (kind.clone(), units.count()));
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
     /// The units that name a CDI device, such as `nvidia.com/gpu=0`.
     pub fn cdi_devices(&self) -> impl Iterator<Item = &String> {
-        self.0.values().flat_map(Things::names).filter(|name| is_cdi_name(name))
+        self.0.values().flat_map(Units::names).filter(|name| is_cdi_name(name))
     }
 
     /// The environment variables that tell a task its resources, in Docker's format:
     /// `DOCKER_RESOURCE_GPU=A,B`.
     #[must_use]
     pub fn environment(&self) -> Vec<String> {
-        let variable = |(kind, things): (&String, &Things)| {
-            format!("DOCKER_RESOURCE_{}={things}", kind.to_uppercase())
+        let variable = |(kind, units): (&String, &Units)| {
+            format!("DOCKER_RESOURCE_{}={units}", kind.to_uppercase())
         };
         self.0.iter().map(variable).collect()
     }
@@ -144,21 +146,25 @@ impl Generic {
 /// Whether `text` is valid as a kind or a name. Both appear in lists and environment variables.
 #[must_use]
 pub fn is_name(text: &str) -> bool {
-    let strange = |c: char| c.is_whitespace() || c.is_control() || c == '=' || c == ',';
-    !text.is_empty() && !text.contains(strange)
+    let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || c == '=' || c == ',';
+    !text.is_empty() && !text.contains(is_forbidden)
 }
 
 /// Parses `KIND=NUMBER` or `KIND=NAME`. The name may be that of a CDI device.
-fn parse_term(term: &str) -> Option<(&str, Things)> {
+fn parse_term(term: &str) -> Option<(&str, Units)> {
     let (kind, value) = term.split_once('=')?;
     let (kind, value) = (kind.trim(), value.trim());
-    let things = match value.parse::<i64>() {
+    let units = match value.parse::<i64>() {
         // A negative number is neither a count nor a name.
-        Ok(count) => Things::Count(u64::try_from(count).ok()?),
-        Err(_) => Things::Names([value.to_owned()].into()),
+        Ok(count) => Units::Count(u64::try_from(count).ok()?),
+        Err(_) => Units::Names([value.to_owned()].into()),
     };
-    (is_name(kind) && (is_name(value) || is_cdi_name(value))).then_some((kind, things))
+    (is_name(kind) && (is_name(value) || is_cdi_name(value))).then_some((kind, units))
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `Units`")]
+pub type Things = Units;
 
 #[cfg(test)]
 mod tests {
@@ -166,16 +172,16 @@ mod tests {
 
     #[test]
     fn parsing_and_environment_variables_match_docker() {
-        let all = Generic::parse("gpu=UUID2, gpu=UUID1,ssd=4,NVIDIA-GPU=1,none=0").unwrap();
+        let resources = Generic::parse("gpu=UUID2, gpu=UUID1,ssd=4,NVIDIA-GPU=1,none=0").unwrap();
         let variables = [
             "DOCKER_RESOURCE_NVIDIA-GPU=1",
             "DOCKER_RESOURCE_GPU=UUID1,UUID2",
             "DOCKER_RESOURCE_NONE=0",
             "DOCKER_RESOURCE_SSD=4",
         ];
-        assert_eq!(all.environment(), variables);
+        assert_eq!(resources.environment(), variables);
         let counts = [("NVIDIA-GPU", 1), ("gpu", 2), ("ssd", 4)];
-        assert_eq!(all.counts(), counts.map(|(kind, count)| (kind.to_owned(), count)).into());
+        assert_eq!(resources.counts(), counts.map(|(kind, count)| (kind.to_owned(), count)).into());
         assert_eq!(Generic::parse(""), Ok(Generic::default()));
     }
 
@@ -190,14 +196,14 @@ mod tests {
             ("gpu=-1", "`gpu=-1` is not"),
             ("gpu=a=b", "`gpu=a=b` is not"),
             ("gpu=a b", "`gpu=a b` is not"),
-            ("gpu=a,gpu=2", "`gpu=2` does not go with"),
-            ("gpu=2,gpu=a", "`gpu=a` does not go with"),
-            ("gpu=a,gpu=a", "each once"),
+            ("gpu=a,gpu=2", "`gpu=2` conflicts with"),
+            ("gpu=2,gpu=a", "`gpu=a` conflicts with"),
+            ("gpu=a,gpu=a", "distinct names"),
             (&long, "128 bytes"),
             (&many, "at most 256"),
         ] {
-            let refused = Generic::parse(text).unwrap_err();
-            assert!(refused.contains(expected), "{text}: {refused}");
+            let error = Generic::parse(text).unwrap_err();
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

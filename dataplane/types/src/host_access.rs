@@ -11,7 +11,7 @@ pub const PRIVILEGED_LABEL: &str = "mesh.privileged";
 /// The service label that lists the tasks' [`Device`]s, separated by commas.
 pub const DEVICES_LABEL: &str = "mesh.devices";
 
-/// The most devices and device rules that a container may ask for.
+/// The maximum number of devices and device rules that a container may ask for.
 pub const DEVICES_MAX: usize = 256;
 
 /// The longest path or CDI name of a device, in bytes.
@@ -53,7 +53,7 @@ impl HostAccess {
         let listed = labels.get(DEVICES_LABEL).into_iter().flat_map(|list| list.split(','));
         let devices = (listed.map(str::trim).filter(|text| !text.is_empty()).map(str::parse))
             .collect::<Result<_, String>>()
-            .map_err(|why| format!("label {DEVICES_LABEL}: {why}"))?;
+            .map_err(|reason| format!("label {DEVICES_LABEL}: {reason}"))?;
         Ok(Self { privileged, devices, ..Self::default() })
     }
 
@@ -77,14 +77,14 @@ impl HostAccess {
 
     /// Validates the devices. Returns the error message if one is invalid.
     #[must_use]
-    pub fn fault(&self) -> Option<String> {
+    pub fn validation_error(&self) -> Option<String> {
         let count = self.devices.len() + self.device_rules.len();
         if count > DEVICES_MAX {
             return Some(format!(
                 "too many devices: {count}, and the limit is {DEVICES_MAX}; name their directory"
             ));
         }
-        self.devices.iter().find_map(Device::fault)
+        self.devices.iter().find_map(Device::validation_error)
     }
 }
 
@@ -119,7 +119,7 @@ impl Device {
         } else {
             Self::Path { source: source.to_owned(), target: target.to_owned(), access }
         };
-        device.fault().map_or(Ok(device), Err)
+        device.validation_error().map_or(Ok(device), Err)
     }
 
     /// The device's path on the node, or its CDI name.
@@ -129,7 +129,7 @@ impl Device {
         source
     }
 
-    fn fault(&self) -> Option<String> {
+    fn validation_error(&self) -> Option<String> {
         let invalid = match self {
             Self::Path { source, target, .. } => [source, target].into_iter().find(|p| !is_path(p)),
             Self::Cdi(name) => (!is_cdi_name(name)).then_some(name),
@@ -183,9 +183,9 @@ fn is_path(text: &str) -> bool {
 /// Whether `text` is a qualified CDI name: `VENDOR/CLASS=NAME`.
 #[must_use]
 pub fn is_cdi_name(text: &str) -> bool {
-    let word = |word: &str, others: &str| {
+    let word = |word: &str, punctuation: &str| {
         word.starts_with(|c: char| c.is_ascii_alphanumeric())
-            && word.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
+            && word.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
     };
     let Some((kind, name)) = text.split_once('=') else { return false };
     let Some((vendor, class)) = kind.split_once('/') else { return false };
@@ -314,7 +314,7 @@ impl AllowedAccess {
     /// # Errors
     /// A message that shows the valid syntax.
     pub fn pattern(text: &str) -> Result<String, String> {
-        let example = text.strip_suffix('*').map_or(text.to_owned(), |start| format!("{start}0"));
+        let example = text.strip_suffix('*').map_or(text.to_owned(), |prefix| format!("{prefix}0"));
         if !example.contains('*') && (is_path(&example) || is_cdi_name(&example)) {
             return Ok(text.to_owned());
         }
@@ -325,24 +325,25 @@ impl AllowedAccess {
         ))
     }
 
-    /// The first thing in `asked` that the node does not grant.
+    /// The first privilege or device in `requested` that the node does not grant.
     #[must_use]
-    pub fn denies<'a>(&self, asked: &'a HostAccess) -> Option<Denied<'a>> {
+    pub fn denies<'a>(&self, requested: &'a HostAccess) -> Option<Denied<'a>> {
         let HostAccess { privileged, devices, device_rules, pid, ipc, uts, cgroup, unmasked } =
-            asked;
+            requested;
         if self.privileged {
             return None;
         }
         if *privileged || *pid || *ipc || *uts || *cgroup || *unmasked || !device_rules.is_empty() {
             return Some(Denied::Privileged);
         }
-        let denied = |device: &&Device| device.fault().is_some() || !self.lists(device.source());
+        let denied =
+            |device: &&Device| device.validation_error().is_some() || !self.lists(device.source());
         devices.iter().find(denied).map(|device| Denied::Device(device.source()))
     }
 
     fn lists(&self, source: &str) -> bool {
         self.devices.iter().any(|pattern| match pattern.strip_suffix('*') {
-            Some(start) => source.starts_with(start),
+            Some(prefix) => source.starts_with(prefix),
             None => source
                 .strip_prefix(pattern.trim_end_matches('/'))
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
@@ -374,7 +375,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn devices_are_written_as_they_are_parsed() {
+    fn devices_round_trip() {
         for text in ["/dev/a", "/dev/a:r", "/dev/a:/dev/b", "/dev/a:/b:rw", "a.com/gpu=0:1"] {
             assert_eq!(text.parse::<Device>().unwrap().to_string(), text);
         }
@@ -385,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_have_dockers_syntax() {
+    fn device_rules_use_docker_syntax() {
         let rule: DeviceRule = "c 188:* rw".parse().unwrap();
         assert_eq!((rule.major, rule.minor, rule.access.mknod), (Some(188), None, false));
         for text in ["", "c 1:2", "x 1:2 r", "c 1 r", "c -1:2 r", "c 1:2 x"] {
@@ -398,17 +399,17 @@ mod tests {
         let patterns = ["/dev/dri/", "/dev/sda", "/dev/ttyUSB*", "a.com/gpu=*"];
         let devices = patterns.map(|text| AllowedAccess::pattern(text).unwrap()).into();
         let node = AllowedAccess { privileged: false, devices };
-        let asks = |device| HostAccess { devices: vec![device], ..HostAccess::default() };
+        let request = |device| HostAccess { devices: vec![device], ..HostAccess::default() };
         for text in ["/dev/dri", "/dev/dri/card0", "/dev/sda:/x", "/dev/ttyUSB1", "a.com/gpu=0"] {
-            assert_eq!(node.denies(&asks(text.parse().unwrap())), None);
+            assert_eq!(node.denies(&request(text.parse().unwrap())), None);
         }
         for text in ["/dev", "/dev/sda1", "/dev/tty", "b.com/gpu=0"] {
-            assert_eq!(node.denies(&asks(text.parse().unwrap())), Some(Denied::Device(text)));
+            assert_eq!(node.denies(&request(text.parse().unwrap())), Some(Denied::Device(text)));
         }
         let (source, target) = ("/dev/dri/../mem".into(), "/x".into());
-        let outside = asks(Device::Path { source, target, access: DeviceAccess::ALL });
+        let outside = request(Device::Path { source, target, access: DeviceAccess::ALL });
         assert!(node.denies(&outside).is_some());
-        let privileged = HostAccess { privileged: true, ..asks("/dev/mem".parse().unwrap()) };
+        let privileged = HostAccess { privileged: true, ..request("/dev/mem".parse().unwrap()) };
         assert_eq!(node.denies(&privileged), Some(Denied::Privileged));
         assert_eq!(AllowedAccess { privileged: true, ..node }.denies(&privileged), None);
         assert!(["", "*", "fuse", "/dev/*/a"].iter().all(|p| AllowedAccess::pattern(p).is_err()));

@@ -307,7 +307,7 @@ impl EndpointId {
     pub const FIRST_LOCAL: Self = Self(1 << 39);
 
     /// The local id with this number, which wraps around. All these ids begin with the hexadecimal
-    /// digit 8, by which the nft tables know their links.
+    /// digit 8, which the nft tables use to match their links.
     #[must_use]
     pub const fn local(number: u64) -> Self {
         Self(Self::FIRST_LOCAL.0 + number % (1 << 36))
@@ -319,6 +319,10 @@ impl EndpointId {
         self.0 >= Self::FIRST_LOCAL.0
     }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `SecretId`")]
+pub type PayloadId = SecretId;
 
 #[cfg(test)]
 mod tests {
@@ -333,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_have_ids_as_dockers() {
+    fn container_ids_have_the_docker_format() {
         let task = TaskId::from_bits(0x0012_3456_789a_bcde << 64);
         assert_eq!((task.container_id().len(), &*task.hostname()), (64, "00123456789a"));
     }
@@ -346,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn small_ids_hold_their_range() {
+    fn small_ids_enforce_their_range() {
         assert!(EndpointId::new(0).is_err());
         assert!(EndpointId::new(1 << 40).is_err());
         assert!(Vni::new(4095).is_err());
@@ -355,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_local_vni_can_be_stored_but_not_asked_for() {
+    fn a_local_vni_can_be_stored_but_not_requested() {
         for vni in [Vni::local(0), Vni::local(u16::MAX)] {
             assert!(vni.is_local() && Vni::new(vni.into()).is_err());
             assert_eq!(serde_json::from_str::<Vni>(&vni.to_string()).unwrap(), vni);

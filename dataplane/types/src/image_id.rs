@@ -2,8 +2,8 @@
 //! the task's node.
 
 /// The number of digits in a short id, as `image ls` prints it.
-const SHORT: usize = 12;
-const FULL: usize = 64;
+const SHORT_DIGITS: usize = 12;
+const FULL_DIGITS: usize = 64;
 
 /// An image name that has the form of an id. It holds the whole id or a prefix of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,12 +20,13 @@ impl<'a> ImageId<'a> {
     pub fn parse(image: &'a str) -> Option<Self> {
         let is_hex = |text: &str| text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
         if let Some(digits) = image.strip_prefix("sha256:") {
-            let fits = (1..=FULL).contains(&digits.len());
+            let fits = (1..=FULL_DIGITS).contains(&digits.len());
             return (fits && is_hex(digits)).then_some(Self::Prefixed(digits));
         }
         // The stock CLI adds the default tag to every name that has no tag.
         let digits = image.strip_suffix(":latest").unwrap_or(image);
-        ((SHORT..FULL).contains(&digits.len()) && is_hex(digits)).then_some(Self::Bare(digits))
+        ((SHORT_DIGITS..FULL_DIGITS).contains(&digits.len()) && is_hex(digits))
+            .then_some(Self::Bare(digits))
     }
 
     /// The digits that the image's id must start with.

@@ -15,6 +15,7 @@ pub mod balance;
 pub mod binding;
 pub mod cause;
 pub mod container;
+mod deprecated;
 pub mod doctor;
 pub mod duration;
 pub mod encryption;
@@ -51,7 +52,8 @@ pub mod traffic_report;
 pub mod usage;
 pub mod volume;
 
-pub use cause::{Cause, Failure, whole, with_sources};
+pub use cause::{Cause, Failure, error_chain, with_sources};
+pub use deprecated::*;
 pub use encryption::{Encryption, Suite};
 pub use ids::{
     ClusterId, EndpointId, Epoch, IdParseError, NetworkId, NodeId, NodeNumber, Revision, SecretId,

@@ -14,7 +14,7 @@ pub const DRIVERS: [&str; 7] =
 /// How many bytes of a task's output a node retains by default.
 pub const RETAINED_BYTES: u64 = 20 << 20;
 /// The minimum to retain. Anything smaller has no room for a line.
-const KEPT_BYTES_MIN: u64 = 4 << 10;
+const RETAINED_BYTES_MIN: u64 = 4 << 10;
 /// The default size of the buffer for a slow log server.
 const BUFFER_BYTES: u64 = 1 << 20;
 const BUFFER_BYTES_MIN: u64 = 32 << 10;
@@ -121,7 +121,7 @@ impl LogDriver {
     /// # Errors
     /// A message that names the invalid setting and the valid alternatives.
     pub fn check(&self) -> Result<Logging, String> {
-        let own: &[&str] = match self.name.as_str() {
+        let specific: &[&str] = match self.name.as_str() {
             "json-file" | "local" => &["max-size", "max-file", "compress"],
             "none" | "journald" => &[],
             "syslog" => &["syslog-address", "syslog-facility", "syslog-format"],
@@ -137,35 +137,35 @@ impl LogDriver {
                 return Err(format!("there is no log driver `{other}`: use one of {all}"));
             }
         };
-        let (about, cache) = match self.name.as_str() {
+        let (metadata, cache) = match self.name.as_str() {
             "none" => (&[][..], &[][..]),
             "local" => (&[][..], &[][..]),
             "json-file" => (&METADATA[..], &[][..]),
             _ => (&METADATA[..], &CACHE[..]),
         };
-        let known: Vec<&str> = [own, about, cache, &COMMON].concat();
+        let known: Vec<&str> = [specific, metadata, cache, &COMMON].concat();
         if let Some(option) = self.options.keys().find(|key| !known.contains(&key.as_str())) {
             let (name, known) = (&self.name, known.join(", "));
-            return Err(format!("log driver {name} has no option `{option}` here: use {known}"));
+            return Err(format!("log driver {name} has no option `{option}`: use {known}"));
         }
         let options = Options(&self.options);
         if options.text("mode").is_some_and(|mode| mode != "non-blocking") {
-            return Err("log option mode is non-blocking alone: a program never waits for a log \
-                        server here, and max-buffer-size says how much does"
+            return Err("log option mode must be non-blocking: programs never wait for a log \
+                        server; use max-buffer-size to set how much output is buffered"
                 .to_owned());
         }
         if options.flag("compress")? {
             return Err(
-                "log option compress=true: output is not compressed here: leave it out".into()
+                "log option compress=true: output is not compressed; remove the option".into()
             );
         }
-        let kept_bytes = match self.name.as_str() {
+        let retained_bytes = match self.name.as_str() {
             "none" => None,
             // Docker's default for this driver is 5 files of 20 MB.
-            "local" => Some(options.kept("max-size", "max-file", 20 << 20, 5)?),
-            "json-file" => Some(options.kept("max-size", "max-file", RETAINED_BYTES, 1)?),
+            "local" => Some(options.retention("max-size", "max-file", 20 << 20, 5)?),
+            "json-file" => Some(options.retention("max-size", "max-file", RETAINED_BYTES, 1)?),
             _ if options.flag("cache-disabled")? => None,
-            _ => Some(options.kept("cache-max-size", "cache-max-file", RETAINED_BYTES, 1)?),
+            _ => Some(options.retention("cache-max-size", "cache-max-file", RETAINED_BYTES, 1)?),
         };
         let buffer_bytes = options.size("max-buffer-size")?.unwrap_or(BUFFER_BYTES);
         if !(BUFFER_BYTES_MIN..=BUFFER_BYTES_MAX).contains(&buffer_bytes) {
@@ -176,7 +176,7 @@ impl LogDriver {
             expand(tag, |field| TAG_FIELDS.contains(&field).then(String::new))?;
         }
         Ok(Logging {
-            kept_bytes,
+            kept_bytes: retained_bytes,
             server: self.server(&options)?,
             buffer_bytes,
             tag,
@@ -225,10 +225,10 @@ impl LogDriver {
             "fluentd" => {
                 options.flag("fluentd-async")?;
                 let retry = options.text("fluentd-retry-wait").map(parse_retry_wait).transpose()?;
-                let usual = || Address::Tcp("127.0.0.1".to_owned(), 24224);
+                let default = || Address::Tcp("127.0.0.1".to_owned(), 24224);
                 let address = options.address("fluentd-address", 24224, &["tcp", "unix"])?;
                 LogServer::Fluentd {
-                    address: address.unwrap_or_else(usual),
+                    address: address.unwrap_or_else(default),
                     exact: options.flag("fluentd-sub-second-precision")?,
                     retry: retry.unwrap_or(Duration::from_secs(1)),
                 }
@@ -260,57 +260,63 @@ impl Options<'_> {
 
     fn size(&self, key: &str) -> Result<Option<u64>, String> {
         let Some(text) = self.text(key) else { return Ok(None) };
-        let bytes = bytes(text);
+        let bytes = parse_size(text);
         bytes.map(Some).ok_or_else(|| format!("log option {key}={text}: use a size like 10m"))
     }
 
-    /// The total size of all log files. `size` and `files` name the options, and `bytes` and
-    /// `count` are their defaults.
-    fn kept(&self, size: &str, files: &str, bytes: u64, count: u64) -> Result<u64, String> {
-        let bytes = self.size(size)?.unwrap_or(bytes);
-        let count = match self.text(files) {
+    /// The total size of all log files. `size_key` and `files_key` name the options, and `bytes`
+    /// and `count` are their defaults.
+    fn retention(
+        &self,
+        size_key: &str,
+        files_key: &str,
+        bytes: u64,
+        count: u64,
+    ) -> Result<u64, String> {
+        let bytes = self.size(size_key)?.unwrap_or(bytes);
+        let count = match self.text(files_key) {
             None => count,
             Some(text) => {
                 text.parse().ok().filter(|count| (1..=1000).contains(count)).ok_or_else(|| {
-                    format!("log option {files}={text}: use a number from 1 to 1000")
+                    format!("log option {files_key}={text}: use a number from 1 to 1000")
                 })?
             }
         };
-        let all = bytes.saturating_mul(count);
-        let enough = all >= KEPT_BYTES_MIN;
-        enough.then_some(all).ok_or_else(|| format!("log option {size}: use 4k or more"))
+        let total = bytes.saturating_mul(count);
+        let enough = total >= RETAINED_BYTES_MIN;
+        enough.then_some(total).ok_or_else(|| format!("log option {size_key}: use 4k or more"))
     }
 
-    fn address(&self, key: &str, port: u16, kinds: &[&str]) -> Result<Option<Address>, String> {
+    fn address(&self, key: &str, port: u16, schemes: &[&str]) -> Result<Option<Address>, String> {
         let Some(text) = self.text(key) else { return Ok(None) };
-        let wrong = || {
-            let kinds = kinds.join("://, ");
-            format!("log option {key}={text}: use HOST:PORT or a path after one of {kinds}://")
+        let invalid = || {
+            let schemes = schemes.join("://, ");
+            format!("log option {key}={text}: use HOST:PORT or a path after one of {schemes}://")
         };
         // A Fluentd address may be written without a protocol.
-        let (kind, rest) = text.split_once("://").unwrap_or(("tcp", text));
-        if !kinds.contains(&kind) || rest.is_empty() {
-            return Err(wrong());
+        let (scheme, rest) = text.split_once("://").unwrap_or(("tcp", text));
+        if !schemes.contains(&scheme) || rest.is_empty() {
+            return Err(invalid());
         }
-        if let Some(address) = match kind {
+        if let Some(address) = match scheme {
             "unix" => Some(Address::Unix(rest.to_owned())),
             "unixgram" => Some(Address::UnixDatagram(rest.to_owned())),
             _ => None,
         } {
-            return rest.starts_with('/').then_some(Some(address)).ok_or_else(wrong);
+            return rest.starts_with('/').then_some(Some(address)).ok_or_else(invalid);
         }
         let bracketed = rest.strip_prefix('[').and_then(|rest| rest.split_once(']'));
         let (host, port) = match bracketed.or_else(|| rest.split_once(':')) {
             None => (rest, port),
             Some((host, "")) => (host, port),
-            Some((host, given)) => {
-                let given = given.strip_prefix(':').unwrap_or(given);
-                (host, given.parse().ok().filter(|port| *port > 0).ok_or_else(wrong)?)
+            Some((host, port_text)) => {
+                let port_text = port_text.strip_prefix(':').unwrap_or(port_text);
+                (host, port_text.parse().ok().filter(|port| *port > 0).ok_or_else(invalid)?)
             }
         };
-        let named = !host.is_empty() && !host.contains(|c: char| c == '/' || c.is_whitespace());
-        let host = named.then(|| host.to_owned()).ok_or_else(wrong)?;
-        Ok(Some(if kind == "udp" { Address::Udp(host, port) } else { Address::Tcp(host, port) }))
+        let is_valid = !host.is_empty() && !host.contains(|c: char| c == '/' || c.is_whitespace());
+        let host = is_valid.then(|| host.to_owned()).ok_or_else(invalid)?;
+        Ok(Some(if scheme == "udp" { Address::Udp(host, port) } else { Address::Tcp(host, port) }))
     }
 }
 
@@ -323,12 +329,12 @@ pub fn expand(tag: &str, value: impl Fn(&str) -> Option<String>) -> Result<Strin
     while let Some((before, after)) = rest.split_once("{{") {
         let (inside, after) =
             after.split_once("}}").ok_or_else(|| format!("log tag `{tag}`: no }}}} after {{{{"))?;
-        let known = inside.trim().strip_prefix('.').and_then(&value);
-        let known = known.ok_or_else(|| {
+        let expanded = inside.trim().strip_prefix('.').and_then(&value);
+        let expanded = expanded.ok_or_else(|| {
             let fields = TAG_FIELDS.map(|field| format!("{{{{.{field}}}}}")).join(", ");
-            format!("log tag `{tag}`: {{{{{inside}}}}} is not known here: use {fields}")
+            format!("log tag `{tag}`: {{{{{inside}}}}} is not a known field: use {fields}")
         })?;
-        out.extend([before, &known]);
+        out.extend([before, &expanded]);
         rest = after;
     }
     out.push_str(rest);
@@ -336,7 +342,7 @@ pub fn expand(tag: &str, value: impl Fn(&str) -> Option<String>) -> Result<Strin
 }
 
 /// Parses a size as Docker does, with units that are powers of 1024.
-fn bytes(text: &str) -> Option<u64> {
+fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim().to_ascii_lowercase();
     let text = text.strip_suffix('b').unwrap_or(&text);
     let text = text.strip_suffix('i').unwrap_or(text);
@@ -377,6 +383,10 @@ fn facility(text: &str) -> Result<u8, String> {
     })
 }
 
+#[doc(hidden)]
+#[deprecated(note = "use `RETAINED_BYTES`")]
+pub const KEPT_BYTES: u64 = RETAINED_BYTES;
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -390,18 +400,21 @@ mod tests {
 
     #[test]
     fn retained_output_is_bounded() {
-        let kept = |name, options: &[_]| check(name, options).unwrap().kept_bytes;
-        assert_eq!(kept("json-file", &[]), Some(RETAINED_BYTES));
-        assert_eq!(kept("json-file", &[("max-size", "10m"), ("max-file", "3")]), Some(30 << 20));
-        assert_eq!(kept("local", &[]), Some(100 << 20));
-        assert_eq!(kept("none", &[]), None);
+        let retention = |name, options: &[_]| check(name, options).unwrap().kept_bytes;
+        assert_eq!(retention("json-file", &[]), Some(RETAINED_BYTES));
+        assert_eq!(
+            retention("json-file", &[("max-size", "10m"), ("max-file", "3")]),
+            Some(30 << 20)
+        );
+        assert_eq!(retention("local", &[]), Some(100 << 20));
+        assert_eq!(retention("none", &[]), None);
         let address = ("gelf-address", "udp://logs:12201");
-        assert_eq!(kept("gelf", &[address]), Some(RETAINED_BYTES));
-        assert_eq!(kept("gelf", &[address, ("cache-disabled", "true")]), None);
+        assert_eq!(retention("gelf", &[address]), Some(RETAINED_BYTES));
+        assert_eq!(retention("gelf", &[address, ("cache-disabled", "true")]), None);
     }
 
     #[test]
-    fn servers_are_found() {
+    fn server_options_are_parsed() {
         let server = |name, options: &[_]| check(name, options).unwrap().server.unwrap();
         let syslog = server("syslog", &[("syslog-address", "tcp://[::1]:601")]);
         let (facility, format) = (3, SyslogFormat::Local);
@@ -414,9 +427,9 @@ mod tests {
             ("logs:1", Address::Tcp("logs".into(), 1)),
             ("unix:///run/f.sock", Address::Unix("/run/f.sock".into())),
         ] {
-            let made = server("fluentd", &[("fluentd-address", text)]);
+            let parsed = server("fluentd", &[("fluentd-address", text)]);
             let retry = Duration::from_secs(1);
-            assert_eq!(made, LogServer::Fluentd { address, exact: false, retry });
+            assert_eq!(parsed, LogServer::Fluentd { address, exact: false, retry });
         }
     }
 
@@ -433,7 +446,7 @@ mod tests {
             ("syslog", Some(("syslog-address", "tcp+tls://a:1")), "syslog-address"),
             ("syslog", Some(("syslog-address", "tcp://a:b")), "syslog-address"),
             ("syslog", Some(("syslog-format", "x")), "rfc5424"),
-            ("syslog", Some(("tag", "{{.Mood}}")), "{{.Mood}} is not known here"),
+            ("syslog", Some(("tag", "{{.Mood}}")), "{{.Mood}} is not a known field"),
             ("gelf", None, "needs --log-opt gelf-address"),
             ("fluentd", Some(("fluentd-retry-wait", "1h")), "fluentd-retry-wait"),
         ] {

@@ -52,8 +52,8 @@ impl Mac {
             return Ok(self);
         }
         Err(format!(
-            "{self} is no MAC of one interface: choose one whose first byte is even, and not all \
-             zeros"
+            "{self} is not a unicast MAC address: the first byte must be even, and the address \
+             must not be all zeros"
         ))
     }
 

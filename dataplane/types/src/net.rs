@@ -102,8 +102,8 @@ impl Mtu {
         // headers, and TCP reserves at least 193 bytes of the frame: `MAX_TCP_HEADER` plus one.
         // That constant (include/net/tcp.h) is 192 in kernels without wireless links and tunnels,
         // and up to 320 in others.
-        let most = (packets + 1) * self.0.saturating_sub(72) + 192;
-        if most < 65_536 { most } else { 65_536 }
+        let max_size = (packets + 1) * self.0.saturating_sub(72) + 192;
+        if max_size < 65_536 { max_size } else { 65_536 }
     }
 
     /// The MTU inside a VXLAN tunnel over IPv4 or IPv6. The overhead is the outer IP (20 or 40),
@@ -170,13 +170,16 @@ mod tests {
     fn a_gso_frame_fits_one_send() {
         for underlay in [576, 1280, 1500, 4000, 9000, 16_000, 65_535] {
             let mtu = Mtu::new(underlay).unwrap().inside_esp(false);
-            let (headers, sealed) = (72, mtu.get() + 64);
+            let (headers, encrypted_len) = (72, mtu.get() + 64);
             // `packets` is how many segments TCP makes of one frame, ignoring
             // `tcp_bound_to_half_wnd`.
             for reserve in [193, 257, 321] {
                 let packets = (mtu.gso_inside_esp() - reserve) / (mtu.get() - headers);
-                assert!(packets <= 64 && packets * sealed <= 65_507, "{underlay}: {packets}");
-                let one_more = (packets + 1) * sealed;
+                assert!(
+                    packets <= 64 && packets * encrypted_len <= 65_507,
+                    "{underlay}: {packets}"
+                );
+                let one_more = (packets + 1) * encrypted_len;
                 assert!(packets == 64 || one_more > 65_000, "{underlay}: {packets}");
             }
         }

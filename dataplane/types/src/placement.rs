@@ -25,7 +25,7 @@ pub enum ConstraintParseError {
     #[error("constraint `{0}` has no value: expected one after the operator")]
     NoValue(String),
     /// The key is not an attribute of nodes.
-    #[error("constraint `{text}`: unknown key `{key}`; known are {KNOWN_KEYS}")]
+    #[error("constraint `{text}`: unknown key `{key}`; valid keys are {KNOWN_KEYS}")]
     UnknownKey {
         /// The whole text.
         text: String,
@@ -114,15 +114,16 @@ impl fmt::Display for Constraint {
 
 /// The text is not a valid spread preference.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("tasks cannot be spread over `{0}`: name a label of nodes, as in `node.labels.zone`")]
+#[error("tasks cannot be spread over `{0}`: name a node label, as in `node.labels.zone`")]
 pub struct SpreadParseError(String);
 
 impl FromStr for Spread {
     type Err = SpreadParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let known = text.get(..LABEL.len()).is_some_and(|start| start.eq_ignore_ascii_case(LABEL));
-        let label = text.get(LABEL.len()..).filter(|label| known && !label.is_empty());
+        let has_prefix =
+            text.get(..LABEL.len()).is_some_and(|start| start.eq_ignore_ascii_case(LABEL));
+        let label = text.get(LABEL.len()..).filter(|label| has_prefix && !label.is_empty());
         let label = label.ok_or_else(|| SpreadParseError(text.to_owned()))?;
         Ok(Self { label: label.to_owned() })
     }
@@ -187,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_are_spread_over_labels_alone() {
+    fn only_node_labels_are_valid_spread_preferences() {
         let zone: Spread = "Node.Labels.Zone".parse().unwrap();
         assert_eq!((zone.label.as_str(), &*zone.to_string()), ("Zone", "node.labels.Zone"));
         for text in

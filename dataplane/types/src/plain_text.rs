@@ -1,4 +1,4 @@
-//! Turns what a container printed into text that is safe to store in a status and to show.
+//! Turns a container's output into text that is safe to store in a status and to show.
 
 use core::{iter::Peekable, str::Chars};
 
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_stay_and_sequences_go() {
+    fn escape_sequences_and_control_characters_are_removed() {
         for (printed, line) in [
             ("no such path: /a  b/größe", "no such path: /a  b/größe"),
             ("\x1b[1;31mdown\x1b[0m\r\n", "down"),

@@ -75,8 +75,8 @@ pub enum Record {
     Service(ServiceRecord),
     /// An endpoint.
     Endpoint(EndpointRecord),
-    /// A workload's rules, shared because they can be thousands. Nodes of releases 1 and 2 cannot
-    /// read a message with this record or its key.
+    /// A workload's rules, in an `Arc` because there can be thousands. Nodes of releases 1 and 2
+    /// cannot read a message with this record or its key.
     Policy(Arc<PolicyRecord>),
 }
 
@@ -370,11 +370,11 @@ impl RecordSet {
     /// Applies one delta. This is idempotent.
     pub fn apply(&mut self, delta: Delta) {
         for scope in &delta.reset {
-            self.forget(*scope);
+            self.clear_scope(*scope);
         }
-        let gone: Vec<Scope> = self.scopes.difference(&delta.scopes).copied().collect();
-        for scope in gone {
-            self.forget(scope);
+        let unsubscribed: Vec<Scope> = self.scopes.difference(&delta.scopes).copied().collect();
+        for scope in unsubscribed {
+            self.clear_scope(scope);
         }
         self.scopes = delta.scopes;
         for key in delta.removals {
@@ -428,7 +428,7 @@ impl RecordSet {
         }
     }
 
-    fn forget(&mut self, scope: Scope) {
+    fn clear_scope(&mut self, scope: Scope) {
         match scope {
             Scope::Cluster => {
                 self.nodes.clear();
@@ -478,6 +478,12 @@ pub fn wide(address: IpAddr) -> [u8; 16] {
 
 /// The inverse of [`wide`].
 #[must_use]
-pub fn narrow(bytes: [u8; 16]) -> IpAddr {
+pub fn from_wide(bytes: [u8; 16]) -> IpAddr {
     Ipv6Addr::from(bytes).to_canonical()
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `from_wide`")]
+pub fn narrow(bytes: [u8; 16]) -> IpAddr {
+    from_wide(bytes)
 }

@@ -19,7 +19,7 @@ pub struct Amount {
 
 /// A node's capacity, or a task's reservation. Zero means none.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Stock {
+pub struct ResourceSet {
     /// Billionths of a CPU.
     pub nano_cpus: u64,
     /// Memory, in bytes.
@@ -29,7 +29,7 @@ pub struct Stock {
     pub generic: BTreeMap<String, u64>,
 }
 
-impl Stock {
+impl ResourceSet {
     /// No resources at all.
     pub const NOTHING: &'static Self =
         &Self { nano_cpus: 0, memory_bytes: 0, generic: BTreeMap::new() };
@@ -37,19 +37,19 @@ impl Stock {
     /// Adds each resource, saturating on overflow.
     #[must_use]
     pub fn plus(&self, other: &Self) -> Self {
-        self.with(other, u64::saturating_add)
+        self.combine(other, u64::saturating_add)
     }
 
     /// Subtracts each resource, saturating at zero.
     #[must_use]
     pub fn minus(&self, other: &Self) -> Self {
-        self.with(other, u64::saturating_sub)
+        self.combine(other, u64::saturating_sub)
     }
 
     /// Takes the minimum of each resource.
     #[must_use]
     pub fn min(&self, other: &Self) -> Self {
-        self.with(other, u64::min)
+        self.combine(other, u64::min)
     }
 
     /// The number of generic resources of one kind.
@@ -58,7 +58,7 @@ impl Stock {
         self.generic.get(kind).copied().unwrap_or(0)
     }
 
-    fn with(&self, other: &Self, join: fn(u64, u64) -> u64) -> Self {
+    fn combine(&self, other: &Self, join: fn(u64, u64) -> u64) -> Self {
         let kinds: BTreeSet<&String> = self.generic.keys().chain(other.generic.keys()).collect();
         let joined = |kind: &String| (kind.clone(), join(self.count(kind), other.count(kind)));
         Self {
@@ -103,9 +103,10 @@ impl Tuning {
         *self == Self::default()
     }
 
-    /// Validates the settings beside `limits`. Returns the error message if they are invalid.
+    /// Validates the settings, and checks them against `limits`. Returns the error message if they
+    /// are invalid.
     #[must_use]
-    pub fn fault(&self, limits: &Limits) -> Option<String> {
+    pub fn validation_error(&self, limits: &Limits) -> Option<String> {
         let Amount { nano_cpus, memory_bytes } = limits.amount;
         for (flag, list) in [("cpus", &self.cpuset_cpus), ("mems", &self.cpuset_mems)] {
             if !list.is_empty() && !list.split(',').all(is_range) {
@@ -113,7 +114,7 @@ impl Tuning {
                 return Some(format!("invalid --cpuset-{flag} {list}: use a list such as 0-2,7"));
             }
         }
-        let fault = if nano_cpus > 0 && (self.cpu_quota_us > 0 || self.cpu_period_us > 0) {
+        let message = if nano_cpus > 0 && (self.cpu_quota_us > 0 || self.cpu_period_us > 0) {
             "conflicting options: use either --cpus, or --cpu-quota and --cpu-period"
         } else if !matches!(self.cpu_period_us, 0 | 1_000..=1_000_000) {
             "invalid --cpu-period: use 1000 to 1000000 microseconds"
@@ -124,7 +125,7 @@ impl Tuning {
         } else {
             return None;
         };
-        Some(fault.to_owned())
+        Some(message.to_owned())
     }
 }
 
@@ -140,7 +141,7 @@ pub struct Resources {
     /// The limits, which the kernel enforces.
     pub limits: Limits,
     /// The reservation, which the scheduler counts against the node's capacity.
-    pub reserved: Stock,
+    pub reserved: ResourceSet,
 }
 
 /// Displays a size in binary units: `64MiB`, `1.5GiB`.
@@ -160,37 +161,41 @@ impl fmt::Display for Bytes {
     }
 }
 
+#[doc(hidden)]
+#[deprecated(note = "use `ResourceSet`")]
+pub type Stock = ResourceSet;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn stocks_add_up_and_never_wrap() {
-        let stock = |nano_cpus, memory_bytes, generic: &[(&str, u64)]| Stock {
+    fn resource_arithmetic_saturates() {
+        let set = |nano_cpus, memory_bytes, generic: &[(&str, u64)]| ResourceSet {
             nano_cpus,
             memory_bytes,
             generic: generic.iter().map(|(kind, count)| ((*kind).to_owned(), *count)).collect(),
         };
-        let small = stock(1, 2, &[("gpu", 1)]);
-        let most = stock(u64::MAX, 5, &[("gpu", 3), ("ssd", 1)]);
-        assert_eq!(small.plus(&most), stock(u64::MAX, 7, &[("gpu", 4), ("ssd", 1)]));
-        assert_eq!(small.minus(&most), Stock::default());
-        assert_eq!(most.minus(&small).generic, stock(0, 0, &[("gpu", 2), ("ssd", 1)]).generic);
-        assert_eq!(most.min(&stock(3, 9, &[("ssd", 2)])), stock(3, 5, &[("ssd", 1)]));
+        let small = set(1, 2, &[("gpu", 1)]);
+        let large = set(u64::MAX, 5, &[("gpu", 3), ("ssd", 1)]);
+        assert_eq!(small.plus(&large), set(u64::MAX, 7, &[("gpu", 4), ("ssd", 1)]));
+        assert_eq!(small.minus(&large), ResourceSet::default());
+        assert_eq!(large.minus(&small).generic, set(0, 0, &[("gpu", 2), ("ssd", 1)]).generic);
+        assert_eq!(large.min(&set(3, 9, &[("ssd", 2)])), set(3, 5, &[("ssd", 1)]));
     }
 
     #[test]
-    fn invalid_tuning_is_refused_by_its_flag() {
+    fn tuning_errors_name_the_flag() {
         let limits = Limits { amount: Amount { nano_cpus: 1, memory_bytes: 9 }, pids: 0 };
         let valid = Tuning { cpuset_cpus: "0-2,7".into(), cpu_quota_us: -1, ..Tuning::default() };
-        assert_eq!(valid.fault(&limits), None);
+        assert_eq!(valid.validation_error(&limits), None);
         for (tuning, flag) in [
             (Tuning { cpuset_mems: "2-1".into(), ..valid.clone() }, "--cpuset-mems"),
             (Tuning { cpu_period_us: 5_000, ..valid.clone() }, "--cpus"),
             (Tuning { cpu_quota_us: -2, ..valid.clone() }, "--cpu-quota"),
             (Tuning { memory_reservation_bytes: 10, ..valid }, "--memory-reservation"),
         ] {
-            assert!(tuning.fault(&limits).unwrap().contains(flag), "{flag}");
+            assert!(tuning.validation_error(&limits).unwrap().contains(flag), "{flag}");
         }
     }
 

@@ -82,7 +82,7 @@ pub struct Argument {
 
 /// How an argument is compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[allow(missing_docs, reason = "they say it themselves")]
+#[allow(missing_docs, reason = "the names are self-explanatory")]
 pub enum Comparison {
     #[serde(rename = "SCMP_CMP_NE")]
     NotEqual,
@@ -120,14 +120,16 @@ impl Profile {
     pub fn check(&self) -> Result<(), String> {
         let rules = self.syscalls.as_deref().unwrap_or_default();
         if rules.len() > RULES_MAX {
-            return Err(format!("it has {} rules, give at most {RULES_MAX}", rules.len()));
+            return Err(format!("it has {} rules, but the limit is {RULES_MAX}", rules.len()));
         }
         for rule in rules {
             for argument in rule.args.iter().flatten() {
                 if argument.index >= ARGUMENTS {
                     let name = rule.names.first().unwrap_or(&rule.name);
                     let index = argument.index;
-                    return Err(format!("{name} has no argument {index}: they are 0 to 5"));
+                    return Err(format!(
+                        "{name} has no argument {index}: use an index from 0 to 5"
+                    ));
                 }
             }
         }

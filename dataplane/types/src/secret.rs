@@ -1,5 +1,6 @@
 //! Secrets and configs: small files that the cluster stores and gives to the containers of the
-//! services that refer to them. *Payload* is the common term for both.
+//! services that refer to them. The `Secret*` types serve configs too, and [`SecretKind`]
+//! distinguishes the two.
 
 use core::fmt;
 use std::sync::Arc;
@@ -37,7 +38,7 @@ impl fmt::Debug for Sensitive {
 impl Serialize for Sensitive {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() {
-            return Err(ser::Error::custom("what may be secret is in no text"));
+            return Err(ser::Error::custom("sensitive data cannot be serialized as text"));
         }
         serializer.serialize_bytes(self.bytes())
     }
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_where_docker_has_them() {
+    fn file_paths_match_docker() {
         let path = |kind, target: &str| {
             let (id, name) = (SecretId::from_bits(1), String::new());
             let target = target.to_owned();

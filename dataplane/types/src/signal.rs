@@ -50,15 +50,15 @@ pub fn parse_signal(text: &str) -> Result<i32, String> {
     let upper = text.trim().to_ascii_uppercase();
     let number = match upper.parse::<i32>() {
         Ok(number) => (1..=64).contains(&number).then_some(number),
-        Err(_) => named(upper.strip_prefix("SIG").unwrap_or(&upper)),
+        Err(_) => signal_by_name(upper.strip_prefix("SIG").unwrap_or(&upper)),
     };
     number.ok_or_else(|| {
         let text = text.escape_debug();
-        format!("`{text}` is not a signal: use a name like SIGTERM or a number of 1..=64")
+        format!("`{text}` is not a signal: use a name like SIGTERM or a number from 1 to 64")
     })
 }
 
-fn named(name: &str) -> Option<i32> {
+fn signal_by_name(name: &str) -> Option<i32> {
     let offset = |text: &str, sign| match text {
         "" => Some(0),
         text => text.strip_prefix(sign)?.parse::<u8>().ok().map(i32::from),

@@ -395,7 +395,7 @@ impl Default for RestartPolicy {
 impl RestartPolicy {
     /// Whether a task that ended in the state `end` should restart, ignoring the attempt limit.
     #[must_use]
-    pub fn wants_again(&self, end: TaskState) -> bool {
+    pub fn should_restart(&self, end: TaskState) -> bool {
         match self.condition {
             RestartCondition::None => false,
             RestartCondition::OnFailure => end != TaskState::Complete,
@@ -407,13 +407,13 @@ impl RestartPolicy {
     /// zero also means no limit.
     #[must_use]
     pub fn limit(&self) -> Option<u64> {
-        self.max_attempts.filter(|most| *most > 0)
+        self.max_attempts.filter(|limit| *limit > 0)
     }
 
     /// Whether `attempts` has reached the limit.
     #[must_use]
     pub fn is_spent(&self, attempts: u64) -> bool {
-        self.limit().is_some_and(|most| attempts >= most)
+        self.limit().is_some_and(|limit| attempts >= limit)
     }
 
     /// How long an attempt counts towards the limit, in milliseconds. `None` means for ever.

@@ -81,9 +81,9 @@ const NOT_UNICAST: [(&str, &str); 8] = [
 /// Describes the first non-unicast range that a subnet overlaps, if any.
 #[must_use]
 pub fn not_unicast(net: IpNetwork) -> Option<String> {
-    NOT_UNICAST.iter().find_map(|(range, what)| {
+    NOT_UNICAST.iter().find_map(|(range, kind)| {
         let range: IpNetwork = range.parse().ok()?;
-        overlap(net, range).then(|| format!("the {what} addresses {range}"))
+        overlap(net, range).then(|| format!("the {kind} addresses {range}"))
     })
 }
 
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn only_hosts_addresses_are_unicast() {
+    fn reserved_ranges_are_not_unicast() {
         for bad in [
             "0.0.0.0/24",
             "127.0.0.0/8",
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_leave_out_what_is_not_assignable() {
+    fn hosts_exclude_unassignable_addresses() {
         let (first, last) = hosts(net("10.0.1.0/29")).unwrap();
         assert_eq!(last - first + 1, 6);
         assert_eq!(hosts(net("10.0.1.0/32")), None);
@@ -178,7 +178,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_free_subnet_is_free_and_the_first(
+        fn first_free_agrees_with_a_linear_search(
             obstacles in prop::collection::vec((0u32..4096, 20u8..=30), 0..12)
         ) {
             let pool = net("10.0.0.0/20");

@@ -1,6 +1,7 @@
 //! Go templates in task specs, such as `{{.Task.Slot}}` in an environment variable, the host name
-//! or a mount. They are validated when a service is created ([`faults`]), and expanded on the
-//! task's node ([`expand`]). A whole secret or config may also be a template ([`expand_secret`]).
+//! or a mount. They are validated when a service is created ([`validation_errors`]), and expanded
+//! on the task's node ([`expand`]). A whole secret or config may also be a template
+//! ([`expand_secret`]).
 //!
 //! The engine is `gotmpl`, which limits depth and width. This module defines the available fields
 //! and functions, which are the same as Swarm's, and limits the length of the result.
@@ -83,12 +84,12 @@ pub fn expand(task: &TaskAssignment, node: NodeFacts<'_>) -> Result<TaskSpec, St
     if !spec.container.templates {
         return Ok(spec);
     }
-    if let Some(fault) = expand_spec(&mut spec, &facts(task, node)).into_iter().next() {
-        return Err(fault);
+    if let Some(error) = expand_spec(&mut spec, &task_data(task, node)).into_iter().next() {
+        return Err(error);
     }
-    let written = &task.spec.container;
-    let names = written.volumes_without_options().zip(spec.container.volumes_without_options());
-    let plain = names.filter(|(name, _)| written.plain_volumes.contains(*name));
+    let original = &task.spec.container;
+    let names = original.volumes_without_options().zip(spec.container.volumes_without_options());
+    let plain = names.filter(|(name, _)| original.plain_volumes.contains(*name));
     spec.container.plain_volumes = plain.map(|(_, expanded)| expanded.clone()).collect();
     Ok(spec)
 }
@@ -113,7 +114,7 @@ pub struct TaskFacts<'a> {
 }
 
 impl TaskFacts<'_> {
-    fn on(self, node: NodeFacts<'_>) -> Value {
+    fn to_data(self, node: NodeFacts<'_>) -> Value {
         let slot = self.slot.map_or_else(|| self.node.to_string(), |slot| slot.to_string());
         let data = data(&[
             ("Service.ID", &self.service.to_string()),
@@ -131,7 +132,7 @@ impl TaskFacts<'_> {
 }
 
 /// Builds the template data for a task on its node.
-fn facts(task: &TaskAssignment, node: NodeFacts<'_>) -> Value {
+fn task_data(task: &TaskAssignment, node: NodeFacts<'_>) -> Value {
     let task = TaskFacts {
         id: task.id,
         name: &task.name,
@@ -141,7 +142,7 @@ fn facts(task: &TaskAssignment, node: NodeFacts<'_>) -> Value {
         service_name: &task.service_name,
         service_labels: &task.service_labels,
     };
-    task.on(node)
+    task.to_data(node)
 }
 
 /// Whether a task's host name is a template, and so depends on its service and its node.
@@ -154,17 +155,17 @@ fn has_hostname_template(spec: &TaskSpec) -> bool {
 pub fn hostname(spec: &TaskSpec, task: TaskFacts<'_>, node: NodeFacts<'_>) -> Option<String> {
     let text = spec.hostname.as_ref()?;
     let name = match has_hostname_template(spec) {
-        true => render(text, &task.on(node), FuncMap::new(), HOSTNAME_MAX).ok()?,
+        true => render(text, &task.to_data(node), FuncMap::new(), HOSTNAME_MAX).ok()?,
         false => text.clone(),
     };
     is_hostname(&name).then_some(name)
 }
 
 /// Performs a look-up for a template. It receives the function's name and its argument.
-pub type Asked = Arc<dyn Fn(&str, &str) -> Result<String, String> + Send + Sync>;
+pub type LookupFn = Arc<dyn Fn(&str, &str) -> Result<String, String> + Send + Sync>;
 
 /// Expands a templated secret or config. The template functions `env`, `secret` and `config` call
-/// `asked`.
+/// `look_up`.
 ///
 /// # Errors
 /// A message with the position in the template and the reason.
@@ -172,20 +173,20 @@ pub fn expand_secret(
     text: &str,
     task: &TaskAssignment,
     node: NodeFacts<'_>,
-    asked: &Asked,
+    look_up: &LookupFn,
 ) -> Result<String, String> {
     let function = |name: &&'static str| {
-        let (name, asked) = (*name, Arc::clone(asked));
-        let answer: ValueFunc = Arc::new(move |args| match args {
-            [Value::String(what)] => asked(name, what)
+        let (name, look_up) = (*name, Arc::clone(look_up));
+        let call: ValueFunc = Arc::new(move |args| match args {
+            [Value::String(key)] => look_up(name, key)
                 .map(|text| Value::String(text.into()))
                 .map_err(TemplateError::Exec),
             _ => Err(TemplateError::Exec(format!("use {name} \"NAME\""))),
         });
-        (name.to_owned(), answer)
+        (name.to_owned(), call)
     };
     let functions = LOOKUP_FUNCTIONS.iter().map(function).collect();
-    render(text, &facts(task, node), functions, SecretKind::Config.limit())
+    render(text, &task_data(task, node), functions, SecretKind::Config.limit())
 }
 
 /// Validates a templated secret or config, as far as that is possible without a task. Returns the
@@ -198,7 +199,7 @@ pub fn secret_template_error(text: &str) -> Option<String> {
 /// Validates the templates of a service by expanding them with the service's name and labels and a
 /// sample node and task. Each error names the text, the position in it and the reason.
 #[must_use]
-pub fn faults(spec: &TaskSpec, service: &str, labels: &Labels) -> Vec<String> {
+pub fn validation_errors(spec: &TaskSpec, service: &str, labels: &Labels) -> Vec<String> {
     if !spec.container.templates {
         return Vec::new();
     }
@@ -219,55 +220,55 @@ pub fn faults(spec: &TaskSpec, service: &str, labels: &Labels) -> Vec<String> {
 }
 
 fn expand_spec(spec: &mut TaskSpec, data: &Value) -> Vec<String> {
-    let mut faults = Vec::new();
-    visit(spec, &mut |what, text| {
+    let mut errors = Vec::new();
+    visit(spec, &mut |setting, text| {
         if !text.contains("{{") {
             return;
         }
         match render(text, data, FuncMap::new(), RESULT_MAX) {
-            Ok(made) if what == HOSTNAME && !is_hostname(&made) => {
-                let made: String = made.chars().take(HOSTNAME_MAX + 1).collect();
-                faults.push(format!(
-                    "{what} `{text}` makes `{}`: use 1 to {HOSTNAME_MAX} letters, digits, `-`, \
-                     `_` and `.`",
-                    made.escape_debug()
+            Ok(expanded) if setting == HOSTNAME && !is_hostname(&expanded) => {
+                let expanded: String = expanded.chars().take(HOSTNAME_MAX + 1).collect();
+                errors.push(format!(
+                    "{setting} `{text}` expands to `{}`: use 1 to {HOSTNAME_MAX} letters, digits, \
+                     `-`, `_` and `.`",
+                    expanded.escape_debug()
                 ));
             }
-            Ok(made) => *text = made,
-            Err(why) => faults.push(format!("template in {what} {}: {why}", quoted(text))),
+            Ok(expanded) => *text = expanded,
+            Err(reason) => errors.push(format!("template in {setting} {}: {reason}", quoted(text))),
         }
     });
-    faults
+    errors
 }
 
 fn is_hostname(name: &str) -> bool {
-    let letter = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-    !name.is_empty() && name.len() <= HOSTNAME_MAX && name.bytes().all(letter)
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    !name.is_empty() && name.len() <= HOSTNAME_MAX && name.bytes().all(is_allowed)
 }
 
 const HOSTNAME: &str = "host name";
 
-/// Calls `see` for each text that may contain templates, with a description for error messages.
-fn visit(spec: &mut TaskSpec, see: &mut dyn FnMut(&str, &mut String)) {
+/// Calls `visitor` for each text that may contain templates, with a description for error messages.
+fn visit(spec: &mut TaskSpec, visitor: &mut dyn FnMut(&str, &mut String)) {
     for entry in &mut spec.env {
         // As in Swarm, a variable's name is not expanded.
         if let Some((name, value)) = entry.split_once('=') {
             let (name, mut value) = (name.to_owned(), value.to_owned());
-            see("environment variable", &mut value);
+            visitor("environment variable", &mut value);
             *entry = format!("{name}={value}");
         }
     }
     if let Some(hostname) = &mut spec.hostname {
-        see(HOSTNAME, hostname);
+        visitor(HOSTNAME, hostname);
     }
     for mount in &mut spec.container.mounts {
-        see("mount", &mut mount.target);
+        visitor("mount", &mut mount.target);
         match &mut mount.source {
-            MountSource::Bind { path, .. } => see("mount", path),
+            MountSource::Bind { path, .. } => visitor("mount", path),
             MountSource::Volume { name, options, labels, .. } => {
-                name.iter_mut().for_each(|name| see("mount", name));
+                name.iter_mut().for_each(|name| visitor("mount", name));
                 let values = options.values_mut().chain(labels.values_mut());
-                values.for_each(|value| see("mount", value));
+                values.for_each(|value| visitor("mount", value));
             }
             MountSource::Tmpfs { .. } => {}
         }
@@ -275,17 +276,17 @@ fn visit(spec: &mut TaskSpec, see: &mut dyn FnMut(&str, &mut String)) {
 }
 
 /// Builds nested maps from dotted paths.
-fn data(facts: &[(&str, &str)]) -> BTreeMap<Arc<str>, Value> {
-    let mut below: BTreeMap<&str, Vec<(&str, &str)>> = BTreeMap::new();
-    let mut made = BTreeMap::new();
-    for (path, fact) in facts {
+fn data(fields: &[(&str, &str)]) -> BTreeMap<Arc<str>, Value> {
+    let mut nested: BTreeMap<&str, Vec<(&str, &str)>> = BTreeMap::new();
+    let mut map = BTreeMap::new();
+    for (path, value) in fields {
         match path.split_once('.') {
-            Some((first, rest)) => below.entry(first).or_default().push((rest, fact)),
-            None => drop(made.insert((*path).into(), Value::String((*fact).into()))),
+            Some((first, rest)) => nested.entry(first).or_default().push((rest, value)),
+            None => drop(map.insert((*path).into(), Value::String((*value).into()))),
         }
     }
-    made.extend(below.iter().map(|(k, facts)| ((*k).into(), Value::Map(data(facts).into()))));
-    made
+    map.extend(nested.iter().map(|(k, fields)| ((*k).into(), Value::Map(data(fields).into()))));
+    map
 }
 
 fn with_labels(mut data: BTreeMap<Arc<str>, Value>, labels: &Labels) -> Value {
@@ -299,31 +300,38 @@ fn with_labels(mut data: BTreeMap<Arc<str>, Value>, labels: &Labels) -> Value {
     Value::Map(data.into())
 }
 
-/// Parses a template and checks that it uses only supported fields and functions. `more` lists
+/// Parses a template and checks that it uses only supported fields and functions. `extra` lists
 /// functions that are allowed in addition to [`FUNCTIONS`].
-fn parse_and_validate(text: &str, more: &[&str]) -> Result<ListNode, String> {
+fn parse_and_validate(text: &str, extra: &[&str]) -> Result<ListNode, String> {
     let (tree, defines) =
         Parser::new(text, "{{", "}}").and_then(Parser::parse).map_err(error_message)?;
     if let Some(define) = defines.first() {
-        return Err(place(text, define.pos, "`define` and `block` are not for these templates"));
+        return Err(error_at(text, define.pos, "`define` and `block` are not supported"));
     }
-    validate_list(&tree, more).map_err(|(pos, why)| place(text, pos, &why))?;
+    validate_list(&tree, extra).map_err(|(pos, reason)| error_at(text, pos, &reason))?;
     Ok(tree)
 }
 
-/// Expands a template. Fails if the result has more than `most` bytes.
-fn render(text: &str, data: &Value, mut functions: FuncMap, most: usize) -> Result<String, String> {
-    let more: Vec<&str> = functions.keys().map(String::as_str).collect();
-    let tree = parse_and_validate(text, &more)?;
+/// Expands a template. Fails if the result has more than `max_len` bytes.
+fn render(
+    text: &str,
+    data: &Value,
+    mut functions: FuncMap,
+    max_len: usize,
+) -> Result<String, String> {
+    let extra: Vec<&str> = functions.keys().map(String::as_str).collect();
+    let tree = parse_and_validate(text, &extra)?;
     functions.insert("join".to_owned(), Arc::new(join));
     functions.insert("index".to_owned(), Arc::new(index));
     functions.insert("printf".to_owned(), Arc::new(printf));
     let template = gotmpl::Template::new(NAME).funcs(functions).missing_key(MissingKey::Error);
     let template = template.max_range_iters(1).add_parse_tree(NAME, tree);
-    let mut made = Bounded(String::new(), most);
-    match template.execute_template_fmt(&mut made, NAME, data) {
-        Ok(()) => Ok(made.0),
-        Err(_) if made.0.len() > most => Err(format!("it makes more than {most} bytes")),
+    let mut output = BoundedWriter(String::new(), max_len);
+    match template.execute_template_fmt(&mut output, NAME, data) {
+        Ok(()) => Ok(output.0),
+        Err(_) if output.0.len() > max_len => {
+            Err(format!("the result has more than {max_len} bytes"))
+        }
         Err(error) => Err(error_message(error)),
     }
 }
@@ -332,9 +340,9 @@ fn render(text: &str, data: &Value, mut functions: FuncMap, most: usize) -> Resu
 const NAME: &str = "text";
 
 /// A buffer with a size limit. The write that exceeds the limit is still appended, but fails.
-struct Bounded(String, usize);
+struct BoundedWriter(String, usize);
 
-impl fmt::Write for Bounded {
+impl fmt::Write for BoundedWriter {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         self.0.push_str(text);
         if self.0.len() > self.1 { Err(fmt::Error) } else { Ok(()) }
@@ -367,13 +375,14 @@ fn printf(args: &[Value]) -> gotmpl::Result<Value> {
     let names: Vec<Arc<str>> = (0..args.len()).map(|at| format!("a{at}").into()).collect();
     let call = format!("{{{{printf .{}}}}}", names.join(" ."));
     let data: BTreeMap<_, _> = names.into_iter().zip(args.iter().cloned()).collect();
-    gotmpl::execute(&call, &Value::Map(data.into())).map(|made| Value::String(made.into()))
+    gotmpl::execute(&call, &Value::Map(data.into())).map(|output| Value::String(output.into()))
 }
 
 fn check_repeated_size(function: &str, bytes: usize, times: usize) -> gotmpl::Result<()> {
     if bytes.saturating_mul(times) > REPEATED_MAX {
-        let why = format!("{function} could make more than {REPEATED_MAX} bytes: split it up");
-        return Err(TemplateError::Exec(why));
+        let reason =
+            format!("{function} could produce more than {REPEATED_MAX} bytes: split it up");
+        return Err(TemplateError::Exec(reason));
     }
     Ok(())
 }
@@ -399,92 +408,94 @@ fn error_message(error: TemplateError) -> String {
     }
 }
 
-fn place(text: &str, pos: Pos, why: &str) -> String {
+fn error_at(text: &str, pos: Pos, reason: &str) -> String {
     let before = text.get(..pos.offset).unwrap_or(text);
     let column = before.rsplit('\n').next().unwrap_or_default().chars().count() + 1;
-    format!("line {}, column {column}: {why}", before.matches('\n').count() + 1)
+    format!("line {}, column {column}: {reason}", before.matches('\n').count() + 1)
 }
 
 /// Quotes a text for a message. The text is truncated, and control characters are escaped.
 #[must_use]
 pub fn quoted(text: &str) -> String {
-    const MOST: usize = 80;
-    let more = if text.chars().nth(MOST).is_some() { "…" } else { "" };
-    let text: String = text.chars().take(MOST).collect();
-    format!("`{}{more}`", text.escape_debug())
+    const CHARS_MAX: usize = 80;
+    let ellipsis = if text.chars().nth(CHARS_MAX).is_some() { "…" } else { "" };
+    let text: String = text.chars().take(CHARS_MAX).collect();
+    format!("`{}{ellipsis}`", text.escape_debug())
 }
 
-type Fault = (Pos, String);
+type ValidationError = (Pos, String);
 
 /// Validates fields and functions in all branches, including branches that are not taken.
-fn validate_list(nodes: &ListNode, more: &[&str]) -> Result<(), Fault> {
-    let refused = |pos: Pos, word: &str| {
-        Err((pos, format!("`{word}` is not for these templates, which have no lists")))
+fn validate_list(nodes: &ListNode, extra: &[&str]) -> Result<(), ValidationError> {
+    let unsupported = |pos: Pos, word: &str| {
+        Err((pos, format!("`{word}` is not supported: these templates have no lists")))
     };
     nodes.nodes.iter().try_for_each(|node| match node {
         Node::Text(_) => Ok(()),
-        Node::List(inner) => validate_list(inner, more),
-        Node::Action(action) => pipe(&action.pipe, more),
+        Node::List(inner) => validate_list(inner, extra),
+        Node::Action(action) => validate_pipe(&action.pipe, extra),
         Node::If(branch) => {
-            pipe(&branch.pipe, more)?;
-            validate_list(&branch.body, more)?;
-            branch.else_body.iter().try_for_each(|body| validate_list(body, more))
+            validate_pipe(&branch.pipe, extra)?;
+            validate_list(&branch.body, extra)?;
+            branch.else_body.iter().try_for_each(|body| validate_list(body, extra))
         }
-        Node::Range(branch) => refused(branch.pos, "range"),
-        Node::With(branch) => refused(branch.pos, "with"),
-        Node::Template(template) => refused(template.pos, "template"),
-        Node::Define(define) => refused(define.pos, "define"),
-        Node::Break(pos) | Node::Continue(pos) => refused(*pos, "break"),
+        Node::Range(branch) => unsupported(branch.pos, "range"),
+        Node::With(branch) => unsupported(branch.pos, "with"),
+        Node::Template(template) => unsupported(template.pos, "template"),
+        Node::Define(define) => unsupported(define.pos, "define"),
+        Node::Break(pos) | Node::Continue(pos) => unsupported(*pos, "break"),
     })
 }
 
 /// Validates a pipeline. An action may call only one of [`STRING_BUILDERS`], and only once, and may
 /// not declare variables. Otherwise a short template could exhaust the memory.
-fn pipe(pipe: &PipeNode, more: &[&str]) -> Result<(), Fault> {
+fn validate_pipe(pipe: &PipeNode, extra: &[&str]) -> Result<(), ValidationError> {
     if !pipe.decl.is_empty() {
-        return Err((pipe.pos, "there are no variables in these templates".to_owned()));
+        return Err((pipe.pos, "variables are not supported".to_owned()));
     }
     if calls(pipe, STRING_BUILDERS) > 1 {
         return Err((pipe.pos, format!("use one of {} at a time", STRING_BUILDERS.join(", "))));
     }
-    if calls(pipe, more) > LOOKUPS_MAX {
-        let why = format!("use at most {LOOKUPS_MAX} of {} at a time", more.join(", "));
-        return Err((pipe.pos, why));
+    if calls(pipe, extra) > LOOKUPS_MAX {
+        let reason = format!("use at most {LOOKUPS_MAX} of {} at a time", extra.join(", "));
+        return Err((pipe.pos, reason));
     }
     let mut args = pipe.commands.iter().flat_map(|command| &command.args);
-    args.try_for_each(|expr| validate_expression(expr, more))
+    args.try_for_each(|expr| validate_expression(expr, extra))
 }
 
 /// Counts the calls of any of these functions in a pipeline.
 fn calls(pipe: &PipeNode, functions: &[&str]) -> usize {
-    fn of(expr: &Expr, functions: &[&str]) -> usize {
+    fn count(expr: &Expr, functions: &[&str]) -> usize {
         match expr {
             Expr::Identifier(_, name) => usize::from(functions.contains(&name.as_str())),
             Expr::Pipe(_, inner) => calls(inner, functions),
-            Expr::Chain(_, inner, _) => of(inner, functions),
+            Expr::Chain(_, inner, _) => count(inner, functions),
             _ => 0,
         }
     }
-    pipe.commands.iter().flat_map(|command| &command.args).map(|expr| of(expr, functions)).sum()
+    pipe.commands.iter().flat_map(|command| &command.args).map(|expr| count(expr, functions)).sum()
 }
 
-fn validate_expression(expr: &Expr, more: &[&str]) -> Result<(), Fault> {
+fn validate_expression(expr: &Expr, extra: &[&str]) -> Result<(), ValidationError> {
     match expr {
-        Expr::Field(pos, path) => field(*pos, path),
-        Expr::Variable(pos, name, path) if name == "$" && !path.is_empty() => field(*pos, path),
-        Expr::Identifier(pos, name)
-            if !FUNCTIONS.contains(&name.as_str()) && !more.contains(&name.as_str()) =>
-        {
-            let known = [FUNCTIONS, more].concat().join(", ");
-            Err((*pos, format!("there is no function `{name}`; there are {known}")))
+        Expr::Field(pos, path) => validate_field(*pos, path),
+        Expr::Variable(pos, name, path) if name == "$" && !path.is_empty() => {
+            validate_field(*pos, path)
         }
-        Expr::Pipe(_, inner) => pipe(inner, more),
-        Expr::Chain(_, inner, _) => validate_expression(inner, more),
+        Expr::Identifier(pos, name)
+            if !FUNCTIONS.contains(&name.as_str()) && !extra.contains(&name.as_str()) =>
+        {
+            let known = [FUNCTIONS, extra].concat().join(", ");
+            Err((*pos, format!("there is no function `{name}`; use one of: {known}")))
+        }
+        Expr::Pipe(_, inner) => validate_pipe(inner, extra),
+        Expr::Chain(_, inner, _) => validate_expression(inner, extra),
         _ => Ok(()),
     }
 }
 
-fn field(pos: Pos, path: &[SmolStr]) -> Result<(), Fault> {
+fn validate_field(pos: Pos, path: &[SmolStr]) -> Result<(), ValidationError> {
     let path: Vec<&str> = path.iter().map(SmolStr::as_str).collect();
     let path = path.join(".");
     let labels = path.strip_prefix("Service.Labels").is_some_and(|key| key.starts_with('.'));
@@ -492,7 +503,34 @@ fn field(pos: Pos, path: &[SmolStr]) -> Result<(), Fault> {
         return Ok(());
     }
     let known: Vec<String> = FIELDS.iter().map(|field| format!(".{field}")).collect();
-    Err((pos, format!("there is no `.{path}`; there are {}", known.join(" "))))
+    Err((pos, format!("there is no field `.{path}`; use one of: {}", known.join(" "))))
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `LookupFn`")]
+pub type Asked = LookupFn;
+
+#[doc(hidden)]
+#[deprecated(note = "use `expand_secret`")]
+pub fn expand_payload(
+    text: &str,
+    task: &TaskAssignment,
+    node: NodeFacts<'_>,
+    look_up: &LookupFn,
+) -> Result<String, String> {
+    expand_secret(text, task, node, look_up)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `secret_template_error`")]
+pub fn payload_fault(text: &str) -> Option<String> {
+    secret_template_error(text)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `validation_errors`")]
+pub fn faults(spec: &TaskSpec, service: &str, labels: &Labels) -> Vec<String> {
+    validation_errors(spec, service, labels)
 }
 
 #[cfg(test)]
@@ -533,12 +571,12 @@ mod tests {
         }
     }
 
-    fn made(task: &TaskAssignment) -> Result<TaskSpec, String> {
+    fn expanded(task: &TaskAssignment) -> Result<TaskSpec, String> {
         expand(task, NodeFacts { hostname: "w1", architecture: "x86_64" })
     }
 
     fn value(template: &str) -> Result<String, String> {
-        let env = made(&task(&[&format!("A={template}")], ""))?.env.remove(0);
+        let env = expanded(&task(&[&format!("A={template}")], ""))?.env.remove(0);
         Ok(env.trim_start_matches("A=").to_owned())
     }
 
@@ -559,8 +597,8 @@ mod tests {
         ] {
             assert_eq!(value(template).as_deref(), Ok(expected), "{template}");
         }
-        let spec = made(&task(&["{{.Task.Slot}}=x", "B"], "{{.Node.Hostname}}")).unwrap();
-        assert_eq!(spec.env, ["{{.Task.Slot}}=x", "B"], "names are no templates");
+        let spec = expanded(&task(&["{{.Task.Slot}}=x", "B"], "{{.Node.Hostname}}")).unwrap();
+        assert_eq!(spec.env, ["{{.Task.Slot}}=x", "B"], "names must not be expanded");
         assert_eq!(spec.hostname.as_deref(), Some("w1"));
         let mount = &spec.container.mounts[0];
         assert_eq!(mount.target, "/data/2");
@@ -568,37 +606,37 @@ mod tests {
     }
 
     #[test]
-    fn services_of_the_first_release_keep_their_text() {
+    fn services_of_release_1_are_not_expanded() {
         let mut task = task(&["A={{.Task.Slot}}", "B={{"], "");
         task.spec.container = Container::default();
         assert!(has_any(&task.spec));
-        assert_eq!(made(&task).unwrap(), task.spec);
-        assert!(faults(&task.spec, "web", &Labels::new()).is_empty());
+        assert_eq!(expanded(&task).unwrap(), task.spec);
+        assert!(validation_errors(&task.spec, "web", &Labels::new()).is_empty());
     }
 
     #[test]
-    fn faults_have_a_place_and_a_remedy() {
-        let fault = |env: &str, hostname: &str| {
+    fn errors_give_a_position_and_a_remedy() {
+        let errors = |env: &str, hostname: &str| {
             let task = task(&[env], hostname);
-            faults(&task.spec, &task.service_name, &task.service_labels).join("; ")
+            validation_errors(&task.spec, &task.service_name, &task.service_labels).join("; ")
         };
-        assert_eq!(fault("A={{.Task.Slot}}", "{{.Task.Name}}"), "");
-        for (env, hostname, place, words) in [
-            ("A=x {{.Task.Slto}}", "", "column 5", "there is no `.Task.Slto`; there are .Node"),
+        assert_eq!(errors("A={{.Task.Slot}}", "{{.Task.Name}}"), "");
+        for (env, hostname, position, fragment) in [
+            ("A=x {{.Task.Slto}}", "", "column 5", "no field `.Task.Slto`; use one of: .Node"),
             ("A={{if false}}{{.Node.Labels.x}}{{end}}", "", "column 15", "`.Node.Labels.x`"),
             ("A={{.Task.Slot", "", "column 1", "unclosed action"),
-            ("A={{env \"X\"}}", "", "column 3", "no function `env`; there are and"),
-            ("A={{range .Service.Labels}}{{end}}", "", "column", "`range` is not for these"),
-            ("A={{$a := `x`}}", "", "column", "no variables"),
+            ("A={{env \"X\"}}", "", "column 3", "no function `env`; use one of: and"),
+            ("A={{range .Service.Labels}}{{end}}", "", "column", "`range` is not supported"),
+            ("A={{$a := `x`}}", "", "column", "variables are not supported"),
             ("A={{print (print `a` `a`)}}", "", "column", "use one of html, join"),
-            ("A={{define \"x\"}}{{end}}", "", "column", "not for these"),
+            ("A={{define \"x\"}}{{end}}", "", "column", "not supported"),
             ("A={{.Service.Labels.none}}", "", "`{{.Service.Labels.none}}`", "no entry for key"),
             ("A=1", "{{.Service.ID}}{{.Service.ID}}{{.Service.ID}}", "host name", "1 to 64"),
             ("A=1", "a b{{.Task.Slot}}", "`a b1`", "letters"),
         ] {
-            let reported = fault(env, hostname);
+            let reported = errors(env, hostname);
             assert!(
-                reported.contains(place) && reported.contains(words),
+                reported.contains(position) && reported.contains(fragment),
                 "{env} {hostname}: {reported}"
             );
         }
@@ -606,38 +644,41 @@ mod tests {
 
     #[test]
     fn templated_secrets_and_configs_can_do_lookups() {
-        let asked: Asked = Arc::new(|function, what| match what {
+        let look_up: LookupFn = Arc::new(|function, key| match key {
             "none" => Err(format!("no {function} none")),
             "big" => Ok("x".repeat(500 << 10)),
-            _ => Ok(format!("<{function} {what}>")),
+            _ => Ok(format!("<{function} {key}>")),
         });
         let node = NodeFacts { hostname: "w1", architecture: "x86_64" };
-        let made = |text: &str| expand_secret(text, &task(&[], ""), node, &asked);
+        let expanded = |text: &str| expand_secret(text, &task(&[], ""), node, &look_up);
         let text =
             "{{env \"A\"}} {{secret \"key\"}} {{.Task.Slot}} {{if eq (env \"A\") \"b\"}}c{{end}}";
-        assert_eq!(made(text).as_deref(), Ok("<env A> <secret key> 2 "));
+        assert_eq!(expanded(text).as_deref(), Ok("<env A> <secret key> 2 "));
         assert_eq!(secret_template_error(text), None);
         for (text, expected) in [
             ("{{secret \"pw\" | urlquery}}", "%3Csecret+pw%3E"),
             ("{{or (env \"A\") (env \"B\")}}", "<env A>"),
             ("{{printf \"%s:%s\" (env \"A\") (secret \"pw\")}}", "<env A>:<secret pw>"),
         ] {
-            assert_eq!(made(text).map(|made| made.replace("%20", "+")).as_deref(), Ok(expected));
+            assert_eq!(
+                expanded(text).map(|expanded| expanded.replace("%20", "+")).as_deref(),
+                Ok(expected)
+            );
         }
         let many = format!("{{{{or {}}}}}", "(env \"A\") ".repeat(LOOKUPS_MAX + 1));
         let joined = format!("{{{{join (env \"big\") {}}}}}", "1 ".repeat(100));
         let printed = format!("{{{{printf \"{}\" (env \"big\")}}}}", "%[1]s".repeat(100));
-        for (text, words) in [
+        for (text, fragment) in [
             ("{{secret \"none\"}}", "no secret none"),
             ("{{secret}}", "use secret"),
             ("{{config \"big\"}}{{config \"big\"}}{{config \"big\"}}", "more than 1024000 bytes"),
             ("{{env \"A\" | js | js}}", "use one of html"),
             (&many, "at most 16 of config, env, secret"),
-            (&joined, "join could make more than"),
-            (&printed, "printf could make more than"),
+            (&joined, "join could produce more than"),
+            (&printed, "printf could produce more than"),
             ("{{nosuch \"a\"}}", "no function `nosuch`"),
         ] {
-            assert!(made(text).unwrap_err().contains(words), "{text}: {:?}", made(text));
+            assert!(expanded(text).unwrap_err().contains(fragment), "{text}: {:?}", expanded(text));
         }
         assert!(
             secret_template_error("a\n{{range .Service.Labels}}{{end}}")
@@ -655,16 +696,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_a_template_or_a_fault(
+        fn no_template_panics(
             text in "(\\{\\{|\\}\\}|\\.Task\\.Slot|if |end|index |[a-z. |$()\"0-9{}-]){0,24}",
         ) {
             let task = task(&[&format!("A={text}")], &text);
-            let _ = made(&task);
-            let _ = faults(&task.spec, "web", &Labels::new());
+            let _ = expanded(&task);
+            let _ = validation_errors(&task.spec, "web", &Labels::new());
         }
 
         #[test]
-        fn text_without_braces_stays(text in "[^{]*") {
+        fn text_without_braces_is_unchanged(text in "[^{]*") {
             prop_assert_eq!(value(&text), Ok(text.trim_start_matches("A=").to_owned()));
         }
     }

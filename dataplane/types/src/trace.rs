@@ -1,7 +1,8 @@
 //! The messages that a manager and the nodes exchange while a packet is traced.
 //!
-//! Release 2 traces only IPv4 without SCTP. Its nodes are not asked for anything else, and a node
-//! reports only packets of the filter's family and transport, so its managers can read the reports.
+//! Release 2 traces only IPv4 without SCTP. Its nodes are never asked to trace anything else. Its
+//! managers can read every report, because a node reports only packets of the filter's family and
+//! transport.
 
 mod untagged;
 
@@ -56,7 +57,7 @@ pub enum TraceStep {
 impl TraceStep {
     /// A manager's timeout for this step.
     #[must_use]
-    pub const fn patience(&self) -> Duration {
+    pub const fn timeout(&self) -> Duration {
         if matches!(self, Self::Begin { .. }) { BEGIN_TIMEOUT } else { STEP_TIMEOUT }
     }
 }
@@ -74,7 +75,7 @@ pub struct TraceResponse {
     /// Whether the programs saw more packets than they had room to record.
     pub crowded: bool,
     /// The probe's result, as its socket reports it.
-    pub heard: Option<Heard>,
+    pub heard: Option<ProbeResult>,
     /// The packets that nftables dropped since the last [`TraceStep::Take`]. It is `None` if the
     /// node may have missed some, and always from release 2.
     pub firewall: Option<Vec<FirewallDrop>>,
@@ -142,7 +143,7 @@ pub struct Probe {
 
 /// The result that a probe's socket reports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Heard {
+pub enum ProbeResult {
     /// The connection was established, or a reply arrived.
     Answer,
     /// Nothing listens on the port.
@@ -319,7 +320,7 @@ impl Kind {
         matches!(self, Self::Error(..) | Self::Error6(..))
     }
 
-    /// Whether this is the error of either family that says that nothing listens on the port.
+    /// Whether this is "port unreachable", in either family.
     #[must_use]
     pub const fn is_port_unreachable(self) -> bool {
         matches!(self, Self::PORT_UNREACHABLE | Self::Error6(1, 4))
@@ -364,3 +365,15 @@ impl fmt::Display for Kind {
         })
     }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `BEGIN_TIMEOUT`")]
+pub const BEGIN_PATIENCE: Duration = BEGIN_TIMEOUT;
+
+#[doc(hidden)]
+#[deprecated(note = "use `STEP_TIMEOUT`")]
+pub const STEP_PATIENCE: Duration = STEP_TIMEOUT;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ProbeResult`")]
+pub type Heard = ProbeResult;

@@ -105,7 +105,7 @@ pub struct TrafficEntry {
     pub key: TrafficKey,
     /// Attempts to connect, including the refused ones.
     pub connections: u64,
-    /// The attempts that met a closed port, or a service without a backend.
+    /// The attempts that reached a closed port, or a service without a backend.
     pub refused: u64,
     /// When the entry was created (CLOCK_MONOTONIC, nanoseconds). If this differs between two
     /// readings, the entry expired in between and its counts began again.
@@ -150,7 +150,7 @@ pub struct ConnectionEvent {
     pub key: TrafficKey,
     /// The client's address and port.
     pub client: SocketAddr,
-    /// The server's address and port. If there was no backend, those that the client called.
+    /// The server's address and port. Without a backend, this is the client's original destination.
     pub server: SocketAddr,
     /// What happened.
     pub outcome: Outcome,

@@ -69,9 +69,9 @@ impl Usage {
     /// The CPU usage since an earlier sample, in percent of one CPU.
     #[must_use]
     pub fn cpu_percent(&self, earlier: &Self) -> f64 {
-        let took = self.cpu_ns.saturating_sub(earlier.cpu_ns) as f64;
-        let all = self.node_ns.saturating_sub(earlier.node_ns) as f64;
-        if all > 0.0 { took / all * f64::from(self.cpus) * 100.0 } else { 0.0 }
+        let used = self.cpu_ns.saturating_sub(earlier.cpu_ns) as f64;
+        let total = self.node_ns.saturating_sub(earlier.node_ns) as f64;
+        if total > 0.0 { used / total * f64::from(self.cpus) * 100.0 } else { 0.0 }
     }
 
     /// The share of the periods since an earlier sample in which the kernel paused the task at its

@@ -12,25 +12,25 @@ const OPTIONS: [&str; 3] = ["type", "o", "device"];
 /// Validates a volume. Returns the error message if it is invalid, in Docker's wording where Docker
 /// has the same error. `name` is `None` if a name will be generated.
 #[must_use]
-pub fn volume_fault(name: Option<&str>, driver: &str, options: &Labels) -> Option<String> {
+pub fn volume_error(name: Option<&str>, driver: &str, options: &Labels) -> Option<String> {
     if !["", "local"].contains(&driver) {
         return Some(format!(
-            "error looking up volume plugin {driver:?}: plugin not found: volumes have the driver \
-             local"
+            "error looking up volume plugin {driver:?}: plugin not found: only the driver local \
+             is supported"
         ));
     }
-    name.and_then(name_fault).or_else(|| options_fault(options))
+    name.and_then(name_error).or_else(|| options_error(options))
 }
 
-fn name_fault(name: &str) -> Option<String> {
-    let known = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    let begins = name.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());
+fn name_error(name: &str) -> Option<String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    let valid_start = name.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());
     let short: String = name.chars().take(80).collect();
-    let why = if name.len() < 2 {
+    let reason = if name.len() < 2 {
         "volume name is too short, names should be at least two alphanumeric characters".to_owned()
     } else if name.len() > NAME_MAX {
         format!("volume name is too long: give at most {NAME_MAX} characters")
-    } else if !begins || !name.bytes().all(known) {
+    } else if !valid_start || !name.bytes().all(is_allowed) {
         "the name includes invalid characters for a local volume name, only \
          \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. If you intended to pass a host directory, use \
          absolute path"
@@ -38,14 +38,14 @@ fn name_fault(name: &str) -> Option<String> {
     } else {
         return None;
     };
-    Some(format!("create {}: {why}", short.escape_debug()))
+    Some(format!("create {}: {reason}", short.escape_debug()))
 }
 
-fn options_fault(options: &Labels) -> Option<String> {
-    let given = |key: &str| options.get(key).is_some_and(|value| !value.is_empty());
+fn options_error(options: &Labels) -> Option<String> {
+    let is_set = |key: &str| options.get(key).is_some_and(|value| !value.is_empty());
     if options.contains_key("size") {
-        let what = "quota size requested but no quota support: leave out the option size";
-        return Some(what.to_owned());
+        let message = "quota size requested but no quota support: leave out the option size";
+        return Some(message.to_owned());
     }
     if let Some(other) = options.keys().find(|key| !OPTIONS.contains(&key.as_str())) {
         return Some(format!("invalid option: {other:?}: use type, o and device"));
@@ -53,11 +53,17 @@ fn options_fault(options: &Labels) -> Option<String> {
     if options.iter().any(|(key, value)| key.contains('\0') || value.contains('\0')) {
         return Some("invalid option: leave out the NUL byte".to_owned());
     }
-    if !OPTIONS.into_iter().any(given) {
+    if !OPTIONS.into_iter().any(is_set) {
         return None;
     }
-    let missing = ["device", "type"].into_iter().find(|key| !given(key))?;
+    let missing = ["device", "type"].into_iter().find(|key| !is_set(key))?;
     Some(format!("missing required option: {missing:?}"))
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `volume_error`")]
+pub fn volume_fault(name: Option<&str>, driver: &str, options: &Labels) -> Option<String> {
+    volume_error(name, driver, options)
 }
 
 #[cfg(test)]
@@ -66,28 +72,28 @@ mod tests {
 
     #[test]
     fn invalid_volumes_are_rejected_with_a_remedy() {
-        let fault = |name: &str, driver: &str, options: &[(&str, &str)]| {
+        let error = |name: &str, driver: &str, options: &[(&str, &str)]| {
             let options = options.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned()));
-            volume_fault(Some(name), driver, &options.collect()).unwrap_or_default()
+            volume_error(Some(name), driver, &options.collect()).unwrap_or_default()
         };
         let long = "a".repeat(256);
         let cases = [
-            (fault("a", "", &[]), "too short"),
-            (fault("a/b", "", &[]), "absolute path"),
-            (fault("../x", "", &[]), "absolute path"),
-            (fault(".half", "", &[]), "absolute path"),
-            (fault(&long, "", &[]), "too long"),
-            (fault("ok", "nfs", &[]), "driver local"),
-            (fault("ok", "", &[("size", "1g")]), "quota"),
-            (fault("ok", "", &[("colour", "red")]), "invalid option"),
-            (fault("ok", "", &[("type", "nfs")]), "option: \"device\""),
-            (fault("ok", "", &[("o", "ro"), ("device", "x")]), "option: \"type\""),
+            (error("a", "", &[]), "too short"),
+            (error("a/b", "", &[]), "absolute path"),
+            (error("../x", "", &[]), "absolute path"),
+            (error(".half", "", &[]), "absolute path"),
+            (error(&long, "", &[]), "too long"),
+            (error("ok", "nfs", &[]), "driver local"),
+            (error("ok", "", &[("size", "1g")]), "quota"),
+            (error("ok", "", &[("colour", "red")]), "invalid option"),
+            (error("ok", "", &[("type", "nfs")]), "option: \"device\""),
+            (error("ok", "", &[("o", "ro"), ("device", "x")]), "option: \"type\""),
         ];
-        for (text, words) in cases {
-            assert!(text.contains(words) && text.len() < 300, "{words}: {text}");
+        for (text, expected) in cases {
+            assert!(text.contains(expected) && text.len() < 300, "{expected}: {text}");
         }
         let nfs = [("type", "nfs"), ("o", "addr=a,ro"), ("device", ":/srv")];
-        assert_eq!(fault("my.data_1-x", "local", &nfs), "");
-        assert_eq!(volume_fault(None, "", &Labels::new()), None);
+        assert_eq!(error("my.data_1-x", "local", &nfs), "");
+        assert_eq!(volume_error(None, "", &Labels::new()), None);
     }
 }

@@ -1,6 +1,7 @@
 //! The text of rules, as users write it in labels.
 //!
-//! A text that could mean two things is refused, because a misread rule opens or cuts traffic.
+//! A text that could mean two things is refused, because a misread rule would allow or block the
+//! wrong traffic.
 
 use std::{
     fmt,
@@ -21,14 +22,14 @@ const NAME_MAX: usize = 63;
 /// The maximum length of a whole DNS name, without the final dot.
 const DNS_NAME_MAX: usize = 253;
 
-/// Why rules cannot be read. The message names the label, the rule, and what to write instead.
+/// Why rules cannot be parsed. The message names the label, the rule, and what to write instead.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuleError {
     /// `None` for a rule that was parsed outside a label.
     direction: Option<Direction>,
     /// `None` if the label is wrong as a whole.
     rule: Option<String>,
-    why: String,
+    reason: String,
 }
 
 impl fmt::Display for RuleError {
@@ -40,7 +41,7 @@ impl fmt::Display for RuleError {
         if let Some(rule) = &self.rule {
             write!(f, "rule {}: ", quoted(rule))?;
         }
-        f.write_str(&self.why)
+        f.write_str(&self.reason)
     }
 }
 
@@ -51,27 +52,27 @@ impl std::error::Error for RuleError {}
 /// # Errors
 /// The value is empty, or has an invalid rule. The error names the first such rule.
 pub fn parse_rules(text: &str, direction: Direction) -> Result<Vec<Rule>, RuleError> {
-    let error = |rule: Option<&str>, why| RuleError {
+    let error = |rule: Option<&str>, reason| RuleError {
         direction: Some(direction),
         rule: rule.map(str::to_owned),
-        why,
+        reason,
     };
     // A file that was saved on Windows may begin with a byte order mark.
     let entries = text.trim_start_matches('\u{feff}').split([',', '\n', '\r']).map(str::trim);
     let entries: Vec<&str> = entries.filter(|entry| !entry.is_empty()).collect();
     let parse = |entry: &&str| match parse_rule(entry) {
         Ok(Rule { peer: RulePeer::Name(_), .. }) if direction == Direction::Inbound => {
-            let why =
+            let reason =
                 format!("only {ALLOW_TO} takes DNS names: give a service or an address range");
-            Err(error(Some(entry), why))
+            Err(error(Some(entry), reason))
         }
-        parsed => parsed.map_err(|why| error(Some(entry), why)),
+        parsed => parsed.map_err(|reason| error(Some(entry), reason)),
     };
     match entries[..] {
         [] => {
-            let why =
+            let reason =
                 "it is empty: write `none` to allow nothing, or remove the label to allow all";
-            Err(error(None, why.to_owned()))
+            Err(error(None, reason.to_owned()))
         }
         [only] if only.eq_ignore_ascii_case(NONE) => Ok(Vec::new()),
         _ => entries.iter().map(parse).collect(),
@@ -206,9 +207,12 @@ fn split_ipv6_port(text: &str) -> Option<(IpNetwork, PortRange)> {
 
 fn parse_unbracketed_ipv6(text: &str) -> Result<IpNetwork, String> {
     if let Some((range, ports)) = split_ipv6_port(text) {
-        let meant = Rule { peer: RulePeer::Range(range), ports: Some(ports) };
-        let whole = text.parse::<Ipv6Addr>().map(|it| format!(", or `[{it}]` if it has no port"));
-        return Err(format!("IPv6 needs brackets: write `{meant}`{}", whole.unwrap_or_default()));
+        let suggestion = Rule { peer: RulePeer::Range(range), ports: Some(ports) };
+        let hint = text.parse::<Ipv6Addr>().map(|it| format!(", or `[{it}]` if it has no port"));
+        return Err(format!(
+            "IPv6 needs brackets: write `{suggestion}`{}",
+            hint.unwrap_or_default()
+        ));
     }
     if text.contains("::") || split(text, '/').0.parse::<Ipv6Addr>().is_ok() {
         return parse_range(text);
@@ -273,7 +277,7 @@ impl FromStr for Rule {
     type Err = RuleError;
 
     fn from_str(text: &str) -> Result<Self, RuleError> {
-        let error = |why| RuleError { direction: None, rule: Some(text.to_owned()), why };
+        let error = |reason| RuleError { direction: None, rule: Some(text.to_owned()), reason };
         parse_rule(text.trim()).map_err(error)
     }
 }

@@ -42,7 +42,7 @@ fn each_kind_of_peer_is_read_and_written() {
 
 #[test]
 fn layout_and_capitals_do_not_change_the_meaning() {
-    for (written, meant) in [
+    for (written, canonical) in [
         ("api:80,db:53/udp", "api:80, db:53/udp"),
         ("api:80\ndb:53/UDP\n", "api:80, db:53/udp"),
         ("\u{feff}  api:80/tcp ,\r\n\r\n\tdb:53-53/udp,\u{a0}", "api:80, db:53/udp"),
@@ -52,7 +52,7 @@ fn layout_and_capitals_do_not_change_the_meaning() {
         ("API.Example.COM.:443", "api.example.com:443"),
         ("[2001:DB8:0::7], 192.0.2.7/32", "2001:db8::7, 192.0.2.7"),
     ] {
-        assert_eq!(format_rules(&outbound(written).unwrap()), meant);
+        assert_eq!(format_rules(&outbound(written).unwrap()), canonical);
     }
     assert_eq!(" Audit\n".parse(), Ok(Mode::Audit));
 }
