@@ -10,7 +10,10 @@
 //! 3. It writes each SA once. An SA whose entry is gone has lost its counter or its replay window,
 //!    and the pair of nodes needs new keys.
 
-#![expect(missing_debug_implementations, reason = "the entries hold keys, which nobody may print")]
+#![expect(
+    missing_debug_implementations,
+    reason = "the entries hold keys, which must not be printed"
+)]
 
 use core::mem::size_of;
 
@@ -199,7 +202,7 @@ pub const FRAME_MAX: usize = 1514;
 ///
 /// | offset | bytes | field |
 /// |---|---|---|
-/// | 0 | 15 | zeros, because the kernel wants an Ethernet header |
+/// | 0 | 15 | zeros, because the kernel requires an Ethernet header |
 /// | 15 | 1 | [`ENCRYPT`](cipher_test::ENCRYPT) or [`DECRYPT`](cipher_test::DECRYPT) |
 /// | 16 | 32 | the key |
 /// | 48 | 12 | the nonce |
@@ -228,9 +231,9 @@ pub mod cipher_test {
     /// The offset of the additional data.
     pub const AAD: usize = 80;
 
-    /// The most bytes of additional data.
+    /// The maximum length of the additional data.
     pub const AAD_MAX: usize = 528;
-    /// The most bytes of text.
+    /// The maximum length of the text.
     pub const TEXT_MAX: usize = 1536;
 
     /// Direction: encrypt the text and write the tag.

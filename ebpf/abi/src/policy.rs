@@ -24,15 +24,15 @@ pub const DATAGRAMS: &str = "POLICY_DGRAMS";
 /// All of these maps.
 pub const MAPS: [&str; 6] = [POLICIES, RULES, NAMESPACES, RESOLVED, STREAMS, DATAGRAMS];
 
-/// Entries of [`POLICIES`] and [`NAMESPACES`].
+/// The capacity of [`POLICIES`] and [`NAMESPACES`].
 pub const POLICIES_CAPACITY: u32 = 1 << 15;
-/// Entries of [`RULES`]. They are allocated as they are needed.
+/// The capacity of [`RULES`]. They are allocated as they are needed.
 pub const RULES_CAPACITY: u32 = 1 << 20;
-/// Entries of [`RESOLVED`].
+/// The capacity of [`RESOLVED`].
 pub const RESOLVED_CAPACITY: u32 = 1 << 14;
-/// Entries of [`STREAMS`].
+/// The capacity of [`STREAMS`].
 pub const STREAMS_CAPACITY: u32 = 1 << 15;
-/// Entries of [`DATAGRAMS`].
+/// The capacity of [`DATAGRAMS`].
 pub const DATAGRAMS_CAPACITY: u32 = 1 << 16;
 
 /// Connections that the workload accepts.

@@ -5,7 +5,7 @@ use core::mem::size_of;
 /// hash: [`Key`] -> [`Counts`]. The programs write it, and user space removes idle entries.
 pub const COUNTS: &str = "TRAFFIC";
 /// The same for the keys that have a [`Key::violation`]. They have their own table, quotas and
-/// pools, so that allowed connections never take their room.
+/// pools, so that allowed connections never crowd them out.
 pub const VIOLATIONS: &str = "TRAFFIC_DENIED";
 /// hash: [`Key::quota`] -> `u64`; how many entries of [`COUNTS`] and [`VIOLATIONS`] are charged to
 /// that quota. The programs add to it, and user space recomputes it.
@@ -19,15 +19,15 @@ pub const EVENTS: &str = "TRAFFIC_EVENTS";
 /// All of these maps.
 pub const MAPS: [&str; 6] = [COUNTS, VIOLATIONS, QUOTAS, RECENT, STATE, EVENTS];
 
-/// Entries of [`COUNTS`] and of [`VIOLATIONS`]. [`QUOTAS`] has twice as many.
+/// The capacity of [`COUNTS`] and of [`VIOLATIONS`]. [`QUOTAS`] is twice as large.
 pub const CAPACITY: u32 = 1 << 14;
-/// Entries of [`RECENT`].
+/// The capacity of [`RECENT`].
 pub const RECENT_SETS: u32 = 1 << 14;
-/// Entries of [`EVENTS`].
+/// The capacity of [`EVENTS`].
 pub const EVENTS_CAPACITY: u32 = 1024;
 
-/// The most ports of one pair of peers, and the most entries with an outside address that one
-/// workload has in each direction.
+/// The maximum number of ports for one pair of peers. It also limits the entries with an outside
+/// address that one workload has in each direction.
 pub const QUOTA: u64 = 64;
 /// The ports that a pair of peers gets without drawing on [`state::EXTRA_PORTS`].
 pub const RESERVED_PORTS: u64 = 4;
@@ -77,7 +77,7 @@ pub struct Key {
     pub workload: u64,
     /// The other end: its address, or its identity and a zero, or zeros.
     pub peer: Words,
-    /// `PEER_*`.
+    /// One of the `PEER_*` constants.
     pub peer_kind: u16,
     /// 1 if `workload` is the client, and otherwise 0.
     pub outbound: u8,
@@ -141,9 +141,9 @@ pub struct Event {
     pub client: Words,
     /// The server's address.
     pub server: Words,
-    /// Network order.
+    /// The client's port, in network order.
     pub client_port_be: u16,
-    /// Network order.
+    /// The server's port, in network order.
     pub server_port_be: u16,
     /// 1 if the connection is new, and otherwise 0.
     pub opened: u16,

@@ -1,0 +1,73 @@
+//! The node's own settings.
+
+use crate::Addr;
+#[cfg(doc)]
+use crate::{Node, PORT_ROUTED, map};
+
+/// The node's own settings: the one entry of [`map::CONFIG`].
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Config {
+    /// This node's VTEP address.
+    pub vtep: Addr,
+    /// This node's number.
+    pub node: u64,
+    /// The ingress network's VNI, or 0 if that network is missing or encrypted.
+    pub ingress_vni: u32,
+    /// The underlay link.
+    pub uplink_ifindex: u32,
+    /// The VXLAN device, or 0 outside a cluster.
+    pub vxlan_ifindex: u32,
+    /// The underlay's MTU, bytes.
+    pub uplink_mtu: u32,
+    /// VXLAN's port, network order.
+    pub vxlan_port_be: u16,
+    /// The uplink's MAC.
+    pub uplink_mac: [u8; 6],
+    /// A combination of the `CONFIG_*` flags.
+    pub flags: u32,
+    /// The ifindex of the encrypted link. If it is 0, encrypted traffic to other nodes is dropped.
+    pub sealed_ifindex: u32,
+    /// The subnets of `gw0` addresses: the node-local one and the ingress network's. A task's `gw0`
+    /// can reach addresses in them only through a published port.
+    pub gateway_subnets: [Subnet; 2],
+    /// The ingress network's VNI if that network is encrypted, otherwise 0.
+    pub sealed_ingress_vni: u32,
+    /// The MTU of the encrypted link, in bytes.
+    pub sealed_mtu: u32,
+    /// ESP's UDP port, network order.
+    pub esp_port_be: u16,
+    /// Must be zero.
+    pub pad: u16,
+    /// A local IPv4 address, in network order, that replaces 127.0.0.1 when the host connects to a
+    /// published port on loopback. If it is 0, published ports do not answer on loopback.
+    pub own: u32,
+}
+
+/// A range of addresses. A mask of zeros matches nothing.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Subnet {
+    /// The network address, IPv4 mapped.
+    pub addr: Addr,
+    /// The mask. For an IPv4 range, the first 12 bytes are `ff`.
+    pub mask: Addr,
+}
+
+/// Encapsulate and decapsulate through the VXLAN device instead of directly (the fallback).
+pub const CONFIG_VIA_DEVICE: u32 = 1;
+/// Call `bpf_skb_change_type` before `redirect_peer`, as kernels before 6.15 require.
+pub const CONFIG_CHANGE_TYPE: u32 = 2;
+/// The encrypted link is a VXLAN device, and each packet's tunnel key carries the VNI and the peer.
+/// Without this flag the link is a TAP, and the packet process derives both from the MACs.
+pub const CONFIG_ENCRYPTED_DEVICE: u32 = 4;
+/// Published ports do not answer on the uplink, which has no Ethernet headers.
+pub const CONFIG_UPLINK_CLOSED: u32 = 8;
+/// This node is behind NAT.
+pub const CONFIG_BEHIND_NAT: u32 = 16;
+/// Some node has a [`Node::shared_be`].
+pub const CONFIG_SHARED_ADDRESSES: u32 = 32;
+/// Some task has a routed address: see [`PORT_ROUTED`].
+pub const CONFIG_ROUTED: u32 = 64;
+
+const _: () = assert!(size_of::<Config>() == 136);

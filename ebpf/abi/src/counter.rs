@@ -1,0 +1,180 @@
+//! The packet counters, including every drop reason.
+
+#[cfg(doc)]
+use crate::{map, prog, trace};
+
+/// The capacity of [`map::COUNTERS`]. A counter below this needs no new version of the map.
+pub const COUNTERS_CAPACITY: u32 = 512;
+
+macro_rules! counters {
+    ($($(#[$doc:meta])* $variant:ident = $value:literal, $name:literal;)*) => {
+        /// What the programs count, by index in [`map::COUNTERS`]. From [`Counter::FIRST_DROP`] on
+        /// they are reasons for which a packet was dropped.
+        #[repr(u32)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub enum Counter { $($(#[$doc])* $variant = $value,)* }
+
+        impl Counter {
+            /// All counters, in order.
+            pub const ALL: &'static [Self] = &[$(Self::$variant),*];
+
+            /// The label in metrics and `meshctl node stats`.
+            #[must_use]
+            pub const fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name,)* }
+            }
+        }
+    };
+}
+
+counters! {
+    /// Packets from tasks to endpoints on this node.
+    ToLocal = 0, "to_local";
+    /// Packets from tasks into a tunnel, clear or encrypted.
+    ToTunnel = 1, "to_tunnel";
+    /// Packets from a tunnel, clear or encrypted, to local endpoints.
+    FromTunnel = 2, "from_tunnel";
+    /// Packets of published ports that came in here.
+    MeshIn = 3, "mesh_in";
+    /// Replies of published ports that left here.
+    MeshOut = 4, "mesh_out";
+    /// Packets of tasks handed to the host's routing.
+    ToHost = 5, "to_host";
+    /// ARP requests answered in place.
+    ArpAnswered = 6, "arp_answered";
+    /// ICMP echo requests to VIPs answered in place.
+    EchoAnswered = 7, "echo_answered";
+    /// New flows balanced.
+    FlowNew = 8, "flow_new";
+    /// ICMP "fragmentation needed" sent.
+    TooBigSent = 9, "too_big_sent";
+    /// Packets whose flow found the established table full. The flow stays in the LRU, where it may
+    /// be evicted.
+    FlowTableFull = 10, "flow_table_full";
+    /// ICMP errors translated and passed on.
+    IcmpRelayed = 11, "icmp_relayed";
+    /// Probes of other nodes answered in place.
+    ProbeReflected = 12, "probe_reflected";
+    /// Packets to published ports that were sent to another backend because their backend left this
+    /// node.
+    MeshRebalanced = 13, "mesh_rebalanced";
+    /// Packets sent to the encrypted link.
+    ToSealed = 14, "to_sealed";
+    /// Frames received from the encrypted link.
+    FromSealed = 15, "from_sealed";
+    /// Packets to published ports that were replies to the host or to a masqueraded task.
+    HostAnswer = 16, "host_answer";
+    /// Packets that the programs encrypted and sent.
+    BpfEncrypted = 17, "bpf_encrypted";
+    /// Packets that the programs decrypted and accepted. A trace shows it in the event of
+    /// `from_sealed`, because no filter matches a packet while it is encrypted.
+    BpfDecrypted = 18, "bpf_decrypted";
+    /// Frames that [`prog::TO_TAP`] left to the packet process.
+    ToProcess = 19, "to_process";
+    /// Fragments that waited for the first fragment of their datagram.
+    FragmentHeld = 20, "fragment_held";
+    /// Packets that were larger than the tunnel's MTU, so that the tunnel's packet was fragmented.
+    TunnelFragmented = 21, "tunnel_fragmented";
+    /// IPv6 neighbour solicitations answered in place.
+    NeighbourAnswered = 22, "neighbour_answered";
+    /// Messages that every IPv6 interface sends by itself and that need no answer here, such as
+    /// multicast listener reports.
+    NeighbourIgnored = 23, "neighbour_ignored";
+    /// Packets that no rule allows, and that passed because the rules are in audit mode.
+    PolicyAudited = 24, "policy_audited";
+    /// The packet is truncated or has an invalid header.
+    DropMalformed = 32, "malformed";
+    /// Source MAC is not the endpoint's.
+    DropSourceMac = 33, "source_mac";
+    /// Source address is not the endpoint's.
+    DropSourceAddr = 34, "source_address";
+    /// Neither IPv4, IPv6 nor ARP.
+    DropEtherType = 35, "ethertype";
+    /// Broadcast or multicast, which this network does not carry.
+    DropMulticast = 36, "multicast";
+    /// No such endpoint on this network.
+    DropNoEndpoint = 37, "no_endpoint";
+    /// The endpoint's node is not known.
+    DropNoNode = 38, "no_node";
+    /// A service without a live backend.
+    DropNoBackend = 39, "no_backend";
+    /// The tunnel's outer source is not a node of the cluster.
+    DropTunnelSource = 40, "tunnel_source";
+    /// The tunnel's outer source does not own the inner source.
+    DropTunnelOwner = 41, "tunnel_owner";
+    /// The VXLAN header is not one of ours, or names another network than the endpoint's.
+    DropTunnelVni = 42, "tunnel_vni";
+    /// The packet is larger than the path, and can be neither fragmented nor answered with ICMP.
+    DropTooBig = 43, "too_big";
+    /// A fragment whose first fragment was dropped, or that could not wait for it.
+    DropFragment = 44, "fragment";
+    /// Connection tracking could not take a new flow.
+    DropFlowTable = 45, "flow_insert";
+    /// A protocol that cannot be balanced.
+    DropProtocol = 46, "protocol";
+    /// A mesh frame for a port or endpoint that is not published here.
+    DropMesh = 47, "mesh_unpublished";
+    /// A kernel helper failed (out of memory, neighbour missing).
+    DropHelper = 48, "helper_failed";
+    /// A packet to or from a routed address has used up its hop limit.
+    DropTtl = 49, "ttl";
+    /// A task's `gw0` sent to another task's `gw0`, which is not allowed.
+    DropGatewayPeer = 50, "gateway_peer";
+    /// An IPv6 packet is from or for an interface that has no IPv6 address, or no IPv6 route out.
+    DropIpv6 = 51, "ipv6";
+    /// An ARP request for an address that nobody has here, or an ARP reply that nobody asked for.
+    DropArp = 52, "arp";
+    /// A probe is malformed, or its MACs do not match its sender and this node.
+    DropProbe = 53, "probe";
+    /// A task sent to a port reserved for nodes, where it could impersonate its node.
+    DropNodePort = 54, "node_port";
+    /// A packet of an encrypted network is for another node, but there is no encrypted link.
+    DropNoSeal = 55, "no_seal";
+    /// A packet of an encrypted network used the clear tunnel, or the reverse.
+    DropClear = 56, "clear";
+    /// An unencrypted packet used the port that is reserved for VXLAN inside ESP.
+    DropClearPort = 57, "clear_4790";
+    /// A TCP segment of a connection that no backend has any more. Its sender gets a reset.
+    DropBackendGone = 58, "backend_gone";
+    /// The replay window refused an ESP packet. The packet process has a counter of the same name
+    /// for this reason and for the next four, and users see the sum.
+    DropEspReplay = 59, "esp_replay";
+    /// An ESP packet failed authentication.
+    DropEspForged = 60, "esp_forged";
+    /// An authentic ESP packet held no VXLAN frame.
+    DropEspInner = 61, "esp_inner";
+    /// An authentic frame came from an endpoint or a network that is not its sender's.
+    DropEspNotPeers = 62, "esp_not_peers";
+    /// An authentic frame's destination is not on this node.
+    DropEspNotHere = 63, "esp_not_here";
+    /// A neighbour solicitation for an address that nobody has here.
+    DropNeighbour = 64, "neighbour";
+    /// The inbound rules of the connection's server do not allow it.
+    DropPolicyInbound = 65, "policy_inbound";
+    /// The outbound rules of the connection's client do not allow it.
+    DropPolicyOutbound = 66, "policy_outbound";
+}
+
+impl Counter {
+    /// The first index that is a drop.
+    pub const FIRST_DROP: u32 = 32;
+    /// The entries of the map that are in use, rounded up to whole words of a [`trace::Event`]. It
+    /// grows with the list of counters.
+    pub const CAPACITY: u32 = {
+        let (mut end, mut at) = (0, 0);
+        while at < Self::ALL.len() {
+            let index = Self::ALL[at] as u32;
+            end = if index < end { end } else { index + 1 };
+            at += 1;
+        }
+        end.next_multiple_of(8)
+    };
+
+    /// Whether this counter counts drops.
+    #[must_use]
+    pub const fn is_drop(self) -> bool {
+        self as u32 >= Self::FIRST_DROP
+    }
+}
+
+const _: () = assert!(Counter::CAPACITY <= COUNTERS_CAPACITY);

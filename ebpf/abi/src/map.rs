@@ -1,0 +1,71 @@
+//! Names of the maps, as in the object and under the pin directory.
+
+/// The version of a map's layout. The map is pinned at `v<version>/maps/<name>`.
+///
+/// Raise it when the value grows, when a field changes its meaning, or when an array needs more
+/// entries. [`FLOWS`] and [`FLOWS_NEW`] always have the same version.
+#[must_use]
+pub fn version(name: &str) -> u32 {
+    match name {
+        ADDRESSES | ENDPOINTS | PORTS | SERVICES | MAGLEV | LOADS | EXPIRED => 3,
+        FLOWS | FLOWS_NEW | COUNTERS | AFFINITY | BINDINGS | SHARED_PORTS => 3,
+        super::esp::PEERS | super::esp::INBOUND => 3,
+        _ if super::traffic::MAPS.contains(&name) => 3,
+        _ if super::policy::MAPS.contains(&name) => 3,
+        _ => super::SCHEMA,
+    }
+}
+
+/// hash: `AddrKey` -> `AddrValue`.
+pub const ADDRESSES: &str = "ADDRESSES";
+/// hash: endpoint id `u64` -> `Endpoint`.
+pub const ENDPOINTS: &str = "ENDPOINTS";
+/// hash: ifindex `u32` -> `Port`.
+pub const PORTS: &str = "PORTS";
+/// hash: node number `u64` -> `Node`.
+pub const NODES: &str = "NODES";
+/// hash: VTEP `Addr` -> node number `u64`; the tunnel's source check.
+pub const VTEPS: &str = "VTEPS";
+/// hash: index `u32` -> `Service`.
+pub const SERVICES: &str = "SERVICES";
+/// hash: `PublishedKey` -> `Published`.
+pub const PUBLISHED: &str = "PUBLISHED";
+/// hash: `BindingKey` -> the ifindex `u32` by which clients must arrive, or 0 for any link.
+pub const BINDINGS: &str = "BINDINGS";
+/// hash: `BindingKey` -> `Published`; the container that gets a port at one address, if several
+/// containers publish that port. The unspecified address matches all other addresses of its
+/// family.
+pub const SHARED_PORTS: &str = "SHARED_PORTS";
+/// LRU hash: `AffinityKey` -> `Affinity`. The programs write it.
+pub const AFFINITY: &str = "AFFINITY";
+/// array, mmapable: the tables of all algorithms, in slices of `u64` that `SERVICES` names.
+pub const MAGLEV: &str = "MAGLEV";
+/// hash: the node's own addresses `Addr` -> `u32` ([`super::ADDR_ANSWERS`] or not).
+pub const LOCAL_ADDRS: &str = "LOCAL_ADDRS";
+/// LPM trie: `RangeKey` -> `u32`. With [`super::ADDR_ANSWERS`], published ports answer at the
+/// addresses in the range that the host's routes do not forward.
+pub const LOCAL_RANGES: &str = "LOCAL_RANGES";
+/// hash: endpoint id `u64` -> the fixed MAC (6 bytes) that replaces the derived MAC.
+pub const FIXED_MACS: &str = "FIXED_MACS";
+/// array of one `Config`.
+pub const CONFIG: &str = "CONFIG";
+/// per-CPU array: `Counter` -> `u64`.
+pub const COUNTERS: &str = "COUNTERS";
+/// hash: `FlowKey` -> `Flow`; established flows. The programs write it, and user space removes
+/// the entries for which `mesh_ebpf_core::flow::expired` is true.
+pub const FLOWS: &str = "FLOWS";
+/// LRU hash: `FlowKey` -> `Flow`; half-open and closing flows. The programs write it.
+pub const FLOWS_NEW: &str = "FLOWS_NEW";
+/// array: ifindex of a task's veth, modulo the capacity -> `u64`. The programs set it to
+/// non-zero once the task has sent to a VIP.
+pub const VIP_CLIENTS: &str = "VIP_CLIENTS";
+/// array: service index, modulo the capacity -> `u64`; the programs' round-robin counter.
+pub const TURNS: &str = "TURNS";
+/// hash: endpoint id `u64` -> `Load`. The programs write it, and user space removes an entry
+/// together with its endpoint.
+pub const LOADS: &str = "LOADS";
+/// hash: endpoint id `u64` -> `u64`; the number of the backend's open flows that user space has
+/// expired.
+pub const EXPIRED: &str = "EXPIRED";
+/// hash of one entry at most: 0 `u32` -> the ifindex `u32` of the link to IPVS.
+pub const IPVS: &str = "IPVS";

@@ -1,0 +1,39 @@
+//! Names of the programs in the object.
+
+/// Ingress of a task veth's host side: handles the packets that the task sends.
+pub const FROM_TASK: &str = "from_task";
+/// Egress of the host side of a `gw0` with rules: filters the packets that the host sends or
+/// routes to the task.
+pub const TO_TASK: &str = "to_task";
+/// Ingress of the underlay link: tunnels and the routing mesh.
+pub const FROM_UPLINK: &str = "from_uplink";
+/// Ingress of the VXLAN device: fallback and mesh returns.
+pub const FROM_VXLAN: &str = "from_vxlan";
+/// Ingress of the encrypted link: handles decrypted frames.
+pub const FROM_SEALED: &str = "from_sealed";
+/// Egress of the encrypted link, if it is a VXLAN device: sets the tunnel key of probes.
+pub const TO_SEALED: &str = "to_sealed";
+/// Egress of the encrypted link, if it is a TAP: encrypts single packets (the
+/// [BPF path](super::esp)), and passes all others to the packet process.
+pub const TO_TAP: &str = "to_tap";
+/// Never attached: [tests](super::esp::cipher_test) run the cipher through it.
+pub const CIPHER_TEST: &str = "cipher_test";
+/// Egress of the underlay link: records host flows whose source port is published. With kernel
+/// encryption it also drops packets that should have been encrypted.
+pub const TO_UPLINK: &str = "to_uplink";
+/// Ingress of a link without Ethernet headers: probes and the routing mesh.
+pub const FROM_BARE: &str = "from_bare";
+/// Egress of such a link: as [`TO_UPLINK`].
+pub const TO_BARE: &str = "to_bare";
+/// Ingress of the link to IPVS: packets whose backend it has chosen.
+pub const FROM_IPVS: &str = "from_ipvs";
+/// Egress of a task's `lo`: port 53 to the resolver and back.
+pub const TASK_LO: &str = "task_lo";
+/// Ingress of a task's interface that has a fixed MAC.
+pub const TO_FIXED_MAC: &str = "to_fixed_mac";
+/// Egress of the host's `lo`: handles the host's connections to its own published ports.
+pub const HOST_LO: &str = "host_lo";
+/// `bind(2)` of IPv4 sockets: refuses published ports with `EADDRINUSE`.
+pub const BIND4: &str = "bind4";
+/// The same for IPv6 sockets.
+pub const BIND6: &str = "bind6";

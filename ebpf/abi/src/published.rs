@@ -1,0 +1,87 @@
+//! Published ports, and the local addresses at which they answer.
+
+use crate::Addr;
+#[cfg(doc)]
+use crate::{SERVICE_IDLE, map, prog};
+
+/// Value of [`map::LOCAL_ADDRS`]: published ports answer at this address.
+pub const ADDR_ANSWERS: u32 = 1;
+/// Value of [`map::LOCAL_ADDRS`]: the address is local, but published ports do not answer at it.
+pub const ADDR_SILENT: u32 = 2;
+
+/// Key of [`map::LOCAL_RANGES`]: `struct bpf_lpm_trie_key`.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RangeKey {
+    /// The prefix length. For an IPv4 range, add 96 for the mapped prefix.
+    pub bits: u32,
+    /// The range's first address.
+    pub addr: Addr,
+}
+
+/// Key of [`map::PUBLISHED`]: a port on every node.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PublishedKey {
+    /// The port, in network order.
+    pub port_be: u16,
+    /// IP protocol number.
+    pub protocol: u8,
+    /// Must be zero.
+    pub pad: u8,
+}
+
+/// Value of [`map::PUBLISHED`].
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Published {
+    /// Index in [`map::SERVICES`].
+    pub service: u32,
+    /// The task's port, network order.
+    pub target_be: u16,
+    /// A combination of the `PUBLISHED_*` flags.
+    pub flags: u16,
+}
+/// A host process bound the port first and keeps it on this node. Packets that other nodes forward
+/// to local backends are still delivered.
+pub const PUBLISHED_HELD: u16 = 1;
+/// A host process bound the port first, but only on loopback, and keeps it there.
+pub const PUBLISHED_OUTSIDE: u16 = 2;
+/// The service is [`SERVICE_IDLE`], so the host's stack refuses clients as on any closed port.
+pub const PUBLISHED_IDLE: u16 = 4;
+/// IPVS chooses the backend for external IPv4 clients, provided that [`map::IPVS`] names a link.
+pub const PUBLISHED_IPVS: u16 = 8;
+/// The port answers on IPv6 too.
+pub const PUBLISHED_IPV6: u16 = 16;
+/// On IPv4 the port answers only at its addresses in [`map::BINDINGS`].
+pub const PUBLISHED_BOUND4: u16 = 32;
+/// On IPv6 the port answers only at its addresses in [`map::BINDINGS`]. Without [`PUBLISHED_IPV6`]
+/// this flag says that a host process holds the port on IPv6.
+pub const PUBLISHED_BOUND6: u16 = 64;
+
+/// Key of [`map::BINDINGS`]: a published port at one address, which may be a loopback address.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BindingKey {
+    /// The address.
+    pub addr: Addr,
+    /// The port.
+    pub port: PublishedKey,
+}
+
+/// The capacity of [`map::SHARED_PORTS`].
+pub const SHARED_PORTS_CAPACITY: u32 = 8192;
+
+/// The MAC of IPVS's end of its link.
+pub const IPVS_MAC: [u8; 6] = [0x0a, 0, 0, 0, 0, 0];
+
+/// The global variable that holds the cookie of the node's network namespace (`SO_NETNS_COOKIE`).
+/// [`prog::BIND4`] and [`prog::BIND6`] restrict only sockets in that namespace.
+pub const NETNS: &str = "NETNS";
+
+const _: () = {
+    assert!(size_of::<RangeKey>() == 20);
+    assert!(size_of::<PublishedKey>() == 4);
+    assert!(size_of::<Published>() == 8);
+    assert!(size_of::<BindingKey>() == 20);
+};

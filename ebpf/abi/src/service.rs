@@ -1,0 +1,92 @@
+//! Services and the state of their load balancers.
+
+use crate::Addr;
+#[cfg(doc)]
+use crate::{Endpoint, map};
+
+/// Value of [`map::SERVICES`], keyed by index (u32).
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Service {
+    /// The offset of the service's table in [`map::MAGLEV`].
+    pub maglev_offset: u32,
+    /// The length of the service's table, or 0 if it has no backend.
+    pub maglev_len: u32,
+    /// The service's first VIP (unused for a published port).
+    pub vip: Addr,
+    /// The network of the service's backends.
+    pub vni: u32,
+    /// A combination of the `SERVICE_*` flags.
+    pub flags: u32,
+    /// Identifies the service on this network in [`map::AFFINITY`], because its index is reused.
+    /// Zero without affinity.
+    pub affinity_id: u64,
+    /// How long a client keeps its backend after its last new flow, in seconds. Zero: no affinity.
+    pub affinity_secs: u32,
+    /// Must be zero.
+    pub pad: u32,
+    /// The [identity](Endpoint::identity) of the service's backends.
+    pub identity: u64,
+}
+/// The service is scaled to zero, so clients are refused.
+pub const SERVICE_IDLE: u32 = 1;
+/// The service's table is empty, but it has draining backends, which may still hold connections.
+pub const SERVICE_DRAINING: u32 = 2;
+/// The mask of the bits that select the algorithm. With none set, the flow's hash picks the slot.
+pub const SERVICE_ALGORITHM: u32 = 3 << 8;
+/// Source hashing: the hash of the client's address picks the slot.
+pub const SERVICE_BY_SOURCE: u32 = 1 << 8;
+/// Round-robin over the slots.
+pub const SERVICE_IN_TURN: u32 = 2 << 8;
+/// Least connections: picks the slot whose backend has the fewest flows per unit of weight.
+pub const SERVICE_LEAST_LOADED: u32 = 3 << 8;
+
+/// A slot of [`map::MAGLEV`] holds an endpoint id. For [`SERVICE_LEAST_LOADED`], the bits from this
+/// position upwards hold the backend's weight.
+pub const SLOT_WEIGHT_SHIFT: u32 = 48;
+/// The capacity of [`map::TURNS`].
+pub const TURNS_CAPACITY: u32 = 1 << 15;
+
+/// Key of [`map::AFFINITY`]: a client of a service.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AffinityKey {
+    /// [`Service::affinity_id`].
+    pub service: u64,
+    /// The client's address.
+    pub client: Addr,
+}
+
+/// Value of [`map::AFFINITY`].
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Affinity {
+    /// The client's backend.
+    pub endpoint: u64,
+    /// When the client's last flow began: CLOCK_MONOTONIC, nanoseconds.
+    pub last_ns: u64,
+    /// The service's timeout at that time. A longer timeout must not revive an expired entry.
+    pub timeout_ns: u64,
+}
+
+/// Value of [`map::LOADS`], keyed by endpoint id (u64): the flows that this node assigned to a
+/// backend.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Load {
+    /// Established flows that have not closed, including those counted in [`map::EXPIRED`].
+    pub open: u64,
+    /// All flows assigned so far.
+    pub total: u64,
+}
+
+/// The capacity of [`map::AFFINITY`].
+pub const AFFINITY_CAPACITY: u32 = 1 << 15;
+/// The capacity of [`map::VIP_CLIENTS`].
+pub const VIP_CLIENTS_CAPACITY: u32 = 8192;
+
+const _: () = {
+    assert!(size_of::<Service>() == 56);
+    assert!(size_of::<Load>() == 16);
+    assert!(size_of::<AffinityKey>() == 24);
+};
