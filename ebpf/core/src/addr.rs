@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zeros_are_no_address() {
+    fn all_zeros_means_unset() {
         assert!(is_none(&[0; 16]) && !is_none(&wide(0)));
     }
 

@@ -8,7 +8,7 @@ use crate::{
 const REQUEST: u16 = 1;
 const REPLY: u16 = 2;
 
-/// Two words as one address.
+/// Joins two 16-bit words into an IPv4 address.
 #[inline(always)]
 #[must_use]
 pub const fn addr(words: [u16; 2]) -> u32 {
@@ -39,7 +39,7 @@ pub const fn wanted(packet: &ArpPacket, own: u32) -> Option<u32> {
     Some(target)
 }
 
-/// The answer to a request: `mac` has the wanted address.
+/// Builds the reply that resolves the requested address to `mac`.
 #[inline(always)]
 #[must_use]
 pub const fn reply(request: &ArpPacket, mac: Mac) -> (EthHeader, ArpPacket) {
@@ -67,7 +67,7 @@ mod tests {
     use crate::mac;
 
     #[test]
-    fn a_request_as_linux_sends_it() {
+    fn a_request_from_linux_is_answered() {
         let bytes =
             [0, 1, 8, 0, 6, 4, 0, 1, 2, 0, 0, 0, 0, 7, 10, 0, 0, 7, 0, 0, 0, 0, 0, 0, 10, 0, 0, 9];
         let request = ArpPacket::from_bytes(&bytes).unwrap();
@@ -84,7 +84,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn answers_are_no_questions(bytes: [u8; 28], id: u64, own: u32) {
+        fn a_reply_is_never_treated_as_a_request(bytes: [u8; 28], id: u64, own: u32) {
             let packet = ArpPacket::from_bytes(&bytes).unwrap();
             let (_, answer) = reply(&packet, Mac::new(mac::ENDPOINT, id));
             prop_assert_eq!(wanted(&answer, own), None);

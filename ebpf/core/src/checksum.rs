@@ -125,8 +125,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn incremental_equals_recomputed(mut bytes in proptest::collection::vec(any::<u8>(), 8..64),
-                                         at in 0usize..15, to: u32) {
+        fn incremental_equals_recomputed(
+            mut bytes in proptest::collection::vec(any::<u8>(), 8..64),
+            at in 0usize..15,
+            to: u32,
+        ) {
             bytes.truncate(bytes.len() & !3);
             let at = at * 4 % bytes.len();
             let before = model(&bytes);

@@ -29,7 +29,7 @@ pub const TUNNEL: usize = UdpHeader::LEN + VxlanHeader::LEN;
 pub const TAG: usize = 16;
 /// The length of the fields "pad length" and "next header".
 const TRAILER: usize = 2;
-/// The most padding that a node sends.
+/// The maximum padding that a node sends.
 const PADDING_MAX: usize = 3;
 /// Linux's default, which the packet process's sockets have too.
 const TTL: u8 = 64;
@@ -48,7 +48,7 @@ pub const fn packet_len(text_len: usize) -> usize {
     text_len.wrapping_add(HEADERS + TAG)
 }
 
-/// The outer headers. As from the packet process, DF is set and the TOS is 0. The UDP checksum is 0
+/// The outer headers. As in the packet process, DF is set and the TOS is 0. The UDP checksum is 0
 /// (RFC 3948 section 2.1).
 #[inline(always)]
 #[must_use]
@@ -86,7 +86,7 @@ pub const fn received(
 ) -> Option<usize> {
     let len = u16::from_be(ip.total_len_be) as usize;
     let text = len.wrapping_sub(HEADERS + TAG);
-    let sound = text >= text_len(EthHeader::LEN)
+    let is_valid = text >= text_len(EthHeader::LEN)
         && text <= text_len(FRAME_MAX)
         && text & PADDING_MAX == 0
         && len <= present
@@ -94,7 +94,7 @@ pub const fn received(
         && !ip.has_options()
         && !ip.is_fragment()
         && ip.checksum == checksum::ipv4(ip);
-    if sound && is_from(ip, udp, peer) { Some(text) } else { None }
+    if is_valid && is_from(ip, udp, peer) { Some(text) } else { None }
 }
 
 /// Whether a packet comes from where the peer is known to be.
@@ -146,9 +146,9 @@ const fn padding(frame_len: usize) -> usize {
 pub enum Content {
     /// An Ethernet frame, which starts [`TUNNEL`] bytes into the text.
     Frame {
-        /// Its network.
+        /// The frame's network.
         vni: u32,
-        /// Its length.
+        /// The frame's length.
         len: usize,
     },
     /// More padding than any node sends. RFC 4303 allows it, and the packet process checks it.
@@ -182,7 +182,7 @@ pub const fn content(head: &Tunnel, last: u64, text_len: usize) -> Content {
 
 /// Returns an endpoint's network and node, if the network is encrypted.
 #[inline(always)]
-fn place(endpoint: Option<&Endpoint>) -> Option<(u32, u64)> {
+fn location(endpoint: Option<&Endpoint>) -> Option<(u32, u64)> {
     endpoint.filter(|it| it.flags & EP_ENCRYPTED != 0).map(|it| (it.vni, it.node))
 }
 
@@ -200,7 +200,7 @@ pub fn route<'a>(
 ) -> Option<(u32, u64)> {
     let dst = Mac::from_words(eth.dst);
     let (vni, node) = match dst.kind() {
-        mac::ENDPOINT | mac::MESH_FORWARD => place(endpoint(dst.id()))?,
+        mac::ENDPOINT | mac::MESH_FORWARD => location(endpoint(dst.id()))?,
         mac::MESH_RETURN if is_probe(eth) => (probe::VNI, dst.id()),
         mac::MESH_RETURN if config.sealed_ingress_vni != 0 => (config.sealed_ingress_vni, dst.id()),
         _ => return None,
@@ -225,31 +225,35 @@ pub fn admit<'a>(
 ) -> Result<(), Counter> {
     let (dst, src) = (Mac::from_words(eth.dst), Mac::from_words(eth.src));
     let ingress = vni != 0 && vni == config.sealed_ingress_vni;
-    let peers = |holds| if holds { Ok(()) } else { Err(Counter::DropEspNotPeers) };
-    let here = |holds| if holds { Ok(()) } else { Err(Counter::DropEspNotHere) };
+    let check_source = |ok| if ok { Ok(()) } else { Err(Counter::DropEspNotPeers) };
+    let check_destination = |ok| if ok { Ok(()) } else { Err(Counter::DropEspNotHere) };
     match dst.kind() {
         mac::ENDPOINT => {
-            peers(src.kind() == mac::ENDPOINT && place(endpoint(src.id())) == Some((vni, sender)))?;
-            here(place(endpoint(dst.id())) == Some((vni, config.node)))
+            check_source(
+                src.kind() == mac::ENDPOINT && location(endpoint(src.id())) == Some((vni, sender)),
+            )?;
+            check_destination(location(endpoint(dst.id())) == Some((vni, config.node)))
         }
         mac::MESH_FORWARD => {
-            peers(ingress && src.kind() == mac::MESH_RETURN)?;
+            check_source(ingress && src.kind() == mac::MESH_RETURN)?;
             if src.id() != sender {
                 eth.dst = Mac::new(mac::MESH_RELAYED, dst.id()).words();
             }
             Ok(())
         }
         mac::MESH_RETURN if is_probe(eth) => {
-            peers(vni == probe::VNI && src == Mac::new(mac::MESH_RETURN, sender))?;
-            here(dst.id() == config.node)
+            check_source(vni == probe::VNI && src == Mac::new(mac::MESH_RETURN, sender))?;
+            check_destination(dst.id() == config.node)
         }
         mac::MESH_RETURN => {
-            peers(ingress && src.kind() == mac::MESH_FORWARD)?;
+            check_source(ingress && src.kind() == mac::MESH_FORWARD)?;
             // The backend may be newer than our records. If it is known, it must be on the sender.
-            peers(place(endpoint(src.id())).is_none_or(|place| place == (vni, sender)))?;
-            here(dst.id() == config.node)
+            check_source(
+                location(endpoint(src.id())).is_none_or(|location| location == (vni, sender)),
+            )?;
+            check_destination(dst.id() == config.node)
         }
-        _ => here(false),
+        _ => check_destination(false),
     }
 }
 

@@ -28,7 +28,7 @@ fn parse(text: &[u8]) -> Content {
 }
 
 #[test]
-fn every_length_is_written_as_the_rfc_says_and_read_back() {
+fn every_length_matches_the_rfc_and_round_trips() {
     for len in EthHeader::LEN..=FRAME_MAX {
         let model = (0..4).map(|pad| text(4096, len, pad)).find(|it| it.len() % 4 == 0).unwrap();
         let head = Tunnel::new(4096, len);
@@ -61,14 +61,14 @@ fn a_wrong_text_is_refused_and_long_padding_is_left_to_the_process() {
 
 #[test]
 fn packets_from_elsewhere_or_of_odd_lengths_are_left_to_the_process() {
-    let taken = |text_len, peer| {
+    let accepted = |text_len, peer| {
         let (ip, udp) = outer(SENDER.address_be, PEER, text_len);
         received(&ip, &udp, 9000, peer).is_some()
     };
-    assert!(taken(100, SENDER));
-    assert!(!taken(100, Destination { port_be: 1, ..SENDER }));
-    assert!(!taken(100, Destination { address_be: 1, ..SENDER }));
-    assert!([0, 28, 101, 102, text_len(FRAME_MAX) + 4].iter().all(|len| !taken(*len, SENDER)));
+    assert!(accepted(100, SENDER));
+    assert!(!accepted(100, Destination { port_be: 1, ..SENDER }));
+    assert!(!accepted(100, Destination { address_be: 1, ..SENDER }));
+    assert!([0, 28, 101, 102, text_len(FRAME_MAX) + 4].iter().all(|len| !accepted(*len, SENDER)));
 }
 
 proptest! {
@@ -93,13 +93,13 @@ proptest! {
     }
 }
 
-const HERE: u64 = 1;
-const THERE: u64 = 2;
+const LOCAL: u64 = 1;
+const REMOTE: u64 = 2;
 const THIRD: u64 = 3;
 const INGRESS: u32 = 4096;
 const NET: u32 = 4097;
 
-const fn on(node: u64, vni: u32, flags: u32) -> Endpoint {
+const fn endpoint_on(node: u64, vni: u32, flags: u32) -> Endpoint {
     let none = [0; 16];
     Endpoint {
         addr: none,
@@ -117,13 +117,13 @@ const fn on(node: u64, vni: u32, flags: u32) -> Endpoint {
 
 /// The endpoints, indexed by id.
 static ENDPOINTS: [Endpoint; 7] = [
-    on(HERE, NET, EP_ENCRYPTED),
-    on(THERE, NET, EP_ENCRYPTED),
-    on(THIRD, NET, EP_ENCRYPTED),
-    on(HERE, INGRESS, EP_ENCRYPTED),
-    on(THERE, INGRESS, EP_ENCRYPTED),
-    on(THIRD, INGRESS, EP_ENCRYPTED),
-    on(THERE, 5000, 0),
+    endpoint_on(LOCAL, NET, EP_ENCRYPTED),
+    endpoint_on(REMOTE, NET, EP_ENCRYPTED),
+    endpoint_on(THIRD, NET, EP_ENCRYPTED),
+    endpoint_on(LOCAL, INGRESS, EP_ENCRYPTED),
+    endpoint_on(REMOTE, INGRESS, EP_ENCRYPTED),
+    endpoint_on(THIRD, INGRESS, EP_ENCRYPTED),
+    endpoint_on(REMOTE, 5000, 0),
 ];
 
 fn endpoint(id: u64) -> Option<&'static Endpoint> {
@@ -131,7 +131,7 @@ fn endpoint(id: u64) -> Option<&'static Endpoint> {
 }
 
 fn config() -> Config {
-    Config { node: HERE, sealed_ingress_vni: INGRESS, ..Config::default() }
+    Config { node: LOCAL, sealed_ingress_vni: INGRESS, ..Config::default() }
 }
 
 fn frame(dst: (u8, u64), src: (u8, u64)) -> EthHeader {
@@ -145,20 +145,20 @@ fn probe_frame(to: u64, from: u64) -> EthHeader {
 #[test]
 fn frames_are_routed_by_their_destination_mac() {
     let to = |dst| route(&config(), &frame(dst, (2, 0)), endpoint);
-    assert_eq!(to((2, 1)), Some((NET, THERE)));
+    assert_eq!(to((2, 1)), Some((NET, REMOTE)));
     assert_eq!(to((6, 5)), Some((INGRESS, THIRD)));
-    assert_eq!(to((0x0a, THERE)), Some((INGRESS, THERE)));
-    assert_eq!(route(&config(), &probe_frame(THERE, HERE), endpoint), Some((0, THERE)));
+    assert_eq!(to((0x0a, REMOTE)), Some((INGRESS, REMOTE)));
+    assert_eq!(route(&config(), &probe_frame(REMOTE, LOCAL), endpoint), Some((0, REMOTE)));
     // Local, clear, unknown, no node, and a group.
     for dst in [(2, 0), (2, 6), (2, 99), (0x0a, 0), (0x33, 1)] {
         assert_eq!(to(dst), None, "{dst:?}");
     }
     let clear_ingress = Config { sealed_ingress_vni: 0, ..config() };
-    assert_eq!(route(&clear_ingress, &frame((0x0a, THERE), (6, 3)), endpoint), None);
+    assert_eq!(route(&clear_ingress, &frame((0x0a, REMOTE), (6, 3)), endpoint), None);
 }
 
 #[test]
-fn a_peer_speaks_only_for_its_own_endpoints_and_networks() {
+fn a_peer_may_send_only_from_its_own_endpoints_and_networks() {
     let (not_peers, not_here) = (Err(Counter::DropEspNotPeers), Err(Counter::DropEspNotHere));
     for (vni, mut eth, expected) in [
         (NET, frame((2, 0), (2, 1)), Ok(())),
@@ -169,22 +169,22 @@ fn a_peer_speaks_only_for_its_own_endpoints_and_networks() {
         (5000, frame((2, 0), (2, 6)), not_peers),
         (NET, frame((2, 2), (2, 1)), not_here),
         (NET, frame((2, 3), (2, 1)), not_here),
-        (INGRESS, frame((6, 3), (0x0a, THERE)), Ok(())),
-        (NET, frame((6, 3), (0x0a, THERE)), not_peers),
+        (INGRESS, frame((6, 3), (0x0a, REMOTE)), Ok(())),
+        (NET, frame((6, 3), (0x0a, REMOTE)), not_peers),
         (INGRESS, frame((6, 3), (2, 4)), not_peers),
-        (INGRESS, frame((0x0e, 3), (0x0a, THERE)), not_here),
-        (INGRESS, frame((0x0a, HERE), (6, 4)), Ok(())),
-        (INGRESS, frame((0x0a, HERE), (6, 99)), Ok(())),
-        (INGRESS, frame((0x0a, HERE), (6, 5)), not_peers),
-        (NET, frame((0x0a, HERE), (6, 1)), not_peers),
+        (INGRESS, frame((0x0e, 3), (0x0a, REMOTE)), not_here),
+        (INGRESS, frame((0x0a, LOCAL), (6, 4)), Ok(())),
+        (INGRESS, frame((0x0a, LOCAL), (6, 99)), Ok(())),
+        (INGRESS, frame((0x0a, LOCAL), (6, 5)), not_peers),
+        (NET, frame((0x0a, LOCAL), (6, 1)), not_peers),
         (INGRESS, frame((0x0a, THIRD), (6, 4)), not_here),
-        (0, probe_frame(HERE, THERE), Ok(())),
-        (0, probe_frame(HERE, THIRD), not_peers),
-        (NET, probe_frame(HERE, THERE), not_peers),
-        (0, probe_frame(THIRD, THERE), not_here),
+        (0, probe_frame(LOCAL, REMOTE), Ok(())),
+        (0, probe_frame(LOCAL, THIRD), not_peers),
+        (NET, probe_frame(LOCAL, REMOTE), not_peers),
+        (0, probe_frame(THIRD, REMOTE), not_here),
     ] {
         let sent = eth;
-        assert_eq!(admit(&config(), THERE, vni, &mut eth, endpoint), expected, "{vni} {sent:x?}");
+        assert_eq!(admit(&config(), REMOTE, vni, &mut eth, endpoint), expected, "{vni} {sent:x?}");
         assert_eq!(eth, sent);
     }
 }
@@ -192,6 +192,6 @@ fn a_peer_speaks_only_for_its_own_endpoints_and_networks() {
 #[test]
 fn a_forward_frame_of_another_ingress_node_is_marked() {
     let mut eth = frame((6, 3), (0x0a, THIRD));
-    assert_eq!(admit(&config(), THERE, INGRESS, &mut eth, endpoint), Ok(()));
+    assert_eq!(admit(&config(), REMOTE, INGRESS, &mut eth, endpoint), Ok(()));
     assert_eq!(eth, frame((0x0e, 3), (0x0a, THIRD)));
 }

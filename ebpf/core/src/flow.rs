@@ -494,8 +494,8 @@ const fn established_ns(protocol: u8) -> u64 {
     if protocol == PROTOCOL_TCP { TCP_ESTABLISHED_NS } else { UDP_ESTABLISHED_NS }
 }
 
-/// Whether user space should collect an entry of the table of established flows, and with it its
-/// partner (whose key is [`partner`]'s). `other` is the partner's entry, if there is one.
+/// Whether user space should remove an entry of the established table, together with its
+/// [`partner`]. `other` is the partner's entry, if there is one.
 ///
 /// The clock is CLOCK_MONOTONIC. A flow lives as long as either direction does.
 #[must_use]

@@ -32,7 +32,8 @@ fn forward() -> impl Strategy<Value = (FlowKey, FlowValue)> {
                 2 => (FLOW_SELF, backend, dport_be, remapped),
                 _ => (FLOW_VIP, client, dport_be, sport_be),
             };
-            // The address that was called; here the node's may be another, as for 127.0.0.1.
+            // `FLOW_SELF` stores the original destination, which may differ from the node's
+            // address, as 127.0.0.1 does.
             let node = if which == 2 { service.max(1).into() } else { node };
             let tuple = Tuple { dst: if which == 2 { service.max(1) } else { service }, ..tuple };
             let value = FlowValue {
@@ -66,8 +67,8 @@ proptest! {
         prop_assert!(value.state & FLOW_STATE_HAIRPIN_REPLY == 0);
     }
 
-    /// The backend's packets do not say which node a flow came in at, so their key has no scope.
-    /// Flows that differ only in their scope are different flows.
+    /// The backend's packets do not identify the ingress node, so their key has no scope. Flows
+    /// that differ only in their scope are different flows.
     #[test]
     fn a_scoped_flow_has_partners_too((key, plain) in forward(), other: u64) {
         let plain = FlowValue { state: 0, ..plain };
@@ -106,7 +107,11 @@ proptest! {
     /// In any state, only a RST or the second FIN ends an established flow, and a SYN starts a new
     /// flow only after a FIN.
     #[test]
-    fn established_flows_end_by_their_own_word(state in 0u16..32, reply: bool, flags: u8) {
+    fn only_a_rst_or_the_second_fin_ends_an_established_flow(
+        state in 0u16..32,
+        reply: bool,
+        flags: u8,
+    ) {
         match established(state, reply, flags) {
             Step::Close(next) if flags & RST != 0 => {
                 prop_assert_eq!(next, state | FLOW_STATE_RESET);
@@ -127,8 +132,10 @@ proptest! {
 
     /// No single side can make a flow established: a SYN flood, answered or not, stays in the LRU.
     #[test]
-    fn one_side_alone_establishes_nothing(packets in proptest::collection::vec(any::<u8>(), 0..32),
-                                          reply: bool) {
+    fn one_side_alone_establishes_nothing(
+        packets in proptest::collection::vec(any::<u8>(), 0..32),
+        reply: bool,
+    ) {
         let mut flow = Model::default();
         for flags in packets {
             flow.packet(reply, flags & !RST);
@@ -139,8 +146,12 @@ proptest! {
     /// A flow expires exactly when both directions have been idle for the timeout (2 h 11 min for
     /// TCP). An entry without its partner expires early.
     #[test]
-    fn ages((key, value) in forward(), now in TCP_ESTABLISHED_NS..u64::MAX / 2,
-            idle in 0..2 * TCP_ESTABLISHED_NS, other_idle in 0..2 * TCP_ESTABLISHED_NS) {
+    fn idle_flows_expire(
+        (key, value) in forward(),
+        now in TCP_ESTABLISHED_NS..u64::MAX / 2,
+        idle in 0..2 * TCP_ESTABLISHED_NS,
+        other_idle in 0..2 * TCP_ESTABLISHED_NS,
+    ) {
         let value = FlowValue { last_ns: now.saturating_sub(idle), ..value };
         let other = FlowValue { last_ns: now.saturating_sub(other_idle), ..value };
         let limit =
@@ -170,11 +181,11 @@ proptest! {
     }
 }
 
-/// Both entries of a flow, kept as the programs keep them.
+/// Both entries of a flow, updated as the programs update them.
 #[derive(Default)]
 struct Model {
     established: bool,
-    gone: bool,
+    restarted: bool,
     state: [u16; 2],
 }
 
@@ -200,7 +211,7 @@ impl Model {
                 self.established |= replied && flags & SYN == 0;
             }
             Step::Promote => self.established = true,
-            Step::Restart => self.gone = true,
+            Step::Restart => self.restarted = true,
         }
         step
     }
@@ -223,8 +234,8 @@ fn a_connection_from_syn_to_the_last_ack() {
     assert!(flow.established, "half-closed flows are established: the other side may go on");
     assert_eq!(flow.packet(true, FIN), Step::Keep);
     flow.packet(false, FIN);
-    assert!(!flow.established && !flow.gone);
-    assert!(flow.state.into_iter().all(is_answered), "else it is taken for half-open");
+    assert!(!flow.established && !flow.restarted);
+    assert!(flow.state.into_iter().all(is_answered), "the flow would count as half-open");
     // The last packets still match the flow, and change nothing.
     assert_eq!(flow.packet(true, ACK), Step::Keep);
     assert_eq!(flow.packet(false, ACK), Step::Keep);
@@ -236,25 +247,25 @@ fn a_connection_from_syn_to_the_last_ack() {
 /// A RST from either side, in any state, starts to end the flow. The flow recovers if both sides
 /// keep sending, and a SYN may start a new flow at once.
 #[test]
-fn a_reset_ends_a_flow_unless_it_goes_on() {
+fn a_reset_ends_a_flow_unless_traffic_continues() {
     for established in [false, true] {
-        for (reply, goes_on) in [(false, false), (false, true), (true, false), (true, true)] {
-            let begun = || {
+        for (reply, next_is_reply) in [(false, false), (false, true), (true, false), (true, true)] {
+            let after_reset = || {
                 let mut flow = Model { established, ..Model::default() };
                 flow.packet(reply, RST);
-                assert!(!flow.established && !flow.gone);
+                assert!(!flow.established && !flow.restarted);
                 assert_eq!(flow.packet(reply, RST), Step::Keep);
                 flow
             };
-            assert_eq!(begun().packet(false, SYN), Step::Restart);
-            let mut flow = begun();
-            flow.packet(goes_on, ACK);
+            assert_eq!(after_reset().packet(false, SYN), Step::Restart);
+            let mut flow = after_reset();
+            flow.packet(next_is_reply, ACK);
             assert!(flow.state.into_iter().all(|state| state & FLOW_STATE_RESET == 0));
             for _ in 0..2 {
                 flow.packet(true, ACK);
                 flow.packet(false, ACK);
             }
-            assert!(flow.established && !flow.gone);
+            assert!(flow.established && !flow.restarted);
         }
     }
 }
@@ -275,7 +286,7 @@ fn udp_is_established_after_a_reply() {
 
 /// An ingress node with a remote backend keeps a single entry for both directions.
 #[test]
-fn a_flow_of_one_entry() {
+fn a_single_entry_flow_is_promoted_after_a_reply() {
     let alone = FLOW_STATE_ALONE;
     assert_eq!(unestablished(alone, false, SYN), Step::CheckPartner);
     assert_eq!(unestablished(alone, false, ACK), Step::Keep);
@@ -287,12 +298,12 @@ fn a_flow_of_one_entry() {
 
 /// A node that rebalanced a flow to another node sees only the client's packets.
 #[test]
-fn a_relayed_flow_is_held_while_its_client_goes_on() {
+fn a_relayed_flow_lasts_while_its_client_sends() {
     let open = relayed(FLOW_STATE_ALONE, TCP_SYN).unwrap();
-    assert_eq!(open, FLOW_STATE_ALONE, "a client that only knocks is forgotten soon");
+    assert_eq!(open, FLOW_STATE_ALONE, "a lone SYN must get the short timeout");
     let used = relayed(open, TCP_ACK).unwrap();
     assert_eq!(used, FLOW_STATE_ALONE | FLOW_STATE_REPLIED);
-    let at = |state| FlowValue {
+    let entry = |state| FlowValue {
         addr: wide(1),
         endpoint: 1,
         node: 1,
@@ -302,24 +313,24 @@ fn a_relayed_flow_is_held_while_its_client_goes_on() {
         state,
         pad: 0,
     };
-    assert!(is_forgotten(NEW_NS, PROTOCOL_TCP, &at(open)));
-    assert!(!is_forgotten(NEW_NS, PROTOCOL_TCP, &at(used)));
-    for (end, after, held) in [(FIN, CLOSED, NEW_NS), (RST, 0, RESET_NS)] {
+    assert!(is_forgotten(NEW_NS, PROTOCOL_TCP, &entry(open)));
+    assert!(!is_forgotten(NEW_NS, PROTOCOL_TCP, &entry(used)));
+    for (end, after, timeout) in [(FIN, CLOSED, NEW_NS), (RST, 0, RESET_NS)] {
         let ended = relayed(used, end).unwrap();
-        assert!(!is_forgotten(held - 1, PROTOCOL_TCP, &at(ended)));
-        assert!(is_forgotten(held, PROTOCOL_TCP, &at(ended)));
-        // Its last packets still follow it; a new flow of the same ports does not.
+        assert!(!is_forgotten(timeout - 1, PROTOCOL_TCP, &entry(ended)));
+        assert!(is_forgotten(timeout, PROTOCOL_TCP, &entry(ended)));
+        // The last packets still match the entry, but a new flow with the same ports does not.
         assert_eq!(relayed(ended, TCP_ACK), Some(used | after));
         assert_eq!(relayed(ended, TCP_SYN), None);
     }
 }
 
 #[test]
-fn a_void_decision_is_told_before_it_is_followed() {
+fn restarts_agrees_with_the_state_machine() {
     for state in [0, FLOW_STATE_FIN, FLOW_STATE_FIN_REPLY, CLOSED, FLOW_STATE_REPLIED, ENDING] {
         for flags in [TCP_SYN, TCP_SYN | TCP_ACK, TCP_ACK, TCP_FIN, TCP_RST, 0] {
-            let void = established(state, false, flags) == Step::Restart;
-            assert_eq!(restarts(state, flags), void, "{state} {flags}");
+            let expected = established(state, false, flags) == Step::Restart;
+            assert_eq!(restarts(state, flags), expected, "{state} {flags}");
         }
     }
 }
@@ -335,31 +346,31 @@ proptest! {
     /// No incoming packet, not even a RST, removes a host flow, so later replies still reach the
     /// host. Only the host's own SYN after a close restarts the flow.
     #[test]
-    fn nobody_outside_ends_a_flow_of_the_host(state in host_state(), held: bool, flags: u8) {
-        prop_assert_ne!(step(held, state, true, flags), Step::Restart);
-        let own = step(held, state, false, flags);
+    fn no_incoming_packet_ends_a_host_flow(state in host_state(), is_established: bool, flags: u8) {
+        prop_assert_ne!(step(is_established, state, true, flags), Step::Restart);
+        let own = step(is_established, state, false, flags);
         prop_assert!(own != Step::Restart || (flags & SYN != 0 && state & ENDING != 0));
     }
 
     /// A reply to a broadcast or multicast request is matched by ports only. Other replies must
     /// also match by address.
     #[test]
-    fn anybody_answers_a_group(
-        [own, asked, other, group]: [u32; 4], [sport_be, dport_be]: [u16; 2],
+    fn any_host_may_reply_to_a_multicast(
+        [own, server, other, group]: [u32; 4], [sport_be, dport_be]: [u16; 2],
     ) {
         let protocol = PROTOCOL_UDP;
         let from = |src, dst| key(FLOW_HOST, 0, &Tuple { src, dst, sport_be, dport_be, protocol });
-        prop_assert_eq!(from(asked, own) == from(other, own), asked == other);
-        let [mut question, mut answer] = [from(group, 0), from(other, own)];
-        to_group(&mut question);
+        prop_assert_eq!(from(server, own) == from(other, own), server == other);
+        let [mut request, mut answer] = [from(group, 0), from(other, own)];
+        to_group(&mut request);
         to_group(&mut answer);
-        prop_assert_eq!(question, answer);
+        prop_assert_eq!(request, answer);
         prop_assert_eq!((answer.sport_be, answer.dport_be), (sport_be, dport_be));
     }
 
     /// A client's first TCP packet is never an answer: a published port serves it.
     #[test]
-    fn who_begins_does_not_answer(flags: u8) {
+    fn a_syn_is_never_a_reply(flags: u8) {
         let begins = flags & (SYN | ACK | RST) == SYN;
         prop_assert_eq!(may_answer(flags), !begins);
     }

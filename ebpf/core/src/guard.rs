@@ -136,7 +136,7 @@ pub const fn check_encrypted_source(
     src: u32,
     node: u64,
 ) -> Result<(), Counter> {
-    require(is_sealed_on(source, node) && has_v4(source, vni, src), Counter::DropTunnelOwner)
+    require(is_encrypted_on(source, node) && has_v4(source, vni, src), Counter::DropTunnelOwner)
 }
 
 /// [`check_encrypted_source`] for either family.
@@ -147,11 +147,11 @@ pub fn check_encrypted_source_any<A: Address>(
     src: A,
     node: u64,
 ) -> Result<(), Counter> {
-    require(is_sealed_on(source, node) && has(source, vni, src), Counter::DropTunnelOwner)
+    require(is_encrypted_on(source, node) && has(source, vni, src), Counter::DropTunnelOwner)
 }
 
 #[inline(always)]
-const fn is_sealed_on(endpoint: &Endpoint, node: u64) -> bool {
+const fn is_encrypted_on(endpoint: &Endpoint, node: u64) -> bool {
     endpoint.flags & EP_ENCRYPTED != 0 && (node == 0 || endpoint.node == node)
 }
 
@@ -213,6 +213,25 @@ pub fn is_over_v6(config: &Config) -> bool {
     vtep.prefix_be != 0 || vtep.interface_be as u32 != addr::MAPPED
 }
 
+#[doc(hidden)]
+#[deprecated(note = "use `check_encrypted_source`")]
+#[inline(always)]
+pub const fn sealed_owner(source: &Endpoint, vni: u32, src: u32, node: u64) -> Result<(), Counter> {
+    check_encrypted_source(source, vni, src, node)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `check_encrypted_source_any`")]
+#[inline(always)]
+pub fn sealed_owner_any<A: Address>(
+    source: &Endpoint,
+    vni: u32,
+    src: A,
+    node: u64,
+) -> Result<(), Counter> {
+    check_encrypted_source_any(source, vni, src, node)
+}
+
 #[cfg(test)]
 mod tests {
     use mesh_ebpf_abi::Subnet;
@@ -239,7 +258,7 @@ mod tests {
     proptest! {
         /// Only the endpoint's own MAC and address pass. A change to either is refused.
         #[test]
-        fn a_task_is_held_to_its_own(
+        fn a_task_cannot_spoof_its_source(
             id in 1u64..1 << 40,
             address in 1u32..,
             other_id: u64,
@@ -279,23 +298,36 @@ mod tests {
 
         /// Over IPv6 the node is compared, and nothing clear comes from an encrypted network.
         #[test]
-        fn owners_by_node(vni: u32, other_vni: u32, a in 1u32.., b: u32, node in 1u64..9,
-                          other in 0u64..9) {
+        fn owners_are_checked_by_node(
+            vni: u32,
+            other_vni: u32,
+            a in 1u32..,
+            b: u32,
+            node in 1u64..9,
+            other in 0u64..9,
+        ) {
             let ep = Endpoint { node, ..endpoint(vni, a, 7) };
             prop_assert_eq!(owner_by_node(&ep, vni, a, node), Ok(()));
             let good = vni == other_vni && a == b && node == other;
             prop_assert_eq!(owner_by_node(&ep, other_vni, b, other).is_ok(), good);
-            let sealed = Endpoint { flags: EP_ENCRYPTED, ..ep };
-            prop_assert!(owner_by_node(&sealed, vni, a, node).is_err());
+            let encrypted = Endpoint { flags: EP_ENCRYPTED, ..ep };
+            prop_assert!(owner_by_node(&encrypted, vni, a, node).is_err());
         }
 
         /// The clear tunnel rejects encrypted endpoints, and the encrypted tunnel rejects clear
         /// endpoints.
         #[test]
-        fn sealed_senders(vni: u32, other_vni: u32, a in 1u32.., b: u32, node in 1u64..9,
-                          other in 0u64..9) {
+        fn each_tunnel_rejects_endpoints_of_the_other(
+            vni: u32,
+            other_vni: u32,
+            a in 1u32..,
+            b: u32,
+            node in 1u64..9,
+            other in 0u64..9,
+        ) {
             let clear = Endpoint { node, ..endpoint(vni, a, 7) };
-            let mut ep = Endpoint { flags: EP_ENCRYPTED, vtep: [0; 16], next_hop: [0; 16], ..clear };
+            let mut ep =
+                Endpoint { flags: EP_ENCRYPTED, vtep: [0; 16], next_hop: [0; 16], ..clear };
             prop_assert_eq!(check_encrypted_source(&ep, vni, a, node), Ok(()));
             prop_assert!(check_encrypted_source(&clear, vni, a, node).is_err());
             let good = vni == other_vni && a == b && (other == 0 || other == node);
@@ -309,17 +341,26 @@ mod tests {
         }
 
         #[test]
-        fn the_generic_checks_agree_on_ipv4(vni in 1u32..3, a in 0u32..3, outer in 6u32..8,
-                                            node in 0u64..3, sealed: bool) {
-            let ep = Endpoint { flags: if sealed { EP_ENCRYPTED } else { 0 }, ..endpoint(1, 1, 7) };
+        fn the_generic_checks_agree_on_ipv4(
+            vni in 1u32..3,
+            a in 0u32..3,
+            outer in 6u32..8,
+            node in 0u64..3,
+            encrypted: bool,
+        ) {
+            let flags = if encrypted { EP_ENCRYPTED } else { 0 };
+            let ep = Endpoint { flags, ..endpoint(1, 1, 7) };
             prop_assert_eq!(destination_any(&ep, vni, a), destination(&ep, vni, a));
             prop_assert_eq!(owner_any(&ep, vni, a, outer), owner(&ep, vni, a, outer));
             prop_assert_eq!(owner_by_node_any(&ep, vni, a, node), owner_by_node(&ep, vni, a, node));
-            prop_assert_eq!(check_encrypted_source_any(&ep, vni, a, node), check_encrypted_source(&ep, vni, a, node));
+            prop_assert_eq!(
+                check_encrypted_source_any(&ep, vni, a, node),
+                check_encrypted_source(&ep, vni, a, node)
+            );
         }
 
         #[test]
-        fn sizes(
+        fn gso_packets_fit_by_their_segment_size(
             len in 0u32..70_000,
             segment in 0u32..70_000,
             headers in 0u32..120,
@@ -332,12 +373,12 @@ mod tests {
 
     /// Releases 1 and 2 export these checks as `const`.
     const _: () = {
-        let (clear, sealed) =
+        let (clear, encrypted) =
             (endpoint(1, 5, 7), Endpoint { flags: EP_ENCRYPTED, ..endpoint(1, 5, 7) });
         assert!(destination(&clear, 1, 5).is_ok() && owner(&clear, 1, 5, 7).is_ok());
         assert!(
             owner_by_node(&clear, 1, 5, 1).is_ok()
-                && check_encrypted_source(&sealed, 1, 5, 1).is_ok()
+                && check_encrypted_source(&encrypted, 1, 5, 1).is_ok()
         );
     };
 
@@ -352,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn gateway_ranges() {
+    fn both_gateway_subnets_are_matched() {
         let range = |base: [u8; 4]| Subnet {
             addr: wide(u32::from_ne_bytes(base)),
             mask: wide(u32::from_ne_bytes([255, 255, 0, 0])),

@@ -10,9 +10,9 @@ pub struct Tuple<A = u32> {
     pub src: A,
     /// Destination, network order.
     pub dst: A,
-    /// Network order; 0 without ports.
+    /// The source port in network order, or 0 if there are no ports.
     pub sport_be: u16,
-    /// Network order; 0 without ports.
+    /// The destination port in network order, or 0 if there are no ports.
     pub dport_be: u16,
     /// IP protocol number.
     pub protocol: u8,
@@ -105,7 +105,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn slots_are_inside(hash: u32, len in 1u32..) {
+        fn slots_and_ports_are_in_range(hash: u32, len in 1u32..) {
             prop_assert!(slot(hash, len) < len);
             prop_assert!(source_port(hash) >= 49_152);
         }

@@ -123,7 +123,7 @@ mod tests {
         }
 
         #[test]
-        fn errors_verify_and_say_the_mtu(source: u32, sender: u32, mtu: u16, quote: [u32; 7]) {
+        fn errors_verify_and_carry_the_mtu(source: u32, sender: u32, mtu: u16, quote: [u32; 7]) {
             let (ip, icmp) = unreachable(source, sender, FRAGMENTATION_NEEDED, mtu, &quote);
             prop_assert!(ip.is_valid() && verifies(&ip.to_bytes()));
             prop_assert_eq!(u16::from_be(ip.total_len_be), ERROR_LEN);
@@ -136,7 +136,7 @@ mod tests {
         }
 
         #[test]
-        fn reversing_twice_is_nothing(
+        fn reversing_twice_is_the_identity(
             src: u32,
             dst: u32,
             sport_be: u16,

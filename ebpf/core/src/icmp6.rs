@@ -46,7 +46,7 @@ pub const fn is_error(kind: u8) -> bool {
 
 /// Sets the checksum of a message of `len` bytes, whose body has the given sum.
 #[inline(always)]
-fn summed(mut header: IcmpHeader, src: V6, dst: V6, len: u16, body: u32) -> IcmpHeader {
+fn with_checksum(mut header: IcmpHeader, src: V6, dst: V6, len: u16, body: u32) -> IcmpHeader {
     let pseudo = checksum::pseudo(src, dst, PROTOCOL_ICMPV6, len);
     header.checksum = checksum::icmp(&header, body.wrapping_add(pseudo));
     header
@@ -58,14 +58,14 @@ fn summed(mut header: IcmpHeader, src: V6, dst: V6, len: u16, body: u32) -> Icmp
 #[must_use]
 pub fn error(src: V6, dst: V6, [kind, code]: [u8; 2], mtu: u16, quote: u32) -> IcmpHeader {
     let header = IcmpHeader { kind, code, checksum: 0, id_be: 0, value_be: mtu.to_be() };
-    summed(header, src, dst, ERROR_LEN, quote)
+    with_checksum(header, src, dst, ERROR_LEN, quote)
 }
 
 /// The header and the option of an advertisement that `target` has this MAC. The message is the
 /// header, the target and the option, and its source is the target.
 #[inline(always)]
 #[must_use]
-pub fn advertisement(target: V6, asker: V6, mac: Mac) -> (IcmpHeader, [u16; 4]) {
+pub fn advertisement(target: V6, requester: V6, mac: Mac) -> (IcmpHeader, [u16; 4]) {
     const ROUTER: u16 = 0x8000;
     const SOLICITED_AND_OVERRIDE: u16 = 0x6000;
     // The option's type is "target link-layer address", and its length is one unit of 8 bytes.
@@ -77,7 +77,7 @@ pub fn advertisement(target: V6, asker: V6, mac: Mac) -> (IcmpHeader, [u16; 4]) 
     let option = sum32(u32::from(OPTION) << 16 | u32::from(a))
         .wrapping_add(sum32(u32::from(b) << 16 | u32::from(c)));
     let body = target.sum().wrapping_add(option);
-    (summed(header, target, asker, ADVERTISEMENT_LEN, body), [OPTION, a, b, c])
+    (with_checksum(header, target, requester, ADVERTISEMENT_LEN, body), [OPTION, a, b, c])
 }
 
 #[cfg(test)]
@@ -97,7 +97,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn errors_verify_and_say_the_mtu(src: [u8; 16], dst: [u8; 16], mtu: u16, quote: [u32; 14]) {
+        fn errors_verify_and_carry_the_mtu(
+            src: [u8; 16],
+            dst: [u8; 16],
+            mtu: u16,
+            quote: [u32; 14],
+        ) {
             let sum = checksum::sum_words(&quote);
             let header = error(V6::narrow(src), V6::narrow(dst), [TOO_BIG, 0], mtu, sum);
             let mut bytes: Vec<u8> = header.to_bytes().to_vec();
@@ -107,12 +112,16 @@ mod tests {
         }
 
         #[test]
-        fn advertisements_verify_and_name_the_mac(target: [u8; 16], asker: [u8; 16], id in 0u8..3) {
+        fn advertisements_verify_and_name_the_mac(
+            target: [u8; 16],
+            requester: [u8; 16],
+            id in 0u8..3,
+        ) {
             let mac = Mac::new(2, id.into());
-            let (header, option) = advertisement(V6::narrow(target), V6::narrow(asker), mac);
+            let (header, option) = advertisement(V6::narrow(target), V6::narrow(requester), mac);
             let mut bytes = [&header.to_bytes()[..], &target].concat();
             bytes.extend(option.iter().flat_map(|word| word.to_ne_bytes()));
-            prop_assert!(verifies(target, asker, &bytes));
+            prop_assert!(verifies(target, requester, &bytes));
             prop_assert_eq!(bytes[4], if id == 0 { 0xe0 } else { 0x60 });
             prop_assert_eq!(&bytes[24..], [2, 1, 2, 0, 0, 0, 0, id]);
         }

@@ -20,10 +20,10 @@ pub const MESH_RELAYED: u8 = 0x0e;
 /// The kind of a frame that a program sends to its own node, to be replaced by the held fragment
 /// that the other bits name. It never appears on the wire.
 pub const REPLAY: u8 = 0x12;
-/// Likewise, the kind of a tunnel packet whose first fragment has been sent.
+/// Like [`REPLAY`], but for a tunnel packet whose first fragment has been sent.
 pub const REMAINDER: u8 = 0x16;
-/// Likewise, the kind of a packet of the host that is too large for a task's link, whose index the
-/// other bits hold. The frame's source is the task's MAC.
+/// Like [`REPLAY`], but for a packet from the host that is too large for a task's link. The other
+/// bits hold that link's index. The frame's source is the task's MAC.
 pub const DETOUR: u8 = 0x1a;
 
 impl Mac {

@@ -41,10 +41,10 @@ pub const STREAM_HOLD_NS: u64 = 10_000_000;
 /// How long a hold lasts beyond its end for a flow whose earlier segments may still be on their
 /// way. This is TCP's shortest retransmission timeout, after which their order no longer matters.
 pub const IN_FLIGHT_HOLD_NS: u64 = 200_000_000;
-/// What the cipher costs for each byte. The estimate saves a second reading of the clock.
+/// The cipher's running time per byte. The estimate saves a second reading of the clock.
 pub const CIPHER_NS_PER_BYTE: u64 = 5;
 
-/// Who encrypts or decrypts a packet.
+/// Where a packet is encrypted or decrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Path {
     /// The programs.
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exchange_is_no_stream_however_quick() {
+    fn fast_requests_and_responses_are_not_a_stream() {
         let mut bucket = Bucket::default();
         for nth in 0..100 {
             assert_eq!(small(&mut bucket, START + u64::from(nth) * 5 * US, 100, nth), Path::Bpf);
@@ -287,7 +287,7 @@ mod tests {
         /// No packet takes the BPF path soon after one that went to the process, and every flow
         /// that pauses comes back.
         #[test]
-        fn holds_keep_the_order_and_end(
+        fn holds_preserve_order_and_expire(
             packets in proptest::collection::vec(
                 (prop_oneof![20 => 0..25 * US, 1 => 0..12_000 * US], 0..100_u8, 60..1514_u32),
                 1..300,

@@ -82,18 +82,18 @@ mod tests {
 
     #[test]
     fn other_flags_do_not_disguise_a_syn() {
-        let of = |flags| relation::<u32>(PROTOCOL_TCP, true, flags, 0);
-        assert_eq!([TCP_SYN, TCP_SYN | TCP_FIN, TCP_SYN | TCP_RST].map(of), [OPENS; 3]);
-        assert_eq!([TCP_SYN | TCP_ACK, TCP_ACK, TCP_RST].map(of), [CONTINUES; 3]);
+        let classify = |flags| relation::<u32>(PROTOCOL_TCP, true, flags, 0);
+        assert_eq!([TCP_SYN, TCP_SYN | TCP_FIN, TCP_SYN | TCP_RST].map(classify), [OPENS; 3]);
+        assert_eq!([TCP_SYN | TCP_ACK, TCP_ACK, TCP_RST].map(classify), [CONTINUES; 3]);
     }
 
     #[test]
     fn only_protocols_without_ports_are_tracked_by_their_addresses() {
         const GRE: u8 = 47;
         const DESTINATION_OPTIONS: u8 = 60;
-        let of = |protocol| relation::<V6>(protocol, false, 0, 0);
-        assert_eq!([PROTOCOL_UDP, V6::ICMP, DESTINATION_OPTIONS].map(of), [UNTRACKED; 3]);
-        assert_eq!(of(GRE), CONTINUES);
+        let classify = |protocol| relation::<V6>(protocol, false, 0, 0);
+        assert_eq!([PROTOCOL_UDP, V6::ICMP, DESTINATION_OPTIONS].map(classify), [UNTRACKED; 3]);
+        assert_eq!(classify(GRE), CONTINUES);
     }
 
     #[test]
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_counts_for_more_than_the_ports() {
+    fn a_listener_takes_precedence_over_the_ports() {
         assert_eq!(direction_of_socket(true, 50_051, 1_000), INBOUND);
         assert_eq!(direction_of_socket(false, 40_000, 50_051), OUTBOUND);
         assert_eq!(direction_of_socket(false, 80, 40_000), INBOUND);

@@ -44,15 +44,15 @@ pub const fn check(
     own: u64,
     sender: u64,
 ) -> Result<(), Counter> {
-    let known = is_request(head);
+    let request = is_request(head);
     let network = match crate::tunnel::vni(vxlan) {
         Some(vni) => vni == 0,
         None => false,
     };
     let to = Mac::from_words(inner.dst).0 == Mac::new(mac::MESH_RETURN, own).0;
     let from = Mac::from_words(inner.src).0 == Mac::new(mac::MESH_RETURN, sender).0;
-    let whole = u16::from_be(udp.len_be) >= UDP_LEN;
-    if known && network && to && from && whole { Ok(()) } else { Err(Counter::DropProbe) }
+    let complete = u16::from_be(udp.len_be) >= UDP_LEN;
+    if request && network && to && from && complete { Ok(()) } else { Err(Counter::DropProbe) }
 }
 
 /// Like [`check`], for a frame of any length on the encrypted link. `sender` is the node whose key
@@ -82,7 +82,7 @@ const fn is_request(head: &ProbeHeader) -> bool {
     m0 == g0 && m1 == g1 && head.version == VERSION && head.kind == REQUEST
 }
 
-/// Time to live and header checksum of the answer, which is a fresh packet.
+/// Returns the TTL and header checksum of the reply, whose TTL starts afresh.
 #[inline(always)]
 #[must_use]
 pub const fn fresh(ip: &Ipv4Header) -> (u8, u16) {
@@ -91,13 +91,26 @@ pub const fn fresh(ip: &Ipv4Header) -> (u8, u16) {
     (TTL, checksum::update16(ip.checksum, from, to))
 }
 
+#[doc(hidden)]
+#[deprecated(note = "use `check_encrypted`")]
+#[inline(always)]
+pub const fn check_sealed(
+    inner: &EthHeader,
+    head: &ProbeHeader,
+    own: u64,
+    vni: u32,
+    sender: u64,
+) -> Result<(), Counter> {
+    check_encrypted(inner, head, own, vni, sender)
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
 
-    /// What `mesh_dataplane::probe` writes.
+    /// A request in the format that `mesh_dataplane::probe` writes.
     fn request(to: u64, from: u64) -> std::vec::Vec<u8> {
         let mut out = std::vec![8, 0, 0, 0, 0, 0, 0, 0, 10];
         out.extend_from_slice(&to.to_be_bytes()[3..]);
@@ -121,8 +134,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn only_a_request_of_the_sender_to_us_is_answered(own in 1u64..1 << 40,
-                sender in 1u64..1 << 40, other in 1u64..1 << 40, at in 0usize..30, bit in 0u8..8) {
+        fn only_a_request_of_the_sender_to_us_is_answered(
+            own in 1u64..1 << 40,
+            sender in 1u64..1 << 40,
+            other in 1u64..1 << 40,
+            at in 0usize..30,
+            bit in 0u8..8,
+        ) {
             let good = request(own, sender);
             prop_assert_eq!(validate(&good, own, sender), Ok(()));
             prop_assert_eq!(validate(&good, other, sender).is_ok(), other == own);
@@ -135,8 +153,12 @@ mod tests {
         }
 
         #[test]
-        fn the_sealed_link_brings_the_same(own in 1u64..1 << 40, sender in 1u64..1 << 40,
-                                           other in 1u64..1 << 40, vni in 0u32..3) {
+        fn encrypted_probes_get_the_same_checks(
+            own in 1u64..1 << 40,
+            sender in 1u64..1 << 40,
+            other in 1u64..1 << 40,
+            vni in 0u32..3,
+        ) {
             let bytes = request(own, sender);
             let inner = EthHeader::from_bytes(&bytes[8..]).unwrap();
             let head = ProbeHeader::from_bytes(&bytes[22..]).unwrap();
@@ -150,7 +172,7 @@ mod tests {
         }
 
         #[test]
-        fn the_answer_is_a_good_header(bytes: [u8; 20]) {
+        fn the_reply_has_a_valid_ip_header(bytes: [u8; 20]) {
             let mut ip = Ipv4Header::from_bytes(&bytes).unwrap();
             ip.checksum = checksum::ipv4(&ip);
             (ip.ttl, ip.checksum) = fresh(&ip);

@@ -345,7 +345,7 @@ mod tests {
         [&[6, 0, 0, 0, 0, 9, 10, 0, 0, 0, 0, 1][..], &ethertype.to_be_bytes(), rest].concat()
     }
 
-    fn seen(frame: &Vec<u8>, ethernet: bool) -> Headers {
+    fn parse(frame: &Vec<u8>, ethernet: bool) -> Headers {
         let mut headers = Headers { id: 1, reporter: V6.client, ..Headers::default() };
         read(frame, ethernet, 4789, &mut headers);
         headers
@@ -356,9 +356,9 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_reads_the_same_in_every_wrapping() {
+    fn a_packet_parses_the_same_in_every_encapsulation() {
         for (ip, underlay) in [(V4, V4), (V4, V6), (V6, V4), (V6, V6)] {
-            let bare = Headers {
+            let unframed = Headers {
                 src: ip.client,
                 dst: ip.server,
                 sport: 40_000,
@@ -372,22 +372,23 @@ mod tests {
                 version: ip.number,
                 ..Headers::default()
             };
-            assert_eq!(seen(&ip.tcp(TCP_SYN), false), bare);
-            let framed = Headers { to_mac: 0x0600_0000_0009, from_mac: 0x0a00_0000_0001, ..bare };
+            assert_eq!(parse(&ip.tcp(TCP_SYN), false), unframed);
+            let framed =
+                Headers { to_mac: 0x0600_0000_0009, from_mac: 0x0a00_0000_0001, ..unframed };
             let frame = ip.framed(&ip.tcp(TCP_SYN));
-            assert_eq!(seen(&frame, true), framed);
+            assert_eq!(parse(&frame, true), framed);
             let vxlan = |port: u16| {
                 let header = [8, 0, 0, 0, 0, 16, 0, 0];
                 [&[1, 1][..], &port.to_be_bytes(), &[0; 4], &header, &frame].concat()
             };
-            let whole = underlay.ip(PROTOCOL_UDP, &vxlan(4789));
-            for tunnel in [whole, underlay.fragment(PROTOCOL_UDP, 0, &vxlan(4789))] {
+            let unfragmented = underlay.ip(PROTOCOL_UDP, &vxlan(4789));
+            for tunnel in [unfragmented, underlay.fragment(PROTOCOL_UDP, 0, &vxlan(4789))] {
                 let tunnelled = Headers { tunnelled: 1, ..framed };
-                assert_eq!(seen(&underlay.framed(&tunnel), true), tunnelled);
-                assert_eq!(seen(&tunnel, false), tunnelled);
+                assert_eq!(parse(&underlay.framed(&tunnel), true), tunnelled);
+                assert_eq!(parse(&tunnel, false), tunnelled);
             }
-            assert_eq!(seen(&underlay.fragment(PROTOCOL_UDP, 1, &vxlan(4789)), false).kind, 0);
-            let other = seen(&underlay.ip(PROTOCOL_UDP, &vxlan(4790)), false);
+            assert_eq!(parse(&underlay.fragment(PROTOCOL_UDP, 1, &vxlan(4789)), false).kind, 0);
+            let other = parse(&underlay.ip(PROTOCOL_UDP, &vxlan(4790)), false);
             assert_eq!((other.protocol, other.dport, other.tunnelled), (PROTOCOL_UDP, 4790, 0));
         }
     }
@@ -396,32 +397,32 @@ mod tests {
     fn options_are_skipped() {
         let plain = V4.tcp(TCP_SYN);
         let with_options = [&[0x47][..], &plain[1..20], &[1; 8], &plain[20..]].concat();
-        assert_eq!(seen(&with_options, false), seen(&plain, false));
+        assert_eq!(parse(&with_options, false), parse(&plain, false));
     }
 
     #[test]
     fn only_the_first_fragment_matches_by_its_ports() {
         for ip in [V4, V6] {
             let wanted = ip.filter(PROTOCOL_UDP, pattern(ANY, 40_000, 80));
-            let first = seen(&ip.fragment(PROTOCOL_UDP, 0, &PORTS), false);
+            let first = parse(&ip.fragment(PROTOCOL_UDP, 0, &PORTS), false);
             assert!(is_wanted(&wanted, &first) && first.fragment == 1);
-            assert_eq!(seen(&ip.fragment(PROTOCOL_UDP, 1, &PORTS), false).kind, 0);
+            assert_eq!(parse(&ip.fragment(PROTOCOL_UDP, 1, &PORTS), false).kind, 0);
         }
     }
 
     #[test]
-    fn an_error_is_of_the_flow_that_it_quotes() {
+    fn an_error_belongs_to_the_flow_that_it_quotes() {
         for (ip, other) in [(V4, V6), (V6, V4)] {
-            let about = |quote: &[u8]| {
+            let error_quoting = |quote: &[u8]| {
                 let message = [&ip.too_big[..], &[0, 0, 0, 0, 5, 0x78], quote].concat();
-                seen(&ip.reversed().ip(ip.icmp, &message), false)
+                parse(&ip.reversed().ip(ip.icmp, &message), false)
             };
-            let error = about(&ip.fragment(PROTOCOL_TCP, 0, &PORTS));
+            let error = error_quoting(&ip.fragment(PROTOCOL_TCP, 0, &PORTS));
             assert_eq!((error.kind, [error.flags, error.code]), (IS_ERROR, ip.too_big));
             assert_eq!((error.reporter, error.sequence), (ip.server, 1400));
             assert_eq!((error.src, error.dport), (ip.client, 80));
             assert!(is_wanted(&ip.filter(PROTOCOL_TCP, pattern(ANY, 40_000, 0)), &error));
-            assert_eq!(about(&other.tcp(0)).kind, 0);
+            assert_eq!(error_quoting(&other.tcp(0)).kind, 0);
         }
     }
 
@@ -430,7 +431,7 @@ mod tests {
         for ip in [V4, V6] {
             let wanted = ip.filter(ip.icmp, pattern(ip.client, 77, 0));
             let wants = |from: Version, kind: u8| {
-                is_wanted(&wanted, &seen(&from.ip(ip.icmp, &[kind, 0, 0, 0, 0, 77, 0, 1]), false))
+                is_wanted(&wanted, &parse(&from.ip(ip.icmp, &[kind, 0, 0, 0, 0, 77, 0, 1]), false))
             };
             assert!(wants(ip, ip.echo[0]) && wants(ip.reversed(), ip.echo[1]));
             assert!(!wants(ip, 13));
@@ -438,17 +439,17 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_asked_for_is_wanted() {
+    fn only_matching_packets_are_traced() {
         for (ip, other) in [(V4, V6), (V6, V4)] {
             let (right, wrong) = (pattern(ip.client, 0, 80), pattern(ip.client, 0, 81));
             let filter = ip.filter(PROTOCOL_TCP, right);
-            let syn = seen(&ip.tcp(TCP_SYN), false);
-            let turned = Headers { src: ip.server, dst: ip.client, ..syn };
-            let answer = Headers { sport: 80, dport: 40_000, ..turned };
+            let syn = parse(&ip.tcp(TCP_SYN), false);
+            let reversed = Headers { src: ip.server, dst: ip.client, ..syn };
+            let answer = Headers { sport: 80, dport: 40_000, ..reversed };
             assert!(is_wanted(&filter, &syn) && is_wanted(&filter, &answer));
-            assert!(!is_wanted(&filter, &seen(&ip.tcp(0x18), false)));
+            assert!(!is_wanted(&filter, &parse(&ip.tcp(0x18), false)));
             assert!(!is_wanted(&filter, &Headers { protocol: PROTOCOL_UDP, ..syn }));
-            assert!(!is_wanted(&filter, &turned));
+            assert!(!is_wanted(&filter, &reversed));
             assert!(!is_wanted(&ip.filter(PROTOCOL_TCP, wrong), &syn));
             assert!(is_wanted(&Filter { patterns: [wrong, right], ..filter }, &syn));
             assert!(!is_wanted(&other.filter(PROTOCOL_TCP, Pattern::default()), &syn));
@@ -456,19 +457,19 @@ mod tests {
     }
 
     #[test]
-    fn of_sctp_only_the_handshake_is_wanted() {
+    fn only_the_sctp_handshake_is_traced() {
         let wanted = V6.filter(PROTOCOL_SCTP, pattern(ANY, 0, 80));
         let wants = |chunk: u8| {
             let packet = [&PORTS[..], &[0; 8], &[chunk, 0, 0, 4]].concat();
-            is_wanted(&wanted, &seen(&V6.ip(PROTOCOL_SCTP, &packet), false))
+            is_wanted(&wanted, &parse(&V6.ip(PROTOCOL_SCTP, &packet), false))
         };
         assert_eq!([SCTP_INIT, SCTP_INIT_ACK, SCTP_ABORT, 0].map(wants), [true, true, true, false]);
     }
 
     #[test]
-    fn a_question_for_the_destination_is_wanted() {
-        let (own, asked) = ([10, 0, 0, 3], [10, 0, 0, 2]);
-        let request = [&[0, 1, 8, 0, 6, 4, 0, 1][..], &[2; 6], &own, &[0; 6], &asked].concat();
+    fn address_resolution_for_the_destination_is_traced() {
+        let (own, sought) = ([10, 0, 0, 3], [10, 0, 0, 2]);
+        let request = [&[0, 1, 8, 0, 6, 4, 0, 1][..], &[2; 6], &own, &[0; 6], &sought].concat();
         let target = V6.server.to_bits().to_be_bytes();
         let solicitation = [&[135, 0, 0, 0, 0, 0, 0, 0][..], &target].concat();
         let to_group = Version { server: Address::from_bits(0xff02 << 112), ..V6 };
@@ -476,18 +477,18 @@ mod tests {
             (V4, ethernet(ETHERTYPE_ARP, &request)),
             (V6, V6.framed(&to_group.ip(PROTOCOL_ICMPV6, &solicitation))),
         ] {
-            let question = seen(&frame, true);
+            let query = parse(&frame, true);
             let filter = ip.filter(0, Pattern::default());
-            let wants = |arp: Address| is_wanted(&Filter { arp, ..filter }, &question);
-            assert_eq!(question.src, ip.client);
+            let wants = |arp: Address| is_wanted(&Filter { arp, ..filter }, &query);
+            assert_eq!(query.src, ip.client);
             assert_eq!([ip.server, ip.client, ANY].map(wants), [true, false, false]);
         }
     }
 
     proptest! {
         #[test]
-        fn a_filter_that_was_never_set_wants_nothing(frame: Vec<u8>, ethernet: bool) {
-            prop_assert!(!is_wanted(&Filter::default(), &seen(&frame, ethernet)));
+        fn the_default_filter_matches_nothing(frame: Vec<u8>, ethernet: bool) {
+            prop_assert!(!is_wanted(&Filter::default(), &parse(&frame, ethernet)));
         }
     }
 }

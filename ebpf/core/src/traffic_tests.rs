@@ -28,7 +28,7 @@ fn assert_reports(steps: &[(u64, u32, u32)]) {
 }
 
 #[test]
-fn a_retransmitted_syn_is_no_connection_but_a_reused_port_is() {
+fn a_reused_port_is_counted_but_a_retransmitted_syn_is_not() {
     assert_reports(&[
         (0, IN | SYN, IN | OPENED),
         (0, OUT | SYN_ACK, 0),

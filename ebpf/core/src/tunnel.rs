@@ -10,15 +10,15 @@ use crate::{
 const FLAG_VNI: u32 = 0x0800_0000;
 /// The outer time to live: that of a fresh packet, as the kernel's VXLAN device sets it.
 pub const TTL: u8 = 64;
-/// What UDP, VXLAN and the inner Ethernet add to an inner IP packet.
+/// The bytes that the UDP, VXLAN and inner Ethernet headers add to an inner IP packet.
 const INNER: u16 = 8 + 8 + 14;
 
 /// The parameters for building the outer headers.
 #[derive(Debug, Clone, Copy)]
 pub struct Encap {
-    /// Own VTEP, network order.
+    /// This node's VTEP, in network order.
     pub src: u32,
-    /// The other VTEP, network order.
+    /// The peer's VTEP, in network order.
     pub dst: u32,
     /// The network.
     pub vni: u32,
@@ -26,7 +26,7 @@ pub struct Encap {
     pub port_be: u16,
     /// The flow's hash.
     pub hash: u32,
-    /// The inner packet's length, IP header and all (of a GSO packet: before segmentation).
+    /// The inner packet's length including its IP header, before any GSO segmentation.
     pub inner_len: u16,
     /// The inner packet's DSCP and ECN; ECN is copied (RFC 6040 section 4.1).
     pub inner_tos: u8,
@@ -133,8 +133,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(src: u32, dst: u32, network in 0u32..1 << 24, hash: u32,
-                                   inner_len in 20u16..65_000, inner_tos: u8) {
+        fn outer_headers_round_trip(
+            src: u32,
+            dst: u32,
+            network in 0u32..1 << 24,
+            hash: u32,
+            inner_len in 20u16..65_000,
+            inner_tos: u8,
+        ) {
             let port_be = 4789_u16.to_be();
             let (ip, udp, vxlan) =
                 outer(&Encap { src, dst, vni: network, port_be, hash, inner_len, inner_tos });
