@@ -100,7 +100,7 @@ impl Agreement {
             suite.name().as_bytes(),
         ];
         let mut okm = Zeroizing::new([0; LENGTH]);
-        let expanded = self.prk.expand(&info, Length).and_then(|made| made.fill(&mut *okm));
+        let expanded = self.prk.expand(&info, Length).and_then(|output| output.fill(&mut *okm));
         expanded.expect("44 bytes are within HKDF's limit");
         let (key, rest) = okm.split_first_chunk().expect("long enough");
         let (salt, id) = rest.split_first_chunk().expect("long enough");
@@ -156,8 +156,8 @@ mod tests {
         Agreement::new(&[secret; 32], sides[0], sides[1], epoch, suite)
     }
 
-    fn sa(of: &Agreement, direction: Direction, spi: u64) -> ([u8; 32], [u8; 4], SaId) {
-        let (keys, id) = of.sa(direction, Spi::new(spi).expect("an SPI"));
+    fn sa(agreement: &Agreement, direction: Direction, spi: u64) -> ([u8; 32], [u8; 4], SaId) {
+        let (keys, id) = agreement.sa(direction, Spi::new(spi).expect("an SPI"));
         (keys.key, keys.salt, id)
     }
 

@@ -28,7 +28,7 @@ pub const LEN: usize = HEAD + TAG_LEN;
 /// The length of the fields before the tag.
 const HEAD: usize = 20;
 /// The first word, without the queue in its low bits. ESP reserves this range of SPIs (RFC 4303
-/// section 2.1), and sockets are chosen by these low bits as by those of an SPI.
+/// section 2.1), and the low bits select the receiving socket, as in an SPI.
 const MARKER: u32 = 0x10;
 /// Added to the first word for [`Header::oversized`].
 const OVERSIZED: u32 = 0x20;

@@ -27,7 +27,7 @@ enum Addresses {
 }
 
 impl Addresses {
-    fn of(from: IpAddr, to: IpAddr) -> Option<Self> {
+    fn new(from: IpAddr, to: IpAddr) -> Option<Self> {
         match (from, to) {
             (IpAddr::V4(from), IpAddr::V4(to)) => Some(Self::V4([from.octets(), to.octets()])),
             (IpAddr::V6(from), IpAddr::V6(to)) => Some(Self::V6([from.octets(), to.octets()])),
@@ -89,7 +89,7 @@ pub fn split(
     if datagram.len() > DATAGRAM_MAX {
         return None;
     }
-    let addresses = Addresses::of(from.ip(), to.ip())?;
+    let addresses = Addresses::new(from.ip(), to.ip())?;
     let id = u32::from_be_bytes(*datagram.last_chunk()?);
     let total = UDP_HEADER + datagram.len();
     let mut udp = [0; UDP_HEADER];
@@ -102,10 +102,10 @@ pub fn split(
     let sum = if sum == [0; 2] { [0xff; 2] } else { sum };
     udp[6..].copy_from_slice(&sum);
 
-    let room = UDP_HEADER + limit.clamp(FRAGMENT_HEADER, DATAGRAM_MAX);
-    let room = if from.is_ipv6() { room - FRAGMENT_HEADER } else { room };
+    let capacity = UDP_HEADER + limit.clamp(FRAGMENT_HEADER, DATAGRAM_MAX);
+    let capacity = if from.is_ipv6() { capacity - FRAGMENT_HEADER } else { capacity };
     // Offsets count in units of eight bytes.
-    let step = room & !7;
+    let step = capacity & !7;
     let mut first = None;
     out.clear();
     for start in (0..total).step_by(step) {
@@ -157,10 +157,10 @@ mod tests {
             let (ip, headers, id, addresses): (usize, usize, Range<usize>, Range<usize>) =
                 if v6 { (40, 48, 44..48, 8..40) } else { (20, 20, 4..6, 12..20) };
             prop_assert!(length <= ip + 8 + limit && length > ip + limit);
-            let mut whole = Vec::new();
+            let mut joined = Vec::new();
             for packet in out.chunks(length) {
-                let more = whole.len() + packet.len() - headers < 8 + datagram.len();
-                let (offset, more) = (whole.len() as u16, u16::from(more));
+                let more = joined.len() + packet.len() - headers < 8 + datagram.len();
+                let (offset, more) = (joined.len() as u16, u16::from(more));
                 prop_assert_eq!(&packet[id.clone()], &out[id.clone()]);
                 if v6 {
                     prop_assert_eq!(usize::from(get16(packet, 4)), packet.len() - 40);
@@ -171,12 +171,12 @@ mod tests {
                     prop_assert_eq!(naive(&packet[..20]), 0xffff);
                     prop_assert_ne!(get16(packet, 4), 0);
                 }
-                whole.extend_from_slice(&packet[headers..]);
+                joined.extend_from_slice(&packet[headers..]);
             }
-            prop_assert_eq!(&whole[8..], &datagram[..]);
-            prop_assert_eq!((get16(&whole, 0), get16(&whole, 2)), (61_000, 4500));
-            prop_assert_eq!(usize::from(get16(&whole, 4)), whole.len());
-            let summed = [&out[addresses], &[0, UDP][..], &whole[4..6], &whole[..]].concat();
+            prop_assert_eq!(&joined[8..], &datagram[..]);
+            prop_assert_eq!((get16(&joined, 0), get16(&joined, 2)), (61_000, 4500));
+            prop_assert_eq!(usize::from(get16(&joined, 4)), joined.len());
+            let summed = [&out[addresses], &[0, UDP][..], &joined[4..6], &joined[..]].concat();
             prop_assert_eq!(naive(&summed), 0xffff);
         }
     }

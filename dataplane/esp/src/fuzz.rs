@@ -25,13 +25,15 @@ pub fn packets(mut data: &[u8]) {
     let suite = if suite % 2 == 0 { Suite::Aes256Gcm } else { Suite::Chacha20Poly1305 };
     let (sealing, opening) = (SealingKey::new(suite, &KEYS), OpeningKey::new(suite, &KEYS));
     let mut window = Window::new();
-    let mut came = Vec::new();
+    let mut accepted = Vec::new();
     while let [kind, length, rest @ ..] = data {
         let (part, rest) = rest.split_at(usize::from(*length).min(rest.len()));
         data = rest;
-        let sealed = kind % 2 == 1;
+        let is_authentic = kind % 2 == 1;
         let mut datagram = match part.split_first_chunk() {
-            Some((sequence, text)) if sealed => seal(&sealing, u64::from_be_bytes(*sequence), text),
+            Some((sequence, text)) if is_authentic => {
+                seal(&sealing, u64::from_be_bytes(*sequence), text)
+            }
             _ => part.to_vec(),
         };
         let Ok(header) = wire::parse(&datagram) else { continue };
@@ -41,18 +43,18 @@ pub fn packets(mut data: &[u8]) {
         }
         match wire::open(&opening, sequence, &mut datagram) {
             Ok(opened) => {
-                assert!(sealed, "forged");
+                assert!(is_authentic, "forged");
                 assert!(opened.vni < 1 << 24);
                 assert!(opened.frame.start == HEADROOM && opened.frame.len() >= INNER_MIN);
                 assert!(opened.frame.end < datagram.len());
             }
             // The packet is still authentic, so its sequence number is consumed.
-            Err(Reason::Inner) => assert!(sealed, "forged"),
+            Err(Reason::Inner) => assert!(is_authentic, "forged"),
             Err(_) => continue,
         }
         assert!(window.accept(sequence) && !window.accept(sequence));
-        assert!(!came.contains(&sequence), "{sequence} came twice");
-        came.push(sequence);
+        assert!(!accepted.contains(&sequence), "{sequence} was accepted twice");
+        accepted.push(sequence);
     }
 }
 
@@ -60,7 +62,7 @@ fn seal(key: &SealingKey, sequence: u64, text: &[u8]) -> Vec<u8> {
     let (spi, sequence) = (spi().get().to_be_bytes(), sequence.to_be_bytes());
     let mut datagram = [&spi[..], &sequence[4..], &[1; 8], text].concat();
     let tag = key.seal([1; 8], &[&spi[..], &sequence].concat(), &mut datagram[16..]);
-    datagram.extend_from_slice(&tag.expect("sealed"));
+    datagram.extend_from_slice(&tag.expect("encryption succeeds"));
     datagram
 }
 
@@ -72,17 +74,17 @@ fn spi() -> Spi {
 #[must_use]
 pub fn examples() -> Vec<Vec<u8>> {
     let mut packet = [0; 200];
-    let sealed = |keys: &KeyMaterial, packet: &mut [u8]| {
+    let encrypt = |keys: &KeyMaterial, packet: &mut [u8]| {
         let key = SealingKey::new(Suite::Aes256Gcm, keys);
-        wire::seal(&key, spi(), 1, 4096, packet, 60).expect("sealed")
+        wire::seal(&key, spi(), 1, 4096, packet, 60).expect("encryption succeeds")
     };
-    let length = sealed(&KEYS, &mut packet);
+    let length = encrypt(&KEYS, &mut packet);
     let mut text = packet[16..length].to_vec();
     let key = OpeningKey::new(Suite::Aes256Gcm, &KEYS);
     let aad = [&spi().get().to_be_bytes()[..], &1_u64.to_be_bytes()].concat();
-    let text = key.open(1_u64.to_be_bytes(), &aad, &mut text).expect("opened");
+    let text = key.open(1_u64.to_be_bytes(), &aad, &mut text).expect("decryption succeeds");
     // The raw packet uses another key, because a raw packet that authenticates counts as forged.
-    let length = sealed(&KeyMaterial { key: [8; 32], ..KEYS }, &mut packet);
+    let length = encrypt(&KeyMaterial { key: [8; 32], ..KEYS }, &mut packet);
     let part = |kind: u8, part: &[u8]| [&[kind, part.len() as u8], part].concat();
     let numbered = |number: u64| part(1, &[&number.to_be_bytes()[..], text].concat());
     let numbers = [1, 3, 2, 2, 8195, 4, 3, 1 << 32, u64::MAX];
@@ -119,9 +121,11 @@ pub fn envelopes(data: &[u8]) {
 #[must_use]
 pub fn envelope_examples() -> Vec<Vec<u8>> {
     let key = SealingKey::new(Suite::Aes256Gcm, &KeyMaterial { key: [8; 32], ..KEYS });
-    let mut datagram = vec![0; envelope::LEN + wire::sealed_len(60)];
-    wire::seal_relayed(&key, spi(), 1, 4096, &mut datagram[envelope::LEN..], 60).expect("room");
-    envelope::wrap(&key, spi(), 2, NodeNumber::MIN, &mut datagram).expect("room");
+    let mut datagram = vec![0; envelope::LEN + wire::packet_len(60)];
+    wire::seal_relayed(&key, spi(), 1, 4096, &mut datagram[envelope::LEN..], 60)
+        .expect("the buffer is large enough");
+    envelope::wrap(&key, spi(), 2, NodeNumber::MIN, &mut datagram)
+        .expect("the buffer is large enough");
     let (kind, sent) = (crate::echo::Kind::Request, std::time::Duration::from_secs(1));
     let echo = Echo { kind, relay: Some(NodeNumber::MIN), sent };
     vec![datagram[envelope::LEN..].to_vec(), datagram, echo.encode().to_vec()]
@@ -173,7 +177,7 @@ pub fn super_frames() -> Vec<Vec<u8>> {
 /// Seed inputs for coalescing: the segments of [`super_frames`], each prefixed with a length byte.
 #[must_use]
 pub fn segments() -> Vec<Vec<u8>> {
-    let cut = |frame: &Vec<u8>| {
+    let split = |frame: &Vec<u8>| {
         let hdr = VnetHdr::parse(frame).expect("a header");
         let segmenter = Segmenter::new(&hdr, &frame[VnetHdr::LEN..]).expect("a super-frame");
         let mut all = Vec::new();
@@ -184,5 +188,5 @@ pub fn segments() -> Vec<Vec<u8>> {
         }
         all
     };
-    super_frames().iter().skip(1).step_by(2).map(cut).collect()
+    super_frames().iter().skip(1).step_by(2).map(split).collect()
 }

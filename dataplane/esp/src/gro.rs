@@ -57,7 +57,7 @@ impl Default for Limits {
 
 /// The batch is full, and must be drained before it takes another frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("no room in this batch")]
+#[error("the batch is full")]
 pub struct Full;
 
 /// Coalesces the frames of one batch.
@@ -372,8 +372,8 @@ impl Group {
                 // With DF the id has no meaning (RFC 6864), and some senders use a fixed id.
                 let step = get16(frame, 4).wrapping_sub(get16(header, 4));
                 if step != self.count as u16 || fixed_id {
-                    let may = fixed_id || self.count == 1;
-                    if !(may && step == 0 && header[6] & 0x40 != 0) {
+                    let may_be_fixed = fixed_id || self.count == 1;
+                    if !(may_be_fixed && step == 0 && header[6] & 0x40 != 0) {
                         return None;
                     }
                     fixed_id = true;
@@ -474,7 +474,7 @@ pub fn fuzz(data: &[u8]) {
                 frame.extend(&data[place.start as usize..place.end as usize]);
             }
             let segmenter = crate::gso::Segmenter::new(&output.vnet, &frame);
-            assert_eq!(segmenter.expect("what was joined").count(), output.frames());
+            assert_eq!(segmenter.expect("a merged frame is valid").count(), output.frames());
         }
     });
     assert_eq!(pushed, 0);

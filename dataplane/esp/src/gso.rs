@@ -6,7 +6,7 @@ use crate::vnet::{Gso, VnetHdr};
 
 /// A frame that does not match its `virtio_net_hdr`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the frame is not what its virtio_net_hdr says")]
+#[error("the frame does not match its virtio_net_hdr")]
 pub struct Malformed;
 
 /// One frame from a TAP, and the plan for segmenting it.
@@ -96,7 +96,7 @@ impl<'a> Segmenter<'a> {
     /// The Ethernet header, with which every segment starts.
     #[must_use]
     pub fn ethernet(&self) -> &'a [u8; ETHERNET] {
-        self.frame.first_chunk().expect("no shorter frame was taken")
+        self.frame.first_chunk().expect("`new` rejects shorter frames")
     }
 
     /// Writes the inner frame of segment `index` to the start of `out` and returns its length. The

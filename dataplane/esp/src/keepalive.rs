@@ -14,7 +14,7 @@ use crate::SaId;
 const INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
 /// The interval grows by this much with each peer, which keeps the rate near 100 a second.
 const PER_PEER: Duration = Duration::from_millis(10);
-/// The most keepalives in one tick. A router may limit the rate of new NAT mappings.
+/// The maximum number of keepalives in one tick. A router may limit the rate of new NAT mappings.
 const BURST_MAX: usize = 64;
 /// The source port is given up when no peer's packet arrives for two intervals plus this time.
 const GRACE: Duration = Duration::from_secs(2);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_port_changes_until_a_peer_is_heard() {
+    fn the_port_changes_until_a_peer_answers() {
         let due = run(3, 30_000, |_| IDLE, |at| !(2500..10_000).contains(&at));
         let changes: Vec<_> = due.into_iter().filter(|(_, due)| due.new_port).collect();
         assert_eq!(times(&changes), [6000, 10_000]);

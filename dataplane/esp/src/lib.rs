@@ -13,7 +13,7 @@
 //! - [`vnet`], [`gso`], [`gro`], [`checksum`]: segmentation and coalescing of a TAP's frames.
 //! - [`fragment`]: the IP fragments of a packet that exceeds the path MTU.
 //! - [`keys`]: key agreement and rotation for each pair of nodes.
-//! - [`routes`]: the way to each peer behind NAT; [`keepalive`]: keeping NAT mappings open.
+//! - [`routes`]: the route to each peer behind NAT; [`keepalive`]: keeping NAT mappings open.
 //! - [`envelope`]: what a relay forwards; [`relay`]: the choice of a relay; [`echo`]: their probes.
 //! - [`tables`]: the packet process's configuration: peers, SAs and endpoints.
 //! - [`view`]: the encrypted endpoints and the peers that need keys, derived from a node's records.
@@ -24,6 +24,7 @@
 
 pub mod aead;
 pub mod checksum;
+mod deprecated;
 pub mod derive;
 pub mod echo;
 pub mod envelope;
@@ -44,9 +45,10 @@ pub mod view;
 pub mod vnet;
 pub mod wire;
 
+pub use deprecated::*;
 pub use gro::{Coalescer, Limits, Output, Place};
 pub use gso::Segmenter;
 pub use routes::{Route, Routes};
 pub use suite::{KeyMaterial, SaId, Suite};
-pub use tables::{Endpoint, Made, Peer, Queue, RxSa, Slot, Tables, TxSa};
+pub use tables::{Endpoint, KeyMetadata, Peer, Queue, RxSa, Slot, Tables, TxSa};
 pub use vnet::{Gso, VnetHdr};

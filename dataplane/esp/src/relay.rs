@@ -41,7 +41,7 @@ struct Candidate {
     /// When the last of these probes was sent.
     won: Option<Duration>,
     /// Until this time, a shorter round trip is no reason to switch to this relay.
-    held: Duration,
+    held_until: Duration,
 }
 
 /// The relay in use.
@@ -84,11 +84,17 @@ impl Choice {
     /// Sets the relays among which to choose. If none works, all are probed at the next tick, since
     /// whatever changed the tables may have helped.
     pub fn set_relays(&mut self, relays: &[NodeNumber]) {
-        self.candidates.retain(|known| relays.contains(&known.node));
+        self.candidates.retain(|candidate| relays.contains(&candidate.node));
         for &node in relays {
-            if self.candidates.iter().all(|known| known.node != node) {
-                let held = Duration::ZERO;
-                self.candidates.push(Candidate { node, probed: None, wins: 0, won: None, held });
+            if self.candidates.iter().all(|candidate| candidate.node != node) {
+                let held_until = Duration::ZERO;
+                self.candidates.push(Candidate {
+                    node,
+                    probed: None,
+                    wins: 0,
+                    won: None,
+                    held_until,
+                });
             }
         }
         self.current.take_if(|current| !relays.contains(&current.node));
@@ -112,7 +118,7 @@ impl Choice {
     /// When the relay in use was last probed.
     fn probed(&self) -> Option<Duration> {
         let relay = self.relay()?;
-        self.candidates.iter().find(|known| known.node == relay)?.probed
+        self.candidates.iter().find(|candidate| candidate.node == relay)?.probed
     }
 
     /// Returns the relays to probe now. `sent` is when a packet last went to the peer.
@@ -125,16 +131,18 @@ impl Choice {
             self.state = State::Searching { since: now, next: now };
         }
         let due = match self.state {
-            State::Working => self.routine(now, sent),
+            State::Working => self.routine_probes(now, sent),
             State::Searching { next, .. } if now < next => Vec::new(),
             State::Searching { since, .. } => {
                 let pause = (now.saturating_sub(since) / 4).clamp(PERIOD, SEARCH_PERIOD_MAX);
                 self.state = State::Searching { since, next: now + pause };
-                self.candidates.iter().map(|known| known.node).collect()
+                self.candidates.iter().map(|candidate| candidate.node).collect()
             }
         };
-        for known in self.candidates.iter_mut().filter(|known| due.contains(&known.node)) {
-            known.probed = Some(now);
+        for candidate in
+            self.candidates.iter_mut().filter(|candidate| due.contains(&candidate.node))
+        {
+            candidate.probed = Some(now);
         }
         if let Some(current) = self.current.as_mut().filter(|it| due.contains(&it.node)) {
             current.unanswered.get_or_insert(now);
@@ -143,7 +151,7 @@ impl Choice {
     }
 
     /// The probes that are due while the relay in use works.
-    fn routine(&mut self, now: Duration, sent: Option<Duration>) -> Vec<NodeNumber> {
+    fn routine_probes(&mut self, now: Duration, sent: Option<Duration>) -> Vec<NodeNumber> {
         let probed = self.probed();
         let Some(current) = &self.current else { return Vec::new() };
         let busy = sent > probed || current.unanswered.is_some();
@@ -152,7 +160,8 @@ impl Choice {
             return Vec::new();
         }
         self.probes = self.probes.wrapping_add(1);
-        let others = self.candidates.iter().filter(|it| it.node != current.node && it.held <= now);
+        let others =
+            self.candidates.iter().filter(|it| it.node != current.node && it.held_until <= now);
         // A relay whose last probe was nearer goes first, and else the one that has waited longest.
         let other = others.min_by_key(|it| (it.won.is_none() || it.won != it.probed, it.probed));
         let other = other.filter(|_| self.probes.is_multiple_of(COMPARE_EVERY));
@@ -161,17 +170,18 @@ impl Choice {
 
     /// Records the reply to the probe that was sent through `relay` at the time `sent`.
     pub fn answered(&mut self, now: Duration, relay: NodeNumber, sent: Duration) {
-        let Some(known) = self.candidates.iter_mut().find(|known| known.node == relay) else {
+        let Some(candidate) = self.candidates.iter_mut().find(|candidate| candidate.node == relay)
+        else {
             return;
         };
         // The reply is to a probe of an earlier process, which had another clock.
-        let Some(probed) = known.probed.filter(|probed| sent <= *probed) else { return };
-        let took = now.saturating_sub(sent);
+        let Some(probed) = candidate.probed.filter(|probed| sent <= *probed) else { return };
+        let sample = now.saturating_sub(sent);
         let unanswered = (sent < probed).then_some(sent + PERIOD);
         let takes_over = match (&mut self.current, self.state) {
             (Some(current), _) if current.node == relay => {
-                let before = current.round_trip.unwrap_or(took);
-                current.round_trip = Some(took.min((before * 15 + took) / 16));
+                let before = current.round_trip.unwrap_or(sample);
+                current.round_trip = Some(sample.min((before * 15 + sample) / 16));
                 if current.unanswered.is_some_and(|since| since <= sent + PERIOD) {
                     (current.unanswered, self.state) = (unanswered, State::Working);
                 }
@@ -180,24 +190,24 @@ impl Choice {
             (None, _) => true,
             (Some(_), State::Searching { since, .. }) => sent >= since,
             (Some(current), State::Working) => {
-                let nearer = |usual: Duration| took + GAIN_MIN.max(usual / 4) <= usual;
-                let wins = known.held <= now && current.round_trip.is_some_and(nearer);
-                known.wins = if wins { known.wins + 1 } else { 0 };
-                known.won = wins.then_some(probed);
-                known.wins >= WINS
+                let nearer = |baseline: Duration| sample + GAIN_MIN.max(baseline / 4) <= baseline;
+                let wins = candidate.held_until <= now && current.round_trip.is_some_and(nearer);
+                candidate.wins = if wins { candidate.wins + 1 } else { 0 };
+                candidate.won = wins.then_some(probed);
+                candidate.wins >= WINS
             }
         };
         if !takes_over {
             return;
         }
         let failed = self.relay().filter(|_| !self.works());
-        for known in &mut self.candidates {
-            (known.wins, known.won) = (0, None);
-            if Some(known.node) == failed {
-                known.held = now + HOLD;
+        for candidate in &mut self.candidates {
+            (candidate.wins, candidate.won) = (0, None);
+            if Some(candidate.node) == failed {
+                candidate.held_until = now + HOLD;
             }
         }
-        self.current = Some(Current { node: relay, round_trip: Some(took), unanswered });
+        self.current = Some(Current { node: relay, round_trip: Some(sample), unanswered });
         self.state = State::Working;
     }
 }

@@ -77,11 +77,11 @@ impl Window {
         }
         let (word, bit) = bit_position(sequence);
         if sequence > self.top {
-            let behind = core::mem::replace(&mut self.top, sequence);
+            let old_top = core::mem::replace(&mut self.top, sequence);
             // The numbers that leave the window share their bits with those that enter it. `top`
             // must move before the bits are cleared, or a kill in between would allow replays.
             compiler_fence(Ordering::SeqCst);
-            self.clear(behind, sequence);
+            self.clear(old_top, sequence);
         }
         self.words[word] |= bit;
         true
@@ -159,10 +159,10 @@ mod tests {
         for ahead in [1, 2, 63, 64, 65, 1000, 8191, 8192, 8193, 20_000] {
             let mut window = Window::new();
             assert!(received().all(|sequence| window.accept(sequence)));
-            let behind = window.top;
-            window.top = behind + ahead;
+            let old_top = window.top;
+            window.top = old_top + ahead;
             assert!(received().all(|sequence| !window.check(sequence)));
-            window.clear(behind, behind + ahead);
+            window.clear(old_top, old_top + ahead);
             assert!(received().all(|sequence| !window.check(sequence)));
         }
     }

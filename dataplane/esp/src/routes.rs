@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{envelope, packet::ETHERNET, wire};
 
-/// The most relays among which a node chooses.
+/// The maximum number of relays among which a node chooses.
 pub const RELAYS_MAX: usize = 16;
 
 /// Where the packets for a peer are sent.
@@ -41,7 +41,7 @@ impl Route {
     #[must_use]
     pub fn datagram_len(self, mtu: Mtu) -> usize {
         let wrapping = if self == Self::Relayed { envelope::LEN } else { 0 };
-        wrapping + wire::sealed_len(ETHERNET + mtu.get() as usize)
+        wrapping + wire::packet_len(ETHERNET + mtu.get() as usize)
     }
 }
 

@@ -114,7 +114,7 @@ pub struct Peer {
     #[serde(default)]
     pub bpf_rx: Vec<RxSa>,
     /// The keyring's metadata about the outbound keys. Packet processing does not use it.
-    pub made: Made,
+    pub made: KeyMetadata,
 }
 
 impl Peer {
@@ -132,7 +132,7 @@ impl Peer {
 /// The metadata that the keyring needs to resume a pair's keys after meshd restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Made {
+pub struct KeyMetadata {
     /// When the keys were agreed on, in seconds since boot.
     pub at_secs: u64,
     /// The revision of the records at that time. Rotations requested up to this revision are done.
@@ -169,3 +169,7 @@ pub struct Tables {
     #[serde(default)]
     pub routes: Routes,
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `KeyMetadata`")]
+pub type Made = KeyMetadata;

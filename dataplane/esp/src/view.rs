@@ -91,9 +91,9 @@ impl View {
         let can_relay = |peer: &&Peer| {
             !peer.tx.is_empty() && peer.made.peer.is_some_and(|it| it.backend == BackendKind::User)
         };
-        let able: BTreeSet<_> = peers.iter().filter(can_relay).map(|peer| peer.node).collect();
+        let capable: BTreeSet<_> = peers.iter().filter(can_relay).map(|peer| peer.node).collect();
         let mut routes = self.routes.clone();
-        routes.relays.retain(|relay| able.contains(relay));
+        routes.relays.retain(|relay| capable.contains(relay));
         routes.relays.truncate(RELAYS_MAX);
         Tables { node, ingress: self.ingress, peers, endpoints: self.endpoints.clone(), routes }
     }
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn only_two_outbound_only_nodes_that_are_no_neighbours_need_a_relay() {
+    fn only_two_outbound_only_nodes_that_are_not_neighbours_need_a_relay() {
         use Route::{Announced, Learned, Neighbour, Relayed};
         let ingress = [network(5, true, true)];
         let home = behind_nat(3, &[4], &ingress);
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_of_an_unknown_node_is_kept_and_waited_for() {
+    fn an_endpoint_of_an_unknown_node_is_listed_but_needs_no_keys_yet() {
         let view = View::new(number(1), &records(&[network(2, true, false)], &[endpoint(9, 2, 8)]));
         assert_eq!((view.endpoints.len(), view.wanted.len()), (1, 0));
     }

@@ -28,7 +28,7 @@ pub const INNER_MIN: usize = 14;
 /// The longest inner frame that a UDP datagram over IPv4 can carry.
 pub const INNER_MAX: usize = ((DATAGRAM_MAX - TEXT - TAG_LEN) & !3) - TRAILER - TUNNEL;
 /// The shortest packet.
-pub const SEALED_MIN: usize = sealed_len(INNER_MIN);
+pub const PACKET_MIN: usize = packet_len(INNER_MIN);
 /// The highest sequence number that [`seal`] accepts. Keys are replaced long before that, at
 /// [`SEQUENCE_REPLACE`].
 pub const SEQUENCE_MAX: u64 = 1 << 44;
@@ -66,11 +66,11 @@ pub enum SealError {
 /// Why a received datagram was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Error)]
 pub enum Reason {
-    /// A single byte that keeps a NAT mapping alive (RFC 3948 section 2.3). This is not a fault.
+    /// A single byte that keeps a NAT mapping alive (RFC 3948 section 2.3). This is not an error.
     #[error("a NAT keepalive")]
     Keepalive,
     /// The datagram is too short or too long, or its length is not a multiple of four bytes.
-    #[error("a length that no packet has")]
+    #[error("an invalid packet length")]
     Length,
     /// The SPI is below 256. An SPI of 0 marks an IKE message (RFC 3948 section 2.2).
     #[error("a reserved SPI")]
@@ -80,7 +80,7 @@ pub enum Reason {
     Forged,
     /// The packet is authentic, but its padding is invalid, or it does not hold an Ethernet frame
     /// in VXLAN addressed to our UDP port.
-    #[error("what was sealed is no VXLAN packet of ours")]
+    #[error("the decrypted payload is not a valid VXLAN packet")]
     Inner,
 }
 
@@ -106,12 +106,12 @@ pub struct Opened {
 
 /// The length of the packet that carries an inner frame of `inner_len` bytes.
 #[must_use]
-pub const fn sealed_len(inner_len: usize) -> usize {
+pub const fn packet_len(inner_len: usize) -> usize {
     TEXT + (TUNNEL + inner_len + TRAILER).next_multiple_of(4) + TAG_LEN
 }
 
 /// Encrypts the inner frame at `packet[HEADROOM..][..inner_len]` in place, and returns the length
-/// of the resulting packet, [`sealed_len`]. Only the low 24 bits of `vni` are used.
+/// of the resulting packet, [`packet_len`]. Only the low 24 bits of `vni` are used.
 ///
 /// The sequence number is also the IV: **never pass the same number twice with the same key**, even
 /// if the first packet was not sent.
@@ -161,7 +161,7 @@ fn encrypt(
     if !(INNER_MIN..=INNER_MAX).contains(&inner_len) {
         return Err(SealError::Length);
     }
-    let length = sealed_len(inner_len);
+    let length = packet_len(inner_len);
     let packet = packet.get_mut(..length).ok_or(SealError::Length)?;
     let (head, rest) = packet.split_at_mut(HEADROOM);
     head[..4].copy_from_slice(&spi.get().to_be_bytes());
@@ -181,8 +181,8 @@ fn encrypt(
     trailer[padding] = padding as u8;
     trailer[padding + 1] = UDP;
     let (text, tag) = packet[TEXT..].split_at_mut(length - TEXT - TAG_LEN);
-    let sealed = key.seal(sequence.to_be_bytes(), &aad(spi, sequence), text);
-    tag.copy_from_slice(&sealed.ok_or(SealError::Length)?);
+    let computed = key.seal(sequence.to_be_bytes(), &aad(spi, sequence), text);
+    tag.copy_from_slice(&computed.ok_or(SealError::Length)?);
     Ok(length)
 }
 
@@ -198,7 +198,7 @@ pub fn parse(datagram: &[u8]) -> Result<Header, Reason> {
         return Err(Reason::Length);
     };
     let spi = Spi::new(spi.into()).map_err(|_| Reason::Reserved)?;
-    if !(SEALED_MIN..=DATAGRAM_MAX).contains(&datagram.len()) || !datagram.len().is_multiple_of(4) {
+    if !(PACKET_MIN..=DATAGRAM_MAX).contains(&datagram.len()) || !datagram.len().is_multiple_of(4) {
         return Err(Reason::Length);
     }
     Ok(Header { spi, sequence_low: sequence })
@@ -247,6 +247,16 @@ fn word(datagram: &[u8], at: usize) -> Option<u32> {
     datagram.get(at..)?.first_chunk().map(|bytes| u32::from_be_bytes(*bytes))
 }
 
+#[doc(hidden)]
+#[deprecated(note = "use `PACKET_MIN`")]
+pub const SEALED_MIN: usize = PACKET_MIN;
+
+#[doc(hidden)]
+#[deprecated(note = "use `packet_len`")]
+pub const fn sealed_len(inner_len: usize) -> usize {
+    packet_len(inner_len)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -264,27 +274,28 @@ mod tests {
         (0..length).map(|at| (at * 7) as u8).collect()
     }
 
-    fn sealed(suite: Suite, sequence: u64, frame: &[u8]) -> Vec<u8> {
+    fn encrypted(suite: Suite, sequence: u64, frame: &[u8]) -> Vec<u8> {
         let mut packet = vec![0xee; HEADROOM + frame.len() + TAILROOM];
         packet[HEADROOM..][..frame.len()].copy_from_slice(frame);
         let key = SealingKey::new(suite, &KEYS);
-        let length = seal(&key, spi(), sequence, VNI, &mut packet, frame.len()).expect("sealed");
+        let length = seal(&key, spi(), sequence, VNI, &mut packet, frame.len())
+            .expect("encryption succeeds");
         packet.truncate(length);
         packet
     }
 
     #[test]
-    fn a_packet_is_laid_out_as_the_rfcs_say() {
+    fn the_packet_layout_matches_the_rfcs() {
         let sequence = 0x0000_0003_89ab_cdef;
-        let packet = sealed(Suite::Aes256Gcm, sequence, &frame(61));
+        let packet = encrypted(Suite::Aes256Gcm, sequence, &frame(61));
         assert_eq!(packet[..8], [0x12, 0x34, 0x56, 0x78, 0x89, 0xab, 0xcd, 0xef]);
         assert_eq!(packet[8..16], sequence.to_be_bytes());
-        assert_eq!(packet.len(), sealed_len(61));
+        assert_eq!(packet.len(), packet_len(61));
 
         let key = OpeningKey::new(Suite::Aes256Gcm, &KEYS);
         let mut text = packet[16..].to_vec();
         let text = key.open(sequence.to_be_bytes(), &aad(spi(), sequence), &mut text);
-        let text = text.expect("opened");
+        let text = text.expect("decryption succeeds");
         // Ports, length, no checksum; the VNI.
         assert_eq!(text[..8], [0x12, 0xb6, 0x12, 0xb6, 0, 77, 0, 0]);
         assert_eq!(text[8..16], [8, 0, 0, 0, 0xab, 0xcd, 0xef, 0]);
@@ -298,11 +309,11 @@ mod tests {
             let key = OpeningKey::new(suite, &KEYS);
             for length in (INNER_MIN..300).chain([1422, 8922, INNER_MAX - 1, INNER_MAX]) {
                 let frame = frame(length);
-                let mut packet = sealed(suite, 5, &frame);
+                let mut packet = encrypted(suite, 5, &frame);
                 assert!(packet.len() <= HEADROOM + length + TAILROOM);
                 let header = Header { spi: spi(), sequence_low: 5 };
                 assert_eq!(parse(&packet), Ok(header));
-                let opened = open(&key, 5, &mut packet).expect("opened");
+                let opened = open(&key, 5, &mut packet).expect("decryption succeeds");
                 assert_eq!((opened.vni, &packet[opened.frame]), (VNI, &frame[..]));
             }
         }
@@ -311,7 +322,7 @@ mod tests {
     #[test]
     fn a_changed_bit_anywhere_is_refused() {
         for suite in SUITES {
-            let (key, packet) = (OpeningKey::new(suite, &KEYS), sealed(suite, 5, &frame(60)));
+            let (key, packet) = (OpeningKey::new(suite, &KEYS), encrypted(suite, 5, &frame(60)));
             for bit in 0..packet.len() * 8 {
                 let mut changed = packet.clone();
                 changed[bit / 8] ^= 1 << (bit % 8);

@@ -7,12 +7,12 @@ use mesh_types::{Mtu, NodeNumber, path::LinkResponse};
 
 /// The maximum number of peers with a low path MTU that are queried at once. No warning names the
 /// paths to further peers.
-const ASKED_MAX: usize = 8;
+const QUERIED_MAX: usize = 8;
 /// A node compares its MTU with the MTUs of this many other nodes.
 const COMPARED: usize = 3;
 /// ESP pads to four bytes, so a size that only encrypted probes found may be this much too low.
 const PADDING: u32 = 3;
-const ADAPTS: &str = "Tasks are told to send smaller packets";
+const MITIGATION: &str = "Tasks are told to send smaller packets";
 
 /// The path MTUs that this node has measured.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,7 +24,8 @@ pub struct Measured {
 }
 
 impl Measured {
-    pub fn nothing(mtu: Mtu) -> Self {
+    /// Creates a measurement without any paths.
+    pub fn empty(mtu: Mtu) -> Self {
         Self { mtu, paths: BTreeMap::new() }
     }
 
@@ -52,12 +53,13 @@ impl Measured {
         Self { mtu, paths: reached.iter().filter_map(path).collect() }
     }
 
+    /// Whether the path MTU to `peer` is lower than the MTU of this node's link.
     pub fn has_low_mtu(&self, peer: NodeNumber) -> bool {
         self.paths.get(&peer).is_some_and(|carries| *carries < self.mtu)
     }
 
     /// The paths whose MTU is lower than the MTU of this node's link.
-    pub fn narrow(&self) -> impl Iterator<Item = (NodeNumber, Mtu)> {
+    pub fn low_mtu_paths(&self) -> impl Iterator<Item = (NodeNumber, Mtu)> {
         let paths = self.paths.iter().map(|(peer, carries)| (*peer, *carries));
         paths.filter(|(_, carries)| *carries < self.mtu)
     }
@@ -65,15 +67,15 @@ impl Measured {
     /// The size that this node's link really carries, if every path MTU is below the link's MTU.
     /// Needs at least two paths, because a single path does not show which end limits it.
     pub fn own_link(&self) -> Option<Mtu> {
-        let widest = self.paths.values().copied().max()?;
-        (self.paths.len() > 1 && widest < self.mtu).then_some(widest)
+        let largest = self.paths.values().copied().max()?;
+        (self.paths.len() > 1 && largest < self.mtu).then_some(largest)
     }
 
     /// The peers whose answers [`Measured::explain`] needs. With `compare`, a few peers are
     /// included whatever their path MTU, so that the links' MTUs can be compared.
     pub fn to_ask(&self, compare: bool) -> BTreeSet<NodeNumber> {
         let others = self.paths.keys().copied().take(if compare { COMPARED } else { 0 });
-        self.narrow().map(|(peer, _)| peer).take(ASKED_MAX).chain(others).collect()
+        self.low_mtu_paths().map(|(peer, _)| peer).take(QUERIED_MAX).chain(others).collect()
     }
 
     /// The warnings that node `own` reports. Omits the causes that a peer reports itself.
@@ -83,36 +85,36 @@ impl Measured {
         answers: &BTreeMap<NodeNumber, LinkResponse>,
         name: impl Fn(NodeNumber) -> String,
     ) -> Vec<String> {
-        let (mtu, me) = (self.mtu, name(own));
+        let (mtu, own_name) = (self.mtu, name(own));
         let within = |size: Mtu, carries: Mtu| size.get() <= carries.get() + PADDING;
         let peer_mtu_explains = |peer: NodeNumber, carries: Mtu| {
             answers.get(&peer).is_some_and(|answer| within(answer.mtu, carries))
         };
-        let asked: Vec<_> = self.narrow().take(ASKED_MAX).collect();
+        let queried: Vec<_> = self.low_mtu_paths().take(QUERIED_MAX).collect();
         // A peer that never answered is no evidence of loss: its own MTU may simply be that small.
-        let lost = asked
+        let lost = queried
             .iter()
             .any(|(peer, size)| answers.contains_key(peer) && !peer_mtu_explains(*peer, *size));
         if let Some(carries) = self.own_link().filter(|_| lost) {
             return vec![format!(
-                "the link of {me} carries {carries} bytes, though its MTU is {mtu}: larger packets \
-                 are lost. {ADAPTS}. Fix the link, or set its MTU to {carries}"
+                "the link of {own_name} carries {carries} bytes, though its MTU is {mtu}: larger \
+                 packets are lost. {MITIGATION}. Fix the link, or set its MTU to {carries}"
             )];
         }
         let mut warnings = Vec::new();
-        let wider: Vec<_> = answers.values().map(|it| it.mtu).filter(|it| *it > mtu).collect();
-        if let Some(others) = wider.iter().min().filter(|_| wider.len() * 2 > answers.len()) {
+        let larger: Vec<_> = answers.values().map(|it| it.mtu).filter(|it| *it > mtu).collect();
+        if let Some(others) = larger.iter().min().filter(|_| larger.len() * 2 > answers.len()) {
             warnings.push(format!(
-                "the link of {me} carries {mtu} bytes, as its MTU says, and those of other nodes \
-                 {others}. {ADAPTS}. Give all nodes the same MTU"
+                "the link of {own_name} carries {mtu} bytes, which is its MTU, but other nodes' \
+                 links carry {others}. {MITIGATION}. Give all nodes the same MTU"
             ));
         }
         let mut paths: BTreeMap<(Mtu, bool), Vec<String>> = BTreeMap::new();
-        for (peer, carries) in asked {
+        for (peer, carries) in queried {
             // If the peer answers, the end with the lower node number reports the path. A peer
             // whose own link is the cause always reports that itself.
             let peer_reports = answers.get(&peer).is_some_and(|answer| {
-                peer < own || answer.carries.is_some_and(|its| within(its, carries))
+                peer < own || answer.carries.is_some_and(|limit| within(limit, carries))
             });
             if !peer_reports && !peer_mtu_explains(peer, carries) {
                 paths.entry((carries, answers.contains_key(&peer))).or_default().push(name(peer));
@@ -122,15 +124,15 @@ impl Measured {
             let peers = peers.join(", ");
             if !answered {
                 return format!(
-                    "the path between {me} and {peers} carries {carries} bytes, and the MTU of \
-                     {me} is {mtu}; that of the other end is not known. {ADAPTS}. Compare the \
-                     MTUs, then look at the links, tunnels and routers on the way"
+                    "the path between {own_name} and {peers} carries {carries} bytes, and the MTU \
+                     of {own_name} is {mtu}; the MTU of the other end is unknown. {MITIGATION}. \
+                     Compare the MTUs, then check the links, tunnels and routers on the way"
                 );
             }
             format!(
-                "the path between {me} and {peers} carries {carries} bytes, though the MTU is \
-                 {mtu}: larger packets are lost. {ADAPTS}. Look at the links, tunnels and routers \
-                 on the way"
+                "the path between {own_name} and {peers} carries {carries} bytes, though the MTU \
+                 is {mtu}: larger packets are lost. {MITIGATION}. Check the links, tunnels and \
+                 routers on the way"
             )
         }));
         warnings
@@ -164,9 +166,9 @@ mod tests {
     fn warnings(mtus: &[u32], carries: impl Fn(u64, u64) -> u32) -> Vec<String> {
         let nodes = || (1..).zip(mtus.iter().copied());
         let measured = |(own, size): (u64, u32)| {
-            let path = |(peer, its): (u64, u32)| {
+            let path = |(peer, other): (u64, u32)| {
                 let carries = carries(own.min(peer), own.max(peer));
-                (number(peer), mtu(carries.min(its).min(size)))
+                (number(peer), mtu(carries.min(other).min(size)))
             };
             let paths = nodes().filter(|(peer, _)| *peer != own).map(path).collect();
             (number(own), Measured { mtu: mtu(size), paths })
@@ -174,8 +176,8 @@ mod tests {
         let all: BTreeMap<_, _> = nodes().map(measured).collect();
         let warnings = all.iter().flat_map(|(own, measured)| {
             let answer = |peer| {
-                let its: &Measured = &all[&peer];
-                (peer, LinkResponse { mtu: its.mtu, carries: its.own_link() })
+                let other: &Measured = &all[&peer];
+                (peer, LinkResponse { mtu: other.mtu, carries: other.own_link() })
             };
             let answers = measured.to_ask(true).into_iter().map(answer).collect();
             measured.explain(*own, &answers, |number| format!("n{number}"))
@@ -209,24 +211,24 @@ mod tests {
         let never = warnings_for(&or_last(silent(), BTreeMap::new()));
         assert!(matches!(&never[..], [one] if !one.contains("lost")), "{never:?}");
         let last = peers.map(|peer| (peer, LinkResponse { mtu: mtu(1500), carries: None }));
-        let kept = or_last(silent(), last.into());
-        assert_eq!(warnings_for(&kept), [""; 0]);
-        assert!(or_last(Vec::new(), kept).is_empty(), "who is not asked is forgotten");
+        let cached = or_last(silent(), last.into());
+        assert_eq!(warnings_for(&cached), [""; 0]);
+        assert!(or_last(Vec::new(), cached).is_empty(), "uncalled peers are dropped");
     }
 
     #[test]
     fn inner_sizes_are_converted_to_underlay_sizes() {
         let peer = number(2);
-        let of = |clear: Option<u32>, encrypted: Option<u32>| {
+        let path_mtu = |clear: Option<u32>, encrypted: Option<u32>| {
             let map = |size: Option<u32>| size.map(|size| (peer, mtu(size))).into_iter().collect();
             let measured =
                 Measured::new((mtu(1502), false), &[peer].into(), &map(clear), &map(encrypted));
             measured.paths.get(&peer).map(|carries| carries.get())
         };
-        assert_eq!(of(None, None), None);
-        assert_eq!(of(None, Some(1408)), Some(1502), "padding is no loss");
-        assert_eq!(of(Some(1272), Some(1228)), Some(1322), "clear probes are exact");
-        assert_eq!(of(Some(1452), Some(1228)), Some(1320), "only large ESP is lost");
-        assert_eq!(of(Some(1270), Some(1408)), Some(1320));
+        assert_eq!(path_mtu(None, None), None);
+        assert_eq!(path_mtu(None, Some(1408)), Some(1502), "padding does not lower the MTU");
+        assert_eq!(path_mtu(Some(1272), Some(1228)), Some(1322), "clear probes are exact");
+        assert_eq!(path_mtu(Some(1452), Some(1228)), Some(1320), "only large ESP is lost");
+        assert_eq!(path_mtu(Some(1270), Some(1408)), Some(1320));
     }
 }

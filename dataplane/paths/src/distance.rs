@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn a_series_of_slow_answers_raises_it_and_one_quick_answer_lowers_it() {
+    fn the_distance_rises_slowly_and_falls_at_once() {
         assert_eq!(after(&[1, 900, 900, 900]), Some(0));
         assert_eq!(after(&[1, 900, 310, 900, 900]), Some(300));
         assert_eq!(after(&[900, 900, 900, 900, 1]), Some(0));

@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 pub mod blame;
+mod deprecated;
 pub mod distance;
 pub mod loss;
 pub mod path_mtu;

@@ -103,7 +103,7 @@ impl Path {
 }
 
 #[test]
-fn loss_is_measured_and_its_warning_lasts_as_long_as_it_does() {
+fn loss_is_measured_and_reported_until_it_ends() {
     for (drops, round_trip) in [(8, 1..3), (8, 270..330), (15, 1..3), (40, 1..3)] {
         let (mut begins, mut ends, mut missed, mut sum) = (Vec::new(), Vec::new(), 0, 0.0);
         for seed in SEEDS {
@@ -137,7 +137,7 @@ fn slight_loss_gives_no_warning() {
 }
 
 #[test]
-fn repeated_outages_are_no_loss() {
+fn repeated_outages_do_not_count_as_loss() {
     for seed in SEEDS {
         let mut path = Path::new(seed, 1..3);
         for longest in [1000, 1000, 3000, 30_000].repeat(5) {
@@ -148,7 +148,7 @@ fn repeated_outages_are_no_loss() {
 }
 
 #[test]
-fn restarts_and_key_changes_that_cost_a_few_probes_are_no_loss() {
+fn restarts_and_key_changes_do_not_count_as_loss() {
     for seed in SEEDS {
         let mut path = Path::new(seed, 1..3);
         for _ in 0..6 {
@@ -170,7 +170,7 @@ fn a_burst_of_loss_gives_no_warning() {
 }
 
 #[test]
-fn late_and_reordered_answers_of_overloaded_machines_are_no_loss() {
+fn late_and_reordered_answers_do_not_count_as_loss() {
     for seed in SEEDS {
         let mut path = Path::new(seed, 1..2 + seed * 19);
         for longest in [500, 3000, 20_000].repeat(10) {

@@ -56,10 +56,10 @@ const TRIES: u8 = 3;
 /// searches of a full-size path reach that round.
 const PROOF_ANSWERS: u8 = 8;
 /// How long a result stays valid while the path carries traffic (RFC 8899, CONFIRMATION_TIMER).
-const CONFIRM: Duration = Duration::from_secs(2);
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a path with a low MTU is probed for a larger size (RFC 8899, PMTU_RAISE_TIMER). The
 /// interval is short because a warning depends on the result.
-const RAISE: Duration = Duration::from_secs(5);
+const RAISE_INTERVAL: Duration = Duration::from_secs(5);
 /// Routine checks send on average at most one probe in this time. Otherwise the number of probes in
 /// a cluster would grow with the square of its size.
 const PACE: Duration = Duration::from_millis(50);
@@ -122,7 +122,7 @@ struct Path {
 /// The state that all searches share.
 #[derive(Debug)]
 struct Shared {
-    want: u32,
+    max_size: u32,
     /// Sizes are multiples of this.
     step: u32,
     /// The most recently found limit, as long as some path still has it. Searches try it early,
@@ -148,12 +148,12 @@ pub struct PathMtus {
 }
 
 impl PathMtus {
-    /// Creates the state for a node without peers. `want` is the largest inner packet that the
+    /// Creates the state for a node without peers. `max_size` is the largest inner packet that the
     /// underlay's MTU allows.
     #[must_use]
-    pub fn new(want: Mtu) -> Self {
+    pub fn new(max_size: Mtu) -> Self {
         Self {
-            shared: Shared { want: want.get(), step: 1, hint: None, changed: false },
+            shared: Shared { max_size: max_size.get(), step: 1, hint: None, changed: false },
             paths: BTreeMap::new(),
             turn: (NodeNumber::MIN, Duration::ZERO),
             rechecked: None,
@@ -172,13 +172,13 @@ impl PathMtus {
     }
 
     /// Sets the largest size after the underlay's MTU has changed, and searches all paths again.
-    pub fn set_want(&mut self, want: Mtu) {
-        let want = want.get();
-        if std::mem::replace(&mut self.shared.want, want) == want {
+    pub fn set_max_size(&mut self, max_size: Mtu) {
+        let max_size = max_size.get();
+        if std::mem::replace(&mut self.shared.max_size, max_size) == max_size {
             return;
         }
         for path in self.paths.values_mut() {
-            path.found = path.found.map(|found| found.min(want));
+            path.found = path.found.map(|found| found.min(max_size));
             path.begin(&self.shared, false);
         }
     }
@@ -235,7 +235,7 @@ impl PathMtus {
     /// Whether the results of [`PathMtus::found`] may be reported: either none is uncertain, or
     /// some have been uncertain for too long to wait any more.
     #[must_use]
-    pub fn stands(&self, now: Duration) -> bool {
+    pub fn is_reportable(&self, now: Duration) -> bool {
         !self.may_be_stale()
             || self.uncertain_since.is_some_and(|at| now.saturating_sub(at) >= REPORT_DELAY_MAX)
     }
@@ -269,7 +269,7 @@ impl PathMtus {
     }
 
     fn begin_due_searches(&mut self, now: Duration) {
-        let want = self.shared.want;
+        let max_size = self.shared.max_size;
         let since = |at: Option<Duration>| at.map_or(Duration::MAX, |at| now.saturating_sub(at));
         let interval =
             RECHECK_INTERVAL.max(PACE * u32::try_from(self.paths.len()).unwrap_or(u32::MAX));
@@ -281,7 +281,7 @@ impl PathMtus {
         let mut due = Vec::new();
         for (number, path) in self.paths.iter_mut().filter(|(_, path)| path.reached) {
             // How long the result stays valid, and how many probes it takes to confirm it.
-            let (holds, probes) = match path.found {
+            let (validity, probes) = match path.found {
                 None => (ERROR_BACKOFF, 2 * TRIES),
                 Some(_) if path.failed_searches >= FAILED_SEARCHES_MAX => {
                     (ERROR_BACKOFF, 2 * TRIES)
@@ -290,13 +290,13 @@ impl PathMtus {
                     path.recheck(&self.shared);
                     continue;
                 }
-                Some(found) if found < want => (RAISE, 1 + 2 * TRIES),
+                Some(found) if found < max_size => (RAISE_INTERVAL, 1 + 2 * TRIES),
                 Some(_) if turn == Some(*number) => (Duration::ZERO, 1),
-                Some(_) if path.busy => (CONFIRM, 1),
+                Some(_) if path.busy => (CONFIRM_INTERVAL, 1),
                 Some(_) => continue,
             };
-            if path.search.is_none() && since(path.at) >= holds {
-                due.push((since(path.at).saturating_sub(holds), probes, path));
+            if path.search.is_none() && since(path.at) >= validity {
+                due.push((since(path.at).saturating_sub(validity), probes, path));
             }
         }
         // The longest overdue path goes first, so that no path starves.
@@ -317,7 +317,7 @@ impl PathMtus {
         if now.saturating_sub(at) < TURN {
             return None;
         }
-        let full_size = |path: &Path| path.reached && path.found == Some(self.shared.want);
+        let full_size = |path: &Path| path.reached && path.found == Some(self.shared.max_size);
         let mut full_size = self.paths.iter().filter(|(_, path)| full_size(path)).map(|(n, _)| *n);
         let next = full_size.clone().find(|number| *number > last).or_else(|| full_size.next());
         self.turn = (next.unwrap_or(last), now);
@@ -352,7 +352,7 @@ impl PathMtus {
 }
 
 impl Round {
-    fn of(sizes: impl IntoIterator<Item = u32>) -> Self {
+    fn new(sizes: impl IntoIterator<Item = u32>) -> Self {
         Self { sizes: sizes.into_iter().collect(), ..Self::default() }
     }
 
@@ -394,13 +394,13 @@ impl Round {
 
 impl Path {
     fn begin(&mut self, shared: &Shared, routine: bool) {
-        let Shared { want, step, .. } = *shared;
+        let Shared { max_size, step, .. } = *shared;
         let (round, fails) = match self.found {
-            Some(found) if found < want => {
-                (Round::of([found, want.min(found + step), want]), Some(found + step))
+            Some(found) if found < max_size => {
+                (Round::new([found, max_size.min(found + step), max_size]), Some(found + step))
             }
-            None if self.at.is_some() => (Round::of([BASE_MTU.min(want), want]), None),
-            _ => (Round::of([want]), None),
+            None if self.at.is_some() => (Round::new([BASE_MTU.min(max_size), max_size]), None),
+            _ => (Round::new([max_size]), None),
         };
         self.search = Some(Search { round, rounds: 0, fails, routine });
     }
@@ -415,12 +415,12 @@ impl Path {
     /// Evaluates a finished round, and either ends the search or starts the next round.
     fn finish_round(&mut self, now: Duration, shared: &mut Shared) {
         let Some(Search { round, rounds, fails: failed, .. }) = self.search.take() else { return };
-        let (want, step, passes) = (shared.want, shared.step, round.passes);
+        let (max_size, step, passes) = (shared.max_size, shared.step, round.passes);
         let above = |size: &u32| Some(*size) > passes;
         let fails = round.sizes.iter().copied().find(above).or(failed.filter(above));
         let exact = passes.is_some_and(|passes| fails == Some(passes + step));
         let over = match passes {
-            Some(size) => size >= want || exact && (passes == self.found || round.has_proved()),
+            Some(size) => size >= max_size || exact && (passes == self.found || round.has_proved()),
             None => fails.is_some_and(|fails| fails <= BASE_MTU),
         };
         // Flag the change after the first round, so that the other paths are searched in parallel.
@@ -430,7 +430,7 @@ impl Path {
         // If nothing passes, the size stays unchanged: the path may just be down for a moment.
         if over && passes.is_some() {
             self.found = passes;
-            shared.hint = passes.filter(|passes| *passes < want).or(shared.hint);
+            shared.hint = passes.filter(|passes| *passes < max_size).or(shared.hint);
         }
         if over || rounds >= ROUNDS_MAX {
             (self.at, self.busy) = (Some(now), false);
@@ -438,12 +438,12 @@ impl Path {
                 if passes.is_some() { 0 } else { self.failed_searches.saturating_add(1) };
             return;
         }
-        let (least, most) = (passes.unwrap_or(BASE_MTU), fails.unwrap_or(want));
+        let (low, high) = (passes.unwrap_or(BASE_MTU), fails.unwrap_or(max_size));
         let parts = if passes.is_some() { PARTS } else { 0 };
-        let spread = (0..=parts).map(|part| least + most.saturating_sub(least) * part / PARTS);
+        let spread = (0..=parts).map(|part| low + high.saturating_sub(low) * part / PARTS);
         let spread = spread.map(|size| size - size % step);
         let hinted = shared.hint.into_iter().flat_map(|hint| [hint, hint + step]);
-        let round = Round::of(spread.chain(hinted.filter(|size| (least..=most).contains(size))));
+        let round = Round::new(spread.chain(hinted.filter(|size| (low..=high).contains(size))));
         let round = Round { proves: exact, ..round };
         self.search = Some(Search { round, rounds: rounds + 1, fails, routine: false });
     }

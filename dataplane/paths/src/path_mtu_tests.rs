@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::probe::PERIOD;
 
-const WANT: u32 = 1450;
+const FULL_SIZE: u32 = 1450;
 
 fn number(number: u64) -> NodeNumber {
     NodeNumber::new(number).unwrap()
@@ -17,9 +17,9 @@ struct World {
     /// The real path MTU to each peer.
     passes: BTreeMap<NodeNumber, u32>,
     /// Every n-th probe is lost. 0 disables this loss.
-    lose: u64,
+    drop_every: u64,
     /// The percentage of probes that are lost at random, and the state of the random generator.
-    chance: (u64, u64),
+    random_loss: (u64, u64),
     sent: u64,
     round_trip: Duration,
     /// The answers on their way to a far node, each with its time of arrival.
@@ -27,18 +27,27 @@ struct World {
 }
 
 impl World {
-    fn new(peers: u64, want: u32, passes: u32) -> Self {
+    fn new(peers: u64, max_size: u32, passes: u32) -> Self {
         let passes: BTreeMap<_, _> = (1..=peers).map(|peer| (number(peer), passes)).collect();
-        let mut paths = PathMtus::new(Mtu::new(want).unwrap());
+        let mut paths = PathMtus::new(Mtu::new(max_size).unwrap());
         let all = passes.keys().copied().collect();
         paths.set_peers(&all, &all);
         let (now, round_trip, in_flight) = (Duration::ZERO, Duration::ZERO, Vec::new());
-        Self { paths, now, passes, lose: 0, chance: (0, 0), sent: 0, round_trip, in_flight }
+        Self {
+            paths,
+            now,
+            passes,
+            drop_every: 0,
+            random_loss: (0, 0),
+            sent: 0,
+            round_trip,
+            in_flight,
+        }
     }
 
     /// A world in which all paths were found to carry the full size a while ago.
     fn at_full_size(peers: u64) -> Self {
-        let mut world = Self::new(peers, WANT, WANT);
+        let mut world = Self::new(peers, FULL_SIZE, FULL_SIZE);
         world.wait(10);
         assert!(world.is_correct());
         world
@@ -57,8 +66,8 @@ impl World {
         assert!(probes.len() < BURST_MAX + 16, "{} at once", probes.len());
         for (peer, size, nonce) in probes {
             self.sent += 1;
-            let lost = self.lose != 0 && self.sent.is_multiple_of(self.lose);
-            let (percent, state) = &mut self.chance;
+            let lost = self.drop_every != 0 && self.sent.is_multiple_of(self.drop_every);
+            let (percent, state) = &mut self.random_loss;
             *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let lost = lost || (*state >> 33) % 100 < *percent;
             if size.get() > self.passes[&peer] || lost {
@@ -68,7 +77,7 @@ impl World {
                 self.in_flight.push((now + self.round_trip, peer, nonce));
             } else {
                 assert!(self.paths.answered(self.now, peer, nonce));
-                assert!(!self.paths.answered(self.now, peer, nonce), "one answer is one");
+                assert!(!self.paths.answered(self.now, peer, nonce), "a duplicate is ignored");
             }
         }
         self.now += PERIOD;
@@ -88,7 +97,7 @@ impl World {
     fn is_correct(&self) -> bool {
         let found = self.paths.found();
         self.passes.iter().all(|(peer, passes)| {
-            found.get(peer).map(|mtu| mtu.get()) == Some(self.paths.shared.want.min(*passes))
+            found.get(peer).map(|mtu| mtu.get()) == Some(self.paths.shared.max_size.min(*passes))
         })
     }
 
@@ -106,9 +115,9 @@ impl World {
 
 #[test]
 fn a_full_size_path_takes_one_probe() {
-    let mut world = World::new(1, WANT, 9000);
+    let mut world = World::new(1, FULL_SIZE, 9000);
     world.tick();
-    assert_eq!((world.sent, world.found(1), world.paths.searching()), (1, Some(WANT), false));
+    assert_eq!((world.sent, world.found(1), world.paths.searching()), (1, Some(FULL_SIZE), false));
 }
 
 #[test]
@@ -123,11 +132,11 @@ fn a_path_that_shrinks_under_traffic_is_found_soon_and_grows_again() {
     let mut world = World::at_full_size(200);
     world.passes.insert(number(150), 1270);
     world.wait(5);
-    assert_eq!(world.found(150), Some(WANT), "it is not its turn");
+    assert_eq!(world.found(150), Some(FULL_SIZE), "the idle path has not had its turn");
     world.paths.busy(number(150));
     assert!(world.until_correct() < 3.5);
     world.wait(5);
-    for size in [1300, 900, WANT] {
+    for size in [1300, 900, FULL_SIZE] {
         world.passes.insert(number(150), size);
         assert!(world.until_correct() < 9.0, "to {size}");
     }
@@ -147,22 +156,22 @@ fn a_limit_on_the_local_link_is_found_without_traffic() {
 fn a_brief_outage_is_not_mistaken_for_a_limit() {
     for ticks in 1..30 {
         let mut world = World::at_full_size(1);
-        world.lose = 1;
+        world.drop_every = 1;
         (0..ticks).for_each(|_| world.tick());
-        world.lose = 0;
+        world.drop_every = 0;
         for _ in 0..50 {
             world.tick();
-            assert_eq!(world.found(1), Some(WANT), "after {ticks} ticks");
+            assert_eq!(world.found(1), Some(FULL_SIZE), "after {ticks} ticks");
         }
     }
 }
 
 #[test]
 fn a_peer_that_answers_no_large_probe_is_rarely_probed() {
-    let mut world = World::new(1, WANT, 0);
+    let mut world = World::new(1, FULL_SIZE, 0);
     assert_eq!((world.wait(50), world.found(1)), (6, None));
     assert_eq!(world.wait(60), 6);
-    world.passes.insert(number(1), WANT);
+    world.passes.insert(number(1), FULL_SIZE);
     assert!(world.until_correct() < 60.0);
 }
 
@@ -178,7 +187,7 @@ fn an_unreachable_peer_is_not_probed() {
     world.paths.set_peers(&peer, &peer);
     assert!(world.paths.may_be_stale() && world.until_correct() < 3.0);
     // The underlay's own MTU shrinks.
-    world.paths.set_want(Mtu::new(1000).unwrap());
+    world.paths.set_max_size(Mtu::new(1000).unwrap());
     assert_eq!(world.found(1), Some(1000));
     world.paths.set_peers(&BTreeSet::new(), &BTreeSet::new());
     assert_eq!(world.found(1), None);
@@ -200,9 +209,9 @@ fn no_two_probes_of_a_round_are_alike_once_they_are_padded() {
 
 #[test]
 fn a_limit_outlasts_an_outage() {
-    let mut world = World::new(1, WANT, 1270);
+    let mut world = World::new(1, FULL_SIZE, 1270);
     world.until_correct();
-    world.lose = 1;
+    world.drop_every = 1;
     world.wait(10);
     assert_eq!(world.found(1), Some(1270));
 }
@@ -224,11 +233,13 @@ fn a_path_that_stays_silent_is_seldom_searched() {
 }
 
 #[test]
-fn hours_of_heavy_loss_lower_no_size() {
-    for (passes, percent) in [(WANT, 30), (WANT, 40), (WANT, 50), (1270, 30), (1270, 50)] {
-        let mut world = World::new(2, WANT, passes);
+fn hours_of_heavy_loss_do_not_lower_the_mtu() {
+    for (passes, percent) in
+        [(FULL_SIZE, 30), (FULL_SIZE, 40), (FULL_SIZE, 50), (1270, 30), (1270, 50)]
+    {
+        let mut world = World::new(2, FULL_SIZE, passes);
         world.until_correct();
-        world.chance = (percent, percent);
+        world.random_loss = (percent, percent);
         for second in 0..6 * 3600 {
             world.wait(1);
             assert!(
@@ -243,11 +254,11 @@ fn hours_of_heavy_loss_lower_no_size() {
 #[test]
 fn a_far_path_is_measured_and_costs_no_more_probes() {
     for round_trip in [300, 700].map(Duration::from_millis) {
-        let mut world = World { round_trip, ..World::new(1, WANT, WANT) };
+        let mut world = World { round_trip, ..World::new(1, FULL_SIZE, FULL_SIZE) };
         world.paths.set_distances(&[(number(1), round_trip)].into());
         world.wait(10);
         assert_eq!(world.wait(20), 20);
-        world.chance = (4, 1);
+        world.random_loss = (4, 1);
         world.passes.insert(number(1), 1270);
         assert!(world.until_correct() < 15.0);
         for second in 0..3 * 3600 {
@@ -261,7 +272,7 @@ fn a_far_path_is_measured_and_costs_no_more_probes() {
 fn a_limit_is_found_under_heavy_loss() {
     for seed in 0..100 {
         let mut world = World::at_full_size(1);
-        world.chance = (30 + seed % 21, seed);
+        world.random_loss = (30 + seed % 21, seed);
         world.passes.insert(number(1), 1270);
         let took = world.until_correct();
         assert!(took < 40.0, "{took} s with seed {seed}");
@@ -270,10 +281,10 @@ fn a_limit_is_found_under_heavy_loss() {
 
 #[test]
 fn the_hint_is_dropped_when_no_path_has_that_limit() {
-    let mut world = World::new(1, WANT, 1270);
+    let mut world = World::new(1, FULL_SIZE, 1270);
     world.until_correct();
     assert_eq!(world.paths.shared.hint, Some(1270));
-    world.passes.insert(number(1), WANT);
+    world.passes.insert(number(1), FULL_SIZE);
     world.wait(10);
     assert_eq!(world.paths.shared.hint, None);
 }
@@ -292,7 +303,7 @@ fn a_busy_node_sends_twenty_probes_a_second_and_leaves_no_path_out() {
     world.paths.search(number(400));
     for seconds in 1..=25 {
         second(&mut world);
-        assert!(seconds < 5 || world.found(400) == Some(1270), "a suspect does not wait");
+        assert!(seconds < 5 || world.found(400) == Some(1270), "the search was delayed");
     }
     assert!(world.is_correct());
 }
@@ -305,8 +316,8 @@ fn a_limit_on_the_local_link_is_reported_during_constant_searches() {
         world.paths.search(number(1 + tick % 100));
         world.tick();
         assert!(world.paths.may_be_stale());
-        assert!(tick > 50 || !world.paths.stands(world.now), "a search is waited for");
-        world.paths.stands(world.now) && world.is_correct()
+        assert!(tick > 50 || !world.paths.is_reportable(world.now), "the report waits");
+        world.paths.is_reportable(world.now) && world.is_correct()
     });
     assert!(reported, "{:?}", world.paths.found());
 }
@@ -314,9 +325,9 @@ fn a_limit_on_the_local_link_is_reported_during_constant_searches() {
 proptest! {
     /// The path MTU is found to the byte, even when some probes are lost.
     #[test]
-    fn the_largest_that_passes_is_found(want in 600u32..=9000, passes in 576u32..=9000,
-                                        lose in prop_oneof![Just(0u64), 17u64..30]) {
-        let mut world = World { lose, ..World::new(1, want, passes) };
+    fn the_exact_path_mtu_is_found(max_size in 600u32..=9000, passes in 576u32..=9000,
+                                        drop_every in prop_oneof![Just(0u64), 17u64..30]) {
+        let mut world = World { drop_every, ..World::new(1, max_size, passes) };
         prop_assert!(world.until_correct() < 4.5);
         prop_assert!(world.sent <= 160, "{} probes", world.sent);
     }

@@ -47,7 +47,7 @@ const TURN_MAX: usize = 32;
 /// A peer is withdrawn after this time plus its round-trip time: three unanswered probes in a row.
 const TIMEOUT: Duration = Duration::from_millis(300);
 /// A far peer also gets this multiple of its distance: nine probes in a row at 300 ms.
-const DISTANCES: u32 = 3;
+const DISTANCE_FACTOR: u32 = 3;
 /// The limit on what the distance adds, which keeps a crash from going unnoticed for long.
 const EXTENSION_MAX: Duration = Duration::from_millis(1200);
 /// The timeout of a peer that has never answered, and may be at any distance (RFC 6298 section 2).
@@ -58,7 +58,7 @@ const STALL: Duration = Duration::from_millis(150);
 /// Answers to probes older than this are ignored.
 const PROBE_AGE_MAX: Duration = Duration::from_secs(2);
 /// A link that fails again within this time counts as flapping.
-const FLAPS_WITHIN: Duration = Duration::from_secs(30);
+const FLAP_WINDOW: Duration = Duration::from_secs(30);
 /// The initial and the maximum time for which a flapping peer must answer without a gap to be
 /// restored. Each further failure doubles the time. Other peers are restored by their first answer.
 const HOLD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
@@ -128,7 +128,7 @@ pub struct Probes {
     /// All nodes but this one.
     peers: BTreeMap<NodeNumber, Peer>,
     /// The peers to probe at the next tick. A tick is due immediately while there are any.
-    at_once: BTreeSet<NodeNumber>,
+    immediate: BTreeSet<NodeNumber>,
     /// When the last round began.
     round: Duration,
     /// The unwatched peer that had the last turn.
@@ -144,7 +144,7 @@ impl Probes {
             limits,
             nodes: BTreeMap::new(),
             peers: BTreeMap::new(),
-            at_once: BTreeSet::new(),
+            immediate: BTreeSet::new(),
             round: Duration::ZERO,
             turn: NodeNumber::MIN,
         }
@@ -162,7 +162,7 @@ impl Probes {
         self.peers.retain(|number, peer| nodes.get(number) == Some(&peer.vtep));
         for (number, vtep) in nodes.iter().filter(|(number, _)| **number != self.own) {
             let peer = self.peers.entry(*number).or_insert_with(|| {
-                self.at_once.insert(*number);
+                self.immediate.insert(*number);
                 Peer::new(*vtep)
             });
             peer.watched = watched.contains(number);
@@ -184,32 +184,32 @@ impl Probes {
         for (number, peer) in self.peers.iter_mut().filter(|(_, peer)| !peer.watched) {
             let accused = accused.contains(number);
             if std::mem::replace(&mut peer.accused, accused) != accused {
-                self.at_once.insert(*number);
+                self.immediate.insert(*number);
             }
         }
     }
 
     /// Schedules an immediate probe of these peers.
-    pub fn look(&mut self, peers: impl IntoIterator<Item = NodeNumber>) {
-        self.at_once.extend(peers);
+    pub fn probe_now(&mut self, peers: impl IntoIterator<Item = NodeNumber>) {
+        self.immediate.extend(peers);
     }
 
-    /// Like [`Probes::look`], for peers to which no probe could be sent until now. Those that have
-    /// never answered no longer count as silent, and get their whole timeout.
+    /// Like [`Probes::probe_now`], for peers to which no probe could be sent until now. Those that
+    /// have never answered no longer count as silent, and get their whole timeout.
     pub fn start_over(&mut self, peers: impl IntoIterator<Item = NodeNumber>) {
         for number in peers {
             if let Some(peer) = self.peers.get_mut(&number).filter(|peer| !peer.is_known()) {
                 *peer =
                     Peer { watched: peer.watched, accused: peer.accused, ..Peer::new(peer.vtep) };
             }
-            self.at_once.insert(number);
+            self.immediate.insert(number);
         }
     }
 
     /// When [`Probes::tick`] is due.
     #[must_use]
     pub fn wake(&self) -> Duration {
-        if self.at_once.is_empty() { self.next() } else { Duration::ZERO }
+        if self.immediate.is_empty() { self.next() } else { Duration::ZERO }
     }
 
     fn next(&self) -> Duration {
@@ -225,11 +225,11 @@ impl Probes {
         let late = now.saturating_sub(self.next());
         let round = now.saturating_sub(self.round) >= ROUND;
         let turn = if round { self.take_turn(now) } else { BTreeSet::new() };
-        let at_once = std::mem::take(&mut self.at_once);
+        let immediate = std::mem::take(&mut self.immediate);
         let mut probes = Vec::new();
         for (number, peer) in &mut self.peers {
             if late > STALL {
-                peer.excuse(now, late);
+                peer.discount_stall(now, late);
             }
             peer.check_timeout(now);
             peer.sent.retain(|_, at| now.saturating_sub(*at) < PROBE_AGE_MAX);
@@ -240,7 +240,7 @@ impl Probes {
                 // A far peer's answer may still be on its way when the next round begins.
                 _ => round && peer.is_probed_every_round(now) || turn.contains(number),
             };
-            if due || at_once.contains(number) {
+            if due || immediate.contains(number) {
                 let nonce = nonce();
                 peer.sent.insert(nonce, now);
                 peer.meter.sent(now, nonce);
@@ -277,9 +277,10 @@ impl Probes {
         peer.sent.retain(|_, at| *at > sent);
         peer.silent = peer.sent.values().min().copied();
         // An answer that waited in the socket during a stall must not inflate the mean for long.
-        let took = now.saturating_sub(sent).min(PROBE_AGE_MAX);
-        peer.round_trip = if peer.is_known() { (peer.round_trip * 7 + took) / 8 } else { took };
-        peer.distance.record(took);
+        let elapsed = now.saturating_sub(sent).min(PROBE_AGE_MAX);
+        peer.round_trip =
+            if peer.is_known() { (peer.round_trip * 7 + elapsed) / 8 } else { elapsed };
+        peer.distance.record(elapsed);
         let since = *peer.answers_since.get_or_insert(now);
         if peer.withdrawn && now.saturating_sub(since) >= peer.hold {
             peer.withdrawn = false;
@@ -289,7 +290,7 @@ impl Probes {
     /// Whether every peer has either answered or been withdrawn. Right after a start, the peers'
     /// state is unknown.
     #[must_use]
-    pub fn judged(&self) -> bool {
+    pub fn is_settled(&self) -> bool {
         self.peers.values().all(|peer| peer.is_known() || peer.withdrawn)
     }
 
@@ -384,12 +385,12 @@ impl Peer {
     }
 
     fn extension(&self) -> Duration {
-        (self.grace() * DISTANCES).min(EXTENSION_MAX)
+        (self.grace() * DISTANCE_FACTOR).min(EXTENSION_MAX)
     }
 
     /// Discounts a stall of this node. The LAN timeout restarts, but the extension for distance
     /// does not. Otherwise a busy node would take many seconds to withdraw a far peer.
-    fn excuse(&mut self, now: Duration, stall: Duration) {
+    fn discount_stall(&mut self, now: Duration, stall: Duration) {
         if self.withdrawn || self.extension().is_zero() {
             self.silent = self.silent.filter(|_| self.withdrawn);
             self.sent.clear();
@@ -406,7 +407,7 @@ impl Peer {
     /// Whether the peer is probed in every round. A withdrawn or recently failed peer is, whatever
     /// other nodes report, because only continued probing shows that it is silent or flapping.
     fn is_probed_every_round(&self, now: Duration) -> bool {
-        let failed_recently = self.failed.is_some_and(|at| now.saturating_sub(at) < FLAPS_WITHIN);
+        let failed_recently = self.failed.is_some_and(|at| now.saturating_sub(at) < FLAP_WINDOW);
         self.watched || self.accused || self.withdrawn || failed_recently
     }
 
@@ -437,7 +438,7 @@ impl Peer {
             return;
         }
         self.withdrawn = true;
-        let flaps = self.failed.is_some_and(|at| now.saturating_sub(at) < FLAPS_WITHIN);
+        let flaps = self.failed.is_some_and(|at| now.saturating_sub(at) < FLAP_WINDOW);
         self.hold = match flaps {
             true => (self.hold * 2).clamp(HOLD.0, HOLD.1),
             false => Duration::ZERO,

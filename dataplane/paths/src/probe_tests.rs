@@ -85,7 +85,7 @@ fn silence_withdraws_within_half_a_second_and_an_answer_restores_at_once() {
 }
 
 #[test]
-fn a_long_round_trip_is_no_timeout_and_costs_no_more_probes() {
+fn a_long_round_trip_causes_no_timeout_and_no_extra_probes() {
     for round_trip in [30, 280, 360, 700] {
         let mut pair = Pair::new(ms(round_trip));
         assert_eq!(pair.run(ms(5000), |_| true), 0, "at {round_trip} ms");
@@ -154,12 +154,12 @@ impl Spread {
                 self.random >> 24
             };
             for (peer, _, nonce) in self.probes.tick(wake, &mut random) {
-                let (took, lost) = match peer.get() {
+                let (elapsed, lost) = match peer.get() {
                     2 => (1, false),
                     _ => (240 + random() % 61 + random() % 61, random() % 100 < 4),
                 };
                 if !lost && dead != Some(peer.get()) {
-                    self.in_flight.insert((wake + ms(took), peer, nonce));
+                    self.in_flight.insert((wake + ms(elapsed), peer, nonce));
                 }
             }
             if !self.probes.withdrawn().is_empty() {
@@ -182,8 +182,8 @@ fn a_far_peer_that_crashes_is_withdrawn_in_two_seconds_and_a_near_one_as_on_a_la
         for (dead, within) in [(2, ms(610)), (3, ms(2000))] {
             let mut spread = Spread::new(seed);
             assert_eq!(spread.until_withdrawn(ms(5000 + seed * 7), None), None, "seed {seed}");
-            let took = spread.until_withdrawn(ms(5000), Some(dead)).unwrap();
-            assert!(took <= within, "node {dead} after {took:?} with seed {seed}");
+            let elapsed = spread.until_withdrawn(ms(5000), Some(dead)).unwrap();
+            assert!(elapsed <= within, "node {dead} after {elapsed:?} with seed {seed}");
             assert_eq!(spread.probes.withdrawn(), BTreeSet::from([number(dead)]));
         }
     }
@@ -237,7 +237,7 @@ fn only_answers_to_own_probes_count() {
 }
 
 #[test]
-fn in_a_large_cluster_everybody_is_watched_by_enough() {
+fn every_node_of_a_large_cluster_has_enough_watchers() {
     let nodes = nodes(300);
     let mut watchers: BTreeMap<NodeNumber, usize> = BTreeMap::new();
     for own in nodes.keys() {
@@ -338,7 +338,7 @@ fn own_probes_override_the_reports_of_other_nodes() {
 }
 
 #[test]
-fn a_flapping_link_is_seen_by_those_who_do_not_watch_it() {
+fn non_watchers_also_detect_a_flapping_link() {
     let (mut probes, peer, watchers) = non_watcher();
     let mut failures = 0;
     // The watchers report the peer in each second that it is down, and retract in each that it is
@@ -394,14 +394,14 @@ fn a_starting_node_probes_every_peer() {
     let nodes = nodes(300);
     let own = number(1);
     let mut probes = Probes::new(own, Limits::DEFAULT);
-    assert!(probes.judged(), "there is nobody");
+    assert!(probes.is_settled(), "there are no peers");
     probes.set_nodes(&nodes);
-    assert!(!probes.judged());
+    assert!(!probes.is_settled());
     let share = watched(own, &nodes, &Limits::DEFAULT);
     let dead = *nodes.keys().rev().find(|peer| !share.contains(peer)).unwrap();
     let probed = run(&mut probes, ms(1000), ms(2010), |peer| peer != dead);
     assert_eq!(probed.len(), 299);
-    assert!(probes.judged());
+    assert!(probes.is_settled());
     assert_eq!(probes.withdrawn(), BTreeSet::from([dead]));
 }
 
@@ -422,7 +422,7 @@ fn every_path_is_probed_even_in_a_large_cluster() {
         let from = probes.round;
         run(&mut probes, from, from + ms(3600), |other| other != *peer);
         assert_eq!(probes.withdrawn(), BTreeSet::from([*peer]));
-        assert!(probes.silent().is_empty(), "it is no watcher");
+        assert!(probes.silent().is_empty(), "only watchers report");
         run(&mut probes, from + ms(3600), from + ms(3800), |_| true);
         assert!(probes.withdrawn().is_empty());
     }

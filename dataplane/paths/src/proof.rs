@@ -20,12 +20,12 @@ use std::{
 use mesh_types::{Epoch, NodeNumber};
 
 /// The shortest time between two trials of a verified path.
-const STEADY: Duration = Duration::from_secs(1);
+const TRIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The probes of one trial. With 1 % loss each way, one trial in 10^10 fails wrongly. A trial is
 /// bounded by this count and not by time, so a stall of this node cannot fail it.
 const TRIES: u32 = 6;
 /// How long each probe waits for its answer on a LAN. A far peer gets half its distance more.
-const WAIT: Duration = Duration::from_millis(150);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(150);
 /// The initial and the maximum pause after a failed trial. Each failure doubles it.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
@@ -113,7 +113,8 @@ impl Proofs {
         nonce: &mut dyn FnMut() -> u64,
     ) {
         if self.peers.get(&number).is_some_and(|peer| peer.next <= now) {
-            let trial = || Trial { nonce: nonce(), sent: 0, wait: WAIT + distance / 2, due: now };
+            let trial =
+                || Trial { nonce: nonce(), sent: 0, wait: PROBE_TIMEOUT + distance / 2, due: now };
             self.trials.entry(number).or_insert_with(trial);
         }
     }
@@ -125,7 +126,7 @@ impl Proofs {
         }
         self.trials.remove(&number);
         if let Some(peer) = self.peers.get_mut(&number) {
-            (peer.next, peer.backoff) = (now + STEADY, Duration::ZERO);
+            (peer.next, peer.backoff) = (now + TRIAL_INTERVAL, Duration::ZERO);
             peer.verdict = Some(Verdict::Verified);
             // Every successful trial is reported, because rewriting a map entry clears its verified
             // flag.

@@ -51,11 +51,11 @@ impl Bytes<'_> {
 pub fn keyring(data: &[u8]) {
     let mut bytes = Bytes(data);
     let number = |n| NodeNumber::new(n).expect("in range");
-    let mut drawn = 0_u64;
+    let mut state = 0_u64;
     let entropy = move |bytes: &mut [u8]| {
         for byte in bytes {
-            drawn = drawn.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            *byte = (drawn >> 56) as u8;
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            *byte = (state >> 56) as u8;
         }
     };
     let facts = Facts { node: number(2), queues: 2, backend: BackendKind::User, aes: true };
@@ -82,7 +82,7 @@ pub fn keyring(data: &[u8]) {
                 };
                 token += 1;
                 let request = Request { from: number(1), to: number(2), body };
-                keyring.asked(now, token, number(1), request);
+                keyring.handle_request(now, token, number(1), request);
             }
             2 => {
                 let accept = Accept { suite: bytes.suite(), half: bytes.half() };
@@ -108,7 +108,7 @@ pub fn keyring(data: &[u8]) {
         let _ = keyring.wake(now);
         for peer in keyring.peers() {
             let epoch = peer.tx.first().map(|tx| tx.epoch);
-            assert!(epoch >= sends, "sends by keys of before");
+            assert!(epoch >= sends, "the outbound epoch went backwards");
             sends = epoch;
             let slots: BTreeSet<_> = peer.inbound().map(|rx| Slot::of(rx.spi)).collect();
             assert_eq!(slots.len(), peer.inbound().count(), "two SAs have one slot");

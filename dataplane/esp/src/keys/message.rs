@@ -82,7 +82,8 @@ pub struct Half {
     pub backend: BackendKind,
     /// Whether the node's processor has AES instructions.
     pub aes: bool,
-    /// The latest revision of the records that the node knows ([`Made::revision`](crate::Made)).
+    /// The latest revision of the records that the node knows
+    /// ([`KeyMetadata::revision`](crate::KeyMetadata)).
     pub revision: Revision,
     /// Whether the node can send on a BPF SA.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -170,10 +171,10 @@ pub enum Invalid {
     #[error("{0} SPIs for {1} queues")]
     Spis(usize, u8),
     /// An SPI names a queue that the node does not have, or the same queue as another SPI.
-    #[error("SPI {0} is for a queue that is not there or has one already")]
+    #[error("SPI {0} names a queue that does not exist or already has an SPI")]
     Queue(Spi),
     /// The BPF SA's SPI names a queue that the node does not have, or is also a bulk SA's.
-    #[error("SPI {0} of the BPF SA is for a queue that is not there, or belongs to another SA")]
+    #[error("SPI {0} of the BPF SA names a queue that does not exist, or belongs to another SA")]
     BpfSpi(Spi),
     /// An epoch outside the valid range.
     #[error("epoch {0} is out of range")]
@@ -268,6 +269,10 @@ impl Answer {
         }
     }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `BackendKind`")]
+pub type SealerKind = BackendKind;
 
 #[cfg(test)]
 mod tests {

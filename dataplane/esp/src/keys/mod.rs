@@ -40,6 +40,8 @@ use mesh_types::{Epoch, NodeNumber, Revision, Spi, Suite};
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroize;
 
+#[expect(deprecated, reason = "the former name was exported here too")]
+pub use self::message::SealerKind;
 pub use self::message::{Abilities, Answer, BackendKind, Body, BpfAbility, EPOCH_MAX, Request};
 use self::{pair::Pair, slots::Slots};
 use crate::{Peer, Queue, RxSa, SaId, Slot, Tables, TxSa, suite::BPF_SUITE};
@@ -115,7 +117,7 @@ enum RekeyReason {
     Unknown,
     Suite,
     Packets,
-    Demanded,
+    Requested,
     Silent,
     Unfinished,
     Age,
@@ -137,7 +139,7 @@ pub enum Output {
     },
     /// Answer another node's request.
     Answer {
-        /// The token that was passed to [`Keyring::asked`].
+        /// The token that was passed to [`Keyring::handle_request`].
         token: u64,
         /// The answer.
         answer: Answer,
@@ -177,8 +179,8 @@ pub struct Current {
     pub since: Duration,
 }
 
-/// The state that all pairs share.
-struct Own {
+/// This node's own state, which all pairs share.
+struct LocalNode {
     facts: Facts,
     settings: Settings,
     /// `None` until the caller knows it.
@@ -187,10 +189,10 @@ struct Own {
     entropy: Box<dyn Entropy>,
     rx_slots: Slots,
     tx_slots: Slots,
-    /// The generation of the desired tables. `taken` is the last generation that the caller polled,
-    /// and `installed` the one in use.
+    /// The generation of the desired tables. `polled` is the last generation that the caller
+    /// polled, and `installed` the one in use.
     generation: u64,
-    taken: u64,
+    polled: u64,
     installed: u64,
     /// The latest known revision of the records.
     revision: Revision,
@@ -200,7 +202,7 @@ struct Own {
     outputs: VecDeque<Output>,
 }
 
-impl Own {
+impl LocalNode {
     fn random<const N: usize>(&mut self) -> [u8; N] {
         let mut bytes = [0; N];
         self.entropy.fill(&mut bytes);
@@ -246,7 +248,7 @@ impl Own {
         let mut spis = if spare.len() == usize::from(count) {
             spare
         } else {
-            self.forget_spis(now, spare);
+            self.release_spis(now, spare);
             self.spis(now, peer, count)?
         };
         let bpf_spi = spis.pop_if(|_| bpf.receives);
@@ -285,20 +287,20 @@ impl Own {
         self.generation
     }
 
-    fn forget_rx<'a>(&mut self, now: Duration, sas: impl Iterator<Item = &'a RxSa>) {
+    fn release_rx<'a>(&mut self, now: Duration, sas: impl Iterator<Item = &'a RxSa>) {
         let spis: Vec<_> = sas.map(|sa| sa.spi).collect();
         if !spis.is_empty() {
             self.change();
-            self.forget_spis(now, spis);
+            self.release_spis(now, spis);
         }
     }
 
-    fn forget_spis(&mut self, now: Duration, spis: impl IntoIterator<Item = Spi>) {
+    fn release_spis(&mut self, now: Duration, spis: impl IntoIterator<Item = Spi>) {
         self.rx_slots.release(self.generation, spis.into_iter().map(Slot::of));
         self.rx_slots.installed(now, self.installed);
     }
 
-    fn forget_tx<'a>(&mut self, now: Duration, sas: impl IntoIterator<Item = &'a TxSa>) {
+    fn release_tx<'a>(&mut self, now: Duration, sas: impl IntoIterator<Item = &'a TxSa>) {
         self.tx_slots.release(self.generation, sas.into_iter().map(|sa| sa.slot));
         self.tx_slots.installed(now, self.installed);
     }
@@ -324,7 +326,7 @@ impl Own {
 
 /// One node's keys with all its peers.
 pub struct Keyring {
-    own: Own,
+    own: LocalNode,
     pairs: BTreeMap<NodeNumber, Pair>,
     /// The next tick starts with the peer after this one, so that every peer gets its turn to be
     /// called.
@@ -347,7 +349,7 @@ impl Keyring {
         facts.queues = facts.queues.clamp(1, Queue::MAX as u8);
         let mut boot = [0; 16];
         entropy.fill(&mut boot);
-        let own = Own {
+        let own = LocalNode {
             facts,
             settings,
             bpf: None,
@@ -356,7 +358,7 @@ impl Keyring {
             rx_slots: Slots::new(),
             tx_slots: Slots::new(),
             generation: 0,
-            taken: 0,
+            polled: 0,
             installed: 0,
             revision: Revision::MIN,
             calls: BTreeMap::new(),
@@ -474,10 +476,16 @@ impl Keyring {
 
     /// Handles a request from another node. `from` is the sender according to its certificate and
     /// the records. The answer is an [`Output::Answer`] with `token`, which may be produced later.
-    pub fn asked(&mut self, now: Duration, token: u64, from: NodeNumber, request: Request) {
+    pub fn handle_request(
+        &mut self,
+        now: Duration,
+        token: u64,
+        from: NodeNumber,
+        request: Request,
+    ) {
         let own = &mut self.own;
         if request.from != from || request.to != own.facts.node || from == own.facts.node {
-            return own.answer(token, Answer::Refused("the nodes' numbers are others".into()));
+            return own.answer(token, Answer::Refused("wrong sender or recipient".into()));
         }
         if let Err(invalid) = request.check() {
             return own.answer(token, Answer::Refused(invalid.to_string()));
@@ -500,8 +508,8 @@ impl Keyring {
                 Ok(()) => Ok(answer),
                 Err(invalid) => Err((invalid.to_string(), true)),
             },
-            Err(Failure::Unsent(why)) => Err((why, false)),
-            Err(Failure::Unknown(why)) => Err((why, true)),
+            Err(Failure::Unsent(reason)) => Err((reason, false)),
+            Err(Failure::Unknown(reason)) => Err((reason, true)),
         };
         pair.answered(&mut self.own, now, node, id, answer);
     }
@@ -540,17 +548,17 @@ impl Keyring {
     /// Returns the generation and the peers for the tables, if they have changed since the last
     /// call. Pass the generation to [`Keyring::installed`] once the tables are in use.
     pub fn poll_peers(&mut self) -> Option<(u64, Vec<Peer>)> {
-        if self.own.taken == self.own.generation {
+        if self.own.polled == self.own.generation {
             return None;
         }
-        self.own.taken = self.own.generation;
+        self.own.polled = self.own.generation;
         Some((self.own.generation, self.peers()))
     }
 
     /// Reports that the result of [`Keyring::poll_peers`] could not be installed, so that the next
     /// poll returns the peers again.
     pub fn not_installed(&mut self) {
-        self.own.taken = self.own.installed;
+        self.own.polled = self.own.installed;
     }
 
     /// The desired peers for the tables.
@@ -562,7 +570,7 @@ impl Keyring {
     /// Reports that the tables of `generation` are in use. Earlier generations may be skipped.
     pub fn installed(&mut self, now: Duration, generation: u64) {
         let own = &mut self.own;
-        if generation <= own.installed || generation > own.taken {
+        if generation <= own.installed || generation > own.polled {
             return;
         }
         own.installed = generation;

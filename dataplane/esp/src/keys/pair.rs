@@ -33,11 +33,11 @@ use self::{
     schedule::Backoff,
 };
 use super::{
-    BPF_PACKETS, NO_SLOTS, Own, RekeyReason,
+    BPF_PACKETS, LocalNode, NO_SLOTS, RekeyReason,
     message::{Abilities, Accept, Answer, Body, BpfAbility, Confirm, Half, Offer},
 };
 use crate::{
-    Made, Peer, RxSa, SaId, Slot, TxSa,
+    KeyMetadata, Peer, RxSa, SaId, Slot, TxSa,
     derive::{Agreement, Direction, Side},
     suite::BPF_SUITE,
 };
@@ -123,8 +123,8 @@ pub(super) struct Pair {
     pub(super) since: Duration,
     /// Spreads out the rotations of pairs whose keys were created at the same time.
     jitter: u8,
-    mine: Initiator,
-    theirs: Responder,
+    initiator: Initiator,
+    responder: Responder,
     accepted: Option<Duration>,
     /// The SPIs of an offer that never reached the peer, kept for the next offer.
     spare: Vec<Spi>,
@@ -146,7 +146,7 @@ fn epoch(n: u64) -> Epoch {
 
 impl Pair {
     pub(super) fn new(
-        own: &mut Own,
+        own: &mut LocalNode,
         address: SocketAddr,
         rotated: Option<Revision>,
         next: Duration,
@@ -161,8 +161,8 @@ impl Pair {
             highest: Epoch::MIN,
             since: Duration::ZERO,
             jitter: own.random::<1>()[0],
-            mine: Initiator::Idle,
-            theirs: Responder::None,
+            initiator: Initiator::Idle,
+            responder: Responder::None,
             accepted: None,
             spare: Vec::new(),
             next,
@@ -177,7 +177,7 @@ impl Pair {
     /// Restores a pair from the tables of an earlier keyring. That keyring may have stopped before
     /// it sent `Confirm`, so the keys are confirmed again. Returns `None` if the SAs are
     /// inconsistent.
-    pub(super) fn restore(own: &mut Own, now: Duration, peer: Peer) -> Option<Self> {
+    pub(super) fn restore(own: &mut LocalNode, now: Duration, peer: Peer) -> Option<Self> {
         let mut pair = Self::new(own, peer.address, None, now);
         pair.peer = peer.made.peer;
         let sends = peer.tx.first().map(|sa| sa.epoch);
@@ -214,7 +214,7 @@ impl Pair {
                 bpf_spent: false,
                 revision: peer.made.revision,
             });
-            pair.mine = Initiator::Confirming { call: None, next: now };
+            pair.initiator = Initiator::Confirming { call: None, next: now };
         }
         Some(pair)
     }
@@ -229,7 +229,7 @@ impl Pair {
             rx: self.rx.iter().flat_map(|rx| rx.sas.iter().cloned()).collect(),
             bpf_tx: tx.and_then(|tx| tx.bpf.clone()),
             bpf_rx: self.rx.iter().filter_map(|rx| rx.bpf.clone()).collect(),
-            made: Made {
+            made: KeyMetadata {
                 at_secs: tx.map_or(0, |_| self.since.as_secs()),
                 revision: tx.map_or(Revision::MIN, |tx| tx.revision),
                 peer: self.peer,
@@ -245,10 +245,10 @@ impl Pair {
     }
 
     /// Drops the inbound keys whose retention time has ended.
-    pub(super) fn retire(&mut self, own: &mut Own, now: Duration) {
-        let old = |rx: &mut Rx| rx.retire.is_some_and(|at| at <= now);
-        let gone: Vec<_> = self.rx.extract_if(.., old).collect();
-        own.forget_rx(now, gone.iter().flat_map(Rx::all));
+    pub(super) fn retire(&mut self, own: &mut LocalNode, now: Duration) {
+        let is_expired = |rx: &mut Rx| rx.retire.is_some_and(|at| at <= now);
+        let expired: Vec<_> = self.rx.extract_if(.., is_expired).collect();
+        own.release_rx(now, expired.iter().flat_map(Rx::all));
     }
 
     /// Starts the retention time of all inbound keys older than `epoch`, because the peer now sends
@@ -260,17 +260,17 @@ impl Pair {
     }
 
     /// Replaces the outbound keys with `tx`.
-    fn switch_tx(&mut self, own: &mut Own, now: Duration, tx: Tx) {
+    fn switch_tx(&mut self, own: &mut LocalNode, now: Duration, tx: Tx) {
         self.back_off_bpf(own, now);
-        let before = self.tx.replace(tx);
+        let previous = self.tx.replace(tx);
         own.change();
-        if let Some(before) = before {
-            before.release(own, now);
+        if let Some(previous) = previous {
+            previous.release(own, now);
         }
         // Drop an earlier offer that the peer never confirmed.
-        if let Responder::Waiting { tx: left, .. } = &self.theirs {
-            left.release(own, now);
-            self.theirs = Responder::None;
+        if let Responder::Waiting { tx: abandoned, .. } = &self.responder {
+            abandoned.release(own, now);
+            self.responder = Responder::None;
         }
         self.since = now;
         self.jitter = own.random::<1>()[0];
@@ -289,11 +289,11 @@ impl Pair {
     }
 
     /// Advances the agreements that were waiting for the tables up to generation `done`.
-    pub(super) fn installed(&mut self, own: &mut Own, now: Duration, done: u64) {
-        if matches!(self.mine, Initiator::Installing { generation } if generation <= done) {
-            self.mine = Initiator::Confirming { call: None, next: now };
+    pub(super) fn installed(&mut self, own: &mut LocalNode, now: Duration, done: u64) {
+        if matches!(self.initiator, Initiator::Installing { generation } if generation <= done) {
+            self.initiator = Initiator::Confirming { call: None, next: now };
         }
-        self.theirs = match std::mem::replace(&mut self.theirs, Responder::None) {
+        self.responder = match std::mem::replace(&mut self.responder, Responder::None) {
             Responder::Installing { generation, token, accept, tx } if generation <= done => {
                 own.answer(token, Answer::Accept(accept));
                 Responder::Waiting { since: now, tx }
@@ -303,23 +303,23 @@ impl Pair {
                 own.answer(token, Answer::Confirmed(epoch));
                 Responder::None
             }
-            theirs => theirs,
+            responder => responder,
         };
     }
 
     /// Releases the pair's slots and answers its pending request, because the nodes no longer share
     /// an encrypted network.
-    pub(super) fn end(self, own: &mut Own, now: Duration) {
-        own.forget_rx(now, self.rx.iter().flat_map(Rx::all));
+    pub(super) fn end(self, own: &mut LocalNode, now: Duration) {
+        own.release_rx(now, self.rx.iter().flat_map(Rx::all));
         if let Some(tx) = &self.tx {
             own.change();
             tx.release(own, now);
         }
-        if let Initiator::Offered(mine) = &self.mine {
-            own.forget_spis(now, mine.half.all_spis());
+        if let Initiator::Offered(own_offer) = &self.initiator {
+            own.release_spis(now, own_offer.half.all_spis());
         }
-        own.forget_spis(now, self.spare);
-        match &self.theirs {
+        own.release_spis(now, self.spare);
+        match &self.responder {
             Responder::None => {}
             Responder::Waiting { tx, .. } => tx.release(own, now),
             Responder::Installing { token, tx, .. } => {
@@ -332,7 +332,7 @@ impl Pair {
 
     /// Whether no key agreement is in progress.
     pub(super) fn is_idle(&self) -> bool {
-        matches!((&self.mine, &self.theirs), (Initiator::Idle, Responder::None))
+        matches!((&self.initiator, &self.responder), (Initiator::Idle, Responder::None))
     }
 }
 

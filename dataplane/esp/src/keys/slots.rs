@@ -102,9 +102,9 @@ mod tests {
         assert_eq!(slots.take(SEC, 1), None);
         slots.release(3, [Slot(5), Slot(6)]);
         slots.installed(SEC, 2);
-        assert_eq!((slots.take(9 * QUARANTINE, 1), slots.free()), (None, 0), "a table has it");
+        assert_eq!((slots.take(9 * QUARANTINE, 1), slots.free()), (None, 0), "still in use");
         slots.installed(SEC, 4);
-        assert_eq!((slots.take(SEC, 1), slots.free()), (None, 2), "it rests");
+        assert_eq!((slots.take(SEC, 1), slots.free()), (None, 2), "still in quarantine");
         assert_eq!(slots.take(SEC + QUARANTINE, 3), None);
         assert_eq!(slots.take(SEC + QUARANTINE, 2), Some(vec![Slot(5), Slot(6)]));
         assert_eq!(slots.take(9 * QUARANTINE, 1), None);
@@ -123,11 +123,11 @@ mod tests {
     fn a_restored_slot_is_not_allocated() {
         let mut slots = Slots::new();
         assert!(slots.restore(Slot(1)));
-        assert!(!slots.restore(Slot(1)), "two cannot have it");
+        assert!(!slots.restore(Slot(1)), "the slot is already taken");
         assert_eq!(slots.take(SEC, 2), Some(vec![Slot(0), Slot(2)]));
         slots.release(1, [Slot(1)]);
         slots.installed(SEC, 1);
-        assert_eq!(slots.take(SEC, 1), Some(vec![Slot(3)]), "it rests as all others");
+        assert_eq!(slots.take(SEC, 1), Some(vec![Slot(3)]), "slot 1 is in quarantine");
         assert_eq!(slots.free(), Slot::COUNT - 3);
     }
 }

@@ -53,22 +53,22 @@ fn call(keyring: &mut Keyring, now: Duration) -> (u64, Request) {
     keyring.tick(now);
     match keyring.poll() {
         Some(Output::Call { id, request, .. }) => (id, request),
-        other => panic!("no call but {other:?}"),
+        other => panic!("expected a call, got {other:?}"),
     }
 }
 
 fn answer(keyring: &mut Keyring) -> Answer {
     match keyring.poll() {
         Some(Output::Answer { answer, .. }) => answer,
-        other => panic!("no answer but {other:?}"),
+        other => panic!("expected an answer, got {other:?}"),
     }
 }
 
 fn ask(keyring: &mut Keyring, now: Duration, request: &Request) -> Option<Answer> {
-    keyring.asked(now, 7, request.from, request.clone());
+    keyring.handle_request(now, 7, request.from, request.clone());
     match keyring.poll()? {
         Output::Answer { answer, .. } => Some(answer),
-        Output::Call { .. } => panic!("a question calls nobody"),
+        Output::Call { .. } => panic!("a request must not cause a call"),
     }
 }
 
@@ -79,17 +79,17 @@ fn pair_of(keyring: &Keyring) -> &Pair {
 /// Runs one complete agreement, with `a` as the initiator.
 fn agree(a: &mut Keyring, b: &mut Keyring, now: Duration) {
     let (id, offer) = call(a, now);
-    assert_eq!(ask(b, now, &offer), None, "nothing before the receive side is in place");
+    assert_eq!(ask(b, now, &offer), None, "no Accept before the inbound SAs are installed");
     install(b, now);
     let accept = answer(b);
     assert!(matches!(accept, Answer::Accept(_)));
     a.answered(now, id, Ok(accept));
     a.tick(now);
-    assert_eq!(a.poll(), None, "no word before the receive side is in place");
+    assert_eq!(a.poll(), None, "no Confirm before the inbound SAs are installed");
     install(a, now);
     let (id, confirm) = call(a, now);
     assert!(matches!(confirm.body, Body::Confirm(_)));
-    assert_eq!(ask(b, now, &confirm), None, "not before it is sent by");
+    assert_eq!(ask(b, now, &confirm), None, "no answer before the outbound SAs are installed");
     install(b, now);
     let confirmed = answer(b);
     assert!(matches!(confirmed, Answer::Confirmed(_)));
@@ -118,7 +118,7 @@ fn each_side_receives_before_the_other_sends() {
     let (mut a, mut b) = (node(1, 4, 2), node(2, 2, 1));
     agree(&mut a, &mut b, NOW);
     assert_keys_match(&a, &b);
-    assert_eq!((tables(&a).tx.len(), tables(&b).tx.len()), (2, 2), "for the fewer queues");
+    assert_eq!((tables(&a).tx.len(), tables(&b).tx.len()), (2, 2), "the lower queue count");
     assert_eq!(tables(&a).made.at_secs, NOW.as_secs());
 }
 
@@ -152,7 +152,7 @@ fn the_lower_node_number_wins_concurrent_offers() {
     a.answered(NOW, of_a, Ok(accept));
     assert_eq!(tables(&a).tx.len(), 1);
     b.tick(NOW + SEC);
-    assert_eq!(b.poll(), None, "it waits for the word");
+    assert_eq!(b.poll(), None, "the responder waits for Confirm");
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn an_answer_that_was_lost_costs_an_epoch_and_nothing_else() {
     agree(&mut a, &mut b, again);
     assert_keys_match(&a, &b);
     assert_eq!(tables(&a).tx[0].epoch, epoch(3));
-    assert_eq!(tables(&b).rx.len(), 2, "what was never sent by is forgotten at once");
+    assert_eq!(tables(&b).rx.len(), 2, "unused keys are dropped at once");
     // If the lost answer arrives after all, it is ignored.
     a.answered(again, id, Ok(late));
     assert_keys_match(&a, &b);
@@ -194,7 +194,7 @@ fn a_node_that_lost_its_keys_learns_the_highest_epoch() {
 fn restored_keys_are_confirmed_with_the_peer() {
     let (mut a, mut b) = (node(1, 2, 2), node(2, 2, 1));
     agree(&mut a, &mut b, NOW);
-    let kept = Tables {
+    let saved = Tables {
         node: number(1),
         ingress: None,
         peers: a.peers(),
@@ -202,16 +202,16 @@ fn restored_keys_are_confirmed_with_the_peer() {
         routes: crate::Routes::default(),
     };
     let later = NOW + 5 * SEC;
-    let mut a = Keyring::restore(facts(1, 2), Settings::default(), entropy(9), later, kept);
-    assert_eq!(a.poll_peers(), None, "they are in use");
+    let mut a = Keyring::restore(facts(1, 2), Settings::default(), entropy(9), later, saved);
+    assert_eq!(a.poll_peers(), None, "the restored tables are already installed");
     let status = a.status().remove(&number(2)).unwrap();
-    assert_eq!(status.backend, Some(BackendKind::User), "it was said before");
+    assert_eq!(status.backend, Some(BackendKind::User), "the peer's backend is restored");
     let (id, confirm) = call(&mut a, later);
     assert_eq!(ask(&mut b, later, &confirm), Some(Answer::Confirmed(epoch(1))));
     a.answered(later, id, Ok(Answer::Confirmed(epoch(1))));
     a.tick(later);
     assert_eq!(a.poll(), None);
-    assert_eq!(pair_of(&a).since, NOW, "they are as old as they were");
+    assert_eq!(pair_of(&a).since, NOW, "the keys' age is restored");
     // A peer that has lost the keys reports that.
     let mut b = node(2, 2, 1);
     let unknown = ask(&mut b, later, &confirm).unwrap();
@@ -224,7 +224,7 @@ fn invalid_messages_are_refused() {
     let (id, offer) = call(&mut a, NOW);
     let Body::Offer(good) = &offer.body else { unreachable!() };
     let refused = |b: &mut Keyring, request: Request| {
-        b.asked(NOW, 1, number(1), request);
+        b.handle_request(NOW, 1, number(1), request);
         assert!(matches!(answer(b), Answer::Refused(_)));
     };
     refused(&mut b, Request { to: number(3), ..offer.clone() });
@@ -260,10 +260,10 @@ fn invalid_messages_are_refused() {
 }
 
 #[test]
-fn keys_are_replaced_once_for_each_demand() {
+fn keys_are_replaced_once_for_each_rotation_request() {
     let (mut a, mut b) = (node(1, 1, 2), node(2, 1, 1));
     let revision = |n| Revision::new(n).unwrap();
-    let demand = |keyring: &mut Keyring, peer, known, rotated| {
+    let request_rotation = |keyring: &mut Keyring, peer, known, rotated| {
         let mut wanted = wanted(peer);
         wanted.values_mut().for_each(|wanted| wanted.rotated = Some(revision(rotated)));
         keyring.set_wanted(NOW, revision(known), &wanted);
@@ -272,14 +272,14 @@ fn keys_are_replaced_once_for_each_demand() {
     a.set_wanted(NOW, revision(10), &wanted(2));
     agree(&mut a, &mut b, NOW);
     // The nodes start to share a network whose last rotation is older than their keys.
-    demand(&mut a, 2, 12, 9);
-    demand(&mut b, 1, 12, 9);
-    assert_eq!((a.poll(), b.poll()), (None, None), "these are newer");
+    request_rotation(&mut a, 2, 12, 9);
+    request_rotation(&mut b, 1, 12, 9);
+    assert_eq!((a.poll(), b.poll()), (None, None), "the keys are newer than the request");
     // Node `b` learns of the next rotation request only after the keys have been replaced.
-    demand(&mut a, 2, 13, 13);
+    request_rotation(&mut a, 2, 13, 13);
     let later = NOW + SEC;
     agree(&mut a, &mut b, later);
-    demand(&mut b, 1, 13, 13);
+    request_rotation(&mut b, 1, 13, 13);
     assert_eq!(b.poll(), None);
     assert_eq!(tables(&b).tx[0].epoch, epoch(2));
 }
@@ -302,7 +302,7 @@ fn new_keys_are_not_blamed_for_a_peer_that_is_still_starting() {
 #[test]
 fn unreachable_peers_do_not_delay_the_others() {
     let mut a = Keyring::new(facts(1, 1), Settings::default(), entropy(1));
-    let all: BTreeMap<_, _> = (2..300).flat_map(wanted_of).collect();
+    let all: BTreeMap<_, _> = (2..300).flat_map(wanted).collect();
     a.set_wanted(NOW, Revision::MIN, &all);
     let calls = |a: &mut Keyring, now| {
         a.tick(now);
@@ -312,14 +312,14 @@ fn unreachable_peers_do_not_delay_the_others() {
         });
         calls.collect::<Vec<_>>()
     };
-    let away = calls(&mut a, NOW);
-    assert_eq!(away.len(), CALLS_UNREACHABLE_MAX);
-    let there = BTreeSet::from([number(298), number(299)]);
-    a.set_reached(NOW, &there);
+    let pending = calls(&mut a, NOW);
+    assert_eq!(pending.len(), CALLS_UNREACHABLE_MAX);
+    let reachable = BTreeSet::from([number(298), number(299)]);
+    a.set_reached(NOW, &reachable);
     let called: BTreeSet<_> = calls(&mut a, NOW).into_iter().map(|(_, peer)| peer).collect();
-    assert_eq!(called, there);
+    assert_eq!(called, reachable);
     // A peer that becomes reachable again is called immediately, whatever its backoff.
-    let (id, peer) = away[0];
+    let (id, peer) = pending[0];
     a.answered(NOW, id, Err(Failure::Unsent("away".into())));
     assert!(calls(&mut a, NOW).iter().all(|(_, other)| *other != peer));
     a.set_reached(NOW, &[peer].into());
@@ -329,7 +329,7 @@ fn unreachable_peers_do_not_delay_the_others() {
 #[test]
 fn there_are_no_more_peers_than_slots() {
     let mut a = Keyring::new(facts(1, 16), Settings::default(), entropy(1));
-    let all: BTreeMap<_, _> = (2..5000).flat_map(wanted_of).collect();
+    let all: BTreeMap<_, _> = (2..5000).flat_map(wanted).collect();
     a.set_wanted(NOW, Revision::MIN, &all);
     a.set_reached(NOW, &all.keys().copied().collect());
     let mut now = NOW;
@@ -345,8 +345,4 @@ fn there_are_no_more_peers_than_slots() {
         reasons.extend(a.status().into_values().filter_map(|status| status.error));
     }
     assert!(reasons.contains(NO_SLOTS), "{reasons:?}");
-}
-
-fn wanted_of(n: u64) -> BTreeMap<NodeNumber, Wanted> {
-    wanted(n)
 }

@@ -26,11 +26,12 @@ fn spi() -> Spi {
 }
 
 fn wrapped(suite: Suite, sequence: u64, to: NodeNumber, frame: usize) -> Vec<u8> {
-    let mut datagram = vec![5; LEN + wire::sealed_len(frame)];
+    let mut datagram = vec![5; LEN + wire::packet_len(frame)];
     let inner = SealingKey::new(suite, &TO_PEER);
-    wire::seal_relayed(&inner, spi(), 1, 4096, &mut datagram[LEN..], frame).expect("room");
+    wire::seal_relayed(&inner, spi(), 1, 4096, &mut datagram[LEN..], frame)
+        .expect("the buffer is large enough");
     let outer = SealingKey::new(suite, &TO_RELAY);
-    envelope::wrap(&outer, spi(), sequence, to, &mut datagram).expect("room");
+    envelope::wrap(&outer, spi(), sequence, to, &mut datagram).expect("the buffer is large enough");
     datagram
 }
 
@@ -79,12 +80,12 @@ fn a_changed_bit_is_refused_by_the_relay_or_by_the_destination() {
 }
 
 #[test]
-fn an_envelope_says_whether_its_packet_is_oversized() {
+fn an_envelope_flags_an_oversized_packet() {
     let suite = Suite::Aes256Gcm;
     let mut datagram = wrapped(suite, SEQUENCE, NodeNumber::MIN, 3000);
     let key = SealingKey::new(suite, &TO_RELAY);
     envelope::wrap_oversized(&key, spi(), SEQUENCE + 1, NodeNumber::MIN, &mut datagram)
-        .expect("room");
+        .expect("the buffer is large enough");
     assert_eq!(datagram[..4], [0, 0, 0, 0x38]);
     assert_eq!(wire::parse(&datagram), Err(Reason::Reserved));
     assert!(envelope::parse(&datagram).is_some_and(|header| header.oversized));
@@ -96,7 +97,8 @@ fn an_envelope_in_an_envelope_is_refused() {
     let suite = Suite::Aes256Gcm;
     let mut twice = [vec![0; LEN], wrapped(suite, SEQUENCE, NodeNumber::MIN, 60)].concat();
     let key = SealingKey::new(suite, &TO_RELAY);
-    envelope::wrap(&key, spi(), SEQUENCE + 1, NodeNumber::MIN, &mut twice).expect("room");
+    envelope::wrap(&key, spi(), SEQUENCE + 1, NodeNumber::MIN, &mut twice)
+        .expect("the buffer is large enough");
     assert_eq!(envelope::parse(&twice), None);
 }
 
@@ -117,7 +119,8 @@ proptest! {
         let other = envelope::verify(&key, sequence + (1 << 32), &datagram);
         prop_assert_eq!(other, Err(Reason::Forged));
         let mut packet = envelope::verify(&key, sequence, &datagram).expect("authentic").to_vec();
-        let opened = wire::open(&OpeningKey::new(suite, &TO_PEER), 1, &mut packet).expect("opened");
+        let opened = wire::open(&OpeningKey::new(suite, &TO_PEER), 1, &mut packet)
+            .expect("decryption succeeds");
         prop_assert_eq!((opened.vni, opened.frame.len(), opened.relayed), (4096, frame, true));
     }
 

@@ -231,7 +231,7 @@ fn gathered(output: &Output<'_>, buffers: &[Vec<u8>]) -> (VnetHdr, Vec<u8>) {
         frame.extend(part);
         assert_eq!(part.len(), place.len());
     }
-    let vnet = VnetHdr::parse(&output.vnet.encode()).expect("what was encoded");
+    let vnet = VnetHdr::parse(&output.vnet.encode()).expect("the header round-trips");
     (vnet, frame)
 }
 
@@ -247,7 +247,7 @@ fn segment_frame(vnet: &VnetHdr, frame: &[u8]) -> Vec<Vec<u8>> {
             out
         })
         .collect();
-    let (last, rest) = all.split_last().expect("one at least");
+    let (last, rest) = all.split_last().expect("at least one segment");
     assert!(rest.iter().all(|segment| segment.len() == segmenter.full_len()));
     assert!(last.len() <= segmenter.full_len());
     all
@@ -263,7 +263,7 @@ fn coalesce(frames: &[Vec<u8>], limits: Limits) -> Vec<(VnetHdr, Vec<u8>, usize)
         let place = Place { buffer: number as u32, start: 7, end: buffers[number].len() as u32 };
         if coalescer.push(frame, place).is_err() {
             drain(&mut coalescer, &buffers, &mut outputs);
-            coalescer.push(frame, place).expect("room after all was given out");
+            coalescer.push(frame, place).expect("a drained batch is empty");
         }
     }
     drain(&mut coalescer, &buffers, &mut outputs);
@@ -331,8 +331,8 @@ proptest! {
         prop_assert_eq!(back.len(), sent.len());
         for (flow, sent) in sent {
             let back = &back[&flow];
-            let of = &flows[usize::from(flow)];
-            if of.fixed_id && !of.v6 {
+            let spec = &flows[usize::from(flow)];
+            if spec.fixed_id && !spec.v6 {
                 let plain = |frames: &[Vec<u8>]| -> Vec<_> {
                     frames.iter().map(|frame| without_id(frame)).collect()
                 };
@@ -511,7 +511,7 @@ fn the_bulk_of_each_flow_becomes_one_frame() {
 
 /// Later frames do not overtake a frame that cannot be merged.
 #[test]
-fn order_is_kept_around_an_unmergeable_frame() {
+fn order_is_preserved_around_an_unmergeable_frame() {
     let mut flow = Flow {
         v6: false,
         tcp: true,
@@ -524,13 +524,13 @@ fn order_is_kept_around_an_unmergeable_frame() {
     };
     let both = [Change::BadSum, Change::Fragment, Change::Syn, Change::Padding];
     let both = both.into_iter().flat_map(|change| [(false, change), (true, change)]);
-    for (v6, alone) in both.chain([(true, Change::Extensions)]) {
+    for (v6, unmergeable) in both.chain([(true, Change::Extensions)]) {
         flow.v6 = v6;
         let mut frame = |change| flow.frame(0, &Packet { flow: 0, size: 100, change });
-        let (none, odd) = (Change::None, alone);
+        let (none, odd) = (Change::None, unmergeable);
         let frames = [none, none, odd, none, none].map(&mut frame);
         let counts: Vec<_> =
             coalesce(&frames, Limits::default()).iter().map(|(.., joined)| *joined).collect();
-        assert_eq!(counts, [2, 1, 2], "{alone:?}, IPv6: {v6}");
+        assert_eq!(counts, [2, 1, 2], "{unmergeable:?}, IPv6: {v6}");
     }
 }

@@ -13,28 +13,30 @@ use mesh_esp::{
     replay::Window,
     wire::{
         self, HEADROOM, Header, INNER_MAX, INNER_MIN, Reason, SEQUENCE_MAX, SealError, TAILROOM,
-        sealed_len,
+        packet_len,
     },
 };
 use mesh_types::Spi;
 use proptest::{collection::vec, prelude::*, sample::Index};
 
 /// Encrypts a payload under a nonce.
-type Sealer = Box<dyn Fn(&[u8], Payload<'_, '_>) -> Vec<u8>>;
+type Encryptor = Box<dyn Fn(&[u8], Payload<'_, '_>) -> Vec<u8>>;
 
 /// An SA in the reference implementation.
 struct Oracle {
-    aead: Sealer,
+    aead: Encryptor,
     spi: Spi,
     salt: [u8; 4],
 }
 
 impl Oracle {
     fn new(suite: Suite, keys: &KeyMaterial, spi: Spi) -> Self {
-        fn seal(with: &impl Aead, nonce: &[u8], payload: Payload<'_, '_>) -> Vec<u8> {
-            with.encrypt(nonce.try_into().expect("12 bytes"), payload).expect("sealed")
+        fn seal(cipher: &impl Aead, nonce: &[u8], payload: Payload<'_, '_>) -> Vec<u8> {
+            cipher
+                .encrypt(nonce.try_into().expect("12 bytes"), payload)
+                .expect("encryption succeeds")
         }
-        let aead: Sealer = match suite {
+        let aead: Encryptor = match suite {
             Suite::Aes256Gcm => {
                 let aead = Aes256Gcm::new(&keys.key.into());
                 Box::new(move |nonce, payload| seal(&aead, nonce, payload))
@@ -52,8 +54,8 @@ impl Oracle {
         let spi = self.spi.get().to_be_bytes();
         let aad = [&spi[..], &sequence.to_be_bytes()].concat();
         let nonce = [&self.salt[..], &iv.to_be_bytes()].concat();
-        let sealed = (self.aead)(&nonce, Payload { msg: text, aad: &aad });
-        [&spi[..], &sequence.to_be_bytes()[4..], &iv.to_be_bytes(), &sealed].concat()
+        let encrypted = (self.aead)(&nonce, Payload { msg: text, aad: &aad });
+        [&spi[..], &sequence.to_be_bytes()[4..], &iv.to_be_bytes(), &encrypted].concat()
     }
 }
 
@@ -91,7 +93,7 @@ fn frames() -> impl Strategy<Value = Vec<u8>> {
     vec(any::<u8>(), INNER_MIN..1600)
 }
 
-fn sealed(
+fn encrypted(
     key: &SealingKey,
     spi: Spi,
     sequence: u64,
@@ -101,7 +103,7 @@ fn sealed(
     let mut packet = vec![0xee; HEADROOM + frame.len() + TAILROOM];
     packet[HEADROOM..][..frame.len()].copy_from_slice(frame);
     let length = wire::seal(key, spi, sequence, vni, &mut packet, frame.len())?;
-    assert_eq!(length, sealed_len(frame.len()));
+    assert_eq!(length, packet_len(frame.len()));
     packet.truncate(length);
     Ok(packet)
 }
@@ -111,20 +113,20 @@ proptest! {
 
     /// Our packets match the reference byte for byte, and they decrypt.
     #[test]
-    fn packets_are_those_of_another_implementation(
+    fn packets_match_another_implementation(
         suite in suites(), keys in keys(), spi in spis(), sequence in 1..=SEQUENCE_MAX,
         vni in 0..1_u32 << 24, frame in frames(),
     ) {
         let text = text(4790, vni, &frame);
         let expected = Oracle::new(suite, &keys, spi).packet(sequence, sequence, &text);
-        let mut packet = sealed(&SealingKey::new(suite, &keys), spi, sequence, vni, &frame)
-            .expect("sealed");
+        let mut packet = encrypted(&SealingKey::new(suite, &keys), spi, sequence, vni, &frame)
+            .expect("encryption succeeds");
         prop_assert_eq!(&packet, &expected);
         prop_assert_eq!(
             wire::parse(&packet), Ok(Header { spi, sequence_low: sequence as u32 })
         );
         let opened = wire::open(&OpeningKey::new(suite, &keys), sequence, &mut packet)
-            .expect("opened");
+            .expect("decryption succeeds");
         prop_assert_eq!(opened.vni, vni);
         prop_assert_eq!(&packet[opened.frame], &frame);
     }
@@ -138,7 +140,7 @@ proptest! {
         let text = text(source, vni, &frame);
         let mut packet = Oracle::new(suite, &keys, spi).packet(sequence, iv, &text);
         let opened = wire::open(&OpeningKey::new(suite, &keys), sequence, &mut packet)
-            .expect("opened");
+            .expect("decryption succeeds");
         prop_assert_eq!(opened.vni, vni);
         prop_assert_eq!(&packet[opened.frame], &frame);
     }
@@ -150,8 +152,8 @@ proptest! {
         sequence in 1..=SEQUENCE_MAX, frame in frames(), at: Index, bit in 0..8, cut: Index,
         more in vec(any::<u8>(), 1..100), high in 1..u64::from(u32::MAX),
     ) {
-        let packet = sealed(&SealingKey::new(suite, &keys), spi, sequence, 7, &frame)
-            .expect("sealed");
+        let packet = encrypted(&SealingKey::new(suite, &keys), spi, sequence, 7, &frame)
+            .expect("encryption succeeds");
         let key = OpeningKey::new(suite, &keys);
         let refused = |key: &OpeningKey, sequence, packet: &[u8]| {
             wire::open(key, sequence, &mut packet.to_vec()).is_err()
@@ -208,7 +210,7 @@ fn an_authentic_packet_with_invalid_content_is_rejected() {
     let good = text(1, 77, &[5; 61]);
     assert_eq!(good.len(), 16 + 61 + 1 + 2);
     assert_eq!(open(&good), Ok(77));
-    let with = |at: usize, byte: u8| {
+    let open_with = |at: usize, byte: u8| {
         let mut text = good.clone();
         text[at] = byte;
         open(&text)
@@ -216,13 +218,13 @@ fn an_authentic_packet_with_invalid_content_is_rejected() {
     // The source port, the checksum, and VXLAN's other flags and reserved bytes are ignored
     // (RFC 7348).
     for at in [0, 1, 6, 7, 9, 10, 11, 15] {
-        assert_eq!(with(at, 0x5a), Ok(77), "byte {at}");
+        assert_eq!(open_with(at, 0x5a), Ok(77), "byte {at}");
     }
-    assert_eq!(with(8, 0xff), Ok(77));
+    assert_eq!(open_with(8, 0xff), Ok(77));
     // Corrupt the port, length, VNI flag, padding, pad length and next header in turn.
     let wrong = [(2, 0), (3, 0xb5), (4, 1), (5, 76), (5, 78), (8, 0xf7), (77, 2), (78, 0), (78, 2)];
     for (at, byte) in wrong.into_iter().chain([(78, 255), (79, 4), (79, 59)]) {
-        assert_eq!(with(at, byte), Err(Reason::Inner), "byte {at} as {byte}");
+        assert_eq!(open_with(at, byte), Err(Reason::Inner), "byte {at} as {byte}");
     }
     // Extra padding is valid if its bytes count up. A frame shorter than an Ethernet header is not.
     for (frame_len, padding) in [(14, 100), (15, u8::MAX)] {
@@ -235,7 +237,7 @@ fn an_authentic_packet_with_invalid_content_is_rejected() {
 }
 
 #[test]
-fn parse_reports_why_a_datagram_is_no_packet() {
+fn parse_reports_why_a_datagram_is_not_a_packet() {
     assert_eq!(wire::parse(&[0xff]), Err(Reason::Keepalive));
     for datagram in [&[][..], &[0xfe], &[1, 2, 3, 4, 5, 6, 7]] {
         assert_eq!(wire::parse(datagram), Err(Reason::Length));
@@ -252,7 +254,7 @@ fn parse_reports_why_a_datagram_is_no_packet() {
     for length in [64, 68, 65_504] {
         assert!(wire::parse(&long[..length]).is_ok(), "{length}");
     }
-    assert_eq!(sealed_len(INNER_MAX), 65_504);
+    assert_eq!(packet_len(INNER_MAX), 65_504);
 }
 
 /// When the low 32 bits wrap, no packet is lost and no IV is used twice.
@@ -267,7 +269,9 @@ fn sequence_numbers_continue_past_32_bits() {
         // The SA has been in use for a long time.
         assert!(window.accept(start - 1));
         let mut packets: Vec<_> = (start..start + 2000)
-            .map(|sequence| sealed(&sealing, spi, sequence, 5, &[3; 60]).expect("sealed"))
+            .map(|sequence| {
+                encrypted(&sealing, spi, sequence, 5, &[3; 60]).expect("encryption succeeds")
+            })
             .collect();
         // Each hundred packets arrive in reverse order.
         packets.chunks_mut(100).for_each(<[_]>::reverse);
@@ -289,12 +293,12 @@ fn sequence_numbers_continue_past_32_bits() {
 }
 
 #[test]
-fn nothing_is_sealed_beyond_the_last_number() {
+fn nothing_is_encrypted_beyond_the_last_sequence_number() {
     let keys = KeyMaterial { key: [1; 32], salt: [2; 4] };
     let spi = Spi::new(300).expect("an SPI");
     let key = SealingKey::new(Suite::Aes256Gcm, &keys);
     let seal =
-        |sequence| sealed(&key, spi, sequence, 5, &[3; 60]).map(|packet| packet[4..8].to_vec());
+        |sequence| encrypted(&key, spi, sequence, 5, &[3; 60]).map(|packet| packet[4..8].to_vec());
     assert_eq!(seal(SEQUENCE_MAX), Ok(vec![0; 4]));
     assert_eq!(seal(SEQUENCE_MAX - 1), Ok(vec![0xff; 4]));
     for sequence in [0, SEQUENCE_MAX + 1, u64::MAX] {
@@ -348,11 +352,12 @@ impl Model {
 }
 
 /// How far a number may be ahead of the highest one and still be inferred.
-const MOST_AHEAD: u64 = (1 << 32) - 8192;
+const AHEAD_MAX: u64 = (1 << 32) - 8192;
 
 /// Offsets from the highest accepted number.
 fn steps() -> impl Strategy<Value = i128> {
-    let near = |of: i128, by: i128| -> RangeInclusive<i128> { of - by..=of + by };
+    let near =
+        |centre: i128, radius: i128| -> RangeInclusive<i128> { centre - radius..=centre + radius };
     prop_oneof![
         8 => near(0, 3),
         4 => near(0, 200),
@@ -381,15 +386,15 @@ proptest! {
 
     /// The window accepts the same numbers as the model, in any order and across every boundary.
     #[test]
-    fn the_window_is_a_set(start in starts(), steps in vec(steps(), 1..400)) {
+    fn the_window_agrees_with_a_set(start in starts(), steps in vec(steps(), 1..400)) {
         let (mut window, mut model) = (Window::new(), Model::default());
         prop_assert_eq!(window.accept(start), model.accept(start));
         for step in steps {
             let sequence = i128::from(model.top) + step;
             let sequence = sequence.clamp(0, u64::MAX.into()) as u64;
-            let may = window.check(sequence);
-            prop_assert_eq!(may, model.accept(sequence), "{} after {:?}", sequence, window);
-            prop_assert_eq!(window.accept(sequence), may);
+            let is_new = window.check(sequence);
+            prop_assert_eq!(is_new, model.accept(sequence), "{} after {:?}", sequence, window);
+            prop_assert_eq!(window.accept(sequence), is_new);
             prop_assert!(!window.check(sequence));
             prop_assert_eq!(window.top(), model.top);
         }
@@ -405,7 +410,7 @@ proptest! {
     #[test]
     fn the_high_half_is_inferred(
         top in starts(), low: u32,
-        ahead in prop_oneof![0..9000_u64, 0..=MOST_AHEAD, Just(MOST_AHEAD)],
+        ahead in prop_oneof![0..9000_u64, 0..=AHEAD_MAX, Just(AHEAD_MAX)],
         behind in prop_oneof![0..8192_u64, Just(8191)],
     ) {
         let (mut window, mut model) = (Window::new(), Model::default());

@@ -12,7 +12,7 @@ struct Simulation {
     now: u64,
     /// The round trip through each relay, or `None` if it is dead.
     round_trips: Vec<Option<u64>>,
-    /// The share of probes that get no reply, and the most that a reply is late.
+    /// The share of probes that get no reply, and the maximum extra delay of a reply.
     loss: f64,
     jitter: u64,
     busy: bool,

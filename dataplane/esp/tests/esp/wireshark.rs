@@ -46,7 +46,7 @@ fn udp(port: u16, payload: &[u8]) -> Vec<u8> {
 }
 
 /// A task's frame, encrypted as an ESP packet.
-fn sealed(suite: Suite, spi: u32, sequence: u64) -> Vec<u8> {
+fn encrypted(suite: Suite, spi: u32, sequence: u64) -> Vec<u8> {
     let head = [2, 0, 0, 0, 0, 7, 2, 0, 0, 0, 0, 8, 8, 0];
     let frame = [&head[..], &ipv4(17, &udp(9999, MARKER))].concat();
     let mut packet = vec![0; HEADROOM + frame.len() + TAILROOM];
@@ -82,9 +82,9 @@ fn wireshark_decrypts_our_packets() {
     let spis = [0x1234_5670, 0x1234_5671, 0x1234_5672];
     let beyond = (7 << 32) + 9;
     let packets = [
-        ipv4(17, &udp(4500, &sealed(Suite::Aes256Gcm, spis[0], 1))),
-        ipv6(17, &udp(4500, &sealed(Suite::Aes256Gcm, spis[1], beyond))),
-        ipv4(17, &udp(4500, &sealed(Suite::Chacha20Poly1305, spis[2], 3))),
+        ipv4(17, &udp(4500, &encrypted(Suite::Aes256Gcm, spis[0], 1))),
+        ipv6(17, &udp(4500, &encrypted(Suite::Aes256Gcm, spis[1], beyond))),
+        ipv4(17, &udp(4500, &encrypted(Suite::Chacha20Poly1305, spis[2], 3))),
     ];
     let path = env::temp_dir().join(format!("mesh-esp-{}.pcap", std::process::id()));
     fs::write(&path, capture(&packets)).unwrap();

@@ -19,17 +19,17 @@ pub(in crate::keys) struct Tx {
 
 impl Tx {
     /// Frees the slots of keys that are in no table from the current generation on.
-    pub(super) fn release(&self, own: &mut Own, now: Duration) {
-        own.forget_tx(now, self.sas.iter().chain(&self.bpf));
+    pub(super) fn release(&self, own: &mut LocalNode, now: Duration) {
+        own.release_tx(now, self.sas.iter().chain(&self.bpf));
     }
 
     /// Drops the BPF SA if the peer confirms these keys without it. The peer may have restarted as
     /// an earlier release, or found the SA gone.
-    pub(super) fn check_bpf(&mut self, own: &mut Own, now: Duration, confirm: Confirm) {
+    pub(super) fn check_bpf(&mut self, own: &mut LocalNode, now: Duration, confirm: Confirm) {
         let missing = |sa: &mut TxSa| sa.epoch == confirm.epoch && Some(sa.id) != confirm.bpf;
         if let Some(sa) = self.bpf.take_if(missing) {
             own.change();
-            own.forget_tx(now, [&sa]);
+            own.release_tx(now, [&sa]);
             // The keys now count as made without this ability, so they are replaced.
             self.announced.sends = false;
         }
@@ -77,7 +77,12 @@ pub(super) struct Derived<'a> {
 
 impl Derived<'_> {
     /// Returns `None` if there are not enough slots.
-    pub(super) fn tx(&self, own: &mut Own, now: Duration, direction: Direction) -> Option<Tx> {
+    pub(super) fn tx(
+        &self,
+        own: &mut LocalNode,
+        now: Duration,
+        direction: Direction,
+    ) -> Option<Tx> {
         let Self { agreement, epoch, suite, half, peer } = *self;
         // Queue `q` sends with entry `q` modulo their number, so more SAs than queues would be
         // idle.
@@ -104,7 +109,7 @@ impl Derived<'_> {
     }
 
     /// Also frees the slot of the announced BPF SPI if the peer cannot send to it.
-    pub(super) fn rx(&self, own: &mut Own, now: Duration, direction: Direction) -> Rx {
+    pub(super) fn rx(&self, own: &mut LocalNode, now: Duration, direction: Direction) -> Rx {
         let Self { agreement, epoch, suite, half, peer } = *self;
         let sas = half.spis.iter().map(|spi| {
             let (keys, id) = agreement.sa(direction, *spi);
@@ -115,7 +120,7 @@ impl Derived<'_> {
             RxSa { spi, id, epoch, suite: BPF_SUITE, keys }
         });
         if bpf.is_none() {
-            own.forget_spis(now, half.bpf_spi);
+            own.release_spis(now, half.bpf_spi);
         }
         let offered = direction == Direction::FromInitiator;
         Rx { epoch, sas: sas.collect(), bpf, offered, retire: None }

@@ -5,17 +5,17 @@ use super::*;
 impl Pair {
     pub(super) fn offer(
         &mut self,
-        own: &mut Own,
+        own: &mut LocalNode,
         now: Duration,
         node: NodeNumber,
-        why: RekeyReason,
+        reason: RekeyReason,
     ) {
         let next = epoch(self.highest.get().saturating_add(1));
         if next.get() > crate::keys::EPOCH_MAX {
-            return self.failed(own, now, "no more generations of keys: let the peer join again");
+            return self.failed(own, now, "key epochs are used up: let the peer join again");
         }
         if self.rx.len() >= GENERATIONS_MAX {
-            return self.failed(own, now, "many generations of keys are kept: rotation waits");
+            return self.failed(own, now, "rotation is delayed until older keys expire");
         }
         let count = self.peer.map_or(own.facts.queues, |peer| own.facts.queues.min(peer.queues));
         let secret = own.secret();
@@ -23,7 +23,7 @@ impl Pair {
         else {
             return self.failed(own, now, NO_SLOTS);
         };
-        if why == RekeyReason::Silent {
+        if reason == RekeyReason::Silent {
             self.back_off_silence(own, now);
         }
         let offer = Offer {
@@ -33,20 +33,20 @@ impl Pair {
             sends: self.tx.as_ref().map(|tx| tx.epoch),
         };
         let call = own.call(node, self.reached, Body::Offer(offer));
-        self.mine = Initiator::Offered(Box::new(Offered { call, epoch: next, secret, half }));
+        self.initiator = Initiator::Offered(Box::new(Offered { call, epoch: next, secret, half }));
     }
 
     /// Handles the result of this node's call. An `Err` holds the reason for the failure, and
     /// whether the peer may have processed the request.
     pub(in crate::keys) fn answered(
         &mut self,
-        own: &mut Own,
+        own: &mut LocalNode,
         now: Duration,
         node: NodeNumber,
         id: u64,
         answer: Result<Answer, (String, bool)>,
     ) {
-        match std::mem::replace(&mut self.mine, Initiator::Idle) {
+        match std::mem::replace(&mut self.initiator, Initiator::Idle) {
             Initiator::Offered(offered) if offered.call == id => {
                 self.offer_answered(own, now, node, *offered, answer);
             }
@@ -54,13 +54,13 @@ impl Pair {
                 self.confirm_answered(own, now, answer);
             }
             // The answer belongs to a call that has since been abandoned.
-            mine => self.mine = mine,
+            initiator => self.initiator = initiator,
         }
     }
 
     fn offer_answered(
         &mut self,
-        own: &mut Own,
+        own: &mut LocalNode,
         now: Duration,
         node: NodeNumber,
         offered: Offered,
@@ -69,9 +69,9 @@ impl Pair {
         match answer {
             Ok(Answer::Accept(accept)) => match self.accept(own, now, node, &offered, *accept) {
                 Ok(()) => return,
-                Err(why) => {
+                Err(reason) => {
                     self.highest = self.highest.max(offered.epoch);
-                    self.failed(own, now, why);
+                    self.failed(own, now, reason);
                 }
             },
             Ok(Answer::Stale(highest)) => {
@@ -82,29 +82,29 @@ impl Pair {
             }
             Ok(Answer::Busy) => self.next = now + own.jittered(BUSY_RETRY),
             Ok(Answer::Unwanted) => {
-                self.failed(own, now, "it knows of no encrypted network that both nodes are on");
+                self.failed(own, now, "the peer knows of no shared encrypted network");
             }
-            Ok(Answer::Refused(why)) => self.failed(own, now, why),
+            Ok(Answer::Refused(reason)) => self.failed(own, now, reason),
             Ok(Answer::Confirmed(_) | Answer::Unknown(_)) => {
-                self.failed(own, now, "it does not answer the question");
+                self.failed(own, now, "the peer's answer does not match the request");
             }
-            Err((why, maybe_processed)) => {
+            Err((reason, maybe_processed)) => {
                 if maybe_processed {
                     self.highest = self.highest.max(offered.epoch);
                 }
-                self.failed(own, now, why);
+                self.failed(own, now, reason);
                 if !maybe_processed {
                     self.spare = offered.half.all_spis().collect();
                     return;
                 }
             }
         }
-        own.forget_spis(now, offered.half.all_spis());
+        own.release_spis(now, offered.half.all_spis());
     }
 
     fn accept(
         &mut self,
-        own: &mut Own,
+        own: &mut LocalNode,
         now: Duration,
         node: NodeNumber,
         offered: &Offered,
@@ -115,7 +115,7 @@ impl Pair {
         }
         let shared = offered.secret.diffie_hellman(&PublicKey::from(accept.half.public));
         if !shared.was_contributory() {
-            return Err("its public key is of low order");
+            return Err("the peer's public key has low order");
         }
         let agreement = Agreement::new(
             shared.as_bytes(),
@@ -136,17 +136,17 @@ impl Pair {
         self.highest = offered.epoch;
         self.peer = Some(accept.half.abilities());
         self.switch_tx(own, now, tx);
-        self.mine = Initiator::Installing { generation: own.generation };
+        self.initiator = Initiator::Installing { generation: own.generation };
         Ok(())
     }
 
     fn confirm_answered(
         &mut self,
-        own: &mut Own,
+        own: &mut LocalNode,
         now: Duration,
         answer: Result<Answer, (String, bool)>,
     ) {
-        let again = |next| Initiator::Confirming { call: None, next };
+        let retry_at = |next| Initiator::Confirming { call: None, next };
         let Some(epoch) = self.tx.as_ref().map(|tx| tx.epoch) else { return };
         match answer {
             Ok(Answer::Confirmed(sends)) if sends >= epoch => {
@@ -156,7 +156,7 @@ impl Pair {
                 self.next = now;
                 self.error = None;
             }
-            Ok(Answer::Busy) => self.mine = again(now + own.jittered(BUSY_RETRY)),
+            Ok(Answer::Busy) => self.initiator = retry_at(now + own.jittered(BUSY_RETRY)),
             Ok(Answer::Unknown(highest)) => {
                 self.highest = self.highest.max(highest);
                 self.rekey = Some(RekeyReason::Unknown);
@@ -164,15 +164,15 @@ impl Pair {
             }
             Ok(Answer::Unwanted) => {
                 self.rekey = Some(RekeyReason::Unknown);
-                self.failed(own, now, "it knows of no encrypted network that both nodes are on");
+                self.failed(own, now, "the peer knows of no shared encrypted network");
             }
             Ok(_) => {
                 self.rekey = Some(RekeyReason::Unknown);
-                self.failed(own, now, "it does not answer the question");
+                self.failed(own, now, "the peer's answer does not match the request");
             }
-            Err((why, _)) => {
-                self.failed(own, now, why);
-                self.mine = again(self.next);
+            Err((reason, _)) => {
+                self.failed(own, now, reason);
+                self.initiator = retry_at(self.next);
             }
         }
     }

@@ -3,22 +3,22 @@
 use super::*;
 
 /// The minimum time between two accepted offers from a peer.
-const PACE: Duration = Duration::from_millis(100);
+const OFFER_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 impl Pair {
     /// Handles the peer's offer. A refusal is sent immediately, and an `Accept` once the new
     /// inbound SAs are installed.
     pub(in crate::keys) fn offered(
         &mut self,
-        own: &mut Own,
+        own: &mut LocalNode,
         now: Duration,
         node: NodeNumber,
         token: u64,
         offer: Offer,
     ) {
-        if let Initiator::Offered(mine) = &self.mine {
+        if let Initiator::Offered(own_offer) = &self.initiator {
             // Of two concurrent offers the higher epoch wins, and on a tie the lower node number.
-            let peer_wins = (offer.epoch, own.facts.node) > (mine.epoch, node);
+            let peer_wins = (offer.epoch, own.facts.node) > (own_offer.epoch, node);
             if !peer_wins {
                 return own.answer(token, Answer::Busy);
             }
@@ -26,20 +26,22 @@ impl Pair {
         if offer.epoch <= self.highest {
             return own.answer(token, Answer::Stale(self.highest));
         }
-        if matches!(self.theirs, Responder::Installing { .. } | Responder::Switching { .. }) {
+        if matches!(self.responder, Responder::Installing { .. } | Responder::Switching { .. }) {
             return own.answer(token, Answer::Busy);
         }
-        if self.accepted.is_some_and(|at| now.saturating_sub(at) < PACE) {
+        if self.accepted.is_some_and(|at| now.saturating_sub(at) < OFFER_INTERVAL_MIN) {
             return own.answer(token, Answer::Busy);
         }
         // The peer will never send with keys that it offered earlier and does not use now.
         if let Some(sends) = offer.sends {
             self.retire_before(now, sends);
         }
-        let left = |rx: &mut Rx| rx.offered && Some(rx.epoch) != offer.sends && rx.retire.is_none();
-        let left: Vec<_> = self.rx.extract_if(.., left).collect();
-        own.forget_rx(now, left.iter().flat_map(Rx::all));
-        if let Responder::Waiting { tx, .. } = std::mem::replace(&mut self.theirs, Responder::None)
+        let abandoned =
+            |rx: &mut Rx| rx.offered && Some(rx.epoch) != offer.sends && rx.retire.is_none();
+        let abandoned: Vec<_> = self.rx.extract_if(.., abandoned).collect();
+        own.release_rx(now, abandoned.iter().flat_map(Rx::all));
+        if let Responder::Waiting { tx, .. } =
+            std::mem::replace(&mut self.responder, Responder::None)
         {
             tx.release(own, now);
         }
@@ -74,12 +76,12 @@ impl Pair {
             peer: &offer.half,
         };
         let Some(tx) = keys.tx(own, now, Direction::FromResponder) else {
-            own.forget_spis(now, half.all_spis());
+            own.release_spis(now, half.all_spis());
             return own.answer(token, Answer::Refused(NO_SLOTS.into()));
         };
-        if let Initiator::Offered(mine) = &self.mine {
-            own.forget_spis(now, mine.half.all_spis());
-            self.mine = Initiator::Idle;
+        if let Initiator::Offered(own_offer) = &self.initiator {
+            own.release_spis(now, own_offer.half.all_spis());
+            self.initiator = Initiator::Idle;
         }
         self.rx.push(keys.rx(own, now, Direction::FromInitiator));
         self.highest = offer.epoch;
@@ -87,13 +89,13 @@ impl Pair {
         self.failures = 0;
         self.peer = Some(offer.half.abilities());
         let accept = Box::new(Accept { half, suite });
-        self.theirs = Responder::Installing { generation: own.change(), token, accept, tx };
+        self.responder = Responder::Installing { generation: own.change(), token, accept, tx };
     }
 
     /// Handles the peer's `Confirm`, which says that the peer sends with new keys.
     pub(in crate::keys) fn confirmed(
         &mut self,
-        own: &mut Own,
+        own: &mut LocalNode,
         now: Duration,
         token: u64,
         confirm: Confirm,
@@ -107,22 +109,26 @@ impl Pair {
             tx.check_bpf(own, now, confirm);
         }
         let current = self.tx.as_ref().map(|tx| tx.epoch);
-        self.theirs = match std::mem::replace(&mut self.theirs, Responder::None) {
+        self.responder = match std::mem::replace(&mut self.responder, Responder::None) {
             Responder::Waiting { mut tx, .. }
                 if tx.epoch == confirm.epoch && Some(tx.epoch) > current =>
             {
                 tx.check_bpf(own, now, confirm);
                 self.switch_tx(own, now, tx);
                 // The peer already knows everything that this node's own `Confirm` would report.
-                if matches!(self.mine, Initiator::Installing { .. } | Initiator::Confirming { .. })
-                {
-                    self.mine = Initiator::Idle;
+                if matches!(
+                    self.initiator,
+                    Initiator::Installing { .. } | Initiator::Confirming { .. }
+                ) {
+                    self.initiator = Initiator::Idle;
                 }
                 Responder::Switching { generation: own.generation, token }
             }
-            theirs => {
-                let busy =
-                    matches!(&theirs, Responder::Installing { .. } | Responder::Switching { .. });
+            responder => {
+                let busy = matches!(
+                    &responder,
+                    Responder::Installing { .. } | Responder::Switching { .. }
+                );
                 own.answer(
                     token,
                     match current {
@@ -132,7 +138,7 @@ impl Pair {
                         Some(_) | None => Answer::Unknown(self.highest),
                     },
                 );
-                theirs
+                responder
             }
         };
     }

@@ -9,7 +9,7 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::fro
 const SILENCE_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// The wait after a rekey if the peer does not answer outside the tunnel either. A node that has
 /// just started agrees on keys before its programs answer any probe.
-const STARTING: Duration = Duration::from_secs(10);
+const STARTUP_GRACE: Duration = Duration::from_secs(10);
 /// The initial and the maximum time between two agreements that BPF SAs trigger. The packet process
 /// carries the traffic meanwhile, so a lasting fault need not be retried often.
 const BPF_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
@@ -25,7 +25,7 @@ pub(super) struct Backoff {
 }
 
 impl Backoff {
-    fn extend(&mut self, own: &mut Own, now: Duration, range: (Duration, Duration)) {
+    fn extend(&mut self, own: &mut LocalNode, now: Duration, range: (Duration, Duration)) {
         self.next = now + own.jittered(doubled(range, self.tries));
         self.tries = self.tries.saturating_add(1);
     }
@@ -38,7 +38,7 @@ fn doubled((initial, max): (Duration, Duration), times: u32) -> Duration {
 impl Pair {
     /// Schedules new keys if the current suite is not the expected one. Called when the settings
     /// change, and when the first records arrive.
-    pub(in crate::keys) fn check_suite(&mut self, own: &Own) {
+    pub(in crate::keys) fn check_suite(&mut self, own: &LocalNode) {
         let Some(tx) = &self.tx else { return };
         let peer = self.peer.map(|peer| peer.aes);
         let expected =
@@ -60,17 +60,17 @@ impl Pair {
 
     /// Until when the current keys are too new to be blamed for the peer's silence.
     pub(super) fn trusted_until(&self) -> Duration {
-        self.since.saturating_add(if self.reached { SILENCE_BACKOFF.0 } else { STARTING })
+        self.since.saturating_add(if self.reached { SILENCE_BACKOFF.0 } else { STARTUP_GRACE })
     }
 
-    pub(super) fn back_off_silence(&mut self, own: &mut Own, now: Duration) {
+    pub(super) fn back_off_silence(&mut self, own: &mut LocalNode, now: Duration) {
         if let Some(silent) = &mut self.silent {
             silent.extend(own, now, SILENCE_BACKOFF);
         }
     }
 
     /// When the BPF SAs require new keys, if they do.
-    fn bpf_due(&self, own: &Own) -> Option<Duration> {
+    fn bpf_due(&self, own: &LocalNode) -> Option<Duration> {
         let tx = self.tx.as_ref()?;
         // A new ability is announced even if the peer lacked its counterpart, because the peer may
         // have gained that too. A lost ability matters only if an SA relies on it.
@@ -84,7 +84,7 @@ impl Pair {
     }
 
     /// Delays the next agreement for BPF SAs, if the keys that are about to be replaced needed one.
-    pub(super) fn back_off_bpf(&mut self, own: &mut Own, now: Duration) {
+    pub(super) fn back_off_bpf(&mut self, own: &mut LocalNode, now: Duration) {
         if self.bpf_due(own).is_none() {
             return;
         }
@@ -104,14 +104,14 @@ impl Pair {
     pub(in crate::keys) fn retry(&mut self, now: Duration) {
         self.failures = 0;
         self.next = self.next.min(now);
-        if let Initiator::Confirming { next, .. } = &mut self.mine {
+        if let Initiator::Confirming { next, .. } = &mut self.initiator {
             *next = now.min(*next);
         }
     }
 
     /// Schedules new keys if an SA in use has reached its packet limit. `count` returns an SA's
     /// packet count.
-    pub(in crate::keys) fn sent(&mut self, own: &Own, count: impl Fn(SaId) -> u64) {
+    pub(in crate::keys) fn sent(&mut self, own: &LocalNode, count: impl Fn(SaId) -> u64) {
         let inbound = self.bpf_rx().map(|sa| sa.id);
         let Some(tx) = &mut self.tx else { return };
         if tx.sas.iter().any(|sa| count(sa.id) >= own.settings.packets) {
@@ -122,22 +122,22 @@ impl Pair {
         tx.bpf_spent |= spent;
     }
 
-    pub(super) fn backoff(&mut self, own: &mut Own) -> Duration {
+    pub(super) fn backoff(&mut self, own: &mut LocalNode) -> Duration {
         let pause = doubled(BACKOFF, self.failures);
         self.failures = self.failures.saturating_add(1);
         own.jittered(pause)
     }
 
-    pub(super) fn failed(&mut self, own: &mut Own, now: Duration, why: impl Into<String>) {
-        let mut why = why.into();
-        if let Some((end, _)) = why.char_indices().nth(REASON_MAX) {
-            why.truncate(end);
+    pub(super) fn failed(&mut self, own: &mut LocalNode, now: Duration, reason: impl Into<String>) {
+        let mut reason = reason.into();
+        if let Some((end, _)) = reason.char_indices().nth(REASON_MAX) {
+            reason.truncate(end);
         }
-        self.error = Some(why);
+        self.error = Some(reason);
         self.next = now + self.backoff(own);
     }
 
-    fn rotation_due(&self, own: &Own, node: NodeNumber) -> Duration {
+    fn rotation_due(&self, own: &LocalNode, node: NodeNumber) -> Duration {
         let rotate = own.settings.rotate;
         // The node with the lower number rotates at 90 to 100 % of the interval. The other node
         // steps in at 110 %.
@@ -146,13 +146,18 @@ impl Pair {
     }
 
     /// Why new keys are needed, if they are.
-    fn rekey_reason(&self, own: &Own, now: Duration, node: NodeNumber) -> Option<RekeyReason> {
+    fn rekey_reason(
+        &self,
+        own: &LocalNode,
+        now: Duration,
+        node: NodeNumber,
+    ) -> Option<RekeyReason> {
         let Some(tx) = &self.tx else { return Some(RekeyReason::NoKeys) };
         if self.rekey.is_some() {
             return self.rekey;
         }
         if self.rotated > Some(tx.revision) {
-            return Some(RekeyReason::Demanded);
+            return Some(RekeyReason::Requested);
         }
         if self.silent.as_ref().is_some_and(|silent| silent.next <= now) {
             return Some(RekeyReason::Silent);
@@ -168,13 +173,13 @@ impl Pair {
 
     /// Until when this node waits for the peer's `Confirm`. The peer may have forgotten its offer.
     fn confirm_deadline(&self) -> Option<Duration> {
-        let Responder::Waiting { since, .. } = self.theirs else { return None };
+        let Responder::Waiting { since, .. } = self.responder else { return None };
         Some(since.saturating_add(CONFIRM_TIMEOUT))
     }
 
     /// Until when this node makes no offer, because the peer's agreement is in progress.
     fn offers_blocked_until(&self) -> Duration {
-        match &self.theirs {
+        match &self.responder {
             Responder::None => Duration::ZERO,
             Responder::Waiting { .. } => self.confirm_deadline().unwrap_or_default(),
             Responder::Installing { .. } | Responder::Switching { .. } => Duration::MAX,
@@ -182,12 +187,12 @@ impl Pair {
     }
 
     /// Makes the next call to the peer, if one is due.
-    pub(in crate::keys) fn drive(&mut self, own: &mut Own, now: Duration, node: NodeNumber) {
+    pub(in crate::keys) fn drive(&mut self, own: &mut LocalNode, now: Duration, node: NodeNumber) {
         if !own.may_call(self.reached) {
             return;
         }
         let bpf = self.bpf_rx().map(|sa| sa.id);
-        match &mut self.mine {
+        match &mut self.initiator {
             Initiator::Confirming { call: call @ None, next } if *next <= now => {
                 let Some(tx) = &self.tx else { return };
                 let Some(sa) = tx.sas.first() else { return };
@@ -197,9 +202,9 @@ impl Pair {
             Initiator::Idle => {
                 if self.next <= now
                     && self.offers_blocked_until() <= now
-                    && let Some(why) = self.rekey_reason(own, now, node)
+                    && let Some(reason) = self.rekey_reason(own, now, node)
                 {
-                    self.offer(own, now, node, why);
+                    self.offer(own, now, node, reason);
                 }
             }
             Initiator::Offered(_) | Initiator::Installing { .. } | Initiator::Confirming { .. } => {
@@ -210,11 +215,11 @@ impl Pair {
     /// When [`Pair::drive`] or [`Pair::retire`] next has work, unless an event comes first.
     pub(in crate::keys) fn wake(
         &self,
-        own: &Own,
+        own: &LocalNode,
         now: Duration,
         node: NodeNumber,
     ) -> Option<Duration> {
-        let call = match &self.mine {
+        let call = match &self.initiator {
             Initiator::Confirming { call: None, next } => Some(*next),
             Initiator::Idle => {
                 let wanted = if self.rekey_reason(own, now, node).is_some() {

@@ -33,14 +33,14 @@ fn restored(keyring: &Keyring, change: impl FnOnce(&mut Peer)) -> Keyring {
     let facts = keyring.own.facts;
     let mut peer = tables(keyring);
     change(&mut peer);
-    let kept = Tables {
+    let saved = Tables {
         node: facts.node,
         ingress: None,
         peers: vec![peer],
         endpoints: Vec::new(),
         routes: crate::Routes::default(),
     };
-    Keyring::restore(facts, Settings::default(), entropy(9), NOW, kept)
+    Keyring::restore(facts, Settings::default(), entropy(9), NOW, saved)
 }
 
 /// Lets a restored keyring confirm its keys.
@@ -100,7 +100,7 @@ fn naming_aes_removes_the_bpf_sas() {
 }
 
 #[test]
-fn a_lost_or_worn_bpf_sa_of_either_direction_is_replaced() {
+fn a_lost_or_exhausted_bpf_sa_of_either_direction_is_replaced() {
     for (inbound, count) in [(false, BPF_PACKETS), (false, LOST), (true, BPF_PACKETS), (true, LOST)]
     {
         let (mut a, mut b) = keyed();

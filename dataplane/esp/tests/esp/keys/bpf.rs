@@ -21,7 +21,7 @@ impl Sim {
 
     /// Changes the ability of a running node, unless it is of an earlier release.
     pub(super) fn change_ability(&mut self, n: u64, ability: BpfAbility) {
-        self.with(n, |node, _| {
+        self.update(n, |node, _| {
             if let Some(bpf) = &mut node.bpf {
                 *bpf = ability;
                 node.keyring.set_bpf(ability);
@@ -43,7 +43,7 @@ impl Sim {
     }
 
     /// Whether exactly those directions have a BPF SA that should, and each is intact at both ends.
-    pub(super) fn has_its_bpf_sas(&self) -> bool {
+    pub(super) fn has_expected_bpf_sas(&self) -> bool {
         self.nodes.iter().all(|(n, node)| {
             node.process.peers.iter().all(|peer| {
                 let other = &self.nodes[&peer.node.get()];
@@ -51,7 +51,7 @@ impl Sim {
                     && node.facts.backend == BackendKind::User
                     && other.bpf.is_some_and(|bpf| bpf.receives);
                 let intact = peer.bpf_tx.iter().all(|sa| {
-                    self.opens(*n, peer.node.get(), sa)
+                    self.can_decrypt(*n, peer.node.get(), sa)
                         && [node, other].iter().all(|end| !end.process.lost.contains(&sa.id))
                 });
                 intact && peer.bpf_tx.is_some() == expected
@@ -74,7 +74,7 @@ fn an_upgrade_gives_each_pair_new_keys_once() {
             let before = epochs(&sim);
             sim.restart_as(n, Some(ABLE));
             sim.traffic(15 * SEC);
-            assert!(sim.converged() && sim.has_its_bpf_sas(), "seed {seed}: node {n}");
+            assert!(sim.converged() && sim.has_expected_bpf_sas(), "seed {seed}: node {n}");
             // A call that times out costs an epoch too.
             let once = |(old, new): (&u64, u64)| (1..=2).contains(&(new - old));
             assert!(before.iter().zip(epochs(&sim)).all(once), "seed {seed}: node {n}");
@@ -97,5 +97,5 @@ fn a_lasting_fault_rarely_leads_to_new_keys() {
     }
     let epoch = sim.epoch(1, 2).unwrap();
     assert!((10..45).contains(&epoch), "epoch {epoch} after an hour");
-    sim.await_within(400 * SEC, "intact BPF SAs", Sim::has_its_bpf_sas);
+    sim.await_within(400 * SEC, "intact BPF SAs", Sim::has_expected_bpf_sas);
 }

@@ -26,23 +26,23 @@ use self::net::{MS, SEC, Sim, number, revision_at};
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn seeds(count: u64) -> std::ops::Range<u64> {
-    let from = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    match from("MESH_KEYS_SEED") {
+    let variable = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    match variable("MESH_KEYS_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..from("MESH_KEYS_SEEDS").unwrap_or(count),
+        None => 0..variable("MESH_KEYS_SEEDS").unwrap_or(count),
     }
 }
 
 #[test]
 fn all_pairs_have_keys_at_once() {
     let mut sim = Sim::new(1, 12, HOUR);
-    let took = sim.await_within(20 * SEC, "keys", Sim::converged);
-    assert!(took < 10 * SEC, "{took:?}");
+    let elapsed = sim.await_within(20 * SEC, "keys", Sim::converged);
+    assert!(elapsed < 10 * SEC, "{elapsed:?}");
     // One agreement per pair, which both nodes may have started.
     assert!(sim.calls < 12 * 11 * 3, "{} calls", sim.calls);
     let calls = sim.calls;
     sim.run(HOUR / 2);
-    assert_eq!(sim.calls, calls, "an idle pair says nothing");
+    assert_eq!(sim.calls, calls, "an idle pair makes no calls");
 }
 
 /// A node with many peers soon has keys with all of them, gives each its own SPIs, and rotates all
@@ -50,16 +50,16 @@ fn all_pairs_have_keys_at_once() {
 #[test]
 fn a_node_has_three_hundred_peers() {
     let mut sim = Sim::sharing(1, 301, 600 * SEC, |n, m| n == 1 || m == 1);
-    let took = sim.await_within(60 * SEC, "keys", Sim::converged);
-    assert!(took < 30 * SEC, "{took:?}");
+    let elapsed = sim.await_within(60 * SEC, "keys", Sim::converged);
+    assert!(elapsed < 30 * SEC, "{elapsed:?}");
     let peers = &sim.nodes[&1].process.peers;
     assert_eq!(peers.len(), 300);
     let spis: BTreeSet<_> = peers.iter().flat_map(|peer| &peer.rx).map(|sa| sa.spi).collect();
     assert_eq!(spis.len(), peers.iter().map(|peer| peer.rx.len()).sum::<usize>());
     // The node restarts without its keys, and gets new ones with every peer.
     sim.restart(1, false);
-    let took = sim.await_within(60 * SEC, "keys", Sim::converged);
-    assert!(took < 30 * SEC, "{took:?}");
+    let elapsed = sim.await_within(60 * SEC, "keys", Sim::converged);
+    assert!(elapsed < 30 * SEC, "{elapsed:?}");
     sim.await_within(900 * SEC, "rotated", |sim| {
         (2..=301).all(|n| sim.epoch(1, n) > Some(1)) && sim.agreed()
     });
@@ -72,7 +72,7 @@ fn packets_stay_decryptable_under_random_faults() {
     for seed in seeds(200) {
         let count = 2 + seed % 3;
         let mut sim = Sim::new(seed, count, 20 * SEC);
-        sim.note(format!("seed {seed}"));
+        sim.trace(format!("seed {seed}"));
         sim.loss = [0.0, 0.02, 0.1, 0.3][(seed / 3 % 4) as usize];
         sim.duplicates = [0.0, 0.1][(seed % 2) as usize];
         if seed % 5 == 0 {
@@ -86,26 +86,26 @@ fn packets_stay_decryptable_under_random_faults() {
         sim.cut.clear();
         (sim.loss, sim.duplicates) = (0.0, 0.0);
         for n in 1..=count {
-            sim.with(n, |node, now| node.keyring.set_silent(now, &BTreeSet::new()));
+            sim.update(n, |node, now| node.keyring.set_silent(now, &BTreeSet::new()));
             sim.change_settings(n, |settings| {
                 (settings.rotate, settings.suite) = (HOUR, Some(Suite::Chacha20Poly1305));
             });
         }
-        let took = sim.await_within(60 * SEC, &format!("seed {seed}: keys"), |sim| {
+        let elapsed = sim.await_within(60 * SEC, &format!("seed {seed}: keys"), |sim| {
             sim.converged() && sim.suite(1, 2) == Some(Suite::Chacha20Poly1305)
         });
-        assert!(took < 30 * SEC, "seed {seed}: whole after {took:?}");
+        assert!(elapsed < 30 * SEC, "seed {seed}: converged after {elapsed:?}");
         sim.traffic(2 * SEC);
         // Faults of BPF SAs are polled for, and the resulting rekey may be minutes away.
         for _ in 0..2 {
             (1..=count).for_each(|n| sim.count(n));
             sim.run(400 * SEC);
         }
-        assert!(sim.has_its_bpf_sas(), "seed {seed}: {}", sim.describe());
+        assert!(sim.has_expected_bpf_sas(), "seed {seed}: {}", sim.describe());
         // Wait for the agreements that were still finishing when all pairs had keys.
-        sim.await_within(30 * SEC, &format!("seed {seed}: rest"), Sim::converged);
+        sim.await_within(30 * SEC, &format!("seed {seed}: idle"), Sim::converged);
         sim.run(70 * SEC);
-        assert!(sim.converged() && sim.generations() == 1, "seed {seed}: old keys are kept");
+        assert!(sim.converged() && sim.generations() == 1, "seed {seed}: old keys remain");
         assert!(sim.delivered > 0);
         rotated += sim.epoch(1, 2).unwrap();
     }
@@ -114,23 +114,23 @@ fn packets_stay_decryptable_under_random_faults() {
 
 fn inject_fault(sim: &mut Sim, count: u64) {
     let (n, m) = (sim.rng.random_range(1..=count), sim.rng.random_range(1..=count));
-    let what = sim.rng.random_range(0..15);
-    sim.note(format!("mishap {what} of {n} and {m}"));
-    match what {
+    let kind = sim.rng.random_range(0..15);
+    sim.trace(format!("fault {kind} of {n} and {m}"));
+    match kind {
         0 => sim.restart(n, true),
         1 => sim.restart(n, false),
         2 if n != m => sim.cut.extend([(n, m), (m, n)]),
         3 if n != m => sim.cut.extend([(n, m)]),
         4 => sim.cut.clear(),
-        5 if n != m => sim.demand(n, m),
+        5 if n != m => sim.request_rotation(n, m),
         6 => {
             let silent = if n == m { [].into() } else { BTreeSet::from([number(m)]) };
-            sim.with(n, |node, now| node.keyring.set_silent(now, &silent));
+            sim.update(n, |node, now| node.keyring.set_silent(now, &silent));
         }
         7 => {
             sim.mark_disrupted(n);
             sim.nodes.get_mut(&n).unwrap().ahead += SEC * sim.rng.random_range(1..7200);
-            sim.with(n, |_, _| {});
+            sim.update(n, |_, _| {});
         }
         8 => sim.change_settings(n, |settings| {
             settings.suite = match settings.suite {
@@ -142,7 +142,7 @@ fn inject_fault(sim: &mut Sim, count: u64) {
         9 => {
             // The records briefly say that the node shares no network with any peer.
             sim.mark_keys_lost(n);
-            sim.with(n, |node, now| {
+            sim.update(n, |node, now| {
                 node.keyring.set_wanted(now, revision_at(now), &[].into());
                 node.keyring.set_wanted(now, revision_at(now), &node.wanted);
             });
@@ -176,7 +176,7 @@ fn rotations_in_quick_succession_lose_nothing() {
 }
 
 #[test]
-fn a_peer_that_was_away_finds_its_keys_or_gets_new_ones() {
+fn a_partitioned_peer_reuses_its_keys_or_gets_new_ones() {
     for seed in seeds(20) {
         let mut sim = Sim::new(seed, 3, 30 * SEC);
         sim.await_within(10 * SEC, "keys", Sim::converged);
@@ -185,13 +185,13 @@ fn a_peer_that_was_away_finds_its_keys_or_gets_new_ones() {
         let cut: BTreeSet<_> = [(1, 3), (3, 1), (2, 3), (3, 2)].into();
         sim.cut.clone_from(&cut);
         sim.traffic(150 * SEC);
-        assert!(sim.broken.is_empty(), "keys without a daemon are good");
-        let away = sim.epoch(1, 3);
+        assert!(sim.broken.is_empty(), "keys stay valid without the daemon");
+        let before = sim.epoch(1, 3);
         assert!(sim.epoch(1, 2).unwrap() > 3);
         sim.cut.clear();
-        let healed = sim.await_within(30 * SEC, "rotated", |sim| sim.epoch(1, 3) > away);
+        let healed = sim.await_within(30 * SEC, "rotated", |sim| sim.epoch(1, 3) > before);
         assert!(healed < 20 * SEC, "seed {seed}: {healed:?}");
-        assert!(sim.epoch(1, 3).unwrap() < 8, "attempts that nobody hears are no epochs");
+        assert!(sim.epoch(1, 3).unwrap() < 8, "unsent offers must not use up epochs");
         // Node 3 loses its keys while it is cut off.
         sim.cut = cut;
         sim.restart(3, false);
@@ -203,13 +203,13 @@ fn a_peer_that_was_away_finds_its_keys_or_gets_new_ones() {
 }
 
 #[test]
-fn a_node_that_lost_its_keys_has_new_ones_in_a_moment() {
+fn a_node_that_lost_its_keys_soon_has_new_ones() {
     for seed in seeds(20) {
         let mut sim = Sim::new(seed, 4, HOUR);
         sim.await_within(10 * SEC, "keys", Sim::converged);
         sim.restart(2, false);
-        let took = sim.await_within(10 * SEC, "keys", |sim| sim.broken.is_empty());
-        assert!(took < 8 * SEC, "seed {seed}: {took:?}");
+        let elapsed = sim.await_within(10 * SEC, "keys", |sim| sim.broken.is_empty());
+        assert!(elapsed < 8 * SEC, "seed {seed}: {elapsed:?}");
         sim.run(70 * SEC);
         // A node that restarts with its keys only confirms them.
         let (calls, epoch) = (sim.calls, sim.epoch(1, 2));
@@ -225,13 +225,13 @@ fn a_silent_peer_gets_new_keys_at_once_and_then_rarely() {
     let mut sim = Sim::new(1, 2, HOUR);
     sim.await_within(10 * SEC, "keys", Sim::converged);
     sim.run(10 * SEC);
-    sim.with(2, |node, now| node.keyring.set_silent(now, &[number(1)].into()));
-    let took = sim.await_within(10 * SEC, "new keys", |sim| sim.epoch(2, 1) == Some(2));
-    assert!(took < SEC, "{took:?}");
+    sim.update(2, |node, now| node.keyring.set_silent(now, &[number(1)].into()));
+    let elapsed = sim.await_within(10 * SEC, "new keys", |sim| sim.epoch(2, 1) == Some(2));
+    assert!(elapsed < SEC, "{elapsed:?}");
     sim.traffic(600 * SEC);
     let epoch = sim.epoch(2, 1).unwrap();
     assert!((8..25).contains(&epoch), "epoch {epoch} after ten minutes of silence");
-    sim.with(2, |node, now| node.keyring.set_silent(now, &[].into()));
+    sim.update(2, |node, now| node.keyring.set_silent(now, &[].into()));
     sim.run(70 * SEC);
     assert!(sim.converged() && sim.generations() == 1);
 }

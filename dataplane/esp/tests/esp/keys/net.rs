@@ -53,7 +53,7 @@ pub(crate) struct Node {
     /// How far the node's clock is ahead of the simulation's.
     pub(crate) ahead: Duration,
     /// Incremented by each restart, so that events for an earlier daemon are dropped.
-    life: u64,
+    incarnation: u64,
     /// Whether tables are being installed. Only one installation runs at a time.
     installing: bool,
     wake: Option<Duration>,
@@ -74,9 +74,9 @@ enum Event {
     Tick,
     Installed(u64, Vec<Peer>),
     /// A request arrives at a node.
-    Asked {
+    Request {
         from: u64,
-        life: u64,
+        incarnation: u64,
         id: u64,
         request: Request,
     },
@@ -97,8 +97,8 @@ enum Event {
 /// An SA's sender, receiver, SPI and epoch.
 type Identity = (u64, u64, u32, Epoch);
 
-/// Where the answer to a token goes: the calling node, its `life`, and the call's id.
-type Return = (u64, u64, u64);
+/// Where the answer to a token goes: the calling node, its `incarnation`, and the call's id.
+type ReplyTo = (u64, u64, u64);
 
 pub(crate) struct Sim {
     pub(crate) now: Duration,
@@ -112,7 +112,7 @@ pub(crate) struct Sim {
     queue: BinaryHeap<Reverse<(Duration, u64, u64, u64)>>,
     events: HashMap<u64, Event>,
     serial: u64,
-    returns: HashMap<u64, Return>,
+    returns: HashMap<u64, ReplyTo>,
     /// The pairs whose packets may fail to decrypt, and since when.
     pub(crate) broken: BTreeMap<(u64, u64), Duration>,
     /// When each node last lost its keys or had a clock jump. Packets in flight then may be lost.
@@ -183,7 +183,7 @@ impl Sim {
                 bpf: Some(super::bpf::ABLE),
                 wanted,
                 ahead: SEC * sim.rng.random_range(0..100_000),
-                life: 0,
+                incarnation: 0,
                 installing: false,
                 wake: None,
             };
@@ -193,13 +193,13 @@ impl Sim {
             }
         }
         for n in 1..=count {
-            sim.with(n, Node::start);
+            sim.update(n, Node::start);
         }
         sim
     }
 
     /// Prints a trace line for debugging, if `MESH_KEYS_SEED` is set.
-    pub(crate) fn note(&self, text: impl std::fmt::Display) {
+    pub(crate) fn trace(&self, text: impl std::fmt::Display) {
         if std::env::var_os("MESH_KEYS_SEED").is_some() {
             println!("{:?} {text}", self.now);
         }
@@ -210,15 +210,15 @@ impl Sim {
         Box::new(move |bytes: &mut [u8]| rng.fill_bytes(bytes))
     }
 
-    fn at(&mut self, after: Duration, node: u64, event: Event) {
+    fn schedule(&mut self, after: Duration, node: u64, event: Event) {
         self.serial += 1;
-        let life = self.nodes[&node].life;
-        self.queue.push(Reverse((self.now + after, self.serial, node, life)));
+        let incarnation = self.nodes[&node].incarnation;
+        self.queue.push(Reverse((self.now + after, self.serial, node, incarnation)));
         self.events.insert(self.serial, event);
     }
 
     /// Applies `act` to node `n`, then ticks its keyring and processes the outputs.
-    pub(crate) fn with<T>(&mut self, n: u64, act: impl FnOnce(&mut Node, Duration) -> T) -> T {
+    pub(crate) fn update<T>(&mut self, n: u64, act: impl FnOnce(&mut Node, Duration) -> T) -> T {
         let now = self.now;
         let node = self.nodes.get_mut(&n).unwrap();
         let local = now + node.ahead;
@@ -244,7 +244,7 @@ impl Sim {
                 0 => MS * self.rng.random_range(500..3000),
                 _ => MS * self.rng.random_range(0..30),
             };
-            self.at(took, n, Event::Installed(generation, peers));
+            self.schedule(took, n, Event::Installed(generation, peers));
         }
         let node = self.nodes.get_mut(&n).unwrap();
         let wake = node.keyring.wake(local).map(|at| at.saturating_sub(node.ahead));
@@ -252,20 +252,20 @@ impl Sim {
             && let Some(at) = wake
         {
             // Wait at least a millisecond, as the daemon's timer does.
-            self.at(at.saturating_sub(now).max(MS), n, Event::Tick);
+            self.schedule(at.saturating_sub(now).max(MS), n, Event::Tick);
         }
         self.nodes.get_mut(&n).unwrap().wake = wake;
         for output in outputs {
             match output {
                 Output::Call { id, peer, request } => self.call(n, id, peer.get(), request),
                 Output::Answer { token, answer } => {
-                    let Some((to, life, id)) = self.returns.remove(&token) else { continue };
-                    if self.nodes[&to].life == life
+                    let Some((to, incarnation, id)) = self.returns.remove(&token) else { continue };
+                    if self.nodes[&to].incarnation == incarnation
                         && !self.cut.contains(&(n, to))
                         && !self.rng.random_bool(self.loss)
                     {
                         let after = self.delay();
-                        self.at(after, to, Event::Answered { id, answer: Ok(answer) });
+                        self.schedule(after, to, Event::Answered { id, answer: Ok(answer) });
                     }
                 }
             }
@@ -281,26 +281,26 @@ impl Sim {
 
     fn call(&mut self, from: u64, id: u64, to: u64, request: Request) {
         self.calls += 1;
-        let life = self.nodes[&from].life;
+        let incarnation = self.nodes[&from].incarnation;
         if self.cut.contains(&(from, to)) || !self.nodes.contains_key(&to) {
             let unsent = Failure::Unsent("cut off".into());
             let after = self.delay();
-            return self.at(after, from, Event::Answered { id, answer: Err(unsent) });
+            return self.schedule(after, from, Event::Answered { id, answer: Err(unsent) });
         }
         let timeout = Failure::Unknown("no answer".into());
-        self.at(5 * SEC, from, Event::Answered { id, answer: Err(timeout) });
+        self.schedule(5 * SEC, from, Event::Answered { id, answer: Err(timeout) });
         let copies = 1 + u32::from(self.rng.random_bool(self.duplicates));
         for _ in 0..copies {
             if !self.rng.random_bool(self.loss) {
                 let after = self.delay();
                 let request = request.clone();
-                self.at(after, to, Event::Asked { from, life, id, request });
+                self.schedule(after, to, Event::Request { from, incarnation, id, request });
             }
         }
     }
 
     fn step(&mut self, until: Duration) -> bool {
-        let Some(Reverse((at, serial, n, life))) = self.queue.peek().copied() else {
+        let Some(Reverse((at, serial, n, incarnation))) = self.queue.peek().copied() else {
             self.now = until;
             return false;
         };
@@ -312,13 +312,14 @@ impl Sim {
         let event = self.events.remove(&serial).unwrap();
         self.now = at;
         if !matches!(event, Event::Packet { .. } | Event::Tick) {
-            let lost = if self.nodes[&n].life == life { "" } else { " (an earlier life's)" };
-            self.note(format_args!("{n}{lost}: {event:?}"));
+            let lost =
+                if self.nodes[&n].incarnation == incarnation { "" } else { " (before a restart)" };
+            self.trace(format_args!("{n}{lost}: {event:?}"));
         }
         if matches!(event, Event::Tick) {
             self.nodes.get_mut(&n).unwrap().wake = None;
         }
-        let current = self.nodes[&n].life == life;
+        let current = self.nodes[&n].incarnation == incarnation;
         match event {
             Event::Packet { from, sa, sent, broken } => {
                 self.receive(n, from, &sa, (sent, broken));
@@ -327,20 +328,22 @@ impl Sim {
             Event::Installed(generation, peers) => {
                 if current {
                     self.install(n, peers);
-                    self.with(n, |node, now| {
+                    self.update(n, |node, now| {
                         node.installing = false;
                         node.keyring.installed(now, generation);
                     });
                 }
             }
-            Event::Tick if current => self.with(n, |_, _| {}),
+            Event::Tick if current => self.update(n, |_, _| {}),
             Event::Answered { id, answer } if current => {
-                self.with(n, |node, now| node.keyring.answered(now, id, answer));
+                self.update(n, |node, now| node.keyring.answered(now, id, answer));
             }
-            Event::Asked { from, life, id, request } => {
+            Event::Request { from, incarnation, id, request } => {
                 let token = serial;
-                self.returns.insert(token, (from, life, id));
-                self.with(n, |node, now| node.keyring.asked(now, token, number(from), request));
+                self.returns.insert(token, (from, incarnation, id));
+                self.update(n, |node, now| {
+                    node.keyring.handle_request(now, token, number(from), request)
+                });
             }
             Event::Tick | Event::Answered { .. } => {}
         }
@@ -389,9 +392,9 @@ impl Sim {
     ) {
         let identity = (from, to, spi, epoch);
         let (known, _) = self.keys.entry((key, salt)).or_insert((identity, 0));
-        assert_eq!(*known, identity, "keys of two SAs");
+        assert_eq!(*known, identity, "two SAs have the same keys");
         let other = self.ids.entry((to, id)).or_insert(key);
-        assert_eq!(*other, key, "an id of two SAs");
+        assert_eq!(*other, key, "two SAs have the same id");
     }
 
     /// Sends a packet from one node to another on a bulk SA, and one on the BPF SA if the sender's
@@ -413,7 +416,7 @@ impl Sim {
         if let Some(sa) = bpf {
             let excused = self.broken.contains_key(&(from, to)) || self.forgotten.contains(&sa.id);
             assert!(
-                excused || self.opens(from, to, &sa),
+                excused || self.can_decrypt(from, to, &sa),
                 "at {:?} {from} sends on a BPF SA that {to} has not installed",
                 self.now
             );
@@ -432,10 +435,10 @@ impl Sim {
         assert!(*last < *counter, "counter {counter} twice under one key, {from} to {to}");
         *last = *counter;
         let broken = self.broken.contains_key(&(from, to));
-        self.at(delay, to, Event::Packet { from, sa, sent: self.now, broken });
+        self.schedule(delay, to, Event::Packet { from, sa, sent: self.now, broken });
     }
 
-    pub(crate) fn opens(&self, from: u64, to: u64, sa: &TxSa) -> bool {
+    pub(crate) fn can_decrypt(&self, from: u64, to: u64, sa: &TxSa) -> bool {
         self.nodes[&to].process.peers.iter().filter(|peer| peer.node == number(from)).any(|peer| {
             peer.inbound().any(|rx| {
                 (rx.spi, &rx.keys, rx.suite, rx.id) == (sa.spi, &sa.keys, sa.suite, sa.id)
@@ -444,7 +447,7 @@ impl Sim {
     }
 
     fn receive(&mut self, to: u64, from: u64, sa: &TxSa, (sent, broken): (Duration, bool)) {
-        if self.opens(from, to, sa) {
+        if self.can_decrypt(from, to, sa) {
             self.delivered += 1;
             return;
         }
@@ -453,7 +456,7 @@ impl Sim {
             || [from, to].iter().any(|n| self.disrupted.get(n).is_some_and(|at| *at >= sent));
         assert!(
             excused,
-            "at {:?} node {to} could not open what {from} sent at {sent:?} by epoch {}",
+            "at {:?} node {to} cannot decrypt a packet from {from}, sent at {sent:?} in epoch {}",
             self.now, sa.epoch
         );
     }
@@ -468,8 +471,8 @@ impl Sim {
             let peers = &self.nodes[&from].process.peers;
             let tx = peers.iter().find(|peer| peer.node == number(to)).map(|peer| &peer.tx);
             let Some(tx) = tx.filter(|tx| !tx.is_empty()) else { continue };
-            if tx.iter().all(|sa| self.opens(from, to, sa)) {
-                self.note(format_args!("{to} understands {from}"));
+            if tx.iter().all(|sa| self.can_decrypt(from, to, sa)) {
+                self.trace(format_args!("{to} can decrypt packets from {from}"));
                 self.broken.remove(&(from, to));
             }
         }
@@ -512,17 +515,18 @@ impl Sim {
         }
     }
 
-    /// Restarts the daemon. With `keeps` its packet process survives; otherwise all keys are lost.
-    pub(crate) fn restart(&mut self, n: u64, keeps: bool) {
+    /// Restarts the daemon. With `with_keys` its packet process survives; otherwise all keys are
+    /// lost.
+    pub(crate) fn restart(&mut self, n: u64, with_keys: bool) {
         let entropy = self.entropy();
-        if !keeps {
+        if !with_keys {
             self.mark_keys_lost(n);
         }
         let node = self.nodes.get_mut(&n).unwrap();
-        node.life += 1;
+        node.incarnation += 1;
         (node.installing, node.wake) = (false, None);
         let now = self.now + node.ahead;
-        if keeps {
+        if with_keys {
             let peers = node.process.peers.clone();
             let tables = Tables {
                 node: number(n),
@@ -536,13 +540,13 @@ impl Sim {
             node.process = Process::default();
             node.keyring = Keyring::new(node.facts, node.settings, entropy);
         }
-        self.with(n, Node::start);
+        self.update(n, Node::start);
     }
 
-    pub(crate) fn demand(&mut self, n: u64, m: u64) {
+    pub(crate) fn request_rotation(&mut self, n: u64, m: u64) {
         let rotated = Some(revision_at(self.now));
         for (a, b) in [(n, m), (m, n)] {
-            self.with(a, |node, now| {
+            self.update(a, |node, now| {
                 node.wanted.get_mut(&number(b)).unwrap().rotated = rotated;
                 node.keyring.set_wanted(now, revision_at(now), &node.wanted);
             });
@@ -550,7 +554,7 @@ impl Sim {
     }
 
     pub(crate) fn change_settings(&mut self, n: u64, change: impl FnOnce(&mut Settings)) {
-        self.with(n, |node, _| {
+        self.update(n, |node, _| {
             change(&mut node.settings);
             node.keyring.set_settings(node.settings);
         });
@@ -564,14 +568,18 @@ impl Sim {
     ) -> Duration {
         let start = self.now;
         while !done(self) {
-            assert!(self.now - start < time, "{what}: not in {time:?}: {}", self.describe());
+            assert!(
+                self.now - start < time,
+                "{what}: timed out after {time:?}: {}",
+                self.describe()
+            );
             self.run(MS * 50);
         }
         self.now - start
     }
 
     pub(crate) fn describe(&self) -> String {
-        let of = |(n, node): (&u64, &Node)| {
+        let describe_node = |(n, node): (&u64, &Node)| {
             let pairs = node.keyring.status();
             let pair = |(m, status): (&NodeNumber, &mesh_esp::keys::Status)| {
                 format!(
@@ -583,7 +591,7 @@ impl Sim {
             };
             pairs.iter().map(pair).collect::<Vec<_>>()
         };
-        format!("{:#?}", self.nodes.iter().flat_map(of).collect::<Vec<_>>())
+        format!("{:#?}", self.nodes.iter().flat_map(describe_node).collect::<Vec<_>>())
     }
 
     /// Whether each pair uses the same epoch and suite in both directions, with no agreement in
@@ -605,8 +613,8 @@ impl Sim {
 
     /// The largest number of inbound key generations that any node holds for one peer.
     pub(crate) fn generations(&self) -> usize {
-        let of = |peer: &Peer| peer.rx.iter().map(|sa| sa.epoch).collect::<BTreeSet<_>>().len();
-        self.nodes.values().flat_map(|node| &node.process.peers).map(of).max().unwrap_or(0)
+        let count = |peer: &Peer| peer.rx.iter().map(|sa| sa.epoch).collect::<BTreeSet<_>>().len();
+        self.nodes.values().flat_map(|node| &node.process.peers).map(count).max().unwrap_or(0)
     }
 
     pub(crate) fn epoch(&self, from: u64, to: u64) -> Option<u64> {
@@ -620,7 +628,7 @@ impl Sim {
 
     /// Reports the packet process's counters to the keyring.
     pub(crate) fn count(&mut self, n: u64) {
-        self.with(n, |node, _| {
+        self.update(n, |node, _| {
             let lost = node.process.lost.iter().map(|id| (*id, LOST));
             let sent = node.process.counters.values().copied().chain(lost).collect();
             node.keyring.sent(&sent);
