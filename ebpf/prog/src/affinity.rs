@@ -1,4 +1,4 @@
-//! Affinity: a client's new flows go to the backend that its last one got.
+//! Affinity: a client's new flows go to the same backend as its previous flow.
 
 use mesh_ebpf_abi::{
     Affinity, AffinityKey, EP_CLOSED, EP_DRAINING, EP_WITHDRAWN, FlowKey, Service,
@@ -40,7 +40,7 @@ pub fn recall(service: &Service, flow: &FlowKey) -> u64 {
     endpoint
 }
 
-/// Records the client's backend. If the map is full, the least recent client is forgotten.
+/// Records the client's backend. If the map is full, the least recently used entry is evicted.
 #[inline(always)]
 pub fn remember(service: &Service, flow: &FlowKey, endpoint: u64) {
     let entry = Affinity { endpoint, last_ns: flows::now(), timeout_ns: timeout_of(service) };

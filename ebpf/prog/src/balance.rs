@@ -11,7 +11,7 @@ use crate::{
     maps::{EXPIRED, LOADS, MAGLEV, NO_EXIST, SERVICES, TURNS, add, get},
 };
 
-/// The backend of a service for the new flow with this hash and key.
+/// Picks a service's backend for the new flow with this hash and key.
 #[inline(always)]
 pub fn pick<A: Address>(index: u32, hash: u32, key: &FlowKey) -> Option<u64> {
     let service = get!(SERVICES, &index)?;
@@ -52,16 +52,16 @@ pub fn is_unserved(index: u32) -> bool {
     get!(SERVICES, &index).is_some_and(|it| it.maglev_len == 0)
 }
 
-/// The next of a service's `len` slots.
+/// Returns the next of a service's `len` slots, in round-robin order.
 #[inline(always)]
 fn turn(index: u32, len: u32) -> u32 {
     let turns = TURNS.get_ptr_mut(index % TURNS_CAPACITY).map_or(0, |turns| add(turns, 1));
     turns.checked_rem(len.into()).unwrap_or(0) as u32
 }
 
-/// The slot with the fewest flows for its weight. Of equals the first from `start` on wins, so
-/// that flows which are not established yet are spread too. As a call of its own it would not fit
-/// the stack of older kernels, which round each frame up to 32 bytes.
+/// Returns the slot with the fewest flows per unit of weight. Ties go to the first slot from
+/// `start`, so that flows that are not yet established are spread too. This is inlined because
+/// another frame would overflow the stack on older kernels, which round each frame up to 32 bytes.
 #[inline(always)]
 fn least_loaded(service: &Service, start: u32) -> u32 {
     let (mut best, mut least) = (start, u64::MAX);
@@ -82,11 +82,11 @@ fn least_loaded(service: &Service, start: u32) -> u32 {
     best
 }
 
-/// A backend was given a new flow. `none` is a load of zeros.
+/// Counts a new flow of a backend. `none` is a zeroed load, used to create the entry.
 #[inline(always)]
 pub fn began(endpoint: &u64, none: &Load) {
     let load = LOADS.get_ptr_mut(endpoint).or_else(|| {
-        // Another CPU may have been first. If there is no room, the backend's flows go uncounted.
+        // Another CPU may win the race. If the map is full, the backend's flows are not counted.
         let _ = LOADS.insert(endpoint, none, NO_EXIST);
         LOADS.get_ptr_mut(endpoint)
     });
@@ -96,7 +96,7 @@ pub fn began(endpoint: &u64, none: &Load) {
     }
 }
 
-/// One of its flows became established.
+/// Records that a flow of the backend became established.
 #[inline(always)]
 pub fn opened(endpoint: &u64) {
     if let Some(load) = LOADS.get_ptr_mut(endpoint) {
@@ -105,7 +105,7 @@ pub fn opened(endpoint: &u64) {
     }
 }
 
-/// One of its established flows ended.
+/// Records that an established flow of the backend ended.
 #[inline(always)]
 pub fn closed(endpoint: &u64) {
     let Some(load) = LOADS.get_ptr_mut(endpoint) else { return };

@@ -1,13 +1,12 @@
-//! `bind4`, `bind6`: a program of this host that binds a published port is told that it is in use.
-//! As with a port of any other program: a socket that would never hear from its clients is worse
-//! than none.
+//! `bind4`, `bind6`: a host process that binds a published port gets `EADDRINUSE`, as it would for
+//! any other port in use. Otherwise it would get a socket that never receives its clients' packets.
 //!
-//! What is bound to the loopback alone is in nobody's way, unless the port is published there.
-//! Nor is an address where the port does not answer.
+//! A socket may still bind an address at which the port does not answer. That includes loopback,
+//! unless the port is explicitly published there.
 //!
-//! A port of the kernel's choice comes without a call of `bind` for that port: who
-//! asks from there is answered (`host`). So is a UDP socket that offers to share its port, as
-//! clients with a fixed one do: those of DHCP and NTP, and `dig -b`.
+//! Host clients can still send from a published port in two ways: the kernel picks it as an
+//! ephemeral port without a `bind` call, or a UDP socket binds it with a reuse option, as DHCP and
+//! NTP clients and `dig -b` do. [`crate::host`] ensures that both get their replies.
 
 use aya_ebpf::{Global, helpers::generated as bpf, programs::SockAddrContext};
 use mesh_ebpf_abi::{PUBLISHED_BOUND6, PUBLISHED_IPV6, PublishedKey};
@@ -33,8 +32,8 @@ const ALLOWED: i32 = 1;
 
 #[inline(always)]
 pub fn v4(ctx: &SockAddrContext) -> i32 {
-    // SAFETY: the context is valid for the program's run. Volatile here and below: the verifier
-    // wants whole fields, and LLVM would read the bytes that count.
+    // SAFETY: the context is valid for the program's run. The reads here and below are volatile,
+    // because the verifier requires whole fields and LLVM would load only the bytes in use.
     judge(ctx, unsafe { (&raw const (*ctx.sock_addr).user_ip4).read_volatile() })
 }
 
@@ -42,7 +41,7 @@ pub fn v4(ctx: &SockAddrContext) -> i32 {
 pub fn v6(ctx: &SockAddrContext) -> i32 {
     // SAFETY: as above.
     let [a, b, c, d] = unsafe { (*ctx.sock_addr).user_ip6 };
-    // All addresses, which are those of IPv4 too; or one of IPv4.
+    // The IPv6 wildcard also covers IPv4, and a mapped address is an IPv4 address.
     let any = a | b | c | d == 0;
     if any && is_hosts_on_v6(ctx) {
         return ALLOWED;
@@ -54,7 +53,7 @@ pub fn v6(ctx: &SockAddrContext) -> i32 {
     judge(ctx, V6 { prefix_be: pair(a, b), interface_be: pair(c, d) })
 }
 
-/// The unspecified `address` stands for all.
+/// Decides whether the socket may bind `address`. The unspecified address is the wildcard.
 #[inline(always)]
 fn judge<A: Address>(ctx: &SockAddrContext, address: A) -> i32 {
     let (protocol, port_be) = port_of(ctx);
@@ -101,11 +100,11 @@ fn port_of(ctx: &SockAddrContext) -> (u8, u16) {
             (&raw const (*ctx.sock_addr).protocol).read_volatile(),
         )
     };
-    // Of MPTCP's number the low byte is TCP's.
+    // The low byte of MPTCP's protocol number is that of TCP.
     (protocol as u8, port as u16)
 }
 
-/// Whether a host program had the port first on IPv6, and so may bind it again after a restart.
+/// Whether a host process bound the port first on IPv6, and so may bind it again after a restart.
 #[inline(always)]
 fn is_hosts_on_v6(ctx: &SockAddrContext) -> bool {
     let (protocol, port_be) = port_of(ctx);

@@ -1,4 +1,4 @@
-//! The tunnel keys by which programs and the kernel's VXLAN devices tell each other of a packet.
+//! Tunnel keys: the per-packet metadata that the programs exchange with the kernel's VXLAN devices.
 
 use core::mem::MaybeUninit;
 
@@ -15,7 +15,7 @@ use crate::{
 const BPF_F_DONT_FRAGMENT: u64 = 4;
 /// `BPF_F_TUNINFO_IPV6`.
 const TUNNEL_V6: u64 = 1;
-/// `-EINVAL`, which a packet without a key gives. A key of the other family gives `-EPROTO`.
+/// `-EINVAL`, the error for a packet without a key. A key of the other family gives `-EPROTO`.
 const NO_KEY: i64 = -22;
 
 /// Tells a device to send the packet to this VTEP. Over IPv4 an `oversized` packet is fragmented.
@@ -45,15 +45,15 @@ pub fn flags(oversized: bool) -> u64 {
     if oversized { 0 } else { BPF_F_DONT_FRAGMENT }
 }
 
-/// Who sent a packet that came in by a device.
+/// The sender of a packet that arrived through a VXLAN device.
 #[derive(PartialEq, Eq)]
 #[repr(u32)]
 pub enum Source {
-    /// Somebody whom the frame now names.
+    /// The sender has been recorded in the frame.
     Known,
-    /// Somebody who is no node, or who used the other family.
+    /// The sender is not a node of the cluster, or used the other address family.
     Stranger,
-    /// A program of this node: the packet has no key, so it came from no tunnel.
+    /// A program of this node: the packet has no key, so it did not come from a tunnel.
     Program,
 }
 
@@ -87,7 +87,7 @@ pub fn source(ctx: &TcContext, config: &Config, frame: &mut Frame, resolve: u32)
     Source::Known
 }
 
-/// Tells the VXLAN device, our fallback, where to. Returns 0 on failure.
+/// Sets the tunnel key for a VXLAN device over IPv4. Returns 0 on failure.
 #[inline(never)]
 pub fn set_tunnel_key(ctx: &TcContext, vni: u32, vtep: u32, local: u32, flags: u64) -> u32 {
     let mut key = MaybeUninit::<TunnelKey>::uninit();
@@ -123,8 +123,8 @@ fn set_tunnel_key_v6(ctx: &TcContext, vni: u32, vtep: &Addr, local: &Addr) -> u3
     let mut key = MaybeUninit::<TunnelKey>::uninit();
     let at: *mut u32 = key.as_mut_ptr().cast();
     let ttl = u32::from_ne_bytes([0, 64, 0, 0]);
-    // SAFETY: both lie in values of maps, at multiples of eight bytes. Read as bytes, each would
-    // take a word of the stack.
+    // SAFETY: both addresses are in map values, aligned to eight bytes. If they were read as bytes,
+    // each byte would take a word of the stack.
     let [[a, b, c, d], [e, f, g, h]] =
         [vtep, local].map(|addr| unsafe { *addr.as_ptr().cast::<[u32; 4]>() });
     // SAFETY: as in `set_tunnel_key`; addresses are in network order here.
@@ -151,7 +151,7 @@ fn set_tunnel_key_v6(ctx: &TcContext, vni: u32, vtep: &Addr, local: &Addr) -> u3
 struct TunnelKey {
     id: u32,
     remote: Addr,
-    /// TOS, TTL and flags; the label; the source.
+    /// The TOS, TTL and flags, then the flow label and the source address.
     others: [u32; 6],
 }
 const _: () = assert!(size_of::<TunnelKey>() == 44);

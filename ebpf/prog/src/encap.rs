@@ -1,4 +1,4 @@
-//! Into a tunnel and out of it: the outer headers, and the choice of the link.
+//! Encapsulation and decapsulation: the outer headers, and the choice of the outgoing link.
 
 use aya_ebpf::{
     bindings::{
@@ -36,7 +36,7 @@ use crate::{
     tunnel::Frame,
 };
 
-/// From the outer IP header to the inner one.
+/// The distance from the outer IP header to the inner IP header, over IPv4.
 pub const ENCAP: usize = ENCAP_LEN_V4 as usize;
 /// The same over IPv6.
 pub const ENCAP_V6: usize = ENCAP_LEN_V6 as usize;
@@ -55,20 +55,21 @@ const UDP_TUNNEL: u64 = BPF_F_ADJ_ROOM_ENCAP_L4_UDP as u64
 const INNER_V4: u64 = 1 << 7;
 const INNER_V6: u64 = 1 << 8;
 
-/// The way to another node.
+/// The parameters for tunnelling a packet to another node.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub struct Way {
-    /// Of the inner Ethernet header.
+    /// The inner destination MAC.
     pub dst: Mac,
-    /// Of the inner Ethernet header.
+    /// The inner source MAC.
     pub src: Mac,
-    /// The number of the node that it goes to sealed; 0: in the clear.
+    /// The destination node's number if the packet is to be encrypted, and otherwise 0.
     pub sealed: u64,
     pub vni: u32,
     /// Over IPv4, the other node's VTEP. Over IPv6 it is looked up when it is needed.
     pub vtep: u32,
-    /// Over IPv4, the neighbour on the uplink; 0: the VXLAN device sends by the host's routes.
+    /// Over IPv4, the next hop on the uplink. If it is 0, the VXLAN device sends by the host's
+    /// routes.
     pub next_hop: u32,
     /// The inner flow's hash.
     pub hash: u32,
@@ -76,7 +77,7 @@ pub struct Way {
     pub mtu: u32,
     /// [`Ip::headers`].
     pub headers: u16,
-    /// Of the inner packet.
+    /// The EtherType of the inner packet.
     pub ethertype_be: u16,
     /// The inner DSCP and ECN.
     pub tos: u8,
@@ -85,7 +86,7 @@ pub struct Way {
 }
 
 impl Way {
-    /// To an endpoint's node.
+    /// Directs the packet to an endpoint's node.
     #[inline(always)]
     pub fn lead<A: Family>(
         &mut self,
@@ -101,7 +102,7 @@ impl Way {
         self.describe(vni, dst, src, ip, mtu)
     }
 
-    /// To a backend's node, with a frame of the routing mesh that came in at the node `ingress`.
+    /// Directs a routing mesh packet that entered at the node `ingress` to its backend's node.
     #[inline(always)]
     pub fn forward<A: Family>(
         &mut self,
@@ -117,7 +118,7 @@ impl Way {
         self.lead(vni, dst, src, endpoint, ip, mesh_mtu(config, endpoint))
     }
 
-    /// Back to the ingress node `number`, from the `gw0` with this id.
+    /// Directs a reply from the `gw0` with this id back to the ingress node `number`.
     #[inline(always)]
     pub fn back<A: Family>(
         &mut self,
@@ -153,12 +154,12 @@ impl Way {
         (self.vni, self.dst, self.src, self.mtu) = (vni, dst, src, mtu);
         (self.hash, self.headers, self.tos) = (ip.tuple.hash(), ip.headers, ip.tos);
         self.ethertype_be = A::ETHERTYPE.to_be();
-        // The device has the kernel cut an SCTP packet and finish its CRC first.
+        // The kernel segments an SCTP packet and finishes its CRC before the device gets it.
         self.by_device = u8::from(ip.tuple.protocol == PROTOCOL_SCTP);
         Ok(TUNNEL)
     }
 
-    /// Copies another way word by word, since LLVM would call `memmove` for an assignment.
+    /// Copies another `Way` word by word, since LLVM would call `memmove` for an assignment.
     #[inline(always)]
     pub fn copy_from(&mut self, other: &Self) {
         let (to, from) = ((&raw mut *self).cast::<u64>(), (&raw const *other).cast::<u64>());
@@ -206,7 +207,7 @@ pub fn fits(ctx: &TcContext, headers: u16, mtu: u32) -> bool {
         || segment == BY_FRAGMENTS
 }
 
-/// Into the tunnel to another node.
+/// Sends the packet through the tunnel to another node.
 #[inline(always)]
 pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
     if way.sealed != 0 && config.sealed_ifindex == 0 {
@@ -227,14 +228,14 @@ pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
     }
     let local = u32::narrow(config.vtep);
     if way.vtep == local {
-        // An endpoint of ours whose link is not there (yet, or any more).
+        // The endpoint is local, but its link does not exist yet or has been removed.
         return Err(Counter::DropNoEndpoint);
     }
     if way.vtep == 0 {
         return Err(Counter::DropNoNode);
     }
     if way.vni == 0 {
-        // A mesh frame of an ingress network that is not clear.
+        // This is a routing mesh frame, but the ingress network is encrypted or missing.
         return Err(Counter::DropClear);
     }
     if oversized || way.next_hop == 0 || needs_device(config, way) {
@@ -270,7 +271,7 @@ fn needs_device(config: &Config, way: &Way) -> bool {
 /// Sends an encapsulated packet by the uplink.
 #[inline(always)]
 fn to_neighbour<A: Family>(ctx: &TcContext, config: &Config, next_hop: A) -> Verdict {
-    // `to_uplink` has nothing to look up for it.
+    // The mark lets `to_uplink` skip its look-ups.
     host::mark(ctx);
     let mut parameters = NextHop::new(next_hop);
     let (at, size) = ((&raw mut parameters).cast(), size_of::<NextHop>() as i32);
@@ -339,15 +340,15 @@ pub fn write_v6(
     write(ctx, L3, Header { class_and_label_be, ..ip })
 }
 
-/// To another node by the sealed link.
+/// Sends the packet to another node through the encrypted link.
 #[inline(always)]
 fn seal(ctx: &TcContext, config: &Config, way: &Way, oversized: bool) -> Verdict {
     if way.sealed == config.node {
-        // An endpoint of ours whose link is not there (yet, or any more).
+        // The endpoint is local, but its link does not exist yet or has been removed.
         return Err(Counter::DropNoEndpoint);
     }
     write(ctx, 0, way.ethernet())?;
-    // By it the link chooses the queue, or the outer port: not every sender gives one.
+    // The link chooses the queue or the outer port by the hash, which not every sender sets.
     // SAFETY: the context is this program's own.
     unsafe { bpf::bpf_set_hash(ctx.skb.skb, way.hash) };
     if config.flags & CONFIG_ENCRYPTED_DEVICE != 0 {
@@ -360,7 +361,7 @@ fn seal(ctx: &TcContext, config: &Config, way: &Way, oversized: bool) -> Verdict
     to_link(config.sealed_ifindex)
 }
 
-/// Tells the device of the sealed link where to.
+/// Sets the tunnel key for the encrypted link's VXLAN device.
 #[inline(always)]
 pub fn to_node(
     ctx: &TcContext,
@@ -375,7 +376,7 @@ pub fn to_node(
 
 /// Removes the outer headers, and passes on their congestion mark. Returns `false`, with the packet
 /// unchanged, if the kernel is too old to change its family, or if it is a merged SCTP packet,
-/// which no kernel lets a program shrink. The VXLAN device takes it then.
+/// which no kernel lets a program shrink. The packet must then go through the VXLAN device.
 #[inline(always)]
 pub fn strip<A: Family>(ctx: &TcContext, frame: &Frame) -> Result<bool, Counter> {
     let over_v6 = frame.is_over_v6();

@@ -21,8 +21,8 @@ use crate::{
     translate::{self, End},
 };
 
-/// An ICMP error from outside about a reply of a published port. `None`: it is none. Its IP header
-/// is at `AT`.
+/// Forwards an external ICMP error about a published port's reply. Returns `None` if the error is
+/// about anything else. The IP header is at `AT`.
 #[inline(always)]
 pub fn from_client<A: Family, const AT: usize>(
     ctx: &TcContext,
@@ -50,7 +50,8 @@ pub fn from_client<A: Family, const AT: usize>(
     Some(way.forward(config, id, config.node, endpoint, ip))
 }
 
-/// An ICMP error about a reply, to the task that sent the reply. `node` is the ingress node.
+/// Delivers an ICMP error about a reply to the task that sent the reply. `node` is the ingress
+/// node.
 #[inline(always)]
 pub fn to_backend<A: Family>(
     ctx: &TcContext,

@@ -1,4 +1,4 @@
-//! Asking the host's routing tables (`bpf_fib_lookup`).
+//! Look-ups in the host's routing tables (`bpf_fib_lookup`).
 
 use core::mem::MaybeUninit;
 
@@ -18,7 +18,7 @@ const NO_NEIGHBOUR: i32 = 7;
 pub const UNREACHABLE: i32 = 2;
 /// No route forwards the packet: it is for this host or a group, or there is no route at all.
 pub const NOT_FORWARDED: i32 = 4;
-/// The link that the packet is taken to come from does not forward, and nothing was looked up.
+/// Forwarding is disabled on the assumed ingress link, so nothing was looked up.
 pub const FORWARDING_OFF: i32 = 5;
 /// The packet is larger than [`Route::mtu`].
 pub const TOO_BIG: i32 = 8;
@@ -49,12 +49,12 @@ pub fn words<A: Family>(addr: A) -> [u32; 4] {
     }
 }
 
-/// What the tables say of a packet.
+/// The result of a route look-up.
 pub struct Route {
     /// `BPF_FIB_LKUP_RET_*`.
     pub result: i32,
-    /// The link that it leaves by, also where no neighbour is known yet. Without a route, the link
-    /// that it came from.
+    /// The egress link, even if the neighbour is not resolved yet. Without a route, this is the
+    /// ingress link.
     pub link: u32,
     /// Valid with [`TOO_BIG`].
     pub mtu: u16,
@@ -89,8 +89,8 @@ impl Parameters {
         len: u16,
     ) -> &mut Self {
         let all = room.as_mut_ptr().cast::<u32>();
-        // SAFETY: all words are written, and any value is valid. Volatile, or LLVM would make a
-        // call to `memset` of the zeros.
+        // SAFETY: all words are written, and any value is valid. Volatile, or LLVM would call
+        // `memset`.
         let this = unsafe {
             for word in 0..size_of::<Self>() / 4 {
                 all.add(word).write_volatile(0);
@@ -112,10 +112,10 @@ impl Parameters {
 }
 
 /// Looks up a packet as if it came in by the link `from`. A `len` of 0 fits every route. Call it
-/// from a function of its own, for the stack.
+/// from a function that is not inlined, to save stack.
 ///
 /// The kernel answers only for a link that forwards. An IPv6 link that forwards ignores router
-/// advertisements, so IPv6 packets are taken to come from `lo`.
+/// advertisements, so IPv6 packets are looked up as if they came from `lo`.
 #[inline(always)]
 pub fn lookup<A: Family>(skb: *mut __sk_buff, from: u32, src: A, dst: A, len: u16) -> Route {
     let mut room = MaybeUninit::uninit();
@@ -126,7 +126,7 @@ pub fn lookup<A: Family>(skb: *mut __sk_buff, from: u32, src: A, dst: A, len: u1
     Route { result, link, mtu: parameters.len }
 }
 
-/// Looks up a datagram likewise, and fills in `hop`. Returns the link that it leaves by, or 0 if no
+/// Like [`lookup`], for a UDP datagram. Fills in `hop` and returns the egress link, or 0 if no
 /// route forwards a packet of its size.
 #[inline(always)]
 pub fn next_hop(

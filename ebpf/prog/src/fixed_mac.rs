@@ -1,5 +1,6 @@
-//! Interfaces whose MAC was asked for. That MAC is in their own namespace alone: everywhere else a
-//! MAC names its endpoint. No packet of another interface comes here, unless it is to be dropped.
+//! Interfaces with a user-specified MAC. That MAC appears only inside their own namespace, because
+//! everywhere else a MAC identifies an endpoint. Packets of other interfaces reach this code only
+//! if they would be dropped anyway.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::Port;
@@ -13,7 +14,7 @@ use crate::{
     packet::{L3, PACKET_HOST, PASS, header, pull, read},
 };
 
-/// Gives a frame from the port's fixed MAC the endpoint's own. Gives 0 if it is from another.
+/// Replaces the port's fixed source MAC with the endpoint's MAC. Returns 0 for any other source.
 #[inline(never)]
 pub fn outward(ctx: &TcContext, port: &Port) -> u32 {
     let Some(fixed) = get!(FIXED_MACS, &port.endpoint) else { return 0 };
@@ -27,8 +28,8 @@ pub fn outward(ctx: &TcContext, port: &Port) -> u32 {
     1
 }
 
-/// The way back, at the interface itself. Answers to ARP need nothing: they go to the MAC in the
-/// question.
+/// Does the reverse of [`outward`], on the task's own interface. ARP replies need no change,
+/// because they go to the MAC in the request.
 #[inline(always)]
 pub fn inward(ctx: &TcContext) -> i32 {
     let is_ip = |eth: &EthHeader| eth.ethertype_be != ETHERTYPE_ARP.to_be();
@@ -38,7 +39,7 @@ pub fn inward(ctx: &TcContext) -> i32 {
     let Some(eth) = header::<EthHeader>(ctx, 0) else { return PASS };
     // SAFETY: within the packet, as just checked.
     unsafe { (*eth).dst = Mac::from_words(*fixed).words() };
-    // What came through the pair, and not by `redirect_peer`, was taken for another host's.
+    // The kernel marks a frame as another host's if it crossed the veth without `redirect_peer`.
     let _ = ctx.change_type(PACKET_HOST);
     PASS
 }

@@ -1,7 +1,7 @@
 //! Broadcast and multicast on local networks: each other member of the network's ring gets a copy.
 //!
-//! Only UDP is carried, so a container cannot pose as a router. Copies pass no rules, so a
-//! container with rules takes no part.
+//! Only UDP is carried, so a container cannot pose as a router. Copies are not checked against
+//! rules, so a container with rules takes no part.
 
 use aya_ebpf::{bindings::TC_ACT_SHOT, helpers::generated as bpf, programs::TcContext};
 use mesh_ebpf_abi::{

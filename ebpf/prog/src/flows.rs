@@ -1,4 +1,4 @@
-//! The tables of flows: finding an entry, and doing what `mesh_ebpf_core::flow` says to it.
+//! Looks up flows, and applies the state transitions of `mesh_ebpf_core::flow` to their entries.
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use mesh_ebpf_abi::{
@@ -33,10 +33,10 @@ pub struct Entry {
     established: bool,
 }
 
-/// Now, as precise as a clock tick: cheaper than the exact time, and enough for seconds.
+/// Reads the coarse clock. It is cheaper than the exact time, and suffices for timeouts of seconds.
 #[inline(always)]
 pub fn now() -> u64 {
-    // SAFETY: takes and gives plain numbers.
+    // SAFETY: the helper takes no arguments.
     unsafe { bpf_ktime_get_coarse_ns() }
 }
 
@@ -52,7 +52,7 @@ pub fn find(key: &FlowKey, now_ns: u64) -> Option<Entry> {
 }
 
 impl Entry {
-    /// The decision.
+    /// The flow's decision (its backend and translation) and its state.
     #[inline(always)]
     pub fn value(&self) -> &FlowValue {
         // SAFETY: RCU keeps the entry's memory alive for the program's run. It may be written
@@ -60,13 +60,13 @@ impl Entry {
         unsafe { &*self.at }
     }
 
-    /// Does to the flow what a packet with these TCP flags (0: none) does. `false`: the decision is
-    /// void, and [`create`] is to replace it.
+    /// Updates the flow for a packet with these TCP flags, which are 0 for other protocols. Returns
+    /// `false` if the packet starts a new flow, which the caller must [`create`].
     #[inline(always)]
     pub fn advance(&self, key: &FlowKey, reply: bool, flags: u8, now_ns: u64) -> bool {
         let value = self.value();
         if flow::is_stale(now_ns, value) {
-            // SAFETY: as above; who writes last wins, and all write about the same.
+            // SAFETY: as above. Concurrent writers store nearly the same time, so any may win.
             unsafe { (*self.at).last_ns = now_ns };
         }
         // Nearly every packet ends here.
@@ -76,7 +76,7 @@ impl Entry {
         self.transition(key, u32::from(flags) | if reply { REPLY } else { 0 }) != 0
     }
 
-    /// As [`Entry::advance`] for a client's packet, where the replies pass elsewhere.
+    /// Like [`Entry::advance`], for a client's packet on a node that does not see the replies.
     #[inline(always)]
     pub fn relay(&self, flags: u8, now_ns: u64) -> bool {
         let value = self.value();
@@ -91,16 +91,16 @@ impl Entry {
         true
     }
 
-    /// Whether nobody answered yet, as far as this entry tells after [`Entry::advance`].
+    /// Whether the flow has had no reply yet. Call this after [`Entry::advance`].
     #[inline(always)]
     pub fn is_half_open(&self, key: &FlowKey) -> bool {
-        // Of what has just become established, the entry looked at is the copy that stayed behind.
+        // If the flow has just been promoted, this entry is the stale copy in the LRU.
         !self.established
             && established::get(key).is_none()
             && !flow::is_answered(self.value().state)
     }
 
-    /// The client's packets come by this ingress node: from now on the replies go there.
+    /// Records the ingress node of the client's packets, so that replies go to that node.
     #[inline(always)]
     pub fn comes_by(&self, key: &FlowKey, node: u64) {
         if self.value().node != node {
@@ -147,15 +147,15 @@ extern "C" fn flow_reroute(key: *mut FlowKey, value: *mut FlowValue, node: u64) 
     1
 }
 
-/// The bits of an event beside TCP's flags: the flow is to go,
+/// An event bit, above the TCP flags: the flow is to be removed.
 const FORGET: u32 = 1 << 8;
-/// the packet is a reply,
+/// An event bit: the packet is a reply.
 const REPLY: u32 = 1 << 9;
-/// and the entry is in the established table.
+/// An event bit: the entry is in the established table.
 const ESTABLISHED: u32 = 1 << 10;
 
-/// The steps that few packets of a flow take, as a [global](crate::global) function. Returns 0 if
-/// the decision is void.
+/// The slow path of [`Entry::advance`], as a [global](crate::global) function. Returns 0 if the
+/// flow's decision no longer applies.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn flow_transition(
@@ -217,13 +217,13 @@ extern "C" fn flow_transition(
             }
             retire(key, &scratch.own.base);
         }
-        // The flow that this SYN begins may use the entries again. With ACK it may begin none.
+        // The flow that this SYN opens can reuse the entries. A SYN-ACK might not open a flow.
         Step::Restart if !entry.established && flags & (FORGET | u32::from(TCP_ACK)) == 0 => {
             return 0;
         }
         Step::Restart => {
             copy(value, &mut scratch.own.base);
-            // The LRU's first: else its copy would show for a moment.
+            // Remove the copy in the LRU first, or it would briefly become visible.
             lru::remove(key);
             if paired {
                 lru::remove(&scratch.partner);
@@ -251,8 +251,8 @@ fn mark(established: bool, key: &FlowKey, state: u16) {
     }
 }
 
-/// Enters the client's entry among the established ones; `false`: there is no room. Of two CPUs
-/// that do so at once, one counts the flow.
+/// Inserts the forward entry into the established table. Returns `false` if the table is full. If
+/// two CPUs race, only one counts the flow.
 #[inline(always)]
 fn establish(key: &FlowKey, value: &Flow) -> bool {
     let entered = established::insert(key, value, NO_EXIST);
@@ -270,7 +270,7 @@ fn retire(key: &FlowKey, value: &FlowValue) {
     }
 }
 
-/// Puts the partner back if it is gone; makes both established once a reply was seen.
+/// Restores the partner if it is missing, and promotes both entries once a reply has been seen.
 #[inline(always)]
 fn check_partner(key: &FlowKey, entry: &Entry, syn: bool, scratch: &mut Scratch) {
     let value = entry.value();
@@ -290,10 +290,10 @@ fn check_partner(key: &FlowKey, entry: &Entry, syn: bool, scratch: &mut Scratch)
     if !replied || syn {
         return;
     }
-    // The reply's entry first: where the forward one is, the other is.
+    // Insert the reply entry first, so that an established forward entry always has its partner.
     scratch.value.base.state |= FLOW_STATE_REPLIED;
     if established::insert(&scratch.partner, &scratch.value, ANY).is_err() {
-        // It stays where it is, and is as long-lived there as the LRU allows.
+        // The flow stays in the LRU, with the established timeout unless it is evicted.
         entry.set(value.state | FLOW_STATE_REPLIED);
         count(Counter::FlowTableFull);
         return;
@@ -306,22 +306,22 @@ fn check_partner(key: &FlowKey, entry: &Entry, syn: bool, scratch: &mut Scratch)
     }
 }
 
-/// Writes an entry into the LRU; `false`: that failed.
+/// Writes an entry into the LRU. Returns `false` on failure.
 #[inline(always)]
 fn put(key: &FlowKey, value: &Flow) -> bool {
     lru::get(key).is_some_and(|at| renew(at, value)) || insert(key, value)
 }
 
-/// Inserts an entry into the LRU, and looks it up. The kernel evicts first what nobody has looked
-/// up: among entries that were all used, that is the newest, before its answer has come.
+/// Inserts an entry into the LRU, and looks it up to mark it as referenced. The kernel evicts
+/// unreferenced entries first, so a full table would otherwise evict a new flow before its reply.
 #[inline(always)]
 fn insert(key: &FlowKey, value: &Flow) -> bool {
     lru::insert(key, value, ANY).is_ok() && lru::get(key).is_some()
 }
 
-/// Makes an entry of the LRU equal to `value`, if it has the same decision. That takes no lock and
-/// evicts nothing, as an insertion does. The decision is never written in place: the entry may be
-/// another flow's a moment later.
+/// Updates an LRU entry in place if it has the same decision as `value`. Unlike an insertion, this
+/// takes no lock and evicts nothing. The decision itself is never overwritten, because the LRU may
+/// reuse the entry for another flow at any time.
 #[inline(always)]
 fn renew(at: *mut FlowValue, Flow { base: value, started_ns, .. }: &Flow) -> bool {
     let Some(whole) = whole(at) else { return false };
@@ -336,9 +336,9 @@ fn renew(at: *mut FlowValue, Flow { base: value, started_ns, .. }: &Flow) -> boo
     }
 }
 
-/// Enters a new flow, both its entries. With `distinct`, for flows whose clients share an address
-/// behind the translation, another port stands for the client's if its own is taken by one of its
-/// other flows. `fill` writes the decision. Gives the port that stands for the client's.
+/// Creates both entries of a new flow, and returns the client's port after translation. `fill`
+/// writes the decision. Set `distinct` if different flows can have the same tuple after
+/// translation: the client's port is then remapped on a collision.
 #[inline(always)]
 pub fn create<const KIND: u8>(
     key: &FlowKey,
@@ -354,8 +354,8 @@ pub fn create<const KIND: u8>(
     let before = lru::get(key).unwrap_or(core::ptr::null_mut());
     // SAFETY: as in `Entry::value`.
     if let Some(before) = unsafe { before.as_ref() } {
-        // What an earlier backend still sends is none of this flow's. Its entry goes, unless
-        // another flow has that key by now.
+        // Late packets from the previous backend do not belong to the new flow. Remove that
+        // backend's reply entry, unless another flow now uses its key.
         if !flow::is_same(before, &own.base) && flow::write_partner_of(KIND, key, before, partner) {
             flow::write_partner_value_of(KIND, key, before, &mut value.base);
             // SAFETY: as above.
@@ -375,7 +375,7 @@ pub fn create<const KIND: u8>(
                 break;
             }
             attempt += 1;
-            // An SCTP port cannot be translated, so a flow with another port would be dead.
+            // An SCTP port cannot be translated, so a flow with another port could not work.
             if attempt == PORT_ATTEMPTS || key.protocol == PROTOCOL_SCTP {
                 return Err(Counter::DropFlowTable);
             }
@@ -394,12 +394,12 @@ pub fn create<const KIND: u8>(
     Ok(own.base.client_port_be)
 }
 
-/// Enters a flow of the host's own.
+/// Records a flow that the host opened.
 #[inline(always)]
 pub fn note(key: &FlowKey, now_ns: u64) {
     let Some(mut claim) = scratch::claim(&SCRATCH) else { return };
     let own = &mut claim.own;
-    // Zero, and no constant: of that LLVM would make a call to `memset`.
+    // This is zero. With a constant, LLVM would call `memset`.
     let none = u64::from(key.pad);
     own.started_ns = now_ns;
     own.base = FlowValue {
@@ -412,12 +412,12 @@ pub fn note(key: &FlowKey, now_ns: u64) {
         state: FLOW_STATE_ALONE,
         pad: 0,
     };
-    // The LRU makes room. What fails all the same, the flow's next packet tries again.
+    // The LRU evicts as needed. If the insertion still fails, the flow's next packet retries.
     insert(key, own);
 }
 
-/// Whether no other flow that still lives has this entry. One that was reset may go on, but is
-/// kept for minutes: it gives way in the later attempts, or a busy client would run out of ports.
+/// Whether no other live flow uses this key. A reset flow may resume, so its entry lasts for
+/// minutes. Later attempts take such an entry over, or a busy client would run out of ports.
 #[inline(always)]
 fn is_free(key: &FlowKey, value: &FlowValue, now_ns: u64, attempt: u32) -> bool {
     find(key, now_ns).is_none_or(|entry| {
@@ -428,7 +428,7 @@ fn is_free(key: &FlowKey, value: &FlowValue, now_ns: u64, attempt: u32) -> bool 
     })
 }
 
-/// A copy that LLVM knows not to overlap: else it calls `memmove`.
+/// Copies a value field by field, because LLVM would call `memmove` for an assignment.
 #[inline(always)]
 fn copy(from: &FlowValue, to: &mut FlowValue) {
     let FlowValue { endpoint, node, last_ns, port_be, client_port_be, state, pad, .. } = *from;
@@ -436,17 +436,17 @@ fn copy(from: &FlowValue, to: &mut FlowValue) {
     *to = FlowValue { addr, endpoint, node, last_ns, port_be, client_port_be, state, pad };
 }
 
-/// Ports that are tried for a client before its packet is dropped; it will try again.
+/// How many ports are tried for a client before its packet is dropped. The client will retry.
 const PORT_ATTEMPTS: u32 = 4;
 
-/// Room for the entries that a program is writing.
+/// Scratch space for the entries that a program is writing.
 #[repr(C)]
 pub struct Scratch {
     partner: FlowKey,
     pad: u32,
-    /// The reserved fields of both are never written.
+    /// The reserved fields of `value` and `own` are never written.
     value: Flow,
     own: Flow,
-    /// Never written.
+    /// Never written, and so always zero.
     no_load: Load,
 }

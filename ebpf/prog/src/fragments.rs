@@ -1,13 +1,13 @@
-//! Fragments: the later ones of a datagram follow the first, which has the ports.
+//! Forwards a datagram's later fragments like its first fragment, which has the ports.
 //!
-//! The first fragment passes a program like any packet. Its addresses afterwards and its way out
-//! are recorded in `FRAGMENTS`, and later fragments get the same without a look at flows or guards.
-//! Nothing is reassembled.
+//! The first fragment passes a program like any packet. `FRAGMENTS` records its translated
+//! addresses and where it went, and later fragments get the same treatment without flow look-ups or
+//! guards. Nothing is reassembled.
 //!
 //! A fragment that arrives before the first is copied to the ring `HELD_FRAGMENTS`, where a
 //! datagram's fragments form a list. The first fragment then sends a copy of itself to its own
-//! node, and the program on the VXLAN device replaces that copy with a held fragment. Each of those
-//! does the same for the next.
+//! node, and the program on the VXLAN device replaces that copy with a held fragment. Each replayed
+//! fragment does the same for the next.
 //!
 //! Both maps have a fixed size and overwrite their oldest entries, and neither holds flows.
 
@@ -37,9 +37,9 @@ use crate::{
     },
 };
 
-/// How long a datagram's fragments may be apart.
+/// The maximum time between the fragments of a datagram.
 const TIMEOUT_NS: u64 = 10_000_000_000;
-/// The datagrams whose fragments can be on their way at once.
+/// The maximum number of fragmented datagrams that are tracked at once.
 const DATAGRAMS: u32 = 4096;
 /// The size of the ring. It holds 15 datagrams of the largest size.
 const RING: usize = 1 << 20;
@@ -77,7 +77,7 @@ impl Key {
         }
     }
 
-    /// Whether an entry is still this key's.
+    /// Whether an entry still belongs to this key.
     #[inline(always)]
     fn owns(&self, entry: *mut Entry) -> bool {
         // SAFETY: as above.
@@ -93,31 +93,31 @@ impl Key {
     }
 }
 
-/// Where a fragment came from. All fields are zero for a client outside.
+/// Where a fragment came from. All fields are zero for an external client.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub struct Origin {
-    /// The node that sent it through a tunnel, or that node's IPv4 VTEP.
+    /// The node that sent the fragment through a tunnel, or that node's IPv4 VTEP.
     pub node: u64,
-    /// The source of the frame.
+    /// The frame's source MAC.
     pub mac: u64,
 }
 
-/// What is known of a datagram.
+/// The state of a fragmented datagram.
 #[repr(C)]
 struct Entry {
-    /// The datagram whose exit this is. The map reuses an entry's memory at once, also while a
-    /// program still reads it.
+    /// The entry's key. The LRU may reuse an entry's memory while a program is still reading it, so
+    /// readers check this field.
     owner: Key,
-    /// When its first fragment passed, or before that when any arrived.
+    /// When the first fragment passed. Until then, when the earliest other fragment arrived.
     since_ns: u64,
     /// The position of the fragment that was held last, or 0.
     held: u64,
-    /// The bytes of its payload that have passed.
+    /// The number of payload bytes that have passed.
     passed: u64,
-    /// The length of its payload once the last fragment has passed, and 0 before.
+    /// The payload's total length once the last fragment has passed, and 0 before.
     len: u32,
-    /// Where the first fragment went: a constant of [`exit`]. The other fields say how.
+    /// Where the first fragment went: a constant of [`exit`]. The fields below have the details.
     exit: u32,
     src: Addr,
     dst: Addr,
@@ -138,13 +138,13 @@ mod exit {
 
 #[repr(C)]
 struct Ring {
-    /// The units that have been handed out so far.
+    /// The number of units allocated so far.
     used: u64,
-    /// A record that begins near the end goes on into the extra room.
+    /// A record that begins near the end extends into the extra bytes instead of wrapping.
     bytes: [u8; RING + size_of::<Held>() + HELD_MAX],
 }
 
-/// What precedes the IP packet of a held fragment.
+/// The header before the IP packet of a held fragment.
 #[repr(C)]
 struct Held {
     origin: Origin,
@@ -153,7 +153,7 @@ struct Held {
     len: u32,
 }
 
-/// What the steps of a program know of the fragment at hand.
+/// The state that a program's steps share about the current fragment.
 #[repr(C)]
 pub struct Datagram {
     key: Key,
@@ -173,13 +173,13 @@ pub struct Datagram {
 
 /// The values of [`Datagram::role`].
 pub mod role {
-    /// The packet is no fragment, or one that is not tracked.
+    /// The packet is not a fragment, or is not tracked.
     pub const NONE: u32 = 0;
     pub const FIRST: u32 = 1;
-    /// A later fragment that is the mesh's in any case.
+    /// A later fragment that certainly belongs to mesh.
     pub const LATER: u32 = 2;
-    /// A later fragment that may be the host's. It goes on to the stack even if a copy is held, so
-    /// the host's own traffic never depends on the ring.
+    /// A later fragment that may be for the host. It goes on to the stack even if a copy is held,
+    /// so the host's own traffic never depends on the ring.
     pub const LATER_OR_HOSTS: u32 = 3;
     pub const REPLAYED: u32 = 4;
 }
@@ -206,7 +206,7 @@ pub fn arrive<A: Family>(
     (piece.offset != 0).then_some(Ok(FOLLOW))
 }
 
-/// The datagram's entry, which is made if there is none or if it has timed out.
+/// The datagram's entry, which is created if there is none or if it has timed out.
 #[inline(always)]
 fn entry(datagram: &mut Datagram) -> Option<*mut Entry> {
     let now = flows::now();
@@ -217,7 +217,7 @@ fn entry(datagram: &mut Datagram) -> Option<*mut Entry> {
         let _ = FRAGMENTS.remove(&datagram.key);
     }
     datagram.blank.since_ns = now;
-    // Another CPU may have been first, and then its entry counts.
+    // If another CPU wins the race, its entry is used.
     let _ = FRAGMENTS.insert(&datagram.key, &datagram.blank, NO_EXIST);
     FRAGMENTS.get_ptr_mut(&datagram.key)
 }
@@ -239,7 +239,7 @@ pub fn decided<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>, code: i32) {
 fn record<A: Family>(skb: *mut __sk_buff, Work { way, datagram, ip, .. }: &mut Work<A>) {
     let ctx = &TcContext::new(skb);
     let Some(entry) = entry(datagram) else { return };
-    // A fragment that has become an ICMP error leads nobody.
+    // If the first fragment was turned into an ICMP error, the later fragments are dropped.
     let exit = if ip.is_fragment() { datagram.exit } else { exit::DROP };
     let eth = read(ctx, 0).unwrap_or_default();
     datagram.key.write_to(entry);
@@ -360,7 +360,7 @@ fn hold(skb: *mut __sk_buff, datagram: &Datagram, entry: *mut Entry) -> u32 {
     }
     let units = (size_of::<Held>() + len as usize).div_ceil(UNIT) as u64;
     // SAFETY: the ring lives as long as the map, and the entry as in `record`. The record has room
-    // for any length that `bounded` gives, and the addition makes it this program's own.
+    // for any length that `bounded` gives, and the addition reserves it for this program.
     unsafe {
         let position = (atomic_xadd::<u64, u64, { SeqCst }>(&raw mut (*ring).used, units) as u32)
             .wrapping_add(1);
@@ -416,7 +416,7 @@ fn try_replay<A: Family>(ctx: &TcContext, Work { datagram, ip, .. }: &mut Work<A
         return None;
     }
     let origin = Origin { node: load!((*held).origin.node), mac: load!((*held).origin.mac) };
-    // What was read counts only if nobody has begun to overwrite it meanwhile.
+    // The copy is valid only if no other program has begun to overwrite the record meanwhile.
     if !is_intact(ring, position) {
         return None;
     }

@@ -1,4 +1,4 @@
-//! `from_task`: what tasks send.
+//! `from_task`: handles the packets that tasks send.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
@@ -27,11 +27,11 @@ use crate::{
 #[inline(always)]
 pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work<A>) -> Verdict {
     let port = get!(PORTS, &ifindex(ctx)).ok_or(Counter::DropNoEndpoint)?;
-    // Out of the underlay link the tag would choose a VLAN there.
+    // A VLAN tag would survive encapsulation, and select a VLAN on the underlay.
     if vlan(ctx).is_some() {
         return Err(Counter::DropEtherType);
     }
-    // An ARP packet has 42 bytes, and so has the shortest datagram: fewer headers are nothing.
+    // An ARP frame and the shortest UDP frame both have 42 bytes, so at least those must be linear.
     if A::IS_V6 || header::<[u8; 42]>(ctx, 0).is_none() {
         pull(ctx, L3 + A::PARSED);
     }
@@ -69,7 +69,7 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
     guard::source_addr_any(port, ip.tuple.src)?;
     if ip.is_fragment() {
         let origin = Origin { node: 0, mac: Mac::new(mac::ENDPOINT, port.endpoint).0 };
-        // The host must not get a fragment that has passed no rule.
+        // The host must not get a fragment that was not checked against the rules.
         let is_open_gateway = port.flags & (PORT_GATEWAY | PORT_FILTERED) == PORT_GATEWAY;
         let later = if is_open_gateway { role::LATER_OR_HOSTS } else { role::LATER };
         if let Some(verdict) = fragments::arrive(ctx, L3, ip, datagram, origin, later) {
@@ -90,7 +90,7 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
     unicast(ctx, config, port, ip, way, dst)
 }
 
-/// To an endpoint of the sender's network.
+/// Sends a packet to an endpoint on the sender's network.
 #[inline(always)]
 fn unicast<A: Family>(
     ctx: &TcContext,
@@ -115,7 +115,7 @@ fn unicast<A: Family>(
     way.lead(port.vni, dst, src, endpoint, ip, mtu)
 }
 
-/// To an endpoint on this node.
+/// Delivers a packet to an endpoint on this node.
 #[inline(always)]
 pub fn to_local<A: Family>(
     ctx: &TcContext,

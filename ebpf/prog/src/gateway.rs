@@ -1,4 +1,5 @@
-//! What tasks send through their `gw0`, and connections to a published port of the same node.
+//! Packets that tasks send through their `gw0`, and connections to a published port of the same
+//! node.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
@@ -30,8 +31,8 @@ use crate::{
     translate::{self, End},
 };
 
-/// What a task sends through its `gw0`: replies of published ports, calls to them, and what goes to
-/// the world outside.
+/// Handles a packet from a task's `gw0`: a reply from a published port, a request to a published
+/// port, or outbound traffic.
 #[inline(always)]
 pub fn from_gateway<A: Family>(
     ctx: &TcContext,
@@ -61,13 +62,14 @@ pub fn from_gateway<A: Family>(
         if let Some(found) = published::called(&ip.tuple, 0)
             && local::answers(ctx, ip.tuple.dst)
         {
-            // The task calls its own node.
+            // The task connects to a published port of its own node.
             interface::sent(ctx, ip, port, peer::OWN_PORT, 0)?;
             let node = ip.tuple.dst;
             return from_here(ctx, config, ip, way, found, port.endpoint, node);
         }
     } else if port.flags & PORT_INGRESS != 0 && ip.is_error() {
-        // The rules need the error untranslated, but apply in this way only to a client's flow.
+        // The rules must see the error before translation, but their verdict applies only if the
+        // error turns out to be about a client's flow.
         let allowed = interface::sent(ctx, ip, port, peer::CLIENT, 0);
         let mut node = 0;
         if errors::from_backend::<A>(ctx, &mut node) != 0 {
@@ -101,8 +103,8 @@ pub fn from_gateway<A: Family>(
     Ok(PASS)
 }
 
-/// Whether a packet is for a port that nodes keep for each other. Masqueraded as this node it would
-/// pass for the node's own: a task could forge any frame of its neighbours.
+/// Whether a packet is for a port that is reserved for traffic between nodes. After masquerading it
+/// would appear to come from this node, so a task could forge frames from any other local task.
 #[inline(always)]
 fn is_node_port<A: Family>(config: &Config, ip: &Ip<A>) -> bool {
     // Outside a cluster these ports are ordinary ones.
@@ -116,7 +118,7 @@ fn is_node_port<A: Family>(config: &Config, ip: &Ip<A>) -> bool {
         return true;
     }
     let suspect = match ip.tuple.protocol {
-        // With options the ports are not where we look; no honest packet to a node has any.
+        // IP options hide the ports, and no legitimate packet to a node has options.
         PROTOCOL_TCP | PROTOCOL_UDP if hidden => true,
         PROTOCOL_UDP if port == config.vxlan_port_be || port == config.esp_port_be => true,
         PROTOCOL_UDP if port == ENCRYPTED_VXLAN_PORT.to_be() => true,
@@ -133,7 +135,7 @@ struct Reply<A> {
     node: u64,
 }
 
-/// A backend's reply: from the published port again, and to the client by the ingress node.
+/// Restores the published address and port as the source of a backend's reply, and sends the reply.
 #[inline(always)]
 fn reply_out<A: Family>(
     ctx: &TcContext,
@@ -159,7 +161,7 @@ fn reply_out<A: Family>(
     send_out(ctx, config, port, ip, way, reply.node)
 }
 
-/// To the client by an ingress node.
+/// Sends a packet to the client through the flow's ingress node.
 #[inline(always)]
 fn send_out<A: Family>(
     ctx: &TcContext,
@@ -177,7 +179,8 @@ fn send_out<A: Family>(
     way.back(config, node, ingress, port.endpoint, ip, guard::path_mtu(port.mtu, ingress.mtu))
 }
 
-/// A reply leaves the cluster here, or is for who called its own node: a task, or this host.
+/// Handles a reply on its ingress node. The reply leaves the cluster, unless its client is a local
+/// task or this host.
 #[inline(always)]
 pub fn leave<A: Family>(ctx: &TcContext, config: &Config, ip: &mut Ip<A>) -> Verdict {
     count(Counter::MeshOut);
@@ -205,8 +208,8 @@ pub fn leave<A: Family>(ctx: &TcContext, config: &Config, ip: &mut Ip<A>) -> Ver
     to_peer(ctx, config, endpoint.ifindex)
 }
 
-/// From a task of this node, or from this host (`endpoint` 0), to a published port of the node
-/// itself, at its address `node`.
+/// Handles a packet from a local task, or from this host (`endpoint` 0), to a published port at
+/// this node's address `node`.
 #[inline(always)]
 pub fn from_here<A: Family>(
     ctx: &TcContext,
@@ -225,7 +228,8 @@ pub fn from_here<A: Family>(
         client_port_be = if entry.advance(key, false, flags, now) { port_be } else { 0 };
     }
     if client_port_be == 0 {
-        // The host's endpoint is a constant 0, which would join the zeros of a mapped address.
+        // For the host, `endpoint` is a constant 0. LLVM would merge it with the zeros of a mapped
+        // address into a `memset` call.
         let mut caller = Caller { endpoint: endpoint | zero(), node: V6::narrow(node.wide()) };
         client_port_be = call_self::<A>(ctx, key, &mut caller, hash) as u16;
     }
@@ -241,7 +245,7 @@ pub fn from_here<A: Family>(
     ingress::<A, FROM_HERE>(ctx, config, ip, way, published, 0)
 }
 
-/// Who connects to a published port of its own node.
+/// A client that connects to a published port of its own node.
 #[repr(C)]
 struct Caller {
     /// The caller's `gw0`, or 0 for the host.
@@ -251,8 +255,9 @@ struct Caller {
 }
 
 global! {
-    /// The node's address and a free port stand for the caller's, so that replies come back here,
-    /// even if the backend is the caller itself. Returns that port in network order, or 0.
+    /// Creates a flow that translates the caller to the node's address and a free port, so that
+    /// replies come back here, even if the backend is the caller itself. Returns that port in
+    /// network order, or 0.
     fn call_self(ctx, key: &mut FlowKey, caller: &mut Caller; hash: u32)
     = try_call_self as call_self4, call_self6
 }

@@ -1,26 +1,26 @@
 //! Functions that the verifier checks once for each program, and not again at every call.
 //!
 //! An exported function is *global* in the object's BTF. The verifier then checks it for any
-//! arguments, and takes its result for any number. That spares most of its work on the long
+//! arguments, and assumes nothing about its result. That saves most of its work on the long
 //! functions which many paths call. The arguments must be numbers, the context, or pointers to
 //! plain memory, and such a pointer may be null as far as the verifier knows.
 //!
-//! Linux 6.1 takes no map key from such a pointer, so these functions copy their keys first. Nor
-//! does it notice that one of them has resized the packet, so callers read headers anew after it.
+//! Linux 6.1 does not accept such a pointer as a map key, so these functions copy their keys first.
+//! It also does not notice when they resize the packet, so callers must reread the headers.
 
 use mesh_ebpf_abi::FlowKey;
 use mesh_ebpf_core::family::{Address, V6};
 
 use crate::packet::opaque;
 
-/// The memory behind an argument.
+/// Converts a pointer argument to a reference, with the null check that the verifier requires.
 ///
 /// # Safety
 /// `at` must be null, or valid and not used otherwise during the call.
 #[inline(always)]
 pub unsafe fn argument<'a, T>(at: *mut T) -> Option<&'a mut T> {
     // The compiler sees every caller, and would remove a plain test.
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { (opaque(at as usize) as *mut T).as_mut() }
 }
 

@@ -1,8 +1,8 @@
-//! Flows of this host's own that leave from published ports: a program's, or a task's that the host
-//! masqueraded. Their answers come to a published port, and are not the mesh's.
+//! Tracks outbound flows whose source port is also a published port. They come from host processes
+//! or masqueraded tasks. Their replies arrive at the published port, but belong to the host.
 //!
-//! They are noted where they leave. All else that comes to a published port is the mesh's, also in
-//! mid-stream: clients' flows move between ingress nodes.
+//! These flows are recorded at egress. Every other packet to a published port belongs to the
+//! routing mesh, even in mid-stream, because clients' flows can move between ingress nodes.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated as bpf, programs::TcContext};
 use mesh_ebpf_abi::{Config, Counter, FLOW_HOST, FLOW_MESH, FlowKey};
@@ -22,11 +22,11 @@ use crate::{
     published,
 };
 
-/// `tc_index` of what the mesh itself sends out. It stays on the packet at egress, because a VLAN
-/// and the link below it may both have our program.
+/// The `tc_index` of the packets that the programs send. It stays on the packet at egress, because
+/// a VLAN and the link below it may both have our program.
 const MESH_INDEX: u32 = 0x6d65;
 
-/// Marks a packet as the mesh's, for [`leaves`].
+/// Marks a packet as sent by the programs, so that it skips [`leaves`].
 #[inline(always)]
 pub fn mark(ctx: &TcContext) {
     // SAFETY: the context is valid for the program's run.
@@ -43,15 +43,15 @@ pub fn unmark(ctx: &TcContext) {
     }
 }
 
-/// Whether the mesh sent a packet that leaves.
+/// Whether the programs sent this outgoing packet.
 #[inline(always)]
 pub fn is_marked(ctx: &TcContext) -> bool {
     // SAFETY: as above.
     unsafe { (*ctx.skb.skb).tc_index == MESH_INDEX }
 }
 
-/// Notes the flow of a packet that leaves by a link, if its answers will come to a published port.
-/// Its IP header is at `AT`; `group`: it goes to more than one host.
+/// Records the flow of an outgoing packet if its replies will arrive at a published port. The IP
+/// header is at `AT`. `group` is set for broadcast and multicast.
 #[inline(always)]
 pub fn leaves<A: Family, const AT: usize>(
     ctx: &TcContext,
@@ -62,7 +62,7 @@ pub fn leaves<A: Family, const AT: usize>(
     if published::reserved::<A>(tuple.protocol, tuple.sport_be).is_none() {
         return;
     }
-    // Who asks for an address has none yet (RFC 2131).
+    // A DHCP client has no address yet (RFC 2131).
     let own = tuple.src == A::NONE || local::answers(ctx, tuple.src);
     let tunnel = tuple.protocol == PROTOCOL_UDP && tuple.dport_be == config.vxlan_port_be;
     if !own || tunnel {
@@ -80,7 +80,7 @@ pub fn leaves<A: Family, const AT: usize>(
     note(&mut key, u32::from(group), u32::from(flags));
 }
 
-/// Notes the flow with this key, whose packet has these TCP flags.
+/// Records the flow with this key, whose packet has these TCP flags.
 #[inline(never)]
 fn note(key: &mut FlowKey, group: u32, flags: u32) {
     let (now, flags) = (flows::now(), flags as u8);
@@ -93,7 +93,8 @@ fn note(key: &mut FlowKey, group: u32, flags: u32) {
         return;
     }
     if group == 0 {
-        // Who asks last is answered, unless a client of the published port is served by now.
+        // The host's flow replaces a routing mesh flow with the same tuple, but only if that flow
+        // is still half-open.
         key.kind = FLOW_MESH;
         if let Some(entry) = flows::find(key, now) {
             if !entry.is_half_open(key) {
@@ -106,8 +107,8 @@ fn note(key: &mut FlowKey, group: u32, flags: u32) {
     flows::note(key, now);
 }
 
-/// The verdict on a packet to a published port that answers this host, or a task behind its
-/// address.
+/// Passes a packet to the stack if it is a reply to this host or to a masqueraded task. Returns
+/// `None` for any other packet to a published port.
 #[inline(always)]
 pub fn answered<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) -> Option<Verdict> {
     let flags = ip.tcp_flags;
@@ -118,8 +119,8 @@ pub fn answered<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) -> Option<Verdict> {
     Some(Ok(PASS))
 }
 
-/// Whether the host asked for a packet with this key, which is no longer good then. `flags` are
-/// TCP's.
+/// Returns 1 if the packet with this key is a reply to the host. `flags` are the TCP flags. The key
+/// may be overwritten.
 #[inline(never)]
 fn is_answer<A: Family>(skb: *mut __sk_buff, key: &mut FlowKey, flags: u32) -> u32 {
     let flags = flags as u8;
@@ -133,7 +134,7 @@ fn is_answer<A: Family>(skb: *mut __sk_buff, key: &mut FlowKey, flags: u32) -> u
         return 1;
     }
     if tcp {
-        // Connected before the port was published, or before the programs were here.
+        // The socket may have connected before the port was published or the programs were loaded.
         let state = socket::<A>(skb, key);
         return u32::from(state < 32 && CONNECTED >> state & 1 != 0);
     }
@@ -141,14 +142,14 @@ fn is_answer<A: Family>(skb: *mut __sk_buff, key: &mut FlowKey, flags: u32) -> u
     u32::from(flows::find(key, now).is_some())
 }
 
-/// States of TCP sockets that have a peer, by number (`include/net/tcp_states.h`): all but closed,
-/// listening, and what a listener has not accepted yet.
+/// A bit mask of the TCP states that have a peer (`include/net/tcp_states.h`). It excludes closed
+/// and listening sockets, and inbound connections that are still in their handshake.
 const CONNECTED: u32 = 1 << 1 | 1 << 2 | 1 << 4 | 1 << 5 | 1 << 6 | 1 << 8 | 1 << 9 | 1 << 11;
 
-/// What is said of any UDP socket: its state would say no more.
+/// The state that is reported for every UDP socket, since only its existence matters.
 const UNCONNECTED: u32 = 7;
 
-/// The state of the host's socket that a packet with this key is for; 0: there is none.
+/// Returns the state of the host's socket that would receive this flow, or 0 if there is none.
 #[inline(never)]
 pub fn socket<A: Family>(skb: *mut __sk_buff, key: &FlowKey) -> u32 {
     let FlowKey { sport_be, dport_be, protocol, .. } = *key;
@@ -156,19 +157,18 @@ pub fn socket<A: Family>(skb: *mut __sk_buff, key: &FlowKey) -> u32 {
     socket_in(skb, &Tuple { src, dst, sport_be, dport_be, protocol }, CURRENT_NETNS)
 }
 
-/// The same in the network namespace with this id.
+/// Like [`socket`], in the network namespace with this id.
 #[inline(always)]
 pub fn socket_in<A: Family>(skb: *mut __sk_buff, tuple: &Tuple<A>, netns: u64) -> u32 {
     if tuple.protocol == PROTOCOL_SCTP {
         return 0;
     }
-    // `struct bpf_sock_tuple`, whose size tells the family.
+    // `struct bpf_sock_tuple`, whose size selects the family.
     let ([a, b, c, d], [e, f, g, h]) = (fib::words(tuple.src), fib::words(tuple.dst));
     let ports = u32::from(tuple.dport_be) << 16 | u32::from(tuple.sport_be);
     let (mut long, mut short) = ([a, b, c, d, e, f, g, h, ports], [a, e, ports]);
     let (at, size) = if A::IS_V6 { (long.as_mut_ptr(), 36) } else { (short.as_mut_ptr(), 12) };
-    // SAFETY: the tuple lives across the call. The socket is given back before its reference is
-    // gone.
+    // SAFETY: the tuple lives across the call. The socket is released, and is not used afterwards.
     unsafe {
         if tuple.protocol != PROTOCOL_TCP {
             let socket = bpf::bpf_sk_lookup_udp(skb.cast(), at.cast(), size, netns, 0);

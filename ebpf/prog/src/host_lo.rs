@@ -1,7 +1,7 @@
-//! `host_lo`: this host calls its own published ports, at its address or on loopback.
+//! `host_lo`: the host's connections to its own published ports, at a local address or on loopback.
 //!
-//! It is a client like a task that calls its own node (`gateway::from_here`), but that its packets
-//! come by `lo`, and answers go back there. What the host has a socket for stays its own.
+//! The host is treated like a task that connects to its own node (`gateway::from_here`), except
+//! that requests and replies use `lo`. A packet that a host socket would receive is left alone.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{Config, FLOW_SELF, PUBLISHED_OUTSIDE, Published};
@@ -53,8 +53,8 @@ pub fn own<A: Address>(config: &Config) -> A {
     A::narrow(if A::IS_V6 { V6::of_node(config.node).wide() } else { config.own.wide() })
 }
 
-/// The address of this node that one of the host's own stands for, if the published port answers
-/// there. Otherwise the unspecified address.
+/// Returns the node address to use for a connection to `called`, or the unspecified address if the
+/// published port does not answer there.
 #[inline(always)]
 fn address<A: Family>(ctx: &TcContext, config: &Config, published: &Published, called: A) -> A {
     if called.is_loopback() {
@@ -66,7 +66,7 @@ fn address<A: Family>(ctx: &TcContext, config: &Config, published: &Published, c
     }
 }
 
-/// An answer, from the address that was `called` to the `client`.
+/// Delivers a reply to the host, with `called` as its source and `client` as its destination.
 #[inline(always)]
 pub fn deliver<A: Family>(
     ctx: &TcContext,

@@ -16,8 +16,8 @@ use crate::{
     traffic::observe,
 };
 
-/// What the other end of a task's connection is. Each constant also says in which directions this
-/// end counts connections, so that the two ends never both do.
+/// The kinds of peer that a task's connection can have. Each constant also holds the directions in
+/// which this end counts connections, so that no connection is counted twice.
 pub mod peer {
     use super::{DIRECTIONS, EXTERNAL, INBOUND, OUTBOUND};
 
@@ -34,7 +34,7 @@ pub mod peer {
     pub const IS_PUBLISHED: u32 = 1 << 12;
     /// The task has rules.
     pub const IS_FILTERED: u32 = 1 << 13;
-    /// The host has routed the packet, and not made it.
+    /// The host forwarded the packet, and is not its source.
     pub const IS_FORWARDED: u32 = 1 << 14;
     /// The bits that only the filter reads.
     pub const FILTER_BITS: u32 = IS_FILTERED | IS_FORWARDED;
@@ -70,10 +70,11 @@ pub mod peer {
     }
 }
 
-/// The link of an end that is no task.
+/// The link of an end that is not a task.
 pub const NO_LINK: u32 = 0;
 
-/// Passes a packet that a task sends. `identity` is that of a [`peer::TASK`], and otherwise 0.
+/// Filters and counts a packet that a task sends. `identity` is that of a [`peer::TASK`], and
+/// otherwise 0.
 #[inline(always)]
 pub fn sent<A: Family>(
     ctx: &TcContext,
@@ -86,8 +87,8 @@ pub fn sent<A: Family>(
     pass(ctx, ip, port.flags & PORT_FILTERED != 0, place, port.identity, identity)
 }
 
-/// Passes a packet that a local endpoint is about to receive. Its MACs must be final too, because
-/// a reset goes back by them.
+/// Filters and counts a packet that a local endpoint is about to receive. Its MACs must be final
+/// too, because a reset is addressed with them.
 #[inline(always)]
 pub fn received<A: Family>(
     ctx: &TcContext,
@@ -100,7 +101,7 @@ pub fn received<A: Family>(
     pass(ctx, ip, endpoint.flags & EP_FILTERED != 0, place, endpoint.identity, identity)
 }
 
-/// Passes a packet that leaves the host's stack for a `gw0`.
+/// Filters and counts a packet that leaves the host's stack for a `gw0`.
 #[inline(always)]
 pub fn routed_by_host<A: Family>(
     ctx: &TcContext,
@@ -114,13 +115,13 @@ pub fn routed_by_host<A: Family>(
     pass(ctx, ip, true, place(ifindex(ctx), INBOUND | peer), port.identity, 0)
 }
 
-/// Passes a packet that the host sends to one of its own published ports.
+/// Filters and counts a packet that the host sends to one of its own published ports.
 #[inline(always)]
 pub fn sent_by_host<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) -> Result<(), Counter> {
     pass(ctx, ip, false, place(NO_LINK, OUTBOUND | peer::OWN_PORT), 0, 0)
 }
 
-/// Passes the reply to such a packet.
+/// Filters and counts the reply to such a packet.
 #[inline(always)]
 pub fn received_by_host<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) -> Result<(), Counter> {
     pass(ctx, ip, false, place(NO_LINK, INBOUND | peer::OWN_PORT), 0, 0)

@@ -23,10 +23,10 @@ use crate::{
     tunnel::Frame,
 };
 
-/// What a program knows of its packet. It lies in [scratch](crate::scratch), and may grow freely.
+/// A program's per-packet state. It lives in [scratch](crate::scratch), and may grow freely.
 #[repr(C)]
 pub struct Work<A> {
-    /// Valid for a packet that a tunnel brought.
+    /// Valid for a packet that arrived through a tunnel.
     pub frame: Frame,
     /// Valid once the verdict is [`TUNNEL`](crate::packet::TUNNEL).
     pub way: Way,
@@ -46,8 +46,8 @@ impl Work<V6> {
     }
 }
 
-/// What the programs need of an IP packet. Its flags are integers, because the memory is shared
-/// with the other family and may hold anything.
+/// The parsed headers of an IP packet. Its flags are integers, because the memory is shared with
+/// the other family and may hold anything.
 #[repr(C)]
 pub struct Ip<A> {
     pub tuple: Tuple<A>,
@@ -65,16 +65,16 @@ pub struct Ip<A> {
     pub observed: Tuple<A>,
     /// Valid while and after [`policy`](crate::policy) filters the packet.
     pub check: Check,
-    /// The address at which this host or its task has called a published port, before translation.
+    /// The original destination of a connection from this host or its tasks to a published port.
     pub called: A,
-    /// Room for the key of the look-up at hand.
+    /// Storage for the key of the current flow look-up.
     slot: MaybeUninit<FlowKey>,
 }
 
 /// The bits of [`Ip::shape`].
 pub mod shape {
     /// Ports, flags and type were read. Otherwise the protocol is unknown, or options or extension
-    /// headers are in the way, or the packet is a later fragment.
+    /// headers hide the transport header, or the packet is a later fragment.
     pub const TRANSPORT: u16 = 1;
     /// The sender wants an error instead of fragmentation.
     pub const DONT_FRAGMENT: u16 = 2;
@@ -167,7 +167,7 @@ impl<A: Family> Ip<A> {
     }
 }
 
-/// The addresses and ports of a packet that may be none of the mesh's business.
+/// The addresses and ports of a packet that may not concern mesh.
 pub struct Head<A> {
     /// The ports are the first four bytes after the IP header, whatever the protocol.
     pub tuple: Tuple<A>,
@@ -175,7 +175,7 @@ pub struct Head<A> {
     pub shape: u16,
 }
 
-/// A fragment's place in its datagram.
+/// A fragment's position in its datagram.
 pub struct Piece {
     /// Identifies the datagram.
     pub id: u32,
@@ -188,10 +188,11 @@ pub struct Piece {
 /// An address family, with its operations on packets. Unless an offset is given, the packet begins
 /// with an Ethernet header, and has been parsed.
 pub trait Family: Address {
-    /// The most bytes that parsing needs linear, counted from the IP header.
+    /// How many bytes must be linear for parsing, counted from the IP header.
     const PARSED: usize =
         Self::HEADER + TcpHeader::LEN + FragmentHeader::LEN * Self::IS_V6 as usize;
-    /// More bytes than lie before a transport header without options, in whole words.
+    /// The offset of a transport header without IP options, rounded up to whole words. Removing
+    /// this many bytes cancels an offloaded checksum.
     const PAST_CHECKSUM: u32 = (crate::packet::L3 + Self::HEADER).next_multiple_of(4) as u32;
     /// `AF_INET` or `AF_INET6`.
     const NUMBER: u32;
@@ -202,13 +203,13 @@ pub trait Family: Address {
     /// Reads the addresses and ports of the packet at `offset`.
     fn head(ctx: &TcContext, offset: usize) -> Option<Head<Self>>;
 
-    /// Reads the place of the fragment at `offset`.
+    /// Reads the position of the fragment at `offset`.
     fn piece(ctx: &TcContext, offset: usize) -> Option<Piece>;
 
     /// Rewrites an address and a port, with the checksums. Returns 0 on failure.
     fn translate(ctx: &TcContext, end: End, addr: Self, port_be: u16) -> u32;
 
-    /// Rewrites the addresses of a packet, but nothing behind its IP header.
+    /// Rewrites the addresses of a packet, but nothing after its IP header.
     fn readdress(ctx: &TcContext, src: Self, dst: Self) -> Option<()>;
 
     /// Translates an ICMP error and the packet that it quotes.

@@ -120,8 +120,8 @@ impl Family for u32 {
         let [_, _, _, src, dst, ..] = quote;
         let len = L3 as u32 + u32::from(icmp::ERROR_LEN);
         resize(ctx, len + Self::PAST_CHECKSUM).ok()?;
-        // The packet's checksum may be one that a device is still to complete, as after GRO. The
-        // device would write it into the error. Removing the bytes where it starts cancels that.
+        // The checksum may be offloaded, as after GRO, and the device would then write it into the
+        // ICMP error. Removing the bytes at which the checksum starts cancels the offload.
         ctx.adjust_room(-(Self::PAST_CHECKSUM as i32), BPF_ADJ_ROOM_MAC, 0).ok()?;
         pull(ctx, len as usize);
         let code = match refusal {
@@ -156,7 +156,7 @@ impl Family for u32 {
     }
 }
 
-/// A [global](crate::global) function. Returns 0 on failure.
+/// Implements [`Family::translate`] as a [global](crate::global) function. Returns 0 on failure.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn translate4(skb: *mut __sk_buff, source: u32, addr: u32, port_be: u32) -> u32 {

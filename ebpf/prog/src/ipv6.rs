@@ -42,7 +42,7 @@ const LEN: usize = size_of::<Header>();
 const _: () = assert!(LEN == V6::HEADER);
 
 impl Header {
-    /// The header of a packet that a program has made.
+    /// The header of a packet that a program generates.
     #[inline(always)]
     pub fn new(src: V6, dst: V6, next_header: u8, len: u16) -> Self {
         let (class_and_label_be, payload_len_be) = ((6_u32 << 28).to_be(), len.to_be());
@@ -55,7 +55,7 @@ impl Header {
         (u32::from_be(self.class_and_label_be) >> 20) as u8
     }
 
-    /// Whether the version is 6, and neither address could be mistaken for one of IPv4.
+    /// Whether the version is 6, and neither address could be mistaken for a mapped IPv4 address.
     #[inline(always)]
     pub fn is_valid(&self) -> bool {
         let is_usable = |addr: V6| !addr.is_reserved() || addr.is_loopback();
@@ -197,7 +197,7 @@ impl Family for V6 {
         const BODY: usize = L4_V6 + IcmpHeader::LEN;
         const END: usize = BODY + icmp6::QUOTE;
         // The quote is copied to where it will lie once the first bytes have been removed. Removing
-        // them cancels a checksum that a device was to complete, as in IPv4.
+        // them cancels an offloaded checksum, as in IPv4.
         const PAST: usize = V6::PAST_CHECKSUM as usize;
         resize(ctx, (END + PAST) as u32).ok()?;
         let words = header::<[u64; (END + PAST - L3) / 8]>(ctx, L3)?.cast::<u64>();
@@ -252,7 +252,7 @@ impl Family for V6 {
     }
 }
 
-/// A [global](crate::global) function. Returns 0 on failure.
+/// Implements [`Family::translate`] as a [global](crate::global) function. Returns 0 on failure.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn translate6(

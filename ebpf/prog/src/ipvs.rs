@@ -1,7 +1,7 @@
-//! The way through IPVS, on nodes where it balances published ports.
+//! The detour through IPVS, on nodes where it balances published ports.
 //!
-//! IPVS is at the other end of a veth pair. It sends a packet back as it came, to the `06` MAC of
-//! the backend that it chose, and `from_ipvs` goes on as if the programs had chosen.
+//! IPVS is at the other end of a veth pair. It returns each packet unchanged, addressed to the `06`
+//! MAC of the backend that it chose. `from_ipvs` continues as if the programs had made that choice.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{Config, Counter, IPVS_MAC, PUBLISHED_IPVS, Published};
@@ -19,8 +19,8 @@ use crate::{
     published, translate,
 };
 
-/// The link to IPVS, if that balances this port. It knows only the IPv4 addresses that the daemon
-/// has listed, and it would wait for the other fragments of a datagram.
+/// Returns the link to IPVS if IPVS should balance this packet. IPVS knows only the IPv4 addresses
+/// that the daemon has listed, and it would wait for the other fragments of a datagram.
 #[inline(always)]
 pub fn link<A: Family>(published: &Published, ip: &Ip<A>) -> Option<u32> {
     if A::IS_V6
@@ -33,7 +33,7 @@ pub fn link<A: Family>(published: &Published, ip: &Ip<A>) -> Option<u32> {
     get!(IPVS, &0).copied()
 }
 
-/// To IPVS.
+/// Redirects the packet to IPVS.
 #[inline(always)]
 pub fn divert(ctx: &TcContext, config: &Config, link: u32) -> Verdict {
     const INNER: Mac = Mac::new(IPVS_MAC[0], 0);
@@ -53,8 +53,8 @@ pub fn from_ipvs<A: Family>(ctx: &TcContext, Work { ip, way, .. }: &mut Work<A>)
     }
     let dst = Mac::from_words(eth.dst);
     if dst.kind() != mac::MESH_FORWARD {
-        // IPVS has no backend, or no table, and its namespace refuses. A reset would end
-        // connections that go on once the table is there again.
+        // IPVS has no backend or no table, so its namespace rejected the packet. Forwarding the
+        // reset would end connections that can continue once the table is restored.
         return Err(Counter::DropNoBackend);
     }
     ip.parse(ctx, L3)?;

@@ -1,7 +1,7 @@
 //! The programs of the host's links: `from_uplink` and `to_uplink` where packets have an Ethernet
 //! header, `from_bare` and `to_bare` where they have none (WireGuard, PPP, TUN).
 //!
-//! Both pairs are the same code. `AT` is the place of the IP header: [`L3`] or [`BARE`].
+//! Both pairs are the same code. `AT` is the offset of the IP header: [`L3`] or [`BARE`].
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
@@ -32,9 +32,9 @@ use crate::{
     tunnel::Frame,
 };
 
-/// What [`sort`] returns in place of an action: the packet is for [`from_client`].
+/// A result of [`sort`]: the packet is for [`from_client`].
 pub const CLIENT: i32 = 0x110;
-/// Likewise: the packet is a clear tunnel's, and the frame describes it.
+/// A result of [`sort`]: the packet belongs to a clear tunnel, and the frame describes it.
 pub const UNDERLAY: i32 = 0x111;
 
 /// Whether the packet is of this family.
@@ -47,11 +47,11 @@ fn is_of<A: Family, const AT: usize>(ctx: &TcContext) -> bool {
     read::<EthHeader>(ctx, 0).is_some_and(|eth| carries::<A>(&eth))
 }
 
-/// The first step at ingress. It answers probes, and tells tunnels' packets from all others.
+/// The first step at ingress. It answers probes, and separates tunnel packets from all others.
 #[inline(always)]
 pub fn sort<const AT: usize>(ctx: &TcContext, frame: &mut Frame) -> Verdict {
-    // Nothing here is for us unless it is IP that was sent to this host. What has a tag is for
-    // another link than this one; 0 is a priority alone (IEEE 802.1Q).
+    // Only IP packets to this host's MAC concern mesh. A tagged frame belongs to a VLAN link,
+    // unless its VLAN id is 0, which carries only a priority (IEEE 802.1Q).
     if !is_to_host(ctx) || vlan(ctx).is_some_and(|id| id != 0) {
         return Ok(PASS);
     }
@@ -87,9 +87,9 @@ fn sort_as<A: Family, const AT: usize>(ctx: &TcContext, frame: &mut Frame) -> Ve
             crate::probe::reflect::<AT>(ctx, config)
         };
     }
-    // The VXLAN device takes the rest. What comes by another link than the uplink then has the
-    // host's own guards before it: its reverse path filter, its firewall. And a VPN may have joined
-    // several datagrams into one packet, which only the kernel's UDP takes apart.
+    // These cases are left to the VXLAN device. A packet from a link other than the uplink then
+    // passes the host's reverse path filter and firewall. Also, a VPN may have merged several
+    // datagrams into one packet, which only the kernel's UDP stack can split.
     if AT == BARE || ifindex(ctx) != config.uplink_ifindex || config.flags & CONFIG_VIA_DEVICE != 0
     {
         return Ok(PASS);
@@ -107,7 +107,8 @@ fn sort_as<A: Family, const AT: usize>(ctx: &TcContext, frame: &mut Frame) -> Ve
     Ok(UNDERLAY)
 }
 
-/// What is no tunnel packet: published ports and routed addresses, else the host's own.
+/// Handles a packet that is not tunnelled. It goes to the host's stack unless it is for a published
+/// port or a routed address.
 #[inline(always)]
 pub fn from_client<A: Family, const AT: usize>(
     ctx: &TcContext,
@@ -172,7 +173,7 @@ pub fn from_client<A: Family, const AT: usize>(
     if AT != BARE {
         return mesh::ingress::<A, { mesh::FROM_LINK }>(ctx, config, ip, way, published, 0);
     }
-    // What stays the host's is told apart first, so that it goes on as it came.
+    // Check for replies to the host before adding the Ethernet header, so that they pass unchanged.
     if flows::find(ip.key(FLOW_MESH, 0), flows::now()).is_none()
         && let Some(verdict) = host::answered(ctx, ip)
     {
@@ -187,7 +188,7 @@ fn is_node<A: Family>(address: A) -> bool {
     get!(VTEPS, &address.wide()).is_some()
 }
 
-/// Drops what the stack would hand to a VXLAN device although no node sends it.
+/// Drops packets that could reach a VXLAN device in a form that no node sends.
 #[inline(always)]
 fn check_tunnel_ports<A: Family>(
     config: &Config,
@@ -202,7 +203,7 @@ fn check_tunnel_ports<A: Family>(
         // Options or extension headers hide the port.
         is_node(tuple.src).then_some(Counter::DropMalformed)
     } else if tuple.dport_be == ENCRYPTED_VXLAN_PORT.to_be() {
-        // What ESP brought does not pass here again, and nothing else is of this port.
+        // Only VXLAN inside ESP uses this port, and decrypted packets do not pass this hook again.
         Some(Counter::DropClearPort)
     } else {
         let is_stray = tuple.dport_be == config.vxlan_port_be
@@ -213,8 +214,8 @@ fn check_tunnel_ports<A: Family>(
     reason.filter(|_| local::is_own(tuple.dst)).map_or(Ok(()), Err)
 }
 
-/// Egress. Where the kernel seals, what its policies did not seal stays here. Of the rest the
-/// host's own flows are noted that leave from published ports.
+/// The egress program. With kernel encryption, it drops packets that the XFRM policies should have
+/// encrypted. It also records the host's flows whose source port is published.
 #[inline(always)]
 pub fn to_link<const AT: usize>(ctx: &TcContext) -> Verdict {
     if host::is_marked(ctx) {

@@ -1,9 +1,9 @@
 //! The addresses at which published ports answer.
 //!
-//! The daemon lists the addresses that it has seen (`LOCAL_ADDRS`). But addresses come and go, also
-//! while it is stopped, so the kernel has the last word: an address is this host's if no route
-//! forwards it. The kernel says the same of a broadcast address and of one without any route, so it
-//! is asked about an unlisted address only where neither can be (`LOCAL_RANGES`).
+//! The daemon lists the addresses that it has seen (`LOCAL_ADDRS`). But addresses can change while
+//! the daemon is stopped, so the kernel decides: an address is local if no route forwards it.
+//! Broadcast and unroutable addresses give the same result, so an unlisted address is looked up
+//! only in ranges that contain neither (`LOCAL_RANGES`).
 
 use aya_ebpf::{maps::lpm_trie::Key, programs::TcContext};
 use mesh_ebpf_abi::{ADDR_ANSWERS, Addr, Config};
@@ -29,25 +29,25 @@ pub fn is_listed<A: Address>(address: A) -> bool {
     get!(LOCAL_ADDRS, &address.wide()).is_some_and(|at| *at == ADDR_ANSWERS)
 }
 
-/// Whether published ports answer at this address, for a packet of the cluster or of this host. An
-/// address that has just gone still counts: the service is the same wherever it is now.
+/// Whether published ports answer at this address, for a packet from the cluster or from this host.
+/// An address that was just removed still counts, because it leads to the same service on any node.
 #[inline(always)]
 pub fn answers<A: Family>(ctx: &TcContext, address: A) -> bool {
     ask::<A>(ctx, &mut [address; 2], 0) != 0
 }
 
-/// Whether a client's packet that came in by a link is for published ports. What the host would
-/// forward never is, whatever the daemon saw last.
+/// Whether published ports answer at the destination of an external client's packet. They never do
+/// if the host would forward the packet, even if the daemon still lists the address.
 #[inline(always)]
 pub fn answers_client<A: Family>(ctx: &TcContext, config: &Config, src: A, dst: A) -> bool {
-    // The tunnel's end does not move to another host.
+    // The VTEP never moves to another host, so it needs no route look-up.
     let link = if guard::is_vtep_any(config, dst) { 0 } else { ifindex(ctx) };
     ask::<A>(ctx, &mut [src, dst], link) != 0
 }
 
 global! {
     /// Returns 0 if published ports do not answer at a packet's destination, which is the second of
-    /// its `ends`. With a `link` of 0 the daemon's list is believed.
+    /// its `ends`. With a `link` of 0 the daemon's list is trusted without a route look-up.
     fn ask(ctx, ends: &mut [A; 2]; link: u32) = try_ask as is_answering4, is_answering6
 }
 
@@ -69,7 +69,7 @@ fn try_ask<A: Family>(ctx: &TcContext, &mut [src, dst]: &mut [A; 2], link: u32) 
     if result == FORWARDING_OFF
         && let Ok(config) = config()
     {
-        // The uplink forwards, for the answers to tasks.
+        // Forwarding is always enabled on the uplink, because replies to tasks arrive there.
         result = fib::lookup(skb, config.uplink_ifindex, src, dst, 0).result;
     }
     u32::from(result == NOT_FORWARDED || (listed && result == FORWARDING_OFF))

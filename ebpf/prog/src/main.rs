@@ -1,8 +1,8 @@
-//! The BPF programs of the data plane: shells around `mesh-ebpf-core`. See `../README.md` for what
-//! each does with a packet, look-up by look-up.
+//! The BPF programs of the data plane: thin wrappers around `mesh-ebpf-core`. See `../README.md`
+//! for what each does with a packet, look-up by look-up.
 //!
-//! They keep to what Linux 6.1 has: no kfuncs, no later helpers. Loops are bounded, calls are few.
-//! Each step is compiled once for each address family, and a program chooses between the two.
+//! They use only features of Linux 6.1: no kfuncs, no later helpers. Loops are bounded, calls are
+//! few. Each step is compiled once for each address family, and a program chooses between the two.
 
 #![no_std]
 #![no_main]
@@ -77,7 +77,8 @@ use crate::{
     tunnel::Frame,
 };
 
-/// A step that is a function of its own for each family, and returns an encoded verdict.
+/// Defines a step: a function that is compiled for each family, is never inlined, and returns an
+/// encoded verdict.
 macro_rules! step {
     ($name:ident = $decide:expr) => {
         #[inline(never)]
@@ -181,19 +182,19 @@ fn proceed<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>, mut code: i32) ->
     if code == encode(Err(policy::deny::DENIED)) { deny(skb, work) } else { code }
 }
 
-/// Out of the cluster.
+/// The step that sends a packet out of the cluster by the host's routes.
 #[inline(never)]
 fn route<A: Family>(skb: *mut __sk_buff, Work { ip, way, .. }: &mut Work<A>) -> i32 {
     encode(config().and_then(|config| route::to_client(&TcContext::new(skb), config, ip, way)))
 }
 
-/// Into the tunnel.
+/// The step that sends a packet into the tunnel.
 #[inline(never)]
 fn leave(skb: *mut __sk_buff, way: &Way) -> i32 {
     encode(config().and_then(|config| encapsulate(&TcContext::new(skb), config, way)))
 }
 
-/// A verdict in one register: BPF functions give no more.
+/// Packs a verdict into one integer, because a BPF function can return only one register.
 #[inline(always)]
 fn encode(verdict: Verdict) -> i32 {
     match verdict {
@@ -201,10 +202,10 @@ fn encode(verdict: Verdict) -> i32 {
         Err(reason) => DROP + reason as i32,
     }
 }
-/// Above every action. One is below zero: [`packet::PASS`].
+/// The base of the codes for drops. Negative codes would collide with [`packet::PASS`].
 const DROP: i32 = 0x1000;
 
-/// The action of an encoded verdict. Counts the drop if it is one.
+/// Converts an encoded verdict to a tc action, and counts drops.
 #[inline(always)]
 fn act(code: i32) -> i32 {
     if code >= DROP {
@@ -241,19 +242,19 @@ pub fn from_vxlan(ctx: TcContext) -> i32 {
     traced!(ctx, AT_FROM_VXLAN, decided_by!(ctx, tunnel::from_vxlan))
 }
 
-/// Ingress of the sealed link.
+/// Ingress of the encrypted link.
 #[classifier]
 pub fn from_sealed(ctx: TcContext) -> i32 {
     traced!(ctx, AT_FROM_SEALED, decided_by!(ctx, tunnel::from_sealed))
 }
 
-/// Egress of the sealed link, where it is a device.
+/// Egress of the encrypted link, if it is a VXLAN device.
 #[classifier]
 pub fn to_sealed(ctx: TcContext) -> i32 {
     traced!(ctx, AT_TO_SEALED, act(encode(tunnel::to_sealed(&ctx))))
 }
 
-/// Egress of the sealed link, where it is a TAP.
+/// Egress of the encrypted link, if it is a TAP.
 #[classifier]
 pub fn to_tap(ctx: TcContext) -> i32 {
     traced!(ctx, AT_TO_TAP, act(encode(esp::send::to_tap(&ctx))))
@@ -307,13 +308,13 @@ pub fn host_lo(ctx: TcContext) -> i32 {
     traced!(ctx, AT_HOST_LO, decided_by!(ctx, host_lo::run))
 }
 
-/// A socket of IPv4 is bound.
+/// Runs when an IPv4 socket is bound.
 #[cgroup_sock_addr(bind4)]
 pub fn bind4(ctx: SockAddrContext) -> i32 {
     bind::v4(&ctx)
 }
 
-/// A socket of IPv6 is bound.
+/// Runs when an IPv6 socket is bound.
 #[cgroup_sock_addr(bind6)]
 pub fn bind6(ctx: SockAddrContext) -> i32 {
     bind::v6(&ctx)
@@ -326,7 +327,7 @@ fn panic(_: &core::panic::PanicInfo<'_>) -> ! {
     loop {}
 }
 
-/// The kernel checks this for some helpers; ours need none of those.
+/// The kernel allows some helpers, such as `bpf_fib_lookup`, only in GPL-compatible programs.
 #[unsafe(link_section = "license")]
 #[unsafe(no_mangle)]
 static LICENSE: [u8; 4] = *b"GPL\0";

@@ -1,6 +1,6 @@
-//! The maps: keys and values are in `mesh-ebpf-abi`, which also says who fills each of them. The
-//! loader may set every capacity but those of arrays of one entry. The tables of flows are in
-//! [`flow_tables`].
+//! The map declarations. `mesh-ebpf-abi` defines the keys and values, and documents who writes each
+//! map. The loader may change any capacity, except that of a single-entry array. The flow tables
+//! are in [`flow_tables`].
 
 pub mod flow_tables;
 
@@ -20,13 +20,13 @@ use mesh_ebpf_core::family::V6;
 
 use crate::{flows::Scratch, ip::Work, scratch::Slots};
 
-/// Entries of the maps that user space fills. They are allocated as they are needed.
+/// The capacity of the maps that user space fills. Entries are allocated on demand.
 const RECORDS: u32 = 1 << 16;
-/// Backends whose flows a node counts.
+/// The maximum number of backends whose flows a node counts.
 const BACKENDS: u32 = 1 << 17;
-/// Interfaces that runtimes can have on a node.
+/// The maximum number of interfaces that other runtimes can attach on a node.
 const ATTACHED: u32 = 1 << 14;
-/// Slots of all tables together.
+/// The total number of slots in all balancing tables.
 const MAGLEV_SLOTS: u32 = 1 << 20;
 
 #[map]
@@ -83,15 +83,15 @@ pub static PACKETS: PerCpuArray<Slots<Work<V6>>> = PerCpuArray::with_max_entries
 #[map]
 pub static SCRATCH: PerCpuArray<Slots<Scratch>> = PerCpuArray::with_max_entries(1, 0);
 
-/// `BPF_NOEXIST`: an insertion fails if the key is there.
+/// `BPF_NOEXIST`: an insertion fails if the key exists.
 pub const NO_EXIST: u64 = 1;
 
 /// A look-up whose result is only read.
 macro_rules! get {
     ($map:expr, $key:expr) => {
         // SAFETY: the entry is read through a pointer that RCU keeps alive for the program's run. A
-        // concurrent update may be seen half done in a pre-allocated map; entries that user space
-        // updates are in maps that are not, and of flows every field is judged on its own.
+        // reader may see a partial update in a preallocated map. But the maps that user space
+        // updates are not preallocated, and each field of a flow is evaluated on its own.
         unsafe { $map.get($key) }
     };
 }
@@ -138,11 +138,11 @@ pub fn config() -> Result<&'static Config, Counter> {
     CONFIG.get(0).ok_or(Counter::DropHelper)
 }
 
-/// Adds to a number in a map that all CPUs share, and gives what it was. With a relaxed order LLVM
-/// would choose the instruction that gives nothing back.
+/// Atomically adds to a number in a shared map, and returns the previous value. With relaxed
+/// ordering, LLVM would choose the instruction that returns nothing.
 #[inline(always)]
 pub fn add(at: *mut u64, amount: u64) -> u64 {
-    // SAFETY: callers give a field of a map's entry, which is aligned and alive. `core` offers no
+    // SAFETY: callers pass a field of a map's entry, which is aligned and alive. `core` offers no
     // atomic addition for this target, though the instruction set has one.
     unsafe { atomic_xadd::<u64, u64, { SeqCst }>(at, amount) }
 }

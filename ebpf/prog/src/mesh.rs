@@ -1,8 +1,8 @@
-//! The routing mesh: published ports, late DNAT, and the way back.
+//! The routing mesh: published ports, late DNAT, and the return path.
 //!
-//! Forwarding between nodes leaves the time to live alone: to its client a published port is at the
-//! node that it called, and neither direction can loop (`06` frames are delivered, dropped, or go
-//! on once; `0a` frames leave the overlay).
+//! Forwarding between nodes does not decrement the TTL, because to the client the published port is
+//! on the node that it connected to. Neither direction can loop: a forward (`06`) frame is
+//! delivered, dropped or rebalanced once, and a return (`0a`) frame leaves the overlay.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
@@ -41,18 +41,18 @@ use crate::{
 /// Where a flow goes.
 #[repr(C)]
 pub struct Target {
-    /// The backend; 0: none.
+    /// The backend's endpoint id, or 0 if there is none.
     endpoint: u64,
-    /// Its port.
+    /// The backend's port.
     port_be: u16,
-    /// What stands for the client's port.
+    /// The client's port after translation.
     client_port_be: u16,
     /// Why there is no backend.
     error: Counter,
 }
 
-/// What a new flow is judged by. It has no padding, because the verifier of Linux 6.1 wants all
-/// bytes of a global function's argument written.
+/// The inputs for creating a flow. The struct has no padding, because the verifier of Linux 6.1
+/// requires every byte of a global function's argument to be initialised.
 #[repr(C)]
 struct Arrival {
     published: Published,
@@ -60,22 +60,23 @@ struct Arrival {
     now: u64,
     /// The ingress node.
     node: u64,
-    /// The backend that the ingress node or IPVS chose; 0: we choose.
+    /// The backend that the ingress node or IPVS chose, or 0 to choose one here.
     endpoint: u64,
-    /// What the flow's state begins with.
+    /// The flow's initial state.
     state: u64,
 }
 
-/// Where a client's packet comes from: a link, where answers to this host come in too.
+/// The client's packet came from an Ethernet link, where replies to the host arrive too.
 pub const FROM_LINK: u8 = 0;
-/// A link without Ethernet headers, whose program has looked for such answers.
+/// The packet came from an L3 device, whose program has already ruled out replies to the host.
 pub const FROM_BARE: u8 = 1;
-/// This host, or one of its tasks. IPVS takes no packets from the node's own addresses.
+/// The packet came from this host or one of its tasks. IPVS accepts no packets from the node's own
+/// addresses.
 pub const FROM_HERE: u8 = 2;
-/// IPVS, which has `chosen` a backend.
+/// The packet came back from IPVS, which has chosen a backend.
 pub const FROM_IPVS: u8 = 3;
 
-/// From a client to a published port of this node.
+/// Handles a client's packet to a published port of this node.
 #[inline(always)]
 pub fn ingress<A: Family, const FROM: u8>(
     ctx: &TcContext,
@@ -100,8 +101,8 @@ pub fn ingress<A: Family, const FROM: u8>(
         }
         return ipvs::divert(ctx, config, link);
     }
-    // A flow that is known keeps its backend, whatever IPVS says: so it outlives IPVS's table, and
-    // a change of the balancer.
+    // A known flow keeps its backend whatever IPVS chose, so that it survives the loss of IPVS's
+    // table and a change of balancer.
     let (asked, key) = Asked::of(config, ip, config.node);
     let mut target = follow::<false>(&asked, key, config.node, 0);
     let known = target.endpoint != 0;
@@ -111,13 +112,13 @@ pub fn ingress<A: Family, const FROM: u8>(
     {
         return verdict;
     }
-    // Such a client would pass for one of this node, to which the rules have been applied.
+    // Such a packet would be mistaken for that of a local client, which has already been filtered.
     if FROM != FROM_HERE && ip.tuple.src == ip.tuple.dst {
         return Err(Counter::DropSourceAddr);
     }
     count(Counter::MeshIn);
     if !known {
-        // IPVS's table is written a moment after ours.
+        // IPVS's table lags slightly behind the maps, so its choice may be stale.
         let serves = |it: &Endpoint| it.flags & (EP_WITHDRAWN | EP_CLOSED) == 0;
         let holds = FROM == FROM_IPVS && get!(ENDPOINTS, &chosen).is_some_and(serves);
         let mut arrival = asked.arrival(published, config.node, if holds { chosen } else { 0 });
@@ -174,7 +175,7 @@ pub fn ingress<A: Family, const FROM: u8>(
     way.forward(config, target.endpoint, config.node, endpoint, ip)
 }
 
-/// What a packet to a published port says of its flow, beside the key.
+/// The details of a packet to a published port that flow tracking needs besides the key.
 struct Asked {
     now: u64,
     /// TCP's flags.
@@ -207,9 +208,9 @@ impl Asked {
     }
 }
 
-/// The backend that the tables name for a flow, if that holds: it is known, not `gone`, and where
-/// it is withdrawn it has answered. With `RELAYED`, replies of flows to other nodes pass elsewhere.
-/// `node` is the packet's ingress node.
+/// Returns the backend of a known flow, unless the flow must be balanced again: its backend is
+/// unknown, is the endpoint `gone`, or is withdrawn and has never replied. With `RELAYED`, replies
+/// from remote backends bypass this node. `node` is the packet's ingress node.
 #[inline(always)]
 fn follow<const RELAYED: bool>(asked: &Asked, key: &FlowKey, node: u64, gone: u64) -> Target {
     let Some(entry) = flows::find(key, asked.now) else { return Target::none() };
@@ -260,7 +261,7 @@ impl Target {
 }
 
 global! {
-    /// Decides a new flow, and enters it.
+    /// Chooses the backend of a new flow, and creates the flow's entries.
     fn admit(ctx, key: &mut FlowKey, arrival: &mut Arrival, target: &mut Target)
     = try_admit as mesh_admit4, mesh_admit6
 }
@@ -311,7 +312,7 @@ fn try_admit<A: Family>(
     1
 }
 
-/// Late DNAT, and on to the task.
+/// Applies late DNAT, and delivers the packet to the local backend.
 #[inline(always)]
 fn deliver<A: Family>(
     ctx: &TcContext,
@@ -331,14 +332,14 @@ fn deliver<A: Family>(
     to_peer(ctx, config, endpoint.ifindex)
 }
 
-/// Whether the routing mesh is on this network, as this kind of tunnel brings it.
+/// Whether `vni` is the ingress network's, and that network uses the kind of tunnel in `VIA`.
 #[inline(always)]
 const fn is_ingress<const VIA: u8>(config: &Config, vni: u32) -> bool {
     let ingress = if VIA == SEALED { config.sealed_ingress_vni } else { config.ingress_vni };
     vni == ingress && vni != 0
 }
 
-/// From an ingress node to a backend here: a frame of kind `06`.
+/// Handles a forward (`06`) frame, from an ingress node to a local backend.
 #[inline(always)]
 pub fn forwarded<A: Family, const VIA: u8>(
     ctx: &TcContext,
@@ -350,7 +351,7 @@ pub fn forwarded<A: Family, const VIA: u8>(
 ) -> Verdict {
     let sender = sender::<VIA>(frame)?;
     let src = Mac::from_words(frame.eth.src);
-    // The ingress node. Another one sends where it gave the packet to another backend.
+    // The source MAC names the ingress node. The sender differs if it has rebalanced the packet.
     let node = src.id();
     let first = if sender == 0 { dst.kind() == mac::MESH_FORWARD } else { node == sender };
     if src.kind() != mac::MESH_RETURN || (!first && get!(NODES, &node).is_none()) {
@@ -378,14 +379,14 @@ pub fn forwarded<A: Family, const VIA: u8>(
         {
             endpoint
         }
-        // Given to another one once, by the node that the ingress node chose.
+        // A packet is rebalanced only once, by the node that the ingress node chose.
         _ if !first => return Err(Counter::DropMesh),
-        // By the VXLAN device, which clears the tunnel's marks: with them the kernel encapsulates
-        // nothing again. These packets are few.
+        // Go through the VXLAN device, which clears the encapsulation flags. While they are set,
+        // the kernel refuses to encapsulate the packet again. Such packets are rare.
         _ if VIA == DIRECT => return Ok(PASS),
         here => match relay(ctx, config, ip, way, src, id) {
             Some(verdict) => return verdict,
-            // Nobody else is there: it may serve yet.
+            // There is no other backend, and the closed one may still serve the client.
             None => here.ok_or(Counter::DropMesh)?,
         },
     };
@@ -403,7 +404,7 @@ pub fn forwarded<A: Family, const VIA: u8>(
     if let Some(entry) = flows::find(key, asked.now) {
         target = Target::of(entry.value());
         if target.endpoint != id {
-            // The ingress node chose anew: its word counts.
+            // The ingress node has chosen another backend, and its choice takes precedence.
             entry.forget(key);
             target.endpoint = 0;
         } else {
@@ -427,8 +428,8 @@ pub fn forwarded<A: Family, const VIA: u8>(
     deliver(ctx, config, ip, &target, endpoint)
 }
 
-/// Whether a closed backend goes on with a packet: one of a flow that it has, or an error, which is
-/// about such a flow.
+/// Whether a closed backend still gets this packet: it belongs to one of the backend's flows, or it
+/// has no ports and so may be an ICMP error about such a flow.
 #[inline(always)]
 fn keeps<A: Family>(config: &Config, ip: &mut Ip<A>, node: u64, id: u64) -> bool {
     if !ip.has_ports() {
@@ -443,9 +444,9 @@ fn keeps<A: Family>(config: &Config, ip: &mut Ip<A>, node: u64, id: u64) -> bool
     )
 }
 
-/// Gives a packet whose backend is gone, or takes no new flows, to another one: by this node's
-/// table, and by its memory from then on, since the table may change while the flow lives. `None`:
-/// there is no other.
+/// Rebalances a packet whose backend is gone or closed. This node's table picks another backend,
+/// and the choice is stored as a flow, because the table may change during the flow's life. Returns
+/// `None` if there is no other backend.
 #[inline(always)]
 fn relay<A: Family>(
     ctx: &TcContext,
@@ -476,9 +477,9 @@ fn relay<A: Family>(
     Some(way.forward(config, target.endpoint, ingress.id(), endpoint, ip))
 }
 
-/// From a backend's node to this ingress node: a frame of kind `0a`. What is still to be segmented
-/// comes through the VXLAN device (its receive path clears the tunnel's marks on the packet, as
-/// forwarding needs); so do ICMP errors, which are few.
+/// Handles a return (`0a`) frame, from a backend's node to this ingress node. GSO packets come
+/// through the VXLAN device, which clears their encapsulation flags so that they can be forwarded.
+/// So do ICMP errors, which are rare.
 #[inline(always)]
 pub fn returned<A: Family, const VIA: u8>(
     ctx: &TcContext,
@@ -495,8 +496,9 @@ pub fn returned<A: Family, const VIA: u8>(
     if src.kind() != mac::MESH_FORWARD {
         return Err(Counter::DropTunnelOwner);
     }
-    // Who is not known may be newer than our records: they stand still while no manager is there.
-    // A node of the cluster vouches for it, and it speaks of published ports alone.
+    // An unknown source may be newer than this node's records, which are not updated while no
+    // manager is available. It is accepted because a cluster node sent the frame, and it can only
+    // send from published ports.
     if let Some(source) = get!(ENDPOINTS, &src.id())
         && (source.flags & EP_INGRESS == 0 || (node != 0 && source.node != node))
     {
@@ -515,7 +517,7 @@ pub fn returned<A: Family, const VIA: u8>(
         return leave(ctx, config, ip);
     }
     check_source(ctx, config, ip.tuple.src, ip.tuple.protocol, ip.tuple.sport_be)?;
-    // Of TCP only what changes the flow's state is worth a look-up.
+    // For TCP, only segments that change the flow's state need a look-up.
     let handshake = ip.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST) != 0;
     if handshake || ip.tuple.protocol != PROTOCOL_TCP {
         let now = flows::now();

@@ -19,7 +19,7 @@ use crate::{
     translate,
 };
 
-/// The MAC to which a task must send what is for this address.
+/// Resolves an address to the MAC that a task must send to.
 #[inline(always)]
 fn resolve<A: Address>(port: &Port, wanted: A) -> Option<Mac> {
     if port.flags & (PORT_GATEWAY | PORT_LOCAL) == PORT_GATEWAY {
@@ -42,7 +42,7 @@ pub fn readdress<A: Family>(ctx: &TcContext, port: &Port, ip: &Ip<A>) -> u64 {
     write(ctx, 0, mac.words()).map_or(0, |()| mac.0)
 }
 
-/// ARP is answered here, or not at all.
+/// Answers an ARP request in place. ARP is never forwarded.
 #[inline(always)]
 pub fn answer_arp(ctx: &TcContext, port: &Port) -> Verdict {
     let request: ArpPacket = read(ctx, L3).ok_or(Counter::DropMalformed)?;
@@ -113,7 +113,7 @@ fn try_answer(ctx: &TcContext, port: &Port) -> Verdict {
     if own == V6::NONE {
         return Err(Counter::DropIpv6);
     }
-    // Linux checks that a neighbour is still there from its link-local address.
+    // Linux sends its reachability probes from the link-local address.
     if !asker.is_link_local() {
         guard::source_addr_any(port, asker)?;
     }

@@ -18,14 +18,15 @@ use mesh_ebpf_core::{
     },
 };
 
-/// What a program decides: an action of the classifier, its next step, or the reason of a drop.
+/// A program's decision: a tc action, its next step, or a drop reason.
 pub type Verdict = Result<i32, Counter>;
 
-/// On: to whoever else looks at the link's packets, and then to the stack. `TCX_NEXT` has the same
-/// value. `TC_ACT_OK` would end the walk: filters behind ours, an operator's, would see nothing.
+/// Passes the packet to the link's other programs and filters, and then to the stack. `TCX_NEXT`
+/// has the same value. `TC_ACT_OK` would skip the filters after ours, such as an operator's.
 pub const PASS: i32 = TC_ACT_UNSPEC;
 /// A redirecting helper was called. Those helpers fail only for flags that no program uses, so
-/// their results are ignored. The verifier would take a result for any of the steps below.
+/// their results are ignored. Otherwise the verifier would assume that a result could select any of
+/// the steps below.
 pub const REDIRECT: i32 = TC_ACT_REDIRECT as i32;
 /// The next step sends the packet into the tunnel, by the [`Way`](crate::encap::Way) that was
 /// filled in. Each step is called from one place, so its stack and the verifier's work are spent
@@ -57,7 +58,7 @@ pub const PACKET_HOST: u32 = 0;
 /// `BPF_F_INGRESS`: as if the link had received the packet.
 pub const INGRESS: u64 = 1;
 
-/// Returns `value`, of which the compiler then knows nothing.
+/// Returns `value`, but hides it from the optimiser.
 #[inline(always)]
 pub fn opaque(mut value: usize) -> usize {
     // SAFETY: moves a register to itself. An empty template would make invalid line information.
@@ -65,15 +66,16 @@ pub fn opaque(mut value: usize) -> usize {
     value
 }
 
-/// Zero, but no constant. LLVM would clear several fields with a call to `memset`, which is a loop.
+/// Returns a zero that the optimiser cannot see. With a constant, LLVM would clear adjacent fields
+/// with a call to `memset`, which is a loop.
 #[inline(always)]
 pub fn zero() -> u64 {
     opaque(0) as u64
 }
 
 /// Makes the compiler write a value in a map now, and read it again when it is next used. The
-/// verifier does not track maps' contents, so the branches that produced the value are one state to
-/// it from here on.
+/// verifier does not track maps' contents, so it can merge the branches that produced the value
+/// into one state.
 #[inline(always)]
 pub fn settle<T>(value: &mut T) {
     // SAFETY: as in `opaque`. The compiler must assume that the statement reads and writes `value`.
@@ -82,7 +84,7 @@ pub fn settle<T>(value: &mut T) {
 
 /// The header at `offset`, if the linear part of the packet reaches that far.
 ///
-/// The pointer is good until a helper changes the packet; the verifier holds us to that.
+/// The pointer is valid until a helper changes the packet, which the verifier enforces.
 #[inline(always)]
 pub fn header<T>(ctx: &TcContext, offset: usize) -> Option<*mut T> {
     let start = ctx.data();
@@ -109,7 +111,8 @@ pub fn write<T>(ctx: &TcContext, offset: usize, value: T) -> Result<(), Counter>
     Ok(())
 }
 
-/// The `gso_size` of an SCTP packet whose parts the sender has cut to its path (`GSO_BY_FRAGS`).
+/// The `gso_size` of an SCTP packet that the sender has already split for its path
+/// (`GSO_BY_FRAGS`).
 pub const BY_FRAGMENTS: u32 = 0xffff;
 
 /// Makes the first `len` bytes linear, or as many as there are.
@@ -120,12 +123,12 @@ pub const BY_FRAGMENTS: u32 = 0xffff;
 pub fn pull(ctx: &TcContext, len: usize) {
     if ctx.data() + len > ctx.data_end() && segment(ctx) != BY_FRAGMENTS {
         let len = (len as u32).min(ctx.len());
-        // A failure shows as a header that is not there.
+        // If this fails, the later read of the header fails.
         let _ = ctx.pull_data(len);
     }
 }
 
-/// Makes the headers linear that [`Family::head`](crate::ip::Family::head) reads at `offset`. Most
+/// Linearises the headers that [`Family::head`](crate::ip::Family::head) reads at `offset`. Most
 /// packets have them linear already, and are left alone.
 #[inline(always)]
 pub fn pull_for_head<A: Address>(ctx: &TcContext, offset: usize) {
@@ -175,14 +178,14 @@ pub fn is_to_host(ctx: &TcContext) -> bool {
     unsafe { (*skb(ctx)).pkt_type == PACKET_HOST }
 }
 
-/// Payload bytes of a segment; 0 without GSO.
+/// The payload size of each segment, or 0 without GSO.
 #[inline(always)]
 pub fn segment(ctx: &TcContext) -> u32 {
     // SAFETY: as above.
     unsafe { (*skb(ctx)).gso_size }
 }
 
-/// Whether the kernel takes the packet for IPv6.
+/// Whether the kernel treats the packet as IPv6.
 #[inline(always)]
 pub fn is_ipv6(ctx: &TcContext) -> bool {
     // SAFETY: as above.
@@ -195,7 +198,7 @@ pub fn carries<A: Address>(eth: &EthHeader) -> bool {
     eth.ethertype_be == A::ETHERTYPE.to_be()
 }
 
-/// Gives the packet a length, and makes all of it linear. New bytes are zero.
+/// Resizes the packet, and makes all of it linear. New bytes are zero.
 #[inline(always)]
 pub fn resize(ctx: &TcContext, len: u32) -> Result<(), Counter> {
     // SAFETY: takes the context and plain numbers.
@@ -204,7 +207,7 @@ pub fn resize(ctx: &TcContext, len: u32) -> Result<(), Counter> {
 }
 
 /// Makes the kernel treat the packet as one of this EtherType, since `bpf_redirect_neigh` and
-/// `bpf_skb_adjust_room` go by that. Returns 0 on failure.
+/// `bpf_skb_adjust_room` depend on `skb->protocol`. Returns 0 on failure.
 ///
 /// Programs cannot write that field. But the kernel reads it from the frame when it removes a VLAN
 /// tag from there, and the first of two tags goes into the frame when the second is added.
@@ -225,11 +228,11 @@ pub fn retype(skb: *mut __sk_buff, ethertype_be: u32) -> u32 {
 /// The kernel's index of `lo` in every namespace.
 pub const LOOPBACK: u32 = 1;
 
-/// To another link's peer, in another network namespace.
+/// Redirects the packet to the peer of the veth `to`, in another network namespace.
 #[inline(always)]
 pub fn to_peer(ctx: &TcContext, config: &Config, to: u32) -> Verdict {
     if ifindex(ctx) == LOOPBACK {
-        // From the host itself, on its way out: there the kernel knows links alone.
+        // The host's packets are at an egress hook, where `bpf_redirect_peer` is not available.
         if exceeds_mtu(skb(ctx), to) == 0 {
             // The mark tells `to_task` that the rules have been applied.
             crate::host::mark(ctx);
@@ -242,12 +245,12 @@ pub fn to_peer(ctx: &TcContext, config: &Config, to: u32) -> Verdict {
         write(ctx, 0, EthHeader { dst, src: eth.dst, ..eth })?;
         return to_ingress(if config.vxlan_ifindex == 0 { to } else { config.vxlan_ifindex });
     }
-    // Before 6.15 the packet keeps its type, and the peer's IP layer drops what is "for another
-    // host": a frame of another MAC than the link's it came in by.
+    // Before Linux 6.15 the packet keeps its type. That is `PACKET_OTHERHOST` if the frame was not
+    // addressed to the receiving link's MAC, and the peer's IP layer would drop it.
     if config.flags & CONFIG_CHANGE_TYPE != 0 && !is_to_host(ctx) {
         ctx.change_type(PACKET_HOST).map_err(|_| Counter::DropHelper)?;
     }
-    // SAFETY: no memory is handed over.
+    // SAFETY: the helper takes no pointers.
     unsafe { bpf::bpf_redirect_peer(to, 0) };
     Ok(REDIRECT)
 }
@@ -260,24 +263,24 @@ fn exceeds_mtu(skb: *mut __sk_buff, ifindex: u32) -> u32 {
     u32::from(unsafe { bpf::bpf_check_mtu(skb.cast(), ifindex, &raw mut mtu, 0, 0) } > 0)
 }
 
-/// Out of the link itself.
+/// Redirects the packet to a link's egress.
 #[inline(always)]
 pub fn to_link(ifindex: u32) -> Verdict {
-    // SAFETY: no memory is handed over.
+    // SAFETY: the helper takes no pointers.
     unsafe { bpf::bpf_redirect(ifindex, 0) };
     Ok(REDIRECT)
 }
 
-/// To the ingress of a link.
+/// Redirects the packet to a link's ingress.
 #[inline(always)]
 pub fn to_ingress(ifindex: u32) -> Verdict {
-    // SAFETY: no memory is handed over.
+    // SAFETY: the helper takes no pointers.
     unsafe { bpf::bpf_redirect(ifindex, INGRESS) };
     Ok(REDIRECT)
 }
 
 /// Queues a copy of the frame, addressed to `dst`, for the program on the VXLAN device. A program
-/// can send only one packet by a redirect, so this is how it comes back for the next one.
+/// can send only one packet by a redirect, so this is how it gets to run again for the next packet.
 #[inline(always)]
 pub fn send_to_self(ctx: &TcContext, config: &Config, dst: Mac) -> Option<()> {
     let before: [u16; 3] = read(ctx, 0)?;

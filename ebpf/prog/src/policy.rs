@@ -1,7 +1,8 @@
 //! Enforces network policy at the tasks' interfaces.
 //!
-//! Every packet of a connection meets the present rules for the direction in which the connection
-//! was opened. So replies pass, and removing a rule ends the connections that it allowed.
+//! Every packet of a connection is checked against the current rules for the direction in which the
+//! connection was opened. So replies pass, and removing a rule ends the connections that it
+//! allowed.
 
 mod connections;
 pub mod deny;
@@ -30,8 +31,8 @@ use crate::{
 const AUDIT: u32 = policy::AUDIT as u32;
 const _: () = assert!(INBOUND == policy::INBOUND as u32 && OUTBOUND == policy::OUTBOUND as u32);
 
-/// What the steps of the filter know of a packet. The verifier does not track these fields, so it
-/// walks each step once.
+/// The per-packet state that the filter's steps share. The verifier does not track these fields, so
+/// it walks each step once.
 #[repr(C)]
 pub struct Check {
     query: Query,

@@ -1,5 +1,5 @@
-//! Probes of other nodes, answered here: they learn that the data path to this node works, whether
-//! its daemon runs or not.
+//! Answers other nodes' probes, which test the data path to this node even while its daemon is
+//! down.
 
 use aya_ebpf::{bindings::BPF_F_MARK_MANGLED_0, programs::TcContext};
 use mesh_ebpf_abi::{Config, Counter};
@@ -17,8 +17,8 @@ use crate::{
     packet::{BARE, L3, Outer, PASS, Verdict, header, ifindex, to_link},
 };
 
-/// Sends a probe back where it came from. The link that it came in by is the way, since the other
-/// node is one hop away by it. `AT` is the place of the IP header.
+/// Reflects a probe to its sender, through the link and the neighbour that it arrived from. `AT` is
+/// the offset of the IP header.
 #[inline(always)]
 pub fn reflect<const AT: usize>(ctx: &TcContext, config: &Config) -> Verdict {
     let mut reason = Counter::DropProbe;
@@ -29,7 +29,7 @@ pub fn reflect<const AT: usize>(ctx: &TcContext, config: &Config) -> Verdict {
     to_link(ifindex(ctx))
 }
 
-/// The same over IPv6.
+/// Like [`reflect`], over IPv6.
 #[inline(always)]
 pub fn reflect_v6<const AT: usize>(ctx: &TcContext, config: &Config) -> Verdict {
     let mut reason = Counter::DropProbe;
@@ -40,12 +40,12 @@ pub fn reflect_v6<const AT: usize>(ctx: &TcContext, config: &Config) -> Verdict 
     to_link(ifindex(ctx))
 }
 
-/// Bytes of the headers of a probe on the sealed link.
+/// The length of a probe's headers on the encrypted link.
 const SEALED_HEADERS: usize = EthHeader::LEN + ProbeHeader::LEN;
 
-/// The same for a frame that the sealed link brought. `vni` and `node` are as in
-/// [`crate::tunnel::Frame`]; who is behind a TAP holds probes to VNI 0 and to who they say they
-/// are. Anything but a request is for the daemon, which reads the link beside the stack.
+/// Like [`reflect`], for a frame from the encrypted link. `vni` and `node` are as in
+/// [`crate::tunnel::Frame`]. On a TAP, the probe's VNI and sender were already checked during
+/// decryption. Replies pass on to the daemon, which reads them from the link.
 #[inline(always)]
 pub fn reflect_sealed(ctx: &TcContext, config: &Config, vni: u32, node: u64) -> Verdict {
     let vni = if node == 0 { probe::VNI } else { vni };
@@ -65,7 +65,7 @@ pub fn reflect_sealed(ctx: &TcContext, config: &Config, vni: u32, node: u64) -> 
     to_link(ifindex(ctx))
 }
 
-/// Makes a request its answer. Gives 0 if it is none of ours: a call of its own, for its stack.
+/// Turns a request into its reply. Returns 0 if it is invalid. This is not inlined, to save stack.
 #[inline(never)]
 fn turn<const AT: usize>(ctx: &TcContext, own: u64, reason: &mut Counter) -> u32 {
     match answer::<AT>(ctx, own) {
@@ -93,7 +93,7 @@ fn answer<const AT: usize>(ctx: &TcContext, own: u64) -> Result<(), Counter> {
     };
     let sender = *get!(VTEPS, &addr::wide(outer.ip.src)).ok_or(Counter::DropTunnelSource)?;
     probe::check(vxlan, inner, &outer.udp, head, own, sender)?;
-    // What changes places leaves the checksums as they are.
+    // Swapping fields does not change the checksums.
     (inner.dst, inner.src) = (inner.src, inner.dst);
     (outer.udp.sport_be, outer.udp.dport_be) = (outer.udp.dport_be, outer.udp.sport_be);
     (outer.ip.src, outer.ip.dst) = (outer.ip.dst, outer.ip.src);
@@ -110,7 +110,7 @@ struct OuterV6 {
     udp: UdpHeader,
 }
 
-/// [`turn`], of a request over IPv6.
+/// Like [`turn`], for a request over IPv6.
 #[inline(never)]
 fn turn_v6<const AT: usize>(ctx: &TcContext, own: u64, reason: &mut Counter) -> u32 {
     match answer_v6::<AT>(ctx, own) {
@@ -146,7 +146,7 @@ fn answer_v6<const AT: usize>(ctx: &TcContext, own: u64) -> Result<(), Counter> 
     sum_reply(ctx, AT + Ipv6Header::LEN + CHECKSUM)
 }
 
-/// Exchanges the link's MACs, where it has any.
+/// Swaps the outer MACs, if the link has Ethernet headers.
 #[inline(always)]
 fn turn_ethernet<const AT: usize>(ctx: &TcContext) -> Result<(), Counter> {
     if AT != BARE {
@@ -157,11 +157,11 @@ fn turn_ethernet<const AT: usize>(ctx: &TcContext) -> Result<(), Counter> {
     Ok(())
 }
 
-/// The place of the checksum within UDP's header.
+/// The offset of the checksum within UDP's header.
 const CHECKSUM: usize = UdpHeader::LEN - 2;
 
-/// Changes UDP's checksum, at `offset`, for a reply's kind: the kernel knows whether it is still to
-/// be completed.
+/// Updates the UDP checksum at `offset` for the change from request to reply. This needs a helper,
+/// because only the kernel knows whether the checksum is offloaded.
 #[inline(always)]
 fn sum_reply(ctx: &TcContext, offset: usize) -> Result<(), Counter> {
     let words = |kind| u64::from(u16::from_ne_bytes([probe::VERSION, kind]));

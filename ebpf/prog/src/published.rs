@@ -13,7 +13,7 @@ use mesh_ebpf_core::{
 
 use crate::maps::{BINDINGS, PUBLISHED, SHARED_PORTS, get};
 
-/// What a port is published for in this family, unless a program of this host had it first.
+/// Returns a port's entry if it is published in this family, and no host process bound it first.
 #[inline(always)]
 pub fn reserved<A: Address>(protocol: u8, port_be: u16) -> Option<&'static Published> {
     if !has_ports(protocol) {
@@ -24,13 +24,13 @@ pub fn reserved<A: Address>(protocol: u8, port_be: u16) -> Option<&'static Publi
     if found.flags & PUBLISHED_HELD == 0 && in_family { Some(found) } else { None }
 }
 
-/// The same, unless the port is this host's own for now, because nobody is there to serve it.
+/// Like [`reserved`], but excludes the ports of idle services, which are left to the host's stack.
 #[inline(always)]
 pub fn port<A: Address>(protocol: u8, port_be: u16) -> Option<&'static Published> {
     reserved::<A>(protocol, port_be).filter(|found| found.flags & PUBLISHED_IDLE == 0)
 }
 
-/// What a packet's destination port is published for, unless the port is bound to other places.
+/// Returns the entry of a packet's destination port, unless the port is bound to other places.
 /// `link` is the link that a client came in by, or 0 for this host and its tasks. The caller must
 /// still check that the address is local.
 #[inline(always)]

@@ -21,7 +21,7 @@ pub fn read<A: Family>(ctx: &TcContext, offset: usize) -> Option<Tuple<A>> {
     quoted::<A>(ctx, offset).filter(|tuple| has_ports(tuple.protocol))
 }
 
-/// The same for any protocol. The ports are 0 if the protocol has none.
+/// Like [`read`], for any protocol. The ports are 0 if the protocol has none.
 #[inline(always)]
 pub fn read_any<A: Family>(ctx: &TcContext, offset: usize) -> Option<Tuple<A>> {
     let tuple = quoted::<A>(ctx, offset)?;
@@ -40,10 +40,10 @@ fn quoted<A: Family>(ctx: &TcContext, offset: usize) -> Option<Tuple<A>> {
     (head.shape & shape::TRANSPORT != 0).then_some(head.tuple)
 }
 
-/// What an error's translation changes. A checksum in the quoted transport header is left as it
-/// is, because hosts do not check it.
+/// The changes that translate an ICMP error. A checksum in the quoted transport header is left as
+/// it is, because hosts do not check it.
 pub struct Change<A> {
-    /// The end of the error that is the service's. In the quoted packet it is the other end.
+    /// The end of the error that belongs to the service. In the quoted packet it is the other end.
     pub end: End,
     /// The service's new address.
     pub addr: A,

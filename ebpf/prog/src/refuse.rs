@@ -20,11 +20,11 @@ use crate::{
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Refusal {
-    /// It is larger than the path.
+    /// The packet exceeds the path MTU.
     TooBig = 0,
-    /// Nobody listens on its port.
+    /// Nothing listens on the destination port.
     Closed = 1,
-    /// No route leads to its destination.
+    /// No route leads to the destination.
     NoRoute = 2,
 }
 
@@ -41,8 +41,8 @@ pub fn oversize<A: Family>(
     if encap::fits(ctx, ip.headers, mtu) {
         return None;
     }
-    // No error helps an IPv6 packet of the minimum MTU. By `lo` the host would take an error for
-    // one about all that it sends to itself.
+    // An IPv6 sender never goes below the minimum MTU, so an error would not help. And the host
+    // would apply an error on `lo` to all of its traffic to itself.
     let must_carry =
         ifindex(ctx) == LOOPBACK || A::IS_V6 && encap::fits(ctx, ip.headers, icmp6::MTU_MIN);
     // Linux does not fragment a VXLAN device's packets over IPv6.
@@ -57,7 +57,7 @@ pub fn oversize<A: Family>(
     Some(too_big(ctx, ip, mtu).and_then(|()| to_link(ifindex(ctx))))
 }
 
-/// Turns a packet into the error that names the size which fits. The caller sends it.
+/// Turns a packet into the ICMP error that reports the MTU. The caller sends it.
 #[inline(always)]
 pub fn too_big<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, mtu: u32) -> Result<(), Counter> {
     if ip.is(shape::LATER) || ip.is_error() || ip.tuple.src.is_group() {
@@ -128,7 +128,7 @@ pub fn at_once<A: Family>(
 /// Turns a segment into the reset that answers it, and counts it as `reason`. The caller sends it.
 #[inline(always)]
 pub fn reset<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, reason: Counter) -> Result<(), Counter> {
-    // A fragment header would be in the way.
+    // The reset is written at a fixed offset, so the packet must have no fragment header.
     if ip.is_fragment() || A::IS_V6 && !ip.is(shape::DONT_FRAGMENT) {
         return Err(reason);
     }
@@ -160,8 +160,8 @@ fn write_reset<A: Family>(ctx: &TcContext, ip: &Ip<A>) -> Option<()> {
     *tcp = if tcp.flags & TCP_ACK != 0 { reset::tcp_header(tcp) } else { reset::refusal(tcp) };
     let (pseudo, own) = reset::sums_between(ip.tuple.src, ip.tuple.dst, tcp);
     turn_ethernet(ctx)?;
-    // The segment's checksum may be one that a device is still to complete, and so is the reset's
-    // then. Only the kernel knows: it adds the second sum only to a checksum that is complete.
+    // If the segment's checksum is offloaded, so is the reset's. Only the kernel knows that, and it
+    // adds the second sum only to a checksum that is not offloaded.
     let at = at + TCP_CHECKSUM;
     ctx.l4_csum_replace(at, 0, pseudo.into(), u64::from(BPF_F_PSEUDO_HDR) | 2).ok()?;
     ctx.l4_csum_replace(at, 0, own.into(), 2).ok()

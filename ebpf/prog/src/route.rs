@@ -1,5 +1,5 @@
-//! Out of the cluster, to wherever the host's own routes lead: the replies of published ports, and
-//! the packets of routed networks.
+//! Sends packets out of the cluster by the host's routes: the replies of published ports, and the
+//! packets of routed networks.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated as bpf, programs::TcContext};
 use mesh_ebpf_abi::{Config, Counter};
@@ -13,7 +13,8 @@ use crate::{
     routed,
 };
 
-/// Marks what [`link_to`] gives as an MTU. A link's index is a positive `int`.
+/// Marks a result of [`link_to`] as an MTU. No link index has this bit, since an index is a
+/// positive `int`.
 const NARROW: u32 = 1 << 31;
 /// What [`link_to`] returns for a routed task's packet that has no route.
 const UNROUTABLE: u32 = NARROW;
@@ -34,8 +35,8 @@ pub fn to_client<A: Family>(
         BY_FRAGMENTS => 0,
         payload => payload.saturating_add(ip.headers.into()),
     };
-    // It is taken to come from the uplink: the kernel asks whether that link forwards, and where
-    // answers to tasks come in it does.
+    // The look-up assumes that the packet came from the uplink. The kernel requires a link with
+    // forwarding enabled, which the uplink has because replies to tasks arrive there.
     let link = link_to(skb(ctx), config, ip, len);
     if link & NARROW == 0 {
         host::mark(ctx);
@@ -53,13 +54,14 @@ pub fn to_client<A: Family>(
         return routed::deliver(ctx, config, ip, way, id);
     }
     let verdict = errors::from_client::<A, L3>(ctx, config, ip, way);
-    // A packet that came out of a tunnel may still have its marks, which only the device clears.
+    // A packet that came out of a tunnel may still have its encapsulation flags, which only the
+    // device clears.
     way.by_device = 1;
     verdict.unwrap_or(Err(Counter::DropTooBig))
 }
 
-/// The link that the host's routes name for a packet, by its kernel index; the uplink if they
-/// name none. Or [`NARROW`] and the route's MTU, if that is less than `len`.
+/// Returns the index of the link that the host's routes choose, or of the uplink if there is no
+/// route. If the route's MTU is below `len`, returns that MTU with [`NARROW`] set.
 #[inline(never)]
 fn link_to<A: Family>(skb: *mut __sk_buff, config: &Config, ip: &Ip<A>, len: u32) -> u32 {
     let route = fib::lookup(skb, config.uplink_ifindex, ip.tuple.src, ip.tuple.dst, len as u16);

@@ -40,8 +40,9 @@ pub fn is_of<A: Family>(config: &Config, endpoint: &Endpoint, address: A) -> boo
     A::IS_V6 && A::of_endpoint(endpoint) == address && !guard::is_gateway_peer_any(config, address)
 }
 
-/// Does to a packet that enters or leaves the cluster what a router must. Otherwise a task could
-/// send neighbour discovery to the node's link, or a host on that link could send it to a task.
+/// Checks the addresses and decrements the hop limit, as a router must, when a packet enters or
+/// leaves the cluster. Otherwise a task could send neighbour discovery to the node's link, or a
+/// host on that link could send it to a task.
 #[inline(always)]
 pub fn pass_hop(ctx: &TcContext) -> Result<(), Counter> {
     let ip = ipv6::ip_header(ctx, L3).ok_or(Counter::DropMalformed)?;

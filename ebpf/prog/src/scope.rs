@@ -1,8 +1,9 @@
 //! Flows to an address that several nodes have, each behind its own NAT.
 //!
-//! A flow to a published port goes by its addresses and ports alone, so that it can move to another
-//! ingress node. But clients in two homes may both be 192.168.1.10, and call 192.168.1.5 from the
-//! same port. At a backend's node the flow that comes second then has its ingress node in its key.
+//! A flow to a published port is keyed only by its addresses and ports, so that it can move to
+//! another ingress node. But clients in two homes may both be 192.168.1.10, and connect to
+//! 192.168.1.5 from the same port. The backend's node then adds the ingress node to the second
+//! flow's key.
 
 use mesh_ebpf_abi::{CONFIG_SHARED_ADDRESSES, Config, FlowKey};
 use mesh_ebpf_core::{family::Address, flow};
@@ -12,7 +13,7 @@ use crate::{
     maps::{NODES, get},
 };
 
-/// Makes the key of a client's flow that of the flow which came in at `node`.
+/// Adds the ingress node `node` to a flow's key if the key would otherwise be ambiguous.
 #[inline(always)]
 pub fn apply<'a>(config: &Config, key: &'a mut FlowKey, node: u64) -> &'a mut FlowKey {
     if config.flags & CONFIG_SHARED_ADDRESSES != 0 {

@@ -1,4 +1,5 @@
-//! Per-CPU room for what would not fit the stack, whose 512 bytes a chain of calls shares.
+//! Per-CPU storage for data that does not fit on the stack, whose 512 bytes a chain of calls
+//! shares.
 //!
 //! One program at a time runs on a CPU: tc hooks run with bottom halves disabled, also at egress,
 //! and a redirect happens only after the program has returned. A copy that a program sends to its
@@ -25,7 +26,7 @@ pub struct Slots<T> {
     taken: [u8; 4],
 }
 
-/// A slot that is this program's until it is dropped.
+/// A slot that belongs to this program until it is dropped.
 pub struct Claim<T> {
     value: *mut T,
     taken: *mut u8,
@@ -50,12 +51,12 @@ fn take<T, const ATOMIC: bool>(map: &PerCpuArray<Slots<T>>) -> Option<Claim<T>> 
     let slots = map.get_ptr_mut(0)?;
     // SAFETY: the entry lives as long as the map, no other CPU uses it, and the index is below 4.
     // The marks are aligned as `T` is. Unless `ATOMIC`, reading them and setting one is not atomic,
-    // which would cost every packet. A program that comes in between has freed its slot when this
-    // one goes on, unless it is preempted too.
+    // which would cost every packet. A program that interrupts this one frees its slot before this
+    // one resumes, unless it is preempted too.
     unsafe {
         let marks = (&raw mut (*slots).taken).cast::<u8>();
         let is_taken = |index| usize::from(marks.add(index).read_volatile());
-        // Without a branch, since the verifier would walk the program again for each slot.
+        // This has no branch, or the verifier would walk the program again for each slot.
         let one = is_taken(0);
         let two = one & is_taken(1);
         let three = two & is_taken(2);

@@ -89,7 +89,7 @@ fn finish_checksum(skb: *mut __sk_buff) -> u32 {
     u32::from(offload::is_pending(skb) == 0 || finish().is_some())
 }
 
-/// Does [`offload::cancel`], and restores the bytes that it spoils. Returns 0 on failure.
+/// Does [`offload::cancel`], and restores the bytes that it overwrites. Returns 0 on failure.
 #[inline(never)]
 fn cancel(skb: *mut __sk_buff, past: u32) -> u32 {
     let ctx = TcContext::new(skb);
@@ -128,7 +128,7 @@ fn finished(skb: *mut __sk_buff, start: u32) -> u32 {
     0
 }
 
-/// Makes the frame one fragment that holds the whole tunnel packet. Returns 0, or an encoded drop.
+/// Encapsulates the frame as a single oversized fragment. Returns 0, or an encoded drop.
 #[inline(never)]
 fn wrap(skb: *mut __sk_buff, way: &Way) -> i32 {
     let ctx = &TcContext::new(skb);
@@ -142,7 +142,7 @@ fn wrap(skb: *mut __sk_buff, way: &Way) -> i32 {
             return Err(Counter::DropHelper);
         }
         encap::write_v6(ctx, config, way, vtep, PAYLOAD)?;
-        // SAFETY: takes nothing.
+        // SAFETY: the helper takes no arguments.
         let id = unsafe { bpf::bpf_get_prandom_u32() };
         write(
             ctx,

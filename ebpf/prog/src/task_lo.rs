@@ -1,4 +1,4 @@
-//! `task_lo`: port 53 of 127.0.0.11 to where the resolver listens, and back.
+//! `task_lo`: translates port 53 of 127.0.0.11 to the resolver's port, and back.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{Counter, RESOLVER_PORT};
@@ -16,7 +16,7 @@ const DNS: u16 = 53;
 
 pub fn run(ctx: &TcContext) -> Verdict {
     pull(ctx, L3 + u32::PARSED);
-    // What is not understood is the task's own business: it never leaves its loopback.
+    // Any other packet can pass unchecked, because it never leaves the task's loopback.
     let head = read::<EthHeader>(ctx, 0).filter(carries::<u32>).and_then(|_| u32::head(ctx, L3));
     let Some(Head { tuple, shape: shape::TRANSPORT }) = head else { return Ok(PASS) };
     let (end, port) = if !matches!(tuple.protocol, PROTOCOL_TCP | PROTOCOL_UDP) {

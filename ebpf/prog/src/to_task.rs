@@ -12,7 +12,7 @@ use crate::{
     packet::{L3, PASS, Verdict, carries, ifindex, pull, read, skb},
 };
 
-/// The link by which the packet entered this host, or 0 if the host has made it.
+/// The link by which the packet entered this host, or 0 if the host is its source.
 #[inline(always)]
 fn arrived_by(ctx: &TcContext) -> u32 {
     // SAFETY: the context is valid for the program's run.
@@ -35,7 +35,7 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, .. }: &mut Work<A>) -> Verdict
         return Ok(PASS);
     }
     ip.parse(ctx, L3)?;
-    // The host has cut these fragments itself, and the task cannot use them without the first.
+    // The host created these fragments itself, and the task cannot use them without the first.
     if !ip.is(shape::LATER) {
         let forwarded = if arrived_by(ctx) == 0 { 0 } else { peer::IS_FORWARDED };
         interface::routed_by_host(ctx, ip, port, peer::HOST | forwarded)?;

@@ -1,11 +1,11 @@
-//! `meshctl trace`: what a program does with the packets that somebody asks for.
+//! `meshctl trace`: records what the programs do with the packets that match a filter.
 //!
-//! The daemon loads a second copy of the object with [`TRACING`] set, and puts its programs in the
-//! place of the usual ones for as long as a trace lasts. In the usual copy the verifier knows that
-//! the variable is 0, and removes all of this.
+//! The daemon loads a second copy of the object with [`TRACING`] set, and attaches its programs
+//! instead of the usual ones for as long as a trace lasts. In the usual copy the verifier knows
+//! that the variable is 0, and removes all of this.
 //!
-//! Nothing here is called from within a decision, so none has less stack. What a program decided
-//! shows in the packet, in its action, and in the counters of this CPU.
+//! Tracing runs before and after a program's logic, never inside it, so no call chain gets deeper.
+//! The decision is inferred from the packet, the action and this CPU's counters.
 
 use aya_ebpf::{
     Global,
@@ -28,18 +28,18 @@ pub static TRACING: Global<u64> = Global::new(0);
 
 #[map]
 static TRACE_FILTER: Array<Filter> = Array::with_max_entries(1, 0);
-/// The loader of the traced copy makes it longer.
+/// The loader of the traced copy raises the capacity.
 #[map]
 static TRACE_EVENTS: Queue<Event> = Queue::with_max_entries(1, 0);
-/// The event of the packet that this CPU is at, by place. A program that sends a copy of its packet
-/// runs the programs of the outgoing link before it ends itself.
+/// This CPU's current event for each hook (`AT_*`). Hooks can nest: a program that sends a copy of
+/// its packet runs the programs of the outgoing link before it returns.
 #[map]
 static TRACE_SCRATCH: PerCpuArray<Event> = PerCpuArray::with_max_entries(PLACES, 0);
 
-/// The place of no event.
+/// The `place` of an event whose packet is not traced.
 const UNWANTED: u32 = 0;
 
-/// The action of a program at a place (`AT_*`), which is reported where a trace wants the packet.
+/// Evaluates a program's action at a hook (`AT_*`), and reports it if the packet is traced.
 macro_rules! traced {
     ($ctx:expr, $place:ident, $action:expr) => {{
         let (skb, place) = ($ctx.skb.skb, mesh_ebpf_abi::trace::$place);
@@ -56,13 +56,13 @@ macro_rules! traced {
 }
 pub(crate) use traced;
 
-/// Notes a packet as it comes, if it is wanted. Whether it is stays in the event: for each value
-/// that this gave, the verifier would walk the whole decision.
+/// Records an arriving packet if it matches the filter. Whether it matched is stored in the event
+/// and not returned, because the verifier would walk the whole program for each return value.
 #[inline(never)]
 pub fn before(skb: *mut __sk_buff, place: u32) {
     let (Some(filter), Some(event)) = (TRACE_FILTER.get(0), scratch(place)) else { return };
     event.place = UNWANTED;
-    // SAFETY: takes nothing.
+    // SAFETY: the helper takes no arguments.
     let now = unsafe { bpf::bpf_ktime_get_ns() };
     if now >= filter.until_ns {
         return;
@@ -95,22 +95,23 @@ pub fn mark_decrypted(skb: *mut __sk_buff) {
     }
 }
 
-/// Reports the packet that [`before`] noted.
+/// Reports the packet that [`before`] recorded.
 #[inline(never)]
 pub fn after(skb: *mut __sk_buff, place: u32, action: i32) {
     let Some(event) = scratch(place).filter(|event| event.place != UNWANTED) else { return };
     event.action = action;
-    // `from_bare` puts an Ethernet header before what is the mesh's. No MAC of ours begins like IP.
+    // `from_bare` adds an Ethernet header to the packets that it forwards. The first byte shows
+    // whether it did, because none of our MACs starts like an IP header.
     let bare = is_l3_device(event.place) && matches!(Skb(skb).word(0) >> 28, 4 | 6);
     read(skb, u32::from(!bare), &mut event.after);
     count(event, u32::MAX);
-    // That the queue was full its reader sees by how much it holds.
+    // The reader detects an overflow by finding the queue full.
     let _ = TRACE_EVENTS.push(&*event, 0);
 }
 
 #[inline(always)]
 fn scratch(place: u32) -> Option<&'static mut Event> {
-    // SAFETY: the entry is this CPU's own. A program that is preempted may spoil one event.
+    // SAFETY: the entry is this CPU's own. A program that is preempted may corrupt one event.
     TRACE_SCRATCH.get_ptr_mut(place).map(|event| unsafe { &mut *event })
 }
 
@@ -119,11 +120,11 @@ const fn is_l3_device(place: u32) -> bool {
     matches!(place, AT_FROM_BARE | AT_TO_BARE)
 }
 
-/// Notes this CPU's counters; with all bits of `since` set, by how much they grew since then.
+/// Stores this CPU's counters if `since` is 0. If it is all ones, stores their increase instead.
 #[inline(never)]
 fn count(event: &mut Event, since: u32) {
     for (index, counted) in (0..Counter::CAPACITY).zip(&mut event.counted) {
-        // No way that goes on: each would double those that the verifier walks.
+        // Return instead of continuing, or each iteration would double the verifier's paths.
         let Some(now) = COUNTERS.get(index) else { return };
         *counted = (*now as u8).wrapping_sub(*counted & since as u8);
     }
@@ -135,7 +136,7 @@ fn read(skb: *mut __sk_buff, ethernet: u32, headers: &mut Headers) {
     trace::read(&Skb(skb), ethernet != 0, port, headers);
 }
 
-/// By copies: making the packet linear would change what the program finds.
+/// Reads a packet by copying, because making it linear would change what the traced program sees.
 struct Skb(*mut __sk_buff);
 
 impl Frame for Skb {

@@ -58,7 +58,7 @@ struct Sighting {
     report: u32,
     /// The directions in which this end counts the connection.
     counted: u32,
-    /// Its source is the observed end. IPv4 addresses are mapped.
+    /// The connection, with the observed end as its source. IPv4 addresses are mapped.
     tuple: Tuple<V6>,
     update: table::Update,
 }

@@ -77,9 +77,9 @@ pub fn update_checksum(
         PROTOCOL_TCP => (at + TCP_CHECKSUM, 0),
         _ => (at + UDP_CHECKSUM, u64::from(BPF_F_MARK_MANGLED_0)),
     };
-    // Only the kernel knows whether the packet's checksum is whole or still to be completed. The
-    // address is part of the pseudo-header, the port is not: with that flag on a port, a received
-    // packet's checksum state would be spoilt.
+    // Only the kernel knows whether the checksum is offloaded. The address is part of the
+    // pseudo-header, but the port is not: using `BPF_F_PSEUDO_HDR` for the port would corrupt a
+    // received packet's checksum state.
     let pseudo = flags | u64::from(BPF_F_PSEUDO_HDR) | 4;
     if ctx.l4_csum_replace(offset, 0, difference.into(), pseudo).is_err() {
         return 0;

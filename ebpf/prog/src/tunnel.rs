@@ -1,5 +1,5 @@
-//! `from_vxlan` and `from_sealed`, and the part of `from_uplink` that they share: what tunnels
-//! bring.
+//! Receives frames from tunnels: `from_vxlan`, `from_sealed`, and the code that they share with
+//! `from_uplink`.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{CONFIG_ENCRYPTED_DEVICE, Config, Counter, EP_ENCRYPTED, Endpoint};
@@ -25,26 +25,27 @@ use crate::{
     translate, vip,
 };
 
-/// How a frame came: from the underlay, its outer headers still on.
+/// The frame came directly from the underlay, and still has its outer headers.
 pub const DIRECT: u8 = 0;
-/// By the VXLAN device.
+/// The frame came through the VXLAN device.
 pub const DEVICE: u8 = 1;
-/// By the sealed link.
+/// The frame came through the encrypted link.
 pub const SEALED: u8 = 2;
 
-/// A frame that a tunnel brought.
+/// A frame that arrived through a tunnel.
 #[repr(C)]
 pub struct Frame {
     pub eth: EthHeader,
-    /// From a TAP: the ingress network's, which `06` and `0a` frames were held to; 0 if that is
-    /// not encrypted. Of other frames the endpoint's own counts there.
+    /// The frame's VNI. A TAP supplies none, so there this is the ingress network's VNI, or 0 if
+    /// that network is not encrypted. Decryption has checked `06` and `0a` frames against it, and
+    /// other frames use their endpoint's VNI.
     pub vni: u32,
-    /// The outer source, of a clear frame over IPv4.
+    /// The outer source address of a clear frame over IPv4.
     pub vtep: u32,
-    /// Whose keys opened it, or whose it is by its outer source of IPv6; 0: clear and over IPv4, or
-    /// from a TAP, where who opened it compared the MACs with that.
+    /// The sending node, identified by its keys or by its outer IPv6 source. This is 0 for a clear
+    /// frame over IPv4, and for a frame from a TAP, whose sender was checked during decryption.
     pub node: u64,
-    /// The outer header's DSCP and ECN; 0 where the device took care of them.
+    /// The outer header's DSCP and ECN, or 0 if a device has already handled them.
     pub tos: u8,
 }
 
@@ -100,13 +101,13 @@ pub fn from_sealed<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
     receive::<A, SEALED>(ctx, config, work)
 }
 
-/// What [`crate::link::sort`] has found to be a clear tunnel's packet.
+/// Handles a packet that [`crate::link::sort`] has identified as clear VXLAN.
 #[inline(always)]
 pub fn from_underlay<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
     receive::<A, DIRECT>(ctx, config()?, work)
 }
 
-/// The node that sent a frame; 0: see [`Frame::node`].
+/// Returns the node that sent a frame, or 0 if the frame came from a TAP: see [`Frame::node`].
 #[inline(always)]
 pub fn sender<const VIA: u8>(frame: &Frame) -> Result<u64, Counter> {
     if VIA == SEALED || frame.node != 0 {
@@ -115,7 +116,7 @@ pub fn sender<const VIA: u8>(frame: &Frame) -> Result<u64, Counter> {
     get!(VTEPS, &addr::wide(frame.vtep)).copied().ok_or(Counter::DropTunnelSource)
 }
 
-/// A frame with its outer headers still on (`DIRECT`), or without.
+/// Dispatches a frame by its destination MAC. Only a `DIRECT` frame still has its outer headers.
 #[inline(always)]
 fn receive<A: Family, const VIA: u8>(
     ctx: &TcContext,
@@ -127,8 +128,8 @@ fn receive<A: Family, const VIA: u8>(
     }
     let dst = Mac::from_words(frame.eth.dst);
     if VIA == DIRECT && dst.kind() == mac::MESH_RETURN && segment(ctx) != 0 {
-        // For the VXLAN device, and `from_vxlan` there: stripping leaves the tunnel's mark on what
-        // is still to be segmented, and this packet is forwarded again.
+        // Leave the packet to the VXLAN device and `from_vxlan`. It will be forwarded again, and
+        // stripping the headers here would leave the tunnel bits in its GSO type.
         return Ok(PASS);
     }
     match VIA {
@@ -153,7 +154,7 @@ fn receive<A: Family, const VIA: u8>(
         mac::ENDPOINT => unicast::<A, VIA>(ctx, config, frame, ip, dst),
         mac::MESH_FORWARD => mesh::forwarded::<A, VIA>(ctx, config, frame, ip, way, dst),
         mac::MESH_RETURN => mesh::returned::<A, VIA>(ctx, config, frame, ip, dst),
-        // Only who is behind a TAP says so.
+        // Only local decryption sets this kind, so it is valid only on the TAP.
         mac::MESH_RELAYED if VIA == SEALED && frame.node == 0 => {
             mesh::forwarded::<A, VIA>(ctx, config, frame, ip, way, dst)
         }
@@ -167,7 +168,7 @@ fn parse_at<A: Family>(ctx: &TcContext, offset: usize, ip: &mut Ip<A>) -> Result
     ip.parse(ctx, offset)
 }
 
-/// From an endpoint elsewhere to one here.
+/// Delivers a packet from a remote endpoint to a local endpoint.
 #[inline(always)]
 fn unicast<A: Family, const VIA: u8>(
     ctx: &TcContext,
@@ -187,7 +188,7 @@ fn unicast<A: Family, const VIA: u8>(
     to_peer(ctx, config, endpoint.ifindex)
 }
 
-/// The packet's sender and the local endpoint that it is for, if the one may send to the other.
+/// Checks that the source endpoint may send to the local destination endpoint, and returns both.
 #[inline(always)]
 fn allowed<A: Family, const VIA: u8>(
     frame: &Frame,
@@ -221,7 +222,7 @@ fn allowed<A: Family, const VIA: u8>(
     Ok((source, endpoint))
 }
 
-/// The reason of a drop, unless a better one is that the sender is no node of the cluster.
+/// Returns `reason`, or the more useful `DropTunnelSource` if the sender is not a cluster node.
 #[inline(always)]
 fn unknown<const VIA: u8>(frame: &Frame, reason: Counter) -> Counter {
     if VIA != SEALED && frame.node == 0 && is_stranger(frame.vtep) != 0 {
@@ -231,14 +232,14 @@ fn unknown<const VIA: u8>(frame: &Frame, reason: Counter) -> Counter {
     }
 }
 
-/// Whether no node has this tunnel end.
+/// Returns 1 if no node has this VTEP.
 #[inline(never)]
 fn is_stranger(vtep: u32) -> u32 {
     u32::from(get!(VTEPS, &addr::wide(vtep)).is_none())
 }
 
-/// Egress of the sealed link's device: this node's own probes come from a socket, without a tunnel
-/// key, and answered ones go back with the one that they came with.
+/// Sets the tunnel key of probes that leave by the encrypted link's VXLAN device. This node's own
+/// probes come from a socket and have no key, and reflected probes still have their inbound key.
 #[inline(always)]
 pub fn to_sealed(ctx: &TcContext) -> Verdict {
     let Some(eth) = read::<EthHeader>(ctx, 0) else { return Err(Counter::DropMalformed) };

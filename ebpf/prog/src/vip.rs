@@ -1,5 +1,5 @@
-//! VIPs: translation where the client is. The backend sees the client's own address; its replies
-//! get the VIP back when they are delivered to the client.
+//! VIPs, which are translated on the client's node. The backend sees the client's own address, and
+//! replies get the VIP as their source when they are delivered to the client.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
@@ -28,7 +28,7 @@ use crate::{
     translate::{self, End},
 };
 
-/// A packet to the gateway's MAC: to a VIP, or to nobody.
+/// Handles a packet to the gateway's MAC, which must be for a VIP or be a ping of the gateway.
 #[inline(always)]
 pub fn from_client<A: Family>(
     ctx: &TcContext,
@@ -49,11 +49,11 @@ pub fn from_client<A: Family>(
         let (id, hairpin) = (value.endpoint, value.state & FLOW_STATE_HAIRPIN != 0);
         let reply = flow::is_hairpin_reply(value.state);
         match get!(ENDPOINTS, &id) {
-            // Its backend is gone. Another one takes a datagram, or resets the connection.
+            // The backend is gone. Its replacement accepts a datagram, or resets a connection.
             None => entry.forget(key),
             Some(endpoint) => {
                 if !entry.advance(key, reply, flags, now) {
-                    // Void: decided anew.
+                    // The packet starts a new flow, which is balanced below.
                 } else if endpoint.flags & EP_WITHDRAWN != 0 && entry.is_half_open(key) {
                     entry.forget(key);
                 } else {
@@ -93,20 +93,20 @@ struct Client {
 
 #[repr(C)]
 struct Choice {
-    /// 0: none.
+    /// The backend's endpoint id, or 0 if there is none.
     endpoint: u64,
     hairpin: bool,
-    /// The service has no backend now, or is gone itself.
+    /// The service has no backend now, or has been removed.
     empty: bool,
-    /// There is none, and none to come.
+    /// The service is scaled to zero, so no backend is expected.
     idle: bool,
-    /// The verifier of Linux 6.1 wants all bytes of a global function's argument written.
+    /// Explicit padding: Linux 6.1 rejects uninitialised bytes in a global function's argument.
     unused: bool,
     error: Counter,
 }
 
 global! {
-    /// Chooses the backend of a new flow, and enters the flow.
+    /// Chooses the backend of a new flow, and creates the flow's entries.
     fn balance(ctx, key: &mut FlowKey, client: &mut Client, choice: &mut Choice)
     = try_balance as vip_balance4, vip_balance6
 }
@@ -150,7 +150,7 @@ fn try_balance<A: Family>(
         return 0;
     }
     if let Some(seen) = VIP_CLIENTS.get_ptr_mut(client.ifindex % VIP_CLIENTS_CAPACITY) {
-        // SAFETY: the entry lives as long as the map; all write the same.
+        // SAFETY: the entry lives as long as the map, and all writers store the same value.
         unsafe { *seen = 1 };
     }
     choice.endpoint = id;
@@ -198,8 +198,8 @@ fn forward<A: Family>(
     way.lead(port.vni, backend, client, endpoint, ip, mtu)
 }
 
-/// Gives a reply to a VIP's client the VIP as its source. For a packet with Ethernet at 0, about to
-/// be delivered to the link `client`.
+/// Restores the VIP as the source of a backend's reply that is about to be delivered to the link
+/// `client`. The packet must have no outer headers.
 #[inline(always)]
 pub fn to_client<A: Family>(
     ctx: &TcContext,
@@ -207,7 +207,7 @@ pub fn to_client<A: Family>(
     vni: u32,
     ip: &mut Ip<A>,
 ) -> Result<(), Counter> {
-    // Endpoints that never called a VIP pay no look-up in the tables of flows.
+    // Endpoints that have never sent to a VIP skip the flow look-up.
     if VIP_CLIENTS.get(client % VIP_CLIENTS_CAPACITY).is_none_or(|seen| *seen == 0) {
         return Ok(());
     }
@@ -256,7 +256,7 @@ fn try_error_to_client<A: Family>(ctx: &TcContext, vni: u32) -> u32 {
     u32::from(gateway_source(ctx).is_ok())
 }
 
-/// A VIP, and the gateway, answer ICMP echo.
+/// Answers an ICMP echo request to a VIP or to the gateway.
 #[inline(always)]
 fn answer_echo<A: Family>(ctx: &TcContext, port: &Port, ip: &mut Ip<A>) -> Verdict {
     let key = AddrKey { vni: port.vni, addr: ip.tuple.dst.wide() };

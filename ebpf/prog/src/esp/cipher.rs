@@ -1,8 +1,8 @@
-//! ChaCha20-Poly1305 (RFC 8439 section 2.8), put together from the crates `chacha20` and
-//! `poly1305`. The crate that combines them needs more stack than BPF has.
+//! ChaCha20-Poly1305 (RFC 8439 section 2.8), built from the crates `chacha20` and `poly1305`. The
+//! crate that combines them needs more stack than BPF has.
 //!
 //! No jump and no address in the functions named `aead_*` may depend on a key or on the text.
-//! `ebpf/README.md` lists their jumps, and a test holds the object to that list.
+//! `ebpf/README.md` lists their jumps, and a test checks the object against that list.
 
 use core::mem::{MaybeUninit, transmute};
 
@@ -29,7 +29,7 @@ pub fn helper_len(len: usize) -> u32 {
     opaque(opaque(opaque(len.wrapping_sub(1)) & MASK) + 1) as u32
 }
 
-/// Room for a text and its tag, and for any access at an offset within [`MASK`].
+/// A buffer for a text and its tag. It is large enough for any access at an offset within [`MASK`].
 #[repr(C)]
 pub struct Text([u64; (MASK + 1 + CHACHA_BLOCK) / 8]);
 
@@ -84,7 +84,7 @@ pub struct State {
     pub nonce: [u32; 3],
 }
 
-/// All that is secret. It is erased after each message.
+/// The secret state, which is erased after each message.
 #[repr(C)]
 struct Keys {
     /// The latest block of the key stream.
@@ -202,7 +202,7 @@ fn aead_poly_finish(state: &mut State) {
     let h = u128::from_le_bytes(poly.finalize().into());
     let ([s0, s1], h0, h1) = (state.keys.s, h as u64, (h >> 64) as u64);
     // Words of 32 bits are added in registers of 64. The compiler must not see that a sum's high
-    // half is a carry, or it would make a jump of it.
+    // half is a carry, or it would compile it to a jump.
     let add = |a: u64, b: u64, below: u64| {
         opaque(opaque(a as u32 as usize) + b as u32 as usize + (below >> 32) as usize) as u64
     };
@@ -213,7 +213,7 @@ fn aead_poly_finish(state: &mut State) {
     state.tag = [t0 & 0xffff_ffff | t1 << 32, t2 & 0xffff_ffff | t3 << 32];
 }
 
-/// Returns 0 if the tag is this one.
+/// Returns 0 if the computed tag equals these two words.
 #[inline(never)]
 fn aead_compare(state: &State, low: u64, high: u64) -> usize {
     opaque((state.tag[0] ^ low) as usize) | opaque((state.tag[1] ^ high) as usize)
@@ -253,7 +253,7 @@ fn aead_absorb(state: &mut State, text: &mut Text) {
     });
 }
 
-/// Erases the keys, and the tag, which is valid for a forged text.
+/// Erases the keys, and the tag, which would authenticate a forged text.
 #[inline(never)]
 fn aead_erase(state: &mut State) {
     let keys = (&raw mut state.keys).cast::<u64>();

@@ -3,9 +3,9 @@
 //!
 //! A packet is copied to a [`Buffer`], worked on there, and stored back.
 //!
-//! The verifier of Linux 6.1 walks every turn of the cipher's loops, and walks them again for each
-//! state in which it reaches them. So each stage is a function of its own that leaves its results
-//! in the buffer, whose content the verifier does not track.
+//! The verifier of Linux 6.1 walks every iteration of the cipher's loops, and walks them again for
+//! each state in which it reaches them. So each stage is a function of its own that leaves its
+//! results in the buffer, whose content the verifier does not track.
 
 mod cipher;
 pub mod cipher_test;
@@ -50,7 +50,7 @@ pub fn is_enabled() -> bool {
     ESP_ENABLED.load() != 0
 }
 
-/// One packet, and what the stages hand to each other.
+/// One packet, and the state that the stages share.
 #[repr(C)]
 struct Buffer {
     cipher: State,
@@ -77,7 +77,7 @@ struct Buffer {
     text: Text,
 }
 
-/// What precedes the text.
+/// The headers that precede the text.
 #[repr(C)]
 struct Headers {
     /// Aligns the fields from `ip` on.
@@ -123,6 +123,6 @@ use add;
 /// `at` must be valid and aligned.
 #[inline(always)]
 unsafe fn add_relaxed(at: *mut u64, amount: u64) {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { atomic_xadd::<u64, u64, { AtomicOrdering::Relaxed }>(at, amount) };
 }

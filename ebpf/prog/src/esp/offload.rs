@@ -2,7 +2,7 @@
 //!
 //! No device can finish a checksum that is encrypted, and it would write its result into the
 //! ciphertext. No helper reads or clears that state, so both are done by side effects of other
-//! helpers. Kernel tests hold each kernel to them.
+//! helpers. The kernel tests check these side effects on each kernel.
 
 use aya_ebpf::{
     bindings::{__sk_buff, bpf_adj_room_mode::BPF_ADJ_ROOM_MAC},
@@ -16,14 +16,14 @@ use crate::packet::{L3, opaque, read};
 
 /// The offset of the EtherType.
 const ETHERTYPE: usize = L3 - 2;
-/// The most bytes that `bpf_csum_diff` takes in Linux 6.1.
+/// The maximum number of bytes that `bpf_csum_diff` takes in Linux 6.1.
 const CHUNK: usize = 512;
 
 /// Returns 0 if no checksum of the frame is left to finish. A failure counts as an unfinished one.
 ///
 /// `bpf_l4_csum_replace` leaves a field alone if the packet's checksum is unfinished, and does not
-/// care which field it is given. The EtherType serves, since it is neither of the two zeros of
-/// one's complement, and so the inverse change restores it.
+/// care which field it is given. The EtherType is a suitable field, since it is neither of the two
+/// zeros of one's complement, and so the inverse change restores it.
 #[inline(never)]
 pub fn is_pending(skb: *mut __sk_buff) -> u32 {
     let ctx = TcContext::new(skb);
@@ -35,7 +35,7 @@ pub fn is_pending(skb: *mut __sk_buff) -> u32 {
     u32::from(before == after || ctx.l4_csum_replace(ETHERTYPE, 1, 0, 2).is_err())
 }
 
-/// Withdraws the request to finish a checksum, and spoils `past` bytes from the IP header on.
+/// Withdraws the request to finish a checksum, and overwrites `past` bytes from the IP header on.
 /// Returns 0 if the request remains, as it does if the checksum starts further into the frame.
 ///
 /// The kernel forgets the request when the bytes at which the checksum starts are removed. Putting

@@ -35,7 +35,7 @@ use crate::{
 
 /// What a stage returns, in place of an encoded verdict, if the next stage is to run.
 const NEXT: i32 = 0;
-/// No index of [`ESP_INBOUND`].
+/// An invalid index of [`ESP_INBOUND`], which means that no SA was found.
 const NO_SA: u32 = u32::MAX;
 /// How often a packet tries to enter the replay window while others change the same word.
 const ATTEMPTS: usize = 4;
@@ -110,7 +110,7 @@ fn window_of(sa: *mut Inbound, buffer: &Buffer) -> (*mut u64, u32) {
     (unsafe { (&raw mut (*sa).window).cast::<u64>().add(index) }, sequence)
 }
 
-/// Copies the packet into the buffer, unless it is the process's or a replay.
+/// Copies the packet into the buffer, unless it is a replay or must go to the packet process.
 #[inline(never)]
 fn copy(skb: *mut __sk_buff, at: usize, buffer: &mut Buffer) -> i32 {
     encode(try_copy(&TcContext::new(skb), at, buffer))
@@ -136,8 +136,8 @@ fn try_copy(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     buffer.peer = load!((*sa).peer);
     let peer = sender(buffer)?;
     let from = Destination::decode(load!((*peer).destination));
-    // The process follows a peer that has moved. Such a packet holds nothing, or whoever has seen
-    // the SPI could keep the SA off this path from anywhere.
+    // The packet process handles a peer whose address has changed. Such a packet starts no hold, or
+    // anyone who has seen the SPI could keep the SA off the BPF path.
     if !esp::is_from(&buffer.headers.ip, &buffer.headers.udp, from) {
         return Ok(PASS);
     }
@@ -171,7 +171,7 @@ fn try_copy(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
 #[inline(always)]
 fn hold(sa: *mut Inbound, nanoseconds: u64) {
     let held_until = load!((*sa).held_until_ns);
-    // SAFETY: the clock takes nothing, and the field is aligned and alive.
+    // SAFETY: the clock helper takes no arguments, and the field is aligned and alive.
     unsafe {
         let until = path::extended(held_until, bpf::bpf_ktime_get_ns(), nanoseconds);
         (&raw mut (*sa).held_until_ns).write_volatile(until);
@@ -290,9 +290,9 @@ fn try_deliver(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     }
     let frame = buffer.text.start().wrapping_add(TUNNEL).cast();
     let len = helper_len(load!(buffer.frame_len));
-    // What a NIC found out about checksums and the hash is true only of the outer packet. Trimming
-    // discards `CHECKSUM_COMPLETE`, and the reset discards `CHECKSUM_UNNECESSARY`. So the stack
-    // that receives the frame verifies its checksum.
+    // The NIC's checksum status and hash apply only to the outer packet. Trimming discards
+    // `CHECKSUM_COMPLETE`, and the reset discards `CHECKSUM_UNNECESSARY`. So the stack that
+    // receives the frame verifies its checksum.
     // SAFETY: the text has room for any length that `helper_len` gives, and the context is this
     // program's own.
     unsafe {
@@ -306,7 +306,7 @@ fn try_deliver(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     }
     count(Counter::BpfDecrypted);
     trace::mark_decrypted(skb);
-    // SAFETY: no memory is handed over.
+    // SAFETY: the helper takes no pointers.
     unsafe { bpf::bpf_redirect(config()?.sealed_ifindex, BPF_F_INGRESS.into()) };
     Ok(REDIRECT)
 }

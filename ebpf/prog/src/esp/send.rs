@@ -1,7 +1,7 @@
 //! `to_tap`: encrypts single frames on their way to the packet process's TAP.
 //!
-//! A frame goes on to the process, unchanged, unless all that it needs is at hand. Once its copy
-//! has been changed, every failure is a drop, because the packet may still hold clear text.
+//! A frame that cannot be encrypted here goes to the packet process unchanged. Once its copy has
+//! been changed, every failure is a drop, because the packet may still hold clear text.
 
 use core::intrinsics::{AtomicOrdering::SeqCst, atomic_xadd};
 
@@ -70,7 +70,7 @@ pub fn to_tap(ctx: &TcContext) -> Verdict {
         return Err(Counter::DropHelper);
     }
     count(Counter::BpfEncrypted);
-    // `to_uplink` has nothing to look up for it.
+    // The mark lets `to_uplink` skip its look-ups.
     host::mark(ctx);
     // SAFETY: the context is this program's own. The parameters live across the call, and their
     // size is given.
@@ -82,8 +82,8 @@ pub fn to_tap(ctx: &TcContext) -> Verdict {
     } as i32)
 }
 
-/// The action for a frame that is not encrypted here. A probe of the BPF path must not be answered
-/// then. Its sender counts the loss, and it is no drop of anybody's traffic.
+/// The action for a frame that is not encrypted here. A probe of the BPF path is discarded, so that
+/// it gets no answer. Its sender notices the loss, so it is not counted as a drop.
 #[inline(never)]
 fn decline(skb: *mut __sk_buff) -> i32 {
     if tests_path(&TcContext::new(skb)) {
@@ -94,7 +94,7 @@ fn decline(skb: *mut __sk_buff) -> i32 {
 }
 
 /// Declines a frame whose successors may well be encrypted here, such as one that exceeds the
-/// route's MTU. It holds its flow as a bulk frame does, or they would overtake it.
+/// route's MTU. The flow is held as for a bulk frame, so that later frames do not overtake it.
 #[inline(never)]
 fn divert(skb: *mut __sk_buff) -> i32 {
     if let Some(bucket) = bucket(skb) {
@@ -107,7 +107,7 @@ fn divert(skb: *mut __sk_buff) -> i32 {
 /// The bucket of the frame's flow.
 #[inline(always)]
 fn bucket(skb: *mut __sk_buff) -> Option<*mut Bucket> {
-    // SAFETY: the context is valid for the program's run. `packet::seal` has set the hash.
+    // SAFETY: the context is valid for the program's run. `encap::seal` has set the hash.
     ESP_BUCKETS.get_ptr_mut(unsafe { (*skb).hash } % BUCKETS)
 }
 
@@ -149,7 +149,7 @@ fn suits(skb: *mut __sk_buff) -> u32 {
     }
     let Some(bucket) = bucket(skb) else { return 0 };
     // SAFETY: the entry lives as long as the map. Other CPUs may write it meanwhile, and any mix of
-    // their values is a valid bucket. The clock takes nothing.
+    // their values is a valid bucket. The clock helper takes no arguments.
     let (bucket, now) = unsafe { (&mut *bucket, bpf::bpf_ktime_get_ns()) };
     if bulk {
         bucket.bulk(now, ack);
@@ -236,7 +236,8 @@ fn try_address(ctx: &TcContext, buffer: &mut Buffer) -> Option<()> {
     Some(())
 }
 
-/// The SA that [`address`] chose. It stays valid for this run even if the peer has moved on.
+/// The SA that [`address`] chose. It stays valid for this run even if the peer switches to a new
+/// SA.
 #[inline(always)]
 fn outbound(peer: *mut Peer, buffer: &Buffer) -> *mut Outbound {
     let index = load!(buffer.sa) as usize & 1;
@@ -296,7 +297,7 @@ fn wire_len(buffer: &Buffer) -> usize {
 
 /// Keeps the kernel from finishing the frame's checksum. Returns 0 if that checksum starts beyond
 /// the transport header, as it does in a tunnel's packet that a virtual machine has sent. Only the
-/// process is told where it is.
+/// packet process learns that offset.
 #[inline(never)]
 fn cancel_checksum(skb: *mut __sk_buff, buffer: &Buffer) -> u32 {
     let past = if load!(buffer.transport_at) == L4 as u32 {
@@ -307,7 +308,7 @@ fn cancel_checksum(skb: *mut __sk_buff, buffer: &Buffer) -> u32 {
     u32::from(load!(buffer.checksum_at) == 0 || offload::cancel(skb, past) != 0)
 }
 
-/// Makes the packet the frame that [`copy`] found. Returns 0 on failure.
+/// Restores the original frame, which [`copy`] saved. Returns 0 on failure.
 #[inline(never)]
 fn restore(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     let frame = buffer.text.start().wrapping_add(TUNNEL);

@@ -1,4 +1,4 @@
-//! The two tables of flows, and their earlier versions while an upgrade moves flows out of those.
+//! The two flow tables, and their previous versions while an upgrade migrates flows.
 //!
 //! The daemon then loads a copy of the programs with [`MIGRATING`] set. It finds an entry in either
 //! version and updates it where it is, which works because values grow only at their end. In the
@@ -11,10 +11,10 @@ use aya_ebpf::{
 };
 use mesh_ebpf_abi::{Flow, FlowKey, FlowValue, migration::INSERT_OLD};
 
-/// Established flows: two entries each, allocated at once, so that a flow never fails for want of
-/// memory in softirq.
+/// The capacity for established flows, which take two entries each. The table is preallocated, so
+/// that an insertion never fails for lack of memory in softirq context.
 const FLOW_ENTRIES: u32 = 1 << 20;
-/// New and closing flows.
+/// The capacity for new and closing flows.
 const NEW_FLOW_ENTRIES: u32 = 1 << 18;
 
 /// Not 0 in the copy that uses both versions; set by the loader.
@@ -25,7 +25,7 @@ static MIGRATING: Global<u64> = Global::new(0);
 static FLOWS: HashMap<FlowKey, Flow> = HashMap::with_max_entries(FLOW_ENTRIES, 0);
 #[map]
 static FLOWS_NEW: LruHashMap<FlowKey, Flow> = LruHashMap::with_max_entries(NEW_FLOW_ENTRIES, 0);
-/// The loader of the migrating copy puts the pinned tables in the place of these two.
+/// The loader of the migrating copy replaces these two maps with the pinned old tables.
 #[map]
 static OLD_FLOWS: HashMap<FlowKey, FlowValue> = HashMap::with_max_entries(1, 0);
 #[map]
@@ -38,8 +38,8 @@ fn is_migrating() -> bool {
     MIGRATING.load() != 0
 }
 
-/// The whole value of an entry that was found. During a migration the entry may be of an old table,
-/// and nothing beyond its start may be touched.
+/// Returns the full [`Flow`] of an entry. Returns `None` during a migration, because the entry may
+/// then be in an old table, whose values are shorter.
 #[inline(always)]
 pub fn whole(at: *mut FlowValue) -> Option<*mut Flow> {
     if is_migrating() { None } else { Some(at.cast()) }
@@ -51,7 +51,7 @@ macro_rules! table {
         pub mod $name {
             use super::*;
 
-            /// Finds an entry. Its copy in the new table hides that in the old one.
+            /// Finds an entry. The new table takes precedence over the old table.
             #[inline(always)]
             pub fn get(key: &FlowKey) -> Option<*mut FlowValue> {
                 match $new.get_ptr_mut(key) {
@@ -70,11 +70,11 @@ macro_rules! table {
                 $new.insert(key, flow, flags)
             }
 
-            /// Removes an entry; `false`: there was none.
+            /// Removes an entry. Returns `false` if there was none.
             #[inline(always)]
             pub fn remove(key: &FlowKey) -> bool {
-                // The old one first. The daemon checks it again after it has made a copy, so either
-                // it sees that the entry is gone, or its copy is removed here.
+                // Remove the old entry first. The daemon checks it again after it has made a copy,
+                // so either it sees that the entry is gone, or its copy is removed here.
                 if is_migrating() && $old.remove(key).is_ok() {
                     let _ = $new.remove(key);
                     return true;
@@ -86,7 +86,7 @@ macro_rules! table {
 }
 
 table! {
-    /// `FLOWS`: flows whose client went on after a reply.
+    /// `FLOWS`: flows whose client sent again after a reply.
     established, FLOWS, OLD_FLOWS
 }
 table! {

@@ -148,7 +148,7 @@ fn write_entry<A: Family>(ip: &Ip<A>) {
     let table = if key.protocol == PROTOCOL_TCP.into() { &POLICY_STREAMS } else { &POLICY_DGRAMS };
     // The connection's next packet tries again after a failure.
     let _ = table.insert(&key, &value, 0);
-    // A full table would evict an entry first that was never looked up.
+    // A full table first evicts the entries that were never looked up.
     lookup(&key);
 }
 

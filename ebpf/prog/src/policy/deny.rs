@@ -1,7 +1,7 @@
-//! What becomes of a denied packet.
+//! Drops or resets denied packets.
 //!
-//! A new connection's packet is dropped, so a retransmission can meet a rule that is still on its
-//! way. A segment of an open TCP connection becomes a reset, so that its sender does not hang.
+//! A new connection's packet is dropped, so a retransmission can match a rule that has not arrived
+//! yet. A segment of an open TCP connection becomes a reset, so that its sender does not hang.
 
 use aya_ebpf::{macros::map, maps::Array, programs::TcContext};
 use mesh_ebpf_abi::{Counter, EP_FILTERED, Endpoint};
@@ -20,7 +20,7 @@ use crate::{
     refuse,
 };
 
-/// The reason with which a decision reports any denial. The step [`run`] then names the right one.
+/// The placeholder drop reason for any denial. The step [`run`] replaces it with the exact reason.
 pub const DENIED: Counter = Counter::DropPolicyInbound;
 
 /// The mark of a reset that the programs send in a task's name. A task cannot forge it, because the
@@ -76,7 +76,8 @@ pub fn is_own_reset<A: Family>(ctx: &TcContext, ip: &Ip<A>) -> bool {
 }
 
 /// Whether a clear tunnel's packet must take the VXLAN device, to be reset afterwards. The kernel
-/// refuses to shorten a packet that still has a tunnel's marks, and only the device clears them.
+/// refuses to shorten a packet that still has its encapsulation flags, and only the device clears
+/// them.
 #[inline(always)]
 pub fn needs_device<A: Family>(endpoint: &Endpoint, ip: &Ip<A>) -> bool {
     endpoint.flags & EP_FILTERED != 0 && policy_has_detour(tag(endpoint.ifindex, ip)) != 0
@@ -89,7 +90,7 @@ pub fn reply_needs_device<A: Family>(ip: &Ip<A>) -> bool {
     ip.tuple.src == ip.tuple.dst && policy_has_detour(tag(NO_LINK, ip)) != 0
 }
 
-/// A [global](crate::global) function for both families.
+/// Returns 1 if this tag has an active detour. This is a [global](crate::global) function.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn policy_has_detour(tag: u32) -> u32 {
@@ -97,7 +98,7 @@ extern "C" fn policy_has_detour(tag: u32) -> u32 {
     u32::from(detour.is_some_and(|&[of, deadline]| of == tag && now() < deadline))
 }
 
-/// Stands for a connection, both before and after the translation of its packet.
+/// Identifies a connection, both before and after the translation of its packet.
 #[inline(always)]
 fn tag<A: Family>(link: u32, ip: &Ip<A>) -> u32 {
     link << 16 | u32::from(u16::from_be(ip.tuple.sport_be))

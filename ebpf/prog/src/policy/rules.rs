@@ -74,7 +74,8 @@ pub mod also {
     pub const NODE_IF_LOCAL: u32 = 2;
     /// An expired DNS answer, because the connection is open already.
     pub const EXPIRED_NAMES: u32 = 4;
-    /// That the workload has no policy. Without this bit a missing entry closes the workload.
+    /// The absence of a policy for the workload. Without this bit a missing entry closes the
+    /// workload.
     pub const NO_POLICY: u32 = 8;
 }
 
@@ -105,7 +106,7 @@ pub fn violation(query: &mut Query) -> u32 {
     policy_violation(query)
 }
 
-/// A [global](crate::global) function for both families.
+/// Implements [`violation`] as a [global](crate::global) function for both families.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn policy_violation(query: *mut Query) -> u32 {

@@ -1,7 +1,7 @@
 //! The table of counts, its quotas, and the queue of events.
 //!
-//! The programs never evict an entry. A connection for whose key there is no room is *folded*: it
-//! is counted without its outside address, and if that fails too, without its port.
+//! The programs never evict an entry. A connection whose key does not fit is *folded*: it is
+//! counted without its outside address, and if that fails too, without its port.
 
 use aya_ebpf::{
     bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},
@@ -50,7 +50,7 @@ pub fn is_probe(tos: u8) -> bool {
     tos & !3 == PROBE_TOS && flows::now() < read(state::PROBES_UNTIL_NS)
 }
 
-/// Counts a connection, and queues its event if somebody listens.
+/// Counts a connection, and queues its event if a listener is active.
 #[inline(always)]
 pub fn apply(update: &mut Update) {
     let Update { event, is_guess } = update;
