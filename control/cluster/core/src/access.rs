@@ -1,8 +1,8 @@
 //! What a deployer may do to the store.
 //!
 //! The checks read commands, in which names are already resolved to ids, so no spelling of a
-//! request can get around them. [`stacks`] decides who owns an object. `fields` classes each field
-//! of a spec as free, or as needing a [`Grant`].
+//! request can get around them. [`stacks`] decides who owns an object. `fields` classifies each
+//! field of a spec as free, or as needing a [`Grant`].
 
 mod fields;
 pub mod stacks;
@@ -41,7 +41,7 @@ pub enum Denial {
     #[error("{object} needs an admin's grant: `meshctl user update USER{}`", flags(.grants))]
     NotGranted { object: String, grants: BTreeSet<Grant> },
     /// The command is about an object or a version that this store does not have.
-    #[error("the object has changed meanwhile: try again")]
+    #[error("the object was changed in the meantime: try again")]
     Stale,
 }
 
@@ -93,13 +93,11 @@ pub fn check(store: &Store, user: &User, command: &Command) -> Result<Option<Cla
             let spec = &store.networks.get(id).ok_or(Denial::Stale)?.spec;
             check_own(user, "network", &spec.name, &spec.labels).map(|()| None)
         }
-        Command::CreatePayload { kind, spec, .. } => {
-            Review::payload(store, user, *kind, spec, None)
-        }
+        Command::CreatePayload { kind, spec, .. } => Review::secret(store, user, *kind, spec, None),
         Command::UpdatePayload { id, labels, .. } => {
             let Secret { kind, spec, .. } = store.payloads.get(id).ok_or(Denial::Stale)?;
             check_own(user, kind.name(), &spec.name, &spec.labels)?;
-            Review::payload(store, user, *kind, spec, Some(labels))
+            Review::secret(store, user, *kind, spec, Some(labels))
         }
         Command::RemovePayload { id } => {
             let Secret { kind, spec, .. } = store.payloads.get(id).ok_or(Denial::Stale)?;
@@ -125,21 +123,21 @@ pub fn check_own(user: &User, kind: &str, name: &str, labels: &Labels) -> Result
 /// # Errors
 /// Why the user may not run a command in the task.
 pub fn check_exec(store: &Store, user: &User, task: &Task) -> Result<(), Denial> {
-    let now = &own_service(store, user, task.service)?.spec;
+    let current = &own_service(store, user, task.service)?.spec;
     let (task, networks) = (task.spec.clone(), task.networks.clone());
-    let started = ServiceSpec { task, networks, ..now.clone() };
-    Review::service(store, user, &started, Some(now))?;
+    let started = ServiceSpec { task, networks, ..current.clone() };
+    Review::service(store, user, &started, Some(current))?;
     volumes::check(user, &started)
 }
 
 /// Whether the user's services may refer to a secret or config.
 #[must_use]
-pub fn may_use(user: &User, payload: &Secret) -> bool {
-    stacks::is_own(user, &payload.spec.labels)
-        || user.rights.allow(&payload_grant(payload.kind).of(&payload.spec.name))
+pub fn may_use(user: &User, secret: &Secret) -> bool {
+    stacks::is_own(user, &secret.spec.labels)
+        || user.rights.allow(&secret_grant(secret.kind).of(&secret.spec.name))
 }
 
-fn payload_grant(kind: SecretKind) -> GrantKind {
+fn secret_grant(kind: SecretKind) -> GrantKind {
     match kind {
         SecretKind::Secret => GrantKind::Secret,
         SecretKind::Config => GrantKind::Config,
@@ -151,7 +149,8 @@ fn own_service<'a>(store: &'a Store, user: &User, id: ServiceId) -> Result<&'a S
     check_own(user, "service", &service.spec.name, &service.spec.labels).map(|()| service)
 }
 
-/// A version from the future could match a service that was changed after this check.
+/// Rejects a version newer than the stored one, which could match the service after a later,
+/// unchecked change.
 fn own_service_at<'a>(
     store: &'a Store,
     user: &User,

@@ -101,7 +101,7 @@ impl Claim {
             Some(Nat { address: local, vtep, outbound_only })
         };
         let mut is_taken = true;
-        let found = match answer {
+        let cause = match answer {
             Answer::Joiner(local) if local == public => return Ok(self.unverified()),
             Answer::Joiner(local)
                 if !local.is_loopback() && local.is_ipv4() == public.is_ipv4() =>
@@ -111,13 +111,13 @@ impl Claim {
             Answer::Joiner(local) => format!("a proxy, which forwards no UDP, leads to {local}"),
             Answer::Node(name) => format!("node {name} answers there"),
             Answer::Stranger => "another machine or program answers there".to_owned(),
-            Answer::Nobody(why) => {
+            Answer::Nobody(reason) => {
                 is_taken = false;
-                why
+                reason
             }
         };
         let failed = format!("the manager cannot call this node back at {public}, TCP port {port}");
-        let open = match is_taken {
+        let open_port = match is_taken {
             true => format!("forward TCP port {port} to this machine"),
             false => format!("let firewalls and routers pass TCP port {port} to this machine"),
         };
@@ -131,22 +131,22 @@ impl Claim {
                     true => String::new(),
                     false => format!(" (the manager sees this node at {})", self.seen),
                 };
-                let plain = match self.role {
+                let worker_hint = match self.role {
                     Role::Worker => {
                         ". A worker that accepts no connections joins without that \
                         flag, --listen-addr and `advertise_addr`"
                     }
                     Role::Manager => "",
                 };
-                format!("Correct --advertise-addr{seen}, or {open}{plain}")
+                format!("Correct --advertise-addr{seen}, or {open_port}{worker_hint}")
             }
             None if self.role == Role::Manager => format!(
-                "All nodes must be able to call a manager: {open}, name another address with \
+                "All nodes must be able to call a manager: {open_port}, name another address with \
                  --advertise-addr, or join with the workers' token"
             ),
             None if applicant.kernel_backend => format!(
                 "It could join as an outbound-only worker, but not with the kernel's encryption: \
-                 start meshd with --encryption-backend user, or {open}"
+                 start meshd with --encryption-backend user, or {open_port}"
             ),
             None => {
                 return Ok(Placement {
@@ -156,7 +156,7 @@ impl Claim {
                 });
             }
         };
-        Err(format!("{failed}: {found}. {remedy}. {SEE}"))
+        Err(format!("{failed}: {cause}. {remedy}. {SEE}"))
     }
 }
 
@@ -179,9 +179,9 @@ mod tests {
     }
 
     #[track_caller]
-    fn refused(placed: Result<Placement, String>, words: &[&str]) {
-        let why = placed.unwrap_err();
-        assert!(words.iter().all(|word| why.contains(word)), "{why}");
+    fn assert_refused(placed: Result<Placement, String>, fragments: &[&str]) {
+        let reason = placed.unwrap_err();
+        assert!(fragments.iter().all(|word| reason.contains(word)), "{reason}");
     }
 
     #[test]
@@ -194,25 +194,26 @@ mod tests {
             // The address at which the call arrives counts, not the one from which the node calls.
             assert_eq!(place(claim, OTHER, Answer::Joiner(PRIVATE)), Ok(Placement { nat, ..flat }));
         }
-        let apart = place(Claim { vtep: Some(OTHER), ..PLAIN }, PRIVATE, Answer::Joiner(PRIVATE));
-        assert_eq!(apart.map(|it| (it.vtep, it.nat.unwrap().vtep)), Ok((OTHER, OTHER)));
+        let separate_vtep =
+            place(Claim { vtep: Some(OTHER), ..PLAIN }, PRIVATE, Answer::Joiner(PRIVATE));
+        assert_eq!(separate_vtep.map(|it| (it.vtep, it.nat.unwrap().vtep)), Ok((OTHER, OTHER)));
     }
 
     #[test]
     fn only_a_plain_worker_becomes_outbound_only() {
         let proxied = Answer::Joiner([127, 0, 0, 1].into());
         for answer in [silence(), Answer::Stranger, Answer::Node("m1".into()), proxied] {
-            let home = place(PLAIN, PRIVATE, answer.clone()).unwrap();
-            assert_eq!((home.address.ip(), home.vtep), (PUBLIC, PUBLIC));
+            let placement = place(PLAIN, PRIVATE, answer.clone()).unwrap();
+            assert_eq!((placement.address.ip(), placement.vtep), (PUBLIC, PUBLIC));
             assert_eq!(
-                home.nat,
+                placement.nat,
                 Some(Nat { address: PRIVATE, vtep: PRIVATE, outbound_only: true })
             );
             let named = Claim { advertised: Some(OTHER), ..PLAIN };
-            let words = ["203.0.113.21, TCP port 7946", "--advertise-addr", "at 192.0.2.21"];
-            refused(place(named, PRIVATE, answer.clone()), &words);
+            let fragments = ["203.0.113.21, TCP port 7946", "--advertise-addr", "at 192.0.2.21"];
+            assert_refused(place(named, PRIVATE, answer.clone()), &fragments);
             let manager = Claim { role: Role::Manager, ..PLAIN };
-            refused(place(manager, PRIVATE, answer), &["call a manager", "workers' token"]);
+            assert_refused(place(manager, PRIVATE, answer), &["call a manager", "workers' token"]);
         }
         let behind_a_firewall = place(PLAIN, PUBLIC, silence()).unwrap().nat;
         assert_eq!(
@@ -220,7 +221,7 @@ mod tests {
             Some((PUBLIC, true))
         );
         let kernel = Applicant { source: PRIVATE, kernel_backend: true };
-        refused(PLAIN.place(kernel, (7946, silence())), &["--encryption-backend user"]);
+        assert_refused(PLAIN.place(kernel, (7946, silence())), &["--encryption-backend user"]);
         assert!(PLAIN.place(kernel, (7946, Answer::Joiner(PRIVATE))).is_ok());
     }
 
@@ -228,7 +229,7 @@ mod tests {
     fn an_address_that_another_machine_has_too_is_refused() {
         for claim in [PLAIN, Claim { advertised: Some(PUBLIC), ..PLAIN }] {
             let placed = place(claim, PUBLIC, Answer::Node("w1".into()));
-            refused(placed, &["node w1 answers there", "Two machines"]);
+            assert_refused(placed, &["node w1 answers there", "Two machines"]);
         }
     }
 }

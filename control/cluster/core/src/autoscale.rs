@@ -71,7 +71,8 @@ pub fn probes(store: &Store) -> BTreeMap<NodeId, Probe> {
             }
         }
     }
-    // Waiting for such a node would delay every measurement. Its answers still count as missing.
+    // Waiting for a silent daemon would delay every measurement. Its answers still count as
+    // missing.
     probes.retain(|id, _| store.nodes.get(id).is_some_and(|node| !node.is_daemon_silent()));
     probes
 }
@@ -131,14 +132,14 @@ impl Tracked {
         if sample.missing.is_empty() {
             self.complete_at = now;
         }
-        if sample.is_lower_bound || service.rolls().is_some() {
+        if sample.is_lower_bound || service.active_rollout().is_some() {
             self.governor.restart_calm(now);
         }
         self.governor.decide(sample.demand, replicas, now).or_else(|| {
             let is_overdue = now.saturating_sub(self.complete_at) >= WARN_AFTER;
             let stored = service.autoscaling.as_ref()?.unmeasured;
-            let still = stored.filter(|node| sample.missing.contains(node));
-            let node = still.or(sample.missing.first().copied().filter(|_| is_overdue));
+            let still_missing = stored.filter(|node| sample.missing.contains(node));
+            let node = still_missing.or(sample.missing.first().copied().filter(|_| is_overdue));
             (node != stored).then_some(ScalingStep::Unmeasured(node))
         })
     }

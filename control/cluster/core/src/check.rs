@@ -26,7 +26,7 @@ use mesh_types::{
     template::{self, quoted},
 };
 
-pub(crate) use self::ports::sctp_fault;
+pub(crate) use self::ports::sctp_error;
 use crate::{
     command::{Command, Rejection},
     model::{REBALANCE_LABEL, Service},
@@ -55,9 +55,9 @@ impl Command {
             Self::UpdateService { id, spec, .. } => {
                 check_service(store, spec, store.services.get(id))
             }
-            Self::CreatePayload { kind, spec, .. } => refuse(spec.fault(*kind)),
+            Self::CreatePayload { kind, spec, .. } => refuse(spec.validation_error(*kind)),
             Self::CreateNetwork { spec, .. } => {
-                refuse(networks::fault(spec))?;
+                refuse(networks::spec_error(spec))?;
                 policy::check_network(store, spec)
             }
             // Unlike `Command::fit`, this names the old nodes. At higher levels the store checks.
@@ -77,7 +77,7 @@ impl Command {
 /// Validates the task of a standalone container, by the rules for the only task of a service.
 /// Returns the error message if it is invalid.
 #[must_use]
-pub fn task_fault(task: &TaskSpec) -> Option<String> {
+pub fn task_error(task: &TaskSpec) -> Option<String> {
     let service = ServiceSpec {
         name: String::new(),
         labels: Labels::new(),
@@ -90,11 +90,11 @@ pub fn task_fault(task: &TaskSpec) -> Option<String> {
         rollback: UpdatePolicy::default(),
         raw: None,
     };
-    faults(&service).into_iter().next()
+    errors(&service).into_iter().next()
 }
 
-fn refuse(fault: Option<String>) -> Result<(), Rejection> {
-    fault.map_or(Ok(()), |fault| Err(Rejection::Invalid(fault)))
+fn refuse(error: Option<String>) -> Result<(), Rejection> {
+    error.map_or(Ok(()), |error| Err(Rejection::Invalid(error)))
 }
 
 fn check_service(
@@ -102,22 +102,22 @@ fn check_service(
     spec: &ServiceSpec,
     old: Option<&Service>,
 ) -> Result<(), Rejection> {
-    let known = old.map_or_else(Vec::new, |old| faults(&old.spec));
-    refuse(faults(spec).into_iter().find(|fault| !known.contains(fault)))?;
-    let before = old.and_then(|old| disabled_ipv6::fault(store, &old.spec));
-    refuse(disabled_ipv6::fault(store, spec).filter(|it| before.as_ref() != Some(it)))?;
+    let existing = old.map_or_else(Vec::new, |old| errors(&old.spec));
+    refuse(errors(spec).into_iter().find(|error| !existing.contains(error)))?;
+    let before = old.and_then(|old| disabled_ipv6::networks_error(store, &old.spec));
+    refuse(disabled_ipv6::networks_error(store, spec).filter(|it| before.as_ref() != Some(it)))?;
     policy::check_service(store, spec, old)?;
     if !asks_for_bindings(spec, old) {
         return Ok(());
     }
-    refuse(ports::bindings_fault(spec, &old.map(Service::bindings).unwrap_or_default()))?;
-    refuse(disabled_ipv6::bindings_fault(spec))?;
+    refuse(ports::bindings_error(spec, &old.map(Service::bindings).unwrap_or_default()))?;
+    refuse(disabled_ipv6::bindings_error(spec))?;
     // At lower levels the store must accept the label as older managers do, without its effect.
     if store.level.has_bindings() { Ok(()) } else { store.check_nodes_bind() }
 }
 
 /// All validation errors, one sentence each.
-fn faults(spec: &ServiceSpec) -> Vec<String> {
+fn errors(spec: &ServiceSpec) -> Vec<String> {
     // List every field, so that a new field does not compile until its validation is considered.
     let TaskSpec {
         image,
@@ -138,15 +138,15 @@ fn faults(spec: &ServiceSpec) -> Vec<String> {
         spread: _,
         max_per_node: _,
         platforms: _,
-        container: of_container,
+        container: settings,
         host_ports: _,
         host_network: _,
     } = &spec.task;
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if spec.ports.len() > PORTS_MAX {
         // The message omits the count, so that a service with too many ports can shed them
         // gradually.
-        faults
+        errors
             .push(format!("too many published ports for one service: publish at most {PORTS_MAX}"));
     }
     let program = (command.iter().chain(args)).map(|text| ("argument", text));
@@ -154,103 +154,112 @@ fn faults(spec: &ServiceSpec) -> Vec<String> {
     let labels = labels.iter().chain(&spec.labels).flat_map(|(name, value)| [name, value]);
     let others = [Some(image), dir.as_ref(), hostname.as_ref(), stop_signal.as_ref()];
     let others = ["image", "working directory", "host name", "stop signal"].into_iter().zip(others);
-    let others = others.filter_map(|(what, text)| Some((what, text?)));
+    let others = others.filter_map(|(field, text)| Some((field, text?)));
     let others = others.chain(labels.map(|text| ("label", text)));
-    for (what, text) in program.clone().chain(others) {
+    for (field, text) in program.clone().chain(others) {
         if text.contains('\0') {
-            faults.push(format!("invalid {what} {}: leave out the NUL byte", quoted(text)));
+            errors.push(format!("invalid {field} {}: remove the NUL byte", quoted(text)));
         }
     }
-    for (what, text) in program.filter(|(_, text)| text.len() > STRING_MAX) {
+    for (field, text) in program.filter(|(_, text)| text.len() > STRING_MAX) {
         let (text, bytes) = (quoted(text), text.len());
-        faults.push(format!(
-            "invalid {what} {text}: it has {bytes} bytes, give at most {STRING_MAX}"
+        errors.push(format!(
+            "invalid {field} {text}: it has {bytes} bytes, but may have at most {STRING_MAX}"
         ));
     }
     // Release 1 ran host programs with any value that the kernel accepts, so some checks apply only
     // to containers.
-    let container = *runtime == Runtime::Oci;
-    let nameless = |entry: &&String| entry.starts_with('=') || (container && entry.is_empty());
+    let is_container = *runtime == Runtime::Oci;
+    let nameless = |entry: &&String| entry.starts_with('=') || (is_container && entry.is_empty());
     for entry in env.iter().filter(nameless) {
-        faults.push(format!(
+        errors.push(format!(
             "invalid environment variable {}: it has no name, write KEY=value",
             quoted(entry)
         ));
     }
-    if let Some(dir) = dir.as_ref().filter(|dir| container && !dir.starts_with('/')) {
-        faults.push(format!(
-            "invalid working directory {}: give an absolute path, one that begins with /",
-            quoted(dir)
-        ));
+    if let Some(dir) = dir.as_ref().filter(|dir| is_container && !dir.starts_with('/')) {
+        errors.push(format!("invalid working directory {}: must be an absolute path", quoted(dir)));
     }
-    faults.extend(hostname.as_ref().and_then(|name| hostname_fault(name, container)));
-    faults.extend(stop_signal.as_ref().and_then(|signal| parse_signal(signal).err()));
-    faults.extend(host::faults(spec));
-    faults.extend(ports::all(spec).find_map(sctp_fault));
-    faults.extend(balancing_faults(&spec.labels));
-    faults.extend(drain_fault(&spec.labels));
-    faults.extend(autoscale::settings(spec).err());
-    faults.extend(rebalance_fault(spec));
-    faults.extend(limits_fault(&resources.limits));
-    faults.extend(container::faults(of_container, *runtime, &resources.limits));
-    faults.extend(template::faults(&spec.task, &spec.name, &spec.labels));
-    faults
+    errors.extend(hostname.as_ref().and_then(|name| hostname_error(name, is_container)));
+    errors.extend(stop_signal.as_ref().and_then(|signal| parse_signal(signal).err()));
+    errors.extend(host::errors(spec));
+    errors.extend(ports::all(spec).find_map(sctp_error));
+    errors.extend(balancing_errors(&spec.labels));
+    errors.extend(drain_error(&spec.labels));
+    errors.extend(autoscale::settings(spec).err());
+    errors.extend(rebalance_error(spec));
+    errors.extend(limits_error(&resources.limits));
+    errors.extend(container::errors(settings, *runtime, &resources.limits));
+    errors.extend(template::validation_errors(&spec.task, &spec.name, &spec.labels));
+    errors
 }
 
 /// Validates each label separately, so that an existing invalid label does not hide a new one.
-fn balancing_faults(labels: &Labels) -> impl Iterator<Item = String> {
+fn balancing_errors(labels: &Labels) -> impl Iterator<Item = String> {
     let names =
         [ALGORITHM_LABEL, WEIGHT_LABEL, AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, PREFER_LABEL];
     names.into_iter().filter_map(|name| {
-        let alone = Labels::from([(name.to_owned(), labels.get(name)?.clone())]);
-        Balancing::from_labels(&alone).err().map(|error| format!("invalid label {name}: {error}"))
+        let single_label = Labels::from([(name.to_owned(), labels.get(name)?.clone())]);
+        Balancing::from_labels(&single_label)
+            .err()
+            .map(|error| format!("invalid label {name}: {error}"))
     })
 }
 
-fn drain_fault(labels: &Labels) -> Option<String> {
+fn drain_error(labels: &Labels) -> Option<String> {
     let error = parse_drain_timeout(labels.get(DRAIN_LABEL)?).err()?;
     Some(format!("invalid label {DRAIN_LABEL}: {error}"))
 }
 
-fn rebalance_fault(spec: &ServiceSpec) -> Option<String> {
-    let why = match (spec.labels.get(REBALANCE_LABEL)?.as_str(), spec.mode) {
+fn rebalance_error(spec: &ServiceSpec) -> Option<String> {
+    let reason = match (spec.labels.get(REBALANCE_LABEL)?.as_str(), spec.mode) {
         ("off", _) => return None,
         ("auto", ServiceMode::Replicated { .. }) => format!(
             "tasks that write to the mount at {} never move, so remove the label or make the mount \
              read-only",
             quoted(&spec.task.container.writable_mount()?.target)
         ),
-        ("auto", _) => "only the tasks of a replicated service can move, so remove it".to_owned(),
+        ("auto", _) => {
+            "only the tasks of a replicated service can move, so remove the label".to_owned()
+        }
         (other, _) => format!("use auto or off, not {}", quoted(other)),
     };
-    Some(format!("invalid label {REBALANCE_LABEL}: {why}"))
+    Some(format!("invalid label {REBALANCE_LABEL}: {reason}"))
 }
 
-fn hostname_fault(name: &str, container: bool) -> Option<String> {
+fn hostname_error(name: &str, is_container: bool) -> Option<String> {
     // Templates are validated separately, by expanding them.
     if name.contains("{{") {
         return None;
     }
     // The characters of RFC 1123, plus the underscore, which many names contain anyway.
-    let known = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-    let known = |byte| if container { known(byte) } else { !byte.is_ascii_control() };
-    let why = if name.len() > HOSTNAME_MAX {
-        format!("it has {} bytes, give at most {HOSTNAME_MAX}", name.len())
-    } else if name.is_empty() || !name.bytes().all(known) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    let is_allowed = |byte| if is_container { is_allowed(byte) } else { !byte.is_ascii_control() };
+    let reason = if name.len() > HOSTNAME_MAX {
+        format!("it has {} bytes, but may have at most {HOSTNAME_MAX}", name.len())
+    } else if name.is_empty() || !name.bytes().all(is_allowed) {
         "use letters, digits, `-`, `_` and `.`".to_owned()
     } else {
         return None;
     };
-    Some(format!("invalid host name {}: {why}", quoted(name)))
+    Some(format!("invalid host name {}: {reason}", quoted(name)))
 }
 
-fn limits_fault(limits: &Limits) -> Option<String> {
+fn limits_error(limits: &Limits) -> Option<String> {
     let cpus = limits.amount.nano_cpus / 1_000_000_000;
     if limits.pids > PIDS_MAX {
         let pids = limits.pids;
-        return Some(format!("invalid limit of {pids} processes: give at most {PIDS_MAX}"));
+        return Some(format!("invalid limit of {pids} processes: must be at most {PIDS_MAX}"));
     }
-    (cpus >= CPUS_MAX).then(|| format!("invalid limit of {cpus} CPUs: give less than {CPUS_MAX}"))
+    (cpus >= CPUS_MAX)
+        .then(|| format!("invalid limit of {cpus} CPUs: must be less than {CPUS_MAX}"))
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `task_error`")]
+#[must_use]
+pub fn task_fault(task: &TaskSpec) -> Option<String> {
+    task_error(task)
 }
 
 #[cfg(test)]
@@ -309,18 +318,18 @@ mod tests {
     }
 
     #[test]
-    fn programs_of_the_host_may_have_what_the_kernel_takes() {
-        let may = |change: fn(&mut TaskSpec)| {
+    fn host_programs_accept_any_value_that_the_kernel_accepts() {
+        let create_process = |change: fn(&mut TaskSpec)| {
             create(|task| {
                 task.runtime = Runtime::Process;
                 change(task);
             })
         };
-        assert_eq!(may(|t| t.dir = Some("srv".into())), Ok(()));
-        assert_eq!(may(|t| t.env = vec![String::new()]), Ok(()));
-        assert_eq!(may(|t| t.hostname = Some("büro 1".into())), Ok(()));
-        assert!(may(|t| t.hostname = Some("a\nb".into())).is_err());
-        assert!(may(|t| t.env = vec!["=x".into()]).is_err());
+        assert_eq!(create_process(|t| t.dir = Some("srv".into())), Ok(()));
+        assert_eq!(create_process(|t| t.env = vec![String::new()]), Ok(()));
+        assert_eq!(create_process(|t| t.hostname = Some("büro 1".into())), Ok(()));
+        assert!(create_process(|t| t.hostname = Some("a\nb".into())).is_err());
+        assert!(create_process(|t| t.env = vec!["=x".into()]).is_err());
     }
 
     #[test]
@@ -360,20 +369,20 @@ mod tests {
     #[test]
     fn a_bad_balancing_label_may_stay_but_hides_no_other() {
         let mut bench = Bench::with_nodes(1);
-        let with = |algorithm: &str, weights: &str, replicas| {
+        let spec_with = |algorithm: &str, weights: &str, replicas| {
             let labels = [(ALGORITHM_LABEL, algorithm), (WEIGHT_LABEL, weights)];
             let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
             ServiceSpec { labels, ..service("old", replicas, &[]) }
         };
-        let id = bench.create_service(1, with("nginx", "1", 1));
+        let id = bench.create_service(1, spec_with("nginx", "1", 1));
         let check = |spec| {
             let (version, spec) = (bench.version(id), Box::new(spec));
             Command::UpdateService { id, version, spec }.check(&bench.store)
         };
-        assert_eq!(check(with("nginx", "1", 3)), Ok(()));
-        assert_eq!(check(with("wrr", "old.1=3", 1)), Ok(()));
-        assert!(check(with("traefik", "1", 1)).is_err());
-        assert!(check(with("nginx", "0", 1)).is_err());
+        assert_eq!(check(spec_with("nginx", "1", 3)), Ok(()));
+        assert_eq!(check(spec_with("wrr", "old.1=3", 1)), Ok(()));
+        assert!(check(spec_with("traefik", "1", 1)).is_err());
+        assert!(check(spec_with("nginx", "0", 1)).is_err());
     }
 
     #[test]
@@ -383,17 +392,21 @@ mod tests {
             (AFFINITY_TIMEOUT_LABEL, "1m", "0s"),
             (PREFER_LABEL, "label:zone", "zone"),
         ] {
-            let said = |value: &str| {
+            let message = |value: &str| {
                 let labels = Labels::from([(name.to_owned(), value.to_owned())]);
-                faults(&ServiceSpec { labels, ..service("web", 1, &[]) }).join("|")
+                errors(&ServiceSpec { labels, ..service("web", 1, &[]) }).join("|")
             };
-            assert_eq!(said(good), "");
-            assert!(said(bad).starts_with(&format!("invalid label {name}: ")), "{}", said(bad));
+            assert_eq!(message(good), "");
+            assert!(
+                message(bad).starts_with(&format!("invalid label {name}: ")),
+                "{}",
+                message(bad)
+            );
         }
     }
 
     #[test]
-    fn a_service_with_too_many_ports_loses_them_step_by_step() {
+    fn a_service_with_too_many_ports_can_shed_them_gradually() {
         let mut bench = Bench::with_nodes(1);
         let with_ports = |count: u16| {
             let ports = (10_000..10_000 + count).map(port).collect();

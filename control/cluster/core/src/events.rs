@@ -98,13 +98,13 @@ pub type Number = u64;
 
 /// The last observed state of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Seen {
+struct ObjectState {
     kind: EventKind,
     version: Revision,
     /// The attributes that identify the object.
-    about: Labels,
+    identity: Labels,
     /// The attributes whose changes are reported.
-    now: BTreeMap<&'static str, String>,
+    fields: BTreeMap<&'static str, String>,
 }
 
 /// The number of requested events that have already been dropped from the history.
@@ -116,49 +116,49 @@ pub struct Forgotten(pub u64);
 pub struct EventLog {
     /// The store's revision at the last poll.
     polled: Option<Revision>,
-    seen: BTreeMap<ObjectId, Seen>,
+    seen: BTreeMap<ObjectId, ObjectState>,
     events: VecDeque<Arc<Event>>,
     /// The number of the next event.
     next: Number,
-    most: usize,
+    capacity: usize,
 }
 
 impl EventLog {
-    /// A history that keeps at most `most` events.
+    /// A history that keeps at most `capacity` events.
     #[must_use]
-    pub fn keeping(most: usize) -> Self {
-        Self { polled: None, seen: BTreeMap::new(), events: VecDeque::new(), next: 0, most }
+    pub fn with_capacity(capacity: usize) -> Self {
+        Self { polled: None, seen: BTreeMap::new(), events: VecDeque::new(), next: 0, capacity }
     }
 
     /// Polls the store and records what changed since the last poll. Returns the number of the next
     /// event.
-    pub fn look(&mut self, store: &Store, now_ms: u64) -> Number {
+    pub fn poll(&mut self, store: &Store, now_ms: u64) -> Number {
         let polled = self.polled.replace(store.revision);
         let changes = polled
             .and_then(|revision| store.changes(revision))
             .unwrap_or_else(|| store.objects().chain(self.seen.keys().copied()).collect());
-        let mut fresh: Vec<Event> =
+        let mut events: Vec<Event> =
             changes.into_iter().filter_map(|id| self.compare(store, id, now_ms)).collect();
         // The first poll only establishes the baseline.
         if polled.is_some() {
-            fresh.sort_by_key(|event| event.at_ms);
-            self.tell(fresh);
+            events.sort_by_key(|event| event.at_ms);
+            self.append(events);
         }
         self.next
     }
 
     /// Appends events. Returns the number of the next event.
-    pub fn tell(&mut self, events: Vec<Event>) -> Number {
+    pub fn append(&mut self, events: Vec<Event>) -> Number {
         self.next += events.len() as u64;
         self.events.extend(events.into_iter().map(Arc::new));
-        let excess = self.events.len().saturating_sub(self.most);
+        let excess = self.events.len().saturating_sub(self.capacity);
         self.events.drain(..excess);
         self.next
     }
 
     /// The event for an object's change since it was last seen, if any.
     fn compare(&mut self, store: &Store, id: ObjectId, now_ms: u64) -> Option<Event> {
-        let object: Option<&dyn Observed> = match id {
+        let object: Option<&dyn EventSource> = match id {
             ObjectId::Node(id) => store.nodes.get(&id).map(|n| n as _),
             ObjectId::Network(id) => store.networks.get(&id).map(|n| n as _),
             ObjectId::Service(id) => store.services.get(&id).map(|s| s as _),
@@ -167,7 +167,7 @@ impl EventLog {
             ObjectId::Attachment(_) => None,
         };
         let Some(object) = object else {
-            let Seen { kind, about: attributes, .. } = self.seen.remove(&id)?;
+            let ObjectState { kind, identity: attributes, .. } = self.seen.remove(&id)?;
             let (action, id) = (Action::Remove, id.to_string());
             return Some(Event { at_ms: now_ms, kind, action, id, attributes });
         };
@@ -179,21 +179,21 @@ impl EventLog {
         if self.seen.get(&id).is_some_and(|before| before.version == meta.version) {
             return None;
         }
-        let (about, now) = (object.about(), object.now());
-        let after = Seen { kind, version: meta.version, about, now };
-        let mut attributes = after.about.clone();
+        let (identity, fields) = (object.identity(), object.fields());
+        let after = ObjectState { kind, version: meta.version, identity, fields };
+        let mut attributes = after.identity.clone();
         let Some(before) = self.seen.insert(id, after.clone()) else {
             return event(meta.created_ms, Action::Create, attributes);
         };
         // Many writes to a task change nothing that events report.
-        if kind == EventKind::Task && before.now == after.now {
+        if kind == EventKind::Task && before.fields == after.fields {
             return None;
         }
-        for (what, new) in after.now {
-            let old = before.now.get(what).cloned().unwrap_or_default();
+        for (field, new) in after.fields {
+            let old = before.fields.get(field).cloned().unwrap_or_default();
             if old != new {
-                attributes.insert(format!("{what}.old"), old);
-                attributes.insert(format!("{what}.new"), new);
+                attributes.insert(format!("{field}.old"), old);
+                attributes.insert(format!("{field}.new"), new);
             }
         }
         attributes.extend(object.reason(before.version).map(|it| ("reason".to_owned(), it)));
@@ -228,11 +228,11 @@ impl EventLog {
 }
 
 /// The attributes of an object that events report.
-trait Observed {
+trait EventSource {
     fn kind(&self) -> EventKind;
     fn meta(&self) -> &Meta;
-    fn about(&self) -> Labels;
-    fn now(&self) -> BTreeMap<&'static str, String>;
+    fn identity(&self) -> Labels;
+    fn fields(&self) -> BTreeMap<&'static str, String>;
 
     /// Why the cluster itself has changed the object after this version, if it has.
     fn reason(&self, _after: Revision) -> Option<String> {
@@ -244,7 +244,7 @@ fn named(name: &str) -> Labels {
     Labels::from([("name".to_owned(), name.to_owned())])
 }
 
-impl Observed for Node {
+impl EventSource for Node {
     fn kind(&self) -> EventKind {
         EventKind::Node
     }
@@ -253,11 +253,11 @@ impl Observed for Node {
         &self.meta
     }
 
-    fn about(&self) -> Labels {
+    fn identity(&self) -> Labels {
         named(self.name())
     }
 
-    fn now(&self) -> BTreeMap<&'static str, String> {
+    fn fields(&self) -> BTreeMap<&'static str, String> {
         BTreeMap::from([
             ("state", self.status.state.name().to_owned()),
             ("availability", self.spec.availability.name().to_owned()),
@@ -266,7 +266,7 @@ impl Observed for Node {
     }
 }
 
-impl Observed for Network {
+impl EventSource for Network {
     fn kind(&self) -> EventKind {
         EventKind::Network
     }
@@ -275,18 +275,18 @@ impl Observed for Network {
         &self.meta
     }
 
-    fn about(&self) -> Labels {
+    fn identity(&self) -> Labels {
         named(&self.spec.name)
     }
 
-    fn now(&self) -> BTreeMap<&'static str, String> {
+    fn fields(&self) -> BTreeMap<&'static str, String> {
         let subnets: Vec<String> = self.subnets().map(|subnet| subnet.range.to_string()).collect();
         let rotated = self.rotated.map(|revision| ("rotated", revision.to_string()));
         rotated.into_iter().chain([("subnets", subnets.join(","))]).collect()
     }
 }
 
-impl Observed for Service {
+impl EventSource for Service {
     fn kind(&self) -> EventKind {
         EventKind::Service
     }
@@ -295,19 +295,19 @@ impl Observed for Service {
         &self.meta
     }
 
-    fn about(&self) -> Labels {
+    fn identity(&self) -> Labels {
         named(&self.spec.name)
     }
 
-    fn now(&self) -> BTreeMap<&'static str, String> {
-        let mut now = BTreeMap::from([("image", self.spec.task.image.clone())]);
+    fn fields(&self) -> BTreeMap<&'static str, String> {
+        let mut fields = BTreeMap::from([("image", self.spec.task.image.clone())]);
         if let ServiceMode::Replicated { replicas } = self.spec.mode {
-            now.insert("replicas", replicas.to_string());
+            fields.insert("replicas", replicas.to_string());
         }
         if let Some(update) = &self.update {
-            now.insert("updatestate", update.state.name().to_owned());
+            fields.insert("updatestate", update.state.name().to_owned());
         }
-        now
+        fields
     }
 
     fn reason(&self, after: Revision) -> Option<String> {
@@ -316,7 +316,7 @@ impl Observed for Service {
     }
 }
 
-impl Observed for Secret {
+impl EventSource for Secret {
     fn kind(&self) -> EventKind {
         match self.kind {
             SecretKind::Secret => EventKind::Secret,
@@ -328,16 +328,16 @@ impl Observed for Secret {
         &self.meta
     }
 
-    fn about(&self) -> Labels {
+    fn identity(&self) -> Labels {
         named(&self.spec.name)
     }
 
-    fn now(&self) -> BTreeMap<&'static str, String> {
+    fn fields(&self) -> BTreeMap<&'static str, String> {
         BTreeMap::new()
     }
 }
 
-impl Observed for Task {
+impl EventSource for Task {
     fn kind(&self) -> EventKind {
         EventKind::Task
     }
@@ -346,16 +346,16 @@ impl Observed for Task {
         &self.meta
     }
 
-    fn about(&self) -> Labels {
-        let mut about = named(&self.name());
-        about.insert("service".to_owned(), self.service_name.clone());
-        about.extend(self.node.map(|node| ("node".to_owned(), node.to_string())));
-        let end = self.status.exit_code.map(|code| ("exitCode".to_owned(), code.to_string()));
-        about.extend(end);
-        about
+    fn identity(&self) -> Labels {
+        let mut identity = named(&self.name());
+        identity.insert("service".to_owned(), self.service_name.clone());
+        identity.extend(self.node.map(|node| ("node".to_owned(), node.to_string())));
+        let exit_code = self.status.exit_code.map(|code| ("exitCode".to_owned(), code.to_string()));
+        identity.extend(exit_code);
+        identity
     }
 
-    fn now(&self) -> BTreeMap<&'static str, String> {
+    fn fields(&self) -> BTreeMap<&'static str, String> {
         BTreeMap::from([
             ("state", self.status.state.name().to_owned()),
             ("desired", self.desired.name().to_owned()),
@@ -391,16 +391,16 @@ mod tests {
     #[test]
     fn only_changes_after_the_first_poll_are_events() {
         let mut bench = Bench::with_nodes(2);
-        let mut log = EventLog::keeping(100);
-        assert_eq!(log.look(&bench.store, 0), 0, "the first look");
+        let mut log = EventLog::with_capacity(100);
+        assert_eq!(log.poll(&bench.store, 0), 0, "the first poll");
         let net = bench.create_network(1, network("app", None));
         let web = bench.create_service(1, service("web", 1, &[net]));
-        let next = log.look(&bench.store, 0);
+        let next = log.poll(&bench.store, 0);
         assert_eq!(lines(&log, 0), ["network create name=app", "service create name=web"]);
-        assert_eq!(log.look(&bench.store, 0), next, "nothing changed");
+        assert_eq!(log.poll(&bench.store, 0), next, "nothing changed");
 
         bench.node_state(2, NodeState::Down);
-        log.look(&bench.store, 0);
+        log.poll(&bench.store, 0);
         assert_eq!(lines(&log, next), ["node update name=n2 state.new=down"]);
         let next = log.next();
         bench
@@ -409,8 +409,8 @@ mod tests {
             })
             .unwrap();
         bench.apply(Command::RemoveService { id: web }).unwrap();
-        log.look(&bench.store, 7);
-        assert_eq!(lines(&log, next), ["service remove name=web"], "it came and went in between");
+        log.poll(&bench.store, 7);
+        assert_eq!(lines(&log, next), ["service remove name=web"], "the update was never observed");
         assert_eq!(log.from(next).unwrap()[0].at_ms, 7);
     }
 
@@ -420,19 +420,19 @@ mod tests {
         let with_encryption =
             mesh_types::spec::NetworkSpec { encrypted: true, ..network("app", None) };
         bench.create_network(1, with_encryption);
-        let mut log = EventLog::keeping(100);
-        let next = log.look(&bench.store, 0);
+        let mut log = EventLog::with_capacity(100);
+        let next = log.poll(&bench.store, 0);
         bench.apply(Command::RotateKeys { network: None }).unwrap();
-        log.look(&bench.store, 0);
-        let news = format!("network update name=app rotated.new={}", bench.store.revision);
-        assert_eq!(lines(&log, next), [news]);
+        log.poll(&bench.store, 0);
+        let expected = format!("network update name=app rotated.new={}", bench.store.revision);
+        assert_eq!(lines(&log, next), [expected]);
     }
 
     #[test]
     fn events_of_secrets_omit_the_data() {
         let mut bench = Bench::with_nodes(1);
-        let mut log = EventLog::keeping(100);
-        log.look(&bench.store, 0);
+        let mut log = EventLog::with_capacity(100);
+        log.poll(&bench.store, 0);
         let (id, kind) = (mesh_types::SecretId::from_bits(1), SecretKind::Secret);
         let (labels, data) = (Labels::new(), b"hunter2".to_vec().into());
         let spec = crate::model::SecretSpec {
@@ -444,9 +444,9 @@ mod tests {
             template_options: Labels::new(),
         };
         bench.apply(Command::CreatePayload { id, kind, spec }).unwrap();
-        log.look(&bench.store, 0);
+        log.poll(&bench.store, 0);
         bench.apply(Command::RemovePayload { id }).unwrap();
-        log.look(&bench.store, 0);
+        log.poll(&bench.store, 0);
         assert_eq!(lines(&log, 0), ["secret create name=key", "secret remove name=key"]);
         assert!(!format!("{:?}", log.from(0)).contains("hunter2"));
     }
@@ -454,13 +454,13 @@ mod tests {
     #[test]
     fn task_state_changes_are_events() {
         let mut bench = Bench::with_nodes(1);
-        let mut log = EventLog::keeping(100);
-        log.look(&bench.store, 0);
+        let mut log = EventLog::with_capacity(100);
+        log.poll(&bench.store, 0);
         let web = bench.create_service(1, service("web", 1, &[]));
         bench.settle();
-        let next = log.look(&bench.store, 0);
+        let next = log.poll(&bench.store, 0);
         bench.report(bench.live(web)[0].id, TaskState::Failed);
-        log.look(&bench.store, 0);
+        log.poll(&bench.store, 0);
         let event = log.from(next).unwrap()[0].clone();
         assert_eq!((event.kind, event.action), (EventKind::Task, Action::Update));
         assert_eq!(event.attributes["state.old"], "assigned");
@@ -469,27 +469,27 @@ mod tests {
     }
 
     #[test]
-    fn an_unchanged_task_state_is_no_event() {
+    fn an_unchanged_task_state_produces_no_event() {
         let mut bench = Bench::with_nodes(1);
         let web = bench.create_service(1, service("web", 1, &[]));
         bench.run();
         let task = bench.live(web)[0].clone();
-        let mut log = EventLog::keeping(100);
-        let next = log.look(&bench.store, 0);
+        let mut log = EventLog::with_capacity(100);
+        let next = log.poll(&bench.store, 0);
         bench.now_ms += 1;
         bench.report(task.id, task.status.state);
         assert_ne!(bench.store.tasks[&task.id].meta.version, task.meta.version, "it was written");
-        assert_eq!(log.look(&bench.store, 0), next);
+        assert_eq!(log.poll(&bench.store, 0), next);
     }
 
     #[test]
     fn the_history_is_bounded_and_reports_dropped_events() {
         let mut bench = Bench::with_nodes(1);
-        let mut log = EventLog::keeping(3);
-        log.look(&bench.store, 0);
+        let mut log = EventLog::with_capacity(3);
+        log.poll(&bench.store, 0);
         for number in 0..5 {
             bench.create_network(number + 1, network(&format!("n{number}"), None));
-            log.look(&bench.store, 0);
+            log.poll(&bench.store, 0);
         }
         assert_eq!((log.oldest(), log.next()), (2, 5));
         assert_eq!(log.from(0), Err(Forgotten(2)));

@@ -9,7 +9,7 @@ use mesh_types::{
     NetworkId, NodeId, Protocol, Revision, ServiceId, TaskId,
     container::{Mount, MountSource},
     record::{RecordSet, Scope},
-    resources::Stock,
+    resources::ResourceSet,
     spec::{
         EndpointMode, NetworkAttachment, NetworkSpec, PortSpec, RestartPolicy, Runtime,
         ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy,
@@ -30,8 +30,8 @@ use crate::{
 };
 
 /// The resources of each test node.
-pub(crate) const NODE_CAPACITY: Stock =
-    Stock { nano_cpus: 4_000_000_000, memory_bytes: 8 << 30, generic: BTreeMap::new() };
+pub(crate) const NODE_CAPACITY: ResourceSet =
+    ResourceSet { nano_cpus: 4_000_000_000, memory_bytes: 8 << 30, generic: BTreeMap::new() };
 
 pub(crate) fn node_id(number: u128) -> NodeId {
     NodeId::from_bits(number)
@@ -121,7 +121,7 @@ pub(crate) fn port(published: u16) -> PortSpec {
 }
 
 /// The state that a task's node is told to reach.
-pub(crate) fn told(task: &Task) -> TaskState {
+pub(crate) fn target_state(task: &Task) -> TaskState {
     match task.stop {
         Stop::Draining { .. } => TaskState::Running,
         Stop::No | Stop::Released => task.desired.min(TaskState::Shutdown),
@@ -153,7 +153,7 @@ pub(crate) struct Bench {
     pub(crate) now_ms: u64,
     pub(crate) memory: LeaderMemory,
     /// Turns off the automatic acknowledgements of nodes.
-    pub(crate) mute: bool,
+    pub(crate) manual_acks: bool,
     ids: u128,
 }
 
@@ -188,13 +188,15 @@ impl Bench {
         let mut bench = Self::with_spec(count, spec);
         bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
         for number in 1..=count {
-            bench.describe(number, |about| (about.level, about.ipv6) = (Level::OWN, true));
+            bench.describe(number, |description| {
+                (description.level, description.ipv6) = (Level::OWN, true)
+            });
         }
         bench
     }
 
     pub(crate) fn node_level(&mut self, number: u8, level: Level) {
-        self.describe(number, |about| about.level = level);
+        self.describe(number, |description| description.level = level);
     }
 
     pub(crate) fn describe(&mut self, number: u8, change: impl FnOnce(&mut NodeDescription)) {
@@ -262,7 +264,7 @@ impl Bench {
 
     /// Runs one round. Returns whether it proposed anything, and the next wake-up time.
     pub(crate) fn round(&mut self) -> (bool, Option<u64>) {
-        if !self.mute {
+        if !self.manual_acks {
             let all = self.store.nodes.keys();
             self.memory.acked = all.map(|node| (*node, self.store.revision)).collect();
         }
@@ -271,11 +273,12 @@ impl Bench {
             // Scramble the ids, because real ids are not sequential.
             ids.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)
         };
-        let (mut afresh, mut same) = (self.memory.without_cache(), self.ids);
-        let expected = decide(&self.store, &mut afresh, self.now_ms, &mut || fresh(&mut same));
+        let (mut uncached, mut same_ids) = (self.memory.without_cache(), self.ids);
+        let expected =
+            decide(&self.store, &mut uncached, self.now_ms, &mut || fresh(&mut same_ids));
         let ids = &mut self.ids;
         let decision = decide(&self.store, &mut self.memory, self.now_ms, &mut || fresh(ids));
-        assert_eq!(decision, expected, "a look at everything finds something else");
+        assert_eq!(decision, expected, "a full scan gives a different decision");
         let busy = !decision.commands.is_empty();
         for command in decision.commands {
             self.apply(command).unwrap();
@@ -292,7 +295,7 @@ impl Bench {
             }
         }
         let last = decide(&self.store, &mut self.memory, self.now_ms, &mut || 0);
-        panic!("decide does not come to rest: {last:?}");
+        panic!("decide does not converge: {last:?}");
     }
 
     pub(crate) fn report(&mut self, task: TaskId, state: TaskState) {
@@ -314,7 +317,7 @@ impl Bench {
                 .filter(|task| !task.status.state.is_final())
                 .filter(|task| !self.is_daemon_silent(task))
                 .filter_map(|task| {
-                    let goal = told(task);
+                    let goal = target_state(task);
                     (task.status.state < goal).then_some((task.id, goal))
                 })
                 .collect();
@@ -325,7 +328,7 @@ impl Bench {
                 self.report(task, state);
             }
         }
-        panic!("the cluster does not come to rest");
+        panic!("the cluster does not converge");
     }
 
     /// Whether a task's node cannot receive commands now.

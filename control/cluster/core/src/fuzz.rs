@@ -36,7 +36,7 @@ pub fn examples() -> Vec<Vec<Command>> {
 /// no trace, and that the leader's resulting commands are never rejected.
 pub fn commands(commands: impl IntoIterator<Item = Command>) {
     let mut bench = Bench::with_nodes(2);
-    bench.mute = true;
+    bench.manual_acks = true;
     for command in commands {
         let _ = bench.apply(command);
         bench.now_ms += 1_000;

@@ -10,9 +10,11 @@
 //! that it examines.
 //!
 //! The modules form layers, and each imports only from those before it: [`mod@places`] and
-//! [`placement`], [`succession`], [`room`], [`work_queue`], [`memory`], [`view`], [`restart`], then
-//! the loops.
+//! [`placement`], [`succession`], [`capacity`], [`work_queue`], [`memory`], [`round`], [`restart`],
+//! then the loops.
 
+mod capacity;
+mod explain;
 mod global;
 mod job;
 mod memory;
@@ -22,13 +24,11 @@ mod reaper;
 mod rebalance;
 mod replicated;
 mod restart;
-mod room;
+mod round;
 mod scheduler;
 mod stop;
 mod succession;
 mod update;
-mod view;
-mod why;
 mod work_queue;
 
 use std::collections::BTreeMap;
@@ -36,16 +36,16 @@ use std::collections::BTreeMap;
 use mesh_types::{ServiceId, spec::ServiceMode, task::TaskState};
 
 pub use self::{
+    explain::{Fit, why},
     job::JobProgress,
     memory::LeaderMemory,
     rebalance::{Immovable, plan_moves},
     restart::attempts_spent,
     succession::{awaited_node, replacement_deferred},
-    why::{Fit, why},
 };
 use self::{
     places::{Places, places},
-    view::Round,
+    round::Round,
 };
 pub(crate) use self::{scheduler::easiest_to_fix, succession::node_of_unstopped_writer};
 use crate::{
@@ -65,45 +65,45 @@ pub struct Decision {
 }
 
 /// Runs one round. It is level-triggered: call it on every change of the store and at `wake_at_ms`.
-/// It returns no commands if nothing is left to do. `fresh` generates ids.
+/// It returns no commands if nothing is left to do. `new_id` generates ids.
 pub fn decide(
     store: &Store,
     memory: &mut LeaderMemory,
     now_ms: u64,
-    fresh: &mut dyn FnMut() -> u128,
+    new_id: &mut dyn FnMut() -> u128,
 ) -> Decision {
-    let acked = view::acked(store, memory);
+    let acked = round::acked(store, memory);
     let due = memory.work_queue.due(store, now_ms, acked).into_iter();
     let all: BTreeMap<ServiceId, Places<'_>> = due.map(|id| (id, places(store, id))).collect();
-    let mut round = Round::new(store, &all, memory, now_ms, fresh);
+    let mut round = Round::new(store, &all, memory, now_ms, new_id);
     stop::plan(&mut round, &all);
-    for (id, of_service) in &all {
+    for (id, places) in &all {
         let Some(service) = store.services.get(id) else { continue };
         round.select_service(*id);
         job::follow_schedule(&mut round, service);
         match service.spec.mode {
             _ if service.job.is_some_and(|run| run.waits) => {
-                job::retire(&mut round, service, of_service)
+                job::retire(&mut round, service, places)
             }
             ServiceMode::Replicated { replicas } => {
-                replicated::plan(&mut round, service, of_service, replicas);
-                rebalance::advance(&mut round, service, of_service);
+                replicated::plan(&mut round, service, places, replicas);
+                rebalance::advance(&mut round, service, places);
             }
-            ServiceMode::Global => global::plan(&mut round, service, of_service),
+            ServiceMode::Global => global::plan(&mut round, service, places),
             ServiceMode::ReplicatedJob { max_concurrent, completions } => {
-                job::replicated(&mut round, service, of_service, max_concurrent, completions);
+                job::replicated(&mut round, service, places, max_concurrent, completions);
             }
-            ServiceMode::GlobalJob => job::global(&mut round, service, of_service),
+            ServiceMode::GlobalJob => job::global(&mut round, service, places),
         }
-        for tasks in of_service.values() {
+        for tasks in places.values() {
             restart::release(&mut round, tasks);
         }
     }
     allocate(&mut round, &all);
     scheduler::plan(&mut round, &all);
     reaper::plan(&mut round, &all);
-    let (mut commands, found) = round.finish();
-    memory.work_queue.settle(all.into_keys(), found);
+    let (mut commands, follow_ups) = round.finish();
+    memory.work_queue.settle(all.into_keys(), follow_ups);
     let (steps, keys_wake_ms) = store.key_steps(now_ms);
     commands.extend(steps);
     let (plans, plans_wake_ms) = rebalance::start_due(store, now_ms);
@@ -120,10 +120,10 @@ fn allocate(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>) {
     let store = round.store;
     for (service, places) in all {
         round.select_service(*service);
-        let waits = |task: &&&Task| {
+        let is_waiting = |task: &&&Task| {
             task.status.state <= TaskState::Pending && task.desired <= TaskState::Running
         };
-        for task in places.values().flatten().filter(waits) {
+        for task in places.values().flatten().filter(is_waiting) {
             // Any released lease may unblock this task.
             round.requeue();
             if task.status.state == TaskState::New

@@ -1,10 +1,11 @@
-//! The cluster's level: how much of the model every manager understands.
+//! The cluster's level: a version number for the set of features that every manager supports.
 //!
-//! During an upgrade, managers of several versions apply the same log. A manager stops at an
-//! unknown command or value. It silently drops an unknown field, and from then on its store
-//! diverges. So a new feature is written to the log only once all managers understand it.
-//! [`Store::level`] records what they all understand. The leader raises the level automatically
-//! once every manager has reported a higher one ([`next`]). The level never decreases.
+//! During an upgrade, managers of several versions apply the same log. An older manager halts at a
+//! command or enum value that it does not know. Worse, it silently drops an unknown field, so that
+//! its store diverges from the others. So a new feature is written to the log only once all
+//! managers understand it. [`Store::level`] records what they all understand. The leader raises the
+//! level automatically once every manager has reported a higher one ([`next`]). The level never
+//! decreases.
 //!
 //! # Adding a field, a command or a value
 //!
@@ -14,9 +15,9 @@
 //!    behaviour must not need a value that an older version cannot represent.
 //! 3. Declare here which level the feature needs. [`TaskSpec`] and the other specs are destructured
 //!    below, so a new field does not compile until it is handled. For a task's `mounts` the line
-//!    would be `(!mounts.is_empty()).then_some(Need(Level(2), "--mount"))`. Fields that nodes
-//!    report are handled in `lower`. (The compiler does not catch a new *value* of an enum that has
-//!    no `match` here.)
+//!    would be `(!mounts.is_empty()).then_some(Requirement(Level(2), "--mount"))`. Fields that
+//!    nodes report are handled in `downgrade`. (The compiler does not catch a new *value* of an
+//!    enum that has no `match` here.)
 //! 4. If [`Store::apply`] is to handle an existing command differently, check [`Store::level`]
 //!    first: all managers must switch at the same log entry.
 //!
@@ -54,10 +55,10 @@ use crate::{
         AttachmentSpec, ClusterSpec, InertSettings, Node, NodeDescription, NodeSpec, NodeState,
         NodeStatus, Role,
     },
-    store::{Store, rebalances_itself},
+    store::{Store, auto_rebalances},
 };
 
-/// How much of the model a version understands, or a cluster may use.
+/// A numbered set of features, which a release supports or a cluster may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Level(u8);
@@ -65,7 +66,7 @@ pub struct Level(u8);
 impl Level {
     /// The level of versions that predate levels. A node that reports no level has this level.
     pub const FIRST: Self = Self(1);
-    /// What this version understands. Release b079404 has level 1, and 3d94782 has level 2.
+    /// The level of this build. Release b079404 has level 1, and 3d94782 has level 2.
     pub const OWN: Self = Self(3);
 
     #[must_use]
@@ -73,8 +74,8 @@ impl Level {
         self.0
     }
 
-    /// Whether the log has the causes of tasks. A new [`mesh_types::Cause`] needs a level of its
-    /// own: older managers would store it as `Other`.
+    /// Whether task statuses in the log carry a cause. A new [`mesh_types::Cause`] needs a level of
+    /// its own: older managers would store it as `Other`.
     pub(crate) fn has_causes(self) -> bool {
         self >= Self(3)
     }
@@ -99,18 +100,20 @@ impl Level {
         self >= Self(3)
     }
 
-    /// Whether ports may be bound to addresses and links. An older node would answer everywhere.
+    /// Whether ports may be bound to addresses and links. An older node would publish them on all
+    /// addresses.
     pub(crate) fn has_bindings(self) -> bool {
         self >= Self(3)
     }
 
-    /// Whether network policy is enforced. An older node would leave its tasks open.
+    /// Whether network policy is enforced. An older node would leave its tasks unprotected.
     pub(crate) fn has_policy(self) -> bool {
         self >= Self(3)
     }
 
-    /// Removes the records and tombstones that a node of this level could not read. A node can be
-    /// downgraded in place, and a tombstone outlives the last use of a feature.
+    /// Removes the records and tombstones that a node of this level could not read. An old node
+    /// could otherwise receive them: it may have been downgraded in place, or may have joined after
+    /// a feature's last use but before the tombstones expired.
     #[must_use]
     pub fn fit_delta(self, mut delta: Delta) -> Delta {
         if !self.has_policy() {
@@ -136,7 +139,7 @@ impl Level {
     }
 
     /// Whether a task's gateway interface can be `eth0`. An older node would not add the
-    /// alternative name `gw0`, and would tell its hooks the wrong name.
+    /// alternative name `gw0`, and would pass the wrong name to its hooks.
     pub(crate) fn renames_gateways(self) -> bool {
         self >= Self(3)
     }
@@ -165,10 +168,11 @@ impl fmt::Display for Level {
     }
 }
 
-/// The level that the cluster can be raised to. `members` are raft's voters and learners, each with
-/// the level that it reported to this leader, because an earlier leader's information may be stale.
-/// Returns `None` if the level stays, which includes the time while a manager has yet to join or
-/// leave raft.
+/// The level that the cluster can be raised to, if any. The level is not raised while a manager has
+/// yet to join or leave raft.
+///
+/// `members` maps raft's voters and learners to the levels that they reported to this leader.
+/// Levels reported to an earlier leader are not used, because they may be stale.
 #[must_use]
 pub fn next(store: &Store, members: &BTreeMap<NodeNumber, Level>) -> Option<Level> {
     let managers = store.nodes.values().filter(|node| node.spec.role == Role::Manager);
@@ -179,7 +183,7 @@ pub fn next(store: &Store, members: &BTreeMap<NodeNumber, Level>) -> Option<Leve
 
 /// A feature that not every version knows: the level that introduced it, and its name for users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Need(Level, &'static str);
+struct Requirement(Level, &'static str);
 
 impl Command {
     /// Adapts the command to what may be written at `level`. Newer fields are removed from nodes'
@@ -189,16 +193,19 @@ impl Command {
     /// A user requested a feature of a higher level.
     pub fn fit(mut self, level: Level) -> Result<Self, Rejection> {
         match &mut self {
-            Self::Init(init) => init.first.description.lower(level),
+            Self::Init(init) => init.first.description.downgrade(level),
             // A node behind NAT cannot work without its private addresses, so it is refused below.
             Self::AddNode(new) if new.description.nat.is_some() && !level.has_nat() => {}
             Self::AddNode(new) | Self::RedeemJoinToken { node: new, .. } => {
-                new.description.lower(level);
+                new.description.downgrade(level);
             }
             Self::ReportNodes(reports) => {
                 for report in reports {
-                    report.description.iter_mut().for_each(|said| said.lower(level));
-                    report.status.iter_mut().for_each(|status| status.lower(level));
+                    report
+                        .description
+                        .iter_mut()
+                        .for_each(|description| description.downgrade(level));
+                    report.status.iter_mut().for_each(|status| status.downgrade(level));
                 }
             }
             Self::ReportTasks { statuses, .. } => {
@@ -215,47 +222,51 @@ impl Command {
                     }
                 }
             }
-            // Older managers accept and drop these, so they are not refused during an upgrade.
+            // Older managers accept and discard these settings, so do the same instead of failing.
             Self::UpdateCluster { spec, .. } if level < Level(3) => {
                 spec.inert = InertSettings::default();
             }
-            // At these levels no port answers on IPv6, so `0.0.0.0` has no effect. Other bindings
-            // are refused below.
+            // At these levels ports answer only on IPv4, so a binding to `0.0.0.0` is redundant and
+            // can be dropped. Other bindings are refused below.
             Self::Attach { spec, .. } if level < Level(3) && !spec.bindings().needs_support() => {
                 spec.interfaces.iter_mut().for_each(|interface| interface.bindings.0.clear());
             }
             Self::CreatePayload { spec, .. } if level < Level(3) => spec.template_options.clear(),
             _ => {}
         }
-        match self.need().filter(|Need(needed, _)| *needed > level) {
+        match self.requirement().filter(|Requirement(needed, _)| *needed > level) {
             None => Ok(self),
-            Some(Need(needed, what)) => Err(Rejection::Precondition(format!(
-                "{what}: not every manager understands this yet (the cluster is at level {level}, \
-                 and this came with {needed}). Upgrade meshd on all managers, and remove those \
-                 that are gone for good; the leader's log names the older ones. \
-                 See /usr/share/doc/mesh/docs/install.md#upgrade"
+            Some(Requirement(needed, feature)) => Err(Rejection::Precondition(format!(
+                "{feature}: not every manager understands this yet (the cluster is at level \
+                 {level}, and this needs level {needed}). Upgrade meshd on all managers, and \
+                 remove any that are permanently down; the leader's log names the outdated \
+                 managers. See /usr/share/doc/mesh/docs/install.md#upgrade"
             ))),
         }
     }
 
-    fn need(&self) -> Option<Need> {
+    fn requirement(&self) -> Option<Requirement> {
         match self {
             Self::CreateService { spec, .. } | Self::UpdateService { spec, .. } => service(spec),
             Self::CreateNetwork { spec, .. } => network(spec),
             Self::UpdateNode { spec, .. } => node(spec),
             Self::UpdateCluster { spec, .. } => cluster(spec),
-            Self::Autoscale { .. } => Some(Need(Level(3), "autoscaling")),
-            Self::Rebalance { .. } => Some(Need(Level(3), "rebalancing")),
+            Self::Autoscale { .. } => Some(Requirement(Level(3), "autoscaling")),
+            Self::Rebalance { .. } => Some(Requirement(Level(3), "rebalancing")),
             Self::CreateJoinToken { .. }
             | Self::RedeemJoinToken { .. }
-            | Self::RevokeJoinToken { .. } => Some(Need(Level(3), "a join token that expires")),
-            Self::SetUnlockKey(_) => Some(Need(Level(2), "--autolock")),
-            Self::MoveNode { .. } => Some(Need(Level(2), "another address of a node")),
-            Self::CreatePayload { kind, .. } => Some(Need(Level(2), kind.name())),
+            | Self::RevokeJoinToken { .. } => {
+                Some(Requirement(Level(3), "a join token that expires"))
+            }
+            Self::SetUnlockKey(_) => Some(Requirement(Level(2), "--autolock")),
+            Self::MoveNode { .. } => Some(Requirement(Level(2), "another address of a node")),
+            Self::CreatePayload { kind, .. } => Some(Requirement(Level(2), kind.name())),
             Self::Attach { spec, .. } => attachment(spec),
-            Self::ChangeUser { .. } => Some(Need(Level(3), "a user")),
-            Self::Detach { .. } => Some(Need(Level(2), "an attachment")),
-            Self::AddNode(new) => new.description.nat.map(|_| Need(Level(3), "a node behind NAT")),
+            Self::ChangeUser { .. } => Some(Requirement(Level(3), "a user")),
+            Self::Detach { .. } => Some(Requirement(Level(2), "an attachment")),
+            Self::AddNode(new) => {
+                new.description.nat.map(|_| Requirement(Level(3), "a node behind NAT"))
+            }
             // The leader proposes this only once all managers understand it.
             Self::RaiseLevel(_) => None,
             Self::Init(_)
@@ -278,12 +289,12 @@ impl Command {
     }
 }
 
-fn service(spec: &ServiceSpec) -> Option<Need> {
+fn service(spec: &ServiceSpec) -> Option<Requirement> {
     let ServiceSpec {
         name: _,
         labels,
         mode,
-        task: of_task,
+        task: task_spec,
         networks: _,
         endpoint_mode: _,
         ports,
@@ -291,36 +302,38 @@ fn service(spec: &ServiceSpec) -> Option<Need> {
         rollback,
         raw: _,
     } = spec;
-    let job = mode.is_job().then_some(Need(Level(2), "a job"));
+    let job = mode.is_job().then_some(Requirement(Level(2), "a job"));
     let deadline = update.deadline.or(rollback.deadline);
-    let deadline = deadline.map(|_| Need(Level(2), "a progress deadline"));
-    // An older manager would give the nodes that it serves the default. Workers of every level
-    // apply the timeout that they receive.
-    let drain = stop::drain_timeout(labels).map(|_| Need(Level(3), "--drain-timeout"));
-    let autoscale = Autoscale::from_labels(labels).map(|_| Need(Level(3), "--autoscale"));
-    let rebalance = rebalances_itself(spec).then_some(Need(Level(3), "the label mesh.rebalance"));
-    // Bindings and policy are checked against the store, because a service may keep an older
-    // release's labels.
-    task(of_task).max(job).max(deadline).max(drain).max(autoscale).max(rebalance).max(sctp(ports))
+    let deadline = deadline.map(|_| Requirement(Level(2), "a progress deadline"));
+    // An older manager would send the default drain timeout to its nodes. Workers need no upgrade,
+    // because they apply whatever timeout they receive.
+    let drain = stop::drain_timeout(labels).map(|_| Requirement(Level(3), "--drain-timeout"));
+    let autoscale = Autoscale::from_labels(labels).map(|_| Requirement(Level(3), "--autoscale"));
+    let rebalance =
+        auto_rebalances(spec).then_some(Requirement(Level(3), "the label mesh.rebalance"));
+    // The labels for port bindings and network policy are handled by `Command::check` instead. It
+    // can see whether the service already had them under an older release.
+    task(task_spec).max(job).max(deadline).max(drain).max(autoscale).max(rebalance).max(sctp(ports))
 }
 
 pub(crate) fn uses_sctp(ports: &[PortSpec]) -> bool {
     ports.iter().any(|port| port.protocol == Protocol::Sctp)
 }
 
-fn sctp(ports: &[PortSpec]) -> Option<Need> {
-    uses_sctp(ports).then_some(Need(Level(3), "an SCTP port"))
+fn sctp(ports: &[PortSpec]) -> Option<Requirement> {
+    uses_sctp(ports).then_some(Requirement(Level(3), "an SCTP port"))
 }
 
-fn attachment(spec: &AttachmentSpec) -> Option<Need> {
+fn attachment(spec: &AttachmentSpec) -> Option<Requirement> {
     let address6 = spec.interfaces.iter().any(|interface| interface.address6.is_some());
-    let address6 = address6.then_some(Need(Level(3), "an IPv6 address"));
-    let places = spec.bindings().needs_support().then_some(Need(Level(3), "a port's hostIP"));
-    Some(Need(Level(2), "an attachment")).max(address6).max(places).max(sctp(&spec.ports()))
+    let address6 = address6.then_some(Requirement(Level(3), "an IPv6 address"));
+    let places =
+        spec.bindings().needs_support().then_some(Requirement(Level(3), "a port's hostIP"));
+    Some(Requirement(Level(2), "an attachment")).max(address6).max(places).max(sctp(&spec.ports()))
 }
 
 /// The level that the managers, and the node that runs the task, must understand.
-fn task(spec: &TaskSpec) -> Option<Need> {
+fn task(spec: &TaskSpec) -> Option<Requirement> {
     let TaskSpec {
         image,
         runtime,
@@ -340,48 +353,53 @@ fn task(spec: &TaskSpec) -> Option<Need> {
         spread: _,
         max_per_node: _,
         platforms,
-        container: asked,
+        container: settings,
         host_ports,
         host_network,
     } = spec;
     let generic = !resources.reserved.generic.is_empty();
-    let generic = generic.then_some(Need(Level(2), "--generic-resource"));
-    let container = *runtime == Runtime::Oci || !platforms.is_empty() || !asked.is_default();
-    let container = container.then_some(Need(Level(2), "a container"));
-    let templates = asked.templates.then_some(Need(Level(2), "a template (`{{…}}`)"));
+    let generic = generic.then_some(Requirement(Level(2), "--generic-resource"));
+    let container = *runtime == Runtime::Oci || !platforms.is_empty() || !settings.is_default();
+    let container = container.then_some(Requirement(Level(2), "a container"));
+    let templates = settings.templates.then_some(Requirement(Level(2), "a template (`{{…}}`)"));
     let constraint = constraints.iter().filter_map(constraint).max();
     let sctp = sctp(host_ports);
-    let host_ports = (!host_ports.is_empty()).then_some(Need(Level(2), "--publish mode=host"));
-    let host_network = host_network.then_some(Need(Level(2), "--network host"));
-    // Bare digits are also a valid name, such as a commit's hash, which old nodes may run already.
+    let host_ports =
+        (!host_ports.is_empty()).then_some(Requirement(Level(2), "--publish mode=host"));
+    let host_network = host_network.then_some(Requirement(Level(2), "--network host"));
+    // Only an id with the `sha256:` prefix counts. Plain hex digits are also a valid image name,
+    // such as a commit hash, which old nodes may already be running.
     let is_id = matches!(ImageId::parse(image), Some(ImageId::Prefixed(_)));
     let by_id = *runtime == Runtime::Oci && is_id;
-    let by_id = by_id.then_some(Need(Level(3), "an image's id in place of its name"));
-    let node_names = !asked.node_names.is_empty();
-    let node_names = node_names.then_some(Need(Level(3), "--host NAME:host-gateway"));
-    let access = !asked.host_access.is_default();
-    let access = access.then_some(Need(Level(3), "--privileged or --device"));
-    let api = asked.reads_api.then_some(Need(Level(3), "the label mesh.api"));
-    let plain = (!asked.plain_volumes.is_empty()).then_some(Need(Level(3), "a deployer's volume"));
+    let by_id = by_id.then_some(Requirement(Level(3), "an image's id in place of its name"));
+    let node_names = !settings.node_names.is_empty();
+    let node_names = node_names.then_some(Requirement(Level(3), "--host NAME:host-gateway"));
+    let access = !settings.host_access.is_default();
+    let access = access.then_some(Requirement(Level(3), "--privileged or --device"));
+    let api = settings.reads_api.then_some(Requirement(Level(3), "the label mesh.api"));
+    let plain = (!settings.plain_volumes.is_empty())
+        .then_some(Requirement(Level(3), "a deployer's volume"));
     let needs =
         [container, by_id, node_names, generic, templates, constraint, host_ports, host_network];
     needs.into_iter().flatten().max().max(sctp).max(access).max(api).max(plain)
 }
 
-fn constraint(constraint: &Constraint) -> Option<Need> {
+fn constraint(constraint: &Constraint) -> Option<Requirement> {
     match constraint.key {
         ConstraintKey::Id
         | ConstraintKey::Hostname
         | ConstraintKey::Role
         | ConstraintKey::Label(_) => None,
-        ConstraintKey::Ip => Some(Need(Level(2), "constraint `node.ip`")),
-        ConstraintKey::Os => Some(Need(Level(2), "constraint `node.platform.os`")),
-        ConstraintKey::Architecture => Some(Need(Level(2), "constraint `node.platform.arch`")),
-        ConstraintKey::EngineLabel(_) => Some(Need(Level(2), "constraint `engine.labels`")),
+        ConstraintKey::Ip => Some(Requirement(Level(2), "constraint `node.ip`")),
+        ConstraintKey::Os => Some(Requirement(Level(2), "constraint `node.platform.os`")),
+        ConstraintKey::Architecture => {
+            Some(Requirement(Level(2), "constraint `node.platform.arch`"))
+        }
+        ConstraintKey::EngineLabel(_) => Some(Requirement(Level(2), "constraint `engine.labels`")),
     }
 }
 
-fn network(spec: &NetworkSpec) -> Option<Need> {
+fn network(spec: &NetworkSpec) -> Option<Requirement> {
     let NetworkSpec {
         name: _,
         labels: _,
@@ -397,16 +415,17 @@ fn network(spec: &NetworkSpec) -> Option<Need> {
         encrypted: _,
         options: _,
     } = spec;
-    let aux_addresses = (!aux_addresses.is_empty()).then_some(Need(Level(2), "--aux-address"));
-    aux_addresses.max(ipv6.map(|_| Need(Level(3), "--ipv6")))
+    let aux_addresses =
+        (!aux_addresses.is_empty()).then_some(Requirement(Level(2), "--aux-address"));
+    aux_addresses.max(ipv6.map(|_| Requirement(Level(3), "--ipv6")))
 }
 
-fn node(spec: &NodeSpec) -> Option<Need> {
+fn node(spec: &NodeSpec) -> Option<Requirement> {
     let NodeSpec { name: _, labels: _, role: _, availability: _ } = spec;
     None
 }
 
-fn cluster(spec: &ClusterSpec) -> Option<Need> {
+fn cluster(spec: &ClusterSpec) -> Option<Requirement> {
     let ClusterSpec {
         labels: _,
         address_pools: _,
@@ -417,19 +436,21 @@ fn cluster(spec: &ClusterSpec) -> Option<Need> {
         reschedule_after_secs: _,
         encryption: _,
         external_cas,
-        // Left out by `Command::fit`.
+        // Cleared by `Command::fit`.
         inert: _,
         gateway_range,
         publish_ipv6,
     } = spec;
-    let external_cas = (!external_cas.is_empty()).then_some(Need(Level(2), "--external-ca"));
-    let publish_ipv6 = publish_ipv6.then_some(Need(Level(3), "--publish-ipv6"));
-    external_cas.max(gateway_range.map(|_| Need(Level(3), "--gateway-range"))).max(publish_ipv6)
+    let external_cas = (!external_cas.is_empty()).then_some(Requirement(Level(2), "--external-ca"));
+    let publish_ipv6 = publish_ipv6.then_some(Requirement(Level(3), "--publish-ipv6"));
+    external_cas
+        .max(gateway_range.map(|_| Requirement(Level(3), "--gateway-range")))
+        .max(publish_ipv6)
 }
 
 impl NodeDescription {
     /// Removes the fields that were introduced after level `to`.
-    fn lower(&mut self, to: Level) {
+    fn downgrade(&mut self, to: Level) {
         let Self {
             hostname: _,
             architecture: _,
@@ -477,14 +498,14 @@ impl NodeDescription {
     /// The description as a store at `level` holds it.
     #[must_use]
     pub fn at(mut self, level: Level) -> Self {
-        self.lower(level);
+        self.downgrade(level);
         self
     }
 }
 
 impl NodeStatus {
     /// Removes the fields and values that were introduced after level `to`.
-    fn lower(&mut self, to: Level) {
+    fn downgrade(&mut self, to: Level) {
         let Self { state, message: _, lost: _, silent, since_ms } = self;
         if to < Level(2) {
             // Earlier versions never move a node from `Disconnected` back to ready, or on to lost.
@@ -498,7 +519,7 @@ impl NodeStatus {
     /// The status as a store at `level` holds it.
     #[must_use]
     pub fn at(mut self, level: Level) -> Self {
-        self.lower(level);
+        self.downgrade(level);
         self
     }
 }
@@ -507,7 +528,7 @@ impl Node {
     /// Whether the node's meshd understands every feature that a task uses.
     #[must_use]
     pub fn understands(&self, spec: &TaskSpec) -> bool {
-        task(spec).is_none_or(|Need(level, _)| level <= self.description.level)
+        task(spec).is_none_or(|Requirement(level, _)| level <= self.description.level)
     }
 }
 

@@ -10,9 +10,9 @@ use crate::{
     stream::assignments,
 };
 
-fn members(told: &[(u64, u8)]) -> BTreeMap<NodeNumber, Level> {
+fn members(levels: &[(u64, u8)]) -> BTreeMap<NodeNumber, Level> {
     let member = |(number, level): &(u64, u8)| (NodeNumber::new(*number).unwrap(), Level(*level));
-    told.iter().map(member).collect()
+    levels.iter().map(member).collect()
 }
 
 fn on_ssd() -> ServiceSpec {
@@ -22,7 +22,7 @@ fn on_ssd() -> ServiceSpec {
 }
 
 /// A description that sets the fields that were added at level 2.
-fn described() -> NodeDescription {
+fn level_2_description() -> NodeDescription {
     NodeDescription {
         level: Level::OWN,
         runtimes: ["process".to_owned()].into(),
@@ -37,7 +37,7 @@ fn described() -> NodeDescription {
     }
 }
 
-fn say(bench: &mut Bench, number: u8, description: NodeDescription) {
+fn report_description(bench: &mut Bench, number: u8, description: NodeDescription) {
     let id = node_id(number.into());
     let report = NodeReport { id, status: None, description: Some(description) };
     let command = Command::ReportNodes(vec![report]).fit(bench.store.level).unwrap();
@@ -48,17 +48,17 @@ fn say(bench: &mut Bench, number: u8, description: NodeDescription) {
 fn the_level_rises_once_every_manager_understands_it() {
     let mut bench = Bench::with_nodes(2);
     bench.apply(Command::AddNode(Box::new(new_node(3, Role::Manager)))).unwrap();
-    let next = |told| next(&bench.store, &members(told));
+    let next = |levels| next(&bench.store, &members(levels));
     assert_eq!(next(&[]), None);
     assert_eq!(next(&[(1, 2), (3, 1)]), None);
     assert_eq!(next(&[(1, 2), (3, 3)]), Some(Level(2)), "workers do not count");
-    assert_eq!(next(&[(1, 2)]), None, "one that is to join raft may be an old one");
-    assert_eq!(next(&[(1, 2), (2, 2), (3, 2)]), None, "one that is to leave still gets the log");
+    assert_eq!(next(&[(1, 2)]), None, "a manager that has yet to join raft may be old");
+    assert_eq!(next(&[(1, 2), (2, 2), (3, 2)]), None, "a leaving manager still gets the log");
     bench.memory.members = members(&[(1, 2), (3, 2)]);
     bench.settle();
     assert_eq!(bench.store.level, Level(2));
     bench.apply(Command::RaiseLevel(Level(1))).unwrap();
-    assert_eq!(bench.store.level, Level(2), "it never goes back");
+    assert_eq!(bench.store.level, Level(2), "the level never decreases");
 }
 
 #[test]
@@ -67,12 +67,12 @@ fn new_features_wait_for_the_level() {
     let create = Command::CreateService { id: service_id(1), spec: Box::new(on_ssd()) };
     let refusal = create.clone().fit(bench.store.level).unwrap_err().to_string();
     assert!(refusal.contains("`engine.labels`") && refusal.contains("Upgrade"), "{refusal}");
-    say(&mut bench, 2, described());
+    report_description(&mut bench, 2, level_2_description());
     let stored = |bench: &Bench| bench.store.nodes[&node_id(2)].description.clone();
     assert_eq!(stored(&bench), new_node(2, Role::Worker).description);
     bench.apply(Command::RaiseLevel(Level(2))).unwrap();
-    say(&mut bench, 2, described());
-    assert_eq!(stored(&bench), described());
+    report_description(&mut bench, 2, level_2_description());
+    assert_eq!(stored(&bench), level_2_description());
     assert_eq!(create.clone().fit(bench.store.level), Ok(create));
 }
 
@@ -105,19 +105,19 @@ fn node_statuses_use_only_values_that_all_managers_know() {
 fn a_task_goes_only_where_it_is_understood() {
     let mut bench = Bench::with_nodes(2);
     bench.apply(Command::RaiseLevel(Level(2))).unwrap();
-    let labelled = NodeDescription { level: Level::FIRST, ..described() };
-    say(&mut bench, 2, labelled.clone());
+    let labelled = NodeDescription { level: Level::FIRST, ..level_2_description() };
+    report_description(&mut bench, 2, labelled.clone());
     let web = bench.create_service(1, on_ssd());
     bench.run();
     let err = bench.live(web)[0].status.err.clone();
     assert!(err.contains("meshd too old for this task on 1 node"), "{err}");
-    say(&mut bench, 2, described());
+    report_description(&mut bench, 2, level_2_description());
     bench.run();
     assert_eq!(bench.running(web), 1);
     let assigned = assignments(&bench.store, node_id(2));
     assert_eq!((assigned[0].spec.constraints.len(), assigned[0].desired), (1, TaskState::Running));
     // The node is downgraded. It receives nothing that it cannot read, and stops the task.
-    say(&mut bench, 2, labelled);
+    report_description(&mut bench, 2, labelled);
     let assigned = assignments(&bench.store, node_id(2));
     assert_eq!(
         (&assigned[0].spec, assigned[0].desired),
@@ -138,7 +138,7 @@ fn only_new_services_without_networks_get_eth0_and_only_on_new_nodes() {
     let published =
         |name, number| ServiceSpec { ports: vec![port(number)], ..service(name, 1, &[]) };
     bench.apply(Command::RaiseLevel(Level(2))).unwrap();
-    say(&mut bench, 1, described());
+    report_description(&mut bench, 1, level_2_description());
     let old = bench.create_service(1, published("old", 8080));
     assert_eq!(names(&mut bench, old), "gw0");
 
@@ -165,13 +165,13 @@ fn only_new_services_without_networks_get_eth0_and_only_on_new_nodes() {
         assert_eq!(names(&mut bench, id), expected, "service {number}");
     }
 
-    say(&mut bench, 1, NodeDescription { level: Level(2), ..described() });
+    report_description(&mut bench, 1, NodeDescription { level: Level(2), ..level_2_description() });
     let on_old_node = bench.create_service(9, published("late", 8082));
     assert_eq!(names(&mut bench, on_old_node), "gw0");
 }
 
 #[test]
-fn a_manager_that_is_too_old_is_refused_and_told_what_to_do() {
+fn a_manager_that_is_too_old_is_refused_with_a_remedy() {
     let mut bench = Bench::with_nodes(2);
     bench.apply(Command::RaiseLevel(Level(2))).unwrap();
     let join = |role| Command::AddNode(Box::new(new_node(3, role)));
@@ -184,7 +184,7 @@ fn a_manager_that_is_too_old_is_refused_and_told_what_to_do() {
     };
     assert!(bench.apply(promoted(&bench)).unwrap_err().to_string().contains("too old"));
     bench.apply(join(Role::Worker)).unwrap();
-    say(&mut bench, 2, described());
+    report_description(&mut bench, 2, level_2_description());
     bench.apply(promoted(&bench)).unwrap();
 }
 
@@ -229,18 +229,19 @@ fn inert_settings_are_stored_once_all_managers_would_keep_them() {
 }
 
 #[test]
-fn a_node_has_ipv6_only_in_a_store_that_all_managers_read_it_from() {
-    let about = NodeDescription { ipv6: true, ..described() };
-    assert_eq!([2, 3].map(|level| about.clone().at(Level(level)).ipv6), [false, true]);
+fn a_nodes_ipv6_flag_is_stored_only_from_level_3() {
+    let description = NodeDescription { ipv6: true, ..level_2_description() };
+    assert_eq!([2, 3].map(|level| description.clone().at(Level(level)).ipv6), [false, true]);
 }
 
 #[test]
 fn an_image_named_like_a_commit_stays_on_old_workers() {
     let mut bench = Bench::with_nodes(2);
     bench.apply(Command::RaiseLevel(Level(2))).unwrap();
-    say(&mut bench, 2, NodeDescription { level: Level(2), ..described() });
+    report_description(&mut bench, 2, NodeDescription { level: Level(2), ..level_2_description() });
     let old = &bench.store.nodes[&node_id(2)];
-    let of = |image: &str| TaskSpec { image: image.into(), runtime: Runtime::Oci, ..on_ssd().task };
-    assert!(old.understands(&of("3d94782c0ffee3d94782c0ffee3d94782c0ffee0:latest")));
-    assert!(!old.understands(&of("sha256:85251b5519ad")));
+    let with_image =
+        |image: &str| TaskSpec { image: image.into(), runtime: Runtime::Oci, ..on_ssd().task };
+    assert!(old.understands(&with_image("3d94782c0ffee3d94782c0ffee3d94782c0ffee0:latest")));
+    assert!(!old.understands(&with_image("sha256:85251b5519ad")));
 }

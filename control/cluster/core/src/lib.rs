@@ -9,11 +9,11 @@
 //!   view (and leader memory) to commands.
 //! - [`autoscale`]: how many replicas a service's load needs.
 //! - [`liveness`]: which nodes are ready, disconnected or down, by their heartbeats and probes.
-//! - [`copies`]: which nodes run on two machines.
+//! - [`clones`]: which nodes run on two machines.
 //! - [`stream`]: the revision stream and assignments, derived from the store.
 //! - [`policy`]: the records of network policy, derived from labels.
 //! - [`events`]: the history of changes, for `docker events`. [`warnings`]: current problems.
-//! - [`token`]: join tokens. [`limit`]: rate limits. [`pace`]: the heartbeat interval.
+//! - [`token`]: join tokens. [`rate_limit`]: rate limits. [`timing`]: the heartbeat interval.
 //!
 //! Nothing here reads a clock, draws random numbers or does IO. Time and fresh ids come with the
 //! command. Leases are taken inside [`store::Store::apply`], so no allocation is ever rebuilt from
@@ -25,22 +25,27 @@ pub mod access;
 pub mod admission;
 pub mod autoscale;
 pub mod check;
+pub mod clones;
 pub mod command;
-pub mod copies;
+mod deprecated;
 pub mod events;
 pub mod leader;
 pub mod level;
-pub mod limit;
 pub mod liveness;
 pub mod model;
-pub mod pace;
 pub mod policy;
+pub mod rate_limit;
 pub mod routes;
 pub mod schedule;
 pub mod store;
 pub mod stream;
+pub mod timing;
 pub mod token;
 pub mod warnings;
+
+// The former names of these modules.
+#[doc(hidden)]
+pub use self::{clones as copies, rate_limit as limit, timing as pace};
 
 /// Networks, including a new cluster's ingress network, are encrypted unless they are created with
 /// `encrypted=false`.

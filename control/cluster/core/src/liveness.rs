@@ -5,10 +5,10 @@
 //! forward those reports to the leader. A new leader resets every node's timers, so that a change
 //! of leader declares no node dead.
 //!
-//! A far node may be silent for longer, because TCP takes seconds to repair a few losses on a long
-//! path. Outbound-only nodes are checked by encrypted probes alone.
+//! A distant node gets longer timeouts, because TCP takes seconds to recover from a few losses on a
+//! long path. Outbound-only nodes are checked only by encrypted probes.
 
-mod reach;
+mod reachability;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,12 +17,12 @@ use std::{
 
 use mesh_types::{NodeId, record::NodeRecord};
 
-use self::reach::Missed;
+use self::reachability::Missed;
 use crate::{
     command::NodeReport,
     model::{Holder, Node, NodeState, NodeStatus, Silent},
-    pace::HEARTBEAT,
     store::Store,
+    timing::HEARTBEAT,
 };
 
 /// A node whose daemon is silent for this long is disconnected.
@@ -31,19 +31,20 @@ const DAEMON_TIMEOUT: Duration = Duration::from_secs(3);
 const DATA_PATH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a new node may take to send its first heartbeat.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an unreachable node takes to be lost, if the store has no cluster settings.
+/// An unreachable node is declared lost after this long, if the store has no cluster settings.
 const LOST_AFTER: Duration = Duration::from_secs(15);
 
-/// The acknowledgements of a node that is silent for this long are not waited for.
+/// The leader stops waiting for a node's acknowledgements after this long without a heartbeat.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
 
-/// A daemon may be silent for longer by this multiple of its distance. That covers a segment that
-/// is lost three times in a row.
-const DISTANCES: u32 = 10;
+/// A node's timeouts are extended by this multiple of its distance. That is enough for TCP to
+/// retransmit a segment that is lost three times in a row.
+const DISTANCE_FACTOR: u32 = 10;
 /// The maximum that a node's distance adds to its timeout.
 const EXTENSION_MAX: Duration = Duration::from_secs(5);
 
-/// A node without any heartbeat counts as last seen this long ago: neither ready nor disconnected.
+/// The assumed age of the last heartbeat of a node that has sent none. It is too old for the node
+/// to become ready, and too recent for it to become disconnected.
 const INITIAL_SILENCE: Duration = Duration::from_millis(2100);
 
 /// A gap this long between polls means that this manager was stalled, which alone explains the
@@ -54,8 +55,8 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 /// before the daemon's start.
 #[derive(Debug, Default)]
 pub struct Liveness {
-    heard: BTreeMap<NodeId, Duration>,
-    /// The round-trip time of each far node's heartbeats, beyond that of a LAN.
+    last_heartbeat: BTreeMap<NodeId, Duration>,
+    /// The round-trip time of each distant node's heartbeats, beyond that of a LAN.
     distances: BTreeMap<NodeId, Duration>,
     /// When each node's data path last answered a probe.
     reached: BTreeMap<NodeId, Duration>,
@@ -65,40 +66,41 @@ pub struct Liveness {
     encrypted_only: Missed,
     /// For each reporting node, those of its `missed` peers that do answer clear probes.
     clear_only: Missed,
-    /// Since when each node has been unreachable for most other nodes.
-    cut: BTreeMap<NodeId, Duration>,
-    /// Since when most nodes have been unreachable, if they are.
-    dead: Option<Duration>,
-    pulse: Option<Duration>,
+    /// When each cut-off node became unreachable for most other nodes.
+    cut_off_since: BTreeMap<NodeId, Duration>,
+    /// When the current cluster-wide outage began, in which most nodes are unreachable.
+    outage_since: Option<Duration>,
+    last_pulse: Option<Duration>,
     /// When the timers were last reset. Silence before that time does not count.
-    since: Option<Duration>,
+    reset_at: Option<Duration>,
 }
 
 impl Liveness {
     /// Advances time, and must be called at least twice a second. After a gap (a paused machine or
-    /// a stopped process) all timers are reset, because the silence was this manager's own.
+    /// a stopped process) all timers are reset, because this manager could not have received any
+    /// heartbeats.
     pub fn pulse(&mut self, now: Duration) {
-        let before = self.pulse.replace(now);
+        let before = self.last_pulse.replace(now);
         if before.is_some_and(|before| now.saturating_sub(before) > STALL_THRESHOLD) {
-            self.since = Some(now);
-            self.cut.clear();
+            self.reset_at = Some(now);
+            self.cut_off_since.clear();
             let at = now.saturating_sub(INITIAL_SILENCE);
-            for heard in self.heard.values_mut().chain(self.reached.values_mut()) {
-                *heard = (*heard).max(at);
+            for last_seen in self.last_heartbeat.values_mut().chain(self.reached.values_mut()) {
+                *last_seen = (*last_seen).max(at);
             }
         }
     }
 
-    /// Whether the timers were reset a moment ago. A new leader receives most heartbeats through
-    /// other managers, and only from the time it is elected.
+    /// Whether the timers were reset too recently for missing heartbeats to mean anything. Other
+    /// managers forward heartbeats to a leader only after its election.
     pub fn listening(&self, now: Duration) -> bool {
-        self.since.is_some_and(|at| now.saturating_sub(at) < SILENT_AFTER)
+        self.reset_at.is_some_and(|at| now.saturating_sub(at) < SILENT_AFTER)
     }
 
     /// Records a heartbeat that this or another manager received.
-    pub fn heard(&mut self, node: NodeId, now: Duration) {
+    pub fn record_heartbeat(&mut self, node: NodeId, now: Duration) {
         self.pulse(now);
-        let at = self.heard.entry(node).or_default();
+        let at = self.last_heartbeat.entry(node).or_default();
         *at = (*at).max(now);
     }
 
@@ -119,7 +121,7 @@ impl Liveness {
 
     /// How much longer than on a LAN a node's daemon may be silent.
     fn extension(&self, node: &NodeId) -> Duration {
-        self.distance(node).saturating_mul(DISTANCES).min(EXTENSION_MAX)
+        self.distance(node).saturating_mul(DISTANCE_FACTOR).min(EXTENSION_MAX)
     }
 
     /// Records that a node answered a data-path probe, according to a recent report.
@@ -128,28 +130,29 @@ impl Liveness {
         *at = (*at).max(now);
     }
 
-    /// Records which peers do not answer node `by`, and which answer only encrypted probes. Returns
-    /// whether the report changed.
+    /// Records which peers do not answer node `reporter`, and which answer only encrypted probes.
+    /// Returns whether the report changed.
     pub fn misses(
         &mut self,
-        by: NodeId,
+        reporter: NodeId,
         peers: BTreeSet<NodeId>,
         encrypted_only: BTreeSet<NodeId>,
     ) -> bool {
         // `|` does not short-circuit, so both sets are recorded.
-        record_report(&mut self.missed, by, peers)
-            | record_report(&mut self.encrypted_only, by, encrypted_only)
+        record_report(&mut self.missed, reporter, peers)
+            | record_report(&mut self.encrypted_only, reporter, encrypted_only)
     }
 
     /// The two sets given to [`Self::misses`], for each node with a heartbeat within the last
     /// `window`.
     pub fn missed(&self, now: Duration, window: Duration) -> (PeerReports, PeerReports) {
         let recent = self.recent(now, window);
-        let by = |missed: &Missed| {
-            let said = |node: &NodeId| Some((*node, missed.get(node)?.iter().copied().collect()));
-            recent.iter().filter_map(said).collect()
+        let collect = |missed: &Missed| {
+            let report_of =
+                |node: &NodeId| Some((*node, missed.get(node)?.iter().copied().collect()));
+            recent.iter().filter_map(report_of).collect()
         };
-        (by(&self.missed), by(&self.encrypted_only))
+        (collect(&self.missed), collect(&self.encrypted_only))
     }
 
     /// Nodes reached within the last `window`.
@@ -157,29 +160,29 @@ impl Liveness {
         recent(&self.reached, now, window)
     }
 
-    /// The nodes without a heartbeat for two seconds, or longer if they are far. Other nodes are
-    /// preferred for new tasks, and these nodes' acknowledgements are not waited for unless this
-    /// manager is [listening](Self::listening).
+    /// The nodes without a heartbeat for two seconds, or longer if they are distant. Other nodes
+    /// are preferred for new tasks, and these nodes' acknowledgements are not waited for unless
+    /// this manager is [listening](Self::listening).
     pub fn silent(&self, store: &Store, now: Duration) -> BTreeSet<NodeId> {
         let is_silent = |node: &NodeId| {
             let limit = SILENT_AFTER + self.extension(node);
-            self.heard.get(node).is_none_or(|at| now.saturating_sub(*at) > limit)
+            self.last_heartbeat.get(node).is_none_or(|at| now.saturating_sub(*at) > limit)
         };
         store.nodes.keys().copied().filter(is_silent).collect()
     }
 
     /// The nodes with a heartbeat within the last `window`. A manager forwards these to the leader.
     pub fn recent(&self, now: Duration, window: Duration) -> Vec<NodeId> {
-        recent(&self.heard, now, window)
+        recent(&self.last_heartbeat, now, window)
     }
 
     /// Resets all timers, because this manager has become the leader.
     pub fn lead(&mut self, store: &Store, now: Duration) {
-        self.since = Some(now);
-        self.cut.clear();
+        self.reset_at = Some(now);
+        self.cut_off_since.clear();
         let at = now.saturating_sub(INITIAL_SILENCE);
         for node in store.nodes.keys() {
-            for seen in [&mut self.heard, &mut self.reached] {
+            for seen in [&mut self.last_heartbeat, &mut self.reached] {
                 let entry = seen.entry(*node).or_default();
                 *entry = (*entry).max(at);
             }
@@ -188,23 +191,29 @@ impl Liveness {
 
     /// Records which of a node's unreachable peers do answer clear probes. That changes no verdict,
     /// only the port that the verdict's message names.
-    pub fn reaches_clear_only(&mut self, by: NodeId, peers: BTreeSet<NodeId>) {
-        record_report(&mut self.clear_only, by, peers);
+    pub fn reaches_clear_only(&mut self, reporter: NodeId, peers: BTreeSet<NodeId>) {
+        record_report(&mut self.clear_only, reporter, peers);
     }
 
     /// What these nodes reported to [`Self::reaches_clear_only`].
     #[must_use]
     pub fn clear_only(&self, reporters: &[NodeId]) -> Vec<(NodeId, Vec<NodeId>)> {
-        let of = |by: &NodeId| Some((*by, self.clear_only.get(by)?.iter().copied().collect()));
-        reporters.iter().filter_map(of).collect()
+        let report_of = |reporter: &NodeId| {
+            Some((*reporter, self.clear_only.get(reporter)?.iter().copied().collect()))
+        };
+        reporters.iter().filter_map(report_of).collect()
     }
 
     /// Which ports of a node are silent, according to most of the nodes that cannot reach it.
-    /// Outbound-only nodes have no clear paths, so they cannot tell.
+    /// Outbound-only nodes have no clear paths, so their reports are ignored.
     fn silent_ports(&self, store: &Store, node: &NodeId, paths: &Paths) -> SilentPorts {
-        let has_clear = |by: &NodeId| !store.nodes.get(by).is_some_and(|it| it.is_outbound_only());
+        let has_clear =
+            |reporter: &NodeId| !store.nodes.get(reporter).is_some_and(|it| it.is_outbound_only());
         let count = |reports: &Missed| {
-            reports.iter().filter(|(by, peers)| has_clear(by) && peers.contains(node)).count()
+            reports
+                .iter()
+                .filter(|(reporter, peers)| has_clear(reporter) && peers.contains(node))
+                .count()
         };
         if paths.encrypted_only.contains(node) {
             SilentPorts::Clear
@@ -215,10 +224,10 @@ impl Liveness {
         }
     }
 
-    /// The verdicts that differ from the store's.
+    /// Evaluates all nodes, and returns the statuses that differ from the stored ones.
     pub fn verdicts(&mut self, store: &Store, now: Duration, now_ms: u64) -> Vec<NodeReport> {
         self.pulse(now);
-        self.heard.retain(|node, _| store.nodes.contains_key(node));
+        self.last_heartbeat.retain(|node, _| store.nodes.contains_key(node));
         self.distances.retain(|node, _| store.nodes.contains_key(node));
         self.reached.retain(|node, _| store.nodes.contains_key(node));
         self.missed.retain(|node, _| store.nodes.contains_key(node));
@@ -228,26 +237,27 @@ impl Liveness {
         let lost_after = store.cluster.as_ref().map(|cluster| cluster.spec.reschedule_after_secs);
         let lost_after = lost_after.map_or(LOST_AFTER, Duration::from_secs);
         let listening = self.listening(now);
-        let unheard = now.saturating_sub(INITIAL_SILENCE);
+        let initial = now.saturating_sub(INITIAL_SILENCE);
         let mut reports = Vec::new();
         for (id, node) in store.nodes.iter() {
-            let heard = *self.heard.entry(*id).or_insert(unheard);
-            let reached = *self.reached.entry(*id).or_insert(unheard);
-            let seen = Seen {
-                silent: now.saturating_sub(heard),
-                away: now.saturating_sub(heard.max(self.since.unwrap_or_default())),
+            let last_seen = *self.last_heartbeat.entry(*id).or_insert(initial);
+            let reached = *self.reached.entry(*id).or_insert(initial);
+            let observed = Observations {
+                silent: now.saturating_sub(last_seen),
+                silent_since_reset: now
+                    .saturating_sub(last_seen.max(self.reset_at.unwrap_or_default())),
                 timeout: DAEMON_TIMEOUT + self.extension(id),
                 unreached: now.saturating_sub(reached),
-                missed: self.cut.get(id).map(|since| now.saturating_sub(*since)),
-                undecided: listening || paths.is_inconclusive_for(id),
-                among_most: paths.dead.contains(id),
+                missed: self.cut_off_since.get(id).map(|since| now.saturating_sub(*since)),
+                is_inconclusive: listening || paths.is_inconclusive_for(id),
+                in_outage: paths.dead.contains(id),
             };
-            let Some(verdict) = seen.evaluate(&node.status, lost_after) else { continue };
+            let Some(verdict) = observed.evaluate(&node.status, lost_after) else { continue };
             let ports = || self.silent_ports(store, id, &paths);
             let mut status = verdict.status(store, node, ports, now_ms).at(store.level);
             // A new leader cannot tell which ports are silent until the nodes have reported.
             let still_cut = [status.silent, node.status.silent] == [Silent::DataPath; 2];
-            if still_cut && seen.missed.is_none() {
+            if still_cut && observed.missed.is_none() {
                 status.message.clone_from(&node.status.message);
             }
             if status != node.status {
@@ -257,81 +267,82 @@ impl Liveness {
         reports
     }
 
-    /// The `encrypted_only` reports of nodes that get clear answers from at least one of the peers
-    /// in `heard`. A node that gets none most likely has a firewall that drops its own outgoing
-    /// packets.
-    fn credible_encrypted_only(&self, heard: &BTreeSet<NodeId>) -> Missed {
-        let answered = |by: &NodeId, encrypted_only: &BTreeSet<NodeId>| {
-            let missed = self.missed.get(by);
+    /// The `encrypted_only` reports, except those from nodes whose clear probes no `live` peer
+    /// answers. Such a node most likely has a firewall that drops its own outgoing packets, so its
+    /// peers are not to blame.
+    fn credible_encrypted_only(&self, live: &BTreeSet<NodeId>) -> Missed {
+        let answered = |reporter: &NodeId, encrypted_only: &BTreeSet<NodeId>| {
+            let missed = self.missed.get(reporter);
             let is_missed = |peer| missed.is_some_and(|missed| missed.contains(peer));
-            heard
-                .iter()
-                .any(|peer| peer != by && !encrypted_only.contains(peer) && !is_missed(peer))
+            live.iter()
+                .any(|peer| peer != reporter && !encrypted_only.contains(peer) && !is_missed(peer))
         };
-        let told = self.encrypted_only.iter().filter(|(by, peers)| answered(by, peers));
-        told.map(|(by, peers)| (*by, peers.clone())).collect()
+        let credible =
+            self.encrypted_only.iter().filter(|(reporter, peers)| answered(reporter, peers));
+        credible.map(|(reporter, peers)| (*reporter, peers.clone())).collect()
     }
 
-    /// Adds the clear paths to the `encrypted` verdict: once by all reports, and once by the
-    /// credible ones. Outbound-only nodes have no clear paths: they neither vote nor are voted on.
+    /// Extends the `encrypted` verdict with the results of clear probes. Returns one verdict based
+    /// on all reports, and one based only on the credible reports. Outbound-only nodes have no
+    /// clear paths, so reports from and about them are ignored.
     fn evaluate_with_clear(
         &self,
         store: &Store,
-        heard: &BTreeSet<NodeId>,
-        encrypted: &reach::Verdict,
-    ) -> (reach::Verdict, reach::Verdict) {
+        live: &BTreeSet<NodeId>,
+        encrypted: &reachability::Verdict,
+    ) -> (reachability::Verdict, reachability::Verdict) {
         let has_clear =
             |node: &NodeId| !store.nodes.get(node).is_some_and(|it| it.is_outbound_only());
-        let voters: BTreeSet<_> = heard.iter().copied().filter(has_clear).collect();
-        let with = |more: &Missed| {
-            let mut missed = joined(&self.missed, more);
+        let voters: BTreeSet<_> = live.iter().copied().filter(has_clear).collect();
+        let evaluate_with = |more: &Missed| {
+            let mut missed = merge_reports(&self.missed, more);
             missed.values_mut().for_each(|peers| peers.retain(has_clear));
-            let mut verdict = reach::evaluate(&voters, &missed);
+            let mut verdict = reachability::evaluate(&voters, &missed);
             verdict.missed.extend(&encrypted.missed);
-            verdict.most |= encrypted.most;
+            verdict.is_outage |= encrypted.is_outage;
             verdict
         };
-        (with(&self.encrypted_only), with(&self.credible_encrypted_only(&voters)))
+        (evaluate_with(&self.encrypted_only), evaluate_with(&self.credible_encrypted_only(&voters)))
     }
 
     /// Records which nodes are unreachable for most others, and since when.
     fn evaluate_paths(&mut self, store: &Store, now: Duration) -> Paths {
-        let heard: BTreeSet<_> = self.recent(now, SILENT_AFTER).into_iter().collect();
-        let encrypted = reach::evaluate(&heard, &self.missed);
+        let live: BTreeSet<_> = self.recent(now, SILENT_AFTER).into_iter().collect();
+        let encrypted = reachability::evaluate(&live, &self.missed);
         let (all, blamed) = match !self.encrypted_only.is_empty() && clear_networks_are_used(store)
         {
-            true => self.evaluate_with_clear(store, &heard, &encrypted),
+            true => self.evaluate_with_clear(store, &live, &encrypted),
             false => (encrypted.clone(), encrypted.clone()),
         };
         let mut paths = Paths {
-            most_dead: encrypted.most,
-            most_encrypted_only: all.most,
+            most_dead: encrypted.is_outage,
+            most_encrypted_only: all.is_outage,
             dead: BTreeSet::new(),
             encrypted_only: &all.missed - &encrypted.missed,
         };
-        if all.most {
-            let since = *self.dead.get_or_insert(now);
+        if all.is_outage {
+            let since = *self.outage_since.get_or_insert(now);
             if now.saturating_sub(since) >= DATA_PATH_TIMEOUT {
                 paths.dead.clone_from(&all.missed);
             }
         } else {
-            self.dead = None;
+            self.outage_since = None;
         }
-        if encrypted.most {
+        if encrypted.is_outage {
             if !paths.dead.is_empty() {
-                self.cut.clear();
+                self.cut_off_since.clear();
             }
             return paths;
         }
         // Even if clear packets are dropped almost everywhere, a node that answers no probes at all
         // is cut off.
-        let missed = if all.most { encrypted.missed } else { blamed.missed };
-        self.cut.retain(|node, _| missed.contains(node));
+        let missed = if all.is_outage { encrypted.missed } else { blamed.missed };
+        self.cut_off_since.retain(|node, _| missed.contains(node));
         for node in missed {
-            // Peers learn of a joining node, and probe it, before it is up.
+            // Peers probe a joining node before it is up, so its timer does not run yet.
             let state = store.nodes.get(&node).map(|node| node.status.state);
-            let joining = state == Some(NodeState::Unknown) && !heard.contains(&node);
-            let since = self.cut.entry(node).or_insert(now);
+            let joining = state == Some(NodeState::Unknown) && !live.contains(&node);
+            let since = self.cut_off_since.entry(node).or_insert(now);
             *since = if joining { now } else { *since };
         }
         paths
@@ -342,19 +353,19 @@ impl Liveness {
 type PeerReports = Vec<(NodeId, Vec<NodeId>)>;
 
 /// Stores a node's report. Returns whether the report changed.
-fn record_report(missed: &mut Missed, by: NodeId, peers: BTreeSet<NodeId>) -> bool {
+fn record_report(missed: &mut Missed, reporter: NodeId, peers: BTreeSet<NodeId>) -> bool {
     if peers.is_empty() {
-        return missed.remove(&by).is_some();
+        return missed.remove(&reporter).is_some();
     }
-    let before = missed.get(&by) == Some(&peers);
-    missed.insert(by, peers);
-    !before
+    let is_unchanged = missed.get(&reporter) == Some(&peers);
+    missed.insert(reporter, peers);
+    !is_unchanged
 }
 
-fn joined(a: &Missed, b: &Missed) -> Missed {
+fn merge_reports(a: &Missed, b: &Missed) -> Missed {
     let mut all = a.clone();
-    for (by, peers) in b {
-        all.entry(*by).or_default().extend(peers);
+    for (reporter, peers) in b {
+        all.entry(*reporter).or_default().extend(peers);
     }
     all
 }
@@ -363,7 +374,8 @@ fn joined(a: &Missed, b: &Missed) -> Missed {
 /// node would count as healthy once its tasks had moved, and would receive new tasks.
 fn clear_networks_are_used(store: &Store) -> bool {
     let mut clear = store.networks.values().filter(|network| !network.spec.encrypted);
-    clear.any(|network| network.leases.values().any(|by| matches!(by, Holder::Endpoint(..))))
+    clear
+        .any(|network| network.leases.values().any(|holder| matches!(holder, Holder::Endpoint(..))))
 }
 
 /// The conclusions from all probe reports.
@@ -396,22 +408,22 @@ enum SilentPorts {
 
 /// The observations about one node.
 #[derive(Debug, Clone, Copy)]
-struct Seen {
+struct Observations {
     /// The time since the daemon's last heartbeat.
     silent: Duration,
-    /// Like `silent`, but counted from the last reset of the timers at the earliest.
-    away: Duration,
-    /// How long the daemon may be away.
+    /// The time since the last heartbeat or the last reset of the timers, whichever is later.
+    silent_since_reset: Duration,
+    /// The daemon counts as silent once `silent_since_reset` reaches this value.
     timeout: Duration,
     /// The time since the node's data path last answered a probe.
     unreached: Duration,
     /// For how long the node has been unreachable for most other nodes.
     missed: Option<Duration>,
-    /// The absence of complaints proves nothing: too few nodes have reported, or most paths are
-    /// dead.
-    undecided: bool,
+    /// The node may be unreachable although no reports say so: too few nodes have reported, or most
+    /// paths are dead.
+    is_inconclusive: bool,
     /// Most nodes are unreachable, and this node is one of them.
-    among_most: bool,
+    in_outage: bool,
 }
 
 /// The failure detector's conclusion about a node.
@@ -421,59 +433,70 @@ struct Verdict {
     lost: bool,
     silent: Silent,
     /// For how long the node has been silent.
-    lasts: Duration,
-    among_most: bool,
+    duration: Duration,
+    in_outage: bool,
 }
 
-impl Seen {
+impl Observations {
     /// The verdict for a node whose stored status is `before`. `None` if there is no verdict yet.
     fn evaluate(self, before: &NodeStatus, lost_after: Duration) -> Option<Verdict> {
-        let Self { silent, away, timeout, unreached, missed, undecided, among_most } = self;
-        let joins = before.state == NodeState::Unknown;
+        let Self {
+            silent,
+            silent_since_reset,
+            timeout,
+            unreached,
+            missed,
+            is_inconclusive,
+            in_outage,
+        } = self;
+        let is_joining = before.state == NodeState::Unknown;
         // Late heartbeats from a node that has left must not make it ready again.
-        if before.has_left() || joins && silent >= HEARTBEAT * 2 && silent < JOIN_TIMEOUT {
+        if before.has_left() || is_joining && silent >= HEARTBEAT * 2 && silent < JOIN_TIMEOUT {
             return None;
         }
-        // Between healthy and timed out, the node keeps its status: one late heartbeat changes
-        // nothing.
-        let heard = silent < HEARTBEAT * 2;
+        // If the last heartbeat is neither recent nor timed out, the node keeps its status. So one
+        // late heartbeat changes nothing.
+        let has_heartbeat = silent < HEARTBEAT * 2;
         let was_silent = matches!(before.silent, Silent::Daemon | Silent::Both);
         let was_missed = matches!(before.silent, Silent::DataPath | Silent::Both);
-        let cut = missed.is_some_and(|lasts| lasts >= DATA_PATH_TIMEOUT);
-        let daemon = !heard && (away >= timeout || was_silent || cut);
-        let path = match missed {
-            Some(_) if cut => true,
-            Some(_) if joins && !daemon => return None,
+        let is_cut_off = missed.is_some_and(|duration| duration >= DATA_PATH_TIMEOUT);
+        let daemon_down =
+            !has_heartbeat && (silent_since_reset >= timeout || was_silent || is_cut_off);
+        let path_down = match missed {
+            Some(_) if is_cut_off => true,
+            Some(_) if is_joining && !daemon_down => return None,
             Some(_) if was_missed => true,
             // The node crashed. Reports that its data path answered date from before the crash.
-            Some(_) if daemon && !was_silent => true,
-            None if undecided && was_missed => true,
-            _ => daemon && unreached >= DAEMON_TIMEOUT,
+            Some(_) if daemon_down && !was_silent => true,
+            None if is_inconclusive && was_missed => true,
+            _ => daemon_down && unreached >= DAEMON_TIMEOUT,
         };
-        let silent_at_all = silent.min(unreached);
-        let said = match (daemon, path) {
-            (false, false) if heard => {
+        let fully_silent = silent.min(unreached);
+        let silent_part = match (daemon_down, path_down) {
+            (false, false) if has_heartbeat => {
                 let (state, lost, silent) = (NodeState::Ready, false, Silent::Nothing);
-                return Some(Verdict { state, lost, silent, lasts: Duration::ZERO, among_most });
+                return Some(Verdict { state, lost, silent, duration: Duration::ZERO, in_outage });
             }
             (false, false) => return None,
             (true, false) => Silent::Daemon,
             (false, true) => Silent::DataPath,
             (true, true) => Silent::Both,
         };
-        let lasts = if daemon { silent } else { missed.unwrap_or_default() };
-        let long = silent_at_all >= lost_after || missed.is_some_and(|lasts| lasts >= lost_after);
-        // A lost node with a silent daemon is given up, and even its tasks that write files are
-        // replaced. A node that was only cut off still runs its tasks, so its daemon gets the full
-        // time too.
-        let lost = match daemon {
+        let duration = if daemon_down { silent } else { missed.unwrap_or_default() };
+        let is_overdue =
+            fully_silent >= lost_after || missed.is_some_and(|duration| duration >= lost_after);
+        // Once a node is lost and its daemon is silent, even its tasks that write files are
+        // replaced. So the daemon must have been silent for all of `lost_after`, even if the node
+        // was already lost for being cut off: such a node still runs its tasks.
+        let lost = match daemon_down {
             true => {
-                before.lost && before.silent != Silent::DataPath || long && silent >= lost_after
+                before.lost && before.silent != Silent::DataPath
+                    || is_overdue && silent >= lost_after
             }
-            false => before.lost || long,
+            false => before.lost || is_overdue,
         };
         let state = if lost { NodeState::Down } else { NodeState::Disconnected };
-        Some(Verdict { state, lost, silent: said, lasts, among_most: false })
+        Some(Verdict { state, lost, silent: silent_part, duration, in_outage: false })
     }
 }
 
@@ -487,13 +510,13 @@ impl Verdict {
         ports: impl FnOnce() -> SilentPorts,
         now_ms: u64,
     ) -> NodeStatus {
-        let Self { state, lost, silent, lasts, among_most } = self;
+        let Self { state, lost, silent, duration, in_outage } = self;
         let clear = store.cluster.as_ref().map_or(4789, |cluster| cluster.spec.data_path_port);
         let encrypted = node.description.esp_port.unwrap_or(NodeRecord::ESP_PORT);
-        // Counting takes a walk over all reports, and few messages name a port.
-        let which =
-            if among_most || silent == Silent::DataPath { ports() } else { SilentPorts::Both };
-        let ports = match which {
+        // `ports` scans all reports, so call it only if the message names a port.
+        let silent_ports =
+            if in_outage || silent == Silent::DataPath { ports() } else { SilentPorts::Both };
+        let ports = match silent_ports {
             SilentPorts::Clear => {
                 format!("UDP port {clear} of {}, which clear networks need", node.vtep)
             }
@@ -505,43 +528,48 @@ impl Verdict {
         let outbound_only = node.is_outbound_only();
         let message = match silent {
             // An outbound-only node accepts no connections, so its ports are not the cause.
-            Silent::Nothing if among_most && outbound_only => {
+            Silent::Nothing if in_outage && outbound_only => {
                 "most nodes get no answer to encrypted probes of this outbound-only node, and no \
                  answer from one another either: nothing is moved"
                     .to_owned()
             }
             Silent::DataPath if outbound_only => {
-                let why: &str = match &node.description.unsealed {
-                    Some(why) => &format!("it cannot encrypt packets: {why}"),
+                let reason: &str = match &node.description.unsealed {
+                    Some(reason) => &format!("it cannot encrypt packets: {reason}"),
                     None => "check that it can send UDP to the other nodes",
                 };
                 format!(
-                    "most nodes get no answer to encrypted probes of this outbound-only node: {why}"
+                    "most nodes get no answer to encrypted probes of this outbound-only node: \
+                     {reason}"
                 )
             }
-            Silent::Nothing if among_most => format!(
+            Silent::Nothing if in_outage => format!(
                 "most nodes get no answer from {ports}, and no answer from one another either: \
                  nothing is moved. Does a firewall drop such packets?"
             ),
             Silent::Nothing => String::new(),
             Silent::Daemon => "its daemon sends no heartbeats; its data path answers".to_owned(),
             Silent::DataPath => {
-                let why = match &node.description.unsealed {
+                let reason = match &node.description.unsealed {
                     _ if node.description.copied => "two machines run as this node",
-                    _ if store.running_rival(node).is_some() => "another node has the same address",
-                    _ if which == SilentPorts::Clear => "a firewall may drop its packets",
-                    Some(why) => &format!("it cannot encrypt packets: {why}"),
-                    None if which == SilentPorts::Encrypted => "a firewall may drop its packets",
+                    _ if store.running_conflict(node).is_some() => {
+                        "another node has the same address"
+                    }
+                    _ if silent_ports == SilentPorts::Clear => "a firewall may drop its packets",
+                    Some(reason) => &format!("it cannot encrypt packets: {reason}"),
+                    None if silent_ports == SilentPorts::Encrypted => {
+                        "a firewall may drop its packets"
+                    }
                     None => "a firewall may drop them, or its address has changed",
                 };
-                format!("most nodes get no answer from {ports}: {why}")
+                format!("most nodes get no answer from {ports}: {reason}")
             }
             Silent::Both => "neither its daemon nor its data path answers".to_owned(),
         };
-        let lasts_ms = u64::try_from(lasts.as_millis()).unwrap_or(u64::MAX);
+        let duration_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let since_ms = match silent {
             Silent::Nothing => None,
-            _ => node.status.since_ms.or(Some(now_ms.saturating_sub(lasts_ms))),
+            _ => node.status.since_ms.or(Some(now_ms.saturating_sub(duration_ms))),
         };
         NodeStatus { state, message, lost, silent, since_ms }
     }

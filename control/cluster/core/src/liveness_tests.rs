@@ -43,24 +43,24 @@ fn apply(store: &mut Store, command: Command) {
 
 type State = (NodeId, NodeState, Silent);
 
-/// Polls twice a second, as the daemon does, while the nodes in `heard` send heartbeats. Returns
+/// Polls twice a second, as the daemon does, while the nodes in `live` send heartbeats. Returns
 /// the changes of status.
 fn watch(
     liveness: &mut Liveness,
     store: &mut Store,
-    heard: &[NodeId],
+    live: &[NodeId],
     secs: std::ops::Range<u64>,
 ) -> Vec<State> {
-    let mut seen = Vec::new();
+    let mut changes = Vec::new();
     for half in secs.start * 2..secs.end * 2 {
         let now = at(0) + Duration::from_millis(500 * half);
-        heard.iter().for_each(|node| liveness.heard(*node, now));
+        live.iter().for_each(|node| liveness.record_heartbeat(*node, now));
         let reports = liveness.verdicts(store, now, 500 * half);
-        let said = reports.iter().filter_map(|r| Some((r.id, r.status.as_ref()?)));
-        seen.extend(said.map(|(node, status)| (node, status.state, status.silent)));
+        let statuses = reports.iter().filter_map(|r| Some((r.id, r.status.as_ref()?)));
+        changes.extend(statuses.map(|(node, status)| (node, status.state, status.silent)));
         apply(store, Command::ReportNodes(reports));
     }
-    seen
+    changes
 }
 
 const READY: State = (NODE, NodeState::Ready, Silent::Nothing);
@@ -74,7 +74,7 @@ fn a_silent_node_is_disconnected_then_down() {
     assert_eq!(
         watch(&mut liveness, &mut store, &[], 2..16),
         [both(NodeState::Disconnected)],
-        "it was last heard at 1.5 s"
+        "the last heartbeat was at 1.5 s"
     );
     let status = store.nodes[&NODE].status.clone();
     assert!((1_000..=2_000).contains(&status.since_ms.unwrap()), "{status:?}");
@@ -89,15 +89,15 @@ fn a_silent_node_is_disconnected_then_down() {
 fn a_node_whose_daemon_alone_is_silent_is_not_lost() {
     let (mut liveness, mut store) = (Liveness::default(), store());
     watch(&mut liveness, &mut store, &[NODE], 0..2);
-    let mut said = Vec::new();
+    let mut changes = Vec::new();
     for second in 2..40 {
         liveness.reached(NODE, at(second));
-        said.extend(watch(&mut liveness, &mut store, &[], second..second + 1));
+        changes.extend(watch(&mut liveness, &mut store, &[], second..second + 1));
     }
-    assert_eq!(said, [(NODE, NodeState::Disconnected, Silent::Daemon)]);
+    assert_eq!(changes, [(NODE, NodeState::Disconnected, Silent::Daemon)]);
     let both = |state| (NODE, state, Silent::Both);
-    let said = watch(&mut liveness, &mut store, &[], 40..56);
-    assert_eq!(said, [both(NodeState::Disconnected), both(NodeState::Down)]);
+    let changes = watch(&mut liveness, &mut store, &[], 40..56);
+    assert_eq!(changes, [both(NodeState::Disconnected), both(NodeState::Down)]);
 }
 
 /// A stale report that the node's data path answered arrives while its daemon times out.
@@ -109,23 +109,23 @@ fn a_crashed_node_is_never_reported_as_answering() {
     watch(&mut liveness, &mut store, &[NODE, other], 0..2);
     liveness.reached(other, at(3));
     liveness.misses(NODE, [other].into(), BTreeSet::new());
-    let said = watch(&mut liveness, &mut store, &[NODE], 2..8);
-    assert_eq!(said, [(other, NodeState::Disconnected, Silent::Both)]);
+    let changes = watch(&mut liveness, &mut store, &[NODE], 2..8);
+    assert_eq!(changes, [(other, NodeState::Disconnected, Silent::Both)]);
 }
 
 #[test]
-fn a_manager_that_slept_blames_nobody() {
+fn a_stalled_manager_disconnects_no_node() {
     let (mut liveness, mut store) = (Liveness::default(), store());
     assert_eq!(watch(&mut liveness, &mut store, &[NODE], 0..2), [READY]);
     // The process was stopped for half a minute, and polls before it receives any heartbeat.
     assert_eq!(watch(&mut liveness, &mut store, &[], 32..35), []);
     // Silence that continues after the manager has resumed does count.
-    let said = watch(&mut liveness, &mut store, &[], 35..37);
-    assert_eq!(said, [(NODE, NodeState::Disconnected, Silent::Both)]);
+    let changes = watch(&mut liveness, &mut store, &[], 35..37);
+    assert_eq!(changes, [(NODE, NodeState::Disconnected, Silent::Both)]);
 }
 
 #[test]
-fn a_new_leader_listens_before_it_goes_on_without_anybody() {
+fn a_new_leader_briefly_waits_for_silent_nodes() {
     let (mut liveness, store) = (Liveness::default(), store());
     assert!(!liveness.listening(at(9)));
     liveness.lead(&store, at(10));
@@ -143,7 +143,7 @@ fn a_node_that_left_is_not_ready_again() {
     assert_eq!(watch(&mut liveness, &mut store, &[NODE], 1..20), []);
 }
 
-fn three() -> (Store, [NodeId; 3]) {
+fn three_nodes() -> (Store, [NodeId; 3]) {
     let mut store = store();
     for node in OTHERS {
         apply(&mut store, Command::AddNode(Box::new(new_node(node, Role::Worker))));
@@ -155,18 +155,22 @@ fn three() -> (Store, [NodeId; 3]) {
 #[test]
 fn a_node_that_most_cannot_reach_is_cut_off_despite_heartbeats() {
     let mut liveness = Liveness::default();
-    let (mut store, all) = three();
+    let (mut store, all) = three_nodes();
     assert_eq!(watch(&mut liveness, &mut store, &all, 0..2).len(), 3);
-    let say = |liveness: &mut Liveness| {
-        OTHERS.map(|by| liveness.misses(by, [NODE].into(), BTreeSet::new())) == [true, true]
+    let report_missed = |liveness: &mut Liveness| {
+        OTHERS.map(|reporter| liveness.misses(reporter, [NODE].into(), BTreeSet::new()))
+            == [true, true]
     };
-    assert!(say(&mut liveness) && !say(&mut liveness), "it is news once");
-    let said = |state| (NODE, state, Silent::DataPath);
-    let disconnected = [said(NodeState::Disconnected)];
+    assert!(
+        report_missed(&mut liveness) && !report_missed(&mut liveness),
+        "only the first report is a change"
+    );
+    let cut_off = |state| (NODE, state, Silent::DataPath);
+    let disconnected = [cut_off(NodeState::Disconnected)];
     assert_eq!(watch(&mut liveness, &mut store, &all, 2..8), disconnected);
     let message = &store.nodes[&NODE].status.message;
     assert!(message.contains("UDP ports 4789 and 4500 of 192.0.2.7"), "{message}");
-    OTHERS.into_iter().for_each(|by| liveness.reaches_clear_only(by, [NODE].into()));
+    OTHERS.into_iter().for_each(|reporter| liveness.reaches_clear_only(reporter, [NODE].into()));
     assert_eq!(watch(&mut liveness, &mut store, &all, 8..9), disconnected);
     let message = &store.nodes[&NODE].status.message;
     assert!(message.contains("UDP port 4500 of 192.0.2.7, which encrypted"), "{message}");
@@ -182,37 +186,37 @@ fn a_node_that_most_cannot_reach_is_cut_off_despite_heartbeats() {
     let mut liveness = Liveness::default();
     liveness.lead(&store, at(8));
     assert_eq!(watch(&mut liveness, &mut store, &all, 8..10), []);
-    say(&mut liveness);
-    OTHERS.into_iter().for_each(|by| liveness.reaches_clear_only(by, [NODE].into()));
+    report_missed(&mut liveness);
+    OTHERS.into_iter().for_each(|reporter| liveness.reaches_clear_only(reporter, [NODE].into()));
     assert_eq!(watch(&mut liveness, &mut store, &all, 10..24), []);
-    assert_eq!(watch(&mut liveness, &mut store, &all, 24..27), [said(NodeState::Down)]);
+    assert_eq!(watch(&mut liveness, &mut store, &all, 24..27), [cut_off(NodeState::Down)]);
     assert!(store.nodes[&NODE].status.lost && store.nodes[&NODE].is_cut_off());
-    for by in OTHERS {
-        liveness.misses(by, BTreeSet::new(), BTreeSet::new());
+    for reporter in OTHERS {
+        liveness.misses(reporter, BTreeSet::new(), BTreeSet::new());
     }
     assert_eq!(watch(&mut liveness, &mut store, &all, 27..28), [READY]);
 }
 
 /// The node still runs its tasks, so the successors of tasks that write files must wait.
 #[test]
-fn a_node_that_is_cut_off_is_not_given_up_while_its_daemon_restarts() {
+fn a_node_that_is_cut_off_is_not_presumed_dead_while_its_daemon_restarts() {
     // The daemon stops just before the node is lost, or long after.
     for stop in [14, 40] {
         let mut liveness = Liveness::default();
-        let (mut store, all) = three();
+        let (mut store, all) = three_nodes();
         watch(&mut liveness, &mut store, &all, 0..2);
-        for by in OTHERS {
-            liveness.misses(by, [NODE].into(), BTreeSet::new());
+        for reporter in OTHERS {
+            liveness.misses(reporter, [NODE].into(), BTreeSet::new());
         }
         watch(&mut liveness, &mut store, &all, 2..stop);
         let both = |state| (NODE, state, Silent::Both);
-        let said = watch(&mut liveness, &mut store, &OTHERS, stop..stop + 10);
-        assert_eq!(said, [both(NodeState::Disconnected)], "stopped at {stop} s");
-        let said = watch(&mut liveness, &mut store, &all, stop + 10..60);
-        assert_eq!(said, [(NODE, NodeState::Down, Silent::DataPath)]);
+        let changes = watch(&mut liveness, &mut store, &OTHERS, stop..stop + 10);
+        assert_eq!(changes, [both(NodeState::Disconnected)], "stopped at {stop} s");
+        let changes = watch(&mut liveness, &mut store, &all, stop + 10..60);
+        assert_eq!(changes, [(NODE, NodeState::Down, Silent::DataPath)]);
         // A daemon that stays away is given up after the usual time.
-        let said = watch(&mut liveness, &mut store, &OTHERS, 60..74);
-        assert_eq!(said, [both(NodeState::Disconnected)]);
+        let changes = watch(&mut liveness, &mut store, &OTHERS, 60..74);
+        assert_eq!(changes, [both(NodeState::Disconnected)]);
         assert_eq!(watch(&mut liveness, &mut store, &OTHERS, 74..90), [both(NodeState::Down)]);
     }
 }
@@ -245,7 +249,7 @@ fn use_a_clear_network(store: &mut Store) {
     let spec = Box::new(ServiceSpec { networks, ..fixtures::service("program", 3, &[]) });
     apply(store, Command::CreateService { id: service, spec });
     assert!(!clear_networks_are_used(store), "no task is on it yet");
-    let made = TaskChange::Create {
+    let create = TaskChange::Create {
         id: task,
         service,
         slot: Some(1),
@@ -254,35 +258,36 @@ fn use_a_clear_network(store: &mut Store) {
         start_at_ms: None,
         replaces: None,
     };
-    apply(store, Command::ChangeTasks(vec![made, TaskChange::Allocate { id: task }]));
+    apply(store, Command::ChangeTasks(vec![create, TaskChange::Allocate { id: task }]));
 }
 
 /// For example, when a firewall drops only UDP port 4789.
 #[test]
 fn a_node_that_drops_clear_probes_is_cut_off_if_clear_networks_are_used() {
     let mut liveness = Liveness::default();
-    let (mut store, all) = three();
+    let (mut store, all) = three_nodes();
     watch(&mut liveness, &mut store, &all, 0..2);
-    for by in OTHERS {
-        liveness.misses(by, BTreeSet::new(), [NODE].into());
+    for reporter in OTHERS {
+        liveness.misses(reporter, BTreeSet::new(), [NODE].into());
     }
     assert_eq!(watch(&mut liveness, &mut store, &all, 2..8), []);
     use_a_clear_network(&mut store);
-    let said = |state| (NODE, state, Silent::DataPath);
-    let lost = [said(NodeState::Disconnected), said(NodeState::Down)];
+    let cut_off = |state| (NODE, state, Silent::DataPath);
+    let lost = [cut_off(NodeState::Disconnected), cut_off(NodeState::Down)];
     assert_eq!(watch(&mut liveness, &mut store, &all, 8..30), lost);
     let message = &store.nodes[&NODE].status.message;
     assert!(message.contains("UDP port 4789 of 192.0.2.7, which clear networks"), "{message}");
 
     // If most nodes answer only encrypted probes, those reports are inconclusive, and only the node
     // that answers nothing is cut off. A node that was already lost stays lost.
-    for by in all {
-        let none = if by == OTHERS[1] { others(&all, by) } else { [OTHERS[1]].into() };
-        liveness.misses(by, none, others(&all, by));
+    for reporter in all {
+        let missed =
+            if reporter == OTHERS[1] { others(&all, reporter) } else { [OTHERS[1]].into() };
+        liveness.misses(reporter, missed, others(&all, reporter));
     }
-    let said = watch(&mut liveness, &mut store, &all, 30..34);
+    let changes = watch(&mut liveness, &mut store, &all, 30..34);
     let cut = (OTHERS[1], NodeState::Disconnected, Silent::DataPath);
-    assert!(!said.contains(&READY) && said.contains(&cut), "{said:?}");
+    assert!(!changes.contains(&READY) && changes.contains(&cut), "{changes:?}");
     let message = &store.nodes[&OTHERS[0]].status.message;
     assert!(message.contains("UDP port 4789") && message.contains("nothing is moved"), "{message}");
 }
@@ -292,11 +297,11 @@ fn a_node_that_drops_clear_probes_is_cut_off_if_clear_networks_are_used() {
 #[test]
 fn reports_of_a_node_without_clear_answers_are_ignored() {
     let mut liveness = Liveness::default();
-    let (mut store, all) = three();
+    let (mut store, all) = three_nodes();
     use_a_clear_network(&mut store);
     watch(&mut liveness, &mut store, &all, 0..2);
-    for by in OTHERS {
-        liveness.misses(by, BTreeSet::new(), others(&all, by));
+    for reporter in OTHERS {
+        liveness.misses(reporter, BTreeSet::new(), others(&all, reporter));
     }
     assert_eq!(watch(&mut liveness, &mut store, &all, 2..30), []);
 }
@@ -304,14 +309,14 @@ fn reports_of_a_node_without_clear_answers_are_ignored() {
 #[test]
 fn mostly_dead_paths_are_reported_but_move_no_tasks() {
     let mut liveness = Liveness::default();
-    let (mut store, all) = three();
+    let (mut store, all) = three_nodes();
     watch(&mut liveness, &mut store, &all, 0..2);
-    for by in all {
-        liveness.misses(by, others(&all, by), BTreeSet::new());
+    for reporter in all {
+        liveness.misses(reporter, others(&all, reporter), BTreeSet::new());
     }
-    let said = watch(&mut liveness, &mut store, &all, 2..30);
+    let changes = watch(&mut liveness, &mut store, &all, 2..30);
     let ready = all.map(|node| (node, NodeState::Ready, Silent::Nothing));
-    assert_eq!(said, ready);
+    assert_eq!(changes, ready);
     assert!(store.nodes.values().all(|node| node.status.message.contains("nothing is moved")));
 }
 
@@ -319,85 +324,85 @@ fn mostly_dead_paths_are_reported_but_move_no_tasks() {
 #[test]
 fn a_node_that_joins_is_ready_once_it_answers() {
     let mut liveness = Liveness::default();
-    let (mut store, all) = three();
+    let (mut store, all) = three_nodes();
     let new = NodeId::from_bits(5);
     watch(&mut liveness, &mut store, &all, 0..2);
     apply(&mut store, Command::AddNode(Box::new(new_node(new, Role::Worker))));
-    for by in all {
-        liveness.misses(by, [new].into(), BTreeSet::new());
+    for reporter in all {
+        liveness.misses(reporter, [new].into(), BTreeSet::new());
     }
     assert_eq!(watch(&mut liveness, &mut store, &all, 2..7), []);
     let four = [&all[..], &[new]].concat();
     assert_eq!(watch(&mut liveness, &mut store, &four, 7..8), []);
-    for by in all {
-        liveness.misses(by, BTreeSet::new(), BTreeSet::new());
+    for reporter in all {
+        liveness.misses(reporter, BTreeSet::new(), BTreeSet::new());
     }
-    let said = watch(&mut liveness, &mut store, &four, 8..9);
-    assert_eq!(said, [(new, NodeState::Ready, Silent::Nothing)]);
+    let changes = watch(&mut liveness, &mut store, &four, 8..9);
+    assert_eq!(changes, [(new, NodeState::Ready, Silent::Nothing)]);
 }
 
 #[test]
 fn a_far_node_may_be_silent_for_longer_and_a_near_one_may_not() {
     let mut liveness = Liveness::default();
-    let (mut store, all) = three();
+    let (mut store, all) = three_nodes();
     let [far, near] = OTHERS;
     liveness.set_distance(far, Duration::from_millis(300));
     watch(&mut liveness, &mut store, &all, 0..2);
-    let gone = |node| [(node, NodeState::Disconnected, Silent::Both)];
-    assert_eq!(watch(&mut liveness, &mut store, &[NODE], 2..6), gone(near));
+    let disconnected = |node| [(node, NodeState::Disconnected, Silent::Both)];
+    assert_eq!(watch(&mut liveness, &mut store, &[NODE], 2..6), disconnected(near));
     assert_eq!(liveness.silent(&store, at(6)), [near].into());
-    assert_eq!(watch(&mut liveness, &mut store, &[NODE], 6..8), gone(far));
+    assert_eq!(watch(&mut liveness, &mut store, &[NODE], 6..8), disconnected(far));
 }
 
 /// Three ordinary nodes and three outbound-only ones, all ready, with a task on a clear network.
-fn three_and_three_homes(liveness: &mut Liveness) -> (Store, Vec<NodeId>) {
-    let (mut store, ordinary) = three();
+fn with_outbound_only_nodes(liveness: &mut Liveness) -> (Store, Vec<NodeId>) {
+    let (mut store, ordinary) = three_nodes();
     use_a_clear_network(&mut store);
-    let homes = [20, 21, 22].map(NodeId::from_bits);
-    for id in homes {
+    let outbound_only = [20, 21, 22].map(NodeId::from_bits);
+    for id in outbound_only {
         let mut node = new_node(id, Role::Worker);
         let private = [192, 168, 1, 5].into();
         node.description.nat = Some(Nat { address: private, vtep: private, outbound_only: true });
         apply(&mut store, Command::AddNode(Box::new(node)));
         assert!(store.nodes[&id].is_outbound_only());
     }
-    let all = [ordinary, homes].concat();
+    let all = [ordinary, outbound_only].concat();
     assert_eq!(watch(liveness, &mut store, &all, 0..2).len(), 6);
     (store, all)
 }
 
-/// A neighbour takes such a node for an ordinary one, and probes it in the clear.
+/// A neighbour mistakes an outbound-only node for an ordinary one, and probes it in the clear.
 #[test]
-fn an_outbound_only_node_is_judged_by_encrypted_probes_alone() {
+fn only_encrypted_probes_count_for_an_outbound_only_node() {
     let mut liveness = Liveness::default();
-    let (mut store, all) = three_and_three_homes(&mut liveness);
-    let (ordinary, homes) = all.split_at(3);
-    for by in &all {
-        let silent = if homes.contains(by) { &all[..] } else { homes };
-        liveness.misses(*by, BTreeSet::new(), others(silent, *by));
+    let (mut store, all) = with_outbound_only_nodes(&mut liveness);
+    let (ordinary, outbound_only) = all.split_at(3);
+    for reporter in &all {
+        let silent = if outbound_only.contains(reporter) { &all[..] } else { outbound_only };
+        liveness.misses(*reporter, BTreeSet::new(), others(silent, *reporter));
     }
     assert_eq!(watch(&mut liveness, &mut store, &all, 2..30), []);
-    for by in ordinary.iter().chain(&homes[1..]) {
-        liveness.misses(*by, [homes[0]].into(), BTreeSet::new());
+    for reporter in ordinary.iter().chain(&outbound_only[1..]) {
+        liveness.misses(*reporter, [outbound_only[0]].into(), BTreeSet::new());
     }
-    let said = watch(&mut liveness, &mut store, &all, 30..35);
-    assert_eq!(said, [(homes[0], NodeState::Disconnected, Silent::DataPath)]);
-    let message = &store.nodes[&homes[0]].status.message;
+    let changes = watch(&mut liveness, &mut store, &all, 30..35);
+    assert_eq!(changes, [(outbound_only[0], NodeState::Disconnected, Silent::DataPath)]);
+    let message = &store.nodes[&outbound_only[0]].status.message;
     assert!(message.contains("outbound-only") && !message.contains("firewall"), "{message}");
 }
 
 #[test]
-fn outbound_only_nodes_have_no_say_in_which_port_is_silent() {
+fn outbound_only_nodes_do_not_vote_on_which_port_is_silent() {
     let mut liveness = Liveness::default();
-    let (mut store, all) = three_and_three_homes(&mut liveness);
-    for by in &all[1..] {
-        liveness.misses(*by, [NODE].into(), BTreeSet::new());
+    let (mut store, all) = with_outbound_only_nodes(&mut liveness);
+    for reporter in &all[1..] {
+        liveness.misses(*reporter, [NODE].into(), BTreeSet::new());
     }
-    for by in OTHERS {
-        liveness.reaches_clear_only(by, [NODE].into());
+    for reporter in OTHERS {
+        liveness.reaches_clear_only(reporter, [NODE].into());
     }
-    let said = watch(&mut liveness, &mut store, &all, 2..8);
-    assert_eq!(said, [(NODE, NodeState::Disconnected, Silent::DataPath)]);
+    let changes = watch(&mut liveness, &mut store, &all, 2..8);
+    assert_eq!(changes, [(NODE, NodeState::Disconnected, Silent::DataPath)]);
     let message = &store.nodes[&NODE].status.message;
     assert!(message.contains("UDP port 4500 of 192.0.2.7, which encrypted"), "{message}");
 }
@@ -405,10 +410,10 @@ fn outbound_only_nodes_have_no_say_in_which_port_is_silent() {
 #[test]
 fn outbound_only_nodes_do_not_outvote_those_that_miss_a_clear_path() {
     let mut liveness = Liveness::default();
-    let (mut store, all) = three_and_three_homes(&mut liveness);
-    for by in OTHERS {
-        liveness.misses(by, BTreeSet::new(), [NODE].into());
+    let (mut store, all) = with_outbound_only_nodes(&mut liveness);
+    for reporter in OTHERS {
+        liveness.misses(reporter, BTreeSet::new(), [NODE].into());
     }
-    let said = watch(&mut liveness, &mut store, &all, 2..8);
-    assert_eq!(said, [(NODE, NodeState::Disconnected, Silent::DataPath)]);
+    let changes = watch(&mut liveness, &mut store, &all, 2..8);
+    assert_eq!(changes, [(NODE, NodeState::Disconnected, Silent::DataPath)]);
 }

@@ -25,12 +25,12 @@ mod grant;
 mod job;
 mod managers;
 mod node;
-mod pause;
 mod rebalance;
 mod removed_service;
 mod retired_root;
 mod secret;
 mod temporary_token;
+mod update;
 mod user;
 
 pub use attachment::{Attachment, AttachmentSpec, Interface};
@@ -184,7 +184,7 @@ impl GossipKeys {
 
     /// The generation of the key that is used for encryption.
     #[must_use]
-    pub fn sealing(&self) -> Epoch {
+    pub fn encryption_epoch(&self) -> Epoch {
         if self.next.is_some_and(|next| next.in_use) { self.next_epoch() } else { self.epoch }
     }
 }
@@ -287,7 +287,7 @@ impl ClusterSpec {
     pub fn pool(text: &str) -> Result<IpNetwork, String> {
         let pool: IpNetwork = text.parse().map_err(|error| format!("`{text}`: {error}"))?;
         if !pool.is_ipv4() {
-            return Err(format!("{pool}: networks have IPv4 subnets alone"));
+            return Err(format!("{pool}: an address pool must be IPv4"));
         }
         if pool.ip() != pool.network() {
             return Err(format!("{pool}: it should be {}/{}", pool.network(), pool.prefix()));
@@ -356,7 +356,7 @@ pub struct Network {
     #[serde(default)]
     pub rotated: Option<Revision>,
     /// Whether the label `mesh.policy=deny` is in effect. A label that an earlier release stored is
-    /// not, because the upgrade would cut the members' traffic.
+    /// ignored, because the upgrade would otherwise cut the members' traffic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub denies: bool,
 }
@@ -413,14 +413,15 @@ pub struct Service {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gateway_as_eth0: bool,
     /// Whether the label `mesh.publish-on` of `spec` is in effect. A value that an earlier release
-    /// stored is not: any word is a link's name, so the upgrade could close the service's ports.
+    /// stored is ignored: any word parses as a link's name, so the upgrade could otherwise close
+    /// the service's ports.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub binds: bool,
     /// Like `binds`, for `previous_spec`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub previous_binds: bool,
     /// Whether `spec` has policy labels that are in effect. Labels that an earlier release stored
-    /// are not, until one is added or changed: the upgrade alone must not cut traffic.
+    /// are ignored until one is added or changed: the upgrade alone must not cut traffic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_policy: bool,
     /// Like `has_policy`, for `previous_spec`.
@@ -431,7 +432,7 @@ pub struct Service {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub opened_by_rollback: Vec<Direction>,
     /// Set while the label `mesh.autoscale` is in effect. A label that an earlier release stored is
-    /// not, until the service is updated: the upgrade alone must not remove tasks.
+    /// ignored until the service is updated: the upgrade alone must not remove tasks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscaling: Option<Autoscaling>,
 }
@@ -444,28 +445,28 @@ impl Service {
         if let Some(run) = self.job {
             return task.iteration != Some(run.iteration);
         }
-        let same = |of_task: &TaskSpec| {
+        let is_current = |task_spec: &TaskSpec| {
             let mut wanted = self.spec.task.clone();
             // A task that already has its image no longer needs the registry credentials.
             if (TaskState::Ready..=TaskState::Running).contains(&task.status.state) {
-                wanted.container.registry_auth.clone_from(&of_task.container.registry_auth);
+                wanted.container.registry_auth.clone_from(&task_spec.container.registry_auth);
             }
             // Platforms only say where the image can run. A client may add them later for the same
             // image, which must not replace a task that has a node.
             if task.status.state > TaskState::Pending {
-                wanted.platforms.clone_from(&of_task.platforms);
+                wanted.platforms.clone_from(&task_spec.platforms);
             }
-            *of_task == wanted
+            *task_spec == wanted
         };
         task.spec_version != self.spec_version
-            && (!same(&task.spec)
+            && (!is_current(&task.spec)
                 || task.networks != self.spec.networks
                 || task.published == self.ports.is_empty())
     }
 
     /// The state and policy of the update or rollback in progress, if there is one.
     #[must_use]
-    pub fn rolls(&self) -> Option<(UpdateState, &UpdatePolicy)> {
+    pub fn active_rollout(&self) -> Option<(UpdateState, &UpdatePolicy)> {
         match self.update.as_ref()?.state {
             state @ UpdateState::Updating => Some((state, &self.spec.update)),
             state @ UpdateState::RollbackStarted => Some((state, &self.spec.rollback)),
@@ -589,9 +590,9 @@ pub struct Task {
     /// The ports that the task holds on its node, from its assignment until it has ended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<PortSpec>,
-    /// Where those ports answer once the service has other host ports, or is gone. Until then they
-    /// follow the service's label. Otherwise a port that loses its binding would answer everywhere
-    /// until the task has ended.
+    /// The bindings of `host_ports`, copied from the service when it changes its host ports or is
+    /// removed. Until then the service's label applies. Without the copy, a bound port would answer
+    /// on all addresses until the task has ended.
     #[serde(default, skip_serializing_if = "Bindings::is_empty")]
     pub bindings: Bindings,
     /// The task's share of its node's generic resources.
@@ -652,3 +653,11 @@ impl Task {
         }
     }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `Secret`")]
+pub type Payload = Secret;
+
+#[doc(hidden)]
+#[deprecated(note = "use `SecretSpec`")]
+pub type PayloadSpec = SecretSpec;

@@ -78,7 +78,7 @@ pub(crate) fn enforced_on(
     id: ServiceId,
     networks: &[NetworkAttachment],
 ) -> Vec<Direction> {
-    let enforcing = ServiceView::of(store, id).filter(|it| it.mode() == Mode::Enforce);
+    let enforcing = ServiceView::get(store, id).filter(|it| it.mode() == Mode::Enforce);
     let Some(service) = enforcing else { return Vec::new() };
     let is_closed = networks.iter().any(|it| store.denies(it.network));
     Direction::BOTH
@@ -90,13 +90,13 @@ pub(crate) fn enforced_on(
 /// The directions that a service enforced `before` and no longer enforces.
 pub(crate) fn opened_since(store: &Store, id: ServiceId, before: &[Direction]) -> Vec<Direction> {
     let Some(service) = store.services.get(&id) else { return Vec::new() };
-    let now = enforced_directions(store, service);
-    before.iter().copied().filter(|direction| !now.contains(direction)).collect()
+    let current = enforced_directions(store, service);
+    before.iter().copied().filter(|direction| !current.contains(direction)).collect()
 }
 
 /// The service names in a service's rules that no service has.
 pub(crate) fn unknown_services(store: &Store, id: ServiceId, direction: Direction) -> Vec<String> {
-    let Some(service) = ServiceView::of(store, id) else { return Vec::new() };
+    let Some(service) = ServiceView::get(store, id) else { return Vec::new() };
     let exists = |name: &str| {
         let in_stack = service.stack.and_then(|it| store.services.named(&format!("{it}_{name}")));
         in_stack.is_some_and(|peer| peer.spec.stack() == service.stack)
@@ -120,7 +120,11 @@ pub fn service_in_name(name: &str, is_network: impl Fn(&str) -> bool) -> Option<
 
 /// The ranges and DNS names in a service's rules that lie inside its own networks. They allow
 /// nothing, because peers there are known by their identity.
-pub(crate) fn inner_peers(store: &Store, service: &Service, direction: Direction) -> Vec<String> {
+pub(crate) fn ineffective_peers(
+    store: &Store,
+    service: &Service,
+    direction: Direction,
+) -> Vec<String> {
     let joined = || service.spec.networks.iter().filter_map(|it| store.networks.get(&it.network));
     let is_network = |name: &str| joined().any(|it| it.spec.name.eq_ignore_ascii_case(name));
     let is_inside = |peer: &RulePeer| match peer {
@@ -129,7 +133,7 @@ pub(crate) fn inner_peers(store: &Store, service: &Service, direction: Direction
             .any(|it| it.range.contains(range.ip()) && it.range.prefix() <= range.prefix()),
         _ => false,
     };
-    let rules = ServiceView::of(store, service.id).and_then(|it| it.rules(direction));
+    let rules = ServiceView::get(store, service.id).and_then(|it| it.rules(direction));
     let peers = rules.into_iter().flatten().map(|rule| rule.peer).filter(is_inside);
     BTreeSet::from_iter(peers.map(|peer| peer.to_string())).into_iter().collect()
 }
@@ -137,7 +141,7 @@ pub(crate) fn inner_peers(store: &Store, service: &Service, direction: Direction
 /// The peers in the rules of those services whose labels pass the filter.
 pub(crate) fn named_peers(store: &Store, filter: impl Fn(&Labels) -> bool) -> Vec<RulePeer> {
     let ids = store.services.keys().chain(store.removed_services.keys());
-    let services = ids.filter_map(|id| ServiceView::of(store, *id)).filter(|it| filter(it.labels));
+    let services = ids.filter_map(|id| ServiceView::get(store, *id)).filter(|it| filter(it.labels));
     let rules = services.flat_map(|it| Direction::BOTH.map(|direction| it.rules(direction)));
     rules.flatten().flatten().map(|rule| rule.peer).collect()
 }
@@ -152,7 +156,7 @@ struct ServiceView<'a> {
 }
 
 impl<'a> ServiceView<'a> {
-    fn of(store: &'a Store, id: ServiceId) -> Option<Self> {
+    fn get(store: &'a Store, id: ServiceId) -> Option<Self> {
         if let Some(service) = store.services.get(&id) {
             let (spec, has_policy) = (&service.spec, service.has_policy);
             return Some(Self {
@@ -171,7 +175,7 @@ impl<'a> ServiceView<'a> {
         self.labels.get(name).filter(|_| self.has_policy)
     }
 
-    /// Labels are validated before they are stored. Should one be unreadable, it allows nothing.
+    /// Labels are validated before they are stored. If one still fails to parse, it allows nothing.
     fn rules(self, direction: Direction) -> Option<Vec<Rule>> {
         Some(parse_rules(self.label(direction.label())?, direction).unwrap_or_default())
     }
@@ -242,7 +246,7 @@ fn derive(
     mut select: impl FnMut(Selector) -> BTreeSet<Identity>,
 ) -> Option<PolicyRecord> {
     let (name, service) = match workload {
-        ObjectId::Service(id) => ServiceView::of(store, id).map(|it| (it.name, Some(it)))?,
+        ObjectId::Service(id) => ServiceView::get(store, id).map(|it| (it.name, Some(it)))?,
         ObjectId::Attachment(id) => (store.attachments.get(&id)?.spec.name.as_str(), None),
         _ => return None,
     };

@@ -12,7 +12,7 @@ use crate::store::subnets::{address, span, within};
 const PRIVATE: [&str; 5] =
     ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"];
 /// The shortest prefix that routes are widened to. At this length, any set of routes fits.
-const SHORTEST: u8 = 8;
+const PREFIX_MIN: u8 = 8;
 
 /// The shortest and the longest pause between two reports of a node's routes.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -47,33 +47,33 @@ pub fn condensed(routes: &BTreeSet<IpNetwork>, max: usize) -> BTreeSet<IpNetwork
     let private: Vec<IpNetwork> = PRIVATE.iter().filter_map(|range| range.parse().ok()).collect();
     let is_private = |net: IpNetwork| private.iter().any(|range| within(net, *range));
     // A default route carries no information, and would absorb all other routes.
-    let mut left = joined(routes.iter().copied().filter(|net| net.prefix() > 0));
-    for all in [false, true] {
+    let mut networks = merge(routes.iter().copied().filter(|net| net.prefix() > 0));
+    for include_private in [false, true] {
         let mut longest: u8 = 32;
-        while left.len() > max && longest > SHORTEST {
+        while networks.len() > max && longest > PREFIX_MIN {
             longest -= 1;
             let shorten = |net: IpNetwork| {
                 // IPv6 prefixes shrink in larger steps, from 128 bits down to the same minimum.
                 let bits = if net.is_ipv4() { longest } else { (longest - 7) * 5 + 3 };
-                if all || !is_private(net) { shortened(net, bits) } else { net }
+                if include_private || !is_private(net) { widen(net, bits) } else { net }
             };
-            left = joined(left.into_iter().map(shorten));
+            networks = merge(networks.into_iter().map(shorten));
         }
     }
-    left.into_iter().collect()
+    networks.into_iter().collect()
 }
 
 /// Widens a network to `prefix` bits, unless it is that wide already.
-fn shortened(net: IpNetwork, prefix: u8) -> IpNetwork {
+fn widen(net: IpNetwork, prefix: u8) -> IpNetwork {
     IpNetwork::new(net.ip(), net.prefix().min(prefix))
         .and_then(|wide| IpNetwork::new(wide.network(), wide.prefix()))
         .unwrap_or(net)
 }
 
 /// Merges networks into the fewest that cover the same addresses, without ever producing a /0.
-fn joined(nets: impl Iterator<Item = IpNetwork>) -> Vec<IpNetwork> {
+fn merge(nets: impl Iterator<Item = IpNetwork>) -> Vec<IpNetwork> {
     // Sort by first address, with larger networks first.
-    let mut sorted: Vec<IpNetwork> = nets.map(|net| shortened(net, net.prefix())).collect();
+    let mut sorted: Vec<IpNetwork> = nets.map(|net| widen(net, net.prefix())).collect();
     sorted.sort();
     let mut out: Vec<IpNetwork> = Vec::new();
     for net in sorted {
@@ -82,10 +82,10 @@ fn joined(nets: impl Iterator<Item = IpNetwork>) -> Vec<IpNetwork> {
         }
         out.push(net);
         while let [.., low, high] = out[..]
-            && let Some(both) = parent(low, high)
+            && let Some(supernet) = parent(low, high)
         {
             out.truncate(out.len() - 2);
-            out.push(both);
+            out.push(supernet);
         }
     }
     out
@@ -94,13 +94,13 @@ fn joined(nets: impl Iterator<Item = IpNetwork>) -> Vec<IpNetwork> {
 /// The network whose two halves are `low` and `high`, if there is one.
 fn parent(low: IpNetwork, high: IpNetwork) -> Option<IpNetwork> {
     let prefix = low.prefix().checked_sub(1).filter(|prefix| *prefix > 0)?;
-    let both = shortened(low, prefix);
+    let supernet = widen(low, prefix);
     let halves = low.prefix() == high.prefix()
         && low.is_ipv4() == high.is_ipv4()
         && low != high
-        && within(high, both)
-        && address(low.ip(), span(both).0) == low.network();
-    halves.then_some(both)
+        && within(high, supernet)
+        && address(low.ip(), span(supernet).0) == low.network();
+    halves.then_some(supernet)
 }
 
 #[cfg(test)]
@@ -121,25 +121,25 @@ mod tests {
 
     #[test]
     fn adjacent_routes_are_merged() {
-        let of = |texts: &[&str]| -> BTreeSet<IpNetwork> {
-            joined(nets(texts).into_iter()).into_iter().collect()
+        let merged = |texts: &[&str]| -> BTreeSet<IpNetwork> {
+            merge(nets(texts).into_iter()).into_iter().collect()
         };
         let quarters = ["10.1.0.0/26", "10.1.0.64/26", "10.1.0.128/26", "10.1.0.192/26"];
-        assert_eq!(of(&quarters), nets(&["10.1.0.0/24"]));
-        assert_eq!(of(&["10.0.0.0/8", "10.1.0.0/16", "10.9.9.9/32"]), nets(&["10.0.0.0/8"]));
+        assert_eq!(merged(&quarters), nets(&["10.1.0.0/24"]));
+        assert_eq!(merged(&["10.0.0.0/8", "10.1.0.0/16", "10.9.9.9/32"]), nets(&["10.0.0.0/8"]));
         // These are not merged: not halves of one network, different families, and halves of a /0.
-        for apart in [
+        for unmergeable in [
             ["10.1.1.0/24", "10.1.2.0/24"],
             ["a::/16", "10.0.0.0/16"],
             ["0.0.0.0/1", "128.0.0.0/1"],
         ] {
-            assert_eq!(of(&apart), nets(&apart));
+            assert_eq!(merged(&unmergeable), nets(&unmergeable));
         }
     }
 
     /// The full table of an Internet router, plus some private routes.
     #[test]
-    fn a_router_has_many_routes() {
+    fn a_full_routing_table_is_condensed() {
         const MAX: usize = 16_384;
         // Scattered over public addresses, with gaps of every size.
         let scattered = (0..100_000_u32).map(|n| n.wrapping_mul(2_654_435_761) >> 8);
@@ -150,11 +150,11 @@ mod tests {
         let own = nets(&["10.1.2.0/24", "172.16.9.0/24", "192.168.7.7/32", "fd00:1::/64"]);
         routes.extend(&own);
         routes.insert(net("0.0.0.0/0"));
-        let few = condensed(&routes, MAX);
-        assert!((MAX / 8..=MAX).contains(&few.len()), "{}: no more than it must be", few.len());
-        assert!(own.is_subset(&few), "what networks are made of is kept from them exactly");
+        let result = condensed(&routes, MAX);
+        assert!((MAX / 8..=MAX).contains(&result.len()), "{} routes are left", result.len());
+        assert!(own.is_subset(&result), "private routes stay exact");
         for route in routes.iter().filter(|route| route.prefix() > 0).step_by(97) {
-            assert!(few.iter().any(|wide| within(*route, *wide)), "{route}");
+            assert!(result.iter().any(|wide| within(*route, *wide)), "{route}");
         }
     }
 
@@ -170,8 +170,8 @@ mod tests {
 
     #[test]
     fn routes_that_fit_are_unchanged() {
-        let few = nets(&["10.1.0.0/25", "10.1.0.128/25", "0.0.0.0/0"]);
-        assert_eq!(condensed(&few, 3), few);
+        let result = nets(&["10.1.0.0/25", "10.1.0.128/25", "0.0.0.0/0"]);
+        assert_eq!(condensed(&result, 3), result);
     }
 
     fn any_net() -> impl Strategy<Value = IpNetwork> {
@@ -191,25 +191,25 @@ mod tests {
     proptest! {
         /// Merging preserves the addresses and is idempotent.
         #[test]
-        fn joining_changes_no_address(routes in prop::collection::btree_set(any_net(), 0..200),
+        fn merging_changes_no_address(routes in prop::collection::btree_set(any_net(), 0..200),
                                       low: u16, v4: u32) {
-            let out = joined(routes.iter().copied());
+            let out = merge(routes.iter().copied());
             let near = Ipv4Addr::from(0x0a01_0000 | u32::from(low));
             let ends = routes.iter().flat_map(|net| [net.network(), net.broadcast()]);
             for ip in ends.chain([near.into(), Ipv4Addr::from(v4).into()]) {
                 let before = routes.iter().any(|net| net.contains(ip));
                 prop_assert_eq!(before, out.iter().any(|net| net.contains(ip)), "{}", ip);
             }
-            prop_assert_eq!(joined(out.iter().copied()), out);
+            prop_assert_eq!(merge(out.iter().copied()), out);
         }
 
         /// For any number of routes, the result fits the limit and covers every route.
         #[test]
         fn condensed_covers_all(routes in prop::collection::btree_set(any_net(), 1024..3000)) {
-            let few = condensed(&routes, 1024);
-            prop_assert!(few.len() <= 1024);
+            let result = condensed(&routes, 1024);
+            prop_assert!(result.len() <= 1024);
             for route in &routes {
-                prop_assert!(few.iter().any(|wide| within(*route, *wide)), "{}", route);
+                prop_assert!(result.iter().any(|wide| within(*route, *wide)), "{}", route);
             }
         }
     }

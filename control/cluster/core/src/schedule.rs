@@ -17,7 +17,7 @@ const BYTES_MAX: usize = 512;
 /// The schedule is not a cron expression, or has no later time.
 pub fn next(schedule: &str, after_ms: u64) -> Result<u64, String> {
     if schedule.len() > BYTES_MAX || !schedule.is_ascii() {
-        return Err(format!("it has more than {BYTES_MAX} characters, or some that are not ASCII"));
+        return Err(format!("a schedule must be ASCII, and at most {BYTES_MAX} characters long"));
     }
     let cron = schedule.parse::<Cron>().map_err(|error| error.to_string())?;
     let after = DateTime::from_timestamp((after_ms / 1000).cast_signed(), 0);
@@ -37,7 +37,7 @@ mod tests {
     use super::next;
 
     #[test]
-    fn schedules_are_crons() {
+    fn schedules_are_cron_expressions() {
         const HOUR: u64 = 3_600_000;
         assert_eq!(next("0 3 * * *", 3 * HOUR - 1), Ok(3 * HOUR));
         assert_eq!(next("0 3 * * *", 3 * HOUR + 1), Ok(27 * HOUR));

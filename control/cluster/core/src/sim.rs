@@ -14,11 +14,11 @@ use std::{
     time::Duration,
 };
 
-use mesh_history::Dice;
+use mesh_history::SeededRng;
 use mesh_types::{
     NetworkId, NodeId, Revision, ServiceId, TaskId,
     record::{RecordSet, Scope},
-    resources::Stock,
+    resources::ResourceSet,
     spec::{
         EndpointMode, FailureAction, RestartCondition, ServiceMode, ServiceSpec, UpdateOrder,
         UpdatePolicy,
@@ -30,7 +30,7 @@ use crate::{
     command::Command,
     fixtures::{
         Bench, NODE_CAPACITY, network, network_id, new_node, node_id, port, service, service_id,
-        told,
+        target_state,
     },
     leader::replacement_deferred,
     model::{Availability, Holder, Network, Node, NodeState, Role, Stop, Task, UpdateState},
@@ -42,10 +42,10 @@ use crate::{
 const SEEDS: u64 = 200;
 
 /// `MESH_SIM_SEEDS` seeds from `MESH_SIM_SEED` on, if they are set.
-fn seeds(usual: u64) -> std::ops::Range<u64> {
+fn seeds(default: u64) -> std::ops::Range<u64> {
     let variable = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let first = variable("MESH_SIM_SEED").unwrap_or(0);
-    first..first + variable("MESH_SIM_SEEDS").unwrap_or(usual)
+    first..first + variable("MESH_SIM_SEEDS").unwrap_or(default)
 }
 
 /// Prints how to replay a seed if its run panics.
@@ -65,19 +65,19 @@ impl Drop for Replay {
 
 struct Sim {
     bench: Bench,
-    dice: Dice,
+    rng: SeededRng,
     next_object: u128,
     next_node: u8,
     /// The task that each endpoint id was leased to.
     endpoints: BTreeMap<u64, TaskId>,
-    follow: Follow,
+    followers: Followers,
 }
 
 /// Receivers of the revision stream that switch between two managers, one of which lags.
-struct Follow {
+struct Followers {
     logs: [RecordLog; 2],
     /// The tasks that were sent to each node.
-    told: BTreeMap<NodeId, (NodeTasks, TaskSet)>,
+    sent: BTreeMap<NodeId, (NodeTasks, TaskSet)>,
     sets: Vec<RecordSet>,
     scopes: BTreeSet<Scope>,
 }
@@ -85,13 +85,13 @@ struct Follow {
 impl Sim {
     fn new(seed: u64) -> Self {
         let mut bench = Bench::with_nodes(3);
-        bench.mute = true;
+        bench.manual_acks = true;
         let logs = [RecordLog::default(), RecordLog::with_tombstones(4)];
         let sets = vec![RecordSet::default(); 3];
-        let (told, scopes) = (BTreeMap::new(), BTreeSet::from([Scope::Cluster]));
-        let follow = Follow { logs, told, sets, scopes };
-        let (dice, endpoints) = (Dice::new(seed), BTreeMap::new());
-        Self { bench, dice, next_object: 1, next_node: 4, endpoints, follow }
+        let (sent, scopes) = (BTreeMap::new(), BTreeSet::from([Scope::Cluster]));
+        let followers = Followers { logs, sent, sets, scopes };
+        let (rng, endpoints) = (SeededRng::new(seed), BTreeMap::new());
+        Self { bench, rng, next_object: 1, next_node: 4, endpoints, followers }
     }
 
     fn fresh(&mut self) -> u128 {
@@ -120,38 +120,38 @@ impl Sim {
     fn random_spec(&mut self, name: String) -> ServiceSpec {
         let mut networks: Vec<NetworkId> = Vec::new();
         for id in self.networks() {
-            if self.dice.chance(40) {
+            if self.rng.chance(40) {
                 networks.push(id);
             }
         }
-        let mut spec = service(&name, self.dice.below(6), &networks);
-        if self.dice.chance(25) {
+        let mut spec = service(&name, self.rng.below(6), &networks);
+        if self.rng.chance(25) {
             spec.mode = ServiceMode::Global;
         }
-        if self.dice.chance(20) {
+        if self.rng.chance(20) {
             spec.endpoint_mode = EndpointMode::Dnsrr;
         }
-        if self.dice.chance(30) {
-            spec.ports.push(port(self.dice.below(3) as u16 * 8000));
+        if self.rng.chance(30) {
+            spec.ports.push(port(self.rng.below(3) as u16 * 8000));
         }
-        if self.dice.chance(30) {
-            spec.task.restart.max_attempts = Some(self.dice.below(3));
+        if self.rng.chance(30) {
+            spec.task.restart.max_attempts = Some(self.rng.below(3));
         }
-        if self.dice.chance(20) {
+        if self.rng.chance(20) {
             spec.task.restart.condition = RestartCondition::OnFailure;
         }
-        if self.dice.chance(25) {
+        if self.rng.chance(25) {
             spec.task.constraints.push("node.labels.zone==a".parse().unwrap());
         }
-        if self.dice.chance(30) {
+        if self.rng.chance(30) {
             let reserved = &mut spec.task.resources.reserved;
-            reserved.nano_cpus = self.dice.below(5) * 1_000_000_000;
-            reserved.memory_bytes = self.dice.below(5) << 30;
+            reserved.nano_cpus = self.rng.below(5) * 1_000_000_000;
+            reserved.memory_bytes = self.rng.below(5) << 30;
         }
-        if self.dice.chance(20) {
-            spec.task.max_per_node = 1 + self.dice.below(2);
+        if self.rng.chance(20) {
+            spec.task.max_per_node = 1 + self.rng.below(2);
         }
-        if self.dice.chance(20) {
+        if self.rng.chance(20) {
             spec.task.spread.push("node.labels.zone".parse().unwrap());
         }
         spec.update = self.random_policy();
@@ -163,13 +163,13 @@ impl Sim {
         let orders = [UpdateOrder::StopFirst, UpdateOrder::StartFirst];
         let actions = [FailureAction::Pause, FailureAction::Continue, FailureAction::Rollback];
         UpdatePolicy {
-            parallelism: self.dice.below(3),
-            delay: Duration::from_secs(self.dice.below(3)),
-            on_failure: self.dice.pick(&actions).unwrap(),
-            monitor: Duration::from_secs(self.dice.below(6)),
-            max_failure_ppm: self.dice.pick(&[0, 300_000]).unwrap(),
-            order: self.dice.pick(&orders).unwrap(),
-            deadline: self.dice.chance(30).then_some(Duration::from_secs(8)),
+            parallelism: self.rng.below(3),
+            delay: Duration::from_secs(self.rng.below(3)),
+            on_failure: self.rng.pick(&actions).unwrap(),
+            monitor: Duration::from_secs(self.rng.below(6)),
+            max_failure_ppm: self.rng.pick(&[0, 300_000]).unwrap(),
+            order: self.rng.pick(&orders).unwrap(),
+            deadline: self.rng.chance(30).then_some(Duration::from_secs(8)),
         }
     }
 
@@ -177,10 +177,10 @@ impl Sim {
     fn acknowledge(&mut self) {
         let memory = &mut self.bench.memory;
         for node in self.bench.store.nodes.keys() {
-            if self.dice.chance(20) {
+            if self.rng.chance(20) {
                 memory.acked.insert(*node, self.bench.store.revision);
             }
-            if self.dice.chance(5) && !memory.silent.remove(node) {
+            if self.rng.chance(5) && !memory.silent.remove(node) {
                 memory.silent.insert(*node);
             }
         }
@@ -212,21 +212,21 @@ impl Sim {
 
     fn step(&mut self) {
         self.acknowledge();
-        self.bench.now_ms += self.dice.below(2_000);
-        match self.dice.below(20) {
+        self.bench.now_ms += self.rng.below(2_000);
+        match self.rng.below(20) {
             0 => {
                 let number = self.fresh();
-                let subnet = format!("10.77.{}.0/29", self.dice.below(4));
-                let subnet = self.dice.chance(60).then_some(subnet.as_str().to_owned());
-                let mut spec = network(&format!("net{}", self.dice.below(6)), subnet.as_deref());
-                spec.internal = self.dice.chance(30);
-                spec.encrypted = self.dice.chance(50);
+                let subnet = format!("10.77.{}.0/29", self.rng.below(4));
+                let subnet = self.rng.chance(60).then_some(subnet.as_str().to_owned());
+                let mut spec = network(&format!("net{}", self.rng.below(6)), subnet.as_deref());
+                spec.internal = self.rng.chance(30);
+                spec.encrypted = self.rng.chance(50);
                 self.try_apply(Command::CreateNetwork { id: network_id(number), spec });
             }
             1 => {
                 let networks = self.networks();
-                let Some(id) = self.dice.pick(&networks) else { return };
-                if self.dice.chance(30) {
+                let Some(id) = self.rng.pick(&networks) else { return };
+                if self.rng.chance(30) {
                     self.try_apply(Command::RotateKeys { network: Some(id) });
                     return;
                 }
@@ -234,16 +234,16 @@ impl Sim {
             }
             2 | 3 => {
                 let number = self.fresh();
-                let name = format!("svc{}", self.dice.below(5));
+                let name = format!("svc{}", self.rng.below(5));
                 let spec = Box::new(self.random_spec(name));
                 self.try_apply(Command::CreateService { id: service_id(number), spec });
             }
             4 | 5 => {
                 let services = self.services();
-                let Some(id) = self.dice.pick(&services) else { return };
+                let Some(id) = self.rng.pick(&services) else { return };
                 let old = self.bench.store.services[&id].clone();
                 let mut spec = self.random_spec(old.spec.name.clone());
-                if self.dice.chance(50) {
+                if self.rng.chance(50) {
                     // Change only the scale.
                     spec = ServiceSpec { mode: spec.mode, ..old.spec };
                 }
@@ -252,8 +252,8 @@ impl Sim {
             }
             6 => {
                 let services = self.services();
-                let Some(id) = self.dice.pick(&services) else { return };
-                if self.dice.chance(40) {
+                let Some(id) = self.rng.pick(&services) else { return };
+                if self.rng.chance(40) {
                     self.try_apply(Command::RemoveService { id });
                 } else {
                     let version = self.bench.version(id);
@@ -268,13 +268,13 @@ impl Sim {
 
     fn change_nodes(&mut self) {
         let nodes = self.nodes();
-        let Some(id) = self.dice.pick(&nodes) else { return };
-        match self.dice.below(6) {
+        let Some(id) = self.rng.pick(&nodes) else { return };
+        match self.rng.below(6) {
             0 if self.next_node < 40 => {
                 let number = self.next_node;
                 self.next_node += 1;
                 let mut node = new_node(number, Role::Worker);
-                if self.dice.chance(20) {
+                if self.rng.chance(20) {
                     // The same machine again, under a new id.
                     node.vtep = self.bench.store.nodes[&id].vtep;
                 }
@@ -286,12 +286,12 @@ impl Sim {
             2 | 3 => {
                 let states =
                     [NodeState::Down, NodeState::Ready, NodeState::Ready, NodeState::Unknown];
-                let state = self.dice.pick(&states).unwrap_or_default();
+                let state = self.rng.pick(&states).unwrap_or_default();
                 let number = u8::try_from(id.bits()).unwrap();
-                if state == NodeState::Down && self.dice.chance(30) {
-                    let lost = self.dice.chance(50);
+                if state == NodeState::Down && self.rng.chance(30) {
+                    let lost = self.rng.chance(50);
                     self.bench.cut_off(number, lost);
-                } else if state == NodeState::Down && self.dice.chance(50) {
+                } else if state == NodeState::Down && self.rng.chance(50) {
                     // Only the node's daemon is silent.
                     self.bench.node_status(number, NodeState::Disconnected, false);
                 } else {
@@ -307,8 +307,8 @@ impl Sim {
                 ];
                 let node = self.bench.store.nodes[&id].clone();
                 let mut spec = node.spec;
-                spec.availability = self.dice.pick(&all).unwrap_or_default();
-                let zone = self.dice.pick(&["a", "b"]).unwrap_or_default();
+                spec.availability = self.rng.pick(&all).unwrap_or_default();
+                let zone = self.rng.pick(&["a", "b"]).unwrap_or_default();
                 spec.labels.insert("zone".into(), zone.into());
                 self.try_apply(Command::UpdateNode { id, version: node.meta.version, spec });
             }
@@ -325,7 +325,7 @@ impl Sim {
             for assigned in assignments(&self.bench.store, node) {
                 let task = &self.bench.store.tasks[&assigned.id];
                 let state = task.status.state;
-                let next = match self.dice.below(10) {
+                let next = match self.rng.below(10) {
                     0 => TaskState::Failed,
                     1 if state < TaskState::Ready => TaskState::Rejected,
                     2 if state == TaskState::Running => TaskState::Complete,
@@ -340,20 +340,20 @@ impl Sim {
 
     fn check(&mut self) {
         check_leases(&self.bench.store);
-        check_words(&self.bench.store);
-        check_room(&self.bench.store);
+        check_tasks(&self.bench.store);
+        check_capacity(&self.bench.store);
         for task in self.bench.store.tasks.values() {
             for lease in &task.leases {
                 let owner = *self.endpoints.entry(lease.endpoint.get()).or_insert(task.id);
                 assert_eq!(owner, task.id, "endpoint ids are never reused");
             }
         }
-        self.follow.step(&self.bench.store, &mut self.dice);
+        self.followers.step(&self.bench.store, &mut self.rng);
     }
 
     /// Heals all nodes and advances time until the cluster converges.
     fn heal(&mut self) {
-        self.bench.mute = false;
+        self.bench.manual_acks = false;
         self.bench.memory.silent.clear();
         for id in self.nodes() {
             let node = self.bench.store.nodes[&id].clone();
@@ -371,7 +371,7 @@ impl Sim {
                 None => return,
             }
         }
-        panic!("the cluster never rests");
+        panic!("the cluster does not converge");
     }
 
     fn check_converged(&self) {
@@ -389,12 +389,14 @@ impl Sim {
                 ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => continue,
             };
             // An update stays in progress while a task waits for capacity.
-            let waits = wanted.iter().any(|task| lacks_room(task));
-            assert!(waits || service.rolls().is_none(), "{service:#?}");
+            let waits = wanted.iter().any(|task| lacks_capacity(task));
+            assert!(waits || service.active_rollout().is_none(), "{service:#?}");
             // The old task also keeps running until there is capacity for its successor.
-            let beside = wanted.iter().filter(|task| lacks_room(task) && task.replaces.is_some());
-            let beside = beside.filter(|new| wanted.iter().any(|old| new.replaces == Some(old.id)));
-            assert_eq!(wanted.len() - beside.count(), count, "places of {}", service.spec.name);
+            let successors =
+                wanted.iter().filter(|task| lacks_capacity(task) && task.replaces.is_some());
+            let successors =
+                successors.filter(|new| wanted.iter().any(|old| new.replaces == Some(old.id)));
+            assert_eq!(wanted.len() - successors.count(), count, "places of {}", service.spec.name);
             for task in wanted {
                 let done = task.status.state.is_final()
                     && (task.spec.restart.condition != RestartCondition::Any
@@ -402,9 +404,10 @@ impl Sim {
                 let starved = task.status.state == TaskState::New
                     && task.status.err.starts_with("no free address on network");
                 let runs = task.status.state == TaskState::Running;
-                assert!(done || starved || runs || lacks_room(task), "{task:#?}");
+                assert!(done || starved || runs || lacks_capacity(task), "{task:#?}");
                 // A failed update may leave tasks with the old spec.
-                let gave_up = service.rolls().is_none() && !service.update_failures.is_empty();
+                let gave_up =
+                    service.active_rollout().is_none() && !service.update_failures.is_empty();
                 assert!(gave_up || waits || !service.outdates(task), "{service:#?} {task:#?}");
             }
         }
@@ -454,7 +457,7 @@ fn check_leases(store: &Store) {
                         && lease.kind.network() == Some(network.id)
                 }),
             };
-            assert!(known, "{address} is held by {holder:?}, who knows nothing of it");
+            assert!(known, "{address} is held by {holder:?}, which has no such lease");
         }
     }
     for service in store.services.values() {
@@ -514,8 +517,8 @@ fn check_subnets(store: &Store, network: &Network) {
 }
 
 /// Checks that no node's reservations exceed its capacity.
-fn check_room(store: &Store) {
-    let mut reserved: BTreeMap<NodeId, Stock> = BTreeMap::new();
+fn check_capacity(store: &Store) {
+    let mut reserved: BTreeMap<NodeId, ResourceSet> = BTreeMap::new();
     for task in store.tasks.values() {
         let state = task.status.state;
         if let Some(node) = task.node.filter(|_| state >= TaskState::Assigned && !state.is_final())
@@ -525,23 +528,23 @@ fn check_room(store: &Store) {
         }
     }
     for (node, sum) in reserved {
-        assert_eq!(sum.min(&NODE_CAPACITY), sum, "more is reserved than there is on {node}");
+        assert_eq!(sum.min(&NODE_CAPACITY), sum, "node {node} is overcommitted");
     }
 }
 
 /// Whether a task waits for room that no node has.
-fn lacks_room(task: &Task) -> bool {
+fn lacks_capacity(task: &Task) -> bool {
     task.status.state == TaskState::Pending
         && ["insufficient", "max replicas"].iter().any(|word| task.status.err.contains(word))
 }
 
-fn check_words(store: &Store) {
+fn check_tasks(store: &Store) {
     for task in store.tasks.values() {
         assert!(!task.status.message.is_empty(), "{task:#?}");
         assert!(task.history.is_sorted_by(|a, b| a.0 < b.0), "{:?}", task.history);
         assert_eq!(task.history.last().map(|(state, _)| *state), Some(task.status.state));
         let live = task.desired <= TaskState::Running && !task.status.state.is_final();
-        let twins = store.tasks.values().filter(|other| {
+        let duplicates = store.tasks.values().filter(|other| {
             live && other.id != task.id
                 && other.replaces != Some(task.id)
                 && task.replaces != Some(other.id)
@@ -551,7 +554,7 @@ fn check_words(store: &Store) {
                 && other.desired <= TaskState::Running
                 && !other.status.state.is_final()
         });
-        assert_eq!(twins.count(), 0, "a place has one live task: {task:#?}");
+        assert_eq!(duplicates.count(), 0, "a place has one live task: {task:#?}");
     }
 }
 
@@ -561,37 +564,37 @@ fn snapshot(log: &RecordLog, wanted: &BTreeSet<Scope>) -> RecordSet {
     set
 }
 
-impl Follow {
+impl Followers {
     /// Sends a node the changes to its tasks. Returns the scopes that the node subscribes to.
-    fn tell(&mut self, store: &Store, node: NodeId) -> BTreeSet<Scope> {
-        let (tasks, told) =
-            self.told.entry(node).or_insert_with(|| (NodeTasks::new(node), TaskSet::default()));
+    fn send_tasks(&mut self, store: &Store, node: NodeId) -> BTreeSet<Scope> {
+        let (tasks, sent) =
+            self.sent.entry(node).or_insert_with(|| (NodeTasks::new(node), TaskSet::default()));
         if let Some(TaskSet { assigned, ended, gone }) = tasks.update(store) {
             let stays = |id: &TaskId| {
                 gone.as_ref().is_some_and(|gone| !gone.contains(id))
                     && !ended.contains(id)
                     && !assigned.iter().any(|task| task.id == *id)
             };
-            told.assigned.retain(|task| stays(&task.id));
-            told.ended.retain(stays);
-            told.assigned.extend(assigned);
-            told.assigned.sort_by_key(|task| task.id);
-            told.ended.extend(ended);
+            sent.assigned.retain(|task| stays(&task.id));
+            sent.ended.retain(stays);
+            sent.assigned.extend(assigned);
+            sent.assigned.sort_by_key(|task| task.id);
+            sent.ended.extend(ended);
         }
-        let mut afresh = NodeTasks::new(node);
-        assert_eq!(Some(&*told), afresh.update(store).as_ref(), "not all was told");
-        assert_eq!(tasks.scopes(store), afresh.scopes(store));
+        let mut uncached = NodeTasks::new(node);
+        assert_eq!(Some(&*sent), uncached.update(store).as_ref(), "a change was not sent");
+        assert_eq!(tasks.scopes(store), uncached.scopes(store));
         tasks.scopes(store)
     }
 
-    fn step(&mut self, store: &Store, dice: &mut Dice) {
+    fn step(&mut self, store: &Store, rng: &mut SeededRng) {
         self.scopes.extend(store.networks.keys().map(|id| Scope::Network(*id)));
-        let [prompt, late] = &mut self.logs;
-        prompt.update(store);
-        if dice.chance(30) {
+        let [current, late] = &mut self.logs;
+        current.update(store);
+        if rng.chance(30) {
             late.update(store);
         }
-        if dice.chance(3) {
+        if rng.chance(3) {
             // The lagging manager restarts.
             *late = RecordLog::with_tombstones(4);
             late.update(store);
@@ -600,13 +603,13 @@ impl Follow {
         truth.update(store);
         let everything = self.scopes.clone();
         assert_eq!(snapshot(&self.logs[0], &everything), snapshot(&truth, &everything));
-        let index = dice.below(self.sets.len() as u64) as usize;
-        let manager = dice.below(2) as usize;
-        let wanted: BTreeSet<Scope> = if dice.chance(50) {
+        let index = rng.below(self.sets.len() as u64) as usize;
+        let manager = rng.below(2) as usize;
+        let wanted: BTreeSet<Scope> = if rng.chance(50) {
             let nodes: Vec<NodeId> = store.nodes.keys().copied().collect();
-            dice.pick(&nodes).map(|node| self.tell(store, node)).unwrap_or_default()
+            rng.pick(&nodes).map(|node| self.send_tasks(store, node)).unwrap_or_default()
         } else {
-            self.scopes.iter().filter(|_| dice.chance(60)).copied().collect()
+            self.scopes.iter().filter(|_| rng.chance(60)).copied().collect()
         };
         let (log, set) = (&self.logs[manager], &mut self.sets[index]);
         let from = set.revision;
@@ -624,11 +627,11 @@ impl Follow {
 }
 
 #[test]
-fn random_histories_keep_the_promises_and_converge() {
+fn random_histories_preserve_the_invariants_and_converge() {
     for seed in seeds(SEEDS) {
         let _replay = Replay(seed);
         let mut sim = Sim::new(seed);
-        let steps = 60 + sim.dice.below(120);
+        let steps = 60 + sim.rng.below(120);
         for _ in 0..steps {
             sim.step();
             sim.check();
@@ -650,22 +653,22 @@ fn serving(bench: &Bench, id: ServiceId) -> usize {
 }
 
 #[test]
-fn updates_and_drains_take_no_more_away_than_they_may() {
+fn updates_and_drains_leave_enough_tasks_serving() {
     for seed in seeds(SEEDS / 5) {
         let _replay = Replay(seed);
-        let mut dice = Dice::new(seed);
+        let mut rng = SeededRng::new(seed);
         let mut bench = Bench::with_nodes(4);
-        let replicas = 1 + dice.below(6);
+        let replicas = 1 + rng.below(6);
         let web = bench.create_service(1, service("web", replicas, &[]));
         bench.run();
-        bench.mute = true;
-        let drained = dice.chance(50).then(|| node_id(2 + u128::from(dice.below(3))));
-        let order = if dice.chance(50) { UpdateOrder::StartFirst } else { UpdateOrder::StopFirst };
-        let parallelism = 1 + dice.below(2);
+        bench.manual_acks = true;
+        let drained = rng.chance(50).then(|| node_id(2 + u128::from(rng.below(3))));
+        let order = if rng.chance(50) { UpdateOrder::StartFirst } else { UpdateOrder::StopFirst };
+        let parallelism = 1 + rng.below(2);
         // One daemon may be dead. Its task keeps serving, and only stop-first waits for that task's
         // end.
-        let deaf = dice.chance(50).then_some(4);
-        if let Some(number) = deaf {
+        let dead_daemon = rng.chance(50).then_some(4);
+        if let Some(number) = dead_daemon {
             bench.node_status(number, NodeState::Down, false);
         }
         let begin_ms = bench.now_ms;
@@ -687,22 +690,22 @@ fn updates_and_drains_take_no_more_away_than_they_may() {
             _ => 0,
         };
         for _ in 0..800 {
-            bench.now_ms += dice.below(300);
+            bench.now_ms += rng.below(300);
             bench.round();
             for node in bench.store.nodes.keys() {
-                if dice.chance(30) {
+                if rng.chance(30) {
                     bench.memory.acked.insert(*node, bench.store.revision);
                 }
             }
             let tasks: Vec<Task> = bench.live(web).into_iter().cloned().collect();
             for task in tasks.iter().filter(|task| task.status.state >= TaskState::Assigned) {
-                let obeys = task.status.state < told(task) && !bench.is_daemon_silent(task);
-                if dice.chance(30) && obeys {
-                    bench.report(task.id, told(task));
+                let obeys = task.status.state < target_state(task) && !bench.is_daemon_silent(task);
+                if rng.chance(30) && obeys {
+                    bench.report(task.id, target_state(task));
                 }
             }
-            let least = usize::try_from(replicas.saturating_sub(down)).unwrap();
-            assert!(serving(&bench, web) >= least, "seed {seed}: {:#?}", bench.live(web));
+            let min_serving = usize::try_from(replicas.saturating_sub(down)).unwrap();
+            assert!(serving(&bench, web) >= min_serving, "seed {seed}: {:#?}", bench.live(web));
             let update = bench.store.services[&web].update.as_ref().map(|update| update.state);
             if update == Some(UpdateState::Completed) {
                 updated_ms.get_or_insert(bench.now_ms);
@@ -716,8 +719,8 @@ fn updates_and_drains_take_no_more_away_than_they_may() {
             let took_ms = updated_ms.map(|at| at - begin_ms);
             assert!(took_ms.is_some_and(|took| took < 50_000), "seed {seed}: {took_ms:?}");
         }
-        if let Some(number) = deaf {
-            bench.mute = false;
+        if let Some(number) = dead_daemon {
+            bench.manual_acks = false;
             bench.node_state(number, NodeState::Ready);
             bench.run();
             bench.now_ms += 5_000;

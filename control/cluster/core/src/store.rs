@@ -55,7 +55,7 @@ pub(crate) use self::{
     families::Family,
     host_ports::{Claim, Claims},
     policy::asks_for_policy,
-    rebalances::rebalances_itself,
+    rebalances::auto_rebalances,
     services::MAX_REPLICAS,
     tasks::first_task,
 };
@@ -118,13 +118,13 @@ pub struct Store {
 
 /// The log index and the proposer's time at which a proposal is applied.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct At {
+pub(crate) struct ApplyContext {
     pub(crate) revision: Revision,
     pub(crate) now_ms: u64,
 }
 
-impl At {
-    pub(crate) fn made(self) -> Meta {
+impl ApplyContext {
+    pub(crate) fn new_meta(self) -> Meta {
         Meta { version: self.revision, created_ms: self.now_ms, updated_ms: self.now_ms }
     }
 
@@ -145,25 +145,25 @@ impl Store {
     /// A [`Rejection`], which is the same on every manager.
     pub fn apply(&mut self, revision: Revision, proposal: &Proposal) -> Result<Outcome, Rejection> {
         let before = std::mem::replace(&mut self.revision, revision);
-        let at = At { revision, now_ms: proposal.now_ms };
+        let at = ApplyContext { revision, now_ms: proposal.now_ms };
         let arrivals = self.possible_arrivals(&proposal.command);
         let outcome = self.execute(at, proposal);
-        self.note_arrivals(at, &arrivals);
-        let may_make_room = matches!(
+        self.schedule_rebalances(at, &arrivals);
+        let may_allow_growth = matches!(
             proposal.command,
             Command::RaiseLevel(_)
                 | Command::ReportNodes(_)
                 | Command::RemoveNode { .. }
                 | Command::RemoveNetwork { .. }
         );
-        if may_make_room && outcome.is_ok() {
+        if may_allow_growth && outcome.is_ok() {
             self.grow_all(at);
         }
-        self.remember_changes(before);
+        self.record_changes(before);
         outcome
     }
 
-    fn execute(&mut self, at: At, proposal: &Proposal) -> Result<Outcome, Rejection> {
+    fn execute(&mut self, at: ApplyContext, proposal: &Proposal) -> Result<Outcome, Rejection> {
         if let Command::Init(init) = &proposal.command {
             return self.init(at, init);
         }
@@ -173,7 +173,7 @@ impl Store {
         }
         if self.cluster.is_none() {
             return Err(Rejection::Precondition(
-                "the cluster is not initialised yet: `swarm init` comes first".into(),
+                "the cluster is not initialised yet: run `swarm init` first".into(),
             ));
         }
         match &proposal.command {
@@ -220,13 +220,11 @@ impl Store {
             Command::AdvanceGossipKey { epoch, in_use } => {
                 Ok(self.advance_gossip_key(at, *epoch, *in_use))
             }
-            Command::CreatePayload { id, kind, spec } => {
-                self.create_payload(at, (*id, *kind), spec)
-            }
+            Command::CreatePayload { id, kind, spec } => self.create_secret(at, (*id, *kind), spec),
             Command::UpdatePayload { id, version, labels } => {
-                self.update_payload(at, *id, *version, labels)
+                self.update_secret(at, *id, *version, labels)
             }
-            Command::RemovePayload { id } => self.remove_payload(*id),
+            Command::RemovePayload { id } => self.remove_secret(*id),
             Command::ChangeUser { id, change } => {
                 self.change_user(at, *id, change).inspect(|_| self.prune_retired_roots(at))
             }
@@ -243,8 +241,8 @@ impl Store {
     pub fn ingress(&self) -> Option<&Network> {
         // This is called for every task and service with ports, so try the usual name before a
         // scan.
-        let usual = self.networks.named("ingress").filter(|network| network.spec.ingress);
-        usual.or_else(|| self.networks.values().find(|network| network.spec.ingress))
+        let by_name = self.networks.named("ingress").filter(|network| network.spec.ingress);
+        by_name.or_else(|| self.networks.values().find(|network| network.spec.ingress))
     }
 
     /// A node's name for users ([`Node::name`]), or its id if the node is unknown.

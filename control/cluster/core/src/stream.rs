@@ -34,7 +34,7 @@ use crate::{
 
 /// How many tombstones, and how many gaps, are kept. A node that is further behind than the oldest
 /// receives its scopes in full.
-const TOMBSTONES: usize = 65_536;
+const TOMBSTONES_MAX: usize = 65_536;
 
 /// The records derived from a store, each with the revision of its last change, plus tombstones.
 /// Every manager keeps a log and updates it after one or more applied entries. The changes of
@@ -53,7 +53,7 @@ pub struct RecordLog {
     /// The cluster's level at the last update.
     level: Level,
     /// Whether the log has been updated at least once.
-    begun: bool,
+    is_initialized: bool,
     records: BTreeMap<RecordKey, (Revision, Record)>,
     changed: BTreeSet<(Revision, RecordKey)>,
     tombstones: BTreeMap<RecordKey, Revision>,
@@ -73,7 +73,7 @@ impl Default for RecordLog {
             revision: Revision::MIN,
             floor: Revision::MIN,
             level: Level::FIRST,
-            begun: false,
+            is_initialized: false,
             records: BTreeMap::new(),
             changed: BTreeSet::new(),
             tombstones: BTreeMap::new(),
@@ -82,7 +82,7 @@ impl Default for RecordLog {
             sources: BTreeMap::new(),
             hostname_inputs: HostnameInputs::default(),
             policies: PolicyIndex::default(),
-            limit: TOMBSTONES,
+            limit: TOMBSTONES_MAX,
         }
     }
 }
@@ -90,12 +90,12 @@ impl Default for RecordLog {
 impl RecordLog {
     /// Brings the log up to date with the store. The cost is linear in the objects that changed.
     pub fn update(&mut self, store: &Store) {
-        if self.begun && store.revision <= self.revision {
+        if self.is_initialized && store.revision <= self.revision {
             return;
         }
-        let changes = store.changes(self.revision).filter(|_| self.begun);
-        if !self.begun {
-            self.begun = true;
+        let changes = store.changes(self.revision).filter(|_| self.is_initialized);
+        if !self.is_initialized {
+            self.is_initialized = true;
             self.floor = store.revision;
         } else if self.revision.next() != Some(store.revision) {
             self.gaps.insert(self.revision, store.revision);
@@ -156,9 +156,9 @@ impl RecordLog {
             let owner = owners.entry(node.vtep).or_insert(claim(node));
             *owner = (*owner).max(claim(node));
         }
-        let gone =
+        let is_removed =
             |id: &&ObjectId| matches!(id, ObjectId::Node(node) if !store.nodes.contains_key(node));
-        changes.iter().filter(gone).for_each(|id| self.derive(*id, Vec::new()));
+        changes.iter().filter(is_removed).for_each(|id| self.derive(*id, Vec::new()));
         for node in store.nodes.values() {
             let current = node.is_outbound_only() || owners.get(&node.vtep) == Some(&claim(node));
             let record = current.then(|| node_record(node));
@@ -183,7 +183,8 @@ impl RecordLog {
         } else {
             wanted.difference(held).copied().collect()
         };
-        let kept = |key: &RecordKey| wanted.contains(&key.scope()) && !reset.contains(&key.scope());
+        let is_incremental =
+            |key: &RecordKey| wanted.contains(&key.scope()) && !reset.contains(&key.scope());
         let after = from.next().map(|next| (next, FIRST_KEY));
         let mut upserts: Vec<Record> = Vec::new();
         for scope in &reset {
@@ -194,13 +195,13 @@ impl RecordLog {
             let changed = self.changed.range(after..).map(|(_, key)| key);
             upserts.extend(
                 changed
-                    .filter(|key| kept(key))
+                    .filter(|key| is_incremental(key))
                     .filter_map(|key| self.records.get(key))
                     .map(|(_, record)| record.clone()),
             );
             let tombstones_by_revision =
                 self.tombstones_by_revision.range(after..).map(|(_, key)| *key);
-            removals.extend(tombstones_by_revision.filter(|key| kept(key)));
+            removals.extend(tombstones_by_revision.filter(|key| is_incremental(key)));
         }
         Delta { to: self.revision, reset, scopes: wanted.clone(), upserts, removals }
     }
@@ -366,7 +367,7 @@ fn service_records(store: &Store, service: &Service) -> Vec<Record> {
 
 /// A task's endpoints exist from its assignment until it has ended.
 fn endpoint_records(store: &Store, task: &Task) -> Vec<Record> {
-    let Some(node) = placed(task).and_then(|node| store.nodes.get(&node)) else {
+    let Some(node) = assigned_node(task).and_then(|node| store.nodes.get(&node)) else {
         return Vec::new();
     };
     let state = if task.desired > TaskState::Running || task.status.unhealthy {
@@ -442,9 +443,9 @@ fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
 /// The endpoints of a service on all networks, as they are sent to nodes.
 #[must_use]
 pub fn backends(store: &Store, service: ServiceId) -> Vec<EndpointRecord> {
-    let of_tasks = store.tasks.of(service).flat_map(|task| endpoint_records(store, task));
+    let task_records = store.tasks.of(service).flat_map(|task| endpoint_records(store, task));
     let attached = store.attached_for(service);
-    let all = of_tasks.chain(attached.flat_map(|it| attachment_records(store, it)));
+    let all = task_records.chain(attached.flat_map(|it| attachment_records(store, it)));
     let own = |record| match record {
         Record::Endpoint(endpoint) if endpoint.service == service => Some(endpoint),
         _ => None,
@@ -453,9 +454,9 @@ pub fn backends(store: &Store, service: ServiceId) -> Vec<EndpointRecord> {
 }
 
 /// A task's node, from the task's assignment until it has ended.
-fn placed(task: &Task) -> Option<NodeId> {
-    let there = task.status.state >= TaskState::Assigned && !task.status.state.is_final();
-    task.node.filter(|_| there)
+fn assigned_node(task: &Task) -> Option<NodeId> {
+    let is_live = task.status.state >= TaskState::Assigned && !task.status.state.is_final();
+    task.node.filter(|_| is_live)
 }
 
 /// Tracks the tasks that were sent to one node. An update costs time only for what changed in the
@@ -500,9 +501,9 @@ impl NodeTasks {
         for id in tasks {
             let task = store.tasks.get(&id).filter(|task| task.node == Some(self.node));
             let assigned = task.and_then(|task| assignment(store, task));
-            let kept =
+            let is_retained =
                 |task: &Task| task.status.state.is_final() && task.desired < TaskState::Remove;
-            let ended = task.is_some_and(kept);
+            let ended = task.is_some_and(is_retained);
             let before = (self.assigned.get(&id), self.ended.contains(&id));
             if before == (assigned.as_ref(), ended) {
                 continue;
@@ -521,24 +522,24 @@ impl NodeTasks {
                 gone.extend((!self.assigned.contains_key(&id)).then_some(id));
             }
         }
-        let news = !(set.assigned.is_empty() && set.ended.is_empty() && gone.is_empty());
+        let has_changes = !(set.assigned.is_empty() && set.ended.is_empty() && gone.is_empty());
         set.gone = seen.map(|_| gone);
-        (news || seen.is_none()).then_some(set)
+        (has_changes || seen.is_none()).then_some(set)
     }
 
     /// The full set, for a node that does not understand incremental updates.
     #[must_use]
-    pub fn whole(&self) -> TaskSet {
+    pub fn full_set(&self) -> TaskSet {
         let assigned = self.assigned.values().cloned().collect();
         TaskSet { assigned, ended: self.ended.clone(), gone: None }
     }
 
     /// Updates the interface counts per network for a task's new assignment.
-    fn count(&mut self, id: TaskId, now: Option<&TaskAssignment>) {
+    fn count(&mut self, id: TaskId, new: Option<&TaskAssignment>) {
         let networks = |task: &TaskAssignment| {
             task.leases.iter().filter_map(|lease| lease.kind.network()).collect::<Vec<_>>()
         };
-        for network in now.into_iter().flat_map(networks) {
+        for network in new.into_iter().flat_map(networks) {
             *self.networks.entry(network).or_default() += 1;
         }
         for network in self.assigned.get(&id).into_iter().flat_map(networks) {
@@ -576,7 +577,7 @@ fn touched(store: &Store, id: ObjectId) -> Vec<TaskId> {
 
 /// A task's assignment. A node that does not understand the task is told to end it.
 fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
-    let node = placed(task)?;
+    let node = assigned_node(task)?;
     let understood = store.nodes.get(&node).is_some_and(|node| node.understands(&task.spec));
     let spec = || TaskSpec { host_ports: task.host_ports.clone(), ..task.spec.clone() };
     Some(TaskAssignment {
@@ -596,7 +597,7 @@ fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
             Stop::No | Stop::Released => task.desired,
         },
         drain: drain(store, task),
-        ports: targets(store, task),
+        ports: target_ports(store, task),
         generic: task.generic.clone(),
         standalone: None,
     })
@@ -605,7 +606,8 @@ fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
 /// How long a task's open connections may take to end before it receives its stop signal.
 pub(crate) fn drain(store: &Store, task: &Task) -> Duration {
     match store.services.get(&task.service) {
-        // In the host's network, a task's connections cannot be told from those of the host.
+        // In the host's network, a task's connections cannot be distinguished from those of the
+        // host.
         Some(service) if !task.spec.host_network => {
             stop::drain_timeout(&service.spec.labels).unwrap_or(stop::DRAIN_DEFAULT)
         }
@@ -626,7 +628,7 @@ fn labels(store: &Store, task: &Task) -> Labels {
 }
 
 /// The target ports behind a task's published ports.
-fn targets(store: &Store, task: &Task) -> Vec<(Protocol, u16)> {
+fn target_ports(store: &Store, task: &Task) -> Vec<(Protocol, u16)> {
     let ports = store.services.get(&task.service).map(|service| service.ports.as_slice());
     let ports = ports.unwrap_or_default().iter().chain(&task.host_ports);
     ports.map(|port| (port.protocol, port.target)).collect()

@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_form_is_swarms() {
+    fn the_format_matches_swarm() {
         let token = JoinToken { digest: [0xff; 32], secret: [0xff; 16] };
         let text = token.to_string();
         assert_eq!(text.len(), PREFIX.len() + 50 + 1 + 25);

@@ -32,11 +32,11 @@ use crate::{
 };
 
 macro_rules! kinds {
-    ($($kind:ident $name:literal $about:literal;)*) => {
+    ($($kind:ident $name:literal $doc:literal;)*) => {
         /// The kind of a warning. Its name is a metric label, and has a row in the manual.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Kind {
-            $(#[doc = $about] $kind,)*
+            $(#[doc = $doc] $kind,)*
         }
 
         impl Kind {
@@ -61,9 +61,9 @@ kinds! {
     PathLoss "path_loss" "The path between two nodes keeps losing packets.";
     NoRelay "no_relay" "No relay connects two outbound-only nodes.";
     ManagerUnreachable "manager_unreachable" "A node cannot connect to a manager.";
-    NoSession "no_session" "A node follows no manager.";
+    NoSession "no_session" "A node has no session with a manager.";
     Store "store" "A manager's store has stopped.";
-    Host "host" "The machine's firewall, links or programs are in the way.";
+    Host "host" "The machine's firewall, links or programs interfere with mesh.";
     Kernel "kernel" "The kernel rejects the node's network configuration.";
     Seal "seal" "A node cannot encrypt.";
     BpfPath "bpf_path" "A node cannot use the programs that encrypt single packets.";
@@ -73,20 +73,20 @@ kinds! {
     Clock "clock" "A node's clock differs from a manager's.";
     Disk "disk" "A node's disk is nearly full.";
     TableFull "table_full" "A table of connections is nearly full.";
-    Certificate "certificate" "A certificate is not renewed, or ends.";
+    Certificate "certificate" "A certificate is not being renewed, or is about to expire.";
     RootRotation "root_rotation" "The next root certificate waits for nodes.";
     DnsServer "dns_server" "A DNS server refuses, or does not answer.";
-    DnsResolver "dns_resolver" "A node's resolver process does not run, or cannot serve name rules.";
-    DnsRate "dns_rate" "Tasks ask for names faster than they may.";
-    OldResolver "old_resolver" "A worker of an earlier release resolves no host names, and knows no stacks.";
+    DnsResolver "dns_resolver" "A node's resolver is not running, or cannot serve name rules.";
+    DnsRate "dns_rate" "Tasks exceed the rate limit for DNS queries.";
+    OldResolver "old_resolver" "An old worker's resolver supports neither host names nor stacks.";
     PortClosed "port_closed" "Nothing in a task listens on a published port.";
-    PortHeld "port_held" "A program of a host had a published port first.";
-    BindingsIgnored "bindings_ignored" "A service of an earlier release ignores its label `mesh.publish-on`.";
+    PortHeld "port_held" "A host program already uses a published port.";
+    BindingsIgnored "bindings_ignored" "A `mesh.publish-on` label from an old release is ignored.";
     PolicyIgnored "policy_ignored" "A label that looks like network policy has no effect.";
     PolicyPeer "policy_peer" "A rule names a service that does not exist.";
-    PidsLimit "pids_limit" "A task has as many processes as it may.";
+    PidsLimit "pids_limit" "A task has reached its process limit.";
     CpuLimit "cpu_limit" "A task keeps being throttled at its CPU limit.";
-    TasksMissing "tasks_missing" "Fewer tasks run than should, for a reason.";
+    TasksMissing "tasks_missing" "A problem keeps some of a service's tasks from running.";
     TasksFailing "tasks_failing" "Tasks run, but have failed lately or report an error.";
     TasksWaiting "tasks_waiting" "Tasks wait for a node whose daemon is silent.";
     Update "update" "An update is paused, or was rolled back.";
@@ -141,7 +141,7 @@ impl NodeWarning {
     /// informative warning of its own.
     fn is_explained(&self, store: &Store) -> bool {
         let is_away = |peer: &Node| match self.is_about_path() {
-            true => peer.status.state != NodeState::Ready || is_troubled(peer),
+            true => peer.status.state != NodeState::Ready || has_status_problem(peer),
             false => peer.status.state != NodeState::Ready,
         };
         self.peer.is_some_and(|peer| store.nodes.get(&peer).is_none_or(is_away))
@@ -188,15 +188,15 @@ pub struct Own<'a> {
 }
 
 impl Own<'_> {
-    fn said(&self) -> impl Iterator<Item = NodeWarning> {
-        let advice = self.advice.iter().map(|what| NodeWarning::new(Kind::Host, what));
+    fn reported(&self) -> impl Iterator<Item = NodeWarning> {
+        let advice = self.advice.iter().map(|text| NodeWarning::new(Kind::Host, text));
         advice.chain(self.warnings.iter().cloned())
     }
 
     /// The node's warnings, for callers that have no store.
     #[must_use]
-    pub fn alone(&self) -> Vec<Warning> {
-        joined(self.said().map(|said| (said, self.node, self.name)))
+    pub fn to_warnings(&self) -> Vec<Warning> {
+        merge(self.reported().map(|warning| (warning, self.node, self.name)))
     }
 }
 
@@ -216,74 +216,84 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
     let mut nodes: Vec<&Node> = store.nodes.values().collect();
     nodes.sort_by_key(|node| (node.name(), node.number));
     let mut all = conflicts::all(store);
-    let rivals: BTreeSet<NodeId> = all.iter().flat_map(|it| &it.nodes).map(|(id, _)| *id).collect();
-    let others = nodes.iter().filter(|node| !rivals.contains(&node.id));
+    let conflicting: BTreeSet<NodeId> =
+        all.iter().flat_map(|it| &it.nodes).map(|(id, _)| *id).collect();
+    let others = nodes.iter().filter(|node| !conflicting.contains(&node.id));
     let private_only = PrivateOnly::of(store);
-    all.extend(others.filter_map(|node| away(store, &private_only, node)));
+    all.extend(others.filter_map(|node| node_away(store, &private_only, node)));
     all.extend(rotation(store, &nodes));
     all.extend(old_resolvers::warning(store));
     all.extend(old_nodes::all(store));
     all.extend(full_subnets::all(store));
     all.extend(policy::of_networks(store));
-    let seals = store.networks.values().any(|network| network.spec.encrypted);
-    let mut said = Vec::new();
+    let has_encryption = store.networks.values().any(|network| network.spec.encrypted);
+    let mut reports = Vec::new();
     for node in nodes {
-        let (about, name) = (&node.description, node.name());
-        let stored = Own { node: node.id, name, warnings: &about.warnings, advice: &about.advice };
+        let (description, name) = (&node.description, node.name());
+        let stored = Own {
+            node: node.id,
+            name,
+            warnings: &description.warnings,
+            advice: &description.advice,
+        };
         let own = own.filter(|own| own.node == node.id);
         // The last report of a silent daemon is stale.
         if own.is_none() && node.is_down() && !node.is_cut_off() {
             continue;
         }
-        let is_changed_by = |said: &NodeWarning| {
-            let is_gone = |(id, _): &(ServiceId, String)| !store.services.contains_key(id);
-            let is_cut_off = said.is_about_path() && is_troubled(node);
-            let is_symptom =
-                said.peer.is_some_and(|peer| rivals.contains(&peer) || rivals.contains(&node.id));
-            !(said.is_explained(store)
+        let is_relevant = |warning: &NodeWarning| {
+            let is_removed = |(id, _): &(ServiceId, String)| !store.services.contains_key(id);
+            let is_cut_off = warning.is_about_path() && has_status_problem(node);
+            let is_symptom = warning
+                .peer
+                .is_some_and(|peer| conflicting.contains(&peer) || conflicting.contains(&node.id));
+            !(warning.is_explained(store)
                 || is_cut_off
                 || is_symptom
-                || said.service.as_ref().is_some_and(is_gone))
+                || warning.service.as_ref().is_some_and(is_removed))
         };
-        let unsealed = about.unsealed.iter().filter(|_| seals && !is_troubled(node));
-        let unsealed = unsealed.map(|why| {
+        let encryption_error =
+            description.unsealed.iter().filter(|_| has_encryption && !has_status_problem(node));
+        let encryption_error = encryption_error.map(|why| {
             NodeWarning::new(Kind::Seal, &format!("tasks of encrypted networks cannot run: {why}"))
         });
-        let derived = unsealed.chain(overlaps::of_gateway_range(about));
+        let derived = encryption_error.chain(overlaps::of_gateway_range(description));
         let own = own.unwrap_or(stored);
-        said.extend(own.said().filter(is_changed_by).chain(derived).map(|it| (it, node.id, name)));
+        reports.extend(
+            own.reported().filter(is_relevant).chain(derived).map(|it| (it, node.id, name)),
+        );
     }
-    all.extend(private_only.explain(store, &mut said));
-    lossy_paths::deduplicate(&mut said);
-    all.extend(joined(said.into_iter()));
+    all.extend(private_only.explain(store, &mut reports));
+    lossy_paths::deduplicate(&mut reports);
+    all.extend(merge(reports.into_iter()));
     all
 }
 
 /// Merges equal warnings of several nodes into one line.
-fn joined<'a>(said: impl Iterator<Item = (NodeWarning, NodeId, &'a str)>) -> Vec<Warning> {
-    let mut by: BTreeMap<NodeWarning, Vec<(NodeId, String)>> = BTreeMap::new();
-    for (warning, node, name) in said {
-        by.entry(warning).or_default().push((node, name.to_owned()));
+fn merge<'a>(reports: impl Iterator<Item = (NodeWarning, NodeId, &'a str)>) -> Vec<Warning> {
+    let mut grouped: BTreeMap<NodeWarning, Vec<(NodeId, String)>> = BTreeMap::new();
+    for (warning, node, name) in reports {
+        grouped.entry(warning).or_default().push((node, name.to_owned()));
     }
-    let line = |(said, nodes): (NodeWarning, Vec<(NodeId, String)>)| {
-        let NodeWarning { kind, service, peer, text } = said;
+    let line = |(warning, nodes): (NodeWarning, Vec<(NodeId, String)>)| {
+        let NodeWarning { kind, service, peer, text } = warning;
         let names: Vec<&str> = nodes.iter().map(|(_, name)| name.as_str()).collect();
-        let of = service.as_ref().map(|(_, name)| format!("service {name} on "));
-        let text = format!("{}{}: {text}", of.unwrap_or_default(), named_nodes(&names));
+        let prefix = service.as_ref().map(|(_, name)| format!("service {name} on "));
+        let text = format!("{}{}: {text}", prefix.unwrap_or_default(), named_nodes(&names));
         Warning { kind, nodes, service, peer, text: one_line(&text), cause: None, brief: None }
     };
-    by.into_iter().map(line).collect()
+    grouped.into_iter().map(line).collect()
 }
 
 /// Whether the leader reports a problem with a node. A node that is still joining is not down, but
 /// has a message and so counts too.
-fn is_troubled(node: &Node) -> bool {
+fn has_status_problem(node: &Node) -> bool {
     node.is_down() || !node.status.message.is_empty()
 }
 
 /// The name or id to use for this node in a suggested command. A machine that has joined again
 /// leaves a node of the same name behind, and that name then means the running one.
-fn in_commands(store: &Store, node: &Node) -> String {
+fn command_argument(store: &Store, node: &Node) -> String {
     let is_namesake = |other: &Node| other.id != node.id && other.name() == node.name();
     match store.nodes.values().any(is_namesake) {
         true => node.id.to_string(),
@@ -291,13 +301,13 @@ fn in_commands(store: &Store, node: &Node) -> String {
     }
 }
 
-fn away(store: &Store, private_only: &PrivateOnly, node: &Node) -> Option<Warning> {
-    if !is_troubled(node) {
+fn node_away(store: &Store, private_only: &PrivateOnly, node: &Node) -> Option<Warning> {
+    if !has_status_problem(node) {
         return None;
     }
-    let (name, status, word) = (node.name(), &node.status, in_commands(store, node));
+    let (name, status, argument) = (node.name(), &node.status, command_argument(store, node));
     let remedy = conflicts::superseded(store, node).unwrap_or_else(|| match status.silent {
-        _ if status.has_left() => format!("; `meshctl node rm {word}` forgets it"),
+        _ if status.has_left() => format!("; `meshctl node rm {argument}` removes it"),
         _ if status.state == NodeState::Ready => String::new(),
         Silent::Daemon => "; start meshd there, or see `meshctl status` there".to_owned(),
         Silent::DataPath => {
@@ -306,10 +316,10 @@ fn away(store: &Store, private_only: &PrivateOnly, node: &Node) -> Option<Warnin
         // A machine outside the cluster that has taken the address looks like a dead node.
         Silent::Both | Silent::Nothing => format!(
             "; check the machine, its link, and that no other machine has its address. If it is \
-             gone for good: `meshctl node rm -f {word}`"
+             gone for good: `meshctl node rm -f {argument}`"
         ),
     });
-    let text = format!("node {name} is {}: {}{remedy}", status.state.name(), status.told());
+    let text = format!("node {name} is {}: {}{remedy}", status.state.name(), status.describe());
     Some(Warning { nodes: vec![(node.id, name.to_owned())], ..Warning::new(Kind::NodeAway, &text) })
 }
 
@@ -322,8 +332,8 @@ fn rotation(store: &Store, nodes: &[&Node]) -> Option<Warning> {
     let text = match names[..] {
         [] => "the root certificate is being rotated".to_owned(),
         _ => format!(
-            "the root certificate is being rotated, and waits for {}; if that lasts, see `meshctl \
-             status` there, or remove what is gone for good",
+            "the root certificate is being rotated, and waits for {}; if this persists, see \
+             `meshctl status` there, or remove nodes that are permanently down",
             named_nodes(&names)
         ),
     };
@@ -338,11 +348,11 @@ fn named_nodes(names: &[&str]) -> String {
 /// Lists the first few names, and how many more there are.
 #[must_use]
 pub fn listed<T: AsRef<str>>(names: &[T]) -> String {
-    const SHOWN: usize = 8;
-    let shown: Vec<&str> = names.iter().take(SHOWN).map(AsRef::as_ref).collect();
-    match names.len().saturating_sub(SHOWN) {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
+    const LISTED_MAX: usize = 8;
+    let first: Vec<&str> = names.iter().take(LISTED_MAX).map(AsRef::as_ref).collect();
+    match names.len().saturating_sub(LISTED_MAX) {
+        0 => first.join(", "),
+        more => format!("{} and {more} more", first.join(", ")),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The allow-list of a deployer's specs.
 //!
-//! Each spec is destructured without `..`, so a new field does not compile until it is classed
+//! Each spec is destructured without `..`, so a new field does not compile until it is classified
 //! here. Bind a field to `_` only if no value of it reaches the node or another stack.
 
 use std::collections::BTreeSet;
@@ -11,14 +11,14 @@ use mesh_types::{
     image_id::ImageId,
     ipv6::Ipv6Spec,
     policy::RulePeer,
-    resources::{Resources, Stock},
+    resources::{ResourceSet, Resources},
     secret::SecretKind,
     spec::{Labels, NetworkAttachment, NetworkSpec, PortSpec, Runtime, ServiceSpec, TaskSpec},
     template::quoted,
 };
 
 use super::{
-    Claim, Denial, may_use, payload_grant,
+    Claim, Denial, may_use, secret_grant,
     stacks::{self, STACK_LABEL, has_prefix, is_own},
 };
 use crate::{
@@ -155,7 +155,7 @@ impl<'a> Review<'a> {
     }
 
     /// Reviews a new secret or config, or an existing one that gets `new_labels`.
-    pub(super) fn payload(
+    pub(super) fn secret(
         store: &'a Store,
         user: &'a User,
         kind: SecretKind,
@@ -226,11 +226,11 @@ impl<'a> Review<'a> {
         // Most names are case-insensitive, so the comparison with other stacks must be too.
         let lower = name.to_ascii_lowercase();
         let fixed = lower.split_once("{{").map(|(fixed, _)| fixed.trim_end());
-        let may_be_of = |other: String| {
+        let may_belong_to = |other: String| {
             has_prefix(&lower, &other) || fixed.is_some_and(|fixed| other.starts_with(fixed))
         };
         has_prefix(name, self.stack)
-            && !self.nested.iter().map(|it| it.to_ascii_lowercase()).any(may_be_of)
+            && !self.nested.iter().map(|it| it.to_ascii_lowercase()).any(may_belong_to)
     }
 
     fn name(&mut self, name: &str) {
@@ -321,7 +321,7 @@ impl<'a> Review<'a> {
             Runtime::Oci => {}
         }
         let Resources { limits: _, reserved } = resources;
-        let Stock { nano_cpus: _, memory_bytes: _, generic } = reserved;
+        let ResourceSet { nano_cpus: _, memory_bytes: _, generic } = reserved;
         for kind in generic.keys() {
             self.need(GrantKind::Resource, kind);
         }
@@ -352,7 +352,7 @@ impl<'a> Review<'a> {
             mounts,
             // No client can set this: see `volumes`.
             plain_volumes: _,
-            payloads,
+            payloads: secret_refs,
             health: _,
             privileges,
             host_access,
@@ -380,10 +380,10 @@ impl<'a> Review<'a> {
         for mount in mounts {
             self.mount(mount);
         }
-        for wanted in payloads {
+        for reference in secret_refs {
             // The store refuses a reference whose name or kind is not that of its id.
-            if !self.store.payloads.get(&wanted.id).is_some_and(|it| may_use(self.user, it)) {
-                self.need(payload_grant(wanted.kind), &wanted.name);
+            if !self.store.payloads.get(&reference.id).is_some_and(|it| may_use(self.user, it)) {
+                self.need(secret_grant(reference.kind), &reference.name);
             }
         }
         match log.as_ref().map(|log| (log.name.as_str(), &log.options)) {
@@ -433,11 +433,11 @@ impl<'a> Review<'a> {
     /// gets only new volumes, because the name could be that of a removed stack or Compose project.
     fn volume(&mut self, name: &str) {
         let User { rights, owns, .. } = self.user;
-        let is_given = rights.stacks.contains(self.stack);
+        let is_assigned = rights.stacks.contains(self.stack);
         let is_owned = owns.get(self.stack).is_some_and(|volumes| volumes.contains(name));
-        if !self.has_name(name) || (!is_given && name.contains("{{")) {
+        if !self.has_name(name) || (!is_assigned && name.contains("{{")) {
             self.need(GrantKind::Volume, name);
-        } else if !is_given && !is_owned && !rights.allow(&GrantKind::Volume.of(name)) {
+        } else if !is_assigned && !is_owned && !rights.allow(&GrantKind::Volume.of(name)) {
             self.new_volumes.insert(name.to_owned());
         }
     }

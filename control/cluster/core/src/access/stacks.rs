@@ -29,15 +29,15 @@ fn objects(store: &Store) -> impl Iterator<Item = (&String, &Labels)> {
     let services = store.services.values().map(|it| (&it.spec.name, &it.spec.labels));
     let removed = store.removed_services.values().map(|it| (&it.name, &it.labels));
     let networks = store.networks.values().map(|it| (&it.spec.name, &it.spec.labels));
-    let payloads = store.payloads.values().map(|it| (&it.spec.name, &it.spec.labels));
-    services.chain(removed).chain(networks).chain(payloads)
+    let secrets = store.payloads.values().map(|it| (&it.spec.name, &it.spec.labels));
+    services.chain(removed).chain(networks).chain(secrets)
 }
 
 /// The stacks that have an object or a deployer, and are not this user's.
 pub(super) fn foreign<'a>(store: &'a Store, user: &User) -> BTreeSet<&'a str> {
     let deployed = objects(store).filter_map(|(_, labels)| labels.get(STACK_LABEL));
-    let given = store.users.values().flat_map(|it| it.rights.stacks.iter().chain(it.owns.keys()));
-    deployed.chain(given).map(String::as_str).filter(|stack| !user.deploys(stack)).collect()
+    let owned = store.users.values().flat_map(|it| it.rights.stacks.iter().chain(it.owns.keys()));
+    deployed.chain(owned).map(String::as_str).filter(|stack| !user.deploys(stack)).collect()
 }
 
 /// Whether the user may become the owner of a stack. `shop` and `shop_eu` exclude each other,

@@ -16,8 +16,8 @@ use crate::model::{GrantKind, User};
 /// tasks still run the deployer's code.
 pub fn inherit(spec: &mut ServiceSpec, before: &ServiceSpec) {
     let (container, plain) = (&mut spec.task.container, &before.task.container.plain_volumes);
-    let kept = container.volumes_without_options().filter(|name| plain.contains(*name));
-    container.plain_volumes = kept.cloned().collect();
+    let inherited = container.volumes_without_options().filter(|name| plain.contains(*name));
+    container.plain_volumes = inherited.cloned().collect();
 }
 
 /// Restricts the volumes of a spec that a deployer writes. Scaling changes nothing, and a restart
@@ -34,12 +34,13 @@ pub fn restrict(user: &User, spec: &mut ServiceSpec, before: Option<&ServiceSpec
 /// Checks that a stored spec is as restricted as if this user had written it.
 pub(super) fn check(user: &User, spec: &ServiceSpec) -> Result<(), Denial> {
     let container = &spec.task.container;
-    let open = ungranted(user, container).filter(|name| !container.plain_volumes.contains(*name));
+    let unrestricted =
+        ungranted(user, container).filter(|name| !container.plain_volumes.contains(*name));
     let grant = |name: &String| match is_steerable(name) {
         true => GrantKind::VolumeOptions.of(""),
         false => GrantKind::Volume.of(name),
     };
-    let grants: BTreeSet<_> = open.map(grant).collect();
+    let grants: BTreeSet<_> = unrestricted.map(grant).collect();
     if grants.is_empty() {
         return Ok(());
     }

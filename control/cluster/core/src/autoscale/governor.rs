@@ -1,4 +1,5 @@
-//! Decides from the history of one service's demand: quickly up, and slowly down.
+//! Chooses a service's replica count from the history of its demand. It scales up quickly and down
+//! slowly.
 
 use std::{
     cmp::Ordering,
@@ -37,9 +38,9 @@ impl Demand {
     /// For example, `cpu reached 93% per replica (target 70%)`.
     fn describe(self, verb: &str, replicas: u64) -> String {
         let Self { metric, target, tasks } = self;
-        let each = (tasks * target as f64 / replicas as f64 * 10.0).round() / 10.0;
+        let per_replica = (tasks * target as f64 / replicas as f64 * 10.0).round() / 10.0;
         let (name, unit) = (metric.name(), metric.unit());
-        format!("{name} {verb} {each}{unit} per replica (target {target}{unit})")
+        format!("{name} {verb} {per_replica}{unit} per replica (target {target}{unit})")
     }
 }
 
@@ -76,15 +77,16 @@ impl Governor {
         let mut sorted = Vec::from(self.recent.clone());
         sorted.sort_by(|a, b| b.compare(a));
         let median = *sorted.get(WINDOW / 2)?;
-        // The median hides bursts and the start of a rise. They only prevent scaling down.
+        // The median hides bursts and the start of a rise. The mean includes them, but is used only
+        // to prevent scaling down.
         let mean = sorted.iter().map(|it| it.tasks).sum::<f64>() / sorted.len() as f64;
-        let kept = Demand { tasks: mean.max(median.tasks), ..median };
-        self.needed.insert(self.settings.bound(kept.replicas()), (now, kept));
+        let sustained = Demand { tasks: mean.max(median.tasks), ..median };
+        self.needed.insert(self.settings.bound(sustained.replicas()), (now, sustained));
         self.needed.retain(|_, (at, _)| now.saturating_sub(*at) <= self.settings.calm);
-        self.up(median, replicas).or_else(|| self.down(demand, replicas, now))
+        self.scale_up(median, replicas).or_else(|| self.scale_down(demand, replicas, now))
     }
 
-    fn up(&self, demand: Demand, replicas: u64) -> Option<ScalingStep> {
+    fn scale_up(&self, demand: Demand, replicas: u64) -> Option<ScalingStep> {
         let to = self.settings.bound(demand.replicas());
         (to > replicas && demand.tasks > replicas as f64 * TOLERANCE).then(|| {
             let mut reason = demand.describe("reached", replicas);
@@ -95,7 +97,7 @@ impl Governor {
         })
     }
 
-    fn down(&self, latest: Demand, replicas: u64, now: Duration) -> Option<ScalingStep> {
+    fn scale_down(&self, latest: Demand, replicas: u64, now: Duration) -> Option<ScalingStep> {
         let (&to, (_, demand)) = self.needed.last_key_value()?;
         let calm = self.settings.calm;
         let is_calm = now.saturating_sub(self.calm_since) >= calm && latest.replicas() <= to;

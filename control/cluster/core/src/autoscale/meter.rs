@@ -27,8 +27,8 @@ const ONE_CPU: u64 = 1_000_000_000;
 
 /// The CPU use that counts as 100% for a task, in billionths of a CPU.
 pub(crate) fn full_cpu(spec: &TaskSpec) -> u64 {
-    let given = [spec.resources.reserved.nano_cpus, spec.resources.limits.amount.nano_cpus];
-    given.into_iter().find(|nano_cpus| *nano_cpus > 0).unwrap_or(ONE_CPU)
+    let configured = [spec.resources.reserved.nano_cpus, spec.resources.limits.amount.nano_cpus];
+    configured.into_iter().find(|nano_cpus| *nano_cpus > 0).unwrap_or(ONE_CPU)
 }
 
 /// A lost node has no load. If its silence counted, one dead machine would stop all scaling down.
@@ -89,15 +89,15 @@ impl Meter<'_> {
             Demand { metric, target, tasks: total / target as f64 }
         });
         let demand = demands.max_by(Demand::compare)?;
-        let warms_up = settings.targets.contains_key(&Metric::Cpu)
-            && tasks.iter().any(|(_, task)| self.warms_up(task));
+        let is_warming_up = settings.targets.contains_key(&Metric::Cpu)
+            && tasks.iter().any(|(_, task)| self.is_warming_up(task));
         // When most tasks have failed, the rest are saturated and understate the demand.
         let is_saturated = demand.tasks >= tasks.len() as f64;
-        let is_lower_bound = !missing.is_empty() || warms_up || is_saturated;
+        let is_lower_bound = !missing.is_empty() || is_warming_up || is_saturated;
         Some(Sample { demand, missing, is_lower_bound })
     }
 
-    fn warms_up(&self, task: &Task) -> bool {
+    fn is_warming_up(&self, task: &Task) -> bool {
         // Another manager may have recorded the start time, and its clock may be ahead.
         task.running.is_some_and(|(_, since_ms)| self.now_ms.abs_diff(since_ms) < WARM_UP_MS)
     }
@@ -108,7 +108,7 @@ impl Meter<'_> {
         let used_ns = latest.cpu_ns.checked_sub(earlier.cpu_ns)? as f64;
         let nano_cpus = used_ns / seconds(earlier.at_ns, latest.at_ns)?;
         let percent = 100.0 * nano_cpus / full_cpu(&task.spec) as f64;
-        Some(if self.warms_up(task) { percent.min(target as f64) } else { percent })
+        Some(if self.is_warming_up(task) { percent.min(target as f64) } else { percent })
     }
 
     fn flows(&self, service: ServiceId, count: Count) -> Vec<Share> {

@@ -3,7 +3,7 @@
 
 use std::f64::consts::TAU;
 
-use mesh_history::Dice;
+use mesh_history::SeededRng;
 use mesh_types::{EndpointId, autoscale::AUTOSCALE_LABEL, spec::ServiceSpec};
 
 use super::*;
@@ -23,7 +23,7 @@ pub(super) struct World {
     pub(super) bench: Bench,
     pub(super) autoscaler: Autoscaler,
     /// A node that answers no probe.
-    pub(super) mute: Option<NodeId>,
+    pub(super) unresponsive: Option<NodeId>,
     counters: Readings,
 }
 
@@ -32,8 +32,8 @@ impl World {
         let mut bench = Bench::with_current_nodes(2);
         bench.create_service(1, web(&format!("min=2,max=12,calm=1m,{target}")));
         let (autoscaler, counters) = Default::default();
-        let mut world = Self { bench, autoscaler, mute: None, counters };
-        assert_eq!(world.run(30, |_| 0.0), [2], "the work of starting has added tasks");
+        let mut world = Self { bench, autoscaler, unresponsive: None, counters };
+        assert_eq!(world.run(30, |_| 0.0), [2], "start-up CPU use caused scaling");
         world
     }
 
@@ -46,7 +46,8 @@ impl World {
         replicas
     }
 
-    /// Applies a load, given by the second. Returns the numbers of replicas that the service had.
+    /// Applies a load, given as a function of the elapsed seconds. Returns the numbers of replicas
+    /// that the service had.
     pub(super) fn run(&mut self, seconds: u32, mut load: impl FnMut(f64) -> f64) -> Vec<u64> {
         let mut counts = vec![self.replicas()];
         for second in (0..seconds).step_by(INTERVAL.as_secs() as usize) {
@@ -74,8 +75,8 @@ impl World {
         for (node, probe) in probes(store) {
             let counters = self.counters.entry(node).or_default();
             for task in probe.tasks {
-                let starts = now_ms - store.tasks[&task].running.unwrap().1 <= 8_000;
-                let percent = if starts { 100.0 } else { per_task.min(100.0) };
+                let is_starting = now_ms - store.tasks[&task].running.unwrap().1 <= 8_000;
+                let percent = if is_starting { 100.0 } else { per_task.min(100.0) };
                 let usage = counters.tasks.entry(task).or_default();
                 usage.at_ns = at_ns;
                 usage.cpu_ns += (percent * seconds * 1e7) as u64;
@@ -87,7 +88,7 @@ impl World {
                 flows.open = per_node as u64;
                 flows.total += (per_node * seconds) as u64;
             }
-            if self.mute != Some(node) {
+            if self.unresponsive != Some(node) {
                 readings.insert(node, counters.clone());
             }
         }
@@ -100,8 +101,8 @@ fn with_noise(scenario: impl Fn(&mut World, &mut dyn FnMut() -> f64)) {
     for target in TARGETS {
         for seed in 0..8 {
             println!("{target}, seed {seed}");
-            let mut dice = Dice::new(seed);
-            scenario(&mut World::new(target), &mut || 0.85 + dice.below(301) as f64 / 1000.0);
+            let mut rng = SeededRng::new(seed);
+            scenario(&mut World::new(target), &mut || 0.85 + rng.below(301) as f64 / 1000.0);
         }
     }
 }
@@ -142,7 +143,7 @@ fn waves_within_the_calm_period_keep_their_tasks() {
 }
 
 #[test]
-fn slow_waves_turn_the_replicas_only_when_they_turn() {
+fn replicas_follow_slow_waves_without_extra_reversals() {
     with_noise(|world, noise| {
         let counts = world.run(1200, |at| (250.0 - 200.0 * (at / 600.0 * TAU).cos()) * noise());
         assert_eq!(reversals(&counts), 3, "{counts:?}");

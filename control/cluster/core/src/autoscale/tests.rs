@@ -1,4 +1,4 @@
-//! Autoscaling beside failures, updates and older releases.
+//! Autoscaling during failures and updates, and with older releases.
 
 use mesh_types::{autoscale::AUTOSCALE_LABEL, spec::ServiceSpec};
 
@@ -31,21 +31,21 @@ fn relabel(world: &mut World, value: &str) {
 fn missing_measurements_scale_up_but_never_down() {
     for target in TARGETS {
         let mut world = busy(target);
-        world.mute = Some(node_id(2));
+        world.unresponsive = Some(node_id(2));
         assert_eq!(world.run(300, |_| 0.0), [8], "{target}");
         assert!(world.bench.warnings().contains("node n2 does not report its load"));
-        world.mute = None;
+        world.unresponsive = None;
         assert_eq!(world.run(58, |_| 0.0), [8]);
         assert!(!world.bench.warnings().contains("does not report"));
         assert_eq!(world.run(10, |_| 0.0), [8, 2]);
     }
     let mut world = World::new("rate=50");
-    world.mute = Some(node_id(2));
+    world.unresponsive = Some(node_id(2));
     assert_eq!(world.run(10, |_| 396.0), [2, 4]);
 }
 
 #[test]
-fn a_silent_daemon_is_missed_until_its_node_is_lost() {
+fn a_silent_daemon_blocks_scaling_down_until_its_node_is_lost() {
     for target in TARGETS {
         let mut world = busy(target);
         world.bench.node_status(2, NodeState::Disconnected, false);
@@ -72,7 +72,7 @@ fn tasks_without_a_node_are_kept_while_the_others_are_saturated() {
     let mut world = World::new("cpu=50%");
     world.bench.update_service(service_id(1), |spec| spec.task.max_per_node = 1).unwrap();
     world.run(60, |_| 0.0);
-    assert!(world.service().rolls().is_none());
+    assert!(world.service().active_rollout().is_none());
     relabel(&mut world, "min=8,max=12,calm=1m,cpu=50%");
     relabel(&mut world, "min=2,max=12,calm=1m,cpu=50%");
     assert_eq!(world.run(300, |_| 900.0), [8]);
@@ -81,12 +81,12 @@ fn tasks_without_a_node_are_kept_while_the_others_are_saturated() {
 #[test]
 fn the_highest_demand_decides_and_is_the_events_reason() {
     let mut world = World::new("connections=500,rate=50");
-    let mut log = EventLog::keeping(1000);
-    log.look(&world.bench.store, 0);
+    let mut log = EventLog::with_capacity(1000);
+    log.poll(&world.bench.store, 0);
     assert_eq!(world.run(20, |_| 1000.0), [2, 12]);
-    log.look(&world.bench.store, 0);
+    log.poll(&world.bench.store, 0);
     world.bench.update_service(service_id(1), |_| ()).unwrap();
-    log.look(&world.bench.store, 0);
+    log.poll(&world.bench.store, 0);
     let events = log.from(0).unwrap();
     let reasons: Vec<_> = events.iter().filter_map(|it| it.attributes.get("reason")).collect();
     let expected = "autoscaled: rate reached 500/s per replica (target 50/s); that needs 20 \
@@ -111,7 +111,9 @@ fn deployments_and_rollbacks_keep_the_replicas() {
 
     let deploy = Command::UpdateService { id, version: meta.version, spec: Box::new(spec) };
     let outcome = world.bench.apply(deploy.clone());
-    assert!(matches!(outcome, Ok(Outcome::Warnings(said)) if said[0].contains("replicas is 8")));
+    assert!(
+        matches!(outcome, Ok(Outcome::Warnings(warnings)) if warnings[0].contains("replicas is 8"))
+    );
     assert_eq!(world.bench.apply(deploy), Err(Rejection::OutOfSequence));
 
     let version = world.bench.version(id);
@@ -163,7 +165,7 @@ fn settings_that_cannot_work_are_refused() {
     let mut limited = web("max=3,cpu=95");
     limited.task.resources.limits.amount.nano_cpus = 500_000_000;
     let store = Bench::with_current_nodes(1).store;
-    for (spec, words) in [
+    for (spec, expected) in [
         (web("min=4,max=3,cpu=50"), "min=4 is above max=3"),
         (web("max=10001,cpu=50"), "at most 10000"),
         (with_mode(ServiceMode::Global), "not global"),
@@ -172,7 +174,7 @@ fn settings_that_cannot_work_are_refused() {
         (limited.clone(), "at most 90%"),
     ] {
         let refusal = create(spec).check(&store).unwrap_err().to_string();
-        assert!(refusal.contains(words), "{refusal}");
+        assert!(refusal.contains(expected), "{refusal}");
     }
     limited.task.resources.reserved.nano_cpus = 250_000_000;
     assert_eq!(create(limited.clone()).check(&store), Ok(()));

@@ -12,35 +12,39 @@ use crate::{autoscale::full_cpu, store::MAX_REPLICAS};
 
 /// The highest target, in percent of the CPU limit. A task could not exceed a higher target by the
 /// autoscaler's tolerance.
-const OF_LIMIT_MAX: u64 = 90;
+const TARGET_PERCENT_MAX: u64 = 90;
 
 /// The settings that a spec asks for, or the message that refuses them.
 pub(crate) fn settings(spec: &ServiceSpec) -> Result<Option<Autoscale>, String> {
     let Some(text) = spec.labels.get(AUTOSCALE_LABEL).filter(|text| *text != OFF) else {
         return Ok(None);
     };
-    let refuse = |why: String| format!("invalid label {AUTOSCALE_LABEL} (--autoscale): {why}");
+    let refuse =
+        |reason: String| format!("invalid label {AUTOSCALE_LABEL} (--autoscale): {reason}");
     let settings = text.parse::<Autoscale>().map_err(|error| refuse(error.to_string()))?;
-    fault(spec, &settings).map_or(Ok(Some(settings)), |why| Err(refuse(why)))
+    settings_error(spec, &settings).map_or(Ok(Some(settings)), |reason| Err(refuse(reason)))
 }
 
-fn fault(spec: &ServiceSpec, settings: &Autoscale) -> Option<String> {
+fn settings_error(spec: &ServiceSpec, settings: &Autoscale) -> Option<String> {
     if !matches!(spec.mode, ServiceMode::Replicated { .. }) {
         let mode = spec.mode.name();
-        return Some(format!("it needs the mode replicated, not {mode}, so remove it"));
+        return Some(format!(
+            "the service's mode must be replicated, not {mode}: remove the label"
+        ));
     }
     if settings.max > MAX_REPLICAS {
-        return Some(format!("max={} is too high: give at most {MAX_REPLICAS}", settings.max));
+        return Some(format!("max={} is too high: use at most {MAX_REPLICAS}", settings.max));
     }
     let has_vip = spec.endpoint_mode == EndpointMode::Vip && !spec.networks.is_empty();
     if settings.counts_flows() && !has_vip && spec.ports.is_empty() {
-        let why = "connections are counted at a VIP or a port of the routing mesh, and the \
+        let reason = "connections are counted at a VIP or a port of the routing mesh, and the \
                    service has neither: add one, or scale by cpu=";
-        return Some(why.to_owned());
+        return Some(reason.to_owned());
     }
     let target = *settings.targets.get(&Metric::Cpu)?;
     let limit = spec.task.resources.limits.amount.nano_cpus;
-    let most = limit.saturating_mul(OF_LIMIT_MAX) / full_cpu(&spec.task);
-    (limit > 0 && target > most)
-        .then(|| format!("cpu={target}% leaves no room below the CPU limit: give at most {most}%"))
+    let max_target = limit.saturating_mul(TARGET_PERCENT_MAX) / full_cpu(&spec.task);
+    (limit > 0 && target > max_target).then(|| {
+        format!("cpu={target}% leaves no room below the CPU limit: use at most {max_target}%")
+    })
 }

@@ -36,7 +36,7 @@ const OWN_SYSCTLS: &[(&str, &str, &str)] =
 
 /// Refuses a mount that would take the place of the read-only socket. A bind of Docker's socket may
 /// stay, because the node makes that one read-only.
-fn api_socket_fault(mount: &Mount) -> Option<String> {
+fn api_socket_error(mount: &Mount) -> Option<String> {
     let is_socket = |path: &str| DOCKER_SOCKETS.map(Path::new).contains(&Path::new(path));
     let is_api = matches!(&mount.source, MountSource::Bind { path, .. } if is_socket(path));
     (is_socket(&mount.target) && !is_api).then(|| {
@@ -49,7 +49,7 @@ fn api_socket_fault(mount: &Mount) -> Option<String> {
 }
 
 /// All validation errors, one sentence each.
-pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -> Vec<String> {
+pub(super) fn errors(container: &Container, runtime: Runtime, limits: &Limits) -> Vec<String> {
     // List every field, so that a new field does not compile until its validation is considered.
     let Container {
         user,
@@ -67,9 +67,9 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
         oom_score_adj,
         swap_bytes,
         swappiness,
-        mounts: of_mounts,
+        mounts,
         plain_volumes: _,
-        payloads: of_payloads,
+        payloads: secret_refs,
         health: _,
         privileges,
         host_access,
@@ -80,22 +80,22 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
         registry_auth: _,
         templates: _,
     } = container;
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if swap_bytes.is_some() && limits.amount.memory_bytes == 0 {
-        faults.push(
+        errors.push(
             "--memory-swap requires --limit-memory: it sets the swap space that a task may use \
              beyond that limit"
                 .to_owned(),
         );
     }
     if swap_bytes.is_some_and(|bytes| bytes < -1) {
-        faults.push("invalid --memory-swap: give a size, or -1 for no limit".to_owned());
+        errors.push("invalid --memory-swap: give a size, or -1 for no limit".to_owned());
     }
     if swappiness.is_some_and(|swappiness| swappiness > 100) {
-        faults.push("invalid --memory-swappiness: use 0 to 100".to_owned());
+        errors.push("invalid --memory-swappiness: use 0 to 100".to_owned());
     }
     if runtime == Runtime::Process {
-        let given = [
+        let flags = [
             (user.is_some(), "--user"),
             (!groups.is_empty(), "--group"),
             (*tty, "--tty"),
@@ -112,29 +112,29 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
             (host_access.privileged, "--privileged"),
             (!host_access.devices.is_empty(), "--device"),
             (*reads_api, "--label mesh.api"),
-            (!of_mounts.is_empty(), "--mount"),
-            (of_payloads.iter().any(|p| p.kind == SecretKind::Secret), "--secret"),
-            (of_payloads.iter().any(|p| p.kind == SecretKind::Config), "--config"),
+            (!mounts.is_empty(), "--mount"),
+            (secret_refs.iter().any(|p| p.kind == SecretKind::Secret), "--secret"),
+            (secret_refs.iter().any(|p| p.kind == SecretKind::Config), "--config"),
         ];
-        let given = given.into_iter().filter(|(given, _)| *given);
-        faults.extend(given.map(|(_, flag)| {
+        let flags = flags.into_iter().filter(|(is_set, _)| *is_set);
+        errors.extend(flags.map(|(_, flag)| {
             format!(
-                "{flag} is for containers: a program of the host (mesh.runtime=process) runs as \
-                 root with all that the host has; leave the flag out, or run an image"
+                "{flag} is for containers: a host program (mesh.runtime=process) runs as root with \
+                 full access to the host; remove the flag, or run an image"
             )
         }));
-        return faults;
+        return errors;
     }
-    faults.extend(host_access.fault());
-    faults.extend(tuning.fault(limits));
-    faults.extend(mounts::faults(of_mounts));
-    faults.extend(of_mounts.iter().filter(|_| *reads_api).find_map(api_socket_fault));
-    faults.extend(secrets::faults(of_payloads, of_mounts));
+    errors.extend(host_access.validation_error());
+    errors.extend(tuning.validation_error(limits));
+    errors.extend(mounts::errors(mounts));
+    errors.extend(mounts.iter().filter(|_| *reads_api).find_map(api_socket_error));
+    errors.extend(secrets::errors(secret_refs, mounts));
     let names = user.iter().map(|user| ("user", user));
-    for (what, name) in names.chain(groups.iter().map(|group| ("group", group))) {
+    for (field, name) in names.chain(groups.iter().map(|group| ("group", group))) {
         if name.is_empty() || name.contains(|c: char| c.is_control() || c.is_whitespace()) {
-            faults.push(format!(
-                "invalid {what} {}: give a name that the image defines, or a number",
+            errors.push(format!(
+                "invalid {field} {}: give a name that the image defines, or a number",
                 quoted(name)
             ));
         }
@@ -142,41 +142,42 @@ pub(super) fn faults(container: &Container, runtime: Runtime, limits: &Limits) -
     for name in cap_add.iter().chain(cap_drop) {
         let known = name.strip_prefix("CAP_").is_some_and(|name| CAPABILITIES.contains(&name));
         if !known && name != "ALL" {
-            faults.push(format!(
-                "invalid capability {}: there is none of this name; capabilities(7) lists them",
+            errors.push(format!(
+                "invalid capability {}: unknown name; see capabilities(7)",
                 quoted(name)
             ));
         }
     }
-    faults.extend(hosts.iter().filter_map(host_fault));
-    faults.extend(host_name_fault(node_names));
-    faults.extend(sysctls.iter().filter_map(|(name, value)| sysctl_fault(name, value)));
-    faults.extend(ulimits.iter().filter_map(|(name, limit)| limit.fault(name)));
+    errors.extend(hosts.iter().filter_map(host_entry_error));
+    errors.extend(host_name_error(node_names));
+    errors.extend(sysctls.iter().filter_map(|(name, value)| sysctl_error(name, value)));
+    errors.extend(ulimits.iter().filter_map(|(name, limit)| limit.validation_error(name)));
     if !(-1000..=1000).contains(oom_score_adj) {
-        faults.push(format!("invalid oom score adjustment {oom_score_adj}: use -1000 to 1000"));
+        errors.push(format!("invalid oom score adjustment {oom_score_adj}: use -1000 to 1000"));
     }
-    faults
+    errors
 }
 
-fn host_fault(entry: &HostEntry) -> Option<String> {
+fn host_entry_error(entry: &HostEntry) -> Option<String> {
     if entry.names.is_empty() {
         return Some(format!("invalid host {}: it has no name, write NAME:IP", entry.address));
     }
-    host_name_fault(&entry.names)
+    host_name_error(&entry.names)
 }
 
-fn host_name_fault(names: &[String]) -> Option<String> {
-    let strange = |c: char| c.is_control() || c.is_whitespace() || c == '#';
-    let bad = |name: &&String| name.is_empty() || name.len() > NAME_MAX || name.contains(strange);
+fn host_name_error(names: &[String]) -> Option<String> {
+    let is_forbidden = |c: char| c.is_control() || c.is_whitespace() || c == '#';
+    let bad =
+        |name: &&String| name.is_empty() || name.len() > NAME_MAX || name.contains(is_forbidden);
     let name = quoted(names.iter().find(bad)?);
     Some(format!(
-        "invalid host {name}: a name has 1 to {NAME_MAX} characters, without blanks and `#`"
+        "invalid host {name}: a name must have 1 to {NAME_MAX} characters, and no whitespace or `#`"
     ))
 }
 
-fn sysctl_fault(name: &str, value: &str) -> Option<String> {
-    let letter = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
-    let part = |part: &str| !part.is_empty() && part.chars().all(letter);
+fn sysctl_error(name: &str, value: &str) -> Option<String> {
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
+    let part = |part: &str| !part.is_empty() && part.chars().all(is_name_char);
     if !name.split('.').all(part) {
         return Some(format!(
             "invalid sysctl {}: write it with dots, like net.core.somaxconn=1024",
@@ -187,9 +188,9 @@ fn sysctl_fault(name: &str, value: &str) -> Option<String> {
         |allowed: &&str| *allowed == name || (allowed.ends_with('.') && name.starts_with(*allowed));
     if !SYSCTLS.iter().any(own) {
         return Some(format!(
-            "sysctl {name} is the whole machine's, not a container's: set it on the nodes \
-             (sysctl.d(5)); containers have net.*, fs.mqueue.*, kernel.msg*, kernel.sem and \
-             kernel.shm* for themselves"
+            "sysctl {name} applies to the whole machine, not to a container: set it on the nodes \
+             (sysctl.d(5)); only net.*, fs.mqueue.*, kernel.msg*, kernel.sem and kernel.shm* can \
+             be set per container"
         ));
     }
     if value.is_empty() || value.len() > SYSCTL_MAX || value.contains(|c: char| c.is_control()) {
@@ -199,12 +200,12 @@ fn sysctl_fault(name: &str, value: &str) -> Option<String> {
     let family = parts.next().and(parts.next()).unwrap_or_default();
     let interface = parts.next().filter(|part| *part == "conf").and(parts.next())?;
     let setting = parts.next()?;
-    let ours = |own: &&(&str, &str, &str)| (own.0, own.1) == (family, setting);
-    let (_, _, has) = OWN_SYSCTLS.iter().find(ours)?;
-    (!["lo", "default"].contains(&interface) && value.trim() != *has).then(|| {
+    let is_managed = |own: &&(&str, &str, &str)| (own.0, own.1) == (family, setting);
+    let (_, _, required) = OWN_SYSCTLS.iter().find(is_managed)?;
+    (!["lo", "default"].contains(&interface) && value.trim() != *required).then(|| {
         format!(
-            "sysctl {name} cannot be {}: the cluster's network needs {has} on the interfaces of \
-             tasks, and sets it again",
+            "sysctl {name} cannot be {}: the cluster's network needs {required} on the interfaces \
+             of tasks, and would restore that value",
             quoted(value)
         )
     })
@@ -216,16 +217,16 @@ mod tests {
 
     use super::*;
 
-    fn fault(change: impl FnOnce(&mut Container)) -> String {
+    fn errors_with(change: impl FnOnce(&mut Container)) -> String {
         let mut container = Container::default();
         change(&mut container);
-        faults(&container, Runtime::Oci, &Limits::default()).join("; ")
+        errors(&container, Runtime::Oci, &Limits::default()).join("; ")
     }
 
     #[test]
-    fn settings_are_the_containers_own_or_refused() {
+    fn only_namespaced_sysctls_are_accepted() {
         let sysctl = |name: &str, value: &str| {
-            fault(|c| drop(c.sysctls.insert(name.to_owned(), value.to_owned())))
+            errors_with(|c| drop(c.sysctls.insert(name.to_owned(), value.to_owned())))
         };
         for (name, value) in [
             ("net.core.somaxconn", "1024"),
@@ -238,17 +239,17 @@ mod tests {
         ] {
             assert_eq!(sysctl(name, value), "", "{name}");
         }
-        for (name, value, words) in [
-            ("vm.max_map_count", "262144", "whole machine's"),
-            ("kernel.shm", "1", "whole machine's"),
-            ("kernel.core_pattern", "|/x", "whole machine's"),
+        for (name, value, expected) in [
+            ("vm.max_map_count", "262144", "whole machine"),
+            ("kernel.shm", "1", "whole machine"),
+            ("kernel.core_pattern", "|/x", "whole machine"),
             ("net/../kernel/core_pattern", "|/x", "with dots"),
             ("net..core", "1", "with dots"),
             ("net.core.somaxconn", "", "invalid value"),
             ("net.ipv4.conf.all.rp_filter", "1", "needs 0"),
         ] {
-            let said = sysctl(name, value);
-            assert!(said.contains(words), "{name}: {said}");
+            let message = sysctl(name, value);
+            assert!(message.contains(expected), "{name}: {message}");
         }
     }
 
@@ -260,34 +261,34 @@ mod tests {
             names: names.iter().map(|name| text(name)).collect(),
         };
         let ulimit = |soft, hard| Ulimit { soft, hard };
-        assert_eq!(fault(|c| c.user = Some(text("app:log"))), "");
-        assert!(fault(|c| c.user = Some(text("a b"))).contains("invalid user `a b`"));
-        assert!(fault(|c| c.groups.push(text(""))).contains("invalid group ``"));
-        assert_eq!(fault(|c| c.cap_add.extend([text("ALL"), text("CAP_BPF")])), "");
-        assert!(fault(|c| c.cap_drop.extend([text("CAP_FOO")])).contains("`CAP_FOO`"));
-        assert_eq!(fault(|c| c.hosts.push(host(&["db", "db.test"]))), "");
-        assert!(fault(|c| c.node_names.push("a#b".into())).contains("`a#b`"));
-        assert!(fault(|c| c.hosts.push(host(&[]))).contains("no name"));
-        assert!(fault(|c| c.hosts.push(host(&["a\nb"]))).contains("`a\\nb`"));
+        assert_eq!(errors_with(|c| c.user = Some(text("app:log"))), "");
+        assert!(errors_with(|c| c.user = Some(text("a b"))).contains("invalid user `a b`"));
+        assert!(errors_with(|c| c.groups.push(text(""))).contains("invalid group ``"));
+        assert_eq!(errors_with(|c| c.cap_add.extend([text("ALL"), text("CAP_BPF")])), "");
+        assert!(errors_with(|c| c.cap_drop.extend([text("CAP_FOO")])).contains("`CAP_FOO`"));
+        assert_eq!(errors_with(|c| c.hosts.push(host(&["db", "db.test"]))), "");
+        assert!(errors_with(|c| c.node_names.push("a#b".into())).contains("`a#b`"));
+        assert!(errors_with(|c| c.hosts.push(host(&[]))).contains("no name"));
+        assert!(errors_with(|c| c.hosts.push(host(&["a\nb"]))).contains("`a\\nb`"));
         let set = |c: &mut Container, name, limit| c.ulimits.extend([(text(name), limit)]);
-        assert_eq!(fault(|c| set(c, "nofile", ulimit(Some(1), None))), "");
-        assert_eq!(fault(|c| set(c, "core", ulimit(Some(0), Some(0)))), "");
-        assert!(fault(|c| set(c, "files", ulimit(None, None))).contains("use core, cpu"));
-        assert!(fault(|c| set(c, "core", ulimit(None, Some(1)))).contains("above the hard"));
-        assert!(fault(|c| c.swap_bytes = Some(1)).contains("--limit-memory"));
-        assert!(fault(|c| c.swappiness = Some(101)).contains("0 to 100"));
-        assert!(fault(|c| c.oom_score_adj = 1001).contains("-1000 to 1000"));
+        assert_eq!(errors_with(|c| set(c, "nofile", ulimit(Some(1), None))), "");
+        assert_eq!(errors_with(|c| set(c, "core", ulimit(Some(0), Some(0)))), "");
+        assert!(errors_with(|c| set(c, "files", ulimit(None, None))).contains("use core, cpu"));
+        assert!(errors_with(|c| set(c, "core", ulimit(None, Some(1)))).contains("above the hard"));
+        assert!(errors_with(|c| c.swap_bytes = Some(1)).contains("--limit-memory"));
+        assert!(errors_with(|c| c.swappiness = Some(101)).contains("0 to 100"));
+        assert!(errors_with(|c| c.oom_score_adj = 1001).contains("-1000 to 1000"));
     }
 
     #[test]
     fn host_programs_reject_container_settings() {
         let container = Container { read_only: true, init: true, ..Container::default() };
-        let said = faults(&container, Runtime::Process, &Limits::default());
+        let message = errors(&container, Runtime::Process, &Limits::default());
         assert!(
-            said.len() == 2 && said[0].starts_with("--read-only is for containers"),
-            "{said:?}"
+            message.len() == 2 && message[0].starts_with("--read-only is for containers"),
+            "{message:?}"
         );
         let container = Container { templates: true, ..Container::default() };
-        assert!(faults(&container, Runtime::Process, &Limits::default()).is_empty());
+        assert!(errors(&container, Runtime::Process, &Limits::default()).is_empty());
     }
 }

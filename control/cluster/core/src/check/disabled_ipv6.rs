@@ -1,7 +1,8 @@
 //! Validation of the sysctl `disable_ipv6`.
 //!
 //! Nodes enable IPv6 on every interface that has a leased IPv6 address, whatever the task has set.
-//! A container that filters only IPv4 may rely on the sysctl, so such a network refuses it.
+//! A container that filters only IPv4 may rely on the sysctl, so the sysctl is rejected on networks
+//! with IPv6.
 
 use mesh_types::{
     binding::{BINDINGS_LABEL, Bindings, Place},
@@ -12,17 +13,17 @@ use mesh_types::{
 use crate::store::Store;
 
 /// Why a service cannot disable IPv6, if it tries to.
-pub(super) fn fault(store: &Store, spec: &ServiceSpec) -> Option<String> {
+pub(super) fn networks_error(store: &Store, spec: &ServiceSpec) -> Option<String> {
     let container = &spec.task.container;
     spec.networks.iter().enumerate().find_map(|(index, attachment)| {
         let network = store.networks.get(&attachment.network).map(|network| &network.spec);
         let network = network.filter(|network| network.ipv6.is_some())?;
-        let on_way_out =
+        let on_gateway =
             || container.ipv6_disabled_by(GATEWAY_IFNAME).filter(|_| !network.internal);
-        let name = container.ipv6_disabled_by(&format!("eth{index}")).or_else(on_way_out)?;
+        let name = container.ipv6_disabled_by(&format!("eth{index}")).or_else(on_gateway)?;
         Some(format!(
             "sysctl {name} cannot disable IPv6, because network {} gives tasks an IPv6 address: \
-             use a network without IPv6, or leave the sysctl out",
+             use a network without IPv6, or remove the sysctl",
             network.name
         ))
     })
@@ -37,13 +38,13 @@ pub(crate) fn sysctl_for_ports(spec: &ServiceSpec) -> Option<String> {
 }
 
 /// Why a service that disables IPv6 cannot publish on the addresses and links that it names.
-pub(super) fn bindings_fault(spec: &ServiceSpec) -> Option<String> {
+pub(super) fn bindings_error(spec: &ServiceSpec) -> Option<String> {
     let name = sysctl_for_ports(spec)?;
     let mut places = Bindings::from_labels(&spec.labels).ok()?.0.into_iter().map(|it| it.place);
     let place = places.find(|it| matches!(it, Place::Address(address) if address.is_ipv6()))?;
     Some(format!(
         "a port on {place} would never answer, because sysctl {name} disables IPv6 in the tasks: \
-         name an IPv4 address in --publish or the label {BINDINGS_LABEL}, or leave the sysctl out"
+         name an IPv4 address in --publish or the label {BINDINGS_LABEL}, or remove the sysctl"
     ))
 }
 
@@ -66,10 +67,10 @@ mod tests {
     fn the_sysctl_is_refused_only_with_a_network_that_has_ipv6() {
         let cluster = ClusterSpec { publish_ipv6: true, ..ClusterSpec::default() };
         let mut bench = Bench::with_ipv6_nodes(1, cluster);
-        let four = bench.create_network(1, network("four", None));
+        let ipv4_only = bench.create_network(1, network("four", None));
         let dual = NetworkSpec { ipv6: Some(Ipv6Spec::default()), ..network("dual", None) };
         let dual = bench.create_network(2, dual);
-        let said = |link: &str, networks: &[NetworkId]| {
+        let error_for = |link: &str, networks: &[NetworkId]| {
             let mut spec = ServiceSpec { ports: vec![port(8080)], ..service("vpn", 1, networks) };
             (spec.task.runtime, spec.task.image) = (Runtime::Oci, "vpn".into());
             let name = format!("net.ipv6.conf.{link}.disable_ipv6");
@@ -78,12 +79,12 @@ mod tests {
             refusal.map(|it| it.to_string()).unwrap_or_default()
         };
         for link in ["all", "default", "eth1", "gw0"] {
-            assert!(said(link, &[four, dual]).contains("network dual"), "{link}");
+            assert!(error_for(link, &[ipv4_only, dual]).contains("network dual"), "{link}");
         }
         for link in ["eth0", "lo"] {
-            assert_eq!(said(link, &[four, dual]), "", "{link}");
+            assert_eq!(error_for(link, &[ipv4_only, dual]), "", "{link}");
         }
-        assert_eq!(said("all", &[four]), "");
+        assert_eq!(error_for("all", &[ipv4_only]), "");
     }
 
     #[test]

@@ -6,42 +6,42 @@ use mesh_types::spec::ServiceSpec;
 const HOST_PORTS_MAX: usize = 1024;
 
 /// All validation errors, one sentence each.
-pub(super) fn faults(spec: &ServiceSpec) -> Vec<String> {
-    let (task, mut faults) = (&spec.task, Vec::new());
+pub(super) fn errors(spec: &ServiceSpec) -> Vec<String> {
+    let (task, mut errors) = (&spec.task, Vec::new());
     if task.host_ports.len() > HOST_PORTS_MAX {
-        faults.push(format!(
+        errors.push(format!(
             "too many ports with mode=host: publish at most {HOST_PORTS_MAX}, or use --network host"
         ));
     }
     if task.host_ports.iter().any(|port| port.target == 0) {
-        faults.push("EndpointSpec: target port must not be 0".to_owned());
+        errors.push("EndpointSpec: target port must not be 0".to_owned());
     }
     if !task.host_network {
-        return faults;
+        return errors;
     }
     if !spec.networks.is_empty() {
-        faults.push(
-            "a service in the network host cannot join other networks: leave them out, or use \
+        errors.push(
+            "a service in the network host cannot join other networks: remove them, or use \
              --publish mode=host instead"
                 .to_owned(),
         );
     }
     let translated = task.host_ports.iter().filter(|port| port.published != port.target);
     if let Some(port) = spec.ports.iter().chain(translated).next() {
-        faults.push(format!(
+        errors.push(format!(
             "port {0} cannot be forwarded: in the network host a task listens on its node's own \
-             ports; leave --publish out, or declare the port with mode=host,target={0}",
+             ports; remove --publish, or declare the port with mode=host,target={0}",
             port.target
         ));
     }
-    let of_network = task.container.sysctls.keys().filter(|name| name.starts_with("net."));
-    faults.extend(of_network.map(|name| {
+    let net_sysctls = task.container.sysctls.keys().filter(|name| name.starts_with("net."));
+    errors.extend(net_sysctls.map(|name| {
         format!(
             "sysctl {name} would change the whole node in the network host: set it on the nodes \
              (sysctl.d(5))"
         )
     }));
-    faults
+    errors
 }
 
 #[cfg(test)]
@@ -51,19 +51,20 @@ mod tests {
 
     #[test]
     fn conflicts_with_the_host_network_are_named() {
-        let said = |change: fn(&mut ServiceSpec)| {
+        let errors_with = |change: fn(&mut ServiceSpec)| {
             let mut spec = service("web", 1, &[]);
             spec.task.host_network = true;
             change(&mut spec);
-            faults(&spec).join("\n")
+            errors(&spec).join("\n")
         };
-        assert_eq!(said(|s| s.task.host_ports.push(port(80))), "");
-        assert!(said(|s| s.task.host_ports.push(port(81))).contains("cannot be forwarded"));
-        assert!(said(|s| s.ports.push(port(80))).contains("cannot be forwarded"));
-        assert!(said(|s| s.task.host_ports = vec![port(80); 1025]).contains("at most 1024"));
-        let joined = said(|s| s.networks = service("x", 1, &[network_id(1)]).networks);
+        assert_eq!(errors_with(|s| s.task.host_ports.push(port(80))), "");
+        assert!(errors_with(|s| s.task.host_ports.push(port(81))).contains("cannot be forwarded"));
+        assert!(errors_with(|s| s.ports.push(port(80))).contains("cannot be forwarded"));
+        assert!(errors_with(|s| s.task.host_ports = vec![port(80); 1025]).contains("at most 1024"));
+        let joined = errors_with(|s| s.networks = service("x", 1, &[network_id(1)]).networks);
         assert!(joined.contains("other networks"));
-        let set = said(|s| s.task.container.sysctls = [("net.a".into(), "1".into())].into());
-        assert!(set.contains("sysctl net.a"));
+        let with_sysctl =
+            errors_with(|s| s.task.container.sysctls = [("net.a".into(), "1".into())].into());
+        assert!(with_sysctl.contains("sysctl net.a"));
     }
 }

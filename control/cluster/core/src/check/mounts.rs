@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, path::Path};
 
 use mesh_types::{
     container::{Mount, MountSource},
-    volume::volume_fault,
+    volume::volume_error,
 };
 
 use super::quoted;
@@ -15,29 +15,34 @@ const PATH_MAX: usize = 4095;
 pub(super) const MOUNTS_MAX: usize = 256;
 
 /// All validation errors, one sentence each.
-pub(super) fn faults(mounts: &[Mount]) -> Vec<String> {
-    let mut faults: Vec<String> = mounts.iter().filter_map(fault).collect();
+pub(super) fn errors(mounts: &[Mount]) -> Vec<String> {
+    let mut errors: Vec<String> = mounts.iter().filter_map(mount_error).collect();
     if mounts.len() > MOUNTS_MAX {
-        faults.push(format!("{} mounts: give at most {MOUNTS_MAX}", mounts.len()));
+        errors.push(format!("{} mounts: use at most {MOUNTS_MAX}", mounts.len()));
     }
     let mut targets = BTreeSet::new();
     for Mount { target, .. } in mounts {
         if !targets.insert(target.trim_end_matches('/')) {
-            faults.push(format!("duplicate mount point {}: mount one thing there", quoted(target)));
+            errors.push(format!(
+                "duplicate mount point {}: each mount needs its own target",
+                quoted(target)
+            ));
         }
     }
-    faults
+    errors
 }
 
-fn fault(mount: &Mount) -> Option<String> {
-    let (kind, why) = match &mount.source {
-        MountSource::Bind { path, propagation, .. } => ("bind", bind(path, propagation.as_deref())),
+fn mount_error(mount: &Mount) -> Option<String> {
+    let (kind, reason) = match &mount.source {
+        MountSource::Bind { path, propagation, .. } => {
+            ("bind", bind_error(path, propagation.as_deref()))
+        }
         MountSource::Volume { name, subpath, driver, options, .. } => {
             let driver = driver.as_deref().unwrap_or_default();
             // A templated name can be validated only on the task's node, where it is expanded.
             let name = name.as_deref().filter(|name| !name.contains("{{"));
-            let why = volume_fault(name, driver, options)
-                .or_else(|| subpath.as_deref().and_then(below))
+            let reason = volume_error(name, driver, options)
+                .or_else(|| subpath.as_deref().and_then(subpath_error))
                 .or_else(|| {
                     let useless = mount.read_only
                         && matches!(mount.source, MountSource::Volume { name: None, .. });
@@ -46,79 +51,82 @@ fn fault(mount: &Mount) -> Option<String> {
                             .to_owned()
                     })
                 });
-            ("volume", why)
+            ("volume", reason)
         }
-        MountSource::Tmpfs { mode, options, .. } => ("tmpfs", tmpfs(*mode, options)),
+        MountSource::Tmpfs { mode, options, .. } => ("tmpfs", tmpfs_error(*mode, options)),
     };
-    let why = target(&mount.target).or(why)?;
-    Some(format!("invalid mount config for type {kind:?}: {why}"))
+    let reason = target_error(&mount.target).or(reason)?;
+    Some(format!("invalid mount config for type {kind:?}: {reason}"))
 }
 
 /// Why a path is not a valid mount target, if it is not.
-pub(super) fn target(target: &str) -> Option<String> {
-    let shown = quoted(target);
+pub(super) fn target_error(target: &str) -> Option<String> {
+    let quoted_path = quoted(target);
     // The first component identifies `/` and `/proc`. Mounts in `/proc` could hide the kernel's
     // view of the container and undermine its confinement.
-    let clean = Path::new(target).components();
-    let mut names = clean.filter(|part| matches!(part, std::path::Component::Normal(_)));
+    let components = Path::new(target).components();
+    let mut names = components.filter(|part| matches!(part, std::path::Component::Normal(_)));
     let first = names.next().map(|part| part.as_os_str().to_owned());
     if target.contains("{{") {
         None
     } else if target.is_empty() {
         Some("field Target must not be empty".to_owned())
     } else if !target.starts_with('/') {
-        Some(format!("invalid mount path {shown}: mount path must be absolute"))
+        Some(format!("invalid mount path {quoted_path}: mount path must be absolute"))
     } else if target.contains('\0') || target.len() > PATH_MAX {
-        Some(format!("invalid mount path {shown}: it is not a valid path"))
+        Some(format!("invalid mount path {quoted_path}: it is not a valid path"))
     } else if target.split('/').any(|part| part == "..") {
-        Some(format!("invalid mount path {shown}: leave out `..`"))
+        Some(format!("invalid mount path {quoted_path}: must not contain `..`"))
     } else if first.is_none() {
         Some("invalid specification: destination can't be '/'".to_owned())
     } else if first.is_some_and(|first| first == "proc") {
-        Some(format!("{shown} cannot be mounted because it is inside /proc"))
+        Some(format!("{quoted_path} cannot be mounted because it is inside /proc"))
     } else {
         None
     }
 }
 
-fn bind(path: &str, propagation: Option<&str>) -> Option<String> {
+fn bind_error(path: &str, propagation: Option<&str>) -> Option<String> {
     const KNOWN: [&str; 6] = ["private", "rprivate", "shared", "rshared", "slave", "rslave"];
-    let shown = quoted(path);
+    let quoted_path = quoted(path);
     if path.is_empty() {
         Some("field Source must not be empty".to_owned())
     } else if !path.starts_with('/') && !path.starts_with("{{") {
-        Some(format!("invalid mount path {shown}: mount path must be absolute"))
+        Some(format!("invalid mount path {quoted_path}: mount path must be absolute"))
     } else if path.contains('\0') || path.len() > PATH_MAX {
-        Some(format!("invalid mount path {shown}: it is not a valid path"))
+        Some(format!("invalid mount path {quoted_path}: it is not a valid path"))
     } else {
-        let wrong = propagation.filter(|word| !KNOWN.contains(word))?;
-        Some(format!("invalid propagation mode {}: use {}", quoted(wrong), KNOWN.join(", ")))
+        let invalid = propagation.filter(|word| !KNOWN.contains(word))?;
+        Some(format!("invalid propagation mode {}: use {}", quoted(invalid), KNOWN.join(", ")))
     }
 }
 
-fn below(subpath: &str) -> Option<String> {
+fn subpath_error(subpath: &str) -> Option<String> {
     let outside = subpath.starts_with('/') || subpath.split('/').any(|part| part == "..");
-    let wrong = subpath.is_empty() || subpath.contains('\0') || subpath.len() > PATH_MAX;
-    (outside || wrong)
-        .then(|| format!("invalid subpath {}: give a path inside the volume", quoted(subpath)))
+    let invalid = subpath.is_empty() || subpath.contains('\0') || subpath.len() > PATH_MAX;
+    (outside || invalid)
+        .then(|| format!("invalid subpath {}: must be a path inside the volume", quoted(subpath)))
 }
 
-fn tmpfs(mode: Option<u32>, options: &[String]) -> Option<String> {
+fn tmpfs_error(mode: Option<u32>, options: &[String]) -> Option<String> {
     /// The accepted flags of mount(8). `VALUES` lists the options of tmpfs(5) that take a value.
-    const WORDS: [&str; 12] = [
+    const FLAGS: [&str; 12] = [
         "ro", "rw", "nosuid", "suid", "nodev", "dev", "noexec", "exec", "noatime", "atime", "sync",
         "async",
     ];
     const VALUES: [&str; 7] = ["size", "mode", "uid", "gid", "nr_inodes", "nr_blocks", "mpol"];
     if let Some(mode) = mode.filter(|mode| *mode > 0o7777) {
-        return Some(format!("invalid mode {mode:o}: give at most 7777"));
+        return Some(format!("invalid mode {mode:o}: must be at most 7777"));
     }
     let known = |option: &&String| match option.split_once('=') {
         Some((name, value)) => VALUES.contains(&name) && !value.contains([',', '\0']),
-        None => WORDS.contains(&option.as_str()),
+        None => FLAGS.contains(&option.as_str()),
     };
-    let wrong = options.iter().find(|option| !known(option))?;
-    Some(format!("invalid option {}: use those of tmpfs, like uid=1000 or exec", quoted(wrong)))
+    let invalid = options.iter().find(|option| !known(option))?;
+    Some(format!(
+        "invalid option {}: use a tmpfs option, such as uid=1000 or exec",
+        quoted(invalid)
+    ))
 }
 
 #[cfg(test)]
@@ -172,11 +180,14 @@ mod tests {
             (volume(Some("ab"), Some("../etc")), "inside the volume"),
             (volume(Some("ab"), Some("/etc")), "inside the volume"),
         ];
-        for (mount, words) in cases {
-            let told = faults(std::slice::from_ref(&mount));
-            assert!(told.len() == 1 && told[0].contains(words), "{mount:?}: {told:?}");
+        for (mount, expected) in cases {
+            let messages = errors(std::slice::from_ref(&mount));
+            assert!(
+                messages.len() == 1 && messages[0].contains(expected),
+                "{mount:?}: {messages:?}"
+            );
         }
-        let twice = faults(&[tmpfs("/x", &[]), tmpfs("/x/", &[])]);
+        let twice = errors(&[tmpfs("/x", &[]), tmpfs("/x/", &[])]);
         assert!(twice.len() == 1 && twice[0].contains("duplicate mount point"), "{twice:?}");
     }
 
@@ -187,6 +198,6 @@ mod tests {
             Mount { target: "/srv/x".into(), ..bind("/srv", "rslave") },
             tmpfs("/tmp", &["exec", "uid=5", "size=50%"]),
         ];
-        assert_eq!(faults(&mounts), Vec::<String>::new());
+        assert_eq!(errors(&mounts), Vec::<String>::new());
     }
 }

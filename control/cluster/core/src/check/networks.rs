@@ -4,35 +4,37 @@
 use mesh_types::{Mtu, spec::NetworkSpec};
 
 /// The first validation error, as one sentence.
-pub(super) fn fault(spec: &NetworkSpec) -> Option<String> {
+pub(super) fn spec_error(spec: &NetworkSpec) -> Option<String> {
     let name = &spec.name;
     if let Some(subnet) = spec.subnet.filter(|subnet| subnet.is_ipv6()) {
         return Some(format!("subnet {subnet} of network {name} is IPv6: give --ipv6 too"));
     }
     let ipv6 = spec.ipv6?;
-    let of_ipv4 = [
+    let ipv4_flags = [
         ("--subnet", spec.subnet.is_some()),
         ("--gateway", spec.gateway.is_some()),
         ("--ip-range", spec.ip_range.is_some()),
         ("--aux-address", spec.aux_addresses.values().any(|address| address.is_ipv4())),
     ];
-    let of_ipv4 = of_ipv4.into_iter().find(|(_, given)| *given && ipv6.only);
-    let why = if spec.ingress {
+    let ipv4_flags = ipv4_flags.into_iter().find(|(_, is_set)| *is_set && ipv6.only);
+    let reason = if spec.ingress {
         "cannot have --ipv6, because it is an ingress network: published ports answer on IPv6 \
          after `meshctl swarm update --publish-ipv6`"
             .to_owned()
     } else if ipv6.routed && spec.internal {
-        "cannot be both routed and --internal: leave one of them out".to_owned()
+        "cannot be both routed and --internal: choose one".to_owned()
     } else if ipv6.routed && ipv6.subnet.is_none() {
         "is routed, and needs an IPv6 --subnet: give the prefix that your routers send to the nodes"
             .to_owned()
-    } else if let Some((flag, _)) = of_ipv4 {
-        format!("has no IPv4 (--ipv4=false), so it cannot have an IPv4 {flag}: leave that out")
+    } else if let Some((flag, _)) = ipv4_flags {
+        format!("has no IPv4 (--ipv4=false), so it cannot have an IPv4 {flag}: remove that flag")
     } else {
-        let (mtu, least) = (spec.mtu.filter(|mtu| *mtu < Mtu::MIN)?.get(), Mtu::MIN.get());
-        format!("cannot have IPv6 with an MTU of {mtu}: give at least {least}, or no MTU")
+        let (mtu, min_mtu) = (spec.mtu.filter(|mtu| *mtu < Mtu::MIN)?.get(), Mtu::MIN.get());
+        format!(
+            "cannot have IPv6 with an MTU of {mtu}: use at least {min_mtu}, or leave the MTU unset"
+        )
     };
-    Some(format!("network {name} {why}"))
+    Some(format!("network {name} {reason}"))
 }
 
 #[cfg(test)]
@@ -45,13 +47,16 @@ mod tests {
     #[test]
     fn settings_that_contradict_ipv6_are_named() {
         type Change = fn(&mut NetworkSpec, &mut Ipv6Spec);
-        let said = |change: Change| {
+        let error_with = |change: Change| {
             let (mut spec, mut ipv6) = (network("app", None), Ipv6Spec::default());
             change(&mut spec, &mut ipv6);
-            fault(&NetworkSpec { ipv6: Some(ipv6), ..spec }).unwrap_or_default()
+            spec_error(&NetworkSpec { ipv6: Some(ipv6), ..spec }).unwrap_or_default()
         };
-        assert_eq!(said(|spec, _| spec.mtu = Some(Mtu::MIN)), "");
-        assert_eq!(said(|_, v6| (v6.routed, v6.subnet) = (true, "fd00::/64".parse().ok())), "");
+        assert_eq!(error_with(|spec, _| spec.mtu = Some(Mtu::MIN)), "");
+        assert_eq!(
+            error_with(|_, v6| (v6.routed, v6.subnet) = (true, "fd00::/64".parse().ok())),
+            ""
+        );
         let cases: [(Change, &str); 6] = [
             (|spec, _| spec.ingress = true, "ingress network"),
             (|spec, v6| (spec.internal, v6.routed) = (true, true), "--internal"),
@@ -60,8 +65,8 @@ mod tests {
             (|spec, _| spec.mtu = Mtu::new(1279).ok(), "at least 1280"),
             (|spec, _| spec.subnet = "fd00::/64".parse().ok(), "give --ipv6"),
         ];
-        for (change, words) in cases {
-            assert!(said(change).contains(words), "{}", said(change));
+        for (change, expected) in cases {
+            assert!(error_with(change).contains(expected), "{}", error_with(change));
         }
     }
 }

@@ -28,14 +28,15 @@ pub(super) fn check_service(
     if !asks_for_policy(spec, old) {
         return Ok(());
     }
-    refuse(Direction::BOTH.into_iter().find_map(|direction| rules_fault(spec, direction)))?;
+    refuse(Direction::BOTH.into_iter().find_map(|direction| rules_error(spec, direction)))?;
     let mode = spec.labels.get(POLICY).and_then(|mode| mode.parse::<Mode>().err());
-    refuse(mode.map(|why| format!("invalid label {POLICY}: {why}")))?;
+    refuse(mode.map(|reason| format!("invalid label {POLICY}: {reason}")))?;
     let on_host = LABELS.iter().find(|it| spec.task.host_network && spec.labels.contains_key(**it));
     refuse(on_host.map(|label| {
         format!(
-            "service {} cannot have the label {label}, because its packets are the host's own in \
-             the network host: use an overlay network, or the host's firewall",
+            "service {} cannot have the label {label}, because in the network host its packets \
+             cannot be distinguished from the node's: use an overlay network, or the host's \
+             firewall",
             spec.name
         )
     }))?;
@@ -44,14 +45,14 @@ pub(super) fn check_service(
 
 pub(super) fn check_network(store: &Store, spec: &NetworkSpec) -> Result<(), Rejection> {
     let Some(value) = spec.labels.get(POLICY) else { return Ok(()) };
-    let why = if spec.ingress {
+    let reason = if spec.ingress {
         "an ingress network has no policy: give rules to the services that publish ports".to_owned()
     } else if value != DENY {
         format!("a network takes only `{DENY}`, not {}; `audit` is set on services", quoted(value))
     } else {
         return check_level(store);
     };
-    Err(Rejection::Invalid(format!("invalid label {POLICY} of network {}: {why}", spec.name)))
+    Err(Rejection::Invalid(format!("invalid label {POLICY} of network {}: {reason}", spec.name)))
 }
 
 /// At lower levels the store must accept the labels as older managers do, without their effect. So
@@ -60,7 +61,7 @@ fn check_level(store: &Store) -> Result<(), Rejection> {
     if store.level.has_policy() { Ok(()) } else { store.check_nodes_enforce() }
 }
 
-fn rules_fault(spec: &ServiceSpec, direction: Direction) -> Option<String> {
+fn rules_error(spec: &ServiceSpec, direction: Direction) -> Option<String> {
     let label = direction.label();
     let rules = match parse_rules(spec.labels.get(label)?, direction) {
         Ok(rules) => rules,
@@ -71,9 +72,9 @@ fn rules_fault(spec: &ServiceSpec, direction: Direction) -> Option<String> {
         (rules.len(), RULES_MAX, "rules"),
         (rules.iter().filter(is_group).count(), GROUP_RULES_MAX, "rules with stack= or label="),
     ];
-    let (count, most, what) = counts.into_iter().find(|(count, most, _)| count > most)?;
+    let (count, max, noun) = counts.into_iter().find(|(count, max, _)| count > max)?;
     Some(format!(
-        "invalid label {label}: it has {count} {what}: give at most {most}, by joining ports or \
+        "invalid label {label}: it has {count} {noun}: use at most {max}, by merging ports or \
          addresses into ranges"
     ))
 }

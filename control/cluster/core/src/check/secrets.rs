@@ -7,50 +7,51 @@ use mesh_types::{container::Mount, secret::SecretRef};
 use super::{mounts, quoted};
 
 /// All validation errors, one sentence each.
-pub(super) fn faults(payloads: &[SecretRef], of_mounts: &[Mount]) -> Vec<String> {
-    let mut faults: Vec<String> = payloads.iter().filter_map(fault).collect();
-    if payloads.len() > mounts::MOUNTS_MAX {
-        let count = payloads.len();
-        faults.push(format!("{count} secrets and configs: give at most {}", mounts::MOUNTS_MAX));
-        return faults;
+pub(super) fn errors(references: &[SecretRef], mounts: &[Mount]) -> Vec<String> {
+    let mut errors: Vec<String> = references.iter().filter_map(reference_error).collect();
+    if references.len() > mounts::MOUNTS_MAX {
+        let count = references.len();
+        errors.push(format!("{count} secrets and configs: use at most {}", mounts::MOUNTS_MAX));
+        return errors;
     }
     // A target is a file, so no other target may lie below it. Paths compare by components, however
     // they are spelled, so a nested path sorts right after its ancestor.
-    let good = payloads.iter().filter(|payload| fault(payload).is_none());
+    let valid = references.iter().filter(|reference| reference_error(reference).is_none());
     let mut targets: Vec<(PathBuf, &SecretRef)> =
-        good.map(|payload| (payload.path().into(), payload)).collect();
+        valid.map(|reference| (reference.path().into(), reference)).collect();
     targets.sort_by(|(one, _), (other, _)| one.cmp(other));
     for (path, SecretRef { kind, name, .. }) in &targets {
-        let mut mounted = of_mounts.iter().map(|mount| &mount.target);
+        let mut mounted = mounts.iter().map(|mount| &mount.target);
         if let Some(target) = mounted.find(|target| Path::new(target).starts_with(path)) {
             let (kind, target) = (kind.name(), quoted(target));
-            faults.push(format!("{kind} {name}: something else is mounted at {target}"));
+            errors.push(format!("{kind} {name}: something else is mounted at {target}"));
         }
     }
     for pair in targets.windows(2) {
-        if let [(path, other), (below, payload)] = pair
-            && below.starts_with(path)
+        if let [(path, other), (nested, reference)] = pair
+            && nested.starts_with(path)
         {
-            faults.push(format!(
+            errors.push(format!(
                 "{} references '{}' and '{}' have a conflicting target: '{}'",
-                payload.kind.name(),
+                reference.kind.name(),
                 other.name,
-                payload.name,
-                payload.target
+                reference.name,
+                reference.target
             ));
         }
     }
-    faults
+    errors
 }
 
-fn fault(payload: &SecretRef) -> Option<String> {
-    let (kind, name) = (payload.kind.name(), &payload.name);
-    if let Some(why) = mounts::target(&payload.path()) {
-        return Some(format!("{kind} {name}: {why}"));
+fn reference_error(reference: &SecretRef) -> Option<String> {
+    let (kind, name) = (reference.kind.name(), &reference.name);
+    if let Some(reason) = mounts::target_error(&reference.path()) {
+        return Some(format!("{kind} {name}: {reason}"));
     }
-    let mode = payload.mode;
-    (mode > 0o777)
-        .then(|| format!("{kind} {name}: invalid mode {mode:o}: give at most 777, like mode=0440"))
+    let mode = reference.mode;
+    (mode > 0o777).then(|| {
+        format!("{kind} {name}: invalid mode {mode:o}: must be at most 777, such as mode=0440")
+    })
 }
 
 #[cfg(test)]
@@ -59,7 +60,7 @@ mod tests {
 
     use super::*;
 
-    fn payload(kind: SecretKind, target: &str) -> SecretRef {
+    fn reference(kind: SecretKind, target: &str) -> SecretRef {
         let (id, name) = (SecretId::from_bits(1), target.replace('/', "-"));
         SecretRef { kind, id, name, target: target.to_owned(), uid: 0, gid: 0, mode: 0o440 }
     }
@@ -69,29 +70,29 @@ mod tests {
         use SecretKind::{Config, Secret};
         let source = MountSource::Tmpfs { size_bytes: None, mode: None, options: Vec::new() };
         let mount = Mount { target: "/etc/x/".into(), read_only: false, source };
-        let fine = [payload(Secret, "a"), payload(Config, "a"), payload(Config, "/etc/x/y")];
-        assert_eq!(faults(&fine, std::slice::from_ref(&mount)), Vec::<String>::new());
-        let setuid = SecretRef { mode: 0o4444, ..payload(Secret, "a") };
-        for (payloads, words) in [
-            (vec![payload(Secret, "../x")], "secret ..-x: invalid mount path"),
-            (vec![payload(Config, "proc/x")], "inside /proc"),
-            (vec![payload(Config, "/")], "can't be '/'"),
+        let valid = [reference(Secret, "a"), reference(Config, "a"), reference(Config, "/etc/x/y")];
+        assert_eq!(errors(&valid, std::slice::from_ref(&mount)), Vec::<String>::new());
+        let setuid = SecretRef { mode: 0o4444, ..reference(Secret, "a") };
+        for (references, expected) in [
+            (vec![reference(Secret, "../x")], "secret ..-x: invalid mount path"),
+            (vec![reference(Config, "proc/x")], "inside /proc"),
+            (vec![reference(Config, "/")], "can't be '/'"),
             (vec![setuid], "invalid mode 4444"),
-            (vec![payload(Config, "/etc/x")], "something else is mounted at `/etc/x/`"),
+            (vec![reference(Config, "/etc/x")], "something else is mounted at `/etc/x/`"),
             (
-                vec![payload(Secret, "a"), payload(Config, "/run/secrets/a")],
+                vec![reference(Secret, "a"), reference(Config, "/run/secrets/a")],
                 "config references 'a' and '-run-secrets-a' have a conflicting target",
             ),
-            (vec![payload(Config, "/etc//./x/")], "something else is mounted at `/etc/x/`"),
-            (vec![payload(Config, "/etc")], "something else is mounted at `/etc/x/`"),
-            (vec![payload(Config, "b//c"), payload(Config, "/b/./c/")], "conflicting target"),
+            (vec![reference(Config, "/etc//./x/")], "something else is mounted at `/etc/x/`"),
+            (vec![reference(Config, "/etc")], "something else is mounted at `/etc/x/`"),
+            (vec![reference(Config, "b//c"), reference(Config, "/b/./c/")], "conflicting target"),
             (
-                vec![payload(Secret, "a/b"), payload(Secret, "a-b"), payload(Secret, "a")],
+                vec![reference(Secret, "a/b"), reference(Secret, "a-b"), reference(Secret, "a")],
                 "secret references 'a' and 'a-b' have a conflicting target: 'a/b'",
             ),
         ] {
-            let said = faults(&payloads, std::slice::from_ref(&mount));
-            assert!(said.len() == 1 && said[0].contains(words), "{said:?}");
+            let messages = errors(&references, std::slice::from_ref(&mount));
+            assert!(messages.len() == 1 && messages[0].contains(expected), "{messages:?}");
         }
     }
 }

@@ -4,21 +4,21 @@
 use mesh_types::task::TaskState;
 
 use super::{
-    placement::takes,
+    placement::accepts,
     places::{Places, occupant},
-    restart::{self, Standing},
-    update::{self, Standings},
-    view::{Pause, Round},
+    restart::{self, PlaceState},
+    round::{Pause, Round},
+    update::{self, PlaceStates},
 };
 use crate::model::{Place, Service};
 
 pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>) {
-    let mut standings = Standings::default();
+    let mut states = PlaceStates::default();
     for (place, tasks) in places {
         let (Place::Node(node), Some(task)) = (place, occupant(tasks)) else { continue };
         // An up-to-date task is checked against its own spec, so that it can stay on its node.
-        let wanted = if service.outdates(task) { service.into() } else { task.into() };
-        if round.evicts(*node, wanted) {
+        let needs = if service.outdates(task) { service.into() } else { task.into() };
+        if round.evicts(*node, needs) {
             for task in tasks.iter().filter(|task| task.desired <= TaskState::Running) {
                 round.end(task, TaskState::Shutdown);
             }
@@ -27,23 +27,23 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
         restart::retire_ended(round, tasks, task);
         if let Some(old) = restart::predecessor(tasks, task) {
             restart::hand_over(round, service, old, task);
-            standings.moves(*place);
+            states.mark_moving(*place);
             continue;
         }
-        let mut standing = restart::reconcile(round, service, *place, tasks, task);
-        if standing == Standing::Moving && round.is_daemon_silent(*node) {
+        let mut state = restart::reconcile(round, service, *place, tasks, task);
+        if state == PlaceState::Moving && round.is_daemon_silent(*node) {
             // The task catches up when its node returns. The update does not wait for that.
-            standing = Standing::Settled;
+            state = PlaceState::Settled;
         }
-        standings.stands(*place, standing);
+        states.record(*place, state);
     }
     for node in round.store.nodes.values() {
         let place = Place::Node(node.id);
         let tasks = places.get(&place).map_or(&[][..], Vec::as_slice);
-        if takes(round.store, node, service.into()) && occupant(tasks).is_none() {
+        if accepts(round.store, node, service.into()) && occupant(tasks).is_none() {
             round.create(service, place, tasks, Pause::NONE, None);
-            standings.moves(place);
+            states.mark_moving(place);
         }
     }
-    update::plan(round, service, places, standings);
+    update::plan(round, service, places, states);
 }

@@ -6,11 +6,11 @@
 use mesh_types::{spec::ServiceMode, task::TaskState};
 
 use super::{
-    placement::takes,
+    placement::accepts,
     places::{Places, occupant, places},
     restart::{self, Verdict},
+    round::{Pause, Round},
     succession,
-    view::{Pause, Round},
 };
 use crate::{
     command::TaskChange,
@@ -35,7 +35,7 @@ enum Stage<'a> {
 }
 
 impl<'a> Stage<'a> {
-    fn of(service: &Service, tasks: &[&'a Task], now_ms: u64) -> Self {
+    fn classify(service: &Service, tasks: &[&'a Task], now_ms: u64) -> Self {
         let current = occupant(tasks).filter(|task| !service.outdates(task));
         let live = current.filter(|task| !task.status.state.is_final());
         // A task that was being replaced may still complete. Its successor is then not needed,
@@ -102,10 +102,10 @@ pub(super) fn follow_schedule(round: &mut Round<'_>, service: &Service) {
 /// Ends the tasks that are not part of the current run.
 pub(super) fn retire(round: &mut Round<'_>, service: &Service, places: &Places<'_>) {
     for (place, tasks) in places {
-        let kept = Stage::of(service, tasks, round.now_ms).task().map(|task| task.id);
-        let kept = kept.filter(|_| has_place(round.store, service, *place));
+        let current = Stage::classify(service, tasks, round.now_ms).task().map(|task| task.id);
+        let current = current.filter(|_| has_place(round.store, service, *place));
         for task in tasks {
-            if task.desired <= TaskState::Running && Some(task.id) != kept {
+            if task.desired <= TaskState::Running && Some(task.id) != current {
                 round.end(task, TaskState::Shutdown);
             }
         }
@@ -123,11 +123,11 @@ pub(super) fn replicated(
     let (mut open, mut busy) = (Vec::new(), 0);
     for place in (0..completions).map(Place::Slot) {
         let tasks = tasks_at(places, place);
-        match Stage::of(service, tasks, round.now_ms) {
+        match Stage::classify(service, tasks, round.now_ms) {
             Stage::Open => open.push(place),
             Stage::Active(task) => {
                 busy += 1;
-                if round.stranded(task) || round.leaves(task) {
+                if round.is_stranded(task) || round.leaves(task) {
                     restart::replace(round, service, place, tasks, task, Pause::NONE);
                 }
             }
@@ -140,8 +140,9 @@ pub(super) fn replicated(
     }
     // Two runs at once would exceed the limit, and might work on the same data. A task whose daemon
     // is silent keeps running, so it is waited for too.
-    let runs = |task: &Task| succession::blocks(round.store, task, task.node, round.now_ms);
-    if places.values().flatten().any(|task| service.outdates(task) && runs(task)) {
+    let may_still_run =
+        |task: &Task| succession::blocks(round.store, task, task.node, round.now_ms);
+    if places.values().flatten().any(|task| service.outdates(task) && may_still_run(task)) {
         return;
     }
     let limit = if max_concurrent == 0 { completions } else { max_concurrent };
@@ -152,7 +153,7 @@ pub(super) fn replicated(
 
 /// Whether more nodes may join the current run. A node that joins at noon must not run a job that
 /// is scheduled for the night.
-fn takes_more_nodes(store: &Store, service: &Service) -> bool {
+fn admits_more_nodes(store: &Store, service: &Service) -> bool {
     !service.spec.labels.contains_key(schedule::LABEL)
         || store.tasks.of(service.id).all(|task| service.outdates(task))
 }
@@ -160,12 +161,12 @@ fn takes_more_nodes(store: &Store, service: &Service) -> bool {
 /// Creates all tasks of a run in one round, because the stock CLI counts them only once.
 pub(super) fn global(round: &mut Round<'_>, service: &Service, places: &Places<'_>) {
     retire(round, service, places);
-    let open = takes_more_nodes(round.store, service);
+    let open = admits_more_nodes(round.store, service);
     for node in round.store.nodes.values() {
         let place = Place::Node(node.id);
         let tasks = tasks_at(places, place);
-        match Stage::of(service, tasks, round.now_ms) {
-            Stage::Open if open && takes(round.store, node, service.into()) => {
+        match Stage::classify(service, tasks, round.now_ms) {
+            Stage::Open if open && accepts(round.store, node, service.into()) => {
                 round.create(service, place, tasks, Pause::NONE, None);
             }
             Stage::Active(task) | Stage::Retry(task, _) if round.leaves(task) => {
@@ -202,13 +203,13 @@ impl JobProgress {
         };
         let slots = (0..slots).map(|slot| (Place::Slot(slot), true));
         let nodes = nodes.into_iter().flatten();
-        let open = takes_more_nodes(store, service);
+        let open = admits_more_nodes(store, service);
         let nodes =
-            nodes.map(|node| (Place::Node(node.id), open && takes(store, node, service.into())));
+            nodes.map(|node| (Place::Node(node.id), open && accepts(store, node, service.into())));
         let (places, mut progress) = (places(store, service.id), Self::default());
         for (place, eligible) in slots.chain(nodes) {
             // The current time affects only the delay of a retry, so 0 will do.
-            match Stage::of(service, tasks_at(&places, place), 0) {
+            match Stage::classify(service, tasks_at(&places, place), 0) {
                 Stage::Open if !eligible => continue,
                 Stage::Complete(_) => progress.completed += 1,
                 Stage::Failed(_) => progress.failed += 1,

@@ -20,8 +20,10 @@ fn job(max_concurrent: u64, completions: u64) -> ServiceSpec {
 fn started(nodes: u8, spec: ServiceSpec) -> (Bench, ServiceId) {
     let mut bench = Bench::with_nodes(nodes);
     let cluster = bench.store.cluster.clone().unwrap();
-    let forgetful = Box::new(ClusterSpec { task_history: 0, ..cluster.spec });
-    bench.apply(Command::UpdateCluster { version: cluster.meta.version, spec: forgetful }).unwrap();
+    let no_history = Box::new(ClusterSpec { task_history: 0, ..cluster.spec });
+    bench
+        .apply(Command::UpdateCluster { version: cluster.meta.version, spec: no_history })
+        .unwrap();
     let id = bench.create_service(1, spec);
     bench.run();
     (bench, id)
@@ -99,30 +101,30 @@ fn a_schedule_waits_for_no_late_node_and_no_unplaced_task() {
         spec.labels.insert(schedule::LABEL.into(), "@hourly".into());
         spec
     };
-    let an_hour = |bench: &mut Bench| {
+    let advance_an_hour = |bench: &mut Bench| {
         bench.now_ms += 3_600_000;
         bench.run();
     };
     let (mut bench, id) =
         started(2, hourly(ServiceSpec { mode: ServiceMode::GlobalJob, ..job(1, 1) }));
     set_first_node(&mut bench, Availability::Drain);
-    an_hour(&mut bench);
+    advance_an_hour(&mut bench);
     end_all(&mut bench, id, TaskState::Complete);
     set_first_node(&mut bench, Availability::Active);
     assert_eq!((counts(&bench, id), bench.live(id).len()), ((1, 0, 1), 0));
-    an_hour(&mut bench);
+    advance_an_hour(&mut bench);
     assert_eq!(bench.running(id), 2);
 
     let (mut bench, id) = started(1, hourly(job(1, 1)));
     set_first_node(&mut bench, Availability::Drain);
     for run in 1..3 {
-        an_hour(&mut bench);
+        advance_an_hour(&mut bench);
         assert_eq!(bench.store.services[&id].job.unwrap().iteration, run);
     }
 }
 
 #[test]
-fn a_slot_that_fails_for_good_makes_way_for_the_next() {
+fn a_permanently_failed_slot_does_not_block_the_next() {
     let mut spec = job(1, 2);
     spec.task.restart.max_attempts = Some(1);
     let (mut bench, id) = started(1, spec);
@@ -158,19 +160,19 @@ fn a_new_run_waits_until_the_last_one_has_stopped() {
 
 #[test]
 fn a_task_of_a_drained_node_runs_again_unless_it_completes_first() {
-    for (end, again) in [(TaskState::Shutdown, 1), (TaskState::Complete, 0)] {
+    for (end, reruns) in [(TaskState::Shutdown, 1), (TaskState::Complete, 0)] {
         let (mut bench, id) = started(2, job(1, 1));
         let first = bench.live(id)[0].id;
         set_first_node(&mut bench, Availability::Drain);
         assert_eq!(bench.live(id).len(), 2);
         bench.report(first, end);
         bench.run();
-        assert_eq!((bench.running(id) as u64, counts(&bench, id).0), (again, 1 - again));
+        assert_eq!((bench.running(id) as u64, counts(&bench, id).0), (reruns, 1 - reruns));
     }
 }
 
 #[test]
-fn a_global_job_runs_once_on_each_node_that_is_or_comes() {
+fn a_global_job_runs_once_on_each_existing_or_new_node() {
     let (mut bench, id) = started(2, ServiceSpec { mode: ServiceMode::GlobalJob, ..job(0, 0) });
     end_all(&mut bench, id, TaskState::Complete);
     set_first_node(&mut bench, Availability::Drain);
@@ -185,10 +187,12 @@ fn a_global_job_runs_once_on_each_node_that_is_or_comes() {
 }
 
 #[test]
-fn a_node_is_told_to_restart_failures_alone() {
+fn a_node_restarts_only_failed_job_tasks() {
     let (bench, _) = started(1, job(1, 1));
     let policy = assignments(&bench.store, node_id(1))[0].spec.restart;
-    assert!(policy.wants_again(TaskState::Failed) && !policy.wants_again(TaskState::Complete));
+    assert!(
+        policy.should_restart(TaskState::Failed) && !policy.should_restart(TaskState::Complete)
+    );
 }
 
 #[test]

@@ -28,13 +28,13 @@ impl Node {
     }
 
     /// Whether the node is presumed to run no tasks any more.
-    pub(super) fn is_given_up(&self) -> bool {
+    pub(super) fn is_presumed_dead(&self) -> bool {
         self.status.lost && !self.is_cut_off()
     }
 }
 
 /// The node of a task that has been assigned and has not ended.
-pub(super) fn placed(task: &Task) -> Option<NodeId> {
+pub(super) fn assigned_node(task: &Task) -> Option<NodeId> {
     let counts = task.status.state >= TaskState::Assigned && !task.status.state.is_final();
     task.node.filter(|_| counts)
 }
@@ -75,7 +75,7 @@ impl Needs<'_> {
     /// Whether a node can run the task, considering only properties that rarely change.
     pub(super) fn are_met_by(self, store: &Store, node: &Node) -> bool {
         node.suits(self.spec)
-            && self.out_of_reach(store, node).is_none()
+            && self.unreachable_network(store, node).is_none()
             && self.lacks_ipv6(store, node).is_none()
             && !self.lacks_policy(store, node)
     }
@@ -97,34 +97,40 @@ impl Needs<'_> {
     }
 
     /// A network of the task that the node cannot take part in.
-    pub(super) fn out_of_reach<'s>(self, store: &'s Store, node: &Node) -> Option<&'s Network> {
+    pub(super) fn unreachable_network<'s>(
+        self,
+        store: &'s Store,
+        node: &Node,
+    ) -> Option<&'s Network> {
         // Finding the ingress network takes a search, which few nodes need.
         let is_on_ingress =
             move |store: &&Store| self.on_ingress || store.any_routed(self.networks);
         let ingress = std::iter::once(store).filter(is_on_ingress).filter_map(Store::ingress);
         let networks = self.networks.iter().map(|it| it.network);
-        store.out_of_reach(node, networks.chain(ingress.map(|network| network.id)))
+        store.unreachable_network(node, networks.chain(ingress.map(|network| network.id)))
     }
 }
 
 /// Whether a node accepts a new task with these needs.
-pub(super) fn takes(store: &Store, node: &Node, needs: Needs<'_>) -> bool {
+pub(super) fn accepts(store: &Store, node: &Node, needs: Needs<'_>) -> bool {
     node.accepts_tasks() && needs.are_met_by(store, node)
 }
 
 /// Whether a task counts as a replica of this service on this node.
 pub(super) fn is_replica_on(task: &Task, service: ServiceId, node: NodeId) -> bool {
-    task.service == service && placed(task) == Some(node) && task.desired <= TaskState::Running
+    task.service == service
+        && assigned_node(task) == Some(node)
+        && task.desired <= TaskState::Running
 }
 
 /// Whether this many replicas on one node reach `--replicas-max-per-node`.
-pub(super) fn reaches_max_per_node(task: &TaskSpec, copies: impl FnOnce() -> usize) -> bool {
-    let most = task.max_per_node;
-    most > 0 && copies() as u64 >= most
+pub(super) fn reaches_max_per_node(task: &TaskSpec, replicas: impl FnOnce() -> usize) -> bool {
+    let max = task.max_per_node;
+    max > 0 && replicas() as u64 >= max
 }
 
 /// If only a node's daemon is silent, the time at which its unstarted tasks are moved elsewhere.
 pub(super) fn reconnect_deadline_ms(node: &Node) -> Option<u64> {
-    let alone = node.status.state == NodeState::Disconnected && node.serves();
-    Some(node.status.since_ms.filter(|_| alone)?.saturating_add(RECONNECT_TIMEOUT_MS))
+    let only_daemon_silent = node.status.state == NodeState::Disconnected && node.serves();
+    Some(node.status.since_ms.filter(|_| only_daemon_silent)?.saturating_add(RECONNECT_TIMEOUT_MS))
 }

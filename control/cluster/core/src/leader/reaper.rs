@@ -9,7 +9,7 @@ use super::{
     job,
     places::{Places, occupant},
     restart,
-    view::Round,
+    round::Round,
 };
 use crate::{
     command::TaskChange,
@@ -22,12 +22,15 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
     for (service, places) in all {
         round.select_service(*service);
         let service = round.store.services.get(service);
-        let known = service.is_some();
+        let service_exists = service.is_some();
         for (place, tasks) in places {
             let job = service.filter(|service| job::has_place(round.store, service, *place));
-            let keep =
-                if job.is_some() || known && !vacant(round, *place, tasks) { history } else { 0 };
-            let current = occupant(tasks).filter(|_| known);
+            let limit = if job.is_some() || service_exists && !is_vacant(round, *place, tasks) {
+                history
+            } else {
+                0
+            };
+            let current = occupant(tasks).filter(|_| service_exists);
             // The last failed attempt to replace the task determines the next attempt's delay.
             let attempt = current.and_then(|task| restart::last_attempt(tasks, task));
             // Without its completed task, the job would run in this place again.
@@ -37,11 +40,11 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
                 .iter()
                 .filter(|task| task.status.state.is_final() && !needed.contains(&Some(task.id)))
                 // `service ps` shows this task as the reason for the pause.
-                .filter(|task| keep == 0 || service.is_none_or(|it| it.paused_by(task).is_none()))
+                .filter(|task| limit == 0 || service.is_none_or(|it| it.paused_by(task).is_none()))
                 .filter(|task| !service.is_some_and(|service| service.paced_by(task)))
                 .copied()
                 .collect();
-            let excess = ended.len().saturating_sub(keep);
+            let excess = ended.len().saturating_sub(limit);
             for (index, task) in ended.iter().enumerate() {
                 if index < excess || task.desired == TaskState::Remove {
                     round.push(TaskChange::Delete { id: task.id });
@@ -52,7 +55,7 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
 }
 
 /// Whether a slot was scaled away or a node was removed. Such a place keeps no history.
-fn vacant(round: &Round<'_>, place: Place, tasks: &[&Task]) -> bool {
+fn is_vacant(round: &Round<'_>, place: Place, tasks: &[&Task]) -> bool {
     match place {
         Place::Slot(_) => occupant(tasks).is_none(),
         Place::Node(node) => !round.store.nodes.contains_key(&node),

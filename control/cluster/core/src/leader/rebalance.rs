@@ -10,15 +10,15 @@ use mesh_types::{TaskId, spec::FailureAction, task::TaskState};
 
 pub use self::plan::{Immovable, plan_moves};
 use super::{
-    placement::takes,
+    placement::accepts,
     places::{Places, occupant},
     restart,
-    view::{Pause, Round},
+    round::{Pause, Round},
 };
 use crate::{
     command::{Command, TaskChange},
     model::{Move, Place, Rebalance, Service, Task, UpdateState},
-    store::{Store, rebalances_itself},
+    store::{Store, auto_rebalances},
 };
 
 /// The state of one move.
@@ -30,7 +30,7 @@ enum Progress<'a> {
     /// The new task serves, and its monitoring period has not ended.
     Monitored,
     /// The task has moved, or no longer needs to.
-    Over,
+    Finished,
     Failed(String),
 }
 
@@ -42,7 +42,7 @@ pub(super) fn start_due(store: &Store, now_ms: u64) -> (Vec<Command>, Option<u64
         .filter(|(service, _)| !has_unfinished_update(service))
         .partition(|(_, due_ms)| *due_ms <= now_ms);
     // The label may have been removed since the node arrived.
-    let labelled = due.iter().map(|(service, _)| *service).filter(|it| rebalances_itself(&it.spec));
+    let labelled = due.iter().map(|(service, _)| *service).filter(|it| auto_rebalances(&it.spec));
     let mut plans = plan_moves(store, labelled);
     let commands = due.iter().map(|(service, _)| Command::Rebalance {
         service: service.id,
@@ -69,11 +69,11 @@ pub(super) fn advance(round: &mut Round<'_>, service: &Service, places: &Places<
             Progress::Waiting(task) => waiting.push((planned, task, tasks)),
             Progress::Busy => busy += 1,
             Progress::Monitored => {}
-            Progress::Over => round.push(end(*id, None)),
-            Progress::Failed(why) => {
+            Progress::Finished => round.push(end(*id, None)),
+            Progress::Failed(reason) => {
                 failures += 1;
                 let (name, node) = (&service.spec.name, round.store.node_name(planned.to));
-                let error = format!("cannot move {name}.{} to node {node}: {why}", planned.slot);
+                let error = format!("cannot move {name}.{} to node {node}: {reason}", planned.slot);
                 round.push(end(*id, Some(error)));
             }
         }
@@ -82,8 +82,8 @@ pub(super) fn advance(round: &mut Round<'_>, service: &Service, places: &Places<
     let tolerated = (places.len() as u64).saturating_mul(policy.max_failure_ppm.into());
     let gives_up = policy.on_failure != FailureAction::Continue
         && failures.saturating_mul(1_000_000) > tolerated;
-    let has_room = |busy| policy.parallelism == 0 || busy < policy.parallelism;
-    if waiting.is_empty() || !(gives_up || has_room(busy)) {
+    let can_start = |busy| policy.parallelism == 0 || busy < policy.parallelism;
+    if waiting.is_empty() || !(gives_up || can_start(busy)) {
         return;
     }
     waiting.sort_by_key(|(planned, ..)| planned.slot);
@@ -92,7 +92,7 @@ pub(super) fn advance(round: &mut Round<'_>, service: &Service, places: &Places<
     for (planned, task, tasks) in waiting {
         if gives_up || outdated.contains(&task.id) {
             round.push(end(task.id, None));
-        } else if has_room(busy) {
+        } else if can_start(busy) {
             busy += 1;
             round.create(service, Place::Slot(planned.slot), tasks, Pause::NONE, Some(task.id));
         }
@@ -106,9 +106,9 @@ fn progress<'a>(
     (id, planned): (TaskId, &Move),
     tasks: &[&'a Task],
 ) -> Progress<'a> {
-    let succeeds = |task: &&&Task| task.replaces == Some(id) && task.made > rebalance.planned;
-    if let Some(new) = tasks.iter().find(succeeds) {
-        return follow(round, service, new, tasks);
+    let is_successor = |task: &&&Task| task.replaces == Some(id) && task.made > rebalance.planned;
+    if let Some(new) = tasks.iter().find(is_successor) {
+        return started_progress(round, service, new, tasks);
     }
     // An update, a restart or a drain replaces the task anyway.
     let stays = |task: &&Task| {
@@ -116,15 +116,15 @@ fn progress<'a>(
             && plan::leaves_no_volume(task)
             && !(round.ends(id) || round.leaves(task) || service.outdates(task))
     };
-    let Some(task) = occupant(tasks).filter(stays) else { return Progress::Over };
+    let Some(task) = occupant(tasks).filter(stays) else { return Progress::Finished };
     match round.store.nodes.get(&planned.to) {
-        Some(node) if takes(round.store, node, task.into()) => Progress::Waiting(task),
+        Some(node) if accepts(round.store, node, task.into()) => Progress::Waiting(task),
         _ => Progress::Failed("the node no longer accepts the task".to_owned()),
     }
 }
 
 /// The progress of a move whose new task exists.
-fn follow<'a>(
+fn started_progress<'a>(
     round: &mut Round<'_>,
     service: &Service,
     new: &Task,
@@ -132,16 +132,16 @@ fn follow<'a>(
 ) -> Progress<'a> {
     let (policy, status) = (&service.spec.update, &new.status);
     if new.desired > TaskState::Running {
-        return Progress::Over;
+        return Progress::Finished;
     }
     if status.state.is_final() {
-        let why = if status.err.is_empty() { "the new task has ended" } else { &status.err };
-        return Progress::Failed(why.to_owned());
+        let reason = if status.err.is_empty() { "the new task has ended" } else { &status.err };
+        return Progress::Failed(reason.to_owned());
     }
     let Some((_, since_ms)) = new.running else {
-        let why = if status.state <= TaskState::Pending && !status.err.is_empty() {
+        let reason = if status.state <= TaskState::Pending && !status.err.is_empty() {
             &status.err
-        } else if round.stranded(new) {
+        } else if round.is_stranded(new) {
             "the node has become unreachable"
         } else if policy.deadline.is_some_and(|it| has_passed(round, new.meta.created_ms, it)) {
             "the new task has missed the progress deadline"
@@ -149,13 +149,13 @@ fn follow<'a>(
             return Progress::Busy;
         };
         round.end(new, TaskState::Shutdown);
-        return Progress::Failed(why.to_owned());
+        return Progress::Failed(reason.to_owned());
     };
     let hands_over = restart::predecessor(tasks, new).is_some() || restart::stopping(round, tasks);
     if hands_over || !has_passed(round, since_ms, policy.delay) {
         Progress::Busy
     } else if has_passed(round, since_ms, policy.monitor) {
-        Progress::Over
+        Progress::Finished
     } else {
         Progress::Monitored
     }

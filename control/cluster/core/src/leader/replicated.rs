@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use mesh_types::{NodeId, task::TaskState};
 
 use super::{
-    placement::takes,
+    placement::accepts,
     places::{Places, occupant},
-    restart, succession,
-    update::{self, Standings},
-    view::{Pause, Round},
+    restart,
+    round::{Pause, Round},
+    succession,
+    update::{self, PlaceStates},
 };
 use crate::model::{Place, Service, Task};
 
@@ -28,7 +29,7 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
             round.end(task, TaskState::Remove);
         }
     }
-    let mut standings = Standings::default();
+    let mut states = PlaceStates::default();
     for slot in slots.keys() {
         let place = Place::Slot(*slot);
         let tasks = places.get(&place).map_or(&[][..], Vec::as_slice);
@@ -36,36 +37,36 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
         restart::retire_ended(round, tasks, task);
         if let Some(old) = restart::predecessor(tasks, task) {
             restart::hand_over(round, service, old, task);
-            standings.moves(place);
+            states.mark_moving(place);
             continue;
         }
-        let leaves = !task.status.state.is_final() && round.leaves(task);
+        let must_leave = !task.status.state.is_final() && round.leaves(task);
         let serves = task.status.state == TaskState::Running;
-        let missed = serves && round.is_unreachable(task);
+        let is_unreachable = serves && round.is_unreachable(task);
         // The successor may use the same files, on any node. Two writers at once would corrupt
         // them.
-        let alone = succession::is_exclusive(round.store, task);
+        let is_exclusive = succession::is_exclusive(round.store, task);
         // A task that is merely hard to reach is not stopped while no other node would accept it.
-        let moves = leaves
-            || missed
-                && round.store.nodes.values().any(|node| takes(round.store, node, task.into()));
+        let must_move = must_leave
+            || is_unreachable
+                && round.store.nodes.values().any(|node| accepts(round.store, node, task.into()));
         if succession::replacement_deferred(round.store, task) {
-            standings.defers(place);
-        } else if round.stranded(task) && !task.status.state.is_final()
-            || moves && (alone || !serves)
+            states.mark_deferred(place);
+        } else if round.is_stranded(task) && !task.status.state.is_final()
+            || must_move && (is_exclusive || !serves)
         {
             // The task serves no traffic, or must stop before its successor starts. Replace it
             // wherever there is room.
             restart::replace(round, service, place, tasks, task, Pause::NONE);
-            standings.moves(place);
-        } else if (leaves || missed) && !alone {
+            states.mark_moving(place);
+        } else if (must_leave || is_unreachable) && !is_exclusive {
             // The node is drained, no longer suitable, or cut off. Start the successor first, to
             // avoid a gap in service.
             restart::replace_start_first(round, service, place, tasks, task);
-            standings.moves(place);
+            states.mark_moving(place);
         } else {
-            let standing = restart::reconcile(round, service, place, tasks, task);
-            standings.stands(place, standing);
+            let state = restart::reconcile(round, service, place, tasks, task);
+            states.record(place, state);
         }
     }
     let missing = replicas.saturating_sub(slots.len());
@@ -84,15 +85,15 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
     let writers = vacated.filter(|(_, tasks)| tasks.iter().any(writes)).count();
     for (index, slot) in free.into_iter().enumerate() {
         if index + writers >= missing {
-            standings.defers(Place::Slot(slot));
+            states.mark_deferred(Place::Slot(slot));
             continue;
         }
         let place = Place::Slot(slot);
         let tasks = places.get(&place).map_or(&[][..], Vec::as_slice);
         round.create(service, place, tasks, Pause::NONE, None);
-        standings.moves(place);
+        states.mark_moving(place);
     }
-    update::plan(round, service, places, standings);
+    update::plan(round, service, places, states);
 }
 
 /// Chooses the slots to remove when scaling down. Slots whose tasks are not running go first, the
@@ -113,16 +114,17 @@ fn surplus(round: &Round<'_>, slots: &BTreeMap<u64, &Task>, replicas: usize) -> 
         victims.push(u64::MAX - reversed);
         excess -= 1;
     }
-    let mut copies: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
+    let mut slots_by_node: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
     for (slot, task) in slots.iter().filter(|(_, task)| runs(task)) {
         if let Some(node) = task.node {
-            copies.entry(node).or_default().push(*slot);
+            slots_by_node.entry(node).or_default().push(*slot);
         }
     }
     while excess > 0 {
-        let hears = |node: NodeId| !round.is_silent(node) && !round.is_daemon_silent(node);
-        let fullest = (copies.iter_mut().filter(|(_, slots)| !slots.is_empty()))
-            .max_by_key(|(node, slots)| (hears(**node), slots.len(), slots.last().copied()));
+        let is_responsive = |node: NodeId| !round.is_silent(node) && !round.is_daemon_silent(node);
+        let fullest = (slots_by_node.iter_mut().filter(|(_, slots)| !slots.is_empty())).max_by_key(
+            |(node, slots)| (is_responsive(**node), slots.len(), slots.last().copied()),
+        );
         let Some(slot) = fullest.and_then(|(_, slots)| slots.pop()) else { break };
         victims.push(slot);
         excess -= 1;

@@ -3,9 +3,9 @@
 use mesh_types::task::TaskState;
 
 use super::{
-    placement::placed,
+    placement::assigned_node,
+    round::{Pause, Round},
     succession::Successor,
-    view::{Pause, Round},
 };
 use crate::{
     command::TaskChange,
@@ -17,7 +17,7 @@ use crate::{
 const PAUSE_MAX_MS: u64 = 5 * 60_000;
 
 /// The minimum interval between new tasks in one place, even if the policy has no delay.
-const PACE_MS: u64 = 1_000;
+const MIN_INTERVAL_MS: u64 = 1_000;
 
 /// The restart policy's decision about a task that ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,8 +37,8 @@ pub(super) fn restart_verdict(task: &Task, now_ms: u64) -> Verdict {
     }
     // Evaluate the window at the time the task ended, so that the verdict never changes later.
     let attempts = if task.window_over(task.status.since_ms) { 0 } else { task.attempts };
-    let again = policy.wants_again(task.status.state) && !policy.is_spent(attempts);
-    if again { Verdict::Restart(pause_after(task, now_ms)) } else { Verdict::Done }
+    let should_restart = policy.should_restart(task.status.state) && !policy.is_spent(attempts);
+    if should_restart { Verdict::Restart(pause_after(task, now_ms)) } else { Verdict::Done }
 }
 
 /// Whether a task gets no successor only because its restart policy's attempts are used up.
@@ -47,7 +47,7 @@ pub fn attempts_spent(task: &Task) -> bool {
     let state = task.status.state;
     let holds_its_place = state.is_final() && task.desired <= TaskState::Running;
     holds_its_place
-        && task.spec.restart.wants_again(state)
+        && task.spec.restart.should_restart(state)
         && restart_verdict(task, 0) == Verdict::Done
 }
 
@@ -59,23 +59,23 @@ pub fn attempts_spent(task: &Task) -> bool {
 /// The result depends only on the task itself, so a new leader computes the same delay, however
 /// little history is left.
 fn pause_after(task: &Task, now_ms: u64) -> Pause {
-    let made_ms = task.meta.created_ms;
+    let created_ms = task.meta.created_ms;
     let delay_ms = u64::try_from(task.spec.restart.delay.as_millis()).unwrap_or(u64::MAX);
     if ran(task) {
-        let start_ms = made_ms.max(task.start_at_ms.unwrap_or(0));
-        let pace_ms = PACE_MS.saturating_sub(now_ms.saturating_sub(start_ms));
+        let start_ms = created_ms.max(task.start_at_ms.unwrap_or(0));
+        let pace_ms = MIN_INTERVAL_MS.saturating_sub(now_ms.saturating_sub(start_ms));
         return Pause { ms: delay_ms.max(pace_ms), until: TaskState::Ready };
     }
-    let last_ms = task.start_at_ms.map_or(0, |start_ms| start_ms.saturating_sub(made_ms));
+    let last_ms = task.start_at_ms.map_or(0, |start_ms| start_ms.saturating_sub(created_ms));
     // All attempts must fit into the window. Otherwise the count would keep resetting and never
     // reach the limit.
     let policy = &task.spec.restart;
-    let most_ms =
-        policy.limit().zip(policy.window_ms()).map_or(PAUSE_MAX_MS, |(most, window_ms)| {
-            (window_ms / most.saturating_add(1)).clamp(PACE_MS, PAUSE_MAX_MS)
+    let max_ms =
+        policy.limit().zip(policy.window_ms()).map_or(PAUSE_MAX_MS, |(max_attempts, window_ms)| {
+            (window_ms / max_attempts.saturating_add(1)).clamp(MIN_INTERVAL_MS, PAUSE_MAX_MS)
         });
-    let longer_ms = last_ms.saturating_mul(2).clamp(PACE_MS, most_ms);
-    Pause { ms: delay_ms.max(longer_ms), until: TaskState::Pending }
+    let backoff_ms = last_ms.saturating_mul(2).clamp(MIN_INTERVAL_MS, max_ms);
+    Pause { ms: delay_ms.max(backoff_ms), until: TaskState::Pending }
 }
 
 /// Whether the task's program was started. A short-lived program may exit before it is reported as
@@ -87,7 +87,7 @@ pub(super) fn ran(task: &Task) -> bool {
 
 /// The state of a place, as far as it affects the pace of an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum PlaceState {
     /// Nothing to wait for.
     Settled,
     /// The task is starting or being replaced.
@@ -105,7 +105,7 @@ pub(super) fn reconcile(
     place: Place,
     tasks: &[&Task],
     task: &Task,
-) -> Standing {
+) -> PlaceState {
     let outdated = service.outdates(task);
     let state = task.status.state;
     if state.is_final() {
@@ -115,23 +115,23 @@ pub(super) fn reconcile(
             restart_verdict(task, round.now_ms)
         };
         return match verdict {
-            Verdict::Done => Standing::Settled,
+            Verdict::Done => PlaceState::Settled,
             Verdict::Restart(pause) => {
                 replace(round, service, place, tasks, task, pause);
-                Standing::Moving
+                PlaceState::Moving
             }
         };
     }
     match (outdated, state) {
-        (true, TaskState::Running) => Standing::Outdated,
+        (true, TaskState::Running) => PlaceState::Outdated,
         (true, _) => {
             replace(round, service, place, tasks, task, Pause::NONE);
-            Standing::Moving
+            PlaceState::Moving
         }
-        (false, TaskState::Running) if round.serves(task) => Standing::Settled,
+        (false, TaskState::Running) if round.serves(task) => PlaceState::Settled,
         // The task waits for leases that the update itself may free. `stopping` covers that case.
-        (false, TaskState::New) if !task.status.err.is_empty() => Standing::Settled,
-        (false, _) => Standing::Moving,
+        (false, TaskState::New) if !task.status.err.is_empty() => PlaceState::Settled,
+        (false, _) => PlaceState::Moving,
     }
 }
 
@@ -190,12 +190,12 @@ pub(super) fn retire_ended(round: &mut Round<'_>, tasks: &[&Task], current: &Tas
 /// old task stays.
 pub(super) fn hand_over(round: &mut Round<'_>, service: &Service, old: &Task, new: &Task) {
     let state = new.status.state;
-    let given_up = state.is_final()
-        || round.stranded(new)
+    let is_abandoned = state.is_final()
+        || round.is_stranded(new)
         || (state < TaskState::Running && service.outdates(new));
-    if given_up {
+    if is_abandoned {
         round.end(new, TaskState::Shutdown);
-    } else if round.stranded(old) || round.serves(new) || is_stuck(round, old, new) {
+    } else if round.is_stranded(old) || round.serves(new) || is_stuck(round, old, new) {
         round.end(old, TaskState::Shutdown);
     }
 }
@@ -210,7 +210,7 @@ fn is_stuck(round: &mut Round<'_>, old: &Task, new: &Task) -> bool {
     match new.status.state {
         TaskState::New => waits,
         TaskState::Pending => {
-            waits && (round.leaves(old) || round.room.keep(round.store, old, new))
+            waits && (round.leaves(old) || round.capacity.reserve_for(round.store, old, new))
         }
         _ => false,
     }
@@ -220,7 +220,7 @@ fn is_stuck(round: &mut Round<'_>, old: &Task, new: &Task) -> bool {
 pub(super) fn stopping(round: &Round<'_>, tasks: &[&Task]) -> bool {
     let ending = tasks.iter().filter(|task| task.desired > TaskState::Running);
     ending
-        .filter_map(|task| placed(task))
+        .filter_map(|task| assigned_node(task))
         .any(|node| !round.lost(node) && !round.is_daemon_silent(node))
 }
 
@@ -263,11 +263,11 @@ fn explain(round: &mut Round<'_>, task: &Task, before: Option<&Task>, due: bool)
     let start_ms = task.start_at_ms.unwrap_or(0);
     let seconds = start_ms.saturating_sub(task.meta.created_ms).div_ceil(1000);
     // The reason comes first, because `docker service ps` truncates long messages.
-    let why = before.map_or("", |before| &before.status.err);
-    let colon = if why.is_empty() { "" } else { ": " };
+    let reason = before.map_or("", |before| &before.status.err);
+    let colon = if reason.is_empty() { "" } else { ": " };
     let err = match due {
         true => String::new(),
-        false => format!("{why}{colon}waits for {seconds} s, as the last task never ran"),
+        false => format!("{reason}{colon}waits for {seconds} s, as the last task never ran"),
     };
     let cause = before.and_then(|before| before.status.cause).unwrap_or(mesh_types::Cause::Other);
     round.push(TaskChange::Explain { id: task.id, err, cause: (!due).then_some(cause) });

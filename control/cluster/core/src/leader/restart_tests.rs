@@ -54,7 +54,7 @@ fn pause(bench: &mut Bench, service: ServiceId, end: TaskState) -> u64 {
             return bench.now_ms - since_ms;
         }
         assert!(next.status.err.starts_with("no room: waits for "), "{next:#?}");
-        bench.now_ms = wake.expect("somebody has to look again");
+        bench.now_ms = wake.expect("a wake-up must be scheduled");
     }
 }
 
@@ -74,7 +74,7 @@ fn tasks_that_fail_before_running_back_off() {
 }
 
 #[test]
-fn a_task_that_runs_or_another_spec_begins_anew() {
+fn a_successful_start_or_a_new_spec_resets_the_backoff() {
     let (mut bench, web) = bench(Duration::from_secs(5));
     for expected in [5_000, 10_000, 20_000] {
         assert_eq!(pause(&mut bench, web, TaskState::Rejected), expected);
@@ -99,7 +99,7 @@ fn a_task_that_runs_or_another_spec_begins_anew() {
 }
 
 #[test]
-fn programs_that_end_at_once_have_a_pace_without_a_delay() {
+fn programs_that_exit_at_once_are_throttled_without_a_restart_delay() {
     let (mut bench, web) = bench(Duration::ZERO);
     for _ in 0..5 {
         bench.run();
@@ -113,7 +113,7 @@ fn programs_that_end_at_once_have_a_pace_without_a_delay() {
     bench.now_ms += 1_000;
     bench.report(newest(&bench, web).id, TaskState::Failed);
     bench.run();
-    assert_eq!(bench.running(web), 1, "one that ran for longer is back at once");
+    assert_eq!(bench.running(web), 1, "a task that ran for longer restarts at once");
 }
 
 /// A node with a full disk has the fewest tasks, and would otherwise receive every retry.
@@ -149,7 +149,7 @@ fn attempts_to_take_over_are_paced_too() {
 }
 
 #[test]
-fn each_node_of_a_global_service_has_its_own_pace() {
+fn each_node_of_a_global_service_has_its_own_backoff() {
     let mut bench = Bench::with_nodes(2);
     let mut spec = service("all", 1, &[]);
     spec.mode = ServiceMode::Global;
@@ -175,7 +175,7 @@ fn each_node_of_a_global_service_has_its_own_pace() {
 
 /// If attempts were too far apart for their window, the count would keep resetting.
 #[test]
-fn attempts_with_a_window_come_to_an_end() {
+fn the_attempt_limit_is_reached_despite_the_backoff() {
     for (attempts, window) in [(3, 30), (5, 120), (2, 4)] {
         let mut bench = Bench::with_nodes(2);
         let mut spec = service("web", 1, &[]);

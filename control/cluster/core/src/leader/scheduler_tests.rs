@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{
     NodeId, ServiceId,
-    generic::{Generic, Things},
-    resources::Stock,
+    generic::{Generic, Units},
+    resources::ResourceSet,
     spec::{Platform, Runtime, ServiceMode, ServiceSpec, UpdateOrder},
     task::TaskState,
 };
@@ -14,7 +14,7 @@ use proptest::prelude::*;
 use crate::{
     command::{Command, NodeReport},
     fixtures::{Bench, node_id, service},
-    leader::{placement::placed, tests::availability},
+    leader::{placement::assigned_node, tests::availability},
     level::Level,
     model::{Availability, Node, Task, UpdateState},
 };
@@ -29,8 +29,8 @@ fn reserving(name: &str, replicas: u64, cpus: u64, gib: u64) -> ServiceSpec {
     spec
 }
 
-fn waits(bench: &Bench, id: ServiceId) -> BTreeSet<String> {
-    let waiting = |task: &&Task| task.node.is_none() || placed(task).is_none();
+fn wait_reasons(bench: &Bench, id: ServiceId) -> BTreeSet<String> {
+    let waiting = |task: &&Task| task.node.is_none() || assigned_node(task).is_none();
     bench.live(id).into_iter().filter(waiting).map(|task| task.status.err.clone()).collect()
 }
 
@@ -41,7 +41,7 @@ fn label(bench: &mut Bench, number: u128, key: &str, value: &str) {
 }
 
 /// Advances time until nothing is left to do.
-fn rest(bench: &mut Bench) {
+fn run_until_idle(bench: &mut Bench) {
     bench.run();
     while let Some(wake) = bench.settle() {
         bench.now_ms = wake;
@@ -51,27 +51,30 @@ fn rest(bench: &mut Bench) {
 
 fn by_node(bench: &Bench, id: ServiceId) -> BTreeMap<NodeId, usize> {
     let mut counts = BTreeMap::new();
-    for node in bench.live(id).into_iter().filter_map(placed) {
+    for node in bench.live(id).into_iter().filter_map(assigned_node) {
         *counts.entry(node).or_default() += 1;
     }
     counts
 }
 
 #[test]
-fn what_is_reserved_is_kept_and_a_task_waits_for_its_room() {
+fn a_task_waits_until_its_reservation_fits() {
     // Nodes of 4 CPUs and 8 GiB.
     let mut bench = Bench::with_nodes(3);
     let big = bench.create_service(1, reserving("big", 4, 3, 1));
     let wide = bench.create_service(2, reserving("wide", 1, 0, 8));
     bench.run();
     assert_eq!(bench.running(big), 3);
-    let words = |text: &str| BTreeSet::from([text.to_owned()]);
-    assert_eq!(waits(&bench, big), words("no suitable node (insufficient CPUs on 3 nodes)"));
-    assert_eq!(waits(&bench, wide), words("no suitable node (insufficient memory on 3 nodes)"));
+    let only = |text: &str| BTreeSet::from([text.to_owned()]);
+    assert_eq!(wait_reasons(&bench, big), only("no suitable node (insufficient CPUs on 3 nodes)"));
+    assert_eq!(
+        wait_reasons(&bench, wide),
+        only("no suitable node (insufficient memory on 3 nodes)")
+    );
     let huge = bench.create_service(3, reserving("huge", 1, 5, 9));
     bench.run();
     let text = "no suitable node (insufficient CPUs and memory on 3 nodes)";
-    assert_eq!(waits(&bench, huge), words(text));
+    assert_eq!(wait_reasons(&bench, huge), only(text));
     // Scaling down frees capacity, and the oldest waiting service gets it first.
     bench.update_service(big, |spec| spec.mode = ServiceMode::Replicated { replicas: 2 }).unwrap();
     bench.run();
@@ -94,14 +97,14 @@ fn a_global_task_waits_on_its_own_node() {
     assert_eq!((bench.running(one), bench.running(all)), (1, 1));
     assert_eq!(bench.live(all).len(), 2);
     let text = "no suitable node (insufficient CPUs on 1 node)";
-    assert_eq!(waits(&bench, all), BTreeSet::from([text.to_owned()]));
+    assert_eq!(wait_reasons(&bench, all), BTreeSet::from([text.to_owned()]));
     bench.apply(Command::RemoveService { id: one }).unwrap();
     bench.run();
     assert_eq!(bench.running(all), 2);
 }
 
 #[test]
-fn a_node_runs_no_more_than_it_may() {
+fn max_replicas_per_node_is_enforced() {
     let mut bench = Bench::with_nodes(2);
     let mut spec = service("web", 5, &[]);
     spec.task.max_per_node = 2;
@@ -109,15 +112,15 @@ fn a_node_runs_no_more_than_it_may() {
     bench.run();
     assert_eq!(by_node(&bench, web).into_values().collect::<Vec<_>>(), [2, 2]);
     let text = "no suitable node (max replicas per node reached on 2 nodes)";
-    assert_eq!(waits(&bench, web), BTreeSet::from([text.to_owned()]));
+    assert_eq!(wait_reasons(&bench, web), BTreeSet::from([text.to_owned()]));
     bench.update_service(web, |spec| spec.task.max_per_node = 3).unwrap();
-    rest(&mut bench);
+    run_until_idle(&mut bench);
     assert_eq!(bench.running(web), 5);
 }
 
 /// Waiting tasks and new tasks count against the same limit.
 #[test]
-fn a_node_that_comes_back_runs_no_more_than_it_may() {
+fn max_replicas_per_node_is_enforced_on_a_returning_node() {
     let mut bench = Bench::with_nodes(2);
     availability(&mut bench, 2, Availability::Drain);
     let mut spec = service("web", 2, &[]);
@@ -127,21 +130,21 @@ fn a_node_that_comes_back_runs_no_more_than_it_may() {
     availability(&mut bench, 2, Availability::Active);
     let more = |spec: &mut ServiceSpec| spec.mode = ServiceMode::Replicated { replicas: 3 };
     bench.update_service(web, more).unwrap();
-    rest(&mut bench);
+    run_until_idle(&mut bench);
     assert_eq!(by_node(&bench, web).into_values().collect::<Vec<_>>(), [1, 1]);
 }
 
 /// A cluster with a node for each of these architectures, as their kernels name them.
-fn machines(architectures: &[&str]) -> Bench {
+fn with_architectures(architectures: &[&str]) -> Bench {
     let mut bench = Bench::with_nodes(u8::try_from(architectures.len()).unwrap());
-    let described = (1..).zip(architectures).map(|(number, architecture)| {
+    let reports = (1..).zip(architectures).map(|(number, architecture)| {
         let Node { id, mut description, .. } = bench.store.nodes[&node_id(number)].clone();
         (description.architecture, description.os) = ((*architecture).into(), "linux".into());
         description.level = Level::OWN;
         NodeReport { id, status: None, description: Some(description) }
     });
-    let described = Command::ReportNodes(described.collect());
-    bench.apply(described).unwrap();
+    let reports = Command::ReportNodes(reports.collect());
+    bench.apply(reports).unwrap();
     bench
 }
 
@@ -154,9 +157,9 @@ fn platforms(names: &[&str]) -> Vec<Platform> {
 }
 
 #[test]
-fn an_image_runs_only_where_it_can() {
+fn an_image_runs_only_on_its_platforms() {
     let nodes = |names: &[&str]| -> Vec<u128> {
-        let mut bench = machines(&["x86_64", "aarch64", "riscv64"]);
+        let mut bench = with_architectures(&["x86_64", "aarch64", "riscv64"]);
         let mut spec = service("web", 0, &[]);
         spec.mode = ServiceMode::Global;
         spec.task.platforms = platforms(names);
@@ -168,20 +171,20 @@ fn an_image_runs_only_where_it_can() {
     assert_eq!(nodes(&[]), [1, 2, 3]);
     assert_eq!(nodes(&["linux/amd64"]), [1]);
     assert_eq!(nodes(&["linux/x86_64", "linux/arm64"]), [1, 2]);
-    assert_eq!(nodes(&["linux/", "windows/amd64"]), [1, 2, 3], "what is empty may be anything");
+    assert_eq!(nodes(&["linux/", "windows/amd64"]), [1, 2, 3], "an empty part matches anything");
     assert_eq!(nodes(&["/riscv64"]), [3]);
     assert_eq!(nodes(&["windows/amd64"]), [0; 0]);
 }
 
 #[test]
-fn a_task_without_a_node_for_its_image_says_so() {
-    let mut bench = machines(&["x86_64", "x86_64"]);
+fn a_task_reports_an_unsupported_platform() {
+    let mut bench = with_architectures(&["x86_64", "x86_64"]);
     let mut spec = service("web", 1, &[]);
     spec.task.platforms = platforms(&["linux/arm64"]);
     let web = bench.create_service(1, spec);
     bench.run();
     let text = "no suitable node (unsupported platform on 2 nodes)";
-    assert_eq!(waits(&bench, web), BTreeSet::from([text.to_owned()]));
+    assert_eq!(wait_reasons(&bench, web), BTreeSet::from([text.to_owned()]));
     bench.update_service(web, |spec| spec.task.platforms = platforms(&["linux/amd64"])).unwrap();
     bench.run();
     assert_eq!(bench.running(web), 1);
@@ -190,7 +193,7 @@ fn a_task_without_a_node_for_its_image_says_so() {
 #[test]
 fn constraints_and_runtimes_choose_nodes() {
     let nodes = |constraint: &str, runtime: Runtime| -> Vec<u128> {
-        let mut bench = machines(&["x86_64", "aarch64"]);
+        let mut bench = with_architectures(&["x86_64", "aarch64"]);
         let Node { id, mut description, .. } = bench.store.nodes[&node_id(2)].clone();
         description.runtimes = BTreeSet::from([Runtime::Process.name().to_owned()]);
         description.engine_labels.insert("disk".to_owned(), "ssd".to_owned());
@@ -221,7 +224,7 @@ fn constraints_and_runtimes_choose_nodes() {
 #[test]
 fn platforms_alone_replace_no_task() {
     for (mode, left) in [(ServiceMode::Replicated { replicas: 2 }, 2), (ServiceMode::Global, 1)] {
-        let mut bench = machines(&["x86_64", "aarch64"]);
+        let mut bench = with_architectures(&["x86_64", "aarch64"]);
         let web = bench.create_service(1, ServiceSpec { mode, ..service("web", 2, &[]) });
         bench.run();
         let before = by_node(&bench, web);
@@ -229,7 +232,7 @@ fn platforms_alone_replace_no_task() {
         let tasks = ids(&bench);
         let arm = platforms(&["linux/arm64"]);
         bench.update_service(web, |spec| spec.task.platforms = arm).unwrap();
-        rest(&mut bench);
+        run_until_idle(&mut bench);
         assert_eq!((by_node(&bench, web), ids(&bench)), (before, tasks), "{mode:?}");
         let update = bench.store.services[&web].update.as_ref().map(|update| update.state);
         assert_eq!(update, Some(UpdateState::Completed));
@@ -237,26 +240,26 @@ fn platforms_alone_replace_no_task() {
         let task = bench.live(web).into_iter().find(|task| task.node == Some(node_id(1)));
         let id = task.unwrap().id;
         bench.report(id, TaskState::Failed);
-        rest(&mut bench);
+        run_until_idle(&mut bench);
         assert_eq!(by_node(&bench, web), BTreeMap::from([(node_id(2), left)]), "{mode:?}");
     }
 }
 
 /// Start-first would otherwise wait forever for capacity that only the old task's end can free.
 #[test]
-fn without_room_for_both_the_new_one_comes_in_the_old_ones_place() {
+fn start_first_stops_the_old_task_if_both_do_not_fit() {
     let full = |spec: &mut ServiceSpec| spec.task.resources.reserved.nano_cpus = 3 * CPU;
     let single = |spec: &mut ServiceSpec| spec.task.max_per_node = 1;
-    for tight in [full as fn(&mut ServiceSpec), single] {
+    for restrict in [full as fn(&mut ServiceSpec), single] {
         let mut bench = Bench::with_nodes(2);
         let mut spec = service("web", 2, &[]);
-        tight(&mut spec);
+        restrict(&mut spec);
         spec.update.order = UpdateOrder::StartFirst;
         let web = bench.create_service(1, spec);
         bench.run();
         assert_eq!(bench.running(web), 2);
         bench.update_service(web, |spec| spec.task.force_update += 1).unwrap();
-        rest(&mut bench);
+        run_until_idle(&mut bench);
         let service = &bench.store.services[&web];
         assert_eq!(service.update.as_ref().unwrap().state, UpdateState::Completed);
         assert!(bench.live(web).iter().all(|task| !service.outdates(task)));
@@ -282,14 +285,14 @@ fn an_update_keeps_freed_capacity_for_the_successor() {
         bench.run();
         assert_eq!((bench.running(own), bench.running(other)), (1, 0));
         bench.update_service(own, |spec| spec.task.force_update += 1).unwrap();
-        rest(&mut bench);
+        run_until_idle(&mut bench);
         let service = &bench.store.services[&own];
         assert_eq!(service.update.as_ref().unwrap().state, UpdateState::Completed, "{order:?}");
         assert_eq!((bench.running(own), bench.running(other)), (1, 0), "{order:?}");
         // A task that fails also keeps its capacity for its successor.
         let task = bench.live(own)[0].id;
         bench.report(task, TaskState::Failed);
-        rest(&mut bench);
+        run_until_idle(&mut bench);
         assert_eq!((bench.running(own), bench.running(other)), (1, 0), "{order:?}");
     }
 }
@@ -297,7 +300,7 @@ fn an_update_keeps_freed_capacity_for_the_successor() {
 /// Each update alone fits into its old task's capacity plus the free capacity, but both together do
 /// not.
 #[test]
-fn two_updates_do_not_count_on_the_same_room() {
+fn two_updates_do_not_reserve_the_same_capacity() {
     let mut bench = Bench::with_nodes(1);
     let mut ids = Vec::new();
     for (number, name) in [(1, "a"), (2, "b")] {
@@ -312,7 +315,7 @@ fn two_updates_do_not_count_on_the_same_room() {
     }
     bench.run();
     let cpus = |bench: &Bench, id: ServiceId| {
-        let tasks = bench.live(id).into_iter().filter(|task| placed(task).is_some());
+        let tasks = bench.live(id).into_iter().filter(|task| assigned_node(task).is_some());
         tasks.map(|task| task.spec.resources.reserved.nano_cpus / CPU).collect::<Vec<_>>()
     };
     let mut all: Vec<_> = ids.iter().map(|id| cpus(&bench, *id)).collect();
@@ -324,7 +327,7 @@ fn two_updates_do_not_count_on_the_same_room() {
 
 /// No capacity is reserved for a successor that does not fit.
 #[test]
-fn no_room_is_kept_in_vain() {
+fn a_successor_that_does_not_fit_reserves_nothing() {
     let mut bench = Bench::with_nodes(1);
     let mut spec = reserving("own", 1, 3, 0);
     spec.update.order = UpdateOrder::StopFirst;
@@ -333,7 +336,7 @@ fn no_room_is_kept_in_vain() {
     let other = bench.create_service(2, reserving("other", 1, 2, 0));
     bench.run();
     bench.update_service(own, |spec| spec.task.resources.reserved.nano_cpus = 9 * CPU).unwrap();
-    rest(&mut bench);
+    run_until_idle(&mut bench);
     assert_eq!((bench.running(own), bench.running(other)), (0, 1));
 }
 
@@ -377,29 +380,32 @@ fn named_generic_resources_are_not_shared() {
     let gpus = bench.create_service(1, needing("gpus", 2, &[("gpu", 2)]));
     bench.run();
     let text = "no suitable node (meshd too old for this task on 3 nodes)";
-    assert_eq!(waits(&bench, gpus), BTreeSet::from([text.to_owned()]));
+    assert_eq!(wait_reasons(&bench, gpus), BTreeSet::from([text.to_owned()]));
     (1..=3).for_each(|number| declare(&mut bench, number, ""));
     bench.run();
     let text = "no suitable node (insufficient gpu on 3 nodes)";
-    assert_eq!(waits(&bench, gpus), BTreeSet::from([text.to_owned()]));
+    assert_eq!(wait_reasons(&bench, gpus), BTreeSet::from([text.to_owned()]));
     declare(&mut bench, 1, "gpu=c,gpu=a,gpu=b,ssd=3");
     bench.run();
-    assert_eq!((bench.running(gpus), waits(&bench, gpus).len()), (1, 1));
+    assert_eq!((bench.running(gpus), wait_reasons(&bench, gpus).len()), (1, 1));
     let mixed = bench.create_service(2, needing("mixed", 2, &[("gpu", 1), ("ssd", 2)]));
     bench.run();
     assert_eq!(bench.running(mixed), 1);
-    let told = |bench: &Bench, id| {
-        let tasks = bench.live(id).into_iter().filter(|task| placed(task).is_some());
+    let environment = |bench: &Bench, id| {
+        let tasks = bench.live(id).into_iter().filter(|task| assigned_node(task).is_some());
         tasks.flat_map(|task| task.generic.environment()).collect::<Vec<_>>()
     };
-    assert_eq!(told(&bench, gpus), ["DOCKER_RESOURCE_GPU=a,b"]);
-    assert_eq!(told(&bench, mixed), ["DOCKER_RESOURCE_GPU=c", "DOCKER_RESOURCE_SSD=2"]);
+    assert_eq!(environment(&bench, gpus), ["DOCKER_RESOURCE_GPU=a,b"]);
+    assert_eq!(environment(&bench, mixed), ["DOCKER_RESOURCE_GPU=c", "DOCKER_RESOURCE_SSD=2"]);
     // Released resources go to another task.
     bench.apply(Command::RemoveService { id: gpus }).unwrap();
     declare(&mut bench, 1, "gpu=c,gpu=a,gpu=b,ssd=4");
     bench.run();
-    let told = told(&bench, mixed);
-    assert!(told.contains(&"DOCKER_RESOURCE_GPU=a".to_owned()) && told.len() == 4, "{told:?}");
+    let environment = environment(&bench, mixed);
+    assert!(
+        environment.contains(&"DOCKER_RESOURCE_GPU=a".to_owned()) && environment.len() == 4,
+        "{environment:?}"
+    );
 }
 
 proptest! {
@@ -407,8 +413,8 @@ proptest! {
     /// same named resource, and no waiting task would fit anywhere.
     #[test]
     fn capacity_is_neither_overcommitted_nor_wasted(
-        asked in prop::collection::vec((0_u64..5, 0_u64..5, 0_u64..9, 0_u64..3, 0_u64..4), 1..8),
-        gone in prop::collection::vec(any::<bool>(), 8),
+        requests in prop::collection::vec((0_u64..5, 0_u64..5, 0_u64..9, 0_u64..3, 0_u64..4), 1..8),
+        is_removed in prop::collection::vec(any::<bool>(), 8),
     ) {
         let mut bench = Bench::with_nodes(4);
         label(&mut bench, 1, "zone", "a");
@@ -416,7 +422,7 @@ proptest! {
             declare(&mut bench, number, generic);
         }
         let mut ids = Vec::new();
-        for (number, (replicas, cpus, gib, most, gpus)) in (1_u128..).zip(&asked) {
+        for (number, (replicas, cpus, gib, most, gpus)) in (1_u128..).zip(&requests) {
             let mut spec = reserving(&format!("s{number}"), *replicas, *cpus, *gib);
             if *gpus > 0 {
                 spec.task.resources.reserved.generic.insert("gpu".into(), *gpus);
@@ -427,8 +433,8 @@ proptest! {
             bench.run();
             check(&bench)?;
         }
-        for (id, gone) in ids.iter().zip(gone) {
-            if gone {
+        for (id, is_removed) in ids.iter().zip(is_removed) {
+            if is_removed {
                 bench.apply(Command::RemoveService { id: *id }).unwrap();
                 bench.run();
                 check(&bench)?;
@@ -441,28 +447,30 @@ fn check(bench: &Bench) -> Result<(), TestCaseError> {
     let tasks = || bench.store.tasks.values();
     let mut free = BTreeMap::new();
     for (id, node) in bench.store.nodes.iter() {
-        let (mut used, mut named) = (Stock::default(), BTreeSet::new());
-        for task in tasks().filter(|task| placed(task) == Some(*id)) {
+        let (mut used, mut named) = (ResourceSet::default(), BTreeSet::new());
+        for task in tasks().filter(|task| assigned_node(task) == Some(*id)) {
             used = used.plus(&task.spec.resources.reserved);
             prop_assert_eq!(&task.generic.counts(), &task.spec.resources.reserved.generic);
-            let mut names = task.generic.0.values().flat_map(Things::names);
+            let mut names = task.generic.0.values().flat_map(Units::names);
             prop_assert!(names.all(|name| named.insert(name)), "{named:?}");
         }
         let all = node.capacity();
-        prop_assert_eq!(used.min(&all), used.clone(), "more than there is");
+        prop_assert_eq!(used.min(&all), used.clone(), "the node is overcommitted");
         free.insert(*id, all.minus(&used));
     }
     for task in tasks().filter(|task| !task.status.state.is_final()) {
-        let (most, wanted) = (task.spec.max_per_node, &task.spec.resources.reserved);
+        let (max_per_node, wanted) = (task.spec.max_per_node, &task.spec.resources.reserved);
         let on = |node| {
-            let here = |other: &&Task| other.service == task.service && placed(other) == Some(node);
+            let here =
+                |other: &&Task| other.service == task.service && assigned_node(other) == Some(node);
             tasks().filter(here).count() as u64
         };
-        match placed(task) {
-            Some(node) => prop_assert!(most == 0 || on(node) <= most),
+        match assigned_node(task) {
+            Some(node) => prop_assert!(max_per_node == 0 || on(node) <= max_per_node),
             None => {
                 let fits = free.iter().find(|(node, free)| {
-                    free.minus(wanted).plus(wanted) == **free && (most == 0 || on(**node) < most)
+                    free.minus(wanted).plus(wanted) == **free
+                        && (max_per_node == 0 || on(**node) < max_per_node)
                 });
                 prop_assert_eq!(fits, None, "{:#?}", task);
             }
@@ -481,7 +489,7 @@ fn a_privileged_task_waits_for_a_node_that_allows_it() {
     let vpn = bench.create_service(1, spec);
     bench.run();
     let text = "no suitable node (allow_privileged not set on 3 nodes)";
-    assert_eq!(waits(&bench, vpn), BTreeSet::from([text.to_owned()]));
+    assert_eq!(wait_reasons(&bench, vpn), BTreeSet::from([text.to_owned()]));
     let Node { id, mut description, .. } = bench.store.nodes[&node_id(2)].clone();
     description.allowed_access.privileged = true;
     let report = NodeReport { id, status: None, description: Some(description) };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mesh_types::{ServiceId, task::TaskState};
 
-use super::{places::Places, succession, view::Round};
+use super::{places::Places, round::Round, succession};
 use crate::{
     command::TaskChange,
     model::{Stop, Task},
@@ -39,8 +39,8 @@ fn may_have_connections(round: &Round<'_>, task: &Task) -> bool {
 }
 
 fn orphan(round: &mut Round<'_>, task: &Task) {
-    let placed = task.node.filter(|_| task.status.state >= TaskState::Assigned);
-    let Some(node) = placed.and_then(|node| round.store.nodes.get(&node)) else { return };
+    let assigned_node = task.node.filter(|_| task.status.state >= TaskState::Assigned);
+    let Some(node) = assigned_node.and_then(|node| round.store.nodes.get(&node)) else { return };
     // A node that is only cut off still reports on its tasks.
     let Some(since_ms) = node.lost_since_ms.filter(|_| !node.is_cut_off()) else { return };
     let deadline = since_ms.saturating_add(ORPHAN_AFTER_MS);

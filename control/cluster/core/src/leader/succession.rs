@@ -1,21 +1,22 @@
-//! When a new task must wait for an older task of its place.
+//! Decides when a new task (the successor) must wait for an older task in the same place, that is,
+//! in the same slot or on the same node of a global service.
 //!
-//! A stop-first successor starts only when the old task has ended or its node is given up. No
-//! timer shortens that wait: the old task's node enforces the drain timeout and the grace period,
-//! and reports the end.
+//! A stop-first successor starts only when the old task has ended, or its node is presumed dead.
+//! The leader has no timeout for this wait, because the old task's node enforces the drain timeout
+//! and the grace period, and then reports that the task has ended.
 
 use std::time::Duration;
 
 use mesh_types::{NodeId, TaskId, spec::UpdateOrder, task::TaskState};
 
-use super::placement::placed;
+use super::placement::assigned_node;
 use crate::{
     model::{Availability, Node, Task},
     store::Store,
     stream,
 };
 
-/// The time that a leaving node gets to report a task's end, after the task must have been killed.
+/// How long a leaving node has to report a task's end, once the task's grace period has expired.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The properties of a new task that determine whether it must wait.
@@ -23,7 +24,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) struct Successor {
     /// The task's node, if that is known already.
     pub(super) node: Option<NodeId>,
-    /// The task that it deliberately starts beside (start-first).
+    /// The old task that keeps running while this task starts (start-first).
     pub(super) replaces: Option<TaskId>,
 }
 
@@ -36,9 +37,8 @@ impl Successor {
 
     /// The oldest of the `earlier` tasks that keeps the successor from starting.
     fn blocker<'a>(self, store: &Store, earlier: &[&'a Task], now_ms: u64) -> Option<&'a Task> {
-        // Once a newer task has run beside an old task, the old task no longer delays restarts.
-        // That matters when it drains for a long time. Tasks that write files are always waited
-        // for.
+        // Ignore tasks that are older than the last task that ran, so that a task that drains for a
+        // long time does not delay restarts. Exclusive tasks are never ignored.
         let last_run = earlier.iter().rposition(|task| task.running.is_some()).unwrap_or(0);
         let found = earlier.iter().enumerate().find(|(index, old)| {
             Some(old.id) != self.replaces
@@ -49,43 +49,52 @@ impl Successor {
     }
 }
 
-/// Whether `old` may still run, so that a successor on the node `successor` has to wait.
-pub(super) fn blocks(store: &Store, old: &Task, successor: Option<NodeId>, now_ms: u64) -> bool {
+/// Whether `old` may still be running, so that its successor has to wait. `successor_node` is the
+/// successor's node, if known.
+pub(super) fn blocks(
+    store: &Store,
+    old: &Task,
+    successor_node: Option<NodeId>,
+    now_ms: u64,
+) -> bool {
     let Some(node) = node_of(store, old) else { return false };
-    if node.is_given_up() {
+    if node.is_presumed_dead() {
         return leave_deadline_ms(store, old).is_some_and(|deadline_ms| now_ms < deadline_ms);
     }
-    let stop_first = order(store, old) == UpdateOrder::StopFirst;
+    let stop_first = update_order(store, old) == UpdateOrder::StopFirst;
     if !node.is_daemon_silent() {
         // A start-first service scales up again without waiting for the tasks that it scaled down.
         return stop_first || old.desired != TaskState::Remove;
     }
-    // The node cannot be told to stop the task. A task that is not known to run may never have
-    // reached the node. It is waited for only if it could damage files, or if waiting costs
-    // nothing.
-    let same_node = successor == Some(node.id) && old.status.state > TaskState::Assigned;
+    // The daemon is silent, so the old task cannot be stopped. Unless the task was reported as
+    // running, it may never have reached the node. In that case, wait only if it could corrupt
+    // files, or if the successor is on the same node and could not start anyway.
+    let same_node = successor_node == Some(node.id) && old.status.state > TaskState::Assigned;
     same_node || is_exclusive(store, old) || (stop_first && old.status.state == TaskState::Running)
 }
 
 /// Whether a task writes files that no other task of its place may use at the same time.
 pub(super) fn is_exclusive(store: &Store, task: &Task) -> bool {
-    task.spec.container.keeps_files() && order(store, task) == UpdateOrder::StopFirst
+    task.spec.container.has_persistent_mount()
+        && update_order(store, task) == UpdateOrder::StopFirst
 }
 
-/// Until when an exclusive task on a node that is leaving the cluster may still be stopping. Such a
-/// node counts as lost at once, but stops its tasks in the usual way and reports their ends. If its
-/// session breaks, it waits that long for the managers and then stops the tasks by itself, so the
-/// time counts twice.
+/// The time by which an exclusive task must have stopped, if its node is leaving the cluster.
+///
+/// A leaving node counts as lost at once, but still stops its tasks gracefully and reports when
+/// they end. The deadline allows twice the time that this takes: if the node's session breaks, the
+/// node first waits that long for the managers, and only then stops the tasks by itself.
 pub(super) fn leave_deadline_ms(store: &Store, task: &Task) -> Option<u64> {
     let node = node_of(store, task).filter(|node| node.status.has_left())?;
     let since_ms = node.lost_since_ms.filter(|_| is_exclusive(store, task))?;
-    let stop = stream::drain(store, task).saturating_add(task.spec.grace_period());
-    let limit_ms = u64::try_from(stop.saturating_add(REPORT_TIMEOUT).saturating_mul(2).as_millis());
+    let stop_time = stream::drain(store, task).saturating_add(task.spec.grace_period());
+    let limit_ms =
+        u64::try_from(stop_time.saturating_add(REPORT_TIMEOUT).saturating_mul(2).as_millis());
     Some(since_ms.saturating_add(limit_ms.unwrap_or(u64::MAX)))
 }
 
-/// Whether a replica should be replaced stop-first, but its node cannot be told to stop it. It
-/// keeps serving until the node's daemon answers, since its successor could not start anyway.
+/// Whether a replica's stop-first replacement is postponed because its node's daemon is silent. The
+/// replica keeps serving until the daemon answers, since its successor could not start anyway.
 #[must_use]
 pub fn replacement_deferred(store: &Store, task: &Task) -> bool {
     let (Some(service), Some(node)) = (store.services.get(&task.service), node_of(store, task))
@@ -94,18 +103,18 @@ pub fn replacement_deferred(store: &Store, task: &Task) -> bool {
     };
     let serves = task.status.state == TaskState::Running && task.desired <= TaskState::Running;
     let is_replica = task.slot.is_some() && service.job.is_none();
-    if !(serves && is_replica && node.is_daemon_silent()) || node.is_given_up() {
+    if !(serves && is_replica && node.is_daemon_silent()) || node.is_presumed_dead() {
         return false;
     }
     if node.spec.availability == Availability::Drain || !node.suits(&task.spec) {
         return is_exclusive(store, task);
     }
-    service.rolls().is_some_and(|(_, policy)| policy.order == UpdateOrder::StopFirst)
+    service.active_rollout().is_some_and(|(_, policy)| policy.order == UpdateOrder::StopFirst)
         && service.outdates(task)
 }
 
-/// The node whose silent daemon keeps a task from starting: only that daemon can report the end of
-/// the task before it. The wait ends when the daemon answers, or the node is given up or removed.
+/// The node that a task is waiting for, because the task's predecessor runs there and the daemon is
+/// silent. The wait ends when the daemon answers, or when the node is presumed dead or removed.
 #[must_use]
 pub fn awaited_node<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     if task.desired >= TaskState::Running || task.status.state.is_final() {
@@ -114,26 +123,27 @@ pub fn awaited_node<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     let place = store.tasks.at(task.service, task.place());
     let earlier: Vec<&Task> = place.take_while(|old| old.id != task.id).collect();
     let successor = Successor { node: task.node, replaces: task.replaces };
-    // A leaving node's deadline passes by itself, so it counts as passed.
+    // The wait for a leaving node ends by itself, so `u64::MAX` treats its deadline as expired.
     let old = successor.blocker(store, &earlier, u64::MAX)?;
     node_of(store, old).filter(|node| node.is_daemon_silent())
 }
 
-/// The node whose silent daemon has not reported the end of a scaled-down task that writes files.
-/// Scaling up again waits for that report, and creates no task meanwhile.
+/// The node of an exclusive task that was scaled down, but cannot be stopped because the node's
+/// daemon is silent. Scaling up again creates no replacement until the task's end is reported.
 pub(crate) fn node_of_unstopped_writer<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
-    let node = node_of(store, task).filter(|node| node.is_daemon_silent() && !node.is_given_up());
+    let node =
+        node_of(store, task).filter(|node| node.is_daemon_silent() && !node.is_presumed_dead());
     node.filter(|_| task.desired == TaskState::Remove && is_exclusive(store, task))
 }
 
 /// The order in which a task's service currently replaces tasks. A rollback has its own policy.
-fn order(store: &Store, task: &Task) -> UpdateOrder {
+fn update_order(store: &Store, task: &Task) -> UpdateOrder {
     let Some(service) = store.services.get(&task.service) else { return UpdateOrder::StopFirst };
-    service.rolls().map_or(&service.spec.update, |(_, policy)| policy).order
+    service.active_rollout().map_or(&service.spec.update, |(_, policy)| policy).order
 }
 
 fn node_of<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
-    store.nodes.get(&placed(task)?)
+    store.nodes.get(&assigned_node(task)?)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use mesh_types::{
 use super::*;
 use crate::{
     command::Command,
-    fixtures::{Bench, node_id, service, told, volume},
+    fixtures::{Bench, node_id, service, target_state, volume},
     leader::tests::availability,
     model::{NodeState, NodeStatus, UpdateState},
     warnings::{Kind, of_service},
@@ -38,11 +38,12 @@ fn stop_slowly(bench: &mut Bench, ms: u64) {
         bench.now_ms += step_ms;
         bench.settle();
         let starts = |task: &&Task| {
-            let is_behind = task.status.state < told(task) && told(task) <= TaskState::Running;
-            placed(task).is_some() && !bench.is_daemon_silent(task) && is_behind
+            let is_behind =
+                task.status.state < target_state(task) && target_state(task) <= TaskState::Running;
+            assigned_node(task).is_some() && !bench.is_daemon_silent(task) && is_behind
         };
         let tasks = bench.store.tasks.values().filter(starts);
-        for (id, state) in tasks.map(|task| (task.id, told(task))).collect::<Vec<_>>() {
+        for (id, state) in tasks.map(|task| (task.id, target_state(task))).collect::<Vec<_>>() {
             bench.report(id, state);
         }
     }
@@ -53,7 +54,7 @@ fn running_ids(bench: &Bench, id: ServiceId) -> Vec<TaskId> {
     tasks.filter(|task| task.status.state == TaskState::Running).map(|task| task.id).collect()
 }
 
-fn force(bench: &mut Bench, id: ServiceId) {
+fn force_update(bench: &mut Bench, id: ServiceId) {
     bench.update_service(id, |spec| spec.task.force_update += 1).unwrap();
     bench.settle();
 }
@@ -75,7 +76,7 @@ fn drain(bench: &mut Bench, id: ServiceId) {
 }
 
 /// The service's warnings about tasks that wait.
-fn waits(bench: &Bench, id: ServiceId) -> String {
+fn waiting_warnings(bench: &Bench, id: ServiceId) -> String {
     let all = of_service(&bench.store, &bench.store.services[&id], bench.now_ms).into_iter();
     all.filter(|it| it.kind == Kind::TasksWaiting.name()).map(|it| it.text).collect()
 }
@@ -86,9 +87,9 @@ fn a_successor_waits_however_long_the_old_task_takes_to_stop() {
     let one = ServiceMode::Replicated { replicas: 1 };
     let job = ServiceMode::ReplicatedJob { max_concurrent: 1, completions: 1 };
     let cases: [(&str, ServiceMode, Change); 10] = [
-        ("update", one, force),
+        ("update", one, force_update),
         ("rollback", one, |bench, id| {
-            force(bench, id);
+            force_update(bench, id);
             bench.apply(Command::RollBackService { id, version: bench.version(id) }).unwrap();
         }),
         ("drain", one, drain),
@@ -97,25 +98,25 @@ fn a_successor_waits_however_long_the_old_task_takes_to_stop() {
             scale(bench, id, 1);
         }),
         ("cut off", one, |bench, id| bench.cut_off(node_number(bench, id), true)),
-        ("global update", ServiceMode::Global, force),
+        ("global update", ServiceMode::Global, force_update),
         ("global drain and return", ServiceMode::Global, |bench, id| {
             let node = node_number(bench, id);
             drain(bench, id);
             availability(bench, node.into(), Availability::Active);
         }),
-        ("job run", job, force),
+        ("job run", job, force_update),
         ("job drain", job, drain),
-        ("global job run", ServiceMode::GlobalJob, force),
+        ("global job run", ServiceMode::GlobalJob, force_update),
     ];
-    for (what, mode, change) in cases {
+    for (case, mode, change) in cases {
         let (mut bench, db) = running(ServiceSpec { mode, ..database(1) });
         let old = running_ids(&bench, db);
         change(&mut bench, db);
         stop_slowly(&mut bench, HOUR_MS);
-        assert_eq!(running_ids(&bench, db), old, "{what}");
+        assert_eq!(running_ids(&bench, db), old, "{case}");
         bench.run();
         let new = running_ids(&bench, db);
-        assert!(new.len() == old.len() && new != old, "{what}: {:#?}", bench.live(db));
+        assert!(new.len() == old.len() && new != old, "{case}: {:#?}", bench.live(db));
     }
 }
 
@@ -134,7 +135,7 @@ fn scaling_up_waits_for_a_writer_that_stops_in_another_slot() {
     assert_eq!(running_ids(&bench, db), old);
     let node = node_number(&bench, db);
     bench.node_status(node, NodeState::Disconnected, false);
-    assert!(waits(&bench, db).contains(&format!("1 new task waits for node n{node}")));
+    assert!(waiting_warnings(&bench, db).contains(&format!("1 new task waits for node n{node}")));
     bench.node_state(node, NodeState::Ready);
     bench.run();
     let [task] = bench.live(db)[..] else { panic!("{:#?}", bench.live(db)) };
@@ -142,7 +143,7 @@ fn scaling_up_waits_for_a_writer_that_stops_in_another_slot() {
 }
 
 #[test]
-fn a_replica_serves_on_until_its_silent_daemon_answers_or_is_given_up() {
+fn a_replica_serves_on_until_its_silent_daemon_answers_or_is_presumed_dead() {
     type Outcome = fn(&mut Bench);
     let outcomes: [Outcome; 3] = [
         |bench| bench.node_state(3, NodeState::Ready),
@@ -153,7 +154,7 @@ fn a_replica_serves_on_until_its_silent_daemon_answers_or_is_given_up() {
         let (mut bench, web) = running(service("web", 3, &[]));
         let state = |bench: &Bench| bench.store.services[&web].update.as_ref().unwrap().state;
         bench.node_status(3, NodeState::Disconnected, false);
-        force(&mut bench, web);
+        force_update(&mut bench, web);
         bench.run();
         bench.now_ms += HOUR_MS;
         bench.run();
@@ -162,7 +163,7 @@ fn a_replica_serves_on_until_its_silent_daemon_answers_or_is_given_up() {
         old.retain(|task| bench.store.services[&web].outdates(task));
         let [old] = old[..] else { panic!("the other replicas are updated: {old:#?}") };
         assert!(old.desired == TaskState::Running && replacement_deferred(&bench.store, old));
-        assert!(waits(&bench, web).contains("1 new task waits for node n3"));
+        assert!(waiting_warnings(&bench, web).contains("1 new task waits for node n3"));
         outcome(&mut bench);
         bench.run();
         bench.now_ms += 5_000;
@@ -172,10 +173,10 @@ fn a_replica_serves_on_until_its_silent_daemon_answers_or_is_given_up() {
 }
 
 #[test]
-fn a_daemon_that_falls_silent_during_a_stop_is_named_until_it_answers_or_is_given_up() {
+fn a_daemon_that_falls_silent_during_a_stop_is_named_until_it_answers_or_is_presumed_dead() {
     type Change = fn(&mut Bench, ServiceId);
     type Outcome = fn(&mut Bench, u8);
-    let changes: [Change; 3] = [force, drain, |bench, id| {
+    let changes: [Change; 3] = [force_update, drain, |bench, id| {
         scale(bench, id, 0);
         scale(bench, id, 1);
     }];
@@ -192,7 +193,7 @@ fn a_daemon_that_falls_silent_during_a_stop_is_named_until_it_answers_or_is_give
         let (mut bench, db) = running(spec);
         let (old, node) = (running_ids(&bench, db), node_number(&bench, db));
         change(&mut bench, db);
-        assert_eq!(waits(&bench, db), "", "a slow stop is no fault");
+        assert_eq!(waiting_warnings(&bench, db), "", "a slow stop causes no warning");
         bench.node_status(node, NodeState::Disconnected, false);
         stop_slowly(&mut bench, HOUR_MS);
         assert_eq!(running_ids(&bench, db), old);
@@ -201,11 +202,11 @@ fn a_daemon_that_falls_silent_during_a_stop_is_named_until_it_answers_or_is_give
              does not answer; start meshd there, or if no task runs there any more, `meshctl node \
              rm -f n{node}`"
         );
-        assert_eq!(waits(&bench, db), expected);
+        assert_eq!(waiting_warnings(&bench, db), expected);
         outcome(&mut bench, node);
         bench.run();
         assert!(running_ids(&bench, db).iter().any(|id| *id != old[0]), "{:#?}", bench.live(db));
-        assert_eq!(waits(&bench, db), "");
+        assert_eq!(waiting_warnings(&bench, db), "");
     }
 }
 
@@ -239,7 +240,7 @@ fn a_long_stop_delays_nothing_in_a_start_first_service() {
     let (mut bench, web) = running(spec);
     let old = running_ids(&bench, web);
     let newest = |bench: &Bench| running_ids(bench, web).into_iter().find(|id| *id != old[0]);
-    force(&mut bench, web);
+    force_update(&mut bench, web);
     stop_slowly(&mut bench, 10_000);
     bench.report(newest(&bench).unwrap(), TaskState::Failed);
     stop_slowly(&mut bench, 5_000);

@@ -13,8 +13,8 @@ use mesh_types::{
 
 use crate::{
     command::{Command, Rejection},
-    fixtures::{Bench, node_id, service, told, volume},
-    leader::{LeaderMemory, decide, view::CHANGES_MAX},
+    fixtures::{Bench, node_id, service, target_state, volume},
+    leader::{LeaderMemory, decide, round::CHANGES_MAX},
     model::{Availability, NodeState, NodeStatus, Silent, Stop, Task, UpdateState},
     stream::assignments,
 };
@@ -54,14 +54,14 @@ fn tasks_spread_and_scaling_keeps_them_spread() {
 }
 
 #[test]
-fn scaling_down_takes_what_does_not_run_first() {
+fn scaling_down_removes_tasks_that_are_not_running_first() {
     let mut bench = Bench::with_nodes(2);
     let web = bench.create_service(1, service("web", 3, &[]));
     bench.run();
     let failed = bench.live(web)[0].id;
     bench.report(failed, TaskState::Failed);
     bench.settle();
-    let kept: Vec<_> = bench
+    let survivors: Vec<_> = bench
         .live(web)
         .iter()
         .filter(|t| t.status.state == TaskState::Running)
@@ -69,9 +69,9 @@ fn scaling_down_takes_what_does_not_run_first() {
         .collect();
     bench.update_service(web, |spec| spec.mode = replicas(2)).unwrap();
     bench.run();
-    let mut left: Vec<_> = bench.live(web).iter().map(|t| t.id).collect();
-    left.sort_unstable();
-    assert_eq!(left, kept);
+    let mut remaining: Vec<_> = bench.live(web).iter().map(|t| t.id).collect();
+    remaining.sort_unstable();
+    assert_eq!(remaining, survivors);
 }
 
 /// A task on a silent node would keep running anyway.
@@ -148,7 +148,7 @@ fn history_is_bounded() {
 }
 
 #[test]
-fn the_policy_says_when_to_give_up() {
+fn the_restart_policy_limits_restarts() {
     let cases = [
         (RestartCondition::Any, None, TaskState::Complete, 9),
         (RestartCondition::OnFailure, None, TaskState::Complete, 0),
@@ -196,13 +196,13 @@ fn attempts_count_within_the_window() {
         bench.run();
         assert_eq!(bench.running(web), 1, "old attempts do not count");
     }
-    for left in [1, 0] {
+    for remaining in [1, 0] {
         bench.report(bench.live(web)[0].id, TaskState::Failed);
         bench.run();
         bench.now_ms += 5_000;
         bench.run();
-        assert_eq!(bench.running(web), left);
-        if left == 0 {
+        assert_eq!(bench.running(web), remaining);
+        if remaining == 0 {
             break;
         }
     }
@@ -212,26 +212,26 @@ fn attempts_count_within_the_window() {
 fn a_drained_node_is_left_without_delay() {
     let mut bench = Bench::with_nodes(2);
     let web = bench.create_service(1, service("web", 4, &[]));
-    let every = bench.create_service(2, {
+    let global = bench.create_service(2, {
         let mut spec = service("every", 0, &[]);
         spec.mode = ServiceMode::Global;
         spec
     });
     bench.run();
-    assert_eq!((bench.running(web), bench.running(every)), (4, 2));
+    assert_eq!((bench.running(web), bench.running(global)), (4, 2));
     availability(&mut bench, 2, Availability::Drain);
     bench.run();
     assert_eq!(spread(&bench, web), BTreeMap::from([(node_id(1), 4)]));
-    assert_eq!(spread(&bench, every), BTreeMap::from([(node_id(1), 1)]));
+    assert_eq!(spread(&bench, global), BTreeMap::from([(node_id(1), 1)]));
     availability(&mut bench, 2, Availability::Active);
     bench.run();
-    assert_eq!(bench.running(every), 2);
+    assert_eq!(bench.running(global), 2);
 }
 
 /// For example, a database whose volume is on a file server.
 #[test]
 fn a_task_that_writes_files_is_replaced_stop_first() {
-    for (read_only, alone) in [(false, true), (true, false)] {
+    for (read_only, is_exclusive) in [(false, true), (true, false)] {
         let mut bench = Bench::with_current_nodes(2);
         let mut spec = service("db", 1, &[]);
         spec.task.container.mounts = vec![volume(read_only)];
@@ -242,7 +242,7 @@ fn a_task_that_writes_files_is_replaced_stop_first() {
         bench.run();
         let [task] = bench.live(db)[..] else { panic!("one task") };
         assert_ne!(task.node, Some(node));
-        assert_eq!(task.replaces.is_none(), alone, "read-only: {read_only}");
+        assert_eq!(task.replaces.is_none(), is_exclusive, "read-only: {read_only}");
     }
 }
 
@@ -253,8 +253,8 @@ fn a_lost_nodes_tasks_are_replaced_and_end_when_it_is_back() {
     bench.run();
     bench.node_state(3, NodeState::Down);
     bench.settle();
-    let there = bench.live(web).into_iter().filter(|t| t.node == Some(node_id(3)));
-    let stray: Vec<_> = there.map(|task| (task.id, task.desired, task.leases.len())).collect();
+    let on_node = bench.live(web).into_iter().filter(|t| t.node == Some(node_id(3)));
+    let stray: Vec<_> = on_node.map(|task| (task.id, task.desired, task.leases.len())).collect();
     assert_eq!(stray.len(), 1);
     assert_eq!((stray[0].1, stray[0].2), (TaskState::Shutdown, 1), "it still holds its leases");
     let fresh: Vec<_> = bench
@@ -264,7 +264,7 @@ fn a_lost_nodes_tasks_are_replaced_and_end_when_it_is_back() {
         .map(|t| (t.id, t.desired))
         .collect();
     assert_eq!(fresh.len(), 1);
-    assert_eq!(fresh[0].1, TaskState::Running, "nobody waits for a node that cannot tell");
+    assert_eq!(fresh[0].1, TaskState::Running, "a lost node is not waited for");
     bench.node_state(3, NodeState::Ready);
     bench.run();
     assert_eq!((bench.live(web).len(), bench.running(web)), (3, 3));
@@ -295,12 +295,12 @@ fn an_update_replaces_one_task_at_a_time() {
     let web = bench.create_service(1, service("web", 4, &[]));
     bench.run();
     bench.update_service(web, |spec| spec.task.force_update += 1).unwrap();
-    let mut least = 4;
+    let mut min_running = 4;
     for _ in 0..40 {
         bench.settle();
-        least = least.min(bench.running(web));
+        min_running = min_running.min(bench.running(web));
         let next = bench.store.tasks.values().find_map(|task| {
-            let goal = told(task);
+            let goal = target_state(task);
             (task.status.state >= TaskState::Assigned
                 && !task.status.state.is_final()
                 && task.status.state < goal)
@@ -309,7 +309,7 @@ fn an_update_replaces_one_task_at_a_time() {
         let Some((task, goal)) = next else { break };
         bench.report(task, goal);
     }
-    assert_eq!(least, 3);
+    assert_eq!(min_running, 3);
     let version = bench.store.services[&web].spec_version;
     assert_eq!(bench.running(web), 4);
     assert!(bench.live(web).iter().all(|task| task.spec_version == version));
@@ -330,19 +330,19 @@ fn an_update_heals_a_service_that_cannot_start() {
 }
 
 #[test]
-fn global_tasks_are_made_in_one_transaction() {
+fn global_tasks_are_created_in_one_transaction() {
     let mut bench = Bench::with_nodes(5);
     let mut spec = service("every", 0, &[]);
     spec.mode = ServiceMode::Global;
-    let every = bench.create_service(1, spec);
+    let global = bench.create_service(1, spec);
     bench.round();
-    assert_eq!(bench.live(every).len(), 5);
+    assert_eq!(bench.live(global).len(), 5);
     bench.run();
-    assert_eq!(bench.running(every), 5);
+    assert_eq!(bench.running(global), 5);
 }
 
 #[test]
-fn a_huge_service_is_made_in_several_transactions() {
+fn a_huge_service_is_created_in_several_transactions() {
     let mut bench = Bench::with_nodes(3);
     let huge = bench.create_service(1, service("huge", 5000, &[]));
     let mut next = 1 << 64;
@@ -376,40 +376,40 @@ fn wanted(bench: &Bench, id: ServiceId) -> Vec<&Task> {
 }
 
 #[test]
-fn a_running_task_ends_when_all_know_that_it_drains() {
+fn a_draining_task_stops_once_all_nodes_have_acknowledged() {
     let mut bench = Bench::with_nodes(2);
     let web = bench.create_service(1, service("web", 2, &[]));
     bench.run();
-    bench.mute = true;
+    bench.manual_acks = true;
     bench.update_service(web, |spec| spec.mode = replicas(1)).unwrap();
     let wake = bench.settle().unwrap();
     assert_eq!(wake, bench.now_ms + 10_000);
     let old = bench.live(web).into_iter().find(|t| t.desired == TaskState::Remove).unwrap().clone();
     let Stop::Draining { at, .. } = old.stop else { panic!("{old:?}") };
-    let told = |bench: &Bench| {
-        let of_node = assignments(&bench.store, old.node.unwrap());
-        of_node.iter().find(|task| task.id == old.id).unwrap().desired
+    let assigned_state = |bench: &Bench| {
+        let assigned = assignments(&bench.store, old.node.unwrap());
+        assigned.iter().find(|task| task.id == old.id).unwrap().desired
     };
-    assert_eq!(told(&bench), TaskState::Running);
+    assert_eq!(assigned_state(&bench), TaskState::Running);
     bench.memory.acked.insert(node_id(1), at);
     bench.settle();
-    assert_eq!(told(&bench), TaskState::Running, "one of two nodes knows");
+    assert_eq!(assigned_state(&bench), TaskState::Running, "one of two nodes knows");
     // The other node is silent, so it is not waited for, unless the leader is too new to know that.
     bench.memory.silent.insert(node_id(2));
     bench.memory.listening = true;
     bench.settle();
-    assert_eq!(told(&bench), TaskState::Running, "a new leader listens first");
+    assert_eq!(assigned_state(&bench), TaskState::Running, "a new leader waits for heartbeats");
     bench.memory.listening = false;
     bench.settle();
-    assert_eq!(told(&bench), TaskState::Remove);
+    assert_eq!(assigned_state(&bench), TaskState::Remove);
 }
 
 #[test]
-fn nobody_waits_longer_than_the_deadline() {
+fn the_wait_for_acknowledgements_times_out() {
     let mut bench = Bench::with_nodes(1);
     let web = bench.create_service(1, service("web", 1, &[]));
     bench.run();
-    bench.mute = true;
+    bench.manual_acks = true;
     bench.memory.acked.clear();
     bench.update_service(web, |spec| spec.mode = replicas(0)).unwrap();
     let wake = bench.settle().unwrap();
@@ -424,7 +424,7 @@ fn nobody_waits_longer_than_the_deadline() {
 #[test]
 fn tasks_of_a_removed_service_end_at_once() {
     let mut bench = Bench::with_nodes(1);
-    bench.mute = true;
+    bench.manual_acks = true;
     let web = bench.create_service(1, service("web", 1, &[]));
     bench.run();
     bench.update_service(web, |spec| spec.mode = replicas(0)).unwrap();
@@ -457,11 +457,11 @@ fn a_node_whose_daemon_alone_is_silent_keeps_its_tasks() {
 }
 
 #[test]
-fn a_node_that_is_cut_off_gives_its_tasks_away_where_there_is_room() {
+fn tasks_leave_a_cut_off_node_only_if_they_fit_elsewhere() {
     let mut bench = Bench::with_nodes(3);
-    let there = Some(node_id(3));
+    let on_node = Some(node_id(3));
     let web = bench.create_service(1, service("web", 3, &[]));
-    let every =
+    let global =
         bench.create_service(2, ServiceSpec { mode: ServiceMode::Global, ..service("x", 0, &[]) });
     let mut pinned = service("pinned", 1, &[]);
     pinned.task.constraints.push("node.hostname==n3".parse().unwrap());
@@ -470,19 +470,19 @@ fn a_node_that_is_cut_off_gives_its_tasks_away_where_there_is_room() {
     let live = |bench: &Bench, id| {
         bench.live(id).into_iter().map(|task| (task.id, task.node)).collect::<BTreeSet<_>>()
     };
-    let before = [web, every, pinned].map(|id| live(&bench, id));
+    let before = [web, global, pinned].map(|id| live(&bench, id));
     bench.cut_off(3, false);
     bench.run();
-    assert_eq!([web, every, pinned].map(|id| live(&bench, id)), before, "nothing moves yet");
+    assert_eq!([web, global, pinned].map(|id| live(&bench, id)), before, "nothing moves yet");
     let new = bench.create_service(4, service("new", 4, &[]));
     bench.run();
-    assert!(live(&bench, new).iter().all(|(_, node)| *node != there));
+    assert!(live(&bench, new).iter().all(|(_, node)| *node != on_node));
 
     bench.cut_off(3, true);
     bench.run();
     assert_eq!((bench.live(web).len(), bench.running(web)), (3, 3));
-    assert!(live(&bench, web).iter().all(|(_, node)| *node != there));
-    assert_eq!(live(&bench, every), before[1], "no other node could have it");
+    assert!(live(&bench, web).iter().all(|(_, node)| *node != on_node));
+    assert_eq!(live(&bench, global), before[1], "no other node could have it");
     // The pinned task keeps running beside a successor that fits nowhere else.
     assert_eq!(bench.running(pinned), 1);
     let err = wanted(&bench, pinned).into_iter().find_map(|task| {
@@ -492,7 +492,7 @@ fn a_node_that_is_cut_off_gives_its_tasks_away_where_there_is_room() {
     // That is still true a day later.
     bench.now_ms += 25 * 3600 * 1000;
     bench.run();
-    assert_eq!((bench.running(pinned), bench.running(every)), (1, 3));
+    assert_eq!((bench.running(pinned), bench.running(global)), (1, 3));
     bench.node_state(3, NodeState::Ready);
     bench.run();
     assert_eq!((bench.live(pinned).len(), bench.running(pinned)), (1, 1));
@@ -507,20 +507,20 @@ fn a_daemon_that_comes_back_soon_starts_its_tasks() {
     let (state, since_ms) = (NodeState::Disconnected, Some(bench.now_ms));
     let status = NodeStatus { state, since_ms, silent: Silent::Daemon, ..NodeStatus::default() };
     bench.set_node_status(2, status);
-    let there = |bench: &Bench| {
+    let on_node = |bench: &Bench| {
         let on = |task: &&&Task| task.node == Some(node_id(2));
         wanted(bench, web).iter().filter(on).count()
     };
-    let wake = bench.settle().expect("a look at it later");
-    assert_eq!(there(&bench), 1);
+    let wake = bench.settle().expect("a wake-up is scheduled");
+    assert_eq!(on_node(&bench), 1);
     bench.now_ms = wake;
     bench.run();
-    assert_eq!((there(&bench), bench.running(web)), (0, 2));
+    assert_eq!((on_node(&bench), bench.running(web)), (0, 2));
 }
 
 /// Tasks on that node keep serving. They cannot be told to stop now, and perhaps never.
 #[test]
-fn a_roll_out_goes_on_past_a_node_whose_daemon_is_down() {
+fn a_rollout_skips_a_node_whose_daemon_is_down() {
     // Stop-first replicas wait for that node: see `succession_tests`.
     for (order, mode) in [
         (UpdateOrder::StartFirst, replicas(3)),
@@ -547,7 +547,7 @@ fn a_roll_out_goes_on_past_a_node_whose_daemon_is_down() {
         assert!(took_ms < 10_000, "{order:?} {mode:?} took {took_ms} ms");
         let old: Vec<_> = (bench.live(web).into_iter())
             .filter(|task| bench.store.services[&web].outdates(task))
-            .map(|task| (task.status.state, told(task)))
+            .map(|task| (task.status.state, target_state(task)))
             .collect();
         assert_eq!(old, [(TaskState::Running, TaskState::Shutdown)], "{order:?} {mode:?}");
         bench.node_state(3, NodeState::Ready);
@@ -559,7 +559,7 @@ fn a_roll_out_goes_on_past_a_node_whose_daemon_is_down() {
 }
 
 #[test]
-fn a_failing_update_pauses_and_says_so() {
+fn a_failing_update_pauses_with_a_message() {
     let mut bench = Bench::with_nodes(2);
     let web = bench.create_service(1, service("web", 3, &[]));
     bench.run();
@@ -579,7 +579,7 @@ fn a_failing_update_pauses_and_says_so() {
 }
 
 #[test]
-fn a_failing_update_goes_back() {
+fn a_failing_update_rolls_back() {
     for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
         let mut bench = Bench::with_nodes(2);
         let mut spec = service("web", 3, &[]);
@@ -602,14 +602,14 @@ fn a_failing_update_goes_back() {
         assert_eq!(status(&bench, web), done);
         assert_eq!(bench.running(web), 3);
         assert!(bench.live(web).iter().all(|task| task.spec.command == ["server"]));
-        let kept = bench.live(web).iter().filter(|task| untouched.contains(&task.id)).count();
+        let survivors = bench.live(web).iter().filter(|task| untouched.contains(&task.id)).count();
         // Tasks that the update never reached are kept, and start-first stopped none.
-        assert_eq!(kept, if order == UpdateOrder::StartFirst { 3 } else { 2 });
+        assert_eq!(survivors, if order == UpdateOrder::StartFirst { 3 } else { 2 });
     }
 }
 
 #[test]
-fn a_rollback_that_is_asked_for_goes_by_its_own_policy() {
+fn a_manual_rollback_follows_the_rollback_policy() {
     let mut bench = Bench::with_nodes(2);
     let mut spec = service("web", 3, &[]);
     spec.update.parallelism = 1;
@@ -648,7 +648,7 @@ fn a_rollback_that_is_asked_for_goes_by_its_own_policy() {
 }
 
 #[test]
-fn a_rollback_that_fails_pauses_and_goes_on_when_the_user_says_so() {
+fn a_failing_rollback_pauses_until_the_next_update() {
     let mut bench = Bench::with_nodes(2);
     let web = bench.create_service(1, service("web", 3, &[]));
     bench.run();
@@ -713,9 +713,9 @@ fn constraints_choose_nodes_and_are_enforced() {
     let mut spec = service("every", 0, &[]);
     spec.mode = ServiceMode::Global;
     spec.task.constraints = vec!["node.role!=manager".parse().unwrap()];
-    let every = bench.create_service(2, spec);
+    let global = bench.create_service(2, spec);
     bench.run();
-    assert_eq!(spread(&bench, every), BTreeMap::from([(node_id(2), 1), (node_id(3), 1)]));
+    assert_eq!(spread(&bench, global), BTreeMap::from([(node_id(2), 1), (node_id(3), 1)]));
 }
 
 fn label(bench: &mut Bench, number: u128, zone: &str) {
@@ -743,8 +743,8 @@ fn fail_next(bench: &mut Bench, id: ServiceId) -> TaskId {
                 bench.report(task.id, TaskState::Failed);
                 return task.id;
             }
-            if assigned && task.status.state < told(&task) {
-                bench.report(task.id, told(&task));
+            if assigned && task.status.state < target_state(&task) {
+                bench.report(task.id, target_state(&task));
             }
         }
     }
@@ -758,5 +758,5 @@ fn finish(bench: &mut Bench) {
         let Some(wake) = bench.settle() else { return };
         bench.now_ms = bench.now_ms.max(wake);
     }
-    panic!("the cluster never rests");
+    panic!("the cluster does not converge");
 }

@@ -15,8 +15,8 @@ use mesh_types::{
 
 use super::{
     places::{Places, occupant},
-    restart::{self, Standing},
-    view::{Pause, Round},
+    restart::{self, PlaceState},
+    round::{Pause, Round},
 };
 use crate::{
     command::TaskChange,
@@ -25,37 +25,37 @@ use crate::{
 
 /// The places of a service that are not settled.
 #[derive(Debug, Default)]
-pub(super) struct Standings {
+pub(super) struct PlaceStates {
     moving: BTreeSet<Place>,
     outdated: BTreeSet<Place>,
     deferred: BTreeSet<Place>,
 }
 
-impl Standings {
+impl PlaceStates {
     /// A task of the place is starting or stopping.
-    pub(super) fn moves(&mut self, place: Place) {
+    pub(super) fn mark_moving(&mut self, place: Place) {
         self.moving.insert(place);
     }
 
     /// The place cannot be changed yet. It does not count against the parallelism, but the update
     /// is not complete.
-    pub(super) fn defers(&mut self, place: Place) {
+    pub(super) fn mark_deferred(&mut self, place: Place) {
         self.deferred.insert(place);
     }
 
     /// Records the result of [`restart::reconcile`].
-    pub(super) fn stands(&mut self, place: Place, standing: Standing) {
-        match standing {
-            Standing::Settled => {}
-            Standing::Moving => self.moves(place),
-            Standing::Outdated => {
+    pub(super) fn record(&mut self, place: Place, state: PlaceState) {
+        match state {
+            PlaceState::Settled => {}
+            PlaceState::Moving => self.mark_moving(place),
+            PlaceState::Outdated => {
                 self.outdated.insert(place);
             }
         }
     }
 }
 
-fn failed_at(failure: &UpdateFailure) -> Option<Place> {
+fn failed_place(failure: &UpdateFailure) -> Option<Place> {
     Place::new(failure.slot, failure.node)
 }
 
@@ -63,27 +63,27 @@ pub(super) fn plan(
     round: &mut Round<'_>,
     service: &Service,
     places: &Places<'_>,
-    mut standings: Standings,
+    mut states: PlaceStates,
 ) {
-    let Some((state, policy)) = service.rolls() else { return };
+    let Some((state, policy)) = service.active_rollout() else { return };
     for (place, tasks) in places {
         // An update skips a task that lacks an address, unless the update has a progress deadline.
-        let lacking = occupant(tasks).filter(|task| task.status.state == TaskState::New);
-        let awaited = lacking.is_some_and(|task| service.deadline_ms(task).is_some());
+        let unallocated = occupant(tasks).filter(|task| task.status.state == TaskState::New);
+        let awaited = unallocated.is_some_and(|task| service.deadline_ms(task).is_some());
         if awaited || restart::stopping(round, tasks) {
-            standings.moves(*place);
+            states.mark_moving(*place);
         }
     }
     let wanted = places.values().filter(|tasks| occupant(tasks).is_some()).count();
-    if let Some(change) = give_up(round, service, state, wanted) {
+    if let Some(change) = failure_action(round, service, state, wanted) {
         round.push(change);
         return;
     }
-    for failed in service.update_failures.iter().filter_map(failed_at) {
-        standings.moving.remove(&failed);
-        standings.outdated.remove(&failed);
+    for failed in service.update_failures.iter().filter_map(failed_place) {
+        states.moving.remove(&failed);
+        states.outdated.remove(&failed);
     }
-    for task in standings.moving.iter().filter_map(|place| occupant(places.get(place)?)) {
+    for task in states.moving.iter().filter_map(|place| occupant(places.get(place)?)) {
         match service.deadline_ms(task) {
             Some(at_ms) if at_ms <= round.now_ms => round.push(TaskChange::Overdue { id: task.id }),
             Some(at_ms) => round.wake(at_ms),
@@ -92,7 +92,7 @@ pub(super) fn plan(
     }
     let delay_ms = u64::try_from(policy.delay.as_millis()).unwrap_or(u64::MAX);
     let monitor_ms = u64::try_from(policy.monitor.as_millis()).unwrap_or(u64::MAX);
-    let mut seats = standings.moving.clone();
+    let mut busy = states.moving.clone();
     let (mut stable_ms, mut steps) = (0, Vec::new());
     for (place, tasks) in places {
         let fresh = occupant(tasks).filter(|task| task.spec_version == service.spec_version);
@@ -103,17 +103,16 @@ pub(super) fn plan(
     // Without this delay, an update that continues after failures would stop all tasks at once.
     steps.extend(service.update_failures.iter().filter_map(|failure| {
         let task = round.store.tasks.get(&failure.task)?;
-        Some((failed_at(failure)?, task.running.map_or(task.status.since_ms, |(_, ms)| ms)))
+        Some((failed_place(failure)?, task.running.map_or(task.status.since_ms, |(_, ms)| ms)))
     }));
     for (place, since_ms) in steps {
-        let rested_ms = since_ms.saturating_add(delay_ms);
-        if delay_ms > 0 && round.now_ms < rested_ms && !standings.outdated.is_empty() {
-            seats.insert(place);
-            round.wake(rested_ms);
+        let delay_end_ms = since_ms.saturating_add(delay_ms);
+        if delay_ms > 0 && round.now_ms < delay_end_ms && !states.outdated.is_empty() {
+            busy.insert(place);
+            round.wake(delay_end_ms);
         }
     }
-    if [&standings.outdated, &standings.moving, &standings.deferred].iter().all(|it| it.is_empty())
-    {
+    if [&states.outdated, &states.moving, &states.deferred].iter().all(|it| it.is_empty()) {
         if round.now_ms < stable_ms {
             round.wake(stable_ms);
             return;
@@ -127,10 +126,10 @@ pub(super) fn plan(
     }
     let parallelism = match policy.parallelism {
         0 => usize::MAX,
-        some => usize::try_from(some).unwrap_or(usize::MAX),
+        limit => usize::try_from(limit).unwrap_or(usize::MAX),
     };
-    let free = parallelism.saturating_sub(seats.len());
-    for place in standings.outdated.iter().take(free) {
+    let free = parallelism.saturating_sub(busy.len());
+    for place in states.outdated.iter().take(free) {
         let Some(tasks) = places.get(place) else { continue };
         let Some(task) = occupant(tasks) else { continue };
         // A node with a silent daemon cannot start the new task, so a start-first handover would
@@ -151,32 +150,34 @@ pub(super) fn plan(
 }
 
 /// Applies the failure action if too many of the new tasks failed.
-fn give_up(
+fn failure_action(
     round: &Round<'_>,
     service: &Service,
     state: UpdateState,
     places: usize,
 ) -> Option<TaskChange> {
-    let (_, policy) = service.rolls()?;
+    let (_, policy) = service.active_rollout()?;
     let last = service.update_failures.last()?;
     let failed = u64::try_from(service.update_failures.len()).unwrap_or(u64::MAX);
     let places = u64::try_from(places).unwrap_or(u64::MAX);
-    let borne = places.saturating_mul(u64::from(policy.max_failure_ppm));
-    if failed.saturating_mul(1_000_000) <= borne {
+    let tolerated = places.saturating_mul(u64::from(policy.max_failure_ppm));
+    if failed.saturating_mul(1_000_000) <= tolerated {
         return None;
     }
-    let back = state == UpdateState::RollbackStarted;
-    let why = reason(round, last);
+    let is_rollback = state == UpdateState::RollbackStarted;
+    let cause = reason(round, last);
     match policy.on_failure {
         FailureAction::Continue => None,
-        FailureAction::Rollback if !back && service.previous_spec.is_some() => {
-            Some(change(service, UpdateState::RollbackStarted, format!("update rolled back {why}")))
-        }
-        FailureAction::Pause | FailureAction::Rollback if back => {
-            Some(change(service, UpdateState::RollbackPaused, format!("rollback paused {why}")))
+        FailureAction::Rollback if !is_rollback && service.previous_spec.is_some() => Some(change(
+            service,
+            UpdateState::RollbackStarted,
+            format!("update rolled back {cause}"),
+        )),
+        FailureAction::Pause | FailureAction::Rollback if is_rollback => {
+            Some(change(service, UpdateState::RollbackPaused, format!("rollback paused {cause}")))
         }
         FailureAction::Pause | FailureAction::Rollback => {
-            Some(change(service, UpdateState::Paused, format!("update paused {why}")))
+            Some(change(service, UpdateState::Paused, format!("update paused {cause}")))
         }
     }
 }
@@ -184,14 +185,14 @@ fn give_up(
 /// Why an update stops: Docker's wording, followed by the task's error.
 fn reason(round: &Round<'_>, failure: &UpdateFailure) -> String {
     let id = failure.task;
-    let what = match failure.overdue {
+    let summary = match failure.overdue {
         true => format!("because task {id} missed the progress deadline"),
         false => format!("due to failure or early termination of task {id}"),
     };
     match round.store.tasks.get(&id).map(|task| &task.status) {
-        Some(status) if !status.err.is_empty() => format!("{what}: {}", status.err),
-        Some(status) if failure.overdue => format!("{what}: {}", status.message),
-        _ => what,
+        Some(status) if !status.err.is_empty() => format!("{summary}: {}", status.err),
+        Some(status) if failure.overdue => format!("{summary}: {}", status.message),
+        _ => summary,
     }
 }
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{Revision, ServiceId};
 
-use super::{placement::reconnect_deadline_ms, room::NodeLoads};
+use super::{capacity::NodeLoads, placement::reconnect_deadline_ms};
 use crate::{
     level::Level,
     store::{ObjectId, Store},
@@ -18,7 +18,7 @@ use crate::{
 /// The state that one round leaves for the next. When it is empty, the next round scans everything.
 #[derive(Debug, Default)]
 pub(super) struct WorkQueue {
-    seen: Option<(Revision, Common)>,
+    seen: Option<(Revision, SharedSettings)>,
     /// The revision that all awaited nodes had applied at the last round.
     acked: Option<u64>,
     requeued: BTreeSet<ServiceId>,
@@ -26,13 +26,13 @@ pub(super) struct WorkQueue {
     wakes: BTreeMap<ServiceId, u64>,
     by_time: BTreeSet<(u64, ServiceId)>,
     /// The earliest time at which a node's reconnect timeout expires. That affects all services.
-    back: Option<u64>,
+    reconnect_wake_ms: Option<u64>,
     pub(super) loads: NodeLoads,
 }
 
 /// The settings that affect all services, apart from the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Common {
+struct SharedSettings {
     level: Level,
     task_history: Option<u32>,
 }
@@ -53,21 +53,26 @@ impl WorkQueue {
         acked: Option<u64>,
     ) -> BTreeSet<ServiceId> {
         let task_history = store.cluster.as_ref().map(|cluster| cluster.spec.task_history);
-        let common = Common { level: store.level, task_history };
-        let seen = self.seen.replace((store.revision, common));
+        let settings = SharedSettings { level: store.level, task_history };
+        let seen = self.seen.replace((store.revision, settings));
         let before = std::mem::replace(&mut self.acked, acked);
-        let given_up = self.back.is_some_and(|until_ms| until_ms <= now_ms);
-        let back =
+        let reconnect_expired = self.reconnect_wake_ms.is_some_and(|until_ms| until_ms <= now_ms);
+        let reconnect_wake_ms =
             store.nodes.values().filter_map(reconnect_deadline_ms).filter(|at_ms| *at_ms > now_ms);
-        self.back = back.min();
-        let goes_back = acked.is_some_and(|acked| before.is_none_or(|before| acked < before));
+        self.reconnect_wake_ms = reconnect_wake_ms.min();
+        let acked_decreased = acked.is_some_and(|acked| before.is_none_or(|before| acked < before));
         let changes = seen
-            .filter(|(_, before)| *before == common && !goes_back && !given_up)
+            .filter(|(_, before)| *before == settings && !acked_decreased && !reconnect_expired)
             .and_then(|(revision, _)| store.changes(revision))
             .filter(|changes| !matches!(changes.first(), Some(ObjectId::Node(_))));
         let Some(changes) = changes else {
             // The reset also drops the state of removed services.
-            *self = Self { seen: self.seen, acked, back: self.back, ..Self::default() };
+            *self = Self {
+                seen: self.seen,
+                acked,
+                reconnect_wake_ms: self.reconnect_wake_ms,
+                ..Self::default()
+            };
             store.tasks.values().for_each(|task| self.loads.update(task.id, Some(task)));
             let with_tasks = store.tasks.values().map(|task| task.service);
             return store.services.keys().copied().chain(with_tasks).collect();
@@ -98,20 +103,29 @@ impl WorkQueue {
     }
 
     /// Records the result of examining these services.
-    pub(super) fn settle(&mut self, examined: impl Iterator<Item = ServiceId>, found: FollowUps) {
+    pub(super) fn settle(
+        &mut self,
+        examined: impl Iterator<Item = ServiceId>,
+        follow_ups: FollowUps,
+    ) {
         for service in examined {
             if let Some(at_ms) = self.wakes.remove(&service) {
                 self.by_time.remove(&(at_ms, service));
             }
         }
-        self.by_time.extend(found.wakes.iter().map(|(service, at_ms)| (*at_ms, *service)));
-        self.wakes.extend(found.wakes);
-        self.requeued = found.requeued;
+        self.by_time.extend(follow_ups.wakes.iter().map(|(service, at_ms)| (*at_ms, *service)));
+        self.wakes.extend(follow_ups.wakes);
+        self.requeued = follow_ups.requeued;
     }
 
     /// When the next round is due if nothing changes.
     pub(super) fn wake_at_ms(&self) -> Option<u64> {
-        self.by_time.first().map(|(at_ms, _)| *at_ms).into_iter().chain(self.back).min()
+        self.by_time
+            .first()
+            .map(|(at_ms, _)| *at_ms)
+            .into_iter()
+            .chain(self.reconnect_wake_ms)
+            .min()
     }
 }
 
@@ -134,13 +148,13 @@ mod tests {
             let due = bench.memory.work_queue.due(&bench.store, bench.now_ms, None);
             due.into_iter().collect::<Vec<_>>()
         };
-        assert!(due(&mut bench).is_empty(), "all is as it should be");
+        assert!(due(&mut bench).is_empty(), "nothing has changed");
         let web = bench.create_service(100, service("web", 1, &[]));
         assert_eq!(due(&mut bench), [web]);
         let failed = bench.live(all[7])[0].id;
         bench.report(failed, TaskState::Failed);
         assert_eq!(due(&mut bench), [all[7]]);
         bench.node_state(2, NodeState::Down);
-        assert_eq!(due(&mut bench).len(), 61, "a node matters to all");
+        assert_eq!(due(&mut bench).len(), 61, "a node's change affects all services");
     }
 }

@@ -31,9 +31,9 @@ const PREFIXES: RangeInclusive<u8> = 8..=24;
 pub struct GatewayRange(IpNetwork);
 
 impl GatewayRange {
-    /// The ranges that a new cluster chooses from, best first. They are private (RFC 1918), since
-    /// programs trust or refuse other kinds of addresses by rule. `docs/networks.md` lists the
-    /// tools and clouds that they avoid.
+    /// The ranges that a new cluster chooses from, best first. They are private (RFC 1918), because
+    /// many programs treat other kinds of addresses specially. `docs/networks.md` lists the tools
+    /// and clouds whose ranges they avoid.
     const CANDIDATES: [Self; 2] = [Self::v4([10, 59, 0, 0], 16), Self::v4([172, 16, 208, 0], 20)];
 
     const fn v4([a, b, c, d]: [u8; 4], prefix: u8) -> Self {
@@ -120,7 +120,9 @@ impl TryFrom<IpNetwork> for GatewayRange {
             return Err(format!("{subnet} should be {}/{}", subnet.network(), subnet.prefix()));
         }
         match subnets::not_unicast(subnet) {
-            Some(what) => Err(format!("{subnet} overlaps {what}: hosts cannot have those")),
+            Some(reserved) => {
+                Err(format!("{subnet} overlaps {reserved}: hosts cannot use those addresses"))
+            }
             None => Ok(Self(subnet)),
         }
     }
@@ -188,7 +190,7 @@ mod tests {
 
     #[test]
     fn only_unicast_ipv4_subnets_parse() {
-        for (text, why) in [
+        for (text, expected) in [
             ("10.59.0.1/16", "should be 10.59.0.0/16"),
             ("10.59.0.0/25", "/8 to /24"),
             ("10.59.0.0", "/8 to /24"),
@@ -197,8 +199,8 @@ mod tests {
             ("240.0.0.0/16", "reserved"),
             ("many", "`many`"),
         ] {
-            let said = text.parse::<GatewayRange>().unwrap_err();
-            assert!(said.contains(why), "{text}: {said}");
+            let message = text.parse::<GatewayRange>().unwrap_err();
+            assert!(message.contains(expected), "{text}: {message}");
         }
     }
 
@@ -219,11 +221,12 @@ mod tests {
 
     #[test]
     fn a_range_that_covers_a_pool_or_the_first_host_is_refused() {
-        for (range, why) in [("10.0.0.0/8", "address pool"), ("192.0.0.0/16", "192.0.2.0/24")] {
+        for (range, expected) in [("10.0.0.0/8", "address pool"), ("192.0.0.0/16", "192.0.2.0/24")]
+        {
             let mut init = init();
             init.spec.gateway_range = Some(range.parse().unwrap());
-            let said = Bench::default().apply(Command::Init(Box::new(init))).unwrap_err();
-            assert!(said.to_string().contains(why), "{range}: {said}");
+            let message = Bench::default().apply(Command::Init(Box::new(init))).unwrap_err();
+            assert!(message.to_string().contains(expected), "{range}: {message}");
         }
     }
 
@@ -233,8 +236,9 @@ mod tests {
         assert_eq!(bench.store.ingress().unwrap().subnet.to_string(), "10.1.0.0/24");
         for subnet in ["10.0.9.0/24", "100.127.9.0/24"] {
             let spec = network("db", Some(subnet));
-            let said = bench.apply(Command::CreateNetwork { id: network_id(1), spec }).unwrap_err();
-            assert!(said.to_string().contains("gateway range"), "{said}");
+            let message =
+                bench.apply(Command::CreateNetwork { id: network_id(1), spec }).unwrap_err();
+            assert!(message.to_string().contains("gateway range"), "{message}");
         }
     }
 
@@ -262,8 +266,8 @@ mod tests {
         let mut bench = cluster("10.59.0.0/16");
         let mut new = node(2, Role::Worker, Level::OWN);
         let inside = NewNode { vtep: [10, 59, 3, 4].into(), ..new.clone() };
-        let said = bench.apply(Command::AddNode(Box::new(inside))).unwrap_err().to_string();
-        assert!(said.contains("10.59.3.4 lies in this cluster's gateway range"), "{said}");
+        let message = bench.apply(Command::AddNode(Box::new(inside))).unwrap_err().to_string();
+        assert!(message.contains("10.59.3.4 lies in this cluster's gateway range"), "{message}");
 
         new.description.extra_routes.insert("10.59.7.0/24".parse().unwrap());
         bench.apply(Command::AddNode(Box::new(new))).unwrap();

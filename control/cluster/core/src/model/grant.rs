@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn a_grant_covers_only_what_it_names() {
         let grant = |text: &str| text.parse::<Grant>().unwrap();
-        for (given, needed, covers) in [
+        for (granted, needed, covers) in [
             ("bind=/srv", "bind-ro=/srv", true),
             ("bind-ro=/srv", "bind=/srv", false),
             ("bind=/srv", "bind=/srv/a", false),
@@ -196,7 +196,7 @@ mod tests {
             ("label=*", "label=mesh.api", false),
             ("host-network", "host-network", true),
         ] {
-            assert_eq!(grant(given).covers(&grant(needed)), covers, "{given}, {needed}");
+            assert_eq!(grant(granted).covers(&grant(needed)), covers, "{granted}, {needed}");
             assert_eq!(grant(needed).to_string(), needed);
         }
     }

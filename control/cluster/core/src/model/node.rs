@@ -11,7 +11,7 @@ use mesh_types::{
     generic::Generic,
     host_access::{AllowedAccess, Denied},
     nat::Nat,
-    resources::Stock,
+    resources::ResourceSet,
     spec::{Constraint, ConstraintKey, Labels, Platform, TaskSpec},
 };
 use serde::{Deserialize, Serialize};
@@ -76,10 +76,10 @@ impl Node {
 
     /// The resources that the node offers to tasks.
     #[must_use]
-    pub fn capacity(&self) -> Stock {
+    pub fn capacity(&self) -> ResourceSet {
         let NodeDescription { nano_cpus, memory_bytes, generic, .. } = &self.description;
         let (nano_cpus, memory_bytes) = (*nano_cpus, *memory_bytes);
-        Stock { nano_cpus, memory_bytes, generic: generic.counts() }
+        ResourceSet { nano_cpus, memory_bytes, generic: generic.counts() }
     }
 
     /// Whether the node can run a task, considering only properties that rarely change.
@@ -95,10 +95,12 @@ impl Node {
     /// Why the node cannot give its tasks the IPv6 addresses of a network. `None` if it can, or if
     /// the network has none.
     pub(crate) fn lacks_ipv6_for(&self, network: &Network) -> Option<String> {
-        let (about, name) = (&self.description, &network.spec.name);
-        (network.spec.ipv6.is_some() && !about.ipv6).then(|| match about.level.has_ipv6() {
-            true => format!("no IPv6 in the kernel for network {name}"),
-            false => format!("meshd too old for IPv6 network {name}"),
+        let (description, name) = (&self.description, &network.spec.name);
+        (network.spec.ipv6.is_some() && !description.ipv6).then(|| {
+            match description.level.has_ipv6() {
+                true => format!("no IPv6 in the kernel for network {name}"),
+                false => format!("meshd too old for IPv6 network {name}"),
+            }
         })
     }
 
@@ -106,12 +108,12 @@ impl Node {
     #[must_use]
     pub fn is_one_of(&self, platforms: &[Platform]) -> bool {
         let NodeDescription { architecture: own, os, .. } = &self.description;
-        let same = |platform: &Platform| {
+        let is_match = |platform: &Platform| {
             let wanted = &platform.architecture;
             (wanted.is_empty() || architecture(wanted) == architecture(own))
                 && (platform.os.is_empty() || platform.os == *os)
         };
-        platforms.is_empty() || platforms.iter().any(same)
+        platforms.is_empty() || platforms.iter().any(is_match)
     }
 
     /// Whether the node has the task's runtime. A node that lists no runtimes is of a version that
@@ -134,22 +136,21 @@ impl Node {
             let value = constraint.value.as_str();
             let label =
                 |labels: &Labels, name| labels.get(name).map_or("", String::as_str) == value;
-            let about = &self.description;
-            let same = match &constraint.key {
+            let description = &self.description;
+            let is_match = match &constraint.key {
                 ConstraintKey::Id => self.id.to_string() == value,
-                ConstraintKey::Hostname => about.hostname.eq_ignore_ascii_case(value),
+                ConstraintKey::Hostname => description.hostname.eq_ignore_ascii_case(value),
                 ConstraintKey::Role => self.spec.role.name().eq_ignore_ascii_case(value),
                 ConstraintKey::Ip => {
                     value.parse().is_ok_and(|net: IpNetwork| net.contains(self.address.ip()))
                 }
-                ConstraintKey::Os => about.os.eq_ignore_ascii_case(value),
-                ConstraintKey::Architecture => {
-                    architecture(&about.architecture).eq_ignore_ascii_case(architecture(value))
-                }
+                ConstraintKey::Os => description.os.eq_ignore_ascii_case(value),
+                ConstraintKey::Architecture => architecture(&description.architecture)
+                    .eq_ignore_ascii_case(architecture(value)),
                 ConstraintKey::Label(name) => label(&self.spec.labels, name),
-                ConstraintKey::EngineLabel(name) => label(&about.engine_labels, name),
+                ConstraintKey::EngineLabel(name) => label(&description.engine_labels, name),
             };
-            same == constraint.equal
+            is_match == constraint.equal
         })
     }
 }
@@ -302,7 +303,7 @@ pub struct NodeDescription {
     /// An address of another node that this node's machine has too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conflict: Option<IpAddr>,
-    /// Set by the node's manager while two machines report as this node: see [`crate::copies`].
+    /// Set by the node's manager while two machines report as this node: see [`crate::clones`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub copied: bool,
     /// The privileges and devices that the node's configuration grants to tasks.
@@ -326,9 +327,9 @@ impl NodeDescription {
     /// The maximum length of one entry of advice, in characters. It leaves room for commands.
     pub const ADVICE_LENGTH_MAX: usize = 1024;
 
-    /// The only runtime of a node whose machine shuts down. No task asks for this runtime, so the
-    /// managers move all tasks away as in a drain. Managers of level 2 do that too, which a new
-    /// field would not achieve.
+    /// A pseudo-runtime that a node reports, instead of its real runtimes, while its machine shuts
+    /// down. No task requests it, so the managers move all tasks away as in a drain. Unlike a new
+    /// field, this also works with managers of level 2.
     const SHUTTING_DOWN: &str = "none: shutting down";
 
     /// See [`Node::is_outbound_only`].
@@ -379,70 +380,72 @@ impl NodeDescription {
             ("operating system", os),
             ("version", engine_version),
         ];
-        if let Some((what, _)) = texts.iter().find(|(_, text)| text.len() > TEXT_MAX) {
-            return Err(format!("the node's {what} is longer than {TEXT_MAX} bytes"));
+        if let Some((field, _)) = texts.iter().find(|(_, text)| text.len() > TEXT_MAX) {
+            return Err(format!("the node's {field} is longer than {TEXT_MAX} bytes"));
         }
         let labels = self.engine_labels.iter().flat_map(|(name, value)| [name, value]);
         let names: Vec<&String> = self.runtimes.iter().chain(labels).collect();
         if names.len() > NAMES_MAX || names.iter().any(|name| name.len() > TEXT_MAX) {
             return Err(format!(
-                "the node has too many runtimes and engine labels, or too long ones: {} names and \
-                 values of {TEXT_MAX} bytes can be kept",
+                "the node's runtimes and engine labels exceed the limit of {} names and values of \
+                 {TEXT_MAX} bytes each",
                 NAMES_MAX
             ));
         }
         let held = self.held_ports.iter().flat_map(|(port, program)| [port, program]);
         if self.held_ports.len() > Self::HELD_MAX || held.into_iter().any(|t| t.len() > TEXT_MAX) {
             return Err(format!(
-                "the node names too many ports of its programs, or too long ones: {} of {TEXT_MAX} \
-                 bytes can be kept",
+                "the node's list of ports in use exceeds the limit of {} entries of {TEXT_MAX} \
+                 bytes each",
                 Self::HELD_MAX
             ));
         }
-        if self.unsealed.iter().any(|why| why.chars().count() > Self::REASON_MAX) {
+        if self.unsealed.iter().any(|reason| reason.chars().count() > Self::REASON_MAX) {
             let max = Self::REASON_MAX;
             return Err(format!("the node's encryption error is longer than {max} characters"));
         }
         // The name is shown to operators as part of a shell command.
-        let plain = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
-        if self.ipvs_netns.iter().any(|name| name.len() > TEXT_MAX || !name.chars().all(plain)) {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
+        if self.ipvs_netns.iter().any(|name| name.len() > TEXT_MAX || !name.chars().all(is_plain)) {
             return Err("the name of the node's IPVS namespace is too long or invalid".to_owned());
         }
-        let long = |what: &String| what.chars().count() > Self::ADVICE_LENGTH_MAX;
-        if self.advice.len() > Self::ADVICE_MAX || self.advice.iter().any(long) {
+        let is_too_long = |text: &String| text.chars().count() > Self::ADVICE_LENGTH_MAX;
+        if self.advice.len() > Self::ADVICE_MAX || self.advice.iter().any(is_too_long) {
             return Err(format!(
-                "the node has too much advice for its operator: {} pieces of {} characters can be \
-                 kept",
+                "the node's advice for its operator exceeds the limit of {} entries of {} \
+                 characters each",
                 Self::ADVICE_MAX,
                 Self::ADVICE_LENGTH_MAX
             ));
         }
         if self.warnings.len() > NodeWarning::MAX || !self.warnings.iter().all(NodeWarning::fits) {
             return Err(format!(
-                "the node has too many warnings, or too long ones: {} of {} characters can be kept",
+                "the node's warnings exceed the limit of {} entries of {} characters each",
                 NodeWarning::MAX,
                 NodeWarning::LENGTH_MAX
             ));
         }
         if host_routes.len() > Self::ROUTES_MAX {
             return Err(format!(
-                "the node has {} addresses and routes of its own; subnets can be kept apart from \
-                 {} at most",
+                "the node has {} addresses and routes, but at most {} are supported",
                 host_routes.len(),
                 Self::ROUTES_MAX
             ));
         }
         if self.extra_routes.len() > Self::EXTRA_ROUTES_MAX {
             let max = Self::EXTRA_ROUTES_MAX;
-            return Err(format!("the node names more than {max} routes beside its main table"));
+            return Err(format!("the node reports more than {max} routes outside its main table"));
         }
         if self.dns_servers.len() > Self::DNS_SERVERS_MAX {
-            return Err(format!("the node names more than {} DNS servers", Self::DNS_SERVERS_MAX));
+            return Err(format!(
+                "the node reports more than {} DNS servers",
+                Self::DNS_SERVERS_MAX
+            ));
         }
         // Other nodes dial these addresses, and must not end up calling themselves.
         let mut private = self.nat.iter().flat_map(|nat| [nat.address, nat.vtep]);
-        let is_odd = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified() || ip.is_multicast();
-        if let Some(ip) = private.find(|ip| is_odd(ip.to_canonical())) {
+        let is_unusable = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified() || ip.is_multicast();
+        if let Some(ip) = private.find(|ip| is_unusable(ip.to_canonical())) {
             return Err(format!("the node's private address {ip} is not usable"));
         }
         self.generic.check()?;
@@ -486,7 +489,7 @@ impl NodeStatus {
     /// Describes the status for users: the reason, since when, and what happens to the node's
     /// tasks.
     #[must_use]
-    pub fn told(&self) -> String {
+    pub fn describe(&self) -> String {
         let since = self.since_ms.map(|ms| format!(", since {}", crate::schedule::utc(ms)));
         let tasks = match (self.state, self.lost) {
             (NodeState::Down | NodeState::Disconnected, true) => {

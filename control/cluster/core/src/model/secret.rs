@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Meta;
 
-/// Docker accepts no longer names.
+/// Docker's limit on the length of a name.
 const NAME_MAX: usize = 64;
 
 /// A secret or a config. Only its labels ever change.
@@ -41,7 +41,7 @@ pub struct SecretSpec {
 }
 
 /// Docker's rule for names. A valid name cannot escape a directory when it is used as a path.
-fn is_name(name: &str) -> bool {
+fn is_valid_name(name: &str) -> bool {
     let name = name.as_bytes();
     let edge = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
     let inner = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
@@ -51,22 +51,24 @@ fn is_name(name: &str) -> bool {
 impl SecretSpec {
     /// Why the spec is invalid, if it is. The messages are Docker's where Docker has one.
     #[must_use]
-    pub fn fault(&self, kind: SecretKind) -> Option<String> {
+    pub fn validation_error(&self, kind: SecretKind) -> Option<String> {
         let bytes = self.data.bytes();
-        if !is_name(&self.name) {
+        if !is_valid_name(&self.name) {
             return Some(format!(
                 "invalid name, only {NAME_MAX} [a-zA-Z0-9-_.] characters allowed, and the start \
                  and end character must be [a-zA-Z0-9]"
             ));
         }
         if let Some(driver) = &self.driver {
-            let why = match kind {
+            let reason = match kind {
                 SecretKind::Config => "configs have no drivers: make it a secret",
-                _ if !is_name(driver) => "give the name of a program in secret_drivers_dir",
-                _ if !bytes.is_empty() => "the driver gives the value: leave out the file",
+                _ if !is_valid_name(driver) => {
+                    "must be the name of a program in secret_drivers_dir"
+                }
+                _ if !bytes.is_empty() => "the driver supplies the value: omit the file",
                 SecretKind::Secret => return None,
             };
-            return Some(format!("invalid --driver {driver}: {why}"));
+            return Some(format!("invalid --driver {driver}: {reason}"));
         }
         let limit = kind.limit();
         if bytes.is_empty() || bytes.len() >= limit {
@@ -76,16 +78,18 @@ impl SecretSpec {
         if !self.template {
             return None;
         }
-        let fault = match std::str::from_utf8(bytes) {
+        let error = match std::str::from_utf8(bytes) {
             Ok(text) => template::secret_template_error(text)?,
             Err(_) => "it is not UTF-8 text".to_owned(),
         };
-        let fault = match (kind, fault.split_once(": ")) {
+        let error = match (kind, error.split_once(": ")) {
             // The error's details may quote the secret, so only its position is shown.
-            (SecretKind::Secret, Some((place, _))) => format!("{place} is not a valid template"),
-            _ => fault,
+            (SecretKind::Secret, Some((position, _))) => {
+                format!("{position} is not a valid template")
+            }
+            _ => error,
         };
-        Some(format!("template in {} {}: {fault}", kind.name(), self.name))
+        Some(format!("template in {} {}: {error}", kind.name(), self.name))
     }
 }
 
@@ -93,7 +97,7 @@ impl SecretSpec {
 mod tests {
     use super::*;
 
-    fn fault(name: &str, bytes: usize, template: bool) -> String {
+    fn error_for(name: &str, bytes: usize, template: bool) -> String {
         let data = "{{.Nope}}".bytes().cycle().take(bytes).collect::<Vec<u8>>().into();
         let spec = SecretSpec {
             name: name.into(),
@@ -103,26 +107,26 @@ mod tests {
             driver: None,
             template_options: Labels::new(),
         };
-        spec.fault(SecretKind::Secret).unwrap_or_default()
+        spec.validation_error(SecretKind::Secret).unwrap_or_default()
     }
 
     #[test]
-    fn names_and_sizes_are_dockers() {
+    fn name_and_size_limits_match_docker() {
         for name in ["a", "db.password-2_x", &"n".repeat(64)] {
-            assert_eq!(fault(name, 1, false), "", "{name}");
+            assert_eq!(error_for(name, 1, false), "", "{name}");
         }
         for name in ["", "-a", "a.", "a b", "ä", "a/b", &"n".repeat(65)] {
-            assert!(fault(name, 1, false).starts_with("invalid name, only 64"), "{name}");
+            assert!(error_for(name, 1, false).starts_with("invalid name, only 64"), "{name}");
         }
-        assert_eq!(fault("a", 511_999, false), "");
+        assert_eq!(error_for("a", 511_999, false), "");
         let size = "secret data must be larger than 0 and less than 512000 bytes";
-        assert_eq!((&*fault("a", 0, false), &*fault("a", 512_000, false)), (size, size));
+        assert_eq!((&*error_for("a", 0, false), &*error_for("a", 512_000, false)), (size, size));
     }
 
     #[test]
     fn template_errors_do_not_quote_a_secret() {
         assert_eq!(
-            fault("a", 9, true),
+            error_for("a", 9, true),
             "template in secret a: line 1, column 3 is not a valid template"
         );
         let data = b"x {{hunter2".to_vec().into();
@@ -134,11 +138,11 @@ mod tests {
             driver: None,
             template_options: Labels::new(),
         };
-        let said = spec.fault(SecretKind::Secret).unwrap();
-        assert!(said.starts_with("template in secret a: line 1, column "), "{said}");
-        assert!(said.ends_with(" is not a valid template"), "{said}");
-        let said = spec.fault(SecretKind::Config).unwrap();
-        assert!(said.starts_with("template in config a: line 1, column "), "{said}");
-        assert!(!said.ends_with(" is not a valid template"), "others see it: {said}");
+        let message = spec.validation_error(SecretKind::Secret).unwrap();
+        assert!(message.starts_with("template in secret a: line 1, column "), "{message}");
+        assert!(message.ends_with(" is not a valid template"), "{message}");
+        let message = spec.validation_error(SecretKind::Config).unwrap();
+        assert!(message.starts_with("template in config a: line 1, column "), "{message}");
+        assert!(!message.ends_with(" is not a valid template"), "configs show details: {message}");
     }
 }

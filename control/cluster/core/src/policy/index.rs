@@ -38,13 +38,13 @@ impl<K: Ord + Clone> Relation<K> {
         changed
     }
 
-    fn with(&self, key: &K) -> impl Iterator<Item = ObjectId> {
+    fn objects_with(&self, key: &K) -> impl Iterator<Item = ObjectId> {
         self.objects.get(key).into_iter().flatten().copied()
     }
 
     /// The identities of the workloads that have a key.
     pub(super) fn identities(&self, key: &K) -> BTreeSet<Identity> {
-        self.with(key).filter_map(identity_of).collect()
+        self.objects_with(key).filter_map(identity_of).collect()
     }
 }
 
@@ -71,12 +71,12 @@ impl PolicyIndex {
         changes: Option<&BTreeSet<ObjectId>>,
     ) -> Vec<(Identity, Option<PolicyRecord>)> {
         let affected = match changes {
-            Some(changes) if self.is_built => self.follow(store, changes),
+            Some(changes) if self.is_built => self.apply_changes(store, changes),
             _ if self.is_built || uses_policy(store, changes) => {
                 self.is_built = true;
                 let known = self.selected_by.keys.keys().chain(self.closes.keys.keys()).copied();
                 let all = store.objects().chain(workloads(store)).chain(known).collect();
-                self.follow(store, &all)
+                self.apply_changes(store, &all)
             }
             _ => BTreeSet::new(),
         };
@@ -85,7 +85,7 @@ impl PolicyIndex {
     }
 
     /// Reads the changed objects, and returns the workloads whose records they affect.
-    fn follow(&mut self, store: &Store, changes: &BTreeSet<ObjectId>) -> BTreeSet<ObjectId> {
+    fn apply_changes(&mut self, store: &Store, changes: &BTreeSet<ObjectId>) -> BTreeSet<ObjectId> {
         let (mut affected, mut selectors) = (BTreeSet::new(), BTreeSet::new());
         let mut members = BTreeSet::new();
         for &object in changes {
@@ -96,7 +96,7 @@ impl PolicyIndex {
                 selectors.extend(self.selected_by.set(object, Selector::all_of(store, object)));
             }
         }
-        affected.extend(selectors.iter().flat_map(|selector| self.selects.with(selector)));
+        affected.extend(selectors.iter().flat_map(|selector| self.selects.objects_with(selector)));
         // Only the first and the last member on a denying network change a workload's record.
         for workload in members {
             let has_changed = match self.closes.objects.contains_key(&workload) {
@@ -124,7 +124,7 @@ impl PolicyIndex {
 fn uses_policy(store: &Store, changes: Option<&BTreeSet<ObjectId>>) -> bool {
     let Some(changes) = changes else { return !store.policy_users().is_empty() };
     changes.iter().any(|object| match *object {
-        ObjectId::Service(id) => ServiceView::of(store, id).is_some_and(|it| it.has_policy),
+        ObjectId::Service(id) => ServiceView::get(store, id).is_some_and(|it| it.has_policy),
         ObjectId::Network(id) => store.denies(id),
         _ => false,
     })

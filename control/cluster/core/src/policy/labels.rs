@@ -17,18 +17,18 @@ const WARNINGS_MAX: usize = 8;
 pub fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
     let unknown = spec.labels.keys().filter(|key| !LABELS.contains(&key.as_str()));
     let misspelt = unknown.filter_map(|key| {
-        let fix = match meaning(key)? {
-            Meaning::Label(label) => format!("did you mean {label}?"),
-            Meaning::OtherRules => {
+        let fix = match guess_intent(key)? {
+            Intent::Label(label) => format!("did you mean {label}?"),
+            Intent::OtherRules => {
                 format!("list what is allowed in {ALLOW_FROM} or {ALLOW_TO}, which deny the rest")
             }
         };
         Some(format!("the label {} is unknown and has no effect: {fix}", quoted(key)))
     });
     let misplaced = spec.task.labels.keys().filter_map(|key| {
-        let label = match meaning(key)? {
-            Meaning::Label(label) => label.to_owned(),
-            Meaning::OtherRules => format!("{ALLOW_FROM} or {ALLOW_TO}"),
+        let label = match guess_intent(key)? {
+            Intent::Label(label) => label.to_owned(),
+            Intent::OtherRules => format!("{ALLOW_FROM} or {ALLOW_TO}"),
         };
         Some(format!(
             "the container label {} has no effect: set {label} on the service instead, with \
@@ -41,7 +41,7 @@ pub fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
 
 /// Warnings about a network's labels that are misspelt, or that only services take.
 pub(crate) fn network_label_warnings(labels: &Labels) -> Vec<String> {
-    let ineffective = labels.keys().filter(|key| *key != POLICY && meaning(key).is_some());
+    let ineffective = labels.keys().filter(|key| *key != POLICY && guess_intent(key).is_some());
     let warning = |key: &String| {
         format!(
             "the label {} has no effect: a network takes only {POLICY}={DENY}, when it is \
@@ -53,30 +53,32 @@ pub(crate) fn network_label_warnings(labels: &Labels) -> Vec<String> {
 }
 
 /// What the author of a label probably wanted.
-enum Meaning {
+enum Intent {
     Label(&'static str),
     /// A kind of rule that does not exist, such as `mesh.deny-from`.
     OtherRules,
 }
 
-fn meaning(key: &str) -> Option<Meaning> {
-    let letters = |text: &str| -> String {
+fn guess_intent(key: &str) -> Option<Intent> {
+    let normalize = |text: &str| -> String {
         text.chars().filter(char::is_ascii_alphanumeric).map(|it| it.to_ascii_lowercase()).collect()
     };
-    let key = letters(key);
-    // Other tools have labels such as `test.policy`, so a foreign prefix must be closer.
+    let key = normalize(key);
+    // Other tools have labels such as `test.policy`, so fewer typos are tolerated without the
+    // prefix `mesh`.
     let typos = if key.starts_with("mesh") { 2 } else { 1 };
     let is_meant = |label: &&str| {
-        let right = letters(label);
-        let is_close =
-            key.len().abs_diff(right.len()) <= typos && strsim::osa_distance(&key, &right) <= typos;
-        let has_wrong_prefix = key.ends_with(&right) || right.strip_prefix("mesh") == Some(&key);
-        is_close || key.starts_with(&right) || (has_wrong_prefix && *label != POLICY)
+        let correct = normalize(label);
+        let is_close = key.len().abs_diff(correct.len()) <= typos
+            && strsim::osa_distance(&key, &correct) <= typos;
+        let has_wrong_prefix =
+            key.ends_with(&correct) || correct.strip_prefix("mesh") == Some(&key);
+        is_close || key.starts_with(&correct) || (has_wrong_prefix && *label != POLICY)
     };
     if ["meshdeny", "meshblock", "meshallowin"].iter().any(|start| key.starts_with(start)) {
-        return Some(Meaning::OtherRules);
+        return Some(Intent::OtherRules);
     }
     let is_about_rules = ["meshallow", "meshpolic"].iter().any(|start| key.starts_with(start));
-    let label = LABELS.into_iter().find(is_meant).map(Meaning::Label);
-    label.or(is_about_rules.then_some(Meaning::OtherRules))
+    let label = LABELS.into_iter().find(is_meant).map(Intent::Label);
+    label.or(is_about_rules.then_some(Intent::OtherRules))
 }

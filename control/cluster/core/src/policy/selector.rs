@@ -41,11 +41,11 @@ impl Selector {
         }
     }
 
-    /// All selectors that match an object. An object that is no workload has none.
+    /// All selectors that match an object. An object that is not a workload has none.
     pub(super) fn all_of(store: &Store, object: ObjectId) -> BTreeSet<Self> {
         match object {
             ObjectId::Service(id) => {
-                ServiceView::of(store, id).map(Self::of_service).unwrap_or_default()
+                ServiceView::get(store, id).map(Self::of_service).unwrap_or_default()
             }
             ObjectId::Attachment(id) => {
                 let own = store.attachments.get(&id).into_iter().filter(|it| is_workload(it));

@@ -65,9 +65,9 @@ fn roll_back(bench: &mut Bench, id: ServiceId) -> Result<Outcome, Rejection> {
 }
 
 #[track_caller]
-fn refused(outcome: Result<Outcome, Rejection>, words: &str) {
-    let said = outcome.unwrap_err().to_string();
-    assert!(said.contains(words), "{said}");
+fn assert_refused(outcome: Result<Outcome, Rejection>, expected: &str) {
+    let message = outcome.unwrap_err().to_string();
+    assert!(message.contains(expected), "{message}");
 }
 
 /// The names of the workloads for which a node holds rules.
@@ -173,15 +173,18 @@ fn attachments_are_closed_and_selected_and_keep_the_rules_of_a_removed_service()
     let app = bench.create_network(2, NetworkSpec { attachable: true, ..network("app", None) });
     let db = bench.create_service(1, service("db", 0, &[app]));
     relabel(&mut bench, db, &[(ALLOW_FROM, "container=box")]).unwrap();
-    let [alone, backend] = [7, 8].map(TaskId::from_bits);
-    bench.apply(attach(alone, &[("app", None), ("vault", None)])).unwrap();
+    let [standalone, backend] = [7, 8].map(TaskId::from_bits);
+    bench.apply(attach(standalone, &[("app", None), ("vault", None)])).unwrap();
     bench.apply(attach(backend, &[("app", Some("db"))])).unwrap();
-    refused(bench.apply(attach(backend, &[("app", Some("db")), ("vault", None)])), "same service");
+    assert_refused(
+        bench.apply(attach(backend, &[("app", Some("db")), ("vault", None)])),
+        "same service",
+    );
     let rules = record_of(&bench.store, Identity::of_service(db)).unwrap().inbound.unwrap();
-    assert_eq!(rules[0].workloads, [Identity::of_task(NO_SERVICE, alone)].into());
+    assert_eq!(rules[0].workloads, [Identity::of_task(NO_SERVICE, standalone)].into());
     bench.apply(Command::RemoveService { id: db }).unwrap();
     assert_eq!(closed(node, &bench), "box db");
-    bench.apply(attach(alone, &[("app", None)])).unwrap();
+    bench.apply(attach(standalone, &[("app", None)])).unwrap();
     bench.apply(Command::Detach { node: node_id(1), id: backend }).unwrap();
     assert_eq!(closed(node, &bench), "");
 }
@@ -190,14 +193,14 @@ fn attachments_are_closed_and_selected_and_keep_the_rules_of_a_removed_service()
 fn invalid_labels_are_refused_and_ten_thousand_rules_are_not() {
     let bench = &mut Bench::with_current_nodes(1);
     let many = |peer, count| Vec::from_iter((1..=count).map(|n| format!("{peer}:{n}"))).join(",");
-    for (label, value, words) in [
+    for (label, value, expected) in [
         (ALLOW_FROM, "api:0", "invalid label mesh.allow-from: rule `api:0`"),
         (ALLOW_TO, "", "it is empty"),
         (POLICY, "audti", "`enforce` or `audit`"),
         (ALLOW_TO, &many("api", 16_385), "at most 16384"),
         (ALLOW_TO, &many("stack=shop", 257), "at most 256"),
     ] {
-        refused(propose(bench, create(labelled("db", &[(label, value)]))), words);
+        assert_refused(propose(bench, create(labelled("db", &[(label, value)]))), expected);
     }
     let mut spec = labelled("db", &[(ALLOW_FROM, &many("192.0.2.0/24", 10_000))]);
     propose(bench, create(spec.clone())).unwrap();
@@ -205,12 +208,15 @@ fn invalid_labels_are_refused_and_ten_thousand_rules_are_not() {
     spec.task.host_network = true;
     let (id, version) = (service_id(1), bench.version(service_id(1)));
     let to_host = Command::UpdateService { id, version, spec: Box::new(spec) };
-    refused(propose(bench, to_host), "the host's firewall");
-    for (spec, words) in [
+    assert_refused(propose(bench, to_host), "the host's firewall");
+    for (spec, expected) in [
         (NetworkSpec { ingress: true, ..denying("in") }, "an ingress network has no policy"),
         (NetworkSpec { labels: labels(&[(POLICY, "audit")]), ..denying("app") }, "only `deny`"),
     ] {
-        refused(propose(bench, Command::CreateNetwork { id: network_id(1), spec }), words);
+        assert_refused(
+            propose(bench, Command::CreateNetwork { id: network_id(1), spec }),
+            expected,
+        );
     }
 }
 
@@ -218,14 +224,14 @@ fn invalid_labels_are_refused_and_ten_thousand_rules_are_not() {
 fn policy_and_old_nodes_exclude_each_other() {
     let rules = create(labelled("db", &[(ALLOW_TO, "none")]));
     for command in [rules, Command::CreateNetwork { id: network_id(1), spec: denying("db") }] {
-        refused(propose(&mut Bench::with_nodes(1), command.clone()), "the managers first");
+        assert_refused(propose(&mut Bench::with_nodes(1), command.clone()), "the managers first");
         let bench = &mut Bench::with_current_nodes(2);
         bench.node_level(2, Level::from(2));
-        refused(propose(bench, command.clone()), "on all nodes: upgrade meshd on n2");
+        assert_refused(propose(bench, command.clone()), "on all nodes: upgrade meshd on n2");
         bench.node_level(2, Level::OWN);
         propose(bench, command).unwrap();
         let join = Command::AddNode(Box::new(new_node(3, Role::Worker)));
-        refused(bench.apply(join), "too old for a cluster with network policy (db)");
+        assert_refused(bench.apply(join), "too old for a cluster with network policy (db)");
     }
 }
 
@@ -250,7 +256,7 @@ fn a_downgraded_node_is_sent_no_policy_and_prevents_a_rollback_to_rules() {
         }
     }
     assert!(!mentions(rmp_serde::to_vec_named(&RecordSet::default()).unwrap()));
-    refused(roll_back(bench, id), "upgrade meshd on n2");
+    assert_refused(roll_back(bench, id), "upgrade meshd on n2");
     bench.node_level(2, Level::OWN);
     roll_back(bench, id).unwrap();
     assert_eq!(records(&bench.store).len(), 1);
@@ -282,7 +288,7 @@ fn an_update_that_opens_a_direction_gets_a_warning() {
     let bench = &mut Bench::with_current_nodes(1);
     let (from, to) = ((ALLOW_FROM, "none"), (ALLOW_TO, "none"));
     let id = bench.create_service(1, labelled("db", &[]));
-    for (pairs, words) in [
+    for (pairs, expected) in [
         (&[from, to][..], None),
         (&[from, to, (POLICY, "audit")], Some("all inbound and outbound connections")),
         (&[from], None),
@@ -292,9 +298,10 @@ fn an_update_that_opens_a_direction_gets_a_warning() {
     ] {
         let before = enforced_directions(&bench.store, &bench.store.services[&id]);
         relabel(bench, id, pairs).unwrap();
-        let said = warnings::policy::of_update(&bench.store, &bench.store.services[&id], &before);
-        assert_eq!(said.is_some(), words.is_some(), "{pairs:?}");
-        assert!(said.unwrap_or_default().contains(words.unwrap_or_default()), "{pairs:?}");
+        let message =
+            warnings::policy::of_update(&bench.store, &bench.store.services[&id], &before);
+        assert_eq!(message.is_some(), expected.is_some(), "{pairs:?}");
+        assert!(message.unwrap_or_default().contains(expected.unwrap_or_default()), "{pairs:?}");
     }
 }
 
@@ -329,10 +336,13 @@ fn labels_of_an_earlier_release_are_ignored_with_a_warning_until_one_is_set() {
     bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
     bench.node_level(1, Level::OWN);
     relabel(bench, id, &[old[0], old[1], ("team", "a")]).unwrap();
-    let said = bench.warnings();
-    assert!(said.contains("--label-rm mesh.allow-from --label-rm mesh.allow-to db`"), "{said}");
-    assert!(said.contains("network vault: its label mesh.policy was set under an"), "{said}");
-    refused(relabel(bench, id, &[old[0], old[1], (POLICY, "audit")]), "`ask the admin`");
+    let message = bench.warnings();
+    assert!(
+        message.contains("--label-rm mesh.allow-from --label-rm mesh.allow-to db`"),
+        "{message}"
+    );
+    assert!(message.contains("network vault: its label mesh.policy was set under an"), "{message}");
+    assert_refused(relabel(bench, id, &[old[0], old[1], (POLICY, "audit")]), "`ask the admin`");
     relabel(bench, id, &old[..1]).unwrap();
     assert_eq!(records(&bench.store), []);
     relabel(bench, id, &[old[0], (POLICY, "audit")]).unwrap();
@@ -343,17 +353,19 @@ fn labels_of_an_earlier_release_are_ignored_with_a_warning_until_one_is_set() {
 
 #[test]
 fn misspelt_and_misplaced_labels_get_a_warning_at_once_and_in_status() {
-    let said = |key: &str| label_warnings(&labelled("db", &[(key, "none")])).join("|");
+    let warning_for = |key: &str| label_warnings(&labelled("db", &[(key, "none")])).join("|");
     for (keys, fix) in [
         ("mesh.allow_from mesh.allowfrom mesh.allow-form allow-from", "mean mesh.allow-from?"),
         ("mesh.alow-to mseh.allow-to mesh.allowed-to io.mesh.allow-to", "mean mesh.allow-to?"),
         ("Mesh.Policy mesh.polcy mesh.policy.mode", "mean mesh.policy?"),
         ("mesh.deny-from mesh.allow-in mesh.allow-egress mesh.policies", "deny the rest"),
     ] {
-        keys.split(' ').for_each(|key| assert!(said(key).ends_with(fix), "{key}: {}", said(key)));
+        keys.split(' ').for_each(|key| {
+            assert!(warning_for(key).ends_with(fix), "{key}: {}", warning_for(key))
+        });
     }
     for key in [ALLOW_TO, "mesh.lb", "mesh.publish-on", "policy", "test.policy", STACK, ""] {
-        assert_eq!(said(key), "");
+        assert_eq!(warning_for(key), "");
     }
     let mut bench = Bench::with_current_nodes(1);
     let mut spec = labelled("db", &[(ALLOW_TO, "not-yet")]);
@@ -362,9 +374,9 @@ fn misspelt_and_misplaced_labels_get_a_warning_at_once_and_in_status() {
     let (db, app) = (bench.create_service(1, spec), bench.create_network(1, app));
     let of_service = warnings::policy::of_service(&bench.store, &bench.store.services[&db]);
     let of_network = warnings::policy::of_network(&bench.store.networks[&app]);
-    for (at_once, fix) in [(of_service, "`deploy.labels`"), (of_network, "labels of services")] {
-        assert!(at_once.len() == 1 && at_once[0].contains(fix), "{at_once:?}");
-        assert!(bench.warnings().contains(&at_once[0]));
+    for (immediate, fix) in [(of_service, "`deploy.labels`"), (of_network, "labels of services")] {
+        assert!(immediate.len() == 1 && immediate[0].contains(fix), "{immediate:?}");
+        assert!(bench.warnings().contains(&immediate[0]));
     }
 }
 

@@ -14,20 +14,20 @@ use crate::{
 impl Sim {
     fn create_ipv6_network(&mut self) {
         let number = self.fresh();
-        let subnet = self.dice.chance(50).then(|| format!("fd01:{number}::/125").parse().unwrap());
-        let (only, routed) = (self.dice.chance(30), subnet.is_some() && self.dice.chance(50));
+        let subnet = self.rng.chance(50).then(|| format!("fd01:{number}::/125").parse().unwrap());
+        let (only, routed) = (self.rng.chance(30), subnet.is_some() && self.rng.chance(50));
         let ipv6 = Some(Ipv6Spec { subnet, only, routed, ..Ipv6Spec::default() });
-        let spec = NetworkSpec { ipv6, ..network(&format!("six{}", self.dice.below(3)), None) };
+        let spec = NetworkSpec { ipv6, ..network(&format!("six{}", self.rng.below(3)), None) };
         self.try_apply(Command::CreateNetwork { id: network_id(number), spec });
     }
 
     fn change_publishing(&mut self) {
         let cluster = self.bench.store.cluster.clone().unwrap();
-        let spec = Box::new(ClusterSpec { publish_ipv6: self.dice.chance(50), ..cluster.spec });
+        let spec = Box::new(ClusterSpec { publish_ipv6: self.rng.chance(50), ..cluster.spec });
         self.try_apply(Command::UpdateCluster { version: cluster.meta.version, spec });
         let services = self.services();
-        let Some(id) = self.dice.pick(&services) else { return };
-        let place = self.dice.pick(&["127.0.0.1", "[::1]", "eth1"]).unwrap();
+        let Some(id) = self.rng.pick(&services) else { return };
+        let place = self.rng.pick(&["127.0.0.1", "[::1]", "eth1"]).unwrap();
         let _ = self.bench.update_service(id, |spec| {
             spec.task.host_ports = vec![port(0)];
             spec.labels.insert(BINDINGS_LABEL.into(), place.into());
@@ -42,7 +42,7 @@ fn leases_of_both_families_stay_consistent_while_networks_grow() {
         let mut sim = Sim::new(seed);
         let spec = ClusterSpec { subnet_len: 29, ..ClusterSpec::default() };
         sim.bench = Bench::with_ipv6_nodes(3, spec);
-        sim.bench.mute = true;
+        sim.bench.manual_acks = true;
         for step in 0..120 {
             match step % 20 {
                 0 => sim.create_ipv6_network(),

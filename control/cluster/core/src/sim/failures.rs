@@ -3,13 +3,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use mesh_history::Dice;
+use mesh_history::SeededRng;
 use mesh_types::{NodeId, ServiceId, TaskId, spec::ServiceMode, task::TaskState};
 
 use super::{Replay, SEEDS, seeds};
 use crate::{
     command::Command,
-    fixtures::{Bench, node_id, service, told},
+    fixtures::{Bench, node_id, service, target_state},
     leader::LeaderMemory,
     model::{Availability, ClusterSpec, NodeState, Task},
 };
@@ -25,27 +25,27 @@ const EACH_CHANGE: usize = 10;
 
 struct Sim {
     bench: Bench,
-    dice: Dice,
+    rng: SeededRng,
     web: ServiceId,
     /// All tasks ever created, by slot or node.
-    made: BTreeMap<(Option<u64>, Option<NodeId>), Vec<TaskId>>,
+    created: BTreeMap<(Option<u64>, Option<NodeId>), Vec<TaskId>>,
 }
 
 impl Sim {
-    fn new(mut dice: Dice) -> Self {
-        let mut bench = Bench::with_nodes(1 + dice.below(3) as u8);
+    fn new(mut rng: SeededRng) -> Self {
+        let mut bench = Bench::with_nodes(1 + rng.below(3) as u8);
         let cluster = bench.store.cluster.clone().unwrap();
-        let task_history = dice.below(3) as u32;
+        let task_history = rng.below(3) as u32;
         let spec = Box::new(ClusterSpec { task_history, ..cluster.spec });
         bench.apply(Command::UpdateCluster { version: cluster.meta.version, spec }).unwrap();
-        let mut spec = service("web", 1 + dice.below(2), &[]);
-        if dice.chance(30) {
+        let mut spec = service("web", 1 + rng.below(2), &[]);
+        if rng.chance(30) {
             spec.mode = ServiceMode::Global;
         }
-        let delay_ms = dice.pick(&[0, 100, 1_000, 5_000, 600_000]).unwrap();
+        let delay_ms = rng.pick(&[0, 100, 1_000, 5_000, 600_000]).unwrap();
         spec.task.restart.delay = Duration::from_millis(delay_ms);
         let web = bench.create_service(1, spec);
-        Self { bench, dice, web, made: BTreeMap::new() }
+        Self { bench, rng, web, created: BTreeMap::new() }
     }
 
     /// Lets the leader settle, and then advances time: to the next wake-up if `idle`, otherwise
@@ -54,14 +54,14 @@ impl Sim {
         let wake_ms = self.bench.settle();
         for task in self.bench.store.tasks.values() {
             let place = (task.slot, task.node.filter(|_| task.slot.is_none()));
-            let made = self.made.entry(place).or_default();
-            if !made.contains(&task.id) {
-                made.push(task.id);
+            let created = self.created.entry(place).or_default();
+            if !created.contains(&task.id) {
+                created.push(task.id);
             }
         }
-        let soon_ms = self.bench.now_ms + 1 + self.dice.below(100);
+        let soon_ms = self.bench.now_ms + 1 + self.rng.below(100);
         self.bench.now_ms = wake_ms.filter(|_| idle).unwrap_or(soon_ms).max(soon_ms);
-        if self.dice.chance(10) {
+        if self.rng.chance(10) {
             self.bench.memory = LeaderMemory::default();
         }
     }
@@ -75,12 +75,11 @@ impl Sim {
             if self.bench.is_daemon_silent(task) {
                 continue;
             }
-            let failure =
-                if self.dice.chance(50) { TaskState::Failed } else { TaskState::Rejected };
-            let next = match (told(task), task.status.state) {
-                (told, _) if told > TaskState::Running => told,
+            let failure = if self.rng.chance(50) { TaskState::Failed } else { TaskState::Rejected };
+            let next = match (target_state(task), task.status.state) {
+                (target, _) if target > TaskState::Running => target,
                 (_, TaskState::Running) => TaskState::Complete,
-                (told, state) if runs && told > state => told,
+                (target, state) if runs && target > state => target,
                 (_, _) if runs => continue,
                 _ => failure,
             };
@@ -92,8 +91,8 @@ impl Sim {
 
     /// Makes a random change to the service or to a node.
     fn change(&mut self) {
-        let number = 1 + self.dice.below(self.bench.store.nodes.len() as u64) as u8;
-        match self.dice.below(3) {
+        let number = 1 + self.rng.below(self.bench.store.nodes.len() as u64) as u8;
+        match self.rng.below(3) {
             0 => {
                 self.bench.update_service(self.web, |spec| spec.task.force_update += 1).unwrap();
             }
@@ -121,24 +120,24 @@ impl Sim {
 fn whatever_fails_each_place_has_a_bounded_number_of_tasks() {
     for seed in seeds(SEEDS / 5) {
         let _replay = Replay(seed);
-        let mut sim = Sim::new(Dice::new(seed));
+        let mut sim = Sim::new(SeededRng::new(seed));
         // All tasks fail before they run, or all exit after starting, or both happen.
-        let runs = sim.dice.pick(&[0, 50, 100]).unwrap();
-        let (seconds, usual) = if runs == 0 { NEVER_RUN } else { ENDED };
+        let runs = sim.rng.pick(&[0, 50, 100]).unwrap();
+        let (seconds, base_limit) = if runs == 0 { NEVER_RUN } else { ENDED };
         let end_ms = sim.bench.now_ms + seconds * 1000;
         let mut changes = 0;
         while sim.bench.now_ms < end_ms {
-            if changes < 3 && sim.dice.chance(1) {
+            if changes < 3 && sim.rng.chance(1) {
                 sim.change();
                 changes += 1;
             }
-            let runs = sim.dice.chance(runs);
+            let runs = sim.rng.chance(runs);
             let busy = sim.nodes(runs);
             sim.lead(!busy);
         }
-        let most = usual + changes * EACH_CHANGE;
-        for (place, made) in &sim.made {
-            assert!(made.len() <= most, "{} tasks of {place:?}, at most {most}", made.len());
+        let max = base_limit + changes * EACH_CHANGE;
+        for (place, created) in &sim.created {
+            assert!(created.len() <= max, "{} tasks of {place:?}, at most {max}", created.len());
         }
     }
 }

@@ -44,20 +44,20 @@ fn jobs_keep_their_limit_repeat_nothing_and_end() {
     for seed in seeds(SEEDS / 2) {
         let _replay = Replay(seed);
         let (mut sim, mut ledger) = (Sim::new(seed), Ledger::default());
-        let (global, max_concurrent) = (sim.dice.chance(30), 1 + sim.dice.below(3));
+        let (global, max_concurrent) = (sim.rng.chance(30), 1 + sim.rng.below(3));
         let mode = |completions| match global {
             true => ServiceMode::GlobalJob,
             false => ServiceMode::ReplicatedJob { max_concurrent, completions },
         };
-        let (mut spec, attempts) = (service("job", 0, &[]), sim.dice.below(3));
+        let (mut spec, attempts) = (service("job", 0, &[]), sim.rng.below(3));
         (spec.mode, spec.task.restart.max_attempts) = (mode(5), Some(attempts));
         let id = sim.bench.create_service(1, spec);
         for _ in 0..150 {
             sim.acknowledge();
-            sim.bench.now_ms += sim.dice.below(2_000);
-            match sim.dice.below(40) {
+            sim.bench.now_ms += sim.rng.below(2_000);
+            match sim.rng.below(40) {
                 0 => {
-                    let mode = mode(sim.dice.below(7));
+                    let mode = mode(sim.rng.below(7));
                     sim.bench.update_service(id, |spec| spec.mode = mode).unwrap();
                 }
                 1..=5 => sim.change_nodes(),

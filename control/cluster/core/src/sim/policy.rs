@@ -30,19 +30,19 @@ const LABELS: [(&str, &[&str]); 5] = [
 impl Sim {
     fn relabel(&mut self) {
         let services = self.services();
-        let Some(id) = self.dice.pick(&services) else { return };
+        let Some(id) = self.rng.pick(&services) else { return };
         let labels = LABELS.into_iter().filter_map(|(key, values)| {
-            let value = self.dice.pick(values)?;
-            self.dice.chance(50).then(|| (key.to_owned(), value.to_owned()))
+            let value = self.rng.pick(values)?;
+            self.rng.chance(50).then(|| (key.to_owned(), value.to_owned()))
         });
         let labels = labels.collect();
         let _ = self.bench.update_service(id, |spec| spec.labels = labels);
     }
 
     fn attach_or_detach(&mut self) {
-        let id = TaskId::from_bits(1 + u128::from(self.dice.below(2)));
-        let service = self.dice.pick(&[None, Some("svc0"), Some("a_svc0")]).flatten();
-        let command = match self.dice.chance(70) {
+        let id = TaskId::from_bits(1 + u128::from(self.rng.below(2)));
+        let service = self.rng.pick(&[None, Some("svc0"), Some("a_svc0")]).flatten();
+        let command = match self.rng.chance(70) {
             true => attach(id, &[("vault", service)]),
             false => Command::Detach { node: node_id(1), id },
         };
@@ -52,8 +52,8 @@ impl Sim {
     /// Returns the number of records.
     fn check_policies(&mut self) -> usize {
         let store = &self.bench.store;
-        self.follow.step(store, &mut self.dice);
-        let sent = snapshot(&self.follow.logs[0], &[Scope::Cluster].into()).policies;
+        self.followers.step(store, &mut self.rng);
+        let sent = snapshot(&self.followers.logs[0], &[Scope::Cluster].into()).policies;
         let services = store.services.keys().copied().map(Identity::of_service);
         let attached = store.attachments.keys().map(|id| Identity::of_task(NO_SERVICE, *id));
         for identity in services.chain(attached).chain(sent.keys().copied()) {
@@ -79,7 +79,7 @@ fn policy_records_follow_every_change() {
         let _replay = Replay(seed);
         let mut sim = Sim::new(seed);
         sim.bench = Bench::with_current_nodes(3);
-        sim.bench.mute = true;
+        sim.bench.manual_acks = true;
         // New nodes of the simulation are of release 1, which policy excludes.
         sim.next_node = u8::MAX;
         sim.bench.create_network(1, denying("vault"));

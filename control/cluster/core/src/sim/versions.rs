@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use mesh_history::Dice;
+use mesh_history::SeededRng;
 use mesh_types::{
     NodeNumber, Revision,
     spec::{ConstraintKey, Labels, Platform, ServiceSpec},
@@ -22,15 +22,15 @@ use crate::{
 /// An entry as release 1 reads it, without the unknown fields. `None` if it has an unknown command
 /// or value.
 fn as_first_release(mut command: Command) -> Option<Command> {
-    let drop_new = |said: &mut NodeDescription| {
-        said.level = Level::default();
-        said.runtimes.clear();
-        said.engine_labels.clear();
-        said.held_ports.clear();
-        said.unsealed = None;
-        said.advice.clear();
-        said.ipvs_netns = None;
-        said.warnings.clear();
+    let drop_new = |description: &mut NodeDescription| {
+        description.level = Level::default();
+        description.runtimes.clear();
+        description.engine_labels.clear();
+        description.held_ports.clear();
+        description.unsealed = None;
+        description.advice.clear();
+        description.ipvs_netns = None;
+        description.warnings.clear();
     };
     let knows = |spec: &ServiceSpec| {
         let mut keys = spec.task.constraints.iter().map(|constraint| &constraint.key);
@@ -55,7 +55,7 @@ struct Manager {
 }
 
 struct Sim {
-    dice: Dice,
+    rng: SeededRng,
     log: Vec<Command>,
     /// The store after each entry, as this version computes it.
     truth: Vec<Store>,
@@ -63,7 +63,7 @@ struct Sim {
     managers: BTreeMap<u8, Manager>,
     leader: u8,
     /// The levels that the members reported to the leader.
-    told: BTreeMap<u8, Level>,
+    reported: BTreeMap<u8, Level>,
     objects: u128,
 }
 
@@ -76,12 +76,12 @@ impl Sim {
     fn new(seed: u64) -> Self {
         let first = Manager { version: Level::FIRST, store: Store::default() };
         let mut sim = Self {
-            dice: Dice::new(seed),
+            rng: SeededRng::new(seed),
             log: Vec::new(),
             truth: vec![Store::default()],
             managers: BTreeMap::from([(1, first)]),
             leader: 1,
-            told: BTreeMap::new(),
+            reported: BTreeMap::new(),
             objects: 0,
         };
         sim.append(Command::Init(Box::new(init())));
@@ -122,16 +122,16 @@ impl Sim {
 
     fn any(&mut self) -> u8 {
         let all: Vec<u8> = self.managers.keys().copied().collect();
-        self.dice.pick(&all).unwrap()
+        self.rng.pick(&all).unwrap()
     }
 
     fn any_version(&mut self) -> Level {
-        Level::from(1 + self.dice.below(Level::OWN.get().into()) as u8)
+        Level::from(1 + self.rng.below(Level::OWN.get().into()) as u8)
     }
 
     fn lead(&mut self, number: u8) {
         self.leader = number;
-        self.told.clear();
+        self.reported.clear();
         self.catch_up(number, usize::MAX);
     }
 
@@ -145,13 +145,13 @@ impl Sim {
 
     fn step(&mut self) {
         let (number, version) = (self.any(), self.any_version());
-        match self.dice.below(10) {
+        match self.rng.below(10) {
             0 | 1 => {
                 self.objects += 1;
                 let mut spec = service(&format!("s{}", self.objects), 1, &[]);
-                let constraint = self.dice.pick(&["node.role==worker", "engine.labels.disk==ssd"]);
+                let constraint = self.rng.pick(&["node.role==worker", "engine.labels.disk==ssd"]);
                 spec.task.constraints.extend(constraint.map(|text| text.parse().unwrap()));
-                if self.dice.chance(20) {
+                if self.rng.chance(20) {
                     spec.task.platforms.push(Platform::default());
                 }
                 let id = service_id(self.objects);
@@ -162,17 +162,17 @@ impl Sim {
             // than its own, or continues in a log whose level has risen above it.
             3 | 4 if version >= self.truth[self.log.len()].level => {
                 self.managers.get_mut(&number).unwrap().version = version;
-                self.told.remove(&number);
+                self.reported.remove(&number);
             }
             5 => self.join(version),
             6 => self.lead(number),
             7 => {
                 let version = self.managers[&number].version;
-                self.told.insert(number, version);
+                self.reported.insert(number, version);
             }
             8 => self.decide(),
             _ => {
-                let entries = self.dice.below(5) as usize;
+                let entries = self.rng.below(5) as usize;
                 self.catch_up(number, entries);
             }
         }
@@ -182,9 +182,10 @@ impl Sim {
     fn decide(&mut self) {
         self.catch_up(self.leader, usize::MAX);
         let Manager { version, store } = &self.managers[&self.leader];
-        let told = |number| self.told.get(number).copied().unwrap_or_default();
+        let reported = |number| self.reported.get(number).copied().unwrap_or_default();
         let members = self.managers.keys();
-        let members = members.map(|n| (NodeNumber::new(u64::from(*n)).unwrap(), told(n))).collect();
+        let members =
+            members.map(|n| (NodeNumber::new(u64::from(*n)).unwrap(), reported(n))).collect();
         if let Some(level) = next(store, &members).filter(|_| *version > Level::FIRST) {
             self.append(Command::RaiseLevel(level));
         }
@@ -213,7 +214,7 @@ impl Sim {
         self.lead(1);
         for number in &all {
             self.managers.get_mut(number).unwrap().version = Level::OWN;
-            self.told.insert(*number, Level::OWN);
+            self.reported.insert(*number, Level::OWN);
         }
         self.decide();
         for number in &all {

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use mesh_types::{NetworkId, NodeId, nat::Nat};
 
-use super::{At, Store, every_node::UPGRADE, nodes::not_found};
+use super::{ApplyContext, Store, every_node::UPGRADE, nodes::not_found};
 use crate::{
     command::{NewNode, Outcome, Rejection},
     level::Level,
@@ -22,15 +22,15 @@ impl Node {
 impl Store {
     /// Checks the addresses of a node that joins, and that all nodes can work with it.
     pub(super) fn check_new_addresses(&self, new: &NewNode) -> Result<(), Rejection> {
-        let about = &new.description;
-        match about.nat {
+        let description = &new.description;
+        match description.nat {
             Some(nat) => self.check_nat(new.id, nat)?,
-            None => self.check_release(about)?,
+            None => self.check_release(description)?,
         }
-        if !about.is_outbound_only() {
+        if !description.is_outbound_only() {
             self.check_free(new.id, new.address.ip(), new.vtep)?;
         } else if new.spec.role == Role::Manager {
-            return Err(no_manager(&about.hostname));
+            return Err(outbound_only_manager_error(&description.hostname));
         }
         self.check_family(new.id, new.vtep)
     }
@@ -51,10 +51,10 @@ impl Store {
         nat: Nat,
         level: Level,
     ) -> Result<(), Rejection> {
-        let Some(upgrade) = self.upgrade_for(Level::has_nat, level, Some(id)) else {
+        let Some(upgrade) = self.required_upgrade(Level::has_nat, level, Some(id)) else {
             return Ok(());
         };
-        let (what, otherwise) = match nat.outbound_only {
+        let (subject, hint) = match nat.outbound_only {
             true => (
                 "this node accepts no connections, and an outbound-only node",
                 " If it should accept them, let firewalls pass TCP port 7946 to it.",
@@ -62,7 +62,7 @@ impl Store {
             false => ("this node is behind 1:1 NAT, which", ""),
         };
         Err(Rejection::Precondition(format!(
-            "{what} needs this version on all nodes: {upgrade}.{otherwise} {UPGRADE}"
+            "{subject} needs this version on all nodes: {upgrade}.{hint} {UPGRADE}"
         )))
     }
 
@@ -83,7 +83,7 @@ impl Store {
         Err(Rejection::Precondition(format!(
             "address {taken} is that of node {} ({}), which is up: give this machine another \
              address, or name another with --advertise-addr and --data-path-addr. If that node is \
-             this machine as it was before, wait until it is down, or remove it",
+             an earlier membership of this machine, wait until it is down, or remove it",
             other.name(),
             other.id
         )))
@@ -104,7 +104,7 @@ impl Store {
 
     pub(super) fn move_node(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: NodeId,
         address: SocketAddr,
         vtep: IpAddr,
@@ -112,7 +112,7 @@ impl Store {
         let node = self.nodes.get(&id).ok_or_else(|| not_found(id))?;
         if node.spec.role == Role::Manager {
             return Err(Rejection::Precondition(format!(
-                "node {} is a manager, and keeps the address {} for the others to find it",
+                "node {} is a manager, so its address {} cannot change: other nodes rely on it",
                 node.name(),
                 node.address
             )));
@@ -130,7 +130,7 @@ impl Store {
 
     /// The first of these networks that a node cannot take part in. Clear tunnels accept only known
     /// source addresses and ports, so they do not pass the router of an outbound-only node.
-    pub(crate) fn out_of_reach(
+    pub(crate) fn unreachable_network(
         &self,
         node: &Node,
         networks: impl Iterator<Item = NetworkId>,
@@ -141,28 +141,30 @@ impl Store {
         networks.filter_map(|id| self.networks.get(&id)).find(|network| !network.spec.encrypted)
     }
 
-    /// Another node that has, or whose machine has, an address of this node or of its machine.
-    /// Nodes that have left do not count.
+    /// Another node that shares an address with this node, and that address. Either both nodes are
+    /// stored with the address, or one has reported that its machine has the other's address. Nodes
+    /// that have left do not count.
     #[must_use]
-    pub fn rival(&self, node: &Node) -> Option<(&Node, IpAddr)> {
-        let has = |owner: &Node, ip: IpAddr| owner.own_addresses().any(|own| own == ip);
+    pub fn conflicting_node(&self, node: &Node) -> Option<(&Node, IpAddr)> {
+        let owns = |owner: &Node, ip: IpAddr| owner.own_addresses().any(|own| own == ip);
         let shared = |other: &Node| {
-            let mut ours = node.own_addresses().chain(node.description.conflict);
-            let theirs = other.description.conflict.filter(|ip| has(node, *ip));
-            ours.find(|ip| has(other, *ip)).or(theirs)
+            let mut own_addresses = node.own_addresses().chain(node.description.conflict);
+            let reported = other.description.conflict.filter(|ip| owns(node, *ip));
+            own_addresses.find(|ip| owns(other, *ip)).or(reported)
         };
         let others = self.nodes.values().filter(|other| other.id != node.id);
         let others = others.filter(|other| !(node.status.has_left() || other.status.has_left()));
         let mut others = others.filter_map(|other| Some((other, shared(other)?))).peekable();
-        // A machine that joined several times has left several silent nodes behind.
+        // Prefer a live node: a machine that joined several times has left several silent nodes
+        // behind.
         let first = others.peek().copied();
         others.find(|(other, _)| !other.is_daemon_silent()).or(first)
     }
 
-    /// Like [`Self::rival`], but only if both machines are known to run: their daemons send
-    /// heartbeats, or one of them has reported the conflict.
-    pub(crate) fn running_rival(&self, node: &Node) -> Option<(&Node, IpAddr)> {
-        self.rival(node).filter(|(other, address)| {
+    /// Like [`Self::conflicting_node`], but only if both machines are known to run: their daemons
+    /// send heartbeats, or one of them has reported the conflict.
+    pub(crate) fn running_conflict(&self, node: &Node) -> Option<(&Node, IpAddr)> {
+        self.conflicting_node(node).filter(|(other, address)| {
             let pair = [node, *other];
             pair.iter().any(|it| it.description.conflict == Some(*address))
                 || !pair.iter().any(|it| it.is_daemon_silent())
@@ -171,7 +173,7 @@ impl Store {
 }
 
 /// The rejection for making an outbound-only node a manager.
-pub(super) fn no_manager(name: &str) -> Rejection {
+pub(super) fn outbound_only_manager_error(name: &str) -> Rejection {
     Rejection::Precondition(format!(
         "node {name} is outbound-only and cannot be a manager, which all nodes must be able to \
          call. If it can accept connections, open its ports, then make it leave and join again. \

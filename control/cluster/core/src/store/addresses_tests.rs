@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// A worker behind NAT at 192.0.2.`public`. All have the same private address.
-fn behind(number: u8, public: u8, outbound_only: bool) -> NewNode {
+fn behind_nat(number: u8, public: u8, outbound_only: bool) -> NewNode {
     let (mut new, private) = (new_node(number, Role::Worker), IpAddr::from([192, 168, 1, 5]));
     new.vtep = [192, 0, 2, public].into();
     new.address.set_ip(new.vtep);
@@ -35,32 +35,32 @@ fn add(bench: &mut Bench, new: NewNode) -> Result<Outcome, Rejection> {
 }
 
 /// Node 1 is a manager, and node 2 is outbound-only.
-fn with_a_home() -> Bench {
+fn with_outbound_only_node() -> Bench {
     let mut bench = Bench::with_current_nodes(1);
-    add(&mut bench, behind(2, 2, true)).unwrap();
+    add(&mut bench, behind_nat(2, 2, true)).unwrap();
     bench.node_state(2, NodeState::Ready);
     bench
 }
 
 #[track_caller]
-fn refused(outcome: Result<Outcome, Rejection>, words: &[&str]) {
-    let why = outcome.unwrap_err().to_string();
-    assert!(words.iter().all(|word| why.contains(word)), "{why}");
+fn assert_refused(outcome: Result<Outcome, Rejection>, fragments: &[&str]) {
+    let message = outcome.unwrap_err().to_string();
+    assert!(fragments.iter().all(|word| message.contains(word)), "{message}");
 }
 
 #[test]
 fn nat_and_old_nodes_exclude_each_other() {
-    for (outbound_only, what) in [(true, "outbound-only"), (false, "1:1 NAT")] {
-        let nat = behind(4, 4, outbound_only);
-        refused(add(&mut Bench::with_nodes(1), nat.clone()), &["behind NAT", "managers"]);
+    for (outbound_only, expected) in [(true, "outbound-only"), (false, "1:1 NAT")] {
+        let nat = behind_nat(4, 4, outbound_only);
+        assert_refused(add(&mut Bench::with_nodes(1), nat.clone()), &["behind NAT", "managers"]);
         let mut bench = Bench::with_current_nodes(3);
         bench.node_level(2, Level::from(2));
         bench.node_level(3, Level::FIRST);
-        refused(add(&mut bench, nat.clone()), &[what, "upgrade meshd on n2, n3"]);
+        assert_refused(add(&mut bench, nat.clone()), &[expected, "upgrade meshd on n2, n3"]);
         bench.node_level(2, Level::OWN);
         bench.set_node_status(3, NodeStatus::left());
         add(&mut bench, nat).unwrap();
-        refused(add(&mut bench, new_node(5, Role::Worker)), &["n5 is too old", "(n4)"]);
+        assert_refused(add(&mut bench, new_node(5, Role::Worker)), &["n5 is too old", "(n4)"]);
         bench.set_node_status(4, NodeStatus::left());
         add(&mut bench, new_node(5, Role::Worker)).unwrap();
     }
@@ -68,43 +68,43 @@ fn nat_and_old_nodes_exclude_each_other() {
 
 #[test]
 fn outbound_only_nodes_share_their_routers_address() {
-    let mut bench = with_a_home();
-    add(&mut bench, behind(3, 2, true)).unwrap();
+    let mut bench = with_outbound_only_node();
+    add(&mut bench, behind_nat(3, 2, true)).unwrap();
     // The router forwards its ports to a third machine.
-    add(&mut bench, behind(4, 2, false)).unwrap();
+    add(&mut bench, behind_nat(4, 2, false)).unwrap();
     bench.node_state(4, NodeState::Ready);
-    refused(add(&mut bench, behind(5, 2, false)), &["192.0.2.2 is that of node n4"]);
+    assert_refused(add(&mut bench, behind_nat(5, 2, false)), &["192.0.2.2 is that of node n4"]);
     let vtep = IpAddr::from([192, 0, 2, 1]);
     bench.apply(Command::MoveNode { id: node_id(3), address: (vtep, 2377).into(), vtep }).unwrap();
     let mut log = RecordLog::default();
     log.update(&bench.store);
     let all = log.delta(Revision::MIN, &BTreeSet::new(), &[Scope::Cluster].into()).upserts;
     assert_eq!(all.iter().filter(|record| matches!(record, Record::Node(_))).count(), 4);
-    assert!(bench.store.nodes.values().all(|node| bench.store.rival(node).is_none()));
+    assert!(bench.store.nodes.values().all(|node| bench.store.conflicting_node(node).is_none()));
 }
 
 #[test]
-fn an_outbound_only_node_is_no_manager() {
-    let mut bench = with_a_home();
+fn an_outbound_only_node_cannot_be_a_manager() {
+    let mut bench = with_outbound_only_node();
     let manager = NodeSpec { role: Role::Manager, ..NodeSpec::default() };
-    let new = NewNode { spec: manager.clone(), ..behind(3, 3, true) };
-    refused(add(&mut bench, new), &["n3 is outbound-only"]);
-    add(&mut bench, behind(3, 3, false)).unwrap();
+    let new = NewNode { spec: manager.clone(), ..behind_nat(3, 3, true) };
+    assert_refused(add(&mut bench, new), &["n3 is outbound-only"]);
+    add(&mut bench, behind_nat(3, 3, false)).unwrap();
     let mut promote = |number| {
         let (id, spec) = (node_id(number), manager.clone());
         let version = bench.store.nodes[&id].meta.version;
         bench.apply(Command::UpdateNode { id, version, spec })
     };
-    refused(promote(2), &["n2 is outbound-only"]);
+    assert_refused(promote(2), &["n2 is outbound-only"]);
     promote(3).unwrap();
 }
 
 #[test]
 fn tasks_of_clear_networks_avoid_an_outbound_only_node() {
-    let mut bench = with_a_home();
+    let mut bench = with_outbound_only_node();
     let clear = bench.create_network(1, network("clear", None));
     let safe = bench.create_network(2, NetworkSpec { encrypted: true, ..network("safe", None) });
-    let at_home = |bench: &Bench, service| {
+    let on_outbound_only = |bench: &Bench, service| {
         bench.live(service).iter().filter(|task| task.node == Some(node_id(2))).count()
     };
     let mut published = service("published", 2, &[safe]);
@@ -115,7 +115,7 @@ fn tasks_of_clear_networks_avoid_an_outbound_only_node() {
     {
         let id = bench.create_service(number, spec);
         bench.run();
-        assert_eq!((bench.running(id), at_home(&bench, id)), (2, 0));
+        assert_eq!((bench.running(id), on_outbound_only(&bench, id)), (2, 0));
         let lacks = why(&bench.store, &bench.store.services[&id]).remove(1).lacks;
         assert_eq!(lacks, [format!("it is outbound-only, and network {name} is not encrypted")]);
     }
@@ -129,13 +129,13 @@ fn tasks_of_clear_networks_avoid_an_outbound_only_node() {
     let global = ServiceSpec { mode: ServiceMode::Global, ..service("global", 0, &[safe]) };
     let global = bench.create_service(4, global);
     bench.run();
-    assert_eq!((bench.running(global), at_home(&bench, global)), (2, 1));
+    assert_eq!((bench.running(global), on_outbound_only(&bench, global)), (2, 1));
     bench.update_service(global, |spec| spec.networks[0].network = clear).unwrap();
     for _ in 0..3 {
         bench.run();
         bench.now_ms += 60_000;
     }
-    assert_eq!((bench.live(global).len(), at_home(&bench, global)), (1, 0));
+    assert_eq!((bench.live(global).len(), on_outbound_only(&bench, global)), (1, 0));
 }
 
 #[test]
@@ -153,14 +153,14 @@ fn a_node_whose_join_never_finished_is_removed() {
 }
 
 #[test]
-fn two_nodes_with_one_address_are_called_so() {
+fn two_nodes_with_one_address_get_a_conflict_warning() {
     let texts = |bench: &Bench| -> Vec<String> {
         let all = warnings::of_nodes(&bench.store, None);
         all.into_iter().map(|it| format!("{}: {}", it.kind, it.text)).collect()
     };
     let silent = NodeStatus {
         state: NodeState::Down,
-        message: "not heard".into(),
+        message: "no heartbeat".into(),
         silent: Silent::Both,
         ..NodeStatus::default()
     };
@@ -194,7 +194,7 @@ fn two_nodes_with_one_address_are_called_so() {
 fn a_remedy_never_names_the_node_that_joined_in_its_place() {
     let mut bench = Bench::with_current_nodes(3);
     bench.describe(3, |it| it.hostname = "n2".into());
-    let (state, message) = (NodeState::Down, "not heard".to_owned());
+    let (state, message) = (NodeState::Down, "no heartbeat".to_owned());
     let silent = NodeStatus { state, message, silent: Silent::Both, ..NodeStatus::default() };
     for status in [silent, NodeStatus::left()] {
         bench.set_node_status(2, status);
@@ -205,9 +205,9 @@ fn a_remedy_never_names_the_node_that_joined_in_its_place() {
 
 #[test]
 fn a_private_address_is_blamed_instead_of_firewalls() {
-    let mut bench = with_a_home();
+    let mut bench = with_outbound_only_node();
     for number in [3, 4] {
-        let mut new = behind(number, number, false);
+        let mut new = behind_nat(number, number, false);
         new.vtep = [172, 20, 1, number].into();
         new.address.set_ip(new.vtep);
         new.description.nat = None;
@@ -225,7 +225,7 @@ fn a_private_address_is_blamed_instead_of_firewalls() {
     assert!(texts(&bench).iter().all(|it| it.contains("firewalls")), "no manager is behind NAT");
 
     let manager = bench.store.nodes.get_mut(&node_id(1)).unwrap();
-    manager.description.nat = behind(1, 1, false).description.nat;
+    manager.description.nat = behind_nat(1, 1, false).description.nat;
     let join_at = format!("join again at {} ", manager.address);
     let [cause, other] = &texts(&bench)[..] else { panic!("{:?}", texts(&bench)) };
     assert!(cause.starts_with("node n3 and node n2 do not reach"), "{cause}");

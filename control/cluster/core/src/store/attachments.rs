@@ -13,10 +13,11 @@ use mesh_types::{
 };
 
 use super::{
-    At, Family, Store, leases::NO_ENDPOINT, names, services::reserved, subnets, table::PortKey,
+    ApplyContext, Family, Store, leases::NO_ENDPOINT, names, services::reserved, subnets,
+    table::PortKey,
 };
 use crate::{
-    check::sctp_fault,
+    check::sctp_error,
     command::{Outcome, Rejection},
     level::uses_sctp,
     model::{Attachment, AttachmentSpec, Holder, Interface, Network},
@@ -30,7 +31,7 @@ const NAME_MAX: usize = 63;
 impl Store {
     pub(super) fn attach(
         &mut self,
-        at: At,
+        at: ApplyContext,
         node: NodeId,
         id: TaskId,
         spec: &AttachmentSpec,
@@ -45,7 +46,7 @@ impl Store {
         }
         if old.is_none() && self.attachments.on(node).count() >= Attachment::PER_NODE_MAX {
             return Err(Rejection::Exhausted(format!(
-                "node {} has {} attachments, the most that it can have: end some",
+                "node {} has {} attachments, which is the limit: remove some",
                 self.node_name(node),
                 Attachment::PER_NODE_MAX
             )));
@@ -54,7 +55,8 @@ impl Store {
         let new = self.choose_attachment(node, id, spec)?;
         self.check_attached_policy(&new)?;
         let networks = new.leases.iter().filter_map(|lease| lease.kind.network());
-        if let Some(network) = self.nodes.get(&node).and_then(|it| self.out_of_reach(it, networks))
+        if let Some(network) =
+            self.nodes.get(&node).and_then(|it| self.unreachable_network(it, networks))
         {
             return Err(Rejection::Precondition(format!(
                 "node {} is outbound-only, and network {} is not encrypted: use an encrypted one",
@@ -92,7 +94,7 @@ impl Store {
     pub fn attachable(&self, name: &str) -> Result<&Network, Rejection> {
         let create = format!("`meshctl network create --attachable {name}`");
         let network = self.networks.named(name).ok_or_else(|| {
-            Rejection::NotFound(format!("network {name} not found: make it with {create}"))
+            Rejection::NotFound(format!("network {name} not found: create it with {create}"))
         })?;
         if network.spec.ingress {
             return Err(Rejection::Forbidden(format!(
@@ -102,7 +104,7 @@ impl Store {
         }
         if !network.spec.attachable {
             return Err(Rejection::Forbidden(format!(
-                "network {name} is not manually attachable: remove it, and make it anew with \
+                "network {name} is not manually attachable: remove it, and create it again with \
                  {create}"
             )));
         }
@@ -149,20 +151,23 @@ impl Store {
             Ok::<_, Rejection>(id)
         };
         let (mut spec, mut leases, mut services) = (spec.clone(), Vec::new(), BTreeMap::new());
-        let mut leads_out = false;
+        let mut has_egress = false;
         for (index, interface) in (0..).zip(&mut spec.interfaces) {
             let network = self.attachable(&interface.network)?;
-            leads_out |= !network.spec.internal;
-            let asked = asked_addresses(network, interface)?;
-            let held = old.into_iter().flat_map(Attachment::interfaces).find(|(had, lease)| {
-                had.ifname == interface.ifname
-                    && lease.kind.network() == Some(network.id)
-                    && asked.iter().all(|address| lease.addresses().any(|it| it.ip() == *address))
-            });
+            has_egress |= !network.spec.internal;
+            let requested = requested_addresses(network, interface)?;
+            let held =
+                old.into_iter().flat_map(Attachment::interfaces).find(|(existing, lease)| {
+                    existing.ifname == interface.ifname
+                        && lease.kind.network() == Some(network.id)
+                        && requested
+                            .iter()
+                            .all(|address| lease.addresses().any(|it| it.ip() == *address))
+                });
             if let Some(name) = &interface.service {
                 // The interface's service may have been removed since. That must not stop the
                 // namespace from joining other networks.
-                let served = held.filter(|(had, _)| had.service == interface.service);
+                let served = held.filter(|(existing, _)| existing.service == interface.service);
                 let service = match served.and(old).and_then(|o| o.services.get(&interface.ifname))
                 {
                     Some(service) => *service,
@@ -175,7 +180,7 @@ impl Store {
                 Some((_, lease)) => lease.clone(),
                 None => {
                     self.check_ipv6(node, network)?;
-                    self.choose_interface(network, endpoint()?, kind, &asked)?
+                    self.choose_interface(network, endpoint()?, kind, &requested)?
                 }
             };
             interface.address = Some(lease.address.ip());
@@ -192,11 +197,11 @@ impl Store {
             InterfaceKind::IngressGateway { network: ingress.id }
         });
         let held = old.and_then(|old| old.leases.iter().find(|lease| lease.kind == kind));
-        if spec.way_out && leads_out {
+        if spec.way_out && has_egress {
             let gateway = match (held, ingress) {
                 (Some(held), _) => held.clone(),
                 (None, Some(ingress)) => {
-                    self.check_share(ingress)?;
+                    self.check_ingress_share(ingress)?;
                     self.choose_interface(ingress, endpoint()?, kind, &[])?
                 }
                 (None, None) => {
@@ -210,11 +215,12 @@ impl Store {
 
     /// Rejects a network with IPv6 on a node that has none.
     fn check_ipv6(&self, node: NodeId, network: &Network) -> Result<(), Rejection> {
-        let Some(lack) = self.nodes.get(&node).and_then(|node| node.lacks_ipv6_for(network)) else {
+        let Some(reason) = self.nodes.get(&node).and_then(|node| node.lacks_ipv6_for(network))
+        else {
             return Ok(());
         };
         Err(Rejection::Precondition(format!(
-            "node {} cannot attach this container: {lack}. Fix that there, or use a network \
+            "node {} cannot attach this container: {reason}. Fix that there, or use a network \
              without IPv6",
             self.node_name(node)
         )))
@@ -222,7 +228,7 @@ impl Store {
 
     /// Attachments must leave half of an ingress network that cannot grow to tasks, which otherwise
     /// could not be replaced.
-    fn check_share(&self, ingress: &Network) -> Result<(), Rejection> {
+    fn check_ingress_share(&self, ingress: &Network) -> Result<(), Rejection> {
         let hosts = ingress.subnets().filter_map(|subnet| subnets::hosts(subnet.range));
         let half = hosts.map(|(first, last)| last - first + 1).sum::<u128>() / 2;
         let can_grow = || ingress.is_elastic() && self.next_subnet(ingress).is_ok();
@@ -239,23 +245,23 @@ impl Store {
         }
         Err(Rejection::Exhausted(format!(
             "{attached} containers with ports have half the addresses of network {}, and the rest \
-             is for services: end some, or publish their ports by a service",
+             is for services: stop some, or publish their ports through a service",
             ingress.spec.name
         )))
     }
 
     fn service_on(&self, network: &Network, name: &str) -> Result<ServiceId, Rejection> {
-        let on = &network.spec.name;
+        let network_name = &network.spec.name;
         let service = self.services.named(name).ok_or_else(|| {
             Rejection::NotFound(format!(
-                "service {name} not found: make it with `meshctl service create --name {name} \
-                 --network {on} --replicas 0 IMAGE`"
+                "service {name} not found: create it with `meshctl service create --name {name} \
+                 --network {network_name} --replicas 0 IMAGE`"
             ))
         })?;
         if service.spec.networks.iter().all(|joined| joined.network != network.id) {
             return Err(Rejection::Precondition(format!(
-                "service {name} is not on network {on}: use `meshctl service update --network-add \
-                 {on} {name}`"
+                "service {name} is not on network {network_name}: use `meshctl service update \
+                 --network-add {network_name} {name}`"
             )));
         }
         Ok(service.id)
@@ -274,8 +280,8 @@ impl Store {
         }
         if !spec.way_out {
             return Err(Rejection::Invalid(format!(
-                "{} cannot have ports: they arrive by gw0, and a namespace has none if it had a \
-                 default route before",
+                "{} cannot have ports: ports need gw0, which is not added to a namespace that \
+                 already has a default route",
                 spec.name
             )));
         }
@@ -292,7 +298,7 @@ impl Store {
             let other = self.attachments.with_port(key).find(|o| o.node == node && o.id != id);
             let user = (!own.insert(key)).then(|| "another of its own mappings".to_owned());
             let user = user.or_else(|| {
-                let user = reserved(self, key).map(|what| format!("mesh itself for {what}"));
+                let user = reserved(self, key).map(|subject| format!("mesh itself for {subject}"));
                 user.or_else(|| Some(format!("service {}", self.mesh_owner(key, None)?.spec.name)))
                     .or_else(|| Some(format!("task {}", task()?.name())))
                     .or_else(|| Some(format!("container {}", other?.spec.name)))
@@ -320,18 +326,19 @@ impl Store {
         )))
     }
 
-    /// The lease of an interface, with the addresses that were `asked` for, and free addresses of
+    /// The lease of an interface, with the addresses that were `requested`, and free addresses of
     /// the network's other families.
     fn choose_interface(
         &self,
         network: &Network,
         endpoint: EndpointId,
         kind: InterfaceKind,
-        asked: &[IpAddr],
+        requested: &[IpAddr],
     ) -> Result<EndpointLease, Rejection> {
         network.interface(endpoint, kind, |family| {
-            let asked = asked.iter().copied().find(|address| Family::of(*address) == family);
-            self.choose_address(network, family, asked)
+            let requested =
+                requested.iter().copied().find(|address| Family::of(*address) == family);
+            self.choose_address(network, family, requested)
         })
     }
 
@@ -340,12 +347,12 @@ impl Store {
         &self,
         network: &Network,
         family: Family,
-        asked: Option<IpAddr>,
+        requested: Option<IpAddr>,
     ) -> Result<IpAddr, Rejection> {
         let name = &network.spec.name;
-        let Some(address) = asked else {
+        let Some(address) = requested else {
             return self.endpoint_address(network, family).ok_or_else(|| {
-                let full = network.full(family);
+                let full = network.exhausted_message(family);
                 Rejection::Exhausted(format!("{full}; free some, or use a larger subnet"))
             });
         };
@@ -364,47 +371,47 @@ impl Store {
 
 /// The addresses that an interface asks for, at most one of each family. An IPv6 address may be in
 /// either field.
-fn asked_addresses(network: &Network, interface: &Interface) -> Result<Vec<IpAddr>, Rejection> {
+fn requested_addresses(network: &Network, interface: &Interface) -> Result<Vec<IpAddr>, Rejection> {
     let name = &network.spec.name;
-    let mut asked: Vec<IpAddr> =
+    let mut requested: Vec<IpAddr> =
         interface.address.into_iter().chain(interface.address6.map(IpAddr::V6)).collect();
-    asked.dedup();
-    if let [first @ IpAddr::V6(_), second] = asked[..] {
+    requested.dedup();
+    if let [first @ IpAddr::V6(_), second] = requested[..] {
         return Err(Rejection::Invalid(format!(
             "an interface has one IPv6 address on network {name}: give {first} or {second}"
         )));
     }
     let is_host = |address| network.subnets().any(|subnet| subnets::is_host(address, subnet.range));
-    if let Some(address) = asked.iter().find(|address| !is_host(**address)) {
+    if let Some(address) = requested.iter().find(|address| !is_host(**address)) {
         let all: Vec<String> = network.subnets().map(|subnet| subnet.range.to_string()).collect();
         return Err(Rejection::Invalid(format!(
             "{address} is not a host address of network {name}: choose one in {}",
             all.join(" or ")
         )));
     }
-    Ok(asked)
+    Ok(requested)
 }
 
 /// The checks that do not need the store.
 fn check(spec: &AttachmentSpec) -> Result<(), Rejection> {
-    let within = |count: usize, most: usize, what: &str| match count <= most {
+    let check_limit = |count: usize, max: usize, subject: &str| match count <= max {
         true => Ok(()),
-        false => Err(Rejection::Invalid(format!("{count} {what} are too many: at most {most}"))),
+        false => Err(Rejection::Invalid(format!("{count} {subject} are too many: at most {max}"))),
     };
-    within(spec.container.len(), CONTAINER_MAX, "characters of a container's id")?;
-    within(spec.interfaces.len(), Attachment::INTERFACES_MAX, "networks of a namespace")?;
+    check_limit(spec.container.len(), CONTAINER_MAX, "characters of a container's id")?;
+    check_limit(spec.interfaces.len(), Attachment::INTERFACES_MAX, "networks of a namespace")?;
     if spec.interfaces.is_empty() {
         return Err(Rejection::Invalid("an attachment needs a network".into()));
     }
     let (mut ifnames, mut networks) = (BTreeSet::from(["lo", "gw0"]), BTreeSet::new());
     for Interface { ifname, network, aliases, ports, bindings, mac, .. } in &spec.interfaces {
         mac.map(Mac::for_interface).transpose().map_err(Rejection::Invalid)?;
-        within(aliases.len(), Attachment::ALIASES_MAX, "aliases")?;
-        within(ports.len(), Attachment::PORTS_MAX, "ports")?;
-        within(bindings.0.len(), Attachment::PORTS_MAX, "addresses of ports")?;
-        within(ifname.len(), 15, "characters of an interface's name")?;
+        check_limit(aliases.len(), Attachment::ALIASES_MAX, "aliases")?;
+        check_limit(ports.len(), Attachment::PORTS_MAX, "ports")?;
+        check_limit(bindings.0.len(), Attachment::PORTS_MAX, "addresses of ports")?;
+        check_limit(ifname.len(), 15, "characters of an interface's name")?;
         for name in aliases.iter().chain([&spec.name]) {
-            within(name.len(), NAME_MAX, "characters of a name")?;
+            check_limit(name.len(), NAME_MAX, "characters of a name")?;
             // Any node may create attachments. A name with a dot could impersonate `web.app`, or a
             // name outside the cluster.
             if name.contains('.') || names::check(name).is_err() {
@@ -415,8 +422,8 @@ fn check(spec: &AttachmentSpec) -> Result<(), Rejection> {
             }
         }
         if !ifnames.insert(ifname) {
-            let why = format!("the interface name {ifname} is taken: choose another");
-            return Err(Rejection::Exists(why));
+            let message = format!("the interface name {ifname} is taken: choose another");
+            return Err(Rejection::Exists(message));
         }
         if !networks.insert(network.to_ascii_lowercase()) {
             return Err(Rejection::Exists(format!(
@@ -425,10 +432,10 @@ fn check(spec: &AttachmentSpec) -> Result<(), Rejection> {
             )));
         }
         if ports.iter().any(|port| port.published == 0 || port.target == 0) {
-            return Err(Rejection::Invalid("port 0 cannot be mapped: give 1 to 65535".into()));
+            return Err(Rejection::Invalid("port 0 cannot be mapped: use 1 to 65535".into()));
         }
-        if let Some(fault) = ports.iter().find_map(sctp_fault) {
-            return Err(Rejection::Invalid(fault));
+        if let Some(error) = ports.iter().find_map(sctp_error) {
+            return Err(Rejection::Invalid(error));
         }
     }
     Ok(())

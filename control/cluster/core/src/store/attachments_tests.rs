@@ -44,10 +44,10 @@ fn attach(bench: &mut Bench, number: u128, interfaces: Vec<Interface>) -> Vec<En
 }
 
 #[track_caller]
-fn refused(bench: &mut Bench, command: Command, words: &str) {
+fn assert_refused(bench: &mut Bench, command: Command, expected: &str) {
     let before = bench.store.clone();
-    let said = bench.apply(command).unwrap_err().to_string();
-    assert!(said.contains(words), "{said}");
+    let message = bench.apply(command).unwrap_err().to_string();
+    assert!(message.contains(expected), "{message}");
     assert_eq!(Store { revision: before.revision, ..bench.store.clone() }, before);
 }
 
@@ -74,7 +74,11 @@ fn interfaces_keep_their_leases_while_others_come_and_go() {
     assert_eq!(attach(&mut bench, 1, vec![on("db"), on("app")]), both);
     let rest = attach(&mut bench, 1, vec![on("app")]);
     assert_eq!((rest[0].endpoint, &rest[1]), (both[1].endpoint, &both[2]));
-    refused(&mut bench, Command::RemoveNetwork { id: app }, "in use by container box1 on node");
+    assert_refused(
+        &mut bench,
+        Command::RemoveNetwork { id: app },
+        "in use by container box1 on node",
+    );
     for _ in 0..2 {
         bench.apply(Command::Detach { node: node_id(2), id: id(1) }).unwrap();
     }
@@ -86,7 +90,7 @@ fn interfaces_keep_their_leases_while_others_come_and_go() {
 fn attachments_belong_to_one_node_and_are_removed_with_it() {
     let (mut bench, app) = bench();
     attach(&mut bench, 1, vec![on("app")]);
-    refused(&mut bench, command(1, 1, vec![on("db")]), "is not an attachment of node");
+    assert_refused(&mut bench, command(1, 1, vec![on("db")]), "is not an attachment of node");
     bench.apply(Command::Detach { node: node_id(1), id: id(1) }).unwrap();
     assert_eq!(bench.store.attached_to(app).count(), 1);
     bench.apply(Command::RemoveNode { id: node_id(2), force: true }).unwrap();
@@ -98,31 +102,37 @@ fn invalid_attachments_are_rejected_with_the_remedy() {
     let (mut bench, _) = bench();
     bench.create_network(3, network("closed", None));
     bench.create_service(1, service("elsewhere", 0, &[]));
-    let at = |address: &str| Interface { address: address.parse().ok(), ..on("app") };
-    let of = |service: &str| Interface { service: Some(service.into()), ..on("app") };
-    assert_eq!(attach(&mut bench, 1, vec![at("10.9.0.4")])[0].address.to_string(), "10.9.0.4/29");
-    for (interfaces, words) in [
+    let with_address = |address: &str| Interface { address: address.parse().ok(), ..on("app") };
+    let serving = |service: &str| Interface { service: Some(service.into()), ..on("app") };
+    assert_eq!(
+        attach(&mut bench, 1, vec![with_address("10.9.0.4")])[0].address.to_string(),
+        "10.9.0.4/29"
+    );
+    for (interfaces, expected) in [
         (vec![on("nosuch")], "network create --attachable nosuch"),
         (vec![on("closed")], "not manually attachable"),
         (vec![on("ingress")], "carries the published ports"),
-        (vec![on("db"), at("10.9.0.4")], "taken by a task or a container"),
-        (vec![at("10.9.0.1")], "taken by the gateway"),
-        (vec![at("10.9.0.7")], "not a host address"),
-        (vec![at("::a09:3")], "not a host address"),
-        (vec![of("nosuch")], "service nosuch not found"),
-        (vec![of("elsewhere")], "--network-add app elsewhere"),
+        (vec![on("db"), with_address("10.9.0.4")], "taken by a task or a container"),
+        (vec![with_address("10.9.0.1")], "taken by the gateway"),
+        (vec![with_address("10.9.0.7")], "not a host address"),
+        (vec![with_address("::a09:3")], "not a host address"),
+        (vec![serving("nosuch")], "service nosuch not found"),
+        (vec![serving("elsewhere")], "--network-add app elsewhere"),
         (vec![Interface { aliases: vec!["a b".into()], ..on("app") }], "`a b` is not a valid name"),
         (vec![Interface { aliases: vec!["a".into(); 33], ..on("app") }], "at most 32"),
-        (vec![Interface { mac: "01:00:5e:00:00:01".parse().ok(), ..on("app") }], "no MAC of one"),
+        (
+            vec![Interface { mac: "01:00:5e:00:00:01".parse().ok(), ..on("app") }],
+            "not a unicast MAC",
+        ),
         (vec![Interface { ifname: "gw0".into(), ..on("app") }], "gw0 is taken"),
         (vec![on("app"), on("APP")], "one interface on each network"),
         (vec![Interface { aliases: vec!["web.app".into()], ..on("app") }], "without dots"),
         (Vec::new(), "needs a network"),
     ] {
-        refused(&mut bench, command(2, 2, interfaces), words);
+        assert_refused(&mut bench, command(2, 2, interfaces), expected);
     }
     (2..6).for_each(|number| drop(attach(&mut bench, number, vec![on("app")])));
-    refused(&mut bench, command(2, 6, vec![on("app")]), "no free address on network app");
+    assert_refused(&mut bench, command(2, 6, vec![on("app")]), "no free address on network app");
     assert!(matches!(bench.store.takes_attachments("app", None), Err(Rejection::Exhausted(_))));
     assert!(command(2, 6, vec![on("db")]).fit(Level::FIRST).is_err());
 }
@@ -130,24 +140,24 @@ fn invalid_attachments_are_rejected_with_the_remedy() {
 #[test]
 fn a_port_of_a_node_has_one_owner() {
     let (mut bench, _) = bench();
-    let with = |number| vec![Interface { ports: vec![port(number)], ..on("app") }];
-    let leases = attach(&mut bench, 1, with(8080));
+    let with_port = |number| vec![Interface { ports: vec![port(number)], ..on("app") }];
+    let leases = attach(&mut bench, 1, with_port(8080));
     assert!(matches!(leases[1].kind, InterfaceKind::IngressGateway { .. }));
-    assert_eq!(attach(&mut bench, 1, with(8080)), leases);
-    refused(&mut bench, command(2, 2, with(8080)), "in use by container box1");
-    refused(&mut bench, command(2, 2, with(2377)), "in use by mesh itself");
-    bench.apply(command(1, 2, with(8080))).unwrap();
+    assert_eq!(attach(&mut bench, 1, with_port(8080)), leases);
+    assert_refused(&mut bench, command(2, 2, with_port(8080)), "in use by container box1");
+    assert_refused(&mut bench, command(2, 2, with_port(2377)), "in use by mesh itself");
+    bench.apply(command(1, 2, with_port(8080))).unwrap();
     let mut web = service("web", 0, &[]);
     web.ports = vec![port(8080)];
     let create = Command::CreateService { id: service_id(1), spec: Box::new(web.clone()) };
-    refused(&mut bench, create, "in use by container box");
+    assert_refused(&mut bench, create, "in use by container box");
     web.ports = vec![port(81)];
     bench.create_service(1, web);
-    refused(&mut bench, command(2, 3, with(81)), "in use by service web");
+    assert_refused(&mut bench, command(2, 3, with_port(81)), "in use by service web");
 }
 
 #[test]
-fn records_name_it_and_put_it_behind_its_service() {
+fn records_have_the_attachments_names_and_service() {
     let (mut bench, app) = bench();
     let web = bench.create_service(1, service("web", 0, &[app]));
     let serving = Interface { service: Some("web".into()), aliases: vec!["a".into()], ..on("app") };
@@ -180,7 +190,7 @@ fn half_of_the_ingress_network_stays_for_services() {
     bench.create_network(3, wide);
     let mapped = |number: u16| vec![Interface { ports: vec![port(1000 + number)], ..on("wide") }];
     (0..127).for_each(|number| drop(attach(&mut bench, number.into(), mapped(number))));
-    refused(&mut bench, command(2, 127, mapped(127)), "the rest is for services");
+    assert_refused(&mut bench, command(2, 127, mapped(127)), "the rest is for services");
     attach(&mut bench, 0, mapped(0));
     attach(&mut bench, 127, vec![on("wide")]);
 }

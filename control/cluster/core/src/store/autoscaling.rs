@@ -7,7 +7,7 @@ use mesh_types::{
     spec::ServiceMode,
 };
 
-use super::{At, Store};
+use super::{ApplyContext, Store};
 use crate::{
     check,
     level::Level,
@@ -53,9 +53,9 @@ impl Service {
     }
 
     /// The warning for a client whose requested number of replicas was overridden.
-    pub(super) fn overrules(&self, asked: ServiceMode) -> Option<String> {
+    pub(super) fn override_warning(&self, requested: ServiceMode) -> Option<String> {
         let ServiceMode::Replicated { replicas } = self.spec.mode else { return None };
-        (asked != self.spec.mode).then(|| {
+        (requested != self.spec.mode).then(|| {
             format!(
                 "service {} is autoscaled, so its number of replicas is {replicas}: to set \
                  another, change min and max in its label {AUTOSCALE_LABEL}, or remove the label",
@@ -69,7 +69,7 @@ impl Store {
     /// Unlike an update, this leaves the previous spec and the state of a rollout alone.
     pub(super) fn autoscale(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ServiceId,
         version: Revision,
         step: &ScalingStep,

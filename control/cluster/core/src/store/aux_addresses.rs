@@ -20,13 +20,13 @@ pub(super) fn first_leases(
 ) -> Result<BTreeMap<IpAddr, Holder>, Rejection> {
     if spec.aux_addresses.len() > ADDRESSES_MAX {
         return Err(Rejection::Invalid(format!(
-            "too many auxiliary addresses: give at most {ADDRESSES_MAX}, or use --ip-range"
+            "too many auxiliary addresses: list at most {ADDRESSES_MAX}, or use --ip-range"
         )));
     }
     let mut leases: BTreeMap<_, _> = gateways.map(|gateway| (gateway, Holder::Gateway)).collect();
     for (name, &address) in &spec.aux_addresses {
         let subnet = named.iter().copied().find(|subnet| subnet.is_ipv4() == address.is_ipv4());
-        let why = match (subnet, leases.insert(address, Holder::Auxiliary)) {
+        let reason = match (subnet, leases.insert(address, Holder::Auxiliary)) {
             _ if name.len() > NAME_MAX => format!("has a name of more than {NAME_MAX} bytes"),
             (None, _) => "needs a subnet of its IP version: give --subnet too".to_owned(),
             (Some(subnet), _) if !subnets::is_host(address, subnet) => {
@@ -37,7 +37,7 @@ pub(super) fn first_leases(
             (_, None) => continue,
         };
         let name = quoted(name);
-        return Err(Rejection::Invalid(format!("auxiliary address {address} ({name}) {why}")));
+        return Err(Rejection::Invalid(format!("auxiliary address {address} ({name}) {reason}")));
     }
     Ok(leases)
 }
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn invalid_auxiliary_addresses_are_rejected() {
-        for (command, words) in [
+        for (command, expected) in [
             (create(None, &[2]), "--subnet"),
             (create(SUBNET, &[7]), "not a host address"),
             (create(SUBNET, &[9]), "not a host address"),
@@ -81,8 +81,8 @@ mod tests {
             (create(SUBNET, &[2, 2]), "twice"),
             (create(SUBNET, &[2; 1025]), "at most 1024"),
         ] {
-            let said = Bench::with_nodes(1).apply(command).unwrap_err().to_string();
-            assert!(said.contains(words), "{said}");
+            let message = Bench::with_nodes(1).apply(command).unwrap_err().to_string();
+            assert!(message.contains(expected), "{message}");
         }
         assert!(create(SUBNET, &[2]).fit(Level::FIRST).is_err());
     }

@@ -9,7 +9,7 @@ use mesh_types::{
     spec::{PortSpec, ServiceSpec},
 };
 
-use super::{At, Store};
+use super::{ApplyContext, Store};
 use crate::{
     check::disabled_ipv6::sysctl_for_ports,
     command::Rejection,
@@ -79,8 +79,8 @@ impl Store {
 
     /// Refuses bindings while a node would ignore them, and answer everywhere.
     pub(crate) fn check_nodes_bind(&self) -> Result<(), Rejection> {
-        let what = format!("publishing on one address or link (label {BINDINGS_LABEL})");
-        self.check_every_node(Level::has_bindings, &what)
+        let feature = format!("publishing on one address or link (label {BINDINGS_LABEL})");
+        self.check_every_node(Level::has_bindings, &feature)
     }
 
     /// Checks the bindings that a spec adds to those of `old`.
@@ -144,11 +144,11 @@ impl Store {
         let has_ipv6 = |bindings: Bindings| bindings.0.iter().any(is_on_ipv6);
         let services = self.services.values().filter(|it| has_ipv6(it.bindings()));
         let attached = self.attachments.values().filter(|it| has_ipv6(it.spec.bindings()));
-        let remedy = |what: &str, mut names: Vec<&str>| {
+        let remedy = |action: &str, mut names: Vec<&str>| {
             names.sort_unstable();
-            (!names.is_empty()).then(|| format!("{what} {}", listed(&names)))
+            (!names.is_empty()).then(|| format!("{action} {}", listed(&names)))
         };
-        let relabel = format!("take those addresses out of the label {BINDINGS_LABEL} of");
+        let relabel = format!("remove those addresses from the label {BINDINGS_LABEL} of");
         let remedies = [
             remedy(&relabel, services.map(|it| it.spec.name.as_str()).collect()),
             remedy("stop the containers", attached.map(|it| it.spec.name.as_str()).collect()),
@@ -175,7 +175,12 @@ impl Store {
     }
 
     /// Copies a service's bindings to its tasks, before its host ports change to `next`.
-    pub(super) fn hand_down_bindings(&mut self, at: At, id: ServiceId, next: &[PortSpec]) {
+    pub(super) fn copy_bindings_to_tasks(
+        &mut self,
+        at: ApplyContext,
+        id: ServiceId,
+        next: &[PortSpec],
+    ) {
         let Some(service) = self.services.get(&id) else { return };
         let ports = service.spec.task.host_ports.as_slice();
         if ports.is_empty() || ports == next {
@@ -183,10 +188,11 @@ impl Store {
         }
         let bindings = service.bindings();
         let live = self.tasks.of(id).filter(|task| !task.status.state.is_final());
-        let heirs = live.filter(|task| task.spec.host_ports == ports && task.bindings != bindings);
-        let heirs: Vec<TaskId> = heirs.map(|task| task.id).collect();
-        for heir in heirs {
-            if let Some(task) = self.tasks.get_mut(&heir) {
+        let affected =
+            live.filter(|task| task.spec.host_ports == ports && task.bindings != bindings);
+        let affected: Vec<TaskId> = affected.map(|task| task.id).collect();
+        for task_id in affected {
+            if let Some(task) = self.tasks.get_mut(&task_id) {
                 task.bindings.clone_from(&bindings);
                 at.touch(&mut task.meta);
             }

@@ -53,8 +53,8 @@ fn bindings_and_old_nodes_exclude_each_other() {
         bench.apply(Command::RaiseLevel(Level::from(level))).unwrap();
         bench.node_level(1, Level::OWN);
         let web = web(&mut bench);
-        for said in [bind(&mut bench, web, "127.0.0.1"), publish_ipv6(&mut bench, true)] {
-            assert!(said.contains("on all nodes: upgrade meshd on n2"), "{said}");
+        for message in [bind(&mut bench, web, "127.0.0.1"), publish_ipv6(&mut bench, true)] {
+            assert!(message.contains("on all nodes: upgrade meshd on n2"), "{message}");
         }
     }
     let mut bench = Bench::with_current_nodes(1);
@@ -94,8 +94,8 @@ fn an_attachment_keeps_its_address_or_is_refused() {
         bench.node_level(1, Level::OWN);
         attachable(&mut bench);
         for places in ["127.0.0.1:8080", "[::]:8080"] {
-            let said = propose(&mut bench, attachment(places));
-            assert!(said.contains("on all nodes: upgrade meshd on n2"), "{said}");
+            let message = propose(&mut bench, attachment(places));
+            assert!(message.contains("on all nodes: upgrade meshd on n2"), "{message}");
             assert!(attachment(places).fit(Level::from(2)).is_err());
         }
         assert_eq!(propose(&mut bench, attachment("0.0.0.0:8080")), "");
@@ -152,14 +152,14 @@ fn host_ports_follow_the_label_and_stay_bound_until_their_task_ends() {
         assert_eq!(sent(follower.follow(&bench.store)), [""]);
         assert_eq!(bind(&mut bench, id, "127.0.0.1:8080"), "");
         assert_eq!(sent(follower.follow(&bench.store)), ["127.0.0.1:8080"]);
-        let said = match is_removed {
+        let message = match is_removed {
             true => propose(&mut bench, Command::RemoveService { id }),
             false => update(&mut bench, id, |spec| {
                 spec.task.host_ports = vec![port(9090)];
                 spec.labels.insert(BINDINGS_LABEL.into(), "127.0.0.1:9090".into());
             }),
         };
-        assert_eq!(said, "");
+        assert_eq!(message, "");
         assert_eq!(sent(follower.follow(&bench.store)), ["127.0.0.1:8080"]);
         bench.run();
         let expected = Vec::from_iter((!is_removed).then_some("127.0.0.1:9090"));
@@ -181,10 +181,11 @@ fn publish_ipv6_reaches_the_ingress_record_and_guards_ipv6_bindings() {
     assert_eq!(update(&mut bench, web, |spec| spec.labels.clear()), "");
 
     assert_eq!(propose(&mut bench, Command::AddNode(Box::new(new_node(2, Role::Worker)))), "");
-    let said = "node n2: meshd is of an earlier release, so published ports do not answer on IPv6";
-    assert!(bench.warnings().contains(said), "{}", bench.warnings());
+    let message =
+        "node n2: meshd is of an earlier release, so published ports do not answer on IPv6";
+    assert!(bench.warnings().contains(message), "{}", bench.warnings());
     assert_eq!(publish_ipv6(&mut bench, false), "");
-    assert!(!is_sent(&bench) && !bench.warnings().contains(said));
+    assert!(!is_sent(&bench) && !bench.warnings().contains(message));
 }
 
 #[test]
@@ -193,7 +194,9 @@ fn a_node_record_has_ipv6_and_the_labels_of_both_kinds() {
     let labels = |pairs: &[(&str, &str)]| {
         Labels::from_iter(pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())))
     };
-    bench.describe(1, |about| about.engine_labels = labels(&[("zone", "a"), ("disk", "ssd")]));
+    bench.describe(1, |description| {
+        description.engine_labels = labels(&[("zone", "a"), ("disk", "ssd")])
+    });
     let node = bench.store.nodes[&node_id(1)].clone();
     let spec = NodeSpec { labels: labels(&[("zone", "b")]), ..node.spec };
     bench.apply(Command::UpdateNode { id: node.id, version: node.meta.version, spec }).unwrap();

@@ -10,7 +10,7 @@ use mesh_types::{NetworkId, NodeId, Revision, SecretId, ServiceId, TaskId};
 use super::Store;
 
 /// How many changes are remembered. A consumer that is further behind must scan everything.
-const REMEMBERED: usize = 1 << 14;
+const HISTORY_MAX: usize = 1 << 14;
 
 /// Any object of the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +62,7 @@ impl Eq for Changes {}
 impl Store {
     /// Records the objects that the entry at the store's revision wrote. `before` is the previous
     /// revision.
-    pub(super) fn remember_changes(&mut self, before: Revision) {
+    pub(super) fn record_changes(&mut self, before: Revision) {
         let removed_services = self.removed_services.take_touched();
         let Self {
             nodes, networks, services, tasks, payloads, attachments, changes, revision, ..
@@ -76,7 +76,7 @@ impl Store {
             .chain(payloads.take_touched().into_iter().map(ObjectId::Payload))
             .chain(attachments.take_touched().into_iter().map(ObjectId::Attachment));
         changes.all.extend(touched.map(|id| (*revision, id)));
-        let excess = changes.all.len().saturating_sub(REMEMBERED);
+        let excess = changes.all.len().saturating_sub(HISTORY_MAX);
         changes.after = changes.all.drain(..excess).next_back().map(|(at, _)| at).or(changes.after);
     }
 
@@ -137,15 +137,15 @@ mod tests {
         let begin = bench.store.revision;
         let read: Store =
             rmp_serde::from_slice(&rmp_serde::to_vec_named(&bench.store).unwrap()).unwrap();
-        assert_eq!(read.changes(Revision::MIN), None, "it never saw them");
+        assert_eq!(read.changes(Revision::MIN), None, "a snapshot has no history");
         assert_eq!(read.changes(begin), Some(BTreeSet::new()));
-        let huge = u64::try_from(REMEMBERED / 2).unwrap();
+        let huge = u64::try_from(HISTORY_MAX / 2).unwrap();
         bench.create_service(1, service("huge", huge, &[]));
         assert!(bench.store.changes(begin).is_some());
         // Creating and assigning all the tasks overflows the history.
         bench.settle();
         assert_eq!(bench.store.changes(begin), None);
-        assert!(bench.store.changes.all.len() <= REMEMBERED);
+        assert!(bench.store.changes.all.len() <= HISTORY_MAX);
         let last = bench.store.revision;
         bench.create_service(2, service("web", 0, &[]));
         assert_eq!(bench.store.changes(last).map(|changes| changes.len()), Some(1));

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use mesh_types::{EndpointId, NodeNumber, Revision, Vni, spec::NetworkSpec};
 
 use super::{
-    At, Store,
+    ApplyContext, Store,
     nodes::node_of,
     services::{ESP_INNER_PORT, MEMBERSHIP_PORT, esp_port},
 };
@@ -16,7 +16,11 @@ use crate::{
 };
 
 impl Store {
-    pub(super) fn init(&mut self, at: At, init: &InitCluster) -> Result<Outcome, Rejection> {
+    pub(super) fn init(
+        &mut self,
+        at: ApplyContext,
+        init: &InitCluster,
+    ) -> Result<Outcome, Rejection> {
         if self.cluster.is_some() {
             // Docker's clients recognise this wording.
             return Err(Rejection::Precondition(
@@ -31,7 +35,7 @@ impl Store {
         }
         let cluster = Cluster {
             id: init.id,
-            meta: at.made(),
+            meta: at.new_meta(),
             spec: init.spec.clone(),
             ca_cert_pem: init.ca_cert_pem.clone(),
             ca_key_pem: init.ca_key_pem.clone(),
@@ -88,7 +92,7 @@ impl Store {
 
     pub(super) fn update_cluster(
         &mut self,
-        at: At,
+        at: ApplyContext,
         version: Revision,
         spec: &ClusterSpec,
     ) -> Result<Outcome, Rejection> {
@@ -96,9 +100,9 @@ impl Store {
         if cluster.meta.version != version {
             return Err(Rejection::OutOfSequence);
         }
-        let made =
+        let immutable =
             |spec: &ClusterSpec| (spec.address_pools.clone(), spec.subnet_len, spec.data_path_port);
-        if made(&cluster.spec) != made(spec) {
+        if immutable(&cluster.spec) != immutable(spec) {
             return Err(Rejection::Invalid(
                 "address pools and the data path port are chosen when a cluster is created, and \
                  cannot be changed"
@@ -114,8 +118,8 @@ impl Store {
         check_encryption(spec)?;
         self.check_publish_ipv6(spec)?;
         // Nodes learn the setting from the record of the ingress network.
-        let changes = cluster.spec.publish_ipv6 != spec.publish_ipv6;
-        let ingress = self.ingress().filter(|_| changes).map(|network| network.id);
+        let ipv6_changed = cluster.spec.publish_ipv6 != spec.publish_ipv6;
+        let ingress = self.ingress().filter(|_| ipv6_changed).map(|network| network.id);
         if let Some(ingress) = ingress.and_then(|id| self.networks.get_mut(&id)) {
             at.touch(&mut ingress.meta);
         }
@@ -128,7 +132,7 @@ impl Store {
 
     pub(super) fn rotate_token(
         &mut self,
-        at: At,
+        at: ApplyContext,
         role: Role,
         secret: [u8; 16],
     ) -> Result<Outcome, Rejection> {
@@ -170,10 +174,10 @@ fn check_encryption(spec: &ClusterSpec) -> Result<(), Rejection> {
 }
 
 /// Names the part of mesh that already uses a UDP port on this node.
-fn taken(port: u16, node: &NewNode) -> Option<&'static str> {
+fn port_user(port: u16, node: &NewNode) -> Option<&'static str> {
     match port {
         MEMBERSHIP_PORT => Some("membership"),
-        ESP_INNER_PORT => Some("what encrypted packets hold"),
+        ESP_INNER_PORT => Some("the tunnels inside encrypted packets"),
         _ if port == esp_port(&node.description) => Some("encrypted networks (--esp-port)"),
         _ => None,
     }
@@ -187,9 +191,10 @@ fn check_spec(init: &InitCluster) -> Result<(), Rejection> {
             spec.data_path_port
         )));
     }
-    if let Some(who) = taken(spec.data_path_port, &init.first) {
+    if let Some(user) = port_user(spec.data_path_port, &init.first) {
         return Err(Rejection::Invalid(format!(
-            "UDP port {} is that of {who}: give clear networks another one by --data-path-port",
+            "UDP port {} is reserved for {user}: choose another for clear networks with \
+             --data-path-port",
             spec.data_path_port
         )));
     }

@@ -19,9 +19,9 @@ pub(super) const UPGRADE: &str = "See /usr/share/doc/mesh/docs/install.md#upgrad
 
 struct Feature {
     /// Whether a level has the feature.
-    has: fn(Level) -> bool,
+    is_supported: fn(Level) -> bool,
     /// The feature's name in messages, where it follows "a cluster with".
-    what: &'static str,
+    name: &'static str,
     /// The names of the objects that use the feature.
     users: fn(&Store) -> BTreeSet<&str>,
 }
@@ -29,11 +29,15 @@ struct Feature {
 /// A message names only the first feature in use. Policy comes first, because unenforced policy has
 /// no other symptom.
 const FEATURES: [Feature; 5] = [
-    Feature { has: Level::has_policy, what: "network policy", users: Store::policy_users },
-    Feature { has: Level::has_nat, what: "nodes behind NAT", users: behind_nat },
-    Feature { has: Level::grows_networks, what: "networks that have grown", users: grown },
-    Feature { has: Level::has_sctp, what: "SCTP ports", users: with_sctp },
-    Feature { has: Level::has_bindings, what: "ports on chosen addresses", users: with_bindings },
+    Feature { is_supported: Level::has_policy, name: "network policy", users: Store::policy_users },
+    Feature { is_supported: Level::has_nat, name: "nodes behind NAT", users: behind_nat },
+    Feature { is_supported: Level::grows_networks, name: "networks that have grown", users: grown },
+    Feature { is_supported: Level::has_sctp, name: "SCTP ports", users: with_sctp },
+    Feature {
+        is_supported: Level::has_bindings,
+        name: "ports on chosen addresses",
+        users: with_bindings,
+    },
 ];
 
 fn behind_nat(store: &Store) -> BTreeSet<&str> {
@@ -73,24 +77,27 @@ pub(super) fn publishes_sctp(spec: &ServiceSpec) -> bool {
 
 impl Store {
     /// The nodes whose release lacks a feature.
-    pub(crate) fn older_nodes(&self, has: fn(Level) -> bool) -> impl Iterator<Item = &Node> {
+    pub(crate) fn older_nodes(
+        &self,
+        is_supported: fn(Level) -> bool,
+    ) -> impl Iterator<Item = &Node> {
         let present = self.nodes.values().filter(|node| !node.status.has_left());
-        present.filter(move |node| !has(node.description.level))
+        present.filter(move |node| !is_supported(node.description.level))
     }
 
     /// What must be upgraded before a feature can be used, if the managers are at `level`. The node
     /// `except` does not count.
-    pub(super) fn upgrade_for(
+    pub(super) fn required_upgrade(
         &self,
-        has: fn(Level) -> bool,
+        is_supported: fn(Level) -> bool,
         level: Level,
         except: Option<NodeId>,
     ) -> Option<String> {
-        let old = self.older_nodes(has).filter(|node| Some(node.id) != except);
+        let old = self.older_nodes(is_supported).filter(|node| Some(node.id) != except);
         let old: Vec<&str> = old.map(Node::name).collect();
         // A store of the first level does not hold the nodes' levels.
         match old[..] {
-            [] if has(level) => None,
+            [] if is_supported(level) => None,
             [_, ..] if self.level > Level::FIRST => Some(format!(
                 "upgrade meshd on {}, or `node rm` what is gone for good",
                 listed(&old)
@@ -102,12 +109,14 @@ impl Store {
     /// Refuses a feature while a node lacks it. The message names the nodes to upgrade.
     pub(crate) fn check_every_node(
         &self,
-        has: fn(Level) -> bool,
-        what: &str,
+        is_supported: fn(Level) -> bool,
+        feature: &str,
     ) -> Result<(), Rejection> {
-        let Some(upgrade) = self.upgrade_for(has, self.level, None) else { return Ok(()) };
+        let Some(upgrade) = self.required_upgrade(is_supported, self.level, None) else {
+            return Ok(());
+        };
         Err(Rejection::Precondition(format!(
-            "{what} needs this version on all nodes: {upgrade}. {UPGRADE}"
+            "{feature} needs this version on all nodes: {upgrade}. {UPGRADE}"
         )))
     }
 
@@ -117,16 +126,16 @@ impl Store {
     }
 
     /// A feature that the cluster uses and that a node of this level lacks, with its users.
-    pub(crate) fn in_use_beyond(&self, level: Level) -> Option<String> {
-        FEATURES.iter().filter(|feature| !(feature.has)(level)).find_map(|feature| {
+    pub(crate) fn unsupported_feature_in_use(&self, level: Level) -> Option<String> {
+        FEATURES.iter().filter(|feature| !(feature.is_supported)(level)).find_map(|feature| {
             let users = Vec::from_iter((feature.users)(self));
-            (!users.is_empty()).then(|| format!("{} ({})", feature.what, listed(&users)))
+            (!users.is_empty()).then(|| format!("{} ({})", feature.name, listed(&users)))
         })
     }
 
     /// Refuses a joining node whose release lacks a feature that the cluster uses.
     pub(super) fn check_release(&self, joining: &NodeDescription) -> Result<(), Rejection> {
-        let Some(feature) = self.in_use_beyond(joining.level) else { return Ok(()) };
+        let Some(feature) = self.unsupported_feature_in_use(joining.level) else { return Ok(()) };
         Err(Rejection::Precondition(format!(
             "the meshd of {} is too old for a cluster with {feature}: upgrade it, and join again. \
              {UPGRADE}",

@@ -15,9 +15,9 @@ use crate::{
 const SCTP: PortSpec = PortSpec { protocol: Protocol::Sctp, target: 3868, published: 3868 };
 
 #[track_caller]
-fn refused(outcome: Result<Outcome, Rejection>, words: &str) {
-    let said = outcome.unwrap_err().to_string();
-    assert!(said.contains(words), "{said}");
+fn assert_refused(outcome: Result<Outcome, Rejection>, expected: &str) {
+    let message = outcome.unwrap_err().to_string();
+    assert!(message.contains(expected), "{message}");
 }
 
 fn join_old(bench: &mut Bench) -> Result<Outcome, Rejection> {
@@ -42,16 +42,19 @@ fn sctp_and_old_nodes_exclude_each_other() {
         assert!(command.clone().fit(Level::from(2)).is_err());
         let mut bench = Bench::with_current_nodes(2);
         bench.create_network(1, NetworkSpec { attachable: true, ..network("app", None) });
-        refused(bench.apply(attach(PortSpec { published: 1, ..SCTP })), "checksum");
+        assert_refused(bench.apply(attach(PortSpec { published: 1, ..SCTP })), "checksum");
         bench.node_level(2, Level::from(2));
-        let words = "an SCTP port needs this version on all nodes: upgrade meshd on n2";
-        refused(bench.apply(command.clone()), words);
+        let expected = "an SCTP port needs this version on all nodes: upgrade meshd on n2";
+        assert_refused(bench.apply(command.clone()), expected);
         bench.node_level(2, Level::OWN);
         bench.apply(command).unwrap();
-        refused(join_old(&mut bench), "n3 is too old for a cluster with SCTP ports");
+        assert_refused(join_old(&mut bench), "n3 is too old for a cluster with SCTP ports");
         bench.node_level(2, Level::from(2));
-        let said = bench.warnings();
-        assert!(said.starts_with("node n2: meshd is of an earlier release, which is"), "{said}");
+        let message = bench.warnings();
+        assert!(
+            message.starts_with("node n2: meshd is of an earlier release, which is"),
+            "{message}"
+        );
     }
 }
 
@@ -63,9 +66,9 @@ fn old_nodes_wait_for_the_last_sctp_task_and_then_prevent_a_rollback() {
     let id = bench.create_service(1, spec);
     bench.run();
     bench.update_service(id, |spec| spec.task.host_ports.clear()).unwrap();
-    refused(join_old(&mut bench), "SCTP ports (web)");
+    assert_refused(join_old(&mut bench), "SCTP ports (web)");
     bench.run();
     join_old(&mut bench).unwrap();
     let version = bench.version(id);
-    refused(bench.apply(Command::RollBackService { id, version }), "upgrade meshd on n3");
+    assert_refused(bench.apply(Command::RollBackService { id, version }), "upgrade meshd on n3");
 }

@@ -28,11 +28,11 @@ impl Family {
     }
 
     fn address(self, number: u128) -> IpAddr {
-        let like = match self {
+        let unspecified = match self {
             Self::V4 => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             Self::V6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         };
-        subnets::address(like, number)
+        subnets::address(unspecified, number)
     }
 }
 
@@ -56,8 +56,12 @@ impl Network {
     }
 
     fn ip_range(&self, family: Family) -> Option<IpNetwork> {
-        let of_ipv6 = self.spec.ipv6.and_then(|ipv6| ipv6.ip_range).map(IpNetwork::V6);
-        self.spec.ip_range.into_iter().chain(of_ipv6).find(|part| Family::of(part.ip()) == family)
+        let ipv6_range = self.spec.ipv6.and_then(|ipv6| ipv6.ip_range).map(IpNetwork::V6);
+        self.spec
+            .ip_range
+            .into_iter()
+            .chain(ipv6_range)
+            .find(|part| Family::of(part.ip()) == family)
     }
 
     /// The first and last leasable address of each subnet, as numbers and in ascending order.
@@ -109,8 +113,8 @@ impl Network {
     /// has no free address.
     pub(super) fn free_address(&self, family: Family) -> Option<IpAddr> {
         if self.ip_range(family).is_none() {
-            let (all, held) = self.usage_of(family);
-            if held >= all {
+            let (total, held) = self.usage_of(family);
+            if held >= total {
                 return None;
             }
         }
@@ -120,11 +124,11 @@ impl Network {
         let from = cursor.min(ranges.last()?.1);
         let ahead = ranges.iter().filter(|(_, last)| from <= *last);
         let ahead = ahead.map(|(first, last)| (from.max(*first), *last));
-        ahead.chain(ranges.iter().copied()).find_map(|range| self.gap(family, range))
+        ahead.chain(ranges.iter().copied()).find_map(|range| self.first_free(family, range))
     }
 
     /// The first free address in `from..=to`.
-    fn gap(&self, family: Family, (from, to): (u128, u128)) -> Option<IpAddr> {
+    fn first_free(&self, family: Family, (from, to): (u128, u128)) -> Option<IpAddr> {
         let mut next = from;
         for held in self.leased_in(family, (from, to)) {
             if held > next {
@@ -155,9 +159,9 @@ impl Network {
     }
 
     /// The error message for when [`Self::free_address`] finds no address.
-    pub(super) fn full(&self, family: Family) -> String {
-        let ((all, held), from) = (self.usage_of(family), self.leased_from(family));
-        format!("no free address on network {} ({from}): {held} of {all} in use", self.spec.name)
+    pub(super) fn exhausted_message(&self, family: Family) -> String {
+        let ((total, held), from) = (self.usage_of(family), self.leased_from(family));
+        format!("no free address on network {} ({from}): {held} of {total} in use", self.spec.name)
     }
 
     /// The lease of an interface, with the address that `choose` returns for each family.

@@ -23,7 +23,7 @@ fn named(subnet: &str) -> Ipv6Spec {
     Ipv6Spec { subnet: Some(subnet.parse().unwrap()), ..Ipv6Spec::default() }
 }
 
-fn shown(leases: &[EndpointLease]) -> Vec<String> {
+fn addresses_of(leases: &[EndpointLease]) -> Vec<String> {
     let show = |lease: &EndpointLease| {
         lease.addresses().map(|address| address.to_string()).collect::<Vec<_>>().join(" ")
     };
@@ -43,7 +43,7 @@ fn attach(bench: &mut Bench, interfaces: Vec<Interface>) -> Result<Vec<String>, 
     let (id, container, name) = (TaskId::from_bits(7), "c".to_owned(), "box".to_owned());
     let spec = Box::new(AttachmentSpec { container, name, way_out: true, interfaces });
     bench.apply(Command::Attach { node: node_id(2), id, spec })?;
-    Ok(shown(&bench.store.attachments[&id].leases))
+    Ok(addresses_of(&bench.store.attachments[&id].leases))
 }
 
 fn on(network: &str, address: &str, address6: &str) -> Interface {
@@ -65,7 +65,7 @@ fn tasks_and_services_hold_an_address_of_each_family() {
     let web = bench.create_service(1, service("web", 1, &[dual, only]));
     bench.run();
     let leases = bench.live(web)[0].leases.clone();
-    assert_eq!(shown(&leases)[..2], ["10.0.1.3/24 fd00:0:1::3/64", "fd00:0:1:1::3/64"]);
+    assert_eq!(addresses_of(&leases)[..2], ["10.0.1.3/24 fd00:0:1::3/64", "fd00:0:1:1::3/64"]);
     assert_eq!((leases[2].kind, leases[2].address6), (InterfaceKind::LocalGateway, None));
 
     let mut follower = Follower::default();
@@ -96,9 +96,9 @@ fn the_ipv6_subnet_has_its_own_gateway_range_and_reserved_addresses() {
     let web = bench.create_service(1, service("web", 3, &[app]));
     bench.run();
     assert_eq!((bench.running(web), bench.store.networks[&app].usage()), (2, (253, 3)));
-    let said = bench.warnings();
-    assert!(said.contains("no free address on network app (fd01::10/126): 4 of 4"), "{said}");
-    assert!(said.contains("app (fd01::10/126): at least 90 % of its 4 addresses"), "{said}");
+    let message = bench.warnings();
+    assert!(message.contains("no free address on network app (fd01::10/126): 4 of 4"), "{message}");
+    assert!(message.contains("app (fd01::10/126): at least 90 % of its 4 addresses"), "{message}");
     remove(&mut bench, web);
     assert_eq!(held(&bench, app), ["10.0.1.1", "fd01::10", "fd01::fe"]);
     assert_eq!(bench.warnings(), "");
@@ -109,7 +109,7 @@ fn unusable_ipv6_subnets_are_refused() {
     let mut bench = bench();
     bench.create_network(1, with_ipv6("app", named("fd01::/64")));
     let gateway = "fd03::1".parse().ok();
-    for (ipv6, words) in [
+    for (ipv6, expected) in [
         (named("fd01::/48"), "overlaps fd01::/64 of network app"),
         (named("fe80::/64"), "link-local"),
         (named("ff02::/64"), "multicast"),
@@ -122,16 +122,17 @@ fn unusable_ipv6_subnets_are_refused() {
     ] {
         let create = Command::CreateNetwork { id: network_id(2), spec: with_ipv6("db", ipv6) };
         assert!(create.clone().fit(Level::from(2)).is_err());
-        let said = bench.apply(create).unwrap_err().to_string();
-        assert!(said.contains(words), "{said}");
+        let message = bench.apply(create).unwrap_err().to_string();
+        assert!(message.contains(expected), "{message}");
     }
 }
 
 #[test]
 fn only_nodes_with_ipv6_get_its_tasks_and_attachments() {
     let mut bench = bench();
-    bench.describe(1, |about| about.ipv6 = false);
-    bench.describe(2, |about| (about.ipv6, about.level) = (false, Level::from(2)));
+    bench.describe(1, |description| description.ipv6 = false);
+    bench
+        .describe(2, |description| (description.ipv6, description.level) = (false, Level::from(2)));
     let app = bench.create_network(1, with_ipv6("app", Ipv6Spec::default()));
     let web = bench.create_service(1, service("web", 2, &[app]));
     bench.run();
@@ -141,9 +142,9 @@ fn only_nodes_with_ipv6_get_its_tasks_and_attachments() {
     assert_eq!(bench.live(web)[0].status.err, expected);
     let fits = why(&bench.store, &bench.store.services[&web]);
     assert_eq!(Vec::from_iter(fits.iter().map(|fit| fit.lacks.join("|"))), [off, old]);
-    let said = attach(&mut bench, vec![on("app", "", "")]).unwrap_err().to_string();
-    assert!(said.contains(old), "{said}");
-    bench.describe(1, |about| about.ipv6 = true);
+    let message = attach(&mut bench, vec![on("app", "", "")]).unwrap_err().to_string();
+    assert!(message.contains(old), "{message}");
+    bench.describe(1, |description| description.ipv6 = true);
     bench.run();
     assert_eq!(Vec::from_iter(bench.live(web).iter().map(|it| it.node)), [Some(node_id(1)); 2]);
 }
@@ -158,7 +159,7 @@ fn a_routed_network_puts_gw0_on_ingress_with_the_same_address() {
     let web = bench.create_service(1, service("web", 1, &[plain, routed]));
     bench.run();
     let leases = bench.live(web)[0].leases.clone();
-    assert_eq!(shown(&leases)[1..], ["2001:db8::3/64", "10.0.0.2/24 2001:db8::3/128"]);
+    assert_eq!(addresses_of(&leases)[1..], ["2001:db8::3/64", "10.0.0.2/24 2001:db8::3/128"]);
     assert_eq!(held(&bench, ingress), ["10.0.0.1", "10.0.0.2"]);
     let mut follower = Follower::default();
     let record = &follower.follow(&bench.store).endpoints[&(ingress, leases[2].endpoint)];
@@ -187,9 +188,9 @@ fn an_attachment_asks_for_an_ipv6_address_in_either_field() {
         (on("only", "10.0.1.8", ""), "not a host address"),
         (on("only", "fd02::8", "fd02::9"), "one IPv6 address"),
     ] {
-        let got = attach(&mut bench, vec![interface]);
-        let said = got.map_or_else(|refusal| refusal.to_string(), |leases| leases.join("|"));
-        assert!(said.contains(expected), "{said}");
+        let result = attach(&mut bench, vec![interface]);
+        let message = result.map_or_else(|refusal| refusal.to_string(), |leases| leases.join("|"));
+        assert!(message.contains(expected), "{message}");
     }
     bench.apply(Command::Detach { node: node_id(2), id: TaskId::from_bits(7) }).unwrap();
     assert_eq!(held(&bench, dual), ["10.0.1.1", "fd01::1"]);

@@ -6,7 +6,7 @@
 use ipnetwork::IpNetwork;
 use mesh_types::{NetworkId, record::Subnet};
 
-use super::{At, Family, Store, subnets};
+use super::{ApplyContext, Family, Store, subnets};
 use crate::{
     level::Level,
     model::{Holder, Network},
@@ -33,7 +33,7 @@ impl Network {
 
 impl Store {
     /// Gives a network one more subnet, if it is crowded and can grow.
-    pub(super) fn grow(&mut self, at: At, id: NetworkId) {
+    pub(super) fn grow(&mut self, at: ApplyContext, id: NetworkId) {
         let crowded = self.networks.get(&id).filter(|it| it.is_elastic() && it.is_crowded());
         let Some(subnet) = crowded.and_then(|network| self.next_subnet(network).ok()) else {
             return;
@@ -47,7 +47,7 @@ impl Store {
 
     /// Grows every crowded network. Call it after the last old node may have gone, and after
     /// subnets or routes may have been freed.
-    pub(super) fn grow_all(&mut self, at: At) {
+    pub(super) fn grow_all(&mut self, at: ApplyContext) {
         let all: Vec<NetworkId> = self.networks.keys().copied().collect();
         all.into_iter().for_each(|id| self.grow(at, id));
     }
@@ -57,7 +57,7 @@ impl Store {
     /// # Errors
     /// Why the network cannot grow, and the remedy.
     pub(crate) fn next_subnet(&self, network: &Network) -> Result<Subnet, String> {
-        if let Some(upgrade) = self.upgrade_for(Level::grows_networks, self.level, None) {
+        if let Some(upgrade) = self.required_upgrade(Level::grows_networks, self.level, None) {
             return Err(format!("growing needs this version on all nodes: {upgrade}"));
         }
         if network.subnets_of(Family::V4).count() >= SUBNETS_MAX {
@@ -69,13 +69,13 @@ impl Store {
             let (first, _) = subnets::hosts(range)?;
             Some(Subnet { range, gateway: subnets::address(range.ip(), first) })
         };
-        self.room_beside(network).and_then(with_gateway).ok_or_else(|| {
+        self.find_growth_subnet(network).and_then(with_gateway).ok_or_else(|| {
             "the address pools have no free subnet: remove networks that are not needed".to_owned()
         })
     }
 
     /// A free subnet as large as the network's subnets together, or else the largest free subnet.
-    fn room_beside(&self, network: &Network) -> Option<IpNetwork> {
+    fn find_growth_subnet(&self, network: &Network) -> Option<IpNetwork> {
         let spec = &self.cluster.as_ref()?.spec;
         let pools: Vec<IpNetwork> =
             spec.address_pools.iter().copied().filter(IpNetwork::is_ipv4).collect();
@@ -87,8 +87,9 @@ impl Store {
         // grows at that very moment.
         let own = self.nodes.values().flat_map(|node| [node.address.ip(), node.vtep]);
         used.extend(own.map(IpNetwork::from));
-        // No user is present to see a warning, so a network must not grow into a host's link. As a
-        // last resort it grows inside a wide route, such as a VPN's, that covers it already.
+        // Growth is automatic and nobody would see a warning, so a network must not grow into a
+        // host's link. As a last resort it grows inside a wide route, such as a VPN's, that covers
+        // it already.
         [false, true].into_iter().find_map(|last_resort| {
             let is_avoided =
                 |used: &IpNetwork| !(last_resort && subnets::within(network.subnet, *used));

@@ -71,19 +71,19 @@ fn a_full_network_grows_once_the_last_node_is_upgraded() {
     let web = publish(&mut bench, 8);
     bench.run();
     assert_eq!(bench.running(web), 5);
-    let said = bench.warnings();
+    let message = bench.warnings();
     assert!(
-        said.contains("growing needs this version on all nodes: upgrade meshd on n2"),
-        "{said}"
+        message.contains("growing needs this version on all nodes: upgrade meshd on n2"),
+        "{message}"
     );
     bench.node_level(2, Level::OWN);
     bench.run();
     assert_eq!((bench.running(web), bench.warnings()), (8, String::new()));
     let old = Command::AddNode(Box::new(new_node(3, Role::Worker)));
-    let said = bench.apply(old).unwrap_err().to_string();
+    let message = bench.apply(old).unwrap_err().to_string();
     assert!(
-        said.contains("too old for a cluster with networks that have grown (ingress)"),
-        "{said}"
+        message.contains("too old for a cluster with networks that have grown (ingress)"),
+        "{message}"
     );
 }
 
@@ -91,7 +91,7 @@ fn a_full_network_grows_once_the_last_node_is_upgraded() {
 fn a_network_grows_inside_a_wide_route_but_not_into_a_link() {
     let mut bench = small("10.0.0.0/27");
     let routes = ["10.0.0.0/8", "10.0.0.8/29"].map(|route| route.parse::<IpNetwork>().unwrap());
-    bench.describe(2, |about| about.host_routes.extend(routes));
+    bench.describe(2, |description| description.host_routes.extend(routes));
     let web = publish(&mut bench, 20);
     bench.run();
     let expected = ["10.0.0.0/29", "10.0.0.16/29", "10.0.0.24/29"];
@@ -119,8 +119,8 @@ fn a_named_subnet_warns_and_does_not_grow() {
     bench.run();
     assert_eq!(bench.warnings(), "");
     bench.create_service(2, service("api", 0, &[named]));
-    let said = "network named (10.9.0.0/28): at least 90 % of its 13 addresses are in use";
-    assert!(bench.warnings().starts_with(said), "{}", bench.warnings());
+    let message = "network named (10.9.0.0/28): at least 90 % of its 13 addresses are in use";
+    assert!(bench.warnings().starts_with(message), "{}", bench.warnings());
     assert_eq!([named, leased].map(|id| bench.store.networks[&id].more_subnets.len()), [0, 2]);
 }
 

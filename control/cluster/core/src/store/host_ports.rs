@@ -19,7 +19,7 @@ use crate::{
 
 /// The range of automatically chosen host ports. It lies above the routing mesh's range and Linux's
 /// ephemeral ports.
-const CHOSEN: RangeInclusive<u16> = 61_000..=65_535;
+const DYNAMIC_PORTS: RangeInclusive<u16> = 61_000..=65_535;
 
 /// Ports that the scheduler has assigned in this round, which the store does not show yet.
 pub(crate) type Claims = BTreeSet<(NodeId, PortKey)>;
@@ -88,18 +88,19 @@ impl Store {
         let attached = |key| self.attachments.with_port(key).any(|owner| owner.node == node);
         let mut take =
             |key: PortKey| !claimed.contains(&(node, key)) && !attached(key) && taken.insert(key);
-        if !named(&ports).all(&mut take) {
+        if !explicit_ports(&ports).all(&mut take) {
             return None;
         }
         // Each task starts its search at a different port, because a program on the node may hold
         // the previous task's port.
-        let start = (claim.task.id.bits() % CHOSEN.len() as u128) as usize;
+        let start = (claim.task.id.bits() % DYNAMIC_PORTS.len() as u128) as usize;
         for port in ports.iter_mut().filter(|port| port.published == 0) {
             let inherited = (own.iter().flat_map(|task| &task.host_ports))
                 .filter(|old| (old.protocol, old.target) == (port.protocol, port.target))
                 .map(|old| old.published)
-                .filter(|old| CHOSEN.contains(old));
-            let mut candidates = inherited.chain(CHOSEN.skip(start)).chain(CHOSEN.take(start));
+                .filter(|old| DYNAMIC_PORTS.contains(old));
+            let mut candidates =
+                inherited.chain(DYNAMIC_PORTS.skip(start)).chain(DYNAMIC_PORTS.take(start));
             port.published = candidates.find(|number| {
                 let key = (port.protocol, *number);
                 self.mesh_owner(key, None).is_none() && take(key) && reserved(self, key).is_none()
@@ -155,12 +156,14 @@ impl Store {
             return Ok(());
         }
         let old = self.services.get(&id).map_or(&[][..], |old| &old.spec.task.host_ports);
-        let mut own: BTreeSet<PortKey> = named(&spec.ports).collect();
-        for key @ (protocol, port) in named(&spec.task.host_ports) {
+        let mut own: BTreeSet<PortKey> = explicit_ports(&spec.ports).collect();
+        for key @ (protocol, port) in explicit_ports(&spec.task.host_ports) {
             // A port that a newly joined node reserves must not block updates of the service.
-            if let Some(what) = reserved(self, key).filter(|_| named(old).all(|old| old != key)) {
+            if let Some(purpose) =
+                reserved(self, key).filter(|_| explicit_ports(old).all(|old| old != key))
+            {
                 return Err(Rejection::Invalid(format!(
-                    "port '{port}/{protocol}' is used by mesh itself for {what} and cannot be \
+                    "port '{port}/{protocol}' is used by mesh itself for {purpose} and cannot be \
                      published"
                 )));
             }
@@ -184,7 +187,7 @@ impl Store {
 }
 
 /// The ports whose published number the user specified.
-fn named(ports: &[PortSpec]) -> impl Iterator<Item = PortKey> {
+fn explicit_ports(ports: &[PortSpec]) -> impl Iterator<Item = PortKey> {
     ports.iter().filter(|port| port.published != 0).map(PortSpec::key)
 }
 

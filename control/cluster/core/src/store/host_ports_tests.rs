@@ -86,7 +86,10 @@ fn chosen_ports_differ_and_outlast_an_update() {
     let web = bench.create_service(1, publishing("web", 3, 0));
     bench.run();
     let before = held(&bench, web);
-    assert!(before.len() == 3 && before.iter().all(|port| CHOSEN.contains(port)), "{before:?}");
+    assert!(
+        before.len() == 3 && before.iter().all(|port| DYNAMIC_PORTS.contains(port)),
+        "{before:?}"
+    );
     bench.update_service(web, |spec| spec.task.force_update = 1).unwrap();
     bench.run();
     assert!(bench.live(web).iter().all(|task| task.spec.force_update == 1));
@@ -96,7 +99,7 @@ fn chosen_ports_differ_and_outlast_an_update() {
 #[test]
 fn tasks_wait_when_no_port_is_left_to_choose() {
     let mut bench = cluster(1);
-    let ports = CHOSEN.skip(2).map(port).collect();
+    let ports = DYNAMIC_PORTS.skip(2).map(port).collect();
     bench.create_service(1, ServiceSpec { ports, ..service("wide", 0, &[]) });
     let web = bench.create_service(2, publishing("web", 3, 0));
     bench.run();
@@ -110,28 +113,28 @@ fn the_mesh_and_a_host_never_have_the_same_port() {
     bench.create_service(1, publishing("host", 0, 30_000));
     let mesh = bench.create_service(2, on_mesh("mesh", 0));
     assert_eq!(bench.store.services[&mesh].ports, [port(30_001)]);
-    for (spec, words) in [
+    for (spec, expected) in [
         (on_mesh("x", 30_000), "as a host-published port"),
         (publishing("x", 1, 30_001), "as an ingress port"),
         (publishing("x", 1, 2377), "used by mesh itself"),
         (ServiceSpec { ports: vec![port(80)], ..publishing("x", 1, 80) }, "duplicate"),
     ] {
         let create = Command::CreateService { id: service_id(3), spec: Box::new(spec) };
-        let said = bench.apply(create).unwrap_err().to_string();
-        assert!(said.contains(words), "{said}");
+        let message = bench.apply(create).unwrap_err().to_string();
+        assert!(message.contains(expected), "{message}");
     }
 }
 
 #[test]
-fn a_chosen_host_port_is_kept_from_the_mesh_until_its_task_ends() {
+fn the_mesh_cannot_take_a_dynamic_host_port_until_its_task_ends() {
     let mut bench = cluster(1);
     let host = bench.create_service(1, publishing("host", 1, 0));
     bench.run();
     let chosen = bench.live(host)[0].host_ports[0];
     let spec = Box::new(ServiceSpec { ports: vec![chosen], ..service("mesh", 0, &[]) });
     let create = Command::CreateService { id: service_id(2), spec };
-    let said = bench.apply(create.clone()).unwrap_err().to_string();
-    assert!(said.contains("in use by service 'host'"), "{said}");
+    let message = bench.apply(create.clone()).unwrap_err().to_string();
+    assert!(message.contains("in use by service 'host'"), "{message}");
     bench.update_service(host, |spec| spec.task.host_ports.clear()).unwrap();
     bench.run();
     bench.apply(create).unwrap();

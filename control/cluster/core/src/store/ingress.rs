@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn vips_refuse_no_service_and_take_no_room_from_tasks() {
+    fn ingress_vips_block_neither_services_nor_tasks() {
         let mut bench = small_ingress(3);
         for number in 1..=8 {
             bench.apply(publish(number)).unwrap();

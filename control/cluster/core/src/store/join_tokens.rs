@@ -2,7 +2,7 @@
 
 use mesh_types::TokenId;
 
-use super::{At, Store};
+use super::{ApplyContext, Store};
 use crate::{
     command::{NewNode, Outcome, Rejection},
     model::TemporaryToken,
@@ -12,12 +12,12 @@ use crate::{
 /// The maximum number of valid tokens.
 const TOKENS_MAX: usize = 10_000;
 /// How long an expired token is remembered, so that its holder learns why it is refused.
-const REMEMBERED_MS: u64 = 24 * 3600 * 1000;
+const RETENTION_MS: u64 = 24 * 3600 * 1000;
 
 impl Store {
     pub(super) fn create_join_token(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: TokenId,
         token: TemporaryToken,
     ) -> Result<Outcome, Rejection> {
@@ -28,9 +28,9 @@ impl Store {
                  `meshctl swarm join-token --revoke`"
             )));
         }
-        let has_room = self.join_tokens.len() < TOKENS_MAX;
+        let is_below_limit = self.join_tokens.len() < TOKENS_MAX;
         self.join_tokens.retain(|_, it| {
-            is_valid(it) || has_room && at.now_ms < it.expires_ms.saturating_add(REMEMBERED_MS)
+            is_valid(it) || is_below_limit && at.now_ms < it.expires_ms.saturating_add(RETENTION_MS)
         });
         self.join_tokens.entry(id).or_insert(token);
         Ok(Outcome::Done)
@@ -40,7 +40,7 @@ impl Store {
     /// managers cannot exceed the token's uses.
     pub(super) fn redeem_join_token(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: TokenId,
         node: &NewNode,
     ) -> Result<Outcome, Rejection> {
@@ -97,7 +97,7 @@ mod tests {
         assert_eq!(join(&mut bench, id, 2), "");
         bench.now_ms += 1;
         assert!(join(&mut bench, id, 3).contains("expired"));
-        bench.now_ms += REMEMBERED_MS;
+        bench.now_ms += RETENTION_MS;
         let other = create(&mut bench, 2, None);
         assert!(bench.store.join_tokens.keys().eq([&other]));
     }

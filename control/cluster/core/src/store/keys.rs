@@ -4,7 +4,7 @@
 
 use mesh_types::Epoch;
 
-use super::{At, Store};
+use super::{ApplyContext, Store};
 use crate::{
     command::{Command, Outcome, Rejection},
     model::{CaRotation, NextGossipKey, NodeKeys, RootId, UnlockKey},
@@ -17,7 +17,7 @@ const DOWN_NODE_TIMEOUT_MS: u64 = 60 * 60 * 1000;
 impl Store {
     pub(super) fn rotate_ca(
         &mut self,
-        at: At,
+        at: ApplyContext,
         forced: u64,
         rotation: &CaRotation,
     ) -> Result<Outcome, Rejection> {
@@ -34,7 +34,7 @@ impl Store {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn finish_ca_rotation(&mut self, at: At, id: &RootId) -> Outcome {
+    pub(super) fn finish_ca_rotation(&mut self, at: ApplyContext, id: &RootId) -> Outcome {
         // Check again, because a node may have joined since the leader checked.
         if self.ca_rotated(at.now_ms) != Some(id) {
             return Outcome::Done;
@@ -53,7 +53,7 @@ impl Store {
         Outcome::Done
     }
 
-    pub(super) fn set_unlock_key(&mut self, at: At, key: Option<UnlockKey>) -> Outcome {
+    pub(super) fn set_unlock_key(&mut self, at: ApplyContext, key: Option<UnlockKey>) -> Outcome {
         if let Some(cluster) = &mut self.cluster {
             cluster.unlock_key = key;
             at.touch(&mut cluster.meta);
@@ -63,13 +63,14 @@ impl Store {
 
     pub(super) fn rotate_gossip_key(
         &mut self,
-        at: At,
+        at: ApplyContext,
         key: [u8; 32],
     ) -> Result<Outcome, Rejection> {
         let Some(cluster) = &mut self.cluster else { return Ok(Outcome::Done) };
         if cluster.gossip_next.is_some() {
             return Err(Rejection::Precondition(
-                "the gossip key is being rotated already: wait until that is done".into(),
+                "the gossip key is already being rotated: wait until the rotation has finished"
+                    .into(),
             ));
         }
         cluster.gossip_next = Some(NextGossipKey { key, in_use: false });
@@ -77,7 +78,12 @@ impl Store {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn advance_gossip_key(&mut self, at: At, epoch: Epoch, in_use: bool) -> Outcome {
+    pub(super) fn advance_gossip_key(
+        &mut self,
+        at: ApplyContext,
+        epoch: Epoch,
+        in_use: bool,
+    ) -> Outcome {
         if self.gossip_step() != Some((epoch, in_use)) {
             return Outcome::Done;
         }
@@ -107,24 +113,26 @@ impl Store {
             steps.push(Command::AdvanceGossipKey { epoch, in_use });
         }
         let rotation = self.cluster.as_ref().and_then(|cluster| cluster.ca_rotation.as_ref());
-        let away_until =
+        let deadline_ms =
             rotation.map(|rotation| rotation.started_ms.saturating_add(DOWN_NODE_TIMEOUT_MS));
-        (steps, away_until.filter(|until| *until > now_ms))
+        (steps, deadline_ms.filter(|until| *until > now_ms))
     }
 
-    /// Whether `done` holds for all nodes. If `away` is set, nodes that are down are ignored.
-    fn all_have(&self, away: bool, done: impl Fn(&NodeKeys) -> bool) -> bool {
-        self.nodes.values().all(|node| done(&node.description.keys) || (away && node.is_down()))
+    /// Whether `done` holds for all nodes. If `skip_down` is set, nodes that are down are ignored.
+    fn all_have(&self, skip_down: bool, done: impl Fn(&NodeKeys) -> bool) -> bool {
+        self.nodes
+            .values()
+            .all(|node| done(&node.description.keys) || (skip_down && node.is_down()))
     }
 
     /// The new root, if the old root can be dropped.
     fn ca_rotated(&self, now_ms: u64) -> Option<&RootId> {
         let rotation = self.cluster.as_ref()?.ca_rotation.as_ref()?;
-        let away = now_ms >= rotation.started_ms.saturating_add(DOWN_NODE_TIMEOUT_MS);
+        let skip_down = now_ms >= rotation.started_ms.saturating_add(DOWN_NODE_TIMEOUT_MS);
         let done = |keys: &NodeKeys| {
             keys.issuer == Some(rotation.id) && keys.trusts.contains(&rotation.id)
         };
-        self.all_have(away, done).then_some(&rotation.id)
+        self.all_have(skip_down, done).then_some(&rotation.id)
     }
 
     /// The state of the gossip key's rotation, if it can advance: the generation that is being

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_history::Dice;
+use mesh_history::SeededRng;
 use mesh_types::{Epoch, NodeId};
 
 use super::DOWN_NODE_TIMEOUT_MS;
@@ -17,7 +17,7 @@ use crate::{
 
 /// The keys and certificates that a node holds.
 #[derive(Debug, Clone, Default)]
-struct Held {
+struct HeldKeys {
     issuer: RootId,
     /// The root that cross-signed the node's issuer.
     cross: Option<RootId>,
@@ -29,7 +29,7 @@ struct Held {
     lost: bool,
 }
 
-impl Held {
+impl HeldKeys {
     fn keys(&self) -> NodeKeys {
         let gossip = self.gossip.unwrap();
         let next = gossip.next.map(|_| gossip.next_epoch());
@@ -37,7 +37,7 @@ impl Held {
             issuer: Some(self.issuer),
             trusts: self.trusts.clone(),
             opens: std::iter::once(gossip.epoch).chain(next).collect(),
-            seals: Some(gossip.sealing()),
+            seals: Some(gossip.encryption_epoch()),
         }
     }
 
@@ -53,8 +53,8 @@ impl Held {
 
 struct Sim {
     bench: Bench,
-    dice: Dice,
-    nodes: BTreeMap<NodeId, Held>,
+    rng: SeededRng,
+    nodes: BTreeMap<NodeId, HeldKeys>,
     next_node: u8,
     next_root: u8,
     /// Delayed commands of a former leader.
@@ -71,7 +71,7 @@ impl Sim {
         let bench = Bench::with_nodes(3);
         let mut sim = Self {
             bench,
-            dice: Dice::new(seed),
+            rng: SeededRng::new(seed),
             nodes: BTreeMap::new(),
             next_node: 4,
             next_root: 1,
@@ -92,9 +92,9 @@ impl Sim {
     }
 
     /// The keys that a node receives if it joins now.
-    fn joined(&self) -> Held {
+    fn joined(&self) -> HeldKeys {
         let (current, next) = self.roots();
-        Held {
+        HeldKeys {
             issuer: next.unwrap_or(current),
             cross: next.map(|_| current),
             trusts: std::iter::once(current).chain(next).collect(),
@@ -114,7 +114,7 @@ impl Sim {
 
     fn pick(&mut self) -> NodeId {
         let ids: Vec<_> = self.nodes.keys().copied().collect();
-        ids[self.dice.below(ids.len() as u64) as usize]
+        ids[self.rng.below(ids.len() as u64) as usize]
     }
 
     fn apply(&mut self, command: Command) {
@@ -128,9 +128,9 @@ impl Sim {
         // The old root has been dropped. Live nodes must no longer need it, and nodes that were
         // down must rejoin.
         for (id, held) in &mut self.nodes {
-            let there = self.bench.store.nodes.get(id).is_some_and(|node| !node.is_down());
+            let is_up = self.bench.store.nodes.get(id).is_some_and(|node| !node.is_down());
             let ready = held.issuer == after.0 && held.trusts.contains(&after.0);
-            assert!(ready || !there, "{id} was there, and is locked out: {held:?}");
+            assert!(ready || !is_up, "{id} is up, but locked out: {held:?}");
             held.lost |= !ready;
         }
     }
@@ -156,9 +156,9 @@ impl Sim {
             return;
         }
         let fresh = self.joined();
-        let what = self.dice.below(4);
+        let action = self.rng.below(4);
         let held = self.nodes.get_mut(&id).unwrap();
-        match what {
+        match action {
             // The session delivers the trusted roots and the gossip keys.
             0 => {
                 (held.trusts, held.gossip) = (fresh.trusts, fresh.gossip);
@@ -179,12 +179,12 @@ impl Sim {
     }
 
     fn step(&mut self) {
-        self.bench.now_ms += self.dice.below(5) * 1000;
+        self.bench.now_ms += self.rng.below(5) * 1000;
         let id = self.pick();
-        match self.dice.below(40) {
+        match self.rng.below(40) {
             0 => self.begin(),
             1 => {
-                let key = [self.dice.below(255) as u8; 32];
+                let key = [self.rng.below(255) as u8; 32];
                 let _ = self.bench.apply(Command::RotateGossipKey { key });
             }
             2 if self.next_node < 200 => {
@@ -192,11 +192,11 @@ impl Sim {
                 self.next_node += 1;
                 // A node's certificate is signed before the node is in the store.
                 let held = self.joined();
-                if self.dice.chance(50) {
+                if self.rng.chance(50) {
                     self.step();
                 }
                 self.apply(Command::AddNode(Box::new(new_node(n, Role::Worker))));
-                self.nodes.insert(node_id(u128::from(n)), Held { behind: true, ..held });
+                self.nodes.insert(node_id(u128::from(n)), HeldKeys { behind: true, ..held });
             }
             3 if id != node_id(1) && self.up(id) => self.set_state(id, NodeState::Down),
             4 if !self.up(id) && !self.nodes[&id].lost => {
@@ -207,7 +207,7 @@ impl Sim {
                 self.apply(Command::RemoveNode { id, force: true });
                 self.nodes.remove(&id);
             }
-            6 if self.dice.chance(10) => self.bench.now_ms += DOWN_NODE_TIMEOUT_MS,
+            6 if self.rng.chance(10) => self.bench.now_ms += DOWN_NODE_TIMEOUT_MS,
             7 => {
                 let late = std::mem::take(&mut self.late);
                 late.into_iter().for_each(|command| self.apply(command));
@@ -227,13 +227,16 @@ impl Sim {
     }
 
     fn check(&self) {
-        let there = || self.nodes.iter().filter(|(id, held)| self.up(**id) && !held.lost);
-        for (a, one) in there() {
-            for (b, other) in there() {
+        let live = || self.nodes.iter().filter(|(id, held)| self.up(**id) && !held.lost);
+        for (a, one) in live() {
+            for (b, other) in live() {
                 assert!(one.trusts(other), "{a} refuses {b}: {one:?} {other:?}");
                 // A node that is behind first gets the keys from a manager, over TLS.
                 if !one.behind && !other.behind {
-                    assert!(one.opens(other), "{a} cannot hear {b}: {one:?} {other:?}");
+                    assert!(
+                        one.opens(other),
+                        "{a} cannot decrypt gossip from {b}: {one:?} {other:?}"
+                    );
                 }
             }
         }
@@ -279,11 +282,11 @@ fn every_two_nodes_understand_each_other_while_keys_change() {
         sim.end();
         finished += sim.finished;
     }
-    assert!(finished > 100, "only {finished} rotations came to their end");
+    assert!(finished > 100, "only {finished} rotations finished");
 }
 
 #[test]
-fn the_next_root_waits_for_all_and_for_those_that_are_away_an_hour() {
+fn a_root_rotation_waits_an_hour_for_nodes_that_are_down() {
     let mut sim = Sim::new(1);
     sim.begin();
     let new = root(1);
@@ -303,14 +306,14 @@ fn the_next_root_waits_for_all_and_for_those_that_are_away_an_hour() {
     take(&mut sim, 2);
     sim.set_state(node_id(3), NodeState::Down);
     sim.lead();
-    assert!(rotation(&sim), "one that is down for a moment is waited for");
+    assert!(rotation(&sim), "a node that is briefly down is waited for");
     let (_, wake) = sim.bench.store.key_steps(sim.bench.now_ms);
     sim.bench.now_ms = wake.unwrap() - 1;
     sim.lead();
     assert!(rotation(&sim));
     sim.bench.now_ms += 1;
     sim.lead();
-    assert!(!rotation(&sim), "one that is away keeps the old root for ever");
+    assert!(!rotation(&sim), "a node that stays down blocks the rotation");
     let cluster = sim.bench.store.cluster.as_ref().unwrap();
     assert_eq!(cluster.ca_id, Some(new));
     // Repeating a request with the same number does not start another rotation.
@@ -327,7 +330,7 @@ fn the_next_root_waits_for_all_and_for_those_that_are_away_an_hour() {
 }
 
 #[test]
-fn the_key_of_gossip_is_installed_used_and_then_alone() {
+fn a_gossip_key_is_installed_then_used_then_replaces_the_old_key() {
     let mut sim = Sim::new(1);
     sim.bench.apply(Command::RotateGossipKey { key: [7; 32] }).unwrap();
     assert!(sim.bench.apply(Command::RotateGossipKey { key: [8; 32] }).is_err());
@@ -343,8 +346,11 @@ fn the_key_of_gossip_is_installed_used_and_then_alone() {
     };
     // A node that is down is not waited for. It receives the key when it returns.
     sim.set_state(node_id(3), NodeState::Down);
-    assert_eq!(report(&mut sim, 1, &[Epoch::MIN, second], Epoch::MIN).sealing(), Epoch::MIN);
-    assert_eq!(report(&mut sim, 2, &[Epoch::MIN, second], Epoch::MIN).sealing(), second);
+    assert_eq!(
+        report(&mut sim, 1, &[Epoch::MIN, second], Epoch::MIN).encryption_epoch(),
+        Epoch::MIN
+    );
+    assert_eq!(report(&mut sim, 2, &[Epoch::MIN, second], Epoch::MIN).encryption_epoch(), second);
     assert_eq!(report(&mut sim, 1, &[Epoch::MIN, second], second).epoch, Epoch::MIN);
     let keys = report(&mut sim, 2, &[Epoch::MIN, second], second);
     assert_eq!((keys.key, keys.epoch, keys.next), ([7; 32], second, None));

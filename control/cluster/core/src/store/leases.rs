@@ -10,7 +10,7 @@ use mesh_types::{
     task::{EndpointLease, GATEWAY_IFNAME, InterfaceKind},
 };
 
-use super::{At, Store, subnets};
+use super::{ApplyContext, Store, subnets};
 use crate::model::{Holder, Network, Task};
 
 /// The addresses that a lease holds on its own network. The `address6` of a `gw0` belongs to the
@@ -53,7 +53,7 @@ impl Store {
             let id = endpoint.ok_or(NO_ENDPOINT)?;
             endpoint = id.next().filter(|next| *next < EndpointId::MAX);
             let mut lease = network.interface(id, kind, |family| {
-                let full = || Failure::new(Cause::NoAddress, network.full(family));
+                let full = || Failure::new(Cause::NoAddress, network.exhausted_message(family));
                 self.endpoint_address(network, family).ok_or_else(full)
             })?;
             if Some(kind) == gateway {
@@ -147,7 +147,7 @@ impl Store {
     /// Takes the leases that [`Self::choose_leases`] or [`Self::choose_local_gateway`] chose.
     pub(super) fn take_leases(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: TaskId,
         node: Option<NodeId>,
         leases: Vec<EndpointLease>,

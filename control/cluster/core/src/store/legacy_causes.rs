@@ -35,12 +35,12 @@ fn classify(status: &TaskStatus) -> Option<Cause> {
             Cause::NotHealthyYet
         }
         TaskState::Failed if message == "starting" => Cause::StartFailed,
-        _ => of_error(err),
+        _ => classify_error(err),
     })
 }
 
 /// Errors that their first words identify.
-const STARTS: &[(&str, Cause)] = &[
+const PREFIXES: &[(&str, Cause)] = &[
     ("no free address on network ", Cause::NoAddress),
     ("host-mode port already in use", Cause::HostPortInUse),
     ("insufficient ", Cause::InsufficientResources),
@@ -53,18 +53,18 @@ const STARTS: &[(&str, Cause)] = &[
     ("task: lost ", Cause::Lost),
 ];
 
-fn of_error(err: &str) -> Cause {
-    if let Some((_, cause)) = STARTS.iter().find(|(start, _)| err.starts_with(start)) {
+fn classify_error(err: &str) -> Cause {
+    if let Some((_, cause)) = PREFIXES.iter().find(|(start, _)| err.starts_with(start)) {
         return *cause;
     }
     if let Some(reasons) = err.strip_prefix("no suitable node") {
-        return of_refusal(reasons);
+        return classify_refusal(reasons);
     }
     if let Some(rest) = err.strip_prefix("task: non-zero exit (") {
-        let how = rest.split_once("): ").map_or("", |(_, how)| how);
-        return match how {
-            _ if how.starts_with("out of memory") => Cause::OutOfMemory,
-            _ if how.starts_with("dockerexec: unhealthy container") => Cause::Unhealthy,
+        let detail = rest.split_once("): ").map_or("", |(_, detail)| detail);
+        return match detail {
+            _ if detail.starts_with("out of memory") => Cause::OutOfMemory,
+            _ if detail.starts_with("dockerexec: unhealthy container") => Cause::Unhealthy,
             _ => Cause::Exited,
         };
     }
@@ -78,7 +78,7 @@ fn of_error(err: &str) -> Cause {
 
 /// Classifies a "no suitable node" message. The scheduler lists its reasons in parentheses, and the
 /// user's constraints come after them.
-fn of_refusal(reasons: &str) -> Cause {
+fn classify_refusal(reasons: &str) -> Cause {
     let listed = reasons.trim_start_matches([' ', '(']).split(')').next().unwrap_or_default();
     let of_reason = |reason: &str| match reason.split(' ').next() {
         Some("insufficient") if reason.contains(" memory ") => Cause::InsufficientMemory,
@@ -129,7 +129,7 @@ mod tests {
                 Cause::Constraints,
             ),
         ] {
-            assert_eq!(of_error(&err), cause, "{err}");
+            assert_eq!(classify_error(&err), cause, "{err}");
         }
     }
 

@@ -13,7 +13,7 @@ use mesh_types::{
 };
 
 use super::{
-    At, Family, Store, aux_addresses, names,
+    ApplyContext, Family, Store, aux_addresses, names,
     subnets::{self, NODE_LOCAL_RANGE, bits},
 };
 use crate::{
@@ -23,16 +23,16 @@ use crate::{
 
 /// The user's request for the subnet of one address family.
 #[derive(Clone, Copy)]
-struct Wish {
+struct SubnetRequest {
     family: Family,
     subnet: Option<IpNetwork>,
     gateway: Option<IpAddr>,
     ip_range: Option<IpNetwork>,
 }
 
-impl Wish {
+impl SubnetRequest {
     /// The requests for a network's primary subnet, and for a dual-stack network's second subnet.
-    fn of(spec: &NetworkSpec) -> (Self, Option<Self>) {
+    fn from_spec(spec: &NetworkSpec) -> (Self, Option<Self>) {
         let (subnet, gateway, ip_range) = (spec.subnet, spec.gateway, spec.ip_range);
         let v4 = Self { family: Family::V4, subnet, gateway, ip_range };
         let Some(settings) = spec.ipv6 else { return (v4, None) };
@@ -49,7 +49,7 @@ impl Wish {
 impl Store {
     pub(super) fn create_network(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: NetworkId,
         spec: &NetworkSpec,
     ) -> Result<Outcome, Rejection> {
@@ -73,7 +73,7 @@ impl Store {
         if denies {
             self.check_nodes_enforce()?;
         }
-        let (first, second) = Wish::of(spec);
+        let (first, second) = SubnetRequest::from_spec(spec);
         let Subnet { range: subnet, gateway } = self.choose_subnet(first)?;
         let more_subnets = Vec::from_iter(second.map(|it| self.choose_subnet(it)).transpose()?);
         let named: Vec<IpNetwork> =
@@ -83,7 +83,7 @@ impl Store {
         let vni = self.free_vni()?;
         let network = Network {
             id,
-            meta: at.made(),
+            meta: at.new_meta(),
             spec: spec.clone(),
             vni,
             subnet,
@@ -130,7 +130,7 @@ impl Store {
         if !users.is_empty() {
             return Err(Rejection::Precondition(format!(
                 "network {name} is in use by {}",
-                few(&users)
+                list_some(&users)
             )));
         }
         self.networks.remove(&id);
@@ -154,7 +154,7 @@ impl Store {
     /// keys of an encrypted network.
     pub(super) fn rotate_keys(
         &mut self,
-        at: At,
+        at: ApplyContext,
         network: Option<NetworkId>,
     ) -> Result<Outcome, Rejection> {
         if let Some(id) = network {
@@ -208,8 +208,10 @@ impl Store {
         if subnet.prefix() == 0 || subnet.prefix() > longest {
             return invalid(format!("subnet {subnet} must have a prefix of 1..={longest} bits"));
         }
-        if let Some(what) = subnets::not_unicast(subnet) {
-            return invalid(format!("subnet {subnet} overlaps {what}: hosts cannot have those"));
+        if let Some(reserved) = subnets::not_unicast(subnet) {
+            return invalid(format!(
+                "subnet {subnet} overlaps {reserved}: hosts cannot use those addresses"
+            ));
         }
         // The message begins with Docker's wording, because clients match on it.
         const OVERLAP: &str = "Pool overlaps with other one on this address space";
@@ -224,7 +226,7 @@ impl Store {
         if let Some(range) = self.gateway_ranges().find(|it| subnets::overlap(subnet, *it)) {
             return invalid(format!(
                 "{OVERLAP}: subnet {subnet} overlaps {range}, a gateway range, which nodes use for \
-                 the way out of their tasks"
+                 their tasks' outbound traffic"
             ));
         }
         if self.level.allows_host_overlaps() {
@@ -232,7 +234,8 @@ impl Store {
             return Ok(subnet);
         }
         for node in self.nodes.values() {
-            let mut routes = node.description.host_routes.iter().filter(|route| counts(route));
+            let mut routes =
+                node.description.host_routes.iter().filter(|route| is_specific_route(route));
             if let Some(route) = routes.find(|route| subnets::overlap(subnet, **route)) {
                 return invalid(format!(
                     "{OVERLAP}: subnet {subnet} overlaps {route}, a route of node {}",
@@ -244,18 +247,18 @@ impl Store {
     }
 
     /// The subnet and the gateway that a new network gets in one family.
-    fn choose_subnet(&self, wish: Wish) -> Result<Subnet, Rejection> {
-        let range = match wish.subnet {
+    fn choose_subnet(&self, request: SubnetRequest) -> Result<Subnet, Rejection> {
+        let range = match request.subnet {
             Some(subnet) => self.check_subnet(subnet)?,
-            None if wish.gateway.is_some() || wish.ip_range.is_some() => {
+            None if request.gateway.is_some() || request.ip_range.is_some() => {
                 return Err(Rejection::Invalid(
                     "a gateway or an ip range needs a subnet: give --subnet too".into(),
                 ));
             }
-            None => self.lease_subnet(wish.family)?,
+            None => self.lease_subnet(request.family)?,
         };
-        let gateway = gateway_of(wish, range)?;
-        check_range(wish, range)?;
+        let gateway = gateway_of(request, range)?;
+        check_range(request, range)?;
         Ok(Subnet { range, gateway })
     }
 
@@ -268,7 +271,8 @@ impl Store {
     /// The nodes' routes, addresses and DNS servers that overlap these pools.
     pub(super) fn used_by_hosts(&self, pools: &[IpNetwork]) -> BTreeSet<IpNetwork> {
         let descriptions = || self.nodes.values().map(|node| &node.description);
-        let routes = descriptions().flat_map(NodeDescription::routes).copied().filter(counts);
+        let routes =
+            descriptions().flat_map(NodeDescription::routes).copied().filter(is_specific_route);
         let servers = descriptions().flat_map(|it| &it.dns_servers).map(|ip| IpNetwork::from(*ip));
         let in_pools = |used: &IpNetwork| pools.iter().any(|pool| subnets::overlap(*pool, *used));
         routes.chain(servers).filter(in_pools).collect()
@@ -320,7 +324,7 @@ impl Store {
 }
 
 /// Whether a route counts for overlaps. A default route overlaps every subnet, so it is ignored.
-fn counts(route: &IpNetwork) -> bool {
+fn is_specific_route(route: &IpNetwork) -> bool {
     route.prefix() > 0
 }
 
@@ -331,10 +335,10 @@ fn unique_local_prefix(cluster: ClusterId) -> Option<IpNetwork> {
     IpNetwork::new(IpAddr::V6(Ipv6Addr::from_bits((0xfd_u128 << 120) | (global_id << 80))), 48).ok()
 }
 
-fn gateway_of(wish: Wish, subnet: IpNetwork) -> Result<IpAddr, Rejection> {
+fn gateway_of(request: SubnetRequest, subnet: IpNetwork) -> Result<IpAddr, Rejection> {
     let outside = || Rejection::Invalid(format!("subnet {subnet} has no room for a gateway"));
     let (first, _) = subnets::hosts(subnet).ok_or_else(outside)?;
-    match wish.gateway {
+    match request.gateway {
         None => Ok(subnets::address(subnet.ip(), first)),
         Some(gateway) if subnets::is_host(gateway, subnet) => Ok(gateway),
         Some(gateway) => Err(Rejection::Invalid(format!(
@@ -343,8 +347,8 @@ fn gateway_of(wish: Wish, subnet: IpNetwork) -> Result<IpAddr, Rejection> {
     }
 }
 
-fn check_range(wish: Wish, subnet: IpNetwork) -> Result<(), Rejection> {
-    match wish.ip_range {
+fn check_range(request: SubnetRequest, subnet: IpNetwork) -> Result<(), Rejection> {
+    match request.ip_range {
         Some(range) if !subnets::within(range, subnet) => {
             Err(Rejection::Invalid(format!("ip range {range} does not lie in subnet {subnet}")))
         }
@@ -353,11 +357,11 @@ fn check_range(wish: Wish, subnet: IpNetwork) -> Result<(), Rejection> {
 }
 
 /// Lists the first few names, and how many more there are.
-fn few(names: &[String]) -> String {
-    const SHOWN: usize = 5;
-    let mut text = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
-    if names.len() > SHOWN {
-        text.push_str(&format!(" and {} more", names.len() - SHOWN));
+fn list_some(names: &[String]) -> String {
+    const LISTED_MAX: usize = 5;
+    let mut text = names.iter().take(LISTED_MAX).cloned().collect::<Vec<_>>().join(", ");
+    if names.len() > LISTED_MAX {
+        text.push_str(&format!(" and {} more", names.len() - LISTED_MAX));
     }
     text
 }

@@ -2,7 +2,7 @@
 
 use mesh_types::{NodeId, NodeNumber, Revision, TaskId, task::TaskState};
 
-use super::{At, Store, addresses::no_manager, services::esp_port};
+use super::{ApplyContext, Store, addresses::outbound_only_manager_error, services::esp_port};
 use crate::{
     command::{NewNode, NodeReport, Outcome, Rejection},
     level::Level,
@@ -10,12 +10,12 @@ use crate::{
 };
 
 /// A newly admitted node.
-pub(super) fn node_of(at: At, new: &NewNode, number: NodeNumber) -> Node {
+pub(super) fn node_of(at: ApplyContext, new: &NewNode, number: NodeNumber) -> Node {
     Node {
         id: new.id,
         number,
         voter: None,
-        meta: at.made(),
+        meta: at.new_meta(),
         spec: new.spec.clone(),
         description: new.description.clone(),
         address: new.address,
@@ -37,16 +37,20 @@ const REMOVED_MAX: usize = 1024;
 const JOIN_GRACE_MS: u64 = 60_000;
 
 impl Store {
-    pub(super) fn add_node(&mut self, at: At, new: &NewNode) -> Result<Outcome, Rejection> {
+    pub(super) fn add_node(
+        &mut self,
+        at: ApplyContext,
+        new: &NewNode,
+    ) -> Result<Outcome, Rejection> {
         if self.nodes.contains_key(&new.id) {
             return Err(Rejection::Exists(format!("node {} already exists", new.id)));
         }
         self.check_manager_level(new.spec.role, &new.description)?;
         self.check_new_addresses(new)?;
-        let clear = self.cluster.as_ref().map(|cluster| cluster.spec.data_path_port);
-        if clear == Some(esp_port(&new.description)) {
+        let clear_port = self.cluster.as_ref().map(|cluster| cluster.spec.data_path_port);
+        if clear_port == Some(esp_port(&new.description)) {
             return Err(Rejection::Precondition(format!(
-                "UDP port {} is that of this cluster's clear networks: start the node's meshd with \
+                "UDP port {} is used by this cluster's clear networks: start the node's meshd with \
                  another --esp-port",
                 esp_port(&new.description)
             )));
@@ -66,8 +70,8 @@ impl Store {
         }
         Err(Rejection::Precondition(format!(
             "the meshd of {} is too old for a manager of this cluster: it understands level {}, \
-             and the managers are at {}. Install the version that they run there, and try again; \
-             as a worker it can stay as it is",
+             and the managers are at {}. Install the managers' version on that node, and try \
+             again; a worker needs no upgrade",
             node.hostname, node.level, self.level
         )))
     }
@@ -81,7 +85,7 @@ impl Store {
 
     pub(super) fn update_node(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: NodeId,
         version: Revision,
         spec: &NodeSpec,
@@ -97,7 +101,7 @@ impl Store {
             ));
         }
         if spec.role == Role::Manager && node.is_outbound_only() {
-            return Err(no_manager(node.name()));
+            return Err(outbound_only_manager_error(node.name()));
         }
         let changed = node.spec.role != spec.role;
         if changed {
@@ -118,14 +122,14 @@ impl Store {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn report_nodes(&mut self, at: At, reports: &[NodeReport]) -> Outcome {
-        let dates_leaving = self.level >= Level::from(3);
+    pub(super) fn report_nodes(&mut self, at: ApplyContext, reports: &[NodeReport]) -> Outcome {
+        let resets_timer_on_leave = self.level >= Level::from(3);
         for report in reports {
             let Some(node) = self.nodes.get_mut(&report.id) else { continue };
             let before = (node.status.clone(), node.description.clone());
             if let Some(status) = &report.status {
                 // A leaving node's time to stop its tasks starts now, even if it was lost before.
-                if dates_leaving && status.has_left() && !node.status.has_left() {
+                if resets_timer_on_leave && status.has_left() && !node.status.has_left() {
                     node.lost_since_ms = None;
                 }
                 node.status = status.clone();
@@ -143,7 +147,7 @@ impl Store {
 
     pub(super) fn remove_node(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: NodeId,
         force: bool,
     ) -> Result<Outcome, Rejection> {
@@ -161,14 +165,14 @@ impl Store {
                  is gone for good, use `node rm --force`"
             )));
         }
-        let gone = matches!(node.status.state, NodeState::Down | NodeState::Disconnected);
-        if !gone && !force {
+        let is_down = matches!(node.status.state, NodeState::Down | NodeState::Disconnected);
+        if !is_down && !force {
             return Err(Rejection::Precondition(format!(
                 "node {name} is not down and can't be removed: run `swarm leave` there first, or \
                  use `node rm --force`, which ends its tasks"
             )));
         }
-        let why = format!("node {name} was removed from the cluster");
+        let reason = format!("node {name} was removed from the cluster");
         let orphans: Vec<TaskId> = self
             .tasks
             .values()
@@ -176,7 +180,7 @@ impl Store {
             .map(|task| task.id)
             .collect();
         for task in orphans {
-            self.conclude(at, task, TaskState::Orphaned, &why);
+            self.conclude(at, task, TaskState::Orphaned, &reason);
         }
         let attached: Vec<TaskId> = self.attachments.on(id).map(|it| it.id).collect();
         attached.into_iter().for_each(|attachment| self.detach(id, attachment));

@@ -41,8 +41,8 @@ impl Store {
 
     /// The value of [`crate::model::Network::denies`] for a new network.
     pub(super) fn will_deny(&self, spec: &NetworkSpec) -> bool {
-        let is_asked = spec.labels.get(POLICY).is_some_and(|value| value == DENY);
-        is_asked && self.level.has_policy() && !spec.ingress
+        let is_requested = spec.labels.get(POLICY).is_some_and(|value| value == DENY);
+        is_requested && self.level.has_policy() && !spec.ingress
     }
 
     /// Whether a network closes its members.
@@ -110,7 +110,7 @@ impl Store {
     }
 
     /// Keeps a [`RemovedService`] if tasks or attachments outlive the service.
-    pub(super) fn keep_removed_service(&mut self, service: Service) {
+    pub(super) fn retain_removed_service(&mut self, service: Service) {
         let Service { id, spec, has_policy, .. } = service;
         if self.level.has_policy() && self.has_members(id) {
             let stack = spec.stack().map(str::to_owned);

@@ -2,7 +2,7 @@
 
 use mesh_types::{NodeId, ServiceId, TaskId, spec::ServiceSpec};
 
-use super::{At, Store};
+use super::{ApplyContext, Store};
 use crate::{
     command::{Command, Outcome, Rejection},
     model::{Moves, Node, REBALANCE_LABEL, Rebalance, Task},
@@ -13,7 +13,7 @@ use crate::{
 const SETTLE_MS: u64 = 10_000;
 
 /// Whether a service asks to be rebalanced when a node joins or returns.
-pub(crate) fn rebalances_itself(spec: &ServiceSpec) -> bool {
+pub(crate) fn auto_rebalances(spec: &ServiceSpec) -> bool {
     spec.labels.get(REBALANCE_LABEL).is_some_and(|value| value == "auto")
 }
 
@@ -41,11 +41,11 @@ impl Store {
     }
 
     /// Schedules automatic rebalancing if one of these nodes now accepts tasks.
-    pub(super) fn note_arrivals(&mut self, at: At, nodes: &[NodeId]) {
+    pub(super) fn schedule_rebalances(&mut self, at: ApplyContext, nodes: &[NodeId]) {
         if !nodes.iter().filter_map(|id| self.nodes.get(id)).any(Node::accepts_tasks) {
             return;
         }
-        for service in self.services.values().filter(|it| rebalances_itself(&it.spec)) {
+        for service in self.services.values().filter(|it| auto_rebalances(&it.spec)) {
             let rebalance = self.rebalances.entry(service.id).or_default();
             rebalance.due_ms = Some(at.now_ms.saturating_add(SETTLE_MS));
         }
@@ -53,7 +53,7 @@ impl Store {
 
     pub(super) fn start_rebalance(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ServiceId,
         moves: &Moves,
     ) -> Result<Outcome, Rejection> {
@@ -63,7 +63,7 @@ impl Store {
         let before = self.rebalances.get(&id);
         if before.is_some_and(|it| !it.moves.is_empty()) {
             return Err(Rejection::Precondition(format!(
-                "service {} is being rebalanced already: wait until its tasks have moved",
+                "service {} is already being rebalanced: wait until its tasks have moved",
                 service.spec.name
             )));
         }

@@ -11,7 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 use mesh_types::{EndpointId, NodeId, NodeNumber, Revision, Vni, nat::Nat, record::RecordSet};
 use serde::{Deserialize, Serialize};
 
-use super::{At, Store};
+use super::{ApplyContext, Store};
 use crate::{
     command::Rejection,
     level::Level,
@@ -27,10 +27,10 @@ const MS_PER_ENDPOINT: u64 = 4;
 /// An allowance for a young cluster that has exceeded these average rates.
 const BURST: u64 = 1 << 24;
 /// Revisions and endpoint ids skipped beyond the highest known one.
-const WIDE_GAP: u64 = 1 << 16;
+const LARGE_GAP: u64 = 1 << 16;
 /// The gap for VNIs and node numbers, which have only 24 bits (node numbers because of XFRM
 /// policies).
-const NARROW_GAP: u64 = 1 << 12;
+const SMALL_GAP: u64 = 1 << 12;
 
 /// The highest values that are known to be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -109,14 +109,14 @@ impl Store {
         }
         let age_ms = now_ms.saturating_sub(cluster.meta.created_ms);
         let ahead = |known: u64, by_age: u64| {
-            known.saturating_add(WIDE_GAP).max(by_age.saturating_add(BURST))
+            known.saturating_add(LARGE_GAP).max(by_age.saturating_add(BURST))
         };
         let revision = self.revision.max(seen.revision).get();
         let revision = ahead(revision, age_ms.saturating_mul(REVISIONS_PER_MS));
         let endpoint = cluster.next_endpoint.max(seen.endpoint.unwrap_or(EndpointId::MIN));
         let endpoint = ahead(endpoint.get(), age_ms / MS_PER_ENDPOINT);
         let voter = cluster.next_node.max(seen.node.unwrap_or(NodeNumber::MIN));
-        let voter = voter.get() + NARROW_GAP;
+        let voter = voter.get() + SMALL_GAP;
         let (Some(revision), Ok(endpoint), Ok(voter), Ok(next_node)) = (
             Revision::new(revision).ok().filter(|revision| revision.get() < 1 << 53),
             EndpointId::new(endpoint),
@@ -131,9 +131,9 @@ impl Store {
         };
         let vni = cluster.next_vni.max(seen.vni.unwrap_or(Vni::MIN));
 
-        let at = At { revision, now_ms };
+        let at = ApplyContext { revision, now_ms };
         (cluster.next_endpoint, cluster.next_node) = (endpoint, next_node);
-        cluster.next_vni = Vni::new(u64::from(vni.get()) + NARROW_GAP).unwrap_or(Vni::MIN);
+        cluster.next_vni = Vni::new(u64::from(vni.get()) + SMALL_GAP).unwrap_or(Vni::MIN);
         cluster.recovered = Some(Recovered { revision, at_ms: now_ms });
         at.touch(&mut cluster.meta);
         // These tokens may have been used or revoked since this copy was current.
@@ -162,7 +162,7 @@ impl Store {
         }
         self.grow_all(at);
         let before = std::mem::replace(&mut self.revision, revision);
-        self.remember_changes(before);
+        self.record_changes(before);
         Ok(())
     }
 }
@@ -232,8 +232,8 @@ mod tests {
         bench.create_service(1, service("web", 20, &[]));
         bench.run();
         let (revision, endpoint) = counters(&bench.store);
-        let told = Marks { revision, endpoint: Some(endpoint), ..Marks::default() };
-        for (seen, now_ms) in [(Marks::default(), bench.now_ms + 1000), (told, 0)] {
+        let reported = Marks { revision, endpoint: Some(endpoint), ..Marks::default() };
+        for (seen, now_ms) in [(Marks::default(), bench.now_ms + 1000), (reported, 0)] {
             let mut second = copy.clone();
             second.recover(at(1), seen, now_ms).unwrap();
             let next = counters(&second);
@@ -244,14 +244,14 @@ mod tests {
     #[test]
     fn a_rejected_recovery_changes_nothing() {
         let Bench { store, now_ms, .. } = Bench::with_nodes(1);
-        for (survivor, now_ms, word) in [
+        for (survivor, now_ms, expected) in [
             (Survivor { id: node_id(9), ..at(1) }, now_ms, "was removed"),
             (Survivor { vtep: "2001:db8::1".parse().unwrap(), ..at(1) }, now_ms, "IP version"),
             (at(1), u64::MAX, "clock"),
         ] {
             let mut copy = store.clone();
             let refusal = copy.recover(survivor, Marks::default(), now_ms).unwrap_err();
-            assert!(refusal.to_string().contains(word), "{refusal}");
+            assert!(refusal.to_string().contains(expected), "{refusal}");
             assert_eq!(copy, store);
         }
     }

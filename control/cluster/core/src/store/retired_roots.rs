@@ -1,28 +1,28 @@
 //! Keeps a replaced root for as long as a user's bundle may depend on it. A cluster without users
 //! keeps none, so this needs no level of its own.
 
-use super::{At, Store};
+use super::{ApplyContext, Store};
 use crate::model::RetiredRoot;
 
 /// Each retired root adds a certificate to every handshake of the remote API.
 const RETIRED_ROOTS_MAX: usize = 8;
 
 impl Store {
-    pub(super) fn retire_root(&mut self, at: At, cert_pem: String, key_pem: String) {
+    pub(super) fn retire_root(&mut self, at: ApplyContext, cert_pem: String, key_pem: String) {
         if let Some(until_ms) = self.user_expiries(at).max() {
             self.retired_roots.insert(0, RetiredRoot { cert_pem, key_pem, until_ms });
         }
         self.prune_retired_roots(at);
     }
 
-    pub(super) fn prune_retired_roots(&mut self, at: At) {
+    pub(super) fn prune_retired_roots(&mut self, at: ApplyContext) {
         let first = self.user_expiries(at).min();
         self.retired_roots.retain(|root| first.is_some_and(|first| first <= root.until_ms));
         self.retired_roots.truncate(RETIRED_ROOTS_MAX);
     }
 
     /// When each valid certificate of a user expires.
-    fn user_expiries(&self, at: At) -> impl Iterator<Item = u64> {
+    fn user_expiries(&self, at: ApplyContext) -> impl Iterator<Item = u64> {
         let certificates = self.users.values().flat_map(|user| &user.certificates);
         certificates.map(|it| it.expires_ms).filter(move |expiry| *expiry > at.now_ms)
     }
@@ -42,7 +42,7 @@ mod tests {
     fn a_root_is_kept_only_while_an_older_certificate_is_valid() {
         let (mut store, id) = (Store::default(), UserId::from_bits(1));
         let revision = store.revision;
-        let at = |now_ms| At { revision, now_ms };
+        let at = |now_ms| ApplyContext { revision, now_ms };
         let until = |expires_ms| UserCertificate { expires_ms, ..UserCertificate::default() };
         store.retire_root(at(1), "unused".into(), "key".into());
         assert!(store.retired_roots.is_empty());

@@ -50,7 +50,7 @@ impl Manager {
             }
             commands.into_iter().for_each(|command| self.apply(command));
         }
-        panic!("the leader does not come to rest");
+        panic!("the leader does not converge");
     }
 
     /// Creates a service, and has its tasks scheduled and reported as running.
@@ -88,8 +88,8 @@ fn start_services(count: u16) -> Vec<Duration> {
     times
 }
 
-/// The fastest of 50 services is compared, because other programs slow down some. `cargo xtask
-/// nightly scale` runs this with 10,000 services.
+/// Compares the fastest of the first 50 services with the fastest of the last 50, to filter out
+/// noise from other processes. `cargo xtask nightly scale` runs this with 10,000 services.
 #[test]
 fn the_last_service_costs_about_as_much_as_the_first() {
     let count = std::env::var("MESH_SCALE_SERVICES").map_or(200, |count| count.parse().unwrap());

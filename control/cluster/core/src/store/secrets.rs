@@ -7,7 +7,7 @@ use mesh_types::{
     spec::{Labels, ServiceSpec},
 };
 
-use super::{At, Store};
+use super::{ApplyContext, Store};
 use crate::{
     command::{Outcome, Rejection},
     model::{Secret, SecretSpec, Service, UpdateState},
@@ -15,12 +15,12 @@ use crate::{
 
 /// The maximum total size of all secrets and configs, in bytes. They are part of every snapshot,
 /// and a joining manager must receive a whole snapshot within a size limit and a timeout.
-const ALL_BYTES_MAX: usize = 64 << 20;
+const TOTAL_BYTES_MAX: usize = 64 << 20;
 
 impl Store {
-    pub(super) fn create_payload(
+    pub(super) fn create_secret(
         &mut self,
-        at: At,
+        at: ApplyContext,
         (id, kind): (SecretId, SecretKind),
         spec: &SecretSpec,
     ) -> Result<Outcome, Rejection> {
@@ -28,23 +28,23 @@ impl Store {
             let (kind, name) = (kind.name(), &spec.name);
             return Err(Rejection::Exists(format!("{kind} {name} already exists")));
         }
-        let there = self.payloads.values().map(|payload| payload.spec.data.bytes().len());
-        let bytes = there.sum::<usize>() + spec.data.bytes().len();
-        if bytes > ALL_BYTES_MAX {
+        let sizes = self.payloads.values().map(|secret| secret.spec.data.bytes().len());
+        let bytes = sizes.sum::<usize>() + spec.data.bytes().len();
+        if bytes > TOTAL_BYTES_MAX {
             let (kind, name) = (kind.name(), &spec.name);
             return Err(Rejection::Precondition(format!(
-                "{kind} {name}: with it, all secrets and configs would have {bytes} bytes \
-                 together, and the managers keep at most {ALL_BYTES_MAX}: remove those that no \
+                "{kind} {name}: all secrets and configs would then have {bytes} bytes \
+                 together, but the managers store at most {TOTAL_BYTES_MAX}: remove those that no \
                  service needs any more"
             )));
         }
-        self.payloads.insert(id, Secret { id, kind, meta: at.made(), spec: spec.clone() });
+        self.payloads.insert(id, Secret { id, kind, meta: at.new_meta(), spec: spec.clone() });
         Ok(Outcome::Done)
     }
 
-    pub(super) fn update_payload(
+    pub(super) fn update_secret(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: SecretId,
         version: Revision,
         labels: &Labels,
@@ -52,17 +52,17 @@ impl Store {
         if self.payloads.get(&id).ok_or_else(|| not_found(id))?.meta.version != version {
             return Err(Rejection::OutOfSequence);
         }
-        if let Some(payload) = self.payloads.get_mut(&id) {
-            payload.spec.labels.clone_from(labels);
-            at.touch(&mut payload.meta);
+        if let Some(secret) = self.payloads.get_mut(&id) {
+            secret.spec.labels.clone_from(labels);
+            at.touch(&mut secret.meta);
         }
         Ok(Outcome::Done)
     }
 
     /// Only services block the removal. Tasks of an older spec already have the data.
-    pub(super) fn remove_payload(&mut self, id: SecretId) -> Result<Outcome, Rejection> {
-        let payload = self.payloads.get(&id).ok_or_else(|| not_found(id))?;
-        let (kind, name) = (payload.kind.name(), &payload.spec.name);
+    pub(super) fn remove_secret(&mut self, id: SecretId) -> Result<Outcome, Rejection> {
+        let secret = self.payloads.get(&id).ok_or_else(|| not_found(id))?;
+        let (kind, name) = (secret.kind.name(), &secret.spec.name);
         let users: Vec<&str> = self.users_of(id).map(|user| user.spec.name.as_str()).collect();
         if !users.is_empty() {
             let services = if users.len() == 1 { "service" } else { "services" };
@@ -101,18 +101,20 @@ impl Store {
 
     /// Rejects references that match no secret or config by kind, id and name, and references that
     /// are too large in total.
-    pub(super) fn check_payloads(&self, wanted: &[SecretRef]) -> Result<(), Rejection> {
+    pub(super) fn check_secret_refs(&self, wanted: &[SecretRef]) -> Result<(), Rejection> {
         let find = |wanted: &SecretRef| {
             let found = self.payloads.get(&wanted.id);
             found.filter(|found| found.kind == wanted.kind && found.spec.name == wanted.name)
         };
         for kind in [SecretKind::Secret, SecretKind::Config] {
-            let missing = wanted.iter().filter(|one| one.kind == kind && find(one).is_none());
-            let missing: Vec<&str> = missing.map(|one| one.name.as_str()).collect();
+            let missing = wanted
+                .iter()
+                .filter(|reference| reference.kind == kind && find(reference).is_none());
+            let missing: Vec<&str> = missing.map(|reference| reference.name.as_str()).collect();
             if !missing.is_empty() {
-                let many = if missing.len() == 1 { "" } else { "s" };
+                let plural = if missing.len() == 1 { "" } else { "s" };
                 let (kind, names) = (kind.name(), missing.join(", "));
-                return Err(Rejection::Invalid(format!("{kind}{many} not found: {names}")));
+                return Err(Rejection::Invalid(format!("{kind}{plural} not found: {names}")));
             }
         }
         let sizes = wanted.iter().filter_map(find).map(|found| found.spec.data.bytes().len());
@@ -163,24 +165,24 @@ mod tests {
         bench.apply(Command::CreatePayload { id: id(number), kind, spec })
     }
 
-    fn refer(bench: &Bench, number: u128) -> SecretRef {
+    fn reference_to(bench: &Bench, number: u128) -> SecretRef {
         let Secret { id, kind, spec, .. } = bench.store.payloads[&id(number)].clone();
         let (name, target) = (spec.name.clone(), spec.name);
         SecretRef { kind, id, name, target, uid: 0, gid: 0, mode: 0o444 }
     }
 
-    fn serve(
+    fn create_service(
         bench: &mut Bench,
         number: u128,
-        payloads: Vec<SecretRef>,
+        references: Vec<SecretRef>,
     ) -> Result<ServiceId, Rejection> {
         let mut spec = service(&format!("s{number}"), 1, &[]);
-        spec.task.container.payloads = payloads;
+        spec.task.container.payloads = references;
         let id = service_id(number);
         bench.apply(Command::CreateService { id, spec: Box::new(spec) }).map(|_| id)
     }
 
-    fn said<T: std::fmt::Debug>(refused: Result<T, Rejection>) -> String {
+    fn error_text<T: std::fmt::Debug>(refused: Result<T, Rejection>) -> String {
         refused.unwrap_err().to_string()
     }
 
@@ -188,7 +190,7 @@ mod tests {
     fn names_are_unique_within_a_kind() {
         let mut bench = Bench::with_nodes(1);
         create(&mut bench, 1, "key").unwrap();
-        assert_eq!(said(create(&mut bench, 2, "KEY")), "secret KEY already exists");
+        assert_eq!(error_text(create(&mut bench, 2, "KEY")), "secret KEY already exists");
         create(&mut bench, 2, "conf").unwrap();
         let named = |kind, name| bench.store.payloads.called(kind, name).map(|found| found.id);
         assert_eq!(named(SecretKind::Secret, "Key"), Some(id(1)));
@@ -200,18 +202,18 @@ mod tests {
     #[test]
     fn total_size_is_limited() {
         let mut bench = Bench::with_nodes(1);
-        let fit = ALL_BYTES_MAX / (400 << 10);
+        let fit = TOTAL_BYTES_MAX / (400 << 10);
         (0..fit).for_each(|n| drop(create(&mut bench, n as u128, &format!("key{n}")).unwrap()));
-        let refused = said(create(&mut bench, 1000, "conf"));
-        for words in ["config conf: ", "67174400 bytes together", "at most 67108864", "remove"] {
-            assert!(refused.contains(words), "{words}: {refused}");
+        let refused = error_text(create(&mut bench, 1000, "conf"));
+        for expected in ["config conf: ", "67174400 bytes together", "at most 67108864", "remove"] {
+            assert!(refused.contains(expected), "{expected}: {refused}");
         }
         bench.apply(Command::RemovePayload { id: id(0) }).unwrap();
         create(&mut bench, 1000, "conf").unwrap();
     }
 
     #[test]
-    fn labels_alone_change() {
+    fn only_labels_can_change() {
         let mut bench = Bench::with_nodes(1);
         create(&mut bench, 1, "key").unwrap();
         let before = bench.store.payloads[&id(1)].clone();
@@ -229,22 +231,31 @@ mod tests {
         let mut bench = Bench::with_nodes(1);
         create(&mut bench, 1, "key").unwrap();
         create(&mut bench, 2, "conf").unwrap();
-        let (key, conf) = (refer(&bench, 1), refer(&bench, 2));
+        let (key, conf) = (reference_to(&bench, 1), reference_to(&bench, 2));
         let other = SecretRef { name: "other".into(), ..key.clone() };
-        assert_eq!(said(serve(&mut bench, 1, vec![other.clone()])), "secret not found: other");
+        assert_eq!(
+            error_text(create_service(&mut bench, 1, vec![other.clone()])),
+            "secret not found: other"
+        );
         let swapped = SecretRef { kind: SecretKind::Config, ..key.clone() };
-        assert_eq!(said(serve(&mut bench, 1, vec![swapped])), "config not found: key");
+        assert_eq!(
+            error_text(create_service(&mut bench, 1, vec![swapped])),
+            "config not found: key"
+        );
         let both = vec![other.clone(), other];
-        assert_eq!(said(serve(&mut bench, 1, both)), "secrets not found: other, other");
-        let many = said(serve(&mut bench, 1, vec![key.clone(); 90]));
+        assert_eq!(
+            error_text(create_service(&mut bench, 1, both)),
+            "secrets not found: other, other"
+        );
+        let many = error_text(create_service(&mut bench, 1, vec![key.clone(); 90]));
         assert!(many.contains("at most 33554432"), "{many}");
 
-        let web = serve(&mut bench, 1, vec![key.clone(), conf]).unwrap();
-        serve(&mut bench, 2, vec![key.clone()]).unwrap();
+        let web = create_service(&mut bench, 1, vec![key.clone(), conf]).unwrap();
+        create_service(&mut bench, 2, vec![key.clone()]).unwrap();
         let remove = |number| Command::RemovePayload { id: id(number) };
-        let used = said(bench.apply(remove(1)));
+        let used = error_text(bench.apply(remove(1)));
         assert_eq!(used, "secret 'key' is in use by the following services: s1, s2");
-        let used = said(bench.apply(remove(2)));
+        let used = error_text(bench.apply(remove(2)));
         assert_eq!(used, "config 'conf' is in use by the following service: s1");
 
         // Changing the references replaces the tasks. The config must stay available for a rollback
@@ -252,10 +263,10 @@ mod tests {
         bench.run();
         let before = bench.live(web)[0].id;
         bench.update_service(web, |spec| spec.task.container.payloads = vec![key]).unwrap();
-        let used = said(bench.apply(remove(2)));
-        let words = "config 'conf' is in use by the previous version of service s1, which an \
+        let used = error_text(bench.apply(remove(2)));
+        let expected = "config 'conf' is in use by the previous version of service s1, which an \
                      update may still roll back to";
-        assert!(used.starts_with(words), "{used}");
+        assert!(used.starts_with(expected), "{used}");
         bench.now_ms += 10_000;
         bench.run();
         assert_ne!(bench.live(web)[0].id, before);
@@ -266,7 +277,7 @@ mod tests {
         bench.apply(Command::ChangeTasks(vec![done])).unwrap();
         bench.apply(remove(2)).unwrap();
         let version = bench.version(web);
-        let back = said(bench.apply(Command::RollBackService { id: web, version }));
+        let back = error_text(bench.apply(Command::RollBackService { id: web, version }));
         assert_eq!(back, "config not found: conf");
     }
 }

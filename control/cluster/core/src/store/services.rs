@@ -13,8 +13,8 @@ use mesh_types::{
 };
 
 use super::{
-    At, Family, LEASED_PORTS, MORE_LEASED_PORTS, Store, every_node::publishes_sctp, names,
-    table::PortKey,
+    ApplyContext, Family, LEASED_PORTS, MORE_LEASED_PORTS, Store, every_node::publishes_sctp,
+    names, table::PortKey,
 };
 use crate::{
     command::{Outcome, Rejection},
@@ -37,7 +37,7 @@ impl Store {
 
     pub(super) fn create_service(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ServiceId,
         spec: &ServiceSpec,
     ) -> Result<Outcome, Rejection> {
@@ -59,7 +59,7 @@ impl Store {
         self.move_vips(at, id, &[], &vips);
         let mut service = Service {
             id,
-            meta: at.made(),
+            meta: at.new_meta(),
             spec: spec.clone(),
             spec_version: at.revision,
             previous_spec: None,
@@ -84,7 +84,7 @@ impl Store {
 
     pub(super) fn update_service(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ServiceId,
         version: Revision,
         spec: &ServiceSpec,
@@ -100,17 +100,17 @@ impl Store {
             return Err(Rejection::Precondition("service mode change is not allowed".into()));
         }
         let in_effect = self.in_effect(spec, Some(old));
-        let asked = Some(spec.mode).filter(|mode| *mode != old.spec.mode);
+        let requested = Some(spec.mode).filter(|mode| *mode != old.spec.mode);
         self.replace_spec(at, id, spec, in_effect)?;
-        let overruled = asked.and_then(|mode| self.services.get(&id)?.overrules(mode));
-        Ok(Outcome::Warnings(Vec::from_iter(overruled)))
+        let warning = requested.and_then(|mode| self.services.get(&id)?.override_warning(mode));
+        Ok(Outcome::Warnings(Vec::from_iter(warning)))
     }
 
     /// Replaces a service's spec. Tasks that become out of date are replaced according to the
     /// update policy. A paused update resumes even if no task becomes out of date.
     fn replace_spec(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ServiceId,
         spec: &ServiceSpec,
         in_effect: InEffect,
@@ -128,7 +128,7 @@ impl Store {
         let new_run = run.zip(old.job).is_some_and(|(new, old)| new.iteration != old.iteration);
         let held = old.vips.clone();
         self.move_vips(at, id, &held, &vips);
-        self.hand_down_bindings(at, id, &spec.task.host_ports);
+        self.copy_bindings_to_tasks(at, id, &spec.task.host_ports);
         if let Some(mut service) = self.services.remove(&id) {
             let previous = std::mem::replace(&mut service.spec, spec.clone());
             service.adopt_autoscaling(self.level, previous.mode);
@@ -164,7 +164,7 @@ impl Store {
     }
 
     /// See [`crate::command::TaskChange::RunJob`].
-    pub(super) fn run_job(&mut self, at: At, id: ServiceId, version: Revision) {
+    pub(super) fn run_job(&mut self, at: ApplyContext, id: ServiceId, version: Revision) {
         if let Some(service) = self.services.get_mut(&id)
             && let Some(run) = service.job.filter(|_| service.meta.version == version)
         {
@@ -177,14 +177,14 @@ impl Store {
     /// Applies the leader's decision about an update: see [`crate::command::TaskChange::Update`].
     pub(super) fn advance_update(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ServiceId,
         spec_version: Revision,
         state: UpdateState,
         message: &str,
     ) {
         let Some(service) = self.services.get_mut(&id) else { return };
-        if service.spec_version != spec_version || service.rolls().is_none() {
+        if service.spec_version != spec_version || service.active_rollout().is_none() {
             return;
         }
         if state != UpdateState::RollbackStarted {
@@ -214,7 +214,7 @@ impl Store {
     /// rollback undoes the first.
     pub(super) fn roll_back_service(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ServiceId,
         version: Revision,
     ) -> Result<Outcome, Rejection> {
@@ -227,7 +227,15 @@ impl Store {
     }
 
     /// Restores the previous spec, using its rollback policy.
-    fn roll_back(&mut self, at: At, id: ServiceId, message: &str) -> Result<(), Rejection> {
+    ///
+    /// If an automatic rollback fails, the rejection's text is stored in the update's status. So
+    /// rewording any rejection of [`Self::replace_spec`] makes the stores of mixed versions differ.
+    fn roll_back(
+        &mut self,
+        at: ApplyContext,
+        id: ServiceId,
+        message: &str,
+    ) -> Result<(), Rejection> {
         let service = self.services.get(&id).ok_or_else(|| not_found(id))?;
         let previous = service.previous_spec.clone().ok_or_else(|| {
             Rejection::Precondition(format!(
@@ -246,8 +254,12 @@ impl Store {
 
     /// As in Swarm, the service, its VIPs and its ports are removed at once. Its tasks stay, with
     /// the desired state `Remove`, until their nodes report that they have ended.
-    pub(super) fn remove_service(&mut self, at: At, id: ServiceId) -> Result<Outcome, Rejection> {
-        self.hand_down_bindings(at, id, &[]);
+    pub(super) fn remove_service(
+        &mut self,
+        at: ApplyContext,
+        id: ServiceId,
+    ) -> Result<Outcome, Rejection> {
+        self.copy_bindings_to_tasks(at, id, &[]);
         let service = self.services.remove(&id).ok_or_else(|| not_found(id))?;
         self.move_vips(at, id, &service.vips, &[]);
         let tasks: Vec<TaskId> = self.tasks.of(id).map(|task| task.id).collect();
@@ -255,10 +267,10 @@ impl Store {
             self.desire(at, task, TaskState::Remove);
             // The service can no longer be reached by name, so the task need not drain.
             self.release(at, task);
-            self.forget(task);
+            self.delete_task(task);
         }
         self.rebalances.remove(&id);
-        self.keep_removed_service(service);
+        self.retain_removed_service(service);
         Ok(Outcome::Done)
     }
 
@@ -283,7 +295,7 @@ impl Store {
                 )));
             }
         }
-        self.check_payloads(&spec.task.container.payloads)?;
+        self.check_secret_refs(&spec.task.container.payloads)?;
         // Interfaces are named `eth0`, `eth1` and so on, and the index must fit in one byte.
         if spec.networks.len() > 128 {
             return Err(Rejection::Invalid("a service joins at most 128 networks".into()));
@@ -352,16 +364,16 @@ impl Store {
             let key = (port.protocol, port.published);
             // A node that joined later may reserve a port that is already published. That must not
             // block updates of the service. (Release 1 rejects such an update.)
-            let kept = self.level > Level::FIRST && before.contains(&key);
-            if let Some(what) = reserved(self, key).filter(|_| !kept) {
+            let is_unchanged = self.level > Level::FIRST && before.contains(&key);
+            if let Some(purpose) = reserved(self, key).filter(|_| !is_unchanged) {
                 return Err(Rejection::Invalid(format!(
-                    "port '{}/{}' is used by mesh itself for {what} and cannot be published",
+                    "port '{}/{}' is used by mesh itself for {purpose} and cannot be published",
                     port.published, port.protocol
                 )));
             }
             self.check_not_on_mesh(id, key)?;
             self.check_not_attached(key)?;
-            if let Some(owner) = other_owner(key).filter(|_| !kept) {
+            if let Some(owner) = other_owner(key).filter(|_| !is_unchanged) {
                 return Err(Rejection::Invalid(format!(
                     "port '{}' is already in use by service '{}' ({}) as a host-published port",
                     port.published, owner.spec.name, owner.id
@@ -375,8 +387,8 @@ impl Store {
             }
         }
         own.extend(spec.task.host_ports.iter().map(PortSpec::key));
-        let asked_before = self.services.get(&id).map_or(&[][..], |old| &old.spec.ports);
-        let mut leased_before = leased_by_target(old, asked_before);
+        let requested_before = self.services.get(&id).map_or(&[][..], |old| &old.spec.ports);
+        let mut leased_before = leased_by_target(old, requested_before);
         let more = (self.level >= Level::from(3)).then_some(MORE_LEASED_PORTS);
         let lowest = *more.as_ref().unwrap_or(&LEASED_PORTS).start();
         // A number that was passed over stays taken, so each search goes on where the last one
@@ -388,7 +400,7 @@ impl Store {
                 let attached = self.attachments.with_port(key).next().is_some();
                 !own.contains(&key) && other_owner(key).is_none() && !attached
             };
-            let kept = leased_before.get_mut(&(protocol, port.target)).and_then(|numbers| {
+            let previous = leased_before.get_mut(&(protocol, port.target)).and_then(|numbers| {
                 std::iter::from_fn(|| numbers.pop_front())
                     .find(|number| is_free((protocol, *number)))
             });
@@ -400,7 +412,7 @@ impl Store {
                 let ranges = std::iter::once(LEASED_PORTS).chain(more.clone());
                 ranges.flat_map(move |range| self.services.unused_ports(protocol, range, id))
             });
-            let chosen = kept.or_else(|| numbers.find(|number| is_usable((protocol, *number))));
+            let chosen = previous.or_else(|| numbers.find(|number| is_usable((protocol, *number))));
             port.published = chosen.ok_or_else(|| {
                 Rejection::Exhausted(format!(
                     "no free {protocol} port is left in {lowest}-{}: publish one outside of it",
@@ -456,7 +468,7 @@ impl Store {
                     None => {
                         return Err(Rejection::Exhausted(format!(
                             "could not find an available IP while allocating VIP: {}",
-                            network.full(family)
+                            network.exhausted_message(family)
                         )));
                     }
                 }
@@ -468,7 +480,7 @@ impl Store {
     /// Releases the VIPs that are no longer needed, and leases the new ones.
     fn move_vips(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: ServiceId,
         old: &[(NetworkId, IpAddr)],
         new: &[(NetworkId, IpAddr)],
@@ -483,7 +495,8 @@ impl Store {
                 network.lease(*vip, Holder::Vip(id));
             }
         }
-        // A network counts its holders by all their addresses, so it grows only after the last.
+        // Grow only after all VIPs are leased: a network's usage count assumes that each holder has
+        // an address of every family.
         for (network, _) in new {
             self.grow(at, *network);
         }
@@ -491,7 +504,7 @@ impl Store {
 }
 
 impl Service {
-    fn begin(&mut self, at: At, state: UpdateState, message: String) {
+    fn begin(&mut self, at: ApplyContext, state: UpdateState, message: String) {
         // A job has runs instead of rolling updates.
         if self.job.is_some() {
             return;
@@ -501,7 +514,7 @@ impl Service {
         self.update_failures.clear();
     }
 
-    fn conclude(&mut self, at: At, state: UpdateState, message: String) {
+    fn conclude(&mut self, at: ApplyContext, state: UpdateState, message: String) {
         let Some(update) = &mut self.update else { return };
         update.state = state;
         update.message = message;
@@ -513,12 +526,12 @@ impl Service {
 }
 
 /// The published numbers that a service may keep for ports without a number, by protocol and target
-/// port. `old` are its ports, and `asked` those of its spec.
-fn leased_by_target(old: &[PortSpec], asked: &[PortSpec]) -> BTreeMap<PortKey, VecDeque<u16>> {
-    let asked: BTreeSet<&PortSpec> = asked.iter().collect();
+/// port. `old` are its ports, and `requested` those of its spec.
+fn leased_by_target(old: &[PortSpec], requested: &[PortSpec]) -> BTreeMap<PortKey, VecDeque<u16>> {
+    let requested: BTreeSet<&PortSpec> = requested.iter().collect();
     let mut leased: BTreeMap<PortKey, VecDeque<u16>> = BTreeMap::new();
     for port in old {
-        if LEASED_PORTS.contains(&port.published) || !asked.contains(&port) {
+        if LEASED_PORTS.contains(&port.published) || !requested.contains(&port) {
             leased.entry((port.protocol, port.target)).or_default().push_back(port.published);
         }
     }
@@ -546,23 +559,23 @@ pub(super) fn reserved(store: &Store, key: (Protocol, u16)) -> Option<&'static s
     match key {
         (Protocol::Tcp, 2377) => Some("its managers"),
         // In release 1, managers use no other port.
-        (Protocol::Tcp, port) if store.level > Level::FIRST && takes_managers(store, port) => {
+        (Protocol::Tcp, port) if store.level > Level::FIRST && is_manager_port(store, port) => {
             Some("its managers")
         }
         (Protocol::Tcp | Protocol::Udp, MEMBERSHIP_PORT) => Some("membership"),
         (Protocol::Udp, port) if port == data => Some("its tunnels"),
-        (Protocol::Udp, port) if port == ESP_INNER_PORT || takes_esp(store, port) => {
+        (Protocol::Udp, port) if port == ESP_INNER_PORT || is_esp_port(store, port) => {
             Some("encrypted networks")
         }
         _ => None,
     }
 }
 
-fn takes_managers(store: &Store, port: u16) -> bool {
+fn is_manager_port(store: &Store, port: u16) -> bool {
     store.nodes.values().any(|node| node.address.port() == port)
 }
 
-fn takes_esp(store: &Store, port: u16) -> bool {
+fn is_esp_port(store: &Store, port: u16) -> bool {
     store.nodes.values().any(|node| esp_port(&node.description) == port)
 }
 

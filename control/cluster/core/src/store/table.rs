@@ -91,7 +91,7 @@ impl<R: Row> Table<R> {
         except: R::Id,
     ) -> impl Iterator<Item = u16> {
         let entries = self.ports.range(((protocol, *range.start()), None)..);
-        let entries = entries.take_while(move |((of, _), _)| *of == protocol);
+        let entries = entries.take_while(move |((key, _), _)| *key == protocol);
         let others = entries.filter(move |(_, id)| *id != Some(except));
         let mut used = others.map(|((_, number), _)| *number).peekable();
         range.filter(move |number| {
@@ -213,16 +213,16 @@ impl Row for Secret {
 impl Table<Secret> {
     /// All secrets or all configs, sorted by name.
     pub fn of_kind(&self, kind: SecretKind) -> impl Iterator<Item = &Secret> {
-        let payloads = self.ranked((kind, String::new(), 0));
-        payloads.take_while(move |((of, ..), _)| *of == kind).map(|(_, payload)| payload)
+        let secrets = self.ranked((kind, String::new(), 0));
+        secrets.take_while(move |((key, ..), _)| *key == kind).map(|(_, secret)| secret)
     }
 
     /// The secret or config with this name, ignoring case.
     #[must_use]
     pub fn called(&self, kind: SecretKind, name: &str) -> Option<&Secret> {
         let name = name.to_ascii_lowercase();
-        let ((of, other, _), payload) = self.ranked((kind, name.clone(), 0)).next()?;
-        (*of == kind && *other == name).then_some(payload)
+        let ((key, other, _), secret) = self.ranked((kind, name.clone(), 0)).next()?;
+        (*key == kind && *other == name).then_some(secret)
     }
 }
 
@@ -244,7 +244,7 @@ impl Table<Attachment> {
     /// The attachments of a node.
     pub fn on(&self, node: NodeId) -> impl Iterator<Item = &Attachment> {
         let all = self.ranked((node, TaskId::from_bits(0)));
-        all.take_while(move |((of, _), _)| *of == node).map(|(_, attachment)| attachment)
+        all.take_while(move |((key, _), _)| *key == node).map(|(_, attachment)| attachment)
     }
 }
 
@@ -266,7 +266,7 @@ impl Table<Task> {
     /// The tasks of a service, grouped by place, oldest first within each place.
     pub fn of(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
         let tasks = self.ranked((service, None, Revision::MIN, TaskId::from_bits(0)));
-        tasks.take_while(move |((of, ..), _)| *of == service).map(|(_, task)| task)
+        tasks.take_while(move |((key, ..), _)| *key == service).map(|(_, task)| task)
     }
 
     /// The tasks of one place of a service, the oldest first.
@@ -277,21 +277,21 @@ impl Table<Task> {
     ) -> impl Iterator<Item = &Task> {
         let tasks = self.ranked((service, place, Revision::MIN, TaskId::from_bits(0)));
         tasks
-            .take_while(move |((of, at, ..), _)| (*of, *at) == (service, place))
+            .take_while(move |((key, at, ..), _)| (*key, *at) == (service, place))
             .map(|(_, task)| task)
     }
 
     /// Whether a task waits for an earlier task of its place to end.
     #[must_use]
     pub fn waits(&self, task: &Task) -> bool {
-        let ends = |other: &Task| {
-            let there = other.status.state >= TaskState::Assigned;
-            there && other.desired > TaskState::Running && !other.status.state.is_final()
+        let is_stopping = |other: &Task| {
+            let is_assigned = other.status.state >= TaskState::Assigned;
+            is_assigned && other.desired > TaskState::Running && !other.status.state.is_final()
         };
         let mut before =
             self.at(task.service, task.place()).take_while(|other| other.id != task.id);
         task.desired < TaskState::Running
-            && before.any(|other| task.replaces != Some(other.id) && ends(other))
+            && before.any(|other| task.replaces != Some(other.id) && is_stopping(other))
     }
 }
 
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_of_a_service_come_place_by_place_as_they_were_made() {
+    fn a_services_tasks_are_sorted_by_place_then_by_age() {
         let mut bench = Bench::with_nodes(2);
         let webs: Vec<_> =
             (1..4).map(|n| bench.create_service(n, service(&format!("s{n}"), 3, &[]))).collect();

@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_types::{
     Cause, Failure, NodeId, Revision, ServiceId, TaskId,
     binding::Bindings,
-    generic::{Generic, Things},
+    generic::{Generic, Units},
     task::{TaskState, TaskStatus},
 };
 
-use super::{At, Claim, Claims, Store, legacy_causes};
+use super::{ApplyContext, Claim, Claims, Store, legacy_causes};
 use crate::{
     command::TaskChange,
     model::{Place, Service, Stop, Task, UpdateFailure},
@@ -21,12 +21,12 @@ use crate::{
 type Holders = Option<BTreeMap<NodeId, Vec<TaskId>>>;
 
 impl Store {
-    pub(super) fn change_tasks(&mut self, at: At, changes: &[TaskChange]) {
+    pub(super) fn change_tasks(&mut self, at: ApplyContext, changes: &[TaskChange]) {
         let mut holders = None;
         changes.iter().for_each(|change| self.change_task(at, change, &mut holders));
     }
 
-    fn change_task(&mut self, at: At, change: &TaskChange, holders: &mut Holders) {
+    fn change_task(&mut self, at: ApplyContext, change: &TaskChange, holders: &mut Holders) {
         match change {
             TaskChange::Create { id, service, slot, node, desired, start_at_ms, replaces } => {
                 let request = TaskRequest {
@@ -47,7 +47,7 @@ impl Store {
             TaskChange::EndMove { service, task, error } => {
                 self.end_move(*service, *task, error.as_deref());
             }
-            TaskChange::Delete { id } => self.forget(*id),
+            TaskChange::Delete { id } => self.delete_task(*id),
             TaskChange::Update { service, spec_version, state, message } => {
                 self.advance_update(at, *service, *spec_version, *state, message);
             }
@@ -56,7 +56,7 @@ impl Store {
 
     fn create_task(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: TaskId,
         service: ServiceId,
         (slot, node): (Option<u64>, Option<NodeId>),
@@ -92,7 +92,7 @@ impl Store {
         self.allocate(at, id);
     }
 
-    fn allocate(&mut self, at: At, id: TaskId) {
+    fn allocate(&mut self, at: ApplyContext, id: TaskId) {
         let Some(task) = self.tasks.get(&id) else { return };
         if task.status.state != TaskState::New {
             return;
@@ -106,7 +106,7 @@ impl Store {
         }
     }
 
-    fn assign(&mut self, at: At, id: TaskId, node: NodeId, holders: &mut Holders) {
+    fn assign(&mut self, at: ApplyContext, id: TaskId, node: NodeId, holders: &mut Holders) {
         let Some(task) = self.tasks.get(&id) else { return };
         let fits = task.node.is_none_or(|chosen| chosen == node) && self.nodes.contains_key(&node);
         if task.status.state != TaskState::Pending || task.desired > TaskState::Running || !fits {
@@ -117,7 +117,7 @@ impl Store {
             return self.explain(at, id, &reason, Some(Cause::HostPortInUse));
         };
         let chosen = self.choose_generic(task, node, holders);
-        let chosen = chosen.and_then(|got| Ok((got, self.choose_local_gateway(task, node)?)));
+        let chosen = chosen.and_then(|share| Ok((share, self.choose_local_gateway(task, node)?)));
         match chosen {
             Ok((generic, lease)) => {
                 self.take_host_ports(id, node, ports);
@@ -145,30 +145,30 @@ impl Store {
         holders: &mut Holders,
     ) -> Result<Generic, Failure> {
         let wanted = &task.spec.resources.reserved.generic;
-        let got = wanted.iter().map(|(kind, count)| {
+        let share = wanted.iter().map(|(kind, count)| {
             let all = self.nodes.get(&node).and_then(|node| node.description.generic.0.get(kind));
             let taken = match all {
-                Some(Things::Names(_)) => {
+                Some(Units::Names(_)) => {
                     let holders = holders.get_or_insert_with(|| self.holders());
                     self.taken(kind, holders.get(&node).map_or(&[], Vec::as_slice))
                 }
                 _ => BTreeSet::new(),
             };
-            let got = all.and_then(|all| all.take(*count, &taken));
-            let short = || {
+            let share = all.and_then(|all| all.take(*count, &taken));
+            let insufficient = || {
                 let text = format!("insufficient {kind} on node {}", self.node_name(node));
                 Failure::new(Cause::InsufficientResources, text)
             };
-            Ok((kind.clone(), got.ok_or_else(short)?))
+            Ok((kind.clone(), share.ok_or_else(insufficient)?))
         });
-        got.collect::<Result<_, _>>().map(Generic)
+        share.collect::<Result<_, _>>().map(Generic)
     }
 
     fn holders(&self) -> BTreeMap<NodeId, Vec<TaskId>> {
         let mut holders: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for task in self.tasks.values().filter(|task| !task.status.state.is_final()) {
             if let Some(node) = task.node
-                && task.generic.0.values().flat_map(Things::names).next().is_some()
+                && task.generic.0.values().flat_map(Units::names).next().is_some()
             {
                 holders.entry(node).or_default().push(task.id);
             }
@@ -180,10 +180,10 @@ impl Store {
     fn taken(&self, kind: &str, holders: &[TaskId]) -> BTreeSet<&String> {
         let tasks = holders.iter().filter_map(|id| self.tasks.get(id));
         let live = tasks.filter(|task| !task.status.state.is_final());
-        live.filter_map(|task| task.generic.0.get(kind)).flat_map(Things::names).collect()
+        live.filter_map(|task| task.generic.0.get(kind)).flat_map(Units::names).collect()
     }
 
-    fn explain(&mut self, at: At, id: TaskId, reason: &str, cause: Option<Cause>) {
+    fn explain(&mut self, at: ApplyContext, id: TaskId, reason: &str, cause: Option<Cause>) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
         if task.status.state < TaskState::Assigned && task.status.err != reason {
             task.status.err = reason.to_owned();
@@ -195,7 +195,7 @@ impl Store {
 
     /// Advances a task's desired state. Stopping an unassigned task ends it at once. A running task
     /// of a service keeps running until all nodes know that it accepts no new connections.
-    pub(super) fn desire(&mut self, at: At, id: TaskId, state: TaskState) {
+    pub(super) fn desire(&mut self, at: ApplyContext, id: TaskId, state: TaskState) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
         if task.desired >= state {
             return;
@@ -217,7 +217,7 @@ impl Store {
         }
     }
 
-    pub(super) fn release(&mut self, at: At, id: TaskId) {
+    pub(super) fn release(&mut self, at: ApplyContext, id: TaskId) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
         if let Stop::Draining { .. } = task.stop {
             task.stop = Stop::Released;
@@ -225,7 +225,7 @@ impl Store {
         }
     }
 
-    pub(super) fn conclude(&mut self, at: At, id: TaskId, state: TaskState, err: &str) {
+    pub(super) fn conclude(&mut self, at: ApplyContext, id: TaskId, state: TaskState, err: &str) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
         if task.status.state.is_final() || !state.is_final() {
             return;
@@ -241,14 +241,19 @@ impl Store {
     }
 
     /// Deletes a task, but only if it has ended.
-    pub(super) fn forget(&mut self, id: TaskId) {
+    pub(super) fn delete_task(&mut self, id: TaskId) {
         if self.tasks.get(&id).is_some_and(|task| task.status.state.is_final()) {
             let service = self.tasks.remove(&id).map(|task| task.service);
             self.prune_removed_services(service);
         }
     }
 
-    pub(super) fn report_tasks(&mut self, at: At, node: NodeId, statuses: &[(TaskId, TaskStatus)]) {
+    pub(super) fn report_tasks(
+        &mut self,
+        at: ApplyContext,
+        node: NodeId,
+        statuses: &[(TaskId, TaskStatus)],
+    ) {
         for (id, status) in statuses {
             let Some(task) = self.tasks.get_mut(id) else { continue };
             let known = task.status.state;
@@ -283,28 +288,28 @@ impl Store {
 
     /// Counts a new task as a failure of the update if it ended by itself within the monitoring
     /// period. Each place counts only once.
-    fn count_failure(&mut self, at: At, id: TaskId) {
+    fn count_failure(&mut self, at: ApplyContext, id: TaskId) {
         let Some(task) = self.tasks.get(&id) else { return };
         // `get_mut` marks the service as changed, so only an update in progress gets that far.
-        let update = self.services.get(&task.service).and_then(|service| service.rolls());
+        let update = self.services.get(&task.service).and_then(|service| service.active_rollout());
         let Some((_, policy)) = update else { return };
         let monitor_ms = u64::try_from(policy.monitor.as_millis()).unwrap_or(u64::MAX);
         let Some(service) = self.services.get_mut(&task.service) else { return };
         let early =
             task.running.is_none_or(|(_, since)| at.now_ms.saturating_sub(since) <= monitor_ms);
-        let by_itself = matches!(
+        let ended_by_itself = matches!(
             task.status.state,
             TaskState::Complete | TaskState::Failed | TaskState::Rejected
         );
         let wanted = task.desired <= TaskState::Running;
-        if early && by_itself && wanted && task.spec_version == service.spec_version {
+        if early && ended_by_itself && wanted && task.spec_version == service.spec_version {
             record_update_failure(at, service, task, false);
         }
     }
 
     /// Counts a task that missed the progress deadline as a failure, unless it has started running
     /// since.
-    fn count_overdue(&mut self, at: At, id: TaskId) {
+    fn count_overdue(&mut self, at: ApplyContext, id: TaskId) {
         let Some(task) = self.tasks.get(&id) else { return };
         let Some(service) = self.services.get_mut(&task.service) else { return };
         if service.deadline_ms(task).is_some() {
@@ -313,7 +318,7 @@ impl Store {
     }
 
     /// Advances a task's observed state on behalf of the managers.
-    fn enter(&mut self, at: At, id: TaskId, state: TaskState, message: &str) {
+    fn enter(&mut self, at: ApplyContext, id: TaskId, state: TaskState, message: &str) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
         task.status.state = state;
         task.status.since_ms = at.now_ms;
@@ -326,7 +331,7 @@ impl Store {
 }
 
 /// Records a task as a failure of its service's update, unless its place already has a failure.
-fn record_update_failure(at: At, service: &mut Service, task: &Task, overdue: bool) {
+fn record_update_failure(at: ApplyContext, service: &mut Service, task: &Task, overdue: bool) {
     let (slot, node) = (task.slot, task.node.filter(|_| task.slot.is_none()));
     if !service.update_failures.iter().any(|known| (known.slot, known.node) == (slot, node)) {
         service.update_failures.push(UpdateFailure { task: task.id, slot, node, overdue });
@@ -336,14 +341,14 @@ fn record_update_failure(at: At, service: &mut Service, task: &Task, overdue: bo
 
 /// A new task with the desired state `Running` and no predecessor in its place.
 pub(crate) fn first_task(
-    at: At,
+    at: ApplyContext,
     id: TaskId,
     service: &Service,
     (slot, node): (Option<u64>, Option<NodeId>),
 ) -> Task {
     Task {
         id,
-        meta: at.made(),
+        meta: at.new_meta(),
         service: service.id,
         service_name: service.spec.name.clone(),
         slot,
@@ -386,7 +391,7 @@ struct TaskRequest {
 /// The restart count of a place, including its next task, and when counting began. The count resets
 /// when the restart policy's window passes or the spec changes.
 fn next_attempt(before: &Task, spec_version: Revision, now_ms: u64) -> (u64, u64) {
-    let by_itself = matches!(
+    let ended_by_itself = matches!(
         before.status.state,
         TaskState::Complete | TaskState::Failed | TaskState::Rejected
     );
@@ -394,9 +399,9 @@ fn next_attempt(before: &Task, spec_version: Revision, now_ms: u64) -> (u64, u64
         return (0, now_ms);
     }
     if before.window_over(now_ms) {
-        return (u64::from(by_itself), now_ms);
+        return (u64::from(ended_by_itself), now_ms);
     }
-    (before.attempts + u64::from(by_itself), before.attempts_since_ms)
+    (before.attempts + u64::from(ended_by_itself), before.attempts_since_ms)
 }
 
 impl Task {

@@ -17,15 +17,15 @@ use crate::{
     stream::RecordLog,
 };
 
-fn text<T: std::fmt::Debug>(result: Result<T, Rejection>) -> String {
+fn error_text<T: std::fmt::Debug>(result: Result<T, Rejection>) -> String {
     result.unwrap_err().to_string()
 }
 
-fn make(bench: &mut Bench, number: u128, spec: NetworkSpec) -> Result<(), Rejection> {
+fn try_create_network(bench: &mut Bench, number: u128, spec: NetworkSpec) -> Result<(), Rejection> {
     bench.apply(Command::CreateNetwork { id: network_id(number), spec }).map(drop)
 }
 
-fn serve(
+fn try_create_service(
     bench: &mut Bench,
     number: u128,
     spec: mesh_types::spec::ServiceSpec,
@@ -38,40 +38,43 @@ fn serve(
 fn init_comes_first_and_once() {
     let mut bench = Bench::default();
     let add = Command::AddNode(Box::new(new_node(2, Role::Worker)));
-    assert!(text(bench.apply(add)).contains("not initialised"));
+    assert!(error_text(bench.apply(add)).contains("not initialised"));
     bench.apply(Command::Init(Box::new(init()))).unwrap();
     let ingress = bench.store.ingress().unwrap();
     assert_eq!(ingress.subnet, "10.0.0.0/24".parse().unwrap());
     assert_eq!(ingress.vni, Vni::MIN);
-    assert!(text(bench.apply(Command::Init(Box::new(init())))).contains("already part of a swarm"));
+    assert!(
+        error_text(bench.apply(Command::Init(Box::new(init()))))
+            .contains("already part of a swarm")
+    );
 }
 
 #[test]
-fn a_pool_that_hosts_route_wholly_cannot_serve() {
+fn init_fails_if_a_host_route_covers_the_whole_pool() {
     let mut bench = Bench::default();
     let mut command = init();
     command.first.description.host_routes.insert("10.0.0.0/8".parse().unwrap());
-    let refusal = text(bench.apply(Command::Init(Box::new(command))));
+    let refusal = error_text(bench.apply(Command::Init(Box::new(command))));
     assert!(refusal.contains("10.0.0.0/8") && refusal.contains("--subnet"), "{refusal}");
     assert_eq!(bench.store.cluster, None);
 }
 
 #[test]
 fn clear_networks_have_a_port_of_their_own() {
-    let with = |port, esp_port| {
+    let init_with = |port, esp_port| {
         let mut command = init();
         command.spec.data_path_port = port;
         command.first.description.esp_port = esp_port;
         Command::Init(Box::new(command))
     };
     for (port, esp_port) in [(4500, None), (4600, Some(4600)), (4790, None), (7946, None)] {
-        let refusal = text(Bench::default().apply(with(port, esp_port)));
+        let refusal = error_text(Bench::default().apply(init_with(port, esp_port)));
         assert!(refusal.contains(&port.to_string()) && refusal.contains("--data-path-port"));
     }
     let mut bench = Bench::default();
-    bench.apply(with(4500, Some(4600))).unwrap();
+    bench.apply(init_with(4500, Some(4600))).unwrap();
     let mut node = new_node(2, Role::Worker);
-    let refusal = text(bench.apply(Command::AddNode(Box::new(node.clone()))));
+    let refusal = error_text(bench.apply(Command::AddNode(Box::new(node.clone()))));
     assert!(refusal.contains("4500") && refusal.contains("--esp-port"), "{refusal}");
     node.description.esp_port = Some(4600);
     bench.apply(Command::AddNode(Box::new(node))).unwrap();
@@ -124,29 +127,30 @@ fn older_managers_get_only_main_routes_and_no_overlap() {
     bench.apply(Command::AddNode(Box::new(node)).fit(bench.store.level).unwrap()).unwrap();
     let app = bench.create_network(1, network("app", None));
     assert_eq!(bench.store.networks[&app].subnet.to_string(), "10.0.1.0/24");
-    make(&mut bench, 3, network("chosen", Some("10.9.0.0/24"))).unwrap();
-    assert!(make(&mut bench, 2, network("lan", Some("192.0.2.0/25"))).is_err());
+    try_create_network(&mut bench, 3, network("chosen", Some("10.9.0.0/24"))).unwrap();
+    assert!(try_create_network(&mut bench, 2, network("lan", Some("192.0.2.0/25"))).is_err());
     bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
-    make(&mut bench, 2, network("lan", Some("192.0.2.0/25"))).unwrap();
+    try_create_network(&mut bench, 2, network("lan", Some("192.0.2.0/25"))).unwrap();
 }
 
 #[test]
 fn overlaps_name_both_sides() {
     let mut bench = Bench::with_nodes(2);
     bench.create_network(1, network("app", Some("10.9.0.0/16")));
-    let refusal = text(make(&mut bench, 2, network("db", Some("10.9.4.0/24"))));
+    let refusal = error_text(try_create_network(&mut bench, 2, network("db", Some("10.9.4.0/24"))));
     assert!(
         refusal.ends_with("subnet 10.9.4.0/24 overlaps 10.9.0.0/16 of network app")
             && refusal.starts_with("Pool overlaps with other one on this address space"),
         "{refusal}"
     );
-    let refusal = text(make(&mut bench, 2, network("db", Some("192.0.0.0/16"))));
+    let refusal =
+        error_text(try_create_network(&mut bench, 2, network("db", Some("192.0.0.0/16"))));
     assert!(
         refusal.contains("192.0.0.0/16 overlaps 192.0.2.0/24, a route of node n1"),
         "{refusal}"
     );
-    assert!(make(&mut bench, 2, network("db", Some("100.127.9.0/24"))).is_err());
-    assert!(make(&mut bench, 2, network("db", Some("10.8.0.1/24"))).is_err());
+    assert!(try_create_network(&mut bench, 2, network("db", Some("100.127.9.0/24"))).is_err());
+    assert!(try_create_network(&mut bench, 2, network("db", Some("10.8.0.1/24"))).is_err());
 }
 
 #[test]
@@ -154,14 +158,14 @@ fn gateway_and_range_lie_in_the_subnet() {
     let mut bench = Bench::with_nodes(1);
     let mut spec = network("app", Some("10.9.0.0/24"));
     spec.gateway = Some("10.9.1.1".parse().unwrap());
-    assert!(text(make(&mut bench, 1, spec.clone())).contains("10.9.1.1"));
+    assert!(error_text(try_create_network(&mut bench, 1, spec.clone())).contains("10.9.1.1"));
     spec.gateway = Some("10.9.0.255".parse().unwrap());
-    assert!(make(&mut bench, 1, spec.clone()).is_err());
+    assert!(try_create_network(&mut bench, 1, spec.clone()).is_err());
     spec.gateway = Some("10.9.0.254".parse().unwrap());
     spec.ip_range = Some("10.9.1.0/28".parse().unwrap());
-    assert!(text(make(&mut bench, 1, spec.clone())).contains("10.9.1.0/28"));
+    assert!(error_text(try_create_network(&mut bench, 1, spec.clone())).contains("10.9.1.0/28"));
     spec.ip_range = Some("10.9.0.32/28".parse().unwrap());
-    make(&mut bench, 1, spec).unwrap();
+    try_create_network(&mut bench, 1, spec).unwrap();
     let id = bench.create_service(1, service("web", 15, &[network_id(1)]));
     bench.run();
     // Sixteen addresses, all in the range: the VIP and fifteen tasks.
@@ -173,26 +177,26 @@ fn gateway_and_range_lie_in_the_subnet() {
 }
 
 #[test]
-fn names_conflict_in_dockers_words() {
+fn name_conflicts_use_dockers_messages() {
     let mut bench = Bench::with_nodes(1);
     let app = bench.create_network(1, network("app", None));
     assert_eq!(
-        make(&mut bench, 2, network("App", None)),
+        try_create_network(&mut bench, 2, network("App", None)),
         Err(Rejection::Exists("network with name App already exists".into()))
     );
     bench.create_service(1, service("web", 1, &[app]));
     assert_eq!(
-        serve(&mut bench, 2, service("web", 1, &[])),
+        try_create_service(&mut bench, 2, service("web", 1, &[])),
         Err(Rejection::Exists(
             "name conflicts with an existing object: service web already exists".into()
         ))
     );
     assert!(
-        text(serve(&mut bench, 2, service("a.b", 1, &[])))
+        error_text(try_create_service(&mut bench, 2, service("a.b", 1, &[])))
             .starts_with("name must be valid as a DNS name component")
     );
     let nosuch = bench.apply(Command::RemoveService { id: service_id(9) });
-    assert_eq!(text(nosuch), format!("service {} not found", service_id(9)));
+    assert_eq!(error_text(nosuch), format!("service {} not found", service_id(9)));
 }
 
 #[test]
@@ -204,7 +208,7 @@ fn a_published_port_has_one_owner() {
     assert_eq!(bench.store.services[&web].ports[1].published, 30_000);
     spec.name = "api".into();
     assert_eq!(
-        text(serve(&mut bench, 2, spec.clone())),
+        error_text(try_create_service(&mut bench, 2, spec.clone())),
         format!("port '8081' is already in use by service 'web' ({web}) as an ingress port")
     );
     spec.ports = vec![port(0)];
@@ -216,13 +220,18 @@ fn a_published_port_has_one_owner() {
     assert_eq!(bench.store.services[&api].ports[0].published, 30_001);
     spec.name = "x".into();
     spec.ports = vec![port(2377)];
-    assert!(text(serve(&mut bench, 3, spec.clone())).contains("used by mesh itself"));
+    assert!(
+        error_text(try_create_service(&mut bench, 3, spec.clone())).contains("used by mesh itself")
+    );
     spec.ports = vec![port(9), port(9)];
-    assert!(text(serve(&mut bench, 3, spec.clone())).contains("duplicate published ports"));
+    assert!(
+        error_text(try_create_service(&mut bench, 3, spec.clone()))
+            .contains("duplicate published ports")
+    );
     spec.ports = vec![port(9)];
     spec.endpoint_mode = EndpointMode::Dnsrr;
     assert_eq!(
-        text(serve(&mut bench, 3, spec)),
+        error_text(try_create_service(&mut bench, 3, spec)),
         "EndpointSpec: port published with ingress mode can't be used with dnsrr mode"
     );
 }
@@ -241,7 +250,10 @@ fn address_exhaustion_is_reported_on_the_task_and_heals() {
     for task in waiting {
         assert_eq!(task.status.err, "no free address on network app (10.0.1.0/29): 5 of 5 in use");
     }
-    assert!(text(serve(&mut bench, 2, service("api", 1, &[small]))).contains("5 of 5 in use"));
+    assert!(
+        error_text(try_create_service(&mut bench, 2, service("api", 1, &[small])))
+            .contains("5 of 5 in use")
+    );
     bench.update_service(web, |spec| spec.mode = ServiceMode::Replicated { replicas: 4 }).unwrap();
     bench.run();
     assert_eq!((bench.running(web), bench.live(web).len()), (4, 4));
@@ -336,17 +348,17 @@ fn interfaces_follow_networks_and_ports() {
 }
 
 #[test]
-fn a_network_in_use_stays() {
+fn a_network_in_use_cannot_be_removed() {
     let mut bench = Bench::with_nodes(1);
     let app = bench.create_network(1, network("app", None));
     let web = bench.create_service(1, service("web", 1, &[app]));
     bench.run();
     let remove = Command::RemoveNetwork { id: app };
-    assert_eq!(text(bench.apply(remove.clone())), "network app is in use by service web");
+    assert_eq!(error_text(bench.apply(remove.clone())), "network app is in use by service web");
     let task = bench.live(web)[0].clone();
     bench.apply(Command::RemoveService { id: web }).unwrap();
     assert_eq!(
-        text(bench.apply(remove.clone())),
+        error_text(bench.apply(remove.clone())),
         format!("network app is in use by task {}", task.name())
     );
     bench.run();
@@ -358,17 +370,17 @@ fn a_network_in_use_stays() {
 }
 
 #[test]
-fn new_keys_are_asked_for_by_network_or_for_all() {
+fn keys_rotate_for_one_network_or_for_all() {
     let mut bench = Bench::with_nodes(1);
     let with_encryption = |name| NetworkSpec { encrypted: true, ..network(name, None) };
     let clear = bench.create_network(1, network("clear", None));
     let rotate = |network| Command::RotateKeys { network };
-    assert_eq!(text(bench.apply(rotate(None))), "no network is encrypted: there are no keys");
+    assert_eq!(error_text(bench.apply(rotate(None))), "no network is encrypted: there are no keys");
     let (app, db) = (
         bench.create_network(2, with_encryption("app")),
         bench.create_network(3, with_encryption("db")),
     );
-    let refusal = text(bench.apply(rotate(Some(clear))));
+    let refusal = error_text(bench.apply(rotate(Some(clear))));
     assert_eq!(refusal, "network clear is not encrypted: it has no keys");
     bench.apply(rotate(None)).unwrap();
     let first = bench.store.revision;
@@ -382,7 +394,7 @@ fn new_keys_are_asked_for_by_network_or_for_all() {
 }
 
 #[test]
-fn the_ingress_network_is_as_the_log_says() {
+fn the_log_entry_decides_whether_ingress_is_encrypted() {
     for encrypted in [false, true] {
         let init = InitCluster { ingress_encrypted: encrypted, ..init() };
         let proposal = Proposal { now_ms: 1, command: Command::Init(Box::new(init)) };
@@ -393,7 +405,7 @@ fn the_ingress_network_is_as_the_log_says() {
 }
 
 #[test]
-fn updates_are_locked_and_count_what_matters() {
+fn updates_check_the_version_and_only_task_changes_advance_the_spec_version() {
     let mut bench = Bench::with_nodes(1);
     let web = bench.create_service(1, service("web", 1, &[]));
     let first = bench.version(web);
@@ -404,11 +416,11 @@ fn updates_are_locked_and_count_what_matters() {
     assert!(bench.store.services[&web].spec_version > spec);
     let stale =
         Command::UpdateService { id: web, version: first, spec: Box::new(service("web", 3, &[])) };
-    assert_eq!(text(bench.apply(stale)), "update out of sequence");
+    assert_eq!(error_text(bench.apply(stale)), "update out of sequence");
     let global = bench.update_service(web, |spec| spec.mode = ServiceMode::Global);
-    assert_eq!(text(global), "service mode change is not allowed");
+    assert_eq!(error_text(global), "service mode change is not allowed");
     let renamed = bench.update_service(web, |spec| spec.name = "api".into());
-    assert_eq!(text(renamed), "renaming services is not supported");
+    assert_eq!(error_text(renamed), "renaming services is not supported");
 }
 
 #[test]
@@ -427,25 +439,28 @@ fn stale_reports_are_dropped() {
     assert!(bench.store.tasks[&task.id].leases.is_empty());
     let ended = bench.store.tasks[&task.id].clone();
     bench.report(task.id, TaskState::Shutdown);
-    assert_eq!(bench.store.tasks[&task.id], ended, "what is final stays");
+    assert_eq!(bench.store.tasks[&task.id], ended, "a final state never changes");
     let states: Vec<TaskState> = ended.history.iter().map(|(state, _)| *state).collect();
     assert!(states.is_sorted() && states.last() == Some(&TaskState::Failed));
 }
 
 #[test]
-fn nodes_are_removed_with_care() {
+fn live_nodes_and_the_last_manager_are_protected_from_removal() {
     let mut bench = Bench::with_nodes(2);
     let (manager, worker) = (node_id(1), node_id(2));
     let web = bench.create_service(1, service("web", 2, &[]));
     bench.run();
     let remove = |id, force| Command::RemoveNode { id, force };
-    let said = text(bench.apply(remove(worker, false)));
-    assert!(said.starts_with("node n2 is not down and can't be removed"), "{said}");
-    assert!(said.contains("`node rm --force`"), "{said}");
-    assert!(text(bench.apply(remove(manager, true))).contains("n1 is the last manager"));
+    let message = error_text(bench.apply(remove(worker, false)));
+    assert!(message.starts_with("node n2 is not down and can't be removed"), "{message}");
+    assert!(message.contains("`node rm --force`"), "{message}");
+    assert!(error_text(bench.apply(remove(manager, true))).contains("n1 is the last manager"));
     let version = bench.store.nodes[&manager].meta.version;
     let demote = Command::UpdateNode { id: manager, version, spec: NodeSpec::default() };
-    assert_eq!(text(bench.apply(demote)), "attempting to demote the last manager of the swarm");
+    assert_eq!(
+        error_text(bench.apply(demote)),
+        "attempting to demote the last manager of the swarm"
+    );
     bench.node_state(2, NodeState::Down);
     bench.apply(remove(worker, false)).unwrap();
     assert_eq!(bench.store.local_gateways.keys().collect::<Vec<_>>(), [&manager]);
@@ -456,14 +471,17 @@ fn nodes_are_removed_with_care() {
 }
 
 #[test]
-fn managers_that_were_removed_have_no_voice() {
+fn a_removed_manager_is_rejected() {
     let mut bench = Bench::with_nodes(1);
-    let (known, unheard_of) = (node_id(2), node_id(3));
-    assert!(bench.store.may_be_manager(unheard_of));
+    let (known, unknown) = (node_id(2), node_id(3));
+    assert!(bench.store.may_be_manager(unknown));
     bench.apply(Command::AddNode(Box::new(new_node(2, Role::Manager)))).unwrap();
     assert!(bench.store.may_be_manager(known));
-    let said = text(bench.apply(Command::RemoveNode { id: known, force: false }));
-    assert!(said.starts_with("node n2 is a cluster manager") && said.contains("--force"), "{said}");
+    let message = error_text(bench.apply(Command::RemoveNode { id: known, force: false }));
+    assert!(
+        message.starts_with("node n2 is a cluster manager") && message.contains("--force"),
+        "{message}"
+    );
     bench.apply(Command::RemoveNode { id: known, force: true }).unwrap();
     assert!(!bench.store.may_be_manager(known));
     bench.apply(Command::AddNode(Box::new(new_node(4, Role::Worker)))).unwrap();
@@ -471,7 +489,7 @@ fn managers_that_were_removed_have_no_voice() {
 }
 
 #[test]
-fn roles_change_and_a_demoted_manager_has_no_voice() {
+fn roles_change_and_a_demoted_manager_is_rejected() {
     let mut bench = Bench::with_nodes(2);
     let (first, second) = (node_id(1), node_id(2));
     let change = |bench: &mut Bench, id, role| {
@@ -488,7 +506,7 @@ fn roles_change_and_a_demoted_manager_has_no_voice() {
     change(&mut bench, first, Role::Worker).unwrap();
     assert!(!bench.store.may_be_manager(first));
     let last = change(&mut bench, second, Role::Worker);
-    assert_eq!(text(last), "attempting to demote the last manager of the swarm");
+    assert_eq!(error_text(last), "attempting to demote the last manager of the swarm");
     // A demoted manager stays rejected after its removal, although it has a manager's certificate.
     bench.apply(Command::RemoveNode { id: first, force: true }).unwrap();
     assert!(!bench.store.may_be_manager(first));
@@ -509,7 +527,7 @@ fn settings_of_the_cluster_change_but_not_its_addresses() {
     let (version, spec) = (cluster.meta.version, cluster.spec);
     let update = |version, spec| Command::UpdateCluster { version, spec: Box::new(spec) };
     let other = ClusterSpec { data_path_port: 5000, ..spec.clone() };
-    assert!(text(bench.apply(update(version, other))).contains("data path port"));
+    assert!(error_text(bench.apply(update(version, other))).contains("data path port"));
     let changed = ClusterSpec { task_history: 1, certificate_secs: 7200, ..spec.clone() };
     bench.apply(update(version, changed.clone())).unwrap();
     assert_eq!(bench.store.cluster.as_ref().unwrap().spec, changed);
@@ -554,9 +572,9 @@ fn tunnels_are_of_one_family() {
     let mut new = new_node(9, Role::Worker);
     new.vtep = "2001:db8::9".parse().unwrap();
     let refused = bench.apply(Command::AddNode(Box::new(new.clone())));
-    let words = ["IPv4", "192.0.2.1", "2001:db8::9", "--advertise-addr"];
-    let Err(Rejection::Precondition(why)) = refused else { panic!("{refused:?}") };
-    assert!(words.iter().all(|word| why.contains(word)), "{why}");
+    let fragments = ["IPv4", "192.0.2.1", "2001:db8::9", "--advertise-addr"];
+    let Err(Rejection::Precondition(message)) = refused else { panic!("{refused:?}") };
+    assert!(fragments.iter().all(|word| message.contains(word)), "{message}");
     new.vtep = [192, 0, 2, 9].into();
     bench.apply(Command::AddNode(Box::new(new))).unwrap();
 }
@@ -565,16 +583,19 @@ fn tunnels_are_of_one_family() {
 #[test]
 fn an_address_belongs_to_one_node() {
     let mut bench = Bench::with_nodes(2);
-    let mut same = |change: &dyn Fn(&mut crate::command::NewNode)| {
+    let mut join_with = |change: &dyn Fn(&mut crate::command::NewNode)| {
         let mut new = new_node(9, Role::Worker);
         change(&mut new);
         bench.apply(Command::AddNode(Box::new(new)))
     };
     let address = std::net::IpAddr::from([192, 0, 2, 2]);
-    for refused in
-        [same(&|new| new.vtep = address), same(&|new| new.address = (address, 7000).into())]
-    {
-        assert!(matches!(refused, Err(Rejection::Precondition(why)) if why.contains("192.0.2")));
+    for refused in [
+        join_with(&|new| new.vtep = address),
+        join_with(&|new| new.address = (address, 7000).into()),
+    ] {
+        assert!(
+            matches!(refused, Err(Rejection::Precondition(message)) if message.contains("192.0.2"))
+        );
     }
     // The same machine may rejoin once its old node is down.
     bench.node_state(2, NodeState::Down);
@@ -591,8 +612,8 @@ fn a_worker_moves_to_an_address_that_nobody_has() {
         let vtep = std::net::IpAddr::from([192, 0, 2, last]);
         Command::MoveNode { id: node_id(number), address: (vtep, 2377).into(), vtep }
     };
-    assert!(text(bench.apply(to(2, 3))).contains("192.0.2.3 is that of node n3"));
-    assert!(text(bench.apply(to(1, 9))).contains("is a manager"));
+    assert!(error_text(bench.apply(to(2, 3))).contains("192.0.2.3 is that of node n3"));
+    assert!(error_text(bench.apply(to(1, 9))).contains("is a manager"));
     bench.apply(to(2, 9)).unwrap();
     assert_eq!(bench.store.nodes[&node_id(2)].address, ([192, 0, 2, 9], 2377).into());
     // Once node 3 is down, node 2 owns the address, although node 3 is newer.
@@ -609,7 +630,7 @@ fn a_worker_moves_to_an_address_that_nobody_has() {
 }
 
 #[test]
-fn a_leased_port_is_none_that_mesh_uses() {
+fn leased_ports_skip_the_ports_that_mesh_uses() {
     let leased = |level: u8| {
         let mut bench = Bench::with_nodes(1);
         bench.apply(Command::RaiseLevel(level.into())).unwrap();
@@ -636,7 +657,7 @@ fn leased_ports_go_on_below_their_range_once_it_is_used_up() {
         let all = bench.create_service(1, spec.clone());
         (spec.name, spec.ports) = ("web".to_owned(), vec![port(0)]);
         let web = service_id(2);
-        if serve(&mut bench, 2, spec).is_ok() {
+        if try_create_service(&mut bench, 2, spec).is_ok() {
             bench.apply(Command::RemoveService { id: all }).unwrap();
             bench.update_service(web, |spec| spec.task.force_update += 1).unwrap();
         }
@@ -644,7 +665,7 @@ fn leased_ports_go_on_below_their_range_once_it_is_used_up() {
     }
 }
 
-/// With a search from the start for each port, the update takes hours.
+/// If the search restarted for each port, the update would take hours.
 #[test]
 fn one_service_can_lease_all_ports_and_keep_them() {
     let mut bench = Bench::with_current_nodes(1);
@@ -655,8 +676,8 @@ fn one_service_can_lease_all_ports_and_keep_them() {
     assert!(bench.store.services[&web].ports == expected);
     bench.update_service(web, |spec| spec.task.force_update += 1).unwrap();
     assert!(bench.store.services[&web].ports == expected);
-    let said = text(bench.update_service(web, |spec| spec.ports.push(port(0))));
-    assert!(said.contains("port is left in 20000-32767"), "{said}");
+    let message = error_text(bench.update_service(web, |spec| spec.ports.push(port(0))));
+    assert!(message.contains("port is left in 20000-32767"), "{message}");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{UserId, template::quoted};
 
-use super::{At, Store};
+use super::{ApplyContext, Store};
 use crate::{
     access::stacks,
     command::{Outcome, Rejection, UserChange},
@@ -28,18 +28,18 @@ impl Store {
 
     pub(super) fn change_user(
         &mut self,
-        at: At,
+        at: ApplyContext,
         id: UserId,
         change: &UserChange,
     ) -> Result<Outcome, Rejection> {
-        let known = self.users.get(&id).cloned();
-        let known = known.ok_or_else(|| Rejection::NotFound(format!("user {id} not found")));
+        let existing = self.users.get(&id).cloned();
+        let existing = existing.ok_or_else(|| Rejection::NotFound(format!("user {id} not found")));
         let mut user = match change {
             UserChange::Create { name, rights, certificate } => {
                 self.check_new_user(id, name)?;
                 User {
                     id,
-                    meta: at.made(),
+                    meta: at.new_meta(),
                     name: name.clone(),
                     rights: checked(rights)?,
                     certificates: vec![certificate.clone()],
@@ -47,7 +47,7 @@ impl Store {
                 }
             }
             UserChange::SetRights { version, rights } => {
-                let mut user = User { rights: checked(rights)?, ..known? };
+                let mut user = User { rights: checked(rights)?, ..existing? };
                 if user.meta.version != *version {
                     return Err(Rejection::OutOfSequence);
                 }
@@ -57,18 +57,18 @@ impl Store {
                 user
             }
             UserChange::AddCertificate { certificate, revoke_others } => {
-                with_certificate(known?, at, certificate.clone(), *revoke_others)
+                with_certificate(existing?, at, certificate.clone(), *revoke_others)
             }
             UserChange::Renew { replaces, certificate } => {
-                let user = known?;
+                let user = existing?;
                 if !user.certificates.iter().any(|held| held.digest == *replaces) {
                     return Err(Rejection::OutOfSequence);
                 }
                 with_certificate(user, at, certificate.clone(), false)
             }
-            UserChange::Claim { stack, volumes } => self.with_claim(known?, stack, volumes)?,
+            UserChange::Claim { stack, volumes } => self.with_claim(existing?, stack, volumes)?,
             UserChange::Remove => {
-                self.users.remove(&known?.id);
+                self.users.remove(&existing?.id);
                 return Ok(Outcome::Done);
             }
         };
@@ -105,7 +105,12 @@ impl Store {
     }
 }
 
-fn with_certificate(mut user: User, at: At, new: UserCertificate, revoke_others: bool) -> User {
+fn with_certificate(
+    mut user: User,
+    at: ApplyContext,
+    new: UserCertificate,
+    revoke_others: bool,
+) -> User {
     user.certificates.retain(|old| !revoke_others && old.expires_ms > at.now_ms);
     if user.certificates.len() >= CERTIFICATES_MAX {
         user.certificates.remove(0);
@@ -118,7 +123,7 @@ fn checked(rights: &Rights) -> Result<Rights, Rejection> {
     let Rights { role, stacks, grants } = rights;
     if *role != UserRole::Deployer && !(stacks.is_empty() && grants.is_empty()) {
         return Err(Rejection::Invalid(format!(
-            "the role {role} takes no stacks and no grants: leave them out, or use the role \
+            "the role {role} takes no stacks and no grants: remove them, or use the role \
              deployer"
         )));
     }
@@ -142,9 +147,9 @@ fn check_name(kind: &str, name: &str, punctuation: &str) -> Result<(), Rejection
     )))
 }
 
-fn check_count(what: &str, count: usize, max: usize) -> Result<(), Rejection> {
+fn check_count(noun: &str, count: usize, max: usize) -> Result<(), Rejection> {
     if count > max {
-        return Err(Rejection::Invalid(format!("too many {what}: at most {max} are allowed")));
+        return Err(Rejection::Invalid(format!("too many {noun}: at most {max} are allowed")));
     }
     Ok(())
 }

@@ -68,8 +68,8 @@ impl HostnameInputs {
             self.0.remove(&id);
             return false;
         };
-        let now = (node.description.hostname.clone(), node.description.architecture.clone());
-        self.0.insert(id, now.clone()).is_some_and(|before| before != now)
+        let current = (node.description.hostname.clone(), node.description.architecture.clone());
+        self.0.insert(id, current.clone()).is_some_and(|before| before != current)
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{Revision, ServiceId, spec::Labels};
 
-use super::{Warning, of_nodes, of_service, old_resolvers, services::is_under_way};
+use super::{Warning, of_nodes, of_service, old_resolvers, services::is_starting};
 use crate::{
     events::{Action, Event, EventKind},
     store::{ObjectId, Store},
@@ -29,20 +29,20 @@ impl Board {
     }
 
     /// Returns the events since the last poll. It examines only what changed and what has warnings.
-    pub fn look(&mut self, store: &Store, now_ms: u64) -> Vec<Event> {
+    pub fn poll(&mut self, store: &Store, now_ms: u64) -> Vec<Event> {
         let changes = self.polled.replace(store.revision).and_then(|at| store.changes(at));
         let mut sources: BTreeSet<Option<ServiceId>> = self.seen.keys().copied().collect();
-        let mut nodes = changes.is_none();
+        let mut nodes_changed = changes.is_none();
         for change in changes.into_iter().flatten() {
             match change {
-                ObjectId::Node(_) => nodes = true,
+                ObjectId::Node(_) => nodes_changed = true,
                 ObjectId::Service(id) => sources.extend([Some(id)]),
                 ObjectId::Task(id) => sources.extend(store.tasks.get(&id).map(|t| Some(t.service))),
                 ObjectId::Network(_) => sources.extend([None]),
                 ObjectId::Payload(_) | ObjectId::Attachment(_) => {}
             }
         }
-        if nodes {
+        if nodes_changed {
             sources.extend(store.services.keys().copied().map(Some).chain([None]));
         }
         // The rules of other services may name a service that was removed.
@@ -62,17 +62,17 @@ impl Board {
                 Some(None) => Vec::new(),
             };
             let mut before = self.seen.remove(&source).unwrap_or_default();
-            if source.is_some_and(|id| store.tasks.of(id).any(is_under_way)) {
+            if source.is_some_and(|id| store.tasks.of(id).any(is_starting)) {
                 self.seen.insert(source, BTreeMap::new());
             }
             for warning in found {
-                let told = before.remove(&warning);
-                if told == Some(false) {
+                let announced = before.remove(&warning);
+                if announced == Some(false) {
                     events.push(warning.event(Action::Create, now_ms));
                 }
-                self.seen.entry(source).or_default().insert(warning, told.is_some());
+                self.seen.entry(source).or_default().insert(warning, announced.is_some());
             }
-            let ended = before.into_iter().filter(|(_, told)| *told);
+            let ended = before.into_iter().filter(|(_, announced)| *announced);
             events.extend(ended.map(|(warning, _)| warning.event(Action::Remove, now_ms)));
         }
         events

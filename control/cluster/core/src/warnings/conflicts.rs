@@ -8,7 +8,7 @@ use std::{
 
 use mesh_types::NodeId;
 
-use super::{Kind, Warning, in_commands, is_troubled};
+use super::{Kind, Warning, command_argument, has_status_problem};
 use crate::{model::Node, store::Store};
 
 /// One warning for each pair of running nodes with the same address, and for each node that runs on
@@ -20,12 +20,12 @@ pub fn all(store: &Store) -> Vec<Warning> {
     let mut owners = BTreeMap::new();
     let suspect = |node: &&Node| {
         let is_taken = |ip| *owners.entry(ip).or_insert(node.id) != node.id;
-        is_troubled(node)
+        has_status_problem(node)
             || node.description.conflict.is_some()
             || node.own_addresses().any(is_taken)
     };
     let pairs = store.nodes.values().filter(suspect).filter_map(|node| {
-        let (other, address) = store.running_rival(node)?;
+        let (other, address) = store.running_conflict(node)?;
         let mut pair = [node, other].map(|it| (it.name(), it.id));
         pair.sort_unstable();
         Some((pair, address))
@@ -40,8 +40,8 @@ pub fn all(store: &Store) -> Vec<Warning> {
 fn copied(node: &Node) -> Warning {
     let text = format!(
         "two machines run as node {}, and claim its address {}: one is a clone with the other's \
-         state directory. On the clone stop meshd, empty that directory, see that it has its own \
-         address, reboot, and join it as a new node",
+         state directory. On the clone stop meshd, empty that directory, make sure that it has its \
+         own address, reboot, and join it as a new node",
         node.name(),
         node.address.ip()
     );
@@ -59,17 +59,17 @@ fn warning(pair: [(&str, NodeId); 2], address: IpAddr) -> Warning {
     Warning { nodes, ..Warning::new(Kind::AddressConflict, &text) }
 }
 
-/// The remedy for a silent node whose address another node has by now. The managers cannot tell a
-/// machine that joined again from two machines of which only one sends heartbeats.
+/// The remedy for a silent node whose address another node has by now. The managers cannot
+/// distinguish a machine that joined again from two machines of which only one sends heartbeats.
 #[must_use]
 pub fn superseded(store: &Store, node: &Node) -> Option<String> {
-    let (other, address) = store.rival(node)?;
+    let (other, address) = store.conflicting_node(node)?;
     (node.is_down() && !other.is_down()).then(|| {
         format!(
             "; node {} has the same address {address}. If that is the same machine, `meshctl node \
-             rm {}` forgets this node; otherwise give one of them another address",
+             rm {}` removes this node; otherwise give one of them another address",
             other.name(),
-            in_commands(store, node)
+            command_argument(store, node)
         )
     })
 }

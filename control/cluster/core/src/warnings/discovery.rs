@@ -60,7 +60,7 @@ mod tests {
     #[test]
     fn only_a_routed_service_without_its_vip_is_warned_of() {
         use EndpointMode::{Dnsrr, Vip};
-        for (labels, mode, words) in [
+        for (labels, mode, expected) in [
             ("", Vip, None),
             ("enable=true", Vip, Some("add the label traefik.swarm.lbswarm=true")),
             ("http.routers.a.rule=x", Vip, Some("traefik.swarm.lbswarm=true")),
@@ -74,9 +74,11 @@ mod tests {
         ] {
             let pairs = labels.split(' ').filter_map(|pair| pair.split_once('='));
             let pairs = pairs.map(|(key, value)| (format!("traefik.{key}"), value.to_owned()));
-            match (traefik(&pairs.collect(), mode), words) {
-                (Some(text), Some(words)) => assert!(text.contains(words), "{labels}: {text}"),
-                (text, words) => assert_eq!(text.as_deref(), words, "{labels}"),
+            match (traefik(&pairs.collect(), mode), expected) {
+                (Some(text), Some(expected)) => {
+                    assert!(text.contains(expected), "{labels}: {text}")
+                }
+                (text, expected) => assert_eq!(text.as_deref(), expected, "{labels}"),
             }
         }
     }

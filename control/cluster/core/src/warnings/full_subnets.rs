@@ -33,15 +33,16 @@ fn warning(store: &Store, network: &Network, family: Family) -> Option<Warning> 
             return None;
         }
     }
-    let why = if family == Family::V4 && network.is_elastic() {
+    let reason = if family == Family::V4 && network.is_elastic() {
         store.next_subnet(network).err()?
     } else {
-        "a subnet that was named does not grow: free addresses, or create the network again with a \
-         larger --subnet or --ip-range, or with none"
+        "a subnet that was set explicitly does not grow: free addresses, or create the network \
+         again with a larger --subnet or --ip-range, or with none"
             .to_owned()
     };
     let text = format!(
-        "network {} ({}): at least {FULL_PERCENT} % of its {all} addresses are in use, and {why}",
+        "network {} ({}): at least {FULL_PERCENT} % of its {all} addresses are in use, and \
+         {reason}",
         network.spec.name,
         network.leased_from(family)
     );

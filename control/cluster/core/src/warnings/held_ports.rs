@@ -15,8 +15,8 @@ pub fn known(store: &Store, service: &Service) -> Vec<String> {
         return Vec::new();
     }
     let nodes = store.nodes.values();
-    let told = nodes.map(|node| (node.name(), node.is_down(), &node.description.held_ports));
-    warnings(service, &told.collect::<Vec<_>>())
+    let reports = nodes.map(|node| (node.name(), node.is_down(), &node.description.held_ports));
+    warnings(service, &reports.collect::<Vec<_>>())
 }
 
 /// One sentence for each program, with its ports and nodes. Each entry of `nodes` has a node's
@@ -29,7 +29,7 @@ pub fn warnings(service: &Service, nodes: &[(&str, bool, &Held)]) -> Vec<String>
         (port, answers)
     });
     let ports: Vec<(String, bool)> = ports.collect();
-    let mut of: BTreeMap<(&str, bool, Vec<&str>), Vec<&str>> = BTreeMap::new();
+    let mut groups: BTreeMap<(&str, bool, Vec<&str>), Vec<&str>> = BTreeMap::new();
     for (node, _, held) in nodes {
         let mut programs: BTreeMap<(&str, bool), Vec<&str>> = BTreeMap::new();
         for (port, answers) in &ports {
@@ -38,17 +38,17 @@ pub fn warnings(service: &Service, nodes: &[(&str, bool, &Held)]) -> Vec<String>
             }
         }
         for ((program, answers), ports) in programs {
-            of.entry((program, answers, ports)).or_default().push(node);
+            groups.entry((program, answers, ports)).or_default().push(node);
         }
     }
-    let said = |((program, answers, ports), nodes): ((&str, bool, Vec<&str>), Vec<&str>)| {
+    let sentence = |((program, answers, ports), nodes): ((&str, bool, Vec<&str>), Vec<&str>)| {
         let elsewhere = if answers { "but on other nodes" } else { "nor anywhere else" };
         format!(
             "{program} had port {} first on {}: the service does not answer there, {elsewhere}. To \
-             change that, stop {program} there and publish the port anew",
+             change that, stop {program} there and publish the port again",
             listed(&ports),
             listed(&nodes)
         )
     };
-    of.into_iter().map(said).collect()
+    groups.into_iter().map(sentence).collect()
 }

@@ -16,14 +16,16 @@ pub(super) fn all(store: &Store) -> Vec<Warning> {
     });
     // Such a node cannot join, but a node can be downgraded in place.
     let newest = old.iter().map(|node| node.description.level).max().unwrap_or_default();
-    let beyond = store.in_use_beyond(newest);
-    let beyond = beyond.map(|feature| format!("which is too old for a cluster with {feature}"));
+    let unsupported = store.unsupported_feature_in_use(newest);
+    let unsupported =
+        unsupported.map(|feature| format!("which is too old for a cluster with {feature}"));
     let names: Vec<&str> = old.iter().map(|node| node.name()).collect();
     let warning = |effect: String| {
-        let on = named_nodes(&names);
-        let text = format!("{on}: meshd is of an earlier release, {effect}; upgrade meshd there");
+        let subject = named_nodes(&names);
+        let text =
+            format!("{subject}: meshd is of an earlier release, {effect}; upgrade meshd there");
         let nodes = old.iter().map(|node| (node.id, node.name().to_owned())).collect();
         Warning { nodes, ..Warning::new(Kind::OldNode, &text) }
     };
-    beyond.into_iter().chain(ipv6).map(warning).collect()
+    unsupported.into_iter().chain(ipv6).map(warning).collect()
 }

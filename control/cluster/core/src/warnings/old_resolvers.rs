@@ -32,7 +32,7 @@ pub(super) fn warning(store: &Store) -> Option<Warning> {
     if !exist(store) {
         return None;
     }
-    let names = Names::of(store);
+    let names = Names::collect(store);
     let (mut nodes, mut hosts, mut aliases) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for service in store.services.values() {
         let old = live(store, service).map(|(_, node)| node).filter(|node| is_old(node));
@@ -54,14 +54,14 @@ pub(super) fn warning(store: &Store) -> Option<Warning> {
         return None;
     }
     let list = |names: BTreeSet<&str>| (!names.is_empty()).then(|| listed(&Vec::from_iter(names)));
-    let faults = [
+    let effects = [
         list(hosts).map(|services| format!("do not resolve the --hostname of {services}")),
         list(aliases).map(|aliases| format!("may reach another stack by the name {aliases}")),
     ];
     let text = format!(
         "{}: meshd is of an earlier release, so tasks there {}; upgrade meshd there",
         named_nodes(&Vec::from_iter(nodes.iter().map(|(name, _)| *name))),
-        Vec::from_iter(faults.into_iter().flatten()).join(", and "),
+        Vec::from_iter(effects.into_iter().flatten()).join(", and "),
     );
     let nodes = nodes.into_iter().map(|(name, id)| (id, name.to_owned())).collect();
     Some(Warning { nodes, ..Warning::new(Kind::OldResolver, &text) })
@@ -83,7 +83,7 @@ struct Names<'a> {
 }
 
 impl<'a> Names<'a> {
-    fn of(store: &'a Store) -> Self {
+    fn collect(store: &'a Store) -> Self {
         let mut names = Self::default();
         let mut owners: BTreeMap<(NetworkId, &str), BTreeSet<Option<&str>>> = BTreeMap::new();
         for service in store.services.values() {
@@ -99,7 +99,7 @@ impl<'a> Names<'a> {
                 }
             }
         }
-        for ((network, name), stacks) in owners.into_iter().filter(|(_, of)| of.len() > 1) {
+        for ((network, name), stacks) in owners.into_iter().filter(|(_, stacks)| stacks.len() > 1) {
             for stack in stacks.into_iter().flatten() {
                 names.shared.entry((network, stack)).or_default().push(name);
             }
@@ -141,9 +141,9 @@ mod tests {
         let expected = "node n2: meshd is of an earlier release, so tasks there may reach another \
                         stack by the name db; upgrade meshd there";
         assert_eq!(start(&mut bench, "b_app", "n2", None), expected);
-        let said = start(&mut bench, "d_queue", "n1", Some("broker"));
-        assert!(said.starts_with("nodes n2, n3: "), "{said}");
-        assert!(said.contains("do not resolve the --hostname of d_queue, and may"), "{said}");
+        let message = start(&mut bench, "d_queue", "n1", Some("broker"));
+        assert!(message.starts_with("nodes n2, n3: "), "{message}");
+        assert!(message.contains("do not resolve the --hostname of d_queue, and may"), "{message}");
         bench.node_level(2, Level::OWN);
         bench.node_level(3, Level::OWN);
         assert_eq!(warning(&bench.store), None);

@@ -16,7 +16,7 @@ use crate::{
     store::{Store, subnets::overlap},
 };
 
-/// A wider route stands for the default route, as those of a VPN do.
+/// Routes with a shorter prefix are treated as default routes. VPNs install such routes.
 const WIDEST_ROUTE: u8 = 8;
 /// The first level whose tasks answer clients of published ports in their own subnets.
 const REPLY_RULES_LEVEL: u8 = 3;
@@ -58,8 +58,8 @@ impl fmt::Display for Overlap {
 #[must_use]
 pub fn remedy(ingress: bool) -> &'static str {
     if ingress {
-        "a node also loses those that its tasks get; if that matters, create the cluster again \
-         with another `swarm init --default-addr-pool`"
+        "a node also cannot reach any of them that its tasks are assigned; if that matters, create \
+         the cluster again with another `swarm init --default-addr-pool`"
     } else {
         "if they need to, create the network again with another --subnet"
     }
@@ -144,11 +144,11 @@ mod tests {
     fn nodes_without_reply_rules_are_named() {
         let mut bench = Bench::with_current_nodes(3);
         let lan = bench.create_network(1, network("lan", Some("192.0.2.0/25")));
-        let said = |store: &Store| of_network(store, &store.networks[&lan]).unwrap();
-        assert!(!said(&bench.store).contains("earlier release"));
+        let warning = |store: &Store| of_network(store, &store.networks[&lan]).unwrap();
+        assert!(!warning(&bench.store).contains("earlier release"));
         bench.node_level(2, Level::from(2));
-        let said = said(&bench.store);
-        assert!(said.contains("on node n2 meshd is of an earlier release"), "{said}");
+        let message = warning(&bench.store);
+        assert!(message.contains("on node n2 meshd is of an earlier release"), "{message}");
     }
 
     #[test]
@@ -157,7 +157,7 @@ mod tests {
         let old = bench.create_network(1, network("old", Some("192.0.2.0/25")));
         let new = bench.create_network(2, network("new", Some("192.0.2.128/25")));
         let web = bench.create_service(1, service("web", 0, &[old, new]));
-        let said = of_service(&bench.store, &bench.store.services[&web], &[old]);
-        assert!(said.len() == 1 && said[0].contains("of network new"), "{said:?}");
+        let warnings = of_service(&bench.store, &bench.store.services[&web], &[old]);
+        assert!(warnings.len() == 1 && warnings[0].contains("of network new"), "{warnings:?}");
     }
 }

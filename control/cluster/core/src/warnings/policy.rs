@@ -6,7 +6,7 @@ use super::{Kind, Warning, listed};
 use crate::{
     model::{Network, Service},
     policy::{
-        denying_networks, inner_peers, label_warnings,
+        denying_networks, ineffective_peers, label_warnings,
         labels::{LABELS, network_label_warnings},
         opened_since, unknown_services,
     },
@@ -85,7 +85,7 @@ pub(super) fn ignored_labels(store: &Store, service: &Service) -> Vec<String> {
         ));
     }
     for direction in Direction::BOTH {
-        let peers = inner_peers(store, service, direction);
+        let peers = ineffective_peers(store, service, direction);
         if !peers.is_empty() {
             all.push(format!(
                 "its label {} names {}, but ranges and DNS names never match a task of its own \

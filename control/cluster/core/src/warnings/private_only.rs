@@ -3,8 +3,8 @@
 //! This happens when a node joins at a manager's private address, since the manager then sees the
 //! node's private address and can call it back there. Nodes elsewhere have no route to that
 //! address. Even nodes of the same network drop its clear packets if they are behind NAT, because
-//! it sends to their public addresses and so arrives from its own. All of that looks like a
-//! firewall.
+//! the node sends to their public addresses, so that its packets arrive from its own public
+//! address. All of that looks like a firewall.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -78,16 +78,17 @@ impl PrivateOnly {
         }
     }
 
-    /// Removes the warnings about silent paths that private-only nodes explain from `said`, which
-    /// pairs each warning with its reporter. Returns one warning for each of those nodes instead.
+    /// Removes the warnings about silent paths that private-only nodes explain from `reports`,
+    /// which pairs each warning with its reporter. Returns one warning for each of those nodes
+    /// instead.
     pub(super) fn explain(
         &self,
         store: &Store,
-        said: &mut Vec<(NodeWarning, NodeId, &str)>,
+        reports: &mut Vec<(NodeWarning, NodeId, &str)>,
     ) -> Vec<Warning> {
         let name = |id: NodeId| store.nodes.get(&id).map_or("", Node::name);
         let mut cut_off: BTreeMap<NodeId, BTreeSet<&str>> = BTreeMap::new();
-        said.retain(|(warning, node, _)| {
+        reports.retain(|(warning, node, _)| {
             let peer = warning.peer.filter(|_| warning.kind == Kind::PathSilent.name());
             let Some(peer) = peer else { return true };
             let Some(blamed) = self.blamed(*node, peer) else { return true };

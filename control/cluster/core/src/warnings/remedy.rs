@@ -3,7 +3,7 @@
 
 use mesh_types::{Cause, task::TaskState};
 
-use super::services::{is_under_way, node_of};
+use super::services::{is_starting, node_of};
 use crate::{model::Task, store::Store};
 
 /// A description of a problem, with its remedy.
@@ -16,9 +16,9 @@ pub(super) struct Diagnosis {
 }
 
 impl Diagnosis {
-    /// Prefixes the text with `lead`.
-    pub(super) fn after(self, lead: &str) -> Self {
-        Self { text: format!("{lead}: {}", self.text), ..self }
+    /// Prefixes the text with `prefix`.
+    pub(super) fn prefixed(self, prefix: &str) -> Self {
+        Self { text: format!("{prefix}: {}", self.text), ..self }
     }
 }
 
@@ -32,22 +32,27 @@ impl From<String> for Diagnosis {
 pub(super) fn diagnose(store: &Store, task: &Task) -> Diagnosis {
     let (status, state) = (&task.status, task.status.state.name());
     let node = node_of(store, task).filter(|_| status.state >= TaskState::Assigned);
-    let on = node.map(|node| format!(" (on {})", node.name())).unwrap_or_default();
+    let location = node.map(|node| format!(" (on {})", node.name())).unwrap_or_default();
     let mut unplaced = false;
     let text = match (status.state, status.err.trim()) {
         (TaskState::Running, "") => {
-            format!("a task is out of reach{on}; see the warning of its node")
+            format!("a task is out of reach{location}; see the warning of its node")
         }
-        (TaskState::Complete, _) => format!("its program ended with status 0{on}; {}", logs(task)),
-        (_, "") if is_under_way(task) => {
-            format!("a task hangs in state {state}{on}: {}; see meshd's log there", status.message)
+        (TaskState::Complete, _) => {
+            format!("its program ended with status 0{location}; {}", logs(task))
         }
-        (_, "") => format!("a task is {state}{on}; {}", logs(task)),
+        (_, "") if is_starting(task) => {
+            format!(
+                "a task hangs in state {state}{location}: {}; see meshd's log there",
+                status.message
+            )
+        }
+        (_, "") => format!("a task is {state}{location}; {}", logs(task)),
         (_, err) => {
             let cause = status.cause.unwrap_or(Cause::Other);
             unplaced = is_about_placement(cause);
-            let what = if cause == Cause::Unhealthy { unhealthy(err) } else { err.to_owned() };
-            format!("{what}{on}; {}", remedy(cause, task))
+            let problem = if cause == Cause::Unhealthy { unhealthy(err) } else { err.to_owned() };
+            format!("{problem}{location}; {}", remedy(cause, task))
         }
     };
     Diagnosis { text, cause: status.cause, unplaced }
@@ -55,24 +60,25 @@ pub(super) fn diagnose(store: &Store, task: &Task) -> Diagnosis {
 
 fn remedy(cause: Cause, task: &Task) -> String {
     let name = &task.service_name;
-    let make_room = |first: &str| format!("{first}, run fewer replicas, or add a node");
+    let capacity_advice = |first: &str| format!("{first}, run fewer replicas, or add a node");
     let mebibytes = task.spec.resources.reserved.memory_bytes >> 20;
     let ran = task.status.exit_code.is_some() || task.status.pid.is_some();
     match cause {
         Cause::NoAddress => {
-            "make room on that network (VIPs take addresses too), or use a larger one".to_owned()
+            "free addresses on that network (VIPs take addresses too), or use a larger one"
+                .to_owned()
         }
         Cause::InsufficientMemory if mebibytes > 0 => {
-            make_room(&format!("reserve less than {mebibytes} MiB of memory"))
+            capacity_advice(&format!("reserve less than {mebibytes} MiB of memory"))
         }
-        Cause::InsufficientMemory | Cause::InsufficientResources => make_room("reserve less"),
+        Cause::InsufficientMemory | Cause::InsufficientResources => capacity_advice("reserve less"),
         Cause::HostPortInUse => {
             let fixed = task.spec.host_ports.iter().filter(|port| port.published != 0);
             let ports: Vec<_> =
                 fixed.map(|it| format!(" {}/{}", it.published, it.protocol)).collect();
-            make_room(&format!("free or change host port{}", ports.join(",")))
+            capacity_advice(&format!("free or change host port{}", ports.join(",")))
         }
-        Cause::MaxReplicas => make_room("raise --replicas-max-per-node"),
+        Cause::MaxReplicas => capacity_advice("raise --replicas-max-per-node"),
         Cause::Constraints => {
             "change the constraint, or label or add a node that meets it".to_owned()
         }
@@ -91,7 +97,7 @@ fn remedy(cause: Cause, task: &Task) -> String {
         Cause::MountInUse => "wait: that task is killed when its grace period is over".to_owned(),
         Cause::Network => "see the warnings of that node, and meshd's log there".to_owned(),
         Cause::NotHealthyYet | Cause::Unhealthy => format!("check --health-cmd; {}", logs(task)),
-        Cause::OutOfMemory => "raise --limit-memory, or have it use less".to_owned(),
+        Cause::OutOfMemory => "raise --limit-memory, or reduce the task's memory use".to_owned(),
         Cause::Exited => logs(task),
         Cause::Lost => "see meshd's log on that node".to_owned(),
         Cause::Other if ran => logs(task),

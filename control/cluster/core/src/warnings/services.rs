@@ -25,7 +25,7 @@ const SETTLED_MS: u64 = 60_000;
 const RECENT_MS: u64 = 5 * 60_000;
 
 /// How long a program may take to become healthy, unless its start period is longer.
-const STARTING: Duration = Duration::from_secs(5);
+const START_GRACE: Duration = Duration::from_secs(5);
 /// A starting task without a status change for this long is hung.
 const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for an image pull, which reports no progress while it unpacks a layer.
@@ -42,30 +42,30 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
     }
     let name = &service.spec.name;
     let places = places(store, service.id);
-    let mut said = Vec::new();
+    let mut found = Vec::new();
     let noun = if let Some(run) = JobProgress::of(store, service) {
-        said.extend(job(store, service, &places, run, now_ms).map(|text| (Kind::Job, text)));
+        found.extend(job(store, service, &places, run, now_ms).map(|text| (Kind::Job, text)));
         "job"
     } else {
-        said.extend(update(service).map(|text| (Kind::Update, text.into())));
+        found.extend(update(service).map(|text| (Kind::Update, text.into())));
         let missing = missing(store, service, &places, now_ms).into_iter();
         let missing = missing.chain(not_replaced(store, &places));
-        said.extend(missing.map(|text| (Kind::TasksMissing, text)));
-        said.extend(failing(store, &places, now_ms).map(|text| (Kind::TasksFailing, text)));
+        found.extend(missing.map(|text| (Kind::TasksMissing, text)));
+        found.extend(failing(store, &places, now_ms).map(|text| (Kind::TasksFailing, text)));
         "service"
     };
-    said.extend(waiting(store, service, &places).map(|text| (Kind::TasksWaiting, text.into())));
-    said.extend(
+    found.extend(waiting(store, service, &places).map(|text| (Kind::TasksWaiting, text.into())));
+    found.extend(
         held_ports::known(store, service).into_iter().map(|text| (Kind::PortHeld, text.into())),
     );
-    said.extend(autoscaling(store, service).map(|text| (Kind::Autoscale, text.into())));
+    found.extend(autoscaling(store, service).map(|text| (Kind::Autoscale, text.into())));
     // An update places all tasks anew, and may leave a service that cannot be rebalanced again.
     let rebalance = store.rebalances.get(&service.id);
     if let Some(failed) =
         rebalance.filter(|it| it.failures > 0 && it.planned > service.spec_version)
     {
         let text = format!("{}; fix that and run `meshctl service rebalance {name}`", failed.error);
-        said.push((Kind::Rebalance, text.into()));
+        found.push((Kind::Rebalance, text.into()));
     }
     if !service.binds && service.spec.labels.contains_key(BINDINGS_LABEL) {
         let text = format!(
@@ -73,19 +73,19 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
              ports answer on all addresses; run `meshctl service update --label-rm \
              {BINDINGS_LABEL} {name}`, and set the label again if it should apply"
         );
-        said.push((Kind::BindingsIgnored, text.into()));
+        found.push((Kind::BindingsIgnored, text.into()));
     }
-    said.extend(discovery::of(&service.spec).map(|text| (Kind::Discovery, text.into())));
-    said.extend(policy::opened_by_rollback(service).map(|text| (Kind::Update, text.into())));
+    found.extend(discovery::of(&service.spec).map(|text| (Kind::Discovery, text.into())));
+    found.extend(policy::opened_by_rollback(service).map(|text| (Kind::Update, text.into())));
     let ignored = policy::ignored_labels(store, service).into_iter();
-    said.extend(ignored.map(|text| (Kind::PolicyIgnored, text.into())));
-    said.extend(policy::unknown_peers(store, service).map(|text| (Kind::PolicyPeer, text.into())));
+    found.extend(ignored.map(|text| (Kind::PolicyIgnored, text.into())));
+    found.extend(policy::unknown_peers(store, service).map(|text| (Kind::PolicyPeer, text.into())));
     if !service.spec.task.container.templates && template::has_any(&service.spec.task) {
         let text = format!(
             "its tasks get `{{{{…}}}}` as it is written, as in release 1; `meshctl service \
              update --force {name}` fills it in"
         );
-        said.push((Kind::Templates, text.into()));
+        found.push((Kind::Templates, text.into()));
     }
     let warning = |(kind, Diagnosis { text, cause, unplaced })| {
         let text = one_line(&format!("{noun} {name}: {text}"));
@@ -96,7 +96,7 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
         }
         Warning { service: Some((service.id, name.clone())), cause, ..warning }
     };
-    said.into_iter().map(warning).collect()
+    found.into_iter().map(warning).collect()
 }
 
 fn autoscaling(store: &Store, service: &Service) -> Option<String> {
@@ -130,21 +130,21 @@ fn update(service: &Service) -> Option<String> {
     let (update, name) = (service.update.as_ref()?, &service.spec.name);
     // An automatic rollback discards the failed spec, so there is no previous spec.
     let failed = service.previous_spec.is_none();
-    let again = "fix the cause, and update it again";
-    let (what, remedy) = match update.state {
+    let retry = "fix the cause, and update it again";
+    let (summary, remedy) = match update.state {
         UpdateState::Paused => {
-            ("its update is paused", format!("{again}, or `meshctl service rollback {name}`"))
+            ("its update is paused", format!("{retry}, or `meshctl service rollback {name}`"))
         }
-        UpdateState::RollbackPaused => ("its rollback is paused", again.to_owned()),
+        UpdateState::RollbackPaused => ("its rollback is paused", retry.to_owned()),
         UpdateState::RollbackStarted if failed => {
-            ("its update is being rolled back", again.to_owned())
+            ("its update is being rolled back", retry.to_owned())
         }
         UpdateState::RollbackCompleted if failed => {
-            ("its last update was rolled back", again.to_owned())
+            ("its last update was rolled back", retry.to_owned())
         }
         _ => return None,
     };
-    Some(format!("{what}: {}; {remedy}", update.message))
+    Some(format!("{summary}: {}; {remedy}", update.message))
 }
 
 pub(super) fn node_of<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
@@ -165,7 +165,7 @@ fn has_failed(task: &Task) -> bool {
 }
 
 /// Whether a task's node should be starting it now, but the task is not running yet.
-pub(super) fn is_under_way(task: &Task) -> bool {
+pub(super) fn is_starting(task: &Task) -> bool {
     task.desired == TaskState::Running
         && (TaskState::Assigned..TaskState::Running).contains(&task.status.state)
 }
@@ -176,7 +176,7 @@ fn is_pulling(task: &Task) -> bool {
 
 /// Whether a task is hung. The timeout counts from the task's last change, not from its last change
 /// of state, because the task may have been told to wait until then.
-fn hangs(task: &Task, now_ms: u64) -> bool {
+fn is_hung(task: &Task, now_ms: u64) -> bool {
     let mut allowed = if is_pulling(task) { PULL_HANG_TIMEOUT } else { HANG_TIMEOUT };
     // The image may define a health check too, which the store does not know about.
     if task.status.state == TaskState::Starting {
@@ -187,7 +187,7 @@ fn hangs(task: &Task, now_ms: u64) -> bool {
         allowed = [period, pause, run].into_iter().fold(allowed, Duration::saturating_add);
     }
     let quiet = Duration::from_millis(now_ms.saturating_sub(task.meta.updated_ms));
-    is_under_way(task) && quiet >= allowed
+    is_starting(task) && quiet >= allowed
 }
 
 /// Whether a task is hung or has an error. Errors early in its start are ignored, because most
@@ -195,12 +195,12 @@ fn hangs(task: &Task, now_ms: u64) -> bool {
 fn has_problem(task: &Task, now_ms: u64) -> bool {
     let began = task.history.iter().find(|(state, _)| *state == TaskState::Starting);
     let allowed = task.spec.container.health.as_ref().and_then(|check| check.start_period);
-    let allowed = allowed.unwrap_or_default().max(STARTING);
+    let allowed = allowed.unwrap_or_default().max(START_GRACE);
     let is_early =
         began.is_some_and(|(_, ms)| Duration::from_millis(now_ms.saturating_sub(*ms)) < allowed);
     let is_quiet =
         task.status.err.is_empty() || task.status.state == TaskState::Starting && is_early;
-    !is_quiet || hangs(task, now_ms)
+    !is_quiet || is_hung(task, now_ms)
 }
 
 /// The task that explains why a place has no running task: the current task or its predecessor.
@@ -219,8 +219,8 @@ fn explaining_task<'a>(tasks: &[&'a Task], now_ms: u64) -> Option<&'a Task> {
 
 /// Diagnoses the newest of these tasks, preferring tasks that have an error.
 fn newest<'a>(store: &Store, tasks: impl Iterator<Item = &'a Task>) -> Option<Diagnosis> {
-    let said = |task: &&Task| (!task.status.err.is_empty(), task.made, task.id);
-    tasks.max_by_key(said).map(|task| diagnose(store, task))
+    let rank = |task: &&Task| (!task.status.err.is_empty(), task.made, task.id);
+    tasks.max_by_key(rank).map(|task| diagnose(store, task))
 }
 
 fn missing(
@@ -230,21 +230,21 @@ fn missing(
     now_ms: u64,
 ) -> Option<Diagnosis> {
     let wanted = || places.iter().filter(|tasks| tasks.iter().any(|task| is_wanted(task)));
-    let short = || wanted().filter(|tasks| !tasks.iter().any(|task| runs(store, task)));
+    let not_running = || wanted().filter(|tasks| !tasks.iter().any(|task| runs(store, task)));
     // Pulling a large image takes a while, during which a new service has no other status to show.
     let pulls = || {
-        let mut tasks = short().flatten().filter(|_| service.rolls().is_none());
+        let mut tasks = not_running().flatten().filter(|_| service.active_rollout().is_none());
         let status = &tasks.find(|task| is_pulling(task))?.status;
         Some(Diagnosis { cause: status.cause, ..status.message.clone().into() })
     };
-    let why =
-        newest(store, short().filter_map(|tasks| explaining_task(tasks, now_ms))).or_else(pulls)?;
-    let running = wanted().count() - short().count();
+    let diagnosis = newest(store, not_running().filter_map(|tasks| explaining_task(tasks, now_ms)))
+        .or_else(pulls)?;
+    let running = wanted().count() - not_running().count();
     let desired = match service.spec.mode {
         ServiceMode::Replicated { replicas } => replicas,
         _ => wanted().count() as u64,
     };
-    Some(why.after(&format!("{running} of {desired} tasks run")))
+    Some(diagnosis.prefixed(&format!("{running} of {desired} tasks run")))
 }
 
 /// For each lost node, explains why no node accepts the successors of its tasks.
@@ -263,13 +263,13 @@ fn not_replaced(store: &Store, places: &[History<'_>]) -> Vec<Diagnosis> {
             waiting.entry(node.name()).or_default().push(waits);
         }
     }
-    let said = |(node, successors): (&str, Vec<&Task>)| {
+    let describe = |(node, successors): (&str, Vec<&Task>)| {
         let count = successors.len();
         let (tasks, are) = if count == 1 { ("task", "is") } else { ("tasks", "are") };
-        let why = newest(store, successors.into_iter())?;
-        Some(why.after(&format!("{count} {tasks} of node {node} {are} not replaced")))
+        let diagnosis = newest(store, successors.into_iter())?;
+        Some(diagnosis.prefixed(&format!("{count} {tasks} of node {node} {are} not replaced")))
     };
-    waiting.into_iter().filter_map(said).collect()
+    waiting.into_iter().filter_map(describe).collect()
 }
 
 /// For each node whose silent daemon holds up tasks, says how many tasks wait and how to end the
@@ -297,13 +297,13 @@ fn waiting<'a>(
         }
     }
     counts.into_values().map(move |(node, count)| {
-        let (node, word) = (node.name(), super::in_commands(store, node));
+        let (node, argument) = (node.name(), super::command_argument(store, node));
         let (tasks, old) =
             if count == 1 { ("task waits", "task") } else { ("tasks wait", "tasks") };
         format!(
             "{count} new {tasks} for node {node} to stop the old {old}, but its daemon does not \
              answer; start meshd there, or if no task runs there any more, `meshctl node rm -f \
-             {word}`"
+             {argument}`"
         )
     })
 }
@@ -322,8 +322,10 @@ fn failing(store: &Store, places: &[History<'_>], now_ms: u64) -> Option<Diagnos
         // Newer tasks beside the running task, as in a start-first update.
         let next = tasks[..at].iter().filter(|next| is_wanted(next) && has_problem(next, now_ms));
         troubled.extend(next.copied());
-        let alike = |old: &&Task| has_failed(old) && age(old) < RECENT_MS && old.spec == task.spec;
-        let before: History<'_> = tasks[at + 1..].iter().copied().take_while(alike).collect();
+        let is_recent_failure =
+            |old: &&Task| has_failed(old) && age(old) < RECENT_MS && old.spec == task.spec;
+        let before: History<'_> =
+            tasks[at + 1..].iter().copied().take_while(is_recent_failure).collect();
         // A single crash may be an accident, but a node that rejects the task is not.
         let rejected = before.first().is_some_and(|old| old.status.state == TaskState::Rejected);
         if age(task) < SETTLED_MS && (before.len() > 1 || rejected) {
@@ -331,11 +333,11 @@ fn failing(store: &Store, places: &[History<'_>], now_ms: u64) -> Option<Diagnos
         }
     }
     let tasks = |count: usize| format!("{count} {}", if count == 1 { "task" } else { "tasks" });
-    if let Some(why) = newest(store, failed.iter().copied()) {
-        return Some(why.after(&format!("{} failed lately", tasks(failed.len()))));
+    if let Some(diagnosis) = newest(store, failed.iter().copied()) {
+        return Some(diagnosis.prefixed(&format!("{} failed lately", tasks(failed.len()))));
     }
-    let why = newest(store, troubled.iter().copied())?;
-    Some(why.after(&format!("{} in trouble", tasks(troubled.len()))))
+    let diagnosis = newest(store, troubled.iter().copied())?;
+    Some(diagnosis.prefixed(&format!("{} in trouble", tasks(troubled.len()))))
 }
 
 /// Explains what holds up a job's run: the newest problem of a place that has not completed.
@@ -348,14 +350,18 @@ fn job(
 ) -> Option<Diagnosis> {
     let open = places.iter().filter(|tasks| !tasks.iter().any(|it| service.is_completed_by(it)));
     let current = open.flatten().copied().filter(|task| !service.outdates(task));
-    let why =
-        newest(store, current.filter(|task| !task.status.err.is_empty() || hangs(task, now_ms)));
+    let diagnosis =
+        newest(store, current.filter(|task| !task.status.err.is_empty() || is_hung(task, now_ms)));
     let done = format!("{}/{} completed", run.completed, run.total);
     match run.failed {
-        0 => Some(why?.after(&done)),
+        0 => Some(diagnosis?.prefixed(&done)),
         failed => {
-            let lead = format!("{done}, {failed} failed");
-            Some(why.map(|why| why.after(&lead)).unwrap_or_else(|| lead.into()))
+            let prefix = format!("{done}, {failed} failed");
+            Some(
+                diagnosis
+                    .map(|diagnosis| diagnosis.prefixed(&prefix))
+                    .unwrap_or_else(|| prefix.into()),
+            )
         }
     }
 }

@@ -16,18 +16,18 @@ fn texts(bench: &Bench) -> Vec<String> {
     all(&bench.store, None, bench.now_ms).into_iter().map(|warning| warning.text).collect()
 }
 
-fn says(bench: &mut Bench, number: u128, warnings: &[NodeWarning]) {
+fn report_warnings(bench: &mut Bench, number: u128, warnings: &[NodeWarning]) {
     let (id, warnings) = (node_id(number), warnings.to_vec());
     let description = NodeDescription { warnings, ..bench.store.nodes[&id].description.clone() };
     let report = NodeReport { id, status: None, description: Some(description) };
     bench.apply(Command::ReportNodes(vec![report])).unwrap();
 }
 
-fn ends(bench: &mut Bench, task: TaskId, err: &str) {
-    fails(bench, task, err, Some(137));
+fn kill(bench: &mut Bench, task: TaskId, err: &str) {
+    fail(bench, task, err, Some(137));
 }
 
-fn fails(bench: &mut Bench, task: TaskId, err: &str, exit_code: Option<i32>) {
+fn fail(bench: &mut Bench, task: TaskId, err: &str, exit_code: Option<i32>) {
     let node = bench.store.tasks[&task].node.unwrap();
     let status = TaskStatus {
         state: TaskState::Failed,
@@ -72,14 +72,14 @@ fn a_hung_task_is_reported() {
         bench.report(task, state);
         bench.now_ms += allowed_ms - 1;
         assert_eq!(texts(&bench), [""; 0]);
-        assert!(board.look(&bench.store, bench.now_ms).is_empty() && !board.is_empty());
+        assert!(board.poll(&bench.store, bench.now_ms).is_empty() && !board.is_empty());
         bench.now_ms += 1;
-        let said = texts(&bench).join("|");
+        let message = texts(&bench).join("|");
         let hangs = format!("0 of 1 tasks run: a task hangs in state {} (on n1)", state.name());
-        assert!(said.contains(&hangs), "{said}");
+        assert!(message.contains(&hangs), "{message}");
         // The warning also produces an event, although the store has not changed.
-        let news = [(); 2].map(|()| board.look(&bench.store, bench.now_ms).len());
-        assert_eq!(news, [0, 1]);
+        let events = [(); 2].map(|()| board.poll(&bench.store, bench.now_ms).len());
+        assert_eq!(events, [0, 1]);
         bench.run();
         assert_eq!(texts(&bench), [""; 0]);
     }
@@ -92,43 +92,50 @@ fn a_constraint_is_named_until_it_is_dropped() {
     spec.task.constraints = vec!["node.labels.disk==ssd".parse().unwrap()];
     let web = bench.create_service(1, spec);
     bench.run();
-    let said = "service web: 0 of 2 tasks run: no suitable node (scheduling constraints not \
+    let expected = "service web: 0 of 2 tasks run: no suitable node (scheduling constraints not \
                 satisfied on 2 nodes): node.labels.disk==ssd fails on 2 nodes; change the \
                 constraint, or label or add a node that meets it; `meshctl service why web` says \
                 what each node lacks";
-    assert_eq!(texts(&bench), [said]);
+    assert_eq!(texts(&bench), [expected]);
     bench.update_service(web, |spec| spec.task.constraints.clear()).unwrap();
     bench.run();
     assert_eq!(texts(&bench), [""; 0]);
 }
 
 /// The warnings of a service whose task failed with this error.
-fn said_of(err: &str) -> String {
+fn warnings_for(err: &str) -> String {
     let mut bench = Bench::with_nodes(1);
     let web = bench.create_service(1, service("web", 1, &[]));
     bench.run();
     let task = bench.live(web)[0].id;
-    fails(&mut bench, task, err, err.contains("exit (137)").then_some(137));
+    fail(&mut bench, task, err, err.contains("exit (137)").then_some(137));
     texts(&bench).join("|")
 }
 
 #[test]
 fn errors_are_reported_with_their_remedies() {
-    let said = said_of("ngnix:latest not found in registry r: manifest unknown");
-    assert!(said.contains("(on n1); check the image's name and tag"), "{said}");
-    let said = said_of("task: non-zero exit (137): dockerexec: unhealthy container: exit status 1");
-    assert!(said.contains("run: its health check fails: exit status 1 (on n1); check"), "{said}");
-    let said = said_of("exit (137): unhealthy container: pull access denied for x");
-    assert!(!said.contains("registry"), "{said}");
-    assert!(said_of("pull access denied for x").contains("--with-registry-auth web"));
+    let message = warnings_for("ngnix:latest not found in registry r: manifest unknown");
+    assert!(message.contains("(on n1); check the image's name and tag"), "{message}");
+    let message =
+        warnings_for("task: non-zero exit (137): dockerexec: unhealthy container: exit status 1");
+    assert!(
+        message.contains("run: its health check fails: exit status 1 (on n1); check"),
+        "{message}"
+    );
+    let message = warnings_for("exit (137): unhealthy container: pull access denied for x");
+    assert!(!message.contains("registry"), "{message}");
+    assert!(warnings_for("pull access denied for x").contains("--with-registry-auth web"));
 }
 
 #[test]
 fn a_path_in_an_error_does_not_choose_the_remedy() {
-    let said = said_of(
+    let message = warnings_for(
         "invalid mount config for type \"bind\": bind source path does not exist: /srv/healthdata",
     );
-    assert!(said.contains("provide the mount's source") && !said.contains("--health"), "{said}");
+    assert!(
+        message.contains("provide the mount's source") && !message.contains("--health"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -144,8 +151,8 @@ fn the_cause_chooses_the_remedy_once_all_managers_know_causes() {
         let report = Command::ReportTasks { node: node_id(1), statuses };
         bench.apply(report.fit(level.into()).unwrap()).unwrap();
         bench.settle();
-        let said = texts(&bench).join("|");
-        assert!(said.contains(&format!("reworded (on n1); {remedy}")), "{said}");
+        let message = texts(&bench).join("|");
+        assert!(message.contains(&format!("reworded (on n1); {remedy}")), "{message}");
     }
 }
 
@@ -169,10 +176,11 @@ fn a_crash_loop_is_reported_between_crashes_too() {
     let mut bench = Bench::with_nodes(1);
     let web = bench.create_service(1, service("web", 1, &[]));
     bench.run();
-    let why = "task: non-zero exit (137): out of memory (on n1); raise --limit-memory, or have it use less";
+    let why = "task: non-zero exit (137): out of memory (on n1); raise --limit-memory, or reduce \
+               the task's memory use";
     for between in [vec![], vec![format!("service web: 2 tasks failed lately: {why}")]] {
         let task = bench.live(web)[0].id;
-        ends(&mut bench, task, "task: non-zero exit (137): out of memory\n");
+        kill(&mut bench, task, "task: non-zero exit (137): out of memory\n");
         assert_eq!(texts(&bench), [format!("service web: 0 of 1 tasks run: {why}")]);
         bench.now_ms += 10_000;
         bench.run();
@@ -193,40 +201,40 @@ fn unreplaced_tasks_of_a_lost_node_are_reported() {
     bench.settle();
     bench.now_ms += 10_000;
     bench.settle();
-    let said = texts(&bench);
-    assert!(said[0].starts_with("node n2 is down: silent (lost: its tasks"), "{said:?}");
+    let lines = texts(&bench);
+    assert!(lines[0].starts_with("node n2 is down: silent (lost: its tasks"), "{lines:?}");
     let stuck = "service web: 1 task of node n2 is not replaced: no suitable node";
-    assert!(said.iter().any(|line| line.starts_with(stuck)), "{said:?}");
+    assert!(lines.iter().any(|line| line.starts_with(stuck)), "{lines:?}");
 }
 
 #[test]
-fn nodes_that_say_the_same_share_a_line_and_silent_ones_say_nothing() {
+fn equal_warnings_are_merged_and_those_of_silent_nodes_are_dropped() {
     let mut bench = Bench::with_nodes(3);
     let disk = NodeWarning::new(Kind::Disk, "full");
     let path = NodeWarning { peer: Some(node_id(3)), ..NodeWarning::new(Kind::PathSilent, "n3") };
-    says(&mut bench, 2, &[disk.clone(), path]);
-    says(&mut bench, 3, &[disk]);
+    report_warnings(&mut bench, 2, &[disk.clone(), path]);
+    report_warnings(&mut bench, 3, &[disk]);
     assert_eq!(texts(&bench), ["nodes n2, n3: full", "node n2: n3"]);
     silent(&mut bench, 3, NodeState::Disconnected);
-    let said = texts(&bench);
-    assert!(said[0].starts_with("node n3 is disconnected: silent"), "{said:?}");
-    assert_eq!(said[1..], ["node n2: full"]);
+    let lines = texts(&bench);
+    assert!(lines[0].starts_with("node n3 is disconnected: silent"), "{lines:?}");
+    assert_eq!(lines[1..], ["node n2: full"]);
     let advice = ["a firewall".to_owned()];
     let own = Own { node: node_id(2), name: "n2", warnings: &[], advice: &advice };
-    assert_eq!(of_nodes(&bench.store, Some(own))[1..], own.alone());
+    assert_eq!(of_nodes(&bench.store, Some(own))[1..], own.to_warnings());
 }
 
 #[test]
 fn a_lasting_warning_has_one_start_and_one_end_event() {
     let (mut bench, mut board) = (Bench::with_nodes(2), Board::default());
-    let mut look = |bench: &Bench| -> Vec<String> {
-        let events = board.look(&bench.store, 0).into_iter();
+    let mut poll = |bench: &Bench| -> Vec<String> {
+        let events = board.poll(&bench.store, 0).into_iter();
         events
             .map(|it| format!("{} {} {}", it.action.name(), it.id, it.attributes["text"]))
             .collect()
     };
     let disk = [NodeWarning::new(Kind::Disk, "full")];
-    for (warnings, news) in [
+    for (warnings, events) in [
         (&disk[..], None),
         (&[], None),
         (&disk, None),
@@ -234,8 +242,8 @@ fn a_lasting_warning_has_one_start_and_one_end_event() {
         (&disk, None),
         (&[], Some("remove disk node n2: full")),
     ] {
-        says(&mut bench, 2, warnings);
-        assert_eq!(look(&bench), Vec::from_iter(news));
+        report_warnings(&mut bench, 2, warnings);
+        assert_eq!(poll(&bench), Vec::from_iter(events));
     }
     assert!(board.is_empty());
 }
@@ -259,12 +267,12 @@ fn a_lossy_link_gets_one_line_which_ends_when_its_node_is_down() {
         peer: Some(node_id(peer)),
         ..NodeWarning::new(Kind::PathLoss, &format!("loss to n{peer}"))
     };
-    says(&mut bench, 2, &[to(1)]);
+    report_warnings(&mut bench, 2, &[to(1)]);
     assert_eq!(texts(&bench), ["node n2: loss to n1"]);
-    says(&mut bench, 1, &[to(2)]);
+    report_warnings(&mut bench, 1, &[to(2)]);
     assert_eq!(texts(&bench).len(), 1);
-    says(&mut bench, 2, &[to(1), to(3)]);
-    says(&mut bench, 3, &[to(2)]);
+    report_warnings(&mut bench, 2, &[to(1), to(3)]);
+    report_warnings(&mut bench, 3, &[to(2)]);
     assert_eq!(texts(&bench), ["nodes n1, n3: loss to n2"]);
     silent(&mut bench, 2, NodeState::Down);
     assert!(!texts(&bench).join("|").contains("loss"));

@@ -8,7 +8,8 @@ use mesh_types::usage::Usage;
 /// The shortest interval between two samples that are compared.
 const INTERVAL_MIN: Duration = Duration::from_secs(4);
 /// An interval is throttled if the task was paused in this share of its periods, and for
-/// [`PAUSED_PERCENT`] of the time. A task that is nearly idle has too few periods to go by.
+/// [`PAUSED_PERCENT`] of the time. A task that is nearly idle has too few periods for their share
+/// alone to be meaningful.
 const PERIODS_PERCENT: f64 = 25.0;
 const PAUSED_PERCENT: u32 = 10;
 /// Throttling is sustained once [`BEGIN`] of this many latest intervals are throttled.
@@ -92,12 +93,12 @@ mod tests {
 
     #[test]
     fn a_periodic_load_soon_stops_toggling_the_warning() {
-        let shown = warnings(&"BBBBBB......".repeat(20));
-        assert_eq!(shown.matches("!.").count(), 2, "{shown}");
+        let marks = warnings(&"BBBBBB......".repeat(20));
+        assert_eq!(marks.matches("!.").count(), 2, "{marks}");
     }
 
     #[test]
-    fn starts_and_bursts_are_no_warning() {
+    fn starts_and_bursts_cause_no_warning() {
         for intervals in ["BBB...BBB.", "hhhhhhhhhh", "ssssssssss"] {
             assert_eq!(warnings(intervals), "..........", "{intervals}");
         }

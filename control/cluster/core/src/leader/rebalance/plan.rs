@@ -18,10 +18,10 @@ use thiserror::Error;
 
 use crate::{
     leader::{
-        placement::{placed, reaches_max_per_node, takes},
+        capacity::{FreeCapacity, NodeLoads},
+        placement::{accepts, assigned_node, reaches_max_per_node},
         places::{occupant, places},
         restart::predecessor,
-        room::{NodeLoads, Room},
     },
     model::{Move, Moves, Service, Task},
     store::{Claim, Claims, Store},
@@ -41,11 +41,12 @@ pub enum Immovable {
     ImageVolume,
     #[error("an update is in progress or paused: finish it or roll it back first")]
     Updating,
-    #[error("its tasks are moving already")]
+    #[error("its tasks are already moving")]
     Moving,
 }
 
-/// Plans the moves that spread these services evenly. The tasks of other services stay, but count.
+/// Plans the moves that spread these services evenly. The tasks of other services do not move, but
+/// count towards their nodes' load.
 pub fn plan_moves<'a>(
     store: &'a Store,
     services: impl Iterator<Item = &'a Service>,
@@ -53,14 +54,14 @@ pub fn plan_moves<'a>(
     let (mut plans, mut layouts) = (BTreeMap::new(), Vec::new());
     for service in services {
         match immovable(store, service) {
-            Some(why) => plans.extend([(service.id, Err(why))]),
-            None => layouts.push(Layout::of(store, service)),
+            Some(reason) => plans.extend([(service.id, Err(reason))]),
+            None => layouts.push(Layout::new(store, service)),
         }
     }
     if !layouts.is_empty() {
-        let mut usage = Usage::of(store);
+        let mut usage = Usage::new(store);
         layouts.iter_mut().for_each(|layout| usage.spread(layout));
-        usage.level(&mut layouts);
+        usage.even_out_nodes(&mut layouts);
     }
     plans.extend(layouts.into_iter().map(|layout| (layout.service.id, Ok(layout.moves))));
     plans
@@ -73,7 +74,7 @@ pub(super) fn outdated_moves<'a>(
     service: &Service,
     waiting: impl Iterator<Item = (TaskId, &'a Move)>,
 ) -> BTreeSet<TaskId> {
-    let (mut layout, mut outdated) = (Layout::of(store, service), BTreeSet::new());
+    let (mut layout, mut outdated) = (Layout::new(store, service), BTreeSet::new());
     for (task, &Move { from, to, .. }) in waiting {
         let are_known = [from, to].iter().all(|node| layout.groups.contains_key(node));
         if are_known && layout.gain(to, from).is_gt() {
@@ -121,9 +122,9 @@ struct Layout<'a> {
 }
 
 impl<'a> Layout<'a> {
-    fn of(store: &'a Store, service: &'a Service) -> Self {
+    fn new(store: &'a Store, service: &'a Service) -> Self {
         let (mut indices, mut groups) = (BTreeMap::new(), BTreeMap::new());
-        for node in store.nodes.values().filter(|node| takes(store, node, service.into())) {
+        for node in store.nodes.values().filter(|node| accepts(store, node, service.into())) {
             let value = |spread: &Spread| node.spec.labels.get(&spread.label).map_or("", |v| v);
             let path: Vec<&str> = service.spec.task.spread.iter().map(value).collect();
             let keys = (1..=path.len()).map(|depth| (path[..depth].to_vec(), None));
@@ -139,7 +140,7 @@ impl<'a> Layout<'a> {
             let Some(task) = occupant(tasks) else { continue };
             let planned = store.destination(service.id, task.id);
             let node = planned
-                .or(placed(task))
+                .or(assigned_node(task))
                 .or_else(|| store.required_node(task).filter(|_| !task.status.state.is_final()));
             let Some(node) = node.filter(|it| groups.contains_key(it)) else { continue };
             groups[&node].iter().for_each(|group| counts[*group] += 1);
@@ -175,27 +176,27 @@ struct Usage<'a> {
     store: &'a Store,
     tasks: BTreeMap<NodeId, usize>,
     /// A move frees nothing here, because moves can happen in any order.
-    room: Room,
+    capacity: FreeCapacity,
     ports: Claims,
 }
 
 impl<'a> Usage<'a> {
-    fn of(store: &'a Store) -> Self {
+    fn new(store: &'a Store) -> Self {
         let mut loads = NodeLoads::default();
         store.tasks.values().for_each(|task| loads.update(task.id, Some(task)));
-        let mut room = Room::of(store, &loads, &BTreeMap::new());
+        let mut capacity = FreeCapacity::new(store, &loads, &BTreeMap::new());
         let staying = || {
             let wanted = store.tasks.values().filter(|task| task.desired <= TaskState::Running);
-            wanted.filter_map(|task| Some((task, placed(task)?)))
+            wanted.filter_map(|task| Some((task, assigned_node(task)?)))
         };
         let replaced: BTreeSet<_> = staying().filter_map(|(task, _)| task.replaces).collect();
         let mut tasks = BTreeMap::new();
         for (task, node) in staying().filter(|(task, _)| !replaced.contains(&task.id)) {
             let destination = store.destination(task.service, task.id);
-            destination.iter().for_each(|to| room.take(*to, &task.spec.resources.reserved));
+            destination.iter().for_each(|to| capacity.take(*to, &task.spec.resources.reserved));
             *tasks.entry(destination.unwrap_or(node)).or_default() += 1;
         }
-        Self { store, tasks, room, ports: Claims::new() }
+        Self { store, tasks, capacity, ports: Claims::new() }
     }
 
     fn load(&self, node: NodeId) -> usize {
@@ -207,7 +208,7 @@ impl<'a> Usage<'a> {
         layout.counts(a).cmp(layout.counts(b)).then_with(|| self.load(a).cmp(&self.load(b)))
     }
 
-    /// Makes one service even.
+    /// Spreads the tasks of one service evenly.
     fn spread(&mut self, layout: &mut Layout<'_>) {
         let mut sources: BTreeSet<NodeId> = layout.movable.keys().copied().collect();
         while let Some(&from) = sources.iter().max_by(|a, b| self.compare(layout, **a, **b)) {
@@ -217,21 +218,23 @@ impl<'a> Usage<'a> {
         }
     }
 
-    /// Makes the nodes' numbers of tasks even.
-    fn level(&mut self, layouts: &mut [Layout<'_>]) {
+    /// Evens out the total number of tasks across the nodes.
+    fn even_out_nodes(&mut self, layouts: &mut [Layout<'_>]) {
         let mut sources: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (index, layout) in layouts.iter().enumerate() {
             layout.movable.keys().for_each(|node| sources.entry(*node).or_default().push(index));
         }
-        while let Some((&from, left)) = sources.iter_mut().max_by_key(|(it, _)| self.load(**it)) {
-            let Some(&index) = left.last() else {
+        while let Some((&from, remaining)) =
+            sources.iter_mut().max_by_key(|(it, _)| self.load(**it))
+        {
+            let Some(&index) = remaining.last() else {
                 sources.remove(&from);
                 continue;
             };
             let load = self.load(from);
             let helps = |gain: Ordering, other: usize| gain.then(load.cmp(&(other + 1))).is_gt();
             if !self.move_one(&mut layouts[index], from, helps) {
-                left.pop();
+                remaining.pop();
             }
         }
     }
@@ -251,7 +254,7 @@ impl<'a> Usage<'a> {
         let ports = |to| self.store.choose_host_ports(&Claim::of(task), to, &self.ports);
         let best = (layout.groups.keys().copied())
             .filter(|to| helps(layout.gain(from, *to), self.load(*to)))
-            .filter(|to| self.room.lacks(*to, task).is_empty())
+            .filter(|to| self.capacity.lacks(*to, task).is_empty())
             .filter(|to| {
                 !reaches_max_per_node(&task.spec, || layout.counts(*to).last().unwrap_or(0))
             })
@@ -259,7 +262,7 @@ impl<'a> Usage<'a> {
             .min_by(|(a, _), (b, _)| self.compare(layout, *a, *b));
         let Some((to, ports)) = best else { return false };
         self.ports.extend(ports.iter().map(|port| (to, port.key())));
-        self.room.take(to, &task.spec.resources.reserved);
+        self.capacity.take(to, &task.spec.resources.reserved);
         self.tasks.insert(from, self.load(from).saturating_sub(1));
         self.tasks.insert(to, self.load(to) + 1);
         layout.shift(from, to);

@@ -38,7 +38,7 @@ fn start(bench: &mut Bench) -> usize {
 }
 
 /// The number of running tasks on each node, after that time.
-fn after(bench: &mut Bench, ms: u64) -> Vec<usize> {
+fn counts_after(bench: &mut Bench, ms: u64) -> Vec<usize> {
     bench.now_ms += ms;
     bench.run();
     let running = || bench.store.tasks.values().filter(|it| it.status.state == TaskState::Running);
@@ -63,9 +63,9 @@ fn the_fewest_tasks_move() {
                 let staying = share * usize::from(up) + rest.min(up.into());
                 assert_eq!(start(&mut bench), tasks - staying, "{tasks} on {up} of {nodes}");
                 assert_eq!(start(&mut bench), 0, "the planned moves count");
-                let counts = after(&mut bench, 0);
+                let counts = counts_after(&mut bench, 0);
                 assert!(counts.iter().all(|it| (share..=share + 1).contains(it)), "{counts:?}");
-                assert_eq!(after(&mut bench, 60_000), counts);
+                assert_eq!(counts_after(&mut bench, 60_000), counts);
                 assert!(bench.store.rebalances.is_empty());
                 assert_eq!(start(&mut bench), 0);
             }
@@ -86,7 +86,7 @@ fn placement_labels_and_constraints_hold() {
         bench.apply(Command::UpdateNode { id, version, spec }).unwrap();
     }
     assert_eq!(start(&mut bench), 6);
-    assert_eq!(after(&mut bench, 0), [2, 2, 4, 0]);
+    assert_eq!(counts_after(&mut bench, 0), [2, 2, 4, 0]);
 }
 
 #[test]
@@ -99,11 +99,11 @@ fn a_new_leader_continues_at_the_update_pace() {
     bench.settle();
     assert_eq!(starting(&bench, web).len(), 2);
     assert!(bench.live(web).iter().all(|it| it.desired == TaskState::Running), "start-first");
-    assert_eq!(after(&mut bench, 0), [6, 2]);
+    assert_eq!(counts_after(&mut bench, 0), [6, 2]);
     bench.memory = LeaderMemory::default();
-    assert_eq!(after(&mut bench, 29_999), [6, 2]);
+    assert_eq!(counts_after(&mut bench, 29_999), [6, 2]);
     assert_eq!(bench.settle(), Some(bench.now_ms + 1));
-    assert_eq!(after(&mut bench, 1), [4, 4]);
+    assert_eq!(counts_after(&mut bench, 1), [4, 4]);
     assert_eq!(bench.version(web), version);
 }
 
@@ -116,7 +116,7 @@ fn a_failed_move_keeps_the_old_task_and_follows_the_failure_action() {
         start(&mut bench);
         bench.settle();
         bench.report(starting(&bench, web)[0], TaskState::Rejected);
-        assert_eq!(after(&mut bench, 0), counts);
+        assert_eq!(counts_after(&mut bench, 0), counts);
         assert!(bench.warnings().contains("cannot move web.4 to node"));
         bench.update_service(web, |spec| spec.task.container.mounts.push(volume(false))).unwrap();
         assert!(!bench.warnings().contains("cannot move"), "no command could clear this warning");
@@ -131,17 +131,17 @@ fn moves_are_dropped_once_new_replicas_have_filled_their_node() {
     (web.update.parallelism, web.update.delay) = (1, Duration::from_secs(30));
     let mut bench = skewed(1, 2, [web]);
     start(&mut bench);
-    assert_eq!(after(&mut bench, 0), [7, 1]);
+    assert_eq!(counts_after(&mut bench, 0), [7, 1]);
     let mode = ServiceMode::Replicated { replicas: 12 };
     bench.update_service(service_id(1), |spec| spec.mode = mode).unwrap();
-    assert_eq!(after(&mut bench, 0), [7, 5]);
-    assert_eq!(after(&mut bench, 30_000), [6, 6]);
-    assert_eq!(after(&mut bench, 60_000), [6, 6]);
+    assert_eq!(counts_after(&mut bench, 0), [7, 5]);
+    assert_eq!(counts_after(&mut bench, 30_000), [6, 6]);
+    assert_eq!(counts_after(&mut bench, 60_000), [6, 6]);
     assert!(bench.store.rebalances.is_empty());
 }
 
 #[test]
-fn an_arrival_outlasts_a_paused_update() {
+fn rebalancing_for_a_new_node_waits_for_a_paused_update() {
     let mut web = service("web", 6, &[]);
     web.labels.insert(REBALANCE_LABEL.into(), "auto".into());
     let (mut bench, id) = (skewed(1, 2, [web]), service_id(1));
@@ -149,9 +149,9 @@ fn an_arrival_outlasts_a_paused_update() {
     let (spec_version, state) = (bench.store.services[&id].spec_version, UpdateState::Paused);
     let pause = TaskChange::Update { service: id, spec_version, state, message: String::new() };
     bench.apply(Command::ChangeTasks(vec![pause])).unwrap();
-    assert_eq!(after(&mut bench, 60_000), [6, 0]);
+    assert_eq!(counts_after(&mut bench, 60_000), [6, 0]);
     bench.apply(Command::RollBackService { id, version: bench.version(id) }).unwrap();
-    assert_eq!(after(&mut bench, 60_000), [3, 3]);
+    assert_eq!(counts_after(&mut bench, 60_000), [3, 3]);
 }
 
 #[test]
@@ -160,10 +160,10 @@ fn a_full_subnet_stops_no_task() {
     bench.node_state(2, NodeState::Down);
     let small = bench.create_network(2, network("small", Some("10.9.0.0/29")));
     let web = bench.create_service(1, service("web", 4, &[small]));
-    assert_eq!(after(&mut bench, 0), [4, 0]);
+    assert_eq!(counts_after(&mut bench, 0), [4, 0]);
     bench.node_state(2, NodeState::Ready);
     assert_eq!(start(&mut bench), 2);
-    assert_eq!(after(&mut bench, 0), [4, 0]);
+    assert_eq!(counts_after(&mut bench, 0), [4, 0]);
     assert_eq!((bench.store.rebalances[&web].failures, bench.live(web).len()), (1, 4));
 }
 
@@ -189,13 +189,13 @@ fn the_label_moves_tasks_once_a_node_has_stayed() {
     let mut web = service("web", 4, &[]);
     web.labels.insert(REBALANCE_LABEL.into(), "auto".into());
     let mut bench = skewed(1, 2, [web, service("other", 2, &[])]);
-    assert_eq!(after(&mut bench, 9_000), [6, 0]);
+    assert_eq!(counts_after(&mut bench, 9_000), [6, 0]);
     bench.node_state(2, NodeState::Disconnected);
     bench.node_state(2, NodeState::Ready);
-    assert_eq!(after(&mut bench, 9_000), [6, 0]);
+    assert_eq!(counts_after(&mut bench, 9_000), [6, 0]);
     assert_eq!(bench.settle(), Some(bench.now_ms + 1_000));
-    assert_eq!(after(&mut bench, 1_000), [4, 2]);
-    assert_eq!(after(&mut bench, 60_000), [4, 2]);
+    assert_eq!(counts_after(&mut bench, 1_000), [4, 2]);
+    assert_eq!(counts_after(&mut bench, 60_000), [4, 2]);
     assert!(bench.store.rebalances.is_empty());
 }
 

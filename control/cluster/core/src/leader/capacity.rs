@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use mesh_types::{NodeId, ServiceId, TaskId, resources::Stock, task::TaskState};
+use mesh_types::{NodeId, ServiceId, TaskId, resources::ResourceSet, task::TaskState};
 
 use super::{
-    placement::{Needs, is_replica_on, placed, reaches_max_per_node, takes},
+    placement::{Needs, accepts, assigned_node, is_replica_on, reaches_max_per_node},
     places::Places,
 };
 use crate::{
@@ -18,9 +18,9 @@ use crate::{
 /// The tasks and reservations on each node.
 #[derive(Debug, Default)]
 pub(super) struct NodeLoads {
-    tasks: BTreeMap<TaskId, (NodeId, Stock)>,
+    tasks: BTreeMap<TaskId, (NodeId, ResourceSet)>,
     /// The number of tasks, and the sum of their reservations.
-    nodes: BTreeMap<NodeId, (usize, Stock)>,
+    nodes: BTreeMap<NodeId, (usize, ResourceSet)>,
 }
 
 impl NodeLoads {
@@ -31,7 +31,7 @@ impl NodeLoads {
         {
             (*tasks, *sum) = (tasks.saturating_sub(1), sum.minus(&reserved));
         }
-        if let Some((task, node)) = task.and_then(|task| Some((task, placed(task)?))) {
+        if let Some((task, node)) = task.and_then(|task| Some((task, assigned_node(task)?))) {
             let reserved = &task.spec.resources.reserved;
             let (tasks, sum) = self.nodes.entry(node).or_default();
             (*tasks, *sum) = (*tasks + 1, sum.plus(reserved));
@@ -47,25 +47,26 @@ impl NodeLoads {
 
 /// The free capacity of each node, excluding capacity that is reserved for successors.
 #[derive(Debug, Clone)]
-pub(super) struct Room {
-    free: BTreeMap<NodeId, Stock>,
+pub(super) struct FreeCapacity {
+    free: BTreeMap<NodeId, ResourceSet>,
     /// For each successor, its reserved node and the amount that was subtracted from `free`.
-    kept: BTreeMap<TaskId, (NodeId, Stock)>,
+    reserved: BTreeMap<TaskId, (NodeId, ResourceSet)>,
     /// The number of replicas on each node. Computed lazily for each service.
-    copies: BTreeMap<ServiceId, BTreeMap<NodeId, usize>>,
+    replica_counts: BTreeMap<ServiceId, BTreeMap<NodeId, usize>>,
 }
 
-impl Room {
+impl FreeCapacity {
     /// `places` must cover all services that have unassigned tasks.
-    pub(super) fn of(
+    pub(super) fn new(
         store: &Store,
         loads: &NodeLoads,
         places: &BTreeMap<ServiceId, Places<'_>>,
     ) -> Self {
         let free = store.nodes.values().map(|node| (node.id, node.capacity())).collect();
-        let mut room = Self { free, kept: BTreeMap::new(), copies: BTreeMap::new() };
+        let mut capacity =
+            Self { free, reserved: BTreeMap::new(), replica_counts: BTreeMap::new() };
         for (node, (_, reserved)) in &loads.nodes {
-            room.take(*node, reserved);
+            capacity.take(*node, reserved);
         }
         let all = places.values().flat_map(BTreeMap::values);
         let mut successors: Vec<_> = all.flat_map(|tasks| successors(tasks)).collect();
@@ -73,71 +74,80 @@ impl Room {
         // for them, so they must not lose that room.
         successors.sort_by_key(|(new, _)| (new.replaces.is_none(), new.age()));
         for (new, old) in successors {
-            room.keep(store, old, new);
+            capacity.reserve_for(store, old, new);
         }
-        room
+        capacity
     }
 
     /// Reserves the capacity of an ending or ended task for its successor, if the successor fits on
     /// that node. Returns whether it fits.
-    pub(super) fn keep(&mut self, store: &Store, old: &Task, new: &Task) -> bool {
-        let kept = self.hold(store, old, new.service, new.into());
-        let fits = kept.is_some();
-        self.kept.extend(kept.map(|kept| (new.id, kept)));
+    pub(super) fn reserve_for(&mut self, store: &Store, old: &Task, new: &Task) -> bool {
+        let reserved = self.hold(store, old, new.service, new.into());
+        let fits = reserved.is_some();
+        self.reserved.extend(reserved.map(|reserved| (new.id, reserved)));
         fits
     }
 
-    /// Like [`Self::keep`], but for a successor that is being created, and only for this round.
-    /// Returns the node and the amount taken from its free capacity.
+    /// Like [`Self::reserve_for`], but for a successor that is being created, and only for this
+    /// round. Returns the node and the amount taken from its free capacity.
     pub(super) fn hold(
         &mut self,
         store: &Store,
         old: &Task,
         service: ServiceId,
         needs: Needs<'_>,
-    ) -> Option<(NodeId, Stock)> {
+    ) -> Option<(NodeId, ResourceSet)> {
         let node = old.node.and_then(|id| store.nodes.get(&id))?;
         let new = needs.spec;
         let wanted = &new.resources.reserved;
-        let freed = placed(old).map_or(Stock::NOTHING, |_| &old.spec.resources.reserved);
-        let fits = takes(store, node, needs)
-            && self.would_do(node, wanted, freed)
+        let freed =
+            assigned_node(old).map_or(ResourceSet::NOTHING, |_| &old.spec.resources.reserved);
+        let fits = accepts(store, node, needs)
+            && self.would_fit(node, wanted, freed)
             && store.choose_host_ports(&Claim::after(old, new), node.id, &Claims::new()).is_some()
-            && !reaches_max_per_node(new, || self.others(store, old, service, node.id));
-        let more = wanted.minus(freed);
-        fits.then(|| self.take(node.id, &more)).map(|()| (node.id, more))
+            && !reaches_max_per_node(new, || self.other_replicas(store, old, service, node.id));
+        let extra = wanted.minus(freed);
+        fits.then(|| self.take(node.id, &extra)).map(|()| (node.id, extra))
     }
 
-    /// The number of a service's replicas on a node, not counting the task `but`.
-    fn others(&mut self, store: &Store, but: &Task, service: ServiceId, node: NodeId) -> usize {
-        let copies = self.copies.entry(service).or_insert_with(|| {
-            let mut copies = BTreeMap::new();
-            let on = |task: &Task| placed(task).filter(|node| is_replica_on(task, service, *node));
+    /// The number of a service's replicas on a node, not counting the task `except`.
+    fn other_replicas(
+        &mut self,
+        store: &Store,
+        except: &Task,
+        service: ServiceId,
+        node: NodeId,
+    ) -> usize {
+        let replica_counts = self.replica_counts.entry(service).or_insert_with(|| {
+            let mut replica_counts = BTreeMap::new();
+            let on = |task: &Task| {
+                assigned_node(task).filter(|node| is_replica_on(task, service, *node))
+            };
             for node in store.tasks.of(service).filter_map(on) {
-                *copies.entry(node).or_default() += 1;
+                *replica_counts.entry(node).or_default() += 1;
             }
-            copies
+            replica_counts
         });
-        let all = copies.get(&node).copied().unwrap_or(0);
-        all.saturating_sub(usize::from(is_replica_on(but, service, node)))
+        let all = replica_counts.get(&node).copied().unwrap_or(0);
+        all.saturating_sub(usize::from(is_replica_on(except, service, node)))
     }
 
     /// Releases the capacity that is reserved for a task.
-    pub(super) fn give_up(&mut self, task: TaskId) {
-        if let Some((node, kept)) = self.kept.remove(&task)
+    pub(super) fn release(&mut self, task: TaskId) {
+        if let Some((node, reserved)) = self.reserved.remove(&task)
             && let Some(free) = self.free.get_mut(&node)
         {
-            *free = free.plus(&kept);
+            *free = free.plus(&reserved);
         }
     }
 
     /// The node on which capacity is reserved for a task.
-    pub(super) fn kept_on(&self, task: TaskId) -> Option<NodeId> {
-        self.kept.get(&task).map(|(node, _)| *node)
+    pub(super) fn reserved_node(&self, task: TaskId) -> Option<NodeId> {
+        self.reserved.get(&task).map(|(node, _)| *node)
     }
 
     /// Reserves resources on a node.
-    pub(super) fn take(&mut self, node: NodeId, wanted: &Stock) {
+    pub(super) fn take(&mut self, node: NodeId, wanted: &ResourceSet) {
         if let Some(free) = self.free.get_mut(&node) {
             *free = free.minus(wanted);
         }
@@ -147,21 +157,21 @@ impl Room {
     /// request is never lacking.
     pub(super) fn lacks<'a>(&self, node: NodeId, task: &'a Task) -> Vec<&'a str> {
         let (free, wanted) = (self.free(node), &task.spec.resources.reserved);
-        match self.kept.get(&task.id) {
-            Some((on, kept)) if *on == node => lacking(&free.plus(kept), wanted),
+        match self.reserved.get(&task.id) {
+            Some((on, reserved)) if *on == node => lacking(&free.plus(reserved), wanted),
             _ => lacking(free, wanted),
         }
     }
 
-    /// Whether `wanted` would fit on a node if `without` were released.
-    fn would_do(&self, node: &Node, wanted: &Stock, without: &Stock) -> bool {
+    /// Whether `wanted` would fit on a node if `released` were released.
+    fn would_fit(&self, node: &Node, wanted: &ResourceSet, released: &ResourceSet) -> bool {
         // Cap the result at the node's capacity, in case the node is overcommitted.
-        let free = self.free(node.id).plus(without);
+        let free = self.free(node.id).plus(released);
         lacking(&free.min(&node.capacity()), wanted).is_empty()
     }
 
-    fn free(&self, node: NodeId) -> &Stock {
-        self.free.get(&node).unwrap_or(Stock::NOTHING)
+    fn free(&self, node: NodeId) -> &ResourceSet {
+        self.free.get(&node).unwrap_or(ResourceSet::NOTHING)
     }
 }
 
@@ -170,10 +180,10 @@ impl Room {
 fn successors<'a>(tasks: &[&'a Task]) -> Vec<(&'a Task, &'a Task)> {
     let waits = |task: &Task| {
         // A new task counts only if it is not waiting for something else, such as an address.
-        let soon = task.status.state == TaskState::New && task.status.err.is_empty();
-        (soon || task.status.state == TaskState::Pending)
+        let is_allocating = task.status.state == TaskState::New && task.status.err.is_empty();
+        (is_allocating || task.status.state == TaskState::Pending)
             && task.desired <= TaskState::Running
-            && task.spec.resources.reserved != *Stock::NOTHING
+            && task.spec.resources.reserved != *ResourceSet::NOTHING
     };
     let pair = |(index, new): (usize, &&'a Task)| {
         let mut before = tasks.iter().take(index).rev().filter(|old| old.node.is_some());
@@ -189,13 +199,13 @@ fn successors<'a>(tasks: &[&'a Task]) -> Vec<(&'a Task, &'a Task)> {
 /// The name of memory among the resources that a node lacks.
 pub(super) const MEMORY: &str = "memory";
 
-fn lacking<'a>(free: &Stock, wanted: &'a Stock) -> Vec<&'a str> {
-    let usual = [
+fn lacking<'a>(free: &ResourceSet, wanted: &'a ResourceSet) -> Vec<&'a str> {
+    let standard = [
         ("CPUs", free.nano_cpus, wanted.nano_cpus),
         (MEMORY, free.memory_bytes, wanted.memory_bytes),
     ];
     let generic = wanted.generic.iter();
     let generic = generic.map(|(kind, count)| (kind.as_str(), free.count(kind), *count));
-    let lacking = usual.into_iter().chain(generic).filter(|(_, free, wanted)| free < wanted);
-    lacking.map(|(what, ..)| what).collect()
+    let lacking = standard.into_iter().chain(generic).filter(|(_, free, wanted)| free < wanted);
+    lacking.map(|(name, ..)| name).collect()
 }

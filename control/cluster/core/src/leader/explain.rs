@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{
     NodeId,
-    resources::Stock,
+    resources::ResourceSet,
     spec::{Constraint, ConstraintKey, ServiceMode, TaskSpec},
     task::TaskState,
 };
 
-use super::placement::{Needs, is_replica_on, placed, reaches_max_per_node};
+use super::placement::{Needs, assigned_node, is_replica_on, reaches_max_per_node};
 use crate::{
     model::{Availability, Node, NodeState, Service, Task},
     store::{Claim, Claims, Store},
@@ -29,10 +29,10 @@ pub struct Fit<'a> {
 /// Evaluates every node. This scans all tasks.
 #[must_use]
 pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
-    let mut on: BTreeMap<NodeId, Vec<&Task>> = BTreeMap::new();
+    let mut by_node: BTreeMap<NodeId, Vec<&Task>> = BTreeMap::new();
     for task in store.tasks.values() {
-        if let Some(node) = placed(task) {
-            on.entry(node).or_default().push(task);
+        if let Some(node) = assigned_node(task) {
+            by_node.entry(node).or_default().push(task);
         }
     }
     let waits = |task: &&Task| {
@@ -42,10 +42,11 @@ pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
     let spec = &service.spec.task;
     let global = matches!(service.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob);
     let fit = |node: &'a Node| {
-        let there = on.get(&node.id).map_or(&[][..], Vec::as_slice);
-        let tasks = there.iter().filter(|task| is_replica_on(task, service.id, node.id)).count();
-        let mut lacks = unfit(node, spec);
-        lacks.extend(Needs::from(service).out_of_reach(store, node).map(|network| {
+        let node_tasks = by_node.get(&node.id).map_or(&[][..], Vec::as_slice);
+        let tasks =
+            node_tasks.iter().filter(|task| is_replica_on(task, service.id, node.id)).count();
+        let mut lacks = static_reasons(node, spec);
+        lacks.extend(Needs::from(service).unreachable_network(store, node).map(|network| {
             format!("it is outbound-only, and network {} is not encrypted", network.spec.name)
         }));
         lacks.extend(Needs::from(service).lacks_ipv6(store, node));
@@ -54,13 +55,13 @@ pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
         }
         // A node that already runs its task of a global service needs no room for another.
         if !(global && tasks > 0) {
-            let reserved = there.iter().map(|task| &task.spec.resources.reserved);
+            let reserved = node_tasks.iter().map(|task| &task.spec.resources.reserved);
             let free = reserved.fold(node.capacity(), |free, taken| free.minus(taken));
-            lacks.extend(too_little(&free, &spec.resources.reserved));
+            lacks.extend(insufficient_resources(&free, &spec.resources.reserved));
             if reaches_max_per_node(spec, || tasks) {
                 lacks.push(format!("--replicas-max-per-node {} is reached", spec.max_per_node));
             }
-            lacks.extend(ports_in_use(store, node, there, spec, waiting));
+            lacks.extend(ports_in_use(store, node, node_tasks, spec, waiting));
         }
         Fit { node, tasks, lacks }
     };
@@ -68,8 +69,8 @@ pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
 }
 
 /// The reasons that do not depend on the node's current tasks.
-fn unfit(node: &Node, spec: &TaskSpec) -> Vec<String> {
-    let about = &node.description;
+fn static_reasons(node: &Node, spec: &TaskSpec) -> Vec<String> {
+    let description = &node.description;
     let mut lacks = Vec::new();
     if node.status.state != NodeState::Ready {
         lacks.push(format!("its state is {}", node.status.state.name()));
@@ -77,19 +78,24 @@ fn unfit(node: &Node, spec: &TaskSpec) -> Vec<String> {
     if node.spec.availability != Availability::Active {
         lacks.push(format!("its availability is {}", node.spec.availability.name()));
     }
-    let fails = |one: &&Constraint| !node.satisfies(std::slice::from_ref(one));
+    let fails = |constraint: &&Constraint| !node.satisfies(std::slice::from_ref(constraint));
     let failing = spec.constraints.iter().filter(fails);
-    lacks.extend(failing.map(|one| format!("{one} fails: {}", has(node, &one.key))));
+    lacks.extend(failing.map(|constraint| {
+        format!("{constraint} fails: {}", describe_value(node, &constraint.key))
+    }));
     if !node.is_one_of(&spec.platforms) {
         let all = spec.platforms.iter().map(|it| format!("{}/{}", it.os, it.architecture));
         let all = Vec::from_iter(all.collect::<BTreeSet<_>>()).join(", ");
-        lacks.push(format!("it is {}/{}, the image is for {all}", about.os, about.architecture));
+        lacks.push(format!(
+            "it is {}/{}, the image is for {all}",
+            description.os, description.architecture
+        ));
     }
     if !node.understands(spec) {
         lacks.push("its meshd is too old for this task".to_owned());
     }
     lacks.extend(node.denies(spec).map(|denied| format!("in its meshd.toml: {denied}")));
-    if about.is_shutting_down() {
+    if description.is_shutting_down() {
         lacks.push("its machine is shutting down".to_owned());
     } else if !node.runs(spec) {
         lacks.push(format!("it has no runtime {}", spec.runtime.name()));
@@ -98,35 +104,35 @@ fn unfit(node: &Node, spec: &TaskSpec) -> Vec<String> {
 }
 
 /// Describes the node's value for a constraint's key.
-fn has(node: &Node, key: &ConstraintKey) -> String {
-    let about = &node.description;
+fn describe_value(node: &Node, key: &ConstraintKey) -> String {
+    let description = &node.description;
     let value = match key {
         ConstraintKey::Id => Some(node.id.to_string()),
-        ConstraintKey::Hostname => Some(about.hostname.clone()),
+        ConstraintKey::Hostname => Some(description.hostname.clone()),
         ConstraintKey::Role => Some(node.spec.role.name().to_owned()),
         ConstraintKey::Ip => Some(node.address.ip().to_string()),
-        ConstraintKey::Os => Some(about.os.clone()),
-        ConstraintKey::Architecture => Some(about.architecture.clone()),
+        ConstraintKey::Os => Some(description.os.clone()),
+        ConstraintKey::Architecture => Some(description.architecture.clone()),
         ConstraintKey::Label(name) => node.spec.labels.get(name).cloned(),
-        ConstraintKey::EngineLabel(name) => about.engine_labels.get(name).cloned(),
+        ConstraintKey::EngineLabel(name) => description.engine_labels.get(name).cloned(),
     };
     value.map_or_else(|| "it has no such label".to_owned(), |value| format!("it has `{value}`"))
 }
 
-fn too_little(free: &Stock, wanted: &Stock) -> Vec<String> {
+fn insufficient_resources(free: &ResourceSet, wanted: &ResourceSet) -> Vec<String> {
     let cpus: fn(u64) -> String = |nanos| (nanos as f64 / 1e9).to_string();
     let memory: fn(u64) -> String = |bytes| format!("{} MiB", bytes >> 20);
     let count: fn(u64) -> String = |count| count.to_string();
-    let usual = [
+    let standard = [
         ("CPUs", free.nano_cpus, wanted.nano_cpus, cpus),
         ("memory", free.memory_bytes, wanted.memory_bytes, memory),
     ];
     let generic = wanted.generic.iter();
     let generic = generic.map(|(kind, wanted)| (kind.as_str(), free.count(kind), *wanted, count));
-    let lacking = usual.into_iter().chain(generic).filter(|(_, free, wanted, _)| free < wanted);
+    let lacking = standard.into_iter().chain(generic).filter(|(_, free, wanted, _)| free < wanted);
     lacking
-        .map(|(what, free, wanted, show)| {
-            format!("{what}: needs {}, has {} unreserved", show(wanted), show(free))
+        .map(|(name, free, wanted, show)| {
+            format!("{name}: needs {}, has {} unreserved", show(wanted), show(free))
         })
         .collect()
 }
@@ -135,23 +141,23 @@ fn too_little(free: &Stock, wanted: &Stock) -> Vec<String> {
 fn ports_in_use(
     store: &Store,
     node: &Node,
-    there: &[&Task],
+    node_tasks: &[&Task],
     spec: &TaskSpec,
     waiting: Option<&Task>,
 ) -> Vec<String> {
     // A waiting task may take over its predecessor's ports.
-    let gets = waiting
+    let is_available = waiting
         .map(|task| store.choose_host_ports(&Claim::of(task), node.id, &Claims::new()).is_some());
-    if gets == Some(true) {
+    if is_available == Some(true) {
         return Vec::new();
     }
     let held = spec.host_ports.iter().filter_map(|port| {
         let holds = |task: &&&Task| task.host_ports.iter().any(|held| held.key() == port.key());
-        let holder = &there.iter().find(holds)?.service_name;
+        let holder = &node_tasks.iter().find(holds)?.service_name;
         Some(format!("a task of {holder} has host port {}/{}", port.published, port.protocol))
     });
     let held: Vec<String> = held.collect();
-    if held.is_empty() && gets == Some(false) {
+    if held.is_empty() && is_available == Some(false) {
         return vec!["a host port is in use".to_owned()];
     }
     held
@@ -163,7 +169,7 @@ mod tests {
     use crate::fixtures::{Bench, service};
 
     #[test]
-    fn every_lack_of_each_node_is_named() {
+    fn every_reason_is_listed_for_each_node() {
         let mut bench = Bench::with_nodes(3);
         let mut spec = service("web", 2, &[]);
         spec.task.constraints = vec!["node.role==worker".parse().unwrap()];
@@ -171,7 +177,7 @@ mod tests {
         bench.node_state(3, NodeState::Down);
         let web = bench.create_service(1, spec);
         bench.run();
-        let said = |service: &Service| -> Vec<String> {
+        let lines = |service: &Service| -> Vec<String> {
             let fits = why(&bench.store, service).into_iter();
             fits.map(|it| format!("{} {}: {}", it.node.name(), it.tasks, it.lacks.join("; ")))
                 .collect()
@@ -182,13 +188,13 @@ mod tests {
             "n2 1: --replicas-max-per-node 1 is reached",
             "n3 0: its state is down",
         ];
-        assert_eq!(said(&web), expected);
+        assert_eq!(lines(&web), expected);
         web.spec.task.max_per_node = 0;
-        assert_eq!(said(&web)[1], "n2 1: ");
+        assert_eq!(lines(&web)[1], "n2 1: ");
         web.spec.task.resources.reserved.generic.insert("gpu".to_owned(), 2);
         // These nodes are of release 1, which has no generic resources.
         let old = "its meshd is too old for this task";
         let all = format!("n3 0: its state is down; {old}; gpu: needs 2, has 0 unreserved");
-        assert_eq!(said(&web)[2], all);
+        assert_eq!(lines(&web)[2], all);
     }
 }

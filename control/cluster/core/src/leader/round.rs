@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_types::{NodeId, Revision, ServiceId, TaskId, task::TaskState};
 
 use super::{
+    capacity::FreeCapacity,
     memory::LeaderMemory,
     placement::{Needs, reconnect_deadline_ms},
     places::Places,
-    room::Room,
     succession::Successor,
     work_queue::FollowUps,
 };
 use crate::{
     command::{Command, TaskChange},
     model::{Availability, Node, Place, Service, Task},
-    store::{At, Store, first_task},
+    store::{ApplyContext, Store, first_task},
 };
 
 /// The maximum number of changes in one transaction. Log entries have a size limit, and a service
@@ -40,27 +40,27 @@ impl Pause {
 /// The revision that all awaited nodes have applied. `None` if no node is awaited.
 pub(super) fn acked(store: &Store, memory: &LeaderMemory) -> Option<u64> {
     let silent = |node: &Node| memory.silent.contains(&node.id) && !memory.listening;
-    let heard = store.nodes.values().filter(|node| !node.is_down() && !silent(node));
-    heard.map(|node| memory.acked.get(&node.id).map_or(0, |revision| revision.get())).min()
+    let awaited = store.nodes.values().filter(|node| !node.is_down() && !silent(node));
+    awaited.map(|node| memory.acked.get(&node.id).map_or(0, |revision| revision.get())).min()
 }
 
 /// One round of the leader's loops.
 pub(super) struct Round<'a> {
     pub(super) store: &'a Store,
     pub(super) now_ms: u64,
-    fresh: &'a mut dyn FnMut() -> u128,
+    new_id: &'a mut dyn FnMut() -> u128,
     changes: Vec<TaskChange>,
     ending: BTreeSet<TaskId>,
     /// Tasks that this round creates in empty places. They are scheduled in the same round.
-    pub(super) made: Vec<Task>,
+    pub(super) created: Vec<Task>,
     /// The service that is being examined.
     service: ServiceId,
-    found: FollowUps,
+    follow_ups: FollowUps,
     /// See [`acked`].
     acked: Option<u64>,
     pub(super) memory: &'a LeaderMemory,
     /// The free capacity at the start of the round, less what is reserved for successors.
-    pub(super) room: Room,
+    pub(super) capacity: FreeCapacity,
 }
 
 impl<'a> Round<'a> {
@@ -69,13 +69,25 @@ impl<'a> Round<'a> {
         places: &BTreeMap<ServiceId, Places<'_>>,
         memory: &'a LeaderMemory,
         now_ms: u64,
-        fresh: &'a mut dyn FnMut() -> u128,
+        new_id: &'a mut dyn FnMut() -> u128,
     ) -> Self {
-        let (changes, ending, made) = (Vec::new(), BTreeSet::new(), Vec::new());
+        let (changes, ending, created) = (Vec::new(), BTreeSet::new(), Vec::new());
         let acked = acked(store, memory);
-        let room = Room::of(store, &memory.work_queue.loads, places);
-        let (service, found) = (ServiceId::from_bits(0), FollowUps::default());
-        Self { store, now_ms, fresh, changes, ending, made, service, found, acked, memory, room }
+        let capacity = FreeCapacity::new(store, &memory.work_queue.loads, places);
+        let (service, follow_ups) = (ServiceId::from_bits(0), FollowUps::default());
+        Self {
+            store,
+            now_ms,
+            new_id,
+            changes,
+            ending,
+            created,
+            service,
+            follow_ups,
+            acked,
+            memory,
+            capacity,
+        }
     }
 
     /// Attributes the following changes and wake-ups to this service.
@@ -85,20 +97,20 @@ impl<'a> Round<'a> {
 
     /// Makes the next round examine the current service again.
     pub(super) fn requeue(&mut self) {
-        self.found.requeued.insert(self.service);
+        self.follow_ups.requeued.insert(self.service);
     }
 
     /// Whether all nodes have applied a change, or the timeout has expired. If not, requeues the
     /// service and sets a wake-up for the timeout.
     pub(super) fn is_applied(&mut self, revision: Revision, since_ms: u64) -> bool {
         let deadline = since_ms.saturating_add(ACK_TIMEOUT_MS);
-        let known =
+        let is_applied =
             self.acked.is_none_or(|acked| acked >= revision.get()) || self.now_ms >= deadline;
-        if !known {
+        if !is_applied {
             self.requeue();
             self.wake(deadline);
         }
-        known
+        is_applied
     }
 
     /// Whether a task runs and the nodes balance to it.
@@ -132,7 +144,7 @@ impl<'a> Round<'a> {
         &mut self,
         service: &Service,
         place: Place,
-        there: &[&Task],
+        earlier: &[&Task],
         pause: Pause,
         replaces: Option<TaskId>,
     ) {
@@ -140,24 +152,24 @@ impl<'a> Round<'a> {
             Place::Slot(slot) => (Some(slot), None),
             Place::Node(node) => (None, Some(node)),
         };
-        let waits =
-            pause.ms > 0 || Successor { node, replaces }.must_wait(self.store, there, self.now_ms);
+        let waits = pause.ms > 0
+            || Successor { node, replaces }.must_wait(self.store, earlier, self.now_ms);
         let (desired, start_at_ms) = if waits {
             (pause.until, Some(self.now_ms.saturating_add(pause.ms)))
         } else {
             (TaskState::Running, None)
         };
         if replaces.is_none()
-            && let Some(old) = there.iter().rev().find(|task| task.node.is_some())
+            && let Some(old) = earlier.iter().rev().find(|task| task.node.is_some())
         {
             // Reserve the old task's capacity now, although the new task is scheduled in a later
             // round.
-            self.room.hold(self.store, old, service.id, service.into());
+            self.capacity.hold(self.store, old, service.id, service.into());
         }
-        let id = TaskId::from_bits((self.fresh)());
-        if there.is_empty() && !waits {
-            let at = At { revision: self.store.revision, now_ms: self.now_ms };
-            self.made.push(first_task(at, id, service, (slot, node)));
+        let id = TaskId::from_bits((self.new_id)());
+        if earlier.is_empty() && !waits {
+            let at = ApplyContext { revision: self.store.revision, now_ms: self.now_ms };
+            self.created.push(first_task(at, id, service, (slot, node)));
         }
         let service = service.id;
         self.push(TaskChange::Create { id, service, slot, node, desired, start_at_ms, replaces });
@@ -176,7 +188,7 @@ impl<'a> Round<'a> {
 
     /// Whether a node is presumed to run no tasks any more.
     pub(super) fn lost(&self, node: NodeId) -> bool {
-        self.store.nodes.get(&node).is_none_or(Node::is_given_up)
+        self.store.nodes.get(&node).is_none_or(Node::is_presumed_dead)
     }
 
     /// Whether a task with these needs must leave a node.
@@ -201,21 +213,21 @@ impl<'a> Round<'a> {
 
     /// Whether a task presumably serves no traffic and will not soon: its node is lost, or became
     /// unreachable before the task ran.
-    pub(super) fn stranded(&self, task: &Task) -> bool {
-        let placed = task.node.filter(|_| task.status.state >= TaskState::Assigned);
-        let away = |node: &Node| {
+    pub(super) fn is_stranded(&self, task: &Task) -> bool {
+        let assigned_node = task.node.filter(|_| task.status.state >= TaskState::Assigned);
+        let is_absent = |node: &Node| {
             node.is_down()
                 && reconnect_deadline_ms(node).is_none_or(|until_ms| until_ms <= self.now_ms)
         };
-        placed.is_some_and(|node| {
-            let away = self.store.nodes.get(&node).is_none_or(away);
-            self.lost(node) || (away && task.status.state < TaskState::Running)
+        assigned_node.is_some_and(|node| {
+            let is_absent = self.store.nodes.get(&node).is_none_or(is_absent);
+            self.lost(node) || (is_absent && task.status.state < TaskState::Running)
         })
     }
 
     /// Examines the current service again no later than `at_ms`.
     pub(super) fn wake(&mut self, at_ms: u64) {
-        let wake = self.found.wakes.entry(self.service).or_insert(at_ms);
+        let wake = self.follow_ups.wakes.entry(self.service).or_insert(at_ms);
         *wake = at_ms.min(*wake);
     }
 
@@ -224,9 +236,9 @@ impl<'a> Round<'a> {
         let mut commands = Vec::new();
         let mut changes = self.changes.into_iter().peekable();
         while changes.peek().is_some() {
-            let some = changes.by_ref().take(CHANGES_MAX).collect();
-            commands.push(Command::ChangeTasks(some));
+            let batch = changes.by_ref().take(CHANGES_MAX).collect();
+            commands.push(Command::ChangeTasks(batch));
         }
-        (commands, self.found)
+        (commands, self.follow_ups)
     }
 }

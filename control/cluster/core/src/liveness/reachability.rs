@@ -17,25 +17,26 @@ pub(super) struct Verdict {
     pub(super) missed: BTreeSet<NodeId>,
     /// At least half of the reporting nodes are unreachable, so the faulty nodes cannot be
     /// identified.
-    pub(super) most: bool,
+    pub(super) is_outage: bool,
 }
 
-/// `heard` are the nodes with recent heartbeats. Reports from other nodes are stale and are
+/// `live` are the nodes with recent heartbeats. Reports from other nodes are stale and are
 /// ignored.
-pub(super) fn evaluate(heard: &BTreeSet<NodeId>, missed: &Missed) -> Verdict {
+pub(super) fn evaluate(live: &BTreeSet<NodeId>, missed: &Missed) -> Verdict {
     let mut accusers: BTreeMap<NodeId, usize> = BTreeMap::new();
-    for (by, peers) in missed.iter().filter(|(by, _)| heard.contains(by)) {
-        for peer in peers.iter().filter(|peer| *peer != by) {
+    for (reporter, peers) in missed.iter().filter(|(reporter, _)| live.contains(reporter)) {
+        for peer in peers.iter().filter(|peer| *peer != reporter) {
             *accusers.entry(*peer).or_default() += 1;
         }
     }
-    let by_most = |(peer, count): &(NodeId, usize)| {
-        let others = heard.len() - usize::from(heard.contains(peer));
+    let has_majority = |(peer, count): &(NodeId, usize)| {
+        let others = live.len() - usize::from(live.contains(peer));
         count * 2 > others
     };
-    let missed: BTreeSet<_> = accusers.into_iter().filter(by_most).map(|(peer, _)| peer).collect();
-    let well = heard.difference(&missed).count();
-    Verdict { most: well * 2 <= heard.len() && !missed.is_empty(), missed }
+    let missed: BTreeSet<_> =
+        accusers.into_iter().filter(has_majority).map(|(peer, _)| peer).collect();
+    let healthy = live.difference(&missed).count();
+    Verdict { is_outage: healthy * 2 <= live.len() && !missed.is_empty(), missed }
 }
 
 #[cfg(test)]
@@ -48,16 +49,16 @@ mod tests {
 
     /// The verdict for nodes 1 to `count`, if packets pass only within these groups.
     fn split(count: u128, groups: &[&[u128]]) -> Verdict {
-        let missed = (1..=count).map(|by| {
-            let with = groups.iter().find(|group| group.contains(&by)).unwrap();
-            (NodeId::from_bits(by), set((1..=count).filter(|peer| !with.contains(peer))))
+        let missed = (1..=count).map(|reporter| {
+            let reachable = groups.iter().find(|group| group.contains(&reporter)).unwrap();
+            (NodeId::from_bits(reporter), set((1..=count).filter(|peer| !reachable.contains(peer))))
         });
         evaluate(&set(1..=count), &missed.collect())
     }
 
     #[test]
     fn the_minority_of_a_partition_is_unreachable() {
-        let missed = |nodes: &[u128]| Verdict { missed: set(nodes.to_vec()), most: false };
+        let missed = |nodes: &[u128]| Verdict { missed: set(nodes.to_vec()), is_outage: false };
         assert_eq!(split(3, &[&[1, 2, 3]]), missed(&[]));
         assert_eq!(split(3, &[&[1, 2], &[3]]), missed(&[3]));
         assert_eq!(split(5, &[&[1, 2, 3], &[4, 5]]), missed(&[4, 5]));
@@ -65,11 +66,11 @@ mod tests {
     }
 
     #[test]
-    fn where_most_are_missed_nobody_is_to_blame() {
+    fn no_node_is_blamed_if_most_are_unreachable() {
         for groups in [&[&[1, 2][..], &[3, 4]][..], &[&[1, 2], &[3], &[4]]] {
-            assert!(split(4, groups).most, "{groups:?}");
+            assert!(split(4, groups).is_outage, "{groups:?}");
         }
-        assert!(split(2, &[&[1], &[2]]).most);
+        assert!(split(2, &[&[1], &[2]]).is_outage);
     }
 
     #[test]
@@ -87,6 +88,6 @@ mod tests {
     #[test]
     fn a_silent_node_is_unreachable_by_the_reports_of_live_nodes() {
         let missed = Missed::from([(NodeId::from_bits(1), set([2]))]);
-        assert_eq!(evaluate(&set([1]), &missed), Verdict { missed: set([2]), most: false });
+        assert_eq!(evaluate(&set([1]), &missed), Verdict { missed: set([2]), is_outage: false });
     }
 }

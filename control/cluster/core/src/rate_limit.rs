@@ -49,8 +49,8 @@ pub enum Exceeded {
 /// A rate limit for each source, and one for all sources together.
 #[derive(Debug)]
 pub struct Allowances<S> {
-    each: Rate,
-    all: Rate,
+    source_rate: Rate,
+    total_rate: Rate,
     sources: BTreeMap<S, Allowance>,
     total: Allowance,
 }
@@ -58,8 +58,8 @@ pub struct Allowances<S> {
 impl<S: Ord + Copy> Allowances<S> {
     /// Starts with the full bursts available.
     #[must_use]
-    pub fn new(each: Rate, all: Rate) -> Self {
-        Self { each, all, sources: BTreeMap::new(), total: Allowance::default() }
+    pub fn new(source_rate: Rate, total_rate: Rate) -> Self {
+        Self { source_rate, total_rate, sources: BTreeMap::new(), total: Allowance::default() }
     }
 
     /// Checks the source's own limit, without counting an action.
@@ -67,7 +67,8 @@ impl<S: Ord + Copy> Allowances<S> {
     /// # Errors
     /// [`Exceeded::Source`].
     pub fn check(&self, source: S, now: Duration) -> Result<(), Exceeded> {
-        let wait = self.sources.get(&source).copied().unwrap_or_default().wait(self.each, now);
+        let wait =
+            self.sources.get(&source).copied().unwrap_or_default().wait(self.source_rate, now);
         if wait.is_zero() { Ok(()) } else { Err(Exceeded::Source(wait)) }
     }
 
@@ -77,13 +78,13 @@ impl<S: Ord + Copy> Allowances<S> {
     /// [`Exceeded`]. The action is then not counted.
     pub fn take(&mut self, source: S, now: Duration) -> Result<(), Exceeded> {
         self.check(source, now)?;
-        if !self.total.take(self.all, now) {
-            return Err(Exceeded::Total(self.total.wait(self.all, now)));
+        if !self.total.take(self.total_rate, now) {
+            return Err(Exceeded::Total(self.total.wait(self.total_rate, now)));
         }
         // Forget sources that have fully recovered. So the map never holds more sources than the
         // total limit admits in the time that one source takes to recover.
-        self.sources.retain(|_, left| left.full_at > now);
-        self.sources.entry(source).or_default().take(self.each, now);
+        self.sources.retain(|_, allowance| allowance.full_at > now);
+        self.sources.entry(source).or_default().take(self.source_rate, now);
         Ok(())
     }
 }
@@ -98,20 +99,21 @@ mod tests {
     const RATE: Rate = Rate { burst: 3, every: SECOND };
 
     #[test]
-    fn a_burst_then_one_each_time() {
-        let mut left = Allowance::default();
-        let mut at = |seconds: u64| left.take(RATE, SECOND * u32::try_from(seconds).unwrap());
-        assert!(at(10) && at(10) && at(10));
-        assert!(!at(10));
-        assert!(at(11) && !at(11));
-        assert!(at(99) && at(99) && at(99) && !at(99));
-        assert_eq!(left.wait(RATE, SECOND * 99), SECOND);
+    fn a_burst_is_followed_by_one_action_per_interval() {
+        let mut allowance = Allowance::default();
+        let mut take_at =
+            |seconds: u64| allowance.take(RATE, SECOND * u32::try_from(seconds).unwrap());
+        assert!(take_at(10) && take_at(10) && take_at(10));
+        assert!(!take_at(10));
+        assert!(take_at(11) && !take_at(11));
+        assert!(take_at(99) && take_at(99) && take_at(99) && !take_at(99));
+        assert_eq!(allowance.wait(RATE, SECOND * 99), SECOND);
     }
 
     #[test]
     fn sources_have_separate_limits_within_the_total() {
-        let all = Rate { burst: 5, every: SECOND };
-        let mut allowances = Allowances::new(RATE, all);
+        let total_rate = Rate { burst: 5, every: SECOND };
+        let mut allowances = Allowances::new(RATE, total_rate);
         let now = SECOND;
         for _ in 0..3 {
             assert_eq!(allowances.take(1, now), Ok(()));
@@ -125,16 +127,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn never_more_than_the_rate_and_never_many_sources(
+        fn the_rate_and_the_number_of_sources_are_bounded(
             steps in prop::collection::vec((0u64..300, 0u8..200), 1..300)
         ) {
-            let all = Rate { burst: 10, every: SECOND / 5 };
-            let mut allowances = Allowances::new(RATE, all);
+            let total_rate = Rate { burst: 10, every: SECOND / 5 };
+            let mut allowances = Allowances::new(RATE, total_rate);
             let (mut now, mut taken) = (Duration::ZERO, 0u32);
             for (millis, source) in steps {
                 now += Duration::from_millis(millis);
                 taken += u32::from(allowances.take(source, now).is_ok());
-                prop_assert!(all.every * taken.saturating_sub(all.burst) <= now);
+                prop_assert!(total_rate.every * taken.saturating_sub(total_rate.burst) <= now);
                 // A source recovers in three seconds, in which the total limit admits 15 actions
                 // plus its burst.
                 prop_assert!(allowances.sources.len() <= 25);

@@ -8,7 +8,7 @@ impl Service {
     /// The time by which a task that an update waits for must be running, in ms since the epoch. A
     /// restart delay does not count, and resuming the update restarts the full timeout.
     pub(crate) fn deadline_ms(&self, task: &Task) -> Option<u64> {
-        let (_, policy) = self.rolls()?;
+        let (_, policy) = self.active_rollout()?;
         let limit_ms = u64::try_from(policy.deadline?.as_millis()).unwrap_or(u64::MAX);
         let start_ms = task.start_at_ms.unwrap_or(task.meta.created_ms);
         let since_ms = start_ms.max(self.update.as_ref()?.started_ms);
@@ -20,7 +20,7 @@ impl Service {
 
     /// Whether an update in progress measures its delay from this task's failure.
     pub(crate) fn paced_by(&self, task: &Task) -> bool {
-        self.rolls().is_some_and(|(_, policy)| !policy.delay.is_zero())
+        self.active_rollout().is_some_and(|(_, policy)| !policy.delay.is_zero())
             && task.desired != TaskState::Remove
             && self.update_failures.iter().any(|failure| failure.task == task.id)
     }

@@ -1,0 +1,76 @@
+//! Finds nodes that run twice, because a machine was cloned together with its state directory.
+//!
+//! Both machines have the node's id and key. But each daemon picks a random number at startup, and
+//! includes it in its reports. A restart changes the number once. If an earlier number reappears,
+//! two daemons are running.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use mesh_types::NodeId;
+
+/// How long a node counts as cloned after an earlier daemon's number reappears. Two machines with
+/// one address take turns only as fast as their neighbours' ARP caches change.
+const HOLD_TIME: Duration = Duration::from_secs(60);
+
+/// The daemons that have reported to one manager. Clones choose the same manager, since the order
+/// in which a node tries the managers follows from its id.
+#[derive(Debug, Default)]
+pub struct CloneDetector(BTreeMap<NodeId, Daemons>);
+
+#[derive(Debug)]
+struct Daemons {
+    latest: u64,
+    previous: Option<u64>,
+    /// When the previous daemon last came back.
+    reappeared_at: Option<Duration>,
+}
+
+impl CloneDetector {
+    /// Records a report of a node's daemon.
+    pub fn reported(&mut self, node: NodeId, daemon: u64, now: Duration) {
+        let first = Daemons { latest: daemon, previous: None, reappeared_at: None };
+        let known = self.0.entry(node).or_insert(first);
+        if known.latest != daemon {
+            if known.previous == Some(daemon) {
+                known.reappeared_at = Some(now);
+            }
+            known.previous = Some(std::mem::replace(&mut known.latest, daemon));
+        }
+    }
+
+    /// Whether two daemons have recently reported as this node.
+    #[must_use]
+    pub fn is_copied(&self, node: NodeId, now: Duration) -> bool {
+        let reappeared_at = self.0.get(&node).and_then(|known| known.reappeared_at);
+        reappeared_at.is_some_and(|at| now.saturating_sub(at) < HOLD_TIME)
+    }
+
+    /// Forgets the nodes that were removed, once there are more entries than `nodes`.
+    pub fn prune(&mut self, nodes: usize, exists: impl Fn(&NodeId) -> bool) {
+        if self.0.len() > nodes {
+            self.0.retain(|node, _| exists(node));
+        }
+    }
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `CloneDetector`")]
+pub type Copies = CloneDetector;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reappearing_daemon_is_a_clone_but_a_restart_is_not() {
+        let (mut detector, node, now) = (CloneDetector::default(), NodeId::from_bits(1), HOLD_TIME);
+        for daemon in [1, 1, 2, 2, 3] {
+            detector.reported(node, daemon, now);
+            assert!(!detector.is_copied(node, now));
+        }
+        detector.reported(node, 2, now);
+        assert!(detector.is_copied(node, now));
+        detector.reported(node, 2, now + HOLD_TIME);
+        assert!(!detector.is_copied(node, now + HOLD_TIME), "the copy is gone");
+    }
+}
