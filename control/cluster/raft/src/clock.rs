@@ -1,4 +1,4 @@
-//! The clock by which openraft runs. It runs slower the farther the managers are apart.
+//! openraft's clock. The farther apart the managers are, the slower it runs.
 //!
 //! openraft's timeouts are fixed when it starts, and it enforces them itself: a heartbeat's
 //! response must arrive within one heartbeat interval, and a vote within the shortest election
@@ -33,7 +33,7 @@ fn now() -> std::time::Instant {
     std::time::Instant::now()
 }
 
-/// Each step of this much distance extends the timeouts by their length on a LAN.
+/// For each multiple of this distance, every timeout grows by its LAN value.
 const DISTANCE_STEP: Duration = Duration::from_millis(100);
 /// The largest stretch, which a distance of one second reaches.
 const STRETCH_MAX: u32 = 11;
@@ -51,15 +51,15 @@ pub(crate) struct Clock(watch::Sender<Rate>);
 struct Rate {
     /// The real time of that change.
     since: std::time::Instant,
-    /// What the clock showed then.
-    showed: Instant,
+    /// The clock's reading at that time.
+    reading: Instant,
     /// How many real seconds a second of the clock takes.
     stretch: u32,
 }
 
 impl Rate {
     fn at(&self, real: std::time::Instant) -> Instant {
-        self.showed + real.saturating_duration_since(self.since) / self.stretch
+        self.reading + real.saturating_duration_since(self.since) / self.stretch
     }
 }
 
@@ -67,7 +67,7 @@ impl Clock {
     /// Creates a clock that shows the real time.
     pub(crate) fn new() -> Self {
         let since = now();
-        Self(watch::Sender::new(Rate { since, showed: Instant(since), stretch: 1 }))
+        Self(watch::Sender::new(Rate { since, reading: Instant(since), stretch: 1 }))
     }
 
     /// Sets the rate that suits the distance of the farthest manager.
@@ -78,7 +78,7 @@ impl Clock {
             let changed = rate.stretch != stretch;
             if changed {
                 let since = now();
-                *rate = Rate { since, showed: rate.at(since), stretch };
+                *rate = Rate { since, reading: rate.at(since), stretch };
             }
             changed
         });
@@ -99,7 +99,8 @@ impl Clock {
         self.0.borrow().stretch > 1
     }
 
-    /// Waits for `interval` of real time, and then for as long as the clock runs at the real rate.
+    /// Waits for `interval` of real time, and then until the clock is slowed down, if it is not
+    /// already.
     pub(crate) async fn tick_while_slow(&self, interval: Duration) {
         sleep(interval).await;
         // This cannot fail, since `self` holds the sender.

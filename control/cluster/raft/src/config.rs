@@ -2,7 +2,7 @@
 
 use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use mesh_control::pace::{SNAPSHOT_ENTRIES, Timers};
+use mesh_control::timing::{SNAPSHOT_ENTRIES, Timers};
 use mesh_types::NodeNumber;
 use openraft::{Config, ConfigError, SnapshotPolicy, StepDownPolicy};
 
@@ -82,7 +82,7 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// The number of entries kept before a snapshot, for followers that lag slightly.
-const ENTRIES_KEPT: u64 = 500;
+const TRAILING_ENTRIES: u64 = 500;
 
 pub(crate) fn openraft(config: &RaftConfig) -> Result<Arc<Config>, ConfigError> {
     let timers = &config.timers;
@@ -95,7 +95,7 @@ pub(crate) fn openraft(config: &RaftConfig) -> Result<Arc<Config>, ConfigError> 
         // A restarted leader must win an election like any node, so raft's usual proof holds.
         enable_leader_restore: Some(false),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_entries),
-        max_in_snapshot_log_to_keep: ENTRIES_KEPT.min(config.snapshot_entries),
+        max_in_snapshot_log_to_keep: TRAILING_ENTRIES.min(config.snapshot_entries),
         // This must exceed the snapshot interval, or a snapshot could not catch a follower up.
         replication_lag_threshold: config.snapshot_entries * 2,
         install_snapshot_timeout: 15_000,

@@ -1,10 +1,10 @@
 //! A manager's persistent state. One database holds the vote, the purge point and the snapshot. The
 //! log ([`crate::log`]) and the commit index have their own files.
 //!
-//! Every record is encrypted ([`crate::seal`]). Every commit that raft relies on is durable when it
-//! returns: it uses `Durability::Immediate` with two-phase commit, which a power cut between two
-//! syncs cannot roll back. Only the commit index is not synced, because it is just a hint for the
-//! next start.
+//! Every record is encrypted ([`crate::encryption`]). Every commit that raft relies on is durable
+//! when it returns: it uses `Durability::Immediate` with two-phase commit, which a power cut
+//! between two syncs cannot roll back. Only the commit index is not synced, because it is just a
+//! hint for the next start.
 
 use std::{
     fs::{DirBuilder, File, OpenOptions},
@@ -20,8 +20,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
 use crate::{
+    encryption::{CipherError, RecordCipher},
     log::Log,
-    seal::{SealError, Sealer},
     types::{CodecError, Entry, LogId, SnapshotMeta, Vote, decode, encode},
 };
 
@@ -50,9 +50,9 @@ pub enum DiskError {
     },
     /// This node was a raft member before, but its state is missing.
     #[error(
-        "{path} is gone, and with it what this manager voted for and acknowledged: it must not go \
-         on under its old number. Remove it from the cluster on another manager (`node rm \
-         --force`), let it leave by force here (`swarm leave --force`) and join again"
+        "{path} is gone, so this manager has lost its vote and the entries that it acknowledged, \
+         and must not continue under its old number. Remove it on another manager (`node rm \
+         --force`), run `swarm leave --force` here, and join again"
     )]
     Lost {
         /// The missing file or directory.
@@ -76,8 +76,8 @@ pub enum DiskError {
     },
     /// A record cannot be decrypted or encrypted.
     #[error(
-        "{path}: {record} cannot be read: {source}. Nothing of it is used. Remove this manager from \
-         the cluster on another manager and let it join again, or restore a backup"
+        "{path}: {record} cannot be read: {source}. The store is not loaded. Remove this manager \
+         from the cluster on another manager and join again, or restore a backup"
     )]
     Sealed {
         /// The file.
@@ -85,7 +85,7 @@ pub enum DiskError {
         /// The record's name.
         record: String,
         /// The underlying error.
-        source: SealError,
+        source: CipherError,
     },
     /// A record or a log file has invalid content.
     #[error("{path}: {record}: {why}")]
@@ -132,7 +132,7 @@ pub(crate) mod bytes_field {
 pub(crate) struct Meta {
     path: PathBuf,
     db: Database,
-    sealer: Arc<Sealer>,
+    cipher: Arc<RecordCipher>,
 }
 
 /// All of a manager's persistent state.
@@ -152,7 +152,7 @@ pub(crate) fn cannot_open(
 }
 
 /// Opens a file, and creates it with owner-only permissions if it does not exist.
-pub(crate) fn private(path: &Path) -> Result<File, DiskError> {
+pub(crate) fn open_private(path: &Path) -> Result<File, DiskError> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
     options.open(path).map_err(|error| cannot_open(path, error))
@@ -172,15 +172,15 @@ impl Disk {
 
     /// Opens or creates the state, and validates every record.
     pub(crate) fn open(dir: &Path, key: &[u8; 32]) -> Result<Self, DiskError> {
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        made.map_err(|error| cannot_open(dir, error))?;
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        created.map_err(|error| cannot_open(dir, error))?;
         let path = dir.join(FILE);
         let db = redb::Builder::new()
             .set_cache_size(4 << 20)
-            .create_file(private(&path)?)
+            .create_file(open_private(&path)?)
             .map_err(|error| cannot_open(&path, error))?;
-        let sealer = Arc::new(Sealer::new(key).map_err(|error| cannot_open(&path, error))?);
-        let meta = Arc::new(Meta { path, db, sealer: Arc::clone(&sealer) });
+        let cipher = Arc::new(RecordCipher::new(key).map_err(|error| cannot_open(&path, error))?);
+        let meta = Arc::new(Meta { path, db, cipher: Arc::clone(&cipher) });
         meta.refuse_earlier_layout()?;
         // An empty transaction creates the table, so that reads always find it.
         meta.write(|_| Ok(()))?;
@@ -188,8 +188,8 @@ impl Disk {
         let _: Option<StoredSnapshot> = meta.get(SNAPSHOT)?;
         let purged: Option<LogId> = meta.get(PURGED)?;
         let has_log = meta.get::<()>(HAS_LOG)?.is_some();
-        let log = Log::open(&dir.join(LOG_DIR), sealer, purged, !has_log)?;
-        let committed = private(&dir.join(COMMITTED))?;
+        let log = Log::open(&dir.join(LOG_DIR), cipher, purged, !has_log)?;
+        let committed = open_private(&dir.join(COMMITTED))?;
         // The directory entries must be as durable as the votes and log entries in the files.
         File::open(dir).and_then(|d| d.sync_all()).map_err(|error| cannot_open(dir, error))?;
         if !has_log {
@@ -209,9 +209,9 @@ impl Disk {
     /// Saves the commit index without a sync. It survives a crash of this process. If a power cut
     /// loses it, the leader sends it again.
     pub(crate) fn save_committed(&self, committed: &LogId) -> Result<(), DiskError> {
-        let mut sealed = self.meta.seal(COMMITTED, encode(committed))?;
-        let mut out = (sealed.len() as u32).to_le_bytes().to_vec();
-        out.append(&mut sealed);
+        let mut ciphertext = self.meta.encrypt(COMMITTED, encode(committed))?;
+        let mut out = (ciphertext.len() as u32).to_le_bytes().to_vec();
+        out.append(&mut ciphertext);
         self.committed.write_all_at(&out, 0).map_err(|source| DiskError::Log {
             path: self.meta.path.with_file_name(COMMITTED),
             source,
@@ -223,14 +223,14 @@ impl Disk {
         let mut length = [0; 4];
         self.committed.read_exact_at(&mut length, 0).ok()?;
         // The record has about fifty bytes, so a corrupt length is capped.
-        let mut sealed = vec![0; usize::try_from(u32::from_le_bytes(length)).ok()?.min(4096)];
-        self.committed.read_exact_at(&mut sealed, 4).ok()?;
-        self.meta.unseal(COMMITTED, &sealed).ok()
+        let mut ciphertext = vec![0; usize::try_from(u32::from_le_bytes(length)).ok()?.min(4096)];
+        self.committed.read_exact_at(&mut ciphertext, 4).ok()?;
+        self.meta.decrypt(COMMITTED, &ciphertext).ok()
     }
 
     pub(crate) fn save_snapshot(&self, snapshot: &StoredSnapshot) -> Result<(), DiskError> {
         self.meta.put(SNAPSHOT, snapshot)?;
-        self.log.snapshot_made();
+        self.log.reset_snapshot_bytes();
         Ok(())
     }
 
@@ -265,19 +265,19 @@ impl Meta {
     /// Earlier versions kept the log in a database table. This version cannot read that table and
     /// must not ignore it.
     fn refuse_earlier_layout(&self) -> Result<(), DiskError> {
-        let txn = self.db.begin_read().map_err(|e| self.database(e))?;
-        let mut tables = txn.list_tables().map_err(|e| self.database(e))?;
+        let txn = self.db.begin_read().map_err(|e| self.database_error(e))?;
+        let mut tables = txn.list_tables().map_err(|e| self.database_error(e))?;
         if tables.any(|table| table.name() == "log") {
             return Err(self.malformed(
                 "the log",
-                "it is that of an earlier version of meshd: let this manager leave by force \
-                 (`swarm leave --force`), remove it on another manager, and join again",
+                "it was written by an earlier version of meshd: run `swarm leave --force` here, \
+                 remove this node on another manager, and join again",
             ));
         }
         Ok(())
     }
 
-    fn database(&self, error: impl Into<redb::Error>) -> DiskError {
+    fn database_error(&self, error: impl Into<redb::Error>) -> DiskError {
         DiskError::Database { path: self.path.clone(), source: Box::new(error.into()) }
     }
 
@@ -286,18 +286,26 @@ impl Meta {
         DiskError::Malformed { path, record, why: why.to_string() }
     }
 
-    fn sealed(&self, record: &str) -> impl Fn(SealError) -> DiskError {
+    fn cipher_error(&self, record: &str) -> impl Fn(CipherError) -> DiskError {
         let (path, record) = (self.path.clone(), record.to_owned());
         move |source| DiskError::Sealed { path: path.clone(), record: record.clone(), source }
     }
 
-    fn seal(&self, record: &str, plain: Result<Vec<u8>, CodecError>) -> Result<Vec<u8>, DiskError> {
+    fn encrypt(
+        &self,
+        record: &str,
+        plain: Result<Vec<u8>, CodecError>,
+    ) -> Result<Vec<u8>, DiskError> {
         let plain = plain.map_err(|e| self.malformed(record, e))?;
-        self.sealer.seal(record, plain).map_err(self.sealed(record))
+        self.cipher.seal(record, plain).map_err(self.cipher_error(record))
     }
 
-    fn unseal<T: DeserializeOwned>(&self, record: &str, sealed: &[u8]) -> Result<T, DiskError> {
-        let plain = self.sealer.open(record, sealed).map_err(self.sealed(record))?;
+    fn decrypt<T: DeserializeOwned>(
+        &self,
+        record: &str,
+        ciphertext: &[u8],
+    ) -> Result<T, DiskError> {
+        let plain = self.cipher.open(record, ciphertext).map_err(self.cipher_error(record))?;
         decode(&plain).map_err(|e| self.malformed(record, e))
     }
 
@@ -305,26 +313,26 @@ impl Meta {
         &self,
         change: impl FnOnce(&mut redb::Table<'_, &str, &[u8]>) -> Result<(), redb::StorageError>,
     ) -> Result<(), DiskError> {
-        let mut txn = self.db.begin_write().map_err(|e| self.database(e))?;
-        txn.set_durability(Durability::Immediate).map_err(|e| self.database(e))?;
+        let mut txn = self.db.begin_write().map_err(|e| self.database_error(e))?;
+        txn.set_durability(Durability::Immediate).map_err(|e| self.database_error(e))?;
         txn.set_two_phase_commit(true);
         {
-            let mut table = txn.open_table(TABLE).map_err(|e| self.database(e))?;
-            change(&mut table).map_err(|e| self.database(e))?;
+            let mut table = txn.open_table(TABLE).map_err(|e| self.database_error(e))?;
+            change(&mut table).map_err(|e| self.database_error(e))?;
         }
-        txn.commit().map_err(|e| self.database(e))
+        txn.commit().map_err(|e| self.database_error(e))
     }
 
     fn put<T: Serialize>(&self, key: &str, value: &T) -> Result<(), DiskError> {
-        let sealed = self.seal(key, encode(value))?;
-        self.write(|table| table.insert(key, sealed.as_slice()).map(drop))
+        let ciphertext = self.encrypt(key, encode(value))?;
+        self.write(|table| table.insert(key, ciphertext.as_slice()).map(drop))
     }
 
     fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, DiskError> {
-        let txn = self.db.begin_read().map_err(|e| self.database(e))?;
-        let table = txn.open_table(TABLE).map_err(|e| self.database(e))?;
-        let value = table.get(key).map_err(|e| self.database(e))?;
-        value.map(|sealed| self.unseal(key, sealed.value())).transpose()
+        let txn = self.db.begin_read().map_err(|e| self.database_error(e))?;
+        let table = txn.open_table(TABLE).map_err(|e| self.database_error(e))?;
+        let value = table.get(key).map_err(|e| self.database_error(e))?;
+        value.map(|ciphertext| self.decrypt(key, ciphertext.value())).transpose()
     }
 }
 

@@ -48,7 +48,7 @@ pub enum ProposeError {
     #[error("{}", NO_LEADER)]
     NoLeader,
     /// The write succeeded, but this manager did not catch up in time, so a local read may miss it.
-    #[error("the change is done (revision {revision}), but this manager is behind")]
+    #[error("the change is committed (revision {revision}), but this manager is behind")]
     Behind {
         /// The write's log index.
         revision: Revision,
@@ -88,7 +88,8 @@ pub enum VoterError {
     NoLeader,
     /// The new manager did not catch up in time: it is not reachable, or not running.
     #[error(
-        "manager {0} did not catch up with the log in time; is its port (2377 unless it has another) reachable from the other managers?"
+        "manager {0} did not catch up with the log in time; is its port (2377 by default) \
+         reachable from the other managers?"
     )]
     Lagging(NodeNumber),
     /// The last voter cannot be removed.
@@ -125,7 +126,7 @@ pub(crate) enum Refusal {
 }
 
 /// Why [`Inner::on_leader`] gave up.
-pub(crate) enum GaveUp {
+pub(crate) enum ForwardError {
     NoLeader,
     Refused(Refusal),
 }
@@ -159,7 +160,7 @@ impl Inner {
         request: &Req,
         time_limit: Duration,
         local: Local,
-    ) -> Result<Resp, GaveUp>
+    ) -> Result<Resp, ForwardError>
     where
         Req: Serialize,
         Resp: DeserializeOwned,
@@ -169,23 +170,23 @@ impl Inner {
         let deadline = Instant::now() + time_limit;
         let mut metrics = self.core.metrics();
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Err(GaveUp::NoLeader);
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
+                return Err(ForwardError::NoLeader);
             }
-            let (now, asked) = {
+            let (target, leader_id) = {
                 let metrics = metrics.borrow_watched();
                 if metrics.running_state.is_err() {
-                    return Err(GaveUp::Refused(Refusal::Stopped(stop_reason(&metrics))));
+                    return Err(ForwardError::Refused(Refusal::Stopped(stop_reason(&metrics))));
                 }
                 (leader(&metrics), metrics.current_leader)
             };
-            let verdict = match now {
-                Leader::Me => local(left).await,
+            let verdict = match target {
+                Leader::Me => local(remaining).await,
                 Leader::Other(id, member) => {
-                    let called = call(&*self.transport, (id, member), kind, request, left);
+                    let response = call(&*self.transport, (id, member), kind, request, remaining);
                     tokio::select! {
-                        answer = called => match answer {
+                        answer = response => match answer {
                             // Raft stopped on the remote node, not here. Another node will lead.
                             Ok(Verdict::Refused(Refusal::Stopped(_))) => Verdict::Again,
                             Ok(verdict) => verdict,
@@ -206,14 +207,14 @@ impl Inner {
             };
             match verdict {
                 Verdict::Done(answer) => return Ok(answer),
-                Verdict::Refused(refusal) => return Err(GaveUp::Refused(refusal)),
+                Verdict::Refused(refusal) => return Err(ForwardError::Refused(refusal)),
                 Verdict::Again => {
                     let pause = RETRY_DELAY.min(deadline.saturating_duration_since(Instant::now()));
                     // Retry after the pause, or as soon as the leader changes.
-                    let changed = metrics.wait_until(|m| m.current_leader != asked);
+                    let changed = metrics.wait_until(|m| m.current_leader != leader_id);
                     if let Ok(Err(_)) = timeout(pause, changed).await {
-                        let why = stop_reason(&metrics.borrow_watched());
-                        return Err(GaveUp::Refused(Refusal::Stopped(why)));
+                        let reason = stop_reason(&metrics.borrow_watched());
+                        return Err(ForwardError::Refused(Refusal::Stopped(reason)));
                     }
                 }
             }
@@ -221,7 +222,11 @@ impl Inner {
     }
 
     /// Performs a write on this node, which must be the leader.
-    pub(crate) async fn write_here(&self, write: Write, time_limit: Duration) -> Verdict<Answer> {
+    pub(crate) async fn write_as_leader(
+        &self,
+        write: Write,
+        time_limit: Duration,
+    ) -> Verdict<Answer> {
         let began = Instant::now();
         let written = timeout(time_limit, self.core.client_write(write)).await;
         (self.config.observe)(Timed::Write, began.elapsed());
@@ -236,7 +241,7 @@ impl Inner {
     }
 
     /// Returns the read index once a majority has confirmed that this node is the leader.
-    pub(crate) async fn read_index_here(&self, time_limit: Duration) -> Verdict<u64> {
+    pub(crate) async fn read_index_as_leader(&self, time_limit: Duration) -> Verdict<u64> {
         match timeout(time_limit, self.core.get_read_linearizer(ReadPolicy::ReadIndex)).await {
             Ok(Ok(linearizer)) => Verdict::Done(linearizer.read_log_id().log_id().index),
             Ok(Err(RaftError::Fatal(fatal))) => stopped(fatal),
@@ -250,7 +255,7 @@ impl Inner {
 
     /// Changes the voters on this node, which must be the leader. A new voter is first added as a
     /// learner, then promoted by joint consensus. Changes run one at a time, and are idempotent.
-    pub(crate) async fn change_here(
+    pub(crate) async fn change_as_leader(
         &self,
         change: VoterChange,
         time_limit: Duration,
@@ -259,16 +264,16 @@ impl Inner {
         let Ok(_one_at_a_time) = timeout(time_limit, self.changing.lock()).await else {
             return Verdict::Again;
         };
-        let left = || deadline.saturating_duration_since(Instant::now());
+        let remaining = || deadline.saturating_duration_since(Instant::now());
         match change {
-            VoterChange::Add { id, member } => add(&self.core, id, member, left()).await,
-            VoterChange::Remove { id } => remove(&self.core, id, left()).await,
+            VoterChange::Add { id, member } => add(&self.core, id, member, remaining()).await,
+            VoterChange::Remove { id } => remove(&self.core, id, remaining()).await,
         }
     }
 }
 
-fn stopped<T>(why: impl ToString) -> Verdict<T> {
-    Verdict::Refused(Refusal::Stopped(why.to_string()))
+fn stopped<T>(reason: impl ToString) -> Verdict<T> {
+    Verdict::Refused(Refusal::Stopped(reason.to_string()))
 }
 
 async fn add(core: &Core, id: u64, member: Member, time_limit: Duration) -> Verdict<u64> {
@@ -288,18 +293,19 @@ async fn add(core: &Core, id: u64, member: Member, time_limit: Duration) -> Verd
     let deadline = Instant::now() + time_limit;
     let learner = match timeout(time_limit, core.add_learner(id, member, false)).await {
         Ok(Ok(added)) => added.log_id.index,
-        Ok(Err(error)) => return refuse(error),
+        Ok(Err(error)) => return classify_error(error),
         Err(_) => return Verdict::Again,
     };
     // Wait until the learner has replicated the entry that added it. Otherwise an absent node could
     // become a voter, because openraft's own lag check can count it as caught up.
     let time_limit = deadline.saturating_duration_since(Instant::now());
     let mut metrics = core.metrics();
-    let there = metrics.wait_until(|now| {
-        let far = now.replication.as_ref().and_then(|all| *all.get(&id)?);
-        now.state != ServerState::Leader || far.is_some_and(|far| far.index >= learner)
+    let caught_up = metrics.wait_until(|current| {
+        let matched = current.replication.as_ref().and_then(|all| *all.get(&id)?);
+        current.state != ServerState::Leader
+            || matched.is_some_and(|matched| matched.index >= learner)
     });
-    if !matches!(timeout(time_limit, there).await, Ok(Ok(_))) {
+    if !matches!(timeout(time_limit, caught_up).await, Ok(Ok(_))) {
         return Verdict::Refused(Refusal::Lagging);
     }
     let time_limit = deadline.saturating_duration_since(Instant::now());
@@ -328,12 +334,12 @@ async fn change(
 ) -> Verdict<u64> {
     match timeout(time_limit, core.change_membership(change, false)).await {
         Ok(Ok(done)) => Verdict::Done(done.log_id.index),
-        Ok(Err(error)) => refuse(error),
+        Ok(Err(error)) => classify_error(error),
         Err(_) => Verdict::Again,
     }
 }
 
-fn refuse<T>(error: RaftError<Types, ClientWriteError<Types>>) -> Verdict<T> {
+fn classify_error<T>(error: RaftError<Types, ClientWriteError<Types>>) -> Verdict<T> {
     match error {
         RaftError::Fatal(fatal) => stopped(fatal),
         RaftError::APIError(ClientWriteError::ChangeMembershipError(

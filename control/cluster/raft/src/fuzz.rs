@@ -20,7 +20,7 @@ pub fn call(data: &[u8]) {
         3 => round_trip::<Write>(body),
         4 => round_trip::<SnapshotRequest>(body),
         _ => {
-            let _ = crate::machine::fuzz_snapshot(body);
+            let _ = crate::state_machine::fuzz_snapshot(body);
         }
     }
 }

@@ -25,13 +25,13 @@ use crate::{
     config::{self, RaftConfig},
     disk::{Disk, DiskError},
     forward::{
-        Applied, GaveUp, ProposeError, ReadError, Refusal, Verdict, VoterChange, VoterError,
+        Applied, ForwardError, ProposeError, ReadError, Refusal, Verdict, VoterChange, VoterError,
     },
     leadership::{LastContact, Leadership, Progress, current_leadership, stop_reason},
     log::LogStore,
-    machine::{Machine, Shared},
     network::{Envelope, Network, RpcKind, SnapshotRequest, Transport, call},
-    seed, size,
+    recovery, size,
+    state_machine::{Machine, Shared},
     types::{CodecError, Member, Snapshot, Types, Vote, Write, WriteId, decode, encode},
 };
 
@@ -61,7 +61,7 @@ pub enum StartError {
 
 /// Why a new cluster could not be created.
 #[derive(Debug, Error)]
-#[error("the store cannot begin: {0}")]
+#[error("cannot initialize the store: {0}")]
 pub struct BootstrapError(String);
 
 /// Why a call from another node failed.
@@ -114,10 +114,11 @@ impl std::ops::Deref for TransportBox {
 }
 
 impl Inner {
-    /// Extends a timeout that suits a LAN by how much longer a change of leader takes now.
-    fn extended(&self, on_a_lan: Duration) -> Duration {
+    /// Extends a LAN timeout by the extra time that an election takes at the managers' current
+    /// distance.
+    fn extended(&self, lan_timeout: Duration) -> Duration {
         let election = self.config.timers.election_max * 3;
-        on_a_lan + (self.clock.real(election) - election)
+        lan_timeout + (self.clock.real(election) - election)
     }
 
     /// The timeout of a write or a read barrier.
@@ -149,10 +150,10 @@ impl Raft {
         let core_config = config::openraft(&config).map_err(Box::new)?;
         let (dir, key, resume) = (config.dir.clone(), config.data_key, config.resume);
         let observe = config.observe;
-        let place = dir.display().to_string();
+        let dir_name = dir.display().to_string();
         let voter = config.number;
         let opened = tokio::task::spawn_blocking(move || {
-            seed::install(&dir, voter, &key)?;
+            recovery::install(&dir, voter, &key)?;
             let open = if resume { Disk::resume } else { Disk::open };
             let disk = Arc::new(open(&dir, &key)?);
             let machine = Machine::load(Arc::clone(&disk), observe)
@@ -162,8 +163,9 @@ impl Raft {
         let (disk, machine) = opened.await.map_err(|error| {
             // The database panics on corrupt pages.
             StartError::Raft(format!(
-                "the file in {place} is damaged ({error}). Remove this manager from the cluster on \
-                 another manager, let it leave by force here, and join again, or restore a backup"
+                "the file in {dir_name} is damaged ({error}). Remove this manager from the cluster \
+                 on another manager, run `swarm leave --force` here, and join again, or restore a \
+                 backup"
             ))
         })??;
         let number = config.number.get();
@@ -196,8 +198,7 @@ impl Raft {
             time_limit,
             snapshot_bytes: config.snapshot_bytes,
         };
-        let heartbeats =
-            keep_heartbeat_interval(core.clone(), clock.clone(), config.timers.heartbeat);
+        let heartbeats = run_extra_heartbeats(core.clone(), clock.clone(), config.timers.heartbeat);
         let watcher = tokio::spawn(async move {
             tokio::select! {
                 () = watcher.run() => {}
@@ -221,12 +222,12 @@ impl Raft {
 
     /// Starts an election at once if this node is the only voter, without waiting for the timeout.
     async fn lead_if_alone(&self) -> Result<(), StartError> {
-        let alone = {
+        let is_sole_voter = {
             let metrics = self.0.core.metrics();
             let metrics = metrics.borrow_watched();
             metrics.membership_config.voter_ids().eq([metrics.id])
         };
-        if alone {
+        if is_sole_voter {
             let elected = self.0.core.trigger().elect(false).await;
             elected.map_err(|e| StartError::Raft(e.to_string()))?;
         }
@@ -247,8 +248,8 @@ impl Raft {
             Err(error) => return Err(BootstrapError(error.to_string())),
         }
         let mut leadership = self.leadership();
-        let leads = leadership.wait_for(|now| now.has_quorum);
-        match timeout(config.timers.propose, leads).await {
+        let elected = leadership.wait_for(|current| current.has_quorum);
+        match timeout(config.timers.propose, elected).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(BootstrapError("no leader was elected in time".into())),
         }
@@ -270,43 +271,51 @@ impl Raft {
         let inner = &*self.0;
         let answer = match kind {
             RpcKind::Append => {
-                let answer = inner.core.append_entries(self.open(&body)?).await.map_err(stopped)?;
+                let answer = inner
+                    .core
+                    .append_entries(self.decode_request(&body)?)
+                    .await
+                    .map_err(stopped)?;
                 inner.last_contact.set(inner.clock.now());
                 encode(&answer)
             }
-            RpcKind::Vote => encode(&inner.core.vote(self.open(&body)?).await.map_err(stopped)?),
+            RpcKind::Vote => {
+                encode(&inner.core.vote(self.decode_request(&body)?).await.map_err(stopped)?)
+            }
             RpcKind::PreVote => {
-                encode(&inner.core.pre_vote(self.open(&body)?).await.map_err(stopped)?)
+                encode(&inner.core.pre_vote(self.decode_request(&body)?).await.map_err(stopped)?)
             }
             RpcKind::Snapshot => {
-                let SnapshotRequest { vote, meta, data } = self.open(&body)?;
+                let SnapshotRequest { vote, meta, data } = self.decode_request(&body)?;
                 let snapshot = Snapshot { meta, snapshot: data };
                 let answer = inner.core.install_full_snapshot(vote, snapshot).await;
                 inner.last_contact.set(inner.clock.now());
                 encode(&answer.map_err(stopped)?)
             }
             RpcKind::TransferLeader => {
-                let answer =
-                    inner.clock.scope(inner.core.handle_transfer_leader(self.open(&body)?)).await;
+                let answer = inner
+                    .clock
+                    .scope(inner.core.handle_transfer_leader(self.decode_request(&body)?))
+                    .await;
                 encode(&answer.map_err(stopped)?)
             }
             RpcKind::Propose => {
-                let write = self.open(&body)?;
-                encode(&inner.write_here(write, inner.propose_timeout()).await)
+                let write = self.decode_request(&body)?;
+                encode(&inner.write_as_leader(write, inner.propose_timeout()).await)
             }
             RpcKind::ReadIndex => {
-                let () = self.open(&body)?;
-                encode(&inner.read_index_here(inner.propose_timeout()).await)
+                let () = self.decode_request(&body)?;
+                encode(&inner.read_index_as_leader(inner.propose_timeout()).await)
             }
             RpcKind::ChangeVoters => {
-                let change = self.open(&body)?;
-                encode(&inner.change_here(change, inner.config.timers.change).await)
+                let change = self.decode_request(&body)?;
+                encode(&inner.change_as_leader(change, inner.config.timers.change).await)
             }
         };
         Ok(answer?.into())
     }
 
-    fn open<T: serde::de::DeserializeOwned>(&self, body: &[u8]) -> Result<T, ServeError> {
+    fn decode_request<T: serde::de::DeserializeOwned>(&self, body: &[u8]) -> Result<T, ServeError> {
         let Envelope { to, body } = decode(body)?;
         let me = self.0.config.number.get();
         if to == me { Ok(body) } else { Err(ServeError::NotMe { me, wanted: to }) }
@@ -320,13 +329,13 @@ impl Raft {
     /// [`ProposeError`].
     pub async fn propose(&self, proposal: Proposal) -> Result<Applied, ProposeError> {
         let inner = &*self.0;
-        let write = self.write(proposal)?;
+        let write = self.prepare_write(proposal)?;
         let time_limit = inner.propose_timeout();
-        let here = |left| inner.write_here(write.clone(), left);
-        let answer = inner.on_leader(RpcKind::Propose, &write, time_limit, here).await;
-        let answer = answer.map_err(|gave_up| match gave_up {
-            GaveUp::NoLeader => ProposeError::NoLeader,
-            GaveUp::Refused(refusal) => ProposeError::Stopped(refusal.to_string()),
+        let local = |remaining| inner.write_as_leader(write.clone(), remaining);
+        let answer = inner.on_leader(RpcKind::Propose, &write, time_limit, local).await;
+        let answer = answer.map_err(|error| match error {
+            ForwardError::NoLeader => ProposeError::NoLeader,
+            ForwardError::Refused(refusal) => ProposeError::Stopped(refusal.to_string()),
         })?;
         let revision = Revision::new(answer.index).unwrap_or(Revision::MAX);
         let caught_up = self.caught_up(revision).await;
@@ -353,16 +362,16 @@ impl Raft {
         proposal: Proposal,
     ) -> Result<Applied, ProposeError> {
         let inner = &*self.0;
-        let write = self.write(proposal)?;
-        let leads = {
+        let write = self.prepare_write(proposal)?;
+        let is_leader = {
             let metrics = inner.core.metrics();
             let metrics = metrics.borrow_watched();
             metrics.state == ServerState::Leader && metrics.current_term == term
         };
-        if !leads {
+        if !is_leader {
             return Err(ProposeError::NoLeader);
         }
-        match inner.write_here(write, inner.propose_timeout()).await {
+        match inner.write_as_leader(write, inner.propose_timeout()).await {
             Verdict::Done(answer) => {
                 let revision = Revision::new(answer.index).unwrap_or(Revision::MAX);
                 Ok(Applied { revision, outcome: answer.result? })
@@ -375,7 +384,7 @@ impl Raft {
     /// Turns a proposal into a log entry. The entry must not be too large, contain a command that
     /// can never succeed, or use a feature that another manager does not understand yet. The level
     /// only rises, so whatever the local store's level allows is allowed in every later entry.
-    fn write(&self, proposal: Proposal) -> Result<Write, ProposeError> {
+    fn prepare_write(&self, proposal: Proposal) -> Result<Write, ProposeError> {
         let Proposal { now_ms, command } = proposal;
         let level = self.read(|store| command.check(store).map(|()| store.level))?;
         let command = command.fit(level)?;
@@ -391,12 +400,12 @@ impl Raft {
     /// [`ReadError`].
     pub async fn read_barrier(&self) -> Result<Revision, ReadError> {
         let inner = &*self.0;
-        let here = |left| inner.read_index_here(left);
+        let local = |remaining| inner.read_index_as_leader(remaining);
         let time_limit = inner.propose_timeout();
-        let index = inner.on_leader(RpcKind::ReadIndex, &(), time_limit, here).await;
-        let index: u64 = index.map_err(|gave_up| match gave_up {
-            GaveUp::NoLeader => ReadError::NoLeader,
-            GaveUp::Refused(refusal) => ReadError::Stopped(refusal.to_string()),
+        let index = inner.on_leader(RpcKind::ReadIndex, &(), time_limit, local).await;
+        let index: u64 = index.map_err(|error| match error {
+            ForwardError::NoLeader => ReadError::NoLeader,
+            ForwardError::Refused(refusal) => ReadError::Stopped(refusal.to_string()),
         })?;
         let revision = Revision::new(index).unwrap_or(Revision::MAX);
         if self.caught_up(revision).await { Ok(revision) } else { Err(ReadError::NoLeader) }
@@ -404,8 +413,8 @@ impl Raft {
 
     async fn caught_up(&self, revision: Revision) -> bool {
         let mut watch = self.watch();
-        let there = watch.wait_for(|now| *now >= revision);
-        matches!(timeout(self.0.propose_timeout(), there).await, Ok(Ok(_)))
+        let reached = watch.wait_for(|current| *current >= revision);
+        matches!(timeout(self.0.propose_timeout(), reached).await, Ok(Ok(_)))
     }
 
     /// Subscribes to the revision of the local store.
@@ -466,7 +475,7 @@ impl Raft {
     /// Returns the log's current indexes.
     #[must_use]
     pub fn progress(&self) -> Progress {
-        Progress::of(&self.0.core.metrics().borrow_watched())
+        Progress::from_metrics(&self.0.core.metrics().borrow_watched())
     }
 
     /// Adds a voter, or does nothing if the node is already one. The node first catches up as a
@@ -507,9 +516,9 @@ impl Raft {
         let metrics = self.0.core.metrics();
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
-        let decided =
+        let is_applied =
             membership.log_id().map(|id| id.index) <= metrics.last_applied.map(|id| id.index);
-        decided && membership.membership().get_node(&number.get()).is_none()
+        is_applied && membership.membership().get_node(&number.get()).is_none()
     }
 
     /// Transfers the leadership to the most up-to-date reachable voter in `among`. Returns once
@@ -526,24 +535,29 @@ impl Raft {
             if metrics.state != ServerState::Leader {
                 return Ok(());
             }
-            let may = |id: &u64| {
+            let is_candidate = |id: &u64| {
                 let number = NodeNumber::new(*id).ok();
                 *id != metrics.id
                     && number.is_some_and(|n| among.contains(&n) && reachable.contains(&n))
             };
-            let far = |id: &u64| {
+            let matched_index = |id: &u64| {
                 let known = metrics.replication.as_ref().and_then(|known| *known.get(id)?);
                 known.map(|id| id.index)
             };
-            metrics.membership_config.voter_ids().filter(|id| may(id)).max_by_key(far)
+            metrics
+                .membership_config
+                .voter_ids()
+                .filter(|id| is_candidate(id))
+                .max_by_key(matched_index)
         };
         let next = next.ok_or(VoterError::NoLeader)?;
         tracing::info!(number = next, "handing the leadership over");
-        let asked = core.trigger().transfer_leader(next).await;
-        asked.map_err(|error| VoterError::Stopped(error.to_string()))?;
+        let requested = core.trigger().transfer_leader(next).await;
+        requested.map_err(|error| VoterError::Stopped(error.to_string()))?;
         let mut metrics = core.metrics();
-        let over = metrics.wait_until(|now| now.state != ServerState::Leader);
-        match timeout(self.0.clock.real(self.0.config.timers.election_max * 4), over).await {
+        let stepped_down = metrics.wait_until(|current| current.state != ServerState::Leader);
+        match timeout(self.0.clock.real(self.0.config.timers.election_max * 4), stepped_down).await
+        {
             Ok(Ok(_)) => Ok(()),
             _ => Err(VoterError::NoLeader),
         }
@@ -551,14 +565,14 @@ impl Raft {
 
     async fn change(&self, number: NodeNumber, change: VoterChange) -> Result<(), VoterError> {
         let inner = &*self.0;
-        let here = |left| inner.change_here(change, left);
+        let local = |remaining| inner.change_as_leader(change, remaining);
         let time_limit = inner.config.timers.change;
-        let done = inner.on_leader(RpcKind::ChangeVoters, &change, time_limit, here).await;
-        let _index: u64 = done.map_err(|gave_up| match gave_up {
-            GaveUp::NoLeader => VoterError::NoLeader,
-            GaveUp::Refused(Refusal::Lagging) => VoterError::Lagging(number),
-            GaveUp::Refused(Refusal::Last) => VoterError::Last,
-            GaveUp::Refused(Refusal::Stopped(why)) => VoterError::Stopped(why),
+        let done = inner.on_leader(RpcKind::ChangeVoters, &change, time_limit, local).await;
+        let _index: u64 = done.map_err(|error| match error {
+            ForwardError::NoLeader => VoterError::NoLeader,
+            ForwardError::Refused(Refusal::Lagging) => VoterError::Lagging(number),
+            ForwardError::Refused(Refusal::Last) => VoterError::Last,
+            ForwardError::Refused(Refusal::Stopped(reason)) => VoterError::Stopped(reason),
         })?;
         Ok(())
     }
@@ -590,7 +604,7 @@ impl std::fmt::Display for Refusal {
         match self {
             Self::Lagging => f.write_str("the new voter did not catch up"),
             Self::Last => f.write_str("it is the last voter"),
-            Self::Stopped(why) => f.write_str(why),
+            Self::Stopped(reason) => f.write_str(reason),
         }
     }
 }
@@ -609,11 +623,11 @@ fn fresh_id() -> Result<WriteId, ProposeError> {
 
 /// Sends heartbeats at the interval of a LAN while the clock runs slower. A follower's timeouts may
 /// be shorter than its leader's: it has measured a shorter distance, or runs an older release.
-async fn keep_heartbeat_interval(core: Core, clock: Clock, interval: Duration) {
+async fn run_extra_heartbeats(core: Core, clock: Clock, interval: Duration) {
     loop {
         clock.tick_while_slow(interval).await;
-        let leads = core.server_metrics().borrow_watched().state == ServerState::Leader;
-        if leads {
+        let is_leader = core.server_metrics().borrow_watched().state == ServerState::Leader;
+        if is_leader {
             // This fails only once raft has stopped, which the watcher reports.
             let _ = core.trigger().heartbeat().await;
         }
@@ -647,7 +661,7 @@ impl Watcher {
             if self.disk.bytes_since_snapshot() > self.snapshot_bytes
                 && let Err(error) = self.core.trigger().snapshot().await
             {
-                tracing::warn!(%error, "no snapshot");
+                tracing::warn!(%error, "cannot trigger a snapshot");
             }
             // Silence can also end the quorum, and it causes no metrics update.
             let tick = tokio::time::sleep(self.time_limit / 4);
@@ -664,11 +678,11 @@ impl Watcher {
     }
 
     fn publish(&self, metrics: &RaftMetrics<Types>) {
-        let now =
+        let current =
             current_leadership(metrics, &self.last_contact, self.clock.now(), self.time_limit);
         self.sender.send_if_modified(|known| {
-            let changed = *known != now;
-            *known = now;
+            let changed = *known != current;
+            *known = current;
             changed
         });
     }

@@ -45,7 +45,7 @@ pub(crate) fn stop_reason(metrics: &RaftMetrics<Types>) -> String {
         Err(Fatal::StorageError(error)) => error.to_string(),
         Err(Fatal::Stopped) => "it was shut down".to_owned(),
         Err(Fatal::Panicked) | Ok(()) => {
-            "raft itself failed, which is a fault of meshd: its log says more".to_owned()
+            "raft itself failed, which is a bug in meshd: see its log".to_owned()
         }
     }
 }
@@ -64,7 +64,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    pub(crate) fn of(metrics: &RaftMetrics<Types>) -> Self {
+    pub(crate) fn from_metrics(metrics: &RaftMetrics<Types>) -> Self {
         let index = |id: &Option<LogId>| id.as_ref().map_or(0, |id| id.index);
         let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
         Self {

@@ -5,7 +5,7 @@
 //! - `disk` persists the vote, the snapshot and the `log`, which is written in batches. Each record
 //!   is encrypted separately.
 //! - `clock` stretches the timeouts when the managers are far apart.
-//! - `machine` is the in-memory store.
+//! - `state_machine` is the in-memory store.
 //! - `network` makes the calls between nodes, over a [`Transport`] that the daemon provides.
 //!
 //! openraft is an implementation detail: none of its types is part of this crate's API.
@@ -14,30 +14,32 @@
 
 mod clock;
 mod config;
+mod deprecated;
 mod disk;
+mod encryption;
 mod forward;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod handle;
 mod leadership;
 mod log;
-mod machine;
 mod network;
-mod seal;
-mod seed;
+mod recovery;
 mod segment;
 mod size;
+mod state_machine;
 mod types;
 
 pub use config::{Observe, RaftConfig, Timed};
+pub use deprecated::*;
 pub use disk::DiskError;
+pub use encryption::{CipherError, RecordCipher};
 pub use forward::{Applied, NO_LEADER, ProposeError, ReadError, VoterError};
 pub use handle::{BootstrapError, Raft, ServeError, StartError};
 pub use leadership::{Leadership, Progress};
-pub use mesh_control::pace::Timers;
-pub use network::{RpcKind, Transport, TransportError, UnknownKind, carriage};
-pub use seal::{SealError, Sealer};
-pub use seed::{salvage, stage};
+pub use mesh_control::timing::Timers;
+pub use network::{RpcKind, Transport, TransportError, UnknownKind, transfer_time};
+pub use recovery::{salvage, stage};
 pub use types::CodecError;
 
 #[cfg(test)]

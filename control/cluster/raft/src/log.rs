@@ -26,7 +26,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::{
     disk::{Disk, DiskError, blocking},
-    seal::Sealer,
+    encryption::RecordCipher,
     segment::{self, Damage},
     types::{Entry, LogId, Types, Vote, decode, encode},
 };
@@ -64,7 +64,7 @@ impl Drop for Log {
 #[derive(Debug)]
 struct Shared {
     dir: PathBuf,
-    sealer: Arc<Sealer>,
+    cipher: Arc<RecordCipher>,
     state: Mutex<State>,
 }
 
@@ -123,8 +123,8 @@ impl State {
         }
     }
 
-    fn retain_recent(&mut self, keep: impl Fn(u64) -> bool) {
-        self.recent.retain(|(entry, _)| keep(entry.log_id.index));
+    fn retain_recent(&mut self, predicate: impl Fn(u64) -> bool) {
+        self.recent.retain(|(entry, _)| predicate(entry.log_id.index));
         self.recent_bytes = self.recent.iter().map(|(_, bytes)| bytes).sum();
     }
 }
@@ -132,14 +132,14 @@ impl State {
 /// An append that is not yet on disk: its completion callback and its share of the unwritten limit.
 struct PendingAppend {
     notify: IOFlushed<Types>,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 enum Job {
     /// Appends consecutive entries, starting at index `first`.
     Append {
         first: u64,
-        sealed: Vec<Vec<u8>>,
+        ciphertext: Vec<Vec<u8>>,
         done: PendingAppend,
     },
     Other(Box<dyn FnOnce(&mut Writer) + Send>),
@@ -157,7 +157,7 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn failed(&self, path: &Path) -> impl Fn(io::Error) -> DiskError {
+    fn io_error(&self, path: &Path) -> impl Fn(io::Error) -> DiskError {
         let path = path.to_owned();
         move |source| DiskError::Log { path: path.clone(), source }
     }
@@ -165,23 +165,23 @@ impl Shared {
     /// Creates a segment file and syncs its directory entry.
     fn create(&self, first: u64, bytes: u64) -> Result<Segment, DiskError> {
         let path = self.dir.join(format!("{first:020}.log"));
-        let draft = path.with_extension("new");
-        let make = || {
+        let temp_path = path.with_extension("new");
+        let create_file = || {
             let file = File::options()
                 .read(true)
                 .write(true)
                 .create(true)
                 .truncate(true)
                 .mode(0o600)
-                .open(&draft)?;
+                .open(&temp_path)?;
             file.write_all_at(&segment::header(first), 0)?;
             reserve(&file, bytes)?;
             file.sync_all()?;
-            fs::rename(&draft, &path)?;
+            fs::rename(&temp_path, &path)?;
             sync_directory(&self.dir)?;
             Ok(file)
         };
-        let file = Arc::new(make().map_err(self.failed(&path))?);
+        let file = Arc::new(create_file().map_err(self.io_error(&path))?);
         Ok(Segment { first, path, file, bytes, records: Vec::new(), end: segment::HEADER as u32 })
     }
 }
@@ -221,27 +221,27 @@ impl Log {
     /// none.
     pub(crate) fn open(
         dir: &Path,
-        sealer: Arc<Sealer>,
+        cipher: Arc<RecordCipher>,
         purged: Option<LogId>,
         fresh: bool,
     ) -> Result<Self, DiskError> {
         let state = Mutex::new(State { purged, last: purged, ..State::default() });
-        let shared = Arc::new(Shared { dir: dir.to_owned(), sealer, state });
+        let shared = Arc::new(Shared { dir: dir.to_owned(), cipher, state });
         let found = match list(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            found => found.map_err(shared.failed(dir))?,
+            found => found.map_err(shared.io_error(dir))?,
         };
         if found.is_empty() && !fresh {
             return Err(DiskError::Lost { path: dir.to_owned() });
         }
         use std::os::unix::fs::DirBuilderExt as _;
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        made.map_err(shared.failed(dir))?;
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        created.map_err(shared.io_error(dir))?;
         shared.load(&found)?;
         let (jobs, queue) = mpsc::channel();
         let mut writer = Writer { shared: Arc::clone(&shared), broken: None };
         let thread = thread::Builder::new().name("raft-log".into());
-        let writer = thread.spawn(move || writer.run(&queue)).map_err(shared.failed(dir))?;
+        let writer = thread.spawn(move || writer.run(&queue)).map_err(shared.io_error(dir))?;
         let unwritten = Arc::new(Semaphore::new(UNWRITTEN_KIB as usize));
         Ok(Self { shared, jobs: Some(jobs), unwritten, writer: Some(writer) })
     }
@@ -252,7 +252,7 @@ impl Log {
     }
 
     /// Resets the count of appended bytes after a snapshot.
-    pub(crate) fn snapshot_made(&self) {
+    pub(crate) fn reset_snapshot_bytes(&self) {
         self.shared.state().bytes_since_snapshot = 0;
     }
 
@@ -263,7 +263,7 @@ impl Log {
 
     fn send(&self, job: Job) -> io::Result<()> {
         let sent = self.jobs.as_ref().map(|jobs| jobs.send(job));
-        sent.is_some_and(|sent| sent.is_ok()).then_some(()).ok_or_else(gone)
+        sent.is_some_and(|sent| sent.is_ok()).then_some(()).ok_or_else(writer_stopped)
     }
 
     /// Runs `work` on the writer thread, after all jobs that were queued before.
@@ -279,7 +279,7 @@ impl Log {
                 None => work(writer).map_err(io::Error::from),
             });
         })))?;
-        notified.await.map_err(|_| gone())?
+        notified.await.map_err(|_| writer_stopped())?
     }
 
     async fn append(&self, entries: Vec<Entry>, notify: IOFlushed<Types>) -> Result<(), DiskError> {
@@ -287,30 +287,32 @@ impl Log {
             notify.io_completed(Ok(()));
             return Ok(());
         };
-        let mut sealed = Vec::with_capacity(entries.len());
+        let mut ciphertext = Vec::with_capacity(entries.len());
         for entry in &entries {
             let index = entry.log_id.index;
-            sealed.push(self.shared.seal(index, entry)?);
+            ciphertext.push(self.shared.encrypt(index, entry)?);
         }
-        let kib = sealed.iter().map(Vec::len).sum::<usize>().div_ceil(1024);
+        let kib = ciphertext.iter().map(Vec::len).sum::<usize>().div_ceil(1024);
         let kib = u32::try_from(kib).unwrap_or(u32::MAX).min(UNWRITTEN_KIB);
-        let room = Arc::clone(&self.unwritten).acquire_many_owned(kib).await;
-        let room = room.map_err(|_| self.shared.failed(&self.shared.dir)(gone()))?;
-        let done = PendingAppend { notify, _room: room };
+        let permit = Arc::clone(&self.unwritten).acquire_many_owned(kib).await;
+        let permit =
+            permit.map_err(|_| self.shared.io_error(&self.shared.dir)(writer_stopped()))?;
+        let done = PendingAppend { notify, _permit: permit };
         let mut state = self.shared.state();
-        for (entry, sealed) in entries.into_iter().zip(&sealed) {
+        for (entry, ciphertext) in entries.into_iter().zip(&ciphertext) {
             let (id, next) = (entry.log_id, state.next());
             if state.last.is_some() && id.index != next {
-                let why = format!("refused: the log goes on at {next}");
+                let why = format!("refused: the log continues at {next}");
                 return Err(self.shared.malformed(id.index, &why));
             }
             state.last = Some(id);
-            state.bytes_since_snapshot += sealed.len() as u64;
-            state.recent_bytes += sealed.len();
-            state.recent.push_back((entry, sealed.len()));
+            state.bytes_since_snapshot += ciphertext.len() as u64;
+            state.recent_bytes += ciphertext.len();
+            state.recent.push_back((entry, ciphertext.len()));
         }
         drop(state);
-        self.send(Job::Append { first, sealed, done }).map_err(self.shared.failed(&self.shared.dir))
+        self.send(Job::Append { first, ciphertext, done })
+            .map_err(self.shared.io_error(&self.shared.dir))
     }
 
     /// Locates the entries in a range, up to `limit` bytes. The first entry is always included.
@@ -355,23 +357,23 @@ impl Log {
     }
 }
 
-fn gone() -> io::Error {
-    io::Error::other("the log's writer has ended")
+fn writer_stopped() -> io::Error {
+    io::Error::other("the log's writer has stopped")
 }
 
 impl Shared {
-    fn seal(&self, index: u64, entry: &Entry) -> Result<Vec<u8>, DiskError> {
+    fn encrypt(&self, index: u64, entry: &Entry) -> Result<Vec<u8>, DiskError> {
         let plain = encode(entry).map_err(|e| self.malformed(index, &e.to_string()))?;
-        let sealed = self.sealer.seal(&entry_label(index), plain);
-        sealed.map_err(|source| DiskError::Sealed {
+        let ciphertext = self.cipher.seal(&entry_label(index), plain);
+        ciphertext.map_err(|source| DiskError::Sealed {
             path: self.dir.clone(),
             record: entry_label(index),
             source,
         })
     }
 
-    fn unseal(&self, index: u64, sealed: &[u8]) -> Result<Entry, DiskError> {
-        let opened = self.sealer.open(&entry_label(index), sealed);
+    fn decrypt(&self, index: u64, ciphertext: &[u8]) -> Result<Entry, DiskError> {
+        let opened = self.cipher.open(&entry_label(index), ciphertext);
         let plain = opened.map_err(|source| DiskError::Sealed {
             path: self.dir.clone(),
             record: entry_label(index),
@@ -379,7 +381,7 @@ impl Shared {
         })?;
         let entry: Entry = decode(&plain).map_err(|e| self.malformed(index, &e.to_string()))?;
         if entry.log_id.index != index {
-            return Err(self.malformed(index, &format!("it says {}", entry.log_id)));
+            return Err(self.malformed(index, &format!("it has the log id {}", entry.log_id)));
         }
         Ok(entry)
     }
@@ -400,7 +402,7 @@ impl Shared {
             let later = found.get(at + 1).map(|(later, _)| *later);
             if later.is_some_and(|later| later <= purged_to) {
                 // A crash interrupted the purge of this file.
-                fs::remove_file(path).map_err(self.failed(path))?;
+                fs::remove_file(path).map_err(self.io_error(path))?;
                 continue;
             }
             let segment = self.read(*first, path, later, &mut state)?;
@@ -414,11 +416,11 @@ impl Shared {
         }
         if state.written() < purged_to {
             // A snapshot came from the leader, but the log was not yet restarted after it.
-            let anew = self.create(purged_to, FILE_BYTES)?;
-            for segment in state.segments.drain(..).filter(|segment| segment.path != anew.path) {
-                fs::remove_file(&segment.path).map_err(self.failed(&segment.path))?;
+            let fresh = self.create(purged_to, FILE_BYTES)?;
+            for segment in state.segments.drain(..).filter(|segment| segment.path != fresh.path) {
+                fs::remove_file(&segment.path).map_err(self.io_error(&segment.path))?;
             }
-            state.segments.push_back(anew);
+            state.segments.push_back(fresh);
             state.recent.clear();
             state.recent_bytes = 0;
         }
@@ -438,25 +440,27 @@ impl Shared {
         later: Option<u64>,
         state: &mut State,
     ) -> Result<Segment, DiskError> {
-        let failed = self.failed(path);
-        let bytes = fs::read(path).map_err(&failed)?;
+        let io_error = self.io_error(path);
+        let bytes = fs::read(path).map_err(&io_error)?;
         let damaged = |why: String| DiskError::Malformed {
             path: path.to_owned(),
             record: "the log".to_owned(),
             why: format!(
-                "{why}. Nothing of it is used. Remove this manager from the cluster on another \
-                 manager and let it join again, or restore a backup"
+                "{why}. The store is not loaded. Remove this manager from the cluster on another \
+                 manager and join again, or restore a backup"
             ),
         };
         let (mut opened, mut first_error) = (Vec::new(), None);
-        let scan = segment::scan(&bytes, first, |index, sealed| match self.unseal(index, sealed) {
-            Ok(entry) => {
-                opened.push((entry, sealed.len()));
-                true
-            }
-            Err(error) => {
-                first_error.get_or_insert(error);
-                false
+        let scan = segment::scan(&bytes, first, |index, ciphertext| {
+            match self.decrypt(index, ciphertext) {
+                Ok(entry) => {
+                    opened.push((entry, ciphertext.len()));
+                    true
+                }
+                Err(error) => {
+                    first_error.get_or_insert(error);
+                    false
+                }
             }
         });
         let scan = scan.map_err(|damage| match damage {
@@ -474,10 +478,11 @@ impl Shared {
             }
             _ => {}
         }
-        let file = File::options().read(true).write(true).open(path).map_err(&failed)?;
+        let file = File::options().read(true).write(true).open(path).map_err(&io_error)?;
         if scan.torn {
-            tracing::warn!(path = %path.display(), at = scan.end, "a write was cut off: it was not acknowledged");
-            zero_tail(&file, scan.end as u64, bytes.len() as u64).map_err(&failed)?;
+            let (path, at) = (path.display(), scan.end);
+            tracing::warn!(%path, at, "discarding a torn, unacknowledged write");
+            zero_tail(&file, scan.end as u64, bytes.len() as u64).map_err(&io_error)?;
         }
         let purged = state.purged.map_or(0, |id| id.index + 1);
         for (entry, length) in opened {
@@ -524,15 +529,15 @@ impl Writer {
                     work(self);
                     queue.recv().ok()
                 }
-                Job::Append { first, mut sealed, done } => {
+                Job::Append { first, mut ciphertext, done } => {
                     let mut all_done = vec![done];
-                    let mut bytes: usize = sealed.iter().map(Vec::len).sum();
+                    let mut bytes: usize = ciphertext.iter().map(Vec::len).sum();
                     let mut after = None;
                     while bytes < BATCH_BYTES {
                         match queue.try_recv() {
-                            Ok(Job::Append { sealed: more, done, .. }) => {
+                            Ok(Job::Append { ciphertext: more, done, .. }) => {
                                 bytes += more.iter().map(Vec::len).sum::<usize>();
-                                sealed.extend(more);
+                                ciphertext.extend(more);
                                 all_done.push(done);
                             }
                             Ok(other) => {
@@ -542,7 +547,7 @@ impl Writer {
                             Err(_) => break,
                         }
                     }
-                    self.append(first, &sealed, all_done);
+                    self.append(first, &ciphertext, all_done);
                     after.or_else(|| queue.recv().ok())
                 }
             };
@@ -550,9 +555,9 @@ impl Writer {
     }
 
     /// Writes and syncs a batch, then reports the result to each of its appends.
-    fn append(&mut self, first: u64, sealed: &[Vec<u8>], done: Vec<PendingAppend>) {
+    fn append(&mut self, first: u64, ciphertext: &[Vec<u8>], done: Vec<PendingAppend>) {
         if self.broken.is_none()
-            && let Err(error) = self.write(first, sealed)
+            && let Err(error) = self.write(first, ciphertext)
         {
             self.broken = Some(error.to_string());
         }
@@ -562,17 +567,17 @@ impl Writer {
         }
     }
 
-    fn write(&self, first: u64, mut sealed: &[Vec<u8>]) -> Result<(), DiskError> {
+    fn write(&self, first: u64, mut ciphertext: &[Vec<u8>]) -> Result<(), DiskError> {
         self.begin_at(first)?;
-        while let Some(first) = sealed.first() {
+        while let Some(first) = ciphertext.first() {
             let mut segment = match self.shared.state().segments.back() {
                 Some(segment) => {
                     (Arc::clone(&segment.file), segment.end, segment.bytes, segment.path.clone())
                 }
-                None => return Err(self.shared.malformed(0, "there is no file of the log")),
+                None => return Err(self.shared.malformed(0, "the log has no segment file")),
             };
-            let room = |end: u32, bytes: u64| bytes.saturating_sub(end.into()) as usize;
-            if room(segment.1, segment.2) < segment::size(first.len()) {
+            let space_left = |end: u32, bytes: u64| bytes.saturating_sub(end.into()) as usize;
+            if space_left(segment.1, segment.2) < segment::size(first.len()) {
                 let next = self.shared.state().written();
                 let bytes = FILE_BYTES.max((segment::HEADER + segment::size(first.len())) as u64);
                 let new = self.shared.create(next, bytes)?;
@@ -585,18 +590,18 @@ impl Writer {
             }
             let (file, begin, bytes, path) = segment;
             let (mut out, mut records) = (Vec::new(), Vec::new());
-            let fits = |out: &Vec<u8>, sealed: &Vec<u8>| {
-                out.len() + segment::size(sealed.len()) <= room(begin, bytes)
+            let fits = |out: &Vec<u8>, ciphertext: &Vec<u8>| {
+                out.len() + segment::size(ciphertext.len()) <= space_left(begin, bytes)
             };
-            while let Some((first, rest)) = sealed.split_first()
+            while let Some((first, rest)) = ciphertext.split_first()
                 && fits(&out, first)
             {
                 let at = begin + out.len() as u32;
                 records.push(segment::put(&mut out, at, begin, first));
-                sealed = rest;
+                ciphertext = rest;
             }
             let written = file.write_all_at(&out, begin.into()).and_then(|()| file.sync_data());
-            written.map_err(self.shared.failed(&path))?;
+            written.map_err(self.shared.io_error(&path))?;
             let mut state = self.shared.state();
             if let Some(segment) = state.segments.back_mut() {
                 segment.records.append(&mut records);
@@ -615,7 +620,7 @@ impl Writer {
         if segment.records.is_empty() && segment.first != first && state.segments.len() == 1 {
             let old = segment.path.clone();
             let segment = self.shared.create(first, FILE_BYTES)?;
-            fs::remove_file(&old).map_err(self.shared.failed(&old))?;
+            fs::remove_file(&old).map_err(self.shared.io_error(&old))?;
             state.segments.clear();
             state.segments.push_back(segment);
         }
@@ -624,60 +629,60 @@ impl Writer {
 
     /// Removes all entries after `last`.
     fn truncate(&mut self, last: Option<LogId>) -> Result<(), DiskError> {
-        let keep = last.map_or(0, |id| id.index + 1);
+        let new_next = last.map_or(0, |id| id.index + 1);
         let mut state = self.shared.state();
-        state.retain_recent(|index| index < keep);
-        if state.next() > keep {
+        state.retain_recent(|index| index < new_next);
+        if state.next() > new_next {
             state.last = last.or(state.purged);
         }
         // Remove the newest file first, so that a crash leaves no gap.
         while state.segments.len() > 1
-            && state.segments.back().is_some_and(|segment| segment.first >= keep)
+            && state.segments.back().is_some_and(|segment| segment.first >= new_next)
         {
             let Some(segment) = state.segments.pop_back() else { break };
-            fs::remove_file(&segment.path).map_err(self.shared.failed(&segment.path))?;
+            fs::remove_file(&segment.path).map_err(self.shared.io_error(&segment.path))?;
         }
-        sync_directory(&self.shared.dir).map_err(self.shared.failed(&self.shared.dir))?;
+        sync_directory(&self.shared.dir).map_err(self.shared.io_error(&self.shared.dir))?;
         let Some(segment) = state.segments.back_mut() else { return Ok(()) };
-        let kept = (keep.saturating_sub(segment.first) as usize).min(segment.records.len());
-        let end = match segment.records.get(kept) {
+        let retained = (new_next.saturating_sub(segment.first) as usize).min(segment.records.len());
+        let end = match segment.records.get(retained) {
             // A record's header precedes its entry.
             Some(record) => record.start - (segment::size(0) as u32),
             None => return Ok(()),
         };
-        segment.records.truncate(kept);
+        segment.records.truncate(retained);
         segment.end = end;
         let (file, bytes, path) = (Arc::clone(&segment.file), segment.bytes, segment.path.clone());
         drop(state);
-        zero_tail(&file, end.into(), bytes).map_err(self.shared.failed(&path))
+        zero_tail(&file, end.into(), bytes).map_err(self.shared.io_error(&path))
     }
 
     /// Removes all entries up to and including `upto`. The purge point must already be persisted.
     fn purge(&mut self, upto: LogId) -> Result<(), DiskError> {
-        let begins = upto.index + 1;
+        let new_first = upto.index + 1;
         let mut state = self.shared.state();
-        state.retain_recent(|index| index >= begins);
+        state.retain_recent(|index| index >= new_first);
         state.purged = Some(upto);
-        let whole = state.last.is_none_or(|last| last.index <= upto.index);
-        let mut gone = Vec::new();
-        while state.segments.get(1).is_some_and(|later| later.first <= begins)
-            || whole && !state.segments.is_empty()
+        let purges_all = state.last.is_none_or(|last| last.index <= upto.index);
+        let mut removed = Vec::new();
+        while state.segments.get(1).is_some_and(|later| later.first <= new_first)
+            || purges_all && !state.segments.is_empty()
         {
-            gone.extend(state.segments.pop_front());
+            removed.extend(state.segments.pop_front());
         }
-        if whole {
+        if purges_all {
             state.last = Some(upto);
         }
         drop(state);
-        if whole {
+        if purges_all {
             // Create the new file before removing the old ones: a log without a file counts as
             // lost.
-            let segment = self.shared.create(begins, FILE_BYTES)?;
-            gone.retain(|old: &Segment| old.path != segment.path);
+            let segment = self.shared.create(new_first, FILE_BYTES)?;
+            removed.retain(|old: &Segment| old.path != segment.path);
             self.shared.state().segments.push_back(segment);
         }
-        for segment in gone {
-            fs::remove_file(&segment.path).map_err(self.shared.failed(&segment.path))?;
+        for segment in removed {
+            fs::remove_file(&segment.path).map_err(self.shared.io_error(&segment.path))?;
         }
         Ok(())
     }
@@ -705,10 +710,10 @@ impl LogStore {
             let read = |location| match location {
                 Location::Memory(entry) => Ok(entry),
                 Location::File(index, file, at) => {
-                    let mut sealed = vec![0; at.len()];
-                    let read = file.read_exact_at(&mut sealed, at.start.into());
-                    read.map_err(shared.failed(&shared.dir))?;
-                    shared.unseal(index, &sealed)
+                    let mut ciphertext = vec![0; at.len()];
+                    let read = file.read_exact_at(&mut ciphertext, at.start.into());
+                    read.map_err(shared.io_error(&shared.dir))?;
+                    shared.decrypt(index, &ciphertext)
                 }
             };
             locations.into_iter().map(read).collect()

@@ -13,8 +13,8 @@ use crate::{
 impl Disk {
     /// Flips a bit of a stored entry, as a bad disk would.
     pub(crate) fn damage(&self, index: u64) {
-        let places = self.log().shared.state().segments.clone();
-        let segment = places.iter().rfind(|segment| segment.first <= index).unwrap();
+        let segments = self.log().shared.state().segments.clone();
+        let segment = segments.iter().rfind(|segment| segment.first <= index).unwrap();
         let record = segment.records[(index - segment.first) as usize].clone();
         let at = u64::from(record.start + record.end) / 2;
         let mut byte = [0];
@@ -170,11 +170,11 @@ async fn a_missing_file_is_refused() {
     append(&mut log, (0..40).map(|index| entry(1, index, 100_000)).collect()).await;
     drop(log);
     let (_, middle) = list(&dir.path().join("log")).unwrap().swap_remove(1);
-    let kept = fs::read(&middle).unwrap();
+    let contents = fs::read(&middle).unwrap();
     fs::remove_file(&middle).unwrap();
     let refused = Disk::open(dir.path(), &[1; 32]).unwrap_err().to_string();
     assert!(refused.contains("missing"), "{refused}");
-    fs::write(&middle, kept).unwrap();
+    fs::write(&middle, contents).unwrap();
     assert_eq!(ids(&mut open(&dir)).await.len(), 40);
     fs::remove_dir_all(dir.path().join("log")).unwrap();
     assert!(matches!(Disk::open(dir.path(), &[1; 32]), Err(DiskError::Lost { .. })));

@@ -152,7 +152,7 @@ pub(crate) enum CallError {
 /// Returns the time to transfer `bytes` over the slowest supported link between managers, which is
 /// 1 Mbit/s. It is added to the timeout of every call, because a snapshot may have 1 GiB.
 #[must_use]
-pub fn carriage(bytes: usize) -> Duration {
+pub fn transfer_time(bytes: usize) -> Duration {
     Duration::from_micros(bytes as u64 * 8)
 }
 
@@ -167,7 +167,7 @@ pub(crate) async fn call<Req: Serialize, Resp: DeserializeOwned>(
     let number = NodeNumber::new(target)
         .map_err(|e| TransportError::Unreachable(format!("raft node {target}: {e}")))?;
     let body = encode(&Envelope { to: target, body: request })?;
-    let timeout = timeout + carriage(body.len());
+    let timeout = timeout + transfer_time(body.len());
     let call = transport.call(number, member.address, kind, body.into(), timeout);
     // The transport should enforce the timeout itself. This is a safeguard in case it does not.
     let answer = match tokio::time::timeout(timeout, call).await {
@@ -240,7 +240,7 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         // A heartbeat uses openraft's own timeout. Entries need longer, because they wait for the
-        // peer's disk. On a far path, a commit notification also needs time for a retransmission.
+        // peer's disk. On a long path, a commit notification also needs time for a retransmission.
         let timeout = if request.entries.is_empty() && !self.network.clock.is_slow() {
             option.hard_ttl()
         } else {
@@ -293,10 +293,10 @@ mod tests {
     use super::*;
 
     /// A transport that fails every call and reports the timeout that it was given.
-    struct Late;
+    struct TimingOut;
 
     #[async_trait]
-    impl Transport for Late {
+    impl Transport for TimingOut {
         async fn call(
             &self,
             _: NodeNumber,
@@ -313,13 +313,14 @@ mod tests {
     async fn a_large_body_extends_the_timeout() {
         let member = Member { address: (std::net::Ipv4Addr::LOCALHOST, 1).into() };
         let second = Duration::from_secs(1);
-        for (bytes, least) in [(10, 1), (1 << 20, 9), (64 << 20, 537)] {
+        for (bytes, expected_secs) in [(10, 1), (1 << 20, 9), (64 << 20, 537)] {
             let body = "x".repeat(bytes);
-            let called = call::<_, ()>(&Late, (1, member), RpcKind::Append, &body, second).await;
-            let Err(CallError::Transport(TransportError::Timeout(given))) = called else {
+            let called =
+                call::<_, ()>(&TimingOut, (1, member), RpcKind::Append, &body, second).await;
+            let Err(CallError::Transport(TransportError::Timeout(timeout))) = called else {
                 panic!("{called:?}")
             };
-            assert_eq!(given.as_secs(), least);
+            assert_eq!(timeout.as_secs(), expected_secs);
         }
     }
 }

@@ -9,8 +9,8 @@
 //! Records are written in batches, and each batch is synced before the next one begins. `batch` is
 //! the offset at which a record's batch begins. A header lies within one sector, and an entry's
 //! authentication tag shows whether the entry is intact. A write torn by a power cut can therefore
-//! be told from disk corruption: a torn batch has a sector that is still zero, and no later batch
-//! follows it.
+//! be distinguished from disk corruption: a torn batch has a sector that is still zero, and no
+//! later batch follows it.
 
 use std::ops::Range;
 
@@ -31,19 +31,19 @@ pub(crate) fn header(first: u64) -> [u8; HEADER] {
     out
 }
 
-/// Returns the size of the record for an encrypted entry of `sealed` bytes.
-pub(crate) fn size(sealed: usize) -> usize {
-    (RECORD + sealed).next_multiple_of(RECORD)
+/// Returns the size of the record for an encrypted entry of `length` bytes.
+pub(crate) fn size(length: usize) -> usize {
+    (RECORD + length).next_multiple_of(RECORD)
 }
 
 /// Appends a record to `out`. The record will be written at file offset `at`, in a batch that
 /// starts at offset `batch`. Returns the byte range of the encrypted entry in the file.
-pub(crate) fn put(out: &mut Vec<u8>, at: u32, batch: u32, sealed: &[u8]) -> Range<u32> {
-    let length = sealed.len() as u32;
+pub(crate) fn put(out: &mut Vec<u8>, at: u32, batch: u32, ciphertext: &[u8]) -> Range<u32> {
+    let length = ciphertext.len() as u32;
     for word in [length, !length, batch, !batch] {
         out.extend(word.to_le_bytes());
     }
-    out.extend(sealed);
+    out.extend(ciphertext);
     out.resize(out.len().next_multiple_of(RECORD), 0xff);
     let from = at + RECORD as u32;
     from..from + length
@@ -78,17 +78,17 @@ fn record(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     let (words, _) = bytes.get(at..at + RECORD)?.as_chunks::<4>();
     let [length, not_length, batch, not_batch] = *words else { return None };
     let [length, batch] = [length, batch].map(u32::from_le_bytes);
-    let whole =
+    let is_valid =
         u32::from_le_bytes(not_length) == !length && u32::from_le_bytes(not_batch) == !batch;
-    whole.then_some((length as usize, batch as usize))
+    is_valid.then_some((length as usize, batch as usize))
 }
 
-/// Scans a whole file. `opens` returns whether an encrypted entry is intact and has the given
+/// Scans a whole file. `is_intact` returns whether an encrypted entry is intact and has the given
 /// index.
 pub(crate) fn scan(
     bytes: &[u8],
     first: u64,
-    mut opens: impl FnMut(u64, &[u8]) -> bool,
+    mut is_intact: impl FnMut(u64, &[u8]) -> bool,
 ) -> Result<Scan, Damage> {
     if bytes.get(..HEADER) != Some(&header(first)) {
         return Err(Damage::NotALog);
@@ -103,11 +103,11 @@ pub(crate) fn scan(
             return Err(Damage::Header(scan.end));
         };
         let from = scan.end + RECORD;
-        let Some(sealed) = bytes.get(from..from + length) else {
+        let Some(ciphertext) = bytes.get(from..from + length) else {
             return Err(Damage::Header(scan.end));
         };
         let index = first + scan.records.len() as u64;
-        if !opens(index, sealed) {
+        if !is_intact(index, ciphertext) {
             let to = (scan.end + size(length)).min(bytes.len());
             if !sectors(scan.end..to).any(|part| is_zero(&bytes[part])) {
                 return Err(Damage::Record(index));
@@ -146,15 +146,15 @@ mod tests {
     const FIRST: u64 = 7;
 
     /// Builds a fake encrypted entry. It has no zero bytes, and can be verified from its index.
-    fn sealed(index: u64, length: usize) -> Vec<u8> {
+    fn ciphertext(index: u64, length: usize) -> Vec<u8> {
         let bytes = (0..length as u64).map(|n| ((index * 31 + n * 17) % 251) as u8 + 1);
         bytes.collect()
     }
 
-    fn opens(lengths: &[usize]) -> impl Fn(u64, &[u8]) -> bool {
+    fn is_intact(lengths: &[usize]) -> impl Fn(u64, &[u8]) -> bool {
         move |index, bytes| {
             let at = (index - FIRST) as usize;
-            lengths.get(at).is_some_and(|length| bytes == sealed(index, *length))
+            lengths.get(at).is_some_and(|length| bytes == ciphertext(index, *length))
         }
     }
 
@@ -165,7 +165,7 @@ mod tests {
             let begin = bytes.len() as u32;
             for length in batch {
                 let at = bytes.len() as u32;
-                put(&mut bytes, at, begin, &sealed(index, *length));
+                put(&mut bytes, at, begin, &ciphertext(index, *length));
                 index += 1;
             }
             ends.push(bytes.len());
@@ -181,10 +181,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(batches in batches()) {
+        fn records_round_trip(batches in batches()) {
             let (bytes, ends) = file(&batches);
             let lengths = batches.concat();
-            let scan = scan(&bytes, FIRST, opens(&lengths)).unwrap();
+            let scan = scan(&bytes, FIRST, is_intact(&lengths)).unwrap();
             prop_assert_eq!(scan.records.len(), lengths.len());
             prop_assert_eq!(Some(&scan.end), ends.last());
             prop_assert!(!scan.torn);
@@ -204,43 +204,43 @@ mod tests {
                 }
             }
             let lengths = batches.concat();
-            let found = scan(&bytes, FIRST, opens(&lengths)).unwrap();
+            let found = scan(&bytes, FIRST, is_intact(&lengths)).unwrap();
             prop_assert!((older..=lengths.len()).contains(&found.records.len()));
             prop_assert!(found.end >= synced);
             // Zero the tail, as opening the log does.
             bytes[found.end..].fill(0);
-            let again = scan(&bytes, FIRST, opens(&lengths)).unwrap();
+            let again = scan(&bytes, FIRST, is_intact(&lengths)).unwrap();
             prop_assert_eq!(again, Scan { torn: false, ..found });
         }
 
         /// A flipped bit is never mistaken for the end of the log.
         #[test]
-        fn damage_is_seen(batches in batches(), at: prop::sample::Index, bit in 0..8u8) {
+        fn a_flipped_bit_is_detected(batches in batches(), at: prop::sample::Index, bit in 0..8u8) {
             let (mut bytes, ends) = file(&batches);
             bytes[at.index(ends[ends.len() - 1])] ^= 1 << bit;
             let lengths = batches.concat();
             // A flipped bit in the padding is harmless.
-            if let Ok(found) = scan(&bytes, FIRST, opens(&lengths)) {
+            if let Ok(found) = scan(&bytes, FIRST, is_intact(&lengths)) {
                 prop_assert_eq!(found.records.len(), lengths.len());
             }
         }
 
         /// A sector that the disk lost is detected, if a later batch was written after its sync.
         #[test]
-        fn a_lost_sector_is_seen(batches in batches(), at: prop::sample::Index) {
+        fn a_lost_sector_is_detected(batches in batches(), at: prop::sample::Index) {
             let (mut bytes, ends) = file(&batches);
             prop_assume!(ends.len() > 1);
             let synced = ends[ends.len() - 2];
             let parts: Vec<_> = sectors(HEADER..synced).collect();
             bytes[parts[at.index(parts.len())].clone()].fill(0);
             let lengths = batches.concat();
-            prop_assert!(scan(&bytes, FIRST, opens(&lengths)).is_err());
+            prop_assert!(scan(&bytes, FIRST, is_intact(&lengths)).is_err());
         }
 
         #[test]
         fn garbage_never_panics(garbage in prop::collection::vec(any::<u8>(), 0..3000)) {
             let bytes = [&header(FIRST)[..], &garbage].concat();
-            let _ = scan(&bytes, FIRST, |_, sealed| sealed.len() > 3);
+            let _ = scan(&bytes, FIRST, |_, ciphertext| ciphertext.len() > 3);
         }
     }
 }

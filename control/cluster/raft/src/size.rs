@@ -161,8 +161,8 @@ mod tests {
         };
         create(1_900_000, 17).unwrap();
         let error = create(1_900_000, 140).unwrap_err().to_string();
-        for words in ["service web", "140 tasks", "33554432", "at most 17 tasks"] {
-            assert!(error.contains(words), "{error}");
+        for expected in ["service web", "140 tasks", "33554432", "at most 17 tasks"] {
+            assert!(error.contains(expected), "{error}");
         }
         create(1_000_000, 10_000).unwrap();
     }

@@ -69,7 +69,7 @@ impl fmt::Display for Write {
             Command::Attach { .. } => "attach",
             Command::ChangeUser { .. } => "change-user",
             Command::Detach { .. } => "detach",
-            #[allow(unreachable_patterns, reason = "commands are added by others at any time")]
+            #[allow(unreachable_patterns, reason = "a new command needs no name here")]
             _ => "command",
         };
         f.write_str(name)

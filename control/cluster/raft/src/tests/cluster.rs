@@ -10,7 +10,7 @@ use mesh_control::{
     model::{NodeStatus, Role},
 };
 
-use mesh_history::Dice;
+use mesh_history::SeededRng;
 
 use super::net::{Impairment, Net, address, number, reached, until, write};
 use crate::{DiskError, ProposeError, Raft, ReadError, StartError, VoterError, disk::Disk};
@@ -54,16 +54,16 @@ async fn a_returning_node_does_not_disrupt_the_leader() {
     let net = Net::group("prevote", 3, 1000).await;
     let (id, leader) = net.leader(0, TIMEOUT).await;
     let term = leader.leadership().borrow().term;
-    let away = id % 3 + 1;
-    net.isolate(away);
-    until(&net.node(away), "it notices", |now| !now.has_quorum).await;
+    let isolated = id % 3 + 1;
+    net.isolate(isolated);
+    until(&net.node(isolated), "it notices", |now| !now.has_quorum).await;
     // Wait for several election timeouts. Without pre-vote, the isolated node's term would rise.
     tokio::time::sleep(Duration::from_secs(3)).await;
     write(&leader, 1).await.unwrap();
-    assert_eq!(net.node(away).leadership().borrow().term, term);
+    assert_eq!(net.node(isolated).leadership().borrow().term, term);
     net.heal();
     net.settled(&[1, 2, 3]).await;
-    until(&net.node(away), "it is back", |now| now.has_quorum).await;
+    until(&net.node(isolated), "it is back", |now| now.has_quorum).await;
     let now = leader.leadership().borrow().clone();
     assert!(now.me_leader && now.term == term, "{now:?}");
 }
@@ -74,8 +74,8 @@ async fn managers_far_from_each_other_keep_their_leader() {
     let net = Net::group("far", 3, 1000).await;
     let (_, leader) = net.leader(0, TIMEOUT).await;
     let term = leader.leadership().borrow().term;
-    let (least, delay) = (Duration::from_millis(65), Duration::from_millis(10));
-    net.impairment(Some(Impairment { loss: 0, least, delay, dice: Dice::new(1) }));
+    let (min_delay, delay) = (Duration::from_millis(65), Duration::from_millis(10));
+    net.impairment(Some(Impairment { loss: 0, min_delay, delay, rng: SeededRng::new(1) }));
     // Wait longer than a leader may go without a response from a majority.
     let mut leadership = leader.leadership();
     let lapse = leadership.wait_for(|now| !now.me_leader || now.term != term);
@@ -85,7 +85,7 @@ async fn managers_far_from_each_other_keep_their_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_minority_refuses_and_says_so() {
+async fn a_minority_reports_that_it_has_no_leader() {
     let net = Net::group("minority", 3, 1000).await;
     let (id, leader) = net.leader(0, TIMEOUT).await;
     net.isolate(id);
@@ -104,30 +104,30 @@ async fn a_write_for_one_term_never_reaches_the_next_leader() {
     let net = Net::group("fenced", 3, 1000).await;
     let (id, leader) = net.leader(0, TIMEOUT).await;
     let term = leader.leadership().borrow().term;
-    let says = |secret: u8| Proposal {
+    let rotate_token = |secret: u8| Proposal {
         now_ms: 0,
         command: Command::RotateToken { role: Role::Worker, secret: [secret; 16] },
     };
     // The test's store has no cluster, so a rejection proves that the write was applied.
-    let said = leader.propose_leading(term, says(1)).await;
-    assert!(matches!(said, Err(ProposeError::Rejected(_))), "{said:?}");
+    let result = leader.propose_leading(term, rotate_token(1)).await;
+    assert!(matches!(result, Err(ProposeError::Rejected(_))), "{result:?}");
     let follower = net.nodes().into_iter().find(|(other, _)| *other != id).unwrap().1;
-    let said = follower.propose_leading(term, says(2)).await;
-    assert!(matches!(said, Err(ProposeError::NoLeader)), "{said:?}");
+    let result = follower.propose_leading(term, rotate_token(2)).await;
+    assert!(matches!(result, Err(ProposeError::NoLeader)), "{result:?}");
 
     // The isolated leader still believes that it leads. While its write waits, a successor is
     // elected and the link heals. Unlike `propose`, the write must not go to the successor.
     net.isolate(id);
     let waiting = tokio::spawn({
         let leader = leader.clone();
-        let proposal = says(3);
+        let proposal = rotate_token(3);
         async move { leader.propose_leading(term, proposal).await }
     });
     let (_, successor) = net.leader(id, TIMEOUT).await;
     net.heal();
     write(&successor, 4).await.unwrap();
-    let said = waiting.await.unwrap();
-    assert!(matches!(said, Err(ProposeError::NoLeader)), "{said:?}");
+    let result = waiting.await.unwrap();
+    assert!(matches!(result, Err(ProposeError::NoLeader)), "{result:?}");
     // Only two writes were applied: the old leader's first write and the successor's write.
     assert_eq!(net.settled(&[1, 2, 3]).await.len(), 2);
 }
@@ -242,7 +242,7 @@ async fn a_request_to_a_stopped_leader_is_retried_on_its_successor() {
 
 /// Follows the steps of a manager that is demoted and then promoted under a new number.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_hands_over_and_goes() {
+async fn a_leader_hands_over_and_leaves() {
     let net = Net::group("roles", 3, 1000).await;
     let (id, leader) = net.leader(0, TIMEOUT).await;
     write(&leader, 1).await.unwrap();
@@ -269,10 +269,10 @@ async fn a_leader_hands_over_and_goes() {
     drop(leader);
     net.stop(id).await;
     write(&next, 3).await.unwrap();
-    let again = net.start(4).await;
+    let restarted = net.start(4).await;
     next.add_voter(number(4), address(4)).await.unwrap();
     until(&next, "three voters", |now| now.voters.len() == 3).await;
-    assert_eq!(again.writes().len(), 3);
+    assert_eq!(restarted.writes().len(), 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -295,16 +295,16 @@ async fn a_damaged_entry_and_a_wrong_key_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_disk_is_not_a_new_one() {
+async fn a_manager_that_lost_its_disk_refuses_to_start() {
     let net = Net::group("lost", 3, 1000).await;
     write(&net.node(2), 1).await.unwrap();
     net.stop(2).await;
     let config = net.config(2);
     let file = config.dir.join("raft.redb");
     std::fs::File::create(&file).unwrap();
-    for what in ["emptied", "removed"] {
+    for case in ["emptied", "removed"] {
         let refused = Raft::start(config.clone(), Arc::new(Nowhere)).await;
-        assert!(matches!(refused, Err(StartError::Disk(DiskError::Lost { .. }))), "{what}");
+        assert!(matches!(refused, Err(StartError::Disk(DiskError::Lost { .. }))), "{case}");
         let _ = std::fs::remove_file(&file);
     }
     // The failed start created no file that the next start would mistake for a store.
@@ -319,7 +319,7 @@ async fn a_lost_disk_is_not_a_new_one() {
 }
 
 /// Builds a report of about `bytes` bytes.
-fn long(bytes: usize) -> Proposal {
+fn large_proposal(bytes: usize) -> Proposal {
     let status = NodeStatus { message: "x".repeat(bytes), ..NodeStatus::default() };
     let id = mesh_types::NodeId::from_bits(1);
     let report = NodeReport { id, status: Some(status), description: None };
@@ -336,7 +336,7 @@ async fn a_disk_failure_names_its_path_and_a_restart_recovers() {
     let away = log.with_extension("away");
     std::fs::rename(&log, &away).unwrap();
     let name = log.display().to_string();
-    let refused = raft.propose(long(1 << 20)).await.unwrap_err().to_string();
+    let refused = raft.propose(large_proposal(1 << 20)).await.unwrap_err().to_string();
     assert!(refused.contains(&name), "{refused}");
     until(&raft, "it stops", |now| now.stopped.is_some() && !now.has_quorum).await;
     let stopped = raft.leadership().borrow().stopped.clone().unwrap();
@@ -347,10 +347,10 @@ async fn a_disk_failure_names_its_path_and_a_restart_recovers() {
     std::fs::rename(&away, &log).unwrap();
     // A caller that still holds the old handle can read it, and does not block the restart.
     net.stop(1).await;
-    let again = net.start(1).await;
-    until(&again, "it leads", |now| now.me_leader).await;
-    write(&again, 2).await.unwrap();
-    assert_eq!(again.writes().len(), 2);
+    let restarted = net.start(1).await;
+    until(&restarted, "it leads", |now| now.me_leader).await;
+    write(&restarted, 2).await.unwrap();
+    assert_eq!(restarted.writes().len(), 2);
     assert_eq!(raft.writes().len(), 1);
 }
 
@@ -380,8 +380,8 @@ async fn a_probe_misses_a_dead_voter_at_once() {
         assert_eq!(raft.probe_voters(TIMEOUT).await, [1, 2, 3].map(number).into());
     }
     net.stop(dead).await;
-    for asked in [id, living] {
-        let answered = net.node(asked).probe_voters(Duration::from_secs(2)).await;
+    for prober in [id, living] {
+        let answered = net.node(prober).probe_voters(Duration::from_secs(2)).await;
         assert_eq!(answered, [id, living].map(number).into());
     }
     write(&net.node(living), 1).await.unwrap();

@@ -22,7 +22,7 @@ use mesh_control::{
     model::{NodeSpec, Role},
     store::Store,
 };
-use mesh_history::{Action, Dice, Recorder, check};
+use mesh_history::{Action, Recorder, SeededRng, check};
 use mesh_types::NodeId;
 use tokio::{
     sync::Semaphore,
@@ -65,12 +65,12 @@ fn seeds() -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn histories_are_linearizable() {
-    let places = Arc::new(Semaphore::new(AT_ONCE));
+    let permits = Arc::new(Semaphore::new(AT_ONCE));
     let mut runs = JoinSet::new();
     for seed in seeds() {
-        let places = Arc::clone(&places);
+        let permits = Arc::clone(&permits);
         runs.spawn(async move {
-            let _place = places.acquire().await;
+            let _permit = permits.acquire().await;
             (seed, tokio::spawn(run(seed)).await)
         });
     }
@@ -83,8 +83,8 @@ async fn histories_are_linearizable() {
         }
     }
     eprintln!("{answered} operations were answered");
-    let again = "run one again with MESH_RAFT_SEEDS=SEED cargo test -p mesh-raft histories";
-    assert!(failed.is_empty(), "{}\n{again}", failed.join("\n"));
+    let hint = "run one again with MESH_RAFT_SEEDS=SEED cargo test -p mesh-raft histories";
+    assert!(failed.is_empty(), "{}\n{hint}", failed.join("\n"));
 }
 
 const NODE: NodeId = NodeId::from_bits(1);
@@ -128,7 +128,7 @@ impl Histories {
         self.values.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    fn of(&self, role: Role) -> &Recorder<u64> {
+    fn recorder(&self, role: Role) -> &Recorder<u64> {
         match role {
             Role::Worker => &self.worker,
             Role::Manager => &self.manager,
@@ -151,19 +151,19 @@ impl Histories {
         let value = self.fresh();
         let mut secret = [0; 16];
         secret[8..].copy_from_slice(&value.to_be_bytes());
-        let called = self.of(role).call();
+        let called = self.recorder(role).call();
         match self.propose(raft, Command::RotateToken { role, secret }).await {
-            Some(true) => self.of(role).answered(called, Action::Write(value)),
+            Some(true) => self.recorder(role).answered(called, Action::Write(value)),
             Some(false) => panic!("a secret was refused"),
-            None => self.of(role).unanswered(called, Action::Write(value)),
+            None => self.recorder(role).unanswered(called, Action::Write(value)),
         }
     }
 
     async fn read(&self, raft: &Raft, role: Role) {
-        let called = self.of(role).call();
+        let called = self.recorder(role).call();
         if raft.read_barrier().await.is_ok() {
             let seen = raft.read(|store| secret(store, role));
-            self.of(role).answered(called, Action::Read(seen));
+            self.recorder(role).answered(called, Action::Read(seen));
         }
     }
 
@@ -196,12 +196,17 @@ impl Histories {
 }
 
 /// Runs a client that picks a random node for each operation, including partitioned nodes.
-async fn client(net: Arc<Net>, histories: Arc<Histories>, mut dice: Dice, stop: Arc<AtomicBool>) {
+async fn client(
+    net: Arc<Net>,
+    histories: Arc<Histories>,
+    mut rng: SeededRng,
+    stop: Arc<AtomicBool>,
+) {
     while !stop.load(Ordering::Relaxed) {
         let alive: Vec<u64> = net.nodes().into_iter().map(|(id, _)| id).collect();
-        let raft = dice.pick(&alive).and_then(|id| net.nodes().into_iter().find(|n| n.0 == id));
+        let raft = rng.pick(&alive).and_then(|id| net.nodes().into_iter().find(|n| n.0 == id));
         if let Some((_, raft)) = raft {
-            match dice.below(8) {
+            match rng.below(8) {
                 0 => histories.write(&raft, Role::Worker).await,
                 1 => histories.write(&raft, Role::Manager).await,
                 2 => histories.read(&raft, Role::Worker).await,
@@ -210,26 +215,26 @@ async fn client(net: Arc<Net>, histories: Arc<Histories>, mut dice: Dice, stop: 
                 _ => histories.read_label(&raft).await,
             }
         }
-        sleep(Duration::from_millis(dice.below(60))).await;
+        sleep(Duration::from_millis(rng.below(60))).await;
     }
 }
 
 /// Injects or repairs one fault.
-async fn inject_fault(net: &Net, size: u64, dice: &mut Dice) {
+async fn inject_fault(net: &Net, size: u64, rng: &mut SeededRng) {
     let alive: Vec<u64> = net.nodes().into_iter().map(|(id, _)| id).collect();
     let dead: Vec<u64> = (1..=size).filter(|id| !alive.contains(id)).collect();
     let leads = |raft: &Raft| raft.leadership().borrow().me_leader;
     let leader = net.nodes().into_iter().find(|(_, raft)| leads(raft)).map(|(id, _)| id);
     // Half of the faults target the leader.
-    let victim = leader.filter(|_| dice.below(2) == 0).or_else(|| dice.pick(&alive)).unwrap_or(1);
+    let victim = leader.filter(|_| rng.below(2) == 0).or_else(|| rng.pick(&alive)).unwrap_or(1);
     let others = || (1..=size).filter(move |other| *other != victim);
-    match dice.below(13) {
+    match rng.below(13) {
         0 => net.isolate(victim),
         1 => others().for_each(|other| net.cut(victim, other)),
         2 => others().for_each(|other| net.cut(other, victim)),
         3 => net.cut(victim, victim % size + 1),
         4 => {
-            let side: BTreeSet<u64> = (1..=size).filter(|_| dice.below(2) == 0).collect();
+            let side: BTreeSet<u64> = (1..=size).filter(|_| rng.below(2) == 0).collect();
             for from in 1..=size {
                 for to in (1..=size).filter(|to| side.contains(&from) != side.contains(to)) {
                     net.cut(from, to);
@@ -241,11 +246,11 @@ async fn inject_fault(net: &Net, size: u64, dice: &mut Dice) {
         7..=8 if alive.len() > 1 => net.stop(victim).await,
         10 => retire(net, victim).await,
         9 => {
-            let (loss, delay) = (dice.below(100), Duration::from_micros(dice.below(20_000)));
-            let dice = Dice::new(dice.below(u64::MAX));
-            net.impairment(Some(Impairment { loss, least: Duration::ZERO, delay, dice }));
+            let (loss, delay) = (rng.below(100), Duration::from_micros(rng.below(20_000)));
+            let rng = SeededRng::new(rng.below(u64::MAX));
+            net.impairment(Some(Impairment { loss, min_delay: Duration::ZERO, delay, rng }));
         }
-        _ => match dice.pick(&dead) {
+        _ => match rng.pick(&dead) {
             Some(id) => drop(net.start(id).await),
             None => net.impairment(None),
         },
@@ -264,28 +269,33 @@ async fn retire(net: &Net, id: u64) {
 }
 
 async fn run(seed: u64) -> Result<usize, String> {
-    let mut dice = Dice::new(seed);
-    let size = [3, 5][usize::try_from(dice.below(2)).unwrap()];
-    let snapshot_entries = [40, 5000][usize::try_from(dice.below(2)).unwrap()];
+    let mut rng = SeededRng::new(seed);
+    let size = [3, 5][usize::try_from(rng.below(2)).unwrap()];
+    let snapshot_entries = [40, 5000][usize::try_from(rng.below(2)).unwrap()];
     let net =
         Arc::new(Net::with_timers(&format!("seed{seed}"), size, snapshot_entries, TIMERS).await);
     let histories = Arc::new(Histories::default());
     let deadline = Instant::now() + RECOVERY;
     while histories.propose(&net.node(1), init()).await.is_none() {
         if Instant::now() > deadline {
-            return Err("the group does not begin".to_owned());
+            return Err("the group does not initialize".to_owned());
         }
     }
     let stop = Arc::new(AtomicBool::new(false));
     let mut clients = JoinSet::new();
     for n in 0..CLIENTS {
         let (net, histories) = (Arc::clone(&net), Arc::clone(&histories));
-        clients.spawn(client(net, histories, Dice::new(seed ^ ((n + 1) << 32)), Arc::clone(&stop)));
+        clients.spawn(client(
+            net,
+            histories,
+            SeededRng::new(seed ^ ((n + 1) << 32)),
+            Arc::clone(&stop),
+        ));
     }
     let end = Instant::now() + FAULT_DURATION;
     while Instant::now() < end {
-        sleep(Duration::from_millis(100 + dice.below(700))).await;
-        inject_fault(&net, size, &mut dice).await;
+        sleep(Duration::from_millis(100 + rng.below(700))).await;
+        inject_fault(&net, size, &mut rng).await;
     }
     net.heal();
     net.impairment(None);
@@ -297,8 +307,8 @@ async fn run(seed: u64) -> Result<usize, String> {
     let deadline = Instant::now() + RECOVERY;
     for id in 1..=size {
         // A node that is not a voter knows no leader, so ask the other nodes in turn.
-        let mut asked = (1..=size).cycle().filter(|other| *other != id);
-        while let Some(other) = asked.next()
+        let mut peers = (1..=size).cycle().filter(|other| *other != id);
+        while let Some(other) = peers.next()
             && net.node(other).add_voter(number(id), address(id)).await.is_err()
         {
             if Instant::now() > deadline {
@@ -308,7 +318,7 @@ async fn run(seed: u64) -> Result<usize, String> {
         while net.node(id).read_barrier().await.is_err() {
             if Instant::now() > deadline {
                 let now = net.node(id).leadership().borrow().clone();
-                return Err(format!("node {id} does not serve after all is well: {now:?}"));
+                return Err(format!("node {id} does not serve after healing: {now:?}"));
             }
         }
     }
@@ -328,13 +338,13 @@ async fn run(seed: u64) -> Result<usize, String> {
 async fn verify(net: &Net, size: u64, histories: Arc<Histories>) -> Result<usize, String> {
     let all: Vec<u64> = (1..=size).collect();
     net.settled(&all).await;
-    let histories = Arc::into_inner(histories).ok_or("a client goes on")?;
+    let histories = Arc::into_inner(histories).ok_or("a client is still running")?;
     let acknowledged = histories.acknowledged.into_inner().unwrap();
     for id in all {
         let raft = net.node(id);
-        let kept = raft.written_at();
-        if let Some(lost) = acknowledged.iter().find(|index| !kept.contains(index)) {
-            return Err(format!("{} lost what was acknowledged at {lost}", number(id)));
+        let applied = raft.written_at();
+        if let Some(lost) = acknowledged.iter().find(|index| !applied.contains(index)) {
+            return Err(format!("{} lost the write acknowledged at {lost}", number(id)));
         }
     }
     let mut answered = 0;

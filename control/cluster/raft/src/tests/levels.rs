@@ -29,7 +29,7 @@ fn snapshot(net: &Net, id: u64) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_is_open_to_the_versions_of_its_level() {
+async fn only_versions_of_its_level_can_read_a_snapshot() {
     let net = Net::group("levels", 3, 20).await;
     let (id, leader) = net.leader(0, Duration::from_secs(10)).await;
     for n in 0..60 {
@@ -45,15 +45,15 @@ async fn a_snapshot_is_open_to_the_versions_of_its_level() {
     }
     // The entries that the restarted node needs have been purged, so it receives a snapshot.
     let revision = leader.read(|store| store.revision);
-    let back = net.start(late).await;
-    reached(&back, revision).await;
-    assert_eq!(back.read(|store| store.level), Level::OWN);
-    drop(back);
+    let restarted = net.start(late).await;
+    reached(&restarted, revision).await;
+    assert_eq!(restarted.read(|store| store.level), Level::OWN);
+    drop(restarted);
     net.stop(late).await;
     let refused = decode::<Image>(&snapshot(&net, late)).unwrap_err().to_string();
     assert!(refused.contains("newer version"), "{refused}");
-    let back = net.start(late).await;
-    assert_eq!(back.read(|store| store.level), Level::OWN);
+    let restarted = net.start(late).await;
+    assert_eq!(restarted.read(|store| store.level), Level::OWN);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -61,7 +61,7 @@ async fn a_manager_stops_at_a_level_that_it_does_not_understand() {
     let net = Net::group("future", 1, 1000).await;
     let raft = net.node(1);
     let stopped = raise(&raft, Level::from(Level::OWN.get() + 1)).await;
-    let why = write(&raft, 1).await.unwrap_err().to_string();
+    let message = write(&raft, 1).await.unwrap_err().to_string();
     assert!(matches!(stopped, Err(ProposeError::Stopped(_))), "{stopped:?}");
-    assert!(why.contains("install the version that the other managers run"), "{why}");
+    assert!(message.contains("install the version that the other managers run"), "{message}");
 }

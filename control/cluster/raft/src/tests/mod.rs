@@ -5,6 +5,6 @@ mod distance;
 mod histories;
 mod levels;
 pub(crate) mod net;
-mod seeds;
+mod recovery;
 mod suite;
 pub(crate) mod time;

@@ -17,7 +17,7 @@ use mesh_control::{
     command::{Command, Proposal},
     model::Role,
 };
-use mesh_history::Dice;
+use mesh_history::SeededRng;
 use mesh_types::{NodeNumber, Revision};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -69,26 +69,26 @@ struct Links {
 /// Links that carry TCP. They lose no message, but a lost segment delays its message, and all that
 /// follow it, by a retransmission timeout that doubles with each further loss.
 pub(crate) struct Tcp {
-    least: Duration,
+    min_delay: Duration,
     jitter: Duration,
     /// The number of segments lost per thousand.
     loss: u64,
-    dice: Dice,
+    rng: SeededRng,
     /// When the last message on each directed link arrives.
     arrivals: BTreeMap<(u64, u64), std::time::Instant>,
 }
 
 impl Tcp {
-    pub(crate) fn new(least: Duration, jitter: Duration, loss: u64) -> Self {
-        Self { least, jitter, loss, dice: Dice::new(1), arrivals: BTreeMap::new() }
+    pub(crate) fn new(min_delay: Duration, jitter: Duration, loss: u64) -> Self {
+        Self { min_delay, jitter, loss, rng: SeededRng::new(1), arrivals: BTreeMap::new() }
     }
 
     fn delay(&mut self, from: u64, to: u64) -> Duration {
-        let jitter = self.dice.below(u64::try_from(self.jitter.as_micros()).unwrap());
-        let mut delay = self.least + Duration::from_micros(jitter);
+        let jitter = self.rng.below(u64::try_from(self.jitter.as_micros()).unwrap());
+        let mut delay = self.min_delay + Duration::from_micros(jitter);
         // Linux waits for a round trip and at least 200 ms more.
-        let mut retransmission = (self.least + self.jitter) * 2 + Duration::from_millis(200);
-        while self.dice.below(1000) < self.loss {
+        let mut retransmission = (self.min_delay + self.jitter) * 2 + Duration::from_millis(200);
+        while self.rng.below(1000) < self.loss {
             delay += retransmission;
             retransmission *= 2;
         }
@@ -105,10 +105,10 @@ pub(crate) struct Impairment {
     /// The number of messages lost per thousand.
     pub(crate) loss: u64,
     /// The minimum delay of a delivered message.
-    pub(crate) least: Duration,
+    pub(crate) min_delay: Duration,
     /// The maximum random delay that is added to the minimum.
     pub(crate) delay: Duration,
-    pub(crate) dice: Dice,
+    pub(crate) rng: SeededRng,
 }
 
 struct Wire {
@@ -123,7 +123,7 @@ impl Wire {
         match delivery {
             None => return false,
             Some(Duration::ZERO) => {}
-            Some(late) => time::sleep(late).await,
+            Some(delay) => time::sleep(delay).await,
         }
         true
     }
@@ -145,12 +145,12 @@ impl Links {
         if let Some(tcp) = &mut self.tcp {
             return Some(tcp.delay(from, to));
         }
-        let Some(Impairment { loss, least, delay, dice }) = &mut self.impairment else {
+        let Some(Impairment { loss, min_delay, delay, rng }) = &mut self.impairment else {
             return Some(Duration::ZERO);
         };
-        let lost = dice.below(1000) < *loss;
+        let lost = rng.below(1000) < *loss;
         let micros = u64::try_from(delay.as_micros()).unwrap() + 1;
-        (!lost).then(|| *least + Duration::from_micros(dice.below(micros)))
+        (!lost).then(|| *min_delay + Duration::from_micros(rng.below(micros)))
     }
 }
 
@@ -273,7 +273,7 @@ impl Net {
         drop(raft);
         let deadline = Instant::now() + Duration::from_secs(10);
         while crate::disk::Disk::open(&dir, &[9; 32]).is_err() {
-            assert!(Instant::now() < deadline, "node {id} does not let go of its file");
+            assert!(Instant::now() < deadline, "node {id} does not release its file");
             sleep(Duration::from_millis(10)).await;
         }
     }
@@ -315,12 +315,12 @@ impl Net {
         self.links.lock().unwrap().lose_answers = n;
     }
 
-    /// Waits until a node other than `but` leads.
-    pub(crate) async fn leader(&self, but: u64, time_limit: Duration) -> (u64, Raft) {
+    /// Waits until a node other than `except` leads.
+    pub(crate) async fn leader(&self, except: u64, time_limit: Duration) -> (u64, Raft) {
         let deadline = Instant::now() + time_limit;
         loop {
             for (id, raft) in self.nodes() {
-                if id != but && raft.leadership().borrow().me_leader {
+                if id != except && raft.leadership().borrow().me_leader {
                     return (id, raft);
                 }
             }
@@ -361,6 +361,6 @@ pub(crate) async fn until(raft: &Raft, what: &str, test: impl FnMut(&Leadership)
 
 pub(crate) async fn reached(raft: &Raft, revision: Revision) {
     let mut watch = raft.watch();
-    let there = timeout(Duration::from_secs(10), watch.wait_for(|now| *now >= revision)).await;
-    assert!(matches!(there, Ok(Ok(_))), "revision {revision} is not reached");
+    let result = timeout(Duration::from_secs(10), watch.wait_for(|now| *now >= revision)).await;
+    assert!(matches!(result, Ok(Ok(_))), "revision {revision} is not reached");
 }

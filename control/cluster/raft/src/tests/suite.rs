@@ -7,7 +7,7 @@ use openraft::{
 };
 use std::sync::Arc;
 
-use crate::{disk::Disk, log::LogStore, machine::Machine, tests::net::TempDir, types::Types};
+use crate::{disk::Disk, log::LogStore, state_machine::Machine, tests::net::TempDir, types::Types};
 
 struct Builder;
 

@@ -21,9 +21,9 @@ use openraft::RaftLogReader as _;
 use crate::{
     RaftConfig,
     disk::{self, Disk, DiskError, StoredSnapshot, cannot_open},
+    encryption::RecordCipher,
     log::LogStore,
-    machine::{self, Machine},
-    seal::Sealer,
+    state_machine::{self, Machine},
     types::{LogId, Member, Membership, SnapshotMeta, Vote, decode, encode},
 };
 
@@ -59,8 +59,9 @@ fn open_released(config: &RaftConfig) -> Result<Disk, DiskError> {
     loop {
         let opened = Disk::resume(&config.dir, &config.data_key);
         let Err(DiskError::Open { source, .. }) = &opened else { return opened };
-        let held = matches!(source.downcast_ref(), Some(redb::DatabaseError::DatabaseAlreadyOpen));
-        if !held || began.elapsed() > RELEASE_TIMEOUT {
+        let is_locked =
+            matches!(source.downcast_ref(), Some(redb::DatabaseError::DatabaseAlreadyOpen));
+        if !is_locked || began.elapsed() > RELEASE_TIMEOUT {
             return opened;
         }
         std::thread::sleep(Duration::from_millis(10));
@@ -77,20 +78,20 @@ pub fn stage(config: &RaftConfig, store: Store) -> Result<(), DiskError> {
     let write = || -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let (me, member) = (config.number.get(), Member { address: config.address });
         let last = Some(LogId::new_term_index(TERM, store.revision.get()));
-        let alone =
+        let membership =
             openraft::Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, member)]))?;
         let meta =
-            SnapshotMeta { last_log_id: last, last_membership: Membership::new(last, alone) };
-        let snapshot = StoredSnapshot { meta, data: machine::snapshot_of(store)? };
-        let sealed = Sealer::new(&config.data_key)?.seal(SEED, encode(&snapshot)?)?;
+            SnapshotMeta { last_log_id: last, last_membership: Membership::new(last, membership) };
+        let snapshot = StoredSnapshot { meta, data: state_machine::snapshot_of(store)? };
+        let ciphertext = RecordCipher::new(&config.data_key)?.seal(SEED, encode(&snapshot)?)?;
         DirBuilder::new().recursive(true).mode(0o700).create(&config.dir)?;
         // All attempts use the same temporary file, so that failed attempts do not pile up.
-        let draft = config.dir.join(SEED);
-        let mut file = disk::private(&draft)?;
+        let temp_path = config.dir.join(SEED);
+        let mut file = disk::open_private(&temp_path)?;
         file.set_len(0)?;
-        file.write_all(&sealed)?;
+        file.write_all(&ciphertext)?;
         file.sync_all()?;
-        fs::rename(&draft, &path)?;
+        fs::rename(&temp_path, &path)?;
         Ok(File::open(&config.dir)?.sync_all()?)
     };
     write().map_err(|error| cannot_open(&path, error))
@@ -100,11 +101,11 @@ pub fn stage(config: &RaftConfig, store: Store) -> Result<(), DiskError> {
 pub(crate) fn install(dir: &Path, voter: NodeNumber, key: &[u8; 32]) -> Result<(), DiskError> {
     let path = path(dir, voter);
     let failed = |error: io::Error| cannot_open(&path, error);
-    let sealed = match fs::read(&path) {
+    let ciphertext = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         read => read.map_err(failed)?,
     };
-    let plain = Sealer::new(key).and_then(|sealer| sealer.open(SEED, &sealed));
+    let plain = RecordCipher::new(key).and_then(|cipher| cipher.open(SEED, &ciphertext));
     let plain = plain.map_err(|error| cannot_open(&path, error))?;
     let snapshot: StoredSnapshot = decode(&plain).map_err(|error| cannot_open(&path, error))?;
     for removed in [

@@ -35,7 +35,7 @@ async fn a_survivor_keeps_its_whole_log_and_grows_a_new_group() {
     net.stop(7).await;
     let leader = net.start(7).await;
     write(&leader, 3).await.unwrap();
-    assert_eq!(leader.writes().len(), 2, "the seed is planted once");
+    assert_eq!(leader.writes().len(), 2, "the seed is installed once");
 
     let second = net.start(8).await;
     leader.add_voter(number(8), address(8)).await.unwrap();

@@ -10,7 +10,7 @@ use thiserror::Error;
 
 /// Why a record could not be encrypted or decrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum SealError {
+pub enum CipherError {
     /// The key has the wrong length (cannot happen with 32 bytes).
     #[error("the data key is unusable")]
     Key,
@@ -23,66 +23,66 @@ pub enum SealError {
 }
 
 /// Encrypts and decrypts records with one key.
-pub struct Sealer {
+pub struct RecordCipher {
     key: LessSafeKey,
     random: SystemRandom,
 }
 
-impl std::fmt::Debug for Sealer {
+impl std::fmt::Debug for RecordCipher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Sealer")
+        f.write_str("RecordCipher")
     }
 }
 
-impl Sealer {
-    /// Creates a sealer that uses `key`.
+impl RecordCipher {
+    /// Creates a cipher that uses `key`.
     ///
     /// # Errors
-    /// [`SealError::Key`].
-    pub fn new(key: &[u8; 32]) -> Result<Self, SealError> {
-        let key = UnboundKey::new(&CHACHA20_POLY1305, key).map_err(|_| SealError::Key)?;
+    /// [`CipherError::Key`].
+    pub fn new(key: &[u8; 32]) -> Result<Self, CipherError> {
+        let key = UnboundKey::new(&CHACHA20_POLY1305, key).map_err(|_| CipherError::Key)?;
         Ok(Self { key: LessSafeKey::new(key), random: SystemRandom::new() })
     }
 
-    /// Encrypts a record that will be stored at `place`. Returns the nonce, ciphertext and tag.
+    /// Encrypts a record that will be stored at `location`. Returns the nonce, ciphertext and tag.
     ///
     /// A random 96-bit nonce is safe for 2³² records under one key (NIST SP 800-38D section 8.3). A
     /// log with 100 entries per second takes over a year to reach that number, and a node that
     /// joins again gets a new key.
     ///
     /// # Errors
-    /// [`SealError::Random`].
-    pub fn seal(&self, place: &str, mut plain: Vec<u8>) -> Result<Vec<u8>, SealError> {
+    /// [`CipherError::Random`].
+    pub fn seal(&self, location: &str, mut plain: Vec<u8>) -> Result<Vec<u8>, CipherError> {
         let mut nonce = [0; NONCE_LEN];
-        self.random.fill(&mut nonce).map_err(|_| SealError::Random)?;
+        self.random.fill(&mut nonce).map_err(|_| CipherError::Random)?;
         self.key
             .seal_in_place_append_tag(
                 Nonce::assume_unique_for_key(nonce),
-                Aad::from(place.as_bytes()),
+                Aad::from(location.as_bytes()),
                 &mut plain,
             )
-            .map_err(|_| SealError::Key)?;
+            .map_err(|_| CipherError::Key)?;
         let mut out = Vec::with_capacity(NONCE_LEN + plain.len());
         out.extend_from_slice(&nonce);
         out.append(&mut plain);
         Ok(out)
     }
 
-    /// Decrypts a record that was encrypted for the same `place`.
+    /// Decrypts a record that was encrypted for the same `location`.
     ///
     /// # Errors
-    /// [`SealError::Open`].
-    pub fn open(&self, place: &str, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
-        let (nonce, body) = sealed.split_first_chunk::<NONCE_LEN>().ok_or(SealError::Open)?;
+    /// [`CipherError::Open`].
+    pub fn open(&self, location: &str, ciphertext: &[u8]) -> Result<Vec<u8>, CipherError> {
+        let (nonce, body) = ciphertext.split_first_chunk::<NONCE_LEN>().ok_or(CipherError::Open)?;
         let mut body = body.to_vec();
         let length = self
             .key
             .open_in_place(
                 Nonce::assume_unique_for_key(*nonce),
-                Aad::from(place.as_bytes()),
+                Aad::from(location.as_bytes()),
                 &mut body,
             )
-            .map_err(|_| SealError::Open)?
+            .map_err(|_| CipherError::Open)?
             .len();
         body.truncate(length);
         Ok(body)
@@ -97,18 +97,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn opens_what_it_sealed_and_nothing_else(
+        fn only_an_intact_record_with_its_key_and_location_decrypts(
             plain: Vec<u8>, flip: prop::sample::Index, bit in 0u8..8,
         ) {
-            let sealer = Sealer::new(&[7; 32]).unwrap();
-            let sealed = sealer.seal("log 1", plain.clone()).unwrap();
-            prop_assert_eq!(sealer.open("log 1", &sealed).unwrap(), plain);
-            prop_assert_eq!(sealer.open("log 2", &sealed), Err(SealError::Open));
-            prop_assert_eq!(Sealer::new(&[8; 32]).unwrap().open("log 1", &sealed), Err(SealError::Open));
-            let mut damaged = sealed.clone();
-            damaged[flip.index(sealed.len())] ^= 1 << bit;
-            prop_assert_eq!(sealer.open("log 1", &damaged), Err(SealError::Open));
-            prop_assert!(sealer.open("log 1", &sealed[..flip.index(sealed.len())]).is_err());
+            let cipher = RecordCipher::new(&[7; 32]).unwrap();
+            let ciphertext = cipher.seal("log 1", plain.clone()).unwrap();
+            prop_assert_eq!(cipher.open("log 1", &ciphertext).unwrap(), plain);
+            prop_assert_eq!(cipher.open("log 2", &ciphertext), Err(CipherError::Open));
+            let other_key = RecordCipher::new(&[8; 32]).unwrap();
+            prop_assert_eq!(other_key.open("log 1", &ciphertext), Err(CipherError::Open));
+            let mut damaged = ciphertext.clone();
+            damaged[flip.index(ciphertext.len())] ^= 1 << bit;
+            prop_assert_eq!(cipher.open("log 1", &damaged), Err(CipherError::Open));
+            let truncated = &ciphertext[..flip.index(ciphertext.len())];
+            prop_assert!(cipher.open("log 1", truncated).is_err());
         }
     }
 }

@@ -85,7 +85,7 @@ impl Shared {
         self.revision.subscribe()
     }
 
-    fn announce(&self) {
+    fn notify_watchers(&self) {
         let revision = self.state().image.store.revision;
         self.revision.send_if_modified(|known| {
             let newer = *known != revision;
@@ -273,7 +273,7 @@ impl RaftStateMachine<Types> for Machine {
             let reply = self.shared.state_mut().apply(entry);
             (self.observe)(Timed::Apply, began.elapsed());
             // Notify the watchers before the proposer, which may read the store immediately.
-            self.shared.announce();
+            self.shared.notify_watchers();
             if let Some(responder) = responder {
                 responder.send(reply);
             }
@@ -290,7 +290,7 @@ impl RaftStateMachine<Types> for Machine {
         let state = restore(&stored.meta, &stored.data)?;
         blocking(&self.disk, move |disk| disk.save_snapshot(&stored)).await?;
         *self.shared.state_mut() = state;
-        self.shared.announce();
+        self.shared.notify_watchers();
         Ok(())
     }
 
