@@ -1,93 +1,34 @@
 //! The gossip state machine. It combines foca, suspicions, hints and anti-entropy.
 
+mod anti_entropy;
 mod delivery;
+mod dissemination;
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque},
     fmt,
     net::SocketAddr,
-    num::{NonZeroU8, NonZeroUsize},
     time::Duration,
 };
 
-use foca::{AccumulatingRuntime, Codec, Foca, OwnedNotification, PeriodicParams, State, Timer};
+use foca::{AccumulatingRuntime, Codec, Foca, OwnedNotification, State, Timer};
 use mesh_paths::distance::Distances;
-use mesh_types::{ClusterId, NodeId, NodeNumber};
+use mesh_types::{NodeId, NodeNumber};
 use rand::{Rng, RngExt, SeedableRng, rngs::StdRng, seq::IteratorRandom};
 use thiserror::Error;
 
 use crate::{
-    far::FarProbe,
-    hint::{self, Hint, HintState, Hints, Subject},
+    config::{Config, Timings, swim_config},
+    encryption::{DatagramCipher, Keyring, OpenError},
+    extended_probe::ExtendedProbe,
+    hint::{Hint, Hints},
     member::{Expected, Health, Member, MemberView},
     nat::Routes,
-    seal::{Keyring, MAX_DATAGRAM, OVERHEAD, OpenError, Sealer},
     suspicion::{Evidence, Suspicions, Verdict},
-    sync::{self, Digest, FullState, Request, Response, SyncCall},
+    sync::SyncCall,
     wire::{DecodeError, Message, Packet, WireCodec},
 };
-
-/// The initial configuration of a member.
-#[derive(Debug, Clone)]
-pub struct Config {
-    /// This member's identity.
-    pub identity: Member,
-    /// The cluster's id, which is authenticated with each datagram.
-    pub cluster: ClusterId,
-    /// The gossip keys.
-    pub keys: Keyring,
-    /// The protocol's intervals and timeouts.
-    pub timings: Timings,
-}
-
-/// The protocol's intervals and timeouts. All nodes of a cluster should use the same values.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timings {
-    /// Each member probes one other member per period, in shuffled order. Must be more than twice
-    /// `rtt`. Above 100 nodes the period grows with the cluster's size, up to one second.
-    pub probe_period: Duration,
-    /// How long a probe waits for a direct reply before other members are asked to probe. Use a
-    /// high quantile of the round-trip time within a site.
-    pub rtt: Duration,
-    /// How long a suspect must leave all queries unanswered before it is declared dead.
-    pub suspicion: Duration,
-    /// How often a suspect is asked whether it is alive. Use a small fraction of `suspicion`: with
-    /// 30 % packet loss, about half of the queries get no reply.
-    pub ask_every: Duration,
-    /// How often pending updates and hints are sent.
-    pub gossip: Duration,
-    /// How often `Hello` is sent to known nodes that are not members. This bounds how long a healed
-    /// partition goes unnoticed.
-    pub hello: Duration,
-    /// How often each member syncs its whole state with another member.
-    pub sync: Duration,
-}
-
-impl Timings {
-    /// Timings for a single site. A failure is usually detected in 1.3 to 2 s, and 30 % packet loss
-    /// causes no false positives. Far members get more time: see [`Gossip::set_distances`].
-    pub const LAN: Self = Self {
-        probe_period: Duration::from_millis(300),
-        rtt: Duration::from_millis(100),
-        suspicion: Duration::from_secs(1),
-        ask_every: Duration::from_millis(50),
-        gossip: Duration::from_millis(100),
-        hello: Duration::from_millis(500),
-        sync: Duration::from_secs(30),
-    };
-
-    /// Returns the probe period for a cluster of `nodes` nodes.
-    fn probe_period_of(&self, nodes: usize) -> Duration {
-        let grown = self.probe_period.mul_f64(nodes as f64 / SMALL_CLUSTER as f64);
-        grown.clamp(self.probe_period, MAX_PROBE_PERIOD.max(self.probe_period))
-    }
-}
-
-/// Clusters up to this size use the configured probe period unchanged.
-const SMALL_CLUSTER: usize = 100;
-/// The probe period grows with the cluster's size up to this limit.
-const MAX_PROBE_PERIOD: Duration = Duration::from_secs(1);
 
 /// What happened to another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,10 +50,10 @@ pub enum Event {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Reject {
     /// The datagram could not be authenticated and decrypted.
-    #[error("cannot open: {0}")]
+    #[error("cannot decrypt: {0}")]
     Sealed(#[from] OpenError),
     /// The message is authentic, but malformed.
-    #[error("cannot read: {0}")]
+    #[error("cannot decode: {0}")]
     Malformed(#[from] DecodeError),
     /// The sender is not in the store, or not yet.
     #[error("node {0} is not known to the store")]
@@ -128,11 +69,6 @@ pub enum Reject {
     Refused(String),
 }
 
-/// About this many members, out of the whole cluster, sync with a member that has just come up.
-const JOIN_SYNC_PEERS: f64 = 3.0;
-/// The longest delay before such a sync. A member that has just come up delays its own first sync
-/// in the same way, so that its view can settle.
-const JOIN_SYNC_DELAY: Duration = Duration::from_millis(200);
 /// The most nodes to which `Hello` is sent in one round.
 const HELLO_FANOUT: usize = 3;
 /// The distance that is assumed of a member until it has been measured.
@@ -149,7 +85,7 @@ const UNKNOWN_DISTANCE: Duration = Duration::from_millis(300);
 pub struct Gossip {
     swim: Foca<Member, WireCodec, StdRng, foca::NoCustomBroadcast>,
     effects: AccumulatingRuntime<Member>,
-    sealer: Sealer,
+    cipher: DatagramCipher,
     routes: Routes,
     rng: StdRng,
     timings: Timings,
@@ -158,7 +94,7 @@ pub struct Gossip {
     suspicions: Suspicions,
     /// `None` if the caller measures no distances, and all members count as near.
     distances: Option<Distances>,
-    far_probe: Option<FarProbe>,
+    extended_probe: Option<ExtendedProbe>,
     /// When the last authentic message came from each member.
     last_received: BTreeMap<NodeNumber, Duration>,
     /// The nodes that may be members. `None` until the store's list arrives; until then every node
@@ -212,34 +148,6 @@ impl fmt::Debug for Gossip {
     }
 }
 
-fn count(n: usize) -> NonZeroUsize {
-    NonZeroUsize::new(n).unwrap_or(NonZeroUsize::MIN)
-}
-
-fn swim_config(timings: &Timings, nodes: usize) -> foca::Config {
-    // Each node sends an update 6 + 4·⌈log₁₀(n + 1)⌉ times: memberlist's formula, plus a margin for
-    // packet loss.
-    let transmissions = 6 + 4 * (nodes.max(1).ilog10() + 1);
-    foca::Config {
-        probe_period: timings.probe_period,
-        probe_rtt: timings.rtt,
-        num_indirect_probes: count(3),
-        max_transmissions: u8::try_from(transmissions)
-            .ok()
-            .and_then(NonZeroU8::new)
-            .unwrap_or(NonZeroU8::MAX),
-        suspect_to_down_after: timings.suspicion,
-        // Instances are numbered, so forgetting a dead instance early does no harm.
-        remove_down_after: Some(Duration::from_secs(600)),
-        max_packet_size: count(MAX_DATAGRAM - OVERHEAD - 1),
-        notify_down_members: true,
-        periodic_announce: Some(PeriodicParams { frequency: timings.sync, num_members: count(1) }),
-        // `send_hellos` does this instead, and also covers nodes that were never members.
-        periodic_announce_to_down_members: None,
-        periodic_gossip: Some(PeriodicParams { frequency: timings.gossip, num_members: count(3) }),
-    }
-}
-
 impl Gossip {
     /// Starts a member that knows no other members. `seed` must come fresh from the system's random
     /// source at each start, because the salt of the datagram key is derived from it.
@@ -253,7 +161,7 @@ impl Gossip {
         Self {
             swim: Foca::new(identity, swim_config(&timings, 1), swim_rng, WireCodec),
             effects: AccumulatingRuntime::new(),
-            sealer: Sealer::new(cluster, keys, salt),
+            cipher: DatagramCipher::new(cluster, keys, salt),
             routes: Routes::default(),
             rng,
             timings,
@@ -261,7 +169,7 @@ impl Gossip {
             scheduled: 0,
             suspicions: Suspicions::new(timings.suspicion, timings.ask_every),
             distances: None,
-            far_probe: None,
+            extended_probe: None,
             last_received: BTreeMap::new(),
             expected: None,
             seeds: Vec::new(),
@@ -299,17 +207,6 @@ impl Gossip {
         self.transmits.pop_front()
     }
 
-    /// Returns the next sync request. Send it only to its peer, over a stream that authenticates
-    /// the peer. A failed call needs no retry, because the next sync picks a peer again.
-    pub fn poll_sync(&mut self) -> Option<SyncCall> {
-        self.syncs.pop_front()
-    }
-
-    /// Lists all known hints, including this node's own.
-    pub fn hints(&self) -> impl ExactSizeIterator<Item = Hint> {
-        self.hints.iter()
-    }
-
     /// Returns the next event.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
@@ -323,9 +220,9 @@ impl Gossip {
         }
         let swim = self.timers.peek().map(|Reverse(scheduled)| scheduled.at);
         let fixed = [Some(self.next_hello), Some(self.next_sync), self.routes.next_keepalive];
-        let far = self.far_probe.as_ref().map(FarProbe::next_timer);
-        let open = [swim, far, self.suspicions.next_timer(), self.hints.next_timer()];
-        open.into_iter().chain(fixed).flatten().min()
+        let extended = self.extended_probe.as_ref().map(ExtendedProbe::next_timer);
+        let pending = [swim, extended, self.suspicions.next_timer(), self.hints.next_timer()];
+        pending.into_iter().chain(fixed).flatten().min()
     }
 
     /// Sends `Hello` to a node of which only the address is known, for as long as this node knows
@@ -346,64 +243,29 @@ impl Gossip {
         self.expected = Some(expected);
         let expected = &self.expected;
         self.hints.retain(|owner| expected.as_ref().is_none_or(|e| e.contains_key(&owner)));
-        let gone: Vec<_> = self
+        let removed: Vec<_> = self
             .swim
             .iter_members()
             .filter(|member| !self.is_expected(member.id().number, member.id().id))
             .map(|member| foca::Member::new(*member.id(), member.incarnation(), State::Down))
             .collect();
-        if !gone.is_empty() {
+        if !removed.is_empty() {
             // Every node learns of the removal from the store, so it is not broadcast.
-            let _ = self.swim.apply_many(gone.into_iter(), false, &mut self.effects);
+            let _ = self.swim.apply_many(removed.into_iter(), false, &mut self.effects);
             self.drain(now, Some(Event::Left));
         }
         self.next_hello = now;
     }
 
     /// Sets the members' distances, which extend their probes and suspicions. A member that is not
-    /// listed may be far. Before the first call, all members count as near.
+    /// listed is assumed to be distant. Before the first call, all members count as near.
     pub fn set_distances(&mut self, distances: Distances) {
         self.distances = Some(distances);
     }
 
-    /// Spreads a hint about an endpoint to all members. Does nothing if the hint is not new.
-    pub fn hint(&mut self, now: Duration, hint: Hint) {
-        let times = self.hint_transmissions();
-        self.hints.learn(now, hint, times);
-    }
-
-    /// Sets which of the data paths that this node watches are silent. Changes are spread to all
-    /// members.
-    pub fn set_silent(&mut self, now: Duration, silent: BTreeSet<NodeNumber>) {
-        let before = std::mem::replace(&mut self.silent, silent);
-        let changed: Vec<_> = before.symmetric_difference(&self.silent).copied().collect();
-        for peer in changed {
-            self.report_data_path(now, peer);
-        }
-    }
-
-    /// Maps each node whose data path is reported silent to the members that report it. Only
-    /// reports of active members count, because other nodes cannot retract theirs.
-    #[must_use]
-    pub fn accusations(&self) -> BTreeMap<NodeNumber, BTreeSet<NodeNumber>> {
-        let own = self.swim.identity().number;
-        let mut accusations = BTreeMap::<_, BTreeSet<_>>::new();
-        let mut active = None;
-        for hint in self.hints.iter().filter(|hint| hint.state == HintState::Dead) {
-            let Subject::DataPath(peer) = hint.subject else { continue };
-            let active: &BTreeSet<_> = active.get_or_insert_with(|| {
-                self.swim.iter_members().map(|member| member.id().number).chain([own]).collect()
-            });
-            if active.contains(&hint.owner) && hint.owner != peer {
-                accusations.entry(peer).or_default().insert(hint.owner);
-            }
-        }
-        accusations
-    }
-
     /// Replaces the gossip keys.
     pub fn set_keys(&mut self, keys: Keyring) {
-        self.sealer.set_keys(keys);
+        self.cipher.set_keys(keys);
     }
 
     /// Announces to all members that this member leaves. The state machine then stops: drain
@@ -425,13 +287,13 @@ impl Gossip {
             Message::Swim(packet) => self.handle_swim(now, packet),
             Message::Hello(from) => {
                 self.apply(foca::Member::alive(from))?;
-                self.answer(now, from)
+                self.announce_to(now, from)
             }
             Message::Ask { from, suspect, incarnation } => {
                 if suspect == *self.swim.identity() {
                     self.apply(foca::Member::new(suspect, incarnation, State::Suspect))?;
                 }
-                self.answer(now, from)
+                self.announce_to(now, from)
             }
             Message::Leaving(from) => {
                 self.apply(foca::Member::down(from))?;
@@ -441,64 +303,17 @@ impl Gossip {
             Message::Keepalive { from, to } => {
                 // The sender has not noticed that this node restarted.
                 let own = *self.swim.identity();
-                if to.number == own.number && to != own { self.answer(now, from) } else { Ok(()) }
+                if to.number == own.number && to != own {
+                    self.announce_to(now, from)
+                } else {
+                    Ok(())
+                }
             }
             Message::Hints { hints, .. } => {
-                self.learn(now, hints);
+                self.merge_hints(now, hints);
                 Ok(())
             }
         }
-    }
-
-    /// Answers another member's sync request. `from` is the node that the stream authenticated.
-    ///
-    /// # Errors
-    /// [`Reject`] says why the request gets no response.
-    pub fn handle_sync(
-        &mut self,
-        now: Duration,
-        from: NodeId,
-        request: &[u8],
-    ) -> Result<Vec<u8>, Reject> {
-        let request = Request::decode(request)?;
-        if request.from.id != from {
-            return Err(Reject::Name(from));
-        }
-        self.accept(now, &request.from)?;
-        // A sync request adds its sender as a member, as `Hello` does.
-        self.apply(foca::Member::alive(request.from))?;
-        self.drain(now, None);
-        let has_state = request.full.is_some();
-        if let Some(full) = request.full {
-            self.merge_state(now, full)?;
-        }
-        let digest = self.digest();
-        let full = (!has_state && digest != request.digest).then(|| self.full());
-        Ok(Response { digest, full }.encode())
-    }
-
-    /// Handles the response to a sync request.
-    ///
-    /// # Errors
-    /// [`Reject`] says why the response was dropped.
-    pub fn handle_sync_response(
-        &mut self,
-        now: Duration,
-        peer: &Member,
-        response: &[u8],
-    ) -> Result<(), Reject> {
-        if self.left {
-            return Ok(());
-        }
-        let response = Response::decode(response)?;
-        self.accept(now, peer)?;
-        let Some(full) = response.full else { return Ok(()) };
-        self.merge_state(now, full)?;
-        if self.digest() != response.digest {
-            let request = self.request(Some(self.full()));
-            self.syncs.push_back(SyncCall { peer: *peer, request });
-        }
-        Ok(())
     }
 
     /// Runs the timers that are due at `now`.
@@ -514,13 +329,13 @@ impl Gossip {
         }
         while self.timers.peek().is_some_and(|Reverse(next)| next.at <= now) {
             let Some(Reverse(next)) = self.timers.pop() else { break };
-            let timer = match &mut self.far_probe {
+            let timer = match &mut self.extended_probe {
                 Some(probe) => probe.hold(next.timer),
                 None => Some(next.timer),
             };
             self.run_swim_timers(now, timer);
         }
-        self.check_far_probe(now);
+        self.check_extended_probe(now);
         self.check_suspicions(now);
         self.send_keepalives(now);
         if now >= self.next_hello {
@@ -534,14 +349,7 @@ impl Gossip {
             let jitter = self.rng.random_range(0.8..1.2);
             self.next_sync = now + self.timings.sync.mul_f64(jitter);
         }
-        for hints in self.hints.take_due(now, self.timings.gossip) {
-            let from = *self.swim.identity();
-            let message = Message::Hints { from, hints }.encode();
-            let to = self.swim.iter_members().map(|member| member.id().target());
-            for to in to.sample(&mut self.rng, hint::FANOUT) {
-                self.send(to, &message);
-            }
-        }
+        self.send_due_hints(now);
     }
 
     fn run_swim_timers(&mut self, now: Duration, timers: impl IntoIterator<Item = Timer<Member>>) {
@@ -562,20 +370,26 @@ impl Gossip {
         known.values().copied().fold(direct, Duration::max)
     }
 
-    /// Notes the start of a probe, if foca's packet is a ping.
-    fn note_ping(&mut self, now: Duration, packet: &[u8]) {
+    /// Records the start of a probe, if foca's packet is a ping.
+    fn track_ping(&mut self, now: Duration, packet: &[u8]) {
         let Ok(header) = WireCodec.decode_header(packet) else { return };
         let foca::Message::Ping(number) = header.message else { return };
         let distance = self.distance(header.dst.number);
-        self.far_probe = (!distance.is_zero()).then(|| {
-            FarProbe::new(now, (header.dst, number), Message::swim(packet), distance, &self.timings)
+        self.extended_probe = (!distance.is_zero()).then(|| {
+            ExtendedProbe::new(
+                now,
+                (header.dst, number),
+                Message::swim(packet),
+                distance,
+                &self.timings,
+            )
         });
     }
 
-    fn check_far_probe(&mut self, now: Duration) {
-        if let Some(probe) = self.far_probe.take_if(|probe| probe.has_timed_out(now)) {
+    fn check_extended_probe(&mut self, now: Duration) {
+        if let Some(probe) = self.extended_probe.take_if(|probe| probe.has_timed_out(now)) {
             self.run_swim_timers(now, probe.finish());
-        } else if let Some(probe) = &mut self.far_probe
+        } else if let Some(probe) = &mut self.extended_probe
             && probe.repeat(now)
         {
             let (target, ping, indirect) =
@@ -583,109 +397,6 @@ impl Gossip {
             self.send(target.target(), &ping);
             self.run_swim_timers(now, indirect);
         }
-    }
-
-    /// Returns how many times this node sends a hint. As in SWIM, the count grows with the
-    /// logarithm of the cluster's size, so that packet loss matters little.
-    fn hint_transmissions(&self) -> u8 {
-        let size = self.swim.num_members().max(1).ilog10();
-        u8::try_from(4 + size).unwrap_or(u8::MAX)
-    }
-
-    fn learn(&mut self, now: Duration, hints: Vec<Hint>) {
-        let times = self.hint_transmissions();
-        let own = self.swim.identity().number;
-        for hint in hints {
-            let known = |node| self.expected.as_ref().is_none_or(|e| e.contains_key(&node));
-            let known = known(hint.owner)
-                && match hint.subject {
-                    Subject::Endpoint(_) => true,
-                    Subject::DataPath(peer) => known(peer),
-                };
-            if !known || !self.hints.learn(now, hint, times) {
-                continue;
-            }
-            match hint.subject {
-                // This hint in our name is from an earlier instance of this node, or is forged.
-                Subject::DataPath(peer) if hint.owner == own => {
-                    if self.silent.contains(&peer) != (hint.state == HintState::Dead) {
-                        self.report_data_path(now, peer);
-                    }
-                }
-                _ => self.events.push_back(Event::Hint(hint)),
-            }
-        }
-    }
-
-    /// Spreads this node's current view of a peer's data path to all members.
-    fn report_data_path(&mut self, now: Duration, peer: NodeNumber) {
-        let own = *self.swim.identity();
-        let subject = Subject::DataPath(peer);
-        // The generation must exceed those of earlier instances, even if their hints have not
-        // arrived yet.
-        let known = self.hints.generation(own.number, subject);
-        let generation = known.map_or(0, |known| known.saturating_add(1)).max(own.bump);
-        let state = match self.silent.contains(&peer) {
-            true => HintState::Dead,
-            false => HintState::Ready,
-        };
-        self.hint(now, Hint { subject, owner: own.number, generation, state });
-    }
-
-    /// Queues a sync request, to the preferred peer or else to a random member.
-    fn start_sync(&mut self) {
-        let wanted = self.sync_with.take();
-        let active = || self.swim.iter_members().map(|member| *member.id());
-        let peer = active().find(|member| Some(member.number) == wanted);
-        let Some(peer) = peer.or_else(|| active().choose(&mut self.rng)) else { return };
-        let request = self.request(None);
-        self.syncs.push_back(SyncCall { peer, request });
-    }
-
-    fn request(&self, full: Option<FullState>) -> Vec<u8> {
-        Request { from: *self.swim.identity(), digest: self.digest(), full }.encode()
-    }
-
-    fn digest(&self) -> Digest {
-        let own = std::iter::once(*self.swim.identity());
-        let active: BTreeSet<_> =
-            self.swim.iter_members().map(|member| *member.id()).chain(own).collect();
-        sync::digest(&active, self.hints.iter())
-    }
-
-    fn full(&self) -> FullState {
-        let own = foca::Member::alive(*self.swim.identity());
-        let members = self.swim.iter_membership_state().cloned().chain([own]).collect();
-        FullState { members, hints: self.hints.iter().collect() }
-    }
-
-    /// Merges another member's whole state into this member's state.
-    fn merge_state(&mut self, now: Duration, full: FullState) -> Result<(), Reject> {
-        let own = *self.swim.identity();
-        let known: BTreeMap<NodeNumber, Member> =
-            self.swim.iter_members().map(|member| (member.id().number, *member.id())).collect();
-        let updates = full.members.into_iter().filter_map(|update| {
-            let member = *update.id();
-            if member == own {
-                return Some(update);
-            }
-            if member.number == own.number || !self.is_expected(member.number, member.id) {
-                return None;
-            }
-            if update.state() != State::Down {
-                return Some(update);
-            }
-            // The peer may have been partitioned, and consider every member dead. So a member that
-            // the peer reports as dead only becomes a suspect, which this node queries itself.
-            let suspect = foca::Member::new(member, update.incarnation(), State::Suspect);
-            (known.get(&member.number) == Some(&member)).then_some(suspect)
-        });
-        let updates: Vec<_> = updates.collect();
-        // These updates are not broadcast: most other members already know what this pair missed.
-        let outcome = self.swim.apply_many(updates.into_iter(), false, &mut self.effects);
-        self.drain(now, None);
-        self.learn(now, full.hints);
-        outcome.map_err(|error| Reject::Refused(error.to_string()))
     }
 
     fn handle_swim(&mut self, now: Duration, mut packet: Packet) -> Result<(), Reject> {
@@ -696,7 +407,9 @@ impl Gossip {
         });
         let outcome = self.swim.handle_data(&packet.encode(), &mut self.effects);
         self.drain(now, None);
-        if let Some(probe) = self.far_probe.take_if(|probe| probe.is_answered_by(&packet.header)) {
+        if let Some(probe) =
+            self.extended_probe.take_if(|probe| probe.is_answered_by(&packet.header))
+        {
             self.run_swim_timers(now, probe.finish());
         }
         outcome.map_err(|error| Reject::Refused(error.to_string()))
@@ -728,7 +441,7 @@ impl Gossip {
 
     /// Replies with a SWIM announcement, which carries this node's instance and incarnation. The
     /// peer answers the announcement with its list of members.
-    fn answer(&mut self, now: Duration, to: Member) -> Result<(), Reject> {
+    fn announce_to(&mut self, now: Duration, to: Member) -> Result<(), Reject> {
         let outcome = self.swim.announce(to, &mut self.effects);
         self.drain(now, None);
         outcome.map_err(|error| Reject::Refused(error.to_string()))
@@ -787,20 +500,9 @@ impl Gossip {
         }
     }
 
-    /// With some probability, schedules an early sync with a member that has just come up. Either
-    /// side may have state that the other side missed.
-    fn schedule_join_sync(&mut self, now: Duration, who: NodeNumber) {
-        let chance = JOIN_SYNC_PEERS / self.swim.num_members().max(1) as f64;
-        if self.rng.random_bool(chance.min(1.0)) {
-            self.sync_with = Some(who);
-            let soon = now + JOIN_SYNC_DELAY.mul_f64(self.rng.random_range(0.5..1.0));
-            self.next_sync = self.next_sync.min(soon);
-        }
-    }
-
-    /// Carries out the effects that foca has queued. `gone` makes the event for members that go
-    /// down in these effects; the default is `Event::Down`.
-    fn drain(&mut self, now: Duration, gone: Option<fn(NodeNumber) -> Event>) {
+    /// Carries out the effects that foca has queued. `down_event` creates the event for members
+    /// that go down in these effects; the default is `Event::Down`.
+    fn drain(&mut self, now: Duration, down_event: Option<fn(NodeNumber) -> Event>) {
         let mut rejoined = false;
         while let Some(notification) = self.effects.to_notify() {
             match notification {
@@ -810,7 +512,7 @@ impl Gossip {
                 }
                 OwnedNotification::MemberDown(member) => {
                     self.last_received.remove(&member.number);
-                    let event = gone.unwrap_or(Event::Down);
+                    let event = down_event.unwrap_or(Event::Down);
                     self.events.push_back(event(member.number));
                 }
                 OwnedNotification::Rename(_, member) => {
@@ -823,7 +525,7 @@ impl Gossip {
             }
         }
         while let Some((to, packet)) = self.effects.to_send() {
-            self.note_ping(now, &packet);
+            self.track_ping(now, &packet);
             self.send(to.target(), &Message::swim(&packet));
         }
         while let Some((after, timer)) = self.effects.to_schedule() {
@@ -847,7 +549,7 @@ impl Gossip {
             // A new instance starts disconnected. foca reconnects when it applies updates, even an
             // empty list.
             let _ = self.swim.apply_many(std::iter::empty(), false, &mut self.effects);
-            self.drain(now, gone);
+            self.drain(now, down_event);
         }
     }
 }

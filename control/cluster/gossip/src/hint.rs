@@ -20,7 +20,7 @@ pub(crate) const FANOUT: usize = 4;
 /// 1,000 bytes.
 pub(crate) const PER_DATAGRAM: usize = 32;
 /// The most datagrams that are filled with hints in one round.
-const BATCHES: usize = 4;
+const BATCHES_MAX: usize = 4;
 
 /// The state of an endpoint or a data path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -86,20 +86,20 @@ fn hint(((owner, subject), (generation, state)): (&Key, &Value)) -> Hint {
 impl Hints {
     /// Merges a hint into the table, and returns whether it is new. A new hint is queued for
     /// `times` transmissions, starting at `now`.
-    pub(crate) fn learn(&mut self, now: Duration, new: Hint, times: u8) -> bool {
+    pub(crate) fn merge(&mut self, now: Duration, new: Hint, times: u8) -> bool {
         let key = (new.owner, new.subject);
         let value = (new.generation, new.state);
         if self.known.get(&key).is_some_and(|old| *old >= value) {
             return false;
         }
         self.known.insert(key, value);
-        let of_owner = (new.owner, Subject::FIRST)..=(new.owner, Subject::LAST);
-        if self.known.range(of_owner.clone()).count() > MAX_PER_OWNER {
-            let least = self.known.range(of_owner).min_by_key(|(key, value)| (*value, *key));
-            if let Some(least) = least.map(|(key, _)| *key) {
-                self.known.remove(&least);
-                self.pending.remove(&least);
-                if least == key {
+        let owner_range = (new.owner, Subject::FIRST)..=(new.owner, Subject::LAST);
+        if self.known.range(owner_range.clone()).count() > MAX_PER_OWNER {
+            let oldest = self.known.range(owner_range).min_by_key(|(key, value)| (*value, *key));
+            if let Some(oldest) = oldest.map(|(key, _)| *key) {
+                self.known.remove(&oldest);
+                self.pending.remove(&oldest);
+                if oldest == key {
                     return false;
                 }
             }
@@ -108,13 +108,14 @@ impl Hints {
         true
     }
 
-    /// Removes the hints that are from or about a node for which `stays` returns false.
-    pub(crate) fn retain(&mut self, stays: impl Fn(NodeNumber) -> bool) {
-        let stays = |(owner, subject): &Key| {
-            stays(*owner) && !matches!(subject, Subject::DataPath(peer) if !stays(*peer))
+    /// Removes the hints that are from or about a node for which `is_retained` returns false.
+    pub(crate) fn retain(&mut self, is_retained: impl Fn(NodeNumber) -> bool) {
+        let is_retained = |(owner, subject): &Key| {
+            is_retained(*owner)
+                && !matches!(subject, Subject::DataPath(peer) if !is_retained(*peer))
         };
-        self.known.retain(|key, _| stays(key));
-        self.pending.retain(|key, _| stays(key));
+        self.known.retain(|key, _| is_retained(key));
+        self.pending.retain(|key, _| is_retained(key));
     }
 
     /// Returns the generation of an owner's latest hint about a subject.
@@ -131,8 +132,8 @@ impl Hints {
     }
 
     /// Returns the hints to send at `now`, in one list per datagram. Hints with transmissions left
-    /// are due again after the interval `again`.
-    pub(crate) fn take_due(&mut self, now: Duration, again: Duration) -> Vec<Vec<Hint>> {
+    /// are due again after `interval`.
+    pub(crate) fn take_due(&mut self, now: Duration, interval: Duration) -> Vec<Vec<Hint>> {
         let mut due: Vec<(u8, Key)> = self
             .pending
             .iter()
@@ -141,10 +142,10 @@ impl Hints {
             .collect();
         // The newest hints go first. Hints that do not fit wait for the next round.
         due.sort_by_key(|(times, key)| (std::cmp::Reverse(*times), *key));
-        let later = due.split_off(due.len().min(BATCHES * PER_DATAGRAM));
+        let later = due.split_off(due.len().min(BATCHES_MAX * PER_DATAGRAM));
         for (_, key) in &later {
             if let Some(pending) = self.pending.get_mut(key) {
-                pending.due = now + again;
+                pending.due = now + interval;
             }
         }
         let mut sent = Vec::new();
@@ -152,7 +153,7 @@ impl Hints {
             if times <= 1 {
                 self.pending.remove(&key);
             } else {
-                self.pending.insert(key, Pending { times: times - 1, due: now + again });
+                self.pending.insert(key, Pending { times: times - 1, due: now + interval });
             }
             sent.extend(self.known.get(&key).map(|value| hint((&key, value))));
         }
@@ -186,15 +187,15 @@ mod tests {
         fn the_order_of_hints_does_not_matter(
             hints in prop::collection::vec(any_hint(), 0..2500),
         ) {
-            let (mut there, mut back) = (Hints::default(), Hints::default());
+            let (mut forward, mut backward) = (Hints::default(), Hints::default());
             for hint in &hints {
-                there.learn(Duration::ZERO, *hint, 1);
+                forward.merge(Duration::ZERO, *hint, 1);
             }
             for hint in hints.iter().rev() {
-                back.learn(Duration::ZERO, *hint, 1);
+                backward.merge(Duration::ZERO, *hint, 1);
             }
-            prop_assert!(there.iter().eq(back.iter()));
-            prop_assert!(there.iter().len() <= 2 * MAX_PER_OWNER);
+            prop_assert!(forward.iter().eq(backward.iter()));
+            prop_assert!(forward.iter().len() <= 2 * MAX_PER_OWNER);
         }
     }
 
@@ -208,8 +209,8 @@ mod tests {
                 generation: 1,
                 state: HintState::Dead,
             };
-            assert!(hints.learn(Duration::ZERO, hint, 3));
-            assert!(!hints.learn(Duration::ZERO, hint, 3));
+            assert!(hints.merge(Duration::ZERO, hint, 3));
+            assert!(!hints.merge(Duration::ZERO, hint, 3));
         }
         let mut sent = BTreeMap::<Subject, u32>::new();
         while let Some(due) = hints.next_timer() {

@@ -9,17 +9,18 @@
 //! Nothing depends on the arrival of one datagram: each member periodically syncs its whole state
 //! with another member over a stream ([`Gossip::poll_sync`]).
 //!
-//! Read [`Gossip`] first. [`seal`] has the outer format of a datagram, and [`wire`] the inner
+//! Read [`Gossip`] first. [`encryption`] has the outer format of a datagram, and [`wire`] the inner
 //! format.
 
 #![forbid(unsafe_code)]
 
+mod config;
 mod core;
-mod far;
+pub mod encryption;
+mod extended_probe;
 pub mod hint;
 mod member;
 mod nat;
-pub mod seal;
 mod suspicion;
 mod sync;
 pub mod wire;
@@ -29,10 +30,15 @@ pub mod wire;
 pub use mesh_paths::{path_mtu, probe};
 
 pub use self::{
-    core::{Config, Event, Gossip, Reject, Timings},
+    config::{Config, Timings},
+    core::{Event, Gossip, Reject},
+    encryption::{GossipKey, Keyring},
     hint::{Hint, HintState, Subject},
     member::{Expected, Health, Member, MemberView},
     nat::Topology,
-    seal::{GossipKey, Keyring},
     sync::{MAX_SYNC, SyncCall},
 };
+
+// The former name of the module.
+#[doc(hidden)]
+pub use self::encryption as seal;

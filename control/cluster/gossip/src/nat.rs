@@ -20,12 +20,12 @@ use crate::member::Member;
 /// The number of forwarders of an outbound-only member.
 const FORWARDERS: usize = 3;
 /// The interval of keep-alives. It is a fraction of the time for which a suspect may be silent, so
-/// a router that forgets its mappings gets no member declared dead.
+/// a router that forgets its mappings does not cause a member to be declared dead.
 pub(crate) const KEEPALIVE: Duration = Duration::from_millis(250);
 /// For this long after a datagram, its source is preferred to a forwarder.
-const FRESH: Duration = Duration::from_millis(500);
-/// A source is not used after this time. Linux, for one, keeps an unanswered mapping for 30 s.
-const EXPIRED: Duration = Duration::from_secs(20);
+const FRESH_FOR: Duration = Duration::from_millis(500);
+/// A source is not used after this time. Linux, for example, keeps an unanswered mapping for 30 s.
+const EXPIRES_AFTER: Duration = Duration::from_secs(20);
 
 /// What a member knows about NAT in its cluster. The default describes a cluster without NAT.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -53,7 +53,7 @@ pub(crate) struct Routes {
     /// The time of the latest datagram or timer, by which sources age.
     pub(crate) now: Duration,
     /// The sender and the source of the datagram that is being handled.
-    pub(crate) answering: Option<(NodeNumber, SocketAddr)>,
+    pub(crate) reply_to: Option<(NodeNumber, SocketAddr)>,
     /// When the next keep-alives are due, if this node is outbound-only.
     pub(crate) next_keepalive: Option<Duration>,
 }
@@ -76,7 +76,7 @@ impl Routes {
     /// Only the sender's newest datagram counts, so a delayed datagram changes no route.
     pub(crate) fn learn(&mut self, from: &Member, count: u64, address: SocketAddr) {
         let (now, order) = (self.now, (from.bump, count));
-        let is_older = |known: &Source| known.order < order || now > known.at + EXPIRED;
+        let is_older = |known: &Source| known.order < order || now > known.at + EXPIRES_AFTER;
         if self.needs_mapping(from.number) && self.sources.get(&from.number).is_none_or(is_older) {
             self.sources.insert(from.number, Source { address, order, at: now });
         }
@@ -89,14 +89,14 @@ impl Routes {
 
     /// Returns the source of an outbound-only node, if a datagram has just come from there.
     pub(crate) fn fresh_source(&self, number: NodeNumber) -> Option<SocketAddr> {
-        let answered = self.answering.filter(|(sender, _)| *sender == number);
-        answered.map(|(_, source)| source).or_else(|| self.source(number, FRESH))
+        let answered = self.reply_to.filter(|(sender, _)| *sender == number);
+        answered.map(|(_, source)| source).or_else(|| self.source(number, FRESH_FOR))
     }
 
     /// Returns the address at which an outbound-only node may be reached without a forwarder.
-    pub(crate) fn last_resort(&self, number: NodeNumber) -> Option<SocketAddr> {
+    pub(crate) fn fallback_address(&self, number: NodeNumber) -> Option<SocketAddr> {
         let neighbour = self.topology.neighbours.get(&number).copied();
-        neighbour.or_else(|| self.source(number, EXPIRED))
+        neighbour.or_else(|| self.source(number, EXPIRES_AFTER))
     }
 
     fn source(&self, number: NodeNumber, age: Duration) -> Option<SocketAddr> {
@@ -104,17 +104,17 @@ impl Routes {
         (self.now <= source.at + age).then_some(source.address)
     }
 
-    /// Picks the forwarders of node `of` by rendezvous hashing. So members that agree on who is
+    /// Picks the forwarders of node `node` by rendezvous hashing. So members that agree on who is
     /// active agree on the forwarders, and a forwarder's death does not change the others.
     pub(crate) fn forwarders(
         &self,
-        of: NodeNumber,
+        node: NodeNumber,
         active: impl Iterator<Item = Member>,
     ) -> Vec<Member> {
         let reachable = |member: &Member| !self.topology.outbound_only.contains(&member.number);
         let mut all: Vec<_> = active.filter(reachable).collect();
         if all.len() > FORWARDERS {
-            all.select_nth_unstable_by_key(FORWARDERS, |member| rank(of, member.number));
+            all.select_nth_unstable_by_key(FORWARDERS, |member| rank(node, member.number));
             all.truncate(FORWARDERS);
         }
         all
@@ -122,8 +122,8 @@ impl Routes {
 }
 
 /// Mixes two numbers with the finalizer of SplitMix64. All versions must compute the same.
-fn rank(of: NodeNumber, forwarder: NodeNumber) -> u64 {
-    let mixed = of.get().rotate_left(32) ^ forwarder.get();
+fn rank(node: NodeNumber, forwarder: NodeNumber) -> u64 {
+    let mixed = node.get().rotate_left(32) ^ forwarder.get();
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)

@@ -71,8 +71,8 @@ impl Suspicions {
         let Timer::ChangeSuspectToDown { member_id: member, incarnation, .. } = timer else {
             return;
         };
-        let same = |s: &Suspicion| s.member == member && s.incarnation == incarnation;
-        if self.open.get(&member.number).is_some_and(same) {
+        let is_duplicate = |s: &Suspicion| s.member == member && s.incarnation == incarnation;
+        if self.open.get(&member.number).is_some_and(is_duplicate) {
             return;
         }
         let window = self.window + distance;
@@ -92,9 +92,9 @@ impl Suspicions {
         );
     }
 
-    /// Drops the suspicions for which `stands` returns false.
-    pub(crate) fn retain(&mut self, stands: impl Fn(&Suspicion) -> bool) {
-        self.open.retain(|_, suspicion| stands(suspicion));
+    /// Drops the suspicions for which `is_current` returns false.
+    pub(crate) fn retain(&mut self, is_current: impl Fn(&Suspicion) -> bool) {
+        self.open.retain(|_, suspicion| is_current(suspicion));
     }
 
     pub(crate) fn is_empty(&self) -> bool {

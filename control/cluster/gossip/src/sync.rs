@@ -84,10 +84,10 @@ pub(crate) fn digest(active: &BTreeSet<Member>, hints: impl Iterator<Item = Hint
         put_hint(&hint, &mut bytes);
         context.update(&bytes);
     }
-    let whole = context.finish();
-    let mut short = Digest::default();
-    short.iter_mut().zip(whole.as_ref()).for_each(|(to, from)| *to = *from);
-    short
+    let hash = context.finish();
+    let mut truncated = Digest::default();
+    truncated.iter_mut().zip(hash.as_ref()).for_each(|(to, from)| *to = *from);
+    truncated
 }
 
 impl Request {
@@ -100,7 +100,7 @@ impl Request {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut buf = start(bytes)?;
+        let mut buf = check_header(bytes)?;
         let from = get_member(&mut buf)?;
         let digest = get_digest(&mut buf)?;
         Ok(Self { from, digest, full: get_full(buf)? })
@@ -116,13 +116,13 @@ impl Response {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut buf = start(bytes)?;
+        let mut buf = check_header(bytes)?;
         let digest = get_digest(&mut buf)?;
         Ok(Self { digest, full: get_full(buf)? })
     }
 }
 
-fn start(bytes: &[u8]) -> Result<&[u8], DecodeError> {
+fn check_header(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     if bytes.len() > MAX_SYNC {
         return Err(DecodeError::Long(bytes.len() - MAX_SYNC));
     }

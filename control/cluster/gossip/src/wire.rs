@@ -112,13 +112,13 @@ pub struct Packet {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum DecodeError {
     /// The payload is truncated.
-    #[error("the payload ends too early")]
+    #[error("the payload is truncated")]
     Short,
     /// The payload has this many excess bytes.
-    #[error("{0} bytes too many at the payload's end")]
+    #[error("the payload has {0} trailing bytes")]
     Long(usize),
     /// A tag byte has an unknown value.
-    #[error("{what} {value} is not known")]
+    #[error("unknown {what} {value}")]
     Unknown {
         /// The name of the field.
         what: &'static str,
@@ -420,7 +420,7 @@ fn get_header(buf: &mut impl Buf) -> Result<Header<Member>, DecodeError> {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct WireCodec;
 
-fn put_whole(bytes: &[u8], mut buf: impl BufMut) -> Result<(), DecodeError> {
+fn put_all(bytes: &[u8], mut buf: impl BufMut) -> Result<(), DecodeError> {
     if buf.remaining_mut() < bytes.len() {
         return Err(DecodeError::Full);
     }
@@ -438,7 +438,7 @@ impl Codec<Member> for WireCodec {
     ) -> Result<(), DecodeError> {
         let mut out = Vec::with_capacity(128);
         put_header(header, &mut out);
-        put_whole(&out, buf)
+        put_all(&out, buf)
     }
 
     fn decode_header(&mut self, mut buf: impl Buf) -> Result<Header<Member>, DecodeError> {
@@ -452,7 +452,7 @@ impl Codec<Member> for WireCodec {
     ) -> Result<(), DecodeError> {
         let mut out = Vec::with_capacity(64);
         put_update(member, &mut out);
-        put_whole(&out, buf)
+        put_all(&out, buf)
     }
 
     fn decode_member(&mut self, mut buf: impl Buf) -> Result<foca::Member<Member>, DecodeError> {

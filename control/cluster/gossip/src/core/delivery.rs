@@ -8,9 +8,9 @@ use rand::seq::IteratorRandom;
 
 use super::{Gossip, Reject};
 use crate::{
+    encryption::{self, MAX_DATAGRAM, OVERHEAD},
     member::Member,
     nat::{KEEPALIVE, Topology},
-    seal::{self, MAX_DATAGRAM, OVERHEAD},
     wire::{Envelope, Message},
 };
 
@@ -54,7 +54,7 @@ impl Gossip {
             return Ok(());
         }
         self.routes.now = now;
-        let payload = self.sealer.open(datagram)?;
+        let payload = self.cipher.open(datagram)?;
         let (envelope, payload) = Envelope::split(&payload)?;
         let message = Message::decode(payload)?;
         let sender = *message.sender();
@@ -64,7 +64,7 @@ impl Gossip {
             // The source address belongs to the forwarder.
             Some(Envelope::Forwarded) => None,
             Some(Envelope::Forward(to)) => {
-                if let Some(address) = self.routes.last_resort(to) {
+                if let Some(address) = self.routes.fallback_address(to) {
                     self.transmit(address, &Envelope::Forwarded.wrap(payload));
                 }
                 return Ok(());
@@ -72,14 +72,14 @@ impl Gossip {
         };
         // All members share the key, so a datagram for another member or for an earlier instance
         // could be replayed here from anywhere. Such a datagram is answered, but changes no route.
-        if let (Some(source), Some(count)) = (source, seal::count(datagram))
+        if let (Some(source), Some(count)) = (source, encryption::counter_of(datagram))
             && message.receiver() == Some(self.swim.identity())
         {
             self.routes.learn(&sender, count, source);
         }
-        self.routes.answering = source.map(|source| (sender.number, source));
+        self.routes.reply_to = source.map(|source| (sender.number, source));
         let handled = self.handle_message(now, message);
-        self.routes.answering = None;
+        self.routes.reply_to = None;
         handled
     }
 
@@ -93,7 +93,7 @@ impl Gossip {
         if let Some(forwarder) = forwarder {
             let address = self.routes.address(forwarder.number, forwarder.address);
             self.transmit(address, &enveloped(to, payload));
-        } else if let Some(address) = direct.or_else(|| self.routes.last_resort(to)) {
+        } else if let Some(address) = direct.or_else(|| self.routes.fallback_address(to)) {
             self.transmit(address, payload);
         }
     }
@@ -107,10 +107,10 @@ impl Gossip {
     }
 
     /// Lists the forwarders of a node, except this member.
-    fn other_forwarders(&self, of: NodeNumber) -> Vec<Member> {
+    fn other_forwarders(&self, node: NodeNumber) -> Vec<Member> {
         let own = *self.swim.identity();
         let active = self.swim.iter_members().map(|member| *member.id()).chain([own]);
-        let mut others = self.routes.forwarders(of, active);
+        let mut others = self.routes.forwarders(node, active);
         others.retain(|member| *member != own);
         others
     }
@@ -139,7 +139,7 @@ impl Gossip {
 
     pub(super) fn transmit(&mut self, to: SocketAddr, payload: &[u8]) {
         // Payloads always fit: foca's packets and mesh's own messages are limited in size.
-        if let Some(datagram) = self.sealer.seal(payload) {
+        if let Some(datagram) = self.cipher.seal(payload) {
             self.transmits.push_back((to, datagram));
         }
     }

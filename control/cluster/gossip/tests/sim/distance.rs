@@ -11,7 +11,7 @@ fn spread(seed: u64, count: u64, far: u64) -> Sim {
     let mut sim = Sim::new(seed, count);
     sim.far.extend(count - far + 1..=count);
     (1..=count).for_each(|n| sim.measure(n));
-    sim.await_within(10 * SEC, "all see all", Sim::agreed);
+    sim.await_within(10 * SEC, "membership converges", Sim::has_converged);
     sim
 }
 
@@ -33,7 +33,7 @@ fn hours_of_distance_jitter_and_loss_bring_nobody_under_suspicion() {
     for (count, far) in [(2, 2), (5, 5), (5, 1)] {
         let mut sim = spread(1, count, far);
         assert!(!is_anybody_suspected(&mut sim, 3 * 3600 * SEC), "{count} nodes at {:?}", sim.now);
-        assert!(sim.deaths().is_empty() && sim.agreed());
+        assert!(sim.deaths().is_empty() && sim.has_converged());
     }
 }
 
@@ -41,7 +41,7 @@ fn hours_of_distance_jitter_and_loss_bring_nobody_under_suspicion() {
 fn members_that_have_not_been_measured_may_be_far() {
     let mut sim = spread(1, 5, 5);
     for n in 1..=5 {
-        sim.with(n, |node, _| node.set_distances(BTreeMap::new()));
+        sim.with_node(n, |node, _| node.set_distances(BTreeMap::new()));
     }
     assert!(!is_anybody_suspected(&mut sim, 600 * SEC));
     // The timers of a LAN do not suffice here.
@@ -58,7 +58,7 @@ fn one_far_member_does_not_slow_the_detection_of_a_near_one() {
             let mut sim = spread(seed, 6, 1);
             sim.run(3 * SEC);
             sim.nodes.remove(&dead);
-            sim.await_within(6 * SEC, "the death is known", Sim::agreed)
+            sim.await_within(6 * SEC, "the death is known", Sim::has_converged)
         });
         let mut took: Vec<_> = took.collect();
         took.sort();

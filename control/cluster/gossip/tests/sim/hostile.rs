@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use mesh_gossip::{
     Config, Expected, Gossip, GossipKey, Keyring, Member, Reject, Timings,
-    seal::{OpenError, Sealer},
+    encryption::{DatagramCipher, OpenError},
     wire::{Message, Packet},
 };
 use mesh_types::{ClusterId, Epoch, NodeId, NodeNumber};
@@ -36,7 +36,7 @@ impl Net {
         let now = Duration::from_secs(1);
         let expected: BTreeMap<_, _> = (1..=3)
             .map(member)
-            .map(|of| (of.number, Expected { id: of.id, address: of.address }))
+            .map(|peer| (peer.number, Expected { id: peer.id, address: peer.address }))
             .collect();
         let start = |number: u64| {
             let (identity, keys) = (member(number), Keyring::new(key(1)));
@@ -61,7 +61,7 @@ impl Net {
                 sent.extend(std::iter::from_fn(|| gossip.poll_transmit()));
             }
             for (to, datagram) in sent {
-                let to = self.all.iter_mut().find(|of| of.identity().address == to);
+                let to = self.all.iter_mut().find(|peer| peer.identity().address == to);
                 let _ = to.map(|to| to.handle_datagram(self.now, &datagram));
             }
         }
@@ -88,31 +88,31 @@ impl Net {
     }
 }
 
-fn sealer(keys: Keyring) -> Sealer {
-    Sealer::new(CLUSTER, keys, [9; 16])
+fn cipher(keys: Keyring) -> DatagramCipher {
+    DatagramCipher::new(CLUSTER, keys, [9; 16])
 }
 
 #[test]
 fn unauthentic_datagrams_are_dropped() {
     let mut net = Net::new();
     let hello = Message::Hello(member(3)).encode();
-    let good = sealer(Keyring::new(key(1))).seal(&hello).unwrap();
+    let good = cipher(Keyring::new(key(1))).seal(&hello).unwrap();
     let mut flipped = good.clone();
     flipped[40] ^= 1;
     let other_secret = GossipKey { secret: [7; 32], ..key(1) };
-    let foreign = Sealer::new(ClusterId::from_bits(6), Keyring::new(key(1)), [9; 16]);
+    let foreign = DatagramCipher::new(ClusterId::from_bits(6), Keyring::new(key(1)), [9; 16]);
     let cases = [
         (vec![0x5a; 300], "random bytes"),
         (vec![0x5a; 64 << 10], "64 KiB"),
         (Vec::new(), "nothing"),
         (flipped, "a flipped bit"),
-        (sealer(Keyring::new(key(9))).seal(&hello).unwrap(), "a key that nobody has"),
-        (sealer(Keyring::new(other_secret)).seal(&hello).unwrap(), "another secret"),
+        (cipher(Keyring::new(key(9))).seal(&hello).unwrap(), "a key that nobody has"),
+        (cipher(Keyring::new(other_secret)).seal(&hello).unwrap(), "another secret"),
         ({ foreign }.seal(&hello).unwrap(), "another cluster"),
     ];
-    for (datagram, what) in cases {
+    for (datagram, case) in cases {
         let refused = net.deliver(&datagram);
-        assert!(matches!(refused, Err(Reject::Sealed(_))), "{what}: {refused:?}");
+        assert!(matches!(refused, Err(Reject::Sealed(_))), "{case}: {refused:?}");
     }
     assert_eq!(net.deliver(&good), Ok(()));
     assert_eq!(net.deliver(&good), Err(Reject::Sealed(OpenError::Replay)), "once more");
@@ -131,16 +131,16 @@ fn an_old_key_ends_with_the_rotation() {
         Keyring { primary: new.clone(), others: vec![old.clone()] },
         Keyring::new(new),
     ];
-    let mut former = sealer(Keyring::new(old));
+    let mut former = cipher(Keyring::new(old));
     for (step, ring) in rings.into_iter().enumerate() {
         for gossip in &mut net.all {
             gossip.set_keys(ring.clone());
             net.now += Duration::from_millis(1);
         }
-        let taken = net.deliver(&former.seal(&hello).unwrap());
+        let result = net.deliver(&former.seal(&hello).unwrap());
         match step {
-            0 | 1 => assert_eq!(taken, Ok(()), "step {step}"),
-            _ => assert_eq!(taken, Err(Reject::Sealed(OpenError::UnknownKey(1)))),
+            0 | 1 => assert_eq!(result, Ok(()), "step {step}"),
+            _ => assert_eq!(result, Err(Reject::Sealed(OpenError::UnknownKey(1)))),
         }
         net.run(Duration::from_secs(3));
         net.assert_converged();
@@ -151,7 +151,7 @@ fn an_old_key_ends_with_the_rotation() {
 #[test]
 fn a_lying_member_cannot_remove_another() {
     let mut net = Net::new();
-    let mut liar = sealer(Keyring::new(key(1)));
+    let mut liar = cipher(Keyring::new(key(1)));
     let swim = |update: foca::Member<Member>| {
         let header = foca::Header {
             src: member(2),

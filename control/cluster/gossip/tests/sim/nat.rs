@@ -14,10 +14,10 @@ const TICK: Duration = Duration::from_millis(5);
 /// How long a router keeps an unused mapping.
 const MAPPING: Duration = Duration::from_secs(5);
 /// Nodes from this number on are outbound-only. They all have the same public address.
-const HOMES: u8 = 100;
+const FIRST_OUTBOUND_ONLY: u8 = 100;
 
 fn public(n: u8) -> SocketAddr {
-    ([192, 0, 2, n.min(HOMES)], 7946).into()
+    ([192, 0, 2, n.min(FIRST_OUTBOUND_ONLY)], 7946).into()
 }
 
 fn private(n: u8) -> SocketAddr {
@@ -45,7 +45,7 @@ impl Net {
         let mut net = Self { all: all.to_vec(), lan: lan.to_vec(), ..Self::default() };
         all.iter().for_each(|n| net.start(*n, 1));
         net.run(5 * SEC);
-        assert!(net.agreed() && net.deaths.is_empty(), "{all:?}: {:?}", net.deaths);
+        assert!(net.has_converged() && net.deaths.is_empty(), "{all:?}: {:?}", net.deaths);
         net.suspected = false;
         net
     }
@@ -66,10 +66,10 @@ impl Net {
         let mut seed = [n; 32];
         seed[..8].copy_from_slice(&bump.to_be_bytes());
         let mut node = Gossip::new(config, self.now, seed);
-        let homes = self.all.iter().copied().filter(|it| *it >= HOMES);
+        let outbound_only = self.all.iter().copied().filter(|it| *it >= FIRST_OUTBOUND_ONLY);
         let near = self.lan.iter().copied().filter(|it| *it != n && self.lan.contains(&n));
         let topology = Topology {
-            outbound_only: homes.map(|it| number(it.into())).collect(),
+            outbound_only: outbound_only.map(|it| number(it.into())).collect(),
             neighbours: near.map(|it| (number(it.into()), private(it))).collect(),
         };
         node.set_topology(self.now, topology);
@@ -79,9 +79,9 @@ impl Net {
     }
 
     fn receiver(&self, from: SocketAddr, to: SocketAddr) -> Option<u8> {
-        let direct = |n: &u8| to == private(*n) || (*n < HOMES && to == public(*n));
+        let direct = |n: &u8| to == private(*n) || (*n < FIRST_OUTBOUND_ONLY && to == public(*n));
         let mapped = self.mappings.iter().find(|((_, peer), (port, _))| {
-            to == SocketAddr::new(public(HOMES).ip(), *port) && *peer == from
+            to == SocketAddr::new(public(FIRST_OUTBOUND_ONLY).ip(), *port) && *peer == from
         });
         self.all.iter().copied().find(direct).or(mapped.map(|((n, _), _)| *n))
     }
@@ -104,7 +104,7 @@ impl Net {
                 while let Some((to, datagram)) = node.poll_transmit() {
                     let from = if self.lan.iter().any(|it| private(*it) == to) {
                         private(n)
-                    } else if n < HOMES {
+                    } else if n < FIRST_OUTBOUND_ONLY {
                         public(n)
                     } else {
                         let mapping = self.mappings.entry((n, to)).or_insert_with(|| {
@@ -126,7 +126,7 @@ impl Net {
         }
     }
 
-    fn agreed(&self) -> bool {
+    fn has_converged(&self) -> bool {
         self.nodes.values().all(|node| node.members().count() + 1 == self.nodes.len())
     }
 }
@@ -139,7 +139,7 @@ fn nobody_is_suspected_across_nat() {
     for all in CLUSTERS {
         let mut net = Net::new(all, &[100, 101]);
         net.run(30 * SEC);
-        assert!(net.agreed() && !net.suspected, "{all:?}");
+        assert!(net.has_converged() && !net.suspected, "{all:?}");
     }
 }
 
@@ -151,7 +151,7 @@ fn a_router_that_forgets_its_mappings_kills_nobody() {
             net.mappings.clear();
             net.run(2 * SEC + 35 * TICK);
         }
-        assert!(net.agreed() && net.deaths.is_empty(), "{all:?}: {:?}", net.deaths);
+        assert!(net.has_converged() && net.deaths.is_empty(), "{all:?}: {:?}", net.deaths);
     }
 }
 
@@ -162,10 +162,10 @@ fn only_the_dead_are_declared_dead_and_they_come_back() {
         for dead in [1, 2, 100] {
             net.nodes.remove(&dead);
             net.run(5 * SEC);
-            assert!(net.agreed(), "{all:?} without {dead}");
+            assert!(net.has_converged(), "{all:?} without {dead}");
             net.start(dead, 1000);
             net.run(4 * SEC);
-            assert!(net.agreed(), "{all:?} with {dead} again");
+            assert!(net.has_converged(), "{all:?} with {dead} again");
             assert!(net.deaths.drain(..).all(|it| it == u64::from(dead)), "{all:?}, {dead}");
         }
     }
@@ -176,7 +176,7 @@ fn a_quick_restart_of_the_only_forwarder_kills_nobody() {
     let mut net = Net::new(CLUSTERS[1], &[]);
     net.start(1, 1000);
     net.run(5 * SEC);
-    assert!(net.agreed() && net.deaths.is_empty(), "{:?}", net.deaths);
+    assert!(net.has_converged() && net.deaths.is_empty(), "{:?}", net.deaths);
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn a_datagram_for_another_member_does_not_move_its_sender() {
     let elsewhere = SocketAddr::from(([203, 0, 113, 9], 9));
     for _ in 0..1000 {
         let copied = |(from, to, _): &(SocketAddr, SocketAddr, Vec<u8>)| {
-            from.ip() == public(HOMES).ip() && *to == public(2)
+            from.ip() == public(FIRST_OUTBOUND_ONLY).ip() && *to == public(2)
         };
         let copies = net.wire.iter().filter(|sent| copied(sent));
         let copies: Vec<_> = copies.map(|sent| (elsewhere, public(1), sent.2.clone())).collect();

@@ -98,7 +98,7 @@ impl Sim {
         for n in 1..=count {
             sim.start(n, 1);
             let all = expected(1..=count);
-            sim.with(n, |node, now| node.set_members(now, all));
+            sim.with_node(n, |node, now| node.set_members(now, all));
         }
         sim
     }
@@ -153,7 +153,7 @@ impl Sim {
         (!lost).then(|| Duration::from_millis(self.rng.random_range(120..=180)))
     }
 
-    pub(crate) fn with<T>(
+    pub(crate) fn with_node<T>(
         &mut self,
         n: u64,
         act: impl FnOnce(&mut Gossip, Duration) -> T,
@@ -186,20 +186,20 @@ impl Sim {
                 if let Some(queue) = self.stalled.get_mut(&to) {
                     queue.push(datagram);
                 } else {
-                    self.with(to, |node, now| drop(node.handle_datagram(now, &datagram)));
+                    self.with_node(to, |node, now| drop(node.handle_datagram(now, &datagram)));
                 }
             }
             // Streams to a frozen node time out.
             _ if self.stalled.contains_key(&to) => {}
             Transmission::Request(from, request) => {
                 let id = NodeId::from_bits(u128::from(from));
-                let answer = self.with(to, |node, now| node.handle_sync(now, id, &request));
+                let answer = self.with_node(to, |node, now| node.handle_sync(now, id, &request));
                 if let Some(Ok(answer)) = answer {
                     self.post(to, from, Transmission::Response(to, answer));
                 }
             }
             Transmission::Response(from, response) => {
-                self.with(to, |node, now| {
+                self.with_node(to, |node, now| {
                     let peer = node.members().map(|v| v.member).find(|m| m.number == number(from));
                     // The response is dropped if its sender is no longer a member.
                     if let Some(peer) = peer {
@@ -220,7 +220,7 @@ impl Sim {
                     if self.woken_at.get(&n) == Some(&at) && !self.stalled.contains_key(&n) {
                         self.woken_at.remove(&n);
                         self.now = self.now.max(at);
-                        self.with(n, Gossip::handle_timer);
+                        self.with_node(n, Gossip::handle_timer);
                     }
                 }
                 (_, Some(at)) if at <= end => {
@@ -258,7 +258,7 @@ impl Sim {
     }
 
     /// Returns whether every node's members are exactly the other running nodes.
-    pub(crate) fn agreed(&self) -> bool {
+    pub(crate) fn has_converged(&self) -> bool {
         let all: BTreeSet<u64> = self.nodes.keys().copied().collect();
         self.nodes.keys().all(|n| {
             let mut seen = self.sees(*n);
@@ -275,9 +275,9 @@ impl Sim {
         // After a stall both timers and datagrams are pending, and a daemon may handle either
         // first.
         let queue = self.stalled.remove(&n).unwrap();
-        self.with(n, Gossip::handle_timer);
+        self.with_node(n, Gossip::handle_timer);
         for datagram in queue {
-            self.with(n, |node, now| drop(node.handle_datagram(now, &datagram)));
+            self.with_node(n, |node, now| drop(node.handle_datagram(now, &datagram)));
         }
     }
 }
@@ -294,7 +294,7 @@ impl Sim {
         all.all(|hints| Some(hints) == first)
     }
 
-    pub(crate) fn cut_apart(&mut self, left: &[u64], right: &[u64]) {
+    pub(crate) fn partition_between(&mut self, left: &[u64], right: &[u64]) {
         for (a, b) in left.iter().flat_map(|a| right.iter().map(move |b| (*a, *b))) {
             self.cut.extend([(a, b), (b, a)]);
         }
@@ -313,6 +313,6 @@ impl Sim {
             (number(*peer), Duration::from_millis(if far { 250 } else { 0 }))
         };
         let distances = self.nodes.keys().map(distance).collect();
-        self.with(n, |node, _| node.set_distances(distances));
+        self.with_node(n, |node, _| node.set_distances(distances));
     }
 }

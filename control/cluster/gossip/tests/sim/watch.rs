@@ -28,7 +28,7 @@ struct Watch {
     sent: u64,
 }
 
-fn end(n: u64) -> IpAddr {
+fn vtep_of(n: u64) -> IpAddr {
     Ipv4Addr::from_bits(u32::try_from(n).unwrap()).into()
 }
 
@@ -36,15 +36,15 @@ impl Watch {
     /// Starts a cluster whose nodes know each other.
     fn new(seed: u64, count: u64, limits: Limits) -> Self {
         let mut sim = Sim::new(seed, count);
-        sim.await_within(60 * SEC, "all see all", Sim::agreed);
-        let nodes = (1..=count).map(|n| (number(n), end(n))).collect();
+        sim.await_within(60 * SEC, "membership converges", Sim::has_converged);
+        let nodes = (1..=count).map(|n| (number(n), vtep_of(n))).collect();
         let mut probes = BTreeMap::new();
         for n in 1..=count {
-            let mut of = Probes::new(number(n), limits);
+            let mut own_probes = Probes::new(number(n), limits);
             // Each node starts its probe rounds at a random time.
-            of.tick(sim.now + ROUND.mul_f64(sim.rng.random_range(0.0..1.0)), &mut || 0);
-            of.set_nodes(&nodes);
-            probes.insert(n, of);
+            own_probes.tick(sim.now + ROUND.mul_f64(sim.rng.random_range(0.0..1.0)), &mut || 0);
+            own_probes.set_nodes(&nodes);
+            probes.insert(n, own_probes);
         }
         let mut watch =
             Self { sim, probes, cut: BTreeSet::new(), answers: BTreeSet::new(), nonce: 0, sent: 0 };
@@ -58,14 +58,14 @@ impl Watch {
         while let Some((_, n, peer, nonce)) = self.answers.first().copied().filter(|it| it.0 <= now)
         {
             self.answers.pop_first();
-            self.probes.get_mut(&n).unwrap().answered(now, number(peer), end(peer), nonce);
+            self.probes.get_mut(&n).unwrap().answered(now, number(peer), vtep_of(peer), nonce);
         }
         for (n, probes) in &mut self.probes {
             if !self.sim.nodes.contains_key(n) {
                 continue;
             }
-            let heard = self.sim.with(*n, |node, _| node.accusations()).unwrap();
-            probes.set_accused(&heard);
+            let accusations = self.sim.with_node(*n, |node, _| node.accusations()).unwrap();
+            probes.set_accused(&accusations);
             if probes.wake() <= now {
                 let nonce = &mut self.nonce;
                 let sent = probes.tick(now, &mut || {
@@ -79,8 +79,8 @@ impl Watch {
                     if lost || self.cut.contains(n) || self.cut.contains(&peer.get()) {
                         continue;
                     }
-                    let there = self.sim.cross(*n, peer.get(), true);
-                    match there.zip(self.sim.cross(peer.get(), *n, true)).map(|(a, b)| a + b) {
+                    let outbound = self.sim.cross(*n, peer.get(), true);
+                    match outbound.zip(self.sim.cross(peer.get(), *n, true)).map(|(a, b)| a + b) {
                         Some(Duration::ZERO) => probes.answered(now, peer, vtep, nonce),
                         Some(took) => self.answers.extend([(now + took, *n, peer.get(), nonce)]),
                         None => {}
@@ -88,7 +88,7 @@ impl Watch {
                 }
             }
             let silent = probes.silent();
-            self.sim.with(*n, |node, now| node.set_silent(now, silent));
+            self.sim.with_node(*n, |node, now| node.set_silent(now, silent));
         }
     }
 
@@ -120,7 +120,7 @@ impl Watch {
 }
 
 #[test]
-fn a_dead_node_is_out_everywhere_in_about_a_second_though_few_watch_it() {
+fn a_dead_node_is_withdrawn_everywhere_in_about_a_second_with_few_watchers() {
     const NODES: usize = 160;
     for seed in 1..=2 {
         let mut watch = Watch::new(seed, NODES as u64, Limits::DEFAULT);
@@ -132,15 +132,17 @@ fn a_dead_node_is_out_everywhere_in_about_a_second_though_few_watch_it() {
         watch.sim.nodes.remove(&7);
         watch.cut.insert(7);
         let start = watch.sim.now;
-        let most = watch.until_withdrawn_by(7, |out| out * 100 >= (NODES - 1) * 99);
+        let took_most = watch.until_withdrawn_by(7, |out| out * 100 >= (NODES - 1) * 99);
         watch.until_withdrawn_by(7, |out| out == NODES - 1);
         let all = watch.sim.now - start;
         // The node's data path recovers while its daemon is still down.
         watch.run(2 * SEC);
         watch.cut.clear();
         let back = watch.until_withdrawn_by(7, |out| out == 0);
-        println!("seed {seed}: out at 99 % after {most:?}, at all after {all:?}, back {back:?}");
-        assert!(most <= Duration::from_millis(800), "99 % after {most:?}");
+        println!(
+            "seed {seed}: out at 99 % after {took_most:?}, at all after {all:?}, back {back:?}"
+        );
+        assert!(took_most <= Duration::from_millis(800), "99 % after {took_most:?}");
         assert!(all <= SEC, "all after {all:?}");
         assert!(back <= SEC, "back after {back:?}");
         // All nodes keep probing the recovered node for a while.
@@ -155,13 +157,13 @@ fn a_dead_node_is_out_everywhere_in_about_a_second_though_few_watch_it() {
 }
 
 #[test]
-fn a_far_node_that_crashes_is_out_everywhere_in_three_seconds_though_few_watch_it() {
+fn a_distant_dead_node_is_withdrawn_everywhere_in_three_seconds_with_few_watchers() {
     const NODES: u64 = 40;
     for seed in 1..=3 {
         let mut watch = Watch::new(seed, NODES, Limits { peers: 20, ..Limits::DEFAULT });
         // The nodes start over, far apart.
         watch.sim.far.extend(1..=NODES);
-        let nodes = (1..=NODES).map(|n| (number(n), end(n))).collect();
+        let nodes = (1..=NODES).map(|n| (number(n), vtep_of(n))).collect();
         for probes in watch.probes.values_mut() {
             probes.set_nodes(&BTreeMap::new());
             probes.set_nodes(&nodes);
@@ -188,14 +190,14 @@ fn forged_reports_withdraw_no_node() {
         let subject = Subject::DataPath(number(peer));
         let lie =
             Hint { subject, owner: number(owner), generation: 1 << 40, state: HintState::Dead };
-        watch.sim.with(3, |node, now| node.hint(now, lie));
+        watch.sim.with_node(3, |node, now| node.hint(now, lie));
     }
     for _ in 0..500 {
         watch.step();
         assert!((1..=20).all(|n| watch.withdrawn_by(n) == 0));
     }
     // The nodes whose names were forged have retracted the reports.
-    let accused = watch.sim.with(1, |node, _| node.accusations()).unwrap();
+    let accused = watch.sim.with_node(1, |node, _| node.accusations()).unwrap();
     assert!(accused.values().all(|by| by.iter().all(|n| n.get() == 3)), "{accused:?}");
 }
 
@@ -205,17 +207,17 @@ fn reports_of_an_earlier_instance_are_retracted() {
     let mut watch = Watch::new(5, 8, limits);
     watch.cut.insert(2);
     watch.until_withdrawn_by(2, |out| out == 7);
-    let said = watch.sim.with(1, |node, _| node.accusations()).unwrap();
-    let accuser = said[&number(2)].first().unwrap().get();
+    let accusations = watch.sim.with_node(1, |node, _| node.accusations()).unwrap();
+    let accuser = accusations[&number(2)].first().unwrap().get();
     // The reporting node restarts. Meanwhile the reported data path recovers.
     watch.sim.nodes.remove(&accuser);
     watch.cut.clear();
     watch.run(SEC);
     watch.sim.start(accuser, 2);
-    watch.sim.with(accuser, |node, now| node.set_members(now, expected(1..=8)));
+    watch.sim.with_node(accuser, |node, now| node.set_members(now, expected(1..=8)));
     watch.run(5 * SEC);
     for n in 1..=8 {
-        let accused = watch.sim.with(n, |node, _| node.accusations()).unwrap();
-        assert!(accused.is_empty(), "{n} still hears {accused:?}");
+        let accused = watch.sim.with_node(n, |node, _| node.accusations()).unwrap();
+        assert!(accused.is_empty(), "{n} still has {accused:?}");
     }
 }

@@ -83,7 +83,7 @@ pub enum OpenError {
     #[error("{0} bytes are not a valid gossip datagram")]
     Length(usize),
     /// The datagram has another version of the format.
-    #[error("gossip format version {0} is not known here (this node speaks {VERSION})")]
+    #[error("gossip format version {0} is not supported (this node uses {VERSION})")]
     Version(u8),
     /// The datagram names a key that this node does not hold.
     #[error("encrypted with the gossip key of epoch {0}, which this node does not hold")]
@@ -92,16 +92,16 @@ pub enum OpenError {
     #[error("not encrypted by a member of this cluster")]
     Forged,
     /// The datagram was received before, or is older than the replay window.
-    #[error("a replay")]
+    #[error("replayed datagram")]
     Replay,
 }
 
 /// Encrypts and decrypts datagrams, and rejects replays.
-pub struct Sealer {
+pub struct DatagramCipher {
     cluster: ClusterId,
     keys: Keyring,
     salt: [u8; SALT_LEN],
-    own: LessSafeKey,
+    send_key: LessSafeKey,
     counter: u64,
     senders: BTreeMap<(u32, [u8; SALT_LEN]), Sender>,
     /// Counts the decrypted datagrams. Serves as the clock for evicting the least recently used
@@ -114,12 +114,12 @@ struct Sender {
     newest: u64,
     /// Bit n is set if the counter `newest - n` was received.
     seen: u128,
-    used: u64,
+    last_used: u64,
 }
 
-impl fmt::Debug for Sealer {
+impl fmt::Debug for DatagramCipher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sealer")
+        f.debug_struct("DatagramCipher")
             .field("keys", &self.keys)
             .field("counter", &self.counter)
             .field("senders", &self.senders.len())
@@ -140,7 +140,7 @@ fn derive(secret: &[u8; 32], salt: &[u8; SALT_LEN]) -> LessSafeKey {
 }
 
 /// Reads the sender's count from a datagram. It is authentic only if the datagram decrypts.
-pub(crate) fn count(datagram: &[u8]) -> Option<u64> {
+pub(crate) fn counter_of(datagram: &[u8]) -> Option<u64> {
     datagram.get(..HEADER_LEN)?.last_chunk().copied().map(u64::from_be_bytes)
 }
 
@@ -150,13 +150,13 @@ fn nonce(counter: u64) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-impl Sealer {
-    /// Creates a sealer. `salt` must come fresh from a cryptographic random source at each start:
+impl DatagramCipher {
+    /// Creates a cipher. `salt` must come fresh from a cryptographic random source at each start:
     /// using a salt twice with the same key repeats nonces.
     #[must_use]
     pub fn new(cluster: ClusterId, keys: Keyring, salt: [u8; SALT_LEN]) -> Self {
-        let own = derive(&keys.primary.secret, &salt);
-        Self { cluster, keys, salt, own, counter: 0, senders: BTreeMap::new(), opened: 0 }
+        let send_key = derive(&keys.primary.secret, &salt);
+        Self { cluster, keys, salt, send_key, counter: 0, senders: BTreeMap::new(), opened: 0 }
     }
 
     /// Replaces the keys. Datagrams in flight are still accepted, once each, if their key remains.
@@ -167,7 +167,7 @@ impl Sealer {
             self.keys.find(*epoch).is_some_and(|key| old.find(*epoch) == Some(key))
         });
         // The counter continues, so (salt, counter) stays unique even if an earlier key is reused.
-        self.own = derive(&self.keys.primary.secret, &self.salt);
+        self.send_key = derive(&self.keys.primary.secret, &self.salt);
     }
 
     fn aad(&self, header: &[u8]) -> Vec<u8> {
@@ -190,7 +190,9 @@ impl Sealer {
         out.extend_from_slice(&self.counter.to_be_bytes());
         let aad = self.aad(&out);
         let mut body = payload.to_vec();
-        self.own.seal_in_place_append_tag(nonce(self.counter), Aad::from(aad), &mut body).ok()?;
+        self.send_key
+            .seal_in_place_append_tag(nonce(self.counter), Aad::from(aad), &mut body)
+            .ok()?;
         out.extend_from_slice(&body);
         Some(out)
     }
@@ -234,16 +236,16 @@ impl Sealer {
             .map_err(|_| OpenError::Forged)?
             .len();
         body.truncate(length);
-        self.remember(epoch, *salt, counter);
+        self.record_received(epoch, *salt, counter);
         Ok(body)
     }
 
     /// Records an authentic datagram in its sender's replay window.
-    fn remember(&mut self, epoch: u32, salt: [u8; SALT_LEN], counter: u64) {
+    fn record_received(&mut self, epoch: u32, salt: [u8; SALT_LEN], counter: u64) {
         self.opened += 1;
         let full = self.senders.len() >= MAX_SENDERS;
         if full && !self.senders.contains_key(&(epoch, salt)) {
-            let oldest = self.senders.iter().min_by_key(|(_, s)| s.used).map(|(key, _)| *key);
+            let oldest = self.senders.iter().min_by_key(|(_, s)| s.last_used).map(|(key, _)| *key);
             oldest.map(|key| self.senders.remove(&key));
         }
         let Some(key) = self.keys.find(epoch) else { return };
@@ -251,9 +253,9 @@ impl Sealer {
             key: derive(&key.secret, &salt),
             newest: counter,
             seen: 0,
-            used: 0,
+            last_used: 0,
         });
-        sender.used = self.opened;
+        sender.last_used = self.opened;
         sender.mark(counter);
     }
 }
@@ -280,6 +282,10 @@ impl Sender {
     }
 }
 
+#[doc(hidden)]
+#[deprecated(note = "use `DatagramCipher`")]
+pub type Sealer = DatagramCipher;
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -290,21 +296,25 @@ mod tests {
         GossipKey { epoch: Epoch::new(epoch).unwrap(), secret: [byte; 32] }
     }
 
-    fn sealer(cluster: u128, key_byte: u8, salt: u8) -> Sealer {
-        Sealer::new(ClusterId::from_bits(cluster), Keyring::new(key(key_byte, 1)), [salt; SALT_LEN])
+    fn cipher(cluster: u128, key_byte: u8, salt: u8) -> DatagramCipher {
+        DatagramCipher::new(
+            ClusterId::from_bits(cluster),
+            Keyring::new(key(key_byte, 1)),
+            [salt; SALT_LEN],
+        )
     }
 
     #[test]
     fn other_keys_and_other_clusters_are_refused() {
-        let datagram = sealer(1, 7, 1).seal(b"hello").unwrap();
-        assert_eq!(sealer(1, 7, 2).open(&datagram), Ok(b"hello".to_vec()));
-        assert_eq!(sealer(1, 8, 2).open(&datagram), Err(OpenError::Forged));
-        assert_eq!(sealer(2, 7, 2).open(&datagram), Err(OpenError::Forged));
+        let datagram = cipher(1, 7, 1).seal(b"hello").unwrap();
+        assert_eq!(cipher(1, 7, 2).open(&datagram), Ok(b"hello".to_vec()));
+        assert_eq!(cipher(1, 8, 2).open(&datagram), Err(OpenError::Forged));
+        assert_eq!(cipher(2, 7, 2).open(&datagram), Err(OpenError::Forged));
     }
 
     #[test]
-    fn a_datagram_opens_once_and_late_ones_still_do() {
-        let (mut from, mut to) = (sealer(1, 7, 1), sealer(1, 7, 2));
+    fn replays_are_rejected_but_reordered_datagrams_are_accepted() {
+        let (mut from, mut to) = (cipher(1, 7, 1), cipher(1, 7, 2));
         let sent: Vec<_> = (0u8..200).map(|n| from.seal(&[n]).unwrap()).collect();
         assert_eq!(to.open(&sent[150]), Ok(vec![150]));
         assert_eq!(to.open(&sent[150]), Err(OpenError::Replay));
@@ -318,17 +328,17 @@ mod tests {
 
     #[test]
     fn no_two_datagrams_share_key_and_nonce() {
-        let mut one = sealer(1, 7, 1);
+        let mut one = cipher(1, 7, 1);
         let first = one.seal(b"same").unwrap();
         let second = one.seal(b"same").unwrap();
-        let restarted = sealer(1, 7, 2).seal(b"same").unwrap();
+        let restarted = cipher(1, 7, 2).seal(b"same").unwrap();
         assert_ne!(first, second);
         assert_ne!(first[HEADER_LEN..], restarted[HEADER_LEN..]);
     }
 
     #[test]
     fn keys_rotate_without_a_gap() {
-        let (mut a, mut b) = (sealer(1, 7, 1), sealer(1, 7, 2));
+        let (mut a, mut b) = (cipher(1, 7, 1), cipher(1, 7, 2));
         let ring = |primary: GossipKey, other: GossipKey| Keyring { primary, others: vec![other] };
         b.set_keys(ring(key(7, 1), key(9, 2)));
         assert!(b.open(&a.seal(b"old").unwrap()).is_ok());
@@ -342,9 +352,9 @@ mod tests {
 
     #[test]
     fn remembered_senders_are_bounded() {
-        let mut to = sealer(1, 7, 0);
+        let mut to = cipher(1, 7, 0);
         for n in 0..(MAX_SENDERS as u128 + 10) {
-            let mut from = Sealer::new(
+            let mut from = DatagramCipher::new(
                 ClusterId::from_bits(1),
                 Keyring::new(key(7, 1)),
                 (n + 1).to_be_bytes(),
@@ -359,9 +369,9 @@ mod tests {
         fn payloads_round_trip(
             payload in prop::collection::vec(any::<u8>(), 0..MAX_DATAGRAM - OVERHEAD)
         ) {
-            let datagram = sealer(1, 7, 1).seal(&payload).unwrap();
+            let datagram = cipher(1, 7, 1).seal(&payload).unwrap();
             prop_assert!(datagram.len() <= MAX_DATAGRAM);
-            prop_assert_eq!(sealer(1, 7, 2).open(&datagram).unwrap(), payload);
+            prop_assert_eq!(cipher(1, 7, 2).open(&datagram).unwrap(), payload);
         }
 
         #[test]
@@ -370,23 +380,23 @@ mod tests {
             at: prop::sample::Index,
             bit in 0u8..8,
         ) {
-            let mut datagram = sealer(1, 7, 1).seal(&payload).unwrap();
+            let mut datagram = cipher(1, 7, 1).seal(&payload).unwrap();
             let at = at.index(datagram.len());
             datagram[at] ^= 1 << bit;
-            prop_assert!(sealer(1, 7, 2).open(&datagram).is_err());
+            prop_assert!(cipher(1, 7, 2).open(&datagram).is_err());
         }
 
         #[test]
         fn a_truncated_datagram_is_refused(
             payload in prop::collection::vec(any::<u8>(), 0..200), at: prop::sample::Index,
         ) {
-            let datagram = sealer(1, 7, 1).seal(&payload).unwrap();
-            prop_assert!(sealer(1, 7, 2).open(&datagram[..at.index(datagram.len())]).is_err());
+            let datagram = cipher(1, 7, 1).seal(&payload).unwrap();
+            prop_assert!(cipher(1, 7, 2).open(&datagram[..at.index(datagram.len())]).is_err());
         }
 
         #[test]
         fn garbage_is_refused(garbage in prop::collection::vec(any::<u8>(), 0..2000)) {
-            prop_assert!(sealer(1, 7, 2).open(&garbage).is_err());
+            prop_assert!(cipher(1, 7, 2).open(&garbage).is_err());
         }
     }
 }

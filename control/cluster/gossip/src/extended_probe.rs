@@ -1,24 +1,24 @@
-//! Gives the probe of a far member the time that it needs.
+//! Extends the probe of a distant member beyond foca's probe period.
 //!
 //! foca has one probe period for all members, and suspects a member that has not answered when the
 //! period ends. A period that suits the farthest member would slow the detection of all others. So
-//! the period stays short, and this module holds foca's timers back while a far member's answer is
-//! outstanding. It also repeats the ping, because far paths lose more datagrams, and an indirect
-//! probe crosses four of them.
+//! the period stays short, and this module holds foca's timers back while a distant member's answer
+//! is outstanding. It also repeats the ping, because long paths lose more datagrams, and an
+//! indirect probe crosses four of them.
 
 use std::time::Duration;
 
 use foca::{Header, Message as Swim, ProbeNumber, Timer};
 
-use crate::{core::Timings, member::Member};
+use crate::{config::Timings, member::Member};
 
 /// A probe lasts longer by this multiple of the member's distance. That leaves time for an indirect
 /// probe, which takes two round trips and starts after one.
-const DISTANCES: u32 = 3;
+const DISTANCE_FACTOR: u32 = 3;
 
-/// The unanswered probe of a far member.
+/// The unanswered probe of a distant member.
 #[derive(Debug)]
-pub(crate) struct FarProbe {
+pub(crate) struct ExtendedProbe {
     pub(crate) target: Member,
     number: ProbeNumber,
     /// The message that is repeated.
@@ -32,7 +32,7 @@ pub(crate) struct FarProbe {
     end: Option<Timer<Member>>,
 }
 
-impl FarProbe {
+impl ExtendedProbe {
     pub(crate) fn new(
         now: Duration,
         (target, number): (Member, ProbeNumber),
@@ -46,7 +46,7 @@ impl FarProbe {
             ping,
             repeat_at: now + timings.rtt + distance,
             repeat_every: timings.rtt,
-            deadline: now + timings.probe_period + distance * DISTANCES,
+            deadline: now + timings.probe_period + distance * DISTANCE_FACTOR,
             indirect: None,
             end: None,
         }

@@ -1,0 +1,116 @@
+//! Spreads [hints](crate::hint) to other members, and merges the hints that they send.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use mesh_types::NodeNumber;
+use rand::seq::IteratorRandom;
+
+use super::{Event, Gossip};
+use crate::{
+    hint::{self, Hint, HintState, Subject},
+    wire::Message,
+};
+
+impl Gossip {
+    /// Lists all known hints, including this node's own.
+    pub fn hints(&self) -> impl ExactSizeIterator<Item = Hint> {
+        self.hints.iter()
+    }
+
+    /// Spreads a hint about an endpoint to all members. Does nothing if the hint is not new.
+    pub fn hint(&mut self, now: Duration, hint: Hint) {
+        let transmissions = self.hint_transmissions();
+        self.hints.merge(now, hint, transmissions);
+    }
+
+    /// Sets which of the data paths that this node watches are silent. Changes are spread to all
+    /// members.
+    pub fn set_silent(&mut self, now: Duration, silent: BTreeSet<NodeNumber>) {
+        let before = std::mem::replace(&mut self.silent, silent);
+        let changed: Vec<_> = before.symmetric_difference(&self.silent).copied().collect();
+        for peer in changed {
+            self.report_data_path(now, peer);
+        }
+    }
+
+    /// Maps each node whose data path is reported silent to the members that report it. Only
+    /// reports of active members count, because other nodes cannot retract theirs.
+    #[must_use]
+    pub fn accusations(&self) -> BTreeMap<NodeNumber, BTreeSet<NodeNumber>> {
+        let own = self.swim.identity().number;
+        let mut accusations = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut active = None;
+        for hint in self.hints.iter().filter(|hint| hint.state == HintState::Dead) {
+            let Subject::DataPath(peer) = hint.subject else { continue };
+            let active: &BTreeSet<_> = active.get_or_insert_with(|| {
+                self.swim.iter_members().map(|member| member.id().number).chain([own]).collect()
+            });
+            if active.contains(&hint.owner) && hint.owner != peer {
+                accusations.entry(peer).or_default().insert(hint.owner);
+            }
+        }
+        accusations
+    }
+
+    pub(super) fn merge_hints(&mut self, now: Duration, hints: Vec<Hint>) {
+        let transmissions = self.hint_transmissions();
+        let own = self.swim.identity().number;
+        for hint in hints {
+            let known = |node| self.expected.as_ref().is_none_or(|e| e.contains_key(&node));
+            let known = known(hint.owner)
+                && match hint.subject {
+                    Subject::Endpoint(_) => true,
+                    Subject::DataPath(peer) => known(peer),
+                };
+            if !known || !self.hints.merge(now, hint, transmissions) {
+                continue;
+            }
+            match hint.subject {
+                // This hint in our name is from an earlier instance of this node, or is forged.
+                Subject::DataPath(peer) if hint.owner == own => {
+                    if self.silent.contains(&peer) != (hint.state == HintState::Dead) {
+                        self.report_data_path(now, peer);
+                    }
+                }
+                _ => self.events.push_back(Event::Hint(hint)),
+            }
+        }
+    }
+
+    /// Spreads this node's current view of a peer's data path to all members.
+    fn report_data_path(&mut self, now: Duration, peer: NodeNumber) {
+        let own = *self.swim.identity();
+        let subject = Subject::DataPath(peer);
+        // The generation must exceed those of earlier instances, even if their hints have not
+        // arrived yet.
+        let known = self.hints.generation(own.number, subject);
+        let generation = known.map_or(0, |known| known.saturating_add(1)).max(own.bump);
+        let state = match self.silent.contains(&peer) {
+            true => HintState::Dead,
+            false => HintState::Ready,
+        };
+        self.hint(now, Hint { subject, owner: own.number, generation, state });
+    }
+
+    /// Returns how many times this node sends a hint. As in SWIM, the count grows with the
+    /// logarithm of the cluster's size, so that packet loss matters little.
+    fn hint_transmissions(&self) -> u8 {
+        let size = self.swim.num_members().max(1).ilog10();
+        u8::try_from(4 + size).unwrap_or(u8::MAX)
+    }
+
+    /// Sends each batch of due hints to a few random members.
+    pub(super) fn send_due_hints(&mut self, now: Duration) {
+        for hints in self.hints.take_due(now, self.timings.gossip) {
+            let from = *self.swim.identity();
+            let message = Message::Hints { from, hints }.encode();
+            let to = self.swim.iter_members().map(|member| member.id().target());
+            for to in to.sample(&mut self.rng, hint::FANOUT) {
+                self.send(to, &message);
+            }
+        }
+    }
+}
