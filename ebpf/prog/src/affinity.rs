@@ -24,7 +24,7 @@ fn timeout_of(service: &Service) -> u64 {
 
 /// The client's backend, or 0 if it has none that takes new flows.
 #[inline(always)]
-pub fn recall(service: &Service, flow: &FlowKey) -> u64 {
+pub fn lookup(service: &Service, flow: &FlowKey) -> u64 {
     let Some(entry) = AFFINITY.get_ptr_mut(key_of(service, flow)) else { return 0 };
     // SAFETY: RCU keeps the entry's memory alive for the program's run, and it holds only integers.
     let Affinity { endpoint, last_ns, timeout_ns } = unsafe { entry.read() };

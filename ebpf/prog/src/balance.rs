@@ -20,7 +20,7 @@ pub fn pick<A: Address>(index: u32, hash: u32, key: &FlowKey) -> Option<u64> {
         return None;
     }
     if service.affinity_secs != 0 {
-        let id = affinity::recall(service, key);
+        let id = affinity::lookup(service, key);
         if id != 0 {
             return Some(id);
         }

@@ -34,7 +34,7 @@ const ALLOWED: i32 = 1;
 pub fn v4(ctx: &SockAddrContext) -> i32 {
     // SAFETY: the context is valid for the program's run. The reads here and below are volatile,
     // because the verifier requires whole fields and LLVM would load only the bytes in use.
-    judge(ctx, unsafe { (&raw const (*ctx.sock_addr).user_ip4).read_volatile() })
+    check_bind(ctx, unsafe { (&raw const (*ctx.sock_addr).user_ip4).read_volatile() })
 }
 
 #[inline(always)]
@@ -47,15 +47,15 @@ pub fn v6(ctx: &SockAddrContext) -> i32 {
         return ALLOWED;
     }
     if any || (a | b == 0 && c == addr::MAPPED) {
-        return judge(ctx, d);
+        return check_bind(ctx, d);
     }
     let pair = |low, high| u64::from(high) << 32 | u64::from(low);
-    judge(ctx, V6 { prefix_be: pair(a, b), interface_be: pair(c, d) })
+    check_bind(ctx, V6 { prefix_be: pair(a, b), interface_be: pair(c, d) })
 }
 
 /// Decides whether the socket may bind `address`. The unspecified address is the wildcard.
 #[inline(always)]
-fn judge<A: Address>(ctx: &SockAddrContext, address: A) -> i32 {
+fn check_bind<A: Address>(ctx: &SockAddrContext, address: A) -> i32 {
     let (protocol, port_be) = port_of(ctx);
     let Some(found) = published::reserved::<A>(protocol, port_be) else { return ALLOWED };
     // SAFETY: the helper takes the context.

@@ -64,7 +64,7 @@ pub struct Way {
     /// The inner source MAC.
     pub src: Mac,
     /// The destination node's number if the packet is to be encrypted, and otherwise 0.
-    pub sealed: u64,
+    pub encrypted: u64,
     pub vni: u32,
     /// Over IPv4, the other node's VTEP. Over IPv6 it is looked up when it is needed.
     pub vtep: u32,
@@ -97,7 +97,7 @@ impl Way {
         ip: &Ip<A>,
         mtu: u32,
     ) -> Verdict {
-        self.sealed = if endpoint.flags & EP_ENCRYPTED != 0 { endpoint.node } else { 0 };
+        self.encrypted = if endpoint.flags & EP_ENCRYPTED != 0 { endpoint.node } else { 0 };
         (self.vtep, self.next_hop) = (v4(endpoint.vtep), u32::narrow(endpoint.next_hop));
         self.describe(vni, dst, src, ip, mtu)
     }
@@ -112,8 +112,8 @@ impl Way {
         endpoint: &Endpoint,
         ip: &Ip<A>,
     ) -> Verdict {
-        let sealed = endpoint.flags & EP_ENCRYPTED != 0;
-        let vni = if sealed { config.sealed_ingress_vni } else { config.ingress_vni };
+        let encrypted = endpoint.flags & EP_ENCRYPTED != 0;
+        let vni = if encrypted { config.sealed_ingress_vni } else { config.ingress_vni };
         let (dst, src) = (Mac::new(mac::MESH_FORWARD, id), Mac::new(mac::MESH_RETURN, ingress));
         self.lead(vni, dst, src, endpoint, ip, mesh_mtu(config, endpoint))
     }
@@ -129,9 +129,10 @@ impl Way {
         ip: &Ip<A>,
         mtu: u32,
     ) -> Verdict {
-        let sealed = config.sealed_ingress_vni;
+        let encrypted = config.sealed_ingress_vni;
         let vni;
-        (vni, self.sealed) = if sealed != 0 { (sealed, number) } else { (config.ingress_vni, 0) };
+        (vni, self.encrypted) =
+            if encrypted != 0 { (encrypted, number) } else { (config.ingress_vni, 0) };
         (self.vtep, self.next_hop) = (v4(node.vtep), u32::narrow(node.next_hop));
         self.describe(
             vni,
@@ -210,7 +211,7 @@ pub fn fits(ctx: &TcContext, headers: u16, mtu: u32) -> bool {
 /// Sends the packet through the tunnel to another node.
 #[inline(always)]
 pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
-    if way.sealed != 0 && config.sealed_ifindex == 0 {
+    if way.encrypted != 0 && config.sealed_ifindex == 0 {
         return Err(Counter::DropNoSeal);
     }
     let oversized = !fits(ctx, way.headers, way.mtu);
@@ -220,7 +221,7 @@ pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
         }
         count(Counter::TunnelFragmented);
     }
-    if way.sealed != 0 {
+    if way.encrypted != 0 {
         return seal(ctx, config, way, oversized);
     }
     if guard::is_over_v6(config) {
@@ -343,7 +344,7 @@ pub fn write_v6(
 /// Sends the packet to another node through the encrypted link.
 #[inline(always)]
 fn seal(ctx: &TcContext, config: &Config, way: &Way, oversized: bool) -> Verdict {
-    if way.sealed == config.node {
+    if way.encrypted == config.node {
         // The endpoint is local, but its link does not exist yet or has been removed.
         return Err(Counter::DropNoEndpoint);
     }
@@ -352,7 +353,7 @@ fn seal(ctx: &TcContext, config: &Config, way: &Way, oversized: bool) -> Verdict
     // SAFETY: the context is this program's own.
     unsafe { bpf::bpf_set_hash(ctx.skb.skb, way.hash) };
     if config.flags & CONFIG_ENCRYPTED_DEVICE != 0 {
-        to_node(ctx, config, way.vni, way.sealed, oversized)?;
+        to_node(ctx, config, way.vni, way.encrypted, oversized)?;
     } else if oversized {
         // SAFETY: as above.
         unsafe { (*ctx.skb.skb).tc_index = OVERSIZED };

@@ -14,7 +14,7 @@ use crate::{
     interface::{self, peer},
     ip::{Family, Ip},
     maps::{ENDPOINTS, config, count, get},
-    packet::{BARE, L3, Verdict, add_ethernet, to_peer},
+    packet::{L3, L3_DEVICE, Verdict, add_ethernet, to_peer},
     published,
     quote::{self, Change},
     scope,
@@ -39,7 +39,7 @@ pub fn from_client<A: Family, const AT: usize>(
     let key = scope::apply(config, ip.reversed_key(FLOW_MESH, 0), config.node);
     let id = flows::find(key, flows::now())?.value().endpoint;
     let endpoint = get!(ENDPOINTS, &id)?;
-    if AT == BARE
+    if AT == L3_DEVICE
         && let Err(reason) = add_ethernet::<A>(ctx)
     {
         return Some(Err(reason));

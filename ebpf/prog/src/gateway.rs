@@ -151,8 +151,8 @@ fn reply_out<A: Family>(
     }
     if reply.node != config.node {
         let path = get!(NODES, &reply.node).map_or(0, |node| node.mtu);
-        let (mtu, sealed) = (guard::path_mtu(port.mtu, path), config.sealed_ingress_vni != 0);
-        if let Some(verdict) = oversize(ctx, config, ip, mtu, sealed) {
+        let (mtu, encrypted) = (guard::path_mtu(port.mtu, path), config.sealed_ingress_vni != 0);
+        if let Some(verdict) = oversize(ctx, config, ip, mtu, encrypted) {
             return verdict;
         }
     }

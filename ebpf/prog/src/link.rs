@@ -1,7 +1,7 @@
 //! The programs of the host's links: `from_uplink` and `to_uplink` where packets have an Ethernet
 //! header, `from_bare` and `to_bare` where they have none (WireGuard, PPP, TUN).
 //!
-//! Both pairs are the same code. `AT` is the offset of the IP header: [`L3`] or [`BARE`].
+//! Both pairs are the same code. `AT` is the offset of the IP header: [`L3`] or [`L3_DEVICE`].
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
@@ -25,7 +25,7 @@ use crate::{
     maps::{VTEPS, config, get},
     mesh,
     packet::{
-        BARE, L3, PASS, Verdict, add_ethernet, carries, ifindex, is_ipv6, is_to_host, pull,
+        L3, L3_DEVICE, PASS, Verdict, add_ethernet, carries, ifindex, is_ipv6, is_to_host, pull,
         pull_for_head, read, skb, vlan, zero,
     },
     published, routed,
@@ -40,7 +40,7 @@ pub const UNDERLAY: i32 = 0x111;
 /// Whether the packet is of this family.
 #[inline(always)]
 fn is_of<A: Family, const AT: usize>(ctx: &TcContext) -> bool {
-    if AT == BARE {
+    if AT == L3_DEVICE {
         // SAFETY: the context is valid for the program's run.
         return unsafe { (*skb(ctx)).protocol } == u32::from(A::ETHERTYPE.to_be());
     }
@@ -90,7 +90,9 @@ fn sort_as<A: Family, const AT: usize>(ctx: &TcContext, frame: &mut Frame) -> Ve
     // These cases are left to the VXLAN device. A packet from a link other than the uplink then
     // passes the host's reverse path filter and firewall. Also, a VPN may have merged several
     // datagrams into one packet, which only the kernel's UDP stack can split.
-    if AT == BARE || ifindex(ctx) != config.uplink_ifindex || config.flags & CONFIG_VIA_DEVICE != 0
+    if AT == L3_DEVICE
+        || ifindex(ctx) != config.uplink_ifindex
+        || config.flags & CONFIG_VIA_DEVICE != 0
     {
         return Ok(PASS);
     }
@@ -116,13 +118,13 @@ pub fn from_client<A: Family, const AT: usize>(
 ) -> Verdict {
     let config = config()?;
     let Some(head) = A::head(ctx, AT) else { return Ok(PASS) };
-    let closed = AT == BARE
+    let closed = AT == L3_DEVICE
         && config.flags & CONFIG_UPLINK_CLOSED != 0
         && ifindex(ctx) == config.uplink_ifindex;
     if let Some(id) = routed::owner(config, head.tuple.dst) {
         pull(ctx, AT + A::PARSED);
         ip.parse(ctx, AT)?;
-        if AT == BARE {
+        if AT == L3_DEVICE {
             add_ethernet::<A>(ctx)?;
         }
         routed::pass_hop(ctx)?;
@@ -170,7 +172,7 @@ pub fn from_client<A: Family, const AT: usize>(
         // A node's answer to a probe, which the daemon may have sent from any port.
         return Ok(PASS);
     }
-    if AT != BARE {
+    if AT != L3_DEVICE {
         return mesh::ingress::<A, { mesh::FROM_LINK }>(ctx, config, ip, way, published, 0);
     }
     // Check for replies to the host before adding the Ethernet header, so that they pass unchanged.
@@ -180,7 +182,7 @@ pub fn from_client<A: Family, const AT: usize>(
         return verdict;
     }
     add_ethernet::<A>(ctx)?;
-    mesh::ingress::<A, { mesh::FROM_BARE }>(ctx, config, ip, way, published, 0)
+    mesh::ingress::<A, { mesh::FROM_L3_DEVICE }>(ctx, config, ip, way, published, 0)
 }
 
 #[inline(always)]
@@ -231,14 +233,15 @@ fn leaves<A: Family, const AT: usize>(ctx: &TcContext) -> Verdict {
         A::head(ctx, AT).filter(|it| is_of::<A, AT>(ctx) && it.shape & shape::TRANSPORT != 0);
     let Some(Head { tuple, .. }) = head else { return Ok(PASS) };
     let config = config()?;
-    let sealed = tuple.protocol == PROTOCOL_UDP && tuple.dport_be == ENCRYPTED_VXLAN_PORT.to_be();
+    let encrypted =
+        tuple.protocol == PROTOCOL_UDP && tuple.dport_be == ENCRYPTED_VXLAN_PORT.to_be();
     if config.flags & CONFIG_ENCRYPTED_DEVICE != 0
-        && sealed
+        && encrypted
         && guard::is_vtep_any(config, tuple.src)
     {
         return Err(Counter::DropClearPort);
     }
-    let group = if AT == BARE {
+    let group = if AT == L3_DEVICE {
         tuple.dst.is_group()
     } else {
         read::<EthHeader>(ctx, 0).is_some_and(|eth| Mac::from_words(eth.dst).is_group())

@@ -70,7 +70,7 @@ use crate::{
     link::{CLIENT, UNDERLAY},
     maps::{PACKETS, config, count},
     packet::{
-        BARE, DECRYPT, FOLLOW, L3, REMAINDER, REPLAY, ROUTE, SPLIT, TUNNEL, Verdict, carries,
+        DECRYPT, FOLLOW, L3, L3_DEVICE, REMAINDER, REPLAY, ROUTE, SPLIT, TUNNEL, Verdict, carries,
         is_ipv6,
     },
     trace::traced,
@@ -126,7 +126,7 @@ macro_rules! from_link {
             #[inline(always)]
             |skb, work| {
                 let (v6, tunnelled) = match sort(skb, &mut work.frame) {
-                    UNDERLAY if $at != BARE => (carries::<V6>(&work.frame.eth), true),
+                    UNDERLAY if $at != L3_DEVICE => (carries::<V6>(&work.frame.eth), true),
                     CLIENT => (is_ipv6(&$ctx), false),
                     code => return code,
                 };
@@ -275,13 +275,13 @@ pub fn to_uplink(ctx: TcContext) -> i32 {
 /// Ingress of a link without Ethernet headers.
 #[classifier]
 pub fn from_bare(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_FROM_BARE, from_link!(ctx, BARE))
+    traced!(ctx, AT_FROM_BARE, from_link!(ctx, L3_DEVICE))
 }
 
 /// Egress of a link without Ethernet headers.
 #[classifier]
 pub fn to_bare(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_TO_BARE, act(encode(link::to_link::<BARE>(&ctx))))
+    traced!(ctx, AT_TO_BARE, act(encode(link::to_link::<L3_DEVICE>(&ctx))))
 }
 
 /// Ingress of the link to IPVS.

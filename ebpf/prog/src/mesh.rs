@@ -35,7 +35,7 @@ use crate::{
     refuse::{self, Refusal, oversize},
     routed, scope,
     translate::{self, End},
-    tunnel::{DIRECT, Frame, SEALED, sender},
+    tunnel::{DIRECT, ENCRYPTED, Frame, sender},
 };
 
 /// Where a flow goes.
@@ -69,7 +69,7 @@ struct Arrival {
 /// The client's packet came from an Ethernet link, where replies to the host arrive too.
 pub const FROM_LINK: u8 = 0;
 /// The packet came from an L3 device, whose program has already ruled out replies to the host.
-pub const FROM_BARE: u8 = 1;
+pub const FROM_L3_DEVICE: u8 = 1;
 /// The packet came from this host or one of its tasks. IPVS accepts no packets from the node's own
 /// addresses.
 pub const FROM_HERE: u8 = 2;
@@ -86,7 +86,7 @@ pub fn ingress<A: Family, const FROM: u8>(
     published: &Published,
     chosen: u64,
 ) -> Verdict {
-    if matches!(FROM, FROM_LINK | FROM_BARE)
+    if matches!(FROM, FROM_LINK | FROM_L3_DEVICE)
         && let Some(link) = ipvs::link(published, ip)
     {
         if flows::find(ip.key(FLOW_MESH, 0), flows::now()).is_none() {
@@ -103,7 +103,7 @@ pub fn ingress<A: Family, const FROM: u8>(
     }
     // A known flow keeps its backend whatever IPVS chose, so that it survives the loss of IPVS's
     // table and a change of balancer.
-    let (asked, key) = Asked::of(config, ip, config.node);
+    let (asked, key) = Arrival::of(config, ip, config.node);
     let mut target = follow::<false>(&asked, key, config.node, 0);
     let known = target.endpoint != 0;
     if FROM == FROM_LINK
@@ -157,15 +157,15 @@ pub fn ingress<A: Family, const FROM: u8>(
     if endpoint.ifindex != 0 {
         return deliver(ctx, config, ip, &target, endpoint);
     }
-    let (sealed, mtu) = (endpoint.flags & EP_ENCRYPTED != 0, encap::mesh_mtu(config, endpoint));
-    if sealed && config.sealed_ifindex == 0 {
+    let (encrypted, mtu) = (endpoint.flags & EP_ENCRYPTED != 0, encap::mesh_mtu(config, endpoint));
+    if encrypted && config.sealed_ifindex == 0 {
         return Err(Counter::DropNoSeal);
     }
     if FROM == FROM_HERE {
         // The caller's address has been replaced by now, so an error could not reach it.
         ip.shape &= !shape::DONT_FRAGMENT;
     }
-    if let Some(verdict) = oversize(ctx, config, ip, mtu, sealed) {
+    if let Some(verdict) = oversize(ctx, config, ip, mtu, encrypted) {
         if FROM == FROM_IPVS && verdict.is_ok() {
             // The error is for the client, who is not behind this link.
             return Ok(ROUTE);
@@ -176,7 +176,7 @@ pub fn ingress<A: Family, const FROM: u8>(
 }
 
 /// The details of a packet to a published port that flow tracking needs besides the key.
-struct Asked {
+struct Arrival {
     now: u64,
     /// TCP's flags.
     flags: u8,
@@ -184,7 +184,7 @@ struct Asked {
     port: PublishedKey,
 }
 
-impl Asked {
+impl Arrival {
     /// `node` is the packet's ingress node.
     #[inline(always)]
     fn of<'a, A: Family>(config: &Config, ip: &'a mut Ip<A>, node: u64) -> (Self, &'a mut FlowKey) {
@@ -212,7 +212,7 @@ impl Asked {
 /// unknown, is the endpoint `gone`, or is withdrawn and has never replied. With `RELAYED`, replies
 /// from remote backends bypass this node. `node` is the packet's ingress node.
 #[inline(always)]
-fn follow<const RELAYED: bool>(asked: &Asked, key: &FlowKey, node: u64, gone: u64) -> Target {
+fn follow<const RELAYED: bool>(asked: &Arrival, key: &FlowKey, node: u64, gone: u64) -> Target {
     let Some(entry) = flows::find(key, asked.now) else { return Target::none() };
     let value = entry.value();
     let target = Target::of(value);
@@ -335,7 +335,7 @@ fn deliver<A: Family>(
 /// Whether `vni` is the ingress network's, and that network uses the kind of tunnel in `VIA`.
 #[inline(always)]
 const fn is_ingress<const VIA: u8>(config: &Config, vni: u32) -> bool {
-    let ingress = if VIA == SEALED { config.sealed_ingress_vni } else { config.ingress_vni };
+    let ingress = if VIA == ENCRYPTED { config.sealed_ingress_vni } else { config.ingress_vni };
     vni == ingress && vni != 0
 }
 
@@ -399,7 +399,7 @@ pub fn forwarded<A: Family, const VIA: u8>(
         }
         return errors::to_backend(ctx, config, ip, node);
     }
-    let (asked, key) = Asked::of(config, ip, node);
+    let (asked, key) = Arrival::of(config, ip, node);
     let mut target = Target::none();
     if let Some(entry) = flows::find(key, asked.now) {
         target = Target::of(entry.value());
@@ -459,7 +459,7 @@ fn relay<A: Family>(
     if !ip.has_ports() {
         return None;
     }
-    let (asked, key) = Asked::of(config, ip, ingress.id());
+    let (asked, key) = Arrival::of(config, ip, ingress.id());
     let mut target = follow::<true>(&asked, key, ingress.id(), gone);
     if target.endpoint == 0 {
         // The packet may be for the routed address of a task that is gone, and then nobody has

@@ -46,7 +46,7 @@ pub const SPLIT: i32 = 0x105;
 pub const REMAINDER: i32 = 0x106;
 
 /// The offset of the IP header on a link without Ethernet headers.
-pub const BARE: usize = 0;
+pub const L3_DEVICE: usize = 0;
 /// The length of the Ethernet header, and so the offset of the IP header.
 pub const L3: usize = EthHeader::LEN;
 /// The offset of what follows an IPv4 header without options.

@@ -14,7 +14,7 @@ use crate::{
     encap::{ENCAP, ENCAP_V6},
     ipv6::Header,
     maps::{VTEPS, count, get},
-    packet::{BARE, L3, Outer, PASS, Verdict, header, ifindex, to_link},
+    packet::{L3, L3_DEVICE, Outer, PASS, Verdict, header, ifindex, to_link},
 };
 
 /// Reflects a probe to its sender, through the link and the neighbour that it arrived from. `AT` is
@@ -41,15 +41,15 @@ pub fn reflect_v6<const AT: usize>(ctx: &TcContext, config: &Config) -> Verdict 
 }
 
 /// The length of a probe's headers on the encrypted link.
-const SEALED_HEADERS: usize = EthHeader::LEN + ProbeHeader::LEN;
+const ENCRYPTED_HEADERS: usize = EthHeader::LEN + ProbeHeader::LEN;
 
 /// Like [`reflect`], for a frame from the encrypted link. `vni` and `node` are as in
 /// [`crate::tunnel::Frame`]. On a TAP, the probe's VNI and sender were already checked during
 /// decryption. Replies pass on to the daemon, which reads them from the link.
 #[inline(always)]
-pub fn reflect_sealed(ctx: &TcContext, config: &Config, vni: u32, node: u64) -> Verdict {
+pub fn reflect_encrypted(ctx: &TcContext, config: &Config, vni: u32, node: u64) -> Verdict {
     let vni = if node == 0 { probe::VNI } else { vni };
-    let start = header::<[u8; SEALED_HEADERS]>(ctx, 0).ok_or(Counter::DropProbe)?.cast::<u8>();
+    let start = header::<[u8; ENCRYPTED_HEADERS]>(ctx, 0).ok_or(Counter::DropProbe)?.cast::<u8>();
     // SAFETY: both end within the bytes that were just checked, and do not overlap; see
     // `packet::read` about alignment.
     let (eth, head) = unsafe {
@@ -149,7 +149,7 @@ fn answer_v6<const AT: usize>(ctx: &TcContext, own: u64) -> Result<(), Counter> 
 /// Swaps the outer MACs, if the link has Ethernet headers.
 #[inline(always)]
 fn turn_ethernet<const AT: usize>(ctx: &TcContext) -> Result<(), Counter> {
-    if AT != BARE {
+    if AT != L3_DEVICE {
         // SAFETY: within the packet, as just checked.
         let eth = unsafe { &mut *header::<EthHeader>(ctx, 0).ok_or(Counter::DropProbe)? };
         (eth.dst, eth.src) = (eth.src, eth.dst);

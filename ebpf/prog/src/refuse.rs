@@ -36,7 +36,7 @@ pub fn oversize<A: Family>(
     config: &Config,
     ip: &mut Ip<A>,
     mtu: u32,
-    sealed: bool,
+    encrypted: bool,
 ) -> Option<Verdict> {
     if encap::fits(ctx, ip.headers, mtu) {
         return None;
@@ -47,7 +47,7 @@ pub fn oversize<A: Family>(
         ifindex(ctx) == LOOPBACK || A::IS_V6 && encap::fits(ctx, ip.headers, icmp6::MTU_MIN);
     // Linux does not fragment a VXLAN device's packets over IPv6.
     let can_carry =
-        !(sealed && config.flags & CONFIG_ENCRYPTED_DEVICE != 0 && guard::is_over_v6(config));
+        !(encrypted && config.flags & CONFIG_ENCRYPTED_DEVICE != 0 && guard::is_over_v6(config));
     if can_carry && (must_carry || !ip.is(shape::DONT_FRAGMENT)) {
         return None;
     }

@@ -15,9 +15,9 @@ use crate::{
 
 /// Marks a result of [`link_to`] as an MTU. No link index has this bit, since an index is a
 /// positive `int`.
-const NARROW: u32 = 1 << 31;
+const LOW_MTU: u32 = 1 << 31;
 /// What [`link_to`] returns for a routed task's packet that has no route.
-const UNROUTABLE: u32 = NARROW;
+const UNROUTABLE: u32 = LOW_MTU;
 
 /// Sends a packet to its client. If it is too big for the route, as for one through a VPN, it
 /// becomes the error that names the MTU, and goes back to its task. That task then fragments its
@@ -38,7 +38,7 @@ pub fn to_client<A: Family>(
     // The look-up assumes that the packet came from the uplink. The kernel requires a link with
     // forwarding enabled, which the uplink has because replies to tasks arrive there.
     let link = link_to(skb(ctx), config, ip, len);
-    if link & NARROW == 0 {
+    if link & LOW_MTU == 0 {
         host::mark(ctx);
         // SAFETY: without parameters the kernel looks the next hop up itself.
         unsafe { bpf::bpf_redirect_neigh(link, core::ptr::null_mut(), 0, 0) };
@@ -48,7 +48,7 @@ pub fn to_client<A: Family>(
         // The task may have an IPv4 address to fall back to.
         refuse::at_once(ctx, ip, Refusal::NoRoute, Counter::DropIpv6)?;
     } else {
-        refuse::too_big(ctx, ip, link & !NARROW)?;
+        refuse::too_big(ctx, ip, link & !LOW_MTU)?;
     }
     if let Some(id) = routed::owner(config, ip.tuple.dst) {
         return routed::deliver(ctx, config, ip, way, id);
@@ -61,12 +61,12 @@ pub fn to_client<A: Family>(
 }
 
 /// Returns the index of the link that the host's routes choose, or of the uplink if there is no
-/// route. If the route's MTU is below `len`, returns that MTU with [`NARROW`] set.
+/// route. If the route's MTU is below `len`, returns that MTU with [`LOW_MTU`] set.
 #[inline(never)]
 fn link_to<A: Family>(skb: *mut __sk_buff, config: &Config, ip: &Ip<A>, len: u32) -> u32 {
     let route = fib::lookup(skb, config.uplink_ifindex, ip.tuple.src, ip.tuple.dst, len as u16);
     if route.result == fib::TOO_BIG && len != 0 {
-        NARROW | u32::from(route.mtu)
+        LOW_MTU | u32::from(route.mtu)
     } else if matches!(route.result, fib::NOT_FORWARDED | fib::UNREACHABLE)
         && routed::owner(config, ip.tuple.src).is_some()
     {

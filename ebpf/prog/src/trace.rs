@@ -102,8 +102,8 @@ pub fn after(skb: *mut __sk_buff, place: u32, action: i32) {
     event.action = action;
     // `from_bare` adds an Ethernet header to the packets that it forwards. The first byte shows
     // whether it did, because none of our MACs starts like an IP header.
-    let bare = is_l3_device(event.place) && matches!(Skb(skb).word(0) >> 28, 4 | 6);
-    read(skb, u32::from(!bare), &mut event.after);
+    let lacks_ethernet = is_l3_device(event.place) && matches!(Skb(skb).word(0) >> 28, 4 | 6);
+    read(skb, u32::from(!lacks_ethernet), &mut event.after);
     count(event, u32::MAX);
     // The reader detects an overflow by finding the queue full.
     let _ = TRACE_EVENTS.push(&*event, 0);

@@ -30,7 +30,7 @@ pub const DIRECT: u8 = 0;
 /// The frame came through the VXLAN device.
 pub const DEVICE: u8 = 1;
 /// The frame came through the encrypted link.
-pub const SEALED: u8 = 2;
+pub const ENCRYPTED: u8 = 2;
 
 /// A frame that arrived through a tunnel.
 #[repr(C)]
@@ -95,10 +95,10 @@ pub fn from_sealed<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
     pull(ctx, L3 + A::PARSED);
     frame.eth = read(ctx, 0).ok_or(Counter::DropMalformed)?;
     if !A::IS_V6 && frame.eth.ethertype_be == probe::ETHERTYPE.to_be() {
-        return crate::probe::reflect_sealed(ctx, config, frame.vni, frame.node);
+        return crate::probe::reflect_encrypted(ctx, config, frame.vni, frame.node);
     }
     count(Counter::FromSealed);
-    receive::<A, SEALED>(ctx, config, work)
+    receive::<A, ENCRYPTED>(ctx, config, work)
 }
 
 /// Handles a packet that [`crate::link::sort`] has identified as clear VXLAN.
@@ -110,7 +110,7 @@ pub fn from_underlay<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict 
 /// Returns the node that sent a frame, or 0 if the frame came from a TAP: see [`Frame::node`].
 #[inline(always)]
 pub fn sender<const VIA: u8>(frame: &Frame) -> Result<u64, Counter> {
-    if VIA == SEALED || frame.node != 0 {
+    if VIA == ENCRYPTED || frame.node != 0 {
         return Ok(frame.node);
     }
     get!(VTEPS, &addr::wide(frame.vtep)).copied().ok_or(Counter::DropTunnelSource)
@@ -155,7 +155,7 @@ fn receive<A: Family, const VIA: u8>(
         mac::MESH_FORWARD => mesh::forwarded::<A, VIA>(ctx, config, frame, ip, way, dst),
         mac::MESH_RETURN => mesh::returned::<A, VIA>(ctx, config, frame, ip, dst),
         // Only local decryption sets this kind, so it is valid only on the TAP.
-        mac::MESH_RELAYED if VIA == SEALED && frame.node == 0 => {
+        mac::MESH_RELAYED if VIA == ENCRYPTED && frame.node == 0 => {
             mesh::forwarded::<A, VIA>(ctx, config, frame, ip, way, dst)
         }
         _ => Err(unknown::<VIA>(frame, Counter::DropNoEndpoint)),
@@ -196,11 +196,11 @@ fn allowed<A: Family, const VIA: u8>(
     dst: Mac,
 ) -> Result<(&'static Endpoint, &'static Endpoint), Counter> {
     let endpoint = get!(ENDPOINTS, &dst.id()).ok_or(Counter::DropNoEndpoint)?;
-    let by_mac = VIA == SEALED && frame.node == 0;
+    let by_mac = VIA == ENCRYPTED && frame.node == 0;
     if endpoint.vni != frame.vni && !by_mac {
         return Err(Counter::DropTunnelVni);
     }
-    if (endpoint.flags & EP_ENCRYPTED != 0) != (VIA == SEALED) {
+    if (endpoint.flags & EP_ENCRYPTED != 0) != (VIA == ENCRYPTED) {
         return Err(Counter::DropClear);
     }
     let src = Mac::from_words(frame.eth.src);
@@ -208,7 +208,7 @@ fn allowed<A: Family, const VIA: u8>(
         return Err(Counter::DropTunnelOwner);
     }
     let source = get!(ENDPOINTS, &src.id()).ok_or(Counter::DropTunnelOwner)?;
-    if VIA == SEALED {
+    if VIA == ENCRYPTED {
         guard::check_encrypted_source_any(source, endpoint.vni, ip.tuple.src, frame.node)?;
     } else if frame.node != 0 {
         guard::owner_by_node_any(source, endpoint.vni, ip.tuple.src, frame.node)?;
@@ -225,7 +225,7 @@ fn allowed<A: Family, const VIA: u8>(
 /// Returns `reason`, or the more useful `DropTunnelSource` if the sender is not a cluster node.
 #[inline(always)]
 fn unknown<const VIA: u8>(frame: &Frame, reason: Counter) -> Counter {
-    if VIA != SEALED && frame.node == 0 && is_stranger(frame.vtep) != 0 {
+    if VIA != ENCRYPTED && frame.node == 0 && is_stranger(frame.vtep) != 0 {
         Counter::DropTunnelSource
     } else {
         reason

@@ -29,7 +29,9 @@ use crate::{
     encode,
     ip::{Family, Head, shape},
     maps::{ENDPOINTS, config, count, get},
-    packet::{BARE, DECRYPT, Outer, PASS, REDIRECT, Verdict, add_ethernet, opaque, segment, vlan},
+    packet::{
+        DECRYPT, L3_DEVICE, Outer, PASS, REDIRECT, Verdict, add_ethernet, opaque, segment, vlan,
+    },
     scratch, trace,
 };
 
@@ -281,7 +283,7 @@ fn deliver(skb: *mut __sk_buff, at: usize, buffer: &mut Buffer) -> i32 {
 #[inline(always)]
 fn try_deliver(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     let skb = ctx.skb.skb;
-    if at == BARE {
+    if at == L3_DEVICE {
         add_ethernet::<u32>(ctx)?;
     }
     // A virtual link may bring a packet whose outer checksum was never finished.
