@@ -29,9 +29,9 @@ pub(crate) fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
     // These paths are relative to both roots. Directories get their metadata last, because adding
     // entries changes their timestamps.
     let mut directories = vec![PathBuf::new()];
-    let mut at = 0;
-    while let Some(directory) = directories.get(at).cloned() {
-        at += 1;
+    let mut next = 0;
+    while let Some(directory) = directories.get(next).cloned() {
+        next += 1;
         for entry in fs::read_dir(from.join(&directory))? {
             let entry = entry?;
             let name = directory.join(entry.file_name());

@@ -67,14 +67,14 @@ impl Device {
         let (kind, device) = (get("type")?, get("device")?);
         let none = MsFlags::empty();
         let mut parsed = Self { kind, device, flags: none, propagation: none, data: Vec::new() };
-        let words = options.get("o").map_or("", String::as_str).split(',');
-        for word in words.map(str::trim).filter(|word| !word.is_empty()) {
-            if let Some((_, set, flag)) = FLAGS.iter().find(|(name, ..)| *name == word) {
+        let mount_options = options.get("o").map_or("", String::as_str).split(',');
+        for option in mount_options.map(str::trim).filter(|option| !option.is_empty()) {
+            if let Some((_, set, flag)) = FLAGS.iter().find(|(name, ..)| *name == option) {
                 parsed.flags.set(*flag, *set);
-            } else if let Some((_, flag)) = PROPAGATION.iter().find(|(name, _)| *name == word) {
+            } else if let Some((_, flag)) = PROPAGATION.iter().find(|(name, _)| *name == option) {
                 parsed.propagation = *flag;
             } else {
-                parsed.data.push(word.to_owned());
+                parsed.data.push(option.to_owned());
             }
         }
         Some(parsed)

@@ -45,25 +45,30 @@ const TEMP_PREFIX: &str = ".mesh-";
 pub(crate) fn fill(volume: &Path, layers: &[PathBuf], path: &Path) -> Result<(), VolumeError> {
     let data = volume.join("_data");
     let mounted = is_mounted(&data);
-    let (part, whole) = if mounted {
+    let (partial, complete) = if mounted {
         // The name is random because other nodes may be copying to the same server right now.
-        let part = format!("_data/{TEMP_PREFIX}{:016x}.part", rand::random::<u64>());
-        (part, format!("_data/{TEMP_PREFIX}copy"))
+        let partial = format!("_data/{TEMP_PREFIX}{:016x}.part", rand::random::<u64>());
+        (partial, format!("_data/{TEMP_PREFIX}copy"))
     } else {
         ("copy.part".to_owned(), "copy".to_owned())
     };
-    let there = |name: &str| fs::symlink_metadata(volume.join(name)).is_ok();
-    if !there(&whole) && !there(&part) && !is_empty(&data).map_err(io_context("read", &data))? {
+    let exists = |name: &str| fs::symlink_metadata(volume.join(name)).is_ok();
+    if !exists(&complete)
+        && !exists(&partial)
+        && !is_empty(&data).map_err(io_context("read", &data))?
+    {
         return Ok(());
     }
     let jailed = thread::scope(|scope| {
         let work = || {
             // In a mounted volume, a container that already uses the volume can reach the copy. The
             // jail then holds only `_data`, so that no link leads to the volume's other files.
-            let (seen, at) = if mounted { (&*data, "volume/_data") } else { (volume, "volume") };
-            let image = enter_jail((seen, at), volume.with_file_name(STAGING_DIR), layers, path)?;
+            let (source, target) =
+                if mounted { (&*data, "volume/_data") } else { (volume, "volume") };
+            let image =
+                enter_jail((source, target), volume.with_file_name(STAGING_DIR), layers, path)?;
             let root = Path::new("/volume");
-            copy_in(&root.join(part), &root.join(whole), image)
+            copy_in(&root.join(partial), &root.join(complete), image)
         };
         scope.spawn(work).join().unwrap_or_else(|_| Err(io::Error::other("the copy failed")))
     });
@@ -81,10 +86,10 @@ fn is_empty(data: &Path) -> io::Result<bool> {
 }
 
 /// Moves the calling thread into a new root directory, which is mounted at `root`. There, `volume`
-/// is writable at `at`, and `/image` is the image's directory at `path`. Returns whether the image
-/// has that directory.
+/// is writable at `target`, and `/image` is the image's directory at `path`. Returns whether the
+/// image has that directory.
 fn enter_jail(
-    (volume, at): (&Path, &str),
+    (volume, target): (&Path, &str),
     root: PathBuf,
     layers: &[PathBuf],
     path: &Path,
@@ -107,11 +112,11 @@ fn enter_jail(
     let layers = layers.map(|layer| open(layer)).collect::<io::Result<Vec<_>>>()?;
 
     mount(Some("tmpfs"), &root, Some("tmpfs"), MsFlags::empty(), Some("mode=700,size=1m"))?;
-    for name in [at, "layers", "image", "empty"] {
+    for name in [target, "layers", "image", "empty"] {
         fs::create_dir_all(root.join(name))?;
     }
     let bind = MsFlags::MS_BIND | MsFlags::MS_REC;
-    mount(Some(volume_name.as_str()), &root.join(at), none, bind, none)?;
+    mount(Some(volume_name.as_str()), &root.join(target), none, bind, none)?;
     // Without an upper layer, overlayfs needs at least two lower layers.
     let (_empty, empty_name) = open(&root.join("empty"))?;
     let mut lower: Vec<&str> = layers.iter().map(|(_, name)| name.as_str()).collect();
@@ -145,36 +150,36 @@ fn find(stack: &Path, path: &Path) -> io::Result<Option<OwnedFd>> {
     }
 }
 
-/// Copies the image's directory to `part`, renames `part` to `whole`, and moves the entries of
-/// `whole` into the volume.
-fn copy_in(part: &Path, whole: &Path, image: bool) -> io::Result<()> {
+/// Copies the image's directory to `partial`, renames `partial` to `complete`, and moves the
+/// entries of `complete` into the volume.
+fn copy_in(partial: &Path, complete: &Path, image: bool) -> io::Result<()> {
     let data = Path::new("/volume/_data");
-    if fs::symlink_metadata(whole).is_err() {
-        remove_tree(part)?;
+    if fs::symlink_metadata(complete).is_err() {
+        remove_tree(partial)?;
         if !image || !is_empty(data)? {
             return Ok(());
         }
-        let copied = copy_tree(Path::new("/image"), part)
-            .and_then(|()| Ok(syncfs(File::open(part)?)?))
-            .and_then(|()| if is_empty(data)? { fs::rename(part, whole) } else { Ok(()) });
+        let copied = copy_tree(Path::new("/image"), partial)
+            .and_then(|()| Ok(syncfs(File::open(partial)?)?))
+            .and_then(|()| if is_empty(data)? { fs::rename(partial, complete) } else { Ok(()) });
         // Remove any leftover copy, because others may need its space.
-        let removed = remove_tree(part);
+        let removed = remove_tree(partial);
         match copied {
             // Another node finished the same copy first.
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => removed?,
             copied => copied.and(removed)?,
         }
     }
-    match move_in(whole, data) {
+    match move_in(complete, data) {
         // Another node has moved the remaining entries.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         moved => moved,
     }
 }
 
-fn move_in(whole: &Path, data: &Path) -> io::Result<()> {
+fn move_in(complete: &Path, data: &Path) -> io::Result<()> {
     // Collect first: reading a directory while it changes can skip entries.
-    for entry in fs::read_dir(whole)?.collect::<io::Result<Vec<_>>>()? {
+    for entry in fs::read_dir(complete)?.collect::<io::Result<Vec<_>>>()? {
         let to = data.join(entry.file_name());
         // A container that already uses the volume may have created this name first.
         if fs::symlink_metadata(&to).is_err() {
@@ -185,7 +190,7 @@ fn move_in(whole: &Path, data: &Path) -> io::Result<()> {
             }
         }
     }
-    copy_metadata(whole, &fs::symlink_metadata(whole)?, data)?;
+    copy_metadata(complete, &fs::symlink_metadata(complete)?, data)?;
     syncfs(File::open(data)?)?;
-    remove_tree(whole)
+    remove_tree(complete)
 }

@@ -11,6 +11,7 @@
 //! This crate knows nothing about tasks or containers: a volume's user is just a name.
 
 mod copy;
+mod deprecated;
 mod device;
 mod fill;
 mod remove;
@@ -52,7 +53,7 @@ pub enum VolumeError {
         reason: String,
     },
     /// An earlier operation is still waiting for the volume's device.
-    #[error("volume {name}: still waiting for {device}: see whether its server answers")]
+    #[error("volume {name}: still waiting for {device}: check that its server is up")]
     Busy {
         /// The volume.
         name: String,

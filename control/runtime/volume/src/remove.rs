@@ -12,13 +12,13 @@ use std::{
 /// # Errors
 /// Any error of the file system.
 pub fn remove_tree(root: &Path) -> io::Result<()> {
-    let mut open: Vec<PathBuf> = vec![root.to_owned()];
+    let mut pending: Vec<PathBuf> = vec![root.to_owned()];
     let mut moved = 0_u64;
-    while let Some(directory) = open.last().cloned() {
-        let (before, mut found) = (open.len(), false);
+    while let Some(directory) = pending.last().cloned() {
+        let (before, mut found) = (pending.len(), false);
         let entries = match fs::read_dir(&directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                open.pop();
+                pending.pop();
                 continue;
             }
             entries => entries?,
@@ -29,12 +29,12 @@ pub fn remove_tree(root: &Path) -> io::Result<()> {
             if !entry.file_type()?.is_dir() {
                 ignore_not_found(fs::remove_file(entry.path()))?;
             } else if directory == root {
-                open.push(entry.path());
+                pending.push(entry.path());
             } else {
-                open.push(move_up(&entry.path(), root, &mut moved)?);
+                pending.push(move_up(&entry.path(), root, &mut moved)?);
             }
         }
-        if open.len() > before {
+        if pending.len() > before {
             continue;
         }
         match fs::remove_dir(&directory) {
@@ -42,7 +42,7 @@ pub fn remove_tree(root: &Path) -> io::Result<()> {
             Err(error) if found && error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
             removed => {
                 ignore_not_found(removed)?;
-                open.pop();
+                pending.pop();
             }
         }
     }
@@ -89,13 +89,13 @@ mod tests {
         fs::write(root.join("removed-2"), "").unwrap();
         symlink(&other, root.join("upper/a/link")).unwrap();
         // This tree is deeper than the longest valid path, so it is built from the inside out.
-        for at in 0..20_000 {
+        for depth in 0..20_000 {
             let (inner, outer) = (base.join("deep"), base.join("outer"));
-            if at > 0 {
+            if depth > 0 {
                 fs::rename(&inner, base.join("was")).unwrap();
             }
             fs::create_dir(&outer).unwrap();
-            if at > 0 {
+            if depth > 0 {
                 fs::rename(base.join("was"), outer.join("d")).unwrap();
             }
             fs::rename(&outer, &inner).unwrap();

@@ -18,7 +18,7 @@ use std::{
 };
 
 use jiff::Timestamp;
-use mesh_types::{spec::Labels, volume::volume_fault};
+use mesh_types::{spec::Labels, volume::volume_error};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -42,9 +42,9 @@ pub struct Volumes(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     directory: PathBuf,
-    known: Mutex<BTreeMap<String, Entry>>,
+    entries: Mutex<BTreeMap<String, Entry>>,
     /// Notified when a volume's [`lock`] is released.
-    free: Condvar,
+    unlocked: Condvar,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -54,7 +54,7 @@ struct Entry {
     /// mount.
     ended: BTreeSet<String>,
     /// When the volume's [`lock`] was taken, if it is held.
-    busy: Option<Instant>,
+    locked_since: Option<Instant>,
     /// Whether the record could not be read. The volume is then listed, but neither used, changed
     /// nor removed.
     is_damaged: bool,
@@ -90,7 +90,8 @@ struct Record {
     options: Labels,
     users: BTreeSet<String>,
     /// Whether the volume is removed together with its last user.
-    own: bool,
+    #[serde(rename = "own")]
+    auto_remove: bool,
 }
 
 impl Default for Record {
@@ -101,7 +102,7 @@ impl Default for Record {
             labels: Labels::new(),
             options: Labels::new(),
             users: BTreeSet::new(),
-            own: false,
+            auto_remove: false,
         }
     }
 }
@@ -139,8 +140,8 @@ pub struct NewVolume {
 impl NewVolume {
     /// Validates the name, the driver and the options.
     fn check(&self) -> Result<(), VolumeError> {
-        let fault = volume_fault(self.name.as_deref(), &self.driver, &self.options);
-        fault.map_or(Ok(()), |fault| Err(VolumeError::Invalid(fault)))
+        let error = volume_error(self.name.as_deref(), &self.driver, &self.options);
+        error.map_or(Ok(()), |error| Err(VolumeError::Invalid(error)))
     }
 }
 
@@ -158,24 +159,24 @@ impl Volumes {
     /// Fails if the directory cannot be used, or was written by a newer release.
     pub fn open(directory: &Path) -> Result<Self, VolumeError> {
         let staging = directory.join(STAGING_DIR);
-        fs::create_dir_all(&staging).map_err(io_context("make", &staging))?;
-        let left = fs::read_dir(&staging).map_err(io_context("read", &staging))?;
-        let left: Vec<PathBuf> = left.flatten().map(|entry| entry.path()).collect();
+        fs::create_dir_all(&staging).map_err(io_context("create", &staging))?;
+        let leftovers = fs::read_dir(&staging).map_err(io_context("read", &staging))?;
+        let leftovers: Vec<PathBuf> = leftovers.flatten().map(|entry| entry.path()).collect();
         in_background(move || {
-            for path in left {
+            for path in leftovers {
                 if let Err(error) = remove_tree(&path) {
                     let path = path.display();
-                    tracing::warn!(%path, %error, "cannot remove what is left of a volume");
+                    tracing::warn!(%path, %error, "cannot remove a volume's leftover files");
                 }
             }
         });
-        let mut known = BTreeMap::new();
+        let mut entries = BTreeMap::new();
         for entry in fs::read_dir(directory).map_err(io_context("read", directory))? {
             let entry = entry.map_err(io_context("read", directory))?;
             let Ok(name) = entry.file_name().into_string() else { continue };
             // Entries that are not volumes are left alone.
-            let possible = volume_fault(Some(&name), "", &Labels::new()).is_none();
-            if possible && is_volume(&entry.path()) {
+            let is_valid_name = volume_error(Some(&name), "", &Labels::new()).is_none();
+            if is_valid_name && is_volume(&entry.path()) {
                 let entry = match read_record(directory, &name) {
                     Err(error @ VolumeError::Damaged { .. }) => {
                         tracing::warn!(%error, "a volume's record is damaged");
@@ -183,16 +184,16 @@ impl Volumes {
                     }
                     record => Entry { record: record?, ..Entry::default() },
                 };
-                known.insert(name, entry);
+                entries.insert(name, entry);
             }
         }
-        let (directory, known) = (directory.to_owned(), Mutex::new(known));
-        Ok(Self(Arc::new(Inner { directory, known, free: Condvar::new() })))
+        let (directory, entries) = (directory.to_owned(), Mutex::new(entries));
+        Ok(Self(Arc::new(Inner { directory, entries, unlocked: Condvar::new() })))
     }
 
     /// Lists all volumes, sorted by name.
     pub fn list(&self) -> Vec<Volume> {
-        self.0.known().iter().map(|(name, entry)| self.0.volume(name, &entry.record)).collect()
+        self.0.entries().iter().map(|(name, entry)| self.0.volume(name, &entry.record)).collect()
     }
 
     /// Looks up a volume by name.
@@ -200,8 +201,8 @@ impl Volumes {
     /// # Errors
     /// [`VolumeError::NotFound`].
     pub fn get(&self, name: &str) -> Result<Volume, VolumeError> {
-        let known = self.0.known();
-        let entry = known.get(name).ok_or_else(|| VolumeError::NotFound(name.to_owned()))?;
+        let entries = self.0.entries();
+        let entry = entries.get(name).ok_or_else(|| VolumeError::NotFound(name.to_owned()))?;
         Ok(self.0.volume(name, &entry.record))
     }
 
@@ -221,14 +222,14 @@ impl Volumes {
     /// [`VolumeError::Invalid`], [`VolumeError::Mount`], [`VolumeError::Busy`], or an I/O error.
     pub fn take(&self, new: NewVolume, user: &str) -> Result<Volume, VolumeError> {
         new.check()?;
-        let own = new.name.is_none();
-        let volume = self.0.create(new, Some(user), own)?;
+        let auto_remove = new.name.is_none();
+        let volume = self.0.create(new, Some(user), auto_remove)?;
         if let Some(device) = Device::parse(&volume.options) {
-            let _lock = self.0.turn(&volume.name)?;
+            let _lock = self.0.lock(&volume.name)?;
             let mounted = if self.get(&volume.name)?.users.contains(user) {
                 device.mount(&volume.path)
             } else {
-                Err("it took too long".to_owned())
+                Err("timed out while waiting for the volume".to_owned())
             };
             mounted.map_err(|reason| VolumeError::Mount { name: volume.name.clone(), reason })?;
         }
@@ -242,11 +243,11 @@ impl Volumes {
     /// # Errors
     /// [`VolumeError::Busy`], or an I/O error.
     pub fn fill(&self, name: &str, layers: &[PathBuf], path: &Path) -> Result<(), VolumeError> {
-        let _lock = self.0.turn(name)?;
+        let _lock = self.0.lock(name)?;
         // If the last user has gone in the meantime, the device is no longer mounted.
-        let nowhere =
-            self.0.known().get(name).is_some_and(|entry| entry.is_device() && !entry.is_used());
-        if nowhere {
+        let is_unmounted =
+            self.0.entries().get(name).is_some_and(|entry| entry.is_device() && !entry.is_used());
+        if is_unmounted {
             return Ok(());
         }
         fill::fill(&self.0.directory.join(name), layers, path)
@@ -258,8 +259,8 @@ impl Volumes {
     /// # Errors
     /// An I/O error. The caller should retry.
     pub fn release(&self, user: &str) -> Result<(), VolumeError> {
-        let unused = self.0.forget(|other| other != user)?;
-        unused.iter().for_each(|name| self.0.settle(name));
+        let unused = self.0.retain_users(|other| other != user)?;
+        unused.iter().for_each(|name| self.0.clean_up(name));
         Ok(())
     }
 
@@ -268,9 +269,9 @@ impl Volumes {
     /// # Errors
     /// An I/O error. The caller should retry.
     pub fn disown(&self, user: &str) -> Result<(), VolumeError> {
-        for (name, entry) in self.0.known().iter_mut() {
-            if entry.record.own && entry.record.users.contains(user) {
-                let record = Record { own: false, ..entry.record.clone() };
+        for (name, entry) in self.0.entries().iter_mut() {
+            if entry.record.auto_remove && entry.record.users.contains(user) {
+                let record = Record { auto_remove: false, ..entry.record.clone() };
                 write_record(&self.0.directory.join(name), &record)?;
                 entry.record = record;
             }
@@ -282,23 +283,23 @@ impl Volumes {
     /// until [`Self::release`].
     pub fn end(&self, user: &str) {
         let mut ended = Vec::new();
-        for (name, entry) in self.0.known().iter_mut() {
+        for (name, entry) in self.0.entries().iter_mut() {
             if entry.record.users.contains(user) {
                 entry.ended.insert(user.to_owned());
                 ended.push(name.clone());
             }
         }
-        ended.iter().for_each(|name| self.0.settle(name));
+        ended.iter().for_each(|name| self.0.clean_up(name));
     }
 
-    /// Releases the volumes of every user for which `is_there` returns `false`. Unmounting and
+    /// Releases the volumes of every user for which `exists` returns `false`. Unmounting and
     /// deleting happen in the background.
     ///
     /// # Errors
     /// An I/O error. The caller should retry.
-    pub fn retain_users(&self, is_there: impl Fn(&str) -> bool) -> Result<(), VolumeError> {
-        let (unused, store) = (self.0.forget(is_there)?, Arc::clone(&self.0));
-        in_background(move || unused.iter().for_each(|name| store.settle(name)));
+    pub fn retain_users(&self, exists: impl Fn(&str) -> bool) -> Result<(), VolumeError> {
+        let (unused, store) = (self.0.retain_users(exists)?, Arc::clone(&self.0));
+        in_background(move || unused.iter().for_each(|name| store.clean_up(name)));
         Ok(())
     }
 
@@ -308,11 +309,11 @@ impl Volumes {
     /// [`VolumeError::NotFound`], [`VolumeError::InUse`], or an I/O error.
     pub fn remove(&self, name: &str) -> Result<(), VolumeError> {
         // Check before taking the lock, so that a volume in use is refused without waiting.
-        let mut known = self.0.known();
-        self.0.reread_if_damaged(&mut known, name)?;
-        known.get(name).map_or(Ok(()), |entry| entry.check_unused(name))?;
-        drop(known);
-        self.0.turn(name)?.remove()
+        let mut entries = self.0.entries();
+        self.0.reread_if_damaged(&mut entries, name)?;
+        entries.get(name).map_or(Ok(()), |entry| entry.check_unused(name))?;
+        drop(entries);
+        self.0.lock(name)?.remove()
     }
 }
 
@@ -320,12 +321,12 @@ impl Volume {
     /// The total size of the volume's files, in bytes. Files that disappear during the walk or
     /// cannot be read are not counted.
     pub fn size(&self) -> u64 {
-        let (mut sum, mut open, mut seen) = (0, vec![self.path.clone()], BTreeSet::new());
-        while let Some(directory) = open.pop() {
+        let (mut sum, mut pending, mut seen) = (0, vec![self.path.clone()], BTreeSet::new());
+        while let Some(directory) = pending.pop() {
             for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
                 let Ok(metadata) = entry.metadata() else { continue };
                 if metadata.is_dir() {
-                    open.push(entry.path());
+                    pending.push(entry.path());
                 } else if metadata.nlink() < 2 || seen.insert((metadata.dev(), metadata.ino())) {
                     sum += metadata.len();
                 }
@@ -336,36 +337,36 @@ impl Volume {
 }
 
 impl Inner {
-    fn known(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn entries(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads a damaged record again, since the operator may have repaired it.
     fn reread_if_damaged(
         &self,
-        known: &mut BTreeMap<String, Entry>,
+        entries: &mut BTreeMap<String, Entry>,
         name: &str,
     ) -> Result<(), VolumeError> {
-        if let Some(entry) = known.get_mut(name).filter(|entry| entry.is_damaged) {
+        if let Some(entry) = entries.get_mut(name).filter(|entry| entry.is_damaged) {
             entry.record = read_record(&self.directory, name)?;
             entry.is_damaged = false;
         }
         Ok(())
     }
 
-    /// Drops every user for which `is_there` returns `false`. Returns the volumes that need
-    /// [`Self::settle`].
-    fn forget(&self, is_there: impl Fn(&str) -> bool) -> Result<Vec<String>, VolumeError> {
+    /// Drops every user for which `exists` returns `false`. Returns the volumes that need
+    /// [`Self::clean_up`].
+    fn retain_users(&self, exists: impl Fn(&str) -> bool) -> Result<Vec<String>, VolumeError> {
         let mut unused = Vec::new();
-        for (name, entry) in self.known().iter_mut() {
+        for (name, entry) in self.entries().iter_mut() {
             let mut record = entry.record.clone();
-            record.users.retain(|user| is_there(user));
+            record.users.retain(|user| exists(user));
             if record.users.len() < entry.record.users.len() {
                 write_record(&self.directory.join(name), &record)?;
                 entry.ended.retain(|user| record.users.contains(user));
                 entry.record = record;
             }
-            if !entry.is_used() && (entry.record.own || entry.is_device()) {
+            if !entry.is_used() && (entry.record.auto_remove || entry.is_device()) {
                 unused.push(name.clone());
             }
         }
@@ -373,7 +374,7 @@ impl Inner {
     }
 
     fn volume(&self, name: &str, record: &Record) -> Volume {
-        let Record { created, labels, options, users, version: _, own: _ } = record.clone();
+        let Record { created, labels, options, users, version: _, auto_remove: _ } = record.clone();
         let path = self.directory.join(name).join("_data");
         Volume { name: name.to_owned(), path, created, labels, options, users }
     }
@@ -382,36 +383,40 @@ impl Inner {
         &self,
         mut new: NewVolume,
         user: Option<&str>,
-        own: bool,
+        auto_remove: bool,
     ) -> Result<Volume, VolumeError> {
         new.check()?;
         let name = new.name.take().unwrap_or_else(|| {
             new.labels.insert(ANONYMOUS.to_owned(), String::new());
             random_name()
         });
-        let mut known = self.known();
-        self.reread_if_damaged(&mut known, &name)?;
-        let there = known.get(&name).map(|entry| entry.record.clone());
-        let is_new = there.is_none();
+        let mut entries = self.entries();
+        self.reread_if_damaged(&mut entries, &name)?;
+        let existing = entries.get(&name).map(|entry| entry.record.clone());
+        let is_new = existing.is_none();
         let NewVolume { labels, options, .. } = new;
-        let mut record =
-            there.unwrap_or_else(|| Record { labels, options, own, ..Record::default() });
-        let joins = user.is_some_and(|user| record.users.insert(user.to_owned()));
-        let place = self.directory.join(&name);
+        let mut record = existing.unwrap_or_else(|| Record {
+            labels,
+            options,
+            auto_remove,
+            ..Record::default()
+        });
+        let is_new_user = user.is_some_and(|user| record.users.insert(user.to_owned()));
+        let dir = self.directory.join(&name);
         if is_new {
             let staging = self.staging();
             let mut builder = fs::DirBuilder::new();
-            builder.mode(0o700).create(&staging).map_err(io_context("make", &staging))?;
+            builder.mode(0o700).create(&staging).map_err(io_context("create", &staging))?;
             let data = staging.join("_data");
-            builder.mode(0o755).create(&data).map_err(io_context("make", &data))?;
+            builder.mode(0o755).create(&data).map_err(io_context("create", &data))?;
             write_record(&staging, &record)?;
-            fs::rename(&staging, &place).map_err(io_context("make", &place))?;
-            sync(&self.directory).map_err(io_context("make", &place))?;
-        } else if joins {
-            write_record(&place, &record)?;
+            fs::rename(&staging, &dir).map_err(io_context("create", &dir))?;
+            sync(&self.directory).map_err(io_context("create", &dir))?;
+        } else if is_new_user {
+            write_record(&dir, &record)?;
         }
         let volume = self.volume(&name, &record);
-        let entry = known.entry(name).or_default();
+        let entry = entries.entry(name).or_default();
         entry.record = record;
         user.map(|user| entry.ended.remove(user));
         Ok(volume)
@@ -421,20 +426,20 @@ impl Inner {
     /// caller to delete.
     fn move_to_staging(
         &self,
-        known: &mut BTreeMap<String, Entry>,
+        entries: &mut BTreeMap<String, Entry>,
         name: &str,
     ) -> Result<PathBuf, VolumeError> {
-        let (place, staging) = (self.directory.join(name), self.staging());
-        known.get(name).map_or(Ok(()), |entry| entry.check_unused(name))?;
-        let data = place.join("_data");
+        let (dir, staging) = (self.directory.join(name), self.staging());
+        entries.get(name).map_or(Ok(()), |entry| entry.check_unused(name))?;
+        let data = dir.join("_data");
         if is_mounted(&data) {
             // Someone else made this mount, and deleting the volume would delete its files too.
             let users = format!("what is mounted at {}", data.display());
             return Err(VolumeError::InUse { name: name.to_owned(), users });
         }
-        fs::rename(&place, &staging).map_err(io_context("remove", &place))?;
-        sync(&self.directory).map_err(io_context("remove", &place))?;
-        known.remove(name);
+        fs::rename(&dir, &staging).map_err(io_context("remove", &dir))?;
+        sync(&self.directory).map_err(io_context("remove", &dir))?;
+        entries.remove(name);
         Ok(staging)
     }
 
@@ -447,14 +452,14 @@ impl Inner {
 /// Runs `work` on a detached thread.
 fn in_background(work: impl FnOnce() + Send + 'static) {
     if let Err(error) = thread::Builder::new().name("volumes".into()).spawn(work) {
-        tracing::warn!(%error, "cannot clear up the volumes: the next start does it");
+        tracing::warn!(%error, "cannot clean up the volumes; the next start will retry");
     }
 }
 
 /// Whether a directory is a volume. This only lists the directory and does not stat `_data`, where
 /// an unreachable file server may be mounted.
-fn is_volume(place: &Path) -> bool {
-    let mut entries = fs::read_dir(place).into_iter().flatten().flatten();
+fn is_volume(dir: &Path) -> bool {
+    let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.any(|entry| {
         entry.file_name() == "_data" && entry.file_type().is_ok_and(|kind| kind.is_dir())
     })
@@ -476,7 +481,7 @@ fn read_record(directory: &Path, name: &str) -> Result<Record, VolumeError> {
     if let Some(version) = json["version"].as_u64().filter(|version| *version > u64::from(VERSION))
     {
         return Err(VolumeError::Invalid(format!(
-            "{} is of a newer release (version {version}): install that again",
+            "{} is from a newer release (version {version}): reinstall that release",
             path.display(),
         )));
     }
@@ -518,10 +523,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let volumes = Volumes::open(dir.path()).unwrap();
         let labels = Labels::from([("a".into(), "1".into())]);
-        let made = volumes.create(NewVolume { labels, ..named("data") }).unwrap();
-        fs::write(made.path.join("file"), "12345").unwrap();
-        let own = volumes.take(NewVolume::default(), "web.1").unwrap();
-        assert!(own.labels.contains_key(ANONYMOUS) && own.name.len() == 64);
+        let created = volumes.create(NewVolume { labels, ..named("data") }).unwrap();
+        fs::write(created.path.join("file"), "12345").unwrap();
+        let anonymous = volumes.take(NewVolume::default(), "web.1").unwrap();
+        assert!(anonymous.labels.contains_key(ANONYMOUS) && anonymous.name.len() == 64);
         volumes.take(named("data"), "web.1").unwrap();
         volumes.take(named("data"), "web.2").unwrap();
         drop(volumes);
@@ -533,7 +538,7 @@ mod tests {
         let refused = volumes.remove("data").unwrap_err().to_string();
         assert_eq!(refused, "remove data: volume is in use - [web.1, web.2]");
         volumes.release("web.1").unwrap();
-        assert!(volumes.get(&own.name).is_err() && !own.path.exists());
+        assert!(volumes.get(&anonymous.name).is_err() && !anonymous.path.exists());
         assert!(volumes.remove("data").is_err());
         // As after a restart at which web.2 no longer exists.
         volumes.retain_users(|_| false).unwrap();
@@ -567,16 +572,16 @@ mod tests {
         let new = NewVolume { options: options.clone(), ..named("rows") };
         Volumes::open(dir.path()).unwrap().create(new).unwrap();
         let path = dir.path().join("rows/volume.json");
-        let whole = fs::read_to_string(&path).unwrap();
-        for damaged in ["", &whole[..40], &whole.replace("options", "optiont")] {
+        let intact = fs::read_to_string(&path).unwrap();
+        for damaged in ["", &intact[..40], &intact.replace("options", "optiont")] {
             fs::write(&path, damaged).unwrap();
             let volumes = Volumes::open(dir.path()).unwrap();
             let taken = volumes.take(named("rows"), "db.1").map(drop);
             for refused in [taken, volumes.remove("rows")] {
                 assert!(matches!(refused, Err(VolumeError::Damaged { .. })), "{refused:?}");
             }
-            assert_eq!(fs::read_to_string(&path).unwrap(), damaged, "the evidence is gone");
-            fs::write(&path, &whole).unwrap();
+            assert_eq!(fs::read_to_string(&path).unwrap(), damaged, "the record was overwritten");
+            fs::write(&path, &intact).unwrap();
             assert_eq!(volumes.create(named("rows")).unwrap().options, options);
         }
     }

@@ -81,8 +81,8 @@ fn only_an_empty_volume_is_filled() {
     image.fill(&volumes, "data");
     assert_eq!(names(&data), ["kept", "old"]);
     assert_eq!(fs::read_to_string(data.join("old")).unwrap(), "upper");
-    let about = fs::metadata(&data).unwrap();
-    assert_eq!((about.uid(), about.gid(), about.mode() & 0o7777), (7, 8, 0o750));
+    let metadata = fs::metadata(&data).unwrap();
+    assert_eq!((metadata.uid(), metadata.gid(), metadata.mode() & 0o7777), (7, 8, 0o750));
     fs::remove_file(data.join("old")).unwrap();
     image.fill(&volumes, "data");
     assert_eq!(names(&data), ["kept"]);
@@ -98,22 +98,22 @@ fn an_interrupted_copy_is_redone_or_completed() {
     let volumes = image.volumes();
     // The process was killed during the copy.
     let data = volumes.create(named("half")).unwrap().path;
-    let beside = data.parent().unwrap();
-    fs::create_dir(beside.join("copy.part")).unwrap();
-    fs::write(beside.join("copy.part/old"), "up").unwrap();
+    let volume_dir = data.parent().unwrap();
+    fs::create_dir(volume_dir.join("copy.part")).unwrap();
+    fs::write(volume_dir.join("copy.part/old"), "up").unwrap();
     image.fill(&volumes, "half");
     assert_eq!(fs::read_to_string(data.join("old")).unwrap(), "upper");
     // The process was killed during the move. One file was moved and has changed since, and another
     // one was not moved yet.
     let data = volumes.create(named("whole")).unwrap().path;
-    let beside = data.parent().unwrap();
-    fs::create_dir(beside.join("copy")).unwrap();
-    fs::write(beside.join("copy/kept"), "lower").unwrap();
+    let volume_dir = data.parent().unwrap();
+    fs::create_dir(volume_dir.join("copy")).unwrap();
+    fs::write(volume_dir.join("copy/kept"), "lower").unwrap();
     fs::write(data.join("old"), "changed").unwrap();
     image.fill(&volumes, "whole");
     assert_eq!(names(&data), ["kept", "old"]);
     assert_eq!(fs::read_to_string(data.join("old")).unwrap(), "changed");
-    assert_eq!(names(beside), ["_data", "volume.json"]);
+    assert_eq!(names(volume_dir), ["_data", "volume.json"]);
 }
 
 #[test]
@@ -141,15 +141,15 @@ fn a_device_is_mounted_while_the_volume_is_used() {
 struct HungMount(PathBuf, Option<File>);
 
 impl HungMount {
-    fn mount(at: &Path) -> Option<Self> {
+    fn mount(path: &Path) -> Option<Self> {
         let Ok(server) = OpenOptions::new().read(true).write(true).open("/dev/fuse") else {
             eprintln!("skipped: this machine has no FUSE");
             return None;
         };
         let options = format!("fd={},rootmode=40000,user_id=0,group_id=0", server.as_raw_fd());
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-        mount(Some("dead"), at, Some("fuse"), flags, Some(options.as_str())).unwrap();
-        Some(Self(at.to_owned(), Some(server)))
+        mount(Some("dead"), path, Some("fuse"), flags, Some(options.as_str())).unwrap();
+        Some(Self(path.to_owned(), Some(server)))
     }
 }
 
@@ -184,26 +184,26 @@ fn the_store_opens_despite_stuck_mounts() {
     let Some(_dead) = HungMount::mount(&data) else { return };
     let opened =
         with_timeout(move || Volumes::open(&directory).map(|volumes| volumes.list().len()));
-    assert_eq!(opened.expect("it waits for a dead server").unwrap(), 1);
+    assert_eq!(opened.expect("open hangs on a dead server").unwrap(), 1);
 }
 
 #[test]
 fn a_dead_server_blocks_only_its_own_volume() {
     let Some(image) = Image::new() else { return };
     let volumes = image.volumes();
-    let place = image.dir.path().join("dead");
-    fs::create_dir(&place).unwrap();
-    let Some(dead) = HungMount::mount(&place) else { return };
-    let (sender, answers) = mpsc::channel();
+    let mount_point = image.dir.path().join("dead");
+    fs::create_dir(&mount_point).unwrap();
+    let Some(dead) = HungMount::mount(&mount_point) else { return };
+    let (sender, errors) = mpsc::channel();
     let take = |user: &'static str| {
-        let (volumes, new) = (volumes.clone(), bind_volume("far", &place.join("srv")));
+        let (volumes, new) = (volumes.clone(), bind_volume("far", &mount_point.join("srv")));
         let sender = sender.clone();
         thread::spawn(move || {
             let taken = volumes.take(new, user).map(|volume| volume.name);
             sender.send(taken.unwrap_err().to_string())
         });
     };
-    let next_error = || answers.recv_timeout(Duration::from_secs(20)).expect("each attempt waits");
+    let next_error = || errors.recv_timeout(Duration::from_secs(20)).expect("every attempt hangs");
     // One of the two takes the lock and hangs in the mount.
     ["a", "b"].into_iter().for_each(take);
     let waited = next_error();
@@ -211,11 +211,11 @@ fn a_dead_server_blocks_only_its_own_volume() {
     let from = Instant::now();
     take("c");
     assert_eq!(next_error(), waited);
-    assert!(from.elapsed() < Duration::from_secs(2), "it has been waited for already");
+    assert!(from.elapsed() < Duration::from_secs(2), "a later attempt fails at once");
     // Other volumes still work, and the waiting users can be released.
     for user in ["a", "b", "c"] {
         let volumes = volumes.clone();
-        with_timeout(move || volumes.release(user)).expect("a release waits").unwrap();
+        with_timeout(move || volumes.release(user)).expect("a release hangs").unwrap();
     }
     volumes.take(named("near"), "d").unwrap();
     drop(dead);
@@ -231,11 +231,11 @@ fn a_foreign_mount_on_a_volume_is_left_alone() {
     mount(Some("x"), &data, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
     fs::write(data.join("row"), "").unwrap();
     volumes.release("a").unwrap();
-    let kept = names(&data);
+    let after_release = names(&data);
     let removed = volumes.remove("disk").map_err(|error| error.to_string());
-    let still = names(&data);
+    let after_removal = names(&data);
     let _ = umount2(&data, MntFlags::MNT_DETACH);
-    assert_eq!((kept, still), (vec!["row".to_owned()], vec!["row".to_owned()]));
+    assert_eq!((after_release, after_removal), (vec!["row".to_owned()], vec!["row".to_owned()]));
     assert!(removed.unwrap_err().contains("volume is in use - [what is mounted at"));
     volumes.remove("disk").unwrap();
 }

@@ -25,37 +25,37 @@ pub(super) struct VolumeLock<'a> {
 
 impl Inner {
     /// Waits until the volume is free, and takes its lock.
-    pub(super) fn turn<'a>(&'a self, name: &'a str) -> Result<VolumeLock<'a>, VolumeError> {
-        let mut known = self.known();
+    pub(super) fn lock<'a>(&'a self, name: &'a str) -> Result<VolumeLock<'a>, VolumeError> {
+        let mut entries = self.entries();
         loop {
-            let entry = known.get_mut(name);
+            let entry = entries.get_mut(name);
             let entry = entry.ok_or_else(|| VolumeError::NotFound(name.to_owned()))?;
-            let Some(since) = entry.busy else {
-                entry.busy = Some(Instant::now());
+            let Some(since) = entry.locked_since else {
+                entry.locked_since = Some(Instant::now());
                 return Ok(VolumeLock { store: self, name, released: false });
             };
             if !entry.is_device() {
                 // A copy on the local disk always finishes, so no timeout is needed.
-                known = self.free.wait(known).unwrap_or_else(PoisonError::into_inner);
+                entries = self.unlocked.wait(entries).unwrap_or_else(PoisonError::into_inner);
                 continue;
             }
-            let left = LOCK_TIMEOUT.saturating_sub(since.elapsed());
-            if left.is_zero() {
+            let remaining = LOCK_TIMEOUT.saturating_sub(since.elapsed());
+            if remaining.is_zero() {
                 let option = |key| entry.record.options.get(key).cloned().unwrap_or_default();
                 let device = format!("{} ({})", option("device"), option("o"));
                 return Err(VolumeError::Busy { name: name.to_owned(), device });
             }
-            let waited = self.free.wait_timeout(known, left);
-            known = waited.unwrap_or_else(PoisonError::into_inner).0;
+            let waited = self.unlocked.wait_timeout(entries, remaining);
+            entries = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 
     /// Cleans up after users that have gone. If the volume is locked, the lock's holder does this
     /// on release.
-    pub(super) fn settle(&self, name: &str) {
-        let is_free = self.known().get_mut(name).is_some_and(|entry| {
-            let is_free = entry.busy.is_none();
-            entry.busy.get_or_insert_with(Instant::now);
+    pub(super) fn clean_up(&self, name: &str) {
+        let is_free = self.entries().get_mut(name).is_some_and(|entry| {
+            let is_free = entry.locked_since.is_none();
+            entry.locked_since.get_or_insert_with(Instant::now);
             is_free
         });
         if is_free {
@@ -73,27 +73,27 @@ impl VolumeLock<'_> {
     fn end(&mut self, remove: bool) -> Result<(), VolumeError> {
         self.released = true;
         let data = self.store.directory.join(self.name).join("_data");
-        let mut known = self.store.known();
+        let mut entries = self.store.entries();
         let mut unmounted = Ok(());
-        if known.get(self.name).is_some_and(|entry| entry.is_device() && !entry.is_used()) {
-            drop(known);
+        if entries.get(self.name).is_some_and(|entry| entry.is_device() && !entry.is_used()) {
+            drop(entries);
             unmounted = Device::unmount(&data).map_err(io_context("unmount", &data));
             // A user that arrived meanwhile is waiting for the lock, and will mount the device
             // again.
-            known = self.store.known();
+            entries = self.store.entries();
         }
-        let mut gone = Ok(None);
-        if let Some(entry) = known.get_mut(self.name) {
-            entry.busy = None;
-            let own = entry.record.own && entry.record.users.is_empty();
-            if unmounted.is_ok() && (remove || own) {
-                gone = self.store.move_to_staging(&mut known, self.name).map(Some);
+        let mut staged = Ok(None);
+        if let Some(entry) = entries.get_mut(self.name) {
+            entry.locked_since = None;
+            let auto_remove = entry.record.auto_remove && entry.record.users.is_empty();
+            if unmounted.is_ok() && (remove || auto_remove) {
+                staged = self.store.move_to_staging(&mut entries, self.name).map(Some);
             }
         }
-        drop(known);
-        self.store.free.notify_all();
+        drop(entries);
+        self.store.unlocked.notify_all();
         unmounted?;
-        gone?.map_or(Ok(()), |gone| remove_tree(&gone).map_err(io_context("remove", &gone)))
+        staged?.map_or(Ok(()), |staged| remove_tree(&staged).map_err(io_context("remove", &staged)))
     }
 }
 
@@ -104,7 +104,7 @@ impl Drop for VolumeLock<'_> {
         {
             let path = self.store.directory.join(self.name);
             let path = path.display();
-            tracing::warn!(%path, %error, "cannot clear up after a volume's users");
+            tracing::warn!(%path, %error, "cannot clean up after a volume's users");
         }
     }
 }
