@@ -45,7 +45,7 @@ pub struct CredentialsError;
 /// The credentials that `docker login` stored, in the form in which a client sends them.
 #[derive(Deserialize, Default)]
 #[serde(default)]
-struct Sent {
+struct AuthConfig {
     username: String,
     password: String,
     auth: String,
@@ -67,8 +67,8 @@ impl Credentials {
         if text.is_empty() {
             return Ok(Self::Anonymous);
         }
-        let sent = serde_json::from_slice(&text).map_err(|_| CredentialsError)?;
-        Self::from_sent(sent).ok_or(CredentialsError)
+        let config = serde_json::from_slice(&text).map_err(|_| CredentialsError)?;
+        Self::from_auth_config(config).ok_or(CredentialsError)
     }
 
     /// Parses credentials from plain JSON, as in the body of a login request.
@@ -76,27 +76,27 @@ impl Credentials {
     /// # Errors
     /// [`CredentialsError`].
     pub fn from_json(json: serde_json::Value) -> Result<Self, CredentialsError> {
-        let sent = serde_json::from_value(json).map_err(|_| CredentialsError)?;
-        Self::from_sent(sent).ok_or(CredentialsError)
+        let config = serde_json::from_value(json).map_err(|_| CredentialsError)?;
+        Self::from_auth_config(config).ok_or(CredentialsError)
     }
 
-    fn from_sent(sent: Sent) -> Option<Self> {
-        if !sent.registrytoken.is_empty() {
-            return Some(Self::RegistryToken(sent.registrytoken));
+    fn from_auth_config(config: AuthConfig) -> Option<Self> {
+        if !config.registrytoken.is_empty() {
+            return Some(Self::RegistryToken(config.registrytoken));
         }
-        if !sent.identitytoken.is_empty() {
-            return Some(Self::IdentityToken(sent.identitytoken));
+        if !config.identitytoken.is_empty() {
+            return Some(Self::IdentityToken(config.identitytoken));
         }
-        if !sent.username.is_empty() {
-            return Some(Self::Password { user: sent.username, password: sent.password });
+        if !config.username.is_empty() {
+            return Some(Self::Password { user: config.username, password: config.password });
         }
-        if sent.auth.is_empty() {
+        if config.auth.is_empty() {
             return Some(Self::Anonymous);
         }
         // `auth` is `user:password` in base64, as in Docker's configuration file.
-        let both = base64::prelude::BASE64_STANDARD.decode(sent.auth).ok()?;
-        let both = String::from_utf8(both).ok()?;
-        let (user, password) = both.split_once(':')?;
+        let pair = base64::prelude::BASE64_STANDARD.decode(config.auth).ok()?;
+        let pair = String::from_utf8(pair).ok()?;
+        let (user, password) = pair.split_once(':')?;
         Some(Self::Password { user: user.to_owned(), password: password.to_owned() })
     }
 }
@@ -116,7 +116,7 @@ impl fmt::Debug for Credentials {
 mod tests {
     use super::*;
 
-    fn sent(text: &str, padded: bool) -> Result<Credentials, CredentialsError> {
+    fn parse_encoded(text: &str, padded: bool) -> Result<Credentials, CredentialsError> {
         let mut encoded = base64::prelude::BASE64_URL_SAFE_NO_PAD.encode(text);
         while padded && !encoded.len().is_multiple_of(4) {
             encoded.push('=');
@@ -126,18 +126,21 @@ mod tests {
 
     #[test]
     fn a_login_is_read_as_clients_send_it() {
-        let known = Credentials::Password { user: "me".into(), password: "s?>".into() };
+        let expected = Credentials::Password { user: "me".into(), password: "s?>".into() };
         let login = r#"{"username":"me","password":"s?>","serveraddress":"registry.test"}"#;
-        assert_eq!(sent(login, true).unwrap(), known);
-        assert_eq!(sent(login, false).unwrap(), known);
-        assert_eq!(sent(r#"{"auth":"bWU6cz8+"}"#, true).unwrap(), known);
-        for nobody in ["", "{}", r#"{"username":""}"#] {
-            assert_eq!(sent(nobody, true).unwrap(), Credentials::Anonymous);
+        assert_eq!(parse_encoded(login, true).unwrap(), expected);
+        assert_eq!(parse_encoded(login, false).unwrap(), expected);
+        assert_eq!(parse_encoded(r#"{"auth":"bWU6cz8+"}"#, true).unwrap(), expected);
+        for anonymous in ["", "{}", r#"{"username":""}"#] {
+            assert_eq!(parse_encoded(anonymous, true).unwrap(), Credentials::Anonymous);
         }
-        let token = sent(r#"{"identitytoken":"t","username":"<token>"}"#, true).unwrap();
+        let token = parse_encoded(r#"{"identitytoken":"t","username":"<token>"}"#, true).unwrap();
         assert_eq!(token, Credentials::IdentityToken("t".into()));
-        assert_eq!(sent("no JSON", true), Err(CredentialsError));
-        assert_eq!(sent(&format!("\"{}\"", "x".repeat(20_000)), true), Err(CredentialsError));
-        assert!(!format!("{known:?}").contains("s?>"));
+        assert_eq!(parse_encoded("no JSON", true), Err(CredentialsError));
+        assert_eq!(
+            parse_encoded(&format!("\"{}\"", "x".repeat(20_000)), true),
+            Err(CredentialsError)
+        );
+        assert!(!format!("{expected:?}").contains("s?>"));
     }
 }

@@ -28,7 +28,11 @@ pub fn text(data: &[u8]) {
         4 => registry::fuzz_proxy(utf8),
         _ => {
             if let Ok(reference) = utf8.parse::<Reference>() {
-                assert_eq!(reference.to_string().parse(), Ok(reference), "what is shown is read");
+                assert_eq!(
+                    reference.to_string().parse(),
+                    Ok(reference),
+                    "the printed form parses back"
+                );
             }
         }
     }
@@ -38,10 +42,10 @@ pub fn text(data: &[u8]) {
 pub fn texts() -> Vec<Vec<u8>> {
     let digest = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
     let blob = format!(r#"{{"mediaType":"a/b","digest":"{digest}","size":7"#);
-    let here = r#","platform":{"os":"linux","architecture":"amd64","variant":"v2"}"#;
+    let native = r#","platform":{"os":"linux","architecture":"amd64","variant":"v2"}"#;
     [
         format!(r#"0{{"schemaVersion":2,"config":{blob}}},"layers":[{blob}}}]}}"#),
-        format!(r#"0{{"schemaVersion":2,"manifests":[{blob}{here}}},{blob}}}]}}"#),
+        format!(r#"0{{"schemaVersion":2,"manifests":[{blob}{native}}},{blob}}}]}}"#),
         format!(
             r#"1{{"architecture":"arm","os":"linux","rootfs":{{"type":"layers","diff_ids":["{digest}"]}},
             "config":{{"Env":["A=b"],"ExposedPorts":{{"80/tcp":{{}}}},
@@ -70,7 +74,7 @@ pub fn layers() -> Vec<Vec<u8>> {
     let mut archive = Builder::new(Vec::new());
     let attribute = ("SCHILY.xattr.user.a", &b"b\nc"[..]);
     let time = ("mtime", &b"-1.5"[..]);
-    archive.append_pax_extensions([attribute, time]).expect("it is written to memory");
+    archive.append_pax_extensions([attribute, time]).expect("writing to memory cannot fail");
     for (kind, name, content) in
         [(EntryType::Regular, "a".repeat(120), "abc"), (EntryType::Symlink, "b".into(), "")]
     {
@@ -78,12 +82,12 @@ pub fn layers() -> Vec<Vec<u8>> {
         header.set_entry_type(kind);
         header.set_size(content.len() as u64);
         let added = archive.append_data(&mut header, name, content.as_bytes());
-        added.expect("it is written to memory");
+        added.expect("writing to memory cannot fail");
     }
-    let plain = archive.into_inner().expect("it is written to memory");
+    let plain = archive.into_inner().expect("writing to memory cannot fail");
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
-    gzip.write_all(&plain).expect("it is written to memory");
-    let gzip = gzip.finish().expect("it is written to memory");
+    gzip.write_all(&plain).expect("writing to memory cannot fail");
+    let gzip = gzip.finish().expect("writing to memory cannot fail");
     let zstd =
         ruzstd::encoding::compress_to_vec(&plain[..], ruzstd::encoding::CompressionLevel::Fastest);
     vec![plain, gzip, zstd]

@@ -80,10 +80,10 @@ pub enum ConfigError {
     #[error("its configuration cannot be read: {0}")]
     Json(#[from] serde_json::Error),
     /// A layer's digest is invalid.
-    #[error("its configuration names a layer wrongly: {0}")]
+    #[error("its configuration has an invalid layer digest: {0}")]
     DiffId(#[from] crate::DigestError),
     /// The image has too many layers to stack with overlayfs.
-    #[error("it has {0} layers, and {LAYERS_MAX} can be stacked: build it with fewer")]
+    #[error("it has {0} layers, but the limit is {LAYERS_MAX}: build it with fewer")]
     Layers(usize),
 }
 

@@ -7,6 +7,7 @@
 //! file system of a container.
 
 mod credentials;
+mod deprecated;
 mod digest;
 pub mod files;
 #[cfg(any(test, feature = "fuzz"))]
@@ -21,6 +22,7 @@ mod unpack;
 
 pub use self::{
     credentials::{Credentials, CredentialsError},
+    deprecated::*,
     digest::{Digest, DigestError},
     image::{Config, ConfigError, Healthcheck, Image},
     platform::{Platform, PlatformError},
@@ -30,8 +32,8 @@ pub use self::{
         ManifestError, Proxies, ProxyUrl, Registry, RegistryConfig, RegistryError, Resolved,
     },
     store::{
-        Action, Collected, ContentError, Event, Hold, Keep, LayerError, LoadError, PullError,
-        Pushed, RemoveError, Removed, Saved, Source, Store, StoreError,
+        Action, Collected, ContentError, Event, Hold, LayerError, LoadError, PullError, Pushed,
+        RemoveError, Removed, Retention, Saved, Source, Store, StoreError,
     },
     unpack::{Limits, UnpackError},
 };

@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn architecture_aliases_are_normalised() {
-        for (typed, shown) in [
+        for (input, expected) in [
             ("linux/x86_64", "linux/amd64"),
             ("linux/amd64/v1", "linux/amd64"),
             ("Linux/aarch64/v8", "linux/arm64"),
@@ -119,19 +119,19 @@ mod tests {
             ("linux/armhf", "linux/arm/v7"),
             ("linux/arm", "linux/arm/v7"),
         ] {
-            assert_eq!(platform(typed).to_string(), shown);
+            assert_eq!(platform(input).to_string(), expected);
         }
-        for wrong in ["", "linux", "linux/", "a/b/c/d", "linux/am d64"] {
-            assert!(wrong.parse::<Platform>().is_err(), "{wrong}");
+        for invalid in ["", "linux", "linux/", "a/b/c/d", "linux/am d64"] {
+            assert!(invalid.parse::<Platform>().is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn the_nearest_older_processor_fits_best() {
-        let here = platform("linux/arm/v7");
-        assert_eq!(here.fit(&platform("linux/arm/v7")), Some(0));
-        assert!(here.fit(&platform("linux/arm/v6")) < here.fit(&platform("linux/arm/v5")));
-        assert_eq!(here.fit(&platform("linux/arm64")), None);
+        let native = platform("linux/arm/v7");
+        assert_eq!(native.fit(&platform("linux/arm/v7")), Some(0));
+        assert!(native.fit(&platform("linux/arm/v6")) < native.fit(&platform("linux/arm/v5")));
+        assert_eq!(native.fit(&platform("linux/arm64")), None);
         assert_eq!(platform("linux/amd64").fit(&platform("linux/amd64/v3")), None);
         assert_eq!(platform("linux/amd64").fit(&platform("windows/amd64")), None);
     }

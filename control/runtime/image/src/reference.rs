@@ -115,11 +115,11 @@ pub enum ReferenceError {
     #[error("`{0}` is not a valid registry: write HOST or HOST:PORT in front of the first slash")]
     Registry(String),
     /// The repository has capital letters, which registries do not accept.
-    #[error("`{0}` has capital letters: the name of an image is in lower case")]
+    #[error("`{0}` has capital letters: image names must be lowercase")]
     Capitals(String),
     /// A path component of the repository is invalid.
     #[error(
-        "`{0}` cannot be part of an image's name: letters and digits, with `.`, `_` or `-` \
+        "`{0}` cannot be part of an image's name: use letters and digits, with `.`, `_` or `-` \
          between them"
     )]
     Name(String),
@@ -130,7 +130,7 @@ pub enum ReferenceError {
     )]
     Tag(String),
     /// The name could be mistaken for an image id.
-    #[error("64 hexadecimal digits are the id of an image, not the name of one")]
+    #[error("64 hexadecimal digits are an image id, not an image name")]
     Id,
     /// The digest after the `@` is invalid.
     #[error(transparent)]
@@ -274,8 +274,8 @@ mod tests {
 
     #[test]
     fn names_are_completed_and_shown_as_docker_does() {
-        let at = |text: &str| text.replace('@', &format!("@{DIGEST}"));
-        for (typed, registry, repository, shown) in [
+        let with_digest = |text: &str| text.replace('@', &format!("@{DIGEST}"));
+        for (input, registry, repository, expected) in [
             ("nginx", "docker.io", "library/nginx", "nginx:latest"),
             ("library/nginx:1.27", "docker.io", "library/nginx", "nginx:1.27"),
             ("docker.io/nginx", "docker.io", "library/nginx", "nginx:latest"),
@@ -291,34 +291,34 @@ mod tests {
             ("docker.io/library/a/b", "docker.io", "library/a/b", "library/a/b:latest"),
             ("docker.io/a.b/c", "docker.io", "a.b/c", "docker.io/a.b/c:latest"),
         ] {
-            let reference = parsed(&at(typed)).unwrap();
-            assert_eq!(reference.registry(), registry, "{typed}");
-            assert_eq!(reference.repository(), repository, "{typed}");
-            assert_eq!(reference.to_string(), at(shown), "{typed}");
+            let reference = parsed(&with_digest(input)).unwrap();
+            assert_eq!(reference.registry(), registry, "{input}");
+            assert_eq!(reference.repository(), repository, "{input}");
+            assert_eq!(reference.to_string(), with_digest(expected), "{input}");
         }
     }
 
     #[test]
     fn mistakes_are_named() {
         use ReferenceError::*;
-        let named = |text: &str| text.to_owned();
-        for (typed, error) in [
+        let owned = |text: &str| text.to_owned();
+        for (input, error) in [
             ("", Empty),
             (":1", Empty),
             ("a//b", Empty),
             ("registry.test/", Empty),
-            ("Nginx", Capitals(named("library/Nginx"))),
-            ("nginx:", Tag(named(""))),
-            ("nginx:-1", Tag(named("-1"))),
-            ("a:b:c", Name(named("a:b"))),
-            ("a/-b", Name(named("-b"))),
-            ("a..b/c", Registry(named("a..b"))),
-            ("a:99999/c", Registry(named("a:99999"))),
-            ("[::g]/c", Registry(named("[::g]"))),
+            ("Nginx", Capitals(owned("library/Nginx"))),
+            ("nginx:", Tag(owned(""))),
+            ("nginx:-1", Tag(owned("-1"))),
+            ("a:b:c", Name(owned("a:b"))),
+            ("a/-b", Name(owned("-b"))),
+            ("a..b/c", Registry(owned("a..b"))),
+            ("a:99999/c", Registry(owned("a:99999"))),
+            ("[::g]/c", Registry(owned("[::g]"))),
             (&DIGEST[7..], Id),
-            ("../../etc", Registry(named(".."))),
+            ("../../etc", Registry(owned(".."))),
         ] {
-            assert_eq!(parsed(typed), Err(error), "{typed}");
+            assert_eq!(parsed(input), Err(error), "{input}");
         }
         assert!(matches!(parsed("nginx@sha256:12"), Err(Digest(_))));
         assert_eq!(parsed(&"a".repeat(300)), Err(Long));
@@ -355,13 +355,13 @@ mod tests {
             let first = text.split('/').next().unwrap_or_default();
             prop_assume!(!first.bytes().any(|byte| byte.is_ascii_uppercase()));
             prop_assume!(first.rsplit_once(':').is_none_or(|(_, port)| port.len() < 5));
-            let theirs = distribution::Reference::try_from(text.as_str()).ok();
-            let theirs = theirs.map(|t| {
+            let expected = distribution::Reference::try_from(text.as_str()).ok();
+            let expected = expected.map(|t| {
                 (t.registry().to_owned(), t.repository().to_owned(), t.tag().map(str::to_owned))
             });
-            let ours = parsed(&text).ok();
-            let ours = ours.map(|o| (o.registry, o.repository, o.tag));
-            prop_assert_eq!(ours, theirs);
+            let actual = parsed(&text).ok();
+            let actual = actual.map(|o| (o.registry, o.repository, o.tag));
+            prop_assert_eq!(actual, expected);
         }
 
         #[test]

@@ -76,7 +76,7 @@ fn compare(
 struct Lower(Vec<PathBuf>);
 
 impl Lower {
-    /// Looks a name up as overlayfs does. A file is found with no directories.
+    /// Looks a name up as overlayfs does. For a file, the result has no directories.
     fn find(&self, name: &OsStr) -> io::Result<Option<Self>> {
         let mut merged = Vec::new();
         for path in self.0.iter().map(|directory| directory.join(name)) {

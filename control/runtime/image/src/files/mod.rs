@@ -92,14 +92,14 @@ impl Root<'_> {
     ///
     /// # Errors
     /// The kernel's, or [`io::ErrorKind::InvalidData`] for a bad archive. Earlier entries stay.
-    pub fn extract(self, directory: &str, archive: impl Read, how: Extract) -> io::Result<()> {
+    pub fn extract(self, directory: &str, archive: impl Read, options: Extract) -> io::Result<()> {
         let directory = clean(directory);
         let opened = self.open(&directory, OFlags::DIRECTORY)?;
         if fstatvfs(opened)?.f_flag.contains(StatVfsMountFlags::RDONLY) {
             return Err(Errno::ROFS.into());
         }
         let inside = |path: &[u8]| [directory.as_os_str().as_bytes(), path].join(&b'/');
-        let mut tree = Tree::of_container(self.0.try_clone_to_owned()?, how.keep_kinds)?;
+        let mut tree = Tree::for_container(self.0.try_clone_to_owned()?, options.keep_kinds)?;
         let mut entries = Entries::new(decompress(archive)?);
         while let Some(mut entry) = entries.next()? {
             // The directory itself keeps its owner and its mode.
@@ -111,8 +111,8 @@ impl Root<'_> {
             if entry.kind == EntryType::Link {
                 entry.link = inside(&entry.link);
             }
-            (entry.uid, entry.gid) = how.owner.unwrap_or((entry.uid, entry.gid));
-            tree.add(&entry, &mut entries).map_err(|error| about(&name, &error))?;
+            (entry.uid, entry.gid) = options.owner.unwrap_or((entry.uid, entry.gid));
+            tree.add(&entry, &mut entries).map_err(|error| with_name(&name, &error))?;
         }
         tree.finish().map(drop)
     }
@@ -124,13 +124,13 @@ impl Root<'_> {
     /// Resolves the symlinks in a path, including dangling ones.
     fn follow(self, path: &Path) -> io::Result<PathBuf> {
         let parts = |path: &Path| Vec::from_iter(path.iter().rev().map(OsStr::to_owned));
-        let (mut found, mut left, mut links) = (PathBuf::from("/"), parts(path), 0);
-        while let Some(part) = left.pop() {
+        let (mut found, mut remaining, mut links) = (PathBuf::from("/"), parts(path), 0);
+        while let Some(part) = remaining.pop() {
             let next = clean(found.join(part));
             match self.open(&next, OFlags::NOFOLLOW).and_then(|link| read_link(&link)) {
                 Ok(_) if links == SYMLINKS_MAX => return Err(Errno::LOOP.into()),
                 Ok(target) => {
-                    left.extend(parts(Path::new(OsStr::from_bytes(&target))));
+                    remaining.extend(parts(Path::new(OsStr::from_bytes(&target))));
                     links += 1;
                 }
                 Err(_) => found = next,
@@ -193,6 +193,6 @@ fn read_link(handle: impl AsFd) -> io::Result<Vec<u8>> {
     Ok(readlinkat(handle, "", Vec::new())?.into_bytes())
 }
 
-fn about(name: &[u8], error: &io::Error) -> io::Error {
+fn with_name(name: &[u8], error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", String::from_utf8_lossy(name)))
 }

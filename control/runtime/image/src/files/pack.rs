@@ -13,7 +13,7 @@ use std::{
 use rustix::fs::{FileType, getxattr, major, minor};
 use tar::{EntryType, Header};
 
-use super::{about, child, names, path_of, read_link};
+use super::{child, names, path_of, read_link, with_name};
 
 const BLOCK: u64 = 512;
 /// The only extended attribute that Docker's archives carry.
@@ -45,12 +45,12 @@ impl<W: Write> Packer<W> {
         if metadata.is_dir() {
             name.push(b'/');
         }
-        self.write_entry(handle, &metadata, &name).map_err(|error| about(&name, &error))?;
+        self.write_entry(handle, &metadata, &name).map_err(|error| with_name(&name, &error))?;
         if metadata.is_dir() { self.add_children(handle, &name, depth) } else { Ok(()) }
     }
 
     fn add_children(&mut self, directory: &File, prefix: &[u8], depth: usize) -> io::Result<()> {
-        for name in names(directory, depth).map_err(|error| about(prefix, &error))? {
+        for name in names(directory, depth).map_err(|error| with_name(prefix, &error))? {
             if let Some(handle) = child(directory, &name)? {
                 self.add(&handle, [prefix, name.as_bytes()].concat(), depth + 1)?;
             }

@@ -11,7 +11,7 @@ struct Container(TempDir, File);
 
 impl Container {
     /// Each file holds its own name.
-    fn with(files: &[&str]) -> Self {
+    fn with_files(files: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         for name in files {
             let path = directory.path().join(name);
@@ -26,7 +26,7 @@ impl Container {
         Root(self.1.as_fd())
     }
 
-    fn at(&self, name: &str) -> PathBuf {
+    fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
@@ -37,8 +37,8 @@ impl Container {
     }
 
     fn extract(&self, path: &str, archive: &[u8]) -> Result<(), io::ErrorKind> {
-        let how = Extract { owner: None, keep_kinds: true };
-        self.root().extract(path, archive, how).map_err(|error| error.kind())
+        let options = Extract { owner: None, keep_kinds: true };
+        self.root().extract(path, archive, options).map_err(|error| error.kind())
     }
 }
 
@@ -50,8 +50,8 @@ fn listed(archive: &[u8]) -> Vec<String> {
 
 #[test]
 fn entries_are_named_after_the_end_of_the_path() {
-    let container = Container::with(&["dir/a"]);
-    symlink("/dir", container.at("link")).unwrap();
+    let container = Container::with_files(&["dir/a"]);
+    symlink("/dir", container.path("link")).unwrap();
     for (path, names) in [
         ("/dir/a", &["a"][..]),
         ("../../dir", &["dir/", "dir/a"]),
@@ -68,42 +68,43 @@ fn entries_are_named_after_the_end_of_the_path() {
 }
 
 #[test]
-fn a_copy_keeps_links_pipes_and_unusual_names() {
+fn a_copy_preserves_links_pipes_and_unusual_names() {
     let long = format!("dir/{}", "ü".repeat(100));
     let files = [long.as_str(), "dir/.wh.kept", "dir/a"];
-    let (from, to) = (Container::with(&files), Container::with(&["srv/dir/kept", "srv/dir/a"]));
-    fs::hard_link(from.at("dir/a"), from.at("dir/b")).unwrap();
-    symlink(&long, from.at("dir/link")).unwrap();
-    mknodat(CWD, from.at("dir/pipe"), FileType::Fifo, Mode::RUSR, 0).unwrap();
+    let (from, to) =
+        (Container::with_files(&files), Container::with_files(&["srv/dir/kept", "srv/dir/a"]));
+    fs::hard_link(from.path("dir/a"), from.path("dir/b")).unwrap();
+    symlink(&long, from.path("dir/link")).unwrap();
+    mknodat(CWD, from.path("dir/pipe"), FileType::Fifo, Mode::RUSR, 0).unwrap();
     to.extract("/srv", &from.pack("/dir")).unwrap();
     for name in files {
-        assert_eq!(fs::read_to_string(to.at("srv").join(name)).unwrap(), name);
+        assert_eq!(fs::read_to_string(to.path("srv").join(name)).unwrap(), name);
     }
-    assert_eq!(fs::metadata(to.at("srv/dir/b")).unwrap().nlink(), 2);
-    assert_eq!(fs::read_link(to.at("srv/dir/link")).unwrap(), Path::new(&long));
-    assert!(to.at("srv/dir/pipe").exists() && to.at("srv/dir/kept").exists());
+    assert_eq!(fs::metadata(to.path("srv/dir/b")).unwrap().nlink(), 2);
+    assert_eq!(fs::read_link(to.path("srv/dir/link")).unwrap(), Path::new(&long));
+    assert!(to.path("srv/dir/pipe").exists() && to.path("srv/dir/kept").exists());
 }
 
 #[test]
 fn symlinks_stay_in_the_container() {
-    let (host, container) = (Container::with(&["private"]), Container::with(&[]));
+    let (host, container) = (Container::with_files(&["private"]), Container::with_files(&[]));
     let outside = host.0.path();
-    symlink(outside, container.at("absolute")).unwrap();
+    symlink(outside, container.path("absolute")).unwrap();
     let climb = format!("{}{}", "../".repeat(20), outside.display());
-    symlink(climb, container.at("relative")).unwrap();
+    symlink(climb, container.path("relative")).unwrap();
     for link in ["absolute", "relative"] {
         assert_eq!(container.root().find(link).unwrap().link_target.unwrap(), outside);
         let error = container.root().find(&format!("{link}/private")).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::NotFound);
-        let archive = Container::with(&["new"]).pack("new");
+        let archive = Container::with_files(&["new"]).pack("new");
         assert_eq!(container.extract(link, &archive), Err(io::ErrorKind::NotFound));
     }
-    assert!(!host.at("new").exists());
+    assert!(!host.path("new").exists());
 }
 
 #[test]
 fn a_bad_copy_is_refused_and_destroys_nothing() {
-    let (file, directory) = (Container::with(&["x"]), Container::with(&["x/y"]));
+    let (file, directory) = (Container::with_files(&["x"]), Container::with_files(&["x/y"]));
     assert_eq!(directory.extract("/", &file.pack("x")), Err(io::ErrorKind::IsADirectory));
     assert_eq!(file.extract("/", &directory.pack("x")), Err(io::ErrorKind::NotADirectory));
     assert_eq!(file.extract("/x", &file.pack("x")), Err(io::ErrorKind::NotADirectory));
@@ -111,7 +112,7 @@ fn a_bad_copy_is_refused_and_destroys_nothing() {
     let mut climbing = Vec::new();
     pack::named(&file.root().find("x").unwrap().handle, b"../z", &mut climbing).unwrap();
     assert_eq!(directory.extract("/x", &climbing), Err(io::ErrorKind::InvalidData));
-    assert!(file.at("x").is_file() && directory.at("x/y").is_file());
+    assert!(file.path("x").is_file() && directory.path("x/y").is_file());
 }
 
 #[test]
@@ -120,13 +121,13 @@ fn changes_follow_whiteouts_and_opaque_directories() {
         eprintln!("skipped: only root can mark a directory as opaque");
         return;
     }
-    let base = Container::with(&["back", "edited", "gone", "same", "swapped/old"]);
-    let top = Container::with(&[]);
-    let upper = Container::with(&["back", "edited", "swapped/new"]);
-    for whiteout in [top.at("back"), upper.at("gone")] {
+    let base = Container::with_files(&["back", "edited", "gone", "same", "swapped/old"]);
+    let top = Container::with_files(&[]);
+    let upper = Container::with_files(&["back", "edited", "swapped/new"]);
+    for whiteout in [top.path("back"), upper.path("gone")] {
         mknodat(CWD, whiteout, FileType::CharacterDevice, Mode::empty(), 0).unwrap();
     }
-    setxattr(upper.at("swapped"), "trusted.overlay.opaque", b"y", XattrFlags::empty()).unwrap();
+    setxattr(upper.path("swapped"), "trusted.overlay.opaque", b"y", XattrFlags::empty()).unwrap();
     let expected = [
         ("/back", Change::Added),
         ("/edited", Change::Modified),
@@ -135,6 +136,6 @@ fn changes_follow_whiteouts_and_opaque_directories() {
         ("/swapped/new", Change::Added),
         ("/swapped/old", Change::Deleted),
     ];
-    let found = changes(&upper.at(""), &[base.at(""), top.at("")]).unwrap();
+    let found = changes(&upper.path(""), &[base.path(""), top.path("")]).unwrap();
     assert_eq!(Vec::from_iter(found), expected.map(|(path, change)| (PathBuf::from(path), change)));
 }

@@ -26,7 +26,7 @@ pub(super) enum Challenge {
 
 impl Challenge {
     /// Returns the strongest supported challenge in a response's headers.
-    pub(super) fn of(headers: &HeaderMap) -> Option<Self> {
+    pub(super) fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let headers = headers.get_all(WWW_AUTHENTICATE).iter();
         let headers = headers.filter_map(|header| header.to_str().ok());
         let challenges = headers.flat_map(ChallengeParser::new).filter_map(Result::ok);
@@ -63,18 +63,18 @@ pub(super) struct TokenRequest {
 impl TokenRequest {
     pub(super) fn new(realm: &str, service: &str, scope: &str, credentials: &Credentials) -> Self {
         let encoded = |text| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
-        let mut wanted = format!("service={}", encoded(service));
+        let mut query = format!("service={}", encoded(service));
         if !scope.is_empty() {
-            wanted += &format!("&scope={}", encoded(scope));
+            query += &format!("&scope={}", encoded(scope));
         }
         if let Credentials::IdentityToken(token) = credentials {
             let token = encoded(token);
             let form =
-                format!("grant_type=refresh_token&client_id=mesh&refresh_token={token}&{wanted}");
+                format!("grant_type=refresh_token&client_id=mesh&refresh_token={token}&{query}");
             return Self { uri: realm.to_owned(), form: Some(form), authorization: None };
         }
         let separator = if realm.contains('?') { '&' } else { '?' };
-        let uri = format!("{realm}{separator}{wanted}");
+        let uri = format!("{realm}{separator}{query}");
         Self { uri, form: None, authorization: basic(credentials) }
     }
 }
@@ -112,7 +112,7 @@ fn secret(text: String) -> Option<HeaderValue> {
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn fuzz(header: &[u8]) {
     let header = HeaderValue::from_bytes(header).map(|header| (WWW_AUTHENTICATE, header));
-    let challenge = Challenge::of(&header.into_iter().collect());
+    let challenge = Challenge::from_headers(&header.into_iter().collect());
     if let Some(Challenge::Bearer { realm, service, scope }) = challenge {
         let scope = scope.unwrap_or_default();
         TokenRequest::new(&realm, &service, &scope, &Credentials::Anonymous);
@@ -125,7 +125,7 @@ mod tests {
 
     fn challenge(headers: &[&'static str]) -> Option<Challenge> {
         let headers = headers.iter().map(|v| (WWW_AUTHENTICATE, HeaderValue::from_static(v)));
-        Challenge::of(&headers.collect())
+        Challenge::from_headers(&headers.collect())
     }
 
     #[test]
@@ -143,20 +143,20 @@ mod tests {
     }
 
     #[test]
-    fn a_token_request_uses_the_given_credentials() {
-        let ask = |credentials| {
+    fn a_token_request_carries_the_credentials() {
+        let build = |credentials| {
             TokenRequest::new("https://a.test/t", "my registry", "repository:a:pull", &credentials)
         };
-        let request = ask(Credentials::Anonymous);
+        let request = build(Credentials::Anonymous);
         assert_eq!(
             request.uri,
             "https://a.test/t?service=my%20registry&scope=repository%3Aa%3Apull"
         );
         assert_eq!((request.form, request.authorization), (None, None));
         let (user, password) = ("Aladdin".to_owned(), "open sesame".to_owned());
-        let request = ask(Credentials::Password { user, password });
+        let request = build(Credentials::Password { user, password });
         assert_eq!(request.authorization.unwrap(), "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ==");
-        let request = ask(Credentials::IdentityToken("a&b".to_owned()));
+        let request = build(Credentials::IdentityToken("a&b".to_owned()));
         assert_eq!(request.uri, "https://a.test/t");
         assert!(request.form.unwrap().contains("refresh_token=a%26b&"));
     }

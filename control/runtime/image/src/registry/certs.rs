@@ -50,7 +50,7 @@ impl Certs {
         let files = self.0.iter().filter(|(name, _)| name.ends_with(".crt"));
         let roots = files.map(|(name, text)| {
             certificates(name, text).unwrap_or_else(|error| {
-                tracing::warn!(%error, "a registry's certificate is left out");
+                tracing::warn!(%error, "skipping an invalid registry certificate");
                 Vec::new()
             })
         });
@@ -60,16 +60,16 @@ impl Certs {
     /// The client certificate to present if the registry asks for one.
     pub(super) fn identity(&self) -> Result<Option<Identity>, RegistryError> {
         let mut files = self.0.iter();
-        let own = files.find_map(|(name, text)| Some((name, name.strip_suffix(".cert")?, text)));
-        let Some((name, stem, text)) = own else { return Ok(None) };
+        let client = files.find_map(|(name, text)| Some((name, name.strip_suffix(".cert")?, text)));
+        let Some((name, stem, text)) = client else { return Ok(None) };
         let key = format!("{stem}.key");
         let secret = self.0.get(&key).ok_or_else(|| {
             invalid_setting(
                 name,
-                format!("has no {key} beside it; the name of a CA's must end with .crt"),
+                format!("has no matching {key}; a CA certificate's name must end with .crt"),
             )
         })?;
-        let unusable = |error| invalid_setting(&key, format!("is no key: {error}"));
+        let unusable = |error| invalid_setting(&key, format!("is not a valid key: {error}"));
         let secret = PrivateKeyDer::from_pem_slice(secret).map_err(unusable)?;
         Ok(Some((certificates(name, text)?, secret)))
     }
@@ -78,9 +78,9 @@ impl Certs {
 fn certificates(name: &str, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, RegistryError> {
     let found = CertificateDer::pem_slice_iter(text).collect::<Result<Vec<_>, pem::Error>>();
     let found =
-        found.map_err(|error| invalid_setting(name, format!("is no certificate: {error}")))?;
-    let none = || invalid_setting(name, "has no certificate in it".to_owned());
-    if found.is_empty() { Err(none()) } else { Ok(found) }
+        found.map_err(|error| invalid_setting(name, format!("is not a certificate: {error}")))?;
+    let empty = || invalid_setting(name, "contains no certificate".to_owned());
+    if found.is_empty() { Err(empty()) } else { Ok(found) }
 }
 
 fn invalid_setting(value: &str, why: String) -> RegistryError {
@@ -116,10 +116,10 @@ mod tests {
 
     #[test]
     fn errors_name_the_invalid_file() {
-        let said = |certs: Certs| certs.identity().unwrap_err().to_string();
+        let error = |certs: Certs| certs.identity().unwrap_err().to_string();
         assert_eq!(read(&[("a.crt", KEY), ("b.crt", CERTIFICATE)]).roots().len(), 1);
-        assert!(said(read(&[("ca.cert", CERTIFICATE)])).contains("end with .crt"));
-        let lost = read(&[("a.cert", CERTIFICATE), ("a.key", "x")]);
-        assert!(said(lost).contains("a.key"));
+        assert!(error(read(&[("ca.cert", CERTIFICATE)])).contains("end with .crt"));
+        let bad_key = read(&[("a.cert", CERTIFICATE), ("a.key", "x")]);
+        assert!(error(bad_key).contains("a.key"));
     }
 }

@@ -1,5 +1,6 @@
 //! Opens connections to registries, directly or through a proxy. HTTPS passes a proxy in a tunnel
-//! (RFC 9110 section 9.3.6), and plain HTTP as requests with whole URLs (RFC 9112 section 3.2.2).
+//! (RFC 9110 section 9.3.6), and plain HTTP as requests with absolute URLs (RFC 9112 section
+//! 3.2.2).
 //!
 //! hyper's client asks for the tunnel. hyper-util's `Tunnel` would not say with which status a
 //! proxy refused.
@@ -63,25 +64,28 @@ impl Connector {
 
     async fn connect(self, target: Uri) -> Result<Stream, BoxError> {
         let Self { proxies, direct, to_proxy } = self;
-        let Some(proxy) = proxies.of(&target)? else {
+        let Some(proxy) = proxies.for_target(&target)? else {
             let io = direct.oneshot(target).await?;
             return Ok(Stream { io: Box::new(io), is_forwarded: false });
         };
-        let late = || format!("proxy {proxy} did not answer in {} s", TUNNEL_TIMEOUT.as_secs());
-        let stream = timeout(TUNNEL_TIMEOUT, through(to_proxy, proxy, &target)).await;
-        Ok(stream.unwrap_or_else(|_| Err(late()))?)
+        let timed_out =
+            || format!("proxy {proxy} did not answer in {} s", TUNNEL_TIMEOUT.as_secs());
+        let stream = timeout(TUNNEL_TIMEOUT, connect_via_proxy(to_proxy, proxy, &target)).await;
+        Ok(stream.unwrap_or_else(|_| Err(timed_out()))?)
     }
 }
 
-async fn through(
+async fn connect_via_proxy(
     mut connector: HttpsConnector<HttpConnector>,
     proxy: &Proxy,
     target: &Uri,
 ) -> Result<Stream, String> {
     // An `HttpConnector` with the system's resolver is always ready.
     let io = connector.call(proxy.uri.clone()).await.map_err(|error| {
-        let why = innermost(&*error);
-        format!("cannot connect to proxy {proxy}: {why}; check it, or list the host in `no_proxy`")
+        let cause = innermost(&*error);
+        format!(
+            "cannot connect to proxy {proxy}: {cause}; check it, or list the host in `no_proxy`"
+        )
     })?;
     if !is_https(target) {
         return Ok(Stream { io: Box::new(io), is_forwarded: true });
@@ -91,13 +95,13 @@ async fn through(
         Ok(Ok(io)) => Ok(Stream { io: Box::new(io), is_forwarded: false }),
         // tinyproxy answers a wrong password with 401.
         Ok(Err(StatusCode::PROXY_AUTHENTICATION_REQUIRED | StatusCode::UNAUTHORIZED)) => {
-            Err(wants_login(proxy))
+            Err(login_error(proxy))
         }
         Ok(Err(status)) => Err(format!(
             "proxy {proxy} answered {status} when asked for {to}: see the proxy's log, or list the \
              host in `no_proxy`"
         )),
-        Err(error) => Err(format!("proxy {proxy} made no tunnel to {to}: {}", innermost(&*error))),
+        Err(error) => Err(format!("proxy {proxy} cannot tunnel to {to}: {}", innermost(&*error))),
     }
 }
 
@@ -126,20 +130,21 @@ async fn tunnel(
 /// Whether the response to a forwarded request is the proxy's refusal of its login. tinyproxy
 /// answers a wrong password with 401, as a registry would, but is the `Server` of that response.
 pub(super) fn refuses_login(status: StatusCode, headers: &HeaderMap) -> bool {
-    let is_own = headers.get(SERVER).is_some_and(|it| it.as_bytes().starts_with(b"tinyproxy"));
+    let is_from_proxy =
+        headers.get(SERVER).is_some_and(|server| server.as_bytes().starts_with(b"tinyproxy"));
     status == StatusCode::PROXY_AUTHENTICATION_REQUIRED
-        || (status == StatusCode::UNAUTHORIZED && is_own)
+        || (status == StatusCode::UNAUTHORIZED && is_from_proxy)
 }
 
 /// Explains that a proxy has refused a request for its login.
-pub(super) fn wants_login(proxy: &Proxy) -> String {
+pub(super) fn login_error(proxy: &Proxy) -> String {
     match proxy.authorization {
         Some(_) => format!(
             "proxy {proxy} refuses the user name or password in its URL: correct them, and \
              restart meshd"
         ),
         None => format!(
-            "proxy {proxy} wants a user name and password: put USER:PASSWORD@ before the \
+            "proxy {proxy} requires a user name and password: put USER:PASSWORD@ before the \
              host in its URL, and restart meshd"
         ),
     }

@@ -76,7 +76,7 @@ impl Endpoints {
     }
 
     /// The endpoints for images of `registry`, in the order in which to try them.
-    pub(super) fn of(&self, registry: &str) -> Vec<Endpoint> {
+    pub(super) fn for_registry(&self, registry: &str) -> Vec<Endpoint> {
         let endpoint = |scheme: &str, host: &str, verified| Endpoint {
             base: format!("{scheme}://{host}"),
             host: registry.to_owned(),
@@ -119,13 +119,16 @@ mod tests {
     use super::*;
 
     fn bases(mirrors: &[&str], insecure: &[&str], registry: &str) -> Vec<String> {
-        let own = |list: &[&str]| list.iter().map(|entry| (*entry).to_owned()).collect();
-        let config =
-            RegistryConfig { mirrors: own(mirrors), insecure: own(insecure), ..Default::default() };
-        let shown = |endpoint: Endpoint| {
+        let owned = |list: &[&str]| list.iter().map(|entry| (*entry).to_owned()).collect();
+        let config = RegistryConfig {
+            mirrors: owned(mirrors),
+            insecure: owned(insecure),
+            ..Default::default()
+        };
+        let describe = |endpoint: Endpoint| {
             format!("{}{}", endpoint.base, if endpoint.verified { "" } else { " unverified" })
         };
-        Endpoints::new(&config).unwrap().of(registry).into_iter().map(shown).collect()
+        Endpoints::new(&config).unwrap().for_registry(registry).into_iter().map(describe).collect()
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub enum RegistryError {
         reason: String,
     },
     /// The connection broke or timed out.
-    #[error("registry {host} stopped in the middle: {reason}")]
+    #[error("registry {host} stopped responding: {reason}")]
     Broken {
         /// The registry.
         host: String,
@@ -117,7 +117,7 @@ pub enum RegistryError {
         wait: Option<Duration>,
     },
     /// The response is malformed or otherwise unusable.
-    #[error("registry {host} gave an answer that cannot be used: {reason}")]
+    #[error("registry {host} sent an unusable response: {reason}")]
     Answer {
         /// The registry.
         host: String,
@@ -141,7 +141,7 @@ pub enum RegistryError {
         source: ManifestError,
     },
     /// The image is not available for the requested platform.
-    #[error("{name} is not there for {wanted}, only for {}", list(.offered))]
+    #[error("{name} is not available for {wanted}, only for {}", list(.offered))]
     Platform {
         /// The image.
         name: String,
@@ -185,7 +185,7 @@ impl RegistryError {
 
     /// Whether the error is anything but a connection failure. If so, reaching the same registry in
     /// another way would not help.
-    pub(super) fn is_answer(&self) -> bool {
+    pub(super) fn is_response(&self) -> bool {
         !matches!(self, Self::Unreachable { .. } | Self::Broken { .. })
     }
 
@@ -194,27 +194,27 @@ impl RegistryError {
     /// is a transient error response. A transient `before` also takes precedence if the second
     /// endpoint is unreachable, so that a mirror is retried in a closed network.
     pub(super) fn merge(self, before: Self) -> Self {
-        let is_busy = self.is_answer() && self.is_transient();
-        let is_only_hope = before.is_transient() && matches!(self, Self::Unreachable { .. });
-        let is_before_worse = (before.is_answer() && !is_busy) || is_only_hope;
-        let (mut worse, other) = if is_before_worse { (before, self) } else { (self, before) };
-        match &mut worse {
-            Self::Unreachable { reason: why, .. }
-            | Self::Broken { reason: why, .. }
-            | Self::Answer { reason: why, .. }
-            | Self::Denied { said: why, .. }
-            | Self::Closed { said: why, .. }
-            | Self::Login { said: why, .. }
-            | Self::NotFound { said: why, .. }
-            | Self::TooMany { said: why, .. }
-            | Self::Status { said: why, .. } => *why = format!("{why}; {other}"),
+        let is_busy = self.is_response() && self.is_transient();
+        let is_only_retryable = before.is_transient() && matches!(self, Self::Unreachable { .. });
+        let prefers_before = (before.is_response() && !is_busy) || is_only_retryable;
+        let (mut primary, other) = if prefers_before { (before, self) } else { (self, before) };
+        match &mut primary {
+            Self::Unreachable { reason: text, .. }
+            | Self::Broken { reason: text, .. }
+            | Self::Answer { reason: text, .. }
+            | Self::Denied { said: text, .. }
+            | Self::Closed { said: text, .. }
+            | Self::Login { said: text, .. }
+            | Self::NotFound { said: text, .. }
+            | Self::TooMany { said: text, .. }
+            | Self::Status { said: text, .. } => *text = format!("{text}; {other}"),
             // Mistakes in settings and images do not depend on the endpoint.
             Self::Setting { .. }
             | Self::Digest { .. }
             | Self::Manifest { .. }
             | Self::Platform { .. } => {}
         }
-        worse
+        primary
     }
 }
 
@@ -229,26 +229,25 @@ pub(super) fn cause(error: &(dyn Error + 'static)) -> String {
     let innermost = innermost(error);
     let certificate = match innermost.downcast_ref() {
         Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
-            return "it does not speak HTTPS; list the registry as insecure to do without"
-                .to_owned();
+            return "it does not speak HTTPS; list the registry as insecure to use HTTP".to_owned();
         }
         Some(rustls::Error::InvalidCertificate(certificate)) => certificate,
         _ => return innermost.to_string(),
     };
     // The message keeps the library's name for the error, so that users can search for it.
-    let (why, remedy) = match certificate {
+    let (reason, remedy) = match certificate {
         CertificateError::UnknownIssuer => (
             "its CA is unknown (UnknownIssuer)".to_owned(),
             "put that CA's certificate into `registry_certs_dir`",
         ),
         CertificateError::Other(other) if is_ca_used_as_server(other) => (
             "it has CA:TRUE, and is not among the registry's own (CaUsedAsEndEntity)".to_owned(),
-            "put that very certificate into `registry_certs_dir`, as HOST[:PORT]/ca.crt",
+            "put that certificate into `registry_certs_dir`, as HOST[:PORT]/ca.crt",
         ),
-        other => (other.to_string(), "give the registry a valid one"),
+        other => (other.to_string(), "give the registry a valid certificate"),
     };
     format!(
-        "its certificate is not trusted: {why}; {remedy}, or list the registry in \
+        "its certificate is not trusted: {reason}; {remedy}, or list the registry in \
          `insecure_registries`"
     )
 }
@@ -272,20 +271,20 @@ fn is_ca_used_as_server(error: &OtherError) -> bool {
 pub(super) fn error_message(status: StatusCode, body: &[u8]) -> String {
     #[derive(Deserialize)]
     struct Errors {
-        errors: Vec<One>,
+        errors: Vec<Entry>,
     }
     #[derive(Deserialize)]
-    struct One {
+    struct Entry {
         #[serde(default)]
         code: String,
         #[serde(default)]
         message: String,
     }
     let errors = serde_json::from_slice::<Errors>(body).ok();
-    let said = errors.and_then(|errors| errors.errors.into_iter().next()).map(|one| {
-        let code = one.code.to_lowercase().replace('_', " ");
+    let summary = errors.and_then(|errors| errors.errors.into_iter().next()).map(|entry| {
+        let code = entry.code.to_lowercase().replace('_', " ");
         let message: String =
-            one.message.chars().filter(|c| !c.is_control()).take(MESSAGE_MAX).collect();
+            entry.message.chars().filter(|c| !c.is_control()).take(MESSAGE_MAX).collect();
         // Most messages repeat the code in another case, or begin with it.
         match message.to_lowercase().starts_with(&code) {
             true => message,
@@ -293,7 +292,7 @@ pub(super) fn error_message(status: StatusCode, body: &[u8]) -> String {
             false => format!("{code}: {message}"),
         }
     });
-    said.unwrap_or_else(|| status.to_string())
+    summary.unwrap_or_else(|| status.to_string())
 }
 
 #[cfg(test)]
@@ -306,18 +305,18 @@ mod tests {
     fn the_remedy_is_in_the_cause() {
         // The error is wrapped twice, as tokio-rustls and hyper-rustls do.
         let cause = |error: rustls::Error| cause(&io::Error::other(io::Error::other(error)));
-        let of_ca = OtherError(std::sync::Arc::new(io::Error::other("CaUsedAsEndEntity")));
-        for (why, remedy) in [
+        let ca_as_server = OtherError(std::sync::Arc::new(io::Error::other("CaUsedAsEndEntity")));
+        for (error, remedy) in [
             (
                 CertificateError::UnknownIssuer,
                 "put that CA's certificate into `registry_certs_dir`",
             ),
-            (CertificateError::Other(of_ca), "put that very certificate"),
-            (CertificateError::Expired, "Expired; give the registry a valid one"),
+            (CertificateError::Other(ca_as_server), "put that certificate"),
+            (CertificateError::Expired, "Expired; give the registry a valid certificate"),
         ] {
-            let said = cause(why.into());
-            assert!(said.starts_with("its certificate is not trusted: "), "{said}");
-            assert!(said.contains(remedy), "{said}");
+            let message = cause(error.into());
+            assert!(message.starts_with("its certificate is not trusted: "), "{message}");
+            assert!(message.contains(remedy), "{message}");
         }
         assert!(cause(InvalidMessage::InvalidContentType.into()).contains("does not speak HTTPS"));
     }
@@ -339,7 +338,7 @@ mod tests {
             said: "manifest unknown".to_owned(),
         };
         let both = dead("docker.io").merge(empty);
-        assert!(both.is_answer(), "{both}");
+        assert!(both.is_response(), "{both}");
         assert_eq!(
             both.to_string(),
             "a:1 not found in registry mirror:5000: manifest unknown; \

@@ -59,7 +59,7 @@ pub enum ManifestError {
     #[error("its manifest is neither an image nor a list of images ({0}): build and push it again")]
     Unknown(String),
     /// It is both a manifest and a list, so two parsers could see different images.
-    #[error("its manifest is an image and a list of images at once: that is ambiguous")]
+    #[error("its manifest is ambiguous: it is both an image and a list of images")]
     Ambiguous,
 }
 
@@ -79,8 +79,8 @@ impl Manifest {
     /// The media type that a manifest declares. Defaults to OCI's, whose format may omit it.
     pub(crate) fn media_type(json: &[u8]) -> String {
         let shape = serde_json::from_slice::<Shape>(json).ok();
-        let said = shape.and_then(|shape| shape.media_type);
-        said.unwrap_or_else(|| "application/vnd.oci.image.manifest.v1+json".to_owned())
+        let declared = shape.and_then(|shape| shape.media_type);
+        declared.unwrap_or_else(|| "application/vnd.oci.image.manifest.v1+json".to_owned())
     }
 
     pub(crate) fn parse(json: &[u8]) -> Result<Self, ManifestError> {
@@ -115,8 +115,9 @@ fn variant(entry: &Descriptor) -> Result<Variant, ManifestError> {
         let (os, architecture) = (platform.os().to_string(), platform.architecture().to_string());
         Platform::new(&os, &architecture, platform.variant().as_deref())
     });
-    let notes = entry.annotations().as_ref();
-    let name = notes.and_then(|notes| notes.get("io.containerd.image.name")).cloned();
+    let annotations = entry.annotations().as_ref();
+    let name =
+        annotations.and_then(|annotations| annotations.get("io.containerd.image.name")).cloned();
     Ok(Variant { manifest: entry.digest().as_ref().parse()?, platform, name })
 }
 
@@ -175,9 +176,9 @@ mod tests {
             entry("intel", Some(("linux", "amd64"))),
         ]);
         assert_eq!(choose(&list, &"linux/arm64".parse().unwrap()), Ok(Digest::of(b"arm")));
-        let there_are = choose(&list, &"linux/s390x".parse().unwrap()).unwrap_err();
+        let available = choose(&list, &"linux/s390x".parse().unwrap()).unwrap_err();
         assert_eq!(
-            there_are.iter().map(Platform::to_string).collect::<Vec<_>>(),
+            available.iter().map(Platform::to_string).collect::<Vec<_>>(),
             ["linux/arm64", "linux/amd64"]
         );
         let list = variants(&[entry("only", None)]);

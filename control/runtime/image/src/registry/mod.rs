@@ -1,6 +1,6 @@
 //! The registry client: resolves names to digests, and transfers content by digest.
 //!
-//! [`endpoint`] chooses the URLs, [`proxy`] the way to them, [`auth`] handles authentication and
+//! [`endpoint`] chooses the URLs, [`proxy`] chooses the proxy, [`auth`] handles authentication and
 //! [`manifest`] parses the responses. These four do no I/O. A [`Repository`] sends the requests for
 //! one image name with one set of credentials. Every response that is buffered has a size limit,
 //! and content is checked against its digest.
@@ -120,11 +120,11 @@ pub struct Registry {
     certs_dir: Option<PathBuf>,
     /// The clients for registries that have their own certificates, each with the certificates from
     /// which it was built.
-    certified: Mutex<BTreeMap<String, (Certs, HttpClient)>>,
-    silence: Duration,
+    custom_clients: Mutex<BTreeMap<String, (Certs, HttpClient)>>,
+    read_timeout: Duration,
     retries: Retries,
     /// The registries that recently failed to respond, with the time and the reason.
-    silent: Mutex<BTreeMap<String, (Instant, String)>>,
+    unresponsive: Mutex<BTreeMap<String, (Instant, String)>>,
 }
 
 /// What a name currently resolves to in its registry.
@@ -154,10 +154,10 @@ impl Registry {
             unverified: client(&connector, tls::unverified()?),
             connector,
             certs_dir: config.certs_dir.clone(),
-            certified: Mutex::default(),
-            silence: config.silence,
+            custom_clients: Mutex::default(),
+            read_timeout: config.silence,
             retries: Retries::new(config),
-            silent: Mutex::default(),
+            unresponsive: Mutex::default(),
         })
     }
 
@@ -166,18 +166,18 @@ impl Registry {
         let host = &endpoint.host;
         let certs = match &self.certs_dir {
             _ if !endpoint.verified => return Ok(self.unverified.clone()),
-            Some(all) => Certs::read(&all.join(host))?,
+            Some(dir) => Certs::read(&dir.join(host))?,
             None => Certs::default(),
         };
         if certs.is_empty() {
             return Ok(self.verified.clone());
         }
-        let mut certified = self.certified.lock().unwrap_or_else(PoisonError::into_inner);
-        match certified.get(host) {
-            Some((same, client)) if *same == certs => Ok(client.clone()),
+        let mut custom_clients = self.custom_clients.lock().unwrap_or_else(PoisonError::into_inner);
+        match custom_clients.get(host) {
+            Some((cached, client)) if *cached == certs => Ok(client.clone()),
             _ => {
                 let client = client(&self.connector, tls::verified(&certs)?);
-                certified.insert(host.clone(), (certs, client.clone()));
+                custom_clients.insert(host.clone(), (certs, client.clone()));
                 Ok(client)
             }
         }
@@ -195,13 +195,13 @@ impl Registry {
         credentials: &Credentials,
     ) -> Result<Resolved, RegistryError> {
         let host = reference.registry();
-        let silent = || self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let unresponsive = || self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner);
         let unreachable = |reason| RegistryError::Unreachable { host: host.to_owned(), reason };
-        silent().retain(|_, (since, _)| since.elapsed() < UNREACHABLE_BACKOFF);
-        if let Some((since, why)) = silent().get(host) {
-            let left = UNREACHABLE_BACKOFF.saturating_sub(since.elapsed()).as_secs() + 1;
-            let why = format!("{why} (at the last try; it is not asked again for {left} s)");
-            return Err(unreachable(why));
+        unresponsive().retain(|_, (since, _)| since.elapsed() < UNREACHABLE_BACKOFF);
+        if let Some((since, message)) = unresponsive().get(host) {
+            let seconds = UNREACHABLE_BACKOFF.saturating_sub(since.elapsed()).as_secs() + 1;
+            let message = format!("{message} (last attempt; not tried again for {seconds} s)");
+            return Err(unreachable(message));
         }
         let resolved = timeout(RESOLVE_TIMEOUT, self.resolve_now(reference, credentials)).await;
         let resolved = resolved.unwrap_or_else(|_| {
@@ -211,7 +211,7 @@ impl Registry {
             RegistryError::Unreachable { reason, .. } | RegistryError::Broken { reason, .. },
         ) = &resolved
         {
-            silent().insert(host.to_owned(), (Instant::now(), reason.clone()));
+            unresponsive().insert(host.to_owned(), (Instant::now(), reason.clone()));
         }
         resolved
     }
@@ -241,16 +241,16 @@ impl Registry {
     /// A [`RegistryError`] that can be shown to the user.
     pub async fn login(&self, host: &str, credentials: &Credentials) -> Result<(), RegistryError> {
         // A login involves no repository, but a reference needs one.
-        let wrong = |why: ReferenceError| RegistryError::Setting {
+        let invalid = |error: ReferenceError| RegistryError::Setting {
             what: "registry",
             value: host.to_owned(),
-            why: why.to_string(),
+            why: error.to_string(),
         };
-        let name = format!("{host}/login").parse::<Reference>().map_err(wrong)?;
+        let name = format!("{host}/login").parse::<Reference>().map_err(invalid)?;
         // A bare name would parse as a repository on docker.io, which would then receive a password
         // that was meant for another registry.
         if name.registry() == DOCKER_IO && ![DOCKER_IO, "index.docker.io"].contains(&host) {
-            return Err(wrong(ReferenceError::Registry(host.to_owned())));
+            return Err(invalid(ReferenceError::Registry(host.to_owned())));
         }
         Repository::new(self, &name, credentials, false).with_brief_retries().login().await
     }

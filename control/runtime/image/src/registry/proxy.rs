@@ -40,7 +40,7 @@ impl Proxies {
     ///
     /// # Errors
     /// The message says why the proxy's URL cannot be used.
-    pub(super) fn of(&self, target: &Uri) -> Result<Option<&Proxy>, String> {
+    pub(super) fn for_target(&self, target: &Uri) -> Result<Option<&Proxy>, String> {
         let (name, url) = match is_https(target) {
             true => ("HTTPS_PROXY", &self.https),
             false => ("HTTP_PROXY", &self.http),
@@ -48,7 +48,9 @@ impl Proxies {
         match url.0.as_ref().filter(|_| !self.is_direct(target)) {
             None => Ok(None),
             Some(Ok(proxy)) => Ok(Some(proxy)),
-            Some(Err(why)) => Err(format!("the proxy in meshd's {name} cannot be used: {why}")),
+            Some(Err(reason)) => {
+                Err(format!("the proxy in meshd's {name} cannot be used: {reason}"))
+            }
         }
     }
 
@@ -72,7 +74,7 @@ fn excludes(entry: &str, host: &str, address: Option<IpAddr>, port: u16) -> bool
         return address.is_some_and(|address| network.contains(address));
     }
     let name = match entry.rsplit_once(':').filter(|_| !entry.ends_with(']')) {
-        Some((name, only)) if only.parse() == Ok(port) => name,
+        Some((name, entry_port)) if entry_port.parse() == Ok(port) => name,
         Some(_) => return false,
         None => entry,
     };
@@ -80,12 +82,12 @@ fn excludes(entry: &str, host: &str, address: Option<IpAddr>, port: u16) -> bool
         return unbracketed(name).parse().ok() == address;
     }
     match name.strip_prefix("*.").or_else(|| name.strip_prefix('.')) {
-        Some(domain) => is_below(host, domain),
-        None => host == name || is_below(host, name),
+        Some(domain) => is_subdomain(host, domain),
+        None => host == name || is_subdomain(host, name),
     }
 }
 
-fn is_below(host: &str, domain: &str) -> bool {
+fn is_subdomain(host: &str, domain: &str) -> bool {
     !domain.is_empty() && host.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.'))
 }
 
@@ -108,7 +110,7 @@ impl ProxyUrl {
     /// The reason, which quotes no part of the URL.
     pub fn check(&self) -> Result<(), &'static str> {
         match self.0 {
-            Some(Err(why)) => Err(why),
+            Some(Err(reason)) => Err(reason),
             _ => Ok(()),
         }
     }
@@ -126,14 +128,14 @@ impl fmt::Display for ProxyUrl {
             None => Ok(()),
             Some(Ok(proxy)) => write!(f, "{proxy}"),
             // Any part of an invalid URL may be a password, so none is shown.
-            Some(Err(why)) => write!(f, "unusable: {why}"),
+            Some(Err(reason)) => write!(f, "unusable: {reason}"),
         }
     }
 }
 
 impl Proxy {
     fn parse(text: &str) -> Result<Self, &'static str> {
-        const FORM: &str = "it must be http[s]://[USER:PASSWORD@]HOST[:PORT]";
+        const BAD_FORMAT: &str = "it must be http[s]://[USER:PASSWORD@]HOST[:PORT]";
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
         let scheme = scheme.to_ascii_lowercase();
         match &*scheme {
@@ -141,19 +143,19 @@ impl Proxy {
             socks if socks.starts_with("socks") => {
                 return Err("SOCKS is not supported: give an http:// or https:// proxy");
             }
-            _ => return Err(FORM),
+            _ => return Err(BAD_FORMAT),
         }
-        // The last `@` ends the password, which may contain others that nobody has escaped.
+        // The last `@` ends the password, which may itself contain an unescaped `@`.
         let (login, rest) = rest.rsplit_once('@').map_or((None, rest), |(a, b)| (Some(a), b));
         let authority = rest.split('/').next().unwrap_or_default();
-        let uri: Uri = format!("{scheme}://{authority}").parse().map_err(|_| FORM)?;
+        let uri: Uri = format!("{scheme}://{authority}").parse().map_err(|_| BAD_FORMAT)?;
         // `Uri` accepts any text as a port.
         let host = uri.host().unwrap_or_default();
         let plain = uri.port_u16().map_or(host.to_owned(), |port| format!("{host}:{port}"));
         if host.is_empty() || plain != authority {
-            return Err(FORM);
+            return Err(BAD_FORMAT);
         }
-        let authorization = login.map(basic).transpose().map_err(|_| FORM)?;
+        let authorization = login.map(basic).transpose().map_err(|_| BAD_FORMAT)?;
         Ok(Self { uri, authorization })
     }
 }
@@ -180,11 +182,11 @@ impl fmt::Display for Proxy {
 pub(crate) fn fuzz(text: &str) {
     let proxies = Proxies { https: text.into(), no_proxy: text.to_owned(), ..Proxies::default() };
     for target in ["https://registry.test:5000", "https://[fd00::1]"] {
-        drop(proxies.of(&Uri::from_static(target)));
+        drop(proxies.for_target(&Uri::from_static(target)));
     }
-    let shown = proxies.https.to_string();
+    let printed = proxies.https.to_string();
     if proxies.https.check().is_ok() {
-        assert_eq!(ProxyUrl::from(&*shown).to_string(), shown, "what is shown is read");
+        assert_eq!(ProxyUrl::from(&*printed).to_string(), printed, "the printed form parses back");
     }
 }
 
@@ -197,18 +199,18 @@ mod tests {
     fn proxy_of(no_proxy: &str, target: &str) -> Option<String> {
         let (http, https) = ("plain:80".into(), "https://tls".into());
         let proxies = Proxies { http, https, no_proxy: no_proxy.to_owned() };
-        proxies.of(&target.parse().unwrap()).unwrap().map(Proxy::to_string)
+        proxies.for_target(&target.parse().unwrap()).unwrap().map(Proxy::to_string)
     }
 
     #[test]
     fn each_scheme_has_its_proxy_and_loopback_has_none() {
         assert_eq!(proxy_of("", "http://a.test").unwrap(), "http://plain:80");
         assert_eq!(proxy_of(",, ,.", "https://a.test.").unwrap(), "https://tls");
-        for own in ["https://LocalHost:5000", "http://127.1.2.3", "https://[::1]:1"] {
-            assert_eq!(proxy_of("", own), None, "{own}");
+        for local in ["https://LocalHost:5000", "http://127.1.2.3", "https://[::1]:1"] {
+            assert_eq!(proxy_of("", local), None, "{local}");
         }
         let only_plain = Proxies { http: "plain".into(), ..Proxies::default() };
-        assert!(only_plain.of(&Uri::from_static("https://a.test")).unwrap().is_none());
+        assert!(only_plain.for_target(&Uri::from_static("https://a.test")).unwrap().is_none());
     }
 
     #[test]
@@ -255,8 +257,8 @@ mod tests {
             host in "[ -?A-~]{0,9}"
         ) {
             let url = ProxyUrl::from(&*format!("{scheme}me:{around}hunter2{around}@{host}"));
-            let shown = format!("{url} {url:?}");
-            prop_assert!(!shown.contains("hunter2") && !shown.contains("Basic "), "{}", shown);
+            let printed = format!("{url} {url:?}");
+            prop_assert!(!printed.contains("hunter2") && !printed.contains("Basic "), "{}", printed);
         }
     }
 }

@@ -18,7 +18,9 @@ use tokio::{
 use super::{
     Body, RegistryError,
     manifest::Blob,
-    repository::{ApiCall, Reply, Repository, blob_call, redirected, same_origin, timeout_error},
+    repository::{
+        ApiCall, Reply, Repository, blob_call, resolve_location, same_origin, timeout_error,
+    },
 };
 
 /// The bytes that are read from disk at a time, and how many such chunks may wait to be sent.
@@ -32,7 +34,7 @@ impl Repository<'_> {
     }
 
     /// Whether the registry already has a blob.
-    pub(crate) async fn has(&self, blob: &Blob) -> Result<bool, RegistryError> {
+    pub(crate) async fn has_blob(&self, blob: &Blob) -> Result<bool, RegistryError> {
         let call = ApiCall { method: Method::HEAD, ..blob_call(blob, 0) };
         match self.request(&call).await {
             Ok(_) => Ok(true),
@@ -42,57 +44,57 @@ impl Repository<'_> {
         }
     }
 
-    /// Uploads a file as a blob. `show` is called with the number of bytes sent so far.
+    /// Uploads a file as a blob. `report` is called with the number of bytes sent so far.
     pub(crate) async fn upload(
         &self,
         blob: &Blob,
         file: &Path,
-        show: impl Fn(u64),
+        report: impl Fn(u64),
     ) -> Result<(), RegistryError> {
         let path = "blobs/uploads/".to_owned();
         let begin = ApiCall { method: Method::POST, path, accept: "*/*", ..ApiCall::default() };
-        let mut done = 0;
+        let mut retries = 0;
         loop {
             // A retry begins a new upload, since a registry may have discarded the failed one.
-            let answer = self.request(&begin).await?;
+            let reply = self.request(&begin).await?;
             // The registry has just answered, so even a late failure or a stall is worth a retry.
-            match self.send_blob((&begin, answer), blob, file, &show).await {
-                Err(error) if error.is_transient() => self.retries.wait(done, error).await?,
+            match self.send_blob((&begin, reply), blob, file, &report).await {
+                Err(error) if error.is_transient() => self.retries.wait(retries, error).await?,
                 result => return result,
             }
-            done += 1;
+            retries += 1;
         }
     }
 
     /// Sends a blob to the place that the registry's answer to `begin` names.
     async fn send_blob(
         &self,
-        (begin, answer): (&ApiCall, Reply),
+        (begin, reply): (&ApiCall, Reply),
         blob: &Blob,
         file: &Path,
-        show: &impl Fn(u64),
+        report: &impl Fn(u64),
     ) -> Result<(), RegistryError> {
-        let location = answer.response.headers().get(LOCATION);
-        let at = self.first.load(Ordering::Relaxed);
-        let endpoint = &self.endpoints[at];
+        let location = reply.response.headers().get(LOCATION);
+        let index = self.first.load(Ordering::Relaxed);
+        let endpoint = &self.endpoints[index];
         let base = endpoint.base.parse::<Uri>().map_err(|e| self.unusable(&e.to_string()))?;
-        let place = location.and_then(|location| redirected(&base, location.to_str().ok()?));
-        let place = place.ok_or_else(|| self.unusable("it does not say where to upload to"))?;
-        let more = if place.query().is_some() { '&' } else { '?' };
+        let url = location.and_then(|location| resolve_location(&base, location.to_str().ok()?));
+        let url = url.ok_or_else(|| self.unusable("no upload location"))?;
+        let separator = if url.query().is_some() { '&' } else { '?' };
         let mut request = Request::builder()
             .method(Method::PUT)
-            .uri(format!("{place}{more}digest={}", blob.digest))
+            .uri(format!("{url}{separator}digest={}", blob.digest))
             .header(CONTENT_TYPE, "application/octet-stream")
             .header(CONTENT_LENGTH, blob.size);
-        let authorization = self.authorizations()[at].clone();
+        let authorization = self.authorizations()[index].clone();
         // Other origins get no credentials: the upload URL alone authorises the write.
-        if let Some(own) = authorization.filter(|_| same_origin(&place, &base)) {
-            request = request.header(AUTHORIZATION, own);
+        if let Some(header) = authorization.filter(|_| same_origin(&url, &base)) {
+            request = request.header(AUTHORIZATION, header);
         }
         let (body, mut sent) = body(file);
         let exchange = self.exchange_without_timeout(endpoint, request, body);
         tokio::pin!(exchange);
-        let silence = self.registry.silence;
+        let limit = self.registry.read_timeout;
         let response = loop {
             let step = async {
                 tokio::select! {
@@ -100,10 +102,10 @@ impl Repository<'_> {
                     Ok(()) = sent.changed() => None,
                 }
             };
-            match timeout(silence, step).await {
+            match timeout(limit, step).await {
                 Ok(Some(response)) => break response?,
-                Ok(None) => show(*sent.borrow_and_update()),
-                Err(_) => return Err(timeout_error(endpoint.host.clone(), silence)),
+                Ok(None) => report(*sent.borrow_and_update()),
+                Err(_) => return Err(timeout_error(endpoint.host.clone(), limit)),
             }
         };
         match response.status() {
@@ -145,13 +147,13 @@ fn body(file: &Path) -> (Body, watch::Receiver<u64>) {
             let _ = sender.blocking_send(Err(error));
         }
     });
-    let (moved, taken) = watch::channel(0);
-    let chunks = stream::unfold((chunks, moved), async |(mut chunks, moved)| {
+    let (counter, consumed) = watch::channel(0);
+    let chunks = stream::unfold((chunks, counter), async |(mut chunks, counter)| {
         let chunk = chunks.recv().await?;
         if let Ok(chunk) = &chunk {
-            moved.send_modify(|all| *all += chunk.len() as u64);
+            counter.send_modify(|total| *total += chunk.len() as u64);
         }
-        Some((chunk.map(Frame::data), (chunks, moved)))
+        Some((chunk.map(Frame::data), (chunks, counter)))
     });
-    (StreamBody::new(chunks).boxed_unsync(), taken)
+    (StreamBody::new(chunks).boxed_unsync(), consumed)
 }

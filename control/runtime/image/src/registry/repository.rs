@@ -28,7 +28,7 @@ use tokio::{
 use super::{
     Body, Registry, RegistryError,
     auth::{Challenge, TokenRequest, TokenResponse, basic, bearer},
-    connect::{refuses_login, wants_login},
+    connect::{login_error, refuses_login},
     endpoint::Endpoint,
     error::{cause, error_message},
     full_body,
@@ -60,7 +60,7 @@ pub(crate) struct Repository<'a> {
 }
 
 /// A manifest, both as received and parsed.
-pub(crate) struct Found {
+pub(crate) struct FetchedManifest {
     pub(crate) digest: Digest,
     pub(crate) json: Bytes,
     pub(crate) media_type: String,
@@ -98,13 +98,13 @@ impl<'a> Repository<'a> {
         credentials: &'a Credentials,
         mirrors: bool,
     ) -> Self {
-        let mut endpoints = registry.endpoints.of(name.registry());
+        let mut endpoints = registry.endpoints.for_registry(name.registry());
         endpoints.retain(|endpoint| mirrors || !endpoint.mirror);
-        let given = |endpoint: &Endpoint| match credentials {
+        let initial = |endpoint: &Endpoint| match credentials {
             Credentials::RegistryToken(token) if !endpoint.mirror => bearer(token),
             _ => None,
         };
-        let authorizations = Mutex::new(endpoints.iter().map(given).collect());
+        let authorizations = Mutex::new(endpoints.iter().map(initial).collect());
         let (first, retries) = (AtomicUsize::new(0), registry.retries.clone());
         Self { registry, name, credentials, endpoints, first, authorizations, retries }
     }
@@ -117,7 +117,7 @@ impl<'a> Repository<'a> {
 
     /// Shows each wait for a retry in `progress` too.
     pub(crate) fn with_progress(mut self, progress: &watch::Sender<Progress>) -> Self {
-        self.retries.show_in(progress);
+        self.retries.report_to(progress);
         self
     }
 
@@ -129,26 +129,32 @@ impl<'a> Repository<'a> {
 
     async fn digest_of_tag_once(&self) -> Result<Digest, RegistryError> {
         let call = ApiCall { method: Method::HEAD, ..self.manifest_call(None) };
-        let said = match self.request_once(&call).await {
-            Ok(answer) => answer.response.headers().get("docker-content-digest").cloned(),
+        let header = match self.request_once(&call).await {
+            Ok(reply) => reply.response.headers().get("docker-content-digest").cloned(),
             Err(error @ RegistryError::TooMany { .. }) => return Err(error),
             Err(error) if error.retry_after().is_some() => return Err(error),
             // A response to HEAD has no body to explain the error, so fall back to GET.
-            Err(error) if error.is_answer() => None,
+            Err(error) if error.is_response() => None,
             Err(error) => return Err(error),
         };
-        match said.and_then(|digest| digest.to_str().ok()?.parse().ok()) {
+        match header.and_then(|digest| digest.to_str().ok()?.parse().ok()) {
             Some(digest) => Ok(digest),
             None => Ok(self.manifest_once(None).await?.digest),
         }
     }
 
     /// Fetches a manifest by digest, or by the reference's tag if `digest` is `None`.
-    pub(crate) async fn manifest(&self, digest: Option<Digest>) -> Result<Found, RegistryError> {
+    pub(crate) async fn manifest(
+        &self,
+        digest: Option<Digest>,
+    ) -> Result<FetchedManifest, RegistryError> {
         self.retrying(|| self.manifest_once(digest)).await
     }
 
-    async fn manifest_once(&self, digest: Option<Digest>) -> Result<Found, RegistryError> {
+    async fn manifest_once(
+        &self,
+        digest: Option<Digest>,
+    ) -> Result<FetchedManifest, RegistryError> {
         let Reply { host, response } = self.request_once(&self.manifest_call(digest)).await?;
         let media_type = response.headers().get(CONTENT_TYPE).and_then(|v| v.to_str().ok());
         let media_type = media_type.unwrap_or_default().to_owned();
@@ -160,13 +166,13 @@ impl<'a> Repository<'a> {
         let manifest = Manifest::parse(&json);
         let name = self.name.to_string();
         let manifest = manifest.map_err(|source| RegistryError::Manifest { name, source })?;
-        Ok(Found { digest: found, json, media_type, manifest })
+        Ok(FetchedManifest { digest: found, json, media_type, manifest })
     }
 
     fn manifest_call(&self, digest: Option<Digest>) -> ApiCall {
         let tag = || self.name.tag().unwrap_or("latest").to_owned();
-        let which = digest.map_or_else(tag, |digest| digest.to_string());
-        let path = format!("manifests/{which}");
+        let reference = digest.map_or_else(tag, |digest| digest.to_string());
+        let path = format!("manifests/{reference}");
         ApiCall { path, accept: MEDIA_TYPES, ..ApiCall::default() }
     }
 
@@ -187,7 +193,7 @@ impl<'a> Repository<'a> {
 
     /// Prepares the download of a blob, starting at byte offset `from`.
     pub(crate) fn download<'b>(&'b self, blob: &'b Blob, from: u64) -> Download<'b> {
-        Download { repository: self, blob, at: from, body: None, skip: 0, failures: 0 }
+        Download { repository: self, blob, offset: from, body: None, skip: 0, failures: 0 }
     }
 
     /// Sends a request, with retries after transient errors.
@@ -200,37 +206,37 @@ impl<'a> Repository<'a> {
     where
         F: Future<Output = Result<T, RegistryError>>,
     {
-        let mut done = 0;
+        let mut retries = 0;
         loop {
-            let asked = Instant::now();
+            let began = Instant::now();
             let error = match attempt().await {
                 Err(error) if error.is_transient() => error,
                 result => return result,
             };
             // Do not retry after a timeout: the caller has waited long enough.
-            if !error.is_answer() && asked.elapsed() >= self.registry.silence {
+            if !error.is_response() && began.elapsed() >= self.registry.read_timeout {
                 return Err(error);
             }
-            self.retries.wait(done, error).await?;
-            done += 1;
+            self.retries.wait(retries, error).await?;
+            retries += 1;
         }
     }
 
     /// Tries the endpoints in order, without retries.
     pub(super) async fn request_once(&self, call: &ApiCall) -> Result<Reply, RegistryError> {
         let mut worst = None;
-        for (at, endpoint) in
+        for (index, endpoint) in
             self.endpoints.iter().enumerate().skip(self.first.load(Ordering::Relaxed))
         {
-            let error = match self.ask(at, call).await {
+            let error = match self.request_endpoint(index, call).await {
                 Ok(response) => {
-                    self.first.store(at, Ordering::Relaxed);
+                    self.first.store(index, Ordering::Relaxed);
                     return Ok(Reply { host: endpoint.host.clone(), response });
                 }
-                Err(error) if error.is_answer() && !endpoint.mirror => return Err(error),
+                Err(error) if error.is_response() && !endpoint.mirror => return Err(error),
                 Err(error) => error,
             };
-            tracing::debug!(address = endpoint.base, %error, "registry without an answer");
+            tracing::debug!(address = endpoint.base, %error, "registry endpoint failed");
             worst = Some(match worst {
                 Some(before) if self.endpoints[0].mirror => error.merge(before),
                 // Both endpoints are the same registry, with and without TLS.
@@ -241,21 +247,25 @@ impl<'a> Repository<'a> {
         Err(worst.unwrap_or_else(|| self.unusable("it has no address")))
     }
 
-    async fn ask(&self, at: usize, call: &ApiCall) -> Result<Response<Incoming>, RegistryError> {
-        let endpoint = &self.endpoints[at];
+    async fn request_endpoint(
+        &self,
+        index: usize,
+        call: &ApiCall,
+    ) -> Result<Response<Incoming>, RegistryError> {
+        let endpoint = &self.endpoints[index];
         // A login is not specific to a repository.
         let uri = match &call.path[..] {
             "" => format!("{}/v2/", endpoint.base),
             path => format!("{}/v2/{}/{path}", endpoint.base, self.name.repository()),
         };
-        let known = self.authorizations()[at].clone();
-        let mut response = self.send(endpoint, &uri, call, known.as_ref()).await?;
+        let cached = self.authorizations()[index].clone();
+        let mut response = self.send(endpoint, &uri, call, cached.as_ref()).await?;
         if response.status() == StatusCode::UNAUTHORIZED {
             // Tokens expire within minutes, so a long pull needs several.
             let authorization = self.authorize(endpoint, call, response.headers()).await?;
             if authorization.is_some() {
                 response = self.send(endpoint, &uri, call, authorization.as_ref()).await?;
-                self.authorizations()[at] = authorization;
+                self.authorizations()[index] = authorization;
             }
         }
         if response.status().is_success() {
@@ -277,7 +287,7 @@ impl<'a> Repository<'a> {
         authorization: Option<&HeaderValue>,
     ) -> Result<Response<Incoming>, RegistryError> {
         let mut uri = uri.parse::<Uri>().map_err(|error| self.unusable(&error.to_string()))?;
-        let (mut authorization, mut elsewhere) = (authorization, false);
+        let (mut authorization, mut cross_origin) = (authorization, false);
         for _ in 0..=REDIRECTS_MAX {
             let mut request = Request::builder().method(call.method.clone()).uri(uri.clone());
             request = request.header(ACCEPT, call.accept);
@@ -295,7 +305,7 @@ impl<'a> Repository<'a> {
                 None => full_body(Bytes::new()),
             };
             let mut response = self.exchange(endpoint, request, body).await?;
-            if elsewhere {
+            if cross_origin {
                 // A redirect to another origin gets no credentials, and must not be able to name a
                 // token server that would receive them.
                 response.headers_mut().remove(WWW_AUTHENTICATE);
@@ -303,12 +313,12 @@ impl<'a> Repository<'a> {
             let location =
                 response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
             let Some(location) = location else { return Ok(response) };
-            let next = location.to_str().ok().and_then(|location| redirected(&uri, location));
+            let next = location.to_str().ok().and_then(|location| resolve_location(&uri, location));
             let Some(next) = next else {
                 return Err(self.unusable("it redirects without a valid location"));
             };
             if !same_origin(&next, &uri) {
-                (authorization, elsewhere) = (None, true);
+                (authorization, cross_origin) = (None, true);
             }
             uri = next;
         }
@@ -321,10 +331,10 @@ impl<'a> Repository<'a> {
         request: http::request::Builder,
         body: Body,
     ) -> Result<Response<Incoming>, RegistryError> {
-        let silence = self.registry.silence;
+        let limit = self.registry.read_timeout;
         let exchanged =
-            timeout(silence, self.exchange_without_timeout(endpoint, request, body)).await;
-        exchanged.unwrap_or_else(|_| Err(timeout_error(endpoint.host.clone(), silence)))
+            timeout(limit, self.exchange_without_timeout(endpoint, request, body)).await;
+        exchanged.unwrap_or_else(|_| Err(timeout_error(endpoint.host.clone(), limit)))
     }
 
     /// Like [`Self::exchange`], for callers that apply their own timeout.
@@ -343,15 +353,15 @@ impl<'a> Repository<'a> {
         }
         // Inside a tunnel this header would reach the registry. An unusable proxy is reported by
         // the connector.
-        let proxy = self.registry.connector.proxies.of(request.uri()).unwrap_or_default();
+        let proxy = self.registry.connector.proxies.for_target(request.uri()).unwrap_or_default();
         let forwarder = proxy.filter(|_| !is_https(request.uri()));
         if let Some(authorization) = forwarder.and_then(|proxy| proxy.authorization.clone()) {
             request.headers_mut().insert(PROXY_AUTHORIZATION, authorization);
         }
         let host = endpoint.host.clone();
         match (self.registry.client(endpoint)?.request(request).await, forwarder) {
-            (Ok(it), Some(proxy)) if refuses_login(it.status(), it.headers()) => {
-                Err(RegistryError::Unreachable { host, reason: wants_login(proxy) })
+            (Ok(reply), Some(proxy)) if refuses_login(reply.status(), reply.headers()) => {
+                Err(RegistryError::Unreachable { host, reason: login_error(proxy) })
             }
             (Ok(response), _) => Ok(response),
             (Err(error), _) if error.is_connect() => {
@@ -369,15 +379,15 @@ impl<'a> Repository<'a> {
         call: &ApiCall,
         headers: &HeaderMap,
     ) -> Result<Option<HeaderValue>, RegistryError> {
-        let nobody = Credentials::Anonymous;
-        let credentials = if endpoint.mirror { &nobody } else { self.credentials };
-        let (realm, service, scope) = match Challenge::of(headers) {
+        let anonymous = Credentials::Anonymous;
+        let credentials = if endpoint.mirror { &anonymous } else { self.credentials };
+        let (realm, service, scope) = match Challenge::from_headers(headers) {
             Some(Challenge::Bearer { realm, service, scope }) => (realm, service, scope),
             Some(Challenge::Basic) => return Ok(basic(credentials)),
             None => return Ok(None),
         };
         if endpoint.verified && !realm.starts_with("https://") {
-            return Err(self.unusable("it wants its users' passwords sent in clear text"));
+            return Err(self.unusable("its token server would receive passwords in clear text"));
         }
         let scope = scope.unwrap_or_else(|| match &call.path[..] {
             "" => String::new(),
@@ -397,10 +407,10 @@ impl<'a> Repository<'a> {
         if !response.status().is_success() {
             return Err(self.response_error(endpoint, call, response).await);
         }
-        let answer = self.read(&endpoint.host, response, TOKEN_BYTES_MAX).await?;
+        let body = self.read(&endpoint.host, response, TOKEN_BYTES_MAX).await?;
         let token =
-            serde_json::from_slice::<TokenResponse>(&answer).ok().and_then(TokenResponse::header);
-        token.map(Some).ok_or_else(|| self.unusable("its token server gave no token"))
+            serde_json::from_slice::<TokenResponse>(&body).ok().and_then(TokenResponse::header);
+        token.map(Some).ok_or_else(|| self.unusable("its token server returned no token"))
     }
 
     /// Converts an unsuccessful response into an error.
@@ -440,21 +450,23 @@ impl<'a> Repository<'a> {
         max: usize,
     ) -> Result<Bytes, RegistryError> {
         let mut body = response.into_body();
-        let all = async {
-            let mut all = BytesMut::new();
+        let read_all = async {
+            let mut bytes = BytesMut::new();
             while let Some(frame) = body.frame().await {
                 let frame = frame.map_err(|error| broken(host, &cause(&error)))?;
                 let data = frame.into_data().unwrap_or_default();
-                if all.len() + data.len() > max {
+                if bytes.len() + data.len() > max {
                     let reason = format!("it is longer than {max} bytes");
                     return Err(RegistryError::Answer { host: host.to_owned(), reason });
                 }
-                all.extend_from_slice(&data);
+                bytes.extend_from_slice(&data);
             }
-            Ok(all.freeze())
+            Ok(bytes.freeze())
         };
-        let silence = self.registry.silence;
-        timeout(silence, all).await.unwrap_or_else(|_| Err(timeout_error(host.to_owned(), silence)))
+        let limit = self.registry.read_timeout;
+        timeout(limit, read_all)
+            .await
+            .unwrap_or_else(|_| Err(timeout_error(host.to_owned(), limit)))
     }
 
     pub(super) fn unusable(&self, reason: &str) -> RegistryError {
@@ -467,8 +479,8 @@ fn broken(host: &str, reason: &str) -> RegistryError {
     RegistryError::Broken { host: host.to_owned(), reason: reason.to_owned() }
 }
 
-pub(super) fn timeout_error(host: String, silence: Duration) -> RegistryError {
-    RegistryError::Broken { host, reason: format!("nothing came for {} s", silence.as_secs_f32()) }
+pub(super) fn timeout_error(host: String, limit: Duration) -> RegistryError {
+    RegistryError::Broken { host, reason: format!("no data for {} s", limit.as_secs_f32()) }
 }
 
 pub(super) fn blob_call(blob: &Blob, from: u64) -> ApiCall {
@@ -483,7 +495,7 @@ pub(super) fn same_origin(a: &Uri, b: &Uri) -> bool {
 }
 
 /// Resolves a `Location` header, which may be an absolute URL or a path on the same host.
-pub(super) fn redirected(from: &Uri, location: &str) -> Option<Uri> {
+pub(super) fn resolve_location(from: &Uri, location: &str) -> Option<Uri> {
     if location.starts_with('/') && !location.starts_with("//") {
         let (scheme, authority) = (from.scheme_str()?, from.authority()?);
         return format!("{scheme}://{authority}{location}").parse().ok();
@@ -496,7 +508,7 @@ pub(super) fn redirected(from: &Uri, location: &str) -> Option<Uri> {
 pub(crate) struct Download<'a> {
     repository: &'a Repository<'a>,
     blob: &'a Blob,
-    at: u64,
+    offset: u64,
     body: Option<(String, Incoming)>,
     /// The bytes of the body to discard, because some registries ignore `Range` and start again
     /// from the beginning.
@@ -508,17 +520,17 @@ pub(crate) struct Download<'a> {
 impl Download<'_> {
     /// Returns the next chunk of the blob, or `None` at its end.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, RegistryError> {
-        while self.at < self.blob.size {
+        while self.offset < self.blob.size {
             let error = match self.chunk().await {
                 Ok(chunk) if chunk.is_empty() => continue,
                 Ok(chunk) => {
                     self.failures = 0;
-                    self.at += chunk.len() as u64;
+                    self.offset += chunk.len() as u64;
                     return Ok(Some(chunk));
                 }
                 Err(error) => error,
             };
-            if error.is_answer() && !error.is_transient() {
+            if error.is_response() && !error.is_transient() {
                 return Err(error);
             }
             self.body = None;
@@ -532,27 +544,27 @@ impl Download<'_> {
         let (host, body) = match &mut self.body {
             Some(body) => body,
             None => {
-                let call = blob_call(self.blob, self.at);
+                let call = blob_call(self.blob, self.offset);
                 let Reply { host, response } = self.repository.request_once(&call).await?;
                 let partial = response.status() == StatusCode::PARTIAL_CONTENT;
-                self.skip = if partial { 0 } else { self.at };
+                self.skip = if partial { 0 } else { self.offset };
                 self.body.insert((host, response.into_body()))
             }
         };
-        let silence = self.repository.registry.silence;
-        let Ok(frame) = timeout(silence, body.frame()).await else {
-            return Err(timeout_error(host.clone(), silence));
+        let limit = self.repository.registry.read_timeout;
+        let Ok(frame) = timeout(limit, body.frame()).await else {
+            return Err(timeout_error(host.clone(), limit));
         };
         let Some(frame) = frame else {
-            let reason = format!("only {} of {} bytes came", self.at, self.blob.size);
+            let reason = format!("received only {} of {} bytes", self.offset, self.blob.size);
             return Err(broken(host, &reason));
         };
         let frame = frame.map_err(|error| broken(host, &cause(&error)))?;
         let mut data = frame.into_data().unwrap_or_default();
-        let known = self.skip.min(data.len() as u64);
-        self.skip -= known;
-        let data = data.split_off(known as usize);
-        if data.len() as u64 > self.blob.size - self.at {
+        let skipped = self.skip.min(data.len() as u64);
+        self.skip -= skipped;
+        let data = data.split_off(skipped as usize);
+        if data.len() as u64 > self.blob.size - self.offset {
             return Err(RegistryError::Digest { host: host.clone(), wanted: self.blob.digest });
         }
         Ok(data)
@@ -566,7 +578,7 @@ mod tests {
     #[test]
     fn credentials_stay_with_their_scheme_and_host() {
         let registry = Uri::from_static("https://registry.test/v2/");
-        let allowed = |to| same_origin(&redirected(&registry, to).unwrap(), &registry);
+        let allowed = |to| same_origin(&resolve_location(&registry, to).unwrap(), &registry);
         assert!(allowed("/v2/app/blobs/uploads/1"));
         assert!(!allowed("http://registry.test/v2/app/blobs/uploads/1"));
         assert!(!allowed("https://storage.test/1"));

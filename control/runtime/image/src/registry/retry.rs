@@ -20,12 +20,12 @@ const BRIEF: (usize, Duration) = (2, Duration::from_secs(3));
 pub(super) struct Retries {
     pauses: Vec<Duration>,
     wait_max: Duration,
-    shown_in: Vec<watch::Sender<Progress>>,
+    watchers: Vec<watch::Sender<Progress>>,
 }
 
 impl Retries {
     pub(super) fn new(config: &RegistryConfig) -> Self {
-        Self { pauses: config.pauses.clone(), wait_max: config.wait_max, shown_in: Vec::new() }
+        Self { pauses: config.pauses.clone(), wait_max: config.wait_max, watchers: Vec::new() }
     }
 
     /// Gives up within seconds.
@@ -34,34 +34,36 @@ impl Retries {
         self.wait_max = self.wait_max.min(BRIEF.1);
     }
 
-    pub(super) fn show_in(&mut self, progress: &watch::Sender<Progress>) {
-        self.shown_in.push(progress.clone());
+    pub(super) fn report_to(&mut self, progress: &watch::Sender<Progress>) {
+        self.watchers.push(progress.clone());
     }
 
-    /// The retry that follows an error, after `done` earlier retries. There is none if the registry
-    /// asks for a longer wait than is allowed: asking sooner would only be refused again.
-    fn next(&self, done: usize, error: &RegistryError) -> Option<Retry> {
-        let asked = error.retry_after().unwrap_or_default();
-        let pause = self.pauses.get(done).filter(|_| asked <= self.wait_max)?;
-        let (number, of) = (done + 1, self.pauses.len());
-        Some(Retry { reason: error.brief(), wait: asked.max(*pause), number, of })
+    /// The retry that follows an error, after `attempts` earlier retries. There is none if the
+    /// registry asks for a longer wait than is allowed: asking sooner would only be refused again.
+    fn next(&self, attempts: usize, error: &RegistryError) -> Option<Retry> {
+        let requested = error.retry_after().unwrap_or_default();
+        let pause = self.pauses.get(attempts).filter(|_| requested <= self.wait_max)?;
+        let (number, of) = (attempts + 1, self.pauses.len());
+        Some(Retry { reason: error.brief(), wait: requested.max(*pause), number, of })
     }
 
     /// Waits until the next retry is due. Returns the error if there is to be none.
     pub(super) async fn wait(
         &self,
-        done: usize,
+        attempts: usize,
         error: RegistryError,
     ) -> Result<(), RegistryError> {
-        let Some(retry) = self.next(done, &error) else { return Err(error) };
+        let Some(retry) = self.next(attempts, &error) else { return Err(error) };
         tracing::debug!(%error, "{retry}");
-        for progress in &self.shown_in {
+        for progress in &self.watchers {
             progress.send_modify(|progress| progress.retry = Some(retry.clone()));
         }
         sleep(retry.wait).await;
-        for progress in &self.shown_in {
+        for progress in &self.watchers {
             // Another layer's retry may have taken its place.
-            progress.send_if_modified(|it| it.retry.take_if(|shown| *shown == retry).is_some());
+            progress.send_if_modified(|state| {
+                state.retry.take_if(|current| *current == retry).is_some()
+            });
         }
         Ok(())
     }
@@ -105,16 +107,20 @@ mod tests {
     }
 
     #[test]
-    fn a_retry_waits_as_long_as_asked_or_is_left_out() {
-        let wait = |retries: &Retries, done, asked: Option<u64>| {
-            let (host, said, wait) = (String::new(), String::new(), asked.map(Duration::from_secs));
-            let retry = retries.next(done, &RegistryError::TooMany { host, said, wait });
+    fn a_retry_honours_retry_after_or_is_skipped() {
+        let wait = |retries: &Retries, attempts, requested: Option<u64>| {
+            let (host, said, wait) =
+                (String::new(), String::new(), requested.map(Duration::from_secs));
+            let retry = retries.next(attempts, &RegistryError::TooMany { host, said, wait });
             retry.map(|retry| retry.wait.as_secs())
         };
         let mut retries = Retries::new(&RegistryConfig::default());
-        assert_eq!([0, 4, 5].map(|done| wait(&retries, done, None)), [Some(1), Some(15), None]);
-        let asked = [0, 60, 61].map(|asked| wait(&retries, 0, Some(asked)));
-        assert_eq!(asked, [Some(1), Some(60), None]);
+        assert_eq!(
+            [0, 4, 5].map(|attempts| wait(&retries, attempts, None)),
+            [Some(1), Some(15), None]
+        );
+        let requested = [0, 60, 61].map(|requested| wait(&retries, 0, Some(requested)));
+        assert_eq!(requested, [Some(1), Some(60), None]);
         retries.shorten();
         assert_eq!([wait(&retries, 2, None), wait(&retries, 0, Some(4))], [None; 2]);
     }

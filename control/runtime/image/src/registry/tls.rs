@@ -23,15 +23,15 @@ use super::{RegistryError, certs::Certs};
 
 /// A TLS configuration that verifies the registry's certificate.
 pub(super) fn verified(certs: &Certs) -> Result<ClientConfig, RegistryError> {
-    let (mut roots, own) = (RootCertStore::empty(), certs.roots());
+    let (mut roots, pinned) = (RootCertStore::empty(), certs.roots());
     // Errors are ignored: system stores contain some unparsable certificates, and a private
     // registry works without any system certificate.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    roots.add_parsable_certificates(own.clone());
-    let builder = trusting(Trust::Only { roots, own })?;
+    roots.add_parsable_certificates(pinned.clone());
+    let builder = builder_with(Trust::Only { roots, pinned })?;
     match certs.identity()? {
         Some((chain, key)) => {
-            builder.with_client_auth_cert(chain, key).map_err(|error| setting(&error))
+            builder.with_client_auth_cert(chain, key).map_err(|error| setting_error(&error))
         }
         None => Ok(builder.with_no_client_auth()),
     }
@@ -40,18 +40,21 @@ pub(super) fn verified(certs: &Certs) -> Result<ClientConfig, RegistryError> {
 /// A TLS configuration for insecure registries. The connection is encrypted, but the server is not
 /// authenticated.
 pub(super) fn unverified() -> Result<ClientConfig, RegistryError> {
-    Ok(trusting(Trust::Any)?.with_no_client_auth())
+    Ok(builder_with(Trust::Any)?.with_no_client_auth())
 }
 
-fn trusting(trust: Trust) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, RegistryError> {
+fn builder_with(
+    trust: Trust,
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, RegistryError> {
     let provider = default_provider();
     let verifier = Verifier { trust, algorithms: provider.signature_verification_algorithms };
     let builder = ClientConfig::builder_with_provider(Arc::new(provider));
-    let builder = builder.with_safe_default_protocol_versions().map_err(|error| setting(&error))?;
+    let builder =
+        builder.with_safe_default_protocol_versions().map_err(|error| setting_error(&error))?;
     Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
 }
 
-fn setting(error: &rustls::Error) -> RegistryError {
+fn setting_error(error: &rustls::Error) -> RegistryError {
     let (value, why) = (error.to_string(), "cannot be used".to_owned());
     RegistryError::Setting { what: "registry certificate:", value, why }
 }
@@ -60,10 +63,11 @@ fn setting(error: &rustls::Error) -> RegistryError {
 #[derive(Debug)]
 enum Trust {
     Any,
-    /// Those that one of `roots` has issued, and those in the registry's `own` directory.
+    /// Certificates that one of `roots` has issued, and the `pinned` certificates in the registry's
+    /// own directory.
     Only {
         roots: RootCertStore,
-        own: Vec<CertificateDer<'static>>,
+        pinned: Vec<CertificateDer<'static>>,
     },
 }
 
@@ -76,7 +80,7 @@ struct Verifier {
 /// Checks the dates and the purpose of a certificate that is itself trusted, and so needs no
 /// issuer. Docker's recipe for a self-signed certificate makes one with `CA:TRUE`. Go accepts that
 /// from a server, and webpki does not.
-fn check_own(certificate: &[u8], now: UnixTime) -> Result<(), CertificateError> {
+fn check_pinned(certificate: &[u8], now: UnixTime) -> Result<(), CertificateError> {
     let parsed = x509_parser::parse_x509_certificate(certificate);
     let (_, parsed) = parsed.map_err(|_| CertificateError::BadEncoding)?;
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
@@ -85,7 +89,7 @@ fn check_own(certificate: &[u8], now: UnixTime) -> Result<(), CertificateError> 
         Err(CertificateError::NotValidYet)
     } else if now > parsed.validity().not_after.timestamp() {
         Err(CertificateError::Expired)
-    } else if purposes.is_some_and(|it| !it.value.server_auth && !it.value.any) {
+    } else if purposes.is_some_and(|usage| !usage.value.server_auth && !usage.value.any) {
         Err(CertificateError::InvalidPurpose)
     } else {
         Ok(())
@@ -101,10 +105,10 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if let Trust::Only { roots, own } = &self.trust {
+        if let Trust::Only { roots, pinned } = &self.trust {
             let (parsed, all) = (ParsedCertificate::try_from(end_entity)?, self.algorithms.all);
-            if own.iter().any(|own| own[..] == end_entity[..]) {
-                check_own(end_entity, now)?;
+            if pinned.iter().any(|pinned| pinned[..] == end_entity[..]) {
+                check_pinned(end_entity, now)?;
             } else {
                 verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)?;
             }

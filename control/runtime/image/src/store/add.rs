@@ -11,20 +11,20 @@ use super::{
 };
 use crate::{
     Config, Digest, Image, Reference,
-    unpack::{Layer, complete},
+    unpack::{Layer, build_top_layer},
 };
 
 /// An image to add, with its names.
-pub(super) struct New {
+pub(super) struct NewImage {
     pub(super) id: Digest,
     pub(super) manifest: Digest,
     pub(super) config: Config,
     /// The digests of its manifests, its configuration and its compressed layers.
     pub(super) blobs: BTreeSet<Digest>,
     /// Its name with a digest, which can never refer to another image.
-    pub(super) pinned: Option<Reference>,
+    pub(super) repo_digest: Option<Reference>,
     pub(super) tags: Vec<Reference>,
-    pub(super) by_hand: bool,
+    pub(super) is_pinned: bool,
 }
 
 /// The key under which the store keeps an image's extra layer of implied directories. Whoever adds
@@ -34,11 +34,11 @@ pub(super) fn top_layer_key(id: Digest) -> Digest {
 }
 
 impl Inner {
-    pub(super) fn add(&self, new: New) -> Result<Option<Image>, StoreError> {
-        let New { id, manifest, config, blobs, pinned, tags, by_hand } = new;
+    pub(super) fn add(&self, new: NewImage) -> Result<Option<Image>, StoreError> {
+        let NewImage { id, manifest, config, blobs, repo_digest, tags, is_pinned } = new;
         let top = self.top(id, &config.diff_ids)?;
-        self.change(|now| {
-            let record = now.state.images.entry(id).or_insert_with(|| Record {
+        self.change(|snapshot| {
+            let record = snapshot.state.images.entry(id).or_insert_with(|| Record {
                 platform: config.platform.clone(),
                 diff_ids: config.diff_ids.clone(),
                 top: None,
@@ -47,18 +47,18 @@ impl Inner {
                 repo_tags: BTreeSet::new(),
                 repo_digests: BTreeSet::new(),
                 used: Timestamp::now(),
-                by_hand: false,
+                is_pinned: false,
             });
             record.top = top;
             record.manifest = Some(manifest);
             record.blobs.extend(blobs);
-            record.repo_digests.extend(pinned);
-            record.by_hand |= by_hand;
+            record.repo_digests.extend(repo_digest);
+            record.is_pinned |= is_pinned;
             for tag in &tags {
-                now.state.tag(id, tag);
+                snapshot.state.tag(id, tag);
             }
-            now.configs.insert(id, Arc::new(config));
-            Ok(self.image(now, id))
+            snapshot.configs.insert(id, Arc::new(config));
+            Ok(self.image(snapshot, id))
         })
     }
     /// Builds the image's extra layer of implied directories, if it needs one.
@@ -67,22 +67,22 @@ impl Inner {
         if self.has_tree(name) {
             return Ok(Some(name));
         }
-        let now = self.now();
-        let layers = layers.iter().filter_map(|layer| now.state.trees.get(layer));
+        let snapshot = self.snapshot();
+        let layers = layers.iter().filter_map(|layer| snapshot.state.trees.get(layer));
         let layers =
             layers.map(|tree| Layer { path: self.files.tree(tree.number), implied: &tree.implied });
         let number = self.next_tree();
         let new = self.files.tmp(&format!("{number}.new"));
         fs::create_dir(&new).map_err(io_context("create", &new))?;
-        match complete(&new, &layers.collect::<Vec<_>>()) {
+        match build_top_layer(&new, &layers.collect::<Vec<_>>()) {
             Ok(true) => {
                 self.add_tree(name, Tree { number, bytes: 0, implied: Vec::new() }, &new)?;
                 Ok(Some(name))
             }
-            done => {
-                // What cannot be removed now is removed at the next start.
+            result => {
+                // If the removal fails, the next start cleans up.
                 let _ = fs::remove_dir_all(&new);
-                done.map_err(io_context("complete", &new)).map(|_| None)
+                result.map_err(io_context("complete", &new)).map(|_| None)
             }
         }
     }

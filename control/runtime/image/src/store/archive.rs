@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 
 use super::{
     Action, Inner, LayerError, Store, StoreError,
-    add::{New, top_layer_key},
+    add::{NewImage, top_layer_key},
     content::{Content, ContentError, Source},
     files::io_context,
     holds::Claim,
@@ -28,7 +28,7 @@ use crate::{
     Config, Digest, Hold, Image, Platform, Reference,
     digest::Hasher,
     registry::{Blob, Manifest, choose},
-    unpack::{UnpackError, decompress, has_room},
+    unpack::{UnpackError, decompress, has_free_space},
 };
 
 const LAYOUT: &str = "oci-layout";
@@ -85,7 +85,7 @@ impl Store {
     pub async fn save(&self, names: &[String], source: Source<'_>) -> Result<Saved, ContentError> {
         let mut images: Vec<(Hold, Content, Vec<Reference>)> = Vec::new();
         let claim = Claim::new(self.0.clone());
-        claim.keep();
+        claim.commit();
         for name in names {
             let missing = || ContentError::NotFound(format!("No such image: {name}"));
             let image = self.find(name).ok_or_else(missing)?;
@@ -99,7 +99,7 @@ impl Store {
             let hold = self.hold(image.id, "a save").map_err(|_| missing())?;
             let content = self.blocking(move |inner| inner.content(image.id)).await?;
             for layer in &content.layers {
-                claim.take(layer.digest);
+                claim.add(layer.digest);
                 self.ensure_layer_blob(&hold, layer, source).await?;
             }
             images.push((hold, content, tag.into_iter().collect()));
@@ -136,14 +136,14 @@ impl Store {
     async fn import_image(
         &self,
         spool: &Spool,
-        found: Found,
+        found: ArchivedImage,
     ) -> Result<(Image, Vec<Reference>), LoadError> {
         let claim = Claim::new(self.0.clone());
         let (id, manifest) =
             (Digest::of(found.config.json.as_bytes()), Digest::of(&found.manifest));
         let small = [(id, found.config.json.clone().into_bytes()), (manifest, found.manifest)];
         let mut blobs: Vec<_> = small.iter().map(|(digest, _)| *digest).collect();
-        blobs.iter().for_each(|blob| drop(claim.take(*blob)));
+        blobs.iter().for_each(|blob| drop(claim.add(*blob)));
         self.blocking(move |inner| {
             small.iter().try_for_each(|(digest, content)| inner.files.write_blob(*digest, content))
         })
@@ -153,19 +153,19 @@ impl Store {
             let failed = |source| LoadError::Layer { layer: blob.digest, source };
             self.layer(&claim, spool, (&blob, &file), *diff_id).await.map_err(failed)?;
         }
-        claim.take(top_layer_key(id));
+        claim.add(top_layer_key(id));
         let names = found.names.clone();
-        let new = New {
+        let new = NewImage {
             id,
             manifest,
             config: found.config,
             blobs: blobs.into_iter().collect(),
-            pinned: None,
+            repo_digest: None,
             tags: found.names,
-            by_hand: true,
+            is_pinned: true,
         };
         let image = self.blocking(move |inner| inner.add(new)).await?;
-        claim.keep();
+        claim.commit();
         let lost = || StoreError::Lost { id, what: "a layer" };
         Ok((image.ok_or_else(lost)?, names))
     }
@@ -178,34 +178,34 @@ impl Store {
         (blob, file): (&Blob, &str),
         diff_id: Digest,
     ) -> Result<(), LayerError> {
-        claim.take(blob.digest);
-        let lock = claim.take(diff_id).lock(|_| {}).await;
+        claim.add(blob.digest);
+        let lock = claim.add(diff_id).lock(|_| {}).await;
         let store = &self.0;
-        let (there, place) = (store.has_tree(diff_id), store.files.blob(blob.digest));
-        if there && place.exists() {
+        let (is_unpacked, target) = (store.has_tree(diff_id), store.files.blob(blob.digest));
+        if is_unpacked && target.exists() {
             return Ok(());
         }
         // Several images may share this file, so it may have been moved already.
         let from = spool.files.get(file).filter(|file| file.exists()).cloned();
         let from = from.ok_or(LayerError::Blob)?;
-        if there {
+        if is_unpacked {
             let file = from.clone();
             let digest = tokio::task::spawn_blocking(move || Digest::of_file(&file)).await;
             let digest = digest.map_err(io::Error::other).flatten();
-            let same = digest.map_err(UnpackError::Io)? == blob.digest;
-            let moved = if same { fs::rename(&from, &place) } else { Ok(()) };
-            return moved.map_err(|error| io_context("create", &place)(error).into());
+            let matches = digest.map_err(UnpackError::Io)? == blob.digest;
+            let moved = if matches { fs::rename(&from, &target) } else { Ok(()) };
+            return moved.map_err(|error| io_context("create", &target)(error).into());
         }
         let part = store.files.part(diff_id);
         fs::rename(&from, &part).map_err(io_context("create", &part))?;
         // The whole blob is on disk, so the job gets a closed channel.
         let (_, chunks) = mpsc::channel(1);
         let (claim, blob) = (claim.clone(), blob.clone());
-        let job = Job { claim, have: blob.size, blob, diff_id, chunks, _lock: lock };
-        let done = tokio::task::spawn_blocking(move || job.run()).await;
-        match done.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic())) {
+        let job = Job { claim, on_disk: blob.size, blob, diff_id, chunks, _lock: lock };
+        let result = tokio::task::spawn_blocking(move || job.run()).await;
+        match result.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic())) {
             Err(LayerError::Part) => Err(LayerError::Blob),
-            done => done,
+            result => result,
         }
     }
 }
@@ -228,7 +228,7 @@ impl Saved {
             for blob in content.layers.iter().chain([&content.config, &manifest]) {
                 if written.insert(blob.digest) {
                     let file = File::open(self.store.files.blob(blob.digest))?;
-                    append(&mut archive, &place(blob.digest), blob.size, file)?;
+                    append(&mut archive, &blob_path(blob.digest), blob.size, file)?;
                 }
             }
             let named = |name: Option<&Reference>| {
@@ -244,9 +244,9 @@ impl Saved {
                 [] => index.push(named(None)),
                 tags => index.extend(tags.iter().map(|tag| named(Some(tag)))),
             }
-            docker.push(json!({"Config": place(content.config.digest),
+            docker.push(json!({"Config": blob_path(content.config.digest),
                 "RepoTags": (!tags.is_empty()).then_some(tags),
-                "Layers": content.layers.iter().map(|l| place(l.digest)).collect::<Vec<_>>()}));
+                "Layers": content.layers.iter().map(|l| blob_path(l.digest)).collect::<Vec<_>>()}));
         }
         let index = json!({"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": index});
         let layout = json!({"imageLayoutVersion": "1.0.0"});
@@ -262,7 +262,7 @@ impl Saved {
     }
 }
 
-fn place(digest: Digest) -> String {
+fn blob_path(digest: Digest) -> String {
     format!("blobs/sha256/{}", digest.hex())
 }
 
@@ -280,7 +280,7 @@ fn append(
 }
 
 /// An image that was found in an archive.
-struct Found {
+struct ArchivedImage {
     manifest: Vec<u8>,
     config: Config,
     /// Each layer's blob, and its file name in the archive.
@@ -296,7 +296,7 @@ struct Spool {
 
 impl Drop for Spool {
     fn drop(&mut self) {
-        // What cannot be removed now is removed at the next start.
+        // If the removal fails, the next start cleans up.
         let _ = fs::remove_dir_all(&self.directory);
     }
 }
@@ -348,7 +348,7 @@ impl Spool {
             invalid_archive(source)
         };
         loop {
-            if !has_room(&file).map_err(io_context("read", path))? {
+            if !has_free_space(&file).map_err(io_context("read", path))? {
                 return Err(full());
             }
             match io::copy(&mut entry.by_ref().take(8 << 20), &mut file) {
@@ -373,7 +373,7 @@ impl Spool {
         Ok(json)
     }
 
-    fn images(&self) -> Result<Vec<Found>, LoadError> {
+    fn images(&self) -> Result<Vec<ArchivedImage>, LoadError> {
         let docker = match self.files.contains_key(MANIFEST) {
             true => serde_json::from_slice(&self.json(MANIFEST)?).map_err(invalid_archive)?,
             false => Vec::new(),
@@ -389,12 +389,12 @@ impl Spool {
         else {
             return Err(invalid_archive(format!("{INDEX} is not a list of images")));
         };
-        let mut images: BTreeMap<Digest, Found> = BTreeMap::new();
+        let mut images: BTreeMap<Digest, ArchivedImage> = BTreeMap::new();
         for entry in entries {
             let mut found = self.read_oci_image(entry.manifest)?;
             let id = Digest::of(found.config.json.as_bytes());
-            let beside = docker.iter().filter(|image| image.config.contains(&id.hex()));
-            found.names.extend(beside.flat_map(DockerImage::names));
+            let matching = docker.iter().filter(|image| image.config.contains(&id.hex()));
+            found.names.extend(matching.flat_map(DockerImage::names));
             found.names.extend(entry.name.and_then(|name| name.parse::<Reference>().ok()));
             // An image with several names may be listed once for each name.
             let names = found.names.clone();
@@ -407,33 +407,34 @@ impl Spool {
     }
 
     /// Reads an image in the OCI layout, where every part is stored under its digest.
-    fn read_oci_image(&self, digest: Digest) -> Result<Found, LoadError> {
-        let mut json = self.checked(digest)?;
+    fn read_oci_image(&self, digest: Digest) -> Result<ArchivedImage, LoadError> {
+        let mut json = self.read_verified(digest)?;
         let mut manifest = Manifest::parse(&json).map_err(invalid_archive)?;
         if let Manifest::List(variants) = &manifest {
-            let here = Platform::of_this_machine();
-            let chosen = choose(variants, &here);
+            let native = Platform::of_this_machine();
+            let chosen = choose(variants, &native);
             let chosen =
-                chosen.map_err(|_| invalid_archive(format!("it has no image for {here}")))?;
-            json = self.checked(chosen)?;
+                chosen.map_err(|_| invalid_archive(format!("it has no image for {native}")))?;
+            json = self.read_verified(chosen)?;
             manifest = Manifest::parse(&json).map_err(invalid_archive)?;
         }
         let Manifest::Image { config, layers } = manifest else {
             return Err(invalid_archive("it is a list of lists of images"));
         };
-        let config = parse(self.checked(config.digest)?, layers.len())?;
-        let layers = layers.into_iter().map(|layer| (layer.clone(), place(layer.digest))).collect();
-        Ok(Found { manifest: json, config, layers, names: Vec::new() })
+        let config = parse(self.read_verified(config.digest)?, layers.len())?;
+        let layers =
+            layers.into_iter().map(|layer| (layer.clone(), blob_path(layer.digest))).collect();
+        Ok(ArchivedImage { manifest: json, config, layers, names: Vec::new() })
     }
 
-    fn checked(&self, digest: Digest) -> Result<Vec<u8>, LoadError> {
-        let json = self.json(&place(digest))?;
-        let same = Digest::of(&json) == digest;
-        if same { Ok(json) } else { Err(invalid_archive(format!("{digest} is damaged"))) }
+    fn read_verified(&self, digest: Digest) -> Result<Vec<u8>, LoadError> {
+        let json = self.json(&blob_path(digest))?;
+        let matches = Digest::of(&json) == digest;
+        if matches { Ok(json) } else { Err(invalid_archive(format!("{digest} is damaged"))) }
     }
 
     /// Reads an image in the format of older releases, and generates a manifest for it.
-    fn read_legacy_image(&self, image: &DockerImage) -> Result<Found, LoadError> {
+    fn read_legacy_image(&self, image: &DockerImage) -> Result<ArchivedImage, LoadError> {
         let json = self.json(&image.config)?;
         let config = descriptor(CONFIG_TYPE, Digest::of(&json), json.len() as u64);
         let (mut layers, mut entries) = (Vec::new(), Vec::new());
@@ -451,7 +452,7 @@ impl Spool {
         let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "config": config,
             "layers": entries});
         let (config, names) = (parse(json, layers.len())?, image.names().collect());
-        Ok(Found { manifest: manifest.to_string().into(), config, layers, names })
+        Ok(ArchivedImage { manifest: manifest.to_string().into(), config, layers, names })
     }
 }
 

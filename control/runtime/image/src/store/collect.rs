@@ -14,15 +14,15 @@ use super::{
 use crate::{Digest, registry::Manifest};
 
 /// The precision with which last-use times are persisted. Each update rewrites the state file.
-const USES_EVERY: Duration = Duration::from_secs(3600);
-/// A pull that finds the disk full tries to get at least this share of it free, whatever [`Keep`]
-/// says.
-const ROOM_PERCENT: u8 = 10;
+const LAST_USE_PRECISION: Duration = Duration::from_secs(3600);
+/// A pull that finds the disk full tries to get at least this share of it free, whatever
+/// [`Retention`] says.
+const FREE_PERCENT_MIN: u8 = 10;
 
 /// The retention rules for images. Images that are in use, or that a user pulled, loaded or tagged
 /// explicitly, are never collected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Keep {
+pub struct Retention {
     /// How long an unused image is kept. With `None`, it is kept as long as there is space.
     pub unused: Option<Duration>,
     /// When less than this percentage of the disk is free, compressed layers are removed first, and
@@ -30,7 +30,7 @@ pub struct Keep {
     pub free_percent: u8,
 }
 
-impl Default for Keep {
+impl Default for Retention {
     fn default() -> Self {
         Self { unused: Some(Duration::from_secs(7 * 86_400)), free_percent: 10 }
     }
@@ -52,21 +52,21 @@ impl Store {
     /// An I/O error.
     pub async fn collect(&self) -> Result<Collected, StoreError> {
         self.blocking(|inner| {
-            inner.collect(|| inner.files.is_low_on_space(inner.keep.free_percent))
+            inner.collect(|| inner.files.is_low_on_space(inner.retention.free_percent))
         })
         .await
     }
 
     /// Frees space after the disk was found full. With `all`, which is for when the first attempt
     /// was not enough, this removes everything collectable. Returns whether anything was removed.
-    pub(super) async fn make_room(&self, all: bool) -> Result<bool, StoreError> {
-        let room = move |inner: &Inner| {
-            let percent = inner.keep.free_percent.max(ROOM_PERCENT);
+    pub(super) async fn free_space(&self, all: bool) -> Result<bool, StoreError> {
+        let work = move |inner: &Inner| {
+            let percent = inner.retention.free_percent.max(FREE_PERCENT_MIN);
             let expired = inner.expire_failed_pulls(Duration::ZERO)?;
             let collected = inner.collect(|| Ok(all || inner.files.is_low_on_space(percent)?))?;
             Ok(expired || collected != Collected::default())
         };
-        self.blocking(room).await
+        self.blocking(work).await
     }
 }
 
@@ -75,8 +75,8 @@ impl super::Files {
     fn is_low_on_space(&self, percent: u8) -> Result<bool, StoreError> {
         let disk =
             statvfs(self.root()).map_err(|error| io_context("read", self.root())(error.into()))?;
-        let all = disk.f_blocks.saturating_sub(disk.f_bfree) + disk.f_bavail;
-        Ok(disk.f_bavail.saturating_mul(100) < all.saturating_mul(percent.into()))
+        let total = disk.f_blocks.saturating_sub(disk.f_bfree) + disk.f_bavail;
+        Ok(disk.f_bavail.saturating_mul(100) < total.saturating_mul(percent.into()))
     }
 }
 
@@ -96,7 +96,7 @@ impl Inner {
         let now = Timestamp::now();
         for (id, used) in self.unused() {
             let age = now.duration_since(used).try_into().unwrap_or(Duration::ZERO);
-            if self.keep.unused.is_some_and(|most| age >= most) {
+            if self.retention.unused.is_some_and(|max_age| age >= max_age) {
                 collected.images += usize::from(self.remove_if_unused(id)?);
             }
         }
@@ -127,14 +127,14 @@ impl Inner {
     /// Persists the last-use times of the images that were used since the previous call.
     fn persist_uses(&self) -> Result<(), StoreError> {
         let uses = self.holds().take_uses();
-        let now = self.now();
+        let snapshot = self.snapshot();
         let newer = |state: &State, id: &Digest, used: Timestamp| {
             let known = state.images.get(id).map(|record| record.used);
             known.is_some_and(|known| {
-                used.duration_since(known).unsigned_abs() >= USES_EVERY && used > known
+                used.duration_since(known).unsigned_abs() >= LAST_USE_PRECISION && used > known
             })
         };
-        if !uses.iter().any(|(id, used)| newer(&now.state, id, *used)) {
+        if !uses.iter().any(|(id, used)| newer(&snapshot.state, id, *used)) {
             return Ok(());
         }
         self.change(|next| {
@@ -149,43 +149,43 @@ impl Inner {
 
     /// The collectable images with their last-use times, least recently used first.
     fn unused(&self) -> Vec<(Digest, Timestamp)> {
-        let (now, holds) = (self.now(), self.holds());
-        let free = now.state.images.iter();
-        let free = free.filter(|(id, record)| !record.by_hand && holds.holder(**id).is_none());
+        let (snapshot, holds) = (self.snapshot(), self.holds());
+        let free = snapshot.state.images.iter();
+        let free = free.filter(|(id, record)| !record.is_pinned && holds.holder(**id).is_none());
         let mut free: Vec<_> = free.map(|(id, record)| (*id, record.used)).collect();
         free.sort_by_key(|(_, used)| *used);
         free
     }
 
-    /// Removes an image with all its names, unless it has been held or marked to keep in the
+    /// Removes an image with all its names, unless it has been held or pinned in the
     /// meantime.
     fn remove_if_unused(&self, id: Digest) -> Result<bool, StoreError> {
         self.remove_from(|state, holds| {
-            let wanted = state.images.get(&id).is_none_or(|record| record.by_hand);
-            Ok(!wanted && holds.holder(id).is_none() && state.images.remove(&id).is_some())
+            let is_exempt = state.images.get(&id).is_none_or(|record| record.is_pinned);
+            Ok(!is_exempt && holds.holder(id).is_none() && state.images.remove(&id).is_some())
         })
     }
 
     /// The compressed layers that may be removed, those of the least recently used images first.
     /// Layers that no registry has are excluded, because they could not be downloaded again.
     fn compressed(&self) -> Vec<Digest> {
-        let now = self.now();
+        let snapshot = self.snapshot();
         let layers = |manifest: Option<Digest>| match manifest.and_then(|id| self.manifest(id)) {
             Some(Manifest::Image { layers, .. }) => layers,
             _ => Vec::new(),
         };
-        let (mut of_registries, mut only_here) = (Vec::new(), BTreeSet::new());
-        for record in now.state.images.values() {
+        let (mut downloadable, mut local_only) = (Vec::new(), BTreeSet::new());
+        for record in snapshot.state.images.values() {
             let layers = layers(record.manifest).into_iter().map(|layer| layer.digest);
             if record.repo_digests.is_empty() {
-                only_here.extend(layers);
+                local_only.extend(layers);
             } else {
-                of_registries.extend(layers.map(|layer| (record.used, layer)));
+                downloadable.extend(layers.map(|layer| (record.used, layer)));
             }
         }
-        of_registries.sort();
-        let layers = of_registries.into_iter().map(|(_, layer)| layer);
-        layers.filter(|layer| !only_here.contains(layer)).collect()
+        downloadable.sort();
+        let layers = downloadable.into_iter().map(|(_, layer)| layer);
+        layers.filter(|layer| !local_only.contains(layer)).collect()
     }
 
     /// Reads a manifest from the store.
@@ -198,12 +198,12 @@ impl Inner {
     fn drop_blob(&self, digest: Digest) -> Result<u64, StoreError> {
         let holds = self.holds();
         let path = self.files.blob(digest);
-        let Ok(about) = fs::metadata(&path) else { return Ok(0) };
+        let Ok(metadata) = fs::metadata(&path) else { return Ok(0) };
         if holds.is_claimed(digest) {
             return Ok(0);
         }
         fs::remove_file(&path).map_err(io_context("remove", &path))?;
-        Ok(about.len())
+        Ok(metadata.len())
     }
 }
 
@@ -216,7 +216,7 @@ mod tests {
 
     /// Builds a store from image names and the days since each image's last use. Each image has one
     /// layer, both unpacked and as a blob.
-    fn store(directory: &Path, images: &[(&str, i64)], keep: Keep) -> Store {
+    fn store(directory: &Path, images: &[(&str, i64)], retention: Retention) -> Store {
         let files = super::super::Files::open(directory).unwrap();
         let (mut trees, mut records) = (serde_json::Map::new(), serde_json::Map::new());
         for (number, (name, days)) in images.iter().enumerate() {
@@ -229,12 +229,12 @@ mod tests {
                 digest
             };
             let (config, layer_blob) = (blob(&config.to_string()), blob(name));
-            let about = |digest: Digest| {
+            let descriptor = |digest: Digest| {
                 let media_type = "application/x";
                 serde_json::json!({"mediaType": media_type, "digest": digest, "size": 1})
             };
-            let manifest = serde_json::json!({"schemaVersion": 2, "config": about(config),
-                "layers": [about(layer_blob)]});
+            let manifest = serde_json::json!({"schemaVersion": 2, "config": descriptor(config),
+                "layers": [descriptor(layer_blob)]});
             let manifest = blob(&manifest.to_string());
             fs::create_dir(files.tree(number as u64)).unwrap();
             trees.insert(layer.to_string(), serde_json::json!({"number": number, "bytes": 1}));
@@ -252,7 +252,7 @@ mod tests {
             "images": records});
         fs::write(directory.join("state.json"), state.to_string()).unwrap();
         drop(files);
-        Store::with_rules(directory, Limits::default(), keep).unwrap()
+        Store::with_rules(directory, Limits::default(), retention).unwrap()
     }
 
     fn names(store: &Store) -> Vec<String> {
@@ -265,14 +265,14 @@ mod tests {
     const WEEK: Option<Duration> = Some(Duration::from_secs(7 * 86_400));
 
     #[tokio::test]
-    async fn old_images_are_collected_unless_held_or_kept() {
+    async fn old_images_are_collected_unless_held_or_pinned() {
         let directory = tempfile::tempdir().unwrap();
         let images = [("old", 9), ("held", 9), ("mine", 9), ("new", 2)];
-        let keep = Keep { unused: WEEK, free_percent: 0 };
-        let store = store(directory.path(), &images, keep);
+        let retention = Retention { unused: WEEK, free_percent: 0 };
+        let store = store(directory.path(), &images, retention);
         let id = |name: &str| store.find(name).unwrap().id;
         let hold = store.hold(id("held"), "task web.1").unwrap();
-        store.keep(id("mine")).await.unwrap();
+        store.pin(id("mine")).await.unwrap();
         assert_eq!(store.collect().await.unwrap().images, 1);
         assert_eq!(names(&store), ["held", "mine", "new"]);
         // The image was in use a moment ago, so it stays.
@@ -284,12 +284,12 @@ mod tests {
     async fn low_space_removes_compressed_layers_before_images() {
         let directory = tempfile::tempdir().unwrap();
         let images = [("b", 2), ("a", 1), ("c", 3)];
-        let keep = Keep { unused: WEEK, free_percent: 0 };
-        let store = store(directory.path(), &images, keep);
+        let retention = Retention { unused: WEEK, free_percent: 0 };
+        let store = store(directory.path(), &images, retention);
         let blobs = || fs::read_dir(directory.path().join("blobs")).unwrap().count();
         let collect = |short: u32| {
-            let asked = Cell::new(0);
-            let is_low_on_space = || Ok(asked.replace(asked.get() + 1) < short);
+            let checks = Cell::new(0);
+            let is_low_on_space = || Ok(checks.replace(checks.get() + 1) < short);
             store.0.collect(is_low_on_space).unwrap()
         };
         assert_eq!(blobs(), 9);

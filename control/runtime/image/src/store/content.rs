@@ -16,7 +16,7 @@ use crate::{
     Credentials, Digest, Hold, Reference, Registry, RegistryError,
     digest::Hasher,
     registry::{Blob, Manifest},
-    unpack::{CHECK_EVERY, UnpackError, has_room},
+    unpack::{SPACE_CHECK_BYTES, UnpackError, has_free_space},
 };
 
 /// An image's manifest and the blobs that it lists.
@@ -37,7 +37,7 @@ pub enum ContentError {
     NotFound(String),
     /// Only the unpacked layer is left, and its blob cannot be downloaded again.
     #[error(
-        "layer {} of {name} was dropped as it was downloaded, for want of space, and cannot be \
+        "compressed layer {} of {name} was removed to free disk space, and cannot be \
          downloaded again: {reason}", .layer.short()
     )]
     Dropped {
@@ -74,7 +74,7 @@ impl Inner {
     /// Reads and parses the image's stored manifest.
     pub(super) fn content(&self, id: Digest) -> Result<Content, StoreError> {
         let lost = |what| StoreError::Lost { id, what };
-        let manifest = self.now().state.images.get(&id).and_then(|record| record.manifest);
+        let manifest = self.snapshot().state.images.get(&id).and_then(|record| record.manifest);
         let digest = manifest.ok_or_else(|| lost("its manifest"))?;
         let path = self.files.blob(digest);
         let json = fs::read(&path).map_err(io_context("read", &path))?;
@@ -88,7 +88,7 @@ impl Inner {
     }
 
     fn has_blob(&self, blob: &Blob) -> bool {
-        fs::metadata(self.files.blob(blob.digest)).is_ok_and(|about| about.len() == blob.size)
+        fs::metadata(self.files.blob(blob.digest)).is_ok_and(|metadata| metadata.len() == blob.size)
     }
 }
 
@@ -113,15 +113,15 @@ impl Store {
         if self.0.has_blob(layer) {
             return Ok(());
         }
-        let known = image.image().map(|image| image.repo_digests).unwrap_or_default();
+        let names = image.image().map(|image| image.repo_digests).unwrap_or_default();
         let mut reason = "no registry is known to have it".to_owned();
-        for name in &known {
+        for name in &names {
             match self.download_again(name, layer, source).await {
                 Ok(()) => return Ok(()),
                 Err(error) => reason = error.to_string(),
             }
         }
-        let name = known.first().map_or(image.key.0.short(), Reference::familiar_name);
+        let name = names.first().map_or(image.key.0.short(), Reference::familiar_name);
         Err(ContentError::Dropped { name, layer: layer.digest, reason })
     }
 
@@ -131,21 +131,21 @@ impl Store {
         layer: &Blob,
         source: Source<'_>,
     ) -> Result<(), ContentError> {
-        let nobody = Credentials::Anonymous;
-        let knows = source.known_to == Some(name.registry());
-        let credentials = if knows { source.credentials } else { &nobody };
+        let anonymous = Credentials::Anonymous;
+        let is_same_registry = source.known_to == Some(name.registry());
+        let credentials = if is_same_registry { source.credentials } else { &anonymous };
         let repository = source.registry.repository(name, credentials);
         let mut download = repository.download(layer, 0);
         let partial = Partial(self.0.files.new_blob());
         let new = &partial.0;
         let mut file = File::create(new).map_err(io_context("create", new))?;
-        let (mut hasher, mut unchecked) = (Hasher::default(), CHECK_EVERY);
-        let come = async {
+        let (mut hasher, mut unchecked) = (Hasher::default(), SPACE_CHECK_BYTES);
+        let receive = async {
             while let Some(chunk) = download.next().await? {
                 unchecked += chunk.len() as u64;
-                if unchecked >= CHECK_EVERY {
+                if unchecked >= SPACE_CHECK_BYTES {
                     unchecked = 0;
-                    if !has_room(&file).map_err(io_context("read", new))? {
+                    if !has_free_space(&file).map_err(io_context("read", new))? {
                         let full = UnpackError::Full(self.0.files.root().to_owned());
                         return Err(ContentError::Full(full));
                     }
@@ -155,7 +155,7 @@ impl Store {
             }
             Ok::<_, ContentError>(())
         };
-        match come.await {
+        match receive.await {
             Ok(()) if hasher.finish() == layer.digest => {
                 let blob = self.0.files.blob(layer.digest);
                 fs::rename(new, &blob).map_err(|error| io_context("create", &blob)(error).into())

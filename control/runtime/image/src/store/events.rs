@@ -22,7 +22,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// Docker's word for it.
+    /// Docker's name for the action.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -72,26 +72,26 @@ impl Store {
 
 impl Inner {
     pub(super) fn emit(&self, action: Action, id: Digest, name: Option<&Reference>) {
-        if let Some(config) = self.now().configs.get(&id) {
+        if let Some(config) = self.snapshot().configs.get(&id) {
             self.dispatch(Event { action, id, config, name });
         }
     }
 
     /// Emits an event for each name and each image that was removed.
-    pub(super) fn emit_removed(&self, before: &Snapshot, now: &State) {
+    pub(super) fn emit_removed(&self, before: &Snapshot, after: &State) {
         for (id, record) in &before.state.images {
             let Some(config) = before.configs.get(id) else { continue };
             let emit = |action, name| self.dispatch(Event { action, id: *id, config, name });
-            let left = now.images.get(id);
+            let remaining = after.images.get(id);
             // As in Docker, names with digests are reported only if the image has no tag.
             let tagged = !record.repo_tags.is_empty();
             for name in if tagged { &record.repo_tags } else { &record.repo_digests } {
                 let has = |r: &Record| r.repo_tags.contains(name) || r.repo_digests.contains(name);
-                if !left.is_some_and(has) {
+                if !remaining.is_some_and(has) {
                     emit(Action::Untag, Some(name));
                 }
             }
-            if left.is_none() {
+            if remaining.is_none() {
                 emit(Action::Delete, None);
             }
         }

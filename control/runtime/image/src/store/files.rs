@@ -134,7 +134,7 @@ impl Files {
     /// Persists a small blob.
     pub(super) fn write_blob(&self, digest: Digest, content: &[u8]) -> Result<(), StoreError> {
         let blob = self.blob(digest);
-        if fs::read(&blob).is_ok_and(|there| there == content) {
+        if fs::read(&blob).is_ok_and(|existing| existing == content) {
             return Ok(());
         }
         // Use a unique temporary name, because other pulls may be writing the same blob.
@@ -196,9 +196,9 @@ impl Files {
     /// Whether a file was put in place recently. This uses the ctime, because a layer's mtime comes
     /// from its archive.
     pub(super) fn is_recent(&self, path: &Path) -> bool {
-        let put = fs::symlink_metadata(path).map_or(0, |metadata| metadata.ctime());
-        let put = UNIX_EPOCH + Duration::from_secs(put.try_into().unwrap_or(0));
-        put.elapsed().is_ok_and(|age| age < UNFINISHED_AGE_MAX)
+        let changed = fs::symlink_metadata(path).map_or(0, |metadata| metadata.ctime());
+        let changed = UNIX_EPOCH + Duration::from_secs(changed.try_into().unwrap_or(0));
+        changed.elapsed().is_ok_and(|age| age < UNFINISHED_AGE_MAX)
     }
 
     /// Removes the blobs that are not wanted.

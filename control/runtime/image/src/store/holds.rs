@@ -51,15 +51,15 @@ pub(super) struct Slot {
 
 impl Slot {
     /// Takes the lock on the content. While waiting, passes the current holder's progress to
-    /// `show`.
-    pub(super) async fn lock(&self, show: impl Fn(&Progress)) -> OwnedMutexGuard<()> {
-        let mut theirs = self.progress.subscribe();
+    /// `report`.
+    pub(super) async fn lock(&self, report: impl Fn(&Progress)) -> OwnedMutexGuard<()> {
+        let mut updates = self.progress.subscribe();
         let mut lock = pin!(self.working.clone().lock_owned());
         loop {
             tokio::select! {
                 biased;
                 lock = &mut lock => return lock,
-                Ok(()) = theirs.changed() => show(&theirs.borrow_and_update()),
+                Ok(()) = updates.changed() => report(&updates.borrow_and_update()),
             }
         }
     }
@@ -129,7 +129,7 @@ pub struct Hold {
 impl Hold {
     /// The image that is held.
     pub fn image(&self) -> Option<Image> {
-        self.store.image(&self.store.now(), self.key.0)
+        self.store.image(&self.store.snapshot(), self.key.0)
     }
 
     /// Marks the holder as ended, so that a user can remove the image by force.
@@ -154,16 +154,16 @@ impl Drop for Hold {
 pub(super) struct Claim {
     pub(super) store: Arc<Inner>,
     content: Mutex<Vec<Digest>>,
-    kept: AtomicBool,
+    committed: AtomicBool,
 }
 
 impl Claim {
     pub(super) fn new(store: Arc<Inner>) -> Arc<Self> {
-        Arc::new(Self { store, content: Mutex::default(), kept: AtomicBool::new(false) })
+        Arc::new(Self { store, content: Mutex::default(), committed: AtomicBool::new(false) })
     }
 
     /// Claims content, so that it is not removed from now on. The content need not exist yet.
-    pub(super) fn take(&self, content: Digest) -> Arc<Slot> {
+    pub(super) fn add(&self, content: Digest) -> Arc<Slot> {
         let mut holds = self.store.holds();
         let (count, slot) = holds.content.entry(content).or_insert_with(|| {
             let (working, progress) = (Arc::default(), watch::Sender::default());
@@ -175,8 +175,8 @@ impl Claim {
     }
 
     /// Skips the cleanup on drop, because the content belongs to an image in the store.
-    pub(super) fn keep(&self) {
-        self.kept.store(true, Ordering::Relaxed);
+    pub(super) fn commit(&self) {
+        self.committed.store(true, Ordering::Relaxed);
     }
 }
 
@@ -185,9 +185,9 @@ impl Drop for Claim {
         let content = self.content.get_mut().unwrap_or_else(PoisonError::into_inner);
         let content = std::mem::take(content);
         let mut holds = self.store.holds();
-        let is_kept = self.kept.load(Ordering::Relaxed);
+        let is_committed = self.committed.load(Ordering::Relaxed);
         for digest in &content {
-            if is_kept {
+            if is_committed {
                 holds.retained.remove(digest);
             }
             if let Some((count, _)) = holds.content.get_mut(digest) {
@@ -198,13 +198,13 @@ impl Drop for Claim {
             }
         }
         drop(holds);
-        if is_kept {
+        if is_committed {
             return;
         }
         let store = self.store.clone();
         let sweep = move || {
             if let Err(error) = store.sweep(&content) {
-                tracing::warn!(%error, "what a pull left stays until the next start");
+                tracing::warn!(%error, "cannot remove a pull's leftovers until the next start");
             }
         };
         // Without a runtime, the process is exiting. The next start cleans up.

@@ -29,7 +29,7 @@ pub enum LayerError {
     Blob,
     /// A resumed download does not match the digest. The part that was already on disk may be at
     /// fault.
-    #[error("what an earlier pull left of it is damaged")]
+    #[error("the partial download of an earlier pull is damaged")]
     Part,
     /// The uncompressed layer does not match the diff id in the image's configuration.
     #[error("its unpacked content does not match the image's configuration: build it again")]
@@ -48,7 +48,7 @@ pub(super) struct Job {
     pub(super) blob: Blob,
     pub(super) diff_id: Digest,
     /// How many bytes of the blob are already on disk, from a killed pull or a loaded archive.
-    pub(super) have: u64,
+    pub(super) on_disk: u64,
     /// Delivers the remaining bytes.
     pub(super) chunks: mpsc::Receiver<Bytes>,
     /// Keeps other pulls away from this layer until the job is done.
@@ -62,23 +62,23 @@ impl Job {
         let number = store.next_tree();
         let new = store.files.tmp(&format!("{number}.new"));
         fs::create_dir(&new).map_err(io_context("create", &new))?;
-        let done = self.fill(&new, number);
-        if done.is_err() {
-            // What cannot be removed now is removed at the next start.
+        let result = self.fill(&new, number);
+        if result.is_err() {
+            // If the removal fails, the next start cleans up.
             let _ = fs::remove_dir_all(&new);
         }
-        done
+        result
     }
 
     fn fill(&mut self, new: &Path, number: u64) -> Result<(), LayerError> {
         let store = self.claim.store.clone();
         let part = store.files.part(self.diff_id);
         let open = File::options().create(true).append(true).read(true).open(&part);
-        let open = open.and_then(|part| part.set_len(self.have).map(|()| part));
+        let open = open.and_then(|part| part.set_len(self.on_disk).map(|()| part));
         let mut source = Source {
             part: open.map_err(io_context("write", &part))?,
-            have: self.have,
-            missing: self.blob.size - self.have,
+            on_disk: self.on_disk,
+            missing: self.blob.size - self.on_disk,
             chunks: &mut self.chunks,
             chunk: Bytes::new(),
             hasher: Hasher::default(),
@@ -96,7 +96,7 @@ impl Job {
         io::copy(&mut source, &mut io::sink()).map_err(UnpackError::Io)?;
         if source.hasher.finish() != self.blob.digest {
             fs::remove_file(&part).map_err(io_context("remove", &part))?;
-            return Err(if self.have > 0 { LayerError::Part } else { LayerError::Blob });
+            return Err(if self.on_disk > 0 { LayerError::Part } else { LayerError::Blob });
         }
         let unpacked = unpacked?;
         if unpacked.diff_id != self.diff_id {
@@ -116,7 +116,7 @@ impl Job {
 /// which it appends to that file.
 struct Source<'a> {
     part: File,
-    have: u64,
+    on_disk: u64,
     missing: u64,
     chunks: &'a mut mpsc::Receiver<Bytes>,
     chunk: Bytes,
@@ -125,21 +125,21 @@ struct Source<'a> {
 
 impl Read for Source<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.chunk.is_empty() && self.have == 0 && self.missing > 0 {
+        if self.chunk.is_empty() && self.on_disk == 0 && self.missing > 0 {
             // If the download ended early, the downloader reports the reason.
             self.chunk = self.chunks.blocking_recv().ok_or(io::ErrorKind::UnexpectedEof)?;
             self.part.write_all(&self.chunk)?;
             self.missing -= self.chunk.len() as u64;
         }
-        let read = if self.have > 0 {
-            let most = buffer.len().min(usize::try_from(self.have).unwrap_or(usize::MAX));
-            let read = self.part.read(&mut buffer[..most])?;
-            self.have -= read as u64;
+        let read = if self.on_disk > 0 {
+            let length = buffer.len().min(usize::try_from(self.on_disk).unwrap_or(usize::MAX));
+            let read = self.part.read(&mut buffer[..length])?;
+            self.on_disk -= read as u64;
             read
         } else {
-            let most = buffer.len().min(self.chunk.len());
-            self.chunk.copy_to_slice(&mut buffer[..most]);
-            most
+            let length = buffer.len().min(self.chunk.len());
+            self.chunk.copy_to_slice(&mut buffer[..length]);
+            length
         };
         self.hasher.update(&buffer[..read]);
         Ok(read)

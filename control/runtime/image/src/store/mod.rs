@@ -31,7 +31,7 @@ use thiserror::Error;
 
 pub use self::{
     archive::{LoadError, Saved},
-    collect::{Collected, Keep},
+    collect::{Collected, Retention},
     content::{ContentError, Source},
     events::{Action, Event},
     holds::Hold,
@@ -56,13 +56,13 @@ pub struct Store(Arc<Inner>);
 struct Inner {
     files: Files,
     /// The current snapshot. It is replaced as a whole, so that readers never wait for the disk.
-    now: RwLock<Arc<Snapshot>>,
+    current: RwLock<Arc<Snapshot>>,
     /// Serialises changes.
     writer: Mutex<()>,
     holds: Mutex<Holds>,
     next_tree: AtomicU64,
     limits: Limits,
-    keep: Keep,
+    retention: Retention,
     listener: Listener,
 }
 
@@ -89,7 +89,10 @@ pub enum StoreError {
     #[error("{0} is in use by another process: each needs a directory of its own")]
     Busy(PathBuf),
     /// The state file was written by a newer release.
-    #[error("{path} is of a newer release (version {version}): install that again, or remove it")]
+    #[error(
+        "{path} is from a newer release (version {version}): reinstall that release, or remove \
+         the file"
+    )]
     Newer {
         /// The file.
         path: PathBuf,
@@ -124,14 +127,18 @@ impl Store {
     /// # Errors
     /// [`StoreError`] when the directory cannot be used.
     pub fn open(directory: &Path) -> Result<Self, StoreError> {
-        Self::with_rules(directory, Limits::default(), Keep::default())
+        Self::with_rules(directory, Limits::default(), Retention::default())
     }
 
     /// Like [`Self::open`], with custom unpacking limits and retention rules.
     ///
     /// # Errors
     /// [`StoreError`] when the directory cannot be used.
-    pub fn with_rules(directory: &Path, limits: Limits, keep: Keep) -> Result<Self, StoreError> {
+    pub fn with_rules(
+        directory: &Path,
+        limits: Limits,
+        retention: Retention,
+    ) -> Result<Self, StoreError> {
         let files = Files::open(directory)?;
         let mut state = files.read_state()?;
         files.clear_all()?;
@@ -139,8 +146,8 @@ impl Store {
         state.trees.retain(|_, tree| trees.contains(&tree.number));
         let mut configs = BTreeMap::new();
         state.images.retain(|id, image| {
-            let whole = image.trees().all(|id| state.trees.contains_key(id));
-            let config = files.read_config(*id).filter(|_| whole);
+            let is_complete = image.trees().all(|id| state.trees.contains_key(id));
+            let config = files.read_config(*id).filter(|_| is_complete);
             if config.is_none() {
                 tracing::warn!(reason = "files are missing", "image {id} is lost: pull it again");
             }
@@ -160,8 +167,8 @@ impl Store {
             files,
             next_tree: AtomicU64::new(state.next_tree),
             limits,
-            keep,
-            now: RwLock::new(Arc::new(Snapshot { state, configs })),
+            retention,
+            current: RwLock::new(Arc::new(Snapshot { state, configs })),
             writer: Mutex::default(),
             holds: Mutex::default(),
             listener: Listener::default(),
@@ -171,21 +178,21 @@ impl Store {
     /// Looks up an image as a user would name it: by one of its names, its id, or a unique prefix
     /// of its id.
     pub fn find(&self, name: &str) -> Option<Image> {
-        let now = self.0.now();
-        now.state.find(name).and_then(|id| self.0.image(&now, id))
+        let snapshot = self.0.snapshot();
+        snapshot.state.find(name).and_then(|id| self.0.image(&snapshot, id))
     }
 
     /// Looks up an image by reference. If a digest matches several images, returns the one that
     /// suits this machine best.
     pub fn get(&self, reference: &Reference) -> Option<Image> {
-        let now = self.0.now();
-        now.state.get(reference).and_then(|id| self.0.image(&now, id))
+        let snapshot = self.0.snapshot();
+        snapshot.state.get(reference).and_then(|id| self.0.image(&snapshot, id))
     }
 
     /// All images.
     pub fn list(&self) -> Vec<Image> {
-        let now = self.0.now();
-        now.state.images.keys().filter_map(|id| self.0.image(&now, *id)).collect()
+        let snapshot = self.0.snapshot();
+        snapshot.state.images.keys().filter_map(|id| self.0.image(&snapshot, *id)).collect()
     }
 
     /// The number of holds on each held image.
@@ -200,7 +207,7 @@ impl Store {
     /// [`RemoveError::NotFound`] if the image has just been removed.
     pub fn hold(&self, id: Digest, holder: &str) -> Result<Hold, RemoveError> {
         let mut holds = self.0.holds();
-        if !self.0.now().state.images.contains_key(&id) {
+        if !self.0.snapshot().state.images.contains_key(&id) {
             return Err(RemoveError::NotFound(id.to_string()));
         }
         Ok(Hold { store: self.0.clone(), key: holds.add(id, holder) })
@@ -217,14 +224,14 @@ impl Store {
     ///
     /// # Errors
     /// [`RemoveError::NotFound`], or an I/O error.
-    pub async fn keep(&self, id: Digest) -> Result<(), StoreError> {
-        if self.0.now().state.images.get(&id).is_some_and(|record| record.by_hand) {
+    pub async fn pin(&self, id: Digest) -> Result<(), StoreError> {
+        if self.0.snapshot().state.images.get(&id).is_some_and(|record| record.is_pinned) {
             return Ok(());
         }
         self.blocking(move |inner| {
-            inner.change(|now| match now.state.images.get_mut(&id) {
+            inner.change(|snapshot| match snapshot.state.images.get_mut(&id) {
                 Some(record) => {
-                    record.by_hand = true;
+                    record.is_pinned = true;
                     Ok(())
                 }
                 None => Err(RemoveError::NotFound(id.to_string()).into()),
@@ -263,27 +270,27 @@ impl Store {
         work: impl FnOnce(&Inner) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let inner = self.0.clone();
-        let done = tokio::task::spawn_blocking(move || work(&inner)).await;
-        done.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
+        let result = tokio::task::spawn_blocking(move || work(&inner)).await;
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
     }
 }
 
 impl Inner {
-    fn now(&self) -> Arc<Snapshot> {
-        self.now.read().unwrap_or_else(PoisonError::into_inner).clone()
+    fn snapshot(&self) -> Arc<Snapshot> {
+        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn publish(&self, next: Snapshot) {
-        *self.now.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(next);
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(next);
     }
 
     fn holds(&self) -> MutexGuard<'_, Holds> {
         self.holds.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn image(&self, now: &Snapshot, id: Digest) -> Option<Image> {
-        let (record, config) = (now.state.images.get(&id)?, now.configs.get(&id)?);
-        let trees = record.trees().map(|diff_id| now.state.trees.get(diff_id));
+    fn image(&self, snapshot: &Snapshot, id: Digest) -> Option<Image> {
+        let (record, config) = (snapshot.state.images.get(&id)?, snapshot.configs.get(&id)?);
+        let trees = record.trees().map(|diff_id| snapshot.state.trees.get(diff_id));
         let trees: Vec<_> = trees.collect::<Option<_>>()?;
         Some(Image {
             id,
@@ -301,8 +308,8 @@ impl Inner {
         &self,
         change: impl FnOnce(&mut Snapshot) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let _one = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut next = Snapshot::clone(&self.now());
+        let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = Snapshot::clone(&self.snapshot());
         let changed = change(&mut next)?;
         self.files.write_state(&next.state)?;
         self.publish(next);
@@ -310,11 +317,11 @@ impl Inner {
     }
 
     fn tag(&self, id: Digest, name: &Reference) -> Result<(), StoreError> {
-        self.change(|now| {
-            if !now.state.images.contains_key(&id) {
+        self.change(|snapshot| {
+            if !snapshot.state.images.contains_key(&id) {
                 return Err(RemoveError::NotFound(id.to_string()).into());
             }
-            now.state.tag(id, name);
+            snapshot.state.tag(id, name);
             Ok(())
         })
     }
@@ -323,17 +330,17 @@ impl Inner {
         self.remove_from(|state, holds| Ok(state.remove(name, force, |id| holds.holder(id))?))
     }
 
-    /// Lets `take` remove images from the state, and deletes the content that only they needed.
+    /// Lets `remove` remove images from the state, and deletes the content that only they needed.
     fn remove_from<T>(
         &self,
-        take: impl FnOnce(&mut State, &Holds) -> Result<T, StoreError>,
+        remove: impl FnOnce(&mut State, &Holds) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let one = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = self.now();
+        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = self.snapshot();
         let mut next = Snapshot::clone(&before);
         // This lock prevents new holds until the state without the removed images is published.
         let holds = self.holds();
-        let removed = take(&mut next.state, &holds)?;
+        let removed = remove(&mut next.state, &holds)?;
         next.configs.retain(|id, _| next.state.images.contains_key(id));
         let trees = next.state.sweep(|layer| holds.is_needed(layer));
         self.publish(next.clone());
@@ -343,17 +350,17 @@ impl Inner {
         // write is retried below. Opening the store tolerates a state that lists missing files.
         let written = self.files.write_state(&next.state);
         self.discard(&next.state, &trees)?;
-        drop(one);
+        drop(writer);
         self.files.clear()?;
         written.or_else(|_| self.change(|_| Ok(())))?;
         Ok(removed)
     }
 
     /// Removes all content that belongs to no image and no pull, and the partial downloads of the
-    /// released content in `released`.
+    /// content in `released`.
     fn sweep(&self, released: &[Digest]) -> Result<(), StoreError> {
-        let one = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut next = Snapshot::clone(&self.now());
+        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = Snapshot::clone(&self.snapshot());
         let holds = self.holds();
         for blob in released.iter().filter(|blob| !holds.is_claimed(**blob)) {
             self.files.remove_part(*blob)?;
@@ -363,7 +370,7 @@ impl Inner {
         drop(holds);
         let written = if trees.is_empty() { Ok(()) } else { self.files.write_state(&next.state) };
         self.discard(&next.state, &trees)?;
-        drop(one);
+        drop(writer);
         self.files.clear()?;
         written.or_else(|_| self.change(|_| Ok(())))
     }
@@ -382,7 +389,7 @@ impl Inner {
     }
 
     fn has_tree(&self, diff_id: Digest) -> bool {
-        self.now().state.trees.contains_key(&diff_id)
+        self.snapshot().state.trees.contains_key(&diff_id)
     }
 
     /// Moves a complete, synced layer into place, and records it in the state.
@@ -390,9 +397,9 @@ impl Inner {
         let to = self.files.tree(tree.number);
         fs::rename(from, &to).map_err(io_context("create", &to))?;
         let number = tree.number;
-        let added = self.change(|now| {
-            now.state.next_tree = now.state.next_tree.max(number + 1);
-            now.state.trees.insert(diff_id, tree);
+        let added = self.change(|snapshot| {
+            snapshot.state.next_tree = snapshot.state.next_tree.max(number + 1);
+            snapshot.state.trees.insert(diff_id, tree);
             Ok(())
         });
         added.or_else(|error| self.files.discard_trees(&[number]).and(Err(error)))
@@ -407,7 +414,7 @@ mod tests {
         "diff_ids":["sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"]}}"#;
 
     /// Creates a store as an earlier process would leave it, with one image, `a:1`, of one layer.
-    fn left(directory: &Path) -> Digest {
+    fn seed_store(directory: &Path) -> Digest {
         let id = Digest::of(CONFIG.as_bytes());
         let files = Files::open(directory).unwrap();
         fs::create_dir(files.tree(7)).unwrap();
@@ -422,9 +429,9 @@ mod tests {
     }
 
     #[test]
-    fn images_are_there_after_a_restart_and_leftovers_are_not() {
+    fn images_survive_a_restart_and_leftovers_are_removed() {
         let directory = tempfile::tempdir().unwrap();
-        let id = left(directory.path());
+        let id = seed_store(directory.path());
         let stray = ["l/6", "tmp/9.new", "tmp/5.old"].map(|name| directory.path().join(name));
         stray.iter().for_each(|path| fs::create_dir(path).unwrap());
         let store = Store::open(directory.path()).unwrap();
@@ -439,7 +446,7 @@ mod tests {
     fn an_image_without_its_files_is_lost() {
         for lost in ["l/7".to_owned(), format!("blobs/{}", Digest::of(CONFIG.as_bytes()).hex())] {
             let directory = tempfile::tempdir().unwrap();
-            left(directory.path());
+            seed_store(directory.path());
             let is_layer = lost == "l/7";
             fs::rename(directory.path().join(lost), directory.path().join("elsewhere")).unwrap();
             assert!(Store::open(directory.path()).unwrap().list().is_empty());
@@ -449,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_has_one_owner_and_one_release() {
+    fn a_locked_newer_or_damaged_store_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path()).unwrap();
         assert!(matches!(Store::open(directory.path()), Err(StoreError::Busy(_))));
@@ -464,7 +471,7 @@ mod tests {
     #[tokio::test]
     async fn an_image_stays_while_it_is_held() {
         let directory = tempfile::tempdir().unwrap();
-        let id = left(directory.path());
+        let id = seed_store(directory.path());
         let store = Store::open(directory.path()).unwrap();
         let layer = store.find("a:1").unwrap().layers.remove(0);
         let hold = store.hold(id, "container web.1").unwrap();

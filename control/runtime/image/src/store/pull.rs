@@ -12,7 +12,7 @@ use tokio::{
 
 use super::{
     Action, Store, StoreError,
-    add::{New, top_layer_key},
+    add::{NewImage, top_layer_key},
     holds::{Claim, Slot},
     layer::{Job, LayerError},
 };
@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// How many layers one pull downloads and unpacks at a time. Unpacking a layer keeps a core busy.
-const LAYERS_AT_A_TIME: usize = 2;
+const CONCURRENT_LAYERS: usize = 2;
 /// How many downloaded chunks may wait to be unpacked.
 const CHUNKS_MAX: usize = 16;
 /// No registry accepts a larger layer.
@@ -101,7 +101,7 @@ impl Store {
             None => repository.digest_of_tag().await?,
         };
         let claim = Claim::new(self.0.clone());
-        let slot = claim.take(digest);
+        let slot = claim.add(digest);
         let repository = repository.with_progress(&slot.progress);
         let pull = Pull { store: self, claim, slot, repository, reference, platform, progress };
         let present = pull.present(digest).await?;
@@ -133,9 +133,9 @@ impl Pull<'_> {
     /// Returns the image if it is already present, after adding the requested tag.
     async fn present(&self, digest: Digest) -> Result<Option<Image>, PullError> {
         let name = self.reference.at(digest);
-        let now = self.store.0.now();
-        let Some(id) = now.state.built_for(&name, self.platform) else { return Ok(None) };
-        let image = self.store.0.image(&now, id);
+        let snapshot = self.store.0.snapshot();
+        let Some(id) = snapshot.state.built_for(&name, self.platform) else { return Ok(None) };
+        let image = self.store.0.image(&snapshot, id);
         let Some(tag) = self.reference.tagged().filter(|_| self.reference.digest().is_none())
         else {
             return Ok(image);
@@ -151,19 +151,19 @@ impl Pull<'_> {
 
     /// Pulls the image, after waiting for any concurrent pull of it.
     async fn pull_under_lock(&self, digest: Digest) -> Result<Image, PullError> {
-        let show = |theirs: &Progress| drop(self.progress.send_replace(theirs.clone()));
-        let _lock = self.slot.lock(show).await;
+        let report = |other: &Progress| drop(self.progress.send_replace(other.clone()));
+        let _lock = self.slot.lock(report).await;
         // A second pull finds the image, unless the first one failed or was for another platform.
         if let Some(image) = self.present(digest).await? {
             return Ok(image);
         }
-        let mut done = self.run(digest).await;
+        let mut result = self.run(digest).await;
         for all in [false, true] {
-            if done.as_ref().is_err_and(PullError::is_full) && self.store.make_room(all).await? {
-                done = self.run(digest).await;
+            if result.as_ref().is_err_and(PullError::is_full) && self.store.free_space(all).await? {
+                result = self.run(digest).await;
             }
         }
-        done
+        result
     }
 
     async fn run(&self, digest: Digest) -> Result<Image, PullError> {
@@ -196,15 +196,15 @@ impl Pull<'_> {
 
         let waiting =
             |layer: &Blob| LayerProgress { digest: layer.digest, state: LayerState::Waiting };
-        let all = Progress { layers: layers.iter().map(waiting).collect(), retry: None };
-        self.progress.send_replace(all.clone());
-        self.slot.progress.send_replace(all);
+        let initial = Progress { layers: layers.iter().map(waiting).collect(), retry: None };
+        self.progress.send_replace(initial.clone());
+        self.slot.progress.send_replace(initial);
         let numbered = layers.iter().zip(&config.diff_ids).enumerate().map(Ok);
         let fetched = stream::iter(numbered).try_for_each_concurrent(
-            LAYERS_AT_A_TIME,
-            |(at, (blob, diff_id))| async move {
+            CONCURRENT_LAYERS,
+            |(index, (blob, diff_id))| async move {
                 let (name, layer) = (self.reference.to_string(), blob.digest);
-                self.layer(at, blob, *diff_id).await.map_err(|error| match error {
+                self.layer(index, blob, *diff_id).await.map_err(|error| match error {
                     Failure::Registry(error) => PullError::Registry(error),
                     Failure::Layer(source) => PullError::Layer { name, layer, source },
                 })
@@ -220,32 +220,32 @@ impl Pull<'_> {
     }
 
     /// Makes sure that the layer gets unpacked, by this pull or a concurrent one.
-    async fn layer(&self, at: usize, blob: &Blob, diff_id: Digest) -> Result<(), Failure> {
+    async fn layer(&self, index: usize, blob: &Blob, diff_id: Digest) -> Result<(), Failure> {
         let store = &self.claim.store;
         // Claim the blob first, so that a pull that finds the unpacked layer also keeps its blob.
-        self.claim.take(blob.digest);
-        let slot = self.claim.take(diff_id);
+        self.claim.add(blob.digest);
+        let slot = self.claim.add(diff_id);
         if store.has_tree(diff_id) {
-            self.show(at, LayerState::Exists);
+            self.report(index, LayerState::Exists);
             return Ok(());
         }
         loop {
-            let theirs = |theirs: &Progress| {
-                if let Some(layer) = theirs.layers.first() {
-                    self.show(at, layer.state);
+            let mirror = |other: &Progress| {
+                if let Some(layer) = other.layers.first() {
+                    self.report(index, layer.state);
                 }
             };
-            let lock = slot.lock(theirs).await;
+            let lock = slot.lock(mirror).await;
             if store.has_tree(diff_id) {
-                self.show(at, LayerState::Complete);
+                self.report(index, LayerState::Complete);
                 return Ok(());
             }
-            let show = |state| {
+            let report = |state| {
                 let layers = vec![LayerProgress { digest: blob.digest, state }];
                 slot.progress.send_replace(Progress::from(layers));
-                self.show(at, state);
+                self.report(index, state);
             };
-            match self.fetch(blob, diff_id, lock, show).await {
+            match self.fetch(blob, diff_id, lock, report).await {
                 // The damaged partial file has been removed, so this retries only once.
                 Err(Failure::Layer(LayerError::Part)) => {}
                 fetched => return fetched,
@@ -258,20 +258,20 @@ impl Pull<'_> {
         blob: &Blob,
         diff_id: Digest,
         lock: OwnedMutexGuard<()>,
-        show: impl Fn(LayerState),
+        report: impl Fn(LayerState),
     ) -> Result<(), Failure> {
         let part = self.claim.store.files.part(diff_id);
-        let have = fs::metadata(part).map_or(0, |part| part.len());
+        let on_disk = fs::metadata(part).map_or(0, |part| part.len());
         // A longer partial file is from the same layer with another compression.
-        let have = if have > blob.size { 0 } else { have };
+        let on_disk = if on_disk > blob.size { 0 } else { on_disk };
         let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
         let (claim, blob) = (self.claim.clone(), blob.clone());
-        let mut download = self.repository.download(&blob, have);
-        let job = Job { claim, blob: blob.clone(), diff_id, have, chunks, _lock: lock };
+        let mut download = self.repository.download(&blob, on_disk);
+        let job = Job { claim, blob: blob.clone(), diff_id, on_disk, chunks, _lock: lock };
         let job = spawn_blocking(move || job.run());
-        let (mut done, total) = (have, blob.size);
+        let (mut done, total) = (on_disk, blob.size);
         let downloaded = loop {
-            show(LayerState::Downloading { done, total });
+            report(LayerState::Downloading { done, total });
             match download.next().await {
                 Ok(Some(chunk)) => {
                     done += chunk.len() as u64;
@@ -284,18 +284,18 @@ impl Pull<'_> {
             }
         };
         drop(sender);
-        show(LayerState::Extracting);
+        report(LayerState::Extracting);
         let unpacked = job.await.unwrap_or_else(|panic| resume_unwind(panic.into_panic()));
         downloaded?;
         unpacked?;
-        show(LayerState::Complete);
+        report(LayerState::Complete);
         Ok(())
     }
 
-    fn show(&self, at: usize, state: LayerState) {
+    fn report(&self, index: usize, state: LayerState) {
         for progress in [self.progress, &self.slot.progress] {
             progress.send_modify(|progress| {
-                if let Some(layer) = progress.layers.get_mut(at) {
+                if let Some(layer) = progress.layers.get_mut(index) {
                     layer.state = state;
                 }
             });
@@ -303,7 +303,7 @@ impl Pull<'_> {
     }
 
     async fn write(&self, digest: Digest, content: Bytes) -> Result<(), StoreError> {
-        self.claim.take(digest);
+        self.claim.add(digest);
         self.store.blocking(move |inner| inner.files.write_blob(digest, &content)).await
     }
 
@@ -315,20 +315,20 @@ impl Pull<'_> {
         config: Config,
         blobs: BTreeSet<Digest>,
     ) -> Result<Image, PullError> {
-        self.claim.take(top_layer_key(id));
+        self.claim.add(top_layer_key(id));
         let tag = self.reference.tagged().filter(|_| self.reference.digest().is_none());
-        let new = New {
+        let new = NewImage {
             id,
             manifest,
             config,
             blobs,
-            pinned: Some(self.reference.at(digest)),
+            repo_digest: Some(self.reference.at(digest)),
             tags: tag.into_iter().collect(),
-            by_hand: false,
+            is_pinned: false,
         };
         let image = self.store.blocking(move |inner| inner.add(new)).await?;
-        self.claim.keep();
-        image.ok_or_else(|| self.unusable("a layer of it is missing"))
+        self.claim.commit();
+        image.ok_or_else(|| self.unusable("one of its layers is missing"))
     }
 
     fn unusable(&self, reason: &'static str) -> PullError {

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// How many layers are uploaded at a time.
-const LAYERS_AT_A_TIME: usize = 3;
+const CONCURRENT_LAYERS: usize = 3;
 
 /// The result of a push.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,9 +49,9 @@ impl Store {
             |layer: &Blob| LayerProgress { digest: layer.digest, state: LayerState::Waiting };
         let layers = content.layers.iter().map(waiting).collect();
         progress.send_replace(Progress { layers, retry: None });
-        let show = |at: usize, state| {
+        let report = |index: usize, state| {
             progress.send_modify(|progress| {
-                if let Some(layer) = progress.layers.get_mut(at) {
+                if let Some(layer) = progress.layers.get_mut(index) {
                     layer.state = state;
                 }
             });
@@ -62,34 +62,34 @@ impl Store {
         let source = Source { registry, credentials, known_to: Some(reference.registry()) };
         // The claim keeps the compressed layers until they are sent, even when disk space is low.
         let claim = Claim::new(self.0.clone());
-        claim.keep();
+        claim.commit();
         let (repository, hold, claim) = (&repository, &hold, &claim);
-        let send = |at: usize, blob: Blob| async move {
-            if repository.has(&blob).await? {
-                show(at, LayerState::Exists);
+        let send = |index: usize, blob: Blob| async move {
+            if repository.has_blob(&blob).await? {
+                report(index, LayerState::Exists);
                 return Ok::<_, ContentError>(());
             }
-            if at < usize::MAX {
-                claim.take(blob.digest);
+            if index < usize::MAX {
+                claim.add(blob.digest);
                 self.ensure_layer_blob(hold, &blob, source).await?;
             }
             let file = self.0.files.blob(blob.digest);
-            let sent = |done| show(at, LayerState::Downloading { done, total: blob.size });
+            let sent = |done| report(index, LayerState::Downloading { done, total: blob.size });
             repository.upload(&blob, &file, sent).await?;
-            show(at, LayerState::Complete);
+            report(index, LayerState::Complete);
             Ok(())
         };
         let layers = content.layers.iter().cloned().enumerate();
         let config = [(usize::MAX, content.config.clone())];
-        let all = layers.chain(config).map(|(at, blob)| send(at, blob));
-        stream::iter(all).buffer_unordered(LAYERS_AT_A_TIME).try_collect::<()>().await?;
+        let uploads = layers.chain(config).map(|(index, blob)| send(index, blob));
+        stream::iter(uploads).buffer_unordered(CONCURRENT_LAYERS).try_collect::<()>().await?;
         repository.put_manifest(content.manifest.clone(), content.media_type.clone()).await?;
 
-        let pinned = reference.at(content.digest);
+        let repo_digest = reference.at(content.digest);
         self.blocking(move |inner| {
-            inner.change(|now| {
-                if let Some(record) = now.state.images.get_mut(&image.id) {
-                    record.repo_digests.insert(pinned);
+            inner.change(|snapshot| {
+                if let Some(record) = snapshot.state.images.get_mut(&image.id) {
+                    record.repo_digests.insert(repo_digest);
                 }
                 Ok(())
             })

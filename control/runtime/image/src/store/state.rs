@@ -52,8 +52,8 @@ pub(super) struct Record {
     /// When the image was last held, or else when it was added.
     pub(super) used: Timestamp,
     /// Whether a user explicitly wanted the image, which exempts it from garbage collection.
-    #[serde(default)]
-    pub(super) by_hand: bool,
+    #[serde(default, rename = "by_hand")]
+    pub(super) is_pinned: bool,
 }
 
 impl Record {
@@ -131,9 +131,9 @@ impl State {
         let Some(digest) = reference.digest() else {
             return images.into_iter().find(|(_, r)| r.repo_tags.contains(reference)).map(first);
         };
-        let (name, here) = (reference.at(digest), Platform::of_this_machine());
+        let (name, native) = (reference.at(digest), Platform::of_this_machine());
         let named = images.filter(|(_, record)| record.repo_digests.contains(&name));
-        let fit = |record: &Record| here.fit(&record.platform).unwrap_or(usize::MAX);
+        let fit = |record: &Record| native.fit(&record.platform).unwrap_or(usize::MAX);
         named.min_by_key(|(_, record)| fit(record)).map(first)
     }
 
@@ -166,8 +166,9 @@ impl State {
         let reference = name.parse::<Reference>().ok();
         let by_name = reference.and_then(|reference| Some((self.get(&reference)?, reference)));
         let id = by_name.as_ref().map(|(id, _)| *id).or_else(|| self.by_id(name));
-        let shown = || name.parse::<Reference>().map_or(name.to_owned(), |name| name.to_string());
-        let not_found = || RemoveError::NotFound(shown());
+        let display_name =
+            || name.parse::<Reference>().map_or(name.to_owned(), |name| name.to_string());
+        let not_found = || RemoveError::NotFound(display_name());
         let record = id.and_then(|id| self.images.get_mut(&id));
         let (Some(id), Some(record)) = (id, record) else { return Err(not_found()) };
 
@@ -244,7 +245,7 @@ mod tests {
             repo_digests: digests.iter().map(digest).collect(),
             used: Timestamp::UNIX_EPOCH,
             manifest: None,
-            by_hand: false,
+            is_pinned: false,
         }
     }
 
@@ -253,7 +254,7 @@ mod tests {
         State { images, ..State::default() }
     }
 
-    fn nobody(_: Digest) -> Option<Holder> {
+    fn no_holder(_: Digest) -> Option<Holder> {
         None
     }
 
@@ -272,11 +273,11 @@ mod tests {
 
     #[test]
     fn a_manifest_list_resolves_to_this_platform() {
-        let here = Platform::of_this_machine().to_string();
-        let other = if here == "linux/s390x" { "linux/amd64" } else { "linux/s390x" };
+        let native = Platform::of_this_machine().to_string();
+        let other = if native == "linux/s390x" { "linux/amd64" } else { "linux/s390x" };
         for ids in [[b"a", b"b"], [b"b", b"a"]] {
             let state = state(vec![
-                (ids[0], record(&here, &[], &["nginx"])),
+                (ids[0], record(&native, &[], &["nginx"])),
                 (ids[1], record(other, &[], &["nginx"])),
             ]);
             let name = reference("nginx").at(Digest::of(b"list"));
@@ -301,17 +302,20 @@ mod tests {
         let full = state(vec![(b"a", record("linux/amd64", &["n:1", "n:2"], &["n"]))]);
         let mut state = full.clone();
         let untagged = |name: &str| Removed::Untagged(reference(name));
-        assert_eq!(state.remove("n:1", false, nobody), Ok(vec![untagged("n:1")]));
+        assert_eq!(state.remove("n:1", false, no_holder), Ok(vec![untagged("n:1")]));
         let digest = Removed::Untagged(reference("n").at(Digest::of(b"list")));
         let rest = [untagged("n:2"), digest, Removed::Deleted(id)];
-        let removed = state.remove("n:2", false, nobody).unwrap();
-        assert!(removed.len() == 3 && rest.iter().all(|one| removed.contains(one)), "{removed:?}");
+        let removed = state.remove("n:2", false, no_holder).unwrap();
+        assert!(
+            removed.len() == 3 && rest.iter().all(|step| removed.contains(step)),
+            "{removed:?}"
+        );
         assert_eq!(state.images.len(), 0);
-        let error = state.remove("n:2", true, nobody).unwrap_err();
+        let error = state.remove("n:2", true, no_holder).unwrap_err();
         assert_eq!(error.to_string(), "No such image: n:2");
 
         let mut state = full;
-        assert_eq!(state.remove(&id.short(), false, nobody).unwrap().len(), 4);
+        assert_eq!(state.remove(&id.short(), false, no_holder).unwrap().len(), 4);
     }
 
     #[test]
@@ -319,7 +323,7 @@ mod tests {
         let id = Digest::of(b"a");
         let full = state(vec![(b"a", record("linux/amd64", &["n:1", "n:2"], &[]))]);
         let user = |ended| move |_| Some(Holder { name: "task web.1".to_owned(), ended });
-        for (name, ended, why) in [
+        for (name, ended, expected) in [
             ("n:2", false, "(must be forced) - image is being used by task web.1"),
             ("n:2", true, "(must be forced) - image is being used by task web.1"),
             (&id.hex(), false, "(cannot be forced) - image is being used by task web.1"),
@@ -328,21 +332,21 @@ mod tests {
             let mut state = full.clone();
             assert!(state.remove("n:1", false, user(ended)).is_ok());
             let error = state.remove(name, false, user(ended)).unwrap_err().to_string();
-            assert!(error.ends_with(why), "{name}, {ended}: {error}");
+            assert!(error.ends_with(expected), "{name}, {ended}: {error}");
             assert_eq!(state.find("n:2"), Some(id));
             let forced = state.remove(name, true, user(ended));
-            assert_eq!(forced.is_err(), why.starts_with("(cannot"), "{name}, {ended}");
+            assert_eq!(forced.is_err(), expected.starts_with("(cannot"), "{name}, {ended}");
             // A running image may lose its name, but is not deleted.
             assert_eq!(state.images.contains_key(&id), !ended, "{name}");
         }
     }
 
     #[test]
-    fn an_id_with_several_names_takes_force() {
+    fn removing_an_id_with_several_names_needs_force() {
         let mut state = state(vec![(b"a", record("linux/amd64", &["a", "b"], &[]))]);
         let id = Digest::of(b"a");
-        assert_eq!(state.remove(&id.hex(), false, nobody), Err(RemoveError::Named(id)));
-        assert_eq!(state.remove(&id.hex(), true, nobody).unwrap().len(), 3);
+        assert_eq!(state.remove(&id.hex(), false, no_holder), Err(RemoveError::Named(id)));
+        assert_eq!(state.remove(&id.hex(), true, no_holder).unwrap().len(), 3);
     }
 
     #[test]

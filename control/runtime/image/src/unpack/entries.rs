@@ -74,7 +74,7 @@ impl<R: Read> Entries<R> {
     /// Returns the next entry, skipping any unread content of the previous one.
     pub(crate) fn next(&mut self) -> io::Result<Option<Entry>> {
         let mut extensions = Extensions::default();
-        let mut room = EXTENSION_BYTES_MAX;
+        let mut budget = EXTENSION_BYTES_MAX;
         loop {
             io::copy(&mut self.by_ref(), &mut io::sink())?;
             let mut padding = self.archive.by_ref().take(self.padding);
@@ -95,7 +95,7 @@ impl<R: Read> Entries<R> {
             if !is_extension(kind) {
                 return entry(&header, kind, size, extensions).map(Some);
             }
-            room = room
+            budget = budget
                 .checked_sub(size)
                 .ok_or_else(|| invalid("it has a name or attributes of more than 1 MiB"))?;
             let mut text = Vec::new();
@@ -114,11 +114,11 @@ impl<R: Read> Entries<R> {
 /// Reads the content of the current entry.
 impl<R: Read> Read for Entries<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let most = buffer.len().min(usize::try_from(self.content).unwrap_or(usize::MAX));
-        if most == 0 {
+        let length = buffer.len().min(usize::try_from(self.content).unwrap_or(usize::MAX));
+        if length == 0 {
             return Ok(0);
         }
-        let read = self.archive.read(&mut buffer[..most])?;
+        let read = self.archive.read(&mut buffer[..length])?;
         if read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -152,7 +152,7 @@ fn is_header_only(kind: EntryType) -> bool {
 /// Parses a numeric field. It is octal, or binary if the value does not fit. An empty field is
 /// zero.
 fn number(header: &Header, field: Range<usize>) -> io::Result<i64> {
-    let wrong = || invalid("a header has an invalid numeric field");
+    let malformed = || invalid("a header has an invalid numeric field");
     let field = &header.as_bytes()[field];
     let Some((first, rest)) = field.split_first().filter(|(first, _)| **first & 0x80 != 0) else {
         let digits = field.split(|byte| *byte == 0).find(|part| !part.is_empty());
@@ -161,12 +161,12 @@ fn number(header: &Header, field: Range<usize>) -> io::Result<i64> {
             return Ok(0);
         }
         let digits = std::str::from_utf8(digits).ok();
-        return digits.and_then(|digits| i64::from_str_radix(digits, 8).ok()).ok_or_else(wrong);
+        return digits.and_then(|digits| i64::from_str_radix(digits, 8).ok()).ok_or_else(malformed);
     };
     // The value is in two's complement, apart from the top bit, which marks the field as binary.
     let first = i64::from(first & 0x3f) - i64::from(first & 0x40);
     let append = |value: i64, byte: &u8| value.checked_mul(256)?.checked_add((*byte).into());
-    rest.iter().try_fold(first, append).ok_or_else(wrong)
+    rest.iter().try_fold(first, append).ok_or_else(malformed)
 }
 
 fn unsigned<T: TryFrom<i64>>(header: &Header, field: Range<usize>) -> io::Result<T> {
@@ -286,6 +286,6 @@ fn trim_nul(mut text: Vec<u8>) -> Vec<u8> {
     text
 }
 
-pub(crate) fn invalid(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
+pub(crate) fn invalid(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }

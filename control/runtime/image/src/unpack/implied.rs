@@ -34,7 +34,7 @@ pub(crate) struct Layer<'a> {
 
 /// The location and metadata of the copy of a directory whose metadata the image should show.
 struct DirInfo {
-    at: PathBuf,
+    source: PathBuf,
     metadata: Metadata,
     /// Whether the metadata comes from below the topmost layer that has the directory.
     inherited: bool,
@@ -42,7 +42,7 @@ struct DirInfo {
 
 /// Builds the extra layer in the empty directory `to`, from the directories that inherit their
 /// metadata. `layers` are ordered lowest first. Returns `false` if there is no such directory.
-pub(crate) fn complete(to: &Path, layers: &[Layer<'_>]) -> io::Result<bool> {
+pub(crate) fn build_top_layer(to: &Path, layers: &[Layer<'_>]) -> io::Result<bool> {
     let mut wanted = BTreeSet::new();
     for path in layers.iter().flat_map(|layer| layer.implied) {
         if find_directory(path, layers)?.is_some_and(|info| info.inherited) {
@@ -51,25 +51,25 @@ pub(crate) fn complete(to: &Path, layers: &[Layer<'_>]) -> io::Result<bool> {
             wanted.extend(ends.map(|end| &path[..end]));
         }
     }
-    let mut made = Vec::new();
+    let mut created = Vec::new();
     // The set is sorted, so parents come before their children.
     for path in &wanted {
         let Some(info) = find_directory(path, layers)? else { continue };
         let new = to.join(path);
         fs::DirBuilder::new().mode(0o700).create(&new)?;
         chown(&new, Some(info.metadata.uid()), Some(info.metadata.gid()))?;
-        copy_xattrs(&info.at, &new)?;
+        copy_xattrs(&info.source, &new)?;
         let mode = Mode::from_raw_mode(info.metadata.mode() & 0o7777);
         chmodat(CWD, &new, mode, AtFlags::empty())?;
-        made.push((new, info.metadata));
+        created.push((new, info.metadata));
     }
     // Timestamps are set last, because creating an entry changes those of its directory.
-    for (new, metadata) in made.iter().rev() {
+    for (new, metadata) in created.iter().rev() {
         let time = Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() };
         let times = Timestamps { last_access: time, last_modification: time };
         utimensat(CWD, new, &times, AtFlags::SYMLINK_NOFOLLOW)?;
     }
-    Ok(!made.is_empty())
+    Ok(!created.is_empty())
 }
 
 /// Finds the topmost layer that has an entry for the directory `path`, or else the topmost one that
@@ -77,10 +77,10 @@ pub(crate) fn complete(to: &Path, layers: &[Layer<'_>]) -> io::Result<bool> {
 fn find_directory(path: &str, layers: &[Layer<'_>]) -> io::Result<Option<DirInfo>> {
     let mut highest = None;
     for layer in layers.iter().rev() {
-        let (mut at, mut found, mut hides) = (layer.path.clone(), None, false);
+        let (mut source, mut found, mut is_opaque) = (layer.path.clone(), None, false);
         for part in path.split('/') {
-            at.push(part);
-            found = match fs::symlink_metadata(&at) {
+            source.push(part);
+            found = match fs::symlink_metadata(&source) {
                 Ok(metadata) if metadata.is_dir() => Some(metadata),
                 // A file or a whiteout hides the layers below.
                 Ok(_) => return Ok(highest),
@@ -90,16 +90,16 @@ fn find_directory(path: &str, layers: &[Layer<'_>]) -> io::Result<Option<DirInfo
             if found.is_none() {
                 break;
             }
-            hides |= lgetxattr(&at, OPAQUE, &mut [0; 1][..]).is_ok();
+            is_opaque |= lgetxattr(&source, OPAQUE, &mut [0; 1][..]).is_ok();
         }
         if let Some(metadata) = found {
             let inherited = highest.is_some();
             if !layer.implied.iter().any(|implied| implied == path) {
-                return Ok(Some(DirInfo { at, metadata, inherited }));
+                return Ok(Some(DirInfo { source, metadata, inherited }));
             }
-            highest = highest.or(Some(DirInfo { at, metadata, inherited }));
+            highest = highest.or(Some(DirInfo { source, metadata, inherited }));
         }
-        if hides {
+        if is_opaque {
             break;
         }
     }

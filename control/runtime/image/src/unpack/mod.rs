@@ -28,13 +28,13 @@ use thiserror::Error;
 
 pub(crate) use self::{
     compression::decompress,
-    implied::{Layer, complete},
+    implied::{Layer, build_top_layer},
 };
 use self::{entries::Entries, tree::Tree};
 use crate::{Digest, digest::Hasher};
 
 /// Free disk space is checked each time that this many bytes of the archive have been read.
-pub(crate) const CHECK_EVERY: u64 = 8 << 20;
+pub(crate) const SPACE_CHECK_BYTES: u64 = 8 << 20;
 /// The bytes that are decompressed at a time, and how many such chunks may wait to be unpacked.
 const CHUNK_BYTES: usize = 128 << 10;
 const CHUNKS_AHEAD: usize = 8;
@@ -59,12 +59,12 @@ impl Default for Limits {
 #[derive(Debug, Error)]
 pub enum UnpackError {
     /// The unpacked size exceeds the [`Limits`].
-    #[error("it unpacks to more than {0} bytes, far more than its size promises")]
+    #[error("it unpacks to more than {0} bytes, far more than its download size suggests")]
     Large(u64),
     /// The disk is almost full. The remaining space is reserved for other programs, which would
     /// fail without it.
     #[error(
-        "the disk of {0} is almost full: remove what is not needed (`docker image prune --all`), or \
+        "the disk of {0} is almost full: remove unused images (`docker image prune --all`), or \
          give it more space"
     )]
     Full(PathBuf),
@@ -94,7 +94,12 @@ pub(crate) fn unpack(
     thread::scope(|scope| {
         let (sender, chunks) = mpsc::sync_channel(CHUNKS_AHEAD);
         scope.spawn(move || send_decompressed(layer, &sender));
-        unpack_decompressed(ReadAhead { chunks, chunk: Vec::new(), at: 0 }, size, directory, limits)
+        unpack_decompressed(
+            ReadAhead { chunks, chunk: Vec::new(), offset: 0 },
+            size,
+            directory,
+            limits,
+        )
     })
 }
 
@@ -117,29 +122,29 @@ fn send_decompressed(layer: impl Read, chunks: &mpsc::SyncSender<io::Result<Vec<
 
 /// Whether the file system of `file` still has its reserve free: 5 % of its space or 1 GiB,
 /// whichever is less, and 5 % of its inodes.
-pub(crate) fn has_room(file: &File) -> io::Result<bool> {
+pub(crate) fn has_free_space(file: &File) -> io::Result<bool> {
     let disk = fstatvfs(file)?;
-    let kept = (disk.f_blocks / 20).min((1 << 30) / disk.f_frsize.max(1));
+    let reserve = (disk.f_blocks / 20).min((1 << 30) / disk.f_frsize.max(1));
     // Some file systems report no inode count.
-    let files = disk.f_files > 0 && disk.f_favail < disk.f_files / 20;
-    Ok(disk.f_bavail >= kept && !files)
+    let lacks_inodes = disk.f_files > 0 && disk.f_favail < disk.f_files / 20;
+    Ok(disk.f_bavail >= reserve && !lacks_inodes)
 }
 
 /// Reads the decompressed archive from the thread that runs a few chunks ahead.
 struct ReadAhead {
     chunks: mpsc::Receiver<io::Result<Vec<u8>>>,
     chunk: Vec<u8>,
-    at: usize,
+    offset: usize,
 }
 
 impl Read for ReadAhead {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.at == self.chunk.len() {
+        if self.offset == self.chunk.len() {
             let Ok(chunk) = self.chunks.recv() else { return Ok(0) };
-            (self.chunk, self.at) = (chunk?, 0);
+            (self.chunk, self.offset) = (chunk?, 0);
         }
-        let read = (&self.chunk[self.at..]).read(buffer)?;
-        self.at += read;
+        let read = (&self.chunk[self.offset..]).read(buffer)?;
+        self.offset += read;
         Ok(read)
     }
 }
@@ -232,9 +237,9 @@ impl<R: Read> Read for Bounded<R> {
         self.read += read as u64;
         if self.read > self.max {
             self.exceeded = Some(Exceeded::Size);
-        } else if self.read - self.checked >= CHECK_EVERY {
+        } else if self.read - self.checked >= SPACE_CHECK_BYTES {
             self.checked = self.read;
-            if !has_room(&self.disk)? {
+            if !has_free_space(&self.disk)? {
                 self.exceeded = Some(Exceeded::Disk);
             }
         }

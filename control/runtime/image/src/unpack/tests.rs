@@ -31,10 +31,10 @@ struct Archive(Vec<u8>);
 impl Archive {
     /// Appends an entry without validating its names, so that tests can use malicious ones.
     fn entry(self, kind: EntryType, path: &str, link: &str, content: &[u8]) -> Self {
-        self.changed(kind, path, link, content, |_| {})
+        self.entry_with(kind, path, link, content, |_| {})
     }
 
-    fn changed(
+    fn entry_with(
         mut self,
         kind: EntryType,
         path: &str,
@@ -88,30 +88,30 @@ impl Archive {
     }
 
     fn unpack_within(&self, limits: Limits) -> Layer {
-        let place = tempfile::tempdir().unwrap();
-        fs::write(place.path().join("secret"), "untouched").unwrap();
-        fs::create_dir(place.path().join("layer")).unwrap();
-        let result = in_chroot(place.path(), || {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("secret"), "untouched").unwrap();
+        fs::create_dir(dir.path().join("layer")).unwrap();
+        let result = in_chroot(dir.path(), || {
             unpack(&self.0[..], self.0.len() as u64, Path::new("/layer"), limits)
         });
-        let outside = fs::read_dir(place.path()).unwrap().count();
-        assert_eq!(outside, 3, "it made something outside");
-        assert_eq!(fs::read(place.path().join("secret")).unwrap(), b"untouched");
-        assert_eq!(fs::metadata(place.path().join("secret")).unwrap().nlink(), 1);
-        Layer { place, result }
+        let outside = fs::read_dir(dir.path()).unwrap().count();
+        assert_eq!(outside, 3, "a file was created outside the layer");
+        assert_eq!(fs::read(dir.path().join("secret")).unwrap(), b"untouched");
+        assert_eq!(fs::metadata(dir.path().join("secret")).unwrap().nlink(), 1);
+        Layer { dir, result }
     }
 }
 
-/// Runs `work` with `place` as the root directory, so that an escaping layer cannot harm the host.
-fn in_chroot<T: Send>(place: &Path, work: impl FnOnce() -> T + Send) -> T {
-    let (nothing, proc) = (None::<&str>, place.join("proc"));
+/// Runs `work` with `dir` as the root directory, so that an escaping layer cannot harm the host.
+fn in_chroot<T: Send>(dir: &Path, work: impl FnOnce() -> T + Send) -> T {
+    let (nothing, proc) = (None::<&str>, dir.join("proc"));
     fs::create_dir(&proc).unwrap();
     let enter = || {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
         mount(nothing, "/", nothing, private, nothing).unwrap();
         mount(Some("/proc"), &proc, nothing, MsFlags::MS_BIND, nothing).unwrap();
-        chroot(place).unwrap();
+        chroot(dir).unwrap();
         chdir("/").unwrap();
     };
     let worker = || {
@@ -122,7 +122,7 @@ fn in_chroot<T: Send>(place: &Path, work: impl FnOnce() -> T + Send) -> T {
 }
 
 struct Layer {
-    place: TempDir,
+    dir: TempDir,
     result: Result<Unpacked, UnpackError>,
 }
 
@@ -132,13 +132,13 @@ impl Layer {
         self
     }
 
-    fn refused(self, why: &str) {
+    fn assert_refused(self, expected: &str) {
         let error = self.result.unwrap_err().to_string();
-        assert!(error.contains(why), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.place.path().join("layer").join(name)
+        self.dir.path().join("layer").join(name)
     }
 
     fn text(&self, name: &str) -> String {
@@ -168,11 +168,11 @@ impl Layer {
 #[test]
 fn names_stay_in_the_layer() {
     for name in ["../x", "a/../../x", "/../x", ".."] {
-        Archive::default().file(name, "").unpack().refused("leads outside");
+        Archive::default().file(name, "").unpack().assert_refused("leads outside");
     }
     let layer = Archive::default().file("/etc/x", "1").file("./y", "2").file("a//b", "3").unpack();
     assert_eq!(["etc/x", "y", "a/b"].map(|name| layer.text(name)), ["1", "2", "3"]);
-    Archive::default().file(".", "").unpack().refused("root");
+    Archive::default().file(".", "").unpack().assert_refused("root");
 }
 
 /// Symlinks resolve as they would inside a container.
@@ -190,10 +190,10 @@ fn symlinks_stay_in_the_layer() {
     assert_eq!(["secret", "other", "file"].map(|name| layer.text(name)), ["1", "2", "3"]);
     for link in ["up/secret", "top/secret", "/secret"] {
         let archive = archive.clone().entry(EntryType::Link, "hard", link, b"");
-        archive.unpack().refused("No such file");
+        archive.unpack().assert_refused("No such file");
     }
     let archive = archive.entry(EntryType::Link, "hard", "../secret", b"");
-    archive.unpack().refused("leads outside");
+    archive.unpack().assert_refused("leads outside");
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn hard_links_share_a_file() {
     // Some programs give a hard link its target's size, but no content.
     let layer = Archive::default()
         .file("a", "text")
-        .changed(EntryType::Link, "b", "/a", b"", |header| header.set_size(4))
+        .entry_with(EntryType::Link, "b", "/a", b"", |header| header.set_size(4))
         .symlink("s", "a")
         .entry(EntryType::Link, "t", "s", b"")
         .unpack()
@@ -211,7 +211,7 @@ fn hard_links_share_a_file() {
 }
 
 #[test]
-fn special_files_are_made() {
+fn special_files_are_created() {
     let device = |header: &mut Header| {
         header.set_device_major(7).unwrap();
         header.set_device_minor(300).unwrap();
@@ -220,9 +220,9 @@ fn special_files_are_made() {
         header.set_gid(5);
     };
     let layer = Archive::default()
-        .changed(EntryType::Char, "c", "", b"", device)
-        .changed(EntryType::Block, "b", "", b"", device)
-        .changed(EntryType::Fifo, "f", "", b"", device)
+        .entry_with(EntryType::Char, "c", "", b"", device)
+        .entry_with(EntryType::Block, "b", "", b"", device)
+        .entry_with(EntryType::Fifo, "f", "", b"", device)
         .unpack()
         .ok();
     for name in ["c", "b", "f"] {
@@ -234,8 +234,11 @@ fn special_files_are_made() {
     assert_eq!([c.rdev(), b.rdev()], [makedev(7, 300); 2]);
     assert!(c.file_type().is_char_device() && b.file_type().is_block_device());
     assert!(f.file_type().is_fifo());
-    Archive::default().entry(EntryType::new(b'Z'), "z", "", b"").unpack().refused("unknown kind");
-    Archive::default().entry(EntryType::GNUSparse, "z", "", b"").unpack().refused("sparse");
+    Archive::default()
+        .entry(EntryType::new(b'Z'), "z", "", b"")
+        .unpack()
+        .assert_refused("unknown kind");
+    Archive::default().entry(EntryType::GNUSparse, "z", "", b"").unpack().assert_refused("sparse");
 }
 
 #[test]
@@ -264,7 +267,7 @@ fn deletions_are_stored_in_overlayfs_format() {
     assert_eq!(files.map(|file| layer.text(file)), ["1", "2", "3", "4", "5"]);
     assert_eq!(fs::read_dir(layer.path("")).unwrap().count(), 6);
     for name in ["a/.wh.", "a/.wh...", "a/.wh.."] {
-        Archive::default().file(name, "").unpack().refused("without a name");
+        Archive::default().file(name, "").unpack().assert_refused("without a name");
     }
 }
 
@@ -280,10 +283,10 @@ fn the_last_of_several_entries_counts() {
         .file("was-directory", "1")
         .directory("kept")
         .file("kept/file", "2")
-        .changed(EntryType::Directory, "kept", "", b"", |header| header.set_mode(0o700))
+        .entry_with(EntryType::Directory, "kept", "", b"", |header| header.set_mode(0o700))
         .directory("linked/a")
         .symlink("linked", "nowhere")
-        .changed(EntryType::Directory, "late", "", b"", |header| header.set_mtime(2 * OLD))
+        .entry_with(EntryType::Directory, "late", "", b"", |header| header.set_mtime(2 * OLD))
         .symlink("late", "kept")
         .file("again/a", "")
         .file("again", "")
@@ -315,13 +318,13 @@ fn symlinks_lead_to_directories_that_come_later() {
     assert!(layer.stat("lib").is_symlink());
     assert_eq!((layer.text("usr/lib/x/a"), layer.text("opt/it/b")), ("1".into(), "2".into()));
     let circle = Archive::default().symlink("a", "b").symlink("b", "a").file("a/x", "");
-    circle.unpack().refused("symbolic links");
+    circle.unpack().assert_refused("symbolic links");
     let spiral = Archive::default().directory("d/e").symlink("s", "d/e").symlink("a", "s/../a");
-    spiral.file("a/x", "").unpack().refused("symbolic links");
+    spiral.file("a/x", "").unpack().assert_refused("symbolic links");
 }
 
 #[test]
-fn directories_keep_their_times() {
+fn directory_timestamps_are_preserved() {
     let layer = Archive::default()
         .directory("./")
         .directory("a")
@@ -334,7 +337,7 @@ fn directories_keep_their_times() {
 }
 
 #[test]
-fn attributes_and_long_names_are_kept() {
+fn attributes_and_long_names_are_preserved() {
     let long = format!("{}/{}", "d".repeat(200), "f".repeat(250));
     let link = "/l".repeat(150);
     // This capability value contains a newline byte (10).
@@ -372,25 +375,26 @@ fn numbers_are_read_in_every_form() {
         move |header: &mut Header| header.as_old_mut().mtime[..field.len()].copy_from_slice(field)
     };
     let layer = Archive::default()
-        .changed(EntryType::Regular, "octal", "", b"", number(b"00000000010 "))
-        .changed(EntryType::Regular, "spaces", "", b"", number(b"        10\0 "))
-        .changed(EntryType::Regular, "nothing", "", b"", number(&[0; 12]))
-        .changed(
+        .entry_with(EntryType::Regular, "octal", "", b"", number(b"00000000010 "))
+        .entry_with(EntryType::Regular, "spaces", "", b"", number(b"        10\0 "))
+        .entry_with(EntryType::Regular, "nothing", "", b"", number(&[0; 12]))
+        .entry_with(
             EntryType::Regular,
             "binary",
             "",
             b"",
             number(&[128, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0]),
         )
-        .changed(EntryType::Regular, "before", "", b"", number(&[255; 12]))
+        .entry_with(EntryType::Regular, "before", "", b"", number(&[255; 12]))
         .unpack()
         .ok();
     let names = ["octal", "spaces", "nothing", "binary", "before"];
     assert_eq!(names.map(|name| layer.stat(name).mtime()), [8, 8, 0, 256, -1]);
     let wrong: [&[u8]; 2] = [b"00000000019\0", &[191; 12]];
     for wrong in wrong {
-        let archive = Archive::default().changed(EntryType::Regular, "a", "", b"", number(wrong));
-        archive.unpack().refused("an invalid numeric field");
+        let archive =
+            Archive::default().entry_with(EntryType::Regular, "a", "", b"", number(wrong));
+        archive.unpack().assert_refused("an invalid numeric field");
     }
 }
 
@@ -404,7 +408,7 @@ fn nothing_grows_without_a_limit() {
     let limits = |bytes, ratio| Limits { bytes, ratio };
     gzip.unpack_within(limits(5 << 20, 1)).ok();
     gzip.unpack_within(limits(1 << 20, 1000)).ok();
-    gzip.unpack_within(limits(1 << 20, 10)).refused("unpacks to more than 1048576 bytes");
+    gzip.unpack_within(limits(1 << 20, 10)).assert_refused("unpacks to more than 1048576 bytes");
 
     let record = vec![0; 400 << 10];
     let attributes = |times| {
@@ -412,7 +416,7 @@ fn nothing_grows_without_a_limit() {
         (0..times).fold(Archive::default(), more).file("a", "")
     };
     attributes(2).unpack().ok();
-    attributes(3).unpack().refused("more than 1 MiB");
+    attributes(3).unpack().assert_refused("more than 1 MiB");
 
     // Symlinks let short names create deeply nested directories.
     let deep = "d/".repeat(45);
@@ -422,22 +426,26 @@ fn nothing_grows_without_a_limit() {
         archive = archive.symlink(&name, &link);
     }
     archive.clone().file("s4/x", "").unpack().ok();
-    archive.symlink("s5", &format!("s4/{deep}")).file("s5/x", "").unpack().refused("too deeply");
+    archive
+        .symlink("s5", &format!("s4/{deep}"))
+        .file("s5/x", "")
+        .unpack()
+        .assert_refused("too deeply");
 }
 
 #[test]
 fn invalid_archives_are_refused() {
-    let whole = Archive::default().file("a", &"text".repeat(1000)).file("b", "");
+    let complete = Archive::default().file("a", &"text".repeat(1000)).file("b", "");
     for length in [100, 512, 700, 4000, 4700] {
-        Archive(whole.0[..length].to_vec()).unpack().refused("");
+        Archive(complete.0[..length].to_vec()).unpack().assert_refused("");
     }
     // The last block may be short, and the end-of-archive marker may be missing.
-    let unended = Archive(whole.0[..512 + 4000].to_vec()).unpack().ok();
+    let unended = Archive(complete.0[..512 + 4000].to_vec()).unpack().ok();
     assert_eq!(unended.stat("a").len(), 4000);
-    let mut damaged = whole.clone();
+    let mut damaged = complete.clone();
     damaged.0[0] = b'x';
-    damaged.unpack().refused("checksum");
-    Archive(b"<html>".repeat(1000)).unpack().refused("checksum");
+    damaged.unpack().assert_refused("checksum");
+    Archive(b"<html>".repeat(1000)).unpack().assert_refused("checksum");
     Archive::default().unpack().ok();
 }
 

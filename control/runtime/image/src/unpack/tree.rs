@@ -68,7 +68,7 @@ pub(crate) struct Tree {
     purpose: Purpose,
     root: Rc<OwnedFd>,
     /// The absolute path of `root`.
-    place: Vec<u8>,
+    root_path: Vec<u8>,
     /// Caches the path and the descriptor of the previous entry's directory.
     parent: Option<(Vec<u8>, Rc<OwnedFd>)>,
     /// The timestamps of directories. They are set at the end, because each new entry changes them.
@@ -89,18 +89,18 @@ impl Tree {
     pub(super) fn new(directory: &Path) -> io::Result<Self> {
         let root = openat(CWD, directory, DIRECTORY, Mode::empty())?;
         chmodat(CWD, directory, MODE, AtFlags::empty())?;
-        Self::at(root, Purpose::Layer)
+        Self::with_root(root, Purpose::Layer)
     }
 
     /// Continues the tree of a container, which may change its files at the same time.
-    pub(crate) fn of_container(root: OwnedFd, keep_kinds: bool) -> io::Result<Self> {
-        Self::at(root, Purpose::Container { keep_kinds })
+    pub(crate) fn for_container(root: OwnedFd, keep_kinds: bool) -> io::Result<Self> {
+        Self::with_root(root, Purpose::Container { keep_kinds })
     }
 
-    fn at(root: OwnedFd, purpose: Purpose) -> io::Result<Self> {
+    fn with_root(root: OwnedFd, purpose: Purpose) -> io::Result<Self> {
         Ok(Self {
             purpose,
-            place: absolute(&root)?,
+            root_path: absolute(&root)?,
             root: Rc::new(root),
             parent: None,
             times: Vec::new(),
@@ -121,7 +121,7 @@ impl Tree {
             if entry.kind != EntryType::Directory {
                 return Err(invalid("its root is not a directory"));
             }
-            self.remember(&path)?;
+            self.charge_name(&path)?;
             self.times.push((path, times(entry)));
             return set_metadata(&parent, b".", entry);
         }
@@ -129,18 +129,18 @@ impl Tree {
             Some(OPAQUE) => make_opaque(&parent, b"."),
             Some(note) if note.starts_with(WHITEOUT) => Ok(()),
             Some(b"" | b"." | b"..") => Err(invalid("it deletes a file without a name")),
-            Some(deleted) => make_whiteout(&parent, deleted),
+            Some(deleted) => create_whiteout(&parent, deleted),
             None if entry.kind == EntryType::Directory => {
-                self.remember(&path)?;
+                self.charge_name(&path)?;
                 self.times.push((path.clone(), times(entry)));
-                self.make_directory(&parent, name)?;
+                self.create_directory(&parent, name)?;
                 set_metadata(&parent, name, entry)
             }
-            None => self.make_file(&parent, name, entry, content),
+            None => self.create_file(&parent, name, entry, content),
         }
     }
 
-    fn remember(&mut self, path: &[u8]) -> io::Result<()> {
+    fn charge_name(&mut self, path: &[u8]) -> io::Result<()> {
         self.names_bytes += path.len() + size_of::<(Vec<u8>, Timestamps)>();
         if self.names_bytes > NAMES_BYTES_MAX {
             return Err(invalid("it has too many directories"));
@@ -179,17 +179,17 @@ impl Tree {
             }
             // The directory is missing, or a whiteout is in the way.
             Err(Errno::NOENT | Errno::NOTDIR) => {
-                let (above, name) = split(path);
-                let above = self.directory(above)?;
-                match readlinkat(&above, name, Vec::new()) {
+                let (ancestor, name) = split(path);
+                let ancestor = self.directory(ancestor)?;
+                match readlinkat(&ancestor, name, Vec::new()) {
                     // A dangling symlink, such as `lib -> usr/lib` before `usr/lib` exists.
                     Ok(link) => {
-                        let target = self.target(&above, link.as_bytes())?;
+                        let target = self.target(&ancestor, link.as_bytes())?;
                         self.directory(&target)?
                     }
                     Err(_) => {
-                        self.make_directory(&above, name)?;
-                        self.remember(path)?;
+                        self.create_directory(&ancestor, name)?;
+                        self.charge_name(path)?;
                         self.implied.push(path.to_owned());
                         Rc::new(self.resolve(path, OFlags::empty())?)
                     }
@@ -207,8 +207,8 @@ impl Tree {
         if self.symlinks > SYMLINKS_MAX {
             return Err(Errno::LOOP.into());
         }
-        let place = self.relative(directory)?;
-        let from = if link.starts_with(b"/") { &[][..] } else { &place[..] };
+        let base = self.relative(directory)?;
+        let from = if link.starts_with(b"/") { &[][..] } else { &base[..] };
         let mut parts = Vec::new();
         for part in [from, link].join(&b'/').split(|byte| *byte == b'/') {
             match part {
@@ -226,50 +226,50 @@ impl Tree {
 
     /// The path of an open directory, from the root.
     fn relative(&self, directory: &OwnedFd) -> io::Result<Vec<u8>> {
-        Ok(absolute(directory)?.get(self.place.len()..).unwrap_or_default().to_owned())
+        Ok(absolute(directory)?.get(self.root_path.len()..).unwrap_or_default().to_owned())
     }
 
     /// Creates a directory. If this layer already has the directory, its files are kept.
-    fn make_directory(&mut self, parent: &OwnedFd, name: &[u8]) -> io::Result<()> {
+    fn create_directory(&mut self, parent: &OwnedFd, name: &[u8]) -> io::Result<()> {
         let depth = self.relative(parent)?.iter().filter(|b| **b == b'/').count();
         if depth >= DEPTH_MAX {
             return Err(invalid("its directories are nested too deeply"));
         }
         match mkdirat(parent, name, MODE) {
             Err(Errno::EXIST) => {}
-            made => {
-                made?;
+            result => {
+                result?;
                 return set_mode(parent, name, MODE);
             }
         }
-        let there = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
-        if FileType::from_raw_mode(there.st_mode) == FileType::Directory {
+        let existing = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        if FileType::from_raw_mode(existing.st_mode) == FileType::Directory {
             return Ok(());
         }
         self.clear(parent, name, true)?;
         mkdirat(parent, name, MODE)?;
         set_mode(parent, name, MODE)?;
-        if is_whiteout(&there) { make_opaque(parent, name) } else { Ok(()) }
+        if is_whiteout(&existing) { make_opaque(parent, name) } else { Ok(()) }
     }
 
-    fn make_file(
+    fn create_file(
         &mut self,
         parent: &OwnedFd,
         name: &[u8],
         entry: &Entry,
         content: &mut impl Read,
     ) -> io::Result<()> {
-        match self.try_make(parent, name, entry, content) {
+        match self.try_create(parent, name, entry, content) {
             Err(error) if error.raw_os_error() == Some(Errno::EXIST.raw_os_error()) => {
                 self.clear(parent, name, false)?;
-                self.try_make(parent, name, entry, content)
+                self.try_create(parent, name, entry, content)
             }
-            made => made,
+            result => result,
         }
     }
 
     /// Creates the file. If the name exists, this fails before it reads any content.
-    fn try_make(
+    fn try_create(
         &mut self,
         parent: &OwnedFd,
         name: &[u8],
@@ -325,19 +325,19 @@ impl Tree {
         if self.purpose != Purpose::Layer && is_mount_point(parent, name) {
             return Err(Errno::BUSY.into());
         }
-        let path = within(parent, name);
-        let there = fs::symlink_metadata(&path)?;
+        let path = fd_path(parent, name);
+        let existing = fs::symlink_metadata(&path)?;
         if self.purpose == (Purpose::Container { keep_kinds: true })
-            && there.is_dir() != for_directory
+            && existing.is_dir() != for_directory
         {
             return Err(if for_directory { Errno::NOTDIR } else { Errno::ISDIR }.into());
         }
-        if there.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
+        if existing.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
     }
 }
 
-/// The kernel protects only the mount points of the caller's own namespace. Removing one of a
-/// container would succeed, and detach the mount there.
+/// The kernel protects only the mount points of the caller's own namespace. Removing a container's
+/// mount point would succeed, and detach the mount there.
 fn is_mount_point(parent: &OwnedFd, name: &[u8]) -> bool {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     matches!(openat2(parent, name, flags, Mode::empty(), ResolveFlags::NO_XDEV), Err(Errno::XDEV))
@@ -351,9 +351,9 @@ pub(crate) fn open_in_root(
 ) -> rustix::io::Result<OwnedFd> {
     let path = if path.is_empty() { b"." } else { path };
     let flags = flags | OFlags::PATH | OFlags::CLOEXEC;
-    let within = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+    let resolve_flags = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     for _ in 0..RESOLVE_ATTEMPTS {
-        match openat2(&root, path, flags, Mode::empty(), within) {
+        match openat2(&root, path, flags, Mode::empty(), resolve_flags) {
             Err(Errno::AGAIN) => {}
             opened => return opened,
         }
@@ -370,13 +370,13 @@ fn set_mode(parent: &OwnedFd, name: &[u8], mode: Mode) -> io::Result<()> {
 }
 
 /// Hides `name` in the lower layers. Files of this layer stay, whichever entry came first.
-fn make_whiteout(parent: &OwnedFd, name: &[u8]) -> io::Result<()> {
+fn create_whiteout(parent: &OwnedFd, name: &[u8]) -> io::Result<()> {
     match mknodat(parent, name, FileType::CharacterDevice, Mode::empty(), makedev(0, 0)) {
         Err(Errno::EXIST) => {}
-        made => return Ok(made?),
+        result => return Ok(result?),
     }
-    let there = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
-    if FileType::from_raw_mode(there.st_mode) == FileType::Directory {
+    let existing = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    if FileType::from_raw_mode(existing.st_mode) == FileType::Directory {
         return make_opaque(parent, name);
     }
     Ok(())
@@ -387,7 +387,7 @@ fn is_whiteout(file: &Stat) -> bool {
 }
 
 fn make_opaque(parent: &OwnedFd, name: &[u8]) -> io::Result<()> {
-    Ok(lsetxattr(within(parent, name), "trusted.overlay.opaque", b"y", XattrFlags::empty())?)
+    Ok(lsetxattr(fd_path(parent, name), "trusted.overlay.opaque", b"y", XattrFlags::empty())?)
 }
 
 /// Returns the absolute path of an open directory.
@@ -398,7 +398,7 @@ fn absolute(directory: &OwnedFd) -> io::Result<Vec<u8>> {
 
 /// Returns a path to `name` in an open directory, for system calls that take no directory
 /// descriptor. The directory's own path is not resolved again.
-fn within(parent: &OwnedFd, name: &[u8]) -> PathBuf {
+fn fd_path(parent: &OwnedFd, name: &[u8]) -> PathBuf {
     Path::new(&format!("/proc/self/fd/{}", parent.as_raw_fd())).join(OsStr::from_bytes(name))
 }
 
@@ -419,7 +419,7 @@ fn set_metadata(parent: &OwnedFd, name: &[u8], entry: &Entry) -> io::Result<()> 
         set_mode(parent, name, Mode::from_raw_mode(entry.mode))?;
     }
     if !entry.xattrs.is_empty() {
-        let path = within(parent, name);
+        let path = fd_path(parent, name);
         set_xattrs(entry, |name, value| lsetxattr(&path, name, value, XattrFlags::empty()))?;
     }
     Ok(utimensat(parent, name, &times(entry), AtFlags::SYMLINK_NOFOLLOW)?)
@@ -437,7 +437,7 @@ fn set_xattrs(
             // A program would not work without its capabilities. Other attributes are not worth
             // failing the pull.
             Err(Errno::NOTSUP) if name != b"security.capability" => {}
-            done => done?,
+            result => result?,
         }
     }
     Ok(())

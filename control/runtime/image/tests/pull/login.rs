@@ -6,7 +6,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use mesh_image::Digest;
 
 use super::*;
-use crate::server::{Answer, Request};
+use crate::mock_registry::{Request, Response};
 
 const USER: &str = "Aladdin";
 const PASSWORD: &str = "open sesame";
@@ -15,22 +15,22 @@ fn password(password: &str) -> Credentials {
     Credentials::Password { user: USER.to_owned(), password: password.to_owned() }
 }
 
-fn knows_the_password(request: &Request) -> bool {
+fn has_valid_password(request: &Request) -> bool {
     let expected = BASE64_STANDARD.encode(format!("{USER}:{PASSWORD}"));
     request.header("authorization") == Some(&format!("Basic {expected}"))
 }
 
-fn unauthorized(challenge: &str) -> Answer {
-    let said = r#"{"errors":[{"code":"UNAUTHORIZED","message":"who are you?"}]}"#;
-    Answer::new(401, said).with("www-authenticate", challenge)
+fn unauthorized(challenge: &str) -> Response {
+    let body = r#"{"errors":[{"code":"UNAUTHORIZED","message":"who are you?"}]}"#;
+    Response::new(401, body).with_header("www-authenticate", challenge)
 }
 
 #[tokio::test]
 async fn a_password_is_sent_with_each_request() {
     let (server, mut node) = (Server::start(), Node::new());
-    push(&server, "v1", &[Layer::of(&[("a", b"")])]);
-    server.answer(|request, honest| {
-        Some(if knows_the_password(request) { honest } else { unauthorized("Basic realm=\"a\"") })
+    push(&server, "v1", &[Layer::with_files(&[("a", b"")])]);
+    server.set_hook(|request, normal| {
+        Some(if has_valid_password(request) { normal } else { unauthorized("Basic realm=\"a\"") })
     });
     for wrong in [Credentials::Anonymous, password("open barley")] {
         node.credentials = wrong;
@@ -47,23 +47,23 @@ async fn a_password_is_sent_with_each_request() {
 #[tokio::test]
 async fn tokens_are_fetched_and_renewed() {
     let (server, mut node) = (Server::start(), Node::new());
-    let layer = push(&server, "v1", &[Layer::of(&[("a", b"")])]).layers[0];
+    let layer = push(&server, "v1", &[Layer::with_files(&[("a", b"")])]).layers[0];
     let challenge = format!("Bearer realm=\"http://{}/token\",service=\"test\"", server.address);
-    let given = AtomicUsize::new(0);
-    server.answer(move |request, honest| {
+    let issued = AtomicUsize::new(0);
+    server.set_hook(move |request, normal| {
         let wanted = "service=test&scope=repository%3Ab%2Fa%3Apull";
         let is_layer = request.path.ends_with(&layer.to_string());
         let token = request.header("authorization").and_then(|text| text.strip_prefix("Bearer "));
         Some(match request.path.strip_prefix("/token") {
-            Some(query) if query == format!("?{wanted}") && knows_the_password(request) => {
-                let token = given.fetch_add(1, Ordering::Relaxed);
-                Answer::new(200, format!("{{\"token\":\"{token}\"}}"))
+            Some(query) if query == format!("?{wanted}") && has_valid_password(request) => {
+                let token = issued.fetch_add(1, Ordering::Relaxed);
+                Response::new(200, format!("{{\"token\":\"{token}\"}}"))
             }
             Some("") if request.body.ends_with(&format!("&refresh_token=kept&{wanted}")) => {
-                Answer::new(200, "{\"access_token\":\"9\"}")
+                Response::new(200, "{\"access_token\":\"9\"}")
             }
             Some(_) => unauthorized(""),
-            None if token.is_some_and(|token| token != "0" || !is_layer) => honest,
+            None if token.is_some_and(|token| token != "0" || !is_layer) => normal,
             None => unauthorized(&challenge),
         })
     });
@@ -88,15 +88,15 @@ async fn tokens_are_fetched_and_renewed() {
 #[tokio::test]
 async fn redirect_targets_receive_no_credentials() {
     let (server, storage, mut node) = (Server::start(), Server::start(), Node::new());
-    let made = push(&server, "v1", &[Layer::of(&[("a", b"")])]);
-    let layer: Digest = storage.add(server.content(made.layers[0]));
+    let pushed = push(&server, "v1", &[Layer::with_files(&[("a", b"")])]);
+    let layer: Digest = storage.add(server.content(pushed.layers[0]));
     let to = format!("http://{}/elsewhere/{layer}", storage.address);
-    server.answer(move |request, honest| {
+    server.set_hook(move |request, normal| {
         let is_layer = request.path.ends_with(&layer.to_string());
-        Some(match knows_the_password(request) {
+        Some(match has_valid_password(request) {
             false => unauthorized("Basic realm=\"a\""),
-            true if is_layer => Answer::new(307, "").with("location", &to),
-            true => honest,
+            true if is_layer => Response::new(307, "").with_header("location", &to),
+            true => normal,
         })
     });
     node.credentials = password(PASSWORD);
@@ -106,10 +106,12 @@ async fn redirect_targets_receive_no_credentials() {
     node.store.remove(&name, true).await.unwrap();
 
     let realm = format!("Bearer realm=\"http://{}/token\"", storage.address);
-    storage.answer(move |_, _| Some(unauthorized(&realm)));
+    storage.set_hook(move |_, _| Some(unauthorized(&realm)));
     let error = node.pull(&server, "a:v1").await.unwrap_err().to_string();
     assert!(error.contains("pull access denied"), "{error}");
-    let asked = storage.requests();
-    assert!(asked.len() > 1 && asked.iter().all(|request| request.path.starts_with("/elsewhere")));
-    assert!(asked.iter().all(|request| request.header("authorization").is_none()));
+    let requests = storage.requests();
+    assert!(
+        requests.len() > 1 && requests.iter().all(|request| request.path.starts_with("/elsewhere"))
+    );
+    assert!(requests.iter().all(|request| request.header("authorization").is_none()));
 }

@@ -1,16 +1,16 @@
 //! Tests pulls from an in-process registry. The tests need root, because layers have owners and
 //! devices.
-#![expect(clippy::unwrap_used, reason = "a test")]
+#![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
-mod busy;
+mod concurrent;
+mod errors;
+mod fixtures;
+mod interrupted;
 mod login;
-mod made;
+mod mock_proxy;
+mod mock_registry;
 mod proxied;
-mod proxy;
-mod refused;
-mod server;
-mod together;
-mod unfinished;
+mod retries;
 
 use std::{
     fs,
@@ -21,19 +21,19 @@ use std::{
 };
 
 use mesh_image::{
-    Action, Credentials, Image, Keep, LayerState, Limits, Platform, Progress, PullError, Reference,
-    Registry, RegistryConfig, Store,
+    Action, Credentials, Image, LayerState, Limits, Platform, Progress, PullError, Reference,
+    Registry, RegistryConfig, Retention, Store,
 };
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use tempfile::TempDir;
 use tokio::sync::watch;
 
 use self::{
-    made::{Layer, gzip, push},
-    server::Server,
+    fixtures::{Layer, gzip, push},
+    mock_registry::Server,
 };
 
-const SILENCE: Duration = Duration::from_millis(300);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(300);
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// A store and a registry client, as on a node.
@@ -51,17 +51,17 @@ impl Node {
     }
 
     fn with_limits(limits: Limits) -> Self {
-        Self::at(tempfile::tempdir().unwrap(), limits)
+        Self::in_directory(tempfile::tempdir().unwrap(), limits)
     }
 
-    fn at(directory: TempDir, limits: Limits) -> Self {
-        let store = Store::with_rules(directory.path(), limits, Keep::default()).unwrap();
+    fn in_directory(directory: TempDir, limits: Limits) -> Self {
+        let store = Store::with_rules(directory.path(), limits, Retention::default()).unwrap();
         Self::with_store(directory, store)
     }
 
     fn with_store(directory: TempDir, store: Store) -> Self {
         let config = RegistryConfig {
-            silence: SILENCE,
+            silence: IDLE_TIMEOUT,
             pauses: vec![Duration::from_millis(10); 3],
             wait_max: Duration::from_secs(2),
             ..RegistryConfig::default()
@@ -77,8 +77,8 @@ impl Node {
 
     async fn pull(&self, server: &Server, name: &str) -> Result<Image, PullError> {
         let name = named(server, name);
-        let here = Platform::of_this_machine();
-        self.store.pull(&self.registry, &name, &self.credentials, &here, &self.progress).await
+        let native = Platform::of_this_machine();
+        self.store.pull(&self.registry, &name, &self.credentials, &native, &self.progress).await
     }
 
     fn count(&self, directory: &str) -> usize {
@@ -86,7 +86,7 @@ impl Node {
     }
 
     /// Waits until no files of any pull are left, and checks that the store has no images.
-    async fn is_empty(&self) {
+    async fn assert_empty(&self) {
         until(|| ["l", "blobs", "tmp"].iter().all(|name| self.count(name) == 0)).await;
         assert!(self.store.list().is_empty());
     }
@@ -95,7 +95,7 @@ impl Node {
 async fn until(condition: impl Fn() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < DEADLINE, "it did not come true in {DEADLINE:?}");
+        assert!(start.elapsed() < DEADLINE, "timed out after {DEADLINE:?}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
@@ -111,13 +111,16 @@ fn text(layer: &Path, file: &str) -> String {
 #[tokio::test]
 async fn an_image_is_pulled_once() {
     let (server, node) = (Server::start(), Node::new());
-    let layers = [Layer::of(&[("etc/a", b"lower"), ("b", b"")]), Layer::of(&[("etc/a", b"upper")])];
-    let made = push(&server, "v1", &layers);
+    let layers = [
+        Layer::with_files(&[("etc/a", b"lower"), ("b", b"")]),
+        Layer::with_files(&[("etc/a", b"upper")]),
+    ];
+    let pushed = push(&server, "v1", &layers);
 
     let image = node.pull(&server, "a/b:v1").await.unwrap();
-    assert_eq!(image.id, made.config);
+    assert_eq!(image.id, pushed.config);
     assert_eq!(image.repo_tags, [named(&server, "a/b:v1")]);
-    assert_eq!(image.repo_digests, [named(&server, "a/b:v1").at(made.manifest)]);
+    assert_eq!(image.repo_digests, [named(&server, "a/b:v1").at(pushed.manifest)]);
     let files: Vec<_> = image.layers.iter().map(|layer| text(layer, "etc/a")).collect();
     assert_eq!(files, ["lower", "upper"]);
     let states: Vec<_> = node.progress.borrow().layers.iter().map(|layer| layer.state).collect();
@@ -125,7 +128,7 @@ async fn an_image_is_pulled_once() {
 
     let again = node.pull(&server, "a/b:v1").await.unwrap();
     assert_eq!((again.id, again.layers), (image.id, image.layers));
-    assert!(made.layers.iter().all(|layer| server.request_count(*layer) == 1));
+    assert!(pushed.layers.iter().all(|layer| server.request_count(*layer) == 1));
     assert_eq!((node.count("l"), node.count("blobs"), node.count("tmp")), (2, 4, 0));
 }
 
@@ -134,30 +137,30 @@ async fn an_image_is_pulled_once() {
 #[tokio::test]
 async fn a_pull_emits_an_event() {
     let (server, node) = (Server::start(), Node::new());
-    let made = push(&server, "v1", &[Layer::of(&[("a", b"")])]);
-    let (tell, told) = mpsc::channel();
+    let pushed = push(&server, "v1", &[Layer::with_files(&[("a", b"")])]);
+    let (sender, events) = mpsc::channel();
     node.store.listen(move |event| {
         let name = event.name.map(ToString::to_string).unwrap_or_default();
-        tell.send((event.action, event.id, name)).unwrap();
+        sender.send((event.action, event.id, name)).unwrap();
     });
-    let (tag, digest) = ("a:v1".to_owned(), format!("a@{}", made.manifest));
+    let (tag, digest) = ("a:v1".to_owned(), format!("a@{}", pushed.manifest));
     for name in [&digest, &tag, &tag, &digest] {
         node.pull(&server, name).await.unwrap();
     }
-    let pulled = |name| (Action::Pull, made.config, named(&server, name).to_string());
-    let told: Vec<_> = told.try_iter().collect();
-    assert_eq!(told, [pulled(&digest), pulled(&tag), pulled(&tag)]);
+    let pulled = |name| (Action::Pull, pushed.config, named(&server, name).to_string());
+    let events: Vec<_> = events.try_iter().collect();
+    assert_eq!(events, [pulled(&digest), pulled(&tag), pulled(&tag)]);
 }
 
 #[tokio::test]
-async fn layers_come_in_every_form() {
+async fn every_layer_compression_is_supported() {
     let (server, node) = (Server::start(), Node::new());
     let mut layers = ["gzip", "parts", "zstd", "plain"].map(Layer::large);
     let [_, parts, zstd, plain] = &mut layers;
     let (start, end) = parts.archive.split_at(1000);
-    parts.sent = [gzip(start), gzip(end)].concat();
-    zstd.sent = compress_to_vec(&zstd.archive[..], CompressionLevel::Fastest);
-    plain.sent = plain.archive.clone();
+    parts.compressed = [gzip(start), gzip(end)].concat();
+    zstd.compressed = compress_to_vec(&zstd.archive[..], CompressionLevel::Fastest);
+    plain.compressed = plain.archive.clone();
     push(&server, "v1", &layers);
     let image = node.pull(&server, "a:v1").await.unwrap();
     for (path, layer) in ["gzip", "parts", "zstd", "plain"].iter().zip(&image.layers) {
@@ -173,8 +176,8 @@ async fn implied_directories_inherit_their_metadata() {
     let (server, node) = (Server::start(), Node::new());
     for (tag, mode, owner) in [("v1", 0o1777, 5), ("v2", 0o700, 6)] {
         let below = Layer::directory("tmp", mode, owner);
-        let file = Layer::of(&[("tmp/a/b", b"")]);
-        push(&server, tag, &[below, Layer::of(&[("c", b"")]), file]);
+        let file = Layer::with_files(&[("tmp/a/b", b"")]);
+        push(&server, tag, &[below, Layer::with_files(&[("c", b"")]), file]);
     }
     let first = node.pull(&server, "a:v1").await.unwrap();
     let second = node.pull(&server, "a:v2").await.unwrap();
@@ -187,5 +190,5 @@ async fn implied_directories_inherit_their_metadata() {
         assert!(!image.layers[3].join("tmp/a").exists());
         node.store.remove(&image.id.to_string(), true).await.unwrap();
     }
-    node.is_empty().await;
+    node.assert_empty().await;
 }

@@ -7,8 +7,8 @@ use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, 
 
 use super::*;
 use crate::{
-    proxy::{LOGIN, Proxy},
-    server::Answer,
+    mock_proxy::{LOGIN, Proxy},
+    mock_registry::Response,
 };
 
 /// A certificate as `openssl req -x509` makes it.
@@ -49,8 +49,9 @@ impl Node {
     }
 
     async fn pull_from(&self, host: &str) -> Result<Image, String> {
-        let (name, here) = (format!("{host}/a:v1").parse().unwrap(), Platform::of_this_machine());
-        let pull = self.store.pull(&self.registry, &name, &self.credentials, &here, &self.progress);
+        let (name, native) = (format!("{host}/a:v1").parse().unwrap(), Platform::of_this_machine());
+        let pull =
+            self.store.pull(&self.registry, &name, &self.credentials, &native, &self.progress);
         pull.await.map_err(|error| format!("{error} {error:?}"))
     }
 }
@@ -58,24 +59,24 @@ impl Node {
 #[tokio::test]
 async fn the_token_server_and_redirects_are_reached_by_tunnels_too() {
     let (server, proxy) = behind_a_proxy(&self_signed()).await;
-    server.answer(|request, honest| {
+    server.set_hook(|request, normal| {
         let challenge = r#"Bearer realm="https://auth.corp.test/token""#;
         Some(match request.header("host").unwrap() {
-            "auth.corp.test" => Answer::new(200, r#"{"token":"t"}"#),
-            "cdn.corp.test" => honest,
+            "auth.corp.test" => Response::new(200, r#"{"token":"t"}"#),
+            "cdn.corp.test" => normal,
             _ if request.header("authorization").is_none() => {
-                Answer::new(401, "").with("www-authenticate", challenge)
+                Response::new(401, "").with_header("www-authenticate", challenge)
             }
             _ if request.path.contains("/blobs/") => {
                 let elsewhere = format!("https://cdn.corp.test{}", request.path);
-                Answer::new(307, "").with("location", elsewhere)
+                Response::new(307, "").with_header("location", elsewhere)
             }
-            _ => honest,
+            _ => normal,
         })
     });
     Node::behind(&proxy).pull_from("registry.corp.test").await.unwrap();
     for host in ["registry", "auth", "cdn"] {
-        assert!(proxy.was_asked(&format!("CONNECT {host}.corp.test:443 ")), "{host}");
+        assert!(proxy.has_received(&format!("CONNECT {host}.corp.test:443 ")), "{host}");
     }
     for request in server.requests() {
         assert!(request.path.starts_with('/'), "{request:?}");
@@ -87,15 +88,15 @@ async fn the_token_server_and_redirects_are_reached_by_tunnels_too() {
 async fn plain_http_is_forwarded_and_loopback_is_not() {
     let (server, proxy) = behind_a_proxy(&self_signed()).await;
     Node::behind(&proxy).pull(&server, "a:v1").await.unwrap();
-    assert!(!proxy.was_asked(""));
+    assert!(!proxy.has_received(""));
 
     let node = Node::behind(&proxy);
     node.pull_from("plain.test:5000").await.unwrap();
-    assert!(proxy.was_asked("GET http://plain.test:5000/v2/a/blobs/"));
+    assert!(proxy.has_received("GET http://plain.test:5000/v2/a/blobs/"));
     server.accept_pushes(|_| None);
     let name = "plain.test:5000/a:v1".parse().unwrap();
     node.store.push(&node.registry, &name, &node.credentials, &node.progress).await.unwrap();
-    assert!(proxy.was_asked("PUT http://plain.test:5000/upload?digest="));
+    assert!(proxy.has_received("PUT http://plain.test:5000/upload?digest="));
 }
 
 #[tokio::test]
@@ -105,40 +106,46 @@ async fn a_failing_proxy_is_named_without_its_password() {
     // Nothing listens on this port, because the listener is dropped at once.
     let down = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let both = &["registry.corp.test", "plain.test:5000"][..];
-    for (url, hosts, why) in [
+    for (url, hosts, expected) in [
         (format!("{LOGIN}@{down}"), both, format!("xxxxx:xxxxx@{down}: Connection refused")),
-        (at.to_string(), both, format!("proxy http://{at} wants a user name and password")),
+        (at.to_string(), both, format!("proxy http://{at} requires a user name and password")),
         (format!("you:hunter2@{at}"), both, "refuses the user name or password".to_owned()),
         (format!("socks5://{LOGIN}@{at}"), both, "SOCKS is not supported".to_owned()),
         (format!("{LOGIN}@{at}"), &["a.test:444"], "403 Forbidden when asked for a.test".into()),
     ] {
         let node = Node::with_proxy(&url, &proxy.certificate);
         for host in hosts {
-            let said = node.pull_from(host).await.unwrap_err();
-            assert!(said.contains(&why) && !said.contains("hunter2"), "{url}, {host}: {said}");
+            let error = node.pull_from(host).await.unwrap_err();
+            assert!(
+                error.contains(&expected) && !error.contains("hunter2"),
+                "{url}, {host}: {error}"
+            );
         }
     }
 }
 
 #[tokio::test]
-async fn a_self_signed_certificate_must_be_that_very_one_and_valid() {
+async fn a_self_signed_certificate_must_match_and_be_valid() {
     let changed = |change: fn(&mut CertificateParams)| {
         let mut certificate = self_signed();
         change(&mut certificate);
         certificate
     };
-    let for_clients = |it: &mut CertificateParams| {
-        it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    let for_clients = |params: &mut CertificateParams| {
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     };
-    for (certificate, why) in [
-        (changed(|it| it.not_after = date_time_ymd(2001, 1, 1)), "Expired"),
-        (changed(|it| it.not_before = date_time_ymd(3001, 1, 1)), "NotValidYet"),
-        (changed(|it| it.subject_alt_names.clear()), "not valid for name"),
+    for (certificate, expected) in [
+        (changed(|params| params.not_after = date_time_ymd(2001, 1, 1)), "Expired"),
+        (changed(|params| params.not_before = date_time_ymd(3001, 1, 1)), "NotValidYet"),
+        (changed(|params| params.subject_alt_names.clear()), "not valid for name"),
         (changed(for_clients), "InvalidPurpose"),
     ] {
         let (server, proxy) = behind_a_proxy(&certificate).await;
-        let said = Node::behind(&proxy).pull_from("registry.corp.test").await.unwrap_err();
-        assert!(said.contains("its certificate is not trusted") && said.contains(why), "{said}");
+        let error = Node::behind(&proxy).pull_from("registry.corp.test").await.unwrap_err();
+        assert!(
+            error.contains("its certificate is not trusted") && error.contains(expected),
+            "{error}"
+        );
         assert_eq!(server.requests(), []);
     }
     let (_server, proxy) = behind_a_proxy(&self_signed()).await;
@@ -147,7 +154,7 @@ async fn a_self_signed_certificate_must_be_that_very_one_and_valid() {
     let with_another = Node::with_proxy(&url, &other.certificate);
     // The second certificate has the right name, but lies in another registry's directory.
     for (node, host) in [(with_another, "registry"), (Node::behind(&proxy), "other")] {
-        let said = node.pull_from(&format!("{host}.corp.test")).await.unwrap_err();
-        assert!(said.contains("put that very certificate into"), "{said}");
+        let error = node.pull_from(&format!("{host}.corp.test")).await.unwrap_err();
+        assert!(error.contains("put that certificate into"), "{error}");
     }
 }

@@ -7,17 +7,17 @@ use mesh_image::Digest;
 use serde_json::json;
 use tar::{Builder, EntryType, Header};
 
-use crate::server::Server;
+use crate::mock_registry::Server;
 
 /// A layer's tar archive, and the blob that a registry serves for it.
 pub(crate) struct Layer {
     pub(crate) archive: Vec<u8>,
-    pub(crate) sent: Vec<u8>,
+    pub(crate) compressed: Vec<u8>,
 }
 
 impl Layer {
     /// Builds a layer of regular files, compressed with gzip as most layers are.
-    pub(crate) fn of(files: &[(&str, &[u8])]) -> Self {
+    pub(crate) fn with_files(files: &[(&str, &[u8])]) -> Self {
         let mut builder = Builder::new(Vec::new());
         for (path, content) in files {
             let mut header = Header::new_gnu();
@@ -26,7 +26,7 @@ impl Layer {
             builder.append_data(&mut header, path, *content).unwrap();
         }
         let archive = builder.into_inner().unwrap();
-        Self { sent: gzip(&archive), archive }
+        Self { compressed: gzip(&archive), archive }
     }
 
     /// Builds a layer with one directory.
@@ -40,7 +40,7 @@ impl Layer {
         header.set_mtime(7);
         builder.append_data(&mut header, path, &[][..]).unwrap();
         let archive = builder.into_inner().unwrap();
-        Self { sent: gzip(&archive), archive }
+        Self { compressed: gzip(&archive), archive }
     }
 
     /// Builds a layer with one file that compresses poorly, so that the download has several
@@ -52,13 +52,13 @@ impl Layer {
             seed = Digest::of(seed.as_bytes()).hex();
             content.extend(seed.as_bytes());
         }
-        Self::of(&[(path, &content)])
+        Self::with_files(&[(path, &content)])
     }
 }
 
 /// Builds a layer with a file of zeros, which compresses about a thousandfold.
 pub(crate) fn zeros(bytes: usize) -> Layer {
-    Layer::of(&[("zeros", &vec![0; bytes])])
+    Layer::with_files(&[("zeros", &vec![0; bytes])])
 }
 
 pub(crate) fn gzip(content: &[u8]) -> Vec<u8> {
@@ -95,13 +95,14 @@ pub(crate) fn push_for(
         "rootfs": {"type": "layers", "diff_ids": diff_ids}});
     let config = config.to_string();
     let config_id = server.add(config.as_bytes());
-    let blobs: Vec<_> = layers.iter().map(|layer| server.add(&layer.sent[..])).collect();
+    let blobs: Vec<_> = layers.iter().map(|layer| server.add(&layer.compressed[..])).collect();
     let blob = |kind: &str, digest: Digest, size: usize| {
         let media_type = format!("application/vnd.oci.image.{kind}");
         json!({"mediaType": media_type, "digest": digest, "size": size})
     };
     let named = layers.iter().zip(&blobs);
-    let named = named.map(|(layer, digest)| blob("layer.v1.tar+gzip", *digest, layer.sent.len()));
+    let named =
+        named.map(|(layer, digest)| blob("layer.v1.tar+gzip", *digest, layer.compressed.len()));
     let manifest = json!({"schemaVersion": 2, "layers": named.collect::<Vec<_>>(),
         "mediaType": "application/vnd.oci.image.manifest.v1+json",
         "config": blob("config.v1+json", config_id, config.len())});

@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-/// The login that a proxy wants, as it is in a URL and in a header.
+/// The login that the proxy requires, in the forms for a URL and for a header.
 pub(crate) const LOGIN: &str = "me:hunter2";
 const AUTHORIZATION: &str = "\r\nproxy-authorization: basic bwu6ahvudgvymg==\r\n";
 /// tinyproxy's response to a wrong password.
@@ -29,12 +29,12 @@ pub(crate) struct Proxy {
     pub(crate) certificate: String,
     registry: SocketAddr,
     tls: TlsAcceptor,
-    asked: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl Proxy {
-    /// The proxy ends TLS for the registry, with a self-signed certificate. Like squid, it makes
-    /// tunnels to port 443 alone.
+    /// The proxy terminates TLS for the registry, with a self-signed certificate. Like squid, it
+    /// makes tunnels to port 443 alone.
     pub(crate) async fn start(registry: SocketAddr, certificate: &CertificateParams) -> Self {
         let key = KeyPair::generate().unwrap();
         let certificate = certificate.self_signed(&key).unwrap();
@@ -48,7 +48,7 @@ impl Proxy {
             certificate: certificate.pem(),
             registry,
             tls: Arc::new(tls).into(),
-            asked: Arc::default(),
+            requests: Arc::default(),
         };
         let this = proxy.clone();
         tokio::spawn(async move {
@@ -60,8 +60,8 @@ impl Proxy {
     }
 
     /// Whether a request began with these words.
-    pub(crate) fn was_asked(&self, start: &str) -> bool {
-        self.asked.lock().unwrap().iter().any(|head| head.starts_with(start))
+    pub(crate) fn has_received(&self, start: &str) -> bool {
+        self.requests.lock().unwrap().iter().any(|head| head.starts_with(start))
     }
 
     async fn serve(self, mut client: TcpStream) -> std::io::Result<()> {
@@ -69,7 +69,7 @@ impl Proxy {
         while !head.ends_with("\r\n\r\n") {
             head.push(client.read_u8().await?.into());
         }
-        self.asked.lock().unwrap().push(head.clone());
+        self.requests.lock().unwrap().push(head.clone());
         let refusal = |status| format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n");
         let is_tunnel = head.starts_with("CONNECT ");
         if !head.to_lowercase().contains(AUTHORIZATION) {
@@ -98,10 +98,10 @@ impl Proxy {
 async fn forward_once(mut client: TcpStream, mut registry: TcpStream) -> std::io::Result<()> {
     const CLOSE: &[u8] = b"connection: close\r\n";
     let mut response = Vec::new();
-    let ((mut body, _), (mut answer, mut rest)) = (client.split(), registry.split());
+    let ((mut body, _), (mut from_registry, mut to_registry)) = (client.split(), registry.split());
     tokio::select! {
-        read = answer.read_to_end(&mut response) => read.map(drop)?,
-        copied = tokio::io::copy(&mut body, &mut rest) => return copied.map(drop),
+        read = from_registry.read_to_end(&mut response) => read.map(drop)?,
+        copied = tokio::io::copy(&mut body, &mut to_registry) => return copied.map(drop),
     }
     if let Some(at) = response.windows(CLOSE.len()).position(|line| line == CLOSE) {
         response.drain(at..at + CLOSE.len());

@@ -28,7 +28,7 @@ impl Request {
     }
 
     /// The offset of the first requested byte.
-    fn from(&self) -> usize {
+    fn range_start(&self) -> usize {
         let range = self.header("range").and_then(|range| range.strip_prefix("bytes="));
         range.map_or(0, |range| range.trim_end_matches('-').parse().unwrap())
     }
@@ -36,19 +36,19 @@ impl Request {
 
 /// A response, with the faults to inject.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     status: u16,
     headers: Vec<(String, String)>,
     body: Vec<u8>,
     /// Send only this many bytes of the body.
-    only: Option<usize>,
+    cut_after: Option<usize>,
     /// Keep the connection open afterwards.
     hangs: bool,
     /// Send nothing, not even a status line.
     silent: bool,
 }
 
-impl Answer {
+impl Response {
     pub(crate) fn new(status: u16, body: impl Into<Vec<u8>>) -> Self {
         Self { status, body: body.into(), ..Self::default() }
     }
@@ -58,7 +58,7 @@ impl Answer {
         Self { hangs: true, silent: true, ..Self::default() }
     }
 
-    pub(crate) fn with(mut self, name: &str, value: impl ToString) -> Self {
+    pub(crate) fn with_header(mut self, name: &str, value: impl ToString) -> Self {
         self.headers.push((name.to_owned(), value.to_string()));
         self
     }
@@ -68,31 +68,31 @@ impl Answer {
         Self { body: body.into(), ..self }
     }
 
-    /// Closes the connection after `only` bytes of the body.
-    pub(crate) fn cut(self, only: usize) -> Self {
-        Self { only: Some(only), ..self }
+    /// Closes the connection after `cut_after` bytes of the body.
+    pub(crate) fn cut(self, cut_after: usize) -> Self {
+        Self { cut_after: Some(cut_after), ..self }
     }
 
-    /// Hangs after `only` bytes of the body.
-    pub(crate) fn hang(self, only: usize) -> Self {
-        Self { only: Some(only), hangs: true, ..self }
+    /// Hangs after `cut_after` bytes of the body.
+    pub(crate) fn hang(self, cut_after: usize) -> Self {
+        Self { cut_after: Some(cut_after), hangs: true, ..self }
     }
 }
 
-impl Answer {
-    fn send(&self, mut connection: &TcpStream, head_alone: bool) -> io::Result<()> {
+impl Response {
+    fn send(&self, mut connection: &TcpStream, head_only: bool) -> io::Result<()> {
         let mut head = format!("HTTP/1.1 {} X\r\nconnection: close\r\n", self.status);
         for (name, value) in &self.headers {
             head += &format!("{name}: {value}\r\n");
         }
         head += &format!("content-length: {}\r\n\r\n", self.body.len());
         connection.write_all(head.as_bytes())?;
-        let body = &self.body[..self.only.unwrap_or(self.body.len()).min(self.body.len())];
-        if head_alone { Ok(()) } else { connection.write_all(body) }
+        let body = &self.body[..self.cut_after.unwrap_or(self.body.len()).min(self.body.len())];
+        if head_only { Ok(()) } else { connection.write_all(body) }
     }
 }
 
-type Hook = dyn Fn(&Request, Answer) -> Option<Answer> + Send + Sync;
+type Hook = dyn Fn(&Request, Response) -> Option<Response> + Send + Sync;
 
 #[derive(Default)]
 struct State {
@@ -127,26 +127,26 @@ impl Server {
     pub(crate) fn add(&self, content: impl Into<Vec<u8>>) -> Digest {
         let content = content.into();
         let digest = Digest::of(&content);
-        self.all().insert(digest.to_string(), content);
+        self.contents().insert(digest.to_string(), content);
         digest
     }
 
     /// Returns the content with this digest.
     pub(crate) fn content(&self, digest: Digest) -> Vec<u8> {
-        self.all()[&digest.to_string()].clone()
+        self.contents()[&digest.to_string()].clone()
     }
 
     /// Gives a manifest a tag.
     pub(crate) fn tag(&self, tag: &str, manifest: Digest) {
         let manifest = self.content(manifest);
-        self.all().insert(tag.to_owned(), manifest);
+        self.contents().insert(tag.to_owned(), manifest);
     }
 
     /// From now on, `hook` receives each request with the correct response, and may return another
     /// response. If it returns `None`, the connection is closed.
-    pub(crate) fn answer(
+    pub(crate) fn set_hook(
         &self,
-        hook: impl Fn(&Request, Answer) -> Option<Answer> + Send + Sync + 'static,
+        hook: impl Fn(&Request, Response) -> Option<Response> + Send + Sync + 'static,
     ) {
         *self.state.hook.lock().unwrap() = Some(Arc::new(hook));
     }
@@ -155,14 +155,15 @@ impl Server {
     /// insists on `Content-Length`. `hook` may return another response to a write.
     pub(crate) fn accept_pushes(
         &self,
-        hook: impl Fn(&Request) -> Option<Answer> + Send + Sync + 'static,
+        hook: impl Fn(&Request) -> Option<Response> + Send + Sync + 'static,
     ) {
-        self.answer(move |request, _| {
+        self.set_hook(move |request, _| {
             Some(match &*request.method {
-                "HEAD" => Answer::new(404, ""),
-                _ if request.header("content-length").is_none() => Answer::new(411, ""),
-                "POST" => hook(request).unwrap_or(Answer::new(202, "").with("location", "/upload")),
-                _ => hook(request).unwrap_or(Answer::new(201, "")),
+                "HEAD" => Response::new(404, ""),
+                _ if request.header("content-length").is_none() => Response::new(411, ""),
+                "POST" => hook(request)
+                    .unwrap_or(Response::new(202, "").with_header("location", "/upload")),
+                _ => hook(request).unwrap_or(Response::new(201, "")),
             })
         });
     }
@@ -178,7 +179,7 @@ impl Server {
         self.requests().iter().filter(|request| request.path.ends_with(&path)).count()
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<String, Vec<u8>>> {
+    fn contents(&self) -> MutexGuard<'_, BTreeMap<String, Vec<u8>>> {
         self.state.content.lock().unwrap()
     }
 
@@ -191,33 +192,33 @@ impl Server {
         let request = read(&mut reader)?;
         self.state.requests.lock().unwrap().push(request.clone());
         let hook = self.state.hook.lock().unwrap().clone();
-        let honest = self.honest(&request);
-        let answer = match hook {
-            Some(hook) => hook(&request, honest)?,
-            None => honest,
+        let normal = self.normal_response(&request);
+        let response = match hook {
+            Some(hook) => hook(&request, normal)?,
+            None => normal,
         };
-        if !answer.silent {
-            answer.send(&connection, request.method == "HEAD").ok()?;
+        if !response.silent {
+            response.send(&connection, request.method == "HEAD").ok()?;
         }
-        if answer.hangs {
+        if response.hangs {
             // Block until the client gives up.
             let _ = (&connection).read(&mut [0]);
         }
         Some(())
     }
 
-    fn honest(&self, request: &Request) -> Answer {
+    fn normal_response(&self, request: &Request) -> Response {
         let name = request.path.rsplit('/').next().unwrap();
-        let Some(content) = self.all().get(name).cloned() else {
-            return Answer::new(
+        let Some(content) = self.contents().get(name).cloned() else {
+            return Response::new(
                 404,
                 r#"{"errors":[{"code":"UNKNOWN","message":"no such thing"}]}"#,
             );
         };
         let digest = Digest::of(&content);
-        let from = request.from();
+        let from = request.range_start();
         let status = if from > 0 { 206 } else { 200 };
-        Answer::new(status, &content[from..]).with("docker-content-digest", digest)
+        Response::new(status, &content[from..]).with_header("docker-content-digest", digest)
     }
 }
 
@@ -228,8 +229,8 @@ fn read(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
         Some(line.trim_end().to_owned())
     };
     let first = line()?;
-    let mut words = first.split(' ').map(str::to_owned);
-    let (method, path) = (words.next()?, words.next()?);
+    let mut fields = first.split(' ').map(str::to_owned);
+    let (method, path) = (fields.next()?, fields.next()?);
     let mut headers = BTreeMap::new();
     loop {
         let line = line()?;

@@ -11,22 +11,22 @@ use std::{
 use mesh_image::Source;
 
 use super::*;
-use crate::server::{Answer, Request};
+use crate::mock_registry::{Request, Response};
 
-/// The environment variable that gives the child process of [`a_killed_pull_goes_on`] its directory
+/// The environment variable that gives the child process of [`a_killed_pull_resumes`] its directory
 /// and its image.
 const KILLED: &str = "MESH_TEST_KILLED_PULL";
 
 /// Makes the server close the connection after `after` bytes of each blob response, except for the
-/// requests that `honest` selects.
-fn breaks(
+/// requests that `is_exempt` selects.
+fn cut_blobs(
     server: &Server,
     after: usize,
-    honest: impl Fn(&Request) -> bool + Send + Sync + 'static,
+    is_exempt: impl Fn(&Request) -> bool + Send + Sync + 'static,
 ) {
-    server.answer(move |request, answer| {
-        let cut = request.path.contains("/blobs/") && !honest(request);
-        Some(if cut { answer.cut(after) } else { answer })
+    server.set_hook(move |request, response| {
+        let cut = request.path.contains("/blobs/") && !is_exempt(request);
+        Some(if cut { response.cut(after) } else { response })
     });
 }
 
@@ -34,14 +34,14 @@ fn breaks(
 async fn a_broken_download_resumes_at_its_offset() {
     let (server, node) = (Server::start(), Node::new());
     let layer = Layer::large("a");
-    let times = layer.sent.len().div_ceil(300_000);
-    let made = push(&server, "v1", &[layer]);
-    breaks(&server, 300_000, |_| false);
+    let times = layer.compressed.len().div_ceil(300_000);
+    let pushed = push(&server, "v1", &[layer]);
+    cut_blobs(&server, 300_000, |_| false);
     node.pull(&server, "a:v1").await.unwrap();
     let ranges: Vec<_> = server
         .requests()
         .iter()
-        .filter(|request| request.path.ends_with(&made.layers[0].to_string()))
+        .filter(|request| request.path.ends_with(&pushed.layers[0].to_string()))
         .map(|request| request.header("range").unwrap_or_default().to_owned())
         .collect();
     assert_eq!(ranges.len(), times);
@@ -52,71 +52,71 @@ async fn a_broken_download_resumes_at_its_offset() {
 #[tokio::test]
 async fn a_download_resumes_if_the_range_is_ignored() {
     let (server, node) = (Server::start(), Node::new());
-    let made = push(&server, "v1", &[Layer::large("a")]);
-    let (layer, all) = (made.layers[0].to_string(), server.content(made.layers[0]));
-    let asked = AtomicUsize::new(0);
-    server.answer(move |request, honest| {
+    let pushed = push(&server, "v1", &[Layer::large("a")]);
+    let (layer, all) = (pushed.layers[0].to_string(), server.content(pushed.layers[0]));
+    let requests = AtomicUsize::new(0);
+    server.set_hook(move |request, normal| {
         if !request.path.ends_with(&layer) {
-            return Some(honest);
+            return Some(normal);
         }
-        let length = 200_000 * (1 + asked.fetch_add(1, Ordering::Relaxed));
-        Some(Answer::new(200, &all[..]).cut(length))
+        let length = 200_000 * (1 + requests.fetch_add(1, Ordering::Relaxed));
+        Some(Response::new(200, &all[..]).cut(length))
     });
     node.pull(&server, "a:v1").await.unwrap();
-    assert!(server.request_count(made.layers[0]) > 2);
+    assert!(server.request_count(pushed.layers[0]) > 2);
 }
 
 #[tokio::test]
 async fn a_download_without_progress_fails() {
     let (server, node) = (Server::start(), Node::new());
-    let made = push(&server, "v1", &[Layer::large("a")]);
-    breaks(&server, 0, |request| request.header("range").is_none());
-    let config = made.config.to_string();
-    breaks(&server, 0, move |request| request.path.ends_with(&config));
+    let pushed = push(&server, "v1", &[Layer::large("a")]);
+    cut_blobs(&server, 0, |request| request.header("range").is_none());
+    let config = pushed.config.to_string();
+    cut_blobs(&server, 0, move |request| request.path.ends_with(&config));
     let error = node.pull(&server, "a:v1").await.unwrap_err().to_string();
-    assert!(error.contains("stopped in the middle"), "{error}");
+    assert!(error.contains("stopped responding"), "{error}");
     // There is one attempt, and one retry after each of the three delays.
-    assert_eq!(server.request_count(made.layers[0]), 4);
-    node.is_empty().await;
+    assert_eq!(server.request_count(pushed.layers[0]), 4);
+    node.assert_empty().await;
 }
 
 #[tokio::test]
 async fn a_dropped_pull_leaves_nothing() {
     let (server, node) = (Server::start(), Node::new());
-    push(&server, "v1", &[Layer::of(&[("a", b"")]), Layer::large("b"), Layer::large("c")]);
-    server.answer(|_, honest| Some(honest.hang(500_000)));
-    let has_come = || node.count("l") == 1 && node.count("tmp") == 4;
+    push(&server, "v1", &[Layer::with_files(&[("a", b"")]), Layer::large("b"), Layer::large("c")]);
+    server.set_hook(|_, normal| Some(normal.hang(500_000)));
+    let is_halfway = || node.count("l") == 1 && node.count("tmp") == 4;
     tokio::select! {
-        _ = node.pull(&server, "a:v1") => panic!("two layers never come"),
-        _ = until(has_come) => {}
+        _ = node.pull(&server, "a:v1") => panic!("the pull must hang on two layers"),
+        _ = until(is_halfway) => {}
     }
-    node.is_empty().await;
-    server.answer(|_, honest| Some(honest));
+    node.assert_empty().await;
+    server.set_hook(|_, normal| Some(normal));
     node.pull(&server, "a:v1").await.unwrap();
 }
 
 /// This test runs itself again as the child process that is killed.
 #[tokio::test]
-async fn a_killed_pull_goes_on() {
+async fn a_killed_pull_resumes() {
     if let Ok(job) = env::var(KILLED) {
         let (directory, name) = job.split_once(' ').unwrap();
         let store = Store::open(Path::new(directory)).unwrap();
         let config = RegistryConfig { silence: DEADLINE, ..RegistryConfig::default() };
-        let (registry, here) = (Registry::new(&config).unwrap(), Platform::of_this_machine());
+        let (registry, native) = (Registry::new(&config).unwrap(), Platform::of_this_machine());
         let (name, progress) = (name.parse().unwrap(), watch::Sender::default());
-        let pull = store.pull(&registry, &name, &Credentials::Anonymous, &here, &progress);
+        let pull = store.pull(&registry, &name, &Credentials::Anonymous, &native, &progress);
         pull.await.unwrap();
         return;
     }
     let (server, directory) = (Server::start(), tempfile::tempdir().unwrap());
-    let made = push(&server, "v1", &[Layer::large("whole"), Layer::large("half")]);
-    let half = made.layers[1].to_string();
-    server.answer(move |request, honest| {
-        Some(if request.path.ends_with(&half) { honest.hang(400_000) } else { honest })
+    let pushed = push(&server, "v1", &[Layer::large("whole"), Layer::large("half")]);
+    let half = pushed.layers[1].to_string();
+    server.set_hook(move |request, normal| {
+        Some(if request.path.ends_with(&half) { normal.hang(400_000) } else { normal })
     });
     let job = format!("{} {}", directory.path().display(), named(&server, "a:v1"));
     let mut killed = Command::new(env::current_exe().unwrap())
-        .args(["--exact", "unfinished::a_killed_pull_goes_on"])
+        .args(["--exact", "interrupted::a_killed_pull_resumes"])
         .env(KILLED, job)
         .spawn()
         .unwrap();
@@ -124,20 +124,20 @@ async fn a_killed_pull_goes_on() {
         |name: &str| fs::read_dir(directory.path().join(name)).into_iter().flatten().flatten();
     let parts = || has("tmp").filter_map(|file| Some(file.metadata().ok()?.len()));
     let state = || fs::read_to_string(directory.path().join("state.json")).unwrap_or_default();
-    let whole = || state().contains(&made.diff_ids[0].to_string());
-    until(|| whole() && parts().any(|part| part == 400_000)).await;
+    let has_first_layer = || state().contains(&pushed.diff_ids[0].to_string());
+    until(|| has_first_layer() && parts().any(|part| part == 400_000)).await;
     killed.kill().unwrap();
     assert_eq!(killed.wait().unwrap().signal(), Some(9));
 
     let store = Store::open(directory.path()).unwrap();
     assert!(store.list().is_empty());
-    let left: Vec<_> = has("tmp").map(|file| file.file_name()).collect();
-    assert_eq!(left.len(), 1, "only what can go on is left: {left:?}");
-    server.answer(|_, honest| Some(honest));
+    let leftovers: Vec<_> = has("tmp").map(|file| file.file_name()).collect();
+    assert_eq!(leftovers.len(), 1, "only the resumable download remains: {leftovers:?}");
+    server.set_hook(|_, normal| Some(normal));
     let node = Node::with_store(directory, store);
     let image = node.pull(&server, "a:v1").await.unwrap();
     assert!(image.layers[0].join("whole").exists() && image.layers[1].join("half").exists());
-    assert_eq!(server.request_count(made.layers[0]), 1);
+    assert_eq!(server.request_count(pushed.layers[0]), 1);
     let last = server.requests().pop().unwrap();
     assert_eq!(last.header("range"), Some("bytes=400000-"));
     assert_eq!((node.count("l"), node.count("blobs"), node.count("tmp")), (2, 4, 0));
@@ -147,12 +147,12 @@ async fn a_killed_pull_goes_on() {
 struct Disk(TempDir);
 
 impl Disk {
-    fn of(size: &str) -> Self {
-        let place = tempfile::tempdir().unwrap();
+    fn new(size: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
         let size = format!("size={size}");
         let mount = ["-t", "tmpfs", "-o", &size, "tmpfs"];
-        assert!(Command::new("mount").args(mount).arg(place.path()).status().unwrap().success());
-        Self(place)
+        assert!(Command::new("mount").args(mount).arg(dir.path()).status().unwrap().success());
+        Self(dir)
     }
 }
 
@@ -164,8 +164,8 @@ impl Drop for Disk {
 
 #[tokio::test]
 async fn a_full_disk_evicts_only_unused_images() {
-    let (server, disk) = (Server::start(), Disk::of("6m"));
-    let node = Node::at(tempfile::tempdir_in(disk.0.path()).unwrap(), Limits::default());
+    let (server, disk) = (Server::start(), Disk::new("6m"));
+    let node = Node::in_directory(tempfile::tempdir_in(disk.0.path()).unwrap(), Limits::default());
     for (tag, layers) in [("v1", &["a", "b"][..]), ("v2", &["c", "d", "e"]), ("v3", &["f", "g"])] {
         push(&server, tag, &layers.iter().map(|name| Layer::large(name)).collect::<Vec<_>>());
     }
@@ -182,15 +182,15 @@ async fn a_full_disk_evicts_only_unused_images() {
 
 /// The layer that `save` downloads again would fit, but the remaining space is reserved.
 #[tokio::test]
-async fn a_collected_layer_is_downloaded_again_only_if_there_is_room() {
-    let (server, disk) = (Server::start(), Disk::of("6m"));
+async fn a_collected_layer_is_downloaded_again_only_if_there_is_space() {
+    let (server, disk) = (Server::start(), Disk::new("6m"));
     let directory = tempfile::tempdir_in(disk.0.path()).unwrap();
-    let keep = Keep { unused: None, free_percent: 100 };
-    let store = Store::with_rules(directory.path(), Limits::default(), keep).unwrap();
+    let retention = Retention { unused: None, free_percent: 100 };
+    let store = Store::with_rules(directory.path(), Limits::default(), retention).unwrap();
     let node = Node::with_store(directory, store);
-    push(&server, "v1", &[Layer::of(&[("a", b"")])]);
+    push(&server, "v1", &[Layer::with_files(&[("a", b"")])]);
     let image = node.pull(&server, "a:v1").await.unwrap();
-    node.store.keep(image.id).await.unwrap();
+    node.store.pin(image.id).await.unwrap();
     assert!(node.store.collect().await.unwrap().compressed > 0);
 
     let ballast = disk.0.path().join("ballast");
