@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     RestartPolicy,
-    networks::{Leased, Wanted},
+    networks::{Leased, NetworkRequest},
 };
 
 /// Stands for no limit. Unlike [`Duration::MAX`], it can be added to a point in time.
@@ -29,15 +29,15 @@ pub struct Container {
     pub name: String,
     /// When the container was created. All times are in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// What the user asked for.
+    /// The user's settings.
     pub spec: Arc<Spec>,
     /// The addresses and ports of the current run. Empty between runs.
     pub leased: Leased,
-    /// Where the container is in its life.
+    /// The container's lifecycle state.
     pub state: State,
 }
 
-/// What a user asks of a container.
+/// The user's settings for a container.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Spec {
@@ -46,7 +46,7 @@ pub struct Spec {
     /// The image as the user named it.
     pub image_name: String,
     /// The networks to join and the ports to publish.
-    pub networking: Wanted,
+    pub networking: NetworkRequest,
     /// The container whose network namespace this container joins.
     pub network_of: Option<TaskId>,
     /// The container whose PID namespace this container joins (`--pid container:X`).
@@ -71,7 +71,7 @@ pub struct Spec {
 pub struct State {
     /// The number of the latest run. Zero before the first start.
     pub run: u64,
-    /// How far that run has come.
+    /// The phase of that run.
     pub phase: Phase,
     /// When the program last started. `None` if it never did.
     pub started_ms: Option<u64>,
@@ -87,7 +87,7 @@ pub struct State {
     pub(crate) stopped_by_user: bool,
 }
 
-/// How far a container's latest run has come.
+/// The phase of a container's latest run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {

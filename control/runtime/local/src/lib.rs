@@ -3,18 +3,19 @@
 //! This crate only decides. It does no IO, reads no clock and draws no randomness. The daemon
 //! persists its values, and gives the tasks and records that follow from them to the node's engine.
 //!
-//! A [`Container`] is what its user asked for, and a [`State`] that moves from run to run.
+//! A [`Container`] holds its user's settings, and a [`State`] that changes from run to run.
 //! [`Names`] keeps names unique, and [`networks`] leases addresses and ports.
 
 mod container;
-mod life;
+mod deprecated;
+mod lifecycle;
 mod names;
 pub mod networks;
 mod restart;
 
 pub use self::{
     container::{Container, Exit, Phase, Spec, State, Status, Stop},
-    life::{Due, Event, Found, Refusal},
+    lifecycle::{Due, Event, Found, Refusal},
     names::{CONTAINERS_MAX, NameError, Names},
     restart::RestartPolicy,
 };

@@ -1,4 +1,4 @@
-//! The names of a node's standalone containers: which are valid, who has them, and made-up names.
+//! The names of a node's standalone containers: validation, ownership and generation.
 
 use std::collections::BTreeMap;
 
@@ -73,8 +73,8 @@ impl Names {
     /// The name is invalid or taken, or the node is full.
     pub fn reserve(&mut self, name: Option<&str>, id: TaskId) -> Result<String, NameError> {
         let name = match name {
-            Some(name) => checked(name)?.to_owned(),
-            None => self.make_up(id),
+            Some(name) => validate(name)?.to_owned(),
+            None => self.generate(id),
         };
         if let Some(owner) = self.owner(&name) {
             return Err(NameError::Taken { name, owner });
@@ -93,7 +93,7 @@ impl Names {
         }
     }
 
-    fn make_up(&self, id: TaskId) -> String {
+    fn generate(&self, id: TaskId) -> String {
         let [first, second, ..] = id.bits().to_le_bytes().map(usize::from);
         let (adjective, bird) = (ADJECTIVES[first % ADJECTIVES.len()], BIRDS[second % BIRDS.len()]);
         let mut name = format!("{adjective}_{bird}");
@@ -106,15 +106,15 @@ impl Names {
     }
 }
 
-fn checked(given: &str) -> Result<&str, NameError> {
-    let name = given.strip_prefix('/').unwrap_or(given);
+fn validate(input: &str) -> Result<&str, NameError> {
+    let name = input.strip_prefix('/').unwrap_or(input);
     if name.len() > NAME_MAX {
         return Err(NameError::TooLong);
     }
     let is_valid = name.len() >= 2
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
-    if is_valid { Ok(name) } else { Err(NameError::Invalid(given.to_owned())) }
+    if is_valid { Ok(name) } else { Err(NameError::Invalid(input.to_owned())) }
 }
 
 #[cfg(test)]
@@ -136,16 +136,16 @@ mod tests {
     #[test]
     fn invalid_names_are_refused() {
         for name in ["", "/", "a", "-a", "a b", "a/b", "//ab", "..", "né"] {
-            assert_eq!(checked(name), Err(NameError::Invalid(name.into())));
+            assert_eq!(validate(name), Err(NameError::Invalid(name.into())));
         }
-        assert_eq!(checked(&"a".repeat(NAME_MAX + 1)), Err(NameError::TooLong));
+        assert_eq!(validate(&"a".repeat(NAME_MAX + 1)), Err(NameError::TooLong));
     }
 
     #[test]
-    fn names_are_made_up_until_the_node_is_full() {
+    fn names_are_generated_until_the_node_is_full() {
         let mut names = Names::default();
         for bits in 0..CONTAINERS_MAX as u128 {
-            checked(&names.reserve(None, TaskId::from_bits(bits)).unwrap()).unwrap();
+            validate(&names.reserve(None, TaskId::from_bits(bits)).unwrap()).unwrap();
         }
         assert_eq!(names.reserve(None, TaskId::from_bits(u128::MAX)), Err(NameError::Full));
     }

@@ -22,7 +22,7 @@ pub enum NetworkError {
     /// An overlay needs the managers, and none answers. A later attempt may succeed.
     #[error("{0}")]
     Unavailable(String),
-    /// This machine has failed.
+    /// An operation on this machine failed.
     #[error("{0}")]
     Failed(String),
 }

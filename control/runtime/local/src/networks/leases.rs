@@ -1,4 +1,4 @@
-//! Turns what a container wants into leases.
+//! Turns a container's network request into leases.
 //!
 //! Overlays are leased by the managers, so this has two steps: [`Networks::plan`] reserves all that
 //! is local, and [`Networks::commit`] adds the managers' leases.
@@ -14,8 +14,8 @@ use mesh_types::{
 };
 
 use super::{
-    BRIDGE, HOST, Holder, Join, Leased, NONE, Network, NetworkError, Networks, Surroundings,
-    Wanted, network::is_predefined, pools::pools_exhausted, ports, shown_id,
+    BRIDGE, HOST, Holder, Join, Leased, NONE, Network, NetworkError, NetworkRequest, Networks,
+    Surroundings, display_id, network::is_predefined, pools::pools_exhausted, ports,
 };
 
 /// A container's leases, before the managers have added theirs.
@@ -38,16 +38,18 @@ impl Networks {
         cluster: &RecordSet,
     ) -> Result<(NetworkId, String), NetworkError> {
         let all = || {
-            let overlays = cluster.networks.values().map(|it| (it.id, it.name.as_str()));
-            self.all().map(|it| (it.id, it.name())).chain(overlays)
+            let overlays =
+                cluster.networks.values().map(|network| (network.id, network.name.as_str()));
+            self.all().map(|network| (network.id, network.name())).chain(overlays)
         };
-        let exact = all().find(|(id, name)| *name == needle || shown_id(*id) == needle);
-        let mut prefixed = all().filter(|(id, _)| shown_id(*id).starts_with(needle));
+        let exact = all().find(|(id, name)| *name == needle || display_id(*id) == needle);
+        let mut prefixed = all().filter(|(id, _)| display_id(*id).starts_with(needle));
         match exact.or_else(|| prefixed.next()) {
             None => Err(NetworkError::NotFound(needle.to_owned())),
             Some(_) if exact.is_none() && prefixed.next().is_some() => {
-                let why = format!("network {needle} is ambiguous: give its name or its whole id");
-                Err(NetworkError::Invalid(why))
+                let message =
+                    format!("network {needle} is ambiguous: give its name or its full id");
+                Err(NetworkError::Invalid(message))
             }
             Some((id, name)) => Ok((id, name.to_owned())),
         }
@@ -78,18 +80,22 @@ impl Networks {
     ///
     /// # Errors
     /// The request cannot work, whatever other containers hold.
-    pub fn check(&self, wanted: &mut Wanted, cluster: &RecordSet) -> Result<(), NetworkError> {
-        wanted.check_size()?;
-        for join in &mut wanted.joins {
+    pub fn check(
+        &self,
+        request: &mut NetworkRequest,
+        cluster: &RecordSet,
+    ) -> Result<(), NetworkError> {
+        request.check_size()?;
+        for join in &mut request.joins {
             match self.resolve(join, cluster) {
                 Ok(id) => check_addresses(join, id, self.record(id, cluster).as_ref())?,
                 Err(NetworkError::NotFound(_)) => {}
                 Err(error) => return Err(error),
             }
         }
-        wanted.merge_duplicates();
-        wanted.check_joins()?;
-        ports::check(&wanted.ports)
+        request.merge_duplicates();
+        request.check_joins()?;
+        ports::check(&request.ports)
     }
 
     /// Reserves a container's local leases and ports, until [`Self::commit`] or [`Self::abandon`].
@@ -100,27 +106,27 @@ impl Networks {
     pub fn plan(
         &mut self,
         holder: Holder<'_>,
-        wanted: &Wanted,
-        around: &impl Surroundings,
+        request: &NetworkRequest,
+        node_state: &impl Surroundings,
     ) -> Result<Plan, NetworkError> {
-        let (task, cluster, mut wanted) = (holder.task, around.cluster(), wanted.clone());
+        let (task, cluster, mut request) = (holder.task, node_state.cluster(), request.clone());
         self.abandon(task);
-        self.check(&mut wanted, cluster)?;
+        self.check(&mut request, cluster)?;
         let held = self.held.get(&task).cloned().unwrap_or_default();
-        let mut ifnames = kept_ifnames(&mut wanted.joins, &held)?;
+        let mut ifnames = restore_ifnames(&mut request.joins, &held)?;
         let (mut leases, mut networks) = (Vec::new(), Vec::new());
-        for join in &mut wanted.joins {
+        for join in &mut request.joins {
             let id = self.resolve(join, cluster)?;
             match id {
                 HOST | NONE => continue,
-                BRIDGE => self.place_bridge(around),
+                BRIDGE => self.assign_bridge_subnet(node_state),
                 _ => join.aliases = dns_names(holder, join),
             }
             let record = self.record(id, cluster).ok_or_else(pools_exhausted)?;
-            check_apart(&record, networks.iter().map(|(_, other)| other))?;
+            check_no_overlap(&record, networks.iter().map(|(_, other)| other))?;
             let mut index = 0;
             if join.ifname.is_none() {
-                index = (0..u8::MAX).find(|it| ifnames.insert(format!("eth{it}"))).unwrap_or(0);
+                index = (0..u8::MAX).find(|n| ifnames.insert(format!("eth{n}"))).unwrap_or(0);
                 join.ifname = Some(format!("eth{index}"));
             }
             if record.is_local() {
@@ -131,15 +137,15 @@ impl Networks {
             }
             networks.push((join.priority, record));
         }
-        let (mut ports, way_out) = (Vec::new(), way_out(&networks));
-        if let Some(NetworkRecord { id, .. }) = way_out {
+        let (mut ports, egress) = (Vec::new(), egress(&networks));
+        if let Some(NetworkRecord { id, .. }) = egress {
             // The data plane gives the default route to the first lease that can carry it.
             leases.sort_by_key(|lease| lease.kind.network() != Some(*id));
-            ports = self.choose_ports(task, &wanted.ports, *id, around)?;
+            ports = self.choose_ports(task, &request.ports, *id, node_state)?;
         }
-        let leased = Leased { leases, ports, name: holder.name.to_owned(), joins: wanted.joins };
+        let leased = Leased { leases, ports, name: holder.name.to_owned(), joins: request.joins };
         self.reserved.insert(task, leased.clone());
-        Ok(Plan { leased, needs_gateway: way_out.is_some_and(|network| !network.is_local()) })
+        Ok(Plan { leased, needs_gateway: egress.is_some_and(|network| !network.is_local()) })
     }
 
     /// Makes a plan's leases the container's, and returns those that it had before.
@@ -166,13 +172,16 @@ impl Networks {
         join: &Join,
     ) -> Result<EndpointLease, NetworkError> {
         let endpoint = self.fresh_endpoint();
-        let network = self.networks.get(&id).ok_or_else(|| NetworkError::NotFound(shown_id(id)))?;
+        let network =
+            self.networks.get(&id).ok_or_else(|| NetworkError::NotFound(display_id(id)))?;
         let leases = self.taken().filter_map(|(_, leased)| leased.on(id));
-        let taken: BTreeSet<IpAddr> = (leases.flat_map(EndpointLease::addresses).map(|it| it.ip()))
-            .chain(network.subnets.iter().map(|subnet| subnet.gateway))
-            .chain(network.spec.common.aux_addresses.values().copied())
-            .collect();
-        let mut addresses = network.subnets.iter().map(|it| address(network, it, join, &taken));
+        let taken: BTreeSet<IpAddr> =
+            (leases.flat_map(EndpointLease::addresses).map(|address| address.ip()))
+                .chain(network.subnets.iter().map(|subnet| subnet.gateway))
+                .chain(network.spec.common.aux_addresses.values().copied())
+                .collect();
+        let mut addresses =
+            network.subnets.iter().map(|subnet| address(network, subnet, join, &taken));
         let address = addresses.next().ok_or_else(pools_exhausted)??;
         let address6 = match addresses.next().transpose()? {
             Some(IpNetwork::V6(address)) => Some(address),
@@ -187,7 +196,8 @@ impl Networks {
         loop {
             let id = EndpointId::local(self.last_endpoint.get() + 1);
             self.last_endpoint = id;
-            if self.taken().flat_map(|(_, leased)| &leased.leases).all(|it| it.endpoint != id) {
+            if self.taken().flat_map(|(_, leased)| &leased.leases).all(|lease| lease.endpoint != id)
+            {
                 return id;
             }
         }
@@ -201,19 +211,20 @@ fn address(
     join: &Join,
     taken: &BTreeSet<IpAddr>,
 ) -> Result<IpNetwork, NetworkError> {
-    let (name, part) = (network.name(), network.ip_range(range).unwrap_or(range));
+    let (name, pool) = (network.name(), network.ip_range(range).unwrap_or(range));
     let fixed = join.addresses().find(|address| range.contains(*address));
     if let Some(address) = fixed.filter(|address| taken.contains(address)) {
         return Err(NetworkError::Taken(format!(
             "Address already in use: {address} is taken on network {name}: choose another"
         )));
     }
-    let (first, last) = subnets::span(part);
-    let mut all = (first..=last).map(|bits| subnets::address(range.ip(), bits));
-    let free = fixed.or_else(|| all.find(|it| subnets::is_host(*it, range) && !taken.contains(it)));
+    let (first, last) = subnets::span(pool);
+    let mut candidates = (first..=last).map(|bits| subnets::address(range.ip(), bits));
+    let free =
+        fixed.or_else(|| candidates.find(|ip| subnets::is_host(*ip, range) && !taken.contains(ip)));
     free.and_then(|address| IpNetwork::new(address, range.prefix()).ok()).ok_or_else(|| {
         NetworkError::Exhausted(format!(
-            "no available addresses in {part} of network {name}: stop a container, or use a \
+            "no available addresses in {pool} of network {name}: stop a container, or use a \
              larger subnet"
         ))
     })
@@ -221,22 +232,24 @@ fn address(
 
 /// The network that carries the default route. Among equals a local network wins, because it
 /// outlasts the membership, and then the one that was joined first.
-fn way_out(networks: &[(i64, NetworkRecord)]) -> Option<&NetworkRecord> {
+fn egress(networks: &[(i64, NetworkRecord)]) -> Option<&NetworkRecord> {
     let open = networks.iter().filter(|(_, network)| !network.internal);
-    open.min_by_key(|(priority, it)| Reverse((*priority, it.subnet.is_ipv4(), it.is_local())))
-        .map(|(_, network)| network)
+    open.min_by_key(|(priority, network)| {
+        Reverse((*priority, network.subnet.is_ipv4(), network.is_local()))
+    })
+    .map(|(_, network)| network)
 }
 
 /// Gives the existing interfaces their names, and returns all names that are taken.
-fn kept_ifnames(joins: &mut [Join], held: &Leased) -> Result<BTreeSet<String>, NetworkError> {
+fn restore_ifnames(joins: &mut [Join], held: &Leased) -> Result<BTreeSet<String>, NetworkError> {
     let mut taken = BTreeSet::from(["lo", "gw0"].map(str::to_owned));
     for join in joins {
         if let Some(lease) = join.id.and_then(|id| held.on(id)) {
             join.ifname = Some(lease.ifname());
         }
         if let Some(name) = join.ifname.as_ref().filter(|name| !taken.insert((*name).clone())) {
-            let why = format!("the interface name {name} is taken: choose another");
-            return Err(NetworkError::Taken(why));
+            let message = format!("the interface name {name} is taken: choose another");
+            return Err(NetworkError::Taken(message));
         }
     }
     Ok(taken)
@@ -262,9 +275,9 @@ fn check_addresses(
     id: NetworkId,
     record: Option<&NetworkRecord>,
 ) -> Result<(), NetworkError> {
-    let ranges = || record.into_iter().flat_map(NetworkRecord::subnets).map(|it| it.range);
-    let is_outside = |address: &IpAddr| !ranges().any(|it| subnets::is_host(*address, it));
-    let why = if is_predefined(id) && join.addresses().next().is_some() {
+    let ranges = || record.into_iter().flat_map(NetworkRecord::subnets).map(|subnet| subnet.range);
+    let is_outside = |address: &IpAddr| !ranges().any(|range| subnets::is_host(*address, range));
+    let message = if is_predefined(id) && join.addresses().next().is_some() {
         "user specified IP address is supported on user defined networks only".to_owned()
     } else if is_predefined(id) && !join.aliases.is_empty() {
         "network-scoped aliases are only supported for user-defined networks".to_owned()
@@ -274,16 +287,16 @@ fn check_addresses(
     } else {
         return Ok(());
     };
-    Err(NetworkError::Invalid(format!("invalid config for network {}: {why}", join.network)))
+    Err(NetworkError::Invalid(format!("invalid config for network {}: {message}", join.network)))
 }
 
-/// The managers do not know local networks, so an overlay may have got the same addresses.
-fn check_apart<'a>(
+/// The managers do not know local networks, so an overlay's subnet may overlap a local subnet.
+fn check_no_overlap<'a>(
     network: &NetworkRecord,
     mut others: impl Iterator<Item = &'a NetworkRecord>,
 ) -> Result<(), NetworkError> {
     let overlaps =
-        |other: Subnet| network.subnets().any(|it| subnets::overlap(it.range, other.range));
+        |other: Subnet| network.subnets().any(|subnet| subnets::overlap(subnet.range, other.range));
     match others.find(|other| other.subnets().any(overlaps)) {
         None => Ok(()),
         Some(other) => Err(NetworkError::Invalid(format!(

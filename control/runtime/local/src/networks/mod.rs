@@ -8,9 +8,9 @@ mod leases;
 mod network;
 mod pools;
 mod ports;
+mod request;
 #[cfg(test)]
 mod tests;
-mod wanted;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,9 +26,9 @@ use mesh_types::{
 pub use self::{
     error::NetworkError,
     leases::Plan,
-    network::{BRIDGE, HOST, NONE, Network, Spec, is_local, shown_id},
+    network::{BRIDGE, HOST, NONE, Network, Spec, display_id, is_local},
     pools::Pools,
-    wanted::{Holder, Join, Leased, PortRequest, Published, Wanted},
+    request::{Holder, Join, Leased, NetworkRequest, PortRequest, Published},
 };
 
 /// The maximum number of networks that users create on one node.
@@ -43,7 +43,7 @@ pub trait Surroundings {
     /// The host's own routes and addresses. Only the choice of a subnet asks for them.
     fn routes(&self) -> Vec<IpNetwork>;
     /// Whether a program of the host has bound this port at this address.
-    fn is_bound(&self, protocol: Protocol, at: SocketAddr) -> bool;
+    fn is_bound(&self, protocol: Protocol, address: SocketAddr) -> bool;
 }
 
 /// The local networks and their leases.
@@ -66,10 +66,10 @@ impl Networks {
         stored: impl IntoIterator<Item = Network>,
         held: impl IntoIterator<Item = (TaskId, Leased)>,
         random: u64,
-        around: &impl Surroundings,
+        node_state: &impl Surroundings,
     ) -> Self {
         let networks = stored.into_iter().chain(Network::predefined());
-        let mut all = Self {
+        let mut store = Self {
             pools,
             networks: networks.map(|network| (network.id, network)).collect(),
             held: held.into_iter().filter(|(_, leased)| !leased.joins.is_empty()).collect(),
@@ -77,8 +77,8 @@ impl Networks {
             last_endpoint: EndpointId::local(random),
             last_port: 0,
         };
-        all.place_bridge(around);
-        all
+        store.assign_bridge_subnet(node_state);
+        store
     }
 
     /// All local networks.
@@ -117,23 +117,23 @@ impl Networks {
         spec: Spec,
         random: u128,
         now_ms: u64,
-        around: &impl Surroundings,
+        node_state: &impl Surroundings,
     ) -> Result<Network, NetworkError> {
         let name = &spec.common.name;
         network::check_name(name)?;
-        let overlays = around.cluster().networks.values().map(|overlay| overlay.name.as_str());
+        let overlays = node_state.cluster().networks.values().map(|overlay| overlay.name.as_str());
         if self.all().map(Network::name).chain(overlays).any(|other| other == name) {
             return Err(NetworkError::Taken(format!("network with name {name} already exists")));
         }
         let numbers: BTreeSet<u16> = self.all().map(|network| network.number).collect();
-        let number = (1..=NETWORKS_MAX).find(|it| !numbers.contains(it)).ok_or_else(|| {
+        let number = (1..=NETWORKS_MAX).find(|n| !numbers.contains(n)).ok_or_else(|| {
             NetworkError::Exhausted(format!(
-                "this node has {NETWORKS_MAX} networks, the most that it can have: remove some \
+                "this node has {NETWORKS_MAX} networks, which is the limit: remove some \
                  with `network prune`"
             ))
         })?;
         let id = network::local_id(random);
-        let subnets = self.obstacles(id, around).subnets_for(id, &spec.common)?;
+        let subnets = self.used_ranges(id, node_state).subnets_for(id, &spec.common)?;
         Ok(Network { id, number, created_ms: now_ms, spec, subnets })
     }
 
@@ -147,12 +147,12 @@ impl Networks {
     /// # Errors
     /// The network is unknown, predefined or in use.
     pub fn remove(&mut self, id: NetworkId) -> Result<Network, NetworkError> {
-        let missing = || NetworkError::NotFound(shown_id(id));
+        let missing = || NetworkError::NotFound(display_id(id));
         let network = self.networks.get(&id).ok_or_else(missing)?;
         let name = network.name();
         if network.is_predefined() {
-            let why = format!("{name} is a pre-defined network and cannot be removed");
-            return Err(NetworkError::Forbidden(why));
+            let message = format!("{name} is a pre-defined network and cannot be removed");
+            return Err(NetworkError::Forbidden(message));
         }
         if let Some((_, user)) = self.users(id).next() {
             return Err(NetworkError::Forbidden(format!(
@@ -168,7 +168,9 @@ impl Networks {
     #[must_use]
     pub fn records(&self) -> RecordSet {
         let mut records = RecordSet::default();
-        records.networks.extend(self.all().filter_map(|it| Some((it.id, it.record()?))));
+        records
+            .networks
+            .extend(self.all().filter_map(|network| Some((network.id, network.record()?))));
         for (task, leased) in &self.held {
             // The ports go where the default route is: on `gw0`, or else on the first lease.
             let has_gateway = leased.leases.iter().any(|lease| lease.kind.is_gateway());
@@ -197,4 +199,15 @@ impl Networks {
         }
         records
     }
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `NetworkRequest`")]
+pub type Wanted = NetworkRequest;
+
+#[doc(hidden)]
+#[deprecated(note = "use `display_id`")]
+#[must_use]
+pub fn shown_id(id: NetworkId) -> String {
+    display_id(id)
 }

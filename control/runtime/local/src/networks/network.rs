@@ -37,7 +37,7 @@ pub fn is_local(id: NetworkId) -> bool {
 
 /// A network's id as clients see it. As in Docker, a local network's has 64 hexadecimal digits.
 #[must_use]
-pub fn shown_id(id: NetworkId) -> String {
+pub fn display_id(id: NetworkId) -> String {
     if is_local(id) { format!("{0:032x}{0:032x}", id.bits()) } else { id.to_string() }
 }
 

@@ -59,8 +59,8 @@ fn parse_pool(text: &str) -> Result<(IpNetwork, u8), String> {
     if range.ip() != range.network() {
         return Err(format!("{range}: it should be {}/{}", range.network(), range.prefix()));
     }
-    if let Some(what) = subnets::not_unicast(range) {
-        return Err(format!("{range} overlaps {what}: hosts cannot have those"));
+    if let Some(kind) = subnets::not_unicast(range) {
+        return Err(format!("{range} overlaps {kind}: hosts cannot use those addresses"));
     }
     match bits.map_or(Ok(range.prefix()), str::parse::<u8>) {
         Ok(bits) if (range.prefix()..=30).contains(&bits) => Ok((range, bits)),
@@ -69,7 +69,7 @@ fn parse_pool(text: &str) -> Result<(IpNetwork, u8), String> {
 }
 
 /// The addresses that a new subnet must avoid.
-pub(super) struct Obstacles {
+pub(super) struct UsedRanges {
     /// The subnets of other networks, each with its owner.
     subnets: Vec<(IpNetwork, String)>,
     routes: Vec<IpNetwork>,
@@ -77,26 +77,33 @@ pub(super) struct Obstacles {
 }
 
 impl Networks {
-    pub(super) fn obstacles(&self, of: NetworkId, around: &impl Surroundings) -> Obstacles {
+    pub(super) fn used_ranges(
+        &self,
+        exclude: NetworkId,
+        node_state: &impl Surroundings,
+    ) -> UsedRanges {
         let gateways = [NODE_LOCAL_RANGE, IpNetwork::V6(ipv6::GATEWAY_RANGE)];
         let mut subnets = Vec::from(gateways.map(|range| (range, "the tasks' gw0".to_owned())));
-        let local = self.all().filter(|it| it.id != of).filter_map(|it| it.record());
-        for network in local.chain(around.cluster().networks.values().cloned()) {
+        let local = self
+            .all()
+            .filter(|network| network.id != exclude)
+            .filter_map(|network| network.record());
+        for network in local.chain(node_state.cluster().networks.values().cloned()) {
             let owner = format!("network {}", network.name);
             subnets.extend(network.subnets().map(|subnet| (subnet.range, owner.clone())));
         }
-        let mut routes = around.routes();
+        let mut routes = node_state.routes();
         routes.retain(|route| route.prefix() >= WIDEST_ROUTE);
-        Obstacles { subnets, routes, pools: self.pools.clone() }
+        UsedRanges { subnets, routes, pools: self.pools.clone() }
     }
 
     /// Gives `bridge` the subnet that its containers are in. Without containers it takes the first
     /// free subnet, and so moves away from a `docker0` or a VPN that has appeared.
-    pub(super) fn place_bridge(&mut self, around: &impl Surroundings) {
+    pub(super) fn assign_bridge_subnet(&mut self, node_state: &impl Surroundings) {
         let in_use = self.taken().find_map(|(_, leased)| Some(leased.on(BRIDGE)?.address));
         let range = match in_use {
             Some(address) => IpNetwork::new(address.network(), address.prefix()).ok(),
-            None => self.obstacles(BRIDGE, around).free_ipv4(),
+            None => self.used_ranges(BRIDGE, node_state).free_ipv4(),
         };
         if let Some(bridge) = self.networks.get_mut(&BRIDGE) {
             let subnet = range.map(|range| Subnet { range, gateway: first_host(range) });
@@ -105,7 +112,7 @@ impl Networks {
     }
 }
 
-impl Obstacles {
+impl UsedRanges {
     /// The subnets of a new network, IPv4 first.
     pub(super) fn subnets_for(
         &self,
@@ -117,8 +124,14 @@ impl Obstacles {
             all.push(self.subnet(spec.subnet, spec.gateway, spec.ip_range, self.free_ipv4())?);
         }
         if let Some(ipv6) = spec.ipv6 {
-            let (range, part) = (ipv6.subnet.map(IpNetwork::V6), ipv6.ip_range.map(IpNetwork::V6));
-            all.push(self.subnet(range, ipv6.gateway.map(IpAddr::V6), part, self.free_ipv6(id))?);
+            let (range, ip_range) =
+                (ipv6.subnet.map(IpNetwork::V6), ipv6.ip_range.map(IpNetwork::V6));
+            all.push(self.subnet(
+                range,
+                ipv6.gateway.map(IpAddr::V6),
+                ip_range,
+                self.free_ipv6(id),
+            )?);
         }
         for (name, address) in &spec.aux_addresses {
             if !all.iter().any(|subnet| subnets::is_host(*address, subnet.range)) {
@@ -133,15 +146,15 @@ impl Obstacles {
 
     fn subnet(
         &self,
-        asked: Option<IpNetwork>,
+        requested: Option<IpNetwork>,
         gateway: Option<IpAddr>,
-        part: Option<IpNetwork>,
+        ip_range: Option<IpNetwork>,
         free: Option<IpNetwork>,
     ) -> Result<Subnet, NetworkError> {
-        let invalid = |why: String| Err(NetworkError::Invalid(why));
-        let range = match asked {
+        let invalid = |message: String| Err(NetworkError::Invalid(message));
+        let range = match requested {
             Some(range) => self.check(range)?,
-            None if gateway.is_some() || part.is_some() => {
+            None if gateway.is_some() || ip_range.is_some() => {
                 return invalid("a gateway or an ip range needs a subnet: give --subnet".into());
             }
             None => free.ok_or_else(pools_exhausted)?,
@@ -150,8 +163,8 @@ impl Obstacles {
         if !subnets::is_host(gateway, range) {
             return invalid(format!("gateway {gateway} is not a host address of subnet {range}"));
         }
-        if let Some(part) = part.filter(|part| !within(*part, range)) {
-            return invalid(format!("ip range {part} does not lie in subnet {range}"));
+        if let Some(ip_range) = ip_range.filter(|ip_range| !within(*ip_range, range)) {
+            return invalid(format!("ip range {ip_range} does not lie in subnet {range}"));
         }
         Ok(Subnet { range, gateway })
     }
@@ -161,12 +174,13 @@ impl Obstacles {
     fn check(&self, range: IpNetwork) -> Result<IpNetwork, NetworkError> {
         let longest = if range.is_ipv4() { 30 } else { 126 };
         if range.prefix() > longest {
-            let why = format!("subnet {range} is too small: use a prefix of at most {longest}");
-            return Err(NetworkError::Invalid(why));
+            let message = format!("subnet {range} is too small: use a prefix of at most {longest}");
+            return Err(NetworkError::Invalid(message));
         }
-        if let Some(what) = subnets::not_unicast(range) {
-            let why = format!("subnet {range} overlaps {what}: hosts cannot have those");
-            return Err(NetworkError::Invalid(why));
+        if let Some(kind) = subnets::not_unicast(range) {
+            let message =
+                format!("subnet {range} overlaps {kind}: hosts cannot use those addresses");
+            return Err(NetworkError::Invalid(message));
         }
         let networks = self.subnets.iter().filter(|(other, _)| overlap(*other, range));
         let routes = self.routes.iter().filter(|route| within(**route, range));
@@ -183,7 +197,7 @@ impl Obstacles {
 
     fn first_free(&self, pool: IpNetwork, prefix: u8) -> Option<IpNetwork> {
         let routes =
-            self.routes.iter().filter(|it| !self.pools.is_configured || within(**it, pool));
+            self.routes.iter().filter(|route| !self.pools.is_configured || within(**route, pool));
         let taken = self.subnets.iter().map(|(range, _)| range).chain(routes);
         subnets::first_free(pool, prefix, &Vec::from_iter(taken.copied()))
     }

@@ -36,8 +36,8 @@ impl<'a> Owners<'a> {
         }
     }
 
-    /// An owner that is in the way of this port at this address.
-    fn at(&self, port: (Protocol, u16), host_ip: Option<IpAddr>) -> Option<&Owner<'a>> {
+    /// An owner that conflicts with this port at this address.
+    fn conflict(&self, port: (Protocol, u16), host_ip: Option<IpAddr>) -> Option<&Owner<'a>> {
         let overlap = |(a, b): (IpAddr, IpAddr)| {
             a.is_ipv4() == b.is_ipv4() && (a == b || a.is_unspecified() || b.is_unspecified())
         };
@@ -47,7 +47,7 @@ impl<'a> Owners<'a> {
 
 /// The checks that do not depend on other containers.
 pub(super) fn check(requests: &[PortRequest]) -> Result<(), NetworkError> {
-    let invalid = |why: String| Err(NetworkError::Invalid(why));
+    let invalid = |message: String| Err(NetworkError::Invalid(message));
     if requests.len() > PORTS_MAX {
         return invalid(format!(
             "{} published ports are too many: publish at most {PORTS_MAX}, or use --network host",
@@ -55,14 +55,16 @@ pub(super) fn check(requests: &[PortRequest]) -> Result<(), NetworkError> {
         ));
     }
     for PortRequest { protocol, target, host_ip, host_ports } in requests {
-        if *target == 0 || host_ports.as_ref().is_some_and(|it| it.is_empty() || it.contains(&0)) {
+        if *target == 0
+            || host_ports.as_ref().is_some_and(|range| range.is_empty() || range.contains(&0))
+        {
             return invalid(format!("invalid mapping of port {target}: use ports 1 to 65535"));
         }
         if let Some(error) = host_ip.and_then(|ip| Place::split(&ip.to_string()).err()) {
             return invalid(error.to_string());
         }
-        let moves = host_ports.as_ref().is_some_and(|ports| !ports.contains(target));
-        if *protocol == Protocol::Sctp && moves {
+        let is_translated = host_ports.as_ref().is_some_and(|ports| !ports.contains(target));
+        if *protocol == Protocol::Sctp && is_translated {
             return invalid(format!(
                 "SCTP port {target} cannot be translated: publish {target}:{target}/sctp"
             ));
@@ -84,15 +86,15 @@ impl Networks {
         &mut self,
         task: TaskId,
         requests: &[PortRequest],
-        way_out: NetworkId,
-        around: &impl Surroundings,
+        egress: NetworkId,
+        node_state: &impl Surroundings,
     ) -> Result<Vec<Published>, NetworkError> {
         let held = self.held.get(&task).map(|held| held.ports.clone()).unwrap_or_default();
         if held.len() == requests.len() {
             return Ok(held);
         }
-        let (owners, mut last) = (self.owners(task, around), self.last_port);
-        let local = self.networks.get(&way_out);
+        let (owners, mut last) = (self.owners(task, node_state), self.last_port);
+        let local = self.networks.get(&egress);
         let default_ip = local.and_then(default_host_ip);
         // Fixed ports go first, so that a choice from a range does not take one of them.
         let mut requests = Vec::from_iter(requests);
@@ -108,10 +110,10 @@ impl Networks {
                 // The data plane later reports a host program that holds a fixed port. But it
                 // leaves the port to that program at all addresses, so check now if other
                 // containers use it too.
-                let is_checked_later = range.len() == 1 && owners.at(key, None).is_none();
+                let is_checked_later = range.len() == 1 && owners.conflict(key, None).is_none();
                 targets.get(&key).is_none_or(|other| *other == target)
-                    && owners.at(key, claimed).is_none()
-                    && (is_checked_later || !around.is_bound(protocol, (address, *port).into()))
+                    && owners.conflict(key, claimed).is_none()
+                    && (is_checked_later || !node_state.is_bound(protocol, (address, *port).into()))
             };
             // A dynamic port is reused late, because clients may still call its last owner.
             let after = if range == DYNAMIC { last } else { 0 };
@@ -119,7 +121,7 @@ impl Networks {
             let free = later.chain(earlier.filter(|port| *port <= after)).find(is_free);
             let published = free.ok_or_else(|| {
                 let key = (protocol, *range.start());
-                let holder = match owners.at(key, claimed) {
+                let holder = match owners.conflict(key, claimed) {
                     Some(Owner { kind, name, .. }) => format!("{kind} {name}"),
                     None if targets.contains_key(&key) => "this container".to_owned(),
                     None => "a program of the host".to_owned(),
@@ -138,21 +140,21 @@ impl Networks {
     }
 
     /// The ports of this node that have an owner other than `task`.
-    fn owners<'a>(&'a self, task: TaskId, around: &'a impl Surroundings) -> Owners<'a> {
-        let (cluster, mut owners) = (around.cluster(), Owners::default());
+    fn owners<'a>(&'a self, task: TaskId, node_state: &'a impl Surroundings) -> Owners<'a> {
+        let (cluster, mut owners) = (node_state.cluster(), Owners::default());
         let everywhere = |kind, name: &'a str| Owner { kind, name, host_ip: None };
         for service in cluster.services.values() {
             let owner = everywhere("service", &service.name);
-            owners.add(service.ports.iter().map(|it| it.key()), owner);
+            owners.add(service.ports.iter().map(|port| port.key()), owner);
         }
-        if let Some(node) = cluster.nodes.values().find(|node| Some(node.id) == around.node()) {
+        if let Some(node) = cluster.nodes.values().find(|node| Some(node.id) == node_state.node()) {
             let (tcp, udp, gossip) = (Protocol::Tcp, Protocol::Udp, NodeRecord::GOSSIP_PORT);
             let own = [(tcp, gossip), (udp, gossip), (udp, node.esp_port)];
             owners.add(own, everywhere("meshd on", &node.name));
-            let here = cluster.endpoints.values().filter(|it| it.node == node.number);
-            for endpoint in here.filter(|it| it.task != task) {
+            let local = cluster.endpoints.values().filter(|endpoint| endpoint.node == node.number);
+            for endpoint in local.filter(|endpoint| endpoint.task != task) {
                 let owner = everywhere("container", &endpoint.task_name);
-                owners.add(endpoint.host_ports.iter().map(|it| it.key()), owner);
+                owners.add(endpoint.host_ports.iter().map(|port| port.key()), owner);
             }
         }
         for (_, other) in self.taken().filter(|(other, _)| *other != task) {
@@ -178,17 +180,18 @@ fn default_host_ip(network: &Network) -> Option<IpAddr> {
 /// Refuses a port that would answer nowhere. Many Compose files publish a port once for each
 /// family, so one address that works is enough.
 fn check_families(network: &Network, ports: &[Published]) -> Result<(), NetworkError> {
-    let (working, others): (Vec<&Published>, _) =
-        ports.iter().partition(|it| it.host_ip.is_none_or(|ip| has_family_of(network, ip)));
-    let Some(lost) =
-        others.iter().find(|lost| working.iter().all(|it| it.port.target != lost.port.target))
-    else {
+    let (working, others): (Vec<&Published>, _) = ports
+        .iter()
+        .partition(|published| published.host_ip.is_none_or(|ip| has_family_of(network, ip)));
+    let Some(unusable) = others.iter().find(|unusable| {
+        working.iter().all(|published| published.port.target != unusable.port.target)
+    }) else {
         return Ok(());
     };
     Err(NetworkError::Invalid(format!(
         "port {} cannot be published on an address of a family that network {} lacks: name another \
          address, or use a network with both IPv4 and IPv6",
-        lost.port.target,
+        unusable.port.target,
         network.name()
     )))
 }
@@ -200,8 +203,8 @@ fn refusal(request: &PortRequest, holder: &str) -> NetworkError {
             "all ports are allocated in {first}-{last}/{protocol}: free one, or name other ports"
         ));
     }
-    let at = SocketAddr::new(request.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), first);
+    let address = SocketAddr::new(request.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), first);
     NetworkError::Taken(format!(
-        "Bind for {at} failed: port is already allocated to {holder}: publish another port"
+        "Bind for {address} failed: port is already allocated to {holder}: publish another port"
     ))
 }

@@ -23,10 +23,10 @@ use crate::{Container, Exit, Phase, RestartPolicy, Stop, networks::Leased, resta
 
 /// Docker's exit status for a start that failed for another reason than the program.
 const NOT_STARTED: i32 = 128;
-/// Docker's exit status for a program whose end nobody saw.
+/// Docker's exit status for a program whose exit was not observed.
 const LOST: i32 = 255;
 /// SIGINT, SIGQUIT, SIGKILL and SIGTERM.
-const ENDING_SIGNALS: [i32; 4] = [2, 3, 9, 15];
+const TERMINATING_SIGNALS: [i32; 4] = [2, 3, 9, 15];
 
 /// Why a container's state does not allow a request. The text follows the container's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -46,7 +46,7 @@ pub enum Refusal {
     /// The container is between two runs.
     #[error("is restarting: wait until the container is running, or stop it")]
     Restarting,
-    /// The container has been told to end.
+    /// The container has been asked to stop.
     #[error("is stopping")]
     Stopping,
     /// The container is being removed.
@@ -57,7 +57,7 @@ pub enum Refusal {
     Damaged,
 }
 
-/// What a report of the agent has revealed.
+/// An event derived from a status report of the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
     /// The program has started.
@@ -89,7 +89,7 @@ pub enum Due {
 pub struct Found {
     /// The run that the agent remembers.
     pub run: u64,
-    /// Whether the container's shim lives.
+    /// Whether the container's shim is alive.
     pub is_alive: bool,
     /// Whether the container is frozen.
     pub is_paused: bool,
@@ -188,8 +188,9 @@ impl Container {
         let start_follows = state.stop.take().is_some_and(|stop| stop.restarts);
         // A user gets the error of a failed start. The policy tries again, because after a boot the
         // container's overlay or the container whose network it joins may not be there yet.
-        let user_knows = state.stopped_by_user || (exit.error.is_some() && state.delay_ms == 0);
-        state.phase = if !user_knows && self.spec.restart.restarts(exit.code, state.restart_count) {
+        let skips_policy = state.stopped_by_user || (exit.error.is_some() && state.delay_ms == 0);
+        state.phase = if !skips_policy && self.spec.restart.restarts(exit.code, state.restart_count)
+        {
             state.restart_count = state.restart_count.saturating_add(1);
             state.delay_ms = restart::next_delay_ms(state.delay_ms, ran_ms);
             Phase::Restarting
@@ -225,8 +226,10 @@ impl Container {
     /// No program runs.
     pub fn signal(&mut self, signal: i32) -> Result<(), Refusal> {
         self.require_program()?;
-        let own = self.spec.task.stop_signal.as_deref().and_then(|name| parse_signal(name).ok());
-        self.state.stopped_by_user |= own == Some(signal) || ENDING_SIGNALS.contains(&signal);
+        let stop_signal =
+            self.spec.task.stop_signal.as_deref().and_then(|name| parse_signal(name).ok());
+        self.state.stopped_by_user |=
+            stop_signal == Some(signal) || TERMINATING_SIGNALS.contains(&signal);
         Ok(())
     }
 
@@ -308,14 +311,15 @@ impl Container {
         }
     }
 
-    /// Whether the change since `before` must survive a power cut. Runs end with the power anyway,
-    /// so this holds only for the user's settings, and for what decides about a start after a boot.
+    /// Whether the change since `before` must survive a power cut. A power cut ends every run
+    /// anyway, so only the user's settings matter, and the state that decides whether the container
+    /// starts after a boot.
     #[must_use]
     pub fn needs_sync(&self, before: &Self) -> bool {
-        let after_boot = |it: &Self| {
-            let has_policy = it.spec.restart != RestartPolicy::No;
-            let wish = (it.state.phase == Phase::Idle, it.state.stopped_by_user);
-            (it.state.phase == Phase::Removing, has_policy.then_some(wish))
+        let after_boot = |container: &Self| {
+            let has_policy = container.spec.restart != RestartPolicy::No;
+            let intent = (container.state.phase == Phase::Idle, container.state.stopped_by_user);
+            (container.state.phase == Phase::Removing, has_policy.then_some(intent))
         };
         let settings_differ = self.name != before.name || self.spec != before.spec;
         !self.spec.auto_remove && (settings_differ || after_boot(self) != after_boot(before))
@@ -329,8 +333,8 @@ fn start_error(status: &TaskStatus) -> Option<String> {
         Some(Cause::Lost) => true,
         _ => !status.state.is_final() || status.exit_code.is_some(),
     };
-    let why = if status.err.is_empty() { "the start was interrupted" } else { &status.err };
-    (!has_run).then(|| why.to_owned())
+    let message = if status.err.is_empty() { "the start was interrupted" } else { &status.err };
+    (!has_run).then(|| message.to_owned())
 }
 
 #[cfg(test)]

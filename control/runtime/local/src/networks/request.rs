@@ -1,4 +1,4 @@
-//! What a container asks of its node's networks, and what it holds while it runs.
+//! The networks and ports that a container requests, and the leases that it holds while it runs.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -26,7 +26,7 @@ const ALIAS_MAX: usize = 253;
 /// A container's networks and ports.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Wanted {
+pub struct NetworkRequest {
     /// The networks, in the order in which they were joined. `host` and `none` stand alone, and a
     /// container in another container's namespace has no networks.
     pub joins: Vec<Join>,
@@ -34,7 +34,7 @@ pub struct Wanted {
     pub ports: Vec<PortRequest>,
 }
 
-impl Wanted {
+impl NetworkRequest {
     /// Adds a network. `running` is the container's name if it runs. A stopped container may be
     /// connected again, which replaces its settings.
     ///
@@ -73,16 +73,17 @@ impl Wanted {
     }
 
     pub(super) fn check_size(&self) -> Result<(), NetworkError> {
-        let within = |count: usize, most: usize, what: &str| {
-            let refusal = || format!("{count} {what} are too many: at most {most}");
-            if count <= most { Ok(()) } else { Err(NetworkError::Invalid(refusal())) }
+        let within = |count: usize, max: usize, kind: &str| {
+            let refusal = || format!("{count} {kind} are too many: at most {max}");
+            if count <= max { Ok(()) } else { Err(NetworkError::Invalid(refusal())) }
         };
         within(self.joins.len(), JOINS_MAX, "networks of a container")?;
         self.joins.iter().try_for_each(|Join { aliases, links, .. }| {
             within(aliases.len(), ALIASES_MAX, "aliases")?;
             within(links.len(), ALIASES_MAX, "links")?;
-            let mut names = links.iter().flat_map(|it| [&it.container, &it.alias]).chain(aliases);
-            names.try_for_each(|it| within(it.len(), ALIAS_MAX, "characters of an alias"))
+            let mut names =
+                links.iter().flat_map(|link| [&link.container, &link.alias]).chain(aliases);
+            names.try_for_each(|name| within(name.len(), ALIAS_MAX, "characters of an alias"))
         })
     }
 
@@ -145,15 +146,16 @@ impl Join {
         self.id.is_some_and(|id| !is_local(id))
     }
 
-    /// Whether both are about the same network. Clients list a container's networks by name.
+    /// Whether both joins name the same network. Clients list a container's networks by name.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         self.network == other.network
     }
 
     fn check_not_host(&self) -> Result<(), NetworkError> {
-        let why = "container cannot be disconnected from host network or connected to host network";
-        if self.id == Some(HOST) { Err(NetworkError::Forbidden(why.into())) } else { Ok(()) }
+        let message =
+            "container cannot be disconnected from host network or connected to host network";
+        if self.id == Some(HOST) { Err(NetworkError::Forbidden(message.into())) } else { Ok(()) }
     }
 
     /// The fixed addresses.
@@ -220,7 +222,7 @@ impl Leased {
     /// The published ports as records have them: each port once, and where the ports answer.
     #[must_use]
     pub fn host_ports(&self) -> (Vec<PortSpec>, Bindings) {
-        let mut ports: Vec<PortSpec> = self.ports.iter().map(|it| it.port).collect();
+        let mut ports: Vec<PortSpec> = self.ports.iter().map(|entry| entry.port).collect();
         ports.sort_unstable();
         ports.dedup();
         let bindings = self.ports.iter().filter_map(|&Published { port, host_ip }| {

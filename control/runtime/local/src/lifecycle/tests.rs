@@ -1,4 +1,4 @@
-//! A container's life, against scripted reports of the agent.
+//! Tests of a container's lifecycle, with scripted reports of the agent.
 
 use mesh_types::{TaskId, spec::TaskSpec};
 use proptest::prelude::*;
@@ -119,7 +119,7 @@ fn a_restart_does_not_remove_the_container() {
 
 #[test]
 fn a_boot_follows_the_policy() {
-    let comes_back = |policy, was_stopped| {
+    let restarts = |policy, was_stopped| {
         let mut container = running(policy, false);
         if was_stopped {
             container.stop(Stop::KILL);
@@ -130,8 +130,8 @@ fn a_boot_follows_the_policy() {
         report(&mut container, TaskState::Shutdown, None);
         container.status() == Status::Restarting
     };
-    assert_eq!(POLICIES.map(|policy| comes_back(policy, false)), [false, true, true, true]);
-    assert_eq!(POLICIES.map(|policy| comes_back(policy, true)), [false, true, false, false]);
+    assert_eq!(POLICIES.map(|policy| restarts(policy, false)), [false, true, true, true]);
+    assert_eq!(POLICIES.map(|policy| restarts(policy, true)), [false, true, false, false]);
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn a_run_that_only_the_agent_remembers_is_skipped() {
 
 #[test]
 fn only_a_restart_policy_makes_a_start_wait_for_the_disk() {
-    let syncs = POLICIES.map(|it| running(it, false).needs_sync(&created(it, false)));
+    let syncs = POLICIES.map(|policy| running(policy, false).needs_sync(&created(policy, false)));
     assert_eq!(syncs, [false, true, true, true]);
 }
 
@@ -163,28 +163,30 @@ proptest! {
         auto_remove: bool,
         steps in prop::collection::vec((0..9_u8, any::<bool>()), 0..40),
     ) {
-        let mut it = created(POLICIES[policy], auto_remove && policy == 0);
+        let mut container = created(POLICIES[policy], auto_remove && policy == 0);
         for (step, flag) in steps {
-            let before = it.clone();
-            let may_begin = matches!(it.state.phase, Phase::Idle | Phase::Restarting);
+            let before = container.clone();
+            let may_begin = matches!(container.state.phase, Phase::Idle | Phase::Restarting);
             match step {
-                0 if may_begin => begin(&mut it),
-                1 if may_begin => it.fail_run("taken".into(), 0),
-                2 => _ = report(&mut it, TaskState::Running, None),
-                3 => _ = exit(&mut it, flag.into()),
-                4 => _ = it.stop(Stop { restarts: flag, ..Stop::KILL }),
-                5 => _ = it.set_paused(flag),
-                6 if flag => _ = it.begin_removal(),
-                7 => it.recover(Found { is_alive: flag, ..Found::default() }),
+                0 if may_begin => begin(&mut container),
+                1 if may_begin => container.fail_run("taken".into(), 0),
+                2 => _ = report(&mut container, TaskState::Running, None),
+                3 => _ = exit(&mut container, flag.into()),
+                4 => _ = container.stop(Stop { restarts: flag, ..Stop::KILL }),
+                5 => _ = container.set_paused(flag),
+                6 if flag => _ = container.begin_removal(),
+                7 => container.recover(Found { is_alive: flag, ..Found::default() }),
                 _ => {
-                    let stored = serde_json::to_string(&it).unwrap();
-                    prop_assert_eq!(&serde_json::from_str::<Container>(&stored).unwrap(), &it);
+                    let stored = serde_json::to_string(&container).unwrap();
+                    let restored: Container = serde_json::from_str(&stored).unwrap();
+                    prop_assert_eq!(&restored, &container);
                 }
             }
-            let progress = |it: &Container| (it.state.run, it.assignment().desired);
-            prop_assert!(progress(&it) >= progress(&before));
-            prop_assert_eq!(it.state.phase.is_active(), it.leased != Leased::default());
-            prop_assert!(before.status() != Status::Removing || it == before);
+            let progress = |c: &Container| (c.state.run, c.assignment().desired);
+            prop_assert!(progress(&container) >= progress(&before));
+            let has_leases = container.leased != Leased::default();
+            prop_assert_eq!(container.state.phase.is_active(), has_leases);
+            prop_assert!(before.status() != Status::Removing || container == before);
         }
     }
 }
