@@ -18,7 +18,7 @@ use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
 pub const DEFAULT: &str = "mesh-default";
 /// A request for this profile gets [`DEFAULT`], because Docker's may be missing or may refuse our
 /// signals.
-const DOCKERS: &str = "docker-default";
+const DOCKER_DEFAULT: &str = "docker-default";
 
 const PROFILE: &str = "\
 profile mesh-default flags=(attach_disconnected, mediate_deleted) {
@@ -28,14 +28,14 @@ profile mesh-default flags=(attach_disconnected, mediate_deleted) {
   umount,
   unix,
 
-  # The machine ends containers and looks into them; they do so among themselves.
+  # The host may signal and trace containers, and their processes may do so to each other.
   signal (receive) peer=unconfined,
   signal (send, receive) peer=mesh-default,
   ptrace (trace, read, tracedby, readby) peer=mesh-default,
 
   deny mount,
 
-  # Of /proc, processes are written to, and the limits of shared memory.
+  # In /proc, only the directories of processes and the shared memory limits are writable.
   deny /proc/* w,
   deny /proc/[^0-9s]*/** w,
   deny /proc/s[^y]*/** w,
@@ -46,7 +46,7 @@ profile mesh-default flags=(attach_disconnected, mediate_deleted) {
   deny /proc/sys/kernel/sh[^m]** w,
   deny /proc/{kcore,sysrq-trigger} rwklx,
 
-  # Of /sys, cgroups.
+  # In /sys, only cgroups are writable.
   deny /sys/[^f]** wklx,
   deny /sys/f[^s]** wklx,
   deny /sys/fs/[^c]** wklx,
@@ -75,25 +75,25 @@ pub fn load() -> Result<(), String> {
 }
 
 fn load_if_missing() -> Result<(), String> {
-    if profiles().is_ok_and(|profiles| lists(&profiles, DEFAULT)) {
+    if profiles().is_ok_and(|profiles| is_listed(&profiles, DEFAULT)) {
         return Ok(());
     }
     let mut parser = Command::new("apparmor_parser");
     parser.args(["--skip-cache", "--replace"]);
     parser.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let done = parser.spawn().and_then(|mut parser| {
+    let output = parser.spawn().and_then(|mut parser| {
         // If the parser stops reading, it reports the reason itself.
         let _ = parser.stdin.take().map(|mut stdin| stdin.write_all(PROFILE.as_bytes()));
         parser.wait_with_output()
     });
-    match done {
-        Ok(done) if done.status.success() => Ok(()),
-        Ok(done) => {
-            let said = String::from_utf8_lossy(&done.stderr);
-            Err(format!("apparmor_parser does not load {DEFAULT}: {}", said.trim()))
+    match output {
+        Ok(output) if output.status.success() => Ok(()),
+        Ok(output) => {
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            Err(format!("apparmor_parser cannot load {DEFAULT}: {}", stderr.trim()))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Err("there is no apparmor_parser: install the package apparmor".to_owned())
+            Err("apparmor_parser is missing: install the package apparmor".to_owned())
         }
         Err(error) => Err(format!("cannot run apparmor_parser: {error}")),
     }
@@ -104,7 +104,7 @@ fn profiles() -> io::Result<String> {
     fs::read_to_string("/sys/kernel/security/apparmor/profiles")
 }
 
-fn lists(profiles: &str, name: &str) -> bool {
+fn is_listed(profiles: &str, name: &str) -> bool {
     let mut names = profiles.lines().filter_map(|line| Some(line.rsplit_once(" (")?.0));
     names.any(|listed| listed == name)
 }
@@ -112,10 +112,10 @@ fn lists(profiles: &str, name: &str) -> bool {
 /// Whether a profile is certainly not loaded. Profiles of other namespaces, stacked profiles and
 /// `unconfined` are not listed under the requested name, so the kernel validates those later.
 fn is_missing(profiles: &str, name: &str) -> bool {
-    name != "unconfined" && !name.contains([':', '&']) && !lists(profiles, name)
+    name != "unconfined" && !name.contains([':', '&']) && !is_listed(profiles, name)
 }
 
-fn missing(name: &str) -> String {
+fn missing_message(name: &str) -> String {
     format!("no AppArmor profile {name} on this node: load it there (apparmor_parser)")
 }
 
@@ -123,27 +123,27 @@ fn missing(name: &str) -> String {
 ///
 /// # Errors
 /// A message for the user, when the required profile is unavailable on this node.
-pub(crate) fn profile(asked: &Privileges) -> Result<Option<String>, String> {
-    match &asked.apparmor_profile {
-        _ if asked.apparmor_unconfined => Ok(None),
+pub(crate) fn profile(privileges: &Privileges) -> Result<Option<String>, String> {
+    match &privileges.apparmor_profile {
+        _ if privileges.apparmor_unconfined => Ok(None),
         Some(name) if !is_enabled() => {
             Err(format!("no AppArmor profile {name}: this node's kernel has AppArmor off"))
         }
-        Some(name) if [DEFAULT, DOCKERS].contains(&name.as_str()) => {
+        Some(name) if [DEFAULT, DOCKER_DEFAULT].contains(&name.as_str()) => {
             load().map(|()| Some(DEFAULT.to_owned()))
         }
         // Check this here, since the container may exit before it can report the error.
         Some(name) if profiles().is_ok_and(|profiles| is_missing(&profiles, name)) => {
-            Err(missing(name))
+            Err(missing_message(name))
         }
         Some(name) => Ok(Some(name.clone())),
-        None if is_enabled() => by_default(load(), WAS_LOADED.load(Ordering::Relaxed)),
+        None if is_enabled() => default_profile(load(), WAS_LOADED.load(Ordering::Relaxed)),
         None => Ok(None),
     }
 }
 
 /// The profile of a container that requests none, given the result of loading the default.
-fn by_default(loaded: Result<(), String>, was_loaded: bool) -> Result<Option<String>, String> {
+fn default_profile(loaded: Result<(), String>, was_loaded: bool) -> Result<Option<String>, String> {
     match loaded {
         Ok(()) => Ok(Some(DEFAULT.to_owned())),
         Err(reason) if was_loaded => {
@@ -176,7 +176,7 @@ fn open(name: &str) -> Result<File, String> {
         let file = File::options().write(true).open(&path)?;
         // The container may have mounted something else there.
         if fstatfs(&file)?.filesystem_type() != PROC_SUPER_MAGIC {
-            return Err(io::Error::other("/proc is not the kernel's"));
+            return Err(io::Error::other("/proc is not a procfs mount"));
         }
         Ok(file)
     };
@@ -186,8 +186,8 @@ fn open(name: &str) -> Result<File, String> {
 fn set_profile(mut file: File, verb: &str, profile: &str) -> Result<(), String> {
     let written = file.write_all(format!("{verb} {profile}").as_bytes());
     written.map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => missing(profile),
-        _ => format!("cannot put it under the AppArmor profile {profile}: {error}"),
+        io::ErrorKind::NotFound => missing_message(profile),
+        _ => format!("cannot apply the AppArmor profile {profile}: {error}"),
     })
 }
 
@@ -198,11 +198,11 @@ mod tests {
     #[test]
     fn the_default_profile_has_its_name() {
         assert!(PROFILE.starts_with(&format!("profile {DEFAULT} ")));
-        assert!(!PROFILE.contains(DOCKERS));
+        assert!(!PROFILE.contains(DOCKER_DEFAULT));
     }
 
     #[test]
-    fn a_missing_profile_is_known_by_the_kernels_list() {
+    fn a_missing_profile_is_detected_from_the_kernels_list() {
         let profiles = "mine (enforce)\nmine//hat (complain)\nwith spaces (enforce)\n";
         for name in ["mine", "mine//hat", "unconfined", ":other:mine", "mine//&other"] {
             assert!(!is_missing(profiles, name), "{name}");
@@ -215,8 +215,8 @@ mod tests {
     #[test]
     fn a_node_that_had_the_profile_runs_nothing_without_it() {
         let failed = || Err("no parser".to_owned());
-        assert_eq!(by_default(Ok(()), true), Ok(Some(DEFAULT.to_owned())));
-        assert!(by_default(failed(), true).unwrap_err().ends_with("this node: no parser"));
-        assert_eq!(by_default(failed(), false), Ok(None));
+        assert_eq!(default_profile(Ok(()), true), Ok(Some(DEFAULT.to_owned())));
+        assert!(default_profile(failed(), true).unwrap_err().ends_with("this node: no parser"));
+        assert_eq!(default_profile(failed(), false), Ok(None));
     }
 }

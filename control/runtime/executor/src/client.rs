@@ -48,7 +48,7 @@ pub(crate) struct Conn {
 
 impl Conn {
     pub(crate) async fn open(dir: &TaskDir) -> io::Result<Self> {
-        let (_held, path) = dir.socket()?;
+        let (_dir_fd, path) = dir.socket()?;
         // This never blocks: a full backlog is an error. That is acceptable because the shim's loop
         // accepts connections promptly.
         let stream = UnixStream::connect(path).await?;
@@ -98,7 +98,7 @@ struct Process {
     task: TaskId,
     conn: Conn,
     /// The exit status, if the process exited while `started` was waiting.
-    ended: Option<i32>,
+    exit_code: Option<i32>,
 }
 
 impl Process {
@@ -116,16 +116,16 @@ impl ExecControl for Process {
     async fn started(&mut self) -> Result<(), ExecutorError> {
         // The shim responds once the process runs.
         self.conn.send(&Request::Status).await.map_err(|_| self.lost())?;
-        let Ok(answer) = timeout(START_TIMEOUT, self.conn.receive()).await else {
+        let Ok(response) = timeout(START_TIMEOUT, self.conn.receive()).await else {
             let seconds = START_TIMEOUT.as_secs();
             return Err(ExecutorError::Exec(format!(
                 "the command did not start within {seconds} s: check for a hung file system"
             )));
         };
-        match answer {
+        match response {
             Ok(Some(Response::Status(_))) => Ok(()),
             Ok(Some(Response::Exited { code })) => {
-                self.ended = Some(code);
+                self.exit_code = Some(code);
                 Ok(())
             }
             Ok(Some(Response::Error { message, cause })) => Err(refusal(message, cause)),
@@ -134,7 +134,7 @@ impl ExecControl for Process {
     }
 
     async fn wait(&mut self) -> Result<i32, ExecutorError> {
-        if let Some(code) = self.ended {
+        if let Some(code) = self.exit_code {
             return Ok(code);
         }
         match self.conn.receive().await {
@@ -147,19 +147,19 @@ impl ExecControl for Process {
 
 /// The control of the session that `conn` has requested.
 pub(crate) fn control(task: TaskId, conn: Conn) -> Box<dyn ExecControl> {
-    Box::new(Process { task, conn, ended: None })
+    Box::new(Process { task, conn, exit_code: None })
 }
 
 /// Runs an additional process in a task.
 pub(crate) async fn exec(task: TaskId, dir: &TaskDir, spec: ExecSpec) -> io::Result<ExecSession> {
-    let ExecSpec { argv, env, dir: at, user, tty } = spec;
+    let ExecSpec { argv, env, dir: work_dir, user, tty } = spec;
     if tty.is_some() {
-        let (ours, theirs) = StdUnixStream::pair()?;
-        let request = Request::ExecAs { argv, env, dir: at, user, tty };
-        let conn = Conn::open_with_fds(dir, &request, &[theirs.into()]).await?;
+        let (local, remote) = StdUnixStream::pair()?;
+        let request = Request::ExecAs { argv, env, dir: work_dir, user, tty };
+        let conn = Conn::open_with_fds(dir, &request, &[remote.into()]).await?;
         let stderr = pipe::Receiver::from_owned_fd(writerless_pipe()?)?;
         let control = control(task, conn);
-        let Some(master) = receive_fd(ours).await? else {
+        let Some(master) = receive_fd(local).await? else {
             // The process did not start. `control` reports why.
             let stdout = pipe::Receiver::from_owned_fd(writerless_pipe()?)?;
             return Ok(ExecSession {
@@ -179,19 +179,19 @@ pub(crate) async fn exec(task: TaskId, dir: &TaskDir, spec: ExecSpec) -> io::Res
             control,
         });
     }
-    let (stdin, stdin_ours) = pipe2(OFlag::O_CLOEXEC)?;
-    let (stdout_ours, stdout) = pipe2(OFlag::O_CLOEXEC)?;
-    let (stderr_ours, stderr) = pipe2(OFlag::O_CLOEXEC)?;
+    let (stdin, stdin_writer) = pipe2(OFlag::O_CLOEXEC)?;
+    let (stdout_reader, stdout) = pipe2(OFlag::O_CLOEXEC)?;
+    let (stderr_reader, stderr) = pipe2(OFlag::O_CLOEXEC)?;
     let request = match user {
         // Older shims understand only this request.
-        None => Request::Exec { argv, env, dir: at },
-        user => Request::ExecAs { argv, env, dir: at, user, tty: None },
+        None => Request::Exec { argv, env, dir: work_dir },
+        user => Request::ExecAs { argv, env, dir: work_dir, user, tty: None },
     };
     let conn = Conn::open_with_fds(dir, &request, &[stdin, stdout, stderr]).await?;
     Ok(ExecSession {
-        stdin: pipe::Sender::from_owned_fd(stdin_ours)?,
-        stdout: pipe::Receiver::from_owned_fd(stdout_ours)?,
-        stderr: pipe::Receiver::from_owned_fd(stderr_ours)?,
+        stdin: pipe::Sender::from_owned_fd(stdin_writer)?,
+        stdout: pipe::Receiver::from_owned_fd(stdout_reader)?,
+        stderr: pipe::Receiver::from_owned_fd(stderr_reader)?,
         terminal: None,
         control: control(task, conn),
     })
@@ -199,13 +199,13 @@ pub(crate) async fn exec(task: TaskId, dir: &TaskDir, spec: ExecSpec) -> io::Res
 
 /// Connects to a task's own program.
 pub(crate) async fn attach(task: TaskId, dir: &TaskDir) -> io::Result<ExecSession> {
-    let (ours, theirs) = StdUnixStream::pair()?;
-    let (stdout_ours, stdout) = pipe2(OFlag::O_CLOEXEC)?;
-    let (stderr_ours, stderr) = pipe2(OFlag::O_CLOEXEC)?;
-    let fds = [theirs.into(), stdout, stderr];
+    let (local, remote) = StdUnixStream::pair()?;
+    let (stdout_reader, stdout) = pipe2(OFlag::O_CLOEXEC)?;
+    let (stderr_reader, stderr) = pipe2(OFlag::O_CLOEXEC)?;
+    let fds = [remote.into(), stdout, stderr];
     let conn = Conn::open_with_fds(dir, &Request::Attach, &fds).await?;
     drop(fds);
-    let stdin = match receive_fd(ours).await? {
+    let stdin = match receive_fd(local).await? {
         Some(input) => {
             nonblocking(&input)?;
             pipe::Sender::from_owned_fd_unchecked(input)?
@@ -214,8 +214,8 @@ pub(crate) async fn attach(task: TaskId, dir: &TaskDir) -> io::Result<ExecSessio
     };
     Ok(ExecSession {
         stdin,
-        stdout: pipe::Receiver::from_owned_fd(stdout_ours)?,
-        stderr: pipe::Receiver::from_owned_fd(stderr_ours)?,
+        stdout: pipe::Receiver::from_owned_fd(stdout_reader)?,
+        stderr: pipe::Receiver::from_owned_fd(stderr_reader)?,
         terminal: None,
         control: control(task, conn),
     })
@@ -228,9 +228,9 @@ pub(crate) async fn receive_fd(socket: StdUnixStream) -> io::Result<Option<Owned
     let wait = async {
         loop {
             socket.readable().await?;
-            match socket.try_io(Interest::READABLE, || terminal::take(socket.as_fd())) {
+            match socket.try_io(Interest::READABLE, || terminal::receive_fd(socket.as_fd())) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                done => return done,
+                result => return result,
             }
         }
     };
@@ -254,14 +254,14 @@ pub(crate) fn refusal(message: String, cause: Option<Cause>) -> ExecutorError {
         Some(cause) => Failure::new(cause, message),
         None => legacy::exec_failure(message),
     };
-    ExecutorError::of(failure, ExecutorError::Exec)
+    ExecutorError::from_failure(failure, ExecutorError::Exec)
 }
 
 fn encode(request: &Request) -> io::Result<Vec<u8>> {
     let mut line = serde_json::to_vec(request)?;
     if line.len() >= contract::LINE_BYTES_MAX {
-        let bound = contract::LINE_BYTES_MAX;
-        return Err(io::Error::other(format!("arguments and environment exceed {bound} bytes")));
+        let limit = contract::LINE_BYTES_MAX;
+        return Err(io::Error::other(format!("arguments and environment exceed {limit} bytes")));
     }
     line.push(b'\n');
     Ok(line)

@@ -127,14 +127,14 @@ impl TaskDir {
         self.0.join("interrupted").exists()
     }
 
-    pub(crate) fn standalone_mark(&self) -> PathBuf {
+    pub(crate) fn standalone_marker(&self) -> PathBuf {
         self.0.join("standalone")
     }
 
     /// Whether this is the directory of a container that belongs to no service.
     #[must_use]
     pub fn is_standalone(&self) -> bool {
-        self.standalone_mark().exists()
+        self.standalone_marker().exists()
     }
 
     /// The shim's own error log.
@@ -169,7 +169,7 @@ impl TaskDir {
 
     /// Where the shim mounts the tmpfs for secrets and configs, which must not reach a disk.
     #[must_use]
-    pub fn given(&self) -> PathBuf {
+    pub fn secrets(&self) -> PathBuf {
         self.0.join("given")
     }
 
@@ -291,7 +291,7 @@ pub struct ShimSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StandaloneSpec {
-    /// Without a terminal, the program's input ends with that of its first client.
+    /// Without a terminal, the program's input closes when its first client closes its input.
     pub stdin_once: bool,
     /// The container is removed when it ends, so neither its layer nor its exit is synced.
     pub auto_remove: bool,
@@ -338,7 +338,7 @@ impl ShimSpec {
     }
 
     /// The stop signal that the task's image names.
-    pub(crate) fn signal_of_image(&self) -> Option<i32> {
+    pub(crate) fn image_stop_signal(&self) -> Option<i32> {
         parse_signal(self.container.as_ref()?.stop_signal.as_ref()?).ok()
     }
 }
@@ -399,7 +399,7 @@ pub struct ContainerSpec {
     /// The node's privileges, devices and namespaces that the container may use.
     #[serde(default, skip_serializing_if = "HostAccess::is_default")]
     pub host_access: HostAccess,
-    /// What the devices of `host_access` are on this node.
+    /// The devices of `host_access`, resolved on this node.
     #[serde(default, skip_serializing_if = "Grants::is_empty")]
     pub grants: Grants,
     /// The size of `/dev/shm`, in bytes.
@@ -508,7 +508,7 @@ pub enum Request {
         argv: Vec<String>,
         /// Added to the task's environment.
         env: Vec<String>,
-        /// Working directory; that of the task if not given.
+        /// The working directory. Defaults to the task's.
         dir: Option<PathBuf>,
     },
     /// As [`Self::Exec`], with a user and a terminal. Shims of release 1 refuse this request.
@@ -517,7 +517,7 @@ pub enum Request {
         argv: Vec<String>,
         /// Added to the task's environment.
         env: Vec<String>,
-        /// Working directory; that of the task if not given.
+        /// The working directory. Defaults to the task's.
         dir: Option<PathBuf>,
         /// The user, resolved by the container's own files. Defaults to the task's user.
         #[serde(default)]
@@ -617,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn what_older_releases_wrote_is_read_and_kept() {
+    fn a_spec_of_an_older_release_round_trips() {
         let text = r#"{"id":"0000000000000000000000001","argv":["true"],"env":[],"dir":null,"hostname":"h","cgroup":"/c","log_bytes_max":9}"#;
         let spec: ShimSpec = serde_json::from_str(text).unwrap();
         assert_eq!((spec.twins.len(), &spec.container), (0, &None));
@@ -626,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn an_atomic_write_replaces_and_leaves_nothing_beside() {
+    fn an_atomic_write_leaves_no_temporary_file() {
         let dir = std::env::temp_dir().join(format!("mesh-contract-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
         let path = dir.join("exit.json");

@@ -40,21 +40,21 @@ impl DockerPaths {
         if source == self.socket || DOCKER_SOCKETS.map(Path::new).contains(&source) {
             return Ok(Some(task.api_socket()));
         }
-        let (ours, below) = match source.strip_prefix(LOGS) {
-            Ok(below) => (&self.logs, below),
+        let (replacement, subpath) = match source.strip_prefix(LOGS) {
+            Ok(subpath) => (&self.logs, subpath),
             // Docker's own volumes stay reachable, since their data may have to be migrated.
             Err(_) if source == Path::new(VOLUMES) && !source.exists() => {
                 (&self.volumes, Path::new(""))
             }
             Err(_) => return Ok(None),
         };
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(ours);
-        made.map_err(|error| format!("cannot make {}: {error}", ours.display()))?;
-        Ok(Some(ours.iter().chain(below).collect()))
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(replacement);
+        created.map_err(|error| format!("cannot create {}: {error}", replacement.display()))?;
+        Ok(Some(replacement.iter().chain(subpath).collect()))
     }
 
     /// The directory of one task's output.
-    pub(crate) fn logs_of(&self, task: TaskId) -> PathBuf {
+    pub(crate) fn log_dir(&self, task: TaskId) -> PathBuf {
         self.logs.join(task.container_id())
     }
 }
@@ -66,19 +66,20 @@ mod tests {
     #[test]
     fn only_dockers_paths_are_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
-        let paths = DockerPaths { socket: at("sock"), logs: at("logs"), volumes: at("volumes") };
-        let task = TaskDir::new(at("task"));
-        for (source, wanted) in [
+        let path = |name: &str| dir.path().join(name);
+        let paths =
+            DockerPaths { socket: path("sock"), logs: path("logs"), volumes: path("volumes") };
+        let task = TaskDir::new(path("task"));
+        for (source, expected) in [
             ("/run/docker.sock", Some(task.api_socket())),
             ("/var/run/docker.sock", Some(task.api_socket())),
-            ("/var/lib/docker/containers", Some(at("logs"))),
-            ("/var/lib/docker/containers/ab", Some(at("logs/ab"))),
+            ("/var/lib/docker/containers", Some(path("logs"))),
+            ("/var/lib/docker/containers/ab", Some(path("logs/ab"))),
             ("/var/lib/docker/containers2", None),
             ("/var/lib/docker/volumes/rows/_data", None),
             ("/var/run", None),
         ] {
-            assert_eq!(paths.source(Path::new(source), &task), Ok(wanted), "{source}");
+            assert_eq!(paths.source(Path::new(source), &task), Ok(expected), "{source}");
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::{
 
 /// The clients that wait for each container's next run.
 #[derive(Debug, Default)]
-pub(crate) struct Waiting(Mutex<BTreeMap<TaskId, Vec<Client>>>);
+pub(crate) struct PendingClients(Mutex<BTreeMap<TaskId, Vec<Client>>>);
 
 /// The container's ends of one session.
 #[derive(Debug)]
@@ -37,29 +37,29 @@ struct Client {
     control: oneshot::Sender<Box<dyn ExecControl>>,
 }
 
-impl Waiting {
+impl PendingClients {
     fn clients(&self) -> MutexGuard<'_, BTreeMap<TaskId, Vec<Client>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Opens a session that is silent until [`Self::connect`].
     pub(crate) fn add(&self, task: TaskId, with_stdin: bool) -> io::Result<ExecSession> {
-        let (stdin_ours, stdin) = pipe::pipe()?;
-        let (stdout_ours, stdout) = pipe2(OFlag::O_CLOEXEC)?;
-        let (stderr_ours, stderr) = pipe2(OFlag::O_CLOEXEC)?;
+        let (stdin_writer, stdin) = pipe::pipe()?;
+        let (stdout_reader, stdout) = pipe2(OFlag::O_CLOEXEC)?;
+        let (stderr_reader, stderr) = pipe2(OFlag::O_CLOEXEC)?;
         let (control, pending) = oneshot::channel();
-        let mut all = self.clients();
-        let clients = all.entry(task).or_default();
+        let mut by_task = self.clients();
+        let clients = by_task.entry(task).or_default();
         clients.retain(|client| !client.control.is_closed());
         if clients.len() >= SESSIONS_MAX {
-            let reason = format!("{SESSIONS_MAX} clients wait for its start already: end some");
+            let reason = format!("{SESSIONS_MAX} clients already await the start: detach some");
             return Err(io::Error::other(reason));
         }
         clients.push(Client { stdin: with_stdin.then_some(stdin), stdout, stderr, control });
         Ok(ExecSession {
-            stdin: stdin_ours,
-            stdout: pipe::Receiver::from_owned_fd(stdout_ours)?,
-            stderr: pipe::Receiver::from_owned_fd(stderr_ours)?,
+            stdin: stdin_writer,
+            stdout: pipe::Receiver::from_owned_fd(stdout_reader)?,
+            stderr: pipe::Receiver::from_owned_fd(stderr_reader)?,
             terminal: None,
             control: Box::new(Control { task, pending: Some(pending), connected: None }),
         })
@@ -87,13 +87,13 @@ impl Client {
         if self.control.is_closed() {
             return Ok(());
         }
-        let (ours, theirs) = UnixStream::pair()?;
+        let (local, remote) = UnixStream::pair()?;
         let request = Request::AttachEarly { stdin: self.stdin.is_some() };
-        let fds = [theirs.into(), self.stdout, self.stderr];
+        let fds = [remote.into(), self.stdout, self.stderr];
         let conn = Conn::open_with_fds(dir, &request, &fds).await?;
         let _ = self.control.send(client::control(task, conn));
         if let Some(stdin) = self.stdin {
-            tokio::spawn(forward_input(stdin, ours));
+            tokio::spawn(forward_input(stdin, local));
         }
         Ok(())
     }

@@ -38,22 +38,22 @@ impl HealthCheck {
     /// Merges the settings of a service and its image. Returns `None` if there is no check to run.
     #[must_use]
     pub fn of(service: Option<&Health>, image: &ImageHealth) -> Option<Self> {
-        let none = Health::default();
+        let unset = Health::default();
         let ImageHealth { check: image, shell } = image;
-        let service = service.unwrap_or(&none);
+        let service = service.unwrap_or(&unset);
         let test = if service.test.is_empty() { &image.test } else { &service.test };
         let argv = match test.split_first()? {
             (kind, argv) if kind == "CMD" => argv.to_vec(),
             (kind, line) if kind == "CMD-SHELL" => {
-                let usual = SHELL.map(str::to_owned);
-                let shell = if shell.is_empty() { &usual[..] } else { shell };
+                let default = SHELL.map(str::to_owned);
+                let shell = if shell.is_empty() { &default[..] } else { shell };
                 [shell, line].concat()
             }
             _ => return None,
         };
-        let pick = |of: fn(&Health) -> Option<Duration>, usual| {
-            let given = |health| of(health).filter(|time| !time.is_zero());
-            given(service).or_else(|| given(image)).unwrap_or(usual)
+        let pick = |field: fn(&Health) -> Option<Duration>, default| {
+            let configured = |health| field(health).filter(|time| !time.is_zero());
+            configured(service).or_else(|| configured(image)).unwrap_or(default)
         };
         let retries = |health: &Health| health.retries.filter(|retries| *retries > 0);
         (!argv.is_empty()).then(|| Self {
@@ -71,8 +71,8 @@ impl HealthCheck {
 mod tests {
     use super::*;
 
-    fn test(words: &[&str]) -> Health {
-        let test = words.iter().map(|word| (*word).to_owned()).collect();
+    fn test(args: &[&str]) -> Health {
+        let test = args.iter().map(|word| (*word).to_owned()).collect();
         Health { test, ..Health::default() }
     }
 
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn each_part_is_the_services_else_the_images_else_dockers() {
+    fn service_settings_override_the_image_and_the_defaults() {
         let seconds = |n| Some(Duration::from_secs(n));
         let image = image(Health {
             interval: seconds(7),
@@ -92,27 +92,27 @@ mod tests {
         let service = Health { interval: seconds(1), retries: Some(0), ..Health::default() };
         let check = HealthCheck::of(Some(&service), &image).unwrap();
         assert_eq!(check.argv, ["/bin/sh", "-c", "curl localhost"]);
-        let of = |check: &HealthCheck| (check.interval.as_secs(), check.timeout.as_secs());
-        assert_eq!((of(&check), check.retries), ((1, 8), 9));
+        let timing = |check: &HealthCheck| (check.interval.as_secs(), check.timeout.as_secs());
+        assert_eq!((timing(&check), check.retries), ((1, 8), 9));
         let check =
             HealthCheck::of(Some(&test(&["CMD", "true"])), &ImageHealth::default()).unwrap();
-        assert_eq!((of(&check), check.retries), ((30, 30), 3));
+        assert_eq!((timing(&check), check.retries), ((30, 30), 3));
         assert_eq!((check.start_period, check.start_interval.as_secs()), (Duration::ZERO, 5));
         assert_eq!(check.argv, ["true"]);
     }
 
     #[test]
     fn without_a_test_there_is_no_check() {
-        let (image, silent) = (image(test(&["CMD", "true"])), ImageHealth::default());
+        let (image, no_check) = (image(test(&["CMD", "true"])), ImageHealth::default());
         assert_eq!(HealthCheck::of(Some(&test(&["NONE"])), &image), None);
         let interval = Health { interval: Some(Duration::from_secs(1)), ..Health::default() };
-        assert_eq!(HealthCheck::of(Some(&interval), &silent), None);
-        assert_eq!(HealthCheck::of(None, &silent), None);
+        assert_eq!(HealthCheck::of(Some(&interval), &no_check), None);
+        assert_eq!(HealthCheck::of(None, &no_check), None);
         assert!(HealthCheck::of(None, &image).is_some());
     }
 
     #[test]
-    fn a_line_is_for_the_images_own_shell() {
+    fn a_shell_check_uses_the_images_shell() {
         let shell = vec!["/bin/bash".to_owned(), "-ec".to_owned()];
         let image = ImageHealth { shell, ..ImageHealth::default() };
         let check = HealthCheck::of(Some(&test(&["CMD-SHELL", "x y"])), &image).unwrap();

@@ -32,7 +32,7 @@ pub trait Images: Send + Sync {
         task: &TaskAssignment,
         progress: &watch::Sender<String>,
     ) -> Result<(), Failure> {
-        #[expect(deprecated, reason = "implementations may have only that one")]
+        #[expect(deprecated, reason = "older implementations define only `fetch`")]
         Ok(self.fetch(task, progress).await?)
     }
 
@@ -75,7 +75,7 @@ pub struct NoImages;
 #[async_trait]
 impl Images for NoImages {
     async fn find(&self, task: &TaskAssignment) -> Result<Image, String> {
-        Err(format!("this node has no store of images for {}", task.spec.image))
+        Err(format!("this node has no image store for {}", task.spec.image))
     }
 
     fn release(&self, _: TaskId) {}

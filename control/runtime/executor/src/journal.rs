@@ -28,28 +28,28 @@ impl Journal {
         Self { path, open: None }
     }
 
-    /// Persists a change. `all` returns a snapshot that includes the change, and is called if the
-    /// file is rewritten. After an error, the next call rewrites the file.
+    /// Persists a change. `snapshot` returns a snapshot that includes the change, and is called if
+    /// the file is rewritten. After an error, the next call rewrites the file.
     ///
     /// # Errors
-    /// File system errors, and errors of `all`.
-    pub fn keep(
+    /// File system errors, and errors of `snapshot`.
+    pub fn persist(
         &mut self,
         change: &[u8],
-        all: impl FnOnce() -> io::Result<Vec<u8>>,
+        snapshot: impl FnOnce() -> io::Result<Vec<u8>>,
     ) -> io::Result<()> {
-        if let Some((mut file, room)) = self.open.take()
-            && let Some(room) = room.checked_sub(change.len())
+        if let Some((mut file, budget)) = self.open.take()
+            && let Some(budget) = budget.checked_sub(change.len())
         {
             file.write_all(change)?;
-            self.open = Some((file, room));
+            self.open = Some((file, budget));
             return Ok(());
         }
-        let all = all()?;
-        write_atomic(&self.path, &all)?;
+        let bytes = snapshot()?;
+        write_atomic(&self.path, &bytes)?;
         let file = OpenOptions::new().append(true).open(&self.path)?;
         // This keeps the file's size proportional to the snapshot's.
-        self.open = Some((file, all.len().max(CHANGES_BYTES)));
+        self.open = Some((file, bytes.len().max(CHANGES_BYTES)));
         Ok(())
     }
 
@@ -59,9 +59,9 @@ impl Journal {
     /// # Errors
     /// File system errors.
     pub fn sync(&mut self) -> io::Result<()> {
-        if let Some((file, room)) = self.open.take() {
+        if let Some((file, budget)) = self.open.take() {
             file.sync_data()?;
-            self.open = Some((file, room));
+            self.open = Some((file, budget));
         }
         Ok(())
     }
@@ -79,23 +79,23 @@ mod tests {
         let _ = fs::remove_dir_all(&dir);
         let path = dir.join("file");
         let mut journal = Journal::new(path.clone());
-        let whole = "whole ".repeat(1000);
+        let state = "whole ".repeat(1000);
         let mut written = 0;
-        let mut all = || {
+        let mut snapshot = || {
             written += 1;
-            Ok(whole.clone().into_bytes())
+            Ok(state.clone().into_bytes())
         };
-        journal.keep(b"one ", &mut all).unwrap_err();
+        journal.persist(b"one ", &mut snapshot).unwrap_err();
         fs::create_dir_all(&dir).unwrap();
-        journal.keep(b"two ", &mut all).unwrap();
-        assert_eq!(fs::read_to_string(&path).unwrap(), whole, "what failed is made up for");
-        journal.keep(b"three ", &mut all).unwrap();
-        journal.keep(b"four ", &mut all).unwrap();
-        assert_eq!(fs::read_to_string(&path).unwrap(), whole.clone() + "three four ");
+        journal.persist(b"two ", &mut snapshot).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), state, "a failure causes a rewrite");
+        journal.persist(b"three ", &mut snapshot).unwrap();
+        journal.persist(b"four ", &mut snapshot).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), state.clone() + "three four ");
         let change = [b'x'; 1000];
         for _ in 0..1000 {
-            journal.keep(&change, &mut all).unwrap();
-            assert!(fs::metadata(&path).unwrap().len() <= (whole.len() + CHANGES_BYTES) as u64);
+            journal.persist(&change, &mut snapshot).unwrap();
+            assert!(fs::metadata(&path).unwrap().len() <= (state.len() + CHANGES_BYTES) as u64);
         }
         assert_eq!(written, 2 + 1000 * 1000 / CHANGES_BYTES);
         fs::remove_dir_all(&dir).unwrap();

@@ -14,10 +14,10 @@ pub fn exec_failure(text: String) -> Failure {
         return explained.into();
     }
     // These messages have user input in the middle, so only their ends are matched.
-    let about_file = text.starts_with("exec: \"") || text.starts_with("working directory \"");
+    let names_file = text.starts_with("exec: \"") || text.starts_with("working directory \"");
     let missing = text.ends_with(": no such file or directory")
         || text.ends_with(": executable file not found in $PATH");
-    Failure::new(if about_file && missing { Cause::FileNotFound } else { Cause::Other }, text)
+    Failure::new(if names_file && missing { Cause::FileNotFound } else { Cause::Other }, text)
 }
 
 #[cfg(test)]
@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_words_of_the_release_count() {
+    fn user_input_does_not_affect_the_cause() {
         for (text, cause) in [
             (r#"exec: "x": executable file not found in $PATH"#, Cause::FileNotFound),
             (r#"exec: "/x": stat /x: no such file or directory"#, Cause::FileNotFound),

@@ -7,10 +7,9 @@
 //! it, [`Executor::wait`] returns how it ended, and [`Executor::remove`] cleans up. The agent
 //! decides when to call which.
 //!
-//! Read [`contract`] next: the directory that meshd and a shim share, versioned, since the two may
-//! be of different releases.
+//! Read [`contract`] next. It describes the directory that meshd and a shim share, which is
+//! versioned because the two may be of different releases.
 
-mod about;
 pub mod apparmor;
 pub mod cgroup;
 mod client;
@@ -19,12 +18,14 @@ mod log_links;
 mod log_position;
 mod log_server;
 pub mod logs;
+mod metadata;
 #[cfg(feature = "fuzz")]
 pub mod fuzz {
     //! The entry points for `cargo xtask fuzz`.
 
     pub use crate::logs::fuzz_line as log_line;
 }
+mod deprecated;
 mod docker_paths;
 mod early_attach;
 mod grants;
@@ -63,11 +64,12 @@ use tokio::{net::unix::pipe, sync::watch};
 pub use mesh_volume::remove_tree;
 
 pub use self::{
-    about::About,
     contract::Exit,
+    deprecated::*,
     docker_paths::DockerPaths,
     health::{HealthCheck, ImageHealth},
     images::{Image, Images, NoImages},
+    metadata::TaskMetadata,
     runtimes::{ExecutorConfig, Runtimes},
     secret_files::TaskFile,
     signal::{SIGTERM, parse_signal},
@@ -220,7 +222,7 @@ pub trait Executor: Send + Sync {
     /// # Errors
     /// As [`Self::fetch`] and [`Self::prepare`]. Nothing of the container is left then.
     async fn create(&self, _task: &TaskAssignment) -> Result<(), ExecutorError> {
-        Err(ExecutorError::Unsupported("its executor has no standalone containers".to_owned()))
+        Err(ExecutorError::Unsupported("standalone containers are not supported".to_owned()))
     }
 
     /// Attaches to a standalone container's output, and to its input if `stdin` is set. If the
@@ -267,7 +269,7 @@ pub trait Executor: Send + Sync {
     }
 }
 
-/// What a task is given besides its assignment.
+/// The node's settings for a task, in addition to its assignment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TaskContext {
     /// The task's host name.
@@ -321,7 +323,7 @@ pub struct ExecSpec {
     pub argv: Vec<String>,
     /// Added to the task's environment, `KEY=value`.
     pub env: Vec<String>,
-    /// Working directory; that of the task if not given.
+    /// The working directory. Defaults to the task's.
     pub dir: Option<PathBuf>,
     /// The user, resolved by the container's own files. Defaults to the task's user.
     pub user: Option<String>,
@@ -436,7 +438,7 @@ impl ExecutorError {
     }
 
     /// Wraps a failure that has a specific cause. Any other becomes the error variant `step`.
-    pub(crate) fn of(failure: Failure, step: fn(String) -> Self) -> Self {
+    pub(crate) fn from_failure(failure: Failure, step: fn(String) -> Self) -> Self {
         match failure.cause {
             Cause::Other => step(failure.text),
             _ => Self::Failed(failure),

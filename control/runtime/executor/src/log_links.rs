@@ -15,21 +15,21 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, renameat, unlinkat};
 /// rotation.
 pub(crate) fn add(dir: &Path, log: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    let (at, [current, old]) = open(dir)?;
+    let (dir_fd, [current, old]) = open(dir)?;
     // The first time, there is no link to rename. After any other failure `linkat` fails too.
-    let _ = renameat(&at, &current, &at, old);
-    Ok(linkat(CWD, log, &at, current, AtFlags::empty())?)
+    let _ = renameat(&dir_fd, &current, &dir_fd, old);
+    Ok(linkat(CWD, log, &dir_fd, current, AtFlags::empty())?)
 }
 
 /// Removes the links with their directory, if there are any.
 pub(crate) fn remove(dir: &Path) -> io::Result<()> {
-    let (at, names) = match open(dir) {
+    let (dir_fd, names) = match open(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         opened => opened?,
     };
     for name in names {
         // If a link remains, removing the directory fails and reports the error.
-        let _ = unlinkat(&at, name, AtFlags::empty());
+        let _ = unlinkat(&dir_fd, name, AtFlags::empty());
     }
     fs::remove_dir(dir)
 }
@@ -37,6 +37,6 @@ pub(crate) fn remove(dir: &Path) -> io::Result<()> {
 fn open(dir: &Path) -> io::Result<(OwnedFd, [String; 2])> {
     let id = dir.file_name().unwrap_or_default().to_string_lossy();
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let at = rustix::fs::open(dir, flags, Mode::empty())?;
-    Ok((at, [format!("{id}-json.log"), format!("{id}-json.log.1")]))
+    let dir_fd = rustix::fs::open(dir, flags, Mode::empty())?;
+    Ok((dir_fd, [format!("{id}-json.log"), format!("{id}-json.log.1")]))
 }

@@ -24,13 +24,13 @@ pub struct LogEntry {
     pub stderr: bool,
     /// When the shim read the entry, in nanoseconds since the Unix epoch.
     pub at_ns: i64,
-    /// With its newline, if it has one.
+    /// The text, including any newline.
     pub text: Vec<u8>,
 }
 
 /// Selects entries of a task's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LogWanted {
+pub struct LogFilter {
     /// Standard output.
     pub stdout: bool,
     /// Standard error.
@@ -41,11 +41,11 @@ pub struct LogWanted {
     pub tail: Option<u64>,
 }
 
-impl LogWanted {
+impl LogFilter {
     /// Selects every entry.
     pub const ALL: Self = Self { stdout: true, stderr: true, since_ns: i64::MIN, tail: None };
 
-    fn takes(&self, entry: &LogEntry) -> bool {
+    fn matches(&self, entry: &LogEntry) -> bool {
         entry.at_ns >= self.since_ns && if entry.stderr { self.stderr } else { self.stdout }
     }
 }
@@ -55,7 +55,7 @@ impl LogWanted {
 pub struct LogReader {
     old: PathBuf,
     current: PathBuf,
-    wanted: LogWanted,
+    filter: LogFilter,
     /// The files to read, in order. Only the last one may still grow.
     files: VecDeque<Source>,
     /// The position of the next line in all of the task's output, if it is known.
@@ -74,14 +74,14 @@ pub struct LogReader {
 struct Source {
     file: File,
     /// Part of the file has been read.
-    begun: bool,
+    started: bool,
     /// Other files may have been rotated away between the previous file and this one.
     may_follow_gap: bool,
 }
 
 impl Source {
     fn new(file: File, may_follow_gap: bool) -> Self {
-        Self { file, begun: false, may_follow_gap }
+        Self { file, started: false, may_follow_gap }
     }
 }
 
@@ -95,7 +95,7 @@ enum Gap {
 
 impl Gap {
     /// The notice that replaces the missing lines, just before the entry `next`.
-    fn notice(self, next: &LogEntry, wanted: &LogWanted) -> LogEntry {
+    fn notice(self, next: &LogEntry, filter: &LogFilter) -> LogEntry {
         let missing = match self {
             Self::Lines(1) => "1 line is".to_owned(),
             Self::Lines(lines) => format!("{lines} lines are"),
@@ -106,7 +106,7 @@ impl Gap {
              read faster, or keep more with --log-driver and --log-opt max-size]\n"
         );
         // A reader that resumes after the notice's time must still get `next`.
-        LogEntry { stderr: wanted.stderr, at_ns: next.at_ns.saturating_sub(1), text: text.into() }
+        LogEntry { stderr: filter.stderr, at_ns: next.at_ns.saturating_sub(1), text: text.into() }
     }
 }
 
@@ -120,11 +120,11 @@ fn open(path: &Path) -> io::Result<Option<File>> {
 
 /// Identifies a file by device and inode, which a rename does not change.
 fn identity(file: &File) -> io::Result<(u64, u64)> {
-    file.metadata().map(|about| (about.dev(), about.ino()))
+    file.metadata().map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
-fn same(one: &File, other: &File) -> io::Result<bool> {
-    Ok(identity(one)? == identity(other)?)
+fn is_same_file(file: &File, other: &File) -> io::Result<bool> {
+    Ok(identity(file)? == identity(other)?)
 }
 
 /// Opens a consistent pair of the two files. A rotation between the two opens would skip the file
@@ -139,11 +139,13 @@ fn open_both(
         |files: [Option<File>; 2]| files.into_iter().flatten().map(|file| Source::new(file, false));
     let mut older = open(old)?;
     for _ in 0..ATTEMPTS {
-        let (newer, again) = (open(current)?, open(old)?);
-        if older.as_ref().map(identity).transpose()? == again.as_ref().map(identity).transpose()? {
+        let (newer, reopened) = (open(current)?, open(old)?);
+        if older.as_ref().map(identity).transpose()?
+            == reopened.as_ref().map(identity).transpose()?
+        {
             return Ok(sources([older, newer]).collect());
         }
-        older = again;
+        older = reopened;
     }
     // The reader finds the next file when it has read this one.
     Ok(sources([older, None]).collect())
@@ -154,12 +156,12 @@ impl LogReader {
     ///
     /// # Errors
     /// File system errors.
-    pub fn open([old, current]: [PathBuf; 2], wanted: LogWanted) -> io::Result<Self> {
+    pub fn open([old, current]: [PathBuf; 2], filter: LogFilter) -> io::Result<Self> {
         let files = open_both(&old, &current, open)?;
         let mut reader = Self {
             old,
             current,
-            wanted,
+            filter,
             files,
             position: None,
             gap: None,
@@ -167,7 +169,7 @@ impl LogReader {
             pending: Vec::new(),
             skip: 0,
         };
-        if let Some(tail) = wanted.tail {
+        if let Some(tail) = filter.tail {
             reader.skip = reader.entries()?.saturating_sub(tail);
         }
         Ok(reader)
@@ -177,7 +179,7 @@ impl LogReader {
     /// rotated away since `since_ns` are reported as a gap too.
     #[must_use]
     pub fn resumed(self) -> Self {
-        if self.wanted.since_ns == i64::MIN {
+        if self.filter.since_ns == i64::MIN {
             Self { position: Some(0), ..self }
         } else {
             Self { resumes: true, ..self }
@@ -188,14 +190,14 @@ impl LogReader {
     fn entries(&self) -> io::Result<u64> {
         let mut count: u64 = 0;
         for Source { file, .. } in &self.files {
-            let mut at = 0;
+            let mut offset = 0;
             let mut buffer = vec![0; 64 * 1024];
             loop {
-                let read = std::os::unix::fs::FileExt::read_at(file, &mut buffer, at)?;
+                let read = std::os::unix::fs::FileExt::read_at(file, &mut buffer, offset)?;
                 if read == 0 {
                     break;
                 }
-                at += read as u64;
+                offset += read as u64;
                 count += buffer[..read].iter().filter(|byte| **byte == b'\n').count() as u64;
             }
         }
@@ -226,7 +228,7 @@ impl LogReader {
                 }
                 continue;
             }
-            if !std::mem::replace(&mut source.begun, true) {
+            if !std::mem::replace(&mut source.started, true) {
                 let (position, may_follow_gap) =
                     (log_position::get(&source.file), source.may_follow_gap);
                 self.begin_file(position, may_follow_gap);
@@ -266,10 +268,10 @@ impl LogReader {
                 continue;
             }
             let Some(entry) = parse(line) else { continue };
-            if let Some(gap) = self.gap.take().filter(|_| entry.at_ns >= self.wanted.since_ns) {
-                entries.push(gap.notice(&entry, &self.wanted));
+            if let Some(gap) = self.gap.take().filter(|_| entry.at_ns >= self.filter.since_ns) {
+                entries.push(gap.notice(&entry, &self.filter));
             }
-            if self.wanted.takes(&entry) {
+            if self.filter.matches(&entry) {
                 bytes += entry.text.len();
                 entries.push(entry);
             }
@@ -284,24 +286,24 @@ impl LogReader {
     /// Checks whether the shim has moved on to another file. Returns whether there is more to read.
     fn follow(&mut self) -> io::Result<bool> {
         let Some(newer) = open(&self.current)? else { return Ok(false) };
-        let mine = self.files.back().map(|source| &source.file);
-        let is_mine = |file: &File| mine.map_or(Ok(false), |mine| same(mine, file));
-        if is_mine(&newer)? {
+        let last = self.files.back().map(|source| &source.file);
+        let is_last = |file: &File| last.map_or(Ok(false), |last| is_same_file(last, file));
+        if is_last(&newer)? {
             return Ok(false);
         }
         // After a failed rotation, the older file may predate this reader's file.
         let is_stale = |file: &File| {
-            let positions = log_position::get(file).zip(mine.and_then(log_position::get));
-            positions.is_some_and(|(of_file, of_mine)| of_file < of_mine)
+            let positions = log_position::get(file).zip(last.and_then(log_position::get));
+            positions.is_some_and(|(file_start, last_start)| file_start < last_start)
         };
         // Only one file is added: the shim may have rotated again since `newer` was opened.
         let next = match open(&self.old)? {
-            Some(older) if !is_mine(&older)? && !is_stale(&older) => {
-                Source::new(older, mine.is_some())
+            Some(older) if !is_last(&older)? && !is_stale(&older) => {
+                Source::new(older, last.is_some())
             }
             _ => Source::new(newer, false),
         };
-        if mine.is_none() && self.position.is_none() && !self.resumes {
+        if last.is_none() && self.position.is_none() && !self.resumes {
             // No file existed when the reader was opened, so it expects the output from the start.
             self.position = Some(0);
         }
@@ -334,30 +336,30 @@ pub fn fuzz_line(line: &[u8]) {
 /// Merges the output of several tasks, ordering the available entries by time.
 #[derive(Debug)]
 pub struct MergedLogs<Id> {
-    of: Vec<(Id, LogReader, VecDeque<LogEntry>)>,
+    readers: Vec<(Id, LogReader, VecDeque<LogEntry>)>,
 }
 
 impl<Id: Copy + PartialEq> MergedLogs<Id> {
     /// Starts without any task.
     #[must_use]
     pub fn new() -> Self {
-        Self { of: Vec::new() }
+        Self { readers: Vec::new() }
     }
 
     /// Adds a task's reader.
     pub fn add(&mut self, id: Id, reader: LogReader) {
-        self.of.push((id, reader, VecDeque::new()));
+        self.readers.push((id, reader, VecDeque::new()));
     }
 
-    /// Drops the readers for which `keep` returns false, unless they have buffered entries.
-    pub fn retain(&mut self, keep: impl Fn(Id) -> bool) {
-        self.of.retain(|(id, _, waiting)| !waiting.is_empty() || keep(*id));
+    /// Drops the readers for which `predicate` returns false, unless they have buffered entries.
+    pub fn retain(&mut self, predicate: impl Fn(Id) -> bool) {
+        self.readers.retain(|(id, _, buffered)| !buffered.is_empty() || predicate(*id));
     }
 
     /// Whether no reader is left.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.of.is_empty()
+        self.readers.is_empty()
     }
 
     /// As [`LogReader::read`].
@@ -367,14 +369,14 @@ impl<Id: Copy + PartialEq> MergedLogs<Id> {
     pub fn read(&mut self, bytes_max: usize) -> io::Result<Vec<(Id, LogEntry)>> {
         let (mut out, mut bytes) = (Vec::new(), 0);
         while bytes < bytes_max {
-            for (_, reader, waiting) in self.of.iter_mut().filter(|(.., w)| w.is_empty()) {
-                waiting.extend(reader.read(8 * 1024)?);
+            for (_, reader, buffered) in self.readers.iter_mut().filter(|(.., w)| w.is_empty()) {
+                buffered.extend(reader.read(8 * 1024)?);
             }
-            let times = self.of.iter().enumerate();
-            let times = times.filter_map(|(n, (.., waiting))| Some((waiting.front()?.at_ns, n)));
+            let times = self.readers.iter().enumerate();
+            let times = times.filter_map(|(n, (.., buffered))| Some((buffered.front()?.at_ns, n)));
             let Some((_, first)) = times.min() else { break };
-            let Some((id, _, waiting)) = self.of.get_mut(first) else { break };
-            let Some(entry) = waiting.pop_front() else { break };
+            let Some((id, _, buffered)) = self.readers.get_mut(first) else { break };
+            let Some(entry) = buffered.pop_front() else { break };
             bytes += entry.text.len();
             out.push((*id, entry));
         }
@@ -387,6 +389,10 @@ impl<Id: Copy + PartialEq> Default for MergedLogs<Id> {
         Self::new()
     }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `LogFilter`")]
+pub type LogWanted = LogFilter;
 
 #[cfg(test)]
 mod tests {
@@ -448,12 +454,12 @@ mod tests {
     #[test]
     fn output_is_read_once_and_in_order_across_rotations() {
         let dir = Dir::new("turns");
-        let mut reader = LogReader::open(dir.paths(), LogWanted::ALL).unwrap();
+        let mut reader = LogReader::open(dir.paths(), LogFilter::ALL).unwrap();
         assert_eq!(reader.read(1 << 20).unwrap(), []);
         dir.write(0..3);
         dir.rotate();
         dir.write(3..5);
-        let mut late = LogReader::open(dir.paths(), LogWanted::ALL).unwrap();
+        let mut late = LogReader::open(dir.paths(), LogFilter::ALL).unwrap();
         assert_eq!(seconds(reader.read(1 << 20).unwrap()), [0, 1, 2, 3, 4]);
         assert_eq!(seconds(late.read(1 << 20).unwrap()), [0, 1, 2, 3, 4]);
         dir.write(5..6);
@@ -488,7 +494,8 @@ mod tests {
                 open(path)
             });
             let files = files.unwrap();
-            let positions: Vec<_> = files.iter().map(|of| log_position::get(&of.file)).collect();
+            let positions: Vec<_> =
+                files.iter().map(|source| log_position::get(&source.file)).collect();
             assert_eq!(positions, [Some(1), Some(2)], "before open {rotate_before}");
         }
     }
@@ -503,12 +510,12 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_reported_with_its_size_if_the_files_tell_it() {
+    fn a_gap_is_reported_with_its_size_if_the_files_have_positions() {
         for (positions, notice) in [(true, "[mesh: 3 lines are"), (false, "[mesh: lines may be")] {
             let mut dir = Dir::new("gap");
             dir.1 = positions;
             dir.write(0..1);
-            let mut reader = LogReader::open(dir.paths(), LogWanted::ALL).unwrap();
+            let mut reader = LogReader::open(dir.paths(), LogFilter::ALL).unwrap();
             for seconds in [1..4, 4..5, 5..6] {
                 dir.rotate();
                 dir.write(seconds);
@@ -526,7 +533,7 @@ mod tests {
         dir.write(0..1);
         dir.rotate();
         dir.write(1..2);
-        let mut reader = LogReader::open(dir.paths(), LogWanted::ALL).unwrap();
+        let mut reader = LogReader::open(dir.paths(), LogFilter::ALL).unwrap();
         assert_eq!(texts(&mut reader), ["0", "1"]);
         for second in 2..4 {
             fs::remove_file(&dir.paths()[1]).unwrap();
@@ -536,11 +543,11 @@ mod tests {
     }
 
     #[test]
-    fn only_a_reader_that_resumes_misses_what_was_gone_before_it_opened() {
+    fn only_a_resumed_reader_reports_lines_lost_before_it_opened() {
         let dir = Dir::new("resumed");
         dir.write(7..9);
         let open = |since_ns| {
-            LogReader::open(dir.paths(), LogWanted { since_ns, ..LogWanted::ALL }).unwrap()
+            LogReader::open(dir.paths(), LogFilter { since_ns, ..LogFilter::ALL }).unwrap()
         };
         assert_eq!(texts(&mut open(i64::MIN)), ["7", "8"]);
         assert_eq!(texts(&mut open(1)), ["7", "8"]);
@@ -550,13 +557,13 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_goes_over_both_files_and_ends_at_what_was_there() {
+    fn a_tail_spans_both_files_and_counts_only_existing_lines() {
         let dir = Dir::new("tail");
         dir.write(0..4);
         dir.rotate();
         dir.write(4..6);
         let open = |tail| {
-            LogReader::open(dir.paths(), LogWanted { tail: Some(tail), ..LogWanted::ALL }).unwrap()
+            LogReader::open(dir.paths(), LogFilter { tail: Some(tail), ..LogFilter::ALL }).unwrap()
         };
         let (mut three, mut none, mut all) = (open(3), open(0), open(99));
         assert_eq!(seconds(three.read(1 << 20).unwrap()), [3, 4, 5]);
@@ -567,12 +574,12 @@ mod tests {
     }
 
     #[test]
-    fn streams_and_times_are_chosen() {
+    fn entries_are_filtered_by_stream_and_time() {
         let dir = Dir::new("chosen");
         dir.write(0..7);
         let since_ns = 2_000_000_000;
-        let wanted = LogWanted { stderr: false, since_ns, ..LogWanted::ALL };
-        let mut reader = LogReader::open(dir.paths(), wanted).unwrap();
+        let filter = LogFilter { stderr: false, since_ns, ..LogFilter::ALL };
+        let mut reader = LogReader::open(dir.paths(), filter).unwrap();
         assert_eq!(seconds(reader.read(1 << 20).unwrap()), [2, 4, 5]);
     }
 
@@ -582,7 +589,7 @@ mod tests {
         let [_, current] = dir.paths();
         fs::write(&current, "{\"log\":\"half\n").unwrap();
         dir.write(1..2);
-        let mut reader = LogReader::open(dir.paths(), LogWanted::ALL).unwrap();
+        let mut reader = LogReader::open(dir.paths(), LogFilter::ALL).unwrap();
         assert_eq!(seconds(reader.read(1 << 20).unwrap()), [1]);
         let mut file = fs::OpenOptions::new().append(true).open(&current).unwrap();
         write!(file, r#"{{"log":"x","stream":"stderr","time":"1970-01"#).unwrap();
@@ -593,14 +600,14 @@ mod tests {
     }
 
     #[test]
-    fn several_tasks_come_by_their_times() {
+    fn merged_logs_are_ordered_by_time() {
         let (a, b) = (Dir::new("merge-a"), Dir::new("merge-b"));
         a.write(0..2);
         b.write(1..3);
         a.write(3..5);
         let mut merged = MergedLogs::new();
         for (id, dir) in [('a', &a), ('b', &b)] {
-            merged.add(id, LogReader::open(dir.paths(), LogWanted::ALL).unwrap());
+            merged.add(id, LogReader::open(dir.paths(), LogFilter::ALL).unwrap());
         }
         let read = merged.read(1 << 20).unwrap();
         let order: Vec<_> = read.iter().map(|(id, e)| (*id, e.at_ns / 1_000_000_000)).collect();
@@ -612,12 +619,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_break_the_reader(bytes: Vec<u8>) {
+        fn arbitrary_bytes_do_not_break_the_reader(bytes: Vec<u8>) {
             let _ = parse(&bytes);
             let dir = Dir::new("any");
             let [_, current] = dir.paths();
             fs::write(&current, &bytes).unwrap();
-            let mut reader = LogReader::open(dir.paths(), LogWanted::ALL).unwrap();
+            let mut reader = LogReader::open(dir.paths(), LogFilter::ALL).unwrap();
             while !reader.read(64).unwrap().is_empty() {}
         }
     }

@@ -33,43 +33,45 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// A message for the user.
-pub(crate) async fn ready(
+pub(crate) async fn prepare(
     task: &TaskAssignment,
     image: Image,
     volumes: Option<Volumes>,
     docker: Option<(DockerPaths, TaskDir)>,
     earlier: &BTreeMap<PathBuf, String>,
 ) -> Result<Vec<ContainerMount>, String> {
-    let mut wanted = wanted(&task.spec.container.mounts, &image);
-    for mount in &mut wanted {
+    let mut requested = requested_mounts(&task.spec.container.mounts, &image);
+    for mount in &mut requested {
         if let MountSource::Volume { name: name @ None, .. } = &mut mount.source {
-            *name = earlier.get(&clean(&mount.target)).cloned();
+            *name = earlier.get(&normalize(&mount.target)).cloned();
         }
     }
-    if wanted.is_empty() {
+    if requested.is_empty() {
         return Ok(Vec::new());
     }
     let user = task.id.to_string();
     let plain = task.spec.container.plain_volumes.clone();
     // Dropped when the caller gives up, so that no further volume is acquired for the task.
-    let waiting = Arc::new(());
-    let awaited = Arc::downgrade(&waiting);
+    let caller = Arc::new(());
+    let weak_caller = Arc::downgrade(&caller);
     let work = move || {
-        let each = wanted.iter().map(|mount| match awaited.strong_count() {
-            0 => Err("it took too long".to_owned()),
+        let prepared = requested.iter().map(|mount| match weak_caller.strong_count() {
+            0 => Err("timed out while preparing the mounts".to_owned()),
             _ => prepare_mount(mount, &image, volumes.as_ref(), docker.as_ref(), &user, &plain),
         });
-        each.collect::<Result<Vec<_>, _>>()
+        prepared.collect::<Result<Vec<_>, _>>()
     };
-    let done = tokio::task::spawn_blocking(work).await;
-    drop(waiting);
-    done.unwrap_or_else(|error| Err(format!("cannot make the mounts: {error}")))
+    let result = tokio::task::spawn_blocking(work).await;
+    drop(caller);
+    result.unwrap_or_else(|error| Err(format!("cannot prepare the mounts: {error}")))
 }
 
 /// Whether one of the mounts is a bind of this path.
-pub(crate) fn binds(mounts: &[ContainerMount], source: &Path) -> bool {
+pub(crate) fn has_bind(mounts: &[ContainerMount], source: &Path) -> bool {
     let mut sources = mounts.iter().map(|mount| &mount.source);
-    sources.any(|of| matches!(of, ContainerMountSource::Bind { path, .. } if path == source))
+    sources.any(
+        |candidate| matches!(candidate, ContainerMountSource::Bind { path, .. } if path == source),
+    )
 }
 
 /// Whether the container in this directory has a writable volume, if its spec can be read.
@@ -93,7 +95,7 @@ pub(crate) fn add_api_socket(mounts: &mut Vec<ContainerMount>, dir: &TaskDir) {
 }
 
 /// Populates the task's named volumes from the image. The copy may be large, so it runs during the
-/// fetch, which has no timeout. [`ready`] then finds the volumes populated.
+/// fetch, which has no timeout. [`prepare`] then finds the volumes populated.
 ///
 /// # Errors
 /// A message for the user.
@@ -103,7 +105,7 @@ pub(crate) async fn fill(
     volumes: Volumes,
     progress: &watch::Sender<String>,
 ) -> Result<(), String> {
-    for mount in wanted(&task.spec.container.mounts, &image) {
+    for mount in requested_mounts(&task.spec.container.mounts, &image) {
         let MountSource::Volume { name: Some(name), no_copy: false, subpath: None, .. } =
             &mount.source
         else {
@@ -118,7 +120,7 @@ pub(crate) async fn fill(
         if !new.options.is_empty() {
             continue;
         }
-        let target = clean(&mount.target);
+        let target = normalize(&mount.target);
         progress.send_replace(format!("copying the image's {} to {name}", target.display()));
         let (layers, volumes) = (image.layers.clone(), volumes.clone());
         let copy = move || {
@@ -141,12 +143,13 @@ fn has_template(mount: &Mount) -> bool {
 }
 
 /// The task's mounts, plus anonymous volumes for the other paths that its image declares.
-fn wanted(mounts: &[Mount], image: &Image) -> Vec<Mount> {
-    let mut wanted = mounts.to_vec();
-    let mut taken: BTreeSet<PathBuf> = wanted.iter().map(|mount| clean(&mount.target)).collect();
+fn requested_mounts(mounts: &[Mount], image: &Image) -> Vec<Mount> {
+    let mut requested = mounts.to_vec();
+    let mut targets: BTreeSet<PathBuf> =
+        requested.iter().map(|mount| normalize(&mount.target)).collect();
     let config = image.config.config().clone().unwrap_or_default();
     for target in config.volumes().clone().unwrap_or_default() {
-        if taken.insert(clean(&target)) {
+        if targets.insert(normalize(&target)) {
             let source = MountSource::Volume {
                 name: None,
                 no_copy: false,
@@ -155,25 +158,25 @@ fn wanted(mounts: &[Mount], image: &Image) -> Vec<Mount> {
                 options: Default::default(),
                 labels: Default::default(),
             };
-            wanted.push(Mount { target, read_only: false, source });
+            requested.push(Mount { target, read_only: false, source });
         }
     }
     // Otherwise an outer mount would hide the mounts inside it.
-    wanted.sort_by_key(|mount| clean(&mount.target).components().count());
-    wanted
+    requested.sort_by_key(|mount| normalize(&mount.target).components().count());
+    requested
 }
 
 /// An absolute path without `.`, `..` and doubled slashes.
-fn clean(path: &str) -> PathBuf {
-    let mut clean = PathBuf::from("/");
+fn normalize(path: &str) -> PathBuf {
+    let mut normalized = PathBuf::from("/");
     for part in Path::new(path).components() {
         match part {
-            Component::Normal(name) => clean.push(name),
-            Component::ParentDir => drop(clean.pop()),
+            Component::Normal(name) => normalized.push(name),
+            Component::ParentDir => drop(normalized.pop()),
             Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
         }
     }
-    clean
+    normalized
 }
 
 fn prepare_mount(
@@ -184,23 +187,24 @@ fn prepare_mount(
     user: &str,
     plain: &BTreeSet<String>,
 ) -> Result<ContainerMount, String> {
-    let target = clean(&mount.target);
+    let target = normalize(&mount.target);
     // A template may expand to a target that the API would have refused.
     if target == Path::new("/") || target.starts_with("/proc") {
         return Err(format!("invalid mount config: nothing can be mounted at {}", mount.target));
     }
     let source = match &mount.source {
         MountSource::Bind { path, propagation, non_recursive, writable_below, create } => {
-            let (cleaned, path) = (clean(path), PathBuf::from(path));
+            let (normalized, path) = (normalize(path), PathBuf::from(path));
             if !path.is_absolute() {
                 return Err(format!(
                     "invalid mount config for type \"bind\": mount path must be absolute: {}",
                     path.display()
                 ));
             }
-            let ours = docker.map(|(paths, task)| paths.source(&cleaned, task)).transpose()?;
-            let path = match ours.flatten() {
-                Some(ours) => ours,
+            let replacement =
+                docker.map(|(paths, task)| paths.source(&normalized, task)).transpose()?;
+            let path = match replacement.flatten() {
+                Some(replacement) => replacement,
                 None => find_source(&path, *create).map(|()| path)?,
             };
             ContainerMountSource::Bind {
@@ -211,7 +215,7 @@ fn prepare_mount(
             }
         }
         MountSource::Volume { no_copy, subpath, .. } => {
-            let volumes = volumes.ok_or("this node has no store of volumes")?;
+            let volumes = volumes.ok_or("this node has no volume store")?;
             let volume =
                 volumes.take(new_volume(&mount.source), user).map_err(|error| error.to_string())?;
             // The task holds the volume by now, so nobody can replace it after this check.
@@ -234,8 +238,8 @@ fn prepare_mount(
             let size = size_bytes.map(|bytes| format!("size={bytes}"));
             let mode = mode.map(|mode| format!("mode={mode:o}"));
             // Docker's defaults, which the user's options may override.
-            let usual = ["noexec", "nosuid", "nodev"].map(str::to_owned).into_iter();
-            let options = usual.chain(size).chain(mode).chain(options.iter().cloned());
+            let defaults = ["noexec", "nosuid", "nodev"].map(str::to_owned).into_iter();
+            let options = defaults.chain(size).chain(mode).chain(options.iter().cloned());
             ContainerMountSource::Tmpfs { options: options.collect() }
         }
     };
@@ -252,34 +256,35 @@ fn new_volume(source: &MountSource) -> NewVolume {
 /// Checks that a bind source exists on this node, and creates it if `create` is set.
 fn find_source(path: &Path, create: bool) -> Result<(), String> {
     let pending = || PENDING_CHECKS.lock().unwrap_or_else(PoisonError::into_inner);
-    let mine = (path.to_owned(), Instant::now());
-    let mut others = pending();
-    if others.iter().any(|(other, since)| other == path && since.elapsed() > SOURCE_TIMEOUT) {
+    let check = (path.to_owned(), Instant::now());
+    let mut checks = pending();
+    if checks.iter().any(|(other, since)| other == path && since.elapsed() > SOURCE_TIMEOUT) {
         return Err(format!(
-            "invalid mount config for type \"bind\": still waiting for the source path {}: see \
-             whether its server answers",
+            "invalid mount config for type \"bind\": still waiting for the source path {}: check \
+             that its file server is up",
             path.display()
         ));
     }
-    others.push(mine.clone());
-    drop(others);
+    checks.push(check.clone());
+    drop(checks);
     let found = check_source(path, create);
-    let mut others = pending();
-    if let Some(at) = others.iter().position(|other| *other == mine) {
-        others.swap_remove(at);
+    let mut checks = pending();
+    if let Some(index) = checks.iter().position(|other| *other == check) {
+        checks.swap_remove(index);
     }
     found
 }
 
 fn check_source(path: &Path, create: bool) -> Result<(), String> {
-    let invalid = |why: &dyn std::fmt::Display| {
-        format!("invalid mount config for type \"bind\": {why}: {}", path.display())
+    let invalid = |reason: &dyn std::fmt::Display| {
+        format!("invalid mount config for type \"bind\": {reason}: {}", path.display())
     };
     match fs::metadata(path) {
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound && create => {
-            let made = fs::create_dir_all(path);
-            made.map_err(|error| invalid(&format_args!("cannot make the source path ({error})")))
+            let created = fs::create_dir_all(path);
+            created
+                .map_err(|error| invalid(&format_args!("cannot create the source path ({error})")))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             Err(invalid(&"bind source path does not exist"))
@@ -305,13 +310,13 @@ mod tests {
             source: MountSource::Tmpfs { size_bytes: None, mode: None, options: Vec::new() },
         };
         let mounts = [memory("/data/deep"), memory("//srv/./x/..")];
-        let wanted = wanted(&mounts, &Image { config, layers: Vec::new() });
-        let shown: Vec<_> = wanted
+        let requested = requested_mounts(&mounts, &Image { config, layers: Vec::new() });
+        let actual: Vec<_> = requested
             .iter()
             .map(|mount| (mount.target.as_str(), matches!(mount.source, MountSource::Tmpfs { .. })))
             .collect();
         assert_eq!(
-            shown,
+            actual,
             [
                 ("//srv/./x/..", true),
                 ("/data", false),
@@ -325,8 +330,8 @@ mod tests {
     fn a_missing_source_is_the_tasks_error() {
         let dir = std::env::temp_dir().join(format!("mesh-mounts-{}", std::process::id()));
         let error = find_source(&dir, false).unwrap_err();
-        let says = "invalid mount config for type \"bind\": bind source path does not exist: ";
-        assert_eq!(error, format!("{says}{}", dir.display()));
+        let prefix = "invalid mount config for type \"bind\": bind source path does not exist: ";
+        assert_eq!(error, format!("{prefix}{}", dir.display()));
         find_source(&dir, true).unwrap();
         find_source(&dir, false).unwrap();
         // Simulate a check that has been hanging.

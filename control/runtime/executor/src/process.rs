@@ -90,7 +90,7 @@ pub(crate) fn stay_as_init(confine: impl FnOnce() -> Result<(), String>) -> Resu
 
 /// Runs `prepare` in the calling process, a child of the shim, and then execs the program. If
 /// either fails, the reason is written to `writer`.
-pub(crate) fn become_program(
+pub(crate) fn exec_program(
     argv: &[String],
     env: &[String],
     writer: BorrowedFd<'_>,
@@ -100,7 +100,7 @@ pub(crate) fn become_program(
         fail(writer, reason);
     }
     // Otherwise the program's path could name a file through one of our descriptors.
-    let writer = match sys::keep_only(writer) {
+    let writer = match sys::close_all_except(writer) {
         Ok(writer) => writer,
         Err(error) => fail(writer, format!("cannot close inherited file descriptors: {error}")),
     };

@@ -25,14 +25,14 @@ pub(crate) struct Program {
 ///
 /// # Errors
 /// A message for the user.
-pub(crate) fn of_host(task: &TaskAssignment, context: &TaskContext) -> Result<Program, String> {
+pub(crate) fn for_host(task: &TaskAssignment, context: &TaskContext) -> Result<Program, String> {
     let argv: Vec<String> = task.spec.command.iter().chain(&task.spec.args).cloned().collect();
     if argv.is_empty() {
         return Err("no command given; give one after the options: -- COMMAND ARG…".to_owned());
     }
     let mut env = vec!["HOME=/root".to_owned()];
-    add(&mut env, &context.env);
-    add(&mut env, &task.spec.env);
+    merge_env(&mut env, &context.env);
+    merge_env(&mut env, &task.spec.env);
     let mut env = with_defaults(env, context);
     if let Some(dir) = &context.path_dir {
         for entry in &mut env {
@@ -49,52 +49,53 @@ pub(crate) fn of_host(task: &TaskAssignment, context: &TaskContext) -> Result<Pr
 ///
 /// # Errors
 /// A message for the user.
-pub(crate) fn of_image(
+pub(crate) fn for_container(
     task: &TaskAssignment,
     context: &TaskContext,
     image: &Image,
 ) -> Result<Program, String> {
     let config = image.config.config().clone().unwrap_or_default();
-    let own = |list: &Option<Vec<String>>| list.clone().unwrap_or_default();
-    // Overriding the entry point also drops the image's arguments, which were meant for its own.
-    let entry = if task.spec.command.is_empty() { own(config.entrypoint()) } else { Vec::new() };
-    let keeps_args = task.spec.command.is_empty() && task.spec.args.is_empty();
-    let args = if keeps_args { own(config.cmd()) } else { task.spec.args.clone() };
+    let to_vec = |list: &Option<Vec<String>>| list.clone().unwrap_or_default();
+    // Overriding the entry point also drops the image's arguments, which belong to the image's
+    // entry point.
+    let entry = if task.spec.command.is_empty() { to_vec(config.entrypoint()) } else { Vec::new() };
+    let uses_image_args = task.spec.command.is_empty() && task.spec.args.is_empty();
+    let args = if uses_image_args { to_vec(config.cmd()) } else { task.spec.args.clone() };
     let argv = [entry, task.spec.command.clone(), args].concat();
     if argv.is_empty() {
         return Err("no command specified, and the image has none".to_owned());
     }
     let mut env = Vec::new();
-    add(&mut env, &context.env);
-    add(&mut env, &own(config.env()));
-    add(&mut env, &task.spec.env);
+    merge_env(&mut env, &context.env);
+    merge_env(&mut env, &to_vec(config.env()));
+    merge_env(&mut env, &task.spec.env);
     let dir = task.spec.dir.as_ref().or(config.working_dir().as_ref());
     let dir = dir.filter(|dir| !dir.is_empty()).map(|dir| Path::new("/").join(dir));
-    let mut asked = task.spec.container.clone();
-    if asked.host_access.privileged {
-        lift_confinement(&mut asked);
+    let mut requested = task.spec.container.clone();
+    if requested.host_access.privileged {
+        lift_confinement(&mut requested);
     }
-    asked.host_access.devices.extend(task.generic.cdi_devices().cloned().map(Device::Cdi));
-    let user = asked.user.or_else(|| config.user().clone()).unwrap_or_default();
+    requested.host_access.devices.extend(task.generic.cdi_devices().cloned().map(Device::Cdi));
+    let user = requested.user.or_else(|| config.user().clone()).unwrap_or_default();
     let stop_signal = config.stop_signal().clone().filter(|signal| !signal.is_empty());
     let container = ContainerSpec {
         layers: image.layers.clone(),
         user,
         stop_signal,
-        groups: asked.groups,
-        tty: asked.tty,
-        stdin: asked.stdin,
-        read_only: asked.read_only,
-        init: asked.init,
-        cap_add: asked.cap_add,
-        cap_drop: asked.cap_drop,
-        sysctls: asked.sysctls,
-        ulimits: asked.ulimits,
-        oom_score_adj: asked.oom_score_adj,
-        privileges: asked.privileges,
-        host_access: asked.host_access,
+        groups: requested.groups,
+        tty: requested.tty,
+        stdin: requested.stdin,
+        read_only: requested.read_only,
+        init: requested.init,
+        cap_add: requested.cap_add,
+        cap_drop: requested.cap_drop,
+        sysctls: requested.sysctls,
+        ulimits: requested.ulimits,
+        oom_score_adj: requested.oom_score_adj,
+        privileges: requested.privileges,
+        host_access: requested.host_access,
         grants: Grants::default(),
-        shm_bytes: asked.shm_bytes,
+        shm_bytes: requested.shm_bytes,
         apparmor: None,
         mounts: Vec::new(),
     };
@@ -106,28 +107,29 @@ pub(crate) fn of_image(
     Ok(Program { argv, env, dir, container: Some(container) })
 }
 
-/// Removes each variable whose last entry in `asked` is a name without a value.
-fn unset(env: &mut Vec<String>, asked: &[String]) {
+/// Removes each variable whose last entry in `requested` is a name without a value.
+fn unset(env: &mut Vec<String>, requested: &[String]) {
     fn name(entry: &str) -> &str {
         entry.split_once('=').map_or(entry, |(name, _)| name)
     }
-    let last: BTreeMap<_, _> = asked.iter().map(|entry| (name(entry), entry)).collect();
+    let last: BTreeMap<_, _> = requested.iter().map(|entry| (name(entry), entry)).collect();
     env.retain(|entry| last.get(name(entry)).is_none_or(|last| last.contains('=')));
 }
 
-/// Spells out what `--privileged` implies. As in Docker, a profile that the user names stays.
-fn lift_confinement(asked: &mut Container) {
-    asked.cap_add = ["ALL".to_owned()].into();
-    asked.cap_drop.clear();
-    asked.host_access.unmasked = true;
-    let privileges = &mut asked.privileges;
+/// Applies the settings that `--privileged` implies. As in Docker, a profile that the user names
+/// stays.
+fn lift_confinement(requested: &mut Container) {
+    requested.cap_add = ["ALL".to_owned()].into();
+    requested.cap_drop.clear();
+    requested.host_access.unmasked = true;
+    let privileges = &mut requested.privileges;
     privileges.seccomp_unconfined |= privileges.seccomp_profile.is_none();
     privileges.apparmor_unconfined |= privileges.apparmor_profile.is_none();
 }
 
 /// Adds variables; later ones replace earlier ones.
-pub(crate) fn add(env: &mut Vec<String>, more: &[String]) {
-    for entry in more {
+pub(crate) fn merge_env(env: &mut Vec<String>, entries: &[String]) {
+    for entry in entries {
         // In Docker, `KEY` without a value takes the client's value. There is no client here.
         let Some((key, _)) = entry.split_once('=') else { continue };
         let prefix = format!("{key}=");
@@ -139,7 +141,7 @@ pub(crate) fn add(env: &mut Vec<String>, more: &[String]) {
 /// Prepends the default PATH and HOSTNAME, unless `env` sets them.
 fn with_defaults(env: Vec<String>, context: &TaskContext) -> Vec<String> {
     let mut all = vec![format!("PATH={PATH}"), format!("HOSTNAME={}", context.hostname)];
-    add(&mut all, &env);
+    merge_env(&mut all, &env);
     all
 }
 
@@ -175,7 +177,7 @@ mod tests {
         };
         let env = strings(&["A=2", "PATH=/my/bin", "BARE"]);
         let spec = TaskSpec { args: strings(&["true"]), env, ..TaskSpec::default() };
-        let env = of_host(&task(spec), &context).unwrap().env;
+        let env = for_host(&task(spec), &context).unwrap().env;
         assert!(env.contains(&"A=2".to_owned()) && !env.contains(&"A=1".to_owned()));
         assert!(env.contains(&"PATH=/opt/mesh:/my/bin".to_owned()), "{env:?}");
         assert!(env.contains(&"MESH_TASK=web.1".to_owned()));
@@ -195,7 +197,7 @@ mod tests {
             .unwrap();
         let config = ImageConfigurationBuilder::default().config(config).build().unwrap();
         let image = Image { config, layers: vec!["/l1".into()] };
-        let made = |command: &[&str], args: &[&str], env: &[&str], dir: Option<&str>| {
+        let build = |command: &[&str], args: &[&str], env: &[&str], dir: Option<&str>| {
             let spec = TaskSpec {
                 command: strings(command),
                 args: strings(args),
@@ -203,19 +205,19 @@ mod tests {
                 dir: dir.map(str::to_owned),
                 ..TaskSpec::default()
             };
-            of_image(&task(spec), &TaskContext::default(), &image).unwrap()
+            for_container(&task(spec), &TaskContext::default(), &image).unwrap()
         };
-        let plain = made(&[], &[], &["A=mine"], None);
+        let plain = build(&[], &[], &["A=mine"], None);
         assert_eq!(plain.argv, ["/entry", "serve"]);
         assert_eq!(plain.env, ["HOSTNAME=", "PATH=/app", "B=image", "A=mine"]);
         assert_eq!(plain.dir, Some("/srv".into()));
         assert_eq!(plain.container.unwrap().user, "app");
-        assert_eq!(made(&[], &["x"], &[], Some("/y")).argv, ["/entry", "x"]);
-        assert_eq!(made(&[], &[], &[], Some("/y")).dir, Some("/y".into()));
-        assert_eq!(made(&["sh"], &[], &[], None).argv, ["sh"]);
-        assert_eq!(made(&["sh"], &["-c", "x"], &[], None).argv, ["sh", "-c", "x"]);
-        let nothing = Image { config: Default::default(), layers: Vec::new() };
-        let error = of_image(&task(TaskSpec::default()), &TaskContext::default(), &nothing);
+        assert_eq!(build(&[], &["x"], &[], Some("/y")).argv, ["/entry", "x"]);
+        assert_eq!(build(&[], &[], &[], Some("/y")).dir, Some("/y".into()));
+        assert_eq!(build(&["sh"], &[], &[], None).argv, ["sh"]);
+        assert_eq!(build(&["sh"], &["-c", "x"], &[], None).argv, ["sh", "-c", "x"]);
+        let empty = Image { config: Default::default(), layers: Vec::new() };
+        let error = for_container(&task(TaskSpec::default()), &TaskContext::default(), &empty);
         assert!(error.unwrap_err().starts_with("no command specified"));
     }
 }

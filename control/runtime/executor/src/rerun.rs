@@ -19,8 +19,10 @@ pub(crate) fn write_spec(dir: &TaskDir, spec: &ShimSpec) -> io::Result<()> {
     let bytes = serde_json::to_vec(spec)?;
     let is_new = !dir.spec().exists();
     let mut mounts = spec.container.iter().flat_map(|container| &container.mounts);
-    let lasts = spec.standalone.is_some() && !spec.is_volatile();
-    if !lasts && !mounts.any(|mount| matches!(mount.source, ContainerMountSource::Volume { .. })) {
+    let is_durable = spec.standalone.is_some() && !spec.is_volatile();
+    if !is_durable
+        && !mounts.any(|mount| matches!(mount.source, ContainerMountSource::Volume { .. }))
+    {
         return write_unsynced(&dir.spec(), &bytes);
     }
     write_atomic(&dir.spec(), &bytes)?;
@@ -48,7 +50,7 @@ pub(crate) fn volumes(dir: &TaskDir) -> io::Result<BTreeMap<PathBuf, String>> {
 /// # Errors
 /// File system errors.
 pub(crate) fn clear(dir: &TaskDir) -> io::Result<()> {
-    let kept = [dir.version(), dir.spec(), dir.log(), dir.log_old(), dir.standalone_mark()];
+    let retained = [dir.version(), dir.spec(), dir.log(), dir.log_old(), dir.standalone_marker()];
     let layer = dir.is_standalone().then(|| dir.upper());
     for entry in fs::read_dir(dir.path())? {
         let entry = entry?;
@@ -58,7 +60,7 @@ pub(crate) fn clear(dir: &TaskDir) -> io::Result<()> {
         }
         if entry.file_type()?.is_dir() {
             remove_tree(&path)?;
-        } else if !kept.contains(&path) {
+        } else if !retained.contains(&path) {
             fs::remove_file(path)?;
         }
     }

@@ -32,20 +32,20 @@ use tokio::{sync::watch, time::timeout};
 use crate::{
     DockerPaths, ExecSession, ExecSpec, Executor, ExecutorError, Exit, FoundState, Images,
     Prepared, SIGTERM, TaskContext, apparmor,
-    cgroup::{self, Cgroup, Hierarchies, QuickMoves},
+    cgroup::{self, Cgroup, FastMoves, Hierarchies},
     client::{self, Conn, START_TIMEOUT, is_gone},
     contract::{Request, Response, ShimSpec, ShimStatus, TaskDir},
-    early_attach::Waiting,
+    early_attach::PendingClients,
     log_links, mounts,
     reclaim::Reclaimer,
     remove_tree, rerun, secret_files, sys,
 };
 
 /// The timeout for a request that the shim answers immediately.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the removal of a task waits for its last output to reach the log server.
 const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Processes die within this after SIGKILL, unless they hang in the kernel.
+/// Processes die within this time after SIGKILL, unless they hang in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings of the executor.
@@ -103,10 +103,10 @@ impl ExecutorConfig {
 pub struct Runtimes {
     config: ExecutorConfig,
     hierarchies: Hierarchies,
-    moves: Arc<QuickMoves>,
+    moves: Arc<FastMoves>,
     reclaimer: Arc<Reclaimer>,
     images: Arc<dyn Images>,
-    waiting: Waiting,
+    pending_clients: PendingClients,
     /// The shims' program, which containers must not change.
     shim_program: OwnedFd,
 }
@@ -125,24 +125,25 @@ impl Runtimes {
     pub fn new(config: ExecutorConfig, images: Arc<dyn Images>) -> Result<Self, ExecutorError> {
         let unsupported = |reason: &str| ExecutorError::Unsupported(reason.to_owned());
         if !nix::unistd::geteuid().is_root() {
-            return Err(unsupported("making namespaces needs root: run meshd as root"));
+            return Err(unsupported("creating namespaces requires root: run meshd as root"));
         }
         if !config.cgroup_parent.is_absolute() {
             return Err(unsupported("the cgroup parent must be an absolute path"));
         }
         cgroup::check_parent(&config.cgroup_parent).map_err(ExecutorError::Unsupported)?;
         let observed = Hierarchies::observe(&config.cgroup_parent);
-        let observed = observed.and_then(|all| Ok((QuickMoves::new(all.unified())?, all)));
+        let observed = observed.and_then(|all| Ok((FastMoves::new(all.unified())?, all)));
         let (moves, hierarchies) = observed.map_err(|error| {
             unsupported(&format!("cannot read its cgroup controllers: {error}"))
         })?;
-        let shim_program = sys::read_only_program(&config.shim_program)
-            .map_err(|error| ExecutorError::io("mount, read-only,", &config.shim_program, error))?;
+        let shim_program = sys::read_only_program(&config.shim_program).map_err(|error| {
+            ExecutorError::io("create a read-only mount of", &config.shim_program, error)
+        })?;
         let tasks_dir = &config.tasks_dir;
         if let Some(volumes) = &config.volumes {
             // A task whose directory is gone was removed while no daemon ran.
             if let Err(error) = volumes.retain_users(|user| tasks_dir.join(user).exists()) {
-                tracing::warn!(%error, "cannot release the volumes of tasks that are gone");
+                tracing::warn!(%error, "cannot release the volumes of removed tasks");
             }
         }
         let reclaimer = Arc::default();
@@ -152,7 +153,7 @@ impl Runtimes {
             moves,
             reclaimer,
             images,
-            waiting: Waiting::default(),
+            pending_clients: PendingClients::default(),
             shim_program,
         })
     }
@@ -183,42 +184,42 @@ impl Runtimes {
     }
 
     /// The stop signal of the task's image.
-    fn signal_of_image(&self, task: TaskId) -> Option<i32> {
-        TaskDir::read_json::<ShimSpec>(&self.dir(task).spec()).ok()??.signal_of_image()
+    fn image_stop_signal(&self, task: TaskId) -> Option<i32> {
+        TaskDir::read_json::<ShimSpec>(&self.dir(task).spec()).ok()??.image_stop_signal()
     }
 
     /// Sends a request to the shim, and waits at most `limit` for the response.
-    async fn ask(
+    async fn call(
         &self,
         task: TaskId,
         request: &Request,
         limit: Duration,
     ) -> Result<Response, ExecutorError> {
-        let asked = async {
+        let exchange = async {
             let mut conn = Conn::open(&self.dir(task)).await?;
             conn.send(request).await?;
             conn.receive().await
         };
-        match timeout(limit, asked).await {
+        match timeout(limit, exchange).await {
             Ok(Ok(Some(response))) => Ok(response),
             Ok(Ok(None)) => Err(ExecutorError::Lost(task)),
             Ok(Err(error)) if is_gone(&error) => Err(ExecutorError::Lost(task)),
             Ok(Err(source)) => {
-                Err(ExecutorError::io("ask the shim in", self.dir(task).path(), source))
+                Err(ExecutorError::io("query the shim in", self.dir(task).path(), source))
             }
             Err(_) => {
                 let source = io::ErrorKind::TimedOut.into();
-                Err(ExecutorError::io("ask the shim in", self.dir(task).path(), source))
+                Err(ExecutorError::io("query the shim in", self.dir(task).path(), source))
             }
         }
     }
 
     /// Sends a request whose response is only the task's status.
     async fn send_command(&self, task: TaskId, request: &Request) -> Result<(), ExecutorError> {
-        match self.ask(task, request, ANSWER_TIMEOUT).await? {
+        match self.call(task, request, RESPONSE_TIMEOUT).await? {
             Response::Error { message, .. } => {
                 let source = io::Error::other(message);
-                Err(ExecutorError::io("ask the shim in", self.dir(task).path(), source))
+                Err(ExecutorError::io("query the shim in", self.dir(task).path(), source))
             }
             Response::Status(_) | Response::Exited { .. } => Ok(()),
         }
@@ -235,14 +236,14 @@ impl Runtimes {
         Ok(format!("/proc/{pid}/ns/net").into())
     }
 
-    async fn found(&self, task: TaskId) -> Result<FoundState, ExecutorError> {
+    async fn find_state(&self, task: TaskId) -> Result<FoundState, ExecutorError> {
         if let Some(exit) = self.recorded_exit(task)? {
             return Ok(FoundState::Exited(exit));
         }
         let netns = |dir: &TaskDir| {
             Self::netns(dir).map_err(|error| ExecutorError::io("read", &dir.shim_pid(), error))
         };
-        match self.ask(task, &Request::Status, ANSWER_TIMEOUT).await {
+        match self.call(task, &Request::Status, RESPONSE_TIMEOUT).await {
             Ok(Response::Status(ShimStatus::Created)) => {
                 Ok(FoundState::Created { netns: netns(&self.dir(task))? })
             }
@@ -252,8 +253,8 @@ impl Runtimes {
             Ok(Response::Status(ShimStatus::Exited { exit })) => Ok(FoundState::Exited(exit)),
             // On a busy machine the shim may be slow, or have too many connections. The task is
             // lost only once the shim's process is gone. Until then its files show its state.
-            _ if self.shim_lives(task) => {
-                tracing::warn!(%task, "the shim does not answer; going by its files");
+            _ if self.shim_is_alive(task) => {
+                tracing::warn!(%task, "the shim does not answer; reading its state from its files");
                 let dir = self.dir(task);
                 let pid = fs::read_to_string(dir.pid()).ok().and_then(|pid| pid.parse().ok());
                 let netns = netns(&dir)?;
@@ -287,7 +288,7 @@ impl Runtimes {
     /// Releases what an ended task no longer needs. Volumes that were mounted only for this task
     /// are unmounted, so that another node can mount them. The task holds its volumes until it is
     /// removed.
-    async fn ended(&self, task: TaskId) {
+    async fn release_ended(&self, task: TaskId) {
         // A standalone container needs its image for its next run.
         if !self.dir(task).is_standalone() {
             self.images.ended(task);
@@ -295,13 +296,13 @@ impl Runtimes {
         self.reclaimer.ended(self.cgroup(task), self.hierarchies.twins(&self.cgroup(task)));
         let Some(volumes) = self.config.volumes.clone() else { return };
         let unmounted = tokio::task::spawn_blocking(move || volumes.end(&task.to_string()));
-        if timeout(ANSWER_TIMEOUT, unmounted).await.is_err() {
-            tracing::warn!(%task, "it takes long to unmount the volumes of an ended task");
+        if timeout(RESPONSE_TIMEOUT, unmounted).await.is_err() {
+            tracing::warn!(%task, "unmounting the volumes of an ended task is slow");
         }
     }
 
     /// Waits for the end of a task's program.
-    async fn exit(&self, task: TaskId) -> Result<Exit, ExecutorError> {
+    async fn wait_for_exit(&self, task: TaskId) -> Result<Exit, ExecutorError> {
         let waited = async {
             let mut conn = Conn::open(&self.dir(task)).await?;
             conn.send(&Request::Wait).await?;
@@ -313,13 +314,13 @@ impl Runtimes {
             Ok(_) => {}
             Err(error) if is_gone(&error) => {}
             Err(error) => {
-                return Err(ExecutorError::io("ask the shim in", self.dir(task).path(), error));
+                return Err(ExecutorError::io("query the shim in", self.dir(task).path(), error));
             }
         }
         match self.recorded_exit(task)? {
             Some(exit) => Ok(exit),
             // The shim has too many connections. A retry may succeed.
-            None if self.shim_lives(task) => {
+            None if self.shim_is_alive(task) => {
                 let source = io::ErrorKind::ConnectionAborted.into();
                 Err(ExecutorError::io("wait for the shim in", self.dir(task).path(), source))
             }
@@ -335,13 +336,13 @@ impl Runtimes {
     /// programs that changed their user, which clears the parent-death signal.
     fn kill_lost(&self, task: TaskId) {
         if let Err(error) = Cgroup::kill(&self.cgroup(task)) {
-            tracing::warn!(%task, %error, "cannot end what is left of a lost task");
+            tracing::warn!(%task, %error, "cannot kill the remaining processes of a lost task");
         }
     }
 
-    /// Kills a task's remaining processes and removes its files. If the task runs `again`, the
+    /// Kills a task's remaining processes and removes its files. With `reruns`, the
     /// files for its next run are retained. Its image is not released.
-    async fn clear(&self, task: TaskId, again: bool) -> Result<(), ExecutorError> {
+    async fn clear(&self, task: TaskId, reruns: bool) -> Result<(), ExecutorError> {
         let dir = self.dir(task);
         if let Ok(mut conn) = Conn::open(&dir).await
             && conn.send(&Request::Quit).await.is_ok()
@@ -359,19 +360,19 @@ impl Runtimes {
         let destroyed = destroyed.await.map_err(io::Error::other).flatten();
         destroyed.map_err(|error| ExecutorError::io("remove the cgroup", &path, error))?;
         if let Some(paths) = &self.config.docker_paths
-            && let Err(error) = log_links::remove(&paths.logs_of(task))
+            && let Err(error) = log_links::remove(&paths.log_dir(task))
         {
             tracing::warn!(%task, %error, "cannot remove the links to a task's output");
         }
-        if again {
+        if reruns {
             let files = dir.clone();
             let cleared = blocking(move || rerun::clear(&files)).await;
             return cleared.map_err(|error| ExecutorError::io("clear", dir.path(), error));
         }
         // Remove the writable layer first: it may have filled the disk, and later steps may need to
         // write.
-        let written = dir.upper();
-        let removed = blocking(move || remove_tree(&written)).await;
+        let upper = dir.upper();
+        let removed = blocking(move || remove_tree(&upper)).await;
         removed.map_err(|error| ExecutorError::io("remove", dir.path(), error))?;
         // Release the volumes before removing the directory, without which nothing would retry.
         self.release_volumes(task).await?;
@@ -385,7 +386,7 @@ impl Runtimes {
     }
 
     /// Whether the shim is alive: a process with its pid exists and serves this task's directory.
-    fn shim_lives(&self, task: TaskId) -> bool {
+    fn shim_is_alive(&self, task: TaskId) -> bool {
         let dir = self.dir(task);
         let Ok(pid) = fs::read_to_string(dir.shim_pid()) else { return false };
         // A zombie's command line is empty.
@@ -407,7 +408,9 @@ impl Executor for Runtimes {
             Runtime::Process => Ok(()),
             Runtime::Oci => {
                 let fetched = self.images.ensure(task, progress).await;
-                fetched.map_err(|failure| ExecutorError::of(failure, ExecutorError::Fetch))?;
+                fetched.map_err(|failure| {
+                    ExecutorError::from_failure(failure, ExecutorError::Fetch)
+                })?;
                 let Some(volumes) = self.config.volumes.clone() else { return Ok(()) };
                 if task.spec.container.mounts.is_empty() {
                     return Ok(());
@@ -424,16 +427,18 @@ impl Executor for Runtimes {
         task: &TaskAssignment,
         context: &TaskContext,
     ) -> Result<Prepared, ExecutorError> {
-        self.prepare_task(task, context).await.inspect_err(|_| self.waiting.dismiss(task.id))
+        self.prepare_task(task, context)
+            .await
+            .inspect_err(|_| self.pending_clients.dismiss(task.id))
     }
 
     async fn start(&self, task: TaskId) -> Result<u32, ExecutorError> {
-        self.waiting.connect(task, &self.dir(task)).await;
-        match self.ask(task, &Request::Start, START_TIMEOUT).await? {
+        self.pending_clients.connect(task, &self.dir(task)).await;
+        match self.call(task, &Request::Start, START_TIMEOUT).await? {
             Response::Status(ShimStatus::Running { pid }) => Ok(pid),
             Response::Error { message, .. } => Err(ExecutorError::Start(message)),
             Response::Status(ShimStatus::Exited { exit }) => Err(ExecutorError::Start(
-                exit.error.unwrap_or_else(|| format!("it has ended already ({})", exit.code)),
+                exit.error.unwrap_or_else(|| format!("the task has already ended ({})", exit.code)),
             )),
             Response::Status(ShimStatus::Created) | Response::Exited { .. } => {
                 Err(ExecutorError::Lost(task))
@@ -447,13 +452,13 @@ impl Executor for Runtimes {
         signal: Option<i32>,
         grace: Duration,
     ) -> Result<(), ExecutorError> {
-        let signal = signal.or_else(|| self.signal_of_image(task)).unwrap_or(SIGTERM);
+        let signal = signal.or_else(|| self.image_stop_signal(task)).unwrap_or(SIGTERM);
         let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
         let sent = self.send_command(task, &Request::Stop { signal, grace_ms }).await;
         // Nothing waits for a program that never started, so release its resources here.
         if matches!(sent, Ok(()) | Err(ExecutorError::Lost(_))) && !self.dir(task).pid().exists() {
-            self.waiting.dismiss(task);
-            self.ended(task).await;
+            self.pending_clients.dismiss(task);
+            self.release_ended(task).await;
         }
         sent
     }
@@ -463,9 +468,9 @@ impl Executor for Runtimes {
     }
 
     async fn wait(&self, task: TaskId) -> Result<Exit, ExecutorError> {
-        let exit = self.exit(task).await;
+        let exit = self.wait_for_exit(task).await;
         if matches!(exit, Ok(_) | Err(ExecutorError::Lost(_))) {
-            self.ended(task).await;
+            self.release_ended(task).await;
         }
         exit
     }
@@ -476,7 +481,7 @@ impl Executor for Runtimes {
         let dir = self.dir(task);
         let _no_views = if dir.is_standalone() { crate::view::exclude(&dir).await? } else { None };
         self.clear(task, false).await?;
-        self.waiting.dismiss(task);
+        self.pending_clients.dismiss(task);
         self.images.release(task);
         self.reclaimer.wake();
         Ok(())
@@ -496,12 +501,12 @@ impl Executor for Runtimes {
             let Some(task) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
                 continue;
             };
-            let state = self.found(task).await.unwrap_or_else(|error| {
+            let state = self.find_state(task).await.unwrap_or_else(|error| {
                 tracing::warn!(%task, %error, "cannot read a task's state; treating it as lost");
                 FoundState::Lost
             });
             if matches!(state, FoundState::Exited(_) | FoundState::Lost) {
-                self.ended(task).await;
+                self.release_ended(task).await;
             }
             found.push((task, state));
         }
@@ -510,9 +515,9 @@ impl Executor for Runtimes {
 
     async fn exec(&self, task: TaskId, spec: ExecSpec) -> Result<ExecSession, ExecutorError> {
         let dir = self.dir(task);
-        let made_of = dir.spec();
+        let spec_path = dir.spec();
         // The machine may have dropped the profile since the container started.
-        let load = move || match TaskDir::read_json::<ShimSpec>(&made_of) {
+        let load = move || match TaskDir::read_json::<ShimSpec>(&spec_path) {
             Ok(Some(ShimSpec { container: Some(container), .. }))
                 if container.apparmor.as_deref() == Some(apparmor::DEFAULT) =>
             {
@@ -524,17 +529,17 @@ impl Executor for Runtimes {
             return Err(ExecutorError::Exec(reason));
         }
         let session = client::exec(task, &dir, spec).await;
-        session.map_err(|error| not_entered(task, &dir, error))
+        session.map_err(|error| session_error(task, &dir, error))
     }
 
     async fn attach(&self, task: TaskId) -> Result<ExecSession, ExecutorError> {
         let dir = self.dir(task);
-        client::attach(task, &dir).await.map_err(|error| not_entered(task, &dir, error))
+        client::attach(task, &dir).await.map_err(|error| session_error(task, &dir, error))
     }
 
     async fn resize(&self, task: TaskId, size: (u16, u16)) -> Result<(), ExecutorError> {
         let (columns, rows) = size;
-        match self.ask(task, &Request::Resize { columns, rows }, ANSWER_TIMEOUT).await? {
+        match self.call(task, &Request::Resize { columns, rows }, RESPONSE_TIMEOUT).await? {
             Response::Error { message, cause } => Err(client::refusal(message, cause)),
             Response::Status(_) | Response::Exited { .. } => Ok(()),
         }
@@ -542,7 +547,7 @@ impl Executor for Runtimes {
 
     async fn view(&self, task: TaskId, with_mounts: bool) -> Result<crate::View, ExecutorError> {
         let volumes = self.config.volumes.clone();
-        crate::view::open(self.dir(task), with_mounts, volumes, || self.shim_lives(task)).await
+        crate::view::open(self.dir(task), with_mounts, volumes, || self.shim_is_alive(task)).await
     }
 
     fn logs(&self, task: TaskId) -> [PathBuf; 2] {
@@ -582,14 +587,14 @@ impl Executor for Runtimes {
     ) -> Result<ExecSession, ExecutorError> {
         let dir = self.dir(task);
         let session = self
-            .waiting
+            .pending_clients
             .add(task, stdin)
             .map_err(|error| ExecutorError::io("attach to the container in", dir.path(), error))?;
         // The client is listed first, so a start or a removal after these checks finds it.
         if !dir.path().exists() {
-            self.waiting.dismiss(task);
-        } else if !dir.exit().exists() && self.shim_lives(task) {
-            self.waiting.connect(task, &dir).await;
+            self.pending_clients.dismiss(task);
+        } else if !dir.exit().exists() && self.shim_is_alive(task) {
+            self.pending_clients.connect(task, &dir).await;
         }
         Ok(session)
     }
@@ -609,8 +614,9 @@ impl Executor for Runtimes {
     async fn keep_volumes(&self, task: TaskId) -> Result<(), ExecutorError> {
         let Some(volumes) = self.config.volumes.clone() else { return Ok(()) };
         let dir = self.dir(task);
-        let kept = blocking(move || standalone::disown_volumes(&volumes, task, &dir)).await;
-        kept.map_err(|error| ExecutorError::io("keep the volumes of", self.dir(task).path(), error))
+        let disowned = blocking(move || standalone::disown_volumes(&volumes, task, &dir)).await;
+        disowned
+            .map_err(|error| ExecutorError::io("keep the volumes of", self.dir(task).path(), error))
     }
 }
 
@@ -619,7 +625,7 @@ async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io:
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other).flatten()
 }
 
-fn not_entered(task: TaskId, dir: &TaskDir, error: io::Error) -> ExecutorError {
+fn session_error(task: TaskId, dir: &TaskDir, error: io::Error) -> ExecutorError {
     if is_gone(&error) {
         ExecutorError::Exec(format!("task {task} is not running on this node"))
     } else {

@@ -47,7 +47,7 @@ pub struct TaskFile {
 
 /// A file's entry in the JSON list.
 #[derive(Serialize, Deserialize)]
-struct Listed {
+struct FileHeader {
     path: PathBuf,
     uid: u32,
     gid: u32,
@@ -60,20 +60,20 @@ pub(crate) fn input(files: &[TaskFile]) -> io::Result<Stdio> {
     if files.is_empty() {
         return Ok(Stdio::null());
     }
-    let listed = |file: &TaskFile| Listed {
+    let header = |file: &TaskFile| FileHeader {
         path: file.path.clone(),
         uid: file.uid,
         gid: file.gid,
         mode: file.mode,
         bytes: file.data.bytes().len() as u64,
     };
-    let list = serde_json::to_vec(&files.iter().map(listed).collect::<Vec<_>>())?;
-    let mut memory = File::from(memfd_create("mesh-files", MemfdFlags::CLOEXEC)?);
-    memory.write_all(&(list.len() as u64).to_be_bytes())?;
-    memory.write_all(&list)?;
-    files.iter().try_for_each(|file| memory.write_all(file.data.bytes()))?;
-    memory.rewind()?;
-    Ok(memory.into())
+    let list = serde_json::to_vec(&files.iter().map(header).collect::<Vec<_>>())?;
+    let mut memfd = File::from(memfd_create("mesh-files", MemfdFlags::CLOEXEC)?);
+    memfd.write_all(&(list.len() as u64).to_be_bytes())?;
+    memfd.write_all(&list)?;
+    files.iter().try_for_each(|file| memfd.write_all(file.data.bytes()))?;
+    memfd.rewind()?;
+    Ok(memfd.into())
 }
 
 /// Reads the files back from a running task's shim, in their original order.
@@ -81,17 +81,17 @@ pub(crate) fn input(files: &[TaskFile]) -> io::Result<Stdio> {
 /// # Errors
 /// If the shim has fewer than `count` files, or has removed them already.
 pub(crate) fn from_shim(dir: &TaskDir, count: usize) -> io::Result<Vec<Sensitive>> {
-    let place = place_in_shim(dir)?;
-    (0..count).map(|number| read_intact(&File::open(place.join(number.to_string()))?)).collect()
+    let path = path_in_shim(dir)?;
+    (0..count).map(|number| read_intact(&File::open(path.join(number.to_string()))?)).collect()
 }
 
 /// The path of the files' directory in the shim's mount namespace.
-fn place_in_shim(dir: &TaskDir) -> io::Result<PathBuf> {
+fn path_in_shim(dir: &TaskDir) -> io::Result<PathBuf> {
     let pid = fs::read_to_string(dir.shim_pid())?;
-    let mut place = OsString::from(format!("/proc/{}/root", pid.trim()));
+    let mut path = OsString::from(format!("/proc/{}/root", pid.trim()));
     // An absolute symlink on the way would lead back to this process's root, and its mounts.
-    place.push(fs::canonicalize(dir.given())?);
-    Ok(place.into())
+    path.push(fs::canonicalize(dir.secrets())?);
+    Ok(path.into())
 }
 
 /// Reads a file, and fails if the shim may have begun to overwrite it. The shim unlinks a file
@@ -108,7 +108,7 @@ fn read_intact(mut file: &File) -> io::Result<Sensitive> {
 #[derive(Default)]
 pub(crate) struct SecretFiles {
     /// The tmpfs that holds the files, if there are any.
-    memory: Option<OwnedFd>,
+    tmpfs: Option<OwnedFd>,
     /// Each file with its path in the container. A file's name on the tmpfs is its index.
     files: Vec<(PathBuf, File)>,
 }
@@ -128,10 +128,10 @@ impl SecretFiles {
     /// # Errors
     /// A message for the user.
     pub(crate) fn attach(&self, dir: &TaskDir) -> Result<(), String> {
-        let Some(memory) = &self.memory else { return Ok(()) };
-        let (place, flags) = (dir.given(), MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
-        let made = fs::create_dir(&place);
-        let attached = made.and_then(|()| Ok(move_mount(memory, "", CWD, &place, flags)?));
+        let Some(tmpfs) = &self.tmpfs else { return Ok(()) };
+        let (path, flags) = (dir.secrets(), MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
+        let created = fs::create_dir(&path);
+        let attached = created.and_then(|()| Ok(move_mount(tmpfs, "", CWD, &path, flags)?));
         attached.map_err(|error| storage_error(&error))
     }
 
@@ -143,16 +143,16 @@ impl SecretFiles {
         }
         let mut list = Vec::new();
         (&input).take(u64::from_be_bytes(length)).read_to_end(&mut list)?;
-        let list: Vec<Listed> = serde_json::from_slice(&list)?;
-        let mut given = Self { memory: Some(memory()?), files: Vec::new() };
-        list.into_iter().try_for_each(|listed| given.add(listed, &input))?;
+        let list: Vec<FileHeader> = serde_json::from_slice(&list)?;
+        let mut secrets = Self { tmpfs: Some(create_tmpfs()?), files: Vec::new() };
+        list.into_iter().try_for_each(|header| secrets.add(header, &input))?;
         overwrite(&input)?;
         sys::install_fd(File::open("/dev/null")?.as_raw_fd(), 0)?;
-        Ok(given)
+        Ok(secrets)
     }
 
-    fn add(&mut self, listed: Listed, input: &File) -> io::Result<()> {
-        let Listed { path, uid, gid, mode, bytes } = listed;
+    fn add(&mut self, header: FileHeader, input: &File) -> io::Result<()> {
+        let FileHeader { path, uid, gid, mode, bytes } = header;
         let number = self.files.len();
         let mut file = self.open(number, OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY)?;
         let copied = io::copy(&mut input.take(bytes), &mut file)?;
@@ -168,8 +168,8 @@ impl SecretFiles {
     }
 
     fn open(&self, number: usize, flags: OFlags) -> io::Result<File> {
-        let memory = self.memory.as_ref().ok_or(io::ErrorKind::NotFound)?;
-        let file = openat(memory, number.to_string(), flags | OFlags::CLOEXEC, Mode::RUSR)?;
+        let tmpfs = self.tmpfs.as_ref().ok_or(io::ErrorKind::NotFound)?;
+        let file = openat(tmpfs, number.to_string(), flags | OFlags::CLOEXEC, Mode::RUSR)?;
         Ok(file.into())
     }
 
@@ -181,10 +181,10 @@ impl SecretFiles {
 
 impl Drop for SecretFiles {
     fn drop(&mut self) {
-        let Some(memory) = &self.memory else { return };
+        let Some(tmpfs) = &self.tmpfs else { return };
         for number in 0..self.files.len() {
             let file = self.open(number, OFlags::WRONLY);
-            let removed = unlinkat(memory, number.to_string(), AtFlags::empty());
+            let removed = unlinkat(tmpfs, number.to_string(), AtFlags::empty());
             // The kernel frees the memory even if this fails.
             let _ = removed.map_err(Into::into).and_then(|()| overwrite(&file?));
         }
@@ -196,25 +196,25 @@ fn storage_error(error: &io::Error) -> String {
 }
 
 /// Creates a detached tmpfs.
-fn memory() -> io::Result<OwnedFd> {
-    let new = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    fsconfig_set_string(&new, "source", "tmpfs")?;
-    fsconfig_set_string(&new, "mode", "0700")?;
+fn create_tmpfs() -> io::Result<OwnedFd> {
+    let context = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_set_string(&context, "source", "tmpfs")?;
+    fsconfig_set_string(&context, "mode", "0700")?;
     // Kernels before 6.4 lack `noswap`.
-    let _ = fsconfig_set_flag(&new, "noswap");
-    fsconfig_create(&new)?;
+    let _ = fsconfig_set_flag(&context, "noswap");
+    fsconfig_create(&context)?;
     // No `noexec`: a file may be a program.
     let attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
-    Ok(fsmount(&new, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
+    Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
 }
 
 /// Overwrites a file with zeros.
 fn overwrite(file: &File) -> io::Result<()> {
     const ZEROS: [u8; 4096] = [0; 4096];
     let length = file.metadata()?.len();
-    (0..length).step_by(ZEROS.len()).try_for_each(|at| {
-        let left = usize::try_from(length - at).unwrap_or(usize::MAX).min(ZEROS.len());
-        file.write_all_at(&ZEROS[..left], at)
+    (0..length).step_by(ZEROS.len()).try_for_each(|offset| {
+        let remaining = usize::try_from(length - offset).unwrap_or(usize::MAX).min(ZEROS.len());
+        file.write_all_at(&ZEROS[..remaining], offset)
     })
 }
 
@@ -227,29 +227,30 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let dir = TaskDir::new(temporary.path());
         fs::write(dir.shim_pid(), std::process::id().to_string()).unwrap();
-        fs::create_dir(dir.given()).unwrap();
+        fs::create_dir(dir.secrets()).unwrap();
         let mut input = tempfile::tempfile().unwrap();
         input.write_all(b"hunter2x=1").unwrap();
         input.rewind().unwrap();
-        let memory = Some(File::open(dir.given()).unwrap().into());
-        let mut given = SecretFiles { memory, files: Vec::new() };
+        let tmpfs = Some(File::open(dir.secrets()).unwrap().into());
+        let mut secrets = SecretFiles { tmpfs, files: Vec::new() };
         let (uid, gid) = (nix::unistd::getuid().as_raw(), nix::unistd::getgid().as_raw());
         for bytes in [7, 3] {
-            let listed = Listed { path: "/run/secrets/key".into(), uid, gid, mode: 0o600, bytes };
-            given.add(listed, &input).unwrap();
+            let header =
+                FileHeader { path: "/run/secrets/key".into(), uid, gid, mode: 0o600, bytes };
+            secrets.add(header, &input).unwrap();
         }
         let found = from_shim(&dir, 2).unwrap();
         assert_eq!((found[0].bytes(), found[1].bytes()), (&b"hunter2"[..], &b"x=1"[..]));
-        assert!(from_shim(&dir, 3).is_err(), "there are two");
+        assert!(from_shim(&dir, 3).is_err(), "there are only two files");
 
-        let opened = File::open(dir.given().join("0")).unwrap();
-        drop(given);
+        let opened = File::open(dir.secrets().join("0")).unwrap();
+        drop(secrets);
         assert!(from_shim(&dir, 2).is_err(), "the task has ended");
-        assert!(read_intact(&opened).is_err(), "it is being overwritten");
-        let mut left = String::new();
+        assert!(read_intact(&opened).is_err(), "the file is being overwritten");
+        let mut remaining = String::new();
         (&opened).rewind().unwrap();
-        (&opened).read_to_string(&mut left).unwrap();
-        assert_eq!(left, "\0".repeat(7));
+        (&opened).read_to_string(&mut remaining).unwrap();
+        assert_eq!(remaining, "\0".repeat(7));
     }
 
     #[test]
@@ -257,12 +258,12 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let [real, link] =
             ["real", "link"].map(|name| temporary.path().canonicalize().unwrap().join(name));
-        let given = TaskDir::new(&real).given();
-        fs::create_dir_all(&given).unwrap();
+        let secrets = TaskDir::new(&real).secrets();
+        fs::create_dir_all(&secrets).unwrap();
         std::os::unix::fs::symlink(&real, &link).unwrap();
         let dir = TaskDir::new(link);
         fs::write(dir.shim_pid(), "7\n").unwrap();
-        let expected = PathBuf::from(format!("/proc/7/root{}", given.display()));
-        assert_eq!(place_in_shim(&dir).unwrap(), expected);
+        let expected = PathBuf::from(format!("/proc/7/root{}", secrets.display()));
+        assert_eq!(path_in_shim(&dir).unwrap(), expected);
     }
 }

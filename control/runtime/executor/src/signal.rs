@@ -12,7 +12,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_mean_what_this_machine_means() {
+    fn signal_names_match_the_platforms_numbers() {
         for signal in Signal::iterator() {
             assert_eq!(parse_signal(signal.as_str()), Ok(signal as i32), "{signal}");
         }

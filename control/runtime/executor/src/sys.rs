@@ -64,23 +64,23 @@ pub(crate) fn exit_now(code: i32) -> ! {
 
 /// Makes `fd` the process's descriptor `target`, open across exec.
 pub(crate) fn install_fd(fd: RawFd, target: RawFd) -> io::Result<()> {
-    // SAFETY: dup2 on two numbers; the caller owns `fd` and wants `target` replaced. When both are
-    // equal dup2 leaves the close-on-exec flag, so it is cleared by hand.
-    let done = unsafe {
+    // SAFETY: dup2(2) takes no pointers; the caller owns `fd` and wants `target` replaced. When
+    // both are equal dup2 leaves the close-on-exec flag, so it is cleared by hand.
+    let result = unsafe {
         if fd == target { libc::fcntl(fd, libc::F_SETFD, 0) } else { libc::dup2(fd, target) }
     };
-    if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Closes every descriptor from `first` on, or marks them close-on-exec.
 pub(crate) fn close_from(first: RawFd, on_exec: bool) -> io::Result<()> {
     let flags = if on_exec { libc::CLOSE_RANGE_CLOEXEC } else { 0 };
-    // SAFETY: close_range(2); callers are children that own no Rust object with such a descriptor
-    // which they would use or drop later, or a shim that has opened nothing yet.
-    let done = unsafe {
+    // SAFETY: close_range(2) takes no pointers. The caller is a shim that has opened nothing yet,
+    // or a forked child that never again uses or drops an object that owns such a descriptor.
+    let result = unsafe {
         libc::syscall(libc::SYS_close_range, first as libc::c_uint, libc::c_uint::MAX, flags)
     };
-    if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Opens a program through a detached read-only mount of its own. Nothing that reaches the file
@@ -109,7 +109,7 @@ pub(crate) fn read_only_program(path: &Path) -> io::Result<OwnedFd> {
     let read_only =
         Attributes { set: MOUNT_ATTR_RDONLY, clear: 0, propagation: 0, user_namespace: 0 };
     // SAFETY: mount_setattr(2) reads a terminated string and the attributes.
-    let done = unsafe {
+    let result = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
             mount.as_raw_fd(),
@@ -119,28 +119,28 @@ pub(crate) fn read_only_program(path: &Path) -> io::Result<OwnedFd> {
             size_of_val(&read_only),
         )
     };
-    if done < 0 { Err(io::Error::last_os_error()) } else { Ok(mount) }
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(mount) }
 }
 
 /// Closes every descriptor but the standard streams and `fd`, which gets number 3 and is closed at
 /// exec.
-pub(crate) fn keep_only(fd: BorrowedFd<'_>) -> io::Result<BorrowedFd<'static>> {
+pub(crate) fn close_all_except(fd: BorrowedFd<'_>) -> io::Result<BorrowedFd<'static>> {
     install_fd(fd.as_raw_fd(), 3)?;
-    // SAFETY: fcntl(2) on a number; then number 3 is open for as long as the process is this
-    // program, since callers run nothing that closes it.
-    let kept = unsafe {
+    // SAFETY: fcntl(2) takes no pointers here. Descriptor 3 stays open until the exec, since
+    // callers run nothing that closes it.
+    let retained = unsafe {
         libc::fcntl(3, libc::F_SETFD, libc::FD_CLOEXEC);
         BorrowedFd::borrow_raw(3)
     };
     // Seccomp filters that predate close_range(2) refuse it.
     if close_from(4, false).is_err() {
         for fd in 4..1024 {
-            // SAFETY: close(2) on a number; this is a child that owns no object with one of these
-            // which it would use or drop later.
+            // SAFETY: close(2) takes no pointers. This is a forked child, which never again uses or
+            // drops an object that owns one of these descriptors.
             unsafe { libc::close(fd) };
         }
     }
-    Ok(kept)
+    Ok(retained)
 }
 
 /// Blocks every signal, so that [`next_signal`] gets them.
@@ -195,7 +195,7 @@ pub(crate) fn next_signal() -> i32 {
 
 /// Sends a signal by its number (real-time ones too).
 pub(crate) fn send_signal(pid: Pid, signal: i32) -> io::Result<()> {
-    // SAFETY: kill(2) on numbers.
+    // SAFETY: kill(2) takes no pointers.
     if unsafe { libc::kill(pid.as_raw(), signal) } < 0 {
         return Err(io::Error::last_os_error());
     }
@@ -204,7 +204,7 @@ pub(crate) fn send_signal(pid: Pid, signal: i32) -> io::Result<()> {
 
 /// Asks the kernel for SIGKILL when the parent ends.
 pub(crate) fn die_with_parent() {
-    // SAFETY: prctl on numbers; it cannot fail with a valid signal.
+    // SAFETY: this prctl(2) takes no pointers, and cannot fail with a valid signal.
     unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0) };
 }
 
@@ -272,7 +272,8 @@ pub(crate) fn exec(argv: &[String], env: &[String]) -> Failure {
 
 /// Takes ownership of descriptors that the kernel just installed for us.
 pub(crate) fn adopt_fds(fds: &[RawFd]) -> Vec<OwnedFd> {
-    // SAFETY: they come out of one SCM_RIGHTS message and nothing else knows their numbers.
+    // SAFETY: the descriptors come from one SCM_RIGHTS message and nothing else knows their
+    // numbers.
     fds.iter().map(|fd| unsafe { OwnedFd::from_raw_fd(*fd) }).collect()
 }
 
@@ -292,16 +293,16 @@ pub(crate) fn write_best_effort(fd: BorrowedFd<'_>, text: &str) {
 }
 
 /// Installs a seccomp filter for the calling thread and its children, permanently.
-pub(crate) fn filter_calls(filter: &[libc::sock_filter]) -> io::Result<()> {
+pub(crate) fn install_seccomp_filter(filter: &[libc::sock_filter]) -> io::Result<()> {
     let program = libc::sock_fprog {
         len: u16::try_from(filter.len()).map_err(io::Error::other)?,
         filter: filter.as_ptr().cast_mut(),
     };
     // SAFETY: seccomp(2) reads `len` instructions, which `filter` has, and writes nothing.
-    let done = unsafe {
+    let result = unsafe {
         libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, 0, &raw const program)
     };
-    if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// An eBPF instruction (`struct bpf_insn`).
@@ -393,16 +394,16 @@ pub(crate) fn open_peer(master: BorrowedFd<'_>) -> io::Result<OwnedFd> {
 /// none.
 pub(crate) fn control_terminal(terminal: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: TIOCSCTTY takes a number.
-    let done = unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSCTTY, 0) };
-    if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    let result = unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSCTTY, 0) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Sets a terminal's size in characters. Its foreground processes get SIGWINCH on a change.
 pub(crate) fn resize(terminal: BorrowedFd<'_>, (columns, rows): (u16, u16)) -> io::Result<()> {
     let size = libc::winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-    // SAFETY: TIOCSWINSZ reads one such structure.
-    let done = unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSWINSZ, &raw const size) };
-    if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    // SAFETY: TIOCSWINSZ reads one `winsize`.
+    let result = unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSWINSZ, &raw const size) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Brings `lo` up in the calling process's network namespace.
@@ -415,9 +416,9 @@ pub(crate) fn loopback_up() -> io::Result<()> {
     for (to, from) in request.ifr_name.iter_mut().zip(c"lo".to_bytes()) {
         *to = *from as libc::c_char;
     }
-    // SAFETY: SIOCSIFFLAGS reads one such structure.
-    let done = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &raw const request) };
-    if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    // SAFETY: SIOCSIFFLAGS reads one `ifreq`.
+    let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &raw const request) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Puts a descriptor in non-blocking mode.

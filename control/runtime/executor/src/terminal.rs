@@ -27,7 +27,7 @@ use nix::{
 use crate::sys;
 
 /// The pseudo-terminal multiplexer of the process's own mount namespace.
-const MAKER: &str = "/dev/pts/ptmx";
+const PTMX: &str = "/dev/pts/ptmx";
 
 /// A request to create a terminal.
 #[derive(Debug)]
@@ -44,8 +44,8 @@ impl Terminal {
     ///
     /// # Errors
     /// A message for the user.
-    pub(crate) fn take(&self) -> Result<(), String> {
-        let taken = || -> io::Result<()> {
+    pub(crate) fn install(&self) -> Result<(), String> {
+        let try_install = || -> io::Result<()> {
             // This fails if the process leads a session already.
             let _ = setsid();
             let master = master()?;
@@ -53,9 +53,9 @@ impl Terminal {
             let terminal = sys::open_peer(master.as_fd())?;
             sys::control_terminal(terminal.as_fd())?;
             (0..3).try_for_each(|stream| sys::install_fd(terminal.as_raw_fd(), stream))?;
-            give(self.socket.as_fd(), master.as_fd())
+            send_fd(self.socket.as_fd(), master.as_fd())
         };
-        taken().map_err(|error| format!("cannot make a terminal: {error}"))
+        try_install().map_err(|error| format!("cannot create a terminal: {error}"))
     }
 }
 
@@ -63,17 +63,21 @@ impl Terminal {
 /// only to be checked and refused.
 fn master() -> io::Result<File> {
     let flags = libc::O_NOCTTY | libc::O_NOFOLLOW | libc::O_NONBLOCK;
-    let file = OpenOptions::new().read(true).write(true).custom_flags(flags).open(MAKER);
-    let file = file.map_err(|error| io::Error::new(error.kind(), format!("{MAKER}: {error}")))?;
-    let about = file.metadata()?;
-    let is_maker = about.file_type().is_char_device()
-        && about.st_rdev() == makedev(5, 2)
+    let file = OpenOptions::new().read(true).write(true).custom_flags(flags).open(PTMX);
+    let file = file.map_err(|error| io::Error::new(error.kind(), format!("{PTMX}: {error}")))?;
+    let metadata = file.metadata()?;
+    let is_ptmx = metadata.file_type().is_char_device()
+        && metadata.st_rdev() == makedev(5, 2)
         && fstatfs(&file)?.filesystem_type() == DEVPTS_SUPER_MAGIC;
-    if is_maker { Ok(file) } else { Err(io::Error::other(format!("{MAKER} makes none"))) }
+    if is_ptmx {
+        Ok(file)
+    } else {
+        Err(io::Error::other(format!("{PTMX} is not a terminal multiplexer")))
+    }
 }
 
 /// Sends a descriptor.
-pub(crate) fn give(socket: BorrowedFd<'_>, fd: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn send_fd(socket: BorrowedFd<'_>, fd: BorrowedFd<'_>) -> io::Result<()> {
     let fds = [fd.as_raw_fd()];
     let rights = [ControlMessage::ScmRights(&fds)];
     let (bytes, flags) = ([IoSlice::new(b"t")], MsgFlags::MSG_NOSIGNAL);
@@ -85,7 +89,7 @@ pub(crate) fn give(socket: BorrowedFd<'_>, fd: BorrowedFd<'_>) -> io::Result<()>
 ///
 /// # Errors
 /// `WouldBlock` while nothing has arrived.
-pub(crate) fn take(socket: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
+pub(crate) fn receive_fd(socket: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
     let mut byte = [0];
     let mut bytes = [IoSliceMut::new(&mut byte)];
     let mut space = nix::cmsg_space!([RawFd; 1]);
@@ -94,11 +98,11 @@ pub(crate) fn take(socket: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
         Err(Errno::ECONNRESET) => return Ok(None),
         message => message?,
     };
-    let mut came = Vec::new();
+    let mut received = Vec::new();
     for part in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(fds) = part {
-            came.extend(sys::adopt_fds(&fds));
+            received.extend(sys::adopt_fds(&fds));
         }
     }
-    Ok(came.pop())
+    Ok(received.pop())
 }

@@ -56,9 +56,9 @@ pub fn usage(dir: &TaskDir) -> io::Result<Usage> {
         network: interfaces(&fs::read_to_string(format!("/proc/{}/net/dev", shim.trim()))?),
         ..Usage::default()
     };
-    let twins = spec.twins.iter().filter_map(|it| fs::read_to_string(it.join("cpu.stat")).ok());
+    let twins = spec.twins.iter().filter_map(|twin| fs::read_to_string(twin.join("cpu.stat")).ok());
     if let Some((periods, throttled)) =
-        [text].into_iter().chain(twins).find_map(|it| throttling(&it))
+        [text].into_iter().chain(twins).find_map(|stat| throttling(&stat))
     {
         (usage.cpu_periods, usage.throttled) = (Some(periods), throttled);
     }
@@ -82,14 +82,12 @@ fn count_memory(usage: &mut Usage, cgroup: &Path, twins: &[PathBuf]) -> io::Resu
     };
     // Without a limit the task may use all of the node's memory.
     let node = stat("/proc/meminfo".into(), "MemTotal:") * 1024;
-    let places = [cgroup.to_owned()];
-    for (place, names) in
-        places.iter().map(|place| (place, &V2)).chain(twins.iter().map(|t| (t, &V1)))
-    {
-        let Some(memory) = number(place.join(names.usage)) else { continue };
+    let dirs = [cgroup.to_owned()];
+    for (dir, names) in dirs.iter().map(|dir| (dir, &V2)).chain(twins.iter().map(|t| (t, &V1))) {
+        let Some(memory) = number(dir.join(names.usage)) else { continue };
         usage.memory = memory;
-        usage.inactive_file = stat(place.join("memory.stat"), names.inactive_file);
-        usage.memory_limit = number(place.join(names.limit)).map_or(node, |limit| limit.min(node));
+        usage.inactive_file = stat(dir.join("memory.stat"), names.inactive_file);
+        usage.memory_limit = number(dir.join(names.limit)).map_or(node, |limit| limit.min(node));
         return Ok(());
     }
     // No memory controller covers the task. Sum the resident memory of its processes, which counts
@@ -126,8 +124,8 @@ fn node_time(text: &str) -> (u64, u32) {
         parts.filter_map(|part| part.parse::<u64>().ok()).sum()
     };
     let cpus = text.lines().filter(|line| line.starts_with("cpu")).count().saturating_sub(1);
-    let all = text.lines().next().map_or(0, sum).saturating_mul(10_000_000);
-    (all, u32::try_from(cpus).unwrap_or(u32::MAX))
+    let total = text.lines().next().map_or(0, sum).saturating_mul(10_000_000);
+    (total, u32::try_from(cpus).unwrap_or(u32::MAX))
 }
 
 /// Parses lines of a name and a number, ignoring any unit after the number.
@@ -149,14 +147,14 @@ fn disk(text: &str) -> (u64, u64) {
 
 /// Parses `/proc/net/dev`, without the loopback: eight receive columns, then the transmit columns.
 fn interfaces(text: &str) -> BTreeMap<String, Traffic> {
-    let one = |line: &str| {
+    let parse_line = |line: &str| {
         let (name, numbers) = line.split_once(':')?;
         let numbers: Vec<u64> =
             numbers.split_whitespace().map_while(|number| number.parse().ok()).collect();
         let first = |from: usize| numbers.get(from..from + 4)?.try_into().ok();
         Some((name.trim().to_owned(), Traffic { received: first(0)?, sent: first(8)? }))
     };
-    text.lines().filter_map(one).filter(|(name, _)| name != "lo").collect()
+    text.lines().filter_map(parse_line).filter(|(name, _)| name != "lo").collect()
 }
 
 #[cfg(test)]
@@ -178,8 +176,8 @@ mod tests {
         assert_eq!(disk(text), (15, 3));
         let text = "Inter-|   Receive    |  Transmit\n face |bytes packets errs\n    lo: 9 9 0 0 0 0 \
                     0 0 9 9 0 0 0 0 0 0\n  eth0: 1 2 3 4 0 0 0 0 5 6 7 8 0 0 0 0\n";
-        let text_of_cpus = "cpu  1 2 3 4 5 6 7 8 99 99\ncpu0 1 1\ncpu1 1 1\nintr 5\n";
-        assert_eq!(node_time(text_of_cpus), (360_000_000, 2));
+        let cpu_text = "cpu  1 2 3 4 5 6 7 8 99 99\ncpu0 1 1\ncpu1 1 1\nintr 5\n";
+        assert_eq!(node_time(cpu_text), (360_000_000, 2));
         let traffic = Traffic { received: [1, 2, 3, 4], sent: [5, 6, 7, 8] };
         assert_eq!(interfaces(text), [("eth0".to_owned(), traffic)].into());
     }

@@ -54,27 +54,28 @@ pub(crate) async fn open(
     dir: TaskDir,
     with_mounts: bool,
     volumes: Option<Volumes>,
-    shim_lives: impl Fn() -> bool + Send + Sync,
+    shim_is_alive: impl Fn() -> bool + Send + Sync,
 ) -> Result<View, ExecutorError> {
     let failed = |error| ExecutorError::io("open the container's files in", dir.path(), error);
     let locked = Lock::wait(&dir, |file| {
         file.try_lock_shared()?;
-        // The shim is checked afterwards, since another process may have got its pid.
-        let shim = shim_namespace(&dir).filter(|_| shim_lives());
+        // The shim is checked afterwards, since its pid may have been reused.
+        let shim = shim_namespace(&dir).filter(|_| shim_is_alive());
         if shim.is_none() {
             file.try_lock()?;
         }
         Ok(shim)
     });
     let (lock, shim) = locked.await.map_err(failed)?;
-    let own = dir.clone();
+    let task_dir = dir.clone();
     let mount = move || {
-        let container = TaskDir::read_json::<ShimSpec>(&own.spec())?.and_then(|s| s.container);
+        let container = TaskDir::read_json::<ShimSpec>(&task_dir.spec())?.and_then(|s| s.container);
         let container = container.ok_or(io::ErrorKind::NotFound)?;
-        let mounts = if with_mounts { stored_mounts(&own, &container) } else { Vec::new() };
+        let mounts = if with_mounts { stored_mounts(&task_dir, &container) } else { Vec::new() };
         let devices = mounts.iter().filter_map(|mount| Device::hold(volumes.as_ref()?, mount));
         let devices = devices.collect::<io::Result<_>>()?;
-        let mounted = mount_files(&own, &container, &mounts, shim).map_err(io::Error::other)?;
+        let mounted =
+            mount_files(&task_dir, &container, &mounts, shim).map_err(io::Error::other)?;
         Ok(View { mounted, _devices: devices, _lock: lock })
     };
     tokio::task::spawn_blocking(mount).await.map_err(io::Error::other).flatten().map_err(failed)

@@ -5,15 +5,15 @@
 //! the tests one after the other: all of them, or those whose names contain an argument.
 #![allow(
     clippy::unwrap_used,
-    reason = "a test without libtest: clippy does not see that it is one"
+    reason = "without libtest, clippy does not recognise these functions as tests"
 )]
 
 #[path = "process/containers.rs"]
 mod containers;
+#[path = "process/environment.rs"]
+mod environment;
 #[path = "process/exec.rs"]
 mod exec;
-#[path = "process/given.rs"]
-mod given;
 #[path = "process/grants.rs"]
 mod grants;
 #[path = "process/limits.rs"]
@@ -22,12 +22,12 @@ mod limits;
 mod logging;
 #[path = "process/mounts.rs"]
 mod mounts;
+#[path = "process/secret_files.rs"]
+mod secret_files;
 #[path = "process/sigterm.rs"]
 mod sigterm;
 #[path = "process/standalone.rs"]
 mod standalone;
-#[path = "process/surroundings.rs"]
-mod surroundings;
 #[path = "process/terminals.rs"]
 mod terminals;
 
@@ -59,41 +59,45 @@ use mesh_volume::Volumes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use containers::{
-    Busybox, a_container_is_stopped, a_container_lives_and_ends, a_lost_container_is_ended,
+    Busybox, a_container_is_stopped, a_container_runs_and_exits, a_lost_container_is_ended,
     containers_are_confined, containers_cannot_reach_devices, containers_have_dockers_mounts,
     containers_have_their_limits, exec_joins_the_container,
     missing_users_and_programs_are_reported, the_container_outlives_the_daemon,
     users_come_from_the_image,
 };
-use exec::{
-    a_command_that_hangs_holds_up_nobody, exec_errors, exec_joins_the_task, exec_signals_and_hangup,
+use environment::{
+    a_task_cannot_change_the_hosts_etc, a_task_has_its_own_namespaces, environment_and_directory,
+    later_changes_of_the_hosts_etc_files_are_invisible, the_task_sees_its_own_etc,
 };
-use given::{
-    a_file_in_a_read_only_mount_says_why, files_are_given_and_on_no_disk,
-    files_are_taken_before_the_start, files_come_over_those_of_image_and_volume,
-    files_may_be_where_links_lead_to_nothing,
+use exec::{
+    a_hung_exec_does_not_block_the_shim, exec_errors, exec_joins_the_task, exec_signals_and_hangup,
 };
 use grants::{
-    granted_cdi_devices_follow_the_reservation, granted_devices_open_as_far_as_asked,
+    granted_cdi_devices_follow_the_reservation, granted_devices_allow_only_the_requested_access,
     granted_namespaces_are_the_nodes, granted_privileges_lift_the_confinement,
     tuning_reaches_the_kernel,
 };
 use limits::{
     a_memory_limit_does_not_forbid_real_time, an_ended_task_holds_no_cgroup, cpu_time_is_limited,
-    limits_go_with_the_task, memory_is_limited, processes_are_limited,
+    limits_are_removed_with_the_task, memory_is_limited, processes_are_limited,
     tasks_see_the_controllers_that_runtimes_need,
 };
 use logging::{
-    a_dead_log_server_holds_up_nobody, a_log_server_gets_all_of_the_output, output_is_kept,
-    the_none_driver_leaves_a_notice,
+    a_dead_log_server_does_not_block_the_task, a_log_server_gets_all_of_the_output,
+    output_is_logged, the_none_driver_leaves_a_notice,
 };
 use mounts::{
-    a_directory_of_the_host_stays_as_it_is, a_missing_bind_source_is_reported,
-    a_plain_volume_has_no_options, a_task_that_runs_again_keeps_its_volumes_and_output,
-    a_volume_begins_with_what_the_image_has, an_ended_task_keeps_no_device_mounted,
-    mounts_are_where_and_as_they_should_be, mounts_lead_nowhere_else,
-    mounts_of_the_host_come_through, mounts_win_over_what_every_container_has,
-    templates_of_volumes_wait_for_their_task, the_hosts_cgroups_are_read_only_in_their_usual_place,
+    a_bind_at_etc_leaves_the_host_directory_unchanged, a_missing_bind_source_is_reported,
+    a_new_volume_is_populated_from_the_image, a_plain_volume_has_no_options,
+    a_subpath_cannot_escape_its_volume, a_task_that_runs_again_keeps_its_volumes_and_output,
+    an_ended_task_keeps_no_device_mounted, host_mounts_propagate_as_requested,
+    mount_templates_are_not_checked_before_prepare, mounts_have_their_targets_and_options,
+    mounts_override_the_default_mounts, the_hosts_cgroups_are_read_only_in_their_usual_place,
+};
+use secret_files::{
+    a_secret_file_in_a_read_only_mount_is_a_start_error,
+    secret_files_are_mounted_and_never_reach_a_disk, secret_files_cover_image_and_volume_files,
+    secret_files_may_target_dangling_links, the_shim_reads_secret_files_before_the_start,
 };
 use sigterm::{
     sigterm_ends_a_shim_whose_task_has_not_started, sigterm_to_a_shim_kills_after_the_grace_period,
@@ -101,16 +105,13 @@ use sigterm::{
 };
 use standalone::{
     standalone_clients_miss_nothing, standalone_containers_pause_and_take_new_limits,
-    standalone_containers_share_a_network, standalone_exit_codes_say_why_nothing_ran,
+    standalone_containers_share_a_network, standalone_exit_codes_distinguish_start_failures,
     standalone_runs_share_their_layer,
 };
-use surroundings::{
-    environment_and_directory, namespaces_are_its_own, no_change_of_the_hosts_etc_comes_by_halves,
-    the_host_keeps_its_etc, the_task_sees_its_own_etc,
-};
 use terminals::{
-    a_program_has_a_terminal_and_listeners, commands_have_terminals, commands_run_as_others,
-    listeners_receive_both_streams_to_the_end, listeners_that_do_not_read_are_disconnected,
+    attached_clients_receive_both_streams_to_the_end,
+    attached_clients_that_do_not_read_are_disconnected, clients_attach_to_a_programs_terminal,
+    commands_have_terminals, commands_run_as_other_users,
 };
 
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -122,56 +123,56 @@ macro_rules! tests {
 }
 
 const TESTS: &[Test] = &tests![
-    a_task_lives_and_ends,
+    a_task_runs_and_exits,
     nothing_runs_before_start,
     standalone_runs_share_their_layer,
     standalone_clients_miss_nothing,
-    standalone_exit_codes_say_why_nothing_ran,
+    standalone_exit_codes_distinguish_start_failures,
     standalone_containers_pause_and_take_new_limits,
     standalone_containers_share_a_network,
     exit_codes_and_signals,
     the_grace_period_ends_with_a_kill,
     a_handler_may_finish_within_the_grace_period,
     a_missing_program_is_a_start_error,
-    other_reasons_not_to_start,
+    other_start_errors_are_reported,
     the_task_sees_its_own_etc,
-    the_host_keeps_its_etc,
-    no_change_of_the_hosts_etc_comes_by_halves,
+    a_task_cannot_change_the_hosts_etc,
+    later_changes_of_the_hosts_etc_files_are_invisible,
     environment_and_directory,
-    namespaces_are_its_own,
+    a_task_has_its_own_namespaces,
     orphans_are_reaped_and_killed,
     the_shim_outlives_the_daemon,
-    a_killed_shim_takes_its_task_along,
-    a_silent_shim_is_not_lost,
+    a_task_dies_with_its_shim,
+    an_unresponsive_shim_is_not_lost,
     sigterm_ends_a_shim_whose_task_has_not_started,
     sigterm_to_a_shim_kills_after_the_grace_period,
     sigterm_to_a_shim_sends_the_stop_signal,
     exec_joins_the_task,
     exec_signals_and_hangup,
     exec_errors,
-    a_command_that_hangs_holds_up_nobody,
-    output_is_kept,
+    a_hung_exec_does_not_block_the_shim,
+    output_is_logged,
     a_log_server_gets_all_of_the_output,
-    a_dead_log_server_holds_up_nobody,
+    a_dead_log_server_does_not_block_the_task,
     the_none_driver_leaves_a_notice,
     garbage_on_the_socket_does_no_harm,
-    prepare_replaces_what_is_left,
+    prepare_replaces_an_earlier_run,
     remove_ends_a_running_task,
-    many_at_once,
+    many_tasks_run_concurrently,
     an_unsupported_machine_is_reported_first,
     memory_is_limited,
     processes_are_limited,
     cpu_time_is_limited,
-    limits_go_with_the_task,
+    limits_are_removed_with_the_task,
     an_ended_task_holds_no_cgroup,
     tasks_see_the_controllers_that_runtimes_need,
     a_memory_limit_does_not_forbid_real_time,
-    a_container_lives_and_ends,
+    a_container_runs_and_exits,
     a_container_is_stopped,
     a_lost_container_is_ended,
     containers_are_confined,
     containers_cannot_reach_devices,
-    granted_devices_open_as_far_as_asked,
+    granted_devices_allow_only_the_requested_access,
     granted_privileges_lift_the_confinement,
     granted_namespaces_are_the_nodes,
     granted_cdi_devices_follow_the_reservation,
@@ -182,38 +183,38 @@ const TESTS: &[Test] = &tests![
     the_container_outlives_the_daemon,
     users_come_from_the_image,
     missing_users_and_programs_are_reported,
-    a_volume_begins_with_what_the_image_has,
-    mounts_are_where_and_as_they_should_be,
+    a_new_volume_is_populated_from_the_image,
+    mounts_have_their_targets_and_options,
     a_task_that_runs_again_keeps_its_volumes_and_output,
-    mounts_lead_nowhere_else,
-    mounts_win_over_what_every_container_has,
+    a_subpath_cannot_escape_its_volume,
+    mounts_override_the_default_mounts,
     the_hosts_cgroups_are_read_only_in_their_usual_place,
-    mounts_of_the_host_come_through,
+    host_mounts_propagate_as_requested,
     a_missing_bind_source_is_reported,
-    templates_of_volumes_wait_for_their_task,
-    a_directory_of_the_host_stays_as_it_is,
+    mount_templates_are_not_checked_before_prepare,
+    a_bind_at_etc_leaves_the_host_directory_unchanged,
     an_ended_task_keeps_no_device_mounted,
     a_plain_volume_has_no_options,
-    files_are_given_and_on_no_disk,
-    files_are_taken_before_the_start,
-    files_may_be_where_links_lead_to_nothing,
-    files_come_over_those_of_image_and_volume,
-    a_file_in_a_read_only_mount_says_why,
+    secret_files_are_mounted_and_never_reach_a_disk,
+    the_shim_reads_secret_files_before_the_start,
+    secret_files_may_target_dangling_links,
+    secret_files_cover_image_and_volume_files,
+    a_secret_file_in_a_read_only_mount_is_a_start_error,
     commands_have_terminals,
-    commands_run_as_others,
-    a_program_has_a_terminal_and_listeners,
-    listeners_receive_both_streams_to_the_end,
-    listeners_that_do_not_read_are_disconnected,
+    commands_run_as_other_users,
+    clients_attach_to_a_programs_terminal,
+    attached_clients_receive_both_streams_to_the_end,
+    attached_clients_that_do_not_read_are_disconnected,
 ];
 
 fn main() {
     let args: Vec<String> = std::env::args().collect();
     match args.get(1).map(String::as_str) {
         Some("task-shim") => {
-            let done = mesh_executor::shim::main(Path::new(&args[2]));
-            std::process::exit(i32::from(done.is_err()));
+            let result = mesh_executor::shim::main(Path::new(&args[2]));
+            std::process::exit(i32::from(result.is_err()));
         }
-        Some("hold") => hold(Path::new(&args[2])),
+        Some("hold") => run_daemon(Path::new(&args[2])),
         _ => run(&args[1..]),
     }
 }
@@ -230,8 +231,8 @@ fn run(args: &[String]) {
         eprintln!("skipped: these tests need root");
         return;
     }
-    clear_up();
-    let before = World::look();
+    remove_stale_cgroups();
+    let before = Snapshot::capture();
     let mut failed = Vec::new();
     for (name, test) in chosen {
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -260,7 +261,7 @@ fn run(args: &[String]) {
 
 /// Removes the cgroups that killed runs of these tests left behind. A test task's id begins with
 /// its run's process id.
-fn clear_up() {
+fn remove_stale_cgroups() {
     for entry in fs::read_dir(cgroup_parent()).into_iter().flatten().flatten() {
         let id = entry.file_name().to_str().and_then(|name| name.parse::<TaskId>().ok());
         let runs = |id: TaskId| Path::new(&format!("/proc/{}", id.bits() >> 64)).exists();
@@ -272,13 +273,13 @@ fn clear_up() {
 }
 
 /// A snapshot of the resources that could leak.
-struct World {
+struct Snapshot {
     mounts: String,
     cgroups: BTreeSet<PathBuf>,
 }
 
-impl World {
-    fn look() -> Self {
+impl Snapshot {
+    fn capture() -> Self {
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
         let parents = twins(&cgroup_parent()).into_iter().chain([cgroup_parent()]);
         let below = |parent| fs::read_dir(parent).into_iter().flatten().flatten();
@@ -288,15 +289,15 @@ impl World {
     }
 
     fn assert_unchanged(&self) {
-        let now = Self::look();
+        let now = Self::capture();
         assert_eq!(self.cgroups, now.cgroups, "cgroups leaked");
         assert_eq!(self.mounts, now.mounts, "mounts leaked");
-        let mine = std::process::id().to_string();
+        let own_pid = std::process::id().to_string();
         let leaked: Vec<String> = fs::read_dir("/proc")
             .unwrap()
             .flatten()
             .filter_map(|entry| fs::read_to_string(entry.path().join("cmdline")).ok())
-            .filter(|line| line.contains("task-shim") && line.contains(&format!("-{mine}-")))
+            .filter(|line| line.contains("task-shim") && line.contains(&format!("-{own_pid}-")))
             .collect();
         assert!(leaked.is_empty(), "processes leaked: {leaked:?}");
     }
@@ -434,7 +435,7 @@ fn assignment(bits: u128, argv: &[&str]) -> TaskAssignment {
 async fn until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + DEADLINE;
     while !condition() {
-        assert!(Instant::now() < deadline, "waited in vain for {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -445,7 +446,7 @@ fn alive(pid: u32) -> bool {
         .is_ok_and(|stat| !stat.rsplit(')').next().unwrap_or("").trim_start().starts_with('Z'))
 }
 
-async fn a_task_lives_and_ends() {
+async fn a_task_runs_and_exits() {
     let fixture = Fixture::sh("echo hello; exit 0");
     let found = |list: Vec<(TaskId, FoundState)>| list.into_iter().next().unwrap().1;
     let netns = fixture.prepare().await;
@@ -538,7 +539,7 @@ async fn a_missing_program_is_a_start_error() {
     fixture.end().await;
 }
 
-async fn other_reasons_not_to_start() {
+async fn other_start_errors_are_reported() {
     let fixture = Fixture::new(&["/etc/passwd"]);
     assert!(start_error(&fixture).await.contains("permission denied"));
     fixture.end().await;
@@ -576,7 +577,7 @@ async fn orphans_are_reaped_and_killed() {
 }
 
 /// The daemon that is going to be killed. It starts a task in `dir`, and writes its pid to a file.
-fn hold(dir: &Path) -> ! {
+fn run_daemon(dir: &Path) -> ! {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let executor = runtimes(config(dir));
@@ -627,7 +628,7 @@ async fn outlives_the_daemon(fixture: Fixture) {
     fixture.end().await;
 }
 
-async fn a_killed_shim_takes_its_task_along() {
+async fn a_task_dies_with_its_shim() {
     let fixture = Fixture::new(&["sleep", "1000"]);
     let pid = fixture.start().await;
     let dir = fixture.dir.join("tasks").join(fixture.id().to_string());
@@ -642,7 +643,7 @@ async fn a_killed_shim_takes_its_task_along() {
     fixture.end().await;
 }
 
-async fn a_silent_shim_is_not_lost() {
+async fn an_unresponsive_shim_is_not_lost() {
     use nix::sys::signal::{Signal, kill};
     let fixture = Fixture::sh("sleep 1000");
     let netns = fixture.prepare().await;
@@ -687,11 +688,11 @@ async fn garbage_on_the_socket_does_no_harm() {
     fixture.end().await;
 }
 
-async fn prepare_replaces_what_is_left() {
+async fn prepare_replaces_an_earlier_run() {
     let fixture = Fixture::new(&["sleep", "1000"]);
     let pid = fixture.start().await;
     fixture.prepare().await;
-    until("the old one's end", || !alive(pid)).await;
+    until("the old process's exit", || !alive(pid)).await;
     let list = fixture.executor.list().await.unwrap();
     assert!(matches!(&list[..], [(_, FoundState::Created { .. })]), "{list:?}");
     fixture.end().await;
@@ -706,9 +707,9 @@ async fn remove_ends_a_running_task() {
     fixture.end().await;
 }
 
-async fn many_at_once() {
+async fn many_tasks_run_concurrently() {
     let fixtures: Vec<Fixture> = (0..40).map(|_| Fixture::new(&["sleep", "1000"])).collect();
-    let lives = fixtures.into_iter().map(|fixture| {
+    let runs = fixtures.into_iter().map(|fixture| {
         tokio::spawn(async move {
             fixture.start().await;
             assert_eq!(fixture.exec(&["true"], b"").await.0, 0);
@@ -717,8 +718,8 @@ async fn many_at_once() {
             fixture.end().await;
         })
     });
-    for life in lives.collect::<Vec<_>>() {
-        life.await.unwrap();
+    for run in runs.collect::<Vec<_>>() {
+        run.await.unwrap();
     }
 }
 

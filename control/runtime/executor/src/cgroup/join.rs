@@ -22,13 +22,13 @@ impl Cgroups {
 
     /// The cgroups for a process that joins `init`. An init system in a privileged container moves
     /// into a cgroup below the task's, after which the task's cgroup may take no processes.
-    pub(crate) fn beside(init: Pid, spec: &ShimSpec) -> Result<Self, String> {
-        let joined = fs::read_to_string(format!("/proc/{init}/cgroup")).unwrap_or_default();
-        let unified = joined.lines().find(|line| line.starts_with("0::"));
+    pub(crate) fn for_exec(init: Pid, spec: &ShimSpec) -> Result<Self, String> {
+        let membership = fs::read_to_string(format!("/proc/{init}/cgroup")).unwrap_or_default();
+        let unified = membership.lines().find(|line| line.starts_with("0::"));
         let leaf = format!("/{}/task/", spec.cgroup.file_name().unwrap_or_default().display());
         match unified.and_then(|path| path.split_once(&leaf)) {
-            Some((_, below)) => {
-                Self::open_with(spec, &Cgroup::new(&spec.cgroup).task().join(below))
+            Some((_, subpath)) => {
+                Self::open_with(spec, &Cgroup::new(&spec.cgroup).task().join(subpath))
             }
             None => Self::open(spec),
         }
@@ -47,11 +47,11 @@ impl Cgroups {
 
     /// Moves the calling process.
     pub(crate) fn join(&self) -> Result<(), String> {
-        self.take(Pid::from_raw(0))
+        self.add(Pid::from_raw(0))
     }
 
     /// Moves a process.
-    pub(crate) fn take(&self, pid: Pid) -> Result<(), String> {
+    pub(crate) fn add(&self, pid: Pid) -> Result<(), String> {
         self.0.iter().try_for_each(|(path, file)| {
             let (mut file, pid): (&File, _) = (file, pid.to_string());
             let moved = file.write_all(pid.as_bytes());

@@ -27,7 +27,7 @@ const QUOTA_US_MIN: u64 = 1_000;
 const PERIOD_US_MAX: u64 = 1_000_000;
 /// The controllers that statistics need; CPU time is accounted without one. Each gets its own
 /// write, because the kernel refuses a whole write if it lacks one of the controllers.
-const COUNTING: [&str; 2] = ["+io", "+memory"];
+const ACCOUNTING: [&str; 2] = ["+io", "+memory"];
 /// Further controllers that language runtimes read on version 2. The JVM ignores every limit if one
 /// of them is missing.
 const READ_BY_RUNTIMES: [&str; 3] = ["+cpu", "+cpuset", "+pids"];
@@ -56,10 +56,10 @@ impl Controller {
         }
     }
 
-    /// The controllers that a list of words names.
-    fn among<'a>(words: impl Iterator<Item = &'a str>) -> BTreeSet<Self> {
-        let words: BTreeSet<&str> = words.collect();
-        Self::ALL.into_iter().filter(|one| words.contains(one.name())).collect()
+    /// The controllers with these names.
+    fn from_names<'a>(names: impl Iterator<Item = &'a str>) -> BTreeSet<Self> {
+        let names: BTreeSet<&str> = names.collect();
+        Self::ALL.into_iter().filter(|controller| names.contains(controller.name())).collect()
     }
 }
 
@@ -120,13 +120,13 @@ impl Hierarchies {
     /// File system errors.
     pub fn observe(parent: &Path) -> io::Result<Self> {
         let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-        let mut found = Self::parse(&mounts, parent);
-        let words = fs::read_to_string(found.unified.join("cgroup.controllers"))?;
-        found.controllers = Controller::among(words.split_whitespace());
-        if words.split_whitespace().any(|word| word == Controller::Cpuset.name()) {
-            found.controllers.insert(Controller::Cpuset);
+        let mut hierarchies = Self::parse(&mounts, parent);
+        let names = fs::read_to_string(hierarchies.unified.join("cgroup.controllers"))?;
+        hierarchies.controllers = Controller::from_names(names.split_whitespace());
+        if names.split_whitespace().any(|word| word == Controller::Cpuset.name()) {
+            hierarchies.controllers.insert(Controller::Cpuset);
         }
-        Ok(found)
+        Ok(hierarchies)
     }
 
     /// Where the cgroup2 hierarchy is mounted.
@@ -136,39 +136,47 @@ impl Hierarchies {
 
     /// Reads proc_pid_mountinfo(5).
     fn parse(mounts: &str, parent: &Path) -> Self {
-        let mut found = Self::default();
+        let mut hierarchies = Self::default();
         for line in mounts.lines() {
-            let Some((place, kind)) = line.split_once(" - ") else { continue };
-            let Some(point) = place.split(' ').nth(4).map(PathBuf::from) else { continue };
+            let Some((mount, kind)) = line.split_once(" - ") else { continue };
+            let Some(mount_point) = mount.split(' ').nth(4).map(PathBuf::from) else { continue };
             let mut kind = kind.split(' ');
             match (kind.next(), kind.nth(1)) {
                 // The last mount is on top, and the longest path is the nearest to `parent`.
                 (Some("cgroup2"), _)
-                    if parent.starts_with(&point) && point.starts_with(&found.unified) =>
+                    if parent.starts_with(&mount_point)
+                        && mount_point.starts_with(&hierarchies.unified) =>
                 {
-                    found.unified = point;
+                    hierarchies.unified = mount_point;
                 }
                 (Some("cgroup"), Some(options)) => {
-                    let controllers = Controller::among(options.split(','));
-                    found.v1.extend(controllers.into_iter().map(|one| (one, point.clone())));
+                    let controllers = Controller::from_names(options.split(','));
+                    hierarchies.v1.extend(
+                        controllers.into_iter().map(|controller| (controller, mount_point.clone())),
+                    );
                     let has = |word: &str| options.split(',').any(|option| option == word);
-                    let writable = place.split(' ').nth(5).is_some_and(|of| of.starts_with("rw"));
+                    let writable =
+                        mount.split(' ').nth(5).is_some_and(|flags| flags.starts_with("rw"));
                     // With `noprefix`, the files of a cpuset have other names.
                     if writable && !has("noprefix") {
                         let others = READ_BY_RUNTIMES_V1.into_iter().filter(|name| has(name));
-                        found.v1_others.extend(others.map(|name| (name, point.clone())));
+                        hierarchies
+                            .v1_others
+                            .extend(others.map(|name| (name, mount_point.clone())));
                     }
                 }
                 _ => {}
             }
         }
-        found
+        hierarchies
     }
 
     /// Whether tasks can be limited in CPU time, memory and processes here.
     #[must_use]
     pub fn can_limit(&self) -> [bool; 3] {
-        Controller::ALL.map(|one| self.controllers.contains(&one) || self.v1.contains_key(&one))
+        Controller::ALL.map(|controller| {
+            self.controllers.contains(&controller) || self.v1.contains_key(&controller)
+        })
     }
 
     /// Whether containers can be bound to CPUs and NUMA nodes here.
@@ -181,15 +189,15 @@ impl Hierarchies {
     /// The cgroup version that limits tasks: 1 if any controller is only on version 1, else 2.
     #[must_use]
     pub fn version(&self) -> u32 {
-        let elsewhere = |one: &Controller| !self.controllers.contains(one);
-        if self.v1.keys().any(elsewhere) { 1 } else { 2 }
+        let only_v1 = |controller: &Controller| !self.controllers.contains(controller);
+        if self.v1.keys().any(only_v1) { 1 } else { 2 }
     }
 
     /// The paths of a cgroup's twins, whether or not they exist.
     #[must_use]
     pub fn twins(&self, cgroup: &Path) -> Vec<PathBuf> {
-        let Ok(below) = cgroup.strip_prefix(&self.unified) else { return Vec::new() };
-        self.v1_roots().into_iter().map(|root| root.join(below)).collect()
+        let Ok(relative) = cgroup.strip_prefix(&self.unified) else { return Vec::new() };
+        self.v1_roots().into_iter().map(|root| root.join(relative)).collect()
     }
 
     fn v1_roots(&self) -> BTreeSet<&PathBuf> {
@@ -209,11 +217,12 @@ impl Hierarchies {
     /// refuses, and any twin that would keep a `real_time` task from real-time scheduling.
     pub(crate) fn add_controllers(&self, cgroup: &Path, real_time: bool) -> Vec<PathBuf> {
         if self.version() == 1 {
-            let Ok(below) = cgroup.strip_prefix(&self.unified) else { return Vec::new() };
+            let Ok(relative) = cgroup.strip_prefix(&self.unified) else { return Vec::new() };
             // With `CONFIG_RT_GROUP_SCHED`, a new `cpu` cgroup has no real-time budget.
-            let hinders = |root: &Path| real_time && root.join("cpu.rt_runtime_us").exists();
-            let roots = self.v1_roots().into_iter().filter(|root| !hinders(root));
-            return roots.filter_map(|root| make_twin(root, below).ok()).collect();
+            let blocks_real_time =
+                |root: &Path| real_time && root.join("cpu.rt_runtime_us").exists();
+            let roots = self.v1_roots().into_iter().filter(|root| !blocks_real_time(root));
+            return roots.filter_map(|root| create_twin(root, relative).ok()).collect();
         }
         let controls = self.controls(cgroup);
         let enable = |controller| controls.iter().try_for_each(|file| set(file, controller));
@@ -228,9 +237,9 @@ impl Hierarchies {
     }
 
     fn twin(&self, controller: Controller, cgroup: &Path) -> Option<PathBuf> {
-        let below = cgroup.strip_prefix(&self.unified).ok()?;
+        let relative = cgroup.strip_prefix(&self.unified).ok()?;
         let root = self.v1.get(&controller).or_else(|| self.v1_others.get(controller.name()))?;
-        Some(root.join(below))
+        Some(root.join(relative))
     }
 
     /// Plans the cgroup writes for a task's limits.
@@ -251,44 +260,42 @@ impl Hierarchies {
     ) -> Result<Plan, String> {
         let cpusets = self.v1_others.get(Controller::Cpuset.name()).cloned();
         let mut plan = Plan { controls: self.controls(cgroup), cpusets, ..Plan::default() };
-        let mut handed_down = String::new();
-        let mut on_leaf = Vec::new();
+        let mut to_enable = String::new();
+        let mut leaf_files = Vec::new();
         for (controller, limit, v2, v1) in [tuning::files(tuning), files(limits, swap)].concat() {
             if self.controllers.contains(&controller) {
                 if controller == Controller::Memory && swap.swappiness.is_some() {
                     return Err("this node cannot set a task's swappiness: version 2 of cgroups \
-                                has no such setting. Leave --memory-swappiness out, and bound \
-                                what is swapped with --memory-swap"
+                                has no such setting. Omit --memory-swappiness, and limit swap \
+                                with --memory-swap"
                         .to_owned());
                 }
-                handed_down.push_str(&format!(" +{}", controller.name()));
-                on_leaf.extend(v2.into_iter().map(|file| (Cgroup::new(cgroup).task(), file)));
+                to_enable.push_str(&format!(" +{}", controller.name()));
+                leaf_files.extend(v2.into_iter().map(|file| (Cgroup::new(cgroup).task(), file)));
             } else if let Some(twin) = self.twin(controller, cgroup) {
                 if !plan.twins.contains(&twin) {
                     plan.twins.push(twin.clone());
                 }
-                on_leaf.extend(v1.into_iter().map(|file| (twin.clone(), file)));
+                leaf_files.extend(v1.into_iter().map(|file| (twin.clone(), file)));
             } else {
                 let name = controller.name();
                 return Err(format!(
                     "this node cannot limit {limit}: its kernel has no {name} controller, neither \
-                     on {} nor mounted beside it. Leave the limit out, or keep the service off \
+                     on {} nor on a version 1 hierarchy. Remove the limit, or keep the service off \
                      this node with --constraint",
                     self.unified.display()
                 ));
             }
         }
-        if !handed_down.is_empty() {
+        if !to_enable.is_empty() {
             plan.settings.extend(plan.controls.iter().map(|file| Setting {
                 file: file.clone(),
-                value: handed_down.trim_start().to_owned(),
+                value: to_enable.trim_start().to_owned(),
                 optional: false,
             }));
         }
-        plan.settings.extend(on_leaf.into_iter().map(|(dir, (name, value, optional))| Setting {
-            file: dir.join(name),
-            value,
-            optional,
+        plan.settings.extend(leaf_files.into_iter().map(|(dir, (name, value, optional))| {
+            Setting { file: dir.join(name), value, optional }
         }));
         Ok(plan)
     }
@@ -302,59 +309,59 @@ pub(super) type Limit = (Controller, &'static str, Vec<File>, Vec<File>);
 
 /// The limits that are set.
 fn files(limits: &Limits, swap: Swap) -> Vec<Limit> {
-    let must = |name, value: String| (name, value, false);
+    let required = |name, value: String| (name, value, false);
     let mut all = Vec::new();
     if limits.amount.nano_cpus > 0 {
-        let (quota, period) = share(limits.amount.nano_cpus);
-        let v2 = vec![must("cpu.max", format!("{quota} {period}"))];
+        let (quota, period) = quota_and_period(limits.amount.nano_cpus);
+        let v2 = vec![required("cpu.max", format!("{quota} {period}"))];
         let v1 = vec![
-            must("cpu.cfs_period_us", period.to_string()),
-            must("cpu.cfs_quota_us", quota.to_string()),
+            required("cpu.cfs_period_us", period.to_string()),
+            required("cpu.cfs_quota_us", quota.to_string()),
         ];
         all.push((Controller::Cpu, "CPU time", v2, v1));
     }
     let (mut v2, mut v1) = (Vec::new(), Vec::new());
     if limits.amount.memory_bytes > 0 {
         let bytes = limits.amount.memory_bytes;
-        v2.push(must("memory.max", bytes.to_string()));
-        v1.push(must("memory.limit_in_bytes", bytes.to_string()));
+        v2.push(required("memory.max", bytes.to_string()));
+        v1.push(required("memory.limit_in_bytes", bytes.to_string()));
         // Swap is off unless requested, since it would let the task exceed its memory limit.
         let optional = swap.bytes.is_none();
         let swap = u64::try_from(swap.bytes.unwrap_or(0)).ok();
-        let most = swap.map_or_else(|| "max".to_owned(), |swap| swap.to_string());
-        v2.push(("memory.swap.max", most, optional));
+        let max = swap.map_or_else(|| "max".to_owned(), |swap| swap.to_string());
+        v2.push(("memory.swap.max", max, optional));
         // Version 1 limits the sum of memory and swap.
-        let most = swap.map_or_else(|| "-1".to_owned(), |swap| (bytes + swap).to_string());
-        v1.push(("memory.memsw.limit_in_bytes", most, optional));
+        let max = swap.map_or_else(|| "-1".to_owned(), |swap| (bytes + swap).to_string());
+        v1.push(("memory.memsw.limit_in_bytes", max, optional));
     }
     if let Some(swappiness) = swap.swappiness {
-        v1.push(must("memory.swappiness", swappiness.to_string()));
+        v1.push(required("memory.swappiness", swappiness.to_string()));
     }
     if !v1.is_empty() {
         all.push((Controller::Memory, "memory", v2, v1));
     }
     if limits.pids > 0 {
-        let pids = vec![must("pids.max", limits.pids.to_string())];
+        let pids = vec![required("pids.max", limits.pids.to_string())];
         all.push((Controller::Pids, "processes", pids.clone(), pids));
     }
     all
 }
 
 /// Converts a CPU limit to a quota and a period, in microseconds.
-fn share(nano_cpus: u64) -> (u64, u64) {
-    let of = |period: u64| {
+fn quota_and_period(nano_cpus: u64) -> (u64, u64) {
+    let quota_for = |period: u64| {
         let micros = u128::from(nano_cpus) * u128::from(period) / 1_000_000_000;
         u64::try_from(micros).unwrap_or(u64::MAX)
     };
-    match of(PERIOD_US) {
+    match quota_for(PERIOD_US) {
         quota if quota >= QUOTA_US_MIN => (quota, PERIOD_US),
-        _ => (of(PERIOD_US_MAX).max(QUOTA_US_MIN), PERIOD_US_MAX),
+        _ => (quota_for(PERIOD_US_MAX).max(QUOTA_US_MIN), PERIOD_US_MAX),
     }
 }
 
 impl Plan {
     /// Whether the plan sets any limit.
-    pub(crate) fn limits_anything(&self) -> bool {
+    pub(crate) fn has_limits(&self) -> bool {
         !self.settings.is_empty()
     }
 
@@ -365,29 +372,29 @@ impl Plan {
     /// A file system error, with the file's path.
     pub fn apply(&self, cgroup: &Cgroup) -> io::Result<()> {
         cgroup.create()?;
-        for controller in COUNTING {
+        for controller in ACCOUNTING {
             // Missing statistics are no reason to fail a task.
             let _ = self.controls.iter().try_for_each(|file| set(file, controller));
         }
-        let about = |path: &Path, error: io::Error| {
+        let with_path = |path: &Path, error: io::Error| {
             io::Error::new(error.kind(), format!("{}: {error}", path.display()))
         };
         for twin in &self.twins {
-            let made = if let Some(root) = &self.cpusets
-                && let Ok(below) = twin.strip_prefix(root)
+            let created = if let Some(root) = &self.cpusets
+                && let Ok(relative) = twin.strip_prefix(root)
             {
-                make_twin(root, below).map(drop)
+                create_twin(root, relative).map(drop)
             } else {
                 fs::create_dir_all(twin)
             };
-            made.map_err(|error| about(twin, error))?;
+            created.map_err(|error| with_path(twin, error))?;
         }
         for Setting { file, value, optional } in &self.settings {
             match set(file, value) {
                 Err(error) if *optional && error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     let missing = format!(
-                        "this node's kernel has no {}: it does not count swap space, or has none \
+                        "this node's kernel has no {}: swap accounting is off or unavailable \
                          (boot it with swapaccount=1)",
                         file.display()
                     );
@@ -395,31 +402,31 @@ impl Plan {
                 }
                 Err(error) if file.file_stem().is_some_and(|stem| stem == "cpuset") => {
                     let kind = file.extension().unwrap_or_default().display();
-                    let why = format!("--cpuset-{kind} {value} is not available on this node");
-                    return Err(io::Error::new(error.kind(), format!("{why}: {error}")));
+                    let reason = format!("--cpuset-{kind} {value} is not available on this node");
+                    return Err(io::Error::new(error.kind(), format!("{reason}: {error}")));
                 }
-                done => done.map_err(|error| about(file, error))?,
+                result => result.map_err(|error| with_path(file, error))?,
             }
         }
         Ok(())
     }
 }
 
-/// Creates the cgroup `below` the root of a version 1 hierarchy, with its ancestors.
-fn make_twin(root: &Path, below: &Path) -> io::Result<PathBuf> {
+/// Creates the cgroup at `relative` below the root of a version 1 hierarchy, with its ancestors.
+fn create_twin(root: &Path, relative: &Path) -> io::Result<PathBuf> {
     let mut parent = root.to_owned();
-    let of_all_tasks = below.parent().map(|above| root.join(above));
-    for name in below {
+    let tasks_parent = relative.parent().map(|above| root.join(above));
+    for name in relative {
         let child = parent.join(name);
         fs::create_dir_all(&child)?;
         for file in ["cpuset.cpus", "cpuset.mems"] {
-            let Ok(own) = fs::read_to_string(child.join(file)) else { continue };
-            if own.trim().is_empty() {
+            let Ok(current) = fs::read_to_string(child.join(file)) else { continue };
+            if current.trim().is_empty() {
                 // A new cpuset has neither CPUs nor memory, and no process can join it.
                 set(&child.join(file), &fs::read_to_string(parent.join(file))?)?;
-            } else if of_all_tasks.as_ref() == Some(&child)
+            } else if tasks_parent.as_ref() == Some(&child)
                 && let Ok(available) = fs::read_to_string(parent.join(file))
-                && available != own
+                && available != current
             {
                 // The kernel adds a CPU that comes online only to the root. Cgroups further up may
                 // belong to the operator, and stay unchanged. If the write is refused, the old list
@@ -465,10 +472,10 @@ mod tests {
     }
 
     #[test]
-    fn beside_version_1_a_task_has_twins() {
-        let here = Hierarchies::parse(HYBRID, Path::new("/sys/fs/cgroup/unified/mesh"));
-        assert_eq!((here.can_limit(), here.version()), ([true; 3], 1));
-        let plan = here.plan(Path::new(TASK), &all(), Swap::default()).unwrap();
+    fn on_a_hybrid_host_a_task_has_twins() {
+        let hierarchies = Hierarchies::parse(HYBRID, Path::new("/sys/fs/cgroup/unified/mesh"));
+        assert_eq!((hierarchies.can_limit(), hierarchies.version()), ([true; 3], 1));
+        let plan = hierarchies.plan(Path::new(TASK), &all(), Swap::default()).unwrap();
         let (cpu, root) = ("/sys/fs/cgroup/cpu,cpuacct/mesh/t1", "/sys/fs/cgroup");
         let expected = [
             format!("{cpu}/cpu.cfs_period_us=100000"),
@@ -479,45 +486,46 @@ mod tests {
         ];
         assert_eq!(written(&plan), expected);
         assert_eq!(plan.twins.len(), 3);
-        let twins = here.twins(Path::new(TASK));
-        assert!(plan.twins.iter().all(|twin| twins.contains(twin)), "all are removed again");
+        let twins = hierarchies.twins(Path::new(TASK));
+        assert!(plan.twins.iter().all(|twin| twins.contains(twin)), "the removal finds every twin");
     }
 
     #[test]
-    fn on_version_2_controllers_are_handed_down() {
+    fn on_version_2_controllers_are_enabled_in_all_ancestors() {
         let mounts = "31 24 0:28 / /sys/fs/cgroup rw shared:10 - cgroup2 cgroup2 rw\n";
         let parent = Path::new("/sys/fs/cgroup/mesh");
-        let mut here = Hierarchies::parse(mounts, parent);
-        here.controllers = Controller::among("cpuset cpu io memory hugetlb pids".split(' '));
-        assert_eq!((here.can_limit(), here.version()), ([true; 3], 2));
-        let plan = here.plan(&parent.join("t1"), &all(), Swap::default()).unwrap();
-        let hand = |path: &str| format!("{path}/cgroup.subtree_control=+cpu +memory +pids");
+        let mut hierarchies = Hierarchies::parse(mounts, parent);
+        hierarchies.controllers =
+            Controller::from_names("cpuset cpu io memory hugetlb pids".split(' '));
+        assert_eq!((hierarchies.can_limit(), hierarchies.version()), ([true; 3], 2));
+        let plan = hierarchies.plan(&parent.join("t1"), &all(), Swap::default()).unwrap();
+        let enabled = |path: &str| format!("{path}/cgroup.subtree_control=+cpu +memory +pids");
         let root = "/sys/fs/cgroup";
         let expected = [
-            hand(root),
-            hand("/sys/fs/cgroup/mesh"),
-            hand("/sys/fs/cgroup/mesh/t1"),
+            enabled(root),
+            enabled("/sys/fs/cgroup/mesh"),
+            enabled("/sys/fs/cgroup/mesh/t1"),
             format!("{root}/mesh/t1/task/cpu.max=50000 100000"),
             format!("{root}/mesh/t1/task/memory.max=67108864"),
             format!("{root}/mesh/t1/task/memory.swap.max=0"),
             format!("{root}/mesh/t1/task/pids.max=10"),
         ];
         assert_eq!(written(&plan), expected);
-        assert!(plan.twins.is_empty() && here.twins(parent).is_empty());
+        assert!(plan.twins.is_empty() && hierarchies.twins(parent).is_empty());
         // A single limit enables only its own controller.
-        let one = Limits { pids: 1, ..Limits::default() };
-        let plan = here.plan(&parent.join("t1"), &one, Swap::default()).unwrap();
+        let single = Limits { pids: 1, ..Limits::default() };
+        let plan = hierarchies.plan(&parent.join("t1"), &single, Swap::default()).unwrap();
         assert!(written(&plan)[0].ends_with("=+pids") && plan.settings.len() == 4);
-        let plan = here.plan(parent, &Limits::default(), Swap::default()).unwrap();
+        let plan = hierarchies.plan(parent, &Limits::default(), Swap::default()).unwrap();
         assert!(plan.settings.is_empty() && plan.twins.is_empty());
     }
 
     #[test]
-    fn a_task_without_limits_is_counted_where_that_is_possible() {
+    fn a_task_without_limits_gets_accounting_where_possible() {
         let root = tempfile::tempdir().unwrap();
-        let here = Hierarchies { unified: root.path().to_owned(), ..Hierarchies::default() };
+        let hierarchies = Hierarchies { unified: root.path().to_owned(), ..Hierarchies::default() };
         let cgroup = Cgroup::new(root.path().join("t1"));
-        let plan = here.plan(cgroup.path(), &Limits::default(), Swap::default()).unwrap();
+        let plan = hierarchies.plan(cgroup.path(), &Limits::default(), Swap::default()).unwrap();
         let controls = [root.path(), cgroup.path()].map(|dir| dir.join("cgroup.subtree_control"));
         assert_eq!(plan.controls, controls);
         // Every write fails, but the task does not.
@@ -546,24 +554,24 @@ mod tests {
         for (dir, cpus) in [("", "0-3\n"), ("mesh", "2-3\n"), ("mesh/t1", "\n")] {
             fs::write(cpuset.join(dir).join("cpuset.cpus"), cpus).unwrap();
         }
-        let here = Hierarchies::parse(&mounts, &task);
+        let hierarchies = Hierarchies::parse(&mounts, &task);
         let twins = ["cpu,cpuacct", "cpuset", "memory", "pids"];
         let twins = twins.map(|name| root.path().join(name).join("mesh/t1"));
-        assert_eq!(here.add_controllers(&task, false), twins);
-        assert_eq!(here.twins(&task), twins, "all are removed again");
+        assert_eq!(hierarchies.add_controllers(&task, false), twins);
+        assert_eq!(hierarchies.twins(&task), twins, "the removal finds every twin");
         let cpus = fs::read_to_string(cpuset.join("mesh/t1/cpuset.cpus")).unwrap();
         assert_eq!(cpus, "0-3\n", "CPUs that were added since the first task are used");
     }
 
     #[test]
-    fn a_cpuset_above_that_of_all_tasks_is_not_widened() {
+    fn a_cpuset_above_the_tasks_parent_is_not_widened() {
         let root = tempfile::tempdir().unwrap();
         let dirs = ["", "half", "half/mesh", "half/mesh/t1"].map(|dir| root.path().join(dir));
         for (dir, cpus) in dirs.iter().zip(["0-7\n", "0-3\n", "0-1\n", "\n"]) {
             fs::create_dir_all(dir).unwrap();
             fs::write(dir.join("cpuset.cpus"), cpus).unwrap();
         }
-        make_twin(root.path(), Path::new("half/mesh/t1")).unwrap();
+        create_twin(root.path(), Path::new("half/mesh/t1")).unwrap();
         let cpus = dirs.map(|dir| fs::read_to_string(dir.join("cpuset.cpus")).unwrap());
         assert_eq!(cpus, ["0-7\n", "0-3\n", "0-3\n", "0-3\n"]);
     }
@@ -573,38 +581,38 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let mounts = HYBRID.replace("/sys/fs/cgroup", &root.path().to_string_lossy());
         let task = root.path().join("unified/mesh/t1");
-        let here = Hierarchies::parse(&mounts, &task);
+        let hierarchies = Hierarchies::parse(&mounts, &task);
         let twins = ["cpu,cpuacct", "memory", "pids"];
         let twins = twins.map(|name| root.path().join(name).join("mesh/t1"));
-        assert_eq!(here.add_controllers(&task, true), twins);
+        assert_eq!(hierarchies.add_controllers(&task, true), twins);
         fs::write(root.path().join("cpu,cpuacct/cpu.rt_runtime_us"), "950000\n").unwrap();
-        assert_eq!(here.add_controllers(&task, true), twins[1..]);
-        assert_eq!(here.add_controllers(&task, false), twins);
+        assert_eq!(hierarchies.add_controllers(&task, true), twins[1..]);
+        assert_eq!(hierarchies.add_controllers(&task, false), twins);
     }
 
     #[test]
     fn on_version_2_the_controllers_that_runtimes_read_are_enabled() {
         let root = tempfile::tempdir().unwrap();
-        let here = Hierarchies { unified: root.path().to_owned(), ..Hierarchies::default() };
+        let hierarchies = Hierarchies { unified: root.path().to_owned(), ..Hierarchies::default() };
         let control = root.path().join("cgroup.subtree_control");
         fs::write(&control, "").unwrap();
         // A plain file keeps the last write. The task's own file is missing, which stands for a
         // refusal.
-        assert!(here.add_controllers(&root.path().join("t1"), false).is_empty());
+        assert!(hierarchies.add_controllers(&root.path().join("t1"), false).is_empty());
         assert_eq!(fs::read_to_string(&control).unwrap(), "+memory");
-        assert!(here.add_controllers(root.path(), false).is_empty());
+        assert!(hierarchies.add_controllers(root.path(), false).is_empty());
         assert!(fs::read_to_string(&control).unwrap().starts_with("+pids"));
     }
 
     #[test]
-    fn swap_is_given_as_far_as_a_version_has_it() {
+    fn swap_settings_follow_the_cgroup_version() {
         let v1 = Hierarchies::parse(HYBRID, Path::new(TASK));
         let mut v2 = v1.clone();
         v2.controllers = Controller::ALL.into();
         let amount = Amount { nano_cpus: 0, memory_bytes: 64 << 20 };
         let limits = Limits { amount, pids: 0 };
-        let last = |here: &Hierarchies, bytes, swappiness| {
-            let plan = here.plan(Path::new(TASK), &limits, Swap { bytes, swappiness })?;
+        let last = |hierarchies: &Hierarchies, bytes, swappiness| {
+            let plan = hierarchies.plan(Path::new(TASK), &limits, Swap { bytes, swappiness })?;
             let (line, setting) = (written(&plan).pop(), plan.settings.last());
             assert!(!setting.unwrap().optional);
             Ok::<_, String>(line.unwrap().rsplit('/').next().unwrap().to_owned())
@@ -621,22 +629,25 @@ mod tests {
     #[test]
     fn without_a_controller_a_limit_is_refused() {
         let lines: Vec<&str> = HYBRID.lines().filter(|line| !line.contains(",memory")).collect();
-        let here = Hierarchies::parse(&lines.join("\n"), Path::new(TASK));
-        assert_eq!(here.can_limit(), [true, false, true]);
-        let error = here.plan(Path::new(TASK), &all(), Swap::default()).unwrap_err();
+        let hierarchies = Hierarchies::parse(&lines.join("\n"), Path::new(TASK));
+        assert_eq!(hierarchies.can_limit(), [true, false, true]);
+        let error = hierarchies.plan(Path::new(TASK), &all(), Swap::default()).unwrap_err();
         assert!(error.starts_with("this node cannot limit memory: "), "{error}");
         let mut others = all();
         others.amount.memory_bytes = 0;
-        assert_eq!(here.plan(Path::new(TASK), &others, Swap::default()).unwrap().twins.len(), 2);
+        assert_eq!(
+            hierarchies.plan(Path::new(TASK), &others, Swap::default()).unwrap().twins.len(),
+            2
+        );
     }
 
     #[test]
-    fn shares_of_cpu_time_are_such_that_the_kernel_takes_them() {
-        assert_eq!(share(2_500_000_000), (250_000, 100_000));
-        assert_eq!(share(10_000_000), (1_000, 100_000));
+    fn cpu_quotas_are_within_the_kernels_range() {
+        assert_eq!(quota_and_period(2_500_000_000), (250_000, 100_000));
+        assert_eq!(quota_and_period(10_000_000), (1_000, 100_000));
         // The smallest limit that the API accepts.
-        assert_eq!(share(1_000_000), (1_000, 1_000_000));
-        assert_eq!(share(5_000_000), (5_000, 1_000_000));
-        assert_eq!(share(u64::MAX).1, 100_000);
+        assert_eq!(quota_and_period(1_000_000), (1_000, 1_000_000));
+        assert_eq!(quota_and_period(5_000_000), (5_000, 1_000_000));
+        assert_eq!(quota_and_period(u64::MAX).1, 100_000);
     }
 }

@@ -3,11 +3,11 @@
 //! where a service manager that stops meshd would kill them. [`limits`] enforces the task's limits,
 //! and [`view`] shows them to the task.
 
+mod fast_moves;
 mod join;
 mod limits;
-mod live;
-mod moves;
 mod tuning;
+mod update;
 mod view;
 
 use std::{
@@ -17,7 +17,7 @@ use std::{
 };
 
 pub use self::limits::{Hierarchies, Plan, Swap};
-pub(crate) use self::{join::Cgroups, moves::QuickMoves};
+pub(crate) use self::{fast_moves::FastMoves, join::Cgroups};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
 /// A task's cgroup.
@@ -25,8 +25,8 @@ use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 pub struct Cgroup(PathBuf);
 
 impl Cgroup {
-    /// The name of the leaf in which a container is created.
-    pub(crate) const NURSERY: &str = "nursery";
+    /// The name of the leaf in which a container is created. Shims of older releases use it too.
+    pub(crate) const STAGING: &str = "nursery";
 
     /// The cgroup at `path`, which need not exist.
     #[must_use]
@@ -41,8 +41,8 @@ impl Cgroup {
     }
 
     /// The leaf in which a container is created. It exists only during the creation.
-    pub(crate) fn nursery(&self) -> PathBuf {
-        self.0.join(Self::NURSERY)
+    pub(crate) fn staging(&self) -> PathBuf {
+        self.0.join(Self::STAGING)
     }
 
     /// The leaf of the task's processes.
@@ -77,8 +77,8 @@ impl Cgroup {
     pub fn oom_killed(&self, twins: &[PathBuf]) -> bool {
         let counters = twins.iter().map(|twin| twin.join("memory.oom_control"));
         let mut counters = counters.chain([self.task().join("memory.events")]);
-        let counted = |path| field(&fs::read_to_string(path).ok()?, "oom_kill");
-        counters.any(|path: PathBuf| counted(path).is_some_and(|count| count > 0))
+        let kill_count = |path| field(&fs::read_to_string(path).ok()?, "oom_kill");
+        counters.any(|path: PathBuf| kill_count(path).is_some_and(|count| count > 0))
     }
 
     /// Sends SIGKILL to every process in `leaf` and below (`cgroup.kill`, since Linux 5.14).
@@ -86,7 +86,7 @@ impl Cgroup {
     /// # Errors
     /// File system errors. A missing cgroup is not an error.
     pub fn kill(leaf: &Path) -> io::Result<()> {
-        absent_is_fine(fs::write(leaf.join("cgroup.kill"), "1"))
+        ignore_not_found(fs::write(leaf.join("cgroup.kill"), "1"))
     }
 
     /// Kills the cgroup's remaining processes, waits until they are gone, and removes the cgroup
@@ -103,7 +103,7 @@ impl Cgroup {
     pub(crate) fn remove(&self, twins: &[PathBuf], timeout: Duration) -> io::Result<()> {
         let deadline = Instant::now() + timeout;
         self.wait_empty(&self.0, deadline)?;
-        for path in [self.task(), self.shim(), self.nursery(), self.0.clone()] {
+        for path in [self.task(), self.shim(), self.staging(), self.0.clone()] {
             remove_tree(&path)?;
         }
         twins.iter().try_for_each(|twin| {
@@ -116,7 +116,7 @@ impl Cgroup {
                     {
                         std::thread::sleep(Duration::from_millis(2));
                     }
-                    done => return done,
+                    result => return result,
                 }
             }
         })
@@ -135,7 +135,7 @@ impl Cgroup {
             if Instant::now() >= deadline {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    format!("a process in {} does not die", path.display()),
+                    format!("a process in {} did not exit in time", path.display()),
                 ));
             }
             std::thread::sleep(Duration::from_millis(2));
@@ -151,7 +151,7 @@ pub fn check_parent(parent: &Path) -> Result<(), String> {
     let existing = parent
         .ancestors()
         .find(|path| path.exists())
-        .ok_or_else(|| format!("cgroup {} has no directory above it", parent.display()))?;
+        .ok_or_else(|| format!("cgroup {} has no parent directory", parent.display()))?;
     let kind = statfs(existing)
         .map_err(|error| format!("cgroup {}: {error}", existing.display()))?
         .filesystem_type();
@@ -169,17 +169,17 @@ pub fn check_parent(parent: &Path) -> Result<(), String> {
 fn remove_tree(cgroup: &Path) -> io::Result<()> {
     match fs::remove_dir(cgroup) {
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
-        done => return absent_is_fine(done),
+        result => return ignore_not_found(result),
     }
     for entry in fs::read_dir(cgroup).into_iter().flatten().flatten() {
         if entry.file_type()?.is_dir() {
             remove_tree(&entry.path())?;
         }
     }
-    absent_is_fine(fs::remove_dir(cgroup))
+    ignore_not_found(fs::remove_dir(cgroup))
 }
 
-fn absent_is_fine(result: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parent_elsewhere_is_refused_with_the_remedy() {
+    fn a_parent_outside_cgroup2_is_refused_with_the_remedy() {
         let message = check_parent(Path::new("/tmp/no-cgroup-here/x")).unwrap_err();
         assert!(message.contains("cgroup2") && message.contains("--cgroup-parent"), "{message}");
     }

@@ -12,28 +12,29 @@ use nix::{
 
 use super::Cgroup;
 
-const PLACE: &str = "/sys/fs/cgroup";
+const MOUNT_POINT: &str = "/sys/fs/cgroup";
 
 impl Cgroup {
     /// Hides all other cgroups from the calling process, which must have joined this cgroup and its
     /// twins. These are mounted with `flags` in addition to the usual flags.
     pub(crate) fn hide_others(&self, flags: MsFlags) -> Result<(), String> {
         // In the new namespace every path reads `/`.
-        let joined = fs::read_to_string("/proc/self/cgroup")
+        let membership = fs::read_to_string("/proc/self/cgroup")
             .map_err(|error| format!("cannot read /proc/self/cgroup: {error}"))?;
         unshare(CloneFlags::CLONE_NEWCGROUP)
-            .map_err(|error| format!("cannot make a cgroup namespace: {error}"))?;
-        let twins = hierarchies_of_twins(&joined, self.path().file_name());
+            .map_err(|error| format!("cannot create a cgroup namespace: {error}"))?;
+        let twins = hierarchies_of_twins(&membership, self.path().file_name());
         // A security module may forbid these mounts, and most programs run well without them.
         let _ = mount_all(&twins, flags);
         Ok(())
     }
 
-    /// Mounts all hierarchies whole, for a process that stays in the node's cgroup namespace.
+    /// Mounts the roots of all hierarchies, for a process that stays in the node's cgroup
+    /// namespace.
     pub(crate) fn show_all(flags: MsFlags) -> Result<(), String> {
         let failed = |error| format!("cannot mount the node's cgroups: {error}");
-        let joined = fs::read_to_string("/proc/self/cgroup").map_err(failed)?;
-        let hierarchies = joined.lines().filter_map(|line| line.split(':').nth(1));
+        let membership = fs::read_to_string("/proc/self/cgroup").map_err(failed)?;
+        let hierarchies = membership.lines().filter_map(|line| line.split(':').nth(1));
         let hierarchies: Vec<_> = hierarchies.filter(|names| !names.is_empty()).collect();
         mount_all(&hierarchies, flags).map_err(failed)
     }
@@ -42,37 +43,38 @@ impl Cgroup {
 /// Parses `/proc/self/cgroup`, and returns the controllers of each version 1 hierarchy on which the
 /// process is in a cgroup called `name`. On the other hierarchies the process is in the daemon's
 /// cgroup, which the task must not see.
-fn hierarchies_of_twins<'a>(joined: &'a str, name: Option<&OsStr>) -> Vec<&'a str> {
-    let of_twin = |line: &'a str| {
+fn hierarchies_of_twins<'a>(membership: &'a str, name: Option<&OsStr>) -> Vec<&'a str> {
+    let twin_controllers = |line: &'a str| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         (!controllers.is_empty() && Path::new(path).file_name() == name).then_some(controllers)
     };
-    joined.lines().filter_map(of_twin).collect()
+    membership.lines().filter_map(twin_controllers).collect()
 }
 
 fn mount_all(hierarchies: &[&str], flags: MsFlags) -> io::Result<()> {
-    let usual = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    let attach = |kind: &str, at: &Path, flags: MsFlags, options: Option<&str>| -> io::Result<()> {
-        Ok(mount(Some(kind), at, Some(kind), usual | flags, options)?)
-    };
-    let place = Path::new(PLACE);
+    let base_flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    let attach =
+        |kind: &str, target: &Path, flags: MsFlags, options: Option<&str>| -> io::Result<()> {
+            Ok(mount(Some(kind), target, Some(kind), base_flags | flags, options)?)
+        };
+    let root = Path::new(MOUNT_POINT);
     if hierarchies.is_empty() {
-        return attach("cgroup2", place, flags, None);
+        return attach("cgroup2", root, flags, None);
     }
-    attach("tmpfs", place, MsFlags::empty(), Some("mode=755"))?;
+    attach("tmpfs", root, MsFlags::empty(), Some("mode=755"))?;
     for controllers in hierarchies {
-        let at = place.join(controllers.trim_start_matches("name="));
-        fs::create_dir(&at)?;
-        attach("cgroup", &at, flags, Some(controllers))?;
+        let target = root.join(controllers.trim_start_matches("name="));
+        fs::create_dir(&target)?;
+        attach("cgroup", &target, flags, Some(controllers))?;
         // `cpu,cpuacct` is also found as `cpu` and as `cpuacct`.
         for alias in controllers.split(',').filter(|alias| alias != controllers) {
-            symlink(controllers, place.join(alias))?;
+            symlink(controllers, root.join(alias))?;
         }
     }
-    let unified = place.join("unified");
+    let unified = root.join("unified");
     fs::create_dir(&unified)?;
     attach("cgroup2", &unified, flags, None)?;
-    attach("tmpfs", place, MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, None)
+    attach("tmpfs", root, MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, None)
 }
 
 #[cfg(test)]
@@ -81,10 +83,10 @@ mod tests {
 
     #[test]
     fn only_hierarchies_with_a_twin_are_shown() {
-        let joined = "5:name=systemd:/system.slice/meshd.service\n4:blkio:/\n\
+        let membership = "5:name=systemd:/system.slice/meshd.service\n4:blkio:/\n\
                       3:cpu,cpuacct:/mesh/t1\n2:memory:/mesh/t1\n0::/mesh/t1/task\n";
         let name = Some(OsStr::new("t1"));
-        assert_eq!(hierarchies_of_twins(joined, name), ["cpu,cpuacct", "memory"]);
+        assert_eq!(hierarchies_of_twins(membership, name), ["cpu,cpuacct", "memory"]);
         assert!(hierarchies_of_twins("0::/mesh/t1\n", name).is_empty());
     }
 }

@@ -118,7 +118,7 @@ impl DeviceNode {
                 let minor = self.minor.unwrap_or(0);
                 DeviceFile { kind, major, minor, mode: 0o666, uid: 0, gid: 0, access }
             }
-            _ => DeviceFile::like(&metadata(source)?, access).ok_or_else(unsupported)?,
+            _ => DeviceFile::from_metadata(&metadata(source)?, access).ok_or_else(unsupported)?,
         };
         Ok(DeviceFile {
             mode: self.file_mode.map_or(file.mode, |mode| mode & 0o777),
@@ -161,7 +161,8 @@ impl Registry {
     fn read(dirs: &[PathBuf]) -> Self {
         let entries = dirs.iter().flat_map(fs::read_dir).flatten().flatten();
         let paths = entries.map(|entry| entry.path());
-        let paths = paths.filter(|it| it.extension().is_some_and(|e| e == "json" || e == "yaml"));
+        let paths =
+            paths.filter(|file| file.extension().is_some_and(|e| e == "json" || e == "yaml"));
         Self { files: paths.map(|path| (path.clone(), read(&path))).collect() }
     }
 
@@ -173,11 +174,13 @@ impl Registry {
             Some((path.as_path(), spec, spec.devices.iter().find(|device| device.name == own)?))
         });
         match (found.next(), found.next()) {
-            (Some((one, ..)), Some((other, ..))) if one.parent() == other.parent() => Err(format!(
-                "CDI device {name} is defined in both {} and {}: remove one",
-                one.display(),
-                other.display()
-            )),
+            (Some((first, ..)), Some((second, ..))) if first.parent() == second.parent() => {
+                Err(format!(
+                    "CDI device {name} is defined in both {} and {}: remove one",
+                    first.display(),
+                    second.display()
+                ))
+            }
             (Some(found), _) => Ok(found),
             (None, _) => {
                 let broken = self.files.iter().find_map(|(path, spec)| {

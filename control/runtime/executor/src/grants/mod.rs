@@ -1,5 +1,5 @@
-//! Resolves the devices that a container asks for to what its shim sets up. This happens at every
-//! start, because device numbers and CDI files change with reboots and drivers.
+//! Resolves a container's requested devices into device files, mounts and hooks. This happens at
+//! every start, because device numbers and CDI files change with reboots and drivers.
 
 mod cdi;
 #[cfg(test)]
@@ -21,10 +21,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::contract::ContainerSpec;
 
-/// Each container has its own of these, so a copy of the node's `/dev` leaves them out.
+/// These paths are private to each container, so a copy of the node's `/dev` omits them.
 const NOT_COPIED: [&str; 5] = ["/dev/console", "/dev/mqueue", "/dev/ptmx", "/dev/pts", "/dev/shm"];
 
-/// What a container's devices add to it.
+/// The files, mounts and hooks that a container needs for its devices.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Grants {
@@ -53,8 +53,8 @@ pub(crate) struct DeviceFile {
 }
 
 impl DeviceFile {
-    /// A copy of a file of the node. `None` if that file is no device.
-    fn like(file: &Metadata, access: DeviceAccess) -> Option<Self> {
+    /// Copies a device file of the node. Returns `None` if the file is not a device.
+    fn from_metadata(file: &Metadata, access: DeviceAccess) -> Option<Self> {
         let kind = match file.file_type() {
             kind if kind.is_block_device() => DeviceKind::Block,
             kind if kind.is_char_device() => DeviceKind::Character,
@@ -73,7 +73,8 @@ impl DeviceFile {
 }
 
 /// Refuses a task that asks for more than the node allows. The scheduler avoids such a node, but
-/// may know an earlier configuration. A standalone container comes from the node's own operator.
+/// its copy of the node's configuration may be stale. A standalone container comes from the node's
+/// own operator.
 pub(crate) fn check(task: &TaskAssignment, allowed: &AllowedAccess) -> Result<(), String> {
     match allowed.denies(&task.spec.container.host_access) {
         Some(denied) if task.standalone.is_none() => Err(format!(
@@ -111,13 +112,13 @@ pub(crate) fn resolve(
         for node in &edits.device_nodes {
             grants.files.insert(node.path.clone(), node.file()?);
         }
-        crate::program::add(env, &edits.env);
+        crate::program::merge_env(env, &edits.env);
         // CDI says that the group 0 is ignored.
         groups.extend(edits.additional_gids.iter().filter(|gid| **gid != 0).map(u32::to_string));
         grants.mounts.extend(edits.mounts);
         grants.hooks.extend(edits.hooks);
     }
-    // A mount must not cover those below it.
+    // Outermost first, so that no mount hides a nested mount.
     grants.mounts.sort_by_key(|mount| mount.container_path.components().count());
     match grants.files.keys().find(|path| !is_below_dev(path)) {
         Some(path) => Err(format!("cannot put a device at {}: use a path in /dev", path.display())),
@@ -142,7 +143,7 @@ fn files_at(
     target: &Path,
     access: DeviceAccess,
 ) -> Result<Vec<(PathBuf, DeviceFile)>, String> {
-    let files = match DeviceFile::like(&metadata(source)?, access) {
+    let files = match DeviceFile::from_metadata(&metadata(source)?, access) {
         Some(file) => vec![(target.to_owned(), file)],
         None => files_below(source, target, access),
     };
@@ -161,7 +162,9 @@ fn files_below(source: &Path, target: &Path, access: DeviceAccess) -> Vec<(PathB
         match entry.metadata() {
             _ if NOT_COPIED.iter().any(|own| target == Path::new(own)) => {}
             Ok(dir) if dir.is_dir() => files.extend(files_below(&entry.path(), &target, access)),
-            Ok(file) => files.extend(DeviceFile::like(&file, access).map(|file| (target, file))),
+            Ok(file) => {
+                files.extend(DeviceFile::from_metadata(&file, access).map(|file| (target, file)))
+            }
             Err(_) => {}
         }
     }

@@ -44,20 +44,21 @@ fn resolved(
 }
 
 #[test]
-fn a_directory_gives_its_devices_but_no_terminals_of_the_node() {
+fn a_directory_grants_its_devices_except_the_nodes_terminals() {
     let files = resolved(&["/dev:r"], &[]).unwrap().0.grants.files;
     assert_eq!(Ok(files[Path::new("/dev/null")].rule()), "c 1:3 r".parse());
     assert!(!files.keys().any(|path| path.starts_with("/dev/pts") || path.ends_with("stdin")));
 }
 
 #[test]
-fn cdi_devices_bring_their_edits_and_those_of_their_file_once() {
+fn cdi_device_edits_and_file_edits_apply_once() {
     let names = ["example.com/gpu=0", "example.com/gpu=1", "example.com/gpu=0"];
     let (container, env) = resolved(&names, &[("etc/a.yaml", GPUS), ("etc/b.json", "{")]).unwrap();
     assert_eq!(env, ["DRIVER=1"]);
     assert_eq!(container.groups, ["44"]);
     assert_eq!(container.grants.hooks.len(), 1);
-    let files: Vec<_> = container.grants.files.values().map(|it| (it.rule(), it.mode)).collect();
+    let files: Vec<_> =
+        container.grants.files.values().map(|file| (file.rule(), file.mode)).collect();
     let rule = |text: &str| text.parse::<DeviceRule>().unwrap();
     assert_eq!(files, [(rule("c 1:5 r"), 0o640), (rule("c 195:1 rwm"), 0o666)]);
 }

@@ -22,7 +22,7 @@ impl Reader<'_> {
     fn value(&mut self, key: &str, depth: usize) -> Result<Option<Value>, String> {
         let Some(next) = self.events.next() else { return Ok(None) };
         let (event, span) = next.map_err(|error| error.to_string())?;
-        let invalid = |why: &str| format!("line {}: {why}", span.start.line());
+        let invalid = |reason: &str| format!("line {}: {reason}", span.start.line());
         Ok(Some(match event {
             _ if depth > DEPTH_MAX => return Err(invalid("values are nested too deeply")),
             Event::StreamStart | Event::DocumentStart(_) => return self.value(key, depth),

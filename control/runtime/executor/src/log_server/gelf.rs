@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use super::{Message, Writer};
 
 /// The size of a datagram including its header, as in Docker's library.
-const CHUNK: usize = 1420;
-const HEAD: usize = 12;
+const DATAGRAM_BYTES: usize = 1420;
+const HEADER_BYTES: usize = 12;
 /// The protocol's limit on chunks per message.
 const CHUNKS_MAX: usize = 128;
 
@@ -49,7 +49,7 @@ pub(super) fn datagrams(
     compression: Compression,
     number: u64,
 ) -> io::Result<Vec<Vec<u8>>> {
-    let packed = match compression {
+    let compressed = match compression {
         Compression::None => json.to_vec(),
         Compression::Gzip => {
             let mut encoder = GzEncoder::new(Vec::new(), Level::fast());
@@ -62,10 +62,10 @@ pub(super) fn datagrams(
             encoder.finish()?
         }
     };
-    if packed.len() <= CHUNK {
-        return Ok(vec![packed]);
+    if compressed.len() <= DATAGRAM_BYTES {
+        return Ok(vec![compressed]);
     }
-    let chunks: Vec<&[u8]> = packed.chunks(CHUNK - HEAD).collect();
+    let chunks: Vec<&[u8]> = compressed.chunks(DATAGRAM_BYTES - HEADER_BYTES).collect();
     let count = u8::try_from(chunks.len()).ok().filter(|count| usize::from(*count) <= CHUNKS_MAX);
     let count = count.ok_or_else(|| io::Error::other("a line is too long for GELF over UDP"))?;
     let chunk = |(at, chunk): (u8, &[u8])| {

@@ -6,7 +6,7 @@ use super::{Message, Writer};
 
 /// One datagram. `ordinal` counts the entries of this run of the task, from 1.
 pub(super) fn entry(writer: &Writer, ordinal: u64, message: &Message) -> Vec<u8> {
-    let own = [
+    let standard = [
         ("CONTAINER_ID", writer.id.chars().take(12).collect()),
         ("CONTAINER_ID_FULL", writer.id.clone()),
         ("CONTAINER_NAME", writer.name.clone()),
@@ -15,7 +15,7 @@ pub(super) fn entry(writer: &Writer, ordinal: u64, message: &Message) -> Vec<u8>
         ("IMAGE_NAME", writer.image.clone()),
         ("CONTAINER_LOG_EPOCH", writer.unique_id(0)),
     ];
-    let mut fields = BTreeMap::from(own.map(|(name, value)| (name.to_owned(), value)));
+    let mut fields = BTreeMap::from(standard.map(|(name, value)| (name.to_owned(), value)));
     // As in Docker, a label or variable such as SYSLOG_IDENTIFIER replaces the field of its name.
     fields.extend(writer.attributes.iter().map(|(key, value)| (name(key), value.clone())));
     let mut set = |name: &str, value: String| fields.insert(name.to_owned(), value);

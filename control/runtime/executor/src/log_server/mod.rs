@@ -82,7 +82,7 @@ pub(crate) fn writer(
     let id = task.id.container_id();
     let short: String = id.chars().take(12).collect();
     // The labels that Swarm gives to its tasks' containers. Users sort their logs by them.
-    let swarms = [
+    let swarm_labels = [
         ("com.docker.swarm.node.id", task.node.to_string()),
         ("com.docker.swarm.service.id", task.service.to_string()),
         ("com.docker.swarm.service.name", task.service_name.clone()),
@@ -92,18 +92,18 @@ pub(crate) fn writer(
     ];
     let mut labels = image_labels;
     labels.extend(task.spec.labels.clone());
-    labels.extend(swarms.map(|(key, value)| (key.to_owned(), value)));
+    labels.extend(swarm_labels.map(|(key, value)| (key.to_owned(), value)));
     let variables: Labels = env
         .iter()
         .filter_map(|entry| entry.split_once('='))
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
         .collect();
-    let chosen = |wanted: &[String], have: &Labels| -> Labels {
-        let known = have.iter().filter(|(key, _)| wanted.contains(key));
+    let select = |keys: &[String], available: &Labels| -> Labels {
+        let known = available.iter().filter(|(key, _)| keys.contains(key));
         known.map(|(key, value)| (key.clone(), value.clone())).collect()
     };
-    let mut attributes = chosen(&logging.labels, &labels);
-    attributes.extend(chosen(&logging.env, &variables));
+    let mut attributes = select(&logging.labels, &labels);
+    attributes.extend(select(&logging.env, &variables));
     let field = |name: &str| match name {
         "ID" => Some(short.clone()),
         "FullID" => Some(id.clone()),
@@ -114,7 +114,7 @@ pub(crate) fn writer(
         _ => None,
     };
     let tag = expand(logging.tag.as_deref().unwrap_or("{{.ID}}"), field)?;
-    // As in Docker, json-file lines name the tag only when somebody chose one.
+    // As in Docker, json-file lines name the tag only if the user set one.
     if logging.server.is_none() && logging.tag.is_some() {
         attributes.insert("tag".to_owned(), tag.clone());
     }
@@ -173,12 +173,12 @@ impl Message {
 pub(crate) struct Sink {
     server: LogServer,
     writer: Writer,
-    link: Option<Link>,
+    connection: Option<Connection>,
     /// The number of messages sent.
     sent: u64,
 }
 
-enum Link {
+enum Connection {
     Udp(UdpSocket),
     Tcp(TcpStream),
     Unix(UnixStream),
@@ -187,7 +187,7 @@ enum Link {
 
 impl Sink {
     pub(crate) fn new(server: LogServer, writer: Writer) -> Self {
-        Self { server, writer, link: None, sent: 0 }
+        Self { server, writer, connection: None, sent: 0 }
     }
 
     /// The longest delay between retries.
@@ -203,21 +203,21 @@ impl Sink {
     /// # Errors
     /// When the server does not accept the message. The caller should retry later.
     pub(crate) fn send(&mut self, message: &Message) -> io::Result<()> {
-        if self.link.as_ref().is_none_or(Link::is_closed) {
-            self.link = Some(self.connect()?);
+        if self.connection.as_ref().is_none_or(Connection::is_closed) {
+            self.connection = Some(self.connect()?);
         }
         let packets = self.packets(message)?;
-        let Some(link) = &mut self.link else { return Ok(()) };
-        let mut sent = packets.iter().try_for_each(|packet| link.send(packet));
+        let Some(connection) = &mut self.connection else { return Ok(()) };
+        let mut sent = packets.iter().try_for_each(|packet| connection.send(packet));
         // Over UDP this error refers to an earlier packet, and delivery is never confirmed anyway.
-        if let (Err(error), Link::Udp(_)) = (&sent, &*link)
+        if let (Err(error), Connection::Udp(_)) = (&sent, &*connection)
             && error.kind() == io::ErrorKind::ConnectionRefused
         {
-            sent = packets.iter().try_for_each(|packet| link.send(packet)).or(Ok(()));
+            sent = packets.iter().try_for_each(|packet| connection.send(packet)).or(Ok(()));
         }
         match sent {
             Ok(()) => self.sent += 1,
-            Err(_) => self.link = None,
+            Err(_) => self.connection = None,
         }
         sent
     }
@@ -246,25 +246,25 @@ impl Sink {
         })
     }
 
-    fn connect(&self) -> io::Result<Link> {
+    fn connect(&self) -> io::Result<Connection> {
         match &self.server {
-            LogServer::Journald => Link::datagram(JOURNAL),
+            LogServer::Journald => Connection::datagram(JOURNAL),
             LogServer::Syslog { address: None, .. } => {
-                Link::datagram(SYSLOG).or_else(|_| Link::stream(SYSLOG))
+                Connection::datagram(SYSLOG).or_else(|_| Connection::stream(SYSLOG))
             }
             LogServer::Syslog { address: Some(address), .. }
             | LogServer::Gelf { address, .. }
-            | LogServer::Fluentd { address, .. } => Link::to(address),
+            | LogServer::Fluentd { address, .. } => Connection::open(address),
         }
     }
 }
 
-impl Link {
-    fn to(address: &Address) -> io::Result<Self> {
+impl Connection {
+    fn open(address: &Address) -> io::Result<Self> {
         match address {
             Address::Unix(path) => Self::stream(path),
             Address::UnixDatagram(path) => Self::datagram(path),
-            Address::Udp(host, port) => first(host, *port, |address| {
+            Address::Udp(host, port) => connect_any(host, *port, |address| {
                 let any: SocketAddr = match address {
                     SocketAddr::V4(_) => ([0, 0, 0, 0], 0).into(),
                     SocketAddr::V6(_) => ([0_u16; 8], 0).into(),
@@ -273,7 +273,7 @@ impl Link {
                 socket.connect(address)?;
                 Ok(Self::Udp(socket))
             }),
-            Address::Tcp(host, port) => first(host, *port, |address| {
+            Address::Tcp(host, port) => connect_any(host, *port, |address| {
                 let stream = TcpStream::connect_timeout(&address, IO_TIMEOUT)?;
                 stream.set_write_timeout(Some(IO_TIMEOUT))?;
                 Ok(Self::Tcp(stream))
@@ -326,11 +326,15 @@ impl Link {
 }
 
 /// Tries the host's addresses in order, and returns the first connection that succeeds.
-fn first<T>(host: &str, port: u16, connect: impl Fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
+fn connect_any<T>(
+    host: &str,
+    port: u16,
+    connect: impl Fn(SocketAddr) -> io::Result<T>,
+) -> io::Result<T> {
     let mut last = io::Error::other(format!("{host} has no address"));
     for address in (host, port).to_socket_addrs()? {
         match connect(address) {
-            Ok(link) => return Ok(link),
+            Ok(connection) => return Ok(connection),
             Err(error) => last = error,
         }
     }
@@ -338,6 +342,6 @@ fn first<T>(host: &str, port: u16, connect: impl Fn(SocketAddr) -> io::Result<T>
 }
 
 #[cfg(test)]
-mod records;
+mod record_tests;
 #[cfg(test)]
 mod tests;

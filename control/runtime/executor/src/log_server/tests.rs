@@ -66,7 +66,7 @@ fn syslog_gets_lines_in_each_format() {
 }
 
 #[test]
-fn a_dead_server_over_udp_costs_neither_time_nor_errors() {
+fn a_dead_udp_server_causes_no_delay_or_error() {
     let address = udp().1;
     let mut sink = sink("syslog", &[("syslog-address", &address)]);
     (0..100).for_each(|number| sink.send(&message(&number.to_string())).unwrap());
@@ -95,7 +95,7 @@ fn a_server_that_comes_back_gets_the_next_line() {
 }
 
 #[test]
-fn graylog_gets_json_packed_and_in_chunks() {
+fn graylog_gets_compressed_and_chunked_json() {
     let (server, address) = udp();
     let send = |compression: &str, text: &str| {
         let options = [("gelf-address", &*address), ("gelf-compression-type", compression)];
@@ -121,7 +121,7 @@ fn graylog_gets_json_packed_and_in_chunks() {
     let chunks: Vec<Vec<u8>> = (0..4).map(|_| datagram(&server)).collect();
     for (at, chunk) in (0..).zip(&chunks) {
         assert_eq!((&chunk[..2], &chunk[10..12]), (&[0x1e, 0x0f][..], &[at, 4][..]));
-        assert_eq!(chunk[2..10], chunks[0][2..10], "they belong together");
+        assert_eq!(chunk[2..10], chunks[0][2..10], "all chunks share one message id");
     }
     check(&chunks.iter().flat_map(|chunk| &chunk[12..]).copied().collect::<Vec<_>>(), &long);
 }

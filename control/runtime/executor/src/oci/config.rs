@@ -29,25 +29,25 @@ const MASKED: &[&str] = &[
     "/sys/firmware",
 ];
 
-/// Files in `/etc` that are each task's own.
+/// The files in `/etc` that are generated for each task.
 pub(super) const OWN_FILES: &[&str] = &["resolv.conf", "hostname", "hosts"];
 
 /// Paths in `/proc` through which a process could change the machine.
 const READ_ONLY: &[&str] =
     &["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// Returns the file's content. `root` is where the container's files are mounted. `nursery` is the
+/// Returns the file's content. `root` is where the container's files are mounted. `staging` is the
 /// cgroup in which the container is created, as libcontainer sees it.
 pub(super) fn config(
     dir: &TaskDir,
     spec: &ShimSpec,
     container: &ContainerSpec,
     root: &Path,
-    nursery: &str,
+    staging: &str,
 ) -> Value {
-    let mount = |kind: &str, source: &str, to: &str, options: &[&str]| json!({ "destination": to, "type": kind, "source": source, "options": options });
-    let plain = |kind, to, more: &[&str]| {
-        mount(kind, kind, to, &[&["nosuid", "noexec", "nodev"], more].concat())
+    let mount = |kind: &str, source: &str, target: &str, options: &[&str]| json!({ "destination": target, "type": kind, "source": source, "options": options });
+    let plain = |kind, target, extra: &[&str]| {
+        mount(kind, kind, target, &[&["nosuid", "noexec", "nodev"], extra].concat())
     };
     let host = &container.host_access;
     let shm = if host.ipc {
@@ -71,8 +71,8 @@ pub(super) fn config(
     ];
     for name in OWN_FILES {
         let source = dir.etc().join(name);
-        let to = format!("/etc/{name}");
-        mounts.push(mount("bind", &source.to_string_lossy(), &to, &["rbind", "rprivate"]));
+        let target = format!("/etc/{name}");
+        mounts.push(mount("bind", &source.to_string_lossy(), &target, &["rbind", "rprivate"]));
     }
     mounts.extend(device_mounts(&container.grants));
     let masked: Vec<String> =
@@ -85,9 +85,9 @@ pub(super) fn config(
         ("ipc", host.ipc, None),
         ("pid", host.pid, pidns),
     ];
-    let own = kinds.iter().filter(|(_, of_node, _)| !of_node);
+    let unshared = kinds.iter().filter(|(_, shared, _)| !shared);
     let namespaces: Vec<Value> =
-        own.map(|(kind, _, path)| json!({ "type": kind, "path": path })).collect();
+        unshared.map(|(kind, _, path)| json!({ "type": kind, "path": path })).collect();
     json!({
         "ociVersion": "1.0.2",
         "hostname": (!host.uts).then_some(&spec.hostname),
@@ -101,7 +101,7 @@ pub(super) fn config(
         },
         "mounts": mounts,
         "linux": {
-            "cgroupsPath": nursery,
+            "cgroupsPath": staging,
             "namespaces": namespaces,
             "devices": devices(&container.grants),
             "maskedPaths": (!host.unmasked).then_some(masked),
@@ -128,10 +128,10 @@ fn devices(grants: &Grants) -> Vec<Value> {
 /// libcontainer makes these mounts, unlike the user's, because the devices' hooks must see them.
 fn device_mounts(grants: &Grants) -> impl Iterator<Item = Value> {
     grants.mounts.iter().map(|mount| {
-        let binds = mount.options.iter().any(|option| option == "bind" || option == "rbind");
+        let is_bind = mount.options.iter().any(|option| option == "bind" || option == "rbind");
         json!({
             "destination": mount.container_path,
-            "type": if binds { Some("bind") } else { mount.kind.as_deref() },
+            "type": if is_bind { Some("bind") } else { mount.kind.as_deref() },
             "source": mount.host_path,
             "options": mount.options,
         })

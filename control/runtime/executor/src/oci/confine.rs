@@ -62,11 +62,11 @@ pub(crate) struct Confinement {
 }
 
 impl Confinement {
-    pub(super) fn new(user: User, asked: &ContainerSpec) -> Result<Self, String> {
+    pub(super) fn new(user: User, container: &ContainerSpec) -> Result<Self, String> {
         let all = caps::read(None, CapSet::Bounding)
             .map_err(|error| format!("cannot read the available capabilities: {error}"))?;
-        let capabilities = capabilities(asked, &all)?;
-        let privileges = &asked.privileges;
+        let capabilities = capabilities(container, &all)?;
+        let privileges = &container.privileges;
         let filter = match &privileges.seccomp_profile {
             _ if privileges.seccomp_unconfined => Vec::new(),
             Some(profile) => seccomp::profile::compile(profile, &capabilities)?,
@@ -76,10 +76,10 @@ impl Confinement {
             user,
             capabilities,
             no_new_privileges: privileges.no_new_privileges,
-            apparmor: asked.apparmor.clone(),
+            apparmor: container.apparmor.clone(),
             filter,
-            ulimits: asked.ulimits.clone(),
-            oom_score_adj: asked.oom_score_adj,
+            ulimits: container.ulimits.clone(),
+            oom_score_adj: container.oom_score_adj,
         })
     }
 
@@ -87,8 +87,8 @@ impl Confinement {
     ///
     /// # Errors
     /// A message for the user.
-    pub(crate) fn for_user(&self, wanted: &str) -> Result<Self, String> {
-        let user = user::find(wanted, &text("/etc/passwd")?, &text("/etc/group")?)?;
+    pub(crate) fn for_user(&self, name: &str) -> Result<Self, String> {
+        let user = user::find(name, &read_text("/etc/passwd")?, &read_text("/etc/group")?)?;
         Ok(Self { user, ..self.clone() })
     }
 
@@ -108,29 +108,29 @@ impl Confinement {
         // lowering it needs a privilege, so that failure is ignored.
         let adjusted = fs::write("/proc/self/oom_score_adj", self.oom_score_adj.to_string());
         if self.oom_score_adj != 0 {
-            let about = |error| format!("cannot set oom_score_adj: {error}");
-            adjusted.map_err(about)?;
+            let failed = |error| format!("cannot set oom_score_adj: {error}");
+            adjusted.map_err(failed)?;
         }
         for (name, limit) in &self.ulimits {
             limit_resource(name, *limit)?;
         }
         self.apparmor.as_deref().map_or(Ok(()), apparmor::confine_program)?;
-        own_streams(uid).map_err(|error| format!("cannot give the streams to {uid}: {error}"))?;
-        let about = |error: &dyn std::fmt::Display| format!("cannot set capabilities: {error}");
-        for capability in caps::read(None, CapSet::Bounding).map_err(|e| about(&e))? {
+        chown_streams(uid)
+            .map_err(|error| format!("cannot chown the streams to {uid}: {error}"))?;
+        let failed = |error: &dyn std::fmt::Display| format!("cannot set capabilities: {error}");
+        for capability in caps::read(None, CapSet::Bounding).map_err(|e| failed(&e))? {
             if !self.capabilities.contains(&capability) {
-                caps::drop(None, CapSet::Bounding, capability).map_err(|e| about(&e))?;
+                caps::drop(None, CapSet::Bounding, capability).map_err(|e| failed(&e))?;
             }
         }
-        caps::clear(None, CapSet::Inheritable).map_err(|e| about(&e))?;
+        caps::clear(None, CapSet::Inheritable).map_err(|e| failed(&e))?;
         if self.no_new_privileges {
-            set_no_new_privs()
-                .map_err(|error| format!("cannot give up new privileges: {error}"))?;
+            set_no_new_privs().map_err(|error| format!("cannot set no_new_privs: {error}"))?;
         }
         // Loading the filter needs a capability that the container may lack. Capabilities outside
         // the bounding set are dropped afterwards, by the change of user or by execve.
         if !self.filter.is_empty() {
-            sys::filter_calls(&self.filter)
+            sys::install_seccomp_filter(&self.filter)
                 .map_err(|error| format!("cannot load the system call filter: {error}"))?;
         }
         let groups: Vec<Gid> = self.user.groups.iter().copied().map(Gid::from_raw).collect();
@@ -143,12 +143,12 @@ impl Confinement {
 
 /// Reads a file of the container, or returns an empty text if it is missing. The container may have
 /// replaced the file with anything.
-fn text(path: &str) -> Result<String, String> {
+fn read_text(path: &str) -> Result<String, String> {
     let flags = libc::O_NONBLOCK | libc::O_NOCTTY;
     let read = || -> io::Result<String> {
         // Check the type first, because opening a device may have side effects.
         if !fs::metadata(path)?.is_file() {
-            return Err(io::Error::other("it is not a file"));
+            return Err(io::Error::other("not a regular file"));
         }
         let file = fs::OpenOptions::new().read(true).custom_flags(flags).open(path)?;
         let mut bytes = Vec::new();
@@ -165,7 +165,7 @@ impl Confinement {
     /// Confines the calling process, which must be root and will not exec. Without an exec, root
     /// would keep the capabilities outside its bounding set, so they are dropped here.
     pub(crate) fn apply_now(&self) -> Result<(), String> {
-        let about = |error: caps::errors::CapsError| format!("cannot set capabilities: {error}");
+        let failed = |error: caps::errors::CapsError| format!("cannot set capabilities: {error}");
         // Open the file before the filter is loaded, which may allow only writes.
         let apparmor = match &self.apparmor {
             Some(profile) => Some((apparmor::open_current()?, profile)),
@@ -178,42 +178,45 @@ impl Confinement {
         if self.user.uid != 0 {
             return Ok(());
         }
-        caps::set(None, CapSet::Effective, &self.capabilities).map_err(about)?;
-        caps::set(None, CapSet::Permitted, &self.capabilities).map_err(about)
+        caps::set(None, CapSet::Effective, &self.capabilities).map_err(failed)?;
+        caps::set(None, CapSet::Permitted, &self.capabilities).map_err(failed)
     }
 }
 
 /// The default capabilities plus `cap_add` and minus `cap_drop`, computed as Docker does. `ALL`
 /// stands for all that this machine has.
-fn capabilities(asked: &ContainerSpec, all: &CapsHashSet) -> Result<CapsHashSet, String> {
-    let named = |names: &std::collections::BTreeSet<String>| {
+fn capabilities(container: &ContainerSpec, all: &CapsHashSet) -> Result<CapsHashSet, String> {
+    let parse = |names: &std::collections::BTreeSet<String>| {
         let names = names.iter().filter(|name| *name != ALL);
         let find = |name: &String| {
-            Capability::from_str(name).ok().filter(|one| all.contains(one)).ok_or_else(|| {
-                format!("this node cannot give {name}: its kernel or its daemon does not have it")
-            })
+            Capability::from_str(name)
+                .ok()
+                .filter(|capability| all.contains(capability))
+                .ok_or_else(|| {
+                    format!("this node cannot grant {name}: its kernel or its daemon lacks it")
+                })
         };
         names.map(find).collect::<Result<CapsHashSet, _>>()
     };
-    let add = named(&asked.cap_add)?;
+    let add = parse(&container.cap_add)?;
     // Dropping an unknown capability is not an error.
     let drop: CapsHashSet =
-        asked.cap_drop.iter().filter_map(|name| Capability::from_str(name).ok()).collect();
-    Ok(if asked.cap_add.contains(ALL) {
+        container.cap_drop.iter().filter_map(|name| Capability::from_str(name).ok()).collect();
+    Ok(if container.cap_add.contains(ALL) {
         all.difference(&drop).copied().collect()
-    } else if asked.cap_drop.contains(ALL) {
+    } else if container.cap_drop.contains(ALL) {
         add
     } else {
-        let usual = CAPABILITIES.into_iter().filter(|one| !drop.contains(one));
-        usual.chain(add.iter().copied()).collect()
+        let defaults = CAPABILITIES.into_iter().filter(|capability| !drop.contains(capability));
+        defaults.chain(add.iter().copied()).collect()
     })
 }
 
 /// Whether the container's capabilities or limits let it choose a real-time scheduling policy.
-pub(crate) fn allows_real_time(asked: &ContainerSpec) -> bool {
-    let held = capabilities(asked, &caps::all());
+pub(crate) fn allows_real_time(container: &ContainerSpec) -> bool {
+    let held = capabilities(container, &caps::all());
     held.is_ok_and(|held| held.contains(&Capability::CAP_SYS_NICE))
-        || asked.ulimits.get("rtprio").is_some_and(|limit| limit.hard != Some(0))
+        || container.ulimits.get("rtprio").is_some_and(|limit| limit.hard != Some(0))
 }
 
 /// Stands for every capability.
@@ -226,15 +229,15 @@ fn limit_resource(name: &str, limit: Ulimit) -> Result<(), String> {
     setrlimit(resource, soft, hard).map_err(|error| match (error, resource) {
         // This limit has a system-wide maximum, which binds root too.
         (Errno::EPERM, Resource::RLIMIT_NOFILE) => {
-            let most = fs::read_to_string("/proc/sys/fs/nr_open").unwrap_or_default();
-            match (most.trim().parse::<u64>(), getrlimit(resource)) {
-                (Ok(most), Ok((_, own))) if hard <= most => format!(
-                    "cannot set ulimit nofile: meshd's own limit is {own}, and it lacks \
+            let max = fs::read_to_string("/proc/sys/fs/nr_open").unwrap_or_default();
+            match (max.trim().parse::<u64>(), getrlimit(resource)) {
+                (Ok(max), Ok((_, current))) if hard <= max => format!(
+                    "cannot set ulimit nofile: meshd's own limit is {current}, and it lacks \
                      CAP_SYS_RESOURCE to raise that"
                 ),
                 _ => format!(
                     "cannot set ulimit nofile: this node allows {} at most (fs.nr_open)",
-                    most.trim()
+                    max.trim()
                 ),
             }
         }
@@ -263,9 +266,9 @@ fn resource(name: &str) -> Option<Resource> {
     })
 }
 
-/// Gives the standard streams to the user. Programs reopen `/dev/stdout`, which only the pipe's
-/// owner may do.
-fn own_streams(uid: Uid) -> io::Result<()> {
+/// Makes the user the owner of the standard streams. Programs reopen `/dev/stdout`, which only the
+/// pipe's owner may do.
+fn chown_streams(uid: Uid) -> io::Result<()> {
     let null = nix::sys::stat::stat("/dev/null").map_or(0, |null| null.st_rdev);
     let (stdin, stdout, stderr) = (io::stdin(), io::stdout(), io::stderr());
     let streams = [
@@ -274,8 +277,8 @@ fn own_streams(uid: Uid) -> io::Result<()> {
         std::os::fd::AsFd::as_fd(&stderr),
     ];
     for stream in streams {
-        let about = fstat(stream)?;
-        if about.st_uid == uid.as_raw() || about.st_rdev == null {
+        let stat = fstat(stream)?;
+        if stat.st_uid == uid.as_raw() || stat.st_rdev == null {
             continue;
         }
         match fchown(stream, Some(uid), None) {
@@ -294,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn real_time_takes_a_capability_or_a_limit() {
+    fn real_time_needs_a_capability_or_a_limit() {
         let allows = |add: &str, drop: &str, limit: &str| {
             allows_real_time(&ContainerSpec {
                 cap_add: [add.to_owned()].into(),
@@ -314,25 +317,25 @@ mod tests {
             .into_iter()
             .chain([Capability::CAP_NET_ADMIN, Capability::CAP_SYS_TIME])
             .collect();
-        let made = |add: &[&str], drop: &[&str]| {
+        let compute = |add: &[&str], drop: &[&str]| {
             let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
             let (cap_add, cap_drop) = (names(add), names(drop));
-            let asked = ContainerSpec { cap_add, cap_drop, ..ContainerSpec::default() };
-            capabilities(&asked, &all)
+            let container = ContainerSpec { cap_add, cap_drop, ..ContainerSpec::default() };
+            capabilities(&container, &all)
         };
-        assert_eq!(made(&[], &[]), Ok(CAPABILITIES.into()));
-        assert_eq!(made(&["ALL"], &[]), Ok(all.clone()));
-        assert_eq!(made(&["ALL"], &["CAP_CHOWN"]).unwrap().len(), all.len() - 1);
+        assert_eq!(compute(&[], &[]), Ok(CAPABILITIES.into()));
+        assert_eq!(compute(&["ALL"], &[]), Ok(all.clone()));
+        assert_eq!(compute(&["ALL"], &["CAP_CHOWN"]).unwrap().len(), all.len() - 1);
         let time = CapsHashSet::from([Capability::CAP_SYS_TIME]);
-        assert_eq!(made(&["CAP_SYS_TIME"], &["ALL"]), Ok(time));
-        let swapped = made(&["CAP_NET_ADMIN"], &["CAP_CHOWN", "CAP_BPF"]).unwrap();
+        assert_eq!(compute(&["CAP_SYS_TIME"], &["ALL"]), Ok(time));
+        let swapped = compute(&["CAP_NET_ADMIN"], &["CAP_CHOWN", "CAP_BPF"]).unwrap();
         assert!(swapped.contains(&Capability::CAP_NET_ADMIN));
         assert!(!swapped.contains(&Capability::CAP_CHOWN) && swapped.len() == CAPABILITIES.len());
-        assert!(made(&["CAP_BPF"], &[]).unwrap_err().contains("cannot give CAP_BPF"));
+        assert!(compute(&["CAP_BPF"], &[]).unwrap_err().contains("cannot grant CAP_BPF"));
     }
 
     #[test]
-    fn all_that_the_api_takes_is_known() {
+    fn every_capability_and_ulimit_of_the_api_is_known() {
         for name in container::CAPABILITIES {
             assert!(Capability::from_str(&format!("CAP_{name}")).is_ok(), "{name}");
         }

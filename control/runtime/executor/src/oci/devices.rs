@@ -57,8 +57,8 @@ pub(crate) fn program(container: &ContainerSpec) -> Option<Vec<Instruction>> {
     const ANY: DeviceRule =
         DeviceRule { kind: None, major: None, minor: None, access: DeviceAccess::ALL };
     let host = &container.host_access;
-    let of_files = container.grants.files.values().map(DeviceFile::rule);
-    let rules = DEFAULT.iter().chain(&host.device_rules).copied().chain(of_files);
+    let file_rules = container.grants.files.values().map(DeviceFile::rule);
+    let rules = DEFAULT.iter().chain(&host.device_rules).copied().chain(file_rules);
     // The verifier would reject the unreachable instructions after a rule that always matches.
     (!host.privileged && !host.device_rules.contains(&ANY)).then(|| compile(rules))
 }
@@ -81,7 +81,7 @@ fn compile(rules: impl Iterator<Item = DeviceRule>) -> Vec<Instruction> {
     ];
     for rule in rules {
         let kind = rule.kind.map(|kind| if kind == DeviceKind::Block { 1 } else { 2 });
-        let [major, minor] = [rule.major, rule.minor].map(|it| it.map(u32::cast_signed));
+        let [major, minor] = [rule.major, rule.minor].map(|number| number.map(u32::cast_signed));
         let numbers = [(KIND, kind), (MAJOR, major), (MINOR, minor)];
         let mut tests: Vec<(u8, i32)> =
             numbers.into_iter().filter_map(|(register, value)| Some((register, value?))).collect();
@@ -91,8 +91,8 @@ fn compile(rules: impl Iterator<Item = DeviceRule>) -> Vec<Instruction> {
             tests.push((SCRATCH, 0));
         }
         // On a mismatch, skip the remaining tests and the two instructions that allow the access.
-        for (left, (register, value)) in (0..tests.len() as i16).rev().zip(tests) {
-            program.push(instruction(IF_NOT_EQUAL, register, 0, left + 2, value));
+        for (remaining, (register, value)) in (0..tests.len() as i16).rev().zip(tests) {
+            program.push(instruction(IF_NOT_EQUAL, register, 0, remaining + 2, value));
         }
         program.extend([instruction(SET, 0, 0, 0, 1), instruction(EXIT, 0, 0, 0, 0)]);
     }

@@ -49,7 +49,7 @@ use self::{mounts::Mounts, sysctl::Sysctls};
 use crate::{
     cgroup::{Cgroup, Cgroups},
     contract::{ContainerSpec, ShimSpec, TaskDir},
-    process::{Stdio, become_program, stay_as_init},
+    process::{Stdio, exec_program, stay_as_init},
     secret_files::SecretFiles,
     start_pipe::{NotStarted, wait_for_start},
     sys,
@@ -60,7 +60,7 @@ use crate::{
 const CGROUPS: &str = "/sys/fs/cgroup";
 
 /// A container that waits for its start.
-pub(crate) struct Made {
+pub(crate) struct CreatedContainer {
     container: Container,
     pub(crate) pid: Pid,
     /// Applied to the processes of an `exec`.
@@ -73,7 +73,7 @@ pub(crate) struct Made {
 
 /// Lets every user of the container listen on any port and send pings, as Docker does, since the
 /// network namespace is the container's own. The calling process must be in that namespace.
-pub(crate) fn open_network() -> io::Result<()> {
+pub(crate) fn set_network_defaults() -> io::Result<()> {
     for (name, value) in [("ip_unprivileged_port_start", "0"), ("ping_group_range", "0 2147483647")]
     {
         let path = format!("/proc/sys/net/ipv4/{name}");
@@ -87,34 +87,35 @@ pub(crate) fn open_network() -> io::Result<()> {
 ///
 /// # Errors
 /// A message for the user.
-pub(crate) fn make(
+pub(crate) fn create(
     dir: &TaskDir,
     spec: &ShimSpec,
     container: &ContainerSpec,
     secrets: &SecretFiles,
     mut stdio: Stdio,
-) -> Result<Made, String> {
+) -> Result<CreatedContainer, String> {
     // Open the sources while still in the host's mount namespace, since some mounts must share
     // propagation with the host's.
     let mut mounts = Mounts::open(&container.mounts, dir)?;
-    own_mounts().map_err(|error| format!("cannot make a mount namespace: {error}"))?;
+    unshare_mounts().map_err(|error| format!("cannot create a mount namespace: {error}"))?;
     secrets.attach(dir)?;
-    mounts.give(secrets)?;
-    let stack = if spec.is_volatile() { rootfs::stack_volatile } else { rootfs::stack };
-    let files = stack(dir, &container.layers)?;
-    let (passwd, group) = (files.text("/etc/passwd")?, files.text("/etc/group")?);
+    mounts.add_secrets(secrets)?;
+    let mount_overlay =
+        if spec.is_volatile() { rootfs::mount_volatile_overlay } else { rootfs::mount_overlay };
+    let files = mount_overlay(dir, &container.layers)?;
+    let (passwd, group) = (files.read_text("/etc/passwd")?, files.read_text("/etc/group")?);
     let mut user = user::find(&container.user, &passwd, &group)?;
-    user.join(&container.groups, &group)?;
+    user.add_groups(&container.groups, &group)?;
     if let Some(dir) = &spec.dir {
-        files.make_dir(dir)?;
+        files.create_dir(dir)?;
     }
-    config::OWN_FILES.iter().for_each(|name| files.clear_dangling(&format!("/etc/{name}")));
+    config::OWN_FILES.iter().for_each(|name| files.remove_dangling(&format!("/etc/{name}")));
     files.mark_as_container()?;
     // A mount would follow the link into /proc.
     if !mounts.has_target(Path::new(rootfs::MTAB)) {
         files.link_mtab()?;
     }
-    mounts.make_places(&files)?;
+    mounts.create_mount_points(&files)?;
     let mut env = spec.env.clone();
     if !env.iter().any(|entry| entry.starts_with("HOME=")) {
         env.push(format!("HOME={}", user.home));
@@ -128,9 +129,9 @@ pub(crate) fn make(
     }
 
     let (reader, writer) =
-        pipe2(OFlag::O_CLOEXEC).map_err(|error| format!("cannot make a pipe: {error}"))?;
+        pipe2(OFlag::O_CLOEXEC).map_err(|error| format!("cannot create a pipe: {error}"))?;
     let cgroups = Cgroups::open(spec)?;
-    let entry = Entry(Rc::new(Inner {
+    let entry = FirstProcess(Rc::new(Settings {
         argv: spec.argv.clone(),
         env: env.clone(),
         sysctls: Sysctls::open(container)?,
@@ -144,29 +145,29 @@ pub(crate) fn make(
         sees_all_cgroups: container.host_access.cgroup,
         failure: writer,
     }));
-    let container = in_nursery(&cgroup, |nursery| {
-        let config = config::config(dir, spec, container, &files.path, nursery);
+    let container = in_staging_cgroup(&cgroup, |staging| {
+        let config = config::config(dir, spec, container, &files.path, staging);
         fs::write(dir.path().join("config.json"), config.to_string())
             .map_err(|error| format!("cannot write config.json: {error}"))?;
-        create(dir, entry, stdio)
+        build_container(dir, entry, stdio)
     })?;
     let pid = container.pid().ok_or("the container ended before it was started")?;
     let pid = Pid::from_raw(pid.as_raw());
     // The shim moves the process now, rather than the process itself after its start, so that the
     // move overlaps with attaching the network.
-    cgroups.take(pid)?;
-    let _ = fs::remove_dir(cgroup.nursery());
-    Ok(Made { container, pid, confinement, env, failure: reader.into() })
+    cgroups.add(pid)?;
+    let _ = fs::remove_dir(cgroup.staging());
+    Ok(CreatedContainer { container, pid, confinement, env, failure: reader.into() })
 }
 
-impl Made {
+impl CreatedContainer {
     /// Starts the container's program, and returns once it runs.
     ///
     /// # Errors
     /// A message for the user.
     pub(crate) fn start(&mut self) -> Result<(), NotStarted> {
         let started = self.container.start();
-        started.map_err(|error| reason("cannot start the container", &error))?;
+        started.map_err(|error| describe("cannot start the container", &error))?;
         wait_for_start(&self.failure)
     }
 }
@@ -174,34 +175,34 @@ impl Made {
 /// Enters a new mount namespace, whose mounts only this process and its children see. The host's
 /// unmounts still propagate into it, so that a container does not keep the host's file systems
 /// busy.
-fn own_mounts() -> nix::Result<()> {
+fn unshare_mounts() -> nix::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     let none: Option<&str> = None;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)
 }
 
-/// Calls `make` with a temporary cgroup in which libcontainer may create the container.
+/// Calls `create` with a temporary cgroup in which libcontainer may create the container.
 ///
 /// libcontainer always moves the container into a cgroup, looks for cgroups in one fixed place, and
 /// kills everything in that cgroup when it fails. So it gets a cgroup of its own, and sees none
 /// above this task's. This also keeps the cost of the creation from counting against the
 /// container's limits.
-fn in_nursery<T>(
+fn in_staging_cgroup<T>(
     cgroup: &Cgroup,
-    make: impl FnOnce(&str) -> Result<T, String>,
+    create: impl FnOnce(&str) -> Result<T, String>,
 ) -> Result<T, String> {
-    let about =
-        |error: &dyn std::fmt::Display| format!("cannot make the container's cgroup: {error}");
+    let failed =
+        |error: &dyn std::fmt::Display| format!("cannot create the container's cgroup: {error}");
     let none: Option<&str> = None;
-    fs::create_dir(cgroup.nursery()).map_err(|error| about(&error))?;
-    mount(Some(cgroup.path()), CGROUPS, none, MsFlags::MS_BIND, none).map_err(|e| about(&e))?;
-    let made = make(Cgroup::NURSERY);
-    umount2(CGROUPS, MntFlags::MNT_DETACH).map_err(|error| about(&error))?;
-    made
+    fs::create_dir(cgroup.staging()).map_err(|error| failed(&error))?;
+    mount(Some(cgroup.path()), CGROUPS, none, MsFlags::MS_BIND, none).map_err(|e| failed(&e))?;
+    let created = create(Cgroup::STAGING);
+    umount2(CGROUPS, MntFlags::MNT_DETACH).map_err(|error| failed(&error))?;
+    created
 }
 
-fn create(dir: &TaskDir, entry: Entry, stdio: Stdio) -> Result<Container, String> {
-    let made = ContainerBuilder::new("container".to_owned(), SyscallType::default())
+fn build_container(dir: &TaskDir, entry: FirstProcess, stdio: Stdio) -> Result<Container, String> {
+    let created = ContainerBuilder::new("container".to_owned(), SyscallType::default())
         .with_executor(entry)
         .with_stdin(stdio.stdin)
         .with_stdout(stdio.stdout)
@@ -212,7 +213,7 @@ fn create(dir: &TaskDir, entry: Entry, stdio: Stdio) -> Result<Container, String
     // for the network namespace. Undoing that is safe: only a container in the node's PID
     // namespace sees the shim, and needs CAP_SYS_PTRACE to look into it.
     let _ = set_dumpable(true);
-    made.map_err(|error| reason("cannot make the container", &error))
+    created.map_err(|error| describe("cannot create the container", &error))
 }
 
 /// libcontainer leaves an input of `/dev/null` read-only. Docker's can also be written to, and
@@ -234,15 +235,15 @@ fn mount_console() -> io::Result<()> {
 }
 
 /// Formats an error with its chain of sources.
-fn reason(what: &str, error: &dyn std::error::Error) -> String {
-    format!("{what}: {}", mesh_types::with_sources(error))
+fn describe(context: &str, error: &dyn std::error::Error) -> String {
+    format!("{context}: {}", mesh_types::with_sources(error))
 }
 
 /// The last steps of the container's first process.
 #[derive(Clone)]
-struct Entry(Rc<Inner>);
+struct FirstProcess(Rc<Settings>);
 
-struct Inner {
+struct Settings {
     argv: Vec<String>,
     env: Vec<String>,
     sysctls: Sysctls,
@@ -260,16 +261,17 @@ struct Inner {
     failure: OwnedFd,
 }
 
-impl Executor for Entry {
+impl Executor for FirstProcess {
     fn exec(&self, _: &Spec) -> Result<(), ExecutorError> {
-        let Inner { argv, env, sysctls, confinement, cgroup, mounts, dir, terminal, init, .. } =
-            &*self.0;
+        let Settings {
+            argv, env, sysctls, confinement, cgroup, mounts, dir, terminal, init, ..
+        } = &*self.0;
         let privileged = self.0.privileged;
         let prepare = || {
             reopen_null_input().map_err(|error| format!("cannot open /dev/null: {error}"))?;
             if let Some(terminal) = terminal {
-                terminal.take()?;
-                mount_console().map_err(|error| format!("cannot make /dev/console: {error}"))?;
+                terminal.install()?;
+                mount_console().map_err(|error| format!("cannot create /dev/console: {error}"))?;
             }
             // First, so that a mount of the host's /sys or /sys/fs/cgroup covers the task's own.
             let flags = if privileged { MsFlags::empty() } else { MsFlags::MS_RDONLY };
@@ -285,7 +287,7 @@ impl Executor for Entry {
             }
             confinement.apply()
         };
-        become_program(argv, env, self.0.failure.as_fd(), prepare)
+        exec_program(argv, env, self.0.failure.as_fd(), prepare)
     }
 
     /// Validates nothing, since the program is looked up at exec. The caller is the container's

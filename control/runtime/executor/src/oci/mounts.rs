@@ -26,7 +26,7 @@ use nix::{
 };
 use rustix::fs::{Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, fstat, fstatfs, openat2};
 
-use super::{CGROUPS, config::OWN_FILES, rootfs::Files};
+use super::{CGROUPS, config::OWN_FILES, rootfs::Rootfs};
 use crate::{
     contract::{ContainerMount, ContainerMountSource, TaskDir},
     secret_files::SecretFiles,
@@ -36,16 +36,16 @@ use crate::{
 const EMPTY_PATH: u32 = libc::AT_EMPTY_PATH.cast_unsigned();
 
 /// All of a container's mounts, outermost first.
-pub(super) struct Mounts(Vec<Place>);
+pub(super) struct Mounts(Vec<PendingMount>);
 
-struct Place {
+struct PendingMount {
     target: PathBuf,
-    what: What,
+    source: Source,
 }
 
-enum What {
+enum Source {
     Tree { tree: OwnedFd, is_dir: bool, need: Need },
-    Memory { flags: MsFlags, data: String },
+    Tmpfs { flags: MsFlags, data: String },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -65,10 +65,10 @@ impl Mounts {
     /// # Errors
     /// A message for the user.
     pub(super) fn open(mounts: &[ContainerMount], dir: &TaskDir) -> Result<Self, String> {
-        let mut places = mounts.iter().map(place).collect::<Result<Vec<_>, _>>()?;
+        let mut entries = mounts.iter().map(open_mount).collect::<Result<Vec<_>, _>>()?;
         // A container that mounts all of /etc still gets the task's own files in it.
         let etc = mounts.iter().enumerate().find(|(_, mount)| mount.target == Path::new("/etc"));
-        if let Some((at, etc)) = etc {
+        if let Some((index, etc)) = etc {
             let need = match &etc.source {
                 ContainerMountSource::Bind { .. } => Need::OptionalOnHost,
                 // Such a volume may be a directory of the host too.
@@ -82,17 +82,17 @@ impl Mounts {
             // These files do not exist before the container's first start.
             for name in OWN_FILES.iter().filter(|_| dir.etc().exists()) {
                 let target = Path::new("/etc").join(name);
-                if !places.iter().any(|place| place.target == target) {
+                if !entries.iter().any(|entry| entry.target == target) {
                     let file = File::open(dir.etc().join(name));
                     let file = file.map_err(|error| format!("cannot open {name}: {error}"))?;
                     let attributes = attributes(0, libc::MS_PRIVATE);
-                    let tree = tree(&file, false, &attributes, false)?;
-                    let what = What::Tree { tree, is_dir: false, need };
-                    places.insert(at + 1, Place { target, what });
+                    let tree = clone_tree(&file, false, &attributes, false)?;
+                    let source = Source::Tree { tree, is_dir: false, need };
+                    entries.insert(index + 1, PendingMount { target, source });
                 }
             }
         }
-        Ok(Self(places))
+        Ok(Self(entries))
     }
 
     /// Adds the secret and config files. They come last, because their directory may be in a
@@ -100,39 +100,40 @@ impl Mounts {
     ///
     /// # Errors
     /// A message for the user.
-    pub(super) fn give(&mut self, secrets: &SecretFiles) -> Result<(), String> {
+    pub(super) fn add_secrets(&mut self, secrets: &SecretFiles) -> Result<(), String> {
         let flags = MOUNT_ATTR_RDONLY | MOUNT_ATTR_NOSUID | MOUNT_ATTR_NODEV;
         for (target, file) in secrets.files() {
-            let tree = tree(file, false, &attributes(flags, libc::MS_PRIVATE), false)?;
-            let what = What::Tree { tree, is_dir: false, need: Need::Required };
-            self.0.push(Place { target: target.clone(), what });
+            let tree = clone_tree(file, false, &attributes(flags, libc::MS_PRIVATE), false)?;
+            let source = Source::Tree { tree, is_dir: false, need: Need::Required };
+            self.0.push(PendingMount { target: target.clone(), source });
         }
         Ok(())
     }
 
     /// Whether something is mounted at exactly this path.
     pub(super) fn has_target(&self, target: &Path) -> bool {
-        self.0.iter().any(|place| place.target == target)
+        self.0.iter().any(|entry| entry.target == target)
     }
 
     /// Creates the mount points that the image lacks, while its root is still writable.
     ///
     /// # Errors
     /// A message for the user.
-    pub(super) fn make_places(&self, files: &Files) -> Result<(), String> {
+    pub(super) fn create_mount_points(&self, files: &Rootfs) -> Result<(), String> {
         // The optional mounts' targets are inside other mounts.
-        let needed = self.0.iter().filter(|place| place.need() == Need::Required);
-        needed.into_iter().try_for_each(|place| place.make(files))
+        let needed = self.0.iter().filter(|entry| entry.need() == Need::Required);
+        needed.into_iter().try_for_each(|entry| entry.create_mount_point(files))
     }
 
     /// Attaches the mounts below a root that the calling thread has not entered.
     ///
     /// # Errors
     /// A message for the user.
-    pub(super) fn attach_below(&self, files: &Files) -> Result<(), String> {
-        self.0.iter().filter(|place| place.need() == Need::Required).try_for_each(|place| {
-            let attached = place.make(files).and_then(|()| place.attach(files));
-            attached.map_err(|why| format!("cannot mount at {}: {why}", place.target.display()))
+    pub(super) fn attach_below(&self, files: &Rootfs) -> Result<(), String> {
+        self.0.iter().filter(|entry| entry.need() == Need::Required).try_for_each(|entry| {
+            let attached = entry.create_mount_point(files).and_then(|()| entry.attach(files));
+            attached
+                .map_err(|reason| format!("cannot mount at {}: {reason}", entry.target.display()))
         })
     }
 
@@ -145,56 +146,65 @@ impl Mounts {
         if self.0.is_empty() {
             return Ok(());
         }
-        let files = Files::open("/".into())?;
-        for place in &self.0 {
-            let need = place.need();
+        let files = Rootfs::open("/".into())?;
+        for entry in &self.0 {
+            let need = entry.need();
             if need == Need::Optional {
-                files.clear_dangling(&place.target.to_string_lossy());
+                files.remove_dangling(&entry.target.to_string_lossy());
             }
-            let made = if need == Need::OptionalOnHost { Ok(()) } else { place.make(&files) };
-            if let Err(reason) = made.and_then(|()| place.attach(&files))
+            let created = if need == Need::OptionalOnHost {
+                Ok(())
+            } else {
+                entry.create_mount_point(&files)
+            };
+            if let Err(reason) = created.and_then(|()| entry.attach(&files))
                 && need == Need::Required
             {
-                return Err(format!("cannot mount at {}: {reason}", place.target.display()));
+                return Err(format!("cannot mount at {}: {reason}", entry.target.display()));
             }
         }
         if !privileged {
             protect_cgroups(&files)?;
         }
         let dir = dir.unwrap_or(Path::new("/"));
-        files.make_dir(dir)?;
+        files.create_dir(dir)?;
         chdir(dir).and_then(|()| getcwd().map(drop)).map_err(|error| {
             format!("working directory \"{}\": {}", dir.display(), error.desc().to_lowercase())
         })
     }
 }
 
-impl Place {
+impl PendingMount {
     fn need(&self) -> Need {
-        match self.what {
-            What::Tree { need, .. } => need,
-            What::Memory { .. } => Need::Required,
+        match self.source {
+            Source::Tree { need, .. } => need,
+            Source::Tmpfs { .. } => Need::Required,
         }
     }
 
-    fn make(&self, files: &Files) -> Result<(), String> {
-        match self.what {
-            What::Tree { is_dir: false, .. } => files.make_file(&self.target),
-            What::Tree { .. } | What::Memory { .. } => files.make_dir(&self.target),
+    fn create_mount_point(&self, files: &Rootfs) -> Result<(), String> {
+        match self.source {
+            Source::Tree { is_dir: false, .. } => files.create_file(&self.target),
+            Source::Tree { .. } | Source::Tmpfs { .. } => files.create_dir(&self.target),
         }
     }
 
-    fn attach(&self, files: &Files) -> Result<(), String> {
-        let at = find_target(files, &self.target)?;
-        match &self.what {
-            What::Tree { tree, .. } => {
+    fn attach(&self, files: &Rootfs) -> Result<(), String> {
+        let mount_point = find_target(files, &self.target)?;
+        match &self.source {
+            Source::Tree { tree, .. } => {
                 let flags = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH;
-                let moved =
-                    create_syscall().move_mount(tree.as_fd(), None, at.as_fd(), None, flags);
+                let moved = create_syscall().move_mount(
+                    tree.as_fd(),
+                    None,
+                    mount_point.as_fd(),
+                    None,
+                    flags,
+                );
                 moved.map_err(|error| mesh_types::with_sources(&error))
             }
-            What::Memory { flags, data } => {
-                let path = format!("/proc/self/fd/{}", at.as_raw_fd());
+            Source::Tmpfs { flags, data } => {
+                let path = format!("/proc/self/fd/{}", mount_point.as_raw_fd());
                 mount(Some("tmpfs"), path.as_str(), Some("tmpfs"), *flags, Some(data.as_str()))
                     .map_err(|error| format!("tmpfs with the options `{data}`: {}", error.desc()))
             }
@@ -205,30 +215,31 @@ impl Place {
 /// Resolves a mount's target. A link of the image can lead it into the container's `/proc`, where a
 /// mount could divert the write that sets the AppArmor profile. A bind of the host's `/proc` is
 /// another file system.
-fn find_target(files: &Files, target: &Path) -> Result<OwnedFd, String> {
-    let at = files.find(target)?;
-    let device = |of: &OwnedFd| fstat(of).ok().map(|about| about.st_dev);
-    if fstatfs(&at).is_ok_and(|about| about.f_type == PROC_SUPER_MAGIC)
-        && files.find(Path::new("/proc")).is_ok_and(|own| device(&own) == device(&at))
+fn find_target(files: &Rootfs, target: &Path) -> Result<OwnedFd, String> {
+    let mount_point = files.find(target)?;
+    let device = |fd: &OwnedFd| fstat(fd).ok().map(|stat| stat.st_dev);
+    if fstatfs(&mount_point).is_ok_and(|stat| stat.f_type == PROC_SUPER_MAGIC)
+        && files.find(Path::new("/proc")).is_ok_and(|proc| device(&proc) == device(&mount_point))
     {
-        return Err("it leads into /proc: choose another target".to_owned());
+        return Err("the path leads into /proc: choose another target".to_owned());
     }
-    Ok(at)
+    Ok(mount_point)
 }
 
 /// Makes all mounts at `/sys/fs/cgroup` read-only. A bind of the host's `/sys` exposes the host's
 /// cgroups there, through which a container could lift its own limits or kill other tasks. Earlier
 /// releases hid these cgroups, so no existing service depends on writing to them.
-fn protect_cgroups(files: &Files) -> Result<(), String> {
-    let place = Path::new(CGROUPS);
-    if !is_mounted(place) {
+fn protect_cgroups(files: &Rootfs) -> Result<(), String> {
+    let path = Path::new(CGROUPS);
+    if !is_mounted(path) {
         return Ok(());
     }
-    let at = files.find(place)?;
+    let mount_point = files.find(path)?;
     // Private, because a hierarchy that the host mounts later would arrive writable.
     let read_only = attributes(MOUNT_ATTR_RDONLY, libc::MS_PRIVATE);
     let (flags, size) = (EMPTY_PATH | AT_RECURSIVE, size_of::<MountAttr>());
-    let set = create_syscall().mount_setattr(at.as_fd(), Path::new(""), flags, &read_only, size);
+    let set =
+        create_syscall().mount_setattr(mount_point.as_fd(), Path::new(""), flags, &read_only, size);
     set.map_err(|error| {
         format!("cannot make {CGROUPS} read-only: {}", mesh_types::with_sources(&error))
     })
@@ -239,14 +250,14 @@ fn attributes(attr_set: u64, propagation: libc::c_ulong) -> MountAttr {
 }
 
 /// Opens the source of one mount.
-fn place(wanted: &ContainerMount) -> Result<Place, String> {
-    let target = wanted.target.clone();
-    let attr_set = if wanted.read_only { MOUNT_ATTR_RDONLY } else { 0 };
-    let (source, recursive, attributes, top_only) = match &wanted.source {
+fn open_mount(mount: &ContainerMount) -> Result<PendingMount, String> {
+    let target = mount.target.clone();
+    let attr_set = if mount.read_only { MOUNT_ATTR_RDONLY } else { 0 };
+    let (source, recursive, attributes, top_only) = match &mount.source {
         ContainerMountSource::Tmpfs { options } => {
-            let (mut flags, data) = words(options);
-            flags.set(MsFlags::MS_RDONLY, flags.contains(MsFlags::MS_RDONLY) || wanted.read_only);
-            return Ok(Place { target, what: What::Memory { flags, data } });
+            let (mut flags, data) = parse_options(options);
+            flags.set(MsFlags::MS_RDONLY, flags.contains(MsFlags::MS_RDONLY) || mount.read_only);
+            return Ok(PendingMount { target, source: Source::Tmpfs { flags, data } });
         }
         ContainerMountSource::Bind { path, propagation, non_recursive, writable_below } => {
             let propagation = match propagation.trim_start_matches('r') {
@@ -264,21 +275,21 @@ fn place(wanted: &ContainerMount) -> Result<Place, String> {
             (source, !non_recursive, attributes(attr_set, propagation), *writable_below)
         }
         ContainerMountSource::Volume { name, path, subpath } => {
-            let about = |error: &dyn std::fmt::Display| {
+            let failed = |error: &dyn std::fmt::Display| {
                 let subpath = subpath.as_deref().unwrap_or(Path::new(""));
                 format!("cannot open {}/{} of a volume: {error}", name, subpath.display())
             };
-            let mut source = open(path).map_err(|error| about(&error))?;
+            let mut source = open(path).map_err(|error| failed(&error))?;
             if let Some(subpath) = subpath {
-                source = below(&source, subpath).map_err(|error| about(&error))?;
+                source = open_subpath(&source, subpath).map_err(|error| failed(&error))?;
             }
             (source, true, attributes(attr_set, libc::MS_PRIVATE), false)
         }
     };
-    let about = fstat(&source).map_err(|error| format!("{}: {error}", target.display()))?;
-    let is_dir = about.st_mode & libc::S_IFMT == libc::S_IFDIR;
-    let tree = tree(&source, recursive, &attributes, top_only)?;
-    Ok(Place { target, what: What::Tree { tree, is_dir, need: Need::Required } })
+    let stat = fstat(&source).map_err(|error| format!("{}: {error}", target.display()))?;
+    let is_dir = stat.st_mode & libc::S_IFMT == libc::S_IFDIR;
+    let tree = clone_tree(&source, recursive, &attributes, top_only)?;
+    Ok(PendingMount { target, source: Source::Tree { tree, is_dir, need: Need::Required } })
 }
 
 fn open(path: &Path) -> io::Result<OwnedFd> {
@@ -287,12 +298,12 @@ fn open(path: &Path) -> io::Result<OwnedFd> {
 
 /// Opens a subpath of a volume. Symbolic links that a container left there must not lead out of the
 /// volume.
-fn below(volume: &OwnedFd, subpath: &Path) -> io::Result<OwnedFd> {
+fn open_subpath(volume: &OwnedFd, subpath: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let inside = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
     openat2(volume, subpath, flags, Mode::empty(), inside).map_err(|error| {
         if error == rustix::io::Errno::XDEV {
-            io::Error::other("it leads out of the volume")
+            io::Error::other("the subpath leads out of the volume")
         } else {
             error.into()
         }
@@ -301,40 +312,40 @@ fn below(volume: &OwnedFd, subpath: &Path) -> io::Result<OwnedFd> {
 
 /// Clones the mount at `source` as a detached tree. With `top_only`, submounts get only the
 /// propagation and none of the other attributes.
-fn tree(
+fn clone_tree(
     source: &impl AsRawFd,
     recursive: bool,
     attributes: &MountAttr,
     top_only: bool,
 ) -> Result<OwnedFd, String> {
     let system = create_syscall();
-    let below = if recursive { AT_RECURSIVE } else { 0 };
-    let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | EMPTY_PATH | below;
+    let recursion = if recursive { AT_RECURSIVE } else { 0 };
+    let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | EMPTY_PATH | recursion;
     let copy = || {
         let tree = system.open_tree(source.as_raw_fd(), None, flags)?;
-        let set = |below: u32, attributes: &MountAttr| {
+        let set = |recursion: u32, attributes: &MountAttr| {
             let size = size_of::<MountAttr>();
-            let flags = EMPTY_PATH | below;
+            let flags = EMPTY_PATH | recursion;
             system.mount_setattr(tree.as_fd(), Path::new(""), flags, attributes, size)
         };
         if top_only {
             set(0, &MountAttr { propagation: 0, ..attributes.clone() })?;
-            set(below, &MountAttr { attr_set: 0, ..attributes.clone() })?;
+            set(recursion, &MountAttr { attr_set: 0, ..attributes.clone() })?;
         } else {
-            set(below, attributes)?;
+            set(recursion, attributes)?;
         }
         Ok(tree)
     };
     copy().map_err(|error: libcontainer::syscall::SyscallError| {
-        format!("cannot take a mount's source: {}", mesh_types::with_sources(&error))
+        format!("cannot clone a mount's source: {}", mesh_types::with_sources(&error))
     })
 }
 
 /// Splits mount(8) options into mount flags and tmpfs data. For each flag, the last option wins.
-fn words(options: &[String]) -> (MsFlags, String) {
+fn parse_options(options: &[String]) -> (MsFlags, String) {
     let (mut flags, mut data) = (MsFlags::empty(), Vec::new());
-    for word in options {
-        let (flag, set) = match word.as_str() {
+    for option in options {
+        let (flag, set) = match option.as_str() {
             "ro" => (MsFlags::MS_RDONLY, true),
             "rw" => (MsFlags::MS_RDONLY, false),
             "nosuid" => (MsFlags::MS_NOSUID, true),
@@ -348,7 +359,7 @@ fn words(options: &[String]) -> (MsFlags, String) {
             "sync" => (MsFlags::MS_SYNCHRONOUS, true),
             "async" => (MsFlags::MS_SYNCHRONOUS, false),
             _ => {
-                data.push(word.as_str());
+                data.push(option.as_str());
                 continue;
             }
         };
@@ -363,7 +374,7 @@ mod tests {
 
     #[test]
     fn no_link_leads_a_mount_into_proc() {
-        let (dir, files) = (tempfile::tempdir().unwrap(), Files::open("/".into()).unwrap());
+        let (dir, files) = (tempfile::tempdir().unwrap(), Rootfs::open("/".into()).unwrap());
         let link = dir.path().join("link");
         std::os::unix::fs::symlink("/proc", &link).unwrap();
         assert!(find_target(&files, &link).unwrap_err().contains("leads into /proc"));
@@ -373,6 +384,6 @@ mod tests {
     #[test]
     fn the_users_options_override_the_defaults() {
         let options = ["noexec", "nosuid", "size=4096", "exec", "uid=5"].map(str::to_owned);
-        assert_eq!(words(&options), (MsFlags::MS_NOSUID, "size=4096,uid=5".to_owned()));
+        assert_eq!(parse_options(&options), (MsFlags::MS_NOSUID, "size=4096,uid=5".to_owned()));
     }
 }

@@ -28,7 +28,7 @@ pub(super) const FILE_BYTES_MAX: u64 = 16 << 20;
 /// Where `df`, `mount` and getmntent(3) look for the list of mounts.
 pub(super) const MTAB: &str = "/etc/mtab";
 /// Programs and entry point scripts test for this file to learn that they run in a container.
-const MARK: &str = "/.dockerenv";
+const MARKER: &str = "/.dockerenv";
 
 /// Mounts an overlay of `layers`, which are listed lowest first, in the calling process's mount
 /// namespace. The mount lasts as long as that namespace. The container's writes stay in the task's
@@ -36,28 +36,28 @@ const MARK: &str = "/.dockerenv";
 ///
 /// # Errors
 /// A message for the user.
-pub(super) fn stack(dir: &TaskDir, layers: &[PathBuf]) -> Result<Files, String> {
-    stack_with(dir, layers, "")
+pub(super) fn mount_overlay(dir: &TaskDir, layers: &[PathBuf]) -> Result<Rootfs, String> {
+    mount_with_options(dir, layers, "")
 }
 
-/// As [`stack`], for writes that need not survive a power cut. Unmounting any other overlay syncs
-/// the whole file system below it.
-pub(super) fn stack_volatile(dir: &TaskDir, layers: &[PathBuf]) -> Result<Files, String> {
-    stack_with(dir, layers, ",volatile")
+/// As [`mount_overlay`], for writes that need not survive a power cut. Unmounting any other overlay
+/// syncs the whole file system below it.
+pub(super) fn mount_volatile_overlay(dir: &TaskDir, layers: &[PathBuf]) -> Result<Rootfs, String> {
+    mount_with_options(dir, layers, ",volatile")
 }
 
-fn stack_with(dir: &TaskDir, layers: &[PathBuf], more: &str) -> Result<Files, String> {
-    let place = dir.root();
-    let stacked = || -> io::Result<()> {
+fn mount_with_options(dir: &TaskDir, layers: &[PathBuf], extra: &str) -> Result<Rootfs, String> {
+    let target = dir.root();
+    let try_mount = || -> io::Result<()> {
         let [upper, work] = [dir.upper(), dir.work()];
-        for path in [&place, &upper, &work] {
+        for path in [&target, &upper, &work] {
             fs::create_dir_all(path)?;
         }
         // A volatile overlay leaves this mark, and the kernel refuses to mount over it.
         crate::remove_tree(&work.join("work/incompat"))?;
         // Name the layers by descriptor: the options are limited to one page, and some characters
         // in paths are special.
-        let by_number = |path: &PathBuf| -> io::Result<(File, String)> {
+        let open_by_fd = |path: &PathBuf| -> io::Result<(File, String)> {
             let file = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(path);
             let file = file.map_err(|error| {
                 io::Error::new(error.kind(), format!("{}: {error}", path.display()))
@@ -69,25 +69,25 @@ fn stack_with(dir: &TaskDir, layers: &[PathBuf], more: &str) -> Result<Files, St
         // anyway.
         let mut seen = BTreeSet::new();
         let layers = layers.iter().rev().filter(|layer| seen.insert(*layer));
-        let layers = layers.map(by_number).collect::<io::Result<Vec<_>>>()?;
+        let layers = layers.map(open_by_fd).collect::<io::Result<Vec<_>>>()?;
         let lower: Vec<&str> = layers.iter().map(|(_, name)| name.as_str()).collect();
-        let (upper, work) = (by_number(&upper)?, by_number(&work)?);
+        let (upper, work) = (open_by_fd(&upper)?, open_by_fd(&work)?);
         let options =
-            format!("lowerdir={},upperdir={},workdir={}{more}", lower.join(":"), upper.1, work.1);
-        mount(Some("overlay"), &place, Some("overlay"), MsFlags::empty(), Some(options.as_str()))?;
+            format!("lowerdir={},upperdir={},workdir={}{extra}", lower.join(":"), upper.1, work.1);
+        mount(Some("overlay"), &target, Some("overlay"), MsFlags::empty(), Some(options.as_str()))?;
         Ok(())
     };
-    stacked().map_err(|error| format!("cannot stack the image's layers: {error}"))?;
-    Files::open(place)
+    try_mount().map_err(|error| format!("cannot mount the image's layers: {error}"))?;
+    Rootfs::open(target)
 }
 
 /// The files of a container, seen from outside. No symbolic link of the image leads out of them.
-pub(super) struct Files {
+pub(super) struct Rootfs {
     pub(super) path: PathBuf,
     root: Root,
 }
 
-impl Files {
+impl Rootfs {
     /// Opens a directory as the root.
     pub(super) fn open(path: PathBuf) -> Result<Self, String> {
         match Root::open(&path) {
@@ -97,55 +97,55 @@ impl Files {
     }
 
     /// Reads a file, or returns an empty text if it is missing.
-    pub(super) fn text(&self, path: &str) -> Result<String, String> {
-        let about =
+    pub(super) fn read_text(&self, path: &str) -> Result<String, String> {
+        let failed =
             |error: &dyn std::fmt::Display| format!("cannot read the image's {path}: {error}");
         let Ok(handle) = self.root.resolve(path) else { return Ok(String::new()) };
         // An image may have a device there, and opening a device may have side effects on the host.
-        let about_it = fstat(&handle).map_err(|error| about(&error))?;
-        if about_it.st_mode & libc::S_IFMT != libc::S_IFREG {
-            return Err(about(&"it is not a file"));
+        let stat = fstat(&handle).map_err(|error| failed(&error))?;
+        if stat.st_mode & libc::S_IFMT != libc::S_IFREG {
+            return Err(failed(&"not a regular file"));
         }
         let flags = OpenFlags::O_RDONLY | OpenFlags::O_CLOEXEC;
-        let file = handle.reopen(flags).map_err(|error| about(&reason(&error)))?;
+        let file = handle.reopen(flags).map_err(|error| failed(&reason(&error)))?;
         let mut bytes = Vec::new();
-        file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).map_err(|error| about(&error))?;
+        file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).map_err(|error| failed(&error))?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     /// Resolves an existing file or directory to a descriptor for system calls.
     pub(super) fn find(&self, path: &Path) -> Result<OwnedFd, String> {
-        let found = self.root.resolve(path);
-        let found = found.map(OwnedFd::from);
-        found.map_err(|error| format!("cannot find {}: {}", path.display(), reason(&error)))
+        let resolved = self.root.resolve(path);
+        let resolved = resolved.map(OwnedFd::from);
+        resolved.map_err(|error| format!("cannot find {}: {}", path.display(), reason(&error)))
     }
 
     /// Removes a dangling symbolic link, since nothing could be mounted on it.
-    pub(super) fn clear_dangling(&self, path: &str) {
+    pub(super) fn remove_dangling(&self, path: &str) {
         if self.root.resolve(path).is_err() {
             // Usually the path does not exist at all.
             let _ = self.root.remove_file(path);
         }
     }
 
-    /// Creates the empty file [`MARK`], unless the image has something of that name.
+    /// Creates the empty file [`MARKER`], unless the image has something of that name.
     pub(super) fn mark_as_container(&self) -> Result<(), String> {
         let file = InodeType::File(Permissions::from_mode(0o755));
-        self.create_if_absent(MARK, &file)
+        self.create_if_absent(MARKER, &file)
     }
 
     /// Links [`MTAB`] to the kernel's list. A file of the image would list its builder's mounts.
     pub(super) fn link_mtab(&self) -> Result<(), String> {
-        self.make_dir(Path::new("/etc"))?;
+        self.create_dir(Path::new("/etc"))?;
         // Most images have none.
         let _ = self.root.remove_file(MTAB);
         self.create_if_absent(MTAB, &InodeType::Symlink("/proc/mounts".into()))
     }
 
-    fn create_if_absent(&self, path: &str, what: &InodeType) -> Result<(), String> {
-        match self.root.create(path, what) {
+    fn create_if_absent(&self, path: &str, inode: &InodeType) -> Result<(), String> {
+        match self.root.create(path, inode) {
             Err(error) if error.kind() != pathrs::error::ErrorKind::OsError(Some(libc::EEXIST)) => {
-                Err(format!("cannot make the file \"{path}\": {}", reason(&error)))
+                Err(format!("cannot create the file \"{path}\": {}", reason(&error)))
             }
             _ => Ok(()),
         }
@@ -159,54 +159,56 @@ impl Files {
         let parts = |path: &Path| -> Vec<OsString> {
             path.components().rev().map(|part| part.as_os_str().to_owned()).collect()
         };
-        let (mut found, mut left, mut links) = (PathBuf::from("/"), parts(path), 0);
-        while let Some(part) = left.pop() {
+        let (mut resolved, mut remaining, mut links) = (PathBuf::from("/"), parts(path), 0);
+        while let Some(part) = remaining.pop() {
             match part.as_bytes() {
-                b"/" => found = "/".into(),
+                b"/" => resolved = "/".into(),
                 b"." => {}
-                b".." => drop(found.pop()),
+                b".." => drop(resolved.pop()),
                 _ => {
-                    found.push(part);
+                    resolved.push(part);
                     if links < LINKS_MAX
-                        && let Ok(target) = self.root.readlink(&found)
+                        && let Ok(target) = self.root.readlink(&resolved)
                     {
-                        found.pop();
-                        left.extend(parts(&target));
+                        resolved.pop();
+                        remaining.extend(parts(&target));
                         links += 1;
                     }
                 }
             }
         }
-        found
+        resolved
     }
 
     /// Creates an empty file and its parent directories, unless the file exists.
-    pub(super) fn make_file(&self, path: &Path) -> Result<(), String> {
+    pub(super) fn create_file(&self, path: &Path) -> Result<(), String> {
         if self.root.resolve(path).is_ok() {
             return Ok(());
         }
-        let place = self.follow(path);
-        if let Some(parent) = place.parent() {
-            self.make_dir(parent)?;
+        let target = self.follow(path);
+        if let Some(parent) = target.parent() {
+            self.create_dir(parent)?;
         }
         let mode = Permissions::from_mode(0o644);
         let flags = OpenFlags::O_CREAT | OpenFlags::O_EXCL | OpenFlags::O_CLOEXEC;
-        match self.root.create_file(place, flags, &mode) {
+        match self.root.create_file(target, flags, &mode) {
             Ok(_) => Ok(()),
             Err(error) => {
-                Err(format!("cannot make the file \"{}\": {}", path.display(), reason(&error)))
+                Err(format!("cannot create the file \"{}\": {}", path.display(), reason(&error)))
             }
         }
     }
 
     /// Creates a directory unless it exists, as Docker does for the working directory.
-    pub(super) fn make_dir(&self, path: &Path) -> Result<(), String> {
+    pub(super) fn create_dir(&self, path: &Path) -> Result<(), String> {
         let mode = Permissions::from_mode(0o755);
         match self.root.mkdir_all(self.follow(path), &mode) {
             Ok(_) => Ok(()),
-            Err(error) => {
-                Err(format!("cannot make the directory \"{}\": {}", path.display(), reason(&error)))
-            }
+            Err(error) => Err(format!(
+                "cannot create the directory \"{}\": {}",
+                path.display(),
+                reason(&error)
+            )),
         }
     }
 }

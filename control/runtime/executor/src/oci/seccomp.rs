@@ -102,7 +102,7 @@ enum Verdict {
     Refuse(i32),
     /// Decides by the first argument under `mask`. With `one_of` it must be among `values`;
     /// without, it must not be.
-    First {
+    ByFirstArgument {
         mask: u32,
         one_of: bool,
         values: &'static [u32],
@@ -114,16 +114,16 @@ fn by_argument(name: &str) -> Option<Verdict> {
     let all = u32::MAX;
     Some(match name {
         // No new namespaces.
-        "clone" => Verdict::First { mask: 0x7e02_0000, one_of: true, values: &[0] },
+        "clone" => Verdict::ByFirstArgument { mask: 0x7e02_0000, one_of: true, values: &[0] },
         // Its flags are in memory, which a filter cannot read. The C library falls back to `clone`.
         "clone3" => Verdict::Refuse(libc::ENOSYS),
         // PER_LINUX and PER_LINUX32, each with or without UNAME26, and the query.
         "personality" => {
             let values = &[0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
-            Verdict::First { mask: all, one_of: true, values }
+            Verdict::ByFirstArgument { mask: all, one_of: true, values }
         }
         // AF_ALG exposes much of the kernel, and AF_VSOCK reaches the hypervisor.
-        "socket" => Verdict::First { mask: all, one_of: false, values: &[38, 40] },
+        "socket" => Verdict::ByFirstArgument { mask: all, one_of: false, values: &[38, 40] },
         _ => return None,
     })
 }
@@ -203,7 +203,7 @@ fn decide(verdict: Verdict) -> Vec<sock_filter> {
     match verdict {
         Verdict::Allow => vec![end(true, 0)],
         Verdict::Refuse(errno) => vec![end(false, errno)],
-        Verdict::First { mask, one_of, values } => {
+        Verdict::ByFirstArgument { mask, one_of, values } => {
             // Load the lower half of the argument, which is all that these calls use. Both
             // supported architectures are little-endian.
             let argument = std::mem::offset_of!(seccomp_data, args) as u32;
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     const NATIVE: u32 = ABIS[0].arch;
-    const OLD: u32 = ABIS[1].arch;
+    const COMPAT: u32 = ABIS[1].arch;
     const ALLOW: u32 = SECCOMP_RET_ALLOW;
     const EPERM: u32 = SECCOMP_RET_ERRNO | libc::EPERM as u32;
     const ENOSYS: u32 = SECCOMP_RET_ERRNO | libc::ENOSYS as u32;
@@ -314,13 +314,13 @@ mod tests {
             let ranges = ranges(&Abi { arch, name: |_| None }, &HashMap::new());
             ranges.into_iter().rfind(|(first, _)| *first <= 0xf_0005).unwrap().1
         };
-        assert_eq!([ARM, OLD].map(set_tls), [Verdict::Allow, Verdict::Refuse(libc::ENOSYS)]);
+        assert_eq!([ARM, COMPAT].map(set_tls), [Verdict::Allow, Verdict::Refuse(libc::ENOSYS)]);
     }
 
     #[test]
     fn unknown_calls_return_enosys() {
         let program = compile(&CapsHashSet::new());
-        assert!(program.len() < 4096, "the kernel takes no more: {}", program.len());
+        assert!(program.len() < 4096, "too long for the kernel: {}", program.len());
         // A gap in the numbers, numbers after the newest call, and x32 calls.
         for number in [400, NEWEST + 1, 5000, 0x4000_0000, u32::MAX] {
             assert_eq!(run_filter(&program, NATIVE, number, 0), ENOSYS, "{number}");
@@ -329,6 +329,6 @@ mod tests {
         // If the `syscalls` crate adds calls below `NEWEST`, they would be allowed without review.
         let allowed =
             |arch| (0..=NEWEST).filter(|n| run_filter(&program, arch, *n, 0) == ALLOW).count();
-        assert_eq!([allowed(NATIVE), allowed(OLD)], [308, 359]);
+        assert_eq!([allowed(NATIVE), allowed(COMPAT)], [308, 359]);
     }
 }

@@ -18,24 +18,24 @@ use crate::contract::ContainerSpec;
 /// The sysctls to set, and the shim's `/proc/sys`, since the container's is read-only. A file there
 /// applies to the namespaces of the process that opens it.
 pub(super) struct Sysctls {
-    all: File,
-    wanted: BTreeMap<String, String>,
+    root: File,
+    values: BTreeMap<String, String>,
 }
 
 impl Sysctls {
     pub(super) fn open(container: &ContainerSpec) -> Result<Self, String> {
-        let of_ipc = container.sysctls.keys().find(|name| !name.starts_with("net."));
-        if let Some(name) = of_ipc.filter(|_| container.host_access.ipc) {
+        let ipc_setting = container.sysctls.keys().find(|name| !name.starts_with("net."));
+        if let Some(name) = ipc_setting.filter(|_| container.host_access.ipc) {
             return Err(format!("cannot set {name} with --ipc host: set it on the node instead"));
         }
-        let all = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open("/proc/sys");
-        let all = all.map_err(|error| format!("cannot open /proc/sys: {error}"))?;
-        Ok(Self { all, wanted: container.sysctls.clone() })
+        let root = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open("/proc/sys");
+        let root = root.map_err(|error| format!("cannot open /proc/sys: {error}"))?;
+        Ok(Self { root, values: container.sysctls.clone() })
     }
 
     /// Sets the sysctls in the namespaces of the calling process.
     pub(super) fn apply(&self) -> Result<(), String> {
-        self.wanted.iter().try_for_each(|(name, value)| {
+        self.values.iter().try_for_each(|(name, value)| {
             self.set(name, value).map_err(|error| match error.kind() {
                 io::ErrorKind::NotFound => format!(
                     "cannot set {name}: this node's kernel has no such setting for a container"
@@ -47,7 +47,7 @@ impl Sysctls {
 
     fn set(&self, name: &str, value: &str) -> io::Result<()> {
         let path = PathBuf::from(name.replace('.', "/"));
-        let file = openat(&self.all, &path, OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty())?;
+        let file = openat(&self.root, &path, OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty())?;
         File::from(file).write_all(value.as_bytes())
     }
 }

@@ -16,13 +16,13 @@ pub(crate) struct User {
     pub(crate) home: String,
 }
 
-/// Resolves the user `wanted`, where an empty string means root. The other arguments are the
+/// Resolves the user `requested`, where an empty string means root. The other arguments are the
 /// contents of passwd(5) and group(5). Malformed lines in them are ignored.
 ///
 /// # Errors
 /// Docker's message for an unknown user or group, or for an id out of range.
-pub(crate) fn find(wanted: &str, passwd: &str, group: &str) -> Result<User, String> {
-    let (name, group_name) = wanted.split_once(':').unwrap_or((wanted, ""));
+pub(crate) fn find(requested: &str, passwd: &str, group: &str) -> Result<User, String> {
+    let (name, group_name) = requested.split_once(':').unwrap_or((requested, ""));
     let name = if name.is_empty() { "0" } else { name };
     let accounts = passwd.lines().filter_map(Account::parse);
     let account = match id(name)? {
@@ -37,11 +37,11 @@ pub(crate) fn find(wanted: &str, passwd: &str, group: &str) -> Result<User, Stri
         }
     };
     let groups = group.lines().filter_map(Group::parse);
-    let mut more = Vec::new();
+    let mut gids = Vec::new();
     if group_name.is_empty() {
         // Supplementary groups apply only if no group was requested.
         if let Some(account) = &account {
-            more = groups.filter(|g| g.members.contains(&account.name)).map(|g| g.gid).collect();
+            gids = groups.filter(|g| g.members.contains(&account.name)).map(|g| g.gid).collect();
         }
     } else {
         let number = id(group_name)?;
@@ -53,9 +53,9 @@ pub(crate) fn find(wanted: &str, passwd: &str, group: &str) -> Result<User, Stri
             format!("unable to find group {group_name}: no matching entries in group file")
         })?;
     }
-    more.retain(|other| *other != gid);
-    more.insert(0, gid);
-    Ok(User { uid, gid, groups: more, home: home.to_owned() })
+    gids.retain(|other| *other != gid);
+    gids.insert(0, gid);
+    Ok(User { uid, gid, groups: gids, home: home.to_owned() })
 }
 
 impl User {
@@ -63,13 +63,14 @@ impl User {
     ///
     /// # Errors
     /// Docker's message for an unknown group, or for an id out of range.
-    pub(crate) fn join(&mut self, wanted: &[String], group: &str) -> Result<(), String> {
-        for wanted in wanted {
-            let found = group.lines().filter_map(Group::parse).find(|group| group.name == wanted);
+    pub(crate) fn add_groups(&mut self, requested: &[String], group: &str) -> Result<(), String> {
+        for requested in requested {
+            let found =
+                group.lines().filter_map(Group::parse).find(|group| group.name == requested);
             let gid = match found {
                 Some(group) => group.gid,
-                None => id(wanted)?.ok_or_else(|| {
-                    format!("unable to find group {wanted}: no matching entries in group file")
+                None => id(requested)?.ok_or_else(|| {
+                    format!("unable to find group {requested}: no matching entries in group file")
                 })?,
             };
             if !self.groups.contains(&gid) {
@@ -134,12 +135,12 @@ mod tests {
         app:x:100:101:An app:/srv/app:/bin/sh\nhalf:x:7\nbare:x:200:200::\n";
     const GROUP: &str = "root:x:0:\nwheel:x:10:root,app\napp:x:101:\nlog:x:4:app\nempty:x:9:\n";
 
-    fn ids(wanted: &str) -> Result<(u32, u32, Vec<u32>), String> {
-        find(wanted, PASSWD, GROUP).map(|user| (user.uid, user.gid, user.groups))
+    fn ids(requested: &str) -> Result<(u32, u32, Vec<u32>), String> {
+        find(requested, PASSWD, GROUP).map(|user| (user.uid, user.gid, user.groups))
     }
 
     #[test]
-    fn by_name_and_by_number() {
+    fn users_are_found_by_name_and_by_number() {
         assert_eq!(ids(""), Ok((0, 0, vec![0, 10])));
         assert_eq!(ids("app"), Ok((100, 101, vec![101, 10, 4])));
         assert_eq!(ids("100"), ids("app"));
@@ -147,37 +148,37 @@ mod tests {
         assert_eq!(ids("app:77"), Ok((100, 77, vec![77])));
         assert_eq!(ids("1234"), Ok((1234, 0, vec![0])));
         assert_eq!(ids(":log"), Ok((0, 4, vec![4])));
-        let home = |wanted| find(wanted, PASSWD, GROUP).unwrap().home;
+        let home = |requested| find(requested, PASSWD, GROUP).unwrap().home;
         assert_eq!([home("app"), home("bare"), home("1234")], ["/srv/app", "/", "/"]);
     }
 
     #[test]
-    fn more_groups_come_after_its_own() {
-        let join = |wanted: &[&str]| {
+    fn extra_groups_follow_the_users_groups() {
+        let join = |requested: &[&str]| {
             let mut user = find("app", PASSWD, GROUP)?;
-            let wanted: Vec<String> = wanted.iter().map(|name| (*name).to_owned()).collect();
-            user.join(&wanted, GROUP).map(|()| user.groups)
+            let requested: Vec<String> = requested.iter().map(|name| (*name).to_owned()).collect();
+            user.add_groups(&requested, GROUP).map(|()| user.groups)
         };
         assert_eq!(join(&["empty", "4", "77"]), Ok(vec![101, 10, 4, 9, 77]));
-        let none = "unable to find group x: no matching entries in group file";
-        assert_eq!(join(&["x"]), Err(none.to_owned()));
+        let message = "unable to find group x: no matching entries in group file";
+        assert_eq!(join(&["x"]), Err(message.to_owned()));
         assert!(join(&["-1"]).unwrap_err().contains("must be in range"));
     }
 
     #[test]
     fn unknown_users_and_groups_get_dockers_messages() {
-        let none = "no matching entries in";
-        assert_eq!(ids("x"), Err(format!("unable to find user x: {none} passwd file")));
-        assert_eq!(ids("half"), Err(format!("unable to find user half: {none} passwd file")));
-        assert_eq!(ids("app:x"), Err(format!("unable to find group x: {none} group file")));
-        for wanted in ["4294967296", "2147483648", "-1", "0:-5"] {
-            assert!(ids(wanted).unwrap_err().contains("must be in range"), "{wanted}");
+        let message = "no matching entries in";
+        assert_eq!(ids("x"), Err(format!("unable to find user x: {message} passwd file")));
+        assert_eq!(ids("half"), Err(format!("unable to find user half: {message} passwd file")));
+        assert_eq!(ids("app:x"), Err(format!("unable to find group x: {message} group file")));
+        for requested in ["4294967296", "2147483648", "-1", "0:-5"] {
+            assert!(ids(requested).unwrap_err().contains("must be in range"), "{requested}");
         }
     }
 
     proptest! {
         #[test]
-        fn no_file_breaks_it(wanted: String, passwd: String, group: String) {
+        fn arbitrary_files_do_not_panic(wanted: String, passwd: String, group: String) {
             let _ = find(&wanted, &passwd, &group);
         }
     }

@@ -1,4 +1,4 @@
-//! Mounts a container's files for the daemon, as a tree that is attached nowhere. The tree lasts as
+//! Mounts a container's files for the daemon, as a detached mount tree. The tree lasts as
 //! long as its descriptor, so a daemon that is killed leaves no mount behind.
 
 use std::{fs::File, os::fd::OwnedFd, path::Path, thread};
@@ -16,9 +16,8 @@ use rustix::{
 use super::{
     config::OWN_FILES,
     mounts::Mounts,
-    own_mounts,
-    rootfs::{self, Files},
-    user,
+    rootfs::{self, Rootfs},
+    unshare_mounts, user,
 };
 use crate::contract::{ContainerMount, ContainerMountSource, ContainerSpec, TaskDir};
 
@@ -33,8 +32,8 @@ pub(crate) struct Mounted {
 /// The mounts whose files are on the node's disks: the container's own files in `/etc`, its binds
 /// and its volumes. As in Docker, a copy sees no tmpfs, secret or config.
 pub(crate) fn stored_mounts(dir: &TaskDir, container: &ContainerSpec) -> Vec<ContainerMount> {
-    let own = OWN_FILES.iter().filter(|name| dir.etc().join(name).exists());
-    let own = own.map(|name| ContainerMount {
+    let etc_files = OWN_FILES.iter().filter(|name| dir.etc().join(name).exists());
+    let etc_files = etc_files.map(|name| ContainerMount {
         target: Path::new("/etc").join(name),
         read_only: false,
         source: ContainerMountSource::Bind {
@@ -44,7 +43,7 @@ pub(crate) fn stored_mounts(dir: &TaskDir, container: &ContainerSpec) -> Vec<Con
             writable_below: false,
         },
     });
-    let mut mounts: Vec<_> = own.chain(container.mounts.iter().cloned()).collect();
+    let mut mounts: Vec<_> = etc_files.chain(container.mounts.iter().cloned()).collect();
     mounts.retain_mut(|mount| match &mut mount.source {
         ContainerMountSource::Bind { path, propagation, .. } => {
             // A shared bind would pass the mounts below it on to the host.
@@ -58,7 +57,8 @@ pub(crate) fn stored_mounts(dir: &TaskDir, container: &ContainerSpec) -> Vec<Con
 }
 
 /// Mounts the container's root, and `mounts` below it. `shim` is the mount namespace of the
-/// container's shim, if that lives: a writable layer must not be part of two overlays at once.
+/// container's shim, if the shim is alive: a writable layer must not be part of two overlays at
+/// once.
 ///
 /// # Errors
 /// A message for the user.
@@ -70,19 +70,20 @@ pub(crate) fn mount_files(
 ) -> Result<Mounted, String> {
     let work = || {
         let mounts = Mounts::open(mounts, dir)?;
-        enter(shim.as_ref()).map_err(|error| format!("cannot make a mount namespace: {error}"))?;
+        enter(shim.as_ref())
+            .map_err(|error| format!("cannot create a mount namespace: {error}"))?;
         let files = match is_mounted(&dir.root()) {
-            true => Files::open(dir.root())?,
+            true => Rootfs::open(dir.root())?,
             false if shim.is_some() => return Err("the container is starting: try again".into()),
             // Like cp(1), a copy does not wait for the disk.
-            false => rootfs::stack_volatile(dir, &container.layers)?,
+            false => rootfs::mount_volatile_overlay(dir, &container.layers)?,
         };
         let mounted = assemble(&files, container, &mounts);
         // The kernel removes the namespace only some time after the thread has been joined.
         let _ = umount2(&files.path, MntFlags::MNT_DETACH);
         mounted
     };
-    // The thread changes its namespace for good, so it cannot come from a pool.
+    // The thread changes its namespace permanently, so it cannot come from a pool.
     thread::scope(|scope| {
         let thread = thread::Builder::new().spawn_scoped(scope, work);
         let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
@@ -96,12 +97,12 @@ fn enter(shim: Option<&File>) -> nix::Result<()> {
     if let Some(shim) = shim {
         setns(shim, CloneFlags::CLONE_NEWNS)?;
     }
-    own_mounts()
+    unshare_mounts()
 }
 
-fn assemble(files: &Files, container: &ContainerSpec, mounts: &Mounts) -> Result<Mounted, String> {
+fn assemble(files: &Rootfs, container: &ContainerSpec, mounts: &Mounts) -> Result<Mounted, String> {
     let find_user = || {
-        let (passwd, group) = (files.text("/etc/passwd")?, files.text("/etc/group")?);
+        let (passwd, group) = (files.read_text("/etc/passwd")?, files.read_text("/etc/group")?);
         user::find(&container.user, &passwd, &group).map(|user| (user.uid, user.gid))
     };
     let user = (!container.user.is_empty()).then(find_user).transpose();
@@ -116,5 +117,5 @@ fn assemble(files: &Files, container: &ContainerSpec, mounts: &Mounts) -> Result
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_RECURSIVE;
     let root = open_tree(CWD, &files.path, flags);
-    Ok(Mounted { root: root.map_err(|error| format!("cannot take the mounts: {error}"))?, user })
+    Ok(Mounted { root: root.map_err(|error| format!("cannot clone the mounts: {error}"))?, user })
 }

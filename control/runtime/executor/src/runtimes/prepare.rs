@@ -26,8 +26,8 @@ use crate::{
 /// The timeout for a shim to become ready.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What follows from a task and its image, before anything is created for it.
-pub(super) struct Described {
+/// The settings derived from a task and its image, before anything is created.
+pub(super) struct TaskPlan {
     /// The spec, still without mounts.
     pub(super) spec: ShimSpec,
     pub(super) image: Option<Image>,
@@ -41,7 +41,7 @@ impl Runtimes {
         task: &TaskAssignment,
         context: &TaskContext,
     ) -> Result<Prepared, ExecutorError> {
-        let described = self.describe(task, context).await?;
+        let plan = self.plan_task(task, context).await?;
         let dir = self.dir(task.id);
         if task.standalone.is_some() {
             // The `standalone` marker protects the writable layer, and a power cut may have lost
@@ -49,36 +49,36 @@ impl Runtimes {
             self.mark_standalone(task.id).await?;
         }
         let _no_views = crate::view::exclude(&dir).await?;
-        let again = task.standalone.is_some() || dir.spec().exists();
-        self.clear(task.id, again).await?;
-        let prepared = self.set_up(task, context, described).await;
+        let reruns = task.standalone.is_some() || dir.spec().exists();
+        self.clear(task.id, reruns).await?;
+        let prepared = self.set_up(task, context, plan).await;
         if prepared.is_err() {
-            self.abandon(task.id, again).await;
+            self.abandon(task.id, reruns).await;
         }
         prepared
     }
 
-    pub(super) async fn describe(
+    pub(super) async fn plan_task(
         &self,
         task: &TaskAssignment,
         context: &TaskContext,
-    ) -> Result<Described, ExecutorError> {
+    ) -> Result<TaskPlan, ExecutorError> {
         grants::check(task, &self.config.allowed_access).map_err(ExecutorError::Prepare)?;
         let (program, image) = match task.spec.runtime {
-            Runtime::Process => (program::of_host(task, context), None),
+            Runtime::Process => (program::for_host(task, context), None),
             Runtime::Oci => match self.images.find(task).await {
-                Ok(image) => (program::of_image(task, context, &image), Some(image)),
+                Ok(image) => (program::for_container(task, context, &image), Some(image)),
                 Err(reason) => (Err(reason), None),
             },
         };
-        let of_image = match task.spec.runtime {
+        let image_health = match task.spec.runtime {
             Runtime::Process => ImageHealth::default(),
             Runtime::Oci => self.images.health(task),
         };
-        let health = HealthCheck::of(task.spec.container.health.as_ref(), &of_image);
+        let health = HealthCheck::of(task.spec.container.health.as_ref(), &image_health);
         let Program { argv, env, dir: program_dir, mut container } =
             program.map_err(ExecutorError::Prepare)?;
-        let log = self.log(task, context, &argv, &env, image.as_ref());
+        let log = self.log_settings(task, context, &argv, &env, image.as_ref());
         let log = log.map_err(ExecutorError::Prepare)?;
         let limits = self.limits(task)?;
         if let Some(container) = &mut container {
@@ -105,11 +105,11 @@ impl Runtimes {
             host_network: task.spec.host_network,
             api: None,
             reads_api: task.spec.container.reads_api,
-            log_links: docker.filter(|_| json).map(|paths| paths.logs_of(task.id)),
+            log_links: docker.filter(|_| json).map(|paths| paths.log_dir(task.id)),
             stop: Some(StopPolicy::of(&task.spec)),
             standalone: None,
         };
-        Ok(Described { spec, image, limits, health })
+        Ok(TaskPlan { spec, image, limits, health })
     }
 
     pub(super) fn limits(&self, task: &TaskAssignment) -> Result<Plan, ExecutorError> {
@@ -119,8 +119,9 @@ impl Runtimes {
             // Allow one more process for our own init.
             limits.pids = limits.pids.saturating_add(1);
         }
-        let asked = &task.spec.container;
-        let limits = self.hierarchies.plan_tuned(&cgroup, &limits, asked.into(), &asked.tuning);
+        let requested = &task.spec.container;
+        let limits =
+            self.hierarchies.plan_tuned(&cgroup, &limits, requested.into(), &requested.tuning);
         limits.map_err(ExecutorError::Prepare)
     }
 
@@ -136,7 +137,8 @@ impl Runtimes {
         let docker = paths.map(|paths| (paths.clone(), dir.clone()));
         let earlier =
             rerun::volumes(&dir).map_err(|error| ExecutorError::io("read", &dir.spec(), error))?;
-        let ready = mounts::ready(task, image, self.config.volumes.clone(), docker, &earlier).await;
+        let ready =
+            mounts::prepare(task, image, self.config.volumes.clone(), docker, &earlier).await;
         container.mounts.extend(
             ready.map_err(|reason| ExecutorError::Failed(Failure::new(Cause::Mount, reason)))?,
         );
@@ -144,7 +146,7 @@ impl Runtimes {
             let no_api = || ExecutorError::Prepare("this node serves no API to tasks".to_owned());
             spec.api = Some(DockerPaths::read_only_socket(&paths.ok_or_else(no_api)?.socket));
             mounts::add_api_socket(&mut container.mounts, &dir);
-        } else if mounts::binds(&container.mounts, &dir.api_socket()) {
+        } else if mounts::has_bind(&container.mounts, &dir.api_socket()) {
             spec.api = paths.map(|paths| paths.socket.clone());
         }
         Ok(())
@@ -155,12 +157,12 @@ impl Runtimes {
         &self,
         task: &TaskAssignment,
         context: &TaskContext,
-        described: Described,
+        plan: TaskPlan,
     ) -> Result<Prepared, ExecutorError> {
-        let Described { mut spec, image, limits, health } = described;
+        let TaskPlan { mut spec, image, limits, health } = plan;
         let dir = self.dir(task.id);
         let network_owner = match &task.standalone {
-            Some(asked) => self.add_run(asked, &mut spec)?,
+            Some(requested) => self.add_run(requested, &mut spec)?,
             None => None,
         };
         self.add_mounts(task, image, &mut spec).await?;
@@ -191,18 +193,18 @@ impl Runtimes {
     }
 
     /// Cleans up after a failed `prepare`.
-    async fn abandon(&self, task: TaskId, again: bool) {
-        if let Err(error) = self.clear(task, again).await {
+    async fn abandon(&self, task: TaskId, reruns: bool) {
+        if let Err(error) = self.clear(task, reruns).await {
             tracing::warn!(%task, %error, "cannot clean up after prepare");
         }
-        if again {
-            self.ended(task).await;
+        if reruns {
+            self.release_ended(task).await;
         }
     }
 
     /// The size limit of each of a task's two log files, and its log driver. `None` means that the
     /// output goes only to those files, with the default settings.
-    fn log(
+    fn log_settings(
         &self,
         task: &TaskAssignment,
         context: &TaskContext,
@@ -210,18 +212,18 @@ impl Runtimes {
         env: &[String],
         image: Option<&Image>,
     ) -> Result<Option<(u64, ShimLog)>, String> {
-        let own = &self.config.log_driver;
+        let default = &self.config.log_driver;
         let driver = match &task.spec.container.log {
-            None => own.clone(),
-            Some(asked) if asked.name.is_empty() => {
-                let mut driver = own.clone();
-                driver.options.extend(asked.options.clone());
+            None => default.clone(),
+            Some(requested) if requested.name.is_empty() => {
+                let mut driver = default.clone();
+                driver.options.extend(requested.options.clone());
                 if driver.name.is_empty() {
                     driver.name = "json-file".to_owned();
                 }
                 driver
             }
-            Some(asked) => asked.clone(),
+            Some(requested) => requested.clone(),
         };
         if driver.options.is_empty() && ["", "json-file"].contains(&driver.name.as_str()) {
             return Ok(None);
@@ -245,22 +247,22 @@ impl Runtimes {
         hierarchies: &Hierarchies,
         hosts: &[HostEntry],
     ) -> Result<(), ExecutorError> {
-        let unwritten = |error| ExecutorError::io("write the task directory", dir.path(), error);
-        Self::write_dir(dir, &spec, context, hosts).map_err(unwritten)?;
+        let write_error = |error| ExecutorError::io("write the task directory", dir.path(), error);
+        Self::write_dir(dir, &spec, context, hosts).map_err(write_error)?;
         let cgroup = Cgroup::new(&spec.cgroup);
-        cgroup.create().map_err(|error| ExecutorError::io("make", cgroup.path(), error))?;
+        cgroup.create().map_err(|error| ExecutorError::io("create", cgroup.path(), error))?;
         limits
             .apply(&cgroup)
             .map_err(|error| ExecutorError::Prepare(format!("cannot set the limits: {error}")))?;
         // A host program without limits has nothing to read from the controllers.
-        if spec.container.is_some() || limits.limits_anything() {
+        if spec.container.is_some() || limits.has_limits() {
             // A host program has every capability.
             let real_time = spec.container.as_ref().is_none_or(crate::oci::allows_real_time);
             spec.twins.extend(hierarchies.add_controllers(&spec.cgroup, real_time));
             spec.twins.sort();
             spec.twins.dedup();
         }
-        rerun::write_spec(dir, &spec).map_err(unwritten)
+        rerun::write_spec(dir, &spec).map_err(write_error)
     }
 
     fn write_dir(
@@ -269,7 +271,7 @@ impl Runtimes {
         context: &TaskContext,
         hosts: &[HostEntry],
     ) -> io::Result<()> {
-        make_dir(dir)?;
+        create_dir(dir)?;
         fs::write(dir.version(), contract::VERSION.to_string())?;
         fs::create_dir(dir.etc())?;
         fs::write(dir.etc().join("resolv.conf"), &context.resolv_conf)?;
@@ -282,7 +284,7 @@ impl Runtimes {
     async fn start_shim(&self, task: TaskId, files: &[TaskFile]) -> Result<(), ExecutorError> {
         let dir = self.dir(task);
         let files = secret_files::input(files).map_err(|error| {
-            ExecutorError::io("hand its files to the shim in", dir.path(), error)
+            ExecutorError::io("pass secrets and configs to the shim in", dir.path(), error)
         })?;
         let program = format!("/proc/self/fd/{}", self.shim_program.as_raw_fd());
         let log = fs::File::create(dir.shim_log())
@@ -302,15 +304,15 @@ impl Runtimes {
             .map_err(|error| {
                 ExecutorError::io("start a shim with", &self.config.shim_program, error)
             })?;
-        let mut word = String::new();
+        let mut output = String::new();
         let read = async {
             if let Some(stdout) = &mut child.stdout {
-                stdout.take(64 * 1024).read_to_string(&mut word).await?;
+                stdout.take(64 * 1024).read_to_string(&mut output).await?;
             }
             Ok::<(), io::Error>(())
         };
         let outcome = timeout(PREPARE_TIMEOUT, read).await;
-        let ready = word == shim::READY;
+        let ready = output == shim::READY;
         if !ready {
             let _ = child.start_kill();
         }
@@ -318,14 +320,14 @@ impl Runtimes {
         tokio::spawn(async move { child.wait().await });
         match outcome {
             Ok(Ok(())) if ready => Ok(()),
-            Ok(Ok(())) if word.is_empty() => {
+            Ok(Ok(())) if output.is_empty() => {
                 let log = fs::read_to_string(dir.shim_log()).unwrap_or_default();
                 Err(ExecutorError::Prepare(format!(
-                    "the task's shim ended at once: {}",
+                    "the task's shim exited immediately: {}",
                     log.trim()
                 )))
             }
-            Ok(Ok(())) => Err(ExecutorError::Prepare(word.trim().to_owned())),
+            Ok(Ok(())) => Err(ExecutorError::Prepare(output.trim().to_owned())),
             Ok(Err(error)) => Err(ExecutorError::Prepare(format!("the task's shim: {error}"))),
             Err(_) => Err(ExecutorError::Prepare(format!(
                 "the task's shim was not ready after {} s",
@@ -336,7 +338,7 @@ impl Runtimes {
 }
 
 /// Creates a task's directory, unless it exists.
-pub(super) fn make_dir(dir: &TaskDir) -> io::Result<()> {
+pub(super) fn create_dir(dir: &TaskDir) -> io::Result<()> {
     if let Some(all) = dir.path().parent() {
         fs::create_dir_all(all)?;
     }
@@ -345,8 +347,8 @@ pub(super) fn make_dir(dir: &TaskDir) -> io::Result<()> {
 
 /// The task's `/etc/hosts`, in Docker's order. Resolvers take the first line of a name, so the
 /// user's lines win over the task's own addresses, but not over those of the node's file.
-fn hosts_file(context: &TaskContext, asked: &[HostEntry], host_network: bool) -> String {
-    const USUAL: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
+fn hosts_file(context: &TaskContext, requested: &[HostEntry], host_network: bool) -> String {
+    const DEFAULTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
                          fe00::\tip6-localnet\nff00::\tip6-mcastprefix\n\
                          ff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
     let (mut own, mut users) = (String::new(), String::new());
@@ -356,8 +358,8 @@ fn hosts_file(context: &TaskContext, asked: &[HostEntry], host_network: bool) ->
             _ => format!("{address}\t{names}\n"),
         });
     }
-    for HostEntry { address, names } in asked {
+    for HostEntry { address, names } in requested {
         users.push_str(&format!("{address}\t{}\n", names.join(" ")));
     }
-    if host_network { format!("{USUAL}{own}{users}") } else { format!("{USUAL}{users}{own}") }
+    if host_network { format!("{DEFAULTS}{own}{users}") } else { format!("{DEFAULTS}{users}{own}") }
 }

@@ -1,5 +1,5 @@
-//! What only standalone containers need: creation without a start, another container's network,
-//! pausing, and new limits while they run.
+//! Operations that only standalone containers need: creation without a start, another container's
+//! network, pausing, and new limits while they run.
 
 use std::{fs, io, path::PathBuf, time::Duration};
 
@@ -11,8 +11,8 @@ use tokio::{
 };
 
 use super::{
-    ANSWER_TIMEOUT, Runtimes, blocking,
-    prepare::{Described, make_dir},
+    RESPONSE_TIMEOUT, Runtimes, blocking,
+    prepare::{TaskPlan, create_dir},
 };
 use crate::{
     Executor as _, ExecutorError, TaskContext,
@@ -26,39 +26,40 @@ const FREEZE_POLL: Duration = Duration::from_millis(1);
 impl Runtimes {
     /// Holds a container's image, makes its volumes, and writes the spec that names both.
     pub(super) async fn create_files(&self, task: &TaskAssignment) -> Result<(), ExecutorError> {
-        // A start usually follows at once, and the kernel's delay can pass meanwhile.
+        // A start usually follows at once, so let the kernel's delay for cgroup moves pass
+        // meanwhile.
         self.moves.begin();
         self.fetch(task, &watch::Sender::default()).await?;
         let hostname = task.spec.hostname.clone().unwrap_or_else(|| task.id.hostname());
         let context = TaskContext { hostname, ..TaskContext::default() };
-        let Described { mut spec, image, .. } = self.describe(task, &context).await?;
+        let TaskPlan { mut spec, image, .. } = self.plan_task(task, &context).await?;
         self.mark_standalone(task.id).await?;
         self.add_mounts(task, image, &mut spec).await?;
-        let auto_remove = task.standalone.as_ref().is_some_and(|asked| asked.auto_remove);
+        let auto_remove = task.standalone.as_ref().is_some_and(|requested| requested.auto_remove);
         spec.standalone = Some(StandaloneSpec { auto_remove, ..StandaloneSpec::default() });
         let dir = self.dir(task.id);
         let written = blocking(move || rerun::write_spec(&dir, &spec)).await;
         written.map_err(|error| ExecutorError::io("write", &self.dir(task.id).spec(), error))?;
-        self.ended(task.id).await;
+        self.release_ended(task.id).await;
         Ok(())
     }
 
-    /// Creates the container's directory with its mark, unless both exist.
+    /// Creates the container's directory with its `standalone` marker, unless both exist.
     pub(super) async fn mark_standalone(&self, task: TaskId) -> Result<(), ExecutorError> {
         let dir = self.dir(task);
         if dir.is_standalone() {
             return Ok(());
         }
-        let mark = move || make_dir(&dir).and_then(|()| fs::write(dir.standalone_mark(), ""));
+        let mark = move || create_dir(&dir).and_then(|()| fs::write(dir.standalone_marker(), ""));
         blocking(mark)
             .await
-            .map_err(|error| ExecutorError::io("make", self.dir(task).path(), error))
+            .map_err(|error| ExecutorError::io("create", self.dir(task).path(), error))
     }
 
     /// Completes the spec of a run. Returns the directory of the container whose network it joins.
     pub(super) fn add_run(
         &self,
-        asked: &Standalone,
+        requested: &Standalone,
         spec: &mut ShimSpec,
     ) -> Result<Option<TaskDir>, ExecutorError> {
         let Standalone {
@@ -70,7 +71,7 @@ impl Runtimes {
             ref domain,
             run: _,
             links: _,
-        } = *asked;
+        } = *requested;
         let pidns = pid_of.map(|owner| self.pidns(owner)).transpose()?;
         let domain = domain.clone();
         let run =
@@ -84,9 +85,9 @@ impl Runtimes {
             )));
         }
         let dir = self.dir(owner);
-        let unread = |error| ExecutorError::io("find the network in", dir.path(), error);
-        run.netns = Some(Self::netns(&dir).map_err(unread)?);
-        if let Some(owner) = TaskDir::read_json::<ShimSpec>(&dir.spec()).map_err(unread)? {
+        let read_error = |error| ExecutorError::io("find the network in", dir.path(), error);
+        run.netns = Some(Self::netns(&dir).map_err(read_error)?);
+        if let Some(owner) = TaskDir::read_json::<ShimSpec>(&dir.spec()).map_err(read_error)? {
             let own = format!("HOSTNAME={}", spec.hostname);
             if let Some(entry) = spec.env.iter_mut().find(|entry| **entry == own) {
                 *entry = format!("HOSTNAME={}", owner.hostname);
@@ -120,7 +121,7 @@ impl Runtimes {
 
     fn is_running(&self, task: TaskId) -> bool {
         let dir = self.dir(task);
-        dir.pid().exists() && !dir.exit().exists() && self.shim_lives(task)
+        dir.pid().exists() && !dir.exit().exists() && self.shim_is_alive(task)
     }
 
     /// Freezes or thaws a container, and waits until the kernel has done so.
@@ -134,7 +135,7 @@ impl Runtimes {
                 sleep(FREEZE_POLL).await;
             }
         };
-        if timeout(ANSWER_TIMEOUT, settled).await.is_err() {
+        if timeout(RESPONSE_TIMEOUT, settled).await.is_err() {
             // The other processes must not stay frozen after a pause that failed.
             cgroup.set_frozen(false).map_err(failed)?;
             let reason = "a process hangs in the kernel: check for a hung file system";
@@ -170,7 +171,7 @@ pub(super) fn disown_volumes(volumes: &Volumes, task: TaskId, dir: &TaskDir) -> 
             }
             volumes.disown(&user).map_err(io::Error::other)
         }
-        done => done.map_err(io::Error::other),
+        result => result.map_err(io::Error::other),
     }
 }
 

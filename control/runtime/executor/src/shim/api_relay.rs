@@ -36,15 +36,15 @@ const CONNECTIONS_MAX: usize = 448;
 const READER_CONNECTIONS_MAX: usize = 64;
 /// A connection waits this long for a daemon that is being restarted.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Creates the task's socket and starts the relay process. `reader` is the task, if its socket is
-/// read-only. Every user of the container may use such a socket. A full one has the owner and mode
-/// of `api`.
+/// read-only. Every user of the container may use such a socket. A full-access socket has the owner
+/// and mode of `api`.
 pub(super) fn start(dir: &TaskDir, api: &Path, reader: Option<TaskId>) -> io::Result<()> {
     let socket = dir.api_socket();
     let listener = {
-        let (_held, short) = dir.socket()?;
+        let (_dir_fd, short) = dir.socket()?;
         unix::net::UnixListener::bind(short.with_file_name(socket.file_name().unwrap_or_default()))?
     };
     listener.set_nonblocking(true)?;
@@ -52,9 +52,9 @@ pub(super) fn start(dir: &TaskDir, api: &Path, reader: Option<TaskId>) -> io::Re
         // The task's directory keeps the host's users out.
         fs::set_permissions(&socket, fs::Permissions::from_mode(0o666))?;
     } else {
-        let about = fs::metadata(api)?;
-        chown(&socket, Some(about.uid()), Some(about.gid()))?;
-        fs::set_permissions(&socket, about.permissions())?;
+        let metadata = fs::metadata(api)?;
+        chown(&socket, Some(metadata.uid()), Some(metadata.gid()))?;
+        fs::set_permissions(&socket, metadata.permissions())?;
     }
     if let Fork::Child = sys::fork_into(0)? {
         if let Err(error) = run(listener, api, reader) {
@@ -75,12 +75,12 @@ fn run(listener: unix::net::UnixListener, api: &Path, reader: Option<TaskId>) ->
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let listener = UnixListener::from_std(listener)?;
         let mut relays = JoinSet::new();
-        let most = if reader.is_some() { READER_CONNECTIONS_MAX } else { CONNECTIONS_MAX };
+        let limit = if reader.is_some() { READER_CONNECTIONS_MAX } else { CONNECTIONS_MAX };
         loop {
             tokio::select! {
-                accepted = listener.accept(), if relays.len() < most => match accepted {
+                accepted = listener.accept(), if relays.len() < limit => match accepted {
                     Ok((client, _)) => drop(relays.spawn(relay(client, api.to_owned(), reader))),
-                    Err(_) => sleep(RETRY).await,
+                    Err(_) => sleep(RETRY_DELAY).await,
                 },
                 Some(_) = relays.join_next() => {}
             }
@@ -93,7 +93,7 @@ async fn relay(mut client: UnixStream, api: PathBuf, reader: Option<TaskId>) {
     let mut daemon = loop {
         match UnixStream::connect(&api).await {
             Ok(daemon) => break daemon,
-            Err(_) if began.elapsed() < CONNECT_TIMEOUT => sleep(RETRY).await,
+            Err(_) if began.elapsed() < CONNECT_TIMEOUT => sleep(RETRY_DELAY).await,
             Err(_) => return,
         }
     };
@@ -132,9 +132,9 @@ mod tests {
         client.shutdown().await.unwrap();
         let daemon = async {
             let (mut stream, _) = UnixListener::bind(&api).unwrap().accept().await.unwrap();
-            let mut asked = Vec::new();
-            stream.read_to_end(&mut asked).await.unwrap();
-            stream.write_all(&asked).await.unwrap();
+            let mut request = Vec::new();
+            stream.read_to_end(&mut request).await.unwrap();
+            stream.write_all(&request).await.unwrap();
         };
         // The relay is polled first, and finds no socket.
         let both = async { tokio::join!(relay(accepted, api.clone(), None), daemon) };

@@ -1,10 +1,10 @@
-//! How a shim attaches clients to its task's program, and dismisses them.
+//! How a shim attaches clients to its task's program, and disconnects them.
 
 use std::os::fd::{AsFd, OwnedFd};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use super::{Phase, Shim, listener::Listener, until};
+use super::{Phase, Shim, attached_client::AttachedClient, timeout_until};
 use crate::{
     contract::{Request, Response},
     terminal,
@@ -16,7 +16,7 @@ impl Shim {
         &mut self,
         request: &Request,
         fds: Vec<OwnedFd>,
-    ) -> Result<Listener, String> {
+    ) -> Result<AttachedClient, String> {
         let wants_input = match (request, &self.phase) {
             (Request::AttachEarly { stdin }, Phase::Created | Phase::Running(_)) => *stdin,
             (_, Phase::Running(_)) => true,
@@ -24,29 +24,29 @@ impl Shim {
         };
         let [socket, stdout, stderr] = <[OwnedFd; 3]>::try_from(fds)
             .map_err(|fds| format!("attach got {} descriptors", fds.len()))?;
-        let listener = Listener::new(stdout, stderr)
+        let client = AttachedClient::new(stdout, stderr)
             .map_err(|error| format!("cannot attach to the task: {error}"))?;
-        if wants_input && self.spec.container.as_ref().is_some_and(|asked| asked.stdin) {
+        if wants_input && self.spec.container.as_ref().is_some_and(|container| container.stdin) {
             self.input_requests.push(socket);
-            self.give_input();
+            self.send_input();
         }
-        Ok(if self.spec.standalone.is_some() { listener.with_long_timeout() } else { listener })
+        Ok(if self.spec.standalone.is_some() { client.with_long_timeout() } else { client })
     }
 
     /// Sends a running program's input to the clients that wait for it.
-    pub(super) fn give_input(&mut self) {
+    pub(super) fn send_input(&mut self) {
         if !matches!(self.phase, Phase::Running(_)) {
             return;
         }
         let sockets = std::mem::take(&mut self.input_requests);
         let Some(input) = &self.input else { return };
-        let mut given = false;
+        let mut sent = false;
         for socket in sockets {
-            given |= terminal::give(socket.as_fd(), input.as_fd()).is_ok();
+            sent |= terminal::send_fd(socket.as_fd(), input.as_fd()).is_ok();
         }
         let once = self.spec.standalone.as_ref().is_some_and(|run| run.stdin_once);
-        let tty = self.spec.container.as_ref().is_some_and(|asked| asked.tty);
-        if given && once && !tty {
+        let tty = self.spec.container.as_ref().is_some_and(|container| container.tty);
+        if sent && once && !tty {
             // The program reads EOF when the clients have closed their copies.
             self.input = None;
         }
@@ -54,33 +54,34 @@ impl Shim {
 
     /// Sends attached clients the remaining output, as long as they keep reading, and then the exit
     /// status.
-    pub(super) fn dismiss_listeners(&mut self) {
+    pub(super) fn finish_clients(&mut self) {
         let code = match &self.phase {
             Phase::Ended(exit) => exit.code,
             _ => 128 + libc::SIGKILL,
         };
         for conn in &mut self.conns {
-            let Some(listener) = &mut conn.listener else { continue };
-            listener.make_room();
-            while let Some(pipe) = listener.blocked() {
-                let left = listener.deadline().map(until);
+            let Some(client) = &mut conn.client else { continue };
+            client.grow_pipes();
+            while let Some(pipe) = client.blocked() {
+                let timeout = client.deadline().map(timeout_until);
                 let mut fds = [PollFd::new(pipe, PollFlags::POLLOUT)];
-                let _ = poll(&mut fds, left.unwrap_or(PollTimeout::ZERO));
-                listener.flush();
+                let _ = poll(&mut fds, timeout.unwrap_or(PollTimeout::ZERO));
+                client.flush();
             }
-            conn.answer(&Response::Exited { code });
+            conn.respond(&Response::Exited { code });
         }
     }
 
-    /// Closes the connections of listeners that were dropped, which would otherwise keep waiting.
-    pub(super) fn dismiss_gone(&mut self) {
+    /// Closes the connections of clients that were disconnected, which would otherwise keep
+    /// waiting.
+    pub(super) fn drop_disconnected_clients(&mut self) {
         self.conns.retain_mut(|conn| {
-            let gone = conn.listener.as_ref().is_some_and(Listener::is_gone);
-            if gone {
+            let disconnected = conn.client.as_ref().is_some_and(AttachedClient::is_disconnected);
+            if disconnected {
                 let message = "the task's output was not read for too long: attach again";
-                conn.answer(&Response::error(message));
+                conn.respond(&Response::error(message));
             }
-            !gone
+            !disconnected
         });
     }
 }

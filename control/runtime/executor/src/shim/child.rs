@@ -20,12 +20,12 @@ use nix::{
     unistd::{Pid, chdir, dup, getcwd, pipe2, setsid},
 };
 
-use super::files;
+use super::host_mounts;
 use crate::{
     cgroup::{Cgroup, Cgroups},
     contract::{ShimSpec, TaskDir},
     oci::Confinement,
-    process::{Stdio, become_program, forward_signals_until_exit},
+    process::{Stdio, exec_program, forward_signals_until_exit},
     start_pipe::{NotStarted, fail, wait_for_start},
     sys::{self, Fork},
     terminal::Terminal,
@@ -60,7 +60,7 @@ pub(super) fn start_task(
         nix::unistd::sethostname(&spec.hostname)
             .map_err(|error| format!("cannot set the host name `{}`: {error}", spec.hostname))?;
         let cgroups = Cgroups::open(spec)?;
-        files::mount_all(dir)?;
+        host_mounts::mount_all(dir)?;
         cgroups.join()?;
         Cgroup::new(&spec.cgroup).hide_others(MsFlags::empty())
     })?;
@@ -80,7 +80,7 @@ pub(super) fn start_exec(
 ) -> Result<(Pid, OwnedFd), String> {
     launch(0, program, || {
         sys::set_name(c"mesh-exec");
-        let cgroups = Cgroups::beside(init, spec)?;
+        let cgroups = Cgroups::for_exec(init, spec)?;
         // All are opened before the first is entered: in the task's mount namespace /proc shows
         // other process ids. The mount namespace comes last for the same reason.
         let kinds = ["cgroup", "ipc", "uts", "net", "pid", "mnt"];
@@ -107,7 +107,7 @@ fn launch(
     // The program's end of this pipe closes at exec. A process that fails earlier writes the
     // reason.
     let (reader, writer) = pipe2(nix::fcntl::OFlag::O_CLOEXEC)
-        .map_err(|error| format!("cannot make a pipe: {error}"))?;
+        .map_err(|error| format!("cannot create a pipe: {error}"))?;
     let forked = sys::fork_into(namespaces)
         .map_err(|error| format!("cannot fork into the task's namespaces: {error}"))?;
     let pid = match forked {
@@ -161,15 +161,15 @@ fn supervise(
 fn run(program: &Program<'_>, writer: BorrowedFd<'_>) -> ! {
     sys::die_with_parent();
     let _ = setsid();
-    let other = match (program.user, program.confinement) {
+    let as_user = match (program.user, program.confinement) {
         (None, _) => None,
         (Some(user), Some(confinement)) => match confinement.for_user(user) {
-            Ok(other) => Some(other),
+            Ok(as_user) => Some(as_user),
             Err(reason) => fail(writer, reason),
         },
-        (Some(_), None) => fail(writer, "a program of the host runs as root: leave the user out"),
+        (Some(_), None) => fail(writer, "a host program runs as root: omit the user"),
     };
-    let confinement = other.as_ref().or(program.confinement);
+    let confinement = as_user.as_ref().or(program.confinement);
     let mut env = program.env.to_vec();
     if let Some(confinement) = confinement
         && !env.iter().any(|entry| entry.starts_with("HOME="))
@@ -184,7 +184,7 @@ fn run(program: &Program<'_>, writer: BorrowedFd<'_>) -> ! {
             format!("working directory \"{}\": {}", dir.display(), error.desc().to_lowercase());
         fail(writer, Failure::new(cause, text));
     }
-    become_program(program.argv, &env, writer, || {
+    exec_program(program.argv, &env, writer, || {
         let streams = [&program.stdio.stdin, &program.stdio.stdout, &program.stdio.stderr];
         // Duplicate the streams above 2 first: a stream could itself have the number 0, 1 or 2 and
         // be overwritten.
@@ -194,7 +194,7 @@ fn run(program: &Program<'_>, writer: BorrowedFd<'_>) -> ! {
             numbered.try_for_each(|(fd, target)| sys::install_fd(fd.as_raw_fd(), target))
         });
         installed.map_err(|error| format!("cannot set up the standard streams: {error}"))?;
-        program.stdio.terminal.as_ref().map_or(Ok(()), Terminal::take)?;
+        program.stdio.terminal.as_ref().map_or(Ok(()), Terminal::install)?;
         confinement.map_or(Ok(()), Confinement::apply)
     })
 }

@@ -16,7 +16,7 @@ use nix::{
     unistd::Pid,
 };
 
-use super::listener::Listener;
+use super::attached_client::AttachedClient;
 use crate::{
     contract::{LINE_BYTES_MAX, Request, Response},
     sys,
@@ -24,7 +24,7 @@ use crate::{
 
 /// The write timeout. A peer that does not read for this long loses its response, so that meshd
 /// cannot block the shim.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The result of reading from a connection.
 pub(super) enum Input {
@@ -40,34 +40,34 @@ pub(super) struct Conn {
     pending: Vec<u8>,
     fds: Vec<OwnedFd>,
     /// The peer waits for the task's exit.
-    pub(super) waits: bool,
+    pub(super) awaits_exit: bool,
     /// The helper of the process that this connection started.
     pub(super) exec: Option<Pid>,
     /// The connection belongs to an `exec`, whose process may have exited.
-    pub(super) entered: bool,
+    pub(super) is_exec: bool,
     /// Reaches EOF when that process runs, or carries the reason why it does not.
     pub(super) start: Option<File>,
     /// The peer requested the status, which is sent once its process runs.
-    pub(super) asks: bool,
+    pub(super) awaits_start: bool,
     /// Set if the peer is attached to the task's output.
-    pub(super) listener: Option<Listener>,
+    pub(super) client: Option<AttachedClient>,
 }
 
 impl Conn {
     pub(super) fn new(stream: UnixStream) -> io::Result<Self> {
         // Reads carry MSG_DONTWAIT; writes block for a bounded time.
         stream.set_nonblocking(false)?;
-        stream.set_write_timeout(Some(ANSWER_TIMEOUT))?;
+        stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
         Ok(Self {
             stream,
             pending: Vec::new(),
             fds: Vec::new(),
-            waits: false,
+            awaits_exit: false,
             exec: None,
-            entered: false,
+            is_exec: false,
             start: None,
-            asks: false,
-            listener: None,
+            awaits_start: false,
+            client: None,
         })
     }
 
@@ -99,7 +99,7 @@ impl Conn {
     }
 
     fn refuse(&mut self, message: &str) -> Input {
-        self.answer(&Response::error(message));
+        self.respond(&Response::error(message));
         Input::Closed
     }
 
@@ -132,14 +132,14 @@ impl Conn {
         self.start = None;
         if let Some(failure) = crate::start_pipe::decode(&reason) {
             self.exec = None;
-            self.answer(&Response::error(failure));
-        } else if std::mem::take(&mut self.asks) {
-            self.answer(status);
+            self.respond(&Response::error(failure));
+        } else if std::mem::take(&mut self.awaits_start) {
+            self.respond(status);
         }
     }
 
     /// Sends one line. A peer that is gone or does not read misses it.
-    pub(super) fn answer(&mut self, response: &Response) {
+    pub(super) fn respond(&mut self, response: &Response) {
         let Ok(mut line) = serde_json::to_vec(response) else { return };
         line.push(b'\n');
         let _ = self.stream.write_all(&line);

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use mesh_types::{container::LogDriver, spec::Labels};
 use serde::Serialize;
 
-use super::forward::{Forward, PART_BYTES_MAX};
+use super::log_forwarder::{LogForwarder, PART_BYTES_MAX};
 use crate::{contract::ShimSpec, log_links, log_position};
 
 /// Collects bytes and cuts them into entries: a line with its newline, or a part of a long one.
@@ -30,8 +30,8 @@ impl Splitter {
             emit(entry);
             rest = after;
         }
-        let kept = rest.len();
-        self.pending.drain(..self.pending.len() - kept);
+        let remaining = rest.len();
+        self.pending.drain(..self.pending.len() - remaining);
     }
 
     /// Emits the remaining bytes when the stream has ended.
@@ -81,9 +81,9 @@ pub(super) struct LogFile {
     lines: u64,
     /// The labels and variables that each line carries.
     attributes: Option<Labels>,
-    forward: Option<Forward>,
+    forwarder: Option<LogForwarder>,
     /// The log driver stores no output locally.
-    off: bool,
+    disabled: bool,
     /// Where the files are linked in Docker's layout.
     links: Option<PathBuf>,
 }
@@ -100,7 +100,7 @@ impl LogFile {
         while earlier.skip_until(b'\n')? > 0 {
             lines += 1;
         }
-        let (attributes, forward, off) = (None, None, false);
+        let (attributes, forwarder, disabled) = (None, None, false);
         Ok(Self {
             current,
             old,
@@ -109,35 +109,35 @@ impl LogFile {
             bytes,
             lines,
             attributes,
-            forward,
-            off,
+            forwarder,
+            disabled,
             links: None,
         })
     }
 
     /// Applies the task's log settings: links, forwarding and attributes.
-    pub(super) fn follow(&mut self, spec: &ShimSpec, forward: Option<Forward>) {
+    pub(super) fn configure(&mut self, spec: &ShimSpec, forwarder: Option<LogForwarder>) {
         self.links.clone_from(&spec.log_links);
         self.link();
         let Some(log) = &spec.log else { return };
-        self.forward = forward;
+        self.forwarder = forwarder;
         let attributes = &log.writer.attributes;
         let has_attributes = log.driver.name == "json-file" && !attributes.is_empty();
         self.attributes = has_attributes.then(|| attributes.clone());
-        if keeps_nothing(&log.driver) {
+        if stores_nothing(&log.driver) {
             let name = &log.driver.name;
             let line = format!("[mesh: the log driver is {name}: no output is kept here]\n");
             self.append("stderr", line.as_bytes(), Timestamp::now());
-            self.off = true;
+            self.disabled = true;
         }
     }
 
     /// Writes one entry.
     pub(super) fn write(&mut self, stream: &str, bytes: &[u8]) {
         let at = Timestamp::now();
-        let forward = self.forward.as_mut();
-        let notice = forward.and_then(|forward| forward.write(stream == "stderr", at, bytes));
-        if self.off {
+        let forwarder = self.forwarder.as_mut();
+        let notice = forwarder.and_then(|forwarder| forwarder.write(stream == "stderr", at, bytes));
+        if self.disabled {
             return;
         }
         self.append(stream, bytes, at);
@@ -199,7 +199,7 @@ impl LogFile {
 }
 
 /// Whether the driver stores no output on this node.
-fn keeps_nothing(driver: &LogDriver) -> bool {
+fn stores_nothing(driver: &LogDriver) -> bool {
     driver.check().is_ok_and(|logging| logging.kept_bytes.is_none())
 }
 
@@ -208,7 +208,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::logs::{LogReader, LogWanted};
+    use crate::logs::{LogFilter, LogReader};
 
     fn entries(chunks: &[Vec<u8>]) -> Vec<Vec<u8>> {
         let mut splitter = Splitter::default();
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn files_stay_bounded_and_keep_the_newest() {
+    fn files_stay_bounded_and_retain_the_newest_lines() {
         let dir = std::env::temp_dir().join(format!("mesh-log-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
         let (current, old) = (dir.join("log.json"), dir.join("log.json.1"));
@@ -262,10 +262,10 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_falls_behind_is_told_how_many_lines_it_missed() {
+    fn a_slow_reader_gets_the_number_of_missed_lines() {
         let dir = tempfile::tempdir().unwrap();
         let (current, old) = (dir.path().join("log.json"), dir.path().join("log.json.1"));
-        let mut reader = LogReader::open([old.clone(), current.clone()], LogWanted::ALL).unwrap();
+        let mut reader = LogReader::open([old.clone(), current.clone()], LogFilter::ALL).unwrap();
         let (mut written, mut next, mut gaps) = (0, 0, 0);
         // Each burst is a new run of the task. A file holds about 13 lines.
         for burst in [1, 5, 20, 100, 3, 26, 39, 14, 500, 1] {
@@ -303,17 +303,17 @@ mod tests {
     }
 
     #[test]
-    fn output_is_kept_again_once_a_file_can_be_created() {
+    fn logging_resumes_once_a_file_can_be_created() {
         let dir = tempfile::tempdir().unwrap();
-        let (here, away) = (dir.path().join("here"), dir.path().join("away"));
-        fs::create_dir(&here).unwrap();
-        let mut log = LogFile::open(here.join("log.json"), here.join("log.json.1"), 100).unwrap();
+        let (logs, moved) = (dir.path().join("here"), dir.path().join("away"));
+        fs::create_dir(&logs).unwrap();
+        let mut log = LogFile::open(logs.join("log.json"), logs.join("log.json.1"), 100).unwrap();
         log.write("stdout", b"first\n");
-        fs::rename(&here, &away).unwrap();
+        fs::rename(&logs, &moved).unwrap();
         log.write("stdout", b"lost\n");
-        fs::rename(&away, &here).unwrap();
+        fs::rename(&moved, &logs).unwrap();
         log.write("stdout", b"later\n");
-        assert!(fs::read_to_string(here.join("log.json")).unwrap().contains("later"));
+        assert!(fs::read_to_string(logs.join("log.json")).unwrap().contains("later"));
     }
 
     proptest! {

@@ -6,12 +6,12 @@
 
 mod api_relay;
 mod attach;
+mod attached_client;
 mod child;
 mod conn;
-mod files;
-mod forward;
-mod listener;
+mod host_mounts;
 mod log;
+mod log_forwarder;
 mod session;
 mod stop;
 
@@ -38,11 +38,11 @@ use nix::{
 };
 
 use self::{
+    attached_client::AttachedClient,
     child::Program,
     conn::{Conn, Input},
-    forward::Forward,
-    listener::Listener,
     log::{LogFile, Splitter},
+    log_forwarder::LogForwarder,
 };
 use crate::{
     cgroup::Cgroup,
@@ -110,8 +110,8 @@ enum Phase {
 }
 
 /// A container, and the socket on which its terminal's master arrives, if it has a terminal.
-struct Made {
-    container: oci::Made,
+struct PendingContainer {
+    container: oci::CreatedContainer,
     master: Option<UnixStream>,
 }
 
@@ -138,13 +138,13 @@ struct Shim {
     phase: Phase,
     /// A container that waits for its start, or the error from preparing the task. `None` if
     /// nothing is created before the start.
-    made: Option<Result<Made, String>>,
+    pending: Option<Result<PendingContainer, String>>,
     /// The confinement of a running container's processes.
     confinement: Option<Confinement>,
     /// The container's secrets and configs.
     secrets: SecretFiles,
     /// HOME was set explicitly, not derived from the user.
-    home_given: bool,
+    has_explicit_home: bool,
     /// The write end of the program's input if that stays open, or its terminal's master.
     input: Option<OwnedFd>,
     /// The sockets of the clients that get `input` once the program runs.
@@ -159,74 +159,74 @@ struct Shim {
     kill_at: Option<Instant>,
 }
 
-fn what<T, E: std::fmt::Display>(what: &str, result: Result<T, E>) -> io::Result<T> {
-    result.map_err(|error| io::Error::other(format!("task shim: {what}: {error}")))
+fn context<T, E: std::fmt::Display>(action: &str, result: Result<T, E>) -> io::Result<T> {
+    result.map_err(|error| io::Error::other(format!("task shim: {action}: {error}")))
 }
 
 impl Shim {
     fn set_up(dir: TaskDir) -> io::Result<Self> {
         sys::set_name(c"mesh-shim");
-        what("close inherited files", sys::close_from(3, false))?;
-        // A session of its own: no terminal's Ctrl-C reaches it. It fails for a group leader, whose
-        // group is its own anyway.
+        context("close inherited files", sys::close_from(3, false))?;
+        // Start a new session, so that no terminal's Ctrl-C reaches the shim. This fails for a
+        // group leader, which has its own process group anyway.
         let _ = setsid();
         // Blocked before any fork: a shutdown sends SIGTERM to every process, and the log driver
         // and the API relay must serve the task until it has stopped.
         let mask = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM]);
-        what("block signals", mask.thread_block())?;
-        let version = what("read version", fs::read_to_string(dir.version()))?;
+        context("block signals", mask.thread_block())?;
+        let version = context("read version", fs::read_to_string(dir.version()))?;
         if version.trim() != VERSION.to_string() {
             return Err(io::Error::other(format!(
-                "task shim: {} has version {}, this shim knows {VERSION}",
+                "task shim: {} has version {}, but this shim supports {VERSION}",
                 dir.path().display(),
                 version.trim()
             )));
         }
-        let spec: ShimSpec = what("read spec.json", TaskDir::read_json(&dir.spec()))?
-            .ok_or_else(|| io::Error::other("task shim: there is no spec.json"))?;
+        let spec: ShimSpec = context("read spec.json", TaskDir::read_json(&dir.spec()))?
+            .ok_or_else(|| io::Error::other("task shim: spec.json is missing"))?;
         let cgroup = Cgroup::new(&spec.cgroup);
-        what("make the task's cgroup", cgroup.create())?;
+        context("create the task's cgroup", cgroup.create())?;
         if spec.log.is_some() || spec.api.is_some() {
             // The processes that are forked below must be in the shim's cgroup too.
-            what("join the task's cgroup", cgroup.join_as_shim())?;
+            context("join the task's cgroup", cgroup.join_as_shim())?;
         }
         if let Some(api) = &spec.api {
             let reader = spec.reads_api.then_some(spec.id);
-            what("make the socket of the API", api_relay::start(&dir, api, reader))?;
+            context("create the API socket", api_relay::start(&dir, api, reader))?;
         }
         // Fork the log process first, so that it reaches log servers through the host's network.
-        let forward = spec.log.as_ref().map(Forward::start).transpose();
-        let forward = what("start the log driver", forward)?.flatten();
+        let forwarder = spec.log.as_ref().map(LogForwarder::start).transpose();
+        let forwarder = context("start the log driver", forwarder)?.flatten();
         if let Some(netns) = spec.standalone.as_ref().and_then(|run| run.netns.as_ref()) {
-            let netns = what("open the other container's network", File::open(netns))?;
-            what("join the other container's network", setns(netns, CloneFlags::CLONE_NEWNET))?;
+            let netns = context("open the other container's network", File::open(netns))?;
+            context("join the other container's network", setns(netns, CloneFlags::CLONE_NEWNET))?;
         } else if !spec.host_network {
-            what("make a network namespace", unshare(CloneFlags::CLONE_NEWNET))?;
+            context("create a network namespace", unshare(CloneFlags::CLONE_NEWNET))?;
             // The resolver needs `lo` while the network is being attached.
-            what("bring lo up", sys::loopback_up())?;
+            context("bring lo up", sys::loopback_up())?;
             if spec.container.is_some() {
-                what("set up the network namespace", oci::open_network())?;
+                context("set up the network namespace", oci::set_network_defaults())?;
             }
         }
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
-        let signals = what("make a signalfd", SignalFd::with_flags(&mask, flags))?;
+        let signals = context("create a signalfd", SignalFd::with_flags(&mask, flags))?;
         let log = LogFile::open(dir.log(), dir.log_old(), spec.log_bytes_max);
-        let mut log = what("open the log", log)?;
-        log.follow(&spec, forward);
-        let (_held, socket) = what("open the directory", dir.socket())?;
-        let listener = what("bind the socket", UnixListener::bind(socket))?;
-        what("set up the socket", listener.set_nonblocking(true))?;
+        let mut log = context("open the log", log)?;
+        log.configure(&spec, forwarder);
+        let (_dir_fd, socket) = context("open the directory", dir.socket())?;
+        let listener = context("bind the socket", UnixListener::bind(socket))?;
+        context("set up the socket", listener.set_nonblocking(true))?;
         let pid = std::process::id().to_string();
-        what("write shim.pid", write_unsynced(&dir.shim_pid(), pid.as_bytes()))?;
+        context("write shim.pid", write_unsynced(&dir.shim_pid(), pid.as_bytes()))?;
         Ok(Self {
             dir,
             spec,
             cgroup,
             phase: Phase::Created,
-            made: None,
+            pending: None,
             confinement: None,
             secrets: SecretFiles::default(),
-            home_given: false,
+            has_explicit_home: false,
             input: None,
             input_requests: Vec::new(),
             listener,
@@ -241,18 +241,18 @@ impl Shim {
 
     /// Serves until the task has ended, then cleans up and writes the exit record.
     fn run(&mut self) {
-        self.get_ready();
+        self.prepare();
         while matches!(self.phase, Phase::Created | Phase::Running(_)) {
-            self.turn();
+            self.poll_once();
         }
         if let Err(error) = Cgroup::kill(&self.cgroup.task()) {
             eprintln!("task shim: kill {}: {error}", self.spec.cgroup.display());
         }
         drop(std::mem::take(&mut self.secrets));
         self.drain_outputs();
-        // What an `exec` started dies with the task.
+        // The processes of an `exec` die with the task.
         for conn in self.conns.iter_mut().filter(|conn| conn.exec.is_some()) {
-            conn.answer(&Response::Exited { code: 128 + libc::SIGKILL });
+            conn.respond(&Response::Exited { code: 128 + libc::SIGKILL });
         }
         if let Phase::Ended(exit) = &self.phase {
             let record = serde_json::to_vec(exit).unwrap_or_default();
@@ -261,50 +261,51 @@ impl Shim {
                 eprintln!("task shim: write exit.json: {error}");
             }
             let response = Response::Status(ShimStatus::Exited { exit: exit.clone() });
-            for conn in self.conns.iter_mut().filter(|conn| conn.waits) {
-                conn.answer(&response);
+            for conn in self.conns.iter_mut().filter(|conn| conn.awaits_exit) {
+                conn.respond(&response);
             }
         }
-        self.dismiss_listeners();
+        self.finish_clients();
     }
 
     /// Does the setup that needs no network while the daemon attaches the network. Most of that
     /// time is spent waiting for the kernel.
-    fn get_ready(&mut self) {
+    fn prepare(&mut self) {
         let joined = if self.spec.log.is_none() { self.cgroup.join_as_shim() } else { Ok(()) };
         let joined = joined.map_err(|error| format!("cannot join the task's cgroup: {error}"));
         // Bind sources must be resolved when the task starts, which may be much later.
         let is_bind =
             |mount: &ContainerMount| matches!(mount.source, ContainerMountSource::Bind { .. });
         let early =
-            self.spec.container.as_ref().is_some_and(|asked| !asked.mounts.iter().any(is_bind));
-        let taken = joined.and_then(|()| SecretFiles::take());
-        self.made = match taken {
+            self.spec.container.as_ref().is_some_and(|spec| !spec.mounts.iter().any(is_bind));
+        let received = joined.and_then(|()| SecretFiles::take());
+        self.pending = match received {
             Ok(secrets) => {
                 self.secrets = secrets;
-                early.then(|| self.make_container())
+                early.then(|| self.create_container())
             }
             Err(message) => Some(Err(message)),
         };
     }
 
     /// One iteration of the loop: polls, then serves the ready descriptors.
-    fn turn(&mut self) {
+    fn poll_once(&mut self) {
         let mut fds = vec![
             PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.listener.as_fd(), PollFlags::POLLIN),
         ];
-        let listeners = || self.conns.iter().filter_map(|conn| conn.listener.as_ref());
-        let blocked: Vec<_> = listeners().filter_map(Listener::blocked).collect();
-        // While a listener is blocked, stop reading output, so that the program blocks too.
+        let clients = || self.conns.iter().filter_map(|conn| conn.client.as_ref());
+        let blocked: Vec<_> = clients().filter_map(AttachedClient::blocked).collect();
+        // While an attached client is blocked, stop reading output, so that the program blocks too.
         let reads = if blocked.is_empty() { PollFlags::POLLIN } else { PollFlags::empty() };
         fds.extend(self.outputs.iter().map(|o| PollFd::new(o.pipe.as_fd(), reads)));
         fds.extend(self.conns.iter().map(|c| PollFd::new(c.as_fd(), PollFlags::POLLIN)));
         fds.extend(blocked.into_iter().map(|pipe| PollFd::new(pipe, PollFlags::POLLOUT)));
         let starts = self.conns.iter().filter_map(|conn| conn.start.as_ref());
         fds.extend(starts.map(|start| PollFd::new(start.as_fd(), PollFlags::POLLIN)));
-        let next = self.kill_at.into_iter().chain(listeners().filter_map(Listener::deadline)).min();
-        let timeout = next.map_or(PollTimeout::NONE, until);
+        let next =
+            self.kill_at.into_iter().chain(clients().filter_map(AttachedClient::deadline)).min();
+        let timeout = next.map_or(PollTimeout::NONE, timeout_until);
         if poll(&mut fds, timeout).is_err() {
             return;
         }
@@ -312,14 +313,14 @@ impl Shim {
             fds.iter().map(|fd| fd.revents().is_some_and(|events| !events.is_empty())).collect();
         drop(fds);
         let outputs = self.outputs.len();
-        let (of_outputs, of_conns) = ready[2..].split_at(outputs);
-        self.read_outputs(of_outputs);
-        let listeners = self.conns.iter_mut().filter_map(|conn| conn.listener.as_mut());
-        listeners.for_each(Listener::flush);
-        self.serve_conns(of_conns);
+        let (ready_outputs, ready_conns) = ready[2..].split_at(outputs);
+        self.read_outputs(ready_outputs);
+        let clients = self.conns.iter_mut().filter_map(|conn| conn.client.as_mut());
+        clients.for_each(AttachedClient::flush);
+        self.serve_conns(ready_conns);
         let status = self.status();
         self.conns.iter_mut().for_each(|conn| conn.poll_start(&status));
-        self.dismiss_gone();
+        self.drop_disconnected_clients();
         if ready[1] {
             self.accept();
         }
@@ -345,7 +346,7 @@ impl Shim {
     }
 
     fn serve_conns(&mut self, ready: &[bool]) {
-        let session = |conn: &&Conn| conn.entered || conn.listener.is_some();
+        let session = |conn: &&Conn| conn.is_exec || conn.client.is_some();
         self.sessions = self.conns.iter().filter(session).count();
         let mut conns = std::mem::take(&mut self.conns);
         let mut flags = ready.iter().copied().chain(std::iter::repeat(false));
@@ -374,12 +375,12 @@ impl Shim {
         let response = match request {
             Request::Start => self.start().map(|()| self.status()),
             Request::Status if conn.start.is_some() => {
-                conn.asks = true;
+                conn.awaits_start = true;
                 return;
             }
             Request::Status => Ok(self.status()),
             Request::Wait => {
-                conn.waits = true;
+                conn.awaits_exit = true;
                 return;
             }
             Request::Stop { signal, grace_ms } => {
@@ -396,9 +397,9 @@ impl Shim {
                     return sent.unwrap_or_default();
                 }
                 // The `exec` process has exited, and the signal is not meant for the task.
-                None if conn.entered => return,
+                None if conn.is_exec => return,
                 // An attached connection gets no response either until the task has ended.
-                None if conn.listener.is_some() => {
+                None if conn.client.is_some() => {
                     return self.signal_task(signal).unwrap_or_default();
                 }
                 None => self.signal_task(signal).map(|()| self.status()),
@@ -409,11 +410,11 @@ impl Shim {
             | Request::AttachEarly { .. }
                 if self.sessions >= SESSIONS_MAX =>
             {
-                Err(format!("{SESSIONS_MAX} commands run in this task already: end some first"))
+                Err(format!("{SESSIONS_MAX} commands already run in this task: stop some first"))
             }
             Request::Exec { argv, env, dir } => {
-                let asked = Exec { argv, env, dir, user: None, tty: None };
-                match self.exec(conn, asked, fds) {
+                let exec = Exec { argv, env, dir, user: None, tty: None };
+                match self.exec(conn, exec, fds) {
                     Ok(()) => return,
                     Err(message) => Err(message),
                 }
@@ -425,8 +426,8 @@ impl Shim {
                 }
             }
             Request::Attach | Request::AttachEarly { .. } => match self.attach(&request, fds) {
-                Ok(listener) => {
-                    conn.listener = Some(listener);
+                Ok(client) => {
+                    conn.client = Some(client);
                     self.sessions += 1;
                     return;
                 }
@@ -440,7 +441,7 @@ impl Shim {
                 return;
             }
         };
-        conn.answer(&response.unwrap_or_else(Response::error));
+        conn.respond(&response.unwrap_or_else(Response::error));
     }
 
     fn status(&self) -> Response {
@@ -459,13 +460,13 @@ impl Shim {
         match self.run_program() {
             Ok(pid) => {
                 self.phase = Phase::Running(pid);
-                self.give_input();
+                self.send_input();
                 write_unsynced(&self.dir.pid(), pid.to_string().as_bytes())
                     .map_err(|error| format!("cannot write the pid file: {error}"))
             }
             Err(NotStarted { code, text }) => {
                 let code = if self.spec.standalone.is_some() { code } else { 127 };
-                self.phase = Phase::Ended(self.ended(code, Some(text.clone())));
+                self.phase = Phase::Ended(self.exit_record(code, Some(text.clone())));
                 Err(text)
             }
         }
@@ -475,12 +476,12 @@ impl Shim {
     /// master arrives on the returned socket once the program's process has created it.
     fn streams(&mut self) -> io::Result<(Stdio, Option<UnixStream>)> {
         let (tty, stays_open) =
-            self.spec.container.as_ref().map_or((false, false), |asked| (asked.tty, asked.stdin));
+            self.spec.container.as_ref().map_or((false, false), |spec| (spec.tty, spec.stdin));
         if tty {
-            let (ours, theirs) = UnixStream::pair()?;
+            let (local, remote) = UnixStream::pair()?;
             let size = self.spec.standalone.as_ref().and_then(|run| run.console_size);
-            let terminal = Terminal { socket: theirs.into(), size: size.unwrap_or_default() };
-            return Ok((on_terminal(terminal)?, Some(ours)));
+            let terminal = Terminal { socket: remote.into(), size: size.unwrap_or_default() };
+            return Ok((terminal_stdio(terminal)?, Some(local)));
         }
         let (out_reader, stdout) = pipe2(OFlag::O_CLOEXEC)?;
         let (err_reader, stderr) = pipe2(OFlag::O_CLOEXEC)?;
@@ -501,8 +502,8 @@ impl Shim {
 
     /// Receives the terminal's master from the task's program, which is running by now.
     fn watch_terminal(&mut self, socket: &UnixStream) -> io::Result<()> {
-        let gone = || io::Error::other("the program made no terminal");
-        let master = terminal::take(socket.as_fd())?.ok_or_else(gone)?;
+        let missing = || io::Error::other("the program did not create a terminal");
+        let master = terminal::receive_fd(socket.as_fd())?.ok_or_else(missing)?;
         nonblocking(&master)?;
         let (pipe, splitter) = (File::from(master.try_clone()?), Splitter::default());
         self.outputs.push(Output { stream: "stdout", pipe, splitter });
@@ -510,75 +511,79 @@ impl Shim {
         Ok(())
     }
 
-    fn make_container(&mut self) -> Result<Made, String> {
-        let Some(asked) = &self.spec.container else { return Err("it is none".to_owned()) };
-        self.home_given = self.spec.env.iter().any(|entry| entry.starts_with("HOME="));
-        if asked.tty {
+    fn create_container(&mut self) -> Result<PendingContainer, String> {
+        let Some(spec) = &self.spec.container else {
+            return Err("the task is not a container".to_owned());
+        };
+        self.has_explicit_home = self.spec.env.iter().any(|entry| entry.starts_with("HOME="));
+        if spec.tty {
             set_default_term(&mut self.spec.env);
         }
-        let (stdio, master) = self.streams().map_err(no_streams)?;
-        let Some(asked) = &self.spec.container else { return Err("it is none".to_owned()) };
-        let container = oci::make(&self.dir, &self.spec, asked, &self.secrets, stdio)?;
-        Ok(Made { container, master })
+        let (stdio, master) = self.streams().map_err(streams_error)?;
+        let Some(spec) = &self.spec.container else {
+            return Err("the task is not a container".to_owned());
+        };
+        let container = oci::create(&self.dir, &self.spec, spec, &self.secrets, stdio)?;
+        Ok(PendingContainer { container, master })
     }
 
     /// Runs the task's program, on the host or in a container.
     fn run_program(&mut self) -> Result<Pid, NotStarted> {
-        let made = self.made.take().transpose()?;
-        if made.is_none() && self.spec.container.is_none() {
-            let (stdio, _) = self.streams().map_err(no_streams)?;
+        let pending = self.pending.take().transpose()?;
+        if pending.is_none() && self.spec.container.is_none() {
+            let (stdio, _) = self.streams().map_err(streams_error)?;
             let (argv, env, dir) = (&self.spec.argv, &self.spec.env, self.spec.dir.as_deref());
             let program = Program { argv, env, dir, stdio, confinement: None, user: None };
             return child::start_task(&self.dir, &self.spec, &program);
         }
-        let made = made.map_or_else(|| self.make_container(), Ok);
-        let Made { mut container, master } = made?;
+        let pending = pending.map_or_else(|| self.create_container(), Ok);
+        let PendingContainer { mut container, master } = pending?;
         container.start()?;
-        let oci::Made { pid, confinement, env, .. } = container;
+        let oci::CreatedContainer { pid, confinement, env, .. } = container;
         self.spec.env = env;
         self.confinement = Some(confinement);
         if let Some(master) = master {
-            self.watch_terminal(&master).map_err(no_streams)?;
+            self.watch_terminal(&master).map_err(streams_error)?;
         }
         Ok(pid)
     }
 
     /// Launches a command for a connection. Does not wait for its exec, since its file system may
     /// be slow.
-    fn exec(&mut self, conn: &mut Conn, asked: Exec, fds: Vec<OwnedFd>) -> Result<(), String> {
+    fn exec(&mut self, conn: &mut Conn, exec: Exec, fds: Vec<OwnedFd>) -> Result<(), String> {
         let Phase::Running(init) = self.phase else {
             return Err("the task is not running".to_owned());
         };
-        let Exec { argv, env: more_env, dir, user, tty } = asked;
-        let wrong = |fds: Vec<OwnedFd>| format!("exec got {} descriptors", fds.len());
+        let Exec { argv, env: extra_env, dir, user, tty } = exec;
+        let wrong_count = |fds: Vec<OwnedFd>| format!("exec got {} descriptors", fds.len());
         let stdio = if let Some(size) = tty {
-            let [socket] = <[OwnedFd; 1]>::try_from(fds).map_err(wrong)?;
-            on_terminal(Terminal { socket, size })
-                .map_err(|error| format!("cannot make the command's streams: {error}"))?
+            let [socket] = <[OwnedFd; 1]>::try_from(fds).map_err(wrong_count)?;
+            terminal_stdio(Terminal { socket, size })
+                .map_err(|error| format!("cannot create the command's streams: {error}"))?
         } else {
-            let [stdin, stdout, stderr] = <[OwnedFd; 3]>::try_from(fds).map_err(wrong)?;
+            let [stdin, stdout, stderr] = <[OwnedFd; 3]>::try_from(fds).map_err(wrong_count)?;
             Stdio { stdin, stdout, stderr, terminal: None }
         };
         let mut env = self.spec.env.clone();
-        if user.is_some() && !self.home_given {
+        if user.is_some() && !self.has_explicit_home {
             env.retain(|entry| !entry.starts_with("HOME="));
         }
         if tty.is_some() {
             set_default_term(&mut env);
         }
-        override_env(&mut env, more_env);
+        override_env(&mut env, extra_env);
         let (dir, user) = (dir.as_deref().or(self.spec.dir.as_deref()), user.as_deref());
         let confinement = self.confinement.as_ref();
         let program = Program { argv: &argv, env: &env, dir, stdio, confinement, user };
         let (helper, start) = child::start_exec(init, &self.spec, &program)?;
         nonblocking(&start).map_err(|error| format!("cannot watch the command start: {error}"))?;
-        (conn.exec, conn.entered, conn.start) = (Some(helper), true, Some(start.into()));
+        (conn.exec, conn.is_exec, conn.start) = (Some(helper), true, Some(start.into()));
         self.sessions += 1;
         Ok(())
     }
 
     fn resize(&self, size: (u16, u16)) -> Result<(), String> {
-        let tty = self.spec.container.as_ref().is_some_and(|asked| asked.tty);
+        let tty = self.spec.container.as_ref().is_some_and(|spec| spec.tty);
         let Some(master) = self.input.as_ref().filter(|_| tty) else {
             return Err("the task has no terminal".to_owned());
         };
@@ -590,7 +595,7 @@ impl Shim {
         while let Some((pid, code)) = sys::reap() {
             match self.phase {
                 Phase::Running(init) if init == pid => {
-                    self.phase = Phase::Ended(self.ended(code, None));
+                    self.phase = Phase::Ended(self.exit_record(code, None));
                 }
                 _ => {
                     let status = self.status();
@@ -599,7 +604,7 @@ impl Shim {
                         conn.poll_start(&status);
                         // Otherwise the process never ran, and that error has been sent.
                         if conn.exec.take().is_some() {
-                            conn.answer(&Response::Exited { code });
+                            conn.respond(&Response::Exited { code });
                         }
                     }
                 }
@@ -607,7 +612,7 @@ impl Shim {
         }
     }
 
-    fn ended(&self, code: i32, error: Option<String>) -> Exit {
+    fn exit_record(&self, code: i32, error: Option<String>) -> Exit {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let at_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
         Exit { code, oom: self.cgroup.oom_killed(&self.spec.twins), error, at_ms }
@@ -645,8 +650,8 @@ impl Output {
             Ok(length) if length > 0 => {
                 let bytes = &buffer[..length];
                 self.splitter.push(bytes, |entry| log.write(self.stream, entry));
-                for listener in conns.iter_mut().filter_map(|conn| conn.listener.as_mut()) {
-                    listener.send(self.stream == "stderr", bytes);
+                for client in conns.iter_mut().filter_map(|conn| conn.client.as_mut()) {
+                    client.send(self.stream == "stderr", bytes);
                 }
                 Copied::Some
             }
@@ -660,12 +665,12 @@ impl Output {
     }
 }
 
-fn no_streams(error: io::Error) -> String {
-    format!("cannot make the task's streams: {error}")
+fn streams_error(error: io::Error) -> String {
+    format!("cannot create the task's streams: {error}")
 }
 
 /// Placeholder streams for a program whose process creates its own terminal.
-fn on_terminal(terminal: Terminal) -> io::Result<Stdio> {
+fn terminal_stdio(terminal: Terminal) -> io::Result<Stdio> {
     let null = || -> io::Result<OwnedFd> {
         Ok(OpenOptions::new().read(true).write(true).open("/dev/null")?.into())
     };
@@ -691,9 +696,9 @@ fn set_default_term(env: &mut Vec<String>) {
 }
 
 /// Rounded up: a poll that returns just before the deadline would spin.
-fn until(deadline: Instant) -> PollTimeout {
-    let left = deadline.saturating_duration_since(Instant::now());
-    PollTimeout::try_from(left + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX)
+fn timeout_until(deadline: Instant) -> PollTimeout {
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    PollTimeout::try_from(remaining + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX)
 }
 
 #[cfg(test)]

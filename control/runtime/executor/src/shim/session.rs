@@ -13,21 +13,21 @@ const ROUNDS_MAX: usize = 20;
 /// Sends SIGKILL to the helper of an `exec`, and to its program's session. Processes that left the
 /// session on purpose, as daemons do, survive.
 pub(super) fn kill(helper: Pid) {
-    let own = getsid(None);
+    let shim_session = getsid(None);
     let sessions: Vec<i32> = processes()
         .filter(|process| process.parent == helper.as_raw())
         .map(|process| process.session)
         // Skip the shim's session: the program may not have created its own yet.
-        .filter(|session| Ok(Pid::from_raw(*session)) != own)
+        .filter(|session| Ok(Pid::from_raw(*session)) != shim_session)
         .collect();
     let _ = sys::send_signal(helper, libc::SIGKILL);
     for _ in 0..ROUNDS_MAX {
-        let mut left = false;
+        let mut any_alive = false;
         for process in processes().filter(|process| sessions.contains(&process.session)) {
-            left = true;
+            any_alive = true;
             let _ = sys::send_signal(Pid::from_raw(process.id), libc::SIGKILL);
         }
-        if !left {
+        if !any_alive {
             return;
         }
     }
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_processes_are_no_fields() {
+    fn a_process_name_is_not_parsed_as_fields() {
         let process = parse(7, "7 (a) Z 1 2) S 5 6 4 0 -1").unwrap();
         assert_eq!((process.parent, process.session), (5, 4));
         assert!(parse(7, "7 (gone) Z 5 6 4 0 -1").is_none());

@@ -44,7 +44,7 @@ impl Shim {
                     eprintln!("task shim: mark the task as interrupted: {error}");
                 }
                 let policy = self.spec.stop.unwrap_or_default();
-                let signal = policy.signal.or_else(|| self.spec.signal_of_image());
+                let signal = policy.signal.or_else(|| self.spec.image_stop_signal());
                 if let Err(error) = self.stop(signal.unwrap_or(libc::SIGTERM), policy.grace) {
                     eprintln!("task shim: {error}");
                 }

@@ -101,7 +101,7 @@ impl Fixture {
     }
 
     /// A container that runs as another user of the image.
-    fn container_of(user: &str, script: &str) -> Self {
+    fn container_as(user: &str, script: &str) -> Self {
         let fixture = Self::container(&["sh", "-c", script]);
         let dir = fixture.dir.join("image");
         fs::create_dir(&dir).unwrap();
@@ -123,7 +123,7 @@ impl Fixture {
     }
 }
 
-pub(super) async fn a_container_lives_and_ends() {
+pub(super) async fn a_container_runs_and_exits() {
     let fixture = Fixture::container(&[]);
     assert_eq!(fixture.run().await, "from the image\n");
     fixture.end().await;
@@ -180,7 +180,7 @@ pub(super) async fn containers_are_confined() {
         )
     };
     for (user, effective) in [("", CAPABILITIES), ("app", "0000000000000000")] {
-        let fixture = Fixture::container_of(user, &format!("{status}; exec sleep 1000"));
+        let fixture = Fixture::container_as(user, &format!("{status}; exec sleep 1000"));
         fixture.start().await;
         fixture.until_output("Seccomp").await;
         assert_eq!(fixture.output(), expected(effective), "{user}");
@@ -230,7 +230,7 @@ pub(super) async fn containers_have_dockers_mounts() {
         "mqueue /dev/mqueue mqueue rw,nosuid,nodev,noexec,relatime ",
         "shm /dev/shm tmpfs rw,nosuid,nodev,noexec,relatime,size=65536k",
     ] {
-        assert!(mounts.lines().any(|have| have.starts_with(line)), "no {line} in\n{mounts}");
+        assert!(mounts.lines().any(|actual| actual.starts_with(line)), "no {line} in\n{mounts}");
     }
     for (script, expected) in [
         ("cat /proc/sys/net/ipv4/ip_unprivileged_port_start", "0\n"),
@@ -302,14 +302,14 @@ pub(super) async fn containers_have_their_limits() {
 
 pub(super) async fn exec_joins_the_container() {
     let fixture =
-        Fixture::container_of("app:log", "echo $HOME; echo out > /dev/stdout; exec sleep 1000");
+        Fixture::container_as("app:log", "echo $HOME; echo out > /dev/stdout; exec sleep 1000");
     let pid = fixture.start().await;
     fixture.until_output("out").await;
     assert_eq!(fixture.output(), "/home/app\nout\n");
     for kind in ["net", "mnt", "pid", "uts", "ipc", "cgroup"] {
         let out = fixture.exec_output(&format!("readlink /proc/self/ns/{kind}")).await;
-        let of_task = fs::read_link(format!("/proc/{pid}/ns/{kind}")).unwrap();
-        assert_eq!(out.trim(), of_task.to_string_lossy(), "{kind}");
+        let task_ns = fs::read_link(format!("/proc/{pid}/ns/{kind}")).unwrap();
+        assert_eq!(out.trim(), task_ns.to_string_lossy(), "{kind}");
     }
     let script = "cat; id; echo $HOME $COLOUR; echo again > /dev/stderr; exit 5";
     let (code, out, err) = fixture.exec(&["sh", "-c", script], b"from stdin\n").await;
@@ -346,14 +346,14 @@ pub(super) async fn users_come_from_the_image() {
         ("app", "uid=1000(app) gid=1001(app) groups=4(log),1001(app)\n/home/app\n"),
         ("1000:0", "uid=1000(app) gid=0(root) groups=0(root)\n/home/app\n"),
     ] {
-        let fixture = Fixture::container_of(user, "id; echo $HOME");
+        let fixture = Fixture::container_as(user, "id; echo $HOME");
         assert_eq!(fixture.run().await, expected, "{user}");
         fixture.end().await;
     }
 }
 
 pub(super) async fn missing_users_and_programs_are_reported() {
-    let fixture = Fixture::container_of("nobody", "true");
+    let fixture = Fixture::container_as("nobody", "true");
     let message = start_error(&fixture).await;
     assert_eq!(message, "unable to find user nobody: no matching entries in passwd file");
     fixture.end().await;
@@ -366,6 +366,6 @@ pub(super) async fn missing_users_and_programs_are_reported() {
     let mut fixture = Fixture::container(&["true"]);
     fixture.task.spec.dir = Some("/bin/busybox".into());
     let message = start_error(&fixture).await;
-    assert!(message.starts_with("cannot make the directory \"/bin/busybox\": "), "{message}");
+    assert!(message.starts_with("cannot create the directory \"/bin/busybox\": "), "{message}");
     fixture.end().await;
 }

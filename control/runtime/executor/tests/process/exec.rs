@@ -37,10 +37,10 @@ pub(super) async fn exec_joins_the_task() {
     let (mut stdin, mut stdout) = (session.stdin, session.stdout);
     let sent = data.len();
     let writer = tokio::spawn(async move { stdin.write_all(&data).await });
-    let mut back = Vec::new();
-    stdout.read_to_end(&mut back).await.unwrap();
+    let mut echoed = Vec::new();
+    stdout.read_to_end(&mut echoed).await.unwrap();
     writer.await.unwrap().unwrap();
-    assert_eq!(back.len(), sent);
+    assert_eq!(echoed.len(), sent);
     assert_eq!(session.control.wait().await.unwrap(), 0);
     fixture.end().await;
 }
@@ -102,7 +102,7 @@ pub(super) async fn exec_errors() {
     fixture.end().await;
 }
 
-pub(super) async fn a_command_that_hangs_holds_up_nobody() {
+pub(super) async fn a_hung_exec_does_not_block_the_shim() {
     let fixture = Fixture::new(&["sleep", "1000"]);
     fixture.start().await;
     // The command hangs before its exec, as it would on an unresponsive file system.

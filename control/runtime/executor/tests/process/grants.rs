@@ -21,10 +21,10 @@ fn device(fixture: &Fixture) -> String {
     path.to_string_lossy().into_owned()
 }
 
-pub(super) async fn granted_devices_open_as_far_as_asked() {
+pub(super) async fn granted_devices_allow_only_the_requested_access() {
     let mut fixture = allowed();
-    let asked = format!("{}:/dev/in/here:r", device(&fixture));
-    fixture.task.spec.container.host_access.devices = vec![asked.parse().unwrap()];
+    let requested = format!("{}:/dev/in/here:r", device(&fixture));
+    fixture.task.spec.container.host_access.devices = vec![requested.parse().unwrap()];
     let refused = runtimes(config(&fixture.dir)).prepare(&fixture.task, &fixture.context).await;
     assert!(refused.unwrap_err().to_string().contains("not in allow_devices"));
     fixture.start().await;
@@ -101,10 +101,10 @@ pub(super) async fn tuning_reaches_the_kernel() {
     let script = "nproc; grep -c '/dev/shm .*size=1024k' /proc/mounts; cd /sys/fs/cgroup; \
                   cat cpu.weight cpu/cpu.shares 2>/dev/null";
     let mut fixture = Fixture::container(&["sh", "-c", script]);
-    let asked = &mut fixture.task.spec.container;
-    asked.shm_bytes = Some(1 << 20);
-    asked.tuning.cpu_shares = 512;
-    asked.tuning.cpuset_cpus = nix::sched::sched_getcpu().unwrap().to_string();
+    let requested = &mut fixture.task.spec.container;
+    requested.shm_bytes = Some(1 << 20);
+    requested.tuning.cpu_shares = 512;
+    requested.tuning.cpuset_cpus = nix::sched::sched_getcpu().unwrap().to_string();
     let output = fixture.run().await;
     assert!(["1\n1\n512\n", "1\n1\n58\n"].contains(&&*output), "{output}");
     fixture.end().await;

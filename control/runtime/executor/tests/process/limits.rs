@@ -59,7 +59,7 @@ pub(super) async fn cpu_time_is_limited() {
     fixture.end().await;
 }
 
-pub(super) async fn limits_go_with_the_task() {
+pub(super) async fn limits_are_removed_with_the_task() {
     let fixture = Fixture::limited("sleep 1000", |limits| {
         *limits =
             Limits { amount: Amount { nano_cpus: 1_000_000, memory_bytes: 64 << 20 }, pids: 100 };
@@ -82,8 +82,8 @@ pub(super) async fn an_ended_task_holds_no_cgroup() {
     fixture.task.spec.resources.limits.pids = 10;
     assert_eq!(fixture.run().await, "done\n");
     let cgroup = cgroup_parent().join(fixture.id().to_string());
-    let gone = || !cgroup.exists() && twins(&cgroup).iter().all(|twin| !twin.exists());
-    until("the removal of its cgroups", gone).await;
+    let removed = || !cgroup.exists() && twins(&cgroup).iter().all(|twin| !twin.exists());
+    until("the removal of its cgroups", removed).await;
     assert_eq!((fixture.code().await, fixture.output()), (3, "done\n".to_owned()));
     // The same task can be started again, as a node without managers does.
     assert_eq!(fixture.run().await, "done\ndone\n");
@@ -94,17 +94,17 @@ pub(super) async fn tasks_see_the_controllers_that_runtimes_need() {
     // The JVM ignores all limits unless it finds each of these that the host has.
     let controllers = "cd /sys/fs/cgroup; if [ -e cgroup.controllers ]; \
         then cat cgroup.controllers; else ls; fi | xargs -n 1 | grep -xE 'cpu|cpuacct|cpuset|memory'";
-    let of_host = std::process::Command::new("sh").args(["-c", controllers]).output().unwrap();
-    let of_host = String::from_utf8(of_host.stdout).unwrap();
+    let host_output = std::process::Command::new("sh").args(["-c", controllers]).output().unwrap();
+    let host_output = String::from_utf8(host_output.stdout).unwrap();
     let script =
         format!("{controllers}; cat memory.max memory/memory.limit_in_bytes 2>/dev/null; true");
     for mut fixture in [Fixture::sh(&script), Fixture::container(&["sh", "-c", &script])] {
         fixture.task.spec.resources.limits.amount.memory_bytes = 32 << 20;
         // Without a CPU limit, a host program may be left out of `cpu` to allow real-time
         // scheduling.
-        let of_the_host = fixture.task.spec.runtime == Runtime::Process;
-        fixture.task.spec.resources.limits.amount.nano_cpus = u64::from(of_the_host) << 30;
-        assert_eq!(fixture.run().await, format!("{of_host}33554432\n"));
+        let is_host_program = fixture.task.spec.runtime == Runtime::Process;
+        fixture.task.spec.resources.limits.amount.nano_cpus = u64::from(is_host_program) << 30;
+        assert_eq!(fixture.run().await, format!("{host_output}33554432\n"));
         fixture.end().await;
     }
     // The JVM takes the first mount of a controller, so none of the host's may be listed.
@@ -116,8 +116,8 @@ pub(super) async fn tasks_see_the_controllers_that_runtimes_need() {
 
 pub(super) async fn a_memory_limit_does_not_forbid_real_time() {
     let script = "chrt --fifo 1 true 2>/dev/null; echo $?";
-    let of_host = std::process::Command::new("sh").args(["-c", script]).output().unwrap();
+    let host_output = std::process::Command::new("sh").args(["-c", script]).output().unwrap();
     let fixture = Fixture::limited(script, |limits| limits.amount.memory_bytes = 32 << 20);
-    assert_eq!(fixture.run().await, String::from_utf8(of_host.stdout).unwrap());
+    assert_eq!(fixture.run().await, String::from_utf8(host_output.stdout).unwrap());
     fixture.end().await;
 }

@@ -16,7 +16,7 @@ fn logged(script: &str, name: &str, options: &[(&str, &str)]) -> Fixture {
     fixture
 }
 
-pub(super) async fn output_is_kept() {
+pub(super) async fn output_is_logged() {
     let fixture = Fixture::sh("echo out; echo err >&2; printf 'no newline'");
     fixture.start().await;
     fixture.code().await;
@@ -63,13 +63,13 @@ pub(super) async fn a_log_server_gets_all_of_the_output() {
     fixture.end().await;
 }
 
-pub(super) async fn a_dead_log_server_holds_up_nobody() {
+pub(super) async fn a_dead_log_server_does_not_block_the_task() {
     let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let address = format!("tcp://{closed}");
     let options = [("gelf-address", &*address), ("max-buffer-size", "32k")];
     let fixture = logged("seq 1 20000", "gelf", &options);
     let output = fixture.run().await;
-    assert!(output.ends_with("20000\n"), "the node keeps all");
+    assert!(output.ends_with("20000\n"), "the local log has all output");
     assert!(output.contains("[mesh: the log server is slow or out of reach"));
     fixture.end().await;
 }

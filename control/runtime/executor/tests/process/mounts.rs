@@ -44,7 +44,7 @@ impl Fixture {
     }
 }
 
-pub(super) async fn a_volume_begins_with_what_the_image_has() {
+pub(super) async fn a_new_volume_is_populated_from_the_image() {
     // Busybox's image has a user's home and a link in /etc that leads to another place in it.
     let script = "echo more >>/etc/passwd; stat -c '%a %u' /tmp; ls /etc";
     let fixture =
@@ -57,7 +57,7 @@ pub(super) async fn a_volume_begins_with_what_the_image_has() {
     let link = fs::read_link(volumes.join("etc/_data/group")).unwrap();
     assert_eq!(link, Path::new("/../../groups"));
     let names = |directory: &Path| fs::read_dir(directory).unwrap().count();
-    assert_eq!(names(&volumes), 3, "two volumes and what is half done");
+    assert_eq!(names(&volumes), 3, "two volumes and the staging directory");
     // The anonymous volume is removed with its task. The named volume stays for the next task.
     fixture.executor.remove(fixture.id()).await.unwrap();
     assert_eq!(names(&volumes), 2);
@@ -85,13 +85,13 @@ pub(super) async fn a_task_that_runs_again_keeps_its_volumes_and_output() {
     assert_eq!(fixture.run().await, "a b layer\na a b b layer\n");
     assert!(!dir.is_interrupted());
     let entries = || fs::read_dir(fixture.dir.join("volumes")).unwrap().count();
-    assert_eq!(entries(), 3, "two volumes and what is half done");
+    assert_eq!(entries(), 3, "two volumes and the staging directory");
     fixture.executor.remove(fixture.id()).await.unwrap();
-    assert_eq!(entries(), 1, "the volumes still go with the task");
+    assert_eq!(entries(), 1, "the volumes are removed with the task");
     fixture.end().await;
 }
 
-pub(super) async fn mounts_are_where_and_as_they_should_be() {
+pub(super) async fn mounts_have_their_targets_and_options() {
     let mut fixture = Fixture::container(&["sleep", "1000"]);
     let (outer, inner) = (fixture.dir.join("outer"), fixture.dir.join("inner"));
     fs::create_dir_all(outer.join("below")).unwrap();
@@ -114,19 +114,22 @@ pub(super) async fn mounts_are_where_and_as_they_should_be() {
     ];
     fixture.start().await;
     umount2(&outer.join("below"), MntFlags::MNT_DETACH).unwrap();
-    let said = fixture
+    let output = fixture
         .exec_output(
             "pwd; cat file /etc/passwd; touch /ro/x; touch /ro/below/x; stat -c '%a %u' /memory; \
              grep ' /memory ' /proc/mounts",
         )
         .await;
-    assert!(said.contains("/srv/a/deep\na file\na file\n700 7\n"), "{said}");
-    assert!(said.contains("/ro/x: Read-only") && said.contains("/ro/below/x: Read-only"), "{said}");
-    assert!(said.contains("nosuid,nodev,noexec") && said.contains("size=4k"), "{said}");
+    assert!(output.contains("/srv/a/deep\na file\na file\n700 7\n"), "{output}");
+    assert!(
+        output.contains("/ro/x: Read-only") && output.contains("/ro/below/x: Read-only"),
+        "{output}"
+    );
+    assert!(output.contains("nosuid,nodev,noexec") && output.contains("size=4k"), "{output}");
     fixture.end().await;
 }
 
-pub(super) async fn mounts_win_over_what_every_container_has() {
+pub(super) async fn mounts_override_the_default_mounts() {
     let mut fixture = Fixture::container(&["cat", "/etc/mtab", "/sys/fs/cgroup/file"]);
     let shared = fixture.dir.join("shared");
     fs::create_dir(&shared).unwrap();
@@ -153,7 +156,7 @@ pub(super) async fn the_hosts_cgroups_are_read_only_in_their_usual_place() {
     }
 }
 
-pub(super) async fn mounts_lead_nowhere_else() {
+pub(super) async fn a_subpath_cannot_escape_its_volume() {
     let mut fixture = Fixture::container(&["sleep", "1000"]);
     let outside = fixture.dir.join("outside");
     fs::create_dir(&outside).unwrap();
@@ -163,25 +166,25 @@ pub(super) async fn mounts_lead_nowhere_else() {
     symlink(&outside, data.join("link")).unwrap();
     fs::create_dir(data.join("sub")).unwrap();
     symlink("sub", data.join("good")).unwrap();
-    let at = |path: &str| {
+    let with_subpath = |path: &str| {
         let mut mount = volume(Some("data"), "/data");
         if let MountSource::Volume { subpath, .. } = &mut mount.source {
             *subpath = Some(path.to_owned());
         }
         vec![mount]
     };
-    fixture.task.spec.container.mounts = at("link");
+    fixture.task.spec.container.mounts = with_subpath("link");
     fixture.prepare().await;
     let error = fixture.executor.start(fixture.id()).await.unwrap_err().to_string();
     assert!(error.contains("leads out of the volume"), "{error}");
-    fixture.task.spec.container.mounts = at("good");
+    fixture.task.spec.container.mounts = with_subpath("good");
     fixture.start().await;
     fixture.exec_output("touch /data/made").await;
     assert!(data.join("sub/made").exists());
     fixture.end().await;
 }
 
-pub(super) async fn mounts_of_the_host_come_through() {
+pub(super) async fn host_mounts_propagate_as_requested() {
     let mut fixture = Fixture::container(&["sleep", "1000"]);
     let shared = fixture.dir.join("shared");
     fs::create_dir(&shared).unwrap();
@@ -189,21 +192,24 @@ pub(super) async fn mounts_of_the_host_come_through() {
     mount(Some("x"), &shared, Some("tmpfs"), empty, none).unwrap();
     mount(none, &shared, none, MsFlags::MS_SHARED, none).unwrap();
     fs::create_dir(shared.join("late")).unwrap();
-    let with = |word: &str, target: &str| {
+    let with_propagation = |word: &str, target: &str| {
         let mut mount = bind(&shared, target);
         if let MountSource::Bind { propagation, .. } = &mut mount.source {
             *propagation = Some(word.to_owned());
         }
         mount
     };
-    fixture.task.spec.container.mounts =
-        vec![bind(&shared, "/private"), with("rslave", "/slave"), with("rshared", "/shared")];
+    fixture.task.spec.container.mounts = vec![
+        bind(&shared, "/private"),
+        with_propagation("rslave", "/slave"),
+        with_propagation("rshared", "/shared"),
+    ];
     fixture.start().await;
     mount(Some("x"), &shared.join("late"), Some("tmpfs"), empty, none).unwrap();
     fs::write(shared.join("late/file"), "").unwrap();
-    let said = fixture.exec_output("ls -d /*/late/file; cat /proc/self/mountinfo").await;
-    assert!(said.starts_with("/shared/late/file\n/slave/late/file\n"), "{said}");
-    let line = said.lines().find(|line| line.contains(" /shared ")).unwrap();
+    let output = fixture.exec_output("ls -d /*/late/file; cat /proc/self/mountinfo").await;
+    assert!(output.starts_with("/shared/late/file\n/slave/late/file\n"), "{output}");
+    let line = output.lines().find(|line| line.contains(" /shared ")).unwrap();
     assert!(line.contains(" shared:"), "{line}");
     umount2(&shared, MntFlags::MNT_DETACH).unwrap();
     fixture.end().await;
@@ -212,12 +218,13 @@ pub(super) async fn mounts_of_the_host_come_through() {
 pub(super) async fn a_missing_bind_source_is_reported() {
     let fixture = Fixture::with_mounts("true", vec![bind(Path::new("/no/such"), "/x")]);
     let error = fixture.executor.prepare(&fixture.task, &fixture.context).await.unwrap_err();
-    let says = "invalid mount config for type \"bind\": bind source path does not exist: /no/such";
-    assert_eq!((error.cause(), &*error.to_string()), (mesh_types::Cause::Mount, says));
+    let expected =
+        "invalid mount config for type \"bind\": bind source path does not exist: /no/such";
+    assert_eq!((error.cause(), &*error.to_string()), (mesh_types::Cause::Mount, expected));
     fixture.end().await;
 }
 
-pub(super) async fn a_directory_of_the_host_stays_as_it_is() {
+pub(super) async fn a_bind_at_etc_leaves_the_host_directory_unchanged() {
     let mut fixture = Fixture::container(&["sh", "-c", "ls /etc"]);
     let etc = fixture.dir.join("etc");
     fs::create_dir(&etc).unwrap();
@@ -230,17 +237,17 @@ pub(super) async fn a_directory_of_the_host_stays_as_it_is() {
     fixture.code().await;
     assert_eq!(fs::read_link(etc.join("resolv.conf")).unwrap(), link);
     assert_eq!(fs::read_to_string(etc.join("hosts")).unwrap(), "the host's\n");
-    assert_eq!(fs::read_dir(&etc).unwrap().count(), 2, "nothing was made there");
+    assert_eq!(fs::read_dir(&etc).unwrap().count(), 2, "no file was created");
     assert_eq!(fixture.output(), "hosts\nresolv.conf\n");
     fixture.end().await;
 }
 
-pub(super) async fn templates_of_volumes_wait_for_their_task() {
+pub(super) async fn mount_templates_are_not_checked_before_prepare() {
     let mut fixture = Fixture::with_mounts("true", vec![volume(Some("x{{.Task.Slot}}"), "/x")]);
     fixture.task.spec.container.templates = true;
     let progress = tokio::sync::watch::Sender::default();
     fixture.executor.fetch(&fixture.task, &progress).await.unwrap();
-    for (mount, words) in [
+    for (mount, expected) in [
         (bind(Path::new("x"), "/x"), "must be absolute"),
         (bind(Path::new("/srv"), "/x/.."), "nothing can be mounted at"),
         (bind(Path::new("/srv"), "/proc/sys"), "nothing can be mounted at"),
@@ -248,7 +255,7 @@ pub(super) async fn templates_of_volumes_wait_for_their_task() {
         fixture.task.spec.container.mounts = vec![mount];
         let prepared = fixture.executor.prepare(&fixture.task, &fixture.context).await;
         let error = prepared.unwrap_err().to_string();
-        assert!(error.contains(words), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
     fixture.end().await;
 }
@@ -261,27 +268,31 @@ pub(super) async fn an_ended_task_keeps_no_device_mounted() {
     let mut mount = volume(Some("disk"), "/data");
     if let MountSource::Volume { options, .. } = &mut mount.source {
         let device = device.to_string_lossy().into_owned();
-        let words = [("type", "none".into()), ("o", "bind".into()), ("device", device)];
-        options.extend(words.map(|(key, value): (&str, String)| (key.to_owned(), value)));
+        let pairs = [("type", "none".into()), ("o", "bind".into()), ("device", device)];
+        options.extend(pairs.map(|(key, value): (&str, String)| (key.to_owned(), value)));
     }
     fixture.task.spec.container.mounts = vec![mount];
     assert_eq!(fixture.run().await, "row\n");
-    let place = fixture.dir.join("volumes/disk");
-    assert_eq!(fs::read_dir(place.join("_data")).unwrap().count(), 0, "it is still mounted");
+    let volume_dir = fixture.dir.join("volumes/disk");
+    assert_eq!(
+        fs::read_dir(volume_dir.join("_data")).unwrap().count(),
+        0,
+        "the device is still mounted"
+    );
     // The task holds the volume until the task is removed.
-    let record = fs::read_to_string(place.join("volume.json")).unwrap();
+    let record = fs::read_to_string(volume_dir.join("volume.json")).unwrap();
     assert!(record.contains(&fixture.id().to_string()), "{record}");
     // The same holds when the next run is cancelled or fails to start. The agent then stops the
     // task.
     fixture.task.spec.args = strings(&["nosuch"]);
     for starts in [false, true] {
         fixture.prepare().await;
-        assert!(place.join("_data/row").exists());
+        assert!(volume_dir.join("_data/row").exists());
         if starts {
             fixture.executor.start(fixture.id()).await.unwrap_err();
         }
         let _ = fixture.executor.stop(fixture.id(), None, Duration::ZERO).await;
-        assert!(!place.join("_data/row").exists(), "it is still mounted");
+        assert!(!volume_dir.join("_data/row").exists(), "the device is still mounted");
     }
     fixture.end().await;
 }
@@ -299,7 +310,7 @@ pub(super) async fn a_plain_volume_has_no_options() {
     fixture.task.spec.container.plain_volumes = ["disk".to_owned()].into();
     let error = fixture.executor.prepare(&fixture.task, &fixture.context).await.unwrap_err();
     assert!(error.to_string().contains("volume disk has mount options"), "{error}");
-    assert!(!fixture.dir.join("volumes/disk/_data/row").exists(), "it is still mounted");
+    assert!(!fixture.dir.join("volumes/disk/_data/row").exists(), "the device is still mounted");
     fixture.task.spec.container.mounts.push(volume(Some("new"), "/new"));
     fixture.task.spec.container.plain_volumes = ["new".to_owned()].into();
     assert_eq!(fixture.run().await, "row\n");

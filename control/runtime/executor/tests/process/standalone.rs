@@ -43,7 +43,7 @@ pub(super) async fn standalone_clients_miss_nothing() {
     fixture.end().await;
 }
 
-pub(super) async fn standalone_exit_codes_say_why_nothing_ran() {
+pub(super) async fn standalone_exit_codes_distinguish_start_failures() {
     for (program, user, code) in [("absent", "0", 127), ("/etc", "0", 126), ("true", "absent", 128)]
     {
         let mut fixture = created(&[program], Standalone::default()).await;

@@ -7,16 +7,16 @@ use super::*;
 
 /// Reads until `text` has arrived, and returns all that was read.
 async fn read_until(session: &mut ExecSession, text: &str) -> String {
-    let mut said = String::new();
-    while !said.contains(text) {
+    let mut output = String::new();
+    while !output.contains(text) {
         let mut chunk = vec![0; 4096];
         let read = tokio::time::timeout(DEADLINE, session.stdout.read(&mut chunk)).await;
-        let length = read.unwrap_or_else(|_| panic!("{text:?} does not come after {said:?}"));
+        let length = read.unwrap_or_else(|_| panic!("{text:?} did not arrive after {output:?}"));
         let length = length.unwrap_or(0);
-        assert!(length > 0, "{text:?} was not said before the end: {said:?}");
-        said.push_str(&String::from_utf8_lossy(&chunk[..length]));
+        assert!(length > 0, "{text:?} did not arrive before EOF: {output:?}");
+        output.push_str(&String::from_utf8_lossy(&chunk[..length]));
     }
-    said
+    output
 }
 
 pub(super) async fn commands_have_terminals() {
@@ -30,10 +30,10 @@ pub(super) async fn commands_have_terminals() {
             ..ExecSpec::default()
         };
         let mut session = fixture.executor.exec(fixture.id(), spec).await.unwrap();
-        let said = read_until(&mut session, "ready>").await;
-        let lines: Vec<_> = said.lines().collect();
-        assert!(lines[0].starts_with("/dev/pts/"), "{said:?}");
-        assert_eq!(lines[1..4], ["40 100", "xterm", "to stderr"], "{said:?}");
+        let output = read_until(&mut session, "ready>").await;
+        let lines: Vec<_> = output.lines().collect();
+        assert!(lines[0].starts_with("/dev/pts/"), "{output:?}");
+        assert_eq!(lines[1..4], ["40 100", "xterm", "to stderr"], "{output:?}");
         session.terminal.as_ref().unwrap().resize(80, 25).unwrap();
         session.stdin.write_all(b"stty size\n").await.unwrap();
         read_until(&mut session, "25 80").await;
@@ -46,7 +46,7 @@ pub(super) async fn commands_have_terminals() {
             let names = ids.lines().map(|id| fs::read_to_string(format!("/proc/{id}/comm")));
             names.filter(|name| name.as_ref().is_ok_and(|name| name == "sleep\n")).count()
         };
-        until("the command in front", || sleeps() == 2).await;
+        until("the foreground command", || sleeps() == 2).await;
         session.stdin.write_all(b"\x03echo $((6 * 7))\n").await.unwrap();
         read_until(&mut session, "42").await;
         session.stdin.write_all(b"exit 7\n").await.unwrap();
@@ -60,7 +60,7 @@ pub(super) async fn commands_have_terminals() {
     }
 }
 
-pub(super) async fn commands_run_as_others() {
+pub(super) async fn commands_run_as_other_users() {
     let fixture = Fixture::container(&["sleep", "1000"]);
     fixture.start().await;
     let run = async |user: &str| {
@@ -81,7 +81,7 @@ pub(super) async fn commands_run_as_others() {
     fixture.end().await;
 }
 
-pub(super) async fn a_program_has_a_terminal_and_listeners() {
+pub(super) async fn clients_attach_to_a_programs_terminal() {
     let mut fixture = Fixture::container(&["sh"]);
     fixture.task.spec.env = vec!["PS1=ready>".into()];
     fixture.task.spec.container = Container { tty: true, stdin: true, ..Container::default() };
@@ -103,7 +103,7 @@ pub(super) async fn a_program_has_a_terminal_and_listeners() {
     fixture.end().await;
 }
 
-pub(super) async fn listeners_receive_both_streams_to_the_end() {
+pub(super) async fn attached_clients_receive_both_streams_to_the_end() {
     let mut fixture = Fixture::container(&["sh", "-c", "read line; echo $line; echo no >&2"]);
     fixture.task.spec.container.stdin = true;
     fixture.start().await;
@@ -118,13 +118,13 @@ pub(super) async fn listeners_receive_both_streams_to_the_end() {
     fixture.end().await;
 }
 
-pub(super) async fn listeners_that_do_not_read_are_disconnected() {
+pub(super) async fn attached_clients_that_do_not_read_are_disconnected() {
     let fixture = Fixture::container(&["sh", "-c", "while echo tick; do sleep 0.1; done"]);
     fixture.start().await;
     let ExecSession { stdout, stderr, mut control, .. } =
         fixture.executor.attach(fixture.id()).await.unwrap();
     drop((stdout, stderr));
-    let told = tokio::time::timeout(DEADLINE, control.wait()).await.unwrap().unwrap_err();
-    assert!(told.to_string().contains("attach again"), "{told}");
+    let error = tokio::time::timeout(DEADLINE, control.wait()).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("attach again"), "{error}");
     fixture.end().await;
 }

@@ -27,8 +27,8 @@ pub(in crate::oci) fn compile(text: &str, caps: &CapsHashSet) -> Result<Vec<sock
     let kernel = kernel.map(|kernel| kernel.release().to_string_lossy().into_owned());
     let kernel = version(&kernel.unwrap_or_default());
     let rules = profile.syscalls.as_deref().unwrap_or_default();
-    let rules: Vec<&Rule> = rules.iter().filter(|rule| fits(rule, caps, kernel)).collect();
-    let default = answer(profile.default_action, profile.default_errno_ret);
+    let rules: Vec<&Rule> = rules.iter().filter(|rule| applies(rule, caps, kernel)).collect();
+    let default = return_value(profile.default_action, profile.default_errno_ret);
     let ranges = |abi: &Abi| {
         let verdict = |name: Option<_>| name.map_or_else(Vec::new, |name| verdict(name, &rules));
         let mut all: Vec<_> = abi.calls().map(|(first, name)| (first, verdict(name))).collect();
@@ -37,32 +37,32 @@ pub(in crate::oci) fn compile(text: &str, caps: &CapsHashSet) -> Result<Vec<sock
         all.push((X32, vec![(&[][..], SECCOMP_RET_ERRNO | libc::ENOSYS as u32)]));
         all
     };
-    let made = program(ranges, &|steps| decide(steps, default));
-    if made.len() > INSTRUCTIONS_MAX {
-        let length = made.len();
+    let filter = program(ranges, &|steps| decide(steps, default));
+    if filter.len() > INSTRUCTIONS_MAX {
+        let length = filter.len();
         return Err(format!(
-            "the seccomp profile is too long: it makes {length} instructions, and the kernel takes \
-             {INSTRUCTIONS_MAX}"
+            "the seccomp profile is too long: it compiles to {length} instructions, and the \
+             kernel's limit is {INSTRUCTIONS_MAX}"
         ));
     }
-    Ok(made)
+    Ok(filter)
 }
 
 /// Whether a rule applies to this container and this machine.
-fn fits(rule: &Rule, caps: &CapsHashSet, kernel: (u32, u32)) -> bool {
+fn applies(rule: &Rule, caps: &CapsHashSet, kernel: (u32, u32)) -> bool {
     let has = |name: &String| name.parse::<Capability>().is_ok_and(|cap| caps.contains(&cap));
-    let go = if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" };
-    let here = |name: &String| name == go || name == std::env::consts::ARCH;
-    let new = |from: &String| kernel >= version(from);
+    let go_arch = if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" };
+    let is_native = |name: &String| name == go_arch || name == std::env::consts::ARCH;
+    let kernel_at_least = |from: &String| kernel >= version(from);
     let included = |Condition { caps, arches, min_kernel }: &Condition| {
         caps.iter().flatten().all(has)
-            && arches.as_ref().is_none_or(|all| all.is_empty() || all.iter().any(here))
-            && min_kernel.as_ref().is_none_or(new)
+            && arches.as_ref().is_none_or(|all| all.is_empty() || all.iter().any(is_native))
+            && min_kernel.as_ref().is_none_or(kernel_at_least)
     };
     let excluded = |Condition { caps, arches, min_kernel }: &Condition| {
         caps.iter().flatten().any(has)
-            || arches.iter().flatten().any(here)
-            || min_kernel.as_ref().is_some_and(new)
+            || arches.iter().flatten().any(is_native)
+            || min_kernel.as_ref().is_some_and(kernel_at_least)
     };
     rule.includes.as_ref().is_none_or(included) && !rule.excludes.as_ref().is_some_and(excluded)
 }
@@ -73,7 +73,7 @@ fn version(text: &str) -> (u32, u32) {
 }
 
 /// The filter's return value for an action.
-fn answer(action: Action, errno: Option<u16>) -> u32 {
+fn return_value(action: Action, errno: Option<u16>) -> u32 {
     match action {
         Action::Allow => SECCOMP_RET_ALLOW,
         Action::Log => SECCOMP_RET_LOG,
@@ -94,14 +94,15 @@ fn verdict<'a>(name: &str, rules: &[&'a Rule]) -> Vec<Step<'a>> {
         rules.iter().filter(|rule| rule.name == name || rule.names.iter().any(|n| n == name))
     {
         let tests = rule.args.as_deref().unwrap_or_default();
-        let answer = answer(rule.action, rule.errno_ret);
+        let result = return_value(rule.action, rule.errno_ret);
         // libseccomp accepts only one test per argument. If two tests share an argument, runc turns
         // each test into a rule of its own, so any one of them is enough.
-        let of_earlier = |at: usize| tests[..at].iter().any(|test| test.index == tests[at].index);
-        if (0..tests.len()).any(of_earlier) {
-            steps.extend(tests.chunks(1).map(|test| (test, answer)));
+        let repeats_argument =
+            |at: usize| tests[..at].iter().any(|test| test.index == tests[at].index);
+        if (0..tests.len()).any(repeats_argument) {
+            steps.extend(tests.chunks(1).map(|test| (test, result)));
         } else {
-            steps.push((tests, answer));
+            steps.push((tests, result));
         }
         if tests.is_empty() {
             break;
@@ -112,16 +113,16 @@ fn verdict<'a>(name: &str, rules: &[&'a Rule]) -> Vec<Step<'a>> {
 
 fn decide(steps: &[Step<'_>], default: u32) -> Vec<sock_filter> {
     let mut code = Vec::new();
-    for (tests, answer) in steps {
+    for (tests, result) in steps {
         let mut rule: Vec<sock_filter> = tests.iter().flat_map(test).collect();
-        rule.push(statement(BPF_RET | BPF_K, *answer));
+        rule.push(statement(BPF_RET | BPF_K, *result));
         let length = rule.len();
-        for (at, instruction) in rule.iter_mut().enumerate() {
+        for (index, instruction) in rule.iter_mut().enumerate() {
             // Six tests of seven instructions each stay far below a jump's limit of 255.
-            let left = u8::try_from(length - at - 1).unwrap_or(ELSE - 1);
+            let distance = u8::try_from(length - index - 1).unwrap_or(ELSE - 1);
             for jump in [&mut instruction.jt, &mut instruction.jf] {
                 if *jump == ELSE {
-                    *jump = left;
+                    *jump = distance;
                 }
             }
         }
@@ -140,33 +141,39 @@ fn test(argument: &Argument) -> Vec<sock_filter> {
     let at = std::mem::offset_of!(seccomp_data, args) as u32 + 8 * index;
     // Both supported architectures are little-endian.
     let (low, high) = (load(at), load(at + 4));
-    let [of_low, of_high] = halves(value);
+    let [value_low, value_high] = halves(value);
     let jump = |test, k, jt, jf| sock_filter { code: (BPF_JMP | test | BPF_K) as u16, jt, jf, k };
     // The upper halves decide. If they are equal, `last` compares the lower halves.
     let ordered = |above: u8, below: u8, last: sock_filter| {
-        vec![high, jump(BPF_JGT, of_high, above, 0), jump(BPF_JEQ, of_high, 0, below), low, last]
+        vec![
+            high,
+            jump(BPF_JGT, value_high, above, 0),
+            jump(BPF_JEQ, value_high, 0, below),
+            low,
+            last,
+        ]
     };
     match op {
         Comparison::Equal => {
-            vec![high, jump(BPF_JEQ, of_high, 0, ELSE), low, jump(BPF_JEQ, of_low, 0, ELSE)]
+            vec![high, jump(BPF_JEQ, value_high, 0, ELSE), low, jump(BPF_JEQ, value_low, 0, ELSE)]
         }
         Comparison::NotEqual => {
-            vec![high, jump(BPF_JEQ, of_high, 0, 2), low, jump(BPF_JEQ, of_low, ELSE, 0)]
+            vec![high, jump(BPF_JEQ, value_high, 0, 2), low, jump(BPF_JEQ, value_low, ELSE, 0)]
         }
-        Comparison::Greater => ordered(3, ELSE, jump(BPF_JGT, of_low, 0, ELSE)),
-        Comparison::GreaterOrEqual => ordered(3, ELSE, jump(BPF_JGE, of_low, 0, ELSE)),
-        Comparison::Less => ordered(ELSE, 2, jump(BPF_JGE, of_low, ELSE, 0)),
-        Comparison::LessOrEqual => ordered(ELSE, 2, jump(BPF_JGT, of_low, ELSE, 0)),
+        Comparison::Greater => ordered(3, ELSE, jump(BPF_JGT, value_low, 0, ELSE)),
+        Comparison::GreaterOrEqual => ordered(3, ELSE, jump(BPF_JGE, value_low, 0, ELSE)),
+        Comparison::Less => ordered(ELSE, 2, jump(BPF_JGE, value_low, ELSE, 0)),
+        Comparison::LessOrEqual => ordered(ELSE, 2, jump(BPF_JGT, value_low, ELSE, 0)),
         Comparison::MaskedEqual => {
-            let [left_low, left_high] = halves(value_two);
+            let [expected_low, expected_high] = halves(value_two);
             let mask = |k| statement(BPF_ALU | BPF_AND | BPF_K, k);
             vec![
                 high,
-                mask(of_high),
-                jump(BPF_JEQ, left_high, 0, ELSE),
+                mask(value_high),
+                jump(BPF_JEQ, expected_high, 0, ELSE),
                 low,
-                mask(of_low),
-                jump(BPF_JEQ, left_low, 0, ELSE),
+                mask(value_low),
+                jump(BPF_JEQ, expected_low, 0, ELSE),
             ]
         }
     }
@@ -252,8 +259,8 @@ mod tests {
                     ("SCMP_CMP_GE", argument >= value),
                     ("SCMP_CMP_MASKED_EQ", argument & value == two & value),
                 ] {
-                    let left = if op == "SCMP_CMP_MASKED_EQ" { two & value } else { 0 };
-                    let profile = with_test(op, value, left);
+                    let expected = if op == "SCMP_CMP_MASKED_EQ" { two & value } else { 0 };
+                    let profile = with_test(op, value, expected);
                     let refused = write(&profile, &CapsHashSet::new(), argument);
                     let refused = refused == SECCOMP_RET_ERRNO | 9;
                     prop_assert_eq!(refused, holds, "{} {} {}", op, argument, value);

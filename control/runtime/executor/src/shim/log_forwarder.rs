@@ -34,11 +34,11 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum interval between two error messages.
 const ERROR_INTERVAL: Duration = Duration::from_secs(600);
 /// The first retry delay after a failure.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The shim's end of the socket to the log process.
 #[derive(Debug)]
-pub(super) struct Forward {
+pub(super) struct LogForwarder {
     socket: OwnedFd,
     /// The lines dropped since the last line that fit into the buffer.
     dropped: u64,
@@ -74,7 +74,7 @@ impl Parts {
     }
 }
 
-impl Forward {
+impl LogForwarder {
     /// Starts the process if the log driver has a server.
     ///
     /// # Errors
@@ -82,24 +82,26 @@ impl Forward {
     pub(super) fn start(log: &ShimLog) -> io::Result<Option<Self>> {
         let checked = log.driver.check().map_err(io::Error::other)?;
         let Some(server) = checked.server else { return Ok(None) };
-        let (ours, theirs) =
+        let (local, remote) =
             socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
         // The kernel charges about twice the size of the buffered data.
         let bytes = usize::try_from(checked.buffer_bytes).unwrap_or(usize::MAX);
-        if setsockopt(&ours, sockopt::SndBufForce, &bytes).is_err() {
-            setsockopt(&ours, sockopt::SndBuf, &bytes)?;
+        if setsockopt(&local, sockopt::SndBufForce, &bytes).is_err() {
+            setsockopt(&local, sockopt::SndBuf, &bytes)?;
         }
         match sys::fork_into(0)? {
-            Fork::Parent(_) => Ok(Some(Self { socket: ours, dropped: 0, parts: Parts::default() })),
+            Fork::Parent(_) => {
+                Ok(Some(Self { socket: local, dropped: 0, parts: Parts::default() }))
+            }
             Fork::Child => {
-                drop(ours);
+                drop(local);
                 sys::set_name(c"mesh-log");
                 // The daemon reads the shim's standard output to EOF, so do not hold it open.
                 if let Ok(null) = File::open("/dev/null") {
                     let _ = sys::install_fd(null.as_raw_fd(), 0);
                     let _ = sys::install_fd(null.as_raw_fd(), 1);
                 }
-                serve(&theirs, Sink::new(server, log.writer.clone()));
+                serve(&remote, Sink::new(server, log.writer.clone()));
                 sys::exit_now(0)
             }
         }
@@ -125,8 +127,8 @@ impl Forward {
             Ok(()) => None,
             Err(_) => {
                 self.dropped = 1;
-                let why = "is slow or out of reach: lines are dropped there, and kept here";
-                Some(format!("[mesh: the log server {why}]\n"))
+                let reason = "is slow or out of reach: lines are dropped there, and kept here";
+                Some(format!("[mesh: the log server {reason}]\n"))
             }
         }
     }
@@ -141,9 +143,9 @@ impl Forward {
 /// unreachable.
 fn serve(socket: &OwnedFd, mut sink: Sink) {
     let mut buffer = vec![0; PART_BYTES_MAX + 64];
-    let mut gone: Option<Instant> = None;
+    let mut shim_exited_at: Option<Instant> = None;
     // Rate-limit the errors, or a flapping server would fill the shim's own log.
-    let mut logged: Option<Instant> = None;
+    let mut logged_at: Option<Instant> = None;
     loop {
         let length = match recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
             Ok(0) => return,
@@ -152,21 +154,21 @@ fn serve(socket: &OwnedFd, mut sink: Sink) {
             Err(_) => return,
         };
         let Some(message) = parse(&buffer[..length]) else { continue };
-        let mut pause = RETRY;
+        let mut delay = RETRY_DELAY;
         while let Err(error) = sink.send(&message) {
-            if logged.is_none_or(|logged| logged.elapsed() > ERROR_INTERVAL) {
-                logged = Some(Instant::now());
-                eprintln!("task shim: the log server does not take the output: {error}");
+            if logged_at.is_none_or(|logged_at| logged_at.elapsed() > ERROR_INTERVAL) {
+                logged_at = Some(Instant::now());
+                eprintln!("task shim: cannot send output to the log server: {error}");
             }
-            if gone.is_none() && shim_has_exited(socket, pause) {
-                gone = Some(Instant::now());
+            if shim_exited_at.is_none() && shim_has_exited(socket, delay) {
+                shim_exited_at = Some(Instant::now());
             }
-            match gone {
+            match shim_exited_at {
                 Some(since) if since.elapsed() > FLUSH_TIMEOUT => return,
-                Some(_) => std::thread::sleep(RETRY),
+                Some(_) => std::thread::sleep(RETRY_DELAY),
                 None => {}
             }
-            pause = (pause * 2).min(sink.retry());
+            delay = (delay * 2).min(sink.retry());
         }
     }
 }
@@ -181,8 +183,8 @@ fn shim_has_exited(socket: &OwnedFd, limit: Duration) -> bool {
 
 /// Encodes a message for the socket from the shim. A whole line has the ordinal 0.
 fn packet(message: &Message) -> Vec<u8> {
-    let whole = Part { line: 0, ordinal: 0, last: false };
-    let Part { line, ordinal, last } = message.part.unwrap_or(whole);
+    let unsplit = Part { line: 0, ordinal: 0, last: false };
+    let Part { line, ordinal, last } = message.part.unwrap_or(unsplit);
     let at = i64::try_from(message.at.as_nanosecond()).unwrap_or_default();
     let mut packet = vec![u8::from(message.stderr), u8::from(last)];
     packet.extend([line.to_le_bytes(), ordinal.to_le_bytes(), at.to_le_bytes()].as_flattened());

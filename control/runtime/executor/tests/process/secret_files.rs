@@ -15,12 +15,12 @@ fn file(path: &str, mode: u32, data: &str) -> TaskFile {
 }
 
 /// The files below a directory that contain `text`.
-fn with_text(dir: &Path, text: &str) -> Vec<PathBuf> {
+fn files_containing(dir: &Path, text: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap().flatten() {
         let (path, kind) = (entry.path(), entry.file_type().unwrap());
         if kind.is_dir() {
-            found.extend(with_text(&path, text));
+            found.extend(files_containing(&path, text));
         } else if kind.is_file() {
             let bytes = match fs::read(&path) {
                 // A temporary file may have been renamed since the directory was read.
@@ -34,7 +34,7 @@ fn with_text(dir: &Path, text: &str) -> Vec<PathBuf> {
     found
 }
 
-pub(super) async fn files_are_given_and_on_no_disk() {
+pub(super) async fn secret_files_are_mounted_and_never_reach_a_disk() {
     let mut fixture = Fixture::container(&["/entry.sh", "sleep", "1000"]);
     fixture.context.files = vec![
         file("/run/secrets/key", 0o440, SECRET),
@@ -42,7 +42,7 @@ pub(super) async fn files_are_given_and_on_no_disk() {
         file("/entry.sh", 0o755, "#!/bin/sh\nexec \"$@\"\n"),
     ];
     fixture.prepare().await;
-    assert_eq!(with_text(&fixture.dir, SECRET), Vec::<PathBuf>::new());
+    assert_eq!(files_containing(&fixture.dir, SECRET), Vec::<PathBuf>::new());
     let pid = fixture.executor.start(fixture.id()).await.unwrap();
     for (script, expected) in [
         ("cat /run/secrets/key", SECRET),
@@ -55,36 +55,38 @@ pub(super) async fn files_are_given_and_on_no_disk() {
     }
     let written = fixture.exec_output("echo x >/run/secrets/key").await;
     assert!(written.contains("Read-only file system"), "{written}");
-    assert_eq!(with_text(&fixture.dir, SECRET), Vec::<PathBuf>::new());
+    assert_eq!(files_containing(&fixture.dir, SECRET), Vec::<PathBuf>::new());
     // A reader that still has the file open sees that it was overwritten.
     let mut open = File::open(format!("/proc/{pid}/root/run/secrets/key")).unwrap();
     fixture.executor.kill(fixture.id()).await.unwrap();
     fixture.code().await;
-    let mut left = Vec::new();
-    open.read_to_end(&mut left).unwrap();
-    assert_eq!(left, vec![0; SECRET.len()]);
+    let mut contents = Vec::new();
+    open.read_to_end(&mut contents).unwrap();
+    assert_eq!(contents, vec![0; SECRET.len()]);
     drop(open);
     fixture.end().await;
 }
 
 /// A container with bind mounts is created only at its start, which may be long after `prepare`.
 /// Until then its shim must hold the files in memory that cannot be swapped.
-pub(super) async fn files_are_taken_before_the_start() {
+pub(super) async fn the_shim_reads_secret_files_before_the_start() {
     let mut fixture = Fixture::container(&["cat", "/run/secrets/key"]);
     fixture.task.spec.container.mounts = vec![bind(&fixture.dir, "/host")];
     fixture.context.files = vec![file("/run/secrets/key", 0o440, SECRET)];
     fixture.prepare().await;
     let shim = fixture.dir.join("tasks").join(fixture.id().to_string()).join("shim.pid");
     let input = format!("/proc/{}/fd/0", fs::read_to_string(shim).unwrap());
-    until("the shim to take them", || fs::read_link(&input).unwrap() == Path::new("/dev/null"))
-        .await;
+    until("the shim to read the files", || {
+        fs::read_link(&input).unwrap() == Path::new("/dev/null")
+    })
+    .await;
     fixture.executor.start(fixture.id()).await.unwrap();
     fixture.code().await;
     assert_eq!(fixture.output(), SECRET);
     fixture.end().await;
 }
 
-pub(super) async fn a_file_in_a_read_only_mount_says_why() {
+pub(super) async fn a_secret_file_in_a_read_only_mount_is_a_start_error() {
     let mut fixture = Fixture::container(&["true"]);
     let source = fixture.dir.join("conf");
     fs::create_dir(&source).unwrap();
@@ -95,7 +97,7 @@ pub(super) async fn a_file_in_a_read_only_mount_says_why() {
     fixture.end().await;
 }
 
-pub(super) async fn files_may_be_where_links_lead_to_nothing() {
+pub(super) async fn secret_files_may_target_dangling_links() {
     let mut fixture =
         Fixture::container(&["cat", "/etc/site", "/srv/site/conf", "/sites/more", "/srv/more"]);
     fixture.context.files =
@@ -104,7 +106,7 @@ pub(super) async fn files_may_be_where_links_lead_to_nothing() {
     fixture.end().await;
 }
 
-pub(super) async fn files_come_over_those_of_image_and_volume() {
+pub(super) async fn secret_files_cover_image_and_volume_files() {
     let mut fixture = Fixture::container(&["sh", "-c", "cat /etc/passwd /data/conf; ls /data"]);
     let source = MountSource::Volume {
         name: Some("data".into()),

@@ -24,27 +24,27 @@ use crate::contract::TaskDir;
 /// # Errors
 /// A message for the user.
 pub(super) fn mount_all(dir: &TaskDir) -> Result<(), String> {
-    let attempt = |what: &str, result: nix::Result<()>| {
-        result.map_err(|error| format!("cannot mount {what}: {error}"))
+    let attempt = |target: &str, result: nix::Result<()>| {
+        result.map_err(|error| format!("cannot mount {target}: {error}"))
     };
     let none: Option<&str> = None;
-    // Slave rather than private: nothing of ours reaches the host, but an unmount on the host
-    // reaches us, so that a task does not keep the host's file systems busy.
+    // Slave rather than private: the task's mounts do not propagate to the host, but the host's
+    // unmounts propagate to the task, so that a task does not keep the host's file systems busy.
     let slave = MsFlags::MS_REC | MsFlags::MS_SLAVE;
     attempt("/ as slave", mount(none, "/", none, slave, none))?;
-    mount_etc(&dir.etc()).map_err(|error| format!("cannot make the task's /etc: {error}"))?;
-    let plain = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    attempt("/proc", mount(Some("proc"), "/proc", Some("proc"), plain, none))?;
+    mount_etc(&dir.etc()).map_err(|error| format!("cannot create the task's /etc: {error}"))?;
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    attempt("/proc", mount(Some("proc"), "/proc", Some("proc"), flags, none))?;
     // A mount that is only covered stays in mountinfo, where the JVM would find the host's cgroups
     // before the task's and then ignore its limits. So everything at /sys is detached, however many
     // mounts are stacked there. These are slave mounts by now, so the host keeps its own.
     while umount2("/sys", MntFlags::MNT_DETACH).is_ok() {}
     // sysfs shows the network namespace of whoever mounted it.
-    let at_sys = |kind: &str| mount(Some(kind), "/sys", Some(kind), plain, none);
-    let mounted = match at_sys("sysfs") {
+    let mount_sys = |kind: &str| mount(Some(kind), "/sys", Some(kind), flags, none);
+    let mounted = match mount_sys("sysfs") {
         // A security module may have forbidden the detaching. In the host's network the new sysfs
         // is then the same one, which cannot be mounted on top of itself.
-        Err(nix::Error::EBUSY) => at_sys("tmpfs").and_then(|()| at_sys("sysfs")),
+        Err(nix::Error::EBUSY) => mount_sys("tmpfs").and_then(|()| mount_sys("sysfs")),
         mounted => mounted,
     };
     attempt("/sys", mounted)?;
@@ -54,24 +54,24 @@ pub(super) fn mount_all(dir: &TaskDir) -> Result<(), String> {
     Ok(())
 }
 
-/// Creates a read-only `/etc` from the files in `ours`, copies of the host's other files, and bind
-/// mounts of the host's directories.
+/// Creates a read-only `/etc` from the files in `task_etc`, copies of the host's other files, and
+/// bind mounts of the host's directories.
 ///
 /// An overlay would not do, since its contents are undefined once the host changes the lower layer.
 /// Nor would a mount over a single file: it disappears when the host replaces that file by a
 /// rename, as most programs do (see `detach_mounts` in the kernel).
-fn mount_etc(ours: &Path) -> io::Result<()> {
+fn mount_etc(task_etc: &Path) -> io::Result<()> {
     // The descriptor keeps the host's directory reachable after the mount covers it.
     let host = File::open("/etc")?;
-    let theirs = PathBuf::from(format!("/proc/self/fd/{}", host.as_raw_fd()));
+    let host_etc = PathBuf::from(format!("/proc/self/fd/{}", host.as_raw_fd()));
     mount(Some("mesh-etc"), "/etc", Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;
-    for entry in fs::read_dir(ours)?.chain(fs::read_dir(theirs)?) {
+    for entry in fs::read_dir(task_etc)?.chain(fs::read_dir(host_etc)?) {
         let entry = entry?;
         let to = Path::new("/etc").join(entry.file_name());
         let added = add(&entry, &to);
-        let why = added.as_ref().err().map(io::Error::kind);
+        let error_kind = added.as_ref().err().map(io::Error::kind);
         // Our files came first and take precedence, and the host may have removed a file meanwhile.
-        if !matches!(why, Some(io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound)) {
+        if !matches!(error_kind, Some(io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound)) {
             added.map_err(|error| {
                 io::Error::new(error.kind(), format!("{}: {error}", to.display()))
             })?;
@@ -102,9 +102,9 @@ fn add(entry: &DirEntry, to: &Path) -> io::Result<()> {
         return Ok(());
     }
     let mut from = File::open(from)?;
-    let about = from.metadata()?;
+    let metadata = from.metadata()?;
     let mut file = File::create_new(to)?;
     io::copy(&mut from, &mut file)?;
-    fchown(&file, Some(about.uid()), Some(about.gid()))?;
-    file.set_permissions(about.permissions())
+    fchown(&file, Some(metadata.uid()), Some(metadata.gid()))?;
+    file.set_permissions(metadata.permissions())
 }

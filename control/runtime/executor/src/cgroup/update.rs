@@ -26,7 +26,7 @@ impl Cgroup {
     ) -> io::Result<()> {
         if let Some(twin) = plan.twins.iter().find(|twin| !twins.contains(twin)) {
             return Err(io::Error::other(format!(
-                "the container was started outside {}: stop it, and update it then",
+                "the container was started outside {}: stop it before you update it",
                 twin.display()
             )));
         }

@@ -22,20 +22,20 @@ const ACTIVE_FOR: Duration = Duration::from_millis(100);
 
 /// Keeps cgroup moves fast while tasks are starting.
 #[derive(Debug)]
-pub(crate) struct QuickMoves {
+pub(crate) struct FastMoves {
     /// The `cgroup.procs` file of the daemon's own cgroup.
-    own: PathBuf,
+    procs: PathBuf,
     /// When the thread stops. `None` while it is not running.
     until: Mutex<Option<Instant>>,
 }
 
-impl QuickMoves {
+impl FastMoves {
     /// `unified` is where the cgroup2 hierarchy is mounted.
     pub(crate) fn new(unified: &Path) -> io::Result<Arc<Self>> {
-        let own = fs::read_to_string("/proc/self/cgroup")?;
-        let own = own.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
-        let own = unified.join(own).join("cgroup.procs");
-        Ok(Arc::new(Self { own, until: Mutex::default() }))
+        let procs = fs::read_to_string("/proc/self/cgroup")?;
+        let procs = procs.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
+        let procs = unified.join(procs).join("cgroup.procs");
+        Ok(Arc::new(Self { procs, until: Mutex::default() }))
     }
 
     fn until(&self) -> MutexGuard<'_, Option<Instant>> {
@@ -46,8 +46,8 @@ impl QuickMoves {
     pub(crate) fn begin(self: &Arc<Self>) {
         if self.until().replace(Instant::now() + ACTIVE_FOR).is_none() {
             let moves = Arc::clone(self);
-            let made = thread::Builder::new().name("cgroup-moves".to_owned());
-            if made.spawn(move || moves.repeat()).is_err() {
+            let builder = thread::Builder::new().name("cgroup-moves".to_owned());
+            if builder.spawn(move || moves.repeat()).is_err() {
                 *self.until() = None;
             }
         }
@@ -56,8 +56,8 @@ impl QuickMoves {
     /// Whether the daemon is still in its original cgroup. It may have been moved, or /proc may
     /// show the path as seen from another cgroup namespace.
     fn is_in_own_cgroup(&self) -> bool {
-        let own = process::id().to_string();
-        fs::read_to_string(&self.own).is_ok_and(|there| there.lines().any(|pid| pid == own))
+        let own_pid = process::id().to_string();
+        fs::read_to_string(&self.procs).is_ok_and(|pids| pids.lines().any(|pid| pid == own_pid))
     }
 
     fn repeat(&self) {
@@ -65,8 +65,8 @@ impl QuickMoves {
         loop {
             // If this fails, tasks only start a little later.
             if is_in_own_cgroup {
-                let moved = fs::File::options().write(true).open(&self.own);
-                let _ = moved.and_then(|mut own| own.write_all(b"0"));
+                let moved = fs::File::options().write(true).open(&self.procs);
+                let _ = moved.and_then(|mut procs| procs.write_all(b"0"));
             }
             thread::sleep(INTERVAL);
             let mut until = self.until();

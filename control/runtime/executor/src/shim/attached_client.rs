@@ -12,7 +12,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 
 use crate::sys::nonblocking;
 
-/// A slow listener blocks the program, as a terminal does. A listener that reads nothing for this
+/// A slow client blocks the program, as a terminal does. A client that reads nothing for this
 /// long is disconnected.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for a standalone container, whose output may be piped into a pager.
@@ -22,30 +22,30 @@ const LAST_OUTPUT_BYTES: i32 = 1 << 20;
 
 /// One attached client.
 #[derive(Debug)]
-pub(super) struct Listener {
+pub(super) struct AttachedClient {
     stdout: File,
     stderr: File,
     /// The output that the client has yet to read, each chunk with whether it is from standard
     /// error.
-    waiting: VecDeque<(bool, Vec<u8>)>,
+    queue: VecDeque<(bool, Vec<u8>)>,
     /// When the client last read something, or when output began to wait for it.
-    moved: Instant,
+    last_progress: Instant,
     stall_timeout: Duration,
-    gone: bool,
+    disconnected: bool,
 }
 
-impl Listener {
+impl AttachedClient {
     pub(super) fn new(stdout: OwnedFd, stderr: OwnedFd) -> io::Result<Self> {
         nonblocking(&stdout)?;
         nonblocking(&stderr)?;
-        let (waiting, moved) = (VecDeque::new(), Instant::now());
+        let (queue, last_progress) = (VecDeque::new(), Instant::now());
         Ok(Self {
             stdout: stdout.into(),
             stderr: stderr.into(),
-            waiting,
-            moved,
+            queue,
+            last_progress,
             stall_timeout: STALL_TIMEOUT,
-            gone: false,
+            disconnected: false,
         })
     }
 
@@ -56,7 +56,7 @@ impl Listener {
 
     /// Enlarges the pipes for the rest of an ended program's output. A slow client then gets all of
     /// it, even if the container is removed at once.
-    pub(super) fn make_room(&mut self) {
+    pub(super) fn grow_pipes(&mut self) {
         if self.blocked().is_some() {
             for pipe in [&self.stdout, &self.stderr] {
                 let _ = fcntl(pipe, FcntlArg::F_SETPIPE_SZ(LAST_OUTPUT_BYTES));
@@ -67,56 +67,56 @@ impl Listener {
 
     /// The pipe that must become writable before more output can be sent.
     pub(super) fn blocked(&self) -> Option<BorrowedFd<'_>> {
-        let (stderr, _) = self.waiting.front().filter(|_| !self.gone)?;
+        let (stderr, _) = self.queue.front().filter(|_| !self.disconnected)?;
         Some(if *stderr { self.stderr.as_fd() } else { self.stdout.as_fd() })
     }
 
     /// When the client is disconnected unless it reads.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.blocked().map(|_| self.moved + self.stall_timeout)
+        self.blocked().map(|_| self.last_progress + self.stall_timeout)
     }
 
     /// Whether the client has left, or has read nothing for too long.
-    pub(super) fn is_gone(&self) -> bool {
-        self.gone
+    pub(super) fn is_disconnected(&self) -> bool {
+        self.disconnected
     }
 
     pub(super) fn send(&mut self, stderr: bool, bytes: &[u8]) {
-        if self.gone {
+        if self.disconnected {
             return;
         }
-        if self.waiting.is_empty() {
-            self.moved = Instant::now();
+        if self.queue.is_empty() {
+            self.last_progress = Instant::now();
         }
-        self.waiting.push_back((stderr, bytes.to_vec()));
+        self.queue.push_back((stderr, bytes.to_vec()));
         self.flush();
     }
 
     /// Writes as much of the waiting output as the pipes accept.
     pub(super) fn flush(&mut self) {
-        while let Some((stderr, bytes)) = self.waiting.front_mut() {
+        while let Some((stderr, bytes)) = self.queue.front_mut() {
             let pipe = if *stderr { &mut self.stderr } else { &mut self.stdout };
             match pipe.write(bytes) {
                 Ok(length) => {
-                    self.moved = Instant::now();
+                    self.last_progress = Instant::now();
                     bytes.drain(..length);
                     if bytes.is_empty() {
-                        self.waiting.pop_front();
+                        self.queue.pop_front();
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.gone = self.moved.elapsed() >= self.stall_timeout;
+                    self.disconnected = self.last_progress.elapsed() >= self.stall_timeout;
                     break;
                 }
                 Err(_) => {
-                    self.gone = true;
+                    self.disconnected = true;
                     break;
                 }
             }
         }
-        if self.gone {
-            self.waiting.clear();
+        if self.disconnected {
+            self.queue.clear();
         }
     }
 }
@@ -130,26 +130,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_listener_gets_all_and_one_that_left_nothing() {
+    fn a_slow_client_gets_all_output_and_a_closed_client_blocks_nothing() {
         let pipe = || pipe2(OFlag::O_CLOEXEC).unwrap();
         let ((out, stdout), (err, stderr)) = (pipe(), pipe());
-        let mut listener = Listener::new(stdout, stderr).unwrap();
-        assert!(listener.blocked().is_none());
-        let much = vec![b'x'; 200_000];
-        listener.send(false, &much);
-        listener.send(true, b"then this");
-        assert!(listener.blocked().is_some() && listener.deadline().is_some());
+        let mut client = AttachedClient::new(stdout, stderr).unwrap();
+        assert!(client.blocked().is_none());
+        let output = vec![b'x'; 200_000];
+        client.send(false, &output);
+        client.send(true, b"then this");
+        assert!(client.blocked().is_some() && client.deadline().is_some());
         let (mut out, mut err, mut read) = (File::from(out), File::from(err), 0);
         let mut chunk = vec![0; 10_000];
-        while read < much.len() {
+        while read < output.len() {
             read += out.read(&mut chunk).unwrap();
-            listener.flush();
+            client.flush();
         }
-        assert_eq!(read, much.len());
+        assert_eq!(read, output.len());
         let length = err.read(&mut chunk).unwrap();
         assert_eq!(&chunk[..length], b"then this");
         drop((out, err));
-        listener.send(false, &much);
-        assert!(listener.blocked().is_none());
+        client.send(false, &output);
+        assert!(client.blocked().is_none());
     }
 }

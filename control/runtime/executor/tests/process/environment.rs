@@ -11,7 +11,7 @@ pub(super) async fn the_task_sees_its_own_etc() {
     fixture.end().await;
 }
 
-pub(super) async fn the_host_keeps_its_etc() {
+pub(super) async fn a_task_cannot_change_the_hosts_etc() {
     let before = fs::read("/etc/hosts").unwrap_or_default();
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
     let fixture = Fixture::sh("echo 10.9.9.9 bad >> /etc/hosts; mount -t tmpfs x /mnt; echo done");
@@ -25,7 +25,7 @@ pub(super) async fn the_host_keeps_its_etc() {
 }
 
 /// The host replaces two files as its programs do, after the task has read one of them.
-pub(super) async fn no_change_of_the_hosts_etc_comes_by_halves() {
+pub(super) async fn later_changes_of_the_hosts_etc_files_are_invisible() {
     let files = ["a", "b"].map(|name| format!("/etc/mesh-test-{}-{name}", std::process::id()));
     files.iter().for_each(|file| fs::write(file, "old\n").unwrap());
     let go = std::env::temp_dir().join(format!("mesh-test-{}-go", std::process::id()));
@@ -52,7 +52,7 @@ pub(super) async fn environment_and_directory() {
     fixture.task.spec.dir = Some("/usr".into());
     let output = fixture.run().await;
     for line in ["COLOUR=blue and green", "MESH_NODE=n1", "HOSTNAME=box", "PWD=/usr"] {
-        assert!(output.lines().any(|have| have == line), "no {line} in {output}");
+        assert!(output.lines().any(|actual| actual == line), "no {line} in {output}");
     }
     assert!(output.contains("PATH=/opt/mesh-test:/usr/local/sbin"), "{output}");
     assert!(!output.contains("CARGO"), "meshd's environment leaks: {output}");
@@ -61,7 +61,7 @@ pub(super) async fn environment_and_directory() {
     fixture.end().await;
 }
 
-pub(super) async fn namespaces_are_its_own() {
+pub(super) async fn a_task_has_its_own_namespaces() {
     let kinds = ["net", "mnt", "pid", "uts", "ipc", "cgroup"];
     let script = "for n in net mnt pid uts ipc cgroup; do readlink /proc/self/ns/$n; done; \
         ls -d /proc/[0-9]* | wc -l; ls /sys/class/net; cat /proc/self/cgroup | grep ^0; echo $PPID; exec sleep 1000";

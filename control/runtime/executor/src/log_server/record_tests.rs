@@ -28,30 +28,30 @@ fn fluentd(sink: &Sink, message: &Message) -> Value {
 fn journal(sink: &Sink, message: &Message) -> Value {
     let entry = String::from_utf8(packet(sink, message)).unwrap();
     let fields: BTreeMap<_, _> = entry.lines().filter_map(|line| line.split_once('=')).collect();
-    assert_eq!(fields.len(), entry.lines().count(), "a field comes twice: {entry}");
+    assert_eq!(fields.len(), entry.lines().count(), "duplicate field: {entry}");
     json!(fields)
 }
 
-fn with(mut record: Value, more: &Value) -> Value {
-    record.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+fn merge(mut record: Value, extra: &Value) -> Value {
+    record.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
     record
 }
 
 #[test]
 fn fluentd_can_join_a_long_line() {
     let sink = sink("fluentd", &[]);
-    let whole = json!({
+    let complete = json!({
         "container_id": "0123456789abcdef", "container_name": "web.1.x", "source": "stderr",
         "log": "text", "team.name": "blue",
     });
-    assert_eq!(fluentd(&sink, &message("text")), whole);
+    assert_eq!(fluentd(&sink, &message("text")), complete);
     let id = sink.writer.unique_id(7);
     for (ordinal, last) in [(1, false), (2, false), (3, true)] {
-        let more = json!({
+        let extra = json!({
             "partial_message": "true", "partial_id": id,
             "partial_ordinal": ordinal.to_string(), "partial_last": last.to_string(),
         });
-        assert_eq!(fluentd(&sink, &part(7, ordinal, last)), with(whole.clone(), &more));
+        assert_eq!(fluentd(&sink, &part(7, ordinal, last)), merge(complete.clone(), &extra));
     }
 }
 
@@ -59,22 +59,22 @@ fn fluentd_can_join_a_long_line() {
 fn the_journal_can_join_a_long_line() {
     let mut sink = sink("journald", &[]);
     sink.sent = 4;
-    let whole = json!({
+    let complete = json!({
         "MESSAGE": "text", "PRIORITY": "3", "CONTAINER_ID": "0123456789ab",
         "CONTAINER_ID_FULL": "0123456789abcdef", "CONTAINER_NAME": "web.1.x",
         "CONTAINER_TAG": "web", "SYSLOG_IDENTIFIER": "web", "IMAGE_NAME": "nginx",
         "SYSLOG_TIMESTAMP": "2026-11-20T23:51:13.25Z", "TEAM_NAME": "blue",
         "CONTAINER_LOG_EPOCH": sink.writer.unique_id(0), "CONTAINER_LOG_ORDINAL": "5",
     });
-    assert_eq!(journal(&sink, &message("text")), whole);
-    let whole = with(whole, &json!({"CONTAINER_PARTIAL_ID": sink.writer.unique_id(7)}));
+    assert_eq!(journal(&sink, &message("text")), complete);
+    let complete = merge(complete, &json!({"CONTAINER_PARTIAL_ID": sink.writer.unique_id(7)}));
     let first = json!({
         "CONTAINER_PARTIAL_ORDINAL": "1", "CONTAINER_PARTIAL_LAST": "false",
         "CONTAINER_PARTIAL_MESSAGE": "true",
     });
-    assert_eq!(journal(&sink, &part(7, 1, false)), with(whole.clone(), &first));
+    assert_eq!(journal(&sink, &part(7, 1, false)), merge(complete.clone(), &first));
     let last = json!({"CONTAINER_PARTIAL_ORDINAL": "2", "CONTAINER_PARTIAL_LAST": "true"});
-    assert_eq!(journal(&sink, &part(7, 2, true)), with(whole, &last));
+    assert_eq!(journal(&sink, &part(7, 2, true)), merge(complete, &last));
     sink.writer.attributes.insert("syslog.identifier".into(), "own".into());
     assert_eq!(journal(&sink, &message("text"))["SYSLOG_IDENTIFIER"], "own");
 }
@@ -105,7 +105,7 @@ fn graylog_gets_each_part_as_a_message() {
 }
 
 #[test]
-fn chunks_of_tasks_that_start_together_are_kept_apart() {
+fn tasks_that_start_together_use_different_chunk_ids() {
     let number = |id: &str| {
         let options = [("gelf-address", "udp://logs"), ("gelf-compression-type", "none")];
         let mut sink = sink("gelf", &options);
