@@ -6,14 +6,15 @@
 //! assignments, step outcomes and the time come in, and [`Action`]s go out.
 //!
 //! This file defines the state. `steps` defines the steps, `next` chooses the next step, and
-//! `outcomes` handles its result. `polls` polls sockets, `testing` schedules health checks,
+//! `outcomes` handles its result. `polls` polls sockets, `health_gate` schedules health checks,
 //! `restore` resumes after a restart, `interrupt` stops tasks when the machine shuts down, and
-//! `views` exposes the tasks to the rest of the daemon. `runs` has what is special about
-//! standalone containers.
+//! `views` exposes the tasks to the rest of the daemon. `runs` handles the runs of standalone
+//! containers.
 //!
 //! Tasks are independent of each other, with one exception: see `writers`.
 
 mod health;
+mod health_gate;
 mod interrupt;
 mod next;
 mod outcomes;
@@ -21,7 +22,6 @@ mod polls;
 mod restore;
 mod runs;
 mod steps;
-mod testing;
 mod views;
 mod writers;
 
@@ -42,7 +42,7 @@ use mesh_types::{
 
 pub use self::health::{Health, HealthResult, HealthStatus};
 use self::{polls::*, writers::RemovedWriters};
-pub(super) use self::{restore::Kept, steps::*};
+pub(super) use self::{restore::PersistedTask, steps::*};
 use super::{AgentView, TaskView, restarts::Restarts, sockets::Sockets};
 
 /// The longest delay before retrying a step that must eventually succeed.
@@ -69,7 +69,7 @@ enum Attached {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Busy {
+enum StepKind {
     Fetch,
     Prepare,
     Attach,
@@ -82,7 +82,7 @@ enum Busy {
     Pause,
 }
 
-/// Who assigns a task. A set from one source never affects the tasks of the other.
+/// The source of a task's assignment. A set from one source never affects the tasks of the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Source {
     Cluster,
@@ -100,9 +100,9 @@ struct Task {
     /// The run of a standalone container that begins when the current run has ended.
     next_run: Option<Box<TaskAssignment>>,
     /// The task is in the node's assigned set.
-    named: bool,
+    is_assigned: bool,
     /// The task has ended, and the managers want its output retained.
-    kept: bool,
+    retains_output: bool,
     /// The task's image is on this node.
     fetched: bool,
     /// See [`TaskStatus::writes_volume`].
@@ -115,17 +115,17 @@ struct Task {
     /// The leases and the result of its last attach.
     last_attach: Option<(Vec<EndpointLease>, Result<(), Failure>)>,
     /// The task may have files on disk.
-    files: bool,
+    has_files: bool,
     /// The task restarts under the same id, so it has output and volumes from an earlier run.
     ran_before: bool,
-    busy: Option<Busy>,
+    busy: Option<StepKind>,
     watched: bool,
     /// Set after the start, while the agent waits for the task to listen.
     opening: Option<Polls>,
     /// The task's health, if it has a health check.
     health: Option<Health>,
     /// A health check is due or running.
-    testing: bool,
+    checking: bool,
     /// The task no longer receives new connections.
     closed: bool,
     /// Set before the stop, while the agent waits for the task's connections to close.
@@ -137,7 +137,7 @@ struct Task {
     /// The stop request has been sent.
     stop_sent: bool,
     /// The step that failed last, and the number of its consecutive failures.
-    failed: Option<(Busy, u32)>,
+    failed: Option<(StepKind, u32)>,
     restarts: Restarts,
     /// The task has ended and is detached, and its restart delay has begun.
     paused: bool,
@@ -153,8 +153,8 @@ impl Task {
             source: Source::Cluster,
             assignment: None,
             next_run: None,
-            named: false,
-            kept: false,
+            is_assigned: false,
+            retains_output: false,
             fetched: false,
             writes_volume: None,
             process: Process::Absent,
@@ -162,13 +162,13 @@ impl Task {
             attached: Attached::No,
             attaching: None,
             last_attach: None,
-            files: false,
+            has_files: false,
             ran_before: false,
             busy: None,
             watched: false,
             opening: None,
             health: None,
-            testing: false,
+            checking: false,
             closed: false,
             draining: None,
             stopping: false,
@@ -190,12 +190,16 @@ impl Task {
 
     /// Whether only the task's retained output is left.
     fn only_output_remains(&self) -> bool {
-        self.kept && self.files && self.process == Process::Ended && self.busy.is_none()
+        self.retains_output
+            && self.has_files
+            && self.process == Process::Ended
+            && self.busy.is_none()
     }
 
     /// Whether all traces of the task may be removed.
-    fn forgettable(&self) -> bool {
-        !self.kept && self.assignment.as_ref().is_none_or(|a| a.desired == TaskState::Remove)
+    fn is_removable(&self) -> bool {
+        !self.retains_output
+            && self.assignment.as_ref().is_none_or(|a| a.desired == TaskState::Remove)
     }
 
     fn report_progress(&mut self, now_ms: u64, state: TaskState, message: &str) {
@@ -203,7 +207,7 @@ impl Task {
     }
 
     /// Reports the progress of the image pull.
-    fn pulling(&mut self, now_ms: u64, message: &str) {
+    fn report_pulling(&mut self, now_ms: u64, message: &str) {
         let status = self.progress(now_ms, TaskState::Preparing, message);
         self.report(TaskStatus { cause: Some(Cause::Pulling), ..status });
     }
@@ -221,7 +225,7 @@ impl Task {
             message: message.to_owned(),
             pid: self.status.pid,
             // Managers of every release remove an unhealthy task from load balancing.
-            unhealthy: self.is(HealthStatus::Unhealthy) || self.interrupted,
+            unhealthy: self.has_health(HealthStatus::Unhealthy) || self.interrupted,
             writes_volume: self.writes_volume,
             ..TaskStatus::default()
         }
@@ -230,8 +234,9 @@ impl Task {
     /// Accepts a status, unless it moves backwards, follows a final state or changes nothing.
     fn report(&mut self, mut status: TaskStatus) {
         status.clean();
-        let same = TaskStatus { since_ms: self.status.since_ms, ..status.clone() } == self.status;
-        if status.state >= self.status.state && !self.status.state.is_final() && !same {
+        let unchanged =
+            TaskStatus { since_ms: self.status.since_ms, ..status.clone() } == self.status;
+        if status.state >= self.status.state && !self.status.state.is_final() && !unchanged {
             self.status = status;
         }
     }
@@ -261,11 +266,11 @@ pub(super) struct Core {
 pub(super) enum Managers {
     /// The managers receive the statuses and decide about restarts.
     #[default]
-    There,
+    Reachable,
     /// The managers are unreachable, perhaps only briefly. Ended tasks wait.
     Lost,
     /// The managers have been unreachable for a while. This node restarts ended tasks itself.
-    Away,
+    Unreachable,
 }
 
 impl Core {
@@ -299,14 +304,14 @@ impl Core {
     fn assign(&mut self, now_ms: u64, source: Source, set: TaskSet) {
         let TaskSet { assigned, ended, gone } = set;
         // A complete set has no `gone` list: every task that it does not name is gone.
-        let mut named: BTreeMap<TaskId, Option<TaskAssignment>> = gone
+        let mut updates: BTreeMap<TaskId, Option<TaskAssignment>> = gone
             .unwrap_or_else(|| self.tasks.keys().copied().collect())
             .into_iter()
             .chain(ended.iter().copied())
             .map(|id| (id, None))
             .collect();
-        named.extend(assigned.into_iter().map(|assignment| (assignment.id, Some(assignment))));
-        named.retain(|id, assignment| {
+        updates.extend(assigned.into_iter().map(|assignment| (assignment.id, Some(assignment))));
+        updates.retain(|id, assignment| {
             // After a power cut, a standalone container's directory may lack its `standalone`
             // marker.
             let claims = source == Source::Local && assignment.is_some();
@@ -314,15 +319,15 @@ impl Core {
                 |task: &Task| task.source == source || (claims && task.assignment.is_none());
             self.tasks.get(id).is_none_or(is_own)
         });
-        let ids: Vec<TaskId> = named.keys().copied().collect();
-        for (id, mut assignment) in named {
+        let ids: Vec<TaskId> = updates.keys().copied().collect();
+        for (id, mut assignment) in updates {
             let is_new = !self.tasks.contains_key(&id);
             if is_new && assignment.is_none() {
                 continue;
             }
             let task = self.tasks.entry(id).or_insert_with(Task::new);
-            task.named = assignment.is_some();
-            task.kept = ended.contains(&id);
+            task.is_assigned = assignment.is_some();
+            task.retains_output = ended.contains(&id);
             task.next_run = None;
             if let Some(container) = assignment.take_if(|_| source == Source::Local) {
                 task.assign_run(container);
@@ -349,9 +354,9 @@ impl Core {
     /// Handles a change in the managers' reachability.
     pub(super) fn handle_managers(&mut self, now_ms: u64, managers: Managers) {
         self.managers = managers;
-        if managers == Managers::There {
+        if managers == Managers::Reachable {
             // The managers decide about restarts from now on.
-            let paused = |task: &&mut Task| task.busy == Some(Busy::Pause);
+            let paused = |task: &&mut Task| task.busy == Some(StepKind::Pause);
             self.tasks.values_mut().filter(paused).for_each(|task| task.report_end(now_ms));
         }
         self.advance_all(now_ms);
@@ -374,18 +379,19 @@ impl Core {
     /// Handles the outcome of a step.
     pub(super) fn handle_outcome(&mut self, now_ms: u64, id: TaskId, outcome: Outcome) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
-        let poll = matches!(outcome, Outcome::Polled(..)).then(|| task.status.clone());
+        let status_before_poll =
+            matches!(outcome, Outcome::Polled(..)).then(|| task.status.clone());
         match outcome {
             Outcome::Fetching(progress) => {
-                if task.busy == Some(Busy::Fetch) {
-                    task.pulling(now_ms, &progress);
+                if task.busy == Some(StepKind::Fetch) {
+                    task.report_pulling(now_ms, &progress);
                 }
                 self.changed.insert(id);
                 return;
             }
-            Outcome::Waiting(why) => {
-                if task.busy == Some(Busy::Fetch) {
-                    task.report_error(why.into());
+            Outcome::Waiting(reason) => {
+                if task.busy == Some(StepKind::Fetch) {
+                    task.report_error(reason.into());
                 }
                 self.changed.insert(id);
                 return;
@@ -397,14 +403,14 @@ impl Core {
             Outcome::Ended(exit) => task.ended(now_ms, &exit),
             Outcome::Terminated(exit) => task.terminated(now_ms, &exit),
             Outcome::Lost(reason) => task.lost(now_ms, reason),
-            Outcome::Tested(tested) => task.tested(now_ms, *tested),
+            Outcome::Checked(report) => task.checked(now_ms, *report),
             outcome => task.step_done(now_ms, outcome),
         }
         self.advance(now_ms, id);
         self.track_writers(now_ms, &[id]);
         // Polls are frequent, and most of them change nothing.
-        let now = self.tasks.get(&id).map(|task| task.status.clone());
-        if poll.is_none() || poll != now {
+        let status_after = self.tasks.get(&id).map(|task| task.status.clone());
+        if status_before_poll.is_none() || status_before_poll != status_after {
             self.changed.insert(id);
         }
     }
@@ -435,7 +441,7 @@ impl Core {
         if self.held.contains(&task.source) {
             return;
         }
-        task.notice_new_leases();
+        task.detect_lease_change();
         if task.process == Process::Running && !task.watched {
             task.watched = true;
             self.actions.push_back(Action { task: id, step: Step::Watch, after: Duration::ZERO });
@@ -443,8 +449,8 @@ impl Core {
         if self.shutting_down {
             task.interrupt(now_ms);
         }
-        if let Some((test, after)) = task.next_test() {
-            let step = Step::Test(Box::new(test));
+        if let Some((check, after)) = task.next_check() {
+            let step = Step::Check(Box::new(check));
             self.actions.push_back(Action { task: id, step, after });
         }
         let may_be_assigned = !self.assigned && !task.is_standalone();
@@ -461,7 +467,10 @@ impl Core {
             self.actions.push_back(Action { task: id, step, after });
         } else if task.begin_next_run(now_ms) {
             self.advance(now_ms, id);
-        } else if !task.named && !task.only_output_remains() && task.process != Process::Running {
+        } else if !task.is_assigned
+            && !task.only_output_remains()
+            && task.process != Process::Running
+        {
             self.tasks.remove(&id);
         }
     }

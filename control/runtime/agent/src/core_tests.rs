@@ -10,14 +10,14 @@ use proptest::prelude::*;
 
 use super::*;
 
+#[path = "core/health_gate_tests.rs"]
+mod health_gate_tests;
 #[path = "core/histories.rs"]
 mod histories;
 #[path = "core/interrupt_tests.rs"]
 mod interrupt_tests;
 #[path = "core/runs_tests.rs"]
 mod runs_tests;
-#[path = "core/testing_tests.rs"]
-mod testing_tests;
 #[path = "core/writers_tests.rs"]
 mod writers_tests;
 
@@ -28,13 +28,17 @@ pub(crate) fn task(number: u128, desired: TaskState) -> TaskAssignment {
 }
 
 impl Core {
-    fn restore(now_ms: u64, kept: Vec<Kept>, found: Vec<(TaskId, FoundState)>) -> Self {
-        let mut core = Self::restore_held(now_ms, kept, found, |_| false);
+    fn restore(
+        now_ms: u64,
+        persisted: Vec<PersistedTask>,
+        found: Vec<(TaskId, FoundState)>,
+    ) -> Self {
+        let mut core = Self::restore_held(now_ms, persisted, found, |_| false);
         core.handle_join(now_ms);
         core
     }
 
-    fn handle_whole(
+    fn handle_full_set(
         &mut self,
         now_ms: u64,
         assigned: Vec<TaskAssignment>,
@@ -43,16 +47,16 @@ impl Core {
         self.handle_assign(now_ms, TaskSet { assigned, ended: ended.clone(), gone: None });
     }
 
-    fn all_kept(&self) -> Vec<Kept> {
-        self.tasks.keys().filter_map(|id| self.kept(*id)).collect()
+    fn all_persisted(&self) -> Vec<PersistedTask> {
+        self.tasks.keys().filter_map(|id| self.persisted(*id)).collect()
     }
 
     fn assigned_tasks(&self) -> impl Iterator<Item = TaskView> {
-        self.tasks.values().filter(|task| task.named).filter_map(Task::view)
+        self.tasks.values().filter(|task| task.is_assigned).filter_map(Task::view)
     }
 
     fn leaving(&self) -> usize {
-        self.tasks.values().filter(|task| task.leaves()).count()
+        self.tasks.values().filter(|task| task.is_leaving()).count()
     }
 }
 
@@ -78,8 +82,8 @@ fn steps(core: &mut Core) -> Vec<&'static str> {
             Step::Attach(..) => "attach",
             Step::Start => "start",
             Step::Watch => "watch",
-            Step::Poll { .. } => "look",
-            Step::Test(_) => "test",
+            Step::Poll { .. } => "poll",
+            Step::Check(_) => "check",
             Step::Close => "close",
             Step::Pause => "pause",
             Step::Stop { .. } => "stop",
@@ -90,15 +94,15 @@ fn steps(core: &mut Core) -> Vec<&'static str> {
     out
 }
 
-struct Single {
+struct OneTask {
     core: Core,
     id: TaskId,
 }
 
-impl Single {
+impl OneTask {
     fn new(desired: TaskState) -> Self {
         let mut core = Core::default();
-        core.handle_whole(1, vec![task(1, desired)], &BTreeSet::new());
+        core.handle_full_set(1, vec![task(1, desired)], &BTreeSet::new());
         Self { core, id: TaskId::from_bits(1) }
     }
 
@@ -113,7 +117,7 @@ impl Single {
     }
 
     fn want(&mut self, desired: TaskState) {
-        self.core.handle_whole(2, vec![task(1, desired)], &BTreeSet::new());
+        self.core.handle_full_set(2, vec![task(1, desired)], &BTreeSet::new());
     }
 
     #[track_caller]
@@ -137,7 +141,7 @@ impl Single {
 fn a_change_touches_the_tasks_that_it_names_and_no_others() {
     let mut core = Core::default();
     let all = |desired| (1..=3).map(|id| task(id, desired)).collect();
-    core.handle_whole(1, all(TaskState::Running), &BTreeSet::new());
+    core.handle_full_set(1, all(TaskState::Running), &BTreeSet::new());
     assert_eq!(steps(&mut core), ["prepare"; 3]);
     core.take_changed();
     let id = TaskId::from_bits;
@@ -148,7 +152,7 @@ fn a_change_touches_the_tasks_that_it_names_and_no_others() {
     assert_eq!(core.take_changed(), BTreeSet::from([2, 3, 4, 9].map(id)));
     let mut view = AgentView::default();
     for task in 1..=9 {
-        core.show(id(task), &mut view);
+        core.update_view(id(task), &mut view);
     }
     assert_eq!(view.tasks.keys().copied().collect::<Vec<_>>(), [1, 2, 4].map(id));
     assert_eq!((view.leaving, core.leaving()), (BTreeSet::from([id(3)]), 1));
@@ -158,19 +162,19 @@ fn a_change_touches_the_tasks_that_it_names_and_no_others() {
 
 #[test]
 fn a_volume_stays_in_the_status_across_a_restart_of_the_daemon() {
-    let mut single = Single::new(TaskState::Running);
+    let mut single = OneTask::new(TaskState::Running);
     single.core.handle_outcome(2, single.id, Outcome::Mounted { writes_volume: true });
     single.step("prepare", Outcome::Prepared(netns(), None));
     single.step("attach", Outcome::Done);
     single.step("start", Outcome::Started(42));
     let found = vec![(single.id, FoundState::Running { netns: netns(), pid: 42 })];
-    single.core = Core::restore_held(4, single.core.all_kept(), found, |_| false);
+    single.core = Core::restore_held(4, single.core.all_persisted(), found, |_| false);
     assert_eq!(single.status().writes_volume, Some(true));
 }
 
 #[test]
 fn a_task_goes_through_swarms_states() {
-    let mut single = Single::new(TaskState::Running);
+    let mut single = OneTask::new(TaskState::Running);
     single.assert_status(TaskState::Preparing, "preparing", "");
     single.step("prepare", Outcome::Prepared(netns(), None));
     single.assert_status(TaskState::Preparing, "preparing network", "");
@@ -187,36 +191,36 @@ fn a_task_goes_through_swarms_states() {
     assert_eq!(single.status().exit_code, Some(0));
     // The output stays until the managers forget the task.
     assert!(steps(&mut single.core).is_empty());
-    single.core.handle_whole(4, Vec::new(), &BTreeSet::new());
+    single.core.handle_full_set(4, Vec::new(), &BTreeSet::new());
     single.step("remove", Outcome::Done);
     assert_eq!(single.core.leaving(), 0);
 }
 
 #[test]
 fn an_ended_tasks_output_is_retained_while_managers_list_it() {
-    let mut single = Single::running();
+    let mut single = OneTask::running();
     let ended = BTreeSet::from([single.id]);
     single.core.handle_outcome(3, single.id, Outcome::Ended(exit(3)));
     single.step("detach", Outcome::Done);
     // The managers know of the exit, so the task is no longer assigned.
-    single.core.handle_whole(4, Vec::new(), &ended);
+    single.core.handle_full_set(4, Vec::new(), &ended);
     assert!(steps(&mut single.core).is_empty());
-    assert_eq!(single.core.leaving(), 0, "nobody waits for what has ended");
+    assert_eq!(single.core.leaving(), 0, "an ended task does not count as leaving");
     // A restarted daemon finds the task.
     let found = vec![(single.id, FoundState::Exited(exit(3)))];
-    let mut again = Core::restore(5, single.core.all_kept(), found);
-    again.handle_whole(6, Vec::new(), &ended);
-    again.handle_managers(7, Managers::There);
+    let mut again = Core::restore(5, single.core.all_persisted(), found);
+    again.handle_full_set(6, Vec::new(), &ended);
+    again.handle_managers(7, Managers::Reachable);
     single.core = again;
     single.step("detach", Outcome::Done);
     assert!(steps(&mut single.core).is_empty());
-    single.core.handle_whole(8, Vec::new(), &BTreeSet::new());
+    single.core.handle_full_set(8, Vec::new(), &BTreeSet::new());
     single.step("remove", Outcome::Done);
 }
 
 #[test]
 fn ready_waits_for_running() {
-    let mut single = Single::new(TaskState::Ready);
+    let mut single = OneTask::new(TaskState::Ready);
     single.step("prepare", Outcome::Prepared(netns(), None));
     single.step("attach", Outcome::Done);
     single.assert_status(TaskState::Ready, "prepared", "");
@@ -227,36 +231,36 @@ fn ready_waits_for_running() {
 
 #[test]
 fn failures_carry_their_reason() {
-    let mut single = Single::running();
+    let mut single = OneTask::running();
     single.core.handle_outcome(3, single.id, Outcome::Ended(exit(3)));
     single.step("detach", Outcome::Done);
     single.assert_status(TaskState::Failed, "started", "task: non-zero exit (3)");
 
-    for (limit, words) in [(0, "out of memory"), (64 << 20, "out of memory, limit 64MiB")] {
-        let mut single = Single::running();
+    for (limit, message) in [(0, "out of memory"), (64 << 20, "out of memory, limit 64MiB")] {
+        let mut single = OneTask::running();
         let mut task = task(1, TaskState::Running);
         task.spec.resources.limits.amount.memory_bytes = limit;
-        single.core.handle_whole(2, vec![task], &BTreeSet::new());
+        single.core.handle_full_set(2, vec![task], &BTreeSet::new());
         let exit = Exit { oom: true, ..exit(137) };
         single.core.handle_outcome(3, single.id, Outcome::Ended(exit));
         single.step("detach", Outcome::Done);
-        let err = format!("task: non-zero exit (137): {words}");
+        let err = format!("task: non-zero exit (137): {message}");
         single.assert_status(TaskState::Failed, "started", &err);
     }
 
-    let mut single = Single::new(TaskState::Running);
+    let mut single = OneTask::new(TaskState::Running);
     single.step("prepare", Outcome::Failed("no cgroup2".into()));
     single.assert_status(TaskState::Rejected, "preparing", "no cgroup2");
     single.step("remove", Outcome::Done);
 
-    let mut single = Single::new(TaskState::Running);
+    let mut single = OneTask::new(TaskState::Running);
     single.step("prepare", Outcome::Prepared(netns(), None));
     single.step("attach", Outcome::Failed("no device".into()));
     single.step("remove", Outcome::Done);
     single.step("detach", Outcome::Done);
     single.assert_status(TaskState::Rejected, "preparing", "network: no device");
 
-    let mut single = Single::new(TaskState::Running);
+    let mut single = OneTask::new(TaskState::Running);
     single.step("prepare", Outcome::Prepared(netns(), None));
     single.step("attach", Outcome::Done);
     single.step("start", Outcome::Failed("exec: \"nosuch\": not found".into()));
@@ -268,11 +272,11 @@ fn failures_carry_their_reason() {
 
 #[test]
 fn a_stop_uses_the_services_signal_and_grace() {
-    let mut single = Single::running();
+    let mut single = OneTask::running();
     let mut assignment = task(1, TaskState::Shutdown);
     assignment.spec.stop_signal = Some("SIGQUIT".into());
     assignment.spec.stop_grace_period = Some(Duration::from_secs(3));
-    single.core.handle_whole(2, vec![assignment], &BTreeSet::new());
+    single.core.handle_full_set(2, vec![assignment], &BTreeSet::new());
     let action = single.core.poll_action().unwrap();
     assert_eq!(action.step, Step::Stop { signal: Some(3), grace: Duration::from_secs(3) });
     single.core.handle_outcome(3, single.id, Outcome::Done);
@@ -290,27 +294,27 @@ fn a_stop_uses_the_services_signal_and_grace() {
 
 #[test]
 fn an_unassigned_task_is_stopped_with_its_services_settings() {
-    let mut single = Single::running();
+    let mut single = OneTask::running();
     let mut assignment = task(1, TaskState::Running);
     assignment.spec.stop_signal = Some("SIGINT".into());
-    single.core.handle_whole(2, vec![assignment], &BTreeSet::new());
-    single.core.handle_whole(3, Vec::new(), &BTreeSet::new());
+    single.core.handle_full_set(2, vec![assignment], &BTreeSet::new());
+    single.core.handle_full_set(3, Vec::new(), &BTreeSet::new());
     let action = single.core.poll_action().unwrap();
     assert_eq!(action.step, Step::Stop { signal: Some(2), grace: Duration::from_secs(10) });
     assert_eq!((single.core.leaving(), single.core.assigned_tasks().count()), (1, 0));
     // The task is also stopped if meshd restarts meanwhile and no manager is reachable.
     let running = FoundState::Running { netns: netns(), pid: 42 };
-    let mut core = Core::restore(9, single.core.all_kept(), vec![(single.id, running)]);
+    let mut core = Core::restore(9, single.core.all_persisted(), vec![(single.id, running)]);
     assert_eq!(steps(&mut core), ["watch", "stop"]);
 }
 
 #[test]
 fn a_task_that_never_ran_is_shut_down_without_running() {
-    let mut single = Single::new(TaskState::Shutdown);
+    let mut single = OneTask::new(TaskState::Shutdown);
     assert!(steps(&mut single.core).is_empty());
     single.assert_status(TaskState::Shutdown, "shutdown", "");
 
-    let mut single = Single::new(TaskState::Ready);
+    let mut single = OneTask::new(TaskState::Ready);
     single.step("prepare", Outcome::Prepared(netns(), None));
     single.step("attach", Outcome::Done);
     single.want(TaskState::Shutdown);
@@ -321,7 +325,7 @@ fn a_task_that_never_ran_is_shut_down_without_running() {
 
 #[test]
 fn a_failed_detach_is_retried_after_a_delay() {
-    let mut single = Single::running();
+    let mut single = OneTask::running();
     single.core.handle_outcome(3, single.id, Outcome::Ended(exit(0)));
     single.step("detach", Outcome::Failed("busy".into()));
     // The namespace is gone with the process, so the end is reported anyway.
@@ -332,12 +336,12 @@ fn a_failed_detach_is_retried_after_a_delay() {
 }
 
 #[test]
-fn a_restart_takes_a_running_task_over() {
-    let single = Single::running();
-    let kept = single.core.all_kept();
+fn a_restarted_daemon_adopts_a_running_task() {
+    let single = OneTask::running();
+    let persisted = single.core.all_persisted();
     let found = |state| vec![(TaskId::from_bits(1), state)];
     let running = FoundState::Running { netns: netns(), pid: 42 };
-    let mut core = Core::restore(9, kept.clone(), found(running.clone()));
+    let mut core = Core::restore(9, persisted.clone(), found(running.clone()));
     // The task is attached and watched again, but not started.
     assert_eq!(steps(&mut core), ["watch", "attach"]);
     core.handle_outcome(9, single.id, Outcome::Failed("no map".into()));
@@ -345,16 +349,16 @@ fn a_restart_takes_a_running_task_over() {
     assert_eq!((status.state, &*status.err), (TaskState::Running, "network: no map"));
     assert_eq!(steps(&mut core), ["attach"]);
 
-    let mut core = Core::restore(9, kept.clone(), found(FoundState::Exited(exit(4))));
-    core.handle_managers(9, Managers::There);
+    let mut core = Core::restore(9, persisted.clone(), found(FoundState::Exited(exit(4))));
+    core.handle_managers(9, Managers::Reachable);
     assert_eq!(steps(&mut core), ["detach"]);
     core.handle_outcome(9, single.id, Outcome::Done);
     let status = core.assigned_tasks().next().unwrap().status;
     assert_eq!((status.state, status.exit_code), (TaskState::Failed, Some(4)));
 
     for found in [found(FoundState::Lost), Vec::new()] {
-        let mut core = Core::restore(9, kept.clone(), found);
-        core.handle_managers(9, Managers::There);
+        let mut core = Core::restore(9, persisted.clone(), found);
+        core.handle_managers(9, Managers::Reachable);
         assert_eq!(steps(&mut core), ["detach"]);
         core.handle_outcome(9, single.id, Outcome::Done);
         let status = core.assigned_tasks().next().unwrap().status;
@@ -365,12 +369,12 @@ fn a_restart_takes_a_running_task_over() {
     let mut core = Core::restore(9, Vec::new(), found(running));
     assert_eq!(steps(&mut core), ["watch"]);
     let mut other = Core::restore(9, Vec::new(), Vec::new());
-    core.handle_whole(10, vec![task(1, TaskState::Running)], &BTreeSet::new());
+    core.handle_full_set(10, vec![task(1, TaskState::Running)], &BTreeSet::new());
     assert_eq!(steps(&mut core), ["attach"]);
     core.handle_outcome(10, single.id, Outcome::Done);
-    core.handle_whole(11, Vec::new(), &BTreeSet::new());
+    core.handle_full_set(11, Vec::new(), &BTreeSet::new());
     assert_eq!(steps(&mut core), ["stop"]);
-    other.handle_whole(12, Vec::new(), &BTreeSet::new());
+    other.handle_full_set(12, Vec::new(), &BTreeSet::new());
     assert_eq!(other.leaving(), 0);
 }
 
@@ -382,7 +386,7 @@ fn server(desired: TaskState, drain_ms: u64) -> TaskAssignment {
     }
 }
 
-fn saw(listening: &[(Protocol, u16)], connections: usize) -> Outcome {
+fn polled(listening: &[(Protocol, u16)], connections: usize) -> Outcome {
     let sockets = Sockets {
         listening: listening.iter().copied().collect(),
         connections: vec![80; connections],
@@ -395,22 +399,22 @@ const TCP: (Protocol, u16) = (Protocol::Tcp, 80);
 const UDP: (Protocol, u16) = (Protocol::Udp, 7);
 
 /// A server whose process was started, with its first poll in progress.
-fn started_server() -> Single {
+fn started_server() -> OneTask {
     let mut core = Core::default();
-    core.handle_whole(1, vec![server(TaskState::Running, 1000)], &BTreeSet::new());
-    let mut single = Single { core, id: TaskId::from_bits(1) };
+    core.handle_full_set(1, vec![server(TaskState::Running, 1000)], &BTreeSet::new());
+    let mut single = OneTask { core, id: TaskId::from_bits(1) };
     single.step("prepare", Outcome::Prepared(netns(), None));
     single.step("attach", Outcome::Done);
     single.step("start", Outcome::Started(42));
     single.assert_status(TaskState::Starting, "started; it does not listen yet", "");
     assert_eq!(single.status().pid, Some(42));
-    assert_eq!(steps(&mut single.core), ["watch", "look"]);
+    assert_eq!(steps(&mut single.core), ["watch", "poll"]);
     single
 }
 
-fn running_server() -> Single {
+fn running_server() -> OneTask {
     let mut single = started_server();
-    single.core.handle_outcome(3, single.id, saw(&[TCP, UDP], 0));
+    single.core.handle_outcome(3, single.id, polled(&[TCP, UDP], 0));
     single.assert_status(TaskState::Running, "started", "");
     assert!(steps(&mut single.core).is_empty());
     single
@@ -419,33 +423,33 @@ fn running_server() -> Single {
 #[test]
 fn a_server_runs_once_all_its_ports_are_open() {
     let mut single = started_server();
-    single.core.handle_outcome(3, single.id, saw(&[TCP], 0));
+    single.core.handle_outcome(3, single.id, polled(&[TCP], 0));
     single.assert_status(TaskState::Starting, "started; it does not listen yet", "");
     let again = single.core.poll_action().unwrap();
     assert_eq!((again.step, again.after), (poll(false), POLL_OPENING_MAX));
     assert!(!single.core.take_changed().is_empty());
-    single.core.handle_outcome(3, single.id, saw(&[TCP], 0));
-    assert!(single.core.take_changed().is_empty(), "a look that tells nothing new costs nothing");
-    single.step("look", saw(&[TCP, UDP], 0));
+    single.core.handle_outcome(3, single.id, polled(&[TCP], 0));
+    assert!(single.core.take_changed().is_empty(), "an unchanged poll result is not a change");
+    single.step("poll", polled(&[TCP, UDP], 0));
     assert!(!single.core.take_changed().is_empty());
     single.assert_status(TaskState::Running, "started", "");
     assert!(steps(&mut single.core).is_empty());
 }
 
 #[test]
-fn a_server_that_never_listens_runs_all_the_same_and_says_so() {
+fn a_server_that_never_listens_runs_anyway_and_reports_the_port() {
     let mut single = started_server();
     for _ in 0..49 {
-        single.core.handle_outcome(3, single.id, saw(&[UDP], 0));
+        single.core.handle_outcome(3, single.id, polled(&[UDP], 0));
         single.assert_status(TaskState::Starting, "started; it does not listen yet", "");
-        assert_eq!(steps(&mut single.core), ["look"]);
+        assert_eq!(steps(&mut single.core), ["poll"]);
     }
-    single.core.handle_outcome(3, single.id, saw(&[UDP], 0));
+    single.core.handle_outcome(3, single.id, polled(&[UDP], 0));
     single.assert_status(TaskState::Running, "started; nothing listens on port 80/tcp yet", "");
     assert!(steps(&mut single.core).is_empty());
     // The sockets are not polled again after a restart of meshd.
     let running = FoundState::Running { netns: netns(), pid: 42 };
-    let mut core = Core::restore(9, single.core.all_kept(), vec![(single.id, running)]);
+    let mut core = Core::restore(9, single.core.all_persisted(), vec![(single.id, running)]);
     assert_eq!(steps(&mut core), ["watch", "attach"]);
     core.handle_outcome(9, single.id, Outcome::Done);
     assert!(steps(&mut core).is_empty());
@@ -458,7 +462,7 @@ fn a_port_that_refuses_ipv4_is_waited_for_briefly_and_named() {
     let mut single = started_server();
     single.core.handle_outcome(3, single.id, Outcome::Polled(sockets.clone(), POLL_OPENING_MAX));
     single.assert_status(TaskState::Starting, "started; it does not listen yet", "");
-    single.step("look", Outcome::Polled(sockets.clone(), IPV4_GRACE));
+    single.step("poll", Outcome::Polled(sockets.clone(), IPV4_GRACE));
     single.assert_status(TaskState::Running, "started; port 80/tcp accepts only IPv6", "");
 
     let mut without_ipv4 = server(TaskState::Running, 0);
@@ -477,13 +481,13 @@ fn a_port_that_refuses_ipv4_is_waited_for_briefly_and_named() {
 fn a_server_that_ends_while_it_starts_has_failed() {
     let mut single = started_server();
     single.core.handle_outcome(3, single.id, Outcome::Ended(exit(1)));
-    single.core.handle_outcome(3, single.id, saw(&[TCP, UDP], 0));
+    single.core.handle_outcome(3, single.id, polled(&[TCP, UDP], 0));
     single.step("detach", Outcome::Done);
     single.assert_status(TaskState::Failed, "started", "task: non-zero exit (1)");
     // A starting task that is no longer wanted has no connections to wait for.
     let mut single = started_server();
-    single.core.handle_whole(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
-    single.core.handle_outcome(3, single.id, saw(&[TCP], 1));
+    single.core.handle_full_set(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
+    single.core.handle_outcome(3, single.id, polled(&[TCP], 1));
     assert_eq!(steps(&mut single.core), ["stop"]);
 }
 
@@ -499,34 +503,34 @@ fn a_task_without_ports_gets_a_short_time_to_listen() {
         fixed_mac: None,
     }];
     let mut core = Core::default();
-    core.handle_whole(1, vec![assignment], &BTreeSet::new());
-    let mut single = Single { core, id: TaskId::from_bits(1) };
+    core.handle_full_set(1, vec![assignment], &BTreeSet::new());
+    let mut single = OneTask { core, id: TaskId::from_bits(1) };
     single.step("prepare", Outcome::Prepared(netns(), None));
     single.step("attach", Outcome::Done);
     single.step("start", Outcome::Started(42));
-    assert_eq!(steps(&mut single.core), ["watch", "look"]);
+    assert_eq!(steps(&mut single.core), ["watch", "poll"]);
     for _ in 0..4 {
-        single.core.handle_outcome(3, single.id, saw(&[], 0));
-        assert_eq!(steps(&mut single.core), ["look"]);
+        single.core.handle_outcome(3, single.id, polled(&[], 0));
+        assert_eq!(steps(&mut single.core), ["poll"]);
     }
-    single.core.handle_outcome(3, single.id, saw(&[], 0));
+    single.core.handle_outcome(3, single.id, polled(&[], 0));
     single.assert_status(TaskState::Running, "started", "");
 }
 
 #[test]
 fn connections_end_before_the_task_does() {
     let mut single = running_server();
-    single.core.handle_whole(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
+    single.core.handle_full_set(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
     single.step("close", Outcome::Done);
-    single.step("look", saw(&[TCP], 3));
+    single.step("poll", polled(&[TCP], 3));
     single.assert_status(TaskState::Running, "draining: 3 connections open", "");
     // One quiet poll is not enough: a connection may be in flight.
-    single.step("look", saw(&[TCP], 0));
-    single.step("look", saw(&[TCP], 1));
-    single.step("look", saw(&[TCP], 0));
+    single.step("poll", polled(&[TCP], 0));
+    single.step("poll", polled(&[TCP], 1));
+    single.step("poll", polled(&[TCP], 0));
     let again = single.core.poll_action().unwrap();
     assert_eq!((again.step, again.after), (poll(true), POLL_QUIET));
-    single.core.handle_outcome(3, single.id, saw(&[TCP], 0));
+    single.core.handle_outcome(3, single.id, polled(&[TCP], 0));
     assert_eq!(steps(&mut single.core), ["stop"]);
     single.core.handle_outcome(3, single.id, Outcome::Done);
     single.core.handle_outcome(3, single.id, Outcome::Ended(exit(0)));
@@ -535,34 +539,34 @@ fn connections_end_before_the_task_does() {
 }
 
 #[test]
-fn draining_has_an_end() {
+fn draining_is_bounded() {
     let mut single = running_server();
-    single.core.handle_whole(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
+    single.core.handle_full_set(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
     // A task that keeps accepting new connections is stopped too.
     single.step("close", Outcome::Failed("no map".into()));
     for _ in 0..10 {
-        single.step("look", saw(&[TCP], 1));
+        single.step("poll", polled(&[TCP], 1));
     }
     assert_eq!(steps(&mut single.core), ["stop"]);
 
     // A later assignment shortens the drain.
     let mut single = running_server();
-    single.core.handle_whole(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
+    single.core.handle_full_set(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
     single.step("close", Outcome::Done);
-    single.step("look", saw(&[TCP], 1));
-    single.step("look", saw(&[TCP], 1));
-    assert_eq!(steps(&mut single.core), ["look"]);
-    single.core.handle_whole(3, vec![server(TaskState::Remove, 100)], &BTreeSet::new());
-    single.core.handle_outcome(3, single.id, saw(&[TCP], 1));
+    single.step("poll", polled(&[TCP], 1));
+    single.step("poll", polled(&[TCP], 1));
+    assert_eq!(steps(&mut single.core), ["poll"]);
+    single.core.handle_full_set(3, vec![server(TaskState::Remove, 100)], &BTreeSet::new());
+    single.core.handle_outcome(3, single.id, polled(&[TCP], 1));
     assert_eq!(steps(&mut single.core), ["stop"]);
 
     // The task's own exit ends the drain too.
     let mut single = running_server();
-    single.core.handle_whole(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
+    single.core.handle_full_set(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
     single.step("close", Outcome::Done);
-    assert_eq!(steps(&mut single.core), ["look"]);
+    assert_eq!(steps(&mut single.core), ["poll"]);
     single.core.handle_outcome(3, single.id, Outcome::Ended(exit(0)));
-    single.core.handle_outcome(3, single.id, saw(&[], 0));
+    single.core.handle_outcome(3, single.id, polled(&[], 0));
     single.step("detach", Outcome::Done);
     single.assert_status(TaskState::Shutdown, "shutdown", "");
 }
@@ -571,11 +575,11 @@ fn draining_has_an_end() {
 #[test]
 fn draining_is_reported_once_a_second() {
     let mut single = running_server();
-    single.core.handle_whole(3, vec![server(TaskState::Shutdown, 10_000)], &BTreeSet::new());
+    single.core.handle_full_set(3, vec![server(TaskState::Shutdown, 10_000)], &BTreeSet::new());
     single.step("close", Outcome::Done);
     let mut reported = Vec::new();
     for open in 1..=30 {
-        single.step("look", saw(&[TCP], open));
+        single.step("poll", polled(&[TCP], open));
         let message = single.status().message;
         if reported.last() != Some(&message) {
             reported.push(message);
@@ -589,40 +593,40 @@ fn draining_is_reported_once_a_second() {
 }
 
 #[test]
-fn a_restart_while_draining_drains_anew_with_its_interfaces() {
+fn a_daemon_restart_during_a_drain_reattaches_and_drains_again() {
     let mut single = running_server();
-    single.core.handle_whole(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
+    single.core.handle_full_set(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
     single.step("close", Outcome::Done);
-    single.step("look", saw(&[TCP], 1));
+    single.step("poll", polled(&[TCP], 1));
     let found = || vec![(single.id, FoundState::Running { netns: netns(), pid: 42 })];
-    let mut core = Core::restore(9, single.core.all_kept(), found());
+    let mut core = Core::restore(9, single.core.all_persisted(), found());
     assert_eq!(steps(&mut core), ["watch", "attach"]);
     core.handle_outcome(9, single.id, Outcome::Done);
     assert_eq!(steps(&mut core), ["close"]);
     core.handle_outcome(9, single.id, Outcome::Done);
-    assert_eq!(steps(&mut core), ["look"]);
+    assert_eq!(steps(&mut core), ["poll"]);
     // Without interfaces there is nothing to wait for.
-    let mut core = Core::restore(9, single.core.all_kept(), found());
+    let mut core = Core::restore(9, single.core.all_persisted(), found());
     assert_eq!(steps(&mut core), ["watch", "attach"]);
     core.handle_outcome(9, single.id, Outcome::Failed("no map".into()));
     assert_eq!(steps(&mut core), ["stop"]);
 }
 
 /// Lets the task exit and be detached while no manager is reachable.
-fn ended_alone(single: &mut Single, code: i32) {
-    single.core.handle_managers(4, Managers::Away);
+fn exit_without_managers(single: &mut OneTask, code: i32) {
+    single.core.handle_managers(4, Managers::Unreachable);
     single.core.handle_outcome(4, single.id, Outcome::Ended(exit(code)));
     single.step("detach", Outcome::Done);
 }
 
 #[test]
-fn without_managers_a_task_is_started_again_here() {
-    let mut single = Single::running();
+fn without_managers_the_node_restarts_a_task() {
+    let mut single = OneTask::running();
     for message in [
         "restarted once while no manager was reached",
         "restarted 2 times while no manager was reached",
     ] {
-        ended_alone(&mut single, 1);
+        exit_without_managers(&mut single, 1);
         let pause = single.core.poll_action().unwrap();
         assert_eq!((pause.step, pause.after), (Step::Pause, Duration::from_secs(5)));
         assert_eq!(single.status().state, TaskState::Running, "its leases are kept");
@@ -635,7 +639,7 @@ fn without_managers_a_task_is_started_again_here() {
         assert_eq!(steps(&mut single.core), ["watch"]);
     }
     // Once the managers are back, they replace the task.
-    single.core.handle_managers(6, Managers::There);
+    single.core.handle_managers(6, Managers::Reachable);
     single.core.handle_outcome(6, single.id, Outcome::Ended(exit(1)));
     single.step("detach", Outcome::Done);
     single.assert_status(TaskState::Failed, "started", "task: non-zero exit (1)");
@@ -644,10 +648,10 @@ fn without_managers_a_task_is_started_again_here() {
 
 #[test]
 fn managers_that_come_back_during_the_pause_decide() {
-    let mut single = Single::running();
-    ended_alone(&mut single, 1);
+    let mut single = OneTask::running();
+    exit_without_managers(&mut single, 1);
     assert_eq!(steps(&mut single.core), ["pause"]);
-    single.core.handle_managers(5, Managers::There);
+    single.core.handle_managers(5, Managers::Reachable);
     single.assert_status(TaskState::Failed, "started", "task: non-zero exit (1)");
     assert_eq!(single.status().exit_code, Some(1));
     single.core.handle_outcome(6, single.id, Outcome::Done);
@@ -656,15 +660,15 @@ fn managers_that_come_back_during_the_pause_decide() {
 
 #[test]
 fn an_ended_task_waits_while_managers_are_briefly_lost() {
-    for managers in [Managers::There, Managers::Away] {
-        let mut single = Single::running();
+    for managers in [Managers::Reachable, Managers::Unreachable] {
+        let mut single = OneTask::running();
         single.core.handle_managers(4, Managers::Lost);
         single.core.handle_outcome(4, single.id, Outcome::Ended(exit(1)));
         single.step("detach", Outcome::Done);
         assert!(steps(&mut single.core).is_empty());
         assert_eq!(single.status().state, TaskState::Running, "its leases are kept");
         single.core.handle_managers(5, managers);
-        if managers == Managers::Away {
+        if managers == Managers::Unreachable {
             assert_eq!(steps(&mut single.core), ["pause"]);
         } else {
             single.assert_status(TaskState::Failed, "started", "task: non-zero exit (1)");
@@ -674,14 +678,14 @@ fn an_ended_task_waits_while_managers_are_briefly_lost() {
 }
 
 #[test]
-fn restarts_without_managers_keep_to_the_policy() {
+fn restarts_without_managers_follow_the_policy() {
     let limited = |condition, code| {
         let mut assignment = task(1, TaskState::Running);
         assignment.spec.restart.condition = condition;
         assignment.spec.restart.max_attempts = Some(1);
-        let mut single = Single::running();
-        single.core.handle_whole(2, vec![assignment], &BTreeSet::new());
-        ended_alone(&mut single, code);
+        let mut single = OneTask::running();
+        single.core.handle_full_set(2, vec![assignment], &BTreeSet::new());
+        exit_without_managers(&mut single, code);
         single
     };
     for (condition, code) in [(RestartCondition::None, 1), (RestartCondition::OnFailure, 0)] {
@@ -700,20 +704,20 @@ fn restarts_without_managers_keep_to_the_policy() {
 fn a_task_that_ended_while_meshd_was_down_is_restarted_and_counted() {
     let mut assignment = task(1, TaskState::Running);
     assignment.spec.restart.max_attempts = Some(2);
-    let mut single = Single::running();
-    single.core.handle_whole(2, vec![assignment], &BTreeSet::new());
-    ended_alone(&mut single, 1);
+    let mut single = OneTask::running();
+    single.core.handle_full_set(2, vec![assignment], &BTreeSet::new());
+    exit_without_managers(&mut single, 1);
     single.step("pause", Outcome::Done);
     single.step("prepare", Outcome::Prepared(netns(), None));
     single.step("attach", Outcome::Done);
     single.step("start", Outcome::Started(43));
     let found = || vec![(TaskId::from_bits(1), FoundState::Exited(exit(4)))];
-    for left in [true, false] {
-        let core = Core::restore(9, single.core.all_kept(), found());
-        single = Single { core, id: TaskId::from_bits(1) };
+    for has_attempts_left in [true, false] {
+        let core = Core::restore(9, single.core.all_persisted(), found());
+        single = OneTask { core, id: TaskId::from_bits(1) };
         single.step("detach", Outcome::Done);
-        single.core.handle_managers(10, Managers::Away);
-        if !left {
+        single.core.handle_managers(10, Managers::Unreachable);
+        if !has_attempts_left {
             single.assert_status(TaskState::Failed, "started", "task: non-zero exit (4)");
             break;
         }
@@ -729,13 +733,13 @@ fn an_image_is_fetched_before_the_task_is_prepared() {
     let mut web = task(1, TaskState::Running);
     (web.spec.runtime, web.spec.image) = (Runtime::Oci, "nginx:latest".into());
     let assigned = |core: &mut Core, desired| {
-        core.handle_whole(1, vec![TaskAssignment { desired, ..web.clone() }], &BTreeSet::new());
+        core.handle_full_set(1, vec![TaskAssignment { desired, ..web.clone() }], &BTreeSet::new());
     };
     let new = || {
         let mut core = Core::default();
         assigned(&mut core, TaskState::Running);
         assert_eq!(steps(&mut core), ["fetch"]);
-        Single { core, id: web.id }
+        OneTask { core, id: web.id }
     };
     let mut single = new();
     single.assert_status(TaskState::Preparing, "pulling nginx:latest", "");
@@ -764,7 +768,7 @@ fn only_the_start_of_a_run_once_task_waits_for_the_disk() {
     for (condition, once) in [(RestartCondition::None, true), (RestartCondition::Any, false)] {
         let (mut core, mut task) = (Core::default(), task(1, TaskState::Running));
         task.spec.restart.condition = condition;
-        core.handle_whole(1, vec![task], &BTreeSet::new());
+        core.handle_full_set(1, vec![task], &BTreeSet::new());
         let outcomes = [Outcome::Prepared(netns(), None), Outcome::Done, Outcome::Started(42)];
         let waited = outcomes.map(|outcome| {
             let action = core.poll_action().unwrap();

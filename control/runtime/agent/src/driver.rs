@@ -21,12 +21,12 @@ use super::{
     now_ms,
     reachability::report_while_member,
     runner::{REMOVALS_MAX, StepRunner},
-    secrets::Payloads,
+    secrets::SecretCache,
     shutdown,
     state_file::{Change, StateFile},
 };
 
-/// How long the sync of a standalone container's change is put off, so that no start waits for it.
+/// How long the sync of a standalone container's change is deferred, so that no start waits for it.
 const SYNC_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) enum Input {
@@ -72,26 +72,26 @@ impl Agent {
     ) -> anyhow::Result<AgentHandle> {
         let state_file = StateFile::open(config.file())?;
         let found = executor.list().await.context("cannot list this node's tasks")?;
-        let payloads = Payloads::default();
+        let secrets = SecretCache::default();
         // The shim of an ended task may be overwriting its secret files, so they are not read.
         let ended = |state: &FoundState| matches!(state, FoundState::Exited(_) | FoundState::Lost);
-        let lives: BTreeSet<TaskId> =
+        let alive: BTreeSet<TaskId> =
             found.iter().filter(|(_, state)| !ended(state)).map(|(id, _)| *id).collect();
-        let kept = state_file.tasks().map(|kept| &kept.assignment);
-        payloads.adopt(&*executor, kept.filter(|task| lives.contains(&task.id)));
-        let mut kept: Vec<_> = state_file.tasks().cloned().collect();
+        let assignments = state_file.tasks().map(|task| &task.assignment);
+        secrets.adopt(&*executor, assignments.filter(|task| alive.contains(&task.id)));
+        let mut persisted: Vec<_> = state_file.tasks().cloned().collect();
         // A shutdown may have stopped these tasks while no daemon ran.
-        for task in kept.iter_mut().filter(|task| !lives.contains(&task.assignment.id)) {
+        for task in persisted.iter_mut().filter(|task| !alive.contains(&task.assignment.id)) {
             task.interrupted |= shutdown::is_interrupted(&*executor, task.assignment.id);
         }
         // Earlier releases did not record `writes_volume`.
-        for task in kept.iter_mut().filter(|task| lives.contains(&task.assignment.id)) {
+        for task in persisted.iter_mut().filter(|task| alive.contains(&task.assignment.id)) {
             let known = task.status.writes_volume;
             task.status.writes_volume =
                 known.or_else(|| executor.writes_volume(task.assignment.id));
         }
         let is_standalone = |task| executor.files(task).is_some_and(|dir| dir.is_standalone());
-        let core = Core::restore_held(now_ms(), kept, found, is_standalone);
+        let core = Core::restore_held(now_ms(), persisted, found, is_standalone);
         let (inputs, receiver) = mpsc::unbounded_channel();
         let (publisher, view) = watch::channel(Arc::default());
         let mut driver = Driver {
@@ -99,7 +99,7 @@ impl Agent {
                 config,
                 executor: Arc::clone(&executor),
                 plumber,
-                payloads,
+                secrets,
                 removals: Semaphore::new(REMOVALS_MAX),
                 view: view.clone(),
                 inputs: inputs.downgrade(),
@@ -107,15 +107,15 @@ impl Agent {
             core,
             state_file: Arc::new(Mutex::new(state_file)),
             sync_at: None,
-            leaves: false,
+            is_leaving: false,
             shut_down: None,
             // Weak, so that the driver ends with the last handle.
             inputs: inputs.downgrade(),
             publisher,
         };
-        driver.settle().await;
+        driver.flush_changes().await;
         tokio::spawn(driver.run(receiver));
-        // There is no session yet. That matters only if it lasts.
+        // There is no session with a manager yet. A brief gap has no effect.
         let (managed, changes) = watch::channel(false);
         let (member, membership) = watch::channel(false);
         tokio::spawn(report_while_member(membership, changes, inputs.downgrade()));
@@ -138,7 +138,7 @@ struct Driver {
     sync_at: Option<tokio::time::Instant>,
     /// The node is leaving. A session that is being aborted may still send assignments, which are
     /// ignored.
-    leaves: bool,
+    is_leaving: bool,
     /// Signalled when a shutdown has stopped every task.
     shut_down: Option<oneshot::Sender<()>>,
     inputs: mpsc::WeakUnboundedSender<Input>,
@@ -148,7 +148,7 @@ struct Driver {
 impl Driver {
     async fn run(mut self, mut receiver: mpsc::UnboundedReceiver<Input>) {
         loop {
-            self.settle().await;
+            self.flush_changes().await;
             let mut waiting = Vec::new();
             while let Some(action) = self.core.poll_action() {
                 if self.core.waits_for_disk(&action) {
@@ -182,7 +182,7 @@ impl Driver {
     }
 
     /// Persists and publishes the changed tasks.
-    async fn settle(&mut self) {
+    async fn flush_changes(&mut self) {
         let changed = self.core.take_changed();
         if changed.is_empty() {
             return;
@@ -193,25 +193,25 @@ impl Driver {
             let view = Arc::make_mut(view);
             let mut notify = false;
             for id in &changed {
-                notify |= self.core.show(*id, view);
+                notify |= self.core.update_view(*id, view);
             }
             notify
         });
         let view = self.publisher.borrow();
-        let is_over =
+        let is_finished =
             |task: &&TaskId| view.tasks.get(task).is_none_or(|task| task.status.state.is_final());
-        let over = changed.iter().filter(is_over);
-        over.for_each(|task| self.runner.payloads.forget(*task));
+        let finished = changed.iter().filter(is_finished);
+        finished.for_each(|task| self.runner.secrets.forget(*task));
     }
 
     async fn handle(&mut self, input: Input) {
         match input {
             Input::Leave => {
-                self.leaves = true;
+                self.is_leaving = true;
                 self.core.handle_leave(now_ms());
             }
             Input::Join => {
-                self.leaves = false;
+                self.is_leaving = false;
                 self.core.handle_join(now_ms());
             }
             Input::AssignLocal(set) => self.core.handle_assign_local(now_ms(), set),
@@ -223,7 +223,7 @@ impl Driver {
                 self.shut_down = Some(waiter);
                 self.core.handle_shutdown(now_ms());
             }
-            Input::Assign(_) if self.leaves => {}
+            Input::Assign(_) if self.is_leaving => {}
             Input::Assign(set) => self.core.handle_assign(now_ms(), set),
             Input::Managers(managers) => self.core.handle_managers(now_ms(), managers),
             Input::Outcome(task, outcome) => {
@@ -258,10 +258,10 @@ impl Driver {
             if !action.after.is_zero() {
                 sleep(action.after).await;
             }
-            let mut outcome = runner.carry_out(action.task, action.step).await;
+            let mut outcome = runner.run_step(action.task, action.step).await;
             match &mut outcome {
                 Outcome::Polled(_, took) => *took = began.elapsed(),
-                Outcome::Tested(tested) => {
+                Outcome::Checked(tested) => {
                     tested.after = began.elapsed().saturating_sub(tested.took);
                 }
                 _ => {}
@@ -273,9 +273,10 @@ impl Driver {
     }
 
     async fn persist(&mut self, changed: &BTreeSet<TaskId>) {
-        let change = |task: &TaskId| Change { task: *task, kept: self.core.kept(*task) };
+        let change = |task: &TaskId| Change { task: *task, persisted: self.core.persisted(*task) };
         let changes = changed.iter().map(change).collect();
-        // Ask both: a removed container is only in the view, and a new container only in the core.
+        // Check the view and the core: a removed container is only in the view, and a new container
+        // only in the core.
         let is_standalone =
             |task: &TaskId| self.core.is_standalone(*task) || self.runner.is_standalone(*task);
         let delay = if changed.iter().all(is_standalone) { SYNC_DELAY } else { Duration::ZERO };
@@ -293,11 +294,11 @@ impl Driver {
     ) -> Option<T> {
         let state_file = Arc::clone(&self.state_file);
         let work = move || work(&mut state_file.lock().unwrap_or_else(PoisonError::into_inner));
-        let done = tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other);
-        let complain = |error: &std::io::Error| {
+        let result = tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other);
+        let log_error = |error: &std::io::Error| {
             let path = self.runner.config.file();
             tracing::error!(path = %path.display(), %error, "cannot persist the assignments");
         };
-        done.flatten().inspect_err(complain).ok()
+        result.flatten().inspect_err(log_error).ok()
     }
 }

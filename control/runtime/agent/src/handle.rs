@@ -91,9 +91,9 @@ impl AgentHandle {
     /// Waits at most `limit` for the managers to unassign all tasks, and for the tasks to be gone.
     pub async fn released(&self, limit: Duration) {
         let mut view = self.view.clone();
-        let gone = view.wait_for(|view| view.is_released());
+        let released = view.wait_for(|view| view.is_released());
         // `stop_all` stops the tasks that remain after the timeout.
-        let _ = timeout(limit, gone).await;
+        let _ = timeout(limit, released).await;
     }
 
     /// Stops and removes the cluster's tasks with their output, for `swarm leave`. Standalone
@@ -106,13 +106,13 @@ impl AgentHandle {
         self.member.send_replace(false);
         self.set_managed(false);
         let mut view = self.view.clone();
-        let gone = view.wait_for(|view| {
+        let released = view.wait_for(|view| {
             view.is_released()
                 && view.left.values().all(|task| task.assignment.standalone.is_some())
         });
-        let in_time = timeout(limit, gone).await.is_ok();
-        let left = self.view.borrow().leaving.len();
-        anyhow::ensure!(in_time, "{left} tasks are still ending after {} s", limit.as_secs());
+        let in_time = timeout(limit, released).await.is_ok();
+        let remaining = self.view.borrow().leaving.len();
+        anyhow::ensure!(in_time, "{remaining} tasks are still ending after {} s", limit.as_secs());
         let (waiter, purged) = oneshot::channel();
         let _ = self.inputs.send(Input::Purge(waiter));
         purged.await.context("the agent has ended")

@@ -34,19 +34,19 @@ fn hosts(text: &str) -> Vec<(IpAddr, String)> {
 }
 
 /// Each setting that the service has replaces the node's.
-fn resolv_conf(of_node: &str, dns: &DnsSpec) -> String {
-    let stays = |line: &&str| match line.split_whitespace().next() {
+fn resolv_conf(node_file: &str, dns: &DnsSpec) -> String {
+    let is_inherited = |line: &&str| match line.split_whitespace().next() {
         Some("nameserver") => dns.servers.is_empty(),
         Some("search" | "domain") => dns.search.is_empty(),
         Some("options") => dns.options.is_empty(),
         _ => true,
     };
-    let kept = of_node.lines().filter(stays).map(|line| format!("{line}\n"));
+    let inherited = node_file.lines().filter(is_inherited).map(|line| format!("{line}\n"));
     let servers = dns.servers.iter().map(|server| format!("nameserver {server}\n"));
     let lists = [("search", &dns.search), ("options", &dns.options)].into_iter();
-    let lists = lists.filter(|(_, words)| !words.is_empty());
-    let lists = lists.map(|(key, words)| format!("{key} {}\n", words.join(" ")));
-    kept.chain(servers).chain(lists).collect()
+    let lists = lists.filter(|(_, values)| !values.is_empty());
+    let lists = lists.map(|(key, values)| format!("{key} {}\n", values.join(" ")));
+    inherited.chain(servers).chain(lists).collect()
 }
 
 #[cfg(test)]
@@ -55,13 +55,13 @@ mod tests {
 
     #[test]
     fn the_service_overrides_the_nodes_files() {
-        let of_node = "nameserver 127.0.0.53\nsearch a.test\noptions edns0\n";
-        assert_eq!(resolv_conf(of_node, &DnsSpec::default()), of_node);
+        let node_file = "nameserver 127.0.0.53\nsearch a.test\noptions edns0\n";
+        assert_eq!(resolv_conf(node_file, &DnsSpec::default()), node_file);
         let address = IpAddr::from([192, 0, 2, 1]);
         let dns =
             DnsSpec { servers: vec![address], search: vec!["b.test".into()], options: vec![] };
         assert_eq!(
-            resolv_conf(of_node, &dns),
+            resolv_conf(node_file, &dns),
             "options edns0\nnameserver 192.0.2.1\nsearch b.test\n"
         );
         assert_eq!(hosts("# ::1 x\n\n192.0.2.1\t a b # c\nd e\n"), [(address, "a b".to_owned())]);

@@ -6,8 +6,10 @@
 //! and running tasks are adopted when meshd starts, so a worker needs no manager to continue.
 
 mod core;
+mod deprecated;
 mod driver;
 mod handle;
+mod health_check;
 mod host_network;
 mod plumber;
 mod reachability;
@@ -20,7 +22,6 @@ mod shutdown;
 mod sockets;
 mod standalone;
 mod state_file;
-mod test;
 mod view;
 
 use std::{
@@ -32,6 +33,7 @@ use std::{
 use self::driver::Input;
 pub use self::{
     core::{Health, HealthResult, HealthStatus},
+    deprecated::*,
     driver::Agent,
     handle::AgentHandle,
     plumber::Plumber,

@@ -10,9 +10,9 @@ use tokio::{
 use super::{Input, core::Managers};
 
 /// Without a session for this long, the node restarts its tasks itself.
-pub(super) const ALONE_AFTER: Duration = Duration::from_secs(5);
+pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 
-/// Runs [`report_reachability`] anew for each membership.
+/// Runs [`report_reachability`] once for each membership.
 pub(super) async fn report_while_member(
     mut member: watch::Receiver<bool>,
     managed: watch::Receiver<bool>,
@@ -26,8 +26,8 @@ pub(super) async fn report_while_member(
     }
 }
 
-/// Reports to the core whether managers are reachable: `Lost` and `There` immediately, `Away` after
-/// a delay. They count as lost from the join until a manager answers.
+/// Reports to the core whether managers are reachable: `Lost` and `Reachable` immediately,
+/// `Unreachable` after a delay. They count as lost from the join until a manager answers.
 async fn report_reachability(
     mut managed: watch::Receiver<bool>,
     inputs: mpsc::WeakUnboundedSender<Input>,
@@ -40,19 +40,23 @@ async fn report_reachability(
         if !report(Managers::Lost) {
             return;
         }
-        let back = timeout(ALONE_AFTER, managed.wait_for(|managed| *managed));
-        match back.await.map(|back| back.is_ok()) {
+        let reconnected = timeout(UNREACHABLE_AFTER, managed.wait_for(|managed| *managed));
+        match reconnected.await.map(|reconnected| reconnected.is_ok()) {
             Ok(true) => {}
             Ok(false) => return,
             Err(_) => {
-                tracing::info!("no manager decides: tasks that end are started again here");
-                if !report(Managers::Away) || managed.wait_for(|managed| *managed).await.is_err() {
+                tracing::info!(
+                    "no manager is reachable: this node now restarts ended tasks itself"
+                );
+                if !report(Managers::Unreachable)
+                    || managed.wait_for(|managed| *managed).await.is_err()
+                {
                     return;
                 }
-                tracing::info!("managers decide again about tasks that end");
+                tracing::info!("a manager is reachable again: the managers decide about restarts");
             }
         }
-        if !report(Managers::There) || managed.wait_for(|managed| !managed).await.is_err() {
+        if !report(Managers::Reachable) || managed.wait_for(|managed| !managed).await.is_err() {
             return;
         }
     }

@@ -5,13 +5,13 @@ use mesh_types::spec::DnsSpec;
 /// The node's own file.
 pub(super) const NODE_FILE: &str = "/etc/resolv.conf";
 
-/// Combines the name servers of `usual` with the node's search list and options. The service's own
+/// Combines the name servers of `base` with the node's search list and options. The service's own
 /// list and options replace the node's. The service's name servers are not in the file: the node's
 /// resolver forwards to them, so that cluster names still resolve.
-pub(super) fn resolv_conf(usual: &str, of_node: &str, dns: &DnsSpec) -> String {
-    let servers = usual.lines().filter(|line| line.starts_with("nameserver"));
+pub(super) fn resolv_conf(base: &str, node_file: &str, dns: &DnsSpec) -> String {
+    let servers = base.lines().filter(|line| line.starts_with("nameserver"));
     let mut text: String = servers.map(|line| format!("{line}\n")).collect();
-    let node = NodeSettings::parse(of_node);
+    let node = NodeSettings::parse(node_file);
     let mut search = own_or(&dns.search, node.search);
     search.retain(|domain| *domain != ".");
     if !search.is_empty() {
@@ -64,17 +64,17 @@ mod tests {
     use crate::AgentConfig;
 
     /// The file after its `nameserver` line.
-    fn settings(of_node: &str, search: &[&str], options: &[&str]) -> String {
-        let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
+    fn settings(node_file: &str, search: &[&str], options: &[&str]) -> String {
+        let strings = |strings: &[&str]| strings.iter().map(|word| (*word).to_owned()).collect();
         let servers = vec!["192.0.2.1".parse().unwrap()];
-        let dns = DnsSpec { servers, search: words(search), options: words(options) };
-        let text = resolv_conf(AgentConfig::RESOLV_CONF, of_node, &dns);
+        let dns = DnsSpec { servers, search: strings(search), options: strings(options) };
+        let text = resolv_conf(AgentConfig::RESOLV_CONF, node_file, &dns);
         text.strip_prefix("nameserver 127.0.0.11\n").unwrap().to_owned()
     }
 
     #[test]
     fn a_task_inherits_from_its_node_and_cluster_names_win() {
-        for (of_node, expected) in [
+        for (node_file, expected) in [
             ("", "options ndots:0\n"),
             (
                 "nameserver 192.0.2.9\nsearch a.test\tb.test",
@@ -90,7 +90,7 @@ mod tests {
                 "options rotate timeout:1 ndots:0\n",
             ),
         ] {
-            assert_eq!(settings(of_node, &[], &[]), expected, "{of_node}");
+            assert_eq!(settings(node_file, &[], &[]), expected, "{node_file}");
         }
     }
 

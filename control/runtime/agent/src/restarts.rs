@@ -22,7 +22,7 @@ impl Restarts {
     }
 
     /// Whether the policy allows no further restart.
-    pub(super) fn spent(&self, policy: &RestartPolicy, now_ms: u64) -> bool {
+    pub(super) fn is_exhausted(&self, policy: &RestartPolicy, now_ms: u64) -> bool {
         let recent = self.recent.iter().filter(|at| counts(policy, **at, now_ms));
         policy.is_spent(recent.count() as u64)
     }

@@ -19,9 +19,9 @@ use tokio::{
 use super::{
     AgentConfig, AgentView, Input, Plumber,
     core::{Outcome, Step},
-    host_network, resolv,
-    secrets::Payloads,
-    shutdown, test,
+    health_check, host_network, resolv,
+    secrets::SecretCache,
+    shutdown,
 };
 
 /// How often a pull reports progress. Each report is a write to the raft log.
@@ -38,14 +38,14 @@ pub(super) struct StepRunner {
     pub(super) config: AgentConfig,
     pub(super) executor: Arc<dyn Executor>,
     pub(super) plumber: Arc<dyn Plumber>,
-    pub(super) payloads: Payloads,
+    pub(super) secrets: SecretCache,
     pub(super) removals: Semaphore,
     pub(super) view: watch::Receiver<Arc<AgentView>>,
     pub(super) inputs: mpsc::WeakUnboundedSender<Input>,
 }
 
 impl StepRunner {
-    pub(super) async fn carry_out(&self, task: TaskId, step: Step) -> Outcome {
+    pub(super) async fn run_step(&self, task: TaskId, step: Step) -> Outcome {
         if step == Step::Watch {
             return self.watch(task).await;
         }
@@ -56,12 +56,14 @@ impl StepRunner {
             let polled = tokio::task::spawn_blocking(poll).await;
             return Outcome::Polled(polled.unwrap_or_default(), Duration::ZERO);
         }
-        if let Step::Test(asked) = step {
-            // The check would be frozen with its container, and fail by its timeout.
+        if let Step::Check(check) = step {
+            // The check would be frozen with its container, and would time out.
             while self.is_standalone(task) && self.executor.is_paused(task) {
                 sleep(PAUSED_POLL).await;
             }
-            return Outcome::Tested(Box::new(test::run(&*self.executor, task, *asked).await));
+            return Outcome::Checked(Box::new(
+                health_check::run(&*self.executor, task, *check).await,
+            ));
         }
         let name = step.name();
         tracing::debug!(%task, step = name, "task step");
@@ -72,7 +74,7 @@ impl StepRunner {
             self.attempt(task, step).await
         } else {
             // Waiting for a permit does not count against the step's timeout.
-            let _turn =
+            let _permit =
                 if step == Step::Remove { self.removals.acquire().await.ok() } else { None };
             let limit = self.config.step_timeout;
             let outcome = timeout(limit, self.attempt(task, step)).await;
@@ -83,7 +85,7 @@ impl StepRunner {
         let result = if outcome.is_ok() { "done" } else { "failed" };
         list::TASK_STEPS.count(&[&name.replace(' ', "_"), result]);
         outcome.unwrap_or_else(|error| {
-            let reason = mesh_types::whole(&error);
+            let reason = mesh_types::error_chain(&error);
             tracing::warn!(%task, step = name, reason, "task step failed");
             let cause = error.downcast_ref().map_or(Cause::Other, ExecutorError::cause);
             Outcome::Failed(Failure::new(cause, reason))
@@ -114,19 +116,19 @@ impl StepRunner {
         };
         let fetch = async {
             self.executor.fetch(assignment, &sender).await?;
-            let report = |why| {
+            let report = |reason| {
                 if let Some(inputs) = self.inputs.upgrade() {
-                    let _ = inputs.send(Input::Outcome(task, Outcome::Waiting(why)));
+                    let _ = inputs.send(Input::Outcome(task, Outcome::Waiting(reason)));
                 }
             };
-            let (source, filled) =
+            let (source, expanded) =
                 (&*self.config.payloads, self.expand_templates(assignment.clone())?);
-            let fetched = self.payloads.fetch(source, &filled, self.node(), report).await;
+            let fetched = self.secrets.fetch(source, &expanded, self.node(), report).await;
             fetched.map_err(anyhow::Error::msg)
         };
         tokio::select! {
             fetched = fetch => fetched?,
-            _ = unwanted => anyhow::bail!("it is not wanted any more"),
+            _ = unwanted => anyhow::bail!("the task is no longer wanted"),
             () = report => {}
         }
         Ok(Outcome::Done)
@@ -151,7 +153,7 @@ impl StepRunner {
     async fn attempt(&self, task: TaskId, step: Step) -> anyhow::Result<Outcome> {
         match step {
             Step::Prepare(assignment) => {
-                check(&assignment)?;
+                validate(&assignment)?;
                 let mut assignment = self.expand_templates(*assignment)?;
                 // If the file is unreadable, the task starts without the node's search list.
                 let node_resolv_conf =
@@ -170,7 +172,7 @@ impl StepRunner {
                     let names = std::mem::take(&mut container.node_names);
                     container.hosts.push(HostEntry { address, names });
                 }
-                let files = self.payloads.files(&assignment);
+                let files = self.secrets.files(&assignment);
                 context.files = files.map_err(anyhow::Error::msg)?;
                 let prepared = self.executor.prepare(&assignment, &context).await?;
                 if let Some(writes_volume) = self.executor.writes_volume(task)
@@ -186,7 +188,7 @@ impl StepRunner {
             Step::Detach => self.plumber.detach(task).await?,
             Step::Stop { signal, grace } => self.executor.stop(task, signal, grace).await?,
             Step::Remove => self.executor.remove(task).await?,
-            Step::Fetch(_) | Step::Watch | Step::Poll { .. } | Step::Test(_) | Step::Pause => {}
+            Step::Fetch(_) | Step::Watch | Step::Poll { .. } | Step::Check(_) | Step::Pause => {}
         }
         Ok(Outcome::Done)
     }
@@ -230,7 +232,7 @@ impl Step {
             Self::Start => "starting",
             Self::Watch => "watching",
             Self::Poll { .. } => "inspecting the sockets",
-            Self::Test(_) => "testing its health",
+            Self::Check(_) => "testing its health",
             Self::Stop { .. } => "stopping",
             Self::Close => "closing to new connections",
             Self::Detach => "detaching the network",
@@ -241,7 +243,7 @@ impl Step {
 }
 
 /// Rejects settings that the API should have refused already.
-fn check(assignment: &TaskAssignment) -> anyhow::Result<()> {
+fn validate(assignment: &TaskAssignment) -> anyhow::Result<()> {
     if let Some(signal) = &assignment.spec.stop_signal {
         parse_signal(signal).map_err(anyhow::Error::msg).context("stop signal")?;
     }

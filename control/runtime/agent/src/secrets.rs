@@ -14,12 +14,12 @@ use mesh_types::{
     SecretId, TaskId,
     secret::{SecretContent, SecretKind, SecretRef, Sensitive},
     task::TaskAssignment,
-    template::{self, Asked, NodeFacts},
+    template::{self, LookupFn, NodeFacts},
 };
 use tokio::time::sleep;
 
 /// The delay between requests while the managers cannot answer.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Why a secret or config is unavailable.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,10 +49,10 @@ type Contents = BTreeMap<SecretId, SecretContent>;
 
 /// The contents of each task's secret and config files, in the order of the task's spec.
 #[derive(Default)]
-pub(super) struct Payloads(Mutex<BTreeMap<TaskId, Vec<Sensitive>>>);
+pub(super) struct SecretCache(Mutex<BTreeMap<TaskId, Vec<Sensitive>>>);
 
-impl Payloads {
-    fn held(&self) -> MutexGuard<'_, BTreeMap<TaskId, Vec<Sensitive>>> {
+impl SecretCache {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<TaskId, Vec<Sensitive>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -68,25 +68,25 @@ impl Payloads {
         node: NodeFacts<'_>,
         report: impl Fn(String),
     ) -> Result<(), String> {
-        let wanted = &task.spec.container.payloads;
-        if wanted.is_empty() || self.held().contains_key(&task.id) {
+        let references = &task.spec.container.payloads;
+        if references.is_empty() || self.lock().contains_key(&task.id) {
             return Ok(());
         }
         let (mut contents, mut reported) = (Contents::new(), String::new());
-        for SecretRef { id, kind, name, .. } in wanted {
+        for SecretRef { id, kind, name, .. } in references {
             while !contents.contains_key(id) {
                 match source.payload(task.id, *id).await {
                     Ok(Some(content)) => drop(contents.insert(*id, content)),
                     Ok(None) => return Err(format!("{} {name} was removed", kind.name())),
-                    Err(SecretError::Failed(why)) => {
-                        return Err(format!("{} {name}: {why}", kind.name()));
+                    Err(SecretError::Failed(reason)) => {
+                        return Err(format!("{} {name}: {reason}", kind.name()));
                     }
-                    Err(SecretError::NotYet(why)) => {
-                        if reported != why {
-                            report(format!("its secrets and configs are with the managers: {why}"));
-                            reported = why;
+                    Err(SecretError::NotYet(reason)) => {
+                        if reported != reason {
+                            report(format!("waiting for the task's secrets and configs: {reason}"));
+                            reported = reason;
                         }
-                        sleep(RETRY).await;
+                        sleep(RETRY_DELAY).await;
                     }
                 }
             }
@@ -109,41 +109,40 @@ impl Payloads {
             match executor.given(*task, count) {
                 Ok(files) => self.store(*task, files),
                 Err(error) => {
-                    tracing::info!(%task, %error, "only managers have its secrets and configs");
+                    tracing::info!(%task, %error, "cannot read back secrets and configs");
                 }
             }
         }
     }
 
-    /// Stores the contents of a task's files. Contents that other tasks have too share their
-    /// memory.
+    /// Stores the contents of a task's files. Tasks with equal contents share the memory.
     fn store(&self, task: TaskId, mut files: Vec<Sensitive>) {
-        let mut held = self.held();
+        let mut cached = self.lock();
         for data in &mut files {
-            if let Some(same) = held.values().flatten().find(|other| *other == data) {
+            if let Some(same) = cached.values().flatten().find(|other| *other == data) {
                 *data = same.clone();
             }
         }
-        held.insert(task, files);
+        cached.insert(task, files);
     }
 
     /// The files of a task.
     pub(super) fn files(&self, task: &TaskAssignment) -> Result<Vec<TaskFile>, String> {
         let wanted = &task.spec.container.payloads;
-        let held = self.held().get(&task.id).cloned().unwrap_or_default();
-        if held.len() != wanted.len() {
-            return Err("this node did not get its secrets and configs".to_owned());
+        let cached = self.lock().get(&task.id).cloned().unwrap_or_default();
+        if cached.len() != wanted.len() {
+            return Err("this node did not receive the task's secrets and configs".to_owned());
         }
         let file = |(wanted, data): (&SecretRef, Sensitive)| {
             let SecretRef { uid, gid, mode, .. } = *wanted;
             TaskFile { path: wanted.path().into(), uid, gid, mode, data }
         };
-        Ok(wanted.iter().zip(held).map(file).collect())
+        Ok(wanted.iter().zip(cached).map(file).collect())
     }
 
     /// Drops a task's secrets and configs.
     pub(super) fn forget(&self, task: TaskId) {
-        self.held().remove(&task);
+        self.lock().remove(&task);
     }
 }
 
@@ -154,18 +153,24 @@ fn expand_templates(
     contents: Contents,
 ) -> Result<Vec<Sensitive>, String> {
     let contents = Arc::new(contents);
-    let file = |wanted: &SecretRef| {
-        let about = |why: &str| format!("{} {}: {why}", wanted.kind.name(), wanted.name);
-        let content = contents.get(&wanted.id).ok_or_else(|| about("this node did not get it"))?;
+    let file = |reference: &SecretRef| {
+        let describe =
+            |reason: &str| format!("{} {}: {reason}", reference.kind.name(), reference.name);
+        let content = contents
+            .get(&reference.id)
+            .ok_or_else(|| describe("this node did not receive the value"))?;
         if !content.template {
             return Ok(content.data.clone());
         }
         let text = std::str::from_utf8(content.data.bytes());
-        let text = text.map_err(|_| about("a template must be UTF-8 text"))?;
-        let lookup =
-            template_lookup(task, &contents, (wanted.kind == SecretKind::Config).then_some(text));
-        let made = template::expand_secret(text, task, node, &lookup);
-        Ok(made.map_err(|why| about(&why))?.into_bytes().into())
+        let text = text.map_err(|_| describe("a template must be UTF-8 text"))?;
+        let lookup = template_lookup(
+            task,
+            &contents,
+            (reference.kind == SecretKind::Config).then_some(text),
+        );
+        let expanded = template::expand_secret(text, task, node, &lookup);
+        Ok(expanded.map_err(|reason| describe(&reason))?.into_bytes().into())
     };
     task.spec.container.payloads.iter().map(file).collect()
 }
@@ -174,21 +179,30 @@ fn expand_templates(
 /// and configs by their target in the service. Anybody may read the errors, so they quote only a
 /// target that is written literally in a `public` template. A computed target may be a secret's
 /// value, and a target in a secret's template may be mistaken for the value.
-fn template_lookup(task: &TaskAssignment, held: &Arc<Contents>, public: Option<&str>) -> Asked {
-    let (spec, held) = (task.spec.clone(), Arc::clone(held));
+fn template_lookup(
+    task: &TaskAssignment,
+    contents: &Arc<Contents>,
+    public: Option<&str>,
+) -> LookupFn {
+    let (spec, contents) = (task.spec.clone(), Arc::clone(contents));
     let public = public.unwrap_or_default().to_owned();
-    Arc::new(move |function, what| {
+    Arc::new(move |function, key| {
         if function == "env" {
             let mut variables = spec.env.iter().filter_map(|entry| entry.split_once('='));
-            let found = variables.find(|(name, _)| *name == what);
+            let found = variables.find(|(name, _)| *name == key);
             return Ok(found.map(|(_, value)| value.to_owned()).unwrap_or_default());
         }
-        let mut wanted = spec.container.payloads.iter();
-        let found = wanted.find(|one| one.kind.name() == function && one.target == what);
-        let content = found.and_then(|found| held.get(&found.id));
+        let mut references = spec.container.payloads.iter();
+        let found = references
+            .find(|reference| reference.kind.name() == function && reference.target == key);
+        let content = found.and_then(|found| contents.get(&found.id));
         let target = || {
-            let written = public.contains(&format!("{function} \"{what}\""));
-            if written { format!("target {what}") } else { "the target that it names".to_owned() }
+            let is_literal = public.contains(&format!("{function} \"{key}\""));
+            if is_literal {
+                format!("target {key}")
+            } else {
+                "the target that the template names".to_owned()
+            }
         };
         let content =
             content.ok_or_else(|| format!("the service has no {function} with {}", target()))?;
@@ -209,8 +223,8 @@ mod tests {
     struct FakeSource(Mutex<Option<Vec<SecretContent>>>);
 
     impl FakeSource {
-        fn set(&self, there: Option<Vec<SecretContent>>) {
-            *self.0.lock().unwrap() = there;
+        fn set(&self, contents: Option<Vec<SecretContent>>) {
+            *self.0.lock().unwrap() = contents;
         }
     }
 
@@ -221,9 +235,9 @@ mod tests {
             _: TaskId,
             id: SecretId,
         ) -> Result<Option<SecretContent>, SecretError> {
-            let there = self.0.lock().unwrap().clone();
-            let there = there.ok_or(SecretError::NotYet("no manager answers".into()))?;
-            Ok(there.into_iter().find(|content| content.id == id))
+            let contents = self.0.lock().unwrap().clone();
+            let contents = contents.ok_or(SecretError::NotYet("no manager answers".into()))?;
+            Ok(contents.into_iter().find(|content| content.id == id))
         }
     }
 
@@ -234,7 +248,7 @@ mod tests {
 
     fn task(number: u128, targets: &[(SecretKind, &str)]) -> TaskAssignment {
         let mut spec = TaskSpec { env: vec!["A=b=c".into()], ..TaskSpec::default() };
-        let payloads = targets.iter().zip(1..).map(|((kind, target), number)| SecretRef {
+        let secrets = targets.iter().zip(1..).map(|((kind, target), number)| SecretRef {
             kind: *kind,
             id: SecretId::from_bits(number),
             name: format!("p{number}"),
@@ -243,7 +257,7 @@ mod tests {
             gid: 6,
             mode: 0o400,
         });
-        spec.container.payloads = payloads.collect();
+        spec.container.payloads = secrets.collect();
         assignment(number, spec)
     }
 
@@ -252,46 +266,48 @@ mod tests {
     #[tokio::test]
     async fn secrets_are_awaited_and_held_until_the_task_is_gone() {
         let task = task(1, &[(SecretKind::Secret, "key"), (SecretKind::Config, "/etc/site")]);
-        let (payloads, source, reported) =
-            (Payloads::default(), FakeSource::default(), Mutex::new(vec![]));
-        let fetch = payloads.fetch(&source, &task, NODE, |why| reported.lock().unwrap().push(why));
+        let (secrets, source, reported) =
+            (SecretCache::default(), FakeSource::default(), Mutex::new(vec![]));
+        let fetch =
+            secrets.fetch(&source, &task, NODE, |reason| reported.lock().unwrap().push(reason));
         tokio::pin!(fetch);
-        let early = tokio::time::timeout(RETRY / 10, &mut fetch).await;
-        assert!(early.is_err(), "it has nothing");
+        let early = tokio::time::timeout(RETRY_DELAY / 10, &mut fetch).await;
+        assert!(early.is_err(), "the fetch must wait for a manager");
         let template = "{{secret \"key\"}}@{{.Node.Hostname}} {{env \"A\"}}{{env \"B\"}}";
         source.set(Some(vec![content(1, "k", false), content(2, template, true)]));
         fetch.await.unwrap();
-        let why = "its secrets and configs are with the managers: no manager answers";
-        assert_eq!(*reported.lock().unwrap(), [why]);
-        let files = payloads.files(&task).unwrap();
-        let shown: Vec<_> =
+        let reason = "waiting for the task's secrets and configs: no manager answers";
+        assert_eq!(*reported.lock().unwrap(), [reason]);
+        let files = secrets.files(&task).unwrap();
+        let actual: Vec<_> =
             files.iter().map(|file| (file.path.to_str().unwrap(), file.data.bytes())).collect();
         let expected: [(&str, &[u8]); 2] = [("/run/secrets/key", b"k"), ("/etc/site", b"k@w1 b=c")];
-        assert_eq!(shown, expected);
+        assert_eq!(actual, expected);
         assert_eq!((files[0].uid, files[0].gid, files[0].mode), (5, 6, 0o400));
 
         // A restart of the task needs no manager.
         source.set(None);
-        payloads.fetch(&source, &task, NODE, |_| ()).await.unwrap();
-        payloads.forget(task.id);
-        let missing = payloads.files(&task).unwrap_err();
-        assert_eq!(missing, "this node did not get its secrets and configs");
+        secrets.fetch(&source, &task, NODE, |_| ()).await.unwrap();
+        secrets.forget(task.id);
+        let missing = secrets.files(&task).unwrap_err();
+        assert_eq!(missing, "this node did not receive the task's secrets and configs");
     }
 
     #[tokio::test]
     async fn permanent_failures_are_reported() {
         let template = || vec![content(1, "{{secret \"hunter2\"}}", true)];
-        for (kind, there, words) in [
+        for (kind, contents, expected) in [
             (SecretKind::Config, template(), "no secret with target hunter2"),
-            (SecretKind::Secret, template(), "no secret with the target that it names"),
+            (SecretKind::Secret, template(), "no secret with the target that the template names"),
             (SecretKind::Config, Vec::new(), "config p1 was removed"),
         ] {
             let task = task(1, &[(kind, "site")]);
-            let (payloads, source) = (Payloads::default(), FakeSource(Mutex::new(Some(there))));
-            let refused = payloads.fetch(&source, &task, NODE, |_| ()).await.unwrap_err();
-            let about = format!("{} p1", kind.name());
-            assert!(refused.starts_with(&about) && refused.contains(words), "{refused}");
-            assert!(kind == SecretKind::Config || !refused.contains("hunter2"), "{refused}");
+            let (secrets, source) =
+                (SecretCache::default(), FakeSource(Mutex::new(Some(contents))));
+            let error = secrets.fetch(&source, &task, NODE, |_| ()).await.unwrap_err();
+            let prefix = format!("{} p1", kind.name());
+            assert!(error.starts_with(&prefix) && error.contains(expected), "{error}");
+            assert!(kind == SecretKind::Config || !error.contains("hunter2"), "{error}");
         }
     }
 
@@ -306,21 +322,24 @@ mod tests {
             "{{(secret \"key\").Field}}",
         ] {
             let contents = [content(1, "hunter2", false), content(2, text, true)];
-            let why = expand_templates(&task, NODE, contents.map(|one| (one.id, one)).into())
+            let reason = expand_templates(&task, NODE, contents.map(|item| (item.id, item)).into())
                 .unwrap_err();
-            assert!(why.starts_with("config p2") && !why.contains("hunter2"), "{text}: {why}");
+            assert!(
+                reason.starts_with("config p2") && !reason.contains("hunter2"),
+                "{text}: {reason}"
+            );
         }
     }
 
     #[tokio::test]
     async fn tasks_share_the_memory_of_equal_secrets() {
-        let (payloads, source) = (Payloads::default(), FakeSource::default());
-        let at = async |number| {
+        let (secrets, source) = (SecretCache::default(), FakeSource::default());
+        let address_of = async |number| {
             let task = task(number, &[(SecretKind::Secret, "key")]);
             source.set(Some(vec![content(1, "k", false)]));
-            payloads.fetch(&source, &task, NODE, |_| ()).await.unwrap();
-            payloads.files(&task).unwrap()[0].data.bytes().as_ptr()
+            secrets.fetch(&source, &task, NODE, |_| ()).await.unwrap();
+            secrets.files(&task).unwrap()[0].data.bytes().as_ptr()
         };
-        assert_eq!(at(1).await, at(2).await);
+        assert_eq!(address_of(1).await, address_of(2).await);
     }
 }

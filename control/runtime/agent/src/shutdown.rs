@@ -5,20 +5,20 @@ use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use mesh_executor::{Executor, FoundState, contract::StopPolicy};
-use mesh_types::{TaskId, task::TaskState, whole};
+use mesh_types::{TaskId, error_chain, task::TaskState};
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout},
 };
 
 use super::{
-    AgentHandle, AgentView, Input, STATE_FILE, TaskView, reachability::ALONE_AFTER,
+    AgentHandle, AgentView, Input, STATE_FILE, TaskView, reachability::UNREACHABLE_AFTER,
     state_file::StateFile,
 };
 
 /// How long tasks keep serving while the managers start their replacements.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Added to a task's own timeouts, for SIGKILL and the detach. Only a hanging task needs it.
+/// Added to a task's own timeouts, for SIGKILL and the detach. Only a hung task takes this long.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the managers may take to confirm that tasks have ended.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,10 +27,10 @@ impl AgentHandle {
     /// Waits until the managers have ended all tasks of a node that no longer accepts any. Returns
     /// early if no manager is reachable or a replacement is slow.
     pub async fn wait_for_replacements(&self) {
-        let stays = |task: &TaskView| {
+        let is_wanted = |task: &TaskView| {
             task.assignment.desired <= TaskState::Running && !task.status.state.is_final()
         };
-        self.wait_for_managers(REPLACE_TIMEOUT, stays).await;
+        self.wait_for_managers(REPLACE_TIMEOUT, is_wanted).await;
     }
 
     /// Drains and stops every task that still runs, and starts none from now on. Tasks that the
@@ -40,12 +40,12 @@ impl AgentHandle {
     /// When a task outlives its drain timeout, its grace period and SIGKILL.
     pub async fn shut_down(&self) -> anyhow::Result<()> {
         let view = self.snapshot();
-        let needs = view
+        let stop_times = view
             .tasks
             .values()
             .chain(view.left.values())
             .map(|task| task.assignment.longest_stop());
-        let limit = needs.max().unwrap_or_default().saturating_add(KILL_TIMEOUT);
+        let limit = stop_times.max().unwrap_or_default().saturating_add(KILL_TIMEOUT);
         let (waiter, stopped) = oneshot::channel();
         let _ = self.inputs.send(Input::ShutDown(waiter));
         let stopped = timeout(limit, stopped).await;
@@ -63,15 +63,15 @@ impl AgentHandle {
         }
         let (mut view, mut managed) = (self.watch(), self.managed.subscribe());
         let settled = |view: &Arc<AgentView>| !view.cluster_tasks().any(|(_, task)| pending(task));
-        let alone = async {
+        let managers_lost = async {
             while managed.wait_for(|managed| !managed).await.is_ok()
-                && timeout(ALONE_AFTER, managed.wait_for(|managed| *managed)).await.is_ok()
+                && timeout(UNREACHABLE_AFTER, managed.wait_for(|managed| *managed)).await.is_ok()
             {
             }
         };
         tokio::select! {
             _ = timeout(limit, view.wait_for(settled)) => {}
-            () = alone => {}
+            () = managers_lost => {}
         }
     }
 }
@@ -94,11 +94,11 @@ pub async fn stop_remaining_tasks(
 ) -> anyhow::Result<usize> {
     let policies: BTreeMap<TaskId, StopPolicy> = match StateFile::open(state_dir.join(STATE_FILE)) {
         Ok(state_file) => {
-            let tasks = state_file.tasks().map(|kept| &kept.assignment);
+            let tasks = state_file.tasks().map(|persisted| &persisted.assignment);
             tasks.map(|task| (task.id, StopPolicy::of(&task.spec))).collect()
         }
         Err(error) => {
-            tracing::warn!(error = whole(&error), "tasks get the default grace period");
+            tracing::warn!(error = error_chain(&error), "tasks get the default grace period");
             BTreeMap::new()
         }
     };

@@ -50,14 +50,14 @@ pub struct Sockets {
 
 /// The local end of a socket.
 #[derive(Debug, Clone, Copy)]
-struct Local {
+struct LocalEnd {
     address: IpAddr,
     port: u16,
     /// Whether `IPV6_V6ONLY` is known to be set.
     v6only: bool,
 }
 
-impl Local {
+impl LocalEnd {
     fn accepts_ipv4(self) -> bool {
         self.address.is_ipv4() || (self.address.is_unspecified() && !self.v6only)
     }
@@ -141,7 +141,7 @@ impl Sockets {
         }
     }
 
-    fn count(&mut self, protocol: Protocol, state: u32, local: Local) {
+    fn count(&mut self, protocol: Protocol, state: u32, local: LocalEnd) {
         match (protocol, state) {
             (Protocol::Tcp, LISTEN) | (Protocol::Udp, CLOSE) => self.listen(protocol, local),
             (Protocol::Tcp, state) if state & CONNECTED != 0 => self.connections.push(local.port),
@@ -149,7 +149,7 @@ impl Sockets {
         }
     }
 
-    fn listen(&mut self, protocol: Protocol, local: Local) {
+    fn listen(&mut self, protocol: Protocol, local: LocalEnd) {
         if local.address.is_loopback() {
             return;
         }
@@ -171,27 +171,27 @@ fn read_table(process: &Path, name: &str) -> io::Result<Option<String>> {
     }
 }
 
-/// Dumps the sockets in the given states, and calls `each` with the state and the local end of
+/// Dumps the sockets in the given states, and calls `visit` with the state and the local end of
 /// each. The structs are defined in include/uapi/linux/inet_diag.h.
 fn dump(
     family: AddressFamily,
     protocol: Protocol,
     states: u32,
-    mut each: impl FnMut(u32, Local),
+    mut visit: impl FnMut(u32, LocalEnd),
 ) -> io::Result<()> {
     const BY_FAMILY: u16 = 20;
     const REQUEST_DUMP: u16 = 0x301;
     const ERROR: u16 = 2;
     const DONE: u16 = 3;
-    const HEAD: usize = 16;
+    const HEADER_LEN: usize = 16;
     let family = u8::try_from(family as i32).map_err(io::Error::other)?;
-    let mut request = vec![0; HEAD + 56];
+    let mut request = vec![0; HEADER_LEN + 56];
     let length = u32::try_from(request.len()).map_err(io::Error::other)?;
     request[..4].copy_from_slice(&length.to_ne_bytes());
     request[4..6].copy_from_slice(&BY_FAMILY.to_ne_bytes());
     request[6..8].copy_from_slice(&REQUEST_DUMP.to_ne_bytes());
-    request[HEAD..HEAD + 2].copy_from_slice(&[family, protocol.number()]);
-    request[HEAD + 4..HEAD + 8].copy_from_slice(&states.to_ne_bytes());
+    request[HEADER_LEN..HEADER_LEN + 2].copy_from_slice(&[family, protocol.number()]);
+    request[HEADER_LEN + 4..HEADER_LEN + 8].copy_from_slice(&states.to_ne_bytes());
     let socket = socket(
         AddressFamily::Netlink,
         SockType::Datagram,
@@ -203,11 +203,11 @@ fn dump(
     loop {
         let length = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
         let mut rest = &buffer[..length];
-        while let Some((head, _)) = rest.split_first_chunk::<HEAD>() {
-            let [a, b, c, d, kind @ ..] = *head;
+        while let Some((header, _)) = rest.split_first_chunk::<HEADER_LEN>() {
+            let [a, b, c, d, kind @ ..] = *header;
             let length = u32::from_ne_bytes([a, b, c, d]) as usize;
             let kind = u16::from_ne_bytes([kind[0], kind[1]]);
-            let message = rest.get(HEAD..length).ok_or(io::ErrorKind::InvalidData)?;
+            let message = rest.get(HEADER_LEN..length).ok_or(io::ErrorKind::InvalidData)?;
             match kind {
                 DONE => return Ok(()),
                 ERROR => {
@@ -217,7 +217,7 @@ fn dump(
                 _ => {
                     let (state, local) =
                         parse_diag_message(message).ok_or(io::ErrorKind::InvalidData)?;
-                    each(state, local);
+                    visit(state, local);
                 }
             }
             rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
@@ -225,9 +225,9 @@ fn dump(
     }
 }
 
-fn parse_diag_message(message: &[u8]) -> Option<(u32, Local)> {
+fn parse_diag_message(message: &[u8]) -> Option<(u32, LocalEnd)> {
     /// The size of `struct inet_diag_msg`, which attributes follow.
-    const FIXED: usize = 72;
+    const FIXED_LEN: usize = 72;
     const INET_DIAG_SKV6ONLY: u16 = 11;
     let [family, state, _, _, port @ ..] = message.first_chunk::<6>()?;
     let address = message.get(8..24)?;
@@ -236,8 +236,8 @@ fn parse_diag_message(message: &[u8]) -> Option<(u32, Local)> {
     } else {
         Ipv6Addr::from(*address.first_chunk::<16>()?).to_canonical()
     };
-    let v6only = matches!(attribute(message.get(FIXED..)?, INET_DIAG_SKV6ONLY), Some([1]));
-    let local = Local { address, port: u16::from_be_bytes(*port), v6only };
+    let v6only = matches!(attribute(message.get(FIXED_LEN..)?, INET_DIAG_SKV6ONLY), Some([1]));
+    let local = LocalEnd { address, port: u16::from_be_bytes(*port), v6only };
     Some((1_u32.checked_shl((*state).into())?, local))
 }
 
@@ -256,7 +256,7 @@ fn attribute(mut rest: &[u8], wanted: u16) -> Option<&[u8]> {
 
 /// Parses text like `0100007F:0050`: the address as 32-bit words in native byte order, then the
 /// port.
-fn parse(text: &str) -> Option<Local> {
+fn parse(text: &str) -> Option<LocalEnd> {
     let (address, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
     let word = |at: usize| {
@@ -273,7 +273,7 @@ fn parse(text: &str) -> Option<Local> {
         }
         _ => return None,
     };
-    Some(Local { address, port, v6only: false })
+    Some(LocalEnd { address, port, v6only: false })
 }
 
 #[cfg(test)]
@@ -284,7 +284,7 @@ mod tests {
     #[cfg(target_endian = "little")]
     fn tables_are_read_as_the_kernel_writes_them() {
         let mut sockets = Sockets::default();
-        let head = "  sl  local_address rem_address   st tx_queue rx_queue\n";
+        let header = "  sl  local_address rem_address   st tx_queue rx_queue\n";
         let tcp = "   0: 00000000:0050 00000000:0000 0A 00000000:00000000 00:00000000
    1: 0100007F:2328 00000000:0000 0A 00000000:00000000 00:00000000
    2: 0500000A:0050 0600000A:BF5E 01 00000000:00000000 00:00000000
@@ -301,13 +301,13 @@ mod tests {
         let udp = "   0: 0B00007F:0035 00000000:0000 07 00000000:00000000
    1: 00000000:0007 00000000:0000 07 00000000:00000000
 ";
-        sockets.add(&format!("{head}{tcp}"), Protocol::Tcp);
-        sockets.add(&format!("{head}{tcp6}"), Protocol::Tcp);
-        sockets.add(&format!("{head}{udp}"), Protocol::Udp);
+        sockets.add(&format!("{header}{tcp}"), Protocol::Tcp);
+        sockets.add(&format!("{header}{tcp6}"), Protocol::Tcp);
+        sockets.add(&format!("{header}{udp}"), Protocol::Udp);
         let listening = [(Protocol::Tcp, 80), (Protocol::Tcp, 443), (Protocol::Udp, 7)];
         assert_eq!(sockets.listening, BTreeSet::from(listening));
         assert_eq!(sockets.connections, [80, 80, 0xC001, 443]);
-        assert_eq!(sockets.open(), 3, "its own connection to port 80 elsewhere is none");
+        assert_eq!(sockets.open(), 3, "an outgoing connection to port 80 does not count");
     }
 
     #[test]
@@ -315,7 +315,7 @@ mod tests {
         let ipv6_only = |addresses: &[&str]| {
             let mut sockets = Sockets::default();
             for address in addresses {
-                let local = Local { address: address.parse().unwrap(), port: 80, v6only: false };
+                let local = LocalEnd { address: address.parse().unwrap(), port: 80, v6only: false };
                 sockets.listen(Protocol::Tcp, local);
             }
             !sockets.ipv6_only.is_empty()
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_namespace_is_seen() {
+    fn sockets_of_the_current_namespace_are_listed() {
         let listener = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         // The connection counts although it is never accepted.
@@ -354,7 +354,7 @@ mod tests {
         }
         let sockets = Sockets::here(false).unwrap();
         assert!(sockets.listening.contains(&(Protocol::Tcp, port)), "{sockets:?}");
-        assert!(sockets.connections.is_empty(), "these cost a walk over the whole machine's");
+        assert!(sockets.connections.is_empty(), "connections are listed only on request");
         drop(listener);
         for sockets in [by_proc(), Sockets::here(true).unwrap()] {
             assert!(!sockets.listening.contains(&(Protocol::Tcp, port)), "{sockets:?}");

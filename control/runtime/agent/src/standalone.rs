@@ -22,7 +22,7 @@ impl AgentHandle {
 
     /// Gives the agent the node's standalone containers, running or not: first the complete set,
     /// then changes to it. Until the first set the agent leaves them alone. A container that is no
-    /// longer named is stopped and removed with its files.
+    /// longer in the set is stopped and removed with its files.
     pub fn assign_local(&self, set: TaskSet) {
         let _ = self.inputs.send(Input::AssignLocal(set));
     }

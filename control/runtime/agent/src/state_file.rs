@@ -12,19 +12,20 @@ use mesh_executor::journal::Journal;
 use mesh_types::{TaskId, task::TaskState};
 use serde::{Deserialize, Serialize};
 
-use super::core::Kept;
+use super::core::PersistedTask;
 
-/// A task's new state. If `kept` is `None`, the task is removed.
+/// A task's new state. If `persisted` is `None`, the task is removed.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Change {
     pub(super) task: TaskId,
-    pub(super) kept: Option<Kept>,
+    #[serde(rename = "kept")]
+    pub(super) persisted: Option<PersistedTask>,
 }
 
 /// The state file and a copy of its tasks in memory.
 #[derive(Debug)]
 pub(super) struct StateFile {
-    tasks: BTreeMap<TaskId, Kept>,
+    tasks: BTreeMap<TaskId, PersistedTask>,
     path: PathBuf,
     journal: Journal,
     /// The last write or sync failed, so the file is incomplete.
@@ -46,7 +47,7 @@ impl StateFile {
     }
 
     /// The persisted tasks.
-    pub(super) fn tasks(&self) -> impl Iterator<Item = &Kept> {
+    pub(super) fn tasks(&self) -> impl Iterator<Item = &PersistedTask> {
         self.tasks.values()
     }
 
@@ -56,7 +57,7 @@ impl StateFile {
     /// # Errors
     /// When the file cannot be written.
     pub(super) fn persist(&mut self, mut changes: Vec<Change>) -> io::Result<bool> {
-        changes.retain(|change| self.tasks.get(&change.task) != change.kept.as_ref());
+        changes.retain(|change| self.tasks.get(&change.task) != change.persisted.as_ref());
         if changes.is_empty() && !self.failed {
             return Ok(false);
         }
@@ -64,31 +65,35 @@ impl StateFile {
         // A power cut ends every task, whatever its state. So only three facts need a sync: which
         // tasks are assigned, which have started, and which were stopped by a shutdown. Tasks that
         // were stopped that way, or never started, start after the boot.
-        let begun = |kept: &Kept| kept.status.state >= TaskState::Starting;
-        let mut lasts = false;
+        let has_started = |persisted: &PersistedTask| persisted.status.state >= TaskState::Starting;
+        let mut needs_sync = false;
         for change in changes {
             serde_json::to_writer(&mut lines, &change)?;
             lines.push(b'\n');
-            let [before, now] = [self.tasks.get(&change.task), change.kept.as_ref()]
-                .map(|kept| kept.map(|kept| (&kept.assignment, begun(kept), kept.interrupted)));
-            lasts |= before != now;
-            match change.kept {
-                Some(kept) => self.tasks.insert(change.task, kept),
+            let [before, after] =
+                [self.tasks.get(&change.task), change.persisted.as_ref()].map(|persisted| {
+                    persisted.map(|persisted| {
+                        (&persisted.assignment, has_started(persisted), persisted.interrupted)
+                    })
+                });
+            needs_sync |= before != after;
+            match change.persisted {
+                Some(persisted) => self.tasks.insert(change.task, persisted),
                 None => self.tasks.remove(&change.task),
             };
         }
         let tasks = &self.tasks;
-        let all = || -> io::Result<Vec<u8>> {
-            let mut all = serde_json::to_vec(&tasks.values().collect::<Vec<_>>())?;
-            all.push(b'\n');
-            Ok(all)
+        let snapshot = || -> io::Result<Vec<u8>> {
+            let mut snapshot = serde_json::to_vec(&tasks.values().collect::<Vec<_>>())?;
+            snapshot.push(b'\n');
+            Ok(snapshot)
         };
-        let kept = self.journal.keep(&lines, all);
-        self.failed = kept.is_err();
-        kept.map(|()| lasts)
+        let written = self.journal.persist(&lines, snapshot);
+        self.failed = written.is_err();
+        written.map(|()| needs_sync)
     }
 
-    /// Writes the file anew, so that nothing of the removed tasks stays in it. Without tasks, the
+    /// Rewrites the file, so that no trace of removed tasks remains. Without tasks, the
     /// file is deleted.
     ///
     /// # Errors
@@ -112,21 +117,21 @@ impl StateFile {
     }
 }
 
-fn read(path: &Path, bytes: &[u8]) -> anyhow::Result<BTreeMap<TaskId, Kept>> {
+fn read(path: &Path, bytes: &[u8]) -> anyhow::Result<BTreeMap<TaskId, PersistedTask>> {
     let mut values = serde_json::Deserializer::from_slice(bytes);
-    let all = Vec::<Kept>::deserialize(&mut values).with_context(|| {
+    let snapshot = Vec::<PersistedTask>::deserialize(&mut values).with_context(|| {
         let path = path.display();
-        format!("{path} is damaged: move it away, and tasks are taken over from a manager")
+        format!("{path} is damaged: move it away, and a manager will assign the tasks again")
     })?;
-    let mut tasks: BTreeMap<TaskId, Kept> =
-        all.into_iter().map(|kept| (kept.assignment.id, kept)).collect();
+    let mut tasks: BTreeMap<TaskId, PersistedTask> =
+        snapshot.into_iter().map(|persisted| (persisted.assignment.id, persisted)).collect();
     for change in values.into_iter::<Change>() {
         match change {
-            Ok(Change { task, kept: Some(kept) }) => drop(tasks.insert(task, kept)),
-            Ok(Change { task, kept: None }) => drop(tasks.remove(&task)),
+            Ok(Change { task, persisted: Some(persisted) }) => drop(tasks.insert(task, persisted)),
+            Ok(Change { task, persisted: None }) => drop(tasks.remove(&task)),
             // A crash truncated the line.
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "the last changes of tasks are lost");
+                tracing::warn!(path = %path.display(), %error, "the latest task changes are lost");
                 break;
             }
         }
@@ -146,7 +151,7 @@ mod tests {
     impl Dir {
         fn new(name: &str) -> Self {
             let dir =
-                std::env::temp_dir().join(format!("mesh-shelf-{}-{name}", std::process::id()));
+                std::env::temp_dir().join(format!("mesh-state-file-{}-{name}", std::process::id()));
             let _ = std::fs::remove_dir_all(&dir);
             std::fs::create_dir_all(&dir).unwrap();
             Self(dir)
@@ -156,7 +161,7 @@ mod tests {
             self.0.join("agent.json")
         }
 
-        fn read(&self) -> BTreeMap<TaskId, Kept> {
+        fn read(&self) -> BTreeMap<TaskId, PersistedTask> {
             StateFile::open(self.path()).unwrap().tasks
         }
     }
@@ -167,11 +172,11 @@ mod tests {
         }
     }
 
-    fn kept(id: u128, state: TaskState) -> Change {
+    fn change(id: u128, state: TaskState) -> Change {
         let status = TaskStatus { state, ..TaskStatus::default() };
         let assignment = task(id, TaskState::Running);
-        let kept = serde_json::json!({ "assignment": assignment, "status": status });
-        Change { task: assignment.id, kept: serde_json::from_value(kept).unwrap() }
+        let persisted = serde_json::json!({ "assignment": assignment, "status": status });
+        Change { task: assignment.id, persisted: serde_json::from_value(persisted).unwrap() }
     }
 
     fn size(dir: &Dir) -> u64 {
@@ -182,43 +187,43 @@ mod tests {
     fn a_change_costs_the_same_among_many_tasks() {
         let dir = Dir::new("cost");
         let mut state_file = StateFile::open(dir.path()).unwrap();
-        let mut grown = Vec::new();
+        let mut growth = Vec::new();
         for count in [10, 1000] {
             state_file
-                .persist((0..count).map(|id| kept(id, TaskState::Starting)).collect())
+                .persist((0..count).map(|id| change(id, TaskState::Starting)).collect())
                 .unwrap();
             let before = size(&dir);
             assert!(
-                !state_file.persist(vec![kept(5, TaskState::Running)]).unwrap(),
-                "a power cut ends it"
+                !state_file.persist(vec![change(5, TaskState::Running)]).unwrap(),
+                "this change needs no sync"
             );
-            grown.push(size(&dir) - before);
-            state_file.persist(vec![kept(5, TaskState::Running)]).unwrap();
-            assert_eq!(size(&dir) - before, grown[grown.len() - 1], "nothing new is not written");
+            growth.push(size(&dir) - before);
+            state_file.persist(vec![change(5, TaskState::Running)]).unwrap();
+            assert_eq!(size(&dir) - before, growth[growth.len() - 1], "a no-op is not written");
             assert_eq!(dir.read(), state_file.tasks);
         }
-        let gone = Change { task: TaskId::from_bits(1), kept: None };
-        assert!(state_file.persist(vec![gone]).unwrap(), "which tasks there are must last");
+        let removal = Change { task: TaskId::from_bits(1), persisted: None };
+        assert!(state_file.persist(vec![removal]).unwrap(), "a removal needs a sync");
         state_file.sync().unwrap();
         assert_eq!((dir.read().len(), &dir.read()), (999, &state_file.tasks));
-        assert!(grown[0] > 0 && grown[0] == grown[1], "{grown:?}");
+        assert!(growth[0] > 0 && growth[0] == growth[1], "{growth:?}");
     }
 
     #[test]
-    fn a_change_that_was_cut_off_is_left_out_and_the_rest_is_there() {
+    fn a_truncated_change_is_skipped_and_earlier_changes_survive() {
         let dir = Dir::new("torn");
         let mut state_file = StateFile::open(dir.path()).unwrap();
         state_file
-            .persist(vec![kept(1, TaskState::Accepted), kept(2, TaskState::Accepted)])
+            .persist(vec![change(1, TaskState::Accepted), change(2, TaskState::Accepted)])
             .unwrap();
         let before = state_file.tasks.clone();
-        state_file.persist(vec![kept(1, TaskState::Running)]).unwrap();
+        state_file.persist(vec![change(1, TaskState::Running)]).unwrap();
         let bytes = std::fs::read(dir.path()).unwrap();
         std::fs::write(dir.path(), &bytes[..bytes.len() - 9]).unwrap();
         assert_eq!(dir.read(), before);
         // The next change must not be appended to the truncated line.
         let mut state_file = StateFile::open(dir.path()).unwrap();
-        state_file.persist(vec![kept(2, TaskState::Running)]).unwrap();
+        state_file.persist(vec![change(2, TaskState::Running)]).unwrap();
         assert_eq!(dir.read(), state_file.tasks);
     }
 
@@ -227,7 +232,7 @@ mod tests {
         let dir = Dir::new("failed");
         let mut state_file = StateFile::open(dir.path()).unwrap();
         std::fs::remove_dir_all(&dir.0).unwrap();
-        state_file.persist(vec![kept(1, TaskState::Accepted)]).unwrap_err();
+        state_file.persist(vec![change(1, TaskState::Accepted)]).unwrap_err();
         std::fs::create_dir_all(&dir.0).unwrap();
         state_file.persist(Vec::new()).unwrap();
         assert_eq!(dir.read(), state_file.tasks);
@@ -240,7 +245,7 @@ mod tests {
         let dir = Dir::new("begun");
         let mut state_file = StateFile::open(dir.path()).unwrap();
         let states = [Accepted, Preparing, Ready, Starting, Running];
-        let synced = states.map(|state| state_file.persist(vec![kept(1, state)]).unwrap());
+        let synced = states.map(|state| state_file.persist(vec![change(1, state)]).unwrap());
         assert_eq!(synced, [true, false, false, true, false]);
     }
 }

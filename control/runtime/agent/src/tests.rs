@@ -37,7 +37,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 struct Fake {
-    notes: Mutex<Vec<String>>,
+    calls: Mutex<Vec<String>>,
     running: Mutex<BTreeMap<TaskId, Option<Exit>>>,
     context: Mutex<Option<TaskContext>>,
     /// The environment of the last task that was prepared.
@@ -47,23 +47,23 @@ struct Fake {
     changed: Notify,
     refuse_to_attach: AtomicBool,
     /// How long an attach and a detach take.
-    hooks_take: Duration,
-    removal_takes: Duration,
+    hook_duration: Duration,
+    removal_duration: Duration,
     /// Each removal in progress holds a clone.
     removing: Arc<()>,
     /// A fetch ends once this is set.
     fetched: watch::Sender<bool>,
     sockets: Mutex<Sockets>,
     /// Each exec process holds a clone until it is killed.
-    joined: Arc<()>,
+    execs: Arc<()>,
 }
 
 /// An exec process that never exits by itself.
 #[derive(Debug)]
-struct Hangs(#[expect(dead_code, reason = "it is counted")] Arc<()>);
+struct HungExec(#[expect(dead_code, reason = "only its reference count matters")] Arc<()>);
 
 #[async_trait]
-impl ExecControl for Hangs {
+impl ExecControl for HungExec {
     async fn signal(&mut self, _: i32) -> Result<(), ExecutorError> {
         Ok(())
     }
@@ -76,18 +76,18 @@ impl ExecControl for Hangs {
 }
 
 impl Fake {
-    fn note(&self, text: impl Into<String>) {
-        self.notes.lock().unwrap().push(text.into());
+    fn record(&self, text: impl Into<String>) {
+        self.calls.lock().unwrap().push(text.into());
     }
 
     async fn call_hooks(&self) {
-        if !self.hooks_take.is_zero() {
-            sleep(self.hooks_take).await;
+        if !self.hook_duration.is_zero() {
+            sleep(self.hook_duration).await;
         }
     }
 
-    fn notes(&self) -> Vec<String> {
-        self.notes.lock().unwrap().clone()
+    fn calls(&self) -> Vec<String> {
+        self.calls.lock().unwrap().clone()
     }
 
     fn end(&self, task: TaskId, code: i32) {
@@ -104,7 +104,7 @@ impl Executor for Fake {
         task: &TaskAssignment,
         _: &watch::Sender<String>,
     ) -> Result<(), ExecutorError> {
-        self.note(format!("fetch {}", task.spec.image));
+        self.record(format!("fetch {}", task.spec.image));
         let mut fetched = self.fetched.subscribe();
         let _ = fetched.wait_for(|fetched| *fetched).await;
         Ok(())
@@ -114,14 +114,14 @@ impl Executor for Fake {
         task: &TaskAssignment,
         context: &TaskContext,
     ) -> Result<Prepared, ExecutorError> {
-        self.note("prepare");
+        self.record("prepare");
         self.env.lock().unwrap().clone_from(&task.spec.env);
         self.hosts.lock().unwrap().clone_from(&task.spec.container.hosts);
         *self.context.lock().unwrap() = Some(context.clone());
         Ok(Prepared { netns: "/proc/1/ns/net".into(), health: None })
     }
     async fn start(&self, task: TaskId) -> Result<u32, ExecutorError> {
-        self.note("start");
+        self.record("start");
         self.running.lock().unwrap().insert(task, None);
         Ok(7)
     }
@@ -132,7 +132,7 @@ impl Executor for Fake {
         _: Duration,
     ) -> Result<(), ExecutorError> {
         let signal = signal.unwrap_or(SIGTERM);
-        self.note(format!("stop {signal}"));
+        self.record(format!("stop {signal}"));
         self.end(task, 128 + signal);
         Ok(())
     }
@@ -152,12 +152,12 @@ impl Executor for Fake {
         }
     }
     async fn remove(&self, task: TaskId) -> Result<(), ExecutorError> {
-        self.note("remove");
+        self.record("remove");
         let removing = Arc::clone(&self.removing);
         if Arc::strong_count(&removing) > 1 + REMOVALS_MAX {
-            self.note("too many removals");
+            self.record("too many removals");
         }
-        sleep(self.removal_takes).await;
+        sleep(self.removal_duration).await;
         self.running.lock().unwrap().remove(&task);
         Ok(())
     }
@@ -173,10 +173,10 @@ impl Executor for Fake {
         Ok(found.collect())
     }
     async fn exec(&self, _: TaskId, _: ExecSpec) -> Result<ExecSession, ExecutorError> {
-        let [(stdin, _), (said, stdout), (_, stderr)] = [(); 3].map(|()| pipe::pipe().unwrap());
-        said.writable().await.unwrap();
-        said.try_write(b"not yet").unwrap();
-        let control = Box::new(Hangs(Arc::clone(&self.joined)));
+        let [(stdin, _), (writer, stdout), (_, stderr)] = [(); 3].map(|()| pipe::pipe().unwrap());
+        writer.writable().await.unwrap();
+        writer.try_write(b"not yet").unwrap();
+        let control = Box::new(HungExec(Arc::clone(&self.execs)));
         Ok(ExecSession { stdin, stdout, stderr, terminal: None, control })
     }
     fn logs(&self, _: TaskId) -> [PathBuf; 2] {
@@ -188,17 +188,17 @@ impl Executor for Fake {
 impl Plumber for Fake {
     async fn attach(&self, _: &TaskAssignment, netns: &Path) -> anyhow::Result<()> {
         self.call_hooks().await;
-        self.note(format!("attach {}", netns.display()));
+        self.record(format!("attach {}", netns.display()));
         anyhow::ensure!(!self.refuse_to_attach.load(Ordering::Relaxed), "no device");
         Ok(())
     }
     async fn close(&self, _: TaskId) -> anyhow::Result<()> {
-        self.note("close");
+        self.record("close");
         Ok(())
     }
     async fn detach(&self, _: TaskId) -> anyhow::Result<()> {
         self.call_hooks().await;
-        self.note("detach");
+        self.record("detach");
         Ok(())
     }
     fn node_address(&self, _: &TaskAssignment) -> anyhow::Result<std::net::IpAddr> {
@@ -216,11 +216,11 @@ struct EmptySource;
 #[async_trait]
 impl SecretSource for EmptySource {
     async fn payload(&self, _: TaskId, _: SecretId) -> Result<Option<SecretContent>, SecretError> {
-        Err(SecretError::NotYet("nobody is there".to_owned()))
+        Err(SecretError::NotYet("no manager is reachable".to_owned()))
     }
 }
 
-fn whole(task: TaskAssignment) -> TaskSet {
+fn full_set(task: TaskAssignment) -> TaskSet {
     TaskSet { assigned: vec![task], ..TaskSet::default() }
 }
 
@@ -263,7 +263,7 @@ impl Fixture {
         Agent::start(self.config.clone(), executor, plumber).await.unwrap()
     }
 
-    async fn until(&self, handle: &AgentHandle, state: TaskState) -> TaskStatus {
+    async fn wait_for_state(&self, handle: &AgentHandle, state: TaskState) -> TaskStatus {
         let mut view = handle.watch();
         let id = self.task.id;
         let reached = view
@@ -286,8 +286,8 @@ async fn names_of_the_node_are_ordinary_host_entries() {
     fixture.task.spec.container.node_names.clone_from(&names);
     let handle = fixture.start().await;
     handle.set_managed(true);
-    handle.assign(whole(fixture.task.clone()));
-    fixture.until(&handle, TaskState::Running).await;
+    handle.assign(full_set(fixture.task.clone()));
+    fixture.wait_for_state(&handle, TaskState::Running).await;
     let entry = HostEntry { address: [192, 0, 2, 11].into(), names };
     assert_eq!(*fixture.fake.hosts.lock().unwrap(), [entry]);
     // The user's entry must not be among the task's own, where it would gain the short name `api`.
@@ -317,21 +317,21 @@ async fn a_task_is_run_reported_and_removed() {
     fixture.task.generic = mesh_types::generic::Generic::parse("gpu=B,gpu=A").unwrap();
     let handle = fixture.start().await;
     handle.set_managed(true);
-    handle.assign(whole(fixture.task.clone()));
-    fixture.until(&handle, TaskState::Running).await;
-    assert_eq!(fixture.fake.notes(), ["prepare", "attach /proc/1/ns/net", "start"]);
+    handle.assign(full_set(fixture.task.clone()));
+    fixture.wait_for_state(&handle, TaskState::Running).await;
+    assert_eq!(fixture.fake.calls(), ["prepare", "attach /proc/1/ns/net", "start"]);
     let context = fixture.fake.context.lock().unwrap().clone().unwrap();
     assert_eq!(context.hostname, fixture.task.id.hostname());
     assert_eq!(context.hosts, [("10.0.0.5".parse().unwrap(), fixture.task.id.hostname())]);
     for entry in ["MESH_TASK=web.1.x", "MESH_SERVICE=web", "MESH_NODE=w1"] {
-        assert!(context.env.iter().any(|have| have == entry), "{entry}");
+        assert!(context.env.iter().any(|variable| variable == entry), "{entry}");
     }
     assert_eq!(*fixture.fake.env.lock().unwrap(), ["DOCKER_RESOURCE_GPU=A,B"]);
     fixture.fake.end(fixture.task.id, 3);
-    let status = fixture.until(&handle, TaskState::Failed).await;
+    let status = fixture.wait_for_state(&handle, TaskState::Failed).await;
     assert_eq!(status.err, "task: non-zero exit (3)");
     handle.stop_all(DEADLINE).await.unwrap();
-    assert_eq!(fixture.fake.notes()[3..], ["detach", "remove"]);
+    assert_eq!(fixture.fake.calls()[3..], ["detach", "remove"]);
 }
 
 #[test]
@@ -357,45 +357,45 @@ fn the_host_name_prefers_overlay_addresses_to_the_gateway() {
 }
 
 #[tokio::test]
-async fn a_server_is_waited_for_at_both_ends() {
+async fn the_agent_waits_for_a_server_to_listen_and_to_drain() {
     let mut fixture = Fixture::new("server");
     let handle = fixture.start().await;
     fixture.task.ports = vec![(Protocol::Tcp, 80)];
     // Far longer than the test waits for anything.
     fixture.task.drain = DEADLINE * 10;
-    handle.assign(whole(fixture.task.clone()));
-    fixture.until(&handle, TaskState::Starting).await;
+    handle.assign(full_set(fixture.task.clone()));
+    fixture.wait_for_state(&handle, TaskState::Starting).await;
     let set = |listening: &[(Protocol, u16)], connections: &[u16]| {
         let listening = listening.iter().copied().collect();
         *fixture.fake.sockets.lock().unwrap() =
             Sockets { listening, connections: connections.to_vec(), ..Sockets::default() };
     };
     set(&[(Protocol::Tcp, 80)], &[80]);
-    let status = fixture.until(&handle, TaskState::Running).await;
+    let status = fixture.wait_for_state(&handle, TaskState::Running).await;
     assert_eq!(status.message, "started");
     let mut ending = fixture.task.clone();
     ending.desired = TaskState::Shutdown;
-    handle.assign(whole(ending));
+    handle.assign(full_set(ending));
     let mut view = handle.watch();
     let id = fixture.task.id;
     let drains =
         view.wait_for(|view| view.tasks[&id].status.message == "draining: 1 connection open");
     drop(timeout(DEADLINE, drains).await.unwrap().unwrap());
-    assert!(!fixture.fake.notes().contains(&"stop 15".to_owned()));
+    assert!(!fixture.fake.calls().contains(&"stop 15".to_owned()));
     set(&[(Protocol::Tcp, 80)], &[]);
-    fixture.until(&handle, TaskState::Shutdown).await;
-    let notes = fixture.fake.notes();
-    let at = |what: &str| notes.iter().position(|note| note == what).unwrap();
-    assert!(at("close") < at("stop 15"), "{notes:?}");
+    fixture.wait_for_state(&handle, TaskState::Shutdown).await;
+    let calls = fixture.fake.calls();
+    let position = |name: &str| calls.iter().position(|call| call == name).unwrap();
+    assert!(position("close") < position("stop 15"), "{calls:?}");
 }
 
 #[tokio::test]
-async fn statuses_come_until_they_are_confirmed() {
+async fn statuses_repeat_until_they_are_confirmed() {
     let fixture = Fixture::new("feed");
     let handle = fixture.start().await;
     let mut feed = handle.statuses();
-    handle.assign(whole(fixture.task.clone()));
-    fixture.until(&handle, TaskState::Running).await;
+    handle.assign(full_set(fixture.task.clone()));
+    fixture.wait_for_state(&handle, TaskState::Running).await;
     let first = timeout(DEADLINE, feed.next()).await.unwrap().unwrap();
     let again = timeout(DEADLINE, feed.next()).await.unwrap().unwrap();
     assert_eq!(first, again);
@@ -406,7 +406,7 @@ async fn statuses_come_until_they_are_confirmed() {
     assert_eq!(timeout(DEADLINE, feed.next()).await.unwrap().unwrap(), first);
     feed.confirm(first);
     // An assignment that a session sends after the leave is ignored.
-    let late = async { handle.assign(whole(fixture.task.clone())) };
+    let late = async { handle.assign(full_set(fixture.task.clone())) };
     tokio::join!(handle.stop_all(DEADLINE), late).0.unwrap();
     drop(handle);
     assert!(
@@ -416,21 +416,21 @@ async fn statuses_come_until_they_are_confirmed() {
 }
 
 #[tokio::test]
-async fn a_restarted_agent_goes_on_without_a_manager() {
+async fn a_restarted_agent_continues_without_a_manager() {
     let fixture = Fixture::new("restart");
     let handle = fixture.start().await;
-    handle.assign(whole(fixture.task.clone()));
-    fixture.until(&handle, TaskState::Running).await;
+    handle.assign(full_set(fixture.task.clone()));
+    fixture.wait_for_state(&handle, TaskState::Running).await;
     drop(handle);
     let handle = fixture.start().await;
-    fixture.until(&handle, TaskState::Running).await;
+    fixture.wait_for_state(&handle, TaskState::Running).await;
     // The task is attached and watched again. The managers decide what follows its exit.
     handle.set_managed(true);
     fixture.fake.end(fixture.task.id, 0);
-    fixture.until(&handle, TaskState::Complete).await;
-    let notes = fixture.fake.notes();
-    assert_eq!(notes.iter().filter(|note| *note == "start").count(), 1, "{notes:?}");
-    assert_eq!(notes.iter().filter(|note| note.starts_with("attach")).count(), 2, "{notes:?}");
+    fixture.wait_for_state(&handle, TaskState::Complete).await;
+    let calls = fixture.fake.calls();
+    assert_eq!(calls.iter().filter(|call| *call == "start").count(), 1, "{calls:?}");
+    assert_eq!(calls.iter().filter(|call| call.starts_with("attach")).count(), 2, "{calls:?}");
 }
 
 #[tokio::test]
@@ -439,30 +439,31 @@ async fn a_task_that_cannot_be_attached_is_rejected_with_the_reason() {
     let handle = fixture.start().await;
     handle.set_managed(true);
     fixture.fake.refuse_to_attach.store(true, Ordering::Relaxed);
-    handle.assign(whole(fixture.task.clone()));
-    let status = fixture.until(&handle, TaskState::Rejected).await;
+    handle.assign(full_set(fixture.task.clone()));
+    let status = fixture.wait_for_state(&handle, TaskState::Rejected).await;
     assert_eq!(status.err, "network: no device");
-    assert!(!fixture.fake.notes().contains(&"start".to_owned()));
+    assert!(!fixture.fake.calls().contains(&"start".to_owned()));
 }
 
 #[tokio::test]
-async fn slow_hooks_outlast_the_limit_of_a_step() {
+async fn slow_hooks_may_exceed_the_step_timeout() {
     let mut fixture = Fixture::new("slow");
     fixture.config.step_timeout = Duration::from_secs(1);
-    fixture.fake = Arc::new(Fake { hooks_take: Duration::from_millis(1200), ..Fake::default() });
+    fixture.fake = Arc::new(Fake { hook_duration: Duration::from_millis(1200), ..Fake::default() });
     let handle = fixture.start().await;
     handle.set_managed(true);
-    handle.assign(whole(fixture.task.clone()));
-    fixture.until(&handle, TaskState::Running).await;
+    handle.assign(full_set(fixture.task.clone()));
+    fixture.wait_for_state(&handle, TaskState::Running).await;
     handle.stop_all(DEADLINE).await.unwrap();
-    assert!(fixture.fake.notes().contains(&"detach".to_owned()), "it was cut short");
+    assert!(fixture.fake.calls().contains(&"detach".to_owned()), "the detach was cancelled");
 }
 
 #[tokio::test]
 async fn removals_take_turns_and_the_wait_does_not_count_against_their_deadline() {
     let mut fixture = Fixture::new("turns");
     fixture.config.step_timeout = Duration::from_secs(1);
-    fixture.fake = Arc::new(Fake { removal_takes: Duration::from_millis(200), ..Fake::default() });
+    fixture.fake =
+        Arc::new(Fake { removal_duration: Duration::from_millis(200), ..Fake::default() });
     let handle = fixture.start().await;
     handle.set_managed(true);
     let tasks = 8 * REMOVALS_MAX;
@@ -474,9 +475,9 @@ async fn removals_take_turns_and_the_wait_does_not_count_against_their_deadline(
     let all_run = view.wait_for(|view| view.tasks.values().filter(runs).count() == tasks);
     timeout(DEADLINE, all_run).await.unwrap().unwrap();
     handle.stop_all(DEADLINE).await.unwrap();
-    let notes = fixture.fake.notes();
-    assert_eq!(notes.iter().filter(|note| *note == "remove").count(), tasks);
-    assert!(!notes.contains(&"too many removals".to_owned()));
+    let calls = fixture.fake.calls();
+    assert_eq!(calls.iter().filter(|call| *call == "remove").count(), tasks);
+    assert!(!calls.contains(&"too many removals".to_owned()));
 }
 
 #[tokio::test]
@@ -485,32 +486,32 @@ async fn an_image_is_fetched_for_as_long_as_the_task_is_wanted() {
     let handle = fixture.start().await;
     handle.set_managed(true);
     (fixture.task.spec.runtime, fixture.task.spec.image) = (Runtime::Oci, "web:1".into());
-    handle.assign(whole(fixture.task.clone()));
-    let status = fixture.until(&handle, TaskState::Preparing).await;
+    handle.assign(full_set(fixture.task.clone()));
+    let status = fixture.wait_for_state(&handle, TaskState::Preparing).await;
     assert_eq!(status.message, "pulling web:1");
     // The task is shut down while the registry does not answer.
     let ending = TaskAssignment { desired: TaskState::Shutdown, ..fixture.task.clone() };
-    handle.assign(whole(ending));
-    fixture.until(&handle, TaskState::Shutdown).await;
-    let mut notes = fixture.fake.notes();
+    handle.assign(full_set(ending));
+    fixture.wait_for_state(&handle, TaskState::Shutdown).await;
+    let mut calls = fixture.fake.calls();
     // The removal follows, and may already have begun.
-    notes.retain(|note| note != "remove");
-    assert_eq!(notes, ["fetch web:1"]);
+    calls.retain(|call| call != "remove");
+    assert_eq!(calls, ["fetch web:1"]);
 
     fixture.fake.fetched.send_replace(true);
     fixture.task.id = TaskId::from_bits(6);
-    handle.assign(whole(fixture.task.clone()));
-    fixture.until(&handle, TaskState::Running).await;
+    handle.assign(full_set(fixture.task.clone()));
+    fixture.wait_for_state(&handle, TaskState::Running).await;
 }
 
 #[tokio::test]
 async fn a_health_check_that_hangs_is_killed() {
     let fake = Fake::default();
     let (argv, limit) = (vec!["true".into()], Duration::from_millis(50));
-    let asked = core::Test { pid: Some(7), argv, timeout: limit };
-    let result = test::run(&fake, TaskId::from_bits(5), asked).await.result;
+    let check = core::Check { pid: Some(7), argv, timeout: limit };
+    let result = health_check::run(&fake, TaskId::from_bits(5), check).await.result;
     assert_eq!(result.output, "Health check exceeded timeout (50ms): not yet");
-    assert_eq!((result.exit_code, Arc::strong_count(&fake.joined)), (-1, 1));
+    assert_eq!((result.exit_code, Arc::strong_count(&fake.execs)), (-1, 1));
 }
 
 #[tokio::test]
@@ -520,5 +521,5 @@ async fn a_damaged_file_is_refused_and_touches_nothing() {
     let (executor, plumber) = (Arc::clone(&fixture.fake), Arc::clone(&fixture.fake));
     let error = Agent::start(fixture.config.clone(), executor, plumber).await.unwrap_err();
     assert!(format!("{error:#}").contains("agent.json is damaged"), "{error:#}");
-    assert!(fixture.fake.notes().is_empty());
+    assert!(fixture.fake.calls().is_empty());
 }

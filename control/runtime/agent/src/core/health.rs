@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 /// The number of results that are retained, as in Docker.
 const RESULTS_MAX: usize = 5;
 /// The delay after the first failure. Later delays double, up to the configured interval.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const FIRST_DELAY: Duration = Duration::from_millis(250);
 /// The most characters of a check's output that a status message quotes.
 const OUTPUT_CHARS_MAX: usize = 200;
 
@@ -68,11 +68,13 @@ pub struct Health {
     /// The last results, oldest first.
     pub log: VecDeque<HealthResult>,
     /// The time spent on checks and delays so far. Used only until the first success.
-    tested: Duration,
-    /// The value of `tested` from which the next failure counts.
+    #[serde(rename = "tested")]
+    elapsed: Duration,
+    /// The value of `elapsed` from which the next failure counts.
     counts_from: Duration,
     /// Failures before the first success.
-    early: u32,
+    #[serde(rename = "early")]
+    early_failures: u32,
 }
 
 impl Health {
@@ -83,20 +85,20 @@ impl Health {
             status: HealthStatus::Starting,
             failing_streak: 0,
             log: VecDeque::new(),
-            tested: Duration::ZERO,
+            elapsed: Duration::ZERO,
             counts_from,
-            early: 0,
+            early_failures: 0,
         }
     }
 
     /// The delay before the next check.
-    pub(super) fn pause(&self) -> Duration {
+    pub(super) fn delay(&self) -> Duration {
         let interval = self.check.interval;
-        match (self.status, self.early.checked_sub(1)) {
+        match (self.status, self.early_failures.checked_sub(1)) {
             (HealthStatus::Starting, None) => Duration::ZERO,
             (HealthStatus::Starting, Some(before)) => {
-                let pause = FIRST_PAUSE.saturating_mul(2u32.saturating_pow(before));
-                pause.min(self.check.start_interval).min(interval)
+                let delay = FIRST_DELAY.saturating_mul(2u32.saturating_pow(before));
+                delay.min(self.check.start_interval).min(interval)
             }
             _ => interval,
         }
@@ -105,26 +107,26 @@ impl Health {
     /// Records a check that lasted `took`. It began `after` the previous check, or after the
     /// container's start.
     pub(super) fn handle(&mut self, after: Duration, took: Duration, result: HealthResult) {
-        let well = result.exit_code == 0;
+        let succeeded = result.exit_code == 0;
         if self.log.len() == RESULTS_MAX {
             self.log.pop_front();
         }
         self.log.push_back(result);
         let counts = if self.status == HealthStatus::Starting {
-            let began = self.tested.saturating_add(after);
-            self.tested = began.saturating_add(took);
-            self.early = self.early.saturating_add(1);
+            let began = self.elapsed.saturating_add(after);
+            self.elapsed = began.saturating_add(took);
+            self.early_failures = self.early_failures.saturating_add(1);
             let counts = began >= self.counts_from;
             if counts {
-                self.counts_from = self.tested.saturating_add(self.check.interval);
+                self.counts_from = self.elapsed.saturating_add(self.check.interval);
             }
             counts
         } else {
             true
         };
-        if well {
+        if succeeded {
             (self.status, self.failing_streak) = (HealthStatus::Healthy, 0);
-            (self.tested, self.counts_from, self.early) = Default::default();
+            (self.elapsed, self.counts_from, self.early_failures) = Default::default();
         } else if counts {
             self.failing_streak = self.failing_streak.saturating_add(1);
             if self.failing_streak >= self.check.retries {
@@ -137,26 +139,26 @@ impl Health {
     pub(super) fn last_failure(&self) -> Option<String> {
         let last = self.log.back().filter(|result| result.exit_code != 0)?;
         let line = mesh_types::plain_text::plain_line(&last.output);
-        let words = line.split_whitespace().collect::<Vec<_>>().join(" ");
-        let mut words: String = words.chars().take(OUTPUT_CHARS_MAX).collect();
+        let summary = line.split_whitespace().collect::<Vec<_>>().join(" ");
+        let mut summary: String = summary.chars().take(OUTPUT_CHARS_MAX).collect();
         if last.exit_code > 0 {
-            let colon = if words.is_empty() { "" } else { ": " };
-            words = format!("exit status {}{colon}{words}", last.exit_code);
+            let colon = if summary.is_empty() { "" } else { ": " };
+            summary = format!("exit status {}{colon}{summary}", last.exit_code);
         }
-        Some(words)
+        Some(summary)
     }
 
     /// The part that must survive a restart of meshd. Successes are too frequent to be worth a disk
     /// write each.
-    pub(super) fn kept(&self) -> Self {
+    pub(super) fn persisted(&self) -> Self {
         if self.status == HealthStatus::Starting {
             // Checks are frequent while starting. After a restart the start period begins again.
             let fresh = Self::new(self.check.clone());
             return Self { failing_streak: self.failing_streak, ..fresh };
         }
-        let mut kept = self.clone();
-        kept.log.retain(|result| result.exit_code != 0);
-        kept
+        let mut persisted = self.clone();
+        persisted.log.retain(|result| result.exit_code != 0);
+        persisted
     }
 }
 
@@ -187,37 +189,37 @@ mod tests {
 
     /// Fails every check, at the requested delays. Returns the time until the status is unhealthy.
     fn fail_until_unhealthy(mut health: Health, took: Duration) -> Duration {
-        let mut at = Duration::ZERO;
+        let mut elapsed = Duration::ZERO;
         while health.status != HealthStatus::Unhealthy {
-            let pause = health.pause();
-            at += pause + took;
-            health.handle(pause, took, result(1));
+            let delay = health.delay();
+            elapsed += delay + took;
+            health.handle(delay, took, result(1));
         }
-        at
+        elapsed
     }
 
     #[test]
     fn checks_start_immediately_and_then_back_off() {
         let mut health = Health::new(check());
-        let mut pauses = Vec::new();
+        let mut delays = Vec::new();
         for _ in 0..8 {
-            pauses.push(health.pause().as_millis());
-            health.handle(health.pause(), Duration::ZERO, result(1));
+            delays.push(health.delay().as_millis());
+            health.handle(health.delay(), Duration::ZERO, result(1));
         }
-        assert_eq!(pauses, [0, 250, 500, 1000, 2000, 4000, 5000, 5000]);
+        assert_eq!(delays, [0, 250, 500, 1000, 2000, 4000, 5000, 5000]);
         assert_eq!((health.status, health.failing_streak), (HealthStatus::Starting, 0));
-        health.handle(health.pause(), Duration::ZERO, result(0));
-        assert_eq!((health.status, health.pause()), (HealthStatus::Healthy, seconds(30)));
+        health.handle(health.delay(), Duration::ZERO, result(0));
+        assert_eq!((health.status, health.delay()), (HealthStatus::Healthy, seconds(30)));
     }
 
     #[test]
     fn consecutive_failures_make_a_container_unhealthy() {
         let mut health = Health::new(check());
         for code in [0, 1, 1, 0, 1, 1] {
-            health.handle(health.pause(), Duration::ZERO, result(code));
+            health.handle(health.delay(), Duration::ZERO, result(code));
         }
         assert_eq!((health.status, health.failing_streak), (HealthStatus::Healthy, 2));
-        health.handle(health.pause(), Duration::ZERO, result(7));
+        health.handle(health.delay(), Duration::ZERO, result(7));
         assert_eq!(health.status, HealthStatus::Unhealthy);
         assert_eq!(health.log.len(), RESULTS_MAX);
         assert_eq!(health.last_failure().unwrap(), "exit status 7: no answer");
@@ -246,14 +248,14 @@ mod tests {
         }
 
         #[test]
-        fn a_success_makes_it_healthy_whatever_was_before(failures in 0usize..5) {
+        fn a_success_resets_earlier_failures(failures in 0usize..5) {
             let mut health = Health::new(HealthCheck { retries: 99, ..check() });
             for _ in 0..failures {
-                health.handle(health.pause(), seconds(40), result(1));
+                health.handle(health.delay(), seconds(40), result(1));
             }
-            health.handle(health.pause(), seconds(1), result(0));
+            health.handle(health.delay(), seconds(1), result(0));
             prop_assert_eq!((health.status, health.failing_streak), (HealthStatus::Healthy, 0));
-            prop_assert!(health.kept().log.iter().all(|result| result.exit_code != 0));
+            prop_assert!(health.persisted().log.iter().all(|result| result.exit_code != 0));
         }
     }
 }

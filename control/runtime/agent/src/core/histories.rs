@@ -4,7 +4,7 @@ use super::*;
 
 /// The actual state of one task on the simulated node.
 #[derive(Debug, Default, Clone)]
-struct Real {
+struct SimulatedTask {
     fetched: bool,
     /// The task holds its image, so the image cannot be removed.
     held: bool,
@@ -19,7 +19,7 @@ struct Real {
 
 #[derive(Debug, Default)]
 struct World {
-    real: BTreeMap<TaskId, Real>,
+    real: BTreeMap<TaskId, SimulatedTask>,
     pending: Vec<Action>,
     reported: BTreeMap<TaskId, TaskState>,
     forgotten: BTreeSet<TaskId>,
@@ -31,7 +31,7 @@ struct World {
 enum Op {
     Assign(Vec<(u8, u8)>),
     /// Runs a pending step, which succeeds or fails.
-    Carry(usize, bool),
+    RunStep(usize, bool),
     /// A running task exits by itself.
     Exit(u8, i32),
     Restart,
@@ -40,9 +40,10 @@ enum Op {
 impl World {
     fn collect(&mut self) {
         while let Some(action) = self.core.poll_action() {
-            let beside = |step: &Step| matches!(step, Step::Watch | Step::Test(_));
-            if !beside(&action.step) {
-                let clash = self.pending.iter().any(|p| p.task == action.task && !beside(&p.step));
+            let is_concurrent = |step: &Step| matches!(step, Step::Watch | Step::Check(_));
+            if !is_concurrent(&action.step) {
+                let clash =
+                    self.pending.iter().any(|p| p.task == action.task && !is_concurrent(&p.step));
                 assert!(!clash, "two steps at once: {action:?} in {:?}", self.pending);
             }
             self.pending.push(action);
@@ -54,44 +55,48 @@ impl World {
             assert!(status.state.is_final() || !status.message.is_empty(), "{status:?}");
             let real = self.real.entry(assignment.id).or_default();
             if status.state.is_final() {
-                assert!(!real.running && !real.created, "final, but there: {real:?}");
-                assert!(!real.attached || real.detach_failed, "final, but plugged: {real:?}");
+                assert!(!real.running && !real.created, "final, but the process exists: {real:?}");
+                assert!(
+                    !real.attached || real.detach_failed,
+                    "final, but still attached: {real:?}"
+                );
             }
         }
     }
 
-    fn carry(&mut self, index: usize, well: bool) {
-        let waiting = |action: &Action, real: &BTreeMap<TaskId, Real>| {
+    fn run_pending(&mut self, index: usize, succeeds: bool) {
+        let is_ready = |action: &Action, real: &BTreeMap<TaskId, SimulatedTask>| {
             let ended = real.get(&action.task).is_some_and(|real| real.ended.is_some());
             action.step != Step::Watch || ended
         };
         let ready: Vec<usize> =
-            (0..self.pending.len()).filter(|at| waiting(&self.pending[*at], &self.real)).collect();
+            (0..self.pending.len()).filter(|at| is_ready(&self.pending[*at], &self.real)).collect();
         if ready.is_empty() {
             return;
         }
         let action = self.pending.remove(ready[index % ready.len()]);
         let real = self.real.entry(action.task).or_default();
-        let outcome = if let Step::Test(test) = &action.step {
+        let outcome = if let Step::Check(check) = &action.step {
             let result = HealthResult {
                 start_ms: 0,
                 end_ms: 0,
-                exit_code: i32::from(!well),
+                exit_code: i32::from(!succeeds),
                 output: String::new(),
             };
             let (after, took) = (action.after, Duration::ZERO);
-            Outcome::Tested(Box::new(Tested { pid: test.pid, after, took, result }))
-        } else if well || action.step == Step::Watch {
-            real.carry_out(&action.step)
+            Outcome::Checked(Box::new(CheckReport { pid: check.pid, after, took, result }))
+        } else if succeeds || action.step == Step::Watch {
+            real.run_step(&action.step)
         } else {
             real.detach_failed |= action.step == Step::Detach;
             // The fetch may get the image and then fail on the volumes.
             real.held |= matches!(action.step, Step::Fetch(_));
             if action.step == Step::Start {
                 // The shim records the failed start and exits.
-                let Real { fetched, held, attached, starts, .. } = *real;
-                let left = Real { fetched, held, attached, starts, ..Real::default() };
-                *real = Real { files: true, ..left };
+                let SimulatedTask { fetched, held, attached, starts, .. } = *real;
+                let left =
+                    SimulatedTask { fetched, held, attached, starts, ..SimulatedTask::default() };
+                *real = SimulatedTask { files: true, ..left };
             }
             Outcome::Failed("no".into())
         };
@@ -105,7 +110,7 @@ impl World {
         // A task whose files are found holds its image again.
         self.real.values_mut().for_each(|real| real.held = real.found().is_some());
         let found = self.real.iter().filter_map(|(id, real)| Some((*id, real.found()?))).collect();
-        self.core = Core::restore(self.now, self.core.all_kept(), found);
+        self.core = Core::restore(self.now, self.core.all_persisted(), found);
     }
 
     fn run(&mut self, op: Op) {
@@ -132,12 +137,12 @@ impl World {
                     // Managers never reassign a task that they have forgotten.
                     .filter(|t| !self.forgotten.contains(&t.id))
                     .collect();
-                let named: BTreeSet<TaskId> = set.iter().map(|t| t.id).collect();
+                let assigned: BTreeSet<TaskId> = set.iter().map(|t| t.id).collect();
                 let known = self.reported.keys().copied();
-                self.forgotten.extend(known.filter(|id| !named.contains(id)));
-                self.core.handle_whole(self.now, set, &BTreeSet::new());
+                self.forgotten.extend(known.filter(|id| !assigned.contains(id)));
+                self.core.handle_full_set(self.now, set, &BTreeSet::new());
             }
-            Op::Carry(index, well) => self.carry(index, well),
+            Op::RunStep(index, succeeds) => self.run_pending(index, succeeds),
             Op::Exit(id, code) => {
                 let real = self.real.entry(TaskId::from_bits(u128::from(id))).or_default();
                 if real.running {
@@ -150,7 +155,7 @@ impl World {
     }
 }
 
-impl Real {
+impl SimulatedTask {
     fn end(&mut self, code: i32) {
         self.running = false;
         self.created = false;
@@ -169,7 +174,7 @@ impl Real {
         }
     }
 
-    fn carry_out(&mut self, step: &Step) -> Outcome {
+    fn run_step(&mut self, step: &Step) -> Outcome {
         match step {
             Step::Fetch(_) => {
                 (self.fetched, self.held) = (true, true);
@@ -179,15 +184,15 @@ impl Real {
                 assert!(!self.running && self.starts == 0, "prepared again after it ran: {self:?}");
                 assert!(self.fetched || task.spec.runtime == Runtime::Process, "not fetched");
                 (self.files, self.created) = (true, true);
-                let tested = task.spec.runtime == Runtime::Oci;
-                Outcome::Prepared(netns(), tested.then(testing_tests::check))
+                let has_check = task.spec.runtime == Runtime::Oci;
+                Outcome::Prepared(netns(), has_check.then(health_gate_tests::check))
             }
             Step::Attach(..) => {
                 self.attached = true;
                 Outcome::Done
             }
             Step::Start => {
-                assert!(self.created && self.attached, "started unplugged: {self:?}");
+                assert!(self.created && self.attached, "started before the attach: {self:?}");
                 assert_eq!(self.starts, 0, "started twice");
                 (self.created, self.running) = (false, true);
                 self.starts += 1;
@@ -196,11 +201,11 @@ impl Real {
             Step::Pause => Outcome::Done,
             Step::Close => {
                 // The task may have exited by itself meanwhile.
-                assert!(self.attached, "closed while it is not plugged: {self:?}");
+                assert!(self.attached, "closed while detached: {self:?}");
                 Outcome::Done
             }
             Step::Poll { .. } => Outcome::Polled(Sockets::default(), Duration::from_millis(100)),
-            Step::Test(_) => unreachable!("its result is chosen"),
+            Step::Check(_) => unreachable!("the caller chooses a check's result"),
             Step::Watch => match &self.ended {
                 Some(exit) => Outcome::Ended(exit.clone()),
                 None => Outcome::Lost("gone".into()),
@@ -212,7 +217,10 @@ impl Real {
                 Outcome::Done
             }
             Step::Detach => {
-                assert!(!self.running && !self.created, "unplugged while it is there: {self:?}");
+                assert!(
+                    !self.running && !self.created,
+                    "detached while the process exists: {self:?}"
+                );
                 self.attached = false;
                 Outcome::Done
             }
@@ -232,7 +240,7 @@ fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
         2 => set.prop_map(Op::Assign),
         8 => (any::<usize>(), proptest::bool::weighted(0.8))
-            .prop_map(|(at, well)| Op::Carry(at, well)),
+            .prop_map(|(at, succeeds)| Op::RunStep(at, succeeds)),
         1 => (0u8..4, prop_oneof![Just(0), Just(3)]).prop_map(|(id, code)| Op::Exit(id, code)),
         1 => Just(Op::Restart),
     ]
@@ -249,9 +257,9 @@ proptest! {
         world.run(Op::Assign(Vec::new()));
         let mut rounds = 0;
         while !world.pending.is_empty() {
-            world.run(Op::Carry(0, true));
+            world.run(Op::RunStep(0, true));
             rounds += 1;
-            prop_assert!(rounds < 1000, "no end: {:?}", world.pending);
+            prop_assert!(rounds < 1000, "steps never finish: {:?}", world.pending);
         }
         prop_assert_eq!(world.core.leaving(), 0);
         for (id, real) in world.real {
@@ -268,7 +276,7 @@ proptest! {
         let set = wants.iter().enumerate().map(|(id, want)| (id as u8, *want)).collect();
         world.run(Op::Assign(set));
         for _ in 0..1000 {
-            world.run(Op::Carry(0, true));
+            world.run(Op::RunStep(0, true));
         }
         let reached: Vec<TaskState> =
             world.core.assigned_tasks().map(|task| task.status.state).collect();

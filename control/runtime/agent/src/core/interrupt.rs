@@ -17,11 +17,11 @@ impl Core {
     /// Whether the machine shuts down and every task that is not held has stopped.
     pub(crate) fn is_shut_down(&self) -> bool {
         let stopped = |task: &Task| match (task.process, task.busy) {
-            (Process::Running, _) | (_, Some(Busy::Start)) => false,
+            (Process::Running, _) | (_, Some(StepKind::Start)) => false,
             // A detach is retried indefinitely, so the shutdown waits only for the first attempt.
             // That attempt may still be queued behind another step.
-            (Process::Ended, Some(_)) | (_, Some(Busy::Detach)) => {
-                task.attached == Attached::No || matches!(task.failed, Some((Busy::Detach, _)))
+            (Process::Ended, Some(_)) | (_, Some(StepKind::Detach)) => {
+                task.attached == Attached::No || matches!(task.failed, Some((StepKind::Detach, _)))
             }
             _ => true,
         };
@@ -33,7 +33,7 @@ impl Core {
 impl Task {
     /// Marks a running task to be stopped, unless it is being stopped for another reason.
     pub(super) fn interrupt(&mut self, now_ms: u64) {
-        let ends_anyway = self.wanted().is_none() || self.is(HealthStatus::Unhealthy);
+        let ends_anyway = self.wanted().is_none() || self.has_health(HealthStatus::Unhealthy);
         if self.process == Process::Running && !ends_anyway && !self.interrupted {
             self.interrupted = true;
             self.report_progress(now_ms, self.status.state, "stopping: the machine shuts down");
@@ -50,9 +50,9 @@ impl Task {
     /// machine was down, so without them it starts only if its policy allows a restart.
     pub(super) fn may_resume(&self, managers: Managers, now_ms: u64) -> bool {
         match managers {
-            Managers::There => true,
+            Managers::Reachable => true,
             Managers::Lost => false,
-            Managers::Away => self.may_start_again(now_ms),
+            Managers::Unreachable => self.may_restart(now_ms),
         }
     }
 
@@ -64,7 +64,7 @@ impl Task {
         if self.end.is_none() {
             return !self.status.state.is_final();
         }
-        let restarts = managers != Managers::There && self.may_start_again(now_ms);
+        let restarts = managers != Managers::Reachable && self.may_restart(now_ms);
         self.attached == Attached::No && (self.resumes() || restarts)
     }
 

@@ -3,18 +3,18 @@
 use super::*;
 
 /// A running task that no restart policy would bring back.
-fn running_once() -> (Single, TaskAssignment) {
+fn running_once() -> (OneTask, TaskAssignment) {
     let mut assignment = task(1, TaskState::Running);
     assignment.spec.restart.condition = RestartCondition::None;
     assignment.spec.stop_signal = Some("SIGINT".into());
     assignment.spec.stop_grace_period = Some(Duration::from_secs(7200));
-    let mut single = Single::running();
-    single.core.handle_whole(2, vec![assignment.clone()], &BTreeSet::new());
+    let mut single = OneTask::running();
+    single.core.handle_full_set(2, vec![assignment.clone()], &BTreeSet::new());
     (single, assignment)
 }
 
 /// The same task, stopped by a shutdown.
-fn interrupted() -> (Single, TaskAssignment) {
+fn interrupted() -> (OneTask, TaskAssignment) {
     let (mut single, assignment) = running_once();
     single.core.handle_shutdown(3);
     single.step("stop", Outcome::Done);
@@ -23,8 +23,8 @@ fn interrupted() -> (Single, TaskAssignment) {
     (single, assignment)
 }
 
-fn boot(single: &mut Single, found: FoundState) {
-    single.core = Core::restore(5, single.core.all_kept(), vec![(single.id, found)]);
+fn boot(single: &mut OneTask, found: FoundState) {
+    single.core = Core::restore(5, single.core.all_persisted(), vec![(single.id, found)]);
     single.step("detach", Outcome::Done);
     assert!(steps(&mut single.core).is_empty(), "the managers may have replaced it");
 }
@@ -33,12 +33,12 @@ fn boot(single: &mut Single, found: FoundState) {
 fn a_shutdown_drains_a_task_and_gives_it_its_grace_period() {
     let (mut single, mut assignment) = running_once();
     assignment.drain = Duration::from_secs(10);
-    single.core.handle_whole(2, vec![assignment], &BTreeSet::new());
+    single.core.handle_full_set(2, vec![assignment], &BTreeSet::new());
     single.core.handle_shutdown(3);
     assert!(single.status().unhealthy, "it leaves the balancers of all nodes");
     single.step("close", Outcome::Done);
     for _ in 0..QUIET_POLLS_MIN {
-        single.step("look", Outcome::Polled(Sockets::default(), UNHEALTHY_DRAIN_MIN));
+        single.step("poll", Outcome::Polled(Sockets::default(), UNHEALTHY_DRAIN_MIN));
     }
     let stop = Step::Stop { signal: Some(2), grace: Duration::from_secs(7200) };
     assert_eq!(single.core.poll_action().unwrap().step, stop);
@@ -47,7 +47,7 @@ fn a_shutdown_drains_a_task_and_gives_it_its_grace_period() {
     single.core.handle_outcome(4, single.id, Outcome::Ended(exit(0)));
     single.step("detach", Outcome::Done);
     assert!(single.core.is_shut_down());
-    for managers in [Managers::There, Managers::Away] {
+    for managers in [Managers::Reachable, Managers::Unreachable] {
         single.core.handle_managers(5, managers);
         assert!(steps(&mut single.core).is_empty());
         assert_eq!(single.status().state, TaskState::Running, "its end is not reported");
@@ -56,15 +56,15 @@ fn a_shutdown_drains_a_task_and_gives_it_its_grace_period() {
 
 #[test]
 fn an_interrupted_task_starts_after_the_boot_if_managers_or_its_policy_allow() {
-    for managers in [Managers::There, Managers::Away] {
+    for managers in [Managers::Reachable, Managers::Unreachable] {
         for found in [FoundState::Exited(exit(0)), FoundState::Lost] {
             let (mut single, mut assignment) = interrupted();
             boot(&mut single, found);
-            single.core.handle_managers(6, Managers::Away);
+            single.core.handle_managers(6, Managers::Unreachable);
             assert!(steps(&mut single.core).is_empty(), "it must not run beside a replacement");
-            if managers == Managers::Away {
+            if managers == Managers::Unreachable {
                 assignment.spec.restart.condition = RestartCondition::OnFailure;
-                single.core.handle_whole(6, vec![assignment], &BTreeSet::new());
+                single.core.handle_full_set(6, vec![assignment], &BTreeSet::new());
             }
             single.core.handle_managers(6, managers);
             single.step("prepare", Outcome::Prepared(netns(), None));
@@ -86,8 +86,8 @@ fn an_interrupted_task_that_was_replaced_stays_down() {
     let (mut single, assignment) = interrupted();
     boot(&mut single, FoundState::Exited(exit(0)));
     let ended = TaskAssignment { desired: TaskState::Shutdown, ..assignment };
-    single.core.handle_whole(6, vec![ended], &BTreeSet::new());
-    single.core.handle_managers(6, Managers::There);
+    single.core.handle_full_set(6, vec![ended], &BTreeSet::new());
+    single.core.handle_managers(6, Managers::Reachable);
     assert!(steps(&mut single.core).is_empty());
     single.assert_status(TaskState::Shutdown, "shutdown", "");
 }
@@ -96,7 +96,7 @@ fn an_interrupted_task_that_was_replaced_stays_down() {
 fn an_interrupted_task_that_cannot_start_again_fails() {
     let (mut single, _) = interrupted();
     boot(&mut single, FoundState::Exited(exit(0)));
-    single.core.handle_managers(6, Managers::There);
+    single.core.handle_managers(6, Managers::Reachable);
     single.step("prepare", Outcome::Failed("no disk".into()));
     single.assert_status(TaskState::Rejected, "preparing", "no disk");
     assert!(steps(&mut single.core).is_empty(), "its output and volumes stay");
@@ -106,7 +106,7 @@ fn an_interrupted_task_that_cannot_start_again_fails() {
 fn an_interrupted_task_that_is_ended_before_its_start_keeps_its_files() {
     let (mut single, _) = interrupted();
     boot(&mut single, FoundState::Exited(exit(0)));
-    single.core.handle_managers(6, Managers::There);
+    single.core.handle_managers(6, Managers::Reachable);
     single.want(TaskState::Shutdown);
     single.step("prepare", Outcome::Prepared(netns(), None));
     single.step("stop", Outcome::Done);
@@ -120,11 +120,11 @@ fn an_interrupted_task_that_is_ended_before_its_start_keeps_its_files() {
 fn a_job_that_finishes_during_the_drain_is_complete() {
     let (mut single, mut assignment) = running_once();
     assignment.drain = Duration::from_secs(10);
-    single.core.handle_whole(2, vec![assignment], &BTreeSet::new());
+    single.core.handle_full_set(2, vec![assignment], &BTreeSet::new());
     single.core.handle_shutdown(3);
     single.core.handle_outcome(4, single.id, Outcome::Ended(exit(0)));
     assert!(!single.core.is_shut_down(), "its detach is still to come");
-    assert!(!single.core.all_kept()[0].interrupted);
+    assert!(!single.core.all_persisted()[0].interrupted);
     single.step("close", Outcome::Done);
     assert!(!single.core.is_shut_down());
     single.step("detach", Outcome::Done);
@@ -145,17 +145,17 @@ fn a_shutdown_waits_for_the_first_attempt_to_detach() {
 
 #[test]
 fn no_task_starts_during_a_shutdown() {
-    let mut single = Single::new(TaskState::Running);
+    let mut single = OneTask::new(TaskState::Running);
     single.core.handle_shutdown(2);
     single.step("prepare", Outcome::Prepared(netns(), None));
     let both = vec![task(1, TaskState::Running), task(2, TaskState::Running)];
-    single.core.handle_whole(3, both, &BTreeSet::new());
+    single.core.handle_full_set(3, both, &BTreeSet::new());
     assert!(steps(&mut single.core).is_empty() && single.core.is_shut_down());
 }
 
 #[test]
 fn a_task_whose_shim_got_sigterm_is_not_complete() {
-    let mut single = Single::running();
+    let mut single = OneTask::running();
     single.core.handle_outcome(3, single.id, Outcome::Terminated(exit(0)));
     single.step("detach", Outcome::Done);
     let err = "task: stopped because its shim got SIGTERM (exit 0)";

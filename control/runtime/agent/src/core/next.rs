@@ -8,10 +8,10 @@ impl Core {
     /// standalone container, whose runs the local store records.
     pub(crate) fn waits_for_disk(&self, action: &Action) -> bool {
         let assignment = self.tasks.get(&action.task).and_then(|task| task.assignment.as_ref());
-        let once = |task: &TaskAssignment| {
-            task.standalone.is_none() && !task.spec.restart.wants_again(TaskState::Failed)
+        let runs_once = |task: &TaskAssignment| {
+            task.standalone.is_none() && !task.spec.restart.should_restart(TaskState::Failed)
         };
-        action.step == Step::Start && assignment.is_some_and(once)
+        action.step == Step::Start && assignment.is_some_and(runs_once)
     }
 }
 
@@ -24,7 +24,7 @@ impl Task {
         now_ms: u64,
         managers: Managers,
         held_back: Option<Failure>,
-    ) -> Option<(Busy, Step)> {
+    ) -> Option<(StepKind, Step)> {
         match self.process {
             Process::Running => self.next_while_running(),
             Process::Created => self.next_before_start(now_ms, held_back),
@@ -32,9 +32,9 @@ impl Task {
         }
     }
 
-    fn next_while_running(&mut self) -> Option<(Busy, Step)> {
+    fn next_while_running(&mut self) -> Option<(StepKind, Step)> {
         self.stopping |= self.wanted().is_none();
-        if self.stopping || self.interrupted || self.is(HealthStatus::Unhealthy) {
+        if self.stopping || self.interrupted || self.has_health(HealthStatus::Unhealthy) {
             if self.stop_sent {
                 return None;
             }
@@ -44,18 +44,18 @@ impl Task {
             self.stop_sent = true;
             let spec = self.assignment.as_ref().map(|assignment| &assignment.spec);
             let StopPolicy { signal, grace } = spec.map(StopPolicy::of).unwrap_or_default();
-            return Some((Busy::Stop, Step::Stop { signal, grace }));
+            return Some((StepKind::Stop, Step::Stop { signal, grace }));
         }
         if self.attached != Attached::Yes {
             return self.attach();
         }
         self.opening.as_ref()?;
-        Some((Busy::Poll, Step::Poll { netns: self.netns.clone()?, connections: false }))
+        Some((StepKind::Poll, Step::Poll { netns: self.netns.clone()?, connections: false }))
     }
 
     /// The next step before the stop signal: new connections are redirected, and open connections
     /// get time to finish.
-    fn next_while_draining(&mut self) -> Option<(Busy, Step)> {
+    fn next_while_draining(&mut self) -> Option<(StepKind, Step)> {
         let limit = self.drain_timeout();
         // A task that was never seen listening and healthy has received no connections.
         if limit.is_zero() || self.opening.is_some() || self.status.state < TaskState::Running {
@@ -64,36 +64,36 @@ impl Task {
         // After a restart of meshd, the interfaces must be attached again to last through the
         // drain. If that fails, the task's clients are already cut off.
         if self.attached != Attached::Yes {
-            let failed = matches!(self.failed, Some((Busy::Attach, _)));
+            let failed = matches!(self.failed, Some((StepKind::Attach, _)));
             return if failed { None } else { self.attach() };
         }
         // Close first, or the connections may never end: a node whose daemon is down does not learn
         // of the drain, and keeps sending new connections.
         if !self.closed {
-            return Some((Busy::Close, Step::Close));
+            return Some((StepKind::Close, Step::Close));
         }
-        let least = if self.stopping { Duration::ZERO } else { UNHEALTHY_DRAIN_MIN.min(limit) };
+        let minimum = if self.stopping { Duration::ZERO } else { UNHEALTHY_DRAIN_MIN.min(limit) };
         let polls = self.draining.get_or_insert_default();
-        if polls.waited >= limit || (polls.quiet >= QUIET_POLLS_MIN && polls.waited >= least) {
+        if polls.waited >= limit || (polls.quiet >= QUIET_POLLS_MIN && polls.waited >= minimum) {
             return None;
         }
-        Some((Busy::Poll, Step::Poll { netns: self.netns.clone()?, connections: true }))
+        Some((StepKind::Poll, Step::Poll { netns: self.netns.clone()?, connections: true }))
     }
 
     fn next_before_start(
         &mut self,
         now_ms: u64,
         held_back: Option<Failure>,
-    ) -> Option<(Busy, Step)> {
+    ) -> Option<(StepKind, Step)> {
         let wanted = self.wanted().filter(|_| self.end.is_none() && !self.status.state.is_final());
         let Some(desired) = wanted else {
             if self.ran_before {
                 // Stop only the shim. The earlier run's files stay, as after any other exit.
                 self.process = Process::Ended;
-                return Some((Busy::Stop, Step::Stop { signal: None, grace: Duration::ZERO }));
+                return Some((StepKind::Stop, Step::Stop { signal: None, grace: Duration::ZERO }));
             }
             // The task never ran, so there is nothing to stop and no output to retain.
-            return Some((Busy::Remove, Step::Remove));
+            return Some((StepKind::Remove, Step::Remove));
         };
         if self.attached != Attached::Yes {
             self.report_progress(now_ms, TaskState::Preparing, "preparing network");
@@ -107,13 +107,17 @@ impl Task {
             return None;
         }
         self.report_progress(now_ms, TaskState::Starting, "starting");
-        Some((Busy::Start, Step::Start))
+        Some((StepKind::Start, Step::Start))
     }
 
-    fn next_without_process(&mut self, now_ms: u64, managers: Managers) -> Option<(Busy, Step)> {
+    fn next_without_process(
+        &mut self,
+        now_ms: u64,
+        managers: Managers,
+    ) -> Option<(StepKind, Step)> {
         if self.resumes() {
             if self.attached != Attached::No {
-                return Some((Busy::Detach, Step::Detach));
+                return Some((StepKind::Detach, Step::Detach));
             }
             if !self.may_resume(managers, now_ms) {
                 return None;
@@ -125,14 +129,14 @@ impl Task {
                 "starting again after the machine's shutdown",
             );
         }
-        let undecided = managers != Managers::There && self.attached == Attached::No;
-        if undecided && self.may_start_again(now_ms) {
+        let undecided = managers != Managers::Reachable && self.attached == Attached::No;
+        if undecided && self.may_restart(now_ms) {
             if managers == Managers::Lost {
                 return None;
             }
             if !self.paused {
                 self.paused = true;
-                return Some((Busy::Pause, Step::Pause));
+                return Some((StepKind::Pause, Step::Pause));
             }
             if let Some(assignment) = &self.assignment {
                 self.restarts.count(&assignment.spec.restart, now_ms);
@@ -141,36 +145,36 @@ impl Task {
             let message = self.restarts.message();
             self.report_progress(now_ms, TaskState::Running, &message);
         }
-        let begins = self.process == Process::Absent
+        let should_prepare = self.process == Process::Absent
             && self.wanted().is_some()
             && self.end.is_none()
             && !self.status.state.is_final();
-        if begins {
+        if should_prepare {
             let assignment = self.assignment.clone()?;
             if assignment.spec.runtime == Runtime::Oci && !self.fetched {
                 let image = &assignment.spec.image;
-                self.pulling(now_ms, &format!("pulling {image}"));
+                self.report_pulling(now_ms, &format!("pulling {image}"));
                 // Even a failed fetch may leave the image held for this task.
-                self.files = true;
-                return Some((Busy::Fetch, Step::Fetch(Box::new(assignment))));
+                self.has_files = true;
+                return Some((StepKind::Fetch, Step::Fetch(Box::new(assignment))));
             }
-            self.files = true;
+            self.has_files = true;
             self.report_progress(now_ms, TaskState::Preparing, "preparing");
-            return Some((Busy::Prepare, Step::Prepare(Box::new(assignment))));
+            return Some((StepKind::Prepare, Step::Prepare(Box::new(assignment))));
         }
         if self.attached != Attached::No {
-            if matches!(self.failed, Some((Busy::Detach, _))) {
+            if matches!(self.failed, Some((StepKind::Detach, _))) {
                 self.report_end(now_ms);
             }
-            return Some((Busy::Detach, Step::Detach));
+            return Some((StepKind::Detach, Step::Detach));
         }
         self.report_end(now_ms);
         if self.ran_before {
             self.process = Process::Ended;
         }
         // A task that never ran has no output to retain.
-        let useless = self.process == Process::Absent || self.forgettable();
-        (useless && self.files).then_some((Busy::Remove, Step::Remove))
+        let disposable = self.process == Process::Absent || self.is_removable();
+        (disposable && self.has_files).then_some((StepKind::Remove, Step::Remove))
     }
 
     /// Forgets the process that ended, so that the task starts again from its first step.
@@ -183,21 +187,22 @@ impl Task {
 
     /// Whether the task ended by itself and its restart policy allows a restart, as far as this
     /// node can tell.
-    pub(super) fn may_start_again(&self, now_ms: u64) -> bool {
+    pub(super) fn may_restart(&self, now_ms: u64) -> bool {
         let (Some(end), Some(assignment)) = (&self.end, &self.assignment) else { return false };
         let policy = &assignment.spec.restart;
-        let wanted = policy.wants_again(end.state) && !self.restarts.spent(policy, now_ms);
+        let wanted =
+            policy.should_restart(end.state) && !self.restarts.is_exhausted(policy, now_ms);
         wanted
             && !self.is_standalone()
             && !self.stopping
             && self.wanted() == Some(TaskState::Running)
     }
 
-    fn attach(&mut self) -> Option<(Busy, Step)> {
+    fn attach(&mut self) -> Option<(StepKind, Step)> {
         let assignment = Box::new(self.assignment.clone()?);
         let netns = self.netns.clone()?;
         self.attached = Attached::Maybe;
         self.attaching = self.is_standalone().then(|| assignment.leases.clone());
-        Some((Busy::Attach, Step::Attach(assignment, netns)))
+        Some((StepKind::Attach, Step::Attach(assignment, netns)))
     }
 }

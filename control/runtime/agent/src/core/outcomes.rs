@@ -12,7 +12,7 @@ impl Task {
                 self.process = Process::Created;
                 self.netns = Some(netns);
                 self.health = check.map(Health::new);
-                self.testing = false;
+                self.checking = false;
             }
             Outcome::Started(pid) => {
                 (self.process, self.interrupted) = (Process::Running, false);
@@ -27,75 +27,80 @@ impl Task {
             | Outcome::Ended(_)
             | Outcome::Terminated(_)
             | Outcome::Lost(_)
-            | Outcome::Tested(_) => match busy {
-                Busy::Fetch => self.fetched = true,
-                Busy::Attach => {
+            | Outcome::Checked(_) => match busy {
+                StepKind::Fetch => self.fetched = true,
+                StepKind::Attach => {
                     self.attached = Attached::Yes;
-                    self.note_attach(Ok(()));
+                    self.record_attach(Ok(()));
                     match self.process {
                         Process::Created => {
                             self.report_progress(now_ms, TaskState::Ready, "prepared")
                         }
-                        Process::Running => self.attached_again(now_ms),
+                        Process::Running => self.reattached(now_ms),
                         Process::Absent | Process::Ended => {}
                     }
                 }
-                Busy::Close => self.closed = true,
-                Busy::Detach => self.attached = Attached::No,
-                Busy::Remove => {
-                    self.files = false;
+                StepKind::Close => self.closed = true,
+                StepKind::Detach => self.attached = Attached::No,
+                StepKind::Remove => {
+                    self.has_files = false;
                     if self.process == Process::Created {
                         self.process = Process::Absent;
                     }
                 }
-                Busy::Stop | Busy::Prepare | Busy::Start | Busy::Poll | Busy::Pause => {}
+                StepKind::Stop
+                | StepKind::Prepare
+                | StepKind::Start
+                | StepKind::Poll
+                | StepKind::Pause => {}
             },
         }
         self.failed = None;
     }
 
-    fn step_failed(&mut self, now_ms: u64, busy: Busy, failure: Failure) {
-        let within = |cause, what: &str| Failure::new(cause, format!("{what}: {failure}"));
+    fn step_failed(&mut self, now_ms: u64, busy: StepKind, failure: Failure) {
+        let with_context =
+            |cause, context: &str| Failure::new(cause, format!("{context}: {failure}"));
         match busy {
             // The fetch was cancelled because the task is no longer wanted.
-            Busy::Fetch if self.wanted().is_none() => {}
-            Busy::Fetch | Busy::Prepare => {
+            StepKind::Fetch if self.wanted().is_none() => {}
+            StepKind::Fetch | StepKind::Prepare => {
                 self.end =
                     Some(final_status(now_ms, TaskState::Rejected, "preparing", Some(failure)));
             }
-            Busy::Attach if self.process == Process::Created => {
-                let failure = within(Cause::Network, "network");
+            StepKind::Attach if self.process == Process::Created => {
+                let failure = with_context(Cause::Network, "network");
                 self.end =
                     Some(final_status(now_ms, TaskState::Rejected, "preparing", Some(failure)));
             }
-            Busy::Start => {
+            StepKind::Start => {
                 self.end = Some(final_status(now_ms, TaskState::Failed, "starting", Some(failure)));
             }
-            Busy::Pause => {}
+            StepKind::Pause => {}
             // Draining and stopping the task matter more than redirecting the connections of a node
             // whose daemon is down.
-            Busy::Close => self.closed = true,
+            StepKind::Close => self.closed = true,
             // If the sockets cannot be polled, stop waiting for them.
-            Busy::Poll => self.polled(now_ms, &Sockets::default(), Duration::MAX),
+            StepKind::Poll => self.polled(now_ms, &Sockets::default(), Duration::MAX),
             // These steps are retried: an existing task must be attached, stopped, detached and
             // removed.
-            Busy::Attach => {
-                self.note_attach(Err(failure.clone()));
-                self.failed_again(busy, within(Cause::Network, "network"));
+            StepKind::Attach => {
+                self.record_attach(Err(failure.clone()));
+                self.record_failure(busy, with_context(Cause::Network, "network"));
             }
-            Busy::Stop => {
+            StepKind::Stop => {
                 self.stop_sent = false;
-                self.failed_again(busy, within(Cause::Other, "stopping"));
+                self.record_failure(busy, with_context(Cause::Other, "stopping"));
             }
-            Busy::Detach => {
-                self.failed_again(busy, within(Cause::Network, "detaching the network"))
+            StepKind::Detach => {
+                self.record_failure(busy, with_context(Cause::Network, "detaching the network"))
             }
-            Busy::Remove => self.failed_again(busy, within(Cause::Other, "removing")),
+            StepKind::Remove => self.record_failure(busy, with_context(Cause::Other, "removing")),
         }
     }
 
     /// Counts a failure of a step that is retried, and reports why the task waits.
-    fn failed_again(&mut self, step: Busy, failure: Failure) {
+    fn record_failure(&mut self, step: StepKind, failure: Failure) {
         let times = match self.failed {
             Some((failed, times)) if failed == step => times.saturating_add(1),
             _ => 1,
@@ -106,10 +111,10 @@ impl Task {
 
     /// The delay before this step: a poll interval, the restart delay, or the backoff after a
     /// failure. Otherwise there is none.
-    pub(super) fn step_delay(&self, step: Busy) -> Duration {
+    pub(super) fn step_delay(&self, step: StepKind) -> Duration {
         match self.failed {
-            _ if step == Busy::Poll => self.poll_delay(),
-            _ if step == Busy::Pause => {
+            _ if step == StepKind::Poll => self.poll_delay(),
+            _ if step == StepKind::Pause => {
                 self.assignment.as_ref().map_or(Duration::ZERO, |a| a.spec.restart.delay)
             }
             Some((failed, times)) if failed == step => {
@@ -122,13 +127,13 @@ impl Task {
     pub(super) fn running(&mut self, now_ms: u64, pid: u32) {
         self.status.pid = Some(pid);
         let message = self.restarts.message();
-        self.serve(now_ms, &message);
+        self.report_serving(now_ms, &message);
     }
 
     /// Clears any network error once the task is attached again after a restart of meshd.
-    fn attached_again(&mut self, now_ms: u64) {
+    fn reattached(&mut self, now_ms: u64) {
         let message = self.status.message.clone();
-        self.serve(now_ms, &message);
+        self.report_serving(now_ms, &message);
     }
 
     pub(super) fn ended(&mut self, now_ms: u64, exit: &Exit) {
@@ -143,7 +148,7 @@ impl Task {
                 (TaskState::Failed, "starting", Some(Failure::new(Cause::StartFailed, reason)))
             }
             None if self.stopping || self.interrupted => (TaskState::Shutdown, "shutdown", None),
-            None if self.is(HealthStatus::Unhealthy) => {
+            None if self.has_health(HealthStatus::Unhealthy) => {
                 failed(Cause::Unhealthy, self.unhealthy_error(exit.code))
             }
             None if exit.code == 0 => (TaskState::Complete, "finished", None),
@@ -153,9 +158,9 @@ impl Task {
                     assignment.spec.resources.limits.amount.memory_bytes
                 };
                 let limit = self.assignment.as_ref().map_or(0, memory);
-                let of =
+                let suffix =
                     if limit > 0 { format!(", limit {}", Bytes(limit)) } else { String::new() };
-                failed(Cause::OutOfMemory, err + &of)
+                failed(Cause::OutOfMemory, err + &suffix)
             }
             None => failed(Cause::Exited, format!("task: non-zero exit ({})", exit.code)),
         };

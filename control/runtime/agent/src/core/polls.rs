@@ -32,10 +32,10 @@ pub(super) const QUIET_POLLS_MIN: u32 = 2;
 #[derive(Debug, Default)]
 pub(super) struct Polls {
     pub(super) waited: Duration,
-    pub(super) any: bool,
+    pub(super) has_polled: bool,
     /// The number of consecutive polls that found no connection.
     pub(super) quiet: u32,
-    /// The value of `waited` since which the task has listened, in whichever family.
+    /// The value of `waited` since which the task has listened, in either address family.
     listens_since: Option<Duration>,
 }
 
@@ -72,18 +72,18 @@ impl Task {
         }
         let limit = self.assignment.as_ref().map_or(Duration::ZERO, |assignment| assignment.drain);
         // An unhealthy task is replaced only after it has ended.
-        let blocks_successor = self.is(HealthStatus::Unhealthy) && !self.stopping;
+        let blocks_successor = self.has_health(HealthStatus::Unhealthy) && !self.stopping;
         if blocks_successor { limit.min(DRAIN_DEFAULT) } else { limit }
     }
 
     /// The delay before the next poll. The first poll runs immediately.
     pub(super) fn poll_delay(&self) -> Duration {
         match (&self.draining, &self.opening) {
-            (Some(polls), _) if polls.any => {
-                let pause = if polls.quiet > 0 { POLL_QUIET } else { POLL_DRAINING };
-                pause.min(self.drain_timeout().saturating_sub(polls.waited))
+            (Some(polls), _) if polls.has_polled => {
+                let interval = if polls.quiet > 0 { POLL_QUIET } else { POLL_DRAINING };
+                interval.min(self.drain_timeout().saturating_sub(polls.waited))
             }
-            (None, Some(polls)) if polls.any => {
+            (None, Some(polls)) if polls.has_polled => {
                 (polls.waited / 4).clamp(POLL_OPENING_MIN, POLL_OPENING_MAX)
             }
             _ => Duration::ZERO,
@@ -94,7 +94,7 @@ impl Task {
     pub(super) fn polled(&mut self, now_ms: u64, sockets: &Sockets, took: Duration) {
         let polls = self.draining.as_mut().or(self.opening.as_mut());
         let Some(polls) = polls.filter(|_| self.process == Process::Running) else { return };
-        let first = !std::mem::replace(&mut polls.any, true);
+        let first = !std::mem::replace(&mut polls.has_polled, true);
         let before = polls.waited;
         polls.waited = polls.waited.saturating_add(took);
         // Report at most once a second: each status is written to disk here and to the raft log.
@@ -155,6 +155,6 @@ impl Task {
             message.push_str(&format!("; port {} accepts only IPv6", ipv6_only.join(", ")));
         }
         self.opening = None;
-        self.serve(now_ms, &message);
+        self.report_serving(now_ms, &message);
     }
 }

@@ -4,7 +4,7 @@ use super::*;
 
 /// A task as it is persisted, so that a restarted meshd can continue without a manager.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Kept {
+pub(crate) struct PersistedTask {
     pub(crate) assignment: TaskAssignment,
     pub(crate) status: TaskStatus,
     #[serde(default)]
@@ -22,17 +22,17 @@ impl Core {
     /// only a directory left.
     pub(crate) fn restore_held(
         now_ms: u64,
-        kept: Vec<Kept>,
+        persisted: Vec<PersistedTask>,
         found: Vec<(TaskId, FoundState)>,
         is_standalone: impl Fn(TaskId) -> bool,
     ) -> Self {
         let held = [Source::Cluster, Source::Local].into();
         let mut core = Self { held, managers: Managers::Lost, ..Self::default() };
-        for Kept { assignment, status, restarts, health, interrupted } in kept {
+        for PersistedTask { assignment, status, restarts, health, interrupted } in persisted {
             let mut task = Task::new();
             let id = assignment.id;
             task.assignment = Some(assignment);
-            task.named = true;
+            task.is_assigned = true;
             task.writes_volume = status.writes_volume;
             task.status = status;
             (task.restarts, task.health, task.interrupted) = (restarts, health, interrupted);
@@ -43,8 +43,9 @@ impl Core {
             core.tasks.entry(*id).or_insert_with(Task::new);
         }
         for (id, task) in &mut core.tasks {
-            let persisted = task.assignment.as_ref().map(|it| it.standalone.is_some());
-            if persisted.unwrap_or_else(|| is_standalone(*id)) {
+            let was_standalone =
+                task.assignment.as_ref().map(|assignment| assignment.standalone.is_some());
+            if was_standalone.unwrap_or_else(|| is_standalone(*id)) {
                 task.mark_standalone();
             }
             task.restore(now_ms, found.remove(id));
@@ -54,13 +55,13 @@ impl Core {
     }
 
     /// The part of a task that must survive a restart of meshd.
-    pub(crate) fn kept(&self, id: TaskId) -> Option<Kept> {
+    pub(crate) fn persisted(&self, id: TaskId) -> Option<PersistedTask> {
         let task = self.tasks.get(&id)?;
-        Some(Kept {
+        Some(PersistedTask {
             assignment: task.assignment.clone()?,
             status: task.status.clone(),
             restarts: task.restarts.clone(),
-            health: task.health.as_ref().map(Health::kept),
+            health: task.health.as_ref().map(Health::persisted),
             interrupted: task.interrupted,
         })
     }
@@ -68,7 +69,7 @@ impl Core {
 
 impl Task {
     fn restore(&mut self, now_ms: u64, found: Option<FoundState>) {
-        self.files |= found.is_some();
+        self.has_files |= found.is_some();
         // The plumber has lost its state in the restart too.
         self.attached = Attached::Maybe;
         let started = self.status.state >= TaskState::Starting;
@@ -90,8 +91,9 @@ impl Task {
                 self.netns = Some(netns);
                 self.running(now_ms, pid);
             }
-            // This run has not started yet, so the exit is that of the run before.
-            Some(FoundState::Exited(_)) if self.is_standalone() && self.named && !started => {}
+            // This run has not started yet, so the exit belongs to the previous run.
+            Some(FoundState::Exited(_)) if self.is_standalone() && self.is_assigned && !started => {
+            }
             Some(FoundState::Exited(exit)) => {
                 self.stopping = self.wanted().is_none();
                 self.stop_sent = self.interrupted;

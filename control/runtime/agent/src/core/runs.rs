@@ -1,7 +1,7 @@
 //! The runs of a standalone container.
 //!
 //! A run takes the same steps as a task of a service. But the local store decides about restarts,
-//! and the container's files stay until the store no longer names it.
+//! and the container's files stay until the store removes it.
 
 use super::*;
 
@@ -27,7 +27,7 @@ impl Task {
 
     /// A standalone container has files from its creation on, and a failed run leaves them alone.
     pub(super) fn mark_standalone(&mut self) {
-        (self.source, self.files, self.ran_before) = (Source::Local, true, true);
+        (self.source, self.has_files, self.ran_before) = (Source::Local, true, true);
     }
 
     pub(super) fn is_standalone(&self) -> bool {
@@ -39,14 +39,14 @@ impl Task {
     pub(super) fn begin_next_run(&mut self, now_ms: u64) -> bool {
         let is_over = self.status.state.is_final();
         let Some(assignment) = self.next_run.take_if(|_| is_over) else { return false };
-        *self = Self { named: true, ..Self::new() };
+        *self = Self { is_assigned: true, ..Self::new() };
         self.assign_run(*assignment);
         self.report_progress(now_ms, TaskState::Accepted, "accepted");
         true
     }
 
-    /// Makes another attach due if the container was connected to a network, or disconnected.
-    pub(super) fn notice_new_leases(&mut self) {
+    /// Schedules another attach if the container was connected to or disconnected from a network.
+    pub(super) fn detect_lease_change(&mut self) {
         if self.is_standalone() && self.attached == Attached::Yes && self.attach_result().is_none()
         {
             self.attached = Attached::Maybe;
@@ -54,7 +54,7 @@ impl Task {
     }
 
     /// Records how the attach in progress has ended.
-    pub(super) fn note_attach(&mut self, result: Result<(), Failure>) {
+    pub(super) fn record_attach(&mut self, result: Result<(), Failure>) {
         self.last_attach = self.attaching.take().map(|leases| (leases, result));
     }
 

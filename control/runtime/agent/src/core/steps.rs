@@ -32,7 +32,7 @@ pub(crate) enum Step {
         connections: bool,
     },
     /// Runs a health check, alongside the other steps.
-    Test(Box<Test>),
+    Check(Box<Check>),
     /// Redirects new connections to other tasks.
     Close,
     Stop {
@@ -49,7 +49,7 @@ pub(crate) enum Step {
 
 /// One run of a task's health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Test {
+pub(crate) struct Check {
     /// The process that is checked, so that the result is not applied to a later run of the task.
     pub(crate) pid: Option<u32>,
     pub(crate) argv: Vec<String>,
@@ -58,7 +58,7 @@ pub(crate) struct Test {
 
 /// The result of a health check, with its timing.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Tested {
+pub(crate) struct CheckReport {
     pub(crate) pid: Option<u32>,
     /// The delay before the check began.
     pub(crate) after: Duration,
@@ -83,7 +83,7 @@ pub(crate) enum Outcome {
     NotStarted(Exit),
     /// The result of a poll, and the time since the poll was requested.
     Polled(Sockets, Duration),
-    Tested(Box<Tested>),
+    Checked(Box<CheckReport>),
     /// A step without a result succeeded: fetch, attach, close, stop, detach, remove or pause.
     Done,
     /// A step failed, with the reason for the user.

@@ -4,21 +4,23 @@ use super::*;
 
 impl Core {
     /// Updates a task in `view`. Returns whether watchers must be notified.
-    pub(crate) fn show(&self, id: TaskId, view: &mut AgentView) -> bool {
+    pub(crate) fn update_view(&self, id: TaskId, view: &mut AgentView) -> bool {
         let task = self.tasks.get(&id);
-        let named = task.filter(|task| task.named).and_then(Task::view);
-        let left = task.filter(|task| !task.named).and_then(Task::view);
-        let leaves = task.is_some_and(Task::leaves);
-        let left_before = if leaves { !view.leaving.insert(id) } else { view.leaving.remove(&id) };
-        let notify = [replace(&mut view.tasks, id, named), replace(&mut view.left, id, left)];
-        notify.contains(&true) || leaves != left_before
+        let assigned = task.filter(|task| task.is_assigned).and_then(Task::view);
+        let unassigned = task.filter(|task| !task.is_assigned).and_then(Task::view);
+        let is_leaving = task.is_some_and(Task::is_leaving);
+        let was_leaving =
+            if is_leaving { !view.leaving.insert(id) } else { view.leaving.remove(&id) };
+        let notify =
+            [replace(&mut view.tasks, id, assigned), replace(&mut view.left, id, unassigned)];
+        notify.contains(&true) || is_leaving != was_leaving
     }
 }
 
 impl Task {
     /// Whether a task of the cluster is no longer assigned, but not gone yet.
-    pub(super) fn leaves(&self) -> bool {
-        !self.named && !self.is_standalone() && !self.only_output_remains()
+    pub(super) fn is_leaving(&self) -> bool {
+        !self.is_assigned && !self.is_standalone() && !self.only_output_remains()
     }
 
     pub(super) fn view(&self) -> Option<TaskView> {
@@ -34,20 +36,24 @@ impl Task {
 
 /// Replaces a task's view, and returns whether watchers must be notified. Successful health checks
 /// are frequent, so they update the view without a notification.
-fn replace(all: &mut BTreeMap<TaskId, Arc<TaskView>>, id: TaskId, now: Option<TaskView>) -> bool {
-    let before = all.get(&id).map(|before| &**before);
-    if before == now.as_ref() {
+fn replace(
+    views: &mut BTreeMap<TaskId, Arc<TaskView>>,
+    id: TaskId,
+    after: Option<TaskView>,
+) -> bool {
+    let before = views.get(&id).map(|before| &**before);
+    if before == after.as_ref() {
         return false;
     }
-    let health = |view: &TaskView| view.health.as_ref().map(Health::kept);
-    let notify = before.zip(now.as_ref()).is_none_or(|(before, now)| {
+    let health = |view: &TaskView| view.health.as_ref().map(Health::persisted);
+    let notify = before.zip(after.as_ref()).is_none_or(|(before, after)| {
         (&before.assignment, &before.status, &before.netns, &before.attached)
-            != (&now.assignment, &now.status, &now.netns, &now.attached)
-            || health(before) != health(now)
+            != (&after.assignment, &after.status, &after.netns, &after.attached)
+            || health(before) != health(after)
     });
-    match now {
-        Some(now) => all.insert(id, Arc::new(now)),
-        None => all.remove(&id),
+    match after {
+        Some(after) => views.insert(id, Arc::new(after)),
+        None => views.remove(&id),
     };
     notify
 }

@@ -1,5 +1,5 @@
-//! Keeps a task from starting while a removed task of another service still writes to its volume or
-//! bind source.
+//! Prevents a task from starting while a removed task of another service still writes to its volume
+//! or bind source.
 //!
 //! The managers order the tasks of one service, but a service that is renamed, or removed and
 //! created again, is a new service to them. The new task is prepared meanwhile, like a stop-first
@@ -19,7 +19,7 @@ use mesh_types::{
 
 use super::*;
 
-/// The node as the templates of mounts see it. All compared tasks are on this node, so a
+/// The node's values for mount templates. All compared tasks are on this node, so a
 /// placeholder serves for its name.
 const THIS_NODE: NodeFacts<'static> =
     NodeFacts { hostname: "{{.Node.Hostname}}", architecture: std::env::consts::ARCH };
@@ -103,9 +103,9 @@ impl Task {
     /// The task's assignment, if the task is being removed and may still write to its mounts.
     fn as_removed_writer(&self) -> Option<&TaskAssignment> {
         let assignment = self.assignment.as_ref()?;
-        let runs = self.process == Process::Running || self.busy == Some(Busy::Start);
+        let runs = self.process == Process::Running || self.busy == Some(StepKind::Start);
         let removed = assignment.desired == TaskState::Remove;
-        (removed && runs && assignment.spec.container.keeps_files()).then_some(assignment)
+        (removed && runs && assignment.spec.container.has_persistent_mount()).then_some(assignment)
     }
 }
 
@@ -119,21 +119,21 @@ fn writable_storage(assignment: &TaskAssignment) -> BTreeSet<Storage> {
     writable
         .filter_map(|mount| match mount.source {
             MountSource::Volume { name, .. } => name.map(Storage::Volume),
-            MountSource::Bind { path, .. } => Some(Storage::Bind(clean(&path))),
+            MountSource::Bind { path, .. } => Some(Storage::Bind(normalize(&path))),
             MountSource::Tmpfs { .. } => None,
         })
         .collect()
 }
 
 /// An absolute path without `.`, `..` and surplus slashes. Symbolic links are not followed.
-fn clean(path: &str) -> PathBuf {
-    let mut cleaned = PathBuf::new();
+fn normalize(path: &str) -> PathBuf {
+    let mut normalized = PathBuf::new();
     for component in Path::new(path).components() {
         if component == Component::ParentDir {
-            cleaned.pop();
+            normalized.pop();
         } else {
-            cleaned.push(component);
+            normalized.push(component);
         }
     }
-    cleaned
+    normalized
 }

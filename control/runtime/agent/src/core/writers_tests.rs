@@ -44,9 +44,9 @@ fn writer(number: u128, desired: TaskState, mount: Mount) -> TaskAssignment {
 }
 
 /// Task 1 runs as `old`, and `new` is assigned and prepared. The steps of task 1 are discarded.
-fn prepared_beside(old: TaskAssignment, new: TaskAssignment) -> Core {
-    let (mut core, id) = (Single::running().core, new.id);
-    core.handle_whole(4, vec![old, new], &BTreeSet::new());
+fn prepare_alongside(old: TaskAssignment, new: TaskAssignment) -> Core {
+    let (mut core, id) = (OneTask::running().core, new.id);
+    core.handle_full_set(4, vec![old, new], &BTreeSet::new());
     core.handle_outcome(5, id, Outcome::Prepared(netns(), None));
     assert_eq!(steps(&mut core).last(), Some(&"attach"));
     core.handle_outcome(5, id, Outcome::Done);
@@ -56,7 +56,7 @@ fn prepared_beside(old: TaskAssignment, new: TaskAssignment) -> Core {
 /// Task 2 waits for task 1.
 fn waiting() -> Core {
     let old = writer(1, TaskState::Remove, volume("data"));
-    let mut core = prepared_beside(old, writer(2, TaskState::Running, volume("data")));
+    let mut core = prepare_alongside(old, writer(2, TaskState::Running, volume("data")));
     assert!(steps(&mut core).is_empty());
     core
 }
@@ -97,7 +97,7 @@ fn only_a_writable_mount_of_the_same_source_is_waited_for() {
     ] {
         let case = format!("{old:?}, {new:?}");
         let (old, new) = (writer(1, TaskState::Remove, old), writer(2, TaskState::Running, new));
-        assert_eq!(steps(&mut prepared_beside(old, new)).is_empty(), waits, "{case}");
+        assert_eq!(steps(&mut prepare_alongside(old, new)).is_empty(), waits, "{case}");
     }
 }
 
@@ -106,7 +106,7 @@ fn a_task_that_stays_or_is_of_the_same_service_is_not_waited_for() {
     for (desired, service) in [(TaskState::Running, 2), (TaskState::Remove, 1)] {
         let mut new = writer(2, TaskState::Running, volume("data"));
         new.service = ServiceId::from_bits(service);
-        let mut core = prepared_beside(writer(1, desired, volume("data")), new);
+        let mut core = prepare_alongside(writer(1, desired, volume("data")), new);
         assert_eq!(steps(&mut core), ["start"]);
     }
 }
@@ -115,9 +115,9 @@ fn a_task_that_stays_or_is_of_the_same_service_is_not_waited_for() {
 fn a_writer_that_leaves_in_the_same_update_is_waited_for_in_any_order() {
     for number in [0, 2] {
         let old = writer(1, TaskState::Running, volume("data"));
-        let mut core = prepared_beside(old, writer(number, TaskState::Ready, volume("data")));
+        let mut core = prepare_alongside(old, writer(number, TaskState::Ready, volume("data")));
         let new = writer(number, TaskState::Running, volume("data"));
-        core.handle_whole(6, vec![new], &BTreeSet::new());
+        core.handle_full_set(6, vec![new], &BTreeSet::new());
         assert_eq!(steps(&mut core), ["stop"]);
         assert_eq!(state_and_error(&core, number), (TaskState::Ready, WAITS));
     }
@@ -128,10 +128,10 @@ fn a_volume_that_is_named_by_a_label_of_the_removed_service_is_waited_for() {
     let mount = volume("{{.Service.Labels.volume}}");
     let mut old = writer(1, TaskState::Running, mount.clone());
     old.service_labels.insert("volume".into(), "data".into());
-    let mut core = prepared_beside(old, writer(2, TaskState::Ready, volume("data")));
+    let mut core = prepare_alongside(old, writer(2, TaskState::Ready, volume("data")));
     let set =
         vec![writer(1, TaskState::Remove, mount), writer(2, TaskState::Running, volume("data"))];
-    core.handle_whole(6, set, &BTreeSet::new());
+    core.handle_full_set(6, set, &BTreeSet::new());
     assert_eq!(state_and_error(&core, 2), (TaskState::Ready, WAITS));
 }
 
@@ -142,7 +142,7 @@ fn the_wait_survives_a_restart_of_the_daemon() {
         (old, FoundState::Running { netns: netns(), pid: 42 }),
         (new, FoundState::Created { netns: netns() }),
     ];
-    let mut core = Core::restore(6, waiting().all_kept(), found);
+    let mut core = Core::restore(6, waiting().all_persisted(), found);
     assert_eq!(steps(&mut core), ["watch", "stop", "attach"]);
     core.handle_outcome(7, old, Outcome::Done);
     core.handle_outcome(7, new, Outcome::Done);
@@ -155,6 +155,6 @@ fn the_wait_survives_a_restart_of_the_daemon() {
 #[test]
 fn a_waiting_task_can_be_removed() {
     let mut core = waiting();
-    core.handle_whole(6, Vec::new(), &BTreeSet::new());
+    core.handle_full_set(6, Vec::new(), &BTreeSet::new());
     assert_eq!(steps(&mut core), ["remove"]);
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, io, path::Path};
 
 use mesh_types::Protocol;
 
-use super::{Local, Sockets, read_table};
+use super::{LocalEnd, Sockets, read_table};
 
 /// The state of a listening socket, in the column `SST` of `eps`.
 const LISTENING: &str = "10";
@@ -29,7 +29,7 @@ impl Sockets {
             let [_, _, _, LISTENING, _, port, _, _, ref addresses @ ..] = row[..] else { continue };
             let Ok(port) = port.parse() else { continue };
             for address in addresses.iter().filter_map(|address| address.parse().ok()) {
-                self.listen(Protocol::Sctp, Local { address, port, v6only: false });
+                self.listen(Protocol::Sctp, LocalEnd { address, port, v6only: false });
             }
         }
     }

@@ -1,59 +1,59 @@
 //! How health affects a task: it receives no connections before it is healthy, and is stopped once
-//! it is unhealthy. A standalone container's health is only shown.
+//! it is unhealthy. A standalone container's health is reported, but not acted on.
 
 use super::*;
 
 impl Task {
     /// Whether the task has this health status, and the agent acts on its health.
-    pub(super) fn is(&self, status: HealthStatus) -> bool {
+    pub(super) fn has_health(&self, status: HealthStatus) -> bool {
         !self.is_standalone() && self.health.as_ref().is_some_and(|health| health.status == status)
     }
 
     /// Called when the task's sockets are ready for connections. Reports the task as running,
     /// unless its health check has yet to succeed.
-    pub(super) fn serve(&mut self, now_ms: u64, message: &str) {
-        if !self.is(HealthStatus::Starting) {
+    pub(super) fn report_serving(&mut self, now_ms: u64, message: &str) {
+        if !self.has_health(HealthStatus::Starting) {
             return self.report_progress(now_ms, TaskState::Running, message);
         }
-        let complaint = self.health.as_ref().and_then(Health::last_failure);
-        let why = complaint.as_deref().unwrap_or("its health check has not succeeded yet");
+        let failure = self.health.as_ref().and_then(Health::last_failure);
+        let reason = failure.as_deref().unwrap_or("its health check has not succeeded yet");
         self.report_progress(
             now_ms,
             TaskState::Starting,
-            &format!("started; not healthy yet: {why}"),
+            &format!("started; not healthy yet: {reason}"),
         );
-        if let Some(complaint) = complaint {
-            self.report_error(Failure::new(Cause::NotHealthyYet, complaint));
+        if let Some(failure) = failure {
+            self.report_error(Failure::new(Cause::NotHealthyYet, failure));
         }
     }
 
     /// The next health check, if one is due, and the delay before it.
-    pub(super) fn next_test(&mut self) -> Option<(Test, Duration)> {
+    pub(super) fn next_check(&mut self) -> Option<(Check, Duration)> {
         let due = self.process == Process::Running
             && self.attached == Attached::Yes
             && self.opening.is_none()
-            && !self.testing
+            && !self.checking
             && !self.stopping
             && !self.interrupted
             && self.wanted().is_some();
         let health = self.health.as_ref().filter(|_| due)?;
-        if self.is(HealthStatus::Unhealthy) {
+        if self.has_health(HealthStatus::Unhealthy) {
             return None;
         }
         let (argv, timeout) = (health.check.argv.clone(), health.check.timeout);
-        let test = Test { pid: self.status.pid, argv, timeout };
-        let pause = health.pause();
-        self.testing = true;
-        Some((test, pause))
+        let check = Check { pid: self.status.pid, argv, timeout };
+        let delay = health.delay();
+        self.checking = true;
+        Some((check, delay))
     }
 
     /// Handles the result of a health check, unless the checked process is gone.
-    pub(super) fn tested(&mut self, now_ms: u64, tested: Tested) {
-        let Tested { pid, after, took, result } = tested;
+    pub(super) fn checked(&mut self, now_ms: u64, report: CheckReport) {
+        let CheckReport { pid, after, took, result } = report;
         if self.process != Process::Running || pid != self.status.pid {
             return;
         }
-        self.testing = false;
+        self.checking = false;
         let Some(health) = self.health.as_mut().filter(|_| !self.stopping) else { return };
         let before = (health.status, health.failing_streak);
         health.handle(after, took, result);
@@ -67,11 +67,11 @@ impl Task {
             (HealthStatus::Starting, HealthStatus::Starting)
                 if first || before.1 != health.failing_streak =>
             {
-                self.serve(now_ms, "");
+                self.report_serving(now_ms, "");
             }
             (HealthStatus::Starting, HealthStatus::Healthy) => {
                 let message = self.restarts.message();
-                self.serve(now_ms, &message);
+                self.report_serving(now_ms, &message);
             }
             (_, HealthStatus::Unhealthy) => {
                 let state = self.status.state.max(TaskState::Starting);
@@ -85,17 +85,17 @@ impl Task {
 
     /// The error of an unhealthy task that has ended: Swarm's wording, then the check's output.
     pub(super) fn unhealthy_error(&self, code: i32) -> String {
-        let why = health_error(self.health.as_ref());
+        let reason = health_error(self.health.as_ref());
         match code {
-            0 => format!("task: {why}"),
-            code => format!("task: non-zero exit ({code}): dockerexec: {why}"),
+            0 => format!("task: {reason}"),
+            code => format!("task: non-zero exit ({code}): dockerexec: {reason}"),
         }
     }
 }
 
 fn health_error(health: Option<&Health>) -> String {
     match health.and_then(Health::last_failure) {
-        Some(complaint) => format!("unhealthy container: {complaint}"),
+        Some(failure) => format!("unhealthy container: {failure}"),
         None => "unhealthy container".to_owned(),
     }
 }

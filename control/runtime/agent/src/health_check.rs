@@ -7,7 +7,7 @@ use mesh_types::TaskId;
 use tokio::{io::AsyncReadExt, net::unix::pipe, time::timeout};
 
 use super::{
-    core::{HealthResult, Test, Tested},
+    core::{Check, CheckReport, HealthResult},
     now_ms,
 };
 
@@ -15,13 +15,13 @@ use super::{
 const OUTPUT_BYTES_MAX: usize = 4096;
 
 /// Runs a check to completion. On timeout, kills the check and every process that it started.
-pub(super) async fn run(executor: &dyn Executor, task: TaskId, test: Test) -> Tested {
-    let Test { pid, argv, timeout: limit } = test;
+pub(super) async fn run(executor: &dyn Executor, task: TaskId, check: Check) -> CheckReport {
+    let Check { pid, argv, timeout: limit } = check;
     let (began, start_ms) = (Instant::now(), now_ms());
     let mut output = Vec::new();
-    let ended = timeout(limit, attempt(executor, task, argv, &mut output)).await;
+    let outcome = timeout(limit, attempt(executor, task, argv, &mut output)).await;
     let text = String::from_utf8_lossy(&output);
-    let (exit_code, output) = match ended {
+    let (exit_code, output) = match outcome {
         Ok(Ok(code)) => (code, text.into_owned()),
         Ok(Err(error)) => (-1, error.to_string()),
         Err(_) => {
@@ -30,7 +30,7 @@ pub(super) async fn run(executor: &dyn Executor, task: TaskId, test: Test) -> Te
         }
     };
     let result = HealthResult { start_ms, end_ms: now_ms(), exit_code, output };
-    Tested { pid, after: Duration::ZERO, took: began.elapsed(), result }
+    CheckReport { pid, after: Duration::ZERO, took: began.elapsed(), result }
 }
 
 /// Dropping the future kills the check.
@@ -43,13 +43,17 @@ async fn attempt(
     let session = executor.exec(task, ExecSpec { argv, ..ExecSpec::default() }).await?;
     let ExecSession { stdin, mut stdout, mut stderr, mut control, .. } = session;
     drop(stdin);
-    let (mut of_stdout, mut of_stderr) = ([0; 4096], [0; 4096]);
-    let (mut out, mut err) = (true, true);
+    let (mut stdout_buffer, mut stderr_buffer) = ([0; 4096], [0; 4096]);
+    let (mut stdout_open, mut stderr_open) = (true, true);
     let code = loop {
         // Read all output, so that the check never blocks on a full pipe.
         tokio::select! {
-            read = stdout.read(&mut of_stdout), if out => out = append(output, &of_stdout, read),
-            read = stderr.read(&mut of_stderr), if err => err = append(output, &of_stderr, read),
+            read = stdout.read(&mut stdout_buffer), if stdout_open => {
+                stdout_open = append(output, &stdout_buffer, read);
+            }
+            read = stderr.read(&mut stderr_buffer), if stderr_open => {
+                stderr_open = append(output, &stderr_buffer, read);
+            }
             code = control.wait() => break code?,
         }
     };
@@ -63,8 +67,8 @@ async fn attempt(
 /// Appends what was read, up to the limit. Returns whether more may follow.
 fn append(output: &mut Vec<u8>, buffer: &[u8], read: std::io::Result<usize>) -> bool {
     let read = read.unwrap_or(0);
-    let room = OUTPUT_BYTES_MAX.saturating_sub(output.len());
-    output.extend_from_slice(&buffer[..read.min(room)]);
+    let remaining = OUTPUT_BYTES_MAX.saturating_sub(output.len());
+    output.extend_from_slice(&buffer[..read.min(remaining)]);
     read > 0
 }
 
