@@ -1,9 +1,9 @@
 //! Restricts a round to the part of the desired state that a change affects.
 //!
-//! A service's record and its endpoints' records on one network determine map entries that no other
-//! records affect. So [`desired`] is run on only the changed services, before and after.
-//! Both results also have all objects of the node and of its tasks. Whatever does not fit this
-//! pattern gets no [`Change`], and the caller computes everything.
+//! The map entries of a service on one network (a group) depend only on the records of that service
+//! and of its endpoints. So [`desired`] runs on only the changed groups, once with the old input
+//! and once with the new. Both results also contain all objects of the node and of its tasks. Any
+//! other kind of difference yields no [`Change`], and the caller recomputes the full state.
 
 use std::{
     cmp::Ordering,
@@ -21,15 +21,15 @@ use crate::{
     index::{EndpointKey, Group},
     object::{AddressUse, Key, MapId, Value},
     plan::{self, Observed, Op, Plan},
-    room::{self, Demand},
     service::Service,
-    slots,
-    tables::{Form, Made, Tables},
+    table_alloc,
+    table_budget::{self, Demand},
+    tables::{Form, TableCache, Tables},
 };
 
 /// A change computes each group twice. Computing everything is faster if the changed groups exceed
 /// both this number and a third of all groups.
-const FEW_GROUPS: usize = 100;
+const GROUPS_THRESHOLD: usize = 100;
 
 /// The part of the desired state that a change concerns.
 #[derive(Debug, Clone)]
@@ -47,55 +47,60 @@ impl Change {
     pub const MAPS: [MapId; 5] =
         [MapId::Addresses, MapId::Endpoints, MapId::Services, MapId::Published, MapId::Bindings];
 
-    /// Finds what differs between two inputs. `whole` is the desired state of `old`. `changed` has
+    /// Finds what differs between two inputs. `full` is the desired state of `old`. `changed` has
     /// at least the keys of all services and endpoints that differ; without it, all records are
     /// compared. Returns `None` if the difference may concern any service.
     #[must_use]
     pub fn between(
         old: &Input,
         new: &Input,
-        whole: &Desired,
+        full: &Desired,
         changed: Option<&BTreeSet<RecordKey>>,
     ) -> Option<Self> {
-        if whole.contested || !have_same_surroundings(old, new) {
+        if full.contested || !differ_only_incrementally(old, new) {
             return None;
         }
-        let (was, is) = (old.records, new.records);
-        let (endpoints, mut groups) = differing_records(was, is, changed);
-        groups.extend(on_withdrawn_or_returned(old, new));
-        for key in endpoints.iter().copied().chain(replugged(old, new)) {
-            groups.extend([was, is].iter().filter_map(|it| it.endpoints.get(&key)).map(group));
+        let (old_records, new_records) = (old.records, new.records);
+        let (endpoints, mut groups) = differing_records(old_records, new_records, changed);
+        groups.extend(groups_with_changed_reachability(old, new));
+        for key in endpoints.iter().copied().chain(changed_interfaces(old, new)) {
+            groups.extend(
+                [old_records, new_records]
+                    .iter()
+                    .filter_map(|it| it.endpoints.get(&key))
+                    .map(group),
+            );
         }
         let ports = [old.ports.known(), new.ports.known()];
         for port in differing(ports[0], ports[1]) {
             for known in ports.iter().filter_map(|known| known.get(&port)) {
-                groups.insert((is.ingress()?.id, known.service));
+                groups.insert((new_records.ingress()?.id, known.service));
             }
         }
-        if groups.len() > FEW_GROUPS.max(whole.services.len() / 3) {
+        if groups.len() > GROUPS_THRESHOLD.max(full.services.len() / 3) {
             return None;
         }
 
-        let mut records = excerpt(new, &groups, &endpoints, whole);
+        let mut records = excerpt(new, &groups, &endpoints, full);
         copy_local_policies(&mut records, new);
         let after = desired(&Input { records: &records, ..*new });
-        copy(&mut records.services, &was.services, &groups);
-        copy(&mut records.endpoints, &was.endpoints, &endpoints);
+        copy(&mut records.services, &old_records.services, &groups);
+        copy(&mut records.endpoints, &old_records.endpoints, &endpoints);
         copy_local_policies(&mut records, old);
         let before = desired(&Input { records: &records, ..*old });
         let change = Self { before, after, forms: Vec::new() };
-        change.is_apart_in(whole).then_some(change)
+        change.is_independent_of(full).then_some(change)
     }
 
-    /// Whether this part is independent of the rest of `whole`: the rest does not affect it, and
+    /// Whether this part is independent of the rest of `full`: the rest does not affect it, and
     /// uses none of its new keys.
-    fn is_apart_in(&self, whole: &Desired) -> bool {
-        let had: BTreeSet<Key> = keys(&self.before).collect();
+    fn is_independent_of(&self, full: &Desired) -> bool {
+        let old_keys: BTreeSet<Key> = keys(&self.before).collect();
         let is_taken =
-            |key: Key| whole.objects.contains_key(&key) || whole.index.is_destination(&key);
+            |key: Key| full.objects.contains_key(&key) || full.index.is_destination(&key);
         !self.after.contested
-            && self.before.objects.iter().all(|(key, value)| whole.objects.get(key) == Some(value))
-            && !keys(&self.after).filter(|key| !had.contains(key)).any(is_taken)
+            && self.before.objects.iter().all(|(key, value)| full.objects.get(key) == Some(value))
+            && !keys(&self.after).filter(|key| !old_keys.contains(key)).any(is_taken)
     }
 
     /// Whether the desired state stays as it is.
@@ -104,42 +109,43 @@ impl Change {
         self.before == self.after
     }
 
-    /// Turns the desired state before the change into that after it. `tables` are those of that
-    /// state's last plan.
-    pub fn apply(&self, whole: &mut Desired, tables: &mut Tables) {
+    /// Applies the change to the full desired state, and to the `tables` of that state's last plan.
+    pub fn apply(&self, full: &mut Desired, tables: &mut Tables) {
         for key in self.before.objects.keys().filter(|key| !self.after.objects.contains_key(key)) {
-            whole.objects.remove(key);
+            full.objects.remove(key);
         }
         let differs = |(key, value): &(&Key, &Value)| self.before.objects.get(key) != Some(value);
         for (key, value) in self.after.objects.iter().filter(differs) {
-            whole.objects.insert(key.clone(), value.clone());
+            full.objects.insert(key.clone(), value.clone());
         }
-        whole.index.replace(&self.before.index, &self.after.index);
+        full.index.replace(&self.before.index, &self.after.index);
         let both = self.before.services.iter().chain(&self.after.services);
-        for at in both.map(position).collect::<BTreeSet<_>>() {
-            let old = span(&whole.services, at);
-            let new = &self.after.services[span(&self.after.services, at)];
-            tables.demands.splice(old.clone(), new.iter().map(Demand::of));
+        for sort_key in both.map(position).collect::<BTreeSet<_>>() {
+            let old = span(&full.services, sort_key);
+            let new = &self.after.services[span(&self.after.services, sort_key)];
+            tables.demands.splice(old.clone(), new.iter().map(Demand::new));
             tables.granted.splice(old.clone(), new.iter().map(|_| Form::List));
-            whole.services.splice(old, new.iter().cloned());
+            full.services.splice(old, new.iter().cloned());
         }
     }
 
-    /// Adds the services whose tables must take another form in `whole`, the state after the
-    /// change. This must come before [`Self::entries`] and [`Self::plan`].
-    pub fn share_room(&mut self, whole: &Desired, tables: &mut Tables) {
+    /// Divides `MAGLEV` again among the services of `full`, the state after the change, and adds
+    /// each service whose table changes its form to this change. Call this before [`Self::entries`]
+    /// and [`Self::plan`].
+    pub fn reassign_forms(&mut self, full: &Desired, tables: &mut Tables) {
         let changed = std::mem::take(&mut self.after.services);
         let changed: BTreeSet<usize> =
-            changed.iter().flat_map(|it| span(&whole.services, position(it))).collect();
+            changed.iter().flat_map(|it| span(&full.services, position(it))).collect();
         self.forms.clear();
-        let forms = room::share(&tables.demands, tables.capacity);
+        let forms = table_budget::share(&tables.demands, tables.capacity);
         let former = std::mem::replace(&mut tables.granted, forms);
-        for (at, (service, &form)) in whole.services.iter().zip(&tables.granted).enumerate() {
-            if !changed.contains(&at) {
+        for (index, (service, &form)) in full.services.iter().zip(&tables.granted).enumerate() {
+            if !changed.contains(&index) {
                 // If `MAGLEV` is short of space, a table may be smaller than the form that it was
                 // granted.
-                let has = if tables.cramped { tables.form_of(service) } else { Some(former[at]) };
-                if has == Some(form) {
+                let current =
+                    if tables.cramped { tables.form_of(service) } else { Some(former[index]) };
+                if current == Some(form) {
                     continue;
                 }
                 self.before.services.push(service.clone());
@@ -164,15 +170,15 @@ impl Change {
                 Key::MapAddress(..) | Key::Endpoint(_) | Key::Published(..) | Key::Binding(..)
             )
         };
-        let mut waiting: BTreeSet<Key> =
+        let mut pending: BTreeSet<Key> =
             keys(&self.before).chain(keys(&self.after)).filter(is_entry).collect();
         let mut entries = BTreeMap::new();
-        while let Some(key) = waiting.pop_first() {
+        while let Some(key) = pending.pop_first() {
             let Some(value) = read(&key)? else { continue };
             if let Value::MapAddress(AddressUse::Vip(index))
             | Value::Published { service: index, .. } = &value
             {
-                waiting.insert(Key::Service(*index));
+                pending.insert(Key::Service(*index));
             }
             entries.insert(key, value);
         }
@@ -180,8 +186,8 @@ impl Change {
     }
 
     /// Like [`plan`](fn@plan::plan), for this part. The last plan with these `tables` must have
-    /// been applied completely. Of [`Self::MAPS`], `observed` has only [`Self::entries`]. `slot`
-    /// reads `MAGLEV`, in place of [`Observed::maglev`].
+    /// been applied completely. For the maps in [`Self::MAPS`], `observed` contains only
+    /// [`Self::entries`]. `slot` reads `MAGLEV`, in place of [`Observed::maglev`].
     #[must_use]
     pub fn plan(
         &self,
@@ -190,14 +196,15 @@ impl Change {
         slot: impl Fn(usize) -> Option<u64>,
     ) -> Plan {
         let keys = self.before.services.iter().map(Service::first_key);
-        let before: Made = keys.filter_map(|key| tables.made.remove_entry(&key)).collect();
+        let before: TableCache = keys.filter_map(|key| tables.cache.remove_entry(&key)).collect();
         let (placed, refusals) =
-            slots::place(&self.after, &self.forms, (tables, &before), observed);
+            table_alloc::place(&self.after, &self.forms, (tables, &before), observed);
         let mut ops = plan::ops(&self.after, &placed, observed);
         ops.retain(|op| match op {
-            Op::Put { key: Key::Table(offset), value: Value::Table(table), .. } => {
-                table.iter().zip(*offset as usize..).any(|(it, at)| slot(at) != Some(it.bits()))
-            }
+            Op::Put { key: Key::Table(offset), value: Value::Table(table), .. } => table
+                .iter()
+                .zip(*offset as usize..)
+                .any(|(it, index)| slot(index) != Some(it.bits())),
             _ => true,
         });
         Plan { ops, refusals }
@@ -206,13 +213,13 @@ impl Change {
 
 /// Whether the inputs differ only in services, endpoints, policies, attachments, published ports
 /// and withdrawn peers.
-fn have_same_surroundings(old: &Input, new: &Input) -> bool {
+fn differ_only_incrementally(old: &Input, new: &Input) -> bool {
     // The patterns name every field, so that a new one cannot be forgotten here.
     let Input {
         node,
         records,
         underlay,
-        sealed,
+        sealed: encrypted_link,
         path_mtu,
         clear_path_mtu,
         options,
@@ -233,20 +240,21 @@ fn have_same_surroundings(old: &Input, new: &Input) -> bool {
         policies: _,
     } = records;
     (node, underlay, options, ipvs) == (new.node, new.underlay, new.options, new.ipvs)
-        && (sealed, path_mtu, clear_path_mtu) == (new.sealed, new.path_mtu, new.clear_path_mtu)
+        && (encrypted_link, path_mtu, clear_path_mtu)
+            == (new.sealed, new.path_mtu, new.clear_path_mtu)
         && (nodes, networks) == (&new.records.nodes, &new.records.networks)
         && *neighbours == new.records.neighbours
 }
 
 /// The endpoints and the services whose records differ.
 fn differing_records(
-    was: &RecordSet,
-    is: &RecordSet,
+    old: &RecordSet,
+    new: &RecordSet,
     changed: Option<&BTreeSet<RecordKey>>,
 ) -> (Vec<EndpointKey>, BTreeSet<Group>) {
     let Some(changed) = changed else {
-        let services = differing(&was.services, &is.services);
-        return (differing(&was.endpoints, &is.endpoints), services.into_iter().collect());
+        let services = differing(&old.services, &new.services);
+        return (differing(&old.endpoints, &new.endpoints), services.into_iter().collect());
     };
     let (mut endpoints, mut services) = (Vec::new(), BTreeSet::new());
     for key in changed {
@@ -256,26 +264,26 @@ fn differing_records(
             RecordKey::Node(_) | RecordKey::Network(_) | RecordKey::Policy(_) => {}
         }
     }
-    endpoints.retain(|key| was.endpoints.get(key) != is.endpoints.get(key));
-    services.retain(|key| was.services.get(key) != is.services.get(key));
+    endpoints.retain(|key| old.endpoints.get(key) != new.endpoints.get(key));
+    services.retain(|key| old.services.get(key) != new.services.get(key));
     (endpoints, services)
 }
 
-/// The groups with an endpoint on a peer that was withdrawn or has returned. The pass over all
-/// endpoints costs little compared with the work for a peer's groups, so it has no index.
-fn on_withdrawn_or_returned(old: &Input, new: &Input) -> Vec<Group> {
+/// The groups with an endpoint on a peer that was withdrawn or has returned. Scanning all endpoints
+/// is cheap compared with recomputing a peer's groups, so there is no index by peer.
+fn groups_with_changed_reachability(old: &Input, new: &Input) -> Vec<Group> {
     let peers = &(old.withdrawn ^ new.withdrawn) | &(old.withdrawn_sealed ^ new.withdrawn_sealed);
     if peers.is_empty() {
         return Vec::new();
     }
     let differs = |endpoint: &&EndpointRecord| {
         let (node, network) = (&endpoint.node, new.records.networks.get(&endpoint.network));
-        network.is_some_and(|on| {
-            old.withdrawn_on(on).contains(node) != new.withdrawn_on(on).contains(node)
+        network.is_some_and(|network| {
+            old.withdrawn_on(network).contains(node) != new.withdrawn_on(network).contains(node)
         })
     };
-    let there = new.records.endpoints.values().filter(|endpoint| peers.contains(&endpoint.node));
-    there.filter(differs).map(group).collect()
+    let on_peers = new.records.endpoints.values().filter(|endpoint| peers.contains(&endpoint.node));
+    on_peers.filter(differs).map(group).collect()
 }
 
 /// The keys at which two maps differ.
@@ -287,20 +295,20 @@ fn differing<K: Ord + Copy, V: PartialEq>(old: &BTreeMap<K, V>, new: &BTreeMap<K
     let mut keys = Vec::new();
     loop {
         let order = match (old.peek(), new.peek()) {
-            (Some((was, _)), Some((is, _))) => K::cmp(was, is),
+            (Some((left, _)), Some((right, _))) => K::cmp(left, right),
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
             (None, None) => return keys,
         };
-        let (was, is) = (old.next_if(|_| order.is_le()), new.next_if(|_| order.is_ge()));
-        if was != is {
-            keys.extend(was.or(is).map(|(key, _)| *key));
+        let (left, right) = (old.next_if(|_| order.is_le()), new.next_if(|_| order.is_ge()));
+        if left != right {
+            keys.extend(left.or(right).map(|(key, _)| *key));
         }
     }
 }
 
 /// The possible record keys of the interfaces that were attached, detached or closed.
-fn replugged(old: &Input, new: &Input) -> Vec<EndpointKey> {
+fn changed_interfaces(old: &Input, new: &Input) -> Vec<EndpointKey> {
     let mut keys = Vec::new();
     for (one, other) in [(old.attachments, new.attachments), (new.attachments, old.attachments)] {
         let other: BTreeMap<_, _> = other.iter().map(|it| (it.netns, it)).collect();
@@ -313,13 +321,13 @@ fn replugged(old: &Input, new: &Input) -> Vec<EndpointKey> {
 }
 
 /// The records of these groups, and those that the node's own objects depend on: nodes, networks,
-/// local endpoints, and one endpoint with a routed address. `whole` has the index of all endpoints
-/// but the `changed` ones, which all belong to these groups.
+/// local endpoints, and one endpoint with a routed address. The index of `full` is up to date
+/// except for the `changed` endpoints, which all belong to these groups.
 fn excerpt(
     input: &Input,
     groups: &BTreeSet<Group>,
     changed: &[EndpointKey],
-    whole: &Desired,
+    full: &Desired,
 ) -> RecordSet {
     let all = input.records;
     let mut records = RecordSet {
@@ -332,11 +340,11 @@ fn excerpt(
     let stays_routed = |endpoint: &EndpointRecord| {
         !groups.contains(&group(endpoint))
             && matches!(
-                whole.objects.get(&Key::Endpoint(endpoint.id)),
+                full.objects.get(&Key::Endpoint(endpoint.id)),
                 Some(Value::Endpoint(entry)) if entry.link.is_none()
             )
     };
-    let index = &whole.index;
+    let index = &full.index;
     let routed = index.routed.iter().find(|key| all.endpoints.get(*key).is_some_and(stays_routed));
     let members: Vec<_> = groups.iter().flat_map(|group| index.members(*group)).collect();
     let keys = members.iter().chain(changed).chain(&index.local).chain(routed);
@@ -344,8 +352,8 @@ fn excerpt(
     records
 }
 
-/// Gives an excerpt the policies that can concern local interfaces. No other object of the desired
-/// state depends on a policy.
+/// Copies the policies that can apply to local interfaces into an excerpt. No other object of the
+/// desired state depends on a policy.
 fn copy_local_policies(excerpt: &mut RecordSet, input: &Input) {
     let leased = input.attachments.iter().flat_map(|it| &it.interfaces).map(|spec| spec.identity);
     let local = excerpt.endpoints.values().filter(|endpoint| endpoint.node == input.node);
@@ -369,16 +377,17 @@ fn group(endpoint: &EndpointRecord) -> Group {
     (endpoint.network, endpoint.service)
 }
 
-/// The order of [`Desired::services`]. Host ports come last, and every change has all of them.
+/// The sort key of [`Desired::services`]. Host ports come last, and every change includes all of
+/// them.
 fn position(service: &Service) -> (bool, Option<Group>) {
     (service.host_mode, (!service.host_mode).then_some((service.network, service.id)))
 }
 
 /// The index range of the services with this position in a sorted list. An empty range marks the
 /// insertion point.
-fn span(services: &[Service], at: (bool, Option<Group>)) -> Range<usize> {
-    services.partition_point(|it| position(it) < at)
-        ..services.partition_point(|it| position(it) <= at)
+fn span(services: &[Service], sort_key: (bool, Option<Group>)) -> Range<usize> {
+    services.partition_point(|it| position(it) < sort_key)
+        ..services.partition_point(|it| position(it) <= sort_key)
 }
 
 /// The keys of all objects, VIPs and published ports.

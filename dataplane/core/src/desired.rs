@@ -69,8 +69,8 @@ pub struct Underlay {
     /// whether published ports answer at the addresses that the kernel finds to be local. The
     /// longest prefix wins.
     pub ranges: BTreeMap<IpNetwork, bool>,
-    /// Whether published ports stay closed on the uplink. It is then an L3 device, where earlier
-    /// releases did not answer.
+    /// Whether published ports stay closed on the uplink. This happens only on an L3 device, where
+    /// earlier releases did not answer.
     pub uplink_closed: bool,
     /// The kernel indexes of links, other than the uplink, on which clients reach published ports
     /// and peers get answers to their probes.
@@ -81,8 +81,8 @@ pub struct Underlay {
     pub one_way: BTreeSet<u32>,
     /// The next hop towards each known tunnel endpoint. An endpoint without an entry is on-link.
     pub next_hops: BTreeMap<IpAddr, IpAddr>,
-    /// The tunnel endpoints that the host routes by another link than the uplink, each with that
-    /// link's MTU.
+    /// The tunnel endpoints that the host reaches through a link other than the uplink, each with
+    /// that link's MTU.
     pub detours: BTreeMap<IpAddr, Mtu>,
     /// Foreign links on which replies to tasks may arrive, but on which the host itself has not
     /// enabled forwarding.
@@ -233,7 +233,7 @@ pub struct Desired {
 #[must_use]
 pub fn desired(input: &Input) -> Desired {
     let peers = Peers::new(input);
-    let mut out = Builder {
+    let mut builder = Builder {
         input,
         has_low_path_mtu: peers.has_low_path_mtu(),
         peers,
@@ -246,21 +246,21 @@ pub fn desired(input: &Input) -> Desired {
         contested: false,
     };
     for attachment in input.attachments {
-        out.namespace(attachment);
+        builder.namespace(attachment);
     }
-    out.rings();
-    out.cluster();
+    builder.rings();
+    builder.cluster();
     for endpoint in input.records.endpoints.values() {
-        out.endpoint(endpoint);
+        builder.endpoint(endpoint);
     }
     for attachment in input.attachments {
-        out.identify(attachment);
+        builder.identify(attachment);
     }
-    out.node();
-    let (services, contested) = service::services(input, &out.objects);
-    out.bindings(&services);
-    let (contested, index) = (contested || out.contested, EndpointIndex::of(input));
-    Desired { objects: out.objects, services, contested, index }
+    builder.node();
+    let (services, contested) = service::services(input, &builder.objects);
+    builder.bindings(&services);
+    let (contested, index) = (contested || builder.contested, EndpointIndex::new(input));
+    Desired { objects: builder.objects, services, contested, index }
 }
 
 /// The IPv4 ranges that `gw0` addresses come from: the node-local range, and all subnets of the
@@ -280,7 +280,7 @@ struct Builder<'a> {
     objects: BTreeMap<Key, Value>,
     /// Endpoints that are attached on this node.
     local: BTreeSet<EndpointId>,
-    /// The records of those endpoints, as far as they have arrived.
+    /// The records of the attached endpoints that have arrived so far.
     local_records: BTreeMap<EndpointId, &'a EndpointRecord>,
     /// Whether the host masquerades the IPv6 packets of a task that was added so far.
     has_masquerade6: bool,
@@ -317,8 +317,8 @@ impl<'a> Builder<'a> {
             Some(link) => (link, gateway_ranges(options.gateway_range, records)),
             None => (LinkRef::Index(0), Vec::new()),
         };
-        let sealed = self.encrypted_link();
-        let exceptions = nft::Exceptions::of(records);
+        let encrypted_link = self.encrypted_link();
+        let exceptions = nft::Exceptions::new(records);
         let table = exceptions.table(&ranges, &underlay.unforwarded);
         self.put(Key::Nft(Family::V4), Value::Nft(table));
         let mut entrances = underlay.entrances.clone();
@@ -341,7 +341,7 @@ impl<'a> Builder<'a> {
                 ingress_sealed: records.ingress().is_some_and(|network| network.encrypted),
                 uplink: underlay.ifindex,
                 vxlan,
-                sealed,
+                sealed: encrypted_link,
                 uplink_mtu: underlay.mtu.get(),
                 vxlan_port: options.vxlan_port,
                 esp_port: options.esp_port,
@@ -573,3 +573,11 @@ fn canonical(range: IpNetwork) -> IpNetwork {
 
 /// The index of `lo` in every namespace.
 pub const LOOPBACK_IFINDEX: u32 = 1;
+
+#[doc(hidden)]
+#[deprecated(note = "use `EncryptedLink`")]
+pub type SealedLink = EncryptedLink;
+
+#[doc(hidden)]
+#[deprecated(note = "use `EncryptedLinkKind`")]
+pub type SealedKind = EncryptedLinkKind;

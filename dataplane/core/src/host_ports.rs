@@ -4,8 +4,9 @@
 //! node has the port in its maps.
 //!
 //! The managers do not know the ports of containers on local networks, so such a port can have
-//! several owners. Containers share it by address. The cluster does not answer there meanwhile, but
-//! keeps the port's entry for the clients that other nodes forward.
+//! several owners. Containers share it by address. While a container has the port, the cluster's
+//! service does not answer at it on this node, but keeps the port's entry for the clients that
+//! other nodes forward.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,7 +33,7 @@ pub(crate) fn of_node(
     let mut ports: BTreeMap<_, (&EndpointRecord, _)> = BTreeMap::new();
     let all = records.ingress().into_iter().flat_map(|it| endpoints(records, it.id));
     // Endpoint ids only grow, so the oldest comes first.
-    for endpoint in all.filter(|at| at.node == node) {
+    for endpoint in all.filter(|it| it.node == node) {
         for port in &endpoint.host_ports {
             let older = ports.get(&port.key());
             if serves(endpoint) || older.is_none_or(|(older, _)| !serves(older)) {
@@ -84,14 +85,14 @@ pub(crate) fn of_containers(records: &RecordSet) -> BTreeMap<PortKey, Vec<Owner<
 pub fn held_by_containers(records: &RecordSet) -> BTreeMap<PortKey, String> {
     let containers = of_containers(records);
     let Some(any) = containers.values().flatten().next() else { return BTreeMap::new() };
-    let of_services = records.services.values().flat_map(|it| &it.ports).map(|port| port.key());
-    let wanted = of_services.chain(of_node(records, any.endpoint.node, |_| true).into_keys());
+    let service_ports = records.services.values().flat_map(|it| &it.ports).map(|port| port.key());
+    let wanted = service_ports.chain(of_node(records, any.endpoint.node, |_| true).into_keys());
     let holder = |port| Some((port, containers.get(&port)?.first()?.endpoint.task_name.clone()));
     wanted.filter_map(holder).collect()
 }
 
 /// Whether an endpoint is on a local network and has an IPv6 address. Its ports then answer on
-/// IPv6, whatever the cluster's do.
+/// IPv6, even if the cluster's ports do not.
 pub(crate) fn is_local_with_ipv6(endpoint: &EndpointRecord) -> bool {
     endpoint.id.is_local() && endpoint.addresses().any(|address| address.is_ipv6())
 }

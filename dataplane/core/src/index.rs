@@ -25,7 +25,7 @@ pub struct EndpointIndex {
 }
 
 impl EndpointIndex {
-    pub(crate) fn of(input: &Input) -> Self {
+    pub(crate) fn new(input: &Input) -> Self {
         let ingress = input.records.ingress().map(|network| network.id);
         let (mut local, mut routed) = (BTreeSet::new(), BTreeSet::new());
         let mut members = Vec::with_capacity(input.records.endpoints.len());
@@ -74,9 +74,9 @@ impl EndpointIndex {
     }
 }
 
-fn replace_part<T: Ord + Copy>(whole: &mut BTreeSet<T>, before: &BTreeSet<T>, after: &BTreeSet<T>) {
-    for gone in before.difference(after) {
-        whole.remove(gone);
+fn replace_part<T: Ord + Copy>(set: &mut BTreeSet<T>, before: &BTreeSet<T>, after: &BTreeSet<T>) {
+    for removed in before.difference(after) {
+        set.remove(removed);
     }
-    whole.extend(after.difference(before).copied());
+    set.extend(after.difference(before).copied());
 }

@@ -68,7 +68,7 @@ pub struct Scheduler {
 }
 
 impl Scheduler {
-    fn of(algorithm: Algorithm) -> Self {
+    fn new(algorithm: Algorithm) -> Self {
         let flags = match algorithm {
             Algorithm::Maglev => FALLBACK | WITH_PORT,
             Algorithm::SourceHash => FALLBACK,
@@ -121,8 +121,8 @@ pub struct Table {
 pub enum TooLarge {
     /// See [`SERVICES_MAX`].
     #[error(
-        "{ports} published ports at {addresses} addresses are more than {SERVICES_MAX} virtual \
-         services: publish fewer, or name fewer addresses in `publish_on`"
+        "{ports} published ports at {addresses} addresses need more than {SERVICES_MAX} virtual \
+         services: publish fewer ports, or list fewer addresses in `publish_on`"
     )]
     Services {
         /// The number of published ports, TCP and UDP together.
@@ -155,17 +155,17 @@ pub fn table(desired: &Desired) -> Result<Table, TooLarge> {
             };
             let is_served = target.answers != Answers::Nowhere && !target.for_containers;
             if service.suits_ipvs(protocol) && is_served {
-                let own: Vec<IpAddr> = addresses.iter().copied().filter(answers).collect();
+                let answering_at: Vec<IpAddr> = addresses.iter().copied().filter(answers).collect();
                 let target = if target.port == 0 { port } else { target.port };
-                ports.push((service, protocol, port, target, own));
+                ports.push((service, protocol, port, target, answering_at));
             }
         }
     }
-    if ports.iter().map(|(.., own)| own.len()).sum::<usize>() > SERVICES_MAX {
+    if ports.iter().map(|(.., answering_at)| answering_at.len()).sum::<usize>() > SERVICES_MAX {
         return Err(TooLarge::Services { ports: ports.len(), addresses: addresses.len() });
     }
     let (mut backends, mut services) = (BTreeMap::new(), BTreeMap::new());
-    for (service, protocol, port, target, own) in ports {
+    for (service, protocol, port, target, answering_at) in ports {
         if service.backends.len() > SERVERS_MAX {
             return Err(TooLarge::Servers(service.name.clone()));
         }
@@ -173,10 +173,10 @@ pub fn table(desired: &Desired) -> Result<Table, TooLarge> {
             backends.insert(backend.address, MacKind::MeshForward(backend.endpoint).into());
         }
         let wanted = Service {
-            scheduler: Scheduler::of(service.algorithm),
+            scheduler: Scheduler::new(service.algorithm),
             servers: servers(&service.backends, service.algorithm, target),
         };
-        for address in own {
+        for address in answering_at {
             let at = SocketAddr::new(address, port);
             services.insert(Virtual { protocol, at }, wanted.clone());
         }
@@ -242,7 +242,7 @@ pub struct Held {
 
 /// One change in the IPVS namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the names say it")]
+#[allow(missing_docs, reason = "the names are self-explanatory")]
 pub enum Step {
     AddAddress(IpAddr),
     DeleteAddress(IpAddr),
@@ -265,11 +265,11 @@ impl Step {
     #[must_use]
     pub fn service(&self) -> Option<Virtual> {
         match self {
-            Self::AddService(of, _) | Self::SetService(of, _) | Self::DeleteService(of) => {
-                Some(*of)
+            Self::AddService(key, _) | Self::SetService(key, _) | Self::DeleteService(key) => {
+                Some(*key)
             }
-            Self::AddServer(of, ..) | Self::SetServer(of, ..) | Self::DeleteServer(of, _) => {
-                Some(*of)
+            Self::AddServer(key, ..) | Self::SetServer(key, ..) | Self::DeleteServer(key, _) => {
+                Some(*key)
             }
             _ => None,
         }
@@ -287,7 +287,9 @@ impl Step {
             | Self::DeleteRoute(to)
             | Self::SetNeighbour(to, _)
             | Self::DeleteNeighbour(to) => before.backends.get(to) == now.backends.get(to),
-            _ => self.service().is_some_and(|of| before.services.get(&of) == now.services.get(&of)),
+            _ => self
+                .service()
+                .is_some_and(|key| before.services.get(&key) == now.services.get(&key)),
         }
     }
 }
@@ -301,14 +303,18 @@ impl fmt::Display for Step {
             Self::DeleteRoute(to) => write!(f, "delete IPVS's route to {to}"),
             Self::SetNeighbour(to, _) => write!(f, "set IPVS's neighbour {to}"),
             Self::DeleteNeighbour(to) => write!(f, "delete IPVS's neighbour {to}"),
-            Self::AddService(of, by) => write!(f, "create virtual service {of} ({})", by.name),
-            Self::SetService(of, by) => write!(f, "change virtual service {of} ({})", by.name),
-            Self::DeleteService(of) => write!(f, "delete virtual service {of}"),
-            Self::AddServer(of, at, _) => write!(f, "create real server {at} of {of}"),
-            Self::SetServer(of, at, to) => {
-                write!(f, "change real server {at} of {of} to weight {to}")
+            Self::AddService(key, scheduler) => {
+                write!(f, "create virtual service {key} ({})", scheduler.name)
             }
-            Self::DeleteServer(of, at) => write!(f, "delete real server {at} of {of}"),
+            Self::SetService(key, scheduler) => {
+                write!(f, "change virtual service {key} ({})", scheduler.name)
+            }
+            Self::DeleteService(key) => write!(f, "delete virtual service {key}"),
+            Self::AddServer(key, at, _) => write!(f, "create real server {at} of {key}"),
+            Self::SetServer(key, at, to) => {
+                write!(f, "change real server {at} of {key} to weight {to}")
+            }
+            Self::DeleteServer(key, at) => write!(f, "delete real server {at} of {key}"),
         }
     }
 }
@@ -328,11 +334,11 @@ pub fn steps(wanted: &Table, held: &Held) -> Vec<Step> {
             steps.push(Step::AddRoute(*to));
         }
     }
-    for (of, service) in &wanted.services {
-        service_steps(*of, service, held.services.get(of), &mut steps);
+    for (key, service) in &wanted.services {
+        service_steps(*key, service, held.services.get(key), &mut steps);
     }
-    let gone = held.services.keys().filter(|of| !wanted.services.contains_key(of));
-    steps.extend(gone.copied().map(Step::DeleteService));
+    let obsolete = held.services.keys().filter(|key| !wanted.services.contains_key(key));
+    steps.extend(obsolete.copied().map(Step::DeleteService));
     let unwanted = |to: &&IpAddr| !wanted.backends.contains_key(to);
     steps.extend(held.routes.iter().filter(unwanted).copied().map(Step::DeleteRoute));
     steps.extend(held.neighbours.keys().filter(unwanted).copied().map(Step::DeleteNeighbour));
@@ -340,44 +346,55 @@ pub fn steps(wanted: &Table, held: &Held) -> Vec<Step> {
     steps
 }
 
-fn service_steps(of: Virtual, wanted: &Service, held: Option<&HeldService>, out: &mut Vec<Step>) {
+fn service_steps(key: Virtual, wanted: &Service, held: Option<&HeldService>, out: &mut Vec<Step>) {
     let rescheduled = held.is_some_and(|held| held.scheduler != wanted.scheduler);
     if held.is_none() {
-        out.push(Step::AddService(of, wanted.scheduler.clone()));
+        out.push(Step::AddService(key, wanted.scheduler.clone()));
     } else if rescheduled {
-        out.push(Step::SetService(of, wanted.scheduler.clone()));
+        out.push(Step::SetService(key, wanted.scheduler.clone()));
     }
     let held = held.map_or(&[][..], |held| &held.servers);
-    let mut now: BTreeMap<SocketAddr, HeldServer> = held.iter().map(|is| (is.at, *is)).collect();
+    let mut unmatched: BTreeMap<SocketAddr, HeldServer> =
+        held.iter().map(|current| (current.at, *current)).collect();
     // The last nonzero weight of a drained server cannot be read. Assume that it is out of date if
     // the scheduler or the weight of any server changes.
-    let reweighed = |server: &Server| {
-        now.get(&server.at).is_some_and(|is| is.weight != 0 && is.weight != server.weight)
+    let has_new_weight = |server: &Server| {
+        unmatched
+            .get(&server.at)
+            .is_some_and(|current| current.weight != 0 && current.weight != server.weight)
     };
-    let suspect = rescheduled || wanted.servers.iter().any(reweighed);
-    let mut order: Vec<SocketAddr> = held.iter().map(|is| is.at).collect();
+    let weights_may_be_stale = rescheduled || wanted.servers.iter().any(has_new_weight);
+    let mut order: Vec<SocketAddr> = held.iter().map(|current| current.at).collect();
     // `mh` keeps the slots of a server whose weight is set to 0, but gives no slots to a server
     // that is added with weight 0. So a server first gets its weight, and is then drained.
-    let drain = |server: &Server| server.draining.then_some(Step::SetServer(of, server.at, 0));
-    let mut later = Vec::new();
+    let drain = |server: &Server| server.draining.then_some(Step::SetServer(key, server.at, 0));
+    let mut deferred = Vec::new();
     for server in &wanted.servers {
         let Server { at, weight, draining } = *server;
-        let is = now.remove(&at);
-        match is {
+        let current = unmatched.remove(&at);
+        match current {
             None => {
-                out.push(Step::AddServer(of, at, weight));
+                out.push(Step::AddServer(key, at, weight));
                 order.push(at);
             }
-            Some(is) if is.plain && is.weight == weight => {}
-            Some(is) if is.plain && is.weight == 0 && draining && !suspect => continue,
-            Some(_) => out.push(Step::SetServer(of, at, weight)),
+            Some(current) if current.plain && current.weight == weight => {}
+            Some(current)
+                if current.plain && current.weight == 0 && draining && !weights_may_be_stale =>
+            {
+                continue;
+            }
+            Some(_) => out.push(Step::SetServer(key, at, weight)),
         }
         // A server that takes new flows is drained only after its replacements have been added.
-        let when = if is.is_some_and(|is| is.weight != 0) { &mut later } else { &mut *out };
-        when.extend(drain(server));
+        let queue = if current.is_some_and(|current| current.weight != 0) {
+            &mut deferred
+        } else {
+            &mut *out
+        };
+        queue.extend(drain(server));
     }
-    out.append(&mut later);
-    out.extend(now.into_keys().map(|at| Step::DeleteServer(of, at)));
+    out.append(&mut deferred);
+    out.extend(unmatched.into_keys().map(|at| Step::DeleteServer(key, at)));
     // With a single active server all nodes agree anyway, and moving it would leave no server to
     // choose.
     let active = wanted.servers.iter().filter(|server| !server.draining).count();
@@ -385,11 +402,11 @@ fn service_steps(of: Virtual, wanted: &Service, held: Option<&HeldService>, out:
         // IPVS can only append a server. So the longest prefix of the wanted servers that is
         // already in order stays, and the rest are added again.
         let mut before = order.iter();
-        let stay = wanted.servers.iter().take_while(|server| before.any(|at| *at == server.at));
-        for server in &wanted.servers[stay.count()..] {
+        let in_order = wanted.servers.iter().take_while(|server| before.any(|at| *at == server.at));
+        for server in &wanted.servers[in_order.count()..] {
             // The server keeps its flows, because the BPF programs remember each flow's backend.
-            out.push(Step::DeleteServer(of, server.at));
-            out.push(Step::AddServer(of, server.at, server.weight));
+            out.push(Step::DeleteServer(key, server.at));
+            out.push(Step::AddServer(key, server.at, server.weight));
             out.extend(drain(server));
         }
     }

@@ -19,6 +19,7 @@
 //! applies. Everything is ordered (`BTreeMap`), so equal inputs give equal bytes.
 
 mod change;
+mod deprecated;
 pub mod desired;
 mod family;
 mod host_ports;
@@ -33,13 +34,14 @@ pub mod policy;
 pub mod ports;
 pub mod probe;
 pub mod reach;
-mod room;
 pub mod service;
-mod slots;
+mod table_alloc;
+mod table_budget;
 pub mod tables;
 pub mod traffic;
 
 pub use change::Change;
+pub use deprecated::*;
 pub use desired::{
     Attachment, Desired, EncryptedLink, EncryptedLinkKind, HostIpv6, Input, Options, Underlay,
     desired,

@@ -24,7 +24,7 @@ pub fn table_len(backends: usize) -> u32 {
     if backends == 0 {
         return 0;
     }
-    TIERS.iter().find(|(most, _)| backends <= *most).map_or(131_071, |(_, size)| *size)
+    TIERS.iter().find(|(max, _)| backends <= *max).map_or(131_071, |(_, size)| *size)
 }
 
 /// Builds the table that maps each slot to a backend. It depends only on the seed and on the *set*
@@ -44,10 +44,10 @@ pub fn steady_table(backends: &[(EndpointId, Weight)], seed: u64) -> Vec<Endpoin
     fill(backends, seed, STEADY_BACKENDS)
 }
 
-fn fill(backends: &[(EndpointId, Weight)], seed: u64, room_for: usize) -> Vec<EndpointId> {
+fn fill(backends: &[(EndpointId, Weight)], seed: u64, min_backends: usize) -> Vec<EndpointId> {
     let backends: BTreeMap<EndpointId, Weight> = backends.iter().copied().collect();
     let heaviest = backends.values().max().map_or(1, |weight| weight.get());
-    let size = u64::from(table_len(backends.len().max(room_for)));
+    let size = u64::from(table_len(backends.len().max(min_backends)));
     let mut slots: Vec<Option<EndpointId>> = vec![None; size as usize];
     // Every backend starts with enough credit for a slot in the first round, whatever its weight.
     let walk = |(id, weight): (&EndpointId, &Weight)| {
@@ -161,7 +161,7 @@ mod tests {
             all.remove((seed % count) as usize);
             let after = table(&all, seed);
             assert_eq!(before.len(), after.len());
-            let moved = before.iter().zip(after).filter(|(was, is)| *was != is).count();
+            let moved = before.iter().zip(after).filter(|(old, new)| *old != new).count();
             (moved as u64 * count) as f64 / before.len() as f64
         };
         let mut all: Vec<f64> = (0..200).map(of_service).collect();
@@ -172,13 +172,13 @@ mod tests {
     /// The bound does not hold for every service. In about 3 of 1,000, two walks keep colliding and
     /// more slots move.
     #[test]
-    fn one_of_20_that_leaves_moves_one_and_a_half_shares_at_most() {
+    fn removing_one_of_20_backends_moves_at_most_one_and_a_half_shares() {
         let moved = shares_moved(20, super::table);
         assert!(moved[100] <= 1.25 && moved[197] <= 1.5, "{moved:?}");
     }
 
     #[test]
-    fn a_steady_table_keeps_its_clients_across_the_steps() {
+    fn a_steady_table_keeps_its_clients_across_tiers() {
         for count in [3, 11] {
             let moved = shares_moved(count, steady_table);
             assert!(moved[197] <= 1.5, "{count}: {moved:?}");
@@ -193,10 +193,10 @@ mod tests {
             raw in prop::collection::btree_set(1u64..1 << 40, 1..100), seed: u64, turn: usize,
         ) {
             let sorted = ids(raw);
-            let mut turned = sorted.clone();
-            turned.rotate_left(turn % sorted.len());
-            turned.reverse();
-            prop_assert_eq!(table(&sorted, seed), table(&turned, seed));
+            let mut shuffled = sorted.clone();
+            shuffled.rotate_left(turn % sorted.len());
+            shuffled.reverse();
+            prop_assert_eq!(table(&sorted, seed), table(&shuffled, seed));
         }
 
         #[test]
@@ -215,29 +215,29 @@ mod tests {
         fn shares_follow_the_weights(
             weights in prop::collection::vec(1u16..=1000, 2..20), seed: u64,
         ) {
-            let weighed = weights.iter().map(|weight| Weight::try_from(*weight).unwrap());
-            let backends: Vec<_> = ids(1..20).into_iter().zip(weighed).collect();
+            let parsed = weights.iter().map(|weight| Weight::try_from(*weight).unwrap());
+            let backends: Vec<_> = ids(1..20).into_iter().zip(parsed).collect();
             let table = super::table(&backends, seed);
             let total: f64 = weights.iter().copied().map(f64::from).sum();
             for (id, weight) in backends {
                 let share = f64::from(weight.get()) / total;
                 let slots = table.iter().filter(|slot| **slot == id).count() as f64;
-                let off = (slots - share * table.len() as f64).abs();
-                prop_assert!(slots > 0.0 && off <= 2.0 + share * weights.len() as f64, "{off}");
+                let error = (slots - share * table.len() as f64).abs();
+                prop_assert!(slots > 0.0 && error <= 2.0 + share * weights.len() as f64, "{error}");
             }
         }
 
         /// Only a small share of the slots moves between the backends that remain.
         #[test]
-        fn a_leaving_backend_disturbs_few(
-            first in 1u64..1 << 39, count in 12usize..80, gone: usize, seed: u64,
+        fn removing_a_backend_moves_few_other_slots(
+            first in 1u64..1 << 39, count in 12usize..80, removed: usize, seed: u64,
         ) {
             let backends = ids((0..count as u64).map(|i| first + i));
-            let gone = backends[gone % count];
-            let rest: Vec<EndpointId> = backends.iter().copied().filter(|b| *b != gone).collect();
+            let removed = backends[removed % count];
+            let rest: Vec<_> = backends.iter().copied().filter(|b| *b != removed).collect();
             let (before, after) = (table(&backends, seed), table(&rest, seed));
             prop_assert_eq!(before.len(), after.len());
-            let moved = before.iter().zip(&after).filter(|(b, a)| **b != gone && b != a).count();
+            let moved = before.iter().zip(&after).filter(|(b, a)| **b != removed && b != a).count();
             prop_assert!(moved * 100 <= before.len() * 10, "{moved} of {} moved", before.len());
         }
     }

@@ -5,7 +5,7 @@
 //! - Traffic from a `gw0` to the outside is masqueraded as the node.
 //! - `gw0`s cannot reach each other through the host's routing. A routed IPv6 address is public,
 //!   so a task reaches it like any address outside.
-//! - Nothing from a `gw0` leaves for a subnet by which the ingress network has grown. The programs
+//! - Packets from a `gw0` to the ingress network's additional subnets are dropped. The programs
 //!   drop such packets for the first subnet only.
 //! - From outside, only replies are forwarded to a `gw0`. Published ports take the BPF path, and no
 //!   other traffic should come in.
@@ -13,7 +13,7 @@
 //!   become a router between its links.
 //!
 //! An interface on a local network counts as a `gw0`. The rules know it by its link's name and not
-//! by its subnet, so that an ordinary container starts without a run of `nft`.
+//! by its subnet, so that starting an ordinary container does not run `nft`.
 
 use std::collections::BTreeSet;
 
@@ -59,7 +59,7 @@ pub(crate) struct Exceptions {
 }
 
 impl Exceptions {
-    pub(crate) fn of(records: &RecordSet) -> Self {
+    pub(crate) fn new(records: &RecordSet) -> Self {
         let mut all = Self::default();
         for network in records.local_networks() {
             let ranges = network.subnets().map(|subnet| subnet.range);
@@ -78,12 +78,17 @@ impl Exceptions {
         gateway_ranges: &[IpNetwork],
         unforwarded: &BTreeSet<String>,
     ) -> String {
-        let strangers = if unforwarded.is_empty() {
+        let transit_rules = if unforwarded.is_empty() {
             String::new()
         } else {
             drop_unless_bridged(&format!("iifname {}", set_of(unforwarded)), unforwarded)
         };
-        body(self, Family::V4, gateway_ranges, &(drop_to_grown(gateway_ranges) + &strangers))
+        body(
+            self,
+            Family::V4,
+            gateway_ranges,
+            &(drop_to_added_subnets(gateway_ranges) + &transit_rules),
+        )
     }
 
     /// [`table6`] with these exceptions. One setting enables forwarding from all links, including
@@ -94,22 +99,22 @@ impl Exceptions {
             from += &format!(" iifname != {}", set_of(&host.forced));
         }
         let is_router = host.forwarding.contains(&Forwarding6::All);
-        let strangers =
+        let transit_rules =
             if is_router { String::new() } else { drop_unless_bridged(&from, &host.bridges) };
-        body(self, Family::V6, &[GATEWAY_RANGE.into()], &strangers)
+        body(self, Family::V6, &[GATEWAY_RANGE.into()], &transit_rules)
     }
 }
 
 /// The rule for the ranges that the programs do not know: all but the node-local range and the
 /// first subnet of the ingress network. It names the sources too, because a client of a published
 /// port may have an address in such a subnet, and its replies come from the node's address.
-fn drop_to_grown(gateway_ranges: &[IpNetwork]) -> String {
-    let grown = listed(Family::V4, gateway_ranges.get(2..).unwrap_or_default());
-    if grown.is_empty() {
+fn drop_to_added_subnets(gateway_ranges: &[IpNetwork]) -> String {
+    let added = format_ranges(Family::V4, gateway_ranges.get(2..).unwrap_or_default());
+    if added.is_empty() {
         return String::new();
     }
-    let all = listed(Family::V4, gateway_ranges);
-    format!("\t\tiifname \"mv*\" ip saddr {{ {all} }} ip daddr {{ {grown} }} drop\n")
+    let all = format_ranges(Family::V4, gateway_ranges);
+    format!("\t\tiifname \"mv*\" ip saddr {{ {all} }} ip daddr {{ {added} }} drop\n")
 }
 
 fn set_of(links: &BTreeSet<String>) -> String {
@@ -126,7 +131,7 @@ fn drop_unless_bridged(from: &str, bridges: &BTreeSet<String>) -> String {
 }
 
 /// The ranges of one family, as the members of a set.
-fn listed(family: Family, gateway_ranges: &[IpNetwork]) -> String {
+fn format_ranges(family: Family, gateway_ranges: &[IpNetwork]) -> String {
     let mut ranges: Vec<String> = gateway_ranges
         .iter()
         .filter(|range| Family::of(range.ip()) == family)
@@ -154,21 +159,21 @@ fn body(
     more_rules: &str,
 ) -> String {
     let (ip, _) = table_of(family);
-    let (leaves, routed) = match family {
+    let (outbound, routed) = match family {
         Family::V4 => (" oifname != \"mv*\"", String::new()),
-        Family::V6 => ("", accept_routed(&listed(family, gateway_ranges))),
+        Family::V6 => ("", accept_routed(&format_ranges(family, gateway_ranges))),
     };
-    let rule = |sources: &[IpNetwork], rest: String| match listed(family, sources).as_str() {
+    let rule = |sources: &[IpNetwork], rest: String| match format_ranges(family, sources).as_str() {
         "" => String::new(),
         sources => format!("\t\t{ip} saddr {{ {sources} }}{rest}\n"),
     };
-    let gateways = rule(gateway_ranges, format!("{leaves} masquerade"));
+    let gateways = rule(gateway_ranges, format!("{outbound} masquerade"));
     let unmasqueraded = rule(&exceptions.unmasqueraded, " accept".to_owned());
     let internal = rule(&exceptions.internal, format!(" iifname {LOCAL_LINKS} drop"));
     format!(
         "\tchain postrouting {{
 \t\ttype nat hook postrouting priority srcnat; policy accept;
-{gateways}{unmasqueraded}\t\tiifname {LOCAL_LINKS}{leaves} masquerade
+{gateways}{unmasqueraded}\t\tiifname {LOCAL_LINKS}{outbound} masquerade
 \t}}
 \tchain forward {{
 \t\ttype filter hook forward priority filter; policy accept;
@@ -213,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_leaves_for_the_subnets_by_which_ingress_has_grown() {
+    fn packets_to_added_ingress_subnets_are_dropped() {
         let ranges = ["172.30.0.0/20", "10.0.0.0/24", "10.0.1.0/24"].map(|it| it.parse().unwrap());
         let rule = "\t\tiifname \"mv*\" ip saddr { 10.0.0.0/24, 10.0.1.0/24, 172.30.0.0/20 } \
                     ip daddr { 10.0.1.0/24 } drop\n";

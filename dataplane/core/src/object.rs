@@ -661,7 +661,7 @@ impl fmt::Display for Key {
                 let (family, name) = nft::table_of(*family);
                 write!(f, "nft table {family} {name}")
             }
-            Self::Forwarding6(of) => write!(f, "IPv6 forwarding of {}", of.name()),
+            Self::Forwarding6(setting) => write!(f, "IPv6 forwarding of {}", setting.name()),
             Self::Node(node) => write!(f, "NODES[{node}]"),
             Self::Vtep(vtep) => write!(f, "VTEPS[{vtep}]"),
             Self::LocalAddr(address) => write!(f, "LOCAL_ADDRS[{address}]"),
@@ -675,9 +675,11 @@ impl fmt::Display for Key {
             Self::Service(index) => write!(f, "SERVICES[{index}]"),
             Self::MapAddress(vni, address) => write!(f, "ADDRESSES[{vni}, {address}]"),
             Self::Published(protocol, port) => write!(f, "PUBLISHED[{port}/{protocol}]"),
-            Self::Binding(protocol, port, at) => write!(f, "BINDINGS[{at}, {port}/{protocol}]"),
-            Self::SharedPort(protocol, port, at) => {
-                write!(f, "SHARED_PORTS[{at}, {port}/{protocol}]")
+            Self::Binding(protocol, port, address) => {
+                write!(f, "BINDINGS[{address}, {port}/{protocol}]")
+            }
+            Self::SharedPort(protocol, port, address) => {
+                write!(f, "SHARED_PORTS[{address}, {port}/{protocol}]")
             }
             Self::IpvsLink => write!(f, "IPVS"),
             Self::Hook(Hook::FromIpvs) => write!(f, "program from_ipvs"),
@@ -721,3 +723,11 @@ impl fmt::Display for Stray {
         }
     }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `ENCRYPTED_LINK_NAME`")]
+pub const SEALED_NAME: &str = ENCRYPTED_LINK_NAME;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ENCRYPTED_VXLAN_PORT`")]
+pub const SEALED_PORT: u16 = ENCRYPTED_VXLAN_PORT;

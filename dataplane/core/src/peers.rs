@@ -13,7 +13,7 @@ use crate::{
     object::{NO_ADDRESS, NodeEntry},
 };
 
-/// What supports a node's claim to a tunnel address, from the weakest to the strongest.
+/// The evidence for a node's claim to a tunnel address, from the weakest to the strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Claim {
     /// The node is lost, so another node may have its address by now.
@@ -23,7 +23,7 @@ enum Claim {
     /// The managers give this public address to one ready node only.
     Stored,
     /// A neighbour has proved its identity at this private address.
-    Tried,
+    Verified,
     /// The address is this node's own.
     Own,
 }
@@ -73,7 +73,7 @@ impl<'a> Peers<'a> {
         let claim = |node: &NodeRecord| match self.input.records.neighbours.get(&node.number) {
             _ if node.number == self.input.node => Claim::Own,
             _ if node.lost => Claim::Stale,
-            Some(nat) if nat.vtep == nat.address => Claim::Tried,
+            Some(nat) if nat.vtep == nat.address => Claim::Verified,
             Some(_) => Claim::Reported,
             None => Claim::Stored,
         };

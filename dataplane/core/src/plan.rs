@@ -12,8 +12,8 @@ use crate::{
     family::Family,
     object::{Hook, Key, LinkRef, NetnsId, Program, RouteTable, Tunnel, Value, Veth},
     reach::ANY_LINK,
-    room,
-    slots::{self, Taken},
+    table_alloc::{self, Allocations},
+    table_budget,
     tables::Tables,
 };
 
@@ -115,12 +115,12 @@ pub struct Plan {
 /// 3. Remove the objects that are no longer desired, in reverse order.
 #[must_use]
 pub fn plan(desired: &Desired, tables: &mut Tables, observed: &Observed) -> Plan {
-    tables.demands = desired.services.iter().map(room::Demand::of).collect();
-    let forms = room::share(&tables.demands, tables.capacity);
+    tables.demands = desired.services.iter().map(table_budget::Demand::new).collect();
+    let forms = table_budget::share(&tables.demands, tables.capacity);
     tables.granted.clone_from(&forms);
-    let before = std::mem::take(&mut tables.made);
-    tables.taken = Taken::default();
-    let (placed, refusals) = slots::place(desired, &forms, (tables, &before), observed);
+    let before = std::mem::take(&mut tables.cache);
+    tables.allocations = Allocations::default();
+    let (placed, refusals) = table_alloc::place(desired, &forms, (tables, &before), observed);
     Plan { ops: ops(desired, &placed, observed), refusals }
 }
 
@@ -168,14 +168,14 @@ pub(crate) fn ops(
             .collect(),
         vxlan: BTreeSet::new(),
     };
-    let mut gone: Vec<Op> = seen
+    let mut deletes: Vec<Op> = seen
         .iter()
         .filter(|(key, _)| !want.contains_key(*key) && !key.is_setting())
         .filter(|(key, value)| !(is_removed_with_link(key) && is_doomed(key, value, &leaving)))
         .map(|(key, old)| Op::Delete { key: (*key).clone(), old: (*old).clone() })
         .collect();
-    gone.sort_by_key(|op| op.key().delete_rank());
-    ops.append(&mut gone);
+    deletes.sort_by_key(|op| op.key().delete_rank());
+    ops.append(&mut deletes);
     ops
 }
 
@@ -185,7 +185,7 @@ fn overrules_task(op: &Op, seen: &BTreeMap<&Key, &Value>) -> bool {
     let Op::Put { key, value: Value::Route(route), old: None } = op else { return false };
     let Key::Route(netns, RouteTable::Main, to) = *key else { return false };
     let receipt = seen.get(&Key::Route(netns, RouteTable::Receipt, to)).copied();
-    matches!(receipt, Some(Value::Route(given)) if given.endpoint == route.endpoint)
+    matches!(receipt, Some(Value::Route(recorded)) if recorded.endpoint == route.endpoint)
 }
 
 /// Like [`Key::rank`], but a filtered veth gets its first programs directly after the link, because
@@ -247,8 +247,9 @@ fn restrict_port<'a>(
 fn put(key: &Key, value: &Value, seen: &BTreeMap<&Key, &Value>, maglev: &[u64]) -> Option<Op> {
     if let (Key::Table(offset), Value::Table(table)) = (key, value) {
         let start = *offset as usize;
-        let now = maglev.get(start..start + table.len());
-        let same = now.is_some_and(|now| now.iter().copied().eq(table.iter().map(|it| it.bits())));
+        let current = maglev.get(start..start + table.len());
+        let same = current
+            .is_some_and(|current| current.iter().copied().eq(table.iter().map(|it| it.bits())));
         return (!same).then(|| Op::Put { key: key.clone(), value: value.clone(), old: None });
     }
     let old = seen.get(key).copied();
@@ -297,22 +298,23 @@ fn doomed_links(want: &BTreeMap<&Key, &Value>, seen: &BTreeMap<&Key, &Value>) ->
             _ => None,
         })
         .collect();
-    let in_the_way = |veth: &Veth| {
+    let has_name_conflict = |veth: &Veth| {
         veth.netns.is_some_and(|netns| names.contains(&(netns, veth.ifname.as_str())))
     };
     let mut doomed = Doomed::default();
     for (key, value) in seen {
         match (key, value, want.get(*key)) {
-            (Key::Veth(id), Value::Veth(is), Some(Value::Veth(should)))
-                if !is.can_become(should) =>
+            (Key::Veth(id), Value::Veth(actual), Some(Value::Veth(expected)))
+                if !actual.can_become(expected) =>
             {
                 doomed.veths.insert(*id);
             }
-            (Key::Veth(id), Value::Veth(is), None) if in_the_way(is) => {
+            (Key::Veth(id), Value::Veth(actual), None) if has_name_conflict(actual) => {
                 doomed.veths.insert(*id);
             }
-            (Key::Vxlan(tunnel), Value::Vxlan(is), Some(Value::Vxlan(should)))
-                if is.port != should.port || is.collects_metadata != should.collects_metadata =>
+            (Key::Vxlan(tunnel), Value::Vxlan(actual), Some(Value::Vxlan(expected)))
+                if actual.port != expected.port
+                    || actual.collects_metadata != expected.collects_metadata =>
             {
                 doomed.vxlan.insert(*tunnel);
             }
@@ -323,22 +325,22 @@ fn doomed_links(want: &BTreeMap<&Key, &Value>, seen: &BTreeMap<&Key, &Value>) ->
 }
 
 fn is_doomed(key: &Key, value: &Value, doomed: &Doomed) -> bool {
-    let goes_with = |endpoint: &EndpointId| doomed.veths.contains(endpoint);
+    let is_doomed_veth = |endpoint: &EndpointId| doomed.veths.contains(endpoint);
     let device = |tunnel: Tunnel| doomed.vxlan.contains(&tunnel);
-    key.veth().as_ref().is_some_and(goes_with)
+    key.veth().as_ref().is_some_and(is_doomed_veth)
         || match (key, value) {
             (Key::Vxlan(tunnel), _) => device(*tunnel),
             (Key::Hook(Hook::FromVxlan), _) => device(Tunnel::Clear),
             (Key::Hook(Hook::ToSealed), _) => device(Tunnel::Sealed),
-            (_, Value::Route(route)) => goes_with(&route.endpoint),
-            (_, Value::HostRoute(LinkRef::Veth(endpoint))) => goes_with(endpoint),
+            (_, Value::Route(route)) => is_doomed_veth(&route.endpoint),
+            (_, Value::HostRoute(LinkRef::Veth(endpoint))) => is_doomed_veth(endpoint),
             // The recreated link gets another index, so the entry must be written again.
             (_, Value::Endpoint(entry)) => {
-                matches!(&entry.link, Some(LinkRef::Veth(endpoint)) if goes_with(endpoint))
+                matches!(&entry.link, Some(LinkRef::Veth(endpoint)) if is_doomed_veth(endpoint))
             }
             (_, Value::Config(_)) => !doomed.vxlan.is_empty(),
             (_, Value::Hook(Program::Current(LinkRef::Vxlan(tunnel)))) => device(*tunnel),
-            (_, Value::Hook(Program::Current(LinkRef::Veth(endpoint)))) => goes_with(endpoint),
+            (_, Value::Hook(Program::Current(LinkRef::Veth(endpoint)))) => is_doomed_veth(endpoint),
             _ => false,
         }
 }

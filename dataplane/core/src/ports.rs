@@ -8,10 +8,10 @@
 //! only on IPv6, it keeps IPv6.
 //!
 //! A program conflicts only where the port would answer. So a port is checked again before it
-//! answers at more addresses, and its owner is decided anew when the service names other places.
+//! answers at more addresses, and its owner is decided again when the service names other places.
 //!
 //! This module is pure. The caller looks up which programs hold sockets, and only for the ports in
-//! [`Ports::unsure`].
+//! [`Ports::pending`].
 
 mod claims;
 
@@ -99,9 +99,9 @@ pub struct Ports {
     held_by_containers: BTreeMap<PortKey, String>,
     /// Ports to check for host programs: new ports, ports that are to answer at more addresses, and
     /// ports that the mesh has taken but that are not yet protected against `bind`.
-    unsure: BTreeMap<PortKey, Claim>,
-    /// Ports at which the kernel's maps say that the mesh answers. This applies to ports that are
-    /// missing from `known`.
+    pending: BTreeMap<PortKey, Claim>,
+    /// Ports at which the mesh answers according to the kernel's maps. This applies to ports that
+    /// are missing from `known`.
     answered: BTreeSet<PortKey>,
     /// Whether the ports that the mesh owns must be checked again.
     recheck: bool,
@@ -116,8 +116,8 @@ impl Ports {
     }
 
     /// Restores the ports that an earlier daemon persisted.
-    pub fn restore(&mut self, kept: impl IntoIterator<Item = PublishedPort>) {
-        self.known = Arc::new(kept.into_iter().map(|it| ((it.protocol, it.port), it)).collect());
+    pub fn restore(&mut self, saved: impl IntoIterator<Item = PublishedPort>) {
+        self.known = Arc::new(saved.into_iter().map(|it| ((it.protocol, it.port), it)).collect());
     }
 
     /// Marks all the mesh's ports to be checked again, because they are about to answer at other
@@ -155,45 +155,50 @@ impl Ports {
         }
     }
 
-    /// Like [`Self::adopt`], but keeps what is known of the services' ports. The cluster's records
+    /// Like [`Self::adopt`], but preserves the owners of the services' ports. The cluster's records
     /// may not have arrived yet, so such a port may still be published.
     fn adopt_local(&mut self, claims: BTreeMap<PortKey, Claim>) {
-        let mut kept = BTreeMap::clone(&self.known);
-        kept.retain(|port, known| known.service != NO_SERVICE && !claims.contains_key(port));
+        let mut service_ports = BTreeMap::clone(&self.known);
+        service_ports
+            .retain(|port, known| known.service != NO_SERVICE && !claims.contains_key(port));
         let mut answered = self.answered.clone();
         answered.retain(|port| !claims.contains_key(port));
         let recheck = self.recheck;
         self.adopt(claims);
-        self.recheck = recheck && !(kept.is_empty() && answered.is_empty());
+        self.recheck = recheck && !(service_ports.is_empty() && answered.is_empty());
         self.answered = answered;
-        Arc::make_mut(&mut self.known).extend(kept);
+        Arc::make_mut(&mut self.known).extend(service_ports);
     }
 
-    /// Like [`Self::follow`] after an earlier call with `was`, but reads only the `changed`
+    /// Like [`Self::follow`] after an earlier call with `old`, but reads only the `changed`
     /// records. Changes nothing and returns false if other records may claim the same ports.
     pub fn follow_changes(
         &mut self,
         node: NodeNumber,
-        [was, is]: [&RecordSet; 2],
+        [old, new]: [&RecordSet; 2],
         changed: &BTreeSet<RecordKey>,
         underlay: &Underlay,
     ) -> bool {
-        let Some(ingress) = is.ingress().filter(|it| was.ingress() == Some(it)) else {
+        let Some(ingress) = new.ingress().filter(|it| old.ingress() == Some(it)) else {
             return false;
         };
         let (mut claims, mut former) = (Claims::new(Some(ingress), underlay), BTreeSet::new());
-        for key in changed.iter().filter(|key| ports_differ(node, [was, is], key)) {
-            let at = match *key {
+        for key in changed.iter().filter(|key| ports_differ(node, [old, new], key)) {
+            let service_key = match *key {
                 RecordKey::Service(network, id) if network == ingress.id => (network, id),
                 _ => return false,
             };
-            let ports = was.services.get(&at).into_iter().flat_map(|service| &service.ports);
+            let ports =
+                old.services.get(&service_key).into_iter().flat_map(|service| &service.ports);
             former.extend(ports.map(|port| port.key()));
-            is.services.get(&at).into_iter().for_each(|service| claims.add_service(service));
+            new.services
+                .get(&service_key)
+                .into_iter()
+                .for_each(|service| claims.add_service(service));
         }
         let is_taken = |port: &PortKey| {
             !former.contains(port)
-                && (self.known.contains_key(port) || self.unsure.contains_key(port))
+                && (self.known.contains_key(port) || self.pending.contains_key(port))
         };
         if !claims.contested.is_empty()
             || !self.contested.is_disjoint(&former)
@@ -207,12 +212,12 @@ impl Ports {
         let known = Arc::make_mut(&mut self.known);
         let mut part = Self {
             known: Arc::new(former.iter().filter_map(|port| known.remove_entry(port)).collect()),
-            unsure: former.iter().filter_map(|port| self.unsure.remove_entry(port)).collect(),
+            pending: former.iter().filter_map(|port| self.pending.remove_entry(port)).collect(),
             ..Self::default()
         };
         part.adopt(claims.first);
         known.extend(Arc::unwrap_or_clone(part.known));
-        self.unsure.extend(part.unsure);
+        self.pending.extend(part.pending);
         true
     }
 
@@ -230,7 +235,7 @@ impl Ports {
             !is_shared || claims.get(port).is_some_and(|claim| claim.places == known.places)
         });
         let recheck = std::mem::take(&mut self.recheck);
-        let pending = std::mem::take(&mut self.unsure);
+        let pending = std::mem::take(&mut self.pending);
         for (port, mut claim) in claims {
             let known = all.get_mut(&port);
             if known.as_ref().is_some_and(|known| known.answers == Answers::Nowhere) {
@@ -254,7 +259,7 @@ impl Ports {
             }
             if !unchecked.is_empty() {
                 claim.unchecked = unchecked;
-                self.unsure.insert(port, claim);
+                self.pending.insert(port, claim);
             }
         }
     }
@@ -262,30 +267,30 @@ impl Ports {
     /// The published ports whose host programs the caller must look up for [`Ports::settle`]. Until
     /// then the mesh does not answer at a new port.
     #[must_use]
-    pub fn unsure(&self) -> &BTreeMap<PortKey, Claim> {
-        &self.unsure
+    pub fn pending(&self) -> &BTreeMap<PortKey, Claim> {
+        &self.pending
     }
 
-    /// Gives each unsure port to the host program that has it, or otherwise to the mesh. Returns
+    /// Gives each pending port to the host program that has it, or otherwise to the mesh. Returns
     /// whether any port's owner or addresses changed.
     ///
     /// `guarded` holds the ports at which a program's `bind` already fails. A port that the mesh
-    /// takes stays unsure until it is in `guarded`, because a program may bind it before then.
+    /// takes stays pending until it is in `guarded`, because a program may bind it before then.
     pub fn settle(&mut self, mut programs: Programs, guarded: &BTreeSet<PortKey>) -> bool {
         let mut changed = false;
-        for (key, claim) in std::mem::take(&mut self.unsure) {
+        for (key, claim) in std::mem::take(&mut self.pending) {
             let before = self.known.get(&key);
             let mut port =
                 before.cloned().unwrap_or_else(|| PublishedPort::new(key, claim.service));
             (port.places, port.reach) = (claim.places.clone(), claim.reach.clone());
             for &family in &claim.unchecked {
-                if let Some((left, program)) = programs.remove(&(key, family)) {
-                    port.yield_to(program, family, left);
+                if let Some((remaining, program)) = programs.remove(&(key, family)) {
+                    port.yield_to(program, family, remaining);
                 }
             }
             let is_new = before != Some(&port);
             if port.opening().0 != Answers::Nowhere && (is_new || !guarded.contains(&key)) {
-                self.unsure.insert(key, claim);
+                self.pending.insert(key, claim);
             }
             if is_new {
                 Arc::make_mut(&mut self.known).insert(key, port);
@@ -340,11 +345,11 @@ impl PublishedPort {
 
     /// Gives a program its part of the port. A program that has the port on IPv4 outside loopback
     /// gets IPv6 too, so that a node's name does not lead to two different servers.
-    fn yield_to(&mut self, program: String, family: Family, left: Answers) {
+    fn yield_to(&mut self, program: String, family: Family, remaining: Answers) {
         if family == Family::V6 {
             self.program6.get_or_insert(program);
-        } else if left < self.answers {
-            self.answers = if self.reach.is_ipv4_loopback() { Answers::Nowhere } else { left };
+        } else if remaining < self.answers {
+            self.answers = if self.reach.is_ipv4_loopback() { Answers::Nowhere } else { remaining };
             self.program = Some(program);
         }
     }

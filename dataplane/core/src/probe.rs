@@ -66,8 +66,8 @@ pub fn padded_request(own: NodeNumber, peer: NodeNumber, nonce: u64, packet: usi
 /// IP packet of `packet` bytes, but is never shorter than the probe itself.
 #[must_use]
 pub fn encrypted_request(own: NodeNumber, peer: NodeNumber, nonce: u64, packet: usize) -> Vec<u8> {
-    let whole = encode_request(own, peer, nonce);
-    let (_, frame) = whole.split_at(VXLAN);
+    let datagram = encode_request(own, peer, nonce);
+    let (_, frame) = datagram.split_at(VXLAN);
     let mut out = frame.to_vec();
     out.resize(out.len().max(packet.saturating_add(14)), 0);
     out
@@ -143,17 +143,29 @@ fn decode_frame(frame: &[u8; LEN - VXLAN], kind: u8) -> Option<(NodeNumber, u64)
     let (ethertype, rest) = rest.split_first_chunk()?;
     let (head, rest) = rest.split_first_chunk::<8>()?;
     let (nonce, _) = rest.split_first_chunk()?;
-    let [m0, m1, m2, m3, version, is, _, _] = *head;
+    let [m0, m1, m2, m3, version, actual_kind, _, _] = *head;
     let ours = u16::from_be_bytes(*ethertype) == ETHERTYPE
         && [m0, m1, m2, m3] == MAGIC
         && version == VERSION
-        && is == kind;
+        && actual_kind == kind;
     let (Some(MacKind::MeshReturn(_)), Some(MacKind::MeshReturn(src))) =
         (Mac(*dst).kind(), Mac(*src).kind())
     else {
         return None;
     };
     ours.then_some((src, u64::from_be_bytes(*nonce)))
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `encrypted_request`")]
+pub fn sealed_request(own: NodeNumber, peer: NodeNumber, nonce: u64, packet: usize) -> Vec<u8> {
+    encrypted_request(own, peer, nonce, packet)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `decode_encrypted_reply`")]
+pub fn decode_sealed_reply(frame: &[u8]) -> Option<(NodeNumber, u64)> {
+    decode_encrypted_reply(frame)
 }
 
 #[cfg(test)]
@@ -204,9 +216,9 @@ mod tests {
         fn corrupted_replies_are_rejected(at in 0usize..28, to: u8, len in 0usize..LEN) {
             let reply = reflected(encode_request(node(1), node(2), 3));
             prop_assert_eq!(decode_reply(&reply[..len]), None);
-            let mut spoilt = reply;
-            spoilt[at] = to;
-            let decoded = decode_reply(&spoilt);
+            let mut corrupted = reply;
+            corrupted[at] = to;
+            let decoded = decode_reply(&corrupted);
             // Reserved bits are ignored (RFC 7348 section 5). So is the destination node, which the
             // socket already determines. The source MAC identifies the sender.
             if decoded == Some((node(2), 3)) {
@@ -225,16 +237,16 @@ mod tests {
             let request = encrypted_request(own, peer, nonce, packet);
             prop_assert_eq!(request.len(), (packet + 14).max(LEN - VXLAN));
             prop_assert_eq!(decode_encrypted_reply(&request), None);
-            let whole = encode_request(own, peer, nonce);
-            prop_assert_eq!(&whole[VXLAN..], &request[..LEN - VXLAN]);
-            let mut reply = reflected(whole)[VXLAN..].to_vec();
+            let datagram = encode_request(own, peer, nonce);
+            prop_assert_eq!(&datagram[VXLAN..], &request[..LEN - VXLAN]);
+            let mut reply = reflected(datagram)[VXLAN..].to_vec();
             reply.resize(request.len(), 0);
             prop_assert_eq!(decode_encrypted_reply(&reply), Some((peer, nonce)));
             prop_assert_eq!(decode_encrypted_reply(&reply[..LEN - VXLAN - 1]), None);
         }
 
         #[test]
-        fn anything_may_arrive(bytes: Vec<u8>) {
+        fn arbitrary_bytes_are_rejected(bytes: Vec<u8>) {
             prop_assert_eq!(decode_reply(&bytes), None);
             prop_assert_eq!(decode_encrypted_reply(&bytes), None);
         }

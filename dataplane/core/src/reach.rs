@@ -111,7 +111,7 @@ impl Reach {
         self.exposure.is_open(Family::of(address)) || self.addresses.contains_key(&address)
     }
 
-    /// Whether the port answers at no other address than those of IPv4's loopback.
+    /// Whether the port answers only at IPv4 loopback addresses.
     pub(crate) fn is_ipv4_loopback(&self) -> bool {
         !self.has(Family::V6)
             && self.exposure.bound4

@@ -167,10 +167,10 @@ pub(crate) fn services(input: &Input, objects: &BTreeMap<Key, Value>) -> (Vec<Se
     }
     let own = host_ports::of_node(input.records, input.node, |_| true);
     contested |= own.keys().any(|port| taken.contains(&SlotKey::Published(port.0, port.1)));
-    let of_hosts = builder.host_ports(taken);
-    let mut keys = of_hosts.iter().flat_map(|service| service.keys.keys());
+    let host_services = builder.host_ports(taken);
+    let mut keys = host_services.iter().flat_map(|service| service.keys.keys());
     contested |= keys.any(|key| matches!(key, SlotKey::Shared(..)));
-    services.extend(of_hosts);
+    services.extend(host_services);
     (services, contested)
 }
 
@@ -212,8 +212,9 @@ impl ServiceBuilder<'_> {
         let reachable = |it: &EndpointRecord| self.serves(it) && !withdrawn.contains(&it.node);
         // If no endpoint seems reachable, the probes may be wrong, and refusing clients cannot
         // help. So withdrawal is ignored.
-        let nobody = !endpoints.iter().any(|endpoint| reachable(endpoint));
-        let is_ready = |it: &EndpointRecord| if nobody { self.serves(it) } else { reachable(it) };
+        let none_reachable = !endpoints.iter().any(|endpoint| reachable(endpoint));
+        let is_ready =
+            |it: &EndpointRecord| if none_reachable { self.serves(it) } else { reachable(it) };
         let is_near = |it: &EndpointRecord| self.is_near(&record.balancing.prefer, it.node);
         let has_near = endpoints.iter().any(|endpoint| is_near(endpoint) && is_ready(endpoint));
         let backend = |it: &&EndpointRecord| {
@@ -256,10 +257,10 @@ impl ServiceBuilder<'_> {
                 let (_, keys) =
                     by_endpoint.entry(endpoint.id).or_insert((*endpoint, BTreeMap::new()));
                 let target = self.target(port.key(), port.target);
-                let whole =
+                let port_key =
                     Some(SlotKey::Published(protocol, number)).filter(|it| taken.insert(*it));
-                keys.extend(whole.map(|key| (key, target)));
-                if whole.is_none() || owners.len() > 1 {
+                keys.extend(port_key.map(|key| (key, target)));
+                if port_key.is_none() || owners.len() > 1 {
                     let shared = |address| (SlotKey::Shared(protocol, number, address), target);
                     keys.extend(owner.addresses().into_iter().map(shared));
                 }

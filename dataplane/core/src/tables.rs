@@ -20,9 +20,10 @@ use mesh_types::{
 };
 
 use crate::{
-    maglev, room,
+    maglev,
     service::{BackendState, Service, SlotKey, weights_gcd},
-    slots::Taken,
+    table_alloc::Allocations,
+    table_budget,
 };
 
 /// The number of entries that `MAGLEV` should have. Full tables get seven eighths of it, which is
@@ -34,7 +35,7 @@ pub const CAPACITY: u32 = (1 << 20) + (1 << 20) / 7;
 /// least one turn, so a round can be longer by up to one turn per backend.
 const TURNS_MAX: u64 = 8192;
 /// The maximum number of turns per backend in [`Form::Turns`].
-pub(crate) const FEW_TURNS: usize = 4;
+pub(crate) const SHORT_ROUND_TURNS: usize = 4;
 
 /// One entry of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,11 +45,11 @@ impl Slot {
     /// The bit position of the weight. The endpoint id is in the bits below it.
     pub const WEIGHT_SHIFT: u32 = 48;
 
-    fn of(endpoint: EndpointId) -> Self {
+    fn unweighted(endpoint: EndpointId) -> Self {
         Self(endpoint.get())
     }
 
-    fn weighed((endpoint, weight): (EndpointId, Weight)) -> Self {
+    fn weighted((endpoint, weight): (EndpointId, Weight)) -> Self {
         Self(u64::from(weight.get()) << Self::WEIGHT_SHIFT | endpoint.get())
     }
 
@@ -59,7 +60,7 @@ impl Slot {
     }
 }
 
-/// How much room a service's table takes.
+/// The layout of a service's table. Smaller forms save space in `MAGLEV`, but balance less well.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Form {
     /// Each backend once. Only least-connections keeps its weights.
@@ -80,14 +81,18 @@ impl Form {
         let weights = service.backends.iter().filter(|it| it.state == BackendState::Active);
         let weights = weights.map(|backend| backend.weight);
         let is_even = weights.clone().min() == weights.clone().max();
-        let round = |most: u64| {
-            if is_even { count } else { turn_counts(weights.clone(), most).sum::<u64>() as usize }
+        let round = |max_turns: u64| {
+            if is_even {
+                count
+            } else {
+                turn_counts(weights.clone(), max_turns).sum::<u64>() as usize
+            }
         };
         match service.algorithm {
             Algorithm::RoundRobin | Algorithm::LeastConnections => [count; 3],
-            Algorithm::Weighted => [count, round(few_turns(count)), round(TURNS_MAX)],
+            Algorithm::Weighted => [count, round(short_round_len(count)), round(TURNS_MAX)],
             Algorithm::Maglev | Algorithm::SourceHash => {
-                [count, round(few_turns(count)), hashed_len(service.algorithm, count)]
+                [count, round(short_round_len(count)), hashed_len(service.algorithm, count)]
             }
         }
     }
@@ -95,12 +100,12 @@ impl Form {
 
 /// The length of the full table of an algorithm that hashes.
 pub(crate) fn hashed_len(algorithm: Algorithm, backends: usize) -> usize {
-    let least = if algorithm == Algorithm::SourceHash { maglev::STEADY_BACKENDS } else { 0 };
-    if backends <= 1 { backends } else { maglev::table_len(backends.max(least)) as usize }
+    let min_backends = if algorithm == Algorithm::SourceHash { maglev::STEADY_BACKENDS } else { 0 };
+    if backends <= 1 { backends } else { maglev::table_len(backends.max(min_backends)) as usize }
 }
 
-fn few_turns(backends: usize) -> u64 {
-    TURNS_MAX.min((backends * FEW_TURNS) as u64)
+fn short_round_len(backends: usize) -> u64 {
+    TURNS_MAX.min((backends * SHORT_ROUND_TURNS) as u64)
 }
 
 /// All inputs that determine a table.
@@ -114,7 +119,7 @@ pub(crate) struct TableInputs {
 }
 
 impl TableInputs {
-    fn of(service: &Service, form: Form) -> Self {
+    fn new(service: &Service, form: Form) -> Self {
         Self {
             seed: service.seed(),
             algorithm: service.algorithm,
@@ -127,18 +132,18 @@ impl TableInputs {
         let Self { seed, algorithm, form, backends } = self;
         let slots = match (algorithm, form) {
             (Algorithm::LeastConnections, _) if backends.len() > 1 => {
-                return backends.iter().copied().map(Slot::weighed).collect();
+                return backends.iter().copied().map(Slot::weighted).collect();
             }
             _ if backends.len() <= 1 => list(backends),
             (Algorithm::RoundRobin | Algorithm::LeastConnections, _) | (_, Form::List) => {
                 list(backends)
             }
-            (_, Form::Turns) => turns(backends, few_turns(backends.len())),
+            (_, Form::Turns) => turns(backends, short_round_len(backends.len())),
             (Algorithm::Weighted, Form::Full) => turns(backends, TURNS_MAX),
             (Algorithm::SourceHash, Form::Full) => maglev::steady_table(backends, *seed),
             (Algorithm::Maglev, Form::Full) => maglev::table(backends, *seed),
         };
-        slots.into_iter().map(Slot::of).collect()
+        slots.into_iter().map(Slot::unweighted).collect()
     }
 }
 
@@ -146,20 +151,20 @@ fn list(backends: &[(EndpointId, Weight)]) -> Vec<EndpointId> {
     backends.iter().map(|(endpoint, _)| *endpoint).collect()
 }
 
-/// Each backend's number of turns in a round of about `most` turns or fewer.
+/// Each backend's number of turns in a round of about `max_turns` turns or fewer.
 fn turn_counts(
     weights: impl Iterator<Item = Weight> + Clone,
-    most: u64,
+    max_turns: u64,
 ) -> impl Iterator<Item = u64> {
     let unit = u64::from(weights_gcd(weights.clone().map(|weight| weight.get().into())));
     let units = weights.map(move |weight| u64::from(weight.get()) / unit);
-    let total = units.clone().sum::<u64>().max(most);
-    units.map(move |units| (units * most / total).max(1))
+    let total = units.clone().sum::<u64>().max(max_turns);
+    units.map(move |units| (units * max_turns / total).max(1))
 }
 
 /// One round of weighted turns, with each backend's turns spread evenly over it.
-fn turns(backends: &[(EndpointId, Weight)], most: u64) -> Vec<EndpointId> {
-    let counts = turn_counts(backends.iter().map(|(_, weight)| *weight), most);
+fn turns(backends: &[(EndpointId, Weight)], max_turns: u64) -> Vec<EndpointId> {
+    let counts = turn_counts(backends.iter().map(|(_, weight)| *weight), max_turns);
     let mut turns = Vec::new();
     for ((endpoint, _), count) in backends.iter().zip(counts) {
         // Divide the round into `count` equal parts, and put a turn in the middle of each part.
@@ -171,7 +176,7 @@ fn turns(backends: &[(EndpointId, Weight)], most: u64) -> Vec<EndpointId> {
 }
 
 /// Tables with their inputs, by [`Service::first_key`].
-pub(crate) type Made = BTreeMap<Option<SlotKey>, (TableInputs, Arc<[Slot]>)>;
+pub(crate) type TableCache = BTreeMap<Option<SlotKey>, (TableInputs, Arc<[Slot]>)>;
 
 /// The tables of a node's services.
 #[derive(Debug, Clone)]
@@ -179,15 +184,15 @@ pub struct Tables {
     /// The number of entries in `MAGLEV`.
     pub(crate) capacity: u32,
     /// The tables in use.
-    pub(crate) made: Made,
-    /// What is allocated once the last plan is applied.
-    pub(crate) taken: Taken,
+    pub(crate) cache: TableCache,
+    /// The indexes and slices that are allocated once the last plan is applied.
+    pub(crate) allocations: Allocations,
     /// See [`Self::is_cramped`].
     pub(crate) cramped: bool,
     /// The services, by [`Service::first_key`], for whose lists the last plan found no slice.
     pub(crate) refused: BTreeSet<Option<SlotKey>>,
     /// The demand of each service of the last plan's desired state, in that state's order.
-    pub(crate) demands: Vec<room::Demand>,
+    pub(crate) demands: Vec<table_budget::Demand>,
     /// The form that each of those services was granted.
     pub(crate) granted: Vec<Form>,
 }
@@ -198,8 +203,8 @@ impl Tables {
     pub fn new(capacity: u32) -> Self {
         Self {
             capacity,
-            made: BTreeMap::new(),
-            taken: Taken::default(),
+            cache: BTreeMap::new(),
+            allocations: Allocations::default(),
             cramped: false,
             refused: BTreeSet::new(),
             demands: Vec::new(),
@@ -210,7 +215,7 @@ impl Tables {
     /// The tables that `MAGLEV` holds once the last plan is applied, each with its offset, from the
     /// given offset on.
     pub fn placed_from(&self, offset: u32) -> impl Iterator<Item = (u32, &[Slot])> {
-        self.taken.tables.range(offset..).map(|(offset, table)| (*offset, &**table))
+        self.allocations.tables.range(offset..).map(|(offset, table)| (*offset, &**table))
     }
 
     /// Whether the last plan found no slice for some table. The next plan may then change the maps
@@ -224,22 +229,27 @@ impl Tables {
     /// previous call is reused if its inputs are the same, which saves time and never changes the
     /// result.
     pub fn of(&mut self, services: &[Service]) -> Vec<Arc<[Slot]>> {
-        let before = std::mem::take(&mut self.made);
-        let granted = services.iter().zip(room::forms(services, self.capacity));
-        granted.map(|(service, form)| self.make(service, form, &before)).collect()
+        let before = std::mem::take(&mut self.cache);
+        let granted = services.iter().zip(table_budget::forms(services, self.capacity));
+        granted.map(|(service, form)| self.get_or_build(service, form, &before)).collect()
     }
 
     /// The form of the service's table in use.
     pub(crate) fn form_of(&self, service: &Service) -> Option<Form> {
-        self.made.get(&service.first_key()).map(|(inputs, _)| inputs.form)
+        self.cache.get(&service.first_key()).map(|(inputs, _)| inputs.form)
     }
 
-    /// Builds a table, unless `before` has it, and keeps it.
-    pub(crate) fn make(&mut self, service: &Service, form: Form, before: &Made) -> Arc<[Slot]> {
-        let (key, inputs) = (service.first_key(), TableInputs::of(service, form));
+    /// Reuses a table from `before` or builds it, and caches it.
+    pub(crate) fn get_or_build(
+        &mut self,
+        service: &Service,
+        form: Form,
+        before: &TableCache,
+    ) -> Arc<[Slot]> {
+        let (key, inputs) = (service.first_key(), TableInputs::new(service, form));
         let known = before.get(&key).filter(|(known, _)| *known == inputs);
         let table = known.map_or_else(|| inputs.table(), |(_, table)| Arc::clone(table));
-        self.made.insert(key, (inputs, Arc::clone(&table)));
+        self.cache.insert(key, (inputs, Arc::clone(&table)));
         table
     }
 }
@@ -257,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_heavy_backend_s_turns_are_spread() {
+    fn the_turns_of_a_heavy_backend_are_spread_out() {
         let round: Vec<u64> =
             turns(&backends(&[40, 20, 10]), TURNS_MAX).iter().map(|id| id.get()).collect();
         assert_eq!(round, [1, 2, 1, 3, 1, 2, 1]);
@@ -271,18 +281,18 @@ mod tests {
             let total: f64 = weights.iter().copied().map(f64::from).sum();
             for (id, weight) in backends(&weights) {
                 let share = f64::from(weight.get()) / total;
-                let mut had = 0.0;
+                let mut count = 0.0;
                 for (passed, turn) in (1u32..).zip(&round) {
-                    had += f64::from(*turn == id);
+                    count += f64::from(*turn == id);
                     let slack = 0.5 + share * weights.len() as f64 / 2.0 + 1e-6;
-                    prop_assert!((had - share * f64::from(passed)).abs() <= slack);
+                    prop_assert!((count - share * f64::from(passed)).abs() <= slack);
                 }
-                prop_assert!((had - share * round.len() as f64).abs() < 1e-6);
+                prop_assert!((count - share * round.len() as f64).abs() < 1e-6);
             }
         }
 
         #[test]
-        fn a_round_is_bounded_and_has_everybody(
+        fn a_round_is_bounded_and_includes_every_backend(
             weights in prop::collection::vec(1u16..=1000, 2..200),
         ) {
             let round = turns(&backends(&weights), TURNS_MAX);

@@ -42,19 +42,20 @@ impl Builder<'_> {
     /// Records take precedence over the lease: other nodes use the records, an attachment can
     /// change its service, and the leases of releases 1 and 2 have no identity.
     fn identity(&self, attachment: &Attachment, spec: &InterfaceSpec) -> Identity {
-        let record = |of: &InterfaceSpec| self.local_records.get(&of.endpoint).copied();
+        let record =
+            |interface: &InterfaceSpec| self.local_records.get(&interface.endpoint).copied();
         let all = || attachment.interfaces.iter();
         let has_service = |record: &&EndpointRecord| record.service != NO_SERVICE;
         let found = if spec.default_route {
             // An attachment's `gw0` has no record, or one without a service. It must still obey the
             // rules of the service of which the attachment is a backend.
-            let served = std::iter::once(spec).chain(all()).filter_map(record).find(has_service);
+            let backend = std::iter::once(spec).chain(all()).filter_map(record).find(has_service);
             let has_all_records = all().all(|it| it.vni.is_none() || record(it).is_some());
-            served.or_else(|| all().find_map(record).filter(|_| has_all_records))
+            backend.or_else(|| all().find_map(record).filter(|_| has_all_records))
         } else {
             record(spec)
         };
-        let any = || all().find_map(record).filter(|_| spec.identity == Identity::UNKNOWN);
-        found.or_else(any).map_or(spec.identity, Identity::of_endpoint)
+        let fallback = || all().find_map(record).filter(|_| spec.identity == Identity::UNKNOWN);
+        found.or_else(fallback).map_or(spec.identity, Identity::of_endpoint)
     }
 }

@@ -29,7 +29,8 @@ impl Builder<'_> {
             // source of the host's own connections to the container.
             self.put(Key::HostAddress(id, gateway), Value::Present);
         }
-        if self.way_out(attachment, family).is_some_and(|way| way.endpoint == id) {
+        if self.default_interface(attachment, family).is_some_and(|default| default.endpoint == id)
+        {
             let route = TaskRoute { endpoint: id, gateway: Some(gateway), mtu: 0, advmss: 0 };
             self.default_route(interface, family, route);
             let others = attachment.interfaces.iter().filter(|other| other.endpoint != id);
@@ -38,22 +39,28 @@ impl Builder<'_> {
     }
 
     /// Whether the host forwards an interface's packets to the outside.
-    pub(super) fn leads_out(&self, spec: &InterfaceSpec) -> bool {
+    pub(super) fn has_egress(&self, spec: &InterfaceSpec) -> bool {
         spec.default_route
             || (spec.is_local() && self.network(spec).is_some_and(|network| !network.internal))
     }
 
     /// The interface with a family's default route. If the interface named in the lease lacks the
     /// family, an interface on another local network is used.
-    fn way_out<'s>(&self, attachment: &'s Attachment, family: Family) -> Option<&'s InterfaceSpec> {
+    fn default_interface<'s>(
+        &self,
+        attachment: &'s Attachment,
+        family: Family,
+    ) -> Option<&'s InterfaceSpec> {
         let has_family = |spec: &InterfaceSpec| {
             spec.is_gateway() || spec.addresses().any(|address| Family::of(address.ip()) == family)
         };
-        let ways = attachment.interfaces.iter().filter(|it| self.leads_out(it) && has_family(it));
-        ways.min_by_key(|spec| !spec.default_route)
+        let candidates =
+            attachment.interfaces.iter().filter(|it| self.has_egress(it) && has_family(it));
+        candidates.min_by_key(|spec| !spec.default_route)
     }
 
-    /// Links the interfaces of each local subnet to the ring that broadcast and multicast follow.
+    /// Links the interfaces of each local subnet into a ring, along which the programs flood
+    /// broadcast and multicast packets.
     pub(super) fn rings(&mut self) {
         let mut rings: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
         let interfaces = self.input.attachments.iter().flat_map(|it| &it.interfaces);

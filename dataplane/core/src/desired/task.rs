@@ -109,17 +109,17 @@ impl<'a> Builder<'a> {
         } else if spec.default_route && spec.address6.is_some() {
             egress6 = Egress6::Routed;
         } else if spec.default_route && !spec.ipv6_disabled && underlay.ipv6.is_some() {
-            let leads_out = attachment.interfaces.iter().any(|it| {
+            let has_egress = attachment.interfaces.iter().any(|it| {
                 it.addresses().any(|address| address.is_ipv6())
                     && self.network(it).is_some_and(|network| !network.internal)
             });
-            if leads_out || (ingress && self.publishes_ipv6()) {
+            if has_egress || (ingress && self.publishes_ipv6()) {
                 addresses.push(IpNetwork::V6(ipv6::gateway_address(spec.endpoint).into()));
             }
             // A host without an IPv6 address can neither masquerade nor send the error that makes
             // the task fall back to IPv4. The programs send that error instead, as they do on a
             // host without NAT.
-            if leads_out && has_nat && underlay.addresses.keys().any(|address| address.is_ipv6()) {
+            if has_egress && has_nat && underlay.addresses.keys().any(|address| address.is_ipv6()) {
                 egress6 = Egress6::Masqueraded;
             }
         }
@@ -137,8 +137,8 @@ impl<'a> Builder<'a> {
     /// the ingress node.
     fn tunnel_mtu(&self, spec: &InterfaceSpec, network: Option<&NetworkRecord>) -> Mtu {
         let limits = [Some(spec.mtu), network.and_then(|network| network.mtu)];
-        let Input { underlay, sealed, .. } = self.input;
-        let tunnel = match sealed {
+        let Input { underlay, sealed: encrypted_link, .. } = self.input;
+        let tunnel = match encrypted_link {
             _ if spec.is_local() => Mtu::MAX,
             _ if network.is_none_or(|network| !network.encrypted) => self.clear_mtu(),
             Some(link) => link.mtu,
@@ -186,7 +186,7 @@ impl<'a> Builder<'a> {
             ((Ns::Node, host_name.as_str()), (Ns::Task(attachment.netns), spec.ifname.as_str()));
         // A link whose MTU is too small for IPv6 has no IPv6 sysctls.
         let has_ipv6_settings = self.input.underlay.ipv6.is_some() && interface.mtu() >= Mtu::MIN;
-        let leads_out = self.leads_out(spec);
+        let has_egress = self.has_egress(spec);
         let mut set = |(ns, link): (Ns, &str), version: u8, name: &str, value: &str| {
             let path = format!("net/ipv{version}/conf/{link}/{name}");
             self.sysctl(ns, Some(spec.endpoint), path, value);
@@ -194,10 +194,11 @@ impl<'a> Builder<'a> {
         set(host, 4, "rp_filter", "0");
         set(task, 4, "rp_filter", "0");
         if spec.leads_to_host() {
-            set(host, 4, "forwarding", if leads_out { "1" } else { "0" });
+            set(host, 4, "forwarding", if has_egress { "1" } else { "0" });
         } else {
             // The programs have checked each packet's source. The kernel would check it again, and
-            // beside our reply rules that takes a second route look-up (`fib_validate_source`).
+            // with our reply rules in place that takes a second route look-up
+            // (`fib_validate_source`).
             set(task, 4, "accept_local", "1");
         }
         if !has_ipv6_settings {
@@ -267,10 +268,15 @@ impl<'a> Builder<'a> {
     }
 
     /// Adds a default route. If the task owns the route, also records it in the receipt table.
-    pub(super) fn default_route(&mut self, of: &Interface, family: Family, route: TaskRoute) {
-        let key = |table| Key::Route(of.attachment.netns, table, family.everything());
+    pub(super) fn default_route(
+        &mut self,
+        interface: &Interface,
+        family: Family,
+        route: TaskRoute,
+    ) {
+        let key = |table| Key::Route(interface.attachment.netns, table, family.everything());
         self.put(key(RouteTable::Main), Value::Route(route));
-        if of.spec.owns_route && self.input.options.policy_routing.contains(&family) {
+        if interface.spec.owns_route && self.input.options.policy_routing.contains(&family) {
             self.put(key(RouteTable::Receipt), Value::Route(route));
         }
     }

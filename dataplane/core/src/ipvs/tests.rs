@@ -18,8 +18,8 @@ struct Model {
 }
 
 impl Model {
-    fn servers(&mut self, of: &Virtual) -> &mut Vec<HeldServer> {
-        &mut self.held.services.get_mut(of).expect("the service is there").servers
+    fn servers(&mut self, key: &Virtual) -> &mut Vec<HeldServer> {
+        &mut self.held.services.get_mut(key).expect("the service exists").servers
     }
 
     fn apply(&mut self, step: &Step) {
@@ -31,53 +31,66 @@ impl Model {
             Step::DeleteRoute(to) => assert!(held.routes.remove(to)),
             Step::SetNeighbour(to, mac) => drop(held.neighbours.insert(*to, *mac)),
             Step::DeleteNeighbour(to) => assert!(held.neighbours.remove(to).is_some()),
-            Step::AddService(of, by) => {
-                let new = HeldService { scheduler: by.clone(), servers: Vec::new() };
-                assert!(held.services.insert(*of, new).is_none());
+            Step::AddService(key, scheduler) => {
+                let new = HeldService { scheduler: scheduler.clone(), servers: Vec::new() };
+                assert!(held.services.insert(*key, new).is_none());
             }
-            Step::SetService(of, by) => held.services.get_mut(of).unwrap().scheduler = by.clone(),
-            Step::DeleteService(of) => assert!(held.services.remove(of).is_some()),
-            &Step::AddServer(of, at, weight) => {
-                assert!(self.servers(&of).iter().all(|is| is.at != at));
-                self.servers(&of).push(HeldServer { at, weight, plain: true });
-                self.last.insert((of, at), weight);
+            Step::SetService(key, scheduler) => {
+                held.services.get_mut(key).unwrap().scheduler = scheduler.clone()
             }
-            &Step::SetServer(of, at, weight) => {
-                let is = self.servers(&of).iter_mut().find(|is| is.at == at).unwrap();
-                *is = HeldServer { at, weight, plain: true };
-                self.last.extend((weight != 0).then_some(((of, at), weight)));
+            Step::DeleteService(key) => assert!(held.services.remove(key).is_some()),
+            &Step::AddServer(key, at, weight) => {
+                assert!(self.servers(&key).iter().all(|actual| actual.at != at));
+                self.servers(&key).push(HeldServer { at, weight, plain: true });
+                self.last.insert((key, at), weight);
             }
-            Step::DeleteServer(of, at) => {
-                let place = self.servers(of).iter().position(|is| is.at == *at).unwrap();
-                self.servers(of).remove(place);
+            &Step::SetServer(key, at, weight) => {
+                let actual = self.servers(&key).iter_mut().find(|actual| actual.at == at).unwrap();
+                *actual = HeldServer { at, weight, plain: true };
+                self.last.extend((weight != 0).then_some(((key, at), weight)));
+            }
+            Step::DeleteServer(key, at) => {
+                let position =
+                    self.servers(key).iter().position(|actual| actual.at == *at).unwrap();
+                self.servers(key).remove(position);
             }
         }
     }
 
-    fn can_choose(&self, of: &Virtual) -> bool {
-        self.held.services.get(of).is_some_and(|is| is.servers.iter().any(|is| is.weight != 0))
+    fn can_choose(&self, key: &Virtual) -> bool {
+        self.held
+            .services
+            .get(key)
+            .is_some_and(|actual| actual.servers.iter().any(|actual| actual.weight != 0))
     }
 
     /// Applies the steps to `wanted`, and checks the guarantees of `steps` after each one.
-    fn reach(&mut self, wanted: &Table) {
+    fn converge(&mut self, wanted: &Table) {
         let chooses = |service: &Service| service.servers.iter().any(|server| !server.draining);
-        let go_on = wanted.services.iter().filter(|(of, it)| self.can_choose(of) && chooses(it));
-        let go_on: Vec<Virtual> = go_on.map(|(of, _)| *of).collect();
+        let must_serve =
+            wanted.services.iter().filter(|(key, it)| self.can_choose(key) && chooses(it));
+        let must_serve: Vec<Virtual> = must_serve.map(|(key, _)| *key).collect();
         for step in steps(wanted, &self.held) {
             self.apply(&step);
-            assert!(go_on.iter().all(|of| self.can_choose(of)), "nobody is left by: {step}");
+            assert!(
+                must_serve.iter().all(|key| self.can_choose(key)),
+                "no active server is left after: {step}"
+            );
             let Held { routes, neighbours, services, .. } = &self.held;
-            for is in services.values().flat_map(|service| &service.servers) {
-                assert!(routes.contains(&is.at.ip()) && neighbours.contains_key(&is.at.ip()));
+            for actual in services.values().flat_map(|service| &service.servers) {
+                assert!(
+                    routes.contains(&actual.at.ip()) && neighbours.contains_key(&actual.at.ip())
+                );
             }
         }
         assert_eq!(steps(wanted, &self.held), []);
     }
 
     /// Everything that a scheduler's choice depends on.
-    fn choices(&self, of: &Virtual) -> (Scheduler, Vec<(SocketAddr, u32, u32)>) {
-        let HeldService { scheduler, servers } = &self.held.services[of];
-        let all = servers.iter().map(|is| (is.at, is.weight, self.last[&(*of, is.at)]));
+    fn choices(&self, key: &Virtual) -> (Scheduler, Vec<(SocketAddr, u32, u32)>) {
+        let HeldService { scheduler, servers } = &self.held.services[key];
+        let all =
+            servers.iter().map(|actual| (actual.at, actual.weight, self.last[&(*key, actual.at)]));
         let mut all: Vec<_> = all.collect();
         if !scheduler.hashes() || all.iter().filter(|(_, weight, _)| *weight != 0).count() < 2 {
             all.sort_unstable();
@@ -145,17 +158,17 @@ proptest! {
     fn any_table_is_reached_safely(history in prop::collection::vec(any_table(1..=1000u16), 1..6)) {
         let mut model = Model::default();
         for wanted in &history {
-            model.reach(wanted);
+            model.converge(wanted);
             prop_assert_eq!(&model.held.neighbours, &wanted.backends);
             prop_assert!(model.held.services.keys().eq(wanted.services.keys()));
-            for (of, service) in &wanted.services {
-                let is = model.held.services[of].servers.iter().map(|is| (is.at, is.weight));
+            for (key, service) in &wanted.services {
+                let actual = model.held.services[key].servers.iter().map(|it| (it.at, it.weight));
                 let weight = |it: &Server| (it.at, if it.draining { 0 } else { it.weight });
-                let should: BTreeMap<_, _> = service.servers.iter().map(weight).collect();
-                prop_assert_eq!(is.collect::<BTreeMap<_, _>>(), should);
+                let expected: BTreeMap<_, _> = service.servers.iter().map(weight).collect();
+                prop_assert_eq!(actual.collect::<BTreeMap<_, _>>(), expected);
             }
         }
-        model.reach(&Table::default());
+        model.converge(&Table::default());
         prop_assert_eq!(model.held, Held::default());
     }
 
@@ -163,12 +176,12 @@ proptest! {
     #[test]
     fn histories_do_not_matter(history in prop::collection::vec(any_table(Just(3)), 2..6)) {
         let (mut old, mut new) = (Model::default(), Model::default());
-        history.iter().for_each(|wanted| old.reach(wanted));
+        history.iter().for_each(|wanted| old.converge(wanted));
         let wanted = history.last().unwrap();
-        new.reach(wanted);
-        for of in wanted.services.keys() {
-            prop_assert_eq!(old.choices(of), new.choices(of));
-            prop_assert!(new.choices(of).1.iter().all(|(.., last)| *last != 0));
+        new.converge(wanted);
+        for key in wanted.services.keys() {
+            prop_assert_eq!(old.choices(key), new.choices(key));
+            prop_assert!(new.choices(key).1.iter().all(|(.., last)| *last != 0));
         }
     }
 }
@@ -178,10 +191,10 @@ fn web(algorithm: Algorithm, backends: &[Backend]) -> Table {
 }
 
 #[test]
-fn a_roll_out_touches_the_new_and_the_old_alone() {
+fn a_rollout_touches_only_the_new_and_the_old_server() {
     let mut model = Model::default();
     let before = web(Algorithm::Maglev, &[backend(1, 1, false), backend(2, 1, false)]);
-    model.reach(&before);
+    model.converge(&before);
     let now = [backend(1, 1, true), backend(2, 1, false), backend(3, 1, false)];
     let now = web(Algorithm::Maglev, &now);
     let steps = steps(&now, &model.held);

@@ -10,9 +10,11 @@ use mesh_types::{
 
 use crate::maglev::mix;
 
-/// The most entries of one rule set. The map must hold the old set beside the new one.
+/// The maximum number of entries in a rule set. During an update, the map must hold both the old
+/// set and the new one.
 pub(super) const ENTRIES_MAX: usize = abi::RULES_CAPACITY as usize / 2;
-/// The most port ranges that the peers of one rule set inherit. It bounds the compiler's time.
+/// The maximum number of port ranges that the peers of one rule set inherit. It bounds the
+/// compiler's time.
 const INHERITED_MAX: usize = 4 * ENTRIES_MAX;
 /// The bits of a protocol number and a port.
 const PORT_BITS: u32 = 8 + 16;
@@ -80,7 +82,7 @@ struct Peers {
 impl Peers {
     const ANY: Self = Self { kind: 0, value: 0, bits: RuleKey::ANY_BITS };
 
-    fn of(rule: &ResolvedRule) -> Vec<Self> {
+    fn from_rule(rule: &ResolvedRule) -> Vec<Self> {
         let all = |kind| Self { kind, value: 0, bits: RuleKey::KIND_BITS };
         let one =
             |kind, id: u64| Self { kind, value: u128::from(id.to_be()) << 64, bits: RuleKey::BITS };
@@ -146,7 +148,7 @@ impl Compiler {
     fn direction(&mut self, direction: Direction, rules: &[ResolvedRule]) -> Option<()> {
         let mut named: BTreeMap<Peers, Vec<Span>> = BTreeMap::new();
         for rule in rules {
-            for peers in Peers::of(rule) {
+            for peers in Peers::from_rule(rule) {
                 named.entry(peers).or_default().push(span_of(rule.rule.ports));
             }
         }
@@ -213,10 +215,10 @@ fn span_of(ports: Option<PortRange>) -> Span {
 /// Sorts spans, and joins those that overlap or touch.
 fn merge(mut spans: Vec<Span>) -> Vec<Span> {
     spans.sort();
-    spans.dedup_by(|next, kept| {
-        let touches = next.0 <= kept.1 + 1;
+    spans.dedup_by(|next, previous| {
+        let touches = next.0 <= previous.1 + 1;
         if touches {
-            kept.1 = kept.1.max(next.1);
+            previous.1 = previous.1.max(next.1);
         }
         touches
     });

@@ -1,6 +1,10 @@
-//! Reconciles `POLICIES` and `POLICY_RULES`, so that the programs only ever read whole rule sets.
+//! Reconciles `POLICIES` and `POLICY_RULES`, so that the programs only ever read complete rule
+//! sets.
 //!
-//! The maps are the only lasting state. So a daemon may die after any write.
+//! `POLICY_RULES` holds rule sets, each under an id that is a hash of its entries. `POLICIES` maps
+//! each workload to such an id. An update writes the new set, switches the workload to it with a
+//! single write, and deletes the old set later. The maps are the only persistent state, so the next
+//! daemon can finish an update that was interrupted after any write.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,13 +24,13 @@ use super::{
     compile::{Digest, ENTRIES_MAX, RuleSet, compile, direction_bit},
 };
 
-/// How long unused entries stay. A program that is still running would take a missing entry for a
-/// denial, and reset the connection.
-pub(super) const GRACE: Duration = Duration::from_millis(200);
+/// How long unused entries stay in the maps. A BPF program that is still reading the old rule set
+/// would treat a missing entry as a denial, and reset the connection.
+pub(super) const GRACE_PERIOD: Duration = Duration::from_millis(200);
 
-/// The two maps. Their errors are the kernel's.
+/// Access to `POLICIES` and `POLICY_RULES`. The methods return the kernel's errors.
 pub trait PolicyMaps {
-    /// The most entries of `POLICY_RULES`.
+    /// The maximum number of entries in `POLICY_RULES`.
     fn capacity(&self) -> usize;
     /// Lists `POLICIES`.
     fn policies(&self) -> io::Result<BTreeMap<Identity, Policy>>;
@@ -36,14 +40,14 @@ pub trait PolicyMaps {
     fn each_rule(&self, visit: impl FnMut(RuleKey, u64)) -> io::Result<()>;
     /// Writes an entry of `POLICY_RULES`, or deletes it.
     fn set_rule(&mut self, key: &RuleKey, value: Option<u64>) -> io::Result<()>;
-    /// Waits until the programs that are running have ended.
+    /// Waits until all BPF programs that are currently running have returned.
     fn wait_for_programs(&mut self);
 }
 
-/// What one round did to the two maps.
+/// The changes and failures of one round.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// The changes, in order. A rule set counts as one.
+    /// The changes, in order. Writing a rule set counts as one change.
     pub applied: Vec<String>,
     /// How many of the changes were repairs.
     pub healed: usize,
@@ -53,10 +57,10 @@ pub struct Outcome {
 
 /// Why a workload's rules are not in force.
 #[derive(Debug, thiserror::Error)]
-enum Obstacle {
+enum InstallError {
     #[error(
-        "its rules expand to more than {ENTRIES_MAX} entries; name fewer ports for `any`, \
-         `outside` and wide ranges, which each peer within them inherits"
+        "its rules expand to more than {ENTRIES_MAX} entries; list fewer ports for `any`, \
+         `outside` and wide ranges, because every peer that they cover inherits those ports"
     )]
     TooLarge,
     #[error(
@@ -64,12 +68,12 @@ enum Obstacle {
          this or other services"
     )]
     Full { needed: usize, free: usize },
-    #[error("the kernel refuses an entry of its rules: {0}; the node tries again")]
+    #[error("the kernel rejected an entry of its rules: {0}; the node will retry")]
     Kernel(#[from] io::Error),
 }
 
-/// The cached result of compiling a workload's rules. They are compiled again only when they must
-/// be written.
+/// The cached result of compiling a workload's rules. Only the digest is stored: the rules are
+/// compiled again if their entries must be written.
 #[derive(Debug)]
 struct Compiled {
     record: Arc<PolicyRecord>,
@@ -82,21 +86,22 @@ struct Compiled {
 #[derive(Debug, Default)]
 pub struct Installer {
     compiled: BTreeMap<Identity, Compiled>,
-    /// What `POLICY_RULES` holds under each id, or `None` if the map must be read.
-    held: Option<BTreeMap<u64, Digest>>,
+    /// The digest of the entries in `POLICY_RULES`, by rule set id, or `None` if the map must be
+    /// read.
+    installed: Option<BTreeMap<u64, Digest>>,
     /// The entries of `POLICIES` as the last round left them. They distinguish a repair from a
     /// change.
     written: BTreeMap<Identity, Policy>,
-    /// Since when each entry of `POLICIES` has been unused.
+    /// When each obsolete entry of `POLICIES` became unused.
     unused_policies: BTreeMap<Identity, Duration>,
-    /// Since when each rule set has been unused.
+    /// When each obsolete rule set became unused.
     unused_sets: BTreeMap<u64, Duration>,
 }
 
 impl Installer {
     /// Makes the next round read `POLICY_RULES` again.
     pub fn forget_rules(&mut self) {
-        self.held = None;
+        self.installed = None;
     }
 
     /// Whether unused entries wait for a later round to remove them.
@@ -106,7 +111,7 @@ impl Installer {
     }
 
     /// Puts the wanted rules in force. A workload whose rule set cannot be written keeps its
-    /// earlier one, or gets the empty one.
+    /// previous set. If it has none, it gets the empty set, which allows nothing.
     ///
     /// # Errors
     /// Fails if a map cannot be read or cleared, or if `POLICIES` cannot be written.
@@ -120,35 +125,35 @@ impl Installer {
         self.written.retain(|workload, _| wanted.contains_key(workload));
         self.unused_policies.retain(|workload, _| !wanted.contains_key(workload));
         let present = maps.policies()?;
-        let (mut waiting, mut result) = (Vec::new(), Ok(()));
+        let (mut deferred, mut result) = (Vec::new(), Ok(()));
         for (&workload, &record) in wanted {
             let old = present.get(&workload).copied();
-            match self.provide_set(workload, record, maps, outcome) {
+            match self.ensure_set(workload, record, maps, outcome) {
                 Ok(id) => {
                     result = result.and(self.switch(workload, record, old, id, maps, outcome))
                 }
-                Err(_) => waiting.push((workload, record, old)),
+                Err(_) => deferred.push((workload, record, old)),
             }
         }
-        if !waiting.is_empty() {
-            result = result.and(self.make_room(maps, outcome));
+        if !deferred.is_empty() {
+            result = result.and(self.reclaim_unused_sets(maps, outcome));
         }
-        for (workload, record, old) in waiting {
-            let id = match self.provide_set(workload, record, maps, outcome) {
+        for (workload, record, old) in deferred {
+            let id = match self.ensure_set(workload, record, maps, outcome) {
                 Ok(id) => id,
-                Err(obstacle) => {
-                    let held = self.held(maps)?;
-                    let is_whole = |id: &u64| held.get(id).is_some_and(|it| it.id() == *id);
-                    // An entry without flags is left from rules that were removed.
+                Err(error) => {
+                    let installed = self.installed(maps)?;
+                    let is_complete = |id: &u64| installed.get(id).is_some_and(|it| it.id() == *id);
+                    // An entry without flags is a leftover of rules that were removed.
                     let in_force = old.filter(|old| old.flags != 0);
-                    let earlier = in_force.map(|old| old.rules).filter(is_whole);
-                    let state = match earlier {
+                    let previous = in_force.map(|old| old.rules).filter(is_complete);
+                    let state = match previous {
                         Some(_) => "keeps its earlier network policy",
                         None => "has a network policy that allows nothing",
                     };
                     let name = record.name.escape_debug();
-                    outcome.failures.push(format!("{name} {state} on this node: {obstacle}"));
-                    earlier.unwrap_or(Digest::default().id())
+                    outcome.failures.push(format!("{name} {state} on this node: {error}"));
+                    previous.unwrap_or(Digest::default().id())
                 }
             };
             result = result.and(self.switch(workload, record, old, id, maps, outcome));
@@ -156,9 +161,9 @@ impl Installer {
         result
     }
 
-    /// Disables the rules that the last [`Self::install`] did not want, and removes entries that
-    /// have been unused for a while. No other map may refer to those rules any more. `now` is a
-    /// monotonic time.
+    /// Disables the rules of workloads that were not passed to the last [`Self::install`], and
+    /// removes entries that have been unused for a while. No other map may refer to those rules any
+    /// more. `now` is a monotonic time.
     ///
     /// # Errors
     /// Returns the first error of the maps.
@@ -174,13 +179,14 @@ impl Installer {
         for (workload, policy) in present {
             if self.compiled.contains_key(&workload) {
                 used.insert(policy.rules);
-            } else if now >= *self.unused_policies.entry(workload).or_insert(now) + GRACE {
+            } else if now >= *self.unused_policies.entry(workload).or_insert(now) + GRACE_PERIOD {
                 maps.set_policy(workload, None)?;
                 self.unused_policies.remove(&workload);
                 outcome.applied.push(format!("delete {POLICIES}[{:x}]", workload.bits()));
             } else {
                 lingering.insert(policy.rules);
-                // A published port has no flag: it is filtered as long as the entry closes it.
+                // Unlike an interface, a published port has no `filtered` flag. It stays filtered
+                // until the flags of this entry are cleared.
                 if policy.flags != 0 {
                     maps.set_policy(workload, Some(Policy { flags: 0, ..policy }))?;
                     outcome.applied.push(format!("change {POLICIES}[{:x}]", workload.bits()));
@@ -190,18 +196,19 @@ impl Installer {
         let mut unused = self.sets_except(&used, maps)?;
         self.unused_sets.retain(|id, _| unused.contains(id));
         unused.retain(|id| {
-            now >= *self.unused_sets.entry(*id).or_insert(now) + GRACE && !lingering.contains(id)
+            now >= *self.unused_sets.entry(*id).or_insert(now) + GRACE_PERIOD
+                && !lingering.contains(id)
         });
         self.remove_sets(&unused, maps, outcome)
     }
 
-    fn held(&mut self, maps: &impl PolicyMaps) -> io::Result<&mut BTreeMap<u64, Digest>> {
-        if self.held.is_none() {
-            let mut held: BTreeMap<u64, Digest> = BTreeMap::new();
-            maps.each_rule(|key, value| held.entry(key.rules).or_default().add(&key, value))?;
-            self.held = Some(held);
+    fn installed(&mut self, maps: &impl PolicyMaps) -> io::Result<&mut BTreeMap<u64, Digest>> {
+        if self.installed.is_none() {
+            let mut installed: BTreeMap<u64, Digest> = BTreeMap::new();
+            maps.each_rule(|key, value| installed.entry(key.rules).or_default().add(&key, value))?;
+            self.installed = Some(installed);
         }
-        Ok(self.held.get_or_insert_default())
+        Ok(self.installed.get_or_insert_default())
     }
 
     fn sets_except(
@@ -209,35 +216,35 @@ impl Installer {
         used: &BTreeSet<u64>,
         maps: &impl PolicyMaps,
     ) -> io::Result<BTreeSet<u64>> {
-        Ok(self.held(maps)?.keys().filter(|id| !used.contains(id)).copied().collect())
+        Ok(self.installed(maps)?.keys().filter(|id| !used.contains(id)).copied().collect())
     }
 
-    /// Makes sure that the map has the record's whole rule set, and returns the set's id.
-    fn provide_set(
+    /// Writes the record's rule set unless the map already has all of it, and returns the set's id.
+    fn ensure_set(
         &mut self,
         workload: Identity,
         record: &Arc<PolicyRecord>,
         maps: &mut impl PolicyMaps,
         outcome: &mut Outcome,
-    ) -> Result<u64, Obstacle> {
+    ) -> Result<u64, InstallError> {
         // `Arc` compares the pointers first, so an unchanged record costs nothing.
-        let known = self.compiled.get(&workload).filter(|known| known.record == *record);
-        let fresh = if known.is_none() { compile(record) } else { None };
-        let digest = known.map_or(fresh.as_ref().map(|set| set.digest), |known| known.digest);
+        let cached = self.compiled.get(&workload).filter(|cached| cached.record == *record);
+        let fresh = if cached.is_none() { compile(record) } else { None };
+        let digest = cached.map_or(fresh.as_ref().map(|set| set.digest), |cached| cached.digest);
         self.compiled.insert(workload, Compiled { record: Arc::clone(record), digest });
-        let digest = digest.ok_or(Obstacle::TooLarge)?;
-        let (id, held) = (digest.id(), self.held(maps)?);
-        let present = held.get(&id).copied().unwrap_or_default();
+        let digest = digest.ok_or(InstallError::TooLarge)?;
+        let (id, installed) = (digest.id(), self.installed(maps)?);
+        let present = installed.get(&id).copied().unwrap_or_default();
         if present == digest {
             return Ok(id);
         }
-        let others = held.values().map(|set| set.len).sum::<usize>() - present.len;
+        let others = installed.values().map(|set| set.len).sum::<usize>() - present.len;
         let free = maps.capacity().saturating_sub(others);
         if digest.len > free {
-            return Err(Obstacle::Full { needed: digest.len, free });
+            return Err(InstallError::Full { needed: digest.len, free });
         }
-        let set = fresh.or_else(|| compile(record)).ok_or(Obstacle::TooLarge)?;
-        held.insert(id, digest);
+        let set = fresh.or_else(|| compile(record)).ok_or(InstallError::TooLarge)?;
+        installed.insert(id, digest);
         write_set(&set, present.len > 0, maps).inspect_err(|_| self.forget_rules())?;
         let was_in_force = self.written.get(&workload).is_some_and(|it| it.rules == id);
         outcome.healed += usize::from(was_in_force);
@@ -274,8 +281,13 @@ impl Installer {
         Ok(())
     }
 
-    /// Removes the sets that no entry of `POLICIES` names, without waiting for a later round.
-    fn make_room(&mut self, maps: &mut impl PolicyMaps, outcome: &mut Outcome) -> io::Result<()> {
+    /// Removes the rule sets that no entry of `POLICIES` refers to, without waiting for a later
+    /// round.
+    fn reclaim_unused_sets(
+        &mut self,
+        maps: &mut impl PolicyMaps,
+        outcome: &mut Outcome,
+    ) -> io::Result<()> {
         let used = maps.policies()?.values().map(|policy| policy.rules).collect();
         let unused = self.sets_except(&used, maps)?;
         if !unused.is_empty() {
@@ -298,7 +310,7 @@ impl Installer {
         for key in &keys {
             maps.set_rule(key, None).inspect_err(|_| self.forget_rules())?;
         }
-        self.held(maps)?.retain(|id, _| !ids.contains(id));
+        self.installed(maps)?.retain(|id, _| !ids.contains(id));
         self.unused_sets.retain(|id, _| !ids.contains(id));
         outcome.applied.extend(ids.iter().map(|id| format!("delete {RULES}[{id:x}]")));
         Ok(())

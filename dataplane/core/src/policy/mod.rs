@@ -2,7 +2,7 @@
 //! become, and the order in which the maps change.
 //!
 //! Rule sets are not [objects](crate::object) of the plan. They can be far larger than all other
-//! state, they must be written whole, and one that does not fit must not fail the round.
+//! state, they must take effect atomically, and a set that does not fit must not fail the round.
 
 mod compile;
 mod install;
@@ -44,8 +44,8 @@ pub fn wanted<'a>(desired: &Desired, records: &'a RecordSet) -> Wanted<'a> {
 }
 
 /// Finds the rules that an attachment's interfaces inherit. An interface that is not a backend
-/// keeps the attachment's identity, by which all nodes know it. But if another interface is a
-/// service's backend, the first must not bypass that service's rules.
+/// keeps the attachment's identity, by which all nodes know it. But if any interface of the
+/// attachment is a service's backend, the other interfaces must not bypass that service's rules.
 pub(crate) fn inherited<'a>(
     records: &'a RecordSet,
     endpoints: impl Iterator<Item = &'a EndpointRecord>,

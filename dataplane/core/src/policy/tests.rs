@@ -12,7 +12,7 @@ use proptest::{prelude::*, sample::select, strategy::ValueTree, test_runner::Tes
 
 use super::{
     compile::{Digest, RuleSet, compile, direction_bit},
-    install::GRACE,
+    install::GRACE_PERIOD,
     *,
 };
 
@@ -162,7 +162,7 @@ impl Maps {
     }
 
     fn pass_time(&mut self) {
-        self.now += GRACE;
+        self.now += GRACE_PERIOD;
         self.wait_for_programs();
     }
 
@@ -229,7 +229,7 @@ fn unchanged_rules_are_neither_read_nor_written() {
 }
 
 #[test]
-fn removed_rules_open_at_once_and_go_later() {
+fn removed_rules_are_disabled_at_once_and_deleted_later() {
     let (mut maps, mut installer) = (Maps::default(), Installer::default());
     // The grace period restarts for a set that was used again in between.
     for entries in [5, 4, 5] {

@@ -85,14 +85,14 @@ fn records(services: &[(u128, &[PortKey])]) -> RecordSet {
     set
 }
 
-fn program(port: PortKey, leaves: Answers) -> Programs {
-    BTreeMap::from([((port, Family::V4), (leaves, "program".to_owned()))])
+fn program(port: PortKey, remaining: Answers) -> Programs {
+    BTreeMap::from([((port, Family::V4), (remaining, "program".to_owned()))])
 }
 
-/// Settles the ports against `found` until no port is unsure.
+/// Settles the ports against `found` until no port is pending.
 fn settle_all(ports: &mut Ports, found: &Programs) {
     let guarded = BTreeSet::from([SSH, WEB]);
-    while !ports.unsure().is_empty() {
+    while !ports.pending().is_empty() {
         ports.settle(found.clone(), &guarded);
     }
 }
@@ -100,21 +100,21 @@ fn settle_all(ports: &mut Ports, found: &Programs) {
 #[test]
 fn the_first_owner_keeps_a_port_until_it_is_published_again() {
     let published = records(&[(1, &[SSH, WEB])]);
-    for (leaves, after) in [(Answers::Nowhere, WEB), (Answers::Outside, SSH)] {
+    for (remaining, after) in [(Answers::Nowhere, WEB), (Answers::Outside, SSH)] {
         let mut ports = Ports::default();
         ports.follow(NodeNumber::MIN, &published, &underlay());
-        assert!(ports.unsure().keys().eq(&[SSH, WEB]));
-        settle_all(&mut ports, &program(SSH, leaves));
-        assert_eq!((ports.answers(SSH), ports.answers(WEB)), (leaves, Answers::Everywhere));
+        assert!(ports.pending().keys().eq(&[SSH, WEB]));
+        settle_all(&mut ports, &program(SSH, remaining));
+        assert_eq!((ports.answers(SSH), ports.answers(WEB)), (remaining, Answers::Everywhere));
         // The ownership survives if the program, the daemon, the host or the records are away
         // for a while.
-        let kept: Vec<_> = ports.iter().cloned().collect();
+        let saved: Vec<_> = ports.iter().cloned().collect();
         let mut ports = Ports::new([after].into());
-        ports.restore(kept);
+        ports.restore(saved);
         ports.follow(NodeNumber::MIN, &RecordSet::default(), &underlay());
         ports.follow(NodeNumber::MIN, &published, &underlay());
-        assert!(ports.unsure().is_empty());
-        assert_eq!((ports.answers(SSH), ports.answers(WEB)), (leaves, Answers::Everywhere));
+        assert!(ports.pending().is_empty());
+        assert_eq!((ports.answers(SSH), ports.answers(WEB)), (remaining, Answers::Everywhere));
         // Ownership is reset if another service publishes the port, or the service drops it for
         // a while.
         for between in [records(&[(2, &[SSH])]), records(&[(1, &[WEB])])] {
@@ -132,7 +132,7 @@ fn the_first_owner_keeps_a_port_until_it_is_published_again() {
 /// let it bind or it started before the daemon after a reboot. Ownership is decided again for
 /// another service.
 #[test]
-fn a_port_of_the_mesh_stays_its_own() {
+fn the_mesh_keeps_a_port_that_it_owns() {
     let published = records(&[(1, &[SSH])]);
     let mut upgraded = Ports::new([SSH].into());
     upgraded.follow(NodeNumber::MIN, &published, &underlay());
@@ -164,17 +164,17 @@ fn the_mesh_takes_no_port_before_checking_its_owner() {
     let mut ports = Ports::default();
     ports.follow(NodeNumber::MIN, &records(&[(1, &[SSH])]), &underlay());
     assert_eq!(ports.answers(SSH), Answers::Nowhere);
-    let (nobody, guarded) = (BTreeSet::new(), BTreeSet::from([SSH]));
-    assert!(ports.settle(Programs::new(), &nobody));
+    let (unguarded, guarded) = (BTreeSet::new(), BTreeSet::from([SSH]));
+    assert!(ports.settle(Programs::new(), &unguarded));
     assert_eq!(ports.answers(SSH), Answers::Everywhere);
-    // The port stays unsure until it is protected against `bind`.
-    assert!(!ports.settle(Programs::new(), &nobody));
-    let mut alone = ports.clone();
-    assert!(!alone.settle(Programs::new(), &guarded) && alone.unsure().is_empty());
+    // The port stays pending until it is protected against `bind`.
+    assert!(!ports.settle(Programs::new(), &unguarded));
+    let mut uncontested = ports.clone();
+    assert!(!uncontested.settle(Programs::new(), &guarded) && uncontested.pending().is_empty());
     // A program bound the port before it was protected.
     assert!(ports.settle(program(SSH, Answers::Nowhere), &guarded));
     assert_eq!(ports.answers(SSH), Answers::Nowhere);
-    assert!(ports.unsure().is_empty() && !ports.settle(Programs::new(), &guarded));
+    assert!(ports.pending().is_empty() && !ports.settle(Programs::new(), &guarded));
     assert_eq!(ports.answers(SSH), Answers::Nowhere);
 }
 
@@ -191,11 +191,11 @@ fn publish(ports: &mut Ports, label: &str, ipv6: bool) {
 fn reach_of(label: &str, ipv6: bool) -> Reach {
     let mut ports = Ports::default();
     publish(&mut ports, label, ipv6);
-    ports.unsure()[&WEB].reach.clone()
+    ports.pending()[&WEB].reach.clone()
 }
 
 #[test]
-fn places_become_this_node_s_addresses() {
+fn places_resolve_to_local_addresses() {
     for (label, ipv6, bound, expected) in [
         ("", true, [false, false], ""),
         ("0.0.0.0,192.0.2.1", true, [false, true], ""),
@@ -217,7 +217,7 @@ fn a_port_without_an_address_here_is_left_to_the_host() {
     let mut ports = Ports::default();
     publish(&mut ports, "192.0.2.9", true);
     ports.settle(Programs::new(), &BTreeSet::new());
-    assert!(ports.unsure().is_empty());
+    assert!(ports.pending().is_empty());
     assert_eq!((ports.answers(WEB), ports.opening(WEB).0), (Answers::Everywhere, Answers::Nowhere));
 }
 
@@ -246,7 +246,7 @@ fn other_places_are_checked_before_they_answer() {
     assert_eq!(ports.opening(WEB).0, Answers::Nowhere, "the old place closes at once");
     settle_all(&mut ports, &program(WEB, Answers::Nowhere));
     publish(&mut ports, "eth0", false);
-    assert!(ports.unsure().is_empty() && ports.answers(WEB) == Answers::Nowhere);
+    assert!(ports.pending().is_empty() && ports.answers(WEB) == Answers::Nowhere);
     // The user moves the port out of the program's way.
     publish(&mut ports, "lo", false);
     settle_all(&mut ports, &Programs::new());
@@ -254,7 +254,7 @@ fn other_places_are_checked_before_they_answer() {
 }
 
 #[test]
-fn a_program_on_loopback_leaves_nothing_of_a_port_that_is_only_there() {
+fn a_program_on_loopback_takes_all_of_a_loopback_only_port() {
     let mut ports = Ports::default();
     publish(&mut ports, "127.0.0.1", true);
     settle_all(&mut ports, &program(WEB, Answers::Outside));
@@ -294,16 +294,16 @@ fn following_changes_equals_following_everything() {
     let states = choices.iter().flat_map(|one| choices.map(|two| records(&[(1, one), (2, two)])));
     let (states, node) = (Vec::from_iter(states), NodeNumber::new(1).unwrap());
     let mut incremental = 0;
-    for (was, is) in states.iter().flat_map(|was| states.iter().map(move |is| (was, is))) {
-        let keys = is.services.keys().map(|(network, id)| RecordKey::Service(*network, *id));
+    for (old, new) in states.iter().flat_map(|old| states.iter().map(move |new| (old, new))) {
+        let keys = new.services.keys().map(|(network, id)| RecordKey::Service(*network, *id));
         let (keys, mut ports) = (BTreeSet::from_iter(keys), Ports::default());
-        ports.follow(node, was, &underlay());
+        ports.follow(node, old, &underlay());
         // The ports are new, then taken, then protected.
         for _ in 0..3 {
             let (mut some, mut all) = (ports.clone(), ports.clone());
-            all.follow(node, is, &underlay());
-            let is_done = some.follow_changes(node, [was, is], &keys, &underlay());
-            assert_eq!(&some, if is_done { &all } else { &ports }, "from {was:?} to {is:?}");
+            all.follow(node, new, &underlay());
+            let is_done = some.follow_changes(node, [old, new], &keys, &underlay());
+            assert_eq!(&some, if is_done { &all } else { &ports }, "from {old:?} to {new:?}");
             incremental += usize::from(is_done);
             ports.settle(Programs::new(), &[SSH, WEB].into());
         }

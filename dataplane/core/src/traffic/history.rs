@@ -26,9 +26,9 @@ const LAST_SEEN_ERROR: u64 = 2 * SECOND;
 #[derive(Debug, Default)]
 pub struct History {
     passed: Table,
-    /// Violations have their own room, so no number of allowed connections displaces a denial.
+    /// Violations have their own table, so no number of allowed connections displaces a denial.
     violations: Table,
-    /// The connections that found no room in the kernel's table, or in this history.
+    /// The connections that did not fit in the kernel's table, or in this history.
     unlisted: Series,
     /// The kernel's count of such connections at the last reading.
     overflow: u64,
@@ -83,7 +83,7 @@ impl History {
                 row.series.forget(horizon);
                 row.read_at == now || row.last_seen >= horizon
             });
-            table.make_room(&mut self.unlisted, now);
+            table.enforce_limit(&mut self.unlisted, now);
         }
         increases
     }
@@ -104,8 +104,9 @@ impl History {
         let ago = |time| Duration::from_nanos(now.saturating_sub(time));
         let watched = ago(self.counting_since).min(RETENTION);
         let window = nanos(request.window.unwrap_or(watched).min(watched));
-        let wanted = now - window;
-        let is_active = |row: &Row| row.last_seen >= wanted || row.series.since(wanted).count() > 0;
+        let window_start = now - window;
+        let is_active =
+            |row: &Row| row.last_seen >= window_start || row.series.since(window_start).count() > 0;
         let selected: Vec<_> = (self.rows())
             .filter(|(key, row)| is_active(row) && names.selects(request.selector.as_ref(), key))
             .collect();
@@ -116,9 +117,9 @@ impl History {
         // The totals from before the daemon's start cannot be split by time. If they reach too far
         // beyond the window, they are left out, and the report covers less than was asked for.
         let tolerance = (window / PRECISION).max(nanos(SAMPLE_INTERVAL));
-        let is_part = request.window.is_some_and(|window| window < ago(self.counting_since));
-        let is_too_coarse = is_part && wanted - start_of(wanted) > tolerance;
-        let since = self.first_reading.filter(|_| is_too_coarse).unwrap_or(0).max(wanted);
+        let is_partial = request.window.is_some_and(|window| window < ago(self.counting_since));
+        let is_too_coarse = is_partial && window_start - start_of(window_start) > tolerance;
+        let since = self.first_reading.filter(|_| is_too_coarse).unwrap_or(0).max(window_start);
         let minute = now.saturating_sub(60 * SECOND).max(self.first_reading.unwrap_or(0));
         let rows: Vec<_> = (selected.iter())
             .map(|(key, row)| TrafficRow {
@@ -143,7 +144,7 @@ impl History {
 impl Table {
     /// Enforces [`KEYS_MAX`] without losing a count. Outside addresses are folded first, and then
     /// ports, so neither a flood of clients nor a port scan displaces the pairs of services.
-    fn make_room(&mut self, unlisted: &mut Series, now: u64) {
+    fn enforce_limit(&mut self, unlisted: &mut Series, now: u64) {
         let fold = |peer| if matches!(peer, Peer::Outside(_)) { Peer::OtherOutside } else { peer };
         let without_addresses = |key: TrafficKey| {
             Some(TrafficKey { source: fold(key.source), destination: fold(key.destination), ..key })

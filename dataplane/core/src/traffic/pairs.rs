@@ -45,16 +45,17 @@ impl Pairs {
             return;
         }
         for totals in [&mut self.attempts, &mut self.violations] {
-            totals.named.retain(|_, (_, grown)| now.saturating_sub(*grown) < IDLE_MAX);
+            totals.named.retain(|_, (_, updated_at)| now.saturating_sub(*updated_at) < IDLE_MAX);
         }
         for (key, counts) in increases {
             let pair = [key.source, key.destination].map(|peer| label(peer, names).to_owned());
             if key.violation.is_some() {
-                *self.violations.place((pair.clone(), key.violation), self.limit, now) += *counts;
+                *self.violations.counts_mut((pair.clone(), key.violation), self.limit, now) +=
+                    *counts;
             }
             // An audited connection is counted under the key without a violation too.
             if key.violation.is_none_or(|violation| violation.mode == Mode::Enforce) {
-                *self.attempts.place((pair, None), self.limit, now) += *counts;
+                *self.attempts.counts_mut((pair, None), self.limit, now) += *counts;
             }
         }
     }
@@ -71,7 +72,7 @@ impl Pairs {
 }
 
 impl Totals {
-    fn place(
+    fn counts_mut(
         &mut self,
         key: ([String; 2], Option<Violation>),
         limit: usize,
@@ -80,8 +81,8 @@ impl Totals {
         if self.named.len() >= limit && !self.named.contains_key(&key) {
             return self.other.entry(key.1).or_default();
         }
-        let (total, grown) = self.named.entry(key).or_default();
-        *grown = now;
+        let (total, updated_at) = self.named.entry(key).or_default();
+        *updated_at = now;
         total
     }
 

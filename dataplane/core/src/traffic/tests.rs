@@ -78,7 +78,7 @@ fn total(report: &TrafficReport) -> u64 {
 }
 
 #[test]
-fn counts_are_exact_for_what_they_cover_which_is_close_to_the_window() {
+fn counts_are_exact_and_cover_about_the_window() {
     let mut node = Node::default();
     node.steady(8 * DAY);
     for window in [10, 60, 600, 3600, DAY, 6 * DAY, 7 * DAY] {
@@ -94,7 +94,7 @@ fn counts_are_exact_for_what_they_cover_which_is_close_to_the_window() {
 }
 
 #[test]
-fn a_window_beyond_the_history_returns_what_there_is() {
+fn a_window_longer_than_the_history_returns_all_of_it() {
     let mut node = Node::default();
     node.steady(100);
     let report = node.last(u64::MAX);
@@ -185,7 +185,7 @@ fn an_old_refusal_survives_a_flood_of_clients_and_no_count_is_lost() {
 }
 
 #[test]
-fn connections_without_room_are_reported_within_their_window() {
+fn overflowed_connections_are_reported_within_their_window() {
     let mut node = Node { overflow: 7, ..Node::default() };
     for wave in 0..2 {
         node.entries.clear();
@@ -275,7 +275,7 @@ fn a_denial_between_services_survives_a_flood_of_denials_from_outside() {
 }
 
 #[test]
-fn violations_have_their_own_places_among_the_pairs() {
+fn violations_have_their_own_limit_of_pairs() {
     let (mut names, mut pairs) = (Names::default(), Pairs::new(1));
     names.learn_service(ServiceId::from_bits(1), "web");
     names.learn_service(ServiceId::from_bits(2), "db");

@@ -4,7 +4,7 @@ use super::*;
 
 /// If no node seems reachable, all backends are used.
 #[test]
-fn withdrawn_nodes_get_nothing_while_others_are_there() {
+fn withdrawn_nodes_get_no_flows_while_others_are_reachable() {
     let mut world = small();
     world.withdrawn = BTreeSet::from([2]);
     let one = world.desired();
@@ -15,13 +15,14 @@ fn withdrawn_nodes_get_nothing_while_others_are_there() {
 
 /// A flow ends only if the managers consider the node lost and this node's probes fail too.
 #[test]
-fn an_endpoint_goes_once_its_node_is_lost_and_out_of_reach() {
+fn an_endpoint_is_removed_once_its_node_is_lost_and_unreachable() {
     for case in 0..16 {
         let [lost, draining, withdrawn, encrypted] = [1, 2, 4, 8].map(|bit| case & bit != 0);
         let mut world = small();
         world.encrypted = (encrypted, encrypted);
         if withdrawn {
-            let nodes = if encrypted { &mut world.withdrawn_sealed } else { &mut world.withdrawn };
+            let nodes =
+                if encrypted { &mut world.withdrawn_encrypted } else { &mut world.withdrawn };
             nodes.insert(2);
         }
         if draining {
@@ -57,7 +58,7 @@ fn a_service_that_was_scaled_to_0_is_idle_after_its_last_task() {
 #[test]
 fn withdrawal_is_per_tunnel() {
     let mut world = small();
-    for (encrypted, clear, sealed, left) in [
+    for (encrypted, clear_down, encrypted_down, expected) in [
         (false, true, false, &[1][..]),
         (false, false, true, &[1, 3]),
         (true, true, false, &[1, 3]),
@@ -65,12 +66,12 @@ fn withdrawal_is_per_tunnel() {
     ] {
         world.encrypted.0 = encrypted;
         let only = |on: bool| if on { BTreeSet::from([2]) } else { BTreeSet::new() };
-        (world.withdrawn, world.withdrawn_sealed) = (only(clear), only(sealed));
+        (world.withdrawn, world.withdrawn_encrypted) = (only(clear_down), only(encrypted_down));
         let want = world.desired();
         let ids: Vec<u64> = active(&want.services[0]).iter().map(|id| id.get()).collect();
-        assert_eq!(ids, left);
+        assert_eq!(ids, expected);
         let Value::Endpoint(entry) = &want.objects[&Key::Endpoint(endpoint(3))] else { panic!() };
-        assert_eq!(entry.withdrawn, left.len() == 1);
+        assert_eq!(entry.withdrawn, expected.len() == 1);
     }
 }
 
@@ -78,7 +79,7 @@ fn withdrawal_is_per_tunnel() {
 /// This holds even if no other backend is left: a flow that this node forwards would only be sent
 /// back.
 #[test]
-fn closed_endpoints_get_nothing_here_and_stay_plugged() {
+fn closed_endpoints_get_no_new_flows_and_stay_attached() {
     let mut world = small();
     let before = world.desired();
     world.closed = BTreeSet::from([100]);

@@ -13,7 +13,7 @@ type State = (World, RecordSet);
 /// A node that follows changes as the engine does.
 struct Node {
     state: State,
-    whole: Desired,
+    full: Desired,
     tables: Tables,
     model: Model,
     capacity: u32,
@@ -24,9 +24,9 @@ fn with_input<T>((world, records): &State, work: impl FnOnce(&Input) -> T) -> T 
 }
 
 /// The keys of the records that differ, and of some that do not.
-fn changed_keys(was: &RecordSet, is: &RecordSet) -> BTreeSet<RecordKey> {
+fn changed_keys(old: &RecordSet, new: &RecordSet) -> BTreeSet<RecordKey> {
     let mut keys = BTreeSet::from([RecordKey::Endpoint(OVERLAY, endpoint(3))]);
-    for (one, other) in [(was, is), (is, was)] {
+    for (one, other) in [(old, new), (new, old)] {
         let services = one.services.iter().filter(|(key, it)| other.services.get(key) != Some(it));
         keys.extend(services.map(|(key, _)| RecordKey::Service(key.0, key.1)));
         let endpoints =
@@ -38,14 +38,14 @@ fn changed_keys(was: &RecordSet, is: &RecordSet) -> BTreeSet<RecordKey> {
 
 impl Node {
     fn new(state: State, capacity: u32) -> Self {
-        let (whole, tables) = (with_input(&state, desired), Tables::new(capacity));
-        let mut node = Self { state, whole, tables, model: Model::default(), capacity };
+        let (full, tables) = (with_input(&state, desired), Tables::new(capacity));
+        let mut node = Self { state, full, tables, model: Model::default(), capacity };
         node.plan_everything();
         node
     }
 
     fn plan_everything(&mut self) {
-        let plan = mesh_dataplane::plan(&self.whole, &mut self.tables, &self.model.0);
+        let plan = mesh_dataplane::plan(&self.full, &mut self.tables, &self.model.0);
         plan.ops.iter().for_each(|op| self.model.apply(op));
     }
 
@@ -60,7 +60,7 @@ impl Node {
                     assert_eq!(some, all);
                 }
                 let [by_keys, by_comparing] =
-                    [Some(&keys), None].map(|keys| Change::between(old, new, &self.whole, keys));
+                    [Some(&keys), None].map(|keys| Change::between(old, new, &self.full, keys));
                 assert_eq!(
                     by_keys.as_ref().map(|it| &it.after),
                     by_comparing.as_ref().map(|it| &it.after)
@@ -68,16 +68,16 @@ impl Node {
                 by_keys
             })
         });
-        let whole = with_input(&next, desired);
+        let full = with_input(&next, desired);
         self.state = next;
         let Some(mut change) = change else {
-            self.whole = whole;
+            self.full = full;
             self.plan_everything();
             return None;
         };
-        change.apply(&mut self.whole, &mut self.tables);
-        assert_eq!(self.whole, whole);
-        change.share_room(&whole, &mut self.tables);
+        change.apply(&mut self.full, &mut self.tables);
+        assert_eq!(self.full, full);
+        change.reassign_forms(&full, &mut self.tables);
         let Observed { objects: all, maglev } = &self.model.0;
         let mut objects = change.entries(|key| Ok::<_, Infallible>(all.get(key).cloned())).unwrap();
         let read = objects.len();
@@ -102,18 +102,18 @@ impl Node {
         Some((read, plan.ops))
     }
 
-    fn left_to_do(&self) -> Vec<Op> {
-        mesh_dataplane::plan(&self.whole, &mut Tables::new(self.capacity), &self.model.0).ops
+    fn remaining_ops(&self) -> Vec<Op> {
+        mesh_dataplane::plan(&self.full, &mut Tables::new(self.capacity), &self.model.0).ops
     }
 }
 
 /// Makes a state in which some endpoints have host ports, routed addresses or the same address.
-fn state(world: &World, odd: &BTreeMap<u64, u8>) -> State {
+fn state(world: &World, variants: &BTreeMap<u64, u8>) -> State {
     let mut records = world.records();
     for record in records.endpoints.values_mut() {
         let (id, is_gateway) = (record.id.get(), record.network == INGRESS);
         let port = |published| PortSpec { protocol: Protocol::Tcp, target: 80, published };
-        match odd.get(&id) {
+        match variants.get(&id) {
             Some(0) if is_gateway => record.host_ports.push(port(81)),
             Some(1) if is_gateway => record.host_ports.push(port(8001)),
             Some(2 | 3) if is_gateway => record.address6 = format!("fd01::{id}").parse().ok(),
@@ -125,7 +125,7 @@ fn state(world: &World, odd: &BTreeMap<u64, u8>) -> State {
 }
 
 #[test]
-fn changes_arrive_where_whole_plans_do_and_are_safe_on_the_way() {
+fn incremental_plans_match_full_plans_and_are_safe_at_every_step() {
     use proptest::{strategy::ValueTree, test_runner::TestRunner};
     let mut runner = TestRunner::deterministic();
     let steps = prop::collection::vec((0u8..12, 1u64..16, 1u64..4, 1u64..4, 0u8..4), 10);
@@ -133,8 +133,8 @@ fn changes_arrive_where_whole_plans_do_and_are_safe_on_the_way() {
     for _ in 0..40 {
         let (mut world, steps) = runs.new_tree(&mut runner).unwrap().current();
         world.nodes = [1, 2, 3].into();
-        let mut odd = BTreeMap::new();
-        let mut node = Node::new(state(&world, &odd), 1 << 17);
+        let mut variants = BTreeMap::new();
+        let mut node = Node::new(state(&world, &variants), 1 << 17);
         for (kind, id, at, service, variant) in steps {
             let toggle = |set: &mut BTreeSet<u64>, it: u64| set.remove(&it) || set.insert(it);
             match kind {
@@ -144,17 +144,17 @@ fn changes_arrive_where_whole_plans_do_and_are_safe_on_the_way() {
                 5 => _ = toggle(&mut world.closed, 99 + at),
                 6 => _ = toggle(world.attached.entry(200 + id).or_default(), id),
                 7 => _ = toggle(&mut world.withdrawn, at),
-                8 => _ = toggle(&mut world.withdrawn_sealed, at),
+                8 => _ = toggle(&mut world.withdrawn_encrypted, at),
                 9 | 10 => _ = toggle(&mut world.with_rules, service),
-                _ => odd
+                _ => variants
                     .extend(world.endpoints.keys().skip(id as usize / 2).map(|it| (*it, variant))),
             }
             // An endpoint is attached to one namespace at most.
             let mut attached = BTreeSet::new();
             world.attached.values_mut().for_each(|ids| ids.retain(|id| attached.insert(*id)));
-            if node.follow(state(&world, &odd), true).is_some() {
+            if node.follow(state(&world, &variants), true).is_some() {
                 incremental += 1;
-                assert_eq!(node.left_to_do(), []);
+                assert_eq!(node.remaining_ops(), []);
             }
         }
     }
@@ -171,7 +171,7 @@ fn a_change_touches_its_own_entries_and_the_tables_that_it_displaces() {
     let mut node = Node::new(state(&world, &none), 8800);
     let mut follow = |world: &World| {
         let (read, ops) = node.follow(state(world, &none), false).unwrap();
-        assert_eq!(node.left_to_do(), []);
+        assert_eq!(node.remaining_ops(), []);
         (read, ops.len())
     };
     // The two gateways are read in any case.
@@ -179,7 +179,7 @@ fn a_change_touches_its_own_entries_and_the_tables_that_it_displaces() {
     world.endpoints.insert(199, (2, 50, 1));
     assert_eq!(follow(&world), (8, 3), "the endpoint, the table and the service");
     world.endpoints.insert(1, (2, 1, 1));
-    assert_eq!(follow(&world), (10, 5), "another service gets the room");
+    assert_eq!(follow(&world), (10, 5), "another service gets the freed slots");
     world.endpoints.insert(197, (3, 50, 2));
     follow(&world);
     world.withdrawn.insert(3);

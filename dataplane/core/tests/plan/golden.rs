@@ -53,8 +53,8 @@ fn golden_changes() {
         }),
         DETACHED
     );
-    assert_eq!(diff(&|world| world.sealed = tap()), TAP);
-    assert_eq!(diff(&|world| world.sealed = Some(EncryptedLinkKind::Vxlan)), DEVICE);
+    assert_eq!(diff(&|world| world.encrypted_link = tap()), TAP);
+    assert_eq!(diff(&|world| world.encrypted_link = Some(EncryptedLinkKind::Vxlan)), DEVICE);
     // Encrypting the ingress network updates all its endpoints, so no traffic stays in the clear.
     assert_eq!(
         diff(&|world| world.encrypted.1 = true),

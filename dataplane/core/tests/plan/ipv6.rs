@@ -33,7 +33,7 @@ fn address6(want: &Desired, id: u64) -> Option<IpAddr> {
 fn route(want: &Desired, table: RouteTable, to: &str) -> Option<TaskRoute> {
     match want.objects.get(&Key::Route(netns(100), table, to.parse().unwrap()))? {
         Value::Route(route) => Some(*route),
-        other => panic!("{other:?} is no route"),
+        other => panic!("{other:?} is not a route"),
     }
 }
 
@@ -78,8 +78,8 @@ fn a_running_task_gets_and_loses_its_address_for_published_ports() {
 }
 
 #[test]
-fn a_node_without_ipv6_gets_no_object_of_it() {
-    let world = World { publish_ipv6: true, sealed: tap(), ..small() };
+fn a_node_without_ipv6_gets_no_ipv6_objects() {
+    let world = World { publish_ipv6: true, encrypted_link: tap(), ..small() };
     let mut records = world.records();
     records.nodes.values_mut().for_each(|node| node.ipv6 = false);
     let addresses = small().underlay().addresses;
@@ -167,7 +167,7 @@ fn a_routed_address_leads_to_the_gateway_interface() {
 }
 
 #[test]
-fn ipv6_keeps_its_minimum_mtu_over_a_narrow_underlay() {
+fn ipv6_keeps_its_minimum_mtu_over_a_low_mtu_underlay() {
     let world = World { mtu: 1280, ..dual_stack() };
     let want = world.desired();
     assert_eq!((veth(&want, 2).mtu, port(&want, 2).mtu), (1280, 1230));
@@ -193,8 +193,8 @@ fn no_ipv6_range_opens_ipv4_addresses() {
     let ranges = ["::/0", "::ffff:10.0.0.0/104", "2000::/3"].map(|it| (it.parse().unwrap(), true));
     let underlay = Underlay { ranges: ranges.into(), ..world.underlay() };
     let want = world.desired_on(&underlay, &world.records(), &[]);
-    let kept = ranges.map(|(range, _)| want.objects.contains_key(&Key::LocalRange(range)));
-    assert_eq!(kept, [false, false, true]);
+    let present = ranges.map(|(range, _)| want.objects.contains_key(&Key::LocalRange(range)));
+    assert_eq!(present, [false, false, true]);
 }
 
 #[test]
@@ -220,7 +220,7 @@ fn running_tasks_follow_a_network_that_grows() {
 }
 
 #[test]
-fn a_host_without_nat_refuses_the_way_out_and_keeps_the_rest() {
+fn a_host_without_ipv6_nat_refuses_only_egress() {
     let world = World { publish_ipv6: true, ..dual_stack() };
     let mut underlay = world.underlay();
     underlay.ipv6.as_mut().unwrap().lacks_nat = true;

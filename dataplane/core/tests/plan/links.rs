@@ -19,20 +19,21 @@ fn mtus_depend_on_the_tunnel() {
     // The sizes are known before the encrypted link exists, so they do not change when it appears.
     assert_eq!(sizes(&world), (1408, Some(60_312), 1300, 1300));
     for kind in [tap(), Some(EncryptedLinkKind::Vxlan)] {
-        world.sealed = kind;
+        world.encrypted_link = kind;
         assert_eq!(sizes(&world), (1408, Some(60_312), 1300, 1300));
     }
 }
 
 /// The kernel removes IPv6, and its sysctls, from a link with an MTU below 1280 bytes.
 #[test]
-fn a_small_link_has_no_settings_of_ipv6() {
+fn a_low_mtu_link_has_no_ipv6_sysctls() {
     let mut world = small();
-    world.sealed = tap();
-    let of_ipv6 = |key: &Key| matches!(key, Key::Sysctl { path, .. } if path.contains("ipv6"));
-    assert!(world.desired().objects.keys().any(of_ipv6));
+    world.encrypted_link = tap();
+    let is_ipv6_sysctl =
+        |key: &Key| matches!(key, Key::Sysctl { path, .. } if path.contains("ipv6"));
+    assert!(world.desired().objects.keys().any(is_ipv6_sysctl));
     world.mtu = 1320;
-    assert!(!world.desired().objects.keys().any(of_ipv6));
+    assert!(!world.desired().objects.keys().any(is_ipv6_sysctl));
 }
 
 /// An interface may be attached before the record of its network arrives.

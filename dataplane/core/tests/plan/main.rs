@@ -16,8 +16,8 @@ mod peers;
 mod policy;
 mod properties;
 mod publishing;
-mod room;
 mod routes;
+mod table_alloc;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};

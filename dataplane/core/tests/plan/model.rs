@@ -39,15 +39,15 @@ impl Model {
         let old = std::mem::take(&mut self.0.objects);
         for (key, mut value) in old {
             let key = match key {
-                Key::Port(LinkRef::Veth(of)) if of == id => Key::Port(stale),
-                Key::PolicyNetns(LinkRef::Veth(of)) if of == id => Key::PolicyNetns(stale),
+                Key::Port(LinkRef::Veth(owner)) if owner == id => Key::Port(stale),
+                Key::PolicyNetns(LinkRef::Veth(owner)) if owner == id => Key::PolicyNetns(stale),
                 Key::Hook(_) => key,
                 key if key.veth() == Some(id) => continue,
                 key => key,
             };
             match &mut value {
                 Value::Route(route) if route.endpoint == id => continue,
-                Value::HostRoute(LinkRef::Veth(of)) if *of == id => continue,
+                Value::HostRoute(LinkRef::Veth(owner)) if *owner == id => continue,
                 Value::Endpoint(entry) if entry.link == Some(LinkRef::Veth(id)) => {
                     entry.link = Some(stale);
                 }
@@ -74,7 +74,7 @@ impl Model {
                 Value::MapAddress(AddressUse::Vip(index))
                 | Value::Published { service: index, .. } => {
                     let table = self.table_of(*index);
-                    let table = table.unwrap_or_else(|| panic!("after {after}: {key} is loose"));
+                    let table = table.unwrap_or_else(|| panic!("after {after}: {key} is dangling"));
                     for id in table {
                         let backend = Key::Endpoint(endpoint(id % (1 << Slot::WEIGHT_SHIFT)));
                         assert!(self.0.objects.contains_key(&backend), "after {after}: {key}");
@@ -91,7 +91,7 @@ impl Model {
         }
     }
 
-    pub(crate) fn is(&self, want: &Desired) {
+    pub(crate) fn assert_matches(&self, want: &Desired) {
         for (key, value) in &want.objects {
             assert_eq!(self.0.objects.get(key), Some(value), "{key}");
         }

@@ -1,4 +1,4 @@
-//! Tests the entries for peers that are behind NAT, or are routed by another link than the uplink.
+//! Tests the entries for peers that are behind NAT, or are not routed through the uplink.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -39,7 +39,7 @@ fn node(desired: &Desired, id: u64) -> NodeEntry {
 fn entry(desired: &Desired, id: u64) -> Option<EndpointEntry> {
     match desired.objects.get(&Key::Endpoint(endpoint(id)))? {
         Value::Endpoint(entry) => Some(*entry),
-        other => panic!("{other:?} is no endpoint"),
+        other => panic!("{other:?} is not an endpoint"),
     }
 }
 

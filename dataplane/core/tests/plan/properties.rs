@@ -82,16 +82,16 @@ proptest! {
 
     /// A plan leads from any state to any other, and references are valid at every step.
     #[test]
-    fn plans_arrive_and_are_safe_on_the_way(first in worlds(), second in worlds()) {
+    fn plans_converge_and_are_safe_at_every_step(first in worlds(), second in worlds()) {
         let (one, two) = (first.desired(), second.desired());
         let mut model = Model::default();
         model.bring_to(&one);
-        model.is(&one);
+        model.assert_matches(&one);
         for op in &plan(&two, &model.0).ops {
             model.apply(op);
             model.check_references(op);
         }
-        model.is(&two);
+        model.assert_matches(&two);
     }
 
     /// Whatever was damaged, one plan repairs it.
@@ -104,18 +104,18 @@ proptest! {
             apply_damage(&mut model, damage);
         }
         model.bring_to(&want);
-        model.is(&want);
+        model.assert_matches(&want);
     }
 
     /// An endpoint of an encrypted network never has a clear tunnel endpoint, whether it is local
     /// or remote, and with or without an encrypted link. Every other endpoint has one.
     #[test]
-    fn encrypted_networks_have_no_clear_end(world in worlds()) {
+    fn encrypted_endpoints_have_no_clear_tunnel(world in worlds()) {
         let want = world.desired();
         let (overlay, ingress) = world.encrypted;
         let Value::Config(config) = &want.objects[&Key::Config] else { panic!() };
         prop_assert_eq!(config.ingress_sealed, ingress);
-        prop_assert_eq!(config.sealed.is_some(), world.sealed.is_some());
+        prop_assert_eq!(config.sealed.is_some(), world.encrypted_link.is_some());
         for (key, value) in &want.objects {
             if let Value::Endpoint(entry) = value {
                 let encrypted = match entry.vni {
@@ -127,12 +127,12 @@ proptest! {
                 prop_assert!(entry.mtu == 0 || encrypted == (entry.mtu < 1342), "{}", key);
             }
             // If the kernel encrypts by XFRM policies, no packet may bypass them.
-            let device = world.sealed == Some(EncryptedLinkKind::Vxlan);
+            let device = world.encrypted_link == Some(EncryptedLinkKind::Vxlan);
             if matches!(key, Key::Hook(Hook::ToSealed)) {
                 prop_assert!(device);
             }
             if matches!(key, Key::Hook(Hook::ToTap(_))) {
-                let has_tap = matches!(world.sealed, Some(EncryptedLinkKind::Tap { .. }));
+                let has_tap = matches!(world.encrypted_link, Some(EncryptedLinkKind::Tap { .. }));
                 prop_assert!(has_tap);
             }
             prop_assert!(want.objects.contains_key(&Key::Hook(Hook::ToUplink)));
@@ -158,7 +158,7 @@ proptest! {
                 let slice = Key::Service(model.index(key));
                 let of = |model: &Model| match &model.0.objects[&slice] {
                     Value::Service(entry) => (entry.offset, entry.len, entry.vip, entry.vni),
-                    other => panic!("{other:?} is no service"),
+                    other => panic!("{other:?} is not a service"),
                 };
                 prop_assert_eq!(of(&before), of(&model));
             }

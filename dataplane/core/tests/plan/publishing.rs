@@ -55,7 +55,7 @@ fn a_port_answers_only_where_its_current_service_asks() {
 }
 
 #[test]
-fn a_host_port_has_its_endpoint_s_bindings() {
+fn a_host_port_uses_the_bindings_of_its_endpoint() {
     let world = small();
     let mut records = world.records();
     let record = records.endpoints.get_mut(&(INGRESS, endpoint(2))).unwrap();

@@ -40,10 +40,10 @@ fn a_route_is_written_before_its_receipt() {
 }
 
 #[test]
-fn another_way_out_brings_a_new_route() {
+fn a_new_default_interface_gets_a_new_route() {
     let tables = written(true, |seen| {
-        let Some(Value::Route(given)) = seen.get_mut(&key(RouteTable::Receipt)) else { panic!() };
-        given.endpoint = endpoint(1);
+        let Some(Value::Route(receipt)) = seen.get_mut(&key(RouteTable::Receipt)) else { panic!() };
+        receipt.endpoint = endpoint(1);
     });
     assert_eq!(tables, [RouteTable::Main, RouteTable::Receipt]);
 }

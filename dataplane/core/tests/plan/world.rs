@@ -20,11 +20,11 @@ pub(crate) struct World {
     pub(crate) closed: BTreeSet<u64>,
     /// Whether the overlay and the ingress network are encrypted.
     pub(crate) encrypted: (bool, bool),
-    pub(crate) sealed: Option<EncryptedLinkKind>,
-    pub(crate) withdrawn_sealed: BTreeSet<u64>,
+    pub(crate) encrypted_link: Option<EncryptedLinkKind>,
+    pub(crate) withdrawn_encrypted: BTreeSet<u64>,
     /// The path MTU of the encrypted tunnel to each node.
     pub(crate) path_mtu: BTreeMap<u64, u32>,
-    /// The peers that are routed by another link than the uplink, with its MTU.
+    /// The peers that are routed through a link other than the uplink, with its MTU.
     pub(crate) detours: BTreeMap<std::net::IpAddr, Mtu>,
     pub(crate) programs: Programs,
     pub(crate) balancing: Balancing,
@@ -218,8 +218,12 @@ impl World {
             underlay,
             attachments,
             withdrawn: &self.withdrawn.iter().map(|id| number(*id)).collect(),
-            withdrawn_sealed: &self.withdrawn_sealed.iter().map(|id| number(*id)).collect(),
-            sealed: self.sealed.clone().map(|kind| EncryptedLink { kind, mtu: tunnel }).as_ref(),
+            withdrawn_sealed: &self.withdrawn_encrypted.iter().map(|id| number(*id)).collect(),
+            sealed: self
+                .encrypted_link
+                .clone()
+                .map(|kind| EncryptedLink { kind, mtu: tunnel })
+                .as_ref(),
             path_mtu: &path_mtu.clone().collect(),
             // VXLAN has less overhead than ESP.
             clear_path_mtu: &path_mtu
@@ -263,56 +267,57 @@ pub(crate) fn worlds() -> impl Strategy<Value = World> {
     let withdrawn = prop::collection::btree_set(1u64..4, 0..2);
     let closed = prop::collection::btree_set(100u64..103, 0..2);
     let links = prop::sample::select(vec![None, tap(), Some(EncryptedLinkKind::Vxlan)]);
-    let withdrawn_sealed = prop::collection::btree_set(1u64..4, 0..2);
+    let withdrawn_encrypted = prop::collection::btree_set(1u64..4, 0..2);
     let path_mtu = prop::collection::btree_map(1u64..4, 1300u32..1302, 0..2);
-    let seal = (any::<(bool, bool)>(), links, withdrawn_sealed, path_mtu);
+    let encryption = (any::<(bool, bool)>(), links, withdrawn_encrypted, path_mtu);
     let weights = prop::sample::select(&["1", "t1=3,t2=5"][..]);
     let places = prop::sample::select(&["0.0.0.0,[::]", "lo", "eth0", "192.0.2.1,[::]"][..]);
     let algorithm = prop::sample::select(&Algorithm::ALL[..]);
     let lb = (algorithm, weights, prop::option::of(20u32..22), any::<(bool, bool)>(), places);
-    (nodes, endpoints, services, attached, 1400u32..1402, withdrawn, closed, seal, lb).prop_map(
-        |(
-            nodes,
-            endpoints,
-            services,
-            attached,
-            mtu,
-            withdrawn,
-            closed,
-            seal,
-            (algorithm, weights, ipvs, (dual_stack, publish_ipv6), places),
-        )| {
-            let mut by_netns: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
-            for (id, ino) in attached {
-                by_netns.entry(ino).or_default().insert(id);
-            }
-            let (encrypted, sealed, withdrawn_sealed, path_mtu) = seal;
-            World {
+    (nodes, endpoints, services, attached, 1400u32..1402, withdrawn, closed, encryption, lb)
+        .prop_map(
+            |(
                 nodes,
                 endpoints,
-                idle: services.iter().copied().filter(|id| id.is_multiple_of(2)).collect(),
-                with_rules: services.iter().copied().skip(1).collect(),
                 services,
-                attached: by_netns,
+                attached,
                 mtu,
                 withdrawn,
                 closed,
-                encrypted,
-                sealed,
-                withdrawn_sealed,
-                path_mtu,
-                detours: BTreeMap::new(),
-                programs: Programs::new(),
-                balancing: Balancing {
-                    algorithm,
-                    weights: weights.parse().unwrap(),
-                    ..Balancing::default()
-                },
-                ipvs,
-                dual_stack,
-                publish_ipv6,
-                bindings: places.parse().unwrap(),
-            }
-        },
-    )
+                encryption,
+                (algorithm, weights, ipvs, (dual_stack, publish_ipv6), places),
+            )| {
+                let mut by_netns: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
+                for (id, ino) in attached {
+                    by_netns.entry(ino).or_default().insert(id);
+                }
+                let (encrypted, encrypted_link, withdrawn_encrypted, path_mtu) = encryption;
+                World {
+                    nodes,
+                    endpoints,
+                    idle: services.iter().copied().filter(|id| id.is_multiple_of(2)).collect(),
+                    with_rules: services.iter().copied().skip(1).collect(),
+                    services,
+                    attached: by_netns,
+                    mtu,
+                    withdrawn,
+                    closed,
+                    encrypted,
+                    encrypted_link,
+                    withdrawn_encrypted,
+                    path_mtu,
+                    detours: BTreeMap::new(),
+                    programs: Programs::new(),
+                    balancing: Balancing {
+                        algorithm,
+                        weights: weights.parse().unwrap(),
+                        ..Balancing::default()
+                    },
+                    ipvs,
+                    dual_stack,
+                    publish_ipv6,
+                    bindings: places.parse().unwrap(),
+                }
+            },
+        )
 }

@@ -46,7 +46,7 @@ fn a_list_that_cannot_move_grows_in_place_or_keeps_its_length() {
 }
 
 #[test]
-fn a_full_maglev_map_is_refused_by_name() {
+fn a_refusal_names_the_service_and_the_full_map() {
     let plan = mesh_dataplane::plan(&small().desired(), &mut Tables::new(3), &Observed::default());
     assert_eq!(plan.refusals.len(), 1);
     assert!(plan.refusals[0].to_string().starts_with("service s1: MAGLEV has no free slice"));
@@ -56,7 +56,7 @@ fn a_full_maglev_map_is_refused_by_name() {
 /// Every second list of 40 is removed, which leaves gaps of two slots. Then two long lists are
 /// added.
 #[test]
-fn tables_make_way_for_lists_that_fit_in_no_gap() {
+fn tables_are_moved_for_lists_that_fit_in_no_gap() {
     let (mut tables, mut model) = (Tables::new(84), Model::default());
     let mut refusals = |world: &World| {
         let plan = mesh_dataplane::plan(&world.desired(), &mut tables, &model.0);

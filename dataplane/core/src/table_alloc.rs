@@ -1,12 +1,13 @@
 //! Allocates each service's index in `SERVICES` and its slice of `MAGLEV`.
 //!
-//! The kernel's maps are the only lasting record of the allocation. A service keeps the index and
-//! slice that the maps already have for its VIP or ports, so neither a reconciliation round nor a
-//! daemon restart moves a table that is in use. A slice that the maps refer to is never given to
+//! The kernel's maps are the only persistent record of the allocation. A service keeps the index
+//! and slice that the maps already have for its VIP or ports, so neither a reconciliation round nor
+//! a daemon restart moves a table that is in use. A slice that the maps refer to is never given to
 //! another service in the same plan, because the programs are still reading it.
 //!
-//! The free slots can be so scattered that a long list of backends fits in no gap. That plan
-//! refuses the service. The next plan moves other tables out of the way, and the third places it.
+//! `MAGLEV` can become so fragmented that a long list of backends fits in no gap. Defragmenting
+//! takes three plans: the first refuses the service, the second moves other tables to clear a
+//! range, and the third places the list there.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,20 +21,20 @@ use crate::{
     object::{AddressUse, Choice, Key, ServiceEntry, Value},
     plan::{Observed, Refusal},
     service::{Service, SlotKey, Target},
-    tables::{Form, Made, Slot, Tables},
+    tables::{Form, Slot, TableCache, Tables},
 };
 
-/// Indexes in `SERVICES`, and slices of `MAGLEV` (offset -> end). The plan of a single change does
-/// not read the other services' entries, and learns from this what they occupy.
+/// The allocated indexes of `SERVICES` and slices of `MAGLEV` (offset -> end). An incremental plan
+/// does not read the entries of unchanged services, so it finds their allocations here.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Taken {
+pub(crate) struct Allocations {
     indexes: BTreeSet<u32>,
     slices: BTreeMap<u32, u32>,
     /// The contents of the slices, by offset.
     pub(crate) tables: BTreeMap<u32, Arc<[Slot]>>,
 }
 
-impl Taken {
+impl Allocations {
     fn release(&mut self, objects: &BTreeMap<Key, Value>) {
         for (index, slice) in allocations(objects) {
             self.indexes.remove(&index);
@@ -68,42 +69,48 @@ fn allocations(objects: &BTreeMap<Key, Value>) -> impl Iterator<Item = (u32, Opt
     })
 }
 
-/// The map entries of the services, with their tables in the given forms or in smaller ones.
-/// `before` has tables that may be reused.
+/// Allocates an index and a slice for each service, and returns the resulting map entries. A table
+/// that does not fit in its granted form gets a smaller form. `before` caches the last plan's
+/// tables.
 pub(crate) fn place(
     desired: &Desired,
     forms: &[Form],
-    (tables, before): (&mut Tables, &Made),
+    (tables, before): (&mut Tables, &TableCache),
     observed: &Observed,
 ) -> (BTreeMap<Key, Value>, Vec<Refusal>) {
-    tables.taken.release(&observed.objects);
+    tables.allocations.release(&observed.objects);
     tables.cramped = false;
-    let mut slots = Slots::read(observed, tables.capacity, &tables.taken);
+    let mut allocator = Allocator::read(observed, tables.capacity, &tables.allocations);
     let ipvs = desired.objects.contains_key(&Key::IpvsLink);
     let mut objects = BTreeMap::new();
     let mut refusals = Vec::new();
     // Handle services that keep their index first, so that it is not reallocated.
-    let kept: Vec<Option<u32>> =
-        desired.services.iter().map(|service| slots.claim_existing(service, observed)).collect();
-    let mut waiting = Vec::new();
-    for ((service, form), kept) in desired.services.iter().zip(forms).zip(kept) {
-        let index = kept.unwrap_or_else(|| slots.free_index());
-        waiting.push((service, index, *form, Form::lens(service).map(|len| len as u32)));
+    let existing: Vec<Option<u32>> = desired
+        .services
+        .iter()
+        .map(|service| allocator.claim_existing(service, observed))
+        .collect();
+    let mut queue = Vec::new();
+    for ((service, form), existing) in desired.services.iter().zip(forms).zip(existing) {
+        let index = existing.unwrap_or_else(|| allocator.allocate_index());
+        queue.push((service, index, *form, Form::lens(service).map(|len| len as u32)));
     }
     let refused = std::mem::take(&mut tables.refused);
     let was_refused = |service: &Service| refused.contains(&service.first_key());
-    // Refused services come first, so that no other takes the room that was cleared for them. Short
-    // tables are next, because they have nothing to fall back to.
-    waiting.sort_by_cached_key(|(it, _, form, lens)| (!was_refused(it), lens[*form as usize]));
+    // Services that the last plan refused come first, so that no other service takes the range that
+    // was cleared for them. Short tables are next, because they have no smaller form to fall back
+    // to.
+    queue.sort_by_cached_key(|(it, _, form, lens)| (!was_refused(it), lens[*form as usize]));
     if !refused.is_empty() {
-        let others = waiting.iter().filter(|(service, ..)| !was_refused(service));
-        slots.find_movable(others.map(|(_, index, _, lens)| (*index, lens[Form::List as usize])));
+        let others = queue.iter().filter(|(service, ..)| !was_refused(service));
+        allocator
+            .find_movable(others.map(|(_, index, _, lens)| (*index, lens[Form::List as usize])));
     }
-    for (service, index, granted, lens) in waiting {
-        let found = slots.largest_form(index, granted, lens);
+    for (service, index, granted, lens) in queue {
+        let found = allocator.largest_form(index, granted, lens);
         tables.cramped |= found.is_none_or(|(form, _)| form < granted);
         let (offset, table) = if let Some((form, offset)) = found {
-            (offset, tables.make(service, form, before))
+            (offset, tables.get_or_build(service, form, before))
         } else {
             refusals.push(Refusal::MaglevFull {
                 service: service.name.clone(),
@@ -112,20 +119,20 @@ pub(crate) fn place(
             });
             tables.refused.insert(service.first_key());
             if was_refused(service) {
-                slots.clear_range(lens[Form::List as usize]);
+                allocator.clear_range(lens[Form::List as usize]);
             }
-            // The slices that other tables leave in this plan are free in the next one. Until then
+            // Slices that are vacated in this plan become free only in the next plan. Until then
             // the service keeps answering, with as many backends as its slice holds.
-            let Some(&(offset, had)) = slots.slice_of.get(&index) else { continue };
-            let list = tables.make(service, Form::List, before);
-            (offset, Arc::from(&list[..list.len().min(had as usize)]))
+            let Some(&(offset, old_len)) = allocator.slice_of.get(&index) else { continue };
+            let list = tables.get_or_build(service, Form::List, before);
+            (offset, Arc::from(&list[..list.len().min(old_len as usize)]))
         };
         // Without an active backend, IPVS would drop flows that it has forgotten but that the BPF
         // programs still track.
         let by_ipvs = ipvs && !table.is_empty();
         write(&mut objects, service, index, (offset, table), by_ipvs);
     }
-    tables.taken.occupy(&objects);
+    tables.allocations.occupy(&objects);
     (objects, refusals)
 }
 
@@ -193,7 +200,7 @@ fn affinity_id(service: &Service) -> u64 {
     service.seed().wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(service.vni.into()).max(1)
 }
 
-struct Slots {
+struct Allocator {
     capacity: u32,
     /// The current allocation, as read from the maps.
     index_of: BTreeMap<SlotKey, u32>,
@@ -205,17 +212,17 @@ struct Slots {
     claimed: BTreeSet<u32>,
     /// No index below this one is free.
     next_index: u32,
-    /// For each length that was requested, the offset before which no such slice is free.
+    /// For each requested length, the offset at which the search for a free slice resumes.
     next_slice: BTreeMap<u32, u32>,
-    /// The offsets of the tables that can make way for a refused service.
+    /// The offsets of the tables that can be moved to clear a range for a refused service.
     movable: BTreeSet<u32>,
-    /// The offsets of the tables that must make way.
+    /// The offsets of the tables that must move out of a cleared range.
     evicted: BTreeSet<u32>,
 }
 
-impl Slots {
-    fn read(observed: &Observed, capacity: u32, others: &Taken) -> Self {
-        let mut slots = Self {
+impl Allocator {
+    fn read(observed: &Observed, capacity: u32, others: &Allocations) -> Self {
+        let mut allocator = Self {
             capacity,
             index_of: BTreeMap::new(),
             slice_of: BTreeMap::new(),
@@ -230,24 +237,24 @@ impl Slots {
         for (key, value) in &observed.objects {
             match (key, value) {
                 (Key::MapAddress(vni, address), Value::MapAddress(AddressUse::Vip(index))) => {
-                    slots.index_of.insert(SlotKey::Vip(*vni, *address), *index);
+                    allocator.index_of.insert(SlotKey::Vip(*vni, *address), *index);
                 }
                 (Key::Published(protocol, port), Value::Published { service, .. }) => {
-                    slots.index_of.insert(SlotKey::Published(*protocol, *port), *service);
+                    allocator.index_of.insert(SlotKey::Published(*protocol, *port), *service);
                 }
                 (Key::SharedPort(protocol, port, at), Value::Published { service, .. }) => {
-                    slots.index_of.insert(SlotKey::Shared(*protocol, *port, *at), *service);
+                    allocator.index_of.insert(SlotKey::Shared(*protocol, *port, *at), *service);
                 }
                 (Key::Service(index), value) => {
-                    slots.indexes.insert(*index);
+                    allocator.indexes.insert(*index);
                     if let Value::Service(entry) = value {
-                        slots.read_slice(*index, entry);
+                        allocator.read_slice(*index, entry);
                     }
                 }
                 _ => {}
             }
         }
-        slots
+        allocator
     }
 
     fn read_slice(&mut self, index: u32, entry: &ServiceEntry) {
@@ -263,8 +270,9 @@ impl Slots {
         self.slices.range(..end).next_back().is_none_or(|(_, used_to)| *used_to <= start)
     }
 
-    /// Claims the service's current index. A new owner of a container's port must not take the
-    /// container's index, which would give it the container's clients for a moment.
+    /// Claims the service's current index. A service that takes over the entry of a container's
+    /// port must not reuse the container's index, or it would briefly receive the container's
+    /// clients.
     fn claim_existing(&mut self, service: &Service, observed: &Observed) -> Option<u32> {
         let is_own = |index: u32| match observed.objects.get(&Key::Service(index)) {
             Some(Value::Service(entry)) => entry.identity == service.identity,
@@ -279,8 +287,8 @@ impl Slots {
         Some(index)
     }
 
-    /// Notes which tables can move, given each one's index and the length of its list. Those are
-    /// the tables whose lists fit in a gap of the average length.
+    /// Marks a table as movable if its backend list fits in a gap of average length. `lists` has
+    /// each service's index and the length of its backend list.
     fn find_movable(&mut self, lists: impl Iterator<Item = (u32, u32)>) {
         let (mut gaps, mut free, mut start) = (0, 0, 0);
         for (from, to) in self.slices.iter().chain([(&self.capacity, &self.capacity)]) {
@@ -292,8 +300,8 @@ impl Slots {
         self.movable = short.filter_map(|(index, _)| Some(self.slice_of.get(&index)?.0)).collect();
     }
 
-    /// Evicts the tables from the first range of this length that has only movable ones. The range
-    /// stays taken in this plan, so the next plan finds it free.
+    /// Finds the first range of `len` slots that contains only movable tables, and evicts them. The
+    /// range is reserved for the rest of this plan, so that it is still empty in the next plan.
     fn clear_range(&mut self, len: u32) {
         let mut start = 0;
         for (from, to) in self.slices.iter().filter(|(from, _)| !self.movable.contains(from)) {
@@ -314,40 +322,42 @@ impl Slots {
         self.slices.insert(start, end);
     }
 
-    /// The largest form, up to the granted one, for which the service at this index gets a slice,
-    /// and that slice's offset. An evicted table stays only if no form fits elsewhere.
+    /// Allocates a slice for the largest form that fits, up to `granted`, and returns the form and
+    /// the offset. An evicted table stays in place only if no form fits elsewhere.
     fn largest_form(&mut self, index: u32, granted: Form, lens: [u32; 3]) -> Option<(Form, u32)> {
         let forms = || Form::ALL.into_iter().rev().filter(|form| *form <= granted);
-        let is_evicted = self.slice_of.get(&index).is_some_and(|own| self.evicted.contains(&own.0));
+        let is_evicted =
+            self.slice_of.get(&index).is_some_and(|current| self.evicted.contains(&current.0));
         forms()
             .filter(|_| is_evicted)
-            .find_map(|form| Some((form, self.free_slice(lens[form as usize])?)))
+            .find_map(|form| Some((form, self.allocate_slice(lens[form as usize])?)))
             .or_else(|| forms().find_map(|it| Some((it, self.slice(index, lens[it as usize])?))))
     }
 
-    /// The offset for the table of the service at this index. A table of another length moves, so
-    /// that the programs never read half of it. If nothing is free, it is resized where it is:
-    /// until its length changes, each slot then has a former or a future backend.
+    /// Allocates `len` slots for the service at this index, and returns their offset. A table whose
+    /// length changes moves to a new slice, so that the programs never read it half-written. If no
+    /// slice is free, it is resized in place. During that update, every slot holds a backend of
+    /// either the old table or the new one.
     fn slice(&mut self, index: u32, len: u32) -> Option<u32> {
-        let own = self.slice_of.get(&index).copied();
-        match own {
-            Some((offset, had)) if had == len => Some(offset),
-            _ => self.free_slice(len).or_else(|| self.resize(own?, len)),
+        let current = self.slice_of.get(&index).copied();
+        match current {
+            Some((offset, old_len)) if old_len == len => Some(offset),
+            _ => self.allocate_slice(len).or_else(|| self.resize(current?, len)),
         }
     }
 
-    /// Returns the offset of a slice if it can have another length there. The slots that a shorter
-    /// table leaves stay taken in this plan.
-    fn resize(&mut self, (offset, had): (u32, u32), len: u32) -> Option<u32> {
-        if len > had {
-            let fits = |end: &u32| *end <= self.capacity && self.is_free(offset + had, *end);
+    /// Resizes a slice in place and returns its offset, or `None` if it cannot grow. If it shrinks,
+    /// the vacated slots stay reserved for the rest of this plan.
+    fn resize(&mut self, (offset, old_len): (u32, u32), len: u32) -> Option<u32> {
+        if len > old_len {
+            let fits = |end: &u32| *end <= self.capacity && self.is_free(offset + old_len, *end);
             let end = offset.checked_add(len).filter(fits)?;
             self.slices.insert(offset, end);
         }
         Some(offset)
     }
 
-    fn free_index(&mut self) -> u32 {
+    fn allocate_index(&mut self) -> u32 {
         // At most one index per service is taken, so the search ends.
         let index = (self.next_index..).find(|it| !self.indexes.contains(it)).unwrap_or(u32::MAX);
         self.next_index = index;
@@ -357,7 +367,7 @@ impl Slots {
     }
 
     /// Allocates a slice by first fit.
-    fn free_slice(&mut self, len: u32) -> Option<u32> {
+    fn allocate_slice(&mut self, len: u32) -> Option<u32> {
         if len == 0 {
             return Some(0);
         }

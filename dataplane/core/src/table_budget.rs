@@ -1,14 +1,14 @@
-//! Shares `MAGLEV` among the services: decides which [`Form`] of its table each one gets.
+//! Divides the capacity of `MAGLEV` among the services, by choosing the [`Form`] of each table.
 //!
-//! Every service gets at least the list of its backends. Larger forms are granted while there is
-//! room, the shortest first. So a change displaces only the tables at the end of that order, and
-//! about as many slots as it takes itself.
+//! Every service gets at least the list of its backends. Larger forms are granted, shortest table
+//! first, until the budget is used up. So a new or growing table shrinks only the tables at the end
+//! of that order, and by about as many slots as it needs.
 
 use mesh_types::balance::Algorithm;
 
 use crate::{
     service::{Service, SlotKey},
-    tables::{FEW_TURNS, Form, hashed_len},
+    tables::{Form, SHORT_ROUND_TURNS, hashed_len},
 };
 
 /// A service's space requirements in `MAGLEV`. They are cached between plans, so that a change does
@@ -17,67 +17,71 @@ use crate::{
 pub(crate) struct Demand {
     /// See [`Form::lens`].
     lens: [usize; 3],
-    /// If all nodes must agree on the form: the most slots that a round of turns and the full table
-    /// take on any node. These follow from the ingress network's records alone.
-    agreed: Option<(usize, usize)>,
-    can_wait: bool,
+    /// Set if all nodes must choose the same form: upper bounds for the table's length in
+    /// [`Form::Turns`] and in [`Form::Full`]. They depend only on the ingress network's records, so
+    /// every node computes the same bounds.
+    cluster_wide_lens: Option<(usize, usize)>,
+    low_priority: bool,
 }
 
 impl Demand {
-    pub(crate) fn of(service: &Service) -> Self {
+    pub(crate) fn new(service: &Service) -> Self {
         let has_turns = service.weighted && service.ready > 1;
-        let small = service.ready * if has_turns { FEW_TURNS + 1 } else { 1 };
-        let agreed =
-            is_agreed(service).then(|| (small, hashed_len(service.algorithm, service.ready)));
-        Self { lens: Form::lens(service), agreed, can_wait: !is_sticky(service) }
+        let turns_len = service.ready * if has_turns { SHORT_ROUND_TURNS + 1 } else { 1 };
+        let cluster_wide_lens = needs_same_form_everywhere(service)
+            .then(|| (turns_len, hashed_len(service.algorithm, service.ready)));
+        Self { lens: Form::lens(service), cluster_wide_lens, low_priority: !is_sticky(service) }
     }
 }
 
 /// The form of each service's table.
 pub(crate) fn forms(services: &[Service], capacity: u32) -> Vec<Form> {
-    share(&Vec::from_iter(services.iter().map(Demand::of)), capacity)
+    share(&Vec::from_iter(services.iter().map(Demand::new)), capacity)
 }
 
 /// The form that each demand is granted.
 pub(crate) fn share(demands: &[Demand], capacity: u32) -> Vec<Form> {
-    // The last eighth is for slices that move, and for the gaps between slices. If published
-    // services take all the rest, it holds the lists of the other services.
+    // One eighth of the map is headroom for moving slices and for fragmentation. If published
+    // services use up the budget, the headroom also holds the backend lists of the other services.
     let capacity = capacity as usize;
     let budget = capacity - capacity / 8;
     let mut forms = published(demands, budget);
-    // Weights matter more than consistent hashing, so they may use half of the headroom.
+    // Honouring weights matters more than consistent hashing, so `Form::Turns` may use half of the
+    // headroom.
     for (form, budget) in [(Form::Turns, budget + capacity / 16), (Form::Full, budget)] {
-        let used: usize = demands.iter().zip(&forms).map(|(it, has)| it.lens[*has as usize]).sum();
-        let open = demands.iter().enumerate().filter(|(_, demand)| demand.agreed.is_none());
-        let requests = open.map(|(at, demand)| {
+        let used: usize =
+            demands.iter().zip(&forms).map(|(it, current)| it.lens[*current as usize]).sum();
+        let node_local =
+            demands.iter().enumerate().filter(|(_, demand)| demand.cluster_wide_lens.is_none());
+        let requests = node_local.map(|(position, demand)| {
             let len = demand.lens[form as usize];
-            let extra = len.saturating_sub(demand.lens[forms[at] as usize]);
-            Request { can_wait: demand.can_wait, len, at, extra }
+            let extra = len.saturating_sub(demand.lens[forms[position] as usize]);
+            Request { low_priority: demand.low_priority, len, position, extra }
         });
-        for at in grant(requests.collect(), budget.saturating_sub(used)) {
-            forms[at] = form;
+        for position in grant(requests.collect(), budget.saturating_sub(used)) {
+            forms[position] = form;
         }
     }
     forms
 }
 
-/// Decides the forms on which all nodes must agree, and gives the other services lists.
+/// Decides the forms on which all nodes must agree, and gives all other services [`Form::List`].
 fn published(demands: &[Demand], budget: usize) -> Vec<Form> {
     let mut forms = vec![Form::List; demands.len()];
     let (mut used, mut requests) = (0, Vec::new());
-    for (at, demand) in demands.iter().enumerate() {
-        let Some((small, len)) = demand.agreed else { continue };
-        used += small;
-        forms[at] = Form::Turns;
+    for (position, demand) in demands.iter().enumerate() {
+        let Some((turns_len, len)) = demand.cluster_wide_lens else { continue };
+        used += turns_len;
+        forms[position] = Form::Turns;
         requests.push(Request {
-            can_wait: demand.can_wait,
+            low_priority: demand.low_priority,
             len,
-            at,
-            extra: len.saturating_sub(small),
+            position,
+            extra: len.saturating_sub(turns_len),
         });
     }
-    for at in grant(requests, budget.saturating_sub(used)) {
-        forms[at] = Form::Full;
+    for position in grant(requests, budget.saturating_sub(used)) {
+        forms[position] = Form::Full;
     }
     forms
 }
@@ -85,24 +89,26 @@ fn published(demands: &[Demand], budget: usize) -> Vec<Form> {
 /// A service's request for a larger table. Requests are granted in sort order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Request {
-    can_wait: bool,
-    /// The length of the larger table. Unlike `extra`, it seldom changes with one backend.
+    low_priority: bool,
+    /// The length of the larger table. Unlike `extra`, it rarely changes when a backend is added or
+    /// removed, which keeps the order stable.
     len: usize,
-    /// The service's position. Releases 1 and 2 fill an empty map in this order too.
-    at: usize,
+    /// The service's position in the list of demands. Releases 1 and 2 fill an empty map in this
+    /// order too.
+    position: usize,
     /// The number of additional slots.
     extra: usize,
 }
 
 /// The positions of the services whose requests fit.
-fn grant(mut requests: Vec<Request>, mut room: usize) -> Vec<usize> {
+fn grant(mut requests: Vec<Request>, mut budget: usize) -> Vec<usize> {
     // The requests come in long sorted runs, which the stable sort only has to merge.
     requests.sort();
     let mut granted = Vec::new();
     for request in requests {
-        if let Some(left) = room.checked_sub(request.extra) {
-            room = left;
-            granted.push(request.at);
+        if let Some(left) = budget.checked_sub(request.extra) {
+            budget = left;
+            granted.push(request.position);
         }
     }
     granted
@@ -110,7 +116,7 @@ fn grant(mut requests: Vec<Request>, mut room: usize) -> Vec<usize> {
 
 /// Whether all nodes must choose the same backend for a flow. The algorithms that do not hash
 /// choose by each node's own counters.
-fn is_agreed(service: &Service) -> bool {
+fn needs_same_form_everywhere(service: &Service) -> bool {
     matches!(service.algorithm, Algorithm::Maglev | Algorithm::SourceHash)
         && !service.host_mode
         && matches!(service.first_key(), Some(SlotKey::Published(..)))
@@ -139,10 +145,10 @@ mod tests {
 
     fn service(number: u16, is_published: bool, algorithm: Algorithm, count: u16) -> Service {
         let address = Ipv4Addr::from_bits(number.into()).into();
-        let backend = |at: u16| Backend {
-            endpoint: EndpointId::new(u64::from(at) + 1).unwrap(),
+        let backend = |position: u16| Backend {
+            endpoint: EndpointId::new(u64::from(position) + 1).unwrap(),
             address,
-            weight: Weight::try_from(1 + at % 2 * (number % 2) * 998).unwrap(),
+            weight: Weight::try_from(1 + position % 2 * (number % 2) * 998).unwrap(),
             state: BackendState::Active,
         };
         let (port, vip) = (SlotKey::Published(Protocol::Tcp, number), SlotKey::Vip(1, address));
@@ -193,18 +199,24 @@ mod tests {
 
     #[test]
     fn published_forms_depend_on_the_ingress_records_alone() {
-        let here = many(2000);
-        let mut there = here[..2000].to_vec();
-        there.iter_mut().for_each(|service| service.backends.truncate(2));
-        let both = forms(&here, CAPACITY).into_iter().zip(forms(&there, CAPACITY));
-        assert!(here.iter().zip(both).all(|(it, (one, other))| !is_agreed(it) || one == other));
+        let local = many(2000);
+        let mut remote = local[..2000].to_vec();
+        remote.iter_mut().for_each(|service| service.backends.truncate(2));
+        let both = forms(&local, CAPACITY).into_iter().zip(forms(&remote, CAPACITY));
+        assert!(
+            local
+                .iter()
+                .zip(both)
+                .all(|(it, (one, other))| !needs_same_form_everywhere(it) || one == other)
+        );
     }
 
     #[test]
     fn a_service_that_loses_a_backend_keeps_its_table() {
         for is_published in [false, true] {
-            let of = |n: u16, count: u16| service(2 * n, is_published, Algorithm::Maglev, count);
-            let services: Vec<_> = (0..2000).map(|n| of(n, if n == 0 { 9 } else { 10 })).collect();
+            let build = |n: u16, count: u16| service(2 * n, is_published, Algorithm::Maglev, count);
+            let services: Vec<_> =
+                (0..2000).map(|n| build(n, if n == 0 { 9 } else { 10 })).collect();
             assert_eq!(forms(&services, CAPACITY)[0], Form::Full);
         }
     }
@@ -217,6 +229,6 @@ mod tests {
         services[1999].algorithm = Algorithm::SourceHash;
         let after = forms(&services, CAPACITY);
         assert_eq!((before[1999], after[1999]), (Form::Turns, Form::Full));
-        assert!(before.iter().zip(&after).filter(|(was, is)| was != is).count() <= 10);
+        assert!(before.iter().zip(&after).filter(|(old, new)| old != new).count() <= 10);
     }
 }
