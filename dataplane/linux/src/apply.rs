@@ -32,7 +32,7 @@ use crate::{
 /// The handles that operations need.
 #[derive(Debug)]
 pub(crate) struct Apply<'a> {
-    pub(crate) home: &'a Netns,
+    pub(crate) node_netns: &'a Netns,
     pub(crate) socket: &'a mut Socket,
     pub(crate) bpf: &'a Bpf,
     pub(crate) nft: &'a mut NftTables,
@@ -41,7 +41,7 @@ pub(crate) struct Apply<'a> {
 
 impl Apply<'_> {
     /// Applies all operations, continuing past failures. Returns the keys of those that succeeded.
-    pub(crate) fn all(&mut self, ops: &[Op], failures: &mut Vec<Failure>) -> Vec<Key> {
+    pub(crate) fn apply_all(&mut self, ops: &[Op], failures: &mut Vec<Failure>) -> Vec<Key> {
         let mut done = Vec::new();
         let mut broken: BTreeSet<EndpointId> = BTreeSet::new();
         // The new veth pairs whose task end is still down.
@@ -67,7 +67,7 @@ impl Apply<'_> {
                 // The failure that this operation depends on is already reported.
                 continue;
             }
-            match self.one(op) {
+            match self.apply_op(op) {
                 Ok(()) => {
                     if let Op::Put { key: Key::Veth(endpoint), old: None, .. } = op {
                         created.push(*endpoint);
@@ -117,7 +117,7 @@ impl Apply<'_> {
         }
     }
 
-    fn one(&mut self, op: &Op) -> Result<(), OpError> {
+    fn apply_op(&mut self, op: &Op) -> Result<(), OpError> {
         match op {
             Op::Put { key, value, old } => self.put(key, value, old.as_ref()),
             Op::Delete { key, old } => self.delete(key, old),
@@ -143,7 +143,7 @@ impl Apply<'_> {
                 let (socket, index) = self.task_link(*endpoint)?;
                 // IPv6 may have been enabled on the link since it was created.
                 if address.is_ipv6() {
-                    rtnl::quick_resolution(socket, index, Family::V6)?;
+                    rtnl::speed_up_resolution(socket, index, Family::V6)?;
                 }
                 recreate_address(socket, index, *address)
             }
@@ -151,7 +151,14 @@ impl Apply<'_> {
                 let TaskRoute { endpoint, gateway, mtu, advmss } = *route;
                 let index = *self.task(*netns)?.index_of.get(&endpoint).ok_or(OpError::NoLink)?;
                 let (socket, metrics) = (self.task_socket(*netns)?, Metrics { mtu, advmss });
-                Ok(rtnl::add_route(socket, number_of(*table), Some(*to), gateway, index, metrics)?)
+                Ok(rtnl::add_route(
+                    socket,
+                    table_number(*table),
+                    Some(*to),
+                    gateway,
+                    index,
+                    metrics,
+                )?)
             }
             (Key::ReplyRule(netns, from, to), _) => {
                 Ok(rules::add(self.task_socket(*netns)?, *from, *to)?)
@@ -171,7 +178,7 @@ impl Apply<'_> {
                 let index = self.index(LinkRef::Veth(*endpoint))?;
                 Ok(rtnl::add_neighbour(self.socket, index, *address, *mac)?)
             }
-            (Key::Nft(family), Value::Nft(body)) => self.nft.of(*family).set(Some(body)),
+            (Key::Nft(family), Value::Nft(body)) => self.nft.table(*family).set(Some(body)),
             (Key::Forwarding6(setting), _) => Ok(forwarding6::set(*setting, true)?),
             (Key::Table(offset), Value::Table(table)) => {
                 let fits =
@@ -205,8 +212,8 @@ impl Apply<'_> {
             Key::Veth(endpoint) => {
                 let index = self.index(LinkRef::Veth(*endpoint))?;
                 self.round.links.remove(LinkRef::Veth(*endpoint));
-                let Self { home, socket, .. } = self;
-                ignore_missing(home.visit(home, || Ok(unlink(socket, index)))?)
+                let Self { node_netns, socket, .. } = self;
+                ignore_missing(node_netns.visit(node_netns, || Ok(unlink(socket, index)))?)
             }
             Key::Address(endpoint, address) => {
                 let (socket, index) = self.task_link(*endpoint)?;
@@ -216,7 +223,7 @@ impl Apply<'_> {
                 let Value::Route(TaskRoute { endpoint, gateway, .. }) = *old else { return Ok(()) };
                 let index_of = &self.task(*netns)?.index_of;
                 let Some(index) = index_of.get(&endpoint).copied() else { return Ok(()) };
-                let (socket, table) = (self.task_socket(*netns)?, number_of(*table));
+                let (socket, table) = (self.task_socket(*netns)?, table_number(*table));
                 ignore_missing(rtnl::delete_route(socket, table, Some(*to), gateway, index, 0))
             }
             Key::ReplyRule(netns, from, to) => {
@@ -236,7 +243,7 @@ impl Apply<'_> {
                 let index = self.index(LinkRef::Veth(*endpoint))?;
                 ignore_missing(rtnl::delete_neighbour(self.socket, index, *address))
             }
-            Key::Nft(family) => self.nft.of(*family).set(None),
+            Key::Nft(family) => self.nft.table(*family).set(None),
             Key::Forwarding6(setting) => Ok(forwarding6::set(*setting, false)?),
             Key::Hook(hook) => self.detach(*hook, old),
             Key::Config => self.clear_config(),
@@ -287,17 +294,17 @@ impl Apply<'_> {
 
     /// Returns a socket in a task's namespace.
     fn task_socket(&mut self, netns: NetnsId) -> Result<&mut Socket, OpError> {
-        let home = self.home;
-        self.task(netns)?.socket(home)
+        let node_netns = self.node_netns;
+        self.task(netns)?.socket(node_netns)
     }
 
     /// Returns a socket in the endpoint's namespace, and the index of its veth there.
     fn task_link(&mut self, endpoint: EndpointId) -> Result<(&mut Socket, u32), OpError> {
-        let of = |task: &mut TaskNs| task.index_of.get(&endpoint).copied();
+        let index_in = |task: &mut TaskNs| task.index_of.get(&endpoint).copied();
         let mut tasks = self.round.tasks.values_mut();
-        let found = tasks.find_map(|task| of(task).map(|index| (task, index)));
+        let found = tasks.find_map(|task| index_in(task).map(|index| (task, index)));
         let (task, index) = found.ok_or(OpError::NoLink)?;
-        Ok((task.socket(self.home)?, index))
+        Ok((task.socket(self.node_netns)?, index))
     }
 
     fn sysctl(&mut self, ns: Ns, path: &str, value: &str) -> Result<(), OpError> {
@@ -306,8 +313,8 @@ impl Apply<'_> {
             Ns::Node if value == FORWARDING && is_on(path) => Ok(()),
             Ns::Node => Ok(write_sysctl(path, value)?),
             Ns::Task(id) => {
-                let home = self.home;
-                Ok(self.task(id)?.netns.visit(home, || write_sysctl(path, value))?)
+                let node_netns = self.node_netns;
+                Ok(self.task(id)?.netns.visit(node_netns, || write_sysctl(path, value))?)
             }
         }
     }
@@ -366,7 +373,7 @@ impl Apply<'_> {
         self.round.links.insert_veth(endpoint, &link);
         let peer = link.peer.ok_or(OpError::NoLink)?;
         task.index_of.insert(endpoint, peer);
-        rtnl::quick_resolution(task.socket(self.home)?, peer, Family::V4)?;
+        rtnl::speed_up_resolution(task.socket(self.node_netns)?, peer, Family::V4)?;
         let change = LinkChange { alias: Some(LINK_ALIAS), ..LinkChange::default() };
         Ok(rtnl::set_link(self.socket, link.index, &change)?)
     }
@@ -440,7 +447,7 @@ impl Apply<'_> {
 }
 
 /// The kernel's number for a task's routing table.
-fn number_of(table: RouteTable) -> u32 {
+fn table_number(table: RouteTable) -> u32 {
     match table {
         RouteTable::Main => MAIN_TABLE,
         RouteTable::Reply => REPLY_TABLE,

@@ -1,6 +1,6 @@
 //! Loads the BPF object over the pinned maps, and attaches its programs.
 //!
-//! The maps are pinned by their versions ([`pins`]) and, with tcx, the links by their hooks. A
+//! Each map is pinned under its version ([`pins`]), and each tcx link under its hook's name. A
 //! starting daemon opens the existing maps and puts its own programs into the existing links, so no
 //! packet ever passes a hook without a program. Kernels without tcx (before 6.6) and the links of
 //! tasks use clsact filters instead. A filter is recognised by its priority and handle, and is
@@ -37,9 +37,9 @@ use self::{
 pub(crate) use self::{migration::Source, pins::remove_all as remove_pins};
 use crate::{
     bpf_sys::{self, RawMap, SharedArray, TCX_EGRESS, TCX_INGRESS, TcxInfo},
+    cached_map::CachedMap,
     codec,
     error::{OpError, OpenError},
-    mirror::Mirrored,
     netlink::Socket,
     rtnl,
     trace::{self, Traced},
@@ -54,8 +54,8 @@ pub struct MapSizes {
     pub endpoints: u32,
     /// Virtual addresses and services with published ports.
     pub services: u32,
-    /// Slots of all Maglev tables together. A service with 3 to 10 backends takes 1021 while
-    /// there is room, and otherwise one for each backend.
+    /// Slots of all Maglev tables together. A service with 3 to 10 backends takes 1021 slots if
+    /// they fit, and otherwise one slot for each backend.
     pub maglev: u32,
     /// Established flows, two entries each (1M entries: 200 MiB).
     pub flows: u32,
@@ -85,9 +85,9 @@ pub(crate) struct Bpf {
     path: BpfPath,
     /// The maps that hold keys, while the BPF path is on.
     esp: Option<EspMaps>,
-    maps: BTreeMap<MapId, Mirrored>,
+    maps: BTreeMap<MapId, CachedMap>,
     pub(crate) maglev: SharedArray,
-    /// All versions of `COUNTERS`. Adding an earlier one's values to the current one would race
+    /// All versions of `COUNTERS`. Adding an earlier version's values to the current map would race
     /// with the programs, so these small maps stay pinned, and reading a counter sums them.
     counters: Vec<RawMap>,
     pub(crate) flows: RawMap,
@@ -101,11 +101,12 @@ pub(crate) struct Bpf {
     pins: Pins,
     migration: Option<Migration>,
     /// Why this kernel rejected the programs in [`GUARDS`], if it did.
-    unguarded: Option<String>,
+    guard_error: Option<String>,
     pub(crate) tcx: bool,
-    /// The traced copy of the programs, which belongs at the hooks while a trace runs.
+    /// The traced copy of the programs, which rounds attach while a trace runs.
     traced: Option<Traced>,
-    /// Whether another copy of the programs belongs at the hooks, and no round has swapped all yet.
+    /// Whether a different copy of the programs has been selected, and is not attached everywhere
+    /// yet.
     pub(crate) swapping: bool,
 }
 
@@ -113,7 +114,7 @@ pub(crate) struct Bpf {
 struct Replacement {
     ebpf: Ebpf,
     ids: ProgramIds,
-    unguarded: Option<String>,
+    guard_error: Option<String>,
     path: BpfPath,
 }
 
@@ -123,7 +124,8 @@ impl std::fmt::Debug for Bpf {
     }
 }
 
-/// The maps that are pinned beside those of [`MapId`], [`traffic::MAPS`] and [`policy::MAPS`].
+/// The maps that are pinned in addition to those of [`MapId`], [`traffic::MAPS`] and
+/// [`policy::MAPS`].
 const OWN_MAPS: [&str; 9] = [
     map::MAGLEV,
     map::COUNTERS,
@@ -197,34 +199,34 @@ impl Bpf {
         let source = Source::find(pin_dir);
         let flows = source.as_ref().map_or(sizes.flows, |old| old.capacity.max(sizes.flows));
         let sizes = MapSizes { flows, ..*sizes };
-        let mut variant = Variant::usual(pin_dir, sizes, &path);
+        let mut variant = Variant::standard(pin_dir, sizes, &path);
         variant.migration.clone_from(&source);
         let mut ebpf = variant.open()?;
         let open = |name, sizes| open_map(&path_of(name), sizes);
         let mut maps = BTreeMap::new();
         for id in MapId::ALL {
-            maps.insert(id, Mirrored::new(open(id.name(), codec::sizes(id))?.0));
+            maps.insert(id, CachedMap::new(open(id.name(), codec::sizes(id))?.0));
         }
         let (flows, flow_capacity) = open(map::FLOWS, (size_of::<FlowKey>(), size_of::<Flow>()))?;
         let mut counters = vec![open(map::COUNTERS, (4, 8))?.0];
         let (loads, _) = open(map::LOADS, (8, size_of::<Load>()))?;
         let (expired, _) = open(map::EXPIRED, (8, 8))?;
-        let maglev = shared(&path_of(map::MAGLEV))?;
+        let maglev = open_shared_array(&path_of(map::MAGLEV))?;
         let traffic = open_traffic(pin_dir)?;
         let policy = PinnedPolicy::open(pin_dir)?;
-        let mut held: Vec<_> = pinned_maps().map(|name| (name, path_of(name))).collect();
+        let mut in_use: Vec<_> = pinned_maps().map(|name| (name, path_of(name))).collect();
         let esp = (path == BpfPath::On).then(|| EspMaps::open(pin_dir)).transpose()?;
-        held.extend(esp_maps::pins(pin_dir).filter(|_| esp.is_some()));
+        in_use.extend(esp_maps::pins(pin_dir).filter(|_| esp.is_some()));
         for (version, earlier) in pins::earlier(pin_dir, map::COUNTERS) {
             if earlier.sizes() == counters[0].sizes() {
-                held.push((map::COUNTERS, pins::path_at(pin_dir, map::COUNTERS, version)));
+                in_use.push((map::COUNTERS, pins::path_at(pin_dir, map::COUNTERS, version)));
                 counters.push(earlier);
             }
         }
         let old_tables = source.iter().flat_map(Source::pins);
-        held.extend(old_tables.map(|(name, path)| (name, path.to_owned())));
+        in_use.extend(old_tables.map(|(name, path)| (name, path.to_owned())));
         let mut pins = Pins::new(pin_dir);
-        for (name, path) in held {
+        for (name, path) in in_use {
             pins.hold(name, path.clone()).map_err(io("open", &path))?;
         }
         for name in pinned_maps().filter(|name| !NOT_CARRIED.contains(name)) {
@@ -234,7 +236,7 @@ impl Bpf {
         let migration = migration.map_err(io("open the earlier flow tables in", pin_dir))?;
         // The programs load after the map layouts are checked, because the verifier's message about
         // a mismatch would be less clear.
-        let (ids, unguarded) = variant.load_programs(&mut ebpf)?;
+        let (ids, guard_error) = variant.load_programs(&mut ebpf)?;
         Ok(Self {
             ebpf,
             ids,
@@ -253,7 +255,7 @@ impl Bpf {
             links,
             pins,
             migration,
-            unguarded,
+            guard_error,
             tcx,
             traced: None,
             swapping: false,
@@ -269,11 +271,11 @@ impl Bpf {
         self.migration.iter_mut().for_each(Migration::note_hooks_replaced);
     }
 
-    /// Takes the next step of a migration. Returns whether that was the last one, after which the
-    /// usual programs belong at the hooks.
+    /// Takes the next step of a migration. Returns whether the migration is complete, in which case
+    /// the next round attaches the standard programs.
     pub(crate) fn migrate(&mut self) -> Result<bool, OpenError> {
         let Some(migration) = &mut self.migration else { return Ok(false) };
-        if !migration.advance().map_err(failed("cannot copy them"))? {
+        if !migration.advance().map_err(failed("cannot copy the flows"))? {
             return Ok(false);
         }
         let source = migration.source.clone();
@@ -282,7 +284,7 @@ impl Bpf {
             return Ok(false);
         };
         for (_, path) in source.pins() {
-            self.pins.release(path).map_err(failed("cannot unpin those"))?;
+            self.pins.release(path).map_err(failed("cannot unpin the old flow tables"))?;
         }
         self.migration = None;
         self.replace_programs(copy)?;
@@ -296,20 +298,20 @@ impl Bpf {
         migration: Option<Source>,
         path: BpfPath,
     ) -> Result<Option<Replacement>, LoadError> {
-        let mut variant = Variant::usual(&self.pins.directory, self.sizes, &path);
+        let mut variant = Variant::standard(&self.pins.directory, self.sizes, &path);
         variant.migration = migration;
         let mut ebpf = variant.open()?;
         if !self.pins.restore().map_err(failed("cannot pin the maps"))?.is_empty() {
             return Ok(None);
         }
-        let (ids, unguarded) = variant.load_programs(&mut ebpf)?;
-        Ok(Some(Replacement { ebpf, ids, unguarded, path }))
+        let (ids, guard_error) = variant.load_programs(&mut ebpf)?;
+        Ok(Some(Replacement { ebpf, ids, guard_error, path }))
     }
 
-    /// Makes these programs the ones that belong at the hooks.
+    /// Selects these programs for the next round to attach.
     fn replace_programs(&mut self, copy: Replacement) -> Result<(), OpenError> {
-        let Replacement { ebpf, ids, unguarded, path } = copy;
-        (self.ebpf, self.ids, self.unguarded, self.path) = (ebpf, ids, unguarded, path);
+        let Replacement { ebpf, ids, guard_error, path } = copy;
+        (self.ebpf, self.ids, self.guard_error, self.path) = (ebpf, ids, guard_error, path);
         self.swapping = true;
         self.release_unused_keys()
     }
@@ -345,11 +347,11 @@ impl Bpf {
     /// Returns a closure that loads a traced copy of the loaded programs. Any thread may run it.
     ///
     /// If the kernel refuses that copy with the cipher, the packet process decrypts everything
-    /// while the trace runs, and the usual `to_tap` stays attached.
+    /// while the trace runs, and the untraced `to_tap` stays attached.
     pub(crate) fn load_traced(&self) -> impl FnOnce() -> Result<Traced, OpenError> + Send + use<> {
         let names = trace::PROGRAMS.iter().map(|(_, name, _)| *name);
         let names: Vec<_> = names.filter(|name| self.ids.contains_key(name)).collect();
-        let mut variant = Variant::usual(&self.pins.directory, self.sizes, &self.path);
+        let mut variant = Variant::standard(&self.pins.directory, self.sizes, &self.path);
         (variant.migration, variant.traced) = (self.migration_source(), true);
         let path = self.path.clone();
         move || {
@@ -369,7 +371,7 @@ impl Bpf {
         self.migration.as_ref().map(|migration| migration.source.clone())
     }
 
-    /// Selects the copy of the programs that belongs at the hooks from now on.
+    /// Selects the copy of the programs that rounds attach from now on.
     pub(crate) fn set_traced(&mut self, traced: Option<Traced>) -> io::Result<()> {
         if let Some(source) = traced.as_ref().and_then(|traced| traced.source.as_ref())
             && !self.is_migrating()
@@ -381,10 +383,14 @@ impl Bpf {
         // If a pin was missing while the traced copy was loaded, that copy has a new, empty map and
         // would drop every packet.
         for (name, id) in traced.iter().flat_map(|traced| &traced.ids) {
-            let usual = self.ids.get(name).map_or(Ok(Vec::new()), |id| bpf_sys::maps_of(*id))?;
-            let its = bpf_sys::maps_of(*id)?;
-            if usual.iter().any(|map| self.pins.contains(*map) && !its.contains(map)) {
-                return Err(io::Error::other("somebody has removed pinned maps: try again"));
+            let untraced_maps =
+                self.ids.get(name).map_or(Ok(Vec::new()), |id| bpf_sys::maps_of(*id))?;
+            let traced_maps = bpf_sys::maps_of(*id)?;
+            if untraced_maps
+                .iter()
+                .any(|map| self.pins.contains(*map) && !traced_maps.contains(map))
+            {
+                return Err(io::Error::other("another process removed pinned maps: try again"));
             }
         }
         self.swapping |= traced.is_some() || self.traced.is_some();
@@ -421,13 +427,13 @@ impl Bpf {
         Ok(())
     }
 
-    pub(crate) fn map(&self, id: MapId) -> &Mirrored {
+    pub(crate) fn map(&self, id: MapId) -> &CachedMap {
         &self.maps[&id]
     }
 
     /// Drops the cached entries, so that the next round sees what others changed in the maps.
     pub(crate) fn invalidate_cache(&self) {
-        self.maps.values().for_each(Mirrored::forget);
+        self.maps.values().for_each(CachedMap::forget);
     }
 
     fn program(&self, hook: Hook) -> io::Result<BorrowedFd<'_>> {
@@ -440,7 +446,7 @@ impl Bpf {
         Ok(program.fd().map_err(io::Error::other)?.as_fd())
     }
 
-    /// Whether this is the id of the program that currently belongs at the hook.
+    /// Whether this is the id of the program that should be attached at the hook.
     pub(crate) fn is_current(&self, hook: Hook, program: u32) -> bool {
         let name = program_of(hook);
         self.copy_for(name).1.get(name) == Some(&program)
@@ -448,9 +454,9 @@ impl Bpf {
 
     /// Whether a program was loaded by this daemon, or uses our maps, as an earlier daemon's does.
     pub(crate) fn is_ours(&self, program: u32) -> bool {
-        let on_ours = |map: &u32| self.pins.contains(*map);
+        let is_our_map = |map: &u32| self.pins.contains(*map);
         self.ids.values().any(|id| *id == program)
-            || bpf_sys::maps_of(program).is_ok_and(|maps| maps.iter().any(on_ours))
+            || bpf_sys::maps_of(program).is_ok_and(|maps| maps.iter().any(is_our_map))
     }
 
     /// See [`Pins::restore`].
@@ -461,20 +467,20 @@ impl Bpf {
     /// Attaches our `bind` hooks at the root cgroup, so that processes on this host see published
     /// ports as in use. Returns a description of each change.
     pub(crate) fn guard_ports(&self) -> io::Result<Vec<String>> {
-        if let Some(why) = &self.unguarded {
-            return Err(io::Error::other(why.clone()));
+        if let Some(reason) = &self.guard_error {
+            return Err(io::Error::other(reason.clone()));
         }
-        let mut done = Vec::new();
+        let mut changes = Vec::new();
         for (name, kind) in GUARDS {
             let (path, program) = (self.links.join(name), self.program_named(name)?);
             if let Ok(link) = bpf_sys::open_pin(&path)
-                && let Ok(Some(at)) = bpf_sys::program_at(link.as_fd())
+                && let Ok(Some(attached)) = bpf_sys::program_at(link.as_fd())
             {
-                if self.ids.get(name) == Some(&at) {
+                if self.ids.get(name) == Some(&attached) {
                     continue;
                 }
                 if bpf_sys::update_link(link.as_fd(), program).is_ok() {
-                    done.push(format!("change program {name}"));
+                    changes.push(format!("change program {name}"));
                     continue;
                 }
             }
@@ -482,9 +488,9 @@ impl Bpf {
             let root = fs::File::open(cgroup_root()?)?;
             let link = bpf_sys::attach_cgroup(program, root.as_fd(), kind)?;
             bpf_sys::pin(link.as_fd(), &path)?;
-            done.push(format!("create program {name}"));
+            changes.push(format!("create program {name}"));
         }
-        Ok(done)
+        Ok(changes)
     }
 
     /// Lists the pinned tcx links. The info is all zeros for a pin that is not a tcx link.
@@ -526,9 +532,9 @@ impl Bpf {
     fn pin_of(&self, hook: Hook) -> PathBuf {
         match hook {
             Hook::ToTap(_) | Hook::ToTask(_) => {
-                pins::newer_links(&self.pins.directory).join(name_of(hook))
+                pins::newer_links(&self.pins.directory).join(pin_name(hook))
             }
-            _ => self.links.join(name_of(hook)),
+            _ => self.links.join(pin_name(hook)),
         }
     }
 
@@ -552,8 +558,8 @@ impl Bpf {
         // An existing tcx link is reused even where this release would use a filter, because
         // removing the link also waits for a grace period.
         if let Ok(link) = bpf_sys::open_pin(&path) {
-            let at = bpf_sys::link_info(link.as_fd()).ok().flatten();
-            if at.is_some_and(|info| info.ifindex == ifindex) {
+            let attached = bpf_sys::link_info(link.as_fd()).ok().flatten();
+            if attached.is_some_and(|info| info.ifindex == ifindex) {
                 return Ok(bpf_sys::update_link(link.as_fd(), program)?);
             }
         }
@@ -653,12 +659,12 @@ fn open_traffic(pin_dir: &Path) -> Result<Traffic, OpenError> {
         open(traffic::VIOLATIONS, (key, size_of::<traffic::Counts>()))?,
         open(traffic::QUOTAS, (key, 8))?,
         open(traffic::EVENTS, (0, size_of::<traffic::Event>()))?,
-        shared(&state)?,
+        open_shared_array(&state)?,
     )
     .map_err(|source| OpenError::Io { what: format!("cannot use {}", state.display()), source })
 }
 
-fn shared(path: &Path) -> Result<SharedArray, OpenError> {
+fn open_shared_array(path: &Path) -> Result<SharedArray, OpenError> {
     let failed = |source| OpenError::Io { what: format!("cannot map {}", path.display()), source };
     let fd = bpf_sys::open_pin(path).map_err(failed)?;
     let (key, value, entries) = bpf_sys::map_info(fd.as_fd()).map_err(failed)?;
@@ -733,7 +739,7 @@ pub(crate) fn hook_at(link: LinkRef, parent: u32, name: &str, uplink: u32) -> Op
 }
 
 /// The name of the hook's pinned link.
-fn name_of(hook: Hook) -> String {
+fn pin_name(hook: Hook) -> String {
     match hook {
         Hook::FromTask(endpoint) => mesh_dataplane::host_name(endpoint),
         Hook::ToTask(endpoint) => format!("{TO_LINK}{}", mesh_dataplane::host_name(endpoint)),

@@ -110,7 +110,7 @@ impl Attr {
 
 fn c_path(path: &Path) -> io::Result<CString> {
     CString::new(path.as_os_str().as_bytes())
-        .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "a zero byte in a path"))
+        .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "the path contains a NUL byte"))
 }
 
 /// Pins an object at a path on a bpffs.
@@ -233,7 +233,7 @@ pub(crate) fn link_info(link: BorrowedFd) -> io::Result<Option<TcxInfo>> {
     }))
 }
 
-/// The most programs that the kernel allows on one side of a device (`BPF_MPROG_MAX`).
+/// The maximum number of programs that the kernel allows on one side of a device (`BPF_MPROG_MAX`).
 const TCX_MAX: usize = 64;
 
 /// Lists the programs on a device in the calling thread's namespace, each with the id of its tcx
@@ -426,7 +426,7 @@ impl RawMap {
     }
 
     fn attr(&self, key: &[u8]) -> Attr {
-        assert_eq!(key.len(), self.key, "the key has the map's size");
+        assert_eq!(key.len(), self.key, "wrong key size for this map");
         Attr::new().fd(0, self.fd.as_fd()).u64(8, key.as_ptr() as u64)
     }
 
@@ -488,7 +488,7 @@ impl RawMap {
     }
 
     fn update(&self, key: &[u8], value: &[u8], flags: u64) -> io::Result<()> {
-        assert_eq!(value.len(), self.value, "the value has the map's size");
+        assert_eq!(value.len(), self.value, "wrong value size for this map");
         let attr = self.attr(key).u64(16, value.as_ptr() as u64).u64(24, flags);
         // SAFETY: key and value buffers have the map's sizes.
         unsafe { attr.call(BPF_MAP_UPDATE_ELEM) }.map(|_| ())
@@ -545,18 +545,20 @@ impl RawMap {
         Ok(entries)
     }
 
-    /// Reads the next entries of a walk. Returns them, and where it continues unless it has ended.
-    pub(crate) fn batch(&self, Cursor(place): &Cursor) -> io::Result<(Entries, Option<Cursor>)> {
-        let mut room = BATCH;
+    /// Reads the next entries of a walk. Also returns the next cursor, or `None` at the end of the
+    /// map.
+    pub(crate) fn batch(&self, Cursor(position): &Cursor) -> io::Result<(Entries, Option<Cursor>)> {
+        let mut capacity = BATCH;
         loop {
-            let (mut keys, mut values) = (vec![0; room * self.key], vec![0; room * self.value]);
+            let (mut keys, mut values) =
+                (vec![0; capacity * self.key], vec![0; capacity * self.value]);
             let mut next = vec![0; self.key.max(size_of::<u32>())];
             let mut attr = Attr::new()
-                .u64(0, place.as_ref().map_or(0, |place| place.as_ptr() as u64))
+                .u64(0, position.as_ref().map_or(0, |position| position.as_ptr() as u64))
                 .u64(8, next.as_mut_ptr() as u64)
                 .u64(16, keys.as_mut_ptr() as u64)
                 .u64(24, values.as_mut_ptr() as u64)
-                .u32(32, room as u32)
+                .u32(32, capacity as u32)
                 .fd(36, self.fd.as_fd());
             // SAFETY: the buffers hold the stated number of keys and values, and one position.
             let done = match unsafe { attr.call_in_place(BPF_MAP_LOOKUP_BATCH) } {
@@ -564,7 +566,7 @@ impl RawMap {
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => true,
                 // A single bucket has more entries than the buffers hold.
                 Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
-                    room *= 2;
+                    capacity *= 2;
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -606,7 +608,8 @@ impl SharedArray {
         if base == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        let base = NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mapped at zero"))?;
+        let base = NonNull::new(base.cast())
+            .ok_or_else(|| io::Error::other("mmap returned a null pointer"))?;
         Ok(Self { base, len })
     }
 
@@ -619,8 +622,8 @@ impl SharedArray {
         self.len
     }
 
-    pub(crate) fn read(&self, upto: usize) -> Vec<u64> {
-        self.slots().iter().take(upto).map(|slot| slot.load(Ordering::Relaxed)).collect()
+    pub(crate) fn read(&self, limit: usize) -> Vec<u64> {
+        self.slots().iter().take(limit).map(|slot| slot.load(Ordering::Relaxed)).collect()
     }
 
     /// Writes values starting at `offset`. Returns `false` if they do not fit.
@@ -652,8 +655,8 @@ mod tests {
     /// An unknown command fails with `EINVAL`, as the global barrier does with `nohz_full`.
     #[test]
     fn a_refused_barrier_still_waits() {
-        let began = Instant::now();
+        let start = Instant::now();
         barrier_or_sleep(-1);
-        assert!(began.elapsed() >= GRACE_FALLBACK);
+        assert!(start.elapsed() >= GRACE_FALLBACK);
     }
 }

@@ -18,7 +18,7 @@ use mesh_types::{
     ids::{EndpointId, NodeNumber},
     mac::Mac,
     net::Protocol,
-    record::{narrow, wide},
+    record::{from_wide, wide},
     traffic::Identity,
 };
 
@@ -300,12 +300,13 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
 
 fn encode_config(config: &Config, links: &LinkTable) -> Option<abi::Config> {
     // If there is an ingress network, exactly one of the two VNI fields is set.
-    let vni = |sealed: bool| if config.ingress_sealed == sealed { config.ingress_vni } else { 0 };
-    let sealed = match config.sealed {
+    let vni =
+        |encrypted: bool| if config.ingress_sealed == encrypted { config.ingress_vni } else { 0 };
+    let encrypted = match config.sealed {
         Some((link, mtu)) => Some((link, links.index(link)?, mtu)),
         None => None,
     };
-    let device = sealed.is_some_and(|(link, ..)| link == LinkRef::Vxlan(Tunnel::Sealed));
+    let device = encrypted.is_some_and(|(link, ..)| link == LinkRef::Vxlan(Tunnel::Sealed));
     Some(abi::Config {
         vtep: wide(config.vtep),
         node: config.node.get(),
@@ -322,10 +323,10 @@ fn encode_config(config: &Config, links: &LinkTable) -> Option<abi::Config> {
             | flag(config.behind_nat, abi::CONFIG_BEHIND_NAT)
             | flag(config.shared_addresses, abi::CONFIG_SHARED_ADDRESSES)
             | flag(config.routed, abi::CONFIG_ROUTED),
-        sealed_ifindex: sealed.map_or(0, |(_, index, _)| index),
+        sealed_ifindex: encrypted.map_or(0, |(_, index, _)| index),
         gateway_subnets: config.gateway_ranges.map(|range| range.map(subnet).unwrap_or_default()),
         sealed_ingress_vni: vni(true),
-        sealed_mtu: sealed.map_or(0, |(.., mtu)| mtu),
+        sealed_mtu: encrypted.map_or(0, |(.., mtu)| mtu),
         esp_port_be: config.esp_port.to_be(),
         pad: 0,
         own: config.own.map_or(0, |own| u32::from(own).to_be()),
@@ -342,7 +343,7 @@ fn subnet(range: IpNetwork) -> abi::Subnet {
 
 fn range_of(subnet: &abi::Subnet) -> Option<IpNetwork> {
     let ones = u128::from_be_bytes(subnet.mask).leading_ones() as u8;
-    match narrow(subnet.addr) {
+    match from_wide(subnet.addr) {
         std::net::IpAddr::V4(v4) => IpNetwork::new(v4.into(), ones.checked_sub(96)?).ok(),
         v6 if ones > 0 => IpNetwork::new(v6, ones).ok(),
         _ => None,
@@ -370,13 +371,13 @@ fn decode_key(map: MapId, key: &[u8], links: &LinkTable) -> Option<Key> {
     Some(match map {
         MapId::Addresses => {
             let key: abi::AddrKey = parse(key)?;
-            Key::MapAddress(key.vni, narrow(key.addr))
+            Key::MapAddress(key.vni, from_wide(key.addr))
         }
         MapId::Endpoints => Key::Endpoint(EndpointId::new(parse(key)?).ok()?),
         MapId::Ports => Key::Port(links.link(parse(key)?)),
         MapId::PolicyNetns => Key::PolicyNetns(links.link(parse(key)?)),
         MapId::Nodes => Key::Node(NodeNumber::new(parse(key)?).ok()?),
-        MapId::Vteps => Key::Vtep(narrow(parse(key)?)),
+        MapId::Vteps => Key::Vtep(from_wide(parse(key)?)),
         MapId::Services => Key::Service(parse(key)?),
         MapId::Published => {
             let key: abi::PublishedKey = parse(key)?;
@@ -384,16 +385,20 @@ fn decode_key(map: MapId, key: &[u8], links: &LinkTable) -> Option<Key> {
         }
         MapId::Bindings => {
             let abi::BindingKey { addr, port } = parse(key)?;
-            Key::Binding(protocol_of(port.protocol)?, u16::from_be(port.port_be), narrow(addr))
+            Key::Binding(protocol_of(port.protocol)?, u16::from_be(port.port_be), from_wide(addr))
         }
         MapId::SharedPorts => {
             let abi::BindingKey { addr, port } = parse(key)?;
-            Key::SharedPort(protocol_of(port.protocol)?, u16::from_be(port.port_be), narrow(addr))
+            Key::SharedPort(
+                protocol_of(port.protocol)?,
+                u16::from_be(port.port_be),
+                from_wide(addr),
+            )
         }
-        MapId::LocalAddrs => Key::LocalAddr(narrow(parse(key)?)),
+        MapId::LocalAddrs => Key::LocalAddr(from_wide(parse(key)?)),
         MapId::LocalRanges => {
             let key: abi::RangeKey = parse(key)?;
-            let address = narrow(key.addr);
+            let address = from_wide(key.addr);
             let prefix = key.bits.checked_sub(if address.is_ipv4() { MAPPED_BITS } else { 0 })?;
             Key::LocalRange(IpNetwork::new(address, prefix.try_into().ok()?).ok()?)
         }
@@ -420,8 +425,8 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 addresses: addresses_of(value.addr, value.addr6),
                 node: NodeNumber::new(value.node).ok()?,
                 clear: (value.flags & abi::EP_ENCRYPTED == 0).then(|| NodeEntry {
-                    vtep: narrow(value.vtep),
-                    next_hop: narrow(value.next_hop),
+                    vtep: from_wide(value.vtep),
+                    next_hop: from_wide(value.next_hop),
                     mtu: 0,
                     shared: None,
                 }),
@@ -457,7 +462,7 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
         }
         MapId::Nodes => {
             let value: abi::Node = parse(value)?;
-            let (vtep, next_hop) = (narrow(value.vtep), narrow(value.next_hop));
+            let (vtep, next_hop) = (from_wide(value.vtep), from_wide(value.next_hop));
             let shared = (value.shared_be != 0).then(|| u32::from_be(value.shared_be).into());
             Value::Node(NodeEntry { vtep, next_hop, mtu: value.mtu, shared })
         }
@@ -467,7 +472,7 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
             Value::Service(ServiceEntry {
                 offset: value.maglev_offset,
                 len: value.maglev_len,
-                vip: (value.vip != [0; 16]).then(|| narrow(value.vip)),
+                vip: (value.vip != [0; 16]).then(|| from_wide(value.vip)),
                 vni: value.vni,
                 idle: value.flags & abi::SERVICE_IDLE != 0,
                 draining: value.flags & abi::SERVICE_DRAINING != 0,
@@ -515,7 +520,7 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
         MapId::Config => {
             let value: abi::Config = parse(value)?;
             Value::Config(Box::new(Config {
-                vtep: narrow(value.vtep),
+                vtep: from_wide(value.vtep),
                 node: NodeNumber::new(value.node).ok()?,
                 ingress_vni: value.ingress_vni | value.sealed_ingress_vni,
                 ingress_sealed: value.sealed_ingress_vni != 0,
@@ -550,9 +555,9 @@ pub(crate) fn flow_key(key: &[u8]) -> Option<abi::FlowKey> {
 
 /// Decodes a flow's value of any version. The fields that an earlier version lacks are zero.
 pub(crate) fn flow(value: &[u8]) -> Option<abi::Flow> {
-    let mut grown = [0; size_of::<abi::Flow>()];
-    grown.get_mut(..value.len())?.copy_from_slice(value);
-    parse(&grown)
+    let mut padded = [0; size_of::<abi::Flow>()];
+    padded.get_mut(..value.len())?.copy_from_slice(value);
+    parse(&padded)
 }
 
 /// Encodes a flow's value.
@@ -618,11 +623,11 @@ mod tests {
         want.extend(7_u64.to_le_bytes());
         assert_eq!(encode_value(&Value::Endpoint(entry), &links()), Some(want.clone()));
         // An endpoint on an encrypted network has no VTEP for unencrypted traffic.
-        let sealed = Value::Endpoint(EndpointEntry { clear: None, mtu: 1400, ..entry });
+        let encrypted = Value::Endpoint(EndpointEntry { clear: None, mtu: 1400, ..entry });
         want[16..48].fill(0);
         want[64] |= 16;
         want[68..72].copy_from_slice(&1400_u32.to_le_bytes());
-        assert_eq!(encode_value(&sealed, &links()), Some(want));
+        assert_eq!(encode_value(&encrypted, &links()), Some(want));
     }
 
     #[test]
@@ -655,8 +660,8 @@ mod tests {
 
     #[test]
     fn a_link_that_does_not_exist_has_no_entry() {
-        let gone = Key::Port(LinkRef::Veth(EndpointId::new(6).unwrap()));
-        assert_eq!(encode_key(&gone, &links()), None);
+        let missing = Key::Port(LinkRef::Veth(EndpointId::new(6).unwrap()));
+        assert_eq!(encode_key(&missing, &links()), None);
     }
 
     #[test]
@@ -683,17 +688,20 @@ mod tests {
             gateway_ranges: [Some("172.30.0.0/20".parse().unwrap()), None],
         };
         let device = LinkRef::Vxlan(Tunnel::Sealed);
-        for sealed in [None, Some((LinkRef::Index(10), 1408)), Some((device, 1388))] {
-            for ingress_sealed in [false, true] {
-                let value =
-                    Value::Config(Box::new(Config { sealed, ingress_sealed, ..config.clone() }));
+        for encrypted in [None, Some((LinkRef::Index(10), 1408)), Some((device, 1388))] {
+            for ingress_encrypted in [false, true] {
+                let value = Value::Config(Box::new(Config {
+                    sealed: encrypted,
+                    ingress_sealed: ingress_encrypted,
+                    ..config.clone()
+                }));
                 let bytes = encode_value(&value, &links()).unwrap();
                 assert_eq!(bytes.len(), sizes(MapId::Config).1);
                 let parsed: abi::Config = parse(&bytes).unwrap();
                 let vnis = (parsed.ingress_vni, parsed.sealed_ingress_vni);
-                assert_eq!(vnis, if ingress_sealed { (0, 4096) } else { (4096, 0) });
+                assert_eq!(vnis, if ingress_encrypted { (0, 4096) } else { (4096, 0) });
                 let by_key = parsed.flags & abi::CONFIG_ENCRYPTED_DEVICE != 0;
-                assert_eq!(by_key, sealed.is_some_and(|(link, _)| link == device));
+                assert_eq!(by_key, encrypted.is_some_and(|(link, _)| link == device));
                 assert_eq!(decode(MapId::Config, &[0; 4], &bytes, &links()), (Key::Config, value));
             }
         }

@@ -43,17 +43,17 @@ use crate::{
     ipvs::Ipvs,
     netlink::Socket,
     netns::{Netns, on_thread},
+    netns_cache::{Tables, TaskCache},
     nft::NftTables,
     preflight::{self, Features},
     publish::PublishOn,
-    reserved::Reserved,
+    reserved_ports::ReservedPorts,
     rtnl::{self, rules},
-    seen::{Tables, TaskCache},
     traffic::Traffic,
     underlay::{self, HostRoutes},
 };
 
-use self::{attach::alive, ports::answered};
+use self::{attach::open_netns, ports::answered};
 pub use self::{
     attach::{AttachError, Lease},
     balancer::Balancer,
@@ -123,7 +123,7 @@ impl EngineConfig {
 /// A node's data plane. It works in the network namespace of the thread that opened it.
 #[derive(Debug)]
 pub struct Engine {
-    home: Netns,
+    node_netns: Netns,
     config: EngineConfig,
     features: Features,
     /// See [`Options::policy_routing`].
@@ -138,8 +138,8 @@ pub struct Engine {
     /// The keys at which `records` may differ from those of `wanted`, if they are known.
     changed: Option<BTreeSet<RecordKey>>,
     withdrawn: BTreeSet<NodeNumber>,
-    withdrawn_sealed: BTreeSet<NodeNumber>,
-    sealed: Option<EncryptedLink>,
+    withdrawn_encrypted: BTreeSet<NodeNumber>,
+    encrypted_link: Option<EncryptedLink>,
     /// Whether the maps of the BPF path were erased since the encrypted link last was a TAP.
     keys_erased: bool,
     path_mtu: BTreeMap<NodeNumber, Mtu>,
@@ -163,28 +163,28 @@ pub struct Engine {
     /// The cached state of the node's namespace, and when it was read.
     host: Option<(Instant, Arc<Tables>)>,
     /// The cached state of the tasks' namespaces.
-    seen: TaskCache,
+    task_cache: TaskCache,
     /// The owner of each published port on this host.
     ports: Arc<Ports>,
     /// The underlay from which `ports` was last updated. `None` forces an update from the records.
     ports_followed: Option<Underlay>,
     /// The published ports that the kernel must not assign as ephemeral ports.
-    reserved: Reserved,
+    reserved: ReservedPorts,
     /// Why some published ports could not be reserved, if so.
     unreserved: Option<String>,
     /// Why processes can bind published ports without getting an error, if they can.
     unguarded: Option<String>,
     /// Why the lookup of processes that listen on published ports failed, if it did.
-    unseen: Option<String>,
+    port_check_error: Option<String>,
     /// See [`Engine::without_nat6`].
     without_nat6: Option<String>,
     /// The number of repairs in all rounds so far.
     healed: u64,
     /// The key at which the flow collector continues.
     flow_cursor: Option<Vec<u8>>,
-    /// How many entries the collector has kept in its current pass.
+    /// How many live entries the collector has found in its current pass.
     flows_seen: u64,
-    /// How many entries the collector kept in its last complete pass.
+    /// How many live entries the collector found in its last complete pass.
     flows: u64,
 }
 
@@ -196,8 +196,8 @@ struct Inputs {
     underlay: Underlay,
     attachments: Vec<Attachment>,
     withdrawn: BTreeSet<NodeNumber>,
-    withdrawn_sealed: BTreeSet<NodeNumber>,
-    sealed: Option<EncryptedLink>,
+    withdrawn_encrypted: BTreeSet<NodeNumber>,
+    encrypted_link: Option<EncryptedLink>,
     path_mtu: BTreeMap<NodeNumber, Mtu>,
     clear_path_mtu: BTreeMap<NodeNumber, Mtu>,
     ports: Arc<Ports>,
@@ -213,8 +213,8 @@ impl Inputs {
             underlay: &self.underlay,
             attachments: &self.attachments,
             withdrawn: &self.withdrawn,
-            withdrawn_sealed: &self.withdrawn_sealed,
-            sealed: self.sealed.as_ref(),
+            withdrawn_sealed: &self.withdrawn_encrypted,
+            sealed: self.encrypted_link.as_ref(),
             path_mtu: &self.path_mtu,
             clear_path_mtu: &self.clear_path_mtu,
             ports: &self.ports,
@@ -235,11 +235,11 @@ impl Engine {
     /// Returns [`OpenError::Missing`] before changing anything, or else the step that failed.
     pub fn open(config: EngineConfig) -> Result<Self, OpenError> {
         let uplink = config.uplink.as_deref();
-        let none = std::iter::empty();
+        let no_peers = std::iter::empty();
         let mut socket = Socket::route().map_err(io("cannot open rtnetlink"))?;
         let host = Tables::read(&mut socket);
         let host = host.map_err(|error| OpenError::Uplink(error.to_string()))?;
-        underlay::read(&mut socket, &host, &config.publish_on, uplink, config.vtep, none)
+        underlay::read(&mut socket, &host, &config.publish_on, uplink, config.vtep, no_peers)
             .map_err(OpenError::Uplink)?;
         Self::open_anywhere(config)
     }
@@ -262,13 +262,14 @@ impl Engine {
             Family::ALL.into_iter().filter(|it| rules::are_supported(&mut socket, *it)).collect();
         let nft = NftTables::open().map_err(io("cannot open nfnetlink"))?;
         let bpf = Bpf::load(&config.pin_dir, &config.maps, features.tcx, config.encrypt_in_bpf)?;
-        let home = Netns::current().map_err(io("cannot open the node's network namespace"))?;
+        let node_netns =
+            Netns::current().map_err(io("cannot open the node's network namespace"))?;
         let ports = Ports::new(answered(&bpf).map_err(io("cannot read the published ports"))?);
-        let reserved = Reserved::open(&config.pin_dir);
+        let reserved = ReservedPorts::open(&config.pin_dir);
         let reserved = reserved.map_err(io("cannot read which ports are reserved"))?;
         let tables = mesh_dataplane::Tables::new(bpf.maglev.len().try_into().unwrap_or(u32::MAX));
         Ok(Self {
-            home,
+            node_netns,
             balancer: Balancer::default(),
             ipvs: Ipvs::new(config.ipvs_netns.clone()),
             config,
@@ -280,8 +281,8 @@ impl Engine {
             records: Arc::default(),
             changed: None,
             withdrawn: BTreeSet::new(),
-            withdrawn_sealed: BTreeSet::new(),
-            sealed: None,
+            withdrawn_encrypted: BTreeSet::new(),
+            encrypted_link: None,
             keys_erased: false,
             path_mtu: BTreeMap::new(),
             ipvs_link: None,
@@ -296,13 +297,13 @@ impl Engine {
             settled: false,
             audit: audit::Audit::new(),
             host: None,
-            seen: TaskCache::new(),
+            task_cache: TaskCache::new(),
             ports: Arc::new(ports),
             ports_followed: None,
             reserved,
             unreserved: None,
             unguarded: None,
-            unseen: None,
+            port_check_error: None,
             without_nat6: None,
             healed: 0,
             flow_cursor: None,
@@ -363,7 +364,7 @@ impl Engine {
     /// Like [`Engine::set_withdrawn`], for endpoints on encrypted networks: sets the nodes that
     /// encrypted packets do not reach.
     pub fn set_withdrawn_encrypted(&mut self, nodes: BTreeSet<NodeNumber>) {
-        self.withdrawn_sealed = nodes;
+        self.withdrawn_encrypted = nodes;
     }
 
     /// Sets the link that encrypted networks use, from the next round on. With `None`, their
@@ -371,13 +372,13 @@ impl Engine {
     /// first round, or that round detaches the programs from the link that the previous daemon
     /// left.
     pub fn set_encrypted_link(&mut self, link: Option<EncryptedLink>) {
-        self.sealed = link;
+        self.encrypted_link = link;
     }
 
     /// The kernel index of the encrypted link, if one is set. Our own VXLAN device has an index
     /// only after a round has created it.
-    pub fn sealed_ifindex(&mut self) -> Option<u32> {
-        match &self.sealed.as_ref()?.kind {
+    pub fn encrypted_ifindex(&mut self) -> Option<u32> {
+        match &self.encrypted_link.as_ref()?.kind {
             EncryptedLinkKind::Tap { ifindex, .. } => Some(*ifindex),
             EncryptedLinkKind::Vxlan => {
                 let link = rtnl::link_named(&mut self.socket, ENCRYPTED_LINK_NAME);
@@ -398,7 +399,7 @@ impl Engine {
     }
 
     /// How many objects were repaired since this engine was opened: the sum of all
-    /// [`Report::healed`], those of [`Engine::attach`] and [`Engine::detach`] too.
+    /// [`Report::healed`], including those of [`Engine::attach`] and [`Engine::detach`].
     #[must_use]
     pub fn healed(&self) -> u64 {
         self.healed
@@ -418,10 +419,11 @@ impl Engine {
     /// # Errors
     /// Returns a message if the uplink is gone or the kernel did not answer.
     pub fn underlay(&mut self) -> Result<Underlay, String> {
-        let unread = |error: &dyn std::fmt::Display| format!("cannot read the underlay: {error}");
-        let host = self.host().map_err(|error| unread(&error))?;
-        let dialled = self.records.nodes.values().filter(|node| !node.is_outbound_only());
-        let vteps = dialled.map(|node| node.vtep).filter(|vtep| *vtep != self.config.vtep);
+        let read_error =
+            |error: &dyn std::fmt::Display| format!("cannot read the underlay: {error}");
+        let host = self.host().map_err(|error| read_error(&error))?;
+        let reachable = self.records.nodes.values().filter(|node| !node.is_outbound_only());
+        let vteps = reachable.map(|node| node.vtep).filter(|vtep| *vtep != self.config.vtep);
         let EngineConfig { publish_on, uplink, vtep, .. } = &self.config;
         let mut underlay =
             underlay::read(&mut self.socket, &host, publish_on, uplink.as_deref(), *vtep, vteps)?;
@@ -433,7 +435,7 @@ impl Engine {
         }
         if !self.bpf.tcx {
             let one_way = rtnl::ingress_only(&mut self.socket);
-            underlay.one_way = one_way.map_err(|error| unread(&error))?;
+            underlay.one_way = one_way.map_err(|error| read_error(&error))?;
         }
         Ok(underlay)
     }
@@ -473,16 +475,16 @@ impl Engine {
 
     /// A number that changes whenever the host's nftables rules do, including by `iptables-nft`.
     pub fn rules_generation(&mut self) -> Option<u32> {
-        self.nft.of(Family::V4).generation()
+        self.nft.table(Family::V4).generation()
     }
 
     /// Whether published ports would answer on more links if the operator chose them all.
     pub fn could_publish_on_more(&mut self) -> bool {
         let Ok(host) = self.host() else { return false };
         let EngineConfig { uplink, vtep, .. } = &self.config;
-        let (uplink, none) = (uplink.as_deref(), std::iter::empty());
+        let (uplink, no_peers) = (uplink.as_deref(), std::iter::empty());
         let all =
-            underlay::read(&mut self.socket, &host, &PublishOn::Assigned, uplink, *vtep, none);
+            underlay::read(&mut self.socket, &host, &PublishOn::Assigned, uplink, *vtep, no_peers);
         all.is_ok_and(|underlay| !underlay.entrances.is_empty())
     }
 
@@ -499,8 +501,8 @@ impl Engine {
 
     /// Opens the namespace of each lease, skipping namespaces that no longer exist.
     fn tasks(&self) -> BTreeMap<NetnsId, Netns> {
-        let held = self.leases.iter().chain(&self.leaving);
-        held.filter_map(|lease| Some((lease.netns, alive(lease)?))).collect()
+        let leases = self.leases.iter().chain(&self.leaving);
+        leases.filter_map(|lease| Some((lease.netns, open_netns(lease)?))).collect()
     }
 
     fn inputs(&mut self, tasks: &BTreeMap<NetnsId, Netns>) -> Result<Inputs, String> {
@@ -527,8 +529,8 @@ impl Engine {
             underlay,
             attachments,
             withdrawn: self.withdrawn.clone(),
-            withdrawn_sealed: self.withdrawn_sealed.clone(),
-            sealed: self.sealed.clone(),
+            withdrawn_encrypted: self.withdrawn_encrypted.clone(),
+            encrypted_link: self.encrypted_link.clone(),
             path_mtu: self.path_mtu.clone(),
             clear_path_mtu: self.clear_path_mtu.clone(),
             ports: Arc::clone(&self.ports),
@@ -619,11 +621,11 @@ impl Engine {
         self.erase_keys(&mut report);
         self.remove_ipvs(&mut report);
         let reserved = match self.unreserved.take() {
-            Some(why) => Err(io::Error::other(why)),
+            Some(reason) => Err(io::Error::other(reason)),
             None => self.reserved.remove(),
         };
         if let Err(error) = reserved {
-            let message = format!("cannot give back reserved ports: {error}");
+            let message = format!("cannot release the reserved ports: {error}");
             report.failures.push(Failure { key: None, message });
         }
         let directory = &self.config.pin_dir;

@@ -25,7 +25,7 @@ pub enum OpError {
     #[error("its network namespace is gone")]
     NoNetns,
     /// Another VXLAN device or socket in the namespace uses the port.
-    #[error("UDP port {0} is taken: remove what holds it, or choose another data path port")]
+    #[error("UDP port {0} is taken: free the port, or choose another data path port")]
     PortTaken(u16),
     /// The map is full.
     #[error("the map is full: raise its size in the node's options")]
@@ -55,7 +55,7 @@ pub enum OpenError {
     Load(String),
     /// A map that an earlier daemon pinned has an incompatible layout.
     #[error(
-        "the pinned map {} has another layout (key and value of {found:?} bytes, expected \
+        "the pinned map {} has a different layout (key and value of {found:?} bytes, expected \
          {expected:?}): remove the directory {} and start again; established flows are lost",
         path.display(), path.parent().unwrap_or(path).display()
     )]

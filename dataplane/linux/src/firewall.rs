@@ -86,18 +86,19 @@ fn tables(listing: &str) -> impl Iterator<Item = (&str, &str)> {
 fn check_table(name: &str, table: &str, ranges: &[String]) -> Option<Missing> {
     let chains = Chains::read(table);
     // firewalld works by zones, so its verdict on a packet cannot be derived here.
-    let zones = name == "inet firewalld";
-    let is_dropped =
-        |range: &&str| if zones { !table.contains(range) } else { chains.block(range) };
-    let unknown: Vec<&str> = ranges.iter().map(String::as_str).filter(is_dropped).collect();
-    let family = family_of(unknown.first()?);
+    let firewalld = name == "inet firewalld";
+    let is_dropped = |range: &&str| {
+        if firewalld { !table.contains(range) } else { chains.drops_forwarded(range) }
+    };
+    let dropped: Vec<&str> = ranges.iter().map(String::as_str).filter(is_dropped).collect();
+    let family = family_of(dropped.first()?);
     let iptables = iptables_of(family);
     let each = |remedy: &dyn Fn(&str) -> String| {
-        let remedies: Vec<String> = unknown.iter().map(|range| remedy(range)).collect();
+        let remedies: Vec<String> = dropped.iter().map(|range| remedy(range)).collect();
         remedies.join("; ")
     };
     let is_ufw = table.contains("ufw-") || table.contains("ufw6-");
-    let remedy = if zones {
+    let remedy = if firewalld {
         let add =
             |range: &str| format!("firewall-cmd --permanent --zone=trusted --add-source={range}");
         format!("{}; firewall-cmd --reload", each(&add))
@@ -113,15 +114,15 @@ fn check_table(name: &str, table: &str, ranges: &[String]) -> Option<Missing> {
             )
         })
     } else {
-        let ranges = unknown.join(" and ");
+        let ranges = dropped.join(" and ");
         format!(
-            "let its forward chain accept what comes from {ranges}, and answers to that, before it \
-             drops the rest"
+            "make its forward chain accept packets from {ranges}, and the replies to them, before \
+             it drops the rest"
         )
     };
     let over = if family == Family::V4 { "" } else { " over IPv6" };
     let what = format!(
-        "tasks do not reach the world{over}: this host's firewall drops what it forwards \
+        "tasks do not reach the world{over}: this host's firewall drops forwarded packets \
          (table {name})"
     );
     Some(Missing { what, remedy })
@@ -139,7 +140,7 @@ struct Chains<'a> {
 
 /// A rule's verdict on all packets from an address range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate<'a> {
+enum Verdict<'a> {
     Drop,
     Accept,
     Return,
@@ -186,7 +187,7 @@ impl<'a> Chains<'a> {
     }
 
     /// Whether forwarded packets from a range are dropped.
-    fn block(&self, range: &str) -> bool {
+    fn drops_forwarded(&self, range: &str) -> bool {
         let mut forward = self.forward.iter();
         forward
             .any(|&(name, policy)| self.drops(name, range, &mut BTreeSet::new()).unwrap_or(policy))
@@ -199,18 +200,20 @@ impl<'a> Chains<'a> {
             return None;
         }
         for &rule in self.rules.get(chain)? {
-            match self.fate(rule, range) {
-                Fate::Drop => return Some(true),
-                Fate::Accept => return Some(false),
-                Fate::Return => return None,
-                Fate::Chain(other, last) => {
+            match self.verdict(rule, range) {
+                Verdict::Drop => return Some(true),
+                Verdict::Accept => return Some(false),
+                Verdict::Return => return None,
+                Verdict::Chain(other, last) => {
                     let drops = self.drops(other, range, seen);
                     if drops.is_some() || last {
                         return drops;
                     }
                 }
-                Fate::Open if self.admits(rule, range, &mut BTreeSet::new()) => return Some(false),
-                Fate::Open => {}
+                Verdict::Open if self.admits(rule, range, &mut BTreeSet::new()) => {
+                    return Some(false);
+                }
+                Verdict::Open => {}
             }
         }
         None
@@ -229,27 +232,27 @@ impl<'a> Chains<'a> {
         })
     }
 
-    fn fate(&self, rule: &'a str, range: &str) -> Fate<'a> {
+    fn verdict(&self, rule: &'a str, range: &str) -> Verdict<'a> {
         let mut words = words(rule);
         while let Some(word) = words.next() {
             match word {
-                "-m" if words.next() != Some("comment") => return Fate::Open,
+                "-m" if words.next() != Some("comment") => return Verdict::Open,
                 "saddr" | "-s" if words.next().is_some_and(|source| covers(source, range)) => {}
                 "ip" | "ip6" | "counter" | "log" | "-m" | "-j" | "jump" | "xt" | "target" => {}
                 "prefix" | "level" | "flags" | "group" | "--comment" => {
                     words.next();
                 }
-                "drop" | "reject" | "DROP" | "REJECT" => return Fate::Drop,
-                "accept" | "ACCEPT" => return Fate::Accept,
-                "return" | "RETURN" => return Fate::Return,
+                "drop" | "reject" | "DROP" | "REJECT" => return Verdict::Drop,
+                "accept" | "ACCEPT" => return Verdict::Accept,
+                "return" | "RETURN" => return Verdict::Return,
                 "goto" | "-g" => {
-                    return words.next().map_or(Fate::Open, |to| Fate::Chain(to, true));
+                    return words.next().map_or(Verdict::Open, |to| Verdict::Chain(to, true));
                 }
-                to if self.rules.contains_key(to) => return Fate::Chain(to, false),
-                _ => return Fate::Open,
+                to if self.rules.contains_key(to) => return Verdict::Chain(to, false),
+                _ => return Verdict::Open,
             }
         }
-        Fate::Open
+        Verdict::Open
     }
 }
 
@@ -308,8 +311,10 @@ mod tests {
         }
         let jump = format!("drop;\n\t\tip saddr {RANGE} oifname \"eth0\" jump x counter");
         assert!(remedies(&filter(&jump, "\tchain x {\n\t\taccept\n\t}\n")).is_empty());
-        let zones = "table inet firewalld {\n\tchain filter_FORWARD {\n\t}\n}\n";
-        assert!(remedies(zones)[0].contains("--add-source=172.30.0.0/20; firewall-cmd --reload"));
+        let firewalld = "table inet firewalld {\n\tchain filter_FORWARD {\n\t}\n}\n";
+        assert!(
+            remedies(firewalld)[0].contains("--add-source=172.30.0.0/20; firewall-cmd --reload")
+        );
         let old = "*filter\n:FORWARD DROP [0:0]\n:DOCKER-USER - [0:0]\nCOMMIT\n";
         assert!(check_table("old", old, &[RANGE.to_owned()]).is_some());
     }
@@ -345,7 +350,7 @@ mod tests {
             );
             remedies(&table)
                 .iter()
-                .any(|advice| advice.contains("accept what comes from 172.30.0.0/20"))
+                .any(|advice| advice.contains("accept packets from 172.30.0.0/20"))
         };
         let some = "ct state established,related accept";
         assert!(!listed("accept", &[]) && listed("drop", &[some]));

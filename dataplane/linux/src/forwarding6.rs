@@ -30,7 +30,7 @@ use crate::{
 /// meaning in old kernels.
 const OURS: u32 = 3;
 /// The value of `accept_ra` that accepts advertisements in spite of forwarding.
-const ALWAYS: u32 = 2;
+const ACCEPT_RA_ALWAYS: u32 = 2;
 const CONF: &str = "net/ipv6/conf";
 
 /// Whether the kernel has IPv6. It may still be disabled on the host's links.
@@ -70,7 +70,7 @@ pub(crate) fn of_host(
         let found = links.iter().filter(|link| has_plain_name(link) && test(link));
         found.map(|link| link.name.clone()).collect()
     };
-    Ok(settings_with(socket, links, is_hosts)?.map(|forwarding| HostIpv6 {
+    Ok(settings_with(socket, links, is_enabled_by_host)?.map(|forwarding| HostIpv6 {
         forwarding,
         forced: names(|link| link.setting("ipv6", "force_forwarding").is_some_and(|on| on != 0)),
         bridges: names(|link| link.kind == "bridge"),
@@ -80,13 +80,13 @@ pub(crate) fn of_host(
 }
 
 /// Whether a value of `forwarding` means that the host has enabled it.
-fn is_hosts(forwarding: u32) -> bool {
+fn is_enabled_by_host(forwarding: u32) -> bool {
     forwarding != 0 && forwarding != OURS
 }
 
 /// The settings of a link, or of `default`, before a write.
 #[derive(Debug)]
-struct Before {
+struct SavedSettings {
     directory: PathBuf,
     forwarding: u32,
     accept_ra: u32,
@@ -94,7 +94,7 @@ struct Before {
     force_forwarding: u32,
 }
 
-impl Before {
+impl SavedSettings {
     fn read(directory: PathBuf) -> io::Result<Self> {
         Ok(Self {
             forwarding: read(&directory, "forwarding")?,
@@ -106,14 +106,14 @@ impl Before {
 
     /// Whether the link accepts advertisements, and would lose their routes by a write.
     fn needs_protection(&self) -> bool {
-        !is_hosts(self.forwarding) && ![0, ALWAYS].contains(&self.accept_ra)
+        !is_enabled_by_host(self.forwarding) && ![0, ACCEPT_RA_ALWAYS].contains(&self.accept_ra)
     }
 
     /// Undoes what a write to `all/forwarding` did to this link.
     fn restore_forwarding(&self) -> io::Result<()> {
         // Only `lo` is meant to have our value. Elsewhere an interrupted daemon has left it.
-        let keeps = is_hosts(self.forwarding) || self.directory.ends_with("lo");
-        let forwarding = if keeps { self.forwarding } else { 0 };
+        let is_preserved = is_enabled_by_host(self.forwarding) || self.directory.ends_with("lo");
+        let forwarding = if is_preserved { self.forwarding } else { 0 };
         for (name, value) in
             [("forwarding", forwarding), ("force_forwarding", self.force_forwarding)]
         {
@@ -129,28 +129,28 @@ impl Before {
 pub(crate) fn set(setting: Forwarding6, on: bool) -> io::Result<()> {
     let directory = sysctl_path(CONF).join(setting.name());
     let (now, value) = (read(&directory, "forwarding")?, if on { OURS } else { 0 });
-    if now == value || is_hosts(now) {
+    if now == value || is_enabled_by_host(now) {
         return Ok(());
     }
     let links = foreign_links()?;
     let protected = || links.iter().filter(|link| link.needs_protection());
-    protected().try_for_each(|link| write(&link.directory, "accept_ra", ALWAYS))?;
+    protected().try_for_each(|link| write(&link.directory, "accept_ra", ACCEPT_RA_ALWAYS))?;
     write(&directory, "forwarding", value)?;
     if setting == Forwarding6::All {
-        links.iter().try_for_each(Before::restore_forwarding)?;
+        links.iter().try_for_each(SavedSettings::restore_forwarding)?;
     }
     protected().try_for_each(|link| write(&link.directory, "accept_ra", link.accept_ra))
 }
 
 /// Reads the settings of `default` and of all links but the tasks'. `lo` comes first, because the
 /// programs need its setting, and then `default`, which a new link would inherit.
-fn foreign_links() -> io::Result<Vec<Before>> {
+fn foreign_links() -> io::Result<Vec<SavedSettings>> {
     let mut links = Vec::new();
     for entry in fs::read_dir(sysctl_path(CONF))? {
         let entry = entry?;
         let name = entry.file_name();
         if name != "all" && name.to_str().and_then(endpoint_of).is_none() {
-            links.push(Before::read(entry.path())?);
+            links.push(SavedSettings::read(entry.path())?);
         }
     }
     links.sort_by_key(|link| ["lo", "default"].map(|name| !link.directory.ends_with(name)));

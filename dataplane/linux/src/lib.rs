@@ -15,15 +15,17 @@
 mod apply;
 mod bpf;
 mod bpf_sys;
+mod cached_map;
 mod codec;
+mod deprecated;
 mod engine;
 mod error;
 mod firewall;
 mod forwarding6;
 mod ipvs;
-mod mirror;
 mod netlink;
 pub mod netns;
+mod netns_cache;
 mod nft;
 mod notifications;
 mod observe;
@@ -31,9 +33,8 @@ mod packet;
 mod preflight;
 mod probing;
 mod publish;
-mod reserved;
+mod reserved_ports;
 mod rtnl;
-mod seen;
 mod sockets;
 mod trace;
 mod traffic;
@@ -43,6 +44,7 @@ mod xfrm;
 
 pub use bpf::{BpfPath, MapSizes, ResolvedNames};
 pub use bpf_sys::RawMap;
+pub use deprecated::*;
 pub use engine::{
     AttachError, BackendLoad, Balancer, Engine, EngineConfig, Lease, Report, TAP_NAME, monotonic_ns,
 };
@@ -54,7 +56,7 @@ pub use packet::PacketSocket;
 pub use preflight::{Features, ensure_bpffs, preflight};
 pub use probing::never_fragment;
 pub use publish::PublishOn;
-pub use reserved::leave_free_ports;
+pub use reserved_ports::leave_free_ports;
 pub use sockets::{accept_queues, listeners};
 pub use trace::{Sender, Tap, Traced};
 pub use traffic::{Subscription, Traffic, mark_as_probe};

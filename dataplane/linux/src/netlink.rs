@@ -231,7 +231,7 @@ impl Socket {
     fn receive(&mut self) -> io::Result<usize> {
         loop {
             // SAFETY: pointer and length describe `self.buffer`. MSG_TRUNC returns the true length.
-            let got = unsafe {
+            let received = unsafe {
                 libc::recv(
                     self.fd.as_raw_fd(),
                     self.buffer.as_mut_ptr().cast(),
@@ -239,17 +239,17 @@ impl Socket {
                     libc::MSG_TRUNC,
                 )
             };
-            let Ok(got) = usize::try_from(got) else {
+            let Ok(received) = usize::try_from(received) else {
                 let error = io::Error::last_os_error();
                 if error.kind() == io::ErrorKind::Interrupted {
                     continue;
                 }
                 return Err(error);
             };
-            if got > self.buffer.len() {
-                return Err(io::Error::other("netlink answer larger than the buffer"));
+            if received > self.buffer.len() {
+                return Err(io::Error::other("the netlink reply is larger than the buffer"));
             }
-            return Ok(got);
+            return Ok(received);
         }
     }
 
@@ -279,8 +279,9 @@ impl Socket {
     /// Returns the type and body of the first message of the next datagram, without waiting.
     pub(crate) fn next_queued(&mut self) -> io::Result<Option<(u16, &[u8])>> {
         match recv(self.fd.as_raw_fd(), &mut self.buffer, MsgFlags::MSG_DONTWAIT) {
-            Ok(got) => {
-                Ok(split_message(&self.buffer[..got]).map(|(kind, _, _, body, _)| (kind, body)))
+            Ok(received) => {
+                Ok(split_message(&self.buffer[..received])
+                    .map(|(kind, _, _, body, _)| (kind, body)))
             }
             Err(nix::errno::Errno::EAGAIN) => Ok(None),
             Err(errno) => Err(errno.into()),
@@ -292,19 +293,19 @@ impl Socket {
         self.send(&mut request, NLM_F_ACK).map(drop)
     }
 
-    /// Waits for an acknowledgement, or for a message whose type and body satisfy `enough`.
+    /// Waits for an acknowledgement, or for a message whose type and body satisfy `is_awaited`.
     pub(crate) fn wait_for(
         &mut self,
-        enough: impl Fn(u16, &[u8]) -> bool,
+        is_awaited: impl Fn(u16, &[u8]) -> bool,
     ) -> Result<(), NetlinkError> {
         loop {
-            let got = self.receive()?;
-            let mut rest = &self.buffer[..got];
+            let received = self.receive()?;
+            let mut rest = &self.buffer[..received];
             while let Some((kind, _, _, body, next)) = split_message(rest) {
                 if kind == NLMSG_ERROR {
                     return error_of(body).map_or(Ok(()), Err);
                 }
-                if enough(kind, body) {
+                if is_awaited(kind, body) {
                     return Ok(());
                 }
                 rest = next;
@@ -339,8 +340,8 @@ impl Socket {
         let mut replies = Vec::new();
         let mut interrupted = false;
         loop {
-            let got = self.receive()?;
-            let mut rest = &self.buffer[..got];
+            let received = self.receive()?;
+            let mut rest = &self.buffer[..received];
             while let Some((kind, flags, seq, body, next)) = split_message(rest) {
                 rest = next;
                 if seq != sequence {

@@ -77,21 +77,21 @@ impl Netns {
         })
     }
 
-    /// Runs `work` inside this namespace on the calling thread, and then returns to `home`. The
+    /// Runs `work` inside this namespace on the calling thread, and then returns to `origin`. The
     /// thread must have been started by [`on_thread`].
     ///
     /// # Panics
-    /// Panics if the thread cannot return to `home`, because it would continue in the wrong
+    /// Panics if the thread cannot return to `origin`, because it would continue in the wrong
     /// namespace.
     pub(crate) fn visit<T>(
         &self,
-        home: &Self,
+        origin: &Self,
         work: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<T> {
         setns(self.file.as_fd(), CloneFlags::CLONE_NEWNET)?;
         let result = work();
-        if let Err(error) = setns(home.file.as_fd(), CloneFlags::CLONE_NEWNET) {
-            panic!("cannot return from {} to {}: {error}", self.id, home.id);
+        if let Err(error) = setns(origin.file.as_fd(), CloneFlags::CLONE_NEWNET) {
+            panic!("cannot return from {} to {}: {error}", self.id, origin.id);
         }
         result
     }
@@ -122,14 +122,14 @@ pub fn create(name: &str) -> io::Result<PathBuf> {
     std::fs::create_dir_all(directory)?;
     let path = directory.join(name);
     File::options().write(true).create_new(true).open(&path)?;
-    let made = scratch(|| {
+    let mounted = scratch(|| {
         let own = Path::new("/proc/thread-self/ns/net");
         Ok(mount(Some(own), &path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
     });
-    if made.is_err() {
+    if mounted.is_err() {
         let _ = std::fs::remove_file(&path);
     }
-    made.map(|()| path)
+    mounted.map(|()| path)
 }
 
 /// Removes a name that [`create`] made. The namespace is destroyed once nothing uses it.

@@ -33,7 +33,7 @@ impl NftTables {
         Ok(Self { v4: Nft::open(table_of(Family::V4))?, v6: Nft::open(table_of(Family::V6))? })
     }
 
-    pub(crate) fn of(&mut self, family: Family) -> &mut Nft {
+    pub(crate) fn table(&mut self, family: Family) -> &mut Nft {
         match family {
             Family::V4 => &mut self.v4,
             Family::V6 => &mut self.v6,
@@ -51,13 +51,13 @@ pub(crate) struct Nft {
     /// The body that we set last, and how `nft` printed it.
     set: Option<(String, String)>,
     /// The generation at which the table was last seen as we set it.
-    good_at: Option<u32>,
+    verified_at: Option<u32>,
 }
 
 impl Nft {
     pub(crate) fn open(table: (&'static str, &'static str)) -> io::Result<Self> {
         let socket = Socket::open(libc::NETLINK_NETFILTER)?;
-        Ok(Self { table, socket, set: None, good_at: None })
+        Ok(Self { table, socket, set: None, verified_at: None })
     }
 
     /// Returns a number that changes whenever any table in the namespace does.
@@ -72,18 +72,18 @@ impl Nft {
     pub(crate) fn observe(&mut self) -> Result<Option<String>, OpError> {
         let generation = self.generation();
         if let (Some((body, _)), Some(now)) = (&self.set, generation)
-            && self.good_at == Some(now)
+            && self.verified_at == Some(now)
         {
             return Ok(Some(body.clone()));
         }
-        self.good_at = None;
+        self.verified_at = None;
         if self.is_absent() {
             return Ok(None);
         }
         let Some(listing) = self.list()? else { return Ok(None) };
         match &self.set {
             Some((body, printed)) if *printed == listing => {
-                self.good_at = generation;
+                self.verified_at = generation;
                 Ok(Some(body.clone()))
             }
             _ => Ok(Some(String::new())),
@@ -125,14 +125,14 @@ impl Nft {
         if let Some(body) = body {
             script += &format!("table {family} {name} {{\n{body}}}\n");
         }
-        self.good_at = None;
+        self.verified_at = None;
         self.set = None;
         run(&script)?;
         if let Some(body) = body {
             let generation = self.generation();
             if let Some(listing) = self.list()? {
                 self.set = Some((body.to_owned(), listing));
-                self.good_at = generation;
+                self.verified_at = generation;
             }
         }
         Ok(())

@@ -24,12 +24,12 @@ use crate::{
     forwarding6::{self, has_ipv6},
     netlink::Socket,
     netns::Netns,
+    netns_cache::{Tables, TaskCache, TaskTables},
     nft::NftTables,
     rtnl::{
         self, Filter, Link, Metrics, Route,
         rules::{RECEIPT_TABLE, REPLY_TABLE},
     },
-    seen::{Tables, TaskCache, TaskTables},
 };
 
 /// A task's namespace in this round.
@@ -48,10 +48,10 @@ impl TaskNs {
     }
 
     /// Returns a socket in the namespace.
-    pub(crate) fn socket(&mut self, home: &Netns) -> Result<&mut Socket, OpError> {
+    pub(crate) fn socket(&mut self, node_netns: &Netns) -> Result<&mut Socket, OpError> {
         let socket = match self.socket.take() {
             Some(socket) => socket,
-            None => self.netns.visit(home, Socket::route)?,
+            None => self.netns.visit(node_netns, Socket::route)?,
         };
         Ok(self.socket.insert(socket))
     }
@@ -68,18 +68,18 @@ pub(crate) struct Round {
 /// The handles for reading the kernel's state.
 #[derive(Debug)]
 pub(crate) struct Kernel<'a> {
-    pub(crate) home: &'a Netns,
+    pub(crate) node_netns: &'a Netns,
     /// A socket in the node's namespace.
     pub(crate) socket: &'a mut Socket,
     pub(crate) bpf: &'a Bpf,
     pub(crate) nft: &'a mut NftTables,
-    pub(crate) seen: &'a mut TaskCache,
+    pub(crate) task_cache: &'a mut TaskCache,
 }
 
 /// Reads all our state. `host` is the state of the node's namespace, and `tasks` are the namespaces
 /// of live attachments. With a change, the large maps are read only where it concerns them.
 pub(crate) fn observe(
-    Kernel { home, socket, bpf, nft, seen }: Kernel<'_>,
+    Kernel { node_netns, socket, bpf, nft, task_cache }: Kernel<'_>,
     host: &Tables,
     tasks: BTreeMap<NetnsId, Netns>,
     desired: &Desired,
@@ -91,24 +91,27 @@ pub(crate) fn observe(
     round.maps(bpf, change)?;
     round.tasks = tasks.into_iter().map(|(id, netns)| (id, TaskNs::new(netns))).collect();
     let fixed = with_fixed_macs(desired);
-    seen.update(home, socket, &mut round.tasks, &fixed.values().copied().collect())?;
+    task_cache.update(node_netns, socket, &mut round.tasks, &fixed.values().copied().collect())?;
     for (endpoint, link) in &veths {
         round.put(Key::Veth(*endpoint), Value::Veth(unplugged(link)));
     }
     let host_ends = veths.iter().map(|(endpoint, link)| (link.index, (*endpoint, link))).collect();
     let tasks: Vec<NetnsId> = round.tasks.keys().copied().collect();
     for id in tasks {
-        let Some(held) = seen.get(id) else { continue };
-        round.task_objects(home, id, held, &host_ends, desired)?;
-        let place = (LinkRef::Index(LOOPBACK_IFINDEX), LOOPBACK_IFINDEX, rtnl::EGRESS);
-        round.filters(&held.filters, bpf, Ns::Task(id), place, |_| Some(Hook::TaskLo(id)));
+        let Some(tables) = task_cache.get(id) else { continue };
+        round.task_objects(node_netns, id, tables, &host_ends, desired)?;
+        let attach_point = (LinkRef::Index(LOOPBACK_IFINDEX), LOOPBACK_IFINDEX, rtnl::EGRESS);
+        round.filters(&tables.filters, bpf, Ns::Task(id), attach_point, |_| Some(Hook::TaskLo(id)));
     }
     for (endpoint, id) in fixed {
         let index = round.tasks.get(&id).and_then(|task| task.index_of.get(&endpoint)).copied();
-        let filters = index.and_then(|index| Some((index, seen.get(id)?.inward.get(&index)?)));
+        let filters =
+            index.and_then(|index| Some((index, task_cache.get(id)?.ingress_filters.get(&index)?)));
         let Some((index, filters)) = filters else { continue };
-        let place = (LinkRef::Veth(endpoint), index, rtnl::INGRESS);
-        round.filters(filters, bpf, Ns::Task(id), place, |_| Some(Hook::ToFixedMac(endpoint)));
+        let attach_point = (LinkRef::Veth(endpoint), index, rtnl::INGRESS);
+        round.filters(filters, bpf, Ns::Task(id), attach_point, |_| {
+            Some(Hook::ToFixedMac(endpoint))
+        });
     }
     round.node_objects(socket, nft, host, desired)?;
     round.hooks(socket, bpf, &host.links, desired)?;
@@ -119,12 +122,12 @@ pub(crate) fn observe(
 fn with_fixed_macs(desired: &Desired) -> BTreeMap<EndpointId, NetnsId> {
     let all =
         desired.objects.range(Key::FixedMac(EndpointId::MIN)..=Key::FixedMac(EndpointId::MAX));
-    let place = |key: &Key| {
+    let with_netns = |key: &Key| {
         let Key::FixedMac(endpoint) = *key else { return None };
         let Value::Veth(veth) = desired.objects.get(&Key::Veth(endpoint))? else { return None };
         Some((endpoint, veth.netns?))
     };
-    all.filter_map(|(key, _)| place(key)).collect()
+    all.filter_map(|(key, _)| with_netns(key)).collect()
 }
 
 /// Describes a veth pair whose task end is not in an attached namespace.
@@ -137,7 +140,7 @@ fn unplugged(link: &Link) -> Veth {
         mtu: 0,
         host_mtu: link.mtu,
         up: false,
-        host_up: link.works(),
+        host_up: link.is_usable(),
         alias: link.alias == LINK_ALIAS,
         gso_max: Some(link.gso_max),
         gso_segments: 0,
@@ -197,7 +200,7 @@ fn has_loopback(addresses: &[(u32, IpNetwork)], routes: &[Route]) -> bool {
 
 /// Whether a link is one of ours.
 pub(crate) fn is_ours(link: &Link) -> bool {
-    our_veth(link).is_some() || tunnel(link).is_some() || crate::ipvs::is_outer(link)
+    our_veth(link).is_some() || tunnel(link).is_some() || crate::ipvs::is_outer_end(link)
 }
 
 impl Round {
@@ -213,7 +216,7 @@ impl Round {
                 let value = Value::Vxlan(Vxlan {
                     port: link.vxlan_port.unwrap_or(0),
                     mtu: Mtu::new(link.mtu).unwrap_or(Mtu::MAX),
-                    up: link.works() && link.alias == LINK_ALIAS,
+                    up: link.is_usable() && link.alias == LINK_ALIAS,
                     collects_metadata: link.vxlan_metadata && !link.vxlan_learning,
                 });
                 self.put(Key::Vxlan(tunnel), value);
@@ -230,7 +233,7 @@ impl Round {
 
     fn task_objects(
         &mut self,
-        home: &Netns,
+        node_netns: &Netns,
         id: NetnsId,
         TaskTables { tables: Tables { links, addresses, routes, .. }, all, rules, .. }: &TaskTables,
         host_ends: &BTreeMap<u32, (EndpointId, &Link)>,
@@ -239,7 +242,7 @@ impl Round {
         let Some(mut task) = self.tasks.remove(&id) else { return Ok(()) };
         for link in links {
             if link.is_loopback() {
-                if link.works() && has_loopback(addresses, routes) {
+                if link.is_usable() && has_loopback(addresses, routes) {
                     self.put(Key::Loopback(id), Value::Present);
                 }
                 continue;
@@ -257,7 +260,7 @@ impl Round {
                 ifname: link.name.clone(),
                 mac: link.mac.unwrap_or(Mac([0; 6])),
                 mtu: link.mtu,
-                up: link.works(),
+                up: link.is_usable(),
                 gso_max: (link.gso_max == host.gso_max).then_some(link.gso_max),
                 gso_segments: link.gso_segments,
                 ..unplugged(host)
@@ -298,13 +301,13 @@ impl Round {
                 continue;
             };
             // Our default routes have a gateway, and our other routes are on-link.
-            let is_usual =
-                route.has_usual_priority() && route.to.is_none() == route.gateway.is_some();
+            let is_well_formed =
+                route.has_default_priority() && route.to.is_none() == route.gateway.is_some();
             match route.oif.and_then(|oif| Some((oif, *endpoint_at.get(&oif)?))) {
                 // Recreating a broken address also deletes this route, so the route counts as
                 // missing.
-                Some((oif, _)) if is_usual && broken.contains(&oif) => {}
-                Some((_, endpoint)) if is_usual => {
+                Some((oif, _)) if is_well_formed && broken.contains(&oif) => {}
+                Some((_, endpoint)) if is_well_formed => {
                     let Metrics { mtu, advmss } = route.metrics;
                     let value = TaskRoute { endpoint, gateway: route.gateway, mtu, advmss };
                     self.put(Key::Route(id, table, route.destination()), Value::Route(value));
@@ -321,7 +324,7 @@ impl Round {
         let (dumped, unread) = settings(desired, Ns::Task(id), links.iter().chain([all]));
         self.observed.objects.extend(dumped);
         if !unread.is_empty() {
-            let values = task.netns.visit(home, || Ok(read_sysctls(&unread)))?;
+            let values = task.netns.visit(node_netns, || Ok(read_sysctls(&unread)))?;
             self.observed.objects.extend(values);
         }
         self.tasks.insert(id, task);
@@ -357,7 +360,7 @@ impl Round {
             }
             match (route.to, route.oif) {
                 (Some(to), Some(oif))
-                    if is_host(to) && route.has_usual_priority() && route.gateway.is_none() =>
+                    if is_host(to) && route.has_default_priority() && route.gateway.is_none() =>
                 {
                     let link = self.links.link(oif);
                     self.put(Key::HostRoute(to.ip()), Value::HostRoute(link));
@@ -391,7 +394,7 @@ impl Round {
             self.put(Key::Forwarding6(setting), Value::Present);
         }
         for family in Family::ALL {
-            if let Some(table) = nft.of(family).observe()? {
+            if let Some(table) = nft.table(family).observe()? {
                 self.put(Key::Nft(family), Value::Nft(table));
             }
         }
@@ -413,13 +416,13 @@ impl Round {
         let pins: BTreeSet<u32> = pinned.values().map(|info| info.link).collect();
         let one_way = if bpf.tcx { BTreeSet::new() } else { rtnl::ingress_only(socket)? };
         for link in links {
-            let at = self.links.link(link.index);
+            let link_ref = self.links.link(link.index);
             if bpf.tcx {
                 for side in [TCX_INGRESS, TCX_EGRESS] {
-                    for (program, by) in bpf_sys::attached(link.index, side)? {
-                        if !pins.contains(&by) && bpf.is_ours(program) {
+                    for (program, link_id) in bpf_sys::attached(link.index, side)? {
+                        if !pins.contains(&link_id) && bpf.is_ours(program) {
                             let (index, egress) = (link.index, side == TCX_EGRESS);
-                            let stray = Stray::Tcx { index, program, link: by, egress };
+                            let stray = Stray::Tcx { index, program, link: link_id, egress };
                             self.put(Key::Stray(Ns::Node, stray), Value::Present);
                         }
                     }
@@ -429,18 +432,18 @@ impl Round {
             let sides = [rtnl::INGRESS, rtnl::EGRESS];
             let sides = &sides[..if one_way.contains(&link.index) { 1 } else { 2 }];
             for &parent in sides {
-                let hook = |name: &str| hook_at(at, parent, name, uplink);
+                let hook = |name: &str| hook_at(link_ref, parent, name, uplink);
                 let by_filter = |hook| !bpf.is_pinned(hook) && !pinned.contains_key(&hook);
                 if hook("").is_some_and(by_filter) {
                     let filters = rtnl::filters(socket, link.index, parent)?;
-                    self.filters(&filters, bpf, Ns::Node, (at, link.index, parent), hook);
+                    self.filters(&filters, bpf, Ns::Node, (link_ref, link.index, parent), hook);
                 }
             }
         }
         for (hook, TcxInfo { program, ifindex, .. }) in pinned {
             let current = ifindex != 0 && bpf.is_current(hook, program);
-            let at = self.links.link(ifindex);
-            let state = if current { Program::Current(at) } else { Program::Stale };
+            let link_ref = self.links.link(ifindex);
+            let state = if current { Program::Current(link_ref) } else { Program::Stale };
             self.put(Key::Hook(hook), Value::Hook(state));
         }
         Ok(())
@@ -453,14 +456,14 @@ impl Round {
         filters: &[Filter],
         bpf: &Bpf,
         ns: Ns,
-        (at, index, parent): (LinkRef, u32, u32),
+        (link_ref, index, parent): (LinkRef, u32, u32),
         hook: impl Fn(&str) -> Option<Hook>,
     ) {
         for filter in filters {
             let Some(hook) = hook(&filter.name) else { continue };
             let current = filter.program.is_some_and(|program| bpf.is_current(hook, program));
             if filter.ours {
-                let state = if current { Program::Current(at) } else { Program::Stale };
+                let state = if current { Program::Current(link_ref) } else { Program::Stale };
                 self.put(Key::Hook(hook), Value::Hook(state));
             } else if current {
                 let (info, handle) = (filter.info, filter.handle);
@@ -520,22 +523,22 @@ fn is_multicast(address: IpAddr) -> bool {
 /// that must be read from `/proc/sys`.
 fn settings<'a>(
     desired: &Desired,
-    of: Ns,
+    namespace: Ns,
     links: impl Iterator<Item = &'a Link>,
 ) -> (Vec<(Key, Value)>, Vec<Key>) {
     let links: BTreeMap<&str, &Link> = links.map(|link| (link.name.as_str(), link)).collect();
     let (mut dumped, mut unread) = (Vec::new(), Vec::new());
     // A namespace's sysctl keys are adjacent, so thousands of other namespaces can be skipped.
-    let first = Key::Sysctl { ns: of, veth: None, path: String::new() };
+    let first = Key::Sysctl { ns: namespace, veth: None, path: String::new() };
     for key in desired.objects.range(first..).map(|(key, _)| key) {
         let Key::Sysctl { ns, path, .. } = key else { break };
-        if *ns != of {
+        if *ns != namespace {
             break;
         }
-        let about = path.strip_prefix("net/").and_then(|path| path.split_once("/conf/"));
-        let about = about.and_then(|(version, path)| Some((version, path.rsplit_once('/')?)));
-        let link = about.map(|(_, (name, _))| links.get(name));
-        match (about, link) {
+        let parts = path.strip_prefix("net/").and_then(|path| path.split_once("/conf/"));
+        let parts = parts.and_then(|(version, path)| Some((version, path.rsplit_once('/')?)));
+        let link = parts.map(|(_, (name, _))| links.get(name));
+        match (parts, link) {
             // A link that does not exist yet has no settings.
             (_, Some(None)) => {}
             (Some((version, (_, setting))), Some(Some(link))) => {

@@ -76,11 +76,11 @@ impl PacketSocket {
         let (fd, yes) = (self.0.as_raw_fd(), 1_i32);
         let length = size_of::<i32>() as libc::socklen_t;
         // SAFETY: the value lives through the call, and `length` is its size.
-        let done = unsafe {
+        let result = unsafe {
             let value = (&raw const yes).cast();
             libc::setsockopt(fd, libc::SOL_PACKET, PACKET_IGNORE_OUTGOING, value, length)
         };
-        if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
     /// Returns how many frames were dropped since the last call because the buffer was full.
@@ -92,11 +92,11 @@ impl PacketSocket {
         let (fd, mut stats) = (self.0.as_raw_fd(), [0_u32; 2]);
         let mut length = size_of_val(&stats) as libc::socklen_t;
         // SAFETY: the values live through the call, and `length` is their size.
-        let done = unsafe {
+        let result = unsafe {
             let value = (&raw mut stats).cast();
             libc::getsockopt(fd, libc::SOL_PACKET, libc::PACKET_STATISTICS, value, &raw mut length)
         };
-        if done < 0 { Err(io::Error::last_os_error()) } else { Ok(stats[1]) }
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(stats[1]) }
     }
 
     /// Registers the socket with the current tokio runtime, which then reports when it is readable.
@@ -126,8 +126,8 @@ impl PacketSocket {
     pub fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
         let fd = self.0.as_raw_fd();
         // SAFETY: pointer and length describe `buffer`.
-        let got = unsafe { libc::recv(fd, buffer.as_mut_ptr().cast(), buffer.len(), 0) };
-        usize::try_from(got).map_err(|_| io::Error::last_os_error())
+        let received = unsafe { libc::recv(fd, buffer.as_mut_ptr().cast(), buffer.len(), 0) };
+        usize::try_from(received).map_err(|_| io::Error::last_os_error())
     }
 }
 

@@ -31,7 +31,7 @@ pub fn preflight(pin_dir: &Path) -> Vec<Missing> {
 
 /// Probes the kernel. `Err` is a requirement without which no other check can run.
 pub(crate) fn probe() -> Result<(Features, Vec<Missing>), Missing> {
-    let privileged = capability(CAP_NET_ADMIN) && capability(CAP_SYS_ADMIN);
+    let privileged = has_capability(CAP_NET_ADMIN) && has_capability(CAP_SYS_ADMIN);
     if !privileged {
         return Err(missing(
             "root (CAP_NET_ADMIN and CAP_SYS_ADMIN)",
@@ -39,7 +39,7 @@ pub(crate) fn probe() -> Result<(Features, Vec<Missing>), Missing> {
         ));
     }
     let mut found = Vec::new();
-    let version = kernel();
+    let version = kernel_version();
     if version < (6, 1) {
         let what = format!("Linux 6.1 (this is {}.{})", version.0, version.1);
         found.push(missing(&what, "boot a newer kernel"));
@@ -114,14 +114,14 @@ const CAP_NET_ADMIN: u32 = 12;
 const CAP_SYS_ADMIN: u32 = 21;
 
 /// Whether the capability is in this thread's effective set.
-fn capability(bit: u32) -> bool {
+fn has_capability(bit: u32) -> bool {
     let status = fs::read_to_string("/proc/thread-self/status").unwrap_or_default();
     let set = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     set.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok())
         .is_some_and(|set| set & (1 << bit) != 0)
 }
 
-fn kernel() -> (u32, u32) {
+fn kernel_version() -> (u32, u32) {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     parse_release(&release)
 }
@@ -135,7 +135,7 @@ fn parse_release(release: &str) -> (u32, u32) {
 /// Whether the directory, or its nearest existing ancestor, is on a bpffs.
 fn on_bpffs(path: &Path) -> bool {
     path.ancestors()
-        .find_map(|above| nix::sys::statfs::statfs(above).ok())
+        .find_map(|ancestor| nix::sys::statfs::statfs(ancestor).ok())
         .is_some_and(|stat| stat.filesystem_type() == nix::sys::statfs::BPF_FS_MAGIC)
 }
 
@@ -161,8 +161,8 @@ pub fn ensure_bpffs(pin_dir: &Path) -> io::Result<bool> {
     if on_bpffs(pin_dir) {
         return Ok(false);
     }
-    let usual = Path::new("/sys/fs/bpf");
-    let at = if pin_dir.starts_with(usual) { usual } else { pin_dir };
+    let standard = Path::new("/sys/fs/bpf");
+    let at = if pin_dir.starts_with(standard) { standard } else { pin_dir };
     if at == pin_dir {
         fs::create_dir_all(at)?;
     }
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn releases() {
+    fn kernel_releases_are_parsed() {
         assert_eq!(parse_release("6.1.0-40-amd64\n"), (6, 1));
         assert_eq!(parse_release("6.18.44-fc-v595"), (6, 18));
         assert_eq!(parse_release("7.0-rc1"), (7, 0));
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_directory_is_no_bpffs() {
+    fn a_plain_directory_is_not_a_bpffs() {
         assert!(!on_bpffs(Path::new("/proc")));
     }
 }

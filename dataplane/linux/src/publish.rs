@@ -9,16 +9,17 @@ use ipnetwork::{IpNetwork, Ipv4Network};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    netns_cache::Tables,
     observe::is_ours,
     rtnl::{self, Link, Route},
-    seen::Tables,
     underlay::is_link_local,
 };
 
-/// The most ranges in which published ports answer, besides the host's single addresses.
+/// The maximum number of ranges in which published ports answer, besides the host's single
+/// addresses.
 const RANGES_MAX: usize = 4096;
 /// Ranges that no route forwards, although they are not addresses for clients: "this network",
-/// loopback, link-local, and groups.
+/// loopback, link-local, and multicast.
 const SPECIAL: [([u8; 4], u8); 4] =
     [([0, 0, 0, 0], 8), ([127, 0, 0, 0], 8), ([169, 254, 0, 0], 16), ([224, 0, 0, 0], 3)];
 
@@ -230,8 +231,8 @@ fn is_special(range: IpNetwork) -> bool {
 
 /// The intersection of two prefixes: the longer prefix, or `None` if they are disjoint.
 fn overlap(one: IpNetwork, other: IpNetwork) -> Option<IpNetwork> {
-    let (wide, narrow) = if one.prefix() <= other.prefix() { (one, other) } else { (other, one) };
-    wide.contains(narrow.ip()).then_some(narrow)
+    let (outer, inner) = if one.prefix() <= other.prefix() { (one, other) } else { (other, one) };
+    outer.contains(inner.ip()).then_some(inner)
 }
 
 #[cfg(test)]

@@ -52,8 +52,8 @@ pub(crate) fn programs_at(
     let is_udp = |conflict: &Conflict| conflict.port.0 == Protocol::Udp;
     if found.iter().any(is_udp) {
         thread::sleep(UDP_CLIENT_GRACE);
-        let still = conflicts(ports, addresses)?;
-        found.retain(|conflict| !is_udp(conflict) || still.contains(conflict));
+        let persistent = conflicts(ports, addresses)?;
+        found.retain(|conflict| !is_udp(conflict) || persistent.contains(conflict));
     }
     if found.is_empty() {
         return Ok(Programs::new());
@@ -62,9 +62,9 @@ pub(crate) fn programs_at(
     let mut programs = Programs::new();
     // Among several sockets on one port, the first in sort order restricts the published port the
     // most.
-    for Conflict { port, family, left, inode } in found {
+    for Conflict { port, family, remaining, inode } in found {
         let name = || names.get(&inode).map_or(KERNEL, String::as_str).to_owned();
-        programs.entry((port, family)).or_insert_with(|| (left, name()));
+        programs.entry((port, family)).or_insert_with(|| (remaining, name()));
     }
     Ok(programs)
 }
@@ -74,7 +74,7 @@ pub(crate) fn programs_at(
 struct Conflict {
     port: PortKey,
     family: Family,
-    left: Answers,
+    remaining: Answers,
     inode: u64,
 }
 
@@ -91,9 +91,10 @@ fn conflicts(
         let is_dual_stack = at == Family::V6.unspecified()
             && !ipv6_only.entry(port.0).or_insert_with(list).contains(&inode);
         for at in is_dual_stack.then_some(Family::V4.unspecified()).into_iter().chain([at]) {
-            let (family, left) = (Family::of(at.to_canonical()), left_by(at, reach, addresses));
-            if left != Answers::Everywhere {
-                found.insert(Conflict { port, family, left, inode });
+            let (family, remaining) =
+                (Family::of(at.to_canonical()), left_by(at, reach, addresses));
+            if remaining != Answers::Everywhere {
+                found.insert(Conflict { port, family, remaining, inode });
             }
         }
     }

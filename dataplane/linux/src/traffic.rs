@@ -22,7 +22,7 @@ use mesh_ebpf_abi::{
 };
 use mesh_types::{
     policy::{Direction, Mode, Violation},
-    record::narrow,
+    record::from_wide,
     traffic::{ConnectionEvent, Identity, Outcome, Peer, TrafficCounts, TrafficEntry, TrafficKey},
 };
 use nix::sys::socket::{setsockopt, sockopt};
@@ -135,14 +135,14 @@ impl Traffic {
     /// were called only once or always refused. That timeout also applies to all entries of a table
     /// that is three quarters full.
     ///
-    /// The quotas are counted anew, so the next call corrects a race with the programs.
+    /// The quotas are recounted, so the next call corrects a race with the programs.
     ///
     /// # Errors
     /// Fails if the kernel rejects a call.
     pub fn expire(&self, max_idle: Duration) -> io::Result<usize> {
         let Maps { counts, violations, quotas, .. } = &*self.0;
         let mut charged = dump::<u64>(quotas)?;
-        let (mut kept, mut removed) = (Vec::new(), 0);
+        let (mut remaining, mut removed) = (Vec::new(), 0);
         for table in [counts, violations] {
             let mut entries = dump::<Counts>(table)?;
             for key in expiry::expired(&entries, monotonic_ns(), max_idle) {
@@ -154,9 +154,9 @@ impl Traffic {
                     removed += 1;
                 }
             }
-            kept.extend(entries.into_keys());
+            remaining.extend(entries.into_keys());
         }
-        let usage = Usage::of(kept.iter());
+        let usage = Usage::count(remaining.iter());
         for unused in charged.keys().filter(|quota| !usage.quotas.contains_key(quota)) {
             quotas.delete(&bytes(unused))?;
         }
@@ -177,8 +177,8 @@ impl Traffic {
     /// Fails with [`io::ErrorKind::ResourceBusy`] while there is another subscription.
     pub fn subscribe(&self) -> io::Result<Subscription> {
         if self.0.is_subscribed.swap(true, SeqCst) {
-            let why = "this node's connection events already have a reader";
-            return Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
+            let message = "this node's connection events already have a reader";
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, message));
         }
         let subscription = Subscription(self.clone());
         // An earlier reader may have left events, and losses that are not this reader's.
@@ -193,8 +193,8 @@ impl Traffic {
 pub struct Subscription(Traffic);
 
 impl Subscription {
-    /// Returns the events since the last call, and how many found the queue full. It does not wait.
-    /// The programs stop reporting five seconds after the last call.
+    /// Returns the events since the last call, and how many were lost to a full queue. It does not
+    /// wait. The programs stop reporting five seconds after the last call.
     ///
     /// # Errors
     /// Fails if the kernel rejects the call.
@@ -232,7 +232,7 @@ fn dump<V: Plain>(map: &RawMap) -> io::Result<BTreeMap<Key, V>> {
 }
 
 fn address([first, second]: abi::Words) -> IpAddr {
-    narrow((u128::from(second) << 64 | u128::from(first)).to_le_bytes())
+    from_wide((u128::from(second) << 64 | u128::from(first)).to_le_bytes())
 }
 
 fn decode_key(key: &Key) -> Option<TrafficKey> {

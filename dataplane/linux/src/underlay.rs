@@ -16,10 +16,10 @@ use mesh_types::{mac::Mac, net::Mtu};
 use crate::{
     forwarding6,
     netlink::{NetlinkError, Socket},
+    netns_cache::Tables,
     observe::{is_ours, sysctl_path},
     publish::{Places, PublishOn},
     rtnl::{self, Link, Route},
-    seen::Tables,
 };
 
 /// Reads the underlay. `host` is the state of the node's namespace. `name` is the uplink's name;
@@ -102,18 +102,22 @@ fn unforwarded(
     uplink: u32,
 ) -> BTreeSet<String> {
     // Some links have no address but still carry routes to the outside.
-    let ways: BTreeSet<u32> =
+    let routed: BTreeSet<u32> =
         routes.iter().filter(|route| route.v4 && route.is_main()).filter_map(|r| r.oif).collect();
     let used = |link: &&Link| {
         let own = |(index, address): &(u32, IpNetwork)| *index == link.index && address.is_ipv4();
         // A link that lost its address keeps our setting, and must not forward foreign traffic.
-        let kept = || forwarding(link).is_some_and(|value| value == FORWARDING);
-        link.index == uplink || ways.contains(&link.index) || addresses.iter().any(own) || kept()
+        let has_our_setting = || forwarding(link).is_some_and(|value| value == FORWARDING);
+        link.index == uplink
+            || routed.contains(&link.index)
+            || addresses.iter().any(own)
+            || has_our_setting()
     };
     let ours = |link: &&Link| is_ours(link) || link.is_loopback();
     let plain = |link: &&Link| has_plain_name(link);
-    let by_us = |link: &&Link| is_ours_to_forward(link);
-    let found = links.iter().filter(|link| !ours(link)).filter(plain).filter(used).filter(by_us);
+    let is_managed = |link: &&Link| is_ours_to_forward(link);
+    let found =
+        links.iter().filter(|link| !ours(link)).filter(plain).filter(used).filter(is_managed);
     found.map(|link| link.name.clone()).collect()
 }
 
@@ -158,9 +162,9 @@ pub(crate) fn restore_settings(socket: &mut Socket) {
 /// # Errors
 /// Returns a message if the link does not exist or the kernel did not answer.
 pub fn uplink_mtu(name: Option<&str>, vtep: IpAddr) -> Result<Mtu, String> {
-    let unanswered = |error: &dyn std::fmt::Display| format!("cannot read the underlay: {error}");
-    let mut socket = Socket::route().map_err(|error| unanswered(&error))?;
-    let host = Tables::read(&mut socket).map_err(|error| unanswered(&error))?;
+    let read_error = |error: &dyn std::fmt::Display| format!("cannot read the underlay: {error}");
+    let mut socket = Socket::route().map_err(|error| read_error(&error))?;
+    let host = Tables::read(&mut socket).map_err(|error| read_error(&error))?;
     Ok(read(&mut socket, &host, &PublishOn::All, name, vtep, std::iter::empty())?.mtu)
 }
 

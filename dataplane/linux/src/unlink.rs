@@ -15,8 +15,8 @@ use crate::{
     rtnl,
 };
 
-/// The most threads that may wait at once. A wait can be long if something still references the
-/// link.
+/// The maximum number of threads that may wait at once. A wait can be long if something still
+/// references the link.
 const WAITING_MAX: usize = 64;
 static WAITING: AtomicUsize = AtomicUsize::new(0);
 
@@ -47,7 +47,8 @@ pub(crate) fn unlink(socket: &mut Socket, index: u32) -> Result<(), NetlinkError
 }
 
 fn delete_in_background(index: u32) -> Result<(), NetlinkError> {
-    let permit = Permit::take().ok_or_else(|| io::Error::other("too many wait"))?;
+    let permit =
+        Permit::take().ok_or_else(|| io::Error::other("too many deletions are pending"))?;
     let mut receiver = Socket::route()?;
     receiver.join(&[libc::RTNLGRP_LINK.cast_signed()])?;
     // Both handles share one socket, so that an error reply is received as well.

@@ -3,12 +3,12 @@
 //! Hooks get their new programs one at a time, and a flow's two directions pass different hooks. So
 //! a copy before or after the swap would lose the flows that begin in between. Instead:
 //!
-//! 1. Rounds attach a copy of the programs that finds flows in both versions, and enters new ones
-//!    in the old tables, where the old programs see them.
-//! 2. Once no old program is attached, one write makes all programs enter flows in the new tables.
-//!    The old tables can now only lose entries.
+//! 1. Rounds attach a copy of the programs that finds flows in both versions, and inserts new flows
+//!    into the old tables, where the old programs see them.
+//! 2. Once no old program is attached, one write makes all programs insert flows into the new
+//!    tables. The old tables can now only lose entries.
 //! 3. Their entries are copied, a part in each round.
-//! 4. The old tables are unpinned, and the usual programs are attached.
+//! 4. The old tables are unpinned, and the standard programs are attached.
 //!
 //! Packets find their flows at every moment, so the daemon may die at any step. The next daemon
 //! finds the old tables pinned and repeats all steps, which undoes nothing: the flag of step 2 is
@@ -33,7 +33,8 @@ use crate::{
     engine::monotonic_ns,
 };
 
-/// A step copies this part of a table's capacity, but no more than [`STEP_MAX`] entries.
+/// A full table is copied in this many steps, except that no step copies more than [`STEP_MAX`]
+/// entries.
 const STEPS: u32 = 32;
 /// Each entry takes two system calls, and other work on the node's data plane waits meanwhile.
 const STEP_MAX: u32 = 32_768;
@@ -53,8 +54,8 @@ impl Source {
     pub(super) fn find(pin_dir: &Path) -> Option<Self> {
         let (version, table) = pins::earlier(pin_dir, map::FLOWS).next()?;
         let (key, value, capacity) = bpf_sys::map_info(table.as_fd()).ok()?;
-        let grew = (size_of::<FlowValue>()..=size_of::<Flow>()).contains(&value);
-        (key == size_of::<FlowKey>() && grew).then(|| Self {
+        let is_compatible = (size_of::<FlowValue>()..=size_of::<Flow>()).contains(&value);
+        (key == size_of::<FlowKey>() && is_compatible).then(|| Self {
             flows: pins::path_at(pin_dir, map::FLOWS, version),
             flows_new: pins::path_at(pin_dir, map::FLOWS_NEW, version),
             target: pins::path_at(pin_dir, TARGET, map::version(map::FLOWS)),
@@ -106,7 +107,7 @@ impl Tables {
         let tables = Self { established: RawMap::open(established)?, lru: RawMap::open(lru)? };
         if tables.established.sizes() != tables.lru.sizes() {
             let lru = lru.display();
-            return Err(io::Error::other(format!("{lru} is no table of flows: remove it")));
+            return Err(io::Error::other(format!("{lru} is not a flow table: remove it")));
         }
         Ok(tables)
     }
@@ -216,22 +217,22 @@ impl Migration {
 /// Copies an entry that had `value` a moment ago, unless the new table has its key. Until the copy
 /// hides it, the programs may change or remove the old entry, so it is read once more afterwards.
 fn copy_entry(old: &RawMap, new: &RawMap, key: &[u8], value: &[u8]) -> io::Result<()> {
-    let grown = |value: &[u8]| {
+    let padded = |value: &[u8]| {
         let mut value = value.to_vec();
         value.resize(new.sizes().1, 0);
         value
     };
-    let copy = grown(value);
+    let copy = padded(value);
     if !new.insert(key, &copy)? {
         return Ok(());
     }
-    let now = old.get(key)?;
+    let current = old.get(key)?;
     // A copy that the programs have changed since is newer than the old entry.
-    if now.as_deref() == Some(value) || new.get(key)? != Some(copy) {
+    if current.as_deref() == Some(value) || new.get(key)? != Some(copy) {
         return Ok(());
     }
-    match now {
-        Some(now) => new.replace(key, &grown(&now)),
+    match current {
+        Some(current) => new.replace(key, &padded(&current)),
         None => new.delete(key),
     }
 }

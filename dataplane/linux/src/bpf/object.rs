@@ -32,7 +32,7 @@ const PROGRAMS: [&str; 6] = [
     prog::HOST_LO,
 ];
 
-/// The most characters of the verifier's log that a [`BpfPath::Refused`] quotes.
+/// The maximum number of characters of the verifier's log that a [`BpfPath::Refused`] quotes.
 const QUOTE_MAX: usize = 160;
 
 /// The ids of loaded programs, by name.
@@ -55,15 +55,15 @@ impl From<OpenError> for LoadError {
 
 impl LoadError {
     fn of_program(name: &str, error: &ProgramError) -> Self {
-        let whole = format!("program {name}: {}", with_sources(error));
+        let detail = format!("program {name}: {}", with_sources(error));
         let summary = match error {
             ProgramError::LoadError { io_error, verifier_log } => {
                 let log = verifier_log.to_string();
                 format!("program {name}: {}", verdict(&log).unwrap_or_else(|| io_error.to_string()))
             }
-            _ => whole.clone(),
+            _ => detail.clone(),
         };
-        Self { error: OpenError::Load(whole), summary }
+        Self { error: OpenError::Load(detail), summary }
     }
 }
 
@@ -104,8 +104,8 @@ pub(super) struct Variant {
 }
 
 impl Variant {
-    /// The copy that belongs at the hooks while no flows migrate and no trace runs.
-    pub(super) fn usual(pin_dir: &Path, sizes: MapSizes, path: &BpfPath) -> Self {
+    /// The copy that is attached while no flows migrate and no trace runs.
+    pub(super) fn standard(pin_dir: &Path, sizes: MapSizes, path: &BpfPath) -> Self {
         let on = *path == BpfPath::On;
         let pin_dir = pin_dir.to_owned();
         Self { pin_dir, sizes, migration: None, traced: false, shares_keys: on, cipher: on }
@@ -113,13 +113,13 @@ impl Variant {
 
     /// Opens the pinned maps, and creates and pins those that are missing. Loads no program.
     pub(super) fn open(&self) -> Result<Ebpf, OpenError> {
-        let own = bpf_sys::netns_cookie().map_err(|source| OpenError::Io {
-            what: "cannot tell this network namespace from others".to_owned(),
+        let cookie = bpf_sys::netns_cookie().map_err(|source| OpenError::Io {
+            what: "cannot read the cookie of this network namespace".to_owned(),
             source,
         })?;
         let Self { pin_dir, sizes, .. } = self;
         let mut loader = EbpfLoader::new();
-        loader.override_global(NETNS, &own, true);
+        loader.override_global(NETNS, &cookie, true);
         if self.traced {
             loader.override_global(TRACING, &1u64, true).map_max_entries(EVENTS, trace::EVENTS_MAX);
         }
@@ -161,7 +161,7 @@ impl Variant {
         &self,
         ebpf: &mut Ebpf,
     ) -> Result<(ProgramIds, Option<String>), LoadError> {
-        let (mut ids, mut unguarded) = (BTreeMap::new(), None);
+        let (mut ids, mut guard_error) = (BTreeMap::new(), None);
         // The node announces the BPF path before it has a TAP, so it must know by then whether the
         // verifier accepts the TAP's program.
         for name in self.cipher.then_some(prog::TO_TAP).into_iter().chain(PROGRAMS) {
@@ -172,10 +172,12 @@ impl Variant {
                 Ok(id) => {
                     ids.insert(name, id);
                 }
-                Err(error) => unguarded = Some(format!("program {name}: {}", with_sources(&error))),
+                Err(error) => {
+                    guard_error = Some(format!("program {name}: {}", with_sources(&error)))
+                }
             }
         }
-        Ok((ids, unguarded))
+        Ok((ids, guard_error))
     }
 }
 

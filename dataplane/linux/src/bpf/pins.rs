@@ -44,8 +44,8 @@ pub(super) fn earlier(pin_dir: &Path, name: &str) -> impl Iterator<Item = (u32, 
     })
 }
 
-/// Copies the entries of a map's last earlier version that the current one lacks, and pads their
-/// values with zeros. It may be repeated. A version with other keys is not carried over.
+/// Copies missing entries from a map's previous version into the current version, and pads their
+/// values with zeros. This is idempotent. A version with a different key size is not carried over.
 pub(super) fn carry_over(pin_dir: &Path, name: &str) -> io::Result<()> {
     let Some((_, old)) = earlier(pin_dir, name).next() else { return Ok(()) };
     let new = RawMap::open(&path(pin_dir, name))?;
@@ -133,8 +133,8 @@ impl Pins {
     pub(super) fn restore(&self) -> io::Result<Vec<&'static str>> {
         let mut done = Vec::new();
         for Pin { name, path, map, id } in &self.held {
-            let there = bpf_sys::open_pin(path).and_then(|fd| bpf_sys::map_id(fd.as_fd()));
-            if there.is_ok_and(|there| there == *id) {
+            let pinned_id = bpf_sys::open_pin(path).and_then(|fd| bpf_sys::map_id(fd.as_fd()));
+            if pinned_id.is_ok_and(|pinned_id| pinned_id == *id) {
                 continue;
             }
             bpf_sys::prepare_pin_path(path)?;

@@ -9,16 +9,16 @@ use mesh_types::traffic::Identity;
 use super::{open_map, pins};
 use crate::{
     bpf_sys,
+    cached_map::{CachedMap, Position},
     codec::{Plain, bytes, parse},
     error::OpenError,
-    mirror::{Mirrored, Position},
 };
 
 /// The two pinned maps, with cached copies.
 #[derive(Debug)]
 pub(crate) struct PinnedPolicy {
-    policies: Mirrored,
-    rules: Mirrored,
+    policies: CachedMap,
+    rules: CachedMap,
     capacity: usize,
     /// Where the comparison of `rules` with its copy continues.
     position: Position,
@@ -29,8 +29,8 @@ impl PinnedPolicy {
         let (policies, _) = open_map(&pins::path(pin_dir, POLICIES), (8, size_of::<Policy>()))?;
         let (rules, capacity) = open_map(&pins::path(pin_dir, RULES), (size_of::<RuleKey>(), 8))?;
         Ok(Self {
-            policies: Mirrored::new(policies),
-            rules: Mirrored::new(rules),
+            policies: CachedMap::new(policies),
+            rules: CachedMap::new(rules),
             capacity: capacity as usize,
             position: Position::default(),
         })
@@ -88,7 +88,7 @@ impl PolicyMaps for PinnedPolicy {
     }
 }
 
-fn set(map: &Mirrored, key: &impl Plain, value: Option<impl Plain>) -> io::Result<()> {
+fn set(map: &CachedMap, key: &impl Plain, value: Option<impl Plain>) -> io::Result<()> {
     match value {
         Some(value) => map.put(&bytes(key), &bytes(&value)),
         None => map.delete(&bytes(key)),

@@ -34,7 +34,7 @@ impl ResolvedNames {
         }
         let map = RawMap::open(&path).map_err(named)?;
         if map.sizes() != (size_of::<ResolvedKey>(), size_of::<Resolved>()) {
-            return Err(named(io::Error::other("the map has another layout")));
+            return Err(named(io::Error::other("the map has an unexpected layout")));
         }
         self.open = Some((map, pin));
         Ok(true)

@@ -37,9 +37,9 @@ impl Lease {
     /// leases of releases 1 and 2 have none.
     #[must_use]
     pub fn has(&self, interfaces: &[InterfaceSpec]) -> bool {
-        let plain =
+        let without_identity =
             |it: &InterfaceSpec| InterfaceSpec { identity: Identity::UNKNOWN, ..it.clone() };
-        self.interfaces.iter().map(plain).eq(interfaces.iter().map(plain))
+        self.interfaces.iter().map(without_identity).eq(interfaces.iter().map(without_identity))
     }
 }
 
@@ -69,14 +69,18 @@ pub enum AttachError {
 
 impl Report {
     /// Returns the lease, or an error if any failure in this report concerns it.
-    fn of(&self, lease: Lease) -> Result<Lease, AttachError> {
+    fn result_for(&self, lease: Lease) -> Result<Lease, AttachError> {
         let endpoints = lease.interfaces.iter().map(|i| i.endpoint).collect();
-        let of_it = |failure: &&Failure| match &failure.key {
+        let concerns_lease = |failure: &&Failure| match &failure.key {
             None => self.applied.is_empty(),
             Some(key) => concerns(key, lease.netns, &endpoints),
         };
-        let reasons: Vec<String> =
-            self.failures.iter().filter(of_it).map(|failure| failure.message.clone()).collect();
+        let reasons: Vec<String> = self
+            .failures
+            .iter()
+            .filter(concerns_lease)
+            .map(|failure| failure.message.clone())
+            .collect();
         if reasons.is_empty() {
             Ok(lease)
         } else {
@@ -96,8 +100,8 @@ impl Engine {
         netns: &NetnsPath,
         interfaces: &[InterfaceSpec],
     ) -> Result<Lease, AttachError> {
-        let mut plugged = self.attach_all(&[(netns.to_owned(), interfaces.to_vec())]).await;
-        plugged.pop().unwrap_or_else(|| Err(AttachError::Invalid("nothing was asked for".into())))
+        let mut results = self.attach_all(&[(netns.to_owned(), interfaces.to_vec())]).await;
+        results.pop().unwrap_or_else(|| Err(AttachError::Invalid("the request is empty".into())))
     }
 
     /// Like [`Engine::attach`] for several namespaces, at little more than the cost of one. Returns
@@ -121,15 +125,17 @@ impl Engine {
         wanted: &[(PathBuf, Vec<InterfaceSpec>)],
     ) -> Vec<Result<Lease, AttachError>> {
         let before = self.leases.clone();
-        let held: Vec<_> =
-            wanted.iter().map(|(path, interfaces)| self.hold(path, interfaces)).collect();
+        let leases: Vec<_> =
+            wanted.iter().map(|(path, interfaces)| self.add_lease(path, interfaces)).collect();
         let report = self.round_now();
-        let plugged: Vec<_> =
-            held.into_iter().map(|lease| lease.and_then(|lease| report.of(lease))).collect();
+        let results: Vec<_> = leases
+            .into_iter()
+            .map(|lease| lease.and_then(|lease| report.result_for(lease)))
+            .collect();
         let failed: BTreeSet<&Path> = wanted
             .iter()
-            .zip(&plugged)
-            .filter(|(_, plugged)| matches!(plugged, Err(AttachError::Failed { .. })))
+            .zip(&results)
+            .filter(|(_, result)| matches!(result, Err(AttachError::Failed { .. })))
             .map(|((path, _), _)| path.as_path())
             .collect();
         if !failed.is_empty() {
@@ -141,37 +147,42 @@ impl Engine {
             self.round_now();
             self.leaving.clear();
         }
-        let of_all = report.applied.is_empty() && report.failures.iter().any(|f| f.key.is_none());
-        if wanted.len() == 1 || of_all {
-            return plugged;
+        let round_failed =
+            report.applied.is_empty() && report.failures.iter().any(|f| f.key.is_none());
+        if wanted.len() == 1 || round_failed {
+            return results;
         }
         // A failure may belong to another request or to none, so retry each failed request alone.
-        let again = |(plugged, one): (Result<Lease, AttachError>, &(PathBuf, Vec<_>))| match plugged
-        {
-            Err(AttachError::Failed { .. }) => {
-                self.attach_now(std::slice::from_ref(one)).pop().unwrap_or(plugged)
-            }
-            plugged => plugged,
-        };
-        plugged.into_iter().zip(wanted).map(again).collect()
+        let retry_alone =
+            |(result, request): (Result<Lease, AttachError>, &(PathBuf, Vec<_>))| match result {
+                Err(AttachError::Failed { .. }) => {
+                    self.attach_now(std::slice::from_ref(request)).pop().unwrap_or(result)
+                }
+                result => result,
+            };
+        results.into_iter().zip(wanted).map(retry_alone).collect()
     }
 
     /// Validates and records a lease. The next round attaches its interfaces.
-    fn hold(&mut self, path: &Path, interfaces: &[InterfaceSpec]) -> Result<Lease, AttachError> {
+    fn add_lease(
+        &mut self,
+        path: &Path,
+        interfaces: &[InterfaceSpec],
+    ) -> Result<Lease, AttachError> {
         let open = Netns::open(path);
         let failed = |source| AttachError::Netns { path: path.to_owned(), source };
         let netns = open.map_err(failed)?.id();
         let endpoints: BTreeSet<EndpointId> = interfaces.iter().map(|i| i.endpoint).collect();
         // A restarted daemon attaches all tasks again, and a closed lease must stay closed.
-        let closed = self.leases.iter().any(|held| {
+        let closed = self.leases.iter().any(|existing| {
             let same = |interface: &InterfaceSpec| endpoints.contains(&interface.endpoint);
-            held.closed && held.netns == netns && held.interfaces.iter().all(same)
+            existing.closed && existing.netns == netns && existing.interfaces.iter().all(same)
         });
         let lease = Lease { path: path.to_owned(), netns, interfaces: interfaces.to_vec(), closed };
         self.check(&lease)?;
         // A deleted namespace may have had the same inode number.
-        self.seen.forget(netns);
-        self.leases.retain(|held| held.netns != netns);
+        self.task_cache.forget(netns);
+        self.leases.retain(|existing| existing.netns != netns);
         self.leases.push(lease.clone());
         Ok(lease)
     }
@@ -181,34 +192,34 @@ impl Engine {
         let mut names = BTreeSet::new();
         for interface in &lease.interfaces {
             let name = &interface.ifname;
-            let good = !name.is_empty()
+            let is_valid = !name.is_empty()
                 && name.len() < 16
                 && name != "lo"
                 && name.bytes().all(|b| b.is_ascii_graphic() && b != b'/' && b != b':');
-            if !good {
-                return invalid(format!("`{name}` is not a name for a network interface"));
+            if !is_valid {
+                return invalid(format!("`{name}` is not a valid network interface name"));
             }
             if !names.insert(name) {
                 return invalid(format!("two interfaces are named `{name}`"));
             }
-            let elsewhere = self.leases.iter().find(|held| {
-                held.netns != lease.netns
-                    && held.interfaces.iter().any(|i| i.endpoint == interface.endpoint)
-                    && alive(held).is_some()
+            let conflict = self.leases.iter().find(|existing| {
+                existing.netns != lease.netns
+                    && existing.interfaces.iter().any(|i| i.endpoint == interface.endpoint)
+                    && open_netns(existing).is_some()
             });
-            if let Some(held) = elsewhere {
-                let (id, path) = (interface.endpoint, held.path.display());
-                return invalid(format!("endpoint {id} is plugged into {path}: detach that first"));
+            if let Some(existing) = conflict {
+                let (id, path) = (interface.endpoint, existing.path.display());
+                return invalid(format!("endpoint {id} is plugged into {path}: detach it first"));
             }
         }
         Ok(())
     }
 
-    /// Sends new flows, from any client, to other backends than this lease's endpoints. Existing
+    /// Sends new flows, from any client, to backends other than this lease's endpoints. Existing
     /// flows continue. Use it for a task that is about to stop. An unknown lease changes nothing.
     pub async fn close(&mut self, lease: &Lease) -> Report {
-        for held in self.leases.iter_mut().filter(|held| same(held, lease)) {
-            held.closed = true;
+        for existing in self.leases.iter_mut().filter(|existing| same(existing, lease)) {
+            existing.closed = true;
         }
         self.follow().await
     }
@@ -220,9 +231,9 @@ impl Engine {
 
     /// Like [`Engine::detach`] for several leases, in one round.
     pub async fn detach_all(&mut self, leases: &[Lease]) -> Report {
-        let leaves = |held: &Lease| leases.iter().any(|lease| same(held, lease));
+        let is_released = |existing: &Lease| leases.iter().any(|lease| same(existing, lease));
         (self.leaving, self.leases) =
-            std::mem::take(&mut self.leases).into_iter().partition(leaves);
+            std::mem::take(&mut self.leases).into_iter().partition(is_released);
         let report = self.follow().await;
         self.leaving.clear();
         report
@@ -231,14 +242,14 @@ impl Engine {
     /// Returns the task namespaces that these operations change.
     pub(super) fn changed(&self, ops: &[Op]) -> BTreeSet<NetnsId> {
         let all = || self.leases.iter().chain(&self.leaving);
-        let of_endpoint: BTreeMap<EndpointId, NetnsId> = match ops {
+        let netns_by_endpoint: BTreeMap<EndpointId, NetnsId> = match ops {
             [] => BTreeMap::new(),
             _ => all()
                 .flat_map(|lease| lease.interfaces.iter().map(|i| (i.endpoint, lease.netns)))
                 .collect(),
         };
         let task = |key: &Key| match (task_of(key), key.veth()) {
-            (None, Some(endpoint)) => of_endpoint.get(&endpoint).copied(),
+            (None, Some(endpoint)) => netns_by_endpoint.get(&endpoint).copied(),
             (task, _) => task,
         };
         ops.iter().filter_map(|op| task(op.key())).collect()
@@ -246,12 +257,12 @@ impl Engine {
 }
 
 /// Whether two leases are the same. The inode number alone is not enough, since it is reused.
-fn same(held: &Lease, lease: &Lease) -> bool {
-    held.netns == lease.netns && held.path == lease.path
+fn same(existing: &Lease, lease: &Lease) -> bool {
+    existing.netns == lease.netns && existing.path == lease.path
 }
 
 /// Opens the lease's namespace, if it still exists.
-pub(super) fn alive(lease: &Lease) -> Option<Netns> {
+pub(super) fn open_netns(lease: &Lease) -> Option<Netns> {
     Netns::open(&lease.path).ok().filter(|netns| netns.id() == lease.netns)
 }
 
@@ -270,11 +281,11 @@ fn concerns(key: &Key, netns: NetnsId, endpoints: &BTreeSet<EndpointId>) -> bool
 /// Returns the task namespace that an object is in, if its key names one.
 fn task_of(key: &Key) -> Option<NetnsId> {
     match key {
-        Key::Sysctl { ns: Ns::Task(of), .. }
-        | Key::Loopback(of)
-        | Key::Route(of, ..)
-        | Key::ReplyRule(of, ..)
-        | Key::Hook(Hook::TaskLo(of)) => Some(*of),
+        Key::Sysctl { ns: Ns::Task(netns), .. }
+        | Key::Loopback(netns)
+        | Key::Route(netns, ..)
+        | Key::ReplyRule(netns, ..)
+        | Key::Hook(Hook::TaskLo(netns)) => Some(*netns),
         _ => None,
     }
 }

@@ -1,7 +1,8 @@
 //! Decides when a round must read all maps from the kernel, which is called an audit.
 //!
-//! Among many records an audit takes a second or more, and changes would wait for it. So the large
-//! maps are compared with what the engine wrote in short steps, and an audit follows a difference.
+//! With many records, an audit takes a second or more, and changes would wait for it. So the large
+//! maps are compared with what the engine wrote in short steps, and any difference triggers an
+//! audit.
 
 use std::{
     sync::atomic::Ordering,
@@ -11,7 +12,7 @@ use std::{
 use mesh_dataplane::{Change, MapId};
 
 use super::Engine;
-use crate::mirror::Position;
+use crate::cached_map::Position;
 
 /// With fewer records than this an audit is short, and every periodic round is an audit.
 const STEPWISE_FROM: usize = 2000;
@@ -33,7 +34,7 @@ enum Step {
     Tables(u32),
 }
 
-/// What has happened since the last audit.
+/// The progress of the stepwise comparison since the last audit.
 #[derive(Debug)]
 pub(super) struct Audit {
     ended: Instant,
@@ -71,16 +72,16 @@ impl Engine {
         let small = MapId::ALL.into_iter().filter(|map| !Change::MAPS.contains(map));
         small.for_each(|map| self.bpf.map(map).forget());
         let (is_equal, next) = match &self.audit.next {
-            Step::Map(index, at) => self.check_entries(*index, at),
+            Step::Map(index, position) => self.check_entries(*index, position),
             Step::Tables(offset) => self.check_tables(*offset),
         };
         (self.audit.found_damage, self.audit.next) = (!is_equal, next);
     }
 
-    fn check_entries(&self, index: usize, at: &Position) -> (bool, Step) {
+    fn check_entries(&self, index: usize, position: &Position) -> (bool, Step) {
         let Some(map) = Change::MAPS.get(index) else { return self.check_tables(0) };
         // The audit reports why a map cannot be read.
-        match self.bpf.map(*map).compare(at).unwrap_or((false, None)) {
+        match self.bpf.map(*map).compare(position).unwrap_or((false, None)) {
             (is_equal, Some(next)) => (is_equal, Step::Map(index, next)),
             (is_equal, None) => (is_equal, Step::Map(index + 1, Position::default())),
         }
@@ -92,8 +93,9 @@ impl Engine {
             if compared >= SLOTS_PER_STEP {
                 return (is_equal, Step::Tables(offset));
             }
-            let held = slots.iter().skip(offset as usize).map(|slot| slot.load(Ordering::Relaxed));
-            is_equal &= table.iter().zip(held).all(|(slot, held)| slot.bits() == held);
+            let actual =
+                slots.iter().skip(offset as usize).map(|slot| slot.load(Ordering::Relaxed));
+            is_equal &= table.iter().zip(actual).all(|(slot, actual)| slot.bits() == actual);
             compared += table.len();
         }
         (is_equal, Step::Map(0, Position::default()))

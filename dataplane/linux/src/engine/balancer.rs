@@ -3,7 +3,7 @@
 use super::{Engine, Report};
 use crate::{
     error::Failure,
-    ipvs::{Done, Ipvs},
+    ipvs::{Changes, Ipvs},
 };
 
 /// The component that chooses a published port's backend for external clients.
@@ -24,7 +24,7 @@ impl Engine {
         if balancer == Balancer::Ebpf {
             self.ipvs_link = None;
         } else if self.last.is_none() {
-            self.ipvs_link = Ipvs::link_left(&mut self.socket);
+            self.ipvs_link = Ipvs::existing_link(&mut self.socket);
         }
     }
 
@@ -44,27 +44,27 @@ impl Engine {
     /// that IPVS can choose. Returns whether the link to IPVS changed, which needs another round.
     pub(super) fn balance(&mut self, report: &mut Report) -> bool {
         let Some(desired) = &self.last else { return false };
-        let (node, mut done) = ((&self.home, &mut self.socket), Done::default());
+        let (node, mut changes) = ((&self.node_netns, &mut self.socket), Changes::default());
         let before = self.ipvs_link;
         match self.balancer {
-            Balancer::Ipvs => self.ipvs_link = self.ipvs.reconcile(node, desired, &mut done),
+            Balancer::Ipvs => self.ipvs_link = self.ipvs.reconcile(node, desired, &mut changes),
             // IPVS must stay while the programs may still send packets to it.
             Balancer::Ebpf if !report.is_converged() => {}
             Balancer::Ebpf => self.remove_ipvs(report),
         }
-        report.applied.append(&mut done.applied);
-        report.healed += done.healed;
-        self.healed = self.healed.saturating_add(done.healed as u64);
+        report.applied.append(&mut changes.applied);
+        report.healed += changes.healed;
+        self.healed = self.healed.saturating_add(changes.healed as u64);
         self.ipvs_link != before
     }
 
     pub(super) fn remove_ipvs(&mut self, report: &mut Report) {
-        let mut done = Done::default();
-        if let Err(error) = self.ipvs.remove((&self.home, &mut self.socket), &mut done) {
+        let mut changes = Changes::default();
+        if let Err(error) = self.ipvs.remove((&self.node_netns, &mut self.socket), &mut changes) {
             let message =
                 format!("cannot remove IPVS's namespace {}: {error}", self.config.ipvs_netns);
             report.failures.push(Failure { key: None, message });
         }
-        report.applied.append(&mut done.applied);
+        report.applied.append(&mut changes.applied);
     }
 }

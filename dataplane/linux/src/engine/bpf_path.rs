@@ -28,7 +28,7 @@ impl Engine {
     /// Erases the keys that a packet process has left in the maps, once it and its TAP are gone.
     pub(super) fn erase_orphaned_keys(&mut self, report: &mut Report) {
         if matches!(
-            self.sealed.as_ref().map(|link| &link.kind),
+            self.encrypted_link.as_ref().map(|link| &link.kind),
             Some(EncryptedLinkKind::Tap { .. })
         ) {
             self.keys_erased = false;

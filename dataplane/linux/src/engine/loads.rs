@@ -17,15 +17,15 @@ use crate::{bpf::Bpf, codec};
 /// A backend, with the flows that this node has assigned to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackendLoad {
-    /// Its network.
+    /// The backend's network.
     pub network: NetworkId,
-    /// Its service.
+    /// The backend's service.
     pub service: ServiceId,
-    /// Its endpoint.
+    /// The backend's endpoint.
     pub endpoint: EndpointId,
-    /// Whether it gets new flows from this node.
+    /// Whether the backend gets new flows from this node.
     pub state: BackendState,
-    /// Its weight.
+    /// The backend's weight.
     pub weight: Weight,
     /// Flows that are established now.
     pub flows: u64,
@@ -40,12 +40,12 @@ impl Engine {
     pub fn loads(&self, service: ServiceId) -> Vec<BackendLoad> {
         let services = self.last.iter().flat_map(|desired| &desired.services);
         let mut loads = BTreeMap::new();
-        for of in services.filter(|of| of.id == service) {
-            for backend in &of.backends {
+        for entry in services.filter(|entry| entry.id == service) {
+            for backend in &entry.backends {
                 let (flows, total) = self.bpf.load_of(backend.endpoint.get());
                 // Host ports come last, and may repeat a backend of the routing mesh.
                 loads.entry(backend.endpoint).or_insert(BackendLoad {
-                    network: of.network,
+                    network: entry.network,
                     service,
                     endpoint: backend.endpoint,
                     state: backend.state,

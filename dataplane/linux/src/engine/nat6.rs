@@ -31,21 +31,21 @@ impl Engine {
     /// Whether this round has shown that the kernel lacks IPv6 NAT. The next round then omits IPv6
     /// masquerading. A failure that does not repeat in an empty namespace has another cause, and is
     /// retried as usual.
-    pub(super) fn gives_up_nat6(&mut self, report: &Report) -> bool {
+    pub(super) fn detect_missing_nat6(&mut self, report: &Report) -> bool {
         let failed = report.failures.iter().any(|it| it.key == Some(Key::Nft(Family::V6)));
         if !failed || self.without_nat6.is_some() {
             return false;
         }
-        self.without_nat6 = refusal(Family::V6, &table6(&HostIpv6::default()));
+        self.without_nat6 = probe_table_error(Family::V6, &table6(&HostIpv6::default()));
         self.without_nat6.is_some()
     }
 }
 
 /// The first line of the error with which `nft` refuses a table in an empty namespace.
-fn refusal(family: Family, body: &str) -> Option<String> {
+fn probe_table_error(family: Family, body: &str) -> Option<String> {
     let probe = || {
         Ok(match Nft::open(table_of(family))?.set(Some(body)) {
-            Err(OpError::Nft(why)) => Some(why.lines().next().unwrap_or_default().to_owned()),
+            Err(OpError::Nft(reason)) => Some(reason.lines().next().unwrap_or_default().to_owned()),
             _ => None,
         })
     };
@@ -59,8 +59,8 @@ mod tests {
     /// Needs root, like the tests of the kernel.
     #[test]
     fn only_a_table_that_the_kernel_refuses_has_a_reason() {
-        assert_eq!(refusal(Family::V4, "chain c {\n}\n"), None);
-        let why = refusal(Family::V4, "chain c {\njump nowhere\n}\n").unwrap();
-        assert_eq!(why.lines().count(), 1, "{why}");
+        assert_eq!(probe_table_error(Family::V4, "chain c {\n}\n"), None);
+        let reason = probe_table_error(Family::V4, "chain c {\njump nowhere\n}\n").unwrap();
+        assert_eq!(reason.lines().count(), 1, "{reason}");
     }
 }

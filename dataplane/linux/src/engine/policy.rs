@@ -11,8 +11,8 @@ use super::{Engine, Report, monotonic_ns};
 
 impl Engine {
     /// Writes the rules that the plan's flags and published ports will need.
-    pub(super) fn install_policies(&mut self, whole: &Desired, report: &mut Report) {
-        let (wanted, mut outcome) = (wanted(whole, &self.records), Outcome::default());
+    pub(super) fn install_policies(&mut self, full: &Desired, report: &mut Report) {
+        let (wanted, mut outcome) = (wanted(full, &self.records), Outcome::default());
         let result = self.policy.install(&wanted, &mut self.bpf.policy, &mut outcome);
         report.add_policy(outcome, result);
     }
@@ -47,9 +47,9 @@ impl Report {
         self.healed += outcome.healed;
         self.policy_failures.extend(outcome.failures);
         self.policy_failures.extend(
-            result.err().map(|error| {
-                format!("cannot update network policy: {error}; the node tries again")
-            }),
+            result
+                .err()
+                .map(|error| format!("cannot update network policy: {error}; the node will retry")),
         );
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     codec,
     error::Missing,
     publish::{Places, PublishOn},
-    reserved::ReserveOutcome,
+    reserved_ports::ReserveOutcome,
     sockets,
 };
 
@@ -38,13 +38,17 @@ impl Engine {
         self.ports.held_by_containers()
     }
 
-    /// Restores an earlier daemon's [`Engine::ports`]. `on` is where its ports were published.
-    pub fn restore_ports(&mut self, kept: impl IntoIterator<Item = PublishedPort>, on: &PublishOn) {
+    /// Restores an earlier daemon's [`Engine::ports`]. `published_on` is where they were published.
+    pub fn restore_ports(
+        &mut self,
+        saved: impl IntoIterator<Item = PublishedPort>,
+        published_on: &PublishOn,
+    ) {
         self.ports_followed = None;
         let ports = Arc::make_mut(&mut self.ports);
         let is_in_cluster = self.config.is_in_cluster();
-        ports.restore(kept.into_iter().filter(|port| is_in_cluster || port.service == NO_SERVICE));
-        if *on != self.config.publish_on {
+        ports.restore(saved.into_iter().filter(|port| is_in_cluster || port.service == NO_SERVICE));
+        if *published_on != self.config.publish_on {
             ports.recheck_all();
         }
     }
@@ -83,8 +87,8 @@ impl Engine {
     /// Why the engine could not check whether a process already has a newly published port, if so.
     /// Such ports may not answer on this node until the check succeeds.
     #[must_use]
-    pub fn unseen(&self) -> Option<&str> {
-        self.unseen.as_deref()
+    pub fn port_check_error(&self) -> Option<&str> {
+        self.port_check_error.as_deref()
     }
 
     /// Returns a closure that finds processes which listen on a published port and so receive no
@@ -111,15 +115,15 @@ impl Engine {
                 |port: PortKey, family: Family| ours.get(&port).is_some_and(|it| it.has(family));
             // A process that listens in both families is named once.
             let shadowed: BTreeMap<PortKey, String> = shadowed
-                .filter(|((port, family), (left, _))| {
-                    *left == Answers::Nowhere && is_reached(*port, *family)
+                .filter(|((port, family), (remaining, _))| {
+                    *remaining == Answers::Nowhere && is_reached(*port, *family)
                 })
                 .map(|((port, _), (_, program))| (port, program))
                 .collect();
             let describe = |((protocol, port), program)| Missing {
                 what: format!(
-                    "{program} waits at port {port}/{protocol}, which is published: who calls it \
-                     reaches the service"
+                    "{program} listens on port {port}/{protocol}, which is published: its clients \
+                     reach the service instead"
                 ),
                 remedy: format!("give {program} another port, or publish another one"),
             };
@@ -129,18 +133,18 @@ impl Engine {
 
     /// Looks up the owner of each port whose owner is uncertain. Returns whether any owner changed.
     pub(super) fn check_port_owners(&mut self, underlay: &Underlay) -> bool {
-        self.unseen = None;
-        if self.ports.unsure().is_empty() {
+        self.port_check_error = None;
+        if self.ports.pending().is_empty() {
             return false;
         }
-        let unsure = self.ports.unsure().iter().map(|(port, claim)| (*port, claim.reach.clone()));
-        let programs = sockets::programs_at(&unsure.collect(), &underlay.addresses);
+        let pending = self.ports.pending().iter().map(|(port, claim)| (*port, claim.reach.clone()));
+        let programs = sockets::programs_at(&pending.collect(), &underlay.addresses);
         // A process that binds a port listed in the maps gets "address in use".
-        let guarded = answered_among(&self.bpf, self.ports.unsure().keys().copied());
+        let guarded = answered_among(&self.bpf, self.ports.pending().keys().copied());
         match programs.and_then(|programs| Ok((programs, guarded?))) {
             Ok((programs, guarded)) => Arc::make_mut(&mut self.ports).settle(programs, &guarded),
             Err(error) => {
-                self.unseen = Some(error.to_string());
+                self.port_check_error = Some(error.to_string());
                 false
             }
         }
@@ -159,17 +163,17 @@ impl Engine {
         if !are_same {
             self.reserved.publish(answering(desired).collect());
         }
-        let kept = self.reserved.reconcile();
-        self.unreserved = match &kept {
+        let outcome = self.reserved.reconcile();
+        self.unreserved = match &outcome {
             Err(error) => Some(error.to_string()),
-            Ok(_) if self.reserved.is_short() => Some(
+            Ok(_) if self.reserved.is_incomplete() => Some(
                 "the host needs the rest of net.ipv4.ip_local_port_range itself: publish fewer \
-                 ports of that, or make it wider"
+                 ports in that range, or widen it"
                     .to_owned(),
             ),
             Ok(_) => None,
         };
-        kept.unwrap_or(ReserveOutcome::Good)
+        outcome.unwrap_or(ReserveOutcome::Unchanged)
     }
 }
 

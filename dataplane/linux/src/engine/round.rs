@@ -17,7 +17,7 @@ use crate::{
     netns::Netns,
     observe::{Kernel, observe},
     publish::PublishOn,
-    reserved::ReserveOutcome,
+    reserved_ports::ReserveOutcome,
 };
 
 /// See [`Engine::is_round_due`].
@@ -46,7 +46,7 @@ pub struct Report {
 
 impl Report {
     pub(super) fn broken(error: io::Error) -> Self {
-        let message = format!("the round was cut off: {error}");
+        let message = format!("the round was aborted: {error}");
         Self { failures: vec![Failure { key: None, message }], ..Self::default() }
     }
 
@@ -64,8 +64,8 @@ impl Engine {
     #[must_use]
     pub fn is_round_due(&self) -> bool {
         let pause = Duration::from_secs((self.leases.len() / TASKS_PER_SECOND) as u64);
-        self.seen.age() >= pause.min(PAUSE_MAX)
-            || self.seen.has_notifications()
+        self.task_cache.age() >= pause.min(PAUSE_MAX)
+            || self.task_cache.has_notifications()
             || self.is_migrating()
             || self.audit.found_damage
             || self.policy.has_unused()
@@ -93,19 +93,19 @@ impl Engine {
     }
 
     /// Runs a faster round after a change of the desired state. It assumes that the maps still hold
-    /// what earlier rounds wrote, so only [`Engine::round`] repairs them. Among many records,
-    /// it plans only the entries of the services that have changed.
+    /// what earlier rounds wrote, so only [`Engine::round`] repairs them. With many records, it
+    /// plans only the entries of the services that have changed.
     pub async fn follow(&mut self) -> Report {
         blocking(|| self.round_now()).unwrap_or_else(Report::broken)
     }
 
     pub(super) fn round_now(&mut self) -> Report {
         let mut report = self.round_once();
-        if self.gives_up_nat6(&report) {
+        if self.detect_missing_nat6(&report) {
             self.round_again(&mut report);
         }
         // From now on, binding a new port fails. A process that bound it before then keeps it.
-        if !self.ports.unsure().is_empty()
+        if !self.ports.pending().is_empty()
             && let Ok(underlay) = self.underlay()
             && self.check_port_owners(&underlay)
         {
@@ -119,11 +119,11 @@ impl Engine {
     }
 
     pub(super) fn round_again(&mut self, report: &mut Report) {
-        let again = self.round_once();
-        report.applied.extend(again.applied);
-        report.healed += again.healed;
-        report.policy_failures = again.policy_failures;
-        (report.failures, report.gone) = (again.failures, again.gone);
+        let next = self.round_once();
+        report.applied.extend(next.applied);
+        report.healed += next.healed;
+        report.policy_failures = next.policy_failures;
+        (report.failures, report.gone) = (next.failures, next.gone);
     }
 
     fn round_once(&mut self) -> Report {
@@ -131,7 +131,7 @@ impl Engine {
         let tasks = self.tasks();
         match self.inputs(&tasks) {
             Ok(inputs) => match self.change_to(&inputs) {
-                Some((change, whole)) => self.reconcile_change(inputs, change, whole, tasks),
+                Some((change, full)) => self.reconcile_change(inputs, change, full, tasks),
                 None => {
                     let desired = self.desired_from(inputs);
                     self.reconcile_now(desired, None, tasks)
@@ -139,29 +139,29 @@ impl Engine {
             },
             Err(message) => {
                 let failures = vec![Failure { key: None, message }];
-                Report { failures, gone: self.gone(&tasks), ..Report::default() }
+                Report { failures, gone: self.dead_leases(&tasks), ..Report::default() }
             }
         }
     }
 
-    /// The change since the last round and that round's desired state, if it is enough to plan the
-    /// change.
+    /// The change since the last round and that round's desired state, or `None` if this round must
+    /// plan everything.
     fn change_to(&self, inputs: &Inputs) -> Option<(Change, Arc<Desired>)> {
-        let (old, whole) = self.wanted.as_ref()?;
-        let is_installed = self.settled && Arc::ptr_eq(self.last.as_ref()?, whole);
+        let (old, full) = self.wanted.as_ref()?;
+        let is_installed = self.settled && Arc::ptr_eq(self.last.as_ref()?, full);
         if !is_installed || self.record_count() < INCREMENTAL_FROM {
             return None;
         }
         let change =
-            Change::between(&old.borrowed(), &inputs.borrowed(), whole, self.changed.as_ref())?;
-        Some((change, Arc::clone(whole)))
+            Change::between(&old.borrowed(), &inputs.borrowed(), full, self.changed.as_ref())?;
+        Some((change, Arc::clone(full)))
     }
 
     fn reconcile_change(
         &mut self,
         inputs: Inputs,
         mut change: Change,
-        mut whole: Arc<Desired>,
+        mut full: Arc<Desired>,
         tasks: BTreeMap<NetnsId, Netns>,
     ) -> Report {
         // Dropping the other references to the desired state lets `make_mut` change it in place.
@@ -169,15 +169,15 @@ impl Engine {
         let _old = self.wanted.take().map(|(old, _)| old);
         (self.last, self.changed) = (None, Some(BTreeSet::new()));
         if !change.is_empty() {
-            change.apply(Arc::make_mut(&mut whole), &mut self.tables);
+            change.apply(Arc::make_mut(&mut full), &mut self.tables);
             self.patched = true;
         }
-        change.share_room(&whole, &mut self.tables);
+        change.reassign_forms(&full, &mut self.tables);
         // The round distinguishes repairs from changes by comparing the same part of both states.
         self.last = Some(Arc::new(change.before.clone()));
-        let report = self.reconcile_now(Arc::clone(&whole), Some(&change), tasks);
-        self.last = Some(Arc::clone(&whole));
-        self.wanted = Some((inputs, whole));
+        let report = self.reconcile_now(Arc::clone(&full), Some(&change), tasks);
+        self.last = Some(Arc::clone(&full));
+        self.wanted = Some((inputs, full));
         report
     }
 
@@ -192,22 +192,22 @@ impl Engine {
         blocking(reconcile).unwrap_or_else(Report::broken)
     }
 
-    /// Brings the kernel to `whole`, or only the part of it that a change concerns.
+    /// Brings the kernel to `full`, or only the part of it that a change concerns.
     pub(super) fn reconcile_now(
         &mut self,
-        whole: Arc<Desired>,
+        full: Arc<Desired>,
         change: Option<&Change>,
         tasks: BTreeMap<NetnsId, Netns>,
     ) -> Report {
-        let desired = change.map_or(&*whole, |change| &change.after);
+        let desired = change.map_or(&*full, |change| &change.after);
         self.settled = false;
-        let mut report = Report { gone: self.gone(&tasks), ..Report::default() };
+        let mut report = Report { gone: self.dead_leases(&tasks), ..Report::default() };
         // These changes enter the report only if the kernel is then observed successfully.
-        let mut made = Vec::new();
+        let mut changes = Vec::new();
         match self.bpf.restore_pins() {
             Ok(pins) => {
                 report.healed += pins.len();
-                made.extend(pins.iter().map(|pin| format!("create pin {pin}")));
+                changes.extend(pins.iter().map(|pin| format!("create pin {pin}")));
             }
             Err(error) => {
                 let message = format!("cannot pin the maps: {error}");
@@ -230,20 +230,20 @@ impl Engine {
             let guards = guarded.unwrap_or_default();
             let repairs = self.last.is_some() && !self.bpf.swapping;
             report.healed += if repairs { guards.len() } else { 0 };
-            made.extend(guards);
+            changes.extend(guards);
         }
-        let reserved = self.reserve_ports(&whole, change);
-        made.extend(
-            (reserved != ReserveOutcome::Good).then(|| "change the reserved ports".to_owned()),
+        let reserved = self.reserve_ports(&full, change);
+        changes.extend(
+            (reserved != ReserveOutcome::Unchanged).then(|| "change the reserved ports".to_owned()),
         );
         report.healed += usize::from(reserved == ReserveOutcome::Repaired && self.last.is_some());
         let host = self.host();
         let kernel = Kernel {
-            home: &self.home,
+            node_netns: &self.node_netns,
             socket: &mut self.socket,
             bpf: &self.bpf,
             nft: &mut self.nft,
-            seen: &mut self.seen,
+            task_cache: &mut self.task_cache,
         };
         let round = host.and_then(|host| observe(kernel, &host, tasks, desired, change));
         let mut round = match round {
@@ -254,7 +254,7 @@ impl Engine {
                 return report;
             }
         };
-        report.applied = made;
+        report.applied = changes;
         let slots = self.bpf.maglev.slots();
         let slot = |at: usize| slots.get(at).map(|slot| slot.load(Ordering::Relaxed));
         let was_cramped = self.tables.is_cramped();
@@ -265,17 +265,17 @@ impl Engine {
         for refusal in &plan.refusals {
             report.failures.push(Failure { key: None, message: refusal.to_string() });
         }
-        self.install_policies(&whole, &mut report);
+        self.install_policies(&full, &mut report);
         let mut apply = Apply {
-            home: &self.home,
+            node_netns: &self.node_netns,
             socket: &mut self.socket,
             bpf: &self.bpf,
             nft: &mut self.nft,
             round: &mut round,
         };
-        let done = apply.all(&plan.ops, &mut report.failures);
+        let done = apply.apply_all(&plan.ops, &mut report.failures);
         self.bpf.forget_loads(&plan.ops);
-        self.changed(&plan.ops).into_iter().for_each(|task| self.seen.forget(task));
+        self.changed(&plan.ops).into_iter().for_each(|task| self.task_cache.forget(task));
         // A hook that has no program at all cannot hold up a migration.
         let keeps_old = |op: &Op| {
             let had_program = !matches!(op, Op::Put { old: None, .. });
@@ -293,19 +293,20 @@ impl Engine {
                 }
             }
         }
-        self.account(&plan.ops, &done, desired, was_cramped, &mut report);
+        self.record_applied(&plan.ops, &done, desired, was_cramped, &mut report);
         self.retire_policies(&plan.ops, &done, &mut report);
         let at_hook = |failure: &Failure| matches!(failure.key, Some(Key::Hook(_)));
         self.bpf.swapping &= report.failures.iter().any(at_hook);
         self.healed = self.healed.saturating_add(report.healed as u64);
         self.settled = report.is_converged();
-        self.last = Some(whole);
+        self.last = Some(full);
         report
     }
 
-    /// Adds the applied operations to the report, and counts the repairs among them. If the maps
-    /// `were_cramped`, changes of the services' entries only finish the previous round's work.
-    fn account(
+    /// Adds the applied operations to the report, and counts the repairs among them. `were_cramped`
+    /// means that the previous round could not place every table. Changes to the services' entries
+    /// then finish that round's work, and are not repairs.
+    fn record_applied(
         &self,
         ops: &[Op],
         done: &[Key],
@@ -339,7 +340,7 @@ impl Engine {
     }
 
     /// Returns the leases whose namespace is gone, meaning that it is not in `tasks`.
-    fn gone(&self, tasks: &BTreeMap<NetnsId, Netns>) -> Vec<Lease> {
+    fn dead_leases(&self, tasks: &BTreeMap<NetnsId, Netns>) -> Vec<Lease> {
         self.leases.iter().filter(|lease| !tasks.contains_key(&lease.netns)).cloned().collect()
     }
 }

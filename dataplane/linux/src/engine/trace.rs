@@ -4,7 +4,7 @@ use std::io;
 
 use mesh_types::ids::EndpointId;
 
-use super::{Engine, Lease, attach::alive};
+use super::{Engine, Lease, attach::open_netns};
 use crate::{
     error::OpenError,
     netns::Netns,
@@ -18,7 +18,7 @@ impl Engine {
         let load = self.bpf.load_traced();
         move || {
             let mut traced = load()?;
-            let tap = Tap::of(&mut traced)?;
+            let tap = Tap::new(&mut traced)?;
             Ok((traced, tap))
         }
     }
@@ -41,6 +41,6 @@ impl Engine {
     #[must_use]
     pub fn namespace_of(&self, endpoint: EndpointId) -> Option<Netns> {
         let has = |lease: &&Lease| lease.interfaces.iter().any(|one| one.endpoint == endpoint);
-        self.leases.iter().find(has).and_then(alive)
+        self.leases.iter().find(has).and_then(open_netns)
     }
 }

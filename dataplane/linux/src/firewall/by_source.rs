@@ -1,5 +1,6 @@
 //! Finds rules that drop packets because they come from the tasks' range. A VPN has such a rule for
-//! the range of its own addresses: Tailscale drops what comes from 100.64.0.0/10 by any other link.
+//! the range of its own addresses: Tailscale drops packets from 100.64.0.0/10 that arrive on any
+//! link but its own.
 
 use std::collections::BTreeSet;
 
@@ -8,34 +9,35 @@ use mesh_dataplane::{Family, nft::table_of};
 use super::{Chains, covers, family_of, words};
 use crate::error::Missing;
 
-/// A name like that of every task's link on the host.
+/// A sample name of a task's host-side link, to match against the interface patterns of rules.
 const TASK_LINK: &str = "mv0000000001";
 
-/// Names the first such rule for each range, on the way to this host and on the way through it.
+/// Reports the first rule that drops each range, in the input path and in the forward path.
 pub(super) fn check_table(name: &str, table: &str, ranges: &[String]) -> Vec<Missing> {
     let chains = Chains::read(table);
     let input = chains.input.iter().map(|hook| (*hook, "this host"));
     let forward = chains.forward.iter().map(|(hook, _)| (*hook, "some other hosts"));
     let mut found = Vec::new();
-    for (hook, lost) in input.chain(forward) {
+    for (hook, destination) in input.chain(forward) {
         for range in ranges {
-            let Some(End::Named(chain, rule)) = walk(&chains, hook, range, &mut BTreeSet::new())
+            let Some(Outcome::DroppedBySource(chain, rule)) =
+                walk(&chains, hook, range, &mut BTreeSet::new())
             else {
                 continue;
             };
-            let whose = if chain.starts_with("ts-") { "Tailscale's" } else { "the firewall's" };
+            let owner = if chain.starts_with("ts-") { "Tailscale's" } else { "the firewall's" };
             // The IPv6 range is the same in every cluster.
-            let or_else = match family_of(range) {
+            let alternative = match family_of(range) {
                 Family::V4 => ", or create the cluster again with other ranges",
                 Family::V6 => "",
             };
             found.push(Missing {
                 what: format!(
-                    "tasks do not reach {lost}: {whose} rule `{rule}` (table {name}, chain \
+                    "tasks do not reach {destination}: {owner} rule `{rule}` (table {name}, chain \
                      {chain}) drops their addresses, {range}"
                 ),
                 remedy: format!(
-                    "accept what comes from {range} on the links mv* before that rule{or_else}. \
+                    "accept packets from {range} on the links mv* before that rule{alternative}. \
                      See /usr/share/doc/mesh/docs/networks.md#the-gateway-range"
                 ),
             });
@@ -45,9 +47,9 @@ pub(super) fn check_table(name: &str, table: &str, ranges: &[String]) -> Vec<Mis
 }
 
 /// The firewall's final verdict on the tasks' packets.
-enum End<'a> {
+enum Outcome<'a> {
     /// This chain and rule drop the packets because of their source address.
-    Named(&'a str, &'a str),
+    DroppedBySource(&'a str, &'a str),
     /// A rule accepts the packets, or drops packets from every source.
     Other,
 }
@@ -58,27 +60,29 @@ fn walk<'a>(
     chain: &'a str,
     range: &str,
     seen: &mut BTreeSet<&'a str>,
-) -> Option<End<'a>> {
+) -> Option<Outcome<'a>> {
     if !seen.insert(chain) {
         return None;
     }
     for &text in chains.rules.get(chain)? {
         let Some(rule) = Rule::read(text, range, chains) else { continue };
-        let for_all = !rule.is_unclear && !rule.is_for_some_links;
+        let for_all = !rule.has_unknown_match && !rule.is_for_some_links;
         match rule.verdict {
-            Verdict::Drop if rule.names_range && !rule.is_unclear => {
-                return Some(End::Named(chain, text));
+            Verdict::Drop if rule.names_range && !rule.has_unknown_match => {
+                return Some(Outcome::DroppedBySource(chain, text));
             }
             // If a rule accepts some of the range by name, its owner has made an exception for the
             // tasks.
-            Verdict::Accept if rule.names_range => return Some(End::Other),
-            Verdict::Accept | Verdict::Drop if for_all => return Some(End::Other),
+            Verdict::Accept if rule.names_range => return Some(Outcome::Other),
+            Verdict::Accept | Verdict::Drop if for_all => return Some(Outcome::Other),
             Verdict::Return if for_all => return None,
-            Verdict::Chain(other) if !rule.is_unclear => match walk(chains, other, range, seen) {
-                Some(End::Other) if !for_all => {}
-                Some(end) => return Some(end),
-                None => {}
-            },
+            Verdict::Chain(other) if !rule.has_unknown_match => {
+                match walk(chains, other, range, seen) {
+                    Some(Outcome::Other) if !for_all => {}
+                    Some(end) => return Some(end),
+                    None => {}
+                }
+            }
             _ => {}
         }
     }
@@ -100,13 +104,13 @@ struct Rule<'a> {
     /// Whether the rule matches on the outgoing link.
     is_for_some_links: bool,
     /// Whether the rule has a condition that this parser does not understand.
-    is_unclear: bool,
+    has_unknown_match: bool,
 }
 
 impl<'a> Rule<'a> {
     /// Reads a rule of `nft` or `iptables-save`, unless it has no verdict or is for other packets.
     fn read(text: &'a str, range: &str, chains: &Chains<'a>) -> Option<Self> {
-        let (mut names_range, mut is_for_some_links, mut is_unclear) = (false, false, false);
+        let (mut names_range, mut is_for_some_links, mut has_unknown_match) = (false, false, false);
         let (mut words, mut after_not) = (words(text).peekable(), false);
         let verdict = loop {
             let word = words.next()?;
@@ -119,7 +123,7 @@ impl<'a> Rule<'a> {
                         one => vec![one],
                     };
                     // The members of a named set are not listed.
-                    is_unclear |= values.iter().any(|value| value.starts_with('@'));
+                    has_unknown_match |= values.iter().any(|value| value.starts_with('@'));
                     let is_source = matches!(word, "saddr" | "-s");
                     let fits = |value: &&str| match is_source {
                         true => covers(value.trim_end_matches(','), range),
@@ -143,10 +147,10 @@ impl<'a> Rule<'a> {
                 "accept" | "ACCEPT" => break Verdict::Accept,
                 "return" | "RETURN" => break Verdict::Return,
                 to if chains.rules.contains_key(to) => break Verdict::Chain(to),
-                _ => is_unclear = true,
+                _ => has_unknown_match = true,
             }
         };
-        Some(Self { verdict, names_range, is_for_some_links, is_unclear })
+        Some(Self { verdict, names_range, is_for_some_links, has_unknown_match })
     }
 }
 

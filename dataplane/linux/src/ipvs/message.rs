@@ -65,7 +65,7 @@ pub(super) struct Family(u16);
 
 impl Family {
     /// Builds the request for the family id.
-    pub(super) fn ask() -> Request {
+    pub(super) fn id_request() -> Request {
         Request::new(GENL_ID_CTRL, 0, &[CTRL_CMD_GETFAMILY, VERSION, 0, 0])
             .text(CTRL_ATTR_FAMILY_NAME, "IPVS")
     }
@@ -79,21 +79,26 @@ impl Family {
     }
 
     /// Builds a request about a virtual service. Creating or changing one needs its scheduler.
-    pub(super) fn service(self, command: Command, of: Virtual, by: Option<&Scheduler>) -> Request {
+    pub(super) fn service(
+        self,
+        command: Command,
+        key: Virtual,
+        scheduler: Option<&Scheduler>,
+    ) -> Request {
         self.request(command).nest(CMD_ATTR_SERVICE, &[], |request| {
             let request = request
-                .attr(SVC_ATTR_AF, &family(of.at))
-                .attr(SVC_ATTR_PROTOCOL, &u16::from(of.protocol.number()).to_ne_bytes())
-                .attr(SVC_ATTR_ADDR, &padded(of.at))
-                .u16_be(SVC_ATTR_PORT, of.at.port());
-            let Some(Scheduler { name, flags }) = by else { return request };
+                .attr(SVC_ATTR_AF, &family(key.at))
+                .attr(SVC_ATTR_PROTOCOL, &u16::from(key.protocol.number()).to_ne_bytes())
+                .attr(SVC_ATTR_ADDR, &padded(key.at))
+                .u16_be(SVC_ATTR_PORT, key.at.port());
+            let Some(Scheduler { name, flags }) = scheduler else { return request };
             request
                 .text(SVC_ATTR_SCHED_NAME, name)
                 // The flags are followed by a mask, which selects all of them.
                 .attr(SVC_ATTR_FLAGS, &[flags.to_ne_bytes(), [0xff; 4]].concat())
                 // Both attributes are for persistence, but the kernel requires them in any case.
                 .u32(SVC_ATTR_TIMEOUT, 0)
-                .u32(SVC_ATTR_NETMASK, if of.at.is_ipv4() { u32::MAX } else { 128 })
+                .u32(SVC_ATTR_NETMASK, if key.at.is_ipv4() { u32::MAX } else { 128 })
         })
     }
 
@@ -101,11 +106,11 @@ impl Family {
     pub(super) fn server(
         self,
         command: Command,
-        of: Virtual,
+        key: Virtual,
         at: SocketAddr,
         weight: Option<u32>,
     ) -> Request {
-        self.service(command, of, None).nest(CMD_ATTR_DEST, &[], |request| {
+        self.service(command, key, None).nest(CMD_ATTR_DEST, &[], |request| {
             let request = request
                 .attr(DEST_ATTR_ADDR_FAMILY, &family(at))
                 .attr(DEST_ATTR_ADDR, &padded(at))
@@ -121,7 +126,9 @@ impl Family {
 
     pub(super) fn set_timeouts(self, seconds: Timeouts) -> Request {
         let all = CMD_ATTR_TIMEOUTS.into_iter().zip(seconds);
-        all.fold(self.request(Command::SetConfig), |request, (of, value)| request.u32(of, value))
+        all.fold(self.request(Command::SetConfig), |request, (kind, value)| {
+            request.u32(kind, value)
+        })
     }
 }
 
@@ -175,7 +182,7 @@ pub(super) fn parse_server(body: &[u8]) -> Option<HeldServer> {
 }
 
 pub(super) fn parse_timeouts(body: &[u8]) -> Option<Timeouts> {
-    let [tcp, fin, udp] = CMD_ATTR_TIMEOUTS.map(|of| u32_at(find(body.get(HEADER..)?, of)?, 0));
+    let [tcp, fin, udp] = CMD_ATTR_TIMEOUTS.map(|kind| u32_at(find(body.get(HEADER..)?, kind)?, 0));
     Some([tcp?, fin?, udp?])
 }
 

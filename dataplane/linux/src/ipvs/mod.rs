@@ -5,7 +5,7 @@
 //! choose the backends until it is resolved.
 
 mod message;
-mod place;
+mod namespace;
 mod table;
 
 use std::{
@@ -18,8 +18,8 @@ use mesh_dataplane::{
     ipvs::{self, Step, Table, TooLarge},
 };
 
-pub(crate) use self::place::is_outer;
-use self::{place::Namespace, table::Kernel};
+pub(crate) use self::namespace::is_outer_end;
+use self::{namespace::Namespace, table::Kernel};
 use crate::{error::OpError, netlink::Socket, netns::Netns};
 
 /// The delay before IPVS is retried after a problem. Each attempt may run `modprobe`.
@@ -36,8 +36,8 @@ pub(crate) enum Problem {
     #[error("IPVS has no scheduler {0}: install its module and run `modprobe ip_vs_{0}`")]
     NoScheduler(String),
     #[error(
-        "the network namespace {0} is somebody else's: remove it by `ip netns delete {0}`, or set \
-         `ipvs_netns` in meshd.toml to another name"
+        "the network namespace {0} does not belong to this node: remove it with \
+         `ip netns delete {0}`, or set `ipvs_netns` in meshd.toml to another name"
     )]
     Foreign(String),
     #[error(transparent)]
@@ -52,19 +52,19 @@ fn cannot<E: Into<OpError>>(what: impl ToString) -> impl FnOnce(E) -> Problem {
 
 /// The changes that a round made to IPVS.
 #[derive(Debug, Default)]
-pub(crate) struct Done {
+pub(crate) struct Changes {
     pub(crate) applied: Vec<String>,
     /// How many of the changes were repairs.
     pub(crate) healed: usize,
     /// Whether IPVS was in use before this round.
-    served: bool,
+    was_in_use: bool,
 }
 
-impl Done {
+impl Changes {
     /// Records a change to the fixed setup, which does not depend on the published ports.
-    fn own(&mut self, what: String) {
+    fn record_setup(&mut self, what: String) {
         self.applied.push(what);
-        self.healed += usize::from(self.served);
+        self.healed += usize::from(self.was_in_use);
     }
 }
 
@@ -77,7 +77,7 @@ pub(crate) type Node<'a> = (&'a Netns, &'a mut Socket);
 pub(crate) struct Ipvs {
     /// The name of IPVS's namespace.
     name: String,
-    place: Option<Namespace>,
+    namespace: Option<Namespace>,
     kernel: Option<Kernel>,
     /// The last written table, and the desired state that it was computed from.
     written: Option<(Arc<Desired>, Arc<Table>)>,
@@ -89,7 +89,7 @@ pub(crate) struct Ipvs {
 
 impl Ipvs {
     pub(crate) fn new(name: String) -> Self {
-        Self { name, place: None, kernel: None, written: None, problem: None, removed: false }
+        Self { name, namespace: None, kernel: None, written: None, problem: None, removed: false }
     }
 
     pub(crate) fn problem(&self) -> Option<&Problem> {
@@ -97,31 +97,31 @@ impl Ipvs {
     }
 
     /// Returns the index of an earlier daemon's link to IPVS, if that link still exists.
-    pub(crate) fn link_left(node: &mut Socket) -> Option<u32> {
-        place::outer(node).ok().flatten().map(|link| link.index)
+    pub(crate) fn existing_link(node: &mut Socket) -> Option<u32> {
+        namespace::outer(node).ok().flatten().map(|link| link.index)
     }
 
     /// Reconciles IPVS with `desired`. Returns the kernel index of the link to IPVS if IPVS is
     /// ready to balance.
     pub(crate) fn reconcile(
         &mut self,
-        (home, node): Node,
+        (node_netns, node): Node,
         desired: &Arc<Desired>,
-        done: &mut Done,
+        changes: &mut Changes,
     ) -> Option<u32> {
         if self.problem.as_ref().is_some_and(|(_, found)| found.elapsed() < RETRY) {
             return None;
         }
         self.removed = false;
-        done.served = self.written.is_some();
-        let mut kept = self.write((home, node), desired, done);
-        if matches!(kept, Err(Problem::Failed { .. })) {
+        changes.was_in_use = self.written.is_some();
+        let mut result = self.write((node_netns, node), desired, changes);
+        if matches!(result, Err(Problem::Failed { .. })) {
             // Someone may have changed state that this round had cached or had already read.
             self.kernel = None;
-            kept = self.write((home, node), desired, done);
+            result = self.write((node_netns, node), desired, changes);
         }
-        let link = kept.as_ref().ok().copied();
-        self.problem = kept.err().map(|problem| (problem, Instant::now()));
+        let link = result.as_ref().ok().copied();
+        self.problem = result.err().map(|problem| (problem, Instant::now()));
         if link.is_none() {
             (self.kernel, self.written) = (None, None);
         }
@@ -130,9 +130,9 @@ impl Ipvs {
 
     fn write(
         &mut self,
-        (home, node): Node,
+        (node_netns, node): Node,
         desired: &Arc<Desired>,
-        done: &mut Done,
+        changes: &mut Changes,
     ) -> Result<u32, Problem> {
         let kernel = match &mut self.kernel {
             Some(kernel) => kernel,
@@ -145,28 +145,29 @@ impl Ipvs {
             Some((from, table)) if Arc::ptr_eq(from, desired) => Arc::clone(table),
             _ => Arc::new(ipvs::table(desired)?),
         };
-        let place = match &mut self.place {
-            Some(place) => place,
-            none => none.insert(Namespace::open(&self.name, home)?),
+        let namespace = match &mut self.namespace {
+            Some(namespace) => namespace,
+            none => none.insert(Namespace::open(&self.name, node_netns)?),
         };
-        let pair = place.reconcile(&self.name, (home, node), done)?;
-        kernel.reconcile_timeouts(place, done).map_err(cannot("set IPVS's time-outs"))?;
-        let held = kernel.read(place, pair.inner).map_err(cannot("read IPVS's table"))?;
+        let pair = namespace.reconcile(&self.name, (node_netns, node), changes)?;
+        kernel.reconcile_timeouts(namespace, changes).map_err(cannot("set the IPVS timeouts"))?;
+        let held = kernel.read(namespace, pair.inner).map_err(cannot("read IPVS's table"))?;
         for step in ipvs::steps(&wanted, held) {
-            kernel.apply(place, pair.inner, &step).map_err(|error| refused(&step, error))?;
-            done.applied.push(step.to_string());
+            kernel.apply(namespace, pair.inner, &step).map_err(|error| refused(&step, error))?;
+            changes.applied.push(step.to_string());
             let before = self.written.as_ref().map(|(_, table)| table);
-            done.healed += usize::from(before.is_some_and(|before| step.repairs(before, &wanted)));
+            changes.healed +=
+                usize::from(before.is_some_and(|before| step.repairs(before, &wanted)));
         }
         self.written = Some((Arc::clone(desired), wanted));
         Ok(pair.outer)
     }
 
     /// Removes all IPVS state. Further calls cost nothing.
-    pub(crate) fn remove(&mut self, node: Node, done: &mut Done) -> Result<(), OpError> {
+    pub(crate) fn remove(&mut self, node: Node, changes: &mut Changes) -> Result<(), OpError> {
         if !self.removed {
             *self = Self::new(std::mem::take(&mut self.name));
-            place::remove(&self.name, node, done)?;
+            namespace::remove(&self.name, node, changes)?;
             self.removed = true;
         }
         Ok(())
@@ -176,11 +177,10 @@ impl Ipvs {
 fn refused(step: &Step, error: OpError) -> Problem {
     match (step, &error) {
         // The kernel has already tried to load the scheduler's module.
-        (Step::AddService(_, by) | Step::SetService(_, by), OpError::Netlink(error))
-            if error.is(libc::ENOENT) =>
-        {
-            Problem::NoScheduler(by.name.clone())
-        }
+        (
+            Step::AddService(_, scheduler) | Step::SetService(_, scheduler),
+            OpError::Netlink(error),
+        ) if error.is(libc::ENOENT) => Problem::NoScheduler(scheduler.name.clone()),
         _ => cannot(step)(error),
     }
 }

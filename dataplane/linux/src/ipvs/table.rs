@@ -9,9 +9,9 @@ use mesh_dataplane::{
 };
 
 use super::{
-    Done,
+    Changes,
     message::{self, Command, Family, Timeouts},
-    place::Namespace,
+    namespace::Namespace,
 };
 use crate::{
     apply::ignore_missing,
@@ -31,7 +31,7 @@ const REREADS_PER_ROUND: usize = 32;
 /// Looks up IPVS's netlink family. The lookup makes the kernel load the IPVS module, just as the
 /// first service with a scheduler loads that scheduler's module.
 pub(super) fn family() -> Result<Option<Family>, NetlinkError> {
-    match Socket::open(libc::NETLINK_GENERIC)?.get(Family::ask()) {
+    match Socket::open(libc::NETLINK_GENERIC)?.get(Family::id_request()) {
         Ok(reply) => Ok(reply.and_then(|reply| Family::parse(&reply.body))),
         Err(error) if error.is(libc::ENOENT) => Ok(None),
         Err(error) => Err(error),
@@ -44,91 +44,92 @@ pub(super) struct Kernel {
     family: Family,
     held: Held,
     /// The last service that was reread in rotation.
-    turn: Option<Virtual>,
+    last_reread: Option<Virtual>,
 }
 
 impl Kernel {
     pub(super) fn new(family: Family) -> Self {
-        Self { family, held: Held::default(), turn: None }
+        Self { family, held: Held::default(), last_reread: None }
     }
 
     pub(super) fn reconcile_timeouts(
         &self,
-        place: &mut Namespace,
-        done: &mut Done,
+        namespace: &mut Namespace,
+        changes: &mut Changes,
     ) -> Result<(), OpError> {
-        let reply = place.generic.get(self.family.request(Command::GetConfig))?;
+        let reply = namespace.generic.get(self.family.request(Command::GetConfig))?;
         if reply.and_then(|reply| message::parse_timeouts(&reply.body)) != Some(TIMEOUTS) {
-            place.generic.change(self.family.set_timeouts(TIMEOUTS))?;
-            done.own("change IPVS's time-outs".to_owned());
+            namespace.generic.change(self.family.set_timeouts(TIMEOUTS))?;
+            changes.record_setup("change IPVS's timeouts".to_owned());
         }
         Ok(())
     }
 
     /// Reads the current state. `link` is the index of the pair's inner end.
-    pub(super) fn read(&mut self, place: &mut Namespace, link: u32) -> Result<&Held, OpError> {
-        let routes = rtnl::routes(&mut place.route)?;
+    pub(super) fn read(&mut self, namespace: &mut Namespace, link: u32) -> Result<&Held, OpError> {
+        let routes = rtnl::routes(&mut namespace.route)?;
         let local = |(index, address): (u32, IpNetwork)| {
             let ip = address.ip();
             let works = routes.iter().any(|route| route.is_local(index, ip));
             let ours = index == LOOPBACK_IFINDEX && address == ip.into() && !ip.is_loopback();
             (ours && works).then_some(ip)
         };
-        let addresses = rtnl::addresses(&mut place.route)?.into_iter().filter_map(local).collect();
+        let addresses =
+            rtnl::addresses(&mut namespace.route)?.into_iter().filter_map(local).collect();
         let direct = |route: &Route| {
             let to = route.to.filter(|to| *to == to.ip().into())?;
-            let is = (route.protocol, route.oif, route.gateway, route.metric);
-            let ours = is == (rtnl::ROUTE_PROTOCOL, Some(link), None, 0);
+            let actual = (route.protocol, route.oif, route.gateway, route.metric);
+            let ours = actual == (rtnl::ROUTE_PROTOCOL, Some(link), None, 0);
             (route.is_main() && ours).then_some(to.ip())
         };
-        let neighbours = rtnl::neighbours(&mut place.route)?.into_iter();
+        let neighbours = rtnl::neighbours(&mut namespace.route)?.into_iter();
         let neighbours = neighbours.filter(|(index, ..)| *index == link);
         self.held = Held {
             addresses,
             routes: routes.iter().filter_map(direct).collect(),
             neighbours: neighbours.map(|(_, to, mac)| (to, mac)).collect(),
-            services: self.services(&mut place.generic)?,
+            services: self.services(&mut namespace.generic)?,
         };
         Ok(&self.held)
     }
 
     fn services(&mut self, socket: &mut Socket) -> Result<BTreeMap<Virtual, HeldService>, OpError> {
         let mut known = std::mem::take(&mut self.held.services);
-        let after = self.turn.map_or(Bound::Unbounded, Bound::Excluded);
+        let after = self.last_reread.map_or(Bound::Unbounded, Bound::Excluded);
         let later = known.range((after, Bound::Unbounded));
-        let turns: Vec<Virtual> =
-            later.chain(&known).map(|(of, _)| *of).take(REREADS_PER_ROUND).collect();
-        self.turn = turns.last().copied();
-        for of in &turns {
-            known.remove(of);
+        let to_reread: Vec<Virtual> =
+            later.chain(&known).map(|(key, _)| *key).take(REREADS_PER_ROUND).collect();
+        self.last_reread = to_reread.last().copied();
+        for key in &to_reread {
+            known.remove(key);
         }
         let mut services = BTreeMap::new();
         for reply in socket.dump(&self.family.request(Command::GetService))? {
-            let Some((of, scheduler)) = message::parse_service(&reply.body) else { continue };
-            let servers = match known.remove(&of) {
+            let Some((key, scheduler)) = message::parse_service(&reply.body) else { continue };
+            let servers = match known.remove(&key) {
                 Some(known) => known.servers,
                 None => {
-                    let replies = socket.dump(&self.family.service(Command::GetDest, of, None))?;
+                    let replies = socket.dump(&self.family.service(Command::GetDest, key, None))?;
                     // The kernel lists the newest first.
                     let replies = replies.iter().rev();
                     replies.filter_map(|reply| message::parse_server(&reply.body)).collect()
                 }
             };
-            services.insert(of, HeldService { scheduler, servers });
+            services.insert(key, HeldService { scheduler, servers });
         }
         Ok(services)
     }
 
     pub(super) fn apply(
         &mut self,
-        place: &mut Namespace,
+        namespace: &mut Namespace,
         link: u32,
         step: &Step,
     ) -> Result<(), OpError> {
-        if let Some(of) = step.service() {
-            self.held.services.remove(&of);
+        if let Some(key) = step.service() {
+            self.held.services.remove(&key);
         }
-        let (family, route) = (self.family, &mut place.route);
+        let (family, route) = (self.family, &mut namespace.route);
         let host = |to: &IpAddr| IpNetwork::from(*to);
         let request = match step {
             Step::AddAddress(at) => {
@@ -163,13 +164,17 @@ impl Kernel {
             Step::DeleteNeighbour(to) => {
                 return ignore_missing(rtnl::delete_neighbour(route, link, *to));
             }
-            Step::AddService(of, by) => family.service(Command::NewService, *of, Some(by)),
-            Step::SetService(of, by) => family.service(Command::SetService, *of, Some(by)),
-            Step::DeleteService(of) => family.service(Command::DelService, *of, None),
-            Step::AddServer(of, at, to) => family.server(Command::NewDest, *of, *at, Some(*to)),
-            Step::SetServer(of, at, to) => family.server(Command::SetDest, *of, *at, Some(*to)),
-            Step::DeleteServer(of, at) => family.server(Command::DelDest, *of, *at, None),
+            Step::AddService(key, scheduler) => {
+                family.service(Command::NewService, *key, Some(scheduler))
+            }
+            Step::SetService(key, scheduler) => {
+                family.service(Command::SetService, *key, Some(scheduler))
+            }
+            Step::DeleteService(key) => family.service(Command::DelService, *key, None),
+            Step::AddServer(key, at, to) => family.server(Command::NewDest, *key, *at, Some(*to)),
+            Step::SetServer(key, at, to) => family.server(Command::SetDest, *key, *at, Some(*to)),
+            Step::DeleteServer(key, at) => family.server(Command::DelDest, *key, *at, None),
         };
-        Ok(place.generic.change(request)?)
+        Ok(namespace.generic.change(request)?)
     }
 }

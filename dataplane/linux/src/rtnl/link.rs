@@ -45,7 +45,7 @@ pub(crate) struct Link {
 
 impl Link {
     /// Whether the link is configured as ours must be: up, with ARP enabled, and without a master.
-    pub(crate) fn works(&self) -> bool {
+    pub(crate) fn is_usable(&self) -> bool {
         self.flags.contains(LinkFlags::Up)
             && !self.flags.contains(LinkFlags::Noarp)
             && self.master.is_none()

@@ -91,7 +91,7 @@ fn create(
 #[derive(Debug, Default)]
 pub(crate) struct LinkChange<'a> {
     /// Brings the link up or down. Either also enables ARP and clears the master: see
-    /// [`super::Link::works`].
+    /// [`super::Link::is_usable`].
     pub(crate) up: Option<bool>,
     pub(crate) mtu: Option<u32>,
     pub(crate) mac: Option<Mac>,

@@ -25,7 +25,7 @@ pub(crate) use link_change::{
     LinkChange, VethEnd, add_altname, add_veth, add_veth_here, add_vxlan, delete_link, deletion,
     is_deletion_of, set_link,
 };
-pub(crate) use neighbour::{add_neighbour, delete_neighbour, neighbours, quick_resolution};
+pub(crate) use neighbour::{add_neighbour, delete_neighbour, neighbours, speed_up_resolution};
 pub(crate) use nsid::peer_id;
 pub(crate) use route::{
     MAIN_TABLE, Metrics, ROUTE_PROTOCOL, Route, add_route, delete_route, route_to, routes,

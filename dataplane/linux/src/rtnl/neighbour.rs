@@ -79,7 +79,7 @@ fn neighbour_message(index: u32, address: IpAddr) -> NeighbourMessage {
 }
 
 /// Makes a link retry ARP requests, or neighbour solicitations, more often.
-pub(crate) fn quick_resolution(
+pub(crate) fn speed_up_resolution(
     socket: &mut Socket,
     index: u32,
     family: Family,

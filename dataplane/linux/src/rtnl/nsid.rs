@@ -33,7 +33,7 @@ pub(crate) fn peer_id(socket: &mut Socket, netns: BorrowedFd) -> Result<PeerId, 
         _ => {}
     }
     let id = assigned_id(socket, netns)?;
-    id.ok_or_else(|| io::Error::other("a network namespace got no id").into())
+    id.ok_or_else(|| io::Error::other("the kernel assigned no id to a network namespace").into())
 }
 
 fn assigned_id(socket: &mut Socket, netns: BorrowedFd) -> Result<Option<PeerId>, NetlinkError> {

@@ -43,7 +43,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    fn among(metrics: &[RouteMetric]) -> Self {
+    fn from_attributes(metrics: &[RouteMetric]) -> Self {
         let mut found = Self::default();
         for metric in metrics {
             match metric {
@@ -88,16 +88,16 @@ impl Route {
     }
 
     /// Whether the route has the priority that [`add_route`] results in.
-    pub(crate) fn has_usual_priority(&self) -> bool {
+    pub(crate) fn has_default_priority(&self) -> bool {
         self.metric == if self.v4 { 0 } else { IPV6_PRIORITY }
     }
 
-    /// Whether it is a unicast route of the main table.
+    /// Whether this is a unicast route of the main table.
     pub(crate) fn is_main(&self) -> bool {
         self.is_in(MAIN_TABLE)
     }
 
-    /// Whether it is a unicast route of that table.
+    /// Whether this is a unicast route of `table`.
     pub(crate) fn is_in(&self, table: u32) -> bool {
         self.table == table && self.is_unicast()
     }
@@ -106,7 +106,7 @@ impl Route {
         self.kind == RouteType::Unicast
     }
 
-    /// Whether it is a `local` route of the local table: its addresses are this host's own.
+    /// Whether this is a `local` route of the local table: its addresses are this host's own.
     pub(crate) fn is_own(&self) -> bool {
         (self.table, self.kind) == (LOCAL_TABLE, RouteType::Local)
     }
@@ -183,7 +183,9 @@ fn parse_route(body: &[u8]) -> Option<Route> {
             Ok(RouteAttribute::Oif(index)) => route.oif = Some(index),
             Ok(RouteAttribute::Gateway(gateway)) => route.gateway = ip_of(&gateway),
             Ok(RouteAttribute::Priority(metric)) => route.metric = metric,
-            Ok(RouteAttribute::Metrics(metrics)) => route.metrics = Metrics::among(&metrics),
+            Ok(RouteAttribute::Metrics(metrics)) => {
+                route.metrics = Metrics::from_attributes(&metrics)
+            }
             Ok(RouteAttribute::Table(table)) => route.table = table,
             _ => {}
         }

@@ -1,9 +1,9 @@
 //! A node's part in `meshctl trace`: a traced copy of the programs, the events that it reports, and
 //! the probe packet.
 //!
-//! The copy uses the node's real maps. While the engine holds the copy, its programs belong at the
-//! hooks. One round attaches them and a later round replaces them, just as after a daemon restart,
-//! so no packet ever passes a hook without a program.
+//! The copy uses the node's real maps. While the engine holds the copy, its programs are the
+//! desired ones. One round attaches them and a later round replaces them, just as after a daemon
+//! restart, so no packet ever passes a hook without a program.
 
 #![allow(unsafe_code, reason = "the entries of two maps are plain bytes")]
 
@@ -102,14 +102,14 @@ impl std::fmt::Debug for Tap {
 }
 
 impl Tap {
-    pub(crate) fn of(Traced { ebpf, .. }: &mut Traced) -> Result<Self, OpenError> {
+    pub(crate) fn new(Traced { ebpf, .. }: &mut Traced) -> Result<Self, OpenError> {
         let mut map = |name: &str| {
             ebpf.take_map(name).ok_or_else(|| OpenError::Load(format!("no map {name}")))
         };
-        let unfit = |error: MapError| OpenError::Load(error.to_string());
+        let load_error = |error: MapError| OpenError::Load(error.to_string());
         Ok(Self {
-            filter: map(abi::FILTER)?.try_into().map_err(unfit)?,
-            events: map(abi::EVENTS)?.try_into().map_err(unfit)?,
+            filter: map(abi::FILTER)?.try_into().map_err(load_error)?,
+            events: map(abi::EVENTS)?.try_into().map_err(load_error)?,
         })
     }
 
@@ -118,7 +118,7 @@ impl Tap {
     ///
     /// # Errors
     /// Fails if the kernel rejects the call.
-    pub fn look(&mut self, filter: &Filter, time: Duration) -> io::Result<()> {
+    pub fn set_filter(&mut self, filter: &Filter, time: Duration) -> io::Result<()> {
         let time = u64::try_from(time.as_nanos()).unwrap_or(0);
         let end = |end: SocketAddr| abi::End::new(address(end.ip()), end.port());
         let pattern = |(client, server)| abi::Pattern { client: end(client), server: end(server) };
@@ -200,7 +200,7 @@ fn sighting(event: &Event, link: &str) -> Option<Sighting> {
             _ => Action::Pass,
         },
         counted: counted().map(|counter| counter.name().to_owned()).collect(),
-        reason: counted().find_map(reasons::of),
+        reason: counted().find_map(reasons::describe),
     })
 }
 

@@ -4,49 +4,49 @@ use mesh_ebpf_abi::Counter;
 use mesh_types::trace::Reason;
 
 /// Returns `None` if the counter does not count drops.
-pub(super) fn of(counter: Counter) -> Option<Reason> {
-    let (what, remedy) = words(counter)?;
+pub(super) fn describe(counter: Counter) -> Option<Reason> {
+    let (what, remedy) = cause_and_remedy(counter)?;
     Some(Reason { name: counter.name().to_owned(), what: what.into(), remedy: remedy.into() })
 }
 
 /// Returns why the packet was dropped, and the remedy.
-fn words(counter: Counter) -> Option<(&'static str, &'static str)> {
-    const STALE: &str = "if it lasts, see whether `meshctl status` says that a node is behind";
+fn cause_and_remedy(counter: Counter) -> Option<(&'static str, &'static str)> {
+    const STALE: &str = "if this persists, check whether `meshctl status` shows a node as behind";
     const RULES: &str = "`meshctl policy check CLIENT SERVER:PORT` names the missing rule";
     Some(match counter {
         Counter::DropPolicyInbound => ("no rule in the server's mesh.allow-from allows it", RULES),
         Counter::DropPolicyOutbound => ("no rule in the client's mesh.allow-to allows it", RULES),
         Counter::DropNoBackend => (
             "the service has no ready task",
-            "look at its tasks and their health checks: `meshctl service ps SERVICE`",
+            "check its tasks and their health checks: `meshctl service ps SERVICE`",
         ),
         Counter::DropBackendGone => (
             "its connection's task is gone and the service has no other, so it got a reset",
-            "have the client connect again, and look at `meshctl service ps SERVICE`",
+            "have the client reconnect, and check `meshctl service ps SERVICE`",
         ),
         Counter::DropNoEndpoint => (
             "its destination is not on this network",
-            "see whether the client kept the address of an old task, and have it use a name",
+            "check whether the client cached the address of an old task, and have it use a name",
         ),
         Counter::DropNoNode => (
-            "the node of its destination is unknown there",
-            "look at `meshctl node ls` and `meshctl status`",
+            "that node does not know the destination's node",
+            "check `meshctl node ls` and `meshctl status`",
         ),
         Counter::DropMesh => (
             "it came through the routing mesh for a port or task that is not published there",
-            "if the port has not just changed, look at `meshctl status`",
+            "if the port has not just changed, check `meshctl status`",
         ),
         Counter::DropArp | Counter::DropNeighbour => (
-            "nobody on this network has the address",
-            "check the address that the task calls: a task's is gone with the task",
+            "no endpoint on this network has the address",
+            "check the address that the task calls: a task's address is released when it ends",
         ),
         Counter::DropNoSeal => (
-            "it is of an encrypted network, and the node has no sealed link",
-            "look at `meshctl network stats`, and at the log of meshd on that node",
+            "it belongs to an encrypted network, and the node has no encrypted link",
+            "check `meshctl network stats`, and the log of meshd on that node",
         ),
         Counter::DropFragment => (
             "it is a fragment whose first fragment was dropped, or that could not wait for it",
-            "trace the datagram to see what becomes of its first fragment; else look for a flood \
+            "trace the datagram to see what happens to its first fragment, or look for a flood \
              of fragments",
         ),
         Counter::DropTooBig => (
@@ -58,11 +58,11 @@ fn words(counter: Counter) -> Option<(&'static str, &'static str)> {
             ("it is a broadcast or multicast", "send to each task: `tasks.SERVICE` names them")
         }
         Counter::DropIpv6 => (
-            "it is IPv6, and the task that sent it or was to get it has no IPv6 address or no IPv6 \
+            "it is IPv6, and the sending or receiving task has no IPv6 address or no IPv6 \
              route out",
             "to reach the outside, a task needs a network with `--ipv6` that is not internal, and \
-             a node with an IPv6 address and route; for a published port, see whether the task's \
-             node is of an older release or has IPv6 turned off",
+             a node with an IPv6 address and route; for a published port, check whether the task's \
+             node runs an older release or has IPv6 turned off",
         ),
         Counter::DropEtherType => {
             ("it has a VLAN tag, or is not IP", "send plain IPv4 or IPv6 on the task's interface")
@@ -73,8 +73,8 @@ fn words(counter: Counter) -> Option<(&'static str, &'static str)> {
             "send it to a task's own address",
         ),
         Counter::DropMalformed => (
-            "it is too short, has a bad header, or is for the tunnel's port and no node's",
-            "capture it where it is sent, and look at its headers",
+            "it is too short, has a bad header, or is for the tunnel's port at the wrong address",
+            "capture it at the sender, and inspect its headers",
         ),
         Counter::DropSourceMac | Counter::DropSourceAddr => (
             "its source is not that of the task's interface",
@@ -84,23 +84,23 @@ fn words(counter: Counter) -> Option<(&'static str, &'static str)> {
             ("it goes from one task's gw0 to another's", "put both services on a network")
         }
         Counter::DropNodePort => (
-            "it goes from a task to a port that nodes keep for each other",
+            "it goes from a task to a port that is reserved for traffic between nodes",
             "use another port: tasks reach neither the tunnels' ports nor 2377 and 7946",
         ),
         Counter::DropTunnelSource => (
-            "it came through the tunnel from an address that is no node's",
-            "look for NAT between the nodes, and at the sender's `--data-path-addr`",
+            "it came through the tunnel from an address that belongs to no node",
+            "look for NAT between the nodes, and check the sender's `--data-path-addr`",
         ),
         Counter::DropTunnelOwner => {
             ("it came through the tunnel from a node that does not own its source", STALE)
         }
         Counter::DropTunnelVni => {
-            ("its VXLAN header names another network than that of its destination", STALE)
+            ("its VXLAN header does not name its destination's network", STALE)
         }
-        Counter::DropClear => ("it is clear and its network encrypted, or the reverse", STALE),
+        Counter::DropClear => ("it is unencrypted on an encrypted network, or the reverse", STALE),
         Counter::DropClearPort => (
             "it is unencrypted on UDP 4790, the port that is used only inside ESP",
-            "use another port; if a node sent it, see who removes that node's XFRM policies",
+            "use another port; if a node sent it, find out what removes that node's XFRM policies",
         ),
         Counter::DropProbe => ("it is a malformed probe, or names the wrong node", STALE),
         Counter::DropEspReplay => (
@@ -113,12 +113,14 @@ fn words(counter: Counter) -> Option<(&'static str, &'static str)> {
         ),
         Counter::DropEspInner => (
             "it is authentic, but holds no VXLAN frame",
-            "see which release the sending node runs: `meshctl node ls`",
+            "check which release the sending node runs: `meshctl node ls`",
         ),
         Counter::DropEspNotPeers => {
             ("it is authentic, but from an endpoint or network that is not its sender's", STALE)
         }
-        Counter::DropEspNotHere => ("it is authentic, but for nobody on that node", STALE),
+        Counter::DropEspNotHere => {
+            ("it is authentic, but its destination is not on that node", STALE)
+        }
         Counter::DropFlowTable => (
             "connection tracking could not take a new flow",
             "raise `conntrack_entries` in that node's meshd.toml",
@@ -128,7 +130,7 @@ fn words(counter: Counter) -> Option<(&'static str, &'static str)> {
             "look for a loop in the routes of the routed network's subnet",
         ),
         Counter::DropHelper => {
-            ("a helper of the kernel failed", "look at that node's memory and at `dmesg`")
+            ("a BPF helper call failed", "check that node's free memory and `dmesg`")
         }
         _ => return None,
     })
@@ -139,10 +141,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_drop_has_words_here_and_in_the_manual() {
+    fn every_drop_is_described_here_and_in_the_manual() {
         let manual = include_str!(concat!("../../../../docs", "/drops.md"));
         for &counter in Counter::ALL {
-            assert_eq!(of(counter).is_some(), counter.is_drop(), "{counter:?}");
+            assert_eq!(describe(counter).is_some(), counter.is_drop(), "{counter:?}");
             let named = manual.contains(&format!("`{}`", counter.name()));
             assert!(named || !counter.is_drop(), "the manual lacks {counter:?}");
         }

@@ -7,13 +7,13 @@ use std::{
 };
 
 use mesh_ebpf_core::{icmp, icmp6};
-use mesh_types::trace::{Heard, Probe, Transport};
+use mesh_types::trace::{Probe, ProbeResult, Transport};
 use nix::{
     errno::Errno,
     sys::socket::{self, AddressFamily, SockFlag, SockProtocol, SockType, SockaddrStorage},
 };
 
-/// The probe's payload, which tells the receiver where it came from.
+/// The probe's payload, which identifies its origin to the receiver.
 const PAYLOAD: &[u8] = b"meshctl trace\n";
 /// The size of the UDP or ICMP header.
 const HEADER: usize = 8;
@@ -27,7 +27,7 @@ pub struct Sender {
     probe: Probe,
     port: u16,
     sent: bool,
-    heard: Option<Heard>,
+    outcome: Option<ProbeResult>,
 }
 
 #[derive(Debug)]
@@ -76,7 +76,7 @@ impl Sender {
             Socket::Stream(stream) => stream.local_addr()?.port(),
             Socket::Datagram(socket) => socket.local_addr()?.port(),
         };
-        Ok(Self { socket, probe, port, sent: false, heard: None })
+        Ok(Self { socket, probe, port, sent: false, outcome: None })
     }
 
     /// The probe's source port, or the echo's identifier.
@@ -85,7 +85,7 @@ impl Sender {
         self.port
     }
 
-    /// Sends the probe. [`Sender::heard`] reports any failure.
+    /// Sends the probe. [`Sender::outcome`] reports any failure.
     pub fn send(&mut self) {
         self.sent = true;
         let sent = match &self.socket {
@@ -100,29 +100,29 @@ impl Sender {
                 socket.connect(self.probe.to).and_then(|()| socket.send(&bytes)).map(drop)
             }
         };
-        self.heard = sent.err().map(|error| match error.kind() {
-            io::ErrorKind::ConnectionRefused => Heard::Refused,
-            _ => Heard::Unsent(error.to_string()),
+        self.outcome = sent.err().map(|error| match error.kind() {
+            io::ErrorKind::ConnectionRefused => ProbeResult::Refused,
+            _ => ProbeResult::Unsent(error.to_string()),
         });
     }
 
     /// Returns the reply or error that the socket has received, if any so far.
-    pub fn heard(&mut self) -> Option<Heard> {
-        if self.sent && self.heard.is_none() {
-            self.heard = match self.is_answered() {
-                Ok(answered) => answered.then_some(Heard::Answer),
+    pub fn outcome(&mut self) -> Option<ProbeResult> {
+        if self.sent && self.outcome.is_none() {
+            self.outcome = match self.is_answered() {
+                Ok(answered) => answered.then_some(ProbeResult::Answer),
                 Err(error) => match error.kind() {
                     io::ErrorKind::WouldBlock => None,
-                    io::ErrorKind::ConnectionRefused => Some(Heard::Refused),
+                    io::ErrorKind::ConnectionRefused => Some(ProbeResult::Refused),
                     // The connection was accepted before it was reset.
                     io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => {
-                        Some(Heard::Answer)
+                        Some(ProbeResult::Answer)
                     }
-                    _ => Some(Heard::Error(error.to_string())),
+                    _ => Some(ProbeResult::Error(error.to_string())),
                 },
             };
         }
-        self.heard.clone()
+        self.outcome.clone()
     }
 
     fn is_answered(&self) -> io::Result<bool> {
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_probe_has_its_size_and_an_echo_its_sum() {
+    fn probes_have_the_requested_size_and_a_valid_checksum() {
         let to = SocketAddr::from((Ipv4Addr::LOCALHOST, 7));
         let probe = |transport, size| Probe { from: None, transport, to, size };
         assert_eq!(datagram(&probe(Transport::Udp, None), 1), PAYLOAD);

@@ -18,7 +18,7 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    pub(super) fn of<'a>(keys: impl Iterator<Item = &'a Key>) -> Self {
+    pub(super) fn count<'a>(keys: impl Iterator<Item = &'a Key>) -> Self {
         let mut usage = Self::default();
         for key in keys.filter(|key| key.has_quota()) {
             let used = usage.quotas.entry(key.quota()).or_default();
@@ -47,7 +47,7 @@ pub(super) fn expired(
     now_ns: u64,
     max_idle: Duration,
 ) -> Vec<Key> {
-    let usage = Usage::of(entries.keys());
+    let usage = Usage::count(entries.keys());
     let max_idle =
         if entries.len() < CROWDED_ENTRIES { max_idle } else { max_idle.min(CROWDED_IDLE) };
     let is_expired = |key: &Key, counts: &Counts| {
@@ -86,7 +86,7 @@ mod tests {
         let client =
             |n| Key { workload: n / QUOTA, peer: [n, 0], peer_kind: PEER_ADDRESS, ..denial };
         let flood = Vec::from_iter((0..POOL).map(client));
-        let usage = Usage::of(flood.iter());
+        let usage = Usage::count(flood.iter());
         assert_eq!(
             [state::ADDRESSES, state::VIOLATION_ADDRESSES].map(|it| usage.pool(it)),
             [0, POOL]
@@ -113,7 +113,7 @@ mod tests {
         scan.insert(unanswered, Counts { connections: 1, ..counts });
         let mut all = scan.clone();
         all.extend([entry(2, 80, 0), entry(2, 0, 1), entry(3, 81, 1)]);
-        assert_eq!(Usage::of(all.keys()).pool(state::EXTRA_PORTS), QUOTA - RESERVED_PORTS);
+        assert_eq!(Usage::count(all.keys()).pool(state::EXTRA_PORTS), QUOTA - RESERVED_PORTS);
         let after = |secs: u64| expired(&all, secs * 1_000_000_000, Duration::from_secs(3600));
         assert_eq!(after(599), []);
         assert_eq!(after(600), Vec::from_iter(scan.into_keys()));

@@ -51,7 +51,7 @@ impl Holder {
         let found = match find(directory) {
             Some((process, socket)) if socket.local_addr()? == local => Some((process, socket)),
             Some((process, _)) => {
-                process.end()?;
+                process.kill()?;
                 None
             }
             None => None,
@@ -68,7 +68,7 @@ impl Holder {
 
     /// Restarts the holder if it has exited.
     pub(crate) fn ensure(&mut self) -> io::Result<()> {
-        if self.process.as_ref().is_some_and(Process::runs) {
+        if self.process.as_ref().is_some_and(Process::is_running) {
             return Ok(());
         }
         let Some((program, arguments)) = self.command.split_first() else { return Ok(()) };
@@ -90,14 +90,14 @@ impl Holder {
             });
         }
         let child = self.child.insert(command.spawn()?);
-        self.process = Some(Process::of(child.id())?);
+        self.process = Some(Process::open(child.id())?);
         fs::write(&self.pid_file, child.id().to_string())
     }
 
     /// Kills the holder and closes the socket, so the kernel stops decrypting.
-    pub(crate) fn end(mut self) -> io::Result<()> {
+    pub(crate) fn kill(mut self) -> io::Result<()> {
         if let Some(process) = &self.process {
-            process.end()?;
+            process.kill()?;
         }
         if let Some(child) = &mut self.child {
             child.wait()?;
@@ -109,13 +109,13 @@ impl Holder {
 /// Kills the holder that an earlier daemon left, if any.
 pub(crate) fn sweep(directory: &Path) -> io::Result<()> {
     if let Some((process, _)) = find(directory) {
-        process.end()?;
+        process.kill()?;
     }
     remove_if_exists(&directory.join(PID_FILE))
 }
 
 /// Whether an earlier daemon left a process that holds a socket.
-pub(crate) fn is_left(directory: &Path) -> bool {
+pub(crate) fn has_leftover_socket(directory: &Path) -> bool {
     find(directory).is_some()
 }
 
@@ -130,7 +130,7 @@ fn remove_if_exists(path: &Path) -> io::Result<()> {
 /// type is checked.
 fn find(directory: &Path) -> Option<(Process, UdpSocket)> {
     let pid = fs::read_to_string(directory.join(PID_FILE)).ok()?;
-    let process = Process::of(pid.trim().parse().ok()?).ok()?;
+    let process = Process::open(pid.trim().parse().ok()?).ok()?;
     let socket = UdpSocket::from(process.stdin().ok()?);
     (encap(&socket) == Some(UDP_ENCAP_ESPINUDP)).then_some((process, socket))
 }
@@ -140,7 +140,7 @@ fn find(directory: &Path) -> Option<(Process, UdpSocket)> {
 struct Process(OwnedFd);
 
 impl Process {
-    fn of(pid: u32) -> io::Result<Self> {
+    fn open(pid: u32) -> io::Result<Self> {
         // SAFETY: no memory is passed.
         owned(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) }).map(Self)
     }
@@ -150,11 +150,11 @@ impl Process {
         owned(unsafe { libc::syscall(libc::SYS_pidfd_getfd, self.0.as_raw_fd(), 0, 0) })
     }
 
-    fn runs(&self) -> bool {
-        !self.ends_within(PollTimeout::ZERO).unwrap_or(false)
+    fn is_running(&self) -> bool {
+        !self.exits_within(PollTimeout::ZERO).unwrap_or(false)
     }
 
-    fn ends_within(&self, time: PollTimeout) -> io::Result<bool> {
+    fn exits_within(&self, time: PollTimeout) -> io::Result<bool> {
         loop {
             match poll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], time) {
                 Err(Errno::EINTR) => {}
@@ -164,7 +164,7 @@ impl Process {
     }
 
     /// Kills the process, and waits until it has exited and released its resources.
-    fn end(&self) -> io::Result<()> {
+    fn kill(&self) -> io::Result<()> {
         let (fd, signal) = (self.0.as_raw_fd(), libc::SIGKILL);
         // SAFETY: no memory is passed. The null pointer means that the signal has no `siginfo`.
         let sent = unsafe {
@@ -174,10 +174,10 @@ impl Process {
         if sent < 0 && io::Error::last_os_error().raw_os_error() != Some(libc::ESRCH) {
             return Err(io::Error::last_os_error());
         }
-        if self.ends_within(PollTimeout::from(EXIT_TIMEOUT_MS))? {
+        if self.exits_within(PollTimeout::from(EXIT_TIMEOUT_MS))? {
             Ok(())
         } else {
-            Err(io::Error::new(io::ErrorKind::TimedOut, "who holds the ESP port does not end"))
+            Err(io::Error::new(io::ErrorKind::TimedOut, "the process did not exit after SIGKILL"))
         }
     }
 }

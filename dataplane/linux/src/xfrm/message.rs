@@ -49,7 +49,7 @@ const TEMPLATE: usize = 64;
 const ALGORITHM_NAME: usize = 64;
 const REPLAY: usize = 24;
 
-/// The most packets that a kernel's replay window spans (`XFRMA_REPLAY_ESN_MAX`).
+/// The maximum number of packets that a kernel's replay window spans (`XFRMA_REPLAY_ESN_MAX`).
 pub(crate) const WINDOW: u32 = 4096;
 
 const UDP: u8 = 17;

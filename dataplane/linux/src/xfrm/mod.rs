@@ -1,10 +1,10 @@
 //! Encrypts overlays in the kernel: XFRM protects the traffic of a dedicated VXLAN device on UDP
 //! port 4790.
 //!
-//! [`KernelEncryptor`] takes the same [`Tables`] as the packet process, and implements the part that a
-//! kernel can: SAs and policies (`plan`), and a socket for ESP in UDP (`holder`). The BPF programs
-//! on the device check what each endpoint may send. Peers behind NAT are unreachable, because their
-//! packets come from a different address than the policies name.
+//! [`KernelEncryptor`] takes the same [`Tables`] as the packet process, and implements the part
+//! that a kernel can: SAs and policies (`plan`), and a socket for ESP in UDP (`holder`). The BPF
+//! programs on the device check what each endpoint may send. Peers behind NAT are unreachable,
+//! because their packets come from a different address than the policies name.
 //!
 //! We own the SAs whose reqid starts with the byte 0x6d, the policies for UDP 4790 with priorities
 //! 108 and 109, and the nft table `mesh-esp`. That table drops cleartext for the port on every
@@ -13,7 +13,7 @@
 mod holder;
 mod message;
 mod plan;
-mod sums;
+mod usage;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,9 +36,9 @@ use self::{
     holder::Holder,
     message::{Policy, Sa},
     plan::{Observed, Op},
-    sums::Sums,
+    usage::Totals,
 };
-pub use self::{message::Usage, sums::PeerUsage};
+pub use self::{message::Usage, usage::PeerUsage};
 use crate::{
     apply::ignore_missing,
     error::{Missing, OpError},
@@ -61,7 +61,7 @@ const RULES: &str = "\tchain output {
 \t\tudp dport 4790 meta ipsec missing counter drop
 \t}
 ";
-const _: () = assert!(ENCRYPTED_VXLAN_PORT == 4790, "RULES has it too");
+const _: () = assert!(ENCRYPTED_VXLAN_PORT == 4790, "RULES hard-codes this port");
 
 /// A node's settings for encryption in the kernel.
 #[derive(Debug, Clone)]
@@ -84,7 +84,7 @@ pub struct KernelEncryptor {
     nft: Nft,
     holder: Holder,
     /// The SAs that have been created. None of them may be created a second time.
-    made: BTreeSet<SaId>,
+    created: BTreeSet<SaId>,
     state: State,
     /// The lost SAs that the last installation reported.
     lost: BTreeSet<SaId>,
@@ -95,7 +95,7 @@ pub struct KernelEncryptor {
 struct State {
     /// The last installed tables. The file contains them without keys.
     tables: Option<Tables>,
-    sums: Sums,
+    sums: Totals,
 }
 
 /// The result of an installation.
@@ -114,7 +114,7 @@ pub struct Installed {
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
     /// Another socket has the ESP port, or the port cannot be opened.
-    #[error("UDP {local} for ESP: {source}: end what has it, or choose another --esp-port")]
+    #[error("UDP {local} for ESP: {source}: free the port, or choose another --esp-port")]
     Socket {
         /// The address.
         local: SocketAddr,
@@ -122,16 +122,16 @@ pub enum KernelError {
         source: io::Error,
     },
     /// The process that holds the ESP port while meshd is down could not be stopped.
-    #[error("ending who holds the ESP port: {0}")]
+    #[error("cannot stop the process that holds the ESP port: {0}")]
     Holder(io::Error),
     /// The kernel refused to list its SAs and policies, or to drop cleartext.
     #[error("XFRM: {0}")]
     Xfrm(#[from] NetlinkError),
     /// The encrypted link could not be removed.
-    #[error("removing the link {ENCRYPTED_LINK_NAME}: {0}")]
+    #[error("cannot remove the link {ENCRYPTED_LINK_NAME}: {0}")]
     Link(OpError),
     /// `nft` refused the table that drops clear text.
-    #[error("dropping clear text: {0}")]
+    #[error("cannot update the nft table that drops cleartext: {0}")]
     Nft(OpError),
     /// The kernel rejected a part of the desired state. The next installation retries that part.
     #[error("XFRM: {0}")]
@@ -174,21 +174,21 @@ impl KernelEncryptor {
         let holder = Holder::open(local, &config.directory, config.holder.clone())
             .map_err(|source| KernelError::Socket { local, source })?;
         let mut nft = open_nft()?;
-        block(&mut socket, &mut nft)?;
+        block_cleartext(&mut socket, &mut nft)?;
         let observed = observe(&mut socket)?;
         let state = fs::read(config.directory.join(STATE_FILE)).ok();
         let state = state.and_then(|bytes| serde_json::from_slice::<State>(&bytes).ok());
         let mut state = state.unwrap_or_default();
         state.tables = state.tables.map(|tables| with_keys(tables, local, &observed));
-        state.sums.see(local.ip(), &observed);
-        let made = state.tables.as_ref().map(ids).unwrap_or_default();
-        Ok(Self { config, socket, nft, holder, made, state, lost: BTreeSet::new() })
+        state.sums.record(local.ip(), &observed);
+        let created = state.tables.as_ref().map(ids).unwrap_or_default();
+        Ok(Self { config, socket, nft, holder, created, state, lost: BTreeSet::new() })
     }
 
     /// Whether an earlier daemon left an ESP socket open.
     #[must_use]
-    pub fn is_left(directory: &Path) -> bool {
-        holder::is_left(directory)
+    pub fn has_leftover_socket(directory: &Path) -> bool {
+        holder::has_leftover_socket(directory)
     }
 
     /// Removes everything that an earlier daemon left.
@@ -198,7 +198,7 @@ impl KernelEncryptor {
     pub fn sweep(directory: &Path) -> Result<(), KernelError> {
         let path = directory.join(STATE_FILE);
         // A kernel without XFRM has nothing to remove.
-        if (holder::is_left(directory) || path.exists())
+        if (holder::has_leftover_socket(directory) || path.exists())
             && let Ok(mut socket) = Socket::open(NETLINK_XFRM)
         {
             remove_all(&mut socket, &mut open_nft()?)?;
@@ -227,28 +227,28 @@ impl KernelEncryptor {
             Err(error) => refused.push(error.to_string()),
         }
         self.holder.ensure().map_err(|source| KernelError::Socket { local, source })?;
-        installed.failures.extend(bypassed(local.ip()));
+        installed.failures.extend(policy_bypasses(local.ip()));
         let observed = self.observe()?;
-        installed.lost = plan::lost(local, tables, &self.made, &observed);
+        installed.lost = plan::lost(local, tables, &self.created, &observed);
         let desired = plan::desired(local, tables, &installed.lost);
-        for (node, why) in &desired.left_out {
-            installed.failures.push(format!("node {node} cannot be reached: {why}"));
+        for (node, reason) in &desired.skipped {
+            installed.failures.push(format!("node {node} cannot be reached: {reason}"));
         }
         for op in plan::plan(&desired, &observed) {
             match apply(&mut self.socket, &op) {
                 Ok(()) => {
                     installed.changed = true;
                     if let Op::AddSa(id, _) = op {
-                        self.made.insert(id);
+                        self.created.insert(id);
                     }
                 }
-                Err(error) => refused.push(format!("{}: {error}", what(&op))),
+                Err(error) => refused.push(format!("{}: {error}", describe(&op))),
             }
         }
         installed.changed |= !installed.lost.is_subset(&self.lost);
         self.lost.clone_from(&installed.lost);
-        let kept = ids(tables);
-        self.made.retain(|id| kept.contains(id));
+        let wanted = ids(tables);
+        self.created.retain(|id| wanted.contains(id));
         if self.state.tables.as_ref() != Some(tables) {
             self.state.tables = Some(tables.clone());
             self.persist()?;
@@ -267,13 +267,13 @@ impl KernelEncryptor {
     pub fn heal(&mut self) -> Result<Installed, KernelError> {
         match self.state.tables.clone() {
             Some(tables) => self.install(&tables),
-            None => block(&mut self.socket, &mut self.nft).map(|()| Installed::default()),
+            None => block_cleartext(&mut self.socket, &mut self.nft).map(|()| Installed::default()),
         }
     }
 
     fn observe(&mut self) -> Result<Observed, KernelError> {
         let observed = observe(&mut self.socket)?;
-        self.state.sums.see(self.config.local.ip(), &observed);
+        self.state.sums.record(self.config.local.ip(), &observed);
         Ok(observed)
     }
 
@@ -309,7 +309,8 @@ impl KernelEncryptor {
     pub fn peers(&mut self) -> Result<BTreeMap<NodeNumber, PeerUsage>, KernelError> {
         self.observe()?;
         let State { tables, sums } = &mut self.state;
-        Ok(sums.of(tables.iter().flat_map(|tables| tables.peers.iter().map(|peer| peer.node))))
+        Ok(sums
+            .for_peers(tables.iter().flat_map(|tables| tables.peers.iter().map(|peer| peer.node))))
     }
 
     /// Removes all our SAs and policies, closes the port and kills its holder.
@@ -318,7 +319,7 @@ impl KernelEncryptor {
     /// Returns the first removal that fails.
     pub fn teardown(mut self) -> Result<(), KernelError> {
         remove_all(&mut self.socket, &mut self.nft)?;
-        self.holder.end().map_err(KernelError::Holder)?;
+        self.holder.kill().map_err(KernelError::Holder)?;
         remove_if_exists(self.config.directory.join(STATE_FILE))
     }
 
@@ -388,9 +389,9 @@ fn ensure(nft: &mut Nft) -> Result<bool, KernelError> {
 }
 
 /// Installs the nft table and the policies that drop cleartext.
-fn block(socket: &mut Socket, nft: &mut Nft) -> Result<(), KernelError> {
+fn block_cleartext(socket: &mut Socket, nft: &mut Nft) -> Result<(), KernelError> {
     ensure(nft)?;
-    for policy in plan::rest() {
+    for policy in plan::fallback_policies() {
         socket.change(policy.set())?;
     }
     Ok(())
@@ -444,17 +445,17 @@ fn apply(socket: &mut Socket, op: &Op) -> Result<(), NetlinkError> {
     }
 }
 
-fn what(op: &Op) -> String {
+fn describe(op: &Op) -> String {
     match op {
         Op::SetPolicy(policy) => format!("setting the policy {:?}", policy.selector),
         Op::DeletePolicy(selector) => format!("removing the policy {selector:?}"),
-        Op::AddSa(_, sa) => format!("making the SA {:#x} from {} to {}", sa.spi, sa.from, sa.to),
+        Op::AddSa(_, sa) => format!("creating the SA {:#x} from {} to {}", sa.spi, sa.from, sa.to),
         Op::DeleteSa(sa) => format!("removing the SA {:#x} from {} to {}", sa.spi, sa.from, sa.to),
     }
 }
 
 /// Reports the uplink's sysctls that would let packets bypass the policies.
-fn bypassed(local: IpAddr) -> Vec<String> {
+fn policy_bypasses(local: IpAddr) -> Vec<String> {
     let links = Socket::route().map_err(NetlinkError::from).and_then(|mut socket| {
         let index = rtnl::addresses(&mut socket)?.into_iter().find(|(_, a)| a.ip() == local);
         let links = rtnl::links(&mut socket)?;
@@ -472,7 +473,7 @@ fn bypassed(local: IpAddr) -> Vec<String> {
             let value = fs::read_to_string(path.join(setting)).unwrap_or_default();
             if value.trim() == "1" {
                 found.push(format!(
-                    "net.{family}.conf.{scope}.{setting} is 1, so that policies are not asked: \
+                    "net.{family}.conf.{scope}.{setting} is 1, so packets bypass XFRM policies: \
                      set it to 0"
                 ));
             }
@@ -509,8 +510,8 @@ fn probe_features(v6: bool) -> Vec<Missing> {
     // kernel that passes can receive BPF SAs.
     for suite in [Suite::Aes256Gcm, Suite::Chacha20Poly1305] {
         let sa = plan::sa(between, reqid, spi, suite, &keys);
-        let made = sa.add().map(|request| socket.change(request));
-        if let Some(Err(error)) = made {
+        let created = sa.add().map(|request| socket.change(request));
+        if let Some(Err(error)) = created {
             let name = suite.xfrm_name();
             found.push(missing(
                 format!("{module} with {name} ({error})"),
@@ -523,7 +524,7 @@ fn probe_features(v6: bool) -> Vec<Missing> {
             found.push(missing(format!("removing an SA ({error})"), "use another kernel"));
         }
     }
-    for policy in plan::rest() {
+    for policy in plan::fallback_policies() {
         if let Err(error) = socket.change(policy.set()) {
             let remedy = "use a kernel with CONFIG_XFRM";
             found.push(missing(format!("XFRM policies ({error})"), remedy));
@@ -531,7 +532,7 @@ fn probe_features(v6: bool) -> Vec<Missing> {
     }
     if let Err(error) = open_nft().and_then(|mut nft| ensure(&mut nft)) {
         found.push(missing(
-            format!("nft that tells IPsec from clear text ({error})"),
+            format!("nft with IPsec matches ({error})"),
             "use a kernel with CONFIG_NF_TABLES_INET, or --encryption-backend user",
         ));
     }

@@ -26,7 +26,7 @@ const PORT: u16 = ENCRYPTED_VXLAN_PORT;
 const REQID: u32 = 0x6d << 24;
 /// The lowest number wins, so foreign policies for other traffic between the nodes come after ours.
 const PEER_PRIORITY: u32 = 108;
-const REST_PRIORITY: u32 = 109;
+const FALLBACK_PRIORITY: u32 = 109;
 
 /// Returns the reqid that ties a peer's SAs to its policies, or `None` if its number exceeds 24
 /// bits.
@@ -39,7 +39,7 @@ pub(crate) fn is_our_sa(sa: &Sa) -> bool {
 }
 
 fn is_our_policy(policy: &Policy) -> bool {
-    policy.selector.port == PORT && [PEER_PRIORITY, REST_PRIORITY].contains(&policy.priority)
+    policy.selector.port == PORT && [PEER_PRIORITY, FALLBACK_PRIORITY].contains(&policy.priority)
 }
 
 /// The destination and the SPI, which identify an SA in the kernel.
@@ -78,16 +78,16 @@ pub(crate) struct Desired {
     pub(crate) tx: BTreeMap<SaId, Sa>,
     pub(crate) policies: BTreeMap<Selector, Policy>,
     /// The peers that get no SAs or policies, each with the reason.
-    pub(crate) left_out: BTreeMap<NodeNumber, &'static str>,
+    pub(crate) skipped: BTreeMap<NodeNumber, &'static str>,
 }
 
 /// The fallback policies, which drop packets that have no SA.
-pub(crate) fn rest() -> impl Iterator<Item = Policy> {
+pub(crate) fn fallback_policies() -> impl Iterator<Item = Policy> {
     [Direction::In, Direction::Out].into_iter().flat_map(|direction| {
         [false, true].map(|v6| Policy {
             selector: Selector { direction, between: None, v6, port: PORT },
             action: Action::Block,
-            priority: REST_PRIORITY,
+            priority: FALLBACK_PRIORITY,
         })
     })
 }
@@ -124,19 +124,19 @@ pub(crate) fn sa(
 /// Computes the desired state of the node at `local`. The SAs in `lost` are not recreated.
 pub(crate) fn desired(local: SocketAddr, tables: &Tables, lost: &BTreeSet<SaId>) -> Desired {
     let mut all = Desired::default();
-    all.policies.extend(rest().map(|policy| (policy.selector, policy)));
+    all.policies.extend(fallback_policies().map(|policy| (policy.selector, policy)));
     for peer in &tables.peers {
         let remote = peer.address;
         if remote.is_ipv4() != local.is_ipv4() {
-            all.left_out.insert(peer.node, "its address is of another family");
+            all.skipped.insert(peer.node, "its address is in a different family");
             continue;
         }
         if tables.routes.outbound_peers.contains(&peer.node) {
-            all.left_out.insert(peer.node, "it is outbound-only, and the kernel follows no NAT");
+            all.skipped.insert(peer.node, "it is outbound-only, and XFRM cannot follow NAT");
             continue;
         }
         let Some(reqid) = reqid(peer.node) else {
-            all.left_out.insert(peer.node, "its number does not fit 24 bits");
+            all.skipped.insert(peer.node, "its number does not fit in 24 bits");
             continue;
         };
         // A BPF SA is ordinary ESP with the peer's reqid, so the inbound policy covers it. The
@@ -162,12 +162,12 @@ pub(crate) fn desired(local: SocketAddr, tables: &Tables, lost: &BTreeSet<SaId>)
 pub(crate) fn lost(
     local: SocketAddr,
     tables: &Tables,
-    made: &BTreeSet<SaId>,
+    created: &BTreeSet<SaId>,
     observed: &Observed,
 ) -> BTreeSet<SaId> {
     let Desired { rx, tx, .. } = desired(local, tables, &BTreeSet::new());
-    let gone = |(id, sa): &(SaId, Sa)| made.contains(id) && !observed.has(sa);
-    rx.into_iter().chain(tx).filter(gone).map(|(id, _)| id).collect()
+    let is_lost = |(id, sa): &(SaId, Sa)| created.contains(id) && !observed.has(sa);
+    rx.into_iter().chain(tx).filter(is_lost).map(|(id, _)| id).collect()
 }
 
 /// One step.
@@ -188,32 +188,33 @@ pub(crate) fn plan(desired: &Desired, observed: &Observed) -> Vec<Op> {
     let set = |policies: &mut dyn Iterator<Item = &Policy>| {
         policies.filter(missing).map(|policy| Op::SetPolicy(*policy)).collect::<Vec<_>>()
     };
-    let of = |direction| {
+    let peer_policies = |direction| {
         desired.policies.values().filter(move |policy| {
             policy.action != Action::Block && policy.selector.direction == direction
         })
     };
     ops.extend(set(&mut desired.policies.values().filter(|p| p.action == Action::Block)));
-    ops.extend(set(&mut of(Direction::In)));
+    ops.extend(set(&mut peer_policies(Direction::In)));
     for (id, sa) in desired.rx.iter().chain(&desired.tx).filter(|(_, sa)| !observed.has(sa)) {
         if let Some((stale, _)) = observed.sas.get(&key(sa)).filter(|(sa, _)| is_our_sa(sa)) {
             ops.push(Op::DeleteSa(stale.clone()));
         }
         ops.push(Op::AddSa(*id, sa.clone()));
     }
-    ops.extend(set(&mut of(Direction::Out)));
+    ops.extend(set(&mut peer_policies(Direction::Out)));
     // Packets that matched the old policy may still be in flight, so delete its SA after it.
-    let mut gone: Vec<_> = observed
+    let mut obsolete: Vec<_> = observed
         .policies
         .iter()
         .filter(|p| is_our_policy(p) && !desired.policies.contains_key(&p.selector))
         .map(|policy| policy.selector)
         .collect();
-    gone.sort_by_key(|selector| (selector.between.is_none(), selector.direction == Direction::In));
-    ops.extend(gone.into_iter().map(Op::DeletePolicy));
-    let kept: BTreeSet<_> = desired.rx.values().chain(desired.tx.values()).map(key).collect();
+    obsolete
+        .sort_by_key(|selector| (selector.between.is_none(), selector.direction == Direction::In));
+    ops.extend(obsolete.into_iter().map(Op::DeletePolicy));
+    let wanted: BTreeSet<_> = desired.rx.values().chain(desired.tx.values()).map(key).collect();
     let stale = observed.sas.values().map(|(sa, _)| sa);
-    let stale = stale.filter(|sa| is_our_sa(sa) && !kept.contains(&key(sa)));
+    let stale = stale.filter(|sa| is_our_sa(sa) && !wanted.contains(&key(sa)));
     ops.extend(stale.cloned().map(Op::DeleteSa));
     ops
 }

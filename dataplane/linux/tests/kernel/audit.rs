@@ -34,9 +34,9 @@ fn steps_find_foreign_changes_of_the_maps_and_not_our_own() {
         };
         assert!(!finds_damage(&mut engine));
 
-        let gone = RecordKey::Endpoint(OVERLAY, endpoint(2000));
-        Arc::make_mut(&mut records).remove(gone);
-        engine.update_records(records, |_| Some([gone].into()));
+        let removed = RecordKey::Endpoint(OVERLAY, endpoint(2000));
+        Arc::make_mut(&mut records).remove(removed);
+        engine.update_records(records, |_| Some([removed].into()));
         assert_eq!(engine.follow().await.applied.len(), 2, "the endpoint and its address");
         assert!(!finds_damage(&mut engine));
 

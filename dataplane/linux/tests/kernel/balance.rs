@@ -96,20 +96,20 @@ fn a_port_that_called_the_vip_may_call_the_backend(engine: &Engine, run: &mut Ru
             break flow;
         }
     };
-    flow.answer(engine, TCP_SYN | TCP_ACK);
-    flow.ask(engine, TCP_ACK);
-    flow.ask(engine, TCP_RST);
-    flow.answer_as_itself(engine, TCP_SYN | TCP_ACK);
-    flow.answer_as_itself(engine, TCP_ACK);
+    flow.send_reply(engine, TCP_SYN | TCP_ACK);
+    flow.send_request(engine, TCP_ACK);
+    flow.send_request(engine, TCP_RST);
+    flow.send_untranslated_reply(engine, TCP_SYN | TCP_ACK);
+    flow.send_untranslated_reply(engine, TCP_ACK);
 }
 
 /// A flow that IPVS assigns to the backend on this node.
 fn local_flow(client: SocketAddrV4) -> Flow {
-    Flow { entrance: Entrance::Ipvs(101), tcp: true, client, backend: 101, stage: Stage::Asked }
+    Flow { entrance: Entrance::Ipvs(101), tcp: true, client, backend: 101, stage: Stage::Requested }
 }
 
 /// Sends a client's packet for `called` as node 2 would forward it to the local backend.
-fn by_the_peer(engine: &Engine, flow: &Flow, called: SocketAddrV4, flags: u8) {
+fn forward_from_peer(engine: &Engine, flow: &Flow, called: SocketAddrV4, flags: u8) {
     let (to, from) = (mac(MESH_FORWARD, 101), mac(MESH_RETURN, 2));
     let (hook, sent) = tunnelled(4096, &frame(to, from, (flow.client, called), Some(flags), &[]));
     flow.send(engine, hook, &sent);
@@ -118,27 +118,27 @@ fn by_the_peer(engine: &Engine, flow: &Flow, called: SocketAddrV4, flags: u8) {
 /// The address that the client calls moves to node 2, and back.
 fn replies_follow_a_flow_to_another_ingress_node(engine: &Engine) {
     let flow = local_flow("203.0.113.1:4000".parse().unwrap());
-    flow.ask(engine, TCP_SYN);
-    flow.answer(engine, TCP_SYN | TCP_ACK);
-    flow.ask(engine, TCP_ACK);
-    by_the_peer(engine, &flow, PUBLISHED, TCP_ACK);
+    flow.send_request(engine, TCP_SYN);
+    flow.send_reply(engine, TCP_SYN | TCP_ACK);
+    flow.send_request(engine, TCP_ACK);
+    forward_from_peer(engine, &flow, PUBLISHED, TCP_ACK);
     let ends = (SocketAddrV4::new(address(101), 80), flow.client);
     let reply = frame(mac(ENDPOINT, 0), mac(ENDPOINT, 101), ends, Some(TCP_ACK), &[]);
     assert_eq!(flow.send(engine, from_task(101), &reply)[30..34], PEER.octets());
-    flow.ask(engine, TCP_ACK);
-    flow.answer(engine, TCP_ACK);
+    flow.send_request(engine, TCP_ACK);
+    flow.send_reply(engine, TCP_ACK);
 }
 
 /// One client port calls two nodes, so the second flow takes over the first flow's reply entry.
 fn a_new_flow_keeps_a_reply_entry_that_another_flow_took_over(engine: &Engine) {
     let flow = local_flow("203.0.113.3:4000".parse().unwrap());
-    flow.ask(engine, TCP_SYN);
-    flow.answer(engine, TCP_SYN | TCP_ACK);
-    flow.ask(engine, TCP_ACK);
-    flow.ask(engine, TCP_FIN | TCP_ACK);
-    flow.answer(engine, TCP_FIN | TCP_ACK);
-    by_the_peer(engine, &flow, SocketAddrV4::new(PEER, PUBLISHED.port()), TCP_SYN);
-    Flow { entrance: Entrance::Ipvs(111), backend: 111, ..flow }.ask(engine, TCP_SYN);
+    flow.send_request(engine, TCP_SYN);
+    flow.send_reply(engine, TCP_SYN | TCP_ACK);
+    flow.send_request(engine, TCP_ACK);
+    flow.send_request(engine, TCP_FIN | TCP_ACK);
+    flow.send_reply(engine, TCP_FIN | TCP_ACK);
+    forward_from_peer(engine, &flow, SocketAddrV4::new(PEER, PUBLISHED.port()), TCP_SYN);
+    Flow { entrance: Entrance::Ipvs(111), backend: 111, ..flow }.send_request(engine, TCP_SYN);
     let ends = (SocketAddrV4::new(address(101), 80), flow.client);
     let reply = frame(mac(ENDPOINT, 0), mac(ENDPOINT, 101), ends, Some(TCP_SYN | TCP_ACK), &[]);
     assert_eq!(flow.send(engine, from_task(101), &reply)[30..34], PEER.octets());
@@ -149,8 +149,8 @@ fn flows_that_were_reset_give_up_their_ports(engine: &Engine) {
     let flow = local_flow("203.0.113.2:4000".parse().unwrap());
     for host in 0..if in_vm() { 0 } else { 8000 } {
         let called = SocketAddrV4::new(Ipv4Addr::from_bits(0xc612_0000 + host), PUBLISHED.port());
-        by_the_peer(engine, &flow, called, TCP_SYN);
-        by_the_peer(engine, &flow, called, TCP_RST);
+        forward_from_peer(engine, &flow, called, TCP_SYN);
+        forward_from_peer(engine, &flow, called, TCP_RST);
     }
 }
 
@@ -158,14 +158,14 @@ fn flows_that_were_reset_give_up_their_ports(engine: &Engine) {
 fn a_full_lru_keeps_flows_that_wait_for_an_answer(engine: &Engine) {
     let flow = |at| local_flow(SocketAddrV4::new(Ipv4Addr::from_bits(0xc613_0000 + at), 4000));
     for at in 0..if in_vm() { 0 } else { LRU } {
-        flow(at).ask(engine, TCP_SYN);
-        flow(at).answer(engine, TCP_SYN | TCP_ACK);
-        flow(at).ask(engine, TCP_ACK);
+        flow(at).send_request(engine, TCP_SYN);
+        flow(at).send_reply(engine, TCP_SYN | TCP_ACK);
+        flow(at).send_request(engine, TCP_ACK);
         if let Some(earlier) = at.checked_sub(200) {
             let flow = flow(earlier);
-            flow.ask(engine, TCP_FIN | TCP_ACK);
-            flow.answer(engine, TCP_FIN | TCP_ACK);
-            flow.ask(engine, TCP_ACK);
+            flow.send_request(engine, TCP_FIN | TCP_ACK);
+            flow.send_reply(engine, TCP_FIN | TCP_ACK);
+            flow.send_request(engine, TCP_ACK);
         }
     }
 }
@@ -181,7 +181,7 @@ enum Entrance {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    Asked,
+    Requested,
     Answered,
     Established,
 }
@@ -281,27 +281,27 @@ impl Run {
             flow.entrance = Entrance::Ipvs(100 + TASKS[self.below(TASKS.len())]);
         }
         match (flow.stage, self.below(4)) {
-            (Stage::Asked, 0) => flow.ask(engine, TCP_SYN),
-            (Stage::Asked, _) => {
-                flow.answer(engine, TCP_SYN | TCP_ACK);
+            (Stage::Requested, 0) => flow.send_request(engine, TCP_SYN),
+            (Stage::Requested, _) => {
+                flow.send_reply(engine, TCP_SYN | TCP_ACK);
                 self.flows[at].stage = Stage::Answered;
             }
             (Stage::Established, end @ (0 | 1)) if flow.tcp => {
                 match (end, self.below(3)) {
-                    (0, 0) => flow.ask(engine, TCP_RST),
-                    (0, _) => flow.answer(engine, TCP_RST),
+                    (0, 0) => flow.send_request(engine, TCP_RST),
+                    (0, _) => flow.send_reply(engine, TCP_RST),
                     (_, 0) => {
-                        flow.ask(engine, TCP_FIN | TCP_ACK);
-                        flow.answer(engine, TCP_FIN | TCP_ACK);
-                        flow.ask(engine, TCP_ACK);
+                        flow.send_request(engine, TCP_FIN | TCP_ACK);
+                        flow.send_reply(engine, TCP_FIN | TCP_ACK);
+                        flow.send_request(engine, TCP_ACK);
                     }
                     (_, 1) => {
-                        flow.answer(engine, TCP_FIN | TCP_ACK);
-                        flow.ask(engine, TCP_FIN | TCP_ACK);
+                        flow.send_reply(engine, TCP_FIN | TCP_ACK);
+                        flow.send_request(engine, TCP_FIN | TCP_ACK);
                     }
                     _ => {
                         // The client's FIN is lost, and its next SYN ends the flow.
-                        flow.answer(engine, TCP_FIN | TCP_ACK);
+                        flow.send_reply(engine, TCP_FIN | TCP_ACK);
                         let earlier = self.flows.swap_remove(at);
                         return self.begin_after(engine, earlier);
                     }
@@ -309,7 +309,7 @@ impl Run {
                 self.ended.push(self.flows.swap_remove(at));
             }
             _ => {
-                flow.ask(engine, TCP_ACK);
+                flow.send_request(engine, TCP_ACK);
                 self.flows[at].stage = Stage::Established;
             }
         }
@@ -330,21 +330,21 @@ impl Run {
         };
         let client = SocketAddrV4::new(from, 10_000 + self.last_port);
         let tcp = self.below(5) > 0;
-        self.open_flow(engine, Flow { entrance, tcp, client, backend: 0, stage: Stage::Asked });
+        self.open_flow(engine, Flow { entrance, tcp, client, backend: 0, stage: Stage::Requested });
     }
 
     /// Starts a flow that reuses an earlier flow's port. The earlier backend must not affect it.
     fn begin_after(&mut self, engine: &Engine, earlier: Flow) {
-        let backend = self.open_flow(engine, Flow { stage: Stage::Asked, ..earlier });
+        let backend = self.open_flow(engine, Flow { stage: Stage::Requested, ..earlier });
         if earlier.entrance == Entrance::Vip && earlier.backend != backend && !earlier.is_local() {
-            earlier.answer_as_itself(engine, TCP_ACK);
+            earlier.send_untranslated_reply(engine, TCP_ACK);
         }
     }
 
     /// Sends a flow's first packet, and returns its backend.
     fn open_flow(&mut self, engine: &Engine, mut flow: Flow) -> u8 {
         flow.backend = if let Entrance::Ipvs(id) = flow.entrance { id } else { self.choose(&flow) };
-        flow.ask(engine, TCP_SYN);
+        flow.send_request(engine, TCP_SYN);
         *self.totals.entry(flow.backend).or_default() += 1;
         self.flows.push(flow);
         flow.backend
@@ -356,11 +356,11 @@ impl Run {
         let backends = self.active.iter().map(|(task, weight)| (task + 100 * side as u8, *weight));
         let backends: Vec<(u8, u16)> = backends.collect();
         let by_hash = |hash| {
-            let weighed = |(id, weight): &(u8, u16)| (endpoint((*id).into()), weight_of(*weight));
-            let weighed: Vec<_> = backends.iter().map(weighed).collect();
+            let weighted = |(id, weight): &(u8, u16)| (endpoint((*id).into()), weight_of(*weight));
+            let weighted: Vec<_> = backends.iter().map(weighted).collect();
             let steady = self.algorithm == Algorithm::SourceHash;
             let table = if steady { maglev::steady_table } else { maglev::table };
-            let table = table(&weighed, WEB.bits() as u64);
+            let table = table(&weighted, WEB.bits() as u64);
             table[hash::slot(hash, table.len() as u32) as usize].get() as u8
         };
         let turn = self.turns[side];
@@ -424,7 +424,7 @@ impl Flow {
     }
 
     /// Sends a packet from the client, and checks that it goes to the flow's backend.
-    fn ask(&self, engine: &Engine, flags: u8) {
+    fn send_request(&self, engine: &Engine, flags: u8) {
         let (hook, to, from) = match self.entrance {
             Entrance::Vip => (from_task(CLIENT), mac(ENDPOINT, 0), mac(ENDPOINT, CLIENT)),
             Entrance::Published => ((Hook::FromUplink, "up0".into()), UPLINK, mac(ENDPOINT, 99)),
@@ -444,7 +444,7 @@ impl Flow {
     }
 
     /// Sends a packet from the backend, and checks that its source becomes the called address.
-    fn answer(&self, engine: &Engine, flags: u8) {
+    fn send_reply(&self, engine: &Engine, flags: u8) {
         let own = SocketAddrV4::new(address(self.backend), 80);
         let frame = |to, from, ends| frame(to, from, ends, self.tcp.then_some(flags), &[]);
         let (gateway, backend) = (mac(ENDPOINT, 0), mac(ENDPOINT, self.backend));
@@ -468,7 +468,7 @@ impl Flow {
     }
 
     /// Sends a packet from a VIP's remote backend, and checks that its source is not translated.
-    fn answer_as_itself(&self, engine: &Engine, flags: u8) {
+    fn send_untranslated_reply(&self, engine: &Engine, flags: u8) {
         let ends = (SocketAddrV4::new(address(self.backend), 80), self.client);
         let (to, from) = (mac(ENDPOINT, CLIENT), mac(ENDPOINT, self.backend));
         let (hook, sent) = tunnelled(5000, &frame(to, from, ends, Some(flags), &[]));

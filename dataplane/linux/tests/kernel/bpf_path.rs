@@ -52,9 +52,9 @@ impl Sa {
         }
     }
 
-    /// The UDP payload that the packet process would make of a frame.
+    /// The UDP payload that the packet process would produce for a frame.
     fn encrypt(&self, sequence: u64, vni: u32, frame: &[u8]) -> Vec<u8> {
-        let mut packet = vec![0; wire::sealed_len(frame.len())];
+        let mut packet = vec![0; wire::packet_len(frame.len())];
         packet[wire::HEADROOM..][..frame.len()].copy_from_slice(frame);
         wire::seal(&self.sealing, self.spi, sequence, vni, &mut packet, frame.len()).unwrap();
         packet

@@ -36,14 +36,14 @@ use mesh_types::{
 use self::report::Step;
 pub(crate) use self::{
     ipv6::{Overlay, ROUTER_LINK_LOCAL},
-    report::risen,
+    report::increases,
 };
 use crate::{
     encrypted::EncryptedWire,
     family::Family,
     host::{block_on, inside, ip, sh},
     node::{INGRESS, OVERLAY, WEB, endpoint, node, vni},
-    tube::Tube,
+    tun_link::TunLink,
     uplink::{PRIVATE, Uplink},
     xfrm,
 };
@@ -70,12 +70,12 @@ pub(crate) struct Mode {
     pub(crate) via_device: bool,
     pub(crate) clsact: bool,
     /// The node's encrypted link. If any node has one, all networks are encrypted.
-    pub(crate) seal: Seal,
+    pub(crate) encryption: Encryption,
 }
 
 /// The kind of encrypted link that a node has.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Seal {
+pub(crate) enum Encryption {
     #[default]
     None,
     /// No encrypted link, with the clear tunnel over IPv6.
@@ -94,9 +94,9 @@ pub(crate) enum Seal {
     BrokenV6,
 }
 
-impl Seal {
+impl Encryption {
     /// Whether there is an encrypted link, which makes all networks encrypted.
-    pub(crate) fn seals(self) -> bool {
+    pub(crate) fn is_enabled(self) -> bool {
         !matches!(self, Self::None | Self::NoneV6)
     }
 
@@ -110,10 +110,10 @@ impl Seal {
 #[derive(Debug, Clone)]
 pub(crate) struct Task {
     pub(crate) netns: String,
-    /// The number of its node.
+    /// The number of the task's node.
     pub(crate) on: u64,
     pub(crate) id: u64,
-    /// Its IPv4 address on the overlay network, or 0.0.0.0 if it has none.
+    /// The task's IPv4 address on the overlay network, or 0.0.0.0 if it has none.
     pub(crate) address: Ipv4Addr,
     lease: Option<Lease>,
 }
@@ -125,7 +125,7 @@ struct Member {
     config: EngineConfig,
     engine: Engine,
     uplink: Uplink,
-    tube: Option<Tube>,
+    tun: Option<TunLink>,
 }
 
 pub(crate) struct Cluster {
@@ -141,8 +141,8 @@ pub(crate) struct Cluster {
 }
 
 /// A node's VTEP address.
-pub(crate) fn tunnel_end(number: u64, seal: Seal) -> IpAddr {
-    let family = if seal.v6() { Family::V6 } else { Family::V4 };
+pub(crate) fn tunnel_end(number: u64, encryption: Encryption) -> IpAddr {
+    let family = if encryption.v6() { Family::V6 } else { Family::V4 };
     family.node(number)
 }
 
@@ -174,28 +174,28 @@ impl Cluster {
         for (number, (mode, uplink)) in (1..).zip(modes.iter().zip(uplinks)) {
             cluster.start(number, *mode, *uplink);
         }
-        if modes.iter().any(|mode| mode.seal.seals()) {
+        if modes.iter().any(|mode| mode.encryption.is_enabled()) {
             cluster.wire = Some(EncryptedWire::new());
         }
         for (number, mode) in (1..).zip(modes) {
-            cluster.seal(number, mode.seal);
+            cluster.set_encryption(number, mode.encryption);
         }
         cluster
     }
 
     /// Gives a node its encrypted link, from its next round on.
-    pub(crate) fn seal(&mut self, number: u64, seal: Seal) {
+    pub(crate) fn set_encryption(&mut self, number: u64, encryption: Encryption) {
         let (name, router) = (self.netns(&format!("n{number}")), self.netns("router"));
-        let v6 = tunnel_end(number, seal).is_ipv6();
+        let v6 = tunnel_end(number, encryption).is_ipv6();
         let mtu = self.link_mtu().inside_esp(v6);
         let device = EncryptedLink { kind: EncryptedLinkKind::Vxlan, mtu };
-        let link = match seal {
-            Seal::None | Seal::NoneV6 => None,
-            Seal::Tap => {
+        let link = match encryption {
+            Encryption::None | Encryption::NoneV6 => None,
+            Encryption::Tap => {
                 Some(EncryptedLink { mtu, ..self.wire.as_mut().unwrap().plug(&name, number) })
             }
-            Seal::Broken | Seal::BrokenV6 => Some(device),
-            Seal::Kernel => {
+            Encryption::Broken | Encryption::BrokenV6 => Some(device),
+            Encryption::Kernel => {
                 let at = |number| (number, SocketAddr::new(vtep(number).into(), xfrm::PORT));
                 let directory = std::env::temp_dir().join(&name);
                 fs::create_dir_all(&directory).unwrap();
@@ -212,7 +212,7 @@ impl Cluster {
                 self.kernels.push(kernel);
                 Some(device)
             }
-            Seal::Device | Seal::DeviceV6 => {
+            Encryption::Device | Encryption::DeviceV6 => {
                 let hop = |number: u64| {
                     if v6 { format!("fd00:2::{number}") } else { format!("203.0.113.{number}") }
                 };
@@ -231,7 +231,7 @@ impl Cluster {
                 for other in (1..=9).filter(|other| *other != number) {
                     script += &format!(
                         "ip {family} -n {name} route add {} via {} dev other0 table 100\n",
-                        tunnel_end(other, seal),
+                        tunnel_end(other, encryption),
                         hop(other)
                     );
                 }
@@ -250,7 +250,7 @@ impl Cluster {
             as usize
     }
 
-    /// The least MTU of the nodes' uplinks.
+    /// The smallest MTU of the nodes' uplinks.
     pub(crate) fn link_mtu(&self) -> Mtu {
         Mtu::new(self.members.iter().map(|member| member.uplink.mtu()).min().unwrap()).unwrap()
     }
@@ -263,7 +263,7 @@ impl Cluster {
 
     /// Whether any node's uplink is a TUN device, which has no offloads.
     pub(crate) fn has_tun(&self) -> bool {
-        self.members.iter().any(|member| member.tube.is_some())
+        self.members.iter().any(|member| member.tun.is_some())
     }
 
     pub(crate) fn records(&self) -> &RecordSet {
@@ -294,7 +294,7 @@ impl Cluster {
 
     /// The simulated connection between the encrypted links.
     pub(crate) fn encrypted_wire(&self) -> &EncryptedWire {
-        self.wire.as_ref().expect("a sealed cluster")
+        self.wire.as_ref().expect("an encrypted cluster")
     }
 
     /// A node's engine. Changes to it take effect in the next round.
@@ -330,8 +330,8 @@ impl Cluster {
         let pins = PathBuf::from(format!("/sys/fs/bpf/{name}"));
         mesh_linux::ensure_bpffs(&pins).expect("a bpffs");
         netns::create(&name).expect("a namespace");
-        let tube = uplink.connect(number, mode.seal, &name, &router);
-        let mut vtep = tunnel_end(number, mode.seal);
+        let tun = uplink.connect(number, mode.encryption, &name, &router);
+        let mut vtep = tunnel_end(number, mode.encryption);
         if uplink == Uplink::Nat {
             vtep = PRIVATE.into();
             let nat = Nat { address: vtep, vtep, outbound_only: false };
@@ -342,8 +342,8 @@ impl Cluster {
             vtep,
             uplink: None,
             // The second link simulates kernel-encrypted traffic, which passes no programs there.
-            publish_on: match mode.seal {
-                Seal::Device | Seal::DeviceV6 => PublishOn::Uplink,
+            publish_on: match mode.encryption {
+                Encryption::Device | Encryption::DeviceV6 => PublishOn::Uplink,
                 _ => PublishOn::All,
             },
             pin_dir: pins.clone(),
@@ -352,7 +352,7 @@ impl Cluster {
             esp_port: 4500,
             via_device: mode.via_device,
             // The cipher costs the verifier time, and only a node with a TAP can use it.
-            encrypt_in_bpf: matches!(mode.seal, Seal::Tap),
+            encrypt_in_bpf: matches!(mode.encryption, Encryption::Tap),
             force_clsact: mode.clsact,
             gateway_range: "172.30.0.0/20".parse().unwrap(),
             maps: MapSizes {
@@ -366,7 +366,7 @@ impl Cluster {
         };
         let open = || Engine::open(config.clone()).unwrap_or_else(|error| panic!("{error}"));
         let engine = inside(&name, open);
-        self.members.push(Member { number, netns: name, pins, config, engine, uplink, tube });
+        self.members.push(Member { number, netns: name, pins, config, engine, uplink, tun });
     }
 
     /// Simulates a daemon restart: the node gets a new engine with the old leases. The engine has
@@ -679,13 +679,13 @@ impl Cluster {
     pub(crate) fn counted(&self, number: u64, counter: Counter) -> u64 {
         let member = self.members.iter().find(|member| member.number == number).unwrap();
         let all = member.engine.counters();
-        all.into_iter().find(|(of, _)| *of == counter).map_or(0, |(_, count)| count)
+        all.into_iter().find(|(it, _)| *it == counter).map_or(0, |(_, count)| count)
     }
 
     /// Detaches a task's interfaces, and keeps its namespace.
     pub(crate) fn detach(&mut self, name: &str) {
         let task = self.tasks.get_mut(name).unwrap();
-        let lease = task.lease.take().expect("it is plugged in");
+        let lease = task.lease.take().expect("the task is attached");
         let member = self.members.iter_mut().find(|member| member.number == task.on).unwrap();
         let report = inside(&member.netns, || block_on(member.engine.detach(&lease)));
         assert!(report.is_converged(), "{:#?}", report.failures);
@@ -711,7 +711,7 @@ impl Drop for Cluster {
             let _ = netns::remove(&task.netns);
         }
         for member in self.members.drain(..) {
-            drop((member.engine, member.tube));
+            drop((member.engine, member.tun));
             let _ = netns::remove(&Uplink::gateway(&member.netns));
             let _ = netns::remove(&member.netns);
             let _ = netns::remove(&member.config.ipvs_netns);
@@ -727,14 +727,14 @@ impl Drop for Cluster {
 /// A node per mode, two networks, and the service `web`: a VIP, and port 8080 published. Nobody
 /// listens on the target of port 8081.
 fn records(modes: &[Mode]) -> RecordSet {
-    let encrypted = modes.iter().any(|mode| mode.seal.seals());
+    let encrypted = modes.iter().any(|mode| mode.encryption.is_enabled());
     let mut set = RecordSet::default();
     for (number, mode) in (1..).zip(modes) {
         set.insert(Record::Node(NodeRecord {
             id: NodeId::from_bits(number.into()),
             number: node(number),
             name: format!("n{number}"),
-            vtep: tunnel_end(number, mode.seal),
+            vtep: tunnel_end(number, mode.encryption),
             address: vtep(number).into(),
             manager: false,
             esp_port: NodeRecord::ESP_PORT,

@@ -3,8 +3,8 @@
 //! Each scenario is a test of its own over a clear IPv4 underlay. Every other kind of tunnel has
 //! one test that runs them all, because a cluster costs more time than its scenarios.
 
+mod affinity;
 mod bindings;
-mod choice;
 mod fragments;
 mod host;
 mod ipv6;
@@ -18,16 +18,16 @@ use std::{io::ErrorKind, net::IpAddr};
 use mesh_types::{net::Protocol, spec::PortSpec};
 
 use crate::{
-    cluster::{Cluster, Mode, Overlay, Seal},
+    cluster::{Cluster, Encryption, Mode, Overlay},
     family::Family,
     host::ping,
-    net::{Answer, Connection, Server, ask_tcp, ask_udp, exchange_udp, udp},
-    pair::{DATAGRAM_MAX, Order, Pair},
+    net::{Answer, Connection, Server, exchange_udp, request_tcp, request_udp, udp},
+    udp_pair::{DATAGRAM_MAX, Order, Pair},
     uplink::Uplink,
     xfrm::can_encrypt,
 };
 
-/// The ids of the tasks of a [`Bed`].
+/// The ids of the tasks of a [`Fixture`].
 const A: u8 = 1;
 const C: u8 = 3;
 const D: u8 = 4;
@@ -40,18 +40,18 @@ const OUTSIDE: u16 = 53;
 
 /// Two nodes. The only backend `a` and the task `c` are on the first, and the task `d` is on the
 /// second. `a` serves port 80 in both families, and the client serves [`OUTSIDE`].
-struct Bed {
+struct Fixture {
     _servers: [Server; 2],
     cluster: Cluster,
 }
 
-impl Bed {
+impl Fixture {
     fn new(name: &str, overlay: Overlay) -> Self {
-        Self::over(name, overlay, Seal::None, Uplink::Ethernet)
+        Self::over(name, overlay, Encryption::None, Uplink::Ethernet)
     }
 
-    fn over(name: &str, overlay: Overlay, seal: Seal, uplink: Uplink) -> Self {
-        let modes = [Mode { seal, ..Mode::default() }; 2];
+    fn over(name: &str, overlay: Overlay, encryption: Encryption, uplink: Uplink) -> Self {
+        let modes = [Mode { encryption, ..Mode::default() }; 2];
         let mut cluster = Cluster::over(name, &modes, &[uplink; 2]).with_ipv6(overlay);
         let port = PortSpec { protocol: Protocol::Udp, target: BACKEND.1, published: PUBLISHED };
         cluster.published().ports.push(port);
@@ -73,7 +73,7 @@ macro_rules! scenarios {
             #[test]
             fn $name() {
                 const ALONE: Scenario = (stringify!($name), $module::$name);
-                run(ALONE.0, Seal::None, &[ALONE]);
+                run(ALONE.0, Encryption::None, &[ALONE]);
             }
         )*
     };
@@ -97,40 +97,40 @@ scenarios! {
 
 #[test]
 fn all_over_ipv6() {
-    run("all-v6", Seal::NoneV6, SCENARIOS);
+    run("all-v6", Encryption::NoneV6, SCENARIOS);
 }
 
 #[test]
 fn all_encrypted_by_a_process() {
-    run("all-tap", Seal::Tap, SCENARIOS);
+    run("all-tap", Encryption::Tap, SCENARIOS);
 }
 
 /// This uses real XFRM if the kernel supports it.
 #[test]
 fn all_encrypted_by_the_kernel() {
-    run("all-xfrm", if can_encrypt() { Seal::Kernel } else { Seal::Device }, SCENARIOS);
+    run("all-xfrm", if can_encrypt() { Encryption::Kernel } else { Encryption::Device }, SCENARIOS);
 }
 
 /// Runs the scenarios three times, with fewer offloads each time.
-fn run(name: &str, seal: Seal, scenarios: &[Scenario]) {
-    let mut bed = Bed::over(name, Overlay::DualStack, seal, Uplink::Ethernet);
+fn run(name: &str, encryption: Encryption, scenarios: &[Scenario]) {
+    let mut fixture = Fixture::over(name, Overlay::DualStack, encryption, Uplink::Ethernet);
     let run_all = |cluster: &mut Cluster, offloads: &str| {
         for (name, scenario) in scenarios {
             println!("{name}, with {offloads}");
             scenario(cluster);
         }
     };
-    run_all(&mut bed.cluster, "all offloads");
-    bed.cluster.switch_off_uplink_offloads();
-    run_all(&mut bed.cluster, "no offloads on the uplinks");
-    bed.cluster.switch_off_sender_offloads();
-    run_all(&mut bed.cluster, "no offloads");
+    run_all(&mut fixture.cluster, "all offloads");
+    fixture.cluster.switch_off_uplink_offloads();
+    run_all(&mut fixture.cluster, "no offloads on the uplinks");
+    fixture.cluster.switch_off_sender_offloads();
+    run_all(&mut fixture.cluster, "no offloads");
 }
 
 /// Takes each path once, which is quick enough for the emulated machine with the oldest kernel.
 #[test]
 fn each_path_once() {
-    let Bed { cluster, .. } = &Bed::new("once", Overlay::DualStack);
+    let Fixture { cluster, .. } = &Fixture::new("once", Overlay::DualStack);
     for family in Family::BOTH {
         for (from, to, port, large) in [
             ("d", family.task(A), 80, BACKEND.1),
@@ -143,22 +143,22 @@ fn each_path_once() {
             pair.exchange(9000, Order::Reversed);
             pair.exchange(DATAGRAM_MAX, Order::Stack);
         }
-        ask(cluster, "d", family.client(), OUTSIDE);
-        ask(cluster, "n2", family.localhost(), 8080);
+        request_both(cluster, "d", family.client(), OUTSIDE);
+        request_both(cluster, "n2", family.localhost(), 8080);
     }
 }
 
 /// Makes one request over UDP and one over TCP.
-fn ask(cluster: &Cluster, from: &str, to: IpAddr, port: u16) -> [Answer; 2] {
+fn request_both(cluster: &Cluster, from: &str, to: IpAddr, port: u16) -> [Answer; 2] {
     cluster.step(format!("UDP from {from} to port {port} of {to}"));
-    let datagram = ask_udp(&cluster.netns(from), to, port);
+    let datagram = request_udp(&cluster.netns(from), to, port);
     cluster.step(format!("TCP from {from} to port {port} of {to}"));
-    [datagram, ask_tcp(&cluster.netns(from), to, port)]
+    [datagram, request_tcp(&cluster.netns(from), to, port)]
 }
 
 /// Asserts that a server answers, and sees the client at the address `seen`.
 fn assert_served(cluster: &Cluster, from: &str, to: IpAddr, port: u16, seen: IpAddr) {
-    for answer in ask(cluster, from, to, port) {
+    for answer in request_both(cluster, from, to, port) {
         assert_eq!(answer.client.ip(), seen, "from {from} to port {port} of {to}: {answer:?}");
     }
 }
@@ -167,14 +167,14 @@ fn assert_served(cluster: &Cluster, from: &str, to: IpAddr, port: u16, seen: IpA
 fn assert_refused(cluster: &Cluster, from: &str, to: IpAddr, port: u16) {
     assert_udp_refused(cluster, from, to, port);
     cluster.step(format!("TCP from {from} to port {port} of {to} is refused"));
-    let met = Connection::open(&cluster.netns(from), to, port).map(|met| met.answer);
-    assert_eq!(met.map_err(|error| error.kind()), Err(ErrorKind::ConnectionRefused));
+    let result = Connection::open(&cluster.netns(from), to, port).map(|it| it.answer);
+    assert_eq!(result.map_err(|error| error.kind()), Err(ErrorKind::ConnectionRefused));
 }
 
 fn assert_udp_refused(cluster: &Cluster, from: &str, to: IpAddr, port: u16) {
     cluster.step(format!("UDP from {from} to port {port} of {to} is refused"));
-    let met = exchange_udp(&udp(&cluster.netns(from), to, port), 5);
-    assert_eq!(met.map_err(|error| error.kind()), Err(ErrorKind::ConnectionRefused));
+    let result = exchange_udp(&udp(&cluster.netns(from), to, port), 5);
+    assert_eq!(result.map_err(|error| error.kind()), Err(ErrorKind::ConnectionRefused));
 }
 
 /// Sends enough over TCP, in both directions, that segments are merged.

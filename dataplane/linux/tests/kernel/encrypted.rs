@@ -30,11 +30,11 @@ use nix::{
 };
 
 use crate::{
-    cluster::{CLIENT, Cluster, Mode, OVERLAY_VNI, ROUTER, Seal, VIP, tunnel_end, vtep},
+    cluster::{CLIENT, Cluster, Encryption, Mode, OVERLAY_VNI, ROUTER, VIP, tunnel_end, vtep},
     host::{eventually, inside, ip, ping, timeout},
     net::{
-        Connection, ENDPOINT, Forged, MESH_FORWARD, MESH_RELAYED, MESH_RETURN, Server, ask_tcp,
-        ask_udp, exchange_udp, receive_within, send_frame, send_frame_here, udp,
+        Connection, ENDPOINT, Forged, MESH_FORWARD, MESH_RELAYED, MESH_RETURN, Server,
+        exchange_udp, receive_within, request_tcp, request_udp, send_frame, send_frame_here, udp,
     },
     node::{Node, endpoint, node},
 };
@@ -215,7 +215,7 @@ pub(crate) fn open_device(name: &str, flags: i16) -> File {
     file
 }
 
-const TAPS: Mode = Mode { via_device: false, clsact: false, seal: Seal::Tap };
+const TAPS: Mode = Mode { via_device: false, clsact: false, encryption: Encryption::Tap };
 const MARKER: &str = "in plain words";
 
 /// A packet socket that captures all frames in a namespace.
@@ -263,16 +263,16 @@ fn send_marker(netns: &str, to: Ipv4Addr, port: u16) {
 /// Unencrypted VXLAN for an encrypted network is dropped, whoever sends it.
 #[test]
 fn clear_frames_are_refused() {
-    clear_frames("clear", Seal::Tap);
+    clear_frames("clear", Encryption::Tap);
 }
 
 #[test]
 fn clear_frames_of_ipv6_are_refused() {
-    clear_frames("clear-6", Seal::DeviceV6);
+    clear_frames("clear-6", Encryption::DeviceV6);
 }
 
-fn clear_frames(name: &str, seal: Seal) {
-    let cluster = cluster(name, [Mode { seal, ..TAPS }; 3]);
+fn clear_frames(name: &str, encryption: Encryption) {
+    let cluster = cluster(name, [Mode { encryption, ..TAPS }; 3]);
     let (a, d) = (cluster.task("a"), cluster.task("d"));
     let target = inside(&a.netns, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 9999)).unwrap());
     let client = inside(&cluster.netns("client"), || UdpSocket::bind((CLIENT, 4000)).unwrap());
@@ -282,27 +282,27 @@ fn clear_frames(name: &str, seal: Seal) {
     let (n2, n3) = (cluster.netns("n2"), cluster.netns("n3"));
     let router = cluster.netns("router");
     let [end1, end2, end3] = [1, 2, 3].map(|number| cluster.end(number));
-    let beside = cluster.router_end();
+    let router_address = cluster.router_end();
     // This holds even for the sender's own node, which could send the same frame encrypted.
     for (forged, netns, from, counter) in [
         (good, &n3, end3, Counter::DropClear),
         (good, &n2, end2, Counter::DropClear),
-        (good, &router, beside, Counter::DropTunnelSource),
+        (good, &router, router_address, Counter::DropTunnelSource),
         (Forged { vni: OVERLAY_VNI + 1, ..good }, &n3, end3, Counter::DropTunnelVni),
         (Forged { vni: 0, ..good }, &n3, end3, Counter::DropTunnelVni),
         (forward, &n3, end3, Counter::DropTunnelVni),
         (Forged { vni: 0, ..forward }, &n3, end3, Counter::DropTunnelVni),
         (Forged { to: (MESH_RELAYED, 101), ..forward }, &n2, end2, Counter::DropNoEndpoint),
-        (forward, &router, beside, Counter::DropTunnelSource),
+        (forward, &router, router_address, Counter::DropTunnelSource),
         (back, &n2, end2, Counter::DropTunnelVni),
         (Forged { vni: 0, ..back }, &n2, end2, Counter::DropTunnelVni),
-        (back, &router, beside, Counter::DropTunnelSource),
+        (back, &router, router_address, Counter::DropTunnelSource),
     ] {
         let before = cluster.counted(1, counter);
         forged.send(netns, from, end1);
         let what = format!("{forged:?} from {from} counts as {}", counter.name());
         eventually(&what, || cluster.counted(1, counter) == before + 1);
-        if seal != Seal::Tap {
+        if encryption != Encryption::Tap {
             // In this mode the inner port has a separate route, which stands in for XFRM policies.
             continue;
         }
@@ -316,12 +316,12 @@ fn clear_frames(name: &str, seal: Seal) {
     for socket in [&target, &client] {
         assert_eq!(receive_within(socket, Duration::from_millis(50)), None);
     }
-    if seal == Seal::Tap {
+    if encryption == Encryption::Tap {
         // The same frame is accepted from the encrypted link.
         cluster.encrypted_wire().deliver(1, &good.bytes()[8..]);
         assert_eq!(receive_within(&target, timeout()).as_deref(), Some(MARKER.as_bytes()));
     }
-    assert_eq!(ask_tcp(&d.netns, a.address, 80).client.ip(), d.address);
+    assert_eq!(request_tcp(&d.netns, a.address, 80).client.ip(), d.address);
     drop(server);
 }
 
@@ -342,8 +342,9 @@ fn cleartext_is_dropped_without_peers_or_a_daemon() {
         assert!(engine.round().await.is_converged());
         let netns = sandbox.name("a");
         let target = inside(&netns, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 9999)).unwrap());
-        let shown = ip("-o link show up0");
-        let mac = shown.split_whitespace().skip_while(|word| *word != "link/ether").nth(1).unwrap();
+        let output = ip("-o link show up0");
+        let mac =
+            output.split_whitespace().skip_while(|word| *word != "link/ether").nth(1).unwrap();
         let mac: Vec<u8> = mac.split(':').map(|b| u8::from_str_radix(b, 16).unwrap()).collect();
         let forged = Forged::direct(MARKER);
         let own = Ipv4Addr::new(192, 0, 2, 1);
@@ -352,12 +353,12 @@ fn cleartext_is_dropped_without_peers_or_a_daemon() {
             for from in [2, 77] {
                 for (port, from_id) in [(4789, 4), (4789, 1), (4790, 4), (4790, 1)] {
                     let forged = Forged { from: (ENDPOINT, from_id), ..forged };
-                    let outer = crate::storm::udp(
+                    let outer = crate::fuzz::udp(
                         Ipv4Addr::new(192, 0, 2, from),
                         (own, port),
                         &forged.bytes(),
                     );
-                    let frame = crate::storm::ethernet(mac[..].try_into().unwrap(), 0x0800, &outer);
+                    let frame = crate::fuzz::ethernet(mac[..].try_into().unwrap(), 0x0800, &outer);
                     send_frame_here("wire0", &frame);
                     sent += 1;
                 }
@@ -367,15 +368,15 @@ fn cleartext_is_dropped_without_peers_or_a_daemon() {
         let dropped = |engine: &mesh_linux::Engine| -> u64 {
             let reasons = [Counter::DropTunnelSource, Counter::DropClear, Counter::DropClearPort];
             let counters = engine.counters().into_iter();
-            counters.filter(|(of, _)| reasons.contains(of)).map(|(_, count)| count).sum()
+            counters.filter(|(it, _)| reasons.contains(it)).map(|(_, count)| count).sum()
         };
         let so_far = send_all();
-        eventually("all are dropped by name", || dropped(&engine) == so_far);
+        eventually("all are dropped and counted", || dropped(&engine) == so_far);
         drop(engine);
         let so_far = send_all();
         // The next daemon finds what the programs counted meanwhile.
         let engine = sandbox.engine();
-        eventually("all are dropped by name", || dropped(&engine) == so_far);
+        eventually("all are dropped and counted", || dropped(&engine) == so_far);
         assert_eq!(receive_within(&target, Duration::from_millis(50)), None);
         engine.teardown().await;
         sandbox.assert_clean();
@@ -386,7 +387,7 @@ fn cleartext_is_dropped_without_peers_or_a_daemon() {
 /// continues.
 #[test]
 fn without_a_link_nothing_leaves() {
-    let mut cluster = cluster("no-seal", [TAPS; 3]);
+    let mut cluster = cluster("no-esp", [TAPS; 3]);
     let (a, b, c, d) = (cluster.task("a"), cluster.task("b"), cluster.task("c"), cluster.task("d"));
     let servers = [("a", &a), ("b", &b)].map(|(name, task)| Server::start(name, &task.netns, 80));
     let capture = Capture::start(&cluster.netns("router"));
@@ -407,19 +408,19 @@ fn without_a_link_nothing_leaves() {
                 socket.send_to(b"hello", (vtep(1), 8080)).unwrap();
             });
         }
-        eventually("they are dropped by name", || {
+        eventually("they are dropped and counted", || {
             cluster.counted(1, Counter::DropNoSeal) > before + 2
         });
         assert_eq!(cluster.counted(1, Counter::ToSealed), before_that);
         assert_eq!(capture.marked(), 0);
         // Traffic within the node, and between the other nodes, still works.
-        assert_eq!(ask_tcp(&c.netns, a.address, 80).client.ip(), c.address);
-        assert_eq!(ask_udp(&d.netns, b.address, 80).client.ip(), d.address);
+        assert_eq!(request_tcp(&c.netns, a.address, 80).client.ip(), c.address);
+        assert_eq!(request_udp(&d.netns, b.address, 80).client.ip(), d.address);
         cluster.round(1);
     }
     cluster.engine(1).set_encrypted_link(Some(link));
     cluster.settle();
-    assert_eq!(ask_tcp(&d.netns, a.address, 80).client.ip(), d.address);
+    assert_eq!(request_tcp(&d.netns, a.address, 80).client.ip(), d.address);
     send_marker(&c.netns, b.address, 80);
     assert_eq!(capture.marked(), 0);
     drop(servers);
@@ -428,30 +429,30 @@ fn without_a_link_nothing_leaves() {
 /// A device without XFRM policies neither sends nor receives anything.
 #[test]
 fn a_device_without_policies_passes_nothing() {
-    for (name, clsact, seal) in [
-        ("brkn", false, Seal::Broken),
-        ("brkn-cls", true, Seal::Broken),
-        ("brkn-v6", false, Seal::BrokenV6),
+    for (name, clsact, encryption) in [
+        ("brkn", false, Encryption::Broken),
+        ("brkn-cls", true, Encryption::Broken),
+        ("brkn-v6", false, Encryption::BrokenV6),
     ] {
-        let cluster = cluster(name, [Mode { clsact, seal, ..TAPS }; 3]);
+        let cluster = cluster(name, [Mode { clsact, encryption, ..TAPS }; 3]);
         let capture = Capture::start(&cluster.netns("router"));
         let (a, d) = (cluster.task("a"), cluster.task("d"));
         let before = cluster.counted(3, Counter::DropClearPort);
         send_marker(&d.netns, a.address, 9999);
-        eventually("the clear packet stays", || {
+        eventually("the clear packet is dropped", || {
             cluster.counted(3, Counter::DropClearPort) == before + 1
         });
         assert_eq!(cluster.counted(3, Counter::ToSealed), 1);
         assert_eq!(capture.marked(), 0);
         assert_eq!(cluster.counted(1, Counter::DropClearPort), 0);
-        let (router, to) = (cluster.netns("router"), tunnel_end(1, seal));
+        let (router, to) = (cluster.netns("router"), tunnel_end(1, encryption));
         ip(&format!("-n {router} addr add fd00:1::99/64 dev switch nodad"));
         inside(&router, || {
             let any: IpAddr =
                 if to.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { ROUTER.into() };
             UdpSocket::bind((any, 0)).unwrap().send_to(MARKER.as_bytes(), (to, 4790)).unwrap();
         });
-        eventually("another's clear packet goes no further", || {
+        eventually("another host's clear packet is dropped", || {
             cluster.counted(1, Counter::DropClearPort) == 1
         });
     }
@@ -477,20 +478,20 @@ fn forged_frames_of_the_link() {
         bytes
     };
     let (forward, back) = (Forged::forward(9, MARKER), Forged::back(22, MARKER));
-    let question = probe::encrypted_request(node(3), node(1), 7, 0);
-    let spoilt = |at: usize| {
-        let mut bytes = question.clone();
+    let request = probe::encrypted_request(node(3), node(1), 7, 0);
+    let corrupted = |at: usize| {
+        let mut bytes = request.clone();
         bytes[at] ^= 4;
         bytes
     };
     let cases = [
         (
-            "an address of nobody's",
+            "an unknown source address",
             frame(Forged { source: (VIP, 4000), ..good }),
             Counter::DropTunnelOwner,
         ),
         (
-            "a sender of nobody's",
+            "an unknown sender",
             frame(Forged { from: (ENDPOINT, 99), ..good }),
             Counter::DropTunnelOwner,
         ),
@@ -499,8 +500,12 @@ fn forged_frames_of_the_link() {
             frame(Forged { from: (ENDPOINT, 102), ..good }),
             Counter::DropTunnelOwner,
         ),
-        ("the gateway's", frame(Forged { from: (ENDPOINT, 0), ..good }), Counter::DropTunnelOwner),
-        ("a node's", frame(Forged { from: (MESH_RETURN, 3), ..good }), Counter::DropTunnelOwner),
+        (
+            "from the gateway",
+            frame(Forged { from: (ENDPOINT, 0), ..good }),
+            Counter::DropTunnelOwner,
+        ),
+        ("from a node", frame(Forged { from: (MESH_RETURN, 3), ..good }), Counter::DropTunnelOwner),
         (
             "to another address",
             frame(Forged { target: (d.address, 9999), ..good }),
@@ -519,21 +524,21 @@ fn forged_frames_of_the_link() {
         ("ARP", kind(0x0806), Counter::DropEtherType),
         ("a port that is not published", frame(forward), Counter::DropMesh),
         (
-            "the same, sent on",
+            "the same, relayed",
             frame(Forged { to: (MESH_RELAYED, 101), ..forward }),
             Counter::DropMesh,
         ),
         (
-            "sent on twice",
+            "relayed twice",
             frame(Forged { to: (MESH_RELAYED, 222), target: (vtep(3), 8080), ..forward }),
             Counter::DropMesh,
         ),
         (
-            "of no ingress node",
+            "not from an ingress node",
             frame(Forged { from: (ENDPOINT, 4), ..forward }),
             Counter::DropTunnelOwner,
         ),
-        ("an answer of no published port", frame(back), Counter::DropMesh),
+        ("a reply from an unpublished port", frame(back), Counter::DropMesh),
         (
             "an answer for another node",
             frame(Forged { to: (MESH_RETURN, 2), ..back }),
@@ -544,10 +549,10 @@ fn forged_frames_of_the_link() {
             frame(Forged { from: (ENDPOINT, 102), ..back }),
             Counter::DropTunnelOwner,
         ),
-        ("a question for another", spoilt(5), Counter::DropProbe),
-        ("a question of an endpoint", spoilt(6), Counter::DropProbe),
-        ("a question of another version", spoilt(18), Counter::DropProbe),
-        ("half a question", question[..20].to_vec(), Counter::DropProbe),
+        ("a probe for another node", corrupted(5), Counter::DropProbe),
+        ("a probe of an endpoint", corrupted(6), Counter::DropProbe),
+        ("a probe of another version", corrupted(18), Counter::DropProbe),
+        ("half a probe", request[..20].to_vec(), Counter::DropProbe),
     ];
     let wire = cluster.encrypted_wire();
     let frames_before = wire.frames();
@@ -568,10 +573,13 @@ fn forged_frames_of_the_link() {
 /// The programs answer probes inside the tunnel, with a reply of the same size as the probe.
 #[test]
 fn probes_inside() {
-    for (name, seal) in [("pr-tap", Seal::Tap), ("pr-dev", Seal::Device), ("pr-v6", Seal::DeviceV6)]
-    {
-        let device = seal != Seal::Tap;
-        let cluster = cluster(name, [Mode { seal, ..TAPS }; 3]);
+    for (name, encryption) in [
+        ("pr-tap", Encryption::Tap),
+        ("pr-dev", Encryption::Device),
+        ("pr-v6", Encryption::DeviceV6),
+    ] {
+        let device = encryption != Encryption::Tap;
+        let cluster = cluster(name, [Mode { encryption, ..TAPS }; 3]);
         let link = if device { "mesh-esp" } else { TAP };
         let n3 = cluster.netns("n3");
         let replies = inside(&n3, || {
@@ -581,14 +589,14 @@ fn probes_inside() {
         let mut nonce = 0;
         for (peer, packet) in [(1, 0), (2, 0), (1, 500), (1, cluster.mtu())] {
             nonce += 1;
-            let question = probe::encrypted_request(node(3), node(peer), nonce, packet);
-            send_frame(&n3, link, &question);
+            let request = probe::encrypted_request(node(3), node(peer), nonce, packet);
+            send_frame(&n3, link, &request);
             let mut buffer = vec![0; 2000];
             eventually("an answer", || {
                 let len = recv(replies.as_raw_fd(), &mut buffer, MsgFlags::empty()).unwrap_or(0);
                 let reply = &buffer[..len];
                 let answered = probe::decode_encrypted_reply(reply) == Some((node(peer), nonce));
-                answered && len == question.len()
+                answered && len == request.len()
             });
         }
         assert_eq!(cluster.counted(1, Counter::ProbeReflected), 3);
@@ -600,16 +608,16 @@ fn probes_inside() {
 /// If the path MTU is below the link's, both tasks and external clients learn the lower value.
 #[test]
 fn a_low_path_mtu_is_reported() {
-    low_path_mtu("narrow", Seal::Tap);
+    low_path_mtu("lowmtu", Encryption::Tap);
 }
 
 #[test]
 fn a_low_path_mtu_is_reported_over_ipv6() {
-    low_path_mtu("narrow-6", Seal::DeviceV6);
+    low_path_mtu("lowmtu-6", Encryption::DeviceV6);
 }
 
-fn low_path_mtu(name: &str, seal: Seal) {
-    let mut cluster = cluster(name, [Mode { seal, ..TAPS }; 3]);
+fn low_path_mtu(name: &str, encryption: Encryption) {
+    let mut cluster = cluster(name, [Mode { encryption, ..TAPS }; 3]);
     let (a, d) = (cluster.task("a"), cluster.task("d"));
     let server = Server::start("a", &a.netns, 80);
     cluster.set_state("b", mesh_types::record::EndpointState::Draining);
@@ -655,15 +663,15 @@ fn links_have_their_sizes() {
     };
     let check = |cluster: &Cluster| {
         for (netns, name) in ends(cluster) {
-            let shown = ip(&format!("-n {netns} -d -o link show {name}"));
-            assert!(shown.contains("mtu 1408 "), "{shown}");
+            let output = ip(&format!("-n {netns} -d -o link show {name}"));
+            assert!(output.contains("mtu 1408 "), "{output}");
             let size = Mtu::new(1408).unwrap().gso_inside_esp();
-            assert!(shown.contains(&format!("gso_max_size {size} ")), "{shown}");
+            assert!(output.contains(&format!("gso_max_size {size} ")), "{output}");
         }
         // A node-local gw0 is on no network.
         let local = host_name(endpoint(103));
-        let shown = ip(&format!("-n {} -d -o link show {local}", cluster.netns("n1")));
-        assert!(shown.contains("gso_max_size 65536 "), "{shown}");
+        let output = ip(&format!("-n {} -d -o link show {local}", cluster.netns("n1")));
+        assert!(output.contains("gso_max_size 65536 "), "{output}");
     };
     check(&cluster);
     for (netns, name) in ends(&cluster) {

@@ -40,11 +40,11 @@ fn tasks_of_a_node_reach_each_other() {
         println!("second attach: {:?}", started.elapsed());
         ping(&net.name("a"), "10.0.0.3");
         // ARP retries quickly, so a task that appears just after it was called is found soon.
-        let asks = format!("ip -n {} ntable show dev eth0", net.name("a"));
-        assert_eq!(count(&asks, "retrans 100 "), 1);
+        let command = format!("ip -n {} ntable show dev eth0", net.name("a"));
+        assert_eq!(count(&command, "retrans 100 "), 1);
         let report = engine.round().await;
         assert_converged(&report);
-        assert!(report.applied.is_empty(), "not level: {:#?}", report.applied);
+        assert!(report.applied.is_empty(), "not stable: {:#?}", report.applied);
         let report = engine.detach(&la).await;
         assert_converged(&report);
         assert_eq!(count("ip -o link show type veth", "mv"), 2);
@@ -123,11 +123,11 @@ fn corruption_heals() {
                 report = engine.round().await;
             }
             assert_converged(&report);
-            let hit = report.applied.iter().any(|done| done.starts_with(object));
+            let hit = report.applied.iter().any(|op| op.starts_with(object));
             assert!(hit, "`{damage}`: {:#?}", report.applied);
             assert!(report.healed > 0, "`{damage}` is not counted as healed");
             let report = engine.round().await;
-            assert!(report.applied.is_empty(), "`{damage}`: not level: {:#?}", report.applied);
+            assert!(report.applied.is_empty(), "`{damage}`: not stable: {:#?}", report.applied);
         }
         for (map, damage) in [
             ("ENDPOINTS", Damage::Erase),
@@ -162,8 +162,8 @@ fn corruption_heals() {
     });
 }
 
-/// A copy of our program that another link than the pinned one attaches is removed. This covers
-/// both the current program and an earlier daemon's, which would run in its place.
+/// A copy of our program is removed if it is attached by a link other than the pinned one. This
+/// covers both the current program and an earlier daemon's, which would run in its place.
 #[test]
 fn copies_of_programs_are_removed() {
     run("copies", async |net| {
@@ -188,12 +188,12 @@ fn copies_of_programs_are_removed() {
             }
             let report = engine.round().await;
             assert_converged(&report);
-            let removed = |done: &&String| done.starts_with("delete stray program");
+            let removed = |op: &&String| op.starts_with("delete stray program");
             assert_eq!(report.applied.iter().filter(removed).count(), 1, "{:#?}", report.applied);
             // Changes in the first round after a start do not count as repairs.
             assert!(restarts || report.healed >= 2, "{:#?}", report.applied);
             let report = engine.round().await;
-            assert!(report.applied.is_empty(), "not level: {:#?}", report.applied);
+            assert!(report.applied.is_empty(), "not stable: {:#?}", report.applied);
             sh(&format!("rm {second}"));
         }
         assert_converged(&engine.teardown().await);
@@ -212,19 +212,19 @@ fn a_wrong_task_pin_is_removed() {
         engine.set_records(net.records());
         engine.attach(&a, &[net.eth0(1), net.gw0(2)]).await.unwrap();
         let links = net.pins.join(format!("v{}/links", mesh_ebpf_abi::SCHEMA));
-        let (of_task, of_uplink) = (links.join("mv0000000001"), links.join("uplink"));
+        let (task_pin, uplink_pin) = (links.join("mv0000000001"), links.join("uplink"));
         sh(&format!(
             "id=$(bpftool -j link show pinned {} | grep -oE '\"id\":[0-9]+' | cut -c6-)
              bpftool link pin id $id {}",
-            of_uplink.display(),
-            of_task.display()
+            uplink_pin.display(),
+            task_pin.display()
         ));
         let report = engine.round().await;
         assert_converged(&report);
-        assert!(!of_task.exists(), "{:#?}", report.applied);
+        assert!(!task_pin.exists(), "{:#?}", report.applied);
         ping(&net.name("a"), "192.0.2.1");
         let report = engine.round().await;
-        assert!(report.applied.is_empty(), "not level: {:#?}", report.applied);
+        assert!(report.applied.is_empty(), "not stable: {:#?}", report.applied);
         assert_converged(&engine.teardown().await);
     });
 }
@@ -270,7 +270,7 @@ fn settings_of_the_host_stay() {
         assert_converged(&engine.round().await);
         assert!(all().lines().all(|value| value != "0"), "{}", all());
         let report = engine.round().await;
-        assert!(report.applied.is_empty(), "not level: {:#?}", report.applied);
+        assert!(report.applied.is_empty(), "not stable: {:#?}", report.applied);
         assert_converged(&engine.teardown().await);
         assert_eq!(all(), before);
     });
@@ -308,7 +308,7 @@ fn published_ports_are_reserved() {
         assert_converged(&engine.round().await);
         assert_eq!(list(), "40004-40007,50000-50002");
         let report = engine.round().await;
-        assert!(report.applied.is_empty(), "not level: {:#?}", report.applied);
+        assert!(report.applied.is_empty(), "not stable: {:#?}", report.applied);
         // A new daemon knows which ports are ours, and restores any that someone removed.
         drop(engine);
         let mut engine = open();
@@ -371,12 +371,12 @@ fn a_restart_cuts_nothing() {
         let others: Vec<_> = report
             .applied
             .iter()
-            .filter(|done| !done.starts_with("change program") && !done.contains("nft"))
+            .filter(|op| !op.starts_with("change program") && !op.contains("nft"))
             .collect();
         assert!(others.is_empty(), "{others:#?}");
         assert_eq!((net.dump("ENDPOINTS"), links()), before);
         let answers = requests.stop();
-        assert!(answers > 10, "only {answers} questions");
+        assert!(answers > 10, "only {answers} replies");
         drop(server);
     });
 }
@@ -416,7 +416,7 @@ fn a_namespace_that_ends_is_reported() {
 /// A link may have the older `ingress` queueing discipline, for example to limit incoming traffic.
 /// It has no egress side, so our egress program would replace our ingress program.
 #[test]
-fn an_ingress_discipline_keeps_its_side() {
+fn an_ingress_qdisc_gets_no_egress_program() {
     run("ingress", async |net| {
         net.clsact = true;
         sh("tc qdisc add dev up0 ingress");
@@ -424,7 +424,7 @@ fn an_ingress_discipline_keeps_its_side() {
         engine.set_records(net.records());
         assert_converged(&engine.round().await);
         let report = engine.round().await;
-        assert!(report.applied.is_empty(), "not level: {:#?}", report.applied);
+        assert!(report.applied.is_empty(), "not stable: {:#?}", report.applied);
         assert_eq!(count("tc filter show dev up0 ingress", "from_uplink"), 1);
     });
 }
@@ -447,7 +447,7 @@ fn clsact_filters_work_without_tcx() {
         engine.set_records(net.records());
         assert_converged(&engine.round().await);
         let report = engine.round().await;
-        assert!(report.applied.is_empty(), "not level: {:#?}", report.applied);
+        assert!(report.applied.is_empty(), "not stable: {:#?}", report.applied);
         assert_eq!(count("tc filter show dev mv0000000001 ingress", "from_task"), 1);
         sh("tc qdisc del dev mv0000000001 clsact");
         let report = engine.round().await;
@@ -468,7 +468,7 @@ fn bad_attachments_are_refused() {
         let mut bad = net.eth0(1);
         bad.ifname = "a/b".to_owned();
         let error = engine.attach(&a, &[bad]).await.unwrap_err().to_string();
-        assert!(error.contains("`a/b` is not a name"), "{error}");
+        assert!(error.contains("`a/b` is not a valid network interface name"), "{error}");
         let error = engine.attach(&a, &[net.eth0(1), net.eth0(3)]).await.unwrap_err().to_string();
         assert!(error.contains("two interfaces"), "{error}");
         engine.attach(&a, &[net.eth0(1)]).await.unwrap();
@@ -533,13 +533,13 @@ fn replies_of_published_ports_have_their_own_route() {
         assert!(leaves_by("from 10.255.0.2", "gw0"));
         assert!(leaves_by("from 10.0.0.1", "eth0") && leaves_by("", "eth0"));
         // A client in the subnet of `ingress` is behind the gateway too.
-        let way = |to: &str| format!("ip -n {name} route get {to} from 10.255.0.2");
-        assert_eq!(count(&way("10.255.0.77"), "via 10.255.0.254"), 1);
+        let route_get = |to: &str| format!("ip -n {name} route get {to} from 10.255.0.2");
+        assert_eq!(count(&route_get("10.255.0.77"), "via 10.255.0.254"), 1);
         // The task's own links, as for nested containers, keep their routes.
         ip(&format!("-n {name} link add nested0 type veth peer name nested1"));
         ip(&format!("-n {name} address add 172.17.0.1/16 dev nested0"));
         ip(&format!("-n {name} link set nested0 up"));
-        assert_eq!(count(&way("172.17.0.2"), "dev nested0"), 1);
+        assert_eq!(count(&route_get("172.17.0.2"), "dev nested0"), 1);
         // The first two changes reproduce the state in which an earlier release left a task.
         for damage in ["rule del priority 32765", "route flush table 28005", "link set gw0 down"] {
             ip(&format!("-n {name} {damage}"));
@@ -591,7 +591,7 @@ fn many_namespaces_heal_at_once() {
         for _ in 0..4 {
             let report = engine.round().await;
             assert_converged(&report);
-            assert!(report.applied.is_empty(), "not level: {:#?}", report.applied);
+            assert!(report.applied.is_empty(), "not stable: {:#?}", report.applied);
         }
         // The kernel may still be configuring IPv6 addresses.
         let deadline = Instant::now() + timeout();
@@ -602,7 +602,7 @@ fn many_namespaces_heal_at_once() {
         ip("link set wire0 alias changed");
         assert!(engine.is_round_due(), "the node's own links count");
         assert_converged(&engine.round().await);
-        eventually("a round without news", || engine.is_round_due());
+        eventually("a round is due without notifications", || engine.is_round_due());
         for (damage, object) in [
             ("link set eth0 mtu 900", "change link mv"),
             ("addr flush dev gw0", "create address"),
@@ -614,7 +614,7 @@ fn many_namespaces_heal_at_once() {
             }
             let report = engine.round().await;
             assert_converged(&report);
-            let healed = report.applied.iter().filter(|done| done.starts_with(object)).count();
+            let healed = report.applied.iter().filter(|op| op.starts_with(object)).count();
             assert_eq!(healed as u64, TASKS, "`{damage}`: {:#?}", report.applied);
         }
     });
@@ -645,22 +645,22 @@ fn no_host_becomes_a_router() {
             count(&format!("{ping} || true"), "bytes from") > 0
         };
         let forward = |on: u8| sh(&format!("sysctl -qw net.ipv4.ip_forward={on}"));
-        for was in [false, true] {
-            forward(was.into());
-            assert_eq!(is_router(), was);
+        for was_router in [false, true] {
+            forward(was_router.into());
+            assert_eq!(is_router(), was_router);
             let mut engine = net.engine();
             engine.set_records(net.records());
             let lease = engine.attach(&a, &[net.gw0(2)]).await.unwrap();
-            for now in [was, !was, was] {
+            for now in [was_router, !was_router, was_router] {
                 forward(now.into());
                 assert_converged(&engine.round().await);
-                assert_eq!(is_router(), now, "it was one before: {was}");
+                assert_eq!(is_router(), now, "was a router before: {was_router}");
                 ping(&task, "192.0.2.9");
                 ping(&task, "198.51.100.9");
             }
             assert_converged(&engine.detach(&lease).await);
             assert_converged(&engine.teardown().await);
-            assert_eq!(is_router(), was, "after the engine's end");
+            assert_eq!(is_router(), was_router, "after the teardown");
         }
     });
 }
@@ -692,10 +692,10 @@ fn ports_answer_where_they_should() {
             let mut rounds = 0;
             while !engine.round().await.applied.is_empty() {
                 rounds += 1;
-                assert!(rounds < 5, "not level after {rounds} rounds");
+                assert!(rounds < 5, "not stable after {rounds} rounds");
             }
             let applied = engine.round().await.applied;
-            assert!(applied.is_empty(), "not level: {applied:#?}");
+            assert!(applied.is_empty(), "not stable: {applied:#?}");
         }
     });
 }

@@ -9,7 +9,7 @@ use mesh_types::record::EndpointState;
 use crate::{
     cluster::{CLIENT, Cluster, Mode, vtep},
     host::{eventually, in_vm, inside, ip, sh},
-    net::{Connection, RequestLoop, Server, ask_tcp, ask_udp, udp, unique_port},
+    net::{Connection, RequestLoop, Server, request_tcp, request_udp, udp, unique_port},
     wire,
 };
 
@@ -20,19 +20,20 @@ const BACKENDS: [&str; 3] = ["a", "b", "c"];
 fn choose(cluster: &mut Cluster, nodes: &[u64]) -> bool {
     nodes.iter().for_each(|node| cluster.engine(*node).set_balancer(Balancer::Ipvs));
     cluster.settle();
-    let has = Path::new("/proc/net/ip_vs").exists();
-    assert!(has || !in_vm(), "the virtual machine has no IPVS");
+    let has_ipvs = Path::new("/proc/net/ip_vs").exists();
+    assert!(has_ipvs || !in_vm(), "the virtual machine has no IPVS");
     for node in nodes {
-        let (by, why) = cluster.on(*node, |engine| (engine.balancer(), engine.without_ipvs()));
-        assert_eq!(by == Balancer::Ipvs, has, "{why:?}");
-        assert_eq!(why.is_some_and(|why| why.contains("modprobe ip_vs")), !has);
-        assert_eq!(is_there(cluster, *node), (has, has));
+        let (balancer, reason) =
+            cluster.on(*node, |engine| (engine.balancer(), engine.without_ipvs()));
+        assert_eq!(balancer == Balancer::Ipvs, has_ipvs, "{reason:?}");
+        assert_eq!(reason.is_some_and(|reason| reason.contains("modprobe ip_vs")), !has_ipvs);
+        assert_eq!(has_netns_and_link(cluster, *node), (has_ipvs, has_ipvs));
     }
-    has
+    has_ipvs
 }
 
 /// Whether a node has IPVS's namespace, and the link to it.
-fn is_there(cluster: &Cluster, node: u64) -> (bool, bool) {
+fn has_netns_and_link(cluster: &Cluster, node: u64) -> (bool, bool) {
     let links = ip(&format!("-n {} -o link", cluster.netns(&format!("n{node}"))));
     (Path::new("/run/netns").join(lb(cluster, node)).exists(), links.contains(" mesh-lb@"))
 }
@@ -83,9 +84,9 @@ fn the_wire_is_the_same() {
 
 /// `a` is on node 1, `b` and `c` are on node 2.
 #[test]
-fn it_balances_heals_and_goes() {
+fn it_balances_heals_and_is_removed() {
     let mut cluster = Cluster::new("ipvs", &[Mode::default(); 2]);
-    let has = choose(&mut cluster, &[1, 2]);
+    let has_ipvs = choose(&mut cluster, &[1, 2]);
     // Add the tasks out of endpoint order, and let node 1 learn of each one separately.
     for (task, on, id) in [("c", 2, 3), ("b", 2, 2), ("a", 1, 1)] {
         cluster.add_task(task, on, id, true);
@@ -96,11 +97,11 @@ fn it_balances_heals_and_goes() {
     let (client, host) = (cluster.netns("client"), cluster.netns("n1"));
     // These two connections must survive all the following steps.
     let open = [1, 2].map(|node| Connection::open(&client, vtep(node), PORT).unwrap());
-    if has {
+    if has_ipvs {
         ipvsadm(&host, "-A -t 192.0.2.11:8080 -s wlc");
         let foreign = || ipvsadm(&host, "-Sn") + &ipvsadm(&host, "-L --timeout");
         let before = foreign();
-        for scenario in [listing, agreement, schedulers, healing, restart, change_over] {
+        for scenario in [listing, agreement, schedulers, healing, restart, switch_balancer] {
             scenario(&mut cluster);
         }
         assert_eq!(foreign(), before);
@@ -202,10 +203,10 @@ fn healing(cluster: &mut Cluster) {
 }
 
 fn goes_through_ipvs(cluster: &Cluster, client: &str, node: u64) {
-    let answer = ask_tcp(client, vtep(node), PORT);
+    let answer = request_tcp(client, vtep(node), PORT);
     assert_eq!(answer.client.ip(), CLIENT);
     assert_eq!(picked(cluster, node)[&answer.own.port()], answer.server);
-    assert_eq!(ask_udp(client, vtep(node), PORT).client.ip(), CLIENT);
+    assert_eq!(request_udp(client, vtep(node), PORT).client.ip(), CLIENT);
 }
 
 /// A restarted daemon finds IPVS already correct, and loses no packet.
@@ -221,18 +222,21 @@ fn restart(cluster: &mut Cluster) {
 }
 
 /// Switches to eBPF and back to IPVS, which must not take over a foreign namespace.
-fn change_over(cluster: &mut Cluster) {
+fn switch_balancer(cluster: &mut Cluster) {
     let (client, lb) = (cluster.netns("client"), lb(cluster, 1));
     cluster.engine(1).set_balancer(Balancer::Ebpf);
     cluster.round(1);
-    assert_eq!(is_there(cluster, 1), (false, false));
+    assert_eq!(has_netns_and_link(cluster, 1), (false, false));
     netns::create(&lb).unwrap();
     cluster.engine(1).set_balancer(Balancer::Ipvs);
     cluster.round(1);
-    let why = cluster.on(1, |engine| engine.without_ipvs());
-    assert!(why.is_some_and(|why| why.contains("is somebody else's")));
-    assert_eq!((is_there(cluster, 1), ipvsadm(&lb, "-Sn")), ((true, false), String::new()));
-    ask_tcp(&client, vtep(1), PORT);
+    let reason = cluster.on(1, |engine| engine.without_ipvs());
+    assert!(reason.is_some_and(|reason| reason.contains("does not belong to this node")));
+    assert_eq!(
+        (has_netns_and_link(cluster, 1), ipvsadm(&lb, "-Sn")),
+        ((true, false), String::new())
+    );
+    request_tcp(&client, vtep(1), PORT);
     netns::remove(&lb).unwrap();
     eventually("IPVS takes over", || {
         cluster.round(1);

@@ -21,7 +21,7 @@ use mesh_types::{
 
 use crate::{
     host::{count, inside, ip, sh, timeout},
-    net::{Connection, Server, ask_tcp, ask_udp, exchange_udp, receive_within, udp},
+    net::{Connection, Server, exchange_udp, receive_within, request_tcp, request_udp, udp},
     node::{Node, endpoint, node},
 };
 
@@ -227,7 +227,7 @@ fn a_container_reaches_its_peers_the_host_and_the_world() {
         machine.settle().await;
         assert_eq!(count("ip -o addr show dev mv8000000000", "global"), 2);
         for at in FAMILIES {
-            assert_eq!(ask_udp(&a.name, at(FRONT, 3), 80).server, "heir");
+            assert_eq!(request_udp(&a.name, at(FRONT, 3), 80).server, "heir");
         }
         machine.end().await;
     });
@@ -246,9 +246,9 @@ fn networks_are_isolated() {
         // This turns forwarding on for every link, until the next round.
         sh("sysctl -qw net.ipv4.ip_forward=1");
         for at in FAMILIES {
-            ask_tcp(&inner, at(INTERNAL, 2), 80);
-            ask_tcp(&inner, at(INTERNAL, 1), 80);
-            ask_tcp(&lone, at(WIRE, 2), 80);
+            request_tcp(&inner, at(INTERNAL, 2), 80);
+            request_tcp(&inner, at(INTERNAL, 1), 80);
+            request_tcp(&lone, at(WIRE, 2), 80);
             assert_cut_off(&front, &back, at(BACK, 2));
             assert_cut_off(&world, &front, at(FRONT, 2));
             assert_cut_off(&lone, &back, at(WITHOUT_ICC, 2));
@@ -306,7 +306,7 @@ fn published_ports_answer_where_they_are_bound() {
         machine.publish(&web, &[8080, 8081, 8082], &["127.0.0.1:8081", "172.20.2.1:8082"]).await;
         let loopbacks: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         for (at, loopback) in FAMILIES.into_iter().zip(loopbacks) {
-            assert_eq!(ask_tcp(&world, at(WIRE, 1), 8080).client.ip(), at(WIRE, 2));
+            assert_eq!(request_tcp(&world, at(WIRE, 1), 8080).client.ip(), at(WIRE, 2));
             for (from, to) in [
                 (&world, at(WIRE, 1)),
                 (&host, loopback),
@@ -321,17 +321,17 @@ fn published_ports_answer_where_they_are_bound() {
             }
             // This client is in the subnet of the server's other interface. Only TCP is tried,
             // because an unbound UDP socket would answer from that interface's address.
-            ask_tcp(&peer.name, at(BACK, 1), 8080);
+            request_tcp(&peer.name, at(BACK, 1), 8080);
             assert!(Connection::open(&world, at(WIRE, 1), 8081).is_err());
             assert!(Connection::open(&world, at(WIRE, 1), 8082).is_err());
         }
-        ask_tcp(&host, Ipv4Addr::LOCALHOST, 8081);
-        ask_tcp(&peer.name, v4(BACK, 1), 8082);
+        request_tcp(&host, Ipv4Addr::LOCALHOST, 8081);
+        request_tcp(&peer.name, v4(BACK, 1), 8082);
 
         // Loopback answers on a machine without any address or route, too.
         ip("addr flush dev up0");
         machine.settle().await;
-        ask_tcp(&host, Ipv4Addr::LOCALHOST, 8080);
+        request_tcp(&host, Ipv4Addr::LOCALHOST, 8080);
         machine.end().await;
     });
 }

@@ -148,7 +148,7 @@ impl Load {
     }
 
     /// Waits until connections have both begun and ended in the current state.
-    fn goes_on(&self) {
+    fn wait_for_progress(&self) {
         let enough = self.ended.load(SeqCst) + 12;
         eventually("more connections", || self.ended.load(SeqCst) >= enough);
     }
@@ -161,12 +161,12 @@ impl Load {
 
 /// Flows that stay open to the end. Backends take turns, so a lost flow would get another one.
 #[derive(Default)]
-struct Held {
+struct OpenFlows {
     tcp: Vec<Connection>,
     udp: Vec<(UdpSocket, String)>,
 }
 
-impl Held {
+impl OpenFlows {
     /// Checks the UDP flows, where no retransmission hides a loss, and opens more of both kinds.
     fn check_and_add(&mut self, calls: &[Call]) {
         for (socket, server) in &self.udp {
@@ -205,10 +205,10 @@ fn flows_survive_a_migration_and_restarts_during_it() {
     // Before the first full round, every flow is where the programs of an earlier release look.
     cluster.restart(1);
     assert!(cluster.drive(1, |engine| block_on(engine.follow())).is_converged());
-    let (load, mut held) = (Load::start(calls.clone()), Held::default());
+    let (load, mut flows) = (Load::start(calls.clone()), OpenFlows::default());
     let mut traffic = || {
-        load.goes_on();
-        held.check_and_add(&calls);
+        load.wait_for_progress();
+        flows.check_and_add(&calls);
     };
     traffic();
     assert!(entries(&old).len() > idle.len());
@@ -234,15 +234,15 @@ fn flows_survive_a_migration_and_restarts_during_it() {
     }
     assert_eq!(cluster.round(1).applied, [""; 0]);
     load.stop();
-    held.tcp.into_iter().for_each(|connection| connection.exchange(100).unwrap());
+    flows.tcp.into_iter().for_each(|connection| connection.exchange(100).unwrap());
 
     // A segment that missed its flow would have been answered with a reset.
     for name in ["a", "b", "c", "caller", "client"] {
         assert_eq!(resets(&cluster.netns(name)), 0, "resets of {name}");
     }
     assert_eq!(idle_flows(&new), idle);
-    for gone in [old.with_file_name(map::FLOWS_NEW), old, new.with_file_name(TARGET)] {
-        assert!(!gone.exists(), "{} is left", gone.display());
+    for removed in [old.with_file_name(map::FLOWS_NEW), old, new.with_file_name(TARGET)] {
+        assert!(!removed.exists(), "{} is left", removed.display());
     }
     // No copy has brought a closed connection back.
     let is_tcp = |key: &Vec<u8>| i32::from(key[PROTOCOL_AT]) == libc::IPPROTO_TCP;

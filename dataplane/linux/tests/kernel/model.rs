@@ -1,6 +1,6 @@
 //! Compares `from_task` and `from_uplink` with a plain model, on random packets of both families
-//! (`BPF_PROG_TEST_RUN`). The action, the counters and every byte that leaves must be as the model
-//! says, checksums included. `MESH_FUZZ_SEED` repeats a run.
+//! (`BPF_PROG_TEST_RUN`). The action, the counters and every byte that leaves must match the model,
+//! checksums included. `MESH_FUZZ_SEED` repeats a run.
 //!
 //! The programs run on node 1, which has the backend 1 and the caller 3. Node 2 has the backend 2.
 
@@ -14,7 +14,7 @@ use mesh_types::record::EndpointState;
 
 use self::check::Programs;
 use crate::{
-    cluster::{Cluster, Mode, Overlay, Seal},
+    cluster::{Cluster, Encryption, Mode, Overlay},
     family::Family,
     host::in_vm,
     net::{ENDPOINT, MESH_FORWARD, MESH_RETURN},
@@ -63,7 +63,7 @@ enum Part {
 }
 
 #[derive(Debug, Clone)]
-enum Fate {
+enum Outcome {
     Dropped(Counter),
     /// The packet goes on to the host's stack, unchanged.
     Passed,
@@ -90,68 +90,68 @@ struct Model {
 
 impl Model {
     /// Lists the acceptable outcomes for one part of a frame.
-    fn fates(&mut self, entrance: Entrance, frame: &Frame, part: Part) -> Vec<Fate> {
+    fn outcomes(&mut self, entrance: Entrance, frame: &Frame, part: Part) -> Vec<Outcome> {
         let whole = self.decide(entrance, frame.clone());
-        let malformed = Fate::Dropped(Counter::DropMalformed);
+        let malformed = Outcome::Dropped(Counter::DropMalformed);
         match (part, entrance) {
-            (Part::Cut(_), Entrance::Uplink) => vec![Fate::Passed],
+            (Part::Cut(_), Entrance::Uplink) => vec![Outcome::Passed],
             (Part::Cut(_), Entrance::Task) => vec![malformed],
-            (Part::Fragment(_) | Part::Orphan, Entrance::Tunnel) => vec![Fate::Passed],
+            (Part::Fragment(_) | Part::Orphan, Entrance::Tunnel) => vec![Outcome::Passed],
             (_, Entrance::Tunnel) => {
                 let own = if part == Part::Whole { whole } else { malformed };
                 // Linux 6.1 cannot strip headers of the other family, so the VXLAN device may.
                 let is_mixed = frame.packet.family() != self.underlay;
-                [own].into_iter().chain(is_mixed.then_some(Fate::Passed)).collect()
+                [own].into_iter().chain(is_mixed.then_some(Outcome::Passed)).collect()
             }
-            (Part::Orphan, Entrance::Uplink) => vec![Fate::HeldAndPassed],
-            (Part::Orphan, Entrance::Task) if frame.to == GATEWAY => vec![Fate::Held],
+            (Part::Orphan, Entrance::Uplink) => vec![Outcome::HeldAndPassed],
+            (Part::Orphan, Entrance::Task) if frame.to == GATEWAY => vec![Outcome::Held],
             // Only the first fragment shows whether this is a reply that gets a VIP as its source.
-            (Part::Orphan, Entrance::Task) => vec![whole, Fate::Held],
+            (Part::Orphan, Entrance::Task) => vec![whole, Outcome::Held],
             (Part::Whole | Part::Fragment(_), _) => vec![whole],
         }
     }
 
     /// Returns the expected outcome for an unfragmented packet.
-    fn decide(&mut self, entrance: Entrance, mut frame: Frame) -> Fate {
+    fn decide(&mut self, entrance: Entrance, mut frame: Frame) -> Outcome {
         let Packet { from, to, transport, extension, .. } = frame.packet;
         let (family, is_echo) = (frame.packet.family(), matches!(transport, Transport::Icmp(_)));
         let has_ports = !is_echo && extension.is_none();
         match (entrance, frame.to.0) {
-            (Entrance::Uplink, _) if !has_ports || to.port() != 8080 => return Fate::Passed,
+            (Entrance::Uplink, _) if !has_ports || to.port() != 8080 => return Outcome::Passed,
             (Entrance::Uplink, _) if self.backend == LOCAL => return self.serve(1, frame.packet),
             (Entrance::Uplink, _) => {
                 (frame.from, frame.to) = ((MESH_RETURN, 1), (MESH_FORWARD, 102));
-                return Fate::Tunnelled(Counter::MeshIn, frame);
+                return Outcome::Tunnelled(Counter::MeshIn, frame);
             }
             (_, MESH_FORWARD) if has_ports => return self.serve(2, frame.packet),
-            (_, MESH_FORWARD) => return Fate::Dropped(Counter::DropProtocol),
-            (_, MESH_RETURN) => return Fate::Routed(frame.packet),
+            (_, MESH_FORWARD) => return Outcome::Dropped(Counter::DropProtocol),
+            (_, MESH_RETURN) => return Outcome::Routed(frame.packet),
             _ => {}
         }
         if let Some(&(called, ingress)) = self.flows.get(&(from, to)) {
             frame.packet.from = called;
             if frame.from == LOCAL_GW0 && ingress == 1 {
-                return Fate::Routed(frame.packet);
+                return Outcome::Routed(frame.packet);
             } else if frame.from == LOCAL_GW0 {
                 (frame.from, frame.to) = ((MESH_FORWARD, LOCAL_GW0.1), (MESH_RETURN, ingress));
-                return Fate::Tunnelled(Counter::ToTunnel, frame);
+                return Outcome::Tunnelled(Counter::ToTunnel, frame);
             }
             frame.from = GATEWAY;
         } else if from.ip() != family.task(frame.from.1) {
-            return Fate::Dropped(match entrance {
+            return Outcome::Dropped(match entrance {
                 Entrance::Task => Counter::DropSourceAddr,
                 _ => Counter::DropTunnelOwner,
             });
         } else if frame.to != GATEWAY {
             if to.ip() != family.task(frame.to.1) {
-                return Fate::Dropped(Counter::DropNoEndpoint);
+                return Outcome::Dropped(Counter::DropNoEndpoint);
             }
         } else if extension.is_some() {
-            return Fate::Dropped(Counter::DropProtocol);
+            return Outcome::Dropped(Counter::DropProtocol);
         } else if is_echo {
             let transport = Transport::Icmp(if family == Family::V4 { 0 } else { 129 });
             let packet = Packet { from: to, to: from, transport, ..frame.packet };
-            return Fate::Delivered(
+            return Outcome::Delivered(
                 Counter::EchoAnswered,
                 Frame { from: GATEWAY, to: frame.from, packet },
             );
@@ -161,19 +161,19 @@ impl Model {
             self.flows.insert((frame.packet.to, from), (to, 1));
         }
         match entrance {
-            Entrance::Tunnel => Fate::Delivered(Counter::FromTunnel, frame),
-            _ if frame.to == REMOTE => Fate::Tunnelled(Counter::ToTunnel, frame),
-            _ => Fate::Delivered(Counter::ToLocal, frame),
+            Entrance::Tunnel => Outcome::Delivered(Counter::FromTunnel, frame),
+            _ if frame.to == REMOTE => Outcome::Tunnelled(Counter::ToTunnel, frame),
+            _ => Outcome::Delivered(Counter::ToLocal, frame),
         }
     }
 
     /// Gives the local backend a packet that came to a published port of the node `ingress`.
-    fn serve(&mut self, ingress: u8, mut packet: Packet) -> Fate {
+    fn serve(&mut self, ingress: u8, mut packet: Packet) -> Outcome {
         let called = packet.to;
         packet.to = SocketAddr::new(packet.family().gw0(LOCAL.1), 80);
         self.flows.insert((packet.to, packet.from), (called, ingress));
         let counter = if ingress == 1 { Counter::MeshIn } else { Counter::FromTunnel };
-        Fate::Delivered(counter, Frame { from: GATEWAY, to: LOCAL_GW0, packet })
+        Outcome::Delivered(counter, Frame { from: GATEWAY, to: LOCAL_GW0, packet })
     }
 }
 
@@ -242,17 +242,17 @@ fn vary(random: &mut Random, entrance: Entrance, frame: &mut Frame) -> Vec<Part>
 
 #[test]
 fn over_ipv4() {
-    compare("model-v4", Seal::None);
+    compare("model-v4", Encryption::None);
 }
 
 #[test]
 fn over_ipv6() {
-    compare("model-v6", Seal::NoneV6);
+    compare("model-v6", Encryption::NoneV6);
 }
 
-fn compare(name: &str, seal: Seal) {
+fn compare(name: &str, encryption: Encryption) {
     let mut random = Random::new(seed());
-    let mode = Mode { seal, ..Mode::default() };
+    let mode = Mode { encryption, ..Mode::default() };
     let mut cluster = Cluster::new(name, &[mode; 2]).with_ipv6(Overlay::DualStack);
     cluster.set_uplink_mac(1);
     for (task, on, id, backend) in [("a", 1, 1, true), ("b", 2, 2, true), ("c", 1, 3, false)] {
@@ -281,19 +281,20 @@ fn converse(random: &mut Random, model: &mut Model, programs: &mut Programs<'_>,
     let mut send = |entrance: Entrance, frame: &Frame, parts: &[Part]| {
         let mut last = None;
         for &part in parts {
-            last = Some(programs.check(entrance, frame, part, model.fates(entrance, frame, part)));
+            last =
+                Some(programs.check(entrance, frame, part, model.outcomes(entrance, frame, part)));
         }
         last
     };
     let (entrance, mut frame) = request(random, port);
     let parts = vary(random, entrance, &mut frame);
-    let fate = send(entrance, &frame, &parts);
+    let outcome = send(entrance, &frame, &parts);
     if parts == [Part::Orphan] || matches!(frame.packet.transport, Transport::Icmp(_)) {
         return;
     }
-    let (entrance, answer) = match fate {
-        Some(Fate::Delivered(_, arrived)) => (Entrance::Task, reply(random, arrived)),
-        Some(Fate::Tunnelled(_, arrived)) => (Entrance::Tunnel, reply(random, arrived)),
+    let (entrance, answer) = match outcome {
+        Some(Outcome::Delivered(_, arrived)) => (Entrance::Task, reply(random, arrived)),
+        Some(Outcome::Tunnelled(_, arrived)) => (Entrance::Tunnel, reply(random, arrived)),
         _ => return,
     };
     let parts =

@@ -5,9 +5,9 @@ use std::{collections::BTreeSet, net::Ipv4Addr};
 use mesh_ebpf_abi::Counter;
 
 use crate::{
-    cluster::{CLIENT, Cluster, Mode, Seal, VIP, vtep},
+    cluster::{CLIENT, Cluster, Encryption, Mode, VIP, vtep},
     host::eventually,
-    net::{Connection, Server, ask_tcp, ask_udp, exchange_udp, udp, udp_from, unique_port},
+    net::{Connection, Server, exchange_udp, request_tcp, request_udp, udp, udp_from, unique_port},
     uplink::{PRIVATE, Uplink},
     vpn::assert_probed,
 };
@@ -29,10 +29,10 @@ fn clear_tunnels_and_probes_cross_nat() {
         let connection = Connection::open(&cluster.netns(from), to, port).unwrap();
         assert_eq!(connection.answer.client, connection.answer.own, "{from} to {to}");
         connection.exchange(200_000).unwrap();
-        assert_eq!(ask_udp(&cluster.netns(from), to, port).server, "a");
+        assert_eq!(request_udp(&cluster.netns(from), to, port).server, "a");
     }
     for (from, to) in [("n2", PRIVATE), ("n2", Ipv4Addr::LOCALHOST), ("b", PRIVATE)] {
-        assert_eq!(ask_tcp(&cluster.netns(from), to, 8080).server, "a");
+        assert_eq!(request_tcp(&cluster.netns(from), to, 8080).server, "a");
     }
     // A peer on the same private network would take this for a packet of the task's node.
     udp(&cluster.netns("b"), Ipv4Addr::new(172, 20, 0, 6), 4789).send(b"forged").unwrap();
@@ -41,9 +41,9 @@ fn clear_tunnels_and_probes_cross_nat() {
 
 /// One client port calls all nodes. After NAT its flows differ in nothing but the ingress node.
 #[test]
-fn ingress_nodes_with_one_private_address_are_told_apart() {
-    for (name, seal) in [("same", Seal::None), ("same-tap", Seal::Tap)] {
-        let mode = Mode { seal, ..Mode::default() };
+fn ingress_nodes_with_the_same_private_address_are_distinguished() {
+    for (name, encryption) in [("same", Encryption::None), ("same-tap", Encryption::Tap)] {
+        let mode = Mode { encryption, ..Mode::default() };
         let mut cluster = Cluster::over(name, &[mode; 3], &[Uplink::Nat; 3]);
         cluster.add_task("a", 3, 1, true);
         cluster.settle();

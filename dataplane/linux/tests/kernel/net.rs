@@ -52,7 +52,7 @@ pub(crate) fn send_marked_frame(link: &str, frame: &[u8], mark: u32) {
     send_by(&socket, link, frame);
 }
 
-/// Like [`send_frame_here`], and leaves to the link a UDP checksum that starts at this offset.
+/// Like [`send_frame_here`], but offloads the UDP checksum that starts at this offset to the link.
 #[allow(unsafe_code, reason = "nix lacks this socket option")]
 pub(crate) fn send_unfinished_frame(link: &str, frame: &[u8], start: u16) {
     const PACKET_VNET_HDR: libc::c_int = 15;
@@ -68,7 +68,7 @@ pub(crate) fn send_unfinished_frame(link: &str, frame: &[u8], start: u16) {
     send_by(&socket, link, &[header.as_flattened(), frame].concat());
 }
 
-#[allow(unsafe_code, reason = "nix makes no address of a link")]
+#[allow(unsafe_code, reason = "nix cannot construct a `sockaddr_ll`")]
 fn send_by(socket: &impl AsRawFd, link: &str, frame: &[u8]) {
     // SAFETY: all zeros is a valid `sockaddr_ll`.
     let mut to: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
@@ -317,7 +317,7 @@ pub(crate) fn forge_segment(netns: &str, from: u16, to: SocketAddrV4, flags: u8)
 }
 
 /// Makes one request over TCP.
-pub(crate) fn ask_tcp(netns: &str, to: impl Into<IpAddr>, port: u16) -> Answer {
+pub(crate) fn request_tcp(netns: &str, to: impl Into<IpAddr>, port: u16) -> Answer {
     let to: IpAddr = to.into();
     let failed = |error| panic!("TCP from {netns} to {to}:{port}: {error}");
     let connection = Connection::open(netns, to, port).unwrap_or_else(failed);
@@ -373,21 +373,21 @@ impl RequestLoop {
     /// Stops, and returns the number of replies. Panics if a reply was lost.
     pub(crate) fn stop(self) -> usize {
         self.stop.store(true, Ordering::SeqCst);
-        self.thread.join().unwrap().expect("every question is answered")
+        self.thread.join().unwrap().expect("every request is answered")
     }
 }
 
 /// Makes one request over UDP.
-pub(crate) fn ask_udp(netns: &str, to: impl Into<IpAddr>, port: u16) -> Answer {
+pub(crate) fn request_udp(netns: &str, to: impl Into<IpAddr>, port: u16) -> Answer {
     let to: IpAddr = to.into();
     let socket = udp(netns, to, port);
     let failed = |error| panic!("UDP from {netns} to {to}:{port}: {error}");
     exchange_udp(&socket, 5).unwrap_or_else(failed)
 }
 
-/// Returns the next datagram, if one arrives within `moment`.
-pub(crate) fn receive_within(socket: &UdpSocket, moment: Duration) -> Option<Vec<u8>> {
-    socket.set_read_timeout(Some(moment)).unwrap();
+/// Returns the next datagram, if one arrives within `limit`.
+pub(crate) fn receive_within(socket: &UdpSocket, limit: Duration) -> Option<Vec<u8>> {
+    socket.set_read_timeout(Some(limit)).unwrap();
     let mut buffer = [0; 2048];
     socket.recv(&mut buffer).ok().map(|len| buffer[..len].to_vec())
 }
@@ -405,11 +405,11 @@ pub(crate) fn count_tcp(netns: &str, state: &str) -> usize {
 fn is_listening(netns: &str, table: &str, port: u16) -> bool {
     let path = format!("/proc/thread-self/net/{table}");
     let table = inside(netns, || fs::read_to_string(path)).unwrap();
-    let (port, nobody) = (format!(":{port:04X}"), ":0000");
+    let (port, no_peer) = (format!(":{port:04X}"), ":0000");
     table.lines().any(|line| {
         let mut words = line.split_whitespace().skip(1);
-        let mut ends = |with: &str| words.next().is_some_and(|word| word.ends_with(with));
-        ends(&port) && ends(nobody)
+        let mut ends = |suffix: &str| words.next().is_some_and(|word| word.ends_with(suffix));
+        ends(&port) && ends(no_peer)
     })
 }
 

@@ -72,7 +72,7 @@ impl Packet {
 
     /// The packet's fragments in order, with `size` bytes after the IP headers of each.
     pub(crate) fn fragments(&self, size: usize) -> Vec<Vec<u8>> {
-        assert!(size.is_multiple_of(8) && self.extension.is_none(), "cannot be fragmented so");
+        assert!(size.is_multiple_of(8) && self.extension.is_none(), "unsupported fragmentation");
         let message = self.message();
         let fragment = |(nth, part): (usize, &[u8])| {
             let more = (nth + 1) * size < message.len();

@@ -12,7 +12,7 @@ use mesh_linux::PublishOn;
 use crate::{
     cluster::{CLIENT, Cluster, Mode, vtep},
     host::{inside, ip, sh},
-    net::{Connection, Server, ask_tcp, ask_udp, exchange_udp, udp_from},
+    net::{Connection, Server, exchange_udp, request_tcp, request_udp, udp_from},
 };
 
 /// An address of a `local` route, and one of a `local` prefix.
@@ -38,14 +38,14 @@ fn add_local_routes(cluster: &Cluster) {
 }
 
 fn assert_served(from: &str, to: Ipv4Addr) {
-    for answer in [ask_tcp(from, to, 8080), ask_udp(from, to, 8080)] {
+    for answer in [request_tcp(from, to, 8080), request_udp(from, to, 8080)] {
         assert_eq!(answer.server, "a", "{from} to {to}");
     }
 }
 
 pub(crate) fn assert_refused(from: &str, to: Ipv4Addr) {
-    let met = Connection::open(from, to, 8080).map(|met| met.answer);
-    assert_eq!(met.map_err(|error| error.kind()), Err(ErrorKind::ConnectionRefused), "{to}");
+    let result = Connection::open(from, to, 8080).map(|it| it.answer);
+    assert_eq!(result.map_err(|error| error.kind()), Err(ErrorKind::ConnectionRefused), "{to}");
 }
 
 fn withheld(cluster: &mut Cluster) -> Vec<String> {
@@ -99,11 +99,11 @@ fn forwarded_traffic_is_never_captured() {
     ));
     cluster.settle();
     let _behind = Server::start("behind", &side, 8080);
-    assert_eq!(ask_tcp(&client, Ipv4Addr::new(198, 18, 0, 2), 8080).server, "behind");
+    assert_eq!(request_tcp(&client, Ipv4Addr::new(198, 18, 0, 2), 8080).server, "behind");
     assert_served(&client, SINGLE);
     // The address moves away, and the daemon does not see it.
     ip(&format!("-n {node} addr del {SINGLE}/32 dev up0"));
-    assert_eq!(ask_tcp(&client, SINGLE, 8080).server, "behind");
+    assert_eq!(request_tcp(&client, SINGLE, 8080).server, "behind");
 
     // The kernel does not forward a broadcast either, nor an unroutable packet.
     ip(&format!("-n {node} route del default"));
@@ -116,7 +116,7 @@ fn forwarded_traffic_is_never_captured() {
         sender.send_to(b"not ours", (to, 8080)).unwrap();
     }
     // This connection takes the same path after those packets.
-    assert_eq!(ask_tcp(&client, SINGLE, 8080).server, "behind");
+    assert_eq!(request_tcp(&client, SINGLE, 8080).server, "behind");
     assert_eq!(cluster.counted(1, Counter::MeshIn), before);
     // A floating address in a link's subnet needs no default route.
     ip(&format!("-n {node} addr add {FLOATING}/32 dev up0"));
@@ -154,8 +154,8 @@ fn a_macvlan_answers_on_its_parent() {
 }
 
 #[test]
-fn publish_on_narrows_and_an_upgrade_opens_nothing() {
-    let (mut cluster, _server) = start("narrows");
+fn publish_on_restricts_and_an_upgrade_opens_nothing() {
+    let (mut cluster, _server) = start("restrict");
     let [node, client] = ["n1", "client"].map(|name| cluster.netns(name));
     add_local_routes(&cluster);
     let other = Ipv4Addr::new(198, 18, 1, 200);

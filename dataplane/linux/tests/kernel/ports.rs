@@ -15,7 +15,7 @@ use nix::sys::socket::{
 use crate::{
     cluster::{Cluster, Mode, VIP, vtep},
     host::inside,
-    net::{Connection, Server, ask_tcp, ask_udp, exchange_udp, udp},
+    net::{Connection, Server, exchange_udp, request_tcp, request_udp, udp},
 };
 
 /// A process keeps its port and its connections, on its own node only, even while it is down.
@@ -32,10 +32,10 @@ fn a_program_keeps_its_port() {
     cluster.publish(PORT);
     cluster.settle();
     session.exchange(100_000).unwrap();
-    let both = |who: [&str; 2]| {
-        for (node, who) in [1, 2].into_iter().zip(who) {
-            assert_eq!(ask_tcp(&client, vtep(node), PORT).server, who);
-            assert_eq!(ask_udp(&client, vtep(node), PORT).server, who);
+    let both = |expected: [&str; 2]| {
+        for (node, expected) in [1, 2].into_iter().zip(expected) {
+            assert_eq!(request_tcp(&client, vtep(node), PORT).server, expected);
+            assert_eq!(request_udp(&client, vtep(node), PORT).server, expected);
         }
     };
     // The other node still reaches the backend, which runs on the same node as the process.
@@ -43,7 +43,8 @@ fn a_program_keeps_its_port() {
     assert_eq!(held(&cluster), [PORT, PORT]);
     program.end();
     cluster.settle();
-    let refused = Connection::open(&client, vtep(1), PORT).map(|_| ()).expect_err("it is away");
+    let refused =
+        Connection::open(&client, vtep(1), PORT).map(|_| ()).expect_err("the program is down");
     assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
     let program = Server::start("program", &node, PORT);
     both(["program", "a"]);
@@ -95,17 +96,17 @@ fn a_local_program_keeps_the_loopback() {
     cluster.publish(PORT);
     cluster.settle();
     let both = || {
-        for (at, who) in [(Ipv4Addr::LOCALHOST, "local"), (vtep(1), "a")] {
-            assert_eq!(ask_tcp(&node, at, PORT).server, who);
-            assert_eq!(ask_udp(&node, at, PORT).server, who);
+        for (at, expected) in [(Ipv4Addr::LOCALHOST, "local"), (vtep(1), "a")] {
+            assert_eq!(request_tcp(&node, at, PORT).server, expected);
+            assert_eq!(request_udp(&node, at, PORT).server, expected);
         }
     };
     both();
     program.end();
-    let tcp = Connection::open(&node, Ipv4Addr::LOCALHOST, PORT).map(|met| met.answer);
+    let tcp = Connection::open(&node, Ipv4Addr::LOCALHOST, PORT).map(|it| it.answer);
     let udp = exchange_udp(&udp(&node, Ipv4Addr::LOCALHOST, PORT), 5);
-    for met in [tcp, udp] {
-        assert_eq!(met.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionRefused));
+    for result in [tcp, udp] {
+        assert_eq!(result.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionRefused));
     }
     let _program = local();
     both();
@@ -162,19 +163,19 @@ fn a_service_without_tasks_refuses() {
     cluster.add_task("caller", 1, 1, false);
     cluster.settle();
     let [task, node, client] = ["caller", "n1", "client"].map(|name| cluster.netns(name));
-    let ways = [
+    let calls = [
         (&task, VIP, 80),
         (&task, vtep(1), PORT),
         (&node, vtep(1), PORT),
         (&node, Ipv4Addr::LOCALHOST, PORT),
         (&client, vtep(1), PORT),
     ];
-    for (from, to, port) in ways {
-        let tcp = Connection::open(from, to, port).map(|met| met.answer);
+    for (from, to, port) in calls {
+        let tcp = Connection::open(from, to, port).map(|it| it.answer);
         let udp = exchange_udp(&udp(from, to, port), 5);
-        for met in [tcp, udp] {
-            let met = met.map_err(|error| error.kind());
-            assert_eq!(met, Err(io::ErrorKind::ConnectionRefused), "{from} {to}");
+        for result in [tcp, udp] {
+            let result = result.map_err(|error| error.kind());
+            assert_eq!(result, Err(io::ErrorKind::ConnectionRefused), "{from} {to}");
         }
     }
     let bound = inside(&node, || TcpListener::bind((vtep(1), PORT)).map(drop));
@@ -182,8 +183,8 @@ fn a_service_without_tasks_refuses() {
     cluster.add_task("a", 2, 2, true);
     cluster.settle();
     let _web = Server::start("a", &cluster.netns("a"), 80);
-    for (from, to, port) in ways {
-        assert_eq!(ask_tcp(from, to, port).server, "a", "{from} {to}");
-        assert_eq!(ask_udp(from, to, port).server, "a", "{from} {to}");
+    for (from, to, port) in calls {
+        assert_eq!(request_tcp(from, to, port).server, "a", "{from} {to}");
+        assert_eq!(request_udp(from, to, port).server, "a", "{from} {to}");
     }
 }

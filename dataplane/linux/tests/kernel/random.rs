@@ -5,8 +5,8 @@ use std::time::SystemTime;
 /// The seed in `MESH_FUZZ_SEED`, or a new one. A test that fails shows it.
 pub(crate) fn seed() -> u64 {
     let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
-    let given = std::env::var("MESH_FUZZ_SEED").ok().map(|seed| seed.parse().unwrap());
-    let seed = given.unwrap_or(clock.as_nanos() as u64);
+    let from_env = std::env::var("MESH_FUZZ_SEED").ok().map(|seed| seed.parse().unwrap());
+    let seed = from_env.unwrap_or(clock.as_nanos() as u64);
     println!("MESH_FUZZ_SEED={seed}");
     seed
 }

@@ -10,8 +10,8 @@ use object::{
 
 pub(crate) static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../ebpf/mesh.bpf.o");
 
-/// What a chain of calls may use of the kernel's 512 bytes. The rest is kept for tracing and
-/// growth. If a change needs more, move its data into `Work`, or make it a step of its own.
+/// How much of the kernel's 512-byte stack a call chain may use. The rest is reserved for tracing
+/// and growth. If a change needs more, move its data into `Work`, or make it a step of its own.
 const BUDGET: u64 = 448;
 
 const FRAME_POINTER: u8 = 10;
@@ -22,17 +22,17 @@ const CALL: u8 = 0x85;
 const PSEUDO_CALL: u8 = 1;
 
 /// A function's section and its offset there.
-type Place = (usize, u64);
+type Location = (usize, u64);
 
 #[derive(Default)]
 struct Function {
     name: String,
     /// Bytes of its own frame.
     frame: u64,
-    callees: Vec<Place>,
+    callees: Vec<Location>,
 }
 
-fn functions(elf: &ElfFile64) -> BTreeMap<Place, Function> {
+fn functions(elf: &ElfFile64) -> BTreeMap<Location, Function> {
     let mut found = BTreeMap::new();
     for symbol in elf.symbols().filter(|symbol| symbol.kind() == SymbolKind::Text) {
         let SectionIndex(index) = symbol.section_index().unwrap();
@@ -75,7 +75,7 @@ fn functions(elf: &ElfFile64) -> BTreeMap<Place, Function> {
 
 /// The bytes of the deepest chain of calls from a function, and that chain. Linux 6.1 rounds each
 /// frame up to 32 bytes (`check_max_stack_depth`).
-fn deepest(functions: &BTreeMap<Place, Function>, from: Place) -> (u64, String) {
+fn deepest(functions: &BTreeMap<Location, Function>, from: Location) -> (u64, String) {
     let Function { name, frame, callees } = &functions[&from];
     let below = callees.iter().map(|callee| deepest(functions, *callee)).max();
     let (bytes, chain) = below.unwrap_or_default();
@@ -83,9 +83,10 @@ fn deepest(functions: &BTreeMap<Place, Function>, from: Place) -> (u64, String) 
 }
 
 #[test]
-fn the_programs_leave_room_on_the_stack() {
+fn the_programs_stay_within_the_stack_budget() {
     let functions = functions(&ElfFile64::parse(OBJECT).unwrap());
-    let (bytes, chain) = functions.keys().map(|place| deepest(&functions, *place)).max().unwrap();
+    let (bytes, chain) =
+        functions.keys().map(|location| deepest(&functions, *location)).max().unwrap();
     assert!(chain.lines().count() > 3, "no calls were found:{chain}");
     assert!(bytes <= BUDGET, "{bytes} bytes are more than {BUDGET}:{chain}");
     println!("{bytes} bytes:{chain}");

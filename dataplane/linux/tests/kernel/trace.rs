@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh_linux::{Engine, Sender};
-use mesh_types::trace::{Action, Filter, Heard, Kind, Probe, Transport};
+use mesh_types::trace::{Action, Filter, Kind, Probe, ProbeResult, Transport};
 
 use crate::{
     host::{eventually, ping},
@@ -38,25 +38,25 @@ fn traced_programs_report_while_they_are_asked_to() {
         let mut sender = inside.run(|| Sender::open(probe, 77)).unwrap();
         let flows = [(end("0.0.0.0:77"), end("0.0.0.0:0")); 2];
         let filter = Filter { transport, flows, arp: None };
-        tap.look(&filter, Duration::from_secs(600)).unwrap();
+        tap.set_filter(&filter, Duration::from_secs(600)).unwrap();
         sender.send();
-        eventually("the reply", || sender.heard() == Some(Heard::Answer));
-        let (seen, crowded) = tap.take().unwrap();
+        eventually("the reply", || sender.outcome() == Some(ProbeResult::Answer));
+        let (seen, overflowed) = tap.take().unwrap();
         let kinds: Vec<_> =
             seen.iter().map(|seen| (seen.before.kind, seen.before.length)).collect();
-        assert_eq!((kinds, crowded), (vec![(Kind::Echo, 333), (Kind::EchoReply, 333)], false));
+        assert_eq!((kinds, overflowed), (vec![(Kind::Echo, 333), (Kind::EchoReply, 333)], false));
         assert_eq!((seen[0].action, seen[0].link.as_str()), (Action::Redirect, "mv0000000001"));
         assert_eq!(seen[0].counted, ["to_local"]);
 
         // After the deadline the programs stop reporting, even if no daemon has removed them.
         let all = Filter { flows: [(end("0.0.0.0:0"), end("0.0.0.0:0")); 2], ..filter };
-        tap.look(&all, Duration::ZERO).unwrap();
+        tap.set_filter(&all, Duration::ZERO).unwrap();
         ping(&net.name("a"), "10.0.0.3");
         assert_eq!(tap.take().unwrap().0, []);
 
         // The wildcards of one family match no packet of the other.
         let all6 = Filter { flows: [(end("[::]:0"), end("[::]:0")); 2], ..filter };
-        tap.look(&all6, Duration::from_secs(600)).unwrap();
+        tap.set_filter(&all6, Duration::from_secs(600)).unwrap();
         ping(&net.name("a"), "10.0.0.3");
         assert_eq!(tap.take().unwrap().0, []);
 
@@ -64,12 +64,12 @@ fn traced_programs_report_while_they_are_asked_to() {
         let probe = Probe { from: None, to: end("[::1]:0"), ..probe };
         let mut sender = Sender::open(probe, 78).unwrap();
         sender.send();
-        eventually("the reply over IPv6", || sender.heard() == Some(Heard::Answer));
+        eventually("the reply over IPv6", || sender.outcome() == Some(ProbeResult::Answer));
         let seen = tap.take().unwrap().0;
         let echo = seen.first().map(|it| (it.before.kind, it.before.src, it.before.length));
         assert_eq!(echo, Some((Kind::Echo, end("[::1]:78"), 333)), "{seen:#?}");
 
-        tap.look(&all, Duration::from_secs(600)).unwrap();
+        tap.set_filter(&all, Duration::from_secs(600)).unwrap();
         engine.set_traced(None).unwrap();
         swap(&mut engine).await;
         ping(&net.name("a"), "10.0.0.3");

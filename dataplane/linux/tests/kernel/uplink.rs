@@ -6,10 +6,10 @@ use std::net::Ipv4Addr;
 use mesh_linux::netns;
 
 use crate::{
-    cluster::Seal,
+    cluster::Encryption,
     cluster::{ROUTER, tunnel_end, vtep},
     host::sh,
-    tube::Tube,
+    tun_link::TunLink,
 };
 
 /// The address of every node behind NAT.
@@ -19,7 +19,7 @@ pub(crate) const PRIVATE: Ipv4Addr = Ipv4Addr::new(172, 20, 0, 5);
 pub(crate) enum Uplink {
     /// A port of the router's switch.
     Ethernet,
-    /// Like `Ethernet`, with the least MTU of IPv6.
+    /// Like `Ethernet`, with the minimum MTU of IPv6.
     LowMtu,
     /// A TUN device with this MTU, whose other end is the router's.
     Tun(u32),
@@ -42,8 +42,14 @@ impl Uplink {
     }
 
     /// Connects the namespace `node` to the router. The link lives as long as the result.
-    pub(crate) fn connect(self, number: u64, seal: Seal, node: &str, router: &str) -> Option<Tube> {
-        let (address, end) = (vtep(number), tunnel_end(number, seal));
+    pub(crate) fn connect(
+        self,
+        number: u64,
+        encryption: Encryption,
+        node: &str,
+        router: &str,
+    ) -> Option<TunLink> {
+        let (address, end) = (vtep(number), tunnel_end(number, encryption));
         let plug = |host: &str| {
             format!(
                 "ip -n {host} link add up0 type veth peer name p{number} netns {router}
@@ -53,7 +59,7 @@ impl Uplink {
                 ip -n {host} route add default via {ROUTER}\n"
             )
         };
-        let mut tube = None;
+        let mut tun = None;
         let mut script = match self {
             Self::Ethernet => plug(node),
             Self::LowMtu => format!(
@@ -63,7 +69,7 @@ impl Uplink {
                 mtu = self.mtu(),
             ),
             Self::Tun(mtu) => {
-                tube = Some(Tube::named([(node, "up0"), (router, &format!("p{number}"))]));
+                tun = Some(TunLink::named([(node, "up0"), (router, &format!("p{number}"))]));
                 format!(
                     "ip -n {node} link set up0 mtu {mtu}
                     ip -n {node} addr add {address}/24 dev up0
@@ -104,6 +110,6 @@ impl Uplink {
             script += &format!("ip -n {node} addr add {end}/64 dev up0 nodad");
         }
         sh(&format!("set -e\nip -n {node} link set lo up\n{script}"));
-        tube
+        tun
     }
 }

@@ -36,7 +36,7 @@ const WITH_CIPHER: &[(&str, u32)] =
 fn each_program_is_within_its_budget() {
     let mut ebpf = small_loader().load(OBJECT).unwrap();
     for (name, _) in ebpf.programs().filter(|(name, _)| *name != prog::CIPHER_TEST) {
-        assert!(BUDGETS.iter().any(|(of, _)| *of == name), "{name} has no budget");
+        assert!(BUDGETS.iter().any(|(it, _)| *it == name), "{name} has no budget");
     }
     assert_within(&mut ebpf, BUDGETS);
 }

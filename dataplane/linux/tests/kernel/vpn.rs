@@ -12,12 +12,12 @@ use mesh_linux::PublishOn;
 use mesh_types::trace::{Action, Filter, Kind, Transport};
 
 use crate::{
-    cluster::{CLIENT, Cluster, Mode, Seal, vtep},
+    cluster::{CLIENT, Cluster, Encryption, Mode, vtep},
     host::{eventually, in_vm, inside, ip, sh, timeout},
-    net::{Connection, Server, ask_tcp, ask_udp, exchange_udp, receive_within, udp},
+    net::{Connection, Server, exchange_udp, receive_within, request_tcp, request_udp, udp},
     node::node,
     places::assert_refused,
-    tube::{TUBE, Tube},
+    tun_link::{TUN_NAME, TunLink},
     uplink::Uplink,
 };
 
@@ -36,12 +36,12 @@ pub(crate) fn assert_probed(cluster: &Cluster, (own, from): (u64, IpAddr), peer:
 fn peers_are_routed_through_a_link_without_ethernet() {
     let mut cluster = Cluster::new("detour", &[Mode::default(); 2]);
     let [n1, n2, router, client] = ["n1", "n2", "router", "client"].map(|it| cluster.netns(it));
-    let _tube = Tube::named([(&n1, TUBE), (&n2, TUBE)]);
+    let _tun = TunLink::named([(&n1, TUN_NAME), (&n2, TUN_NAME)]);
     for (netns, own, peer) in [(&n1, 1, 2), (&n2, 2, 1)] {
         sh(&format!(
             "set -e
-            ip -n {netns} link set {TUBE} mtu 1280
-            ip -n {netns} route add {} dev {TUBE} table 52
+            ip -n {netns} link set {TUN_NAME} mtu 1280
+            ip -n {netns} route add {} dev {TUN_NAME} table 52
             ip -n {netns} rule add lookup 52
             bridge -n {router} link set dev p{own} isolated on",
             vtep(peer)
@@ -67,16 +67,16 @@ fn peers_are_routed_through_a_link_without_ethernet() {
 /// A client behind a VPN may offer larger segments than the VPN carries. The backend learns the
 /// size that fits, from its own node's link or from another's.
 #[test]
-fn replies_adapt_to_a_narrow_link() {
-    for (name, seal) in [("narrow", Seal::None), ("narrow-tap", Seal::Tap)] {
-        let mut cluster = Cluster::new(name, &[Mode { seal, ..Mode::default() }; 2]);
+fn replies_adapt_to_a_low_mtu_link() {
+    for (name, encryption) in [("vpn-mtu", Encryption::None), ("vpn-mtu-tap", Encryption::Tap)] {
+        let mut cluster = Cluster::new(name, &[Mode { encryption, ..Mode::default() }; 2]);
         cluster.add_task("a", 2, 2, true);
         let (side, task) = (cluster.second_link(), cluster.netns("a"));
         let _web = Server::start("a", &task, 80);
         for number in [1, 2] {
             let node = cluster.netns(&format!("n{number}"));
-            let name = format!("tube{number}");
-            let _tube = Tube::named([(&node, &name), (&side, &name)]);
+            let name = format!("tun{number}");
+            let _tun = TunLink::named([(&node, &name), (&side, &name)]);
             let [own, client] = [1, 2].map(|last| Ipv4Addr::new(10, 9, number, last));
             ip(&format!("-n {node} addr add {own}/24 dev {name}"));
             ip(&format!("-n {side} addr add {client}/24 dev {name}"));
@@ -110,7 +110,7 @@ fn an_error_about_an_offloaded_packet_is_intact() {
 /// Where the kernel encrypts, the port inside ESP passes a VPN's link in neither direction.
 #[test]
 fn the_port_inside_esp_does_not_cross_a_vpn() {
-    let mode = Mode { seal: Seal::Broken, ..Mode::default() };
+    let mode = Mode { encryption: Encryption::Broken, ..Mode::default() };
     let mut cluster = Cluster::over("tun-4790", &[mode], &[Uplink::Tun(1280)]);
     cluster.settle();
     for (count, (from, to)) in (1..).zip([("client", vtep(1)), ("n1", CLIENT)]) {
@@ -131,13 +131,13 @@ fn an_upgrade_leaves_a_vpn_uplink_closed() {
     assert_refused(&cluster.netns("client"), vtep(1));
     let withheld = cluster.drive(1, |engine| engine.withheld_addresses());
     assert_eq!(withheld, [IpAddr::from(vtep(1)).into()].into());
-    assert_eq!(ask_tcp(&cluster.netns("n1"), vtep(1), 8080).server, "a");
-    assert_eq!(ask_tcp(&cluster.netns("client"), vtep(2), 8080).server, "a");
+    assert_eq!(request_tcp(&cluster.netns("n1"), vtep(1), 8080).server, "a");
+    assert_eq!(request_tcp(&cluster.netns("client"), vtep(2), 8080).server, "a");
     assert_probed(&cluster, (2, cluster.end(2)), 1);
 }
 
 /// A trace reads the client's packet before and after it gets its Ethernet header, and the reply
-/// inside its tunnel. This also shows the verifier both copies of the programs.
+/// inside its tunnel. This also passes both copies of the programs through the verifier.
 #[test]
 fn a_trace_follows_packets_without_ethernet() {
     let mut cluster = Cluster::over("tun-trace", &[Mode::default(); 2], &[Uplink::Tun(1280); 2]);
@@ -152,8 +152,8 @@ fn a_trace_follows_packets_without_ethernet() {
     cluster.round(1);
     let flows = [("0.0.0.0:0".parse().unwrap(), "0.0.0.0:8080".parse().unwrap()); 2];
     let filter = Filter { transport: Transport::Udp, flows, arp: None };
-    tap.look(&filter, Duration::from_secs(600)).unwrap();
-    ask_udp(&cluster.netns("client"), vtep(1), 8080);
+    tap.set_filter(&filter, Duration::from_secs(600)).unwrap();
+    request_udp(&cluster.netns("client"), vtep(1), 8080);
     let seen = inside(&cluster.netns("n1"), || tap.take().unwrap().0);
     let mut arrivals = seen.iter().filter(|it| it.program == "from_bare");
     let (request, reply) = (arrivals.next().unwrap(), arrivals.next().unwrap());

@@ -13,24 +13,24 @@ use mesh_ebpf_abi::Counter;
 use mesh_types::record::EndpointState;
 
 use crate::{
-    cluster::{CLIENT, Cluster, Mode, OVERLAY_VNI, Seal, VIP, vtep},
+    cluster::{CLIENT, Cluster, Encryption, Mode, OVERLAY_VNI, VIP, vtep},
     host::{eventually, in_vm, inside, ip, ping, timeout},
     net::{
-        Answer, Connection, ENDPOINT, Forged, LAST_ACK, MESH_FORWARD, MESH_RETURN, Server, ask_tcp,
-        ask_udp, count_tcp, exchange_udp, forge_reset, forge_segment, receive_within, resets,
-        send_frame, udp, udp_from, unique_port,
+        Answer, Connection, ENDPOINT, Forged, LAST_ACK, MESH_FORWARD, MESH_RETURN, Server,
+        count_tcp, exchange_udp, forge_reset, forge_segment, receive_within, request_tcp,
+        request_udp, resets, send_frame, udp, udp_from, unique_port,
     },
     node::node,
     uplink::Uplink,
     xfrm::can_encrypt,
 };
 
-const DIRECT: Mode = Mode { via_device: false, clsact: false, seal: Seal::None };
-const DEVICE: Mode = Mode { via_device: true, clsact: false, seal: Seal::None };
-const CLSACT: Mode = Mode { via_device: false, clsact: true, seal: Seal::None };
+const DIRECT: Mode = Mode { via_device: false, clsact: false, encryption: Encryption::None };
+const DEVICE: Mode = Mode { via_device: true, clsact: false, encryption: Encryption::None };
+const CLSACT: Mode = Mode { via_device: false, clsact: true, encryption: Encryption::None };
 
-const ENCRYPTED: Mode = Mode { seal: Seal::Tap, ..DIRECT };
-const ENCRYPTED_CLSACT: Mode = Mode { seal: Seal::Tap, ..CLSACT };
+const ENCRYPTED: Mode = Mode { encryption: Encryption::Tap, ..DIRECT };
+const ENCRYPTED_CLSACT: Mode = Mode { encryption: Encryption::Tap, ..CLSACT };
 
 /// A transfer size that is large enough to show segmentation.
 fn bulk() -> usize {
@@ -56,40 +56,50 @@ fn mixed() {
 /// The modes share one wire format over IPv6 too.
 #[test]
 fn over_ipv6() {
-    let modes = [DIRECT, DEVICE, CLSACT].map(|mode| Mode { seal: Seal::NoneV6, ..mode });
+    let modes =
+        [DIRECT, DEVICE, CLSACT].map(|mode| Mode { encryption: Encryption::NoneV6, ..mode });
     run_in_new_cluster("v6", modes);
 }
 
 /// Encrypted networks over a TAP.
 #[test]
-fn sealed() {
-    run_in_new_cluster("sealed", [ENCRYPTED, ENCRYPTED, ENCRYPTED_CLSACT]);
+fn encrypted() {
+    run_in_new_cluster("encrypted", [ENCRYPTED, ENCRYPTED, ENCRYPTED_CLSACT]);
 }
 
 /// Encrypted networks over a VXLAN device, which the programs steer with tunnel keys.
 #[test]
-fn sealed_device() {
-    let device = Mode { seal: Seal::Device, ..DIRECT };
-    run_in_new_cluster("seal-dev", [device, device, Mode { seal: Seal::Device, ..CLSACT }]);
+fn encrypted_device() {
+    let device = Mode { encryption: Encryption::Device, ..DIRECT };
+    run_in_new_cluster(
+        "esp-dev",
+        [device, device, Mode { encryption: Encryption::Device, ..CLSACT }],
+    );
 }
 
 /// Encrypted networks with real XFRM, if the kernel supports it.
 #[test]
-fn sealed_kernel() {
+fn encrypted_kernel() {
     if can_encrypt() {
-        let kernel = Mode { seal: Seal::Kernel, ..DIRECT };
-        run_in_new_cluster("seal-ker", [kernel, kernel, Mode { seal: Seal::Kernel, ..CLSACT }]);
+        let kernel = Mode { encryption: Encryption::Kernel, ..DIRECT };
+        run_in_new_cluster(
+            "esp-ker",
+            [kernel, kernel, Mode { encryption: Encryption::Kernel, ..CLSACT }],
+        );
     }
 }
 
 /// Encrypted networks over a VXLAN device and IPv6. The inner packets are unchanged.
 #[test]
-fn sealed_device_v6() {
-    let device = Mode { seal: Seal::DeviceV6, ..DIRECT };
-    run_in_new_cluster("seal-v6", [device, device, Mode { seal: Seal::DeviceV6, ..CLSACT }]);
+fn encrypted_device_v6() {
+    let device = Mode { encryption: Encryption::DeviceV6, ..DIRECT };
+    run_in_new_cluster(
+        "esp-v6",
+        [device, device, Mode { encryption: Encryption::DeviceV6, ..CLSACT }],
+    );
 }
 
-/// Every uplink is a VPN's: it has no Ethernet headers, and the least MTU of IPv6.
+/// Every uplink is a VPN's: it has no Ethernet headers, and the minimum MTU of IPv6.
 #[test]
 fn over_tun() {
     run_over("tun", [DIRECT, DEVICE, CLSACT], [Uplink::Tun(1280); 3]);
@@ -97,14 +107,18 @@ fn over_tun() {
 
 #[test]
 fn ipv6_over_tun() {
-    run_over("tun-v6", [Mode { seal: Seal::NoneV6, ..DIRECT }; 3], [Uplink::Tun(1280); 3]);
+    run_over(
+        "tun-v6",
+        [Mode { encryption: Encryption::NoneV6, ..DIRECT }; 3],
+        [Uplink::Tun(1280); 3],
+    );
 }
 
 /// Real ESP crosses the VPN, if the kernel supports that.
 #[test]
 fn encrypted_over_tun() {
-    let seal = if can_encrypt() { Seal::Kernel } else { Seal::Tap };
-    run_over("tun-esp", [Mode { seal, ..DIRECT }; 3], [Uplink::Tun(1280); 3]);
+    let encryption = if can_encrypt() { Encryption::Kernel } else { Encryption::Tap };
+    run_over("tun-esp", [Mode { encryption, ..DIRECT }; 3], [Uplink::Tun(1280); 3]);
 }
 
 /// One node is on a VPN, and its peers write their own tunnel headers.
@@ -114,7 +128,7 @@ fn one_node_on_tun() {
 }
 
 fn run_over(name: &str, modes: [Mode; 3], uplinks: [Uplink; 3]) {
-    run_scenarios(&mut Cluster::over(name, &modes, &uplinks), modes[0].seal.seals());
+    run_scenarios(&mut Cluster::over(name, &modes, &uplinks), modes[0].encryption.is_enabled());
 }
 
 fn run_in_new_cluster(name: &str, modes: [Mode; 3]) {
@@ -123,7 +137,7 @@ fn run_in_new_cluster(name: &str, modes: [Mode; 3]) {
 
 /// `a` and `b` are backends of `web` on nodes 1 and 2; `c` and `d` are on nodes 1 and 3, which has
 /// no backend.
-pub(crate) fn run_scenarios(cluster: &mut Cluster, sealed: bool) {
+pub(crate) fn run_scenarios(cluster: &mut Cluster, encrypted: bool) {
     let started = Instant::now();
     for (task, on, id, backend) in
         [("a", 1, 1, true), ("b", 2, 2, true), ("c", 1, 3, false), ("d", 3, 4, false)]
@@ -134,7 +148,7 @@ pub(crate) fn run_scenarios(cluster: &mut Cluster, sealed: bool) {
     let servers = ["a", "b"].map(|task| Server::start(task, &cluster.netns(task), 80));
     println!("set up: {:?}", started.elapsed());
     for (name, scenario) in SCENARIOS {
-        if sealed && CLEAR_ONLY.contains(name) {
+        if encrypted && CLEAR_ONLY.contains(name) {
             continue;
         }
         let started = Instant::now();
@@ -171,7 +185,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
 const CLEAR_ONLY: &[&str] = &["strangers"];
 
 /// Sends requests until both backends have answered, and checks every answer.
-fn both(what: &str, ask: impl Fn() -> Answer, check: impl Fn(&Answer)) {
+fn until_both_answer(what: &str, ask: impl Fn() -> Answer, check: impl Fn(&Answer)) {
     let mut seen = BTreeSet::new();
     // The chance that 40 flows miss one of two backends is about 1 in 10^12.
     for _ in 0..40 {
@@ -189,7 +203,9 @@ fn overlay(cluster: &mut Cluster) {
     let (a, b, c, d) = (cluster.task("a"), cluster.task("b"), cluster.task("c"), cluster.task("d"));
     for (from, to) in [(&d, &a), (&c, &a), (&c, &b), (&a, &b)] {
         ping(&from.netns, &to.address.to_string());
-        for answer in [ask_tcp(&from.netns, to.address, 80), ask_udp(&from.netns, to.address, 80)] {
+        for answer in
+            [request_tcp(&from.netns, to.address, 80), request_udp(&from.netns, to.address, 80)]
+        {
             assert_eq!(answer.client, answer.own);
             assert_eq!(answer.client.ip(), from.address);
         }
@@ -223,8 +239,8 @@ fn vip(cluster: &mut Cluster) {
             assert_eq!(answer.client, answer.own);
             assert_eq!(answer.client.ip(), task.address);
         };
-        both("VIP over TCP", || ask_tcp(&task.netns, VIP, 80), check);
-        both("VIP over UDP", || ask_udp(&task.netns, VIP, 80), check);
+        until_both_answer("VIP over TCP", || request_tcp(&task.netns, VIP, 80), check);
+        until_both_answer("VIP over UDP", || request_udp(&task.netns, VIP, 80), check);
         let before = cluster.counted(task.on, Counter::EchoAnswered);
         ping(&task.netns, &VIP.to_string());
         assert_eq!(cluster.counted(task.on, Counter::EchoAnswered), before + 1);
@@ -241,8 +257,8 @@ fn hairpin(cluster: &mut Cluster) {
         let seen = if answer.server == "a" { VIP } else { a.address };
         assert_eq!(answer.client, (seen, answer.own.port()).into());
     };
-    both("hairpin over TCP", || ask_tcp(&a.netns, VIP, 80), check);
-    both("hairpin over UDP", || ask_udp(&a.netns, VIP, 80), check);
+    until_both_answer("hairpin over TCP", || request_tcp(&a.netns, VIP, 80), check);
+    until_both_answer("hairpin over UDP", || request_udp(&a.netns, VIP, 80), check);
 }
 
 fn mesh(cluster: &mut Cluster) {
@@ -253,8 +269,8 @@ fn mesh(cluster: &mut Cluster) {
     };
     for node in 1..=3 {
         let before = cluster.counted(node, Counter::MeshIn);
-        both("mesh over TCP", || ask_tcp(&client, vtep(node), 8080), check);
-        both("mesh over UDP", || ask_udp(&client, vtep(node), 8080), check);
+        until_both_answer("mesh over TCP", || request_tcp(&client, vtep(node), 8080), check);
+        until_both_answer("mesh over UDP", || request_udp(&client, vtep(node), 8080), check);
         Connection::open(&client, vtep(node), 8080).unwrap().exchange(bulk() / 4).unwrap();
         assert!(cluster.counted(node, Counter::MeshIn) > before);
     }
@@ -291,8 +307,16 @@ fn mesh_from_inside(cluster: &mut Cluster) {
         for node in 1..=3 {
             let own = vtep(task.on);
             let check = |answer: &Answer| assert_eq!(answer.client.ip(), own, "{answer:?}");
-            both("from inside, TCP", || ask_tcp(&task.netns, vtep(node), 8080), check);
-            both("from inside, UDP", || ask_udp(&task.netns, vtep(node), 8080), check);
+            until_both_answer(
+                "from inside, TCP",
+                || request_tcp(&task.netns, vtep(node), 8080),
+                check,
+            );
+            until_both_answer(
+                "from inside, UDP",
+                || request_udp(&task.netns, vtep(node), 8080),
+                check,
+            );
         }
     }
 }
@@ -304,15 +328,15 @@ fn mesh_from_nodes(cluster: &mut Cluster) {
         let netns = cluster.netns(&format!("n{node}"));
         let check = |answer: &Answer| assert_eq!(answer.client.ip(), vtep(node), "{answer:?}");
         for to in [vtep(node), Ipv4Addr::LOCALHOST] {
-            both("from a node, TCP", || ask_tcp(&netns, to, 8080), check);
-            both("from a node, UDP", || ask_udp(&netns, to, 8080), check);
+            until_both_answer("from a node, TCP", || request_tcp(&netns, to, 8080), check);
+            until_both_answer("from a node, UDP", || request_udp(&netns, to, 8080), check);
             Connection::open(&netns, to, 8080).unwrap().exchange(bulk() / 4).unwrap();
             let refused = Connection::open(&netns, to, 8081).map(|_| ()).expect_err("no listener");
             assert_eq!(refused.raw_os_error(), Some(libc::ECONNREFUSED), "{refused}");
         }
         // A port that the node has its own socket for is not balanced.
         let _own = Server::start("own", &netns, 9999);
-        assert_eq!(ask_tcp(&netns, Ipv4Addr::LOCALHOST, 9999).client.ip(), Ipv4Addr::LOCALHOST);
+        assert_eq!(request_tcp(&netns, Ipv4Addr::LOCALHOST, 9999).client.ip(), Ipv4Addr::LOCALHOST);
     }
 }
 
@@ -347,9 +371,9 @@ fn path_mtu(cluster: &mut Cluster) {
     assert_eq!(error.raw_os_error(), Some(libc::EMSGSIZE), "{error}");
     assert_eq!(cluster.counted(3, Counter::TooBigSent), before + 1);
     let route = ip(&format!("-n {client} route get {}", vtep(3)));
-    let fits = cluster.mtu();
-    assert!(route.contains(&format!("mtu {fits}")), "{route}");
-    let answer = exchange_udp(&socket, fits - 28).unwrap();
+    let mtu = cluster.mtu();
+    assert!(route.contains(&format!("mtu {mtu}")), "{route}");
+    let answer = exchange_udp(&socket, mtu - 28).unwrap();
     assert_eq!(answer.client, answer.own);
     ip(&format!("-n {client} route flush cache"));
 }
@@ -361,7 +385,7 @@ fn strangers(cluster: &mut Cluster) {
     let good = Forged::direct("genuine");
     let (router, n2, n3) = (cluster.netns("router"), cluster.netns("n2"), cluster.netns("n3"));
     let [end1, end2, end3] = [1, 2, 3].map(|number| cluster.end(number));
-    let beside = cluster.router_end();
+    let router_address = cluster.router_end();
     let dropped = |forged: Forged, netns: &str, from: IpAddr, counter: Counter| {
         let before = cluster.counted(1, counter);
         forged.send(netns, from, end1);
@@ -369,7 +393,7 @@ fn strangers(cluster: &mut Cluster) {
         eventually(&what, || cluster.counted(1, counter) == before + 1);
     };
     let stranger = Forged { text: "stranger", ..good };
-    dropped(stranger, &router, beside, Counter::DropTunnelSource);
+    dropped(stranger, &router, router_address, Counter::DropTunnelSource);
     let not_its_owner = Forged { text: "not its owner", ..good };
     dropped(not_its_owner, &n2, end2, Counter::DropTunnelOwner);
     let wrong_network = Forged { text: "wrong network", vni: OVERLAY_VNI + 1, ..good };
@@ -378,24 +402,24 @@ fn strangers(cluster: &mut Cluster) {
     dropped(wrong_address, &n3, end3, Counter::DropTunnelOwner);
     let forward = Forged::forward(9999, "not published");
     dropped(forward, &n3, end3, Counter::DropMesh);
-    let in_anothers_name = Forged { text: "in another's name", ..forward };
+    let impersonating = Forged { text: "in another's name", ..forward };
     // A node may relay another node's packet to a different backend, but only for published ports.
-    dropped(in_anothers_name, &n2, end2, Counter::DropMesh);
+    dropped(impersonating, &n2, end2, Counter::DropMesh);
     // It may do so only once, and only for nodes of the cluster.
     let twice =
         Forged { text: "twice", to: (MESH_FORWARD, 222), target: (vtep(3), 8080), ..forward };
     dropped(twice, &n2, end2, Counter::DropMesh);
-    let nobodys = Forged { text: "in nobody's name", from: (MESH_RETURN, 9), ..forward };
-    dropped(nobodys, &n2, end2, Counter::DropTunnelOwner);
+    let unknown_node = Forged { text: "in nobody's name", from: (MESH_RETURN, 9), ..forward };
+    dropped(unknown_node, &n2, end2, Counter::DropTunnelOwner);
     let outsider = Forged { text: "outsider", ..forward };
-    dropped(outsider, &router, beside, Counter::DropTunnelSource);
+    dropped(outsider, &router, router_address, Counter::DropTunnelSource);
     // A reply to the client in the name of node 1 is allowed only from a published port.
     let back = Forged::back(22, "no published port");
     dropped(back, &n2, end2, Counter::DropMesh);
     let not_its_endpoint = Forged { text: "not its endpoint", ..back };
     dropped(not_its_endpoint, &n3, end3, Counter::DropTunnelOwner);
     let unknown =
-        Forged { text: "no published port of who is not known", from: (MESH_FORWARD, 222), ..back };
+        Forged { text: "unknown backend, unpublished port", from: (MESH_FORWARD, 222), ..back };
     dropped(unknown, &n2, end2, Counter::DropMesh);
     // From a published port an unknown backend is accepted, as it may be newer than our records.
     let client = inside(&cluster.netns("client"), || UdpSocket::bind((CLIENT, 4000)).unwrap());
@@ -421,30 +445,30 @@ fn probes(cluster: &mut Cluster) {
     };
     for (own, peer) in [(1, 2), (2, 3), (3, 1)] {
         let before = cluster.counted(peer, Counter::ProbeReflected);
-        let asks = socket(&format!("n{own}"), cluster.end(own), peer);
+        let prober = socket(&format!("n{own}"), cluster.end(own), peer);
         for nonce in [1, u64::MAX] {
-            asks.send(&probe::encode_request(node(own), node(peer), nonce)).unwrap();
-            let answer = receive_within(&asks, timeout()).expect("an answer");
+            prober.send(&probe::encode_request(node(own), node(peer), nonce)).unwrap();
+            let answer = receive_within(&prober, timeout()).expect("an answer");
             assert_eq!(probe::decode_reply(&answer), Some((node(peer), nonce)));
         }
-        asks.send(&probe::padded_request(node(own), node(peer), 2, 1000)).unwrap();
-        let answer = receive_within(&asks, timeout()).expect("an answer to a padded one");
+        prober.send(&probe::padded_request(node(own), node(peer), 2, 1000)).unwrap();
+        let answer = receive_within(&prober, timeout()).expect("an answer to a padded one");
         assert_eq!(probe::decode_reply(&answer[..probe::LEN]), Some((node(peer), 2)));
         assert_eq!(cluster.counted(peer, Counter::ProbeReflected), before + 3);
     }
     let good = probe::encode_request(node(3), node(1), 7);
     let mut reply = good;
     reply[27] = 2;
-    let spoilt = |at: usize| {
+    let corrupted = |at: usize| {
         let mut bytes = good;
         bytes[at] ^= 1;
         bytes.to_vec()
     };
     let cases = [
         ("n3", end3, reply.to_vec(), Counter::DropProbe),
-        ("n3", end3, spoilt(6), Counter::DropProbe),
-        ("n3", end3, spoilt(13), Counter::DropProbe),
-        ("n3", end3, spoilt(22), Counter::DropProbe),
+        ("n3", end3, corrupted(6), Counter::DropProbe),
+        ("n3", end3, corrupted(13), Counter::DropProbe),
+        ("n3", end3, corrupted(22), Counter::DropProbe),
         ("n3", end3, good[..24].to_vec(), Counter::DropProbe),
         ("n2", end2, good.to_vec(), Counter::DropProbe),
         ("router", cluster.router_end(), good.to_vec(), Counter::DropTunnelSource),
@@ -537,36 +561,37 @@ fn withdrawn(cluster: &mut Cluster) {
     let (client, d) = (cluster.netns("client"), cluster.task("d"));
     let (a, b) = (cluster.netns("a"), cluster.netns("b"));
     // These sockets receive but never reply.
-    let mute = ["a", "b"].map(|task| {
+    let silent = ["a", "b"].map(|task| {
         let bound = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 81)).unwrap();
         (task, inside(&cluster.netns(task), bound))
     });
     let goes_to = |socket: &UdpSocket| {
         socket.send(b"hello").unwrap();
         let mut arrival = None;
-        eventually("a backend hears it", || {
+        eventually("a backend receives the datagram", || {
             let a_moment = Duration::from_millis(1);
-            arrival = mute.iter().find(|(_, socket)| receive_within(socket, a_moment).is_some());
+            arrival = silent.iter().find(|(_, socket)| receive_within(socket, a_moment).is_some());
             arrival.is_some()
         });
         arrival.map(|(task, _)| *task).unwrap()
     };
-    for (netns, to, deaf, port) in [(&client, vtep(3), 8081, 8080), (&d.netns, VIP, 81, 80)] {
+    for (netns, to, silent_port, port) in [(&client, vtep(3), 8081, 8080), (&d.netns, VIP, 81, 80)]
+    {
         let established = (0..40)
             .map(|_| Connection::open(netns, to, port).unwrap())
             .find(|connection| connection.answer.server == "a")
-            .expect("one to `a`");
+            .expect("a flow to `a`");
         let half_open = (0..40)
-            .map(|_| udp(netns, to, deaf))
+            .map(|_| udp(netns, to, silent_port))
             .find(|socket| goes_to(socket) == "a")
-            .expect("one to `a`");
+            .expect("a flow to `a`");
         assert_eq!(goes_to(&half_open), "a");
         cluster.set_withdrawn(3, &[1]);
         assert_eq!(goes_to(&half_open), "b");
         // The connection stays until its last packet, which comes after both sides have closed it.
         let before = resets(&b);
         established.exchange(100_000).unwrap();
-        eventually("`a` hears the end", || count_tcp(&a, LAST_ACK) == 0);
+        eventually("`a` receives the last ACK", || count_tcp(&a, LAST_ACK) == 0);
         assert_eq!(resets(&b), before, "`b` got packets of a connection to `a`");
         cluster.set_withdrawn(3, &[]);
     }
@@ -580,11 +605,11 @@ fn draining(cluster: &mut Cluster) {
         let connection = (0..40)
             .map(|_| Connection::open(netns, to, port).unwrap())
             .find(|connection| connection.answer.server == "a")
-            .expect("one to `a`");
+            .expect("a flow to `a`");
         let socket = (0..40)
             .map(|_| udp(netns, to, port))
             .find(|socket| exchange_udp(socket, 5).unwrap().server == "a")
-            .expect("one to `a`");
+            .expect("a flow to `a`");
         (connection, socket)
     };
     let old = places.map(to_a);
@@ -592,8 +617,8 @@ fn draining(cluster: &mut Cluster) {
     cluster.settle();
     for (netns, to, port) in places {
         for _ in 0..8 {
-            assert_eq!(ask_tcp(netns, to, port).server, "b");
-            assert_eq!(ask_udp(netns, to, port).server, "b");
+            assert_eq!(request_tcp(netns, to, port).server, "b");
+            assert_eq!(request_udp(netns, to, port).server, "b");
         }
     }
     for ((netns, to, port), (connection, socket)) in places.into_iter().zip(old) {
@@ -623,10 +648,10 @@ fn lost(cluster: &mut Cluster) {
             all.find(|connection| connection.answer.server == server).expect("a connection")
         })
     };
-    let [kept, to_a, to_b, offloaded, complete] = ["a", "a", "b", "b", "b"].map(open_to);
+    let [surviving, to_a, to_b, offloaded, complete] = ["a", "a", "b", "b", "b"].map(open_to);
     let sockets = places.map(|(netns, to, port)| {
         let mut all = (0..40).map(|_| udp(netns, to, port));
-        all.find(|socket| exchange_udp(socket, 5).unwrap().server == "a").expect("one to `a`")
+        all.find(|socket| exchange_udp(socket, 5).unwrap().server == "a").expect("a flow to `a`")
     });
     let datagrams_go_to = |server: &str| {
         for socket in &sockets {
@@ -637,7 +662,7 @@ fn lost(cluster: &mut Cluster) {
     cluster.set_state("a", EndpointState::Draining);
     cluster.set_withdrawn(3, &[1]);
     datagrams_go_to("a");
-    kept.into_iter().for_each(|connection| connection.exchange(5).unwrap());
+    surviving.into_iter().for_each(|connection| connection.exchange(5).unwrap());
 
     cluster.set_lost(1, true);
     cluster.round(3);
@@ -720,7 +745,7 @@ fn unplugged(cluster: &mut Cluster) {
     let old = (0..40)
         .map(|_| udp(&client, vtep(3), 8080))
         .find(|socket| exchange_udp(socket, 5).unwrap().server == "a")
-        .expect("one to `a`");
+        .expect("a flow to `a`");
     exchange_udp(&old, 5).unwrap();
     // Node 3 does not know yet, so node 1 passes its packets on to `b`.
     cluster.detach("a");
@@ -731,7 +756,7 @@ fn unplugged(cluster: &mut Cluster) {
     assert_eq!(exchange_udp(&old, 5).unwrap().server, "b");
     assert_eq!(cluster.counted(1, Counter::FlowNew), new);
     for _ in 0..40 {
-        for answer in [ask_tcp(&client, vtep(3), 8080), ask_udp(&client, vtep(3), 8080)] {
+        for answer in [request_tcp(&client, vtep(3), 8080), request_udp(&client, vtep(3), 8080)] {
             assert_eq!((answer.server.as_str(), answer.client), ("b", answer.own));
         }
     }
@@ -740,8 +765,8 @@ fn unplugged(cluster: &mut Cluster) {
     cluster.set_state("a", EndpointState::Draining);
     cluster.settle();
     for _ in 0..8 {
-        assert_eq!(ask_tcp(&d.netns, VIP, 80).server, "b");
-        assert_eq!(ask_tcp(&cluster.netns("client"), vtep(1), 8080).server, "b");
+        assert_eq!(request_tcp(&d.netns, VIP, 80).server, "b");
+        assert_eq!(request_tcp(&cluster.netns("client"), vtep(1), 8080).server, "b");
     }
     let links = ip(&format!("-n {} -o link", cluster.netns("a")));
     assert!(!links.contains("eth0") && !links.contains("gw0"), "{links}");

@@ -15,7 +15,7 @@ use std::{
 
 use mesh_esp::{
     Endpoint, KeyMaterial, Peer, Queue, RxSa, SaId, Slot, Suite, Tables, TxSa, aead::SealingKey,
-    keys::LOST, tables::Made, wire,
+    keys::LOST, tables::KeyMetadata, wire,
 };
 use mesh_linux::{KernelConfig, KernelEncryptor, Usage, netns};
 use mesh_types::{
@@ -43,7 +43,7 @@ pub(crate) fn can_encrypt() -> bool {
     match families.into_iter().try_for_each(KernelEncryptor::probe) {
         Ok(()) => true,
         Err(missing) if !in_vm() => {
-            println!("skipped: this kernel cannot seal: {missing:?}");
+            println!("skipped: this kernel cannot encrypt: {missing:?}");
             false
         }
         Err(missing) => panic!("{missing:?}"),
@@ -105,14 +105,14 @@ pub(crate) fn tables(
         })),
         bpf_tx: None,
         bpf_rx: Vec::new(),
-        made: Made::default(),
+        made: KeyMetadata::default(),
     };
-    let of = |number| Endpoint { id: endpoint(number), vni: vni(VNI), node: node(number) };
+    let endpoint_on = |number| Endpoint { id: endpoint(number), vni: vni(VNI), node: node(number) };
     Tables {
         node: node(own),
         ingress: None,
         peers: others.iter().map(peer).collect(),
-        endpoints: vec![of(1), of(2)],
+        endpoints: vec![endpoint_on(1), endpoint_on(2)],
         routes: mesh_esp::Routes::default(),
     }
 }
@@ -185,15 +185,15 @@ impl Pair {
         let netns = self.netns(number);
         let checksums = if self.v6 { "udp6zerocsumtx udp6zerocsumrx" } else { "noudpcsum" };
         ip(&format!(
-            "-n {netns} link add sealed address {mac} mtu {mtu} type vxlan id {VNI} \
+            "-n {netns} link add encrypted address {mac} mtu {mtu} type vxlan id {VNI} \
              local {local} remote {remote} dstport 4790 {checksums} nolearning",
             mac = Mac::from(MacKind::Endpoint(endpoint(number))),
             mtu = self.mtu(),
         ));
         // The link's own IPv6 packets would be counted along with the tests' packets.
-        let quiet = || fs::write("/proc/sys/net/ipv6/conf/sealed/disable_ipv6", "1");
+        let quiet = || fs::write("/proc/sys/net/ipv6/conf/encrypted/disable_ipv6", "1");
         inside(&netns, quiet).unwrap();
-        self.link(number, "sealed");
+        self.link(number, "encrypted");
     }
 
     /// Gives a link the endpoint's address, and a neighbour entry for the other endpoint.
@@ -217,8 +217,8 @@ impl Pair {
         self.vxlan(number);
         let config = self.config(number, &[]);
         let netns = self.netns(number);
-        let sealer = inside(&netns, || on_free_port(|| KernelEncryptor::open(config.clone())));
-        End { netns, sealer: Sealer::Kernel(Box::new(sealer)) }
+        let encryptor = inside(&netns, || on_free_port(|| KernelEncryptor::open(config.clone())));
+        End { netns, encryptor: Encryptor::Kernel(Box::new(encryptor)) }
     }
 
     fn user(&self, number: u64) -> End {
@@ -238,7 +238,7 @@ impl Pair {
         let mac = Mac::from(MacKind::Endpoint(endpoint(number)));
         ip(&format!("-n {netns} link set {link} address {mac}"));
         self.link(number, link);
-        End { netns, sealer: Sealer::User(vtep) }
+        End { netns, encryptor: Encryptor::User(vtep) }
     }
 
     /// Writes a script that starts the packet process, by running one test of this executable.
@@ -264,7 +264,7 @@ impl Drop for Pair {
     }
 }
 
-enum Sealer {
+enum Encryptor {
     Kernel(Box<KernelEncryptor>),
     User(Vtep),
 }
@@ -272,45 +272,45 @@ enum Sealer {
 /// One of the two nodes.
 struct End {
     netns: String,
-    sealer: Sealer,
+    encryptor: Encryptor,
 }
 
 impl End {
     fn install(&mut self, tables: &Tables) {
         let netns = self.netns.clone();
-        inside(&netns, || match &mut self.sealer {
-            Sealer::Kernel(kernel) => {
-                let done = kernel.install(tables).unwrap();
-                assert!(done.failures.is_empty(), "{:?}", done.failures);
-                assert!(done.lost.is_empty(), "{:?}", done.lost);
+        inside(&netns, || match &mut self.encryptor {
+            Encryptor::Kernel(kernel) => {
+                let installed = kernel.install(tables).unwrap();
+                assert!(installed.failures.is_empty(), "{:?}", installed.failures);
+                assert!(installed.lost.is_empty(), "{:?}", installed.lost);
             }
-            Sealer::User(vtep) => vtep.install(tables).unwrap(),
+            Encryptor::User(vtep) => vtep.install(tables).unwrap(),
         });
     }
 
     /// The kernel's counters.
     fn stats(&mut self) -> BTreeMap<SaId, Usage> {
-        match &mut self.sealer {
-            Sealer::Kernel(kernel) => kernel.stats().unwrap(),
-            Sealer::User(_) => panic!("no kernel"),
+        match &mut self.encryptor {
+            Encryptor::Kernel(kernel) => kernel.stats().unwrap(),
+            Encryptor::User(_) => panic!("this end does not use the kernel"),
         }
     }
 
     /// Packets sent by an SA.
     fn sent(&mut self, id: SaId) -> u64 {
-        match &mut self.sealer {
-            Sealer::Kernel(_) => self.stats().get(&id).map_or(0, |usage| usage.packets),
-            Sealer::User(vtep) => vtep.sent().get(&id).copied().unwrap_or(0),
+        match &mut self.encryptor {
+            Encryptor::Kernel(_) => self.stats().get(&id).map_or(0, |usage| usage.packets),
+            Encryptor::User(vtep) => vtep.sent().get(&id).copied().unwrap_or(0),
         }
     }
 
     /// Counts the packets that were replayed or failed authentication.
     fn dropped(&mut self) -> u64 {
-        match &mut self.sealer {
-            Sealer::Kernel(_) => {
+        match &mut self.encryptor {
+            Encryptor::Kernel(_) => {
                 self.stats().values().map(|usage| usage.auth_drops + usage.replay_drops).sum()
             }
-            Sealer::User(vtep) => {
+            Encryptor::User(vtep) => {
                 let stats = vtep.stats();
                 stats.peers.values().map(|peer| peer.auth_drops + peer.replay_drops).sum()
             }
@@ -319,20 +319,20 @@ impl End {
 
     fn end(self) {
         let netns = self.netns;
-        inside(&netns, || match self.sealer {
-            Sealer::Kernel(kernel) => {
+        inside(&netns, || match self.encryptor {
+            Encryptor::Kernel(kernel) => {
                 kernel.teardown().unwrap();
                 assert_eq!(count("ip xfrm state", "src"), 0);
                 assert_eq!(count("ip xfrm policy", "src"), 0);
                 assert_eq!(count("nft list tables", "mesh-esp"), 0);
             }
-            Sealer::User(vtep) => vtep.shutdown().unwrap(),
+            Encryptor::User(vtep) => vtep.shutdown().unwrap(),
         });
     }
 }
 
 /// Exchanges pings, full-size datagrams and streams in both directions.
-fn talk(pair: &Pair) {
+fn exchange_traffic(pair: &Pair) {
     let netns = [pair.netns(1), pair.netns(2)];
     let _servers =
         [1, 2].map(|n: u64| Server::start(&n.to_string(), &netns[n as usize - 1], SERVER));
@@ -356,9 +356,9 @@ fn rotate(pair: &Pair, one: &mut End, two: &mut End) {
         for tx in [old, epoch] {
             two.install(&pair.tables(2, Some(tx), &[old, epoch]));
             one.install(&pair.tables(1, Some(tx), &[old, epoch]));
-            let by = id(2, 1, tx);
-            let before = two.sent(by);
-            eventually("answers are sent by these keys", || two.sent(by) > before + 3);
+            let sa_id = id(2, 1, tx);
+            let before = two.sent(sa_id);
+            eventually("answers are sent by these keys", || two.sent(sa_id) > before + 3);
         }
         one.install(&pair.tables(1, Some(epoch), &[epoch]));
         two.install(&pair.tables(2, Some(epoch), &[epoch]));
@@ -373,7 +373,7 @@ fn interoperate(test: &str, suite: Suite, v6: bool, ends: [fn(&Pair, u64) -> End
     let [mut one, mut two] = [ends[0](&pair, 1), ends[1](&pair, 2)];
     one.install(&pair.tables(1, Some(1), &[1]));
     two.install(&pair.tables(2, Some(1), &[1]));
-    talk(&pair);
+    exchange_traffic(&pair);
     rotate(&pair, &mut one, &mut two);
     for (end, own) in [(&mut one, 1), (&mut two, 2)] {
         assert!(end.sent(id(own, 3 - own, 4)) > 0, "by the last keys");
@@ -384,7 +384,7 @@ fn interoperate(test: &str, suite: Suite, v6: bool, ends: [fn(&Pair, u64) -> End
 }
 
 /// Runs the test with both ciphers, over IPv4 and IPv6.
-fn interoperate_always(test: &str, ends: [fn(&Pair, u64) -> End; 2]) {
+fn interoperate_in_all_modes(test: &str, ends: [fn(&Pair, u64) -> End; 2]) {
     if can_encrypt() {
         for (suite, v6) in SUITES.into_iter().flat_map(|suite| [(suite, false), (suite, true)]) {
             interoperate(test, suite, v6, ends);
@@ -394,12 +394,12 @@ fn interoperate_always(test: &str, ends: [fn(&Pair, u64) -> End; 2]) {
 
 #[test]
 fn kernel_to_kernel() {
-    interoperate_always("kk", [Pair::kernel, Pair::kernel]);
+    interoperate_in_all_modes("kk", [Pair::kernel, Pair::kernel]);
 }
 
 #[test]
 fn user_to_kernel() {
-    interoperate_always("uk", [Pair::user, Pair::kernel]);
+    interoperate_in_all_modes("uk", [Pair::user, Pair::kernel]);
 }
 
 #[test]
@@ -494,9 +494,9 @@ fn clear_text_and_other_keys_are_dropped() {
     let listener = inside(&b, || UdpSocket::bind((inner(2), SERVER))).unwrap();
     let clear = clear_frame(&pair, 1, "in clear text");
     send_frame(&a, "up0", &clear);
-    eventually("dropped: it is not sealed", || clear_drops(&b, "input") == 1);
-    let question = udp(&a, inner(2), SERVER);
-    let _ = question.send(b"nobody seals this");
+    eventually("dropped: it is not encrypted", || clear_drops(&b, "input") == 1);
+    let sender = udp(&a, inner(2), SERVER);
+    let _ = sender.send(b"nothing encrypts this");
     eventually("dropped: no policy lets it out", || drops(&a, "XfrmOutPolBlock") > 0);
 
     // With keys on both sides, only encrypted packets pass.
@@ -511,14 +511,14 @@ fn clear_text_and_other_keys_are_dropped() {
     two.install(&pair.tables(2, Some(1), &[1, 2]));
     wrong.peers[0].tx[0].keys.key[31] ^= 1;
     one.install(&wrong);
-    question.send(b"sealed by other keys").unwrap();
-    let by = id(1, 2, 2);
-    eventually("dropped: it does not open", || two.stats()[&by].auth_drops == 1);
+    sender.send(b"encrypted by other keys").unwrap();
+    let sa_id = id(1, 2, 2);
+    eventually("dropped: authentication fails", || two.stats()[&sa_id].auth_drops == 1);
 
     // Without sending keys nothing leaves, encrypted or not.
     let blocked = drops(&a, "XfrmOutPolBlock");
     one.install(&pair.tables(1, None, &[1]));
-    let _ = question.send(b"nobody seals this");
+    let _ = sender.send(b"nothing encrypts this");
     eventually("dropped: no policy lets it out", || drops(&a, "XfrmOutPolBlock") > blocked);
 
     // If other software flushes all policies, cleartext is still dropped in both directions.
@@ -529,14 +529,14 @@ fn clear_text_and_other_keys_are_dropped() {
         ip(&format!("-n {netns} xfrm policy flush"));
     }
     assert_eq!(clear_drops(&a, "output"), 0);
-    let _ = question.send(b"nobody seals this either");
+    let _ = sender.send(b"nothing encrypts this either");
     eventually("dropped: it would leave in clear text", || clear_drops(&a, "output") > 0);
     send_frame(&a, "up0", &clear);
     eventually("dropped: it came in clear text", || clear_drops(&b, "input") == 3);
 
     // Reloading the firewall opens no gap either: the policies remain, and the table is restored.
-    inside(&b, || match &mut two.sealer {
-        Sealer::Kernel(kernel) => {
+    inside(&b, || match &mut two.encryptor {
+        Encryptor::Kernel(kernel) => {
             kernel.heal().unwrap();
             sh("nft flush ruleset");
             send_frame(&a, "up0", &clear);
@@ -545,17 +545,17 @@ fn clear_text_and_other_keys_are_dropped() {
             assert_eq!(clear_drops(&b, "input"), 0);
             assert!(!kernel.heal().unwrap().changed);
         }
-        Sealer::User(_) => unreachable!(),
+        Encryptor::User(_) => unreachable!(),
     });
 
     // Teardown also removes the encrypted link, which could otherwise send cleartext.
-    let sealed = || inside(&a, || if_nametoindex("mesh-esp").is_ok());
+    let has_link = || inside(&a, || if_nametoindex("mesh-esp").is_ok());
     ip(&format!("-n {a} link add mesh-esp type vxlan id {VNI} dstport 4791"));
-    assert!(sealed());
+    assert!(has_link());
     // None of the above was delivered. After the teardown, a cleartext frame does arrive.
     one.end();
     two.end();
-    assert!(!sealed());
+    assert!(!has_link());
     send_frame(&a, "up0", &clear_frame(&pair, 1, "without policies"));
     listener.set_read_timeout(Some(timeout())).unwrap();
     let mut datagram = [0; 64];
@@ -584,7 +584,7 @@ fn the_kernel_receives_a_bpf_sa() {
     now.peers[0].bpf_rx.push(sa.clone());
     let send = |sequence: u64, text: &'static str| {
         let frame = vxlan_payload(1, text).split_off(8);
-        let mut packet = vec![0; wire::sealed_len(frame.len())];
+        let mut packet = vec![0; wire::packet_len(frame.len())];
         packet[wire::HEADROOM..][..frame.len()].copy_from_slice(&frame);
         let key = SealingKey::new(sa.suite, &sa.keys);
         wire::seal(&key, sa.spi, sequence, VNI as u32, &mut packet, frame.len()).unwrap();
@@ -647,18 +647,21 @@ fn a_restart_cuts_nothing() {
 
         let mut second = KernelEncryptor::open(config.clone()).unwrap();
         assert_eq!(second.tables(), Some(&now), "the kernel has the keys");
-        let done = second.install(&now).unwrap();
-        assert!(done.failures.is_empty() && done.lost.is_empty(), "{done:?}");
+        let installed = second.install(&now).unwrap();
+        assert!(installed.failures.is_empty() && installed.lost.is_empty(), "{installed:?}");
         let after = second.stats().unwrap();
         for (id, usage) in before {
-            assert!(after[&id].sequence > usage.sequence, "it counts on: {id:?}");
+            assert!(
+                after[&id].sequence > usage.sequence,
+                "the sequence number must continue: {id:?}"
+            );
         }
 
         // Removed SAs are not recreated, because the same keys would restart their sequence
         // numbers.
         sh("ip xfrm state flush");
-        let done = second.install(&now).unwrap();
-        assert_eq!(done.lost, BTreeSet::from([id(1, 2, 1), id(2, 1, 1)]));
+        let installed = second.install(&now).unwrap();
+        assert_eq!(installed.lost, BTreeSet::from([id(1, 2, 1), id(2, 1, 1)]));
         assert_eq!(count("ip xfrm state", "src"), 0);
         // Policies are recreated.
         sh("ip xfrm policy flush");
@@ -695,9 +698,9 @@ fn switching_backends_leaves_nothing_behind() {
             let mut kernel = on_free_port(|| KernelEncryptor::open(config.clone()));
             kernel.install(&pair.tables(1, Some(1), &[1])).unwrap();
             drop(kernel);
-            assert!(KernelEncryptor::is_left(&config.directory));
+            assert!(KernelEncryptor::has_leftover_socket(&config.directory));
             KernelEncryptor::sweep(&config.directory).unwrap();
-            assert!(!KernelEncryptor::is_left(&config.directory));
+            assert!(!KernelEncryptor::has_leftover_socket(&config.directory));
             assert_eq!(count("ip xfrm state", "src"), 0);
             assert_eq!(count("ip xfrm policy", "src"), 0);
         });

@@ -26,7 +26,7 @@ const NFNL_MSG_BATCH_END: u16 = 17;
 const NFT_MSG_NEWTABLE: u8 = 0;
 const NFT_MSG_NEWCHAIN: u8 = 3;
 const NFT_MSG_NEWRULE: u8 = 6;
-/// The table's name has this number in the messages for tables, chains and rules.
+/// The attribute for the table's name, which is the same in table, chain and rule messages.
 const NFTA_TABLE: u16 = 1;
 const NFTA_TABLE_FLAGS: u16 = 2;
 const NFT_TABLE_F_OWNER: u32 = 2;
@@ -116,8 +116,8 @@ fn expressions(mut list: Request, filter: &Filter, fields: &[Field]) -> Request 
     // A trace follows only the handshake, and established connections would flood the events.
     if filter.transport == Transport::Tcp {
         list = load(list, NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAGS_AT, 1);
-        let keep_syn = [REGISTER, REGISTER, Number(1), Bytes(&[TCP_SYN]), Bytes(&[0])];
-        list = equals(expression(list, "bitwise", &keep_syn), &[TCP_SYN]);
+        let syn_mask = [REGISTER, REGISTER, Number(1), Bytes(&[TCP_SYN]), Bytes(&[0])];
+        list = equals(expression(list, "bitwise", &syn_mask), &[TCP_SYN]);
     }
     list = expression(list, "immediate", &[REGISTER, Bytes(&[1])]);
     expression(list, "meta", &[Absent, Number(NFT_META_NFTRACE), REGISTER])

@@ -60,7 +60,7 @@ fn a_name_need_not_be_utf8_nor_an_address_a_mac() {
     let body = [ifinfo(7, 1, 0), attr(3, b"gre\xff\0"), attr(1, &[192, 0, 2, 1])];
     let links = listed(&[body.concat()], rtnl::links);
     assert_eq!((links[0].name.as_str(), links[0].mac), ("gre\u{fffd}", None));
-    assert!(links[0].works() && !links[0].is_loopback());
+    assert!(links[0].is_usable() && !links[0].is_loopback());
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn sysctls_are_read_from_shorter_and_longer_lists() {
 }
 
 #[test]
-fn an_address_is_the_local_one() {
+fn the_local_address_is_preferred_to_the_peer_address() {
     let (peer, local) = (attr(1, &[10, 0, 0, 1]), attr(2, &[10, 0, 0, 2]));
     let body = [ifaddr(INET, 32, 0, 7), odd_attributes(&[]), peer, local];
     assert_eq!(listed(&[body.concat()], rtnl::addresses), [(7, net("10.0.0.2/32"))]);
@@ -109,13 +109,13 @@ fn an_address_is_tentative_until_it_has_proved_unique() {
 }
 
 #[test]
-fn a_learnt_path_mtu_is_no_route() {
+fn a_cached_path_mtu_is_not_listed_as_a_route() {
     let route = |flags: u32| {
         let header = [vec![INET6, 0, 0, 0, 254, 109, 0, 1], words(&[flags])].concat();
         [header, number(6, 1024), nest(8, &[number(8, 1170)])].concat()
     };
     let routes = listed(&[route(0x200), route(0)], rtnl::routes);
-    assert!(routes.len() == 1 && routes[0].has_usual_priority());
+    assert!(routes.len() == 1 && routes[0].has_default_priority());
     assert_eq!((routes[0].destination(), routes[0].metrics.advmss), (net("::/0"), 1170));
 }
 

@@ -142,7 +142,7 @@ fn neighbour_changes() {
     check(|s| rtnl::delete_neighbour(s, 7, ip("10.0.0.1")), 29, PLAIN, &body[..2]);
     let parameters = nest(6, &[number(1, 7), attr(5, &100_u64.to_ne_bytes()), number(11, 30)]);
     let body = [vec![INET, 0, 0, 0], text(1, "arp_cache"), parameters];
-    check(|s| rtnl::quick_resolution(s, 7, Family::V4), 67, PLAIN, &body);
+    check(|s| rtnl::speed_up_resolution(s, 7, Family::V4), 67, PLAIN, &body);
 }
 
 #[test]

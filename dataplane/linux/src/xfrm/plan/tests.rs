@@ -1,6 +1,6 @@
 //! Tests plans against a model of how the kernel applies each step.
 
-use mesh_esp::{Peer, RxSa, Slot, TxSa, tables::Made};
+use mesh_esp::{Peer, RxSa, Slot, TxSa, tables::KeyMetadata};
 use mesh_types::Epoch;
 use proptest::prelude::*;
 
@@ -51,7 +51,7 @@ fn peer(number: u64, tx: Option<u64>, rx: &[u64]) -> Peer {
         })),
         bpf_tx: None,
         bpf_rx: Vec::new(),
-        made: Made::default(),
+        made: KeyMetadata::default(),
     }
 }
 
@@ -76,9 +76,9 @@ fn step(kernel: &mut Observed, op: &Op) {
         Op::DeletePolicy(selector) => kernel.policies.retain(|p| p.selector != *selector),
         Op::AddSa(_, sa) => {
             let earlier = kernel.sas.insert(key(sa), (sa.clone(), Usage::default()));
-            assert!(earlier.is_none(), "there is one: {sa:?}");
+            assert!(earlier.is_none(), "duplicate SA: {sa:?}");
         }
-        Op::DeleteSa(sa) => assert!(kernel.sas.remove(&key(sa)).is_some(), "none: {sa:?}"),
+        Op::DeleteSa(sa) => assert!(kernel.sas.remove(&key(sa)).is_some(), "no such SA: {sa:?}"),
     }
 }
 
@@ -89,16 +89,16 @@ fn verdict(kernel: &Observed, direction: Direction, other: IpAddr) -> Option<(Ac
         Direction::Out => (local().ip(), other),
     };
     let matching = kernel.policies.iter().filter(|policy| {
-        let Selector { direction: way, between: named, v6, port } = policy.selector;
+        let Selector { direction: selected, between: named, v6, port } = policy.selector;
         let named = named.is_none_or(|named| named == between);
-        way == direction && !v6 && port == PORT && named
+        selected == direction && !v6 && port == PORT && named
     });
     let policy = matching.min_by_key(|policy| policy.priority)?;
-    let there = match policy.action {
+    let exists = match policy.action {
         Action::Esp { spi, .. } => kernel.sas.contains_key(&(other, spi)),
         _ => true,
     };
-    Some((policy.action, there))
+    Some((policy.action, exists))
 }
 
 /// Foreign IPsec between the same nodes.
@@ -122,11 +122,11 @@ fn converge(kernel: &mut Observed, tables: &Tables) -> usize {
 
 fn generations() -> impl Strategy<Value = Vec<Peer>> {
     let rx = prop::collection::btree_set(0u64..4, 0..3);
-    let of = move |number| {
+    let build = move |number| {
         (prop::option::of(0u64..4), rx.clone(), any::<bool>())
-            .prop_map(move |(tx, rx, there)| there.then(|| peer(number, tx, &Vec::from_iter(rx))))
+            .prop_map(move |(tx, rx, exists)| exists.then(|| peer(number, tx, &Vec::from_iter(rx))))
     };
-    (of(2), of(3)).prop_map(|(a, b)| [a, b].into_iter().flatten().collect())
+    (build(2), build(3)).prop_map(|(a, b)| [a, b].into_iter().flatten().collect())
 }
 
 proptest! {
@@ -142,9 +142,9 @@ proptest! {
             for number in 2..5 {
                 let other = remote(number).ip();
                 for direction in [Direction::In, Direction::Out] {
-                    let (action, there) = verdict(&kernel, direction, other).expect("a policy");
+                    let (action, exists) = verdict(&kernel, direction, other).expect("a policy");
                     prop_assert!(action != Action::Other);
-                    prop_assert!(there || direction == Direction::In, "{op:?}: no SA");
+                    prop_assert!(exists || direction == Direction::In, "{op:?}: no SA");
                 }
             }
         }
@@ -184,14 +184,14 @@ fn a_removed_sa_is_not_recreated() {
     let mut kernel = Observed::default();
     let now = tables(vec![peer(2, Some(1), &[1]), peer(3, Some(1), &[1])]);
     converge(&mut kernel, &now);
-    let made: BTreeSet<_> =
+    let created: BTreeSet<_> =
         [2, 3].iter().flat_map(|n| [id(*n, 1, false), id(*n, 1, true)]).collect();
-    assert_eq!(lost(local(), &now, &made, &kernel), BTreeSet::new());
+    assert_eq!(lost(local(), &now, &created, &kernel), BTreeSet::new());
     kernel.sas.remove(&(remote(2).ip(), spi(2, 1).get())).unwrap();
     // Someone replaced this SA's keys.
     let (changed, _) = kernel.sas.get_mut(&(local().ip(), spi(3, 1).get())).unwrap();
     changed.keys.key[0] ^= 1;
-    let lost = lost(local(), &now, &made, &kernel);
+    let lost = lost(local(), &now, &created, &kernel);
     assert_eq!(lost, BTreeSet::from([id(2, 1, true), id(3, 1, false)]));
     let wanted = desired(local(), &now, &lost);
     for op in plan(&wanted, &kernel) {
@@ -209,8 +209,8 @@ fn a_bpf_sa_is_received_and_never_sent_on() {
     let suite = Suite::Chacha20Poly1305;
     both.bpf_tx = Some(TxSa { suite, ..other.tx[0].clone() });
     both.bpf_rx = vec![RxSa { suite, ..other.rx[0].clone() }];
-    let of = |peer| desired(local(), &tables(vec![peer]), &BTreeSet::new());
-    let (mut with, without) = (of(both), of(peer(2, Some(1), &[1])));
+    let build = |peer| desired(local(), &tables(vec![peer]), &BTreeSet::new());
+    let (mut with, without) = (build(both), build(peer(2, Some(1), &[1])));
     let sa = with.rx.remove(&id(2, 9, false)).unwrap();
     assert_eq!((sa.suite, sa.esn, sa.reqid), (Some(suite), true, REQID | 2));
     assert_eq!(with, without);
@@ -230,21 +230,21 @@ fn a_changed_policy_is_repaired() {
     }
 }
 
-/// Two of them may share an address, and the kernel would follow neither's port.
+/// Two outbound-only peers may share an address, and the kernel would not follow their ports.
 #[test]
 fn an_outbound_only_peer_is_left_out() {
     let mut tables = tables(vec![peer(2, Some(1), &[1])]);
     tables.routes.outbound_peers.insert(tables.peers[0].node);
     let all = desired(local(), &tables, &BTreeSet::new());
-    assert_eq!((all.left_out.len(), all.rx.len(), all.tx.len(), all.policies.len()), (1, 0, 0, 4));
+    assert_eq!((all.skipped.len(), all.rx.len(), all.tx.len(), all.policies.len()), (1, 0, 0, 4));
 }
 
 #[test]
-fn peers_that_cannot_be_told_apart_are_left_out() {
+fn peers_with_an_unusable_number_or_address_are_skipped() {
     let mut far = peer(2, Some(1), &[1]);
     far.node = NodeNumber::new(2 + (1 << 24)).unwrap();
     let mut other = peer(3, Some(1), &[1]);
     other.address = "[2001:db8::3]:4500".parse().unwrap();
     let all = desired(local(), &tables(vec![far, other]), &BTreeSet::new());
-    assert_eq!((all.left_out.len(), all.rx.len(), all.policies.len()), (2, 0, 4));
+    assert_eq!((all.skipped.len(), all.rx.len(), all.policies.len()), (2, 0, 4));
 }

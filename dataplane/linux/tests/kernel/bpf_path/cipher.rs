@@ -39,13 +39,19 @@ impl Cipher {
     }
 
     /// Returns the text and the tag that the program leaves, or `None` if it found a forgery.
-    fn run(&self, direction: u8, with: Context, text: &[u8], tag: &[u8]) -> Option<[Vec<u8>; 2]> {
-        let mut packet = [&[0; format::AAD], with.aad, text].concat();
+    fn run(
+        &self,
+        direction: u8,
+        context: Context,
+        text: &[u8],
+        tag: &[u8],
+    ) -> Option<[Vec<u8>; 2]> {
+        let mut packet = [&[0; format::AAD], context.aad, text].concat();
         for (at, bytes) in [
             (format::DIRECTION, &[direction][..]),
-            (format::KEY, with.key),
-            (format::NONCE, with.nonce),
-            (format::AAD_LEN, &(with.aad.len() as u16).to_be_bytes()[..]),
+            (format::KEY, context.key),
+            (format::NONCE, context.nonce),
+            (format::AAD_LEN, &(context.aad.len() as u16).to_be_bytes()[..]),
             (format::TEXT_LEN, &(text.len() as u16).to_be_bytes()[..]),
             (format::TAG, tag),
         ] {
@@ -55,28 +61,29 @@ impl Cipher {
             self.0.program(prog::CIPHER_TEST).unwrap().try_into().unwrap();
         let mut out = vec![0; packet.len()];
         let (data_in, data_out) = (Some(&packet[..]), Some(&mut out[..]));
-        let ran = program.test_run(TestRunOptions { data_in, data_out, ..TestRunOptions::new() });
-        match ran.unwrap().return_value {
+        let result =
+            program.test_run(TestRunOptions { data_in, data_out, ..TestRunOptions::new() });
+        match result.unwrap().return_value {
             format::DONE => {
-                let text = out.split_off(format::AAD + with.aad.len());
+                let text = out.split_off(format::AAD + context.aad.len());
                 Some([text, out[format::TAG..][..TAG].to_vec()])
             }
             format::FORGED => {
                 assert_eq!(out, packet, "nothing is decrypted before the tag is checked");
                 None
             }
-            other => panic!("{other} for {} and {} bytes", with.aad.len(), text.len()),
+            other => panic!("{other} for {} and {} bytes", context.aad.len(), text.len()),
         }
     }
 
     /// Returns the ciphertext, followed by the tag.
-    fn encrypt(&self, with: Context, text: &[u8]) -> Vec<u8> {
-        self.run(format::ENCRYPT, with, text, &[0; TAG]).unwrap().concat()
+    fn encrypt(&self, context: Context, text: &[u8]) -> Vec<u8> {
+        self.run(format::ENCRYPT, context, text, &[0; TAG]).unwrap().concat()
     }
 
-    fn decrypt(&self, with: Context, encrypted: &[u8]) -> Option<Vec<u8>> {
+    fn decrypt(&self, context: Context, encrypted: &[u8]) -> Option<Vec<u8>> {
         let (text, tag) = encrypted.split_at(encrypted.len() - TAG);
-        self.run(format::DECRYPT, with, text, tag).map(|[text, _]| text)
+        self.run(format::DECRYPT, context, text, tag).map(|[text, _]| text)
     }
 }
 
@@ -91,14 +98,14 @@ fn the_cipher_agrees_with_other_implementations() {
 fn wycheproof_vectors(cipher: &Cipher) {
     let set = TestSet::load(TestName::ChaCha20Poly1305).unwrap();
     let (mut valid, mut invalid) = (0, 0);
-    // The other groups have nonces of other sizes, which the cipher cannot be given.
+    // The other groups have nonces of other sizes, which the cipher does not support.
     for test in set.test_groups.iter().filter(|it| it.nonce_size == 96).flat_map(|it| &it.tests) {
-        let with = Context { key: &test.key, nonce: &test.nonce, aad: &test.aad };
+        let context = Context { key: &test.key, nonce: &test.nonce, aad: &test.aad };
         let encrypted = [&test.ct[..], &test.tag[..]].concat();
-        let decrypted = cipher.decrypt(with, &encrypted);
+        let decrypted = cipher.decrypt(context, &encrypted);
         if test.result == TestResult::Valid {
             valid += 1;
-            assert_eq!(cipher.encrypt(with, &test.pt), encrypted, "vector {}", test.tc_id);
+            assert_eq!(cipher.encrypt(context, &test.pt), encrypted, "vector {}", test.tc_id);
             assert_eq!(decrypted.as_deref(), Some(&test.pt[..]), "vector {}", test.tc_id);
         } else {
             invalid += 1;
@@ -108,19 +115,19 @@ fn wycheproof_vectors(cipher: &Cipher) {
     assert!(valid >= 200 && invalid >= 50, "{valid} valid, {invalid} invalid");
 }
 
-/// The lengths alternate between long and short, so that each run finds another's bytes in the
-/// programs' scratch space.
+/// The lengths alternate between long and short, so that each run finds the previous run's bytes in
+/// the programs' scratch space.
 fn every_length(cipher: &Cipher) {
     for run in 0..=format::TEXT_MAX {
         let len = if run % 2 == 0 { format::TEXT_MAX - run / 2 } else { run / 2 };
         let (secret, text) = (noise(len, 80), noise(len + 1, len));
         let (key, nonce) = (&secret[..32], &secret[32..44]);
-        let with = Context { key, nonce, aad: &secret[44..][..len % 37] };
+        let context = Context { key, nonce, aad: &secret[44..][..len % 37] };
         let reference = ChaCha20Poly1305::new_from_slice(key).unwrap();
-        let payload = Payload { msg: &text, aad: with.aad };
+        let payload = Payload { msg: &text, aad: context.aad };
         let expected = reference.encrypt(nonce.try_into().unwrap(), payload).unwrap();
-        assert!(cipher.encrypt(with, &text) == expected, "encrypting {len} bytes");
-        assert!(cipher.decrypt(with, &expected) == Some(text), "decrypting {len} bytes");
+        assert!(cipher.encrypt(context, &text) == expected, "encrypting {len} bytes");
+        assert!(cipher.decrypt(context, &expected) == Some(text), "decrypting {len} bytes");
     }
 }
 
@@ -131,7 +138,7 @@ fn flipped_bits(cipher: &Cipher) {
     for bit in 0..all.len() * 8 {
         let mut all = all.clone();
         all[bit / 8] ^= 1 << (bit % 8);
-        let with = Context { key: &key, nonce: &all[..12], aad: &all[12..24] };
-        assert_eq!(cipher.decrypt(with, &all[24..]), None, "bit {bit}");
+        let context = Context { key: &key, nonce: &all[..12], aad: &all[12..24] };
+        assert_eq!(cipher.decrypt(context, &all[24..]), None, "bit {bit}");
     }
 }

@@ -17,12 +17,12 @@ use nix::sys::socket::{
 
 use super::{Keys, PORT, checksum};
 use crate::{
-    cluster::{Cluster, Mode, OVERLAY_VNI, ROUTER, Seal, VIP, vtep},
+    cluster::{Cluster, Encryption, Mode, OVERLAY_VNI, ROUTER, VIP, vtep},
     encrypted::TAP,
     host::{eventually, inside, ip, ping, timeout},
     net::{
-        Connection, ENDPOINT, Forged, Server, ask_tcp, ask_udp, receive_within, send_marked_frame,
-        send_unfinished_frame, udp,
+        Connection, ENDPOINT, Forged, Server, receive_within, request_tcp, request_udp,
+        send_marked_frame, send_unfinished_frame, udp,
     },
     node::node,
     uplink::Uplink,
@@ -37,7 +37,7 @@ struct Pair {
 
 impl Pair {
     fn new() -> Self {
-        let mode = |clsact| Mode { via_device: false, clsact, seal: Seal::Tap };
+        let mode = |clsact| Mode { via_device: false, clsact, encryption: Encryption::Tap };
         let uplinks = [Uplink::Ethernet, Uplink::Tun(1500)];
         let mut cluster = Cluster::over("esp-real", &[mode(false), mode(true)], &uplinks);
         cluster.add_task("a", 1, 1, false);
@@ -101,9 +101,9 @@ fn tasks_talk_over_the_bpf_path() {
     super_frames_that_arrive(&pair);
 }
 
-/// A task leaves its checksums to the link. The programs must finish them before they encrypt, and
-/// must keep the kernel from writing them into the encrypted packet later. A veth verifies nothing,
-/// so the test decrypts the packets itself.
+/// A task offloads its checksums to the link. The programs must finish them before they encrypt,
+/// and must keep the kernel from writing them into the encrypted packet later. A veth verifies
+/// nothing, so the test decrypts the packets itself.
 fn checksum_offload(pair: &Pair) {
     let Pair { cluster, keys, .. } = pair;
     let (a, b) = (cluster.task("a"), cluster.task("b"));
@@ -116,8 +116,8 @@ fn checksum_offload(pair: &Pair) {
         turned_off.into_iter().for_each(|link| offload(link, "off"));
         let captures = [Capture::start(&router), Capture::start(&router)];
         let before = pair.counted(Counter::BpfDecrypted);
-        assert_eq!(ask_udp(&a.netns, b.address, 80).client.ip(), a.address);
-        assert_eq!(ask_tcp(&a.netns, VIP, 80).client.ip(), a.address);
+        assert_eq!(request_udp(&a.netns, b.address, 80).client.ip(), a.address);
+        assert_eq!(request_tcp(&a.netns, VIP, 80).client.ip(), a.address);
         for (at, capture) in captures.iter().enumerate() {
             let packets = capture.esp_from(vtep(at as u64 + 1));
             let frames: Vec<_> = packets.iter().map(|packet| keys[at].tx.decrypt(packet)).collect();
@@ -134,7 +134,7 @@ fn checksum_offload(pair: &Pair) {
     assert_eq!(pair.counted(Counter::DropEspForged), [0, 0]);
 }
 
-/// A virtual machine may leave to its link the checksum of a packet inside its own tunnel. The
+/// A virtual machine may offload the checksum of a packet inside its own tunnel to its link. The
 /// programs cannot find that checksum, so the packet process must get the frame as it was.
 fn a_checksum_inside_the_payload(pair: &Pair) {
     let (a, b) = (pair.cluster.task("a"), pair.cluster.task("b"));
@@ -160,7 +160,7 @@ fn super_frames_that_leave(pair: &Pair) {
     let sink = inside(&b.netns, || UdpSocket::bind((b.address, 9000)).unwrap());
     let sender = udp(&a.netns, b.address, 9000);
     setsockopt(&sender, UdpGsoSegment, &200).unwrap();
-    // Returns how many packets the programs encrypted of these sends.
+    // Returns how many of these datagrams the programs encrypted.
     let encrypted_of = |lengths: &[usize]| {
         let before = pair.counted(Counter::BpfEncrypted)[0];
         lengths.iter().for_each(|len| assert_eq!(sender.send(&[7; 600][..*len]).unwrap(), *len));
@@ -204,7 +204,7 @@ fn traces(pair: &mut Pair) {
         tap
     });
     assert_eq!(cluster.round(1).healed, 0);
-    tap.look(&filter, Duration::from_secs(600)).unwrap();
+    tap.set_filter(&filter, Duration::from_secs(600)).unwrap();
     for verified in [true, false] {
         pair.keys.iter().for_each(|keys| keys.set_verified(verified));
         ping(&cluster.netns("a"), &cluster.task("b").address.to_string());

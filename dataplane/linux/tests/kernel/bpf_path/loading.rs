@@ -1,4 +1,4 @@
-//! Tests how the engine loads, attaches and removes the BPF path, and what becomes of its keys.
+//! Tests how the engine loads, attaches and removes the BPF path, and what happens to its keys.
 
 use std::{
     fs,
@@ -48,8 +48,8 @@ fn start(net: &Node, encrypt_in_bpf: bool) -> Engine {
 async fn changes(engine: &mut Engine, what: &str) -> Vec<String> {
     let report = engine.round().await;
     assert!(report.is_converged(), "{:#?}", report.failures);
-    let about = report.applied.iter().filter(|op| op.contains(what));
-    about.map(|op| op.split(' ').next().unwrap().to_owned()).collect()
+    let matching = report.applied.iter().filter(|op| op.contains(what));
+    matching.map(|op| op.split(' ').next().unwrap().to_owned()).collect()
 }
 
 /// Lists the pins of the BPF path, relative to the node's directory.
@@ -108,7 +108,7 @@ fn follow_the_setting(name: &str, clsact: bool) {
         let mut engine = start(net, true);
         assert_eq!(changes(&mut engine, "to_tap").await, ["change"]);
         assert_eq!(engine.round().await.applied, [""; 0]);
-        // The packet process may still be at work while its TAP exists.
+        // The packet process may still be running while its TAP exists.
         engine.set_encrypted_link(None);
         assert_eq!(changes(&mut engine, "to_tap").await, ["delete"]);
         let peer = Entry::open(&net.pins, esp::PEERS, keys.peer.index);
@@ -146,9 +146,9 @@ fn a_refused_path_leaves_a_working_node() {
         ip(&format!("link set {TAP} up"));
         pin_peers(&pin(&net.pins, esp::PEERS), MMAPABLE | READ_ONLY_FOR_PROGRAMS);
         let mut engine = start(net, true);
-        let BpfPath::Refused(why) = engine.bpf_path() else { panic!("the path is not refused") };
-        assert!(why.starts_with("program to_tap: write into map forbidden"), "{why}");
-        assert!(why.len() < 200 && !why.contains('\n'), "{why}");
+        let BpfPath::Refused(reason) = engine.bpf_path() else { panic!("the path is not refused") };
+        assert!(reason.starts_with("program to_tap: write into map forbidden"), "{reason}");
+        assert!(reason.len() < 200 && !reason.contains('\n'), "{reason}");
         assert!(engine.esp_maps().is_none());
         assert_eq!(changes(&mut engine, "to_tap").await, [""; 0]);
         assert_eq!(pins_of_the_path(net), [""; 0]);

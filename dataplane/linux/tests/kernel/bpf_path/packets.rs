@@ -25,10 +25,10 @@ use super::{Keys, PORT, SEQUENCE, checksum, noise};
 use crate::{
     cluster::{INGRESS_VNI, OVERLAY_VNI},
     encrypted::{TAP, open_tap},
+    fuzz::{PASS, REDIRECT, SHOT, ethernet},
     host::{eventually, in_vm, ip},
     net::{ENDPOINT, MESH_FORWARD, MESH_RELAYED, MESH_RETURN},
     node::{INGRESS, Node, OVERLAY, endpoint, node},
-    storm::{PASS, REDIRECT, SHOT, ethernet},
 };
 
 const OWN_MAC: [u8; 6] = [0x52, 0, 0, 0, 0, 1];
@@ -42,13 +42,13 @@ const HEADERS: usize = 42;
 /// The kind and the number in a MAC.
 type Mac = (u8, u8);
 /// The endpoints of the overlay network on this node, on the peer, and on node 3.
-const HERE: Mac = (ENDPOINT, 1);
-const THERE: Mac = (ENDPOINT, 9);
+const LOCAL: Mac = (ENDPOINT, 1);
+const REMOTE: Mac = (ENDPOINT, 9);
 const THIRD: Mac = (ENDPOINT, 8);
 
 /// A UDP datagram without a checksum, in IPv4.
 fn datagram(from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) -> Vec<u8> {
-    let mut packet = crate::storm::udp(*from.ip(), (*to.ip(), to.port()), payload);
+    let mut packet = crate::fuzz::udp(*from.ip(), (*to.ip(), to.port()), payload);
     packet[20..22].copy_from_slice(&from.port().to_be_bytes());
     let sum = checksum(&packet[..20]);
     packet[10..12].copy_from_slice(&sum.to_be_bytes());
@@ -115,7 +115,7 @@ impl Rig {
     }
 
     fn counted(&self, counter: Counter) -> u64 {
-        self.engine.counters().into_iter().find(|(of, _)| *of == counter).unwrap().1
+        self.engine.counters().into_iter().find(|(it, _)| *it == counter).unwrap().1
     }
 
     /// Runs `to_tap`. Returns the outer frame, or `None` if the frame goes on untouched.
@@ -127,7 +127,7 @@ impl Rig {
         }
     }
 
-    /// Checks that `to_tap` makes the same packet of a frame as the packet process would.
+    /// Checks that `to_tap` produces the same packet for a frame as the packet process would.
     fn assert_encrypts(&self, frame: &[u8], vni: u32) {
         let (sequence, len) = (self.keys.peer.word(SEQUENCE) + 1, frame.len());
         // A dense stream goes to the packet process until it pauses.
@@ -197,8 +197,8 @@ fn every_length(rig: &mut Rig) {
     let lengths = (HEADERS..=esp::FRAME_MAX).rev().step_by(if in_vm() { 13 } else { 1 });
     let (mut packets, mut bytes) = (0, 0);
     for len in lengths {
-        rig.assert_encrypts(&frame(HERE, THERE, len), OVERLAY_VNI);
-        let inner = frame(THERE, HERE, len);
+        rig.assert_encrypts(&frame(LOCAL, REMOTE, len), OVERLAY_VNI);
+        let inner = frame(REMOTE, LOCAL, len);
         let packet = rig.packet(OVERLAY_VNI, &inner);
         rig.assert_decrypts(&packet, &inner);
         (packets, bytes) = (packets + 1, bytes + len as u64);
@@ -220,7 +220,7 @@ fn every_kind_of_frame(rig: &Rig) {
 
 /// Each case is followed by the same frame without its obstacle, which rules out other causes.
 fn frames_for_the_process(rig: &Rig) {
-    let good = frame(HERE, THERE, 100);
+    let good = frame(LOCAL, REMOTE, 100);
     let untouched = |what: &str, frame: &[u8]| {
         let before = rig.keys.peer.word(SEQUENCE);
         assert_eq!(rig.send(frame), None, "{what}");
@@ -243,26 +243,26 @@ fn frames_for_the_process(rig: &Rig) {
     untouched("a peer without a route", &good);
     rig.keys.set_destination(PEER);
     rig.assert_encrypts(&good, OVERLAY_VNI);
-    // The helper looks up a route as for forwarding, which heeds only a locked MTU.
+    // The helper looks up a route as for forwarding, which honours only a locked MTU.
     ip("route add 192.0.2.2 dev up0 mtu lock 1000");
-    untouched("a frame that exceeds the route's MTU", &frame(HERE, THERE, 1000));
+    untouched("a frame that exceeds the route's MTU", &frame(LOCAL, REMOTE, 1000));
     // Test runs have no flow hash, so these are one flow. On a busy machine, its hold may end
     // between the two frames.
-    let long = frame(HERE, THERE, 1000);
+    let long = frame(LOCAL, REMOTE, 1000);
     eventually("a short frame stays behind one that exceeds the route's MTU", || {
         rig.send(&long).is_none() && rig.send(&good).is_none()
     });
     ip("route del 192.0.2.2");
-    rig.assert_encrypts(&frame(HERE, THERE, 1000), OVERLAY_VNI);
-    untouched("a long frame", &frame(HERE, THERE, esp::FRAME_MAX + 1));
-    untouched("a frame for a node without keys", &frame(HERE, THIRD, 100));
-    untouched("a frame for nobody", &frame(HERE, (ENDPOINT, 77), 100));
-    untouched("a frame for this node", &frame(THERE, HERE, 100));
+    rig.assert_encrypts(&frame(LOCAL, REMOTE, 1000), OVERLAY_VNI);
+    untouched("a long frame", &frame(LOCAL, REMOTE, esp::FRAME_MAX + 1));
+    untouched("a frame for a node without keys", &frame(LOCAL, THIRD, 100));
+    untouched("a frame for nobody", &frame(LOCAL, (ENDPOINT, 77), 100));
+    untouched("a frame for this node", &frame(REMOTE, LOCAL, 100));
     untouched("an ordinary probe", &probe::encrypted_request(node(1), node(2), 7, 0));
 }
 
 fn packets_for_the_process(rig: &mut Rig) {
-    let inner = frame(THERE, HERE, 100);
+    let inner = frame(REMOTE, LOCAL, 100);
     let packet = rig.packet(OVERLAY_VNI, &inner);
     let moved = |address, port| arriving(SocketAddrV4::new(address, port), &packet);
     rig.assert_passes("another source port", &moved(*PEER.ip(), PORT));
@@ -274,7 +274,7 @@ fn packets_for_the_process(rig: &mut Rig) {
     let bulk = rig.keys.tx.encrypt(1, OVERLAY_VNI, &inner);
     rig.assert_passes("another SA", &arriving(PEER, &bulk));
     rig.assert_passes("a keepalive", &arriving(PEER, &[0xff]));
-    let long = rig.packet(OVERLAY_VNI, &frame(THERE, HERE, 2000));
+    let long = rig.packet(OVERLAY_VNI, &frame(REMOTE, LOCAL, 2000));
     rig.assert_passes("a long packet", &arriving(PEER, &long));
     assert_ne!(rig.keys.inbound.word(held_until), 0, "the peer's long packet holds nothing");
     rig.keys.inbound.write(held_until, &(monotonic_ns() + 600_000_000_000).to_ne_bytes());
@@ -286,7 +286,7 @@ fn packets_for_the_process(rig: &mut Rig) {
 fn forgeries(rig: &mut Rig) {
     // Far from all earlier numbers, so that no flipped bit produces a used sequence number.
     rig.received = 0x5555_0000;
-    let inner = frame(THERE, HERE, 47);
+    let inner = frame(REMOTE, LOCAL, 47);
     let packet = rig.packet(OVERLAY_VNI, &inner);
     let (window, before) = (rig.keys.window(), rig.counted(Counter::DropEspForged));
     let bits = (32..packet.len() * 8).step_by(if in_vm() { 7 } else { 1 });
@@ -304,7 +304,7 @@ fn forgeries(rig: &mut Rig) {
 }
 
 fn replays(rig: &mut Rig) {
-    let inner = frame(THERE, HERE, 60);
+    let inner = frame(REMOTE, LOCAL, 60);
     let [late, too_old, first] = [(); 3].map(|()| rig.packet(OVERLAY_VNI, &inner));
     for packet in [&first, &late] {
         rig.assert_decrypts(packet, &inner);
@@ -337,16 +337,16 @@ fn guards(rig: &mut Rig) {
     rig.assert_decrypts(&relayed, &between((MESH_RETURN, 3), (MESH_RELAYED, 101)));
     let (overlay, mesh) = (OVERLAY_VNI, INGRESS_VNI);
     for (what, vni, inner, reason) in [
-        ("another node's endpoint", overlay, between(THIRD, HERE), DropEspNotPeers),
-        ("this node's endpoint", overlay, between(HERE, HERE), DropEspNotPeers),
-        ("an unknown endpoint", overlay, between((ENDPOINT, 77), HERE), DropEspNotPeers),
-        ("another kind of source", overlay, between((MESH_FORWARD, 9), HERE), DropEspNotPeers),
-        ("a wrong VNI", mesh, between(THERE, HERE), DropEspNotPeers),
-        ("no VNI", 0, between(THERE, HERE), DropEspNotPeers),
-        ("across networks", mesh, between((ENDPOINT, 109), HERE), DropEspNotHere),
-        ("a remote destination", overlay, between(THERE, THIRD), DropEspNotHere),
+        ("another node's endpoint", overlay, between(THIRD, LOCAL), DropEspNotPeers),
+        ("this node's endpoint", overlay, between(LOCAL, LOCAL), DropEspNotPeers),
+        ("an unknown endpoint", overlay, between((ENDPOINT, 77), LOCAL), DropEspNotPeers),
+        ("another kind of source", overlay, between((MESH_FORWARD, 9), LOCAL), DropEspNotPeers),
+        ("a wrong VNI", mesh, between(REMOTE, LOCAL), DropEspNotPeers),
+        ("no VNI", 0, between(REMOTE, LOCAL), DropEspNotPeers),
+        ("across networks", mesh, between((ENDPOINT, 109), LOCAL), DropEspNotHere),
+        ("a remote destination", overlay, between(REMOTE, THIRD), DropEspNotHere),
         ("a mesh frame on an overlay", overlay, between(ingress, backend), DropEspNotPeers),
-        ("a mesh frame of an endpoint", mesh, between(THERE, backend), DropEspNotPeers),
+        ("a mesh frame of an endpoint", mesh, between(REMOTE, backend), DropEspNotPeers),
         ("the mark on the wire", mesh, between(ingress, (MESH_RELAYED, 101)), DropEspNotHere),
         ("another node's backend", mesh, between((MESH_FORWARD, 108), own), DropEspNotPeers),
         ("a reply on an overlay", overlay, between((MESH_FORWARD, 9), own), DropEspNotPeers),
@@ -359,7 +359,7 @@ fn guards(rig: &mut Rig) {
         rig.assert_drops(what, &packet, reason);
     }
     // The frame leaves room for three bytes of padding. Offsets are in the encrypted part.
-    let inner = frame(THERE, HERE, 63);
+    let inner = frame(REMOTE, LOCAL, 63);
     for (what, at) in [
         ("the inner port", 3),
         ("the inner length", 5),
@@ -369,7 +369,7 @@ fn guards(rig: &mut Rig) {
         ("the next header", 83),
     ] {
         let mut packet = rig.packet(OVERLAY_VNI, &inner);
-        assert_eq!(packet.len(), wire::sealed_len(66));
+        assert_eq!(packet.len(), wire::packet_len(66));
         let (head, rest) = packet.split_at_mut(16);
         let (iv, aad) = (head[8..].try_into().unwrap(), [&head[..4], &head[8..]].concat());
         let text = rig.keys.rx.opening.open(iv, &aad, rest).unwrap();
@@ -383,13 +383,14 @@ fn guards(rig: &mut Rig) {
 /// Several CPUs never send the same sequence number, and never accept the same packet.
 fn races(rig: &mut Rig) {
     let count = if in_vm() { 20 } else { 300 };
-    let inner = frame(THERE, HERE, 64);
+    let inner = frame(REMOTE, LOCAL, 64);
     let packets: Vec<_> = (0..count).map(|_| rig.packet(OVERLAY_VNI, &inner)).collect();
     let rig = &*rig;
     let run = |nth: usize| {
         let accepted = |at: &usize| rig.receive(&arriving(PEER, &packets[*at])).0 == REDIRECT;
         let accepted: Vec<_> = (0..count).filter(accepted).collect();
-        let sent = (0..count).filter_map(|at| rig.send(&frame(HERE, THERE, 64 + nth * count + at)));
+        let sent =
+            (0..count).filter_map(|at| rig.send(&frame(LOCAL, REMOTE, 64 + nth * count + at)));
         let number = |outer: Vec<u8>| wire::parse(&outer[HEADERS..]).unwrap().sequence_low as usize;
         [accepted, sent.map(number).collect()]
     };
@@ -402,11 +403,11 @@ fn races(rig: &mut Rig) {
 }
 
 fn the_last_sequence_number(rig: &Rig) {
-    let inner = frame(HERE, THERE, 90);
+    let inner = frame(LOCAL, REMOTE, 90);
     rig.keys.peer.write(SEQUENCE, &(esp::SEQUENCE_MAX - 1).to_ne_bytes());
     rig.assert_encrypts(&inner, OVERLAY_VNI);
     for len in 91..94 {
-        assert_eq!(rig.send(&frame(HERE, THERE, len)), None, "the counter is exhausted");
+        assert_eq!(rig.send(&frame(LOCAL, REMOTE, len)), None, "the counter is exhausted");
     }
     assert!(rig.keys.peer.word(SEQUENCE) >= esp::SEQUENCE_MAX);
 }

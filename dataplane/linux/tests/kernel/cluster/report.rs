@@ -28,13 +28,13 @@ impl Cluster {
     /// How much one counter of a node has risen in the current step.
     pub(crate) fn counted_in_step(&self, number: u64, counter: Counter) -> u64 {
         let mut changes = self.changes(number).into_iter();
-        changes.find(|(of, _)| *of == counter).map_or(0, |(_, count)| count)
+        changes.find(|(it, _)| *it == counter).map_or(0, |(_, count)| count)
     }
 
     fn changes(&self, number: u64) -> Vec<(Counter, u64)> {
         let index = number as usize - 1;
         let before = self.step.lock().unwrap().counters.get(index).cloned().unwrap_or_default();
-        risen(&before, &self.members[index].engine.counters())
+        increases(&before, &self.members[index].engine.counters())
     }
 
     pub(crate) fn report(&self) -> String {
@@ -58,12 +58,17 @@ impl Cluster {
     /// All counters that are not zero, for messages.
     pub(crate) fn all_counters(&self) -> String {
         let members = self.members.iter();
-        members.map(|member| line(member.number, &risen(&[], &member.engine.counters()))).collect()
+        members
+            .map(|member| line(member.number, &increases(&[], &member.engine.counters())))
+            .collect()
     }
 }
 
 /// The counters that are higher `after` than `before`, with the difference.
-pub(crate) fn risen(before: &[(Counter, u64)], after: &[(Counter, u64)]) -> Vec<(Counter, u64)> {
+pub(crate) fn increases(
+    before: &[(Counter, u64)],
+    after: &[(Counter, u64)],
+) -> Vec<(Counter, u64)> {
     let earlier = before.iter().map(|(_, count)| *count).chain(std::iter::repeat(0));
     let both = after.iter().zip(earlier).filter(|((_, now), earlier)| now > earlier);
     both.map(|((counter, now), earlier)| (*counter, now - earlier)).collect()

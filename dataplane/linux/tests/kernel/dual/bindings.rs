@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, TcpListener},
 };
 
-use super::{Bed, ask, assert_refused, assert_served};
+use super::{Fixture, assert_refused, assert_served, request_both};
 use crate::{
     cluster::{Cluster, Overlay},
     family::Family::{self, V4, V6},
@@ -27,7 +27,7 @@ fn may_listen(cluster: &Cluster, at: IpAddr) -> bool {
 /// The second node has the address, and the backend is on the first.
 #[test]
 fn on_one_address() {
-    let Bed { cluster, .. } = &mut Bed::new("bound", Overlay::DualStack);
+    let Fixture { cluster, .. } = &mut Fixture::new("bound", Overlay::DualStack);
     for (bound, other) in [(V4, V6), (V6, V4)] {
         let at = bound.node(2);
         bind_to(cluster, &at.to_string());
@@ -45,11 +45,11 @@ fn on_one_address() {
 
 #[test]
 fn on_loopback() {
-    let Bed { cluster, .. } = &mut Bed::new("bound-lo", Overlay::DualStack);
+    let Fixture { cluster, .. } = &mut Fixture::new("bound-lo", Overlay::DualStack);
     for (bound, other) in [(V4, V6), (V6, V4)] {
         bind_to(cluster, &bound.localhost().to_string());
         for (node, task, number) in [("n1", "c", 1), ("n2", "d", 2)] {
-            ask(cluster, node, bound.localhost(), 8080);
+            request_both(cluster, node, bound.localhost(), 8080);
             assert_refused(cluster, node, other.localhost(), 8080);
             // The backend sees an address of the node as its client, but the port must not answer
             // at that address.
@@ -63,7 +63,7 @@ fn on_loopback() {
 
 #[test]
 fn a_binding_leaves_other_ports_alone() {
-    let Bed { cluster, .. } = &mut Bed::new("bound-one", Overlay::V4);
+    let Fixture { cluster, .. } = &mut Fixture::new("bound-one", Overlay::V4);
     cluster.publish(8090);
     bind_to(cluster, "127.0.0.1:8080");
     for family in Family::BOTH {
@@ -74,7 +74,7 @@ fn a_binding_leaves_other_ports_alone() {
 
 #[test]
 fn on_one_link() {
-    let Bed { cluster, .. } = &mut Bed::new("bound-link", Overlay::V4);
+    let Fixture { cluster, .. } = &mut Fixture::new("bound-link", Overlay::V4);
     let side = cluster.second_link();
     let [node, router] = ["n2", "router"].map(|name| cluster.netns(name));
     sh(&format!(

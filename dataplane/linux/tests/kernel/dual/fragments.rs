@@ -4,14 +4,14 @@ use std::net::IpAddr;
 
 use mesh_ebpf_abi::Counter;
 
-use super::{A, BACKEND, Bed, D, PUBLISHED, assert_carries_bulk};
+use super::{A, BACKEND, D, Fixture, PUBLISHED, assert_carries_bulk};
 use crate::{
-    cluster::{Cluster, Overlay, Seal},
+    cluster::{Cluster, Encryption, Overlay},
     family::Family,
     host::{count, eventually},
     net::{exchange_udp, send_packets, udp},
     packet::{Packet, Transport},
-    pair::{DATAGRAM_MAX, Order, PIECE, Pair, forget_path_mtus},
+    udp_pair::{DATAGRAM_MAX, Order, PIECE, Pair, forget_path_mtus},
     uplink::Uplink,
 };
 
@@ -81,7 +81,7 @@ pub(super) fn large_of_the_host(cluster: &mut Cluster) {
 pub(super) fn too_big_for_the_tunnel(cluster: &mut Cluster) {
     let (client, mtu) = (cluster.netns("client"), cluster.mtu());
     let sizes = |cluster: &Cluster| {
-        [Counter::TooBigSent, Counter::TunnelFragmented].map(|of| cluster.counted_in_step(2, of))
+        [Counter::TooBigSent, Counter::TunnelFragmented].map(|it| cluster.counted_in_step(2, it))
     };
     for family in Family::BOTH {
         let (to, headers) = (family.node(2), family.header_len() + 8);
@@ -112,7 +112,7 @@ pub(super) fn too_big_for_the_tunnel(cluster: &mut Cluster) {
 fn a_flood_of_orphans_harms_no_flow() {
     // The host's stack gets copies of some fragments. This number stays below its reassembly limit.
     const ORPHANS: u64 = 1000;
-    let Bed { cluster, .. } = &Bed::new("orphans", Overlay::DualStack);
+    let Fixture { cluster, .. } = &Fixture::new("orphans", Overlay::DualStack);
     for family in Family::BOTH {
         for (from, source, to) in [
             ("client", family.client(), (family.node(2), PUBLISHED)),
@@ -148,18 +148,19 @@ fn a_flood_of_orphans_harms_no_flow() {
 }
 
 #[test]
-fn ipv6_crosses_a_narrow_ipv4_underlay() {
-    cross_a_low_mtu_underlay("narrow-v4", Seal::None);
+fn ipv6_crosses_a_low_mtu_ipv4_underlay() {
+    cross_a_low_mtu_underlay("lowmtu-v4", Encryption::None);
 }
 
 #[test]
-fn ipv6_crosses_a_narrow_ipv6_underlay() {
-    cross_a_low_mtu_underlay("narrow-v6", Seal::NoneV6);
+fn ipv6_crosses_a_low_mtu_ipv6_underlay() {
+    cross_a_low_mtu_underlay("lowmtu-v6", Encryption::NoneV6);
 }
 
 /// The tunnel's MTU is below IPv6's minimum, so the outer packets are fragmented.
-fn cross_a_low_mtu_underlay(name: &str, seal: Seal) {
-    let Bed { cluster, .. } = &Bed::over(name, Overlay::DualStack, seal, Uplink::LowMtu);
+fn cross_a_low_mtu_underlay(name: &str, encryption: Encryption) {
+    let Fixture { cluster, .. } =
+        &Fixture::over(name, Overlay::DualStack, encryption, Uplink::LowMtu);
     assert_eq!(count(&format!("ip -n {} link show eth0", cluster.netns("d")), " mtu 1280 "), 1);
     let paths = [
         ("d", Family::V6.task(A), BACKEND.1, 80),

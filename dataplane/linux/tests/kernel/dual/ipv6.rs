@@ -12,7 +12,7 @@ use nix::{
 };
 
 use super::{
-    A, Bed, C, D, OUTSIDE, assert_carries_bulk, assert_pings, assert_refused, assert_served,
+    A, C, D, Fixture, OUTSIDE, assert_carries_bulk, assert_pings, assert_refused, assert_served,
     assert_udp_refused,
 };
 use crate::{
@@ -25,7 +25,7 @@ use crate::{
     net::{Connection, ENDPOINT, Server, exchange_udp, send_frame, udp},
     node::node,
     packet::{HOP_BY_HOP, Packet, Transport, framed, octets},
-    pair::{Order, Pair},
+    udp_pair::{Order, Pair},
 };
 
 pub(super) fn between_tasks(cluster: &mut Cluster) {
@@ -114,7 +114,7 @@ pub(super) fn routed(cluster: &mut Cluster) {
 
 #[test]
 fn a_masqueraded_task_reaches_a_routed_one_on_its_node() {
-    let Bed { cluster, .. } = &mut Bed::new("v6-both", Overlay::DualStack);
+    let Fixture { cluster, .. } = &mut Fixture::new("v6-both", Overlay::DualStack);
     let routed = add_routed(cluster);
     let _server = Server::start_dual("r", &cluster.netns("r"), 9000);
     // This route makes `c` behave like a task of another network.
@@ -125,16 +125,16 @@ fn a_masqueraded_task_reaches_a_routed_one_on_its_node() {
 
 #[test]
 fn a_routed_task_is_refused_where_its_node_has_no_route() {
-    let Bed { cluster, .. } = &mut Bed::new("v6-no-route", Overlay::DualStack);
+    let Fixture { cluster, .. } = &mut Fixture::new("v6-no-route", Overlay::DualStack);
     add_routed(cluster);
     ip(&format!("-6 -n {} route del default", cluster.netns("n1")));
-    let met = Connection::open(&cluster.netns("r"), V6.client(), OUTSIDE).map(drop);
-    assert_eq!(met.map_err(|error| error.kind()), Err(ErrorKind::ConnectionRefused));
+    let result = Connection::open(&cluster.netns("r"), V6.client(), OUTSIDE).map(drop);
+    assert_eq!(result.map_err(|error| error.kind()), Err(ErrorKind::ConnectionRefused));
 }
 
 #[test]
 fn a_listener_on_ipv4_alone_refuses() {
-    let Bed { cluster, .. } = &Bed::new("v4-listener", Overlay::V4);
+    let Fixture { cluster, .. } = &Fixture::new("v4-listener", Overlay::V4);
     let _server = Server::start("a", &cluster.netns("a"), 81);
     for number in [1, 2] {
         assert_refused(cluster, "client", V6.node(number), 8081);
@@ -144,7 +144,7 @@ fn a_listener_on_ipv4_alone_refuses() {
 
 #[test]
 fn a_backend_without_ipv6_refuses() {
-    let Bed { cluster, .. } = &mut Bed::new("v4-backend", Overlay::V4);
+    let Fixture { cluster, .. } = &mut Fixture::new("v4-backend", Overlay::V4);
     cluster.records_mut().nodes.get_mut(&node(1)).unwrap().ipv6 = false;
     cluster.round(2);
     assert_refused(cluster, "client", V6.node(2), 8080);
@@ -154,11 +154,11 @@ fn a_backend_without_ipv6_refuses() {
 
 #[test]
 fn an_idle_service_refuses() {
-    let Bed { cluster, .. } = &mut Bed::new("v6-idle", Overlay::DualStack);
+    let Fixture { cluster, .. } = &mut Fixture::new("v6-idle", Overlay::DualStack);
     cluster.detach("a");
     cluster.records_mut().endpoints.retain(|_, endpoint| endpoint.task_name != "a");
     cluster.settle();
-    // A TCP client would heed the error only at its second SYN, a second later.
+    // A TCP client would react to the error only at its second SYN, a second later.
     assert_udp_refused(cluster, "d", V6.vip(), 80);
     assert_eq!(cluster.counted_in_step(2, Counter::DropNoBackend), 1);
     assert_refused(cluster, "client", V6.node(2), 8080);
@@ -167,7 +167,7 @@ fn an_idle_service_refuses() {
 /// Running tasks follow the setting, on a network that has no IPv6 itself.
 #[test]
 fn ports_answer_on_ipv6_only_while_that_is_set() {
-    let Bed { cluster, .. } = &mut Bed::new("v6-setting", Overlay::V4);
+    let Fixture { cluster, .. } = &mut Fixture::new("v6-setting", Overlay::V4);
     cluster.publish_ipv6(false);
     cluster.settle();
     for (from, to) in [("client", V6.node(1)), ("client", V6.node(2)), ("n2", V6.localhost())] {
@@ -182,14 +182,14 @@ fn ports_answer_on_ipv6_only_while_that_is_set() {
         assert_served(cluster, "client", to, 8080, V6.client());
     }
     cluster.step("a link-local address does not answer");
-    let met = inside(&cluster.netns("router"), || {
+    let result = inside(&cluster.netns("router"), || {
         let link = if_nametoindex("switch").unwrap();
         let to = SocketAddrV6::new("fe80::1:1".parse().unwrap(), 8080, 0, link);
         TcpStream::connect_timeout(&to.into(), timeout()).map(drop)
     });
-    assert_eq!(met.map_err(|error| error.kind()), Err(ErrorKind::ConnectionRefused));
+    assert_eq!(result.map_err(|error| error.kind()), Err(ErrorKind::ConnectionRefused));
 
-    cluster.step("the backend is told that its IPv6 address leads nowhere else");
+    cluster.step("the backend gets an ICMPv6 error for other IPv6 destinations");
     let socket = udp(&cluster.netns("a"), V6.client(), OUTSIDE);
     // A UDP socket ignores some kinds of ICMPv6 errors unless it asks for all.
     setsockopt(&socket, Ipv6RecvErr, &true).unwrap();
@@ -212,10 +212,10 @@ fn to_a(from: IpAddr) -> Packet {
 const MAC_OF_A: [u8; 6] = [ENDPOINT, 0, 0, 0, 0, A];
 
 #[test]
-fn what_is_not_carried_has_a_name() {
+fn packets_that_are_not_carried_are_counted_by_reason() {
     const SOLICITATION: u8 = 135;
     const LISTENER_REPORT: u8 = 143;
-    let Bed { cluster, .. } = &Bed::new("v6-names", Overlay::DualStack);
+    let Fixture { cluster, .. } = &Fixture::new("v6-names", Overlay::DualStack);
     for (what, host, counter) in [
         ("a solicitation for a remote task", D, Counter::NeighbourAnswered),
         ("a solicitation for the VIP", 200, Counter::NeighbourAnswered),
@@ -240,6 +240,6 @@ fn what_is_not_carried_has_a_name() {
 
 #[test]
 fn an_interface_without_ipv6_sends_none() {
-    let Bed { cluster, .. } = &Bed::new("v6-none", Overlay::V4);
+    let Fixture { cluster, .. } = &Fixture::new("v6-none", Overlay::V4);
     assert_counts(cluster, "a datagram", MAC_OF_A, &to_a(V6.task(C)), Counter::DropIpv6);
 }

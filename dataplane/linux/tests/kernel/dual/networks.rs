@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use mesh_types::record::{EndpointState, Subnet};
 
-use super::{A, Bed, C, D, OUTSIDE, assert_carries_bulk, assert_pings, assert_served};
+use super::{A, C, D, Fixture, OUTSIDE, assert_carries_bulk, assert_pings, assert_served};
 use crate::{
-    cluster::{Overlay, Seal},
+    cluster::{Encryption, Overlay},
     family::Family::{self, V4, V6},
     host::{count, ip},
     net::Server,
@@ -17,7 +17,7 @@ use crate::{
 /// The tasks' `gw0` has IPv4 all the same.
 #[test]
 fn a_network_without_ipv4() {
-    let Bed { cluster, .. } = &Bed::new("v6-only", Overlay::V6);
+    let Fixture { cluster, .. } = &Fixture::new("v6-only", Overlay::V6);
     assert_eq!(count(&format!("ip -n {} addr show eth0", cluster.netns("d")), "inet "), 0);
     for to in [V6.task(A), V6.vip()] {
         assert_pings(cluster, "d", to);
@@ -33,8 +33,8 @@ fn a_network_without_ipv4() {
 
 #[test]
 fn ipv4_loopback_answers_on_nodes_without_ipv4() {
-    let Bed { cluster, .. } =
-        &mut Bed::over("v6-hosts", Overlay::V6, Seal::NoneV6, Uplink::Ethernet);
+    let Fixture { cluster, .. } =
+        &mut Fixture::over("v6-hosts", Overlay::V6, Encryption::NoneV6, Uplink::Ethernet);
     for node in ["n1", "n2"] {
         ip(&format!("-4 -n {} addr flush dev up0", cluster.netns(node)));
     }
@@ -47,7 +47,7 @@ fn ipv4_loopback_answers_on_nodes_without_ipv4() {
 
 #[test]
 fn running_tasks_reach_a_subnet_that_was_added() {
-    let Bed { cluster, .. } = &mut Bed::new("grown", Overlay::V4);
+    let Fixture { cluster, .. } = &mut Fixture::new("grown", Overlay::V4);
     let mut interfaces = cluster.interfaces(2, true);
     let grown = [(OVERLAY, "10.0.1"), (INGRESS, "10.255.1")];
     for (interface, (network, prefix)) in interfaces.iter_mut().zip(grown) {

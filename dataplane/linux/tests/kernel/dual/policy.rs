@@ -35,7 +35,7 @@ use mesh_types::{
 use self::{paths::Path, probe::Prober};
 use super::{A, C, D, ipv6::add_routed};
 use crate::{
-    cluster::{self, Cluster, OTHER, Overlay, Seal},
+    cluster::{self, Cluster, Encryption, OTHER, Overlay},
     family::Family::V6,
     host::ip,
     node::{INGRESS, WEB, endpoint},
@@ -107,14 +107,14 @@ struct Site {
 
 impl Site {
     fn new(name: &str) -> Self {
-        Self::with(name, [cluster::Mode::default(); 2])
+        Self::with_modes(name, [cluster::Mode::default(); 2])
     }
 
-    fn over(name: &str, seal: Seal) -> Self {
-        Self::with(name, [cluster::Mode { seal, ..Default::default() }; 2])
+    fn over(name: &str, encryption: Encryption) -> Self {
+        Self::with_modes(name, [cluster::Mode { encryption, ..Default::default() }; 2])
     }
 
-    fn with(name: &str, modes: [cluster::Mode; 2]) -> Self {
+    fn with_modes(name: &str, modes: [cluster::Mode; 2]) -> Self {
         let mut cluster = Cluster::new(name, &modes).with_ipv6(Overlay::DualStack);
         let ports = |offset: u16| {
             let both = |target: u16| {

@@ -11,9 +11,9 @@ use nix::sys::socket::{
     Backlog, SockFlag, SockProtocol, SockType, SockaddrStorage, bind, listen, socket,
 };
 
-use super::{A, Bed, C, D};
+use super::{A, C, D, Fixture};
 use crate::{
-    cluster::{Cluster, Overlay, Seal},
+    cluster::{Cluster, Encryption, Overlay},
     family::Family,
     host::{in_vm, inside, timeout},
     net::connect_in_time,
@@ -67,32 +67,33 @@ fn assert_served(cluster: &Cluster, listener: &TcpListener, from: (&str, IpAddr)
 
 #[test]
 fn over_a_clear_tunnel() {
-    through_a_vip_and_a_published_port("sctp", Seal::None);
+    through_a_vip_and_a_published_port("sctp", Encryption::None);
 }
 
 #[test]
 fn over_ipv6() {
-    through_a_vip_and_a_published_port("sctp-v6", Seal::NoneV6);
+    through_a_vip_and_a_published_port("sctp-v6", Encryption::NoneV6);
 }
 
 #[test]
 fn encrypted_by_a_process() {
-    through_a_vip_and_a_published_port("sctp-tap", Seal::Tap);
+    through_a_vip_and_a_published_port("sctp-tap", Encryption::Tap);
 }
 
 #[test]
 fn encrypted_by_the_kernel() {
-    let seal = if can_encrypt() { Seal::Kernel } else { Seal::Device };
-    through_a_vip_and_a_published_port("sctp-xfrm", seal);
+    let encryption = if can_encrypt() { Encryption::Kernel } else { Encryption::Device };
+    through_a_vip_and_a_published_port("sctp-xfrm", encryption);
 }
 
-fn through_a_vip_and_a_published_port(name: &str, seal: Seal) {
+fn through_a_vip_and_a_published_port(name: &str, encryption: Encryption) {
     if let Err(error) = open(Family::V4) {
         assert!(!in_vm(), "the virtual machine has not loaded the module sctp: {error}");
         println!("skipped, because this kernel has no SCTP: {error}");
         return;
     }
-    let Bed { cluster, .. } = &mut Bed::over(name, Overlay::DualStack, seal, Uplink::Ethernet);
+    let Fixture { cluster, .. } =
+        &mut Fixture::over(name, Overlay::DualStack, encryption, Uplink::Ethernet);
     let port = PortSpec { protocol: Protocol::Sctp, target: PORT, published: PORT };
     cluster.published().ports.push(port);
     cluster.settle();

@@ -17,22 +17,22 @@ use mesh_types::{
     traffic::{Identity, Outcome, Peer, TrafficKey},
 };
 
-use super::{A, BACKEND, Bed, C, D, OUTSIDE, ask, assert_refused, ipv6::add_routed};
+use super::{A, BACKEND, C, D, Fixture, OUTSIDE, assert_refused, ipv6::add_routed, request_both};
 use crate::{
     cluster::{self, Cluster, Overlay},
     family::Family::{self, V4, V6},
     host::{eventually, in_vm, ip},
-    net::{Connection, Server, ask_tcp, exchange_udp, send_packets, udp, unique_port},
+    net::{Connection, Server, exchange_udp, request_tcp, send_packets, udp, unique_port},
     node::{self, INGRESS, endpoint},
     packet::{Packet, Transport},
-    pair::{Order, Pair},
+    udp_pair::{Order, Pair},
 };
 
 const WEB: Peer = Peer::Workload(Identity::of_service(node::WEB));
 const OTHER: Peer = Peer::Workload(Identity::of_service(cluster::OTHER));
 
 /// Connections and refusals by key.
-pub(super) type Sums = BTreeMap<TrafficKey, (u64, u64)>;
+pub(super) type Totals = BTreeMap<TrafficKey, (u64, u64)>;
 
 pub(super) fn traffic(cluster: &Cluster, node: u64) -> Traffic {
     cluster.on(node, Engine::traffic)
@@ -43,33 +43,33 @@ pub(super) fn key(source: Peer, destination: Peer, protocol: Protocol, port: u16
 }
 
 /// One connection of TCP and one of UDP.
-fn both(source: Peer, destination: Peer, port: u16, refused: u64) -> Sums {
+fn both(source: Peer, destination: Peer, port: u16, refused: u64) -> Totals {
     [Tcp, Udp].map(|protocol| (key(source, destination, protocol, port), (1, refused))).into()
 }
 
-pub(super) fn sums(cluster: &Cluster) -> Sums {
-    let mut sums = Sums::new();
+pub(super) fn totals(cluster: &Cluster) -> Totals {
+    let mut totals = Totals::new();
     for entry in [1, 2].into_iter().flat_map(|node| traffic(cluster, node).read().unwrap().entries)
     {
-        let sum = sums.entry(entry.key).or_default();
+        let sum = totals.entry(entry.key).or_default();
         *sum = (sum.0 + entry.connections, sum.1 + entry.refused);
     }
-    sums
+    totals
 }
 
 /// Asserts that `work` adds exactly this to the counts of the whole cluster.
 #[track_caller]
 pub(super) fn assert_adds<T>(
     cluster: &Cluster,
-    expected: impl Into<Sums>,
+    expected: impl Into<Totals>,
     work: impl FnOnce() -> T,
 ) {
-    let (before, expected) = (sums(cluster), expected.into());
+    let (before, expected) = (totals(cluster), expected.into());
     work();
-    let mut added = Sums::new();
-    let total = |sums: &Sums| sums.values().map(|sum| sum.0 + sum.1).sum::<u64>();
+    let mut added = Totals::new();
+    let total = |totals: &Totals| totals.values().map(|sum| sum.0 + sum.1).sum::<u64>();
     eventually(&format!("{expected:?} is counted"), || {
-        added = sums(cluster);
+        added = totals(cluster);
         added.retain(|key, sum| {
             let old = before.get(key).copied().unwrap_or_default();
             *sum = (sum.0 - old.0, sum.1 - old.1);
@@ -102,7 +102,9 @@ pub(super) fn each_connection_is_counted_once(cluster: &mut Cluster) {
             ("client", outside, family.node(1), 8080),
             ("client", outside, family.node(2), 8080),
         ] {
-            assert_adds(cluster, both(source, WEB, 80, 0), || ask(cluster, from, to, port));
+            assert_adds(cluster, both(source, WEB, 80, 0), || {
+                request_both(cluster, from, to, port)
+            });
             let closed = || assert_refused(cluster, from, to, port + 1);
             assert_adds(cluster, both(source, WEB, 81, 1), closed);
         }
@@ -114,11 +116,13 @@ pub(super) fn each_connection_is_counted_once(cluster: &mut Cluster) {
             ("n1", Peer::Node, family.node(1), 8080),
             ("n2", Peer::Node, family.localhost(), 8080),
         ] {
-            assert_adds(cluster, both(source, WEB, 80, 0), || ask(cluster, from, to, port));
+            assert_adds(cluster, both(source, WEB, 80, 0), || {
+                request_both(cluster, from, to, port)
+            });
             let closed = || Connection::open(&cluster.netns(from), to, port + 1);
             assert_adds(cluster, [(key(source, WEB, Tcp, 81), (1, 1))], closed);
         }
-        let out = || ask(cluster, "d", family.client(), OUTSIDE);
+        let out = || request_both(cluster, "d", family.client(), OUTSIDE);
         assert_adds(cluster, both(OTHER, outside, OUTSIDE, 0), out);
         assert_adds(cluster, [(key(OTHER, WEB, Udp, BACKEND.1), (1, 0))], || {
             let pair = Pair::open(cluster, "d", (family.vip(), BACKEND.1), BACKEND);
@@ -131,7 +135,7 @@ pub(super) fn each_connection_is_counted_once(cluster: &mut Cluster) {
         ip(&format!("-n {router} route replace {}/64 via {via}", V6.task(0)));
         let closed = || assert_refused(cluster, "client", routed, 81);
         assert_adds(cluster, both(outside, OTHER, 81, 1), closed);
-        let out = || ask(cluster, "r", V6.client(), OUTSIDE);
+        let out = || request_both(cluster, "r", V6.client(), OUTSIDE);
         assert_adds(cluster, both(OTHER, outside, OUTSIDE, 0), out);
     }
 }
@@ -139,7 +143,7 @@ pub(super) fn each_connection_is_counted_once(cluster: &mut Cluster) {
 /// The second node uses IPVS if the kernel has it.
 #[test]
 fn hosts_host_ports_and_missing_backends() {
-    let Bed { cluster, .. } = &mut Bed::new("traffic-edge", Overlay::DualStack);
+    let Fixture { cluster, .. } = &mut Fixture::new("traffic-edge", Overlay::DualStack);
     let gw0 = cluster.records_mut().endpoints.get_mut(&(INGRESS, endpoint(101))).unwrap();
     gw0.host_ports =
         [Tcp, Udp].map(|protocol| PortSpec { protocol, target: 80, published: 90 }).into();
@@ -150,14 +154,14 @@ fn hosts_host_ports_and_missing_backends() {
     for family in Family::BOTH {
         for (to, port) in [(family.node(1), 90), (family.node(2), 8080)] {
             let expected = both(Peer::Outside(family.client()), WEB, 80, 0);
-            assert_adds(cluster, expected, || ask(cluster, "client", to, port));
+            assert_adds(cluster, expected, || request_both(cluster, "client", to, port));
         }
-        let to_host = || ask(cluster, "d", family.node(2), 70);
+        let to_host = || request_both(cluster, "d", family.node(2), 70);
         assert_adds(cluster, both(OTHER, Peer::Node, 70, 0), to_host);
         let again = || retransmit(cluster, ("d", family.task(D)), family.task(A), 80);
         assert_adds(cluster, both(OTHER, WEB, 80, 0), again);
     }
-    let from_host = || ask_tcp(&cluster.netns("n1"), V4.gw0(A), 80);
+    let from_host = || request_tcp(&cluster.netns("n1"), V4.gw0(A), 80);
     assert_adds(cluster, [(key(Peer::Node, WEB, Tcp, 80), (1, 0))], from_host);
 
     cluster.set_state("a", EndpointState::Starting);
@@ -176,21 +180,21 @@ fn hosts_host_ports_and_missing_backends() {
 }
 
 #[test]
-fn floods_fold_and_leave_room_for_services() {
+fn floods_are_folded_and_displace_no_services() {
     const FLOOD: u16 = 400;
-    let Bed { cluster, .. } = &mut Bed::new("traffic-flood", Overlay::V4);
+    let Fixture { cluster, .. } = &mut Fixture::new("traffic-flood", Overlay::V4);
     let first = traffic(cluster, 1);
     assert_refused(cluster, "d", V4.vip(), 81);
     let flow = udp(&cluster.netns("d"), V4.vip(), 80);
     exchange_udp(&flow, 5).unwrap();
-    let before = sums(cluster);
+    let before = totals(cluster);
 
     let syn = |from: IpAddr, to: IpAddr, port| {
         Packet::new((from, 5000), (to, port), Transport::Tcp(TCP_SYN), Vec::new()).bytes()
     };
     // These calls also resolve the neighbours, whose queues would drop most of a burst.
-    ask_tcp(&cluster.netns("router"), V4.node(1), 8080);
-    ask_tcp(&cluster.netns("c"), V4.task(A), 80);
+    request_tcp(&cluster.netns("router"), V4.node(1), 8080);
+    request_tcp(&cluster.netns("c"), V4.task(A), 80);
     let spoofed = |nth: u16| Ipv4Addr::from_bits(0xc612_0000 + u32::from(nth)).into();
     let clients: Vec<_> = (1..FLOOD).map(|nth| syn(spoofed(nth), V4.node(1), 8081)).collect();
     send_packets(&cluster.netns("router"), V4.node(1), &clients);
@@ -202,17 +206,17 @@ fn floods_fold_and_leave_room_for_services() {
         TrafficKey { port: None, ..key(WEB, OTHER, Tcp, 0) },
     ];
     eventually("the floods are folded", || {
-        folded.iter().all(|key| sums(cluster).get(key) == Some(&(rest, rest)))
+        folded.iter().all(|key| totals(cluster).get(key) == Some(&(rest, rest)))
     });
     exchange_udp(&flow, 5).unwrap();
-    let (after, counts) = (sums(cluster), first.read().unwrap());
+    let (after, counts) = (totals(cluster), first.read().unwrap());
     assert!(before.iter().all(|(key, sum)| after[key] == *sum), "{before:?} became {after:?}");
     assert_eq!(after.len(), before.len() + 1 + 2 * (QUOTA as usize + 1));
     assert_eq!((counts.folded, counts.overflow), (2 * rest, 0));
-    assert_adds(cluster, both(WEB, WEB, 80, 0), || ask(cluster, "a", V4.vip(), 80));
+    assert_adds(cluster, both(WEB, WEB, 80, 0), || request_both(cluster, "a", V4.vip(), 80));
 
     // Expiry keeps the quotas of the entries that stay, and frees those of the others.
-    let call = || ask(cluster, "client", V4.node(1), 8080);
+    let call = || request_both(cluster, "client", V4.node(1), 8080);
     assert_eq!(first.expire(Duration::from_secs(3600)).unwrap(), 0);
     assert_adds(cluster, both(Peer::OtherOutside, WEB, 80, 0), call);
     assert!(first.expire(Duration::ZERO).unwrap() >= after.len());
@@ -223,13 +227,13 @@ fn floods_fold_and_leave_room_for_services() {
     for nth in 0..u128::from(abi::CAPACITY) {
         let _ = table.put(&[nth.to_ne_bytes(), [0; 16]].concat(), &[0; 32]);
     }
-    ask(cluster, "c", V4.vip(), 80);
+    request_both(cluster, "c", V4.vip(), 80);
     assert_eq!(first.read().unwrap().overflow, 2);
 }
 
 #[test]
 fn counts_outlive_the_daemon_and_events_need_a_listener() {
-    let Bed { cluster, .. } = &mut Bed::new("traffic-events", Overlay::DualStack);
+    let Fixture { cluster, .. } = &mut Fixture::new("traffic-events", Overlay::DualStack);
     let client = cluster.netns("d");
     let open = Connection::open(&client, V4.vip(), 80).unwrap();
     let before = traffic(cluster, 1).read().unwrap();
@@ -274,6 +278,6 @@ fn counts_outlive_the_daemon_and_events_need_a_listener() {
     assert_eq!((events.len(), lost), (EVENTS_CAPACITY as usize, 10));
     assert_eq!(listener.take().unwrap(), (Vec::new(), 0));
     drop(listener);
-    ask_tcp(&client, V4.vip(), 80);
+    request_tcp(&client, V4.vip(), 80);
     assert!(is_queue_empty() && first.subscribe().is_ok());
 }

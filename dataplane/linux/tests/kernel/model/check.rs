@@ -5,21 +5,21 @@ use mesh_ebpf_abi::{Counter, VXLAN_PORT};
 use mesh_linux::Engine;
 use nix::net::if_::if_nametoindex;
 
-use super::{Entrance, Fate, Frame, Mac, PIECE, Part};
+use super::{Entrance, Frame, Mac, Outcome, PIECE, Part};
 use crate::{
-    cluster::{INGRESS_VNI, OVERLAY_VNI, UPLINK_MAC, risen},
+    cluster::{INGRESS_VNI, OVERLAY_VNI, UPLINK_MAC, increases},
     family::Family,
+    fuzz::{PASS, REDIRECT, SHOT, STOLEN},
     net::ENDPOINT,
     node::endpoint,
     packet::{Packet, Transport, checksum, framed},
-    storm::{PASS, REDIRECT, SHOT, STOLEN},
 };
 
 /// The length of an Ethernet header.
 const ETHERNET: usize = 14;
 
 impl Part {
-    fn of(self, packet: &Packet) -> Vec<u8> {
+    fn bytes(self, packet: &Packet) -> Vec<u8> {
         match self {
             Self::Whole => packet.bytes(),
             Self::Fragment(nth) => packet.fragments(PIECE).swap_remove(nth),
@@ -32,7 +32,7 @@ impl Part {
 impl Frame {
     fn bytes(&self, part: Part) -> Vec<u8> {
         let mac = |(kind, number): Mac| [kind, 0, 0, 0, 0, number];
-        framed(mac(self.from), mac(self.to), self.packet.family(), &part.of(&self.packet))
+        framed(mac(self.from), mac(self.to), self.packet.family(), &part.bytes(&self.packet))
     }
 }
 
@@ -63,17 +63,18 @@ impl<'a> Programs<'a> {
         entrance: Entrance,
         frame: &Frame,
         part: Part,
-        mut fates: Vec<Fate>,
-    ) -> Fate {
+        mut outcomes: Vec<Outcome>,
+    ) -> Outcome {
         let run = self.run(entrance, frame, part);
-        if let Some(met) = fates.iter().position(|fate| self.has_met(&run, fate, part)) {
-            return fates.swap_remove(met);
+        if let Some(index) = outcomes.iter().position(|outcome| self.matches(&run, outcome, part)) {
+            return outcomes.swap_remove(index);
         }
         let Packet { from, to, transport, extension, .. } = frame.packet;
-        let expected: Vec<_> = fates.iter().map(|fate| self.describe(fate, part)).collect();
+        let expected: Vec<_> =
+            outcomes.iter().map(|outcome| self.describe(outcome, part)).collect();
         panic!(
             "{part:?} of {transport:?} from {from} to {to}, extension {extension:?}, by \
-             {entrance:?}\n{}\nmet action {} and counted {:?}\n{}\nand the model expects {}",
+             {entrance:?}\n{}\ngot action {} and counted {:?}\n{}\nand the model expects {}",
             hex(&run.input),
             run.action,
             run.counted,
@@ -92,13 +93,13 @@ impl<'a> Programs<'a> {
                 let sender = endpoint(frame.from.1.into());
                 (Hook::FromTask(sender), host_name(sender), frame.bytes(part))
             }
-            Entrance::Uplink => arriving(frame.packet.family(), part.of(&frame.packet)),
+            Entrance::Uplink => arriving(frame.packet.family(), part.bytes(&frame.packet)),
             Entrance::Tunnel => arriving(self.underlay, self.tunnel([2, 1], frame, part)),
         };
         let link = if_nametoindex(link.as_str()).unwrap();
         let (action, output) = self.engine.test_rewrite(hook, link, &input).unwrap();
         let before = std::mem::replace(&mut self.counters, self.engine.counters());
-        let counted = risen(&before, &self.counters).into_iter().map(|(of, _)| of).collect();
+        let counted = increases(&before, &self.counters).into_iter().map(|(it, _)| it).collect();
         Run { input, action, output, counted }
     }
 
@@ -120,11 +121,11 @@ impl<'a> Programs<'a> {
         packet.iter().enumerate().map(|(at, byte)| if is_free(at) { 0 } else { *byte }).collect()
     }
 
-    fn has_met(&self, run: &Run, fate: &Fate, part: Part) -> bool {
+    fn matches(&self, run: &Run, outcome: &Outcome, part: Part) -> bool {
         let Run { input, action, output, counted } = run;
         let is_held = counted.contains(&Counter::FragmentHeld);
         // Holding a new fragment may evict another.
-        let is_own_drop = |of: &Counter| of.is_drop() && !(is_held && *of == Counter::DropFragment);
+        let is_own_drop = |it: &Counter| it.is_drop() && !(is_held && *it == Counter::DropFragment);
         let drops: Vec<_> = counted.iter().copied().filter(is_own_drop).collect();
         // A datagram may be counted once, or with each of its fragments.
         let is_sent = |counter: &Counter| {
@@ -133,15 +134,15 @@ impl<'a> Programs<'a> {
         };
         let is_passed = *action == PASS && output == input;
         let packet = &output[ETHERNET..];
-        match fate {
-            Fate::Dropped(reason) => *action == SHOT && drops == [*reason],
+        match outcome {
+            Outcome::Dropped(reason) => *action == SHOT && drops == [*reason],
             _ if !drops.is_empty() => false,
-            Fate::Passed => is_passed,
-            Fate::Held => is_held && [SHOT, STOLEN].contains(action),
-            Fate::HeldAndPassed => is_held && is_passed,
-            Fate::Delivered(counter, frame) => is_sent(counter) && *output == frame.bytes(part),
-            Fate::Routed(reply) => is_sent(&Counter::MeshOut) && packet == part.of(reply),
-            Fate::Tunnelled(counter, frame) => {
+            Outcome::Passed => is_passed,
+            Outcome::Held => is_held && [SHOT, STOLEN].contains(action),
+            Outcome::HeldAndPassed => is_held && is_passed,
+            Outcome::Delivered(counter, frame) => is_sent(counter) && *output == frame.bytes(part),
+            Outcome::Routed(reply) => is_sent(&Counter::MeshOut) && packet == part.bytes(reply),
+            Outcome::Tunnelled(counter, frame) => {
                 is_sent(counter)
                     && self.essentials(packet) == self.essentials(&self.tunnel([1, 2], frame, part))
                     && (self.underlay == Family::V6 || checksum(&packet[..20]) == 0)
@@ -151,17 +152,19 @@ impl<'a> Programs<'a> {
 
     /// Describes an expected outcome with the bytes that should leave, aligned with those of a
     /// whole frame.
-    fn describe(&self, fate: &Fate, part: Part) -> String {
+    fn describe(&self, outcome: &Outcome, part: Part) -> String {
         let unframed = |packet: Vec<u8>| hex(&[vec![0; ETHERNET], packet].concat());
-        match fate {
-            Fate::Delivered(counter, frame) => {
+        match outcome {
+            Outcome::Delivered(counter, frame) => {
                 format!("delivery and {counter:?}\n{}", hex(&frame.bytes(part)))
             }
-            Fate::Tunnelled(counter, frame) => {
+            Outcome::Tunnelled(counter, frame) => {
                 let outer = self.essentials(&self.tunnel([1, 2], frame, part));
                 format!("the tunnel and {counter:?}\n{}", unframed(outer))
             }
-            Fate::Routed(packet) => format!("a route and MeshOut\n{}", unframed(part.of(packet))),
+            Outcome::Routed(packet) => {
+                format!("a route and MeshOut\n{}", unframed(part.bytes(packet)))
+            }
             other => format!("{other:?}"),
         }
     }

@@ -25,8 +25,8 @@ use super::{
 };
 use crate::{
     dual::{
-        ask,
-        traffic::{Sums, assert_adds, key, retransmit, sums, traffic},
+        request_both,
+        traffic::{Totals, assert_adds, key, retransmit, totals, traffic},
     },
     family::Family::V4,
     host::eventually,
@@ -46,7 +46,7 @@ fn violations_are_counted() {
 }
 
 /// One connection of TCP and one of UDP to the port [`SPARE`].
-fn both(path: &Path, violation: Option<Violation>) -> Sums {
+fn both(path: &Path, violation: Option<Violation>) -> Totals {
     let peer = |name| match workload(name) {
         Some(identity) => Peer::Workload(identity),
         None if name == "client" => Peer::Outside(path.family.client()),
@@ -113,7 +113,7 @@ fn audit_passes_and_counts(site: &mut Site) {
                 expected.extend(both(path, Some(Violation { direction, mode: Mode::Audit })));
             }
         }
-        assert_adds(cluster, expected, || ask(cluster, path.from, to.ip(), to.port()));
+        assert_adds(cluster, expected, || request_both(cluster, path.from, to.ip(), to.port()));
     }
     assert_eq!(prober.drops(), drops);
     assert!(prober.counted(Counter::PolicyAudited) > audited);
@@ -124,7 +124,7 @@ fn expected_probes_are_not_counted(site: &mut Site) {
     site.enforce(&[("web", "db", OPEN)]);
     let Site { cluster, prober } = &*site;
     let _server = Server::start_dual("a", &cluster.netns("a"), SPARE);
-    let total = || sums(cluster).values().map(|sum| sum.0).sum::<u64>();
+    let total = || totals(cluster).values().map(|sum| sum.0).sum::<u64>();
     let counted_probes = || {
         let before = total();
         for path in &paths(&[("d", Vip), ("c", Vip)]) {
@@ -152,7 +152,7 @@ fn denials_survive_a_flood(site: &mut Site) {
     first.expire(Duration::ZERO).unwrap();
     let calls = paths(&[("client", Published(1))]);
     assert_denied(site, &calls[0], Inbound);
-    let before = sums(&site.cluster);
+    let before = totals(&site.cluster);
 
     let to = calls[0].to(CLOSED);
     let syn = |host| {
@@ -166,6 +166,6 @@ fn denials_survive_a_flood(site: &mut Site) {
         let _ = table.put(&[nth.to_ne_bytes(), [0; 16]].concat(), &[0; 32]);
     }
     assert_denied(site, &calls[1], Inbound);
-    let after = sums(&site.cluster);
+    let after = totals(&site.cluster);
     assert!(before.iter().all(|(key, sum)| after.get(key) == Some(sum)), "{before:?} changed");
 }

@@ -21,7 +21,7 @@ use crate::{
     host::{inside, ip},
     net::{Server, exchange_udp, send_packets, snmp, unique_port},
     packet::{DESTINATION_OPTIONS, Packet, Transport},
-    pair::{Order, PIECE, Pair},
+    udp_pair::{Order, PIECE, Pair},
 };
 
 #[test]

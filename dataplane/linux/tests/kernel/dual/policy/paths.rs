@@ -74,9 +74,9 @@ pub(super) struct Path {
 
 /// These calls in each family that has them.
 pub(super) fn paths(calls: &[(&'static str, Target)]) -> Vec<Path> {
-    let of =
+    let in_family =
         |family| calls.iter().map(move |&(from, target)| Path { from, target, family, name: None });
-    of(V4).filter(|path| path.target != Target::Routed).chain(of(V6)).collect()
+    in_family(V4).filter(|path| path.target != Target::Routed).chain(in_family(V6)).collect()
 }
 
 /// Every pair of client and server, over every kind of path.

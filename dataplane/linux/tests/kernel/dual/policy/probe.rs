@@ -93,8 +93,8 @@ impl Prober {
 
     /// The sum of a counter over both nodes.
     pub(super) fn counted(&self, counter: Counter) -> u64 {
-        let of_nodes = self.counters.iter().map(|map| map.get(&(counter as u32), 0).unwrap());
-        of_nodes.map(|of_cpus| of_cpus.iter().sum::<u64>()).sum()
+        let per_node = self.counters.iter().map(|map| map.get(&(counter as u32), 0).unwrap());
+        per_node.map(|per_cpu| per_cpu.iter().sum::<u64>()).sum()
     }
 
     /// How many packets the rules have dropped.

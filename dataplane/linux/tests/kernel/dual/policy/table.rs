@@ -10,7 +10,7 @@ use super::{
     record,
 };
 use crate::{
-    cluster::{self, Seal},
+    cluster::{self, Encryption},
     host::{block_on, in_vm},
     random::{Random, seed},
     xfrm::can_encrypt,
@@ -114,20 +114,20 @@ fn compare_briefly(mut site: Site) {
 
 #[test]
 fn by_the_device_and_clsact_over_ipv6() {
-    let mode = cluster::Mode { seal: Seal::NoneV6, ..Default::default() };
+    let mode = cluster::Mode { encryption: Encryption::NoneV6, ..Default::default() };
     let modes = [cluster::Mode { via_device: true, clsact: true, ..mode }, mode];
-    compare_briefly(Site::with("policy-device", modes));
+    compare_briefly(Site::with_modes("policy-device", modes));
 }
 
 #[test]
 fn encrypted_by_a_process() {
-    compare_briefly(Site::over("policy-tap", Seal::Tap));
+    compare_briefly(Site::over("policy-tap", Encryption::Tap));
 }
 
 #[test]
 fn encrypted_by_the_kernel() {
-    let seal = if can_encrypt() { Seal::Kernel } else { Seal::Device };
-    compare_briefly(Site::over("policy-xfrm", seal));
+    let encryption = if can_encrypt() { Encryption::Kernel } else { Encryption::Device };
+    compare_briefly(Site::over("policy-xfrm", encryption));
 }
 
 /// This is quick enough for the emulated machine with the oldest kernel. The first node uses IPVS

@@ -29,7 +29,7 @@ const BITS: usize = (u16::MAX as usize + 1) / 8;
 /// The kernel accepts less than a page per write, and could otherwise split a number.
 const CHUNK_MAX: usize = 4000;
 /// An upper bound on the list's length, which is greatest with every second port.
-const LONGEST: usize = 6 * (1 << 15);
+const LIST_LEN_MAX: usize = 6 * (1 << 15);
 
 type PortSet = BTreeSet<u16>;
 
@@ -37,7 +37,7 @@ type PortSet = BTreeSet<u16>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReserveOutcome {
     /// The list was already correct.
-    Good,
+    Unchanged,
     /// The set of ports to reserve has changed.
     Changed,
     /// Someone had removed some of our ports from the list.
@@ -46,7 +46,7 @@ pub(crate) enum ReserveOutcome {
 
 /// The ports that we have added to the list.
 #[derive(Debug)]
-pub(crate) struct Reserved {
+pub(crate) struct ReservedPorts {
     pin: PathBuf,
     map: RawMap,
     /// The kernel's id of the map.
@@ -54,12 +54,12 @@ pub(crate) struct Reserved {
     ours: PortSet,
     published: PortSet,
     /// The list and the range as they were when last found correct.
-    good: Option<(String, String)>,
+    verified: Option<(String, String)>,
     /// Whether some ports could not be reserved.
-    short: bool,
+    incomplete: bool,
 }
 
-impl Reserved {
+impl ReservedPorts {
     /// Opens the record of the ports that an earlier daemon reserved, or creates an empty one.
     pub(crate) fn open(pin_dir: &Path) -> io::Result<Self> {
         let pin = pin_dir.join(PIN);
@@ -83,43 +83,55 @@ impl Reserved {
             byte & 1 << (port % 8) != 0
         };
         let ours = (0..=u16::MAX).filter(is_set).collect();
-        Ok(Self { pin, map, id, ours, published: PortSet::new(), good: None, short: false })
+        Ok(Self {
+            pin,
+            map,
+            id,
+            ours,
+            published: PortSet::new(),
+            verified: None,
+            incomplete: false,
+        })
     }
 
     /// Sets the ports to reserve. Only those in the ephemeral range are added to the list.
     pub(crate) fn publish(&mut self, ports: PortSet) {
         if self.published != ports {
             self.published = ports;
-            self.good = None;
+            self.verified = None;
         }
     }
 
     /// Whether some ports stay unreserved because the host needs ephemeral ports itself.
-    pub(crate) fn is_short(&self) -> bool {
-        self.short
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.incomplete
     }
 
     /// Reconciles the list in the calling thread's namespace.
     pub(crate) fn reconcile(&mut self) -> io::Result<ReserveOutcome> {
         self.restore_pins()?;
         let (list, range) = (read_list()?, fs::read_to_string(sysctl_path(RANGE))?);
-        if self.good.as_ref().is_some_and(|good| (&good.0, &good.1) == (&list, &range)) {
-            return Ok(ReserveOutcome::Good);
+        if self
+            .verified
+            .as_ref()
+            .is_some_and(|verified| (&verified.0, &verified.1) == (&list, &range))
+        {
+            return Ok(ReserveOutcome::Unchanged);
         }
-        let there = parse(&list);
-        let wanted = self.choose(&there, span(&range));
-        let (missing, over) = (&wanted - &there, &self.ours - &wanted);
-        if missing.is_empty() && over.is_empty() {
-            self.good = Some((list, range));
-            return Ok(ReserveOutcome::Good);
+        let listed = parse(&list);
+        let wanted = self.choose(&listed, parse_range(&range));
+        let (missing, surplus) = (&wanted - &listed, &self.ours - &wanted);
+        if missing.is_empty() && surplus.is_empty() {
+            self.verified = Some((list, range));
+            return Ok(ReserveOutcome::Unchanged);
         }
         let repaired = !self.ours.is_disjoint(&missing);
         self.record(&self.ours | &missing)?;
-        if over.is_disjoint(&there) {
+        if surplus.is_disjoint(&listed) {
             write(&missing, false)?;
         } else {
             // Write the foreign ports first, so that they are not lost if the daemon dies here.
-            write(&(&there - &self.ours), true)?;
+            write(&(&listed - &self.ours), true)?;
             write(&wanted, false)?;
         }
         self.record(wanted)?;
@@ -128,14 +140,14 @@ impl Reserved {
 
     /// Selects the published ports that we should add to the list. A quarter of the ephemeral range
     /// stays free, because otherwise no process on the host could open a connection.
-    fn choose(&mut self, there: &PortSet, range: RangeInclusive<u16>) -> PortSet {
-        let theirs = there - &self.ours;
-        let room = range.len() / 4 * 3;
-        let room = room.saturating_sub(theirs.range(range.clone()).count());
+    fn choose(&mut self, listed: &PortSet, range: RangeInclusive<u16>) -> PortSet {
+        let foreign = listed - &self.ours;
+        let limit = range.len() / 4 * 3;
+        let limit = limit.saturating_sub(foreign.range(range.clone()).count());
         let ports = self.published.iter().copied();
-        let mut ports = ports.filter(|port| range.contains(port) && !theirs.contains(port));
-        let chosen = ports.by_ref().take(room).collect();
-        self.short = ports.next().is_some();
+        let mut ports = ports.filter(|port| range.contains(port) && !foreign.contains(port));
+        let chosen = ports.by_ref().take(limit).collect();
+        self.incomplete = ports.next().is_some();
         chosen
     }
 
@@ -155,8 +167,8 @@ impl Reserved {
     }
 
     fn restore_pins(&self) -> io::Result<()> {
-        let there = bpf_sys::open_pin(&self.pin).and_then(|fd| bpf_sys::map_id(fd.as_fd()));
-        if there.is_ok_and(|there| there == self.id) {
+        let pinned_id = bpf_sys::open_pin(&self.pin).and_then(|fd| bpf_sys::map_id(fd.as_fd()));
+        if pinned_id.is_ok_and(|pinned_id| pinned_id == self.id) {
             return Ok(());
         }
         bpf_sys::prepare_pin_path(&self.pin)?;
@@ -176,7 +188,7 @@ const KEY: [u8; 4] = [0; 4];
 /// daemon calls this, since without a free port it would fail before it opens an engine.
 pub fn leave_free_ports(pin_dir: &Path) {
     if bpf_sys::open_pin(&pin_dir.join(PIN)).is_ok()
-        && let Ok(mut reserved) = Reserved::open(pin_dir)
+        && let Ok(mut reserved) = ReservedPorts::open(pin_dir)
     {
         reserved.publish(reserved.ours.clone());
         // The engine reports the error later.
@@ -189,11 +201,11 @@ fn read_list() -> io::Result<String> {
     let mut text = vec![0; CHUNK_MAX];
     loop {
         let length = File::open(sysctl_path(LIST))?.read(&mut text)?;
-        if length < text.len() || text.len() > LONGEST {
+        if length < text.len() || text.len() > LIST_LEN_MAX {
             text.truncate(length);
             return String::from_utf8(text).map_err(io::Error::other);
         }
-        text.resize(LONGEST + 1, 0);
+        text.resize(LIST_LEN_MAX + 1, 0);
     }
 }
 
@@ -202,7 +214,7 @@ fn write(ports: &PortSet, replace: bool) -> io::Result<()> {
     let list = OpenOptions::new().write(true).open(sysctl_path(LIST))?;
     // A write at offset 0 replaces the list, and a write at a later offset adds to it.
     let mut at = u64::from(!replace);
-    for part in print(ports) {
+    for part in format_chunks(ports) {
         list.write_all_at(part.as_bytes(), at)?;
         at = 1;
     }
@@ -218,7 +230,7 @@ fn parse(list: &str) -> PortSet {
 }
 
 /// Formats ports in chunks that each fit one write. An empty set gives one empty line.
-fn print(ports: &PortSet) -> Vec<String> {
+fn format_chunks(ports: &PortSet) -> Vec<String> {
     let mut ranges: Vec<(u16, u16)> = Vec::new();
     for port in ports {
         match ranges.last_mut() {
@@ -241,7 +253,7 @@ fn print(ports: &PortSet) -> Vec<String> {
 }
 
 /// Parses the first and the last port of the ephemeral range.
-fn span(text: &str) -> RangeInclusive<u16> {
+fn parse_range(text: &str) -> RangeInclusive<u16> {
     let mut ends = text.split_whitespace().filter_map(|end| end.parse().ok());
     ends.next().unwrap_or(0)..=ends.next().unwrap_or(u16::MAX)
 }
@@ -256,17 +268,17 @@ mod tests {
     fn a_list_is_read_as_the_kernel_writes_it() {
         assert_eq!(parse("\n"), PortSet::new());
         assert_eq!(parse("7,9-11,65535\n"), PortSet::from([7, 9, 10, 11, 65535]));
-        assert_eq!(print(&PortSet::from([7, 9, 10, 11, 65535])), ["7,9-11,65535\n"]);
-        assert_eq!(print(&PortSet::new()), ["\n"]);
-        assert_eq!(span("32768\t60999\n"), 32768..=60999);
+        assert_eq!(format_chunks(&PortSet::from([7, 9, 10, 11, 65535])), ["7,9-11,65535\n"]);
+        assert_eq!(format_chunks(&PortSet::new()), ["\n"]);
+        assert_eq!(parse_range("32768\t60999\n"), 32768..=60999);
         let odd: PortSet = (0..=u16::MAX).filter(|port| port % 2 == 1).collect();
-        assert!(print(&odd).concat().len() <= LONGEST);
+        assert!(format_chunks(&odd).concat().len() <= LIST_LEN_MAX);
     }
 
     proptest! {
         #[test]
         fn encoding_round_trips(ports in prop::collection::btree_set(any::<u16>(), 0..5000)) {
-            let parts = print(&ports);
+            let parts = format_chunks(&ports);
             prop_assert!(parts.iter().all(|part| part.len() <= CHUNK_MAX));
             let read: PortSet = parts.iter().flat_map(|part| parse(part)).collect();
             prop_assert_eq!(read, ports);

@@ -11,10 +11,10 @@ use std::{
 use mesh_ebpf_abi::Counter;
 
 use crate::{
-    cluster::{CLIENT, Cluster, Mode, ROUTER, Seal, vtep},
+    cluster::{CLIENT, Cluster, Encryption, Mode, ROUTER, vtep},
     host::{in_vm, inside, ip, sh, timeout},
-    net::{Connection, Server, ask_tcp, ask_udp, exchange_udp, receive_within, udp_from},
-    tube::Tube,
+    net::{Connection, Server, exchange_udp, receive_within, request_tcp, request_udp, udp_from},
+    tun_link::TunLink,
 };
 
 /// The host on the nodes' second link.
@@ -30,10 +30,10 @@ fn attach_modes(test: &str) -> impl Iterator<Item = (String, Mode)> {
 /// An operator's filter still drops packets on both sides of the uplink, because our programs pass
 /// foreign traffic on to the next filter.
 #[test]
-fn filters_behind_ours_are_asked() {
+fn filters_behind_ours_still_run() {
     for (name, mode) in attach_modes("filter") {
         // This mode also attaches an egress program.
-        let mut cluster = Cluster::new(&name, &[Mode { seal: Seal::Broken, ..mode }]);
+        let mut cluster = Cluster::new(&name, &[Mode { encryption: Encryption::Broken, ..mode }]);
         cluster.round(1);
         let (node, router) = (cluster.netns("n1"), cluster.netns("router"));
         sh(&format!("tc -n {node} qdisc add dev up0 clsact 2>/dev/null || true"));
@@ -77,27 +77,27 @@ fn answers_to_published_ports_arrive() {
         }
         // One server uses an ordinary port. The other uses the client's own port number, as in NTP.
         let _servers = [53, 8080].map(|port| Server::start("outside", &outside, port));
-        for (from, own, sees) in
+        for (from, own, expected) in
             [("n1", 0, (vtep(1), 8080)), ("c", 8081, (vtep(1), 8081)), ("n2", 0, (vtep(2), 8080))]
         {
-            let (from, sees) = (cluster.netns(from), format!("{}:{}", sees.0, sees.1));
+            let (from, expected) = (cluster.netns(from), format!("{}:{}", expected.0, expected.1));
             for port in [53, 8080] {
                 let socket = udp_from(&from, own, CLIENT, port);
                 for _ in 0..3 {
                     let answer = exchange_udp(&socket, 5);
                     let answer = answer.unwrap_or_else(|error| panic!("{from} {port}: {error}"));
-                    assert_eq!(answer.client.to_string(), sees);
+                    assert_eq!(answer.client.to_string(), expected);
                 }
                 drop(socket);
                 let connection = Connection::open_from(&from, own, CLIENT, port);
                 let connection =
                     connection.unwrap_or_else(|error| panic!("{from} {port}: {error}"));
-                assert_eq!(connection.answer.client.to_string(), sees);
+                assert_eq!(connection.answer.client.to_string(), expected);
                 connection.exchange(100_000).unwrap();
             }
             for node in [vtep(1), vtep(2)] {
-                assert_eq!(ask_tcp(&outside, node, 8080).server, "a");
-                assert_eq!(ask_udp(&outside, node, 8080).server, "a");
+                assert_eq!(request_tcp(&outside, node, 8080).server, "a");
+                assert_eq!(request_udp(&outside, node, 8080).server, "a");
             }
         }
         assert!(cluster.counted(1, Counter::HostAnswer) > 0);
@@ -168,7 +168,7 @@ fn replies_to_broadcasts_and_fragmented_replies_arrive() {
     }
 }
 
-/// A client on another link than the uplink reaches published ports and gets its replies on that
+/// A client on a link other than the uplink reaches published ports and gets its replies on that
 /// link. The node's own requests from such a port get their replies too.
 #[test]
 fn every_link_has_the_published_ports() {
@@ -179,9 +179,9 @@ fn every_link_has_the_published_ports() {
         cluster.settle();
         let _web = Server::start("a", &cluster.netns("a"), 80);
         for node in [1, 2].map(|number| Ipv4Addr::new(203, 0, 113, number)) {
-            let answer = ask_tcp(&side, node, 8080);
+            let answer = request_tcp(&side, node, 8080);
             assert_eq!((&*answer.server, answer.client.ip()), ("a", SIDE.into()));
-            assert_eq!(ask_udp(&side, node, 8080).server, "a");
+            assert_eq!(request_udp(&side, node, 8080).server, "a");
         }
         let _server = Server::start("side", &side, 53);
         cluster.force_ephemeral_port(1, 8080);
@@ -194,18 +194,18 @@ fn every_link_has_the_published_ports() {
 #[test]
 fn links_without_ethernet_have_the_published_ports() {
     let (own, client) = (Ipv4Addr::new(10, 9, 0, 1), Ipv4Addr::new(10, 9, 0, 2));
-    for (name, mode) in attach_modes("tube") {
+    for (name, mode) in attach_modes("l3-link") {
         let mut cluster = Cluster::new(&name, &[mode; 2]);
         cluster.add_task("a", 1, 1, true);
         cluster.add_task("b", 2, 2, true);
         let (node, side) = (cluster.netns("n1"), cluster.second_link());
-        let _tube = Tube::new([(&node, "10.9.0.1/24"), (&side, "10.9.0.2/24")]);
+        let _tun = TunLink::new([(&node, "10.9.0.1/24"), (&side, "10.9.0.2/24")]);
         cluster.settle();
         let _servers = ["a", "b"].map(|task| Server::start(task, &cluster.netns(task), 80));
         // Both the local backend and the one on the other node must answer.
         let mut seen = BTreeSet::new();
         for _ in 0..40 {
-            for answer in [ask_tcp(&side, own, 8080), ask_udp(&side, own, 8080)] {
+            for answer in [request_tcp(&side, own, 8080), request_udp(&side, own, 8080)] {
                 assert_eq!(answer.client, answer.own);
                 seen.insert(answer.server);
             }
@@ -215,8 +215,8 @@ fn links_without_ethernet_have_the_published_ports() {
         // The node's own request from a published port gets its reply on this link too.
         let _server = Server::start("side", &side, 53);
         cluster.force_ephemeral_port(1, 8080);
-        let asks = udp_from(&node, 0, client, 53);
-        assert_eq!(exchange_udp(&asks, 5).unwrap().server, "side");
+        let requester = udp_from(&node, 0, client, 53);
+        assert_eq!(exchange_udp(&requester, 5).unwrap().server, "side");
     }
 }
 
@@ -232,7 +232,9 @@ fn tasks_are_answered_by_links_without_an_address() {
     ip(&format!("-n {side} route add {}/32 dev up1", vtep(1)));
     cluster.settle();
     let _server = Server::start("side", &side, 53);
-    for answer in [ask_tcp(&cluster.netns("c"), SIDE, 53), ask_udp(&cluster.netns("c"), SIDE, 53)] {
+    for answer in
+        [request_tcp(&cluster.netns("c"), SIDE, 53), request_udp(&cluster.netns("c"), SIDE, 53)]
+    {
         assert_eq!((&*answer.server, answer.client.ip()), ("side", vtep(1).into()));
     }
 }

@@ -1,4 +1,5 @@
-//! Tests who gets a connection: affinity, and the preference for backends near the caller.
+//! Tests which backend gets a connection: affinity, and the preference for backends near the
+//! caller.
 
 use std::{
     collections::BTreeSet,
@@ -11,7 +12,7 @@ use mesh_types::{
     record::EndpointState,
 };
 
-use super::{Bed, ask};
+use super::{Fixture, request_both};
 use crate::{
     cluster::{Cluster, Overlay},
     family::Family::{self, V4, V6},
@@ -35,7 +36,7 @@ fn add_backend(cluster: &mut Cluster, name: &'static str, on: u64, id: u64) -> S
 
 /// The backends that answer eight new flows, as one text: `a+b`.
 fn backends(cluster: &Cluster, (from, to, port): Call) -> String {
-    let answers = (0..4).flat_map(|_| ask(cluster, from, to, port));
+    let answers = (0..4).flat_map(|_| request_both(cluster, from, to, port));
     let names: BTreeSet<_> = answers.map(|answer| answer.server).collect();
     Vec::from_iter(names).join("+")
 }
@@ -47,7 +48,7 @@ fn calls(family: Family) -> [Call; 2] {
 
 #[test]
 fn a_client_keeps_its_backend_while_that_is_ready() {
-    let Bed { cluster, .. } = &mut Bed::new("affinity", Overlay::DualStack);
+    let Fixture { cluster, .. } = &mut Fixture::new("affinity", Overlay::DualStack);
     let assert_all_reach = |cluster: &Cluster, backend: &str, when: &str| {
         for call in Family::BOTH.into_iter().flat_map(calls) {
             assert_eq!(backends(cluster, call), backend, "{call:?}, {when}");
@@ -72,7 +73,7 @@ fn a_client_keeps_its_backend_while_that_is_ready() {
 /// The second node prefers `b`, so only a remembered client would still reach `a`.
 #[test]
 fn a_longer_timeout_revives_no_client() {
-    let Bed { cluster, .. } = &mut Bed::new("affinity-end", Overlay::V4);
+    let Fixture { cluster, .. } = &mut Fixture::new("affinity-end", Overlay::V4);
     let [call, _] = calls(V4);
     cluster.label(&[AFFINITY, (AFFINITY_TIMEOUT_LABEL, "1s")]);
     cluster.settle();
@@ -88,7 +89,7 @@ fn a_longer_timeout_revives_no_client() {
 /// The default algorithm makes the first choice by the client's address.
 #[test]
 fn all_nodes_give_a_client_the_same_backend() {
-    let Bed { cluster, .. } = &mut Bed::new("affinity-all", Overlay::V4);
+    let Fixture { cluster, .. } = &mut Fixture::new("affinity-all", Overlay::V4);
     cluster.label(&[AFFINITY]);
     let _more = [("b", 2, 2), ("e", 2, 5)].map(|(name, on, id)| add_backend(cluster, name, on, id));
     for family in Family::BOTH {
@@ -99,7 +100,7 @@ fn all_nodes_give_a_client_the_same_backend() {
 
 #[test]
 fn backends_near_the_caller_come_first() {
-    let Bed { cluster, .. } = &mut Bed::new("prefer", Overlay::DualStack);
+    let Fixture { cluster, .. } = &mut Fixture::new("prefer", Overlay::DualStack);
     let _b = add_backend(cluster, "b", 2, 2);
     for (prefer, zones, on_first, on_second) in [
         ("node", ["east", "east"], "a", "b"),

@@ -17,18 +17,18 @@ use mesh_linux::Engine;
 
 use crate::{
     cluster::{
-        CLIENT, Cluster, INGRESS_VNI, Mode, OVERLAY_VNI, Overlay, Seal, UPLINK_MAC, VIP, risen,
-        vtep,
+        CLIENT, Cluster, Encryption, INGRESS_VNI, Mode, OVERLAY_VNI, Overlay, UPLINK_MAC, VIP,
+        increases, vtep,
     },
     family::Family,
-    net::{Forged, Server, ask_tcp},
+    net::{Forged, Server, request_tcp},
     node::{endpoint, node},
     packet::{DESTINATION_OPTIONS, FRAGMENT, HOP_BY_HOP, octets},
     random::{Random, seed},
 };
 
 /// `TC_ACT_UNSPEC`, which tcx calls "next". `TC_ACT_OK` would hide packets from the filters behind
-/// ours, so it is no valid action.
+/// ours, so it is not a valid action.
 pub(crate) const PASS: i32 = -1;
 pub(crate) const SHOT: i32 = 2;
 pub(crate) const STOLEN: i32 = 4;
@@ -41,20 +41,20 @@ const FRAME_BYTES: Range<usize> = 14..1500;
 
 #[test]
 fn tcx() {
-    storm("storm", Mode { via_device: false, clsact: false, seal: Seal::None });
+    fuzz("fuzz", Mode { via_device: false, clsact: false, encryption: Encryption::None });
 }
 
 #[test]
 fn via_device() {
-    storm("storm-device", Mode { via_device: true, clsact: true, seal: Seal::None });
+    fuzz("fuzz-device", Mode { via_device: true, clsact: true, encryption: Encryption::None });
 }
 
 #[test]
-fn sealed() {
-    storm("storm-seal", Mode { via_device: false, clsact: false, seal: Seal::Tap });
+fn encrypted() {
+    fuzz("fuzz-esp", Mode { via_device: false, clsact: false, encryption: Encryption::Tap });
 }
 
-fn storm(name: &str, mode: Mode) {
+fn fuzz(name: &str, mode: Mode) {
     let seconds = std::env::var("MESH_FUZZ_SECONDS").map_or(3, |text| text.parse().unwrap());
     let (seed, duration) = (seed(), Duration::from_secs(seconds));
     let mut cluster = Cluster::new(name, &[mode, mode]).with_ipv6(Overlay::DualStack);
@@ -74,19 +74,17 @@ fn storm(name: &str, mode: Mode) {
         if mode.via_device {
             hooks.push((Hook::FromVxlan, link("mesh-vxlan")));
         }
-        if mode.seal == Seal::Tap {
+        if mode.encryption == Encryption::Tap {
             hooks.push((Hook::FromSealed, link(crate::encrypted::TAP)));
         }
-        let mut storm = Storm { engine, random, counters: engine.counters() };
+        let mut fuzzer = Fuzzer { engine, random, counters: engine.counters() };
         let deadline = Instant::now() + duration;
         let mut runs = 0u64;
         while Instant::now() < deadline {
             for (hook, link) in &hooks {
-                let frame = storm.random.frame(*hook);
-                storm.run(*hook, *link, &frame).unwrap_or_else(|why| {
-                    panic!(
-                        "MESH_FUZZ_SEED={seed}: {hook:?} after {runs} frames: {why}: {frame:02x?}"
-                    )
+                let frame = fuzzer.random.frame(*hook);
+                fuzzer.run(*hook, *link, &frame).unwrap_or_else(|reason| {
+                    panic!("MESH_FUZZ_SEED={seed}: {hook:?}, frame {runs}: {reason}: {frame:02x?}")
                 });
                 runs += 1;
             }
@@ -98,18 +96,18 @@ fn storm(name: &str, mode: Mode) {
     // Valid traffic still works: the fuzzed flows can be evicted, and the tables are unchanged.
     let c = cluster.task("c");
     for to in [cluster.task("a").address, VIP] {
-        assert_eq!(ask_tcp(&c.netns, to, 80).client.ip(), c.address);
+        assert_eq!(request_tcp(&c.netns, to, 80).client.ip(), c.address);
     }
     drop(servers);
 }
 
-struct Storm<'a> {
+struct Fuzzer<'a> {
     engine: &'a Engine,
     random: Random,
     counters: Vec<(Counter, u64)>,
 }
 
-impl Storm<'_> {
+impl Fuzzer<'_> {
     fn run(&mut self, hook: Hook, link: u32, frame: &[u8]) -> Result<(), String> {
         // A test run has no tunnel key, which no frame from outside can lack. So `from_vxlan` would
         // take these for frames that a program has sent to its own node.
@@ -119,14 +117,16 @@ impl Storm<'_> {
         }
         let action = match self.engine.test_run(hook, link, frame) {
             // Newer kernels reject a truncated IP header.
-            Err(error) if error.raw_os_error() == Some(EINVAL) && is_cut(frame) => return Ok(()),
+            Err(error) if error.raw_os_error() == Some(EINVAL) && is_truncated(frame) => {
+                return Ok(());
+            }
             action => action.map_err(|error| error.to_string())?,
         };
         let before = std::mem::replace(&mut self.counters, self.engine.counters());
         // The counters also include other packets, such as the kernel's neighbour discovery.
-        let counted = risen(&before, &self.counters);
-        let has = |counter| counted.iter().any(|(of, _)| *of == counter);
-        let drops: Vec<_> = counted.iter().copied().filter(|(of, _)| of.is_drop()).collect();
+        let counted = increases(&before, &self.counters);
+        let has = |counter| counted.iter().any(|(it, _)| *it == counter);
+        let drops: Vec<_> = counted.iter().copied().filter(|(it, _)| it.is_drop()).collect();
         let is_sound = match (action, &drops[..]) {
             // Holding a new fragment may evict others.
             (PASS | SHOT | STOLEN, [] | [(Counter::DropFragment, _)])
@@ -147,7 +147,7 @@ impl Storm<'_> {
 
 const EINVAL: i32 = 22;
 
-fn is_cut(frame: &[u8]) -> bool {
+fn is_truncated(frame: &[u8]) -> bool {
     let header = match frame.get(12..14) {
         Some([0x08, 0x00]) => 20,
         Some([0x86, 0xdd]) => 40,
@@ -161,7 +161,7 @@ const GATEWAY: [u8; 6] = [2, 0, 0, 0, 0, 0];
 
 /// Gives first and later fragments different identifications. Otherwise a first fragment would
 /// release those that wait, and their counts would arrive during the run of another frame.
-fn keep_fragments_apart(frame: &mut [u8]) {
+fn separate_fragments(frame: &mut [u8]) {
     let (id_at, is_later) = match frame[12..14] {
         [0x08, 0x00] if frame.len() >= 22 => (18, frame[20] & 0x1f != 0 || frame[21] != 0),
         [0x86, 0xdd] if frame.len() >= 62 && frame[20] == FRAGMENT => {
@@ -190,22 +190,22 @@ impl Random {
     fn frame(&mut self, hook: Hook) -> Vec<u8> {
         let mut frame = match hook {
             Hook::FromUplink if self.below(4) > 0 => self.tunnelled(),
-            Hook::FromUplink => self.of_client(),
+            Hook::FromUplink => self.client_frame(),
             Hook::FromVxlan => self.inner(),
-            Hook::FromSealed if self.below(6) == 0 => self.question(),
-            Hook::FromSealed => self.opened(),
-            Hook::FromTask(id) => self.of_task(id.get() as u8),
+            Hook::FromSealed if self.below(6) == 0 => self.probe_request(),
+            Hook::FromSealed => self.decrypted(),
+            Hook::FromTask(id) => self.task_frame(id.get() as u8),
             _ => unreachable!("not among the hooks"),
         };
         for _ in 0..self.below(5) {
-            self.change(&mut frame);
+            self.mutate(&mut frame);
         }
         frame.resize(frame.len().clamp(FRAME_BYTES.start, FRAME_BYTES.end), 0);
-        keep_fragments_apart(&mut frame);
+        separate_fragments(&mut frame);
         frame
     }
 
-    fn change(&mut self, frame: &mut Vec<u8>) {
+    fn mutate(&mut self, frame: &mut Vec<u8>) {
         if frame.is_empty() {
             return;
         }
@@ -299,7 +299,7 @@ impl Random {
     }
 
     /// A decrypted frame, which is occasionally marked as relayed.
-    fn opened(&mut self) -> Vec<u8> {
+    fn decrypted(&mut self) -> Vec<u8> {
         let mut frame = self.inner();
         if frame[0] == 6 && self.below(2) == 0 {
             frame[0] = 14;
@@ -308,18 +308,18 @@ impl Random {
     }
 
     /// A probe inside the tunnel.
-    fn question(&mut self) -> Vec<u8> {
+    fn probe_request(&mut self) -> Vec<u8> {
         let packet = self.pick(&[0, 0, 60, 1300]);
         probe::encrypted_request(node(self.pick(&[2, 2, 9])), node(1), self.next(), packet)
     }
 
-    fn of_client(&mut self) -> Vec<u8> {
+    fn client_frame(&mut self) -> Vec<u8> {
         let to = (vtep(1), self.pick(&[8080, 8080, 8081, 9999]));
         self.vary(ethernet(UPLINK_MAC, 0x0800, &udp(CLIENT, to, &[0; 60])))
     }
 
     /// From a task's endpoint.
-    fn of_task(&mut self, id: u8) -> Vec<u8> {
+    fn task_frame(&mut self, id: u8) -> Vec<u8> {
         match self.below(8) {
             // A request for an address (RFC 826).
             0 => {
@@ -411,8 +411,8 @@ impl Random {
                 // An ICMP error quotes a packet, which may match one of this node's flows in
                 // reverse.
                 let quoted: Vec<u8> = frame[14..34].to_vec();
-                if let Some(room) = frame.get_mut(42..62) {
-                    room.copy_from_slice(&quoted);
+                if let Some(quote) = frame.get_mut(42..62) {
+                    quote.copy_from_slice(&quoted);
                 }
             }
             _ => {}

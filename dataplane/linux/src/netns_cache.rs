@@ -64,7 +64,7 @@ pub(crate) struct TaskTables {
     /// The egress filters of `lo`.
     pub(crate) filters: Vec<Filter>,
     /// The ingress filters by link index. They are read only if a link here has a fixed MAC.
-    pub(crate) inward: BTreeMap<u32, Vec<Filter>>,
+    pub(crate) ingress_filters: BTreeMap<u32, Vec<Filter>>,
 }
 
 /// The state of each task's namespace as last read.
@@ -74,7 +74,7 @@ pub(crate) struct TaskCache {
     notifications: Option<Notifications>,
     tasks: BTreeMap<NetnsId, TaskTables>,
     /// The last namespace that was reread in rotation.
-    turn: Option<NetnsId>,
+    last_reread: Option<NetnsId>,
     /// When the cache was last updated.
     updated: Instant,
 }
@@ -85,7 +85,7 @@ impl TaskCache {
         Self {
             notifications: Notifications::open().ok(),
             tasks: BTreeMap::new(),
-            turn: None,
+            last_reread: None,
             updated: Instant::now(),
         }
     }
@@ -111,16 +111,16 @@ impl TaskCache {
         self.tasks.get(&task)
     }
 
-    /// Reads the namespaces that are new or have changed. `home` is the node's namespace, and
+    /// Reads the namespaces that are new or have changed. `node_netns` is the node's namespace, and
     /// `node` is a socket in it.
     pub(crate) fn update(
         &mut self,
-        home: &Netns,
+        node_netns: &Netns,
         node: &mut Socket,
         tasks: &mut BTreeMap<NetnsId, TaskNs>,
         with_fixed_macs: &BTreeSet<NetnsId>,
     ) -> Result<(), OpError> {
-        let turns = self.turns();
+        let rotation = self.rotation();
         // Notifications arrive only once. So if a read fails, the cache stays empty and the next
         // round rereads all namespaces.
         let mut known_tasks = mem::take(&mut self.tasks);
@@ -128,48 +128,49 @@ impl TaskCache {
         // Take the notifications before reading, so the next round sees any concurrent change.
         let changed = self.notifications.as_mut().and_then(Notifications::take);
         for (id, task) in tasks {
-            let known = known_tasks.get(id).and_then(|seen| seen.id);
-            let same = known
+            let known = known_tasks.get(id).and_then(|cached| cached.id);
+            let is_unchanged = known
                 .zip(changed.as_ref())
                 .is_some_and(|(id, notifications)| !notifications.contains(&id));
-            if same && !turns.contains(id) {
+            if is_unchanged && !rotation.contains(id) {
                 continue;
             }
             let peer = match (&self.notifications, known) {
                 (Some(_), None) => Some(rtnl::peer_id(node, task.netns.file().as_fd())?),
                 (_, known) => known,
             };
-            let socket = task.socket(home)?;
+            let socket = task.socket(node_netns)?;
             let tables = Tables::read(socket)?;
-            let mut inward = BTreeMap::new();
+            let mut ingress_filters = BTreeMap::new();
             for link in tables.links.iter().filter(|_| with_fixed_macs.contains(id)) {
-                inward.insert(link.index, rtnl::filters(socket, link.index, rtnl::INGRESS)?);
+                ingress_filters
+                    .insert(link.index, rtnl::filters(socket, link.index, rtnl::INGRESS)?);
             }
-            let seen = TaskTables {
+            let cached = TaskTables {
                 id: peer,
                 tables,
-                inward,
+                ingress_filters,
                 all: rtnl::all_links(socket)?,
                 rules: rules::list(socket)?,
                 filters: rtnl::filters(socket, LOOPBACK_IFINDEX, rtnl::EGRESS)?,
             };
-            known_tasks.insert(*id, seen);
+            known_tasks.insert(*id, cached);
         }
         self.tasks = known_tasks;
         Ok(())
     }
 
     /// Selects the next namespaces to reread in rotation.
-    fn turns(&mut self) -> BTreeSet<NetnsId> {
+    fn rotation(&mut self) -> BTreeSet<NetnsId> {
         let share = mem::replace(&mut self.updated, Instant::now())
             .elapsed()
             .div_duration_f64(ROTATION_PERIOD);
         let count = REREADS_PER_ROUND.max((self.tasks.len() as f64 * share).ceil() as usize);
-        let after = self.turn.map_or(Bound::Unbounded, Bound::Excluded);
+        let after = self.last_reread.map_or(Bound::Unbounded, Bound::Excluded);
         let later = self.tasks.range((after, Bound::Unbounded));
-        let turns: Vec<NetnsId> =
+        let rotation: Vec<NetnsId> =
             later.chain(&self.tasks).map(|(id, _)| *id).take(count.min(self.tasks.len())).collect();
-        self.turn = turns.last().copied();
-        turns.into_iter().collect()
+        self.last_reread = rotation.last().copied();
+        rotation.into_iter().collect()
     }
 }

@@ -16,22 +16,22 @@ use crate::{
 };
 
 /// The device's name at both ends.
-pub(crate) const TUBE: &str = "tube0";
+pub(crate) const TUN_NAME: &str = "tun0";
 
-pub(crate) struct Tube {
+pub(crate) struct TunLink {
     /// Closing this socket stops the thread.
     stop: Option<UnixStream>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Tube {
+impl TunLink {
     /// Connects two namespaces. Each end is a namespace and its address on the link.
     pub(crate) fn new(ends: [(&str, &str); 2]) -> Self {
-        let tube = Self::named(ends.map(|(netns, _)| (netns, TUBE)));
+        let tun = Self::named(ends.map(|(netns, _)| (netns, TUN_NAME)));
         for (netns, address) in ends {
-            ip(&format!("-n {netns} addr add {address} dev {TUBE}"));
+            ip(&format!("-n {netns} addr add {address} dev {TUN_NAME}"));
         }
-        tube
+        tun
     }
 
     /// Like [`Self::new`], without addresses. Each end is a namespace and the device's name there.
@@ -69,7 +69,7 @@ fn carry([mut one, mut other]: [File; 2], stopped: &UnixStream) {
     }
 }
 
-impl Drop for Tube {
+impl Drop for TunLink {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {

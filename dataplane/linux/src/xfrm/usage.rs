@@ -22,7 +22,7 @@ pub struct PeerUsage {
 
 /// An SA as it was last observed.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct Seen {
+struct SaSample {
     key: SaKey,
     reqid: u32,
     sent: bool,
@@ -31,14 +31,14 @@ struct Seen {
 
 /// The totals of all peers, which are identified by their reqids.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(super) struct Sums {
-    seen: Vec<Seen>,
+pub(super) struct Totals {
+    seen: Vec<SaSample>,
     /// The totals of the SAs that no longer exist.
     past: BTreeMap<u32, PeerUsage>,
 }
 
-fn add(sums: &mut BTreeMap<u32, PeerUsage>, seen: &Seen) {
-    let peer = sums.entry(seen.reqid).or_default();
+fn add(totals: &mut BTreeMap<u32, PeerUsage>, seen: &SaSample) {
+    let peer = totals.entry(seen.reqid).or_default();
     let sum = if seen.sent { &mut peer.sent } else { &mut peer.received };
     sum.packets += seen.usage.packets;
     sum.bytes += seen.usage.bytes;
@@ -46,13 +46,13 @@ fn add(sums: &mut BTreeMap<u32, PeerUsage>, seen: &Seen) {
     sum.auth_drops += seen.usage.auth_drops;
 }
 
-impl Sums {
+impl Totals {
     /// Records the current SAs of the node at `local`.
-    pub(super) fn see(&mut self, local: IpAddr, observed: &Observed) {
-        let gone = self.seen.iter().filter(|seen| !observed.sas.contains_key(&seen.key));
-        gone.for_each(|seen| add(&mut self.past, seen));
+    pub(super) fn record(&mut self, local: IpAddr, observed: &Observed) {
+        let removed = self.seen.iter().filter(|seen| !observed.sas.contains_key(&seen.key));
+        removed.for_each(|seen| add(&mut self.past, seen));
         let ours = observed.sas.iter().filter(|(_, (sa, _))| is_our_sa(sa));
-        let seen = ours.map(|(key, (sa, usage))| Seen {
+        let seen = ours.map(|(key, (sa, usage))| SaSample {
             key: *key,
             reqid: sa.reqid,
             sent: sa.from == local,
@@ -62,7 +62,7 @@ impl Sums {
     }
 
     /// Returns the totals of these peers, and forgets those of all others.
-    pub(super) fn of(
+    pub(super) fn for_peers(
         &mut self,
         peers: impl Iterator<Item = NodeNumber>,
     ) -> BTreeMap<NodeNumber, PeerUsage> {
@@ -70,7 +70,7 @@ impl Sums {
         self.past.retain(|reqid, _| peers.contains_key(reqid));
         let mut all = self.past.clone();
         self.seen.iter().for_each(|seen| add(&mut all, seen));
-        all.into_iter().filter_map(|(reqid, sums)| Some((*peers.get(&reqid)?, sums))).collect()
+        all.into_iter().filter_map(|(reqid, totals)| Some((*peers.get(&reqid)?, totals))).collect()
     }
 }
 
@@ -92,20 +92,23 @@ mod tests {
         let observed = |spi: u64, packets: u64| {
             let keys = KeyMaterial { key: [1; 32], salt: [1; 4] };
             let (spi, suite) = (Spi::new(spi).unwrap(), Suite::Aes256Gcm);
-            let of = |between| sa(between, reqid(node).unwrap(), spi, suite, &keys);
+            let sa_between = |between| sa(between, reqid(node).unwrap(), spi, suite, &keys);
             let usage = |packets| Usage { packets, ..Usage::default() };
-            let sas = [(of((local, peer)), usage(packets)), (of((peer, local)), usage(1))];
+            let sas = [
+                (sa_between((local, peer)), usage(packets)),
+                (sa_between((peer, local)), usage(1)),
+            ];
             let sas = sas.into_iter().map(|(sa, usage)| ((sa.to, sa.spi), (sa, usage)));
             Observed { sas: sas.collect(), ..Observed::default() }
         };
-        let mut sums = Sums::default();
+        let mut totals = Totals::default();
         for (spi, packets, sum) in [(300, 5, 5), (300, 7, 7), (301, 2, 9), (302, 1, 10)] {
-            sums.see(local.ip(), &observed(spi, packets));
+            totals.record(local.ip(), &observed(spi, packets));
             // Serialise and reload the sums, as a daemon restart does.
-            sums = serde_json::from_slice(&serde_json::to_vec(&sums).unwrap()).unwrap();
-            assert_eq!(sums.of([node].into_iter())[&node].sent.packets, sum);
+            totals = serde_json::from_slice(&serde_json::to_vec(&totals).unwrap()).unwrap();
+            assert_eq!(totals.for_peers([node].into_iter())[&node].sent.packets, sum);
         }
-        assert_eq!(sums.of([node].into_iter())[&node].received.packets, 3);
-        assert!(sums.of([].into_iter()).is_empty());
+        assert_eq!(totals.for_peers([node].into_iter())[&node].received.packets, 3);
+        assert!(totals.for_peers([].into_iter()).is_empty());
     }
 }

@@ -11,7 +11,7 @@ use std::{
 
 use crate::bpf_sys::{Cursor, RawMap};
 
-/// The most entries that are listed. Entries beyond this limit are not repaired.
+/// The maximum number of entries that are listed. Entries beyond this limit are not repaired.
 const ENTRIES_MAX: usize = 1 << 20;
 
 /// How many entries of the copy one step of a comparison looks up in the kernel.
@@ -36,13 +36,13 @@ impl Default for Position {
 
 /// A map with a write-through cache.
 #[derive(Debug)]
-pub(crate) struct Mirrored {
+pub(crate) struct CachedMap {
     map: RawMap,
     /// The entries as last listed, plus our writes since. `None` forces a new listing.
     copy: Mutex<Option<Entries>>,
 }
 
-impl Mirrored {
+impl CachedMap {
     pub(crate) fn new(map: RawMap) -> Self {
         Self { map, copy: Mutex::new(None) }
     }
@@ -52,14 +52,14 @@ impl Mirrored {
         *self.copy() = None;
     }
 
-    /// Calls `show` with each key and value.
-    pub(crate) fn each(&self, mut show: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
+    /// Calls `visit` with each key and value.
+    pub(crate) fn each(&self, mut visit: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
         let mut copy = self.copy();
         let entries = match copy.take() {
             Some(entries) => entries,
             None => self.map.dump(ENTRIES_MAX)?.into_iter().collect(),
         };
-        copy.insert(entries).iter().for_each(|(key, value)| show(key, value));
+        copy.insert(entries).iter().for_each(|(key, value)| visit(key, value));
         Ok(())
     }
 

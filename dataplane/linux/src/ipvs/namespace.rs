@@ -20,7 +20,7 @@ use nix::{
     sys::statfs::{NSFS_MAGIC, fstatfs},
 };
 
-use super::{Done, Problem, cannot};
+use super::{Changes, Problem, cannot};
 use crate::{
     apply::ignore_missing,
     error::OpError,
@@ -60,14 +60,14 @@ const SETTINGS: [(&str, &[&str]); 9] = [
 ];
 
 /// Whether a link in the node's namespace is the outer end of the pair.
-pub(crate) fn is_outer(link: &Link) -> bool {
+pub(crate) fn is_outer_end(link: &Link) -> bool {
     (link.name == OUTER && link.kind == "veth")
         && (link.alias == LINK_ALIAS || link.mac == Some(OUTER_MAC))
 }
 
 /// Finds the outer end of the pair.
 pub(super) fn outer(node: &mut Socket) -> Result<Option<Link>, OpError> {
-    Ok(rtnl::link_named(node, OUTER)?.filter(is_outer))
+    Ok(rtnl::link_named(node, OUTER)?.filter(is_outer_end))
 }
 
 /// The kernel indexes of the pair's ends.
@@ -88,74 +88,78 @@ pub(super) struct Namespace {
 }
 
 /// The result of looking up a namespace by name.
-enum Named {
-    Nothing,
+enum Lookup {
+    Missing,
     Ours(Namespace),
     Foreign,
 }
 
 impl Namespace {
     /// Opens the namespace with this name, or creates a new one that has no name yet.
-    pub(super) fn open(name: &str, home: &Netns) -> Result<Self, Problem> {
-        match Self::named(name, home).map_err(cannot("open its network namespace"))? {
-            Named::Ours(place) => Ok(place),
-            Named::Foreign => Err(Problem::Foreign(name.to_owned())),
-            Named::Nothing => netns::scratch(Netns::current)
-                .and_then(|netns| Self::enter(netns, home))
-                .map_err(cannot("make its network namespace")),
+    pub(super) fn open(name: &str, node_netns: &Netns) -> Result<Self, Problem> {
+        match Self::named(name, node_netns).map_err(cannot("open its network namespace"))? {
+            Lookup::Ours(namespace) => Ok(namespace),
+            Lookup::Foreign => Err(Problem::Foreign(name.to_owned())),
+            Lookup::Missing => netns::scratch(Netns::current)
+                .and_then(|netns| Self::enter(netns, node_netns))
+                .map_err(cannot("create its network namespace")),
         }
     }
 
-    fn named(name: &str, home: &Netns) -> Result<Named, OpError> {
-        let Some(netns) = namespace_at(&path(name))? else { return Ok(Named::Nothing) };
-        let mut place = match Self::enter(netns, home) {
+    fn named(name: &str, node_netns: &Netns) -> Result<Lookup, OpError> {
+        let Some(netns) = namespace_at(&path(name))? else { return Ok(Lookup::Missing) };
+        let mut namespace = match Self::enter(netns, node_netns) {
             // The file is a namespace of another type.
-            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => return Ok(Named::Foreign),
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => return Ok(Lookup::Foreign),
             entered => entered?,
         };
-        let lo = rtnl::link_named(&mut place.route, "lo")?;
-        let ours = lo.is_some_and(|lo| lo.alias == mark(home));
-        Ok(if ours { Named::Ours(place) } else { Named::Foreign })
+        let lo = rtnl::link_named(&mut namespace.route, "lo")?;
+        let ours = lo.is_some_and(|lo| lo.alias == mark(node_netns));
+        Ok(if ours { Lookup::Ours(namespace) } else { Lookup::Foreign })
     }
 
-    fn enter(netns: Netns, home: &Netns) -> io::Result<Self> {
+    fn enter(netns: Netns, node_netns: &Netns) -> io::Result<Self> {
         let open = || Ok((Socket::route()?, Socket::open(libc::NETLINK_GENERIC)?));
-        let (route, generic) = netns.visit(home, open)?;
+        let (route, generic) = netns.visit(node_netns, open)?;
         Ok(Self { netns, route, generic })
     }
 
-    /// Reconciles the name, the veth pair and the sysctls. `node` is a socket in `home`.
+    /// Reconciles the name, the veth pair and the sysctls. `node` is a socket in `node_netns`.
     pub(super) fn reconcile(
         &mut self,
         name: &str,
-        (home, node): (&Netns, &mut Socket),
-        done: &mut Done,
+        (node_netns, node): (&Netns, &mut Socket),
+        changes: &mut Changes,
     ) -> Result<Pair, Problem> {
         // Mark the namespace before naming it, so the next daemon recognises it after any crash.
-        self.reconcile_loopback(home, done).map_err(cannot("set up its `lo`"))?;
+        self.reconcile_loopback(node_netns, changes).map_err(cannot("set up its `lo`"))?;
         match namespace_at(&path(name)).map_err(cannot("open its network namespace"))? {
             Some(named) if named.id() == self.netns.id() => {}
             Some(_) => return Err(Problem::Foreign(name.to_owned())),
             None => {
                 self.name(name).map_err(cannot(format!("mount {DIRECTORY}/{name}")))?;
-                done.own(format!("create network namespace {name}"));
+                changes.record_setup(format!("create network namespace {name}"));
             }
         }
-        let pair = self.reconcile_pair(home, node, done);
+        let pair = self.reconcile_pair(node_netns, node, changes);
         let pair = pair.map_err(cannot(format!("set up the link {OUTER}")))?;
         self.netns
-            .visit(home, || reconcile_settings(done))
+            .visit(node_netns, || reconcile_settings(changes))
             .map_err(cannot("write its settings"))?;
         Ok(pair)
     }
 
-    fn reconcile_loopback(&mut self, home: &Netns, done: &mut Done) -> Result<(), OpError> {
-        let mark = mark(home);
+    fn reconcile_loopback(
+        &mut self,
+        node_netns: &Netns,
+        changes: &mut Changes,
+    ) -> Result<(), OpError> {
+        let mark = mark(node_netns);
         let lo = rtnl::link_named(&mut self.route, "lo")?;
-        if !lo.is_some_and(|lo| lo.works() && lo.alias == mark) {
+        if !lo.is_some_and(|lo| lo.is_usable() && lo.alias == mark) {
             let change = LinkChange { up: Some(true), alias: Some(&mark), ..LinkChange::default() };
             rtnl::set_link(&mut self.route, LOOPBACK_IFINDEX, &change)?;
-            done.own("change IPVS's link lo".to_owned());
+            changes.record_setup("change IPVS's link lo".to_owned());
         }
         Ok(())
     }
@@ -178,9 +182,9 @@ impl Namespace {
 
     fn reconcile_pair(
         &mut self,
-        home: &Netns,
+        node_netns: &Netns,
         node: &mut Socket,
-        done: &mut Done,
+        changes: &mut Changes,
     ) -> Result<Pair, OpError> {
         let (outer, inner) = match (outer(node)?, rtnl::link_named(&mut self.route, INNER)?) {
             (Some(outer), Some(inner)) if self.are_paired(node, &outer, &inner)? => (outer, inner),
@@ -192,37 +196,38 @@ impl Namespace {
                         ignore_missing(rtnl::delete_link(socket, end.index))?;
                     }
                 }
-                done.own(format!("create link {OUTER}"));
-                self.add_pair(home, node)?
+                changes.record_setup(format!("create link {OUTER}"));
+                self.add_pair(node_netns, node)?
             }
         };
         let ends = [(node, &outer, OUTER_MAC), (&mut self.route, &inner, Mac(IPVS_MAC))];
         for (socket, end, mac) in ends {
-            if !end.works() || (end.mtu, end.mac, &*end.alias) != (MTU, Some(mac), LINK_ALIAS) {
+            if !end.is_usable() || (end.mtu, end.mac, &*end.alias) != (MTU, Some(mac), LINK_ALIAS) {
                 // Setting the MAC flushes the link's neighbours, even if the MAC is unchanged.
                 let mac = Some(mac).filter(|mac| end.mac != Some(*mac));
                 let (up, mtu, alias) = (Some(true), Some(MTU), Some(LINK_ALIAS));
                 let change = LinkChange { up, mtu, mac, alias, ..LinkChange::default() };
                 rtnl::set_link(socket, end.index, &change)?;
-                done.own(format!("change link {}", end.name));
+                changes.record_setup(format!("change link {}", end.name));
             }
         }
         Ok(Pair { outer: outer.index, inner: inner.index })
     }
 
     fn are_paired(&self, node: &mut Socket, outer: &Link, inner: &Link) -> Result<bool, OpError> {
-        let here = rtnl::peer_id(node, self.netns.file().as_fd())?;
-        Ok((outer.peer, outer.peer_netns) == (Some(inner.index), Some(here)))
+        let nsid = rtnl::peer_id(node, self.netns.file().as_fd())?;
+        Ok((outer.peer, outer.peer_netns) == (Some(inner.index), Some(nsid)))
     }
 
-    fn add_pair(&mut self, home: &Netns, node: &mut Socket) -> Result<(Link, Link), OpError> {
+    fn add_pair(&mut self, node_netns: &Netns, node: &mut Socket) -> Result<(Link, Link), OpError> {
         let end = |name, mac| VethEnd { name, mac, mtu: MTU, gso_max: None, gso_segments: None };
         let (outer, inner) = (end(OUTER, OUTER_MAC), end(INNER, Mac(IPVS_MAC)));
         rtnl::add_veth(node, &outer, &inner, self.netns.file().as_fd())?;
         // Otherwise the kernel would send its own IPv6 packets on the link.
-        let silence = |link: &str| write_sysctl(&format!("net/ipv6/conf/{link}/disable_ipv6"), "1");
-        silence(OUTER)?;
-        self.netns.visit(home, || silence(INNER))?;
+        let disable_ipv6 =
+            |link: &str| write_sysctl(&format!("net/ipv6/conf/{link}/disable_ipv6"), "1");
+        disable_ipv6(OUTER)?;
+        self.netns.visit(node_netns, || disable_ipv6(INNER))?;
         let ends = rtnl::link_named(node, OUTER)?.zip(rtnl::link_named(&mut self.route, INNER)?);
         ends.ok_or(OpError::NoLink)
     }
@@ -232,32 +237,32 @@ impl Namespace {
 /// else along with the namespace.
 pub(super) fn remove(
     name: &str,
-    (home, node): (&Netns, &mut Socket),
-    done: &mut Done,
+    (node_netns, node): (&Netns, &mut Socket),
+    changes: &mut Changes,
 ) -> Result<(), OpError> {
     if let Some(outer) = outer(node)? {
         ignore_missing(rtnl::delete_link(node, outer.index))?;
-        done.own(format!("delete link {OUTER}"));
+        changes.record_setup(format!("delete link {OUTER}"));
     }
-    if matches!(Namespace::named(name, home)?, Named::Ours(_)) {
+    if matches!(Namespace::named(name, node_netns)?, Lookup::Ours(_)) {
         netns::remove(name)?;
-        done.own(format!("delete network namespace {name}"));
+        changes.record_setup(format!("delete network namespace {name}"));
     }
     Ok(())
 }
 
-fn reconcile_settings(done: &mut Done) -> io::Result<()> {
-    for (setting, good) in SETTINGS {
+fn reconcile_settings(changes: &mut Changes) -> io::Result<()> {
+    for (setting, accepted) in SETTINGS {
         let path = sysctl_path(&format!("net/ipv4/{setting}"));
         let named = |error: io::Error| io::Error::other(format!("{}: {error}", path.display()));
-        let is = match fs::read_to_string(&path) {
+        let actual = match fs::read_to_string(&path) {
             // If this sysctl is missing, IPVS was built without conntrack, which is what we want.
             Err(_) if setting == "vs/conntrack" => continue,
             read => read.map_err(named)?,
         };
-        if !good.contains(&is.trim_end()) {
-            fs::write(&path, good[0]).map_err(named)?;
-            done.own(format!("change IPVS's sysctl net/ipv4/{setting}"));
+        if !accepted.contains(&actual.trim_end()) {
+            fs::write(&path, accepted[0]).map_err(named)?;
+            changes.record_setup(format!("change IPVS's sysctl net/ipv4/{setting}"));
         }
     }
     Ok(())
@@ -268,8 +273,8 @@ fn path(name: &str) -> PathBuf {
 }
 
 /// The alias names the node's namespace, so that two nodes on one machine stay apart.
-fn mark(home: &Netns) -> String {
-    format!("{LINK_ALIAS}: IPVS of {}", home.id())
+fn mark(node_netns: &Netns) -> String {
+    format!("{LINK_ALIAS}: IPVS of {}", node_netns.id())
 }
 
 /// Opens the namespace at `path`. Returns `None` if the file is missing or is not a namespace.
