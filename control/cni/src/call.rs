@@ -29,10 +29,10 @@ const RUNTIME_KEYS: [&str; 9] = [
     "args",
     "runtimeConfig",
     "prevResult",
-    VALID,
+    VALID_ATTACHMENTS,
     "cni.dev/attachments",
 ];
-const VALID: &str = "cni.dev/valid-attachments";
+const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";
 const CAPABILITIES: [&str; 5] = ["portMappings", "ips", "mac", "aliases", "dns"];
 const ARGS: [&str; 5] = ["IgnoreUnknown", "IP", "MAC", "MESH_NAME", "MESH_SERVICE"];
 
@@ -46,20 +46,20 @@ pub(crate) struct Call {
     pub(crate) verb: Verb,
 }
 
-/// The CNI command. `earlier` is `prevResult`: the result of the preceding plugins for ADD, and of
-/// the whole chain for CHECK.
+/// The CNI command. `prev_result` is the result of the preceding plugins for ADD, and of the whole
+/// chain for CHECK.
 #[derive(Debug)]
 pub(crate) enum Verb {
     Add {
         request: Box<Attach>,
         dns: Dns,
-        earlier: Map<String, Value>,
+        prev_result: Map<String, Value>,
     },
     /// `None` if the key is invalid, in which case no ADD can have created the attachment.
     Del(Option<AttachmentKey>),
     Check {
         key: AttachmentKey,
-        earlier: Map<String, Value>,
+        prev_result: Map<String, Value>,
     },
     Status {
         network: String,
@@ -108,21 +108,22 @@ struct Valid {
 
 impl Call {
     pub(crate) fn read(env: Env<'_>, config: &Value) -> Result<Self, Failure> {
-        let command = needed(env, "CNI_COMMAND")?;
-        let since = match command.as_str() {
+        let command = required_var(env, "CNI_COMMAND")?;
+        let min_version = match command.as_str() {
             "ADD" | "DEL" => VERSIONS[0],
             "CHECK" => "0.4.0",
             "STATUS" | "GC" => "1.1.0",
             _ => {
-                return Err(Code::Environment.with(format!(
+                return Err(Code::Environment.error(format!(
                     "CNI_COMMAND={command} is unknown: use ADD, DEL, CHECK, STATUS, GC or VERSION"
                 )));
             }
         };
         let version: String = field(config, "cniVersion")?.unwrap_or_default();
-        let supported: Vec<&str> = VERSIONS.into_iter().filter(|known| *known >= since).collect();
+        let supported: Vec<&str> =
+            VERSIONS.into_iter().filter(|known| *known >= min_version).collect();
         if !supported.contains(&version.as_str()) {
-            return Err(Code::Version.with(format!(
+            return Err(Code::Version.error(format!(
                 "cniVersion \"{version}\" is not supported for {command}: use {}",
                 supported.join(", ")
             )));
@@ -131,23 +132,27 @@ impl Call {
         if command != "DEL" {
             check_keys(config)?;
         }
-        let earlier = || field::<Map<_, _>>(config, "prevResult");
+        let prev_result = || field::<Map<_, _>>(config, "prevResult");
         let verb = match command.as_str() {
             "ADD" => {
                 let (request, dns) = add(env, config)?;
                 Verb::Add {
                     request: Box::new(request),
                     dns,
-                    earlier: earlier()?.unwrap_or_default(),
+                    prev_result: prev_result()?.unwrap_or_default(),
                 }
             }
             "DEL" => {
-                needed(env, "CNI_CONTAINERID").and(needed(env, "CNI_IFNAME"))?;
+                required_var(env, "CNI_CONTAINERID").and(required_var(env, "CNI_IFNAME"))?;
                 Verb::Del(key(env, config).ok())
             }
             "CHECK" => {
-                let lacks = || Code::Config.with("CHECK needs prevResult: pass the result of ADD");
-                Verb::Check { key: key(env, config)?, earlier: earlier()?.ok_or_else(lacks)? }
+                let missing =
+                    || Code::Config.error("CHECK needs prevResult: pass the result of ADD");
+                Verb::Check {
+                    key: key(env, config)?,
+                    prev_result: prev_result()?.ok_or_else(missing)?,
+                }
             }
             "STATUS" => Verb::Status { network: network(config)?, service: service(config)? },
             _ => gc(config)?,
@@ -156,13 +161,13 @@ impl Call {
     }
 }
 
-fn needed(env: Env<'_>, name: &str) -> Result<String, Failure> {
-    env(name).ok_or_else(|| Code::Environment.with(format!("{name} is not set, and is needed")))
+fn required_var(env: Env<'_>, name: &str) -> Result<String, Failure> {
+    env(name).ok_or_else(|| Code::Environment.error(format!("{name} is required but not set")))
 }
 
 /// Parses a key's value. Returns `None` if the key is missing or null.
 fn field<T: DeserializeOwned>(object: &Value, key: &str) -> Result<Option<T>, Failure> {
-    let invalid = |error| Code::Config.with(format!("the key \"{key}\" is invalid: {error}"));
+    let invalid = |error| Code::Config.error(format!("the key \"{key}\" is invalid: {error}"));
     Option::deserialize(&object[key]).map_err(invalid)
 }
 
@@ -178,16 +183,16 @@ fn is_empty(value: &Value) -> bool {
 }
 
 fn check_keys(config: &Value) -> Result<(), Failure> {
-    let check = |object: &Value, at: &str, known: &[&str], given: &[&str]| {
+    let check = |object: &Value, prefix: &str, known: &[&str], implicit: &[&str]| {
         let mut keys = object.as_object().into_iter().flatten();
-        let is_known = |key: &str| known.contains(&key) || given.contains(&key);
+        let is_known = |key: &str| known.contains(&key) || implicit.contains(&key);
         let unknown = keys.find(|(key, value)| !is_known(key) && !is_empty(value));
         let Some((key, value)) = unknown else { return Ok(()) };
         let why = match key.as_str() {
             "ipam" => "the cluster leases the addresses; leave it out".to_owned(),
-            _ => format!("mesh-cni takes {}", known.join(", ")),
+            _ => format!("mesh-cni accepts {}", known.join(", ")),
         };
-        Err(Code::Unsupported.with(format!("\"{at}{key}\": {value} is not supported: {why}")))
+        Err(Code::Unsupported.error(format!("\"{prefix}{key}\": {value} is not supported: {why}")))
     };
     check(config, "", &OPERATOR_KEYS, &RUNTIME_KEYS)?;
     check(&config["runtimeConfig"], "runtimeConfig.", &CAPABILITIES, &[])?;
@@ -200,27 +205,27 @@ fn network(config: &Value) -> Result<String, Failure> {
     if AttachmentKey::is_name(&name) {
         return Ok(name);
     }
-    Err(Code::Config.with(format!("\"name\": \"{name}\" is invalid: give the name of a network")))
+    Err(Code::Config.error(format!("\"name\": \"{name}\" is invalid: give the name of a network")))
 }
 
 fn service(config: &Value) -> Result<Option<String>, Failure> {
     match field::<String>(config, "service")?.filter(|name| !name.is_empty()) {
         Some(name) if !AttachmentKey::is_name(&name) => Err(Code::Config
-            .with(format!("\"service\": \"{name}\" is invalid: give the name of a service"))),
+            .error(format!("\"service\": \"{name}\" is invalid: give the name of a service"))),
         name => Ok(name),
     }
 }
 
 fn key(env: Env<'_>, config: &Value) -> Result<AttachmentKey, Failure> {
-    let checked = |name: &str, is_good: fn(&str) -> bool, rule: &str| {
-        let value = needed(env, name)?;
-        match is_good(&value) {
+    let checked = |name: &str, is_valid: fn(&str) -> bool, rule: &str| {
+        let value = required_var(env, name)?;
+        match is_valid(&value) {
             true => Ok(value),
-            false => Err(Code::Environment.with(format!("{name}={value} is invalid: {rule}"))),
+            false => Err(Code::Environment.error(format!("{name}={value} is invalid: {rule}"))),
         }
     };
     let id = "use up to 128 letters, digits, `_`, `.` and `-`, beginning with a letter or digit";
-    let ifname = "use up to 15 characters, without `/`, `:`, `%` or blanks";
+    let ifname = "use up to 15 characters, without `/`, `:`, `%` or whitespace";
     Ok(AttachmentKey {
         network: network(config)?,
         container: checked("CNI_CONTAINERID", AttachmentKey::is_name, id)?,
@@ -232,7 +237,7 @@ fn key(env: Env<'_>, config: &Value) -> Result<AttachmentKey, Failure> {
 fn args(env: Env<'_>) -> Result<BTreeMap<String, String>, Failure> {
     let mut args = BTreeMap::new();
     for pair in env("CNI_ARGS").unwrap_or_default().split(';').filter(|pair| !pair.is_empty()) {
-        let invalid = || Code::Environment.with(format!("CNI_ARGS has `{pair}`: write KEY=VALUE"));
+        let invalid = || Code::Environment.error(format!("CNI_ARGS has `{pair}`: write KEY=VALUE"));
         let (key, value) = pair.split_once('=').ok_or_else(invalid)?;
         args.extend((!value.is_empty()).then(|| (key.to_owned(), value.to_owned())));
     }
@@ -240,7 +245,7 @@ fn args(env: Env<'_>) -> Result<BTreeMap<String, String>, Failure> {
     let unknown = args.keys().find(|key| !ARGS.contains(&key.as_str()) && !key.starts_with("K8S_"));
     match unknown.filter(|_| !args.get("IgnoreUnknown").is_some_and(is_true)) {
         None => Ok(args),
-        Some(key) => Err(Code::Environment.with(format!(
+        Some(key) => Err(Code::Environment.error(format!(
             "CNI_ARGS has the unknown key {key}: add IgnoreUnknown=1, or use {}",
             ARGS[1..].join(", ")
         ))),
@@ -248,12 +253,12 @@ fn args(env: Env<'_>) -> Result<BTreeMap<String, String>, Failure> {
 }
 
 fn add(env: Env<'_>, config: &Value) -> Result<(Attach, Dns), Failure> {
-    let (key, netns) = (key(env, config)?, needed(env, "CNI_NETNS")?.into());
+    let (key, netns) = (key(env, config)?, required_var(env, "CNI_NETNS")?.into());
     let (mut args, runtime) = (args(env)?, &config["runtimeConfig"]);
     let ips = field(runtime, "ips")?.filter(|ips: &Vec<String>| !ips.is_empty());
-    let of_args = args.get("IP").map(|all| all.split(',').map(str::to_owned).collect());
+    let from_args = args.get("IP").map(|all| all.split(',').map(str::to_owned).collect());
     let ips: Vec<String> =
-        ips.or(field(&config["args"]["cni"], "ips")?).or(of_args).unwrap_or_default();
+        ips.or(field(&config["args"]["cni"], "ips")?).or(from_args).unwrap_or_default();
     let (address, address6) = addresses(&ips)?;
     let mut aliases: BTreeMap<String, Option<Vec<String>>> =
         field(runtime, "aliases")?.unwrap_or_default();
@@ -267,7 +272,7 @@ fn add(env: Env<'_>, config: &Value) -> Result<(Attach, Dns), Failure> {
     let request = Attach {
         netns,
         // Runtimes allow dots in names, but the cluster requires a single DNS label.
-        name: name.unwrap_or_else(|| short(&key.container)).replace('.', "-"),
+        name: name.unwrap_or_else(|| dns_label(&key.container)).replace('.', "-"),
         aliases: aliases.remove(&key.network).flatten().unwrap_or_default(),
         address,
         address6,
@@ -285,7 +290,7 @@ fn add(env: Env<'_>, config: &Value) -> Result<(Attach, Dns), Failure> {
 fn addresses(ips: &[String]) -> Result<(Option<String>, Option<String>), Failure> {
     let (ipv6, ipv4): (Vec<_>, Vec<_>) = ips.iter().cloned().partition(|ip| ip.contains(':'));
     if ipv4.len() > 1 || ipv6.len() > 1 {
-        return Err(Code::Unsupported.with(format!(
+        return Err(Code::Unsupported.error(format!(
             "\"ips\": {ips:?} is not supported: an interface has one address of each family"
         )));
     }
@@ -294,21 +299,21 @@ fn addresses(ips: &[String]) -> Result<(Option<String>, Option<String>), Failure
 }
 
 /// Picks the requested MAC address. As for IP addresses, the capability takes precedence.
-fn mac(config: &Value, of_args: Option<String>) -> Result<Option<String>, Failure> {
-    let at = |object| Ok(field(object, "mac")?.filter(|text: &String| !text.is_empty()));
-    let given = at(&config["runtimeConfig"])?.or(at(&config["args"]["cni"])?);
-    let (text, code, name) = match (given, of_args) {
+fn mac(config: &Value, from_args: Option<String>) -> Result<Option<String>, Failure> {
+    let mac_in = |object| Ok(field(object, "mac")?.filter(|text: &String| !text.is_empty()));
+    let from_config = mac_in(&config["runtimeConfig"])?.or(mac_in(&config["args"]["cni"])?);
+    let (text, code, name) = match (from_config, from_args) {
         (Some(text), _) => (text, Code::Config, "\"mac\""),
         (None, Some(text)) => (text, Code::Environment, "MAC in CNI_ARGS"),
         (None, None) => return Ok(None),
     };
     let mac = text.parse().and_then(Mac::for_interface);
-    Ok(Some(mac.map_err(|why| code.with(format!("{name} is invalid: {why}")))?.to_string()))
+    Ok(Some(mac.map_err(|why| code.error(format!("{name} is invalid: {why}")))?.to_string()))
 }
 
 /// Converts a container id to a DNS label. An id that is too long for a label is shortened to 12
 /// characters, as runtimes show it.
-fn short(container: &str) -> String {
+fn dns_label(container: &str) -> String {
     let length = if container.len() > 63 { 12 } else { 63 };
     let label: String = container.replace('.', "-").chars().take(length).collect();
     label.trim_end_matches(['-', '_']).to_owned()
@@ -316,7 +321,7 @@ fn short(container: &str) -> String {
 
 fn unsupported(key: &str, value: &str, why: &str) -> Failure {
     Code::Unsupported
-        .with(format!("\"{key}\": \"{value}\" in portMappings is not supported: {why}"))
+        .error(format!("\"{key}\": \"{value}\" in portMappings is not supported: {why}"))
 }
 
 fn port(mapping: &Mapping) -> Result<PortSpec, Failure> {
@@ -338,28 +343,36 @@ fn place(host_ip: &str) -> Result<Place, Failure> {
     split.map(|(place, _)| place).map_err(|why| unsupported("hostIP", host_ip, &why.to_string()))
 }
 
-/// Where the `ports` of the mappings answer. Mappings add up, so a port that is also mapped without
-/// a `hostIP` answers everywhere.
+/// Returns the addresses to which `ports` are bound. Mappings are additive, so a port that is also
+/// mapped without a `hostIP` is published on all addresses.
 fn bindings(mappings: &[Mapping], ports: &[PortSpec]) -> Result<Bindings, Failure> {
-    let (open, bound): (Vec<_>, Vec<_>) =
+    let (unbound, bound): (Vec<_>, Vec<_>) =
         mappings.iter().zip(ports).partition(|(mapping, _)| mapping.host_ip.is_empty());
-    let mut all = Vec::new();
+    let mut bindings = Vec::new();
     for (mapping, port) in bound {
         let place = place(&mapping.host_ip)?;
-        if open.iter().all(|(_, other)| *other != port) {
+        if unbound.iter().all(|(_, other)| *other != port) {
             let published = Some(port.published..=port.published);
-            all.push(Binding { place, published, target: None, protocol: Some(port.protocol) });
+            bindings.push(Binding {
+                place,
+                published,
+                target: None,
+                protocol: Some(port.protocol),
+            });
         }
     }
-    Ok(Bindings(all))
+    Ok(Bindings(bindings))
 }
 
 fn gc(config: &Value) -> Result<Verb, Failure> {
     let network = network(config)?;
     // A missing list is an error, because it would detach everything. libcni writes an empty list
     // as null.
-    let key = [VALID, "cni.dev/attachments"].into_iter().find(|key| config.get(key).is_some());
-    let key = key.ok_or_else(|| Code::Config.with(format!("GC needs the list \"{VALID}\"")))?;
+    let key = [VALID_ATTACHMENTS, "cni.dev/attachments"]
+        .into_iter()
+        .find(|key| config.get(key).is_some());
+    let key = key
+        .ok_or_else(|| Code::Config.error(format!("GC needs the list \"{VALID_ATTACHMENTS}\"")))?;
     let valid: Vec<Valid> = field(config, key)?.unwrap_or_default();
     let key = |Valid { container, ifname }| AttachmentKey {
         network: network.clone(),

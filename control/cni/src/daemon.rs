@@ -14,8 +14,8 @@ use crate::failure::{Code, Failure};
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest response that is read, in bytes.
 const RESPONSE_MAX: u64 = 16 << 20;
-/// The most detaches that are queued while the daemon is down. A node can have this many
-/// interfaces.
+/// The maximum number of detaches that are queued while the daemon is down. It equals a node's
+/// limit on interfaces.
 const QUEUED_MAX: usize = 16 << 10;
 /// The path of a detach, below `/mesh`.
 const DETACH: &str = "/attachments/detach";
@@ -26,56 +26,56 @@ pub(crate) struct Daemon(pub(crate) PathBuf);
 impl Daemon {
     pub(crate) fn attach(&self, request: &Attach) -> Result<Attached, Failure> {
         self.check_release(request)?;
-        let attached: Attached = self.ask("POST", "/attachments", Some(request), Code::Config)?;
+        let attached: Attached = self.call("POST", "/attachments", Some(request), Code::Config)?;
         // Report the caller's path, because a namespace may have several paths.
         Ok(Attached { netns: request.netns.clone(), ..attached })
     }
 
     /// Fails if the daemon would drop a part of the request, as it does with unknown fields.
     fn check_release(&self, request: &Attach) -> Result<(), Failure> {
-        let what = if request.bindings.needs_support() {
+        let feature = if request.bindings.needs_support() {
             "\"hostIP\" in portMappings"
         } else if request.address6.is_some() {
             "an IPv6 address in \"ips\""
         } else {
             return Ok(());
         };
-        let status: Status = self.ask("GET", "/status", None::<&()>, Code::Config)?;
-        if status.is_before_level_3() { Err(self.too_old(what)) } else { Ok(()) }
+        let status: Status = self.call("GET", "/status", None::<&()>, Code::Config)?;
+        if status.is_before_level_3() { Err(self.too_old(feature)) } else { Ok(()) }
     }
 
-    fn too_old(&self, what: &str) -> Failure {
+    fn too_old(&self, feature: &str) -> Failure {
         let socket = self.0.display();
-        Code::TryAgain.with(format!("the meshd at {socket} is too old for {what}: upgrade it"))
+        Code::TryAgain.error(format!("the meshd at {socket} is too old for {feature}: upgrade it"))
     }
 
     pub(crate) fn check(&self, key: &AttachmentKey) -> Result<Attached, Failure> {
-        self.ask("POST", "/attachments/check", Some(key), Code::UnknownContainer)
+        self.call("POST", "/attachments/check", Some(key), Code::UnknownContainer)
     }
 
     pub(crate) fn ready(&self, network: &str, service: &str) -> Result<(), Failure> {
         let path = format!("/attachments/ready?network={network}&service={service}");
-        self.ask("GET", &path, None::<&()>, Code::Config)
+        self.call("GET", &path, None::<&()>, Code::Config)
     }
 
     pub(crate) fn list(&self) -> Result<Vec<Attached>, Failure> {
-        self.ask("GET", "/attachments", None::<&()>, Code::Config)
+        self.call("GET", "/attachments", None::<&()>, Code::Config)
     }
 
     /// Detaches an interface. If the daemon is unavailable, the detach is queued on disk for it.
     pub(crate) fn detach(&self, key: &AttachmentKey) -> Result<(), Failure> {
-        match self.ask("POST", DETACH, Some(key), Code::UnknownContainer) {
+        match self.call("POST", DETACH, Some(key), Code::UnknownContainer) {
             Err(Failure { code: Code::TryAgain, message }) => {
                 self.queue_detach(key).map_err(|error| {
                     let dir = pending_detaches(&self.0);
-                    let what =
+                    let detail =
                         format!("and the DEL cannot be queued in {}: {error}", dir.display());
-                    Code::TryAgain.with(format!("{message}; {what}"))
+                    Code::TryAgain.error(format!("{message}; {detail}"))
                 })
             }
             // The daemon's release does not support attachments, so there is nothing to detach.
             Err(Failure { code: Code::UnknownContainer, .. }) => Ok(()),
-            done => done,
+            result => result,
         }
     }
 
@@ -88,17 +88,17 @@ impl Daemon {
             _ => {}
         }
         if fs::read_dir(&dir)?.count() >= QUEUED_MAX {
-            return Err(io::Error::other(format!("{QUEUED_MAX} are there already")));
+            return Err(io::Error::other(format!("the queue is full ({QUEUED_MAX} entries)")));
         }
         let AttachmentKey { network, container, interface } = key;
         let name = format!("{network:.64}+{container}+{interface}");
-        let aside = dir.join(format!("{name}.{}", std::process::id()));
-        fs::write(&aside, serde_json::to_vec(key)?)?;
-        fs::rename(aside, dir.join(format!("{name}.json")))
+        let temporary = dir.join(format!("{name}.{}", std::process::id()));
+        fs::write(&temporary, serde_json::to_vec(key)?)?;
+        fs::rename(temporary, dir.join(format!("{name}.json")))
     }
 
     /// Sends a request and decodes the response. `missing` is the error code for HTTP 404.
-    fn ask<T: DeserializeOwned>(
+    fn call<T: DeserializeOwned>(
         &self,
         method: &str,
         path: &str,
@@ -106,30 +106,33 @@ impl Daemon {
         missing: Code,
     ) -> Result<T, Failure> {
         let (status, body) = self.exchange(method, path, body).map_err(|error| {
-            Code::TryAgain.with(format!(
-                "meshd does not answer at {}: {error}. Start it, or name its \"socket\"",
+            Code::TryAgain.error(format!(
+                "meshd does not answer at {}: {error}. Start it, or set \"socket\" in the \
+                 configuration",
                 self.0.display()
             ))
         })?;
         if (200..300).contains(&status) {
-            let read = serde_json::from_str(if body.is_empty() { "null" } else { &body });
-            return read.map_err(|error| {
-                Code::Decode.with(format!("meshd's answer is not understood: {error}"))
+            let parsed = serde_json::from_str(if body.is_empty() { "null" } else { &body });
+            return parsed.map_err(|error| {
+                Code::Decode.error(format!("cannot parse meshd's response: {error}"))
             });
         }
         let (cause, message) = serde_json::from_str(&body)
-            .map_or((None, body), |said: ErrorBody| (said.cause(), said.message));
+            .map_or((None, body), |parsed_error: ErrorBody| {
+                (parsed_error.cause(), parsed_error.message)
+            });
         Err(match status {
-            400 | 403 | 413 => Code::Config.with(message),
+            400 | 403 | 413 => Code::Config.error(message),
             404 if cause == Some(ErrorCause::UnknownRoute) && path != DETACH => {
                 self.too_old("attachments")
             }
-            404 => missing.with(message),
-            409 => Code::Conflict.with(message),
-            410 => Code::Environment.with(format!("CNI_NETNS: {message}")),
-            429 | 503 => Code::TryAgain.with(message),
-            507 => Code::Full.with(message),
-            _ => Code::Failed.with(message),
+            404 => missing.error(message),
+            409 => Code::Conflict.error(message),
+            410 => Code::Environment.error(format!("CNI_NETNS: {message}")),
+            429 | 503 => Code::TryAgain.error(message),
+            507 => Code::Full.error(message),
+            _ => Code::Failed.error(message),
         })
     }
 

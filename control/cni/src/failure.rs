@@ -24,7 +24,7 @@ pub(crate) enum Code {
 }
 
 impl Code {
-    pub(crate) fn with(self, message: impl Into<String>) -> Failure {
+    pub(crate) fn error(self, message: impl Into<String>) -> Failure {
         Failure { code: self, message: message.into() }
     }
 }

@@ -41,18 +41,18 @@ fn main() -> ExitCode {
         );
         return ExitCode::FAILURE;
     }
-    let (said, status) = match answer(&env, io::stdin()) {
-        Ok(said) => (said, ExitCode::SUCCESS),
+    let (output, status) = match handle_call(&env, io::stdin()) {
+        Ok(output) => (output, ExitCode::SUCCESS),
         Err(error) => (Some(error), ExitCode::FAILURE),
     };
-    match said.map(|said| writeln!(io::stdout(), "{said}")) {
+    match output.map(|output| writeln!(io::stdout(), "{output}")) {
         Some(Err(_)) => ExitCode::FAILURE,
         _ => status,
     }
 }
 
 /// Handles one call, and returns the JSON to print: a result, nothing, or an error.
-fn answer(env: Env<'_>, input: impl Read) -> Result<Option<Value>, Value> {
+fn handle_call(env: Env<'_>, input: impl Read) -> Result<Option<Value>, Value> {
     let newest = VERSIONS[VERSIONS.len() - 1];
     let config = read(input);
     let version = config.as_ref().ok().and_then(|config| config["cniVersion"].as_str());
@@ -66,26 +66,28 @@ fn answer(env: Env<'_>, input: impl Read) -> Result<Option<Value>, Value> {
 fn read(input: impl Read) -> Result<Value, Failure> {
     let mut bytes = Vec::new();
     let read = input.take(INPUT_MAX + 1).read_to_end(&mut bytes);
-    read.map_err(|error| Code::Io.with(format!("cannot read the configuration: {error}")))?;
+    read.map_err(|error| Code::Io.error(format!("cannot read the configuration: {error}")))?;
     if bytes.len() as u64 > INPUT_MAX {
-        return Err(Code::Config.with(format!("the configuration has over {INPUT_MAX} bytes")));
+        return Err(
+            Code::Config.error(format!("the configuration is larger than {INPUT_MAX} bytes"))
+        );
     }
     let config = serde_json::from_slice(&bytes).map(Value::Object);
     config.map_err(|error| {
-        Code::Decode.with(format!("the configuration is not a JSON object: {error}"))
+        Code::Decode.error(format!("the configuration is not a JSON object: {error}"))
     })
 }
 
 fn execute(call: Call) -> Result<Option<Value>, Failure> {
     let daemon = Daemon(call.socket);
     match call.verb {
-        Verb::Add { request, dns, earlier } => {
+        Verb::Add { request, dns, prev_result } => {
             let attached = daemon.attach(&request)?;
-            return Ok(Some(result::added(&call.version, earlier, &attached, &dns)));
+            return Ok(Some(result::for_add(&call.version, prev_result, &attached, &dns)));
         }
         Verb::Del(Some(key)) => daemon.detach(&key)?,
         Verb::Del(None) => {}
-        Verb::Check { key, earlier } => result::check(&earlier, &daemon.check(&key)?)?,
+        Verb::Check { key, prev_result } => result::check(&prev_result, &daemon.check(&key)?)?,
         Verb::Status { network, service } => {
             let ready = daemon.ready(&network, &service.unwrap_or_default());
             ready.map_err(|failure| Failure { code: Code::Unavailable, ..failure })?;
@@ -94,8 +96,8 @@ fn execute(call: Call) -> Result<Option<Value>, Failure> {
             let is_stale = |key: &AttachmentKey| key.network == network && !valid.contains(key);
             let stale = daemon.list()?.into_iter().map(|Attached { key, .. }| key).filter(is_stale);
             // Try every detach, even if an earlier detach fails.
-            let tried: Vec<_> = stale.map(|key| daemon.detach(&key)).collect();
-            tried.into_iter().collect::<Result<(), _>>()?;
+            let results: Vec<_> = stale.map(|key| daemon.detach(&key)).collect();
+            results.into_iter().collect::<Result<(), _>>()?;
         }
     }
     Ok(None)

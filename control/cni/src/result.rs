@@ -16,16 +16,22 @@ const RESOLVER: &str = "127.0.0.11";
 ///
 /// It has no gateway, because a network's gateway address routes nothing, and no default route,
 /// because that leads through `gw0` and changes with the namespace's other networks.
-pub(crate) fn added(version: &str, earlier: Map<String, Value>, of: &Attached, dns: &Dns) -> Value {
-    let mut result = Value::Object(earlier);
+pub(crate) fn for_add(
+    version: &str,
+    prev_result: Map<String, Value>,
+    attached: &Attached,
+    dns: &Dns,
+) -> Value {
+    let mut result = Value::Object(prev_result);
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let (mut interfaces, mut ips) = (list(&result["interfaces"]), list(&result["ips"]));
-    let sandbox = of.netns.to_string_lossy();
-    let mut interface = json!({"name": of.key.interface, "mac": of.mac, "sandbox": sandbox});
-    if version >= "1.1.0" && of.mtu > 0 {
-        interface["mtu"] = of.mtu.into();
+    let sandbox = attached.netns.to_string_lossy();
+    let mut interface =
+        json!({"name": attached.key.interface, "mac": attached.mac, "sandbox": sandbox});
+    if version >= "1.1.0" && attached.mtu > 0 {
+        interface["mtu"] = attached.mtu.into();
     }
-    for address in addresses(of) {
+    for address in addresses(attached) {
         let mut ip = json!({"address": address, "interface": interfaces.len()});
         if version < "1.0.0" {
             ip["version"] = if address.contains(':') { "6" } else { "4" }.into();
@@ -33,10 +39,10 @@ pub(crate) fn added(version: &str, earlier: Map<String, Value>, of: &Attached, d
         ips.push(ip);
     }
     interfaces.push(interface);
-    let joined = |key: &str, own: Vec<String>| {
-        let mut all: Vec<Value> = own.into_iter().map(Value::from).collect();
-        let earlier = list(&result["dns"][key]).into_iter();
-        all.extend(earlier.filter(|value| !all.contains(value)).collect::<Vec<_>>());
+    let merged = |key: &str, values: Vec<String>| {
+        let mut all: Vec<Value> = values.into_iter().map(Value::from).collect();
+        let prev_result = list(&result["dns"][key]).into_iter();
+        all.extend(prev_result.filter(|value| !all.contains(value)).collect::<Vec<_>>());
         all
     };
     let mut options = dns.options.clone().unwrap_or_default();
@@ -44,32 +50,33 @@ pub(crate) fn added(version: &str, earlier: Map<String, Value>, of: &Attached, d
         // As for tasks, a name without a dot is first queried without the search list.
         options.push("ndots:0".into());
     }
-    let mut names = json!({
-        "nameservers": joined("nameservers", vec![RESOLVER.into()]),
-        "search": joined("search", dns.search.clone().unwrap_or_default()),
-        "options": joined("options", options),
+    let mut dns_result = json!({
+        "nameservers": merged("nameservers", vec![RESOLVER.into()]),
+        "search": merged("search", dns.search.clone().unwrap_or_default()),
+        "options": merged("options", options),
     });
     if let Some(domain) = dns.domain.as_deref().or(result["dns"]["domain"].as_str()) {
-        names["domain"] = domain.into();
+        dns_result["domain"] = domain.into();
     }
     result["cniVersion"] = version.into();
     result["interfaces"] = interfaces.into();
     result["ips"] = ips.into();
-    result["dns"] = names;
+    result["dns"] = dns_result;
     result
 }
 
-fn addresses(of: &Attached) -> impl Iterator<Item = &str> {
-    std::iter::once(of.address.as_str()).chain(of.address6.as_deref())
+fn addresses(attached: &Attached) -> impl Iterator<Item = &str> {
+    std::iter::once(attached.address.as_str()).chain(attached.address6.as_deref())
 }
 
 /// Checks that the runtime's `prevResult` contains the addresses that the daemon reports.
-pub(crate) fn check(earlier: &Map<String, Value>, of: &Attached) -> Result<(), Failure> {
-    let ips = earlier.get("ips").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
+pub(crate) fn check(prev_result: &Map<String, Value>, attached: &Attached) -> Result<(), Failure> {
+    let ips =
+        prev_result.get("ips").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
     let is_missing = |address: &&str| ips.iter().all(|ip| ip["address"] != *address);
-    let Some(missing) = addresses(of).find(is_missing) else { return Ok(()) };
-    Err(Code::Conflict.with(format!(
+    let Some(missing) = addresses(attached).find(is_missing) else { return Ok(()) };
+    Err(Code::Conflict.error(format!(
         "{} of container {} has {missing}, which prevResult lacks: detach it, and attach it again",
-        of.key.interface, of.key.container
+        attached.key.interface, attached.key.container
     )))
 }

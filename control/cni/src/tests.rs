@@ -7,9 +7,9 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// The environment of an ADD, with the overrides in `changed`.
-fn env(changed: &[(&'static str, &'static str)]) -> impl Fn(&str) -> Option<String> + use<> {
-    let mut all = changed.to_vec();
+/// The environment of an ADD, with the overrides in `overrides`.
+fn env(overrides: &[(&'static str, &'static str)]) -> impl Fn(&str) -> Option<String> + use<> {
+    let mut all = overrides.to_vec();
     all.extend([("CNI_COMMAND", "ADD"), ("CNI_CONTAINERID", "c1"), ("CNI_IFNAME", "eth0")]);
     all.push(("CNI_NETNS", "/run/netns/c1"));
     move |name| {
@@ -18,12 +18,12 @@ fn env(changed: &[(&'static str, &'static str)]) -> impl Fn(&str) -> Option<Stri
     }
 }
 
-/// A configuration with the extra keys in `more` and a socket path in `dir`.
-fn config(dir: &TempDir, more: Value) -> Value {
+/// A configuration with the extra keys in `extra` and a socket path in `dir`.
+fn config(dir: &TempDir, extra: Value) -> Value {
     let socket = dir.path().join("mesh.sock");
     let mut config =
         json!({"cniVersion": "1.1.0", "name": "app", "type": "mesh-cni", "socket": socket});
-    config.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    config.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
     config
 }
 
@@ -32,7 +32,7 @@ fn an_error_has_its_code_and_names_the_bad_input() {
     let dir = TempDir::new().unwrap();
     let mapping = |key: &str, value: &str| json!({"runtimeConfig": {"portMappings": [{"hostPort": 1, "containerPort": 1, key: value}]}});
     let add = ("CNI_COMMAND", "ADD");
-    for (variable, more, code, words) in [
+    for (variable, extra, code, expected) in [
         (add, json!({"cniVersion": "0.2.0"}), 1, "\"0.2.0\""),
         (add, json!({"cniVersion": null}), 1, "use 0.3.1, 0.4.0, 1.0.0, 1.1.0"),
         (("CNI_COMMAND", "GC"), json!({"cniVersion": "1.0.0"}), 1, "use 1.1.0"),
@@ -61,22 +61,25 @@ fn an_error_has_its_code_and_names_the_bad_input() {
         (add, json!({"ipam": {}}), 11, "meshd does not answer"),
         (("CNI_COMMAND", "STATUS"), json!({}), 50, "meshd does not answer"),
     ] {
-        let input = config(&dir, more).to_string();
-        let error = answer(&env(&[variable]), input.as_bytes()).unwrap_err();
-        assert!(error["code"] == code && error["msg"].as_str().unwrap().contains(words), "{error}");
+        let input = config(&dir, extra).to_string();
+        let error = handle_call(&env(&[variable]), input.as_bytes()).unwrap_err();
+        assert!(
+            error["code"] == code && error["msg"].as_str().unwrap().contains(expected),
+            "{error}"
+        );
     }
     for input in ["", "[]", "{"] {
-        assert_eq!(answer(&env(&[]), input.as_bytes()).unwrap_err()["code"], 6);
+        assert_eq!(handle_call(&env(&[]), input.as_bytes()).unwrap_err()["code"], 6);
     }
-    assert_eq!(answer(&env(&[]), io::repeat(b' ')).unwrap_err()["code"], 7);
-    let versions = answer(&env(&[("CNI_COMMAND", "VERSION")]), &b"{\"cniVersion\":\"9\"}"[..]);
+    assert_eq!(handle_call(&env(&[]), io::repeat(b' ')).unwrap_err()["code"], 7);
+    let versions = handle_call(&env(&[("CNI_COMMAND", "VERSION")]), &b"{\"cniVersion\":\"9\"}"[..]);
     assert_eq!(versions, Ok(Some(json!({"cniVersion": "9", "supportedVersions": VERSIONS}))));
 }
 
 #[test]
 fn capabilities_and_arguments_make_the_request() {
     let dir = TempDir::new().unwrap();
-    let more = json!({"service": "other", "dns": {"nameservers": ["192.0.2.1"]}, "runtimeConfig": {
+    let extra = json!({"service": "other", "dns": {"nameservers": ["192.0.2.1"]}, "runtimeConfig": {
         "ips": ["fd00::9", "10.0.1.9/24"],
         "mac": "AA:00:00:00:00:01",
         "aliases": {"app": ["a"], "db": ["b"]},
@@ -85,7 +88,7 @@ fn capabilities_and_arguments_make_the_request() {
             {"hostPort": 81, "containerPort": 80, "hostIP": "0.0.0.0"}],
     }});
     let args = ("CNI_ARGS", "IgnoreUnknown=1;X=y;K8S_POD_NAME=pod;MESH_SERVICE=web;IP=10.0.1.8");
-    let call = Call::read(&env(&[args]), &config(&dir, more)).unwrap();
+    let call = Call::read(&env(&[args]), &config(&dir, extra)).unwrap();
     let Verb::Add { request, .. } = call.verb else { panic!("{call:?}") };
     let expected = mesh_api::Attach {
         key: request.key.clone(),
@@ -139,30 +142,34 @@ fn an_old_daemon_is_not_asked_for_a_port_on_one_address() {
         head
     });
     let input = config(&dir, mapped_on(&["127.0.0.1"])).to_string();
-    let error = answer(&env(&[]), input.as_bytes()).unwrap_err();
+    let error = handle_call(&env(&[]), input.as_bytes()).unwrap_err();
     assert!(error["msg"].as_str().unwrap().contains("too old for \"hostIP\""), "{error}");
     assert!(daemon.join().unwrap()[0].starts_with("GET /mesh/status "));
 }
 
 #[test]
-fn a_result_has_the_form_of_its_version_and_keeps_what_came_before() {
+fn a_result_follows_its_version_and_extends_the_previous_result() {
     let key = AttachmentKey { interface: "eth0".into(), ..AttachmentKey::default() };
     let address = "10.0.1.9/24".to_owned();
     let attached = Attached { key, address, mtu: 1450, ..Attached::default() };
-    let earlier = json!({"interfaces": [{"name": "lo"}], "ips": [{"address": "127.0.0.1/8"}],
+    let prev_result = json!({"interfaces": [{"name": "lo"}], "ips": [{"address": "127.0.0.1/8"}],
         "routes": [{"dst": "192.0.2.0/24"}], "dns": {"search": ["example"]}});
-    let earlier = earlier.as_object().unwrap();
-    assert_eq!(result::check(earlier, &attached).unwrap_err().code, Code::Conflict);
+    let prev_result = prev_result.as_object().unwrap();
+    assert_eq!(result::check(prev_result, &attached).unwrap_err().code, Code::Conflict);
     for version in VERSIONS {
-        let said = result::added(version, earlier.clone(), &attached, &call::Dns::default());
-        assert_eq!((&said["cniVersion"], &said["routes"]), (&json!(version), &earlier["routes"]));
-        assert_eq!(said["ips"][1]["interface"], 1);
-        assert_eq!(said["ips"][1]["version"] == "4", version.starts_with('0'));
-        assert_eq!(said["interfaces"][1]["mtu"] == 1450, version == "1.1.0");
+        let output =
+            result::for_add(version, prev_result.clone(), &attached, &call::Dns::default());
+        assert_eq!(
+            (&output["cniVersion"], &output["routes"]),
+            (&json!(version), &prev_result["routes"])
+        );
+        assert_eq!(output["ips"][1]["interface"], 1);
+        assert_eq!(output["ips"][1]["version"] == "4", version.starts_with('0'));
+        assert_eq!(output["interfaces"][1]["mtu"] == 1450, version == "1.1.0");
         let dns =
             json!({"nameservers": ["127.0.0.11"], "search": ["example"], "options": ["ndots:0"]});
-        assert_eq!(said["dns"], dns);
-        assert_eq!(result::check(said.as_object().unwrap(), &attached), Ok(()));
+        assert_eq!(output["dns"], dns);
+        assert_eq!(result::check(output.as_object().unwrap(), &attached), Ok(()));
     }
 }
 
@@ -173,16 +180,16 @@ fn a_result_has_both_families() {
         address6: Some("fd00::9/64".into()),
         ..Attached::default()
     };
-    let mut said = result::added("0.4.0", Default::default(), &attached, &call::Dns::default());
+    let mut output = result::for_add("0.4.0", Default::default(), &attached, &call::Dns::default());
     let expected = json!([
         {"version": "4", "address": "10.0.1.9/24", "interface": 0},
         {"version": "6", "address": "fd00::9/64", "interface": 0},
     ]);
-    assert_eq!(said["ips"], expected);
-    assert_eq!(said.get("routes"), None);
-    assert_eq!(result::check(said.as_object().unwrap(), &attached), Ok(()));
-    said["ips"].as_array_mut().unwrap().pop();
-    let failure = result::check(said.as_object().unwrap(), &attached).unwrap_err();
+    assert_eq!(output["ips"], expected);
+    assert_eq!(output.get("routes"), None);
+    assert_eq!(result::check(output.as_object().unwrap(), &attached), Ok(()));
+    output["ips"].as_array_mut().unwrap().pop();
+    let failure = result::check(output.as_object().unwrap(), &attached).unwrap_err();
     assert!(failure.message.contains("fd00::9/64"), "{failure:?}");
 }
 
@@ -192,10 +199,10 @@ fn a_del_is_queued_while_the_daemon_is_down() {
     let input = config(&dir, json!({"bridge": "br0"})).to_string();
     for container in ["c1", "c1", "../c2"] {
         let del = env(&[("CNI_COMMAND", "DEL"), ("CNI_NETNS", ""), ("CNI_CONTAINERID", container)]);
-        assert_eq!(answer(&del, input.as_bytes()), Ok(None));
+        assert_eq!(handle_call(&del, input.as_bytes()), Ok(None));
     }
-    let kept =
+    let queued =
         std::fs::read_dir(mesh_api::pending_detaches(&dir.path().join("mesh.sock"))).unwrap();
-    let kept: Vec<_> = kept.map(|file| file.unwrap().file_name()).collect();
-    assert_eq!(kept, ["app+c1+eth0.json"]);
+    let queued: Vec<_> = queued.map(|file| file.unwrap().file_name()).collect();
+    assert_eq!(queued, ["app+c1+eth0.json"]);
 }
