@@ -31,7 +31,8 @@ pub(crate) const UDP_BYTES_MAX: u16 = 1232;
 
 /// The suffix of names that refer to the local host (RFC 6761 section 6.3).
 pub(crate) const LOCALHOST: &[u8] = b"\x09localhost";
-/// The most SRV records in one answer. No client needs more, and this many fit in a TCP message.
+/// The maximum number of SRV records in one answer. No client needs more, and this many fit in a
+/// TCP message.
 const MAX_TARGETS: usize = 256;
 
 /// The EDNS option code for extended errors, and two error codes (RFC 8914 sections 2 and 4).
@@ -64,14 +65,15 @@ pub enum Decision {
     Drop,
 }
 
-/// Decides how to handle a task's query. `turn` may be any number; address lists are rotated by it.
+/// Decides how to handle a task's query. `rotation` may be any number; address lists are rotated by
+/// it.
 #[must_use]
 pub fn answer(
     index: &Index,
     task: TaskId,
     query: &[u8],
     transport: Transport,
-    turn: usize,
+    rotation: usize,
 ) -> Decision {
     let Some(header) = Header::read(query) else { return Decision::Drop };
     if header.is_response {
@@ -98,8 +100,8 @@ pub fn answer(
     }
     let client = index.client(task);
     match resolve(index, client, question) {
-        Found::Records(records) => reply.records(records, turn),
-        Found::Targets(targets) => reply.targets(targets, turn),
+        Found::Records(records) => reply.records(records, rotation),
+        Found::Targets(targets) => reply.targets(targets, rotation),
         Found::Outside if client.forward => Decision::Forward,
         Found::Outside if question.name.is_root() => reply.negative(ResponseCode::NoError),
         Found::NoSuchName if search::applies(client, question) => Decision::Search,
@@ -132,8 +134,9 @@ pub fn failure(query: &[u8], unanswered: &Unanswered) -> Option<Vec<u8>> {
         }
     };
     if message.edns.is_some() {
-        let each = failed.iter().map(|(server, how)| format!("DNS server {} {how}", server.ip()));
-        let text = match each.collect::<Vec<_>>().join("; ") {
+        let reasons =
+            failed.iter().map(|(server, failure)| format!("DNS server {} {failure}", server.ip()));
+        let text = match reasons.collect::<Vec<_>>().join("; ") {
             text if text.is_empty() => "this node has no DNS server in /etc/resolv.conf".to_owned(),
             text => text,
         };
@@ -214,48 +217,48 @@ fn resolve(index: &Index, client: &Client, question: &Query) -> Found {
         }
         // A recursive resolver in the task sends such queries for top-level domains. No client
         // sends them for a service.
-        Lookup::NoSuchName if index.is_top_level(key) && is_about_zones(question.query_type) => {
+        Lookup::NoSuchName if index.is_top_level(key) && is_zone_query(question.query_type) => {
             Found::Outside
         }
-        Lookup::NoSuchName if index.is_above(client, key) => Found::Records(Vec::new()),
+        Lookup::NoSuchName if index.is_parent_name(client, key) => Found::Records(Vec::new()),
         Lookup::NoSuchName => Found::NoSuchName,
         Lookup::Outside => Found::Outside,
     }
 }
 
-fn is_about_zones(kind: RecordType) -> bool {
+fn is_zone_query(kind: RecordType) -> bool {
     matches!(kind, RecordType::NS | RecordType::SOA | RecordType::DS | RecordType::DNSKEY)
 }
 
 /// Converts the addresses that match the query type to record data.
 fn addresses(all: impl Iterator<Item = IpAddr>, kind: RecordType) -> Vec<RData> {
-    let wanted = |address| match (address, kind) {
+    let to_record = |address| match (address, kind) {
         (IpAddr::V4(v4), RecordType::A | RecordType::ANY) => Some(RData::A(A(v4))),
         (IpAddr::V6(v6), RecordType::AAAA | RecordType::ANY) => Some(RData::AAAA(AAAA(v6))),
         _ => None,
     };
-    all.filter_map(wanted).collect()
+    all.filter_map(to_record).collect()
 }
 
 fn resolve_reverse(index: &Index, client: &Client, key: &[u8], kind: RecordType) -> Found {
-    let Some(of) = ReverseName::read(key) else { return Found::Outside };
-    if of.is_whole()
-        && let Reverse::Name(name) = index.reverse(client, of.address)
+    let Some(range) = ReverseName::read(key) else { return Found::Outside };
+    if range.is_single_address()
+        && let Reverse::Name(name) = index.reverse(client, range.address)
     {
         let name = Name::from_ascii(format!("{name}."));
         let records = name.ok().filter(|_| matches!(kind, RecordType::PTR | RecordType::ANY));
         return Found::Records(records.map(|name| RData::PTR(PTR(name))).into_iter().collect());
     }
-    if index.has_addresses(&of) {
+    if index.has_addresses(&range) {
         // A parent name of cluster addresses exists, but has no records.
-        let is_above = !of.is_whole() && !of.is_below;
+        let is_parent_name = !range.is_single_address() && !range.is_subdomain;
         // The parent name of a public range also covers addresses outside the cluster.
-        if is_above && !of.is_private() {
+        if is_parent_name && !range.is_private() {
             return Found::Outside;
         }
-        return if is_above { Found::Records(Vec::new()) } else { Found::NoSuchName };
+        return if is_parent_name { Found::Records(Vec::new()) } else { Found::NoSuchName };
     }
-    if of.is_private() { Found::NoSuchName } else { Found::Outside }
+    if range.is_private() { Found::NoSuchName } else { Found::Outside }
 }
 
 struct Reply<'a> {
@@ -281,12 +284,12 @@ impl Reply<'_> {
         reply
     }
 
-    fn records(&self, mut records: Vec<RData>, turn: usize) -> Decision {
+    fn records(&self, mut records: Vec<RData>, rotation: usize) -> Decision {
         if records.is_empty() {
             return self.negative(ResponseCode::NoError);
         }
-        let by = turn % records.len();
-        records.rotate_left(by);
+        let shift = rotation % records.len();
+        records.rotate_left(shift);
         records.truncate(MAX_ADDRESSES);
         let mut reply = self.start(ResponseCode::NoError);
         reply.metadata.authoritative = true;
@@ -299,12 +302,12 @@ impl Reply<'_> {
     }
 
     /// Replies with SRV records and the addresses of their targets.
-    fn targets(&self, mut targets: Vec<Target>, turn: usize) -> Decision {
+    fn targets(&self, mut targets: Vec<Target>, rotation: usize) -> Decision {
         if targets.is_empty() {
             return self.negative(ResponseCode::NoError);
         }
-        let by = turn % targets.len();
-        targets.rotate_left(by);
+        let shift = rotation % targets.len();
+        targets.rotate_left(shift);
         targets.truncate(MAX_TARGETS);
         let mut reply = self.start(ResponseCode::NoError);
         reply.metadata.authoritative = true;
@@ -331,7 +334,7 @@ impl Reply<'_> {
     fn no_such_name(&self, client: &Client) -> Decision {
         let key = Key::from_labels(self.question.name.iter());
         let key = key.filter(|_| self.message.edns.is_some());
-        let why = key.and_then(|key| self.index.elsewhere(client, key.as_bytes()));
+        let why = key.and_then(|key| self.index.explain_invisible(client, key.as_bytes()));
         self.explained(ResponseCode::NXDomain, why)
     }
 
@@ -365,13 +368,13 @@ impl Reply<'_> {
                 .as_ref()
                 .map_or(UDP_BYTES, |edns| edns.max_payload().clamp(UDP_BYTES, UDP_BYTES_MAX)),
         };
-        let Ok(whole) = reply.to_vec() else { return Decision::Drop };
-        if whole.len() <= usize::from(limit) {
-            return Decision::Reply(whole);
+        let Ok(encoded) = reply.to_vec() else { return Decision::Drop };
+        if encoded.len() <= usize::from(limit) {
+            return Decision::Reply(encoded);
         }
         if !reply.additionals.is_empty() {
-            // Additional records are optional, so omitting them is no truncation (RFC 2181 section
-            // 9).
+            // Additional records are optional, so omitting them does not count as truncation (RFC
+            // 2181 section 9).
             reply.additionals.clear();
             return self.finish(reply);
         }

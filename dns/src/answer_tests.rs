@@ -196,7 +196,7 @@ fn names_of_services_and_tasks() {
 }
 
 #[test]
-fn attachments_share_names_and_take_none_of_services_or_tasks() {
+fn attachments_share_names_but_never_shadow_services_or_tasks() {
     let task = format!("web.1.{}", TaskId::from_bits(1));
     let mut snapshot = snapshot();
     for (id, name, address) in [(7, "box", "10.0.0.31"), (8, "crate", "10.0.0.32")] {
@@ -222,7 +222,7 @@ fn attachments_share_names_and_take_none_of_services_or_tasks() {
 }
 
 #[test]
-fn internal_names_that_do_not_exist_are_denied_here() {
+fn unknown_internal_names_get_nxdomain() {
     check_missing("nosuch.front.");
     check_missing("nosuch.back.end.");
     check_missing("www.back.end.");
@@ -272,7 +272,7 @@ fn queries_of_an_isolated_task_are_not_forwarded() {
 }
 
 #[test]
-fn known_names_without_such_records_have_none() {
+fn known_names_without_records_of_the_type_get_nodata() {
     for (name, kind) in [
         ("web.", RecordType::AAAA),
         ("web.", RecordType::MX),
@@ -363,7 +363,7 @@ fn ports_of_services_have_srv_records() {
         targets.sort();
         let port = if name.contains("_udp") { 5000 } else { 80 };
         let target = |n| (format!("web.{n}.{}.front.", TaskId::from_bits(n)), port);
-        assert_eq!(targets, [target(1), target(2)], "{name}: ready tasks alone");
+        assert_eq!(targets, [target(1), target(2)], "{name}: only ready tasks");
         let mut addresses: Vec<_> =
             reply.additionals.iter().map(|record| record.data.to_string()).collect();
         addresses.sort();
@@ -383,10 +383,14 @@ fn many_srv_records_are_truncated_over_udp() {
         (1..=100).map(|n| endpoint(1, n, 11, "web.1", &format!("10.0.0.{n}"))).collect();
     let index = Index::new(&many);
     let query = query("_80._tcp.web.", RecordType::SRV).to_vec().unwrap();
-    let cut = reply(answer(&index, client(), &query, Transport::Udp, 0));
-    assert!(cut.metadata.truncation && cut.additionals.is_empty() && !cut.answers.is_empty());
-    let whole = reply(answer(&index, client(), &query, Transport::Tcp, 0));
-    assert_eq!((whole.answers.len(), whole.additionals.len()), (100, 100));
+    let truncated = reply(answer(&index, client(), &query, Transport::Udp, 0));
+    assert!(
+        truncated.metadata.truncation
+            && truncated.additionals.is_empty()
+            && !truncated.answers.is_empty()
+    );
+    let complete = reply(answer(&index, client(), &query, Transport::Tcp, 0));
+    assert_eq!((complete.answers.len(), complete.additionals.len()), (100, 100));
 }
 
 #[test]
@@ -465,8 +469,8 @@ fn an_isolated_task_may_query_its_own_servers() {
 fn lists_rotate() {
     let index = Index::new(&snapshot());
     let bytes = query("rr.", RecordType::A).to_vec().unwrap();
-    let first = |turn| {
-        let decision = answer(&index, client(), &bytes, Transport::Udp, turn);
+    let first = |rotation| {
+        let decision = answer(&index, client(), &bytes, Transport::Udp, rotation);
         reply(decision).answers[0].data.to_string()
     };
     assert_ne!(first(0), first(1));
@@ -497,9 +501,9 @@ fn a_long_answer_is_truncated_over_udp_and_whole_over_tcp() {
     assert!(plain.edns.is_none());
     let (length, large) = get(Some(1232), Transport::Udp);
     assert!(large.metadata.truncation && length <= 1232 && large.edns.is_some());
-    let (_, whole) = get(None, Transport::Tcp);
-    assert!(!whole.metadata.truncation);
-    assert_eq!(whole.answers.len(), 200);
+    let (_, complete) = get(None, Transport::Tcp);
+    assert!(!complete.metadata.truncation);
+    assert_eq!(complete.answers.len(), 200);
 }
 
 #[test]
@@ -567,7 +571,7 @@ fn a_name_on_other_networks_is_explained() {
         assert_eq!(reply.metadata.response_code, ResponseCode::NXDomain, "{name}");
         assert_eq!(explained(&reply).as_deref(), explanation, "{name}");
     }
-    assert!(reply(decide(client(), "db.", RecordType::A)).edns.is_none(), "it asked without");
+    assert!(reply(decide(client(), "db.", RecordType::A)).edns.is_none(), "the query had no EDNS");
 }
 
 #[test]

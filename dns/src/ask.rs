@@ -9,7 +9,7 @@ use hickory_proto::{
 
 /// The content of a server's reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Said {
+pub enum Reply {
     /// The query succeeded and returned these addresses.
     Addresses(Vec<IpAddr>),
     /// The query failed with this response code, spelled as in `dig`.
@@ -42,7 +42,7 @@ fn encode(id: u16, name: &str, kind: RecordType) -> Option<Vec<u8>> {
 
 /// Parses a datagram. Returns `None` unless it is the reply to the query with this id.
 #[must_use]
-pub fn said(id: u16, datagram: &[u8]) -> Option<Said> {
+pub fn parse_reply(id: u16, datagram: &[u8]) -> Option<Reply> {
     let message = Message::from_vec(datagram).ok()?;
     if message.metadata.id != id || message.metadata.message_type != MessageType::Response {
         return None;
@@ -53,12 +53,23 @@ pub fn said(id: u16, datagram: &[u8]) -> Option<Said> {
         _ => None,
     });
     Some(match message.metadata.response_code {
-        ResponseCode::NoError => Said::Addresses(addresses.collect()),
-        ResponseCode::NXDomain => Said::Error("NXDOMAIN".to_owned()),
-        ResponseCode::ServFail => Said::Error("SERVFAIL".to_owned()),
-        ResponseCode::Refused => Said::Error("REFUSED".to_owned()),
-        other => Said::Error(format!("error {}", u16::from(other))),
+        ResponseCode::NoError => Reply::Addresses(addresses.collect()),
+        ResponseCode::NXDomain => Reply::Error("NXDOMAIN".to_owned()),
+        ResponseCode::ServFail => Reply::Error("SERVFAIL".to_owned()),
+        ResponseCode::Refused => Reply::Error("REFUSED".to_owned()),
+        other => Reply::Error(format!("error {}", u16::from(other))),
     })
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `Reply`")]
+pub type Said = Reply;
+
+#[doc(hidden)]
+#[deprecated(note = "use `parse_reply`")]
+#[must_use]
+pub fn said(id: u16, datagram: &[u8]) -> Option<Reply> {
+    parse_reply(id, datagram)
 }
 
 #[cfg(test)]
@@ -68,13 +79,13 @@ mod tests {
     #[test]
     fn only_the_answer_to_the_question_counts() {
         let mut bytes = question(7, Some("shop_web")).unwrap();
-        assert_eq!(said(7, &bytes), None, "a question is no answer");
+        assert_eq!(parse_reply(7, &bytes), None, "a question is not an answer");
         (bytes[2], bytes[3]) = (0x81, 5);
-        assert_eq!(said(8, &bytes), None);
-        assert_eq!(said(7, &bytes), Some(Said::Error("REFUSED".into())));
+        assert_eq!(parse_reply(8, &bytes), None);
+        assert_eq!(parse_reply(7, &bytes), Some(Reply::Error("REFUSED".into())));
         (bytes[3], bytes[7]) = (0, 1);
         bytes.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4, 10, 0, 0, 2]);
-        assert_eq!(said(7, &bytes), Some(Said::Addresses(vec![[10, 0, 0, 2].into()])));
+        assert_eq!(parse_reply(7, &bytes), Some(Reply::Addresses(vec![[10, 0, 0, 2].into()])));
     }
 
     #[test]
@@ -84,6 +95,6 @@ mod tests {
         (bytes[2], bytes[7]) = (0x81, 1);
         bytes.extend([0xc0, 12, 0, 28, 0, 1, 0, 0, 0, 5, 0, 16]);
         bytes.extend([0xfd_u8; 16]);
-        assert_eq!(said(7, &bytes), Some(Said::Addresses(vec![[0xfd_u8; 16].into()])));
+        assert_eq!(parse_reply(7, &bytes), Some(Reply::Addresses(vec![[0xfd_u8; 16].into()])));
     }
 }

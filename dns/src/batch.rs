@@ -79,8 +79,8 @@ impl Batch {
         let len = NonZeroUsize::MIN.saturating_add(JOURNAL_BYTES - 1);
         let access = ProtFlags::PROT_READ | ProtFlags::PROT_WRITE;
         // SAFETY: the mapping is new, so nothing else refers to it.
-        let at = unsafe { mmap_anonymous(None, len, access, MapFlags::MAP_PRIVATE) }?;
-        Ok(Self::over(at.cast()))
+        let pointer = unsafe { mmap_anonymous(None, len, access, MapFlags::MAP_PRIVATE) }?;
+        Ok(Self::from_mapping(pointer.cast()))
     }
 
     /// Maps a journal as the buffers, keeping any queries that an earlier resolver left in it.
@@ -95,11 +95,11 @@ impl Batch {
         let len = NonZeroUsize::MIN.saturating_add(JOURNAL_BYTES - 1);
         let access = ProtFlags::PROT_READ | ProtFlags::PROT_WRITE;
         // SAFETY: the mapping is new. meshd holds the file only to pass it to the next resolver.
-        let at = unsafe { mmap(None, len, access, MapFlags::MAP_SHARED, journal, 0) }?;
-        Ok(Self::over(at.cast()))
+        let pointer = unsafe { mmap(None, len, access, MapFlags::MAP_SHARED, journal, 0) }?;
+        Ok(Self::from_mapping(pointer.cast()))
     }
 
-    fn over(received: NonNull<Received>) -> Self {
+    fn from_mapping(received: NonNull<Received>) -> Self {
         // SAFETY: the type has only integers, pointers and arrays of them, so all zeros is valid.
         let to_send = unsafe { Box::<ToSend>::new_zeroed().assume_init() };
         let mut batch = Self { received, count: 0, to_send, sending: 0 };
@@ -133,7 +133,7 @@ impl Batch {
     /// Receives up to [`BATCH`] queued datagrams from a socket, and returns their number.
     ///
     /// # Errors
-    /// Those of `recvmmsg`; `WouldBlock` if the queue is empty.
+    /// Any error of `recvmmsg`; `WouldBlock` if the queue is empty.
     pub(crate) fn receive(&mut self, task: TaskId, socket: impl AsFd) -> io::Result<usize> {
         let bits = task.bits();
         let received = self.received();
@@ -144,7 +144,7 @@ impl Batch {
         }
         let fd = socket.as_fd().as_raw_fd();
         let headers = received.headers.as_mut_ptr();
-        // SAFETY: there are `BATCH` headers, and `over` pointed each header at its buffers.
+        // SAFETY: there are `BATCH` headers, and `from_mapping` pointed each header at its buffers.
         let count = unsafe {
             libc::recvmmsg(
                 fd,
@@ -160,7 +160,7 @@ impl Batch {
 
     /// Makes the queries that an earlier resolver left unanswered the current batch. Returns the
     /// task that sent them, or `None` if there are no such queries.
-    pub(crate) fn left_over(&mut self) -> Option<TaskId> {
+    pub(crate) fn recover(&mut self) -> Option<TaskId> {
         let received = self.received();
         let [high, low] = received.task;
         let last = received.headers.iter().rposition(|header| header.msg_len > 0)?;
@@ -214,10 +214,10 @@ impl Batch {
         let mut next = 0;
         while next < self.sending {
             let headers = &mut self.to_send.headers[next..self.sending];
-            let (at, count) = (headers.as_mut_ptr(), headers.len() as libc::c_uint);
+            let (pointer, count) = (headers.as_mut_ptr(), headers.len() as libc::c_uint);
             // SAFETY: there are `count` headers, and `each` pointed them at buffers that still
             // live.
-            let sent = unsafe { libc::sendmmsg(fd, at, count, libc::MSG_DONTWAIT as _) };
+            let sent = unsafe { libc::sendmmsg(fd, pointer, count, libc::MSG_DONTWAIT as _) };
             // If the call sent nothing, skip the reply that failed.
             next += usize::try_from(sent).unwrap_or(0).max(1);
         }
@@ -341,7 +341,7 @@ mod tests {
         let (server, client) = sockets();
         let (task, journal) = (TaskId::from_bits(u128::MAX - 5), journal().unwrap());
         let mut first = Batch::shared(journal.as_fd()).unwrap();
-        assert_eq!(first.left_over(), None);
+        assert_eq!(first.recover(), None);
         for number in 1..=9 {
             client.send(&[number]).unwrap();
         }
@@ -349,7 +349,7 @@ mod tests {
         drop(first);
 
         let mut second = Batch::shared(journal.as_fd()).unwrap();
-        assert_eq!(second.left_over(), Some(task));
+        assert_eq!(second.recover(), Some(task));
         echo(&mut second, client.local_addr().unwrap());
         second.send(&server);
         for number in 1..=9 {
@@ -357,7 +357,7 @@ mod tests {
         }
         // The journal records that the queries were answered.
         drop(second);
-        assert_eq!(Batch::shared(journal.as_fd()).unwrap().left_over(), None);
+        assert_eq!(Batch::shared(journal.as_fd()).unwrap().recover(), None);
     }
 
     #[test]
@@ -375,7 +375,7 @@ mod tests {
         }
         drop(batch);
         let mut batch = Batch::shared(journal.as_fd()).unwrap();
-        assert!(batch.left_over().is_some());
+        assert!(batch.recover().is_some());
         batch.each(|query, source, _| {
             assert!(query.len() <= QUERY_MAX + 1 && source.address().is_none());
             Outcome::Reply(usize::MAX)

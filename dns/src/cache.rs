@@ -39,15 +39,15 @@ const AD_CD_FLAGS: u8 = 0x30;
 pub(crate) struct CacheKey(Arc<[u8]>);
 
 impl CacheKey {
-    /// Returns `None` for queries that are never cached. `of` is the task, if the query goes to
+    /// Returns `None` for queries that are never cached. `owner` is the task, if the query goes to
     /// that task's own servers instead of the node's.
-    pub(crate) fn new(of: Option<TaskId>, over_tcp: bool, query: &[u8]) -> Option<Self> {
+    pub(crate) fn new(owner: Option<TaskId>, over_tcp: bool, query: &[u8]) -> Option<Self> {
         let plain = PlainQuery::read(query)?;
-        let &[_, _, asked0, asked1, ..] = query else { return None };
+        let &[_, _, query_flags0, query_flags1, ..] = query else { return None };
         let opt = query.get(HEADER_LEN + plain.question.len()..)?;
-        let mut key = vec![u8::from(over_tcp), asked0 & RD_FLAG, asked1 & AD_CD_FLAGS];
-        key.extend(of.map_or([0; 16], |task| task.bits().to_be_bytes()));
-        key.push(u8::from(of.is_some()));
+        let mut key = vec![u8::from(over_tcp), query_flags0 & RD_FLAG, query_flags1 & AD_CD_FLAGS];
+        key.extend(owner.map_or([0; 16], |task| task.bits().to_be_bytes()));
+        key.push(u8::from(owner.is_some()));
         key.extend(opt);
         key.extend(plain.question.to_ascii_lowercase());
         Some(Self(key.into()))
@@ -83,8 +83,8 @@ impl Cache {
         let entry = self.entries.get(key).filter(|entry| now < entry.until)?;
         let mut reply = entry.reply.clone();
         let age = u32::try_from(now.saturating_duration_since(entry.since).as_secs()).ok()?;
-        for at in &entry.ttls {
-            let field = reply.get_mut(*at..)?.first_chunk_mut::<4>()?;
+        for offset in &entry.ttls {
+            let field = reply.get_mut(*offset..)?.first_chunk_mut::<4>()?;
             *field = u32::from_be_bytes(*field).saturating_sub(age).to_be_bytes();
         }
         // The reply must repeat this client's id and letter case.
@@ -104,8 +104,8 @@ impl Cache {
     /// Caches a negative reply for [`HOLD`] even if it has no TTL, like REFUSED (RFC 9520 section
     /// 3.2). Use this for a query that a client is about to repeat.
     pub(crate) fn hold(&mut self, key: CacheKey, query: &[u8], reply: &[u8], now: Instant) {
-        let is_kept = self.entries.get(&key).is_some_and(|entry| now < entry.until);
-        if !is_kept && repeats_question(query, reply) {
+        let is_cached = self.entries.get(&key).is_some_and(|entry| now < entry.until);
+        if !is_cached && repeats_question(query, reply) {
             let (reply, until) = (reply.to_vec(), now + HOLD);
             self.store(key, Entry { reply, ttls: Vec::new(), since: now, until });
         }
@@ -137,8 +137,8 @@ impl Cache {
 
 fn repeats_question(query: &[u8], reply: &[u8]) -> bool {
     PlainQuery::read(query).is_some_and(|PlainQuery { question, .. }| {
-        let same = reply.get(HEADER_LEN..HEADER_LEN + question.len());
-        same.is_some_and(|same| same.eq_ignore_ascii_case(question))
+        let echoed = reply.get(HEADER_LEN..HEADER_LEN + question.len());
+        echoed.is_some_and(|echoed| echoed.eq_ignore_ascii_case(question))
     })
 }
 
@@ -146,24 +146,24 @@ fn entry(query: &[u8], reply: &[u8], now: Instant) -> Option<Entry> {
     let question = PlainQuery::read(query)?.question;
     let header = reply.first_chunk::<HEADER_LEN>()?;
     let code = header[3] & 0x0f;
-    let whole = header[2] & TRUNCATED == 0 && matches!(code, NO_ERROR | NX_DOMAIN);
-    if !whole || !repeats_question(query, reply) {
+    let is_cacheable = header[2] & TRUNCATED == 0 && matches!(code, NO_ERROR | NX_DOMAIN);
+    if !is_cacheable || !repeats_question(query, reply) {
         return None;
     }
-    let count = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
+    let count = |offset: usize| u16::from_be_bytes([header[offset], header[offset + 1]]);
     let [answers, authorities, additionals] = [6, 8, 10].map(count);
-    let mut at = HEADER_LEN + question.len();
-    let (mut ttls, mut least, mut negative) = (Vec::new(), POSITIVE_MAX, None);
-    let all = usize::from(answers) + usize::from(authorities) + usize::from(additionals);
-    for number in 0..all {
-        let record = Record::read(reply, at)?;
-        at = record.end;
+    let mut offset = HEADER_LEN + question.len();
+    let (mut ttls, mut min_ttl, mut negative) = (Vec::new(), POSITIVE_MAX, None);
+    let total = usize::from(answers) + usize::from(authorities) + usize::from(additionals);
+    for number in 0..total {
+        let record = Record::read(reply, offset)?;
+        offset = record.end;
         if record.kind == TYPE_OPT {
             continue;
         }
         ttls.push(record.ttl_at);
         if number < usize::from(answers) {
-            least = least.min(record.ttl);
+            min_ttl = min_ttl.min(record.ttl);
         } else if record.kind == TYPE_SOA && negative.is_none() {
             // MINIMUM is the last field of an SOA record (RFC 2308 section 4).
             let minimum = reply.get(..record.end)?.last_chunk::<4>()?;
@@ -174,10 +174,10 @@ fn entry(query: &[u8], reply: &[u8], now: Instant) -> Option<Entry> {
     if answers == 0 || code == NX_DOMAIN || negative.is_some() {
         // A negative reply without an SOA record has no TTL, and is not cached (RFC 2308 section
         // 5).
-        least = least.min(negative?);
+        min_ttl = min_ttl.min(negative?);
     }
-    let until = now + Duration::from_secs(u64::from(least));
-    (least > 0).then(|| Entry { reply: reply.to_vec(), ttls, since: now, until })
+    let until = now + Duration::from_secs(u64::from(min_ttl));
+    (min_ttl > 0).then(|| Entry { reply: reply.to_vec(), ttls, since: now, until })
 }
 
 struct Record {
@@ -188,25 +188,25 @@ struct Record {
 }
 
 impl Record {
-    fn read(message: &[u8], at: usize) -> Option<Self> {
-        let at = skip_name(message, at)?;
-        let &[k0, k1, _, _, t0, t1, t2, t3, l0, l1] = message.get(at..)?.first_chunk::<10>()?;
-        let end = at + 10 + usize::from(u16::from_be_bytes([l0, l1]));
+    fn read(message: &[u8], offset: usize) -> Option<Self> {
+        let offset = skip_name(message, offset)?;
+        let &[k0, k1, _, _, t0, t1, t2, t3, l0, l1] = message.get(offset..)?.first_chunk::<10>()?;
+        let end = offset + 10 + usize::from(u16::from_be_bytes([l0, l1]));
         let ttl = u32::from_be_bytes([t0, t1, t2, t3]);
         // A TTL with the top bit set counts as zero (RFC 2181 section 8).
         let ttl = if ttl >> 31 == 0 { ttl } else { 0 };
         let kind = u16::from_be_bytes([k0, k1]);
-        (end <= message.len()).then_some(Self { kind, ttl, ttl_at: at + 4, end })
+        (end <= message.len()).then_some(Self { kind, ttl, ttl_at: offset + 4, end })
     }
 }
 
-/// Returns the offset just after the name at `at`. Compression pointers are not followed.
-fn skip_name(message: &[u8], mut at: usize) -> Option<usize> {
+/// Returns the offset just after the name at `offset`. Compression pointers are not followed.
+fn skip_name(message: &[u8], mut offset: usize) -> Option<usize> {
     loop {
-        match *message.get(at)? {
-            0 => return Some(at + 1),
-            length @ 1..=63 => at += 1 + usize::from(length),
-            0xc0.. => return Some(at + 2),
+        match *message.get(offset)? {
+            0 => return Some(offset + 1),
+            length @ 1..=63 => offset += 1 + usize::from(length),
+            0xc0.. => return Some(offset + 2),
             _ => return None,
         }
     }

@@ -27,9 +27,9 @@ fn query(text: &str, id: u16) -> Vec<u8> {
 
 /// Builds a reply to a query. `fill` adds its content.
 fn reply(to: &[u8], fill: impl Fn(&mut Message)) -> Vec<u8> {
-    let asked = Message::from_vec(to).unwrap();
-    let mut reply = Message::response(asked.metadata.id, asked.metadata.op_code);
-    reply.queries = asked.queries;
+    let request = Message::from_vec(to).unwrap();
+    let mut reply = Message::response(request.metadata.id, request.metadata.op_code);
+    reply.queries = request.queries;
     fill(&mut reply);
     reply.to_vec().unwrap()
 }
@@ -70,7 +70,7 @@ fn replies_are_cached_for_their_ttl() {
     assert_eq!(cached_seconds(with_soa(60, 30, ResponseCode::NXDomain)), 30);
     assert_eq!(cached_seconds(with_soa(20, 30, ResponseCode::NoError)), 20);
     assert_eq!(cached_seconds(with_soa(9000, 9000, ResponseCode::NXDomain)), 300);
-    assert_eq!(cached_seconds(|_| {}), 0, "nobody says for how long there is nothing");
+    assert_eq!(cached_seconds(|_| {}), 0, "a negative reply without an SOA record has no TTL");
     assert_eq!(cached_seconds(with_soa(60, 30, ResponseCode::ServFail)), 0);
     assert_eq!(
         cached_seconds(|m| {
@@ -108,7 +108,7 @@ fn a_cached_reply_ages_and_has_the_clients_id_and_case() {
     let second = query("WWW.example.TEST.", 9);
     let key = CacheKey::new(None, false, &second).unwrap();
     let found = cache.find(&key, &second, now + Duration::from_millis(21_900)).unwrap();
-    assert_eq!(&found[12..12 + 18], &second[12..12 + 18], "its own letters");
+    assert_eq!(&found[12..12 + 18], &second[12..12 + 18], "the client's letter case");
     let found = Message::from_vec(&found).unwrap();
     assert_eq!((found.metadata.id, found.answers[0].ttl), (9, 39));
 }
@@ -146,26 +146,26 @@ fn different_queries_have_different_keys() {
 
 #[test]
 fn records_for_other_names_are_not_used_as_answers() {
-    let (asked, now) = (query("www.example.test.", 7), Instant::now());
-    let key = CacheKey::new(None, false, &asked).unwrap();
+    let (request, now) = (query("www.example.test.", 7), Instant::now());
+    let key = CacheKey::new(None, false, &request).unwrap();
     let mut cache = Cache::default();
     let other = query("xxx.example.test.", 7);
-    cache.insert(key.clone(), &asked, &reply(&other, with_address(60)), now);
+    cache.insert(key.clone(), &request, &reply(&other, with_address(60)), now);
     // Additional records for other names are passed to the client, but never used as answers.
-    let poisoned = reply(&asked, |message| {
+    let poisoned = reply(&request, |message| {
         with_address(60)(message);
         let data = RData::A(A(Ipv4Addr::new(192, 0, 2, 66)));
         message.additionals.push(Rr::from_rdata(name("bank.test."), 900, data));
     });
-    cache.insert(key.clone(), &asked, &poisoned, now);
-    assert_eq!(cache.find(&key, &asked, now).unwrap()[2..], poisoned[2..]);
+    cache.insert(key.clone(), &request, &poisoned, now);
+    assert_eq!(cache.find(&key, &request, now).unwrap()[2..], poisoned[2..]);
     let bank = query("bank.test.", 1);
     assert!(cache.find(&CacheKey::new(None, false, &bank).unwrap(), &bank, now).is_none());
     // A reply is not cached if a record extends past the end of the message.
-    let whole = reply(&asked, with_address(60));
+    let complete = reply(&request, with_address(60));
     let mut cache = Cache::default();
-    cache.insert(key.clone(), &asked, &whole[..whole.len() - 1], now);
-    assert!(cache.find(&key, &asked, now).is_none());
+    cache.insert(key.clone(), &request, &complete[..complete.len() - 1], now);
+    assert!(cache.find(&key, &request, now).is_none());
 }
 
 #[test]
@@ -198,14 +198,14 @@ proptest! {
         garbage in prop::collection::vec(any::<u8>(), 0..300),
         counts: [u8; 3],
     ) {
-        let (asked, now) = (query("a.test.", 7), Instant::now());
-        let key = CacheKey::new(None, false, &asked).unwrap();
-        let mut bytes = asked.clone();
+        let (request, now) = (query("a.test.", 7), Instant::now());
+        let key = CacheKey::new(None, false, &request).unwrap();
+        let mut bytes = request.clone();
         bytes[2] |= 0x80;
         (bytes[7], bytes[9], bytes[11]) = (counts[0] % 4, counts[1] % 4, counts[2] % 4);
         bytes.extend(garbage);
         let mut cache = Cache::default();
-        cache.insert(key.clone(), &asked, &bytes, now);
-        let _ = cache.find(&key, &asked, now + Duration::from_secs(1));
+        cache.insert(key.clone(), &request, &bytes, now);
+        let _ = cache.find(&key, &request, now + Duration::from_secs(1));
     }
 }

@@ -94,7 +94,7 @@ pub struct Counts {
 /// Writes one frame.
 ///
 /// # Errors
-/// Those of the stream; `InvalidData` for a frame larger than 256 MiB.
+/// Any I/O error of the stream; `InvalidData` for a frame larger than 256 MiB.
 pub async fn write_frame(
     stream: &mut (impl AsyncWrite + Unpin),
     value: &impl Serialize,
@@ -120,7 +120,7 @@ pub fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
 /// Reads one frame; `None` at the end of the stream.
 ///
 /// # Errors
-/// Those of the stream; `InvalidData` for a frame that is too long or cannot be parsed.
+/// Any I/O error of the stream; `InvalidData` for a frame that is too long or cannot be parsed.
 pub async fn read_frame<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<Option<T>> {
@@ -144,6 +144,6 @@ pub async fn read_frame<T: DeserializeOwned>(
 pub(crate) fn too_long(length: usize) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
-        format!("a frame of {length} bytes is beyond the limit of {MAX_FRAME}"),
+        format!("a frame of {length} bytes exceeds the limit of {MAX_FRAME}"),
     )
 }

@@ -27,12 +27,12 @@ const RECURSION_AVAILABLE: u8 = 0x80;
 const CHECKING_DISABLED: u8 = 0x10;
 
 /// Writes the reply to a query and returns its length, or `None` if the query needs the slow path.
-/// `turn` is as in [`answer`](crate::answer::answer).
+/// `rotation` is as in [`answer`](crate::answer::answer).
 pub(crate) fn answer(
     index: &Index,
     client: &Client,
     query: &[u8],
-    turn: usize,
+    rotation: usize,
     reply: &mut [u8; REPLY_MAX],
 ) -> Option<usize> {
     let plain = PlainQuery::read(query)?;
@@ -55,28 +55,31 @@ pub(crate) fn answer(
                 reply.put_soa(key, index)?;
             } else {
                 let used = HEADER_LEN + plain.question.len() + header.opt_len();
-                let room = usize::from(limit).saturating_sub(used) / len;
+                let capacity = usize::from(limit).saturating_sub(used) / len;
                 let count = records.len() / len;
-                let (shown, flags) = match count <= room {
+                let (included, flags) = match count <= capacity {
                     true => (count, 0),
-                    false => (room, TRUNCATED),
+                    false => (capacity, TRUNCATED),
                 };
-                header.write(&mut reply, NO_ERROR, flags, [shown, 0])?;
+                header.write(&mut reply, NO_ERROR, flags, [included, 0])?;
                 reply.put(plain.question)?;
-                let first = turn % count;
+                let first = rotation % count;
                 let (before, after) = records.split_at(first * len);
-                let (head, tail) = (shown.min(count - first), shown.saturating_sub(count - first));
+                let (head, tail) =
+                    (included.min(count - first), included.saturating_sub(count - first));
                 reply.put(after.get(..head * len)?)?;
                 reply.put(before.get(..tail * len)?)?;
             }
         }
-        Lookup::NoSuchName if client.searches(key) && !index.is_above(client, key) => return None,
+        Lookup::NoSuchName if client.searches(key) && !index.is_parent_name(client, key) => {
+            return None;
+        }
         // Only the slow path can add the explanation.
-        Lookup::NoSuchName if header.has_opt && index.elsewhere(client, key).is_some() => {
+        Lookup::NoSuchName if header.has_opt && index.explain_invisible(client, key).is_some() => {
             return None;
         }
         Lookup::NoSuchName => {
-            let code = if index.is_above(client, key) { NO_ERROR } else { NX_DOMAIN };
+            let code = if index.is_parent_name(client, key) { NO_ERROR } else { NX_DOMAIN };
             header.write(&mut reply, code, 0, [0, 1])?;
             reply.put(plain.question)?;
             reply.put_soa(key, index)?;
@@ -100,15 +103,15 @@ impl Header<'_> {
     }
 
     /// `counts` holds the numbers of answer records and authority records.
-    fn write(&self, to: &mut Reply<'_>, code: u8, flags: u8, counts: [usize; 2]) -> Option<()> {
-        let [id0, id1, asked0, asked1, ..] = *self.query else { return None };
-        let flags0 = RESPONSE | AUTHORITATIVE | flags | asked0 & RECURSION_DESIRED;
-        let flags1 = RECURSION_AVAILABLE | asked1 & CHECKING_DISABLED | code;
+    fn write(&self, out: &mut Reply<'_>, code: u8, flags: u8, counts: [usize; 2]) -> Option<()> {
+        let [id0, id1, query_flags0, query_flags1, ..] = *self.query else { return None };
+        let flags0 = RESPONSE | AUTHORITATIVE | flags | query_flags0 & RECURSION_DESIRED;
+        let flags1 = RECURSION_AVAILABLE | query_flags1 & CHECKING_DISABLED | code;
         let [answers, authorities] = counts.map(|n| (n as u16).to_be_bytes());
-        to.put(&[id0, id1, flags0, flags1, 0, 1])?;
-        to.put(&answers)?;
-        to.put(&authorities)?;
-        to.put(&[0, u8::from(self.has_opt)])
+        out.put(&[id0, id1, flags0, flags1, 0, 1])?;
+        out.put(&answers)?;
+        out.put(&authorities)?;
+        out.put(&[0, u8::from(self.has_opt)])
     }
 }
 

@@ -9,17 +9,17 @@ use proptest::prelude::*;
 use super::*;
 use crate::answer::{Decision, Transport, answer as slow, tests as sample};
 
-fn fast(index: &Index, query: &[u8], turn: usize) -> Option<Vec<u8>> {
+fn fast(index: &Index, query: &[u8], rotation: usize) -> Option<Vec<u8>> {
     let mut reply = [0; REPLY_MAX];
-    let length = answer(index, index.client(sample::client()), query, turn, &mut reply)?;
+    let length = answer(index, index.client(sample::client()), query, rotation, &mut reply)?;
     Some(reply[..length].to_vec())
 }
 
 /// Returns the fast path's reply, if any, after asserting that it equals the slow path's reply.
-fn check(index: &Index, query: &[u8], turn: usize) -> Option<Message> {
-    let fast = fast(index, query, turn)?;
-    let slow = slow(index, sample::client(), query, Transport::Udp, turn);
-    let Decision::Reply(slow) = slow else { panic!("the slow way says {slow:?}") };
+fn check(index: &Index, query: &[u8], rotation: usize) -> Option<Message> {
+    let fast = fast(index, query, rotation)?;
+    let slow = slow(index, sample::client(), query, Transport::Udp, rotation);
+    let Decision::Reply(slow) = slow else { panic!("the slow path decided {slow:?}") };
     let message = Message::from_vec(&fast).unwrap();
     assert_eq!(message, Message::from_vec(&slow).unwrap());
     let edns = Message::from_vec(query).unwrap().edns.map_or(512, |edns| edns.max_payload());
@@ -78,7 +78,8 @@ fn cluster_names_take_the_fast_path() {
     ] {
         for payload in [None, Some(1232), Some(65_535), Some(0)] {
             let bytes = query(name, RecordType::A, payload).to_vec().unwrap();
-            let reply = check(&index, &bytes, 1).unwrap_or_else(|| panic!("{name}: the slow way"));
+            let reply =
+                check(&index, &bytes, 1).unwrap_or_else(|| panic!("{name}: took the slow path"));
             assert_eq!(reply.answers.len(), answers, "{name}");
         }
     }
@@ -90,18 +91,18 @@ fn cluster_names_take_the_fast_path() {
 fn other_queries_take_the_slow_path() {
     let index = index();
     let plain = query("web.", RecordType::A, None).to_vec().unwrap();
-    let with = |at: usize, byte: u8| {
+    let with_byte = |at: usize, byte: u8| {
         let mut bytes = plain.clone();
         bytes[at] = byte;
         fast(&index, &bytes, 0)
     };
     assert!(fast(&index, &plain, 0).is_some());
-    assert!(with(2, 0x80).is_none(), "a response");
-    assert!(with(2, 0x28).is_none(), "an update");
+    assert!(with_byte(2, 0x80).is_none(), "a response");
+    assert!(with_byte(2, 0x28).is_none(), "an update");
     for count in [4, 5, 6, 7, 8, 9, 10, 11] {
-        assert!(with(count, 2).is_none(), "counts");
+        assert!(with_byte(count, 2).is_none(), "counts");
     }
-    assert!(with(12, 0xc0).is_none(), "a pointer");
+    assert!(with_byte(12, 0xc0).is_none(), "a pointer");
     assert!(fast(&index, &[&plain[..], &[0]].concat(), 0).is_none(), "more than a question");
     assert!(fast(&index, &plain[..plain.len() - 1], 0).is_none(), "less than one");
     let mut chaos = query("web.", RecordType::A, None);
@@ -169,31 +170,31 @@ proptest! {
         payload in prop_oneof![Just(None), any::<u16>().prop_map(Some)],
         flags: [u8; 2],
         id: u16,
-        turn: usize,
+        rotation: usize,
     ) {
-        let turned = |(at, letter): (usize, char)| match upper >> (at % 64) & 1 {
+        let vary_case = |(at, letter): (usize, char)| match upper >> (at % 64) & 1 {
             0 => letter,
             _ => letter.to_ascii_uppercase(),
         };
-        let name: String = name.chars().enumerate().map(turned).collect();
+        let name: String = name.chars().enumerate().map(vary_case).collect();
         let kind = if aaaa { RecordType::AAAA } else { RecordType::A };
         let mut bytes = query(&name, kind, payload).to_vec().unwrap();
         bytes[..2].copy_from_slice(&id.to_be_bytes());
         bytes[2] = flags[0] & 0x07;
         bytes[3] = flags[1] & 0xf0;
-        check(&index(), &bytes, turn);
+        check(&index(), &bytes, rotation);
     }
 
     #[test]
     fn both_paths_agree_on_garbage(
         mut garbage in prop::collection::vec(any::<u8>(), 0..600),
         question: bool,
-        turn: usize,
+        rotation: usize,
     ) {
         if question && garbage.len() >= 12 {
             garbage[2..12].copy_from_slice(&[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
         }
-        check(&index(), &garbage, turn);
+        check(&index(), &garbage, rotation);
     }
 
     #[test]
@@ -201,13 +202,13 @@ proptest! {
         name in names(),
         payload in prop_oneof![Just(None), Just(Some(1232))],
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
-        turn: usize,
+        rotation: usize,
     ) {
         let mut bytes = query(&name, RecordType::A, payload).to_vec().unwrap();
         for (at, byte) in changes {
             let at = at.index(bytes.len());
             bytes[at] = byte;
         }
-        check(&index(), &bytes, turn);
+        check(&index(), &bytes, rotation);
     }
 }

@@ -26,7 +26,7 @@ use crate::{answer::Transport, netns};
 
 /// How long to wait for one upstream server. Most clients wait equally long.
 pub const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most upstream servers that are tried for one query.
+/// The maximum number of upstream servers that are tried for one query.
 pub const MAX_UPSTREAMS: usize = 3;
 /// After this long without a reply, the query is sent again, in case a datagram was lost, and is
 /// also sent to the next server.
@@ -81,13 +81,13 @@ pub async fn forward(
     let ask = |upstream: SocketAddr| async move {
         (upstream, ask(query, upstream, transport, from, UPSTREAM_TIMEOUT).await)
     };
-    let (mut asked, mut unanswered) = (FuturesUnordered::new(), Unanswered::default());
-    let mut turn = 0;
+    let (mut in_flight, mut unanswered) = (FuturesUnordered::new(), Unanswered::default());
+    let mut attempt = 0;
     loop {
-        let next = upstreams.get(turn).copied().filter(|_| turn < MAX_UPSTREAMS);
-        turn += 1;
-        asked.extend(next.map(ask));
-        match timeout(RETRY_AFTER, asked.next()).await {
+        let next = upstreams.get(attempt).copied().filter(|_| attempt < MAX_UPSTREAMS);
+        attempt += 1;
+        in_flight.extend(next.map(ask));
+        match timeout(RETRY_AFTER, in_flight.next()).await {
             Ok(Some((upstream, Ok(reply)))) => return Ok((upstream, reply)),
             Ok(Some((upstream, Err((failure, reply))))) => {
                 on_failure(upstream);
@@ -107,15 +107,15 @@ pub(crate) async fn ask(
     upstream: SocketAddr,
     transport: Transport,
     from: Option<&Path>,
-    within: Duration,
+    time_limit: Duration,
 ) -> Result<Vec<u8>, (Failure, Option<Vec<u8>>)> {
-    let asked = async {
+    let exchange = async {
         match transport {
             Transport::Udp => ask_udp(query, upstream, from).await,
             Transport::Tcp => ask_tcp(query, upstream, from).await,
         }
     };
-    match timeout(within, asked).await {
+    match timeout(time_limit, exchange).await {
         Ok(Ok((reply, ResponseCode::ServFail))) => Err((Failure::Failed, Some(reply))),
         Ok(Ok((reply, ResponseCode::Refused))) => Err((Failure::Refused, Some(reply))),
         Ok(Ok((reply, _))) => Ok(reply),
@@ -142,29 +142,29 @@ async fn ask_udp(query: &[u8], upstream: SocketAddr, from: Option<&Path>) -> io:
             socket
         }
     };
-    let asked = PendingQuery::new(query)?;
-    socket.send(&asked.query).await?;
-    if let Ok(answer) = timeout(RETRY_AFTER, asked.receive(&socket)).await {
+    let pending = PendingQuery::new(query)?;
+    socket.send(&pending.query).await?;
+    if let Ok(answer) = timeout(RETRY_AFTER, pending.receive(&socket)).await {
         return answer;
     }
-    socket.send(&asked.query).await?;
-    asked.receive(&socket).await
+    socket.send(&pending.query).await?;
+    pending.receive(&socket).await
 }
 
 async fn ask_tcp(query: &[u8], upstream: SocketAddr, from: Option<&Path>) -> io::Result<Answer> {
     let mut stream = match from {
         Some(netns) => {
-            let within = UPSTREAM_TIMEOUT;
-            let stream = netns::connect_tcp(netns.to_owned(), upstream, within).await?;
+            let time_limit = UPSTREAM_TIMEOUT;
+            let stream = netns::connect_tcp(netns.to_owned(), upstream, time_limit).await?;
             TcpStream::from_std(stream)?
         }
         None => TcpStream::connect(upstream).await?,
     };
-    let asked = PendingQuery::new(query)?;
-    write_message(&mut stream, &asked.query).await?;
+    let pending = PendingQuery::new(query)?;
+    write_message(&mut stream, &pending.query).await?;
     loop {
         let reply = read_message(&mut stream).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-        if let Some(answer) = asked.accept(&reply) {
+        if let Some(answer) = pending.accept(&reply) {
             return Ok(answer);
         }
     }
@@ -189,8 +189,9 @@ pub(crate) async fn write_message(
     stream: &mut (impl AsyncWriteExt + Unpin),
     message: &[u8],
 ) -> io::Result<()> {
-    let length = u16::try_from(message.len())
-        .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "a message beyond 65,535 bytes"))?;
+    let length = u16::try_from(message.len()).map_err(|_| {
+        io::Error::new(io::ErrorKind::InvalidData, "the message exceeds 65,535 bytes")
+    })?;
     let mut framed = Vec::with_capacity(2 + message.len());
     framed.extend_from_slice(&length.to_be_bytes());
     framed.extend_from_slice(message);
@@ -231,10 +232,10 @@ impl PendingQuery {
     /// If the reply matches this query, returns it with the client's id restored.
     fn accept(&self, reply: &[u8]) -> Option<Answer> {
         let (header, question) = question_of(reply)?;
-        let fits = header.metadata.id == self.id
+        let is_match = header.metadata.id == self.id
             && header.metadata.message_type == MessageType::Response
             && question == self.question;
-        fits.then(|| {
+        is_match.then(|| {
             let mut reply = reply.to_vec();
             reply[..2].copy_from_slice(&self.client_id);
             (reply, header.metadata.response_code)
@@ -256,13 +257,13 @@ fn question_of(message: &[u8]) -> Option<(Header, Query)> {
 /// Asserts that an accepted reply carries the client's id.
 #[cfg(feature = "fuzz")]
 pub(crate) fn fuzz_accept(query: &[u8], reply: &[u8]) {
-    let Ok(asked) = PendingQuery::new(query) else { return };
+    let Ok(pending) = PendingQuery::new(query) else { return };
     let mut reply = reply.to_vec();
     if let Some(id) = reply.get_mut(..2) {
-        id.copy_from_slice(&asked.id.to_be_bytes());
+        id.copy_from_slice(&pending.id.to_be_bytes());
     }
-    if let Some((answer, _)) = asked.accept(&reply) {
-        assert_eq!(answer[..2], query[..2], "the answer has the query's number");
+    if let Some((answer, _)) = pending.accept(&reply) {
+        assert_eq!(answer[..2], query[..2], "the answer has the query's id");
     }
 }
 
@@ -285,20 +286,20 @@ mod tests {
 
     #[test]
     fn a_reply_must_match_its_query() {
-        let asked = PendingQuery::new(&query("example.test.")).unwrap();
-        let mut good = asked.query.clone();
+        let pending = PendingQuery::new(&query("example.test.")).unwrap();
+        let mut good = pending.query.clone();
         good[2] |= 0x80;
-        let (reply, code) = asked.accept(&good).unwrap();
+        let (reply, code) = pending.accept(&good).unwrap();
         assert_eq!((&reply[..2], code), (&[0x12, 0x34][..], ResponseCode::NoError));
 
-        assert!(asked.accept(&asked.query).is_none(), "an echo is no answer");
+        assert!(pending.accept(&pending.query).is_none(), "an echo is not an answer");
         let mut other_id = good.clone();
         other_id[0] ^= 1;
-        assert!(asked.accept(&other_id).is_none());
+        assert!(pending.accept(&other_id).is_none());
         let mut other_name = good.clone();
         other_name[14] ^= 1;
-        assert!(asked.accept(&other_name).is_none());
-        assert!(asked.accept(&good[..11]).is_none());
+        assert!(pending.accept(&other_name).is_none());
+        assert!(pending.accept(&good[..11]).is_none());
     }
 
     /// Starts a server that answers only datagram number `answers` (from 1), after a delay.
@@ -321,13 +322,13 @@ mod tests {
 
     #[tokio::test]
     async fn neither_a_lost_datagram_nor_a_slow_server_is_a_failure() {
-        let at_once = Duration::ZERO;
-        let (silent, good) = (resolver(0, at_once).await, resolver(1, at_once).await);
-        let forgetful = resolver(2, at_once).await;
+        let no_delay = Duration::ZERO;
+        let (silent, good) = (resolver(0, no_delay).await, resolver(1, no_delay).await);
+        let lossy = resolver(2, no_delay).await;
         let late = resolver(1, Duration::from_millis(3100)).await;
         let query = query("example.test.");
         let ask = |upstreams| forward(&query, upstreams, Transport::Udp, None, |_| ());
-        let upstreams = [[silent, good], [forgetful, silent], [late, silent]];
+        let upstreams = [[silent, good], [lossy, silent], [late, silent]];
         let [one, two, three] = &upstreams;
         let results = tokio::join!(ask(one), ask(two), ask(three));
         assert!(results.0.is_ok() && results.1.is_ok() && results.2.is_ok(), "{results:?}");
@@ -335,9 +336,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn garbage_is_no_answer(garbage in prop::collection::vec(any::<u8>(), 0..600)) {
-            let asked = PendingQuery::new(&query("example.test.")).unwrap();
-            prop_assert!(asked.accept(&garbage).is_none());
+        fn garbage_is_not_accepted(garbage in prop::collection::vec(any::<u8>(), 0..600)) {
+            let pending = PendingQuery::new(&query("example.test.")).unwrap();
+            prop_assert!(pending.accept(&garbage).is_none());
         }
     }
 }

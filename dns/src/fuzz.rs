@@ -107,25 +107,25 @@ pub fn snapshot() -> Snapshot {
 pub fn query(index: &Index, task: TaskId, query: &[u8]) {
     let message_of = |bytes: &[u8]| {
         let message = Message::from_vec(bytes).expect("a reply is a message");
-        assert_eq!(bytes[..2], query[..2], "a reply has the query's number");
+        assert_eq!(bytes[..2], query[..2], "a reply has the query's id");
         message
     };
-    let turn = query.len();
+    let rotation = query.len();
     let mut bytes = [0; REPLY_MAX];
-    let quick = fast::answer(index, index.client(task), query, turn, &mut bytes);
-    let slow = answer(index, task, query, Transport::Udp, turn);
+    let fast_length = fast::answer(index, index.client(task), query, rotation, &mut bytes);
+    let slow = answer(index, task, query, Transport::Udp, rotation);
     if let Decision::Reply(slow) = &slow {
         let message = message_of(slow);
         assert!(slow.len() <= REPLY_MAX, "{} bytes over UDP", slow.len());
-        if let Some(length) = quick {
+        if let Some(length) = fast_length {
             assert_eq!(message, message_of(&bytes[..length]));
         }
     } else {
-        assert_eq!(quick, None, "the slow way says {slow:?}");
+        assert_eq!(fast_length, None, "the slow path decided {slow:?}");
     }
-    if let Decision::Reply(whole) = answer(index, task, query, Transport::Tcp, turn) {
-        message_of(&whole);
-        assert!(whole.len() <= usize::from(u16::MAX));
+    if let Decision::Reply(over_tcp) = answer(index, task, query, Transport::Tcp, rotation) {
+        message_of(&over_tcp);
+        assert!(over_tcp.len() <= usize::from(u16::MAX));
     }
     if let Some(reply) = failure(query, &crate::forward::Unanswered::default()) {
         message_of(&reply);
@@ -140,8 +140,8 @@ pub fn upstream(query: &[u8], reply: &[u8]) {
     let Some(key) = CacheKey::new(None, false, query) else { return };
     let mut cache = Cache::default();
     cache.insert(key.clone(), query, reply, now);
-    if let Some(again) = cache.find(&key, query, now) {
-        assert_eq!(again[..2], query[..2], "a kept reply has the query's number");
+    if let Some(cached) = cache.find(&key, query, now) {
+        assert_eq!(cached[..2], query[..2], "a cached reply has the query's id");
     }
 }
 

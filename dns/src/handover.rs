@@ -10,7 +10,7 @@
 //! Queries that a resolver has received but not yet answered are in a [`journal`], which meshd
 //! creates and passes to each resolver in turn.
 
-#![allow(unsafe_code, reason = "owning the descriptors that a message brought")]
+#![allow(unsafe_code, reason = "takes ownership of received descriptors")]
 
 use std::{
     io::{self, IoSlice, IoSliceMut},
@@ -40,14 +40,15 @@ use crate::{
     control::{self, MAX_FRAME},
 };
 
-/// The most tasks whose sockets fit in one frame. The kernel passes up to 253 descriptors at once.
+/// The maximum number of tasks whose sockets fit in one frame. The kernel passes up to 253
+/// descriptors at once.
 pub const PER_FRAME: usize = 100;
 const FDS_MAX: usize = 253;
 
 /// Creates a journal: shared memory for the queries that a resolver is about to answer.
 ///
 /// # Errors
-/// Those of `memfd_create` and `ftruncate`.
+/// Fails if `memfd_create` or `ftruncate` fails.
 pub fn journal() -> io::Result<OwnedFd> {
     let journal = memfd_create("mesh-dns-journal", MFdFlags::MFD_CLOEXEC)?;
     ftruncate(&journal, JOURNAL_BYTES as i64)?;
@@ -85,17 +86,21 @@ impl Sockets {
     ///
     /// # Errors
     /// `InvalidData` unless there are exactly two descriptors for each task.
-    pub fn pair(of: Vec<SocketsOf>, fds: Vec<OwnedFd>) -> io::Result<Vec<(TaskId, Self)>> {
-        if fds.len() != 2 * of.len() {
+    pub fn pair(tasks: Vec<SocketsOf>, fds: Vec<OwnedFd>) -> io::Result<Vec<(TaskId, Self)>> {
+        if fds.len() != 2 * tasks.len() {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("{} descriptors came for the sockets of {} tasks", fds.len(), of.len()),
+                format!(
+                    "received {} descriptors for the sockets of {} tasks",
+                    fds.len(),
+                    tasks.len()
+                ),
             ));
         }
         let mut fds = fds.into_iter();
-        let mut two = || fds.next().zip(fds.next());
-        let paired = of.into_iter().filter_map(|SocketsOf { task, netns }| {
-            let (udp, tcp) = two()?;
+        let mut next_pair = || fds.next().zip(fds.next());
+        let paired = tasks.into_iter().filter_map(|SocketsOf { task, netns }| {
+            let (udp, tcp) = next_pair()?;
             Some((task, Self { netns, udp, tcp }))
         });
         Ok(paired.collect())
@@ -112,12 +117,12 @@ pub async fn send(
     fds: &[BorrowedFd<'_>],
 ) -> io::Result<()> {
     let frame = control::encode(value)?;
-    let numbers: Vec<RawFd> = fds.iter().map(AsRawFd::as_raw_fd).collect();
+    let raw_fds: Vec<RawFd> = fds.iter().map(AsRawFd::as_raw_fd).collect();
     let socket: &UnixStream = stream.as_ref();
     let sent = socket
         .async_io(Interest::WRITABLE, || {
-            let rights = [ControlMessage::ScmRights(&numbers)];
-            let rights = if numbers.is_empty() { &[] } else { &rights[..] };
+            let rights = [ControlMessage::ScmRights(&raw_fds)];
+            let rights = if raw_fds.is_empty() { &[] } else { &rights[..] };
             let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
             let fd = socket.as_raw_fd();
             sendmsg::<()>(fd, &[IoSlice::new(&frame)], rights, flags, None).map_err(io::Error::from)
@@ -133,17 +138,17 @@ pub async fn send(
 pub async fn receive<T: DeserializeOwned>(
     stream: &mut OwnedReadHalf,
 ) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
-    let (mut header, mut got, mut fds) = ([0; 4], 0, Vec::new());
+    let (mut header, mut filled, mut fds) = ([0; 4], 0, Vec::new());
     // Read no more than the header here, so that the next frame's descriptors are not received too.
-    while got < header.len() {
+    while filled < header.len() {
         let socket: &UnixStream = stream.as_ref();
-        let rest = &mut header[got..];
+        let rest = &mut header[filled..];
         let read =
             socket.async_io(Interest::READABLE, || receive_some(socket, rest, &mut fds)).await?;
         if read == 0 {
             return Ok(None);
         }
-        got += read;
+        filled += read;
     }
     let length = u32::from_be_bytes(header) as usize;
     if length > MAX_FRAME {
@@ -162,10 +167,10 @@ fn receive_some(socket: &UnixStream, into: &mut [u8], fds: &mut Vec<OwnedFd>) ->
     let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_CMSG_CLOEXEC;
     let message = recvmsg::<()>(socket.as_raw_fd(), &mut slices, Some(&mut control), flags)?;
     for part in message.cmsgs()? {
-        if let ControlMessageOwned::ScmRights(numbers) = part {
+        if let ControlMessageOwned::ScmRights(raw_fds) = part {
             // SAFETY: the kernel has just created these descriptors for this message, so nothing
             // else in this process owns them.
-            fds.extend(numbers.iter().map(|fd| unsafe { OwnedFd::from_raw_fd(*fd) }));
+            fds.extend(raw_fds.iter().map(|fd| unsafe { OwnedFd::from_raw_fd(*fd) }));
         }
     }
     Ok(message.bytes)
@@ -209,13 +214,13 @@ mod tests {
 
     #[test]
     fn two_descriptors_for_each_task() {
-        let of = |n| SocketsOf { task: TaskId::from_bits(n), netns: "/n".into() };
+        let tasks = |n| SocketsOf { task: TaskId::from_bits(n), netns: "/n".into() };
         let fds = || {
             let Sockets { udp, tcp, .. } = sockets();
             vec![udp, tcp]
         };
-        assert_eq!(Sockets::pair(vec![of(1)], fds()).unwrap().len(), 1);
-        assert!(Sockets::pair(vec![of(1), of(2)], fds()).is_err());
+        assert_eq!(Sockets::pair(vec![tasks(1)], fds()).unwrap().len(), 1);
+        assert!(Sockets::pair(vec![tasks(1), tasks(2)], fds()).is_err());
         assert!(Sockets::pair(Vec::new(), fds()).is_err());
     }
 }

@@ -19,10 +19,10 @@ use crate::{
     answer::Transport,
     control::FailingServer,
     forward::{Failure, ask},
-    serve::{Serving, Shared, lock},
+    query_loop::{ServingState, Shared, lock},
 };
 
-/// The most servers that are checked at the same time.
+/// The maximum number of servers that are checked at the same time.
 const SUSPECTS_MAX: usize = 64;
 /// How long a check waits for its replies. The pause after a check is equally long.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,7 +37,7 @@ type ServerKey = (SocketAddr, Option<TaskId>);
 #[derive(Debug)]
 struct Suspect {
     /// When the server last failed a task's query.
-    needed: Instant,
+    last_failed: Instant,
     /// The result of the last check.
     failure: Option<Failure>,
     /// The server has since answered a task's query, which overrides the result of any check.
@@ -63,7 +63,7 @@ impl Health {
     }
 
     /// Forgets the last answered query of each server that is no longer in use.
-    pub(crate) fn retain_in_use(&mut self, serving: &Serving) {
+    pub(crate) fn retain_in_use(&mut self, serving: &ServingState) {
         self.last_answered.retain(|(server, task), _| match task {
             Some(task) => serving.own_servers.contains_key(task),
             None => serving.upstreams.contains(server),
@@ -89,11 +89,11 @@ pub(crate) fn record_failure(
     transport: Transport,
 ) {
     let mut health = lock(&shared.health);
-    let (room, needed) = (health.suspects.len() < SUSPECTS_MAX, Instant::now());
+    let (has_capacity, last_failed) = (health.suspects.len() < SUSPECTS_MAX, Instant::now());
     match health.suspects.entry(key) {
-        Entry::Occupied(mut known) => known.get_mut().needed = needed,
-        Entry::Vacant(new) if room => {
-            new.insert(Suspect { needed, failure: None, answered: false });
+        Entry::Occupied(mut known) => known.get_mut().last_failed = last_failed,
+        Entry::Vacant(new) if has_capacity => {
+            new.insert(Suspect { last_failed, failure: None, answered: false });
             tokio::spawn(monitor(Arc::clone(shared), key, query.to_vec(), transport));
         }
         Entry::Vacant(_) => {}
@@ -103,16 +103,16 @@ pub(crate) fn record_failure(
 async fn monitor(shared: Arc<Shared>, key: ServerKey, query: Vec<u8>, transport: Transport) {
     loop {
         let failure = check(&shared, key, &query, transport).await;
-        let mut needed = false;
+        let mut is_needed = false;
         if let Some(suspect) = lock(&shared.health).suspects.get_mut(&key) {
             suspect.failure = failure;
-            needed = !suspect.answered && suspect.needed.elapsed() < STOP_CHECKS_AFTER;
+            is_needed = !suspect.answered && suspect.last_failed.elapsed() < STOP_CHECKS_AFTER;
         }
         shared.status_changed.notify_one();
         // Pause even after a successful check, so that a broken domain does not double the server's
         // load.
         sleep(CHECK_TIMEOUT).await;
-        if failure.is_none() || !needed {
+        if failure.is_none() || !is_needed {
             lock(&shared.health).suspects.remove(&key);
             return shared.status_changed.notify_one();
         }
@@ -174,7 +174,7 @@ mod tests {
     async fn a_server_that_answers_only_private_names_is_healthy() {
         let (server, task) = (private_server().await, TaskId::from_bits(1));
         let shared = Arc::new(Shared::new(None).unwrap());
-        shared.serve(Serving { upstreams: vec![server], ..Serving::default() });
+        shared.serve(ServingState { upstreams: vec![server], ..ServingState::default() });
         let failing = || lock(&shared.health).failing().len();
         let (inner, outer) = (query(b'i'), query(b'o'));
         shared.forward(task, &outer, Transport::Udp).await;
@@ -185,7 +185,7 @@ mod tests {
         assert_eq!(failing(), 0);
         // The next name that the server refuses does not bring the warning back.
         assert_eq!(check(&shared, (server, None), &outer, Transport::Udp).await, None);
-        shared.serve(Serving::default());
+        shared.serve(ServingState::default());
         assert!(lock(&shared.health).last_answered.is_empty());
     }
 }

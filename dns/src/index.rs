@@ -61,7 +61,7 @@ use crate::{
     wire::{Key, labels, text},
 };
 
-/// The most search domains of a task: the traditional limit of resolv.conf(5).
+/// The maximum number of search domains of a task: the traditional limit of resolv.conf(5).
 const SEARCH_MAX: usize = 6;
 
 /// The result of looking up a name.
@@ -108,7 +108,7 @@ struct Zone {
     /// Whether there are aliases that begin with `*`.
     has_wildcards: bool,
     /// The parent names of all aliases: `b.c` and `c` for the alias `a.b.c`.
-    above: HashSet<Box<[u8]>>,
+    parents: HashSet<Box<[u8]>>,
     /// The host names of the network's tasks, if there are any.
     hosts: Option<Table>,
 }
@@ -124,7 +124,7 @@ impl Zone {
             encrypted: network.encrypted,
             addresses: HashMap::new(),
             has_wildcards: false,
-            above: HashSet::new(),
+            parents: HashSet::new(),
             hosts: None,
         }
     }
@@ -160,7 +160,7 @@ pub(crate) struct Target {
 }
 
 /// The result of searching a task's networks for a name.
-enum Place {
+enum Match {
     Name(ZoneIndex, NameIndex),
     /// The name is qualified with one of the task's networks, but does not exist there.
     Missing,
@@ -228,8 +228,9 @@ impl Index {
         let ttl = snapshot.policy.ttl;
         let mut builder = Builder::new(snapshot, &mut zones, &numbers);
         let own: HashSet<TaskId> = snapshot.tasks.iter().map(|view| view.task).collect();
-        let of_own = snapshot.endpoints.iter().filter(|endpoint| own.contains(&endpoint.task));
-        let service_of: HashMap<_, _> = of_own.map(|it| (it.task, it.service)).collect();
+        let local_endpoints =
+            snapshot.endpoints.iter().filter(|endpoint| own.contains(&endpoint.task));
+        let service_of: HashMap<_, _> = local_endpoints.map(|it| (it.task, it.service)).collect();
         let records: HashMap<_, _> = snapshot.services.iter().map(|it| (it.id, it)).collect();
         let services = snapshot.all_services.iter().filter_map(|name| Key::from_text(name));
         let services = services.map(|key| key.as_bytes().into()).collect();
@@ -277,7 +278,7 @@ impl Index {
     }
 
     /// Whether this is a task of the node.
-    pub(crate) fn knows(&self, task: TaskId) -> bool {
+    pub(crate) fn has_task(&self, task: TaskId) -> bool {
         self.clients.contains_key(&task)
     }
 
@@ -293,16 +294,16 @@ impl Index {
 
     /// Looks up a name for a task.
     pub(crate) fn lookup(&self, client: &Client, key: &[u8]) -> Lookup<'_> {
-        match self.place(client, key) {
-            Place::Name(zone, name) => {
+        match self.find_match(client, key) {
+            Match::Name(zone, name) => {
                 return Lookup::Addresses(self.records(client, key, zone, name));
             }
             // The name of an SRV record exists, and has no address.
-            Place::Missing | Place::Unknown if self.srv_entry(client, key).is_some() => {
+            Match::Missing | Match::Unknown if self.srv_entry(client, key).is_some() => {
                 return Lookup::Addresses(Records::default());
             }
-            Place::Missing => return Lookup::NoSuchName,
-            Place::Unknown => {}
+            Match::Missing => return Lookup::NoSuchName,
+            Match::Unknown => {}
         }
         // A name with `_` labels in front, as for SRV, is internal if the rest of the name is.
         if let Some(host) = host_of_attribute(key) {
@@ -331,41 +332,42 @@ impl Index {
         let Some(first) = self.zones.get(zone as usize) else { return records };
         for &other in &client.zones {
             if self.zones.get(other as usize).is_some_and(|it| it.complements(first))
-                && let Some(Place::Name(_, there)) = self.search(client, &[other], key)
-                && self.names.have_same_owners(name, there)
+                && let Some(Match::Name(_, other_name)) = self.search(client, &[other], key)
+                && self.names.have_same_owners(name, other_name)
             {
-                records = records.or(self.names.records(there));
+                records = records.or(self.names.records(other_name));
             }
         }
         records
     }
 
-    fn place(&self, client: &Client, key: &[u8]) -> Place {
-        if let Some(place) = self.search(client, &client.zones, key) {
-            return place;
+    fn find_match(&self, client: &Client, key: &[u8]) -> Match {
+        if let Some(find_match) = self.search(client, &client.zones, key) {
+            return find_match;
         }
         // Try the longest suffix first, because network names may contain dots.
         for (at, _) in labels(key) {
             let (host, suffix) = key.split_at(at);
             let named = |zone: &&ZoneIndex| self.zone_name(**zone) == suffix;
             let Some(&zone) = client.zones.iter().find(named) else { continue };
-            if let Some(place) = self.search(client, &[zone], host) {
-                return place;
+            if let Some(find_match) = self.search(client, &[zone], host) {
+                return find_match;
             }
             // A network named `test` must not hide `www.example.test`.
-            let is_parent = self.zones.get(zone as usize).is_some_and(|it| it.above.contains(host));
+            let is_parent =
+                self.zones.get(zone as usize).is_some_and(|it| it.parents.contains(host));
             if host.is_empty() || has_internal_form(host) || is_parent {
-                return Place::Missing;
+                return Match::Missing;
             }
         }
-        Place::Unknown
+        Match::Unknown
     }
 
     /// Searches some networks of a task for a name, in the order given at the top of this file.
-    fn search(&self, client: &Client, zones: &[ZoneIndex], key: &[u8]) -> Option<Place> {
+    fn search(&self, client: &Client, zones: &[ZoneIndex], key: &[u8]) -> Option<Match> {
         let in_stack = |key: &[u8]| {
             let mut tables = client.own.iter().filter(|table| zones.contains(&table.zone));
-            tables.find_map(|it| Some(Place::Name(it.zone, self.names.find(it.number, key)?)))
+            tables.find_map(|it| Some(Match::Name(it.zone, self.names.find(it.number, key)?)))
         };
         if let Some(own) = in_stack(key) {
             return Some(own);
@@ -375,9 +377,9 @@ impl Index {
             // If a wildcard matched, the task's stack may have the same wildcard.
             let matched = self.names.key(name);
             let own = if matched.starts_with(b"\x01*") { in_stack(matched) } else { None };
-            return own.or(Some(Place::Name(zone, name)));
+            return own.or(Some(Match::Name(zone, name)));
         }
-        zones.iter().find_map(|&zone| Some(Place::Name(zone, self.find_host(zone, key)?)))
+        zones.iter().find_map(|&zone| Some(Match::Name(zone, self.find_host(zone, key)?)))
     }
 
     fn find_host(&self, zone: ZoneIndex, key: &[u8]) -> Option<NameIndex> {
@@ -400,8 +402,8 @@ impl Index {
             return own;
         }
         labels(key).skip(1).find_map(|(at, _)| {
-            let above = labels(&key[at..]).map(|(_, label)| label);
-            let wildcard = Key::from_labels(std::iter::once(&b"*"[..]).chain(above))?;
+            let parents = labels(&key[at..]).map(|(_, label)| label);
+            let wildcard = Key::from_labels(std::iter::once(&b"*"[..]).chain(parents))?;
             self.names.find(zone, wildcard.as_bytes())
         })
     }
@@ -429,18 +431,18 @@ impl Index {
             _ => return None,
         };
         let port = port_of(port.strip_prefix(b"_")?)?;
-        let Place::Name(zone, name) = self.place(client, &key[host_at..]) else { return None };
+        let Match::Name(zone, name) = self.find_match(client, &key[host_at..]) else { return None };
         let srv_entry = self.srv_entries.get(&name)?;
         srv_entry.ports.contains(&(protocol, port)).then_some((zone, port, srv_entry))
     }
 
     /// Whether this name is a suffix of names that the task can see. Such a name exists even if it
     /// has no records (RFC 8020).
-    pub(crate) fn is_above(&self, client: &Client, key: &[u8]) -> bool {
+    pub(crate) fn is_parent_name(&self, client: &Client, key: &[u8]) -> bool {
         let zones = client.zones.iter().filter_map(|zone| self.zones.get(*zone as usize));
         zones.into_iter().any(|zone| {
             let inside = key.strip_suffix(&*zone.name).unwrap_or(key);
-            zone.name.ends_with(key) || zone.above.contains(inside)
+            zone.name.ends_with(key) || zone.parents.contains(inside)
         })
     }
 
@@ -451,13 +453,13 @@ impl Index {
 
     /// Explains why the task cannot see a name that exists elsewhere in the cluster. Returns `None`
     /// if there is no such explanation, as for a typo.
-    pub(crate) fn elsewhere(&self, client: &Client, key: &[u8]) -> Option<String> {
-        let who = client.service.as_deref().unwrap_or("this task");
+    pub(crate) fn explain_invisible(&self, client: &Client, key: &[u8]) -> Option<String> {
+        let caller = client.service.as_deref().unwrap_or("this task");
         let key = key.strip_prefix(b"\x05tasks").filter(|rest| !rest.is_empty()).unwrap_or(key);
         let unshared = |host: &[u8]| {
             let exists = self.services.contains(host) || self.any_network_has(host);
             (exists && !client.zones.iter().any(|zone| self.has(*zone, host)))
-                .then(|| format!("{} exists, but shares no network with {who}", text(host)))
+                .then(|| format!("{} exists, but shares no network with {caller}", text(host)))
         };
         let on_network = |(zone, number): (&Zone, ZoneIndex)| {
             let host = zone.strip(key)?;
@@ -465,7 +467,7 @@ impl Index {
                 return unshared(host);
             }
             self.has(number, host).then(|| {
-                format!("{} exists, but {who} is not on network {}", text(key), text(&zone.name))
+                format!("{} exists, but {caller} is not on network {}", text(key), text(&zone.name))
             })
         };
         unshared(key).or_else(|| self.zones.iter().zip(0..).find_map(on_network))
@@ -494,8 +496,8 @@ impl Index {
     }
 
     /// Whether the address range of a reverse name overlaps a subnet of the cluster.
-    pub(crate) fn has_addresses(&self, of: &ReverseName) -> bool {
-        self.subnets.values().any(|(subnet, _)| of.overlaps(subnet))
+    pub(crate) fn has_addresses(&self, range: &ReverseName) -> bool {
+        self.subnets.values().any(|(subnet, _)| range.overlaps(subnet))
     }
 
     fn zone_of(&self, address: IpAddr) -> Option<ZoneIndex> {

@@ -21,8 +21,8 @@ use mesh_types::{TaskId, policy::NamePattern, traffic::Identity};
 use self::{history::History, reply::Reply};
 use crate::snapshot::Snapshot;
 
-/// The most remembered addresses that are written for one workload at once. A broad wildcard must
-/// not evict the entries of all other workloads.
+/// The maximum number of remembered addresses that are written for one workload at once. A broad
+/// wildcard must not evict the entries of all other workloads.
 const SEEDS_MAX: usize = 4096;
 
 /// The map `POLICY_RESOLVED`.
@@ -120,7 +120,7 @@ impl Learner {
         }
     }
 
-    /// Takes a snapshot's rules, and writes the remembered answers for those that changed.
+    /// Applies a snapshot's rules, and writes the remembered answers for those that changed.
     pub(crate) fn apply(&mut self, snapshot: &Snapshot) {
         self.pin_dir.clone_from(&snapshot.name_rules.pin_dir);
         let before = std::mem::take(&mut self.workloads);
@@ -140,14 +140,14 @@ impl Learner {
             let mut changed = self.workloads.iter().filter(|(id, it)| before.get(id) != Some(it));
             changed.try_for_each(|(identity, workload)| self.seed(*identity, workload))
         });
-        self.note(seeded);
+        self.record_result(seeded);
     }
 
     /// Learns from a server's reply. Call this before the task gets the reply.
     pub(crate) fn forwarded(&mut self, task: TaskId, source: Source, reply: &[u8]) {
         let Some(reply) = Reply::read(reply, self.map.now_secs()) else { return };
         let written = self.allow(task, &reply);
-        self.note(written);
+        self.record_result(written);
         self.history.insert(source, reply);
     }
 
@@ -174,7 +174,7 @@ impl Learner {
         }
     }
 
-    fn note(&mut self, result: io::Result<()>) {
+    fn record_result(&mut self, result: io::Result<()>) {
         if let Err(error) = result
             && self.failure.replace(error.to_string()).is_none()
         {
@@ -206,14 +206,17 @@ impl Learner {
     /// Writes the remembered answers that a workload's rules cover. Expired answers stay expired,
     /// so they only keep open connections alive.
     fn seed(&self, identity: Identity, workload: &Workload) -> io::Result<()> {
-        let mut room = SEEDS_MAX;
+        let mut remaining = SEEDS_MAX;
         for (name, grants) in self.history.newest_first(&workload.sources) {
             let ids = workload.matching(name);
             if ids.is_empty() {
                 continue;
             }
-            grants.iter().take(room).try_for_each(|grant| self.write(identity, &ids, *grant))?;
-            room = room.saturating_sub(grants.len());
+            grants
+                .iter()
+                .take(remaining)
+                .try_for_each(|grant| self.write(identity, &ids, *grant))?;
+            remaining = remaining.saturating_sub(grants.len());
         }
         Ok(())
     }

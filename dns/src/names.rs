@@ -14,7 +14,8 @@ use crate::wire::{CLASS_IN, TYPE_A, TYPE_AAAA};
 pub(crate) const A_LEN: usize = 16;
 /// The length of an AAAA record whose name points to the question.
 pub(crate) const AAAA_LEN: usize = 28;
-/// The most addresses in one answer, and of each family in a set. No client needs more.
+/// The maximum number of addresses in one answer, and of each family in a set. No client needs
+/// more.
 pub(crate) const MAX_ADDRESSES: usize = 2048;
 
 /// The number of a table of names. The same name may be in several tables.
@@ -61,7 +62,7 @@ pub(crate) type NameIndex = u32;
 
 #[derive(Debug, Clone, Copy)]
 struct Entry {
-    at: u32,
+    offset: u32,
     table: TableIndex,
     set: u32,
     len: u8,
@@ -140,10 +141,10 @@ impl Names {
             return None;
         }
         let number = u32::try_from(self.entries.len()).ok()?;
-        let at = u32::try_from(self.keys.len()).ok()?;
+        let offset = u32::try_from(self.keys.len()).ok()?;
         let len = u8::try_from(key.len()).ok()?;
         self.keys.extend_from_slice(key);
-        self.entries.push(Entry { at, table, set, len });
+        self.entries.push(Entry { offset, table, set, len });
         let Self { hasher, hashed, entries, keys, .. } = self;
         hashed.insert_unique(hasher.hash_one((table, key)), number, |index| {
             let (table, key) = name(entries, keys, *index);
@@ -184,13 +185,13 @@ impl Names {
 /// Returns the table and key of a name. An index that is out of range matches no real table.
 fn name<'a>(entries: &[Entry], keys: &'a [u8], index: NameIndex) -> (TableIndex, &'a [u8]) {
     let Some(entry) = entries.get(index as usize) else { return (TableIndex::MAX, &[]) };
-    let at = entry.at as usize;
-    (entry.table, keys.get(at..at + usize::from(entry.len)).unwrap_or_default())
+    let offset = entry.offset as usize;
+    (entry.table, keys.get(offset..offset + usize::from(entry.len)).unwrap_or_default())
 }
 
-fn part(records: &[u8], (at, count): (u32, u16), len: usize) -> &[u8] {
-    let at = at as usize;
-    records.get(at..at + usize::from(count) * len).unwrap_or_default()
+fn part(records: &[u8], (offset, count): (u32, u16), len: usize) -> &[u8] {
+    let offset = offset as usize;
+    records.get(offset..offset + usize::from(count) * len).unwrap_or_default()
 }
 
 fn encode(records: &mut Vec<u8>, kind: u16, ttl: u32, data: &[u8]) {

@@ -29,12 +29,12 @@ pub(crate) struct TaskSockets {
 /// A short-lived thread enters the namespace and creates the sockets. They stay in that namespace,
 /// whichever thread uses them later.
 pub(crate) async fn open(netns: PathBuf) -> io::Result<TaskSockets> {
-    inside(move || open_here(&netns)).await
+    on_new_thread(move || open_here(&netns)).await
 }
 
 /// Opens a UDP socket in a task's namespace, connected to one of the task's own servers.
 pub(crate) async fn connect_udp(netns: PathBuf, server: SocketAddr) -> io::Result<UdpSocket> {
-    inside(move || {
+    on_new_thread(move || {
         enter(&netns)?;
         let any = if server.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
         let socket = UdpSocket::bind((any, 0))?;
@@ -49,11 +49,11 @@ pub(crate) async fn connect_udp(netns: PathBuf, server: SocketAddr) -> io::Resul
 pub(crate) async fn connect_tcp(
     netns: PathBuf,
     server: SocketAddr,
-    within: Duration,
+    timeout: Duration,
 ) -> io::Result<TcpStream> {
-    inside(move || {
+    on_new_thread(move || {
         enter(&netns)?;
-        let stream = TcpStream::connect_timeout(&server, within)?;
+        let stream = TcpStream::connect_timeout(&server, timeout)?;
         stream.set_nonblocking(true)?;
         Ok(stream)
     })
@@ -61,7 +61,7 @@ pub(crate) async fn connect_tcp(
 }
 
 /// Runs `work` on a new thread, because it changes the thread's namespace permanently.
-async fn inside<T: Send + 'static>(
+async fn on_new_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let (done, result) = oneshot::channel();
@@ -72,21 +72,21 @@ async fn inside<T: Send + 'static>(
     result.await.unwrap_or_else(|_| Err(io::Error::other("the thread that opens sockets died")))
 }
 
-fn during(what: &'static str) -> impl Fn(io::Error) -> io::Error {
-    move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
+fn with_context(operation: &'static str) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{operation}: {error}"))
 }
 
 fn enter(netns: &Path) -> io::Result<()> {
-    let namespace = File::open(netns).map_err(during("open the namespace"))?;
+    let namespace = File::open(netns).map_err(with_context("open the namespace"))?;
     setns(namespace, CloneFlags::CLONE_NEWNET)
-        .map_err(|errno| during("enter the namespace")(errno.into()))
+        .map_err(|errno| with_context("enter the namespace")(errno.into()))
 }
 
 fn open_here(netns: &Path) -> io::Result<TaskSockets> {
     enter(netns)?;
     let address = SocketAddr::V4(SocketAddrV4::new(RESOLVER_ADDRESS, RESOLVER_PORT));
-    let udp = UdpSocket::bind(address).map_err(during("bind the UDP socket"))?;
-    let tcp = TcpListener::bind(address).map_err(during("bind the TCP socket"))?;
+    let udp = UdpSocket::bind(address).map_err(with_context("bind the UDP socket"))?;
+    let tcp = TcpListener::bind(address).map_err(with_context("bind the TCP socket"))?;
     udp.set_nonblocking(true)?;
     tcp.set_nonblocking(true)?;
     Ok(TaskSockets { udp, tcp })

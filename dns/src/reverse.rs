@@ -17,7 +17,7 @@ pub(crate) struct ReverseName {
     /// The prefix length: how many bits of the address the name specifies.
     pub(crate) bits: u8,
     /// Whether other labels precede the numbers, which makes this a subdomain of the range's name.
-    pub(crate) is_below: bool,
+    pub(crate) is_subdomain: bool,
 }
 
 impl ReverseName {
@@ -30,12 +30,12 @@ impl ReverseName {
         };
         let mut octets = [0; 16];
         let mut count = 0;
-        let (most, bits) = match family {
+        let (max_labels, bits) = match family {
             b"in-addr" => (4, 8),
             b"ip6" => (32, 4),
             _ => return None,
         };
-        for label in rest.iter().rev().take(most) {
+        for label in rest.iter().rev().take(max_labels) {
             let Some(number) = number(label, bits) else { break };
             match bits {
                 8 => octets[count] = number,
@@ -47,18 +47,18 @@ impl ReverseName {
             8 => IpAddr::V4(Ipv4Addr::new(octets[0], octets[1], octets[2], octets[3])),
             _ => IpAddr::V6(Ipv6Addr::from(octets)),
         };
-        Some(Self { address, bits: count as u8 * bits, is_below: rest.len() > count })
+        Some(Self { address, bits: count as u8 * bits, is_subdomain: rest.len() > count })
     }
 
     /// Whether the name stands for exactly one address.
-    pub(crate) fn is_whole(&self) -> bool {
-        !self.is_below && self.bits == if self.address.is_ipv4() { 32 } else { 128 }
+    pub(crate) fn is_single_address(&self) -> bool {
+        !self.is_subdomain && self.bits == if self.address.is_ipv4() { 32 } else { 128 }
     }
 
     /// Whether the range overlaps a subnet.
     pub(crate) fn overlaps(&self, subnet: &IpNetwork) -> bool {
-        let own = IpNetwork::new(self.address, self.bits);
-        own.is_ok_and(|own| own.contains(subnet.network()) || subnet.contains(self.address))
+        let range = IpNetwork::new(self.address, self.bits);
+        range.is_ok_and(|range| range.contains(subnet.network()) || subnet.contains(self.address))
     }
 
     /// Whether the range is private or local (RFC 6303, RFC 7793). Queries for such ranges are
@@ -101,9 +101,9 @@ mod tests {
         ReverseName::read(Key::from_text(name).unwrap().as_bytes())
     }
 
-    fn check(name: &str, address: &str, bits: u8, is_below: bool) {
+    fn check(name: &str, address: &str, bits: u8, is_subdomain: bool) {
         let address = address.parse().unwrap();
-        assert_eq!(read(name), Some(ReverseName { address, bits, is_below }), "{name}");
+        assert_eq!(read(name), Some(ReverseName { address, bits, is_subdomain }), "{name}");
     }
 
     #[test]
@@ -117,10 +117,10 @@ mod tests {
         check("01.in-addr.arpa", "0.0.0.0", 0, true);
         check("+1.in-addr.arpa", "0.0.0.0", 0, true);
         check("8.b.d.0.1.0.0.2.ip6.arpa", "2001:db8::", 32, false);
-        let whole = format!("1.{}d.f.ip6.arpa", "0.".repeat(29));
-        check(&whole, "fd00::1", 128, false);
-        assert!(read(&whole).unwrap().is_whole());
-        assert!(!read("2.1.in-addr.arpa").unwrap().is_whole());
+        let full = format!("1.{}d.f.ip6.arpa", "0.".repeat(29));
+        check(&full, "fd00::1", 128, false);
+        assert!(read(&full).unwrap().is_single_address());
+        assert!(!read("2.1.in-addr.arpa").unwrap().is_single_address());
         assert_eq!(read("1.in-addr.arpa.test"), None);
         assert_eq!(read("home.arpa"), None);
         assert_eq!(read("arpa"), None);

@@ -36,7 +36,7 @@ use crate::{
     learn::{Learner, ResolvedMap},
     memory,
     netns::{self, TaskSockets},
-    serve::{self, Loops, Open, Serving, Shared},
+    query_loop::{self, Loops, OpenSockets, ServingState, Shared},
     snapshot::Snapshot,
 };
 
@@ -45,7 +45,7 @@ pub(crate) const RETRY: Duration = Duration::from_millis(100);
 /// The delay before changed counters and server health are reported to meshd.
 const REPORT_DELAY: Duration = Duration::from_millis(500);
 /// Snapshots are saved no more often than this.
-const SAVE_EVERY: Duration = Duration::from_millis(500);
+const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long SIGTERM waits for the answers to forwarded queries.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -96,39 +96,39 @@ pub async fn serve(config: &RunConfig) -> io::Result<()> {
 /// As [`run`].
 pub async fn serve_with(config: &RunConfig, map: Option<Box<dyn ResolvedMap>>) -> io::Result<()> {
     let path = &config.control_socket;
-    let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
+    let with_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
     let _lock = lock(path)?;
     match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(named(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(with_path(error)),
         _ => {}
     }
-    let listener = UnixListener::bind(path).map_err(named)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).map_err(named)?;
+    let listener = UnixListener::bind(path).map_err(with_path)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).map_err(with_path)?;
 
     let mut resolver = Resolver::new(config.state_file.clone(), map.map(Learner::new))?;
     if let Some(snapshot) = load(&config.state_file) {
         resolver.apply(Arc::new(snapshot)).await;
     }
-    let ended = resolver.run(&listener).await;
+    let result = resolver.run(&listener).await;
     let _ = fs::remove_file(path);
-    ended
+    result
 }
 
 /// Takes the lock that allows only one resolver per control socket.
 fn lock(control_socket: &Path) -> io::Result<Flock<fs::File>> {
     let path = control_socket.with_extension("lock");
-    let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
+    let with_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
     let file = fs::OpenOptions::new()
         .create(true)
         .truncate(false)
         .write(true)
         .mode(0o600)
         .open(&path)
-        .map_err(named)?;
+        .map_err(with_path)?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| {
-        named(io::Error::new(
+        with_path(io::Error::new(
             io::ErrorKind::AddrInUse,
-            format!("another resolver runs here ({errno}): end it first"),
+            format!("another resolver is already running ({errno}): stop it first"),
         ))
     })
 }
@@ -138,7 +138,7 @@ fn load(path: &Path) -> Option<Snapshot> {
     serde_json::from_slice(&bytes)
         .inspect_err(|error| {
             let path = path.display();
-            tracing::warn!(%path, %error, "last snapshot is unreadable; waiting for meshd's");
+            tracing::warn!(%path, %error, "cannot parse the saved snapshot; waiting for meshd");
         })
         .ok()
 }
@@ -156,10 +156,10 @@ fn save(path: &Path, snapshot: &Snapshot) -> io::Result<()> {
 
 struct Resolver {
     shared: Arc<Shared>,
-    tasks: HashMap<TaskId, Listening>,
+    tasks: HashMap<TaskId, TaskEntry>,
     /// Sockets of an earlier resolver that meshd handed over. The next snapshot decides which of
     /// them are still needed.
-    handed: HashMap<TaskId, Sockets>,
+    inherited: HashMap<TaskId, Sockets>,
     reported: watch::Sender<Report>,
     opened: mpsc::UnboundedSender<Opened>,
     openings: mpsc::UnboundedReceiver<Opened>,
@@ -172,7 +172,7 @@ struct Resolver {
 #[derive(Clone, Default)]
 struct Report {
     status: Status,
-    sockets: BTreeMap<TaskId, Arc<Open>>,
+    sockets: BTreeMap<TaskId, Arc<OpenSockets>>,
 }
 
 struct Opened {
@@ -182,19 +182,19 @@ struct Opened {
 }
 
 /// One task's sockets.
-struct Listening {
+struct TaskEntry {
     netns: PathBuf,
-    state: Opening,
+    state: SocketState,
 }
 
-enum Opening {
-    UnderWay,
-    Open { open: Arc<Open>, _loops: Loops },
+enum SocketState {
+    InProgress,
+    Open { open: Arc<OpenSockets>, _loops: Loops },
     Failed { error: String, retry: Instant },
 }
 
-impl From<(Arc<Open>, Loops)> for Opening {
-    fn from((open, loops): (Arc<Open>, Loops)) -> Self {
+impl From<(Arc<OpenSockets>, Loops)> for SocketState {
+    fn from((open, loops): (Arc<OpenSockets>, Loops)) -> Self {
         Self::Open { open, _loops: loops }
     }
 }
@@ -212,11 +212,11 @@ enum Step {
     Opened(Opened),
     Retry,
     Save,
-    Count,
-    End,
+    ReportDue,
+    Terminate,
 }
 
-async fn at(when: Option<Instant>) {
+async fn sleep_until_some(when: Option<Instant>) {
     match when {
         Some(when) => sleep_until(when).await,
         None => std::future::pending().await,
@@ -230,7 +230,7 @@ impl Resolver {
         Ok(Self {
             shared: Arc::new(Shared::new(learner)?),
             tasks: HashMap::new(),
-            handed: HashMap::new(),
+            inherited: HashMap::new(),
             reported: watch::Sender::new(Report {
                 status: Status {
                     pid: std::process::id(),
@@ -251,33 +251,33 @@ impl Resolver {
 
     async fn run(&mut self, listener: &UnixListener) -> io::Result<()> {
         let mut terminate = signal(SignalKind::terminate())?;
-        let (ask, mut asked) = mpsc::channel(1);
+        let (request_sender, mut requests) = mpsc::channel(1);
         let mut connections = JoinSet::new();
-        let mut count = None;
+        let mut report_at = None;
         loop {
             let retry = self.next_retry();
             let save = self.unsaved.as_ref().filter(|_| self.saving.is_empty());
             let save = save.map(|(when, _)| *when);
             let step = tokio::select! {
                 accepted = listener.accept() => Step::Connected(accepted.map(|(stream, _)| stream)),
-                Some(request) = asked.recv() => Step::Incoming(request),
+                Some(request) = requests.recv() => Step::Incoming(request),
                 Some(opened) = self.openings.recv() => Step::Opened(opened),
-                () = at(retry) => Step::Retry,
-                () = at(save) => Step::Save,
+                () = sleep_until_some(retry) => Step::Retry,
+                () = sleep_until_some(save) => Step::Save,
                 Some(_) = self.saving.join_next() => continue,
-                () = self.shared.status_changed.notified(), if count.is_none() => {
-                    count = Some(Instant::now() + REPORT_DELAY);
+                () = self.shared.status_changed.notified(), if report_at.is_none() => {
+                    report_at = Some(Instant::now() + REPORT_DELAY);
                     continue;
                 }
-                () = at(count) => Step::Count,
-                _ = terminate.recv() => Step::End,
+                () = sleep_until_some(report_at) => Step::ReportDue,
+                _ = terminate.recv() => Step::Terminate,
             };
             while connections.try_join_next().is_some() {}
             match step {
                 Step::Connected(Ok(stream)) => {
                     connections.spawn(serve_control(
                         stream,
-                        ask.clone(),
+                        request_sender.clone(),
                         self.reported.subscribe(),
                     ));
                 }
@@ -290,15 +290,15 @@ impl Resolver {
                     let snapshot = Arc::new(*snapshot);
                     self.apply(Arc::clone(&snapshot)).await;
                     // Close the handed-over sockets that no task of this snapshot uses.
-                    self.handed.clear();
+                    self.inherited.clear();
                     self.shared.discard_orphaned_queries(|task| self.tasks.contains_key(&task));
-                    let when = Instant::now() + SAVE_EVERY;
+                    let when = Instant::now() + SAVE_INTERVAL;
                     let when = self.unsaved.take().map_or(when, |(when, _)| when);
                     self.unsaved = Some((when, snapshot));
                 }
                 Step::Incoming(Incoming::Journal(journal)) => {
                     if let Err(error) = self.shared.take_journal(journal) {
-                        tracing::warn!(%error, "no journal: a death of this process loses queries");
+                        tracing::warn!(%error, "cannot map the journal: a crash loses queries");
                     }
                 }
                 // These requests are meaningless without descriptors.
@@ -311,18 +311,18 @@ impl Resolver {
                 Step::Opened(opened) => self.handle_opened(opened),
                 Step::Retry => self.retry(),
                 Step::Save => self.save(),
-                Step::Count => {
-                    count = None;
+                Step::ReportDue => {
+                    report_at = None;
                     self.shared.learn(Learner::retry);
                     self.report();
                 }
-                Step::End => {
+                Step::Terminate => {
                     while self.saving.join_next().await.is_some() {}
                     self.save();
                     while self.saving.join_next().await.is_some() {}
                     // Wait for forwarded queries last, so that no new one starts afterwards. The
                     // next resolver would not know about it.
-                    let _ = timeout(SHUTDOWN_TIMEOUT, self.shared.nothing_forwarded()).await;
+                    let _ = timeout(SHUTDOWN_TIMEOUT, self.shared.wait_for_forwards()).await;
                     return Ok(());
                 }
             }
@@ -332,8 +332,8 @@ impl Resolver {
     /// Serves a snapshot from now on.
     async fn apply(&mut self, snapshot: Arc<Snapshot>) {
         // Indexing a large snapshot is slow. Meanwhile, queries are answered from the old index.
-        let built = Arc::clone(&snapshot);
-        let Ok(index) = spawn_blocking(move || Index::new(&built)).await else { return };
+        let to_index = Arc::clone(&snapshot);
+        let Ok(index) = spawn_blocking(move || Index::new(&to_index)).await else { return };
         // A query that the resolver forwarded to itself would never be answered.
         let not_itself = |server: &&SocketAddr| server.ip() != netns::RESOLVER_ADDRESS;
         let upstreams = snapshot.upstreams.iter().filter(not_itself).copied().collect();
@@ -345,14 +345,14 @@ impl Resolver {
         });
         let own_servers = own_servers.collect();
         let rate_limit = snapshot.policy.rate_limit;
-        self.shared.serve(Serving { index, upstreams, own_servers, rate_limit });
-        // This precedes the report, for which new tasks and new rules wait.
+        self.shared.serve(ServingState { index, upstreams, own_servers, rate_limit });
+        // Apply the rules before reporting: new tasks and new rules wait for the report.
         self.shared.learn(|learner| learner.apply(&snapshot));
 
-        let wanted: HashMap<TaskId, PathBuf> =
+        let desired: HashMap<TaskId, PathBuf> =
             snapshot.tasks.iter().map(|view| (view.task, view.netns.clone())).collect();
-        self.tasks.retain(|task, listening| wanted.get(task) == Some(&listening.netns));
-        for (task, netns) in wanted {
+        self.tasks.retain(|task, entry| desired.get(task) == Some(&entry.netns));
+        for (task, netns) in desired {
             if !self.tasks.contains_key(&task) {
                 self.open(task, netns);
             }
@@ -362,13 +362,13 @@ impl Resolver {
 
     /// Takes over the sockets of an earlier resolver.
     fn adopt(&mut self, sockets: Vec<(TaskId, Sockets)>) {
-        self.handed.extend(sockets);
-        let waiting = |listening: &Listening| !matches!(listening.state, Opening::Open { .. });
+        self.inherited.extend(sockets);
+        let waiting = |entry: &TaskEntry| !matches!(entry.state, SocketState::Open { .. });
         let waiting: Vec<_> = self
             .tasks
             .iter()
-            .filter(|(task, listening)| self.handed.contains_key(task) && waiting(listening))
-            .map(|(task, listening)| (*task, listening.netns.clone()))
+            .filter(|(task, entry)| self.inherited.contains_key(task) && waiting(entry))
+            .map(|(task, entry)| (*task, entry.netns.clone()))
             .collect();
         for (task, netns) in waiting {
             self.open(task, netns);
@@ -377,19 +377,19 @@ impl Resolver {
     }
 
     fn open(&mut self, task: TaskId, netns: PathBuf) {
-        let handed = self.handed.remove(&task).filter(|handed| handed.netns == netns);
-        if let Some(Sockets { udp, tcp, .. }) = handed {
+        let inherited = self.inherited.remove(&task).filter(|inherited| inherited.netns == netns);
+        if let Some(Sockets { udp, tcp, .. }) = inherited {
             let sockets = TaskSockets { udp: udp.into(), tcp: tcp.into() };
-            match serve::start(&self.shared, task, &netns, sockets) {
+            match query_loop::start(&self.shared, task, &netns, sockets) {
                 Ok(started) => {
                     let state = started.into();
-                    self.tasks.insert(task, Listening { netns, state });
+                    self.tasks.insert(task, TaskEntry { netns, state });
                     return;
                 }
-                Err(error) => tracing::warn!(%task, %error, "the sockets handed over are useless"),
+                Err(error) => tracing::warn!(%task, %error, "cannot use the inherited sockets"),
             }
         }
-        self.tasks.insert(task, Listening { netns: netns.clone(), state: Opening::UnderWay });
+        self.tasks.insert(task, TaskEntry { netns: netns.clone(), state: SocketState::InProgress });
         let opened = self.opened.clone();
         tokio::spawn(async move {
             let result = netns::open(netns.clone()).await;
@@ -401,16 +401,16 @@ impl Resolver {
         let Opened { task, netns, result } = opened;
         // Close these sockets if the task has meanwhile gone, moved to another namespace, or
         // received handed-over sockets.
-        let waits = |known: &Listening| matches!(known.state, Opening::UnderWay);
-        let listening =
-            self.tasks.get_mut(&task).filter(|known| known.netns == netns && waits(known));
-        let Some(listening) = listening else { return };
-        let started = result.and_then(|sockets| serve::start(&self.shared, task, &netns, sockets));
-        listening.state = match started {
+        let waits = |known: &TaskEntry| matches!(known.state, SocketState::InProgress);
+        let entry = self.tasks.get_mut(&task).filter(|known| known.netns == netns && waits(known));
+        let Some(entry) = entry else { return };
+        let started =
+            result.and_then(|sockets| query_loop::start(&self.shared, task, &netns, sockets));
+        entry.state = match started {
             Ok(started) => started.into(),
             Err(error) => {
                 tracing::debug!(%task, %error, "resolver sockets not open yet");
-                Opening::Failed { error: error.to_string(), retry: Instant::now() + RETRY }
+                SocketState::Failed { error: error.to_string(), retry: Instant::now() + RETRY }
             }
         };
         self.report();
@@ -419,9 +419,9 @@ impl Resolver {
     fn next_retry(&self) -> Option<Instant> {
         self.tasks
             .values()
-            .filter_map(|listening| match listening.state {
-                Opening::Failed { retry, .. } => Some(retry),
-                Opening::UnderWay | Opening::Open { .. } => None,
+            .filter_map(|entry| match entry.state {
+                SocketState::Failed { retry, .. } => Some(retry),
+                SocketState::InProgress | SocketState::Open { .. } => None,
             })
             .min()
     }
@@ -431,8 +431,8 @@ impl Resolver {
         let due: Vec<_> = self
             .tasks
             .iter()
-            .filter(|(_, l)| matches!(l.state, Opening::Failed { retry, .. } if retry <= now))
-            .map(|(task, listening)| (*task, listening.netns.clone()))
+            .filter(|(_, l)| matches!(l.state, SocketState::Failed { retry, .. } if retry <= now))
+            .map(|(task, entry)| (*task, entry.netns.clone()))
             .collect();
         for (task, netns) in due {
             self.open(task, netns);
@@ -460,11 +460,11 @@ impl Resolver {
     fn report(&self) {
         let revision = self.shared.serving().index.revision();
         let before = self.reported.borrow().status.tasks.clone();
-        let state = |task: &TaskId, listening: &Listening| match &listening.state {
-            Opening::Open { .. } => None,
-            Opening::Failed { error, .. } => Some(error.clone()),
+        let state = |task: &TaskId, entry: &TaskEntry| match &entry.state {
+            SocketState::Open { .. } => None,
+            SocketState::Failed { error, .. } => Some(error.clone()),
             // During a retry, the last error is more useful than "opening".
-            Opening::UnderWay => {
+            SocketState::InProgress => {
                 Some(before.get(task).cloned().flatten().unwrap_or_else(|| "opening".to_owned()))
             }
         };
@@ -472,13 +472,13 @@ impl Resolver {
         let sockets: BTreeMap<_, _> = self
             .tasks
             .iter()
-            .filter_map(|(task, listening)| match &listening.state {
-                Opening::Open { open, .. } => Some((*task, Arc::clone(open))),
-                Opening::UnderWay | Opening::Failed { .. } => None,
+            .filter_map(|(task, entry)| match &entry.state {
+                SocketState::Open { open, .. } => Some((*task, Arc::clone(open))),
+                SocketState::InProgress | SocketState::Failed { .. } => None,
             })
             .collect();
         let (counts, limited) = self.shared.counts();
-        let failing = serve::lock(&self.shared.health).failing();
+        let failing = query_loop::lock(&self.shared.health).failing();
         let learning_failure = self.shared.learn(|learner| learner.failure()).flatten();
         self.reported.send_if_modified(|reported| {
             let status = &mut reported.status;
@@ -502,15 +502,15 @@ impl Resolver {
 /// Serves one control connection until it closes.
 async fn serve_control(
     stream: UnixStream,
-    ask: mpsc::Sender<Incoming>,
+    requests: mpsc::Sender<Incoming>,
     mut reported: watch::Receiver<Report>,
 ) {
     let (mut reader, mut writer) = stream.into_split();
     let listen = async {
         loop {
-            let asked = match handover::receive(&mut reader).await {
-                Ok(Some((Request::Sockets(of), fds))) => {
-                    Sockets::pair(of, fds).map(Incoming::Sockets)
+            let incoming = match handover::receive(&mut reader).await {
+                Ok(Some((Request::Sockets(tasks), fds))) => {
+                    Sockets::pair(tasks, fds).map(Incoming::Sockets)
                 }
                 Ok(Some((Request::Journal, fds))) => Ok(fds
                     .into_iter()
@@ -520,9 +520,9 @@ async fn serve_control(
                 Ok(None) => return,
                 Err(error) => Err(error),
             };
-            match asked {
-                Ok(asked) => {
-                    if ask.send(asked).await.is_err() {
+            match incoming {
+                Ok(incoming) => {
+                    if requests.send(incoming).await.is_err() {
                         return;
                     }
                 }
@@ -536,11 +536,11 @@ async fn serve_control(
     let send_status = async {
         // The sockets already sent on this connection. The references are weak, so that a task's
         // sockets close when the task is gone.
-        let mut sent: BTreeMap<TaskId, Weak<Open>> = BTreeMap::new();
+        let mut sent: BTreeMap<TaskId, Weak<OpenSockets>> = BTreeMap::new();
         loop {
             let Report { status, sockets } = reported.borrow_and_update().clone();
             sent.retain(|task, _| sockets.contains_key(task));
-            let is_new = |(task, open): &(TaskId, Arc<Open>)| {
+            let is_new = |(task, open): &(TaskId, Arc<OpenSockets>)| {
                 sent.get(task).is_none_or(|sent| sent.as_ptr() != Arc::as_ptr(open))
             };
             let new: Vec<_> = sockets.into_iter().filter(is_new).collect();
@@ -562,7 +562,7 @@ async fn serve_control(
 async fn send_status(
     writer: &mut OwnedWriteHalf,
     mut status: Status,
-    sockets: Vec<(TaskId, Arc<Open>)>,
+    sockets: Vec<(TaskId, Arc<OpenSockets>)>,
 ) -> io::Result<()> {
     let mut rest = &sockets[..];
     loop {

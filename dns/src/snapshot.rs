@@ -33,7 +33,7 @@ pub struct Snapshot {
     pub services: Vec<ServiceRecord>,
     /// Endpoints.
     pub endpoints: Vec<EndpointRecord>,
-    /// The names of all services of the cluster, also of those on none of this node's networks.
+    /// The names of all services of the cluster, including those on none of this node's networks.
     pub all_services: Vec<String>,
     /// The target ports of the services' published SCTP ports. They are not in the records, because
     /// a resolver of release 1 or 2 would reject the whole snapshot for the unknown protocol.
@@ -87,7 +87,7 @@ pub struct Policy {
     /// How many seconds a client may cache an answer for an internal name. It also applies to
     /// negative answers (RFC 2308 section 5).
     pub ttl: u32,
-    /// The most queries per second that are answered for one task; 0 means no limit.
+    /// The maximum number of queries per second that are answered for one task; 0 means no limit.
     pub rate_limit: u32,
 }
 

@@ -63,10 +63,10 @@ fn cluster(networks: &[u128]) -> Snapshot {
 
 /// Returns the slow path's reply, after comparing it with the fast path's.
 fn ask(snapshot: &Snapshot, name: &str, kind: RecordType) -> Message {
-    let (index, asked) = (Index::new(snapshot), query(name, kind).to_vec().unwrap());
-    let slow = reply(answer(&index, client(), &asked, Transport::Udp, 0));
+    let (index, request) = (Index::new(snapshot), query(name, kind).to_vec().unwrap());
+    let slow = reply(answer(&index, client(), &request, Transport::Udp, 0));
     let mut bytes = [0; REPLY_MAX];
-    if let Some(length) = fast::answer(&index, index.client(client()), &asked, 0, &mut bytes) {
+    if let Some(length) = fast::answer(&index, index.client(client()), &request, 0, &mut bytes) {
         assert_eq!(Message::from_vec(&bytes[..length]).unwrap(), slow, "{name} {kind}");
     }
     slow
@@ -189,8 +189,8 @@ fn many_addresses_of_one_family_do_not_displace_the_other() {
     all.endpoints = (1..=2100).map(task).collect();
     let index = Index::new(&all);
     for kind in [RecordType::A, RecordType::AAAA] {
-        let asked = query("rr.", kind).to_vec().unwrap();
-        let whole = reply(answer(&index, client(), &asked, Transport::Tcp, 0));
-        assert_eq!((whole.answers.len(), whole.metadata.truncation), (MAX_ADDRESSES, false));
+        let request = query("rr.", kind).to_vec().unwrap();
+        let complete = reply(answer(&index, client(), &request, Transport::Tcp, 0));
+        assert_eq!((complete.answers.len(), complete.metadata.truncation), (MAX_ADDRESSES, false));
     }
 }

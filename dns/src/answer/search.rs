@@ -144,21 +144,21 @@ mod tests {
 
     #[test]
     fn a_client_that_searches_by_itself_hits_the_cache() {
-        let ours = queries(&index(), client(), &bytes("db01.", RecordType::A));
-        let own = ["db01.a.test.", "db01.b.test."].map(|name| bytes(name, RecordType::A));
+        let by_resolver = queries(&index(), client(), &bytes("db01.", RecordType::A));
+        let by_client = ["db01.a.test.", "db01.b.test."].map(|name| bytes(name, RecordType::A));
         let keys = |queries: &[Vec<u8>]| {
             Vec::from_iter(queries.iter().map(|query| CacheKey::new(None, false, query).unwrap()))
         };
-        assert_eq!(keys(&ours), keys(&own));
+        assert_eq!(keys(&by_resolver), keys(&by_client));
     }
 
     #[test]
     fn the_short_name_is_an_alias_of_the_name_that_exists() {
-        let (index, asked) = (index(), bytes("db01.", RecordType::A));
+        let (index, request) = (index(), bytes("db01.", RecordType::A));
         let concluded = |upstream: &Message| {
             let mut found = Found::default();
             found.add(&upstream.to_vec().unwrap());
-            let concluded = reply(conclude(&index, client(), &asked, Transport::Udp, &found));
+            let concluded = reply(conclude(&index, client(), &request, Transport::Udp, &found));
             assert_eq!(concluded.queries[0].name.to_string(), "db01.");
             let data = concluded.answers.iter().map(|record| record.data.to_string());
             (concluded.metadata.response_code, Vec::from_iter(data).join(" "))

@@ -93,7 +93,7 @@ impl<'a> Builder<'a> {
             let mut names: BTreeMap<String, Vec<&EndpointRecord>> = BTreeMap::new();
             for (_, link) in view.links.iter().filter(|(on, _)| on == network) {
                 let peers = endpoints.iter().filter(|it| it.network == *network);
-                for peer in peers.filter(|it| is_called(it, &link.container)) {
+                for peer in peers.filter(|it| has_name(it, &link.container)) {
                     // On the default network, a link also makes the container's own name known.
                     for name in [&link.alias, &peer.task_name] {
                         names.entry(name.to_ascii_lowercase()).or_default().push(peer);
@@ -236,7 +236,7 @@ impl<'a> Builder<'a> {
     fn add_parents(&mut self, zone: ZoneIndex, name: &str) {
         if let (Some(zone), Some(key)) = (self.zones.get_mut(zone as usize), Key::from_text(name)) {
             let key = key.as_bytes();
-            zone.above.extend(labels(key).skip(1).map(|(at, _)| key[at..].into()));
+            zone.parents.extend(labels(key).skip(1).map(|(at, _)| key[at..].into()));
         }
     }
 
@@ -288,9 +288,9 @@ impl<'a> Builder<'a> {
     fn add_endpoints(&mut self, endpoints: &[EndpointRecord]) {
         // Attachments choose their own names, so add the tasks first to protect their names.
         // On a local network only aliases count, and the default network gives none.
-        let (of_tasks, attached): (Vec<_>, Vec<_>) =
+        let (tasks, attached): (Vec<_>, Vec<_>) =
             endpoints.iter().partition(|it| it.aliases.is_empty() && !it.id.is_local());
-        let mut named: Vec<_> = of_tasks.into_iter().map(|it| (it, self.add_task(it))).collect();
+        let mut named: Vec<_> = tasks.into_iter().map(|it| (it, self.add_task(it))).collect();
         named.extend(self.add_attached(&attached));
         for (endpoint, name) in named {
             if endpoint.state == EndpointState::Ready {
@@ -327,14 +327,15 @@ impl<'a> Builder<'a> {
                 holders.entry(alias).or_default().push(*endpoint);
             }
         }
-        let mut given = BTreeMap::new();
+        let mut indexes = BTreeMap::new();
         for (alias, endpoints) in holders {
             let set = self.add_set_of(&endpoints);
-            given.extend(set.and_then(|set| self.name(alias.0, &alias.1, set)).map(|n| (alias, n)));
+            indexes
+                .extend(set.and_then(|set| self.name(alias.0, &alias.1, set)).map(|n| (alias, n)));
         }
         let mut first = |endpoint: &EndpointRecord| {
             let &zone = self.numbers.get(&endpoint.network)?;
-            let &name = given.get(&(zone, endpoint.task_name.to_ascii_lowercase()))?;
+            let &name = indexes.get(&(zone, endpoint.task_name.to_ascii_lowercase()))?;
             self.add_pointers(zone, endpoint.addresses(), name);
             Some(name)
         };
@@ -367,7 +368,7 @@ impl<'a> Builder<'a> {
 }
 
 /// Whether this is a container's name, one of its aliases, or its short or whole id.
-fn is_called(endpoint: &EndpointRecord, name: &str) -> bool {
+fn has_name(endpoint: &EndpointRecord, name: &str) -> bool {
     endpoint.aliases.iter().chain([&endpoint.task_name]).any(|it| it.eq_ignore_ascii_case(name))
         || endpoint.task.hostname() == name
         || endpoint.task.container_id() == name

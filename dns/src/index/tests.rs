@@ -108,7 +108,7 @@ fn a_host_name_leads_to_the_task_that_can_serve() {
 }
 
 #[test]
-fn a_host_name_takes_no_name_of_a_service() {
+fn a_host_name_never_shadows_a_service() {
     let mut all = two_stacks(Some("a"));
     for (id, name) in (41..).zip(["rr", "www", "web.front"]) {
         all.endpoints.push(host(name, 1, id, 12, "10.0.0.41"));

@@ -13,7 +13,7 @@ use super::{
 };
 
 pub(super) const NAMES_MAX: usize = 4096;
-/// The most addresses of all names together.
+/// The maximum number of addresses of all names together.
 const GRANTS_MAX: usize = 32_768;
 
 type Key = (Source, Arc<str>);

@@ -11,11 +11,11 @@ use hickory_proto::{
 use super::Grant;
 use crate::wire::{Key, text};
 
-/// The least time for which an answer allows new connections. Many clients cache beyond the TTL.
+/// The minimum time for which an answer allows new connections. Many clients cache beyond the TTL.
 const TTL_MIN_SECS: u32 = 300;
-/// The most CNAME records that are followed. The limit also ends a loop.
+/// The maximum number of CNAME records that are followed. The limit also ends a loop.
 const ALIASES_MAX: usize = 16;
-/// The most addresses that are taken from a reply, and that are remembered for a name.
+/// The maximum number of addresses that are taken from a reply, and that are remembered for a name.
 pub(super) const ADDRESSES_MAX: usize = 256;
 
 /// A reply that has addresses.

@@ -36,7 +36,7 @@ impl Fake {
         if kernel.is_broken { Err(io::Error::other("broken")) } else { Ok(kernel) }
     }
 
-    /// Until when a pattern allows [`WEB`] an address.
+    /// Returns the time until which a pattern allows [`WEB`] to reach an address.
     fn until(&self, pattern: &str, address: &str) -> Option<u32> {
         let id = pattern.parse::<NamePattern>().unwrap().id();
         let entry = *self.kernel().entries.get(&(WEB, address.parse().unwrap()))?;
@@ -121,16 +121,16 @@ fn only_the_addresses_of_the_question_are_allowed() {
 #[test]
 fn odd_replies_allow_nothing() {
     let (mut learner, map) = start(&["*.a.test"]);
-    let circle = [("x.a.test", "y.test"), ("y.test", "x.a.test"), ("z.test", ADDRESS)];
+    let cycle = [("x.a.test", "y.test"), ("y.test", "x.a.test"), ("z.test", ADDRESS)];
     let (mut dotted, mut missing) = (plain("x-a.test", 60), plain("x.a.test", 60));
     dotted.iter_mut().filter(|byte| **byte == b'-').for_each(|byte| *byte = b'.');
     missing[3] |= 3;
-    for odd in [reply("x.a.test", 60, &circle), dotted, missing] {
+    for odd in [reply("x.a.test", 60, &cycle), dotted, missing] {
         learner.forwarded(client(), None, &odd);
     }
-    let whole = plain("x.a.test", 60);
-    for length in 0..whole.len() {
-        learner.forwarded(client(), None, &whole[..length]);
+    let complete = plain("x.a.test", 60);
+    for length in 0..complete.len() {
+        learner.forwarded(client(), None, &complete[..length]);
     }
     assert!(map.kernel().entries.is_empty());
 }

@@ -1,7 +1,7 @@
 //! Tests that malicious tasks and servers harm neither the resolver nor its other clients. Needs
 //! root and `ip`. Each test has its own namespaces.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on must stop")]
+#![allow(clippy::unwrap_used, reason = "a failed step should fail the test")]
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -42,14 +42,14 @@ use nix::{
 };
 use tokio::net::UnixStream;
 
-const LIMIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const RESOLVER: &str = "127.0.0.11:10053";
 /// The node's upstream server, in the namespace of the test's first task.
 const UPSTREAM: &str = "198.51.100.53:53";
 
 fn ip(args: &str) {
-    let done = Command::new("ip").args(args.split_whitespace()).output().unwrap();
-    assert!(done.status.success(), "ip {args}: {}", String::from_utf8_lossy(&done.stderr));
+    let output = Command::new("ip").args(args.split_whitespace()).output().unwrap();
+    assert!(output.status.success(), "ip {args}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// The tasks' namespaces and a resolver that serves them. The first namespace is also the node's.
@@ -70,7 +70,7 @@ impl Drop for Fixture {
 }
 
 impl Fixture {
-    async fn make(test: &str, tasks: usize, change: impl Fn(&mut Snapshot)) -> Self {
+    async fn create(test: &str, tasks: usize, change: impl Fn(&mut Snapshot)) -> Self {
         let names: Vec<_> = (0..tasks).map(|n| format!("h5-{test}{n}")).collect();
         let dir = std::env::temp_dir().join(format!("h5-{test}-{}", std::process::id()));
         let mut fixture = Self { names, dir, control: None, resolver: None };
@@ -93,7 +93,7 @@ impl Fixture {
                 tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(serve(&config)).unwrap();
         }));
-        let end = Instant::now() + LIMIT;
+        let end = Instant::now() + TIMEOUT;
         let mut control = loop {
             match UnixStream::connect(&socket).await {
                 Ok(stream) => break stream,
@@ -225,14 +225,14 @@ fn query(name: &str, kind: RecordType, id: u16) -> Vec<u8> {
 fn client() -> UdpSocket {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.connect(RESOLVER).unwrap();
-    socket.set_read_timeout(Some(LIMIT)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket
 }
 
 /// Sends a query over a new TCP connection and returns the reply.
 fn ask_over_tcp(query: &[u8]) -> Message {
     let mut stream = TcpStream::connect(RESOLVER).unwrap();
-    stream.set_read_timeout(Some(LIMIT)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all(&u16::try_from(query.len()).unwrap().to_be_bytes()).unwrap();
     stream.write_all(query).unwrap();
     let mut length = [0; 2];
@@ -255,7 +255,7 @@ fn address_of(reply: &Message) -> Option<String> {
     reply.answers.first().map(|record| record.data.to_string())
 }
 
-fn is_served(socket: &UdpSocket) {
+fn assert_served(socket: &UdpSocket) {
     let reply = ask(socket, &query("web.", RecordType::A, 9));
     assert_eq!(address_of(&reply).as_deref(), Some("10.0.0.2"));
 }
@@ -264,7 +264,7 @@ fn is_served(socket: &UdpSocket) {
 /// valid query is answered. Aborted TCP connections are closed, and idle connections are evicted.
 #[tokio::test]
 async fn broken_queries_harm_nobody() {
-    let fixture = Fixture::make("broken", 1, |_| {}).await;
+    let fixture = Fixture::create("broken", 1, |_| {}).await;
     fixture.inside(0, || {
         let socket = client();
         let header = |counts: [u8; 8], flags: u8| {
@@ -273,24 +273,24 @@ async fn broken_queries_harm_nobody() {
             bytes
         };
         let one = [0, 1, 0, 0, 0, 0, 0, 0];
-        let with = |rest: &[u8]| [&header(one, 1)[..], rest].concat();
+        let with_header = |rest: &[u8]| [&header(one, 1)[..], rest].concat();
         let mut too_long = Vec::new();
         for _ in 0..5 {
             too_long.push(63);
             too_long.extend([b'a'; 63]);
         }
-        let to_itself = with(&[0xc0, 12, 0, 1, 0, 1]);
-        let to_each_other = with(&[0xc0, 14, 0xc0, 12, 0, 1, 0, 1]);
-        let beyond = with(&[0xc0, 200, 0, 1, 0, 1]);
-        let long_name = with(&[&too_long[..], &[0, 0, 1, 0, 1]].concat());
-        let unended = with(b"\x03web");
+        let to_itself = with_header(&[0xc0, 12, 0, 1, 0, 1]);
+        let to_each_other = with_header(&[0xc0, 14, 0xc0, 12, 0, 1, 0, 1]);
+        let beyond = with_header(&[0xc0, 200, 0, 1, 0, 1]);
+        let long_name = with_header(&[&too_long[..], &[0, 0, 1, 0, 1]].concat());
+        let unended = with_header(b"\x03web");
         let two = [&header([0, 2, 0, 0, 0, 0, 0, 0], 1)[..], b"\x03web\0\0\x01\0\x01"].concat();
         let none = header([0; 8], 1);
         let counts =
             [&header([0, 1, 255, 255, 255, 255, 255, 255], 1)[..], b"\x03web\0\0\x01\0\x01"];
-        let long = with(&[&b"\x03web\0\0\x01\0\x01"[..], &[0; 9000]].concat());
+        let long = with_header(&[&b"\x03web\0\0\x01\0\x01"[..], &[0; 9000]].concat());
         let update = [&header(one, 0x28)[..], b"\x03web\0\0\x06\0\x01"].concat();
-        let chaos = with(b"\x07version\x04bind\0\0\x10\0\x03");
+        let chaos = with_header(b"\x07version\x04bind\0\0\x10\0\x03");
         for (bad, code) in [
             (to_itself, ResponseCode::FormErr),
             (to_each_other, ResponseCode::FormErr),
@@ -306,7 +306,7 @@ async fn broken_queries_harm_nobody() {
         ] {
             let reply = ask(&socket, &bad);
             assert_eq!(reply.metadata.response_code, code, "{bad:?}");
-            is_served(&socket);
+            assert_served(&socket);
         }
         // Datagrams that are not queries get no reply, especially responses.
         let mut response = query("web.", RecordType::A, 1);
@@ -314,7 +314,7 @@ async fn broken_queries_harm_nobody() {
         for silent in [&response[..], &[], &[1; 11], &query("web.", RecordType::A, 1)[..11]] {
             socket.send(silent).unwrap();
         }
-        is_served(&socket);
+        assert_served(&socket);
 
         // A small query gets no large reply, so the resolver cannot amplify a flood.
         let mut greedy = Message::from_vec(&query("many.", RecordType::ANY, 3)).unwrap();
@@ -348,7 +348,7 @@ async fn broken_queries_harm_nobody() {
         };
         assert!((0..10).any(is_idle), "idle connections take CPU");
         drop(idle);
-        is_served(&socket);
+        assert_served(&socket);
     });
     fixture.end().await;
 }
@@ -360,13 +360,13 @@ fn cpu() -> Duration {
 }
 
 /// The name, id and source port of each query that a server received.
-type Asked = Arc<Mutex<Vec<(String, u16, u16)>>>;
+type QueryLog = Arc<Mutex<Vec<(String, u16, u16)>>>;
 
 /// Starts an upstream server that sends forged replies before each real reply: with a wrong id, a
 /// wrong question or a wrong source. `no.test.` does not exist, and `cut.test.` needs TCP.
-fn start_server(netns: &str, address: &'static str, right: [u8; 4]) -> Asked {
-    let asked = Asked::default();
-    let (log, netns) = (Arc::clone(&asked), netns.to_owned());
+fn start_server(netns: &str, address: &'static str, right: [u8; 4]) -> QueryLog {
+    let queries = QueryLog::default();
+    let (log, netns) = (Arc::clone(&queries), netns.to_owned());
     let (bound, ready) = std::sync::mpsc::channel();
     thread::spawn(move || {
         enter(&netns);
@@ -391,13 +391,13 @@ fn start_server(netns: &str, address: &'static str, right: [u8; 4]) -> Asked {
             let message = Message::from_vec(query).unwrap();
             let name = message.queries[0].name.to_ascii().to_lowercase();
             log.lock().unwrap().push((name.clone(), message.metadata.id, from.port()));
-            let lie = [192, 0, 2, 66];
+            let forged_address = [192, 0, 2, 66];
             let forged = [
-                build_reply(query, lie, |m| m.metadata.id ^= 1),
-                build_reply(query, lie, |m| {
+                build_reply(query, forged_address, |m| m.metadata.id ^= 1),
+                build_reply(query, forged_address, |m| {
                     m.queries[0].name = Name::from_ascii("else.test.").unwrap()
                 }),
-                build_reply(query, lie, |m| m.queries.clear()),
+                build_reply(query, forged_address, |m| m.queries.clear()),
                 vec![0; 12],
                 query.to_vec(),
             ];
@@ -405,7 +405,7 @@ fn start_server(netns: &str, address: &'static str, right: [u8; 4]) -> Asked {
                 server.send_to(&forged, from).unwrap();
             }
             // This reply matches the query, but comes from the wrong port.
-            let _ = forger.send_to(&build_reply(query, lie, |_| {}), from);
+            let _ = forger.send_to(&build_reply(query, forged_address, |_| {}), from);
             let reply = build_reply(query, right, |m| {
                 if name == "no.test." {
                     m.answers.clear();
@@ -423,7 +423,7 @@ fn start_server(netns: &str, address: &'static str, right: [u8; 4]) -> Asked {
         }
     });
     ready.recv().unwrap();
-    asked
+    queries
 }
 
 fn build_reply(query: &[u8], address: [u8; 4], change: impl Fn(&mut Message)) -> Vec<u8> {
@@ -441,8 +441,8 @@ fn build_reply(query: &[u8], address: [u8; 4], change: impl Fn(&mut Message)) ->
 /// for cluster names and private addresses are never forwarded.
 #[tokio::test]
 async fn forged_upstream_replies_are_rejected() {
-    let fixture = Fixture::make("forged", 1, |_| {}).await;
-    let asked = start_server(&fixture.names[0], UPSTREAM, [203, 0, 113, 9]);
+    let fixture = Fixture::create("forged", 1, |_| {}).await;
+    let queries = start_server(&fixture.names[0], UPSTREAM, [203, 0, 113, 9]);
     fixture.inside(0, || {
         let socket = client();
         for id in 0..64 {
@@ -471,15 +471,15 @@ async fn forged_upstream_replies_are_rejected() {
             assert_eq!(reply.metadata.response_code, ResponseCode::NXDomain, "{name}");
         }
     });
-    let asked = asked.lock().unwrap().clone();
+    let queries = queries.lock().unwrap().clone();
     let (ids, ports): (HashSet<u16>, HashSet<u16>) =
-        asked.iter().map(|(_, id, port)| (*id, *port)).unzip();
+        queries.iter().map(|(_, id, port)| (*id, *port)).unzip();
     assert!(ids.len() > 60 && ports.len() > 50, "{} ids, {} ports", ids.len(), ports.len());
     let mut times: BTreeMap<String, usize> = BTreeMap::new();
-    for (name, ..) in asked {
+    for (name, ..) in queries {
         *times.entry(name.to_lowercase()).or_default() += 1;
     }
-    assert_eq!(times.len(), 65, "only what is outside: {:?}", times.keys());
+    assert_eq!(times.len(), 65, "only external names are forwarded: {:?}", times.keys());
     assert!(times.values().all(|count| *count == 1), "asked again: {times:?}");
     fixture.end().await;
 }
@@ -488,7 +488,7 @@ async fn forged_upstream_replies_are_rejected() {
 /// route. No other task gets their replies.
 #[tokio::test]
 async fn a_tasks_own_servers_are_asked_from_its_namespace() {
-    let fixture = Fixture::make("own", 2, |snapshot| {
+    let fixture = Fixture::create("own", 2, |snapshot| {
         let own: IpAddr = "198.51.100.53".parse().unwrap();
         snapshot.tasks[1].servers = vec![own];
         snapshot.tasks[1].forward = false;
@@ -501,14 +501,14 @@ async fn a_tasks_own_servers_are_asked_from_its_namespace() {
             let socket = client();
             let reply = ask(&socket, &query("www.test.", RecordType::A, 5));
             assert_eq!(address_of(&reply).as_deref(), Some(address), "task {task}");
-            is_served(&socket);
+            assert_served(&socket);
             assert!(ask(&socket, &query("cut.test.", RecordType::A, 6)).metadata.truncation);
             let reply = ask_over_tcp(&query("cut.test.", RecordType::A, 7));
             assert_eq!(address_of(&reply).as_deref(), Some(address), "task {task}, TCP");
         });
     }
-    for asked in [nodes, own] {
-        assert!(asked.lock().unwrap().iter().any(|(name, ..)| name == "www.test."));
+    for queries in [nodes, own] {
+        assert!(queries.lock().unwrap().iter().any(|(name, ..)| name == "www.test."));
     }
     fixture.end().await;
 }
@@ -516,7 +516,8 @@ async fn a_tasks_own_servers_are_asked_from_its_namespace() {
 /// A task that floods is rate-limited and its drops are counted. Another task is still answered.
 #[tokio::test]
 async fn a_flood_is_limited_and_counted() {
-    let mut fixture = Fixture::make("flood", 2, |snapshot| snapshot.policy.rate_limit = 200).await;
+    let mut fixture =
+        Fixture::create("flood", 2, |snapshot| snapshot.policy.rate_limit = 200).await;
     let answered = fixture.inside(0, || {
         let socket = client();
         let mut sent = 0_u32;
@@ -531,12 +532,12 @@ async fn a_flood_is_limited_and_counted() {
                 answered += 1;
             }
         }
-        assert!(sent > 2000, "that is no flood: {sent}");
+        assert!(sent > 2000, "too few queries for a flood: {sent}");
         answered
     });
     // The limit allows an initial burst of one second's worth, plus the rate for the elapsed time.
     assert!((1..=400).contains(&answered), "{answered} answers");
-    fixture.inside(1, || is_served(&client()));
+    fixture.inside(1, || assert_served(&client()));
     let mut control = fixture.control.take().unwrap();
     let counted = async {
         loop {
@@ -548,7 +549,7 @@ async fn a_flood_is_limited_and_counted() {
             }
         }
     };
-    tokio::time::timeout(LIMIT, counted).await.expect("the flood is not counted");
+    tokio::time::timeout(TIMEOUT, counted).await.expect("the flood is not counted");
     fixture.control = Some(control);
     fixture.end().await;
 }

@@ -1,7 +1,7 @@
 //! Tests that every kind of answer for an outside name reaches the map of name rules. The resolver,
 //! its task and the upstream server share one namespace. Needs root, `ip` and `dig`.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on must stop")]
+#![allow(clippy::unwrap_used, reason = "a failed step should fail the test")]
 
 use std::{
     fs, io,
@@ -98,11 +98,11 @@ async fn every_kind_of_answer_reaches_the_map() {
     let (socket, map) = (dir.join("control.sock"), OneEntry::default());
     let config = RunConfig { control_socket: socket.clone(), state_file: dir.join("last.json") };
     fs::write(&config.state_file, serde_json::to_vec(&with_rule(1, "*.a.test")).unwrap()).unwrap();
-    let given = Box::new(map.clone());
+    let boxed_map = Box::new(map.clone());
     let resolver = thread::spawn(move || {
         enter(NETNS);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(serve_with(&config, Some(given))).unwrap();
+        runtime.block_on(serve_with(&config, Some(boxed_map))).unwrap();
     });
     let mut control = Control::connect(&socket).await;
     let id = TaskId::from_bits(100);

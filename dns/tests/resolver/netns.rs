@@ -2,7 +2,7 @@
 //! an upstream server in a third. Needs root, `ip` and `dig`. The port rewrite on the task's `lo`
 //! is not tested here.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on must stop")]
+#![allow(clippy::unwrap_used, reason = "a failed step should fail the test")]
 
 use std::{
     fs::File,
@@ -38,11 +38,11 @@ const UPSTREAM: &str = "h5-up";
 const TASK: &str = "h5-task";
 const LATE: &str = "h5-late";
 const ALONE: &str = "h5-alone";
-const LIMIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn ip(args: &str) {
-    let done = Command::new("ip").args(args.split_whitespace()).output().unwrap();
-    assert!(done.status.success(), "ip {args}: {}", String::from_utf8_lossy(&done.stderr));
+    let output = Command::new("ip").args(args.split_whitespace()).output().unwrap();
+    assert!(output.status.success(), "ip {args}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// Removes the namespaces, also after a failed run.
@@ -56,10 +56,10 @@ impl Namespaces {
         let _ = std::fs::remove_dir_all(&self.0);
     }
 
-    fn make() -> Self {
-        let made = Self(std::env::temp_dir().join(format!("h5-dns-{}", std::process::id())));
-        made.remove();
-        std::fs::create_dir_all(&made.0).unwrap();
+    fn create() -> Self {
+        let namespaces = Self(std::env::temp_dir().join(format!("h5-dns-{}", std::process::id())));
+        namespaces.remove();
+        std::fs::create_dir_all(&namespaces.0).unwrap();
         for name in [NODE, UPSTREAM, TASK] {
             ip(&format!("netns add {name}"));
             ip(&format!("-n {name} link set lo up"));
@@ -69,7 +69,7 @@ impl Namespaces {
         ip(&format!("-n {UPSTREAM} addr add 192.0.2.2/30 dev h5-v"));
         ip(&format!("-n {NODE} link set h5-v up"));
         ip(&format!("-n {UPSTREAM} link set h5-v up"));
-        made
+        namespaces
     }
 }
 
@@ -85,7 +85,7 @@ pub(crate) fn enter(name: &str) {
 }
 
 /// Builds the upstream's reply: 203.0.113.9 for every name. `big.test.` is truncated over UDP.
-fn outside(query: &[u8], udp: bool) -> Vec<u8> {
+fn upstream_reply(query: &[u8], udp: bool) -> Vec<u8> {
     let query = Message::from_vec(query).unwrap();
     let mut reply = Message::response(query.metadata.id, query.metadata.op_code);
     reply.metadata = Metadata::response_from_request(&query.metadata);
@@ -113,14 +113,14 @@ pub(crate) fn start_upstream(netns: &'static str) {
                 stream.read_exact(&mut length).unwrap();
                 let mut query = vec![0; u16::from_be_bytes(length).into()];
                 stream.read_exact(&mut query).unwrap();
-                let reply = outside(&query, false);
+                let reply = upstream_reply(&query, false);
                 stream.write_all(&u16::try_from(reply.len()).unwrap().to_be_bytes()).unwrap();
                 stream.write_all(&reply).unwrap();
             }
         });
         let mut buffer = [0; 4096];
         while let Ok((length, from)) = udp.recv_from(&mut buffer) {
-            udp.send_to(&outside(&buffer[..length], true), from).unwrap();
+            udp.send_to(&upstream_reply(&buffer[..length], true), from).unwrap();
         }
     });
     ready.recv().unwrap();
@@ -135,12 +135,12 @@ fn start_resolver(config: RunConfig) -> thread::JoinHandle<()> {
 }
 
 pub(crate) fn dig(netns: &str, args: &str) -> String {
-    let done = Command::new("ip")
+    let output = Command::new("ip")
         .args(["netns", "exec", netns, "dig", "@127.0.0.11", "-p", "10053", "+tries=1", "+time=9"])
         .args(args.split_whitespace())
         .output()
         .unwrap();
-    String::from_utf8(done.stdout).unwrap().trim().to_owned()
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
 pub(crate) fn task(n: u128, netns: &str) -> TaskView {
@@ -208,10 +208,10 @@ pub(crate) fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
             })
             .collect(),
         tasks,
-        // The first upstream server does not answer.
         all_services: Vec::new(),
         sctp_ports: Vec::new(),
         name_rules: Default::default(),
+        // The first upstream server does not answer.
         upstreams: vec!["192.0.2.2:54".parse().unwrap(), "192.0.2.2:53".parse().unwrap()],
         policy: Policy::default(),
     }
@@ -221,7 +221,7 @@ pub(crate) struct Control(pub(crate) UnixStream);
 
 impl Control {
     pub(crate) async fn connect(path: &Path) -> Self {
-        let end = Instant::now() + LIMIT;
+        let end = Instant::now() + TIMEOUT;
         loop {
             match UnixStream::connect(path).await {
                 Ok(stream) => return Self(stream),
@@ -238,19 +238,24 @@ impl Control {
     pub(crate) async fn wait(&mut self, what: &str, done: impl Fn(&Status) -> bool) {
         let waiting = async {
             loop {
-                let status: Status = read_frame(&mut self.0).await.unwrap().expect("it ended");
+                let status: Status = read_frame(&mut self.0)
+                    .await
+                    .unwrap()
+                    .expect("the resolver closed the connection");
                 if done(&status) {
                     return;
                 }
             }
         };
-        tokio::time::timeout(LIMIT, waiting).await.unwrap_or_else(|_| panic!("waited for {what}"));
+        tokio::time::timeout(TIMEOUT, waiting)
+            .await
+            .unwrap_or_else(|_| panic!("waited for {what}"));
     }
 }
 
 #[tokio::test]
 async fn tasks_find_services_and_the_world() {
-    let namespaces = Namespaces::make();
+    let namespaces = Namespaces::create();
     let config = RunConfig {
         control_socket: namespaces.0.join("control.sock"),
         state_file: namespaces.0.join("last.json"),
@@ -282,8 +287,8 @@ async fn tasks_find_services_and_the_world() {
     ip(&format!("netns add {LATE}"));
     ip(&format!("-n {LATE} link set lo up"));
     control.wait("the late task", ready(101)).await;
-    let whole = dig(LATE, "tasks.web +short +noedns");
-    assert_eq!(whole.lines().count(), 200, "over TCP: {whole}");
+    let complete = dig(LATE, "tasks.web +short +noedns");
+    assert_eq!(complete.lines().count(), 200, "over TCP: {complete}");
 
     // The sockets of a removed task close, and those of the other task stay open.
     control.push(snapshot(3, vec![task(100, TASK)])).await;
@@ -296,12 +301,12 @@ async fn tasks_find_services_and_the_world() {
     drop(control);
     assert_eq!(dig(TASK, "web +short"), "10.0.0.2");
     assert!(serve(&config).await.unwrap_err().to_string().contains("another resolver"));
-    let saved = Instant::now() + LIMIT;
+    let saved = Instant::now() + TIMEOUT;
     while !std::fs::read_to_string(&config.state_file).is_ok_and(|s| s.contains("\"web\"")) {
         assert!(Instant::now() < saved, "the snapshot was not saved");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let kept = std::fs::read(&config.state_file).unwrap();
+    let saved_state = std::fs::read(&config.state_file).unwrap();
     let mut control = Control::connect(&config.control_socket).await;
     write_frame(&mut control.0, &Request::Shutdown).await.unwrap();
     resolver.join().unwrap();
@@ -309,7 +314,7 @@ async fn tasks_find_services_and_the_world() {
     // bound.
     drop(control);
     assert!(!config.state_file.exists() && !config.control_socket.exists());
-    std::fs::write(&config.state_file, kept).unwrap();
+    std::fs::write(&config.state_file, saved_state).unwrap();
     let resolver = start_resolver(config.clone());
     let mut control = Control::connect(&config.control_socket).await;
     control.wait("the task of the last snapshot", ready(100)).await;
@@ -330,7 +335,7 @@ fn query(id: u16) -> Vec<u8> {
 #[tokio::test]
 async fn queries_wait_for_the_next_resolver() {
     let dir = std::env::temp_dir().join(format!("h5-handover-{}", std::process::id()));
-    let _cleanup = Alone(dir.clone());
+    let _cleanup = Cleanup(dir.clone());
     std::fs::create_dir_all(&dir).unwrap();
     let _ = Command::new("ip").args(["netns", "del", ALONE]).output();
     ip(&format!("netns add {ALONE}"));
@@ -360,15 +365,15 @@ async fn queries_wait_for_the_next_resolver() {
     write_frame(&mut writer, &Request::Snapshot(Box::new(snapshot(1, vec![view.clone()]))))
         .await
         .unwrap();
-    let mut kept = loop {
+    let mut held = loop {
         let (status, fds) = handover::receive::<Status>(&mut reader).await.unwrap().unwrap();
         assert!(status.takes_sockets);
         if !status.sockets.is_empty() {
             break Sockets::pair(status.sockets, fds).unwrap();
         }
     };
-    let (task, kept) = kept.pop().unwrap();
-    assert_eq!((task, &kept.netns), (id, &view.netns));
+    let (task, held) = held.pop().unwrap();
+    assert_eq!((task, &held.netns), (id, &view.netns));
     end.notify_one();
     first.join().unwrap();
     // A child of the other test may hold the dead listener open between its fork and its exec.
@@ -394,14 +399,14 @@ async fn queries_wait_for_the_next_resolver() {
     let second = start_in_place(config.clone());
     let Control(stream) = Control::connect(&config.control_socket).await;
     let (mut reader, mut writer) = stream.into_split();
-    let of = Request::Sockets(vec![SocketsOf { task: id, netns: view.netns.clone() }]);
-    handover::send(&mut writer, &of, &kept.fds()).await.unwrap();
-    drop(kept);
+    let request = Request::Sockets(vec![SocketsOf { task: id, netns: view.netns.clone() }]);
+    handover::send(&mut writer, &request, &held.fds()).await.unwrap();
+    drop(held);
     write_frame(&mut writer, &Request::Snapshot(Box::new(snapshot(1, vec![view])))).await.unwrap();
     // The new resolver sends the sockets back, for the next handover.
     while handover::receive::<Status>(&mut reader).await.unwrap().unwrap().1.is_empty() {}
     tokio::task::spawn_blocking(move || {
-        udp.set_read_timeout(Some(LIMIT)).unwrap();
+        udp.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut buffer = [0; 512];
         for id in 0..20 {
             let length = udp.recv(&mut buffer).unwrap();
@@ -410,7 +415,7 @@ async fn queries_wait_for_the_next_resolver() {
         }
         udp.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
         assert!(udp.recv(&mut buffer).is_err(), "each query is answered once");
-        tcp.set_read_timeout(Some(LIMIT)).unwrap();
+        tcp.set_read_timeout(Some(TIMEOUT)).unwrap();
         tcp.read_exact(&mut buffer[..4]).unwrap();
         assert_eq!(&buffer[2..4], &u16::to_be_bytes(20));
     })
@@ -433,9 +438,9 @@ fn start_in_place(config: RunConfig) -> thread::JoinHandle<()> {
 }
 
 /// Removes the namespace and the directory of the test above when dropped.
-struct Alone(PathBuf);
+struct Cleanup(PathBuf);
 
-impl Drop for Alone {
+impl Drop for Cleanup {
     fn drop(&mut self) {
         let _ = Command::new("ip").args(["netns", "del", ALONE]).output();
         let _ = std::fs::remove_dir_all(&self.0);

@@ -36,22 +36,23 @@ use crate::{
     wire::HEADER_LEN,
 };
 
-/// The most forwarded queries in flight, over all tasks. Further UDP queries are dropped, and their
-/// clients retry. Further TCP queries wait.
+/// The maximum number of forwarded queries in flight, over all tasks. Further UDP queries are
+/// dropped, and their clients retry. Further TCP queries wait.
 const MAX_FORWARDS: usize = 1024;
-/// The most forwarded UDP queries in flight for one task.
-const MAX_FORWARDS_OF_TASK: usize = 256;
+/// The maximum number of forwarded UDP queries in flight for one task.
+const MAX_FORWARDS_PER_TASK: usize = 256;
 /// How long a whole search list may take. Clients wait 5 s, and must still get NXDOMAIN for a
 /// missing service while the node's DNS servers are down.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most TCP connections of one task. At the limit, the oldest connection is closed.
+/// The maximum number of TCP connections of one task. At the limit, the oldest connection is
+/// closed.
 const MAX_CONNECTIONS: usize = 64;
 /// How long a TCP connection may be idle (RFC 7766 section 6.2.3: a few seconds).
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state that the loops of all tasks share.
 pub(crate) struct Shared {
-    serving: ArcSwap<Serving>,
+    serving: ArcSwap<ServingState>,
     /// This mutex and those below are never contended, because one thread handles all queries. This
     /// one is locked once per batch.
     buffers: Mutex<Buffers>,
@@ -73,21 +74,21 @@ struct Buffers {
     rng: SmallRng,
     /// A journal in which an earlier resolver left queries of this task. It replaces `batch` when
     /// those queries are answered or discarded.
-    left_over: Option<(TaskId, Batch)>,
+    unanswered_batch: Option<(TaskId, Batch)>,
 }
 
 #[derive(Default)]
-pub(crate) struct Serving {
+pub(crate) struct ServingState {
     pub(crate) index: Index,
     pub(crate) upstreams: Vec<SocketAddr>,
     /// The namespace and servers of each task that has its own servers. They are queried from that
     /// namespace.
     pub(crate) own_servers: HashMap<TaskId, (PathBuf, Vec<SocketAddr>)>,
-    /// The most queries per second for one task; 0 means no limit.
+    /// The maximum number of queries per second for one task; 0 means no limit.
     pub(crate) rate_limit: u32,
 }
 
-impl Serving {
+impl ServingState {
     fn cache_key(&self, task: TaskId, query: &[u8], transport: Transport) -> Option<CacheKey> {
         let owner = self.own_servers.contains_key(&task).then_some(task);
         CacheKey::new(owner, transport == Transport::Tcp, query)
@@ -95,13 +96,13 @@ impl Serving {
 }
 
 /// The sockets that the loops of one task serve.
-pub(crate) struct Open {
+pub(crate) struct OpenSockets {
     pub(crate) netns: PathBuf,
     udp: UdpSocket,
     tcp: TcpListener,
 }
 
-impl Open {
+impl OpenSockets {
     pub(crate) fn fds(&self) -> [BorrowedFd<'_>; 2] {
         [self.udp.as_fd(), self.tcp.as_fd()]
     }
@@ -123,8 +124,8 @@ pub(crate) fn start(
     task: TaskId,
     netns: &Path,
     sockets: TaskSockets,
-) -> io::Result<(Arc<Open>, Loops)> {
-    let open = Arc::new(Open {
+) -> io::Result<(Arc<OpenSockets>, Loops)> {
+    let open = Arc::new(OpenSockets {
         netns: netns.to_owned(),
         udp: UdpSocket::from_std(sockets.udp)?,
         tcp: TcpListener::from_std(sockets.tcp)?,
@@ -141,7 +142,7 @@ impl Shared {
             buffers: Mutex::new(Buffers {
                 batch: Batch::private()?,
                 rng: SmallRng::seed_from_u64(rand::rng().random()),
-                left_over: None,
+                unanswered_batch: None,
             }),
             forwards: Arc::new(Semaphore::new(MAX_FORWARDS)),
             cache: Mutex::default(),
@@ -154,7 +155,7 @@ impl Shared {
     }
 
     /// Replaces the data from which queries are answered.
-    pub(crate) fn serve(&self, serving: Serving) {
+    pub(crate) fn serve(&self, serving: ServingState) {
         let before = self.serving.swap(Arc::new(serving));
         let now = self.serving();
         // The new servers may answer differently from the old ones.
@@ -162,7 +163,7 @@ impl Shared {
             lock(&self.cache).clear();
             lock(&self.health).retain_in_use(&now);
         }
-        lock(&self.limited).retain(|task, _| now.index.knows(*task));
+        lock(&self.limited).retain(|task, _| now.index.has_task(*task));
     }
 
     /// Returns the counters, and the number of rate-limited queries of each task.
@@ -170,8 +171,8 @@ impl Shared {
         (*lock(&self.counts), lock(&self.limited).clone())
     }
 
-    /// Calls the learner, if there is one. While it fails, each call schedules a report and with it
-    /// a retry.
+    /// Calls the learner, if there is one. While the learner is failing, each call schedules a
+    /// status report, which also triggers a retry.
     pub(crate) fn learn<T>(&self, call: impl FnOnce(&mut Learner) -> T) -> Option<T> {
         let mut learner = lock(self.learner.as_ref()?);
         let result = call(&mut learner);
@@ -181,7 +182,7 @@ impl Shared {
         Some(result)
     }
 
-    pub(crate) fn serving(&self) -> Guard<Arc<Serving>> {
+    pub(crate) fn serving(&self) -> Guard<Arc<ServingState>> {
         self.serving.load()
     }
 
@@ -190,24 +191,24 @@ impl Shared {
     pub(crate) fn take_journal(&self, journal: OwnedFd) -> io::Result<()> {
         let mut batch = Batch::shared(journal.as_fd())?;
         let mut buffers = self.buffers();
-        match batch.left_over() {
-            Some(task) => buffers.left_over = Some((task, batch)),
+        match batch.recover() {
+            Some(task) => buffers.unanswered_batch = Some((task, batch)),
             None => buffers.batch = batch,
         }
         Ok(())
     }
 
     /// Discards the journal's unanswered queries if their task no longer exists.
-    pub(crate) fn discard_orphaned_queries(&self, is_there: impl Fn(TaskId) -> bool) {
+    pub(crate) fn discard_orphaned_queries(&self, exists: impl Fn(TaskId) -> bool) {
         let mut buffers = self.buffers();
-        if let Some((_, mut batch)) = buffers.left_over.take_if(|(task, _)| !is_there(*task)) {
+        if let Some((_, mut batch)) = buffers.unanswered_batch.take_if(|(task, _)| !exists(*task)) {
             batch.forget();
             buffers.batch = batch;
         }
     }
 
     /// Waits until no forwarded query is in flight.
-    pub(crate) async fn nothing_forwarded(&self) {
+    pub(crate) async fn wait_for_forwards(&self) {
         // Acquiring all permits instead would cause new queries to be dropped during the wait.
         while self.forwards.available_permits() < MAX_FORWARDS {
             sleep(Duration::from_millis(1)).await;
@@ -218,25 +219,25 @@ impl Shared {
         lock(&self.buffers)
     }
 
-    fn count(&self, task: TaskId, done: &Done) {
+    fn count(&self, task: TaskId, handled: &BatchCounts) {
         {
             let mut counts = lock(&self.counts);
-            counts.queries += done.queries as u64;
-            counts.fast += done.fast as u64;
-            counts.limited += done.limited as u64;
+            counts.queries += handled.queries as u64;
+            counts.fast += handled.fast as u64;
+            counts.limited += handled.limited as u64;
         }
-        if done.limited > 0 {
-            *lock(&self.limited).entry(task).or_default() += done.limited as u64;
+        if handled.limited > 0 {
+            *lock(&self.limited).entry(task).or_default() += handled.limited as u64;
         }
         self.status_changed.notify_one();
     }
 
-    fn turn(&self) -> usize {
-        turn(&mut self.buffers().rng)
+    fn rotation(&self) -> usize {
+        rotation(&mut self.buffers().rng)
     }
 
     /// Resolves a query for which [`answer`] decided to forward or to search.
-    async fn ask_outside(
+    async fn resolve_external(
         self: &Arc<Self>,
         task: TaskId,
         query: &[u8],
@@ -251,7 +252,8 @@ impl Shared {
         let each_domain = async {
             for query in &queries {
                 // A search domain may be the name of a network.
-                let decision = answer(&self.serving().index, task, query, transport, self.turn());
+                let decision =
+                    answer(&self.serving().index, task, query, transport, self.rotation());
                 let reply = match decision {
                     Decision::Reply(reply) => Some(reply),
                     Decision::Forward => self.forward(task, query, transport).await,
@@ -288,9 +290,9 @@ impl Shared {
         let own = serving.own_servers.get(&task);
         let owner = own.map(|_| task);
         let key = serving.cache_key(task, query, transport);
-        let remembered =
+        let cached =
             key.as_ref().and_then(|key| lock(&self.cache).find(key, query, Instant::now()));
-        if let Some(reply) = remembered {
+        if let Some(reply) = cached {
             lock(&self.counts).cached += 1;
             self.learn(|learner| learner.cached(task, owner, &reply));
             return Some(reply);
@@ -317,7 +319,7 @@ impl Shared {
     }
 }
 
-fn turn(rng: &mut SmallRng) -> usize {
+fn rotation(rng: &mut SmallRng) -> usize {
     rng.random::<u32>() as usize
 }
 
@@ -337,18 +339,18 @@ impl TokenBucket {
         Self { tokens: f64::INFINITY, since: now }
     }
 
-    /// Takes up to `wanted` tokens, and returns how many queries may be answered.
-    fn take(&mut self, wanted: usize, rate: u32, now: Instant) -> usize {
+    /// Takes up to `requested` tokens, and returns how many queries may be answered.
+    fn take(&mut self, requested: usize, rate: u32, now: Instant) -> usize {
         if rate == 0 {
-            return wanted;
+            return requested;
         }
         let rate = f64::from(rate);
-        let more = now.saturating_duration_since(self.since).as_secs_f64() * rate;
+        let refill = now.saturating_duration_since(self.since).as_secs_f64() * rate;
         self.since = now;
-        self.tokens = (self.tokens + more).min(rate);
-        let given = (wanted as f64).min(self.tokens.floor());
-        self.tokens -= given;
-        given as usize
+        self.tokens = (self.tokens + refill).min(rate);
+        let granted = (requested as f64).min(self.tokens.floor());
+        self.tokens -= granted;
+        granted as usize
     }
 }
 
@@ -357,7 +359,7 @@ type ToForward = (Vec<u8>, SocketAddr, Decision);
 
 /// The query counts of one batch.
 #[derive(Debug, Default)]
-struct Done {
+struct BatchCounts {
     queries: usize,
     fast: usize,
     limited: usize,
@@ -367,12 +369,12 @@ impl Buffers {
     /// Receives one batch of queries from a socket and answers it.
     fn answer_waiting(
         &mut self,
-        serving: &Serving,
+        serving: &ServingState,
         task: TaskId,
         socket: &UdpSocket,
         bucket: &mut TokenBucket,
         to_forward: &mut Vec<ToForward>,
-    ) -> io::Result<Done> {
+    ) -> io::Result<BatchCounts> {
         let count = self.batch.receive(task, socket)?;
         let allowed = bucket.take(count, serving.rate_limit, Instant::now());
         Ok(self.answer(serving, task, socket, allowed, to_forward))
@@ -381,33 +383,33 @@ impl Buffers {
     /// Answers the first `allowed` queries of the current batch, and drops the rest.
     fn answer(
         &mut self,
-        serving: &Serving,
+        serving: &ServingState,
         task: TaskId,
         socket: &UdpSocket,
         allowed: usize,
         to_forward: &mut Vec<ToForward>,
-    ) -> Done {
+    ) -> BatchCounts {
         let index = &serving.index;
         let client = index.client(task);
         let Self { batch, rng, .. } = self;
-        let mut done = Done::default();
+        let mut handled = BatchCounts::default();
         batch.each(|query, source, reply| {
-            let turn = turn(rng);
-            done.queries += 1;
-            if done.queries > allowed {
-                done.limited += 1;
+            let rotation = rotation(rng);
+            handled.queries += 1;
+            if handled.queries > allowed {
+                handled.limited += 1;
                 return Outcome::Done;
             }
-            if let Some(length) = fast::answer(index, client, query, turn, reply) {
-                done.fast += 1;
+            if let Some(length) = fast::answer(index, client, query, rotation, reply) {
+                handled.fast += 1;
                 return Outcome::Reply(length);
             }
             // Pass on only the header of an oversized query, which results in FORMERR.
             let query = if query.len() > QUERY_MAX { &query[..HEADER_LEN] } else { query };
-            match answer(index, task, query, Transport::Udp, turn) {
+            match answer(index, task, query, Transport::Udp, rotation) {
                 Decision::Reply(bytes) => match reply.get_mut(..bytes.len()) {
-                    Some(room) => {
-                        room.copy_from_slice(&bytes);
+                    Some(buffer) => {
+                        buffer.copy_from_slice(&bytes);
                         Outcome::Reply(bytes.len())
                     }
                     None => Outcome::Done,
@@ -420,18 +422,18 @@ impl Buffers {
             }
         });
         batch.send(socket);
-        done
+        handled
     }
 }
 
-async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<Open>) {
+async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
     let socket = &open.udp;
     let mut forwards = JoinSet::new();
     let mut to_forward = Vec::new();
     let mut bucket = TokenBucket::new(Instant::now());
     {
         let mut buffers = shared.buffers();
-        if let Some((_, batch)) = buffers.left_over.take_if(|(of, _)| *of == task) {
+        if let Some((_, batch)) = buffers.unanswered_batch.take_if(|(owner, _)| *owner == task) {
             buffers.batch = batch;
             buffers.answer(&shared.serving(), task, socket, usize::MAX, &mut to_forward);
         }
@@ -440,7 +442,7 @@ async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<Open>) {
         while forwards.try_join_next().is_some() {}
         for (query, from, decision) in to_forward.drain(..) {
             let permit = Arc::clone(&shared.forwards).try_acquire_owned();
-            let (Ok(permit), true) = (permit, forwards.len() < MAX_FORWARDS_OF_TASK) else {
+            let (Ok(permit), true) = (permit, forwards.len() < MAX_FORWARDS_PER_TASK) else {
                 // Drop the query, as UDP allows.
                 lock(&shared.counts).crowded += 1;
                 continue;
@@ -448,24 +450,24 @@ async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<Open>) {
             let (shared, open) = (Arc::clone(&shared), Arc::clone(&open));
             forwards.spawn(async move {
                 let _permit = permit;
-                let reply = shared.ask_outside(task, &query, Transport::Udp, &decision).await;
+                let reply = shared.resolve_external(task, &query, Transport::Udp, &decision).await;
                 if let Some(reply) = reply {
                     let _ = open.udp.send_to(&reply, from).await;
                 }
             });
         }
-        let mut done = Done::default();
+        let mut handled = BatchCounts::default();
         let received = match socket.readable().await {
             Ok(()) => socket.try_io(Interest::READABLE, || {
                 let (serving, mut buffers) = (shared.serving(), shared.buffers());
-                done =
+                handled =
                     buffers.answer_waiting(&serving, task, socket, &mut bucket, &mut to_forward)?;
                 // A partial batch emptied the queue, so another receive call is unnecessary.
-                if done.queries < BATCH { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+                if handled.queries < BATCH { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
             }),
             Err(error) => Err(error),
         };
-        shared.count(task, &done);
+        shared.count(task, &handled);
         match received {
             // More queries may be queued, but other tasks get their turn first.
             Ok(()) => yield_now().await,
@@ -478,7 +480,7 @@ async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<Open>) {
     }
 }
 
-async fn serve_tcp(shared: Arc<Shared>, task: TaskId, open: Arc<Open>) {
+async fn serve_tcp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
     let mut connections = JoinSet::new();
     let mut oldest_first: VecDeque<AbortHandle> = VecDeque::new();
     loop {
@@ -509,23 +511,23 @@ async fn serve_tcp(shared: Arc<Shared>, task: TaskId, open: Arc<Open>) {
 }
 
 async fn serve_stream(shared: Arc<Shared>, task: TaskId, mut stream: TcpStream) {
-    while let Ok(Ok(Some(query))) = timeout(IDLE, read_message(&mut stream)).await {
-        shared.count(task, &Done { queries: 1, ..Done::default() });
+    while let Ok(Ok(Some(query))) = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await {
+        shared.count(task, &BatchCounts { queries: 1, ..BatchCounts::default() });
         let decision = {
             let serving = shared.serving();
-            answer(&serving.index, task, &query, Transport::Tcp, shared.turn())
+            answer(&serving.index, task, &query, Transport::Tcp, shared.rotation())
         };
         let reply = match decision {
             Decision::Reply(reply) => reply,
             Decision::Drop => return,
             outside @ (Decision::Forward | Decision::Search) => {
                 let Ok(_permit) = shared.forwards.acquire().await else { return };
-                let reply = shared.ask_outside(task, &query, Transport::Tcp, &outside).await;
+                let reply = shared.resolve_external(task, &query, Transport::Tcp, &outside).await;
                 let Some(reply) = reply else { return };
                 reply
             }
         };
-        if !matches!(timeout(IDLE, write_message(&mut stream, &reply)).await, Ok(Ok(()))) {
+        if !matches!(timeout(IDLE_TIMEOUT, write_message(&mut stream, &reply)).await, Ok(Ok(()))) {
             return;
         }
     }
@@ -540,7 +542,7 @@ mod tests {
     #[test]
     fn every_address_comes_first_at_some_time() {
         let shared = Shared::new(None).unwrap();
-        let pairs = (0..300).map(|_| [shared.turn() % 4, shared.turn() % 4]);
+        let pairs = (0..300).map(|_| [shared.rotation() % 4, shared.rotation() % 4]);
         let first: std::collections::BTreeSet<_> = pairs.map(|[a, _]| a).collect();
         assert_eq!(first.len(), 4);
     }
@@ -548,10 +550,10 @@ mod tests {
     #[tokio::test]
     async fn shutdown_waits_for_forwarded_queries() {
         let shared = Shared::new(None).unwrap();
-        let under_way = shared.forwards.try_acquire().unwrap();
-        assert!(timeout(Duration::from_millis(20), shared.nothing_forwarded()).await.is_err());
-        drop(under_way);
-        timeout(IDLE, shared.nothing_forwarded()).await.unwrap();
+        let in_flight = shared.forwards.try_acquire().unwrap();
+        assert!(timeout(Duration::from_millis(20), shared.wait_for_forwards()).await.is_err());
+        drop(in_flight);
+        timeout(IDLE_TIMEOUT, shared.wait_for_forwards()).await.unwrap();
     }
 
     /// glibc repeats the search after NXDOMAIN. The test's server replies REFUSED, which has no
@@ -570,12 +572,17 @@ mod tests {
         let (mut snapshot, task) = (sample::snapshot(), sample::client());
         snapshot.tasks[0].search = vec!["a.test".to_owned()];
         let shared = Arc::new(Shared::new(None).unwrap());
-        shared.serve(Serving { index: Index::new(&snapshot), upstreams, ..Serving::default() });
+        shared.serve(ServingState {
+            index: Index::new(&snapshot),
+            upstreams,
+            ..ServingState::default()
+        });
         for (name, decision, code) in
             [("db01", Decision::Search, 3), ("db01.a.test", Decision::Forward, 5)]
         {
             let query = crate::ask::question(7, Some(name)).unwrap();
-            let reply = shared.ask_outside(task, &query, Transport::Udp, &decision).await.unwrap();
+            let reply =
+                shared.resolve_external(task, &query, Transport::Udp, &decision).await.unwrap();
             assert_eq!(reply[3] & 0xf, code, "{name}");
         }
         let (counts, _) = shared.counts();
