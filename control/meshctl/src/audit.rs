@@ -16,30 +16,30 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct AuditArgs {
-    /// Show only objects whose name begins with this, like a service or a stack
+    /// Show only objects whose name starts with this prefix, such as a service or stack name
     object: Option<String>,
     /// Show only this user's requests; root on a node's socket is uid:0
     #[arg(short, long)]
     user: Option<String>,
-    /// Show only actions with these words, like exec or "service update"
+    /// Show only actions that contain these words, such as exec or "service update"
     #[arg(long, value_name = "WORDS")]
     action: Option<String>,
-    /// Show only requests that ended like this
+    /// Show only requests with this result
     #[arg(long, value_parser = AuditResult::ALL.map(AuditResult::name))]
     result: Option<String>,
     /// Show only the requests that this node received
     #[arg(long)]
     node: Option<String>,
-    /// Begin at a time, or a duration ago like 10m
+    /// Show records since this time: a timestamp, or a relative time such as 10m
     #[arg(long, value_parser = since, value_name = "TIME")]
     since: Option<String>,
-    /// End before this time
+    /// Show records before this time
     #[arg(long, value_parser = since, value_name = "TIME")]
     until: Option<String>,
-    /// Show the newest records, up to this many (at most 10000)
+    /// Show at most this many of the newest records (up to 10000)
     #[arg(short = 'n', long, default_value_t = 1000, value_name = "COUNT")]
     limit: usize,
-    /// `table`, `json` (a line per record), or a Go template
+    /// Output format: `table`, `json` (one record per line), or a Go template
     #[arg(long, value_name = "FORMAT")]
     format: Option<Format>,
 }
@@ -53,23 +53,24 @@ const COLUMNS: &[(&str, &str)] = &[
     ("RESULT", "Result"),
     ("NOTE", "Note"),
 ];
-const MORE: &[(&str, &str)] = &[("STATUS", "Status"), ("REASON", "Reason"), ("DETAILS", "Details")];
+const EXTRA_FIELDS: &[(&str, &str)] =
+    &[("STATUS", "Status"), ("REASON", "Reason"), ("DETAILS", "Details")];
 
 pub(crate) async fn run(client: &Client, args: AuditArgs) -> Result<()> {
     old_daemon::check(client, Some("to keep an audit trail")).await?;
     let audit: Audit = client.get(&format!("/mesh/audit?{}", query(&args))).await?;
     let format = args.format.unwrap_or(Format::Table);
-    let mut table = Table::with_more(COLUMNS, MORE);
+    let mut table = Table::with_extra(COLUMNS, EXTRA_FIELDS);
     for record in &audit.records {
         table.values(cells(record, &format));
     }
     table.print(&format)?;
-    tell_gaps(&audit);
+    report_gaps(&audit);
     Ok(())
 }
 
 fn query(args: &AuditArgs) -> String {
-    let all = [
+    let filters = [
         ("object", &args.object),
         ("user", &args.user),
         ("action", &args.action),
@@ -78,8 +79,10 @@ fn query(args: &AuditArgs) -> String {
         ("since", &args.since),
         ("until", &args.until),
     ];
-    let given = all.iter().filter_map(|(key, it)| Some(format!("&{key}={}", escape(it.as_ref()?))));
-    format!("limit={}{}", args.limit, given.collect::<String>())
+    let params = filters
+        .iter()
+        .filter_map(|(key, value)| Some(format!("&{key}={}", escape(value.as_ref()?))));
+    format!("limit={}{}", args.limit, params.collect::<String>())
 }
 
 fn time(record: &AuditRecord) -> Timestamp {
@@ -93,14 +96,19 @@ fn cells(record: &AuditRecord, format: &Format) -> Vec<Value> {
     let note = match (result, status) {
         (AuditResult::Refused, _) => reason.clone(),
         (AuditResult::Failed, Some(status)) => format!("status={status}"),
-        _ => details.iter().map(|(key, it)| format!("{key}={it}")).collect::<Vec<_>>().join(" "),
+        _ => details
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect::<Vec<_>>()
+            .join(" "),
     };
-    let texts = [&time, node, user, action, object, &result.to_string(), &note].map(|it| json!(it));
+    let texts =
+        [&time, node, user, action, object, &result.to_string(), &note].map(|value| json!(value));
     texts.into_iter().chain([json!(status), json!(reason), json!(details)]).collect()
 }
 
 /// Reports on standard error which records are missing from the output.
-fn tell_gaps(audit: &Audit) {
+fn report_gaps(audit: &Audit) {
     if let Some(oldest) = audit.records.first().filter(|_| audit.more) {
         note(format!("Older records match too: add --until {}", time(oldest)));
     }

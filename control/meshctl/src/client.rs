@@ -28,13 +28,13 @@ pub(crate) struct Client {
     /// The open connections to a remote host, where each new one costs a handshake or a login.
     pool: Arc<Mutex<Vec<Pooled>>>,
     /// Registry credentials, encoded for the `X-Registry-Auth` header.
-    login: Option<String>,
+    registry_auth: Option<String>,
 }
 
 /// A connection, and when its last response began.
 type Pooled = (http1::SendRequest<Body>, Instant);
 
-/// How long a connection is kept for another request. The daemon closes it after twice that.
+/// How long an idle connection stays in the pool. The daemon's idle timeout is twice as long.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// A request body.
@@ -88,7 +88,7 @@ pub(crate) fn is_missing(err: &anyhow::Error) -> bool {
 
 impl From<Host> for Client {
     fn from(host: Host) -> Self {
-        Self { host: Arc::new(host), pool: Arc::default(), login: None }
+        Self { host: Arc::new(host), pool: Arc::default(), registry_auth: None }
     }
 }
 
@@ -112,8 +112,8 @@ impl Client {
     }
 
     /// Returns a client of the same daemon that sends registry credentials with each request.
-    pub(crate) fn with_credentials(&self, login: String) -> Self {
-        Self { login: Some(login), ..self.clone() }
+    pub(crate) fn with_credentials(&self, registry_auth: String) -> Self {
+        Self { registry_auth: Some(registry_auth), ..self.clone() }
     }
 
     /// Sends a `GET` request and deserializes the response.
@@ -145,7 +145,7 @@ impl Client {
         query: &str,
         edit: impl Fn(&mut Value) -> Result<()>,
     ) -> Result<(String, Value)> {
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
             let mut object: Value = self.get(path).await?;
             let mut spec = object["Spec"].take();
@@ -153,18 +153,21 @@ impl Client {
             let (Some(id), Some(version)) =
                 (object["ID"].as_str(), object.pointer("/Version/Index").and_then(Value::as_u64))
             else {
-                bail!("the daemon's answer to {path} has no id or version: is it another version?")
+                bail!(
+                    "the daemon's response to {path} has no id or version: is meshd a different \
+                     version?"
+                )
             };
             let update = format!("{kind}/{id}/update?version={version}&{query}");
-            tries += 1;
+            attempts += 1;
             match self.send(Method::POST, &update, Some(&spec)).await {
-                Ok(answer) => {
+                Ok(response) => {
                     return Ok((
                         id.to_owned(),
-                        serde_json::from_slice(&answer).unwrap_or_default(),
+                        serde_json::from_slice(&response).unwrap_or_default(),
                     ));
                 }
-                Err(err) if tries < UPDATE_ATTEMPTS_MAX && is_out_of_sequence(&err) => {
+                Err(err) if attempts < UPDATE_ATTEMPTS_MAX && is_out_of_sequence(&err) => {
                     // The other client may have more changes to make.
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
@@ -191,8 +194,9 @@ impl Client {
         body: Body,
     ) -> Result<Incoming> {
         let request = self.builder(method, path);
-        let answer = self.exchange(request.body(body).context("cannot make a request")?).await?;
-        self.success_body(answer).await
+        let response =
+            self.exchange(request.body(body).context("cannot build the request")?).await?;
+        self.success_body(response).await
     }
 
     async fn call<T: DeserializeOwned>(
@@ -203,7 +207,7 @@ impl Client {
     ) -> Result<T> {
         let bytes = self.send(method, path, body).await?;
         serde_json::from_slice(&bytes).with_context(|| {
-            format!("the daemon's answer to {path} is not understood: is it another version?")
+            format!("cannot parse the daemon's response to {path}: is meshd a different version?")
         })
     }
 
@@ -213,9 +217,14 @@ impl Client {
         path: &str,
         body: Option<&impl Serialize>,
     ) -> Result<Bytes> {
-        let answer = self.request(method, path, body, false).await?;
-        let status = answer.status();
-        let bytes = answer.into_body().collect().await.with_context(|| self.broken())?.to_bytes();
+        let response = self.request(method, path, body, false).await?;
+        let status = response.status();
+        let bytes = response
+            .into_body()
+            .collect()
+            .await
+            .with_context(|| self.connection_error())?
+            .to_bytes();
         if status.is_success() { Ok(bytes) } else { Err(refused(status, &bytes).into()) }
     }
 
@@ -229,17 +238,22 @@ impl Client {
         &self,
         path: &str,
     ) -> Result<(http::HeaderMap, Incoming)> {
-        let answer = self.request(Method::GET, path, NO_BODY, false).await?;
-        Ok((answer.headers().clone(), self.success_body(answer).await?))
+        let response = self.request(Method::GET, path, NO_BODY, false).await?;
+        Ok((response.headers().clone(), self.success_body(response).await?))
     }
 
     /// Returns the body of a successful response. Any other response becomes a [`Refused`] error.
-    async fn success_body(&self, answer: http::Response<Incoming>) -> Result<Incoming> {
-        let status = answer.status();
+    async fn success_body(&self, response: http::Response<Incoming>) -> Result<Incoming> {
+        let status = response.status();
         if status.is_success() {
-            return Ok(answer.into_body());
+            return Ok(response.into_body());
         }
-        let bytes = answer.into_body().collect().await.with_context(|| self.broken())?.to_bytes();
+        let bytes = response
+            .into_body()
+            .collect()
+            .await
+            .with_context(|| self.connection_error())?
+            .to_bytes();
         Err(refused(status, &bytes).into())
     }
 
@@ -249,13 +263,15 @@ impl Client {
         path: &str,
         body: &impl Serialize,
     ) -> Result<TokioIo<Upgraded>> {
-        let answer = self.request(Method::POST, path, Some(body), true).await?;
-        let status = answer.status();
+        let response = self.request(Method::POST, path, Some(body), true).await?;
+        let status = response.status();
         if status != StatusCode::SWITCHING_PROTOCOLS {
-            let body = answer.into_body().collect().await.with_context(|| self.broken())?;
+            let body =
+                response.into_body().collect().await.with_context(|| self.connection_error())?;
             return Err(refused(status, &body.to_bytes()).into());
         }
-        let upgraded = hyper::upgrade::on(answer).await.with_context(|| self.broken())?;
+        let upgraded =
+            hyper::upgrade::on(response).await.with_context(|| self.connection_error())?;
         Ok(TokioIo::new(upgraded))
     }
 
@@ -273,12 +289,12 @@ impl Client {
         let bytes = match body {
             Some(body) => {
                 request = request.header(header::CONTENT_TYPE, "application/json");
-                serde_json::to_vec(body).context("cannot write the request")?
+                serde_json::to_vec(body).context("cannot encode the request")?
             }
             None => Vec::new(),
         };
         let body = Full::new(Bytes::from(bytes)).map_err(|never| match never {}).boxed_unsync();
-        self.exchange(request.body(body).context("cannot make a request")?).await
+        self.exchange(request.body(body).context("cannot build the request")?).await
     }
 
     fn builder(&self, method: Method, path: &str) -> http::request::Builder {
@@ -288,8 +304,8 @@ impl Client {
             .uri(format!("/v{major}.{minor}{path}"))
             .header(header::HOST, "mesh")
             .header(header::USER_AGENT, concat!("meshctl/", env!("CARGO_PKG_VERSION")));
-        match &self.login {
-            Some(login) => request.header("x-registry-auth", login),
+        match &self.registry_auth {
+            Some(registry_auth) => request.header("x-registry-auth", registry_auth),
             None => request,
         }
     }
@@ -300,26 +316,27 @@ impl Client {
                 Some(sender) => (sender, true),
                 None => (self.connect().await?, false),
             };
-            let mut failed = match sender.try_send_request(request).await {
-                Ok(answer) => {
+            let mut error = match sender.try_send_request(request).await {
+                Ok(response) => {
                     if !matches!(self.host.transport, Transport::Unix(_)) {
                         self.pool().push((sender, Instant::now()));
                     }
-                    return Ok(answer);
+                    return Ok(response);
                 }
-                Err(failed) => failed,
+                Err(error) => error,
             };
             // The request comes back only if none of it was sent, so it cannot apply twice.
-            match failed.take_message() {
+            match error.take_message() {
                 Some(unsent) if is_reused => request = unsent,
-                _ => return Err(failed.into_error()).with_context(|| self.broken()),
+                _ => return Err(error.into_error()).with_context(|| self.connection_error()),
             }
         }
     }
 
     async fn connect(&self) -> Result<http1::SendRequest<Body>> {
         let stream = TokioIo::new(self.host.connect().await?);
-        let (sender, connection) = http1::handshake(stream).await.with_context(|| self.broken())?;
+        let (sender, connection) =
+            http1::handshake(stream).await.with_context(|| self.connection_error())?;
         // This task ends when the connection closes. The request reports any error.
         tokio::spawn(async move { connection.with_upgrades().await.ok() });
         Ok(sender)
@@ -336,7 +353,7 @@ impl Client {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn broken(&self) -> String {
+    fn connection_error(&self) -> String {
         format!("the connection to the daemon at {} broke", self.host)
     }
 }
@@ -377,7 +394,7 @@ pub(crate) fn filter_query(filters: &[String]) -> Result<String> {
     if map.is_empty() {
         return Ok(String::new());
     }
-    let json = serde_json::to_string(&map).context("cannot write the filters")?;
+    let json = serde_json::to_string(&map).context("cannot encode the filters")?;
     Ok(format!("filters={}", escape(&json)))
 }
 

@@ -28,18 +28,18 @@ const PLUGIN: &str = "mesh-cni";
 pub(crate) enum Command {
     /// Install the plugin on this machine, and a configuration for each network
     ///
-    /// Without a network, only the plugin is installed. Do that after an upgrade.
+    /// Without a network, only the plugin is installed. Run it that way after each upgrade.
     Install(InstallArgs),
     /// Check that this machine's runtimes can attach containers; exit with 1 if they cannot
     Check(CheckArgs),
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Places {
-    /// Where runtimes look for plugins
+pub(crate) struct Dirs {
+    /// The directory in which runtimes look for plugins
     #[arg(long, value_name = "DIR", default_value = "/opt/cni/bin")]
     bin_dir: PathBuf,
-    /// Where runtimes look for configurations
+    /// The directory in which runtimes look for network configurations
     #[arg(long, value_name = "DIR", default_value = "/etc/cni/net.d")]
     conf_dir: PathBuf,
 }
@@ -47,8 +47,8 @@ pub(crate) struct Places {
 #[derive(Debug, Args)]
 pub(crate) struct CheckArgs {
     #[command(flatten)]
-    places: Places,
-    /// table, json, or a Go template
+    places: Dirs,
+    /// Output format: `table`, `json`, or a Go template
     #[arg(long, default_value = "table")]
     format: Format,
 }
@@ -56,11 +56,11 @@ pub(crate) struct CheckArgs {
 #[derive(Debug, Args)]
 pub(crate) struct InstallArgs {
     #[command(flatten)]
-    places: Places,
+    places: Dirs,
     /// Make every attached container a backend of this service's VIP
     #[arg(long, value_name = "NAME", requires = "networks")]
     service: Option<String>,
-    /// Replace a configuration that differs
+    /// Overwrite existing configurations that differ
     #[arg(short, long)]
     force: bool,
     /// Networks that were created with --attachable
@@ -76,9 +76,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 }
 
 fn install(client: &Client, args: &InstallArgs) -> Result<()> {
-    let Places { bin_dir, conf_dir } = &args.places;
+    let Dirs { bin_dir, conf_dir } = &args.places;
     let socket = path::absolute(client.socket()?).context("cannot find the daemon's socket")?;
-    let mut files = vec![(bin_dir.join(PLUGIN), own_plugin()?, 0o755)];
+    let mut files = vec![(bin_dir.join(PLUGIN), bundled_plugin()?, 0o755)];
     for network in &args.networks {
         if !AttachmentKey::is_name(network) {
             bail!(Usage(format!("`{network}` is not a valid network name")));
@@ -99,7 +99,7 @@ fn install(client: &Client, args: &InstallArgs) -> Result<()> {
             (conf_dir.join(format!("mesh-{network}.conflist")), format!("{list:#}\n"));
         ensure!(
             args.force || fs::read(&file).ok().is_none_or(|old| old == text.as_bytes()),
-            "{} is there, and differs: use --force to replace it",
+            "{} exists and differs: use --force to replace it",
             file.display()
         );
         files.push((file, text.into_bytes(), 0o644));
@@ -112,7 +112,7 @@ fn install(client: &Client, args: &InstallArgs) -> Result<()> {
 }
 
 /// Reads the plugin binary of this release, which is installed next to `meshctl`.
-fn own_plugin() -> Result<Vec<u8>> {
+fn bundled_plugin() -> Result<Vec<u8>> {
     let path = env::current_exe().context("cannot find meshctl itself")?.with_file_name(PLUGIN);
     fs::read(&path)
         .with_context(|| format!("cannot read {}, which is installed with meshctl", path.display()))
@@ -121,34 +121,34 @@ fn own_plugin() -> Result<Vec<u8>> {
 /// Replaces a file atomically, because a runtime may run or read it at any moment.
 fn replace(file: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
     file.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let aside = file.with_added_extension("new");
-    fs::write(&aside, bytes)?;
-    fs::set_permissions(&aside, fs::Permissions::from_mode(mode))?;
-    fs::rename(aside, file)
+    let temporary = file.with_added_extension("new");
+    fs::write(&temporary, bytes)?;
+    fs::set_permissions(&temporary, fs::Permissions::from_mode(mode))?;
+    fs::rename(temporary, file)
 }
 
 async fn check(CheckArgs { places, format }: &CheckArgs) -> Result<()> {
     let plugin = places.bin_dir.join(PLUGIN);
-    let mut found = vec![(plugin.clone(), check_plugin(&plugin))];
+    let mut results = vec![(plugin.clone(), check_plugin(&plugin))];
     let files = fs::read_dir(&places.conf_dir).into_iter().flatten().flatten();
-    let is_read = |file: &PathBuf| {
+    let is_config = |file: &PathBuf| {
         file.extension().is_some_and(|it| it == "conflist" || it == "conf" || it == "json")
     };
-    let mut files: Vec<PathBuf> = files.map(|file| file.path()).filter(is_read).collect();
+    let mut files: Vec<PathBuf> = files.map(|file| file.path()).filter(is_config).collect();
     files.sort();
     for file in files {
         let text = fs::read_to_string(&file).unwrap_or_default();
         if text.contains(&format!("\"{PLUGIN}\"")) {
-            found.push((file, check_configuration(&text).await));
+            results.push((file, check_configuration(&text).await));
         }
     }
-    if found.len() == 1 {
+    if results.len() == 1 {
         let why =
-            anyhow::anyhow!("no configuration has {PLUGIN}: run `meshctl cni install NETWORK`");
-        found.push((places.conf_dir.clone(), Err(why)));
+            anyhow::anyhow!("no configuration uses {PLUGIN}: run `meshctl cni install NETWORK`");
+        results.push((places.conf_dir.clone(), Err(why)));
     }
     let mut table = Table::new(&[("FILE", "File"), ("STATE", "State"), ("MESSAGE", "Message")]);
-    for (path, result) in &found {
+    for (path, result) in &results {
         let (state, message) = match result {
             Ok(()) => ("ok", String::new()),
             Err(why) => ("failed", format!("{why:#}")),
@@ -161,8 +161,8 @@ async fn check(CheckArgs { places, format }: &CheckArgs) -> Result<()> {
         table.row(vec![podman::SETTINGS.into(), "warning".into(), advice.into()]);
     }
     table.print(format)?;
-    let wrong = found.iter().filter(|(_, result)| result.is_err()).count();
-    ensure!(wrong == 0, "{wrong} of {} checks failed", found.len());
+    let failed = results.iter().filter(|(_, result)| result.is_err()).count();
+    ensure!(failed == 0, "{failed} of {} checks failed", results.len());
     Ok(())
 }
 
@@ -172,33 +172,38 @@ fn check_plugin(plugin: &Path) -> Result<()> {
         bail!("it is missing: {REMEDY}")
     };
     ensure!(meta.permissions().mode() & 0o100 != 0, "it is not executable: {REMEDY}");
-    ensure!(bytes == own_plugin()?, "it is of another release than meshctl: {REMEDY}");
+    ensure!(bytes == bundled_plugin()?, "its version differs from meshctl's: {REMEDY}");
     Ok(())
 }
 
 /// Validates a configuration by calling the plugin's VERSION and STATUS, as a runtime would.
 async fn check_configuration(text: &str) -> Result<()> {
-    let list: Value = serde_json::from_str(text).context("it is no JSON")?;
+    let list: Value = serde_json::from_str(text).context("invalid JSON")?;
     let plugins = list["plugins"].as_array().map_or(std::slice::from_ref(&list), Vec::as_slice);
     let plugin = env::current_exe()?.with_file_name(PLUGIN);
-    let ask = async |verb: &str, input: &Value| -> Result<Value> {
+    let call = async |verb: &str, input: &Value| -> Result<Value> {
         let mut command = tokio::process::Command::new(&plugin);
         command.env("CNI_COMMAND", verb).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn().with_context(|| format!("run {}", plugin.display()))?;
-        child.stdin.take().context("no input")?.write_all(input.to_string().as_bytes()).await?;
+        let mut child =
+            command.spawn().with_context(|| format!("cannot run {}", plugin.display()))?;
+        child.stdin.take().context("no stdin")?.write_all(input.to_string().as_bytes()).await?;
         let output = child.wait_with_output().await?;
         let reply: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        ensure!(output.status.success(), "{}", reply["msg"].as_str().unwrap_or("the plugin fails"));
+        ensure!(
+            output.status.success(),
+            "{}",
+            reply["msg"].as_str().unwrap_or("the plugin failed")
+        );
         Ok(reply)
     };
-    let supported = ask("VERSION", &list).await?["supportedVersions"].take();
+    let supported = call("VERSION", &list).await?["supportedVersions"].take();
     let version = &list["cniVersion"];
     let is_supported = supported.as_array().is_some_and(|all| all.contains(version));
     ensure!(is_supported, "cniVersion {version} is not supported: use one of {supported}");
-    for mut own in plugins.iter().filter(|it| it["type"] == PLUGIN).cloned() {
-        own["name"] = list["name"].clone();
-        own["cniVersion"] = "1.1.0".into();
-        ask("STATUS", &own).await?;
+    for mut config in plugins.iter().filter(|it| it["type"] == PLUGIN).cloned() {
+        config["name"] = list["name"].clone();
+        config["cniVersion"] = "1.1.0".into();
+        call("STATUS", &config).await?;
     }
     Ok(())
 }

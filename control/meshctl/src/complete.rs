@@ -45,12 +45,12 @@ pub(crate) struct ManArgs {
     /// Write the pages of all commands to this directory, such as `meshctl-service-create.1`
     #[arg(long, value_name = "DIR", conflicts_with = "verb")]
     dir: Option<PathBuf>,
-    /// The command; meshctl itself if not given
+    /// The command whose page to print [default: meshctl]
     verb: Vec<String>,
 }
 
 /// If a shell is asking for candidates, prints them and exits. Otherwise does nothing.
-pub(crate) fn answer_shell(command: impl Fn() -> clap::Command) {
+pub(crate) fn complete_if_requested(command: impl Fn() -> clap::Command) {
     CompleteEnv::with_factory(|| with_names(command(), "")).var(VARIABLE).bin(BIN).complete();
 }
 
@@ -73,15 +73,15 @@ pub(crate) fn man(args: &ManArgs, command: clap::Command) -> Result<()> {
     }
     let mut command = command;
     command.build();
-    let mut of = &command;
+    let mut current = &command;
     for word in &args.verb {
-        let Some(found) = of.find_subcommand(word) else {
-            bail!(Usage(format!("there is no verb `{}`, thus no page", args.verb.join(" "))))
+        let Some(found) = current.find_subcommand(word) else {
+            bail!(Usage(format!("no manual page for `{}`: unknown command", args.verb.join(" "))))
         };
-        of = found;
+        current = found;
     }
     let mut page = Vec::new();
-    clap_mangen::Man::new(of.clone()).render(&mut page).context("cannot make the page")?;
+    clap_mangen::Man::new(current.clone()).render(&mut page).context("cannot render the page")?;
     verbatim(String::from_utf8(page).context("the page is not UTF-8")?)
 }
 
@@ -105,7 +105,7 @@ enum Kind {
 impl Kind {
     /// Returns the kinds that an argument accepts, given its id and the top-level command
     /// (`group`).
-    fn of(argument: &str, group: &str) -> &'static [Self] {
+    fn for_argument(argument: &str, group: &str) -> &'static [Self] {
         // `--x-add` and `--x-rm` name the same kinds as `--x`.
         let change = ["_add", "_rm"].into_iter().find_map(|end| argument.strip_suffix(end));
         match change.unwrap_or(argument) {
@@ -144,8 +144,8 @@ impl Kind {
             Self::User => ("/mesh/users", "", "/Name"),
             Self::Volume => ("/volumes", "/Volumes", "/Name"),
         };
-        let answer: Value = Client::new(None)?.get(path).await?;
-        let objects = answer.pointer(list).and_then(Value::as_array).into_iter().flatten();
+        let response: Value = Client::new(None)?.get(path).await?;
+        let objects = response.pointer(list).and_then(Value::as_array).into_iter().flatten();
         let names = objects.filter_map(|object| object.pointer(name)?.as_str());
         Ok(names.map(str::to_owned).collect())
     }
@@ -154,13 +154,13 @@ impl Kind {
 /// Adds completion of object names to a command tree. The names are fetched only when a shell asks
 /// for them.
 fn with_names(command: clap::Command, group: &str) -> clap::Command {
-    let command = command.mut_args(|arg| match Kind::of(arg.get_id().as_str(), group) {
+    let command = command.mut_args(|arg| match Kind::for_argument(arg.get_id().as_str(), group) {
         [] => arg,
         kinds => arg.add(ArgValueCandidates::new(|| candidates(kinds))),
     });
     command.mut_subcommands(|command| {
-        let own = command.get_name().to_owned();
-        with_names(command, if group.is_empty() { &own } else { group })
+        let name = command.get_name().to_owned();
+        with_names(command, if group.is_empty() { &name } else { group })
     })
 }
 
@@ -170,12 +170,12 @@ fn candidates(kinds: &[Kind]) -> Vec<CompletionCandidate> {
         return Vec::new();
     };
     let mut names = Vec::new();
-    let ask = async {
+    let fetch = async {
         for kind in kinds {
             names.extend(kind.names().await.unwrap_or_default());
         }
     };
-    let _ = runtime.block_on(async { tokio::time::timeout(NAMES_TIMEOUT, ask).await });
+    let _ = runtime.block_on(async { tokio::time::timeout(NAMES_TIMEOUT, fetch).await });
     names.into_iter().map(CompletionCandidate::new).collect()
 }
 
@@ -185,12 +185,12 @@ mod tests {
 
     use super::*;
 
-    fn completed(words: &[&str]) -> Vec<String> {
+    fn completed(line: &[&str]) -> Vec<String> {
         let mut command = with_names(crate::Cli::command(), "");
-        let args: Vec<std::ffi::OsString> = words.iter().map(Into::into).collect();
-        let at = args.len() - 1;
-        let found = clap_complete::engine::complete(&mut command, args, at, None).unwrap();
-        found.iter().map(|one| one.get_value().to_string_lossy().into_owned()).collect()
+        let args: Vec<std::ffi::OsString> = line.iter().map(Into::into).collect();
+        let cursor = args.len() - 1;
+        let found = clap_complete::engine::complete(&mut command, args, cursor, None).unwrap();
+        found.iter().map(|candidate| candidate.get_value().to_string_lossy().into_owned()).collect()
     }
 
     #[test]
@@ -206,8 +206,8 @@ mod tests {
     #[test]
     fn arguments_that_take_names_are_known() {
         fn check(command: &clap::Command, verb: &str, missing: &mut Vec<String>) {
-            for one in command.get_subcommands() {
-                check(one, &format!("{verb} {}", one.get_name()), missing);
+            for subcommand in command.get_subcommands() {
+                check(subcommand, &format!("{verb} {}", subcommand.get_name()), missing);
             }
             let named = |arg: &&clap::Arg| {
                 let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
@@ -215,23 +215,23 @@ mod tests {
             };
             for arg in command.get_positionals().filter(named) {
                 let group = verb.split(' ').nth(1).unwrap_or_default();
-                if Kind::of(arg.get_id().as_str(), group).is_empty() {
+                if Kind::for_argument(arg.get_id().as_str(), group).is_empty() {
                     missing.push(format!("{verb} {}", arg.get_id()));
                 }
             }
         }
         let mut missing = Vec::new();
         check(&crate::Cli::command(), "meshctl", &mut missing);
-        assert!(missing.is_empty(), "`Kind::of` does not know what these name: {missing:?}");
+        assert!(missing.is_empty(), "`Kind::for_argument` lacks these arguments: {missing:?}");
     }
 
     #[test]
     fn flags_that_change_a_list_complete_names() {
         for flag in ["network", "secret", "config"] {
-            let kinds = Kind::of(flag, "service");
+            let kinds = Kind::for_argument(flag, "service");
             assert!(!kinds.is_empty(), "{flag}");
             for change in ["add", "rm"] {
-                assert_eq!(Kind::of(&format!("{flag}_{change}"), "service"), kinds);
+                assert_eq!(Kind::for_argument(&format!("{flag}_{change}"), "service"), kinds);
             }
         }
     }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::{
     client::{Client, NO_BODY, Refused, filter_query, is_missing},
     events, image,
-    network::confirmed,
+    network::confirm,
     output::{Format, Table, fields, print_deleted, short},
     system,
 };
@@ -23,9 +23,9 @@ pub(crate) enum Command {
     Df(DfArgs),
     /// Remove unused images and networks, and stopped containers
     Prune(PruneArgs),
-    /// The same as `meshctl events`
+    /// Alias for `meshctl events`
     Events(events::EventsArgs),
-    /// The same as `meshctl info`
+    /// Alias for `meshctl info`
     Info(system::FormatArgs),
     /// Connect standard input and output to the daemon; clients run this for ssh:// hosts
     #[command(hide = true)]
@@ -34,7 +34,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct DfArgs {
-    /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
+    /// Output format: `table`, `json` (one object per line), a Go template, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
     /// Show each image, container and volume, and the daemon's own files
@@ -65,7 +65,7 @@ const COLUMNS: &[(&str, &str)] = &[
     ("SIZE", "Size"),
     ("RECLAIMABLE", "Reclaimable"),
 ];
-const EACH: &[(&str, &str)] =
+const VERBOSE_COLUMNS: &[(&str, &str)] =
     &[("TYPE", "Type"), ("ID", "ID"), ("NAME", "Name"), ("USES", "Uses"), ("SIZE", "Size")];
 
 /// The fields of `GET /system/df` that this command uses.
@@ -96,7 +96,7 @@ fn number(value: &Value, path: &str) -> u64 {
 
 /// The totals for one kind of object.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Sum {
+struct Totals {
     total: usize,
     active: usize,
     bytes: u64,
@@ -104,33 +104,34 @@ struct Sum {
 }
 
 impl Disk {
-    fn sums(&self) -> [(&'static str, Sum); 4] {
+    fn totals(&self) -> [(&'static str, Totals); 4] {
         // A shared layer is freed only with the last image that uses it.
         let used = self.images.iter().filter(|image| image.containers > 0);
-        let own = |image: &ImageSummary| {
+        let unique_size = |image: &ImageSummary| {
             image.size.saturating_sub(u64::try_from(image.shared_size).unwrap_or(0))
         };
-        let images = Sum {
+        let images = Totals {
             total: self.images.len(),
             active: used.clone().count(),
             bytes: self.layers_size,
-            reclaimable: self.layers_size.saturating_sub(used.map(own).sum()),
+            reclaimable: self.layers_size.saturating_sub(used.map(unique_size).sum()),
         };
         let sum = |all: &[Value], size: &str, active: fn(&Value) -> bool| {
-            let bytes =
-                |all: &mut dyn Iterator<Item = &Value>| all.map(|one| number(one, size)).sum();
-            Sum {
+            let bytes = |all: &mut dyn Iterator<Item = &Value>| {
+                all.map(|object| number(object, size)).sum()
+            };
+            Totals {
                 total: all.len(),
-                active: all.iter().filter(|one| active(one)).count(),
+                active: all.iter().filter(|object| active(object)).count(),
                 bytes: bytes(&mut all.iter()),
-                reclaimable: bytes(&mut all.iter().filter(|one| !active(one))),
+                reclaimable: bytes(&mut all.iter().filter(|object| !active(object))),
             }
         };
-        let runs = |container: &Value| container["State"] == "running";
+        let running = |container: &Value| container["State"] == "running";
         let used = |volume: &Value| number(volume, "/UsageData/RefCount") > 0;
         [
             ("Images", images),
-            ("Containers", sum(&self.containers, "/SizeRw", runs)),
+            ("Containers", sum(&self.containers, "/SizeRw", running)),
             ("Local Volumes", sum(&self.volumes, "/UsageData/Size", used)),
             ("Daemon", sum(&self.daemon, "/Size", |_| true)),
         ]
@@ -140,10 +141,10 @@ impl Disk {
 async fn df(client: &Client, args: &DfArgs) -> Result<()> {
     let disk: Disk = client.get("/system/df").await?;
     if args.verbose {
-        return each(&disk, &args.format);
+        return df_verbose(&disk, &args.format);
     }
     let mut table = Table::new(COLUMNS);
-    for (kind, sum) in disk.sums() {
+    for (kind, sum) in disk.totals() {
         let percent = (sum.reclaimable * 100).checked_div(sum.bytes).unwrap_or(0);
         let reclaimable = match percent {
             0 => image::size(sum.reclaimable),
@@ -155,60 +156,61 @@ async fn df(client: &Client, args: &DfArgs) -> Result<()> {
     table.print(&args.format)
 }
 
-fn each(disk: &Disk, format: &Format) -> Result<()> {
-    let mut table = Table::new(EACH);
+fn df_verbose(disk: &Disk, format: &Format) -> Result<()> {
+    let mut table = Table::new(VERBOSE_COLUMNS);
     let mut row = |kind: &str, id: &str, name: &str, uses: u64, bytes: u64| {
         let texts = [kind, &short(id.trim_start_matches("sha256:")), name].map(str::to_owned);
         let numbers = [uses.to_string(), image::size(bytes)];
         table.row(texts.into_iter().chain(numbers).collect());
     };
-    for one in &disk.images {
-        let name = one.repo_tags.first().or(one.repo_digests.first());
-        let uses = u64::try_from(one.containers).unwrap_or(0);
-        row("image", &one.id, name.map_or("<none>", |name| name), uses, one.size);
+    for object in &disk.images {
+        let name = object.repo_tags.first().or(object.repo_digests.first());
+        let uses = u64::try_from(object.containers).unwrap_or(0);
+        row("image", &object.id, name.map_or("<none>", |name| name), uses, object.size);
     }
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    for one in &disk.containers {
-        let name = text(&one["Names"][0]);
-        let runs = u64::from(one["State"] == "running");
+    for object in &disk.containers {
+        let name = text(&object["Names"][0]);
+        let running = u64::from(object["State"] == "running");
         let name = name.trim_start_matches('/');
-        row("container", &text(&one["Id"]), name, runs, number(one, "/SizeRw"));
+        row("container", &text(&object["Id"]), name, running, number(object, "/SizeRw"));
     }
-    for one in &disk.volumes {
-        let (uses, size) = (number(one, "/UsageData/RefCount"), number(one, "/UsageData/Size"));
-        row("volume", "", &text(&one["Name"]), uses, size);
+    for object in &disk.volumes {
+        let (uses, size) =
+            (number(object, "/UsageData/RefCount"), number(object, "/UsageData/Size"));
+        row("volume", "", &text(&object["Name"]), uses, size);
     }
-    for one in &disk.daemon {
-        row("daemon", "", &text(&one["Name"]), 1, number(one, "/Size"));
+    for object in &disk.daemon {
+        row("daemon", "", &text(&object["Name"]), 1, number(object, "/Size"));
     }
     table.print(format)
 }
 
 async fn prune(client: &Client, args: PruneArgs) -> Result<()> {
     let PruneArgs { all, filter, force, volumes } = args;
-    let images = if all { "all images that nothing uses" } else { "all images without a name" };
+    let images = if all { "all unused images" } else { "all untagged images" };
     let volumes = volumes.then_some("volumes");
     let question = format!(
-        "WARNING! This will remove all ended containers, all networks that nothing uses{} and \
+        "WARNING! This will remove all stopped containers, all unused networks{} and \
          {images}.\nAre you sure you want to continue? [y/N] ",
-        if volumes.is_some() { ", all volumes without a name that nothing uses" } else { "" }
+        if volumes.is_some() { ", all unused anonymous volumes" } else { "" }
     );
-    if !force && !confirmed(&question)? {
+    if !force && !confirm(&question)? {
         bail!("nothing was removed");
     }
     let query = filter_query(&filter)?;
     let mut reclaimed = 0;
     // Containers go first, because they keep the other objects in use.
     for kind in ["containers", "networks"].into_iter().chain(volumes) {
-        let answer = client.post::<Value>(&format!("/{kind}/prune?{query}"), NO_BODY).await;
-        let answer = match answer {
+        let response = client.post::<Value>(&format!("/{kind}/prune?{query}"), NO_BODY).await;
+        let response = match response {
             // The node has no objects of this kind, or only a manager could prune them.
             Err(error) if is_missing(&error) || is_unavailable(&error) => continue,
-            answer => answer?,
+            response => response?,
         };
-        reclaimed += number(&answer, "/SpaceReclaimed");
-        for (kind, gone) in deleted(&answer) {
-            print_deleted(&kind, &gone)?;
+        reclaimed += number(&response, "/SpaceReclaimed");
+        for (kind, names) in deleted(&response) {
+            print_deleted(&kind, &names)?;
         }
     }
     let dangling = format!("dangling={}", !all);
@@ -224,14 +226,14 @@ fn is_unavailable(error: &anyhow::Error) -> bool {
 
 /// Returns the objects that a prune response lists as deleted, by kind: `ContainersDeleted`,
 /// `NetworksDeleted` and so on.
-fn deleted(answer: &Value) -> BTreeMap<String, Vec<String>> {
-    let lists = answer.as_object().into_iter().flatten();
-    let lists = lists.filter_map(|(key, gone)| {
-        let gone = gone.as_array()?.iter().filter_map(Value::as_str);
-        let gone: Vec<_> = gone.map(str::to_owned).collect();
-        Some((key.strip_suffix("Deleted")?.to_owned(), gone))
+fn deleted(response: &Value) -> BTreeMap<String, Vec<String>> {
+    let lists = response.as_object().into_iter().flatten();
+    let lists = lists.filter_map(|(key, names)| {
+        let names = names.as_array()?.iter().filter_map(Value::as_str);
+        let names: Vec<_> = names.map(str::to_owned).collect();
+        Some((key.strip_suffix("Deleted")?.to_owned(), names))
     });
-    lists.filter(|(_, gone)| !gone.is_empty()).collect()
+    lists.filter(|(_, names)| !names.is_empty()).collect()
 }
 
 #[cfg(test)]
@@ -247,10 +249,10 @@ mod tests {
             "Containers": [{"State": "running", "SizeRw": 5}, {"State": "exited", "SizeRw": 7}],
             "Volumes": [{"UsageData": {"Size": 9, "RefCount": 1}}], "Daemon": [{"Size": 3}]});
         let disk: Disk = serde_json::from_value(disk).unwrap();
-        let [(_, images), (_, containers), (_, volumes), (_, daemon)] = disk.sums();
-        assert_eq!(images, Sum { total: 2, active: 1, bytes: 100, reclaimable: 60 });
-        assert_eq!(containers, Sum { total: 2, active: 1, bytes: 12, reclaimable: 7 });
-        assert_eq!(volumes, Sum { total: 1, active: 1, bytes: 9, reclaimable: 0 });
-        assert_eq!(daemon, Sum { total: 1, active: 1, bytes: 3, reclaimable: 0 });
+        let [(_, images), (_, containers), (_, volumes), (_, daemon)] = disk.totals();
+        assert_eq!(images, Totals { total: 2, active: 1, bytes: 100, reclaimable: 60 });
+        assert_eq!(containers, Totals { total: 2, active: 1, bytes: 12, reclaimable: 7 });
+        assert_eq!(volumes, Totals { total: 1, active: 1, bytes: 9, reclaimable: 0 });
+        assert_eq!(daemon, Totals { total: 1, active: 1, bytes: 3, reclaimable: 0 });
     }
 }

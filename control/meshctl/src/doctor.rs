@@ -17,14 +17,14 @@ use crate::{
     paths,
 };
 
-/// Prove that things work by trying them
+/// Check the cluster with live probes
 ///
-/// Without a command every node tries all that it depends on: the path to each other node in both
-/// directions, its MTU, the managers' ports, its clock, name servers and gateway, and each
-/// published port. What fails is named with its cause, and the exit status is 1. A worker tries
-/// only its own.
+/// Without a subcommand, every node checks what it depends on: the path to each other node in both
+/// directions, its MTU, the managers' ports, its clock, its name servers and gateway, and each
+/// published port. Failures are listed with their causes, and the exit status is 1. On a worker,
+/// only that node's checks run.
 #[derive(Debug, Args)]
-#[command(after_help = fields(&[], &[checks::COLUMNS, checks::MORE]))]
+#[command(after_help = fields(&[], &[checks::COLUMNS, checks::EXTRA_FIELDS]))]
 pub(crate) struct DoctorArgs {
     #[command(subcommand)]
     command: Option<Command>,
@@ -34,27 +34,28 @@ pub(crate) struct DoctorArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Prove that encrypted packets of full size pass between each pair of nodes
+    /// Check that full-size encrypted packets pass between each pair of nodes
     ///
-    /// Every node tries its path to every node that it shares an encrypted network with. Where
-    /// packets do not pass, or only smaller ones, the cause is named, and the exit status is 1.
-    /// What its operator should look at on a node, such as a firewall that drops what tasks send to
-    /// the world, is a warning.
+    /// Every node probes its path to each node with which it shares an encrypted network. If no
+    /// packets pass, or only smaller ones, the cause is shown and the exit status is 1. Other
+    /// problems on a node, such as a firewall that drops the tasks' outbound traffic, are reported
+    /// as warnings.
     #[command(after_help = fields(&[], &[COLUMNS]))]
     Network(NetworkArgs),
-    /// Follow a service from end to end
+    /// Check a service from end to end
     ///
-    /// Do its tasks run and listen? From tasks on each of its networks: does its name resolve, does
-    /// its virtual address answer, and each task? Do its published ports answer on each node? A
-    /// call is a TCP connection that is closed at once, in each address family that the network or
-    /// port has. If one fails, the exit status is 1.
-    #[command(after_help = fields(&[], &[checks::COLUMNS, checks::MORE]))]
+    /// Checks that the service's tasks are running and listening; that tasks on each of its
+    /// networks can resolve its name and reach its virtual address and each of its tasks; and that
+    /// its published ports are reachable on every node. Each probe opens a TCP connection and
+    /// closes it immediately, in every address family of the network or port. If a probe fails, the
+    /// exit status is 1.
+    #[command(after_help = fields(&[], &[checks::COLUMNS, checks::EXTRA_FIELDS]))]
     Service(checks::ServiceArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct NetworkArgs {
-    /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
+    /// Output format: `table`, `json` (one object per line), a Go template, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
 }
@@ -70,7 +71,7 @@ const COLUMNS: &[(&str, &str)] = &[
 ];
 
 pub(crate) async fn run(client: &Client, args: DoctorArgs) -> Result<()> {
-    if args.command.is_some() && args.show.is_given() {
+    if args.command.is_some() && args.show.wants_details() {
         bail!(Usage("--all and --format go after `network` or `service NAME`".to_owned()));
     }
     match &args.command {
@@ -95,44 +96,44 @@ async fn network(client: &Client, args: &NetworkArgs) -> Result<()> {
             json!(cause.unwrap_or_default()),
         ]
     };
-    let links = Links::of(&probed.nodes);
+    let links = LinkMtus::new(&probed.nodes);
     for node in &probed.nodes {
         let silent = (!node.error.is_empty()).then(|| (NetworkPath::default(), Some(&*node.error)));
         let paths = node.paths.iter().map(|path| (path.clone(), None));
         for (path, error) in silent.into_iter().chain(paths) {
-            let fits = links.expected_mtu(node, &path);
-            let cause = error.map(str::to_owned).or_else(|| cause(&path, fits));
+            let expected = links.expected_mtu(node, &path);
+            let cause = error.map(str::to_owned).or_else(|| cause(&path, expected));
             tried += 1;
             failed += usize::from(cause.is_some());
             let result = if cause.is_some() { "failed" } else { "ok" };
             table.values(row(node, result, &path, cause));
         }
-        for what in &node.advice {
+        for advice in &node.advice {
             warned = true;
             let no_path = NetworkPath::default();
-            table.values(row(node, "warning", &no_path, Some(what.clone())));
+            table.values(row(node, "warning", &no_path, Some(advice.clone())));
         }
     }
     if tried == 0 && !warned && args.format == Format::Table {
-        return print_line("No two nodes share an encrypted network: there is nothing to try.");
+        return print_line("No two nodes share an encrypted network: there is nothing to check.");
     }
     table.print(&args.format)?;
     if failed > 0 {
-        bail!("{failed} of {tried} tries failed");
+        bail!("{failed} of {tried} probes failed");
     }
     Ok(())
 }
 
 /// The MTUs of the nodes that reported one. A path names its peer by id, and its relay by name.
 #[derive(Default)]
-struct Links<'a> {
+struct LinkMtus<'a> {
     by_id: HashMap<&'a str, u32>,
-    /// Of several nodes with one name, the lowest MTU counts.
+    /// If several nodes share a name, the lowest MTU is used.
     by_name: HashMap<&'a str, u32>,
 }
 
-impl<'a> Links<'a> {
-    fn of(nodes: &'a [NodePaths]) -> Self {
+impl<'a> LinkMtus<'a> {
+    fn new(nodes: &'a [NodePaths]) -> Self {
         let mut links = Self::default();
         for node in nodes.iter().filter(|node| node.mtu > 0) {
             links.by_id.insert(node.node_id.as_str(), node.mtu);
@@ -142,7 +143,7 @@ impl<'a> Links<'a> {
         links
     }
 
-    /// The size that should pass on a path of `node`. The node probes with what fits its own link,
+    /// The size that should pass on a path of `node`. The node probes with the MTU of its own link,
     /// but the link of the peer or of the relay may have a lower MTU, as a VPN's does.
     fn expected_mtu(&self, node: &NodePaths, path: &NetworkPath) -> u32 {
         // The probes of a relayed path leave room for the envelope.
@@ -158,9 +159,9 @@ impl<'a> Links<'a> {
 fn cause(path: &NetworkPath, expected: u32) -> Option<String> {
     let mtu = path.mtu;
     match &*path.state {
-        "up" if mtu == 0 => Some("no packet was seen to pass".to_owned()),
+        "up" if mtu == 0 => Some("no packet got through".to_owned()),
         "up" if mtu < expected => Some(format!(
-            "packets of up to {mtu} bytes pass, larger ones do not: a link on the way has a \
+            "packets of up to {mtu} bytes pass, larger ones do not: a link on the path has a \
              smaller MTU than this node's"
         )),
         "up" => None,
@@ -190,14 +191,14 @@ mod tests {
     }
 
     #[test]
-    fn a_path_need_not_be_wider_than_the_links_of_its_nodes() {
+    fn the_expected_mtu_is_the_lowest_link_mtu_on_the_path() {
         let all = [("own", 1408), ("lan", 1408), ("vpn", 1188), ("away", 0)].map(|(name, mtu)| {
             NodePaths { node_id: name.into(), name: name.into(), mtu, ..NodePaths::default() }
         });
         let expected = |peer: &str, relay: &str, probed_mtu| {
             let (node_id, relay) = (peer.to_owned(), relay.to_owned());
             let path = NetworkPath { node_id, relay, probed_mtu, ..NetworkPath::default() };
-            Links::of(&all).expected_mtu(&all[0], &path)
+            LinkMtus::new(&all).expected_mtu(&all[0], &path)
         };
         assert_eq!(expected("lan", "", 1408), 1408);
         assert_eq!(expected("vpn", "", 1408), 1188);

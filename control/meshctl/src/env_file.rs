@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail};
 
-use crate::text::decode;
+use crate::encoding::decode;
 
 /// How to treat a variable name that is empty or contains blanks, as in `export A=1`.
 #[derive(Debug, Clone, Copy)]
@@ -13,12 +13,12 @@ pub(crate) enum BadName {
 }
 
 /// Returns the lines `NAME=VALUE` and `NAME` of a file, without blank lines and comments. Warnings
-/// are added to `notes`.
+/// are added to `warnings`.
 pub(crate) fn variables(
     file: &str,
     bytes: &[u8],
     bad_name: BadName,
-    notes: &mut Vec<String>,
+    warnings: &mut Vec<String>,
 ) -> Result<Vec<String>> {
     let text = decode(bytes).with_context(|| format!("cannot read {file}"))?;
     let text = text.replace("\r\n", "\n");
@@ -26,14 +26,14 @@ pub(crate) fn variables(
     let content = text.trim_end_matches(['\n', '\r']);
     let line_end = if content.contains('\n') { '\n' } else { '\r' };
     if line_end == '\n' && content.contains('\r') {
-        notes.push(format!("{file} has a CR inside a line: it does not end the line"));
+        warnings.push(format!("{file} has a CR inside a line: it does not end the line"));
     } else if content.contains('\r') {
-        notes.push(format!(
+        warnings.push(format!(
             "{file} has lines that end with CR alone, which `docker` joins into one: save it \
              with LF if you use both clients"
         ));
     }
-    let mut found = Vec::new();
+    let mut variables = Vec::new();
     for (number, line) in (1..).zip(content.split(line_end).map(str::trim_start)) {
         if line.is_empty() || line.starts_with('#') {
             continue;
@@ -41,15 +41,15 @@ pub(crate) fn variables(
         let name = line.split_once('=').map_or(line, |(name, _)| name);
         if name.is_empty() || name.contains([' ', '\t']) {
             let why =
-                format!("{file}:{number}: `{name}` is not the name of a variable: use NAME=VALUE");
+                format!("{file}:{number}: `{name}` is not a valid variable name: use NAME=VALUE");
             match bad_name {
                 BadName::Refuse => bail!(why),
-                BadName::Warn => notes.push(why),
+                BadName::Warn => warnings.push(why),
             }
         }
-        found.push(line.to_owned());
+        variables.push(line.to_owned());
     }
-    Ok(found)
+    Ok(variables)
 }
 
 #[cfg(test)]
@@ -58,8 +58,8 @@ mod tests {
 
     /// Returns the variables and the number of warnings.
     fn read(text: &str) -> (Vec<String>, usize) {
-        let mut notes = Vec::new();
-        (variables("f", text.as_bytes(), BadName::Warn, &mut notes).unwrap(), notes.len())
+        let mut warnings = Vec::new();
+        (variables("f", text.as_bytes(), BadName::Warn, &mut warnings).unwrap(), warnings.len())
     }
 
     #[test]
@@ -82,6 +82,6 @@ mod tests {
     fn a_stack_refuses_a_bad_name_with_its_line() {
         let file = b"A=1\r\nexport B=secret\r\n";
         let err = variables("f", file, BadName::Refuse, &mut Vec::new()).unwrap_err().to_string();
-        assert_eq!(err, "f:2: `export B` is not the name of a variable: use NAME=VALUE");
+        assert_eq!(err, "f:2: `export B` is not a valid variable name: use NAME=VALUE");
     }
 }

@@ -15,25 +15,26 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct EventsArgs {
-    /// Show only what matches, like type=service or service=web (may be repeated); the keys are
-    /// event, label, network, node, scope, service, task and type
+    /// Show only matching events, such as type=service or service=web (may be repeated); the keys
+    /// are event, label, network, node, scope, service, task and type
     #[arg(short, long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
-    /// `json` (a line per event), or a Go template
+    /// Output format: `json` (one event per line), or a Go template
     #[arg(long, value_name = "FORMAT")]
     format: Option<ObjectFormat>,
-    /// Begin with past events, as far as this manager remembers: since a time, or a duration ago
-    /// like 10m
+    /// First show the events that this manager has retained since this time: a timestamp, or a
+    /// relative time such as 10m
     #[arg(long, value_parser = since, value_name = "TIME")]
     since: Option<String>,
-    /// Stop at this time
+    /// Stop streaming at this time
     #[arg(long, value_parser = since, value_name = "TIME")]
     until: Option<String>,
 }
 
 pub(crate) async fn run(client: &Client, args: EventsArgs) -> Result<()> {
     let times = [("since", &args.since), ("until", &args.until)];
-    let times = times.into_iter().filter_map(|(key, at)| Some(format!("{key}={}", at.as_ref()?)));
+    let times =
+        times.into_iter().filter_map(|(key, time)| Some(format!("{key}={}", time.as_ref()?)));
     let query: Vec<String> = times.chain([filter_query(&args.filter)?]).collect();
     let body = client.stream(&format!("/events?{}", query.join("&"))).await?;
     json_lines::for_each(body, |event: Event| print(&event, args.format.as_ref())).await
@@ -62,16 +63,16 @@ fn print(event: &Event, format: Option<&ObjectFormat>) -> Result<()> {
 
 /// Formats an event: `2026-01-02T15:04:05.000000000Z service update ID (name=web, …)`.
 fn line(event: &Event, zone: &TimeZone) -> String {
-    let at = Timestamp::from_nanosecond(event.time_nano.into()).unwrap_or_default();
-    let at = at.to_zoned(zone.clone()).strftime("%Y-%m-%dT%H:%M:%S.%9f%:z").to_string();
-    let at = at.replace("+00:00", "Z");
-    let about: Vec<String> =
+    let time = Timestamp::from_nanosecond(event.time_nano.into()).unwrap_or_default();
+    let time = time.to_zoned(zone.clone()).strftime("%Y-%m-%dT%H:%M:%S.%9f%:z").to_string();
+    let time = time.replace("+00:00", "Z");
+    let attributes: Vec<String> =
         event.actor.attributes.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let Event { kind, action, actor, .. } = event;
     let id = &actor.id;
-    match about.is_empty() {
-        true => format!("{at} {kind} {action} {id}"),
-        false => format!("{at} {kind} {action} {id} ({})", about.join(", ")),
+    match attributes.is_empty() {
+        true => format!("{time} {kind} {action} {id}"),
+        false => format!("{time} {kind} {action} {id} ({})", attributes.join(", ")),
     }
 }
 

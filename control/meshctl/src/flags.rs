@@ -7,7 +7,7 @@ pub(crate) use mesh_types::duration::parse_nanos as duration;
 use crate::Usage;
 
 /// Parses a [`duration`] that may begin with whole days, such as `30d` or `1d12h`. Labels and stack
-/// files have no days, because the stock CLI and older nodes read them too.
+/// files do not accept days, because the stock CLI and older nodes read them too.
 pub(crate) fn long_duration(text: &str) -> Result<u64, String> {
     const DAY_NANOS: u64 = 86_400 * 1_000_000_000;
     let parse = || {
@@ -46,36 +46,36 @@ pub(crate) fn env(flags: &[String], environment: impl Fn(&str) -> Option<String>
     flags.iter().filter_map(entry).collect()
 }
 
-/// Splits a text as a shell does: at blanks, except in quotes and after a backslash.
+/// Splits text as a shell does: at whitespace, except in quotes and after a backslash.
 pub(crate) fn words(text: &str) -> Result<Vec<String>> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
-    let mut letters = text.chars();
-    while let Some(letter) = letters.next() {
-        match (letter, quote) {
+    let mut chars = text.chars();
+    while let Some(ch) = chars.next() {
+        match (ch, quote) {
             (end, Some(open)) if end == open => quote = None,
             ('"' | '\'', None) => {
-                quote = Some(letter);
+                quote = Some(ch);
                 word.get_or_insert_default();
             }
             ('\\', None | Some('"')) => {
-                let Some(next) = letters.next() else { bail!(unfinished(text, "backslash")) };
+                let Some(next) = chars.next() else { bail!(unmatched(text, "backslash")) };
                 word.get_or_insert_default().push(next);
             }
             (blank, None) if blank.is_whitespace() => words.extend(word.take()),
             // The rest of the line is a comment.
-            ('#', None) if word.is_none() => drop(letters.find(|letter| *letter == '\n')),
+            ('#', None) if word.is_none() => drop(chars.find(|ch| *ch == '\n')),
             (other, _) => word.get_or_insert_default().push(other),
         }
     }
     if quote.is_some() {
-        bail!(unfinished(text, "quote"));
+        bail!(unmatched(text, "quote"));
     }
     words.extend(word);
     Ok(words)
 }
 
-fn unfinished(text: &str, what: &str) -> Usage {
-    Usage(format!("invalid command `{text}`: unmatched {what}"))
+fn unmatched(text: &str, token: &str) -> Usage {
+    Usage(format!("invalid command `{text}`: unmatched {token}"))
 }
 
 #[cfg(test)]

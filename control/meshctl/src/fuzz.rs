@@ -6,7 +6,7 @@ use crate::output::{Format, template::Template};
 
 /// Parses a Compose file. If it is valid, prints it, parses the output and merges it with itself.
 pub fn stack(data: &[u8]) {
-    crate::stack::reads_back(data);
+    crate::stack::check_round_trip(data);
 }
 
 /// Parses a template and, if it is valid, renders it. Errors are allowed, but panics are not.

@@ -8,22 +8,26 @@ use serde::de::DeserializeOwned;
 /// The maximum length of a line.
 const LINE_BYTES_MAX: usize = 16 << 20;
 
-/// Calls `act` with each value, until the stream ends or `act` fails.
+/// Calls `handle` with each value, until the stream ends or `handle` fails.
 pub(crate) async fn for_each<T: DeserializeOwned>(
     mut body: Incoming,
-    mut act: impl FnMut(T) -> Result<()>,
+    mut handle: impl FnMut(T) -> Result<()>,
 ) -> Result<()> {
     let mut line = Vec::new();
     while let Some(part) = body.frame().await {
-        let part = part.context("the stream of the daemon broke")?.into_data().unwrap_or_default();
+        let part = part
+            .context("the stream from the daemon was interrupted")?
+            .into_data()
+            .unwrap_or_default();
         for piece in part.split_inclusive(|byte| *byte == b'\n') {
             line.extend_from_slice(piece);
             ensure!(line.len() <= LINE_BYTES_MAX, "an event from the daemon is too long");
             if line.ends_with(b"\n") {
-                let value = serde_json::from_slice(&line)
-                    .context("cannot parse an event from the daemon: is it another version?")?;
+                let value = serde_json::from_slice(&line).context(
+                    "cannot parse an event from the daemon: is meshd a different version?",
+                )?;
                 line.clear();
-                act(value)?;
+                handle(value)?;
             }
         }
     }

@@ -21,7 +21,7 @@ use mesh_lab::{
     DaemonSignal, Families, Family, Impairment, Lab, LabName, Role, Row, Shape, Shapes, Share,
     Topology, UpOptions,
 };
-use mesh_types::whole;
+use mesh_types::error_chain;
 use nix::sys::{
     signal::{SigSet, Signal},
     signalfd::SignalFd,
@@ -34,11 +34,11 @@ const LAB_VARIABLE: &str = "MESH_LAB";
 /// The lab's name when neither `--name` nor [`LAB_VARIABLE`] is set.
 const DEFAULT_LAB: &str = "lab";
 
-/// Whole clusters on this machine, in network namespaces.
+/// Run test clusters on this machine, in network namespaces.
 #[derive(Debug, Args)]
 pub(crate) struct LabArgs {
-    /// The lab's name; several labs can run side by side. By default MESH_LAB, which `lab env`
-    /// sets, or else `lab`
+    /// The lab's name; several labs can run side by side [default: MESH_LAB, which `lab env` sets,
+    /// or else `lab`]
     #[arg(long, global = true, value_name = "NAME")]
     name: Option<LabName>,
     #[command(subcommand)]
@@ -88,7 +88,7 @@ enum LabCommand {
     /// Groups are lists such as `m1,w1`. A machine in no group is not affected. The client is
     /// behind the router, and is cut off with it. A partition replaces the previous one.
     Partition {
-        /// Two groups or more
+        /// Two or more groups
         #[arg(required = true, value_name = "GROUP")]
         groups: Vec<String>,
         /// Drop only the packets from the first group to the others
@@ -110,11 +110,11 @@ enum LabCommand {
         /// Add a manager instead of a worker
         #[arg(long)]
         manager: bool,
-        /// How it is attached: flat, routed, nat, vpn or home. With `nat:GROUP` or `home:GROUP` it
-        /// shares that group's private network
+        /// How the node is connected: flat, routed, nat, vpn or home. With `nat:GROUP` or
+        /// `home:GROUP` it shares that group's private network
         #[arg(long, default_value = "flat", value_name = "SHAPE")]
         shape: Shape,
-        /// An argument added to those that the daemons of this lab have (repeat it for more)
+        /// An extra argument for this node's daemon, in addition to the lab's (may be repeated)
         #[arg(long, value_name = "ARG", allow_hyphen_values = true)]
         meshd_arg: Vec<String>,
     },
@@ -123,22 +123,22 @@ enum LabCommand {
         /// The node
         node: String,
     },
-    /// Remove a lab and everything that it left
+    /// Remove a lab and everything that it created
     Down {
-        /// Every lab on this machine
+        /// Remove every lab on this machine
         #[arg(long)]
         all: bool,
     },
-    /// What a machine of a lab runs as
+    /// Run as the init process of a lab machine
     #[command(hide = true)]
     Init { machine: String },
-    /// Forwards the packets of a machine on the VPN
+    /// Forward the packets of a machine on the VPN
     #[command(hide = true)]
     Vpn { machine: String },
-    /// Delays the packets of a node's link
+    /// Delay the packets of a node's link
     #[command(hide = true)]
     Delay { node: String },
-    /// Turns into the daemon of a node
+    /// Replace this process with a node's daemon
     #[command(hide = true)]
     Daemon {
         node: String,
@@ -149,24 +149,25 @@ enum LabCommand {
 
 #[derive(Debug, Args)]
 struct UpArgs {
-    /// Managers, 1 to 9
+    /// The number of managers, 1 to 9
     #[arg(long, default_value_t = 3, value_name = "N")]
     managers: u8,
-    /// Workers, 0 to 79
+    /// The number of workers, 0 to 79
     #[arg(long, default_value_t = 2, value_name = "N")]
     workers: u8,
-    /// MTU of the underlay links
+    /// The MTU of the underlay links
     #[arg(long, default_value_t = 1500, value_name = "BYTES")]
     mtu: u32,
-    /// The addresses that nodes, router and client have: `ipv4`, `dual-stack` or `ipv6`
+    /// The address families of the nodes, the router and the client: `ipv4`, `dual-stack` or `ipv6`
     #[arg(long, default_value = "dual-stack", value_name = "FAMILIES")]
     families: Families,
-    /// The address family that nodes use between them: `ipv4` or `ipv6`. The default is `ipv4` if
-    /// they have it
+    /// The address family for traffic between nodes: `ipv4` or `ipv6` [default: `ipv4` if
+    /// available]
     #[arg(long, value_name = "FAMILY")]
     underlay: Option<Family>,
-    /// How nodes are attached: flat, routed, nat, vpn or home. `vpn` means all nodes, and
-    /// `w1=home,w2=home` single ones. Those with the same group (`home:a`) share a private network
+    /// How nodes are connected: flat, routed, nat, vpn or home. `vpn` applies to all nodes, and
+    /// `w1=home,w2=home` to individual nodes. Nodes in the same group (`home:a`) share a private
+    /// network
     #[arg(long, default_value = "flat", value_name = "[NODE=]SHAPE,...")]
     shape: Vec<String>,
     /// Start the daemons only, for trying `swarm init` and `swarm join` by hand
@@ -175,8 +176,8 @@ struct UpArgs {
     /// Run a registry, which the nodes use in place of docker.io
     #[arg(long)]
     registry: bool,
-    /// An argument added to every daemon's own (repeat it for more); those in the environment
-    /// variable MESH_LAB_MESHD_ARGS, separated by blanks, come first
+    /// An extra argument for every daemon (may be repeated); the space-separated arguments in
+    /// MESH_LAB_MESHD_ARGS come first
     #[arg(long, value_name = "ARG", allow_hyphen_values = true)]
     meshd_arg: Vec<String>,
 }
@@ -219,15 +220,15 @@ enum Format {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum NodeAction {
-    /// SIGTERM to the daemon; tasks run on
+    /// Send SIGTERM to the daemon; tasks keep running
     Stop,
-    /// Start the daemon, and a crashed node
+    /// Start the daemon, booting the node first if it crashed
     Start,
     /// Stop, then start
     Restart,
-    /// SIGKILL to the daemon
+    /// Send SIGKILL to the daemon
     Kill,
-    /// The sudden death of the machine; only its state directory stays
+    /// Kill the whole machine; only its state directory survives
     Crash,
 }
 
@@ -301,11 +302,12 @@ fn capture(lab: &Lab, node: &str, file: Option<PathBuf>) -> Result<()> {
     }
     lab.node(node)?;
     let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
-    signals.thread_block().context("block signals")?;
-    let stop = SignalFd::new(&signals).context("wait for signals")?;
+    signals.thread_block().context("cannot block signals")?;
+    let stop = SignalFd::new(&signals).context("cannot wait for signals")?;
     let mut out: Box<dyn Write + Send> = match &file {
         Some(path) => {
-            let file = File::create(path).with_context(|| format!("make {}", path.display()))?;
+            let file =
+                File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
             Box::new(io::BufWriter::new(file))
         }
         None => Box::new(io::BufWriter::new(io::stdout())),
@@ -336,9 +338,9 @@ fn up(name: &LabName, args: UpArgs) -> Result<()> {
         meshd_args: meshd_args.collect(),
         registry,
     };
-    let begin = Instant::now();
+    let started = Instant::now();
     let progress = |step: &str| {
-        println!("{} {step:<58} {:>6.2} s", tick(), begin.elapsed().as_secs_f64());
+        println!("{} {step:<58} {:>6.2} s", check_mark(), started.elapsed().as_secs_f64());
     };
     Lab::up_shaped(name, options, &shapes, &progress)?;
     println!(
@@ -347,10 +349,10 @@ fn up(name: &LabName, args: UpArgs) -> Result<()> {
     );
     if registry {
         println!(
-            "its registry has what the nodes take for docker.io's; fill it with an archive of \
+            "the nodes use its registry in place of docker.io; fill it with an archive from \
              `docker save`:\n  meshctl image load -i FILE\n  meshctl image tag NAME \
              {place}/library/NAME\n  meshctl image push {place}/library/NAME\n\
-             or with what else containers-transports(5) has:\n  meshctl lab exec --name {name} \
+             or from any source in containers-transports(5):\n  meshctl lab exec --name {name} \
              client -- skopeo --insecure-policy copy --dest-tls-verify=false SOURCE \
              docker://{place}/library/NAME",
             place = mesh_lab::registry::address()
@@ -363,7 +365,7 @@ fn up(name: &LabName, args: UpArgs) -> Result<()> {
 fn selected_lab() -> Result<LabName> {
     let name = std::env::var_os(LAB_VARIABLE).filter(|name| !name.is_empty());
     let name = name.unwrap_or_else(|| DEFAULT_LAB.into());
-    name.to_string_lossy().parse().with_context(|| format!("the value of {LAB_VARIABLE}"))
+    name.to_string_lossy().parse().with_context(|| format!("invalid value of {LAB_VARIABLE}"))
 }
 
 /// Lists the machines of the selected lab.
@@ -371,18 +373,18 @@ pub(crate) fn machines() -> Result<Vec<String>> {
     Ok(Lab::open(&selected_lab()?)?.ps().into_iter().map(|row| row.name).collect())
 }
 
-fn tick() -> &'static str {
+fn check_mark() -> &'static str {
     if io::stdout().is_terminal() { "\x1b[32m✓\x1b[0m" } else { "✓" }
 }
 
 fn this_binary() -> Result<PathBuf> {
-    std::env::current_exe().context("find the directory of meshctl and meshd")
+    std::env::current_exe().context("cannot find the directory of meshctl and meshd")
 }
 
 fn ps(rows: &[Row], format: Format) -> Result<()> {
     match format {
         Format::Json => {
-            let text = serde_json::to_string_pretty(rows).context("print the machines")?;
+            let text = serde_json::to_string_pretty(rows).context("cannot encode the machines")?;
             print_text(&format!("{text}\n"))
         }
         Format::Table => print_text(&table(rows)),
@@ -392,16 +394,16 @@ fn ps(rows: &[Row], format: Format) -> Result<()> {
 /// Prints to standard output. A closed pipe (`| head`) is not an error.
 fn print_text(text: &str) -> Result<()> {
     match io::stdout().write_all(text.as_bytes()) {
-        Err(e) if e.kind() != io::ErrorKind::BrokenPipe => Err(e).context("print"),
+        Err(e) if e.kind() != io::ErrorKind::BrokenPipe => Err(e).context("cannot print"),
         _ => Ok(()),
     }
 }
 
 fn table(rows: &[Row]) -> String {
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
-    let heads =
+    let headings =
         ["NAME", "ROLE", "ADDRESS", "ADDRESS6", "NETNS", "PID", "STATE", "SOCKET", "STATE DIR"];
-    let mut lines = vec![heads.map(str::to_owned)];
+    let mut lines = vec![headings.map(str::to_owned)];
     lines.extend(rows.iter().map(|row| {
         [
             row.name.clone(),
@@ -415,7 +417,7 @@ fn table(rows: &[Row]) -> String {
             or_dash(row.state_dir.as_ref().map(|path| path.display().to_string())),
         ]
     }));
-    let widths: Vec<usize> = (0..heads.len())
+    let widths: Vec<usize> = (0..headings.len())
         .map(|column| lines.iter().map(|line| line[column].len()).max().unwrap_or(0))
         .collect();
     let mut out = String::new();
@@ -448,7 +450,7 @@ fn exec(name: &LabName, machine: &str, command: &[String]) -> Result<ExitCode> {
         }
     }
     let error = process.exec();
-    eprintln!("meshctl: run {program} on {machine}: {error}");
+    eprintln!("meshctl: cannot run {program} on {machine}: {error}");
     let missing = error.kind() == io::ErrorKind::NotFound;
     Ok(ExitCode::from(if missing { NOT_FOUND } else { NOT_EXECUTABLE }))
 }
@@ -465,9 +467,9 @@ fn daemon(name: &LabName, node: &str, extra: &[String]) -> Result<anyhow::Error>
     let lab = Lab::open(name)?;
     let mut meshd = lab.daemon_command(node, extra)?;
     mesh_lab::enter(name, lab.places(), node)?;
-    std::env::set_current_dir("/").context("go to /")?;
+    std::env::set_current_dir("/").context("cannot change directory to /")?;
     let error = meshd.exec();
-    Ok(anyhow::Error::new(error).context(format!("start {}", meshd.get_program().display())))
+    Ok(anyhow::Error::new(error).context(format!("cannot start {}", meshd.get_program().display())))
 }
 
 fn node_action(lab: &Lab, node: &str, action: NodeAction) -> Result<()> {
@@ -496,7 +498,7 @@ fn down_all() -> Result<()> {
     let mut failed = Vec::new();
     for name in mesh_lab::known_labs()? {
         if let Err(e) = down(&name) {
-            failed.push(whole(&e));
+            failed.push(error_chain(&e));
         }
     }
     if !failed.is_empty() {

@@ -15,6 +15,7 @@ mod complete;
 mod dashboard;
 mod disk;
 mod doctor;
+mod encoding;
 mod env_file;
 mod events;
 mod flags;
@@ -38,16 +39,15 @@ mod private_file;
 mod role;
 mod secret;
 mod service;
-mod settings;
 mod since;
 mod stack;
 mod status;
 mod swarm;
+mod swarm_settings;
 mod system;
 mod task;
-mod text;
 mod trace;
-mod unknown;
+mod usage_errors;
 mod user;
 mod volume;
 mod wait;
@@ -72,22 +72,23 @@ const TIMED_OUT: u8 = 124;
 
 /// Operate a mesh cluster.
 ///
-/// The daemon comes from --host or --context, MESH_HOST, DOCKER_HOST or DOCKER_CONTEXT, in that
-/// order. The default is Docker's current context if it came from `meshctl user`, and otherwise
-/// unix:///run/mesh/mesh.sock.
+/// The daemon's address is taken from --host or --context, MESH_HOST, DOCKER_HOST or
+/// DOCKER_CONTEXT, in that order. The default is Docker's current context if it came from `meshctl
+/// user`, and otherwise unix:///run/mesh/mesh.sock.
 ///
-/// Exit status: 0; 1 when the daemon refused or cannot be reached; 124 when `wait` timed out; 125
-/// for a bad command line. `task exec` and `lab exec` exit as their command does. Output is
-/// coloured only on a terminal, and not with NO_COLOR.
+/// Exit status: 0 on success; 1 if the daemon refused the request or cannot be reached; 124 if
+/// `wait` timed out; 125 for a usage error. `task exec` and `lab exec` exit with the status of
+/// their command. Output is coloured only on a terminal, unless NO_COLOR is set.
 #[derive(Debug, Parser)]
 #[command(name = "meshctl", version, about, max_term_width = 100, disable_help_subcommand = true)]
 #[command(args_override_self = true)]
 #[command(after_help = "The manual: /usr/share/doc/mesh/README.md")]
 struct Cli {
-    /// The daemon: unix://PATH, ssh://USER@HOST, or tcp://HOST:PORT with DOCKER_CERT_PATH
+    /// The daemon to connect to: unix://PATH, ssh://USER@HOST, or tcp://HOST:PORT with
+    /// DOCKER_CERT_PATH
     #[arg(short = 'H', long, value_name = "URL")]
     host: Option<String>,
-    /// The Docker context that has the daemon's address and your certificate
+    /// The Docker context that holds the daemon's address and your certificate
     #[arg(short, long, value_name = "NAME", conflicts_with = "host")]
     context: Option<String>,
     #[command(subcommand)]
@@ -142,27 +143,30 @@ enum Command {
     Volume(volume::Command),
     /// Stream the cluster's events
     ///
-    /// Shows changes of services, nodes and networks. `--filter type=task` shows those of tasks.
+    /// Shows changes to services, nodes and networks. Use `--filter type=task` for changes to
+    /// tasks.
     Events(events::EventsArgs),
     /// Show who changed what, and who was refused
     ///
-    /// Every node records the writes, execs and refusals of its API. A manager shows all nodes.
+    /// Every node records the writes, execs and refusals of its API. A manager shows the records of
+    /// all nodes.
     Audit(audit::AuditArgs),
     /// Show the cluster on one screen: quorum, nodes, services, networks, warnings
     Status(status::StatusArgs),
     Dashboard(dashboard::DashboardArgs),
     Doctor(doctor::DoctorArgs),
-    /// Follow a packet and its answer through the cluster, and say where they are lost
+    /// Trace a packet and its reply through the cluster, and show where they are lost
     ///
-    /// It sends one packet from FROM, and shows what each node's programs did with it. With
-    /// --watch, and from outside the cluster, it waits for one. The exit status is 0 if the packet
-    /// was answered, or is a datagram that a task took.
+    /// Sends one packet from FROM, and shows how each node's BPF programs handled it. With --watch,
+    /// or if FROM is outside the cluster, waits for a packet instead. The exit status is 0 if the
+    /// packet was answered, or if it is a datagram that a task accepted.
     Trace(trace::TraceArgs),
     /// Show who talks to whom: connections by source, destination and port
     ///
-    /// Every node counts the connections of its tasks all the time. This command sums all nodes.
+    /// Every node continuously counts the connections of its tasks. This command adds up the counts
+    /// of all nodes.
     Flows(flows::FlowsArgs),
-    /// List, check and suggest the rules that say who may talk to whom
+    /// List, check and suggest network policy rules
     #[command(subcommand)]
     Policy(policy::Command),
     #[command(subcommand)]
@@ -170,13 +174,13 @@ enum Command {
     /// Run commands in tasks, and show their logs and statistics
     #[command(subcommand)]
     Task(task::Command),
-    /// Build whole clusters on this machine
+    /// Run test clusters on this machine
     Lab(lab::LabArgs),
     /// Run a test server that answers with its own identity
     Whoami(whoami::WhoamiArgs),
-    /// Print the script that completes verbs, flags and names in a shell
+    /// Print a shell completion script for commands, flags and object names
     Completion {
-        /// The shell; run the output in its start-up file
+        /// The shell; load the script from its start-up file
         shell: complete::Shell,
     },
     /// Print a manual page: `meshctl man service create | man -l -`
@@ -185,21 +189,21 @@ enum Command {
 
 /// Runs the program. `--version` and `meshctl version` print `version`.
 pub fn main(version: &str) -> ExitCode {
-    complete::answer_shell(Cli::command);
-    let raw: Vec<String> = std::env::args().collect();
-    let cli = match parse(&raw) {
+    complete::complete_if_requested(Cli::command);
+    let argv: Vec<String> = std::env::args().collect();
+    let cli = match parse(&argv) {
         Ok(cli) => cli,
         Err(err) if err.kind() == ErrorKind::DisplayVersion => {
             let printed = output::print_line(format!("meshctl {version}"));
             return printed.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
         }
-        Err(err) => return usage(&err, &raw),
+        Err(err) => return usage(&err, &argv),
     };
     let print_error = match cli.command {
         Command::Lab(_) => output::print_error_lines,
         _ => output::print_error,
     };
-    match run(cli, &raw, version) {
+    match run(cli, &argv, version) {
         Ok(code) => code,
         Err(err) => {
             print_error(&err);
@@ -217,17 +221,17 @@ pub fn main(version: &str) -> ExitCode {
 /// # Errors
 ///
 /// Returns the error with which `meshctl` would refuse the command line.
-pub fn parse_only(raw: &[String]) -> Result<(), clap::Error> {
-    parse(raw).map(drop)
+pub fn parse_only(argv: &[String]) -> Result<(), clap::Error> {
+    parse(argv).map(drop)
 }
 
 /// Parses the command line. As in the stock CLI, `--detach=false` is the same as omitting the flag.
-fn parse(raw: &[String]) -> Result<Cli, clap::Error> {
-    match Cli::try_parse_from(raw) {
+fn parse(argv: &[String]) -> Result<Cli, clap::Error> {
+    match Cli::try_parse_from(argv) {
         Err(err) if err.kind() == ErrorKind::TooManyValues => {
             // Switches that accept values make the help harder to read, so they are only a
             // fallback.
-            let matches = with_valued_switches(Cli::command()).try_get_matches_from(raw);
+            let matches = with_valued_switches(Cli::command()).try_get_matches_from(argv);
             matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|_| err)
         }
         parsed => parsed,
@@ -260,8 +264,8 @@ impl std::fmt::Display for Usage {
 
 impl std::error::Error for Usage {}
 
-fn usage(err: &clap::Error, raw: &[String]) -> ExitCode {
-    match unknown::explain(err, raw) {
+fn usage(err: &clap::Error, argv: &[String]) -> ExitCode {
+    match usage_errors::explain(err, argv) {
         Some(text) => output::note(format!("error: {text}")),
         // If the terminal is gone, there is nowhere to report that.
         None => drop(err.print()),
@@ -271,7 +275,7 @@ fn usage(err: &clap::Error, raw: &[String]) -> ExitCode {
 
 /// Runs a command. `lab` and `whoami` start before the async runtime is built, because a
 /// multi-threaded process cannot change namespaces.
-fn run(cli: Cli, raw: &[String], version: &str) -> Result<ExitCode> {
+fn run(cli: Cli, argv: &[String], version: &str) -> Result<ExitCode> {
     let command = match cli.command {
         Command::Lab(args) => return lab::run(args),
         Command::Whoami(args) => return whoami::run(args).map(|()| ExitCode::SUCCESS),
@@ -305,7 +309,7 @@ fn run(cli: Cli, raw: &[String], version: &str) -> Result<ExitCode> {
             Command::Login(args) => login::login(&client, args).await,
             Command::Logout(args) => login::logout(&args),
             Command::System(command) => disk::run(&client, command).await,
-            Command::Service(command) => service::run(&client, command, raw).await,
+            Command::Service(command) => service::run(&client, command, argv).await,
             Command::Stack(command) => stack::run(&client, command).await,
             Command::Secret(command) => secret::run(&client, secret::Kind::Secret, command).await,
             Command::Config(command) => secret::run(&client, secret::Kind::Config, command).await,
@@ -350,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn switches_take_values_and_flags_are_given_again() {
+    fn switches_accept_values_and_flags_may_repeat() {
         let parsed = |line: &str| parse(&line.split(' ').map(str::to_owned).collect::<Vec<_>>());
         let quiet = |line: &str| match parsed(line).unwrap().command {
             Command::Node(node::Command::Ls(args)) => args.quiet,

@@ -29,22 +29,22 @@ const TOKEN: &str = "<token>";
 
 #[derive(Debug, Args)]
 pub(crate) struct LoginArgs {
-    /// The user name; prompted for if not given
+    /// The user name; you are prompted if it is omitted
     #[arg(short, long, value_name = "NAME")]
     username: Option<String>,
-    /// The password or a token; others on this machine may see it: prefer --password-stdin
+    /// The password or token; other users of this machine can see it, so prefer --password-stdin
     #[arg(short, long, value_name = "PASSWORD", conflicts_with = "password_stdin")]
     password: Option<String>,
     /// Read the password from standard input
     #[arg(long, requires = "username")]
     password_stdin: bool,
-    /// The registry's host; docker.io if not given
+    /// The registry's host [default: docker.io]
     server: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct LogoutArgs {
-    /// The registry's host; docker.io if not given
+    /// The registry's host [default: docker.io]
     server: Option<String>,
 }
 
@@ -69,7 +69,7 @@ impl Login {
 pub(crate) fn config_dir() -> Result<PathBuf> {
     let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".docker"));
     let dir = env::var_os("DOCKER_CONFIG").filter(|dir| !dir.is_empty());
-    dir.map(PathBuf::from).or_else(home).context("neither HOME nor DOCKER_CONFIG")
+    dir.map(PathBuf::from).or_else(home).context("neither HOME nor DOCKER_CONFIG is set")
 }
 
 /// The context that `docker context use` has chosen.
@@ -99,46 +99,46 @@ impl Config {
 
     /// Replaces the file atomically. Only the owner can read the new file.
     fn write(&self) -> Result<()> {
-        let written = || -> io::Result<()> {
+        let write = || -> io::Result<()> {
             let dir = self.path.parent().unwrap_or(Path::new("."));
             fs::create_dir_all(dir)?;
-            let new = dir.join(format!("config.json.{}", std::process::id()));
+            let temporary = dir.join(format!("config.json.{}", std::process::id()));
             let mut file =
-                OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
+                OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
             file.write_all(&serde_json::to_vec_pretty(&self.content)?)?;
             file.sync_all()?;
             // The file may be a symlink, so replace its target.
-            let to = fs::canonicalize(&self.path).unwrap_or_else(|_| self.path.clone());
-            fs::rename(&new, to)
+            let target = fs::canonicalize(&self.path).unwrap_or_else(|_| self.path.clone());
+            fs::rename(&temporary, target)
         };
-        written().with_context(|| format!("cannot write {}", self.path.display()))
+        write().with_context(|| format!("cannot write {}", self.path.display()))
     }
 
     /// Returns the credential helper that is configured for a registry, if any.
     fn helper(&self, server: &str) -> Option<String> {
-        let of_server = self.content.get("credHelpers").and_then(|helpers| helpers.get(server));
-        let helper = of_server.or_else(|| self.content.get("credsStore"))?.as_str()?;
+        let for_server = self.content.get("credHelpers").and_then(|helpers| helpers.get(server));
+        let helper = for_server.or_else(|| self.content.get("credsStore"))?.as_str()?;
         (!helper.is_empty()).then(|| format!("docker-credential-{helper}"))
     }
 
     fn login(&self, server: &str) -> Result<Option<Login>> {
         if let Some(helper) = self.helper(server) {
-            let Ok(answer) = run_helper(&helper, "get", server) else { return Ok(None) };
-            let answer: Value = serde_json::from_str(&answer)
-                .with_context(|| format!("{helper} gave an answer that is not understood"))?;
-            let text = |key: &str| answer[key].as_str().unwrap_or_default().to_owned();
+            let Ok(response) = run_helper(&helper, "get", server) else { return Ok(None) };
+            let response: Value = serde_json::from_str(&response)
+                .with_context(|| format!("cannot parse the output of {helper}"))?;
+            let text = |key: &str| response[key].as_str().unwrap_or_default().to_owned();
             return Ok(Some(Login { user: text("Username"), secret: text("Secret") }));
         }
-        let Some(known) = self.content.get("auths").and_then(|auths| auths.get(server)) else {
+        let Some(entry) = self.content.get("auths").and_then(|auths| auths.get(server)) else {
             return Ok(None);
         };
-        if let Some(token) = known["identitytoken"].as_str().filter(|token| !token.is_empty()) {
+        if let Some(token) = entry["identitytoken"].as_str().filter(|token| !token.is_empty()) {
             return Ok(Some(Login { user: TOKEN.to_owned(), secret: token.to_owned() }));
         }
-        let both = BASE64_STANDARD.decode(known["auth"].as_str().unwrap_or_default()).ok();
-        let both = both.and_then(|both| String::from_utf8(both).ok());
-        let both = both.as_deref().and_then(|both| both.split_once(':'));
-        Ok(both.map(|(user, secret)| Login { user: user.to_owned(), secret: secret.to_owned() }))
+        let pair = BASE64_STANDARD.decode(entry["auth"].as_str().unwrap_or_default()).ok();
+        let pair = pair.and_then(|pair| String::from_utf8(pair).ok());
+        let pair = pair.as_deref().and_then(|pair| pair.split_once(':'));
+        Ok(pair.map(|(user, secret)| Login { user: user.to_owned(), secret: secret.to_owned() }))
     }
 
     fn auths(&mut self) -> &mut Map<String, Value> {
@@ -148,7 +148,7 @@ impl Config {
         }
         match auths {
             Value::Object(auths) => auths,
-            _ => unreachable!("made above"),
+            _ => unreachable!("`auths` was set to an object above"),
         }
     }
 }
@@ -160,15 +160,15 @@ fn run_helper(helper: &str, verb: &str, input: &str) -> Result<String> {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
-        .with_context(|| format!("cannot run {helper}, which keeps logins on this machine"))?;
+        .with_context(|| format!("cannot run the credential helper {helper}"))?;
     if let Some(mut stdin) = child.stdin.take() {
         // If the helper exits without reading its input, its output explains why.
         let _ = stdin.write_all(input.as_bytes());
     }
     let output = child.wait_with_output().with_context(|| format!("cannot wait for {helper}"))?;
-    let printed = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    ensure!(output.status.success(), "{helper} {verb}: {printed}");
-    Ok(printed)
+    let stdout = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+    ensure!(output.status.success(), "{helper} {verb}: {stdout}");
+    Ok(stdout)
 }
 
 /// Returns a registry's key in `config.json`.
@@ -205,7 +205,7 @@ pub(crate) async fn login(client: &Client, args: LoginArgs) -> Result<()> {
     };
     let secret = match args.password {
         Some(password) => {
-            warning("others on this machine may see --password: use --password-stdin");
+            warning("other users of this machine can see --password: use --password-stdin");
             password
         }
         None if args.password_stdin => {
@@ -216,10 +216,10 @@ pub(crate) async fn login(client: &Client, args: LoginArgs) -> Result<()> {
         None => prompt_line("Password: ", false)?,
     };
     if user.is_empty() || secret.is_empty() {
-        bail!(Usage("a login needs a name and a password".to_owned()));
+        bail!(Usage("a user name and a password are required".to_owned()));
     }
     let login = Login { user, secret };
-    let answer: Value = client.post("/auth", Some(&login.json(&server))).await?;
+    let response: Value = client.post("/auth", Some(&login.json(&server))).await?;
     let mut config = Config::read()?;
     match config.helper(&server) {
         Some(helper) => {
@@ -231,46 +231,48 @@ pub(crate) async fn login(client: &Client, args: LoginArgs) -> Result<()> {
             let auth = BASE64_STANDARD.encode(format!("{}:{}", login.user, login.secret));
             config.auths().insert(server, json!({"auth": auth}));
             config.write()?;
-            note(format!("The password is in {}, in the clear.", config.path.display()));
+            note(format!("The password is stored unencrypted in {}.", config.path.display()));
         }
     }
-    print_line(answer["Status"].as_str().unwrap_or("Login Succeeded"))
+    print_line(response["Status"].as_str().unwrap_or("Login Succeeded"))
 }
 
 /// `meshctl logout`.
 pub(crate) fn logout(args: &LogoutArgs) -> Result<()> {
     let server = key(args.server.as_deref());
     let mut config = Config::read()?;
-    let mut known = false;
+    let mut removed = false;
     if let Some(helper) = config.helper(&server) {
-        known = run_helper(&helper, "erase", &server).is_ok();
+        removed = run_helper(&helper, "erase", &server).is_ok();
     }
     if config.auths().remove(&server).is_some() {
         config.write()?;
-        known = true;
+        removed = true;
     }
-    let text = if known { "Removing login credentials for" } else { "Not logged in to" };
+    let text = if removed { "Removing login credentials for" } else { "Not logged in to" };
     print_line(format!("{text} {server}"))
 }
 
-/// Prompts on the terminal and reads a line. The input is echoed only if `shown` is true.
-pub(crate) fn prompt_line(question: &str, shown: bool) -> Result<String> {
+/// Prompts on the terminal and reads a line. The input is echoed only if `echo` is true.
+pub(crate) fn prompt_line(question: &str, echo: bool) -> Result<String> {
     let stdin = io::stdin();
     if !stdin.is_terminal() {
-        bail!(Usage("there is no terminal to ask: give --username and --password-stdin".into()));
+        bail!(Usage(
+            "cannot prompt without a terminal: use --username and --password-stdin".into()
+        ));
     }
     prompt(question);
-    let before = tcgetattr(&stdin).context("cannot ask the terminal")?;
-    if !shown {
-        let mut hidden = before.clone();
+    let original = tcgetattr(&stdin).context("cannot read the terminal's settings")?;
+    if !echo {
+        let mut hidden = original.clone();
         hidden.local_flags.remove(LocalFlags::ECHO);
         tcsetattr(&stdin, SetArg::TCSANOW, &hidden).context("cannot hide the password")?;
     }
     let mut line = String::new();
     let read = stdin.read_line(&mut line);
-    if !shown {
+    if !echo {
         prompt("\n");
-        tcsetattr(&stdin, SetArg::TCSANOW, &before).context("cannot reset the terminal")?;
+        tcsetattr(&stdin, SetArg::TCSANOW, &original).context("cannot reset the terminal")?;
     }
     read.context("cannot read the answer")?;
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
@@ -306,8 +308,8 @@ mod tests {
         let sent = known.login("b.test").unwrap().unwrap().json("b.test");
         assert_eq!(sent, json!({"identitytoken": "t", "serveraddress": "b.test"}));
         assert!(known.login("c.test").unwrap().is_none());
-        let kept = config(json!({"credsStore": "x", "credHelpers": {"a.test": "y"}}));
-        assert_eq!(kept.helper("a.test").unwrap(), "docker-credential-y");
-        assert_eq!(kept.helper("b.test").unwrap(), "docker-credential-x");
+        let with_helpers = config(json!({"credsStore": "x", "credHelpers": {"a.test": "y"}}));
+        assert_eq!(with_helpers.helper("a.test").unwrap(), "docker-credential-y");
+        assert_eq!(with_helpers.helper("b.test").unwrap(), "docker-credential-x");
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     inspect::inspect_all,
     old_daemon,
     output::{
-        InspectFormat, ListArgs, Table, fields, for_each, natural, objects, print_deleted,
+        InspectFormat, ListArgs, Table, fields, for_each, natural_key, objects, print_deleted,
         print_line, prompt, short, warning,
     },
     paths,
@@ -42,7 +42,7 @@ pub(crate) enum Command {
         container: String,
     },
     /// List networks
-    #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, MORE]))]
+    #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, EXTRA_FIELDS]))]
     Ls(ListArgs),
     /// Show details of networks
     Inspect {
@@ -55,7 +55,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         format: InspectFormat,
     },
-    /// Remove all networks that nothing uses
+    /// Remove all unused networks
     Prune {
         /// Filter by label=KEY, label!=KEY, or until=TIME for the creation time (may be repeated)
         #[arg(long, value_name = "KEY=VALUE")]
@@ -65,13 +65,13 @@ pub(crate) enum Command {
         force: bool,
     },
     /// Show the encrypted paths between nodes: packets, keys, drops, MTU, round-trip time, loss
-    #[command(after_help = fields(&[], &[paths::COLUMNS, paths::MORE]))]
+    #[command(after_help = fields(&[], &[paths::COLUMNS, paths::EXTRA_FIELDS]))]
     Stats(paths::StatsArgs),
     /// Replace the keys of encrypted networks
     ///
-    /// Nothing is lost meanwhile. A node that is down gets new keys anyway when it is back.
+    /// No packets are lost during the rotation. A node that is down gets new keys when it returns.
     RotateKeys {
-        /// Only for the nodes on this network; all encrypted networks if not given
+        /// Rotate only the keys of the nodes on this network [default: all encrypted networks]
         network: Option<String>,
         /// Do not wait until the new keys are in use
         #[arg(short, long)]
@@ -94,28 +94,28 @@ pub(crate) struct CreateArgs {
     /// The driver: `overlay` for the whole cluster, or `bridge` for this node's containers
     #[arg(short, long, default_value = "overlay")]
     driver: String,
-    /// Give its tasks IPv4 addresses; with `false` they have only IPv6
+    /// Assign IPv4 addresses; with `false`, the network is IPv6-only
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(value_name = "BOOL")]
     ipv4: Option<bool>,
-    /// Give its tasks IPv6 addresses too; an IPv6 --subnet says the same
+    /// Also assign IPv6 addresses; implied by an IPv6 --subnet
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(value_name = "BOOL")]
     ipv6: Option<bool>,
-    /// A subnet, one of each family. Without one, IPv4 is leased from the cluster's pool and grows,
-    /// and IPv6 is a unique local /64
+    /// A subnet, at most one per address family. By default, the IPv4 subnet is leased from the
+    /// cluster's pool and grows as needed, and the IPv6 subnet is a unique local /64
     #[arg(long, value_delimiter = ',', value_name = "CIDR")]
     subnet: Vec<String>,
-    /// The gateway inside a subnet, one of each family; its first address if not given
+    /// A subnet's gateway, at most one per address family [default: the subnet's first address]
     #[arg(long, value_delimiter = ',', value_name = "IP")]
     gateway: Vec<String>,
-    /// Lease addresses from this part of a subnet only; one of each family
+    /// Lease addresses only from this part of a subnet; at most one range per address family
     #[arg(long, value_delimiter = ',', value_name = "CIDR")]
     ip_range: Vec<String>,
     /// Never lease this address of a subnet (may be repeated)
     #[arg(long, value_name = "NAME=IP")]
     aux_address: Vec<String>,
-    /// Encrypt packets between nodes; they are encrypted unless this is `false`
+    /// Encrypt packets between nodes [default: true]
     #[arg(
         long,
         value_name = "BOOL",
@@ -125,26 +125,26 @@ pub(crate) struct CreateArgs {
     )]
     encrypt: Option<bool>,
     /// A driver option: `com.docker.network.driver.mtu=BYTES`; `encrypted` in place of --encrypt;
-    /// or `routed`, which makes all ports of its tasks reachable at their IPv6 addresses and turns
-    /// IPv6 masquerading off (may be repeated)
+    /// or `routed`, which makes all ports of the network's tasks reachable at their IPv6 addresses
+    /// and turns IPv6 masquerading off (may be repeated)
     #[arg(short, long, value_name = "KEY=VALUE")]
     opt: Vec<String>,
-    /// Let containers attach: those of `docker run`, and of other runtimes through CNI
+    /// Allow containers to attach, from `docker run` or from other runtimes through CNI
     #[arg(long)]
     attachable: bool,
-    /// Give its tasks no route to the outside
+    /// Do not route traffic from this network to the outside
     #[arg(long)]
     internal: bool,
     /// A label (may be repeated)
     #[arg(long, value_name = "KEY=VALUE")]
     label: Vec<String>,
-    /// Its name
+    /// The name of the new network
     name: String,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ConnectArgs {
-    /// Another name of the container on this network (may be repeated)
+    /// An alias for the container on this network (may be repeated)
     #[arg(long, value_delimiter = ',', value_name = "NAME")]
     alias: Vec<String>,
     /// `com.docker.network.endpoint.ifname=NAME` names the interface
@@ -159,7 +159,7 @@ pub(crate) struct ConnectArgs {
     /// A fixed IPv6 address
     #[arg(long, value_name = "IP")]
     ip6: Option<Ipv6Addr>,
-    /// The container's own name for another container (may be repeated)
+    /// An alias by which this container reaches another container (may be repeated)
     #[arg(long, value_name = "CONTAINER:ALIAS")]
     link: Vec<String>,
     /// The network's name or id
@@ -170,7 +170,7 @@ pub(crate) struct ConnectArgs {
 
 const COLUMNS: &[(&str, &str)] =
     &[("NETWORK ID", "ID"), ("NAME", "Name"), ("DRIVER", "Driver"), ("SCOPE", "Scope")];
-const MORE: &[(&str, &str)] = &[
+const EXTRA_FIELDS: &[(&str, &str)] = &[
     ("CREATED AT", "CreatedAt"),
     ("INTERNAL", "Internal"),
     ("IPV4", "IPv4"),
@@ -228,18 +228,18 @@ fn options(args: &CreateArgs) -> Result<Map> {
     let mut options: Map = key_values(&args.opt).collect();
     let Some(encrypt) = args.encrypt else { return Ok(options) };
     if options.insert("encrypted".into(), encrypt.to_string()).is_some() {
-        bail!(Usage("--encrypt and --opt encrypted are equivalent: give one of them".into()));
+        bail!(Usage("--encrypt and --opt encrypted are equivalent: use only one".into()));
     }
     Ok(options)
 }
 
-/// Sorts the flags about addresses into one entry for each family. The daemon validates the values.
+/// Groups the address flags into one entry for each family. The daemon validates the values.
 fn ipam_configs(args: &CreateArgs) -> Result<Vec<IpamConfig>> {
     let mut configs = Vec::new();
     for (family, is_ipv6) in [("IPv4", false), ("IPv6", true)] {
-        let is_of_family = |text: &str| text.contains(':') == is_ipv6;
-        let one = |flag: &str, values: &[String]| {
-            let mut values = values.iter().filter(|value| !value.is_empty() && is_of_family(value));
+        let in_family = |text: &str| text.contains(':') == is_ipv6;
+        let single = |flag: &str, values: &[String]| {
+            let mut values = values.iter().filter(|value| !value.is_empty() && in_family(value));
             match (values.next(), values.next()) {
                 (first, None) => Ok(first.cloned().unwrap_or_default()),
                 _ => {
@@ -247,11 +247,11 @@ fn ipam_configs(args: &CreateArgs) -> Result<Vec<IpamConfig>> {
                 }
             }
         };
-        let aux_addresses = key_values(&args.aux_address).filter(|(_, ip)| is_of_family(ip));
+        let aux_addresses = key_values(&args.aux_address).filter(|(_, ip)| in_family(ip));
         configs.push(IpamConfig {
-            subnet: one("subnet", &args.subnet)?,
-            ip_range: one("ip-range", &args.ip_range)?,
-            gateway: one("gateway", &args.gateway)?,
+            subnet: single("subnet", &args.subnet)?,
+            ip_range: single("ip-range", &args.ip_range)?,
+            gateway: single("gateway", &args.gateway)?,
             auxiliary_addresses: aux_addresses.collect(),
         });
     }
@@ -301,9 +301,9 @@ async fn connect(client: &Client, args: ConnectArgs) -> Result<()> {
 
 async fn prune(client: &Client, filter: &[String], force: bool) -> Result<()> {
     let query = filter_query(filter)?;
-    let question = "WARNING! This will remove all networks that nothing uses.\n\
+    let question = "WARNING! This will remove all unused networks.\n\
                     Are you sure you want to continue? [y/N] ";
-    if !force && !confirmed(question)? {
+    if !force && !confirm(question)? {
         bail!("nothing was removed");
     }
     let pruned: NetworksPruned = client.post(&format!("/networks/prune?{query}"), NO_BODY).await?;
@@ -314,7 +314,7 @@ async fn prune(client: &Client, filter: &[String], force: bool) -> Result<()> {
 }
 
 /// Asks the user for confirmation. End of input counts as no.
-pub(crate) fn confirmed(question: &str) -> Result<bool> {
+pub(crate) fn confirm(question: &str) -> Result<bool> {
     prompt(question);
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).context("cannot read the answer")?;
@@ -324,14 +324,14 @@ pub(crate) fn confirmed(question: &str) -> Result<bool> {
 async fn list(client: &Client, args: ListArgs) -> Result<()> {
     let query = args.query(FILTERS, std::iter::empty())?;
     let mut networks: Vec<Network> = client.get(&format!("/networks?{query}")).await?;
-    networks.sort_by_key(|network| natural(&network.name));
+    networks.sort_by_key(|network| natural_key(&network.name));
     let id = |network: &Network| {
         if args.no_trunc { network.id.clone() } else { short(&network.id) }
     };
-    if args.ids_alone() {
+    if args.ids_only() {
         return networks.iter().try_for_each(|network| print_line(id(network)));
     }
-    let mut table = Table::with_more(COLUMNS, MORE);
+    let mut table = Table::with_extra(COLUMNS, EXTRA_FIELDS);
     for network in &networks {
         let labels: Vec<_> = network.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
         let subnets: Vec<_> = network.ipam.config.iter().map(|it| it.subnet.as_str()).collect();

@@ -10,8 +10,8 @@ use crate::{
     flags::key_values,
     inspect::inspect_all,
     output::{
-        self, Format, InspectFormat, ListArgs, Screen, Table, fields, for_each, natural, objects,
-        print_line, title,
+        self, Format, InspectFormat, Layout, ListArgs, Table, fields, for_each, natural_key,
+        objects, print_line, title,
     },
     role::{self, Role},
     service::ps::{self, TaskListArgs},
@@ -35,14 +35,14 @@ pub(crate) enum Command {
         #[command(flatten)]
         format: InspectFormat,
     },
-    /// Show the counters of a node's data plane and gossip, with the reason of each drop
+    /// Show the counters of a node's data plane and gossip, including the reason for each drop
     Stats {
-        /// Name or id; by default the current node
+        /// Name or id [default: the current node]
         node: Option<String>,
-        /// Only counters that are not zero
+        /// Show only non-zero counters
         #[arg(long)]
         nonzero: bool,
-        /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
+        /// Output format: `table`, `json` (one object per line), a Go template, or `table TEMPLATE`
         #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
         format: Format,
     },
@@ -65,7 +65,7 @@ pub(crate) enum Command {
     Ps {
         #[command(flatten)]
         list: TaskListArgs,
-        /// Names or ids; by default `self`, the current node
+        /// Names or ids [default: `self`, the current node]
         nodes: Vec<String>,
     },
     /// Remove nodes that are down from the cluster
@@ -85,7 +85,7 @@ pub(crate) struct UpdateArgs {
     /// Whether the node accepts tasks
     #[arg(long, value_enum)]
     availability: Option<Availability>,
-    /// Its role in the cluster
+    /// The node's role in the cluster
     #[arg(long, value_enum)]
     role: Option<Role>,
     /// Add or replace a label (may be repeated)
@@ -110,7 +110,7 @@ const COLUMNS: &[(&str, &str)] = &[
     ("SELF", "Self"),
 ];
 /// How many of the [`COLUMNS`] a table has by default. The next is added if any node is behind NAT.
-const USUAL: usize = 6;
+const DEFAULT_COLUMN_COUNT: usize = 6;
 const FILTERS: &[&str] = &["id", "label", "membership", "name", "node.label", "role"];
 const COUNTERS: &[(&str, &str)] = &[("COUNTER", "Counter"), ("KIND", "Kind"), ("VALUE", "Value")];
 
@@ -118,11 +118,11 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     match command {
         Command::Ls(args) => list(client, args).await,
         Command::Inspect { nodes, pretty, format } => {
-            let names = resolved(client, nodes).await?;
+            let names = resolve_self(client, nodes).await?;
             let (found, failed) =
                 inspect_all(client, &names, |name| format!("/nodes/{name}")).await;
             match pretty {
-                true => output::pretty(&found, Screen::Node)?,
+                true => output::pretty(&found, Layout::Node)?,
                 false => objects(&found, &format)?,
             }
             failed
@@ -130,16 +130,16 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Stats { node, nonzero, format } => stats(client, node, nonzero, format).await,
         Command::Update(args) => update(client, args).await,
         Command::Promote { nodes } => {
-            role::change(client, &resolved(client, nodes).await?, Role::Manager).await
+            role::change(client, &resolve_self(client, nodes).await?, Role::Manager).await
         }
         Command::Demote { nodes } => {
-            role::change(client, &resolved(client, nodes).await?, Role::Worker).await
+            role::change(client, &resolve_self(client, nodes).await?, Role::Worker).await
         }
         Command::Ps { list, mut nodes } => {
             if nodes.is_empty() {
                 nodes.push("self".to_owned());
             }
-            ps::of_nodes(client, &list, &resolved(client, nodes).await?).await
+            ps::for_nodes(client, &list, &resolve_self(client, nodes).await?).await
         }
         Command::Rm { nodes, force } => {
             let query = if force { "?force=1" } else { "" };
@@ -155,21 +155,21 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 async fn list(client: &Client, args: ListArgs) -> Result<()> {
     let query = args.query(FILTERS, std::iter::empty())?;
     let mut nodes: Vec<Node> = client.get(&format!("/nodes?{query}")).await?;
-    nodes.sort_by_key(|node| natural(&node.description.hostname));
-    if args.ids_alone() {
+    nodes.sort_by_key(|node| natural_key(&node.description.hostname));
+    if args.ids_only() {
         return nodes.iter().try_for_each(|node| print_line(&node.id));
     }
     let info: Info = client.get("/info").await?;
     let trust = info.swarm.cluster.map(|cluster| cluster.tls_info).unwrap_or_default();
-    let mut found = warnings::read(client, None).await?.unwrap_or_default();
-    found.retain(|warning| nodes.iter().any(|node| warning.node_ids.contains(&node.id)));
+    let mut node_warnings = warnings::read(client, None).await?.unwrap_or_default();
+    node_warnings.retain(|warning| nodes.iter().any(|node| warning.node_ids.contains(&node.id)));
     let has_nat = nodes.iter().any(|node| node.nat.is_some());
     // Without NAT the rows have exactly the stock CLI's fields, also in JSON.
-    let shown = &COLUMNS[..USUAL + usize::from(has_nat)];
-    let mut table = Table::with_more(shown, &COLUMNS[USUAL + 1..]);
+    let columns = &COLUMNS[..DEFAULT_COLUMN_COUNT + usize::from(has_nat)];
+    let mut table = Table::with_extra(columns, &COLUMNS[DEFAULT_COLUMN_COUNT + 1..]);
     for node in nodes {
-        let own = node.id == info.swarm.node_id;
-        let mark = if own && args.format == Format::Table { " *" } else { "" };
+        let is_self = node.id == info.swarm.node_id;
+        let mark = if is_self && args.format == Format::Table { " *" } else { "" };
         let manager = node.manager_status.map(|status| match status.leader {
             true => "Leader".to_owned(),
             false => title(&status.reachability),
@@ -183,11 +183,11 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
             json!(node.description.engine.engine_version),
         ];
         row.extend(has_nat.then(|| json!(node.nat.as_ref().map_or("", NatInfo::kind))));
-        row.extend([json!(tls_status(&node.description.tls_info, &trust)), json!(own)]);
+        row.extend([json!(tls_status(&node.description.tls_info, &trust)), json!(is_self)]);
         table.values(row);
     }
     table.print(&args.format)?;
-    warnings::print(found.into_iter().map(|warning| warning.text));
+    warnings::print(node_warnings.into_iter().map(|warning| warning.text));
     Ok(())
 }
 
@@ -202,7 +202,7 @@ fn tls_status(node: &TlsInfo, cluster: &TlsInfo) -> &'static str {
 }
 
 /// Replaces `self` with the id of the node that the client is connected to.
-async fn resolved(client: &Client, nodes: Vec<String>) -> Result<Vec<String>> {
+async fn resolve_self(client: &Client, nodes: Vec<String>) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for node in nodes {
         if node == "self" {
@@ -219,7 +219,7 @@ async fn stats(client: &Client, node: Option<String>, nonzero: bool, format: For
     let query = node.map(|node| format!("?node={}", escape(&node))).unwrap_or_default();
     let mut stats: NodeStats = client.get(&format!("/mesh/node/stats{query}")).await?;
     stats.counters.retain(|counter| !nonzero || counter.value > 0);
-    let mut table = Table::with_more(COUNTERS, &[("NODE", "Node")]);
+    let mut table = Table::with_extra(COUNTERS, &[("NODE", "Node")]);
     for counter in stats.counters {
         table.values(vec![
             json!(counter.name),
@@ -245,10 +245,10 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
 fn edit(spec: &mut Value, args: &UpdateArgs) -> Result<()> {
     let Some(fields) = spec.as_object_mut() else { bail!("the node has no spec") };
     if let Some(availability) = args.availability {
-        fields.insert("Availability".into(), json!(availability.word()));
+        fields.insert("Availability".into(), json!(availability.as_str()));
     }
     if let Some(role) = args.role {
-        fields.insert("Role".into(), json!(role.word()));
+        fields.insert("Role".into(), json!(role.as_str()));
     }
     let labels = fields.entry("Labels").or_insert(Value::Null);
     if labels.is_null() {
@@ -287,9 +287,9 @@ mod tests {
             "Labels": {"kept": "2", "zone": "a", "ssd": ""},
         });
         assert_eq!(spec, expected);
-        let mut bare = json!({"Labels": null});
-        edit(&mut bare, &args).unwrap();
-        assert_eq!(bare["Labels"]["zone"], "a");
+        let mut unlabelled = json!({"Labels": null});
+        edit(&mut unlabelled, &args).unwrap();
+        assert_eq!(unlabelled["Labels"]["zone"], "a");
         assert!(edit(&mut Value::Null, &args).is_err());
     }
 }

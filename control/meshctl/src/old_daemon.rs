@@ -49,7 +49,7 @@ pub(crate) fn publish_ipv6(flag: Option<bool>) -> Option<&'static str> {
     flag.and(Some("for --publish-ipv6"))
 }
 
-/// Fails if there is a setting, and the daemon would ignore it.
+/// Fails if `setting` is present and the daemon would ignore it.
 pub(crate) async fn check(client: &Client, setting: Option<&str>) -> Result<()> {
     let Some(setting) = setting else { return Ok(()) };
     let status: Status = client.get("/mesh/status").await?;

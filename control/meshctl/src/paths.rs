@@ -18,16 +18,16 @@ use crate::{
 };
 
 /// The polling interval.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long `rotate-keys` waits for the new keys.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub(crate) struct StatsArgs {
-    /// How long to measure the rates; 0s leaves them out
+    /// The period over which rates are measured; 0s omits the rates
     #[arg(long, value_parser = duration, default_value = "1s", value_name = "DURATION")]
     interval: u64,
-    /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
+    /// Output format: `table`, `json` (one object per line), a Go template, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
 }
@@ -56,7 +56,7 @@ pub(crate) const COLUMNS: &[(&str, &str)] = &[
     ("BPF IN", "BPFReceivedPackets"),
     ("LOSS", "Loss"),
 ];
-pub(crate) const MORE: &[(&str, &str)] = &[
+pub(crate) const EXTRA_FIELDS: &[(&str, &str)] = &[
     ("REASON", "Reason"),
     ("BACKEND", "Backend"),
     ("PEER BACKEND", "PeerBackend"),
@@ -84,7 +84,7 @@ async fn fetch_paths(client: &Client) -> Result<NetworkPaths> {
 
 pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
     let before = fetch_paths(client).await?;
-    let began = Instant::now();
+    let started = Instant::now();
     let measured = args.interval > 0;
     let now = if measured {
         tokio::time::sleep(Duration::from_nanos(args.interval)).await;
@@ -92,19 +92,19 @@ pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
     } else {
         before.clone()
     };
-    let seconds = began.elapsed().as_secs_f64();
-    let then: BTreeMap<Pair, &NetworkPath> = pairs(&before).collect();
+    let seconds = started.elapsed().as_secs_f64();
+    let previous: BTreeMap<Pair, &NetworkPath> = pairs(&before).collect();
     let unknown = BpfState::OldRelease.name();
-    let mut table = Table::with_more(COLUMNS, MORE);
+    let mut table = Table::with_extra(COLUMNS, EXTRA_FIELDS);
     for node in &now.nodes {
         if !node.error.is_empty() {
             note(format!("{}: {}", node.name, node.error));
         }
         for path in &node.paths {
-            let earlier = then.get(&(node.node_id.clone(), path.node_id.clone()));
-            let rate = |of: fn(&NetworkPath) -> u64| match earlier {
+            let earlier = previous.get(&(node.node_id.clone(), path.node_id.clone()));
+            let rate = |counter: fn(&NetworkPath) -> u64| match earlier {
                 Some(earlier) if measured => {
-                    let bytes = of(path).saturating_sub(of(earlier)) as f64;
+                    let bytes = counter(path).saturating_sub(counter(earlier)) as f64;
                     size((bytes / seconds) as u64)
                 }
                 _ => String::new(),
@@ -157,10 +157,10 @@ pub(crate) async fn rotate_keys(
     let members = match network {
         None => None,
         Some(name) => {
-            let found: Network =
+            let details: Network =
                 client.get(&format!("/networks/{}?scope=swarm", escape(name))).await?;
-            let peers = found.peers.into_iter().map(|peer| peer.name).collect::<BTreeSet<_>>();
-            (!found.ingress).then_some(peers)
+            let peers = details.peers.into_iter().map(|peer| peer.name).collect::<BTreeSet<_>>();
+            (!details.ingress).then_some(peers)
         }
     };
     let before = fetch_paths(client).await?;
@@ -169,43 +169,46 @@ pub(crate) async fn rotate_keys(
     if detach {
         return Ok(());
     }
-    let asked = wanted(&before, members.as_ref());
-    let began = Instant::now();
+    let old_epochs = epochs_to_replace(&before, members.as_ref());
+    let started = Instant::now();
     loop {
         let now = fetch_paths(client).await?;
-        let old = waiting(&asked, &now);
+        let old = pending_paths(&old_epochs, &now);
         if old.is_empty() {
-            return print_line(format!("New keys are in use on {} paths.", asked.len()));
+            return print_line(format!("New keys are in use on {} paths.", old_epochs.len()));
         }
-        if began.elapsed() > ROTATION_TIMEOUT {
+        if started.elapsed() > ROTATION_TIMEOUT {
             bail!(
-                "after {ROTATION_TIMEOUT:?} {} of {} paths have their old keys",
+                "after {ROTATION_TIMEOUT:?}, {} of {} paths still use their old keys",
                 old.len(),
-                asked.len()
+                old_epochs.len()
             );
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the paths whose rotation must be waited for, with their current key epochs. Paths
 /// without keys or with an unreachable node are skipped, because they get new keys anyway when they
 /// recover.
-fn wanted(report: &NetworkPaths, members: Option<&BTreeSet<String>>) -> BTreeMap<Pair, u64> {
+fn epochs_to_replace(
+    report: &NetworkPaths,
+    members: Option<&BTreeSet<String>>,
+) -> BTreeMap<Pair, u64> {
     let names: BTreeMap<&str, &str> =
         report.nodes.iter().map(|node| (&*node.node_id, &*node.name)).collect();
     let member = |id: &str| {
         members.is_none_or(|members| names.get(id).is_some_and(|name| members.contains(*name)))
     };
-    let kept =
+    let affected =
         pairs(report).filter(|((from, to), path)| path.state == "up" && member(from) && member(to));
-    kept.filter_map(|(pair, path)| Some((pair, path.epoch?))).collect()
+    affected.filter_map(|(pair, path)| Some((pair, path.epoch?))).collect()
 }
 
-/// Returns the paths in `asked` that still use their old keys.
-fn waiting<'a>(asked: &'a BTreeMap<Pair, u64>, now: &NetworkPaths) -> Vec<&'a Pair> {
+/// Returns the paths in `old_epochs` that still use their old keys.
+fn pending_paths<'a>(old_epochs: &'a BTreeMap<Pair, u64>, now: &NetworkPaths) -> Vec<&'a Pair> {
     let now: BTreeMap<Pair, &NetworkPath> = pairs(now).collect();
-    let old = asked.iter().filter(|(pair, epoch)| {
+    let old = old_epochs.iter().filter(|(pair, epoch)| {
         now.get(*pair).is_some_and(|path| path.epoch.is_some_and(|now| now <= **epoch))
     });
     old.map(|(pair, _)| pair).collect()
@@ -267,13 +270,13 @@ mod tests {
             ("a", "c", "no keys", None),
             ("c", "a", "silent", Some(3)),
         ]);
-        let all = wanted(&before, None);
-        assert_eq!(all.len(), 2, "what is not up is not waited for");
+        let all = epochs_to_replace(&before, None);
+        assert_eq!(all.len(), 2, "only paths that are up are waited for");
         let half = report(&[("a", "b", "up", Some(4)), ("b", "a", "up", Some(3))]);
-        assert_eq!(waiting(&all, &half), [&("id-b".to_owned(), "id-a".to_owned())]);
-        assert!(waiting(&all, &report(&[("a", "b", "up", Some(4))])).is_empty());
+        assert_eq!(pending_paths(&all, &half), [&("id-b".to_owned(), "id-a".to_owned())]);
+        assert!(pending_paths(&all, &report(&[("a", "b", "up", Some(4))])).is_empty());
         let others: BTreeSet<String> = ["a".to_owned(), "c".to_owned()].into();
-        assert!(wanted(&before, Some(&others)).is_empty());
+        assert!(epochs_to_replace(&before, Some(&others)).is_empty());
     }
 
     #[test]

@@ -16,19 +16,19 @@ pub(crate) fn create(file: &Path) -> io::Result<File> {
 
 /// Writes a temporary file and renames it, so that a failure leaves the previous content intact.
 pub(crate) fn replace(file: &Path, bytes: &[u8]) -> Result<()> {
-    write_aside(file, bytes).with_context(|| format!("cannot write {}", file.display()))
+    write_and_rename(file, bytes).with_context(|| format!("cannot write {}", file.display()))
 }
 
-fn write_aside(file: &Path, bytes: &[u8]) -> Result<()> {
+fn write_and_rename(file: &Path, bytes: &[u8]) -> Result<()> {
     let file = fs::canonicalize(file).or_else(|_| std::path::absolute(file))?;
-    let special = fs::symlink_metadata(&file).is_ok_and(|found| !found.is_file());
+    let special = fs::symlink_metadata(&file).is_ok_and(|metadata| !metadata.is_file());
     ensure!(!special, "it is not a regular file (`-` writes to standard output)");
-    let dir = file.parent().context("it is in no directory")?;
-    let draft = dir.join(format!(".mesh-draft-{:x}", rand::random::<u64>()));
-    let mut out = create(&draft)?;
+    let dir = file.parent().context("the path has no parent directory")?;
+    let temporary = dir.join(format!(".mesh-draft-{:x}", rand::random::<u64>()));
+    let mut out = create(&temporary)?;
     let written = out.write_all(bytes).and_then(|()| out.sync_all());
-    if let Err(error) = written.and_then(|()| fs::rename(&draft, &file)) {
-        let _ = fs::remove_file(&draft);
+    if let Err(error) = written.and_then(|()| fs::rename(&temporary, &file)) {
+        let _ = fs::remove_file(&temporary);
         return Err(error.into());
     }
     Ok(File::open(dir)?.sync_all()?)

@@ -12,14 +12,14 @@ use crate::{
 /// A node's role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Role {
-    /// Holds the cluster's state too
+    /// Runs tasks and holds the cluster's state
     Manager,
     /// Runs tasks
     Worker,
 }
 
 impl Role {
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Manager => "manager",
             Self::Worker => "worker",
@@ -31,9 +31,9 @@ impl Role {
 pub(crate) async fn change(client: &Client, nodes: &[String], role: Role) -> Result<()> {
     for_each(nodes, async |node| {
         let path = format!("/nodes/{}", escape(&node));
-        let now: Value = client.get(&path).await?;
-        if now["Spec"]["Role"] == role.word() {
-            return print_line(format!("Node {node} is already a {}.", role.word()));
+        let current: Value = client.get(&path).await?;
+        if current["Spec"]["Role"] == role.as_str() {
+            return print_line(format!("Node {node} is already a {}.", role.as_str()));
         }
         client.modify("/nodes", &path, "", |spec| set(spec, role)).await?;
         print_line(match role {
@@ -46,6 +46,6 @@ pub(crate) async fn change(client: &Client, nodes: &[String], role: Role) -> Res
 
 fn set(spec: &mut Value, role: Role) -> Result<()> {
     let Some(fields) = spec.as_object_mut() else { bail!("the node has no spec") };
-    fields.insert("Role".into(), json!(role.word()));
+    fields.insert("Role".into(), json!(role.as_str()));
     Ok(())
 }

@@ -15,8 +15,8 @@ use crate::{
     flags::key_values,
     inspect::inspect_all,
     output::{
-        InspectFormat, ListArgs, Screen, Table, ago, fields, for_each, natural, objects, pretty,
-        print_line,
+        InspectFormat, Layout, ListArgs, Table, ago, fields, for_each, natural_key, objects,
+        pretty, print_line,
     },
 };
 
@@ -26,15 +26,15 @@ const BYTES_MAX: u64 = 2 << 20;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Create one from a file or from standard input
+    /// Create a secret or config from a file or from standard input
     Create(CreateArgs),
-    /// List them
-    #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, MORE]))]
+    /// List secrets or configs
+    #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, EXTRA_FIELDS]))]
     Ls(ListArgs),
-    /// Show their details; never the content of a secret
+    /// Show details of secrets or configs; a secret's content is never shown
     Inspect {
         /// Names or ids
-        #[arg(required = true)]
+        #[arg(required = true, value_name = "NAME")]
         payloads: Vec<String>,
         /// Print readable text instead of JSON
         #[arg(long, conflicts_with = "format")]
@@ -42,11 +42,11 @@ pub(crate) enum Command {
         #[command(flatten)]
         format: InspectFormat,
     },
-    /// Remove those that no service refers to
+    /// Remove secrets or configs that no service uses
     #[command(alias = "remove")]
     Rm {
         /// Names or ids
-        #[arg(required = true)]
+        #[arg(required = true, value_name = "NAME")]
         payloads: Vec<String>,
     },
 }
@@ -59,12 +59,12 @@ pub(crate) struct CreateArgs {
     /// With `golang`, the content is a template that each node expands for its tasks
     #[arg(long, value_name = "DRIVER")]
     template_driver: Option<String>,
-    /// A program on the managers that gives the value, instead of a file
+    /// Get the value from this driver, a program on the managers, instead of from a file
     #[arg(short, long, value_name = "DRIVER", conflicts_with = "file")]
     driver: Option<String>,
-    /// Its name
+    /// The name of the new secret or config
     name: String,
-    /// The file; `-`: standard input
+    /// The file with the content, or `-` for standard input
     #[arg(required_unless_present = "driver")]
     file: Option<String>,
 }
@@ -84,7 +84,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// The noun to use in messages.
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Secret => "secret",
             Self::Config => "config",
@@ -102,27 +102,27 @@ impl Kind {
 
 const COLUMNS: &[(&str, &str)] =
     &[("ID", "ID"), ("NAME", "Name"), ("CREATED", "CreatedAt"), ("UPDATED", "UpdatedAt")];
-const MORE: &[(&str, &str)] = &[("DRIVER", "Driver"), ("LABELS", "Labels")];
+const EXTRA_FIELDS: &[(&str, &str)] = &[("DRIVER", "Driver"), ("LABELS", "Labels")];
 const FILTERS: &[&str] = &["id", "label", "name"];
 
 pub(crate) async fn run(client: &Client, kind: Kind, command: Command) -> Result<()> {
-    let all = kind.path();
+    let collection = kind.path();
     match command {
         Command::Create(args) => create(client, kind, args).await,
         Command::Ls(args) => list(client, kind, args).await,
-        Command::Inspect { payloads, pretty: for_people, format } => {
+        Command::Inspect { payloads: names, pretty: is_pretty, format } => {
             let (found, failed) =
-                inspect_all(client, &payloads, |name| format!("{all}/{name}")).await;
-            match for_people {
-                true => pretty(&found, Screen::Secret)?,
+                inspect_all(client, &names, |name| format!("{collection}/{name}")).await;
+            match is_pretty {
+                true => pretty(&found, Layout::Secret)?,
                 false => objects(&found, &format)?,
             }
             failed
         }
-        Command::Rm { payloads } => {
-            for_each(&payloads, async |payload| {
-                client.delete(&format!("{all}/{}", escape(&payload))).await?;
-                print_line(payload)
+        Command::Rm { payloads: names } => {
+            for_each(&names, async |name| {
+                client.delete(&format!("{collection}/{}", escape(&name))).await?;
+                print_line(name)
             })
             .await
         }
@@ -155,14 +155,14 @@ async fn create(client: &Client, kind: Kind, args: CreateArgs) -> Result<()> {
 
 async fn list(client: &Client, kind: Kind, args: ListArgs) -> Result<()> {
     let query = args.query(FILTERS, std::iter::empty())?;
-    let mut payloads: Vec<Secret> = client.get(&format!("{}?{query}", kind.path())).await?;
-    payloads.sort_by_key(|payload| natural(&payload.spec.name));
-    if args.ids_alone() {
-        return payloads.iter().try_for_each(|payload| print_line(&payload.id));
+    let mut items: Vec<Secret> = client.get(&format!("{}?{query}", kind.path())).await?;
+    items.sort_by_key(|item| natural_key(&item.spec.name));
+    if args.ids_only() {
+        return items.iter().try_for_each(|item| print_line(&item.id));
     }
     let now = Timestamp::now();
-    let mut table = Table::with_more(COLUMNS, MORE);
-    for Secret { id, created_at, updated_at, spec, .. } in payloads {
+    let mut table = Table::with_extra(COLUMNS, EXTRA_FIELDS);
+    for Secret { id, created_at, updated_at, spec, .. } in items {
         let labels: Vec<_> = spec.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
         let since = |time: &str| format!("{} ago", ago(time, now));
         let (created, updated) = (since(&created_at), since(&updated_at));

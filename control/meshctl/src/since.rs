@@ -6,13 +6,13 @@ use crate::flags::long_duration;
 
 /// Converts a point in time to the daemon's format, which is Unix time as `seconds.nanoseconds`.
 pub(crate) fn unix(text: &str, now: Timestamp) -> Result<String, String> {
-    let at = parse(text, now).ok_or_else(|| {
+    let time = parse(text, now).ok_or_else(|| {
         format!(
             "`{text}` is not a valid point in time: use 2026-01-02T15:04:05Z, Unix seconds, or a \
-             duration like 10m for how long ago"
+             relative time like 10m"
         )
     })?;
-    Ok(format!("{}.{:09}", at.as_second(), at.subsec_nanosecond().max(0)))
+    Ok(format!("{}.{:09}", time.as_second(), time.subsec_nanosecond().max(0)))
 }
 
 /// The value parser for clap.
@@ -21,17 +21,17 @@ pub(crate) fn since(text: &str) -> Result<String, String> {
 }
 
 fn parse(text: &str, now: Timestamp) -> Option<Timestamp> {
-    let plain = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let (seconds, nanos) = text.split_once('.').unwrap_or((text, "0"));
-    if plain(seconds) && plain(nanos) && nanos.len() <= 9 {
+    if is_digits(seconds) && is_digits(nanos) && nanos.len() <= 9 {
         let nanos = format!("{nanos:0<9}").parse().ok()?;
         return Timestamp::new(seconds.parse().ok()?, nanos).ok();
     }
     if let Ok(nanos) = long_duration(text) {
         return now.checked_sub(std::time::Duration::from_nanos(nanos)).ok();
     }
-    if let Ok(at) = text.parse::<Timestamp>() {
-        return Some(at);
+    if let Ok(time) = text.parse::<Timestamp>() {
+        return Some(time);
     }
     // A time without a zone is in the user's local zone.
     let local: civil::DateTime = text.parse().ok()?;

@@ -11,37 +11,38 @@ use mesh_api::{
     SwarmInit, SwarmJoin,
 };
 
-use self::token::{TokenRole, join_line, manager_address, secret, why_none_can_join};
+use self::token::{TokenRole, join_line, manager_address, secret, unjoinable_reason};
 use crate::{
     client::{Client, NO_BODY},
     flags::duration,
     old_daemon,
     output::{InspectFormat, objects, print_line, print_lines, warning},
-    settings, warnings,
+    swarm_settings, warnings,
 };
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create a cluster, with this node as its first manager
     Init(InitArgs),
-    /// Join a cluster; the token decides whether as a worker or a manager
+    /// Join a cluster; the token determines whether the node becomes a worker or a manager
     Join(JoinArgs),
     /// Leave the cluster
     Leave {
-        /// Leave even as a manager
+        /// Leave even if this node is a manager
         #[arg(short, long)]
         force: bool,
     },
     /// Show the cluster's settings, root certificate and tokens
     Inspect(InspectFormat),
     /// Change the cluster's settings
-    Update(settings::UpdateArgs),
+    Update(swarm_settings::UpdateArgs),
     /// Show or replace the root certificate that every node trusts
-    Ca(settings::CaArgs),
+    Ca(swarm_settings::CaArgs),
     /// Replace the key that encrypts gossip between nodes
     ///
-    /// This shuts out whoever has the old key, such as a removed node. Every node gets the new key,
-    /// then uses it, then drops the old one. A node that is down gets it when it is back.
+    /// This locks out anyone who has the old key, such as a removed node. Every node receives the
+    /// new key, switches to it, and then drops the old key. A node that is down receives the key
+    /// when it returns.
     RotateGossipKey {
         /// Do not wait until the old key is dropped
         #[arg(short, long)]
@@ -53,31 +54,31 @@ pub(crate) enum Command {
     UnlockKey(autolock::KeyArgs),
     /// Save the cluster's state to a file while the cluster runs
     ///
-    /// The file holds all secrets and the root's key. With autolock it is encrypted with the unlock
-    /// key. Volumes and images are not in it.
+    /// The file holds all secrets and the root CA's key. With autolock it is encrypted with the
+    /// unlock key. Volumes and images are not included.
     Backup(backup::BackupArgs),
     /// Restore a cluster from a backup, with this node as its only manager
     ///
-    /// This node must be in no cluster, and the cluster's managers must be gone. The unlock key of
-    /// an encrypted backup is read from standard input.
+    /// This node must not be part of a cluster, and the cluster's managers must be gone. The unlock
+    /// key of an encrypted backup is read from standard input.
     Restore(backup::RestoreArgs),
     /// Show or rotate a join token, or manage tokens that expire
     JoinToken(token::TokenArgs),
 }
 
-/// Whether a node takes tasks.
+/// Whether a node accepts tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Availability {
-    /// Takes tasks
+    /// Accepts new tasks
     Active,
-    /// Keeps its tasks, takes no more
+    /// Keeps its tasks, but accepts no new ones
     Pause,
-    /// Has its tasks moved away
+    /// Accepts no tasks, and its tasks move to other nodes
     Drain,
 }
 
 impl Availability {
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Active => "active",
             Self::Pause => "pause",
@@ -88,18 +89,19 @@ impl Availability {
 
 #[derive(Debug, Args)]
 struct AddressArgs {
-    /// The address at which other nodes reach this one: an IP address or a link's name; behind 1:1
-    /// NAT the public address
+    /// The address at which other nodes reach this one: an IP address or a link's name. Behind 1:1
+    /// NAT, use the public address
     #[arg(long, default_value = "", hide_default_value = true, value_name = "ADDR")]
     advertise_addr: String,
-    /// The address of this node's tunnels; the advertised address if not given
+    /// The address of this node's tunnels [default: the advertised address]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "ADDR")]
     data_path_addr: String,
-    /// Where the managers' port listens; behind 1:1 NAT the private address, if it is not found
+    /// The listen address of the managers' port. Behind 1:1 NAT, set it to the private address if
+    /// that is not detected
     #[arg(long, default_value = "0.0.0.0:2377", value_name = "ADDR")]
     listen_addr: String,
-    /// Whether this node takes tasks; if not given, a new node is active and a recovered one stays
-    /// as it was
+    /// Whether this node accepts tasks [default: active for a new node, unchanged for a recovered
+    /// node]
     #[arg(long, value_enum)]
     availability: Option<Availability>,
 }
@@ -108,14 +110,15 @@ struct AddressArgs {
 pub(crate) struct InitArgs {
     #[command(flatten)]
     address: AddressArgs,
-    /// After a lost quorum: go on with this manager's state, and make the other managers workers
+    /// Recover from a lost quorum: continue with this manager's state, and demote the other
+    /// managers
     #[arg(long)]
     force_new_cluster: bool,
     /// Encrypt the managers' keys on disk: a restarted manager then needs `swarm unlock`
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(value_name = "BOOL")]
     autolock: Option<bool>,
-    /// VXLAN's UDP port, 1024-49151; 4789 if not given
+    /// VXLAN's UDP port, 1024-49151 [default: 4789]
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "PORT")]
     data_path_port: u32,
     /// The pool for the subnets of networks (may be repeated); by default the node's
@@ -125,19 +128,19 @@ pub(crate) struct InitArgs {
     /// The prefix length of leased subnets
     #[arg(long, default_value_t = 24, value_name = "BITS")]
     default_addr_pool_mask_length: u32,
-    /// The range of the addresses by which tasks reach the outside; by default the node's
-    /// `gateway_range`, or 10.59.0.0/16
+    /// The address range of the tasks' gateway interfaces, which carry outbound traffic [default:
+    /// the node's `gateway_range`, or 10.59.0.0/16]
     #[arg(long, value_name = "SUBNET")]
     gateway_range: Option<String>,
-    /// Let published ports answer on the nodes' IPv6 addresses; they do unless this is `false`
+    /// Also publish ports on the nodes' IPv6 addresses [default: true]
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(value_name = "BOOL")]
     publish_ipv6: Option<bool>,
-    /// Ended tasks kept per slot
+    /// The number of finished tasks to retain per slot
     #[arg(long, default_value_t = 5, value_name = "N")]
     task_history_limit: i64,
-    /// How long a node must be silent, its data path too, before its tasks are replaced; 15s if
-    /// not given
+    /// How long both a node's daemon and its data path must be unresponsive before its tasks are
+    /// replaced [default: 15s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     reschedule_after: Option<u64>,
     /// The validity period of node certificates
@@ -145,12 +148,12 @@ pub(crate) struct InitArgs {
     cert_expiry: u64,
     /// A server that signs the nodes' certificates, and its root:
     /// protocol=cfssl,url=URL,cacert=FILE (may be repeated)
-    #[arg(long, value_parser = settings::external_ca, value_name = "SPEC")]
+    #[arg(long, value_parser = swarm_settings::external_ca, value_name = "SPEC")]
     external_ca: Vec<ExternalCa>,
     #[command(flatten)]
-    encryption: settings::EncryptionArgs,
+    encryption: swarm_settings::EncryptionArgs,
     #[command(flatten)]
-    inert: settings::InertArgs,
+    inert: swarm_settings::InertArgs,
 }
 
 #[derive(Debug, Args)]
@@ -160,7 +163,7 @@ pub(crate) struct JoinArgs {
     /// The join token, `SWMTKN-1-…`
     #[arg(long, value_name = "TOKEN")]
     token: String,
-    /// A manager, `HOST:2377`
+    /// The address of a manager, `HOST:2377`
     manager: String,
 }
 
@@ -177,9 +180,11 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             let swarm: serde_json::Value = client.get("/swarm").await?;
             objects(&[swarm], &format)
         }
-        Command::Update(args) => settings::update(client, args).await,
-        Command::Ca(args) => settings::root(client, &args).await,
-        Command::RotateGossipKey { detach } => settings::rotate_gossip_key(client, detach).await,
+        Command::Update(args) => swarm_settings::update(client, args).await,
+        Command::Ca(args) => swarm_settings::root(client, &args).await,
+        Command::RotateGossipKey { detach } => {
+            swarm_settings::rotate_gossip_key(client, detach).await
+        }
         Command::Unlock => autolock::unlock(client).await,
         Command::UnlockKey(args) => autolock::key(client, &args).await,
         Command::Backup(args) => backup::save(client, &args).await,
@@ -194,7 +199,7 @@ async fn init(client: &Client, args: InitArgs) -> Result<()> {
         listen_addr: args.address.listen_addr,
         advertise_addr: args.address.advertise_addr,
         data_path_addr: args.address.data_path_addr,
-        availability: args.address.availability.map_or("", Availability::word).into(),
+        availability: args.address.availability.map_or("", Availability::as_str).into(),
         data_path_port: args.data_path_port,
         default_addr_pool: args.default_addr_pool,
         subnet_size: args.default_addr_pool_mask_length,
@@ -233,7 +238,7 @@ async fn init(client: &Client, args: InitArgs) -> Result<()> {
     print_lines([&format!("Swarm initialized: current node ({node}) is now a manager."), ""])?;
     let swarm: Swarm = client.get("/swarm").await?;
     let address = manager_address(client, &node).await?;
-    if let Some(why) = why_none_can_join(&address) {
+    if let Some(why) = unjoinable_reason(&address) {
         print_line(why)?;
     } else {
         join_line(&address, &secret(&swarm, TokenRole::Worker)?, TokenRole::Worker)?;
@@ -254,7 +259,7 @@ async fn join(client: &Client, args: JoinArgs) -> Result<()> {
         listen_addr: args.address.listen_addr,
         advertise_addr: args.address.advertise_addr,
         data_path_addr: args.address.data_path_addr,
-        availability: args.address.availability.map_or("", Availability::word).into(),
+        availability: args.address.availability.map_or("", Availability::as_str).into(),
         remote_addrs: vec![args.manager],
         join_token: args.token,
     };
@@ -268,8 +273,8 @@ async fn join(client: &Client, args: JoinArgs) -> Result<()> {
         None => Ok(()),
         Some(nat) if nat.outbound_only => print_lines([
             &format!(
-                "It is outbound-only, since the manager cannot call it at {public}: it runs no \
-                 tasks of clear networks, and cannot be promoted."
+                "It is outbound-only, since the manager cannot connect to it at {public}: it runs \
+                 no tasks of clear networks, and cannot be promoted."
             ),
             "If that is not intended, let TCP port 7946 and the nodes' UDP ports pass to it, then \
              leave and join again. See /usr/share/doc/mesh/docs/install.md#ports",
@@ -285,7 +290,7 @@ async fn join(client: &Client, args: JoinArgs) -> Result<()> {
 fn warn_unverified(info: &Info) {
     if let Some(nat) = &info.swarm.nat {
         warning(format!(
-            "{} is not an address of this host, so it is taken for the public address of {} \
+            "{} is not an address of this host, so it is assumed to be the public address of {} \
              behind 1:1 NAT. Nothing has verified that: if it is mistyped, no node can join",
             info.swarm.node_addr, nat.private_addr
         ));
@@ -294,5 +299,5 @@ fn warn_unverified(info: &Info) {
 
 /// Prints the daemon's advice on this machine's problems, which includes the remedies.
 fn warn(info: &Info) {
-    info.advice.iter().for_each(|what| warning(format!("this node: {what}")));
+    info.advice.iter().for_each(|advice| warning(format!("this node: {advice}")));
 }

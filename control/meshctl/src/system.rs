@@ -10,26 +10,26 @@ use crate::{
     output::{ObjectFormat, object, print_lines},
 };
 
-/// The flag of verbs that show one thing.
+/// The `--format` flag of commands that show a single object.
 #[derive(Debug, Args)]
 pub(crate) struct FormatArgs {
-    /// `json`, or a Go template, instead of text
+    /// Print `json` or a Go template instead of text
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<ObjectFormat>,
 }
 
-pub(crate) async fn version(client: &Client, args: FormatArgs, own: &str) -> Result<()> {
+pub(crate) async fn version(client: &Client, args: FormatArgs, client_version: &str) -> Result<()> {
     let (major, minor) = mesh_api::API_VERSION;
     let server: Result<VersionInfo> = client.get("/version").await;
     if let Some(format) = &args.format {
-        let known = server.as_ref().ok().map(serde_json::to_value).transpose()?;
-        let client = json!({"Version": own, "ApiVersion": format!("{major}.{minor}")});
-        object(&json!({"Client": client, "Server": known}), format)?;
+        let server_json = server.as_ref().ok().map(serde_json::to_value).transpose()?;
+        let client = json!({"Version": client_version, "ApiVersion": format!("{major}.{minor}")});
+        object(&json!({"Client": client, "Server": server_json}), format)?;
         return server.map(drop);
     }
     print_lines([
         "Client:",
-        &format!(" Version:       {own}"),
+        &format!(" Version:       {client_version}"),
         &format!(" API version:   {major}.{minor}"),
         "",
     ])?;
@@ -64,7 +64,7 @@ pub(crate) async fn info(client: &Client, args: FormatArgs) -> Result<()> {
     let proxies =
         [("HTTP", &info.http_proxy), ("HTTPS", &info.https_proxy), ("No", &info.no_proxy)];
     let proxies = proxies.into_iter().filter(|(_, value)| !value.is_empty());
-    lines.extend(proxies.map(|(which, value)| format!("{which} Proxy: {value}")));
+    lines.extend(proxies.map(|(scheme, value)| format!("{scheme} Proxy: {value}")));
     lines.push(format!("Swarm: {}", info.swarm.local_node_state));
     if let Some(encryption) = &info.encryption {
         let EncryptionInfo { backend, cipher, epoch, mtu } = encryption;

@@ -17,9 +17,9 @@ use crate::{
 
 const EXAMPLES: &str = "Examples:
   meshctl trace web.1 db:5432            a task calls a service
-  meshctl trace -6 web.1 db:5432         it does so over IPv6
-  meshctl trace web.1 db.2               it pings another task
-  meshctl trace web.1 192.0.2.53:53/udp  it sends a datagram to the outside
+  meshctl trace -6 web.1 db:5432         the same over IPv6
+  meshctl trace web.1 db.2               a task pings another task
+  meshctl trace web.1 192.0.2.53:53/udp  a task sends a datagram to the outside
   meshctl trace w1 w2:8080               a node calls a published port
   meshctl trace 198.51.100.7 web:8080    wait for a client outside, at any node";
 
@@ -28,11 +28,11 @@ const EXAMPLES: &str = "Examples:
 pub(crate) struct TraceArgs {
     /// A task, a service (one of its tasks), a node, an address outside the cluster, or `any`
     from: String,
-    /// A service, task, node, address or DNS name; with a port TCP, or another protocol as in
-    /// `db:53/udp` and `[2001:db8::1]:9/sctp`; without one a ping
+    /// A service, task, node, address or DNS name. With a port, the protocol is TCP unless you name
+    /// another, as in `db:53/udp` or `[2001:db8::1]:9/sctp`. Without a port, a ping is traced
     #[arg(value_name = "TO[:PORT]")]
     to: String,
-    /// Use IPv4 [default: the family of an address in FROM or TO, else IPv4 where there is any]
+    /// Use IPv4 [default: the family of an address in FROM or TO, or else IPv4 if available]
     #[arg(short = '4', long, conflicts_with = "ipv6")]
     ipv4: bool,
     /// Use IPv6
@@ -41,19 +41,20 @@ pub(crate) struct TraceArgs {
     /// Send nothing: wait for a packet that FROM sends itself
     #[arg(short, long)]
     watch: bool,
-    /// How long to wait: for the answer (3s), or with --watch for the packet (1m); at most 10m
+    /// How long to wait for the reply, or with --watch for the packet; at most 10m [default: 3s, or
+    /// 1m with --watch]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     timeout: Option<u64>,
-    /// The size of the ping or datagram, with its IP header
+    /// The size of the ping or datagram, including its IP header
     #[arg(long, value_name = "BYTES", conflicts_with = "watch")]
     size: Option<u64>,
-    /// `json`, or a Go template
+    /// Print `json` or a Go template instead of text
     #[arg(long, value_name = "FORMAT")]
     format: Option<ObjectFormat>,
 }
 
 pub(crate) async fn run(client: &Client, args: TraceArgs) -> Result<ExitCode> {
-    let trace = ask(client, &args).await?;
+    let trace = fetch(client, &args).await?;
     // An older daemon ignores the family, and traces IPv4.
     if args.ipv6 && trace.family.is_empty() {
         bail!("this daemon is too old to trace IPv6: upgrade it, or ask another manager");
@@ -65,7 +66,7 @@ pub(crate) async fn run(client: &Client, args: TraceArgs) -> Result<ExitCode> {
     Ok(if tint(trace.result) == Tint::Good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn ask(client: &Client, args: &TraceArgs) -> Result<Trace> {
+async fn fetch(client: &Client, args: &TraceArgs) -> Result<Trace> {
     let (from, to) = (escape(&args.from), escape(&args.to));
     let mut path = format!("/mesh/trace?from={from}&to={to}&watch={}", args.watch);
     path.extend(args.timeout.map(|nanos| format!("&timeout={}", nanos / 1_000_000)));
@@ -80,26 +81,26 @@ async fn ask(client: &Client, args: &TraceArgs) -> Result<Trace> {
     };
     let mut rest = Vec::new();
     while let Some(part) = body.frame().await {
-        let part = part.context("the daemon went away during the trace")?;
+        let part = part.context("the connection to the daemon was lost during the trace")?;
         rest.extend_from_slice(part.data_ref().map(AsRef::as_ref).unwrap_or_default());
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = rest.drain(..=end).collect();
-            let news = serde_json::from_slice(&line)
-                .context("the daemon's trace is not understood: is it another version?")?;
-            match news {
+            let progress = serde_json::from_slice(&line)
+                .context("cannot parse the daemon's trace: is meshd a different version?")?;
+            match progress {
                 TraceProgress { trace: Some(trace), .. } => return Ok(trace),
                 TraceProgress { error, .. } if !error.is_empty() => bail!("{error}"),
                 TraceProgress { waiting, .. } => note(format!("Waiting for {waiting}")),
             }
         }
     }
-    bail!("the daemon went away during the trace")
+    bail!("the connection to the daemon was lost during the trace")
 }
 
 fn tint(result: TraceResult) -> Tint {
     match result {
         TraceResult::Answered | TraceResult::Delivered => Tint::Good,
-        TraceResult::Unseen | TraceResult::Unknown => Tint::Between,
+        TraceResult::Unseen | TraceResult::Unknown => Tint::Notice,
         _ => Tint::Bad,
     }
 }
@@ -114,15 +115,16 @@ fn lines(trace: &Trace, colours: bool) -> Vec<String> {
         });
         let mut table =
             aligned(&[head].into_iter().chain(rows).collect::<Vec<_>>(), |_, _, _| None);
-        if let Some(turn) = trace.steps.iter().position(|step| step.answer) {
-            table.insert(turn + 1, String::new());
+        if let Some(first_reply) = trace.steps.iter().position(|step| step.answer) {
+            table.insert(first_reply + 1, String::new());
         }
         lines.extend(table.into_iter().chain([String::new()]));
     }
-    let word = json!(trace.result).as_str().unwrap_or_default().to_owned();
-    let word = if colours { tint(trace.result).paint(&word) } else { word };
-    let took = trace.round_trip.map(|took| format!(" ({})", micros(took))).unwrap_or_default();
-    lines.push(format!("{word}: {}{took}", escaped(&trace.summary)));
+    let verdict = json!(trace.result).as_str().unwrap_or_default().to_owned();
+    let verdict = if colours { tint(trace.result).paint(&verdict) } else { verdict };
+    let elapsed =
+        trace.round_trip.map(|elapsed| format!(" ({})", micros(elapsed))).unwrap_or_default();
+    lines.push(format!("{verdict}: {}{elapsed}", escaped(&trace.summary)));
     lines.extend(
         (!trace.advice.is_empty()).then(|| format!("what to do: {}", escaped(&trace.advice))),
     );

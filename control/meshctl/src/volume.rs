@@ -8,9 +8,9 @@ use crate::{
     client::{Client, NO_BODY, escape, filter_query},
     flags::key_values,
     inspect::inspect_all,
-    network::confirmed,
+    network::confirm,
     output::{
-        InspectFormat, ListArgs, Table, fields, for_each, natural, objects, print_deleted,
+        InspectFormat, ListArgs, Table, fields, for_each, natural_key, objects, print_deleted,
         print_line,
     },
     paths::size,
@@ -23,17 +23,17 @@ pub(crate) enum Command {
     /// A service creates the volumes that it names, on each node that runs its tasks.
     Create(CreateArgs),
     /// List the volumes of this node
-    #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, MORE]))]
+    #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, EXTRA_FIELDS]))]
     Ls(ListArgs),
     /// Show details of volumes
     Inspect {
-        /// Names
+        /// Names of volumes
         #[arg(required = true)]
         volumes: Vec<String>,
         #[command(flatten)]
         format: InspectFormat,
     },
-    /// Remove volumes that nothing uses
+    /// Remove unused volumes
     Prune {
         /// Also remove named volumes, not only anonymous ones
         #[arg(short, long)]
@@ -48,7 +48,7 @@ pub(crate) enum Command {
     /// Remove volumes and their data
     #[command(alias = "remove")]
     Rm {
-        /// Names
+        /// Names of volumes
         #[arg(required = true)]
         volumes: Vec<String>,
         /// Do not fail if a volume does not exist
@@ -68,13 +68,13 @@ pub(crate) struct CreateArgs {
     /// A label (may be repeated)
     #[arg(long, value_name = "KEY=VALUE")]
     label: Vec<String>,
-    /// Its name; a random one if not given
+    /// The name of the new volume [default: a random name]
     #[arg(default_value = "", hide_default_value = true)]
     name: String,
 }
 
 const COLUMNS: &[(&str, &str)] = &[("DRIVER", "Driver"), ("VOLUME NAME", "Name")];
-const MORE: &[(&str, &str)] =
+const EXTRA_FIELDS: &[(&str, &str)] =
     &[("SCOPE", "Scope"), ("MOUNTPOINT", "Mountpoint"), ("LABELS", "Labels")];
 const FILTERS: &[&str] = &["dangling", "driver", "label", "name"];
 
@@ -88,8 +88,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
                 labels: key_values(&args.label).collect(),
                 cluster_volume_spec: None,
             };
-            let made: Volume = client.post("/volumes/create", Some(&request)).await?;
-            print_line(made.name)
+            let created: Volume = client.post("/volumes/create", Some(&request)).await?;
+            print_line(created.name)
         }
         Command::Ls(args) => list(client, args).await,
         Command::Inspect { volumes, format } => {
@@ -112,11 +112,11 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 async fn list(client: &Client, args: ListArgs) -> Result<()> {
     let query = args.query(FILTERS, std::iter::empty())?;
     let VolumeList { mut volumes, .. } = client.get(&format!("/volumes?{query}")).await?;
-    volumes.sort_by_key(|volume| natural(&volume.name));
-    if args.ids_alone() {
+    volumes.sort_by_key(|volume| natural_key(&volume.name));
+    if args.ids_only() {
         return volumes.iter().try_for_each(|volume| print_line(&volume.name));
     }
-    let mut table = Table::with_more(COLUMNS, MORE);
+    let mut table = Table::with_extra(COLUMNS, EXTRA_FIELDS);
     for volume in volumes {
         let labels: Vec<_> = volume.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
         let cells = [volume.driver, volume.name, volume.scope, volume.mountpoint, labels.join(",")];
@@ -135,7 +135,7 @@ async fn prune(client: &Client, all: bool, mut filter: Vec<String>, force: bool)
         filter.push("all=true".to_owned());
     }
     let query = filter_query(&filter)?;
-    if !force && !confirmed(&question)? {
+    if !force && !confirm(&question)? {
         bail!("nothing was removed");
     }
     let pruned: VolumesPruned = client.post(&format!("/volumes/prune?{query}"), NO_BODY).await?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use mesh_api::{Node, Service, Task};
-use mesh_types::whole;
+use mesh_types::error_chain;
 use tokio::time::Instant;
 
 use crate::{
@@ -19,12 +19,13 @@ use crate::{
 };
 
 /// The polling interval.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Wait until services or nodes meet a condition.
 ///
-/// Exit status: 0 when all meet it; 124 after --timeout; 1 when waiting is of no use (a paused
-/// update, an unknown object) or the daemon cannot be reached; 125 for a bad command line.
+/// Exit status: 0 once all of them meet the condition; 124 after --timeout; 1 if the condition
+/// cannot be met (a paused update, an unknown object) or the daemon cannot be reached; 125 for a
+/// usage error.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Wait for services
@@ -35,7 +36,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 struct TimeoutArgs {
-    /// Give up after this long; 0: never
+    /// Give up after this long; 0 waits forever
     #[arg(long, value_parser = duration, default_value = "5m", value_name = "DURATION")]
     timeout: u64,
     /// Print nothing
@@ -69,27 +70,27 @@ pub(crate) struct NodeArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ServiceCondition {
-    /// All tasks of its spec run, and no update is under way; a job is complete
+    /// All tasks run the current spec and no update is in progress; for a job, it has completed
     Converged,
-    /// The same, and the last update was not rolled back
+    /// Converged, and the last update was not rolled back
     Updated,
-    /// It does not exist, and none of its tasks runs
+    /// The service no longer exists, and all its tasks have stopped
     Removed,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum NodeCondition {
-    /// It is reachable
+    /// The node is reachable
     Ready,
-    /// It is not
+    /// The node is down or disconnected
     Down,
-    /// It takes no tasks and runs none
+    /// The node's availability is drain, and it runs no tasks
     Drained,
-    /// It is a manager that other managers reach
+    /// The node is a manager that the other managers can reach
     Manager,
-    /// It is a worker
+    /// The node is a worker
     Worker,
-    /// It is not in the cluster
+    /// The node is not in the cluster
     Removed,
 }
 
@@ -120,14 +121,14 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             for name in &args.services {
                 let mut id = None;
                 let poll = async || service(client, name, args.condition, &mut id).await;
-                until(&format!("service {name}"), &args.options, deadline, poll).await?;
+                poll_until(&format!("service {name}"), &args.options, deadline, poll).await?;
             }
         }
         Command::Node(args) => {
             let deadline = Deadline::new(args.options.timeout);
             for name in &args.nodes {
                 let poll = async || node(client, name, args.condition).await;
-                until(&format!("node {name}"), &args.options, deadline, poll).await?;
+                poll_until(&format!("node {name}"), &args.options, deadline, poll).await?;
             }
         }
     }
@@ -143,13 +144,13 @@ impl Deadline {
         Self((nanos > 0).then(|| Instant::now() + Duration::from_nanos(nanos)))
     }
 
-    fn is_over(self) -> bool {
+    fn has_passed(self) -> bool {
         self.0.is_some_and(|end| Instant::now() >= end)
     }
 }
 
-async fn until(
-    what: &str,
+async fn poll_until(
+    subject: &str,
     options: &TimeoutArgs,
     deadline: Deadline,
     mut poll: impl AsyncFnMut() -> Result<Outcome>,
@@ -158,22 +159,24 @@ async fn until(
     loop {
         let missing = match poll().await {
             Ok(Outcome::Done) if options.quiet => return Ok(()),
-            Ok(Outcome::Done) => return print_line(format!("{what}: done")),
+            Ok(Outcome::Done) => return print_line(format!("{subject}: done")),
             Ok(Outcome::NotYet(missing)) => missing,
             // After a successful poll, an error is probably brief: another manager will soon be the
             // leader.
-            Err(err) if !last.is_empty() && is_transient(&err) => whole(&err),
+            Err(err) if !last.is_empty() && is_transient(&err) => error_chain(&err),
             Err(err) => return Err(err),
         };
         if missing != last && !options.quiet {
-            print_line(format!("{what}: {missing}"))?;
+            print_line(format!("{subject}: {missing}"))?;
         }
         last = missing;
-        if deadline.is_over() {
+        if deadline.has_passed() {
             let waited = Duration::from_nanos(options.timeout).as_secs_f64();
-            bail!(TimedOut(format!("{what} is not there after {waited} s: {last}")));
+            bail!(TimedOut(format!(
+                "{subject} did not meet the condition after {waited} s: {last}"
+            )));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -204,32 +207,32 @@ async fn service(
     id: &mut Option<String>,
 ) -> Result<Outcome> {
     let path = format!("/services/{}?insertDefaults=false", escape(name));
-    let found: Service = match client.get(&path).await {
+    let current: Service = match client.get(&path).await {
         Err(err) if condition == ServiceCondition::Removed && is_missing(&err) => {
             return match id {
-                Some(id) => gone(client, id).await,
+                Some(id) => check_tasks_ended(client, id).await,
                 None => Ok(Outcome::Done),
             };
         }
-        found => found?,
+        current => current?,
     };
     if condition == ServiceCondition::Removed {
-        *id = Some(found.id);
+        *id = Some(current.id);
         return Ok(Outcome::NotYet("it exists".to_owned()));
     }
-    match job::current_run(client, &found).await? {
-        Some(Run::InProgress(how_far)) => return Ok(Outcome::NotYet(how_far)),
+    match job::current_run(client, &current).await? {
+        Some(Run::InProgress(message)) => return Ok(Outcome::NotYet(message)),
         Some(Run::Complete) => return Ok(Outcome::Done),
         Some(Run::Failed(why)) => bail!(Stopped(why)),
         None => {}
     }
-    let update = found.update_status.clone().unwrap_or_default();
+    let update = current.update_status.clone().unwrap_or_default();
     let stopped = update.state.ends_with("paused")
         || condition == ServiceCondition::Updated && update.state.starts_with("rollback");
     if stopped {
         bail!(Stopped(format!("the update of {name} is {}: {}", update.state, update.message)));
     }
-    let view = progress::fetch_view(client, &found, true).await?;
+    let view = progress::fetch_view(client, &current, true).await?;
     Ok(match &update.state[..] {
         "updating" | "rollback_started" => {
             Outcome::NotYet(format!("{}, {}", update.state, view.summary()))
@@ -243,10 +246,14 @@ async fn service(
 }
 
 /// Checks whether the tasks of a removed service have ended.
-async fn gone(client: &Client, id: &str) -> Result<Outcome> {
+async fn check_tasks_ended(client: &Client, id: &str) -> Result<Outcome> {
     let tasks: Vec<Task> = client.get("/tasks").await?;
-    let on = tasks.iter().filter(|task| task.service_id == id && is_active(task)).count();
-    Ok(if on == 0 { Outcome::Done } else { Outcome::NotYet(format!("{on} of its tasks end")) })
+    let active = tasks.iter().filter(|task| task.service_id == id && is_active(task)).count();
+    Ok(if active == 0 {
+        Outcome::Done
+    } else {
+        Outcome::NotYet(format!("{active} of its tasks are still stopping"))
+    })
 }
 
 fn is_active(task: &Task) -> bool {
@@ -257,29 +264,29 @@ fn is_active(task: &Task) -> bool {
 }
 
 async fn node(client: &Client, name: &str, condition: NodeCondition) -> Result<Outcome> {
-    let found: Node = match client.get(&format!("/nodes/{}", escape(name))).await {
+    let current: Node = match client.get(&format!("/nodes/{}", escape(name))).await {
         Err(err) if condition == NodeCondition::Removed && is_missing(&err) => {
             return Ok(Outcome::Done);
         }
-        found => found?,
+        current => current?,
     };
     let tasks: Vec<Task> = match condition {
         NodeCondition::Drained => client.get("/tasks").await?,
         _ => Vec::new(),
     };
-    Ok(check_node(&found, &tasks, condition))
+    Ok(check_node(&current, &tasks, condition))
 }
 
 fn check_node(node: &Node, tasks: &[Task], condition: NodeCondition) -> Outcome {
-    let reached = node.manager_status.as_ref().map(|status| &status.reachability[..]);
+    let reachability = node.manager_status.as_ref().map(|status| &status.reachability[..]);
     let running = tasks.iter().filter(|task| task.node_id == node.id && is_active(task)).count();
     let (done, missing) = match condition {
         NodeCondition::Ready => {
             (node.status.state == "ready", format!("it is {}", node.status.state))
         }
         NodeCondition::Down => {
-            let away = matches!(&node.status.state[..], "down" | "disconnected");
-            (away, format!("it is {}", node.status.state))
+            let is_down = matches!(&node.status.state[..], "down" | "disconnected");
+            (is_down, format!("it is {}", node.status.state))
         }
         NodeCondition::Drained if node.spec.availability != "drain" => {
             (false, format!("its availability is {}", node.spec.availability))
@@ -287,11 +294,11 @@ fn check_node(node: &Node, tasks: &[Task], condition: NodeCondition) -> Outcome 
         NodeCondition::Drained if running == 1 => (false, "it runs 1 task".to_owned()),
         NodeCondition::Drained => (running == 0, format!("it runs {running} tasks")),
         NodeCondition::Manager => {
-            let reached = reached.unwrap_or("no manager");
-            (reached == "reachable", format!("it is {reached}"))
+            let reachability = reachability.unwrap_or("not a manager");
+            (reachability == "reachable", format!("it is {reachability}"))
         }
         NodeCondition::Worker => {
-            (reached.is_none() && node.spec.role == "worker", "it is a manager".to_owned())
+            (reachability.is_none() && node.spec.role == "worker", "it is a manager".to_owned())
         }
         NodeCondition::Removed => (false, "it is in the cluster".to_owned()),
     };
@@ -341,7 +348,7 @@ mod tests {
         assert_eq!(check(&drained, &tasks[1..], C::Drained), "done");
         assert_eq!(check(&drained, &[], C::Removed), "it is in the cluster");
         assert_eq!(check(&drained, &[], C::Worker), "done");
-        assert_eq!(check(&drained, &[], C::Manager), "it is no manager");
+        assert_eq!(check(&drained, &[], C::Manager), "it is not a manager");
         let mut manager = drained;
         let status = ManagerStatus { reachability: "reachable".into(), ..ManagerStatus::default() };
         manager.manager_status = Some(status);

@@ -16,17 +16,17 @@ pub(crate) async fn read(client: &Client, service: Option<&str>) -> Result<Optio
     let query = service.map(|id| format!("?service={}", escape(id))).unwrap_or_default();
     match client.get(&format!("/mesh/warnings{query}")).await {
         Err(err) if is_missing(&err) => Ok(None),
-        found => found.map(Some),
+        warnings => warnings.map(Some),
     }
 }
 
 /// Warns if the subnet of a new cluster's ingress network overlaps another subnet. The cluster
 /// already exists at this point, so a failed request is not an error.
 pub(crate) async fn print_ingress_overlap(client: &Client) {
-    let found: Vec<Warning> =
+    let warnings: Vec<Warning> =
         client.get("/mesh/warnings?network=ingress").await.unwrap_or_default();
     // An older daemon ignores the parameter, and sends all warnings.
-    print(found.into_iter().filter(|it| it.kind == "subnet_overlap").map(|it| it.text));
+    print(warnings.into_iter().filter(|it| it.kind == "subnet_overlap").map(|it| it.text));
 }
 
 /// Prints each warning once. Warnings go to standard error, so they do not disturb scripts that

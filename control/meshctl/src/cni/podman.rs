@@ -13,7 +13,9 @@ pub(super) fn advice() -> Vec<&'static str> {
     if !env::split_paths(&path).any(|dir| dir.join("podman").exists()) {
         return Vec::new();
     }
-    lacks(&files().iter().filter_map(|file| fs::read_to_string(file).ok()).collect::<Vec<_>>())
+    missing_settings(
+        &files().iter().filter_map(|file| fs::read_to_string(file).ok()).collect::<Vec<_>>(),
+    )
 }
 
 /// Lists the settings files that podman reads when it runs as root. Later files take precedence.
@@ -21,19 +23,19 @@ fn files() -> Vec<PathBuf> {
     if let Some(only) = env::var_os("CONTAINERS_CONF").filter(|path| !path.is_empty()) {
         return vec![only.into()];
     }
-    let more = fs::read_dir(format!("{SETTINGS}.d")).into_iter().flatten().flatten();
-    let more = more.map(|file| file.path());
-    let mut more: Vec<_> =
-        more.filter(|it| it.extension().is_some_and(|it| it == "conf")).collect();
-    more.sort();
+    let drop_ins = fs::read_dir(format!("{SETTINGS}.d")).into_iter().flatten().flatten();
+    let drop_ins = drop_ins.map(|file| file.path());
+    let mut drop_ins: Vec<_> =
+        drop_ins.filter(|it| it.extension().is_some_and(|it| it == "conf")).collect();
+    drop_ins.sort();
     ["/usr/share/containers/containers.conf", SETTINGS]
         .map(PathBuf::from)
         .into_iter()
-        .chain(more)
+        .chain(drop_ins)
         .collect()
 }
 
-fn lacks(texts: &[String]) -> Vec<&'static str> {
+fn missing_settings(texts: &[String]) -> Vec<&'static str> {
     let files: Vec<_> = texts.iter().filter_map(|text| DeTable::parse(text).ok()).collect();
     let value = |table: &str, key: &str| -> Option<&DeValue<'_>> {
         let mut last_first = files.iter().rev();
@@ -43,9 +45,9 @@ fn lacks(texts: &[String]) -> Vec<&'static str> {
     let reserves = value("engine", "enable_port_reservation").and_then(DeValue::as_bool);
     let all = [
         (backend != Some("cni"))
-            .then_some("podman may use no CNI plugin: set network_backend = \"cni\" in [network]"),
+            .then_some("podman may ignore CNI plugins: set network_backend = \"cni\" in [network]"),
         (reserves != Some(false)).then_some(
-            "podman's -p fails, as it binds a port that is published by then: set \
+            "podman's -p fails because it binds a port that is already published: set \
              enable_port_reservation = false in [engine]",
         ),
     ];
@@ -59,8 +61,9 @@ mod tests {
     #[test]
     fn the_last_file_that_has_a_setting_counts() {
         let good = "[network]\nnetwork_backend = 'cni'\n[engine]\nenable_port_reservation = false";
-        let count =
-            |texts: &[&str]| lacks(&Vec::from_iter(texts.iter().map(|&it| it.into()))).len();
+        let count = |texts: &[&str]| {
+            missing_settings(&Vec::from_iter(texts.iter().map(|&it| it.into()))).len()
+        };
         assert_eq!(count(&[]), 2);
         assert_eq!(count(&[good, "[engine]\n#enable_port_reservation = true", "["]), 0);
         assert_eq!(count(&[good, "network.network_backend = 'netavark'"]), 1);

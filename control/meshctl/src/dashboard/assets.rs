@@ -36,7 +36,7 @@ pub(super) struct Asset {
 }
 
 impl Asset {
-    pub(super) fn at(path: &str) -> Option<Self> {
+    pub(super) fn for_path(path: &str) -> Option<Self> {
         let name = if path == "/" { "index.html" } else { path.strip_prefix('/')? };
         let (_, text) = FILES.iter().find(|(known, _)| *known == name)?;
         let content_type = match name.rsplit_once('.')?.1 {

@@ -22,24 +22,24 @@ const LIFETIME_FACTOR: u32 = 10;
 const LIFETIME_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
-pub(super) struct Answer {
+pub(super) struct Reply {
     pub(super) status: StatusCode,
     pub(super) body: Bytes,
 }
 
-impl Answer {
+impl Reply {
     pub(super) fn error(status: StatusCode, message: &str) -> Self {
         Self { status, body: json!({ "message": message }).to_string().into() }
     }
 }
 
-struct Reading {
-    answer: Answer,
+struct CachedReply {
+    reply: Reply,
     expires: Instant,
 }
 
 /// An entry is locked during a fetch, so that concurrent requests wait for the same result.
-type Entry = Arc<Mutex<Option<Reading>>>;
+type Entry = Arc<Mutex<Option<CachedReply>>>;
 
 pub(super) struct Cache {
     client: Client,
@@ -51,30 +51,30 @@ impl Cache {
         Self { client, entries: Mutex::default() }
     }
 
-    pub(super) async fn get(&self, view: &View) -> Answer {
+    pub(super) async fn get(&self, view: &View) -> Reply {
         let entry = self.entry(view).await;
-        let mut reading = entry.lock().await;
-        let began = Instant::now();
-        if let Some(fresh) = reading.as_ref().filter(|reading| began < reading.expires) {
-            return fresh.answer.clone();
+        let mut cached = entry.lock().await;
+        let started = Instant::now();
+        if let Some(fresh) = cached.as_ref().filter(|cached| started < cached.expires) {
+            return fresh.reply.clone();
         }
-        let answer = match timeout(READ_TIMEOUT, view.read(&self.client)).await {
-            Ok(Ok(body)) => Answer { status: StatusCode::OK, body: body.into() },
-            Ok(Err(err)) => Answer::error(StatusCode::BAD_GATEWAY, &format!("{err:#}")),
-            Err(_) => Answer::error(
+        let reply = match timeout(READ_TIMEOUT, view.read(&self.client)).await {
+            Ok(Ok(body)) => Reply { status: StatusCode::OK, body: body.into() },
+            Ok(Err(err)) => Reply::error(StatusCode::BAD_GATEWAY, &format!("{err:#}")),
+            Err(_) => Reply::error(
                 StatusCode::GATEWAY_TIMEOUT,
                 &format!("the daemon did not answer within {READ_TIMEOUT:?}: check meshd's log"),
             ),
         };
         // After an error the page should recover soon. A timeout keeps the long pause, because the
         // daemon may be overloaded.
-        let lifetime = if answer.status == StatusCode::BAD_GATEWAY {
+        let lifetime = if reply.status == StatusCode::BAD_GATEWAY {
             view.interval()
         } else {
-            (began.elapsed() * LIFETIME_FACTOR).clamp(view.interval(), LIFETIME_MAX)
+            (started.elapsed() * LIFETIME_FACTOR).clamp(view.interval(), LIFETIME_MAX)
         };
-        *reading = Some(Reading { answer: answer.clone(), expires: Instant::now() + lifetime });
-        answer
+        *cached = Some(CachedReply { reply: reply.clone(), expires: Instant::now() + lifetime });
+        reply
     }
 
     async fn entry(&self, view: &View) -> Entry {

@@ -20,8 +20,8 @@ impl Token {
 
     fn is_in(&self, headers: &HeaderMap) -> bool {
         let value = headers.get(header::AUTHORIZATION);
-        let given = value.and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
-        given.is_some_and(|given| given.ct_eq(self.0.as_bytes()).into())
+        let token = value.and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
+        token.is_some_and(|token| token.ct_eq(self.0.as_bytes()).into())
     }
 }
 
@@ -31,9 +31,9 @@ impl fmt::Display for Token {
     }
 }
 
-/// What a request gets.
+/// How to respond to a request.
 pub(super) enum Route {
-    /// A file of the page. It holds nothing of the cluster, so it needs no token.
+    /// A file of the page. It contains no cluster data, so it needs no token.
     Asset(Asset),
     View(View),
     Refused(StatusCode, &'static str),
@@ -47,17 +47,17 @@ pub(super) fn route<B>(request: &Request<B>, token: &Token) -> Route {
         return Route::Refused(StatusCode::METHOD_NOT_ALLOWED, "the dashboard is read-only");
     }
     let path = request.uri().path();
-    if let Some(asset) = Asset::at(path) {
+    if let Some(asset) = Asset::for_path(path) {
         return Route::Asset(asset);
     }
     if !token.is_in(request.headers()) {
         let message = "the token is missing or wrong: open the address that meshctl printed";
         return Route::Refused(StatusCode::UNAUTHORIZED, message);
     }
-    View::at(path).map_or(Route::Refused(StatusCode::NOT_FOUND, "no such view"), Route::View)
+    View::for_path(path).map_or(Route::Refused(StatusCode::NOT_FOUND, "no such view"), Route::View)
 }
 
-/// Any port is accepted, because the near end of an SSH tunnel may have another number.
+/// Any port is accepted, because the local end of an SSH tunnel may use a different port.
 fn has_loopback_host<B>(request: &Request<B>) -> bool {
     let mut hosts = request.headers().get_all(header::HOST).iter().map(|host| host.to_str());
     let (Some(Ok(host)), None) = (hosts.next(), hosts.next()) else { return false };

@@ -29,7 +29,7 @@ use crate::{
 /// printed address, which contains a token. From another machine, forward the port with `ssh -L`.
 #[derive(Debug, Args)]
 pub(crate) struct DashboardArgs {
-    /// The port on 127.0.0.1; a free one if not given
+    /// The port to listen on, at 127.0.0.1 [default: any free port]
     #[arg(short, long, value_name = "PORT")]
     port: Option<u16>,
 }
@@ -44,7 +44,10 @@ pub(crate) async fn run(client: &Client, args: DashboardArgs) -> Result<()> {
     let token = guard::Token::random();
     // Browsers do not send the fragment, so the token appears in no request line.
     print_line(format!("http://{}/#token={token}", listener.local_addr()?))?;
-    note(format!("Open this address to see the cluster of node {}. Ctrl-C stops.", info.name));
+    note(format!(
+        "Open this address to see the cluster of node {}. Press Ctrl-C to stop.",
+        info.name
+    ));
     server::serve(listener, client.clone(), token).await;
     Ok(())
 }

@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use super::{
-    cache::{Answer, Cache},
+    cache::{Cache, Reply},
     guard::{self, Route, Token},
 };
 use crate::client::Client;
@@ -24,7 +24,7 @@ const CONNECTIONS_MAX: usize = 64;
 /// Browsers send the cookies of all other programs on localhost, so this is generous.
 const HEADER_BYTES_MAX: usize = 64 << 10;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection carries one request, so this also ends a client that does not read.
+/// Each connection carries one request, so this also disconnects a client that does not read.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause after `accept` has failed, as it does without a free file descriptor.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -86,15 +86,15 @@ impl Server {
 
     async fn respond(&self, route: Route) -> Response<Full<Bytes>> {
         let json = "application/json";
-        let (content_type, answer) = match route {
+        let (content_type, reply) = match route {
             Route::Asset(asset) => {
-                (asset.content_type, Answer { status: StatusCode::OK, body: asset.text.into() })
+                (asset.content_type, Reply { status: StatusCode::OK, body: asset.text.into() })
             }
             Route::View(view) => (json, self.cache.get(&view).await),
-            Route::Refused(status, message) => (json, Answer::error(status, message)),
+            Route::Refused(status, message) => (json, Reply::error(status, message)),
         };
-        let mut response = Response::new(Full::new(answer.body));
-        *response.status_mut() = answer.status;
+        let mut response = Response::new(Full::new(reply.body));
+        *response.status_mut() = reply.status;
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
         for (name, value) in HEADERS {

@@ -177,7 +177,7 @@ async fn views_only_read_and_hold_no_environment_value() {
 }
 
 #[tokio::test]
-async fn pages_share_one_reading() {
+async fn pages_share_one_fetch() {
     let dashboard = Dashboard::start().await;
     tokio::join!(dashboard.view("flows"), dashboard.view("flows"));
     dashboard.view("flows").await;

@@ -18,21 +18,21 @@ pub(super) const COLUMNS: &[(&str, &str)] = &[
     ("TO", "To"),
     ("DETAIL", "Detail"),
 ];
-pub(super) const MORE: &[(&str, &str)] = &[("SECONDARY", "Secondary")];
+pub(super) const EXTRA_FIELDS: &[(&str, &str)] = &[("SECONDARY", "Secondary")];
 
 #[derive(Debug, Args)]
 pub(crate) struct ShowArgs {
-    /// Show every check, also those that passed and those that another failure explains
+    /// Show every check, including those that passed and failures that follow from another failure
     #[arg(short, long)]
     all: bool,
-    /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
+    /// Output format: `table`, `json` (one object per line), a Go template, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
 }
 
 impl ShowArgs {
     /// Whether the flags ask for any output other than the summarized table.
-    pub(super) fn is_given(&self) -> bool {
+    pub(super) fn wants_details(&self) -> bool {
         self.all || self.format != Format::Table
     }
 }
@@ -41,10 +41,11 @@ impl ShowArgs {
 pub(crate) struct ServiceArgs {
     /// The service's name, alias or id
     service: String,
-    /// Call it from tasks of this service alone
+    /// Probe only from the tasks of this service
     #[arg(long, value_name = "SERVICE")]
     from: Option<String>,
-    /// The TCP port that callers use [default: its published targets, else those it listens on]
+    /// The TCP port to probe [default: the targets of the published ports, or else the ports that
+    /// the tasks listen on]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
     #[command(flatten)]
@@ -52,7 +53,7 @@ pub(crate) struct ServiceArgs {
 }
 
 pub(super) async fn cluster(client: &Client, args: &ShowArgs) -> Result<()> {
-    show(ask(client, "/mesh/doctor").await?, args)
+    show(fetch(client, "/mesh/doctor").await?, args)
 }
 
 pub(super) async fn service(client: &Client, args: &ServiceArgs) -> Result<()> {
@@ -62,10 +63,10 @@ pub(super) async fn service(client: &Client, args: &ServiceArgs) -> Result<()> {
     let (service, from) = (escape(&args.service), escape(args.from.as_deref().unwrap_or("")));
     let port = args.port.map(|port| port.to_string()).unwrap_or_default();
     let path = format!("/mesh/doctor?service={service}&from={from}&port={port}");
-    show(ask(client, &path).await?, &args.show)
+    show(fetch(client, &path).await?, &args.show)
 }
 
-async fn ask(client: &Client, path: &str) -> Result<Vec<Finding>> {
+async fn fetch(client: &Client, path: &str) -> Result<Vec<Finding>> {
     match client.get::<Vec<Finding>>(path).await {
         Err(err) if err.downcast_ref().is_some_and(Refused::is_unknown_route) => {
             bail!("this daemon is too old for the doctor: upgrade it, or ask another manager")
@@ -74,12 +75,13 @@ async fn ask(client: &Client, path: &str) -> Result<Vec<Finding>> {
     }
 }
 
-fn show(found: Vec<Finding>, args: &ShowArgs) -> Result<()> {
-    let tried = found.iter().filter(|it| it.result != Verdict::Skipped).count();
-    let failed = found.iter().filter(|it| it.result == Verdict::Failed).count();
-    let (found, left_out) = if args.is_given() { (found, None) } else { summarize(&found) };
-    let mut table = Table::with_more(COLUMNS, MORE);
-    for Finding { check, from, to, result, detail, secondary, .. } in found {
+fn show(findings: Vec<Finding>, args: &ShowArgs) -> Result<()> {
+    let tried = findings.iter().filter(|it| it.result != Verdict::Skipped).count();
+    let failed = findings.iter().filter(|it| it.result == Verdict::Failed).count();
+    let (findings, omitted) =
+        if args.wants_details() { (findings, None) } else { summarize(&findings) };
+    let mut table = Table::with_extra(COLUMNS, EXTRA_FIELDS);
+    for Finding { check, from, to, result, detail, secondary, .. } in findings {
         table.values(vec![
             json!(check),
             json!(result),
@@ -90,9 +92,9 @@ fn show(found: Vec<Finding>, args: &ShowArgs) -> Result<()> {
         ]);
     }
     table.print(&args.format)?;
-    if let Some(left_out) = left_out {
+    if let Some(omitted) = omitted {
         print_line("")?;
-        print_line(left_out)?;
+        print_line(omitted)?;
     }
     if failed > 0 {
         bail!("{failed} of {tried} checks failed");

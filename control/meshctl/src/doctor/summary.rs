@@ -1,4 +1,4 @@
-//! Shortens the doctor's findings for the table: each cause comes first, and once.
+//! Shortens the doctor's findings for the table: root causes come first, without duplicates.
 
 use std::{
     cmp::Reverse,
@@ -13,19 +13,20 @@ const ROWS_MAX: usize = 3;
 const CELL_MAX: usize = 16;
 
 /// Returns the rows to show, and a line about those that are left out.
-pub(super) fn summarize(found: &[Finding]) -> (Vec<Finding>, Option<String>) {
-    let has_cause = found.iter().any(|it| it.result == Verdict::Failed && !it.secondary);
-    let (problems, rest): (Vec<_>, Vec<_>) =
-        found.iter().partition(|it| it.result > Verdict::Skipped && !(it.secondary && has_cause));
-    let mut rows = merged(&problems);
+pub(super) fn summarize(findings: &[Finding]) -> (Vec<Finding>, Option<String>) {
+    let has_cause = findings.iter().any(|it| it.result == Verdict::Failed && !it.secondary);
+    let (problems, rest): (Vec<_>, Vec<_>) = findings
+        .iter()
+        .partition(|it| it.result > Verdict::Skipped && !(it.secondary && has_cause));
+    let mut rows = merge(&problems);
     if !has_cause {
-        rows.extend(folded(&rest));
+        rows.extend(collapse(&rest));
         return (rows, None);
     }
     // A node that was not checked may hold another cause.
     let (unchecked, rest): (Vec<&Finding>, Vec<_>) =
         rest.into_iter().partition(|it| it.check == "node" && it.result == Verdict::Skipped);
-    rows.extend(merged(&unchecked));
+    rows.extend(merge(&unchecked));
     let count = |result| rest.iter().filter(|it| it.result == result && !it.secondary).count();
     let counts = [
         (rest.iter().filter(|it| it.secondary).count(), "explained by the above"),
@@ -38,8 +39,8 @@ pub(super) fn summarize(found: &[Finding]) -> (Vec<Finding>, Option<String>) {
     (rows, (!counts.is_empty()).then_some(line))
 }
 
-/// Merges the problems that say the same, and puts failures before warnings.
-fn merged(problems: &[&Finding]) -> Vec<Finding> {
+/// Merges the problems that have the same detail, and puts failures before warnings.
+fn merge(problems: &[&Finding]) -> Vec<Finding> {
     let mut groups = BTreeMap::new();
     for (index, it) in problems.iter().enumerate() {
         // For these checks, two lists would suggest that every pair of their members is affected.
@@ -72,9 +73,9 @@ fn cell<'a>(names: impl Iterator<Item = &'a str>) -> String {
 }
 
 /// Summarizes long runs of passed and skipped rows.
-fn folded(found: &[&Finding]) -> Vec<Finding> {
+fn collapse(findings: &[&Finding]) -> Vec<Finding> {
     let mut rows = Vec::new();
-    for check in found.chunk_by(|a, b| a.check == b.check) {
+    for check in findings.chunk_by(|a, b| a.check == b.check) {
         let mut check: Vec<Finding> = check.iter().copied().cloned().collect();
         // Notes and skipped rows are summarized together only if they have the same reason.
         let key = |it: &Finding| {
@@ -82,15 +83,15 @@ fn folded(found: &[&Finding]) -> Vec<Finding> {
             (Reverse(it.result), reason)
         };
         check.sort_by_key(|it| (key(it), it.from.clone(), it.to.clone()));
-        for alike in check.chunk_by(|a, b| key(a) == key(b)) {
-            let [first, ..] = alike else { continue };
-            if alike.len() <= ROWS_MAX {
-                rows.extend_from_slice(alike);
+        for group in check.chunk_by(|a, b| key(a) == key(b)) {
+            let [first, ..] = group else { continue };
+            if group.len() <= ROWS_MAX {
+                rows.extend_from_slice(group);
                 continue;
             }
-            let same = alike.iter().all(|it| it.detail == first.detail);
+            let same = group.iter().all(|it| it.detail == first.detail);
             let detail = if same { format!(": {}", first.detail) } else { String::new() };
-            let detail = format!("{} checks{detail}", alike.len());
+            let detail = format!("{} checks{detail}", group.len());
             rows.push(Finding { from: String::new(), to: String::new(), detail, ..first.clone() });
         }
     }
@@ -109,9 +110,9 @@ mod tests {
     }
 
     #[test]
-    fn each_cause_comes_first_and_once() {
+    fn causes_come_first_without_duplicates() {
         let symptom = Finding { secondary: true, ..row("port", "m1", "w1:80", Failed) };
-        let found = [
+        let findings = [
             row("node", "", "m1", Ok),
             row("clock", "m1", "", Warning),
             row("path", "m1", "w1", Failed),
@@ -119,19 +120,25 @@ mod tests {
             row("path", "m2", "w1", Failed),
             symptom.clone(),
         ];
-        let (rows, left_out) = summarize(&found);
-        assert_eq!(rows, [row("path", "m1, m2", "w1", Failed), found[3].clone(), found[1].clone()]);
-        assert!(left_out.unwrap().contains("1 explained by the above, 1 passed."));
-        assert_eq!(summarize(&found[5..]).0, [symptom], "a failure is hidden without its cause");
+        let (rows, omitted) = summarize(&findings);
+        assert_eq!(
+            rows,
+            [row("path", "m1, m2", "w1", Failed), findings[3].clone(), findings[1].clone()]
+        );
+        assert!(omitted.unwrap().contains("1 explained by the above, 1 passed."));
+        assert_eq!(summarize(&findings[5..]).0, [symptom], "a failure is hidden without its cause");
     }
 
     #[test]
     fn without_a_failure_warnings_lead_and_passed_checks_are_folded() {
-        let mut found = vec![row("path", "m1", "w1", Ok); 5];
-        found[0].note = true;
-        found.push(row("dns", "m1", "", Warning));
-        let (rows, left_out) = summarize(&found);
-        let folded = Finding { detail: "4 checks: so".into(), ..row("path", "", "", Ok) };
-        assert_eq!((rows, left_out), (vec![found[5].clone(), folded, found[0].clone()], None));
+        let mut findings = vec![row("path", "m1", "w1", Ok); 5];
+        findings[0].note = true;
+        findings.push(row("dns", "m1", "", Warning));
+        let (rows, omitted) = summarize(&findings);
+        let collapse = Finding { detail: "4 checks: so".into(), ..row("path", "", "", Ok) };
+        assert_eq!(
+            (rows, omitted),
+            (vec![findings[5].clone(), collapse, findings[0].clone()], None)
+        );
     }
 }

@@ -1,11 +1,11 @@
-//! Says what a list of flows covers, what it lacks, and why it is empty.
+//! Explains a list of flows: the period it covers, the gaps in its counts, and why it is empty.
 
 use std::collections::BTreeMap;
 
 use mesh_api::{Flows, NoFlows, UncountedNode};
 
 const SECOND: u64 = 1_000_000_000;
-/// The most nodes that a warning about short histories names.
+/// The maximum number of nodes listed in a warning about short histories.
 const NAMED_MAX: usize = 5;
 
 /// Formats nanoseconds in the two largest units: `45s`, `10m`, `1h5m`, `6d23h`.
@@ -13,8 +13,8 @@ pub(crate) fn length(nanos: u64) -> String {
     let s = (nanos / SECOND).max(1);
     let parts = [(s / 86_400, 'd'), (s / 3600 % 24, 'h'), (s / 60 % 60, 'm'), (s % 60, 's')];
     let largest = parts.into_iter().skip_while(|(number, _)| *number == 0).take(2);
-    let shown = largest.filter(|(number, _)| *number > 0);
-    Vec::from_iter(shown.map(|(number, unit)| format!("{number}{unit}"))).concat()
+    let nonzero = largest.filter(|(number, _)| *number > 0);
+    Vec::from_iter(nonzero.map(|(number, unit)| format!("{number}{unit}"))).concat()
 }
 
 /// Formats a number of nodes.
@@ -23,23 +23,23 @@ pub(crate) fn nodes(count: usize) -> String {
 }
 
 /// The longest period that any node's counts cover, in nanoseconds.
-pub(crate) fn longest(answer: &Flows) -> Option<u64> {
-    answer.nodes.iter().map(|node| node.covered).max()
+pub(crate) fn longest(report: &Flows) -> Option<u64> {
+    report.nodes.iter().map(|node| node.covered).max()
 }
 
 /// Returns the line below the table.
-pub(super) fn summary(answer: &Flows, service: Option<&str>, denied: bool) -> String {
-    let Some(time) = longest(answer).map(length) else {
+pub(super) fn summary(report: &Flows, service: Option<&str>, denied: bool) -> String {
+    let Some(time) = longest(report).map(length) else {
         return "No flows: no node reported its counts.".to_owned();
     };
-    let counted = nodes(answer.nodes.len());
-    let of = service.map(|name| format!(" from or to {name}")).unwrap_or_default();
-    let what = if denied { "denied or audited flows" } else { "flows" };
-    let none = format!("No {what}{of} in the last {time}");
-    let has_violations = answer.flows.iter().any(|flow| !flow.forbidden_by.is_empty());
-    match answer.empty {
+    let counted = nodes(report.nodes.len());
+    let scope = service.map(|name| format!(" from or to {name}")).unwrap_or_default();
+    let noun = if denied { "denied or audited flows" } else { "flows" };
+    let none = format!("No {noun}{scope} in the last {time}");
+    let has_violations = report.flows.iter().any(|flow| !flow.forbidden_by.is_empty());
+    match report.empty {
         None if has_violations && !denied => format!(
-            "Counted on {counted} over the last {time}. `--denied` names the labels that forbid."
+            "Counted on {counted} over the last {time}. `--denied` shows the labels responsible."
         ),
         None => format!("Counted on {counted} over the last {time}."),
         Some(NoFlows::NoTraffic) => format!("{none}: no task has made or received a connection."),
@@ -48,19 +48,19 @@ pub(super) fn summary(answer: &Flows, service: Option<&str>, denied: bool) -> St
         Some(NoFlows::Filtered) if denied => format!("{none}, and no allowed flows either."),
         Some(NoFlows::Filtered) => format!("{none}. There are others: `meshctl flows` shows all."),
         Some(NoFlows::Uncounted) => {
-            format!("{none} on {counted}, but {} did not report.", nodes(answer.uncounted.len()))
+            format!("{none} on {counted}, but {} did not report.", nodes(report.uncounted.len()))
         }
     }
 }
 
 /// Returns a warning for each gap in the counts.
-pub(crate) fn warnings(answer: &Flows) -> Vec<String> {
-    let mut messages = uncounted(&answer.uncounted);
+pub(crate) fn warnings(report: &Flows) -> Vec<String> {
+    let mut messages = uncounted(&report.uncounted);
     // Nodes never start at the same moment, so without a window only large differences matter.
-    let watched = answer.nodes.iter().map(|node| node.watched).max().unwrap_or(0);
-    let expected = answer.window.unwrap_or(watched / 2);
+    let watched = report.nodes.iter().map(|node| node.watched).max().unwrap_or(0);
+    let expected = report.window.unwrap_or(watched / 2);
     let mut short: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    for node in answer.nodes.iter().filter(|node| node.covered < expected.saturating_sub(SECOND)) {
+    for node in report.nodes.iter().filter(|node| node.covered < expected.saturating_sub(SECOND)) {
         let why = match node.covered < node.watched {
             true => "the counts go back only to the restart of meshd",
             false => "the history is shorter",
@@ -74,7 +74,7 @@ pub(crate) fn warnings(answer: &Flows) -> Vec<String> {
         }
         messages.push(format!("{why} on {}", nodes.join(", ")));
     }
-    for node in answer.nodes.iter().filter(|node| node.unlisted > 0) {
+    for node in report.nodes.iter().filter(|node| node.unlisted > 0) {
         messages.push(format!(
             "{} connections on {} are not listed, because there are too many different flows. \
              See /usr/share/doc/mesh/docs/limits.md#flows",
@@ -116,19 +116,19 @@ mod tests {
             (NoFlows::Uncounted, " on 1 node, but 2 nodes did not report."),
         ] {
             let (nodes, uncounted) = (vec![node("m1", 9999, 3905)], vec![Default::default(); 2]);
-            let answer = Flows { nodes, uncounted, empty: Some(why), ..Flows::default() };
+            let report = Flows { nodes, uncounted, empty: Some(why), ..Flows::default() };
             let expected = format!("No flows from or to web in the last 1h5m{end}");
-            assert_eq!(summary(&answer, Some("web"), false), expected);
+            assert_eq!(summary(&report, Some("web"), false), expected);
         }
         for (why, end) in [
             (NoFlows::NoRules, ": no service has rules."),
             (NoFlows::AllAllowed, ": the rules allowed every connection."),
             (NoFlows::Filtered, ", and no allowed flows either."),
         ] {
-            let answer =
+            let report =
                 Flows { nodes: vec![node("m1", 60, 60)], empty: Some(why), ..Flows::default() };
             let expected = format!("No denied or audited flows in the last 1m{end}");
-            assert_eq!(summary(&answer, None, true), expected);
+            assert_eq!(summary(&report, None, true), expected);
         }
     }
 

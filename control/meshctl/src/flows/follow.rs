@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use jiff::{Timestamp, tz::TimeZone};
 use mesh_api::{FlowConnection, FlowEvent, FlowPeer, FlowPeerKind};
 
-use super::{coverage, label, shown};
+use super::{coverage, label, peer_name};
 use crate::{
     Usage,
     client::Client,
@@ -73,7 +73,7 @@ impl Printer<'_> {
             }
             FlowEvent::Connection(connection) => {
                 let mut table = Table::new(FIELDS);
-                table.row(self.fields(&connection, shown).into());
+                table.row(self.fields(&connection, peer_name).into());
                 table.print(self.format)?;
             }
             FlowEvent::Lost { node, count } => warning(format!(
@@ -129,7 +129,7 @@ fn without_address(peer: &FlowPeer) -> String {
     match peer.kind {
         FlowPeerKind::Outside => "(outside)".to_owned(),
         FlowPeerKind::Node if peer.address.is_some() => format!("{} (node)", peer.name),
-        _ => shown(peer),
+        _ => peer_name(peer),
     }
 }
 

@@ -19,17 +19,18 @@ use crate::{
 #[derive(Debug, Args)]
 #[command(after_help = template_help())]
 pub(crate) struct FlowsArgs {
-    /// Show only what rules have denied, or would deny without audit mode
+    /// Show only connections that rules denied, or would deny without audit mode
     #[arg(long)]
     denied: bool,
-    /// Stream single connections as they begin, instead of showing sums
+    /// Stream each new connection instead of showing totals
     #[arg(short, long, conflicts_with = "since")]
     follow: bool,
-    /// `table`, `json` (one object; with --follow, one per line), a Go template per row, or `table
-    /// TEMPLATE`
+    /// Output format: `table`, `json` (one object; with --follow, one per line), a Go template per
+    /// row, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
-    /// Count only from this time on, or for a duration like 10m; otherwise for up to 7 days
+    /// Count only connections since this time: a timestamp, or a relative time such as 10m
+    /// [default: up to 7 days]
     #[arg(long, value_parser = since, value_name = "TIME")]
     since: Option<String>,
     /// Show only connections from and to this service or attachment
@@ -65,11 +66,11 @@ fn template_help() -> String {
 pub(crate) async fn run(client: &Client, args: FlowsArgs) -> Result<()> {
     let service = escape(args.service.as_deref().unwrap_or_default());
     let query = format!("service={service}&denied={}", args.denied);
-    let done = match args.follow {
+    let result = match args.follow {
         true => follow::run(client, &query, &args.format).await,
         false => list(client, &query, &args).await,
     };
-    done.map_err(explain_old_daemon)
+    result.map_err(explain_old_daemon)
 }
 
 /// Replaces the error of a daemon that has no route for flows.
@@ -84,19 +85,19 @@ pub(crate) fn explain_old_daemon(err: anyhow::Error) -> anyhow::Error {
 
 async fn list(client: &Client, query: &str, args: &FlowsArgs) -> Result<()> {
     let since = args.since.as_deref().unwrap_or_default();
-    let answer: Flows = client.get(&format!("/mesh/flows?{query}&since={since}")).await?;
+    let report: Flows = client.get(&format!("/mesh/flows?{query}&since={since}")).await?;
     if args.format == Format::Json {
-        return object(&answer, &ObjectFormat::Json);
+        return object(&report, &ObjectFormat::Json);
     }
     let (columns, more) = FIELDS.split_at(COLUMNS);
-    let (mut table, now) = (Table::with_more(columns, more), Timestamp::now());
+    let (mut table, now) = (Table::with_extra(columns, more), Timestamp::now());
     let age = |time: &str| format!("{} ago", ago(time, now));
-    for flow in &answer.flows {
+    for flow in &report.flows {
         let latest =
             flow.forbidden_by.iter().max_by_key(|it| it.last_seen.parse::<Timestamp>().ok());
         table.values(vec![
-            json!(shown(&flow.source)),
-            json!(shown(&flow.destination)),
+            json!(peer_name(&flow.source)),
+            json!(peer_name(&flow.destination)),
             json!(port(flow)),
             json!(flow.connections),
             json!(flow.refused),
@@ -116,10 +117,10 @@ async fn list(client: &Client, query: &str, args: &FlowsArgs) -> Result<()> {
         }
         format => table.print(format)?,
     }
-    if args.format == Format::Table || answer.empty.is_some() {
-        note(coverage::summary(&answer, args.service.as_deref(), args.denied));
+    if args.format == Format::Table || report.empty.is_some() {
+        note(coverage::summary(&report, args.service.as_deref(), args.denied));
     }
-    coverage::warnings(&answer).iter().for_each(warning);
+    coverage::warnings(&report).iter().for_each(warning);
     Ok(())
 }
 
@@ -129,7 +130,7 @@ pub(crate) fn port(flow: &Flow) -> String {
     format!("{port}/{}", flow.protocol)
 }
 
-/// Says whose label forbids a connection, as in `db's mesh.allow-from`.
+/// Formats the label that forbids a connection, as in `db's mesh.allow-from`.
 pub(crate) fn label(violation: &FlowViolation) -> String {
     let FlowViolation { workload, label, audit, .. } = violation;
     let owner = if workload.is_empty() { "(unknown)" } else { workload };
@@ -137,7 +138,7 @@ pub(crate) fn label(violation: &FlowViolation) -> String {
 }
 
 /// Formats a peer. Only services and addresses appear without a remark in parentheses.
-pub(crate) fn shown(peer: &FlowPeer) -> String {
+pub(crate) fn peer_name(peer: &FlowPeer) -> String {
     let name = &peer.name;
     match peer.kind {
         _ if peer.removed => format!("{name} (removed)"),

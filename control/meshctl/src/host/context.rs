@@ -59,8 +59,8 @@ impl Context {
         })
     }
 
-    /// The choice of `docker context use`, if it came from a bundle. Any other context probably
-    /// leads to Docker's own engine, and must not redirect meshctl.
+    /// Returns the context selected by `docker context use`, if it came from a bundle. Any other
+    /// context probably points to Docker's own engine, and must not redirect meshctl.
     pub(super) fn current() -> Option<Self> {
         let context = Self::named(&login::current_context()?).ok()?;
         context.meta().ok()?["Metadata"][USER_FIELD].is_string().then_some(context)
@@ -86,8 +86,8 @@ impl Context {
     pub(crate) fn save(&self, mut meta: Value, credentials: &Credentials) -> Result<()> {
         meta["Name"] = self.name.as_str().into();
         for dir in [&self.tls_dir, &self.meta_dir] {
-            let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-            made.with_context(|| format!("cannot create {}", dir.display()))?;
+            let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+            created.with_context(|| format!("cannot create {}", dir.display()))?;
         }
         for (name, text) in credentials.files() {
             private_file::replace(&self.tls_dir.join(name), text.as_bytes())?;

@@ -55,11 +55,12 @@ impl Host {
     pub(crate) fn choose(host: Option<&str>, context: Option<&str>) -> Result<Self> {
         let dir =
             || variable("DOCKER_CERT_PATH").map_or_else(login::config_dir, |it| Ok(it.into()));
-        let given = host.map(|url| (url.to_owned(), "--host"));
-        let given = given.or(HOST_VARIABLES.into_iter().find_map(|it| Some((variable(it)?, it))));
+        let explicit = host.map(|url| (url.to_owned(), "--host"));
+        let explicit =
+            explicit.or(HOST_VARIABLES.into_iter().find_map(|it| Some((variable(it)?, it))));
         let named = context.map(str::to_owned);
-        let named = named.or_else(|| variable("DOCKER_CONTEXT").filter(|_| given.is_none()));
-        match (named.as_deref(), given) {
+        let named = named.or_else(|| variable("DOCKER_CONTEXT").filter(|_| explicit.is_none()));
+        match (named.as_deref(), explicit) {
             (Some(name), _) if name != context::DEFAULT => Context::named(name)?.host(),
             (_, Some((url, source))) => Self::parse(&url, source, dir),
             (None, None) if let Some(current) = Context::current() => current.host(),
@@ -75,7 +76,7 @@ impl Host {
             }
             Some(("ssh", rest)) if let Some(ssh) = Ssh::parse(rest) => Transport::Ssh(ssh),
             _ => bail!(Usage(format!(
-                "`{url}` ({source}) is not the address of a daemon: use unix://PATH, \
+                "`{url}` ({source}) is not a valid daemon address: use unix://PATH, \
                  tcp://HOST[:PORT] or ssh://[USER@]HOST[:PORT][/SOCKET]"
             ))),
         };
@@ -98,7 +99,7 @@ impl Host {
     /// `meshctl system dial-stdio`: connects standard input and output to the daemon.
     pub(crate) async fn dial_stdio(&self) -> Result<()> {
         let (mut from_daemon, mut to_daemon) = io::split(self.connect().await?);
-        // The output goes on after the input has ended, and reports a broken connection.
+        // Output continues after the input ends. The output copy below reports a broken connection.
         tokio::spawn(async move {
             let _ = io::copy(&mut io::stdin(), &mut to_daemon).await;
             let _ = to_daemon.shutdown().await;
@@ -118,7 +119,7 @@ impl fmt::Display for Host {
 pub(crate) fn split(text: &str) -> Option<(String, Option<u16>)> {
     let authority: Authority = text.parse().ok()?;
     let (host, port) = (authority.host(), authority.port_u16());
-    // `Authority` takes an invalid port for no port.
+    // `Authority` treats an invalid port as absent.
     let valid = !host.is_empty() && !text.contains('@') && (port.is_some() || host == text);
     valid.then(|| (host.trim_matches(['[', ']']).to_owned(), port))
 }

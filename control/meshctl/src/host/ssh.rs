@@ -37,17 +37,21 @@ impl Ssh {
 
     /// Starts `ssh`, which prints its own errors, and exits when the connection is closed.
     pub(super) fn connect(&self) -> io::Result<Box<dyn Stream>> {
-        let (near, far) = UnixStream::pair()?;
-        let far = OwnedFd::from(far);
-        Command::new("ssh").args(&self.0).stdin(far.try_clone()?).stdout(far).spawn()?;
-        near.set_nonblocking(true)?;
-        Ok(Box::new(tokio::net::UnixStream::from_std(near)?))
+        let (local, child_end) = UnixStream::pair()?;
+        let child_end = OwnedFd::from(child_end);
+        Command::new("ssh")
+            .args(&self.0)
+            .stdin(child_end.try_clone()?)
+            .stdout(child_end)
+            .spawn()?;
+        local.set_nonblocking(true)?;
+        Ok(Box::new(tokio::net::UnixStream::from_std(local)?))
     }
 }
 
 /// Whether a word means nothing special to a shell or to an option parser.
-fn is_plain(word: &str, also: &str) -> bool {
-    let plain = |it: char| it.is_alphanumeric() || "._-+".contains(it) || also.contains(it);
+fn is_plain(word: &str, extra_chars: &str) -> bool {
+    let plain = |it: char| it.is_alphanumeric() || "._-+".contains(it) || extra_chars.contains(it);
     !word.starts_with('-') && word.chars().all(plain)
 }
 

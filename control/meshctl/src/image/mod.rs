@@ -12,7 +12,7 @@ use crate::{
     Usage,
     client::{Client, NO_BODY, escape, filter_query},
     inspect::inspect_all,
-    network::confirmed,
+    network::confirm,
     output::{
         InspectFormat, ListArgs, Table, ago, fields, for_each, objects, print_deleted, print_line,
         short,
@@ -22,7 +22,7 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// List images
-    #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, MORE]))]
+    #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, EXTRA_FIELDS]))]
     Ls(LsArgs),
     /// Pull an image from its registry
     Pull(transfer::PullArgs),
@@ -37,11 +37,11 @@ pub(crate) enum Command {
         format: InspectFormat,
     },
     /// Show the build steps of an image
-    #[command(after_help = fields(&[], &[STEPS]))]
+    #[command(after_help = fields(&[], &[HISTORY_COLUMNS]))]
     History {
         /// Name or id
         image: String,
-        /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
+        /// Output format: `table`, `json` (one object per line), a Go template, or `table TEMPLATE`
         #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
         format: crate::output::Format,
         /// Do not truncate ids and commands
@@ -51,7 +51,7 @@ pub(crate) enum Command {
         #[arg(short, long)]
         quiet: bool,
     },
-    /// Give an image another name
+    /// Add a name to an image
     Tag {
         /// Name or id
         image: String,
@@ -59,7 +59,7 @@ pub(crate) enum Command {
         #[arg(value_name = "NEW")]
         target: String,
     },
-    /// Remove images; one with several tags only loses this tag
+    /// Remove images; an image that has other tags is only untagged
     #[command(alias = "remove")]
     Rm {
         /// Names or ids
@@ -90,7 +90,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct LsArgs {
-    /// Accepted as in Docker; all images are always shown
+    /// Accepted for compatibility with Docker; all images are always shown
     #[arg(short, long, hide = true)]
     all: bool,
     /// Show digests
@@ -98,7 +98,7 @@ pub(crate) struct LsArgs {
     digests: bool,
     #[command(flatten)]
     list: ListArgs,
-    /// Only images with this name
+    /// Show only images with this name
     #[arg(value_name = "NAME[:TAG]")]
     name: Option<String>,
 }
@@ -110,7 +110,7 @@ const COLUMNS: &[(&str, &str)] = &[
     ("CREATED", "CreatedSince"),
     ("SIZE", "Size"),
 ];
-const MORE: &[(&str, &str)] = &[("DIGEST", "Digest"), ("CREATED AT", "CreatedAt")];
+const EXTRA_FIELDS: &[(&str, &str)] = &[("DIGEST", "Digest"), ("CREATED AT", "CreatedAt")];
 const WITH_DIGESTS: &[(&str, &str)] = &[
     ("REPOSITORY", "Repository"),
     ("TAG", "Tag"),
@@ -120,7 +120,7 @@ const WITH_DIGESTS: &[(&str, &str)] = &[
     ("SIZE", "Size"),
 ];
 const FILTERS: &[&str] = &["before", "dangling", "label", "reference", "since", "until"];
-const STEPS: &[(&str, &str)] = &[
+const HISTORY_COLUMNS: &[(&str, &str)] = &[
     ("IMAGE", "ID"),
     ("CREATED", "CreatedSince"),
     ("CREATED BY", "CreatedBy"),
@@ -185,24 +185,24 @@ fn split(name: &str) -> (&str, &str) {
 
 async fn list(client: &Client, args: LsArgs) -> Result<()> {
     let LsArgs { all: _, digests, list, name } = args;
-    let of_name = name.map(|name| format!("reference={name}"));
-    let query = list.query(FILTERS, of_name.into_iter())?;
+    let name_filter = name.map(|name| format!("reference={name}"));
+    let query = list.query(FILTERS, name_filter.into_iter())?;
     let images: Vec<ImageSummary> = client.get(&format!("/images/json?{query}")).await?;
     let id = |image: &ImageSummary| {
         let id = image.id.strip_prefix("sha256:").unwrap_or(&image.id);
         if list.no_trunc { image.id.clone() } else { short(id) }
     };
-    if list.ids_alone() {
+    if list.ids_only() {
         return images.iter().try_for_each(|image| print_line(id(image)));
     }
     let mut table = match digests {
-        true => Table::with_more(WITH_DIGESTS, &MORE[1..]),
-        false => Table::with_more(COLUMNS, MORE),
+        true => Table::with_extra(WITH_DIGESTS, &EXTRA_FIELDS[1..]),
+        false => Table::with_extra(COLUMNS, EXTRA_FIELDS),
     };
     let now = Timestamp::now();
     for image in &images {
-        let at = Timestamp::from_second(image.created).unwrap_or_default().to_string();
-        let since = format!("{} ago", ago(&at, now));
+        let created = Timestamp::from_second(image.created).unwrap_or_default().to_string();
+        let since = format!("{} ago", ago(&created, now));
         for (repository, tag, digest) in names(image) {
             let mut cells = vec![repository, tag];
             let rest = [id(image), since.clone(), size(image.size)];
@@ -213,7 +213,7 @@ async fn list(client: &Client, args: LsArgs) -> Result<()> {
                 cells.extend(rest);
                 cells.push(digest);
             }
-            cells.push(at.clone());
+            cells.push(created.clone());
             table.row(cells);
         }
     }
@@ -227,12 +227,12 @@ fn names(image: &ImageSummary) -> Vec<(String, String, String)> {
     let digests: Vec<_> = image.repo_digests.iter().filter_map(|d| d.split_once('@')).collect();
     let mut rows = Vec::new();
     for (name, tag) in image.repo_tags.iter().map(|name| split(name)) {
-        let digest = digests.iter().find(|(of, _)| *of == name);
+        let digest = digests.iter().find(|(repository, _)| *repository == name);
         let digest = digest.map_or_else(none, |(_, digest)| (*digest).to_owned());
         rows.push((name.to_owned(), tag.to_owned(), digest));
     }
     for (name, digest) in digests {
-        if !rows.iter().any(|(of, ..)| of == name) {
+        if !rows.iter().any(|(repository, ..)| repository == name) {
             rows.push((name.to_owned(), none(), digest.to_owned()));
         }
     }
@@ -267,38 +267,38 @@ pub(crate) fn size(bytes: u64) -> String {
 fn history(
     steps: &[ImageHistory],
     format: &crate::output::Format,
-    whole: bool,
+    no_trunc: bool,
     quiet: bool,
 ) -> Result<()> {
     let id = |step: &ImageHistory| match step.id.strip_prefix("sha256:") {
-        Some(id) if !whole => short(id),
+        Some(id) if !no_trunc => short(id),
         _ => step.id.clone(),
     };
     if quiet {
         return steps.iter().try_for_each(|step| print_line(id(step)));
     }
-    let mut table = Table::new(STEPS);
+    let mut table = Table::new(HISTORY_COLUMNS);
     let now = Timestamp::now();
     for step in steps {
-        let at = Timestamp::from_second(step.created).unwrap_or_default().to_string();
+        let created = Timestamp::from_second(step.created).unwrap_or_default().to_string();
         let mut command = step.created_by.replace('\t', " ");
-        if !whole && command.chars().count() > COMMAND_MAX {
+        if !no_trunc && command.chars().count() > COMMAND_MAX {
             command = command.chars().take(COMMAND_MAX - 1).chain(['…']).collect();
         }
-        let since = format!("{} ago", ago(&at, now));
+        let since = format!("{} ago", ago(&created, now));
         table.row(vec![id(step), since, command, size(step.size), step.comment.clone()]);
     }
     table.print(format)
 }
 
 async fn prune(client: &Client, all: bool, mut filter: Vec<String>, force: bool) -> Result<()> {
-    let which = if all { "all images that nothing uses" } else { "all images without a name" };
+    let which = if all { "all unused images" } else { "all untagged images" };
     let question =
         format!("WARNING! This will remove {which}.\nAre you sure you want to continue? [y/N] ");
     if filter.iter().any(|filter| filter.starts_with("dangling")) {
         bail!(Usage("--all replaces the filter `dangling`".to_owned()));
     }
-    if !force && !confirmed(&question)? {
+    if !force && !confirm(&question)? {
         bail!("nothing was removed");
     }
     filter.push(format!("dangling={}", !all));
@@ -309,14 +309,14 @@ pub(crate) async fn pruned(client: &Client, filter: &[String]) -> Result<ImagesP
     client.post(&format!("/images/prune?{}", filter_query(filter)?), NO_BODY).await
 }
 
-/// Prints the pruned images and the reclaimed space. `more` is the number of bytes that pruning
-/// other objects reclaimed.
-pub(crate) fn report_pruned(pruned: &ImagesPruned, more: u64) -> Result<()> {
-    let gone: Vec<_> = pruned.images_deleted.iter().flatten().filter_map(removal_line).collect();
-    if !gone.is_empty() {
-        print_deleted("Images", &gone)?;
+/// Prints the pruned images and the reclaimed space. `other_bytes` is the number of bytes that
+/// pruning other objects reclaimed.
+pub(crate) fn report_pruned(pruned: &ImagesPruned, other_bytes: u64) -> Result<()> {
+    let deleted: Vec<_> = pruned.images_deleted.iter().flatten().filter_map(removal_line).collect();
+    if !deleted.is_empty() {
+        print_deleted("Images", &deleted)?;
     }
-    print_line(format!("Total reclaimed space: {}", size(pruned.space_reclaimed + more)))
+    print_line(format!("Total reclaimed space: {}", size(pruned.space_reclaimed + other_bytes)))
 }
 
 /// Returns the error in one of the daemon's progress lines, if it has one.

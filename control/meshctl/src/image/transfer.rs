@@ -35,7 +35,7 @@ const LINE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, Args)]
 pub(crate) struct PullArgs {
-    /// The platform, like linux/arm64; by default the node's
+    /// The platform, such as linux/arm64 [default: the node's platform]
     #[arg(long, value_name = "OS/ARCH")]
     platform: Option<String>,
     /// Do not show progress
@@ -56,7 +56,7 @@ pub(crate) struct PushArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct SaveArgs {
-    /// The archive; standard output if not given
+    /// Write to this file instead of standard output
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     /// Names or ids
@@ -66,7 +66,7 @@ pub(crate) struct SaveArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct LoadArgs {
-    /// The archive, compressed or not; standard input if not given
+    /// Read from this file instead of standard input; the archive may be compressed
     #[arg(short, long, value_name = "FILE")]
     input: Option<PathBuf>,
     /// Print only errors
@@ -88,8 +88,8 @@ pub(super) async fn pull(client: &Client, args: PullArgs) -> Result<()> {
         escape(platform)
     );
     let client = client.with_credentials(login::header(name)?);
-    let answer = client.transfer(Method::POST, &path, empty_body()).await?;
-    follow(answer, args.quiet).await?;
+    let response = client.transfer(Method::POST, &path, empty_body()).await?;
+    follow(response, args.quiet).await?;
     if args.quiet { print_line(&args.name) } else { Ok(()) }
 }
 
@@ -97,14 +97,14 @@ pub(super) async fn push(client: &Client, args: PushArgs) -> Result<()> {
     let (name, tag) = split(&args.name);
     let path = format!("/images/{}/push?tag={}", escape(name), escape(tag));
     let client = client.with_credentials(login::header(name)?);
-    let answer = client.transfer(Method::POST, &path, empty_body()).await?;
-    follow(answer, args.quiet).await?;
+    let response = client.transfer(Method::POST, &path, empty_body()).await?;
+    follow(response, args.quiet).await?;
     if args.quiet { print_line(&args.name) } else { Ok(()) }
 }
 
 pub(super) async fn save(client: &Client, args: SaveArgs) -> Result<()> {
     if args.output.is_none() && io::stdout().is_terminal() {
-        bail!(Usage("cannot write an archive to a terminal: give --output, or a pipe".into()));
+        bail!(Usage("cannot write an archive to a terminal: use --output or a pipe".into()));
     }
     let names = args.images.iter().map(|name| format!("names={}", escape(name)));
     let path = format!("/images/get?{}", names.collect::<Vec<_>>().join("&"));
@@ -113,26 +113,26 @@ pub(super) async fn save(client: &Client, args: SaveArgs) -> Result<()> {
         return copy(&mut archive, &mut io::stdout().lock()).await;
     };
     // Write to a temporary name, so that a partial archive is not mistaken for a complete one.
-    let mut new = output.clone().into_os_string();
-    new.push(".part");
+    let mut temporary = output.clone().into_os_string();
+    temporary.push(".part");
     let written = async {
-        let mut file = std::fs::File::create(&new)?;
+        let mut file = std::fs::File::create(&temporary)?;
         copy(&mut archive, &mut file).await?;
         file.sync_all()?;
-        std::fs::rename(&new, &output)?;
+        std::fs::rename(&temporary, &output)?;
         anyhow::Ok(())
     };
     let written = written.await;
     if written.is_err() {
-        let _ = std::fs::remove_file(&new);
+        let _ = std::fs::remove_file(&temporary);
     }
     written.with_context(|| format!("cannot write {}", output.display()))
 }
 
 async fn copy(archive: &mut Incoming, to: &mut impl io::Write) -> Result<()> {
-    while let Some(piece) = archive.frame().await {
-        let piece = piece.context("the archive is truncated")?;
-        to.write_all(piece.data_ref().map(AsRef::as_ref).unwrap_or_default())?;
+    while let Some(chunk) = archive.frame().await {
+        let chunk = chunk.context("the archive is truncated")?;
+        to.write_all(chunk.data_ref().map(AsRef::as_ref).unwrap_or_default())?;
     }
     Ok(to.flush()?)
 }
@@ -144,65 +144,65 @@ pub(super) async fn load(client: &Client, args: LoadArgs) -> Result<()> {
             Box::new(file.with_context(|| format!("cannot read {}", path.display()))?)
         }
         None if io::stdin().is_terminal() => {
-            bail!(Usage("cannot read an archive from a terminal: give --input, or a pipe".into()))
+            bail!(Usage("cannot read an archive from a terminal: use --input or a pipe".into()))
         }
         None => Box::new(tokio::io::stdin()),
     };
     let path = format!("/images/load?quiet={}", args.quiet);
-    let answer = client.transfer(Method::POST, &path, body(archive)).await?;
-    follow(answer, args.quiet).await
+    let response = client.transfer(Method::POST, &path, body(archive)).await?;
+    follow(response, args.quiet).await
 }
 
 /// Streams a reader as a request body.
 fn body(mut source: Box<dyn AsyncRead + Send + Unpin>) -> Body {
-    let (sender, pieces) = mpsc::channel(4);
+    let (sender, chunks) = mpsc::channel(4);
     tokio::spawn(async move {
         loop {
-            let mut piece = Vec::with_capacity(CHUNK_BYTES);
-            let read = source.read_buf(&mut piece).await;
+            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+            let read = source.read_buf(&mut chunk).await;
             if matches!(read, Ok(0)) {
                 return;
             }
             let failed = read.is_err();
-            let piece = read.map(|_| Frame::data(Bytes::from(piece)));
-            if sender.send(piece).await.is_err() || failed {
+            let chunk = read.map(|_| Frame::data(Bytes::from(chunk)));
+            if sender.send(chunk).await.is_err() || failed {
                 return;
             }
         }
     });
-    StreamBody::new(ReceiverStream::new(pieces)).boxed_unsync()
+    StreamBody::new(ReceiverStream::new(chunks)).boxed_unsync()
 }
 
 /// Shows the daemon's progress messages: as bars on a terminal, and as lines otherwise.
-async fn follow(mut answer: Incoming, quiet: bool) -> Result<()> {
-    let mut screen = Screen::new(quiet);
+async fn follow(mut response: Incoming, quiet: bool) -> Result<()> {
+    let mut display = ProgressDisplay::new(quiet);
     let mut rest = Vec::new();
-    while let Some(part) = answer.frame().await {
+    while let Some(part) = response.frame().await {
         let part = part.context("the connection to the daemon broke")?;
         rest.extend_from_slice(part.data_ref().map(AsRef::as_ref).unwrap_or_default());
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = rest.drain(..=end).collect();
             let line: Value = serde_json::from_slice(&line)
-                .context("cannot parse a line from the daemon: is it another version?")?;
+                .context("cannot parse a line from the daemon: is meshd a different version?")?;
             if let Some(error) = error_of(&line) {
                 bail!("{error}");
             }
-            screen.show(&line)?;
+            display.show(&line)?;
         }
         if rest.len() > LINE_BYTES_MAX {
-            bail!("a line from the daemon is too long: is it another version?");
+            bail!("a line from the daemon is too long: is meshd a different version?");
         }
     }
     Ok(())
 }
 
-struct Screen {
+struct ProgressDisplay {
     quiet: bool,
     bars: Option<MultiProgress>,
     layers: BTreeMap<String, ProgressBar>,
 }
 
-impl Screen {
+impl ProgressDisplay {
     fn new(quiet: bool) -> Self {
         let bars = (!quiet && io::stdout().is_terminal()).then(MultiProgress::new);
         Self { quiet, bars, layers: BTreeMap::new() }

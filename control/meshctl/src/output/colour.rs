@@ -10,7 +10,7 @@ pub(crate) enum Tint {
     /// A healthy state.
     Good,
     /// A transitional state, or one that the operator chose.
-    Between,
+    Notice,
     /// A failure.
     Bad,
 }
@@ -19,7 +19,7 @@ impl Tint {
     fn style(self) -> Style {
         match self {
             Self::Good => AnsiColor::Green.on_default(),
-            Self::Between => AnsiColor::Yellow.on_default(),
+            Self::Notice => AnsiColor::Yellow.on_default(),
             Self::Bad => AnsiColor::Red.on_default(),
         }
     }
@@ -31,7 +31,7 @@ impl Tint {
     }
 
     /// Chooses the colour of a table cell from its column and its first word.
-    pub(crate) fn of_cell(key: &str, cell: &str) -> Option<Self> {
+    pub(crate) fn for_cell(key: &str, cell: &str) -> Option<Self> {
         let word = cell.split(' ').next().unwrap_or_default();
         match (key, word) {
             ("Status", "Ready") | ("CurrentState", "Running" | "Complete") => Some(Self::Good),
@@ -44,19 +44,19 @@ impl Tint {
                 "CurrentState",
                 "New" | "Allocated" | "Pending" | "Assigned" | "Accepted" | "Preparing" | "Ready"
                 | "Starting",
-            ) => Some(Self::Between),
+            ) => Some(Self::Notice),
             ("State", "active") => Some(Self::Good),
-            ("State", "starting" | "draining") => Some(Self::Between),
+            ("State", "starting" | "draining") => Some(Self::Notice),
             ("State", "unreachable") => Some(Self::Bad),
             ("Result", "ok") => Some(Self::Good),
-            ("Result", "warning") => Some(Self::Between),
+            ("Result", "warning") => Some(Self::Notice),
             ("Result", "failed") => Some(Self::Bad),
             ("Replicas", counts) => {
                 // A job's colour depends on its completed tasks, not on its running tasks.
-                let of_job =
+                let job_counts =
                     cell.split_once(" completed").and_then(|(all, _)| all.rsplit('(').next());
-                let (running, wanted) = of_job.unwrap_or(counts).split_once('/')?;
-                Some(if running == wanted { Self::Good } else { Self::Between })
+                let (running, desired) = job_counts.unwrap_or(counts).split_once('/')?;
+                Some(if running == desired { Self::Good } else { Self::Notice })
             }
             _ => None,
         }
@@ -66,19 +66,19 @@ impl Tint {
 
 /// Whether standard output shows colours.
 pub(crate) fn on_stdout() -> bool {
-    shown(std::io::stdout().is_terminal(), |name| std::env::var(name).ok())
+    is_enabled(std::io::stdout().is_terminal(), |name| std::env::var(name).ok())
 }
 
 /// Colours the text if standard error shows colours.
 pub(super) fn on_stderr(tint: Tint, text: &str) -> String {
-    if shown(std::io::stderr().is_terminal(), |name| std::env::var(name).ok()) {
+    if is_enabled(std::io::stderr().is_terminal(), |name| std::env::var(name).ok()) {
         tint.paint(text)
     } else {
         text.to_owned()
     }
 }
 
-fn shown(terminal: bool, environment: impl Fn(&str) -> Option<String>) -> bool {
+fn is_enabled(terminal: bool, environment: impl Fn(&str) -> Option<String>) -> bool {
     terminal
         && environment("NO_COLOR").is_none_or(|value| value.is_empty())
         && environment("TERM").is_none_or(|term| term != "dumb")
@@ -90,24 +90,24 @@ mod tests {
 
     #[test]
     fn colours_are_for_terminals_that_want_them() {
-        let with = |pairs: &'static [(&str, &str)]| {
+        let env = |pairs: &'static [(&str, &str)]| {
             move |name: &str| {
                 pairs.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned())
             }
         };
-        assert!(shown(true, with(&[("TERM", "xterm")])));
-        assert!(shown(true, with(&[("NO_COLOR", "")])));
-        assert!(!shown(false, with(&[])));
-        assert!(!shown(true, with(&[("NO_COLOR", "1")])));
-        assert!(!shown(true, with(&[("TERM", "dumb")])));
+        assert!(is_enabled(true, env(&[("TERM", "xterm")])));
+        assert!(is_enabled(true, env(&[("NO_COLOR", "")])));
+        assert!(!is_enabled(false, env(&[])));
+        assert!(!is_enabled(true, env(&[("NO_COLOR", "1")])));
+        assert!(!is_enabled(true, env(&[("TERM", "dumb")])));
     }
 
     #[test]
     fn cells_are_coloured_by_state() {
-        let tint = Tint::of_cell;
+        let tint = Tint::for_cell;
         assert_eq!(tint("Status", "Ready"), Some(Tint::Good));
         assert_eq!(tint("CurrentState", "Failed 3 seconds ago"), Some(Tint::Bad));
-        assert_eq!(tint("Replicas", "2/3"), Some(Tint::Between));
+        assert_eq!(tint("Replicas", "2/3"), Some(Tint::Notice));
         assert_eq!(tint("Replicas", "0/2 (3/3 completed)"), Some(Tint::Good));
         assert_eq!(tint("Replicas", "3/3"), Some(Tint::Good));
         assert_eq!((tint("Name", "Ready"), tint("Error", "")), (None, None));

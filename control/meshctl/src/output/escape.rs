@@ -6,7 +6,7 @@ use serde_json::Value;
 
 /// Returns the text with its control characters written out, such as `\n` and `\x1b`. The result
 /// stays on one line and cannot move the cursor. Backslashes are not doubled, so escaping twice
-/// changes nothing more.
+/// is the same as escaping once.
 pub(crate) fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {

@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 
 use super::template::Template;
-use crate::{Usage, client, unknown::did_you_mean};
+use crate::{Usage, client, usage_errors::did_you_mean};
 
 /// How lists are printed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub(crate) struct ListArgs {
     /// Filter the output (may be repeated)
     #[arg(short, long, value_name = "KEY=VALUE")]
     pub(crate) filter: Vec<String>,
-    /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
+    /// Output format: `table`, `json` (one object per line), a Go template, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     pub(crate) format: Format,
     /// Do not truncate ids and errors
@@ -61,9 +61,13 @@ pub(crate) struct ListArgs {
 }
 
 impl ListArgs {
-    /// Builds the query from the `--filter` flags and the additional filters in `of`. Rejects a
+    /// Builds the query from the `--filter` flags and the additional filters in `extra`. Rejects a
     /// flag whose key is not in `keys`.
-    pub(crate) fn query(&self, keys: &[&str], of: impl Iterator<Item = String>) -> Result<String> {
+    pub(crate) fn query(
+        &self,
+        keys: &[&str],
+        extra: impl Iterator<Item = String>,
+    ) -> Result<String> {
         for filter in &self.filter {
             let Some((key, _)) = filter.split_once('=') else {
                 bail!(Usage(format!(
@@ -75,17 +79,17 @@ impl ListArgs {
             if !keys.contains(&key.trim()) {
                 let hint = did_you_mean(key.trim(), keys.iter().copied(), "");
                 bail!(Usage(format!(
-                    "there is no filter `{}` here{hint}; there are {}",
+                    "there is no filter `{}` here{hint}; available: {}",
                     key.trim(),
                     keys.join(", ")
                 )));
             }
         }
-        client::filter_query(&self.filter.iter().cloned().chain(of).collect::<Vec<_>>())
+        client::filter_query(&self.filter.iter().cloned().chain(extra).collect::<Vec<_>>())
     }
 
     /// Whether only ids are printed. As in the stock CLI, an explicit format overrides `--quiet`.
-    pub(crate) fn ids_alone(&self) -> bool {
+    pub(crate) fn ids_only(&self) -> bool {
         self.quiet && self.format == Format::Table
     }
 }
@@ -97,8 +101,8 @@ pub(crate) fn fields(keys: &[&str], columns: &[&[(&str, &str)]]) -> String {
         let _ = writeln!(text, "Filters: {}", keys.join(", "));
     }
     let names: Vec<_> =
-        columns.iter().flat_map(|some| some.iter()).map(|(_, key)| format!(".{key}")).collect();
-    let _ = write!(text, "Fields of templates: {}", names.join(" "));
+        columns.iter().flat_map(|group| group.iter()).map(|(_, key)| format!(".{key}")).collect();
+    let _ = write!(text, "Template fields: {}", names.join(" "));
     text
 }
 
@@ -121,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_filters_are_refused_with_those_known() {
+    fn an_unknown_filter_error_lists_the_valid_filters() {
         let args = |filter: &str| ListArgs {
             filter: vec![filter.to_owned()],
             format: Format::Table,
@@ -131,7 +135,7 @@ mod tests {
         let query = |filter| args(filter).query(&["id", "label"], std::iter::empty());
         assert!(query("label=a=b").unwrap().starts_with("filters="));
         for (filter, fragment) in [
-            ("lable=x", "no filter `lable` here; did you mean `label`?; there are id, label"),
+            ("lable=x", "no filter `lable` here; did you mean `label`?; available: id, label"),
             ("label", "use key=value, where key is one of id, label"),
         ] {
             let err = query(filter).unwrap_err();

@@ -12,12 +12,13 @@ use super::{
     template::{ALIASES, Template},
     verbatim,
 };
-use crate::{Usage, unknown::did_you_mean};
+use crate::{Usage, usage_errors::did_you_mean};
 
 /// The flag of `inspect`.
 #[derive(Debug, Args)]
 pub(crate) struct InspectFormat {
-    /// `json` (an object per line), or a Go template per object; else one indented array
+    /// Output format: `json` (one object per line) or a Go template [default: an indented JSON
+    /// array]
     #[arg(short, long, value_name = "FORMAT")]
     pub(crate) format: Option<ObjectFormat>,
 }
@@ -50,7 +51,7 @@ impl FromStr for ObjectFormat {
 pub(crate) fn objects(objects: &[impl Serialize], format: &InspectFormat) -> Result<()> {
     match &format.format {
         None => verbatim(indented(&objects)?),
-        Some(format) => objects.iter().try_for_each(|one| object(one, format)),
+        Some(format) => objects.iter().try_for_each(|item| object(item, format)),
     }
 }
 
@@ -64,9 +65,10 @@ fn render_object(json: &Value, format: &ObjectFormat) -> Result<String> {
     match format {
         ObjectFormat::Json => Ok(json.to_string()),
         ObjectFormat::Template(template) => {
-            let mut known: BTreeSet<String> = KNOWN.split_whitespace().map(str::to_owned).collect();
-            names(json, &mut known);
-            known.extend(ALIASES.iter().map(|(_, of_go)| (*of_go).to_owned()));
+            let mut known: BTreeSet<String> =
+                OPTIONAL_FIELDS.split_whitespace().map(str::to_owned).collect();
+            collect_field_names(json, &mut known);
+            known.extend(ALIASES.iter().map(|(_, go_name)| (*go_name).to_owned()));
             let listed = json.as_object().into_iter().flatten().map(|(key, _)| key.clone());
             template
                 .check_fields(&known, &listed.collect())
@@ -77,22 +79,22 @@ fn render_object(json: &Value, format: &ObjectFormat) -> Result<String> {
 }
 
 /// Collects the names of all fields, at any depth.
-fn names(json: &Value, into: &mut BTreeSet<String>) {
+fn collect_field_names(json: &Value, into: &mut BTreeSet<String>) {
     match json {
         Value::Object(fields) => {
             for (key, field) in fields {
                 into.insert(key.clone());
-                names(field, into);
+                collect_field_names(field, into);
             }
         }
-        Value::Array(items) => items.iter().for_each(|item| names(item, into)),
+        Value::Array(items) => items.iter().for_each(|item| collect_field_names(item, into)),
         _ => {}
     }
 }
 
 /// Fields of the Engine API that an object may omit. A template may use them even if they are
 /// absent.
-const KNOWN: &str = "
+const OPTIONAL_FIELDS: &str = "
     ID Version Index CreatedAt UpdatedAt Created Name Labels Spec PreviousSpec
     Endpoint UpdateStatus ServiceStatus JobStatus State StartedAt CompletedAt Message
     RunningTasks DesiredTasks CompletedTasks JobIteration LastExecution TotalTasks FailedTasks
@@ -134,7 +136,7 @@ mod tests {
 
     use super::*;
 
-    fn shown(template: &str, object: &Value) -> Result<String> {
+    fn render(template: &str, object: &Value) -> Result<String> {
         render_object(object, &template.parse().map_err(anyhow::Error::msg)?)
     }
 
@@ -151,16 +153,16 @@ mod tests {
             ("{{if .Spec.Labels.zone}}z{{else}}-{{end}}{{index .Spec.Labels \"a\"}}", "-b"),
             ("{{range .Spec.TaskTemplate.ContainerSpec.Env}}x{{end}}", ""),
         ] {
-            assert_eq!(shown(template, &service).unwrap(), expected, "{template}");
+            assert_eq!(render(template, &service).unwrap(), expected, "{template}");
         }
     }
 
     #[test]
     fn fields_that_no_object_has_are_refused() {
         let object = json!({"ID": "s1", "Spec": {"Name": "web"}});
-        let err = shown("{{.Spec.Nmae}}", &object).unwrap_err();
+        let err = render("{{.Spec.Nmae}}", &object).unwrap_err();
         assert!(err.is::<Usage>(), "{err}");
-        let fragment = "no field `.Spec.Nmae` here; did you mean `.Name`?; there are .ID .Spec";
+        let fragment = "no field `.Spec.Nmae` here; did you mean `.Name`?; available: .ID .Spec";
         assert!(err.to_string().contains(fragment), "{err}");
         for bad in ["pretty", "yaml", "{{.ID", "{{bogus .}}"] {
             assert!(bad.parse::<ObjectFormat>().is_err(), "{bad}");

@@ -17,7 +17,7 @@ pub(crate) use colour::{Tint, on_stdout};
 pub(crate) use escape::escaped;
 pub(crate) use format::{Format, ListArgs, fields};
 pub(crate) use inspect::{InspectFormat, ObjectFormat, object, objects};
-pub(crate) use pretty::{Screen, pretty, size as memory_size};
+pub(crate) use pretty::{Layout, pretty, size as memory_size};
 pub(crate) use print::{
     note, print_error, print_error_lines, print_line, print_lines, prompt, verbatim, warning,
 };
@@ -39,15 +39,15 @@ pub(crate) fn indented(value: &impl Serialize) -> Result<String> {
     String::from_utf8(bytes).context("cannot print an object")
 }
 
-/// Calls `act` for each name, even after a failure. Returns the last error and prints the earlier
-/// ones.
+/// Calls `action` for each name, even after a failure. Returns the last error and prints the
+/// earlier ones.
 pub(crate) async fn for_each<F: Future<Output = Result<()>>>(
     names: &[String],
-    act: impl Fn(String) -> F,
+    action: impl Fn(String) -> F,
 ) -> Result<()> {
     let mut last = None;
     for name in names {
-        if let Err(err) = act(name.clone()).await
+        if let Err(err) = action(name.clone()).await
             && let Some(earlier) = last.replace(err)
         {
             print_error(&earlier);
@@ -65,10 +65,10 @@ pub(crate) fn short(id: &str) -> String {
 pub(crate) fn ago(time: &str, now: Timestamp) -> String {
     let Ok(then) = time.parse::<Timestamp>() else { return "an unknown time".to_owned() };
     let seconds = now.since(then).and_then(|span| span.total(Unit::Second)).unwrap_or(0.0).max(0.0);
-    in_words(seconds as u64)
+    human_duration(seconds as u64)
 }
 
-fn in_words(seconds: u64) -> String {
+fn human_duration(seconds: u64) -> String {
     const MINUTE: u64 = 60;
     const HOUR: u64 = 60 * MINUTE;
     const DAY: u64 = 24 * HOUR;
@@ -89,12 +89,12 @@ fn in_words(seconds: u64) -> String {
 
 /// Capitalizes a word: `active` becomes `Active`.
 pub(crate) fn title(word: &str) -> String {
-    let mut letters = word.chars();
-    letters.next().map(|first| first.to_uppercase().chain(letters).collect()).unwrap_or_default()
+    let mut chars = word.chars();
+    chars.next().map(|first| first.to_uppercase().chain(chars).collect()).unwrap_or_default()
 }
 
 /// Returns a key for natural sort order, in which runs of digits compare by their value.
-pub(crate) fn natural(name: &str) -> Vec<(String, u64)> {
+pub(crate) fn natural_key(name: &str) -> Vec<(String, u64)> {
     let mut parts = Vec::new();
     let mut rest = name;
     while !rest.is_empty() {
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn ages_use_dockers_wording() {
-        let phrase = |seconds| in_words(seconds);
+        let phrase = |seconds| human_duration(seconds);
         assert_eq!(phrase(0), "Less than a second");
         assert_eq!(phrase(59), "59 seconds");
         assert_eq!(phrase(61), "About a minute");
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn names_order_by_their_numbers() {
         let mut names = ["web10", "web2", "App", "web"];
-        names.sort_by_key(|name| natural(name));
+        names.sort_by_key(|name| natural_key(name));
         assert_eq!(names, ["App", "web", "web2", "web10"]);
     }
 }

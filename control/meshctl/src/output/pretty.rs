@@ -246,7 +246,7 @@ Ports:
 {{- end}}{{end}}
 ";
 
-const PAYLOAD: &str = "\
+const SECRET_OR_CONFIG: &str = "\
 ID:              {{.ID}}
 Name:            {{.Spec.Name}}
 {{- if .Spec.Labels}}
@@ -267,32 +267,32 @@ Data:
 
 /// The kind of object, which selects the layout.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Screen {
+pub(crate) enum Layout {
     Node,
     Service,
     Secret,
 }
 
 /// Prints objects as readable text.
-pub(crate) fn pretty(objects: &[Value], screen: Screen) -> Result<()> {
-    let text = match screen {
-        Screen::Node => NODE,
-        Screen::Service => SERVICE,
-        Screen::Secret => PAYLOAD,
+pub(crate) fn pretty(objects: &[Value], layout: Layout) -> Result<()> {
+    let text = match layout {
+        Layout::Node => NODE,
+        Layout::Service => SERVICE,
+        Layout::Secret => SECRET_OR_CONFIG,
     };
     let template: Template = text.parse().map_err(anyhow::Error::msg)?;
-    objects
-        .iter()
-        .try_for_each(|one| verbatim(template.render(&printable(one)).map_err(anyhow::Error::msg)?))
+    objects.iter().try_for_each(|object| {
+        verbatim(template.render(&printable(object)).map_err(anyhow::Error::msg)?)
+    })
 }
 
 /// Prepares an object for the templates. Only the content of a config may span several lines.
 fn printable(object: &Value) -> Value {
-    let mut shown = escaped_fields(&readable(object));
-    if let Some(data) = shown.pointer_mut("/Spec/Data") {
+    let mut escaped = escaped_fields(&readable(object));
+    if let Some(data) = escaped.pointer_mut("/Spec/Data") {
         *data = escaped_lines(&text(data)).into();
     }
-    shown
+    escaped
 }
 
 /// The fields that hold a duration in nanoseconds.
@@ -311,7 +311,7 @@ const DURATIONS: [&str; 8] = [
 fn readable(object: &Value) -> Value {
     match object {
         Value::Object(fields) => {
-            let mut made: serde_json::Map<String, Value> = fields
+            let mut converted: serde_json::Map<String, Value> = fields
                 .iter()
                 .map(|(key, field)| match (&key[..], field.as_u64()) {
                     (key, Some(nanos)) if DURATIONS.contains(&key) => {
@@ -322,13 +322,13 @@ fn readable(object: &Value) -> Value {
                 .collect();
             let nanos = fields.get("NanoCPUs").and_then(Value::as_u64);
             if let Some(nanos) = nanos.filter(|nanos| *nanos > 0) {
-                made.insert("CPUs".to_owned(), Value::from((nanos as f64 / 1e9).to_string()));
+                converted.insert("CPUs".to_owned(), Value::from((nanos as f64 / 1e9).to_string()));
             }
             let bytes = fields.get("MemoryBytes").and_then(Value::as_u64);
             if let Some(bytes) = bytes.filter(|bytes| *bytes > 0) {
-                made.insert("Memory".to_owned(), Value::from(size(bytes)));
+                converted.insert("Memory".to_owned(), Value::from(size(bytes)));
             }
-            Value::Object(made)
+            Value::Object(converted)
         }
         Value::Array(items) => items.iter().map(readable).collect(),
         other => other.clone(),
@@ -363,12 +363,12 @@ mod tests {
 
     use super::*;
 
-    fn shown(object: &Value, text: &str) -> String {
+    fn render(object: &Value, text: &str) -> String {
         text.parse::<Template>().unwrap().render(&printable(object)).unwrap()
     }
 
     #[test]
-    fn services_are_shown_for_people() {
+    fn services_are_pretty_printed() {
         let service = json!({"ID": "s1", "Spec": {"Name": "web", "Labels": {"a": "b", "c": ""},
             "Mode": {"Replicated": {"Replicas": 2}},
             "UpdateConfig": {"Parallelism": 1, "Delay": 2_500_000_000_u64,
@@ -383,7 +383,7 @@ mod tests {
             "Balancing": {"Algorithm": "weighted", "Weights": "w1=3"},
             "Endpoint": {"Spec": {}, "Ports": [{"PublishedPort": 8080, "TargetPort": 80,
                 "Protocol": "tcp", "PublishMode": "ingress", "PublishOn": ["[::1]", "eth1"]}]}});
-        let text = shown(&service, SERVICE);
+        let text = render(&service, SERVICE);
         for line in [
             "ID:             s1\n",
             "vip\nLoad Balancing: weighted\n Weights:       w1=3\nPorts:\n",
@@ -417,7 +417,7 @@ mod tests {
                         "Retries": 4}},
                 "LogDriver": {"Name": "syslog", "Options": {"tag": "web"}}}},
             "Endpoint": {"Spec": {}}});
-        let text = shown(&service, SERVICE);
+        let text = render(&service, SERVICE);
         for lines in [
             " Image:         nginx\n Init:          true\n User:          app:web\nCapabilities:\n",
             " Add:           CAP_NET_ADMIN, CAP_CHOWN\nSysCtls:\n a.b: 1\nUlimits:\n nofile: 1:-1\n",
@@ -432,24 +432,24 @@ mod tests {
     }
 
     #[test]
-    fn configs_are_shown_with_what_is_in_them() {
+    fn configs_are_shown_with_their_content() {
         let config = json!({"ID": "c1", "CreatedAt": "t", "UpdatedAt": "u",
             "Spec": {"Name": "site", "Labels": {}, "Data": "eD0xCg=="}});
-        let text = shown(&config, PAYLOAD);
+        let text = render(&config, SECRET_OR_CONFIG);
         assert!(text.ends_with("Updated at:      u\nData:\nx=1\n\n"), "{text:?}");
         let secret = json!({"ID": "s1", "CreatedAt": "t", "UpdatedAt": "u", "Spec": {"Name": "k"}});
-        assert!(shown(&secret, PAYLOAD).ends_with("Updated at:      u\n"));
+        assert!(render(&secret, SECRET_OR_CONFIG).ends_with("Updated at:      u\n"));
     }
 
     #[test]
-    fn nodes_are_shown_for_people() {
+    fn nodes_are_pretty_printed() {
         let node = json!({"ID": "n1", "CreatedAt": "t", "Spec": {"Labels": {}, "Availability":
             "active"}, "Status": {"State": "ready", "Addr": "1.2.3.4"}, "ManagerStatus":
             {"Leader": true, "Reachability": "reachable", "Addr": "1.2.3.4:2377"}, "Description":
             {"Hostname": "m1", "Platform": {"OS": "linux", "Architecture": "x86_64"}, "Resources":
             {"NanoCPUs": 2_000_000_000, "MemoryBytes": 8_589_934_592_u64}, "Engine":
             {"EngineVersion": "1"}}});
-        let text = shown(&node, NODE);
+        let text = render(&node, NODE);
         for line in [
             "ID:                     n1\nHostname:               m1\n",
             " State:                 Ready\n Availability:          Active\n",
@@ -465,7 +465,7 @@ mod tests {
         let labels = json!({"a\nb": "c\nName: x\x1b", "Data": "kept"});
         let data = BASE64_STANDARD.encode("one\n\ttwo\x1b");
         let config = json!({"Spec": {"Labels": labels, "Data": data}});
-        let text = shown(&config, PAYLOAD);
+        let text = render(&config, SECRET_OR_CONFIG);
         for part in [" - a\\nb=c\\nName: x\\x1b\n", " - Data=kept\n", "Data:\none\n\ttwo\\x1b"] {
             assert!(text.contains(part), "{text}");
         }

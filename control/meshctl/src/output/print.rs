@@ -4,7 +4,7 @@
 use std::io::{self, Write as _};
 
 use anyhow::{Context, Result};
-use mesh_types::whole;
+use mesh_types::error_chain;
 
 use super::{
     colour::{Tint, on_stderr},
@@ -63,7 +63,7 @@ fn error_text(err: &anyhow::Error, escape: fn(&str) -> String) -> String {
     if err.is::<Refused>() {
         escape(&err.to_string()) + "\n"
     } else {
-        format!("{} {}\n", on_stderr(Tint::Bad, "error:"), escape(&whole(err)))
+        format!("{} {}\n", on_stderr(Tint::Bad, "error:"), escape(&error_chain(err)))
     }
 }
 

@@ -20,7 +20,7 @@ type Column = (&'static str, &'static str);
 pub(crate) struct Table {
     columns: &'static [Column],
     /// Extra fields that appear only in JSON and templates.
-    more: &'static [Column],
+    extra: &'static [Column],
     rows: Vec<Row>,
 }
 
@@ -32,12 +32,12 @@ struct Row {
 
 impl Table {
     pub(crate) fn new(columns: &'static [Column]) -> Self {
-        Self { columns, more: &[], rows: Vec::new() }
+        Self { columns, extra: &[], rows: Vec::new() }
     }
 
     /// Creates a table with extra fields that appear only in JSON and templates.
-    pub(crate) fn with_more(columns: &'static [Column], more: &'static [Column]) -> Self {
-        Self { columns, more, rows: Vec::new() }
+    pub(crate) fn with_extra(columns: &'static [Column], extra: &'static [Column]) -> Self {
+        Self { columns, extra, rows: Vec::new() }
     }
 
     pub(crate) fn row(&mut self, cells: Vec<String>) {
@@ -46,7 +46,7 @@ impl Table {
 
     /// Adds a row whose cells may be any JSON values.
     pub(crate) fn values(&mut self, cells: Vec<Value>) {
-        debug_assert_eq!(cells.len(), self.columns.len() + self.more.len());
+        debug_assert_eq!(cells.len(), self.columns.len() + self.extra.len());
         self.rows.push(Row { cells, labels: None });
     }
 
@@ -63,7 +63,7 @@ impl Table {
     }
 
     fn lines(&self, format: &Format, colours: bool) -> Result<Vec<String>> {
-        let refuse = |text: String| Usage(format!("--format: {text}"));
+        let usage_error = |text: String| Usage(format!("--format: {text}"));
         let mut objects = self.rows.iter().map(|row| Value::Object(self.object(row, true)));
         match format {
             Format::Table => Ok(self.table(colours)),
@@ -73,33 +73,37 @@ impl Table {
                 .map(|row| Value::Object(self.object(row, false)).to_string())
                 .collect()),
             Format::Rows(template) => {
-                template.check_fields(&self.known(), &self.listed()).map_err(refuse)?;
-                let made = objects.map(|object| template.render(&object));
-                made.collect::<Result<_, _>>().map_err(|err| refuse(err).into())
+                template
+                    .check_fields(&self.valid_fields(), &self.field_names())
+                    .map_err(usage_error)?;
+                let rendered = objects.map(|object| template.render(&object));
+                rendered.collect::<Result<_, _>>().map_err(|err| usage_error(err).into())
             }
             Format::TableOf(template) => {
-                template.check_fields(&self.known(), &self.listed()).map_err(refuse)?;
-                let heading = template.render_heading(&self.headings()).map_err(refuse)?;
+                template
+                    .check_fields(&self.valid_fields(), &self.field_names())
+                    .map_err(usage_error)?;
+                let heading = template.render_heading(&self.headings()).map_err(usage_error)?;
                 let mut lines = vec![split(&heading)];
                 if let Err(err) = objects.try_for_each(|object| {
                     // Only the template's own tabs and line ends may start cells and rows.
-                    let made = template.render(&escaped_fields(&object))?;
-                    lines.extend(made.split('\n').map(split));
+                    let rendered = template.render(&escaped_fields(&object))?;
+                    lines.extend(rendered.split('\n').map(split));
                     Ok(())
                 }) {
-                    bail!(refuse(err));
+                    bail!(usage_error(err));
                 }
                 Ok(aligned(&lines, |_, _, _| None))
             }
         }
     }
 
-    fn all(&self) -> impl Iterator<Item = &Column> {
-        self.columns.iter().chain(self.more)
+    fn all_columns(&self) -> impl Iterator<Item = &Column> {
+        self.columns.iter().chain(self.extra)
     }
 
     fn object(&self, row: &Row, for_templates: bool) -> Map<String, Value> {
-        let keys = self.all().map(|(_, key)| (*key).to_owned());
+        let keys = self.all_columns().map(|(_, key)| (*key).to_owned());
         let mut fields: Map<_, _> = keys.zip(row.cells.iter().cloned()).collect();
         if let (Some(labels), true) = (&row.labels, for_templates) {
             fields.insert(template::LABEL_MAP.to_owned(), Value::Object(labels.clone()));
@@ -109,21 +113,21 @@ impl Table {
 
     fn headings(&self) -> Value {
         let heading = |(heading, key): &Column| ((*key).to_owned(), Value::from(*heading));
-        let mut headings: Map<_, _> = self.all().map(heading).collect();
+        let mut headings: Map<_, _> = self.all_columns().map(heading).collect();
         headings.insert(template::LABEL_MAP.to_owned(), Value::Object(Map::new()));
         Value::Object(headings)
     }
 
-    fn listed(&self) -> BTreeSet<String> {
-        self.all().map(|(_, key)| (*key).to_owned()).collect()
+    fn field_names(&self) -> BTreeSet<String> {
+        self.all_columns().map(|(_, key)| (*key).to_owned()).collect()
     }
 
-    fn known(&self) -> BTreeSet<String> {
-        let mut known = self.listed();
-        if known.contains("Labels") {
-            known.insert("Label".to_owned());
+    fn valid_fields(&self) -> BTreeSet<String> {
+        let mut valid_fields = self.field_names();
+        if valid_fields.contains("Labels") {
+            valid_fields.insert("Label".to_owned());
         }
-        known
+        valid_fields
     }
 
     fn table(&self, colours: bool) -> Vec<String> {
@@ -133,7 +137,7 @@ impl Table {
         lines.extend(self.rows.iter().map(|row| texts(&row.cells)));
         aligned(&lines, |line, column, cell| {
             let (_, key) = self.columns.get(column)?;
-            (colours && line > 0).then(|| Tint::of_cell(key, cell)).flatten()
+            (colours && line > 0).then(|| Tint::for_cell(key, cell)).flatten()
         })
     }
 }
@@ -164,20 +168,20 @@ pub(crate) fn aligned(
     };
     let columns = lines.iter().map(Vec::len).max().unwrap_or(0);
     let widths: Vec<usize> = (0..columns).map(width).collect();
-    let padded = |at: usize, line: &Vec<String>| {
-        let mut made = String::new();
+    let padded = |index: usize, line: &Vec<String>| {
+        let mut rendered = String::new();
         for (column, cell) in line.iter().enumerate() {
-            match tint(at, column, cell) {
-                Some(tint) => made.push_str(&tint.paint(cell)),
-                None => made.push_str(cell),
+            match tint(index, column, cell) {
+                Some(tint) => rendered.push_str(&tint.paint(cell)),
+                None => rendered.push_str(cell),
             }
             if column + 1 < line.len() {
-                made.push_str(&" ".repeat(widths[column].saturating_sub(cell.chars().count())));
+                rendered.push_str(&" ".repeat(widths[column].saturating_sub(cell.chars().count())));
             }
         }
-        made
+        rendered
     };
-    lines.iter().enumerate().map(|(at, line)| padded(at, line)).collect()
+    lines.iter().enumerate().map(|(index, line)| padded(index, line)).collect()
 }
 
 #[cfg(test)]
@@ -225,20 +229,21 @@ mod tests {
     fn fields_that_do_not_exist_are_refused_even_without_rows() {
         let err = Table::new(COLUMNS).lines(&"{{.Nam}}".parse().unwrap(), false).unwrap_err();
         assert!(err.is::<Usage>());
-        let fragment = "there is no field `.Nam` here; did you mean `.Name`?; there are .ID .Name \
+        let fragment = "there is no field `.Nam` here; did you mean `.Name`?; available: .ID .Name \
                     .Ports";
         assert!(err.to_string().contains(fragment), "{err}");
     }
 
     #[test]
     fn more_fields_are_in_json_and_templates() {
-        let mut table = Table::with_more(&[("NAME", "Name")], &[("SELF", "Self"), ("L", "Labels")]);
+        let mut table =
+            Table::with_extra(&[("NAME", "Name")], &[("SELF", "Self"), ("L", "Labels")]);
         let labels = mesh_api::Map::from([("a".to_owned(), "b".to_owned())]);
         table.labelled(vec![json!("m1"), json!(true), json!("a=b")], &labels);
         assert_eq!(lines(&table, "table"), ["NAME", "m1"]);
         assert_eq!(lines(&table, "json"), [r#"{"Labels":"a=b","Name":"m1","Self":true}"#]);
-        let made = lines(&table, r#"{{if .Self}}*{{end}}{{.Labels}} {{.Label "a"}}"#);
-        assert_eq!(made, ["*a=b b"]);
+        let rendered = lines(&table, r#"{{if .Self}}*{{end}}{{.Labels}} {{.Label "a"}}"#);
+        assert_eq!(rendered, ["*a=b b"]);
         assert_eq!(
             lines(&table, r#"table {{.Self}}\t{{.Label "a"}}"#),
             ["SELF      ", "true      b"]

@@ -10,7 +10,7 @@ use gotmpl::{
 };
 use serde_json::Value as Json;
 
-use crate::unknown::did_you_mean;
+use crate::usage_errors::did_you_mean;
 
 /// A template that parses, and whose functions exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +41,7 @@ impl FromStr for Template {
             if !known.contains(&name[..]) {
                 let hint = did_you_mean(&name, known.iter().copied(), "");
                 let known = known.into_iter().collect::<Vec<_>>().join(", ");
-                return Err(format!("there is no function `{name}`{hint}; there are {known}"));
+                return Err(format!("there is no function `{name}`{hint}; available: {known}"));
             }
         }
         Ok(template)
@@ -96,7 +96,7 @@ impl Template {
                     let hint = did_you_mean(name, known.iter().map(String::as_str), ".");
                     let fields = listed.iter().map(|field| format!(".{field}")).collect::<Vec<_>>();
                     return Err(format!(
-                        "there is no field `.{}` here{hint}; there are {}",
+                        "there is no field `.{}` here{hint}; available: {}",
                         path.join("."),
                         fields.join(" ")
                     ));
@@ -210,10 +210,10 @@ fn functions(heading: bool) -> FuncMap {
 }
 
 fn first_argument(name: &str, args: &[Value]) -> gotmpl::Result<Value> {
-    args.first().cloned().ok_or_else(|| failed(format!("{name} needs an argument")))
+    args.first().cloned().ok_or_else(|| exec_error(format!("{name} needs an argument")))
 }
 
-fn failed(text: String) -> TemplateError {
+fn exec_error(text: String) -> TemplateError {
     TemplateError::Exec(text)
 }
 
@@ -228,19 +228,19 @@ fn call_stock_function(name: &str, args: &[Value]) -> gotmpl::Result<Value> {
             Value::Uint(n) => usize::try_from(*n).ok(),
             _ => None,
         };
-        length.ok_or_else(|| failed(format!("{name} needs a length, not `{value}`")))
+        length.ok_or_else(|| exec_error(format!("{name} needs a length, not `{value}`")))
     };
-    let made = match (name, args) {
+    let result = match (name, args) {
         ("json", [value]) => json(value).to_string(),
         ("lower", [value]) => text(value).to_lowercase(),
         ("upper", [value]) => text(value).to_uppercase(),
         ("title", [value]) => titled(&text(value)),
         ("split", [value, separator]) => {
-            let (whole, separator) = (text(value), text(separator));
+            let (input, separator) = (text(value), text(separator));
             let parts: Vec<Value> = if separator.is_empty() {
-                whole.chars().map(|c| Value::String(c.to_string().into())).collect()
+                input.chars().map(|c| Value::String(c.to_string().into())).collect()
             } else {
-                whole.split(&separator[..]).map(|part| Value::String(part.into())).collect()
+                input.split(&separator[..]).map(|part| Value::String(part.into())).collect()
             };
             return Ok(Value::List(parts.into()));
         }
@@ -249,38 +249,38 @@ fn call_stock_function(name: &str, args: &[Value]) -> gotmpl::Result<Value> {
         }
         ("join", [Value::Nil, _]) => String::new(),
         ("join", [other, _]) => {
-            return Err(failed(format!("join needs a list, not a {}", other.type_name())));
+            return Err(exec_error(format!("join needs a list, not a {}", other.type_name())));
         }
         ("pad", [value, before, after]) => {
-            let (whole, before, after) = (text(value), length(before)?, length(after)?);
+            let (input, before, after) = (text(value), length(before)?, length(after)?);
             if before.saturating_add(after) > PADDED_MAX {
-                return Err(failed(format!("pad makes at most {PADDED_MAX} blanks")));
+                return Err(exec_error(format!("pad adds at most {PADDED_MAX} spaces")));
             }
-            match whole.is_empty() {
-                true => whole,
-                false => format!("{}{whole}{}", " ".repeat(before), " ".repeat(after)),
+            match input.is_empty() {
+                true => input,
+                false => format!("{}{input}{}", " ".repeat(before), " ".repeat(after)),
             }
         }
-        ("truncate", [value, most]) => text(value).chars().take(length(most)?).collect(),
-        _ => return Err(failed(format!("{name} does not take {} arguments", args.len()))),
+        ("truncate", [value, max]) => text(value).chars().take(length(max)?).collect(),
+        _ => return Err(exec_error(format!("{name} does not take {} arguments", args.len()))),
     };
-    Ok(Value::String(made.into()))
+    Ok(Value::String(result.into()))
 }
 
 /// Capitalizes the first letter of each word, as Go's `strings.Title` does.
 fn titled(text: &str) -> String {
     let mut start = true;
-    let mut made = String::with_capacity(text.len());
+    let mut result = String::with_capacity(text.len());
     for c in text.chars() {
         if std::mem::take(&mut start) {
-            made.extend(c.to_uppercase());
+            result.extend(c.to_uppercase());
         } else {
-            made.push(c);
+            result.push(c);
         }
         start =
             if c.is_ascii() { !c.is_ascii_alphanumeric() && c != '_' } else { c.is_whitespace() };
     }
-    made
+    result
 }
 
 /// Converts JSON to a template value. A field in [`ALIASES`] gets both its JSON name and its Go
@@ -299,9 +299,9 @@ fn value(json: &Json) -> Value {
         Json::Object(fields) => {
             let mut map: std::collections::BTreeMap<Arc<str>, Value> =
                 fields.iter().map(|(key, field)| (key.as_str().into(), value(field))).collect();
-            for (of_json, of_go) in ALIASES {
-                if let (Some(field), None) = (map.get(*of_json).cloned(), map.get(*of_go)) {
-                    map.insert((*of_go).into(), field);
+            for (json_name, go_name) in ALIASES {
+                if let (Some(field), None) = (map.get(*json_name).cloned(), map.get(*go_name)) {
+                    map.insert((*go_name).into(), field);
                 }
             }
             if let Some(Json::Object(labels)) = fields.get(LABEL_MAP) {
@@ -321,7 +321,7 @@ pub(super) const LABEL_MAP: &str = "#labels";
 fn label_function(labels: serde_json::Map<String, Json>) -> Value {
     Value::Function(Arc::new(move |args: &[Value]| match args {
         [key] => Ok(value(labels.get(&key.to_string()).unwrap_or(&Json::String(String::new())))),
-        _ => Err(failed("use .Label \"key\"".to_owned())),
+        _ => Err(exec_error("use .Label \"key\"".to_owned())),
     }))
 }
 
@@ -336,7 +336,7 @@ fn json(value: &Value) -> Json {
         Value::List(items) => items.iter().map(json).collect(),
         Value::Map(fields) => {
             let alias = |key: &str| {
-                ALIASES.iter().any(|(of_json, go)| *go == key && fields.contains_key(*of_json))
+                ALIASES.iter().any(|(json_name, go)| *go == key && fields.contains_key(*json_name))
             };
             let fields = fields
                 .iter()
@@ -355,7 +355,7 @@ mod tests {
 
     use super::*;
 
-    fn made(text: &str, object: &Json) -> String {
+    fn render(text: &str, object: &Json) -> String {
         text.parse::<Template>().unwrap().render(object).unwrap()
     }
 
@@ -379,18 +379,18 @@ mod tests {
             ("{{.Big}} {{.Ratio}} {{printf \"%05d\" .N}}", "18446744073709551615 0.5 00003"),
             ("{{.Name | upper | json}}", "\"WEB API\""),
         ] {
-            assert_eq!(made(text, &row), expected, "{text}");
+            assert_eq!(render(text, &row), expected, "{text}");
         }
     }
 
     #[test]
-    fn fields_have_gos_names_too_and_json_has_its_own() {
+    fn go_aliases_work_in_templates_but_do_not_appear_in_json() {
         let network = json!({"Id": "n1", "Labels": {"a": "b"}});
-        assert_eq!(made("{{.ID}} {{.Id}} {{.Labels.a}}", &network), "n1 n1 b");
-        assert_eq!(made("{{json .}}", &network), network.to_string());
+        assert_eq!(render("{{.ID}} {{.Id}} {{.Labels.a}}", &network), "n1 n1 b");
+        assert_eq!(render("{{json .}}", &network), network.to_string());
         let row = json!({"Name": "x", LABEL_MAP: {"a": "b"}});
         let text = r#"{{.Label "a"}}{{if eq (.Label "a") "b"}}!{{end}}[{{.Label "c"}}]{{json .}}"#;
-        assert_eq!(made(text, &row), r#"b![]{"Name":"x"}"#);
+        assert_eq!(render(text, &row), r#"b![]{"Name":"x"}"#);
     }
 
     #[test]
@@ -415,14 +415,14 @@ mod tests {
         let check = |text: &str| text.parse::<Template>().unwrap().check_fields(&known, &known);
         let unknown = check("{{range .Name}}{{.Nmae}}{{end}}").unwrap_err();
         let expected =
-            "there is no field `.Nmae` here; did you mean `.Name`?; there are .Labels .Name";
+            "there is no field `.Nmae` here; did you mean `.Name`?; available: .Labels .Name";
         assert_eq!(unknown, expected);
         assert_eq!(check("{{.Labels.anything}}{{$.Name}}"), Ok(()));
         assert!(check("{{$x := .Name}}{{$x.Bogus}}").is_err());
-        let failed = |text: &str| text.parse::<Template>().unwrap().render(&json!({"A": 1}));
-        assert!(failed("{{join .A \",\"}}").unwrap_err().contains("a list, not a int"));
-        assert!(failed("{{pad .A 1}}").unwrap_err().contains("2 arguments"));
-        assert!(failed("{{pad .A 99999999 1}}").unwrap_err().contains("at most"));
+        let exec_error = |text: &str| text.parse::<Template>().unwrap().render(&json!({"A": 1}));
+        assert!(exec_error("{{join .A \",\"}}").unwrap_err().contains("a list, not a int"));
+        assert!(exec_error("{{pad .A 1}}").unwrap_err().contains("2 arguments"));
+        assert!(exec_error("{{pad .A 99999999 1}}").unwrap_err().contains("at most"));
     }
 
     #[test]

@@ -23,21 +23,22 @@ pub(crate) enum Command {
     /// List the rules of each service and attached container
     #[command(visible_alias = "list")]
     Ls(LsArgs),
-    /// Say whether the rules allow a connection, without sending a packet
+    /// Check whether the rules allow a connection, without sending a packet
     ///
-    /// The exit status is 0 if the connection passes, also in audit mode, and 1 if it is denied.
+    /// The exit status is 0 if the connection is allowed or only audited, and 1 if it is denied.
     Check(CheckArgs),
-    /// Print rules that allow the connections that were seen
+    /// Print rules that allow the observed connections
     ///
-    /// For a stack it prints a Compose file, to be deployed as a second -c file. Without STACK it
-    /// prints commands for the services outside stacks. New rules are in audit mode.
+    /// With STACK, prints a Compose file to deploy as an additional -c file. Without STACK, prints
+    /// commands for the services that belong to no stack. New rules start in audit mode.
     Suggest(SuggestArgs),
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = fields(&[], &[COLUMNS]))]
 pub(crate) struct LsArgs {
-    /// `table`, `json` (an object per workload), a Go template per row, or `table TEMPLATE`
+    /// Output format: `table`, `json` (one object per workload), a Go template per row, or `table
+    /// TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
     /// Do not shorten long lists of rules
@@ -47,26 +48,28 @@ pub(crate) struct LsArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct CheckArgs {
-    /// `json`, or a Go template, instead of text
+    /// Print `json` or a Go template instead of text
     #[arg(long, value_name = "FORMAT")]
     format: Option<ObjectFormat>,
     /// A service, an attached container, a node, an address, or own-node
     #[arg(value_name = "CLIENT")]
     from: String,
-    /// The same or a DNS name, with its own port: db:5432, dns:53/udp. Without a port: a ping
+    /// Like CLIENT, or a DNS name, with the port that the server listens on: db:5432, dns:53/udp.
+    /// Without a port, a ping is checked
     #[arg(value_name = "SERVER:PORT")]
     to: String,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct SuggestArgs {
-    /// `json`, or a Go template, instead of text
+    /// Print `json` or a Go template instead of text
     #[arg(long, value_name = "FORMAT")]
     format: Option<ObjectFormat>,
-    /// Use the flows from this time on, or of a duration like 24h; otherwise of up to 7 days
+    /// Use the flows since this time: a timestamp, or a relative time such as 24h [default: up to 7
+    /// days]
     #[arg(long, value_parser = since, value_name = "TIME")]
     since: Option<String>,
-    /// The stack whose services get rules
+    /// The stack to suggest rules for
     stack: Option<String>,
 }
 
@@ -85,23 +88,23 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Ls(args) => list(&get::<Vec<_>>(client, "").await?, &args)?,
         Command::Check(CheckArgs { format, from, to }) => {
             let query = format!("/check?from={}&to={}", escape(&from), escape(&to));
-            let answer: PolicyCheck = get(client, &query).await?;
+            let response: PolicyCheck = get(client, &query).await?;
             match format {
-                Some(format) => object(&answer, &format)?,
-                None => print_lines(verdict(&answer))?,
+                Some(format) => object(&response, &format)?,
+                None => print_lines(verdict(&response))?,
             }
-            if answer.result == PolicyResult::Denied {
+            if response.result == PolicyResult::Denied {
                 return Ok(ExitCode::FAILURE);
             }
         }
         Command::Suggest(SuggestArgs { format, since, stack }) => {
             let (stack, since) = (stack.unwrap_or_default(), since.unwrap_or_default());
             let query = format!("/suggest?stack={}&since={since}", escape(&stack));
-            let answer: PolicySuggestion = get(client, &query).await?;
+            let response: PolicySuggestion = get(client, &query).await?;
             match format {
-                Some(format) => object(&answer, &format)?,
-                None if stack.is_empty() => print_lines(suggest::commands(&answer))?,
-                None => print_lines(suggest::compose(&answer, &stack))?,
+                Some(format) => object(&response, &format)?,
+                None if stack.is_empty() => print_lines(suggest::commands(&response))?,
+                None => print_lines(suggest::compose(&response, &stack))?,
             }
         }
     }
@@ -144,29 +147,29 @@ fn rows(workload: &WorkloadPolicy, limit: usize) -> Vec<Vec<String>> {
 
 fn cell(rules: &[PolicyRule], limit: usize) -> String {
     let is_empty = |rule: &&PolicyRule| rule.selects == Some(0);
-    let (shown, rest) = rules.split_at(limit.min(rules.len()));
+    let (listed, rest) = rules.split_at(limit.min(rules.len()));
     let text = |it: &PolicyRule| {
         if is_empty(&it) { format!("{} (selects nothing)", it.rule) } else { it.rule.clone() }
     };
-    let shown = shown.iter().map(text).collect::<Vec<_>>().join(", ");
+    let listed = listed.iter().map(text).collect::<Vec<_>>().join(", ");
     match (rest.len(), rest.iter().filter(is_empty).count()) {
         _ if rules.is_empty() => "none".to_owned(),
-        (0, _) => shown,
-        (more, 0) => format!("{shown} and {more} more"),
-        (more, empty) => format!("{shown} and {more} more ({empty} selecting nothing)"),
+        (0, _) => listed,
+        (more, 0) => format!("{listed} and {more} more"),
+        (more, empty) => format!("{listed} and {more} more ({empty} selecting nothing)"),
     }
 }
 
-fn verdict(answer: &PolicyCheck) -> Vec<String> {
-    let result = match answer.result {
+fn verdict(response: &PolicyCheck) -> Vec<String> {
+    let result = match response.result {
         PolicyResult::Allowed => "allowed",
         PolicyResult::Audited => "audited",
         PolicyResult::Denied => "denied",
     };
-    let mut lines = vec![format!("{result}: {} to {}", answer.source, answer.destination)];
-    lines.extend(answer.ends.iter().map(|end| format!("  {}", end.reason)));
-    lines.extend(answer.notes.iter().map(|note| format!("note: {note}")));
-    let forbidding = answer.ends.iter().filter(|end| end.result != PolicyResult::Allowed);
+    let mut lines = vec![format!("{result}: {} to {}", response.source, response.destination)];
+    lines.extend(response.ends.iter().map(|end| format!("  {}", end.reason)));
+    lines.extend(response.notes.iter().map(|note| format!("note: {note}")));
+    let forbidding = response.ends.iter().filter(|end| end.result != PolicyResult::Allowed);
     lines.extend(forbidding.map(|end| format!("to allow it: {}", end.fix)));
     lines
 }
@@ -177,12 +180,13 @@ mod tests {
 
     #[test]
     fn rows_distinguish_open_from_none_and_flag_rules_that_select_nothing() {
-        let shown = |it: &WorkloadPolicy| Vec::from_iter(rows(it, 2).iter().map(|it| it.join("|")));
+        let render =
+            |it: &WorkloadPolicy| Vec::from_iter(rows(it, 2).iter().map(|it| it.join("|")));
         let mut db =
             WorkloadPolicy { name: "db".into(), mode: "audit".into(), ..Default::default() };
-        assert_eq!(shown(&db), ["db|open|both||"]);
+        assert_eq!(render(&db), ["db|open|both||"]);
         db.outbound = Some(Vec::new());
-        assert_eq!(shown(&db), ["db|open|from||", "db|audit|to||none"]);
+        assert_eq!(render(&db), ["db|open|from||", "db|audit|to||none"]);
         let rules = [("a", Some(0)), ("outside", None), ("b", Some(1)), ("c", Some(0))];
         let rules = rules.map(|(rule, selects)| PolicyRule { rule: rule.into(), selects });
         assert_eq!(

@@ -8,9 +8,9 @@ use mesh_api::{Flows, PolicySuggestion, SuggestedPolicy};
 use crate::{flows::coverage, stack::quoted};
 
 /// Comments that say what the suggestion is based on, and what it misses.
-fn basis(answer: &PolicySuggestion) -> Vec<String> {
-    let (nodes, uncounted) = (answer.nodes.clone(), answer.uncounted.clone());
-    let flows = Flows { nodes, uncounted, window: answer.window, ..Flows::default() };
+fn header_comments(suggestion: &PolicySuggestion) -> Vec<String> {
+    let (nodes, uncounted) = (suggestion.nodes.clone(), suggestion.uncounted.clone());
+    let flows = Flows { nodes, uncounted, window: suggestion.window, ..Flows::default() };
     let watched = match coverage::longest(&flows).map(coverage::length) {
         Some(time) => format!("watched for {time} on {}", coverage::nodes(flows.nodes.len())),
         None => "which no node reported".to_owned(),
@@ -25,14 +25,14 @@ fn basis(answer: &PolicySuggestion) -> Vec<String> {
 }
 
 /// A Compose file that adds the labels to the services of a stack.
-pub(crate) fn compose(answer: &PolicySuggestion, stack: &str) -> Vec<String> {
-    let mut lines = basis(answer);
+pub(crate) fn compose(suggestion: &PolicySuggestion, stack: &str) -> Vec<String> {
+    let mut lines = header_comments(suggestion);
     lines.extend([
         format!("# From now on, deploy with: meshctl stack deploy -c FILE -c THIS_FILE {stack}"),
         "# If FILE has a line `version:`, `docker` needs the same line here.".into(),
     ]);
     let mut entries = Vec::new();
-    for it in &answer.services {
+    for it in &suggestion.services {
         let key = it.service.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
         // A service without the stack's prefix was labelled by hand, and is in no Compose file.
         let Some(key) = key.filter(|_| !it.labels.is_empty()) else {
@@ -53,17 +53,17 @@ pub(crate) fn compose(answer: &PolicySuggestion, stack: &str) -> Vec<String> {
 
 /// A shell script that labels the services outside stacks. In a stack, the next deployment would
 /// undo the change.
-pub(super) fn commands(answer: &PolicySuggestion) -> Vec<String> {
-    let mut lines = basis(answer);
-    let (single, stacked): (Vec<_>, Vec<_>) =
-        answer.services.iter().partition(|it| it.stack.is_empty());
-    if single.is_empty() {
+pub(super) fn commands(suggestion: &PolicySuggestion) -> Vec<String> {
+    let mut lines = header_comments(suggestion);
+    let (standalone, stacked): (Vec<_>, Vec<_>) =
+        suggestion.services.iter().partition(|it| it.stack.is_empty());
+    if standalone.is_empty() {
         lines.push("# There is no service outside a stack.".into());
     }
     for stack in stacked.iter().map(|it| &it.stack).collect::<BTreeSet<_>>() {
         lines.push(format!("# For the stack {stack}, run: meshctl policy suggest {stack}"));
     }
-    for service in single {
+    for service in standalone {
         lines.push(String::new());
         lines.extend(comments(service).chain(command(service)));
     }
@@ -75,13 +75,13 @@ fn comments(service: &SuggestedPolicy) -> impl Iterator<Item = String> {
 }
 
 fn command(service: &SuggestedPolicy) -> Option<String> {
-    let word = |text: &str| match text.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+    let quote = |text: &str| match text.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         true => text.to_owned(),
         false => format!("'{}'", text.replace('\'', r"'\''")),
     };
     let flags = service.labels.iter();
     let flags =
-        flags.map(|(label, value)| format!("{} {}", label.replace("mesh.", "--"), word(value)));
+        flags.map(|(label, value)| format!("{} {}", label.replace("mesh.", "--"), quote(value)));
     let flags = flags.collect::<Vec<_>>().join(" ");
     (!flags.is_empty()).then(|| format!("meshctl service update {flags} {}", service.service))
 }
@@ -93,9 +93,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_quoted_and_comments_say_what_was_watched() {
+    fn commands_are_quoted_and_comments_describe_the_coverage() {
         let labels = json!({"mesh.allow-to": "label=a=it's, *.b.org", "mesh.policy": "audit"});
-        let answer = json!({
+        let suggestion = json!({
             "Services": [
                 {"Service": "web", "Labels": labels},
                 {"Service": "agent", "Notes": ["on the host"]},
@@ -104,9 +104,11 @@ mod tests {
             "Nodes": [{"Node": "m1", "Covered": 600_000_000_000_u64}],
             "Uncounted": [{"Node": "w1", "Reason": "it is down"}],
         });
-        let mut lines = commands(&serde_json::from_value(answer).unwrap());
-        for words in ["10m on 1 node", "w1 are not counted", "suggest shop", "agent: on the host"] {
-            assert!(lines.iter().any(|line| line.contains(words)), "{words}: {lines:?}");
+        let mut lines = commands(&serde_json::from_value(suggestion).unwrap());
+        for fragment in
+            ["10m on 1 node", "w1 are not counted", "suggest shop", "agent: on the host"]
+        {
+            assert!(lines.iter().any(|line| line.contains(fragment)), "{fragment}: {lines:?}");
         }
         lines.retain(|line| !line.is_empty() && !line.starts_with('#'));
         let flags = r"--allow-to 'label=a=it'\''s, *.b.org' --policy audit";

@@ -13,7 +13,7 @@ use super::spec::object;
 /// The flags of a new service.
 #[derive(Debug, Default, Args)]
 pub(crate) struct AccessArgs {
-    /// Give its containers all capabilities and devices, on nodes with allow_privileged
+    /// Give the containers all capabilities and devices, on nodes with allow_privileged
     #[arg(long)]
     pub(crate) privileged: bool,
     /// A device from a node's allow_devices: `PATH[:TARGET][:rwm]` or a CDI name (may be repeated)
@@ -32,7 +32,7 @@ impl AccessArgs {
 /// The flags for an existing service.
 #[derive(Debug, Default, PartialEq, Args)]
 pub(super) struct AccessChangeArgs {
-    /// Give its containers all capabilities and devices, on nodes with allow_privileged
+    /// Give the containers all capabilities and devices, on nodes with allow_privileged
     #[arg(
         long,
         value_name = "BOOL",
@@ -82,7 +82,7 @@ impl AccessChangeArgs {
     }
 }
 
-/// What identifies a device within a container.
+/// The path or CDI name that identifies a device within a container.
 fn target(device: &Device) -> &str {
     let (Device::Path { target, .. } | Device::Cdi(target)) = device;
     target

@@ -1,4 +1,4 @@
-//! `--autoscale`, and what other commands say about an autoscaled service.
+//! `--autoscale`, and the messages about autoscaled services in other commands.
 
 use anyhow::{Result, ensure};
 use clap::Args;
@@ -11,9 +11,10 @@ use crate::output::ago;
 
 #[derive(Debug, Default, Args)]
 pub(super) struct AutoscaleArgs {
-    /// Let the number of tasks follow the load, like min=2,max=10,cpu=70%; or off. Other targets
-    /// for each task are connections=N and rate=N (new connections per second). Tasks are removed
-    /// after calm=DURATION, 5m if not given. Sets the label mesh.autoscale
+    /// Scale the number of tasks with the load, as in min=2,max=10,cpu=70%, or `off`. Other
+    /// per-task targets are connections=N and rate=N (new connections per second). Tasks are
+    /// removed once the load has stayed low for calm=DURATION (5m by default). Sets the label
+    /// mesh.autoscale
     #[arg(long, value_parser = settings, value_name = "SETTINGS")]
     autoscale: Option<String>,
 }
@@ -33,7 +34,7 @@ impl AutoscaleArgs {
 }
 
 /// Refuses to set the replicas of a spec that is autoscaled. The daemon only warns, because it
-/// cannot tell this request from the deployment of a stack.
+/// cannot distinguish this request from the deployment of a stack.
 pub(super) fn check_manual_scaling(spec: &Value, name: &str) -> Result<()> {
     let label = spec["Labels"][AUTOSCALE_LABEL].as_str().unwrap_or(OFF);
     ensure!(

@@ -16,24 +16,25 @@ use crate::{Usage, output::warning};
 
 #[derive(Debug, Default, Args)]
 pub(super) struct BalanceArgs {
-    /// How new connections are spread over its tasks: maglev (the default), round-robin, weighted,
-    /// least-connections or source-hash; or IPVS's mh, rr, wrr, wlc, sh. Sets the label mesh.lb
+    /// The load-balancing algorithm for new connections: maglev (the default), round-robin,
+    /// weighted, least-connections or source-hash; or IPVS's mh, rr, wrr, wlc, sh. Sets the label
+    /// mesh.lb
     #[arg(long, value_name = "ALGORITHM")]
     lb: Option<Algorithm>,
     /// The weight, 1 to 1000, of a task (web.2=5), an attachment, the tasks of a node (w1=3) or all
     /// others (2). Sets the label mesh.lb-weight (may be repeated)
     #[arg(long, value_parser = weight, allow_negative_numbers = true, value_name = "[WHO=]N")]
     lb_weight: Vec<String>,
-    /// With client-ip, a client address keeps its task for as long as that task takes connections.
-    /// Sets the label mesh.lb-affinity
+    /// With client-ip, connections from one client address go to the same task for as long as that
+    /// task accepts connections. Sets the label mesh.lb-affinity
     #[arg(long, value_parser = ["client-ip", "none"], value_name = "KIND")]
     lb_affinity: Option<String>,
-    /// How long a client without new connections keeps its task: 1s to 168h; 3h if not given. Sets
-    /// the label mesh.lb-affinity-timeout
+    /// How long an affinity lasts after the client's last new connection: 1s to 168h, 3h by
+    /// default. Sets the label mesh.lb-affinity-timeout
     #[arg(long, value_parser = affinity_timeout, value_name = "DURATION")]
     lb_affinity_timeout: Option<String>,
-    /// Which tasks get a node's connections while any of them is ready: its own (node), those on
-    /// nodes with the same value of a label (label:KEY), or all (none). Sets the label
+    /// The tasks that each node prefers, as long as one of them is ready: its own (node), those on
+    /// nodes with the same value of a label (label:KEY), or no preference (none). Sets the label
     /// mesh.lb-prefer
     #[arg(long, value_name = "WHICH")]
     lb_prefer: Option<Preference>,
@@ -63,8 +64,8 @@ fn entries(list: &str) -> impl Iterator<Item = &str> {
 
 /// Returns the task, attachment or node that a weight entry names, or `None` for the default
 /// weight.
-fn who(entry: &str) -> Option<&str> {
-    entry.split_once('=').map(|(who, _)| who.trim())
+fn subject(entry: &str) -> Option<&str> {
+    entry.split_once('=').map(|(subject, _)| subject.trim())
 }
 
 impl BalanceArgs {
@@ -94,26 +95,26 @@ impl BalanceArgs {
             return Ok(());
         }
         let before = labels.remove(WEIGHT_LABEL).unwrap_or_default();
-        let mut kept: Vec<&str> = entries(&before).collect();
+        let mut weights: Vec<&str> = entries(&before).collect();
         for name in remove {
-            if !kept.iter().any(|entry| who(entry) == Some(name)) {
+            if !weights.iter().any(|entry| subject(entry) == Some(name)) {
                 // This is only a warning, so that repeating the command succeeds.
                 warning(format!("the service has no weight for {name}"));
             }
-            kept.retain(|entry| who(entry) != Some(name));
+            weights.retain(|entry| subject(entry) != Some(name));
         }
         for new in self.lb_weight.iter().flat_map(|flag| entries(flag)) {
-            match kept.iter_mut().find(|entry| who(entry) == who(new)) {
+            match weights.iter_mut().find(|entry| subject(entry) == subject(new)) {
                 Some(entry) => *entry = new,
-                None => kept.push(new),
+                None => weights.push(new),
             }
         }
-        if kept.is_empty() {
+        if weights.is_empty() {
             return Ok(());
         }
-        let list = kept.join(",");
+        let list = weights.join(",");
         list.parse::<Weights>().map_err(|error| {
-            Usage(format!("{error}; `--label-rm {WEIGHT_LABEL}` removes all weights so far"))
+            Usage(format!("{error}; `--label-rm {WEIGHT_LABEL}` removes all existing weights"))
         })?;
         labels.insert(WEIGHT_LABEL.into(), list);
         Ok(())
@@ -154,18 +155,18 @@ pub(super) fn describe(service: &mut Value) {
     }
     let Balancing { algorithm, weights, affinity, prefer } = Balancing::in_effect(&labels);
     let weights = (weights != Weights::default()).then(|| weights.to_string());
-    let mut shown = json!({"Algorithm": algorithm.to_string(), "Weights": weights});
+    let mut description = json!({"Algorithm": algorithm.to_string(), "Weights": weights});
     if let Some(affinity) = affinity {
-        shown["Affinity"] = json!(shown_affinity("client-ip", affinity.timeout));
+        description["Affinity"] = json!(format_affinity("client-ip", affinity.timeout));
     }
     if !prefer.is_none() {
-        shown["Prefer"] = json!(prefer.to_string());
+        description["Prefer"] = json!(prefer.to_string());
     }
-    service["Balancing"] = shown;
+    service["Balancing"] = description;
 }
 
 /// Formats a kind of affinity with its timeout: `client-ip, timeout 1800s`.
-pub(super) fn shown_affinity(kind: &str, timeout: Duration) -> String {
+pub(super) fn format_affinity(kind: &str, timeout: Duration) -> String {
     format!("{kind}, timeout {}s", timeout.as_secs_f64())
 }
 
@@ -206,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn affinity_and_preference_come_and_go() {
+    fn affinity_and_preference_are_set_and_cleared() {
         let flags = "--lb-affinity client-ip --lb-affinity-timeout 30m --lb-prefer label:zone";
         let labels = changed(flags, Value::Null).unwrap();
         let expected = json!({"mesh.lb-affinity": "client-ip", "mesh.lb-affinity-timeout": "30m",
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_values_are_rejected() {
         for flags in ["--lb fastest", "--lb-weight 0", "--lb-weight -1", "--lb-weight w1=1001"] {
             assert!(changed(flags, Value::Null).is_err(), "{flags}");
         }

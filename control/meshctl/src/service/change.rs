@@ -30,7 +30,7 @@ use crate::{
 
 #[derive(Debug, Default, Args)]
 pub(super) struct ChangeArgs {
-    /// The image; only a label for a host program
+    /// The new image; for a host program it is only a label
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
     /// The image's platforms, once they are resolved.
@@ -43,22 +43,22 @@ pub(super) struct ChangeArgs {
     health: HealthArgs,
     #[command(flatten)]
     log: LogArgs,
-    /// Host name of its tasks
+    /// The host name of the tasks
     #[arg(long, value_name = "NAME")]
     hostname: Option<String>,
-    /// Working directory
+    /// The working directory inside the container
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
-    /// Add or replace a label of the service (may be repeated)
+    /// Add or replace a service label (may be repeated)
     #[arg(long, value_name = "KEY=VALUE")]
     label_add: Vec<String>,
-    /// Remove a label of the service (may be repeated)
+    /// Remove a service label (may be repeated)
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
-    /// Add or replace a label of its containers (may be repeated)
+    /// Add or replace a container label (may be repeated)
     #[arg(long, value_name = "KEY=VALUE")]
     container_label_add: Vec<String>,
-    /// Remove a label of its containers (may be repeated)
+    /// Remove a container label (may be repeated)
     #[arg(long, value_name = "KEY")]
     container_label_rm: Vec<String>,
     /// Join a network: NAME or name=NAME,alias=ALIAS (may be repeated)
@@ -88,16 +88,16 @@ pub(super) struct ChangeArgs {
 pub(super) type Networks = BTreeMap<String, String>;
 
 impl ChangeArgs {
-    /// A setting that the flags make and that an old daemon would ignore.
+    /// Returns the first setting among the flags that an old daemon would ignore.
     pub(super) fn new_setting(&self) -> Result<Option<&'static str>> {
         let mut keys: Vec<String> = self.balance.labels()?.into_keys().collect();
         keys.extend(self.rules.labels()?.into_keys());
         keys.extend(self.autoscale.label().map(|(key, _)| key));
         keys.extend(key_values(&self.label_add).map(|(key, _)| key));
         keys.extend(self.ports.adds_places().then(|| BINDINGS_LABEL.to_owned()));
-        let mut of_access = mesh_api::Map::new();
-        self.access.label(&mut of_access)?;
-        Ok(old_daemon::label(keys.iter().chain(of_access.keys())))
+        let mut access_labels = mesh_api::Map::new();
+        self.access.label(&mut access_labels)?;
+        Ok(old_daemon::label(keys.iter().chain(access_labels.keys())))
     }
 
     /// Looks up the networks that the flags name. They must exist, because specs refer to networks
@@ -128,10 +128,10 @@ impl ChangeArgs {
         let container = &["TaskTemplate", "ContainerSpec"];
         labels(spec, container, &self.container_label_add, &self.container_label_rm)?;
         if !self.network_add.is_empty() || !self.network_rm.is_empty() {
-            self.join(list(object(spec, &["TaskTemplate"])?, "Networks")?, networks);
+            self.apply_networks(list(object(spec, &["TaskTemplate"])?, "Networks")?, networks);
         }
         if let Some(mode) = self.endpoint_mode {
-            object(spec, &["EndpointSpec"])?.insert("Mode".into(), json!(mode.word()));
+            object(spec, &["EndpointSpec"])?.insert("Mode".into(), json!(mode.as_str()));
         }
         self.ports.apply(spec)?;
         self.restart(spec)
@@ -141,8 +141,8 @@ impl ChangeArgs {
     /// label.
     pub(super) async fn pin(&mut self, client: &Client, service: &str) -> Result<()> {
         let Some(image) = &self.image else { return Ok(()) };
-        let found: Value = client.get(&format!("/services/{}", escape(service))).await?;
-        let labels = &found["Spec"]["TaskTemplate"]["ContainerSpec"]["Labels"];
+        let current: Value = client.get(&format!("/services/{}", escape(service))).await?;
+        let labels = &current["Spec"]["TaskTemplate"]["ContainerSpec"]["Labels"];
         if labels[RUNTIME_LABEL] != "process" {
             let (image, platforms) = resolved(client, image).await;
             (self.image, self.platforms) = (Some(image), platforms);
@@ -155,13 +155,14 @@ impl ChangeArgs {
         if let Some(image) = &self.image {
             return Ok(image.clone());
         }
-        let found: Value = client.get(&format!("/services/{}", escape(service))).await?;
-        let image = found.pointer("/Spec/TaskTemplate/ContainerSpec/Image").and_then(Value::as_str);
+        let current: Value = client.get(&format!("/services/{}", escape(service))).await?;
+        let image =
+            current.pointer("/Spec/TaskTemplate/ContainerSpec/Image").and_then(Value::as_str);
         Ok(image.unwrap_or_default().to_owned())
     }
 
     fn container(&self, spec: &mut Value) -> Result<()> {
-        let mut given = Map::new();
+        let mut fields = Map::new();
         let texts = [
             ("Image", &self.image),
             ("Hostname", &self.hostname),
@@ -169,15 +170,15 @@ impl ChangeArgs {
             ("StopSignal", &self.restart.stop_signal),
         ];
         for (key, text) in texts {
-            given.extend(text.iter().map(|text| (key.to_owned(), json!(text))));
+            fields.extend(text.iter().map(|text| (key.to_owned(), json!(text))));
         }
         if let Some(entrypoint) = &self.entrypoint {
-            given.insert("Command".into(), json!(words(entrypoint)?));
+            fields.insert("Command".into(), json!(words(entrypoint)?));
         }
         let period = self.restart.stop_grace_period;
-        given.extend(period.map(|period| ("StopGracePeriod".to_owned(), json!(period))));
-        if !given.is_empty() {
-            object(spec, &["TaskTemplate", "ContainerSpec"])?.extend(given);
+        fields.extend(period.map(|period| ("StopGracePeriod".to_owned(), json!(period))));
+        if !fields.is_empty() {
+            object(spec, &["TaskTemplate", "ContainerSpec"])?.extend(fields);
         }
         if !self.platforms.is_empty() {
             let placement = object(spec, &["TaskTemplate", "Placement"])?;
@@ -191,26 +192,26 @@ impl ChangeArgs {
         Ok(())
     }
 
-    fn join(&self, have: &mut Vec<Value>, networks: &Networks) {
+    fn apply_networks(&self, attached: &mut Vec<Value>, networks: &Networks) {
         let id = |name: &str| networks.get(name).cloned().unwrap_or_else(|| name.to_owned());
-        let is = |network: &Value, name: &str| {
+        let matches = |network: &Value, name: &str| {
             network["Target"].as_str().is_some_and(|target| target == name || target == id(name))
         };
-        have.retain(|network| !self.network_rm.iter().any(|name| is(network, name)));
+        attached.retain(|network| !self.network_rm.iter().any(|name| matches(network, name)));
         for add in &self.network_add {
-            have.retain(|network| !is(network, &add.target));
+            attached.retain(|network| !matches(network, &add.target));
             let mut network = json!({"Target": id(&add.target)});
             if !add.aliases.is_empty() {
                 network["Aliases"] = json!(add.aliases);
             }
-            have.push(network);
+            attached.push(network);
         }
     }
 
     fn restart(&self, spec: &mut Value) -> Result<()> {
-        let Some(given) = self.restart.policy() else { return Ok(()) };
-        let given = serde_json::to_value(given).context("cannot write a restart policy")?;
-        let fields = given.as_object().into_iter().flatten();
+        let Some(policy) = self.restart.policy() else { return Ok(()) };
+        let policy = serde_json::to_value(policy).context("cannot encode a restart policy")?;
+        let fields = policy.as_object().into_iter().flatten();
         // An empty condition means that `--restart-condition` was not given.
         let fields = fields.filter(|(_, field)| **field != json!(""));
         object(spec, &["TaskTemplate", "RestartPolicy"])?
@@ -258,7 +259,7 @@ mod tests {
         let spec = json!({"Labels": {"a": "1", "b": "2"}, "Unknown": 1, "TaskTemplate": {
             "ContainerSpec": {"Image": "x", "Isolation": "default", "Labels": {"c": "3"}},
             "RestartPolicy": {"Condition": "any", "Delay": 1, "Unknown": true}}});
-        let made = changed(
+        let updated = changed(
             "--image y --entrypoint env --hostname h -w /tmp --label-add a=9 \
              --label-rm b --container-label-add d=4 \
              --container-label-rm c --stop-signal SIGINT --stop-grace-period 3s \
@@ -272,23 +273,23 @@ mod tests {
                 "StopGracePeriod": 3_000_000_000_u64},
             "RestartPolicy": {"Condition": "any", "Delay": 2_000_000_000_u64, "MaxAttempts": 4,
                 "Unknown": true}}});
-        assert_eq!(made, expected);
-        let made = changed("--restart-condition none", json!({"TaskTemplate": null}));
-        assert_eq!(made, json!({"TaskTemplate": {"RestartPolicy": {"Condition": "none"}}}));
+        assert_eq!(updated, expected);
+        let updated = changed("--restart-condition none", json!({"TaskTemplate": null}));
+        assert_eq!(updated, json!({"TaskTemplate": {"RestartPolicy": {"Condition": "none"}}}));
         assert_eq!(changed("", json!({"Labels": null})), json!({"Labels": null}));
     }
 
     #[test]
     fn the_drain_timeout_changes_only_its_label() {
-        let made = changed("--drain-timeout 2m", json!({"Labels": null}));
-        assert_eq!(made, json!({"Labels": {"mesh.drain-timeout": "2m"}}));
+        let updated = changed("--drain-timeout 2m", json!({"Labels": null}));
+        assert_eq!(updated, json!({"Labels": {"mesh.drain-timeout": "2m"}}));
     }
 
     #[test]
     fn weights_come_after_labels() {
         let spec = json!({"Labels": {"mesh.lb-weight": "heavy"}});
-        let made = changed("--lb-weight 2 --label-rm mesh.lb-weight", spec);
-        assert_eq!(made, json!({"Labels": {"mesh.lb-weight": "2"}}));
+        let updated = changed("--lb-weight 2 --label-rm mesh.lb-weight", spec);
+        assert_eq!(updated, json!({"Labels": {"mesh.lb-weight": "2"}}));
     }
 
     #[test]
@@ -299,39 +300,39 @@ mod tests {
             changed("--hostname h", before.clone())["TaskTemplate"]["Placement"],
             before["TaskTemplate"]["Placement"]
         );
-        let made = changed("--image y", before.clone());
-        assert_eq!(made["TaskTemplate"]["Placement"], json!({"MaxReplicas": 1}));
+        let updated = changed("--image y", before.clone());
+        assert_eq!(updated["TaskTemplate"]["Placement"], json!({"MaxReplicas": 1}));
         let arm = Platform { architecture: "arm64".into(), os: "linux".into() };
         let change =
             ChangeArgs { image: Some("y".into()), platforms: vec![arm], ..ChangeArgs::default() };
-        for (mut spec, most) in [(before, json!(1)), (json!({}), Value::Null)] {
+        for (mut spec, max) in [(before, json!(1)), (json!({}), Value::Null)] {
             change.apply(&mut spec, &Networks::new()).unwrap();
             let placement = &spec["TaskTemplate"]["Placement"];
             let platforms = json!([{"Architecture": "arm64", "OS": "linux"}]);
-            assert_eq!((&placement["Platforms"], &placement["MaxReplicas"]), (&platforms, &most));
+            assert_eq!((&placement["Platforms"], &placement["MaxReplicas"]), (&platforms, &max));
         }
     }
 
     #[test]
-    fn networks_and_ports_come_and_go() {
+    fn networks_and_ports_are_added_and_removed() {
         let spec = json!({"TaskTemplate": {"Networks": [{"Target": "id-app", "Aliases": ["x"]}]}});
-        let made = changed("--network-rm app --network-add name=db,alias=y", spec.clone());
+        let updated = changed("--network-rm app --network-add name=db,alias=y", spec.clone());
         let networks = json!([{"Target": "id-db", "Aliases": ["y"]}]);
-        assert_eq!(made["TaskTemplate"]["Networks"], networks);
+        assert_eq!(updated["TaskTemplate"]["Networks"], networks);
         let again = changed("--network-add app", spec);
         assert_eq!(again["TaskTemplate"]["Networks"], json!([{"Target": "id-app"}]));
 
         let ports = json!({"EndpointSpec": {"Ports": [
             {"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8080, "PublishMode": "ingress"},
             {"Protocol": "udp", "TargetPort": 80, "PublishedPort": 8080}]}});
-        let made =
+        let updated =
             changed("--publish-rm 80 --publish-add 8081:80 --publish-add 8080:80/udp", ports);
-        let ports = made["EndpointSpec"]["Ports"].as_array().unwrap();
-        let shown: Vec<_> = ports
+        let ports = updated["EndpointSpec"]["Ports"].as_array().unwrap();
+        let actual: Vec<_> = ports
             .iter()
             .map(|port| format!("{}{}", port["Protocol"], port["PublishedPort"]))
             .collect();
-        assert_eq!(shown, ["\"udp\"8080", "\"tcp\"8081"]);
+        assert_eq!(actual, ["\"udp\"8080", "\"tcp\"8081"]);
     }
 
     #[test]
@@ -362,10 +363,10 @@ mod old_daemon_tests {
     #[test]
     fn settings_that_an_old_daemon_ignores_are_named() {
         let named = |flags: &str| {
-            let words = ["update"].into_iter().chain(flags.split(' '));
-            Flags::try_parse_from(words).unwrap().change.new_setting().unwrap()
+            let text = ["update"].into_iter().chain(flags.split(' '));
+            Flags::try_parse_from(text).unwrap().change.new_setting().unwrap()
         };
-        for (flags, words) in [
+        for (flags, text) in [
             ("--lb-affinity client-ip", "--lb-affinity "),
             ("--lb-affinity-timeout 1h", "--lb-affinity-timeout"),
             ("--autoscale max=3,cpu=70%", "--autoscale"),
@@ -374,7 +375,7 @@ mod old_daemon_tests {
             ("--label-add a=b --label-add mesh.publish-on=lo", "one address or link"),
             ("--publish-add 127.0.0.1:8080:80", "one address or link"),
         ] {
-            assert!(named(flags).is_some_and(|setting| setting.contains(words)), "{flags}");
+            assert!(named(flags).is_some_and(|setting| setting.contains(text)), "{flags}");
         }
         let known = "--lb rr --lb-affinity none --lb-prefer none --label-add a=mesh.publish-on";
         assert_eq!(named(known), None);

@@ -14,10 +14,10 @@ use crate::flags::key_values;
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct ContainerArgs {
-    /// The user in its containers, by name or number: USER[:GROUP]
+    /// The user that the containers run as, by name or number: USER[:GROUP]
     #[arg(short, long, value_name = "USER")]
     pub(crate) user: Option<String>,
-    /// Give its containers a terminal
+    /// Allocate a terminal for each container
     #[arg(
         short,
         long,
@@ -51,7 +51,8 @@ pub(crate) struct ContainerArgs {
     /// Drop a capability, or ALL (may be repeated)
     #[arg(long, value_name = "CAPABILITY")]
     pub(crate) cap_drop: Vec<String>,
-    /// Its OOM score adjustment: -1000 (never killed for memory) to 1000 (first)
+    /// The OOM score adjustment, from -1000 (never killed when memory runs out) to 1000 (killed
+    /// first)
     #[arg(long, value_name = "SCORE", allow_negative_numbers = true)]
     pub(crate) oom_score_adj: Option<i64>,
     /// A security option: no-new-privileges[=false], seccomp=unconfined|default|FILE, or
@@ -65,17 +66,17 @@ const CONTAINER: &[&str] = &["TaskTemplate", "ContainerSpec"];
 impl ContainerArgs {
     /// Applies the flags to a spec.
     pub(super) fn apply(&self, spec: &mut Value) -> Result<()> {
-        let mut given = Map::new();
+        let mut fields = Map::new();
         let mut set = |key: &str, value: Option<Value>| {
-            given.extend(value.map(|value| (key.to_owned(), value)));
+            fields.extend(value.map(|value| (key.to_owned(), value)));
         };
         set("User", self.user.as_ref().map(|user| json!(user)));
         set("TTY", self.tty.map(|tty| json!(tty)));
         set("ReadOnly", self.read_only.map(|read_only| json!(read_only)));
         set("Init", self.init.map(|init| json!(init)));
         set("OomScoreAdj", self.oom_score_adj.map(|score| json!(score)));
-        if !given.is_empty() {
-            object(spec, CONTAINER)?.extend(given);
+        if !fields.is_empty() {
+            object(spec, CONTAINER)?.extend(fields);
         }
         for (key, value) in &self.security_opt {
             let path: Vec<&str> = CONTAINER.iter().copied().chain(["Privileges"]).collect();
@@ -91,15 +92,15 @@ impl ContainerArgs {
     /// entry in the opposite list. `RESET` clears the existing list.
     fn capabilities(&self, container: &mut Map<String, Value>) -> Result<()> {
         const RESET: &str = "RESET";
-        let given = |names: &[String]| names.iter().map(|name| capability(name)).collect();
+        let normalize = |names: &[String]| names.iter().map(|name| capability(name)).collect();
         let (mut add, mut drop): (BTreeSet<_>, BTreeSet<_>) =
-            (given(&self.cap_add), given(&self.cap_drop));
-        let mut have = |key: &str, reset: bool| -> Result<BTreeSet<String>> {
+            (normalize(&self.cap_add), normalize(&self.cap_drop));
+        let mut existing = |key: &str, reset: bool| -> Result<BTreeSet<String>> {
             let names = list(container, key)?.iter().filter_map(Value::as_str);
             Ok(if reset { BTreeSet::new() } else { names.map(capability).collect() })
         };
-        let mut added = have("CapabilityAdd", add.remove(RESET))?;
-        let mut dropped = have("CapabilityDrop", drop.remove(RESET))?;
+        let mut added = existing("CapabilityAdd", add.remove(RESET))?;
+        let mut dropped = existing("CapabilityDrop", drop.remove(RESET))?;
         for name in drop.difference(&add) {
             if !added.remove(name) {
                 dropped.insert(name.clone());
@@ -151,8 +152,8 @@ fn security_opt(text: &str) -> Result<(&'static str, Value), String> {
 /// Normalizes a capability's name: `net_admin` becomes `CAP_NET_ADMIN`.
 fn capability(name: &str) -> String {
     let name = name.trim().to_ascii_uppercase();
-    let whole = ["ALL", "RESET"].contains(&name.as_str()) || name.starts_with("CAP_");
-    if whole { name } else { format!("CAP_{name}") }
+    let is_complete = ["ALL", "RESET"].contains(&name.as_str()) || name.starts_with("CAP_");
+    if is_complete { name } else { format!("CAP_{name}") }
 }
 
 /// The lists of a new service.
@@ -161,13 +162,13 @@ pub(crate) struct ContainerListArgs {
     /// Add a supplementary group, by name or number (may be repeated)
     #[arg(long, value_name = "GROUP")]
     pub(crate) group: Vec<String>,
-    /// A line of its /etc/hosts: NAME:IP (may be repeated)
+    /// Add an entry to the containers' /etc/hosts: NAME:IP (may be repeated)
     #[arg(long, value_parser = host, value_name = "NAME:IP")]
     pub(crate) host: Vec<String>,
-    /// A sysctl for its containers, like net.core.somaxconn=1024 (may be repeated)
+    /// Set a sysctl in the containers, like net.core.somaxconn=1024 (may be repeated)
     #[arg(long, value_parser = sysctl, value_name = "KEY=VALUE")]
     pub(crate) sysctl: Vec<String>,
-    /// A ulimit, like nofile=1024:4096; -1: no limit (may be repeated)
+    /// Set a ulimit, like nofile=1024:4096; -1 means unlimited (may be repeated)
     #[arg(long, value_parser = ulimit, value_name = "NAME=SOFT[:HARD]")]
     pub(crate) ulimit: Vec<Ulimit>,
 }
@@ -184,8 +185,8 @@ pub(crate) fn new(args: &ContainerArgs, lists: ContainerListArgs) -> Result<Cont
         ..ContainerListChangeArgs::default()
     }
     .apply(&mut spec)?;
-    let made = object(&mut spec, CONTAINER)?.clone();
-    serde_json::from_value(Value::Object(made)).context("cannot write a container's spec")
+    let fields = object(&mut spec, CONTAINER)?.clone();
+    serde_json::from_value(Value::Object(fields)).context("cannot encode a container's spec")
 }
 
 /// Changes to these lists for an existing service.
@@ -194,13 +195,13 @@ pub(super) struct ContainerListChangeArgs {
     /// Add a supplementary group, by name or number (may be repeated)
     #[arg(long, value_name = "GROUP")]
     group_add: Vec<String>,
-    /// Remove a group of the user (may be repeated)
+    /// Remove a supplementary group (may be repeated)
     #[arg(long, value_name = "GROUP")]
     group_rm: Vec<String>,
-    /// Add a line to its /etc/hosts: NAME:IP (may be repeated)
+    /// Add an entry to the containers' /etc/hosts: NAME:IP (may be repeated)
     #[arg(long, value_parser = host, value_name = "NAME:IP")]
     host_add: Vec<String>,
-    /// Remove a name from its /etc/hosts: NAME, or NAME:IP (may be repeated)
+    /// Remove a name from the containers' /etc/hosts: NAME, or NAME:IP (may be repeated)
     #[arg(long, value_name = "NAME")]
     host_rm: Vec<String>,
     /// Add or replace a sysctl, like net.core.somaxconn=1024 (may be repeated)
@@ -221,38 +222,39 @@ impl ContainerListChangeArgs {
     /// Applies the flags to a spec.
     pub(super) fn apply(&self, spec: &mut Value) -> Result<()> {
         if !self.group_add.is_empty() || !self.group_rm.is_empty() {
-            let have = list(object(spec, CONTAINER)?, "Groups")?;
+            let existing = list(object(spec, CONTAINER)?, "Groups")?;
             let named = |names: &[String], group: &Value| names.iter().any(|name| group == name);
-            have.retain(|group| !named(&self.group_rm, group) && !named(&self.group_add, group));
-            have.extend(self.group_add.iter().map(|group| json!(group)));
+            existing
+                .retain(|group| !named(&self.group_rm, group) && !named(&self.group_add, group));
+            existing.extend(self.group_add.iter().map(|group| json!(group)));
         }
         if !self.host_add.is_empty() || !self.host_rm.is_empty() {
-            let have = list(object(spec, CONTAINER)?, "Hosts")?;
-            let left = have
+            let existing = list(object(spec, CONTAINER)?, "Hosts")?;
+            let remaining = existing
                 .iter()
                 .filter_map(Value::as_str)
                 .filter_map(|line| self.without_removed_hosts(line));
-            let left: Vec<String> = left.collect();
-            let new = self.host_add.iter().filter(|line| !left.contains(line)).cloned();
-            *have = left.iter().cloned().chain(new).map(Value::String).collect();
+            let remaining: Vec<String> = remaining.collect();
+            let new = self.host_add.iter().filter(|line| !remaining.contains(line)).cloned();
+            *existing = remaining.iter().cloned().chain(new).map(Value::String).collect();
         }
         if !self.sysctl_add.is_empty() || !self.sysctl_rm.is_empty() {
             let path: Vec<&str> = CONTAINER.iter().copied().chain(["Sysctls"]).collect();
-            let have = object(spec, &path)?;
+            let existing = object(spec, &path)?;
             for key in &self.sysctl_rm {
-                have.remove(key);
+                existing.remove(key);
             }
-            have.extend(key_values(&self.sysctl_add).map(|(key, value)| (key, json!(value))));
+            existing.extend(key_values(&self.sysctl_add).map(|(key, value)| (key, json!(value))));
         }
         if !self.ulimit_add.is_empty() || !self.ulimit_rm.is_empty() {
-            let have = list(object(spec, CONTAINER)?, "Ulimits")?;
-            let gone = |limit: &Value| {
+            let existing = list(object(spec, CONTAINER)?, "Ulimits")?;
+            let is_removed = |limit: &Value| {
                 let mut new = self.ulimit_add.iter().map(|limit| &limit.name);
                 new.any(|name| limit["Name"] == *name)
                     || self.ulimit_rm.iter().any(|name| limit["Name"] == *name)
             };
-            have.retain(|limit| !gone(limit));
-            have.extend(self.ulimit_add.iter().map(|limit| json!(limit)));
+            existing.retain(|limit| !is_removed(limit));
+            existing.extend(self.ulimit_add.iter().map(|limit| json!(limit)));
         }
         Ok(())
     }
@@ -261,39 +263,41 @@ impl ContainerListChangeArgs {
     /// left.
     fn without_removed_hosts(&self, line: &str) -> Option<String> {
         let (address, names) = line.split_once(' ')?;
-        let gone = |name: &str| {
+        let is_removed = |name: &str| {
             self.host_rm.iter().any(|rm| match rm.split_once([':', '=']) {
-                Some((of, at)) => of == name && at.trim_matches(['[', ']']) == address,
+                Some((rm_name, rm_address)) => {
+                    rm_name == name && rm_address.trim_matches(['[', ']']) == address
+                }
                 None => rm == name,
             })
         };
-        let names: Vec<&str> = names.split_whitespace().filter(|name| !gone(name)).collect();
+        let names: Vec<&str> = names.split_whitespace().filter(|name| !is_removed(name)).collect();
         (!names.is_empty()).then(|| format!("{address} {}", names.join(" ")))
     }
 }
 
 /// Converts `NAME:IP` to a line of hosts(5).
 pub(crate) fn host(text: &str) -> Result<String, String> {
-    let invalid = || format!("`{text}` is not a host: use NAME:IP");
+    let invalid = || format!("`{text}` is not a valid host entry: use NAME:IP");
     let (name, address) = text.split_once([':', '=']).ok_or_else(invalid)?;
-    let bare = address.trim_matches(['[', ']']);
+    let ip = address.trim_matches(['[', ']']);
     if name.is_empty()
-        || (bare != mesh_types::container::HOST_GATEWAY && bare.parse::<IpAddr>().is_err())
+        || (ip != mesh_types::container::HOST_GATEWAY && ip.parse::<IpAddr>().is_err())
     {
         return Err(invalid());
     }
-    Ok(format!("{bare} {name}"))
+    Ok(format!("{ip} {name}"))
 }
 
 fn sysctl(text: &str) -> Result<String, String> {
     match text.split_once('=') {
         Some((key, _)) if !key.is_empty() => Ok(text.to_owned()),
-        _ => Err(format!("`{text}` is not a setting: use KEY=VALUE")),
+        _ => Err(format!("`{text}` is not a valid sysctl: use KEY=VALUE")),
     }
 }
 
 fn ulimit(text: &str) -> Result<Ulimit, String> {
-    let invalid = || format!("`{text}` is not a limit: use NAME=SOFT or NAME=SOFT:HARD");
+    let invalid = || format!("`{text}` is not a valid ulimit: use NAME=SOFT or NAME=SOFT:HARD");
     let (name, limits) = text.split_once('=').ok_or_else(invalid)?;
     let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
     let number = |text: &str| text.parse::<i64>().ok().filter(|n| *n >= -1).ok_or_else(invalid);
@@ -322,7 +326,7 @@ mod tests {
         lists: ContainerListChangeArgs,
     }
 
-    fn made(flags: &str) -> Value {
+    fn created(flags: &str) -> Value {
         let parsed = New::parse_from(["x"].into_iter().chain(flags.split_whitespace()));
         json!(new(&parsed.args, parsed.lists).unwrap())
     }
@@ -336,8 +340,8 @@ mod tests {
     }
 
     #[test]
-    fn a_new_service_has_what_is_given() {
-        let container = made(
+    fn flags_set_the_fields_of_a_new_service() {
+        let container = created(
             "-u app:log --group video --read-only --host db:10.0.0.9 --host six=[fd00::1] \
              --cap-add net_admin --cap-drop ALL --sysctl net.core.somaxconn=9 --oom-score-adj -5 \
              --ulimit nofile=1:2 --ulimit core=-1",
@@ -350,11 +354,11 @@ mod tests {
                 {"Name": "core", "Soft": -1, "Hard": -1}],
         });
         assert_eq!(container, expected);
-        assert_eq!(made(""), json!({}));
-        let held =
-            made("--init --security-opt no-new-privileges --security-opt seccomp=unconfined");
+        assert_eq!(created(""), json!({}));
+        let secured =
+            created("--init --security-opt no-new-privileges --security-opt seccomp=unconfined");
         let privileges = json!({"NoNewPrivileges": true, "Seccomp": {"Mode": "unconfined"}});
-        assert_eq!(held, json!({"Init": true, "Privileges": privileges}));
+        assert_eq!(secured, json!({"Init": true, "Privileges": privileges}));
         assert!(security_opt("seccomp=/no/such").unwrap_err().contains("/no/such"));
         assert!(security_opt("label=x").unwrap_err().contains("seccomp=FILE"));
     }
@@ -385,8 +389,8 @@ mod tests {
 
     #[test]
     fn capabilities_undo_one_another() {
-        let have = json!({"CapabilityAdd": ["CAP_NET_ADMIN"], "CapabilityDrop": ["CAP_CHOWN"]});
-        let after = |flags: &str| changed(flags, have.clone());
+        let existing = json!({"CapabilityAdd": ["CAP_NET_ADMIN"], "CapabilityDrop": ["CAP_CHOWN"]});
+        let after = |flags: &str| changed(flags, existing.clone());
         assert_eq!(after("--cap-drop net_admin --cap-add chown"), json!({}));
         let more = json!({"CapabilityAdd": ["CAP_NET_ADMIN", "CAP_SYS_TIME"],
             "CapabilityDrop": ["CAP_CHOWN", "CAP_KILL"]});
@@ -396,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused_with_the_form() {
+    fn errors_show_the_expected_syntax() {
         for bad in ["db", "db:x", ":10.0.0.1", ""] {
             assert!(host(bad).unwrap_err().contains("NAME:IP"), "{bad}");
         }

@@ -14,13 +14,13 @@ use super::{
     access::AccessArgs,
     autoscale::AutoscaleArgs,
     balance::BalanceArgs,
+    bindings,
     container::{self, ContainerArgs, ContainerListArgs},
     generic,
     health::HealthArgs,
     image::resolved,
     log_driver::LogArgs,
-    mount, places,
-    policy::PolicyArgs,
+    mount,
     progress::{self, WaitArgs},
     publish::{self, EndpointMode, Published},
     resources::{ResourceArgs, preference},
@@ -28,6 +28,7 @@ use super::{
     rules::RuleArgs,
     secret::SecretArgs,
     spec::RUNTIME_LABEL,
+    update_config::PolicyArgs,
 };
 use crate::{
     Usage,
@@ -40,11 +41,11 @@ use crate::{
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Mode {
-    /// A number of tasks, anywhere
+    /// A set number of tasks, on any nodes
     Replicated,
     /// One task on each node
     Global,
-    /// A number of tasks that run to completion
+    /// A set number of tasks that run to completion
     ReplicatedJob,
     /// One task on each node, run to completion
     GlobalJob,
@@ -52,48 +53,51 @@ enum Mode {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Runtime {
-    /// A container of the image
+    /// A container created from the image
     Oci,
-    /// A program of the host in the task's own namespaces
+    /// A host program, run in the task's own namespaces
     Process,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
-    /// Its name, a DNS label
+    /// The service's name, which must be a DNS label
     #[arg(long, default_value = "", hide_default_value = true)]
     name: String,
     /// The service mode, which decides how many tasks run
     #[arg(long, value_enum, default_value = "replicated")]
     mode: Mode,
-    /// The number of tasks; 1 if not given
+    /// The number of tasks [default: 1]
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     replicas: Option<u64>,
     #[command(flatten)]
     autoscale: AutoscaleArgs,
-    /// Tasks of a replicated job that run at a time; all if not given
+    /// The maximum number of concurrent tasks of a replicated job [default: all]
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     max_concurrent: Option<u64>,
-    /// Join a network: NAME or name=NAME,alias=ALIAS; `host` is the node's own (may be repeated)
+    /// Join a network: NAME or name=NAME,alias=ALIAS; `host` is the node's own network (may be
+    /// repeated)
     #[arg(long, value_parser = publish::network, value_name = "NETWORK")]
     network: Vec<NetworkTarget>,
     /// Publish a port on every node: PUBLISHED:TARGET[/PROTOCOL], or
-    /// published=…,target=…,protocol=tcp|udp|sctp; with mode=host only on the node of each task.
-    /// With an address or link in front (`127.0.0.1:8080:80`, `[::1]:8080:80`, `eth1::80`) or in
-    /// host_ip=… only there, which sets the label mesh.publish-on (may be repeated)
+    /// published=…,target=…,protocol=tcp|udp|sctp. With mode=host, the port is published only on
+    /// each task's node. To publish it on one address or link, use a prefix (`127.0.0.1:8080:80`,
+    /// `[::1]:8080:80`, `eth1::80`) or host_ip=…, which sets the label mesh.publish-on (may be
+    /// repeated)
     #[arg(short, long, value_parser = publish::parse, value_name = "PORT")]
     publish: Vec<Vec<Published>>,
     /// Set an environment variable; a name alone takes its value from your environment (may be
     /// repeated)
     #[arg(short, long, value_name = "KEY=VALUE")]
     env: Vec<String>,
-    /// Set variables from a file of KEY=VALUE lines; --env comes after it (may be repeated)
+    /// Read environment variables from a file of KEY=VALUE lines; --env takes precedence (may be
+    /// repeated)
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
-    /// A label of the service (may be repeated)
+    /// Set a service label (may be repeated)
     #[arg(short, long, value_name = "KEY=VALUE")]
     label: Vec<String>,
-    /// A label of its containers (may be repeated)
+    /// Set a container label (may be repeated)
     #[arg(long, value_name = "KEY=VALUE")]
     container_label: Vec<String>,
     /// Override the image's entry point; quoted as in a shell
@@ -103,10 +107,10 @@ pub(crate) struct CreateArgs {
     health: HealthArgs,
     #[command(flatten)]
     log: LogArgs,
-    /// Host name of its tasks
+    /// The host name of the tasks
     #[arg(long, default_value = "", hide_default_value = true)]
     hostname: String,
-    /// Working directory
+    /// The working directory inside the container
     #[arg(short, long, default_value = "", hide_default_value = true, value_name = "DIR")]
     workdir: String,
     #[command(flatten)]
@@ -118,19 +122,19 @@ pub(crate) struct CreateArgs {
     balance: BalanceArgs,
     #[command(flatten)]
     rules: RuleArgs,
-    /// A server for names outside the cluster, instead of the node's (may be repeated)
+    /// A DNS server for names outside the cluster, instead of the node's (may be repeated)
     #[arg(long, value_name = "IP")]
     dns: Vec<IpAddr>,
     /// A DNS search domain (may be repeated)
     #[arg(long, value_name = "DOMAIN")]
     dns_search: Vec<String>,
-    /// An option of resolv.conf, like ndots:2 (may be repeated)
+    /// A resolv.conf option, like ndots:2 (may be repeated)
     #[arg(long, value_name = "OPTION")]
     dns_option: Vec<String>,
     /// A placement constraint, like node.labels.zone==a (may be repeated)
     #[arg(long, value_name = "CONSTRAINT")]
     constraint: Vec<String>,
-    /// Spread its tasks over the values of a label of nodes, like spread=node.labels.zone (may be
+    /// Spread the tasks over the values of a node label, like spread=node.labels.zone (may be
     /// repeated)
     #[arg(long, value_parser = preference, value_name = "PREFERENCE")]
     placement_pref: Vec<PlacementPreference>,
@@ -140,7 +144,7 @@ pub(crate) struct CreateArgs {
     access: AccessArgs,
     #[command(flatten)]
     container_lists: ContainerListArgs,
-    /// Mount a volume, a directory of the node or memory: type=volume,source=NAME,target=/PATH,
+    /// Mount a volume, a host directory or a tmpfs: type=volume,source=NAME,target=/PATH,
     /// type=bind,source=/PATH,target=/PATH or type=tmpfs,target=/PATH (may be repeated)
     #[arg(long, value_parser = mount::parse, value_name = "MOUNT")]
     mount: Vec<Mount>,
@@ -153,15 +157,16 @@ pub(crate) struct CreateArgs {
     generic_resource: Vec<GenericResource>,
     #[command(flatten)]
     policy: PolicyArgs,
-    /// The runtime of its tasks, `oci` by default; sets the container label mesh.runtime
+    /// The runtime of the tasks, `oci` by default; sets the container label mesh.runtime
     #[arg(long, value_enum)]
     runtime: Option<Runtime>,
-    /// Send the login of `meshctl login` to the nodes, for their pulls
+    /// Send your registry credentials (see `meshctl login`) to the nodes, so they can pull the
+    /// image
     #[arg(long)]
     with_registry_auth: bool,
     #[command(flatten)]
     wait: WaitArgs,
-    /// The image; a host program needs none: put `--` here
+    /// The image; for a host program, write `--` instead
     #[arg(value_name = "IMAGE")]
     first: Option<String>,
     /// The command and its arguments
@@ -169,7 +174,7 @@ pub(crate) struct CreateArgs {
     rest: Vec<String>,
 }
 
-pub(super) async fn run(client: &Client, mut args: CreateArgs, raw: &[String]) -> Result<()> {
+pub(super) async fn run(client: &Client, mut args: CreateArgs, argv: &[String]) -> Result<()> {
     let (mut env, mut notes) = (Vec::new(), Vec::new());
     for path in &args.env_file {
         let bytes = std::fs::read(path)
@@ -180,9 +185,9 @@ pub(super) async fn run(client: &Client, mut args: CreateArgs, raw: &[String]) -
     notes.iter().for_each(warning);
     env.append(&mut args.env);
     args.env = env;
-    let payloads = args.payloads.references(client).await?;
+    let references = args.payloads.references(client).await?;
     let (wait, with_registry_auth) = (args.wait, args.with_registry_auth);
-    let mut spec = spec(args, raw, |name| std::env::var(name).ok())?;
+    let mut spec = spec(args, argv, |name| std::env::var(name).ok())?;
     old_daemon::check(client, old_daemon::label(spec.labels.keys())).await?;
     if let Some(container) = &mut spec.task_template.container_spec
         && !wait.no_resolve_image
@@ -195,7 +200,7 @@ pub(super) async fn run(client: &Client, mut args: CreateArgs, raw: &[String]) -
         }
     }
     if let Some(container) = &mut spec.task_template.container_spec {
-        (container.secrets, container.configs) = (payloads.secrets, payloads.configs);
+        (container.secrets, container.configs) = (references.secrets, references.configs);
     }
     let image = spec.task_template.container_spec.as_ref().map(|container| &container.image[..]);
     let sender = match image.filter(|_| with_registry_auth) {
@@ -210,12 +215,12 @@ pub(super) async fn run(client: &Client, mut args: CreateArgs, raw: &[String]) -
 
 fn spec(
     args: CreateArgs,
-    raw: &[String],
+    argv: &[String],
     environment: impl Fn(&str) -> Option<String>,
 ) -> Result<ServiceSpec> {
     let entrypoint = args.entrypoint.as_deref().map(words).transpose()?;
-    let words: Vec<String> = args.first.iter().chain(&args.rest).cloned().collect();
-    let (image, command) = image_and_command(&words, raw);
+    let positionals: Vec<String> = args.first.iter().chain(&args.rest).cloned().collect();
+    let (image, command) = image_and_command(&positionals, argv);
     let mut container_labels = labels(&args.container_label);
     match args.runtime {
         Some(Runtime::Process) => {
@@ -231,15 +236,15 @@ fn spec(
         Some(image) => image,
         None if process => "process".to_owned(),
         None => bail!(Usage(
-            "no image given: write it in front of the command, or `--runtime process -- CMD…` to \
-             run a program of the host"
+            "no image given: put it before the command, or use `--runtime process -- CMD…` to \
+             run a host program"
                 .to_owned()
         )),
     };
     let max_replicas = args.resources.replicas_max_per_node.unwrap_or(0);
     if max_replicas > 0 && matches!(args.mode, Mode::Global | Mode::GlobalJob) {
-        let what = "--replicas-max-per-node requires --mode replicated or replicated-job";
-        bail!(Usage(what.to_owned()));
+        let message = "--replicas-max-per-node requires --mode replicated or replicated-job";
+        bail!(Usage(message.to_owned()));
     }
     let placement = Placement {
         constraints: args.constraint,
@@ -253,7 +258,7 @@ fn spec(
     service_labels.extend(args.rules.labels()?);
     service_labels.extend(args.autoscale.label());
     service_labels.extend(args.restart.drain_label());
-    let ports = places::gather(args.publish.concat(), &mut service_labels).map_err(Usage)?;
+    let ports = bindings::gather(args.publish.concat(), &mut service_labels).map_err(Usage)?;
     Ok(ServiceSpec {
         name: if args.name.is_empty() { random_name() } else { args.name },
         labels: service_labels,
@@ -285,7 +290,7 @@ fn spec(
         update_config: with_parallelism(args.policy.update()),
         rollback_config: with_parallelism(args.policy.rollback()),
         networks: Vec::new(),
-        endpoint_spec: Some(EndpointSpec { mode: args.endpoint_mode.word().into(), ports }),
+        endpoint_spec: Some(EndpointSpec { mode: args.endpoint_mode.as_str().into(), ports }),
     })
 }
 
@@ -297,19 +302,19 @@ fn dns_config(servers: &[IpAddr], search: Vec<String>, options: Vec<String>) -> 
 
 /// Sets the default parallelism of 1 explicitly, because for other clients a policy without a
 /// parallelism means all tasks at once.
-fn with_parallelism(given: Option<UpdateConfig>) -> Option<UpdateConfig> {
-    given.map(|config| UpdateConfig { parallelism: config.parallelism.or(Some(1)), ..config })
+fn with_parallelism(policy: Option<UpdateConfig>) -> Option<UpdateConfig> {
+    policy.map(|config| UpdateConfig { parallelism: config.parallelism.or(Some(1)), ..config })
 }
 
 /// Splits the positional arguments into the image and the command. If all of them follow `--`, they
 /// are the command. Otherwise the first one is the image. clap drops the `--`, so this function
 /// looks for it in the raw command line.
-fn image_and_command(words: &[String], raw: &[String]) -> (Option<String>, Vec<String>) {
-    let escaped = raw.iter().position(|word| word == "--").map(|at| &raw[at + 1..]);
-    if escaped.is_some_and(|command| command == words) {
-        return (None, words.to_vec());
+fn image_and_command(positionals: &[String], argv: &[String]) -> (Option<String>, Vec<String>) {
+    let escaped = argv.iter().position(|word| word == "--").map(|at| &argv[at + 1..]);
+    if escaped.is_some_and(|command| command == positionals) {
+        return (None, positionals.to_vec());
     }
-    match words.split_first() {
+    match positionals.split_first() {
         None => (None, Vec::new()),
         Some((image, command)) => {
             let command = command.strip_prefix(&["--".to_owned()]).unwrap_or(command);
@@ -322,23 +327,23 @@ fn mode(mode: Mode, replicas: Option<u64>, max_concurrent: Option<u64>) -> Resul
     if max_concurrent.is_some() && mode != Mode::ReplicatedJob {
         bail!(Usage("--max-concurrent requires --mode replicated-job".to_owned()));
     }
-    let mut made = ServiceMode::default();
+    let mut result = ServiceMode::default();
     match mode {
         Mode::Global | Mode::GlobalJob if replicas.is_some() => {
             bail!(Usage("--replicas requires --mode replicated or replicated-job".to_owned()))
         }
         Mode::Replicated => {
-            made.replicated = Some(ReplicatedMode { replicas: replicas.or(Some(1)) })
+            result.replicated = Some(ReplicatedMode { replicas: replicas.or(Some(1)) })
         }
-        Mode::Global => made.global = Some(GlobalMode {}),
+        Mode::Global => result.global = Some(GlobalMode {}),
         Mode::ReplicatedJob => {
             let max_concurrent = max_concurrent.or(replicas);
-            made.replicated_job =
+            result.replicated_job =
                 Some(ReplicatedJob { max_concurrent, total_completions: replicas });
         }
-        Mode::GlobalJob => made.global_job = Some(GlobalMode {}),
+        Mode::GlobalJob => result.global_job = Some(GlobalMode {}),
     }
-    Ok(made)
+    Ok(result)
 }
 
 /// Generates a name for a service that was created without `--name`.
@@ -358,12 +363,12 @@ mod tests {
     use super::*;
 
     fn parsed(line: &str) -> Result<ServiceSpec> {
-        let raw: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        let cli = crate::Cli::try_parse_from(&raw)?;
+        let argv: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        let cli = crate::Cli::try_parse_from(&argv)?;
         let crate::Command::Service(crate::service::Command::Create(args)) = cli.command else {
             panic!("not a create: {line}")
         };
-        spec(*args, &raw, |name| (name == "HOME").then(|| "/root".to_owned()))
+        spec(*args, &argv, |name| (name == "HOME").then(|| "/root".to_owned()))
     }
 
     #[test]
@@ -489,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_a_usage_error() {
+    fn invalid_combinations_are_usage_errors() {
         for line in [
             "meshctl service create --name w",
             "meshctl service create --name w -- true",

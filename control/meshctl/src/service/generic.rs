@@ -14,7 +14,7 @@ pub(super) fn parse(text: &str) -> Result<GenericResource, String> {
         let value = number.trim().parse().ok().filter(|number| *number >= 0)?;
         Some(DiscreteResource { kind: kind.trim().to_owned(), value })
     });
-    let discrete = number.filter(|of| !of.kind.is_empty()).ok_or_else(|| {
+    let discrete = number.filter(|resource| !resource.kind.is_empty()).ok_or_else(|| {
         format!(
             "`{text}` has no count: use KIND=NUMBER; the scheduler chooses which resources a \
              task gets"
@@ -25,7 +25,7 @@ pub(super) fn parse(text: &str) -> Result<GenericResource, String> {
 
 #[derive(Debug, Default, Args)]
 pub(super) struct GenericArgs {
-    /// Reserve resources for each task, as `service create --generic-resource` (may be repeated)
+    /// Reserve resources for each task, as in `service create --generic-resource` (may be repeated)
     #[arg(long, value_parser = parse, value_name = "KIND=N")]
     generic_resource_add: Vec<GenericResource>,
     /// Stop reserving a kind of resource (may be repeated)
@@ -40,18 +40,19 @@ impl GenericArgs {
             return Ok(());
         }
         let reserved = object(spec, &["TaskTemplate", "Resources", "Reservations"])?;
-        let have = list(reserved, "GenericResources")?;
-        let is = |have: &Value, kind: &str| have["DiscreteResourceSpec"]["Kind"] == kind;
+        let existing = list(reserved, "GenericResources")?;
+        let has_kind =
+            |existing: &Value, kind: &str| existing["DiscreteResourceSpec"]["Kind"] == kind;
         for kind in &self.generic_resource_rm {
-            if !have.iter().any(|have| is(have, kind)) {
+            if !existing.iter().any(|existing| has_kind(existing, kind)) {
                 bail!("the service reserves no generic resource `{kind}`: there is none to remove");
             }
-            have.retain(|have| !is(have, kind));
+            existing.retain(|existing| !has_kind(existing, kind));
         }
         for add in &self.generic_resource_add {
-            let kind = add.discrete_resource_spec.as_ref().map_or("", |of| &of.kind);
-            have.retain(|have| !is(have, kind));
-            have.push(json!(add));
+            let kind = add.discrete_resource_spec.as_ref().map_or("", |resource| &resource.kind);
+            existing.retain(|existing| !has_kind(existing, kind));
+            existing.push(json!(add));
         }
         Ok(())
     }
@@ -71,22 +72,24 @@ mod tests {
     }
 
     #[test]
-    fn kinds_come_and_go() {
-        let of =
+    fn kinds_are_added_and_removed() {
+        let resource =
             |kind: &str, number| json!({"DiscreteResourceSpec": {"Kind": kind, "Value": number}});
         let spec = |all: Value| {
             let reserved = json!({"Reservations": {"GenericResources": all}});
             json!({"TaskTemplate": {"Resources": reserved}})
         };
-        let change = |add: &[&str], rm: &[&str], mut on: Value| {
+        let change = |add: &[&str], rm: &[&str], mut target: Value| {
             let generic_resource_add = add.iter().map(|text| parse(text).unwrap()).collect();
             let generic_resource_rm = rm.iter().map(|kind| (*kind).to_owned()).collect();
-            GenericArgs { generic_resource_add, generic_resource_rm }.apply(&mut on).map(|()| on)
+            GenericArgs { generic_resource_add, generic_resource_rm }
+                .apply(&mut target)
+                .map(|()| target)
         };
-        let before = spec(json!([of("gpu", 1), of("ssd", 3)]));
+        let before = spec(json!([resource("gpu", 1), resource("ssd", 3)]));
         let after = change(&["gpu=2"], &["ssd"], before.clone()).unwrap();
-        assert_eq!(after, spec(json!([of("gpu", 2)])));
-        assert_eq!(change(&["gpu=1"], &[], json!({})).unwrap(), spec(json!([of("gpu", 1)])));
+        assert_eq!(after, spec(json!([resource("gpu", 2)])));
+        assert_eq!(change(&["gpu=1"], &[], json!({})).unwrap(), spec(json!([resource("gpu", 1)])));
         assert_eq!(change(&[], &[], json!({})).unwrap(), json!({}));
         assert!(change(&[], &["tpu"], before).unwrap_err().to_string().contains("`tpu`"));
     }

@@ -10,23 +10,23 @@ use crate::{Usage, flags::duration};
 
 #[derive(Debug, Default, Args)]
 pub(super) struct HealthArgs {
-    /// The health check: a line for the container's shell, healthy if it exits with 0. A task gets
-    /// no connections until it is healthy, and is replaced when it is unhealthy
+    /// The health check command, run by the container's shell; exit status 0 means healthy. A task
+    /// gets no connections until it is healthy, and is replaced when it is unhealthy
     #[arg(long, value_name = "COMMAND")]
     health_cmd: Option<String>,
-    /// Time between two health checks; by default the image's, or 30s
+    /// The time between health checks [default: the image's, or 30s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     health_interval: Option<u64>,
-    /// A health check that takes longer has failed; by default the image's, or 30s
+    /// The time limit for one health check [default: the image's, or 30s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     health_timeout: Option<u64>,
-    /// Failures in a row that make a task unhealthy; by default the image's, or 3
+    /// The number of consecutive failures that make a task unhealthy [default: the image's, or 3]
     #[arg(long, value_name = "N")]
     health_retries: Option<u32>,
-    /// Failures in this time after the start do not count
+    /// The time after a task starts during which failed health checks do not count
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     health_start_period: Option<u64>,
-    /// The longest time between two health checks until one succeeds; by default the image's, or 5s
+    /// The maximum time between health checks until the first success [default: the image's, or 5s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     health_start_interval: Option<u64>,
     /// Disable the image's health check
@@ -37,14 +37,14 @@ pub(super) struct HealthArgs {
 impl HealthArgs {
     /// Applies the flags to a spec.
     pub(super) fn apply(&self, spec: &mut Value) -> Result<()> {
-        let times = [
+        let settings = [
             ("Interval", self.health_interval),
             ("Timeout", self.health_timeout),
             ("StartPeriod", self.health_start_period),
             ("StartInterval", self.health_start_interval),
             ("Retries", self.health_retries.map(u64::from)),
         ];
-        let any = self.health_cmd.is_some() || times.iter().any(|(_, value)| value.is_some());
+        let any = self.health_cmd.is_some() || settings.iter().any(|(_, value)| value.is_some());
         if !any && !self.no_healthcheck {
             return Ok(());
         }
@@ -60,7 +60,7 @@ impl HealthArgs {
         if check.get("Test").is_some_and(|test| *test == json!(["NONE"])) {
             check.remove("Test");
         }
-        for (key, value) in times {
+        for (key, value) in settings {
             check.extend(value.map(|value| (key.to_owned(), json!(value))));
         }
         match self.health_cmd.as_deref() {
@@ -77,8 +77,8 @@ impl HealthArgs {
         self.apply(&mut spec)?;
         match spec.pointer_mut("/TaskTemplate/ContainerSpec/Healthcheck") {
             None => Ok(None),
-            Some(made) => {
-                serde_json::from_value(made.take()).context("cannot write a health check")
+            Some(check) => {
+                serde_json::from_value(check.take()).context("cannot encode a health check")
             }
         }
     }

@@ -15,9 +15,9 @@ pub(crate) async fn resolved(client: &Client, image: &str) -> (String, Vec<Platf
     let client =
         login::header(image).map_or(client.clone(), |login| client.with_credentials(login));
     match client.get::<Value>(&path).await {
-        Ok(found) => {
-            let digest = found["Descriptor"]["digest"].as_str().unwrap_or_default();
-            (with_digest(image, digest), platforms(&found["Platforms"]))
+        Ok(distribution) => {
+            let digest = distribution["Descriptor"]["digest"].as_str().unwrap_or_default();
+            (with_digest(image, digest), platforms(&distribution["Platforms"]))
         }
         Err(error) => {
             // A digest or an id means the same image on every node.
@@ -25,7 +25,7 @@ pub(crate) async fn resolved(client: &Client, image: &str) -> (String, Vec<Platf
                 warning(format!(
                     "cannot resolve image {image} to a digest ({}): each node asks the registry \
                      itself, and nodes may run different images",
-                    mesh_types::whole(&error)
+                    mesh_types::error_chain(&error)
                 ));
             }
             (image.to_owned(), Vec::new())
@@ -34,9 +34,9 @@ pub(crate) async fn resolved(client: &Client, image: &str) -> (String, Vec<Platf
 }
 
 /// Converts the registry's platforms to those of a service spec, as the stock CLI does.
-fn platforms(found: &Value) -> Vec<Platform> {
+fn platforms(entries: &Value) -> Vec<Platform> {
     let mut platforms = Vec::new();
-    for platform in found.as_array().into_iter().flatten() {
+    for platform in entries.as_array().into_iter().flatten() {
         let text = |key: &str| platform[key].as_str().unwrap_or_default().to_owned();
         let mut platform = Platform { architecture: text("architecture"), os: text("os") };
         // Such an entry is not an image, but an attestation for the other entries.
@@ -117,14 +117,14 @@ mod tests {
 
     #[test]
     fn each_platform_is_named_once() {
-        let found = json!([
+        let entries = json!([
             {"architecture": "amd64", "os": "linux"},
             {"architecture": "arm", "os": "linux", "variant": "v6"},
             {"architecture": "arm", "os": "linux", "variant": "v7"},
             {"architecture": "unknown", "os": "unknown"},
         ]);
         let expected = json!([{"Architecture": "amd64", "OS": "linux"}, {"OS": "linux"}]);
-        assert_eq!(json!(platforms(&found)), expected);
+        assert_eq!(json!(platforms(&entries)), expected);
         assert_eq!(platforms(&Value::Null), []);
     }
 }

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use anyhow::{Result, bail};
 use mesh_api::{JobStatus, Service, Task};
 
-use super::task_state::{POLL, preparation};
+use super::task_state::{POLL_INTERVAL, preparation};
 use crate::client::{Client, filter_query};
 
 /// The state of a job's current run.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Run {
-    /// The run is in progress. The text describes how far it is.
+    /// The run is in progress. The text describes its progress.
     InProgress(String),
     /// All tasks succeeded.
     Complete,
@@ -35,8 +35,8 @@ pub(crate) fn problem<'a>(
         places.entry(task.slot.ok_or(&task.node_id)).or_default().push(task);
     }
     places.retain(|_, tasks| tasks.iter().all(|task| task.status.state != "complete"));
-    let troubled = places.into_values().flatten().filter(|task| !task.status.err.is_empty());
-    troubled.max_by_key(|task| task.version.index).map(|task| task.status.err.clone())
+    let with_errors = places.into_values().flatten().filter(|task| !task.status.err.is_empty());
+    with_errors.max_by_key(|task| task.version.index).map(|task| task.status.err.clone())
 }
 
 /// Fetches the tasks of the current run.
@@ -70,30 +70,30 @@ pub(crate) async fn current_run(client: &Client, service: &Service) -> Result<Op
 }
 
 /// Waits until a job is complete, or until one of its tasks reaches an earlier state that is listed
-/// in `enough`. One task suffices, because a job's tasks need not all run at once. Returns an error
-/// if the job ends with failed tasks.
+/// in `target_states`. One task suffices, because a job's tasks need not all run at once. Returns
+/// an error if the job ends with failed tasks.
 pub(super) async fn wait(
     client: &Client,
     id: &str,
-    enough: &[&str],
+    target_states: &[&str],
     mut report: impl FnMut(String) -> Result<()>,
 ) -> Result<()> {
     let mut last = String::new();
     loop {
         let service: Service = client.get(&format!("/services/{id}")).await?;
         match current_run(client, &service).await? {
-            Some(Run::InProgress(now)) if now == last => {}
-            Some(Run::InProgress(now)) => {
-                report(format!("job progress: {now}"))?;
-                last = now;
+            Some(Run::InProgress(progress)) if progress == last => {}
+            Some(Run::InProgress(progress)) => {
+                report(format!("job progress: {progress}"))?;
+                last = progress;
             }
             Some(Run::Failed(why)) => bail!(why),
             Some(Run::Complete) | None => return report("job complete".to_owned()),
         }
-        let far_enough = |task: &Task| enough.contains(&&*task.status.state);
-        if enough != ["complete"] && tasks(client, &service).await?.iter().any(far_enough) {
+        let has_reached = |task: &Task| target_states.contains(&&*task.status.state);
+        if target_states != ["complete"] && tasks(client, &service).await?.iter().any(has_reached) {
             return Ok(());
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -10,7 +10,7 @@ use clap::Args;
 use mesh_api::ServiceBalancing;
 use serde_json::json;
 
-use super::balance::shown_affinity;
+use super::balance::format_affinity;
 use crate::{
     client::{Client, escape},
     flows::uncounted,
@@ -18,9 +18,9 @@ use crate::{
 };
 
 #[derive(Debug, Args)]
-#[command(after_help = fields(&[], &[COLUMNS, MORE]))]
+#[command(after_help = fields(&[], &[COLUMNS, EXTRA_FIELDS]))]
 pub(crate) struct LbArgs {
-    /// `table`, `json` (one object), a Go template per backend, or `table TEMPLATE`
+    /// Output format: `table`, `json` (one object), a Go template per backend, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
     /// Name or id
@@ -37,7 +37,7 @@ const COLUMNS: &[(&str, &str)] = &[
     ("NEW/S", "Rate"),
     ("TOTAL", "Total"),
 ];
-const MORE: &[(&str, &str)] = &[("ID", "ID"), ("KIND", "Kind"), ("ALGORITHM", "Algorithm")];
+const EXTRA_FIELDS: &[(&str, &str)] = &[("ID", "ID"), ("KIND", "Kind"), ("ALGORITHM", "Algorithm")];
 
 pub(super) async fn run(client: &Client, args: LbArgs) -> Result<()> {
     let path = format!("/mesh/service/{}/lb", escape(&args.service));
@@ -47,7 +47,7 @@ pub(super) async fn run(client: &Client, args: LbArgs) -> Result<()> {
         Format::Table => print_lines(heading(&balancing))?,
         Format::Rows(_) | Format::TableOf(_) => {}
     }
-    let mut table = Table::with_more(COLUMNS, MORE);
+    let mut table = Table::with_extra(COLUMNS, EXTRA_FIELDS);
     for backend in &balancing.backends {
         table.values(vec![
             json!(backend.name),
@@ -73,7 +73,7 @@ fn heading(balancing: &ServiceBalancing) -> Vec<String> {
     let mut lines = vec![format!("Algorithm: {}", balancing.algorithm)];
     if !balancing.affinity.is_empty() {
         let timeout = Duration::from_nanos(balancing.affinity_timeout);
-        lines.push(format!("Affinity:  {}", shown_affinity(&balancing.affinity, timeout)));
+        lines.push(format!("Affinity:  {}", format_affinity(&balancing.affinity, timeout)));
     }
     if !balancing.prefer.is_empty() {
         lines.push(format!("Prefer:    {}", balancing.prefer));
@@ -85,13 +85,13 @@ fn heading(balancing: &ServiceBalancing) -> Vec<String> {
 /// Returns warnings for the facts that the table cannot show.
 fn warnings(balancing: &ServiceBalancing) -> Vec<String> {
     let mut messages = balancing.warnings.clone();
-    let mut missed: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    let mut unreachable: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for backend in &balancing.backends {
         for from in &backend.unreachable_from {
-            missed.entry(&backend.node).or_default().insert(from);
+            unreachable.entry(&backend.node).or_default().insert(from);
         }
     }
-    for (node, from) in missed {
+    for (node, from) in unreachable {
         let from = Vec::from_iter(from).join(", ");
         messages.push(format!("the backends on {node} cannot be reached from {from}"));
     }

@@ -37,7 +37,7 @@ impl LogArgs {
             object(spec, &["TaskTemplate", "LogDriver", "Options"])?.extend(options);
             return Ok(());
         }
-        let driver = serde_json::to_value(driver).context("cannot write a log driver")?;
+        let driver = serde_json::to_value(driver).context("cannot encode a log driver")?;
         object(spec, &["TaskTemplate"])?.insert("LogDriver".into(), json!(driver));
         Ok(())
     }

@@ -20,13 +20,13 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct LogsArgs {
-    /// Follow the output, also of tasks that start later
+    /// Follow the output, including that of tasks that start later
     #[arg(short, long)]
     follow: bool,
-    /// Show only this many last lines of each task
+    /// Show only the last N lines of each task
     #[arg(short = 'n', long, default_value = "all", value_name = "N", value_parser = tail)]
     tail: String,
-    /// Show only lines since a time, or a duration ago like 10m
+    /// Show only lines since this time: a timestamp, or a relative time such as 10m
     #[arg(long, value_name = "TIME", value_parser = since)]
     since: Option<String>,
     /// Show timestamps
@@ -38,7 +38,7 @@ pub(crate) struct LogsArgs {
     /// Show the ids of each line's node, service and task
     #[arg(long)]
     details: bool,
-    /// Ids of services and nodes instead of their names
+    /// Show the ids of services and nodes instead of their names
     #[arg(long)]
     no_resolve: bool,
     /// Do not show task ids
@@ -63,7 +63,7 @@ fn tail(text: &str) -> Result<String, String> {
 pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<()> {
     let target = escape(&args.service_or_task);
     let service = client.get::<Service>(&format!("/services/{target}?insertDefaults=false")).await;
-    let (kind, width, of) = match service {
+    let (kind, width, service_id) = match service {
         Ok(service) => ("services", width(&spec_of(&service)?.mode), Some(service.id)),
         Err(err) if is_missing(&err) => {
             let task = client.get::<Task>(&format!("/tasks/{target}")).await;
@@ -90,21 +90,21 @@ pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<()> {
     let query: Vec<String> = query.map(|(key, value)| format!("{key}={value}")).collect();
     let mut body = client.stream(&format!("/{kind}/{target}/logs?{}", query.join("&"))).await?;
     let mut printer = Printer { client, args: &args, width, names: BTreeMap::new() };
-    let (mut frames, mut silent) = (Frames::default(), true);
+    let (mut frames, mut is_empty) = (Frames::default(), true);
     while let Some(part) = body.frame().await {
-        let part = part.context("the stream of the daemon broke")?;
+        let part = part.context("the stream from the daemon was interrupted")?;
         if let Some(data) = part.data_ref() {
             frames.push(data);
         }
         while let Some((stream, payload)) = frames.next() {
-            silent = false;
+            is_empty = false;
             printer.print(stream, &payload).await?;
         }
     }
     // With `--tail 0`, no output is expected.
-    if silent && !args.follow && args.tail != "0" {
+    if is_empty && !args.follow && args.tail != "0" {
         let since = if args.since.is_some() { " in that time" } else { "" };
-        note(format!("no output from {}{since}", sources(client, of).await?));
+        note(format!("no output from {}{since}", sources(client, service_id).await?));
     }
     Ok(())
 }
@@ -118,7 +118,7 @@ async fn sources(client: &Client, service: Option<String>) -> Result<String> {
     Ok(
         match tasks
             .iter()
-            .filter(|task| task.status.container_status.is_some() || ran(task))
+            .filter(|task| task.status.container_status.is_some() || has_run(task))
             .count()
         {
             0 => "0 tasks: none has started".to_owned(),
@@ -128,7 +128,7 @@ async fn sources(client: &Client, service: Option<String>) -> Result<String> {
     )
 }
 
-fn ran(task: &Task) -> bool {
+fn has_run(task: &Task) -> bool {
     matches!(&task.status.state[..], "running" | "complete")
 }
 
@@ -175,7 +175,7 @@ impl Printer<'_> {
         if stream > 2 {
             bail!("error from daemon in stream: {}", String::from_utf8_lossy(payload).trim_end());
         }
-        let line = if self.args.raw { payload.to_vec() } else { self.attributed(payload).await? };
+        let line = if self.args.raw { payload.to_vec() } else { self.with_prefix(payload).await? };
         let written = if stream == 2 {
             write(&mut io::stderr().lock(), &line)
         } else {
@@ -189,9 +189,10 @@ impl Printer<'_> {
     }
 
     /// Rewrites `[time ]ids text` as `[time ]web.1.id@node    | [ids ]text`.
-    async fn attributed(&mut self, payload: &[u8]) -> Result<Vec<u8>> {
-        let (time, rest) = if self.args.timestamps { word(payload)? } else { (&[][..], payload) };
-        let (ids, text) = word(rest)?;
+    async fn with_prefix(&mut self, payload: &[u8]) -> Result<Vec<u8>> {
+        let (time, rest) =
+            if self.args.timestamps { split_word(payload)? } else { (&[][..], payload) };
+        let (ids, text) = split_word(rest)?;
         let ids = String::from_utf8_lossy(ids).into_owned();
         if !self.names.contains_key(&ids) {
             let name = self.name(&ids).await?;
@@ -248,9 +249,10 @@ pub(crate) fn id_in<'a>(details: &'a str, kind: &str) -> Result<&'a str> {
 }
 
 /// Splits a line at its first space.
-pub(crate) fn word(bytes: &[u8]) -> Result<(&[u8], &[u8])> {
+pub(crate) fn split_word(bytes: &[u8]) -> Result<(&[u8], &[u8])> {
     let end = bytes.iter().position(|byte| *byte == b' ');
-    let end = end.context("cannot parse a log line from the daemon: is it another version?")?;
+    let end =
+        end.context("cannot parse a log line from the daemon: is meshd a different version?")?;
     Ok((&bytes[..end], &bytes[end + 1..]))
 }
 

@@ -3,9 +3,11 @@
 pub(crate) mod access;
 mod autoscale;
 mod balance;
+mod bindings;
 mod change;
 mod container;
 mod create;
+mod dns;
 mod generic;
 mod health;
 mod image;
@@ -14,9 +16,6 @@ mod lb;
 mod log_driver;
 pub(crate) mod logs;
 mod mount;
-mod names;
-mod places;
-mod policy;
 mod ports;
 pub(crate) mod progress;
 pub(crate) mod ps;
@@ -29,6 +28,7 @@ mod secret;
 mod spec;
 mod task_state;
 mod update;
+mod update_config;
 mod why;
 
 use anyhow::{Result, bail};
@@ -36,9 +36,9 @@ use clap::Subcommand;
 use mesh_api::{Network, Service};
 use serde_json::Value;
 
+pub(crate) use bindings::gather;
 pub(crate) use container::{ContainerArgs, ContainerListArgs, host, new as container};
 pub(crate) use image::{resolved, same_image};
-pub(crate) use places::gather;
 pub(crate) use ports::listed as ports;
 use progress::{WaitArgs, warn};
 pub(crate) use publish::{Published, parse as published, place};
@@ -51,7 +51,7 @@ use crate::{
     client::{Client, escape},
     inspect::inspect_all,
     output::{
-        self, InspectFormat, ListArgs, Screen, Table, fields, for_each, natural, objects,
+        self, InspectFormat, Layout, ListArgs, Table, fields, for_each, natural_key, objects,
         print_line, short,
     },
 };
@@ -60,7 +60,7 @@ use crate::{
 pub(crate) enum Command {
     /// Create a service
     ///
-    /// To run a host program, give `--runtime process -- CMD…`. With the stock CLI give
+    /// To run a host program, use `--runtime process -- CMD…`. With Docker's CLI, use
     /// `--container-label mesh.runtime=process IMAGE CMD…`; the image is then only a label.
     Create(Box<create::CreateArgs>),
     /// List services
@@ -69,13 +69,13 @@ pub(crate) enum Command {
     /// List the tasks of services
     #[command(after_help = fields(ps::FILTERS, &[ps::COLUMNS]))]
     Ps(ps::PsArgs),
-    /// Say what each node lacks for one more task of a service
+    /// Show whether each node can run another task of a service, and if not, why
     Why(why::WhyArgs),
     /// Show the logs of a service or task
     Logs(logs::LogsArgs),
     /// Show how a service is balanced: its backends with state, weight, flows and rate
     ///
-    /// The flows are summed over all nodes. It takes a second, over which the rate is measured.
+    /// The flows are summed over all nodes. The command takes one second, to measure the rate.
     Lb(lb::LbArgs),
     /// Show details of services
     Inspect {
@@ -92,7 +92,7 @@ pub(crate) enum Command {
     Scale {
         #[command(flatten)]
         wait: WaitArgs,
-        /// `SERVICE=REPLICAS`
+        /// Each service with its new number of tasks, such as web=3
         #[arg(required = true, value_name = "SERVICE=REPLICAS")]
         services: Vec<String>,
     },
@@ -100,10 +100,10 @@ pub(crate) enum Command {
     Update(Box<update::UpdateArgs>),
     /// Return a service to its previous spec
     Rollback(update::RollbackArgs),
-    /// Spread running tasks over the nodes again, such as after a node's return
+    /// Redistribute running tasks over the nodes, for example after a node comes back
     ///
     /// Each new task starts before its old task stops, at the pace of the service's update
-    /// settings. Tasks with a writable volume or bind mount stay.
+    /// settings. Tasks with a writable volume or bind mount are not moved.
     Rebalance(rebalance::RebalanceArgs),
     /// Remove services and their tasks
     #[command(alias = "remove")]
@@ -114,9 +114,9 @@ pub(crate) enum Command {
     },
 }
 
-pub(crate) async fn run(client: &Client, command: Command, raw: &[String]) -> Result<()> {
+pub(crate) async fn run(client: &Client, command: Command, argv: &[String]) -> Result<()> {
     match command {
-        Command::Create(args) => create::run(client, *args, raw).await,
+        Command::Create(args) => create::run(client, *args, argv).await,
         Command::Ls(args) => list(client, args, std::iter::empty()).await,
         Command::Ps(args) => ps::run(client, args).await,
         Command::Why(args) => why::run(client, args).await,
@@ -128,7 +128,7 @@ pub(crate) async fn run(client: &Client, command: Command, raw: &[String]) -> Re
             if pretty {
                 name_networks(&mut found, &client.get::<Vec<Network>>("/networks").await?);
                 found.iter_mut().for_each(balance::describe);
-                output::pretty(&found, Screen::Service)?;
+                output::pretty(&found, Layout::Service)?;
             } else {
                 objects(&found, &format)?;
             }
@@ -158,23 +158,23 @@ pub(crate) const COLUMNS: &[(&str, &str)] = &[
 ];
 pub(crate) const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
 
-/// Lists services. `of` holds filters in addition to the `--filter` flags.
+/// Lists services. `extra_filters` holds filters in addition to the `--filter` flags.
 pub(crate) async fn list(
     client: &Client,
     args: ListArgs,
-    of: impl Iterator<Item = String>,
+    extra_filters: impl Iterator<Item = String>,
 ) -> Result<()> {
-    let query = args.query(FILTERS, of)?;
+    let query = args.query(FILTERS, extra_filters)?;
     let services: Vec<Service> = client.get(&format!("/services?status=true&{query}")).await?;
     let mut services = services
         .into_iter()
         .map(|service| Ok((spec_of(&service)?, service)))
         .collect::<Result<Vec<_>>>()?;
-    services.sort_by_key(|(spec, _)| natural(&spec.name));
+    services.sort_by_key(|(spec, _)| natural_key(&spec.name));
     let id = |service: &Service| {
         if args.no_trunc { service.id.clone() } else { short(&service.id) }
     };
-    if args.ids_alone() {
+    if args.ids_only() {
         return services.iter().try_for_each(|(_, service)| print_line(id(service)));
     }
     let mut table = Table::new(COLUMNS);
@@ -182,16 +182,16 @@ pub(crate) async fn list(
         let status = service.service_status.unwrap_or_default();
         let container = spec.task_template.container_spec.unwrap_or_default();
         let per_node = spec.task_template.placement.map_or(0, |placement| placement.max_replicas);
-        let more = match (&service.job_status, per_node) {
+        let suffix = match (&service.job_status, per_node) {
             (Some(run), _) => format!(" ({})", job::completed(run)),
             (None, 0) => String::new(),
-            (None, most) => format!(" (max {most} per node)"),
+            (None, max) => format!(" (max {max} per node)"),
         };
         table.row(vec![
             id(&service),
             spec.name,
             mode_name(&service).to_owned(),
-            format!("{}/{}{more}", status.running_tasks, status.desired_tasks),
+            format!("{}/{}{suffix}", status.running_tasks, status.desired_tasks),
             image_name(&container.image),
             ports(&service.endpoint.ports),
         ]);
@@ -201,10 +201,10 @@ pub(crate) async fn list(
 
 /// Replaces the network ids in the services' specs with the networks' names.
 fn name_networks(services: &mut [Value], networks: &[Network]) {
-    let joined = services.iter_mut().filter_map(|service| {
+    let attached = services.iter_mut().filter_map(|service| {
         service.pointer_mut("/Spec/TaskTemplate/Networks").and_then(Value::as_array_mut)
     });
-    for target in joined.flatten().filter_map(|joined| joined.get_mut("Target")) {
+    for target in attached.flatten().filter_map(|attached| attached.get_mut("Target")) {
         if let Some(network) = networks.iter().find(|network| *target == network.id) {
             *target = Value::from(&*network.name);
         }
@@ -212,7 +212,7 @@ fn name_networks(services: &mut [Value], networks: &[Network]) {
 }
 
 async fn scale(client: &Client, wait: WaitArgs, pairs: &[String]) -> Result<()> {
-    let mut wanted = Vec::new();
+    let mut targets = Vec::new();
     for pair in pairs {
         let Some((name, replicas)) = pair.split_once('=') else {
             bail!(Usage(format!(
@@ -220,14 +220,14 @@ async fn scale(client: &Client, wait: WaitArgs, pairs: &[String]) -> Result<()> 
             )))
         };
         match replicas.parse() {
-            Ok(replicas) => wanted.push((name, replicas)),
+            Ok(replicas) => targets.push((name, replicas)),
             Err(_) => bail!(Usage(format!(
                 "`{replicas}` is not a number of replicas for {name}: use 0 or more, like {name}=3"
             ))),
         }
     }
     let mut ids = Vec::new();
-    for (name, replicas) in wanted {
+    for (name, replicas) in targets {
         ids.push(scale_one(client, name, replicas).await?);
         print_line(format!("{name} scaled to {replicas}"))?;
     }
@@ -243,8 +243,8 @@ async fn scale_one(client: &Client, name: &str, replicas: u64) -> Result<String>
         autoscale::check_manual_scaling(spec, name)?;
         set_replicas(spec, name, replicas)
     };
-    let (id, answer) = client.modify("/services", &path, "", change).await?;
-    warn(&answer["Warnings"]);
+    let (id, response) = client.modify("/services", &path, "", change).await?;
+    warn(&response["Warnings"]);
     Ok(id)
 }
 
@@ -256,14 +256,14 @@ mod tests {
 
     #[test]
     fn network_ids_are_replaced_with_names() {
-        let joined = |targets: [&str; 2]| {
+        let attached = |targets: [&str; 2]| {
             let targets = targets.map(|target| json!({"Target": target}));
             json!({"Spec": {"TaskTemplate": {"Networks": targets}}})
         };
-        let mut services = [joined(["n1", "n2"]), json!({"Spec": {}})];
+        let mut services = [attached(["n1", "n2"]), json!({"Spec": {}})];
         let known = Network { id: "n1".into(), name: "front".into(), ..Network::default() };
         name_networks(&mut services, &[known]);
-        assert_eq!(services[0], joined(["front", "n2"]), "n2 was removed meanwhile");
+        assert_eq!(services[0], attached(["front", "n2"]), "n2 was removed meanwhile");
     }
 
     #[test]

@@ -13,7 +13,7 @@ use super::{
 /// Changes to the mounts of an existing service.
 #[derive(Debug, Default, Args)]
 pub(super) struct MountChangeArgs {
-    /// Add a mount, as `service create --mount`; it replaces one at the same target (may be
+    /// Add a mount, as in `service create --mount`; replaces any with the same target (may be
     /// repeated)
     #[arg(long, value_parser = parse, value_name = "MOUNT")]
     mount_add: Vec<Mount>,
@@ -28,14 +28,14 @@ impl MountChangeArgs {
         if self.mount_add.is_empty() && self.mount_rm.is_empty() {
             return Ok(());
         }
-        let have = list(object(spec, &["TaskTemplate", "ContainerSpec"])?, "Mounts")?;
+        let mounts = list(object(spec, &["TaskTemplate", "ContainerSpec"])?, "Mounts")?;
         let is_at = |mount: &Value, target: &str| mount["Target"].as_str() == Some(target);
-        have.retain(|mount| !self.mount_rm.iter().any(|target| is_at(mount, target)));
+        mounts.retain(|mount| !self.mount_rm.iter().any(|target| is_at(mount, target)));
         for add in &self.mount_add {
-            have.retain(|mount| !is_at(mount, &add.target));
-            have.push(serde_json::to_value(add).context("cannot write a mount")?);
+            mounts.retain(|mount| !is_at(mount, &add.target));
+            mounts.push(serde_json::to_value(add).context("cannot encode a mount")?);
         }
-        if have.is_empty() {
+        if mounts.is_empty() {
             object(spec, &["TaskTemplate", "ContainerSpec"])?.insert("Mounts".into(), json!(null));
         }
         Ok(())
@@ -53,20 +53,20 @@ pub(super) fn parse(text: &str) -> Result<Mount, String> {
             Some((key, value)) => (key.trim().to_ascii_lowercase(), value),
             None => (field.trim().to_ascii_lowercase(), "true"),
         };
-        let says_nothing = !field.contains('=');
+        let has_no_value = !field.contains('=');
         let switches = ["readonly", "ro", "volume-nocopy", "bind-nonrecursive", "bind-create-src"];
-        if says_nothing && !switches.contains(&key.as_str()) {
+        if has_no_value && !switches.contains(&key.as_str()) {
             return Err(format!("invalid field `{field}`: it must be a key=value pair"));
         }
         match key.as_str() {
             "type" => mount.kind = value.to_ascii_lowercase(),
             "source" | "src" => mount.source = source(value),
             "target" | "dst" | "destination" => mount.target = value.to_owned(),
-            "readonly" | "ro" => mount.read_only = switch(&key, value)?,
+            "readonly" | "ro" => mount.read_only = parse_bool(&key, value)?,
             "consistency" => mount.consistency = value.to_ascii_lowercase(),
             "bind-propagation" => bind.propagation = value.to_ascii_lowercase(),
-            "bind-nonrecursive" => bind.non_recursive = switch(&key, value)?,
-            "bind-create-src" => bind.create_mountpoint = switch(&key, value)?,
+            "bind-nonrecursive" => bind.non_recursive = parse_bool(&key, value)?,
+            "bind-create-src" => bind.create_mountpoint = parse_bool(&key, value)?,
             "bind-recursive" => match value {
                 "enabled" => {}
                 "disabled" => bind.non_recursive = true,
@@ -79,7 +79,7 @@ pub(super) fn parse(text: &str) -> Result<Mount, String> {
                     ));
                 }
             },
-            "volume-nocopy" => volume.no_copy = switch(&key, value)?,
+            "volume-nocopy" => volume.no_copy = parse_bool(&key, value)?,
             "volume-subpath" => volume.subpath = value.to_owned(),
             "volume-label" => volume.labels.extend([pair(value)]),
             "volume-driver" => driver.name = value.to_owned(),
@@ -90,7 +90,7 @@ pub(super) fn parse(text: &str) -> Result<Mount, String> {
                     format!("invalid value for {key}: `{value}`: use an octal mode, like 1777")
                 })?;
             }
-            "image-subpath" => return Err("images cannot be mounted yet by mesh".to_owned()),
+            "image-subpath" => return Err("mesh does not support image mounts yet".to_owned()),
             _ => return Err(format!("unexpected key `{key}` in `{field}`")),
         }
     }
@@ -102,7 +102,7 @@ pub(super) fn parse(text: &str) -> Result<Mount, String> {
         ("volume", volume != VolumeOptions::default() || driver != DriverConfig::default()),
         ("tmpfs", tmpfs != TmpfsOptions::default()),
     ];
-    if let Some((other, _)) = others.iter().find(|(kind, given)| *given && *kind != mount.kind) {
+    if let Some((other, _)) = others.iter().find(|(kind, is_set)| *is_set && *kind != mount.kind) {
         let kind = &mount.kind;
         return Err(format!("cannot mix '{other}-*' options with mount type '{kind}'"));
     }
@@ -121,8 +121,8 @@ pub(super) fn parse(text: &str) -> Result<Mount, String> {
 
 /// Makes `.` and paths that start with `./` absolute, as the stock CLI does.
 fn source(text: &str) -> String {
-    let here = text == "." || text.starts_with("./");
-    let absolute = here.then(|| std::path::absolute(text).ok()).flatten();
+    let is_relative = text == "." || text.starts_with("./");
+    let absolute = is_relative.then(|| std::path::absolute(text).ok()).flatten();
     absolute.map_or_else(|| text.to_owned(), |path| path.to_string_lossy().into_owned())
 }
 
@@ -131,7 +131,7 @@ fn pair(text: &str) -> (String, String) {
     (key.to_owned(), value.to_owned())
 }
 
-fn switch(key: &str, value: &str) -> Result<bool, String> {
+fn parse_bool(key: &str, value: &str) -> Result<bool, String> {
     match value.to_ascii_lowercase().as_str() {
         "1" | "t" | "true" => Ok(true),
         "0" | "f" | "false" => Ok(false),
@@ -182,18 +182,18 @@ fn fields(text: &str) -> Result<Vec<String>, String> {
 mod tests {
     use super::*;
 
-    fn shown(text: &str) -> Value {
+    fn parsed(text: &str) -> Value {
         serde_json::to_value(parse(text).unwrap()).unwrap()
     }
 
     #[test]
     fn all_keys_of_the_stock_cli_are_known() {
         assert_eq!(
-            shown("src=data,dst=/data,ro"),
+            parsed("src=data,dst=/data,ro"),
             json!({"Type": "volume", "Source": "data", "Target": "/data", "ReadOnly": true})
         );
         assert_eq!(
-            shown(
+            parsed(
                 "type=volume,target=/d,volume-nocopy,volume-label=a=1,volume-driver=local,\
                  volume-opt=type=nfs,\"volume-opt=o=addr=1.2.3.4,ro\",volume-subpath=x"
             ),
@@ -202,7 +202,7 @@ mod tests {
                     "Options": {"type": "nfs", "o": "addr=1.2.3.4,ro"}}}})
         );
         assert_eq!(
-            shown(
+            parsed(
                 "type=bind,source=/a,destination=/b,readonly=true,bind-propagation=rslave,\
                  bind-recursive=writable,bind-create-src"
             ),
@@ -211,15 +211,15 @@ mod tests {
                     "ReadOnlyNonRecursive": true}})
         );
         assert_eq!(
-            shown("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=700"),
+            parsed("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=700"),
             json!({"Type": "tmpfs", "Target": "/t",
                 "TmpfsOptions": {"SizeBytes": 1 << 20, "Mode": 0o700}})
         );
     }
 
     #[test]
-    fn nonsense_is_refused_with_the_remedy() {
-        for (text, words) in [
+    fn errors_explain_the_fix() {
+        for (text, fragment) in [
             ("src=data", "target is required"),
             ("target=/a,loud", "key=value"),
             ("target=/a,colour=red", "unexpected key"),
@@ -231,13 +231,13 @@ mod tests {
             ("target=/a,\"volume-label=x", "not closed"),
         ] {
             let error = parse(text).unwrap_err();
-            assert!(error.contains(words), "{text}: {error}");
+            assert!(error.contains(fragment), "{text}: {error}");
         }
         assert_eq!(fields("a,\"b,\"\"c\"\"\",d").unwrap(), ["a", "b,\"c\"", "d"]);
     }
 
     #[test]
-    fn mounts_come_and_go_by_their_targets() {
+    fn mounts_are_added_and_removed_by_target() {
         let args = |add: &[&str], rm: &[&str]| MountChangeArgs {
             mount_add: add.iter().map(|text| parse(text).unwrap()).collect(),
             mount_rm: rm.iter().map(|text| (*text).to_owned()).collect(),

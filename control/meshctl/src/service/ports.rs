@@ -7,7 +7,7 @@ use mesh_types::{binding::BINDINGS_LABEL, spec::PortSpec};
 use serde_json::{Value, json};
 
 use super::{
-    places::{Places, name},
+    bindings::{Places, name},
     publish::{self, Published},
     spec::{list, object},
 };
@@ -15,12 +15,12 @@ use crate::{Usage, output::warning};
 
 #[derive(Debug, Default, Args)]
 pub(super) struct PortChangeArgs {
-    /// Publish a port, as `service create --publish`, or publish it at one more address or link
+    /// Publish a port, as in `service create --publish`, or publish it at one more address or link
     /// (may be repeated)
     #[arg(long, value_parser = publish::parse, value_name = "PORT")]
     publish_add: Vec<Vec<Published>>,
-    /// Remove a published port, or all with a target port: [PUBLISHED:]TARGET[/PROTOCOL]. With an
-    /// address or link in front, only there (may be repeated)
+    /// Remove a published port, or all ports with this target: [PUBLISHED:]TARGET[/PROTOCOL]. With
+    /// an address or link as prefix, unpublish the port only there (may be repeated)
     #[arg(long, value_parser = publish::parse, value_name = "PORT")]
     publish_rm: Vec<Vec<Published>>,
 }
@@ -29,7 +29,7 @@ pub(super) struct PortChangeArgs {
 type Entry = (PortSpec, Value);
 
 impl PortChangeArgs {
-    /// Whether a port is to answer at one address or link.
+    /// Whether any added port is bound to a specific address or link.
     pub(super) fn adds_places(&self) -> bool {
         self.publish_add.iter().flatten().any(|added| added.place.is_some())
     }
@@ -40,8 +40,8 @@ impl PortChangeArgs {
             return Ok(());
         }
         let label = spec["Labels"][BINDINGS_LABEL].as_str().map(str::to_owned);
-        let have = list(object(spec, &["EndpointSpec"])?, "Ports")?;
-        let mut ports = have.drain(..).map(entry).collect::<Result<Vec<_>>>()?;
+        let spec_ports = list(object(spec, &["EndpointSpec"])?, "Ports")?;
+        let mut ports = spec_ports.drain(..).map(entry).collect::<Result<Vec<_>>>()?;
         let places = Places::new(label.as_deref(), ports.iter().map(|(key, _)| *key));
         let mut places = places.map_err(Usage)?;
         for removed in self.publish_rm.iter().flatten() {
@@ -50,7 +50,7 @@ impl PortChangeArgs {
         for added in self.publish_add.iter().flatten() {
             add(&mut ports, &mut places, added);
         }
-        have.extend(ports.into_iter().map(|(_, port)| port));
+        spec_ports.extend(ports.into_iter().map(|(_, port)| port));
         let new = places.label().map_err(Usage)?;
         if new != label {
             let labels = object(spec, &["Labels"])?;
@@ -69,19 +69,19 @@ fn entry(json: Value) -> Result<Entry> {
 }
 
 fn remove(ports: &mut Vec<Entry>, places: &mut Places, removed: &Published) {
-    let (named, place) = (removed.key(), removed.place.as_ref());
-    let is_meant = |port: &PortSpec| {
-        (port.target, port.protocol) == (named.target, named.protocol)
-            && [0, port.published].contains(&named.published)
+    let (requested, place) = (removed.key(), removed.place.as_ref());
+    let is_match = |port: &PortSpec| {
+        (port.target, port.protocol) == (requested.target, requested.protocol)
+            && [0, port.published].contains(&requested.published)
             && place.is_none_or(|place| places.has(*port, place))
     };
-    let meant: Vec<PortSpec> = ports.iter().map(|(key, _)| *key).filter(is_meant).collect();
-    if meant.is_empty() {
+    let matching: Vec<PortSpec> = ports.iter().map(|(key, _)| *key).filter(is_match).collect();
+    if matching.is_empty() {
         let at = place.map(|place| format!(" at {place} in particular")).unwrap_or_default();
         // This is only a warning, so that repeating the command succeeds.
-        warning(format!("the service does not publish {}{at}", name(named)));
+        warning(format!("the service does not publish {}{at}", name(requested)));
     }
-    for port in meant {
+    for port in matching {
         if places.remove(port, place) {
             ports.retain(|(key, _)| *key != port);
         }
@@ -97,18 +97,18 @@ fn add(ports: &mut Vec<Entry>, places: &mut Places, added: &Published) {
         None => ports.push((key, port)),
     }
     places.add(key, added.place.as_ref());
-    if added.place.is_none() && !places.named(key).is_empty() {
-        let kept = Vec::from_iter(places.named(key).iter().map(ToString::to_string)).join(", ");
+    if added.place.is_none() && !places.explicit(key).is_empty() {
+        let bound = Vec::from_iter(places.explicit(key).iter().map(ToString::to_string)).join(", ");
         let port = name(key);
         warning(format!(
-            "port {port} answers only at {kept}: to publish it everywhere, give --publish-rm \
+            "port {port} answers only at {bound}: to publish it everywhere, use --publish-rm \
              {port} together with --publish-add"
         ));
     }
 }
 
 /// The places of a port as lists show them: `*` stands for all.
-pub(super) fn shown_places(port: &Port) -> impl Iterator<Item = &str> {
+pub(super) fn place_names(port: &Port) -> impl Iterator<Item = &str> {
     port.publish_on.iter().map(String::as_str).chain(port.publish_on.is_empty().then_some("*"))
 }
 
@@ -116,10 +116,10 @@ pub(super) fn shown_places(port: &Port) -> impl Iterator<Item = &str> {
 /// Consecutive ports become a range: `*:8000-8010->80-90/tcp`.
 pub(crate) fn listed(ports: &[Port]) -> String {
     // Host ports are shown with their tasks.
-    let of_mesh = ports.iter().filter(|port| port.publish_mode != "host");
+    let ingress = ports.iter().filter(|port| port.publish_mode != "host");
     let mut sorted = Vec::new();
-    for port in of_mesh {
-        let kinds = shown_places(port).map(|place| (port.protocol.as_str(), place));
+    for port in ingress {
+        let kinds = place_names(port).map(|place| (port.protocol.as_str(), place));
         sorted.extend(kinds.map(|kind| (kind, port.published_port, port.target_port)));
     }
     sorted.sort_unstable();
@@ -127,10 +127,11 @@ pub(crate) fn listed(ports: &[Port]) -> String {
         true => first.to_string(),
         false => format!("{first}-{last}"),
     };
-    let ranges = sorted.chunk_by(|one, next| (one.0, one.1 + 1, one.2 + 1) == *next).map(|ports| {
-        let (((protocol, place), published, target), last) = (ports[0], ports[ports.len() - 1]);
-        format!("{place}:{}->{}/{protocol}", range(published, last.1), range(target, last.2))
-    });
+    let ranges =
+        sorted.chunk_by(|item, next| (item.0, item.1 + 1, item.2 + 1) == *next).map(|ports| {
+            let (((protocol, place), published, target), last) = (ports[0], ports[ports.len() - 1]);
+            format!("{place}:{}->{}/{protocol}", range(published, last.1), range(target, last.2))
+        });
     ranges.collect::<Vec<_>>().join(", ")
 }
 
@@ -154,7 +155,7 @@ mod tests {
         };
         let line = ["update".to_owned()].into_iter().chain(flags.split(' ').map(flag));
         let ports = ports.split(' ').flat_map(|port| publish::parse(port).unwrap());
-        let ports = Vec::from_iter(ports.map(|one| one.port));
+        let ports = Vec::from_iter(ports.map(|item| item.port));
         let mut spec = json!({"EndpointSpec": {"Ports": ports}});
         if !label.is_empty() {
             spec["Labels"][BINDINGS_LABEL] = json!(label);
@@ -218,7 +219,7 @@ mod tests {
         assert_eq!(listed(&range), folded);
         assert_eq!(listed(&[]), "");
         let bound = Port { publish_on: vec!["[::1]".into(), "eth1".into()], ..port(8, 8, "tcp") };
-        let shown = listed(&[port(7, 7, "tcp"), bound]);
-        assert_eq!(shown, "*:7->7/tcp, [::1]:8->8/tcp, eth1:8->8/tcp");
+        let text = listed(&[port(7, 7, "tcp"), bound]);
+        assert_eq!(text, "*:7->7/tcp, [::1]:8->8/tcp, eth1:8->8/tcp");
     }
 }

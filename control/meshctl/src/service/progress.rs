@@ -11,17 +11,17 @@ use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use mesh_api::{Node, Service, Task, UpdateStatus};
-use mesh_types::whole;
+use mesh_types::error_chain;
 use serde_json::Value;
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
     job,
-    task_state::{POLL, preparation},
+    task_state::{POLL_INTERVAL, preparation},
 };
 use crate::{
     client::{Client, filter_query},
-    output::{escaped, natural, note, print_line, warning},
+    output::{escaped, natural_key, note, print_line, warning},
 };
 
 /// How long tasks must stay up, unless the service sets its own monitor period.
@@ -41,7 +41,7 @@ const STATES: [&str; 9] = [
     "complete",
 ];
 
-/// How the verbs that change tasks wait for them.
+/// Flags that control how commands wait for tasks.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct WaitArgs {
     /// Do not wait for the tasks to converge
@@ -59,7 +59,7 @@ pub(crate) struct WaitArgs {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct View {
     /// The number of tasks that should run.
-    wanted: usize,
+    desired: usize,
     /// The number of tasks that are running or have completed for good.
     running: usize,
     /// The state of each place (slot or node), and a detail such as an error or a pull's progress.
@@ -76,7 +76,7 @@ pub(crate) struct View {
 impl View {
     /// Whether all the tasks that should run are running.
     pub(crate) fn converged(&self) -> bool {
-        self.running == self.wanted
+        self.running == self.desired
     }
 
     /// Describes the progress, and names the first place that has a problem.
@@ -88,7 +88,12 @@ impl View {
             1 => ", and 1 old one".to_owned(),
             old => format!(", and {old} old ones"),
         };
-        format!("{} of {} tasks run{old}{}", self.running, self.wanted, problem.unwrap_or_default())
+        format!(
+            "{} of {} tasks run{old}{}",
+            self.running,
+            self.desired,
+            problem.unwrap_or_default()
+        )
     }
 }
 
@@ -111,11 +116,11 @@ pub(super) fn warn(warnings: &Value) {
 
 /// Waits until the service has converged and is stable, unless `--detach` was given. Ctrl-C ends
 /// the wait but does not affect the service.
-pub(crate) async fn wait(client: &Client, id: &str, goal: Goal, how: WaitArgs) -> Result<()> {
-    if how.detach {
+pub(crate) async fn wait(client: &Client, id: &str, goal: Goal, args: WaitArgs) -> Result<()> {
+    if args.detach {
         return Ok(());
     }
-    until_ctrl_c(id, converge(client, id, goal, Show::new(how.quiet))).await
+    until_ctrl_c(id, converge(client, id, goal, Reporter::new(args.quiet))).await
 }
 
 /// Waits for several services concurrently, so that their monitor periods overlap.
@@ -124,17 +129,17 @@ pub(crate) async fn wait_for_all(
     services: Vec<(String, Goal)>,
     quiet: bool,
 ) -> Result<()> {
-    let mut waits = JoinSet::new();
+    let mut is_waiting = JoinSet::new();
     for (name, goal) in services {
         let client = client.clone();
-        waits.spawn(async move {
-            let converged = converge(&client, &name, goal, Show::summary(&name, quiet));
-            converged.await.map_err(|err| anyhow!("{name}: {}", whole(&err)))
+        is_waiting.spawn(async move {
+            let converged = converge(&client, &name, goal, Reporter::summary(&name, quiet));
+            converged.await.map_err(|err| anyhow!("{name}: {}", error_chain(&err)))
         });
     }
     let all = async {
-        while let Some(ended) = waits.join_next().await {
-            ended??;
+        while let Some(result) = is_waiting.join_next().await {
+            result??;
         }
         Ok(())
     };
@@ -151,36 +156,38 @@ pub(crate) async fn wait_for_state(
     timeout: Duration,
     quiet: bool,
 ) -> Result<()> {
-    let (mut show, begin) = (Show::summary(name, quiet), Instant::now());
-    let enough: Vec<_> = STATES.into_iter().skip_while(|known| *known != state).collect();
+    let (mut reporter, started) = (Reporter::summary(name, quiet), Instant::now());
+    let target_states: Vec<_> = STATES.into_iter().skip_while(|known| *known != state).collect();
     loop {
         let service: Service = client.get(&format!("/services/{name}")).await?;
         if service.job_status.is_some() {
             let mut last = String::new();
             let report = |line: String| {
                 last.clone_from(&line);
-                show.line(line)
+                reporter.line(line)
             };
-            let ended =
-                tokio::time::timeout(timeout, job::wait(client, name, &enough, report)).await;
-            return ended.map_err(|_| anyhow!("after {} s, {last}", timeout.as_secs_f64()))?;
+            let result =
+                tokio::time::timeout(timeout, job::wait(client, name, &target_states, report))
+                    .await;
+            return result.map_err(|_| anyhow!("after {} s, {last}", timeout.as_secs_f64()))?;
         }
-        let view = fetch_view(client, &service, show.shows_old()).await?;
-        let update = Update::of(service.update_status.as_ref(), goal)?;
-        let there = view.places.values().filter(|(state, _)| enough.contains(&&state[..])).count();
-        let unplaced = view.wanted == 0 && is_global(&service);
+        let view = fetch_view(client, &service, reporter.shows_old()).await?;
+        let update = Update::from_status(service.update_status.as_ref(), goal)?;
+        let reached =
+            view.places.values().filter(|(state, _)| target_states.contains(&&state[..])).count();
+        let unplaced = view.desired == 0 && is_global(&service);
         // An update in progress may still be rolled back.
-        if there.min(view.started) >= view.wanted && !unplaced && update != Update::InProgress {
+        if reached.min(view.started) >= view.desired && !unplaced && update != Update::InProgress {
             return Ok(());
         }
-        show.view(&view)?;
+        reporter.view(&view)?;
         if let Some(failed) = view.failed {
             bail!(failed);
         }
-        if begin.elapsed() >= timeout {
+        if started.elapsed() >= timeout {
             bail!("after {} s, {}", timeout.as_secs_f64(), view.summary());
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -195,48 +202,50 @@ async fn until_ctrl_c(id: &str, wait: impl Future<Output = Result<()>>) -> Resul
     }
 }
 
-async fn converge(client: &Client, id: &str, goal: Goal, mut show: Show) -> Result<()> {
+async fn converge(client: &Client, id: &str, goal: Goal, mut reporter: Reporter) -> Result<()> {
     let mut stable_since: Option<Instant> = None;
     // Remember the reason for a rollback, because the rollback's final message omits it.
     let mut cause = String::new();
     loop {
         let service: Service = client.get(&format!("/services/{id}?insertDefaults=false")).await?;
         if let Some(run) = &service.job_status {
-            show.bars = None;
+            reporter.bars = None;
             if !run.next_execution.is_empty() {
-                return show.line(format!("job scheduled for {}", run.next_execution));
+                return reporter.line(format!("job scheduled for {}", run.next_execution));
             }
-            return job::wait(client, id, &["complete"], |line| show.line(line)).await;
+            return job::wait(client, id, &["complete"], |line| reporter.line(line)).await;
         }
-        let view = fetch_view(client, &service, show.shows_old()).await?;
+        let view = fetch_view(client, &service, reporter.shows_old()).await?;
         let status = service.update_status.as_ref();
         if let Some(status) = status.filter(|status| status.state == "rollback_started") {
             cause = format!(" ({})", status.message);
         }
-        let update = Update::of(status, goal).map_err(|error| anyhow!("{error}{cause}"))?;
-        show.update(status)?;
-        show.view(&view)?;
+        let update =
+            Update::from_status(status, goal).map_err(|error| anyhow!("{error}{cause}"))?;
+        reporter.update(status)?;
+        reporter.view(&view)?;
         if let Some(failed) = &view.failed {
             bail!(
-                "{failed}; it is not started again: see --restart-condition and --restart-max-attempts"
+                "{failed}; it is not started again: see --restart-condition and \
+                 --restart-max-attempts"
             );
         }
-        let converged = view.running == view.wanted && (view.wanted > 0 || !is_global(&service));
+        let converged = view.running == view.desired && (view.desired > 0 || !is_global(&service));
         if converged && update != Update::InProgress {
             // A completed update has already monitored its tasks.
             let done = update == Update::Complete && stable_since.is_none();
             let monitor = if done { Duration::ZERO } else { monitor(&service) };
             let since = *stable_since.get_or_insert_with(Instant::now);
             if since.elapsed() >= monitor {
-                return show.converged(id);
+                return reporter.converged(id);
             }
             if !monitor.is_zero() {
-                show.verify(monitor)?;
+                reporter.verify(monitor)?;
             }
         } else if stable_since.take().is_some() {
-            show.line("verify: Detected task failure".to_owned())?;
+            reporter.line("verify: Detected task failure".to_owned())?;
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -253,7 +262,7 @@ enum Update {
 
 impl Update {
     /// Returns an error if the update was paused, or was rolled back when that was not the goal.
-    fn of(status: Option<&UpdateStatus>, goal: Goal) -> Result<Self> {
+    fn from_status(status: Option<&UpdateStatus>, goal: Goal) -> Result<Self> {
         let Some(status) = status else { return Ok(Self::Unknown) };
         match status.state.as_str() {
             "updating" | "rollback_started" => Ok(Self::InProgress),
@@ -281,9 +290,9 @@ fn monitor(service: &Service) -> Duration {
 pub(crate) async fn fetch_view(client: &Client, service: &Service, with_old: bool) -> Result<View> {
     if let Some(run) = &service.job_status {
         let count = |tasks| usize::try_from(tasks).unwrap_or(usize::MAX);
-        let (wanted, running) = (count(run.total_tasks), count(run.completed_tasks));
+        let (desired, running) = (count(run.total_tasks), count(run.completed_tasks));
         return Ok(View {
-            wanted,
+            desired,
             running,
             places: BTreeMap::new(),
             started: running,
@@ -295,7 +304,7 @@ pub(crate) async fn fetch_view(client: &Client, service: &Service, with_old: boo
     let tasks: Vec<Task> = client.get(&format!("/tasks?{}", filter_query(&filters)?)).await?;
     let nodes: Vec<Node> = client.get("/nodes").await?;
     let replicas = service.spec.pointer("/Mode/Replicated/Replicas").and_then(Value::as_u64);
-    let mut seen = view(tasks, &nodes, replicas);
+    let mut snapshot = view(tasks, &nodes, replicas);
     let status = service.update_status.as_ref();
     if with_old && status.is_some_and(|update| !update.state.ends_with("completed")) {
         let filters = [
@@ -304,13 +313,13 @@ pub(crate) async fn fetch_view(client: &Client, service: &Service, with_old: boo
             "desired-state=running".to_owned(),
         ];
         let old: Vec<Task> = client.get(&format!("/tasks?{}", filter_query(&filters)?)).await?;
-        seen.old = old.iter().filter(|task| task.status.state == "running").count();
+        snapshot.old = old.iter().filter(|task| task.status.state == "running").count();
     }
-    Ok(seen)
+    Ok(snapshot)
 }
 
 /// Whether a task has ended and its restart policy will not replace it.
-fn is_over(task: &Task) -> bool {
+fn is_final(task: &Task) -> bool {
     let condition = task.spec.restart_policy.as_ref().map_or("", |policy| &policy.condition);
     match task.status.state.as_str() {
         _ if task.status.attempts_spent => true,
@@ -343,8 +352,8 @@ fn view(tasks: Vec<Task>, nodes: &[Node], replicas: Option<u64>) -> View {
                 .map_or_else(|| task.node_id.clone(), |node| node.description.hostname.clone()),
         };
         let key =
-            |task: &Task| (rank(&task.desired_state), !is_over(task), rank(&task.status.state));
-        let place = (natural(&name), name);
+            |task: &Task| (rank(&task.desired_state), !is_final(task), rank(&task.status.state));
+        let place = (natural_key(&name), name);
         let failed = matches!(&task.status.state[..], "failed" | "rejected");
         let why = if failed { task.status.err.clone() } else { String::new() };
         failures.entry(place.clone()).or_default().insert(task.created_at.clone(), why);
@@ -352,41 +361,41 @@ fn view(tasks: Vec<Task>, nodes: &[Node], replicas: Option<u64>) -> View {
             chosen.insert(place, task);
         }
     }
-    chosen.retain(|_, task| rank(&task.desired_state) <= running_rank || is_over(task));
-    let serves = |task: &&Task| {
-        task.status.state == "running" || (task.status.state == "complete" && is_over(task))
+    chosen.retain(|_, task| rank(&task.desired_state) <= running_rank || is_final(task));
+    let is_up = |task: &&Task| {
+        task.status.state == "running" || (task.status.state == "complete" && is_final(task))
     };
     let started = chosen.values().filter(|task| task.status.container_status.is_some()).count();
-    let running = chosen.values().filter(serves).count();
+    let running = chosen.values().filter(is_up).count();
     let failed = chosen
         .iter()
-        .find(|(_, task)| is_over(task) && !serves(task))
+        .find(|(_, task)| is_final(task) && !is_up(task))
         .map(|((_, name), task)| format!("task {name} {}: {}", task.status.state, task.status.err));
-    let wanted =
+    let desired =
         replicas.map_or(chosen.len(), |replicas| usize::try_from(replicas).unwrap_or(usize::MAX));
     let places = chosen
         .into_iter()
         .map(|(place, task)| {
-            let doing = preparation(&task).unwrap_or_default();
+            let activity = preparation(&task).unwrap_or_default();
             let Task { status, created_at, .. } = task;
-            let waits = status.err.is_empty() && status.state != "running";
+            let is_waiting = status.err.is_empty() && status.state != "running";
             let before = failures.get(&place).and_then(|all| all.range(..created_at).next_back());
             let detail = match before {
-                Some((_, why)) if waits && !why.is_empty() => {
+                Some((_, why)) if is_waiting && !why.is_empty() => {
                     format!("the last task failed: {why}")
                 }
-                _ if waits => doing,
+                _ if is_waiting => activity,
                 _ => status.err,
             };
             (place, (status.state, detail))
         })
         .collect();
-    View { wanted, running, places, started, failed, old: 0 }
+    View { desired, running, places, started, failed, old: 0 }
 }
 
 /// Displays progress.
 #[derive(Default)]
-struct Show {
+struct Reporter {
     /// The service's name, if several services are shown. Each change then prints one line that
     /// starts with this name.
     name: Option<String>,
@@ -403,12 +412,12 @@ struct Bars {
     places: BTreeMap<Place, ProgressBar>,
 }
 
-impl Show {
+impl Reporter {
     fn new(quiet: bool) -> Self {
         let bars = (!quiet && std::io::stdout().is_terminal()).then(|| {
             let all = MultiProgress::new();
             let overall = all.add(ProgressBar::new(0));
-            overall.set_style(plain("overall progress: {pos} out of {len} tasks"));
+            overall.set_style(style("overall progress: {pos} out of {len} tasks"));
             Bars { all, overall, places: BTreeMap::new() }
         });
         Self { quiet, bars, ..Self::default() }
@@ -470,15 +479,15 @@ impl Show {
             let known = last.is_some_and(|last| last.summary() == current);
             return if known { Ok(()) } else { self.line(current) };
         }
-        if last.is_none_or(|last| (last.running, last.wanted) != (view.running, view.wanted)) {
-            self.line(format!("overall progress: {} out of {} tasks", view.running, view.wanted))?;
+        if last.is_none_or(|last| (last.running, last.desired) != (view.running, view.desired)) {
+            self.line(format!("overall progress: {} out of {} tasks", view.running, view.desired))?;
         }
         if view.places.len() > LINES_MAX {
             return Ok(());
         }
-        for (place, now) in &view.places {
-            if last.and_then(|last| last.places.get(place)) != Some(now) {
-                self.line(format!("{}: {}", label(place, view), place_status(now)))?;
+        for (place, status) in &view.places {
+            if last.and_then(|last| last.places.get(place)) != Some(status) {
+                self.line(format!("{}: {}", label(place, view), place_status(status)))?;
             }
         }
         Ok(())
@@ -504,28 +513,28 @@ impl Show {
 
 impl Bars {
     fn update(&mut self, view: &View) {
-        self.overall.set_length(view.wanted as u64);
+        self.overall.set_length(view.desired as u64);
         self.overall.set_position(view.running as u64);
         if view.places.len() > LINES_MAX {
             return;
         }
-        let gone: Vec<_> =
+        let stale: Vec<_> =
             self.places.keys().filter(|place| !view.places.contains_key(*place)).cloned().collect();
-        for place in gone {
+        for place in stale {
             if let Some(bar) = self.places.remove(&place) {
                 self.all.remove(&bar);
             }
         }
-        for (place, now) in &view.places {
+        for (place, status) in &view.places {
             let bar = self.places.entry(place.clone()).or_insert_with(|| {
                 let bar = self.all.add(ProgressBar::new(STATES.len() as u64 - 1));
-                bar.set_style(plain("{prefix}: [{bar:36.=>}] {msg}"));
+                bar.set_style(style("{prefix}: [{bar:36.=>}] {msg}"));
                 bar
             });
-            let rank = STATES.iter().position(|known| *known == now.0).unwrap_or(0);
+            let rank = STATES.iter().position(|known| *known == status.0).unwrap_or(0);
             bar.set_prefix(escaped(&label(place, view)));
             bar.set_position(rank as u64 + 1);
-            bar.set_message(escaped(&place_status(now)));
+            bar.set_message(escaped(&place_status(status)));
         }
     }
 }
@@ -533,7 +542,7 @@ impl Bars {
 /// Returns `2/3` for a slot, or the name for a node.
 fn label(place: &Place, view: &View) -> String {
     let name = &place.1;
-    if name.parse::<u64>().is_ok() { format!("{name}/{}", view.wanted) } else { name.clone() }
+    if name.parse::<u64>().is_ok() { format!("{name}/{}", view.desired) } else { name.clone() }
 }
 
 fn place_status((state, err): &(String, String)) -> String {
@@ -541,7 +550,7 @@ fn place_status((state, err): &(String, String)) -> String {
 }
 
 /// The templates are constants. If one did not parse, indicatif's default style would be used.
-fn plain(template: &str) -> ProgressStyle {
+fn style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
 }
 
@@ -573,97 +582,109 @@ mod tests {
             task(Some(3), "", "running", "pending"),
             task(Some(4), "a", "shutdown", "running"),
         ];
-        let seen = view(tasks, &nodes, Some(3));
-        assert_eq!((seen.running, seen.wanted), (1, 3));
-        let names: Vec<_> = seen.places.keys().map(|(_, name)| name.as_str()).collect();
+        let snapshot = view(tasks, &nodes, Some(3));
+        assert_eq!((snapshot.running, snapshot.desired), (1, 3));
+        let names: Vec<_> = snapshot.places.keys().map(|(_, name)| name.as_str()).collect();
         assert_eq!(names, ["1", "3"]);
     }
 
     #[test]
     fn tasks_that_will_not_restart_end_the_wait() {
-        let seen = |condition: &str, state: &str| {
+        let snapshot = |condition: &str, state: &str| {
             let mut task = task(Some(1), "a", "shutdown", state);
             let policy =
                 mesh_api::RestartPolicy { condition: condition.into(), ..Default::default() };
             task.spec.restart_policy = Some(policy);
             task.status.err = "exit".into();
-            let seen = view(vec![task], &[node("a", "ready")], Some(1));
-            (seen.converged(), seen.failed)
+            let snapshot = view(vec![task], &[node("a", "ready")], Some(1));
+            (snapshot.converged(), snapshot.failed)
         };
         let failed = Some("task 1 failed: exit".to_owned());
-        assert_eq!(seen("none", "complete"), (true, None));
-        assert_eq!(seen("on-failure", "complete"), (true, None));
-        assert_eq!(seen("none", "failed"), (false, failed));
+        assert_eq!(snapshot("none", "complete"), (true, None));
+        assert_eq!(snapshot("on-failure", "complete"), (true, None));
+        assert_eq!(snapshot("none", "failed"), (false, failed));
         for (condition, state) in
             [("any", "complete"), ("on-failure", "failed"), ("none", "shutdown")]
         {
-            assert_eq!(seen(condition, state), (false, None), "{condition} {state}");
+            assert_eq!(snapshot(condition, state), (false, None), "{condition} {state}");
         }
     }
 
     #[test]
-    fn a_task_that_waits_says_why_the_last_one_failed() {
+    fn a_waiting_task_shows_the_previous_failure() {
         let mut failed = task(Some(1), "a", "shutdown", "failed");
         failed.status.err = "no such program".into();
         failed.created_at = "1".into();
         let next = Task { created_at: "2".into(), ..task(Some(1), "a", "ready", "ready") };
-        let seen = view(vec![next, failed], &[node("a", "ready")], Some(1));
-        assert_eq!(seen.summary(), "0 of 1 tasks run (1: the last task failed: no such program)");
+        let snapshot = view(vec![next, failed], &[node("a", "ready")], Some(1));
+        assert_eq!(
+            snapshot.summary(),
+            "0 of 1 tasks run (1: the last task failed: no such program)"
+        );
     }
 
     #[test]
-    fn tasks_that_wait_for_their_update_run_too() {
+    fn the_summary_counts_old_tasks() {
         let new = vec![task(Some(1), "a", "running", "running")];
-        let seen = View { old: 2, ..view(new, &[node("a", "ready")], Some(3)) };
-        assert_eq!(seen.summary(), "1 of 3 tasks run, and 2 old ones");
-        assert_eq!(View { old: 1, ..seen.clone() }.summary(), "1 of 3 tasks run, and 1 old one");
-        assert!(!seen.converged());
+        let snapshot = View { old: 2, ..view(new, &[node("a", "ready")], Some(3)) };
+        assert_eq!(snapshot.summary(), "1 of 3 tasks run, and 2 old ones");
+        assert_eq!(
+            View { old: 1, ..snapshot.clone() }.summary(),
+            "1 of 3 tasks run, and 1 old one"
+        );
+        assert!(!snapshot.converged());
     }
 
     #[test]
-    fn a_pull_is_seen() {
+    fn pull_progress_is_shown() {
         let mut pulls = task(Some(1), "a", "running", "preparing");
         pulls.spec.container_spec =
             Some(mesh_api::ContainerSpec { image: "a:1@sha256:0".into(), ..Default::default() });
-        let mut seen = |message: &str| {
+        let mut snapshot = |message: &str| {
             pulls.status.message = message.into();
-            let seen = view(vec![pulls.clone()], &[node("a", "ready")], Some(1));
-            seen.places.values().map(place_status).collect::<String>()
+            let snapshot = view(vec![pulls.clone()], &[node("a", "ready")], Some(1));
+            snapshot.places.values().map(place_status).collect::<String>()
         };
-        assert_eq!(seen("preparing"), "preparing");
-        assert_eq!(seen("pulling a:1@sha256:0"), "preparing: pulling");
-        let far = "0 of 1 layers, 4MiB of 39MiB";
-        let detail = seen(&format!("pulling a:1@sha256:0: {far}"));
-        assert_eq!(detail, format!("preparing: pulling: {far}"));
+        assert_eq!(snapshot("preparing"), "preparing");
+        assert_eq!(snapshot("pulling a:1@sha256:0"), "preparing: pulling");
+        let progress = "0 of 1 layers, 4MiB of 39MiB";
+        let detail = snapshot(&format!("pulling a:1@sha256:0: {progress}"));
+        assert_eq!(detail, format!("preparing: pulling: {progress}"));
     }
 
     #[test]
-    fn global_services_want_the_tasks_that_there_are() {
+    fn a_global_service_expects_all_its_current_tasks() {
         let nodes = [node("a", "ready"), node("b", "ready")];
         let tasks =
             vec![task(None, "a", "running", "running"), task(None, "b", "running", "starting")];
-        let seen = view(tasks, &nodes, None);
-        assert_eq!((seen.running, seen.wanted), (1, 2));
-        assert_eq!(seen.places.keys().next().map(|(_, name)| name.as_str()), Some("host-a"));
+        let snapshot = view(tasks, &nodes, None);
+        assert_eq!((snapshot.running, snapshot.desired), (1, 2));
+        assert_eq!(snapshot.places.keys().next().map(|(_, name)| name.as_str()), Some("host-a"));
     }
 
     #[test]
     fn the_update_status_ends_the_wait() {
-        let of = |state: &str, goal| {
+        let update = |state: &str, goal| {
             let status = UpdateStatus {
                 state: state.into(),
                 message: "m".into(),
                 ..UpdateStatus::default()
             };
-            Update::of(Some(&status), goal).map_err(|err| err.to_string())
+            Update::from_status(Some(&status), goal).map_err(|err| err.to_string())
         };
-        assert_eq!(Update::of(None, Goal::Update).unwrap(), Update::Unknown);
-        assert_eq!(of("updating", Goal::Update), Ok(Update::InProgress));
-        assert_eq!(of("completed", Goal::Update), Ok(Update::Complete));
-        assert_eq!(of("paused", Goal::Update), Err("service update paused: m".into()));
-        assert_eq!(of("rollback_started", Goal::Update), Ok(Update::InProgress));
-        assert_eq!(of("rollback_completed", Goal::Update), Err("service rolled back: m".into()));
-        assert_eq!(of("rollback_completed", Goal::Rollback), Ok(Update::Complete));
-        assert_eq!(of("rollback_paused", Goal::Rollback), Err("service rollback paused: m".into()));
+        assert_eq!(Update::from_status(None, Goal::Update).unwrap(), Update::Unknown);
+        assert_eq!(update("updating", Goal::Update), Ok(Update::InProgress));
+        assert_eq!(update("completed", Goal::Update), Ok(Update::Complete));
+        assert_eq!(update("paused", Goal::Update), Err("service update paused: m".into()));
+        assert_eq!(update("rollback_started", Goal::Update), Ok(Update::InProgress));
+        assert_eq!(
+            update("rollback_completed", Goal::Update),
+            Err("service rolled back: m".into())
+        );
+        assert_eq!(update("rollback_completed", Goal::Rollback), Ok(Update::Complete));
+        assert_eq!(
+            update("rollback_paused", Goal::Rollback),
+            Err("service rollback paused: m".into())
+        );
     }
 }

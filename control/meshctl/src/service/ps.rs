@@ -9,13 +9,13 @@ use mesh_api::{Node, Port, Service, Task};
 
 use super::{
     autoscale,
-    ports::shown_places,
+    ports::place_names,
     spec::{image_name, spec_of},
     task_state::preparation,
 };
 use crate::{
     client::{Client, escape, filter_query},
-    output::{ListArgs, Table, ago, natural, note, print_error, print_line, short, title},
+    output::{ListArgs, Table, ago, natural_key, note, print_error, print_line, short, title},
 };
 
 #[derive(Debug, Args)]
@@ -57,8 +57,8 @@ pub(super) async fn run(client: &Client, args: PsArgs) -> Result<()> {
     let mut warnings = Vec::new();
     let mut decisions = Vec::new();
     let mut missing = None;
-    for needle in &args.services {
-        let path = format!("/services/{}?insertDefaults=false", escape(needle));
+    for reference in &args.services {
+        let path = format!("/services/{}?insertDefaults=false", escape(reference));
         match client.get::<Service>(&path).await {
             Ok(service) => {
                 let name = spec_of(&service)?.name;
@@ -75,26 +75,30 @@ pub(super) async fn run(client: &Client, args: PsArgs) -> Result<()> {
             }
             Err(err) => {
                 print_error(&err);
-                missing = Some(needle);
+                missing = Some(reference);
             }
         }
     }
     if !names.is_empty() {
-        let of = names.keys().map(|id| format!("service={id}"));
-        print(client, &args.list, &names, of).await?;
+        let filters = names.keys().map(|id| format!("service={id}"));
+        print(client, &args.list, &names, filters).await?;
     }
-    if !args.list.list.ids_alone() {
+    if !args.list.list.ids_only() {
         decisions.iter().for_each(note);
     }
     crate::warnings::print(warnings);
     match missing {
-        Some(needle) => bail!("no such service: {needle}"),
+        Some(reference) => bail!("no such service: {reference}"),
         None => Ok(()),
     }
 }
 
 /// Lists the tasks of all services on the given nodes.
-pub(crate) async fn of_nodes(client: &Client, args: &TaskListArgs, nodes: &[String]) -> Result<()> {
+pub(crate) async fn for_nodes(
+    client: &Client,
+    args: &TaskListArgs,
+    nodes: &[String],
+) -> Result<()> {
     let services: Vec<Service> = client.get("/services").await?;
     let names = services
         .into_iter()
@@ -104,7 +108,7 @@ pub(crate) async fn of_nodes(client: &Client, args: &TaskListArgs, nodes: &[Stri
 }
 
 /// Lists the tasks that match `filter`. `services` supplies the names of their services.
-pub(crate) async fn of_services(
+pub(crate) async fn for_services(
     client: &Client,
     args: &TaskListArgs,
     services: &[Service],
@@ -119,18 +123,18 @@ async fn print(
     client: &Client,
     args: &TaskListArgs,
     services: &BTreeMap<String, String>,
-    of: impl Iterator<Item = String>,
+    filters: impl Iterator<Item = String>,
 ) -> Result<()> {
-    let query = args.list.query(FILTERS, of)?;
+    let query = args.list.query(FILTERS, filters)?;
     let tasks: Vec<Task> = client.get(&format!("/tasks?{query}")).await?;
     let nodes: Vec<Node> = if args.no_resolve { Vec::new() } else { client.get("/nodes").await? };
     let nodes: BTreeMap<String, String> =
         nodes.into_iter().map(|node| (node.id, node.description.hostname)).collect();
-    let nobody = BTreeMap::new();
-    let services = if args.no_resolve { &nobody } else { services };
+    let no_names = BTreeMap::new();
+    let services = if args.no_resolve { &no_names } else { services };
     let rows = ordered(tasks, services);
     let id = |task: &Task| if args.list.no_trunc { task.id.clone() } else { short(&task.id) };
-    if args.list.ids_alone() {
+    if args.list.ids_only() {
         return rows.iter().try_for_each(|(_, task)| print_line(id(task)));
     }
     let now = Timestamp::now();
@@ -153,13 +157,13 @@ async fn print(
 
 /// Formats a task's host ports: `*:8080->80/tcp,127.0.0.1:53->53/udp`.
 fn host_ports(task: &Task) -> String {
-    let mut shown = Vec::new();
+    let mut items = Vec::new();
     for port in &task.status.port_status.ports {
         let Port { published_port, target_port, protocol, .. } = port;
         let text = |place: &str| format!("{place}:{published_port}->{target_port}/{protocol}");
-        shown.extend(shown_places(port).map(text));
+        items.extend(place_names(port).map(text));
     }
-    shown.join(",")
+    items.join(",")
 }
 
 /// Returns a name for each task whose desired state is running: `web.1`, or the full name if the
@@ -183,21 +187,21 @@ pub(crate) async fn running(client: &Client) -> Result<Vec<String>> {
 /// `Preparing 5 seconds ago (pulling: 1 of 2 layers, 4MiB of 39MiB)`.
 fn state(task: &Task, now: Timestamp) -> String {
     let since = lower(&ago(&task.status.timestamp, now));
-    let doing = preparation(task).map_or(String::new(), |doing| format!(" ({doing})"));
-    format!("{} {since} ago{doing}", title(&task.status.state))
+    let activity = preparation(task).map_or(String::new(), |activity| format!(" ({activity})"));
+    format!("{} {since} ago{activity}", title(&task.status.state))
 }
 
 /// Lowercases the first letter, as in `Running less than a second ago`.
-fn lower(words: &str) -> String {
-    let mut letters = words.chars();
-    letters.next().map(|first| first.to_lowercase().chain(letters).collect()).unwrap_or_default()
+fn lower(text: &str) -> String {
+    let mut chars = text.chars();
+    chars.next().map(|first| first.to_lowercase().chain(chars).collect()).unwrap_or_default()
 }
 
-fn error(err: &str, whole: bool) -> String {
+fn error(err: &str, no_trunc: bool) -> String {
     if err.is_empty() {
         return String::new();
     }
-    if whole || err.chars().count() <= ERROR_LEN {
+    if no_trunc || err.chars().count() <= ERROR_LEN {
         return format!("\"{err}\"");
     }
     format!("\"{}…\"", err.chars().take(ERROR_LEN - 1).collect::<String>())
@@ -217,8 +221,8 @@ fn ordered(tasks: Vec<Task>, services: &BTreeMap<String, String>) -> Vec<(String
     };
     let mut rows: Vec<_> = tasks.into_iter().map(|task| (place(&task), task)).collect();
     rows.sort_by(|(a_place, a), (b_place, b)| {
-        natural(a_place)
-            .cmp(&natural(b_place))
+        natural_key(a_place)
+            .cmp(&natural_key(b_place))
             .then_with(|| b.created_at.cmp(&a.created_at))
             .then_with(|| a.desired_state.cmp(&b.desired_state))
     });
@@ -248,9 +252,9 @@ mod tests {
         let tasks = vec![task(10, "2"), task(2, "1"), task(2, "3"), task(1, "1")];
         let services = BTreeMap::from([("s".to_owned(), "web".to_owned())]);
         let rows = ordered(tasks, &services);
-        let shown: Vec<_> = rows.iter().map(|(name, t)| (&name[..], &t.created_at[..])).collect();
+        let items: Vec<_> = rows.iter().map(|(name, t)| (&name[..], &t.created_at[..])).collect();
         let expected = [("web.1", "1"), ("web.2", "3"), (" \\_ web.2", "1"), ("web.10", "2")];
-        assert_eq!(shown, expected);
+        assert_eq!(items, expected);
     }
 
     #[test]

@@ -18,7 +18,7 @@ pub(super) enum EndpointMode {
 }
 
 impl EndpointMode {
-    pub(super) fn word(self) -> &'static str {
+    pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Vip => "vip",
             Self::Dnsrr => "dnsrr",
@@ -69,7 +69,7 @@ pub(crate) fn place(text: &str) -> Result<Place, String> {
 fn long(text: &str) -> Result<Published, String> {
     let mut port =
         Port { protocol: "tcp".into(), publish_mode: "ingress".into(), ..Port::default() };
-    let mut at = None;
+    let mut bound_to = None;
     for field in text.split(',') {
         let (key, value) = field
             .split_once('=')
@@ -78,7 +78,7 @@ fn long(text: &str) -> Result<Published, String> {
             "published" | "publish" => port.published_port = number(value)?.into(),
             "target" => port.target_port = number(value)?.into(),
             "protocol" => port.protocol = protocol(value)?,
-            "host_ip" => at = Some(place(value)?),
+            "host_ip" => bound_to = Some(place(value)?),
             "mode" if ["ingress", "host"].contains(&value) => port.publish_mode = value.into(),
             other => {
                 return Err(format!(
@@ -91,7 +91,7 @@ fn long(text: &str) -> Result<Published, String> {
     if port.target_port == 0 {
         return Err("the target port is missing: add target=PORT".into());
     }
-    Ok(Published { port, place: at })
+    Ok(Published { port, place: bound_to })
 }
 
 fn short(text: &str) -> Result<Vec<Published>, String> {
@@ -108,13 +108,13 @@ fn short(text: &str) -> Result<Vec<Published>, String> {
     // Split from the end, because Compose files may have an IPv6 address without brackets.
     let mut parts = ports.rsplitn(3, ':');
     let (target, published) = (parts.next().unwrap_or_default(), parts.next());
-    let at = parts.next().map(place).transpose()?;
-    let published = published.filter(|published| at.is_none() || !published.is_empty());
+    let bound_to = parts.next().map(place).transpose()?;
+    let published = published.filter(|published| bound_to.is_none() || !published.is_empty());
     let (published, target) = (published.map(range).transpose()?, range(target)?);
     if published.is_some_and(|published| published.1 - published.0 != target.1 - target.0) {
         return Err("the two ranges of ports have different lengths".into());
     }
-    let one = |offset: u16| {
+    let port_at = |offset: u16| {
         let port = Port {
             protocol: protocol.clone(),
             target_port: u32::from(target.0 + offset),
@@ -122,9 +122,9 @@ fn short(text: &str) -> Result<Vec<Published>, String> {
             publish_mode: "ingress".into(),
             ..Port::default()
         };
-        Published { port, place: at.clone() }
+        Published { port, place: bound_to.clone() }
     };
-    Ok((0..=target.1 - target.0).map(one).collect())
+    Ok((0..=target.1 - target.0).map(port_at).collect())
 }
 
 fn protocol(text: &str) -> Result<String, String> {
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn invalid_ports_are_named_in_the_error() {
-        for (text, word) in [
+        for (text, fragment) in [
             ("mode=node,target=80", "mode=node"),
             ("80:80/dccp", "dccp"),
             ("127.0.0.1:80", "127.0.0.1::TARGET"),
@@ -229,7 +229,7 @@ mod tests {
             ("", "not a port"),
         ] {
             let err = parse(text).unwrap_err();
-            assert!(err.contains(word), "{text}: {err}");
+            assert!(err.contains(fragment), "{text}: {err}");
         }
     }
 

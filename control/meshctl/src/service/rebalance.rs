@@ -11,21 +11,21 @@ use serde_json::json;
 use crate::{
     client::{Client, Refused, escape},
     old_daemon,
-    output::{Format, Table, natural, note},
+    output::{Format, Table, natural_key, note},
 };
 
 #[derive(Debug, Args)]
 pub(crate) struct RebalanceArgs {
-    /// Print the moves, and change nothing
+    /// Print the planned moves without making them
     #[arg(long)]
     dry_run: bool,
     /// Do not wait for the tasks to move
     #[arg(short, long)]
     detach: bool,
-    /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
+    /// Output format: `table`, `json` (one object per line), a Go template, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
-    /// Name or id (default: all services)
+    /// Name or id [default: all services]
     service: Option<String>,
 }
 
@@ -39,7 +39,7 @@ pub(super) async fn run(client: &Client, args: RebalanceArgs) -> Result<()> {
     let service = args.service.map(|name| format!("/service/{}", escape(&name)));
     let path = format!("/mesh{}/rebalance?dry-run={}", service.unwrap_or_default(), args.dry_run);
     let mut plans: Vec<Rebalance> = client.post(&path, None::<&()>).await?;
-    plans.sort_by_key(|plan| natural(&plan.name));
+    plans.sort_by_key(|plan| natural_key(&plan.name));
     for skipped in plans.extract_if(.., |plan| plan.moves.is_empty()) {
         note(format!("Service {} is skipped: {}.", skipped.name, skipped.error));
     }
@@ -47,7 +47,7 @@ pub(super) async fn run(client: &Client, args: RebalanceArgs) -> Result<()> {
         note("No move would spread the tasks more evenly.");
         return Ok(());
     }
-    let mut table = Table::with_more(COLUMNS, &[("TASK ID", "TaskID")]);
+    let mut table = Table::with_extra(COLUMNS, &[("TASK ID", "TaskID")]);
     for plan in &plans {
         for it in &plan.moves {
             let task = format!("{}.{}", plan.name, it.slot);
@@ -60,24 +60,25 @@ pub(super) async fn run(client: &Client, args: RebalanceArgs) -> Result<()> {
 
 async fn wait(client: &Client, plans: &[Rebalance]) -> Result<()> {
     let count = |all: &[Rebalance]| all.iter().map(|it| it.moves.len()).sum::<usize>();
-    let (total, mut shown) = (count(plans), None);
+    let (total, mut last_reported) = (count(plans), None);
     loop {
-        let mut open = poll(client).await.context("cannot follow the moves, which continue")?;
-        open.retain(|it| plans.iter().any(|plan| plan.service_id == it.service_id));
-        let left = count(&open);
-        if left == 0 {
-            let errors: Vec<_> = open.into_iter().map(|it| it.error).collect();
+        let mut pending =
+            poll(client).await.context("cannot read the progress; the moves continue")?;
+        pending.retain(|it| plans.iter().any(|plan| plan.service_id == it.service_id));
+        let remaining = count(&pending);
+        if remaining == 0 {
+            let errors: Vec<_> = pending.into_iter().map(|it| it.error).collect();
             ensure!(errors.is_empty(), "{}. Fix that, and rebalance again", errors.join("; "));
             note("The tasks have moved.");
             return Ok(());
         }
-        if shown.replace(left) != Some(left) {
-            note(format!("Moves left: {left} of {total}"));
+        if last_reported.replace(remaining) != Some(remaining) {
+            note(format!("Moves left: {remaining} of {total}"));
         }
     }
 }
 
-/// Reads the progress after a pause, and outlasts the election of a new leader.
+/// Sleeps, then fetches the progress. Retries while a new leader is being elected.
 async fn poll(client: &Client) -> Result<Vec<Rebalance>> {
     let is_unavailable = |refused: &Refused| refused.status == StatusCode::SERVICE_UNAVAILABLE;
     let mut retries = UNAVAILABLE_MAX;
@@ -87,7 +88,7 @@ async fn poll(client: &Client) -> Result<Vec<Rebalance>> {
             Err(err) if retries > 0 && err.downcast_ref().is_some_and(is_unavailable) => {
                 retries -= 1;
             }
-            answer => return answer,
+            response => return response,
         }
     }
 }

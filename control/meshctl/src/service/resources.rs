@@ -10,13 +10,13 @@ use super::spec::{list, object};
 
 #[derive(Debug, Default, Args)]
 pub(super) struct ResourceArgs {
-    /// The CPU limit of each task, like 0.5; 0: no limit
+    /// The CPU limit of each task, like 0.5; 0 means unlimited
     #[arg(long, value_parser = cpus, value_name = "CPUS")]
     limit_cpu: Option<i64>,
-    /// The memory limit of each task, like 64m; a task that needs more is killed; 0: no limit
+    /// The memory limit of each task, like 64m; a task that needs more is killed; 0 means unlimited
     #[arg(long, value_parser = bytes, value_name = "BYTES")]
     limit_memory: Option<i64>,
-    /// The most processes and threads that a task may have; 0: no limit
+    /// The maximum number of processes and threads per task; 0 means unlimited
     #[arg(long, value_name = "N")]
     limit_pids: Option<u32>,
     /// CPUs that the scheduler reserves for each task
@@ -25,10 +25,10 @@ pub(super) struct ResourceArgs {
     /// Memory that the scheduler reserves for each task
     #[arg(long, value_parser = bytes, value_name = "BYTES")]
     reserve_memory: Option<i64>,
-    /// How much of a task's memory may be swapped out, besides --limit-memory; -1: no limit
+    /// The swap that a task may use in addition to --limit-memory; -1 means unlimited
     #[arg(long, value_parser = swap, value_name = "BYTES", allow_negative_numbers = true)]
     memory_swap: Option<i64>,
-    /// The swappiness of a task's memory, 0 to 100; -1: the node's
+    /// The swappiness of a task's memory, 0 to 100; -1 uses the node's setting
     #[arg(
         long,
         value_parser = clap::value_parser!(i64).range(-1..=100),
@@ -36,7 +36,7 @@ pub(super) struct ResourceArgs {
         allow_negative_numbers = true
     )]
     memory_swappiness: Option<i64>,
-    /// How many of its tasks one node may run; 0: no limit
+    /// The maximum number of the service's tasks per node; 0 means unlimited
     #[arg(long, value_name = "N")]
     pub(super) replicas_max_per_node: Option<u64>,
 }
@@ -44,26 +44,28 @@ pub(super) struct ResourceArgs {
 impl ResourceArgs {
     /// Applies the flags to a spec.
     pub(super) fn apply(&self, spec: &mut Value) -> Result<()> {
-        let given = [
+        let fields = [
             ("Limits", "NanoCPUs", self.limit_cpu),
             ("Limits", "MemoryBytes", self.limit_memory),
             ("Limits", "Pids", self.limit_pids.map(i64::from)),
             ("Reservations", "NanoCPUs", self.reserve_cpu),
             ("Reservations", "MemoryBytes", self.reserve_memory),
         ];
-        for (of, key, value) in given {
+        for (section, key, value) in fields {
             if let Some(value) = value {
-                object(spec, &["TaskTemplate", "Resources", of])?.insert(key.into(), json!(value));
+                object(spec, &["TaskTemplate", "Resources", section])?
+                    .insert(key.into(), json!(value));
             }
         }
-        let given = [("SwapBytes", self.memory_swap), ("MemorySwappiness", self.memory_swappiness)];
-        for (key, value) in given {
+        let fields =
+            [("SwapBytes", self.memory_swap), ("MemorySwappiness", self.memory_swappiness)];
+        for (key, value) in fields {
             if let Some(value) = value {
                 object(spec, &["TaskTemplate", "Resources"])?.insert(key.into(), json!(value));
             }
         }
-        if let Some(most) = self.replicas_max_per_node {
-            object(spec, &["TaskTemplate", "Placement"])?.insert("MaxReplicas".into(), json!(most));
+        if let Some(max) = self.replicas_max_per_node {
+            object(spec, &["TaskTemplate", "Placement"])?.insert("MaxReplicas".into(), json!(max));
         }
         Ok(())
     }
@@ -81,7 +83,9 @@ impl ResourceArgs {
         }
         match spec.pointer_mut("/TaskTemplate/Resources") {
             None => Ok(None),
-            Some(made) => serde_json::from_value(made.take()).context("cannot write resources"),
+            Some(parsed) => {
+                serde_json::from_value(parsed.take()).context("cannot encode the resources")
+            }
         }
     }
 }
@@ -89,8 +93,8 @@ impl ResourceArgs {
 /// Parses a value of `--placement-pref`.
 pub(super) fn preference(text: &str) -> Result<PlacementPreference, String> {
     match text.split_once('=') {
-        Some((strategy, over)) if strategy.eq_ignore_ascii_case("spread") && !over.is_empty() => {
-            let spread = SpreadOver { spread_descriptor: over.to_owned() };
+        Some((strategy, label)) if strategy.eq_ignore_ascii_case("spread") && !label.is_empty() => {
+            let spread = SpreadOver { spread_descriptor: label.to_owned() };
             Ok(PlacementPreference { spread: Some(spread) })
         }
         _ => Err(format!("`{text}` is not a preference: use spread=node.labels.KEY")),
@@ -99,10 +103,11 @@ pub(super) fn preference(text: &str) -> Result<PlacementPreference, String> {
 
 #[derive(Debug, Default, Args)]
 pub(super) struct PreferenceArgs {
-    /// Spread tasks over a label's values, as `service create --placement-pref` (may be repeated)
+    /// Spread tasks over a label's values, as in `service create --placement-pref` (may be
+    /// repeated)
     #[arg(long, value_parser = preference, value_name = "PREFERENCE")]
     placement_pref_add: Vec<PlacementPreference>,
-    /// Do not spread tasks over a label's values (may be repeated)
+    /// Remove a placement preference (may be repeated)
     #[arg(long, value_parser = preference, value_name = "PREFERENCE")]
     placement_pref_rm: Vec<PlacementPreference>,
 }
@@ -112,25 +117,25 @@ impl PreferenceArgs {
         if self.placement_pref_add.is_empty() && self.placement_pref_rm.is_empty() {
             return Ok(());
         }
-        let have = list(object(spec, &["TaskTemplate", "Placement"])?, "Preferences")?;
-        have.retain(|have| !self.placement_pref_rm.iter().any(|rm| json!(rm) == *have));
-        have.extend(self.placement_pref_add.iter().map(|add| json!(add)));
+        let existing = list(object(spec, &["TaskTemplate", "Placement"])?, "Preferences")?;
+        existing.retain(|existing| !self.placement_pref_rm.iter().any(|rm| json!(rm) == *existing));
+        existing.extend(self.placement_pref_add.iter().map(|add| json!(add)));
         Ok(())
     }
 }
 
 /// Parses a number of CPUs with at most nine decimal places, and returns billionths of a CPU.
 pub(crate) fn cpus(text: &str) -> Result<i64, String> {
-    let (whole, decimals) = text.split_once('.').unwrap_or((text, ""));
+    let (integer, decimals) = text.split_once('.').unwrap_or((text, ""));
     let digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
-    if whole.is_empty() && decimals.is_empty() || !digits(whole) || !digits(decimals) {
+    if integer.is_empty() && decimals.is_empty() || !digits(integer) || !digits(decimals) {
         return Err(format!("`{text}` is not a number of CPUs: use a number like 2 or 0.5"));
     }
     let decimals = decimals.trim_end_matches('0');
     if decimals.len() > 9 {
-        return Err(format!("`{text}` is too precise: a CPU has 9 decimals"));
+        return Err(format!("`{text}` is too precise: use at most 9 decimal places"));
     }
-    let nanos = format!("{whole}{decimals:0<9}");
+    let nanos = format!("{integer}{decimals:0<9}");
     nanos.parse().map_err(|_| format!("`{text}` is too many CPUs"))
 }
 
@@ -194,15 +199,15 @@ mod tests {
 
     #[test]
     fn preferences_have_one_kind() {
-        let made = preference("spread=node.labels.zone").unwrap();
+        let parsed = preference("spread=node.labels.zone").unwrap();
         let json = json!({"Spread": {"SpreadDescriptor": "node.labels.zone"}});
-        assert_eq!(json!(made), json);
+        assert_eq!(json!(parsed), json);
         for bad in ["node.labels.zone", "pack=node.labels.zone", "spread=", ""] {
             assert!(preference(bad).unwrap_err().contains("spread="), "{bad}");
         }
         let args = PreferenceArgs {
             placement_pref_add: vec![preference("spread=node.labels.rack").unwrap()],
-            placement_pref_rm: vec![made],
+            placement_pref_rm: vec![parsed],
         };
         let mut spec = json!({"TaskTemplate": {"Placement": {"Preferences": [json]}}});
         args.apply(&mut spec).unwrap();
@@ -226,8 +231,8 @@ mod tests {
         let expected = json!({"Resources": {"Limits": {"Pids": 5, "MemoryBytes": 64 << 20}, "X": 1,
             "Reservations": {"NanoCPUs": 0}}, "Placement": {"MaxReplicas": 2}});
         assert_eq!(spec["TaskTemplate"], expected);
-        let made = args.requirements(Vec::new()).unwrap().unwrap();
-        assert_eq!(made.limits.unwrap().memory_bytes, 64 << 20);
+        let parsed = args.requirements(Vec::new()).unwrap().unwrap();
+        assert_eq!(parsed.limits.unwrap().memory_bytes, 64 << 20);
         assert_eq!(ResourceArgs::default().requirements(Vec::new()).unwrap(), None);
     }
 }

@@ -15,11 +15,11 @@ enum RestartCondition {
 
 #[derive(Debug, Default, Args)]
 pub(super) struct RestartArgs {
-    /// When an ended task is replaced; `any` by default
+    /// When to replace a task that has exited [default: any]
     #[arg(long, value_enum, value_name = "WHEN")]
     restart_condition: Option<RestartCondition>,
-    /// Time until the replacement starts; 5s by default. It doubles, up to 5m, while tasks fail
-    /// before they run
+    /// The delay before a replacement starts. It doubles, up to 5m, while tasks fail before they
+    /// reach the running state [default: 5s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     restart_delay: Option<u64>,
     /// Give up after this many restarts
@@ -28,14 +28,14 @@ pub(super) struct RestartArgs {
     /// The time over which restarts are counted
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     restart_window: Option<u64>,
-    /// Time that open connections get to end before the stop signal; 10s by default. Sets the label
-    /// mesh.drain-timeout
+    /// How long open connections may take to finish before the stop signal is sent; 10s by default.
+    /// Sets the label mesh.drain-timeout
     #[arg(long, value_parser = drain_timeout, value_name = "DURATION")]
     drain_timeout: Option<String>,
-    /// Time between the stop signal and SIGKILL; 10s by default
+    /// The time between the stop signal and SIGKILL [default: 10s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub(super) stop_grace_period: Option<u64>,
-    /// The signal that stops a task; by default the image's, or SIGTERM
+    /// The signal that stops a task [default: the image's, or SIGTERM]
     #[arg(long, value_name = "SIGNAL")]
     pub(super) stop_signal: Option<String>,
 }
@@ -52,14 +52,14 @@ impl RestartArgs {
 
     /// Returns the policy from the `--restart-*` flags, or `None` if no such flag was given.
     pub(super) fn policy(&self) -> Option<RestartPolicy> {
-        let word = match self.restart_condition {
+        let condition = match self.restart_condition {
             None => "",
             Some(RestartCondition::None) => "none",
             Some(RestartCondition::OnFailure) => "on-failure",
             Some(RestartCondition::Any) => "any",
         };
         let policy = RestartPolicy {
-            condition: word.into(),
+            condition: condition.into(),
             delay: self.restart_delay,
             max_attempts: self.restart_max_attempts,
             window: self.restart_window,

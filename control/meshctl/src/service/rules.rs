@@ -9,12 +9,12 @@ use crate::Usage;
 
 #[derive(Debug, Default, Args)]
 pub(super) struct RuleArgs {
-    /// Allow only these clients, as in 'api:5432, 192.0.2.0/24:80', or none. Replaces the label
-    /// mesh.allow-from (may be repeated)
+    /// Allow connections only from these clients, as in 'api:5432, 192.0.2.0/24:80', or none.
+    /// Replaces the label mesh.allow-from (may be repeated)
     #[arg(long, value_name = "RULES")]
     allow_from: Vec<String>,
-    /// Allow only these servers, as in 'db:5432, example.com:443', or none. Replaces the label
-    /// mesh.allow-to (may be repeated)
+    /// Allow connections only to these servers, as in 'db:5432, example.com:443', or none. Replaces
+    /// the label mesh.allow-to (may be repeated)
     #[arg(long, value_name = "RULES")]
     allow_to: Vec<String>,
     /// Whether other connections are dropped (enforce, the default) or only counted (audit). Sets
@@ -27,16 +27,16 @@ impl RuleArgs {
     /// The labels that the flags set.
     pub(super) fn labels(&self) -> Result<Map> {
         let mut labels = Map::from_iter(self.policy_mode.clone().map(|it| (POLICY.to_owned(), it)));
-        let given = Direction::BOTH.into_iter().zip([&self.allow_from, &self.allow_to]);
-        for (direction, values) in given.filter(|(_, values)| !values.is_empty()) {
+        let flags = Direction::BOTH.into_iter().zip([&self.allow_from, &self.allow_to]);
+        for (direction, values) in flags.filter(|(_, values)| !values.is_empty()) {
             labels.insert(direction.label().to_owned(), values.join(", "));
         }
-        fault(&labels).map_or(Ok(labels), |(_, why)| Err(Usage(why).into()))
+        invalid_label(&labels).map_or(Ok(labels), |(_, why)| Err(Usage(why).into()))
     }
 }
 
-/// The first policy label whose value cannot be read, and why.
-pub(crate) fn fault(labels: &Map) -> Option<(&'static str, String)> {
+/// Returns the first policy label whose value does not parse, with the error.
+pub(crate) fn invalid_label(labels: &Map) -> Option<(&'static str, String)> {
     let rules = Direction::BOTH.into_iter().find_map(|direction| {
         let error = parse_rules(labels.get(direction.label())?, direction).err()?;
         Some((direction.label(), error.to_string()))

@@ -22,26 +22,26 @@ struct Requested {
 
 #[derive(Debug, Default, Args)]
 pub(super) struct SecretArgs {
-    /// A secret as a file in /run/secrets: NAME, or source=NAME,target=FILE,uid=0,gid=0,mode=0444
-    /// (may be repeated)
+    /// Mount a secret as a file in /run/secrets: NAME, or
+    /// source=NAME,target=FILE,uid=0,gid=0,mode=0444 (may be repeated)
     #[arg(long, value_parser = parse, value_name = "SECRET")]
     secret: Vec<Requested>,
-    /// A config as a file: NAME for /NAME, or source=NAME,target=/PATH,uid=0,gid=0,mode=0444 (may
-    /// be repeated)
+    /// Mount a config as a file: NAME for /NAME, or source=NAME,target=/PATH,uid=0,gid=0,mode=0444
+    /// (may be repeated)
     #[arg(long, value_parser = parse, value_name = "CONFIG")]
     config: Vec<Requested>,
 }
 
 #[derive(Debug, Default, Args)]
 pub(super) struct SecretChangeArgs {
-    /// Add a secret, as `service create --secret`; it replaces one at the same target (may be
+    /// Add a secret, as in `service create --secret`; replaces any with the same target (may be
     /// repeated)
     #[arg(long, value_parser = parse, value_name = "SECRET")]
     secret_add: Vec<Requested>,
     /// Remove a secret (may be repeated)
     #[arg(long, value_name = "NAME")]
     secret_rm: Vec<String>,
-    /// Add a config, as `service create --config`; it replaces one at the same target (may be
+    /// Add a config, as in `service create --config`; replaces any with the same target (may be
     /// repeated)
     #[arg(long, value_parser = parse, value_name = "CONFIG")]
     config_add: Vec<Requested>,
@@ -86,14 +86,14 @@ fn change(
     if removed.is_empty() && added.is_empty() {
         return Ok(());
     }
-    let have = list(object(spec, &["TaskTemplate", "ContainerSpec"])?, key)?;
-    have.retain(|one| !removed.iter().any(|removed| one[name] == **removed));
+    let references = list(object(spec, &["TaskTemplate", "ContainerSpec"])?, key)?;
+    references.retain(|reference| !removed.iter().any(|removed| reference[name] == **removed));
     for add in added {
-        let add = serde_json::to_value(add).context("cannot write a reference")?;
-        have.retain(|one| one["File"]["Name"] != add["File"]["Name"]);
-        have.push(add);
+        let add = serde_json::to_value(add).context("cannot encode a reference")?;
+        references.retain(|reference| reference["File"]["Name"] != add["File"]["Name"]);
+        references.push(add);
     }
-    if have.is_empty() {
+    if references.is_empty() {
         object(spec, &["TaskTemplate", "ContainerSpec"])?.insert(key.to_owned(), json!(null));
     }
     Ok(())
@@ -102,17 +102,17 @@ fn change(
 async fn find(client: &Client, secrets: &[Requested], configs: &[Requested]) -> Result<References> {
     let mut found = References::default();
     for Requested { source, file } in secrets {
-        let (secret_id, secret_name) = named(client, Kind::Secret, source).await?;
+        let (secret_id, secret_name) = look_up(client, Kind::Secret, source).await?;
         found.secrets.push(SecretReference { file: Some(file.clone()), secret_id, secret_name });
     }
     for Requested { source, file } in configs {
-        let (config_id, config_name) = named(client, Kind::Config, source).await?;
+        let (config_id, config_name) = look_up(client, Kind::Config, source).await?;
         found.configs.push(ConfigReference { file: Some(file.clone()), config_id, config_name });
     }
     Ok(found)
 }
 
-async fn named(client: &Client, kind: Kind, name: &str) -> Result<(String, String)> {
+async fn look_up(client: &Client, kind: Kind, name: &str) -> Result<(String, String)> {
     let found: Secret = client.get(&format!("{}/{}", kind.path(), escape(name))).await?;
     Ok((found.id, found.spec.name))
 }
@@ -158,19 +158,22 @@ mod tests {
 
     #[test]
     fn both_forms_of_the_stock_cli_are_known() {
-        let asked = parse("key").unwrap();
-        assert_eq!((&*asked.source, &*asked.file.name, asked.file.mode), ("key", "key", 0o444));
-        let asked = parse("source=site.v2,target=/etc/nginx/nginx.conf,uid=33,gid=4,mode=0440");
-        let file = asked.unwrap().file;
+        let requested = parse("key").unwrap();
+        assert_eq!(
+            (&*requested.source, &*requested.file.name, requested.file.mode),
+            ("key", "key", 0o444)
+        );
+        let requested = parse("source=site.v2,target=/etc/nginx/nginx.conf,uid=33,gid=4,mode=0440");
+        let file = requested.unwrap().file;
         assert_eq!((&*file.name, &*file.uid, &*file.gid), ("/etc/nginx/nginx.conf", "33", "4"));
         assert_eq!(file.mode, 0o440);
-        for (text, words) in [
+        for (text, fragment) in [
             ("target=x", "source is required"),
             ("source=a,loud", "key=value"),
             ("source=a,colour=red", "unexpected key"),
             ("source=a,mode=rwx", "like 0440"),
         ] {
-            assert!(parse(text).unwrap_err().contains(words), "{text}");
+            assert!(parse(text).unwrap_err().contains(fragment), "{text}");
         }
     }
 

@@ -14,7 +14,7 @@ pub(crate) fn spec_of(service: &Service) -> Result<ServiceSpec> {
     let mut spec = service.spec.clone();
     strip_nulls(&mut spec);
     serde_json::from_value(spec)
-        .with_context(|| format!("the spec of service {} is not understood", service.id))
+        .with_context(|| format!("cannot parse the spec of service {}", service.id))
 }
 
 /// Returns a service's mode as Docker lists it.
@@ -41,21 +41,23 @@ pub(super) fn set_replicas(spec: &mut Value, name: &str, replicas: u64) -> Resul
             mode.insert("Replicas".into(), json!(replicas));
             Ok(())
         }
-        None => bail!("service {name} is not replicated: only such a service has replicas"),
+        None => bail!("service {name} is not replicated, so its replicas cannot be set"),
     }
 }
 
 /// Returns the object at `path`, and creates it if it is missing.
 pub(super) fn object<'a>(spec: &'a mut Value, path: &[&str]) -> Result<&'a mut Map<String, Value>> {
-    let mut at = spec;
+    let mut value = spec;
     for key in path {
-        let Value::Object(fields) = at else { bail!("the service's spec has no object at {key}") };
-        at = fields.entry(*key).or_insert(Value::Null);
-        if at.is_null() {
-            *at = json!({});
+        let Value::Object(fields) = value else {
+            bail!("the service's spec has no object at {key}")
+        };
+        value = fields.entry(*key).or_insert(Value::Null);
+        if value.is_null() {
+            *value = json!({});
         }
     }
-    at.as_object_mut().with_context(|| format!("the service's spec has no object at {path:?}"))
+    value.as_object_mut().with_context(|| format!("the service's spec has no object at {path:?}"))
 }
 
 /// Returns the list at `key`, and creates it if it is missing.
@@ -63,9 +65,9 @@ pub(super) fn list<'a>(
     fields: &'a mut Map<String, Value>,
     key: &str,
 ) -> Result<&'a mut Vec<Value>> {
-    let at = fields.entry(key).or_insert(Value::Null);
-    if at.is_null() {
-        *at = json!([]);
+    let value = fields.entry(key).or_insert(Value::Null);
+    if value.is_null() {
+        *value = json!([]);
     }
-    at.as_array_mut().with_context(|| format!("the service's spec has no list at {key}"))
+    value.as_array_mut().with_context(|| format!("the service's spec has no list at {key}"))
 }

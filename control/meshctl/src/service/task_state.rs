@@ -5,7 +5,7 @@ use std::time::Duration;
 use mesh_api::Task;
 
 /// How often tasks are polled while a command waits for them.
-pub(super) const POLL: Duration = Duration::from_millis(200);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns the node's progress message for a task that is being prepared. The message is usually
 /// about an image pull, and the image's name is removed from it.

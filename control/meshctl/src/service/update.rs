@@ -10,14 +10,14 @@ use super::{
     autoscale::check_manual_scaling,
     change::ChangeArgs,
     container::{ContainerArgs, ContainerListChangeArgs},
+    dns::DnsArgs,
     generic::GenericArgs,
     mount::MountChangeArgs,
-    names::NameArgs,
-    policy::PolicyArgs,
     progress::{self, WaitArgs, warn},
     resources::{PreferenceArgs, ResourceArgs},
     secret::SecretChangeArgs,
     spec::{list, object, set_replicas},
+    update_config::PolicyArgs,
 };
 use crate::{
     Usage,
@@ -29,7 +29,7 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct UpdateArgs {
-    /// Replace its tasks even if nothing else changes; run a job again
+    /// Replace the tasks even if nothing has changed; for a job, run it again
     #[arg(long)]
     force: bool,
     /// The command's arguments; quoted as in a shell
@@ -39,19 +39,19 @@ pub(crate) struct UpdateArgs {
     /// repeated)
     #[arg(long, value_name = "KEY=VALUE")]
     env_add: Vec<String>,
-    /// Remove a variable (may be repeated)
+    /// Remove an environment variable (may be repeated)
     #[arg(long, value_name = "KEY")]
     env_rm: Vec<String>,
     /// The number of tasks
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     replicas: Option<u64>,
-    /// Tasks of a replicated job that run at a time
+    /// The maximum number of concurrent tasks of a replicated job
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     max_concurrent: Option<u64>,
-    /// A placement constraint, like node.labels.zone==a (may be repeated)
+    /// Add a placement constraint, like node.labels.zone==a (may be repeated)
     #[arg(long, value_name = "CONSTRAINT")]
     constraint_add: Vec<String>,
-    /// Remove a constraint (may be repeated)
+    /// Remove a placement constraint (may be repeated)
     #[arg(long, value_name = "CONSTRAINT")]
     constraint_rm: Vec<String>,
     #[command(flatten)]
@@ -65,7 +65,7 @@ pub(crate) struct UpdateArgs {
     #[command(flatten)]
     payloads: SecretChangeArgs,
     #[command(flatten)]
-    names: NameArgs,
+    names: DnsArgs,
     #[command(flatten)]
     preferences: PreferenceArgs,
     #[command(flatten)]
@@ -77,7 +77,8 @@ pub(crate) struct UpdateArgs {
     /// Return to the previous spec
     #[arg(long)]
     rollback: bool,
-    /// Send the login of `meshctl login` to the nodes, for their pulls
+    /// Send your registry credentials (see `meshctl login`) to the nodes, so they can pull the
+    /// image
     #[arg(long)]
     with_registry_auth: bool,
     #[command(flatten)]
@@ -101,12 +102,12 @@ pub(super) async fn run(client: &Client, mut args: UpdateArgs) -> Result<()> {
     let environment = |name: &str| std::env::var(name).ok();
     let command = args.args.as_deref().map(words).transpose()?;
     let networks = args.change.networks(client).await?;
-    let payloads = args.payloads.references(client).await?;
+    let references = args.payloads.references(client).await?;
     let change = |spec: &mut Value| {
         let before = args.rollback.then(|| spec.clone());
         edit(spec, &args, command.as_deref(), environment)?;
         args.change.apply(spec, &networks)?;
-        args.payloads.apply(spec, &payloads)?;
+        args.payloads.apply(spec, &references)?;
         if args.replicas.is_some() {
             check_manual_scaling(spec, &args.service)?;
         }
@@ -149,8 +150,8 @@ async fn send(
         progress::Goal::Rollback => "rollback=previous",
     };
     let path = format!("/services/{}", escape(service));
-    let (id, answer) = client.modify("/services", &path, query, change).await?;
-    warn(&answer["Warnings"]);
+    let (id, response) = client.modify("/services", &path, query, change).await?;
+    warn(&response["Warnings"]);
     print_line(service)?;
     progress::wait(client, &id, goal, wait).await
 }
@@ -165,11 +166,11 @@ fn edit(
     if let Some(replicas) = args.replicas {
         set_replicas(spec, &args.service, replicas)?;
     }
-    if let Some(most) = args.max_concurrent {
+    if let Some(max) = args.max_concurrent {
         let Some(Value::Object(job)) = spec.pointer_mut("/Mode/ReplicatedJob") else {
             bail!("service {} is not a replicated job: leave out --max-concurrent", args.service)
         };
-        job.insert("MaxConcurrent".into(), json!(most));
+        job.insert("MaxConcurrent".into(), json!(max));
     }
     if args.force {
         let template = object(spec, &["TaskTemplate"])?;
@@ -192,11 +193,17 @@ fn edit(
     }
     if !args.constraint_add.is_empty() || !args.constraint_rm.is_empty() {
         let list = list(object(spec, &["TaskTemplate", "Placement"])?, "Constraints")?;
-        list.retain(|have| {
-            !have.as_str().is_some_and(|have| args.constraint_rm.iter().any(|rm| same(rm, have)))
+        list.retain(|existing| {
+            !existing.as_str().is_some_and(|existing| {
+                args.constraint_rm.iter().any(|rm| same_constraint(rm, existing))
+            })
         });
         for constraint in &args.constraint_add {
-            if !list.iter().filter_map(Value::as_str).any(|have| same(have, constraint)) {
+            if !list
+                .iter()
+                .filter_map(Value::as_str)
+                .any(|existing| same_constraint(existing, constraint))
+            {
                 list.push(json!(constraint));
             }
         }
@@ -214,18 +221,20 @@ fn edit(
 
 /// Merges the given fields into an update or rollback policy. The default parallelism of 1 is set
 /// explicitly, because for other clients a policy without a parallelism means all tasks at once.
-fn policy(spec: &mut Value, key: &str, given: Option<UpdateConfig>) -> Result<()> {
-    let Some(given) = given else { return Ok(()) };
+fn policy(spec: &mut Value, key: &str, changes: Option<UpdateConfig>) -> Result<()> {
+    let Some(changes) = changes else { return Ok(()) };
     let fields = object(spec, &[key])?;
     fields.entry("Parallelism").or_insert(json!(1));
-    if let Value::Object(given) = serde_json::to_value(given).context("cannot write a policy")? {
-        fields.extend(given);
+    if let Value::Object(changes) =
+        serde_json::to_value(changes).context("cannot encode a policy")?
+    {
+        fields.extend(changes);
     }
     Ok(())
 }
 
 /// Whether two constraints are equal, ignoring whitespace around the key and the value.
-fn same(a: &str, b: &str) -> bool {
+fn same_constraint(a: &str, b: &str) -> bool {
     let parts = |text: &str| {
         let at = [text.find("=="), text.find("!=")].into_iter().flatten().min();
         let (key, rest) = text.split_at(at.unwrap_or(text.len()));
@@ -339,9 +348,11 @@ mod tests {
 
     #[test]
     fn missing_objects_and_lists_are_created() {
-        let bare = json!({"TaskTemplate": {"Placement": null, "ContainerSpec": {"Env": null}}});
-        let made =
-            edited("--constraint-add node.id==x --env-add A=1 --rollback-delay 1s --force", bare);
+        let minimal = json!({"TaskTemplate": {"Placement": null, "ContainerSpec": {"Env": null}}});
+        let updated = edited(
+            "--constraint-add node.id==x --env-add A=1 --rollback-delay 1s --force",
+            minimal,
+        );
         let expected = json!({
             "TaskTemplate": {
                 "Placement": {"Constraints": ["node.id==x"]},
@@ -349,11 +360,11 @@ mod tests {
             },
             "RollbackConfig": {"Parallelism": 1, "Delay": 1_000_000_000},
         });
-        assert_eq!(made.unwrap(), expected);
+        assert_eq!(updated.unwrap(), expected);
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_values_are_rejected() {
         let global = json!({"Mode": {"Global": {}}});
         assert!(edited("--replicas 2", global).unwrap_err().to_string().contains("not replicated"));
         for flags in ["--args '\"'", "--args 'a\\'"] {

@@ -1,4 +1,4 @@
-//! `meshctl service why`: what each node lacks for a service's tasks.
+//! `meshctl service why`: why each node can or cannot run a service's tasks.
 
 use anyhow::{Result, bail};
 use clap::Args;
@@ -7,13 +7,13 @@ use serde_json::json;
 
 use crate::{
     client::{Client, escape, is_missing},
-    output::{Format, Table, natural},
+    output::{Format, Table, natural_key},
     warnings,
 };
 
 #[derive(Debug, Args)]
 pub(crate) struct WhyArgs {
-    /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
+    /// Output format: `table`, `json` (one object per line), a Go template, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
     /// Name or id
@@ -33,22 +33,22 @@ pub(super) async fn run(client: &Client, args: WhyArgs) -> Result<()> {
         }
         fits => fits?,
     };
-    fits.sort_by_key(|fit| natural(&fit.name));
-    let mut table = Table::with_more(COLUMNS, &[("NODE ID", "NodeID")]);
+    fits.sort_by_key(|fit| natural_key(&fit.name));
+    let mut table = Table::with_extra(COLUMNS, &[("NODE ID", "NodeID")]);
     for NodeFit { node_id, name, tasks, lacks } in fits {
-        let word = if lacks.is_empty() { "yes" } else { "no" };
+        let verdict = if lacks.is_empty() { "yes" } else { "no" };
         table.values(vec![
             json!(name),
             json!(tasks),
-            if args.format == Format::Json { json!(lacks.is_empty()) } else { json!(word) },
+            if args.format == Format::Json { json!(lacks.is_empty()) } else { json!(verdict) },
             json!(lacks.join("; ")),
             json!(node_id),
         ]);
     }
     table.print(&args.format)?;
     // A suitable node is not enough: a task may fail there, or may have no address yet.
-    let found = warnings::read(client, Some(&service.id)).await?;
+    let service_warnings = warnings::read(client, Some(&service.id)).await?;
     // The brief text omits the advice to run this command.
-    warnings::print(found.into_iter().flatten().map(|it| it.brief.unwrap_or(it.text)));
+    warnings::print(service_warnings.into_iter().flatten().map(|it| it.brief.unwrap_or(it.text)));
     Ok(())
 }

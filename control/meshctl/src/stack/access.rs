@@ -7,7 +7,7 @@ use anyhow::{Error, Result};
 use mesh_api::Map;
 use mesh_types::host_access::{AllowedAccess, HostAccess};
 
-use super::{load::below, yaml::Node};
+use super::{load::objects_mut, yaml::Node};
 use crate::{client::Client, output::warning, service::access::AccessArgs};
 
 /// Adds the keys to the service's labels.
@@ -24,8 +24,8 @@ pub(super) fn short_form(device: &Node) -> String {
 }
 
 /// Removes the keys that no node of the cluster allows, and prints a warning for each.
-pub(super) async fn keep_allowed(client: &Client, file: &mut Node) -> Result<()> {
-    if !below(file, "services").any(|(_, service)| refusal(service, &[]).is_some()) {
+pub(super) async fn retain_allowed(client: &Client, file: &mut Node) -> Result<()> {
+    if !objects_mut(file, "services").any(|(_, service)| refusal(service, &[]).is_some()) {
         return Ok(());
     }
     let nodes: Vec<mesh_api::Node> = client.get("/nodes").await?;
@@ -41,11 +41,11 @@ pub(super) async fn keep_allowed(client: &Client, file: &mut Node) -> Result<()>
 /// separately, because a node that allows privileged tasks also allows every device.
 pub(super) fn remove_denied(file: &mut Node, nodes: &[AllowedAccess]) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (name, service) in below(file, "services") {
+    for (name, service) in objects_mut(file, "services") {
         for (key, other) in [("privileged", "devices"), ("devices", "privileged")] {
-            let mut alone = service.clone();
-            alone.take(other);
-            if let Some(why) = refusal(&alone, nodes)
+            let mut single_key = service.clone();
+            single_key.take(other);
+            if let Some(why) = refusal(&single_key, nodes)
                 && let Some(Node { at, .. }) = service.take(key)
             {
                 warnings.push(format!(
@@ -62,13 +62,13 @@ pub(super) fn remove_denied(file: &mut Node, nodes: &[AllowedAccess]) -> Vec<Str
 fn refusal(service: &Node, nodes: &[AllowedAccess]) -> Option<String> {
     let mut labels = Map::new();
     let labelled = label(service, &mut labels).map_err(|err| err.to_string());
-    let asked = match labelled.and_then(|()| HostAccess::from_labels(&labels)) {
-        Ok(asked) => asked,
+    let requested = match labelled.and_then(|()| HostAccess::from_labels(&labels)) {
+        Ok(requested) => requested,
         Err(why) => return Some(why),
     };
-    let mut denied = AllowedAccess::default().denies(&asked)?;
+    let mut denied = AllowedAccess::default().denies(&requested)?;
     for node in nodes {
-        denied = node.denies(&asked)?;
+        denied = node.denies(&requested)?;
     }
     Some(format!("no node's meshd.toml allows it ({denied})"))
 }

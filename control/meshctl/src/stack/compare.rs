@@ -26,28 +26,28 @@ pub(super) fn differences(
     {
         new.replicas = old.replicas.map(|replicas| settings.bound(replicas));
     }
-    let mut found = Vec::new();
-    collect("", normalized(old, networks)?, normalized(&new, networks)?, &mut found);
-    Ok(found)
+    let mut changes = Vec::new();
+    collect("", normalized(old, networks)?, normalized(&new, networks)?, &mut changes);
+    Ok(changes)
 }
 
-/// Says which setting of a network the files cannot change. Subnets are not compared, because the
-/// cluster chooses and adds them.
-pub(super) fn fixed_setting(there: &Network, wanted: &NetworkCreate) -> Option<String> {
-    let ipv4 = switch(&wanted.options, "com.docker.network.enable_ipv4").or(wanted.enable_ipv4);
-    let ipv6 = switch(&wanted.options, "com.docker.network.enable_ipv6").or(wanted.enable_ipv6);
-    let has_ipv6_subnet = wanted.ipam.config.iter().any(|config| config.subnet.contains(':'));
+/// Returns a message if the files try to change an immutable setting of a network. Subnets are not
+/// compared, because the cluster chooses and adds them.
+pub(super) fn fixed_setting(existing: &Network, desired: &NetworkCreate) -> Option<String> {
+    let ipv4 = switch(&desired.options, "com.docker.network.enable_ipv4").or(desired.enable_ipv4);
+    let ipv6 = switch(&desired.options, "com.docker.network.enable_ipv6").or(desired.enable_ipv6);
+    let has_ipv6_subnet = desired.ipam.config.iter().any(|config| config.subnet.contains(':'));
     let ipv6 = ipv6.unwrap_or(has_ipv6_subnet || ipv4 == Some(false));
     let settings = [
-        ("internal", Some(wanted.internal), there.internal),
-        ("enable_ipv4", ipv4, there.enable_ipv4),
-        ("enable_ipv6", Some(ipv6), there.enable_ipv6),
-        ("routed", Some(is_routed(&wanted.options)), is_routed(&there.options)),
+        ("internal", Some(desired.internal), existing.internal),
+        ("enable_ipv4", ipv4, existing.enable_ipv4),
+        ("enable_ipv6", Some(ipv6), existing.enable_ipv6),
+        ("routed", Some(is_routed(&desired.options)), is_routed(&existing.options)),
     ];
-    let (key, ..) = settings.into_iter().find(|(_, wanted, is)| *wanted == Some(!is))?;
+    let (key, ..) = settings.into_iter().find(|(_, desired, actual)| *desired == Some(!actual))?;
     Some(format!(
         "network {}: `{key}` differs, and cannot be changed: remove the stack first",
-        there.name
+        existing.name
     ))
 }
 
@@ -61,23 +61,23 @@ fn is_routed(options: &Map) -> bool {
     switch(options, "routed").unwrap_or(mode.is_some_and(|mode| mode == "routed"))
 }
 
-fn collect(path: &str, old: Value, new: Value, found: &mut Vec<Difference>) {
+fn collect(path: &str, old: Value, new: Value, changes: &mut Vec<Difference>) {
     match (old, new) {
         (old, new) if old == new => {}
         (Value::Object(mut old), Value::Object(new)) => {
-            let below = |key: &str| match path {
+            let child = |key: &str| match path {
                 "" => key.to_owned(),
                 path => format!("{path}.{key}"),
             };
             for (key, new) in new {
                 let old = old.remove(&key).unwrap_or_default();
-                collect(&below(&key), old, new, found);
+                collect(&child(&key), old, new, changes);
             }
             for (key, old) in old {
-                collect(&below(&key), old, Value::Null, found);
+                collect(&child(&key), old, Value::Null, changes);
             }
         }
-        (old, new) => found.push(Difference { path: path.to_owned(), old, new }),
+        (old, new) => changes.push(Difference { path: path.to_owned(), old, new }),
     }
 }
 
@@ -88,9 +88,9 @@ fn normalized(spec: &ServiceSpec, networks: &[Network]) -> Result<Value> {
     if let Some(mode) = &mut spec.mode.replicated {
         mode.replicas.get_or_insert(1);
     }
-    let fill_in = |text: &mut String, usual: &str| {
+    let fill_in = |text: &mut String, default: &str| {
         if text.is_empty() {
-            usual.clone_into(text);
+            default.clone_into(text);
         }
     };
     let endpoint = spec.endpoint_spec.get_or_insert_default();
@@ -114,9 +114,9 @@ fn normalized(spec: &ServiceSpec, networks: &[Network]) -> Result<Value> {
     }
     let task = &mut spec.task_template;
     task.runtime = String::new();
-    for joined in &mut task.networks {
-        if let Some(network) = networks.iter().find(|network| network.id == joined.target) {
-            joined.target.clone_from(&network.name);
+    for attached in &mut task.networks {
+        if let Some(network) = networks.iter().find(|network| network.id == attached.target) {
+            attached.target.clone_from(&network.name);
         }
     }
     task.networks.sort_by(|a, b| a.target.cmp(&b.target));
@@ -138,7 +138,7 @@ fn normalized(spec: &ServiceSpec, networks: &[Network]) -> Result<Value> {
             drop_if_default(&mut mount.tmpfs_options);
         }
     }
-    serde_json::to_value(spec).context("cannot write a service's spec")
+    serde_json::to_value(spec).context("cannot encode a service's spec")
 }
 
 /// Replaces an object that has only default values with `None`.
@@ -157,8 +157,8 @@ mod tests {
     fn between(old: Value, new: Value) -> Vec<(String, Value, Value)> {
         let spec = |value| serde_json::from_value::<ServiceSpec>(value).unwrap();
         let front = Network { id: "n1".into(), name: "front".into(), ..Network::default() };
-        let found = differences(&spec(old), &spec(new), &[front]).unwrap();
-        found.into_iter().map(|one| (one.path, one.old, one.new)).collect()
+        let changes = differences(&spec(old), &spec(new), &[front]).unwrap();
+        changes.into_iter().map(|change| (change.path, change.old, change.new)).collect()
     }
 
     #[test]
@@ -188,24 +188,27 @@ mod tests {
         let grown = json!({"EnableIPv4": true, "IPAM": {"Config": subnets}});
         let grown: Network = serde_json::from_value(grown).unwrap();
         assert_eq!(fixed_setting(&grown, &NetworkCreate::default()), None);
-        let wanted = NetworkCreate { enable_ipv6: Some(true), ..NetworkCreate::default() };
-        assert!(fixed_setting(&grown, &wanted).unwrap().contains("`enable_ipv6`"));
+        let desired = NetworkCreate { enable_ipv6: Some(true), ..NetworkCreate::default() };
+        assert!(fixed_setting(&grown, &desired).unwrap().contains("`enable_ipv6`"));
     }
 
     #[test]
     fn options_and_subnets_count_as_settings_of_a_network() {
-        let said = |there: &Value, wanted: Value| {
-            let there: Network = serde_json::from_value(there.clone()).unwrap();
-            fixed_setting(&there, &serde_json::from_value(wanted).unwrap()).unwrap_or_default()
+        let message = |existing: &Value, desired: Value| {
+            let existing: Network = serde_json::from_value(existing.clone()).unwrap();
+            fixed_setting(&existing, &serde_json::from_value(desired).unwrap()).unwrap_or_default()
         };
         let plain = json!({"EnableIPv4": true});
         let by_option = json!({"Options": {"com.docker.network.enable_ipv6": "true"}});
         let by_subnet = json!({"IPAM": {"Config": [{"Subnet": "fd00::/64"}]}});
-        assert!(said(&plain, by_option).contains("`enable_ipv6`"));
-        assert!(said(&plain, by_subnet).contains("`enable_ipv6`"));
+        assert!(message(&plain, by_option).contains("`enable_ipv6`"));
+        assert!(message(&plain, by_subnet).contains("`enable_ipv6`"));
         let routed = json!({"EnableIPv4": true, "EnableIPv6": true, "Options": {"routed": ""}});
-        assert!(said(&routed, json!({"EnableIPv6": true})).contains("`routed`"));
-        assert_eq!(said(&routed, json!({"EnableIPv6": true, "Options": {"routed": "true"}})), "");
+        assert!(message(&routed, json!({"EnableIPv6": true})).contains("`routed`"));
+        assert_eq!(
+            message(&routed, json!({"EnableIPv6": true, "Options": {"routed": "true"}})),
+            ""
+        );
     }
 
     #[test]

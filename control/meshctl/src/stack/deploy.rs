@@ -9,18 +9,18 @@ use mesh_api::{
     ConfigReference, Network, NetworkCreated, Secret, SecretCreated, SecretReference, SecretSpec,
     Service, ServiceCreated, ServiceSpec,
 };
-use mesh_types::whole;
+use mesh_types::error_chain;
 use serde_json::Value;
 
 use super::{
     FileArgs, IMAGE, access,
     compare::{differences, fixed_setting},
-    name, of_stack,
+    empty_name, name,
     order::{Dependency, Step, order},
     prune::prune,
     services_of,
     spec::{Stack, stack},
-    unnamed,
+    with_stack_filter,
 };
 use crate::{
     client::{Client, escape, is_missing},
@@ -39,12 +39,13 @@ use crate::{
 pub(crate) struct DeployArgs {
     #[command(flatten)]
     files: FileArgs,
-    /// Remove the services of the stack that the files do not have
+    /// Remove the stack's services that the files no longer define
     #[arg(long)]
     prune: bool,
     #[command(flatten)]
     images: ImageArgs,
-    /// Send the login of `meshctl login` to the nodes, for their pulls
+    /// Send your registry credentials (see `meshctl login`) to the nodes, so they can pull the
+    /// images
     #[arg(long)]
     with_registry_auth: bool,
     /// Do not wait for the tasks to converge
@@ -56,12 +57,12 @@ pub(crate) struct DeployArgs {
     /// Do not show progress
     #[arg(short, long)]
     quiet: bool,
-    /// Its name, the first part of its objects' names
+    /// The stack's name, which prefixes its objects' names
     #[arg(value_parser = name)]
     stack: String,
 }
 
-/// When registries are asked which image a name means now.
+/// When an image's name is resolved to a digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Resolve {
     /// At each deployment
@@ -81,28 +82,30 @@ pub(super) struct ImageArgs {
 
 pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
     let mut file = args.files.load()?;
-    access::keep_allowed(client, &mut file).await?;
-    let (wanted, steps) = (stack(&args.stack, &file)?, order(&file)?);
-    let switches = unnamed::switches(client, &args.stack, &file, &wanted.services).await?;
+    access::retain_allowed(client, &mut file).await?;
+    let (desired, steps) = (stack(&args.stack, &file)?, order(&file)?);
+    let switches = empty_name::switches(client, &args.stack, &file, &desired.services).await?;
     if !switches.is_empty() {
         bail!("stack {} was not deployed: {}", args.stack, switches.join("; "));
     }
-    let keys = wanted.services.iter().flat_map(|spec| spec.labels.keys());
-    let setting = old_daemon::label(keys).or(old_daemon::networks(&wanted.networks));
+    let keys = desired.services.iter().flat_map(|spec| spec.labels.keys());
+    let setting = old_daemon::label(keys).or(old_daemon::networks(&desired.networks));
     old_daemon::check(client, setting).await?;
-    for network in &wanted.external {
+    for network in &desired.external {
         external(client, network).await?;
     }
-    let mut made = Vec::new();
-    let names = match apply_all(client, &args, wanted, &steps, &mut made).await {
+    let mut applied = Vec::new();
+    let names = match apply_all(client, &args, desired, &steps, &mut applied).await {
         Ok(names) => names,
-        Err(err) if made.is_empty() => return Err(err),
+        Err(err) if applied.is_empty() => return Err(err),
         // The error comes first, so the message starts the same way as when nothing was changed.
-        Err(err) => bail!(
-            "{}; done until then: {}; deploy again, and it goes on from there",
-            whole(&err),
-            made.join(", ")
-        ),
+        Err(err) => {
+            bail!(
+                "{}; applied so far: {}; deploy again to resume",
+                error_chain(&err),
+                applied.join(", ")
+            )
+        }
     };
     if args.detach {
         return Ok(());
@@ -119,7 +122,8 @@ async fn external(client: &Client, name: &str) -> Result<()> {
             bail!("the external network {name} is local to one node: create an overlay network")
         }
         Err(err) if is_missing(&err) => bail!(
-            "the external network {name} is not there: make it with `meshctl network create {name}`"
+            "the external network {name} does not exist: create it with `meshctl network create \
+             {name}`"
         ),
         Err(err) => Err(err),
     }
@@ -127,17 +131,17 @@ async fn external(client: &Client, name: &str) -> Result<()> {
 
 /// Looks up the ids of the external secrets and configs. A missing one must be detected before
 /// anything changes.
-async fn external_secrets_and_configs(client: &Client, wanted: &Stack) -> Result<Ids> {
+async fn external_secrets_and_configs(client: &Client, desired: &Stack) -> Result<Ids> {
     let mut ids = Ids::new();
-    for container in wanted.services.iter().flat_map(|spec| &spec.task_template.container_spec) {
+    for container in desired.services.iter().flat_map(|spec| &spec.task_template.container_spec) {
         let secrets = container.secrets.iter().map(|used| (Kind::Secret, &used.secret_name));
         let configs = container.configs.iter().map(|used| (Kind::Config, &used.config_name));
         for (kind, name) in secrets.chain(configs) {
-            let own = match kind {
-                Kind::Secret => &wanted.secrets,
-                Kind::Config => &wanted.configs,
+            let defined = match kind {
+                Kind::Secret => &desired.secrets,
+                Kind::Config => &desired.configs,
             };
-            if !own.iter().any(|own| own.name == *name) {
+            if !defined.iter().any(|defined| defined.name == *name) {
                 id_of(client, kind, name, &mut ids).await?;
             }
         }
@@ -145,52 +149,53 @@ async fn external_secrets_and_configs(client: &Client, wanted: &Stack) -> Result
     Ok(ids)
 }
 
-/// Applies all changes and records each in `made`. Returns the services to wait for.
+/// Applies all changes and records each in `applied`. Returns the services to wait for.
 async fn apply_all(
     client: &Client,
     args: &DeployArgs,
-    wanted: Stack,
+    desired: Stack,
     steps: &[Step],
-    made: &mut Vec<String>,
+    applied: &mut Vec<String>,
 ) -> Result<Vec<(String, Goal)>> {
-    let mut ids = external_secrets_and_configs(client, &wanted).await?;
+    let mut ids = external_secrets_and_configs(client, &desired).await?;
     // Do this before anything is removed: a secret or config whose file has changed aborts the
     // deployment.
-    for (kind, payloads) in [(Kind::Secret, &wanted.secrets), (Kind::Config, &wanted.configs)] {
-        for payload in payloads {
-            let id = create_or_update(client, kind, payload, made).await?;
-            ids.insert((kind.word(), payload.name.clone()), id);
+    for (kind, definitions) in [(Kind::Secret, &desired.secrets), (Kind::Config, &desired.configs)]
+    {
+        for definition in definitions {
+            let id = create_or_update(client, kind, definition, applied).await?;
+            ids.insert((kind.as_str(), definition.name.clone()), id);
         }
     }
-    let mut there = services_of(client, &args.stack).await?;
+    let mut existing = services_of(client, &args.stack).await?;
     if args.prune {
-        let (kept, surplus): (Vec<Service>, Vec<Service>) =
-            there.into_iter().partition(|service| {
-                wanted.services.iter().any(|spec| service.spec["Name"] == *spec.name)
+        let (defined, surplus): (Vec<Service>, Vec<Service>) =
+            existing.into_iter().partition(|service| {
+                desired.services.iter().any(|spec| service.spec["Name"] == *spec.name)
             });
-        prune(client, &args.stack, &surplus, made).await?;
-        there = kept;
+        prune(client, &args.stack, &surplus, applied).await?;
+        existing = defined;
     }
-    let networks: Vec<Network> = client.get(&of_stack("/networks", &args.stack)?).await?;
+    let networks: Vec<Network> = client.get(&with_stack_filter("/networks", &args.stack)?).await?;
     // The daemon repeats a network's warning for each service that joins it.
     let mut warnings = Printer::default();
-    for network in &wanted.networks {
-        if let Some(there) = networks.iter().find(|there| there.name == network.name) {
-            fixed_setting(there, network).into_iter().for_each(warning);
+    for network in &desired.networks {
+        if let Some(existing) = networks.iter().find(|existing| existing.name == network.name) {
+            fixed_setting(existing, network).into_iter().for_each(warning);
             continue;
         }
         print_line(format!("Creating network {}", network.name))?;
         let created = client.post::<NetworkCreated>("/networks/create", Some(network)).await;
-        let created = named("network", &network.name, created)?;
+        let created = with_object_name("network", &network.name, created)?;
         if !created.warning.is_empty() {
             warnings.print([created.warning]);
         }
-        made.push(format!("network {}", network.name));
+        applied.push(format!("network {}", network.name));
     }
     let networks = network::overlays(client).await?;
-    let (mut waited, mut goals) = (Vec::new(), BTreeMap::new());
+    let (mut to_wait_for, mut goals) = (Vec::new(), BTreeMap::new());
     let mut specs: BTreeMap<_, _> =
-        wanted.services.into_iter().map(|spec| (spec.name.clone(), spec)).collect();
+        desired.services.into_iter().map(|spec| (spec.name.clone(), spec)).collect();
     for (service, dependencies) in steps {
         let name = format!("{}_{service}", args.stack);
         let mut spec = specs.remove(&name).with_context(|| format!("{name} has no spec"))?;
@@ -199,23 +204,23 @@ async fn apply_all(
             wait_for(client, args, &name, dependency, goal).await?;
         }
         fill_in_ids(client, &mut spec, &mut ids).await?;
-        let before = there.iter().find(|service| service.spec["Name"] == *spec.name);
-        let (id, changed) = match before {
-            Some(before) => {
-                update(client, args, spec, before, &networks, made, &mut warnings).await?
+        let previous = existing.iter().find(|service| service.spec["Name"] == *spec.name);
+        let (id, changed) = match previous {
+            Some(previous) => {
+                update(client, args, spec, previous, &networks, applied, &mut warnings).await?
             }
-            None => (create(client, args, spec, made, &mut warnings).await?, true),
+            None => (create(client, args, spec, applied, &mut warnings).await?, true),
         };
         // If an earlier rollback led to the spec in the file, this deployment has not failed.
-        let status = before.and_then(|before| before.update_status.as_ref());
+        let status = previous.and_then(|previous| previous.update_status.as_ref());
         let rolled_back = status.is_some_and(|status| status.state.starts_with("rollback"));
         let goal = if rolled_back && !changed { Goal::Rollback } else { Goal::Update };
         goals.insert(service, goal);
-        if changed || !args.detach && !runs(client, &id).await? {
-            waited.push((name, goal));
+        if changed || !args.detach && !is_converged(client, &id).await? {
+            to_wait_for.push((name, goal));
         }
     }
-    Ok(waited)
+    Ok(to_wait_for)
 }
 
 /// Holds a service back until one of its dependencies meets its condition.
@@ -229,10 +234,10 @@ async fn wait_for(
     let service = format!("{}_{service}", args.stack);
     print_line(format!("Service {dependent} waits until {service} is {condition}"))?;
     let timeout = Duration::from_nanos(args.dependency_timeout);
-    let met =
+    let wait =
         progress::wait_for_state(client, &service, goal, condition.state(), timeout, args.quiet);
-    let Err(err) = met.await else { return Ok(()) };
-    let why = format!("{service} is not {condition}: {}", whole(&err));
+    let Err(err) = wait.await else { return Ok(()) };
+    let why = format!("{service} is not {condition}: {}", error_chain(&err));
     if *required {
         bail!("service {dependent} was not deployed: {why}; see `meshctl service ps {service}`");
     }
@@ -241,16 +246,16 @@ async fn wait_for(
 }
 
 /// Whether all the tasks that should run are running.
-async fn runs(client: &Client, id: &str) -> Result<bool> {
+async fn is_converged(client: &Client, id: &str) -> Result<bool> {
     let service: Service = client.get(&format!("/services/{id}")).await?;
     Ok(fetch_view(client, &service, false).await?.converged())
 }
 
 /// Prefixes an error with the kind and name of its object.
-fn named<T>(what: &str, name: &str, result: Result<T>) -> Result<T> {
+fn with_object_name<T>(noun: &str, name: &str, result: Result<T>) -> Result<T> {
     match result {
         Ok(value) => Ok(value),
-        Err(err) => bail!("{what} {name}: {}", whole(&err)),
+        Err(err) => bail!("{noun} {name}: {}", error_chain(&err)),
     }
 }
 
@@ -258,41 +263,45 @@ fn named<T>(what: &str, name: &str, result: Result<T>) -> Result<T> {
 async fn create_or_update(
     client: &Client,
     kind: Kind,
-    wanted: &SecretSpec,
-    made: &mut Vec<String>,
+    desired: &SecretSpec,
+    applied: &mut Vec<String>,
 ) -> Result<String> {
-    let (what, name) = (kind.word(), &wanted.name);
+    let (noun, name) = (kind.as_str(), &desired.name);
     let path = format!("{}/{}", kind.path(), escape(name));
     match client.get::<Secret>(&path).await {
-        Ok(there) => {
+        Ok(existing) => {
             // The API never returns a secret's content, so the daemon compares it during the
             // update.
-            if there.spec.data.is_some() && there.spec == *wanted {
-                return Ok(there.id);
+            if existing.spec.data.is_some() && existing.spec == *desired {
+                return Ok(existing.id);
             }
-            let update =
-                format!("{}/{}/update?version={}", kind.path(), there.id, there.version.index);
-            match client.post_unit(&update, Some(wanted)).await {
+            let update = format!(
+                "{}/{}/update?version={}",
+                kind.path(),
+                existing.id,
+                existing.version.index
+            );
+            match client.post_unit(&update, Some(desired)).await {
                 Err(err)
                     if crate::client::cause_of(&err) == Some(mesh_api::ErrorCause::Immutable) =>
                 {
                     bail!(
-                        "{what} {name}: its file has changed, or its driver or template_driver, \
-                         and the stored object is immutable ({}): give it another name with \
+                        "{noun} {name}: its file has changed (or its driver or template_driver), \
+                         but the stored object is immutable ({}): give it another name with \
                          `name:`",
-                        whole(&err)
+                        error_chain(&err)
                     )
                 }
-                result => named(what, name, result)?,
+                result => with_object_name(noun, name, result)?,
             }
-            Ok(there.id)
+            Ok(existing.id)
         }
         Err(err) if is_missing(&err) => {
-            print_line(format!("Creating {what} {name}"))?;
+            print_line(format!("Creating {noun} {name}"))?;
             let path = format!("{}/create", kind.path());
-            let created = client.post::<SecretCreated>(&path, Some(wanted)).await;
-            let created = named(what, name, created)?;
-            made.push(format!("{what} {name}"));
+            let created = client.post::<SecretCreated>(&path, Some(desired)).await;
+            let created = with_object_name(noun, name, created)?;
+            applied.push(format!("{noun} {name}"));
             Ok(created.id)
         }
         Err(err) => Err(err),
@@ -318,7 +327,7 @@ pub(super) async fn fill_in_ids(
 }
 
 async fn id_of(client: &Client, kind: Kind, name: &str, ids: &mut Ids) -> Result<String> {
-    let key = (kind.word(), name.to_owned());
+    let key = (kind.as_str(), name.to_owned());
     if let Some(id) = ids.get(&key) {
         return Ok(id.clone());
     }
@@ -333,33 +342,34 @@ pub(super) async fn pin(
     client: &Client,
     images: ImageArgs,
     spec: &mut ServiceSpec,
-    before: Option<&ServiceSpec>,
+    previous: Option<&ServiceSpec>,
 ) {
-    let same = before.filter(|before| {
-        let names = before.labels.get(IMAGE).zip(spec.labels.get(IMAGE));
+    let same = previous.filter(|previous| {
+        let names = previous.labels.get(IMAGE).zip(spec.labels.get(IMAGE));
         names.is_some_and(|(old, new)| same_image(old, new))
     });
-    let asks = match images.resolve_image {
+    let should_resolve = match images.resolve_image {
         Resolve::Always => true,
         Resolve::Changed => same.is_none(),
         Resolve::Never => false,
     };
     let Some(container) = &mut spec.task_template.container_spec else { return };
     let mut platforms = Vec::new();
-    if asks {
+    if should_resolve {
         (container.image, platforms) = resolved(client, &container.image).await;
     }
-    if let Some(before) = same.filter(|_| !container.image.contains('@'))
-        && let Some(known) = &before.task_template.container_spec
+    if let Some(previous) = same.filter(|_| !container.image.contains('@'))
+        && let Some(deployed) = &previous.task_template.container_spec
     {
-        container.image.clone_from(&known.image);
-        platforms = before.task_template.placement.clone().unwrap_or_default().platforms;
+        container.image.clone_from(&deployed.image);
+        platforms = previous.task_template.placement.clone().unwrap_or_default().platforms;
     }
     // The stock CLI shortens names. Another spelling is no reason to update a service.
-    if let Some(known) = before.and_then(|before| before.task_template.container_spec.as_ref())
-        && same_image(&known.image, &container.image)
+    if let Some(deployed) =
+        previous.and_then(|previous| previous.task_template.container_spec.as_ref())
+        && same_image(&deployed.image, &container.image)
     {
-        container.image.clone_from(&known.image);
+        container.image.clone_from(&deployed.image);
     }
     spec.task_template.placement.get_or_insert_default().platforms = platforms;
 }
@@ -378,16 +388,16 @@ async fn create(
     client: &Client,
     args: &DeployArgs,
     mut spec: ServiceSpec,
-    made: &mut Vec<String>,
+    applied: &mut Vec<String>,
     warnings: &mut Printer,
 ) -> Result<String> {
     print_line(format!("Creating service {}", spec.name))?;
     pin(client, args.images, &mut spec, None).await;
     let sender = sender(client, args, &spec)?;
     let created = sender.post::<ServiceCreated>("/services/create", Some(&spec)).await;
-    let created = named("service", &spec.name, created)?;
+    let created = with_object_name("service", &spec.name, created)?;
     warnings.print(created.warnings.into_iter().flatten());
-    made.push(format!("service {}", spec.name));
+    applied.push(format!("service {}", spec.name));
     Ok(created.id)
 }
 
@@ -398,36 +408,36 @@ async fn update(
     mut spec: ServiceSpec,
     service: &Service,
     networks: &[Network],
-    made: &mut Vec<String>,
+    applied: &mut Vec<String>,
     warnings: &mut Printer,
 ) -> Result<(String, bool)> {
-    let before = spec_of(service)?;
-    pin(client, args.images, &mut spec, Some(&before)).await;
-    spec.task_template.force_update = before.task_template.force_update;
+    let previous = spec_of(service)?;
+    pin(client, args.images, &mut spec, Some(&previous)).await;
+    spec.task_template.force_update = previous.task_template.force_update;
     let state = service.update_status.as_ref().map_or("", |status| &status.state);
     // A paused update or rollback is retried.
-    let over = !["paused", "rollback_paused"].contains(&state);
+    let is_unpaused = !["paused", "rollback_paused"].contains(&state);
     // Any update runs an unscheduled job again, so force an update only if the job failed.
     let unscheduled = service.job_status.as_ref().filter(|run| run.next_execution.is_empty());
-    let again = unscheduled.map_or(args.with_registry_auth, |run| {
+    let must_resend = unscheduled.map_or(args.with_registry_auth, |run| {
         run.failed_tasks > 0 && run.failed_tasks + run.completed_tasks == run.total_tasks
     });
-    if over && !again && differences(&before, &spec, networks)?.is_empty() {
+    if is_unpaused && !must_resend && differences(&previous, &spec, networks)?.is_empty() {
         print_line(format!("Service {} is up to date", spec.name))?;
         return Ok((service.id.clone(), false));
     }
     print_line(format!("Updating service {} (id: {})", spec.name, service.id))?;
     let sender = sender(client, args, &spec)?;
     let path = format!("/services/{}", service.id);
-    let wanted = serde_json::to_value(&spec)?;
+    let desired = serde_json::to_value(&spec)?;
     let replace = |spec: &mut Value| {
-        spec.clone_from(&wanted);
+        spec.clone_from(&desired);
         Ok(())
     };
     let updated = sender.modify("/services", &path, "", replace).await;
-    let (id, answer) = named("service", &spec.name, updated)?;
-    let texts = answer["Warnings"].as_array().into_iter().flatten();
+    let (id, response) = with_object_name("service", &spec.name, updated)?;
+    let texts = response["Warnings"].as_array().into_iter().flatten();
     warnings.print(texts.filter_map(Value::as_str).map(str::to_owned));
-    made.push(format!("service {}", spec.name));
+    applied.push(format!("service {}", spec.name));
     Ok((id, true))
 }

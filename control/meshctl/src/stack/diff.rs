@@ -9,9 +9,9 @@ use super::{
     FileArgs, access,
     compare::{differences, fixed_setting},
     deploy::{ImageArgs, fill_in_ids, pin},
-    name, of_stack, services_of,
+    empty_name, name, services_of,
     spec::stack,
-    unnamed,
+    with_stack_filter,
 };
 use crate::{
     client::{Client, escape, is_missing},
@@ -28,40 +28,41 @@ pub(crate) struct DiffArgs {
     files: FileArgs,
     #[command(flatten)]
     images: ImageArgs,
-    /// Its name
+    /// The stack's name
     #[arg(value_parser = name)]
     stack: String,
 }
 
 pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
     let mut file = args.files.load()?;
-    access::keep_allowed(client, &mut file).await?;
-    let wanted = stack(&args.stack, &file)?;
+    access::retain_allowed(client, &mut file).await?;
+    let desired = stack(&args.stack, &file)?;
     let services = services_of(client, &args.stack).await?;
     if !services.is_empty() && matches!(client.host().transport, Transport::Tls { .. }) {
-        check_sees_whole_specs(&client.get("/mesh/self").await?, &args.stack)?;
+        check_not_redacted(&client.get("/mesh/self").await?, &args.stack)?;
     }
-    let switches = unnamed::switches(client, &args.stack, &file, &wanted.services).await?;
+    let switches = empty_name::switches(client, &args.stack, &file, &desired.services).await?;
     let mut lines: Vec<String> = switches.iter().map(|why| format!("! {why}")).collect();
     let mut hidden = Vec::new();
-    let there: Vec<Network> = client.get(&of_stack("/networks", &args.stack)?).await?;
-    for network in &wanted.networks {
-        match there.iter().find(|there| there.name == network.name) {
+    let existing: Vec<Network> = client.get(&with_stack_filter("/networks", &args.stack)?).await?;
+    for network in &desired.networks {
+        match existing.iter().find(|existing| existing.name == network.name) {
             None => lines.push(format!("+ network {}", network.name)),
-            Some(there) => {
-                lines.extend(fixed_setting(there, network).map(|why| format!("! {why}")))
+            Some(existing) => {
+                lines.extend(fixed_setting(existing, network).map(|why| format!("! {why}")))
             }
         }
     }
-    for (kind, payloads) in [(Kind::Secret, &wanted.secrets), (Kind::Config, &wanted.configs)] {
-        for payload in payloads {
-            let (what, name) = (kind.word(), &payload.name);
+    for (kind, definitions) in [(Kind::Secret, &desired.secrets), (Kind::Config, &desired.configs)]
+    {
+        for definition in definitions {
+            let (noun, name) = (kind.as_str(), &definition.name);
             match client.get::<Secret>(&format!("{}/{}", kind.path(), escape(name))).await {
-                Err(err) if is_missing(&err) => lines.push(format!("+ {what} {name}")),
+                Err(err) if is_missing(&err) => lines.push(format!("+ {noun} {name}")),
                 Err(err) => return Err(err),
-                Ok(there) => {
-                    lines.extend(payload_change(what, &there.spec, payload));
-                    if there.spec.data.is_none() && payload.data.is_some() {
+                Ok(existing) => {
+                    lines.extend(secret_or_config_change(noun, &existing.spec, definition));
+                    if existing.spec.data.is_none() && definition.data.is_some() {
                         hidden.push(name);
                     }
                 }
@@ -71,12 +72,13 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
     let networks = network::overlays(client).await?;
     for service in &services {
         let name = service.spec["Name"].as_str().unwrap_or_default();
-        if !wanted.services.iter().any(|wanted| wanted.name == name) {
+        if !desired.services.iter().any(|desired| desired.name == name) {
             lines.push(format!("- service {name}: the files do not have it; --prune removes it"));
         }
     }
-    for mut spec in wanted.services {
-        let Some(service) = services.iter().find(|there| there.spec["Name"] == *spec.name) else {
+    for mut spec in desired.services {
+        let Some(service) = services.iter().find(|existing| existing.spec["Name"] == *spec.name)
+        else {
             lines.push(format!("+ service {}", spec.name));
             continue;
         };
@@ -103,7 +105,7 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
 }
 
 /// A comparison with redacted specs would invent some changes and miss others.
-fn check_sees_whole_specs(user: &User, stack: &str) -> Result<()> {
+fn check_not_redacted(user: &User, stack: &str) -> Result<()> {
     let is_own = user.spec.stacks.contains(stack) || user.owned_stacks.contains(stack);
     let (role, name) = (&user.spec.role, &user.name);
     ensure!(
@@ -115,35 +117,33 @@ fn check_sees_whole_specs(user: &User, stack: &str) -> Result<()> {
 }
 
 /// Describes how a secret or config differs, as far as the API reveals.
-fn payload_change(what: &str, old: &SecretSpec, new: &SecretSpec) -> Option<String> {
+fn secret_or_config_change(noun: &str, old: &SecretSpec, new: &SecretSpec) -> Option<String> {
     let name = &new.name;
-    let fixed = [
+    let immutable = [
         ("file", old.data.is_some() && old.data != new.data),
         ("driver", old.driver != new.driver),
         ("template_driver", old.templating != new.templating),
     ];
-    if let Some((key, _)) = fixed.iter().find(|(_, changed)| *changed) {
-        return Some(format!("! {what} {name}: its {key} has changed: give it another name"));
+    if let Some((key, _)) = immutable.iter().find(|(_, changed)| *changed) {
+        return Some(format!("! {noun} {name}: its {key} has changed: give it another name"));
     }
-    (old.labels != new.labels).then(|| format!("~ {what} {name}: labels"))
+    (old.labels != new.labels).then(|| format!("~ {noun} {name}: labels"))
 }
 
 /// Returns one line for a changed service and one for each field that would change.
 fn changes(old: &ServiceSpec, new: &ServiceSpec, networks: &[Network]) -> Result<Vec<String>> {
-    let found = differences(old, new, networks)?;
+    let changed = differences(old, new, networks)?;
     let mut lines = Vec::new();
-    if !found.is_empty() {
+    if !changed.is_empty() {
         lines.push(format!("~ service {}", new.name));
     }
-    let shown = |value: &Value| match value {
+    let describe = |value: &Value| match value {
         Value::Null => "nothing".to_owned(),
         value => value.to_string(),
     };
-    lines.extend(
-        found.iter().map(|one| {
-            format!("    {}: {} becomes {}", one.path, shown(&one.old), shown(&one.new))
-        }),
-    );
+    lines.extend(changed.iter().map(|change| {
+        format!("    {}: {} becomes {}", change.path, describe(&change.old), describe(&change.new))
+    }));
     Ok(lines)
 }
 
@@ -158,7 +158,7 @@ mod tests {
             user.spec.role = role.into();
             user.spec.stacks.insert("given".into());
             user.owned_stacks.insert("owned".into());
-            ["given", "owned", "other"].map(|stack| check_sees_whole_specs(&user, stack).is_ok())
+            ["given", "owned", "other"].map(|stack| check_not_redacted(&user, stack).is_ok())
         };
         assert_eq!(compares("admin"), [true; 3]);
         assert_eq!(compares("deployer"), [true, true, false]);

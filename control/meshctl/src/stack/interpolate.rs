@@ -3,7 +3,7 @@
 
 use anyhow::{Result, bail};
 
-use super::yaml::{Node, Place, Value};
+use super::yaml::{Node, Position, Value};
 
 /// Looks up an environment variable.
 pub(super) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -14,33 +14,38 @@ pub(super) struct Findings {
     /// Variables that are used but not set.
     pub(super) unset: Vec<String>,
     /// Defaults whose `$` was probably meant as a variable or an escape.
-    pub(super) notes: Vec<String>,
+    pub(super) warnings: Vec<String>,
 }
 
 /// Substitutes the variables in all strings below a node. The result of a substitution is always a
 /// string.
-pub(super) fn fill_in(node: &mut Node, lookup: Lookup<'_>, found: &mut Findings) -> Result<()> {
+pub(super) fn fill_in(node: &mut Node, lookup: Lookup<'_>, findings: &mut Findings) -> Result<()> {
     match &mut node.value {
         Value::Plain(text) | Value::Text(text) if text.contains('$') => {
-            node.value = Value::Text(substituted(text, &node.at, lookup, found)?);
+            node.value = Value::Text(substitute(text, &node.at, lookup, findings)?);
         }
         Value::List(items) => {
-            items.iter_mut().try_for_each(|item| fill_in(item, lookup, found))?;
+            items.iter_mut().try_for_each(|item| fill_in(item, lookup, findings))?;
         }
         Value::Map(fields) => {
-            fields.iter_mut().try_for_each(|(_, value)| fill_in(value, lookup, found))?;
+            fields.iter_mut().try_for_each(|(_, value)| fill_in(value, lookup, findings))?;
         }
         _ => {}
     }
     Ok(())
 }
 
-fn substituted(text: &str, at: &Place, lookup: Lookup<'_>, found: &mut Findings) -> Result<String> {
-    let (mut made, mut rest) = (String::new(), text);
+fn substitute(
+    text: &str,
+    at: &Position,
+    lookup: Lookup<'_>,
+    findings: &mut Findings,
+) -> Result<String> {
+    let (mut result, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once('$') {
-        made.push_str(before);
+        result.push_str(before);
         if let Some(after) = after.strip_prefix('$') {
-            made.push('$');
+            result.push('$');
             rest = after;
             continue;
         }
@@ -52,11 +57,11 @@ fn substituted(text: &str, at: &Place, lookup: Lookup<'_>, found: &mut Findings)
         if braced.is_none() {
             if after.starts_with(['-', '?']) || after.starts_with(":-") || after.starts_with(":?") {
                 bail!(
-                    "{at}: `{text}`: the stock CLI takes what follows `${name}` for its default: \
+                    "{at}: `{text}`: Docker's CLI treats the text after `${name}` as its default: \
                      write `${{{name}}}`"
                 );
             }
-            made.push_str(&value(name, lookup, found));
+            result.push_str(&value(name, lookup, findings));
             rest = after;
             continue;
         }
@@ -67,52 +72,53 @@ fn substituted(text: &str, at: &Place, lookup: Lookup<'_>, found: &mut Findings)
         if operation.contains("${") {
             bail!("{at}: `{text}`: a default is plain text here, without variables");
         }
-        made.push_str(&operated(name, operation, text, at, lookup, found)?);
+        result.push_str(&evaluate(name, operation, text, at, lookup, findings)?);
         rest = after;
     }
-    Ok(made + rest)
+    Ok(result + rest)
 }
 
 /// Evaluates `${NAME…}`, where `operation` is the text after the name.
-fn operated(
+fn evaluate(
     name: &str,
     operation: &str,
     text: &str,
-    at: &Place,
+    at: &Position,
     lookup: Lookup<'_>,
-    found: &mut Findings,
+    findings: &mut Findings,
 ) -> Result<String> {
     if operation.is_empty() {
-        return Ok(value(name, lookup, found));
+        return Ok(value(name, lookup, findings));
     }
-    let (empty_counts, operation) = match operation.strip_prefix(':') {
+    let (allow_empty, operation) = match operation.strip_prefix(':') {
         Some(operation) => (false, operation),
         None => (true, operation),
     };
-    let value = lookup(name).filter(|value| empty_counts || !value.is_empty());
+    let value = lookup(name).filter(|value| allow_empty || !value.is_empty());
     match (operation.split_at_checked(1), value) {
         (Some(("-" | "?", _)), Some(value)) => Ok(value),
         (Some(("-", default)), None) => {
             if expects_substitution(default, lookup) {
-                let note =
-                    format!("{at}: the default of {name} is plain text: each `$` in it stays");
-                found.notes.push(note);
+                let note = format!(
+                    "{at}: the default of {name} is plain text: a `$` in it is not expanded"
+                );
+                findings.warnings.push(note);
             }
             Ok(default.to_owned())
         }
-        (Some(("?", "")), None) => bail!("{at}: the variable {name} has to be set"),
-        (Some(("?", why)), None) => bail!("{at}: the variable {name} has to be set: {why}"),
+        (Some(("?", "")), None) => bail!("{at}: the variable {name} must be set"),
+        (Some(("?", why)), None) => bail!("{at}: the variable {name} must be set: {why}"),
         _ => bail!(
-            "{at}: `{text}`: after a variable's name come `}}`, `:-default`, `-default`, \
+            "{at}: `{text}`: a variable's name must be followed by `}}`, `:-default`, `-default`, \
              `:?message` or `?message`; for a `$` write `$$`"
         ),
     }
 }
 
-fn value(name: &str, lookup: Lookup<'_>, found: &mut Findings) -> String {
+fn value(name: &str, lookup: Lookup<'_>, findings: &mut Findings) -> String {
     lookup(name).unwrap_or_else(|| {
-        if !found.unset.iter().any(|other| other == name) {
-            found.unset.push(name.to_owned());
+        if !findings.unset.iter().any(|other| other == name) {
+            findings.unset.push(name.to_owned());
         }
         String::new()
     })
@@ -138,21 +144,21 @@ mod tests {
     use super::*;
 
     fn filled(text: &str) -> Result<(Value, Findings)> {
-        let at = Place { file: "f".into(), line: 7 };
+        let at = Position { file: "f".into(), line: 7 };
         let mut node = Node { at, value: Value::Plain(text.to_owned()) };
-        let mut found = Findings::default();
+        let mut findings = Findings::default();
         let lookup = |name: &str| match name {
             "A" => Some("a".to_owned()),
             "EMPTY" => Some(String::new()),
             _ => None,
         };
-        fill_in(&mut node, &lookup, &mut found)?;
-        Ok((node.value, found))
+        fill_in(&mut node, &lookup, &mut findings)?;
+        Ok((node.value, findings))
     }
 
     #[test]
     fn variables_are_those_of_the_stock_cli() {
-        for (text, made) in [
+        for (text, result) in [
             ("x${A}y$A.z", "xaya.z"),
             ("$$A $${A}", "$A ${A}"),
             ("${NO:-x y}|${NO-}|${EMPTY:-d}|${EMPTY-d}|${A:-d}", "x y||d||a"),
@@ -162,21 +168,24 @@ mod tests {
         ] {
             assert_eq!(
                 filled(text).unwrap(),
-                (Value::Text(made.to_owned()), Findings::default()),
+                (Value::Text(result.to_owned()), Findings::default()),
                 "{text}"
             );
         }
         assert_eq!(filled("5").unwrap().0, Value::Plain("5".to_owned()));
-        let (value, found) = filled("$NO$NO").unwrap();
-        assert_eq!((value, found.unset), (Value::Text(String::new()), vec!["NO".to_owned()]));
+        let (value, findings) = filled("$NO$NO").unwrap();
+        assert_eq!((value, findings.unset), (Value::Text(String::new()), vec!["NO".to_owned()]));
     }
 
     #[test]
     fn a_default_that_looks_like_a_variable_stays_with_a_warning() {
         for default in ["$A/x", "a$$b"] {
-            let (value, found) = filled(&format!("${{NO:-{default}}}")).unwrap();
+            let (value, findings) = filled(&format!("${{NO:-{default}}}")).unwrap();
             assert_eq!(value, Value::Text(default.to_owned()));
-            assert_eq!(found.notes, ["f:7: the default of NO is plain text: each `$` in it stays"]);
+            assert_eq!(
+                findings.warnings,
+                ["f:7: the default of NO is plain text: a `$` in it is not expanded"]
+            );
         }
     }
 
@@ -185,8 +194,8 @@ mod tests {
         for (text, fragment) in [
             ("app:$A-alpine", "write `${A}`"),
             ("$A:-x", "write `${A}`"),
-            ("${NO:?set it}", "NO has to be set: set it"),
-            ("${EMPTY:?}", "EMPTY has to be set"),
+            ("${NO:?set it}", "NO must be set: set it"),
+            ("${EMPTY:?}", "EMPTY must be set"),
             ("5$", "write `$$`"),
             ("${A", "missing"),
             ("${1A}", "name is missing"),

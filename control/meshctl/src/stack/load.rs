@@ -9,14 +9,14 @@ use std::{
 use anyhow::{Context, Result, bail};
 
 use super::{
+    extends::Reuse,
     interpolate::{Findings, Lookup, fill_in},
+    normalize::normalize,
     order::order,
-    reuse::Reuse,
     schema::{FILE, Kind},
-    shape::shape,
-    yaml::{Node, Place, Value, parse},
+    yaml::{Node, Position, Value, parse},
 };
-use crate::{env_file, text::decode, unknown::did_you_mean};
+use crate::{encoding::decode, env_file, usage_errors::did_you_mean};
 
 /// The size limit for every file that a stack reads.
 const BYTES_MAX: u64 = 4 << 20;
@@ -25,14 +25,14 @@ const BYTES_MAX: u64 = 4 << 20;
 pub(super) const DEFAULT_NETWORK: &str = "default";
 
 /// The settings and warnings for reading a stack's files.
-pub(super) struct Reading<'a> {
+pub(super) struct Loader<'a> {
     /// The base directory for relative paths.
     pub(super) dir: PathBuf,
     pub(super) environment: Lookup<'a>,
     /// If true, variables are not substituted.
-    pub(super) keep_variables: bool,
+    pub(super) skip_interpolation: bool,
     /// The warnings collected so far.
-    pub(super) notes: Vec<String>,
+    pub(super) warnings: Vec<String>,
 }
 
 /// Reads a file, or standard input for `-`.
@@ -57,53 +57,55 @@ pub(super) fn directory(files: &[String]) -> Result<PathBuf> {
     Ok(cleaned(absolute.parent().unwrap_or(Path::new("/"))))
 }
 
-impl Reading<'_> {
+impl Loader<'_> {
     /// Merges all files, with later files overriding earlier ones, and validates the result. Each
     /// file comes with a name for messages.
     pub(super) fn load(&mut self, files: &[(String, Vec<u8>)]) -> Result<Node> {
         let dir = self.dir.clone();
-        let whole = Reuse::new(self).project(dir, files)?;
-        check(&whole)?;
-        order(&whole)?;
-        Ok(whole)
+        let merged = Reuse::new(self).project(dir, files)?;
+        check(&merged)?;
+        order(&merged)?;
+        Ok(merged)
     }
 
     /// Parses one file and normalizes it, as far as that needs no other file.
-    pub(super) fn shaped(&mut self, name: &str, bytes: &[u8]) -> Result<Node> {
+    pub(super) fn parse_normalized(&mut self, name: &str, bytes: &[u8]) -> Result<Node> {
         let text = decode(bytes).with_context(|| format!("cannot read {name}"))?;
-        let mut file = parse(name, &text, &mut self.notes)?;
+        let mut file = parse(name, &text, &mut self.warnings)?;
         if !matches!(file.value, Value::Map(_)) {
             bail!(
                 "{}: this is not a Compose file: expected top-level keys such as `services:`",
                 file.at
             );
         }
-        if !self.keep_variables {
-            let mut found = Findings::default();
-            fill_in(&mut file, self.environment, &mut found)?;
-            self.notes.append(&mut found.notes);
-            for variable in found.unset {
-                let note = format!("{name}: the variable {variable} is not set, and empty here");
+        if !self.skip_interpolation {
+            let mut findings = Findings::default();
+            fill_in(&mut file, self.environment, &mut findings)?;
+            self.warnings.append(&mut findings.warnings);
+            for variable in findings.unset {
+                let note = format!(
+                    "{name}: the variable {variable} is not set, so it is treated as empty"
+                );
                 let dot_env = self.dir.join(".env").exists();
-                let hint = "; stacks do not read .env: `set -a; . ./.env; set +a` does";
-                self.notes.push(note + if dot_env { hint } else { "" });
+                let hint = "; stacks do not read .env: load it with `set -a; . ./.env; set +a`";
+                self.warnings.push(note + if dot_env { hint } else { "" });
             }
         }
-        shape(file, Kind::Fields(FILE), "", &mut self.notes)
+        normalize(file, Kind::Fields(FILE), "", &mut self.warnings)
     }
 
-    /// Like [`Self::shaped`], but also makes paths absolute and reads each `env_file`.
-    pub(super) fn one(&mut self, name: &str, bytes: &[u8]) -> Result<Node> {
-        let mut file = self.shaped(name, bytes)?;
-        self.locate_reused(&mut file);
-        for (service, node) in below(&mut file, "services") {
+    /// Like [`Self::parse_normalized`], but also makes paths absolute and reads each `env_file`.
+    pub(super) fn load_file(&mut self, name: &str, bytes: &[u8]) -> Result<Node> {
+        let mut file = self.parse_normalized(name, bytes)?;
+        self.resolve_reused_paths(&mut file);
+        for (service, node) in objects_mut(&mut file, "services") {
             self.variables(service, node)?;
             self.paths(service, node)?;
         }
         for kind in ["networks", "volumes", "secrets", "configs"] {
-            for (name, node) in below(&mut file, kind) {
+            for (name, node) in objects_mut(&mut file, kind) {
                 drop_empty_drivers(node);
-                normalize_external(kind, name, node, &mut self.notes)?;
+                normalize_external(kind, name, node, &mut self.warnings)?;
                 if let Some(file) = node.text("file") {
                     let file = self.path(&file);
                     node.set("file", Value::Text(file));
@@ -118,11 +120,11 @@ impl Reading<'_> {
     fn variables(&mut self, name: &str, service: &mut Node) -> Result<()> {
         let environment = self.environment;
         let mut all: Vec<(String, Node)> = Vec::new();
-        let mut add = |name: String, at: Place, value: Value| {
-            let given =
+        let mut add = |name: String, at: Position, value: Value| {
+            let explicit =
                 if value == Value::Text(String::new()) { Value::Null } else { value.clone() };
-            let value = match (given, environment(&name)) {
-                (Value::Null, Some(here)) => Value::Text(here),
+            let value = match (explicit, environment(&name)) {
+                (Value::Null, Some(inherited)) => Value::Text(inherited),
                 _ => value,
             };
             all.retain(|(other, _)| *other != name);
@@ -136,7 +138,7 @@ impl Reading<'_> {
             let path = self.path(file.as_text().unwrap_or_default());
             let location = || format!("{at}: services.{name}.env_file");
             let lines = read(&path).and_then(|bytes| {
-                env_file::variables(&path, &bytes, env_file::BadName::Refuse, &mut self.notes)
+                env_file::variables(&path, &bytes, env_file::BadName::Refuse, &mut self.warnings)
             });
             for line in lines.with_context(location)? {
                 let (name, value) = match line.split_once('=') {
@@ -148,8 +150,8 @@ impl Reading<'_> {
                 }
             }
         }
-        if let Some(Node { value: Value::Map(own), .. }) = service.take("environment") {
-            own.into_iter().for_each(|(name, node)| add(name, node.at, node.value));
+        if let Some(Node { value: Value::Map(inline), .. }) = service.take("environment") {
+            inline.into_iter().for_each(|(name, node)| add(name, node.at, node.value));
         }
         if !all.is_empty() {
             service.set("environment", Value::Map(all));
@@ -161,7 +163,7 @@ impl Reading<'_> {
     fn paths(&self, name: &str, service: &mut Node) -> Result<()> {
         let Some(mut volumes) = service.take("volumes") else { return Ok(()) };
         if let Value::List(mounts) = &mut volumes.value {
-            for mount in mounts.iter_mut().filter(|mount| is(mount, "type", "bind")) {
+            for mount in mounts.iter_mut().filter(|mount| has_text(mount, "type", "bind")) {
                 let Some(source) = mount.text("source").filter(|path| !path.is_empty()) else {
                     bail!("{}: services.{name}.volumes: a bind needs a source", mount.at);
                 };
@@ -188,30 +190,30 @@ impl Reading<'_> {
 
 /// Removes `.` and `..` from a path, as the stock CLI does.
 fn cleaned(path: &Path) -> PathBuf {
-    let mut made = PathBuf::new();
+    let mut result = PathBuf::new();
     for part in path.components() {
         match part {
-            Component::ParentDir => drop(made.pop()),
+            Component::ParentDir => drop(result.pop()),
             Component::CurDir => {}
-            part => made.push(part),
+            part => result.push(part),
         }
     }
-    made
+    result
 }
 
-fn is(node: &Node, key: &str, text: &str) -> bool {
+fn has_text(node: &Node, key: &str, text: &str) -> bool {
     node.get(key).and_then(Node::as_text) == Some(text)
 }
 
 /// Iterates over the named objects under a key, such as the services under `services`.
-pub(super) fn below<'a>(
+pub(super) fn objects_mut<'a>(
     file: &'a mut Node,
     key: &str,
 ) -> impl Iterator<Item = (&'a str, &'a mut Node)> + use<'a> {
     let fields =
         if let Value::Map(fields) = &mut file.value { fields.as_mut_slice() } else { &mut [] };
-    let of_key = fields.iter_mut().find(|(name, _)| name == key);
-    let all = of_key.and_then(|(_, node)| match &mut node.value {
+    let section = fields.iter_mut().find(|(name, _)| name == key);
+    let all = section.and_then(|(_, node)| match &mut node.value {
         Value::Map(fields) => Some(fields.as_mut_slice()),
         _ => None,
     });
@@ -222,7 +224,7 @@ pub(super) fn below<'a>(
 /// driver.
 fn drop_empty_drivers(node: &mut Node) {
     for key in ["driver", "template_driver"] {
-        if is(node, key, "") {
+        if has_text(node, key, "") {
             node.take(key);
         }
     }
@@ -232,12 +234,12 @@ fn drop_empty_drivers(node: &mut Node) {
 }
 
 /// Turns `external` into a boolean, and moves the name under it to `name`. An empty name stays
-/// empty, so that [`super::unnamed`] can find it.
+/// empty, so that [`super::empty_name`] can find it.
 fn normalize_external(
     kind: &str,
     name: &str,
     node: &mut Node,
-    notes: &mut Vec<String>,
+    warnings: &mut Vec<String>,
 ) -> Result<()> {
     let at = node.at.clone();
     let old_name = match node.take("external").map(|node| node.value) {
@@ -254,7 +256,7 @@ fn normalize_external(
         }
         Some(_) => None,
     };
-    const MADE_WITH: [&str; 10] = [
+    const CREATION_KEYS: [&str; 10] = [
         "attachable",
         "driver",
         "driver_opts",
@@ -266,23 +268,23 @@ fn normalize_external(
         "labels",
         "template_driver",
     ];
-    for other in MADE_WITH {
+    for other in CREATION_KEYS {
         if let Some(other_node) = node.take(other) {
             let at = &other_node.at;
-            notes.push(format!("{at}: {kind}.{name}.{other} is ignored: {name} is external"));
+            warnings.push(format!("{at}: {kind}.{name}.{other} is ignored: {name} is external"));
         }
     }
-    let given = match (old_name, node.text("name")) {
+    let explicit = match (old_name, node.text("name")) {
         (Some(old), Some(new)) if !old.is_empty() && !new.is_empty() => {
             bail!("{at}: {kind}.{name} has two names: leave out the one under `external`")
         }
         (Some(old), Some(new)) => Some(if old.is_empty() { new } else { old }),
         (old, new) => old.or(new),
     };
-    if given.as_deref() == Some("") {
-        notes.push(format!("{at}: {kind}.{name} has an empty name, so `{name}` itself is used"));
+    if explicit.as_deref() == Some("") {
+        warnings.push(format!("{at}: {kind}.{name} has an empty name, so `{name}` itself is used"));
     }
-    node.set("name", Value::Text(given.unwrap_or_else(|| name.to_owned())));
+    node.set("name", Value::Text(explicit.unwrap_or_else(|| name.to_owned())));
     node.set("external", Value::Flag(true));
     Ok(())
 }
@@ -292,25 +294,26 @@ fn normalize_external(
 fn check(file: &Node) -> Result<()> {
     let services = file.get("services").map(Node::fields).unwrap_or_default();
     if services.is_empty() {
-        bail!("{}: there are no services in it", file.at);
+        bail!("{}: there are no services in the file", file.at);
     }
     for (name, service) in services {
         let at = &service.at;
         if service.text("image").is_none_or(|image| image.is_empty()) {
             bail!("{at}: services.{name} has no image; stacks need an image from a registry");
         }
-        let joined = service.get("networks").map(Node::fields).unwrap_or_default();
-        let joined = joined.iter().map(|(name, node)| ("networks", name.clone(), &node.at));
-        let joined = joined.filter(|(_, name, _)| name != DEFAULT_NETWORK);
+        let networks = service.get("networks").map(Node::fields).unwrap_or_default();
+        let networks = networks.iter().map(|(name, node)| ("networks", name.clone(), &node.at));
+        let networks = networks.filter(|(_, name, _)| name != DEFAULT_NETWORK);
         let used = |kind: &'static str| {
             let source = move |item: &Node| item.text("source").unwrap_or_default();
             service.items(kind).iter().map(move |item| (kind, source(item), &item.at))
         };
         let mounted = service.items("volumes").iter().filter_map(|mount| {
-            let volume = mount.get("type").is_none() || is(mount, "type", "volume");
+            let volume = mount.get("type").is_none() || has_text(mount, "type", "volume");
             Some(("volumes", mount.text("source").filter(|_| volume)?, &mount.at))
         });
-        for (kind, used, at) in joined.chain(used("secrets")).chain(used("configs")).chain(mounted)
+        for (kind, used, at) in
+            networks.chain(used("secrets")).chain(used("configs")).chain(mounted)
         {
             // Docker would mount a new anonymous volume here, which hides the named volume's data.
             if used.is_empty() {
@@ -320,7 +323,7 @@ fn check(file: &Node) -> Result<()> {
             if !known.iter().any(|(name, _)| *name == used) {
                 let hint = did_you_mean(&used, known.iter().map(|(name, _)| &**name), "");
                 bail!(
-                    "{at}: services.{name} uses `{used}`, which is not under the file's own \
+                    "{at}: services.{name} uses `{used}`, which is not defined in the top-level \
                      `{kind}`{hint}"
                 );
             }

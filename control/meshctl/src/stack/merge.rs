@@ -8,50 +8,54 @@ use super::{
     yaml::{Node, Value},
 };
 
-/// Merges a later file's value (`over`) into an earlier file's value (`base`).
-pub(super) fn merge(base: &mut Node, over: Node, kind: Kind) {
+/// Merges a later file's value (`overlay`) into an earlier file's value (`base`).
+pub(super) fn merge(base: &mut Node, overlay: Node, kind: Kind) {
     match kind {
         Kind::Fields(known) => {
             let other_driver = |node: &Node| node.text("driver").filter(|name| !name.is_empty());
             // One log driver's options do not apply to another driver.
-            if let (Some(old), Some(new)) = (other_driver(base), other_driver(&over))
+            if let (Some(old), Some(new)) = (other_driver(base), other_driver(&overlay))
                 && old != new
             {
-                *base = over;
+                *base = overlay;
                 return;
             }
             let kind_of = |key: &str| known.iter().find(|(name, _)| *name == key);
-            each(base, over, |key| kind_of(key).map_or(Kind::Text, |(_, kind)| *kind));
+            merge_maps(base, overlay, |key| kind_of(key).map_or(Kind::Text, |(_, kind)| *kind));
         }
         Kind::Services(known) => {
-            for (name, service) in fields(over) {
+            for (name, service) in fields(overlay) {
                 match base.get_mut(&name) {
-                    Some(have) => {
-                        merge(have, service, Kind::Fields(known));
-                        sort(have);
+                    Some(existing) => {
+                        merge(existing, service, Kind::Fields(known));
+                        sort(existing);
                     }
                     None => base.set(&name, service.value),
                 }
             }
         }
         Kind::Definitions(_) | Kind::Variables | Kind::Labels | Kind::Ulimits => {
-            each(base, over, |_| Kind::Text);
+            merge_maps(base, overlay, |_| Kind::Text);
         }
         // The later file's aliases replace the earlier ones.
-        Kind::Joined | Kind::Dependencies => each(base, over, |_| Kind::Labels),
-        Kind::Texts | Kind::Hosts | Kind::List(_) => items(base).extend(list(over)),
-        Kind::Tolerant(of) => merge(base, over, *of),
+        Kind::Networks | Kind::Dependencies => merge_maps(base, overlay, |_| Kind::Labels),
+        Kind::Texts | Kind::Hosts | Kind::List(_) => items(base).extend(list(overlay)),
+        Kind::Tolerant(inner) => merge(base, overlay, *inner),
         Kind::Ports => {
             // The later file's entries for a port replace all earlier ones, whatever their places.
-            let new = list(over.clone());
+            let new = list(overlay.clone());
             let replaced: BTreeSet<String> = new.iter().map(port_key).collect();
             items(base).retain(|port| !replaced.contains(&port_key(port)));
-            keyed(base, over, |port| format!("{} {:?}", port_key(port), port.text("host_ip")));
+            merge_by_key(base, overlay, |port| {
+                format!("{} {:?}", port_key(port), port.text("host_ip"))
+            });
         }
-        Kind::Mounts => keyed(base, over, |mount| mount.text("target").unwrap_or_default()),
-        Kind::Files => keyed(base, over, |used| used.text("source").unwrap_or_default()),
-        Kind::Words | Kind::Test if matches!(&over.value, Value::List(all) if all.is_empty()) => {}
-        _ => *base = over,
+        Kind::Mounts => {
+            merge_by_key(base, overlay, |mount| mount.text("target").unwrap_or_default())
+        }
+        Kind::Files => merge_by_key(base, overlay, |used| used.text("source").unwrap_or_default()),
+        Kind::Command | Kind::Test if overlay.value == Value::List(Vec::new()) => {}
+        _ => *base = overlay,
     }
 }
 
@@ -88,15 +92,15 @@ fn items(node: &mut Node) -> &mut Vec<Node> {
     }
     match &mut node.value {
         Value::List(items) => items,
-        _ => unreachable!("made above"),
+        _ => unreachable!("the value was set to a list above"),
     }
 }
 
 /// Merges two mappings key by key.
-fn each(base: &mut Node, over: Node, kind: impl Fn(&str) -> Kind) {
-    for (key, node) in fields(over) {
+fn merge_maps(base: &mut Node, overlay: Node, kind: impl Fn(&str) -> Kind) {
+    for (key, node) in fields(overlay) {
         match base.get_mut(&key) {
-            Some(have) => merge(have, node, kind(&key)),
+            Some(existing) => merge(existing, node, kind(&key)),
             None => {
                 if let Value::Map(fields) = &mut base.value {
                     fields.push((key, node));
@@ -107,10 +111,10 @@ fn each(base: &mut Node, over: Node, kind: impl Fn(&str) -> Kind) {
 }
 
 /// Appends the items of a list. Each new item replaces the existing items that have the same key.
-fn keyed(base: &mut Node, over: Node, key: impl Fn(&Node) -> String) {
-    let have = items(base);
-    for item in list(over) {
-        have.retain(|other| key(other) != key(&item));
-        have.push(item);
+fn merge_by_key(base: &mut Node, overlay: Node, key: impl Fn(&Node) -> String) {
+    let existing = items(base);
+    for item in list(overlay) {
+        existing.retain(|other| key(other) != key(&item));
+        existing.push(item);
     }
 }

@@ -5,24 +5,24 @@ mod access;
 mod compare;
 mod deploy;
 mod diff;
+mod empty_name;
+mod extends;
 mod interpolate;
-mod lenient;
 mod load;
 mod merge;
+mod normalize;
 mod order;
 mod portable;
 mod print;
 mod prune;
-mod reuse;
 mod scalar;
 mod schema;
-mod shape;
-mod short;
+mod short_syntax;
 mod spec;
 #[cfg(test)]
 mod tests;
-mod unnamed;
 mod yaml;
+mod yaml_compat;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -30,14 +30,14 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use mesh_api::{Network, Secret, Service, Task};
 
-use load::Reading;
+use load::Loader;
 pub(crate) use print::quoted;
 use yaml::Node;
 
 use crate::{
     client::{Client, escape, filter_query, is_missing},
     output::{
-        Format, ListArgs, Table, fields, for_each, natural, note, print_error, print_line,
+        Format, ListArgs, Table, fields, for_each, natural_key, note, print_error, print_line,
         verbatim, warning,
     },
     secret::Kind,
@@ -49,7 +49,7 @@ pub(crate) const NAMESPACE: &str = "com.docker.stack.namespace";
 /// The service label that holds the image as written in the file, before it is pinned to a digest.
 const IMAGE: &str = "com.docker.stack.image";
 /// The polling interval while waiting for tasks to end.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -58,11 +58,11 @@ pub(crate) enum Command {
     Deploy(deploy::DeployArgs),
     /// Show what a deployment would change
     Diff(diff::DiffArgs),
-    /// Print Compose files as one, with all variables filled in
+    /// Print the merged Compose files, with variables substituted
     Config {
         #[command(flatten)]
         files: FileArgs,
-        /// Leave variables as they are written
+        /// Do not substitute variables
         #[arg(long)]
         skip_interpolation: bool,
     },
@@ -74,7 +74,7 @@ pub(crate) enum Command {
     Ps {
         #[command(flatten)]
         list: ps::TaskListArgs,
-        /// Its name
+        /// The stack's name
         #[arg(value_parser = name)]
         stack: String,
     },
@@ -83,17 +83,17 @@ pub(crate) enum Command {
     Services {
         #[command(flatten)]
         list: ListArgs,
-        /// Its name
+        /// The stack's name
         #[arg(value_parser = name)]
         stack: String,
     },
-    /// Remove stacks: their services, secrets, configs and networks; volumes stay
+    /// Remove stacks: their services, secrets, configs and networks, but not their volumes
     #[command(aliases = ["remove", "down"])]
     Rm {
         /// Do not wait until the tasks have ended
         #[arg(short, long)]
         detach: bool,
-        /// Names
+        /// Names of stacks
         #[arg(required = true, value_parser = name)]
         stacks: Vec<String>,
     },
@@ -102,7 +102,8 @@ pub(crate) enum Command {
 /// The files of a stack.
 #[derive(Debug, Args)]
 pub(crate) struct FileArgs {
-    /// A Compose file; `-`: standard input (may be repeated; later ones are merged into the first)
+    /// A Compose file, or `-` for standard input (may be repeated; later files override earlier
+    /// ones)
     #[arg(short, long, required = true, value_delimiter = ',', value_name = "FILE")]
     compose_file: Vec<String>,
 }
@@ -113,17 +114,17 @@ impl FileArgs {
         self.read(false)
     }
 
-    fn read(&self, keep_variables: bool) -> Result<Node> {
+    fn read(&self, skip_interpolation: bool) -> Result<Node> {
         let file = |name: &String| Ok((name.clone(), load::read(name)?));
         let files = self.compose_file.iter().map(file).collect::<Result<Vec<_>>>()?;
-        let mut reading = Reading {
+        let mut loader = Loader {
             dir: load::directory(&self.compose_file)?,
             environment: &|name| std::env::var(name).ok(),
-            keep_variables,
-            notes: Vec::new(),
+            skip_interpolation,
+            warnings: Vec::new(),
         };
-        let loaded = reading.load(&files);
-        reading.notes.iter().for_each(warning);
+        let loaded = loader.load(&files);
+        loader.warnings.iter().for_each(warning);
         loaded
     }
 }
@@ -131,7 +132,7 @@ impl FileArgs {
 /// How stacks are listed.
 #[derive(Debug, Args)]
 pub(crate) struct StackListArgs {
-    /// `table`, `json`, a Go template per line like '{{.Name}}', or 'table {{.Name}}'
+    /// Output format: `table`, `json`, a Go template like '{{.Name}}', or 'table {{.Name}}'
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
     /// Print only names
@@ -156,7 +157,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             if services.is_empty() {
                 bail!("nothing found in stack: {stack}");
             }
-            ps::of_services(client, &list, &services, label(&stack)).await
+            ps::for_services(client, &list, &services, label(&stack)).await
         }
         Command::Services { list, stack } => {
             if services_of(client, &stack).await?.is_empty() {
@@ -177,7 +178,7 @@ fn name(text: &str) -> Result<String, String> {
     if text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.chars().all(plain) {
         Ok(text.to_owned())
     } else {
-        Err("use letters, digits, `-`, `_` and `.`, a letter or digit first".to_owned())
+        Err("use letters, digits, `-`, `_` and `.`, starting with a letter or digit".to_owned())
     }
 }
 
@@ -187,26 +188,26 @@ fn label(stack: &str) -> String {
 }
 
 /// Adds the filter for a stack's objects to the path of a list request.
-fn of_stack(path: &str, stack: &str) -> Result<String> {
+fn with_stack_filter(path: &str, stack: &str) -> Result<String> {
     Ok(format!("{path}?{}", filter_query(&[label(stack)])?))
 }
 
 async fn services_of(client: &Client, stack: &str) -> Result<Vec<Service>> {
-    client.get(&of_stack("/services", stack)?).await
+    client.get(&with_stack_filter("/services", stack)?).await
 }
 
 /// Lists all stacks, each with its number of services.
 async fn stacks(client: &Client) -> Result<Vec<(String, usize)>> {
     let filter = filter_query(&[format!("label={NAMESPACE}")])?;
     let services: Vec<Service> = client.get(&format!("/services?{filter}")).await?;
-    let mut numbers = BTreeMap::<String, usize>::new();
+    let mut counts = BTreeMap::<String, usize>::new();
     for service in &services {
         if let Some(stack) = service.spec["Labels"][NAMESPACE].as_str() {
-            *numbers.entry(stack.to_owned()).or_default() += 1;
+            *counts.entry(stack.to_owned()).or_default() += 1;
         }
     }
-    let mut stacks: Vec<_> = numbers.into_iter().collect();
-    stacks.sort_by_key(|(name, _)| natural(name));
+    let mut stacks: Vec<_> = counts.into_iter().collect();
+    stacks.sort_by_key(|(name, _)| natural_key(name));
     Ok(stacks)
 }
 
@@ -230,50 +231,50 @@ async fn list(client: &Client, args: &StackListArgs) -> Result<()> {
 /// Removes a stack's objects. Services go first, because they use the other objects. If an object
 /// cannot be removed, the error is printed and the others are still removed.
 async fn remove(client: &Client, stack: &str, detach: bool) -> Result<()> {
-    let tasks: Vec<Task> = client.get(&of_stack("/tasks", stack)?).await?;
-    let mut found = Vec::new();
+    let tasks: Vec<Task> = client.get(&with_stack_filter("/tasks", stack)?).await?;
+    let mut objects = Vec::new();
     for service in services_of(client, stack).await? {
         let name = service.spec["Name"].as_str().unwrap_or(&service.id).to_owned();
-        found.push(("service", "/services", service.id, name));
+        objects.push(("service", "/services", service.id, name));
     }
-    for (what, kind) in [("secret", Kind::Secret), ("config", Kind::Config)] {
-        let payloads: Vec<Secret> = client.get(&of_stack(kind.path(), stack)?).await?;
-        found.extend(payloads.into_iter().map(|one| (what, kind.path(), one.id, one.spec.name)));
+    for (noun, kind) in [("secret", Kind::Secret), ("config", Kind::Config)] {
+        let items: Vec<Secret> = client.get(&with_stack_filter(kind.path(), stack)?).await?;
+        objects.extend(items.into_iter().map(|item| (noun, kind.path(), item.id, item.spec.name)));
     }
-    let networks: Vec<Network> = client.get(&of_stack("/networks", stack)?).await?;
-    found.extend(networks.into_iter().map(|one| ("network", "/networks", one.id, one.name)));
-    if found.is_empty() {
+    let networks: Vec<Network> = client.get(&with_stack_filter("/networks", stack)?).await?;
+    objects.extend(networks.into_iter().map(|item| ("network", "/networks", item.id, item.name)));
+    if objects.is_empty() {
         note(format!("Nothing found in stack: {stack}"));
         return Ok(());
     }
-    let mut left = Vec::new();
-    for (what, path, id, name) in found {
-        print_line(format!("Removing {what} {name}"))?;
+    let mut remaining = Vec::new();
+    for (noun, path, id, name) in objects {
+        print_line(format!("Removing {noun} {name}"))?;
         if let Err(err) = client.delete(&format!("{path}/{}", escape(&id))).await
             && !is_missing(&err)
         {
             print_error(&err);
-            left.push(format!("{what} {name}"));
+            remaining.push(format!("{noun} {name}"));
         }
     }
-    if !left.is_empty() {
-        bail!("stack {stack} is not gone: {} could not be removed", left.join(", "));
+    if !remaining.is_empty() {
+        bail!("stack {stack} was not fully removed: {} could not be removed", remaining.join(", "));
     }
-    if detach { Ok(()) } else { ended(client, &tasks).await }
+    if detach { Ok(()) } else { wait_interruptibly(client, &tasks).await }
 }
 
 /// Waits until the tasks have ended or no longer exist. Ctrl-C ends only the wait.
-async fn ended(client: &Client, tasks: &[Task]) -> Result<()> {
+async fn wait_interruptibly(client: &Client, tasks: &[Task]) -> Result<()> {
     tokio::select! {
-        result = all_ended(client, tasks) => result,
+        result = wait_until_ended(client, tasks) => result,
         _ = tokio::signal::ctrl_c() => Ok(()),
     }
 }
 
-async fn all_ended(client: &Client, tasks: &[Task]) -> Result<()> {
+async fn wait_until_ended(client: &Client, tasks: &[Task]) -> Result<()> {
     for task in tasks {
         while !has_ended(client, &task.id).await? {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     Ok(())
@@ -295,11 +296,12 @@ async fn has_ended(client: &Client, id: &str) -> Result<bool> {
 /// Parses arbitrary bytes as a Compose file. If they are accepted, asserts that the printed file
 /// parses back unchanged, and merges the file with itself. No other file is opened.
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) fn reads_back(bytes: &[u8]) {
+pub(crate) fn check_round_trip(bytes: &[u8]) {
     let read = |bytes: &[u8]| {
         let environment = |name: &str| (name == "A").then(|| "a".to_owned());
-        let (dir, notes) = ("/".into(), Vec::new());
-        Reading { dir, environment: &environment, keep_variables: false, notes }.shaped("f", bytes)
+        let (dir, warnings) = ("/".into(), Vec::new());
+        Loader { dir, environment: &environment, skip_interpolation: false, warnings }
+            .parse_normalized("f", bytes)
     };
     let Ok(mut file) = read(bytes) else { return };
     let printed = print::yaml(&file, false);

@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, fmt, str::FromStr};
 use anyhow::{Result, anyhow, bail};
 
 use super::yaml::Node;
-use crate::unknown::did_you_mean;
+use crate::usage_errors::did_you_mean;
 
-/// What all tasks of a service must have reached before its dependents are deployed.
+/// The state that all tasks of a service must reach before its dependents are deployed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Condition {
     Started,
@@ -124,10 +124,10 @@ fn dependencies(name: &str, service: &Node, services: &Node) -> Result<Vec<Depen
                 bail!("{at}: the stack has no such service{}", did_you_mean(other, names, ""));
             }
             None => {}
-            Some(found) if schedule(found).is_some() => {
+            Some(target) if schedule(target).is_some() => {
                 bail!("{at}: {other} runs by its schedule, not at a deployment: remove this entry")
             }
-            Some(found) if condition == Condition::Completed && !completes(found) => bail!(
+            Some(target) if condition == Condition::Completed && !completes(target) => bail!(
                 "{at}: {other} is restarted when it exits, so it never completes: set its \
                  deploy.mode to replicated-job"
             ),

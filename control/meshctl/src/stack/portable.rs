@@ -9,7 +9,7 @@ use mesh_types::binding::BINDINGS_LABEL;
 
 use super::{
     access,
-    load::below,
+    load::objects_mut,
     print, spec,
     yaml::{Node, Value},
 };
@@ -28,15 +28,15 @@ const LATER_KEYS: [(&[&str], u8); 3] = [
 /// Changes the form of a file, and never its meaning.
 pub(super) fn make_portable(file: &mut Node) {
     raise_version(file);
-    below(file, "networks").for_each(|(_, network)| families_to_options(network));
-    for (name, service) in below(file, "services") {
+    objects_mut(file, "networks").for_each(|(_, network)| families_to_options(network));
+    for (name, service) in objects_mut(file, "services") {
         places_to_label(name, service);
         shorten_devices(service);
         for key in ["cap_add", "cap_drop", "devices", "dns", "dns_search", "extra_hosts", "ports"] {
             remove_repeats(service, key);
         }
-        below(service, "networks").for_each(|(_, joined)| remove_repeats(joined, "aliases"));
-        for (_, limit) in below(service, "ulimits") {
+        objects_mut(service, "networks").for_each(|(_, joined)| remove_repeats(joined, "aliases"));
+        for (_, limit) in objects_mut(service, "ulimits") {
             for key in ["soft", "hard"] {
                 limit.set(key, Value::Int(limit.int(key).unwrap_or(0)));
             }

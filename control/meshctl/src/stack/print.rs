@@ -5,23 +5,23 @@ use super::{
     yaml::{Node, Value},
 };
 
-/// Formats a tree as YAML. Unless `keep_variables` is set, `$` is doubled, so that nothing is
+/// Formats a tree as YAML. Unless `skip_interpolation` is set, `$` is doubled, so that nothing is
 /// substituted when the output is loaded again.
-pub(super) fn yaml(node: &Node, keep_variables: bool) -> String {
+pub(super) fn yaml(node: &Node, skip_interpolation: bool) -> String {
     let mut text = String::new();
-    write(node, 0, keep_variables, &mut text);
+    write(node, 0, skip_interpolation, &mut text);
     text.truncate(text.trim_end().len());
     text
 }
 
 /// Writes a value after its key or dash.
-fn write(node: &Node, depth: usize, keep_variables: bool, out: &mut String) {
+fn write(node: &Node, depth: usize, skip_interpolation: bool, out: &mut String) {
     let indent = "  ".repeat(depth);
     let scalar = match &node.value {
         Value::Map(fields) if !fields.is_empty() => {
-            for (at, (key, value)) in fields.iter().enumerate() {
+            for (index, (key, value)) in fields.iter().enumerate() {
                 // The first field of a list item is on the same line as the dash.
-                if at > 0 || out.ends_with('\n') || out.is_empty() {
+                if index > 0 || out.ends_with('\n') || out.is_empty() {
                     out.push_str(&indent);
                 }
                 out.push_str(&quoted(key));
@@ -29,7 +29,7 @@ fn write(node: &Node, depth: usize, keep_variables: bool, out: &mut String) {
                 let nested = matches!(&value.value, Value::Map(fields) if !fields.is_empty())
                     || matches!(&value.value, Value::List(items) if !items.is_empty());
                 out.push(if nested { '\n' } else { ' ' });
-                write(value, depth + 1, keep_variables, out);
+                write(value, depth + 1, skip_interpolation, out);
             }
             return;
         }
@@ -37,7 +37,7 @@ fn write(node: &Node, depth: usize, keep_variables: bool, out: &mut String) {
             for item in items {
                 out.push_str(&indent);
                 out.push_str("- ");
-                write(item, depth + 1, keep_variables, out);
+                write(item, depth + 1, skip_interpolation, out);
             }
             return;
         }
@@ -47,7 +47,7 @@ fn write(node: &Node, depth: usize, keep_variables: bool, out: &mut String) {
         Value::Int(number) => number.to_string(),
         Value::Float(number) => number.to_string(),
         Value::Flag(flag) => flag.to_string(),
-        Value::Plain(text) | Value::Text(text) if keep_variables => quoted(text),
+        Value::Plain(text) | Value::Text(text) if skip_interpolation => quoted(text),
         Value::Plain(text) | Value::Text(text) => quoted(&text.replace('$', "$$")),
     };
     out.push_str(&scalar);
@@ -56,16 +56,21 @@ fn write(node: &Node, depth: usize, keep_variables: bool, out: &mut String) {
 
 /// Quotes a string if a parser for any YAML version might read it as something else.
 pub(crate) fn quoted(text: &str) -> String {
-    let known = |c: char| c.is_ascii_alphanumeric() || "_./:@+=,- ".contains(c);
-    let first = |c: char| c.is_ascii_alphanumeric() || "_/".contains(c);
-    let word = text.contains(|c: char| c.is_ascii_alphabetic() || c == '/');
-    let other = scalar::flag(text).is_some()
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || "_./:@+=,- ".contains(c);
+    let is_safe_start = |c: char| c.is_ascii_alphanumeric() || "_/".contains(c);
+    let has_letter = text.contains(|c: char| c.is_ascii_alphabetic() || c == '/');
+    let is_other_type = scalar::flag(text).is_some()
         || ["null", "~"].contains(&&*text.to_ascii_lowercase())
         || scalar::int(text).is_some()
         || scalar::float(text).is_some()
         || scalar::is_date(text);
-    let broken = text.contains(": ") || text.ends_with([':', ' ']);
-    if text.starts_with(first) && text.chars().all(known) && word && !other && !broken {
+    let is_ambiguous = text.contains(": ") || text.ends_with([':', ' ']);
+    if text.starts_with(is_safe_start)
+        && text.chars().all(is_safe)
+        && has_letter
+        && !is_other_type
+        && !is_ambiguous
+    {
         text.to_owned()
     } else {
         // A JSON string is valid YAML, except that Docker's parser rejects these characters or

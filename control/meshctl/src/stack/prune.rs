@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use mesh_api::{Service, Task};
 use mesh_types::stop::GRACE_DEFAULT;
 
-use super::{all_ended, is_ended, of_stack};
+use super::{is_ended, wait_until_ended, with_stack_filter};
 use crate::{client::Client, output::print_line};
 
 /// How long a task's end may take to be reported after its grace period.
@@ -19,12 +19,12 @@ pub(super) async fn prune(
     client: &Client,
     stack: &str,
     services: &[Service],
-    made: &mut Vec<String>,
+    applied: &mut Vec<String>,
 ) -> Result<()> {
     if services.is_empty() {
         return Ok(());
     }
-    let mut writers: Vec<Task> = client.get(&of_stack("/tasks", stack)?).await?;
+    let mut writers: Vec<Task> = client.get(&with_stack_filter("/tasks", stack)?).await?;
     writers.retain(|task| {
         services.iter().any(|service| service.id == task.service_id) && writes_files(task)
     });
@@ -32,12 +32,12 @@ pub(super) async fn prune(
         let name = service.spec["Name"].as_str().unwrap_or_default();
         print_line(format!("Removing service {name}"))?;
         client.delete(&format!("/services/{}", service.id)).await?;
-        made.push(format!("service {name} removed"));
+        applied.push(format!("service {name} removed"));
     }
     let Some(grace) = writers.iter().map(grace_period).max() else { return Ok(()) };
     print_line("Waiting for the removed tasks with writable mounts to end")?;
     let limit = grace.saturating_add(REPORT_TIMEOUT);
-    let Ok(result) = tokio::time::timeout(limit, all_ended(client, &writers)).await else {
+    let Ok(result) = tokio::time::timeout(limit, wait_until_ended(client, &writers)).await else {
         bail!(
             "a removed task with a writable mount has not ended after {} s, and may still write: \
              see `meshctl node ls` for a node that is down",

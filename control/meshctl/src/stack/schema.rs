@@ -16,7 +16,7 @@ pub(super) enum Kind {
     Ratio,
     Flag,
     /// A command: a list, or one string that is split as in a shell.
-    Words,
+    Command,
     /// A health check command: a list, or one string that a shell runs.
     Test,
     /// A string, or a list of strings.
@@ -32,7 +32,7 @@ pub(super) enum Kind {
     /// References to secrets or configs.
     Files,
     /// Networks that a service joins.
-    Joined,
+    Networks,
     /// Services that a service waits for.
     Dependencies,
     Ulimits,
@@ -49,7 +49,7 @@ pub(super) enum Kind {
     FieldsOr(&'static str, Fields),
     /// Like `Checked`, but the key seldom does what the user intends. It takes effect, with a
     /// warning that names the alternative.
-    Dubious(fn(&str) -> Result<(), String>, &'static str),
+    Discouraged(fn(&str) -> Result<(), String>, &'static str),
     /// A key that `docker stack` ignores, so working files may have any value there. A value of
     /// another kind is ignored with a warning.
     Tolerant(&'static Self),
@@ -62,8 +62,8 @@ pub(super) enum Kind {
 pub(super) type Fields = &'static [(&'static str, Kind)];
 
 use Kind::{
-    Checked, Definitions, External, Files, Flag, Hosts, Ignored, Int, Joined, Labels, List, Mounts,
-    Ports, Ratio, Refused, Services, Test, Text, Texts, Ulimits, Variables, Words,
+    Checked, Command, Definitions, External, Files, Flag, Hosts, Ignored, Int, Labels, List,
+    Mounts, Networks, Ports, Ratio, Refused, Services, Test, Text, Texts, Ulimits, Variables,
 };
 
 const DURATION: Kind = Checked(|text| duration(text).map(drop));
@@ -74,7 +74,7 @@ const CPUS: Kind = Checked(|text| cpus(text).map(drop));
 /// The top-level keys of a file.
 pub(super) const FILE: Fields = &[
     ("version", Checked(version)),
-    ("name", Ignored("the stack's name is that of the command line")),
+    ("name", Ignored("the stack's name comes from the command line")),
     ("services", Services(SERVICE)),
     ("networks", Definitions(NETWORK)),
     ("volumes", Definitions(VOLUME)),
@@ -96,14 +96,14 @@ const RESTART_INSTEAD: &str = "is for single containers: use deploy.restart_poli
 pub(super) const SERVICE: Fields = &[
     ("cap_add", List(&Text)),
     ("cap_drop", List(&Text)),
-    ("command", Words),
+    ("command", Command),
     ("configs", Files),
     ("depends_on", Kind::Dependencies),
     ("deploy", Kind::Fields(DEPLOY)),
     ("devices", Kind::Tolerant(&List(&Kind::FieldsOr("source", DEVICE)))),
     ("dns", Texts),
     ("dns_search", Texts),
-    ("entrypoint", Words),
+    ("entrypoint", Command),
     ("env_file", Texts),
     ("environment", Variables),
     ("extends", Kind::FieldsOr("service", &[("file", Text), ("service", Text)])),
@@ -114,12 +114,12 @@ pub(super) const SERVICE: Fields = &[
     ("init", Flag),
     ("labels", Labels),
     ("logging", Kind::Fields(LOGGING)),
-    ("networks", Joined),
+    ("networks", Networks),
     ("oom_score_adj", Int),
     ("ports", Ports),
     ("privileged", Kind::Tolerant(&Flag)),
     ("read_only", Flag),
-    ("restart", Kind::Dubious(restart, RESTART_INSTEAD)),
+    ("restart", Kind::Discouraged(restart, RESTART_INSTEAD)),
     ("secrets", Files),
     ("stdin_open", Flag),
     ("stop_grace_period", DURATION),
@@ -131,7 +131,7 @@ pub(super) const SERVICE: Fields = &[
     ("volumes", Mounts),
     ("working_dir", Text),
     // Compose features for a single machine.
-    ("build", Ignored("the image has to be in a registry")),
+    ("build", Ignored("the image must be in a registry")),
     ("cgroup_parent", Ignored("")),
     ("cgroupns_mode", Ignored("")),
     ("container_name", Ignored("containers are named after their service")),
@@ -139,7 +139,7 @@ pub(super) const SERVICE: Fields = &[
     ("expose", Ignored("services on one network reach each other's ports anyway")),
     ("external_links", Ignored("")),
     ("ipc", Ignored("")),
-    ("isolation", Ignored("it is for Windows")),
+    ("isolation", Ignored("it applies only to Windows")),
     ("links", Ignored("services on one network find each other by name")),
     ("mac_address", Ignored("")),
     ("network_mode", Ignored("use networks")),
@@ -155,7 +155,7 @@ pub(super) const SERVICE: Fields = &[
     ("cpu_shares", Refused(RESOURCES_INSTEAD)),
     ("cpus", Refused(RESOURCES_INSTEAD)),
     ("cpuset", Refused(RESOURCES_INSTEAD)),
-    ("credential_spec", Refused("it is for Windows")),
+    ("credential_spec", Refused("it applies only to Windows")),
     ("group_add", Refused("use `meshctl service update --group-add`")),
     ("mem_limit", Refused(RESOURCES_INSTEAD)),
     ("mem_reservation", Refused(RESOURCES_INSTEAD)),
@@ -163,8 +163,8 @@ pub(super) const SERVICE: Fields = &[
     ("pids_limit", Refused(RESOURCES_INSTEAD)),
     ("platform", Refused("use deploy.placement.constraints, with node.platform.arch")),
     ("scale", Refused("use deploy.replicas")),
-    ("volume_driver", Refused("define the volume under the file's own `volumes`")),
-    ("volumes_from", Refused("define a volume under the file's own `volumes`")),
+    ("volume_driver", Refused("define the volume in the top-level `volumes`")),
+    ("volumes_from", Refused("define a volume in the top-level `volumes`")),
 ];
 
 /// The short form `SOURCE:TARGET:PERMISSIONS` is kept whole in `source`.
@@ -239,7 +239,7 @@ pub(super) const MOUNT: Fields = &[
     (
         "bind",
         Kind::Fields(&[
-            ("create_host_path", Ignored("the directory has to be on the nodes")),
+            ("create_host_path", Ignored("the directory must exist on the nodes")),
             ("propagation", Text),
             ("selinux", Ignored("")),
         ]),
@@ -265,7 +265,7 @@ pub(super) const DEPENDENCY: Fields = &[
 ];
 
 /// A service's options for one of its networks.
-pub(super) const JOINED: Fields = &[
+pub(super) const NETWORK_OPTIONS: Fields = &[
     ("aliases", Texts),
     ("driver_opts", Refused("it is not implemented yet by mesh")),
     ("ipv4_address", Ignored("addresses are leased")),
@@ -301,7 +301,7 @@ const VOLUME: Fields = &[
 const FILE_OBJECT: Fields = &[
     ("content", Refused("put it into a file, and use `file`")),
     ("driver", Text),
-    ("driver_opts", Refused("they never reach a driver: use `labels`")),
+    ("driver_opts", Refused("they are not passed to drivers: use `labels`")),
     ("environment", Refused("put it into a file, and use `file`")),
     ("external", External),
     ("file", Text),
@@ -321,12 +321,12 @@ fn version(text: &str) -> Result<(), String> {
 
 /// Validates `restart`, for which `deploy.restart_policy` is the better choice.
 fn restart(text: &str) -> Result<(), String> {
-    let (word, attempts) = text.split_once(':').unwrap_or((text, "1"));
-    let known = match word {
-        "no" | "always" | "unless-stopped" => word == text,
+    let (policy, attempts) = text.split_once(':').unwrap_or((text, "1"));
+    let known = match policy {
+        "no" | "always" | "unless-stopped" => policy == text,
         "on-failure" => attempts.parse::<u32>().is_ok(),
         _ => false,
     };
-    let words = "no, always, unless-stopped, on-failure or on-failure:N";
-    if known { Ok(()) } else { Err(format!("`{text}` is not known: use {words}")) }
+    let choices = "no, always, unless-stopped, on-failure or on-failure:N";
+    if known { Ok(()) } else { Err(format!("`{text}` is not a restart policy: use {choices}")) }
 }

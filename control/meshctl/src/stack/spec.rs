@@ -36,31 +36,31 @@ pub(super) struct Stack {
 /// Converts a loaded file to the API objects of the stack `name`.
 pub(super) fn stack(name: &str, file: &Node) -> Result<Stack> {
     let all = |key: &str| file.get(key).map(Node::fields).unwrap_or_default();
-    let convert = Convert { stack: name, file };
-    let mut made = Stack::default();
+    let converter = Converter { stack: name, file };
+    let mut result = Stack::default();
     for (service, node) in all("services") {
-        made.services.push(convert.service(service, node)?);
+        result.services.push(converter.service(service, node)?);
     }
     let mut joined: Vec<&str> = Vec::new();
     for (_, service) in all("services") {
-        joined.extend(joined_by(service).map(|(network, _)| network));
+        joined.extend(networks_of(service).map(|(network, _)| network));
     }
     joined.sort_unstable();
     joined.dedup();
     for network in joined {
         let node = file.get("networks").and_then(|all| all.get(network));
         if node.is_some_and(is_external) {
-            made.external.push(convert.name_of("networks", network));
+            result.external.push(converter.name_of("networks", network));
         } else {
-            made.networks.push(convert.network(network, node));
+            result.networks.push(converter.network(network, node));
         }
     }
-    for (kind, payloads) in [("secrets", &mut made.secrets), ("configs", &mut made.configs)] {
+    for (kind, specs) in [("secrets", &mut result.secrets), ("configs", &mut result.configs)] {
         for (name, node) in all(kind).iter().filter(|(_, node)| !is_external(node)) {
-            payloads.push(convert.payload(kind, name, node)?);
+            specs.push(converter.secret_or_config(kind, name, node)?);
         }
     }
-    Ok(made)
+    Ok(result)
 }
 
 pub(super) fn is_external(node: &Node) -> bool {
@@ -68,24 +68,24 @@ pub(super) fn is_external(node: &Node) -> bool {
 }
 
 /// Lists a service's networks by their names in the file.
-fn joined_by(service: &Node) -> impl Iterator<Item = (&str, Option<&Node>)> {
+fn networks_of(service: &Node) -> impl Iterator<Item = (&str, Option<&Node>)> {
     let joined = service.get("networks").map(Node::fields).unwrap_or_default();
     let default = joined.is_empty().then_some((DEFAULT_NETWORK, None));
     default.into_iter().chain(joined.iter().map(|(name, node)| (&**name, Some(node))))
 }
 
-struct Convert<'a> {
+struct Converter<'a> {
     stack: &'a str,
     file: &'a Node,
 }
 
-impl Convert<'_> {
+impl Converter<'_> {
     /// Returns the name in the cluster of the object that the file defines as `name` under `kind`.
     fn name_of(&self, kind: &str, name: &str) -> String {
         let node = self.file.get(kind).and_then(|all| all.get(name));
-        let own = node.and_then(|node| node.text("name")).filter(|name| !name.is_empty());
-        match own {
-            Some(own) => own,
+        let explicit = node.and_then(|node| node.text("name")).filter(|name| !name.is_empty());
+        match explicit {
+            Some(explicit) => explicit,
             None if node.is_some_and(is_external) => name.to_owned(),
             None => format!("{}_{name}", self.stack),
         }
@@ -130,7 +130,7 @@ impl Convert<'_> {
         }
     }
 
-    fn payload(&self, kind: &str, name: &str, node: &Node) -> Result<SecretSpec> {
+    fn secret_or_config(&self, kind: &str, name: &str, node: &Node) -> Result<SecretSpec> {
         let at = &node.at;
         if node.get("driver").is_some() && (kind != "secrets" || node.get("file").is_some()) {
             bail!("{at}: {kind}.{name}: `driver` is for secrets without a `file`");
@@ -157,8 +157,8 @@ impl Convert<'_> {
         let placement = deploy.get("placement").unwrap_or(&empty);
         let image = node.text("image").unwrap_or_default();
         let mut labels = self.labels(Some(deploy));
-        // The daemon would refuse this service only after others have got their rules.
-        if let Some((label, why)) = service::rules::fault(&labels) {
+        // The daemon would refuse this service only after other services' rules have been applied.
+        if let Some((label, why)) = service::rules::invalid_label(&labels) {
             let at = &deploy.get("labels").and_then(|all| all.get(label)).unwrap_or(deploy).at;
             bail!("{at}: services.{name}: {why}");
         }
@@ -173,7 +173,7 @@ impl Convert<'_> {
             }
             NetworkTarget { target, aliases }
         };
-        let mut networks: Vec<_> = joined_by(node).map(network).collect();
+        let mut networks: Vec<_> = networks_of(node).map(network).collect();
         networks.sort_by(|a, b| a.target.cmp(&b.target));
         let preference = |node: &Node| PlacementPreference {
             spread: Some(SpreadOver { spread_descriptor: node.text("spread").unwrap_or_default() }),
@@ -282,9 +282,9 @@ impl Convert<'_> {
         let mut uses = Vec::new();
         for used in service.items(kind) {
             let source = used.text("source").unwrap_or_default();
-            let text = |key: &str, usual: &str| {
-                let given = used.text(key).filter(|text| !text.is_empty());
-                given.unwrap_or_else(|| usual.to_owned())
+            let text = |key: &str, default: &str| {
+                let explicit = used.text(key).filter(|text| !text.is_empty());
+                explicit.unwrap_or_else(|| default.to_owned())
             };
             let file = FileTarget {
                 name: text("target", &source),
@@ -304,7 +304,10 @@ impl Convert<'_> {
             .into_iter()
             .find(|other| *other != kind && node.get(other).is_some())
         {
-            bail!("{}: services.{service}.volumes: `{other}` is not for type {kind}", node.at);
+            bail!(
+                "{}: services.{service}.volumes: `{other}` is not valid for type {kind}",
+                node.at
+            );
         }
         let source = node.text("source").unwrap_or_default();
         let mount = Mount {
@@ -353,20 +356,20 @@ impl Convert<'_> {
     /// creates the volume.
     fn volume(&self, name: &str, options: Option<&Node>) -> VolumeOptions {
         let node = self.file.get("volumes").and_then(|all| all.get(name));
-        let mut made = VolumeOptions {
+        let mut result = VolumeOptions {
             no_copy: options.and_then(|options| options.flag("nocopy")).unwrap_or(false),
             subpath: options.and_then(|options| options.text("subpath")).unwrap_or_default(),
             ..VolumeOptions::default()
         };
         if let Some(node) = node.filter(|node| !is_external(node)) {
-            made.labels = self.labels(Some(node));
+            result.labels = self.labels(Some(node));
             let driver = DriverConfig {
                 name: node.text("driver").unwrap_or_default(),
                 options: texts(node, "driver_opts"),
             };
-            made.driver_config = (driver != DriverConfig::default()).then_some(driver);
+            result.driver_config = (driver != DriverConfig::default()).then_some(driver);
         }
-        made
+        result
     }
 }
 
@@ -443,34 +446,38 @@ fn health(node: &Node) -> Result<Healthcheck> {
 }
 
 fn resources(node: &Node) -> Result<ResourceRequirements> {
-    let nano_cpus = |of: &Node| {
-        of.text("cpus")
-            .map(|text| parsed(of, cpus(&text)))
+    let nano_cpus = |section: &Node| {
+        section
+            .text("cpus")
+            .map(|text| parsed(section, cpus(&text)))
             .transpose()
             .map(Option::unwrap_or_default)
     };
-    let memory = |of: &Node| {
-        of.text("memory")
-            .map(|text| parsed(of, bytes(&text)))
+    let memory = |section: &Node| {
+        section
+            .text("memory")
+            .map(|text| parsed(section, bytes(&text)))
             .transpose()
             .map(Option::unwrap_or_default)
     };
-    let limits = |of: &Node| -> Result<Limit> {
-        let pids = of.int("pids").unwrap_or(0);
-        Ok(Limit { nano_cpus: nano_cpus(of)?, memory_bytes: memory(of)?, pids })
+    let limits = |section: &Node| -> Result<Limit> {
+        let pids = section.int("pids").unwrap_or(0);
+        Ok(Limit { nano_cpus: nano_cpus(section)?, memory_bytes: memory(section)?, pids })
     };
-    let things = |node: &Node| GenericResource {
+    let generic = |node: &Node| GenericResource {
         named_resource_spec: None,
-        discrete_resource_spec: node.get("discrete_resource_spec").map(|of| DiscreteResource {
-            kind: of.text("kind").unwrap_or_default(),
-            value: of.int("value").unwrap_or(0),
+        discrete_resource_spec: node.get("discrete_resource_spec").map(|section| {
+            DiscreteResource {
+                kind: section.text("kind").unwrap_or_default(),
+                value: section.int("value").unwrap_or(0),
+            }
         }),
     };
-    let reservations = |of: &Node| -> Result<Reservation> {
+    let reservations = |section: &Node| -> Result<Reservation> {
         Ok(Reservation {
-            nano_cpus: nano_cpus(of)?,
-            memory_bytes: memory(of)?,
-            generic_resources: of.items("generic_resources").iter().map(things).collect(),
+            nano_cpus: nano_cpus(section)?,
+            memory_bytes: memory(section)?,
+            generic_resources: section.items("generic_resources").iter().map(generic).collect(),
         })
     };
     Ok(ResourceRequirements {
@@ -492,8 +499,8 @@ fn restart_policy(service: &Node, deploy: &Node) -> Result<Option<RestartPolicy>
         }));
     }
     let Some(restart) = service.text("restart") else { return Ok(None) };
-    let (word, attempts) = restart.split_once(':').unwrap_or((&restart, ""));
-    let condition = match word {
+    let (policy, attempts) = restart.split_once(':').unwrap_or((&restart, ""));
+    let condition = match policy {
         "no" => return Ok(None),
         "on-failure" => "on-failure",
         _ => "any",
@@ -532,7 +539,7 @@ fn mode(deploy: &Node) -> Result<ServiceMode> {
         }
         Some("global" | "global-job") if replicas.is_some() => {
             bail!(
-                "{}: deploy.replicas goes with the mode `replicated` or `replicated-job`",
+                "{}: deploy.replicas requires the mode `replicated` or `replicated-job`",
                 deploy.at
             )
         }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{
     access::remove_denied,
-    load::Reading,
+    load::Loader,
     print::yaml,
     spec::{Stack, stack},
     yaml::Node,
@@ -40,34 +40,34 @@ fn environment(name: &str) -> Option<String> {
 }
 
 fn load_in(dir: &str, files: &[&[u8]]) -> (Result<Node>, Vec<String>) {
-    let mut reading = Reading {
+    let mut loader = Loader {
         dir: dir.into(),
         environment: &environment,
-        keep_variables: false,
-        notes: Vec::new(),
+        skip_interpolation: false,
+        warnings: Vec::new(),
     };
     let named = |(at, bytes): (usize, &&[u8])| (format!("f{}", at + 1), bytes.to_vec());
     let files: Vec<_> = files.iter().enumerate().map(named).collect();
-    (reading.load(&files), reading.notes)
+    (loader.load(&files), loader.warnings)
 }
 
 /// Converts files to the stack `app`, with relative paths starting at `dir`.
-fn made_in(dir: &str, files: &[&str]) -> Result<Stack> {
+fn convert_in(dir: &str, files: &[&str]) -> Result<Stack> {
     let files: Vec<&[u8]> = files.iter().map(|text| text.as_bytes()).collect();
     stack("app", &load_in(dir, &files).0?)
 }
 
 fn service(files: &[&str]) -> Value {
-    let mut made = made_in("/srv", files).unwrap();
-    serde_json::to_value(made.services.remove(0)).unwrap()
+    let mut converted = convert_in("/srv", files).unwrap();
+    serde_json::to_value(converted.services.remove(0)).unwrap()
 }
 
 /// Returns a file's error, or its warnings if the file is accepted.
 fn reported(text: &str) -> String {
-    let (loaded, notes) = load_in("/srv", &[text.as_bytes()]);
+    let (loaded, warnings) = load_in("/srv", &[text.as_bytes()]);
     match loaded.and_then(|file| stack("app", &file)) {
-        Ok(_) => notes.join("\n"),
-        Err(err) => mesh_types::whole(&err),
+        Ok(_) => warnings.join("\n"),
+        Err(err) => mesh_types::error_chain(&err),
     }
 }
 
@@ -134,8 +134,8 @@ volumes:
 ";
 
 #[test]
-fn a_service_is_what_the_stock_cli_makes_of_it() {
-    let made = service(&[ALL]);
+fn a_service_is_converted_as_by_the_stock_cli() {
+    let converted = service(&[ALL]);
     let expected = json!({
         "Name": "app_web",
         "Labels": {"com.docker.stack.image": "nginx:1.10", "com.docker.stack.namespace": "app",
@@ -191,7 +191,7 @@ fn a_service_is_what_the_stock_cli_makes_of_it() {
             {"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8080, "PublishMode": "ingress"},
         ]},
     });
-    assert_eq!(made, expected, "{made:#}");
+    assert_eq!(converted, expected, "{converted:#}");
 }
 
 #[test]
@@ -217,22 +217,25 @@ secrets:
 configs:
   site: {file: site.conf, name: site-2, template_driver: golang}
 ";
-    let made = made_in(dir.0.to_str().unwrap(), &[text]).unwrap();
-    let names: Vec<_> = made.networks.iter().map(|network| &*network.name).collect();
+    let converted = convert_in(dir.0.to_str().unwrap(), &[text]).unwrap();
+    let names: Vec<_> = converted.networks.iter().map(|network| &*network.name).collect();
     assert_eq!(names, ["app_back", "app_default"]);
-    let back = &made.networks[0];
+    let back = &converted.networks[0];
     assert_eq!((&*back.driver, back.attachable), ("overlay", true));
     assert_eq!(back.ipam.config[0].subnet, "10.9.0.0/24");
     assert_eq!(back.labels["com.docker.stack.namespace"], "app");
-    let secret = &made.secrets[0];
-    assert_eq!((made.secrets.len(), &*secret.name, &*secret.labels["a"]), (1, "app_password", "b"));
+    let secret = &converted.secrets[0];
+    assert_eq!(
+        (converted.secrets.len(), &*secret.name, &*secret.labels["a"]),
+        (1, "app_password", "b")
+    );
     assert_eq!(secret.data.as_ref().unwrap().0.bytes(), b"hunter2");
-    let config = serde_json::to_value(&made.configs[0]).unwrap();
+    let config = serde_json::to_value(&converted.configs[0]).unwrap();
     assert_eq!(
         (&config["Name"], &config["Templating"]["Name"]),
         (&json!("site-2"), &json!("golang"))
     );
-    let container = made.services[0].task_template.container_spec.as_ref().unwrap();
+    let container = converted.services[0].task_template.container_spec.as_ref().unwrap();
     assert_eq!(container.env, ["A=1", "C=3"]);
     let secrets = json!([
         {"File": {"Name": "password", "UID": "0", "GID": "0", "Mode": 0o444}, "SecretID": "",
@@ -242,7 +245,7 @@ configs:
     ]);
     assert_eq!(json!(container.secrets), secrets);
     assert_eq!(container.configs[0].file.as_ref().unwrap().name, "/etc/site.conf");
-    let restart = made.services[1].task_template.restart_policy.as_ref().unwrap();
+    let restart = converted.services[1].task_template.restart_policy.as_ref().unwrap();
     assert_eq!((&*restart.condition, restart.max_attempts), ("on-failure", Some(3)));
 }
 
@@ -263,7 +266,7 @@ services:
 networks: {front: {internal: true, labels: {a: b}}, back: }
 volumes: {a: , b: }
 ";
-    let over = "
+    let overlay = "
 services:
   web:
     image: b
@@ -277,8 +280,8 @@ services:
   more: {image: c}
 networks: {front: {attachable: true}}
 ";
-    let made = service(&[base, over]);
-    let task = &made["TaskTemplate"];
+    let converted = service(&[base, overlay]);
+    let task = &converted["TaskTemplate"];
     let container = &task["ContainerSpec"];
     for (value, expected) in [
         (&container["Image"], json!("b")),
@@ -289,18 +292,18 @@ networks: {front: {attachable: true}}
         (&container["Mounts"][1]["Target"], json!("/b")),
         (&task["Networks"][1], json!({"Target": "app_front", "Aliases": ["y", "web"]})),
         (&task["LogDriver"]["Options"], json!({"max-file": "2", "max-size": "1m"})),
-        (&made["Mode"]["Replicated"]["Replicas"], json!(0)),
+        (&converted["Mode"]["Replicated"]["Replicas"], json!(0)),
         (&task["Resources"]["Limits"], json!({"NanoCPUs": 1_000_000_000, "MemoryBytes": 1 << 30})),
     ] {
         assert_eq!(*value, expected);
     }
-    let ports = made["EndpointSpec"]["Ports"].as_array().unwrap();
+    let ports = converted["EndpointSpec"]["Ports"].as_array().unwrap();
     let ports: Vec<_> = ports
         .iter()
         .map(|port| (port["PublishedPort"].as_u64().unwrap_or(0), port["TargetPort"].as_u64()))
         .collect();
     assert_eq!(ports, [(0, Some(9000)), (0, Some(9001)), (22, Some(23)), (80, Some(80))]);
-    let all = made_in("/srv", &[base, over]).unwrap();
+    let all = convert_in("/srv", &[base, overlay]).unwrap();
     assert_eq!(all.services[1].name, "app_more");
     let front = all.networks.iter().find(|network| network.name == "app_front").unwrap();
     assert!(front.attachable && !front.internal, "a definition is replaced as a whole");
@@ -322,14 +325,15 @@ fn a_file_means_the_same_however_it_is_saved() {
     ];
     let clean = service(&[ALL]);
     for file in files {
-        let made = stack("app", &load_in("/srv", &[&file]).0.unwrap()).unwrap();
-        assert_eq!(serde_json::to_value(&made.services[0]).unwrap(), clean);
+        let converted = stack("app", &load_in("/srv", &[&file]).0.unwrap()).unwrap();
+        assert_eq!(serde_json::to_value(&converted.services[0]).unwrap(), clean);
     }
 }
 
 #[test]
-fn ports_in_other_bases_are_numbers_or_named_as_faults() {
-    let ports = |port: &str| service(&[&with(&format!("ports: [{port}]"))])["EndpointSpec"].take();
+fn ports_in_other_bases_are_parsed_or_reported() {
+    let ports =
+        |port: &str| service(&[&file_with(&format!("ports: [{port}]"))])["EndpointSpec"].take();
     for number in ["0x1F90", "0o17620", "017620", "0b1111110010000", "8_080"] {
         assert_eq!(ports(number), ports("8080"), "{number}");
         let long = |number| ports(&format!("{{target: {number}, published: {number}}}"));
@@ -337,7 +341,7 @@ fn ports_in_other_bases_are_numbers_or_named_as_faults() {
     }
     // YAML 1.1 would read this as the base-60 number 1342.
     assert_eq!(ports("22:22"), ports("'22:22'"));
-    let reported = reported(&with("ports: [0x1F90:80]"));
+    let reported = reported(&file_with("ports: [0x1F90:80]"));
     assert!(
         reported.starts_with("f1:4") && reported.contains("`0x1F90` is not a port"),
         "{reported}"
@@ -347,16 +351,16 @@ fn ports_in_other_bases_are_numbers_or_named_as_faults() {
 #[test]
 fn an_invalid_rule_is_refused_before_anything_is_deployed() {
     let rules = "services: {db: {deploy: {labels: {mesh.allow-from: 'api:5432 web:5432'}}}}";
-    let error = made_in("/srv", &["services: {db: {image: x}}", rules]).unwrap_err().to_string();
+    let error = convert_in("/srv", &["services: {db: {image: x}}", rules]).unwrap_err().to_string();
     assert!(error.starts_with("f2:1") && error.contains("mesh.allow-from"), "{error}");
 }
 
 #[test]
 fn places_of_ports_become_the_label() {
-    let made = |files: &[&str]| {
-        let made = service(files);
-        let ports = made["EndpointSpec"]["Ports"].as_array().unwrap().len();
-        (ports, made["Labels"]["mesh.publish-on"].as_str().unwrap_or_default().to_owned())
+    let converted = |files: &[&str]| {
+        let converted = service(files);
+        let ports = converted["EndpointSpec"]["Ports"].as_array().unwrap().len();
+        (ports, converted["Labels"]["mesh.publish-on"].as_str().unwrap_or_default().to_owned())
     };
     let both = (1, "127.0.0.1:81/tcp,[::1]:81/tcp".to_owned());
     for ports in [
@@ -366,14 +370,21 @@ fn places_of_ports_become_the_label() {
         "\n    - {target: 80, published: 81, host_ip: 127.0.0.1}\n    - target: 80\n      \
          published: 81\n      host_ip: ::1",
     ] {
-        let file = with(&format!("ports: {ports}"));
-        assert_eq!(made(&[&file]), both, "{ports}");
-        assert_eq!(made(&[&with("ports: ['eth1:81:80']"), &file]), both, "{ports} in a later file");
+        let file = file_with(&format!("ports: {ports}"));
+        assert_eq!(converted(&[&file]), both, "{ports}");
+        assert_eq!(
+            converted(&[&file_with("ports: ['eth1:81:80']"), &file]),
+            both,
+            "{ports} in a later file"
+        );
         let printed = config(&[&file]);
         assert!(!printed.contains("host_ip"), "{printed}");
-        assert_eq!(made(&[&printed]), both, "{printed}");
+        assert_eq!(converted(&[&printed]), both, "{printed}");
     }
-    assert_eq!(made(&[&with("ports: [{target: 80, host_ip: null}]")]), (1, String::new()));
+    assert_eq!(
+        converted(&[&file_with("ports: [{target: 80, host_ip: null}]")]),
+        (1, String::new())
+    );
 }
 
 #[test]
@@ -381,13 +392,13 @@ fn networks_have_both_families() {
     let ipam = "{config: [{subnet: 10.9.0.0/24, gateway: ''}, {subnet: 'fd00::/64', gateway: \
                 'fd00::9', ip_range: 'fd00::/80', aux_addresses: {a: 'fd00::5'}}]}";
     let network = format!("{{enable_ipv6: 'true', driver_opts: {{routed: ''}}, ipam: {ipam}}}");
-    let file = with("") + &format!("networks: {{default: {network}}}");
-    let made = json!(made_in("/srv", &[&file]).unwrap().networks[0]);
+    let file = file_with("") + &format!("networks: {{default: {network}}}");
+    let converted = json!(convert_in("/srv", &[&file]).unwrap().networks[0]);
     let configs = json!([{"Subnet": "10.9.0.0/24"}, {"Subnet": "fd00::/64", "Gateway": "fd00::9",
         "IPRange": "fd00::/80", "AuxiliaryAddresses": {"a": "fd00::5"}}]);
-    assert_eq!(made["IPAM"]["Config"], configs);
-    assert_eq!((&made["EnableIPv6"], &made["EnableIPv4"]), (&json!(true), &Value::Null));
-    let portable = json!(made_in("/srv", &[&config(&[&file])]).unwrap().networks[0]);
+    assert_eq!(converted["IPAM"]["Config"], configs);
+    assert_eq!((&converted["EnableIPv6"], &converted["EnableIPv4"]), (&json!(true), &Value::Null));
+    let portable = json!(convert_in("/srv", &[&config(&[&file])]).unwrap().networks[0]);
     assert_eq!(
         portable["Options"],
         json!({"routed": "", "com.docker.network.enable_ipv6": "true"})
@@ -395,23 +406,23 @@ fn networks_have_both_families() {
 }
 
 #[test]
-fn an_empty_file_is_no_secret_or_config() {
+fn an_empty_secret_or_config_file_is_rejected() {
     let dir = Dir::new("empty", &[("nothing", "")]);
     for kind in ["secrets", "configs"] {
-        let text = with(&format!("\n{kind}: {{x: {{file: nothing}}}}"));
-        let why = made_in(dir.0.to_str().unwrap(), &[&text]).unwrap_err().to_string();
+        let text = file_with(&format!("\n{kind}: {{x: {{file: nothing}}}}"));
+        let why = convert_in(dir.0.to_str().unwrap(), &[&text]).unwrap_err().to_string();
         assert!(why.ends_with(&format!("{kind}.x: its file is empty")), "{why}");
     }
 }
 
 #[test]
 fn config_output_gives_the_same_specs() {
-    let whole = load_in("/srv", &[ALL.as_bytes()]).0.unwrap();
+    let original = load_in("/srv", &[ALL.as_bytes()]).0.unwrap();
     let printed = config(&[ALL]);
     let again = load_in("/elsewhere", &[printed.as_bytes()]).0.unwrap();
     assert_eq!(config(&[&printed]), printed);
     let specs = |file: &Node| serde_json::to_value(&stack("app", file).unwrap().services).unwrap();
-    assert_eq!(specs(&again), specs(&whole), "{printed}");
+    assert_eq!(specs(&again), specs(&original), "{printed}");
 }
 
 /// Returns the output of `stack config`.
@@ -431,7 +442,7 @@ fn config_output_has_a_sufficient_version() {
         ("3.10", "ports: [80]", "3.10"),
         ("3", "oom_score_adj: 1", "3"),
     ] {
-        let text = config(&[&format!("version: '{written}'\n{}", with(lines))]);
+        let text = config(&[&format!("version: '{written}'\n{}", file_with(lines))]);
         assert!(text.starts_with(&format!("version: \"{printed}\"\n")), "{text}");
     }
 }
@@ -439,8 +450,9 @@ fn config_output_has_a_sufficient_version() {
 #[test]
 fn config_output_fits_dockers_schema() {
     let mounts = "volumes: [{source: v, target: /v}, {type: tmpfs, target: /t, tmpfs: {size: 1k}}]";
-    let file =
-        with(&format!("dns: 1.1.1.1\n    {mounts}\nvolumes: {{v: {{external: {{name: ''}}}}}}"));
+    let file = file_with(&format!(
+        "dns: 1.1.1.1\n    {mounts}\nvolumes: {{v: {{external: {{name: ''}}}}}}"
+    ));
     let text = config(&[&file, &file]);
     assert_eq!(text.matches("1.1.1.1").count(), 1, "{text}");
     for part in ["type: volume", "size: 1024"] {
@@ -449,32 +461,32 @@ fn config_output_fits_dockers_schema() {
 }
 
 /// Returns a file with one service, to which `lines` are added.
-fn with(lines: &str) -> String {
+fn file_with(lines: &str) -> String {
     format!("services:\n  web:\n    image: a\n    {lines}\n")
 }
 
 #[test]
 fn errors_have_a_line_and_a_remedy() {
-    for (lines, words) in [
+    for (lines, fragment) in [
         (
             "enviroment: {}",
-            "f1:4: there is no key services.web.enviroment; did you mean `environment`?",
+            "f1:4: unknown key services.web.enviroment; did you mean `environment`?",
         ),
         ("deploy: {replica: 2}", "did you mean `replicas`?"),
         (
             "deploy: {replicas: two}",
-            "f1:4: services.web.deploy.replicas wants a whole number, not `two`",
+            "f1:4: services.web.deploy.replicas must be an integer, not `two`",
         ),
         ("deploy: {replicas: -1}", "replicas cannot be -1"),
-        ("deploy: {mode: global, replicas: 2}", "goes with the mode `replicated`"),
+        ("deploy: {mode: global, replicas: 2}", "requires the mode `replicated`"),
         ("deploy: {mode: replicated-job, update_config: {delay: 1s}}", "jobs have no rolling"),
         ("deploy: {resources: {limits: {memory: much}}}", "`much` is not a size"),
         ("deploy: {update_config: {max_failure_ratio: 2}}", "from 0 to 1"),
         ("stop_grace_period: 10", "`10` is not a duration"),
-        ("tty: maybe", "wants true or false"),
+        ("tty: maybe", "must be true or false"),
         ("environment: {A: true}", "put it in quotes"),
         ("environment: [{A: 1}]", "leave out the `-`"),
-        ("environment: 5", "wants a mapping or a list, not `5`"),
+        ("environment: 5", "must be a mapping or a list, not `5`"),
         ("env_file: nosuch.env", "cannot read /srv/nosuch.env"),
         ("ports: ['127.0.0.1:80']", "needs two ports"),
         ("ports: ['${UNSET}:80:80']", "the address is empty"),
@@ -483,8 +495,8 @@ fn errors_have_a_line_and_a_remedy() {
         ("ports: ['80:80', 'lo:80:80']", "services.web.ports: port 80:80/tcp is given twice"),
         ("ports: [{target: 80, mode: node}]", "mode=node"),
         ("ports: [99999]", "is not a port"),
-        ("ports: 80", "wants a list, not `80`"),
-        ("volumes: ['data:/data']", "uses `data`, which is not under the file's own `volumes`"),
+        ("ports: 80", "must be a list, not `80`"),
+        ("volumes: ['data:/data']", "uses `data`, which is not defined in the top-level `volumes`"),
         ("volumes: ['./a:b']", "begins with `/`"),
         ("volumes: ['./a:/b:shiny']", "no option `shiny`"),
         ("volumes: [{type: bind, target: /a}]", "needs a source"),
@@ -496,13 +508,13 @@ fn errors_have_a_line_and_a_remedy() {
         ("secrets: [nosuch]", "uses `nosuch`"),
         ("healthcheck: {disable: true, test: x}", "leave one of them out"),
         ("extra_hosts: [a]", "`NAME:IP`"),
-        ("extra_hosts: {a: b}", "is not a host"),
+        ("extra_hosts: {a: b}", "is not a valid host entry"),
         ("command: \"sh 'x\"", "unmatched quote"),
         ("mem_limit: 1G", "services.web.mem_limit is refused: use deploy.resources"),
         ("extends: x", "f1 has no service `x`"),
         ("extends: web", "has a cycle, web of f1 -> web of f1"),
         ("extends: {file: no.yml, service: a}", "cannot read /srv/no.yml"),
-        ("image: b", "`image` is there twice: first in line 3"),
+        ("image: b", "`image` is defined twice: first on line 3"),
         ("restart: sometimes", "on-failure"),
         ("x: &x [*x]", "cycle"),
         ("depends_on: {webb: }", "did you mean `web`?"),
@@ -510,10 +522,10 @@ fn errors_have_a_line_and_a_remedy() {
         ("depends_on: {web: {condition: up}}", "`up` is not a condition"),
         ("depends_on: {web: {condition: service_completed_successfully}}", "never completes"),
     ] {
-        let reported = reported(&with(lines));
-        assert!(reported.starts_with("f1:") && reported.contains(words), "{lines}: {reported}");
+        let reported = reported(&file_with(lines));
+        assert!(reported.starts_with("f1:") && reported.contains(fragment), "{lines}: {reported}");
     }
-    for (text, words) in [
+    for (text, fragment) in [
         ("services: {web: {build: .}}", "services.web has no image"),
         ("services: ", "there are no services"),
         ("[1]", "this is not a Compose file"),
@@ -521,16 +533,16 @@ fn errors_have_a_line_and_a_remedy() {
         ("services: {web: {image: a}}\nsecrets: {x: {}}", "needs `file: PATH`"),
         ("services: {web: {image: a}}\nsecrets: {x: {file: nosuch}}", "cannot read /srv/nosuch"),
         ("services: {'a b': {image: a}}", "`a b` is not a valid name"),
-        ("services: {web: {image: '${NO:?set NO}'}}", "NO has to be set: set NO"),
+        ("services: {web: {image: '${NO:?set NO}'}}", "NO must be set: set NO"),
     ] {
         let reported = reported(text);
-        assert!(reported.contains(words), "{text}: {reported}");
+        assert!(reported.contains(fragment), "{text}: {reported}");
     }
 }
 
 #[test]
 fn ignored_and_misleading_keys_get_warnings() {
-    for (lines, words) in [
+    for (lines, fragment) in [
         ("container_name: x", "f1:4: services.web.container_name is ignored: containers are"),
         ("build: {context: .}", "services.web.build is ignored"),
         ("restart: always", "web.restart is for single containers: use deploy.restart_policy"),
@@ -540,13 +552,17 @@ fn ignored_and_misleading_keys_get_warnings() {
         ("environment: {A: 2001-01-31}", "the date `2001-01-31`"),
         ("hostname: $NOWHERE", "f1: the variable NOWHERE is not set"),
     ] {
-        let reported = reported(&with(lines));
-        assert!(reported.contains(words), "{lines}: {reported}");
+        let reported = reported(&file_with(lines));
+        assert!(reported.contains(fragment), "{lines}: {reported}");
     }
     let mode = "secrets: [{source: s, mode: 440}]\nsecrets: {s: {external: true}}";
-    assert!(reported(&with(mode)).contains("thus 0670: write 0440"), "{}", reported(&with(mode)));
+    assert!(
+        reported(&file_with(mode)).contains("which is 0670: write 0440"),
+        "{}",
+        reported(&file_with(mode))
+    );
     assert_eq!(
-        reported(&with("x-mine: {a: b}\n    environment: {A: '1.10', B: yes, C: 22:22}")),
+        reported(&file_with("x-mine: {a: b}\n    environment: {A: '1.10', B: yes, C: 22:22}")),
         ""
     );
     assert_eq!(reported(ALL), "");
@@ -563,9 +579,9 @@ fn services_are_deployed_after_their_dependencies() {
     let steps: Vec<_> = (steps.iter())
         .map(|(name, needs)| (&name[..], needs.first().map(|need| need.condition.state())))
         .collect();
-    let wanted =
+    let desired =
         [("db", None), ("other", None), ("init", Some("running")), ("app", Some("complete"))];
-    assert_eq!(steps, wanted);
+    assert_eq!(steps, desired);
     let cyclic = reported(&text.replace("db: {image: a}", "db: {image: a, depends_on: {init: }}"));
     assert_eq!(cyclic, "f1:3: depends_on has a cycle, init -> db -> init: remove one entry");
 }
@@ -587,8 +603,8 @@ fn other_files_are_extended_and_included_with_their_own_paths() {
     assert_eq!(container["Mounts"][0]["Source"], at("DIR/d"));
 
     let twice = at("include: [DIR/via.yml, {path: DIR/base.yml}]\nservices: {c: {image: c}}");
-    let made = made_in("/srv", &[&twice]).unwrap();
-    let names: Vec<_> = made.services.iter().map(|spec| &spec.name).collect();
+    let converted = convert_in("/srv", &[&twice]).unwrap();
+    let names: Vec<_> = converted.services.iter().map(|spec| &spec.name).collect();
     assert_eq!(names, ["app_c", "app_a", "app_b"]);
     assert!(reported(&twice.replace("{c:", "{a:")).contains("services.a is also defined at"));
     let elsewhere = twice.replace("{path:", "{project_directory: /none, path:");
@@ -600,11 +616,11 @@ fn other_files_are_extended_and_included_with_their_own_paths() {
 fn with_externals(definition: &str) -> String {
     let uses = "volumes: ['x:/x']\n    networks: [x]\n    secrets: [x]\n    configs: [x]";
     let kinds = ["volumes", "networks", "secrets", "configs"];
-    with(uses) + &kinds.map(|kind| format!("{kind}: {{x: {definition}}}\n")).concat()
+    file_with(uses) + &kinds.map(|kind| format!("{kind}: {{x: {definition}}}\n")).concat()
 }
 
 #[test]
-fn an_empty_name_is_no_name() {
+fn an_empty_name_counts_as_absent() {
     let plain = service(&[&with_externals("{external: true}")]);
     assert_eq!(plain["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"], "x");
     for definition in [
@@ -615,38 +631,38 @@ fn an_empty_name_is_no_name() {
     ] {
         assert_eq!(service(&[&with_externals(definition)]), plain, "{definition}");
     }
-    let own = with("") + "networks: {default: {name: '', driver: '', ipam: {driver: ''}}}";
-    let network = made_in("/srv", &[&own]).unwrap().networks.remove(0);
+    let own = file_with("") + "networks: {default: {name: '', driver: '', ipam: {driver: ''}}}";
+    let network = convert_in("/srv", &[&own]).unwrap().networks.remove(0);
     assert_eq!([network.name, network.driver], ["app_default", "overlay"]);
     assert_eq!(network.ipam.driver, "default");
 }
 
 #[test]
 fn objects_of_earlier_releases_are_not_switched_silently() {
-    let specs = |definition| made_in("/srv", &[&with_externals(definition)]).unwrap().services;
+    let specs = |definition| convert_in("/srv", &[&with_externals(definition)]).unwrap().services;
     let empty = "{external: true, name: ''}";
-    let (wanted, mut former) = (specs(empty), specs("{external: true, name: app_x}"));
+    let (desired, mut former) = (specs(empty), specs("{external: true, name: app_x}"));
     former[0].task_template.networks[0].target = "n1".into();
     let networks =
         [mesh_api::Network { id: "n1".into(), name: "app_x".into(), ..Default::default() }];
     // The guard also holds for the output of `stack config`.
     let file = load_in("/srv", &[config(&[&with_externals(empty)]).as_bytes()]).0.unwrap();
-    let unnamed = super::unnamed::find("app", &file);
+    let unnamed = super::empty_name::find("app", &file);
     assert_eq!(unnamed.len(), 4);
     for object in &unnamed {
-        let why = object.switch(&former, &wanted, &networks, &[]).unwrap();
+        let why = object.switch(&former, &desired, &networks, &[]).unwrap();
         assert!(why.contains("app_web uses") && why.contains("`name: app_x`"), "{why}");
         assert!(why.contains("`name: x`"), "{why}");
-        assert_eq!(object.switch(&[], &wanted, &networks, &[]), None, "a new stack");
-        assert_eq!(object.switch(&wanted, &wanted, &networks, &[]), None, "switched already");
+        assert_eq!(object.switch(&[], &desired, &networks, &[]), None, "a new stack");
+        assert_eq!(object.switch(&desired, &desired, &networks, &[]), None, "switched already");
     }
     let (volume, nodes) = (&unnamed[0], ["w1".to_owned(), "w2".to_owned()]);
-    assert!(volume.is_first_use(&[], &wanted) && !volume.is_first_use(&wanted, &wanted));
-    assert!(!unnamed[1].is_first_use(&[], &wanted), "only volumes outlast a stack");
+    assert!(volume.is_first_use(&[], &desired) && !volume.is_first_use(&desired, &desired));
+    assert!(!unnamed[1].is_first_use(&[], &desired), "only volumes outlast a stack");
     let warning = volume.unchecked_warning(&nodes).unwrap();
     assert!(warning.contains("volume app_x, and w1, w2 could not be asked"), "{warning}");
     assert_eq!(volume.unchecked_warning(&[]), None);
-    let after_rm = volume.switch(&[], &wanted, &networks, &nodes).unwrap();
+    let after_rm = volume.switch(&[], &desired, &networks, &nodes).unwrap();
     assert!(after_rm.contains("means volume x"), "{after_rm}");
     assert!(after_rm.contains("may have written to volume app_x on w1, w2"), "{after_rm}");
 }
@@ -654,7 +670,7 @@ fn objects_of_earlier_releases_are_not_switched_silently() {
 #[test]
 fn truncated_files_do_not_panic() {
     for end in (0..ALL.len()).step_by(11) {
-        super::reads_back(&ALL.as_bytes()[..end]);
+        super::check_round_trip(&ALL.as_bytes()[..end]);
     }
 }
 
@@ -673,12 +689,13 @@ fn suggested_rules_merge_into_the_stack_as_a_second_file() {
         "mesh.allow-to": "*.example.com:443",
         "mesh.policy": "audit",
     });
-    let answer = json!({"Services": [
+    let suggestion = json!({"Services": [
         {"Service": "app_no", "Labels": labels, "Notes": ["seen: ${X"]},
         {"Service": "app_agent", "Notes": ["on the host"]},
         {"Service": "adopted", "Labels": labels},
     ]});
-    let lines = crate::policy::suggest::compose(&serde_json::from_value(answer).unwrap(), "app");
+    let lines =
+        crate::policy::suggest::compose(&serde_json::from_value(suggestion).unwrap(), "app");
     let base = "services: {'no': {image: a, deploy: {replicas: 2, labels: [tier=front]}}}";
     let mut expected = service(&[base]);
     expected["Labels"].as_object_mut().unwrap().extend(labels.as_object().unwrap().clone());
@@ -697,7 +714,7 @@ fn privileged_and_devices_become_labels() {
 #[test]
 fn access_that_no_node_allows_is_ignored_with_a_warning() {
     let node = AllowedAccess { privileged: false, devices: vec!["/dev/a".into()] };
-    for (keys, words, devices) in [
+    for (keys, fragment, devices) in [
         ("privileged: true, devices: [/dev/a]", "allow_privileged not set", Some("/dev/a")),
         ("privileged: false, devices: [/dev/b]", "/dev/b not in allow_devices", None),
         ("devices: [fuse]", "invalid device", None),
@@ -705,11 +722,11 @@ fn access_that_no_node_allows_is_ignored_with_a_warning() {
         ("privileged: maybe", "true or false", None),
     ] {
         let text = format!("services: {{a: {{image: x, {keys}}}}}");
-        let (file, mut notes) = load_in("/srv", &[text.as_bytes()]);
+        let (file, mut warnings) = load_in("/srv", &[text.as_bytes()]);
         let mut file = file.unwrap();
-        notes.extend(remove_denied(&mut file, &[AllowedAccess::default(), node.clone()]));
-        let [note] = &notes[..] else { panic!("{keys}: {notes:?}") };
-        assert!(note.contains(words) && note.contains("is ignored"), "{note}");
+        warnings.extend(remove_denied(&mut file, &[AllowedAccess::default(), node.clone()]));
+        let [note] = &warnings[..] else { panic!("{keys}: {warnings:?}") };
+        assert!(note.contains(fragment) && note.contains("is ignored"), "{note}");
         let labels = stack("app", &file).unwrap().services.remove(0).labels;
         assert_eq!(labels.get("mesh.devices").map(String::as_str), devices);
         assert!(!labels.contains_key("mesh.privileged"));

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use saphyr_parser::{Event, Parser, ScalarStyle, Span, StrInput, Tag};
 
-use super::lenient::standardized;
+use super::yaml_compat::standardized;
 
 /// The limit on the number of values, far above any real stack. Nested aliases could otherwise
 /// expand to billions of values.
@@ -16,12 +16,12 @@ const DEPTH_MAX: usize = 50;
 
 /// A position in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct Position {
     pub(super) file: Arc<str>,
     pub(super) line: usize,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.file, self.line)
     }
@@ -30,7 +30,7 @@ impl fmt::Display for Place {
 /// A value and its position. For a value in a mapping, `at` is the position of its key.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Node {
-    pub(super) at: Place,
+    pub(super) at: Position,
     pub(super) value: Value,
 }
 
@@ -110,8 +110,8 @@ impl Node {
 }
 
 /// Parses the first non-empty document of a file. Warnings about ignored parts are added to
-/// `notes`.
-pub(super) fn parse(file: &str, text: &str, notes: &mut Vec<String>) -> Result<Node> {
+/// `warnings`.
+pub(super) fn parse(file: &str, text: &str, warnings: &mut Vec<String>) -> Result<Node> {
     // Standard YAML is never rewritten.
     let is_standard = Parser::new_from_str(text).all(|event| event.is_ok());
     let rewritten = (!is_standard).then(|| standardized(text));
@@ -122,7 +122,7 @@ pub(super) fn parse(file: &str, text: &str, notes: &mut Vec<String>) -> Result<N
         anchors: BTreeMap::new(),
         nodes: 0,
         text,
-        notes,
+        warnings,
     };
     let mut document = None;
     loop {
@@ -138,7 +138,7 @@ pub(super) fn parse(file: &str, text: &str, notes: &mut Vec<String>) -> Result<N
                 }
                 if document.is_some() {
                     let note = format!("{at}: a second document begins here, and is ignored");
-                    composer.notes.push(note);
+                    composer.warnings.push(note);
                     break;
                 }
                 document = Some(composer.node(event, &span, 0)?);
@@ -159,7 +159,7 @@ struct Composer<'a> {
     anchors: BTreeMap<usize, (Node, usize)>,
     nodes: usize,
     text: &'a str,
-    notes: &'a mut Vec<String>,
+    warnings: &'a mut Vec<String>,
 }
 
 impl<'a> Composer<'a> {
@@ -182,16 +182,16 @@ impl<'a> Composer<'a> {
         let before = self.text.lines().take(line).skip(line.saturating_sub(2));
         let indents: String = before.map(indent).collect();
         if indents.contains('\t') {
-            "; lines are indented with spaces, not tabs"
+            "; indent with spaces, not tabs"
         } else if indents.contains('\u{a0}') {
-            "; there are no-break spaces in front: use plain ones"
+            "; the indentation contains no-break spaces: use plain spaces"
         } else {
             ""
         }
     }
 
-    fn place(&self, span: &Span) -> Place {
-        Place { file: self.file.clone(), line: span.start.line().max(1) }
+    fn place(&self, span: &Span) -> Position {
+        Position { file: self.file.clone(), line: span.start.line().max(1) }
     }
 
     /// Builds the node that starts with `event`.
@@ -267,9 +267,9 @@ impl<'a> Composer<'a> {
             let (event, span) = self.next()?;
             let mut value = self.node(event, &span, depth + 1)?;
             value.at = at;
-            let twice = fields.iter().find(|(other, _)| *other == key).map(|(_, other)| other);
-            if let Some(first) = twice.or(merged.as_ref().filter(|_| merges)) {
-                bail!("{}: `{key}` is there twice: first in line {}", value.at, first.at.line);
+            let duplicate = fields.iter().find(|(other, _)| *other == key).map(|(_, other)| other);
+            if let Some(first) = duplicate.or(merged.as_ref().filter(|_| merges)) {
+                bail!("{}: `{key}` is defined twice: first on line {}", value.at, first.at.line);
             }
             if merges {
                 merged = Some(value);
@@ -296,7 +296,7 @@ impl<'a> Composer<'a> {
     }
 
     /// Returns the name of a standard YAML tag. A value with any other tag is treated as a string.
-    fn tag<'t>(&mut self, tag: Option<&'t Tag>, at: &Place) -> Result<Option<&'t str>> {
+    fn tag<'t>(&mut self, tag: Option<&'t Tag>, at: &Position) -> Result<Option<&'t str>> {
         const KNOWN: [&str; 10] =
             ["binary", "bool", "float", "int", "map", "merge", "null", "seq", "str", "timestamp"];
         let Some(tag) = tag else { return Ok(None) };
@@ -309,7 +309,7 @@ impl<'a> Composer<'a> {
             // remove.
             "reset" | "override" => bail!("{at}: the tag `{tag}` is not implemented yet by mesh"),
             _ => {
-                self.notes.push(format!("{at}: the tag `{tag}` is ignored"));
+                self.warnings.push(format!("{at}: the tag `{tag}` is ignored"));
                 Ok(Some("str"))
             }
         }
@@ -321,7 +321,7 @@ fn is_null(text: &str) -> bool {
 }
 
 /// Decodes a value with the tag `!!binary`.
-fn binary(text: &str, at: &Place) -> Result<String> {
+fn binary(text: &str, at: &Position) -> Result<String> {
     let bytes = BASE64_STANDARD.decode(text.split_whitespace().collect::<String>());
     let decoded = bytes.ok().and_then(|bytes| String::from_utf8(bytes).ok());
     decoded.with_context(|| format!("{at}: `!!binary` needs UTF-8 text in base64"))
@@ -332,12 +332,12 @@ mod tests {
     use super::*;
 
     /// Formats the tree as one line, without positions.
-    fn shown(node: &Node) -> String {
+    fn render(node: &Node) -> String {
         let all = |nodes: &mut dyn Iterator<Item = String>| nodes.collect::<Vec<_>>().join(" ");
         match &node.value {
-            Value::List(items) => format!("[{}]", all(&mut items.iter().map(shown))),
+            Value::List(items) => format!("[{}]", all(&mut items.iter().map(render))),
             Value::Map(fields) => {
-                let field = |(key, value): &(String, Node)| format!("{key}={}", shown(value));
+                let field = |(key, value): &(String, Node)| format!("{key}={}", render(value));
                 format!("{{{}}}", all(&mut fields.iter().map(field)))
             }
             Value::Plain(text) => text.clone(),
@@ -347,14 +347,14 @@ mod tests {
     }
 
     fn read(text: &str) -> String {
-        shown(&parse("f", text, &mut Vec::new()).unwrap())
+        render(&parse("f", text, &mut Vec::new()).unwrap())
     }
 
     #[test]
     fn a_tree_has_all_values_and_their_lines() {
         let text = "a: 1\nb:\n  - 'x'\n  - !!str 2\n  -\nc:\n  d: yes\n  e: |\n    u\n";
         let tree = parse("f", text, &mut Vec::new()).unwrap();
-        assert_eq!(shown(&tree), r#"{a=1 b=["x" "2" Null] c={d=yes e="u\n"}}"#);
+        assert_eq!(render(&tree), r#"{a=1 b=["x" "2" Null] c={d=yes e="u\n"}}"#);
         let Value::Map(fields) = &tree.value else { panic!("{tree:?}") };
         let lines: Vec<usize> = fields.iter().map(|(_, value)| value.at.line).collect();
         assert_eq!(lines, [1, 2, 6]);
@@ -404,11 +404,11 @@ mod tests {
 
     #[test]
     fn ignored_tags_and_documents_get_warnings() {
-        let mut notes = Vec::new();
-        let tree = parse("f", "a: !mine 1\n---\nb: 2\n", &mut notes).unwrap();
-        assert_eq!(shown(&tree), r#"{a="1"}"#);
+        let mut warnings = Vec::new();
+        let tree = parse("f", "a: !mine 1\n---\nb: 2\n", &mut warnings).unwrap();
+        assert_eq!(render(&tree), r#"{a="1"}"#);
         let second = "f:3: a second document begins here, and is ignored";
-        assert_eq!(notes, ["f:1: the tag `!mine` is ignored", second]);
+        assert_eq!(warnings, ["f:1: the tag `!mine` is ignored", second]);
     }
 
     #[test]
@@ -422,7 +422,7 @@ mod tests {
                 .collect::<String>();
         let deep = "[".repeat(200) + &"]".repeat(200);
         for (text, fragment) in [
-            ("a: 1\nb: 2\na: 3\n", "f:3: `a` is there twice: first in line 1"),
+            ("a: 1\nb: 2\na: 3\n", "f:3: `a` is defined twice: first on line 1"),
             ("a: &a\n  b: *a\n", "f:2: this is a cycle"),
             ("a:\n\tb: 1\n", "not tabs"),
             ("a: [1\n", "f:"),

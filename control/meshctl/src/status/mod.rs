@@ -15,7 +15,7 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
-    /// `json`, or a Go template, instead of text
+    /// Print `json` or a Go template instead of text
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<ObjectFormat>,
     /// List every node, service and network, even in a large cluster
@@ -24,14 +24,14 @@ pub(crate) struct StatusArgs {
 }
 
 pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<()> {
-    let mut seen = read(client).await?;
-    if !seen.nodes.is_empty() {
-        seen.networks = network::overlays(client).await?;
-        seen.tasks = client.get("/tasks").await?;
+    let mut overview = read(client).await?;
+    if !overview.nodes.is_empty() {
+        overview.networks = network::overlays(client).await?;
+        overview.tasks = client.get("/tasks").await?;
     }
     // Fetch the warnings last, because by now a manager's store is up to date.
-    let seen = Seen { warnings: crate::warnings::read(client, None).await?, ..seen };
-    let report = report::report(&seen);
+    let overview = Overview { warnings: crate::warnings::read(client, None).await?, ..overview };
+    let report = report::report(&overview);
     match &args.format {
         Some(format) => object(&report, format),
         None => verbatim(report.text(args.all, on_stdout())),
@@ -40,16 +40,16 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<()> {
 
 /// Returns the nodes and services, and the warnings that `status` would print. It lists no tasks,
 /// so it is cheap enough to repeat in a large cluster.
-pub(crate) async fn overview(client: &Client) -> Result<(Seen, Vec<String>)> {
-    let mut seen = read(client).await?;
-    seen.warnings = crate::warnings::read(client, None).await?;
-    let warnings = report::report(&seen).warnings;
-    Ok((seen, warnings))
+pub(crate) async fn overview(client: &Client) -> Result<(Overview, Vec<String>)> {
+    let mut overview = read(client).await?;
+    overview.warnings = crate::warnings::read(client, None).await?;
+    let warnings = report::report(&overview).warnings;
+    Ok((overview, warnings))
 }
 
 /// The data fetched from the daemon. A worker knows only about itself.
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct Overview {
     pub(crate) info: Info,
     /// The node's last known state of the managers. It is set only if the other data is unavailable
     /// because there is no quorum.
@@ -62,10 +62,10 @@ pub(crate) struct Seen {
     pub(crate) warnings: Option<Vec<Warning>>,
 }
 
-async fn read(client: &Client) -> Result<Seen> {
+async fn read(client: &Client) -> Result<Overview> {
     let info: Info = client.get("/info").await?;
     if !info.swarm.control_available {
-        return Ok(Seen { info, ..Seen::default() });
+        return Ok(Overview { info, ..Overview::default() });
     }
     let nodes: Vec<Node> = match client.get("/nodes").await {
         Err(err) if err.is::<Refused>() => {
@@ -73,10 +73,10 @@ async fn read(client: &Client) -> Result<Seen> {
             if status.managers.is_empty() {
                 return Err(err);
             }
-            return Ok(Seen { info, managers: status.managers, ..Seen::default() });
+            return Ok(Overview { info, managers: status.managers, ..Overview::default() });
         }
         nodes => nodes?,
     };
     let services = client.get("/services?status=true").await?;
-    Ok(Seen { info, nodes, services, ..Seen::default() })
+    Ok(Overview { info, nodes, services, ..Overview::default() })
 }

@@ -3,9 +3,9 @@
 use mesh_api::{JobStatus, NatInfo, Node, Service, Task};
 use serde::Serialize;
 
-use super::Seen;
+use super::Overview;
 use crate::{
-    output::{Tint, escaped, natural, title},
+    output::{Tint, escaped, natural_key, title},
     service::{job, mode_name},
 };
 
@@ -13,18 +13,18 @@ use crate::{
 const ROWS_MAX: usize = 12;
 const TOO_OLD: &str =
     "this daemon is too old to report all problems of nodes and services: upgrade meshd";
-/// Nodes in homes are outbound-only by design, so this is no warning. But a firewall that was
-/// closed during the join has the same effect, and the docker CLI does not say so.
+/// Nodes on home networks are outbound-only by design, so this is not a warning. But a firewall
+/// that was closed during the join has the same effect, and the docker CLI does not say so.
 const OUTBOUND_ONLY: &str = "if that is not intended, open the ports, then leave and join again. \
     See /usr/share/doc/mesh/docs/hosts.md#the-ports";
-/// An operator may have chosen this, so it is no warning.
+/// An operator may have chosen this, so it is not a warning.
 const IPV4_ONLY: &str = "published ports do not answer on IPv6; `meshctl swarm update \
     --publish-ipv6` opens them on the nodes' IPv6 addresses, global ones included";
 
-/// A small cluster may have one manager on purpose, so this is no warning.
+/// A small cluster may have one manager on purpose, so this is not a warning.
 const ONE_MANAGER: &str =
     "The cluster has one manager. If it fails, nothing can be changed. Add two more.";
-/// A machine that has containers is in use without a cluster, so this is no warning.
+/// A machine that has containers is in use without a cluster, so this is not a warning.
 const STANDALONE: &str =
     "This node runs only standalone containers. Services need `meshctl swarm init` or `join`.";
 
@@ -32,7 +32,7 @@ const STANDALONE: &str =
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Report {
-    node: Own,
+    node: LocalNode,
     quorum: Option<Quorum>,
     nodes: Vec<NodeLine>,
     services: Vec<ServiceLine>,
@@ -52,7 +52,7 @@ pub(super) struct Report {
 /// The node that the client is connected to.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Own {
+struct LocalNode {
     #[serde(rename = "ID")]
     id: String,
     name: String,
@@ -119,11 +119,11 @@ struct NetworkLine {
     subnets: Vec<String>,
 }
 
-pub(super) fn report(seen: &Seen) -> Report {
-    let swarm = &seen.info.swarm;
-    let node = Own {
+pub(super) fn report(overview: &Overview) -> Report {
+    let swarm = &overview.info.swarm;
+    let node = LocalNode {
         id: swarm.node_id.clone(),
-        name: seen.info.name.clone(),
+        name: overview.info.name.clone(),
         role: match (swarm.node_id.is_empty(), swarm.control_available) {
             _ if swarm.local_node_state == "locked" => "manager",
             (true, _) => "none",
@@ -131,23 +131,23 @@ pub(super) fn report(seen: &Seen) -> Report {
             (false, false) => "worker",
         },
         state: swarm.local_node_state.clone(),
-        balancer: seen.info.balancer.clone(),
+        balancer: overview.info.balancer.clone(),
     };
-    let mut report = Report { node, outbound_only: outbound_only(seen), ..Report::default() };
-    let answering = seen.managers.iter().filter(|manager| manager.answers).count();
-    let own_view = Quorum::of(seen.managers.len(), answering, String::new());
+    let mut report = Report { node, outbound_only: outbound_only(overview), ..Report::default() };
+    let answering = overview.managers.iter().filter(|manager| manager.answers).count();
+    let own_view = Quorum::new(overview.managers.len(), answering, String::new());
     // A lost quorum gets one warning, and the errors that follow from it are suppressed.
-    let no_quorum = !seen.managers.is_empty() && answering < own_view.needed;
-    let follows = no_quorum && swarm.error_cause() == Some(mesh_api::ErrorCause::NoLeader);
-    if !swarm.error.is_empty() && !follows {
+    let no_quorum = !overview.managers.is_empty() && answering < own_view.needed;
+    let is_consequence = no_quorum && swarm.error_cause() == Some(mesh_api::ErrorCause::NoLeader);
+    if !swarm.error.is_empty() && !is_consequence {
         report.warnings.push(format!("this node: {}", swarm.error));
     }
-    match &seen.warnings {
-        Some(found) => {
-            let found = found.iter().filter(|it| !(no_quorum && it.kind == "no_session"));
-            report.warnings.extend(found.map(|warning| warning.text.clone()));
+    match &overview.warnings {
+        Some(reported) => {
+            let reported = reported.iter().filter(|it| !(no_quorum && it.kind == "no_session"));
+            report.warnings.extend(reported.map(|warning| warning.text.clone()));
         }
-        None => report.warnings.extend(derived(seen)),
+        None => report.warnings.extend(derive_warnings(overview)),
     }
     if !swarm.control_available {
         let advice = match report.node.role {
@@ -163,8 +163,8 @@ pub(super) fn report(seen: &Seen) -> Report {
             }
             "none" => {
                 // The daemon turns its advice into warnings only for a member.
-                report.warnings.extend_from_slice(&seen.info.advice);
-                if seen.info.containers > 0 {
+                report.warnings.extend_from_slice(&overview.info.advice);
+                if overview.info.containers > 0 {
                     report.notes.push(STANDALONE);
                     return report;
                 }
@@ -175,72 +175,82 @@ pub(super) fn report(seen: &Seen) -> Report {
         report.warnings.push(advice);
         return report;
     }
-    if !seen.managers.is_empty() {
+    if !overview.managers.is_empty() {
         report.quorum = Some(own_view);
-        report.warnings.extend(report.quorum.iter().flat_map(of_quorum));
+        report.warnings.extend(report.quorum.iter().flat_map(quorum_warnings));
         // Skip a manager that the daemon already warns about, because that warning has more detail.
-        let warnings = seen.warnings.iter().flatten().filter(|it| it.kind == "manager_unreachable");
+        let warnings =
+            overview.warnings.iter().flatten().filter(|it| it.kind == "manager_unreachable");
         let explained: Vec<&String> = warnings.map(|warning| &warning.peer_id).collect();
-        let silent = seen.managers.iter().filter(|it| !it.answers && !explained.contains(&&it.id));
+        let silent =
+            overview.managers.iter().filter(|it| !it.answers && !explained.contains(&&it.id));
         report.warnings.extend(
             silent.map(|manager| format!("manager {} ({}) is silent", manager.name, manager.addr)),
         );
         return report;
     }
-    let quorum = quorum(&seen.nodes);
+    let quorum = quorum(&overview.nodes);
     report.notes.extend((quorum.managers == 1).then_some(ONE_MANAGER));
     report.quorum = Some(quorum);
-    report.nodes = nodes(seen);
-    report.services = services(seen);
-    report.networks = networks(seen);
+    report.nodes = nodes(overview);
+    report.services = services(overview);
+    report.networks = networks(overview);
     let publish_ipv6 = swarm.cluster.as_ref().and_then(|cluster| cluster.spec.publish_ipv6);
-    let publishes = seen.services.iter().any(|service| !service.endpoint.ports.is_empty());
+    let publishes = overview.services.iter().any(|service| !service.endpoint.ports.is_empty());
     report.hints.extend((publish_ipv6 == Some(false) && publishes).then_some(IPV4_ONLY));
-    report.warnings.extend(report.quorum.iter().flat_map(of_quorum));
+    report.warnings.extend(report.quorum.iter().flat_map(quorum_warnings));
     report
 }
 
-fn outbound_only(seen: &Seen) -> Vec<String> {
-    let is_so = |nat: Option<&NatInfo>| nat.is_some_and(|nat| nat.outbound_only);
-    let nodes = seen.nodes.iter().filter(|it| it.status.state == "ready" && is_so(it.nat.as_ref()));
+fn outbound_only(overview: &Overview) -> Vec<String> {
+    let is_outbound_only = |nat: Option<&NatInfo>| nat.is_some_and(|nat| nat.outbound_only);
+    let nodes = overview
+        .nodes
+        .iter()
+        .filter(|it| it.status.state == "ready" && is_outbound_only(it.nat.as_ref()));
     let mut names: Vec<String> = nodes.map(|node| node.description.hostname.clone()).collect();
-    names.extend(is_so(seen.info.swarm.nat.as_ref()).then(|| seen.info.name.clone()));
-    names.sort_by_key(|name| natural(name));
+    names.extend(
+        is_outbound_only(overview.info.swarm.nat.as_ref()).then(|| overview.info.name.clone()),
+    );
+    names.sort_by_key(|name| natural_key(name));
     names
 }
 
 /// Derives warnings from the object lists, for a daemon that is too old to report its own.
-fn derived(seen: &Seen) -> Vec<String> {
+fn derive_warnings(overview: &Overview) -> Vec<String> {
     let because = |why: &str| if why.is_empty() { String::new() } else { format!(": {why}") };
     let mut messages = Vec::new();
-    for node in seen.nodes.iter().filter(|node| node.status.state != "ready") {
+    for node in overview.nodes.iter().filter(|node| node.status.state != "ready") {
         let (name, status) = (&node.description.hostname, &node.status);
         messages.push(format!("node {name} is {}{}", status.state, because(&status.message)));
     }
-    if seen.info.swarm.cluster.as_ref().is_some_and(|cluster| cluster.root_rotation_in_progress) {
+    if overview.info.swarm.cluster.as_ref().is_some_and(|cluster| cluster.root_rotation_in_progress)
+    {
         messages.push("the root certificate is being rotated".to_owned());
     }
-    for service in &seen.services {
+    for service in &overview.services {
         let name = name(service);
         let (update, message) =
             service.update_status.as_ref().map_or(("", ""), |it| (&it.state[..], &it.message[..]));
-        let what = match update {
+        let problem = match update {
             "paused" => Some("its update is paused"),
             "rollback_paused" => Some("its rollback is paused"),
             "rollback_started" => Some("its update is being rolled back"),
             "rollback_completed" => Some("its last update was rolled back"),
             _ => None,
         };
-        messages.extend(what.map(|what| format!("service {name}: {what}: {message}")));
+        messages.extend(problem.map(|problem| format!("service {name}: {problem}: {message}")));
         let status = service.service_status.unwrap_or_default();
         let (running, desired) = (status.running_tasks, status.desired_tasks);
-        let errs = |task: &&Task| task.service_id == service.id && !task.status.err.is_empty();
-        let newest = seen.tasks.iter().filter(errs).max_by_key(|task| &task.status.timestamp);
+        let has_error = |task: &&Task| task.service_id == service.id && !task.status.err.is_empty();
+        let newest =
+            overview.tasks.iter().filter(has_error).max_by_key(|task| &task.status.timestamp);
         let why = because(newest.map_or("", |task| &task.status.err[..]));
         if running < desired && update != "updating" {
             messages.push(format!("service {name}: {running} of {desired} tasks run{why}"));
         }
-        let rejected = seen.tasks.iter().filter(errs).filter(|it| it.status.state == "rejected");
+        let rejected =
+            overview.tasks.iter().filter(has_error).filter(|it| it.status.state == "rejected");
         if let Some(newest) = rejected.clone().max_by_key(|task| &task.status.timestamp) {
             let count = rejected.count();
             let tasks = if count == 1 { "task was" } else { "tasks were" };
@@ -260,18 +270,18 @@ fn quorum(nodes: &[Node]) -> Quorum {
     let reachable = voters.iter().filter(|(_, status)| status.reachability == "reachable").count();
     let leader = voters.iter().find(|(_, status)| status.leader);
     let leader = leader.map(|(node, _)| node.description.hostname.clone());
-    Quorum::of(voters.len(), reachable, leader.unwrap_or_default())
+    Quorum::new(voters.len(), reachable, leader.unwrap_or_default())
 }
 
 impl Quorum {
-    fn of(managers: usize, reachable: usize, leader: String) -> Self {
+    fn new(managers: usize, reachable: usize, leader: String) -> Self {
         let needed = managers / 2 + 1;
         let margin = reachable.saturating_sub(needed);
         Self { managers, reachable, needed, margin, leader }
     }
 }
 
-fn of_quorum(quorum: &Quorum) -> Vec<String> {
+fn quorum_warnings(quorum: &Quorum) -> Vec<String> {
     let Quorum { managers, reachable, needed, margin, leader } = quorum;
     let mut messages = Vec::new();
     if reachable < needed {
@@ -290,19 +300,19 @@ fn of_quorum(quorum: &Quorum) -> Vec<String> {
     }
     if managers % 2 == 0 && *managers > 0 {
         messages.push(format!(
-            "{managers} managers tolerate no more failures than {}: have an odd number",
+            "{managers} managers tolerate no more failures than {}: use an odd number",
             managers - 1
         ));
     }
     messages
 }
 
-fn nodes(seen: &Seen) -> Vec<NodeLine> {
+fn nodes(overview: &Overview) -> Vec<NodeLine> {
     let running = |node: &Node| {
-        let on = |task: &&Task| task.node_id == node.id && task.status.state == "running";
-        seen.tasks.iter().filter(on).count()
+        let is_on_node = |task: &&Task| task.node_id == node.id && task.status.state == "running";
+        overview.tasks.iter().filter(is_on_node).count()
     };
-    let mut lines: Vec<_> = seen
+    let mut lines: Vec<_> = overview
         .nodes
         .iter()
         .map(|node| NodeLine {
@@ -321,12 +331,12 @@ fn nodes(seen: &Seen) -> Vec<NodeLine> {
             balancer: node.balancer.as_ref().map(|it| it.name.clone()).unwrap_or_default(),
         })
         .collect();
-    lines.sort_by_key(|line| natural(&line.name));
+    lines.sort_by_key(|line| natural_key(&line.name));
     lines
 }
 
-fn services(seen: &Seen) -> Vec<ServiceLine> {
-    let mut lines: Vec<_> = seen
+fn services(overview: &Overview) -> Vec<ServiceLine> {
+    let mut lines: Vec<_> = overview
         .services
         .iter()
         .map(|service| {
@@ -336,7 +346,7 @@ fn services(seen: &Seen) -> Vec<ServiceLine> {
                 name: name(service),
                 mode: mode_name(service),
                 job: service.job_status.clone().map(|run| {
-                    let tasks = seen.tasks.iter().filter(|task| task.service_id == service.id);
+                    let tasks = overview.tasks.iter().filter(|task| task.service_id == service.id);
                     JobLine { problem: job::problem(&run, tasks), run }
                 }),
                 running: status.running_tasks,
@@ -346,7 +356,7 @@ fn services(seen: &Seen) -> Vec<ServiceLine> {
             }
         })
         .collect();
-    lines.sort_by_key(|line| natural(&line.name));
+    lines.sort_by_key(|line| natural_key(&line.name));
     lines
 }
 
@@ -354,8 +364,8 @@ fn name(service: &Service) -> String {
     service.spec["Name"].as_str().unwrap_or(&service.id).to_owned()
 }
 
-fn networks(seen: &Seen) -> Vec<NetworkLine> {
-    let mut lines: Vec<_> = seen
+fn networks(overview: &Overview) -> Vec<NetworkLine> {
+    let mut lines: Vec<_> = overview
         .networks
         .iter()
         .map(|network| NetworkLine {
@@ -364,7 +374,7 @@ fn networks(seen: &Seen) -> Vec<NetworkLine> {
             subnets: network.ipam.config.iter().map(|config| config.subnet.clone()).collect(),
         })
         .collect();
-    lines.sort_by_key(|line| natural(&line.name));
+    lines.sort_by_key(|line| natural_key(&line.name));
     lines
 }
 
@@ -391,7 +401,7 @@ impl Report {
             };
             let tint = match (quorum.reachable >= quorum.needed, quorum.margin) {
                 (false, _) => Tint::Bad,
-                (true, 0) if quorum.managers > 1 => Tint::Between,
+                (true, 0) if quorum.managers > 1 => Tint::Notice,
                 (true, _) => Tint::Good,
             };
             let reachable = format!("{} of {}", quorum.reachable, quorum.managers);
@@ -421,24 +431,24 @@ impl Report {
     }
 
     fn nat_line(&self, all: bool) -> Option<String> {
-        let who = match &self.outbound_only[..] {
+        let subject = match &self.outbound_only[..] {
             [] => return None,
             [one] => format!("{one} is"),
             many if !all && many.len() > ROWS_MAX => format!("{} nodes are", many.len()),
             several => format!("{} are", several.join(", ")),
         };
-        Some(format!("NAT       {} outbound-only; {OUTBOUND_ONLY}", escaped(&who)))
+        Some(format!("NAT       {} outbound-only; {OUTBOUND_ONLY}", escaped(&subject)))
     }
 
     fn warnings(&self, colours: bool) -> impl Iterator<Item = String> {
-        let word = if colours { Tint::Between.paint("Warning:") } else { "Warning:".to_owned() };
-        self.warnings.iter().map(move |warning| format!("{word} {}", escaped(warning)))
+        let prefix = if colours { Tint::Notice.paint("Warning:") } else { "Warning:".to_owned() };
+        self.warnings.iter().map(move |warning| format!("{prefix} {}", escaped(warning)))
     }
 
     fn node_lines(&self, all: bool, colours: bool) -> Vec<String> {
-        let whole = all || self.nodes.len() <= ROWS_MAX;
-        let shown = |node: &&NodeLine| whole || !node.is_healthy();
-        let rows = self.nodes.iter().filter(shown).map(|node| {
+        let show_all = all || self.nodes.len() <= ROWS_MAX;
+        let is_shown = |node: &&NodeLine| show_all || !node.is_healthy();
+        let rows = self.nodes.iter().filter(is_shown).map(|node| {
             vec![
                 node.name.clone(),
                 node.role.clone(),
@@ -453,9 +463,9 @@ impl Report {
     }
 
     fn service_lines(&self, all: bool, colours: bool) -> Vec<String> {
-        let whole = all || self.services.len() <= ROWS_MAX;
-        let shown = |service: &&ServiceLine| whole || !service.is_healthy();
-        let rows = self.services.iter().filter(shown).map(|service| {
+        let show_all = all || self.services.len() <= ROWS_MAX;
+        let is_shown = |service: &&ServiceLine| show_all || !service.is_healthy();
+        let rows = self.services.iter().filter(is_shown).map(|service| {
             vec![
                 service.name.clone(),
                 service.mode.to_owned(),
@@ -501,7 +511,7 @@ impl ServiceLine {
 /// Aligns rows and indents them below their heading's text. `keys` names the columns for colouring.
 fn indented(rows: Vec<Vec<String>>, keys: &[&str], colours: bool) -> Vec<String> {
     let tint = |_: usize, column: usize, cell: &str| {
-        keys.get(column).filter(|_| colours).and_then(|key| Tint::of_cell(key, cell))
+        keys.get(column).filter(|_| colours).and_then(|key| Tint::for_cell(key, cell))
     };
     let lines = crate::output::aligned(&rows, tint);
     lines.iter().map(|line| format!("          {}", line.trim_end())).collect()

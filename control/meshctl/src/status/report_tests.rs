@@ -47,8 +47,8 @@ fn task(service: &str, node: &str, state: &str, err: &str, at: &str) -> Task {
     task
 }
 
-fn seen() -> Seen {
-    let mut seen = Seen {
+fn overview() -> Overview {
+    let mut overview = Overview {
         nodes: vec![
             node("m1", Some("reachable"), true),
             node("m2", Some("reachable"), false),
@@ -63,18 +63,18 @@ fn seen() -> Seen {
         }],
         tasks: vec![task("id-web", "id-w1", "running", "", "1")],
         warnings: Some(Vec::new()),
-        ..Seen::default()
+        ..Overview::default()
     };
-    seen.info.name = "m1".into();
-    seen.info.swarm.node_id = "id-m1".into();
-    seen.info.swarm.local_node_state = "active".into();
-    seen.info.swarm.control_available = true;
-    seen
+    overview.info.name = "m1".into();
+    overview.info.swarm.node_id = "id-m1".into();
+    overview.info.swarm.local_node_state = "active".into();
+    overview.info.swarm.control_available = true;
+    overview
 }
 
 #[test]
 fn a_healthy_cluster_has_no_warnings() {
-    let report = report(&seen());
+    let report = report(&overview());
     assert_eq!(report.warnings, [""; 0]);
     let text = report.text(false, false);
     let expected = "\
@@ -96,10 +96,10 @@ Networks  1
 #[test]
 fn ipv6_is_suggested_for_ports_that_lack_it() {
     let is_suggested = |publish_ipv6: Option<bool>, ports: usize| {
-        let mut seen = seen();
-        seen.info.swarm.cluster.get_or_insert_default().spec.publish_ipv6 = publish_ipv6;
-        seen.services[0].endpoint.ports = vec![mesh_api::Port::default(); ports];
-        let report = report(&seen);
+        let mut overview = overview();
+        overview.info.swarm.cluster.get_or_insert_default().spec.publish_ipv6 = publish_ipv6;
+        overview.services[0].endpoint.ports = vec![mesh_api::Port::default(); ports];
+        let report = report(&overview);
         assert_eq!(report.warnings, [""; 0]);
         report.text(false, false).contains("meshctl swarm update --publish-ipv6")
     };
@@ -115,7 +115,7 @@ fn managers_are_counted() {
         let nodes: Vec<_> = (0..managers)
             .map(|n| node(&format!("m{n}"), Some(reach(n)), leader && n == 0))
             .collect();
-        of_quorum(&quorum(&nodes)).join("|")
+        quorum_warnings(&quorum(&nodes)).join("|")
     };
     assert_eq!(reported(3, 3, true), "");
     assert_eq!(reported(5, 5, true), "");
@@ -132,13 +132,13 @@ fn managers_are_counted() {
 /// Managers that left keep their role until they are removed, but no longer have a vote.
 #[test]
 fn managers_that_left_do_not_count() {
-    let mut seen = seen();
-    for left in &mut seen.nodes[1..3] {
+    let mut overview = overview();
+    for left in &mut overview.nodes[1..3] {
         left.status.state = "down".into();
         let status = left.manager_status.as_mut().unwrap();
         (status.reachability, status.no_vote) = ("unreachable".into(), true);
     }
-    let reported = report(&seen).text(false, false);
+    let reported = report(&overview).text(false, false);
     assert!(reported.contains("1 of 1 managers reachable, 1 needed; m1 leads"), "{reported}");
     assert!(
         reported.contains("\nNote      The cluster has one manager.")
@@ -156,16 +156,16 @@ fn without_a_majority_the_missing_managers_are_named() {
         answers,
     };
     let managers = vec![manager("m1", true), manager("m2", false), manager("m3", false)];
-    let mut seen = Seen { managers, ..Seen { nodes: Vec::new(), ..seen() } };
-    seen.info.swarm.error = "no leader".into();
-    seen.info.swarm.error_cause = Some(mesh_api::ErrorCause::NoLeader);
+    let mut overview = Overview { managers, ..Overview { nodes: Vec::new(), ..overview() } };
+    overview.info.swarm.error = "no leader".into();
+    overview.info.swarm.error_cause = Some(mesh_api::ErrorCause::NoLeader);
     let warning = |kind: &str, peer: &str, text: &str| Warning {
         kind: kind.into(),
         peer_id: peer.into(),
         text: text.into(),
         ..Warning::default()
     };
-    seen.warnings = Some(vec![
+    overview.warnings = Some(vec![
         warning("manager_unreachable", "m2", "node m1: manager m2 cannot be reached: refused"),
         warning("no_session", "", "node m1: no session with a manager"),
     ]);
@@ -176,16 +176,16 @@ Warning: node m1: manager m2 cannot be reached: refused
 Warning: no quorum: 1 of 3 managers are reachable, 2 are needed; nothing can be changed until they \
 are back, but tasks keep running. See /usr/share/doc/mesh/docs/managers.md#lost-quorum
 Warning: manager m3 (192.0.2.1:2377) is silent";
-    assert_eq!(report(&seen).text(false, false), expected);
+    assert_eq!(report(&overview).text(false, false), expected);
 }
 
 #[test]
 fn the_daemons_warnings_are_shown_as_they_are() {
-    let mut seen = seen();
-    seen.services = vec![service("api", 1, 3, "paused")];
+    let mut overview = overview();
+    overview.services = vec![service("api", 1, 3, "paused")];
     let text = "service api: 1 of 3 tasks run";
-    seen.warnings = Some(vec![Warning { text: text.into(), ..Warning::default() }]);
-    let json = serde_json::to_value(report(&seen)).unwrap();
+    overview.warnings = Some(vec![Warning { text: text.into(), ..Warning::default() }]);
+    let json = serde_json::to_value(report(&overview)).unwrap();
     assert_eq!(json["Quorum"]["Leader"], "m1");
     assert_eq!(json["Services"][0]["Running"], 1);
     assert_eq!(json["Warnings"], json!([text]));
@@ -193,11 +193,11 @@ fn the_daemons_warnings_are_shown_as_they_are() {
 
 #[test]
 fn warnings_are_derived_for_an_old_daemon() {
-    let mut seen = Seen { warnings: None, ..seen() };
-    assert_eq!(report(&seen).warnings, [TOO_OLD]);
-    seen.nodes[3].status.state = "down".into();
-    seen.services.extend([service("api", 1, 3, "paused"), service("db", 0, 1, "updating")]);
-    seen.tasks.extend([
+    let mut overview = Overview { warnings: None, ..overview() };
+    assert_eq!(report(&overview).warnings, [TOO_OLD]);
+    overview.nodes[3].status.state = "down".into();
+    overview.services.extend([service("api", 1, 3, "paused"), service("db", 0, 1, "updating")]);
+    overview.tasks.extend([
         task("id-api", "id-w1", "failed", "new", "2"),
         task("id-api", "id-w1", "failed", "old", "1"),
         task("id-web", "id-w1", "rejected", "no image", "1"),
@@ -209,15 +209,15 @@ fn warnings_are_derived_for_an_old_daemon() {
         "service web: 1 task was rejected: no image",
         TOO_OLD,
     ];
-    assert_eq!(report(&seen).warnings, expected);
+    assert_eq!(report(&overview).warnings, expected);
 }
 
 #[test]
 fn a_long_list_shows_only_unhealthy_rows() {
-    let mut seen = seen();
-    seen.nodes.extend((2..60).map(|n| node(&format!("w{n}"), None, false)));
-    seen.nodes[40].spec.availability = "drain".into();
-    let report = report(&seen);
+    let mut overview = overview();
+    overview.nodes.extend((2..60).map(|n| node(&format!("w{n}"), None, false)));
+    overview.nodes[40].spec.availability = "drain".into();
+    let report = report(&overview);
     let text = report.text(false, false);
     assert!(text.contains("62 of 62 ready") && text.contains("w38"), "{text}");
     assert!(!text.contains("w39"), "{text}");
@@ -226,10 +226,10 @@ fn a_long_list_shows_only_unhealthy_rows() {
 
 #[test]
 fn nodes_with_ipvs_are_shown() {
-    let mut seen = seen();
-    seen.info.balancer = Some(mesh_api::BalancerInfo::ipvs("mesh-lb"));
-    seen.nodes[1].balancer = seen.info.balancer.clone();
-    let text = report(&seen).text(false, false);
+    let mut overview = overview();
+    overview.info.balancer = Some(mesh_api::BalancerInfo::ipvs("mesh-lb"));
+    overview.nodes[1].balancer = overview.info.balancer.clone();
+    let text = report(&overview).text(false, false);
     let own = "\nBalancer  ipvs: `ip netns exec mesh-lb ipvsadm -Ln` shows its table\n";
     let marked: Vec<_> = text.lines().filter(|line| line.ends_with("  ipvs")).collect();
     assert!(text.contains(own) && marked.len() == 1 && marked[0].contains("m2"), "{text}");
@@ -238,14 +238,14 @@ fn nodes_with_ipvs_are_shown() {
 #[test]
 fn outbound_only_nodes_are_named_with_a_remedy_but_no_warning() {
     let nat = |outbound_only| Some(NatInfo { outbound_only, ..NatInfo::default() });
-    let mut seen = seen();
-    let warnings = report(&seen).warnings;
-    (seen.nodes[0].nat, seen.nodes[3].nat) = (nat(false), nat(true));
-    assert_eq!(report(&seen).warnings, warnings);
-    let mut worker = Seen::default();
+    let mut overview = overview();
+    let warnings = report(&overview).warnings;
+    (overview.nodes[0].nat, overview.nodes[3].nat) = (nat(false), nat(true));
+    assert_eq!(report(&overview).warnings, warnings);
+    let mut worker = Overview::default();
     (worker.info.name, worker.info.swarm.nat) = ("w1".into(), nat(true));
-    for seen in [seen, worker] {
-        let text = report(&seen).text(false, false);
+    for overview in [overview, worker] {
+        let text = report(&overview).text(false, false);
         assert!(text.contains("\nNAT       w1 is outbound-only; "), "{text}");
         assert!(text.contains("leave and join again"), "{text}");
     }
@@ -253,32 +253,32 @@ fn outbound_only_nodes_are_named_with_a_remedy_but_no_warning() {
 
 #[test]
 fn a_machine_with_containers_needs_no_cluster() {
-    let mut seen = Seen { warnings: Some(Vec::new()), ..Seen::default() };
-    seen.info.containers = 1;
-    seen.info.advice = vec!["the disk is full".into()];
-    let report = report(&seen);
-    assert_eq!(report.warnings, seen.info.advice);
+    let mut overview = Overview { warnings: Some(Vec::new()), ..Overview::default() };
+    overview.info.containers = 1;
+    overview.info.advice = vec!["the disk is full".into()];
+    let report = report(&overview);
+    assert_eq!(report.warnings, overview.info.advice);
     assert!(report.text(false, false).contains("only standalone containers"));
 }
 
 #[test]
 fn a_worker_reports_only_itself() {
-    let mut seen = Seen { warnings: Some(Vec::new()), ..Seen::default() };
-    seen.info.name = "w1".into();
-    seen.info.swarm.node_id = "x".into();
-    seen.info.swarm.local_node_state = "active".into();
-    let text = report(&seen).text(false, false);
+    let mut overview = Overview { warnings: Some(Vec::new()), ..Overview::default() };
+    overview.info.name = "w1".into();
+    overview.info.swarm.node_id = "x".into();
+    overview.info.swarm.local_node_state = "active".into();
+    let text = report(&overview).text(false, false);
     let expected = "Node      w1: worker, active\n\
                     Warning: this node is a worker: ask a manager for the cluster's status";
     assert_eq!(text, expected);
-    seen.info.swarm.node_id.clear();
-    assert!(report(&seen).text(false, false).contains("in no cluster"));
-    seen.info.swarm.local_node_state = "error".into();
-    assert!(report(&seen).text(false, false).contains("keeps trying"));
-    seen.info.swarm.error = "this node was removed from the cluster".into();
-    let text = report(&seen).text(false, false);
+    overview.info.swarm.node_id.clear();
+    assert!(report(&overview).text(false, false).contains("in no cluster"));
+    overview.info.swarm.local_node_state = "error".into();
+    assert!(report(&overview).text(false, false).contains("keeps trying"));
+    overview.info.swarm.error = "this node was removed from the cluster".into();
+    let text = report(&overview).text(false, false);
     assert!(text.contains("was removed") && !text.contains("keeps trying"), "{text}");
-    seen.info.swarm.error = "in other words".into();
-    seen.info.swarm.error_cause = Some(mesh_api::ErrorCause::NodeRemoved);
-    assert!(!report(&seen).text(false, false).contains("keeps trying"));
+    overview.info.swarm.error = "in other words".into();
+    overview.info.swarm.error_cause = Some(mesh_api::ErrorCause::NodeRemoved);
+    assert!(!report(&overview).text(false, false).contains("keeps trying"));
 }

@@ -26,7 +26,7 @@ pub(crate) struct KeyArgs {
 }
 
 /// Reads the unlock key from the terminal, or from the first line of standard input.
-pub(super) fn ask() -> Result<String> {
+pub(super) fn read_key() -> Result<String> {
     let mut key = String::new();
     if io::stdin().is_terminal() {
         key = login::prompt_line("Enter unlock key: ", false)?;
@@ -34,7 +34,7 @@ pub(super) fn ask() -> Result<String> {
         let read = io::stdin().lock().take(LINE_BYTES_MAX).read_line(&mut key);
         read.context("cannot read the unlock key")?;
     }
-    ensure!(!key.trim().is_empty(), "the unlock key is needed: give it on standard input");
+    ensure!(!key.trim().is_empty(), "the unlock key is needed: pass it on standard input");
     Ok(key)
 }
 
@@ -42,7 +42,7 @@ pub(super) async fn unlock(client: &Client) -> Result<()> {
     let info: Info = client.get("/info").await?;
     match info.swarm.local_node_state.as_str() {
         "locked" => {
-            client.post_unit("/swarm/unlock", Some(&SwarmUnlock { unlock_key: ask()? })).await
+            client.post_unit("/swarm/unlock", Some(&SwarmUnlock { unlock_key: read_key()? })).await
         }
         "inactive" => bail!("this node is not part of a swarm"),
         _ => bail!("swarm is not locked"),
@@ -64,12 +64,12 @@ pub(super) async fn key(client: &Client, args: &KeyArgs) -> Result<()> {
 
 pub(crate) async fn show(client: &Client, quiet: bool) -> Result<()> {
     let SwarmUnlock { unlock_key } = client.get("/swarm/unlockkey").await?;
-    ensure!(!unlock_key.is_empty(), "no unlock key is set: `swarm update --autolock` makes one");
+    ensure!(!unlock_key.is_empty(), "no unlock key is set: `swarm update --autolock` creates one");
     if quiet {
         return print_line(unlock_key);
     }
     print_lines([
-        "To unlock a restarted manager, run 'meshctl swarm unlock' and give this key:",
+        "To unlock a restarted manager, run 'meshctl swarm unlock' and enter this key:",
         "",
         &format!("    {unlock_key}"),
         "",

@@ -37,8 +37,8 @@ pub(crate) struct RestoreArgs {
 pub(super) async fn save(client: &Client, BackupArgs { file }: &BackupArgs) -> Result<()> {
     let piped = file == Path::new("-");
     ensure!(!(piped && io::stdout().is_terminal()), "a backup is binary: give a file or a pipe");
-    let (headers, answer) = client.stream_with_headers("/mesh/swarm/backup").await?;
-    let backup = answer.collect().await.context("the connection to the daemon broke")?.to_bytes();
+    let (headers, body) = client.stream_with_headers("/mesh/swarm/backup").await?;
+    let backup = body.collect().await.context("the connection to the daemon broke")?.to_bytes();
     if headers.contains_key(BACKUP_STALE) {
         warning("this manager has no quorum, and may lack the latest changes");
     }
@@ -65,7 +65,7 @@ pub(super) async fn restore(client: &Client, args: RestoreArgs) -> Result<()> {
         listen_addr: address.listen_addr,
         advertise_addr: address.advertise_addr,
         data_path_addr: address.data_path_addr,
-        availability: address.availability.map_or("", super::Availability::word).into(),
+        availability: address.availability.map_or("", super::Availability::as_str).into(),
         unlock_key: String::new(),
     };
     if let Err(error) = send(client, &request, &backup).await {
@@ -73,7 +73,7 @@ pub(super) async fn restore(client: &Client, args: RestoreArgs) -> Result<()> {
         if refused.is_none_or(|refused| refused.status != StatusCode::UNAUTHORIZED) {
             return Err(error);
         }
-        request.unlock_key = autolock::ask()?;
+        request.unlock_key = autolock::read_key()?;
         send(client, &request, &backup).await?;
     }
     let info: Info = client.get("/info").await?;

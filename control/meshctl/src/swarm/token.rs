@@ -24,19 +24,20 @@ pub(crate) struct TokenArgs {
     /// Print only the token, or only the ids with --list
     #[arg(short, long)]
     quiet: bool,
-    /// Replace the token, and revoke the role's tokens that expire; nodes that have joined stay
+    /// Replace the token, and revoke the role's temporary tokens; nodes that have already joined
+    /// are not affected
     #[arg(long, conflicts_with_all = ["ttl", "uses"])]
     rotate: bool,
-    /// Create a token that expires after this time (default with --uses: 24h)
+    /// Create a temporary token that expires after this time (default with --uses: 24h)
     #[arg(long, value_parser = long_duration, value_name = "DURATION")]
     ttl: Option<u64>,
-    /// Create a token that admits only this many nodes
+    /// Create a temporary token that admits only this many nodes
     #[arg(long, value_name = "COUNT")]
     uses: Option<u32>,
-    /// List the valid tokens that expire
+    /// List the temporary tokens that are still valid
     #[arg(long, conflicts_with_all = ["rotate", "ttl", "uses"])]
     list: bool,
-    /// Revoke a token that expires
+    /// Revoke a temporary token
     #[arg(long, value_name = "ID", conflicts_with_all = ["role", "rotate", "ttl", "uses", "list"])]
     revoke: Option<String>,
     /// With --list, --ttl or --uses: `table`, `json` or a Go template
@@ -62,7 +63,7 @@ const COLUMNS: &[(&str, &str)] = &[
 pub(super) async fn run(client: &Client, args: TokenArgs) -> Result<()> {
     let role = args.role.filter(|_| !args.list);
     if let Some(role) = role.filter(|_| args.ttl.is_none() && args.uses.is_none()) {
-        return lasting(client, role, &args).await;
+        return show_permanent(client, role, &args).await;
     }
     old_daemon::check(client, Some("for join tokens that expire")).await?;
     match (role, &args.revoke) {
@@ -78,7 +79,7 @@ pub(super) async fn run(client: &Client, args: TokenArgs) -> Result<()> {
     }
 }
 
-async fn lasting(client: &Client, role: TokenRole, args: &TokenArgs) -> Result<()> {
+async fn show_permanent(client: &Client, role: TokenRole, args: &TokenArgs) -> Result<()> {
     if args.format.is_some() {
         bail!(Usage("--format needs --list, --ttl or --uses: -q prints the token alone".into()));
     }
@@ -93,15 +94,15 @@ async fn lasting(client: &Client, role: TokenRole, args: &TokenArgs) -> Result<(
         client.post_unit(&path, Some(&swarm.spec)).await?;
         swarm = client.get("/swarm").await?;
         if !args.quiet {
-            print_lines([&format!("Successfully rotated {} join token.", role_word(role)), ""])?;
+            print_lines([&format!("Successfully rotated {} join token.", role_name(role)), ""])?;
         }
     }
     let token = secret(&swarm, role)?;
-    if args.quiet { print_line(token) } else { explain(client, &token, role).await }
+    if args.quiet { print_line(token) } else { print_instructions(client, &token, role).await }
 }
 
 async fn create(client: &Client, role: TokenRole, args: &TokenArgs) -> Result<()> {
-    let request = JoinTokenCreate { role: role_word(role).into(), ttl: args.ttl, uses: args.uses };
+    let request = JoinTokenCreate { role: role_name(role).into(), ttl: args.ttl, uses: args.uses };
     let created: TemporaryToken = client.post(PATH, Some(&request)).await?;
     if args.quiet {
         return print_line(created.token);
@@ -109,14 +110,14 @@ async fn create(client: &Client, role: TokenRole, args: &TokenArgs) -> Result<()
     if args.format.is_some() {
         return print_table(&[created], COLUMNS, args);
     }
-    explain(client, &created.token, role).await?;
+    print_instructions(client, &created.token, role).await?;
     let (id, end) = (short(&created.id), expiry(&created)?);
     print_lines(["", &format!("Token {id} expires at {end}. It cannot be shown again.")])
 }
 
 async fn list(client: &Client, args: &TokenArgs) -> Result<()> {
     let mut tokens: Vec<TemporaryToken> = client.get(PATH).await?;
-    tokens.retain(|token| args.role.is_none_or(|role| role_word(role) == token.role));
+    tokens.retain(|token| args.role.is_none_or(|role| role_name(role) == token.role));
     if args.quiet {
         return print_lines(tokens.iter().map(|token| short(&token.id)));
     }
@@ -131,8 +132,8 @@ fn print_table(
     let format = args.format.as_ref().unwrap_or(&Format::Table);
     let mut table = Table::new(columns);
     for token in tokens {
-        let is_word = token.uses_left.is_none() && *format != Format::Json;
-        let uses = if is_word { json!("any") } else { json!(token.uses_left) };
+        let shows_any = token.uses_left.is_none() && *format != Format::Json;
+        let uses = if shows_any { json!("any") } else { json!(token.uses_left) };
         let (id, end) = (short(&token.id), expiry(token)?);
         let cells = [json!(id), json!(token.role), json!(end), uses, json!(token.token)];
         table.values(cells.into_iter().take(columns.len()).collect());
@@ -146,16 +147,16 @@ fn expiry(token: &TemporaryToken) -> Result<String> {
 }
 
 /// Prints the command with which a node joins.
-async fn explain(client: &Client, token: &str, role: TokenRole) -> Result<()> {
+async fn print_instructions(client: &Client, token: &str, role: TokenRole) -> Result<()> {
     let info: Info = client.get("/info").await?;
     let address = manager_address(client, &info.swarm.node_id).await?;
-    match why_none_can_join(&address) {
+    match unjoinable_reason(&address) {
         Some(why) => print_line(why),
         None => join_line(&address, token, role),
     }
 }
 
-fn role_word(role: TokenRole) -> &'static str {
+fn role_name(role: TokenRole) -> &'static str {
     match role {
         TokenRole::Worker => "worker",
         TokenRole::Manager => "manager",
@@ -171,11 +172,11 @@ pub(super) fn secret(swarm: &Swarm, role: TokenRole) -> Result<String> {
 }
 
 pub(super) async fn manager_address(client: &Client, node: &str) -> Result<String> {
-    let me: Node = client.get(&format!("/nodes/{}", escape(node))).await?;
-    me.manager_status.map(|status| status.addr).context("this node is no manager")
+    let manager: Node = client.get(&format!("/nodes/{}", escape(node))).await?;
+    manager.manager_status.map(|status| status.addr).context("this node is not a manager")
 }
 
-pub(super) fn why_none_can_join(manager: &str) -> Option<String> {
+pub(super) fn unjoinable_reason(manager: &str) -> Option<String> {
     let address = manager.parse::<SocketAddr>().ok()?.ip();
     address.is_loopback().then(|| {
         format!(
@@ -187,7 +188,7 @@ pub(super) fn why_none_can_join(manager: &str) -> Option<String> {
 
 pub(super) fn join_line(address: &str, token: &str, role: TokenRole) -> Result<()> {
     print_lines([
-        &format!("To add a {} to this swarm, run the following command:", role_word(role)),
+        &format!("To add a {} to this swarm, run the following command:", role_name(role)),
         "",
         &format!("    meshctl swarm join --token {token} {address}"),
     ])

@@ -22,19 +22,19 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct ExecArgs {
-    /// Set a variable on top of the task's own (may be repeated)
+    /// Set an environment variable in addition to the task's own (may be repeated)
     #[arg(short, long, value_name = "KEY=VALUE")]
     env: Vec<String>,
-    /// Accepted as in Docker; standard input is always passed on
+    /// Accepted for compatibility with Docker; standard input is always attached
     #[arg(short, long)]
     interactive: bool,
-    /// Give the command a terminal
+    /// Allocate a terminal for the command
     #[arg(short, long)]
     tty: bool,
-    /// The user to run it as, by name or number: USER[:GROUP]
+    /// The user to run the command as, by name or number: USER[:GROUP]
     #[arg(short, long, default_value = "", hide_default_value = true, value_name = "USER")]
     user: String,
-    /// Working directory
+    /// The command's working directory
     #[arg(short, long, default_value = "", hide_default_value = true, value_name = "DIR")]
     workdir: String,
     /// The task: its id, its name, or `SERVICE.SLOT`
@@ -59,7 +59,7 @@ pub(super) async fn run(client: &Client, args: ExecArgs) -> Result<ExitCode> {
     let stream = client.upgrade(&path, &request).await?;
     // From here on, all keys go to the remote command, including those that would raise signals.
     let _raw = if args.tty && io::stdin().is_terminal() {
-        Some(terminal::Raw::begin().context("cannot take the terminal over")?)
+        Some(terminal::RawMode::enable().context("cannot switch the terminal to raw mode")?)
     } else {
         None
     };

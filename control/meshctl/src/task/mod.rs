@@ -13,7 +13,7 @@ use crate::{client::Client, service::logs};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a command inside a task's namespaces, wherever in the cluster it is
+    /// Run a command inside a task's namespaces, on whichever node the task runs
     Exec(exec::ExecArgs),
     /// Show the logs of a task
     Logs(logs::LogsArgs),

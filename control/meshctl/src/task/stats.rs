@@ -14,13 +14,13 @@ use crate::{
 #[derive(Debug, Args)]
 #[command(after_help = fields(&[], &[COLUMNS]))]
 pub(crate) struct StatsArgs {
-    /// `table`, `json` (an object per line), a Go template per line, or `table TEMPLATE`
+    /// Output format: `table`, `json` (one object per line), a Go template, or `table TEMPLATE`
     #[arg(long, default_value = "table", hide_default_value = true, value_name = "FORMAT")]
     format: Format,
-    /// Accepted as in `docker stats`; the command always prints one sample
+    /// Accepted for compatibility with `docker stats`; the command always prints one sample
     #[arg(long = "no-stream")]
     _no_stream: bool,
-    /// Task ids, names, or `SERVICE.SLOT`; by default all running tasks
+    /// Task ids, names, or `SERVICE.SLOT` [default: all running tasks]
     tasks: Vec<String>,
 }
 

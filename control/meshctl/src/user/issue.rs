@@ -11,7 +11,7 @@ use clap::Args;
 use mesh_api::{CertificateRequest, IssuedCertificate, REMOTE_API_PORT};
 use rcgen::KeyPair;
 
-use super::{bundle::Bundle, own, to_the_second};
+use super::{bundle::Bundle, certificate, to_the_second};
 use crate::{
     client::Client,
     flags,
@@ -28,10 +28,10 @@ pub(crate) struct BundleArgs {
     /// Certify the key of this request from `user request`; the bundle then holds no key
     #[arg(long, value_name = "FILE")]
     csr: Option<PathBuf>,
-    /// Where the user reaches a manager [default: this manager]
+    /// The manager's address to put in the bundle [default: this manager]
     #[arg(long, value_name = "HOST[:PORT]", value_parser = url)]
     addr: Option<String>,
-    /// How long the certificate and each renewal of it last [default and maximum: 90d]
+    /// The validity period of the certificate and of each renewal [default and maximum: 90d]
     #[arg(long, value_name = "DURATION", value_parser = flags::long_duration)]
     cert_expiry: Option<u64>,
 }
@@ -43,54 +43,57 @@ fn url(addr: &str) -> Result<String, &'static str> {
 }
 
 impl BundleArgs {
-    /// Writes a bundle with the certificate that `ask` obtains.
+    /// Writes a bundle with the certificate that `issue_certificate` obtains.
     pub(super) async fn write(
         &self,
         client: &Client,
         user: &str,
-        ask: impl AsyncFnOnce(CertificateRequest) -> Result<IssuedCertificate>,
+        issue_certificate: impl AsyncFnOnce(CertificateRequest) -> Result<IssuedCertificate>,
     ) -> Result<()> {
         let default = || format!("{}.dockercontext", user.replace('/', "_")).into();
         let path = self.output.clone().unwrap_or_else(default);
         if path == Path::new("-") {
             ensure!(!io::stdout().is_terminal(), "a bundle is binary: give a file or a pipe");
-            let (bundle, _) = self.make(client, user, ask).await?;
+            let (bundle, _) = self.build(client, user, issue_certificate).await?;
             let written = io::stdout().write_all(&bundle).and_then(|()| io::stdout().flush());
             return written.context("cannot write the bundle");
         }
         // The file comes first, so that a bad path does not leave a user without a bundle.
-        let shown = path.display();
+        let name = path.display();
         let mut file = private_file::create(&path)
-            .with_context(|| format!("cannot create {shown} (--output names another file)"))?;
-        let written = self.make(client, user, ask).await.and_then(|(bundle, until)| {
-            let failed = || format!("cannot write {shown} (`user issue` makes another bundle)");
-            file.write_all(&bundle).map(|()| until).with_context(failed)
-        });
-        let until = written.inspect_err(|_| drop(fs::remove_file(&path)))?;
+            .with_context(|| format!("cannot create {name} (--output names another file)"))?;
+        let written =
+            self.build(client, user, issue_certificate).await.and_then(|(bundle, expiry)| {
+                let failed =
+                    || format!("cannot write {name} (`user issue` creates another bundle)");
+                file.write_all(&bundle).map(|()| expiry).with_context(failed)
+            });
+        let expiry = written.inspect_err(|_| drop(fs::remove_file(&path)))?;
         let import = match self.csr {
             Some(_) => "meshctl user import --key KEY",
             None => "docker context import",
         };
-        note(format!("Wrote {shown}, valid until {until}. On the user's machine, run:"));
-        note(format!("    {import} CONTEXT {shown}"));
+        note(format!("Wrote {name}, valid until {expiry}. On the user's machine, run:"));
+        note(format!("    {import} CONTEXT {name}"));
         print_line(user)
     }
 
     /// Returns the bundle, and when its certificate expires.
-    async fn make(
+    async fn build(
         &self,
         client: &Client,
         user: &str,
-        ask: impl AsyncFnOnce(CertificateRequest) -> Result<IssuedCertificate>,
+        issue_certificate: impl AsyncFnOnce(CertificateRequest) -> Result<IssuedCertificate>,
     ) -> Result<(Vec<u8>, String)> {
         let (csr, key) = if let Some(file) = &self.csr {
-            (own::read_pem(file)?, String::new())
+            (certificate::read_pem(file)?, String::new())
         } else {
             let key = KeyPair::generate()?;
-            (own::signing_request(&key)?, key.serialize_pem())
+            (certificate::signing_request(&key)?, key.serialize_pem())
         };
         ensure!(!csr.contains("PRIVATE KEY"), "--csr holds a private key: give only the request");
-        let issued = ask(CertificateRequest { csr, expiry: self.cert_expiry }).await?;
+        let issued =
+            issue_certificate(CertificateRequest { csr, expiry: self.cert_expiry }).await?;
         let url = match (&self.addr, &client.host().transport) {
             (Some(url), _) => url.clone(),
             (None, Transport::Tls { name, port, .. }) => host::tcp_url(name, *port),

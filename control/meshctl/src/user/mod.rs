@@ -1,8 +1,8 @@
 //! `meshctl user`: manages the users of the remote API.
 
 mod bundle;
+mod certificate;
 mod issue;
-mod own;
 
 use std::collections::BTreeSet;
 
@@ -12,13 +12,13 @@ use jiff::Timestamp;
 use mesh_api::{ErrorCause, User, UserCreate, UserSpec};
 use serde_json::Value;
 
+pub(crate) use self::certificate::renew_if_due;
 use self::issue::BundleArgs;
-pub(crate) use self::own::renew_if_due;
 use crate::{
     client::{Client, cause_of, escape},
     inspect::inspect_all,
     output::{
-        Format, InspectFormat, ListArgs, Table, fields, for_each, natural, objects, print_line,
+        Format, InspectFormat, ListArgs, Table, fields, for_each, natural_key, objects, print_line,
     },
 };
 
@@ -29,33 +29,33 @@ const ROLES: [&str; 3] = ["viewer", "deployer", "admin"];
 pub(crate) enum Command {
     /// Create a user, and write a bundle with its certificate
     Create {
-        /// What the user may do
+        /// The user's role
         #[arg(long, value_parser = ROLES)]
         role: String,
         /// Limit a deployer to this stack (may be repeated)
         #[arg(long)]
         stack: Vec<String>,
-        /// Allow a deployer something beyond its role (may be repeated)
+        /// Grant a deployer a permission beyond its role (may be repeated)
         #[arg(long, value_name = "GRANT")]
         allow: Vec<String>,
         #[command(flatten)]
         bundle: BundleArgs,
-        /// What to call the user
+        /// The name of the new user
         name: String,
     },
     /// List users
-    #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, MORE]))]
+    #[command(alias = "list", after_help = fields(FILTERS, &[COLUMNS, EXTRA_FIELDS]))]
     Ls(ListArgs),
     /// Show details of users
     Inspect {
-        /// Names or ids; without any, the user of this connection
+        /// Names or ids [default: the current user]
         users: Vec<String>,
         #[command(flatten)]
         format: InspectFormat,
     },
-    /// Change a user's rights, which ends its open connections
+    /// Change a user's permissions, and close the user's open connections
     Update(UpdateArgs),
-    /// Write another bundle for a user: for a second machine, or after a loss or an expiry
+    /// Issue another bundle for a user: for a second machine, or to replace a lost or expired one
     Issue {
         /// Revoke all other certificates of the user
         #[arg(long)]
@@ -73,7 +73,7 @@ pub(crate) enum Command {
         users: Vec<String>,
     },
     #[command(flatten)]
-    Offline(own::Offline),
+    Offline(certificate::Offline),
     /// Renew your certificate, if half its lifetime is over or the cluster has a new root
     Renew,
 }
@@ -83,16 +83,16 @@ pub(crate) struct UpdateArgs {
     /// The new role; a user that stops being a deployer loses its stacks and grants
     #[arg(long, value_parser = ROLES)]
     role: Option<String>,
-    /// Give a deployer a stack (may be repeated)
+    /// Assign a stack to a deployer (may be repeated)
     #[arg(long, value_name = "STACK")]
     stack_add: Vec<String>,
-    /// Take a stack away (may be repeated)
+    /// Unassign a stack (may be repeated)
     #[arg(long, value_name = "STACK")]
     stack_rm: Vec<String>,
-    /// Allow a deployer something beyond its role (may be repeated)
+    /// Grant a deployer a permission beyond its role (may be repeated)
     #[arg(long, value_name = "GRANT")]
     allow_add: Vec<String>,
-    /// Take a grant away (may be repeated)
+    /// Revoke a grant (may be repeated)
     #[arg(long, value_name = "GRANT")]
     allow_rm: Vec<String>,
     /// Name or id
@@ -107,7 +107,7 @@ const COLUMNS: &[(&str, &str)] = &[
     ("GRANTS", "Grants"),
     ("EXPIRES", "ExpiresAt"),
 ];
-const MORE: &[(&str, &str)] = &[("ID", "ID")];
+const EXTRA_FIELDS: &[(&str, &str)] = &[("ID", "ID")];
 const FILTERS: &[&str] = &["name", "role"];
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
@@ -136,7 +136,7 @@ async fn dispatch(client: &Client, command: Command) -> Result<()> {
         Command::Ls(args) => {
             let query = args.query(FILTERS, std::iter::empty())?;
             let users = list(client, &query).await?;
-            if args.ids_alone() {
+            if args.ids_only() {
                 return users.iter().try_for_each(|user| print_line(&user.name));
             }
             table(users).print(&args.format)
@@ -169,9 +169,10 @@ async fn dispatch(client: &Client, command: Command) -> Result<()> {
             .await
         }
         Command::Offline(command) => command.run(),
-        Command::Renew => {
-            print_line(format!("Your certificate is valid until {}.", own::renew(client).await?))
-        }
+        Command::Renew => print_line(format!(
+            "Your certificate is valid until {}.",
+            certificate::renew(client).await?
+        )),
     }
 }
 
@@ -200,7 +201,7 @@ impl UpdateArgs {
 
 async fn list(client: &Client, query: &str) -> Result<Vec<User>> {
     let mut users: Vec<User> = client.get(&format!("{USERS}?{query}")).await?;
-    users.sort_by_key(|user| natural(&user.name));
+    users.sort_by_key(|user| natural_key(&user.name));
     Ok(users)
 }
 
@@ -216,7 +217,7 @@ pub(crate) async fn print_restored(client: &Client) -> Result<()> {
 }
 
 fn table(users: Vec<User>) -> Table {
-    let mut table = Table::with_more(COLUMNS, MORE);
+    let mut table = Table::with_extra(COLUMNS, EXTRA_FIELDS);
     for User { id, name, spec, owned_stacks, certificates, .. } in users {
         let [stacks, owned, grants] =
             [spec.stacks, owned_stacks, spec.grants].map(|set| Vec::from_iter(set).join(","));

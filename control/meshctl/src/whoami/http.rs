@@ -39,14 +39,14 @@ pub(super) async fn serve(listener: TcpListener, mut shared: Shared, health: Hea
             // Serve the clients that have already connected before shutting down.
             biased;
             stream = tcp::accept(&listener) => {
-                tokio::spawn(converse(stream, shared.clone(), health.clone()));
+                tokio::spawn(serve_connection(stream, shared.clone(), health.clone()));
             }
-            () = shared.stop_asked() => return,
+            () = shared.stop_requested() => return,
         }
     }
 }
 
-async fn converse(stream: TcpStream, mut shared: Shared, health: Health) {
+async fn serve_connection(stream: TcpStream, mut shared: Shared, health: Health) {
     let (Ok(client), Ok(server)) = (stream.peer_addr(), stream.local_addr()) else { return };
     let identity = Arc::clone(&shared.identity);
     let service = service_fn(move |request: Request<Incoming>| {
@@ -62,7 +62,7 @@ async fn converse(stream: TcpStream, mut shared: Shared, health: Health) {
         // A request that has already arrived counts as in progress.
         biased;
         _ = conn.as_mut() => return,
-        () = shared.stop_asked() => conn.as_mut().graceful_shutdown(),
+        () = shared.stop_requested() => conn.as_mut().graceful_shutdown(),
     }
     // Finish the request in progress, and accept no further request.
     let _ = conn.await;
@@ -75,7 +75,9 @@ async fn answer<B>(request: &Request<B>, json: Vec<u8>, health: &Health) -> Resp
             let ok = match quantity::parameter(query, "ok") {
                 Some("true") | None => true,
                 Some("false") => false,
-                Some(other) => return bad_request(format!("ok is true or false, not `{other}`\n")),
+                Some(other) => {
+                    return bad_request(format!("ok must be true or false, not `{other}`\n"));
+                }
             };
             health.0.store(ok, Ordering::Relaxed);
             text(StatusCode::OK, format!("health is {ok} now\n"))

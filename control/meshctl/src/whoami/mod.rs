@@ -26,14 +26,14 @@ use tokio::{
 };
 
 /// How long requests in progress may take to finish after SIGTERM.
-const DRAIN: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A test server that replies with its own identity and the client's address. By default it serves
 /// HTTP on port 80, and TCP and UDP on port 7. If ports are given, it serves only those.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct WhoamiArgs {
     /// Serve HTTP: `/`, `/?delay=2s`, `/?size=1MB`, `/env`, `/health` (`POST /health?ok=false`
-    /// turns it to 503). May be repeated.
+    /// makes it return 503). May be repeated.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub http: Vec<u16>,
     /// Serve TCP: one line of JSON, then an echo. May be repeated.
@@ -42,7 +42,7 @@ pub(crate) struct WhoamiArgs {
     /// Serve UDP: each datagram is answered with the JSON. May be repeated.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub udp: Vec<u16>,
-    /// Listen on IPv4 only. Otherwise it also listens on IPv6, where the kernel has that.
+    /// Listen on IPv4 only. By default, the server also listens on IPv6 if the kernel supports it.
     #[arg(long)]
     pub ipv4_only: bool,
 }
@@ -88,7 +88,7 @@ async fn serve(args: &WhoamiArgs) -> anyhow::Result<()> {
     drop(stop);
     drop(shared);
     // `recv` returns `None` once the last connection has dropped its sender.
-    let _ = timeout(DRAIN, idle.recv()).await;
+    let _ = timeout(DRAIN_TIMEOUT, idle.recv()).await;
     Ok(())
 }
 
@@ -138,12 +138,12 @@ struct Shared {
     /// This channel closes when the server must shut down.
     stopped: watch::Receiver<()>,
     /// Nothing is sent on this channel. Shutdown waits until all its senders are dropped.
-    #[expect(dead_code, reason = "it counts by being there")]
+    #[expect(dead_code, reason = "held only to delay the shutdown")]
     busy: mpsc::Sender<()>,
 }
 
 impl Shared {
-    async fn stop_asked(&mut self) {
+    async fn stop_requested(&mut self) {
         while self.stopped.changed().await.is_ok() {}
     }
 }
@@ -158,8 +158,8 @@ struct Identity {
 
 impl Identity {
     fn from_env() -> Self {
-        let of = |name| std::env::var(name).unwrap_or_default();
-        Self { task: of("MESH_TASK"), service: of("MESH_SERVICE"), node: of("MESH_NODE") }
+        let var = |name| std::env::var(name).unwrap_or_default();
+        Self { task: var("MESH_TASK"), service: var("MESH_SERVICE"), node: var("MESH_NODE") }
     }
 
     /// Returns the response as one line of JSON. Its keys and their order are fixed, because

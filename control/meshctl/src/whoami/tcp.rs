@@ -15,7 +15,7 @@ pub(super) async fn serve(listener: TcpListener, mut shared: Shared) {
             // Serve the clients that have already connected before shutting down.
             biased;
             accepted = accept(&listener) => (accepted, shared.clone()),
-            () = shared.stop_asked() => return,
+            () = shared.stop_requested() => return,
         };
         tokio::spawn(async move {
             // Ignore errors: a client that disconnects either has its response or does not want it.
@@ -51,7 +51,7 @@ async fn echo(mut stream: TcpStream, mut shared: Shared) -> io::Result<()> {
         copied = tokio::io::copy(&mut reader, &mut writer) => {
             copied?;
         }
-        () = shared.stop_asked() => {}
+        () = shared.stop_requested() => {}
     }
     writer.shutdown().await
 }

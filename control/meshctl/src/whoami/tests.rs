@@ -40,7 +40,7 @@ impl Server {
                 drop(port_sender);
                 while waiting.changed().await.is_ok() {}
                 drop(shared);
-                timeout(DRAIN, idle.recv()).await.unwrap();
+                timeout(DRAIN_TIMEOUT, idle.recv()).await.unwrap();
             });
         });
         Self { ports: ports.iter().collect(), stop: Some(stop), thread: Some(thread) }
@@ -130,7 +130,7 @@ fn http_over_both_families_sees_its_client() {
 }
 
 #[test]
-fn tcp_says_who_it_is_and_echoes() {
+fn tcp_sends_the_identity_and_echoes() {
     let mut server = Server::start(&[Kind::Tcp]);
     let mut stream = TcpStream::connect(("127.0.0.3", server.ports[0])).unwrap();
     let mut reader = BufReader::new(stream.try_clone().unwrap());
@@ -151,8 +151,8 @@ fn udp_answers_from_the_address_that_was_asked() {
     let mut server = Server::start(&[Kind::Udp]);
     let cases =
         [("127.0.0.1", "127.0.0.9", 0), ("127.0.0.1", "127.0.0.1", 65_507), ("::1", "::1", 65_527)];
-    for (ours, target, size) in cases {
-        let Ok(socket) = UdpSocket::bind((ours, 0)) else { continue };
+    for (local, target, size) in cases {
+        let Ok(socket) = UdpSocket::bind((local, 0)) else { continue };
         // A connected socket does not receive a reply that comes from another address.
         socket.connect((target, server.ports[0])).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
@@ -181,7 +181,7 @@ fn a_request_in_progress_finishes_on_shutdown() {
     write!(probe, "GET / HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
     probe.read_exact(&mut [0]).unwrap();
     server.stop();
-    assert!(from.elapsed() < DRAIN, "{:?}", from.elapsed());
+    assert!(from.elapsed() < DRAIN_TIMEOUT, "{:?}", from.elapsed());
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");

@@ -41,7 +41,7 @@ pub(super) async fn serve(socket: UdpSocket, mut shared: Shared) {
     loop {
         let received = tokio::select! {
             received = socket.async_io(Interest::READABLE, || receive(fd)) => received,
-            () = shared.stop_asked() => return,
+            () = shared.stop_requested() => return,
         };
         // An error here comes from an earlier reply (ICMP unreachable), and needs no action.
         let Ok(Some((client, info))) = received else { continue };

@@ -78,15 +78,15 @@ canvas.addEventListener("wheel", (event) => {
   zoom(Math.exp(-event.deltaY / 500), event.clientX - left, event.clientY - top);
 }, { passive: false });
 
-let grip = { x: 0, y: 0, view };
+let drag = { x: 0, y: 0, view };
 canvas.addEventListener("dragstart", (event) => event.preventDefault());
-canvas.addEventListener("pointerdown", (event) => (grip = { x: event.clientX, y: event.clientY, view }));
-canvas.addEventListener("pointerenter", (event) => (grip = { x: event.clientX, y: event.clientY, view }));
+canvas.addEventListener("pointerdown", (event) => (drag = { x: event.clientX, y: event.clientY, view }));
+canvas.addEventListener("pointerenter", (event) => (drag = { x: event.clientX, y: event.clientY, view }));
 canvas.addEventListener("pointermove", (event) => {
-  const [dx, dy] = [event.clientX - grip.x, event.clientY - grip.y];
+  const [dx, dy] = [event.clientX - drag.x, event.clientY - drag.y];
   if (event.buttons !== 1 || Math.hypot(dx, dy) < DRAG_MIN) return;
   // Pointer capture keeps the end of a drag from clicking the card below the pointer.
   canvas.setPointerCapture(event.pointerId);
   moved = true;
-  show(grip.view.x + dx, grip.view.y + dy, view.scale);
+  show(drag.view.x + dx, drag.view.y + dy, view.scale);
 });

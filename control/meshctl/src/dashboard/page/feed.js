@@ -19,7 +19,7 @@ const entries = new Map();
 const used = new Set();
 let onChange = () => {};
 
-/** Moves the token out of the address bar, to where a reload of this tab finds it. */
+/** Moves the token from the address bar to session storage, where it survives a reload. */
 export function takeToken() {
   const token = /^#token=(\w+)$/.exec(location.hash)?.[1];
   if (!token) return;

@@ -25,15 +25,15 @@ export function time(timestamp) {
   return isToday ? date.toTimeString().slice(0, 8) : date.toDateString().slice(4, 10);
 }
 
-/** Cuts out the middle, since names often differ at the end. @param {string} text @param {number} most */
-export function shorten(text, most) {
-  return text.length <= most ? text : `${text.slice(0, most - 5)}…${text.slice(-4)}`;
+/** Cuts out the middle, since names often differ at the end. @param {string} text @param {number} max */
+export function shorten(text, max) {
+  return text.length <= max ? text : `${text.slice(0, max - 5)}…${text.slice(-4)}`;
 }
 
 /** @param {string} text */
 export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
-/** Cuts a list, and says how much is missing. @param {string[]} texts @param {number} most */
-export function firstOf(texts, most) {
-  return texts.length <= most ? texts : [...texts.slice(0, most), `and ${texts.length - most} more`];
+/** Truncates a list, and appends the number of omitted items. @param {string[]} texts @param {number} max */
+export function firstOf(texts, max) {
+  return texts.length <= max ? texts : [...texts.slice(0, max), `and ${texts.length - max} more`];
 }

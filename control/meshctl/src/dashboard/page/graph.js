@@ -4,7 +4,7 @@ import { severity } from "./outcomes.js";
 
 /** @import { Flow, Service } from "./views.js" */
 /**
- * A service, or another peer. Those stand at the rim: clients on the left, servers on the right.
+ * A service, or another peer. Other peers are at the rim of the map: clients on the left, servers on the right.
  * `members` names the peers that share a vertex.
  * @typedef {{ id: string, name: string, members?: string[], service?: Service, rim?: "from" | "to" }} Vertex
  */
@@ -14,7 +14,7 @@ import { severity } from "./outcomes.js";
  */
 /** @typedef {{ vertices: Vertex[], edges: Edge[] }} Graph */
 
-/** The most vertices on each side of the rim. */
+/** The maximum number of vertices on each side of the rim. */
 const RIM_MAX = 8;
 
 /** @param {{ id: string }} a @param {{ id: string }} b */
@@ -43,7 +43,7 @@ export function graphOf(services, flows) {
 }
 
 /**
- * Finds the vertex of each flow that has no service at this end. The least busy peers share one,
+ * Finds the vertex of each flow that has no service at this end. The least busy peers share a vertex,
  * but those with denied, audited or refused connections are the last to do so.
  * @param {Flow[]} flows @param {"from" | "to"} rim @param {Set<string>} services
  * @returns {Map<Flow, Vertex>}

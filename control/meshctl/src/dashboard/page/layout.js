@@ -84,12 +84,12 @@ function layered(ids, edges) {
 
 /**
  * Fills a grid column by column.
- * @param {string[]} ids @param {number} top @param {number} room The width that is available anyway.
+ * @param {string[]} ids @param {number} top @param {number} freeWidth The width that is available anyway.
  * @returns {Map<string, Box>}
  */
-function grid(ids, top, room) {
+function grid(ids, top, freeWidth) {
   const [dx, dy] = [CARD.width + spacing.x, CARD.height + spacing.y];
-  const rows = Math.ceil(ids.length / Math.ceil(Math.max(room / dx, Math.sqrt(ids.length * 0.6))));
+  const rows = Math.ceil(ids.length / Math.ceil(Math.max(freeWidth / dx, Math.sqrt(ids.length * 0.6))));
   return new Map(ids.map((id, at) => [id, { ...CARD, x: Math.floor(at / rows) * dx, y: top + (at % rows) * dy }]));
 }
 

@@ -26,7 +26,7 @@ const MEMBERS_MAX = 30;
 
 const scene = byId("scene");
 /** @type {{ cards: Map<string, Box>, edges: Edge[], selected: string }} */
-let shown = { cards: new Map(), edges: [], selected: "" };
+let drawn = { cards: new Map(), edges: [], selected: "" };
 
 /** @param {Cluster} cluster @param {Feed<Flows>} flows @param {string} selected @param {string} query */
 export function drawMap(cluster, flows, selected, query) {
@@ -53,8 +53,8 @@ export function drawMap(cluster, flows, selected, query) {
   scene.classList.toggle("dense", edges.length > SPARSE_EDGES_MAX);
   update(byId("summary"), summary(cluster, flows));
   setBounds(bounds);
-  if (selected !== shown.selected && cards.has(selected)) reveal(boxOf(selected));
-  shown = { cards, edges, selected };
+  if (selected !== drawn.selected && cards.has(selected)) reveal(boxOf(selected));
+  drawn = { cards, edges, selected };
   highlight();
 }
 
@@ -125,10 +125,10 @@ function label(edge) {
 const vertexAt = (selector) => scene.querySelector(`.vertex${selector}`)?.getAttribute("data-key");
 
 function highlight() {
-  const id = vertexAt(":hover") ?? vertexAt(":focus-visible") ?? shown.selected;
-  const own = shown.edges.filter(({ from, to }) => from === id || to === id);
+  const id = vertexAt(":hover") ?? vertexAt(":focus-visible") ?? drawn.selected;
+  const own = drawn.edges.filter(({ from, to }) => from === id || to === id);
   const lit = new Set([id, ...own.flatMap((edge) => [edge.id, edge.from, edge.to])]);
-  scene.classList.toggle("highlighting", shown.cards.has(id));
+  scene.classList.toggle("highlighting", drawn.cards.has(id));
   for (const element of scene.querySelectorAll("[data-key]")) {
     element.classList.toggle("lit", lit.has(element.getAttribute("data-key") ?? ""));
   }
@@ -136,8 +136,8 @@ function highlight() {
 
 /** Moves the focus to the nearest vertex in a direction. @param {number} dx @param {number} dy */
 export function step(dx, dy) {
-  const from = shown.cards.get(vertexAt(":focus") ?? shown.selected);
-  const distances = [...shown.cards].flatMap(([id, to]) => {
+  const from = drawn.cards.get(vertexAt(":focus") ?? drawn.selected);
+  const distances = [...drawn.cards].flatMap(([id, to]) => {
     if (!from) return { id, distance: Math.hypot(to.x, to.y) };
     const [x, y] = [to.x - from.x, to.y - from.y];
     const [ahead, aside] = [x * dx + y * dy, Math.abs(x * dy + y * dx)];
@@ -149,6 +149,6 @@ export function step(dx, dy) {
 
 for (const type of ["pointerover", "pointerout", "focusin", "focusout"]) byId("map").addEventListener(type, highlight);
 byId("map").addEventListener("focusin", () => {
-  const box = shown.cards.get(vertexAt(":focus-visible") ?? "");
+  const box = drawn.cards.get(vertexAt(":focus-visible") ?? "");
   if (box) reveal(box);
 });

@@ -20,7 +20,7 @@ function forbidden(flows) {
     .sort((a, b) => Number(!a.from.id) - Number(!b.from.id) || severity([b]) - severity([a]));
 }
 
-/** The place of a service's rules on the map. Other peers have no panel. @param {string} id @param {Cluster} cluster */
+/** The link to a service's rules on the map. Other peers have no panel. @param {string} id @param {Cluster} cluster */
 const rulesAt = (id, { services }) => services.some((service) => service.id === id) && `#map/${id}/rules`;
 
 /** Names the first forbidden flow above the map. @param {Flow[]} flows @param {Cluster} cluster */

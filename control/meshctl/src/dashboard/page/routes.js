@@ -1,4 +1,4 @@
-// The curves of the map's edges. dagre's own routes do not serve: edges cross between stacks, and
+// The curves of the map's edges. dagre's own routes are unsuitable: edges cross between stacks, and
 // come and go while the cards stay in place.
 
 /** @import { Box } from "./layout.js" */
@@ -42,7 +42,7 @@ const right = (box, offset) => ({ ...left(box, offset), x: box.x + box.width });
 const head = (tip, direction) => `M${tip.x} ${tip.y}l${-direction * (HEAD + 1)} -5.5v11z`;
 
 /**
- * Leads from left to right. It passes each column of cards horizontally, through a gap,
+ * Routes an edge from left to right. The edge passes each column of cards horizontally, through a gap,
  * and bends only between columns.
  * @param {Point} start @param {Point} end @param {Box[]} cards
  */
@@ -55,7 +55,7 @@ function across(start, end, cards) {
     if (x <= at.x || column.every((card) => card.y > bottom || card.y + card.height < top)) continue;
     // Staying level for as long as possible gives one bend instead of a staircase.
     const obstacle = column.find((card) => at.y > card.y - CLEARANCE && at.y < card.y + card.height + CLEARANCE);
-    const y = obstacle ? beside(obstacle, end.y) : at.y;
+    const y = obstacle ? passingY(obstacle, end.y) : at.y;
     const { width } = column[0];
     line += `${bend(at, { x, y })}h${width}`;
     at = { x: x + width, y };
@@ -65,7 +65,7 @@ function across(start, end, cards) {
 }
 
 /** @param {Box} card @param {number} towards */
-function beside({ y, height }, towards) {
+function passingY({ y, height }, towards) {
   return towards < y + height / 2 ? y - CLEARANCE : y + height + CLEARANCE;
 }
 

@@ -29,7 +29,7 @@ struct Backend {
 }
 
 pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Backends> {
-    let found: api::ServiceBalancing = client.get(&format!("/mesh/service/{id}/lb")).await?;
+    let balancing: api::ServiceBalancing = client.get(&format!("/mesh/service/{id}/lb")).await?;
     let backend = |backend: api::Backend| Backend {
         name: backend.name,
         node: backend.node,
@@ -40,9 +40,14 @@ pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Backends> {
         rate: backend.rate,
     };
     Ok(Backends {
-        algorithm: found.algorithm,
-        omitted: found.backends.len().saturating_sub(BACKENDS_MAX),
-        backends: found.backends.into_iter().take(BACKENDS_MAX).map(backend).collect(),
-        notes: found.uncounted.into_iter().map(|node| node.reason).chain(found.warnings).collect(),
+        algorithm: balancing.algorithm,
+        omitted: balancing.backends.len().saturating_sub(BACKENDS_MAX),
+        backends: balancing.backends.into_iter().take(BACKENDS_MAX).map(backend).collect(),
+        notes: balancing
+            .uncounted
+            .into_iter()
+            .map(|node| node.reason)
+            .chain(balancing.warnings)
+            .collect(),
     })
 }

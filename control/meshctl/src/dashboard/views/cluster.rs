@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::{
     client::Client,
-    output::natural,
+    output::natural_key,
     service::{image_name, mode_name, ports},
     stack::NAMESPACE,
     status,
@@ -70,28 +70,28 @@ struct Warning {
 }
 
 pub(super) async fn read(client: &Client) -> Result<Cluster> {
-    let (seen, texts) = status::overview(client).await?;
+    let (overview, texts) = status::overview(client).await?;
     let warning = |text: String| {
-        let source = seen.warnings.iter().flatten().find(|warning| warning.text == text);
+        let source = overview.warnings.iter().flatten().find(|warning| warning.text == text);
         Warning { service: source.map(|it| it.service_id.clone()).unwrap_or_default(), text }
     };
     let mut cluster = Cluster {
         warnings: texts.into_iter().map(warning).collect(),
-        node: seen.info.name,
-        nodes: seen.nodes.into_iter().map(node).collect(),
-        services: seen.services.into_iter().map(service).collect(),
+        node: overview.info.name,
+        nodes: overview.nodes.into_iter().map(node).collect(),
+        services: overview.services.into_iter().map(service).collect(),
     };
-    cluster.nodes.sort_by_cached_key(|node| natural(&node.name));
-    cluster.services.sort_by_cached_key(|service| natural(&service.name));
+    cluster.nodes.sort_by_cached_key(|node| natural_key(&node.name));
+    cluster.services.sort_by_cached_key(|service| natural_key(&service.name));
     Ok(cluster)
 }
 
 fn node(node: api::Node) -> Node {
-    let leads = node.manager_status.is_some_and(|status| status.leader);
+    let is_leader = node.manager_status.is_some_and(|status| status.leader);
     Node {
         id: node.id,
         name: node.description.hostname,
-        role: if leads { "leader".to_owned() } else { node.spec.role },
+        role: if is_leader { "leader".to_owned() } else { node.spec.role },
         state: node.status.state,
         availability: node.spec.availability,
         address: node.status.addr,

@@ -54,28 +54,35 @@ struct Peer {
 
 pub(super) async fn read(client: &Client) -> Result<Flows> {
     let since = Timestamp::now().as_second() - WINDOW_MINUTES * 60;
-    let found = client.get(&format!("/mesh/flows?since={since}")).await;
-    let mut found: api::Flows = found.map_err(flows::explain_old_daemon)?;
-    let mut notes = flows::coverage::warnings(&found);
-    if found.flows.len() > FLOWS_MAX {
-        let all = found.flows.len();
-        notes.insert(0, format!("{FLOWS_MAX} of {all} flows are shown; `meshctl flows` lists all"));
+    let report = client.get(&format!("/mesh/flows?since={since}")).await;
+    let mut report: api::Flows = report.map_err(flows::explain_old_daemon)?;
+    let mut notes = flows::coverage::warnings(&report);
+    if report.flows.len() > FLOWS_MAX {
+        let total = report.flows.len();
+        notes.insert(
+            0,
+            format!("{FLOWS_MAX} of {total} flows are shown; `meshctl flows` lists all"),
+        );
         // Neither a scan nor a crawler may push the flows between services off the map.
-        found.flows.sort_by_key(|flow| {
+        report.flows.sort_by_key(|flow| {
             let ends = [flow.source.kind, flow.destination.kind];
             let is_allowed = flow.forbidden_by.is_empty();
-            // A service's own forbidden calls are kept wherever they lead.
+            // A service's own forbidden calls have priority, whatever their destination.
             let is_outside = ends[0] == api::FlowPeerKind::Outside
                 || (is_allowed && ends[1] == api::FlowPeerKind::Outside);
             (is_outside, is_allowed, flow.denied == 0, flow.refused == 0, Reverse(flow.connections))
         });
-        found.flows.truncate(FLOWS_MAX);
+        report.flows.truncate(FLOWS_MAX);
     }
-    Ok(Flows { minutes: WINDOW_MINUTES, flows: found.flows.into_iter().map(flow).collect(), notes })
+    Ok(Flows {
+        minutes: WINDOW_MINUTES,
+        flows: report.flows.into_iter().map(flow).collect(),
+        notes,
+    })
 }
 
 fn flow(flow: api::Flow) -> Flow {
-    let peer = |peer: api::FlowPeer| Peer { name: flows::shown(&peer), id: peer.id };
+    let peer = |peer: api::FlowPeer| Peer { name: flows::peer_name(&peer), id: peer.id };
     let violation = |it: &api::FlowViolation| Violation {
         owner: if it.label == ALLOW_FROM { &flow.destination } else { &flow.source }.id.clone(),
         text: flows::label(it),

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::service;
 use crate::{
     client::Client,
-    service::logs::{Frames, id_in, word},
+    service::logs::{Frames, id_in, split_word},
 };
 
 /// The tasks share this many lines, because the daemon applies `tail` to each task.
@@ -42,7 +42,7 @@ pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Log> {
     let mut body = client.stream(&format!("/services/{id}/logs?{query}")).await?;
     let (mut frames, mut log) = (Frames::default(), Log::default());
     while let Some(part) = body.frame().await {
-        if let Some(data) = part.context("the stream of the daemon broke")?.data_ref() {
+        if let Some(data) = part.context("the stream from the daemon was interrupted")?.data_ref() {
             frames.push(data);
         }
         while let Some((stream, payload)) = frames.next() {
@@ -55,28 +55,28 @@ pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Log> {
 impl Log {
     fn push(&mut self, stream: u8, payload: &[u8]) -> Result<()> {
         if stream > 2 {
-            self.error = shortened(payload);
+            self.error = truncate(payload);
             return Ok(());
         }
-        let (time, rest) = word(payload)?;
-        let (details, text) = word(rest)?;
+        let (time, rest) = split_word(payload)?;
+        let (details, text) = split_word(rest)?;
         if self.lines.len() == LINES_MAX {
             self.lines.pop_front();
         }
         self.lines.push_back(Line {
-            time: shortened(time),
+            time: truncate(time),
             task: id_in(&String::from_utf8_lossy(details), "task")?.to_owned(),
             stderr: stream == 2,
-            text: shortened(text),
+            text: truncate(text),
         });
         Ok(())
     }
 }
 
-fn shortened(bytes: &[u8]) -> String {
+fn truncate(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let mut chars = text.trim_end().chars();
-    let mut kept: String = chars.by_ref().take(LINE_CHARS_MAX).collect();
-    kept.extend(chars.next().map(|_| '…'));
-    kept
+    let mut truncated: String = chars.by_ref().take(LINE_CHARS_MAX).collect();
+    truncated.extend(chars.next().map(|_| '…'));
+    truncated
 }

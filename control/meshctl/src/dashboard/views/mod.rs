@@ -30,7 +30,7 @@ pub(super) enum View {
 }
 
 impl View {
-    pub(super) fn at(path: &str) -> Option<Self> {
+    pub(super) fn for_path(path: &str) -> Option<Self> {
         let parts: Vec<&str> = path.strip_prefix("/views/")?.split('/').collect();
         match parts[..] {
             ["cluster"] => Some(Self::Cluster),

@@ -7,7 +7,7 @@ use mesh_api as api;
 use mesh_types::path::Loss;
 use serde::Serialize;
 
-use crate::{client::Client, output::natural};
+use crate::{client::Client, output::natural_key};
 
 /// The matrix grows with the square of this number.
 const NODES_MAX: usize = 40;
@@ -45,13 +45,18 @@ pub(super) async fn read(client: &Client) -> Result<Paths> {
     let omitted = nodes.len().saturating_sub(NODES_MAX);
     nodes.sort_by_cached_key(|node| Reverse((!node.error.is_empty(), bad_paths(node))));
     nodes.truncate(NODES_MAX);
-    nodes.sort_by_cached_key(|node| natural(&node.name));
-    let shown: BTreeSet<String> = nodes.iter().map(|node| node.node_id.clone()).collect();
+    nodes.sort_by_cached_key(|node| natural_key(&node.name));
+    let visible: BTreeSet<String> = nodes.iter().map(|node| node.node_id.clone()).collect();
     let row = |node: api::NodePaths| Row {
         id: node.node_id,
         name: node.name,
         error: node.error,
-        paths: node.paths.into_iter().filter(|it| shown.contains(&it.node_id)).map(path).collect(),
+        paths: node
+            .paths
+            .into_iter()
+            .filter(|it| visible.contains(&it.node_id))
+            .map(path)
+            .collect(),
     };
     Ok(Paths { rows: nodes.into_iter().map(row).collect(), omitted })
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::client::{Client, cause_of};
 
-/// The most rules of one direction.
+/// The maximum number of rules shown for each direction.
 const RULES_MAX: usize = 200;
 
 #[derive(Serialize)]
@@ -31,22 +31,22 @@ struct Rule {
 
 pub(super) async fn read(client: &Client, id: ServiceId) -> Result<Rules> {
     let service: api::Service = client.get(&format!("/services/{id}")).await?;
-    let all: Vec<api::WorkloadPolicy> =
+    let policies: Vec<api::WorkloadPolicy> =
         client.get("/mesh/policy").await.map_err(explain_old_daemon)?;
-    let mut services = all.into_iter().filter(|it| it.kind == api::FlowPeerKind::Service);
-    let found = services.find(|it| service.spec["Name"] == it.name).unwrap_or_default();
+    let mut services = policies.into_iter().filter(|it| it.kind == api::FlowPeerKind::Service);
+    let policy = services.find(|it| service.spec["Name"] == it.name).unwrap_or_default();
     let mut omitted = 0;
-    let [inbound, outbound] = [found.inbound, found.outbound].map(|rules| {
+    let [inbound, outbound] = [policy.inbound, policy.outbound].map(|rules| {
         let rules = rules?;
         omitted += rules.len().saturating_sub(RULES_MAX);
-        let shown = rules.into_iter().take(RULES_MAX);
-        Some(shown.map(|it| Rule { text: it.rule, unmatched: it.selects == Some(0) }).collect())
+        let visible = rules.into_iter().take(RULES_MAX);
+        Some(visible.map(|it| Rule { text: it.rule, unmatched: it.selects == Some(0) }).collect())
     });
     Ok(Rules {
-        audit: found.mode == "audit",
+        audit: policy.mode == "audit",
         inbound,
         outbound,
-        closed_by: found.closed_by,
+        closed_by: policy.closed_by,
         omitted,
     })
 }

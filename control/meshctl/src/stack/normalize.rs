@@ -5,18 +5,23 @@ use anyhow::{Result, bail};
 
 use super::{
     scalar,
-    schema::{DEPENDENCY, FILE_USE, Fields, JOINED, Kind, MOUNT, PORT},
-    short,
-    yaml::{Node, Place, Value},
+    schema::{DEPENDENCY, FILE_USE, Fields, Kind, MOUNT, NETWORK_OPTIONS, PORT},
+    short_syntax,
+    yaml::{Node, Position, Value},
 };
-use crate::{flags::words, unknown::did_you_mean};
+use crate::{flags::words, usage_errors::did_you_mean};
 
 /// Normalizes a value of the given kind. `path` locates the value in messages. Warnings, such as
-/// those about ignored keys, are added to `notes`.
-pub(super) fn shape(node: Node, kind: Kind, path: &str, notes: &mut Vec<String>) -> Result<Node> {
+/// those about ignored keys, are added to `warnings`.
+pub(super) fn normalize(
+    node: Node,
+    kind: Kind,
+    path: &str,
+    warnings: &mut Vec<String>,
+) -> Result<Node> {
     let Node { at, value } = node;
-    let wrong = |wanted: &str, value: &Value| -> Result<Value> {
-        bail!("{at}: {path} wants {wanted}, not {}", describe(value))
+    let mismatch = |expected: &str, value: &Value| -> Result<Value> {
+        bail!("{at}: {path} must be {expected}, not {}", describe(value))
     };
     let value = match (kind, value) {
         // A key has no value if, for example, all lines below it are commented out.
@@ -24,68 +29,68 @@ pub(super) fn shape(node: Node, kind: Kind, path: &str, notes: &mut Vec<String>)
         (Kind::Ignored(_) | Kind::Refused(_), value) => value,
         (Kind::Text, value) => match text(value) {
             Ok(text) => Value::Text(text),
-            Err(value) => wrong("a text", &value)?,
+            Err(value) => mismatch("a string", &value)?,
         },
         (Kind::Checked(check), value) => match text(value) {
             Ok(text) => match check(&text) {
                 Ok(()) => Value::Text(text),
                 Err(why) => bail!("{at}: {path}: {why}"),
             },
-            Err(value) => wrong("a text", &value)?,
+            Err(value) => mismatch("a string", &value)?,
         },
-        (Kind::Dubious(check, why), value) => {
-            notes.push(format!("{at}: {path} {why}"));
-            return shape(Node { at, value }, Kind::Checked(check), path, notes);
+        (Kind::Discouraged(check, why), value) => {
+            warnings.push(format!("{at}: {path} {why}"));
+            return normalize(Node { at, value }, Kind::Checked(check), path, warnings);
         }
-        (Kind::Tolerant(of), value) => {
-            match shape(Node { at: at.clone(), value }, *of, path, notes) {
+        (Kind::Tolerant(item_kind), value) => {
+            match normalize(Node { at: at.clone(), value }, *item_kind, path, warnings) {
                 Ok(node) => node.value,
                 Err(err) => {
-                    notes.push(format!("{err}; {path} is ignored"));
+                    warnings.push(format!("{err}; {path} is ignored"));
                     Value::Null
                 }
             }
         }
-        (Kind::Int, value) => match whole(&value) {
+        (Kind::Int, value) => match integer(&value) {
             Some(number) => Value::Int(number),
-            None => wrong("a whole number", &value)?,
+            None => mismatch("an integer", &value)?,
         },
         (Kind::Ratio, value) => {
-            let number = word(&value).and_then(scalar::float);
+            let number = scalar_text(&value).and_then(scalar::float);
             match number.filter(|number| (0.0..=1.0).contains(number)) {
                 Some(number) => Value::Float(number),
-                None => wrong("a number from 0 to 1", &value)?,
+                None => mismatch("a number from 0 to 1", &value)?,
             }
         }
         (Kind::Flag, value) => match flag(&value) {
             Some(flag) => Value::Flag(flag),
-            None => wrong("true or false", &value)?,
+            None => mismatch("true or false", &value)?,
         },
-        (Kind::Words, value) => match text(value) {
+        (Kind::Command, value) => match text(value) {
             Ok(line) => match words(&line) {
                 Ok(words) => texts(&at, words),
                 Err(err) => bail!("{at}: {path}: {err}"),
             },
-            Err(value) => list(value, Kind::Text, &at, path, notes)?,
+            Err(value) => list(value, Kind::Text, &at, path, warnings)?,
         },
         (Kind::Test, value) => match text(value) {
             Ok(line) => texts(&at, vec!["CMD-SHELL".to_owned(), line]),
-            Err(value) => list(value, Kind::Text, &at, path, notes)?,
+            Err(value) => list(value, Kind::Text, &at, path, warnings)?,
         },
         (Kind::Texts, value) => match text(value) {
-            Ok(one) => texts(&at, vec![one]),
-            Err(value) => list(value, Kind::Text, &at, path, notes)?,
+            Ok(entry) => texts(&at, vec![entry]),
+            Err(value) => list(value, Kind::Text, &at, path, warnings)?,
         },
-        (Kind::List(of), value) => list(value, *of, &at, path, notes)?,
-        (Kind::Variables, value) => pairs(value, true, &at, path, notes)?,
-        (Kind::Labels, value) => pairs(value, false, &at, path, notes)?,
+        (Kind::List(item_kind), value) => list(value, *item_kind, &at, path, warnings)?,
+        (Kind::Variables, value) => pairs(value, true, &at, path, warnings)?,
+        (Kind::Labels, value) => pairs(value, false, &at, path, warnings)?,
         (Kind::Hosts, value) => hosts(value, &at, path)?,
         (Kind::Ports, value) => {
             let mut ports = Vec::new();
             for item in items(value, &at, path)? {
-                for port in short::ports(item, path)? {
-                    let port = shape(port, Kind::Fields(PORT), path, notes)?;
-                    short::check_port(&port, path)?;
+                for port in short_syntax::ports(item, path)? {
+                    let port = normalize(port, Kind::Fields(PORT), path, warnings)?;
+                    short_syntax::check_port(&port, path)?;
                     ports.push(port);
                 }
             }
@@ -94,74 +99,88 @@ pub(super) fn shape(node: Node, kind: Kind, path: &str, notes: &mut Vec<String>)
         (Kind::Mounts, value) => {
             let mut mounts = Vec::new();
             for item in items(value, &at, path)? {
-                let item = short::mount(item, path)?;
-                mounts.push(shape(item, Kind::Fields(MOUNT), path, notes)?);
+                let item = short_syntax::mount(item, path)?;
+                mounts.push(normalize(item, Kind::Fields(MOUNT), path, warnings)?);
             }
             Value::List(mounts)
         }
         (Kind::Files, value) => {
             let mut uses = Vec::new();
             for item in items(value, &at, path)? {
-                let item = short::file_use(item, path, notes);
-                uses.push(shape(item, Kind::Fields(FILE_USE), path, notes)?);
+                let item = short_syntax::file_use(item, path, warnings);
+                uses.push(normalize(item, Kind::Fields(FILE_USE), path, warnings)?);
             }
             Value::List(uses)
         }
-        (Kind::Joined, value) => {
-            let joined = match value {
+        (Kind::Networks, value) => {
+            let networks = match value {
                 Value::List(names) => {
-                    let mut joined = Vec::new();
+                    let mut networks = Vec::new();
                     for name in names {
                         let Ok(text) = text(name.value) else {
-                            bail!("{}: {path} wants names of networks", name.at);
+                            bail!("{}: {path} must be a list of network names", name.at);
                         };
-                        joined.push((text, Node { at: name.at, value: Value::Map(Vec::new()) }));
+                        networks.push((text, Node { at: name.at, value: Value::Map(Vec::new()) }));
                     }
-                    Value::Map(joined)
+                    Value::Map(networks)
                 }
                 value => value,
             };
-            each(joined, Kind::Fields(JOINED), &at, path, notes)?
+            named_entries(networks, Kind::Fields(NETWORK_OPTIONS), &at, path, warnings)?
         }
         // `docker stack` ignores the list form, so existing files have such lists, even with
         // cycles.
         (Kind::Dependencies, Value::List(_)) => {
-            notes.push(format!(
+            warnings.push(format!(
                 "{at}: {path} is ignored as a list; to wait, write \
                  `NAME: {{condition: service_healthy}}`"
             ));
             Value::Null
         }
-        (Kind::Dependencies, value) => each(value, Kind::Fields(DEPENDENCY), &at, path, notes)?,
+        (Kind::Dependencies, value) => {
+            named_entries(value, Kind::Fields(DEPENDENCY), &at, path, warnings)?
+        }
         (Kind::Ulimits, Value::Map(limits)) => {
             const LIMIT: Kind = Kind::Fields(&[("hard", Kind::Int), ("soft", Kind::Int)]);
-            let long = |(name, limit): (String, Node)| match whole(&limit.value) {
+            let long = |(name, limit): (String, Node)| match integer(&limit.value) {
                 Some(number) => {
-                    let one = |key: &str| {
+                    let entry = |key: &str| {
                         (key.to_owned(), Node { at: limit.at.clone(), value: Value::Int(number) })
                     };
-                    (name, Node { value: Value::Map(vec![one("hard"), one("soft")]), at: limit.at })
+                    (
+                        name,
+                        Node {
+                            value: Value::Map(vec![entry("hard"), entry("soft")]),
+                            at: limit.at,
+                        },
+                    )
                 }
                 None => (name, limit),
             };
-            each(Value::Map(limits.into_iter().map(long).collect()), LIMIT, &at, path, notes)?
+            named_entries(
+                Value::Map(limits.into_iter().map(long).collect()),
+                LIMIT,
+                &at,
+                path,
+                warnings,
+            )?
         }
-        (Kind::Ulimits, value) => wrong("a mapping", &value)?,
+        (Kind::Ulimits, value) => mismatch("a mapping", &value)?,
         (Kind::External, value) => match flag(&value) {
             Some(flag) => Value::Flag(flag),
-            None => fields(value, &[("name", Kind::Text)], &at, path, notes)?,
+            None => fields(value, &[("name", Kind::Text)], &at, path, warnings)?,
         },
-        (Kind::Services(of) | Kind::Definitions(of), value) => {
-            each(value, Kind::Fields(of), &at, path, notes)?
+        (Kind::Services(item_kind) | Kind::Definitions(item_kind), value) => {
+            named_entries(value, Kind::Fields(item_kind), &at, path, warnings)?
         }
         (Kind::FieldsOr(key, known), value) => {
-            let long = match word(&value) {
+            let long = match scalar_text(&value) {
                 Some(_) => Value::Map(vec![(key.to_owned(), Node { at: at.clone(), value })]),
                 None => value,
             };
-            fields(long, known, &at, path, notes)?
+            fields(long, known, &at, path, warnings)?
         }
-        (Kind::Fields(known), value) => fields(value, known, &at, path, notes)?,
+        (Kind::Fields(known), value) => fields(value, known, &at, path, warnings)?,
     };
     Ok(Node { at, value })
 }
@@ -179,7 +198,7 @@ fn describe(value: &Value) -> String {
     }
 }
 
-fn word(value: &Value) -> Option<&str> {
+fn scalar_text(value: &Value) -> Option<&str> {
     match value {
         Value::Plain(text) | Value::Text(text) => Some(text),
         _ => None,
@@ -194,50 +213,62 @@ fn text(value: Value) -> Result<String, Value> {
     }
 }
 
-fn whole(value: &Value) -> Option<i64> {
+fn integer(value: &Value) -> Option<i64> {
     match value {
         Value::Int(number) => Some(*number),
-        value => word(value).and_then(scalar::int)?.try_into().ok(),
+        value => scalar_text(value).and_then(scalar::int)?.try_into().ok(),
     }
 }
 
 fn flag(value: &Value) -> Option<bool> {
     match value {
         Value::Flag(flag) => Some(*flag),
-        value => word(value).and_then(scalar::flag),
+        value => scalar_text(value).and_then(scalar::flag),
     }
 }
 
-fn texts(at: &Place, all: Vec<String>) -> Value {
+fn texts(at: &Position, entries: Vec<String>) -> Value {
     let node = |text| Node { at: at.clone(), value: Value::Text(text) };
-    Value::List(all.into_iter().map(node).collect())
+    Value::List(entries.into_iter().map(node).collect())
 }
 
-fn items(value: Value, at: &Place, path: &str) -> Result<Vec<Node>> {
+fn items(value: Value, at: &Position, path: &str) -> Result<Vec<Node>> {
     match value {
         Value::List(items) => Ok(items),
-        other => bail!("{at}: {path} wants a list, not {}", describe(&other)),
+        other => bail!("{at}: {path} must be a list, not {}", describe(&other)),
     }
 }
 
-fn list(value: Value, of: Kind, at: &Place, path: &str, notes: &mut Vec<String>) -> Result<Value> {
-    let mut made = Vec::new();
+fn list(
+    value: Value,
+    item_kind: Kind,
+    at: &Position,
+    path: &str,
+    warnings: &mut Vec<String>,
+) -> Result<Value> {
+    let mut normalized = Vec::new();
     for item in items(value, at, path)? {
         if item.value == Value::Null {
             bail!("{}: {path} has an empty entry", item.at);
         }
-        made.push(shape(item, of, path, notes)?);
+        normalized.push(normalize(item, item_kind, path, warnings)?);
     }
-    Ok(Value::List(made))
+    Ok(Value::List(normalized))
 }
 
 /// Normalizes a mapping whose keys are user-chosen names.
-fn each(value: Value, of: Kind, at: &Place, path: &str, notes: &mut Vec<String>) -> Result<Value> {
-    let Value::Map(all) = value else {
-        bail!("{at}: {path} wants a mapping, not {}", describe(&value));
+fn named_entries(
+    value: Value,
+    item_kind: Kind,
+    at: &Position,
+    path: &str,
+    warnings: &mut Vec<String>,
+) -> Result<Value> {
+    let Value::Map(entries) = value else {
+        bail!("{at}: {path} must be a mapping, not {}", describe(&value));
     };
-    let mut made = Vec::new();
-    for (name, mut node) in all {
+    let mut normalized = Vec::new();
+    for (name, mut node) in entries {
         if name.starts_with("x-") {
             continue;
         }
@@ -252,66 +283,66 @@ fn each(value: Value, of: Kind, at: &Place, path: &str, notes: &mut Vec<String>)
         if node.value == Value::Null {
             node.value = Value::Map(Vec::new());
         }
-        let node = shape(node, of, &format!("{path}.{name}"), notes)?;
-        made.push((name, node));
+        let node = normalize(node, item_kind, &format!("{path}.{name}"), warnings)?;
+        normalized.push((name, node));
     }
-    Ok(Value::Map(made))
+    Ok(Value::Map(normalized))
 }
 
 /// Normalizes a mapping whose keys must be in `known`.
 fn fields(
     value: Value,
     known: Fields,
-    at: &Place,
+    at: &Position,
     path: &str,
-    notes: &mut Vec<String>,
+    warnings: &mut Vec<String>,
 ) -> Result<Value> {
-    let Value::Map(all) = value else {
-        bail!("{at}: {path} wants a mapping, not {}", describe(&value));
+    let Value::Map(entries) = value else {
+        bail!("{at}: {path} must be a mapping, not {}", describe(&value));
     };
-    let mut made = Vec::new();
-    for (key, node) in all {
+    let mut normalized = Vec::new();
+    for (key, node) in entries {
         let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
         let at = &node.at;
         match known.iter().find(|(name, _)| *name == key) {
             Some((_, Kind::Refused(instead))) => bail!("{at}: {path} is refused: {instead}"),
             Some((_, Kind::Ignored(why))) => {
                 let why = if why.is_empty() { String::new() } else { format!(": {why}") };
-                notes.push(format!("{at}: {path} is ignored{why}"));
+                warnings.push(format!("{at}: {path} is ignored{why}"));
             }
             Some((_, kind)) => {
-                let node = shape(node, *kind, &path, notes)?;
+                let node = normalize(node, *kind, &path, warnings)?;
                 if node.value != Value::Null {
-                    made.push((key, node));
+                    normalized.push((key, node));
                 }
             }
             None if key.starts_with("x-") => {}
             None => {
                 let hint = did_you_mean(&key, known.iter().map(|(name, _)| *name), "");
-                bail!("{at}: there is no key {path}{hint}");
+                bail!("{at}: unknown key {path}{hint}");
             }
         }
     }
-    Ok(Value::Map(made))
+    Ok(Value::Map(normalized))
 }
 
 /// Normalizes a mapping or a list of `NAME=VALUE` to a mapping of strings. Numbers are converted as
-/// in the stock CLI, with a warning if that changes their text. With `bare`, a name without a value
-/// stays null.
+/// in the stock CLI, with a warning if that changes their text. With `allow_null`, a name without a
+/// value stays null.
 fn pairs(
     value: Value,
-    bare: bool,
-    at: &Place,
+    allow_null: bool,
+    at: &Position,
     path: &str,
-    notes: &mut Vec<String>,
+    warnings: &mut Vec<String>,
 ) -> Result<Value> {
-    let mut made: Vec<(String, Node)> = Vec::new();
+    let mut normalized: Vec<(String, Node)> = Vec::new();
     match value {
-        Value::Map(all) => {
-            for (name, node) in all {
+        Value::Map(entries) => {
+            for (name, node) in entries {
                 let Node { at, value } = node;
                 let value = match value {
-                    Value::Null if bare => Value::Null,
+                    Value::Null if allow_null => Value::Null,
                     Value::Null => Value::Text(String::new()),
                     Value::Text(text) => Value::Text(text),
                     Value::Plain(text) if scalar::is_flag(&text) => bail!(
@@ -319,25 +350,28 @@ fn pairs(
                          in quotes"
                     ),
                     Value::Plain(text) if scalar::is_date(&text) => {
-                        notes.push(format!(
+                        warnings.push(format!(
                             "{at}: {path}.{name}: the stock CLI reformats the date `{text}`: put \
-                             it in quotes if both are used"
+                             it in quotes if you use both clients"
                         ));
                         Value::Text(text)
                     }
                     Value::Plain(text) => {
-                        let made = scalar::number_as_text(&text);
-                        if made != text {
-                            notes.push(format!(
-                                "{at}: {path}.{name}: `{text}` is a number and becomes `{made}`, \
-                                 as with the stock CLI: put it in quotes if that is not meant"
+                        let normalized = scalar::number_as_text(&text);
+                        if normalized != text {
+                            warnings.push(format!(
+                                "{at}: {path}.{name}: `{text}` is a number and becomes \
+                                 `{normalized}`, as with the stock CLI: put it in quotes if that \
+                                 is not intended"
                             ));
                         }
-                        Value::Text(made)
+                        Value::Text(normalized)
                     }
-                    other => bail!("{at}: {path}.{name} wants a text, not {}", describe(&other)),
+                    other => {
+                        bail!("{at}: {path}.{name} must be a string, not {}", describe(&other))
+                    }
                 };
-                made.push((name, Node { at, value }));
+                normalized.push((name, Node { at, value }));
             }
         }
         Value::List(items) => {
@@ -345,55 +379,55 @@ fn pairs(
                 let text = match text(value) {
                     Ok(text) => text,
                     Err(other) => bail!(
-                        "{at}: {path} wants `NAME=VALUE` in a list, not {}: leave out the `-` for \
-                         `NAME: VALUE`",
+                        "{at}: {path} must list `NAME=VALUE` entries, not {}: leave out the `-` \
+                         for `NAME: VALUE`",
                         describe(&other)
                     ),
                 };
                 let (name, value) = match text.split_once('=') {
                     Some((name, value)) => (name.to_owned(), Value::Text(value.to_owned())),
-                    None if bare => (text, Value::Null),
+                    None if allow_null => (text, Value::Null),
                     None => (text, Value::Text(String::new())),
                 };
                 // The last entry for a name wins.
-                made.retain(|(other, _)| *other != name);
-                made.push((name, Node { at, value }));
+                normalized.retain(|(other, _)| *other != name);
+                normalized.push((name, Node { at, value }));
             }
         }
-        other => bail!("{at}: {path} wants a mapping or a list, not {}", describe(&other)),
+        other => bail!("{at}: {path} must be a mapping or a list, not {}", describe(&other)),
     }
-    Ok(Value::Map(made))
+    Ok(Value::Map(normalized))
 }
 
 /// Normalizes `extra_hosts` to a list of `NAME:IP`. A mapping's entries are sorted.
-fn hosts(value: Value, at: &Place, path: &str) -> Result<Value> {
-    let mut made = Vec::new();
+fn hosts(value: Value, at: &Position, path: &str) -> Result<Value> {
+    let mut normalized = Vec::new();
     match value {
-        Value::Map(all) => {
-            for (name, node) in all {
-                let Some(address) = word(&node.value) else {
-                    bail!("{}: {path}.{name} wants an address", node.at);
+        Value::Map(entries) => {
+            for (name, node) in entries {
+                let Some(address) = scalar_text(&node.value) else {
+                    bail!("{}: {path}.{name} must be an address", node.at);
                 };
-                made.push((node.at.clone(), format!("{name}:{address}")));
+                normalized.push((node.at.clone(), format!("{name}:{address}")));
             }
-            made.sort_by(|(_, a), (_, b)| a.cmp(b));
+            normalized.sort_by(|(_, a), (_, b)| a.cmp(b));
         }
         value => {
             for item in items(value, at, path)? {
-                let pair = word(&item.value).and_then(|text| text.split_once(['=', ':']));
+                let pair = scalar_text(&item.value).and_then(|text| text.split_once(['=', ':']));
                 let Some((name, address)) = pair else {
-                    bail!("{}: {path} wants `NAME:IP`, not {}", item.at, describe(&item.value));
+                    bail!("{}: {path} must be `NAME:IP`, not {}", item.at, describe(&item.value));
                 };
-                made.push((item.at.clone(), format!("{name}:{address}")));
+                normalized.push((item.at.clone(), format!("{name}:{address}")));
             }
         }
     }
-    let host = |(at, text): (Place, String)| {
+    let host = |(at, text): (Position, String)| {
         let line = crate::service::host(&text);
         match line {
             Ok(_) => Ok(Node { at, value: Value::Text(text) }),
             Err(why) => bail!("{at}: {path}: {why}"),
         }
     };
-    Ok(Value::List(made.into_iter().map(host).collect::<Result<_>>()?))
+    Ok(Value::List(normalized.into_iter().map(host).collect::<Result<_>>()?))
 }

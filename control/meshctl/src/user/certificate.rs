@@ -1,4 +1,4 @@
-//! The user's side of a certificate: makes a key, imports a bundle, and renews.
+//! The user's side of a certificate: generates a key, imports a bundle, and renews the certificate.
 
 use std::{
     fs::File,
@@ -10,19 +10,20 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
 use jiff::Timestamp;
 use mesh_api::{CertificateRenewal, ErrorCause, IssuedCertificate};
-use mesh_types::whole;
+use mesh_types::error_chain;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 
 use super::{bundle::Bundle, to_the_second};
 use crate::{
     client::{Client, cause_of},
+    encoding,
     host::{
         Transport,
         context::Context,
         tls::{CA, CERT, Credentials},
     },
     output::{print_line, verbatim, warning},
-    private_file, text,
+    private_file,
 };
 
 const PEM_BYTES_MAX: u64 = 64 << 10;
@@ -30,9 +31,9 @@ const PEM_BYTES_MAX: u64 = 64 << 10;
 // These verbs need no daemon.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Offline {
-    /// Make a key that stays on this machine, and print a request for an admin's --csr
+    /// Generate a key that stays on this machine, and print a signing request for an admin's --csr
     Request {
-        /// The key's file; it is created unless it exists
+        /// The key file, which is created if it does not exist
         key: PathBuf,
     },
     /// Store a bundle as a context, for meshctl and for docker
@@ -43,7 +44,7 @@ pub(crate) enum Offline {
         /// Replace the context if it exists
         #[arg(short, long)]
         force: bool,
-        /// What to call the context
+        /// The name of the new context
         context: String,
         /// The bundle's file, or `-` for standard input
         bundle: PathBuf,
@@ -68,7 +69,7 @@ pub(super) fn read_pem(file: &Path) -> Result<String> {
     let read = || -> Result<String> {
         let mut bytes = Vec::new();
         File::open(file)?.take(PEM_BYTES_MAX).read_to_end(&mut bytes)?;
-        let pem = text::decode(&bytes)?;
+        let pem = encoding::decode(&bytes)?;
         ensure!(!pem.trim().is_empty(), "it is empty");
         // The stock CLI shares an imported key, and finds none if its lines end in a lone CR.
         Ok(pem.replace("\r\n", "\n").replace('\r', "\n"))
@@ -96,24 +97,24 @@ fn request(file: &Path) -> Result<()> {
 }
 
 fn import(context: &Context, file: &Path, key: Option<&Path>) -> Result<()> {
-    let shown = file.display();
+    let name = file.display();
     let bundle = if file == Path::new("-") {
         Bundle::unpack(io::stdin())
     } else {
-        Bundle::unpack(File::open(file).with_context(|| format!("cannot read {shown}"))?)
+        Bundle::unpack(File::open(file).with_context(|| format!("cannot read {name}"))?)
     };
     let Bundle { meta, mut credentials } =
-        bundle.with_context(|| format!("{shown} is not a bundle from `meshctl user create`"))?;
+        bundle.with_context(|| format!("{name} is not a bundle from `meshctl user create`"))?;
     if let Some(key) = key {
         credentials.key = read_pem(key)?;
     }
-    ensure!(!credentials.key.is_empty(), "{shown} holds no key: give yours with --key");
-    credentials.config().with_context(|| format!("cannot use {shown}"))?;
+    ensure!(!credentials.key.is_empty(), "{name} holds no key: give yours with --key");
+    credentials.config().with_context(|| format!("cannot use {name}"))?;
     context.save(meta, &credentials)
 }
 
 /// Replaces the client's certificate and roots with the current ones. Returns the expiry. The key
-/// stays, so the files fit together at every moment, whichever client reads them.
+/// does not change, so the files are consistent whenever a client reads them.
 pub(super) async fn renew(client: &Client) -> Result<String> {
     let Transport::Tls { dir, .. } = &client.host().transport else {
         bail!("{} uses no certificate: name a user's context with --context", client.host());
@@ -132,11 +133,14 @@ pub(super) async fn renew(client: &Client) -> Result<String> {
 /// because the certificate still works.
 pub(crate) async fn renew_if_due(client: &Client) {
     let Transport::Tls { dir, .. } = &client.host().transport else { return };
-    if Credentials::read(dir).is_ok_and(|held| is_due(&held.cert, Timestamp::now()))
+    if Credentials::read(dir).is_ok_and(|credentials| is_due(&credentials.cert, Timestamp::now()))
         && let Err(error) = renew(client).await
         && cause_of(&error) != Some(ErrorCause::UnknownRoute)
     {
-        warning(format!("your certificate is due for renewal, which failed: {}", whole(&error)));
+        warning(format!(
+            "your certificate is due for renewal, which failed: {}",
+            error_chain(&error)
+        ));
     }
 }
 

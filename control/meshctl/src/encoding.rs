@@ -4,30 +4,30 @@ use anyhow::{Context, Result, bail};
 
 /// Decodes UTF-8 or UTF-16, and removes any byte-order mark.
 pub(crate) fn decode(bytes: &[u8]) -> Result<String> {
-    let wide = |bytes: &[u8], number: fn([u8; 2]) -> u16| {
+    let utf16 = |bytes: &[u8], number: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks::<2>();
         if !rest.is_empty() {
-            bail!("it is cut off in the middle of a letter (UTF-16)");
+            bail!("it is cut off in the middle of a character (UTF-16)");
         }
-        let letters = char::decode_utf16(pairs.iter().map(|pair| number(*pair)));
-        letters.collect::<Result<String, _>>().context("it is damaged (UTF-16)")
+        let chars = char::decode_utf16(pairs.iter().map(|pair| number(*pair)));
+        chars.collect::<Result<String, _>>().context("it is damaged (UTF-16)")
     };
     match bytes {
-        [0xff, 0xfe, text @ ..] => wide(text, u16::from_le_bytes),
-        [0xfe, 0xff, text @ ..] => wide(text, u16::from_be_bytes),
+        [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
+        [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
         // Without a byte-order mark, the zero byte of the first character shows the byte order.
-        [first, 0, ..] if *first != 0 => wide(bytes, u16::from_le_bytes),
-        [0, second, ..] if *second != 0 => wide(bytes, u16::from_be_bytes),
-        _ => plain(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes)),
+        [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes),
+        [0, second, ..] if *second != 0 => utf16(bytes, u16::from_be_bytes),
+        _ => utf8(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes)),
     }
 }
 
-fn plain(bytes: &[u8]) -> Result<String> {
+fn utf8(bytes: &[u8]) -> Result<String> {
     match str::from_utf8(bytes) {
         Ok(text) => Ok(text.to_owned()),
         Err(err) => {
             let line = bytes[..err.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
-            bail!("line {line} has a letter that is not UTF-8: save it as UTF-8")
+            bail!("line {line} has a character that is not UTF-8: save it as UTF-8")
         }
     }
 }
@@ -39,15 +39,15 @@ mod tests {
     #[test]
     fn encodings_make_no_difference() {
         let text = "a: \"ä€😀\"\r\n";
-        let wide = |number: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(number);
+        let utf16 = |number: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(number);
         let (little, big) = (u16::to_le_bytes, u16::to_be_bytes);
         let files: [Vec<u8>; 6] = [
             text.into(),
             [b"\xef\xbb\xbf", text.as_bytes()].concat(),
-            wide(little).collect(),
-            wide(big).collect(),
-            [0xff, 0xfe].into_iter().chain(wide(little)).collect(),
-            [0xfe, 0xff].into_iter().chain(wide(big)).collect(),
+            utf16(little).collect(),
+            utf16(big).collect(),
+            [0xff, 0xfe].into_iter().chain(utf16(little)).collect(),
+            [0xfe, 0xff].into_iter().chain(utf16(big)).collect(),
         ];
         for file in files {
             assert_eq!(decode(&file).unwrap(), text, "{file:?}");
@@ -58,7 +58,7 @@ mod tests {
     #[test]
     fn decoding_errors_are_explained() {
         for (bytes, fragment) in [
-            (&b"a: b\nc: \xe4\n"[..], "line 2 has a letter that is not UTF-8"),
+            (&b"a: b\nc: \xe4\n"[..], "line 2 has a character that is not UTF-8"),
             (b"\xff\xfea\0b", "cut off"),
             (b"\xff\xfe\0\xd8", "damaged"),
         ] {

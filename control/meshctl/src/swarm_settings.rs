@@ -23,24 +23,25 @@ use crate::{
 /// The limit for reading a certificate or key file.
 const PEM_BYTES_MAX: u64 = 256 << 10;
 /// The polling interval.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
 pub(crate) struct UpdateArgs {
-    /// Ended tasks kept per slot
+    /// The number of finished tasks to retain per slot
     #[arg(long, value_name = "N")]
     task_history_limit: Option<i64>,
-    /// How long a node must be silent, its data path too, before its tasks are replaced
+    /// How long both a node's daemon and its data path must be unresponsive before its tasks are
+    /// replaced
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     reschedule_after: Option<u64>,
-    /// The validity period of node certificates, from their next renewal on
+    /// The validity period of node certificates, starting with their next renewal
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     cert_expiry: Option<u64>,
     /// Encrypt the managers' keys on disk: a restarted manager then needs `swarm unlock`
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(value_name = "BOOL")]
     autolock: Option<bool>,
-    /// Let published ports answer on the nodes' IPv6 addresses, global ones included
+    /// Also publish ports on the nodes' IPv6 addresses, including global addresses
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(value_name = "BOOL")]
     publish_ipv6: Option<bool>,
@@ -56,13 +57,13 @@ pub(crate) struct UpdateArgs {
 /// Swarm's settings that have no effect in mesh. The daemon decides which values it accepts.
 #[derive(Debug, Default, Args)]
 pub(crate) struct InertArgs {
-    /// Accepted for compatibility, without effect: the Raft log compacts itself
+    /// Accepted for compatibility but ignored: the Raft log compacts itself
     #[arg(long, value_name = "N")]
     pub(crate) snapshot_interval: Option<u64>,
-    /// Accepted for compatibility, without effect: old Raft snapshots are not kept
+    /// Accepted for compatibility but ignored: old Raft snapshots are not kept
     #[arg(long, value_name = "N")]
     pub(crate) max_snapshots: Option<u64>,
-    /// Accepted for compatibility, without effect: use --reschedule-after
+    /// Accepted for compatibility but ignored: use --reschedule-after
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub(crate) dispatcher_heartbeat: Option<u64>,
 }
@@ -73,9 +74,10 @@ pub(crate) struct EncryptionArgs {
     /// How often the keys of encrypted networks are replaced: at least 1s; 12h in a new cluster
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     key_rotation: Option<u64>,
-    /// The cipher of encrypted networks. `auto`, as in a new cluster: AES-256-GCM between nodes
-    /// whose CPUs both have instructions for AES, else ChaCha20-Poly1305. Single packets use
-    /// ChaCha20-Poly1305 in BPF, which is quicker for them; naming `aes-256-gcm` turns that off
+    /// The cipher of encrypted networks. `auto`, the default, uses AES-256-GCM between nodes whose
+    /// CPUs both have AES instructions, and ChaCha20-Poly1305 otherwise. Single packets are
+    /// encrypted with ChaCha20-Poly1305 in BPF, which is faster for them, unless you choose
+    /// `aes-256-gcm`
     #[arg(long, value_name = "CIPHER", value_parser = ["auto", "aes-256-gcm", "chacha20-poly1305"])]
     data_path_cipher: Option<String>,
 }
@@ -94,7 +96,7 @@ pub(crate) async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
     old_daemon::check(client, old_daemon::publish_ipv6(args.publish_ipv6)).await?;
     if !edit(&mut spec, &args) {
         bail!(crate::Usage(
-            "nothing to change: give --task-history-limit, --reschedule-after, --cert-expiry, \
+            "nothing to change: use --task-history-limit, --reschedule-after, --cert-expiry, \
              --autolock, --publish-ipv6, --external-ca, --key-rotation or --data-path-cipher"
                 .into()
         ));
@@ -146,15 +148,15 @@ fn edit(spec: &mut Value, args: &UpdateArgs) -> bool {
 
 #[derive(Debug, Args)]
 pub(crate) struct CaArgs {
-    /// Replace the root: every node gets a new certificate, then the old root is dropped and the
-    /// join tokens change. A node that is down has an hour to take part, or must join again; `node
-    /// rm` ends the wait
+    /// Rotate the root CA: every node gets a new certificate, then the old root is dropped and the
+    /// join tokens change. A node that is down must return within an hour, or join again; `node rm`
+    /// stops the wait for that node
     #[arg(long)]
     rotate: bool,
-    /// With --rotate: your own root certificate, PEM
+    /// With --rotate: your own root certificate, in PEM format
     #[arg(long, requires = "rotate", value_name = "FILE")]
     ca_cert: Option<PathBuf>,
-    /// With --ca-cert: its key, PEM (PKCS #8)
+    /// With --ca-cert: the certificate's key, in PEM format (PKCS #8)
     #[arg(long, requires = "ca_cert", value_name = "FILE")]
     ca_key: Option<PathBuf>,
     /// With --rotate: the validity period of node certificates
@@ -163,7 +165,7 @@ pub(crate) struct CaArgs {
     /// A server that signs the nodes' certificates: protocol=cfssl,url=URL (may be repeated)
     #[arg(long, requires = "ca_cert", value_parser = external_ca, value_name = "SPEC")]
     external_ca: Vec<ExternalCa>,
-    /// With --rotate: do not wait until it is done
+    /// With --rotate: do not wait for the rotation to finish
     #[arg(short, long, requires = "rotate")]
     detach: bool,
     /// With --rotate: print nothing
@@ -190,7 +192,7 @@ pub(crate) fn external_ca(text: &str) -> Result<ExternalCa> {
             Some(("protocol", protocol)) => ca.protocol = protocol.into(),
             Some(("url", url)) => ca.url = url.into(),
             Some(("cacert", file)) => ca.ca_cert = pem(Path::new(file))?,
-            _ => bail!("`{field}` is none of protocol=cfssl, url=URL and cacert=FILE"),
+            _ => bail!("invalid field `{field}`: use protocol=cfssl, url=URL or cacert=FILE"),
         }
     }
     Ok(ca)
@@ -207,8 +209,8 @@ fn pem(file: &Path) -> Result<String> {
 async fn rotate(client: &Client, args: &CaArgs) -> Result<()> {
     let mut swarm: Value = client.get("/swarm").await?;
     let mut spec = swarm["Spec"].take();
-    let asked = spec["CAConfig"]["ForceRotate"].as_u64().unwrap_or_default();
-    spec["CAConfig"]["ForceRotate"] = json!(asked + 1);
+    let rotations = spec["CAConfig"]["ForceRotate"].as_u64().unwrap_or_default();
+    spec["CAConfig"]["ForceRotate"] = json!(rotations + 1);
     for (key, file) in [("SigningCACert", &args.ca_cert), ("SigningCAKey", &args.ca_key)] {
         if let Some(file) = file {
             spec["CAConfig"][key] = json!(pem(file)?);
@@ -238,7 +240,7 @@ async fn rotate(client: &Client, args: &CaArgs) -> Result<()> {
         if progress.done {
             return Ok(());
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -247,32 +249,32 @@ async fn rotate(client: &Client, args: &CaArgs) -> Result<()> {
 struct Progress {
     renewed: usize,
     nodes: usize,
-    away: usize,
+    down: usize,
     done: bool,
 }
 
 impl std::fmt::Display for Progress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { renewed, nodes, away, done } = self;
+        let Self { renewed, nodes, down, done } = self;
         write!(f, "{renewed} of {nodes} nodes have certificates of the new root")?;
-        if *away > 0 {
-            write!(f, ", {away} without are down")?;
+        if *down > 0 {
+            write!(f, ", {down} not renewed and down")?;
         }
         if *done { f.write_str("; the old one is dropped") } else { Ok(()) }
     }
 }
 
 fn progress(swarm: &Swarm, nodes: &[Node]) -> Progress {
-    let wanted = &swarm.tls_info;
+    let expected = &swarm.tls_info;
     let issuer =
         |info: &TlsInfo| (info.cert_issuer_subject.clone(), info.cert_issuer_public_key.clone());
-    let has = |node: &&Node| issuer(&node.description.tls_info) == issuer(wanted);
-    let away = |node: &&Node| !has(node) && node.status.state == "down";
-    let trusts = |node: &Node| away(&node) || node.description.tls_info == *wanted;
+    let is_renewed = |node: &&Node| issuer(&node.description.tls_info) == issuer(expected);
+    let down = |node: &&Node| !is_renewed(node) && node.status.state == "down";
+    let trusts = |node: &Node| down(&node) || node.description.tls_info == *expected;
     Progress {
-        renewed: nodes.iter().filter(has).count(),
+        renewed: nodes.iter().filter(is_renewed).count(),
         nodes: nodes.len(),
-        away: nodes.iter().filter(away).count(),
+        down: nodes.iter().filter(down).count(),
         done: !swarm.root_rotation_in_progress && nodes.iter().all(trusts),
     }
 }
@@ -287,9 +289,11 @@ pub(crate) async fn rotate_gossip_key(client: &Client, detach: bool) -> Result<(
         let now: Status = client.get("/mesh/status").await?;
         if now.gossip_key.epoch > before.gossip_key.epoch && !now.gossip_key.rotating {
             let epoch = now.gossip_key.epoch;
-            return print_line(format!("Gossip key {epoch} is in use; the one before is dropped."));
+            return print_line(format!(
+                "Gossip key {epoch} is in use; the previous key is dropped."
+            ));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -317,20 +321,20 @@ mod tests {
             node("ready", info("old", "old")),
             node("down", info("old", "old")),
         ];
-        let seen = progress(&swarm, &nodes);
-        assert_eq!(seen, Progress { renewed: 1, nodes: 3, away: 1, done: false });
+        let actual = progress(&swarm, &nodes);
+        assert_eq!(actual, Progress { renewed: 1, nodes: 3, down: 1, done: false });
         swarm.tls_info = info("new", "new");
         swarm.root_rotation_in_progress = false;
         assert!(!progress(&swarm, &nodes).done);
         for node in &mut nodes[..2] {
             node.description.tls_info = info("new", "new");
         }
-        let seen = progress(&swarm, &nodes);
-        assert!(seen.done);
+        let actual = progress(&swarm, &nodes);
+        assert!(actual.done);
         assert_eq!(
-            seen.to_string(),
-            "2 of 3 nodes have certificates of the new root, 1 without are down; the old one is \
-             dropped"
+            actual.to_string(),
+            "2 of 3 nodes have certificates of the new root, 1 not renewed and down; the old one \
+             is dropped"
         );
     }
 

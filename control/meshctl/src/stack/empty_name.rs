@@ -39,12 +39,12 @@ pub(super) fn find(stack: &str, file: &Node) -> Vec<Unnamed> {
     found
 }
 
-/// Returns a refusal for each object that a deployment of `wanted` would switch.
+/// Returns a refusal for each object that a deployment of `desired` would switch.
 pub(super) async fn switches(
     client: &Client,
     stack: &str,
     file: &Node,
-    wanted: &[ServiceSpec],
+    desired: &[ServiceSpec],
 ) -> Result<Vec<String>> {
     let unnamed = find(stack, file);
     if unnamed.is_empty() {
@@ -56,10 +56,10 @@ pub(super) async fn switches(
     let mut refusals = Vec::new();
     for object in unnamed {
         let mut nodes = VolumeNodes::default();
-        if object.is_first_use(&deployed, wanted) {
+        if object.is_first_use(&deployed, desired) {
             nodes = volume_nodes(client, &object.former).await?;
         }
-        match object.switch(&deployed, wanted, &networks, &nodes.found) {
+        match object.switch(&deployed, desired, &networks, &nodes.found) {
             Some(refusal) => refusals.push(refusal),
             None => object.unchecked_warning(&nodes.unknown).iter().for_each(warning),
         }
@@ -72,7 +72,7 @@ async fn volume_nodes(client: &Client, name: &str) -> Result<VolumeNodes> {
     let name = escape(name);
     match client.get::<VolumeNodes>(&format!("/mesh/volume/{name}/nodes")).await {
         Err(err) if err.downcast_ref().is_some_and(Refused::is_unknown_route) => {}
-        answer => return answer,
+        response => return response,
     }
     let found = match client.get::<serde_json::Value>(&format!("/volumes/{name}")).await {
         Ok(_) => vec!["this node".to_owned()],
@@ -85,12 +85,12 @@ async fn volume_nodes(client: &Client, name: &str) -> Result<VolumeNodes> {
 impl Unnamed {
     /// Whether this is a volume that the stack starts to use, while the file does not also mount
     /// the former volume on purpose. `stack rm` may have left the former volume on any node.
-    pub(super) fn is_first_use(&self, deployed: &[ServiceSpec], wanted: &[ServiceSpec]) -> bool {
+    pub(super) fn is_first_use(&self, deployed: &[ServiceSpec], desired: &[ServiceSpec]) -> bool {
         let Self { kind, name, former } = self;
         let used = |specs: &[ServiceSpec], name: &str| {
             specs.iter().any(|spec| uses(spec, kind, name, &[]) > 0)
         };
-        *kind == "volume" && used(wanted, name) && !used(deployed, name) && !used(wanted, former)
+        *kind == "volume" && used(desired, name) && !used(deployed, name) && !used(desired, former)
     }
 
     /// Returns a warning if some nodes could not report whether they have the former volume.
@@ -105,26 +105,26 @@ impl Unnamed {
         })
     }
 
-    /// Explains why deploying `wanted` would switch this object, if it would. `left_on`: the nodes
+    /// Explains why deploying `desired` would switch this object, if it would. `left_on`: the nodes
     /// that have the former volume, if this is its [first use](Self::is_first_use).
     pub(super) fn switch(
         &self,
         deployed: &[ServiceSpec],
-        wanted: &[ServiceSpec],
+        desired: &[ServiceSpec],
         networks: &[Network],
         left_on: &[String],
     ) -> Option<String> {
         let Self { kind, name, former } = self;
         let count = |spec: &ServiceSpec, name: &str| uses(spec, kind, name, networks);
-        if wanted.iter().all(|spec| count(spec, name) == 0) {
+        if desired.iter().all(|spec| count(spec, name) == 0) {
             return None;
         }
         // The file may also use the former name on purpose, under another key.
-        let loses_it = |old: &&ServiceSpec| {
-            let new = wanted.iter().find(|new| new.name == old.name);
+        let drops_former = |old: &&ServiceSpec| {
+            let new = desired.iter().find(|new| new.name == old.name);
             count(old, former) > new.map_or(0, |new| count(new, former))
         };
-        let evidence = match deployed.iter().find(loses_it) {
+        let evidence = match deployed.iter().find(drops_former) {
             Some(service) => format!("service {} uses {kind} {former}", service.name),
             None if !left_on.is_empty() => {
                 let nodes = listed(left_on);
@@ -141,9 +141,9 @@ impl Unnamed {
 
 /// Joins the first few names and counts the rest, because the list may name every node.
 fn listed(names: &[String]) -> String {
-    const SHOWN: usize = 8;
-    match names.split_at_checked(SHOWN).filter(|(_, more)| !more.is_empty()) {
-        Some((shown, more)) => format!("{} and {} more", shown.join(", "), more.len()),
+    const NAMES_MAX: usize = 8;
+    match names.split_at_checked(NAMES_MAX).filter(|(_, more)| !more.is_empty()) {
+        Some((first, more)) => format!("{} and {} more", first.join(", "), more.len()),
         None => names.join(", "),
     }
 }

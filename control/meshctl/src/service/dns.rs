@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 use super::spec::{list, object};
 
 #[derive(Debug, Args)]
-pub(super) struct NameArgs {
-    /// Add a server for names outside the cluster (may be repeated)
+pub(super) struct DnsArgs {
+    /// Add a DNS server for names outside the cluster (may be repeated)
     #[arg(long, value_name = "IP")]
     dns_add: Vec<IpAddr>,
-    /// Remove a server for names outside the cluster (may be repeated)
+    /// Remove a DNS server for names outside the cluster (may be repeated)
     #[arg(long, value_name = "IP")]
     dns_rm: Vec<IpAddr>,
     /// Add a DNS search domain (may be repeated)
@@ -22,15 +22,15 @@ pub(super) struct NameArgs {
     /// Remove a DNS search domain (may be repeated)
     #[arg(long, value_name = "DOMAIN")]
     dns_search_rm: Vec<String>,
-    /// Add an option of resolv.conf, like ndots:2 (may be repeated)
+    /// Add a resolv.conf option, like ndots:2 (may be repeated)
     #[arg(long, value_name = "OPTION")]
     dns_option_add: Vec<String>,
-    /// Remove an option of resolv.conf (may be repeated)
+    /// Remove a resolv.conf option (may be repeated)
     #[arg(long, value_name = "OPTION")]
     dns_option_rm: Vec<String>,
 }
 
-impl NameArgs {
+impl DnsArgs {
     pub(super) fn apply(&self, spec: &mut Value) -> Result<()> {
         let texts = |servers: &[IpAddr]| servers.iter().map(ToString::to_string).collect();
         let (dns_add, dns_rm): (Vec<_>, Vec<_>) = (texts(&self.dns_add), texts(&self.dns_rm));
@@ -44,10 +44,10 @@ impl NameArgs {
             }
             let config = object(spec, &["TaskTemplate", "ContainerSpec", "DNSConfig"])?;
             let list = list(config, key)?;
-            let is = |have: &Value, texts: &[String]| texts.iter().any(|text| have == text);
-            list.retain(|have| !is(have, remove));
+            let is_among = |entry: &Value, texts: &[String]| texts.iter().any(|text| entry == text);
+            list.retain(|entry| !is_among(entry, remove));
             for text in add {
-                if !list.iter().any(|have| have == text) {
+                if !list.iter().any(|entry| entry == text) {
                     list.push(json!(text));
                 }
             }

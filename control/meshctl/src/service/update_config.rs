@@ -7,9 +7,9 @@ use crate::flags::duration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum FailureAction {
-    /// Stop where it is
+    /// Stop replacing tasks
     Pause,
-    /// Go on
+    /// Keep replacing tasks
     Continue,
     /// Return to the previous spec
     Rollback,
@@ -17,9 +17,9 @@ enum FailureAction {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum RollbackFailureAction {
-    /// Stop where it is
+    /// Stop replacing tasks
     Pause,
-    /// Go on
+    /// Keep replacing tasks
     Continue,
 }
 
@@ -33,40 +33,40 @@ enum Order {
 
 #[derive(Debug, Default, Args)]
 pub(super) struct PolicyArgs {
-    /// Tasks updated at a time, 0 for all; 1 if not given
+    /// The number of tasks to update at a time; 0 updates all at once [default: 1]
     #[arg(long, value_name = "N")]
     update_parallelism: Option<u64>,
-    /// Pause between a batch of updates and the next
+    /// The delay between batches of an update
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     update_delay: Option<u64>,
-    /// What happens when too many updated tasks fail; pause if not given
+    /// The action to take when too many updated tasks fail [default: pause]
     #[arg(long, value_enum, value_name = "ACTION")]
     update_failure_action: Option<FailureAction>,
-    /// An updated task that ends within this time has failed; 5s if not given
+    /// How long each updated task is monitored for failure [default: 5s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     update_monitor: Option<u64>,
-    /// The share of tasks that may fail in an update, from 0 to 1; 0 if not given
+    /// The fraction of tasks that may fail in an update, from 0 to 1 [default: 0]
     #[arg(long, value_parser = ratio, value_name = "RATIO")]
     update_max_failure_ratio: Option<f64>,
-    /// Whether the old task stops or the new one starts first; stop-first if not given
+    /// Whether the old task stops or the new one starts first [default: stop-first]
     #[arg(long, value_enum, value_name = "ORDER")]
     update_order: Option<Order>,
-    /// Tasks rolled back at a time, 0 for all; 1 if not given
+    /// The number of tasks to roll back at a time; 0 rolls back all at once [default: 1]
     #[arg(long, value_name = "N")]
     rollback_parallelism: Option<u64>,
-    /// Pause between a batch of rollbacks and the next
+    /// The delay between batches of a rollback
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     rollback_delay: Option<u64>,
-    /// What happens when too many tasks fail in a rollback; pause if not given
+    /// The action to take when too many tasks fail in a rollback [default: pause]
     #[arg(long, value_enum, value_name = "ACTION")]
     rollback_failure_action: Option<RollbackFailureAction>,
-    /// A task rolled back that ends within this time has failed; 5s if not given
+    /// How long each rolled-back task is monitored for failure [default: 5s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     rollback_monitor: Option<u64>,
-    /// The share of tasks that may fail in a rollback, from 0 to 1; 0 if not given
+    /// The fraction of tasks that may fail in a rollback, from 0 to 1 [default: 0]
     #[arg(long, value_parser = ratio, value_name = "RATIO")]
     rollback_max_failure_ratio: Option<f64>,
-    /// As --update-order, for a rollback
+    /// Like --update-order, but for a rollback
     #[arg(long, value_enum, value_name = "ORDER")]
     rollback_order: Option<Order>,
 }
@@ -74,30 +74,30 @@ pub(super) struct PolicyArgs {
 impl PolicyArgs {
     /// Returns the policy from the `--update-*` flags, or `None` if no such flag was given.
     pub(super) fn update(&self) -> Option<UpdateConfig> {
-        given(UpdateConfig {
+        non_default(UpdateConfig {
             parallelism: self.update_parallelism,
             delay: self.update_delay.map(nanos),
-            failure_action: word(self.update_failure_action),
+            failure_action: value_name(self.update_failure_action),
             monitor: self.update_monitor.map(nanos),
             max_failure_ratio: self.update_max_failure_ratio,
-            order: word(self.update_order),
+            order: value_name(self.update_order),
         })
     }
 
     /// Returns the policy from the `--rollback-*` flags, or `None` if no such flag was given.
     pub(super) fn rollback(&self) -> Option<UpdateConfig> {
-        given(UpdateConfig {
+        non_default(UpdateConfig {
             parallelism: self.rollback_parallelism,
             delay: self.rollback_delay.map(nanos),
-            failure_action: word(self.rollback_failure_action),
+            failure_action: value_name(self.rollback_failure_action),
             monitor: self.rollback_monitor.map(nanos),
             max_failure_ratio: self.rollback_max_failure_ratio,
-            order: word(self.rollback_order),
+            order: value_name(self.rollback_order),
         })
     }
 }
 
-fn given(config: UpdateConfig) -> Option<UpdateConfig> {
+fn non_default(config: UpdateConfig) -> Option<UpdateConfig> {
     (config != UpdateConfig::default()).then_some(config)
 }
 
@@ -107,7 +107,7 @@ fn nanos(nanos: u64) -> i64 {
 }
 
 /// Returns the name of a flag's value, or an empty string if the flag was not given.
-fn word(value: Option<impl ValueEnum>) -> String {
+fn value_name(value: Option<impl ValueEnum>) -> String {
     let value = value.as_ref().and_then(ValueEnum::to_possible_value);
     value.map(|value| value.get_name().to_owned()).unwrap_or_default()
 }

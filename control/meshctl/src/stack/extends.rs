@@ -9,19 +9,19 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 
 use super::{
-    load::{Reading, below, directory, read},
+    load::{Loader, directory, objects_mut, read},
     merge::merge,
     schema::{FILE, Kind, SERVICE},
     yaml::{Node, Value},
 };
-use crate::unknown::did_you_mean;
+use crate::usage_errors::did_you_mean;
 
 /// The maximum length of a chain of `extends` and `include`.
 const DEPTH_MAX: usize = 32;
 
 /// The state for resolving `extends` and `include`.
 pub(super) struct Reuse<'a, 'r> {
-    reading: &'a mut Reading<'r>,
+    loader: &'a mut Loader<'r>,
     /// Caches the files that services extend, so that each file's warnings appear only once.
     bases: BTreeMap<String, Node>,
     /// The files that have been included already. Two files may include the same third file.
@@ -31,35 +31,35 @@ pub(super) struct Reuse<'a, 'r> {
 }
 
 impl<'a, 'r> Reuse<'a, 'r> {
-    pub(super) fn new(reading: &'a mut Reading<'r>) -> Self {
-        Self { reading, bases: BTreeMap::new(), included: BTreeSet::new(), chain: Vec::new() }
+    pub(super) fn new(loader: &'a mut Loader<'r>) -> Self {
+        Self { loader, bases: BTreeMap::new(), included: BTreeSet::new(), chain: Vec::new() }
     }
 
     /// Merges files, with later files overriding earlier ones. Their relative paths start at `dir`.
     pub(super) fn project(&mut self, dir: PathBuf, files: &[(String, Vec<u8>)]) -> Result<Node> {
-        let mut whole: Option<Node> = None;
+        let mut merged: Option<Node> = None;
         for (name, bytes) in files {
             let mut file = self.file(dir.clone(), name, bytes)?;
-            let written = file.clone();
-            for (name, service) in below(&mut file, "services") {
-                *service = self.extended(&written, name, service)?;
+            let original = file.clone();
+            for (name, service) in objects_mut(&mut file, "services") {
+                *service = self.extended(&original, name, service)?;
             }
             file.take("include");
-            for entry in written.items("include") {
+            for entry in original.items("include") {
                 self.include(&mut file, entry)?;
             }
-            match &mut whole {
-                Some(whole) => merge(whole, file, Kind::Fields(FILE)),
-                None => whole = Some(file),
+            match &mut merged {
+                Some(merged) => merge(merged, file, Kind::Fields(FILE)),
+                None => merged = Some(file),
             }
         }
-        whole.context("no file is given")
+        merged.context("no Compose file was given")
     }
 
     fn file(&mut self, dir: PathBuf, name: &str, bytes: &[u8]) -> Result<Node> {
-        let outer = mem::replace(&mut self.reading.dir, dir);
-        let file = self.reading.one(name, bytes);
-        self.reading.dir = outer;
+        let outer = mem::replace(&mut self.loader.dir, dir);
+        let file = self.loader.load_file(name, bytes);
+        self.loader.dir = outer;
         file
     }
 
@@ -68,17 +68,18 @@ impl<'a, 'r> Reuse<'a, 'r> {
         let mut service = service.clone();
         let Some(extends) = service.take("extends") else { return Ok(service) };
         let at = format!("{}: services.{name}.extends", extends.at);
-        let wanted = extends.text("service").with_context(|| format!("{at} needs a `service`"))?;
+        let base_name =
+            extends.text("service").with_context(|| format!("{at} needs a `service`"))?;
         let other = extends.text("file").map(|path| self.base(path)).transpose();
         let other = other.with_context(|| at.clone())?;
         let from = other.as_ref().unwrap_or(file);
         let services = from.get("services").map(Node::fields).unwrap_or_default();
-        let Some((_, base)) = services.iter().find(|(name, _)| *name == wanted) else {
-            let hint = did_you_mean(&wanted, services.iter().map(|(name, _)| &**name), "");
-            bail!("{at}: {} has no service `{wanted}`{hint}", from.at.file);
+        let Some((_, base)) = services.iter().find(|(name, _)| *name == base_name) else {
+            let hint = did_you_mean(&base_name, services.iter().map(|(name, _)| &**name), "");
+            bail!("{at}: {} has no service `{base_name}`{hint}", from.at.file);
         };
         self.enter(&at, format!("{name} of {}", file.at.file))?;
-        let mut base = self.extended(from, &wanted, base)?;
+        let mut base = self.extended(from, &base_name, base)?;
         self.chain.pop();
         base.at = service.at.clone();
         merge(&mut base, service, Kind::Fields(SERVICE));
@@ -109,11 +110,15 @@ impl<'a, 'r> Reuse<'a, 'r> {
         self.chain.pop();
         self.included.insert(project);
         for (kind, objects) in other.fields() {
-            for (name, theirs) in objects.fields() {
+            for (name, included_object) in objects.fields() {
                 if let Some(own) = file.get(kind).and_then(|all| all.get(name))
-                    && !same(own, theirs)
+                    && !same(own, included_object)
                 {
-                    bail!("{}: {kind}.{name} is also defined at {}: rename one", own.at, theirs.at);
+                    bail!(
+                        "{}: {kind}.{name} is also defined at {}: rename one",
+                        own.at,
+                        included_object.at
+                    );
                 }
             }
         }
@@ -141,10 +146,10 @@ fn same(a: &Node, b: &Node) -> bool {
     super::print::yaml(a, true) == super::print::yaml(b, true)
 }
 
-impl Reading<'_> {
+impl Loader<'_> {
     /// Makes the paths of `extends` and `include` absolute.
-    pub(super) fn locate_reused(&self, file: &mut Node) {
-        for (_, service) in below(file, "services") {
+    pub(super) fn resolve_reused_paths(&self, file: &mut Node) {
+        for (_, service) in objects_mut(file, "services") {
             if let Some(path) = service.get_mut("extends").and_then(|node| node.get_mut("file")) {
                 self.locate(path);
             }

@@ -38,15 +38,15 @@ impl Support {
     }
 
     /// Returns the error message, or `None` if the command or flag works.
-    fn refusal(self, what: &str, reason: &str) -> Option<String> {
+    fn refusal(self, subject: &str, reason: &str) -> Option<String> {
         match self {
             Self::Works => None,
             Self::Planned => {
-                Some(format!("{what} is not implemented yet by mesh: {reason}. {SEE}"))
+                Some(format!("{subject} is not implemented yet by mesh: {reason}. {SEE}"))
             }
-            Self::Refused => Some(format!("{what} is refused by mesh: {reason}. {SEE}")),
+            Self::Refused => Some(format!("{subject} is refused by mesh: {reason}. {SEE}")),
             Self::Docker => Some(format!(
-                "{what} is served by mesh to the stock CLI, for containers of one node: {reason}"
+                "{subject} is served by mesh to the stock CLI, for containers of one node: {reason}"
             )),
         }
     }
@@ -67,7 +67,7 @@ struct Flag<'a> {
     /// The flag's long name and its short name, if it has one.
     names: Vec<&'a str>,
     /// Whether the flag takes a value.
-    #[cfg_attr(not(test), expect(dead_code, reason = "meshctl's own flags are held against it"))]
+    #[cfg_attr(not(test), expect(dead_code, reason = "tests compare meshctl's flags with it"))]
     valued: bool,
     reason: &'a str,
 }
@@ -103,7 +103,7 @@ fn verbs(table: &str) -> Option<Vec<Verb<'_>>> {
 }
 
 /// Returns a message to print instead of clap's, if there is a better one.
-pub(crate) fn explain(err: &clap::Error, raw: &[String]) -> Option<String> {
+pub(crate) fn explain(err: &clap::Error, argv: &[String]) -> Option<String> {
     let context = |kind| match err.get(kind) {
         Some(ContextValue::String(text)) => Some(text.as_str()),
         _ => None,
@@ -114,7 +114,7 @@ pub(crate) fn explain(err: &clap::Error, raw: &[String]) -> Option<String> {
             let word = word.split(['=', ' ']).next()?;
             let verbs = verbs(TABLE)?;
             // Take the longest match: `docker image inspect` is not `docker inspect`.
-            let matching = verbs.iter().filter(|verb| has_verb(raw, verb.name));
+            let matching = verbs.iter().filter(|verb| has_verb(argv, verb.name));
             let verb = matching.max_by_key(|verb| verb.name.len())?;
             let flag = verb.flags.iter().find(|flag| flag.names.contains(&word))?;
             flag.support.refusal(&format!("{word} of `docker {}`", verb.name), flag.reason)
@@ -124,11 +124,10 @@ pub(crate) fn explain(err: &clap::Error, raw: &[String]) -> Option<String> {
             let verbs = verbs(TABLE)?;
             let named = verbs.iter().filter(|verb| verb.name.split(' ').any(|part| part == word));
             // A group such as `docker secret` stands for all of its subcommands.
-            let whole = named.clone().find(|verb| has_verb(raw, verb.name));
+            let exact = named.clone().find(|verb| has_verb(argv, verb.name));
             let first = named.into_iter().find(|verb| verb.name.starts_with(&format!("{word} ")));
-            let Some(verb) = whole.or(first.filter(|_| raw.iter().any(|given| given == word)))
-            else {
-                return explain_short_form(word, raw);
+            let Some(verb) = exact.or(first.filter(|_| argv.iter().any(|arg| arg == word))) else {
+                return explain_short_form(word, argv);
             };
             verb.support.refusal(&format!("`docker {}`", verb.name), verb.reason)
         }
@@ -179,8 +178,8 @@ const IMAGE_VERBS: &[(&str, &str)] = &[
 ];
 
 /// Explains a container or image command that was given as meshctl's first argument.
-fn explain_short_form(word: &str, raw: &[String]) -> Option<String> {
-    if raw.get(1)? != word {
+fn explain_short_form(word: &str, argv: &[String]) -> Option<String> {
+    if argv.get(1)? != word {
         return None;
     }
     if let Some((_, long)) = IMAGE_VERBS.iter().find(|(verb, _)| *verb == word) {
@@ -196,27 +195,27 @@ fn explain_short_form(word: &str, raw: &[String]) -> Option<String> {
 }
 
 /// Returns a "did you mean" hint with the most similar name, or an empty string if no name is
-/// similar enough. `mark` is printed before the name.
+/// similar enough. `prefix` is printed before the name.
 pub(crate) fn did_you_mean<'a>(
     word: &str,
     names: impl Iterator<Item = &'a str>,
-    mark: &str,
+    prefix: &str,
 ) -> String {
-    let near = |name: &'a str| {
-        let likeness = strsim::jaro_winkler(&word.to_lowercase(), &name.to_lowercase());
-        (likeness > SIMILARITY_MIN).then_some((likeness, name))
+    let score = |name: &'a str| {
+        let similarity = strsim::jaro_winkler(&word.to_lowercase(), &name.to_lowercase());
+        (similarity > SIMILARITY_MIN).then_some((similarity, name))
     };
-    let nearest = names.filter_map(near).max_by(|(a, _), (b, _)| a.total_cmp(b));
-    nearest.map_or_else(String::new, |(_, name)| format!("; did you mean `{mark}{name}`?"))
+    let nearest = names.filter_map(score).max_by(|(a, _), (b, _)| a.total_cmp(b));
+    nearest.map_or_else(String::new, |(_, name)| format!("; did you mean `{prefix}{name}`?"))
 }
 
 /// The similarity above which a name is suggested. Identical names score 1.
 const SIMILARITY_MIN: f64 = 0.8;
 
 /// Whether the words of a command appear consecutively on the command line.
-fn has_verb(raw: &[String], verb: &str) -> bool {
+fn has_verb(argv: &[String], verb: &str) -> bool {
     let words: Vec<&str> = verb.split(' ').collect();
-    raw.windows(words.len()).any(|window| window.iter().zip(&words).all(|(a, b)| a == b))
+    argv.windows(words.len()).any(|window| window.iter().zip(&words).all(|(a, b)| a == b))
 }
 
 #[cfg(test)]
@@ -226,8 +225,8 @@ mod tests {
     use super::*;
 
     fn explained(line: &str) -> Option<String> {
-        let raw: Vec<String> = line.split(' ').map(str::to_owned).collect();
-        explain(&crate::Cli::try_parse_from(&raw).unwrap_err(), &raw)
+        let argv: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        explain(&crate::Cli::try_parse_from(&argv).unwrap_err(), &argv)
     }
 
     /// Finds the clap command for a command of the table.
@@ -247,19 +246,19 @@ mod tests {
         for verb in verbs.iter().filter(|verb| verb.support == Support::Works) {
             let command = command(verb.name).unwrap_or_else(|| panic!("no verb {}", verb.name));
             for flag in verb.flags.iter().filter(|flag| flag.support == Support::Works) {
-                let what = format!("{} {:?}", verb.name, flag.names);
+                let subject = format!("{} {:?}", verb.name, flag.names);
                 let arg = command.get_arguments().find(|arg| {
                     arg.get_long().is_some_and(|long| flag.names.contains(&&*format!("--{long}")))
                 });
-                let arg = arg.unwrap_or_else(|| panic!("{what} is not there"));
+                let arg = arg.unwrap_or_else(|| panic!("{subject} is missing"));
                 if let [short, _] = flag.names[..] {
                     let own = arg.get_short().map(|short| format!("-{short}"));
-                    assert_eq!(own.as_deref(), Some(short), "{what}");
+                    assert_eq!(own.as_deref(), Some(short), "{subject}");
                 }
                 // `--read-only` may be given as `--read-only=false`, and needs no value.
                 let needs = arg.get_num_args().is_none_or(|number| number.min_values() > 0);
                 let needs = needs && arg.get_action().takes_values();
-                assert_eq!(needs, flag.valued, "{what} takes a value");
+                assert_eq!(needs, flag.valued, "{subject} takes a value");
             }
         }
     }

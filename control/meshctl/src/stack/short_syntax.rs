@@ -17,11 +17,12 @@ const IGNORED_OPTIONS: [&str; 7] =
 const MODES: [i128; 16] =
     [400, 440, 444, 600, 640, 644, 660, 664, 666, 700, 744, 750, 755, 770, 775, 777];
 
-/// Builds a long form at the position of `like`. Null fields are omitted.
-fn long(like: &Node, fields: impl IntoIterator<Item = (&'static str, Value)>) -> Node {
-    let given = fields.into_iter().filter(|(_, value)| *value != Value::Null);
-    let field = |(key, value): (&str, Value)| (key.to_owned(), Node { at: like.at.clone(), value });
-    Node { at: like.at.clone(), value: Value::Map(given.map(field).collect()) }
+/// Builds a long form at the position of `origin`. Null fields are omitted.
+fn long(origin: &Node, fields: impl IntoIterator<Item = (&'static str, Value)>) -> Node {
+    let present = fields.into_iter().filter(|(_, value)| *value != Value::Null);
+    let field =
+        |(key, value): (&str, Value)| (key.to_owned(), Node { at: origin.at.clone(), value });
+    Node { at: origin.at.clone(), value: Value::Map(present.map(field).collect()) }
 }
 
 /// Expands `8080:80`, `[::1]:8000-8001:80-81/udp` or `80` to one long form per port.
@@ -52,14 +53,14 @@ pub(super) fn ports(item: Node, path: &str) -> Result<Vec<Node>> {
 /// Validates a port in its long form.
 pub(super) fn check_port(port: &Node, path: &str) -> Result<()> {
     let published_port = port.int("published").filter(|port| *port != 0);
-    let given = [
+    let present = [
         ("target", port.int("target").map(|port| port.to_string())),
         ("published", published_port.map(|port| port.to_string())),
         ("protocol", port.text("protocol")),
         ("mode", port.text("mode")),
     ];
-    let given = given.into_iter().filter_map(|(key, value)| Some(format!("{key}={}", value?)));
-    match published(&given.collect::<Vec<_>>().join(",")) {
+    let present = present.into_iter().filter_map(|(key, value)| Some(format!("{key}={}", value?)));
+    match published(&present.collect::<Vec<_>>().join(",")) {
         Ok(_) => Ok(()),
         Err(why) => bail!("{}: {path}: {why}", port.at),
     }
@@ -110,7 +111,7 @@ pub(super) fn mount(item: Node, path: &str) -> Result<Node> {
 
 /// Expands the bare name of a secret or config. For a long form, warns about a mode that was
 /// probably meant as octal.
-pub(super) fn file_use(item: Node, path: &str, notes: &mut Vec<String>) -> Node {
+pub(super) fn file_use(item: Node, path: &str, warnings: &mut Vec<String>) -> Node {
     match &item.value {
         Value::Plain(text) | Value::Text(text) => {
             long(&item, [("source", Value::Text(text.clone()))])
@@ -121,9 +122,9 @@ pub(super) fn file_use(item: Node, path: &str, notes: &mut Vec<String>) -> Node 
                 && let Some(mode) = scalar::int(text).filter(|mode| MODES.contains(mode))
                 && !text.starts_with('0')
             {
-                notes.push(format!(
-                    "{}: {path}: the mode {text} is a decimal number, thus 0{mode:o}: write \
-                     0{text} for the octal one",
+                warnings.push(format!(
+                    "{}: {path}: the mode {text} is a decimal number, which is 0{mode:o}: write \
+                     0{text} for octal",
                     item.at
                 ));
             }

@@ -1,4 +1,5 @@
-//! Keeps the label that says where published ports answer in step with a service's ports.
+//! Keeps the `mesh.publish-on` label in sync with a service's ports. The label binds published
+//! ports to *places*: addresses or links.
 //!
 //! The label is edited and not rewritten, so entries that the user wrote keep their meaning. An
 //! entry names a port by its published number, or by its target if the cluster chooses the number.
@@ -42,57 +43,57 @@ impl Places {
     }
 
     /// The addresses and links that are requested for this port specifically.
-    pub(super) fn named(&self, port: PortSpec) -> BTreeSet<Place> {
+    pub(super) fn explicit(&self, port: PortSpec) -> BTreeSet<Place> {
         self.ports.get(&port).cloned().unwrap_or_default()
     }
 
     /// The places at which a port of the service answers. Empty if it answers everywhere.
-    fn of(&self, port: PortSpec) -> BTreeSet<Place> {
-        let named = Some(self.named(port)).filter(|named| !named.is_empty());
-        named.unwrap_or_else(|| places(&self.bindings, port, |binding| !binding.names_ports()))
+    fn effective(&self, port: PortSpec) -> BTreeSet<Place> {
+        let explicit = Some(self.explicit(port)).filter(|explicit| !explicit.is_empty());
+        explicit.unwrap_or_else(|| places(&self.bindings, port, |binding| !binding.names_ports()))
     }
 
     /// Adds a port, or a place to a port. A port that answered everywhere then answers only there.
     pub(super) fn add(&mut self, port: PortSpec, place: Option<&Place>) {
         let before = if self.ports.contains_key(&port) {
-            self.of(port)
+            self.effective(port)
         } else {
             // Skip entries that belong to another port, whose published number the cluster chooses.
             let is_taken = |binding: &Binding| {
                 binding.published.is_none()
                     && self.ports.keys().any(|other| other.published == 0 && binding.matches(other))
             };
-            let given = places(&self.bindings, port, |it| it.names_ports() && !is_taken(it));
-            self.ports.insert(port, given);
+            let bound = places(&self.bindings, port, |it| it.names_ports() && !is_taken(it));
+            self.ports.insert(port, bound);
             BTreeSet::new()
         };
         if let Some(place) = place {
-            self.want(port, before.into_iter().chain([place.clone()]));
+            self.require(port, before.into_iter().chain([place.clone()]));
         }
     }
 
     /// Whether a port is limited to places that include this one.
     pub(super) fn has(&self, port: PortSpec, place: &Place) -> bool {
-        self.of(port).contains(place)
+        self.effective(port).contains(place)
     }
 
-    /// Removes one place of a port, or all. Returns whether the port goes too: without its last
-    /// place it would answer everywhere.
+    /// Removes one place of a port, or all. Returns whether the port must be removed too: without
+    /// its last place it would answer everywhere.
     pub(super) fn remove(&mut self, port: PortSpec, place: Option<&Place>) -> bool {
-        let mut rest = self.of(port);
+        let mut rest = self.effective(port);
         rest.retain(|other| place.is_some_and(|place| place != other));
         self.ports.remove(&port);
-        let names_it = |binding: &mut Binding| binding.names_ports() && binding.matches(&port);
-        for binding in Vec::from_iter(self.bindings.0.extract_if(.., names_it)) {
-            self.keep_others(&binding, port);
+        let names_port = |binding: &mut Binding| binding.names_ports() && binding.matches(&port);
+        for binding in Vec::from_iter(self.bindings.0.extract_if(.., names_port)) {
+            self.rebind_others(&binding, port);
         }
         let is_last = rest.is_empty();
-        self.want(port, rest.into_iter());
+        self.require(port, rest.into_iter());
         is_last
     }
 
     /// Restores a removed entry's bindings for all ports except `port`.
-    fn keep_others(&mut self, binding: &Binding, port: PortSpec) {
+    fn rebind_others(&mut self, binding: &Binding, port: PortSpec) {
         self.is_changed = true;
         let by_published = binding.published.is_some();
         let number = |port: &PortSpec| if by_published { port.published } else { port.target };
@@ -115,7 +116,7 @@ impl Places {
         }
     }
 
-    fn want(&mut self, port: PortSpec, places: impl Iterator<Item = Place>) {
+    fn require(&mut self, port: PortSpec, places: impl Iterator<Item = Place>) {
         for place in places {
             if self.ports.entry(port).or_default().insert(place.clone()) {
                 self.bind(port, place);
@@ -147,8 +148,8 @@ impl Places {
     /// Returns the label's new value, or `None` if the service needs no label.
     pub(super) fn label(self) -> Result<Option<String>, String> {
         for (port, wanted) in &self.ports {
-            let given = places(&self.bindings, *port, Binding::names_ports);
-            if let Some(place) = given.symmetric_difference(wanted).next() {
+            let bound = places(&self.bindings, *port, Binding::names_ports);
+            if let Some(place) = bound.symmetric_difference(wanted).next() {
                 return Err(format!(
                     "port {} would answer at {place} too, because the label {BINDINGS_LABEL} \
                      cannot distinguish it from a port with the same target or number: give each \
@@ -187,15 +188,15 @@ pub(super) fn name(port: PortSpec) -> String {
 
 /// Returns the ports of a new spec, and adds their places to its labels. A port that is given with
 /// several places is one port.
-pub(crate) fn gather(given: Vec<Published>, labels: &mut Map) -> Result<Vec<Port>, String> {
-    if given.iter().all(|one| one.place.is_none()) {
-        return Ok(given.into_iter().map(|one| one.port).collect());
+pub(crate) fn gather(requested: Vec<Published>, labels: &mut Map) -> Result<Vec<Port>, String> {
+    if requested.iter().all(|entry| entry.place.is_none()) {
+        return Ok(requested.into_iter().map(|entry| entry.port).collect());
     }
     let label = labels.get(BINDINGS_LABEL).map(String::as_str);
     let mut places = Places::new(label, std::iter::empty())?;
     let (mut ports, mut seen) = (Vec::new(), BTreeMap::new());
-    for one in given {
-        let (key, form) = (one.key(), (one.place.is_some(), one.port.publish_mode == "host"));
+    for entry in requested {
+        let (key, form) = (entry.key(), (entry.place.is_some(), entry.port.publish_mode == "host"));
         match seen.insert(key, form) {
             Some(first) if first != form => {
                 return Err(format!(
@@ -205,9 +206,9 @@ pub(crate) fn gather(given: Vec<Published>, labels: &mut Map) -> Result<Vec<Port
                 ));
             }
             Some((true, _)) => {}
-            Some((false, _)) | None => ports.push(one.port),
+            Some((false, _)) | None => ports.push(entry.port),
         }
-        places.add(key, one.place.as_ref());
+        places.add(key, entry.place.as_ref());
     }
     labels.extend(places.label()?.map(|label| (BINDINGS_LABEL.to_owned(), label)));
     Ok(ports)
@@ -218,9 +219,9 @@ mod tests {
     use super::{super::publish, *};
 
     fn gathered(label: Option<&str>, flags: &str) -> Result<(usize, String), String> {
-        let given = flags.split(' ').flat_map(|flag| publish::parse(flag).unwrap()).collect();
+        let requested = flags.split(' ').flat_map(|flag| publish::parse(flag).unwrap()).collect();
         let mut labels = Map::from_iter(label.map(|it| (BINDINGS_LABEL.to_owned(), it.to_owned())));
-        let ports = gather(given, &mut labels)?;
+        let ports = gather(requested, &mut labels)?;
         Ok((ports.len(), labels.remove(BINDINGS_LABEL).unwrap_or_default()))
     }
 
@@ -242,14 +243,14 @@ mod tests {
 
     #[test]
     fn no_port_gets_the_place_of_another() {
-        for (flags, words) in [
+        for (flags, fragment) in [
             ("eth1::80 lo:8080:80", "port 8080:80/tcp would answer at eth1"),
             ("8080:80 lo::80", "port 8080:80/tcp would answer at lo"),
             ("8080:80 lo:8080:80", "given twice"),
             ("lo:8080:80 published=8080,target=80,mode=host,host_ip=eth1", "given twice"),
         ] {
             let refusal = gathered(None, flags).unwrap_err();
-            assert!(refusal.contains(words), "{flags}: {refusal}");
+            assert!(refusal.contains(fragment), "{flags}: {refusal}");
         }
     }
 }

@@ -53,8 +53,8 @@ impl Scanner<'_> {
         self.out.extend(c);
     }
 
-    fn copy_while(&mut self, wanted: impl Fn(char) -> bool) {
-        while self.peek().is_some_and(|c| c != '\n' && wanted(c)) {
+    fn copy_while(&mut self, predicate: impl Fn(char) -> bool) {
+        while self.peek().is_some_and(|c| c != '\n' && predicate(c)) {
             self.copy();
         }
     }
