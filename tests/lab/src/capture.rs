@@ -21,7 +21,7 @@ use nix::{
 /// The largest packet that is captured whole. It allows for GSO packets, not yet segmented.
 const PACKET_MAX: usize = 256 << 10;
 /// The size of the socket's receive buffer in bytes. It holds packets while we write.
-const BUFFER: usize = 16 << 20;
+const RECEIVE_BUFFER: usize = 16 << 20;
 /// LINKTYPE_ETHERNET.
 pub(crate) const ETHERNET: u32 = 1;
 /// LINKTYPE_RAW: IP packets without a header before them.
@@ -39,13 +39,13 @@ fn header(link_type: u32) -> [u8; 24] {
 }
 
 /// The header of one packet.
-fn packet_header(at: SystemTime, length: usize) -> [u8; 16] {
-    let at = at.duration_since(UNIX_EPOCH).unwrap_or_default();
+fn packet_header(time: SystemTime, length: usize) -> [u8; 16] {
+    let time = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let length = u32::try_from(length).unwrap_or(u32::MAX);
     // Seconds are unsigned in the format, and last until 2106.
-    let seconds = u32::try_from(at.as_secs()).unwrap_or(u32::MAX);
+    let seconds = u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
     let mut out = [0; 16];
-    for (field, value) in [seconds, at.subsec_micros(), length, length].into_iter().enumerate() {
+    for (field, value) in [seconds, time.subsec_micros(), length, length].into_iter().enumerate() {
         out[field * 4..][..4].copy_from_slice(&value.to_le_bytes());
     }
     out
@@ -67,7 +67,8 @@ pub(crate) fn run(
         SockProtocol::EthAll,
     )
     .context("open a packet socket")?;
-    setsockopt(&packets, sockopt::RcvBufForce, &BUFFER).context("widen the socket's buffer")?;
+    setsockopt(&packets, sockopt::RcvBufForce, &RECEIVE_BUFFER)
+        .context("enlarge the socket's receive buffer")?;
     let written =
         out.write_all(&header(link_type)).and_then(|()| write_all(&packets, index, out, stop));
     match written {
@@ -123,12 +124,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_are_as_the_format_says() {
+    fn headers_match_the_pcap_format() {
         let header = header(ETHERNET);
         assert_eq!(header[..8], [0xd4, 0xc3, 0xb2, 0xa1, 2, 0, 4, 0]);
         assert_eq!(header[16..], [0, 0, 4, 0, 1, 0, 0, 0]);
-        let at = UNIX_EPOCH + Duration::new(1, 2_000);
-        let packet = packet_header(at, 60);
+        let time = UNIX_EPOCH + Duration::new(1, 2_000);
+        let packet = packet_header(time, 60);
         assert_eq!(packet, [1, 0, 0, 0, 2, 0, 0, 0, 60, 0, 0, 0, 60, 0, 0, 0]);
     }
 }

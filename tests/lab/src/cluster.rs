@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow};
-use mesh_types::whole;
+use mesh_types::error_chain;
 use serde_json::{Value, json};
 
 use crate::{
@@ -21,24 +21,26 @@ use crate::{
 /// The managers' port.
 pub(crate) const MANAGER_PORT: u16 = 2377;
 /// How long nodes may take to be Ready. We promise 10 s, but allow more for a loaded machine.
-const READY_DEADLINE: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The address that a manager advertises. A manager in a home serves only the nodes of its own LAN,
 /// so it advertises its private address.
-fn advertised(record: &Record, node: &Member) -> IpAddr {
+fn advertised_address(record: &Record, node: &Member) -> IpAddr {
     match record.layout.shape(&node.name) {
         Shape::Home(_) => record.layout.local_address(node).into(),
         _ => record.topology.underlay.of(node),
     }
 }
 
-/// A request to make or join a cluster, with the addresses that a user would have to type.
+/// A request to create or join a cluster, with the addresses that a user would have to type.
 fn request(record: &Record, node: &Member, joins: bool) -> Value {
     let (advertise, listen) = match record.layout.shape(&node.name) {
         // A cloud's public address is on none of the node's links, so the daemon cannot detect it.
         Shape::Nat(_) => (node.address.to_string(), record.layout.local_address(node)),
-        // The node has two links, and no manager's address to choose between them by.
-        Shape::Flat if !joins => (advertised(record, node).to_string(), Ipv4Addr::UNSPECIFIED),
+        // The node has two links, and no manager's address from which to infer the right one.
+        Shape::Flat if !joins => {
+            (advertised_address(record, node).to_string(), Ipv4Addr::UNSPECIFIED)
+        }
         _ => (String::new(), Ipv4Addr::UNSPECIFIED),
     };
     json!({"AdvertiseAddr": advertise, "ListenAddr": format!("{listen}:{MANAGER_PORT}")})
@@ -49,7 +51,7 @@ pub(crate) fn init(places: &Places, record: &Record, first: &Member) -> Result<(
     let mut body = request(record, first, false);
     body["Spec"] = json!({});
     http::call(&places.socket(&first.name), "POST", "/swarm/init", Some(&body))
-        .with_context(|| format!("make a cluster on {}", first.name))?;
+        .with_context(|| format!("create a cluster on {}", first.name))?;
     Ok(())
 }
 
@@ -86,7 +88,7 @@ fn join_one(
 ) -> Result<()> {
     let role = if node.role == Role::Manager { "Manager" } else { "Worker" };
     let mut body = request(record, node, true);
-    body["RemoteAddrs"] = json!([SocketAddr::new(advertised(record, first), MANAGER_PORT)]);
+    body["RemoteAddrs"] = json!([SocketAddr::new(advertised_address(record, first), MANAGER_PORT)]);
     body["JoinToken"] = tokens[role].clone();
     http::call(&places.socket(&node.name), "POST", "/swarm/join", Some(&body))
         .with_context(|| format!("join {} to the cluster of {}", node.name, first.name))?;
@@ -98,31 +100,31 @@ pub(crate) fn find_manager<'a>(places: &Places, nodes: &'a [Member]) -> Option<&
     nodes.iter().find(|node| http::call(&places.socket(&node.name), "GET", "/nodes", None).is_ok())
 }
 
-/// Whether the node's daemon says that it is in a cluster.
-pub(crate) fn is_in_one(places: &Places, node: &Member) -> bool {
+/// Whether the node's daemon reports that it is in a cluster.
+pub(crate) fn is_in_cluster(places: &Places, node: &Member) -> bool {
     http::call(&places.socket(&node.name), "GET", "/info", None)
         .is_ok_and(|info| info["Swarm"]["LocalNodeState"] == "active")
 }
 
-/// Removes `node` from the cluster of `manager`. If the node `runs`, it leaves the cluster first.
-pub(crate) fn remove(places: &Places, manager: &Member, node: &Member, runs: bool) -> Result<()> {
+/// Removes `node` from the cluster of `manager`. An `active` node leaves the cluster first.
+pub(crate) fn remove(places: &Places, manager: &Member, node: &Member, active: bool) -> Result<()> {
     let id = id_of(places, manager, &node.name)?;
-    if runs {
+    if active {
         http::call(&places.socket(&node.name), "POST", "/swarm/leave?force=true", None)
             .with_context(|| format!("make {} leave the cluster", node.name))?;
     }
     let Some(id) = id else { return Ok(()) };
     let path = format!("/nodes/{id}?force=true");
-    let mut said = String::new();
+    let mut last_error = String::new();
     let removed =
-        wait_for(&format!("{} to remove {}", manager.name, node.name), READY_DEADLINE, || {
+        wait_for(&format!("{} to remove {}", manager.name, node.name), READY_TIMEOUT, || {
             // While the quorum changes there may be no majority for a moment.
             if let Err(e) = http::call(&places.socket(&manager.name), "DELETE", &path, None) {
-                said = whole(&e);
+                last_error = error_chain(&e);
             }
             Ok(matches!(id_of(places, manager, &node.name), Ok(None)))
         });
-    removed.with_context(|| format!("the last that {} said: {said}", manager.name))
+    removed.with_context(|| format!("the last error from {}: {last_error}", manager.name))
 }
 
 fn id_of(places: &Places, manager: &Member, name: &str) -> Result<Option<String>> {
@@ -136,7 +138,7 @@ fn id_of(places: &Places, manager: &Member, name: &str) -> Result<Option<String>
 pub(crate) fn wait_until_ready(places: &Places, first: &Member, nodes: &[Member]) -> Result<()> {
     let socket = places.socket(&first.name);
     let mut waiting: Vec<_> = nodes.iter().map(|node| &node.name).collect();
-    let waited = wait_for("all nodes to be Ready", READY_DEADLINE, || {
+    let waited = wait_for("all nodes to be Ready", READY_TIMEOUT, || {
         // While managers are added there may be no majority for a moment.
         let Ok(listed) = http::call(&socket, "GET", "/nodes", None) else { return Ok(false) };
         waiting = nodes.iter().filter(|node| !is_ready(&listed, node)).map(|n| &n.name).collect();

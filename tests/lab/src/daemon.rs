@@ -25,9 +25,9 @@ use crate::{
 };
 
 /// How long a daemon may take to answer after its start.
-const START_DEADLINE: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a daemon may take to persist its state and exit after a signal.
-const STOP_DEADLINE: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The size of each connection tracking map. It is small because all nodes share one machine.
 const CONNTRACK_ENTRIES: &str = "65536";
 
@@ -70,7 +70,7 @@ pub(crate) fn spawn(
         .spawn()
         .with_context(|| format!("start {}", record.meshctl.display()))?;
     // The child enters the machine and then executes meshd, so its pid is the daemon's.
-    host::write_whole(&pid_file(places, node), &child.id().to_string())
+    host::write_atomically(&pid_file(places, node), &child.id().to_string())
 }
 
 /// Builds the command line of a node's daemon. It names no address and no link, because an
@@ -99,7 +99,7 @@ pub(crate) fn command(
         .arg("--path-dir")
         .arg(path_dir)
         .args(["--conntrack-entries", CONNTRACK_ENTRIES])
-        .args(record.meshd_args.iter().filter(|arg| !own.iter().any(|own| replaces(own, arg))))
+        .args(record.meshd_args.iter().filter(|arg| !own.iter().any(|own| overrides(own, arg))))
         .args(own)
         // A lab must not run the host's hooks either. This is a variable because the daemon of an
         // earlier release would refuse an unknown flag.
@@ -115,9 +115,9 @@ pub(crate) fn command(
 
 /// Whether a node's own `--flag=value` overrides a lab-wide argument. Only one of the two can be
 /// passed, because `meshd` refuses a repeated flag.
-fn replaces(own: &str, of_all: &str) -> bool {
-    let both = own.split_once('=').zip(of_all.split_once('='));
-    both.is_some_and(|((own, _), (of_all, _))| own.starts_with("--") && own == of_all)
+fn overrides(own: &str, lab_wide: &str) -> bool {
+    let both = own.split_once('=').zip(lab_wide.split_once('='));
+    both.is_some_and(|((own, _), (lab_wide, _))| own.starts_with("--") && own == lab_wide)
 }
 
 /// Waits until a node's daemon answers on its socket.
@@ -125,14 +125,14 @@ pub(crate) fn wait_until_up(places: &Places, node: &str) -> Result<()> {
     let socket = places.socket(node);
     // Until it has joined its cgroup the process does not count as the daemon.
     let mut seen = false;
-    let waited = wait_for(&format!("an answer of {node}'s daemon"), START_DEADLINE, || {
+    let waited = wait_for(&format!("a response from {node}'s daemon"), START_TIMEOUT, || {
         let ping = http::send(&socket, "GET", "/_ping", b"", Duration::from_secs(5));
         if ping.is_ok_and(|answer| answer.status == 200) {
             return Ok(true);
         }
         match pid(places, node) {
             Some(_) => seen = true,
-            None if seen || !starting(places, node) => bail!("{node}'s daemon has ended"),
+            None if seen || !is_starting(places, node) => bail!("{node}'s daemon has ended"),
             None => {}
         }
         Ok(false)
@@ -144,7 +144,7 @@ pub(crate) fn wait_until_up(places: &Places, node: &str) -> Result<()> {
 }
 
 /// Whether the spawned process is alive, although it may not have joined its cgroup yet.
-fn starting(places: &Places, node: &str) -> bool {
+fn is_starting(places: &Places, node: &str) -> bool {
     let text = fs::read_to_string(pid_file(places, node)).unwrap_or_default();
     let stat = fs::read_to_string(format!("/proc/{}/stat", text.trim())).unwrap_or_default();
     stat.rsplit(") ").next().is_some_and(|s| !s.is_empty() && !s.starts_with(['Z', 'X']))
@@ -158,7 +158,7 @@ pub(crate) fn end(places: &Places, node: &str, how: DaemonSignal) -> Result<()> 
         DaemonSignal::Kill => Signal::SIGKILL,
     };
     kill(daemon, signal).with_context(|| format!("send {signal} to {node}'s daemon {daemon}"))?;
-    let waited = wait_for(&format!("the end of {node}'s daemon {daemon}"), STOP_DEADLINE, || {
+    let waited = wait_for(&format!("the exit of {node}'s daemon {daemon}"), STOP_TIMEOUT, || {
         Ok(pid(places, node).is_none())
     });
     waited.with_context(|| format!("`meshctl lab node {node} kill` ends it at once"))

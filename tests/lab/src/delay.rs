@@ -14,18 +14,18 @@ use std::{
 
 use anyhow::{Context, Result};
 use mesh_linux::PacketSocket;
-use mesh_types::whole;
+use mesh_types::error_chain;
 use nix::{errno::Errno, libc, net::if_::if_nametoindex};
 
-use crate::{faults, host::Places, lab::Record, machine, tools, topology::LabName, vpn, wire};
+use crate::{faults, host::Places, lab::Record, links, machine, tools, topology::LabName, vpn};
 
 /// The most packets that are held back in one direction. Further packets are dropped.
-const HELD_MAX: usize = 100_000;
+const DELAYED_MAX: usize = 100_000;
 /// Packets that may wait for the process to read them.
 const QUEUE: usize = 10_000;
 
 /// A packet, and the time at which to send it.
-type Held = (Instant, Vec<u8>);
+type DelayedPacket = (Instant, Vec<u8>);
 
 fn device(link: &str) -> String {
     format!("late-{link}")
@@ -40,16 +40,16 @@ pub(crate) fn remove(link: &str) {
 /// `ready` once packets are being delayed, or else the error in one line.
 ///
 /// # Errors
-/// When the devices or the filters cannot be made.
+/// When the devices or the filters cannot be created.
 pub fn run_delay(lab: &LabName, node: &str) -> Result<()> {
-    let (ends, delay) = set_up(lab, node).inspect_err(|e| println!("{}", whole(e)))?;
+    let (ends, delay) = set_up(lab, node).inspect_err(|e| println!("{}", error_chain(e)))?;
     println!("ready");
-    stdout().flush().context("say that the link is delayed")?;
+    stdout().flush().context("report that the link is delayed")?;
     thread::scope(|scope| {
         for End { device, link } in &ends {
-            let (hold, held) = mpsc::sync_channel(QUEUE);
-            scope.spawn(move || read(device, delay, &hold));
-            scope.spawn(move || send(link, &held));
+            let (sender, queue) = mpsc::sync_channel(QUEUE);
+            scope.spawn(move || read(device, delay, &sender));
+            scope.spawn(move || send(link, &queue));
         }
     });
     Ok(())
@@ -67,7 +67,7 @@ fn set_up(lab: &LabName, node: &str) -> Result<(Vec<End>, Delay)> {
     };
     let kind = if layout.place(node).link() == vpn::LINK { libc::IFF_TUN } else { libc::IFF_TAP };
     let ends = faults::ends(lab, &layout, node)?;
-    let ends = ends.iter().map(|(end, link)| wire::on_thread_in(end, || divert(link, kind)));
+    let ends = ends.iter().map(|(end, link)| links::on_thread_in(end, || divert(link, kind)));
     Ok((ends.collect::<Result<_>>()?, delay))
 }
 
@@ -78,16 +78,16 @@ pub(crate) struct End {
     link: PacketSocket,
 }
 
-/// Diverts all that is sent on a link of the calling thread's namespace to a new device.
+/// Diverts all packets sent on a link of the calling thread's namespace to a new device.
 pub(crate) fn divert(link: &str, kind: libc::c_int) -> Result<End> {
-    let late = device(link);
-    let device = vpn::tun_or_tap(&late, kind)?;
+    let name = device(link);
+    let device = vpn::tun_or_tap(&name, kind)?;
     // Without an address, the device sends no packets of its own.
-    tools::sysctls(&[(&format!("ipv6/conf/{late}/disable_ipv6"), "1")])?;
-    tools::ip(&format!("link set dev {late} txqueuelen {QUEUE} up"))?;
+    tools::sysctls(&[(&format!("ipv6/conf/{name}/disable_ipv6"), "1")])?;
+    tools::ip(&format!("link set dev {name} txqueuelen {QUEUE} up"))?;
     tools::tc(&["qdisc", "add", "dev", link, "root", "handle", "1:", "htb"])?;
     let filter = format!(
-        "filter add dev {link} parent 1: u32 match u32 0 0 action mirred egress redirect dev {late}"
+        "filter add dev {link} parent 1: u32 match u32 0 0 action mirred egress redirect dev {name}"
     );
     tools::tc(&filter.split(' ').collect::<Vec<_>>())?;
     Ok(End { device, link: open_behind_hooks(link).context("open a packet socket")? })
@@ -103,10 +103,10 @@ fn open_behind_hooks(link: &str) -> Result<PacketSocket> {
     let (fd, on): (_, libc::c_int) = (socket.as_fd().as_raw_fd(), 1);
     let size = libc::socklen_t::try_from(size_of_val(&on))?;
     // SAFETY: the kernel reads `size` bytes of `on`, which lives for the whole call.
-    let done = unsafe {
+    let result = unsafe {
         libc::setsockopt(fd, libc::SOL_PACKET, PACKET_QDISC_BYPASS, (&raw const on).cast(), size)
     };
-    Errno::result(done)?;
+    Errno::result(result)?;
     Ok(socket)
 }
 
@@ -125,13 +125,13 @@ impl Delay {
 }
 
 /// Reads packets until the device is gone.
-fn read(mut device: &File, delay: Delay, hold: &SyncSender<Held>) {
-    let (dice, mut buffer) = (RandomState::new(), vec![0; 1 << 16]);
+fn read(mut device: &File, delay: Delay, sender: &SyncSender<DelayedPacket>) {
+    let (hasher, mut buffer) = (RandomState::new(), vec![0; 1 << 16]);
     for count in 0..u64::MAX {
         match device.read(&mut buffer) {
             Ok(length) => {
-                let due = Instant::now() + delay.pick(dice.hash_one(count));
-                let _ = hold.send((due, buffer[..length].to_vec()));
+                let due = Instant::now() + delay.pick(hasher.hash_one(count));
+                let _ = sender.send((due, buffer[..length].to_vec()));
             }
             Err(e) if e.kind() == ErrorKind::Interrupted => {}
             Err(_) => return,
@@ -140,17 +140,19 @@ fn read(mut device: &File, delay: Delay, hold: &SyncSender<Held>) {
 }
 
 /// Sends each packet when it is due, until no more can come.
-fn send(link: &PacketSocket, packets: &Receiver<Held>) {
-    let mut held: BTreeMap<(Instant, u64), Vec<u8>> = BTreeMap::new();
+fn send(link: &PacketSocket, packets: &Receiver<DelayedPacket>) {
+    let mut queue: BTreeMap<(Instant, u64), Vec<u8>> = BTreeMap::new();
     for count in 0..u64::MAX {
         let now = Instant::now();
-        while let Some(packet) = held.first_entry().filter(|packet| packet.key().0 <= now) {
+        while let Some(packet) = queue.first_entry().filter(|packet| packet.key().0 <= now) {
             // A link that is down refuses the packet, which is then lost as on a cut cable.
             let _ = link.send(&packet.remove());
         }
-        let next = held.first_key_value().map_or(Duration::MAX, |((due, _), _)| *due - now);
+        let next = queue.first_key_value().map_or(Duration::MAX, |((due, _), _)| *due - now);
         match packets.recv_timeout(next) {
-            Ok((due, packet)) if held.len() < HELD_MAX => drop(held.insert((due, count), packet)),
+            Ok((due, packet)) if queue.len() < DELAYED_MAX => {
+                drop(queue.insert((due, count), packet))
+            }
             Ok(_) | Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }

@@ -6,14 +6,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use mesh_types::whole;
+use mesh_types::error_chain;
 use nix::mount::{MntFlags, umount2};
 
 use crate::{
     host::{self, DirLock, Places},
-    machine,
+    links, machine,
     topology::{LabName, Role},
-    wire,
 };
 
 /// Removes all resources of a lab, and returns whether there were any. A step that fails does not
@@ -26,17 +25,17 @@ pub fn down(name: &LabName) -> Result<bool> {
         bail!("removing a lab needs root. Run it with sudo. Nothing was changed");
     }
     let places = Places::of(name)?;
-    let there = traces(name, &places)?;
+    let existed = has_resources(name, &places)?;
     let mut failed = Vec::new();
     {
         let _lock = DirLock::wait(&places.run)?;
         let mut attempt = |result: Result<()>| {
             if let Err(e) = result {
-                failed.push(whole(&e));
+                failed.push(error_chain(&e));
             }
         };
         attempt(machine::kill_cgroup(&places.cgroup));
-        let members = members_there(name, &places)?;
+        let members = existing_members(name, &places)?;
         // Remove the router last. Deleting its links also deletes their other ends, in machines of
         // which nothing else is left.
         for member in members.iter().filter(|m| *m != "router").chain([&"router".to_owned()]) {
@@ -48,20 +47,21 @@ pub fn down(name: &LabName) -> Result<bool> {
         attempt(remove_tree(&places.state));
         // Remove the parent directories too. This fails harmlessly if another lab uses them.
         let cgroups = places.cgroup.parent();
-        let twins = cgroups.and_then(|cgroups| host::twins(cgroups).ok()).unwrap_or_default();
+        let v1_cgroups =
+            cgroups.and_then(|cgroups| host::v1_cgroups(cgroups).ok()).unwrap_or_default();
         let parents = [cgroups, places.pins.parent()].into_iter().flatten();
-        for parent in parents.chain(twins.iter().map(PathBuf::as_path)) {
+        for parent in parents.chain(v1_cgroups.iter().map(PathBuf::as_path)) {
             let _ = fs::remove_dir(parent);
         }
         attempt(remove_tree(&places.run));
     }
     if let Err(e) = host::release_mounts() {
-        failed.push(whole(&e));
+        failed.push(error_chain(&e));
     }
     if !failed.is_empty() {
-        bail!("lab {name} is not wholly removed:\n  - {}", failed.join("\n  - "));
+        bail!("lab {name} was not completely removed:\n  - {}", failed.join("\n  - "));
     }
-    Ok(there)
+    Ok(existed)
 }
 
 /// Removes a machine's processes, links, namespace, pins and cgroup. Its state directory stays.
@@ -73,13 +73,13 @@ pub(crate) fn remove_machine(name: &LabName, places: &Places, member: &str) -> R
         if let Ok(netns) = machine::open_netns(name, member)
             && is_namespace(&netns)
         {
-            wire::remove_links(&netns)?;
+            links::remove_links(&netns)?;
         }
-        machine::forget_netns(&name.netns(member))?;
+        machine::remove_netns_name(&name.netns(member))?;
     }
     // The IPVS namespace was mounted inside the machine and ended with it, but the file that served
     // as its mount point remains on the host.
-    machine::forget_netns(&name.ipvs_netns(member))?;
+    machine::remove_netns_name(&name.ipvs_netns(member))?;
     remove_tree(&places.pins_of(member))?;
     machine::remove_cgroup(&cgroup)
 }
@@ -90,7 +90,7 @@ fn is_namespace(file: &fs::File) -> bool {
 }
 
 /// Lists the lab's machines that still have a namespace or a cgroup.
-fn members_there(name: &LabName, places: &Places) -> Result<Vec<String>> {
+fn existing_members(name: &LabName, places: &Places) -> Result<Vec<String>> {
     let netns = host::list(Path::new(host::NETNS_DIR))?;
     let mut members: Vec<String> =
         netns.iter().filter_map(|ns| name.member_of_netns(ns)).map(str::to_owned).collect();
@@ -101,9 +101,9 @@ fn members_there(name: &LabName, places: &Places) -> Result<Vec<String>> {
     Ok(members)
 }
 
-fn traces(name: &LabName, places: &Places) -> Result<bool> {
+fn has_resources(name: &LabName, places: &Places) -> Result<bool> {
     let dirs = [&places.run, &places.state, &places.cgroup, &places.pins];
-    Ok(dirs.iter().any(|dir| dir.exists()) || !members_there(name, places)?.is_empty())
+    Ok(dirs.iter().any(|dir| dir.exists()) || !existing_members(name, places)?.is_empty())
 }
 
 /// Labs that have left files on this machine.

@@ -18,11 +18,11 @@ use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    delay, machine,
+    delay, links, machine,
     shape::{Layout, Place},
     tools::{self, tc},
     topology::{CLIENT, CLIENT6, LabName, Member, ROUTER, ROUTER_OUTSIDE},
-    vpn, wire,
+    vpn,
 };
 
 /// The nftables table that drops packets.
@@ -32,12 +32,11 @@ const BURST: u32 = 32 << 10;
 /// How long a packet may wait for its turn at a limited rate.
 const LATENCY: &str = "50ms";
 /// The queue limit of a delayed link: one second's worth at 100,000 packets per second.
-const HELD_MAX: &str = "100000";
-/// The default number of segments in a GSO packet (the kernel's `GSO_MAX_SEGS`). An impaired link
-/// gets one segment at a time, so that each fault hits a single packet on the wire.
-const TOGETHER: &str = "65535";
-/// See [`TOGETHER`].
-const ONE_BY_ONE: &str = "1";
+const DELAYED_MAX: &str = "100000";
+/// The default number of segments in a GSO packet (the kernel's `GSO_MAX_SEGS`).
+const GSO_SEGMENTS_DEFAULT: &str = "65535";
+/// An impaired link gets one segment at a time, so that each fault hits one packet on the wire.
+const GSO_SEGMENTS_IMPAIRED: &str = "1";
 
 /// A share of packets in parts per million, parsed from text such as `5%`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,10 +51,11 @@ impl FromStr for Share {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let wrong = || format!("{text:?} is no share of packets: say 5% or 0.1%, at most 100%");
+        let invalid =
+            || format!("{text:?} is not a valid percentage: use 5% or 0.1%, at most 100%");
         let number: f64 =
-            text.strip_suffix('%').and_then(|n| n.parse().ok()).with_context(wrong)?;
-        ensure!((0.0..=100.0).contains(&number), wrong());
+            text.strip_suffix('%').and_then(|n| n.parse().ok()).with_context(invalid)?;
+        ensure!((0.0..=100.0).contains(&number), invalid());
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
@@ -66,11 +66,11 @@ impl FromStr for Share {
 }
 
 /// Parses a number followed by one of `units`, and returns it in the smallest unit.
-fn with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
+fn parse_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let digits = text.find(|c: char| !c.is_ascii_digit())?;
     let (number, unit) = text.split_at(digits);
-    let (_, times) = units.iter().find(|(name, _)| *name == unit)?;
-    number.parse::<u64>().ok()?.checked_mul(*times)
+    let (_, factor) = units.iter().find(|(name, _)| *name == unit)?;
+    number.parse::<u64>().ok()?.checked_mul(*factor)
 }
 
 /// Parses a delay such as `20ms`.
@@ -78,10 +78,10 @@ fn with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
 /// # Errors
 /// When the text is not a duration, or the duration is over a minute.
 pub fn parse_delay(text: &str) -> Result<Duration> {
-    let micros = with_unit(text, &[("us", 1), ("ms", 1000), ("s", 1_000_000)]);
+    let micros = parse_with_unit(text, &[("us", 1), ("ms", 1000), ("s", 1_000_000)]);
     match micros.map(Duration::from_micros) {
         Some(delay) if delay <= Duration::from_secs(60) => Ok(delay),
-        _ => bail!("{text:?} is no delay: say 500us, 20ms or 1s, at most 60s"),
+        _ => bail!("{text:?} is not a valid delay: use 500us, 20ms or 1s, at most 60s"),
     }
 }
 
@@ -91,9 +91,9 @@ pub fn parse_delay(text: &str) -> Result<Duration> {
 /// When the text is not a rate, or the rate is below 8 kbit/s.
 pub fn parse_rate(text: &str) -> Result<u64> {
     let units = [("bit", 1), ("kbit", 1000), ("mbit", 1_000_000), ("gbit", 1_000_000_000)];
-    match with_unit(text, &units) {
+    match parse_with_unit(text, &units) {
         Some(rate) if rate >= 8000 => Ok(rate),
-        _ => bail!("{text:?} is no rate: say 500kbit, 100mbit or 1gbit, at least 8kbit"),
+        _ => bail!("{text:?} is not a valid rate: use 500kbit, 100mbit or 1gbit, at least 8kbit"),
     }
 }
 
@@ -132,14 +132,14 @@ impl Impairment {
         let Self { loss, delay, jitter, reorder, duplicate: _, rate } = self;
         ensure!(
             self.needs_netem() || loss.is_some() || rate.is_some(),
-            "say what is to be wrong: --loss, --delay, --jitter, --reorder, --duplicate or --rate"
+            "specify an impairment: --loss, --delay, --jitter, --reorder, --duplicate or --rate"
         );
         ensure!(
             delay.is_some() || (jitter.is_none() && reorder.is_none()),
-            "--jitter and --reorder need --delay: packets overtake only what waits"
+            "--jitter and --reorder need --delay: only delayed packets can be overtaken"
         );
         if self.needs_process() {
-            wire::probe(|| delay::divert("lo", nix::libc::IFF_TAP).map(drop)).context(
+            links::probe(|| delay::divert("lo", nix::libc::IFF_TAP).map(drop)).context(
                 "--delay needs netem, which this kernel lacks (CONFIG_NET_SCH_NETEM; try: \
                  modprobe sch_netem), or else tun, htb, u32 and mirred. Nothing was changed",
             )?;
@@ -151,7 +151,7 @@ impl Impairment {
         } else if rate.is_some() {
             let tbf = ["qdisc", "add", "dev", "lo", "root", "tbf"];
             let limit = ["rate", "1mbit", "burst", "32k", "latency", LATENCY];
-            wire::probe(|| tc(&[&tbf[..], &limit].concat())).context(
+            links::probe(|| tc(&[&tbf[..], &limit].concat())).context(
                 "--rate needs tbf, which this kernel lacks (CONFIG_NET_SCH_TBF; try: modprobe \
                  sch_tbf). Nothing was changed",
             )?;
@@ -168,7 +168,7 @@ impl Impairment {
             return Some(format!("tbf rate {rate}bit burst {BURST} latency {LATENCY}"));
         }
         let percent = |share: &Share| f64::from(share.0) / 1e4;
-        let mut netem = format!("netem limit {HELD_MAX}");
+        let mut netem = format!("netem limit {DELAYED_MAX}");
         if let Some(delay) = delay {
             netem += &format!(" delay {}us", delay.as_micros());
             if let Some(jitter) = jitter {
@@ -189,7 +189,7 @@ impl Impairment {
 }
 
 fn probe_netem() -> Result<()> {
-    wire::probe(|| tc(&["qdisc", "add", "dev", "lo", "root", "netem", "delay", "1ms"]))
+    links::probe(|| tc(&["qdisc", "add", "dev", "lo", "root", "netem", "delay", "1ms"]))
 }
 
 /// Groups of machines that do not reach each other.
@@ -204,8 +204,8 @@ impl Partition {
     pub(crate) fn new(groups: &[Vec<String>], one_way: bool, members: &[Member]) -> Result<Self> {
         ensure!(
             groups.len() >= 2,
-            "a partition has two groups or more, each a list such as m1,w1; who is in none \
-             reaches all"
+            "a partition needs two groups or more, each a list such as m1,w1; a machine in no \
+             group reaches all others"
         );
         let mut seen: Vec<(&str, usize)> = Vec::new();
         for (number, group) in groups.iter().enumerate() {
@@ -309,12 +309,12 @@ impl Faults {
             if let Some(Share(loss)) = impairment.loss {
                 // nft refuses a bound outside the generator's range, which `<` would need for a
                 // loss of 100 %.
-                let dice = match loss {
+                let random_drop = match loss {
                     0 => continue,
                     _ => format!("numgen random mod {} <= {} drop", Share::ALL, loss - 1),
                 };
-                add(layout.place(node), "prerouting", format!("iifname {node:?} {dice}"));
-                add(layout.place(node), "postrouting", format!("oifname {node:?} {dice}"));
+                add(layout.place(node), "prerouting", format!("iifname {node:?} {random_drop}"));
+                add(layout.place(node), "postrouting", format!("oifname {node:?} {random_drop}"));
             }
         }
         tables
@@ -324,8 +324,8 @@ impl Faults {
     pub(crate) fn apply(&self, lab: &LabName, layout: &Layout) -> Result<()> {
         for ((netns, family), table) in self.tables(layout) {
             let netns = machine::open_netns(lab, &netns)?;
-            wire::on_thread_in(&netns, || tools::nft(&table.script(family)))
-                .context("set what the underlay drops")?;
+            links::on_thread_in(&netns, || tools::nft(&table.script(family)))
+                .context("install the underlay's drop rules")?;
         }
         Ok(())
     }
@@ -335,14 +335,14 @@ impl Faults {
         let Some(impairment) = self.impaired.get(node) else { return Ok(()) };
         let discipline = impairment.discipline().filter(|_| !impairment.needs_process());
         for (end, link) in ends(lab, layout, node)? {
-            wire::on_thread_in(&end, || {
-                batch(link, ONE_BY_ONE)?;
+            links::on_thread_in(&end, || {
+                set_gso_segments(link, GSO_SEGMENTS_IMPAIRED)?;
                 // It is not an error if the link has no queueing discipline yet.
                 let _ = tc(&["qdisc", "del", "dev", link, "root"]);
                 delay::remove(link);
                 if let Some(discipline) = &discipline {
-                    let words = discipline.split(' ').collect::<Vec<_>>();
-                    tc(&[&["qdisc", "add", "dev", link, "root"], words.as_slice()].concat())?;
+                    let args = discipline.split(' ').collect::<Vec<_>>();
+                    tc(&[&["qdisc", "add", "dev", link, "root"], args.as_slice()].concat())?;
                 }
                 Ok(())
             })
@@ -357,10 +357,10 @@ impl Faults {
             return Ok(());
         }
         for (end, link) in ends(lab, layout, node)? {
-            wire::on_thread_in(&end, || {
+            links::on_thread_in(&end, || {
                 let _ = tc(&["qdisc", "del", "dev", link, "root"]);
                 delay::remove(link);
-                batch(link, TOGETHER)
+                set_gso_segments(link, GSO_SEGMENTS_DEFAULT)
             })
             .with_context(|| format!("clear the link of {node}"))?;
         }
@@ -369,8 +369,8 @@ impl Faults {
 }
 
 /// Limits the segments per GSO packet on a link of the calling thread's namespace.
-fn batch(link: &str, most: &str) -> Result<()> {
-    tools::ip(&format!("link set dev {link} gso_max_segs {most}"))
+fn set_gso_segments(link: &str, max: &str) -> Result<()> {
+    tools::ip(&format!("link set dev {link} gso_max_segs {max}"))
 }
 
 /// The two ends of a node's link, each with its namespace.
@@ -492,15 +492,15 @@ mod tests {
 
     #[test]
     fn bad_partitions_are_refused() {
-        for (groups, word) in [
+        for (groups, expected) in [
             (&["m1"][..], "two groups"),
             (&["m1", "m9"], "m9"),
             (&["m1", "m2,m1"], "twice"),
             (&["client", "router,m1"], "behind"),
             (&["m1", ""], "no machine"),
         ] {
-            let said = partition(groups, false).unwrap_err().to_string();
-            assert!(said.contains(word), "{groups:?}: {said}");
+            let message = partition(groups, false).unwrap_err().to_string();
+            assert!(message.contains(expected), "{groups:?}: {message}");
         }
     }
 
@@ -522,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn netem_only_where_it_must_be() {
+    fn netem_is_used_only_where_needed() {
         let rate = Impairment { rate: Some(8_000_000), ..Impairment::default() };
         assert_eq!(rate.discipline().unwrap(), "tbf rate 8000000bit burst 32768 latency 50ms");
         let loss = Impairment { loss: Some(Share(10)), ..Impairment::default() };

@@ -29,9 +29,9 @@ pub const BPFFS: &str = "/sys/fs/bpf";
 
 /// Files that a kernel with CONFIG_BPF_PRELOAD puts into every bpffs. They do not mean that the
 /// mount is in use.
-const KERNELS_OWN: [&str; 2] = ["maps.debug", "progs.debug"];
+const PRELOADED_FILES: [&str; 2] = ["maps.debug", "progs.debug"];
 /// The interval at which [`wait_for`] polls its condition.
-const POLL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The directories of one lab.
 #[derive(Debug, Clone)]
@@ -136,11 +136,11 @@ pub fn cgroup_root() -> Result<PathBuf> {
 
 /// Returns the cgroups of the same path as `cgroup` in the version 1 hierarchies. On a hybrid host,
 /// daemons set their tasks' limits there.
-pub(crate) fn twins(cgroup: &Path) -> Result<Vec<PathBuf>> {
+pub(crate) fn v1_cgroups(cgroup: &Path) -> Result<Vec<PathBuf>> {
     let root = cgroup_root()?;
-    let Ok(below) = cgroup.strip_prefix(&root) else { return Ok(Vec::new()) };
+    let Ok(relative) = cgroup.strip_prefix(&root) else { return Ok(Vec::new()) };
     let v1 = mounts()?.into_iter().filter(|mount| mount.kind == "cgroup");
-    Ok(v1.map(|mount| mount.point.join(below)).filter(|twin| twin.exists()).collect())
+    Ok(v1.map(|mount| mount.point.join(relative)).filter(|v1_cgroup| v1_cgroup.exists()).collect())
 }
 
 /// One line of `/proc/self/mountinfo`.
@@ -171,7 +171,7 @@ fn unescape(field: &str) -> String {
         .fold(field.to_owned(), |text, (from, to)| text.replace(from, to))
 }
 
-/// Whether this process may make labs.
+/// Whether this process may create labs.
 #[must_use]
 pub fn is_root() -> bool {
     nix::unistd::geteuid().is_root()
@@ -183,15 +183,15 @@ pub fn is_root() -> bool {
 /// When `ready` fails, or `what` did not come true in time.
 pub fn wait_for(
     what: &str,
-    within: Duration,
+    timeout: Duration,
     mut ready: impl FnMut() -> Result<bool>,
 ) -> Result<()> {
-    let deadline = Instant::now() + within;
+    let deadline = Instant::now() + timeout;
     while !ready()? {
         if Instant::now() >= deadline {
-            bail!("{what}: not within {within:?}");
+            bail!("{what}: not within {timeout:?}");
         }
-        thread::sleep(POLL);
+        thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
@@ -203,25 +203,25 @@ pub fn wait_for(
 pub(crate) struct DirLock(#[expect(dead_code, reason = "held, not read")] File);
 
 impl DirLock {
-    /// Makes the directory if it is missing, and waits for the lock.
+    /// Creates the directory if it is missing, and waits for the lock.
     pub(crate) fn wait(dir: &Path) -> Result<Self> {
         loop {
-            fs::create_dir_all(dir).with_context(|| format!("make {}", dir.display()))?;
-            let Some(file) = open_if_there(dir)? else { continue };
+            fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+            let Some(file) = open_if_exists(dir)? else { continue };
             file.lock().with_context(|| format!("lock {}", dir.display()))?;
-            if is_same(&file, dir) {
+            if is_same_inode(&file, dir) {
                 return Ok(Self(file));
             }
         }
     }
 
     /// As [`Self::wait`], but `None` when another process holds it.
-    pub(crate) fn try_now(dir: &Path) -> Result<Option<Self>> {
+    pub(crate) fn try_lock(dir: &Path) -> Result<Option<Self>> {
         loop {
-            fs::create_dir_all(dir).with_context(|| format!("make {}", dir.display()))?;
-            let Some(file) = open_if_there(dir)? else { continue };
+            fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+            let Some(file) = open_if_exists(dir)? else { continue };
             match file.try_lock() {
-                Ok(()) if is_same(&file, dir) => return Ok(Some(Self(file))),
+                Ok(()) if is_same_inode(&file, dir) => return Ok(Some(Self(file))),
                 Ok(()) => {}
                 Err(fs::TryLockError::WouldBlock) => return Ok(None),
                 Err(fs::TryLockError::Error(e)) => {
@@ -232,7 +232,7 @@ impl DirLock {
     }
 }
 
-fn open_if_there(dir: &Path) -> Result<Option<File>> {
+fn open_if_exists(dir: &Path) -> Result<Option<File>> {
     match File::open(dir) {
         Ok(file) => Ok(Some(file)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -240,23 +240,23 @@ fn open_if_there(dir: &Path) -> Result<Option<File>> {
     }
 }
 
-fn is_same(file: &File, dir: &Path) -> bool {
+fn is_same_inode(file: &File, dir: &Path) -> bool {
     match (file.metadata(), fs::metadata(dir)) {
-        (Ok(held), Ok(there)) => held.dev() == there.dev() && held.ino() == there.ino(),
+        (Ok(held), Ok(current)) => held.dev() == current.dev() && held.ino() == current.ino(),
         _ => false,
     }
 }
 
 /// The path of the marker file which records that a lab created a mount.
-fn marker(of: &str) -> PathBuf {
-    Path::new(RUN_DIR).join(format!(".mounted-{of}"))
+fn marker(kind: &str) -> PathBuf {
+    Path::new(RUN_DIR).join(format!(".mounted-{kind}"))
 }
 
 /// Mounts the host's bpffs and `/run/netns` if needed, and records which of them it mounted.
 pub(crate) fn prepare_mounts() -> Result<()> {
     let _lock = DirLock::wait(Path::new(RUN_DIR))?;
     if !is_bpffs() {
-        fs::write(marker("bpffs"), "").context("note the bpffs mount")?;
+        fs::write(marker("bpffs"), "").context("record the bpffs mount")?;
         mount(Some("bpf"), BPFFS, Some("bpf"), MsFlags::empty(), Some("mode=0700"))
             .with_context(|| format!("mount bpffs at {BPFFS}"))?;
     }
@@ -265,13 +265,13 @@ pub(crate) fn prepare_mounts() -> Result<()> {
         // As `ip netns` does: a shared mount, so that removing a namespace's name here removes it
         // in every mount namespace that has a copy, and the namespace can end.
         if !netns_dir.exists() {
-            fs::write(marker("netns"), "").context("note the netns directory")?;
-            fs::create_dir_all(netns_dir).with_context(|| format!("make {NETNS_DIR}"))?;
+            fs::write(marker("netns"), "").context("record the netns directory")?;
+            fs::create_dir_all(netns_dir).with_context(|| format!("create {NETNS_DIR}"))?;
         }
         let none = None::<&str>;
         mount(Some(NETNS_DIR), NETNS_DIR, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)
             .with_context(|| format!("bind {NETNS_DIR}"))?;
-        fs::write(marker("netns"), "").context("note the netns mount")?;
+        fs::write(marker("netns"), "").context("record the netns mount")?;
         mount(none, NETNS_DIR, none, MsFlags::MS_SHARED | MsFlags::MS_REC, none)
             .with_context(|| format!("share {NETNS_DIR}"))?;
     }
@@ -286,19 +286,22 @@ pub(crate) fn release_mounts() -> Result<()> {
     if list(run)?.iter().any(|name| !name.starts_with('.')) {
         return Ok(());
     }
-    for (of, at) in [("bpffs", BPFFS), ("netns", NETNS_DIR)] {
-        let marker = marker(of);
+    for (kind, mount_point) in [("bpffs", BPFFS), ("netns", NETNS_DIR)] {
+        let marker = marker(kind);
         if !marker.exists() {
             continue;
         }
-        let used = list(Path::new(at))?.iter().any(|name| !KERNELS_OWN.contains(&name.as_str()));
+        let used = list(Path::new(mount_point))?
+            .iter()
+            .any(|name| !PRELOADED_FILES.contains(&name.as_str()));
         if !used {
-            let mounted = mounts()?.iter().any(|m| m.point == Path::new(at));
+            let mounted = mounts()?.iter().any(|m| m.point == Path::new(mount_point));
             if mounted {
-                umount2(at, MntFlags::MNT_DETACH).with_context(|| format!("unmount {at}"))?;
+                umount2(mount_point, MntFlags::MNT_DETACH)
+                    .with_context(|| format!("unmount {mount_point}"))?;
             }
-            if of == "netns" {
-                let _ = fs::remove_dir(at);
+            if kind == "netns" {
+                let _ = fs::remove_dir(mount_point);
             }
         }
         fs::remove_file(&marker).with_context(|| format!("remove {}", marker.display()))?;
@@ -330,10 +333,10 @@ pub(crate) fn list(dir: &Path) -> Result<Vec<String>> {
 }
 
 /// Writes a file atomically, so that readers never see half of it.
-pub(crate) fn write_whole(path: &Path, text: &str) -> Result<()> {
+pub(crate) fn write_atomically(path: &Path, text: &str) -> Result<()> {
     let temporary = path.with_extension("new");
     fs::write(&temporary, text).with_context(|| format!("write {}", temporary.display()))?;
-    fs::rename(&temporary, path).with_context(|| format!("put {} in place", path.display()))
+    fs::rename(&temporary, path).with_context(|| format!("replace {}", path.display()))
 }
 
 #[cfg(test)]
@@ -346,13 +349,16 @@ mod tests {
         let mount = parse_mount(line).unwrap();
         assert_eq!(mount.point, Path::new("/sys/fs/cgroup x"));
         assert_eq!(mount.kind, "cgroup2");
-        let bare = parse_mount("22 1 0:20 / /proc rw - proc proc rw").unwrap();
-        assert_eq!((bare.point.as_path(), bare.kind.as_str()), (Path::new("/proc"), "proc"));
+        let untagged = parse_mount("22 1 0:20 / /proc rw - proc proc rw").unwrap();
+        assert_eq!(
+            (untagged.point.as_path(), untagged.kind.as_str()),
+            (Path::new("/proc"), "proc")
+        );
         assert!(parse_mount("nonsense").is_none());
     }
 
     #[test]
-    fn waiting_ends_at_the_deadline_and_says_for_what() {
+    fn a_timeout_names_the_awaited_condition() {
         let error = wait_for("the moon", Duration::from_millis(20), || Ok(false)).unwrap_err();
         assert!(error.to_string().contains("the moon"), "{error}");
         wait_for("now", Duration::ZERO, || Ok(true)).unwrap();

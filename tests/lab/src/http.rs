@@ -7,7 +7,7 @@ use mesh_http::{Client, Error, Response};
 use serde_json::Value;
 
 /// The most bytes of a response that are read.
-const ANSWER_MAX: u64 = 64 << 20;
+const RESPONSE_MAX: u64 = 64 << 20;
 
 /// An HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub fn send(
     body: &[u8],
     timeout: Duration,
 ) -> Result<Answer> {
-    let client = Client { socket, timeout, response_max: ANSWER_MAX };
+    let client = Client { socket, timeout, response_max: RESPONSE_MAX };
     match client.send(method, path, body) {
         Ok(Response { status, body }) => Ok(Answer { status, body }),
         Err(Error::Connect(error)) => {
@@ -79,7 +79,7 @@ pub fn call(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> Re
     answer.json()
 }
 
-/// Reads a whole answer.
+/// Parses a complete response.
 ///
 /// # Errors
 /// When it is not HTTP, or ends early.
@@ -93,10 +93,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_daemons_words_come_through() {
+    fn the_daemons_error_message_is_extracted() {
         let refusal = Answer { status: 409, body: br#"{"message":"name in use"}"#.to_vec() };
         assert_eq!(refusal.message(), "name in use");
-        let bare = Answer { status: 500, body: b"oops\n".to_vec() };
-        assert_eq!(bare.message(), "oops");
+        let plain = Answer { status: 500, body: b"oops\n".to_vec() };
+        assert_eq!(plain.message(), "oops");
     }
 }

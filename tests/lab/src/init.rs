@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use mesh_types::whole;
+use mesh_types::error_chain;
 use nix::{
     mount::{MsFlags, mount},
     sched::{CloneFlags, unshare},
@@ -20,11 +20,11 @@ use nix::{
 use crate::{
     host::{self, BPFFS, Places},
     lab::Record,
+    links,
     machine::join_cgroup,
     outside::Outside,
     tools,
     topology::{CLIENT, CLIENT6, LabName, Member, Role},
-    wire,
 };
 
 /// Runs as the init of machine `name`, and returns only with an error. Prints `ready` once the
@@ -36,12 +36,12 @@ pub fn run_init(lab: &LabName, name: &str) -> Result<()> {
     let outside = match set_up(lab, name) {
         Ok(outside) => outside,
         Err(e) => {
-            println!("{}", whole(&e));
+            println!("{}", error_chain(&e));
             return Err(e);
         }
     };
     println!("ready");
-    stdout().flush().context("say that the machine is ready")?;
+    stdout().flush().context("report that the machine is ready")?;
     match outside {
         Some(outside) => outside.serve(),
         None => loop {
@@ -56,14 +56,14 @@ fn set_up(lab: &LabName, name: &str) -> Result<Option<Outside>> {
     join_cgroup(&places.system_cgroup(name))?;
     let record = Record::read(&places)?;
     let members = record.members();
-    let me = members.iter().find(|m| m.name == name).context("not a machine of this lab")?;
+    let machine = members.iter().find(|m| m.name == name).context("not a machine of this lab")?;
     unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS)
-        .context("make namespaces")?;
+        .context("create namespaces")?;
     sethostname(name).context("set the host name")?;
-    set_sysctls(me.role)?;
-    set_files(&places, me, &record)?;
+    set_sysctls(machine.role)?;
+    set_files(&places, machine, &record)?;
     remount_sys()?;
-    (me.role == Role::Client).then(Outside::bind).transpose()
+    (machine.role == Role::Client).then(Outside::bind).transpose()
 }
 
 /// Turns off duplicate address detection, which would keep IPv6 addresses unusable for a second
@@ -77,34 +77,34 @@ fn set_sysctls(role: Role) -> Result<()> {
     ];
     if role == Role::Router {
         settings.extend([("ipv4/ip_forward", "1"), ("ipv6/conf/all/forwarding", "1")]);
-        settings.extend(wire::SWITCH_SYSCTLS);
+        settings.extend(links::SWITCH_SYSCTLS);
     }
     tools::sysctls(&settings)
 }
 
 /// Gives the machine its own `/etc/hostname`, `hosts` and `resolv.conf`.
-fn set_files(places: &Places, me: &Member, record: &Record) -> Result<()> {
+fn set_files(places: &Places, machine: &Member, record: &Record) -> Result<()> {
     let none = None::<&str>;
     // With slave propagation, mounts made here stay invisible to the host, while the host's
     // unmounts apply here too. Otherwise this machine would keep the namespaces of other labs
     // alive.
     mount(none, "/", none, MsFlags::MS_SLAVE | MsFlags::MS_REC, none)
-        .context("keep mounts apart from the host's")?;
+        .context("isolate mounts from the host's")?;
     let servers = record.topology.families.select((CLIENT, CLIENT6)).take(1);
     let files = [
-        ("/etc/hostname", format!("{}\n", me.name)),
+        ("/etc/hostname", format!("{}\n", machine.name)),
         ("/etc/hosts", hosts(record)),
         ("/etc/resolv.conf", servers.map(|server| format!("nameserver {server}\n")).collect()),
     ];
     for (target, text) in files {
         let base = target.trim_start_matches("/etc/");
-        let source = places.machine_file(&me.name, base);
+        let source = places.machine_file(&machine.name, base);
         fs::write(&source, text).with_context(|| format!("write {}", source.display()))?;
         if !Path::new(target).exists() {
             continue;
         }
         mount(Some(&source), target, none, MsFlags::MS_BIND, none)
-            .with_context(|| format!("put {} over {target}", source.display()))?;
+            .with_context(|| format!("mount {} over {target}", source.display()))?;
     }
     Ok(())
 }
@@ -135,7 +135,7 @@ pub(crate) fn update_hosts(places: &Places, record: &Record) -> Result<()> {
 fn remount_sys() -> Result<()> {
     let none = None::<&str>;
     let cgroup = host::cgroup_root()?;
-    let kept: Vec<_> = ["/sys/fs/cgroup", BPFFS, "/sys/kernel/security"]
+    let preserved: Vec<_> = ["/sys/fs/cgroup", BPFFS, "/sys/kernel/security"]
         .map(Path::new)
         .into_iter()
         .chain((!cgroup.starts_with("/sys/fs/cgroup")).then_some(cgroup.as_path()))
@@ -144,12 +144,12 @@ fn remount_sys() -> Result<()> {
         .collect::<std::io::Result<_>>()
         .context("open the mounts below /sys")?;
     mount(Some("sysfs"), "/sys", Some("sysfs"), MsFlags::empty(), none).context("mount sysfs")?;
-    for (path, file) in kept {
+    for (path, file) in preserved {
         use std::os::fd::AsRawFd;
         let source = format!("/proc/self/fd/{}", file.as_raw_fd());
         let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
         mount(Some(source.as_str()), path, none, flags, none)
-            .with_context(|| format!("bring {} back", path.display()))?;
+            .with_context(|| format!("restore the mount {}", path.display()))?;
     }
     Ok(())
 }

@@ -3,10 +3,10 @@
 //! A *machine* is a cgroup, an init process that holds its network, mount and UTS namespaces, and
 //! one link to the router's namespace, where a bridge is the underlay switch. Nodes, the client
 //! outside the cluster and the router are all machines; nodes also run a daemon. Nothing of a lab
-//! lives in the host's own namespaces: links are made in the router's namespace and handed on from
+//! lives in the host's own namespaces: links are created in the router's namespace and moved from
 //! there, so a lab that dies half-way leaves no link behind.
 //!
-//! A node of another [`Shape`] than the flat one is not on that switch itself: it is behind the
+//! A node whose [`Shape`] is not flat is not on that switch itself: it is behind the
 //! router, or behind the gateway of its site.
 //!
 //! Every resource of a lab is named after the lab. `down` finds resources by name and not through
@@ -16,15 +16,16 @@
 
 mod capture;
 mod cluster;
-mod crowd;
 mod daemon;
 mod delay;
+mod deprecated;
 mod down;
 mod faults;
 pub mod host;
 pub mod http;
 mod init;
 mod lab;
+mod links;
 mod machine;
 pub mod outside;
 mod preflight;
@@ -32,21 +33,22 @@ mod provider;
 pub mod registry;
 mod shape;
 mod site;
+mod synthetic;
 mod tap;
 mod tools;
 pub mod topology;
 mod vpn;
-mod wire;
 
-pub use crowd::Crowd;
 pub use daemon::DaemonSignal;
 pub use delay::run_delay;
+pub use deprecated::*;
 pub use down::{down, known_labs};
 pub use faults::{Impairment, Share, parse_delay, parse_rate};
 pub use init::run_init;
 pub use lab::{Lab, NodeState, Row, UpOptions};
 pub use machine::enter;
 pub use shape::{Shape, Shapes};
+pub use synthetic::SyntheticNode;
 pub use tap::Tap;
 pub use topology::{Families, Family, LabName, Member, Role, Topology};
 pub use vpn::run_forwarder;

@@ -25,14 +25,14 @@ use crate::{
 };
 
 /// How long a machine's init may take to set itself up.
-const BOOT_DEADLINE: Duration = Duration::from_secs(20);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts a machine: cgroup, init, and the name of its network namespace.
 pub(crate) fn boot(meshctl: &Path, lab: &LabName, places: &Places, member: &str) -> Result<()> {
     let cgroup = places.system_cgroup(member);
-    fs::create_dir_all(&cgroup).with_context(|| format!("make cgroup {}", cgroup.display()))?;
+    fs::create_dir_all(&cgroup).with_context(|| format!("create cgroup {}", cgroup.display()))?;
     let pid = start_helper(meshctl, lab, places, "init", member)?;
-    host::write_whole(&init_pid_file(places, member), &pid.to_string())?;
+    host::write_atomically(&init_pid_file(places, member), &pid.to_string())?;
     name_netns(&lab.netns(member), &format!("/proc/{pid}/ns/net"))
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn start_helper(
     member: &str,
 ) -> Result<u32> {
     let log = places.log(&format!("{member}.{command}"));
-    let log = File::create(&log).with_context(|| format!("make {}", log.display()))?;
+    let log = File::create(&log).with_context(|| format!("create {}", log.display()))?;
     let mut helper = Command::new(meshctl)
         .args(["lab", "--name", lab.as_str(), command, member])
         .stdin(Stdio::null())
@@ -54,29 +54,29 @@ pub(crate) fn start_helper(
         .process_group(0)
         .spawn()
         .with_context(|| format!("start {}", meshctl.display()))?;
-    let mut said = String::new();
+    let mut line = String::new();
     if let Some(stdout) = helper.stdout.take() {
-        BufReader::new(stdout).read_line(&mut said).context("read from the machine's helper")?;
+        BufReader::new(stdout).read_line(&mut line).context("read from the machine's helper")?;
     }
-    if said.trim() != "ready" {
+    if line.trim() != "ready" {
         // Any other line is the helper's error. If it printed nothing, only its exit status is
         // known.
         let status = helper.wait().context("wait for the machine's helper")?;
-        bail!("machine {member} does not come up: {} ({status})", said.trim());
+        bail!("machine {member} does not come up: {} ({status})", line.trim());
     }
     Ok(helper.id())
 }
 
-/// Makes a network namespace that only its name keeps alive.
-pub(crate) fn make_netns(netns: &str) -> Result<()> {
-    crate::wire::probe(|| name_netns(netns, "/proc/thread-self/ns/net"))
+/// Creates a network namespace that only its name keeps alive.
+pub(crate) fn create_netns(netns: &str) -> Result<()> {
+    crate::links::probe(|| name_netns(netns, "/proc/thread-self/ns/net"))
 }
 
 /// Gives the network namespace at `source` a name that `ip netns` shows.
 fn name_netns(netns: &str, source: &str) -> Result<()> {
     let path = netns_path(netns);
     File::create_new(&path).with_context(|| {
-        format!("namespace {netns} exists already; clear it away with `meshctl lab down`")
+        format!("namespace {netns} exists already; remove it with `meshctl lab down`")
     })?;
     let none = None::<&str>;
     mount(Some(source), &path, none, MsFlags::MS_BIND, none)
@@ -84,7 +84,7 @@ fn name_netns(netns: &str, source: &str) -> Result<()> {
 }
 
 /// Removes a namespace's name. The namespace itself ends with its last process.
-pub(crate) fn forget_netns(netns: &str) -> Result<()> {
+pub(crate) fn remove_netns_name(netns: &str) -> Result<()> {
     let path = netns_path(netns);
     match umount2(&path, MntFlags::MNT_DETACH) {
         // EINVAL: the file is there but `up` died before it was mounted.
@@ -115,19 +115,19 @@ pub(crate) fn init_pid(places: &Places, member: &str) -> Option<Pid> {
 pub(crate) fn live_pid(file: &Path, cgroup: &Path) -> Option<Pid> {
     let pid: i32 = fs::read_to_string(file).ok()?.trim().parse().ok()?;
     let root = host::cgroup_root().ok()?;
-    let below = cgroup.strip_prefix(&root).ok()?;
+    let relative = cgroup.strip_prefix(&root).ok()?;
     // Reap the process if it is our own zombie child. Other zombies are reaped by their parents.
     let _ = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG));
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let state = stat.rsplit(") ").next()?.chars().next()?;
     let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
-    let ours = cgroups
+    let in_cgroup = cgroups
         .lines()
         .filter_map(|line| line.strip_prefix("0::/"))
-        .any(|path| Path::new(path).starts_with(below));
+        .any(|path| Path::new(path).starts_with(relative));
     // The main thread may be a zombie while other threads still hold the process's sockets.
     let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
-    (ours && (threads > 1 || !matches!(state, 'Z' | 'X'))).then(|| Pid::from_raw(pid))
+    (in_cgroup && (threads > 1 || !matches!(state, 'Z' | 'X'))).then(|| Pid::from_raw(pid))
 }
 
 /// Kills every process of a cgroup and of those below it, and waits until none is left.
@@ -136,7 +136,7 @@ pub(crate) fn kill_cgroup(cgroup: &Path) -> Result<()> {
         return Ok(());
     }
     let events = cgroup.join("cgroup.events");
-    wait_for(&format!("the end of all processes in {}", cgroup.display()), BOOT_DEADLINE, || {
+    wait_for(&format!("the exit of all processes in {}", cgroup.display()), BOOT_TIMEOUT, || {
         // Kill again at each poll: an init whose `up` was killed may join the cgroup late.
         kill(cgroup)?;
         let text = fs::read_to_string(&events).unwrap_or_default();
@@ -152,7 +152,7 @@ fn kill(cgroup: &Path) -> Result<()> {
 /// Removes an empty cgroup and those below it, also on version 1 hierarchies beside it.
 pub(crate) fn remove_cgroup(cgroup: &Path) -> Result<()> {
     remove_tree(cgroup)?;
-    host::twins(cgroup)?.iter().try_for_each(|twin| remove_tree(twin))
+    host::v1_cgroups(cgroup)?.iter().try_for_each(|v1_cgroup| remove_tree(v1_cgroup))
 }
 
 fn remove_tree(cgroup: &Path) -> Result<()> {
@@ -163,7 +163,7 @@ fn remove_tree(cgroup: &Path) -> Result<()> {
         }
     }
     // A cgroup stays busy for a moment after its last process (cgroup-v2, "populated").
-    wait_for(&format!("cgroup {} to be free", cgroup.display()), BOOT_DEADLINE, || {
+    wait_for(&format!("cgroup {} to be free", cgroup.display()), BOOT_TIMEOUT, || {
         match fs::remove_dir(cgroup) {
             Ok(()) => Ok(true),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(true),
@@ -197,7 +197,7 @@ pub fn enter(lab: &LabName, places: &Places, member: &str) -> Result<()> {
         File::open(&path).with_context(|| format!("open {path}"))
     };
     let (net, uts, mnt) = (open("net")?, open("uts")?, open("mnt")?);
-    let here = std::env::current_dir().ok();
+    let working_dir = std::env::current_dir().ok();
     join_cgroup(&places.system_cgroup(member))?;
     for (file, flag) in [
         (net, CloneFlags::CLONE_NEWNET),
@@ -206,10 +206,10 @@ pub fn enter(lab: &LabName, places: &Places, member: &str) -> Result<()> {
     ] {
         setns(&file, flag).with_context(|| format!("enter the namespaces of {member}"))?;
     }
-    if let Some(here) = here {
+    if let Some(working_dir) = working_dir {
         // Joining a mount namespace resets the working directory to `/`. Restore it if it exists
         // here.
-        let _ = std::env::set_current_dir(here);
+        let _ = std::env::set_current_dir(working_dir);
     }
     Ok(())
 }

@@ -48,10 +48,11 @@ impl Outside {
     /// # Errors
     /// When a port is in use.
     pub fn bind() -> Result<Self> {
-        let udp =
-            |port| UdpSocket::bind(&any(port)[..]).with_context(|| format!("bind UDP port {port}"));
+        let udp = |port| {
+            UdpSocket::bind(&wildcards(port)[..]).with_context(|| format!("bind UDP port {port}"))
+        };
         let tcp = |port| {
-            TcpListener::bind(&any(port)[..]).with_context(|| format!("bind TCP port {port}"))
+            TcpListener::bind(&wildcards(port)[..]).with_context(|| format!("bind TCP port {port}"))
         };
         Ok(Self {
             dns: udp(53)?,
@@ -87,7 +88,7 @@ impl Outside {
         }
         for (name, thread) in threads {
             match thread.join() {
-                Ok(ended) => ended.with_context(|| format!("the {name} server"))?,
+                Ok(result) => result.with_context(|| format!("the {name} server"))?,
                 Err(_) => bail!("the {name} server panicked"),
             }
         }
@@ -96,7 +97,7 @@ impl Outside {
 }
 
 /// The wildcard addresses to try in order: dual-stack, then IPv4 for a kernel without IPv6.
-fn any(port: u16) -> [SocketAddr; 2] {
+fn wildcards(port: u16) -> [SocketAddr; 2] {
     [SocketAddr::from(([0_u16; 8], port)), SocketAddr::from(([0_u8; 4], port))]
 }
 
@@ -209,23 +210,22 @@ struct Question {
 
 /// Parses the first question. Names in questions are not compressed.
 fn question(query: &[u8]) -> Option<Question> {
-    let mut at = 12;
+    let mut offset = 12;
     let mut labels = Vec::new();
     loop {
-        let length = usize::from(*query.get(at)?);
-        at += 1;
+        let length = usize::from(*query.get(offset)?);
+        offset += 1;
         match length {
             0 => break,
-            1..=63 => {
-                labels.push(String::from_utf8_lossy(query.get(at..at + length)?).to_lowercase())
-            }
+            1..=63 => labels
+                .push(String::from_utf8_lossy(query.get(offset..offset + length)?).to_lowercase()),
             _ => return None,
         }
-        at += length;
+        offset += length;
     }
-    let kind = u16::from_be_bytes([*query.get(at)?, *query.get(at + 1)?]);
-    query.get(at + 3)?;
-    Some(Question { name: labels.join("."), kind, end: at + 4 })
+    let kind = u16::from_be_bytes([*query.get(offset)?, *query.get(offset + 1)?]);
+    query.get(offset + 3)?;
+    Some(Question { name: labels.join("."), kind, end: offset + 4 })
 }
 
 /// Answers a DNS query with one question. The server is authoritative for [`ZONE`] and refuses
@@ -239,8 +239,8 @@ pub fn answer(query: &[u8], size_max: usize) -> Option<Vec<u8>> {
     }
     let opcode = header[2] >> 3 & 0xf;
     let one_question = header[4..6] == [0, 1];
-    let asked = if one_question { question(query) } else { None };
-    let (rcode, question_end, records) = match asked {
+    let parsed = if one_question { question(query) } else { None };
+    let (rcode, question_end, records) = match parsed {
         _ if opcode != 0 => (code::NOT_IMPLEMENTED, 12, Vec::new()),
         None => (code::FORMAT, 12, Vec::new()),
         // `meshctl doctor` asks for the root, which any resolver knows.
@@ -261,13 +261,13 @@ pub fn answer(query: &[u8], size_max: usize) -> Option<Vec<u8>> {
     out.extend(u16::try_from(records.len()).ok()?.to_be_bytes());
     out.extend([0, u8::from(negative), 0, 0]);
     out.extend(&query[12..question_end]);
-    let whole = records.concat();
-    if out.len() + whole.len() > size_max {
+    let answers = records.concat();
+    if out.len() + answers.len() > size_max {
         out[2] |= 0x02;
         out[6..8].fill(0);
         return Some(out);
     }
-    out.extend(whole);
+    out.extend(answers);
     if negative {
         out.extend(soa());
     }
@@ -275,14 +275,14 @@ pub fn answer(query: &[u8], size_max: usize) -> Option<Vec<u8>> {
 }
 
 /// The records of one type among a name's addresses, each named by a pointer to the question.
-fn matching(all: &[IpAddr], asked: u16) -> Vec<Vec<u8>> {
+fn matching(all: &[IpAddr], query_kind: u16) -> Vec<Vec<u8>> {
     let mut records = Vec::new();
     for address in all {
         let (kind, data) = match address {
             IpAddr::V4(v4) => (kind::A, v4.octets().to_vec()),
             IpAddr::V6(v6) => (kind::AAAA, v6.octets().to_vec()),
         };
-        if asked == kind || asked == kind::ANY {
+        if query_kind == kind || query_kind == kind::ANY {
             records.push(record(&[0xc0, 12], kind, &data));
         }
     }
@@ -325,7 +325,7 @@ fn soa() -> Vec<u8> {
 /// When the server does not answer.
 pub fn ask_who(server: impl ToSocketAddrs) -> Result<String> {
     let stream = TcpStream::connect(server).context("connect")?;
-    stream.set_read_timeout(Some(IDLE_MAX)).context("set the time-out")?;
+    stream.set_read_timeout(Some(IDLE_MAX)).context("set the timeout")?;
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line).context("read")?;
     Ok(line.trim().to_owned())
@@ -348,32 +348,32 @@ mod tests {
     }
 
     /// Returns the answer's id, response code, TC bit, and counts of answer and authority records.
-    fn facts(name: &str, kind: u16, max: usize) -> (u16, u8, bool, u8, u8) {
+    fn summary(name: &str, kind: u16, max: usize) -> (u16, u8, bool, u8, u8) {
         let a = answer(&query(name, kind), max).unwrap();
         (u16::from_be_bytes([a[0], a[1]]), a[3] & 0xf, a[2] & 2 != 0, a[7], a[9])
     }
 
     #[test]
     fn names_of_the_zone_in_any_case() {
-        assert_eq!(facts("www.example.test", kind::A, 512), (0xabcd, 0, false, 1, 0));
-        assert_eq!(facts("WWW.Example.TEST", kind::AAAA, 512), (0xabcd, 0, false, 1, 0));
-        assert_eq!(facts("example.test", kind::ANY, 512), (0xabcd, 0, false, 2, 0));
+        assert_eq!(summary("www.example.test", kind::A, 512), (0xabcd, 0, false, 1, 0));
+        assert_eq!(summary("WWW.Example.TEST", kind::AAAA, 512), (0xabcd, 0, false, 1, 0));
+        assert_eq!(summary("example.test", kind::ANY, 512), (0xabcd, 0, false, 2, 0));
         let a = answer(&query("www.example.test", kind::A), 512).unwrap();
         assert!(a.ends_with(&CLIENT.octets()));
     }
 
     #[test]
     fn no_data_no_name_and_not_our_zone_differ() {
-        assert_eq!(facts("v4only.example.test", kind::AAAA, 512), (0xabcd, 0, false, 0, 1));
-        assert_eq!(facts("nope.example.test", kind::A, 512), (0xabcd, 3, false, 0, 1));
-        assert_eq!(facts("notexample.test", kind::A, 512), (0xabcd, 5, false, 0, 0));
-        assert_eq!(facts("mesh.invalid", kind::A, 512), (0xabcd, 5, false, 0, 0));
+        assert_eq!(summary("v4only.example.test", kind::AAAA, 512), (0xabcd, 0, false, 0, 1));
+        assert_eq!(summary("nope.example.test", kind::A, 512), (0xabcd, 3, false, 0, 1));
+        assert_eq!(summary("notexample.test", kind::A, 512), (0xabcd, 5, false, 0, 0));
+        assert_eq!(summary("mesh.invalid", kind::A, 512), (0xabcd, 5, false, 0, 0));
     }
 
     #[test]
     fn a_long_answer_needs_tcp() {
-        assert_eq!(facts("many.example.test", kind::A, UDP_MAX), (0xabcd, 0, true, 0, 0));
-        assert_eq!(facts("many.example.test", kind::A, 65535), (0xabcd, 0, false, MANY, 0));
+        assert_eq!(summary("many.example.test", kind::A, UDP_MAX), (0xabcd, 0, true, 0, 0));
+        assert_eq!(summary("many.example.test", kind::A, 65535), (0xabcd, 0, false, MANY, 0));
     }
 
     #[test]
@@ -383,26 +383,26 @@ mod tests {
         let mut response = query("www.example.test", kind::A);
         response[2] |= 0x80;
         assert_eq!(answer(&response, 512), None);
-        let whole = query("www.example.test", kind::A);
-        for end in 12..whole.len() {
-            assert_eq!(answer(&whole[..end], 512).unwrap()[3] & 0xf, code::FORMAT, "{end}");
+        let complete = query("www.example.test", kind::A);
+        for end in 12..complete.len() {
+            assert_eq!(answer(&complete[..end], 512).unwrap()[3] & 0xf, code::FORMAT, "{end}");
         }
         let mut pointer = query("www.example.test", kind::A);
         pointer[12] = 0xc0;
         assert_eq!(answer(&pointer, 512).unwrap()[3] & 0xf, code::FORMAT);
-        let mut update = whole;
+        let mut update = complete;
         update[2] |= 5 << 3;
         assert_eq!(answer(&update, 512).unwrap()[3] & 0xf, code::NOT_IMPLEMENTED);
     }
 
     #[test]
-    fn the_servers_say_who_asks() {
+    fn the_echo_server_reports_the_clients_address() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = listener.local_addr().unwrap();
         thread::spawn(move || each_connection(&listener, serve_echo));
-        let said = ask_who(server).unwrap();
-        let said: serde_json::Value = serde_json::from_str(&said).unwrap();
-        assert_eq!(said["server"], server.to_string());
-        assert!(said["client"].as_str().unwrap().starts_with("127.0.0.1:"), "{said}");
+        let reply = ask_who(server).unwrap();
+        let reply: serde_json::Value = serde_json::from_str(&reply).unwrap();
+        assert_eq!(reply["server"], server.to_string());
+        assert!(reply["client"].as_str().unwrap().starts_with("127.0.0.1:"), "{reply}");
     }
 }

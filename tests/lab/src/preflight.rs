@@ -5,17 +5,17 @@ use std::{fs, path::Path};
 use anyhow::{Result, bail};
 
 use crate::{
-    host,
+    host, links,
     shape::{Layout, Place},
-    site, vpn, wire,
+    site, vpn,
 };
-use mesh_types::whole;
+use mesh_types::error_chain;
 
 /// Reports every missing requirement, each with its remedy, in one error.
 pub(crate) fn check(meshd: &Path, layout: &Layout) -> Result<()> {
     if !host::is_root() {
         bail!(
-            "a lab needs root: it makes network namespaces, cgroups and BPF programs. \
+            "a lab needs root: it creates network namespaces, cgroups and BPF programs. \
              Run it with sudo. Nothing was changed"
         );
     }
@@ -30,15 +30,16 @@ pub(crate) fn check(meshd: &Path, layout: &Layout) -> Result<()> {
     if !filesystems.lines().any(|line| line.trim_end().ends_with("\tbpf")) {
         missing.push("bpffs: a kernel with CONFIG_BPF_SYSCALL".to_owned());
     }
-    missing
-        .extend(wire::probe_bridge().err().map(|e| format!("{}; try: modprobe bridge", whole(&e))));
+    missing.extend(
+        links::probe_bridge().err().map(|e| format!("{}; try: modprobe bridge", error_chain(&e))),
+    );
     if layout.shaped().any(|(_, place)| place.site().is_some()) {
         let remedy = "the shapes nat and home need nft, and a kernel with CONFIG_NFT_NAT";
-        missing.extend(site::probe().err().map(|e| format!("{}; {remedy}", whole(&e))));
+        missing.extend(site::probe().err().map(|e| format!("{}; {remedy}", error_chain(&e))));
     }
     if layout.shaped().any(|(_, place)| place == Place::Vpn) {
-        let probed = wire::probe(|| vpn::tun(vpn::LINK).map(drop));
-        missing.extend(probed.err().map(|e| format!("{}; try: modprobe tun", whole(&e))));
+        let probed = links::probe(|| vpn::tun(vpn::LINK).map(drop));
+        missing.extend(probed.err().map(|e| format!("{}; try: modprobe tun", error_chain(&e))));
     }
     // Check the daemons' requirements too. A missing bpffs mount is fine, because `up` mounts it.
     let lacking = mesh_linux::preflight(Path::new(host::BPFFS)).into_iter();
@@ -46,7 +47,7 @@ pub(crate) fn check(meshd: &Path, layout: &Layout) -> Result<()> {
     missing.extend(lacking.map(|m| format!("{}: {}", m.what, m.remedy)));
     if !missing.is_empty() {
         bail!(
-            "this machine lacks what a lab needs. Nothing was changed\n  - {}",
+            "this machine does not meet a lab's requirements. Nothing was changed\n  - {}",
             missing.join("\n  - ")
         );
     }

@@ -11,15 +11,15 @@ use crate::{
     down,
     host::Places,
     lab::Record,
+    links::{self, SWITCH, UPLINK},
     machine,
-    shape::{Gateway, Layout, Place, with_last},
+    shape::{Gateway, Layout, Place, with_last_octet},
     site, tools,
     topology::{CLIENT, LabName, Member, ROUTER, mac_text},
     vpn,
-    wire::{self, SWITCH, UPLINK},
 };
 
-/// Makes the link of a machine that has just booted, and addresses both ends.
+/// Creates the link of a machine that has just booted, and addresses both ends.
 pub(crate) fn connect(
     lab: &LabName,
     places: &Places,
@@ -32,18 +32,18 @@ pub(crate) fn connect(
         Place::Flat => {
             let router = machine::open_netns(lab, "router")?;
             let netns = machine::open_netns(lab, &member.name)?;
-            return wire::connect(&router, member, &netns, &record.topology);
+            return links::connect(&router, member, &netns, &record.topology);
         }
         Place::Routed => provider.route(member),
         Place::Vpn => provider.join_vpn(member),
         Place::Site(id, private) => {
-            let gateway = with_last(private, 1);
+            let gateway = with_last_octet(private, 1);
             site::ensure(lab, id, gateway, record.topology.mtu)?;
             site::translate(lab, &record.layout, id)?;
             provider.join_site(member, &id.name(), private, gateway)
         }
     };
-    connected.with_context(|| format!("make the link to {}", member.name))?;
+    connected.with_context(|| format!("create the link to {}", member.name))?;
     // The internet silently drops packets for private addresses.
     let private = ["172.20.0.0/16", "192.168.1.0/24", vpn::SUBNET];
     let routes = private.map(|subnet| format!("route replace blackhole {subnet} metric 9999\n"));
@@ -61,7 +61,7 @@ pub(crate) fn disconnect(
     layout.remove(&node.name);
     match place {
         Place::Flat | Place::Vpn => Ok(()),
-        Place::Routed => wire::on_thread_in(&machine::open_netns(lab, "router")?, || {
+        Place::Routed => links::on_thread_in(&machine::open_netns(lab, "router")?, || {
             tools::ip(&format!("neighbour del proxy {} dev {SWITCH}", node.address))
         }),
         Place::Site(id, _) => match layout.gateway(id) {
@@ -84,7 +84,7 @@ struct Provider<'a> {
 impl Provider<'_> {
     /// Sets sysctls in a namespace of the lab, and runs `ip` commands there.
     fn configure(&self, name: &str, sysctls: &[(&str, &str)], lines: &str) -> Result<()> {
-        wire::on_thread_in(&machine::open_netns(self.lab, name)?, || {
+        links::on_thread_in(&machine::open_netns(self.lab, name)?, || {
             tools::sysctls(sysctls)?;
             tools::ip(lines)
         })
@@ -156,7 +156,7 @@ impl Provider<'_> {
         let routes = format!("address add {address}/24 dev {link}\nroute add default dev {link}");
         self.configure(&node.name, &[], &format!("link set lo up\n{routes}"))?;
         let client = machine::open_netns(self.lab, "client")?;
-        if wire::on_thread_in(&client, || Ok(nix::net::if_::if_nametoindex(link).is_ok()))? {
+        if links::on_thread_in(&client, || Ok(nix::net::if_::if_nametoindex(link).is_ok()))? {
             return Ok(());
         }
         // The client keeps the source address that tasks know it by. Answers to that address come

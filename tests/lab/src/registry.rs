@@ -19,9 +19,9 @@ use crate::{
 /// The name of the registry program, and of its Debian package.
 const PROGRAM: &str = "docker-registry";
 const PORT: u16 = 5000;
-const START_DEADLINE: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where nodes and the client reach it.
+/// The address at which the nodes and the client reach the registry.
 #[must_use]
 pub fn address() -> SocketAddr {
     (CLIENT, PORT).into()
@@ -39,7 +39,7 @@ pub fn meshd_args() -> [String; 4] {
 pub(crate) fn check() -> Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).any(|dir| dir.join(PROGRAM).is_file());
-    ensure!(found, "there is no {PROGRAM} here: apt-get install {PROGRAM}. Nothing was changed");
+    ensure!(found, "{PROGRAM} is not installed: apt-get install {PROGRAM}. Nothing was changed");
     Ok(())
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn check() -> Result<()> {
 /// When the program is missing, or does not answer in time.
 pub fn start(lab: &Lab) -> Result<()> {
     let answers = || {
-        let open = || Ok(TcpStream::connect_timeout(&address(), START_DEADLINE).is_ok());
+        let open = || Ok(TcpStream::connect_timeout(&address(), START_TIMEOUT).is_ok());
         lab.inside(Role::Client.as_str(), open)
     };
     if answers()? {
@@ -60,11 +60,11 @@ pub fn start(lab: &Lab) -> Result<()> {
     let (config, log) = (places.state.join("registry.yml"), places.log("registry"));
     fs::write(&config, configuration(places))
         .with_context(|| format!("write {}", config.display()))?;
-    let log = File::create(&log).with_context(|| format!("make {}", log.display()))?;
+    let log = File::create(&log).with_context(|| format!("create {}", log.display()))?;
     let mut serve: Command = lab.exec(Role::Client.as_str(), &[PROGRAM, "serve"]);
     serve.arg(&config).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     serve.spawn().with_context(|| format!("start {PROGRAM}"))?;
-    wait_for("the registry to answer", START_DEADLINE, answers)
+    wait_for("the registry to answer", START_TIMEOUT, answers)
 }
 
 fn configuration(places: &Places) -> String {
@@ -72,7 +72,10 @@ fn configuration(places: &Places) -> String {
     serde_json::json!({
         "version": "0.1",
         "log": {"level": "warn"},
-        "storage": {"filesystem": {"rootdirectory": places.state.join("registry")}, "delete": {"enabled": true}},
+        "storage": {
+            "filesystem": {"rootdirectory": places.state.join("registry")},
+            "delete": {"enabled": true},
+        },
         "http": {"addr": format!("0.0.0.0:{PORT}")},
     })
     .to_string()

@@ -14,14 +14,15 @@ use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    links,
     topology::{Family, Member, ROUTER, Role, Topology},
-    vpn, wire,
+    vpn,
 };
 
 /// The last octet of a node that has a private network to itself.
-const ALONE: u8 = 5;
+const SOLE_HOST_OCTET: u8 = 5;
 /// The offset from a home's first public address to its second. No node has so high a last octet.
-const RENUMBERED: u8 = 100;
+const RENUMBER_OFFSET: u8 = 100;
 /// The longest name of a group.
 const GROUP_MAX: usize = 16;
 
@@ -67,7 +68,7 @@ impl FromStr for Shape {
             ("flat" | "routed" | "vpn", Some(_)) => {
                 bail!("shape {text:?}: only nat and home have a private network for a group")
             }
-            _ => bail!("{kind:?} is no shape: use flat, routed, nat, vpn or home"),
+            _ => bail!("{kind:?} is not a shape: use flat, routed, nat, vpn or home"),
         })
     }
 }
@@ -100,11 +101,11 @@ impl FromStr for Shapes {
     fn from_str(text: &str) -> Result<Self> {
         let mut shapes = Self::default();
         for item in text.split(',') {
-            let (whose, earlier) = match item.split_once('=') {
+            let (target, earlier) = match item.split_once('=') {
                 Some((node, shape)) => (node, shapes.named.insert(node.to_owned(), shape.parse()?)),
                 None => ("all nodes", shapes.others.replace(item.parse()?)),
             };
-            ensure!(earlier.is_none(), "{text:?} has two shapes for {whose}: give one");
+            ensure!(earlier.is_none(), "{text:?} has two shapes for {target}: specify only one");
         }
         Ok(shapes)
     }
@@ -128,7 +129,7 @@ impl SiteId {
 
     /// The first public address of its gateway.
     pub(crate) fn address(self) -> Ipv4Addr {
-        with_last(ROUTER, self.0)
+        with_last_octet(ROUTER, self.0)
     }
 }
 
@@ -164,7 +165,7 @@ pub(crate) enum Place {
 impl Place {
     /// The name of the node's end of its link. The other end has the node's name.
     pub(crate) fn link(self) -> &'static str {
-        if self == Self::Vpn { vpn::LINK } else { wire::UPLINK }
+        if self == Self::Vpn { vpn::LINK } else { links::UPLINK }
     }
 
     /// The namespace that the other end is in, without the lab's name.
@@ -177,7 +178,7 @@ impl Place {
     }
 }
 
-/// Where the nodes of a lab are. Those that it does not list are flat.
+/// Where the nodes of a lab are attached. Nodes that are not listed are flat.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Layout {
     places: BTreeMap<String, Place>,
@@ -202,7 +203,7 @@ impl Layout {
 
     /// Adds a node to the layout. `node` has the addresses that it would have as a flat node.
     pub(crate) fn add(&mut self, node: &Member, shape: &Shape, underlay: Family) -> Result<()> {
-        let number = last(node.address);
+        let number = last_octet(node.address);
         let place = match shape {
             Shape::Flat => return Ok(()),
             _ if underlay == Family::Ipv6 => {
@@ -214,7 +215,7 @@ impl Layout {
                 let shared =
                     self.sites.iter().find(|(_, site)| group.is_some() && site.shape == *shape);
                 let id = shared.map_or(SiteId(number), |(id, _)| *id);
-                let host = if group.is_some() { number } else { ALONE };
+                let host = if group.is_some() { number } else { SOLE_HOST_OCTET };
                 let (gateway, private) = match shape {
                     Shape::Home(_) => (Gateway::Home(id.address()), [192, 168, 1, host]),
                     _ => (Gateway::Cloud, [172, 20, id.0, host]),
@@ -237,7 +238,7 @@ impl Layout {
     /// Whether a site still uses this node's last octet as its id. A site can outlive its first
     /// node, and no new node may take that octet meanwhile.
     pub(crate) fn holds_number_of(&self, node: &Member) -> bool {
-        self.sites.contains_key(&SiteId(last(node.address)))
+        self.sites.contains_key(&SiteId(last_octet(node.address)))
     }
 
     /// Refuses a cluster with a manager that some node cannot connect to.
@@ -246,7 +247,7 @@ impl Layout {
             let Some(home) = self.home_of(&manager.name) else { continue };
             if let Some(other) = nodes.iter().find(|node| self.home_of(&node.name) != Some(home)) {
                 bail!(
-                    "the manager {} is in a home, where {} cannot call it: give the managers \
+                    "the manager {} is in a home, where {} cannot reach it: give the managers \
                      another shape, as in --shape home,{0}=flat, or use --no-cluster",
                     manager.name,
                     other.name
@@ -289,9 +290,9 @@ impl Layout {
     /// Gives a home the other of its two public addresses, and returns the old and the new one.
     pub(crate) fn renumber(&mut self, id: SiteId) -> Result<(Ipv4Addr, Ipv4Addr)> {
         let site = self.sites.get_mut(&id).context("there is no such site")?;
-        let Gateway::Home(old) = site.gateway else { bail!("a cloud keeps its addresses") };
+        let Gateway::Home(old) = site.gateway else { bail!("a cloud's addresses cannot change") };
         let first = id.address();
-        let new = if old == first { with_last(first, id.0 + RENUMBERED) } else { first };
+        let new = if old == first { with_last_octet(first, id.0 + RENUMBER_OFFSET) } else { first };
         site.gateway = Gateway::Home(new);
         Ok((old, new))
     }
@@ -302,7 +303,7 @@ impl Layout {
         let address = match self.place(name) {
             Place::Flat => return Some(flat),
             Place::Routed => flat.address,
-            Place::Vpn => with_last(vpn::ROUTER, last(flat.address)),
+            Place::Vpn => with_last_octet(vpn::ROUTER, last_octet(flat.address)),
             Place::Site(id, _) => match self.gateway(id)? {
                 Gateway::Cloud => flat.address,
                 Gateway::Home(public) => public,
@@ -317,14 +318,14 @@ impl Layout {
     }
 }
 
-fn last(address: Ipv4Addr) -> u8 {
+fn last_octet(address: Ipv4Addr) -> u8 {
     address.octets()[3]
 }
 
 /// Returns `address` with its last octet replaced.
-pub(crate) fn with_last(address: Ipv4Addr, last: u8) -> Ipv4Addr {
+pub(crate) fn with_last_octet(address: Ipv4Addr, last_octet: u8) -> Ipv4Addr {
     let [a, b, c, _] = address.octets();
-    Ipv4Addr::new(a, b, c, last)
+    Ipv4Addr::new(a, b, c, last_octet)
 }
 
 #[cfg(test)]
@@ -343,7 +344,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn addresses_are_those_of_the_contract() {
+    fn addresses_match_the_documented_ones() {
         let layout = layout("home,m1=flat,m2=routed,m3=nat,w1=vpn");
         assert_eq!(addresses(&layout, "m1"), "192.0.2.11 192.0.2.11");
         assert_eq!(addresses(&layout, "m2"), "192.0.2.12 192.0.2.12");
@@ -373,9 +374,9 @@ pub(crate) mod tests {
 
     #[test]
     fn bad_shapes_are_refused() {
-        for (text, word) in [
-            ("", "no shape"),
-            ("w1=cloud", "no shape"),
+        for (text, expected) in [
+            ("", "not a shape"),
+            ("w1=cloud", "not a shape"),
             ("vpn:a", "only nat and home"),
             ("home:", "name the group"),
             ("nat,vpn", "two shapes"),
@@ -384,11 +385,11 @@ pub(crate) mod tests {
             ("client=vpn", "client"),
         ] {
             let placed = text.parse::<Shapes>().and_then(|shapes| Layout::new(&SEVEN, &shapes));
-            let said = placed.unwrap_err().to_string();
-            assert!(said.contains(word), "{text}: {said}");
+            let message = placed.unwrap_err().to_string();
+            assert!(message.contains(expected), "{text}: {message}");
         }
-        let six = Topology { underlay: Family::Ipv6, ..SEVEN };
-        assert!(Layout::new(&six, &"nat".parse().unwrap()).is_err());
+        let ipv6 = Topology { underlay: Family::Ipv6, ..SEVEN };
+        assert!(Layout::new(&ipv6, &"nat".parse().unwrap()).is_err());
         let nodes: Vec<_> = SEVEN.nodes().collect();
         assert!(layout("home").check_managers(&nodes).is_err());
         assert!(layout("home:a").check_managers(&nodes).is_ok());

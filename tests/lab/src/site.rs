@@ -14,17 +14,16 @@ use nix::{
 };
 
 use crate::{
-    host, machine,
+    host, links, machine,
     shape::{Gateway, Layout, Place, SiteId},
     tools,
     topology::{LabName, ROUTER, mac_text},
-    wire,
 };
 
 /// The switch of the private network.
 pub(crate) const LAN: &str = "lan";
 /// Seconds after which a home's router forgets a silent UDP flow, as many real ones do. Linux
-/// would keep a flow that has had answers for 120.
+/// would keep a flow that has seen replies for 120 s.
 const UDP_TIMEOUT: &str = "30";
 
 /// Runs `work` in a gateway's namespace.
@@ -33,26 +32,26 @@ pub(crate) fn inside(
     site: SiteId,
     work: impl FnOnce() -> Result<()> + Send,
 ) -> Result<()> {
-    let done = wire::on_thread_in(&machine::open_netns(lab, &site.name())?, work);
-    done.with_context(|| format!("set up the gateway {}", lab.netns(&site.name())))
+    let result = links::on_thread_in(&machine::open_netns(lab, &site.name())?, work);
+    result.with_context(|| format!("set up the gateway {}", lab.netns(&site.name())))
 }
 
-/// Makes a site's gateway with the address `private` on its LAN, unless it is there.
+/// Creates a site's gateway with the address `private` on its LAN, unless it exists.
 pub(crate) fn ensure(lab: &LabName, site: SiteId, private: Ipv4Addr, mtu: u32) -> Result<()> {
     let (name, netns) = (site.name(), lab.netns(&site.name()));
     if host::netns_path(&netns).exists() {
         return Ok(());
     }
-    machine::make_netns(&netns)?;
-    let (switch, mac) = (wire::SWITCH, mac_text(site.address()));
-    wire::on_thread_in(&machine::open_netns(lab, "router")?, || {
+    machine::create_netns(&netns)?;
+    let (switch, mac) = (links::SWITCH, mac_text(site.address()));
+    links::on_thread_in(&machine::open_netns(lab, "router")?, || {
         tools::ip(&format!(
             "link add {name} mtu {mtu} type veth peer name wan address {mac} mtu {mtu} netns {netns}
              link set {name} master {switch} up"
         ))
     })?;
     inside(lab, site, || {
-        tools::sysctls(&wire::SWITCH_SYSCTLS)?;
+        tools::sysctls(&links::SWITCH_SYSCTLS)?;
         tools::sysctls(&[
             ("ipv4/ip_forward", "1"),
             // A cloud's gateway routes some packets back into the LAN. A redirect would make nodes
@@ -150,7 +149,7 @@ fn rules(gateway: Gateway, nodes: &[(Ipv4Addr, Ipv4Addr)]) -> String {
 }
 
 /// Makes a gateway forget all its flows, as `conntrack -F` does.
-pub(crate) fn forget_flows(lab: &LabName, site: SiteId) -> Result<()> {
+pub(crate) fn flush_conntrack(lab: &LabName, site: SiteId) -> Result<()> {
     /// `IPCTNL_MSG_CT_DELETE` of `NFNL_SUBSYS_CTNETLINK`. If it names no flow, it deletes all
     /// flows.
     const DELETE: u16 = 1 << 8 | 2;
@@ -170,12 +169,12 @@ pub(crate) fn forget_flows(lab: &LabName, site: SiteId) -> Result<()> {
         recv(netlink.as_raw_fd(), &mut answer, MsgFlags::empty())?;
         let [.., a, b, c, d] = answer;
         let error = -i32::from_ne_bytes([a, b, c, d]);
-        ensure!(error == 0, "forget its flows: {}", Errno::from_raw(error));
+        ensure!(error == 0, "flush its tracked connections: {}", Errno::from_raw(error));
         Ok(())
     })
 }
 
 /// Checks that the kernel accepts a gateway's NAT rules.
 pub(crate) fn probe() -> Result<()> {
-    wire::probe(|| tools::nft(&rules(Gateway::Home(ROUTER), &[])))
+    links::probe(|| tools::nft(&rules(Gateway::Home(ROUTER), &[])))
 }

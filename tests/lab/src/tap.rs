@@ -24,22 +24,21 @@ use nix::{
 };
 
 use crate::{
-    machine,
+    links, machine,
     topology::{LabName, Member},
-    wire,
 };
 
 /// How many bytes of a frame are searched. This covers a whole frame on the wire, but only the
 /// first segments of a GSO packet: otherwise the search could not keep up with bulk traffic.
-const SEARCHED: usize = 9200;
+const SEARCH_LENGTH: usize = 9200;
 /// The size of the socket's receive buffer in bytes. It holds frames while we search.
-const BUFFER: usize = 128 << 20;
+const RECEIVE_BUFFER: usize = 128 << 20;
 /// The pause between two polls. Waking up for every frame would cost more than the search.
-const REST: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The most matching frames for which a description is kept.
 const DESCRIBED_MAX: usize = 8;
 /// Any EtherType (`linux/if_ether.h`).
-const ALL: u16 = 3;
+const ETH_P_ALL: u16 = 3;
 /// UDP port of ESP (RFC 3948).
 const ESP_PORT: u16 = 4500;
 
@@ -70,10 +69,11 @@ impl Tap {
     /// When the lab has no router yet, or a packet socket cannot be opened there.
     pub fn start(lab: &LabName, words: &[&str]) -> Result<Self> {
         let router = machine::open_netns(lab, "router")?;
-        let socket = wire::on_thread_in(&router, || {
-            let socket = PacketSocket::open(0, ALL).context("open a packet socket")?;
-            socket.ignore_outgoing().context("see each frame once")?;
-            setsockopt(&socket, sockopt::RcvBufForce, &BUFFER).context("widen its buffer")?;
+        let socket = links::on_thread_in(&router, || {
+            let socket = PacketSocket::open(0, ETH_P_ALL).context("open a packet socket")?;
+            socket.ignore_outgoing().context("ignore outgoing frames")?;
+            setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER)
+                .context("enlarge the receive buffer")?;
             Ok(socket)
         })?;
         let shared = Arc::new(Shared {
@@ -84,7 +84,7 @@ impl Tap {
             spis: Mutex::default(),
         });
         let words: Vec<_> = words.iter().map(|word| Finder::new(word).into_owned()).collect();
-        let (stop, stopped) = UnixStream::pair().context("make a pair of sockets")?;
+        let (stop, stopped) = UnixStream::pair().context("create a pair of sockets")?;
         let listener = Arc::clone(&shared);
         let thread = thread::Builder::new()
             .name("tap".to_owned())
@@ -148,7 +148,7 @@ impl Drop for Tap {
 
 impl Shared {
     fn listen(&self, socket: &PacketSocket, words: &[Finder<'_>], stopped: &UnixStream) {
-        let mut buffer = vec![0; SEARCHED];
+        let mut buffer = vec![0; SEARCH_LENGTH];
         loop {
             let mut ready = [socket.as_fd(), stopped.as_fd()]
                 .map(|descriptor| PollFd::new(descriptor, PollFlags::POLLIN));
@@ -169,7 +169,7 @@ impl Shared {
             if end {
                 return;
             }
-            thread::sleep(REST);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -181,13 +181,13 @@ impl Shared {
             spis.entry((from, to)).or_default().insert(spi);
         }
         for (index, (word, found)) in words.iter().zip(&self.found).enumerate() {
-            let Some(at) = word.find(frame) else { continue };
+            let Some(offset) = word.find(frame) else { continue };
             found.fetch_add(1, Ordering::Relaxed);
             let mut described = self.described.lock().unwrap_or_else(PoisonError::into_inner);
             if index == 0 && described.len() < DESCRIBED_MAX {
                 let bytes = frame.get(12..64.min(frame.len())).unwrap_or_default();
                 let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-                described.push(format!("from .{from} to .{to}, the word at byte {at}: {hex}…"));
+                described.push(format!("from .{from} to .{to}, the word at byte {offset}: {hex}…"));
             }
         }
     }
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn an_spi_is_where_esp_has_it() {
+    fn the_spi_is_read_from_the_esp_header() {
         let good = datagram(ESP_PORT);
         assert_eq!(spi_of(&good), Some(0x0102_0304));
         assert_eq!(spi_of(&good[14..]), Some(0x0102_0304));

@@ -11,16 +11,16 @@ use anyhow::{Context, Result, bail, ensure};
 
 /// Runs `ip` commands, one on each line, up to the first that fails.
 pub(crate) fn ip(lines: &str) -> Result<()> {
-    fed(Command::new("ip").args(["-batch", "-"]), lines)
+    run_with_input(Command::new("ip").args(["-batch", "-"]), lines)
 }
 
 /// Applies an nftables script in one transaction.
 pub(crate) fn nft(script: &str) -> Result<()> {
-    fed(Command::new("nft").args(["-f", "-"]), script)
+    run_with_input(Command::new("nft").args(["-f", "-"]), script)
 }
 
-pub(crate) fn tc(words: &[&str]) -> Result<()> {
-    fed(Command::new("tc").args(words), "")
+pub(crate) fn tc(args: &[&str]) -> Result<()> {
+    run_with_input(Command::new("tc").args(args), "")
 }
 
 /// Sets values below `/proc/sys/net`. A missing sysctl is skipped: it belongs to a feature that the
@@ -36,21 +36,21 @@ pub(crate) fn sysctls(settings: &[(&str, &str)]) -> Result<()> {
 }
 
 /// Runs a command on `input`.
-fn fed(command: &mut Command, input: &str) -> Result<()> {
-    let shown = command.get_program().to_string_lossy().into_owned();
+fn run_with_input(command: &mut Command, input: &str) -> Result<()> {
+    let program = command.get_program().to_string_lossy().into_owned();
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = match command.spawn() {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-            bail!("the program `{shown}` is missing: install it (`cargo xtask setup` does)")
+            bail!("the program `{program}` is missing: install it (`cargo xtask setup` does)")
         }
-        other => other.with_context(|| format!("start {shown}"))?,
+        other => other.with_context(|| format!("start {program}"))?,
     };
     if let Some(mut stdin) = child.stdin.take() {
         // If the command exits early, its stderr explains more than this write's error would.
         let _ = writeln!(stdin, "{input}");
     }
-    let output = child.wait_with_output().with_context(|| format!("wait for {shown}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{shown}: {}", said.trim());
+    let output = child.wait_with_output().with_context(|| format!("wait for {program}"))?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{program}: {}", stderr.trim());
     Ok(())
 }

@@ -27,9 +27,9 @@ pub const CLIENT6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 7);
 pub const ROUTER_SECOND: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 /// The router's IPv6 address on the nodes' second link.
 pub const ROUTER_SECOND6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 3, 0, 0, 0, 0, 1);
-/// Prefix lengths of the networks.
+/// The prefix length of the IPv4 networks.
 pub const PREFIX: u8 = 24;
-/// Prefix lengths of the networks in IPv6.
+/// The prefix length of the IPv6 networks.
 pub const PREFIX6: u8 = 64;
 
 /// Managers are `.11` to `.19`.
@@ -289,7 +289,7 @@ impl FromStr for Family {
         match text {
             "ipv4" => Ok(Self::Ipv4),
             "ipv6" => Ok(Self::Ipv6),
-            other => Err(format!("`{other}` is no underlay: use ipv4 or ipv6")),
+            other => Err(format!("`{other}` is not a valid underlay: use ipv4 or ipv6")),
         }
     }
 }
@@ -337,7 +337,9 @@ impl FromStr for Families {
             "ipv4" => Ok(Self::Ipv4),
             "dual-stack" => Ok(Self::DualStack),
             "ipv6" => Ok(Self::Ipv6),
-            other => Err(format!("`{other}` names no families: use ipv4, dual-stack or ipv6")),
+            other => {
+                Err(format!("`{other}` is not a set of families: use ipv4, dual-stack or ipv6"))
+            }
         }
     }
 }
@@ -393,7 +395,7 @@ impl Topology {
         ensure!(workers <= WORKERS_MAX, "{workers} workers: a lab has at most {WORKERS_MAX}");
         ensure!(
             (MTU_MIN..=MTU_MAX).contains(&mtu),
-            "MTU {mtu}: an underlay link takes {MTU_MIN} to {MTU_MAX}"
+            "MTU {mtu}: the underlay's MTU must be {MTU_MIN} to {MTU_MAX}"
         );
         Ok(())
     }
@@ -429,12 +431,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_those_of_the_contract() {
+    fn addresses_match_the_documented_ones() {
         let members = Topology::default().members();
-        let shown: Vec<_> =
+        let rows: Vec<_> =
             members.iter().map(|m| format!("{} {} {}", m.name, m.address, m.address6)).collect();
         assert_eq!(
-            shown,
+            rows,
             [
                 "m1 192.0.2.11 2001:db8:1::11",
                 "m2 192.0.2.12 2001:db8:1::12",
@@ -469,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_labs_do_not_catch_each_others_namespaces() {
+    fn a_lab_does_not_claim_another_labs_namespaces() {
         let lab: LabName = "lab".parse().unwrap();
         assert_eq!(lab.member_of_netns("lab-m1"), Some("m1"));
         assert_eq!(lab.member_of_netns("lab-client"), Some("client"));
@@ -486,14 +488,14 @@ mod tests {
         for bad in ["", "-a", "a-", "A", "a/b", "..", "a b", &"a".repeat(33)] {
             assert!(bad.parse::<LabName>().is_err(), "{bad:?}");
         }
-        let of =
+        let check =
             |managers, workers, mtu| Topology { managers, workers, mtu, ..Topology::FIVE }.check();
-        assert!(of(0, 1, 1500).is_err());
-        assert!(of(10, 1, 1500).is_err());
-        assert!(of(1, 80, 1500).is_err());
-        assert!(of(1, 0, 1279).is_err());
-        assert!(of(1, 0, 65536).is_err());
-        assert!(of(1, 0, 1280).is_ok());
+        assert!(check(0, 1, 1500).is_err());
+        assert!(check(10, 1, 1500).is_err());
+        assert!(check(1, 80, 1500).is_err());
+        assert!(check(1, 0, 1279).is_err());
+        assert!(check(1, 0, 65536).is_err());
+        assert!(check(1, 0, 1280).is_ok());
     }
 
     #[test]
@@ -501,7 +503,12 @@ mod tests {
         let w1 = Member::named("w1").unwrap();
         let second = |families: &str| -> Vec<String> {
             let both = (w1.second_address(), w1.second_address6());
-            families.parse::<Families>().unwrap().select(both).map(|it| it.to_string()).collect()
+            families
+                .parse::<Families>()
+                .unwrap()
+                .select(both)
+                .map(|address| address.to_string())
+                .collect()
         };
         assert_eq!(second("ipv4"), ["203.0.113.21"]);
         assert_eq!(second("dual-stack"), ["203.0.113.21", "2001:db8:3::21"]);

@@ -14,14 +14,13 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use mesh_types::whole;
+use mesh_types::error_chain;
 use nix::{errno::Errno, libc};
 
 use crate::{
     host::Places,
-    machine,
+    links, machine,
     topology::{LabName, MTU_MAX},
-    wire,
 };
 
 /// A machine's link to the VPN.
@@ -45,11 +44,11 @@ pub(crate) fn port(machine: &str) -> &str {
 /// devices exist, or else the error in one line.
 ///
 /// # Errors
-/// When the devices cannot be made.
+/// When the devices cannot be created.
 pub fn run_forwarder(lab: &LabName, machine: &str) -> Result<()> {
-    let (near, far) = open_ends(lab, machine).inspect_err(|e| println!("{}", whole(e)))?;
+    let (near, far) = open_ends(lab, machine).inspect_err(|e| println!("{}", error_chain(e)))?;
     println!("ready");
-    stdout().flush().context("say that the forwarder is ready")?;
+    stdout().flush().context("report that the forwarder is ready")?;
     let (ended, end) = mpsc::channel();
     for (from, to) in [(near.try_clone()?, far.try_clone()?), (far, near)] {
         let ended = ended.clone();
@@ -64,7 +63,7 @@ pub fn run_forwarder(lab: &LabName, machine: &str) -> Result<()> {
 fn open_ends(lab: &LabName, member: &str) -> Result<(File, File)> {
     // Join the machine's cgroup, so that this process is killed with the machine.
     machine::join_cgroup(&Places::of(lab)?.system_cgroup(member))?;
-    let open = |netns, link| wire::on_thread_in(&machine::open_netns(lab, netns)?, || tun(link));
+    let open = |netns, link| links::on_thread_in(&machine::open_netns(lab, netns)?, || tun(link));
     Ok((open(member, LINK)?, open("router", port(member))?))
 }
 
@@ -81,7 +80,7 @@ fn forward(mut from: File, mut to: File) {
     }
 }
 
-/// Makes a TUN device in the calling thread's namespace. It lasts as long as the file is open.
+/// Creates a TUN device in the calling thread's namespace. It lasts as long as the file is open.
 pub(crate) fn tun(name: &str) -> Result<File> {
     tun_or_tap(name, libc::IFF_TUN)
 }
@@ -99,7 +98,7 @@ pub(crate) fn tun_or_tap(name: &str, kind: libc::c_int) -> Result<File> {
     let mut request =
         libc::ifreq { ifr_name, ifr_ifru: libc::__c_anonymous_ifr_ifru { ifru_flags } };
     // SAFETY: TUNSETIFF reads and writes one `ifreq`, which lives for the whole call.
-    let done = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
-    Errno::result(done).with_context(|| format!("make the TUN device {name}"))?;
+    let result = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
+    Errno::result(result).with_context(|| format!("create the TUN device {name}"))?;
     Ok(file)
 }

@@ -72,7 +72,7 @@ fn inside<T: Send, F: Future<Output = Result<T>>>(
     })
 }
 
-/// Makes the switch, and the router's side of everything.
+/// Creates both switches, and assigns the router's addresses on them.
 pub(crate) fn set_up_router(router: &File, families: Families) -> Result<()> {
     inside(router, async |handle| {
         loopback_up(&handle).await?;
@@ -80,15 +80,15 @@ pub(crate) fn set_up_router(router: &File, families: Families) -> Result<()> {
         for (switch, address, address6) in [(SWITCH, ROUTER, ROUTER6), second] {
             // Without a fixed MAC, a bridge borrows a port's MAC and changes it when ports change.
             let link = LinkBridge::new(switch).address(mac_of(address).to_vec()).up();
-            let made = handle.link().add(link.build()).execute().await;
-            made.with_context(|| format!("make the switch {switch}"))?;
+            let created = handle.link().add(link.build()).execute().await;
+            created.with_context(|| format!("create the switch {switch}"))?;
             add_addresses(&handle, switch, families, (address, address6)).await?;
         }
         Ok(())
     })
 }
 
-/// Makes the link of one machine, from the router's namespace to `netns`, and addresses both ends.
+/// Creates a machine's link, from the router's namespace to `netns`, and addresses both ends.
 pub(crate) fn connect(
     router: &File,
     member: &Member,
@@ -117,7 +117,7 @@ pub(crate) fn connect(
             .add(link.build())
             .execute()
             .await
-            .with_context(|| format!("make the link to {}", member.name))?;
+            .with_context(|| format!("create the link to {}", member.name))?;
         if client {
             let addresses = (ROUTER_OUTSIDE, ROUTER_OUTSIDE6);
             add_addresses(&handle, &member.name, families, addresses).await?;
@@ -130,7 +130,7 @@ pub(crate) fn connect(
     inside(netns, async |handle| set_up_end(&handle, member, families).await)
 }
 
-/// Makes a node's second link, an ordinary Ethernet.
+/// Creates a node's second link, an ordinary Ethernet.
 fn connect_second(router: &File, member: &Member, netns: &File, families: Families) -> Result<()> {
     inside(router, async |handle| {
         let far_end = LinkMessageBuilder::<LinkUnspec>::new()
@@ -142,8 +142,8 @@ fn connect_second(router: &File, member: &Member, netns: &File, families: Famili
             .set_info_data(InfoData::Veth(InfoVeth::Peer(far_end)))
             .up()
             .controller(index_of(&handle, SECOND_SWITCH).await?);
-        let made = handle.link().add(link.build()).execute().await;
-        made.with_context(|| format!("make the second link to {}", member.name))
+        let created = handle.link().add(link.build()).execute().await;
+        created.with_context(|| format!("create the second link to {}", member.name))
     })?;
     inside(netns, async |handle| {
         set_link(&handle, SECOND, true).await?;
@@ -152,7 +152,7 @@ fn connect_second(router: &File, member: &Member, netns: &File, families: Famili
     })
 }
 
-/// The machine's side: addresses and default routes.
+/// Configures the machine's end of its link: addresses and default routes.
 async fn set_up_end(handle: &Handle, member: &Member, families: Families) -> Result<()> {
     loopback_up(handle).await?;
     set_link(handle, UPLINK, true).await?;
@@ -234,10 +234,10 @@ async fn add_addresses(
     handle: &Handle,
     link: &str,
     families: Families,
-    both: (Ipv4Addr, Ipv6Addr),
+    addresses: (Ipv4Addr, Ipv6Addr),
 ) -> Result<()> {
     let index = index_of(handle, link).await?;
-    for address in families.select(both) {
+    for address in families.select(addresses) {
         let prefix = if address.is_ipv4() { PREFIX } else { PREFIX6 };
         let added = handle.address().add(index, address, prefix).execute().await;
         added.with_context(|| format!("add address {address}/{prefix} to {link}"))?;
@@ -260,10 +260,10 @@ pub(crate) fn probe(work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
 pub(crate) fn probe_bridge() -> Result<()> {
     let probe = || {
         unshare(CloneFlags::CLONE_NEWNET).context("network namespaces")?;
-        let own = File::open("/proc/thread-self/ns/net").context("open the own namespace")?;
+        let own = File::open("/proc/thread-self/ns/net").context("open this thread's namespace")?;
         inside(&own, async |handle| {
-            let made = handle.link().add(LinkBridge::new(SWITCH).build()).execute().await;
-            made.context("links of kind bridge")
+            let created = handle.link().add(LinkBridge::new(SWITCH).build()).execute().await;
+            created.context("links of kind bridge")
         })
     };
     thread::spawn(probe).join().map_err(|_| anyhow!("the probe panicked"))?

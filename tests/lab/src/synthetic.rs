@@ -1,9 +1,10 @@
 //! A single node without a daemon, whose data plane is filled with synthetic records. It measures
 //! the cost of packets with more backends than a machine could run.
 //!
-//! The node has two tasks: a caller, and the only backend of the service at [`Crowd::VIP`]. Every
-//! other service has [`Crowd::BACKENDS`] backends, spread over [`Crowd::PEERS`] nodes that do not
-//! exist. One in [`Crowd::PUBLISHED_EVERY`] of those services also publishes a port.
+//! The node has two tasks: a caller, and the only backend of the service at [`SyntheticNode::VIP`].
+//! Every other service has [`SyntheticNode::BACKENDS`] backends, spread over
+//! [`SyntheticNode::PEERS`] nodes that do not exist. One in [`SyntheticNode::PUBLISHED_EVERY`] of
+//! those services also publishes a port.
 
 use std::{
     fs::{self, File},
@@ -26,7 +27,7 @@ use mesh_types::{
 
 use crate::{
     host::{BPFFS, netns_path},
-    tools, wire,
+    links, tools,
 };
 
 const NETWORK: NetworkId = NetworkId::from_bits(1);
@@ -34,7 +35,7 @@ const VNI: u64 = 5000;
 /// The network's subnet. The VIPs are in its first quarter, and the endpoints in the others.
 const SUBNET: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 0);
 const PREFIX: u8 = 13;
-const GATEWAY: Ipv4Addr = at(1);
+const GATEWAY: Ipv4Addr = address_at(1);
 /// The offsets in the subnet at which the VIPs and the endpoints begin.
 const VIPS: u32 = 1 << 8;
 const ENDPOINTS: u32 = 1 << 17;
@@ -51,25 +52,25 @@ const BACKEND: (&str, u32) = ("backend", 2);
 /// The suffix of the name of the node's namespace.
 const NODE: &str = "node";
 
-const fn at(offset: u32) -> Ipv4Addr {
+const fn address_at(offset: u32) -> Ipv4Addr {
     Ipv4Addr::from_bits(SUBNET.to_bits() + offset)
 }
 
 /// The node and its tasks, which are removed when this value is dropped.
 #[derive(Debug)]
-pub struct Crowd {
+pub struct SyntheticNode {
     name: String,
 }
 
-impl Drop for Crowd {
+impl Drop for SyntheticNode {
     fn drop(&mut self) {
         Self::remove(&self.name);
     }
 }
 
-impl Crowd {
+impl SyntheticNode {
     /// The VIP of the service that answers.
-    pub const VIP: Ipv4Addr = at(VIPS + 1);
+    pub const VIP: Ipv4Addr = address_at(VIPS + 1);
     /// The number of backends of each other service.
     pub const BACKENDS: u32 = 10;
     /// The number of other nodes.
@@ -82,27 +83,27 @@ impl Crowd {
     /// # Errors
     /// When the data plane cannot be loaded, or the records do not fit its default sizes.
     pub fn up(name: &str, services: u16) -> Result<Self> {
-        let crowd = Self::bare(name)?;
-        crowd.inside(|| {
+        let node = Self::without_data_plane(name)?;
+        node.inside(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(crowd.program(services))
+            runtime.block_on(node.program(services))
         })?;
-        Ok(crowd)
+        Ok(node)
     }
 
     /// Builds the namespaces and the uplink, for a caller that brings its own data plane.
     ///
     /// # Errors
     /// When the kernel refuses one of them.
-    pub fn bare(name: &str) -> Result<Self> {
+    pub fn without_data_plane(name: &str) -> Result<Self> {
         Self::remove(name);
-        let crowd = Self { name: name.to_owned() };
+        let node = Self { name: name.to_owned() };
         mesh_linux::ensure_bpffs(&pins(name)).context("mount a bpffs")?;
         for part in [NODE, CALLER.0, BACKEND.0] {
             let netns = format!("{name}-{part}");
-            netns::create(&netns).with_context(|| format!("make the namespace {netns}"))?;
+            netns::create(&netns).with_context(|| format!("create the namespace {netns}"))?;
         }
-        crowd.inside(|| {
+        node.inside(|| {
             tools::ip(&format!(
                 "link set lo up
                  link add eth0 type veth peer name wire0
@@ -113,7 +114,7 @@ impl Crowd {
             ))?;
             Ok(())
         })?;
-        Ok(crowd)
+        Ok(node)
     }
 
     /// Runs `work` on a thread in the node's namespace.
@@ -122,7 +123,7 @@ impl Crowd {
     /// Those of `work`, and when the namespace is gone.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         let node = File::open(self.netns(NODE)).context("open the node's namespace")?;
-        wire::on_thread_in(&node, work)
+        links::on_thread_in(&node, work)
     }
 
     /// The settings of the node's data plane.
@@ -157,7 +158,7 @@ impl Crowd {
             let interface = InterfaceSpec {
                 endpoint: EndpointId::new(number.into())?,
                 ifname: "eth0".to_owned(),
-                address: format!("{}/{PREFIX}", at(ENDPOINTS + number)).parse()?,
+                address: format!("{}/{PREFIX}", address_at(ENDPOINTS + number)).parse()?,
                 address6: None,
                 vni: Some(Vni::new(VNI)?),
                 gateway: GATEWAY.into(),
@@ -246,7 +247,7 @@ fn vtep(node: u8) -> IpAddr {
 /// The records of the nodes, of the networks, and of this node's tasks with their service.
 fn own_records() -> Result<Vec<Record>> {
     let mut records = Vec::new();
-    for number in 1..=1 + Crowd::PEERS {
+    for number in 1..=1 + SyntheticNode::PEERS {
         records.push(Record::Node(NodeRecord {
             id: NodeId::from_bits(number.into()),
             number: NodeNumber::new(number.into())?,
@@ -280,8 +281,8 @@ fn own_records() -> Result<Vec<Record>> {
         id: INGRESS,
         name: "ingress".to_owned(),
         vni: Vni::new(INGRESS_VNI)?,
-        subnet: format!("{}/{PREFIX}", at(INGRESS_OFFSET)).parse()?,
-        gateway: at(INGRESS_OFFSET + 1).into(),
+        subnet: format!("{}/{PREFIX}", address_at(INGRESS_OFFSET)).parse()?,
+        gateway: address_at(INGRESS_OFFSET + 1).into(),
         internal: false,
         ingress: true,
         ..app.clone()
@@ -303,20 +304,20 @@ fn remote_service(number: u32) -> Result<Vec<Record>> {
         let record = ServiceRecord { network: INGRESS, vip: None, ports, ..service(number) };
         records.push(Record::Service(record));
     }
-    for backend in 0..Crowd::BACKENDS {
+    for backend in 0..SyntheticNode::BACKENDS {
         records.extend(remote_task(number, backend)?);
     }
     Ok(records)
 }
 
 fn is_published(service: u32) -> bool {
-    service % Crowd::PUBLISHED_EVERY == 2
+    service % SyntheticNode::PUBLISHED_EVERY == 2
 }
 
 /// The endpoints of a backend on another node.
 fn remote_task(service: u32, backend: u32) -> Result<Vec<Record>> {
-    let number = service * Crowd::BACKENDS + backend;
-    let node = 2 + u64::from(number) % u64::from(Crowd::PEERS);
+    let number = service * SyntheticNode::BACKENDS + backend;
+    let node = 2 + u64::from(number) % u64::from(SyntheticNode::PEERS);
     let own = endpoint(number, service, node)?;
     let mut records = Vec::new();
     if is_published(service) {
@@ -336,7 +337,7 @@ fn service(number: u32) -> ServiceRecord {
         name: format!("s{number}"),
         aliases: Vec::new(),
         mode: EndpointMode::Vip,
-        vip: Some(at(VIPS + number).into()),
+        vip: Some(address_at(VIPS + number).into()),
         vip6: None,
         ports: Vec::new(),
         bindings: Default::default(),
@@ -351,7 +352,7 @@ fn endpoint(number: u32, service: u32, node: u64) -> Result<EndpointRecord> {
         id: EndpointId::new(number.into())?,
         network: NETWORK,
         node: NodeNumber::new(node)?,
-        address: at(ENDPOINTS + number).into(),
+        address: address_at(ENDPOINTS + number).into(),
         address6: None,
         task: TaskId::from_bits(number.into()),
         task_name: format!("s{service}.{number}"),

@@ -1,0 +1,158 @@
+//! Changes a running lab's underlay: cuts, impairs and captures links, partitions the network, and
+//! resets the routers of homes.
+
+use std::{io::Write, net::Ipv4Addr};
+
+use anyhow::{Context, Result};
+
+use super::{Lab, Record};
+use crate::{
+    capture,
+    faults::{Faults, Impairment, Partition},
+    host::DirLock,
+    init, links, machine,
+    shape::{Place, SiteId},
+    site,
+    topology::Member,
+};
+
+impl Lab {
+    /// Cuts or restores a node's underlay link.
+    ///
+    /// # Errors
+    /// When there is no such node, or its machine is down.
+    pub fn set_link(&self, node: &str, up: bool) -> Result<()> {
+        let node = self.node(node)?;
+        let _lock = DirLock::wait(&self.places.run)?;
+        self.ensure_up(&node)?;
+        let far_end = machine::open_netns(&self.name, &self.place(&node).far_end())?;
+        links::set_port(&far_end, &node.name, up)
+    }
+
+    pub(super) fn place(&self, node: &Member) -> Place {
+        self.current_record().layout.place(&node.name)
+    }
+
+    /// Makes the router of a node's home forget its flows, as a restart would. The next packet of
+    /// each flow leaves from another port.
+    ///
+    /// # Errors
+    /// When there is no such node, or it is in no home.
+    pub fn forget_ports(&self, node: &str) -> Result<()> {
+        let _lock = DirLock::wait(&self.places.run)?;
+        site::flush_conntrack(&self.name, self.home_of(node)?)
+    }
+
+    /// Gives the router of a node's home another public address, and returns it. Nothing answers
+    /// at the old one. A second change goes back to the first address, with other ports.
+    ///
+    /// # Errors
+    /// As [`Self::forget_ports`].
+    pub fn change_public_address(&self, node: &str) -> Result<Ipv4Addr> {
+        let _lock = DirLock::wait(&self.places.run)?;
+        let home = self.home_of(node)?;
+        let mut record = Record::read(&self.places)?;
+        let (old, new) = record.layout.renumber(home)?;
+        site::translate(&self.name, &record.layout, home)?;
+        site::release(&self.name, home, old)?;
+        site::flush_conntrack(&self.name, home)?;
+        self.apply_faults(&record)?;
+        init::update_hosts(&self.places, &record)?;
+        Ok(new)
+    }
+
+    fn home_of(&self, node: &str) -> Result<SiteId> {
+        let shape = self.shape(node)?;
+        let home = self.current_record().layout.home_of(node);
+        home.with_context(|| format!("{node} has the shape {shape}: only a home has such a router"))
+    }
+
+    /// Splits the underlay into groups of machines that cannot reach each other, replacing any
+    /// earlier partition. With `one_way`, only packets from the first group to the others are
+    /// dropped. A machine in no group is not affected. The client is behind the router, so cutting
+    /// off the router cuts off the client too.
+    ///
+    /// # Errors
+    /// Fails without changing anything if there are fewer than two groups, or a name is unknown or
+    /// repeated.
+    pub fn partition(&self, groups: &[Vec<String>], one_way: bool) -> Result<()> {
+        let _lock = DirLock::wait(&self.places.run)?;
+        let mut record = Record::read(&self.places)?;
+        record.faults.partition = Some(Partition::new(groups, one_way, &record.members())?);
+        self.apply_faults(&record)
+    }
+
+    /// Ends the partition, if there is one. Impaired links stay impaired.
+    ///
+    /// # Errors
+    /// When the drop rules cannot be updated.
+    pub fn heal(&self) -> Result<()> {
+        let _lock = DirLock::wait(&self.places.run)?;
+        let mut record = Record::read(&self.places)?;
+        record.faults.partition = None;
+        self.apply_faults(&record)
+    }
+
+    /// Installs the record's drop rules, and persists the record.
+    pub(super) fn apply_faults(&self, record: &Record) -> Result<()> {
+        record.faults.apply(&self.name, &record.layout)?;
+        record.write(&self.places)
+    }
+
+    /// Impairs a node's link, replacing any earlier impairment.
+    ///
+    /// # Errors
+    /// Fails without changing anything if the node does not exist or is down, or the host cannot
+    /// apply the impairment.
+    pub fn impair(&self, node: &str, impairment: Impairment) -> Result<()> {
+        let node = self.node(node)?;
+        impairment.check()?;
+        let _lock = DirLock::wait(&self.places.run)?;
+        self.ensure_up(&node)?;
+        let mut record = Record::read(&self.places)?;
+        record.faults.impaired.insert(node.name.clone(), impairment);
+        record.faults.impair_link(&self.name, &record.layout, &node.name)?;
+        self.apply_faults(&record)?;
+        self.start_delay(&record.faults, &node.name)
+    }
+
+    /// Starts the process that delays a node's link, if it needs one. It reads the lab's record.
+    pub(super) fn start_delay(&self, faults: &Faults, node: &str) -> Result<()> {
+        if faults.impaired.get(node).is_some_and(Impairment::needs_process) {
+            machine::start_helper(&self.record.meshctl, &self.name, &self.places, "delay", node)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the impairment of a node's link.
+    ///
+    /// # Errors
+    /// When there is no such node, or its machine is down.
+    pub fn clear(&self, node: &str) -> Result<()> {
+        let node = self.node(node)?;
+        let _lock = DirLock::wait(&self.places.run)?;
+        self.ensure_up(&node)?;
+        let mut record = Record::read(&self.places)?;
+        record.faults.clear_link(&self.name, &record.layout, &node.name)?;
+        self.apply_faults(&record)
+    }
+
+    /// Writes the packets of a node's underlay link to `out` as pcap, until `stop` is readable.
+    ///
+    /// # Errors
+    /// When there is no such node, its machine is down, or writing to `out` fails.
+    pub fn capture(
+        &self,
+        node: &str,
+        out: &mut (dyn Write + Send),
+        stop: std::os::fd::BorrowedFd<'_>,
+    ) -> Result<()> {
+        let node = self.node(node)?;
+        self.ensure_up(&node)?;
+        let netns = machine::open_netns(&self.name, &node.name)?;
+        let place = self.place(&node);
+        let link_type = if place == Place::Vpn { capture::RAW } else { capture::ETHERNET };
+        links::on_thread_in(&netns, || capture::run(place.link(), link_type, out, stop))
+            .with_context(|| format!("capture on {}", node.name))
+    }
+}
