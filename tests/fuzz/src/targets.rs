@@ -55,7 +55,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "log", run: mesh_executor::fuzz::log_line, seeds: log_seeds },
 ];
 
-fn text_of(seeds: &[&str]) -> Vec<Vec<u8>> {
+fn seeds_from_text(seeds: &[&str]) -> Vec<Vec<u8>> {
     seeds.iter().map(|seed| seed.as_bytes().to_vec()).collect()
 }
 
@@ -70,7 +70,7 @@ fn parts(mut data: &[u8]) -> Vec<&[u8]> {
     parts
 }
 
-fn joined(parts: &[Vec<u8>]) -> Vec<u8> {
+fn join_parts(parts: &[Vec<u8>]) -> Vec<u8> {
     let part = |part: &Vec<u8>| [&[part.len() as u8], &part[..]].concat();
     parts.iter().flat_map(part).collect()
 }
@@ -100,18 +100,18 @@ fn gossip(data: &[u8]) {
     let mut gossip = Gossip::new(config, now, [1; 32]);
     let expected: BTreeMap<_, _> = MEMBERS
         .map(member)
-        .map(|of| (of.number, Expected { id: of.id, address: of.address }))
+        .map(|peer| (peer.number, Expected { id: peer.id, address: peer.address }))
         .collect();
     gossip.set_members(now, expected.clone());
-    let mut sealer = Sealer::new(CLUSTER, keys(), [3; 16]);
+    let mut encryptor = Sealer::new(CLUSTER, keys(), [3; 16]);
     for (n, part) in parts(data).into_iter().enumerate() {
         now += Duration::from_millis(20);
         match n % 4 {
             0 => drop(gossip.handle_datagram(now, part)),
             1 => drop(gossip.handle_sync(now, NodeId::from_bits(2), part)),
             _ => {
-                let sealed = sealer.seal(part).expect("one byte says how long it is");
-                let _ = gossip.handle_datagram(now, &sealed);
+                let encrypted = encryptor.seal(part).expect("a part has at most 255 bytes");
+                let _ = gossip.handle_datagram(now, &encrypted);
             }
         }
         gossip.handle_timer(now);
@@ -119,8 +119,8 @@ fn gossip(data: &[u8]) {
         while gossip.poll_event().is_some() {}
     }
     for view in gossip.members() {
-        let of = expected.get(&view.member.number).expect("nobody else is a member");
-        assert_eq!(of.id, view.member.id);
+        let peer = expected.get(&view.member.number).expect("only expected nodes are members");
+        assert_eq!(peer.id, view.member.id);
     }
 }
 
@@ -140,13 +140,13 @@ fn gossip_seeds() -> Vec<Vec<u8>> {
             gossip.set_members(
                 now,
                 expected
-                    .map(|of| (of.number, Expected { id: of.id, address: of.address }))
+                    .map(|peer| (peer.number, Expected { id: peer.id, address: peer.address }))
                     .collect(),
             );
             gossip
         })
         .collect();
-    let (mut seeds, mut opener) = (Vec::new(), Sealer::new(CLUSTER, keys(), [9; 16]));
+    let (mut seeds, mut decryptor) = (Vec::new(), Sealer::new(CLUSTER, keys(), [9; 16]));
     for _ in 0..40 {
         now += Duration::from_millis(50);
         let mut sent = Vec::new();
@@ -156,14 +156,14 @@ fn gossip_seeds() -> Vec<Vec<u8>> {
                 sent.push(datagram);
             }
             while let Some(call) = gossip.poll_sync() {
-                seeds.push(joined(&[Vec::new(), call.request]));
+                seeds.push(join_parts(&[Vec::new(), call.request]));
             }
         }
         for (to, datagram) in sent {
-            if let Ok(plain) = opener.open(&datagram) {
-                seeds.push(joined(&[datagram.clone(), Vec::new(), plain]));
+            if let Ok(plain) = decryptor.open(&datagram) {
+                seeds.push(join_parts(&[datagram.clone(), Vec::new(), plain]));
             }
-            if let Some(gossip) = all.iter_mut().find(|of| of.identity().address == to) {
+            if let Some(gossip) = all.iter_mut().find(|peer| peer.identity().address == to) {
                 let _ = gossip.handle_datagram(now, &datagram);
             }
         }
@@ -188,7 +188,7 @@ fn command_seeds() -> Vec<Vec<u8>> {
     let named = |commands: Vec<Command>| {
         commands
             .iter()
-            .flat_map(|command| rmp_serde::to_vec_named(command).expect("it encodes"))
+            .flat_map(|command| rmp_serde::to_vec_named(command).expect("a command encodes"))
             .collect()
     };
     mesh_control::fuzz::examples().into_iter().map(named).collect()
@@ -204,19 +204,22 @@ fn api(data: &[u8]) {
 }
 
 fn api_seeds() -> Vec<Vec<u8>> {
-    let of = |kind: u8, text: &str| [&[kind], text.as_bytes()].concat();
+    let seed = |kind: u8, text: &str| [&[kind], text.as_bytes()].concat();
     vec![
-        of(0, include_str!("../seeds/service.json")),
-        of(1, include_str!("../seeds/network.json")),
-        of(1, include_str!("../seeds/network-ipv6.json")),
-        of(2, r#"{"Name":"n","Role":"worker","Availability":"drain","Labels":{"a":"b"}}"#),
-        of(3, include_str!("../seeds/init.json")),
-        of(4, r#"{"JoinToken":"SWMTKN-1-x","RemoteAddrs":["192.0.2.1:2377"],"AdvertiseAddr":""}"#),
+        seed(0, include_str!("../seeds/service.json")),
+        seed(1, include_str!("../seeds/network.json")),
+        seed(1, include_str!("../seeds/network-ipv6.json")),
+        seed(2, r#"{"Name":"n","Role":"worker","Availability":"drain","Labels":{"a":"b"}}"#),
+        seed(3, include_str!("../seeds/init.json")),
+        seed(
+            4,
+            r#"{"JoinToken":"SWMTKN-1-x","RemoteAddrs":["192.0.2.1:2377"],"AdvertiseAddr":""}"#,
+        ),
     ]
 }
 
 fn container_seeds() -> Vec<Vec<u8>> {
-    text_of(&[include_str!("../seeds/container.json"), r#"{"Image":"a","Cmd":"b"}"#])
+    seeds_from_text(&[include_str!("../seeds/container.json"), r#"{"Image":"a","Cmd":"b"}"#])
 }
 
 fn config(data: &[u8]) {
@@ -269,7 +272,7 @@ fn balancing(text: &str) {
 
 fn text_seeds() -> Vec<Vec<u8>> {
     let token = JoinToken::new(b"a root", [9; 16]).to_string();
-    text_of(&[
+    seeds_from_text(&[
         &format!("0{token}"),
         r#"1{"label":{"a=b":true},"name":["web"]}"#,
         "2/raft/append",
@@ -331,7 +334,7 @@ fn upstream_seeds() -> Vec<Vec<u8>> {
     reply[7] = 1;
     reply[11] = 0;
     reply.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 192, 0, 2, 1]);
-    vec![joined(&[query, reply])]
+    vec![join_parts(&[query, reply])]
 }
 
 /// Rules that are accepted must mean the same once printed, and an error must be printable.
@@ -346,7 +349,7 @@ fn rules(data: &[u8]) {
 }
 
 fn rule_seeds() -> Vec<Vec<u8>> {
-    text_of(&[
+    seeds_from_text(&[
         "none",
         "api:5432, service=any, stack=shop:1-9/udp\nlabel=tier=web, container=box:9/sctp",
         "192.0.2.0/24:80, [2001:db8::/32]:443, 2001:db8::1:443/128, own-node, outside, any",
@@ -361,7 +364,7 @@ fn template(data: &[u8]) {
 }
 
 fn template_seeds() -> Vec<Vec<u8>> {
-    text_of(&[
+    seeds_from_text(&[
         "table {{.ID}}\\t{{.Name}}",
         r#"{{range $i, $p := .Ports}}{{if gt $i 0}}, {{end}}{{$p | upper}}{{else}}-{{end}}"#,
         r#"{{with .Spec}}{{json .Labels}}{{index .Labels "x"}}{{end}}{{/* x */}}"#,
@@ -371,7 +374,7 @@ fn template_seeds() -> Vec<Vec<u8>> {
 }
 
 fn stack_seeds() -> Vec<Vec<u8>> {
-    text_of(&[
+    seeds_from_text(&[
         "services:\n  web:\n    image: a:${A:-1}\n    ports: [80:80, {target: 1}]\n    \
          volumes: ['./a:/b:ro']\n    environment: [A=1, B]\n",
         "x: &x {image: a}\nservices: {a: {<<: *x, deploy: {replicas: 0x2}, ulimits: {core: 1}}}",
@@ -381,5 +384,5 @@ fn stack_seeds() -> Vec<Vec<u8>> {
 }
 
 fn log_seeds() -> Vec<Vec<u8>> {
-    text_of(&[r#"{"log":"a line\n","stream":"stderr","time":"2026-01-02T03:04:05.678Z"}"#])
+    seeds_from_text(&[r#"{"log":"a line\n","stream":"stderr","time":"2026-01-02T03:04:05.678Z"}"#])
 }

@@ -7,12 +7,14 @@
 
 #![forbid(unsafe_code)]
 
-mod dice;
+mod deprecated;
 mod record;
+mod rng;
 mod search;
 
-pub use dice::Dice;
+pub use deprecated::*;
 pub use record::Recorder;
+pub use rng::SeededRng;
 pub use search::{Unexplained, check};
 
 /// A client's action on a register. Each value should be written only once: then a read identifies

@@ -10,7 +10,7 @@ use crate::{Action, Operation};
 
 /// The most states that the search visits before it gives up. That takes a few seconds and a few
 /// hundred megabytes.
-const TRIED_MAX: usize = 4_000_000;
+const VISITED_MAX: usize = 4_000_000;
 /// The most operations that an error message shows.
 const SHOWN_MAX: usize = 40;
 
@@ -26,8 +26,10 @@ pub enum Unexplained {
 impl fmt::Display for Unexplained {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Impossible(story) => f.write_str(story),
-            Self::GaveUp => write!(f, "undecided after {TRIED_MAX} steps: the history is too long"),
+            Self::Impossible(message) => f.write_str(message),
+            Self::GaveUp => {
+                write!(f, "undecided after {VISITED_MAX} steps: the history is too long")
+            }
         }
     }
 }
@@ -43,20 +45,20 @@ pub fn check<V: Clone + Eq + Hash + Debug>(
     operations: &[Operation<V>],
 ) -> Result<(), Unexplained> {
     let mut relevant: Vec<&Operation<V>> =
-        operations.iter().filter(|operation| matters(operation, operations)).collect();
+        operations.iter().filter(|operation| is_relevant(operation, operations)).collect();
     relevant.sort_by_key(|operation| operation.called);
     Search::new(initial, &relevant).run()
 }
 
 /// Whether the search must consider an operation. An unanswered operation whose effect no other
 /// operation observed can be treated as if it never happened.
-fn matters<V: Eq>(operation: &Operation<V>, all: &[Operation<V>]) -> bool {
-    let (Action::Write(put) | Action::Swap { to: put, .. }) = &operation.action else {
+fn is_relevant<V: Eq>(operation: &Operation<V>, all: &[Operation<V>]) -> bool {
+    let (Action::Write(written) | Action::Swap { to: written, .. }) = &operation.action else {
         return operation.answered.is_some();
     };
     operation.answered.is_some()
         || all.iter().any(|other| match &other.action {
-            Action::Read(seen) | Action::Swap { from: seen, .. } => seen == put,
+            Action::Read(seen) | Action::Swap { from: seen, .. } => seen == written,
             Action::Write(_) => false,
         })
 }
@@ -65,7 +67,7 @@ fn matters<V: Eq>(operation: &Operation<V>, all: &[Operation<V>]) -> bool {
 fn step<V: Clone + Eq>(value: &V, action: &Action<V>) -> Option<V> {
     match action {
         Action::Read(seen) => (seen == value).then(|| value.clone()),
-        Action::Write(put) => Some(put.clone()),
+        Action::Write(written) => Some(written.clone()),
         Action::Swap { from, to } => (from == value).then(|| to.clone()),
     }
 }
@@ -114,9 +116,9 @@ impl<'a, V: Clone + Eq + Hash + Debug> Search<'a, V> {
         let mut timed = Vec::new();
         for (index, operation) in operations.iter().enumerate() {
             timed.push((operation.called, Event::Call(index)));
-            timed.extend(operation.answered.map(|at| (at, Event::Answer(index))));
+            timed.extend(operation.answered.map(|position| (position, Event::Answer(index))));
         }
-        timed.sort_by_key(|(at, _)| *at);
+        timed.sort_by_key(|(position, _)| *position);
         let events: Vec<Event> = timed.into_iter().map(|(_, event)| event).collect();
         let mut answer_of = vec![None; operations.len()];
         for (position, event) in events.iter().enumerate() {
@@ -124,12 +126,12 @@ impl<'a, V: Clone + Eq + Hash + Debug> Search<'a, V> {
                 answer_of[*operation] = Some(position);
             }
         }
-        let places = events.len() + 1;
+        let slots = events.len() + 1;
         Self {
             operations,
             answer_of,
-            next: (0..places).map(|at| (at + 1) % places).collect(),
-            previous: (0..places).map(|at| (at + places - 1) % places).collect(),
+            next: (0..slots).map(|position| (position + 1) % slots).collect(),
+            previous: (0..slots).map(|position| (position + slots - 1) % slots).collect(),
             placed: Placed(vec![0; operations.len().div_ceil(64)]),
             value: initial,
             events,
@@ -140,55 +142,55 @@ impl<'a, V: Clone + Eq + Hash + Debug> Search<'a, V> {
         self.events.len()
     }
 
-    fn unlink(&mut self, at: usize) {
-        let (previous, next) = (self.previous[at], self.next[at]);
+    fn unlink(&mut self, position: usize) {
+        let (previous, next) = (self.previous[position], self.next[position]);
         self.next[previous] = next;
         self.previous[next] = previous;
     }
 
     /// Undoes the last [`Self::unlink`] that is not undone yet.
-    fn relink(&mut self, at: usize) {
-        let (previous, next) = (self.previous[at], self.next[at]);
-        self.next[previous] = at;
-        self.previous[next] = at;
+    fn relink(&mut self, position: usize) {
+        let (previous, next) = (self.previous[position], self.next[position]);
+        self.next[previous] = position;
+        self.previous[next] = position;
     }
 
     fn run(mut self) -> Result<(), Unexplained> {
         let mut required = self.answer_of.iter().flatten().count();
         // For backtracking: the position of each placed call, and the register's value before it.
         let mut path: Vec<(usize, V)> = Vec::new();
-        let mut tried: HashSet<(Placed, V)> = HashSet::new();
+        let mut visited: HashSet<(Placed, V)> = HashSet::new();
         let mut furthest: (usize, Placed, V, usize) =
             (0, self.placed.clone(), self.value.clone(), self.next[self.head()]);
-        let mut at = self.next[self.head()];
+        let mut position = self.next[self.head()];
         while required > 0 {
-            match self.events[at] {
+            match self.events[position] {
                 Event::Call(operation) => {
                     let after = step(&self.value, &self.operations[operation].action);
                     self.placed.set(operation, true);
-                    let new = after.filter(|v| tried.insert((self.placed.clone(), v.clone())));
+                    let new = after.filter(|v| visited.insert((self.placed.clone(), v.clone())));
                     let Some(after) = new else {
                         self.placed.set(operation, false);
-                        at = self.next[at];
+                        position = self.next[position];
                         continue;
                     };
-                    if tried.len() > TRIED_MAX {
+                    if visited.len() > VISITED_MAX {
                         return Err(Unexplained::GaveUp);
                     }
-                    path.push((at, std::mem::replace(&mut self.value, after)));
-                    self.unlink(at);
+                    path.push((position, std::mem::replace(&mut self.value, after)));
+                    self.unlink(position);
                     if let Some(answer) = self.answer_of[operation] {
                         self.unlink(answer);
                         required -= 1;
                     }
-                    at = self.next[self.head()];
+                    position = self.next[self.head()];
                 }
                 Event::Answer(_) => {
                     if path.len() > furthest.0 || furthest.0 == 0 {
-                        furthest = (path.len(), self.placed.clone(), self.value.clone(), at);
+                        furthest = (path.len(), self.placed.clone(), self.value.clone(), position);
                     }
                     let Some((call, before)) = path.pop() else {
-                        return Err(Unexplained::Impossible(self.story(&furthest)));
+                        return Err(Unexplained::Impossible(self.describe_failure(&furthest)));
                     };
                     let Event::Call(operation) = self.events[call] else { continue };
                     self.value = before;
@@ -198,7 +200,7 @@ impl<'a, V: Clone + Eq + Hash + Debug> Search<'a, V> {
                         required += 1;
                     }
                     self.relink(call);
-                    at = self.next[call];
+                    position = self.next[call];
                 }
             }
         }
@@ -206,9 +208,9 @@ impl<'a, V: Clone + Eq + Hash + Debug> Search<'a, V> {
     }
 
     /// Describes the point at which the longest attempt got stuck.
-    fn story(&self, furthest: &(usize, Placed, V, usize)) -> String {
+    fn describe_failure(&self, furthest: &(usize, Placed, V, usize)) -> String {
         let (count, placed, value, stuck) = furthest;
-        let mut story = format!(
+        let mut message = format!(
             "no order explains the history: after {count} of {} operations the register holds \
              {value:?}, and none of these can come next:",
             self.operations.len()
@@ -219,13 +221,14 @@ impl<'a, V: Clone + Eq + Hash + Debug> Search<'a, V> {
         let open: Vec<usize> = (0..self.operations.len()).filter(called_before).collect();
         for operation in open.iter().take(SHOWN_MAX) {
             let Operation { called, answered, action } = self.operations[*operation];
-            let answered = answered.map_or_else(|| "never".to_owned(), |at| at.to_string());
-            story += &format!("\n  {action:?}, called at {called}, answered {answered}");
+            let answered =
+                answered.map_or_else(|| "never".to_owned(), |position| position.to_string());
+            message += &format!("\n  {action:?}, called at {called}, answered {answered}");
         }
         if open.len() > SHOWN_MAX {
-            story += &format!("\n  and {} more", open.len() - SHOWN_MAX);
+            message += &format!("\n  and {} more", open.len() - SHOWN_MAX);
         }
-        story
+        message
     }
 }
 

@@ -1,7 +1,7 @@
 //! Known good and known bad histories, and many random ones.
 
 use super::*;
-use crate::Dice;
+use crate::SeededRng;
 
 use Action::{Read, Swap, Write};
 
@@ -19,7 +19,7 @@ fn good_histories() {
         ("nothing", vec![]),
         ("one after the other", vec![op(0, 1, Write(1)), op(2, 3, Read(1)), op(4, 5, Write(2))]),
         (
-            "a read beside a write sees either",
+            "a read concurrent with a write sees either value",
             vec![op(0, 9, Write(1)), op(1, 2, Read(0)), op(3, 4, Read(1))],
         ),
         (
@@ -32,7 +32,7 @@ fn good_histories() {
             vec![lost(0, Write(7)), op(1, 2, Write(1)), op(3, 4, Read(7)), op(5, 6, Write(2))],
         ),
         (
-            "writes beside each other in either order",
+            "concurrent writes in either order",
             vec![op(0, 5, Write(1)), op(1, 4, Write(2)), op(6, 7, Read(1)), op(8, 9, Read(1))],
         ),
         (
@@ -44,7 +44,7 @@ fn good_histories() {
             ],
         ),
         (
-            "a lost swap that another stands on",
+            "a lost swap that another depends on",
             vec![lost(0, Swap { from: 0, to: 1 }), op(3, 4, Swap { from: 1, to: 2 })],
         ),
     ];
@@ -91,8 +91,8 @@ fn bad_histories() {
         ),
     ];
     for (name, history) in cases {
-        let said = check(0, &history).expect_err(name).to_string();
-        assert!(said.contains("no order explains"), "{name}: {said}");
+        let message = check(0, &history).expect_err(name).to_string();
+        assert!(message.contains("no order explains"), "{name}: {message}");
     }
 }
 
@@ -108,20 +108,20 @@ fn the_message_shows_where_it_fails() {
 
 /// Generates a linearizable history: each operation takes effect at one moment, which is widened to
 /// an interval. Some responses are lost.
-fn random(dice: &mut Dice, count: u32) -> Vec<Operation<u32>> {
+fn random(rng: &mut SeededRng, count: u32) -> Vec<Operation<u32>> {
     let mut value = 0;
     let mut history = Vec::new();
     for number in 1..=count {
         let moment = u64::from(number) * 100;
-        let (called, answered) = (moment - dice.below(400).min(moment), moment + dice.below(400));
-        let put = number;
-        let action = match dice.below(4) {
-            0 => Write(put),
-            1 => Swap { from: value, to: put },
+        let (called, answered) = (moment - rng.below(400).min(moment), moment + rng.below(400));
+        let written = number;
+        let action = match rng.below(4) {
+            0 => Write(written),
+            1 => Swap { from: value, to: written },
             _ => Read(value),
         };
-        let lost = dice.below(10) == 0 && !matches!(action, Read(_));
-        if !lost || dice.below(2) == 0 {
+        let lost = rng.below(10) == 0 && !matches!(action, Read(_));
+        if !lost || rng.below(2) == 0 {
             value = step(&value, &action).unwrap_or(value);
         }
         let answered = (!lost).then_some(answered);
@@ -133,8 +133,8 @@ fn random(dice: &mut Dice, count: u32) -> Vec<Operation<u32>> {
 #[test]
 fn random_histories_pass_and_stale_reads_fail() {
     for seed in 0..60 {
-        let mut dice = Dice::new(seed);
-        let mut history = random(&mut dice, 120);
+        let mut rng = SeededRng::new(seed);
+        let mut history = random(&mut rng, 120);
         assert_eq!(check(0, &history), Ok(()), "seed {seed}");
         // After a later write, a read of an earlier value must be rejected.
         let last = history.iter().rev().find_map(|operation| match operation.action {
@@ -145,11 +145,11 @@ fn random_histories_pass_and_stale_reads_fail() {
         history.push(op(100_000, 100_001, Write(1_000)));
         history.push(op(100_002, 100_003, Read(stale)));
         // The exception is an unanswered write of that value, which may take effect last.
-        let puts = |o: &Operation<u32>| match o.action {
-            Write(put) | Swap { to: put, .. } => put == stale,
+        let writes_stale = |o: &Operation<u32>| match o.action {
+            Write(written) | Swap { to: written, .. } => written == stale,
             Read(_) => false,
         };
-        if !history.iter().any(|o| o.answered.is_none() && puts(o)) {
+        if !history.iter().any(|o| o.answered.is_none() && writes_stale(o)) {
             assert!(check(0, &history).is_err(), "seed {seed}");
         }
     }

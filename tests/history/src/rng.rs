@@ -2,9 +2,9 @@
 
 /// A deterministic random number generator for simulations (splitmix64).
 #[derive(Debug, Clone)]
-pub struct Dice(u64);
+pub struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     /// Creates a generator. Equal seeds give equal sequences.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
