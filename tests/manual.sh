@@ -1,7 +1,7 @@
 # Functions for the commands of tests/manual.txt. The pages' commands run after this file too.
 
 # The stock CLI watches each changed service for five seconds, and an update watches each new task
-# as long. That adds minutes, so both are cut short, unless MESH_TESTS_ATTACHED is set.
+# equally long. That adds minutes, so both waits are shortened unless MESH_TESTS_ATTACHED is set.
 hurried() {
     if [ -n "$MESH_TESTS_ATTACHED" ] || [[ "$*" != *' service '@(create|update|scale|rollback)' '* ]]; then
         command "$@"
@@ -43,7 +43,7 @@ install_compose() {
         ln -sf "$REPOSITORY/target/peers/docker/package/usr/libexec/docker/cli-plugins" "$DOCKER_CONFIG"
 }
 
-# renew NODE: a new machine with an empty disk takes its name and address.
+# renew NODE: replaces NODE with a new machine of the same name and address, with an empty disk.
 renew() {
     meshctl lab node "$1" crash && rm -r --one-file-system "/var/lib/mesh-lab/${MESH_LAB:?}/${1:?}" &&
         meshctl lab node "$1" start

@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { Cluster, large, shop } from "./cluster.js";
 import { startBrowser, startDashboard } from "./harness.js";
 
-/** On a busy machine, meshctl may keep a view for 30 seconds. */
+/** On a busy machine, meshctl may cache a view for 30 seconds. */
 const STEP_TIMEOUT_MS = 90_000;
 const MARKUP = "<img src=x onerror=alert(1)>";
 

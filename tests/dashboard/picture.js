@@ -1,4 +1,4 @@
-// Renews docs/pictures/dashboard.png from a made-up cluster: `npm run picture`.
+// Regenerates docs/pictures/dashboard.png from a made-up cluster: `npm run picture`.
 
 import { shop } from "./cluster.js";
 import { startBrowser, startDashboard } from "./harness.js";

@@ -29,7 +29,7 @@ pub const SOON: Duration = Duration::from_secs(20);
 
 /// A command that runs longer is killed, since a client may wait forever for a state that is never
 /// reached.
-const COMMAND_MAX: Duration = Duration::from_secs(180);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A lab and the tools to handle its cluster.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub struct Cluster {
     /// The lab.
     pub lab: Lab,
     /// How long the lab took to come up.
-    pub up_took: Duration,
+    pub startup_time: Duration,
     /// Whether its networks are unencrypted.
     clear: bool,
     /// Whether its networks have IPv6 beside IPv4.
@@ -48,7 +48,7 @@ pub struct Cluster {
 
 /// The exit status and output of a finished command.
 #[derive(Debug, Clone)]
-pub struct Ran {
+pub struct CommandResult {
     command: String,
     /// Its exit status; 128 + n when signal n ended it.
     pub status: i32,
@@ -58,7 +58,7 @@ pub struct Ran {
     pub stderr: String,
 }
 
-impl Ran {
+impl CommandResult {
     /// Returns the standard output, trimmed.
     ///
     /// # Errors
@@ -77,9 +77,12 @@ impl Ran {
     pub fn refused(self, words: &[&str]) -> Result<()> {
         let Self { command, status, stdout, stderr } = self;
         ensure!(status != 0, "{command}: not refused; it printed {stdout:?}");
-        let said = stderr.to_lowercase();
+        let lowercase = stderr.to_lowercase();
         for word in words {
-            ensure!(said.contains(&word.to_lowercase()), "{command}: {stderr:?} lacks {word:?}");
+            ensure!(
+                lowercase.contains(&word.to_lowercase()),
+                "{command}: {stderr:?} lacks {word:?}"
+            );
         }
         Ok(())
     }
@@ -89,27 +92,27 @@ impl Ran {
 ///
 /// # Errors
 /// Fails if the command cannot be started or times out.
-pub fn run(mut command: Command, stdin: &[u8]) -> Result<Ran> {
-    let shown = format!("{command:?}").replace('"', "");
+pub fn run(mut command: Command, stdin: &[u8]) -> Result<CommandResult> {
+    let command_line = format!("{command:?}").replace('"', "");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().with_context(|| format!("start {shown}"))?;
+    let mut child = command.spawn().with_context(|| format!("start {command_line}"))?;
     if let Some(mut pipe) = child.stdin.take() {
-        // A command that does not read its input is no failure.
+        // A command that does not read its input has not failed.
         let _ = pipe.write_all(stdin);
     }
     let pid = Pid::from_raw(child.id().try_into()?);
     let (ended, end) = mpsc::channel::<()>();
-    let watch = thread::spawn(move || {
-        let hangs = end.recv_timeout(COMMAND_MAX) == Err(RecvTimeoutError::Timeout);
+    let watchdog = thread::spawn(move || {
+        let hangs = end.recv_timeout(COMMAND_TIMEOUT) == Err(RecvTimeoutError::Timeout);
         hangs && kill(pid, Signal::SIGKILL).is_ok()
     });
-    let output = child.wait_with_output().with_context(|| format!("wait for {shown}"))?;
+    let output = child.wait_with_output().with_context(|| format!("wait for {command_line}"))?;
     drop(ended);
-    let killed = watch.join().unwrap_or_default();
-    ensure!(!killed, "{shown}: did not end within {} s", COMMAND_MAX.as_secs());
+    let killed = watchdog.join().unwrap_or_default();
+    ensure!(!killed, "{command_line}: did not end within {} s", COMMAND_TIMEOUT.as_secs());
     let signal = std::os::unix::process::ExitStatusExt::signal(&output.status).unwrap_or(0);
-    Ok(Ran {
-        command: shown,
+    Ok(CommandResult {
+        command: command_line,
         status: output.status.code().unwrap_or(128 + signal),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -178,27 +181,27 @@ pub fn binaries() -> Result<PathBuf> {
 /// Retries `attempt` until it succeeds.
 ///
 /// # Errors
-/// Returns the last error once `within` has passed.
+/// Returns the last error once `timeout` has passed.
 pub fn eventually<T>(
     what: &str,
-    within: Duration,
+    timeout: Duration,
     mut attempt: impl FnMut() -> Result<T>,
 ) -> Result<T> {
-    let deadline = Instant::now() + within;
+    let deadline = Instant::now() + timeout;
     loop {
         match attempt() {
             Err(_) if Instant::now() < deadline => thread::sleep(Duration::from_millis(50)),
-            Err(e) => return Err(e.context(format!("{what}: not within {within:?}"))),
+            Err(e) => return Err(e.context(format!("{what}: not within {timeout:?}"))),
             done => return done,
         }
     }
 }
 
 impl Cluster {
-    /// Wraps a lab that took `up_took` to come up. `clear` makes its networks unencrypted.
+    /// Wraps a lab that took `startup_time` to come up. `clear` makes its networks unencrypted.
     #[must_use]
-    pub fn new(lab: Lab, up_took: Duration, clear: bool) -> Self {
-        Self { lab, up_took, clear, ipv6: false, wire: None }
+    pub fn new(lab: Lab, startup_time: Duration, clear: bool) -> Self {
+        Self { lab, startup_time, clear, ipv6: false, wire: None }
     }
 
     /// Sets whether [`Self::network`] creates dual-stack networks.
@@ -214,7 +217,7 @@ impl Cluster {
 
     /// Attaches the packet capture of the underlay.
     #[must_use]
-    pub fn tapped(self, wire: Option<Wire>) -> Self {
+    pub fn with_wire(self, wire: Option<Wire>) -> Self {
         Self { wire, ..self }
     }
 
@@ -223,7 +226,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the underlay is not being captured.
     pub fn wire(&self) -> Result<&Wire> {
-        self.wire.as_ref().context("nobody listens to the underlay")
+        self.wire.as_ref().context("the underlay is not being captured")
     }
 
     /// Takes the packet capture, so that it can continue until the lab is down.
@@ -240,7 +243,7 @@ impl Cluster {
         mtu - if self.clear { 50 } else { 92 } - v6
     }
 
-    /// Whether its networks are clear.
+    /// Whether its networks are unencrypted.
     pub(crate) fn is_clear(&self) -> bool {
         self.clear
     }
@@ -256,7 +259,7 @@ impl Cluster {
     ///
     /// # Errors
     /// When it cannot be started.
-    pub fn meshctl(&self, node: &str, line: &str) -> Result<Ran> {
+    pub fn meshctl(&self, node: &str, line: &str) -> Result<CommandResult> {
         let mut command = self.host_command(self.lab.meshctl().to_owned(), node);
         command.args(line.split_whitespace());
         run(command, b"")
@@ -266,7 +269,7 @@ impl Cluster {
     ///
     /// # Errors
     /// When it cannot be started.
-    pub fn docker(&self, node: &str, line: &str) -> Result<Ran> {
+    pub fn docker(&self, node: &str, line: &str) -> Result<CommandResult> {
         let mut command = self.host_command("docker".into(), node);
         command.args(line.split_whitespace());
         run(command, b"")
@@ -276,10 +279,10 @@ impl Cluster {
     ///
     /// # Errors
     /// When it cannot be started.
-    pub fn client(&self, program: &str, node: &str, words: &[&str]) -> Result<Ran> {
+    pub fn client(&self, program: &str, node: &str, args: &[&str]) -> Result<CommandResult> {
         let meshctl = (program == "meshctl").then(|| self.lab.meshctl().to_owned());
         let mut command = self.host_command(meshctl.unwrap_or_else(|| program.into()), node);
-        command.args(words);
+        command.args(args);
         run(command, b"")
     }
 
@@ -287,7 +290,7 @@ impl Cluster {
     ///
     /// # Errors
     /// When it cannot be started.
-    pub fn in_task(&self, task: &str, command: &[&str]) -> Result<Ran> {
+    pub fn in_task(&self, task: &str, command: &[&str]) -> Result<CommandResult> {
         let mut exec = self.host_command(self.lab.meshctl().to_owned(), "m1");
         exec.args(["task", "exec", task, "--"]).args(command);
         run(exec, b"")
@@ -305,7 +308,7 @@ impl Cluster {
     ///
     /// # Errors
     /// When it cannot be started.
-    pub fn on(&self, machine: &str, command: &[&str]) -> Result<Ran> {
+    pub fn on(&self, machine: &str, command: &[&str]) -> Result<CommandResult> {
         run(self.lab.exec(machine, command), b"")
     }
 
@@ -317,10 +320,10 @@ impl Cluster {
         // Only the client sends the marker. A node's request would cross the underlay unencrypted,
         // like that of any outside host, and the capture would report a leak.
         let word = if machine == "client" { MARKER } else { "nothing" };
-        let header = format!("X-Said: {word}");
+        let header = format!("X-Marker: {word}");
         let curl = ["curl", "-sS", "-H", &header, "--max-time", "5", url];
-        let said = self.on(machine, &curl)?.ok()?;
-        serde_json::from_str(&said).with_context(|| format!("{url} answered {said:?}"))
+        let body = self.on(machine, &curl)?.ok()?;
+        serde_json::from_str(&body).with_context(|| format!("{url} answered {body:?}"))
     }
 
     /// Like [`Self::fetch`], but from within a task. A name stands for its IPv4 address.
@@ -328,16 +331,16 @@ impl Cluster {
     /// # Errors
     /// As [`Self::fetch`].
     pub fn fetch_in_task(&self, task: &str, url: &str) -> Result<Value> {
-        self.fetch_in_task_by("-4", task, url)
+        self.fetch_in_task_over("-4", task, url)
     }
 
     /// Like [`Self::fetch_in_task`], with the family that `flag` selects. Without a flag, curl
     /// would fall back to the other family and hide a fault.
-    pub(crate) fn fetch_in_task_by(&self, flag: &str, task: &str, url: &str) -> Result<Value> {
-        let header = format!("X-Said: {MARKER}");
+    pub(crate) fn fetch_in_task_over(&self, flag: &str, task: &str, url: &str) -> Result<Value> {
+        let header = format!("X-Marker: {MARKER}");
         let curl = ["curl", flag, "-sS", "-H", &header, "--max-time", "5", url];
-        let said = self.in_task(task, &curl)?.ok()?;
-        serde_json::from_str(&said).with_context(|| format!("{url} answered {said:?}"))
+        let body = self.in_task(task, &curl)?.ok()?;
+        serde_json::from_str(&body).with_context(|| format!("{url} answered {body:?}"))
     }
 
     /// Calls the API of `m1`.
@@ -367,37 +370,37 @@ impl Cluster {
         Ok(list(&nodes).iter().filter_map(name).collect())
     }
 
-    /// Returns the name of the leader, as node `ask` reports it.
+    /// Returns the name of the leader, as node `via` reports it.
     ///
     /// # Errors
     /// Fails if the API refuses the request or there is no leader.
-    pub fn leader(&self, ask: &str) -> Result<String> {
-        let nodes = self.lab.call(ask, "GET", "/nodes", None)?;
+    pub fn leader(&self, via: &str) -> Result<String> {
+        let nodes = self.lab.call(via, "GET", "/nodes", None)?;
         let leads = |node: &&Value| node["ManagerStatus"]["Leader"] == true;
-        let leader = list(&nodes).iter().find(leads).context("nobody leads")?;
+        let leader = list(&nodes).iter().find(leads).context("there is no leader")?;
         field(&leader["Description"], "Hostname")
     }
 
-    /// Waits until `node ls` on node `ask` shows `word` in the row of `node`, for example `Ready`,
+    /// Waits until `node ls` on node `via` shows `word` in the row of `node`, for example `Ready`,
     /// `Down` or `Reachable`.
     ///
     /// # Errors
     /// Fails if the word does not appear in time.
-    pub fn wait_node(&self, ask: &str, node: &str, word: &str) -> Result<()> {
+    pub fn wait_node(&self, via: &str, node: &str, word: &str) -> Result<()> {
         eventually(&format!("{node} to be {word}"), SOON, || {
-            let nodes = self.meshctl(ask, "node ls")?.ok()?;
+            let nodes = self.meshctl(via, "node ls")?.ok()?;
             ensure!(row_of(&nodes, node).contains(word), "{nodes}");
             Ok(())
         })
     }
 
-    /// Waits until `node ls` on node `ask` shows `node` as `Disconnected`, or already as `Down`.
+    /// Waits until `node ls` on node `via` shows `node` as `Disconnected`, or already as `Down`.
     ///
     /// # Errors
     /// Fails if the node stays reachable.
-    pub fn wait_away(&self, ask: &str, node: &str) -> Result<()> {
-        eventually(&format!("{node} to be away"), SOON, || {
-            let nodes = self.meshctl(ask, "node ls")?.ok()?;
+    pub fn wait_disconnected(&self, via: &str, node: &str) -> Result<()> {
+        eventually(&format!("{node} to be disconnected"), SOON, || {
+            let nodes = self.meshctl(via, "node ls")?.ok()?;
             let row = row_of(&nodes, node);
             ensure!(row.contains("Disconnected") || row.contains("Down"), "{nodes}");
             Ok(())
@@ -453,9 +456,9 @@ impl Cluster {
         service: &str,
         count: usize,
         old: &BTreeSet<String>,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<()> {
-        eventually(&format!("{service} to be replaced"), within, || {
+        eventually(&format!("{service} to be replaced"), timeout, || {
             let tasks = self.tasks(service)?;
             let alive: Vec<_> = tasks.iter().filter(|task| task.state == "running").collect();
             let fresh = alive.iter().filter(|task| !old.contains(&task.id)).count();
@@ -473,8 +476,8 @@ impl Cluster {
     pub fn vips(&self, service: &str, network: &str) -> Result<Vec<IpAddr>> {
         let id = &self.api("GET", &format!("/networks/{network}"))?["Id"];
         let endpoint = &self.api("GET", &format!("/services/{service}"))?["Endpoint"];
-        let there = list(&endpoint["VirtualIPs"]).iter().filter(|vip| vip["NetworkID"] == *id);
-        let vips: Vec<_> = there.filter_map(|vip| without_prefix(&vip["Addr"])).collect();
+        let on_network = list(&endpoint["VirtualIPs"]).iter().filter(|vip| vip["NetworkID"] == *id);
+        let vips: Vec<_> = on_network.filter_map(|vip| without_prefix(&vip["Addr"])).collect();
         ensure!(!vips.is_empty(), "{service} has no VIP on {network}: {endpoint}");
         Ok(vips)
     }
@@ -485,11 +488,11 @@ impl Cluster {
     /// When it is refused.
     pub fn network(&self, options_and_name: &str) -> Result<String> {
         let ipv6 = if self.ipv6 { "--ipv6" } else { "" };
-        self.network_by("meshctl", &format!("{ipv6} {options_and_name}"))
+        self.network_via("meshctl", &format!("{ipv6} {options_and_name}"))
     }
 
     /// Creates an overlay network with `meshctl` or `docker`. Only the options name its families.
-    pub(crate) fn network_by(&self, program: &str, options_and_name: &str) -> Result<String> {
+    pub(crate) fn network_via(&self, program: &str, options_and_name: &str) -> Result<String> {
         let clear = if self.clear { "--opt encrypted=false" } else { "" };
         let line = format!("network create --driver overlay {clear} {options_and_name}");
         self.client(program, "m1", &Vec::from_iter(line.split_whitespace()))?.ok()
@@ -586,10 +589,10 @@ impl Cluster {
             let id = text(&service["ID"]).context("a service without id")?;
             self.api("DELETE", &format!("/services/{id}"))?;
         }
-        eventually("all user networks to go", SOON, || {
+        eventually("all user networks to be removed", SOON, || {
             let networks = self.api("GET", "/networks")?;
-            let ours = |n: &&Value| n["Scope"] == "swarm" && n["Ingress"] != true;
-            for network in list(&networks).iter().filter(ours) {
+            let is_user_network = |n: &&Value| n["Scope"] == "swarm" && n["Ingress"] != true;
+            for network in list(&networks).iter().filter(is_user_network) {
                 let id = text(&network["Id"]).context("a network without id")?;
                 self.api("DELETE", &format!("/networks/{id}"))?;
             }
@@ -600,17 +603,17 @@ impl Cluster {
     /// Returns the last lines of every daemon's log.
     #[must_use]
     pub fn logs(&self) -> String {
-        let mut shown = String::new();
+        let mut tails = String::new();
         for node in self.lab.nodes() {
             let path = self.lab.places().log(&node.name);
             let text = std::fs::read_to_string(&path).unwrap_or_default();
             let lines: Vec<_> = text.lines().collect();
-            shown.push_str(&format!("-- {}\n", path.display()));
+            tails.push_str(&format!("-- {}\n", path.display()));
             for line in &lines[lines.len().saturating_sub(15)..] {
-                shown.push_str(&format!("   {line}\n"));
+                tails.push_str(&format!("   {line}\n"));
             }
         }
-        shown
+        tails
     }
 }
 
@@ -691,6 +694,6 @@ pub fn any_socket(peer: IpAddr) -> SocketAddr {
 pub fn host_of(socket: &str) -> Result<&str> {
     match socket.rsplit_once(':') {
         Some((host, _)) => Ok(host),
-        None => bail!("{socket:?} is no address with a port"),
+        None => bail!("{socket:?} is not an address with a port"),
     }
 }

@@ -6,14 +6,14 @@
 //! plan's networks are encrypted, its underlay is captured throughout ([`wire`]): the cases'
 //! traffic contains a marker, which must never be readable there.
 
-pub mod asks;
+pub mod background;
 pub mod cases;
 pub mod cluster;
-mod door;
-pub mod going;
+mod dialer;
 pub mod load;
 pub mod manual;
 pub mod oracle;
+pub mod prober;
 pub mod released;
 pub mod runner;
 pub mod wire;

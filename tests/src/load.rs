@@ -101,18 +101,18 @@ pub struct Report {
 }
 
 impl Report {
-    fn of(mut requests: Vec<Request>) -> Self {
+    fn from_requests(mut requests: Vec<Request>) -> Self {
         requests.sort_by_key(|request| request.start);
         let (good, failed): (Vec<_>, Vec<_>) =
             requests.iter().partition(|request| request.outcome == Outcome::Ok);
         let mut latencies: Vec<_> = good.iter().map(|request| request.latency).collect();
         latencies.sort();
-        let at = |percent: usize| {
+        let percentile = |percent: usize| {
             // Nearest rank: the smallest latency that `percent` percent of them do not exceed.
             let rank = (latencies.len() * percent).div_ceil(100).saturating_sub(1);
             latencies.get(rank).copied().unwrap_or_default()
         };
-        let (p50, p99, max) = (at(50), at(99), at(100));
+        let (p50, p99, max) = (percentile(50), percentile(99), percentile(100));
         let failed = failed.into_iter().cloned().collect();
         Self { failed, p50, p99, max, requests }
     }
@@ -130,8 +130,9 @@ impl Report {
     /// Returns the start time of the last request that a task on `node` answered, if any.
     #[must_use]
     pub fn last_answer_of(&self, node: &str) -> Option<Duration> {
-        let by_it = self.requests.iter().filter(|request| request.node.as_deref() == Some(node));
-        by_it.map(|request| request.start).next_back()
+        let from_node =
+            self.requests.iter().filter(|request| request.node.as_deref() == Some(node));
+        from_node.map(|request| request.start).next_back()
     }
 
     /// Returns the start time of the last failed request, if any.
@@ -229,8 +230,8 @@ impl Load {
     /// Fails if the load generator itself failed.
     pub fn stop(mut self) -> Result<Report> {
         self.stop.store(true, Ordering::Relaxed);
-        let thread = self.thread.take().context("the load runs")?;
-        Ok(Report::of(join(thread)?))
+        let thread = self.thread.take().context("the load was already stopped")?;
+        Ok(Report::from_requests(join(thread)?))
     }
 }
 
@@ -250,7 +251,7 @@ async fn generate(
     begin: Instant,
     stop: &AtomicBool,
 ) -> Result<Vec<Request>> {
-    let mut under_way = JoinSet::new();
+    let mut in_flight = JoinSet::new();
     let mut done = Vec::new();
     for (number, &target) in (0_u32..).zip(targets.iter().cycle()) {
         let due = begin + Duration::from_secs(1) * number / rate;
@@ -258,12 +259,12 @@ async fn generate(
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        under_way.spawn(request(target, begin));
-        while let Some(request) = under_way.try_join_next() {
+        in_flight.spawn(request(target, begin));
+        while let Some(request) = in_flight.try_join_next() {
             done.push(request.context("a request panicked")?);
         }
     }
-    while let Some(request) = under_way.join_next().await {
+    while let Some(request) = in_flight.join_next().await {
         done.push(request.context("a request panicked")?);
     }
     Ok(done)
@@ -292,7 +293,7 @@ async fn request(target: SocketAddrV4, begin: Instant) -> Request {
 async fn fetch(target: SocketAddrV4) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(target).await?;
     let head = format!(
-        "GET / HTTP/1.1\r\nHost: {target}\r\nX-Said: {MARKER}\r\nConnection: close\r\n\r\n"
+        "GET / HTTP/1.1\r\nHost: {target}\r\nX-Marker: {MARKER}\r\nConnection: close\r\n\r\n"
     );
     stream.write_all(head.as_bytes()).await?;
     let mut raw = Vec::new();
@@ -342,25 +343,25 @@ mod tests {
     fn the_report_counts_orders_and_ranks() {
         let mut requests: Vec<_> = (1..=100).map(|n| sample(n, n, Outcome::Ok)).collect();
         requests.insert(0, sample(2000, 9, Outcome::Reset));
-        let report = Report::of(requests);
+        let report = Report::from_requests(requests);
         let ms = Duration::from_millis;
         assert_eq!((report.p50, report.p99, report.max), (ms(50), ms(99), ms(100)));
         assert_eq!(report.last_failure(), Some(ms(2000)));
         assert_eq!(report.last_answer_of("w1"), Some(ms(2000)));
         assert_eq!(report.last_answer_of("w2"), None);
-        let said = report.none_failed().unwrap_err().to_string();
-        assert!(said.contains("101 requests, 1 failed"), "{said}");
-        assert!(said.contains("at 2.000 s through 127.0.0.1: reset after 9.0 ms"), "{said}");
-        assert!(Report::of(Vec::new()).none_failed().is_err());
+        let message = report.none_failed().unwrap_err().to_string();
+        assert!(message.contains("101 requests, 1 failed"), "{message}");
+        assert!(message.contains("at 2.000 s through 127.0.0.1: reset after 9.0 ms"), "{message}");
+        assert!(Report::from_requests(Vec::new()).none_failed().is_err());
     }
 
     #[test]
     fn an_answer_that_is_cut_off_is_a_reset() {
-        let whole = b"HTTP/1.1 200 OK\r\nContent-Length: 13\r\n\r\n{\"node\":\"w1\"}";
-        assert_eq!(outcome_of_answer(whole).0, Outcome::Ok);
-        assert_eq!(outcome_of_answer(whole).1["node"], "w1");
-        for end in 0..whole.len() {
-            assert_eq!(outcome_of_answer(&whole[..end]).0, Outcome::Reset, "{end}");
+        let complete = b"HTTP/1.1 200 OK\r\nContent-Length: 13\r\n\r\n{\"node\":\"w1\"}";
+        assert_eq!(outcome_of_answer(complete).0, Outcome::Ok);
+        assert_eq!(outcome_of_answer(complete).1["node"], "w1");
+        for end in 0..complete.len() {
+            assert_eq!(outcome_of_answer(&complete[..end]).0, Outcome::Reset, "{end}");
         }
         let refusal = outcome_of_answer(b"HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n");
         assert_eq!(refusal.0, Outcome::Other("status 503".to_owned()));
@@ -368,27 +369,27 @@ mod tests {
 
     /// Sends to a server that answers, a server that resets, and a closed port.
     #[test]
-    fn what_goes_wrong_is_told_apart() {
+    fn resets_and_refusals_are_distinguished() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let std::net::SocketAddr::V4(target) = listener.local_addr().unwrap() else {
                 panic!("an IPv4 socket")
             };
-            let (asked, ()) = tokio::join!(request(target, Instant::now()), async {
+            let (sent, ()) = tokio::join!(request(target, Instant::now()), async {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let mut head = [0; 512];
                 assert!(stream.read(&mut head).await.unwrap() > 0);
                 let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
                 stream.write_all(answer).await.unwrap();
             });
-            assert_eq!(asked.outcome, Outcome::Ok);
-            let (asked, ()) = tokio::join!(request(target, Instant::now()), async {
+            assert_eq!(sent.outcome, Outcome::Ok);
+            let (sent, ()) = tokio::join!(request(target, Instant::now()), async {
                 // Closing a socket with unread data makes the kernel send a reset.
                 let (stream, _) = listener.accept().await.unwrap();
                 stream.readable().await.unwrap();
             });
-            assert_eq!(asked.outcome, Outcome::Reset);
+            assert_eq!(sent.outcome, Outcome::Reset);
             drop(listener);
             assert_eq!(request(target, Instant::now()).await.outcome, Outcome::Refused);
         });

@@ -79,7 +79,7 @@ const EVENTS: &[(&str, &str)] = &[
 ];
 
 /// Keys whose values depend on the time or the machine, so only their types are compared.
-const ANY: &[&str] = &[
+const VOLATILE_KEYS: &[&str] = &[
     "BuildTime",
     "CertIssuerPublicKey",
     "CertIssuerSubject",
@@ -144,7 +144,7 @@ const ANY: &[&str] = &[
 ];
 
 /// Keys that are dropped, because even their presence depends on the machine.
-const MACHINE: &[&str] = &["SecurityOptions", "Warnings"];
+const MACHINE_KEYS: &[&str] = &["SecurityOptions", "Warnings"];
 
 /// Creates service `web` on network `front` with the stock CLI, sends the calls, removes the
 /// service, and then runs the update cases. Returns the answers with the values that vary between
@@ -169,21 +169,21 @@ pub fn ask(socket: &Path) -> Result<Value> {
         let id = containers[0]["Id"].as_str().map(str::to_owned);
         let tasks = get("/tasks?filters={\"service\":[\"web\"]}")?;
         ensure!(list(&tasks).iter().any(|task| task["Status"]["State"] == "running"), "{tasks}");
-        id.context("there is none")
+        id.context("there is no container")
     })?;
     let mut answers = Map::new();
-    let mut say = |name: &str, status: u16, body: &Value| {
+    let mut record = |name: &str, status: u16, body: &Value| {
         // The node is named after the machine, so its name is masked.
         let body = body.to_string().replace(&format!("\"{host}\""), "\"(node)\"");
-        let said = json!({ "status": status, "body": settled(&serde_json::from_str(&body)?) });
-        answers.insert(name.to_owned(), said);
+        let response = json!({ "status": status, "body": masked(&serde_json::from_str(&body)?) });
+        answers.insert(name.to_owned(), response);
         Ok::<_, anyhow::Error>(())
     };
     for (name, method, path, body) in CALLS {
         let path = path.replace("{container}", &container).replace("{node}", node);
         let answer = send(socket, method, &path, body).with_context(|| (*name).to_owned())?;
         let body = answer.json().unwrap_or_else(|_| Value::String("no JSON".to_owned()));
-        say(name, answer.status, &body)?;
+        record(name, answer.status, &body)?;
     }
     docker("service update --detach --label-add c=d web")?;
     docker("service rm web")?;
@@ -191,7 +191,7 @@ pub fn ask(socket: &Path) -> Result<Value> {
         let path = format!("/events?since={begin}&until={}&filters={{{filters}}}", now()?);
         send(socket, "GET", &path, "")
     };
-    eventually("the end of its container", SOON, || {
+    eventually("the container's removal", SOON, || {
         ensure!(!events("\"event\":[\"destroy\"],\"service\":[\"web\"]")?.body.is_empty());
         Ok(())
     })?;
@@ -200,17 +200,17 @@ pub fn ask(socket: &Path) -> Result<Value> {
         // The body is a sequence of JSON objects, in the order of the events.
         let lines = serde_json::Deserializer::from_slice(&answer.body).into_iter();
         let lines = lines.collect::<Result<Vec<Value>, _>>().context("events")?;
-        say(name, answer.status, &Value::Array(lines))?;
+        record(name, answer.status, &Value::Array(lines))?;
     }
     for (name, ended) in updates::ask(socket, node)? {
-        answers.insert(name, settled(&ended));
+        answers.insert(name, masked(&ended));
     }
     Ok(Value::Object(answers))
 }
 
-fn docker<'a>(socket: &Path, words: impl IntoIterator<Item = &'a str>) -> Result<String> {
+fn docker<'a>(socket: &Path, args: impl IntoIterator<Item = &'a str>) -> Result<String> {
     let mut command = Command::new("docker");
-    command.env("DOCKER_HOST", format!("unix://{}", socket.display())).args(words);
+    command.env("DOCKER_HOST", format!("unix://{}", socket.display())).args(args);
     run(command, b"")?.ok()
 }
 
@@ -232,26 +232,28 @@ fn send(socket: &Path, method: &str, path: &str, body: &str) -> Result<http::Ans
 }
 
 /// Masks the values of an answer that vary between runs.
-fn settled(value: &Value) -> Value {
+fn masked(value: &Value) -> Value {
     match value {
         Value::Object(fields) => {
             let field = |(key, value): (&String, &Value)| {
-                let any = ANY.contains(&key.as_str()) && !value.is_null() && *value != json!("");
-                (kind(key), if any { kind_of(value) } else { settled(value) })
+                let any = VOLATILE_KEYS.contains(&key.as_str())
+                    && !value.is_null()
+                    && *value != json!("");
+                (mask_word(key), if any { type_placeholder(value) } else { masked(value) })
             };
-            let fields = fields.iter().filter(|(key, _)| !MACHINE.contains(&key.as_str()));
+            let fields = fields.iter().filter(|(key, _)| !MACHINE_KEYS.contains(&key.as_str()));
             Value::Object(fields.map(field).collect())
         }
-        Value::Array(items) => Value::Array(items.iter().map(settled).collect()),
+        Value::Array(items) => Value::Array(items.iter().map(masked).collect()),
         Value::String(text) if text.starts_with("Up ") => json!("(up)"),
         Value::String(text) => {
-            Value::String(text.split(' ').map(kind).collect::<Vec<_>>().join(" "))
+            Value::String(text.split(' ').map(mask_word).collect::<Vec<_>>().join(" "))
         }
         other => other.clone(),
     }
 }
 
-fn kind_of(value: &Value) -> Value {
+fn type_placeholder(value: &Value) -> Value {
     let word = match value {
         Value::Array(_) => "(a list)",
         Value::Object(_) => "(an object)",
@@ -263,7 +265,7 @@ fn kind_of(value: &Value) -> Value {
 }
 
 /// Replaces the ids, times, digests and addresses in a word with placeholders for their kinds.
-fn kind(word: &str) -> String {
+fn mask_word(word: &str) -> String {
     if word.starts_with("20") && word.as_bytes().get(10) == Some(&b'T') {
         return "(time)".to_owned();
     }
@@ -307,18 +309,18 @@ fn is_zero(value: &Value) -> bool {
 #[must_use]
 pub fn differences(engine: &Value, ours: &Value) -> BTreeMap<String, String> {
     let mut found = BTreeMap::new();
-    for (call, said) in engine.as_object().into_iter().flatten() {
-        compare(&format!("{call}: "), said, &ours[call], &mut found);
+    for (call, response) in engine.as_object().into_iter().flatten() {
+        compare(&format!("{call}: "), response, &ours[call], &mut found);
     }
     found
 }
 
-fn compare(at: &str, engine: &Value, ours: &Value, found: &mut BTreeMap<String, String>) {
+fn compare(path: &str, engine: &Value, ours: &Value, found: &mut BTreeMap<String, String>) {
     match (engine, ours) {
         (Value::Object(engine), Value::Object(ours)) => {
             for (key, value) in engine {
                 compare(
-                    &format!("{at}.{key}"),
+                    &format!("{path}.{key}"),
                     value,
                     &ours.get(key).cloned().unwrap_or_default(),
                     found,
@@ -327,23 +329,23 @@ fn compare(at: &str, engine: &Value, ours: &Value, found: &mut BTreeMap<String, 
         }
         (Value::Array(engine), Value::Array(ours)) if engine.len() == ours.len() => {
             for (index, (engine, ours)) in engine.iter().zip(ours).enumerate() {
-                compare(&format!("{at}[{index}]"), engine, ours, found);
+                compare(&format!("{path}[{index}]"), engine, ours, found);
             }
         }
         _ if engine == ours || (is_zero(ours) && is_zero(engine)) => {}
         _ => {
-            found.insert(at.to_owned(), format!("{ours} here, {engine} there"));
+            found.insert(path.to_owned(), format!("{ours} in mesh, {engine} in Docker"));
         }
     }
 }
 
-/// Checks the differences against the intended ones. `meant` has lines of `PLACE  REASON`,
+/// Checks the differences against the intended ones. `intended` has lines of `PLACE  REASON`,
 /// separated by two spaces. A place also covers everything below it.
 ///
 /// # Errors
 /// Fails if a difference is not listed, or if a listed one no longer exists.
-pub fn validate(differences: &BTreeMap<String, String>, meant: &str) -> Result<()> {
-    let lines = meant.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+pub fn validate(differences: &BTreeMap<String, String>, intended: &str) -> Result<()> {
+    let lines = intended.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let places: BTreeSet<&str> =
         lines.map(|line| line.split_once("  ").map_or(line, |(place, _)| place)).collect();
     let covers = |place: &str, found: &str| {
@@ -357,11 +359,11 @@ pub fn validate(differences: &BTreeMap<String, String>, meant: &str) -> Result<(
         .map(|(found, values)| format!("{found}: {values}"))
         .collect();
     ensure!(new.is_empty(), "{} answers differ:\n{}", new.len(), new.join("\n"));
-    let gone: Vec<_> = places
+    let stale: Vec<_> = places
         .iter()
         .filter(|place| !differences.keys().any(|found| covers(place, found)))
         .collect();
-    ensure!(gone.is_empty(), "these differ no more, remove their lines: {gone:?}");
+    ensure!(stale.is_empty(), "these no longer differ; remove their lines: {stale:?}");
     Ok(())
 }
 
@@ -370,20 +372,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_another_one_each_time_is_told_by_its_kind() {
+    fn volatile_values_are_replaced_by_placeholders() {
         let id = "a1".repeat(32);
-        let said = json!({ "Id": id, "Name": "/web.1.0123456789abcdefghijklmno", "Size": 7,
+        let response = json!({ "Id": id, "Name": "/web.1.0123456789abcdefghijklmno", "Size": 7,
             "At": "2026-12-22T17:32:00.439Z", "message": format!("No such container: {id}") });
-        let settled = settled(&said);
-        assert_eq!(settled["Id"], "(container)");
-        assert_eq!(settled["Name"], "/web.1.(id)");
-        assert_eq!(settled["Size"], "(a number)");
-        assert_eq!(settled["At"], "(time)");
-        assert_eq!(settled["message"], "No such container: (container)");
+        let masked = masked(&response);
+        assert_eq!(masked["Id"], "(container)");
+        assert_eq!(masked["Name"], "/web.1.(id)");
+        assert_eq!(masked["Size"], "(a number)");
+        assert_eq!(masked["At"], "(time)");
+        assert_eq!(masked["message"], "No such container: (container)");
     }
 
     #[test]
-    fn a_difference_is_found_and_may_be_meant() {
+    fn differences_are_found_and_may_be_listed_as_intended() {
         let engine = json!({ "one": { "status": 200, "body": { "A": 1, "B": [], "C": "x" } } });
         let ours = json!({ "one": { "status": 200, "body": { "A": 2, "D": 1 } } });
         let found = differences(&engine, &ours);

@@ -32,7 +32,7 @@ pub fn program(release: Release, name: &str) -> Result<PathBuf> {
         let remedy = "`cargo xtask nightly upgrade` builds and tests it";
         return Err(Skipped(format!("no {name} of release {commit} here; {remedy}")).into());
     }
-    fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
+    fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
     // Another run or plan may unpack the program at the same time, and must never execute a partly
     // written file.
     let part = dir.join(format!("{name}.{}.{:?}", std::process::id(), std::thread::current().id()));

@@ -29,7 +29,7 @@ const SEARCHED_MIN: u64 = 50;
 pub struct Wire {
     tap: Tap,
     /// The number of frames in which a case deliberately sent the marker unencrypted.
-    meant: AtomicU64,
+    intended: AtomicU64,
 }
 
 impl Wire {
@@ -39,7 +39,7 @@ impl Wire {
     /// Fails if the lab's router does not exist yet.
     pub fn tap(lab: &LabName) -> Result<Self> {
         let tap = Tap::start(lab, &[MARKER, CONTROL]).context("tap the underlay")?;
-        Ok(Self { tap, meant: AtomicU64::new(0) })
+        Ok(Self { tap, intended: AtomicU64::new(0) })
     }
 
     /// Waits until every frame sent so far has been searched.
@@ -50,14 +50,14 @@ impl Wire {
         let nodes = lab.nodes();
         let [from, to, ..] = &nodes[..] else { anyhow::bail!("{nodes:?} are not two nodes") };
         let (before, family) = (self.tap.found(CONTROL_INDEX), lab.topology().underlay);
-        eventually("the tap to hear what is said in the clear", SOON, || {
+        eventually("the tap to capture the control packet", SOON, || {
             lab.inside(&from.name, || {
                 let socket = UdpSocket::bind(any_socket(family.of(to)))?;
                 Ok(socket.send_to(CONTROL.as_bytes(), (family.of(to), DISCARD))?)
             })?;
             ensure!(
                 self.tap.found(CONTROL_INDEX) > before,
-                "{} frames were heard",
+                "{} frames were captured",
                 self.tap.frames()
             );
             Ok(())
@@ -83,24 +83,24 @@ impl Wire {
     ///
     /// # Errors
     /// Fails if `work` or [`Self::settle`] fails.
-    pub fn in_the_clear(&self, lab: &Lab, work: impl FnOnce() -> Result<()>) -> Result<u64> {
+    pub fn allow_plaintext(&self, lab: &Lab, work: impl FnOnce() -> Result<()>) -> Result<u64> {
         self.settle(lab)?;
         let before = self.marked();
-        let worked = work();
+        let result = work();
         let settled = self.settle(lab);
         let seen = self.marked() - before;
-        self.meant.fetch_add(seen, Ordering::Relaxed);
+        self.intended.fetch_add(seen, Ordering::Relaxed);
         self.tap.forget_descriptions();
-        worked.and(settled).map(|()| seen)
+        result.and(settled).map(|()| seen)
     }
 
     /// Stops the capture and prints its counts. Call it once the lab is down.
     pub fn stop(&mut self) {
         self.tap.stop();
         let (frames, lost) = (self.tap.frames(), self.tap.lost());
-        let meant = self.meant.load(Ordering::Relaxed);
+        let intended = self.intended.load(Ordering::Relaxed);
         println!(
-            "    {frames} frames between nodes, {lost} not searched, {meant} meant to be read"
+            "    {frames} frames between nodes, {lost} not searched, {intended} meant to be read"
         );
     }
 
@@ -118,13 +118,13 @@ impl Wire {
     ///
     /// # Errors
     /// The error describes the frames that leaked it.
-    pub fn silent(&self) -> Result<()> {
-        let (marked, meant) = (self.marked(), self.meant.load(Ordering::Relaxed));
+    pub fn check_no_leak(&self) -> Result<()> {
+        let (marked, intended) = (self.marked(), self.intended.load(Ordering::Relaxed));
         let described = self.tap.described().join("\n      ");
         ensure!(
-            marked == meant,
+            marked == intended,
             "{MARKER:?} is on the wire {} times:\n      {described}",
-            marked - meant
+            marked - intended
         );
         Ok(())
     }

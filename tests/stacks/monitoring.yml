@@ -12,7 +12,7 @@ services:
     deploy:
       mode: global
       update_config: {parallelism: 0, monitor: 1s}
-  # Stands for Prometheus. The exporter itself is away during an update: it holds the node's port.
+  # Stands in for Prometheus. The exporter is down during an update, since it holds the node's port.
   server:
     image: busybox
     command: sh -c "echo graphs >/tmp/index.html && exec busybox httpd -f -h /tmp"

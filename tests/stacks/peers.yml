@@ -1,4 +1,4 @@
-# Members of a cluster of their own: fixed host names, one on a node, found by DNS.
+# A clustered application: fixed host names, one member per node, found by DNS.
 services:
   member:
     image: busybox

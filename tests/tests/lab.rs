@@ -16,7 +16,7 @@ const IPV6_ONLY: Topology =
     Topology { managers: 1, underlay: Family::Ipv6, families: Families::Ipv6, ..FIVE };
 
 /// The default settings of a plan.
-const USUAL: Plan = Plan {
+const DEFAULT: Plan = Plan {
     name: "",
     topology: FIVE,
     cluster: true,
@@ -44,9 +44,9 @@ const IN_VMS: &[Plan] = &[Plan {
         cases::affinity::GROUP,
         cases::datagrams::GROUP,
         cases::policy::ports::GROUP,
-        cases::mixed::GROUP,
+        cases::mixed_balancers::GROUP,
     ],
-    ..USUAL
+    ..DEFAULT
 }];
 
 fn main() -> ExitCode {
@@ -67,9 +67,9 @@ fn main() -> ExitCode {
                 cases::secrets::GROUP,
                 cases::health::GROUP,
                 cases::oracle::GROUP,
-                cases::killed::GROUP,
+                cases::daemon_crash::GROUP,
             ],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "direct",
@@ -92,8 +92,8 @@ fn main() -> ExitCode {
                 cases::bindings::GROUP,
                 cases::affinity::GROUP,
                 cases::no_ipvs::GROUP,
-                cases::sealed::GROUP,
-                cases::narrow::GROUP,
+                cases::encryption::GROUP,
+                cases::path_mtu::GROUP,
                 cases::doctor::GROUP,
                 cases::dns::GROUP,
                 cases::gateway::GROUP,
@@ -103,7 +103,7 @@ fn main() -> ExitCode {
                 cases::policy::ports::GROUP,
                 cases::policy::GROUP,
             ],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-fallback",
@@ -123,14 +123,14 @@ fn main() -> ExitCode {
                 cases::policy::ports::GROUP,
                 cases::policy::TUNNEL,
             ],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "roles",
             meshd_args: &["--log-format", "json"],
             groups: &[
                 cases::roles::GROUP,
-                cases::life::GROUP,
+                cases::node_recovery::GROUP,
                 cases::keys::GROUP,
                 cases::rotation::GROUP,
                 cases::swarm::GROUP,
@@ -141,7 +141,7 @@ fn main() -> ExitCode {
                 // This group is last because it leaves the cluster with fewer nodes.
                 cases::managers::GROUP,
             ],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "team",
@@ -158,7 +158,7 @@ fn main() -> ExitCode {
                 cases::team::audit::GROUP,
                 cases::team::tokens::GROUP,
             ],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "clear",
@@ -170,19 +170,19 @@ fn main() -> ExitCode {
                 cases::mesh::TUNNEL,
                 cases::ipv6::TUNNEL,
                 cases::datagrams::GROUP,
-                cases::narrow::GROUP,
+                cases::path_mtu::GROUP,
                 cases::security::GROUP,
                 cases::gateway::TUNNEL,
-                cases::trace_ends::GROUP,
+                cases::trace_cleanup::GROUP,
             ],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "load",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
             groups: &[
                 cases::bpf_path::GROUP,
-                cases::frames::GROUP,
+                cases::invalid_frames::GROUP,
                 cases::full_load::GROUP,
                 cases::jobs::GROUP,
                 cases::updates::GROUP,
@@ -191,7 +191,7 @@ fn main() -> ExitCode {
                 cases::cni_runtimes::GROUP,
                 cases::hooks::GROUP,
             ],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "standalone",
@@ -199,7 +199,7 @@ fn main() -> ExitCode {
             cluster: false,
             registry: true,
             groups: &[
-                cases::standalone::life::GROUP,
+                cases::standalone::lifecycle::GROUP,
                 cases::standalone::options::GROUP,
                 cases::standalone::files::GROUP,
                 cases::standalone::networks::GROUP,
@@ -207,7 +207,7 @@ fn main() -> ExitCode {
                 cases::standalone::cluster::GROUP,
                 cases::standalone::faults::GROUP,
             ],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-clients",
@@ -215,14 +215,14 @@ fn main() -> ExitCode {
             cluster: false,
             registry: true,
             groups: &[cases::standalone::clients::long::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-manual",
             meshd_args: &["--generic-resources", "gpu=UUID1", "--api-addr", "0.0.0.0:2376"],
             registry: true,
             groups: &[cases::manual::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "upgrade",
@@ -230,14 +230,14 @@ fn main() -> ExitCode {
             cluster: false,
             // The cases start the registry themselves, since the first release refuses its flags.
             groups: &[cases::upgrade::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-upgrade",
             topology: Topology { workers: 1, ..FIVE },
             cluster: false,
             groups: &[cases::upgrade::LONG],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-guides",
@@ -245,7 +245,7 @@ fn main() -> ExitCode {
             cluster: false,
             registry: true,
             groups: &[cases::guides::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "hand",
@@ -255,120 +255,124 @@ fn main() -> ExitCode {
             groups: &[
                 cases::lab::GROUP,
                 cases::join::GROUP,
-                cases::room::GROUP,
-                cases::engine::GROUP,
+                cases::capacity::GROUP,
+                cases::docker_coexistence::GROUP,
             ],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-readdress",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
             cluster: false,
             groups: &[cases::readdress::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "six",
             topology: Topology { workers: 0, underlay: Family::Ipv6, ..FIVE },
-            groups: &[cases::six::GROUP, cases::nat::GROUP, cases::narrow::GROUP],
-            ..USUAL
+            groups: &[cases::ipv6_underlay::GROUP, cases::nat::GROUP, cases::path_mtu::GROUP],
+            ..DEFAULT
         },
         Plan {
             name: "long-ipv6-only",
             topology: IPV6_ONLY,
             groups: &[cases::ipv6::GROUP, cases::datagrams::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-ipv6-only-clear",
             topology: IPV6_ONLY,
             clear: true,
             groups: &[cases::ipv6::TUNNEL, cases::datagrams::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-ipv4-only",
             topology: Topology { managers: 1, families: Families::Ipv4, ..FIVE },
             groups: &[cases::ipv6::GROUP, cases::datagrams::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-slow",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
-            groups: &[cases::slow::GROUP],
-            ..USUAL
+            groups: &[cases::degradation::GROUP],
+            ..DEFAULT
         },
         Plan {
             name: "long-wireguard",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
             groups: &[cases::wireguard::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-routed",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
-            groups: &[cases::shapes::alike::GROUP],
-            ..USUAL
+            groups: &[cases::shapes::uniform::GROUP],
+            ..DEFAULT
         },
         Plan {
             name: "long-vpn",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
-            groups: &[cases::datagrams::GROUP, cases::datagrams::LONG, cases::shapes::alike::GROUP],
-            ..USUAL
+            groups: &[
+                cases::datagrams::GROUP,
+                cases::datagrams::LONG,
+                cases::shapes::uniform::GROUP,
+            ],
+            ..DEFAULT
         },
         Plan {
             name: "long-nat",
             topology: Topology { managers: 2, workers: 1, ..FIVE },
-            groups: &[cases::shapes::alike::GROUP],
-            ..USUAL
+            groups: &[cases::shapes::uniform::GROUP],
+            ..DEFAULT
         },
         Plan {
             name: "long-underlay",
             topology: Topology { managers: 3, workers: 3, ..FIVE },
             cluster: false,
             groups: &[cases::shapes::underlay::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "jumbo",
             topology: Topology { managers: 1, workers: 1, mtu: 9000, ..FIVE },
             groups: &[cases::jumbo::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "shapes",
             topology: Topology { managers: 1, workers: 3, ..FIVE },
             alone: true,
             groups: &[cases::shapes::mixed::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-homes",
             topology: Topology { managers: 1, workers: 4, ..FIVE },
             alone: true,
             groups: &[cases::shapes::homes::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "five",
             topology: Topology { managers: 5, workers: 0, ..FIVE },
             alone: true,
             groups: &[cases::raft::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "faults",
             alone: true,
             registry: true,
             groups: &[cases::faults::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "ebpf",
             topology: Topology { managers: 1, workers: 2, ..FIVE },
             alone: true,
             groups: &[cases::balance::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-team",
@@ -381,32 +385,32 @@ fn main() -> ExitCode {
                 cases::team::socket::LONG,
                 cases::team::remote::LONG,
             ],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-five",
             topology: Topology { managers: 5, workers: 0, ..FIVE },
             alone: true,
             groups: &[cases::raft::LONG],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-ebpf",
             topology: Topology { managers: 1, workers: 2, ..FIVE },
             alone: true,
             groups: &[cases::balance::LONG],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-trust",
             alone: true,
             groups: &[
                 cases::faults::LONG,
-                cases::trust::LONG,
+                cases::availability::LONG,
                 cases::restart::LONG,
                 cases::churn::LONG,
             ],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-few",
@@ -418,42 +422,42 @@ fn main() -> ExitCode {
                 cases::paths::GROUP,
                 cases::paths::LONG,
             ],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-room",
             topology: Topology { managers: 1, ..FIVE },
             alone: true,
             step_timeout: Duration::from_secs(20 * 60),
-            groups: &[cases::room::LONG],
-            ..USUAL
+            groups: &[cases::capacity::LONG],
+            ..DEFAULT
         },
         Plan {
             name: "long-order",
             topology: Topology { managers: 1, workers: 1, ..FIVE },
             alone: true,
             groups: &[cases::packet_order::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "long-distance",
             cluster: false,
             alone: true,
             groups: &[cases::distance::GROUP],
-            ..USUAL
+            ..DEFAULT
         },
         Plan {
             name: "trust",
             alone: true,
             groups: &[
                 cases::gossip::GROUP,
-                cases::trust::GROUP,
+                cases::availability::GROUP,
                 cases::paths::GROUP,
                 cases::one_way::GROUP,
                 cases::restart::GROUP,
                 cases::churn::GROUP,
             ],
-            ..USUAL
+            ..DEFAULT
         },
     ])
 }

@@ -25,7 +25,7 @@ services:
     volumes: [data:/data]
   web:
     <<: *busybox
-    # The first request has no second try, so it proves the order of the start.
+    # The first request is not retried, so it proves the startup order.
     command: sh -ec 'wget -qO- http://store/stock; exec busybox httpd -f -p 80 -h /site'
     configs:
       - {source: page, target: /site/index.html}

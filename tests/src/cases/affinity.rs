@@ -7,14 +7,14 @@ use std::{collections::BTreeSet, net::Ipv4Addr, thread, time::Duration};
 use anyhow::{Context, Result, ensure};
 
 use super::{
-    balance::{ECHO, door, sources},
+    availability::{ids, pause},
+    balance::{ECHO, dialer, sources},
     group,
     ipv6::from_task,
-    trust::{ids, pause},
 };
 use crate::{
     cluster::{Cluster, SOON, WHOAMI, eventually},
-    door::Door,
+    dialer::Dialer,
     runner::in_vm,
 };
 
@@ -27,40 +27,41 @@ fn relabel(c: &Cluster, flag: &str, label: &str) -> Result<()> {
 }
 
 /// Returns the tasks that answer six connections.
-fn tasks_at(door: &Door) -> Result<BTreeSet<String>> {
-    Ok(door.answers(6)?.into_iter().collect())
+fn tasks_at(dialer: &Dialer) -> Result<BTreeSet<String>> {
+    Ok(dialer.answers(6)?.into_iter().collect())
 }
 
 fn a_client_keeps_its_backend(c: &Cluster) -> Result<()> {
-    c.network_by("meshctl", "--ipv6 app")?;
+    c.network_via("meshctl", "--ipv6 app")?;
     let options = format!("--replicas 3 -p {ECHO}:7 --lb round-robin --lb-affinity client-ip");
     c.service(&format!("--name web --network app {options}"), WHOAMI)?;
     let (tasks, before) = (c.wait_running("web", 3)?, ids(c, "web")?);
     let published = c.lab.addresses(&c.lab.node("w1")?);
-    let mut doors: Vec<_> = published.into_iter().map(|at| Door::outside(c, at, ECHO)).collect();
+    let mut dialers: Vec<_> =
+        published.into_iter().map(|address| Dialer::outside(c, address, ECHO)).collect();
     for vip in c.vips("web", "app")? {
-        doors.push(from_task(c, &tasks[0], vip, 7)?);
+        dialers.push(from_task(c, &tasks[0], vip, 7)?);
     }
-    let kept = || doors.iter().map(tasks_at).collect::<Result<Vec<_>>>();
-    let first = eventually("answers", SOON, kept)?;
-    ensure!(first.iter().all(|tasks| tasks.len() == 1), "{doors:?} lead to {first:?}");
+    let backends = || dialers.iter().map(tasks_at).collect::<Result<Vec<_>>>();
+    let first = eventually("answers", SOON, backends)?;
+    ensure!(first.iter().all(|tasks| tasks.len() == 1), "{dialers:?} lead to {first:?}");
 
     c.scale("web", 5)?;
     new_clients_reach_new_tasks(c)?;
-    ensure!(kept()? == first, "after scaling, {:?} answer in place of {first:?}", kept()?);
+    ensure!(backends()? == first, "after scaling, {:?} answer in place of {first:?}", backends()?);
 
     c.meshctl("m1", "service update --detach --lb-affinity-timeout 1s web")?.ok()?;
     eventually("an idle client to be forgotten", SOON, || {
         thread::sleep(Duration::from_millis(1200));
-        let task = doors[0].call()?.hang_up()?;
-        ensure!(!first[0].contains(&task), "it still gets {task}");
+        let task = dialers[0].connect()?.close()?;
+        ensure!(!first[0].contains(&task), "the client still reaches {task}");
         Ok(())
     })?;
     relabel(c, "--label-rm", "mesh.lb-affinity")?;
-    for door in &doors {
-        eventually(&format!("all tasks to answer {door}"), SOON, || {
-            let tasks = tasks_at(door)?;
-            ensure!(tasks.len() == 5, "only {tasks:?} do");
+    for dialer in &dialers {
+        eventually(&format!("all tasks to answer {dialer}"), SOON, || {
+            let tasks = tasks_at(dialer)?;
+            ensure!(tasks.len() == 5, "only {tasks:?} answer");
             Ok(())
         })?;
     }
@@ -71,10 +72,12 @@ fn a_client_keeps_its_backend(c: &Cluster) -> Result<()> {
 /// Waits until `w1` balances to the fourth or the fifth task. Each attempt uses new source
 /// addresses, which have no affinity yet.
 fn new_clients_reach_new_tasks(c: &Cluster) -> Result<()> {
-    let door = door(c, "w1")?;
+    let dialer = dialer(c, "w1")?;
     let reached = sources(c)?.chunks(4).find_map(|sources| {
-        let ask = |source: Ipv4Addr| door.call_from((source, 0).into()).ok().map(|call| call.task);
-        let new = sources.iter().copied().filter_map(ask).find(|task| task.as_str() > "web.3");
+        let connect = |source: Ipv4Addr| {
+            dialer.connect_from((source, 0).into()).ok().map(|connection| connection.task)
+        };
+        let new = sources.iter().copied().filter_map(connect).find(|task| task.as_str() > "web.3");
         if new.is_none() {
             pause();
         }
@@ -91,18 +94,19 @@ fn near_backends_come_first(c: &Cluster) -> Result<()> {
     )?;
     c.wait_running("web", 2)?;
     let before = ids(c, "web")?;
-    let leads = |node: &str, expected: &[&str]| {
-        let door = door(c, node)?;
+    let wait_backends = |node: &str, expected: &[&str]| {
+        let dialer = dialer(c, node)?;
         eventually(&format!("{node} to choose the tasks on {expected:?}"), SOON, || {
-            let nodes: BTreeSet<_> = door.calls(4)?.into_iter().map(|call| call.node).collect();
+            let nodes: BTreeSet<_> =
+                dialer.connect_many(4)?.into_iter().map(|connection| connection.node).collect();
             ensure!(nodes.iter().map(String::as_str).eq(expected.iter().copied()), "{nodes:?}");
             Ok(())
         })
     };
     // m1 has no local task, so it prefers no backend.
-    leads("m1", &["w1", "w2"])?;
-    leads("w1", &["w1"])?;
-    leads("w2", &["w2"])?;
+    wait_backends("m1", &["w1", "w2"])?;
+    wait_backends("w1", &["w1"])?;
+    wait_backends("w2", &["w2"])?;
 
     let label = |node: &str, change: &str| {
         c.meshctl("m1", &format!("node update {change} {node}"))?.ok().map(drop)
@@ -111,11 +115,11 @@ fn near_backends_come_first(c: &Cluster) -> Result<()> {
         label(node, &format!("--label-add zone={zone}"))?;
     }
     relabel(c, "--label-add", "mesh.lb-prefer=label:zone")?;
-    leads("m1", &["w1"])?;
+    wait_backends("m1", &["w1"])?;
     label("m1", "--label-add zone=b")?;
-    leads("m1", &["w2"])?;
+    wait_backends("m1", &["w2"])?;
     ensure!(ids(c, "web")? == before, "tasks were replaced");
     c.meshctl("m1", "service update --detach --constraint-add node.hostname!=w2 web")?.ok()?;
-    leads("m1", &["w1"])?;
+    wait_backends("m1", &["w1"])?;
     ["m1", "w1", "w2"].into_iter().try_for_each(|node| label(node, "--label-rm zone"))
 }

@@ -13,19 +13,19 @@ use mesh_lab::{DaemonSignal, topology::CLIENT};
 use serde_json::Value;
 
 use super::{
+    availability::{ids, pause, roll},
     group,
     restart::netns,
-    trust::{ids, pause, roll},
 };
 use crate::{
     cluster::{Cluster, SOON, eventually, list},
-    door::{Call, Door},
+    dialer::{Connection, Dialer},
     load::{Load, RATE, Report},
     runner::in_vm,
 };
 
 group!("balance": algorithms_follow_their_models_and_change_live, flows_are_shown,
-    a_connection_goes_on_at_another_node, draining_fails_no_request,
+    a_connection_survives_moving_to_another_node, draining_fails_no_request,
     connections_to_a_lost_node_are_reset;
     long: a_roll_out_fails_no_request, a_restart_fails_no_request,
     a_lost_node_fails_no_new_request);
@@ -47,15 +47,18 @@ pub(super) fn web(c: &Cluster, options: &str) -> Result<()> {
     let ports = format!("--publish {HTTP}:80 --publish {ECHO}:7");
     c.web(&format!("--replicas 3 --stop-grace-period 30s {ports} {options}"))?;
     for node in c.lab.nodes() {
-        let (door, mut seen) = (door(c, &node.name)?, BTreeSet::new());
+        let (dialer, mut seen) = (dialer(c, &node.name)?, BTreeSet::new());
         let mut sources = sources(c)?.into_iter().cycle();
-        eventually(&format!("all tasks to answer {door}"), SOON, || {
+        eventually(&format!("all tasks to answer {dialer}"), SOON, || {
             for source in sources.by_ref().take(TASKS.len()) {
-                let call = door.call_from((source, 0).into())?;
-                ensure!(call.keeps_source, "{call:?} does not see the client's address");
-                seen.insert(call.hang_up()?);
+                let connection = dialer.connect_from((source, 0).into())?;
+                ensure!(
+                    connection.preserves_source,
+                    "{connection:?} does not see the client's address"
+                );
+                seen.insert(connection.close()?);
             }
-            ensure!(seen.len() == TASKS.len(), "{seen:?} do");
+            ensure!(seen.len() == TASKS.len(), "only {seen:?} answer");
             Ok(())
         })?;
     }
@@ -63,14 +66,14 @@ pub(super) fn web(c: &Cluster, options: &str) -> Result<()> {
 }
 
 /// Returns the path from the client to a node's published echo port.
-pub(super) fn door(c: &Cluster, node: &str) -> Result<Door> {
-    Ok(Door::outside(c, c.lab.node(node)?.address, ECHO))
+pub(super) fn dialer(c: &Cluster, node: &str) -> Result<Dialer> {
+    Ok(Dialer::outside(c, c.lab.node(node)?.address, ECHO))
 }
 
 /// Returns the path from `web.1` to the echo port at its own service's VIP.
-fn vip_door(c: &Cluster) -> Result<Door> {
+fn vip_dialer(c: &Cluster) -> Result<Dialer> {
     let to = SocketAddr::new(c.vips("web", "app")?[0], 7);
-    Ok(Door { from: netns(c, &c.wait_running("web", 3)?[0])?, to })
+    Ok(Dialer { from: netns(c, &c.wait_running("web", 3)?[0])?, to })
 }
 
 /// Gives the client 64 more source addresses. With that many, the chance that a source hash misses
@@ -88,12 +91,12 @@ fn shares<'a>(tasks: impl IntoIterator<Item = &'a String>) -> [usize; 3] {
     TASKS.map(|name| tasks.iter().filter(|task| **task == name).count())
 }
 
-pub(super) fn open_at(calls: &[Call]) -> [usize; 3] {
-    shares(calls.iter().map(|call| &call.task))
+pub(super) fn open_at(connections: &[Connection]) -> [usize; 3] {
+    shares(connections.iter().map(|connection| &connection.task))
 }
 
-pub(super) fn all_go_on(calls: &[Call]) -> Result<()> {
-    calls.iter().try_for_each(Call::echo)
+pub(super) fn check_all_alive(connections: &[Connection]) -> Result<()> {
+    connections.iter().try_for_each(Connection::echo)
 }
 
 /// Changes the algorithm and the weights, without waiting for the change to take effect.
@@ -106,8 +109,8 @@ pub(super) fn balance_by(c: &Cluster, algorithm: &str, weights: Weights) -> Resu
 
 /// One path to the service, with the connections that stay open on it throughout the case.
 struct Trial {
-    door: Door,
-    held: Vec<Call>,
+    dialer: Dialer,
+    held: Vec<Connection>,
     /// The additional source addresses that the caller can use.
     sources: Vec<Ipv4Addr>,
 }
@@ -119,29 +122,29 @@ type Model = fn(&Trial, Weights) -> Result<()>;
 fn algorithms_follow_their_models_and_change_live(c: &Cluster) -> Result<()> {
     const STEPS: [(&str, Weights, Model); 7] = [
         // Least-connections comes first, while IPVS still tracks few closed connections.
-        ("least-connections", EQUAL, to_the_least_loaded),
-        ("least-connections", [1, 2, 3], to_the_least_loaded),
-        ("round-robin", [1, 2, 3], |trial, _| in_turn(trial, EQUAL)),
-        ("weighted", [1, 2, 3], in_turn),
-        ("weighted", [4, 1, 2], in_turn),
-        ("source-hash", EQUAL, by_address),
-        ("maglev", [1, 6, 1], by_flow),
+        ("least-connections", EQUAL, check_least_loaded),
+        ("least-connections", [1, 2, 3], check_least_loaded),
+        ("round-robin", [1, 2, 3], |trial, _| check_round_robin(trial, EQUAL)),
+        ("weighted", [1, 2, 3], check_round_robin),
+        ("weighted", [4, 1, 2], check_round_robin),
+        ("source-hash", EQUAL, check_source_hash),
+        ("maglev", [1, 6, 1], check_flow_hash),
     ];
     web(c, "")?;
     let before = ids(c, "web")?;
     let mut trials = Vec::new();
-    for (door, sources) in [(door(c, "w1")?, sources(c)?), (vip_door(c)?, Vec::new())] {
-        let held = eventually("the first connections", SOON, || door.calls(3))?;
-        trials.push(Trial { door, held, sources });
+    for (dialer, sources) in [(dialer(c, "w1")?, sources(c)?), (vip_dialer(c)?, Vec::new())] {
+        let held = eventually("the first connections", SOON, || dialer.connect_many(3))?;
+        trials.push(Trial { dialer, held, sources });
     }
     for (algorithm, weights, model) in STEPS {
         balance_by(c, algorithm, weights)?;
         for trial in &mut trials {
-            let what = format!("{algorithm} with weights {weights:?} {}", trial.door);
+            let what = format!("{algorithm} with weights {weights:?} {}", trial.dialer);
             eventually(&what, SOON, || model(trial, weights))?;
-            all_go_on(&trial.held).with_context(|| format!("after the change to {what}"))?;
+            check_all_alive(&trial.held).with_context(|| format!("after the change to {what}"))?;
             // Each algorithm opens one connection that must survive the later algorithms.
-            trial.held.push(trial.door.call()?);
+            trial.held.push(trial.dialer.connect()?);
         }
     }
     let all: BTreeSet<_> = c.tasks("web")?.into_iter().map(|task| task.id).collect();
@@ -154,8 +157,8 @@ fn algorithms_follow_their_models_and_change_live(c: &Cluster) -> Result<()> {
 }
 
 /// Checks that in every round each task gets as many connections as its weight.
-fn in_turn(trial: &Trial, weights: Weights) -> Result<()> {
-    let answers = trial.door.answers(24)?;
+fn check_round_robin(trial: &Trial, weights: Weights) -> Result<()> {
+    let answers = trial.dialer.answers(24)?;
     let mut rounds = answers.windows(weights.iter().sum());
     ensure!(rounds.all(|round| shares(round) == weights), "{answers:?}");
     Ok(())
@@ -163,36 +166,42 @@ fn in_turn(trial: &Trial, weights: Weights) -> Result<()> {
 
 /// Checks that each connection goes to a task with the fewest open connections for its weight. This
 /// must also hold after one task's connections are closed, which round robin would not notice.
-fn to_the_least_loaded(trial: &Trial, weights: Weights) -> Result<()> {
-    let mut calls: Vec<Call> = Vec::new();
+fn check_least_loaded(trial: &Trial, weights: Weights) -> Result<()> {
+    let mut connections: Vec<Connection> = Vec::new();
     for emptied in [None, Some(TASKS[2]), Some(TASKS[1])] {
-        let (gone, kept) = calls.into_iter().partition(|call| Some(&*call.task) == emptied);
-        calls = kept;
-        Vec::into_iter(gone).try_for_each(|call: Call| call.hang_up().map(drop))?;
+        let (closing, surviving) =
+            connections.into_iter().partition(|connection| Some(&*connection.task) == emptied);
+        connections = surviving;
+        Vec::into_iter(closing)
+            .try_for_each(|connection: Connection| connection.close().map(drop))?;
         for _ in 0..if emptied.is_none() { 18 } else { 6 } {
-            let open = shares(calls.iter().chain(&trial.held).map(|call| &call.task));
-            let call = trial.door.call()?;
-            let chosen = TASKS.iter().position(|task| *task == call.task).context("a stranger")?;
+            let open =
+                shares(connections.iter().chain(&trial.held).map(|connection| &connection.task));
+            let connection = trial.dialer.connect()?;
+            let chosen = TASKS
+                .iter()
+                .position(|task| *task == connection.task)
+                .context("an unknown task answered")?;
             // IPVS counts 256 closed connections as one open connection, so it may be off by one.
             let least = |other: usize| {
                 open[chosen].saturating_sub(1) * weights[other] <= open[other] * weights[chosen]
             };
-            ensure!((0..3).all(least), "{} was chosen with {open:?} open", call.task);
-            calls.push(call);
+            ensure!((0..3).all(least), "{} was chosen with {open:?} open", connection.task);
+            connections.push(connection);
         }
     }
-    calls.into_iter().try_for_each(|call| call.hang_up().map(drop))
+    connections.into_iter().try_for_each(|connection| connection.close().map(drop))
 }
 
 /// Checks that a source address always reaches the same task, whatever its port, and that the
 /// addresses do not all reach the same task.
-fn by_address(trial: &Trial, _: Weights) -> Result<()> {
-    let own = trial.door.answers(16)?;
+fn check_source_hash(trial: &Trial, _: Weights) -> Result<()> {
+    let own = trial.dialer.answers(16)?;
     ensure!(own.iter().all(|task| *task == own[0]), "one address is answered by {own:?}");
     let mut seen = BTreeSet::new();
     for &source in &trial.sources {
-        let ask = || trial.door.call_from((source, 0).into())?.hang_up();
-        let (first, second) = (ask()?, ask()?);
+        let connect = || trial.dialer.connect_from((source, 0).into())?.close();
+        let (first, second) = (connect()?, connect()?);
         ensure!(first == second, "{source} is answered by {first} and {second}");
         seen.insert(first);
         if seen.len() == TASKS.len() {
@@ -205,21 +214,24 @@ fn by_address(trial: &Trial, _: Weights) -> Result<()> {
 
 /// Checks that a source port always reaches the same task, and that the task with the highest
 /// weight gets most of the ports but not all.
-fn by_flow(trial: &Trial, weights: Weights) -> Result<()> {
+fn check_flow_hash(trial: &Trial, weights: Weights) -> Result<()> {
     const PORTS: u16 = 40;
     /// Selects source ports below the kernel's ephemeral range. Each attempt uses different ports,
     /// so a retry draws a new sample.
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let first = 20_000 + NEXT.fetch_add(1, Ordering::Relaxed) % 200 * PORTS;
-    let ask = |port| {
-        let call = trial.door.call_from((Ipv4Addr::UNSPECIFIED, port).into())?;
-        Ok((port, call.task))
+    let connect = |port| {
+        let connection = trial.dialer.connect_from((Ipv4Addr::UNSPECIFIED, port).into())?;
+        Ok((port, connection.task))
     };
-    let up: BTreeMap<_, _> = (first..first + PORTS).map(ask).collect::<Result<_>>()?;
-    let had = shares(up.values());
+    let up: BTreeMap<_, _> = (first..first + PORTS).map(connect).collect::<Result<_>>()?;
+    let counts = shares(up.values());
     let heaviest = (0..3).max_by_key(|task| weights[*task]).unwrap_or_default();
-    ensure!(had[heaviest] >= 28 && !had.contains(&0), "{PORTS} ports are shared as {had:?}");
-    let down: BTreeMap<_, _> = (first..first + PORTS).rev().map(ask).collect::<Result<_>>()?;
+    ensure!(
+        counts[heaviest] >= 28 && !counts.contains(&0),
+        "{PORTS} ports are shared as {counts:?}"
+    );
+    let down: BTreeMap<_, _> = (first..first + PORTS).rev().map(connect).collect::<Result<_>>()?;
     ensure!(up == down, "at first {up:?}, then {down:?}");
     Ok(())
 }
@@ -227,55 +239,56 @@ fn by_flow(trial: &Trial, weights: Weights) -> Result<()> {
 /// `service lb` shows each task's state and weight, and its flows summed over all nodes.
 pub(super) fn flows_are_shown(c: &Cluster) -> Result<()> {
     web(c, "--lb weighted --lb-weight web.2=2 --lb-weight web.3=3")?;
-    let mut calls = door(c, "m1")?.calls(6)?;
-    calls.extend(door(c, "w1")?.calls(12)?);
-    let shows = |flows: [usize; 3]| {
+    let mut connections = dialer(c, "m1")?.connect_many(6)?;
+    connections.extend(dialer(c, "w1")?.connect_many(12)?);
+    let wait_flows = |flows: [usize; 3]| {
         eventually(&format!("flows of {flows:?} to be shown"), SOON, || {
-            let shown = c.meshctl("m1", "service lb web --format json")?.ok()?;
-            let shown: Value = serde_json::from_str(&shown)?;
+            let output = c.meshctl("m1", "service lb web --format json")?.ok()?;
+            let output: Value = serde_json::from_str(&output)?;
             let column =
-                |name: &'static str| list(&shown["Backends"]).iter().map(move |row| &row[name]);
-            let holds = shown["Algorithm"] == "weighted"
+                |name: &'static str| list(&output["Backends"]).iter().map(move |row| &row[name]);
+            let holds = output["Algorithm"] == "weighted"
                 && column("Name").eq(&TASKS.map(Value::from))
                 && column("State").all(|state| state == "active")
                 && column("Weight").eq(&[1, 2, 3].map(Value::from))
                 && column("Flows").eq(&flows.map(Value::from));
-            ensure!(holds, "{shown}");
+            ensure!(holds, "{output}");
             Ok(())
         })
     };
-    shows([3, 6, 9])?;
-    let (gone, kept): (Vec<_>, _) = calls.into_iter().partition(|call| call.task == TASKS[1]);
-    gone.into_iter().try_for_each(|call| call.hang_up().map(drop))?;
-    shows([3, 0, 9])?;
-    all_go_on(&kept)
+    wait_flows([3, 6, 9])?;
+    let (closing, surviving): (Vec<_>, _) =
+        connections.into_iter().partition(|connection| connection.task == TASKS[1]);
+    closing.into_iter().try_for_each(|connection| connection.close().map(drop))?;
+    wait_flows([3, 0, 9])?;
+    check_all_alive(&surviving)
 }
 
 /// Two nodes share one address, as behind a multipath router. Open connections survive when the
 /// route moves from one node to the other.
-fn a_connection_goes_on_at_another_node(c: &Cluster) -> Result<()> {
+fn a_connection_survives_moving_to_another_node(c: &Cluster) -> Result<()> {
     const SHARED: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 80);
     let ip = |machine: &str, line: String| {
         c.on(machine, &[&["ip"], &line.split(' ').collect::<Vec<_>>()[..]].concat())?.ok()
     };
     let route =
-        |node| ip("router", format!("route replace {SHARED} via {}", door(c, node)?.to.ip()));
-    let door = Door::outside(c, SHARED, ECHO);
+        |node| ip("router", format!("route replace {SHARED} via {}", dialer(c, node)?.to.ip()));
+    let dialer = Dialer::outside(c, SHARED, ECHO);
     web(c, "")?;
     for node in ["w2", "w1"] {
         ip(node, format!("address replace {SHARED}/32 dev eth0"))?;
         route(node)?;
-        eventually(&format!("{node} to serve {SHARED}"), SOON, || door.answers(1))?;
+        eventually(&format!("{node} to serve {SHARED}"), SOON, || dialer.answers(1))?;
     }
-    let calls = door.calls(18)?;
+    let connections = dialer.connect_many(18)?;
     for node in ["w2", "w1"] {
         let before = c.counter(node, "mesh_in")?;
         route(node)?;
-        all_go_on(&calls).with_context(|| format!("at {node}"))?;
-        let came = c.counter(node, "mesh_in")? - before;
-        ensure!(came >= 18, "only {came} packets came to {node}");
+        check_all_alive(&connections).with_context(|| format!("at {node}"))?;
+        let received = c.counter(node, "mesh_in")? - before;
+        ensure!(received >= 18, "only {received} packets reached {node}");
     }
-    drop(calls);
+    drop(connections);
     for node in ["w2", "w1"] {
         ip(node, format!("address del {SHARED}/32 dev eth0"))?;
     }
@@ -312,14 +325,14 @@ pub(super) fn a_roll_out_fails_no_request(c: &Cluster) -> Result<()> {
 /// open to that task keeps working.
 pub(super) fn draining_fails_no_request(c: &Cluster) -> Result<()> {
     web(c, "--lb source-hash")?;
-    let door = door(c, "w1")?;
-    let held = door.call()?;
+    let dialer = dialer(c, "w1")?;
+    let held = dialer.connect()?;
     let node = held.node.clone();
     let set = |to| c.meshctl("m1", &format!("node update --availability {to} {node}"))?.ok();
     let drained = under_load(c, ALL, |_| {
         set("drain")?;
         eventually("new connections to go elsewhere", SOON, || {
-            ensure!(door.call()?.node != node, "they go to {node}");
+            ensure!(dialer.connect()?.node != node, "they go to {node}");
             Ok(())
         })?;
         // Hold the connection for longer than a task without connections takes to stop.
@@ -327,7 +340,7 @@ pub(super) fn draining_fails_no_request(c: &Cluster) -> Result<()> {
             pause();
             held.echo().context("while its task drains")?;
         }
-        held.hang_up()?;
+        held.close()?;
         eventually("the task to end", SOON, || {
             let mut tasks = c.tasks("web")?;
             tasks.retain(|task| task.state == "running");
@@ -341,11 +354,11 @@ pub(super) fn draining_fails_no_request(c: &Cluster) -> Result<()> {
 
 /// Waits until a node's daemon updates its balancer: adds a task and reaches it through that node.
 pub(super) fn follows_changes(c: &Cluster, node: &str) -> Result<()> {
-    let door = door(c, node)?;
+    let dialer = dialer(c, node)?;
     c.scale("web", 4)?;
-    eventually(&format!("the new task to answer {door}"), SOON, || {
-        let answers = door.answers(4)?;
-        ensure!(answers.iter().any(|task| task == "web.4"), "{answers:?} do");
+    eventually(&format!("the new task to answer {dialer}"), SOON, || {
+        let answers = dialer.answers(4)?;
+        ensure!(answers.iter().any(|task| task == "web.4"), "only {answers:?} answer");
         Ok(())
     })
 }
@@ -354,15 +367,15 @@ pub(super) fn follows_changes(c: &Cluster, node: &str) -> Result<()> {
 /// another task and fail.
 fn a_restart_fails_no_request(c: &Cluster) -> Result<()> {
     web(c, "--lb round-robin")?;
-    let held = door(c, "w1")?.calls(6)?;
+    let held = dialer(c, "w1")?.connect_many(6)?;
     let (report, ()) = under_load(c, ALL, |_| {
         c.lab.end_daemon("w1", DaemonSignal::Kill)?;
-        let without = all_go_on(&held).context("without a daemon");
+        let without = check_all_alive(&held).context("without a daemon");
         c.lab.start("w1")?;
         c.wait_node("m1", "w1", "Ready")?;
         without.and_then(|()| follows_changes(c, "w1"))
     })?;
-    all_go_on(&held)?;
+    check_all_alive(&held)?;
     report.none_failed()
 }
 
@@ -372,27 +385,27 @@ fn a_restart_fails_no_request(c: &Cluster) -> Result<()> {
 pub(super) fn a_lost_node_fails_no_new_request(c: &Cluster) -> Result<()> {
     const OTHERS: &[&str] = &["m1", "w1"];
     web(c, "--lb round-robin")?;
-    let mut held = door(c, "w1")?.calls(3)?;
-    held.retain(|call| call.node != "w2");
+    let mut held = dialer(c, "w1")?.connect_many(3)?;
+    held.retain(|connection| connection.node != "w2");
     ensure!(held.len() == 2, "w2 has no task of its own: {held:?}");
     let lost = under_load(c, OTHERS, |load| {
         let begin = load.elapsed();
         c.lab.crash("w2")?;
         let end = load.elapsed();
-        c.wait_away("m1", "w2")?;
+        c.wait_disconnected("m1", "w2")?;
         Ok((begin, end))
     });
-    let kept = all_go_on(&held);
+    let surviving = check_all_alive(&held);
     c.lab.start("w2")?;
     c.wait_node("m1", "w2", "Ready")?;
     let (report, (begin, end)) = lost?;
-    let under_way = begin.saturating_sub(Duration::from_millis(250))..end;
-    let spared = report.failed.iter().all(|request| under_way.contains(&request.start));
-    ensure!(spared, "w2 was lost within {under_way:?}: {report}");
-    let mut late = report.requests.iter().filter(|request| request.latency > SENT_AGAIN);
+    let in_flight = begin.saturating_sub(Duration::from_millis(250))..end;
+    let spared = report.failed.iter().all(|request| in_flight.contains(&request.start));
+    ensure!(spared, "w2 was lost within {in_flight:?}: {report}");
+    let mut late = report.requests.iter().filter(|request| request.latency > RETRANSMIT_TIMEOUT);
     let late = late.next_back().map_or(end, |request| request.start);
     ensure!(late < end + Duration::from_secs(1), "lost at {end:?}, and still chosen at {late:?}");
-    kept
+    surviving
 }
 
 /// Clients of the lost node's task receive a reset, while connections to other nodes continue.
@@ -400,17 +413,18 @@ fn connections_to_a_lost_node_are_reset(c: &Cluster) -> Result<()> {
     web(c, "--lb round-robin")?;
     let caller = c.running("web")?.into_iter().find(|task| task.node != "w2");
     let from = netns(c, &caller.context("all tasks are on w2")?)?;
-    let mut calls = door(c, "w1")?.calls(3)?;
-    calls.extend(Door { from, ..vip_door(c)? }.calls(3)?);
-    let (gone, held): (Vec<_>, Vec<_>) = calls.into_iter().partition(|call| call.node == "w2");
-    ensure!(gone.len() == 2, "w2 has {gone:?}");
+    let mut connections = dialer(c, "w1")?.connect_many(3)?;
+    connections.extend(Dialer { from, ..vip_dialer(c)? }.connect_many(3)?);
+    let (closing, held): (Vec<_>, Vec<_>) =
+        connections.into_iter().partition(|connection| connection.node == "w2");
+    ensure!(closing.len() == 2, "w2 has {closing:?}");
     let reschedule_after =
         |time| c.meshctl("m1", &format!("swarm update --reschedule-after {time}"))?.ok();
     c.lab.crash("w2")?;
     let reset = reschedule_after("5s").and_then(|_| {
         c.wait_node("m1", "w2", "Down")?;
-        gone.iter().try_for_each(Call::gets_reset)?;
-        all_go_on(&held)
+        closing.iter().try_for_each(Connection::gets_reset)?;
+        check_all_alive(&held)
     });
     reschedule_after("15s")?;
     c.lab.start("w2")?;
@@ -419,4 +433,4 @@ fn connections_to_a_lost_node_are_reset(c: &Cluster) -> Result<()> {
 }
 
 /// A request that takes longer than this had its SYN retransmitted (RFC 6298).
-const SENT_AGAIN: Duration = Duration::from_secs(1);
+const RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(1);

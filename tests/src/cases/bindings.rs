@@ -9,10 +9,10 @@ use std::{
 use anyhow::{Result, ensure};
 use mesh_lab::Member;
 
-use super::{group, ipv6::entrances, trust::ids};
+use super::{availability::ids, group, ipv6::link_addresses};
 use crate::{
     cluster::{Cluster, SOON, WHOAMI, eventually},
-    door::Door,
+    dialer::Dialer,
 };
 
 group!("bindings": a_port_answers_only_where_it_is_bound);
@@ -34,19 +34,20 @@ networks:
 
 /// Waits until a port answers at those addresses of `m1` and `w1` for which `is_open` holds, and
 /// refuses clients at the others. A node calls its loopback addresses, and the client all others.
-fn answers(c: &Cluster, port: u16, is_open: impl Fn(IpAddr) -> bool) -> Result<()> {
-    let mut doors = Vec::new();
+fn wait_answers(c: &Cluster, port: u16, is_open: impl Fn(IpAddr) -> bool) -> Result<()> {
+    let mut dialers = Vec::new();
     for node in ["m1", "w1"] {
-        doors.extend([LOOPBACK, LOOPBACK6].map(|address| Door::on(c, node, address, port)));
-        let addresses = entrances(c, &c.lab.node(node)?)?;
-        doors.extend(addresses.into_iter().map(|address| Door::outside(c, address, port)));
+        dialers.extend([LOOPBACK, LOOPBACK6].map(|address| Dialer::on(c, node, address, port)));
+        let addresses = link_addresses(c, &c.lab.node(node)?)?;
+        dialers.extend(addresses.into_iter().map(|address| Dialer::outside(c, address, port)));
     }
     // A refusal proves something only after the nodes have published the port.
-    let (open, closed): (Vec<_>, Vec<_>) = doors.iter().partition(|door| is_open(door.to.ip()));
-    for door in open {
-        eventually(&format!("an answer {door}"), SOON, || door.call())?;
+    let (open, closed): (Vec<_>, Vec<_>) =
+        dialers.iter().partition(|dialer| is_open(dialer.to.ip()));
+    for dialer in open {
+        eventually(&format!("an answer {dialer}"), SOON, || dialer.connect())?;
     }
-    closed.into_iter().try_for_each(Door::is_closed)
+    closed.into_iter().try_for_each(Dialer::is_closed)
 }
 
 fn a_port_answers_only_where_it_is_bound(c: &Cluster) -> Result<()> {
@@ -63,18 +64,18 @@ fn a_port_answers_only_where_it_is_bound(c: &Cluster) -> Result<()> {
     let second = |node: &Member, address: IpAddr| {
         address == node.second_address() || address == node.second_address6()
     };
-    answers(c, 8001, |address| address == LOOPBACK)?;
-    answers(c, 8002, |address| address == LOOPBACK6)?;
-    answers(c, 8003, |address| second(&m1, address) || second(&w1, address))?;
-    answers(c, 8004, |_| true)?;
-    answers(c, 8005, |address| address == w1.address)?;
-    answers(c, 8006, |address| address == LOOPBACK)?;
-    answers(c, 8007, |address| address == LOOPBACK)?;
+    wait_answers(c, 8001, |address| address == LOOPBACK)?;
+    wait_answers(c, 8002, |address| address == LOOPBACK6)?;
+    wait_answers(c, 8003, |address| second(&m1, address) || second(&w1, address))?;
+    wait_answers(c, 8004, |_| true)?;
+    wait_answers(c, 8005, |address| address == w1.address)?;
+    wait_answers(c, 8006, |address| address == LOOPBACK)?;
+    wait_answers(c, 8007, |address| address == LOOPBACK)?;
     ensure!(c.api("GET", "/networks/shop_back")?["EnableIPv6"] == true, "the stack has no IPv6");
 
     let before = ids(c, "stock")?;
     c.docker("m1", "service update --detach --label-rm mesh.publish-on stock")?.ok()?;
-    answers(c, 8006, |_| true)?;
+    wait_answers(c, 8006, |_| true)?;
     ensure!(ids(c, "stock")? == before, "the task was replaced");
     let update = "service update --detach --label-add mesh.publish-on=fe80::1 stock";
     c.docker("m1", update)?.refused(&["fe80::1"])

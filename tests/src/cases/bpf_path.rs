@@ -9,24 +9,25 @@ use nix::{
 };
 
 use super::{
+    encryption::{connected, epoch, lost, packet_process, path, send_marker, tasks_on_each_node},
     group, metrics,
     restart::netns,
-    sealed::{connected, epoch, lost, on_each, packet_process, path, send_marker},
 };
 use crate::{
-    asks::Asks,
     cluster::{Cluster, SOON, Task, eventually, run},
+    prober::Prober,
 };
 
-group!("bpf_path": requests_take_it_and_bulk_does_not, single_packets_need_no_process,
-    the_setting_turns_it_off, a_named_aes_is_used_alone, a_path_that_drops_it_is_given_up);
+group!("bpf_path": requests_take_the_bpf_path_and_bulk_does_not, single_packets_need_no_process,
+    the_setting_turns_the_bpf_path_off, an_explicit_aes_cipher_turns_the_bpf_path_off,
+    dropped_bpf_packets_cause_a_fallback);
 
 const NODES: [&str; 2] = ["m1", "w1"];
 /// The number of pings in one sample.
 const PINGS: u64 = 20;
 
 /// Waits until `from` reports this state of its BPF path to `to`.
-pub(super) fn becomes(c: &Cluster, from: &str, to: &str, state: &str) -> Result<()> {
+pub(super) fn wait_path_state(c: &Cluster, from: &str, to: &str, state: &str) -> Result<()> {
     eventually(&format!("the BPF path from {from} to {to} to be {state}"), SOON, || {
         let path = path(c, from, to)?;
         ensure!(path["State"] == "up" && path["BPFPath"] == state, "{path}");
@@ -35,9 +36,9 @@ pub(super) fn becomes(c: &Cluster, from: &str, to: &str, state: &str) -> Result<
 }
 
 /// Waits for these states of the path from `m1` to `w1`, and of the way back.
-pub(super) fn both_become(c: &Cluster, there: &str, back: &str) -> Result<()> {
-    becomes(c, "m1", "w1", there)?;
-    becomes(c, "w1", "m1", back)
+pub(super) fn wait_both_states(c: &Cluster, forward: &str, reverse: &str) -> Result<()> {
+    wait_path_state(c, "m1", "w1", forward)?;
+    wait_path_state(c, "w1", "m1", reverse)
 }
 
 /// Runs `work`, and returns by how much these counters of the path from `from` to `to` grew.
@@ -59,8 +60,8 @@ fn ping(netns: &std::path::Path, address: &str) -> Result<()> {
     let mut ping = std::process::Command::new("nsenter");
     ping.arg(format!("--net={}", netns.display()));
     ping.args(["ping", "-q", "-i0.01", "-W2", &format!("-c{PINGS}"), address]);
-    let said = run(ping, b"")?.ok()?;
-    ensure!(said.contains(" 0% packet loss"), "{said}");
+    let output = run(ping, b"")?.ok()?;
+    ensure!(output.contains(" 0% packet loss"), "{output}");
     Ok(())
 }
 
@@ -72,8 +73,8 @@ fn pings_in_bpf(c: &Cluster, from: &Task, to: &str, address: &str) -> Result<[u6
 
 /// Waits until pings from a task take the BPF path both ways.
 pub(super) fn is_taken(c: &Cluster, from: &Task, to: &str, address: &str) -> Result<()> {
-    becomes(c, &from.node, to, "on")?;
-    becomes(c, to, &from.node, "on")?;
+    wait_path_state(c, &from.node, to, "on")?;
+    wait_path_state(c, to, &from.node, "on")?;
     eventually("pings to take the BPF path", SOON, || {
         let counted = pings_in_bpf(c, from, to, address)?;
         ensure!(counted.iter().all(|count| *count >= PINGS), "{counted:?} of {PINGS} did");
@@ -90,12 +91,12 @@ fn is_not_taken(c: &Cluster, from: &Task, address: &str) -> Result<()> {
 
 /// Returns a task on `m1`, and the address of one on `w1` that it reaches by the BPF path.
 fn pair(c: &Cluster) -> Result<(Task, String)> {
-    let (from, _, address) = connected(c, &on_each(c, "")?, "m1", "w1")?;
+    let (from, _, address) = connected(c, &tasks_on_each_node(c, "")?, "m1", "w1")?;
     is_taken(c, &from, "w1", &address)?;
     Ok((from, address))
 }
 
-fn requests_take_it_and_bulk_does_not(c: &Cluster) -> Result<()> {
+fn requests_take_the_bpf_path_and_bulk_does_not(c: &Cluster) -> Result<()> {
     let (from, address) = pair(c)?;
     let wire = c.wire()?;
     wire.settle(&c.lab)?;
@@ -106,7 +107,7 @@ fn requests_take_it_and_bulk_does_not(c: &Cluster) -> Result<()> {
     ensure!(counted.iter().all(|count| *count >= 40), "{counted:?} packets took the BPF path");
 
     let url = format!("http://{address}/?size=10MB");
-    let pings = Asks::ping(&netns(c, &from)?, &address)?;
+    let pings = Prober::ping(&netns(c, &from)?, &address)?;
     let [all, in_bpf] = growth(c, ("w1", "m1"), ["SentPackets", "BPFSentPackets"], || {
         c.in_task(&from.id, &["curl", "-sSf", "-m", "20", "-o", "/dev/null", &url])?.ok().map(drop)
     })?;
@@ -123,7 +124,8 @@ fn requests_take_it_and_bulk_does_not(c: &Cluster) -> Result<()> {
     let value = |series: &str| metrics::value(&samples, &format!("mesh_encrypted_{series}"));
     ensure!(value("bpf_path{peer=\"1\",state=\"on\"}") == 1.0, "{samples:?}");
     for labels in ["{peer=\"1\",direction=\"in\"}", "{peer=\"1\",direction=\"out\"}"] {
-        let [share, total] = ["bpf_", ""].map(|of| value(&format!("{of}packets_total{labels}")));
+        let [share, total] =
+            ["bpf_", ""].map(|prefix| value(&format!("{prefix}packets_total{labels}")));
         ensure!(0.0 < share && share < total, "{labels}: {share} of {total}");
     }
     Ok(())
@@ -156,7 +158,7 @@ fn single_packets_need_no_process(c: &Cluster) -> Result<()> {
 
     // A restarted daemon keeps the keys, and the BPF path stays on.
     let keys = epoch(c, "w1", "m1")?;
-    let pings = Asks::ping(&netns, &address)?;
+    let pings = Prober::ping(&netns, &address)?;
     c.lab.end_daemon("w1", DaemonSignal::Kill)?;
     c.lab.start("w1")?;
     let first = eventually("a report of the new daemon", SOON, || path(c, "w1", "m1"))?;
@@ -165,45 +167,45 @@ fn single_packets_need_no_process(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn the_setting_turns_it_off(c: &Cluster) -> Result<()> {
+fn the_setting_turns_the_bpf_path_off(c: &Cluster) -> Result<()> {
     let (from, address) = pair(c)?;
     let off = lost(c, &from, &address, || {
         c.lab.restart_daemon_with("w1", &["--encrypt-in-bpf=false"])?;
-        both_become(c, "peer_lacks_it", "off")?;
+        wait_both_states(c, "peer_lacks_it", "off")?;
         is_not_taken(c, &from, &address)
     });
     let on = lost(c, &from, &address, || {
         c.lab.restart_daemon_with("w1", &[])?;
-        both_become(c, "on", "on")
+        wait_both_states(c, "on", "on")
     });
     let (off, on) = (off?, on?);
     ensure!((off, on) == (0, 0), "{off} pings were lost at turning it off, {on} at turning it on");
     Ok(())
 }
 
-fn a_named_aes_is_used_alone(c: &Cluster) -> Result<()> {
+fn an_explicit_aes_cipher_turns_the_bpf_path_off(c: &Cluster) -> Result<()> {
     let (from, address) = pair(c)?;
     let set = |cipher| c.meshctl("m1", &format!("swarm update --data-path-cipher {cipher}"))?.ok();
     let lost = lost(c, &from, &address, || {
         set("aes-256-gcm")?;
-        let named = both_become(c, "aes_named", "aes_named");
+        let named = wait_both_states(c, "aes_named", "aes_named");
         let named = named.and_then(|()| is_not_taken(c, &from, &address));
         set("auto")?;
-        named.and_then(|()| both_become(c, "on", "on"))
+        named.and_then(|()| wait_both_states(c, "on", "on"))
     })?;
     ensure!(lost == 0, "{lost} pings were lost");
     Ok(())
 }
 
 /// The programs send without a UDP checksum, and the packet process sends with one.
-fn a_path_that_drops_it_is_given_up(c: &Cluster) -> Result<()> {
+fn dropped_bpf_packets_cause_a_fallback(c: &Cluster) -> Result<()> {
     let (from, address) = pair(c)?;
     let table = "table bridge unsummed { chain forward { type filter hook forward priority 1; \
                  iifname m1 udp dport 4500 udp checksum 0 drop; }; }";
     c.on("router", &["nft", table])?.ok()?;
-    let given_up = both_become(c, "unanswered", "on");
-    let given_up = given_up.and_then(|()| ping(&netns(c, &from)?, &address));
+    let fell_back = wait_both_states(c, "unanswered", "on");
+    let fell_back = fell_back.and_then(|()| ping(&netns(c, &from)?, &address));
     c.on("router", &["nft", "delete table bridge unsummed"])?.ok()?;
-    given_up?;
+    fell_back?;
     is_taken(c, &from, "w1", &address)
 }

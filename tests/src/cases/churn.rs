@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use mesh_history::Dice;
+use mesh_history::SeededRng;
 use mesh_lab::DaemonSignal;
 
 use super::group;
@@ -27,22 +27,22 @@ group!("churn": twenty_kills_leak_nothing, a_removed_node_comes_back_with_its_ol
 /// The command of a task that keeps exiting and being restarted.
 const BRIEF: &str = "sleep 1";
 /// How long a cluster may take to converge after the last fault.
-const SETTLED: Duration = Duration::from_secs(40);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Returns a random number generator, seeded from `MESH_TESTS_SEED` or else from the clock. The
 /// seed is always printed, so that a run can be repeated.
-pub(super) fn dice() -> Result<Dice> {
-    let given = env::var("MESH_TESTS_SEED").ok().map(|seed| seed.parse());
+pub(super) fn seeded_rng() -> Result<SeededRng> {
+    let from_env = env::var("MESH_TESTS_SEED").ok().map(|seed| seed.parse());
     let now = || SystemTime::UNIX_EPOCH.elapsed().map_or(1, |now| now.subsec_nanos().into());
-    let seed = given.transpose().context("MESH_TESTS_SEED is no number")?.unwrap_or_else(now);
-    println!("    MESH_TESTS_SEED={seed} tries this again");
-    Ok(Dice::new(seed))
+    let seed = from_env.transpose().context("MESH_TESTS_SEED is not a number")?.unwrap_or_else(now);
+    println!("    MESH_TESTS_SEED={seed} repeats this run");
+    Ok(SeededRng::new(seed))
 }
 
 /// A script that prints the resources that a node holds for tasks, omitting values that vary over
 /// time. `D` is the node's state directory, `G` its cgroup and `PINS` its directory of BPF pins.
 /// With cgroup v1 the same hierarchy exists under each controller.
-const HELD: &str = r#"
+const LIST_RESOURCES: &str = r#"
 echo links; ip -br link | grep -oE '^(mv|mesh-)[0-9a-z]*' | sort
 echo namespaces; ip netns list-id | wc -l
 echo routes; ip -4 route show proto 109; ip -6 route show proto 109
@@ -50,7 +50,7 @@ echo neighbours; ip neigh show nud permanent | grep mv
 echo nft; nft -s list ruleset
 for m in ADDRESSES ENDPOINTS PORTS NODES VTEPS SERVICES PUBLISHED BINDINGS LOCAL_ADDRS; do
     echo $m
-    # Of a node all but its path's MTU, which a new lab has yet to find.
+    # Omit each node's path MTU, which a new lab has not discovered yet.
     [ $m = NODES ] && last=40 || last=
     bpftool -j map dump pinned $PINS/v*/maps/$m | sed 's/},{"key"/}\n{"key"/g' | tr -d '[]' |
         cut -d, -f1-$last | sort
@@ -68,20 +68,22 @@ echo files; (cd $D && find . -not -path './raft*' -not -path './*.new' -not -pat
 grep -oE '"ino":[0-9]+' $D/leases.json 2> /dev/null; true
 "#;
 
-/// Returns the output of [`HELD`] for each node.
-pub(super) fn held(c: &Cluster) -> Result<BTreeMap<String, String>> {
+/// Returns the output of [`LIST_RESOURCES`] for each node.
+pub(super) fn resources(c: &Cluster) -> Result<BTreeMap<String, String>> {
     let places = c.lab.places();
-    let of = |node: mesh_lab::Member| {
+    let read = |node: mesh_lab::Member| {
         let (state, cgroup) = (places.state_dir(&node.name), places.cgroup_of(&node.name));
         let pins = places.pins_of(&node.name);
-        let words = format!("D={} G={} PINS={}", state.display(), cgroup.display(), pins.display());
-        let said = c.on(&node.name, &["sh", "-c", &format!("{words}; {HELD}")])?.ok()?;
-        Ok((node.name, said))
+        let variables =
+            format!("D={} G={} PINS={}", state.display(), cgroup.display(), pins.display());
+        let output =
+            c.on(&node.name, &["sh", "-c", &format!("{variables}; {LIST_RESOURCES}")])?.ok()?;
+        Ok((node.name, output))
     };
-    c.lab.nodes().into_iter().map(of).collect()
+    c.lab.nodes().into_iter().map(read).collect()
 }
 
-pub(super) fn same(
+pub(super) fn check_same(
     before: &BTreeMap<String, String>,
     now: &BTreeMap<String, String>,
 ) -> Result<()> {
@@ -89,9 +91,9 @@ pub(super) fn same(
         let now = now.get(node).with_context(|| format!("{node} is gone"))?;
         let lines = |text: &str| text.lines().map(str::to_owned).collect::<BTreeSet<_>>();
         let (old, new) = (lines(before), lines(now));
-        let gone: Vec<_> = old.difference(&new).collect();
-        let more: Vec<_> = new.difference(&old).collect();
-        ensure!(before == now, "{node}: gone {gone:#?}, more {more:#?}");
+        let removed: Vec<_> = old.difference(&new).collect();
+        let added: Vec<_> = new.difference(&old).collect();
+        ensure!(before == now, "{node}: removed {removed:#?}, added {added:#?}");
     }
     Ok(())
 }
@@ -104,7 +106,7 @@ pub(super) fn same(
 /// # Errors
 ///
 /// Fails if an address has two owners, or if a kernel's state cannot be read.
-pub fn one_owner(c: &Cluster) -> Result<usize> {
+pub fn check_unique_owners(c: &Cluster) -> Result<usize> {
     let mut owner: BTreeMap<String, String> = BTreeMap::new();
     for node in c.lab.nodes() {
         let (places, name) = (c.lab.places(), &node.name);
@@ -115,8 +117,8 @@ pub fn one_owner(c: &Cluster) -> Result<usize> {
             places.pins_of(name).display(),
             places.state_dir(name).display(),
         );
-        let said = c.on(name, &["sh", "-c", &script])?.ok()?;
-        let (map, interfaces) = said.split_once('\n').unwrap_or((&said, ""));
+        let output = c.on(name, &["sh", "-c", &script])?.ok()?;
+        let (map, interfaces) = output.split_once('\n').unwrap_or((&output, ""));
         let mut found: Vec<(String, String)> = Vec::new();
         for entry in list(&serde_json::from_str(map).context("bpftool's JSON")?) {
             // The entry was deleted while bpftool read the map.
@@ -141,9 +143,9 @@ pub fn one_owner(c: &Cluster) -> Result<usize> {
                 found.push((format!("interface {address}"), format!("{name}, {task}")));
             }
         }
-        for (what, who) in found {
-            if let Some(other) = owner.insert(what.clone(), who.clone()) {
-                bail!("{what} is {other}'s and {who}'s");
+        for (what, holder) in found {
+            if let Some(other) = owner.insert(what.clone(), holder.clone()) {
+                bail!("{what} belongs to both {other} and {holder}");
             }
         }
     }
@@ -158,26 +160,26 @@ fn bytes(value: &serde_json::Value) -> Result<Vec<u8>> {
     list(value).iter().map(hex).collect()
 }
 
-fn number(bytes: &[u8], at: usize) -> Result<u32> {
-    let word = bytes.get(at..at + 4).context("a shorter entry than the contract's")?;
+fn number(bytes: &[u8], offset: usize) -> Result<u32> {
+    let word = bytes.get(offset..offset + 4).context("the map entry is too short")?;
     Ok(u32::from_ne_bytes(word.try_into()?))
 }
 
 /// Runs one random user command. The command may fail, because daemons are being killed.
-fn act(c: &Cluster, dice: &mut Dice, number: u64) -> Result<()> {
-    let first = usize::try_from(dice.below(3))?;
-    let service = format!("s{}", dice.below(4));
-    let network = format!("n{}", dice.below(2));
-    let line = match dice.below(12) {
+fn run_random_command(c: &Cluster, rng: &mut SeededRng, number: u64) -> Result<()> {
+    let first = usize::try_from(rng.below(3))?;
+    let service = format!("s{}", rng.below(4));
+    let network = format!("n{}", rng.below(2));
+    let line = match rng.below(12) {
         0 | 8 => format!("network create --driver overlay {network}"),
         1 => format!("service rm {service}"),
         2 => format!("network rm {network}"),
-        3 => format!("service scale --detach {service}={}", 1 + dice.below(5)),
+        3 => format!("service scale --detach {service}={}", 1 + rng.below(5)),
         4 => format!("service update --detach --env-add N={number} {service}"),
         5 => format!("service update --detach --force --update-order start-first {service}"),
         _ => {
-            let (replicas, port) = (1 + dice.below(4), 8100 + dice.below(4));
-            let command = if dice.below(3) == 0 { BRIEF } else { WHOAMI };
+            let (replicas, port) = (1 + rng.below(4), 8100 + rng.below(4));
+            let command = if rng.below(3) == 0 { BRIEF } else { WHOAMI };
             format!(
                 "service create --detach --quiet --runtime process --name {service} --replicas \
                  {replicas} --network {network} --publish {port}:80 --restart-delay 200ms \
@@ -200,21 +202,26 @@ fn act(c: &Cluster, dice: &mut Dice, number: u64) -> Result<()> {
 /// Kills daemons at random moments. Each is restarted at once, and may be killed again while it
 /// starts. A manager is killed only after `done` has counted two more commands since the last
 /// manager was killed. Otherwise the cluster would never have a quorum, and nothing would change.
-fn kill_at_random(c: &Cluster, dice: &mut Dice, kills: usize, done: &AtomicUsize) -> Result<()> {
+fn kill_at_random(
+    c: &Cluster,
+    rng: &mut SeededRng,
+    kills: usize,
+    done: &AtomicUsize,
+) -> Result<()> {
     let nodes = c.lab.nodes();
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
     let mut done_then = 0;
     thread::scope(|scope| {
         for _ in 0..kills {
-            thread::sleep(Duration::from_millis(dice.below(500)));
-            let (node, killed) = eventually("a daemon that lives", SOON, || {
-                let name = dice.pick(&names).context("no nodes")?;
+            thread::sleep(Duration::from_millis(rng.below(500)));
+            let (node, killed) = eventually("a running daemon", SOON, || {
+                let name = rng.pick(&names).context("no nodes")?;
                 let done = done.load(Ordering::Relaxed);
                 let manager = name.starts_with('m');
                 ensure!(!manager || done > done_then + 1, "a manager was killed before");
                 let rows = c.lab.ps();
                 let row = rows.iter().find(|row| row.name == name).context("no such node")?;
-                let pid = row.pid.context("it is dead")?;
+                let pid = row.pid.context("the daemon is dead")?;
                 // Signal the process directly: the lab's lock is held while a daemon starts.
                 c.on("router", &["kill", "-KILL", &pid.to_string()])?.ok()?;
                 done_then = if manager { done } else { done_then };
@@ -222,9 +229,10 @@ fn kill_at_random(c: &Cluster, dice: &mut Dice, kills: usize, done: &AtomicUsize
             })?;
             scope.spawn(move || {
                 // A dying daemon still counts as running, so `start` would do nothing.
-                let _ = eventually("its end", SOON, || {
-                    let same = |row: &mesh_lab::Row| row.name == node && row.pid == Some(killed);
-                    ensure!(!c.lab.ps().iter().any(same), "{killed} is still there");
+                let _ = eventually("the process to exit", SOON, || {
+                    let is_killed =
+                        |row: &mesh_lab::Row| row.name == node && row.pid == Some(killed);
+                    ensure!(!c.lab.ps().iter().any(is_killed), "{killed} is still there");
                     Ok(())
                 });
                 // The start can fail, because the daemon may be killed again before it answers.
@@ -248,9 +256,12 @@ fn converged(c: &Cluster) -> Result<()> {
     for service in list(&services) {
         let (spec, id) = (&service["Spec"], field(service, "ID")?);
         let replicas = spec["Mode"]["Replicated"]["Replicas"].as_u64().context("no replicas")?;
-        let of = |task: &&serde_json::Value| task["ServiceID"] == id.as_str();
-        let live: Vec<_> =
-            list(&tasks).iter().filter(of).filter(|t| t["DesiredState"] == "running").collect();
+        let in_service = |task: &&serde_json::Value| task["ServiceID"] == id.as_str();
+        let live: Vec<_> = list(&tasks)
+            .iter()
+            .filter(in_service)
+            .filter(|t| t["DesiredState"] == "running")
+            .collect();
         ensure!(live.len() as u64 == replicas, "{}: {} of {replicas}", spec["Name"], live.len());
         let brief = spec.to_string().contains("sleep");
         for task in live {
@@ -265,13 +276,13 @@ fn converged(c: &Cluster) -> Result<()> {
     for node in c.lab.nodes() {
         let dir = c.lab.places().state_dir(&node.name).join("tasks");
         let wanted = wanted.remove(&node.name).unwrap_or_default();
-        let there = alive(&dir)?;
-        let missing: Vec<_> = wanted.difference(&there).collect();
+        let present = alive(&dir)?;
+        let missing: Vec<_> = wanted.difference(&present).collect();
         ensure!(missing.is_empty(), "{} lacks {missing:?}", node.name);
-        for extra in there.difference(&wanted) {
+        for extra in present.difference(&wanted) {
             // An extra task may belong to a service whose tasks keep exiting.
             let known = list(&tasks).iter().any(|task| task["ID"] == extra.as_str());
-            ensure!(known, "{} runs {extra}, which nobody knows", node.name);
+            ensure!(known, "{} runs the unknown task {extra}", node.name);
         }
     }
     Ok(())
@@ -301,27 +312,27 @@ fn fifty_kills_leak_nothing(c: &Cluster) -> Result<()> {
 
 /// Kills daemons `kills` times, while at least `least` commands of a user succeed.
 fn kills_leak_nothing(c: &Cluster, kills: usize, least: usize) -> Result<()> {
-    let mut dice = dice()?;
-    let before = eventually("nodes that hold nothing", SOON, || {
-        let before = held(c)?;
-        let clean = |held: &String| !held.lines().any(|line| line.starts_with("mv"));
+    let mut rng = seeded_rng()?;
+    let before = eventually("the nodes to be empty", SOON, || {
+        let before = resources(c)?;
+        let clean = |resources: &String| !resources.lines().any(|line| line.starts_with("mv"));
         ensure!(before.values().all(clean), "{before:#?}");
         Ok(before)
     })?;
-    let (done, acts) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let (done, commands) = (AtomicBool::new(false), AtomicUsize::new(0));
     let begin = Instant::now();
     let killed = thread::scope(|scope| {
-        let mut user = Dice::new(dice.below(u64::MAX));
-        let (done, acts) = (&done, &acts);
+        let mut user = SeededRng::new(rng.below(u64::MAX));
+        let (done, commands) = (&done, &commands);
         scope.spawn(move || {
             let mut refusals = BTreeMap::new();
             for number in 0.. {
                 if done.load(Ordering::Relaxed) {
                     break;
                 }
-                match act(c, &mut user, number) {
+                match run_random_command(c, &mut user, number) {
                     Ok(()) => {
-                        acts.fetch_add(1, Ordering::Relaxed);
+                        commands.fetch_add(1, Ordering::Relaxed);
                     }
                     Err(e) => {
                         let why = format!("{e:#}").split(':').next_back().unwrap_or("").to_owned();
@@ -331,23 +342,23 @@ fn kills_leak_nothing(c: &Cluster, kills: usize, least: usize) -> Result<()> {
             }
             println!("    refused: {refusals:?}");
         });
-        let killed = kill_at_random(c, &mut dice, kills, acts);
+        let killed = kill_at_random(c, &mut rng, kills, commands);
         done.store(true, Ordering::Relaxed);
         killed
     });
     println!(
-        "    {kills} kills in {:.1?}, while {} things were made, changed and removed",
+        "    {kills} kills in {:.1?}, while {} commands succeeded",
         begin.elapsed(),
-        acts.load(Ordering::Relaxed)
+        commands.load(Ordering::Relaxed)
     );
     killed?;
-    ensure!(acts.load(Ordering::Relaxed) >= least, "too little was done meanwhile");
+    ensure!(commands.load(Ordering::Relaxed) >= least, "too few commands succeeded");
     for node in c.lab.nodes() {
         c.lab.start(&node.name)?;
     }
     let begin = Instant::now();
-    eventually("all that should run to run", SETTLED, || converged(c))?;
-    println!("    settled after {:.1?}, {} addresses", begin.elapsed(), one_owner(c)?);
+    eventually("all services to converge", CONVERGE_TIMEOUT, || converged(c))?;
+    println!("    settled after {:.1?}, {} addresses", begin.elapsed(), check_unique_owners(c)?);
     c.network("last")?;
     c.service("--name last --replicas 5 --network last --publish 8080:80", WHOAMI)?;
     for node in c.lab.nodes() {
@@ -355,37 +366,37 @@ fn kills_leak_nothing(c: &Cluster, kills: usize, least: usize) -> Result<()> {
         eventually(&url, SOON, || c.fetch("client", &url))?;
     }
     c.empty()?;
-    eventually("nothing to be left", SETTLED, || same(&before, &held(c)?))
+    eventually("nothing to be left", CONVERGE_TIMEOUT, || check_same(&before, &resources(c)?))
 }
 
 fn owners_stay_single(c: &Cluster, during: impl FnOnce() -> Result<()>) -> Result<()> {
     let done = AtomicBool::new(false);
     thread::scope(|scope| {
         let watch = scope.spawn(|| {
-            let mut looks = 0;
+            let mut checks = 0;
             while !done.load(Ordering::Relaxed) {
-                one_owner(c)?;
-                looks += 1;
+                check_unique_owners(c)?;
+                checks += 1;
             }
-            Ok::<_, anyhow::Error>(looks)
+            Ok::<_, anyhow::Error>(checks)
         });
         let result = during();
         done.store(true, Ordering::Relaxed);
-        let looks = watch.join().map_err(|_| anyhow::anyhow!("the watch panicked"))?;
+        let checks = watch.join().map_err(|_| anyhow::anyhow!("the watch panicked"))?;
         result?;
-        let looks = looks?;
-        ensure!(looks > 0, "nobody looked");
-        println!("    {looks} looks at all kernels, {} addresses", one_owner(c)?);
+        let checks = checks?;
+        ensure!(checks > 0, "the owners were never checked");
+        println!("    {checks} checks of all kernels, {} addresses", check_unique_owners(c)?);
         Ok(())
     })
 }
 
 fn leader(c: &Cluster) -> Result<String> {
     let nodes =
-        ["m1", "m2", "m3"].iter().find_map(|ask| c.lab.call(ask, "GET", "/nodes", None).ok());
+        ["m1", "m2", "m3"].iter().find_map(|via| c.lab.call(via, "GET", "/nodes", None).ok());
     let nodes = nodes.context("no manager answers")?;
     let leads = |node: &&serde_json::Value| node["ManagerStatus"]["Leader"] == true;
-    let leader = list(&nodes).iter().find(leads).context("nobody leads")?;
+    let leader = list(&nodes).iter().find(leads).context("there is no leader")?;
     field(&leader["Description"], "Hostname")
 }
 
@@ -396,14 +407,14 @@ fn leader_kills_and_partitions_keep_one_owner(c: &Cluster) -> Result<()> {
         for round in 0_usize..2 {
             let dead = leader(c)?;
             let other = if dead == "m1" { "m2" } else { "m1" };
-            let order = |count: usize| {
+            let scale_to = |count: usize| {
                 eventually("a write", SOON, || {
                     c.meshctl(other, &format!("service scale --detach web={count}"))?.ok()
                 })
             };
-            order(8 - round)?;
+            scale_to(8 - round)?;
             c.lab.end_daemon(&dead, DaemonSignal::Kill)?;
-            let wrote = order(3 + round);
+            let wrote = scale_to(3 + round);
             c.lab.start(&dead)?;
             wrote?;
         }
@@ -416,17 +427,17 @@ fn leader_kills_and_partitions_keep_one_owner(c: &Cluster) -> Result<()> {
         // The majority replaces the tasks of unreachable nodes, while the old tasks keep running
         // behind the partition.
         .and_then(|_| {
-            eventually("the majority to run nine", SETTLED, || {
+            eventually("the majority to run nine tasks", CONVERGE_TIMEOUT, || {
                 let tasks = c.lab.call("m2", "GET", "/tasks", None)?;
                 let nodes = c.lab.call("m2", "GET", "/nodes", None)?;
-                let here = |id: &serde_json::Value| {
+                let is_ready = |id: &serde_json::Value| {
                     let node = list(&nodes).iter().find(|node| node["ID"] == *id);
                     node.is_some_and(|node| node["Status"]["State"] == "ready")
                 };
                 let runs = |t: &&serde_json::Value| {
                     t["Status"]["State"] == "running"
                         && t["DesiredState"] == "running"
-                        && here(&t["NodeID"])
+                        && is_ready(&t["NodeID"])
                 };
                 let count = list(&tasks).iter().filter(runs).count();
                 ensure!(count == 9, "{count} run");
@@ -437,8 +448,8 @@ fn leader_kills_and_partitions_keep_one_owner(c: &Cluster) -> Result<()> {
         wrote
     })?;
     c.wait_running("web", 9)?;
-    eventually("all that should run to run", SETTLED, || converged(c))?;
-    one_owner(c).map(drop)
+    eventually("all services to converge", CONVERGE_TIMEOUT, || converged(c))?;
+    check_unique_owners(c).map(drop)
 }
 
 fn state_of(c: &Cluster, node: &str) -> Result<String> {
@@ -470,7 +481,7 @@ fn remove_w2(c: &Cluster) -> Result<BTreeSet<String>> {
     ensure!(!old.is_empty(), "no task is on w2");
     c.lab.end_daemon("w2", DaemonSignal::Kill)?;
     c.meshctl("m1", "node rm --force w2")?.ok()?;
-    eventually("its addresses to be others'", SETTLED, || {
+    eventually("w2's addresses to be reassigned", CONVERGE_TIMEOUT, || {
         c.scale("web", 8)?;
         c.scale("web", 12)?;
         let tasks = c.running("web")?;
@@ -485,14 +496,14 @@ fn remove_w2(c: &Cluster) -> Result<BTreeSet<String>> {
 /// The returning node stops its stale tasks and removes their links from its kernel. No request
 /// reaches those tasks in the meantime.
 fn a_removed_node_comes_back_with_its_old_state(c: &Cluster) -> Result<()> {
-    let tried = remove_w2(c).and_then(|old| comes_back(c, &old));
+    let result = remove_w2(c).and_then(|old| comes_back(c, &old));
     // Rejoin w2 for the next case, whether or not this case passed.
     c.lab.start("w2")?;
     if state_of(c, "w2")? != "inactive" {
         c.meshctl("w2", "swarm leave --force")?.ok()?;
     }
     ensure!(state_of(c, "w2")? == "inactive", "{}", state_of(c, "w2")?);
-    join(c, "w2").and(tried)
+    join(c, "w2").and(result)
 }
 
 fn comes_back(c: &Cluster, old: &BTreeSet<String>) -> Result<()> {
@@ -501,7 +512,7 @@ fn comes_back(c: &Cluster, old: &BTreeSet<String>) -> Result<()> {
         c.lab.nodes().iter().map(|node| node.address).filter(|address| *address != w2).collect();
     // The stale tasks on w2 still run and could send packets, which no node may accept.
     let tasks = c.lab.places().state_dir("w2").join("tasks");
-    ensure!(!alive(&tasks)?.is_empty(), "the stale tasks have ended already: nothing is tried");
+    ensure!(!alive(&tasks)?.is_empty(), "the stale tasks exited too early for this case");
     let load = Load::through(c, &others, 8080, RATE)?;
     c.lab.start("w2")?;
     let begin = Instant::now();
@@ -518,10 +529,10 @@ fn comes_back(c: &Cluster, old: &BTreeSet<String>) -> Result<()> {
     println!("    {} stale addresses gone {took:?} after the start; {report}", old.len());
     report.none_failed()?;
     ensure!(report.last_answer_of("w2").is_none(), "a stale task on w2 answered");
-    one_owner(c)?;
+    check_unique_owners(c)?;
     let log = fs::read_to_string(c.lab.places().log("w2"))?;
     ensure!(log.contains("removed from the cluster"), "its log does not say why");
-    ensure!(state_of(c, "w2")? != "active", "it still calls itself active");
+    ensure!(state_of(c, "w2")? != "active", "w2 still reports itself as active");
     Ok(())
 }
 
@@ -530,11 +541,11 @@ fn a_removed_node_comes_back_wiped(c: &Cluster) -> Result<()> {
     c.lab.crash("w2")?;
     fs::remove_dir_all(c.lab.places().state_dir("w2"))?;
     c.lab.start("w2")?;
-    ensure!(state_of(c, "w2")? == "inactive", "it remembers: {}", state_of(c, "w2")?);
+    ensure!(state_of(c, "w2")? == "inactive", "w2 still has the state {}", state_of(c, "w2")?);
     join(c, "w2")?;
     c.network("app")?;
     c.service("--name each --mode global --network app --publish 8081:80", WHOAMI)?;
     ensure!(c.wait_running("each", 5)?.iter().any(|task| task.node == "w2"));
     eventually("an answer through w2", SOON, || c.fetch("client", "http://192.0.2.22:8081/"))?;
-    one_owner(c).map(drop)
+    check_unique_owners(c).map(drop)
 }

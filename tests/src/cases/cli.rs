@@ -4,21 +4,21 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use super::group;
-use crate::cluster::{Cluster, Ran, SOON, eventually, list};
+use crate::cluster::{Cluster, CommandResult, SOON, eventually, list};
 
-group!("cli": the_stock_client_does_it_all, both_make_the_same, both_change_the_same,
-    progress_until_converged,
-    both_show_the_same, both_roll_back, updates_at_the_same_time_all_happen, tokens_and_nodes,
-    formats, both_format_the_same, filters_and_formats_are_checked,
-    status_shows_what_needs_a_look, waits_end_as_they_say, shells_learn_names,
-    an_unknown_runtime_is_refused, unknown_flags_are_refused_by_name,
-    what_is_due_is_refused_to_docker_too, errors_say_what);
+group!("cli": the_stock_cli_runs_a_service_end_to_end, both_clients_create_the_same_spec,
+    both_clients_update_to_the_same_spec, progress_until_converged,
+    both_clients_inspect_the_same_objects, both_clients_roll_back, concurrent_updates_all_apply,
+    tokens_and_nodes, formats, both_clients_format_identically, filters_and_formats_are_checked,
+    status_shows_quorum_and_warnings, wait_exits_with_the_documented_status,
+    shell_completion_offers_names, an_unknown_runtime_is_refused, unknown_flags_are_refused_by_name,
+    unsupported_flags_are_refused_from_docker_too, errors_name_their_object);
 
 fn docker(c: &Cluster, line: &str) -> Result<String> {
     c.docker("m1", line)?.ok()
 }
 
-fn the_stock_client_does_it_all(c: &Cluster) -> Result<()> {
+fn the_stock_cli_runs_a_service_end_to_end(c: &Cluster) -> Result<()> {
     docker(c, "version")?;
     ensure!(docker(c, "info")?.contains("Swarm: active"), "docker info");
     docker(c, "network create --driver overlay --subnet 10.81.0.0/24 --label a=b app")?;
@@ -34,19 +34,19 @@ fn the_stock_client_does_it_all(c: &Cluster) -> Result<()> {
     ensure!(ps.contains("web.1") && ps.contains("Running"), "{ps}");
     docker(c, "service scale web=2")?;
     c.wait_running("web", 2)?;
-    let shown: Value = serde_json::from_str(&docker(c, "service inspect web")?)?;
-    ensure!(shown[0]["Spec"]["Mode"]["Replicated"]["Replicas"] == 2, "{shown}");
-    ensure!(shown[0]["Endpoint"]["Ports"][0]["PublishedPort"] == 8080, "{shown}");
-    ensure!(!list(&shown[0]["Endpoint"]["VirtualIPs"]).is_empty(), "{shown}");
+    let output: Value = serde_json::from_str(&docker(c, "service inspect web")?)?;
+    ensure!(output[0]["Spec"]["Mode"]["Replicated"]["Replicas"] == 2, "{output}");
+    ensure!(output[0]["Endpoint"]["Ports"][0]["PublishedPort"] == 8080, "{output}");
+    ensure!(!list(&output[0]["Endpoint"]["VirtualIPs"]).is_empty(), "{output}");
     eventually("an answer", SOON, || c.fetch("client", "http://192.0.2.11:8080/"))?;
     docker(c, "service rm web")?;
-    eventually("the network to go", SOON, || docker(c, "network rm app"))?;
+    eventually("the network's removal", SOON, || docker(c, "network rm app"))?;
     ensure!(!docker(c, "network ls")?.contains("app"));
     Ok(())
 }
 
 /// Both clients create the same objects from the flags of `network create` and `service create`.
-fn both_make_the_same(c: &Cluster) -> Result<()> {
+fn both_clients_create_the_same_spec(c: &Cluster) -> Result<()> {
     let network = "network create --driver overlay --attachable --internal --label a=b \
         --opt com.docker.network.driver.mtu=1400";
     let service = "service create --detach --quiet --replicas 2 --env A=B --label c=d \
@@ -80,14 +80,15 @@ fn both_make_the_same(c: &Cluster) -> Result<()> {
     }
     ensure!(networks[0]["Internal"] == true && networks[0]["Labels"]["a"] == "b", "{networks:?}");
     // Names and ports differ on purpose, by the client's index. Normalize them and the network id.
-    let alike = |value: &Value, network: &Value| {
+    let normalize = |value: &Value, network: &Value| {
         let id = network["Id"].as_str().unwrap_or_default();
         value.to_string().replace(id, "NETWORK")
     };
     for kind in 0..2 {
-        let ours =
-            alike(&services[kind], &networks[0]).replace("svc0", "svc1").replace("all0", "all1");
-        let stock = alike(&services[kind + 2], &networks[1]);
+        let ours = normalize(&services[kind], &networks[0])
+            .replace("svc0", "svc1")
+            .replace("all0", "all1");
+        let stock = normalize(&services[kind + 2], &networks[1]);
         let ours: Value =
             serde_json::from_str(&ours.replace("8100", "8101").replace("net0", "net1"))?;
         let stock: Value = serde_json::from_str(&stock)?;
@@ -111,7 +112,7 @@ fn both_make_the_same(c: &Cluster) -> Result<()> {
 }
 
 /// The flags of `service update` produce the same spec with either client.
-fn both_change_the_same(c: &Cluster) -> Result<()> {
+fn both_clients_update_to_the_same_spec(c: &Cluster) -> Result<()> {
     for network in ["old", "new"] {
         c.meshctl("m1", &format!("network create {network}"))?.ok()?;
     }
@@ -127,8 +128,8 @@ fn both_change_the_same(c: &Cluster) -> Result<()> {
             --container-label c=1 --container-label mesh.runtime=process --network old \
             --publish 8130:80 host sleep 600";
         c.docker("m1", create)?.ok()?;
-        let words: Vec<&str> = update.split_whitespace().chain(["svc"]).collect();
-        c.client(program, "m1", &words)?.ok()?;
+        let args: Vec<&str> = update.split_whitespace().chain(["svc"]).collect();
+        c.client(program, "m1", &args)?.ok()?;
         let mut spec = c.api("GET", "/services/svc")?["Spec"].clone();
         let pretty = c.client(program, "m1", &["service", "inspect", "--pretty", "svc"])?.ok()?;
         for line in ["Service Mode:", "Image:", "host2", "PublishedPort = 8131"] {
@@ -161,17 +162,21 @@ fn progress_until_converged(c: &Cluster) -> Result<()> {
             &format!("{} --container-label mesh.runtime=process host sleep 600", create("stock")),
         )?
         .ok()?;
-    for said in [ours, stock] {
-        ensure!(said.to_lowercase().contains("converged"), "no word of convergence: {said:?}");
+    for output in [ours, stock] {
+        ensure!(
+            output.to_lowercase().contains("converged"),
+            "convergence is not reported: {output:?}"
+        );
     }
     ensure!(c.running("ours")?.len() == 3 && c.running("stock")?.len() == 3);
     Ok(())
 }
 
-fn both_show_the_same(c: &Cluster) -> Result<()> {
+fn both_clients_inspect_the_same_objects(c: &Cluster) -> Result<()> {
     c.web("--replicas 2 --publish 8080:80")?;
     for object in ["service inspect web", "network inspect app", "node inspect w1"] {
-        let json = |ran: Ran| -> Result<Value> { Ok(serde_json::from_str(&ran.ok()?)?) };
+        let json =
+            |result: CommandResult| -> Result<Value> { Ok(serde_json::from_str(&result.ok()?)?) };
         let ours = json(c.meshctl("m1", object)?).with_context(|| object.to_owned())?;
         let stock = json(c.docker("m1", object)?).with_context(|| object.to_owned())?;
         for id in ["ID", "Id"] {
@@ -183,11 +188,11 @@ fn both_show_the_same(c: &Cluster) -> Result<()> {
 
 /// Each client reports the rollback and reverts the last update. Here the second rollback reverts
 /// the first, which the other client made.
-fn both_roll_back(c: &Cluster) -> Result<()> {
+fn both_clients_roll_back(c: &Cluster) -> Result<()> {
     let policy = "--update-parallelism 0 --update-monitor 1s --rollback-parallelism 0 \
                   --rollback-monitor 1s";
     c.service(&format!("--name web --replicas 2 --env A=1 {policy}"), crate::cluster::WHOAMI)?;
-    let shown = || -> Result<(String, String)> {
+    let env_and_state = || -> Result<(String, String)> {
         let service = c.api("GET", "/services/web")?;
         let env = service["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"].to_string();
         Ok((env, service["UpdateStatus"]["State"].as_str().unwrap_or_default().to_owned()))
@@ -196,18 +201,26 @@ fn both_roll_back(c: &Cluster) -> Result<()> {
     c.docker("m1", "service rollback web")?.refused(&["does not have a previous spec"])?;
     docker(c, "service update --env-add A=2 web")?;
     eventually("the end of the update", SOON, || {
-        ensure!(shown()? == (r#"["A=2"]"#.into(), "completed".into()), "{:?}", shown()?);
+        ensure!(
+            env_and_state()? == (r#"["A=2"]"#.into(), "completed".into()),
+            "{:?}",
+            env_and_state()?
+        );
         Ok(())
     })?;
     for (ours, env) in [(true, r#"["A=1"]"#), (false, r#"["A=2"]"#)] {
         let line = "service rollback web";
-        let said = if ours { c.meshctl("m2", line)? } else { c.docker("m2", line)? }.ok()?;
-        ensure!(said.contains("rollback: manually requested rollback"), "{said}");
+        let output = if ours { c.meshctl("m2", line)? } else { c.docker("m2", line)? }.ok()?;
+        ensure!(output.contains("rollback: manually requested rollback"), "{output}");
         // The stock CLI does not report convergence if the manager completes the rollback first. It
         // may also return before the rollback is complete.
-        ensure!(said.contains("converged") || !ours, "{said}");
+        ensure!(output.contains("converged") || !ours, "{output}");
         eventually("the end of the rollback", SOON, || {
-            ensure!(shown()? == (env.into(), "rollback_completed".into()), "{:?}", shown()?);
+            ensure!(
+                env_and_state()? == (env.into(), "rollback_completed".into()),
+                "{:?}",
+                env_and_state()?
+            );
             Ok(())
         })?;
         for task in c.wait_running("web", 2)? {
@@ -220,7 +233,7 @@ fn both_roll_back(c: &Cluster) -> Result<()> {
 
 /// A client that loses the race rereads the service and retries, so no change is lost and no user
 /// sees an error.
-fn updates_at_the_same_time_all_happen(c: &Cluster) -> Result<()> {
+fn concurrent_updates_all_apply(c: &Cluster) -> Result<()> {
     c.service("--name web --replicas 1", "sleep infinity")?;
     let names = ["A", "B", "C", "D"];
     let update = |(n, name): (usize, &str)| {
@@ -275,7 +288,7 @@ fn formats(c: &Cluster) -> Result<()> {
 }
 
 /// With the stock CLI's template fields and functions, `meshctl` prints exactly the same text.
-fn both_format_the_same(c: &Cluster) -> Result<()> {
+fn both_clients_format_identically(c: &Cluster) -> Result<()> {
     c.web("--replicas 2 --publish 8080:80 --label tier=front")?;
     let node = "{{.ID}} {{.Hostname}} {{.Status}} {{.Availability}} {{.ManagerStatus}} \
                 {{.EngineVersion}} {{.TLSStatus}} {{if .Self}}*{{end}}";
@@ -306,18 +319,18 @@ fn both_format_the_same(c: &Cluster) -> Result<()> {
         ("info", "{{.Swarm.NodeID}} {{.Swarm.LocalNodeState}}"),
         ("version", "{{.Server.Version}} {{.Server.Os}} {{.Server.APIVersion}}"),
     ] {
-        let words: Vec<&str> = line.split(' ').chain(["--format", format]).collect();
-        let said = |program| -> Result<Vec<String>> {
-            let said = c.client(program, "m1", &words)?.ok()?;
+        let args: Vec<&str> = line.split(' ').chain(["--format", format]).collect();
+        let output = |program| -> Result<Vec<String>> {
+            let output = c.client(program, "m1", &args)?.ok()?;
             // Go's JSON encoder escapes `>` for HTML, and the clients list objects in different
             // orders.
-            let said = said.replace(r"\u003e", ">");
-            let mut lines: Vec<_> = said.lines().map(|line| line.trim().to_owned()).collect();
+            let output = output.replace(r"\u003e", ">");
+            let mut lines: Vec<_> = output.lines().map(|line| line.trim().to_owned()).collect();
             lines.sort();
             Ok(lines)
         };
-        let (ours, stock) = (said("meshctl")?, said("docker")?);
-        ensure!(ours == stock && !ours.is_empty(), "{words:?}:\n{ours:#?}\n{stock:#?}");
+        let (ours, stock) = (output("meshctl")?, output("docker")?);
+        ensure!(ours == stock && !ours.is_empty(), "{args:?}:\n{ours:#?}\n{stock:#?}");
     }
     Ok(())
 }
@@ -333,7 +346,7 @@ fn filters_and_formats_are_checked(c: &Cluster) -> Result<()> {
         let names = c.meshctl("m1", &format!("{line} --format {{{{.Name}}}}"))?.ok()?;
         ensure!(names.split_whitespace().collect::<Vec<_>>().join(" ") == expected, "{names}");
     }
-    for (line, said) in [
+    for (line, message) in [
         ("service ls --filter nmae=x", "did you mean `name`"),
         ("node ps m1 --filter bogus=x", "desired-state"),
         ("network ls --filter name", "key=value"),
@@ -342,22 +355,22 @@ fn filters_and_formats_are_checked(c: &Cluster) -> Result<()> {
         ("service ls --format {{jsn}}", "did you mean `json`"),
         ("service ls --format yaml", "use table, json"),
     ] {
-        c.meshctl("m1", line)?.refused(&[said])?;
+        c.meshctl("m1", line)?.refused(&[message])?;
     }
     Ok(())
 }
 
 /// The command that creates a service which no node can run.
-const LOST: &str = "service create --detach --name lost --constraint node.hostname==nowhere \
-                    --runtime process -- sleep 600";
+const CREATE_UNSCHEDULABLE: &str = "service create --detach --name lost \
+                    --constraint node.hostname==nowhere --runtime process -- sleep 600";
 
-fn status_shows_what_needs_a_look(c: &Cluster) -> Result<()> {
+fn status_shows_quorum_and_warnings(c: &Cluster) -> Result<()> {
     c.service("--name web --replicas 2", "sleep infinity")?;
     c.wait_running("web", 2)?;
     let status = || -> Result<Value> {
         Ok(serde_json::from_str(&c.meshctl("m2", "status --format json")?.ok()?)?)
     };
-    eventually("nothing to complain about", SOON, || {
+    eventually("a status without warnings", SOON, || {
         let status = status()?;
         let quorum = &status["Quorum"];
         ensure!(quorum["Managers"] == 3 && quorum["Margin"] == 1, "{status}");
@@ -365,7 +378,7 @@ fn status_shows_what_needs_a_look(c: &Cluster) -> Result<()> {
         ensure!(list(&status["Warnings"]).is_empty(), "{status}");
         Ok(())
     })?;
-    c.meshctl("m1", LOST)?.ok()?;
+    c.meshctl("m1", CREATE_UNSCHEDULABLE)?.ok()?;
     eventually("a warning", SOON, || {
         let text = c.meshctl("m1", "status")?.ok()?;
         let warned = text.lines().any(|line| {
@@ -378,14 +391,14 @@ fn status_shows_what_needs_a_look(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn waits_end_as_they_say(c: &Cluster) -> Result<()> {
+fn wait_exits_with_the_documented_status(c: &Cluster) -> Result<()> {
     let status = |line: &str| -> Result<i32> { Ok(c.meshctl("m1", line)?.status) };
     c.service("--name web --replicas 2", "sleep infinity")?;
     c.meshctl("m1", "wait service web --timeout 60s")?.ok()?;
     ensure!(c.running("web")?.len() == 2, "web has not converged");
     let late = c.meshctl("m1", "wait service web --for removed --timeout 300ms")?;
     ensure!(late.status == 124 && late.stderr.contains("it exists"), "{}", late.stderr);
-    c.meshctl("m1", LOST)?.ok()?;
+    c.meshctl("m1", CREATE_UNSCHEDULABLE)?.ok()?;
     eventually("the reason", SOON, || {
         let late = c.meshctl("m1", "wait service lost -q --timeout 1s")?;
         ensure!(late.status == 124 && late.stdout.is_empty(), "{}", late.stdout);
@@ -402,16 +415,16 @@ fn waits_end_as_they_say(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn shells_learn_names(c: &Cluster) -> Result<()> {
+fn shell_completion_offers_names(c: &Cluster) -> Result<()> {
     c.service("--name webby --replicas 1", "sleep infinity")?;
     let meshctl = c.lab.meshctl().to_string_lossy();
-    let ask = |words: &str, at: u32| -> Result<String> {
+    let complete = |args: &str, index: u32| -> Result<String> {
         let lab = c.lab.name();
-        let env = format!("MESH_LAB={lab} MESHCTL_COMPLETE=fish _CLAP_COMPLETE_INDEX={at}");
-        c.client("sh", "m1", &["-c", &format!("{env} {meshctl} -- meshctl {words}")])?.ok()
+        let env = format!("MESH_LAB={lab} MESHCTL_COMPLETE=fish _CLAP_COMPLETE_INDEX={index}");
+        c.client("sh", "m1", &["-c", &format!("{env} {meshctl} -- meshctl {args}")])?.ok()
     };
     c.meshctl("m1", "volume create things")?.ok()?;
-    for (words, names) in [
+    for (args, names) in [
         ("service inspect ''", &["webby"][..]),
         ("node update ''", &["w2"]),
         ("service logs ''", &["webby", "webby.1"]),
@@ -421,13 +434,13 @@ fn shells_learn_names(c: &Cluster) -> Result<()> {
     ] {
         // On a busy machine, completion may time out before it has all the names.
         eventually("names", SOON, || {
-            let told = ask(words, 3)?;
-            let known = |name: &&str| told.lines().any(|line| line == *name);
-            ensure!(names.iter().all(known), "{words}: {told}");
+            let completions = complete(args, 3)?;
+            let known = |name: &&str| completions.lines().any(|line| line == *name);
+            ensure!(names.iter().all(known), "{args}: {completions}");
             Ok(())
         })?;
     }
-    ensure!(ask("service ''", 2)?.contains("rollback"));
+    ensure!(complete("service ''", 2)?.contains("rollback"));
     for shell in ["bash", "zsh", "fish"] {
         let script = c.meshctl("m1", &format!("completion {shell}"))?.ok()?;
         ensure!(script.contains("MESHCTL_COMPLETE"), "{shell}: {script}");
@@ -495,14 +508,14 @@ const VALUES: &[(&str, &str)] = &[
 
 /// If `surface.txt` lists a flag as due or refused, the daemon must refuse it from the stock CLI
 /// too, and not silently ignore it.
-fn what_is_due_is_refused_to_docker_too(c: &Cluster) -> Result<()> {
+fn unsupported_flags_are_refused_from_docker_too(c: &Cluster) -> Result<()> {
     let table = include_str!("../../surface.txt");
     let verb = table.split("\n\n").flat_map(str::lines);
     let flags = verb
         .skip_while(|line| !line.starts_with("service create:"))
         .skip(1)
         .take_while(|line| line.starts_with("  "));
-    let mut taken = Vec::new();
+    let mut accepted = Vec::new();
     for flag in flags.filter(|line| !line.starts_with("  works")) {
         let name = flag.split_whitespace().find(|word| word.starts_with("--")).unwrap_or_default();
         let name = name.trim_end_matches('=');
@@ -512,15 +525,15 @@ fn what_is_due_is_refused_to_docker_too(c: &Cluster) -> Result<()> {
              --container-label mesh.runtime=process host true"
         );
         if c.docker("m1", &line)?.status == 0 {
-            taken.push(name);
+            accepted.push(name);
             c.docker("m1", "service rm x")?.ok()?;
         }
     }
-    ensure!(taken.is_empty(), "the daemon takes {taken:?} and does nothing with them");
+    ensure!(accepted.is_empty(), "the daemon accepts and ignores {accepted:?}");
     Ok(())
 }
 
-fn errors_say_what(c: &Cluster) -> Result<()> {
+fn errors_name_their_object(c: &Cluster) -> Result<()> {
     for line in ["service rm nope", "service ps nope", "network rm nope", "node inspect nope"] {
         c.meshctl("m1", line)?.refused(&["nope"])?;
         c.docker("m1", line)?.refused(&["nope"])?;

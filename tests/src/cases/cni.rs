@@ -15,13 +15,15 @@ use serde_json::{Value, json};
 
 use super::{group, hooks::install_hook};
 use crate::{
-    cluster::{Cluster, Ran, SOON, WHOAMI, eventually, field, run},
-    door::Door,
+    cluster::{Cluster, CommandResult, SOON, WHOAMI, eventually, field, run},
+    dialer::Dialer,
 };
 
-group!("cni": namespaces_on_two_nodes_meet_by_name, one_serves_behind_a_vip_and_a_port,
-    bad_requests_leave_nothing, attachments_outlive_the_daemon, it_is_installed_and_checked,
-    a_fixed_mac_stays_in_its_namespace, a_hundred_come_at_once_and_go_with_their_node);
+group!("cni": namespaces_on_two_nodes_reach_each_other_by_name,
+    a_container_serves_behind_a_vip_and_a_port, bad_requests_leave_nothing,
+    attachments_outlive_the_daemon, the_plugin_is_installed_and_checked,
+    a_fixed_mac_stays_in_its_namespace,
+    a_hundred_containers_attach_at_once_and_leave_with_their_node);
 
 /// A network namespace on a node, which lasts as long as its process.
 pub(super) struct Container<'a> {
@@ -47,14 +49,17 @@ impl<'a> Container<'a> {
         Self::running(c, node, id, &[&meshctl, "whoami", "--http", "80"])
     }
 
-    fn running(c: &'a Cluster, node: &'a str, id: &str, words: &[&str]) -> Result<Self> {
-        let mut command = c.lab.exec(node, &[&["unshare", "-n"], words].concat());
+    fn running(c: &'a Cluster, node: &'a str, id: &str, args: &[&str]) -> Result<Self> {
+        let mut command = c.lab.exec(node, &[&["unshare", "-n"], args].concat());
         let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         let container = Self { c, node, id: id.to_owned(), process, plugin: plugin(c) };
         eventually("its namespace", SOON, || {
             let line = fs::read(format!("/proc/{}/cmdline", container.process.id()))?;
             let second = line.split(|byte| *byte == 0).nth(1);
-            ensure!(second == words.get(1).map(|word| word.as_bytes()), "it is starting");
+            ensure!(
+                second == args.get(1).map(|word| word.as_bytes()),
+                "the container is still starting"
+            );
             Ok(())
         })?;
         Ok(container)
@@ -64,28 +69,34 @@ impl<'a> Container<'a> {
         format!("/proc/{}/ns/net", self.process.id())
     }
 
-    /// Calls the plugin for `eth0` on the network `app`, unless `more` or `env` override these.
-    pub(super) fn call(&self, verb: &str, more: &Value, env: &[(&str, &str)]) -> Result<Value> {
+    /// Calls the plugin for `eth0` on the network `app`, unless `overrides` or `env` override
+    /// these.
+    pub(super) fn call(
+        &self,
+        verb: &str,
+        overrides: &Value,
+        env: &[(&str, &str)],
+    ) -> Result<Value> {
         let netns = self.netns();
         let own = [("CNI_CONTAINERID", &*self.id), ("CNI_IFNAME", "eth0"), ("CNI_NETNS", &netns)];
-        call_plugin(self.c, &self.plugin, self.node, verb, more, &[&own, env].concat())
+        call_plugin(self.c, &self.plugin, self.node, verb, overrides, &[&own, env].concat())
     }
 
     /// Calls ADD, which must succeed, and returns its result.
-    pub(super) fn add(&self, more: &Value, env: &[(&str, &str)]) -> Result<Value> {
-        let result = self.call("ADD", more, env)?;
+    pub(super) fn add(&self, overrides: &Value, env: &[(&str, &str)]) -> Result<Value> {
+        let result = self.call("ADD", overrides, env)?;
         ensure!(result["code"].is_null(), "ADD of {}: {result}", self.id);
         Ok(result)
     }
 
-    pub(super) fn run(&self, line: &str) -> Result<Ran> {
+    pub(super) fn run(&self, line: &str) -> Result<CommandResult> {
         let enter = format!("--net={}", self.netns());
         self.c.on(self.node, &["nsenter", &enter, "sh", "-c", line])
     }
 
     pub(super) fn resolve(&self, name: &str) -> Result<String> {
-        let said = self.run(&format!("dig +short +time=2 +tries=2 @127.0.0.11 {name}"))?.ok()?;
-        Ok(said.trim().to_owned())
+        let output = self.run(&format!("dig +short +time=2 +tries=2 @127.0.0.11 {name}"))?.ok()?;
+        Ok(output.trim().to_owned())
     }
 
     /// Waits until `name` resolves to `address`, and that address answers an HTTP request.
@@ -97,14 +108,14 @@ impl<'a> Container<'a> {
         })
     }
 
-    /// Breaks `eth0` with the command `harm`. CHECK must report the damage, and pass after the
+    /// Breaks `eth0` with the command `fault`. CHECK must report the damage, and pass after the
     /// repair.
-    fn is_checked_and_healed(&self, harm: &str, earlier: &Value) -> Result<()> {
+    fn is_checked_and_healed(&self, fault: &str, earlier: &Value) -> Result<()> {
         eventually("CHECK to come before the repair", SOON, || {
-            self.run(harm)?.ok()?;
+            self.run(fault)?.ok()?;
             refused(self.call("CHECK", earlier, &[])?, 101, "eth0")
         })?;
-        eventually("the repair", SOON, || done(self.call("CHECK", earlier, &[])?))
+        eventually("the repair", SOON, || check_success(self.call("CHECK", earlier, &[])?))
     }
 
     pub(super) fn has(&self, interface: &str) -> Result<bool> {
@@ -115,14 +126,20 @@ impl<'a> Container<'a> {
 /// Returns the plugin's path, next to the other binaries. If those were copied elsewhere without
 /// the plugin, returns the plugin built in this source tree.
 pub(super) fn plugin(c: &Cluster) -> PathBuf {
-    let beside = c.lab.meshctl().with_file_name("mesh-cni");
+    let sibling = c.lab.meshctl().with_file_name("mesh-cni");
     let built = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/debug/mesh-cni");
-    if beside.exists() { beside } else { built.into() }
+    if sibling.exists() { sibling } else { built.into() }
 }
 
 /// Calls the plugin and returns its output: a result, an error, or null.
-fn call(c: &Cluster, node: &str, verb: &str, more: &Value, env: &[(&str, &str)]) -> Result<Value> {
-    call_plugin(c, &plugin(c), node, verb, more, env)
+fn call(
+    c: &Cluster,
+    node: &str,
+    verb: &str,
+    overrides: &Value,
+    env: &[(&str, &str)],
+) -> Result<Value> {
+    call_plugin(c, &plugin(c), node, verb, overrides, env)
 }
 
 fn call_plugin(
@@ -130,31 +147,31 @@ fn call_plugin(
     plugin: &Path,
     node: &str,
     verb: &str,
-    more: &Value,
+    overrides: &Value,
     env: &[(&str, &str)],
 ) -> Result<Value> {
     let socket = c.lab.places().socket(node);
     let mut config =
         json!({"cniVersion": "1.1.0", "name": "app", "type": "mesh-cni", "socket": socket});
-    for (key, value) in more.as_object().into_iter().flatten() {
+    for (key, value) in overrides.as_object().into_iter().flatten() {
         config[key] = value.clone();
     }
     let mut command = Command::new(plugin);
     command.env("CNI_COMMAND", verb).envs(env.iter().copied());
-    let ran = run(command, config.to_string().as_bytes())?;
-    let said: Value = serde_json::from_str(&ran.stdout).unwrap_or_default();
-    ensure!(ran.clone().ok().is_ok() == said["code"].is_null(), "{verb}: {ran:?}");
-    Ok(said)
+    let result = run(command, config.to_string().as_bytes())?;
+    let output: Value = serde_json::from_str(&result.stdout).unwrap_or_default();
+    ensure!(result.clone().ok().is_ok() == output["code"].is_null(), "{verb}: {result:?}");
+    Ok(output)
 }
 
-pub(super) fn done(said: Value) -> Result<()> {
-    ensure!(said.is_null(), "{said}");
+pub(super) fn check_success(output: Value) -> Result<()> {
+    ensure!(output.is_null(), "{output}");
     Ok(())
 }
 
-pub(super) fn refused(said: Value, code: u64, words: &str) -> Result<()> {
-    let named = said["msg"].as_str().is_some_and(|message| message.contains(words));
-    ensure!(said["code"] == code && named, "not code {code} with {words:?}: {said}");
+pub(super) fn refused(output: Value, code: u64, words: &str) -> Result<()> {
+    let named = output["msg"].as_str().is_some_and(|message| message.contains(words));
+    ensure!(output["code"] == code && named, "not code {code} with {words:?}: {output}");
     Ok(())
 }
 
@@ -166,8 +183,8 @@ pub(super) fn address(result: &Value) -> Result<String> {
 
 /// Returns the ids of the containers that `network inspect` shows.
 pub(super) fn attached(c: &Cluster, network: &str) -> Result<Vec<String>> {
-    let shown = c.api("GET", &format!("/networks/{network}"))?;
-    Ok(shown["Containers"].as_object().into_iter().flatten().map(|(id, _)| id.clone()).collect())
+    let output = c.api("GET", &format!("/networks/{network}"))?;
+    Ok(output["Containers"].as_object().into_iter().flatten().map(|(id, _)| id.clone()).collect())
 }
 
 pub(super) fn wait_attached(c: &Cluster, expected: &[&str]) -> Result<()> {
@@ -181,23 +198,23 @@ pub(super) fn wait_attached(c: &Cluster, expected: &[&str]) -> Result<()> {
 /// Removes all attachments to `app`, by a GC call that lists none as valid.
 fn collect(c: &Cluster) -> Result<()> {
     for node in ["m1", "w1"] {
-        done(call(c, node, "GC", &json!({"cni.dev/valid-attachments": []}), &[])?)?;
+        check_success(call(c, node, "GC", &json!({"cni.dev/valid-attachments": []}), &[])?)?;
     }
     Ok(())
 }
 
 const PLAIN: &Value = &Value::Null;
 
-fn namespaces_on_two_nodes_meet_by_name(c: &Cluster) -> Result<()> {
+fn namespaces_on_two_nodes_reach_each_other_by_name(c: &Cluster) -> Result<()> {
     c.network("--attachable app")?;
     c.network("--attachable --internal db")?;
     let (one, two) = (Container::new(c, "m1", "one")?, Container::new(c, "w1", "two")?);
-    done(call(c, "w1", "STATUS", PLAIN, &[])?)?;
+    check_success(call(c, "w1", "STATUS", PLAIN, &[])?)?;
     let first = one.add(PLAIN, &[])?;
     let chained = json!({"prevResult": {"interfaces": [{"name": "lo"}]},
         "runtimeConfig": {"aliases": {"app": ["deux"]}}});
     let second = two.add(&chained, &[])?;
-    ensure!(two.add(&chained, &[])? == second, "the second ADD says something else");
+    ensure!(two.add(&chained, &[])? == second, "the second ADD returns a different result");
     ensure!(second["interfaces"][1]["mtu"] == c.mtu(), "{second}");
     ensure!(first["routes"].is_null() && first["ips"][0]["gateway"].is_null(), "{first}");
     two.reaches("one", &address(&first)?)?;
@@ -210,21 +227,21 @@ fn namespaces_on_two_nodes_meet_by_name(c: &Cluster) -> Result<()> {
     // Attaching and detaching a second network leaves the first attachment unchanged.
     let (db, net1) = (json!({"name": "db"}), [("CNI_IFNAME", "net1")]);
     let inside = address(&one.add(&db, &net1)?)?;
-    ensure!(two.resolve("one.db")?.is_empty(), "it knows names of a network that it is not on");
+    ensure!(two.resolve("one.db")?.is_empty(), "a name of an unattached network resolves");
     two.add(&db, &net1)?;
     two.reaches("one.db", &inside)?;
-    done(two.call("DEL", &db, &net1)?)?;
-    done(one.call("DEL", &db, &net1)?)?;
+    check_success(two.call("DEL", &db, &net1)?)?;
+    check_success(one.call("DEL", &db, &net1)?)?;
     ensure!(!two.has("net1")?);
     eventually("db to be empty", SOON, || {
         attached(c, "db")?.is_empty().then_some(()).context("no")
     })?;
     let earlier = json!({"prevResult": second});
-    done(two.call("CHECK", &earlier, &[])?)?;
+    check_success(two.call("CHECK", &earlier, &[])?)?;
 
     // The anti-spoofing check drops packets from a source address that was not leased.
     let own = address(&second)?;
-    let (subnet, _) = own.rsplit_once('.').context("it is not of IPv4")?;
+    let (subnet, _) = own.rsplit_once('.').context("not an IPv4 address")?;
     two.run(&format!("ip addr add {subnet}.200/32 dev eth0"))?.ok()?;
     let forged = format!("ping -c1 -W0.3 -I {subnet}.200 {}", address(&first)?);
     let before = c.counter("w1", "source_address")?;
@@ -233,7 +250,7 @@ fn namespaces_on_two_nodes_meet_by_name(c: &Cluster) -> Result<()> {
     two.is_checked_and_healed("ip addr flush dev eth0", &earlier)?;
 
     for _ in 0..2 {
-        done(two.call("DEL", PLAIN, &[("CNI_NETNS", "")])?)?;
+        check_success(two.call("DEL", PLAIN, &[("CNI_NETNS", "")])?)?;
     }
     ensure!(!two.has("eth0")? && !two.has("gw0")?);
     wait_attached(c, &["one"])?;
@@ -242,7 +259,7 @@ fn namespaces_on_two_nodes_meet_by_name(c: &Cluster) -> Result<()> {
     wait_attached(c, &[])
 }
 
-fn one_serves_behind_a_vip_and_a_port(c: &Cluster) -> Result<()> {
+fn a_container_serves_behind_a_vip_and_a_port(c: &Cluster) -> Result<()> {
     c.network("--attachable app")?;
     c.create(&["--name", "web", "--network", "app", "--replicas", "0"], &["true"])?;
     let (server, client) = (Container::new(c, "w1", "server")?, Container::new(c, "m1", "client")?);
@@ -255,17 +272,17 @@ fn one_serves_behind_a_vip_and_a_port(c: &Cluster) -> Result<()> {
     let vip = client.resolve("web")?;
     ensure!(vip != own);
     client.reaches("web", &vip)?;
-    let shown = c.api("GET", "/networks/app?verbose=true")?;
-    ensure!(shown["Services"]["web"]["Tasks"][0]["Name"] == "server", "{shown}");
+    let output = c.api("GET", "/networks/app?verbose=true")?;
+    ensure!(output["Services"]["web"]["Tasks"][0]["Name"] == "server", "{output}");
     let url = format!("http://{}:8080/", c.lab.node("w1")?.address);
     eventually("the port to answer", SOON, || c.fetch("client", &url))?;
     eventually("the bound port to answer", SOON, || c.fetch("w1", "http://127.0.0.1:8081/"))?;
-    Door::outside(c, c.lab.node("w1")?.address, 8081).is_closed()?;
+    Dialer::outside(c, c.lab.node("w1")?.address, 8081).is_closed()?;
     let late = Container::new(c, "w1", "late")?;
     refused(late.call("ADD", &ports, &[])?, 101, "in use by container server")?;
     late.add(&json!({"service": "web"}), &[])?;
     let valid = json!({"cni.dev/valid-attachments": [{"containerID": "late", "ifname": "eth0"}]});
-    done(call(c, "w1", "GC", &valid, &[])?)?;
+    check_success(call(c, "w1", "GC", &valid, &[])?)?;
     wait_attached(c, &["client", "late"])?;
     client.reaches("web", &vip)?;
     collect(c)
@@ -275,12 +292,12 @@ fn bad_requests_leave_nothing(c: &Cluster) -> Result<()> {
     c.network("--attachable --subnet 10.77.0.0/28 app")?;
     c.network("closed")?;
     let (one, two) = (Container::new(c, "w1", "one")?, Container::new(c, "w1", "two")?);
-    done(one.call("DEL", PLAIN, &[])?)?;
-    let at = |address: &str| json!({"runtimeConfig": {"ips": [address]}});
-    ensure!(address(&one.add(&at("10.77.0.9/28"), &[])?)? == "10.77.0.9");
-    refused(one.call("ADD", &at("10.77.0.8"), &[])?, 101, "other settings")?;
-    refused(two.call("ADD", &at("10.77.0.9"), &[])?, 101, "is taken")?;
-    refused(two.call("ADD", &at("10.77.0.8/24"), &[])?, 7, "prefix length")?;
+    check_success(one.call("DEL", PLAIN, &[])?)?;
+    let with_ip = |address: &str| json!({"runtimeConfig": {"ips": [address]}});
+    ensure!(address(&one.add(&with_ip("10.77.0.9/28"), &[])?)? == "10.77.0.9");
+    refused(one.call("ADD", &with_ip("10.77.0.8"), &[])?, 101, "other settings")?;
+    refused(two.call("ADD", &with_ip("10.77.0.9"), &[])?, 101, "is taken")?;
+    refused(two.call("ADD", &with_ip("10.77.0.8/24"), &[])?, 7, "prefix length")?;
     refused(two.call("ADD", &json!({"name": "nosuch"}), &[])?, 7, "nosuch not found")?;
     refused(two.call("ADD", &json!({"name": "closed"}), &[])?, 7, "--attachable")?;
     refused(two.call("ADD", &json!({"service": "web"}), &[])?, 7, "service web not found")?;
@@ -303,7 +320,7 @@ fn bad_requests_leave_nothing(c: &Cluster) -> Result<()> {
     };
     let many: Result<BTreeMap<_, _>> = thread::scope(|scope| {
         let threads: Vec<_> = (0..12).map(|number| scope.spawn(move || add(number))).collect();
-        threads.into_iter().map(|thread| thread.join().ok().context("it panicked")?).collect()
+        threads.into_iter().map(|thread| thread.join().ok().context("a thread panicked")?).collect()
     });
     let many = many?;
     ensure!(many.len() == 12, "an address has two owners");
@@ -319,11 +336,11 @@ fn attachments_outlive_the_daemon(c: &Cluster) -> Result<()> {
     let [stays, goes, ends, half] =
         ["stays", "goes", "ends", "half"].map(|id| Container::new(c, "w1", id));
     let (stays, goes, ends, half) = (stays?, goes?, ends?, half?);
-    let there = address(&peer.add(PLAIN, &[])?)?;
+    let peer_address = address(&peer.add(PLAIN, &[])?)?;
     let earlier = json!({"prevResult": stays.add(PLAIN, &[])?});
     goes.add(PLAIN, &[])?;
     ends.add(PLAIN, &[])?;
-    stays.reaches("peer", &there)?;
+    stays.reaches("peer", &peer_address)?;
 
     // A hook blocks an ADD after its interface is created, and the daemon is killed at that point.
     let hook = c.lab.places().hooks_dir("w1").join("hold");
@@ -332,44 +349,44 @@ fn attachments_outlive_the_daemon(c: &Cluster) -> Result<()> {
         let add = scope.spawn(|| half.call("ADD", PLAIN, &[]));
         eventually("its interface", SOON, || half.has("eth0")?.then_some(()).context("none"))?;
         c.lab.end_daemon("w1", DaemonSignal::Kill)?;
-        add.join().ok().context("it panicked")?
+        add.join().ok().context("a thread panicked")?
     });
     fs::remove_file(hook)?;
-    let away = || {
+    let check_without_daemon = || {
         refused(cut?, 11, "meshd does not answer")?;
         refused(call(c, "w1", "STATUS", PLAIN, &[])?, 50, "meshd does not answer")?;
-        done(goes.call("DEL", PLAIN, &[])?)?;
+        check_success(goes.call("DEL", PLAIN, &[])?)?;
         drop(ends);
-        stays.reaches("peer", &there)
+        stays.reaches("peer", &peer_address)
     };
-    away().and(c.lab.start("w1"))?;
+    check_without_daemon().and(c.lab.start("w1"))?;
     wait_attached(c, &["peer", "stays"])?;
     ensure!(!goes.has("eth0")? && !half.has("eth0")?);
-    done(stays.call("CHECK", &earlier, &[])?)?;
+    check_success(stays.call("CHECK", &earlier, &[])?)?;
     stays.reaches("half", &address(&half.add(PLAIN, &[])?)?)?;
     collect(c)
 }
 
-fn it_is_installed_and_checked(c: &Cluster) -> Result<()> {
+fn the_plugin_is_installed_and_checked(c: &Cluster) -> Result<()> {
     let dir = c.lab.places().state_dir("w1").join("cni");
-    let ran = |line: &str| {
+    let cli = |line: &str| {
         let mut command = c.host_command(plugin(c).with_file_name("meshctl"), "w1");
         command.args(line.split(' ')).arg("--bin-dir").arg(dir.join("bin"));
         command.arg("--conf-dir").arg(dir.join("net.d"));
         run(command, b"")
     };
     let lacks = |words: &str| {
-        let ran = ran("cni check")?;
-        ensure!(ran.stdout.contains(words), "{ran:?}");
-        ran.refused(&["checks failed"])
+        let cli = cli("cni check")?;
+        ensure!(cli.stdout.contains(words), "{cli:?}");
+        cli.refused(&["checks failed"])
     };
     lacks("it is missing")?;
-    ran("cni install app")?.ok()?;
+    cli("cni install app")?.ok()?;
     lacks("network app not found")?;
     c.network("--attachable app")?;
-    ran("cni check")?.ok()?;
-    ran("cni install --service web app")?.refused(&["--force"])?;
-    ran("cni install --force --service web app")?.ok()?;
+    cli("cni check")?.ok()?;
+    cli("cni install --service web app")?.refused(&["--force"])?;
+    cli("cni install --force --service web app")?.ok()?;
     lacks("service web not found")?;
     Ok(fs::remove_dir_all(dir)?)
 }
@@ -385,13 +402,13 @@ fn a_fixed_mac_stays_in_its_namespace(c: &Cluster) -> Result<()> {
     ensure!(result["interfaces"][0]["mac"] == MAC, "{result}");
     ensure!(fixed.run("ip link show eth0")?.ok()?.contains(MAC));
     let own = address(&result)?;
-    let beside = address(&near.add(PLAIN, &[])?)?;
+    let near_address = address(&near.add(PLAIN, &[])?)?;
     // No other namespace sees a fixed MAC, so a second container may use the same one.
-    let there = address(&far.add(PLAIN, &[("CNI_ARGS", &format!("MAC={MAC}"))])?)?;
+    let peer_address = address(&far.add(PLAIN, &[("CNI_ARGS", &format!("MAC={MAC}"))])?)?;
     let vip = fixed.resolve("web")?;
     let works = || {
-        fixed.reaches("near", &beside)?;
-        fixed.reaches("far", &there)?;
+        fixed.reaches("near", &near_address)?;
+        fixed.reaches("far", &peer_address)?;
         far.reaches("web", &vip)?;
         fixed.reaches("web", &vip)?;
         // The echo reply arrives through the veth pair, where the kernel checks its destination
@@ -407,7 +424,7 @@ fn a_fixed_mac_stays_in_its_namespace(c: &Cluster) -> Result<()> {
     let other = "ip link set eth0 address 02:42:0a:00:01:06";
     fixed.is_checked_and_healed(other, &earlier)?;
     // The anti-spoofing check accepts only the fixed MAC, and only from the interface that owns it.
-    for (forger, mac, to) in [(&fixed, "02:42:0a:00:01:06", &beside), (&near, MAC, &own)] {
+    for (forger, mac, to) in [(&fixed, "02:42:0a:00:01:06", &near_address), (&near, MAC, &own)] {
         let before = c.counter("w1", "source_mac")?;
         eventually("a frame to come before the repair", SOON, || {
             forger.run(&format!("ip link set eth0 address {mac}; ping -c1 -W0.2 {to}"))?;
@@ -426,7 +443,7 @@ fn a_fixed_mac_stays_in_its_namespace(c: &Cluster) -> Result<()> {
 
     c.lab.end_daemon("w1", DaemonSignal::Kill)?;
     works().and(c.lab.start("w1"))?;
-    eventually("CHECK", SOON, || done(fixed.call("CHECK", &earlier, &[])?))?;
+    eventually("CHECK", SOON, || check_success(fixed.call("CHECK", &earlier, &[])?))?;
     works()?;
     collect(c)?;
     let left =
@@ -435,21 +452,21 @@ fn a_fixed_mac_stays_in_its_namespace(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_hundred_come_at_once_and_go_with_their_node(c: &Cluster) -> Result<()> {
+fn a_hundred_containers_attach_at_once_and_leave_with_their_node(c: &Cluster) -> Result<()> {
     c.network("--attachable app")?;
     let node = c.lab.add_node(Role::Worker, Vec::new())?.name;
-    let outcome = a_hundred_on(c, &node);
+    let outcome = attach_a_hundred(c, &node);
     c.lab.remove_node(&node)?;
     outcome
 }
 
-fn a_hundred_on(c: &Cluster, node: &str) -> Result<()> {
+fn attach_a_hundred(c: &Cluster, node: &str) -> Result<()> {
     let idle = |number| Container::running(c, node, &format!("c{number}"), &["sleep", "1d"]);
     let all: Vec<_> = (0..100).map(idle).collect::<Result<_>>()?;
     let addresses: Result<BTreeMap<_, _>> = thread::scope(|scope| {
         let add = |one| scope.spawn(move || Ok((address(&Container::add(one, PLAIN, &[])?)?, one)));
         let threads: Vec<_> = all.iter().map(add).collect();
-        threads.into_iter().map(|thread| thread.join().ok().context("it panicked")?).collect()
+        threads.into_iter().map(|thread| thread.join().ok().context("a thread panicked")?).collect()
     });
     let addresses = addresses?;
     ensure!(addresses.len() == 100, "an address has two owners");
@@ -486,11 +503,11 @@ pub(super) fn beside_an_old_node(c: &Cluster) -> Result<()> {
             c.fetch_in_task(&task.id, url)
         })?;
     }
-    let there = Container::new(c, "w1", "there")?;
+    let on_old_node = Container::new(c, "w1", "there")?;
     let both = json!({"name": "both"});
-    refused(there.call("ADD", &both, &[])?, 11, "upgrade")?;
-    done(there.call("DEL", &both, &[])?)?;
-    done(guest.call("DEL", &config, &[])?)?;
+    refused(on_old_node.call("ADD", &both, &[])?, 11, "upgrade")?;
+    check_success(on_old_node.call("DEL", &both, &[])?)?;
+    check_success(guest.call("DEL", &config, &[])?)?;
     let bound = json!({"name": "both", "runtimeConfig": {"portMappings":
         [{"hostPort": 8081, "containerPort": 80, "hostIP": "127.0.0.1"}]}});
     refused(guest.call("ADD", &bound, &[])?, 7, "w1")

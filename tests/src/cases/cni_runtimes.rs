@@ -9,10 +9,10 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use super::{
-    cni::{Container, address, attached, done, plugin, refused, wait_attached},
+    cni::{Container, address, attached, check_success, plugin, refused, wait_attached},
     group,
 };
-use crate::cluster::{Cluster, Ran, SOON, WHOAMI, eventually, field, run};
+use crate::cluster::{Cluster, CommandResult, SOON, WHOAMI, eventually, field, run};
 
 group!("runtimes": podman_calls_and_serves_across_nodes, each_version_works_in_a_chain);
 
@@ -66,15 +66,15 @@ impl<'a> Podman<'a> {
         cni(&format!("install {install}"))?;
         let needed = ["network_backend = \"cni\"", "enable_port_reservation = false"];
         settings("", "")?;
-        let said = cni("check")?;
-        ensure!(needed.iter().all(|line| said.contains(line)), "{said}");
+        let output = cni("check")?;
+        ensure!(needed.iter().all(|line| output.contains(line)), "{output}");
         settings(needed[0], needed[1])?;
-        let said = cni("check")?;
-        ensure!(!needed.iter().any(|line| said.contains(line)), "{said}");
+        let output = cni("check")?;
+        ensure!(!needed.iter().any(|line| output.contains(line)), "{output}");
         Ok(podman)
     }
 
-    fn podman(&self, args: &[&str]) -> Result<Ran> {
+    fn podman(&self, args: &[&str]) -> Result<CommandResult> {
         let (dir, run_dir) = (self.dir.display(), self.run_dir.display());
         let line = format!(
             "env CONTAINERS_CONF={dir}/containers.conf podman --root {dir}/root --runroot \
@@ -107,28 +107,28 @@ fn podman_calls_and_serves_across_nodes(c: &Cluster) -> Result<()> {
     );
     w1.run(&options, "cat /sys/class/net/eth0/address >/index.html; httpd -f")?;
     let get = |name: &str| format!("timeout 2 wget -qO- http://{name}/");
-    let asked = eventually("a service to answer on w1", SOON, || {
+    let response = eventually("a service to answer on w1", SOON, || {
         w1.podman(&["exec", "shop", "/bin/busybox", "sh", "-c", &get("api")])?.ok()
     })?;
-    ensure!(asked.contains("\"client\":\"10.78.0.77:"), "{asked}");
+    ensure!(response.contains("\"client\":\"10.78.0.77:"), "{response}");
 
     m1.run("--detach --name buyer", "sleep 1d")?;
     for name in ["web", "shop", "store"] {
         eventually(&format!("{name} to answer on m1"), SOON, || {
-            let said =
+            let output =
                 m1.podman(&["exec", "buyer", "/bin/busybox", "sh", "-c", &get(name)])?.ok()?;
-            ensure!(said.trim() == MAC, "{said}");
+            ensure!(output.trim() == MAC, "{output}");
             Ok(())
         })?;
     }
     let url = format!("http://{}:8080/", c.lab.node("w1")?.address);
     ensure!(c.on("client", &["curl", "-sS", "--max-time", "5", &url])?.ok()?.trim() == MAC);
-    let shown = c.api("GET", "/networks/app")?["Containers"].to_string();
-    ensure!(["shop", "buyer", MAC].iter().all(|word| shown.contains(word)), "{shown}");
+    let inspected = c.api("GET", "/networks/app")?["Containers"].to_string();
+    ensure!(["shop", "buyer", MAC].iter().all(|word| inspected.contains(word)), "{inspected}");
 
     drop((m1, w1));
-    let shown = c.api("GET", "/networks/app")?["Containers"].to_string();
-    ensure!(!shown.contains("shop") && !shown.contains("buyer"), "{shown}");
+    let inspected = c.api("GET", "/networks/app")?["Containers"].to_string();
+    ensure!(!inspected.contains("shop") && !inspected.contains("buyer"), "{inspected}");
     Ok(())
 }
 
@@ -141,7 +141,7 @@ struct Chain<'a> {
 }
 
 impl Chain<'_> {
-    fn one(&self, verb: &str, config: &Value, earlier: &Value) -> Result<Value> {
+    fn call_plugin(&self, verb: &str, config: &Value, earlier: &Value) -> Result<Value> {
         let mut config = config.clone();
         (config["cniVersion"], config["name"]) = (self.version.into(), "app".into());
         if !earlier.is_null() {
@@ -155,14 +155,15 @@ impl Chain<'_> {
         let mut command = self.c.lab.exec(self.container.node, &[&program.to_string_lossy()]);
         command.env("CNI_COMMAND", verb).env("CNI_PATH", PLUGINS).env("CNI_IFNAME", "eth0");
         command.env("CNI_CONTAINERID", &self.container.id).env("CNI_NETNS", self.container.netns());
-        let ran = run(command, config.to_string().as_bytes())?;
-        let said = ran.clone().ok().with_context(|| format!("{verb} of {kind}: {ran:?}"))?;
-        Ok(serde_json::from_str(&said).unwrap_or_default())
+        let result = run(command, config.to_string().as_bytes())?;
+        let output =
+            result.clone().ok().with_context(|| format!("{verb} of {kind}: {result:?}"))?;
+        Ok(serde_json::from_str(&output).unwrap_or_default())
     }
 
     fn add(&self) -> Result<Value> {
         self.plugins.iter().try_fold(Value::Null, |earlier, plugin| {
-            let result = self.one("ADD", plugin, &earlier)?;
+            let result = self.call_plugin("ADD", plugin, &earlier)?;
             ensure!(result["cniVersion"] == self.version && result["code"].is_null(), "{result}");
             Ok(result)
         })
@@ -172,12 +173,12 @@ impl Chain<'_> {
 fn each_version_works_in_a_chain(c: &Cluster) -> Result<()> {
     c.network("--attachable app")?;
     let peer = Container::new(c, "m1", "peer")?;
-    let there = address(&peer.add(&Value::Null, &[])?)?;
-    let kept = c.lab.places().state_dir("w1").join("tuning");
+    let peer_address = address(&peer.add(&Value::Null, &[])?)?;
+    let data_dir = c.lab.places().state_dir("w1").join("tuning");
     let plugins = [
         json!({"type": "loopback"}),
         json!({"type": "mesh-cni"}),
-        json!({"type": "tuning", "dataDir": kept, "sysctl": {"net.core.somaxconn": "777"}}),
+        json!({"type": "tuning", "dataDir": data_dir, "sysctl": {"net.core.somaxconn": "777"}}),
         json!({"type": "portmap", "capabilities": {"portMappings": true}}),
     ];
     for version in ["0.3.1", "0.4.0", "1.0.0", "1.1.0"] {
@@ -187,25 +188,29 @@ fn each_version_works_in_a_chain(c: &Cluster) -> Result<()> {
         let plugins = if alone { &plugins[1..2] } else { &plugins[..] };
         let chain = Chain { c, container: &container, version, plugins };
         let result = chain.add().with_context(|| version.to_owned())?;
-        let names = result["interfaces"].as_array().into_iter().flatten().map(|it| &it["name"]);
+        let names = result["interfaces"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|interface| &interface["name"]);
         ensure!(names.eq(["lo", "eth0"].iter().skip(alone.into())), "{result}");
         peer.reaches("chained", &address(&result)?)?;
-        container.reaches("peer", &there)?;
+        container.reaches("peer", &peer_address)?;
         ensure!(alone || container.run("cat /proc/sys/net/core/somaxconn")?.ok()?.trim() == "777");
 
         let own = json!({"cniVersion": version, "prevResult": result, "cni.dev/valid-attachments":
             [{"containerID": "chained", "ifname": "eth0"}]});
         for (verb, since) in [("CHECK", "0.4.0"), ("STATUS", "1.1.0"), ("GC", "1.1.0")] {
-            let said = container.call(verb, &own, &[])?;
-            if version >= since { done(said)? } else { refused(said, 1, version)? }
+            let output = container.call(verb, &own, &[])?;
+            if version >= since { check_success(output)? } else { refused(output, 1, version)? }
         }
         ensure!(container.call("VERSION", &own, &[])?["cniVersion"] == version);
         for plugin in plugins.iter().filter(|_| version >= "0.4.0") {
-            done(chain.one("CHECK", plugin, &result)?)?;
+            check_success(chain.call_plugin("CHECK", plugin, &result)?)?;
         }
         ensure!(attached(c, "app")? == ["chained", "peer"]);
         for plugin in plugins.iter().rev() {
-            done(chain.one("DEL", plugin, &result)?)?;
+            check_success(chain.call_plugin("DEL", plugin, &result)?)?;
         }
         ensure!(!container.has("eth0")? && attached(c, "app")? == ["peer"]);
     }

@@ -65,7 +65,7 @@ const SCALED: [&str; 9] = [
 fn no_request_fails(c: &Cluster) -> Result<()> {
     ["busybox", "nginx", "postgres", "redis"].into_iter().try_for_each(|image| push(c, image))?;
     deploy(c, Path::new("docker"), 1)?;
-    they_work(c, 1)?;
+    check_stacks(c, 1)?;
     let loads = STACKS.into_iter().map(|(stack, port, rate)| Ok((stack, load(c, port, rate)?)));
     let (first, last): (Vec<_>, Vec<_>) = (loads.collect::<Result<Vec<_>>>()?.into_iter())
         .partition(|(stack, _)| REMOVED_FIRST.contains(stack));
@@ -77,7 +77,7 @@ fn no_request_fails(c: &Cluster) -> Result<()> {
             Ok(())
         })?;
     }
-    they_work(c, 2)?;
+    check_stacks(c, 2)?;
     c.meshctl("m1", &format!("service scale --detach {}=1", SCALED.join("=1 ")))?.ok()?;
     for service in SCALED {
         // Keep the load running until the surplus tasks have stopped.
@@ -89,7 +89,7 @@ fn no_request_fails(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "stack rm shop proxy queue hardened")?.ok()?;
     for kind in ["services", "networks", "secrets", "configs"] {
         let all = c.api("GET", &format!("/{kind}"))?;
-        let left = list(&all).iter().find(|one| one.to_string().contains("com.docker.stack"));
+        let left = list(&all).iter().find(|object| object.to_string().contains("com.docker.stack"));
         ensure!(left.is_none(), "{left:?} is left");
     }
     eventually("a free volume", SOON, || c.docker("m1", "volume rm shop_rows")?.ok().map(drop))
@@ -100,7 +100,8 @@ fn load(c: &Cluster, port: u16, rate: u32) -> Result<Load> {
     let nodes = c.lab.nodes();
     let nodes = nodes.iter().filter(|node| port != HOST_PORT || node.name == "m1");
     let addresses: Vec<_> = nodes.map(|node| node.address).collect();
-    let urls: Vec<_> = addresses.iter().map(|at| format!("http://{at}:{port}/")).collect();
+    let urls: Vec<_> =
+        addresses.iter().map(|address| format!("http://{address}:{port}/")).collect();
     let mut curl = vec!["curl", "-sSfm3", "--fail-early"];
     curl.extend(urls.iter().map(String::as_str));
     eventually(&format!("port {port}"), SOON, || c.on("client", &curl)?.ok())?;
@@ -125,13 +126,13 @@ fn deploy(c: &Cluster, client: &Path, release: usize) -> Result<()> {
 }
 
 /// Checks that each stand-in service can do what the real program would need to do.
-fn they_work(c: &Cluster, replicas: usize) -> Result<()> {
+fn check_stacks(c: &Cluster, replicas: usize) -> Result<()> {
     let nodes = c.lab.nodes().len();
     let get = |url: &str| eventually(url, SOON, || c.on("client", &["curl", "-sfm3", url])?.ok());
     let prints = |task: &str, script: &str, words: &str| {
         eventually(script, SOON, || {
-            let said = sh(c, task, script)?;
-            ensure!(said.contains(words), "no `{words}` in {said}");
+            let output = sh(c, task, script)?;
+            ensure!(output.contains(words), "no `{words}` in {output}");
             Ok(())
         })
     };

@@ -10,10 +10,10 @@ use super::{
 };
 use crate::cluster::{Cluster, SOON, Task, eventually};
 
-group!("container_spec": a_container_is_held_as_its_service_says,
-    an_init_and_no_new_privileges, an_update_changes_how,
+group!("container_spec": a_container_is_confined_as_its_spec_requires,
+    an_init_and_no_new_privileges, an_update_changes_the_confinement,
     an_image_by_id_reaches_its_node_by_name, templates_are_filled_in_on_the_node,
-    what_cannot_work_is_refused, a_device_needs_a_node_that_allows_it);
+    invalid_options_are_refused, a_device_needs_a_node_that_allows_it);
 
 /// Returns a field of `/proc/PID/status`.
 fn field<'a>(status: &'a str, name: &str) -> &'a str {
@@ -22,7 +22,7 @@ fn field<'a>(status: &'a str, name: &str) -> &'a str {
 }
 
 /// The same restrictions apply to the container's main process and to a process started by exec.
-fn a_container_is_held_as_its_service_says(c: &Cluster) -> Result<()> {
+fn a_container_is_confined_as_its_spec_requires(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     c.docker(
         "m1",
@@ -67,12 +67,12 @@ fn a_device_needs_a_node_that_allows_it(c: &Cluster) -> Result<()> {
                 --init busybox sleep 1d";
     c.docker("m1", line)?.ok()?;
     eventually("its task to name the missing setting", SOON, || {
-        let shown = c.docker("m1", "service ps --no-trunc sensor")?.ok()?;
-        ensure!(shown.contains("/dev/zero not in allow_devices"), "{shown}");
+        let output = c.docker("m1", "service ps --no-trunc sensor")?.ok()?;
+        ensure!(output.contains("/dev/zero not in allow_devices"), "{output}");
         Ok(())
     })?;
     restart(&["--allow-devices", "/dev/zero"])?;
-    let tried = (|| {
+    let result = (|| {
         let tasks = c.wait_running("sensor", 1)?;
         ensure!(tasks[0].node == "w1", "{tasks:?}");
         let node = c.meshctl("m1", "node inspect --pretty w1")?.ok()?;
@@ -82,7 +82,7 @@ fn a_device_needs_a_node_that_allows_it(c: &Cluster) -> Result<()> {
         sh(c, "sensor.1", "test -c /dev/sensor").map(drop)
     })();
     restart(&[])?;
-    tried
+    result
 }
 
 /// Without these options a process may gain privileges, and the service's command runs as PID 1.
@@ -124,7 +124,7 @@ fn an_image_by_id_reaches_its_node_by_name(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn an_update_changes_how(c: &Cluster) -> Result<()> {
+fn an_update_changes_the_confinement(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     c.docker(
         "m1",
@@ -182,16 +182,16 @@ fn templates_are_filled_in_on_the_node(c: &Cluster) -> Result<()> {
     ];
     c.client("docker", "m1", &create)?.ok()?;
     for task in c.wait_running("filled", 2)? {
-        let said = sh(c, &task.id, "hostname; echo $WHERE; grep filled /etc/hosts | wc -l")?;
-        let lines: Vec<&str> = said.lines().collect();
-        ensure!(lines[0].starts_with("filled-"), "{said}");
-        ensure!(lines[1] == format!("{} front", task.node), "{said}");
+        let output = sh(c, &task.id, "hostname; echo $WHERE; grep filled /etc/hosts | wc -l")?;
+        let lines: Vec<&str> = output.lines().collect();
+        ensure!(lines[0].starts_with("filled-"), "{output}");
+        ensure!(lines[1] == format!("{} front", task.node), "{output}");
     }
     c.client("docker", "m1", &["service", "create", "--env", "A={{.Task.Slto}}", "busybox"])?
         .refused(&["column 3", ".Task.Slto", ".Task.Slot"])
 }
 
-fn what_cannot_work_is_refused(c: &Cluster) -> Result<()> {
+fn invalid_options_are_refused(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     for (flags, words) in [
         ("--cap-add NET_FOO busybox", ["CAP_NET_FOO", "capabilities(7)"]),
@@ -208,8 +208,8 @@ fn what_cannot_work_is_refused(c: &Cluster) -> Result<()> {
         .ok()?;
     eventually("all tasks to fail with the reason", SOON, || {
         let errors: Vec<_> = c.tasks("greedy")?.into_iter().map(|task| task.error).collect();
-        let told = errors.iter().filter(|error| error.contains("(fs.nr_open)")).count();
-        ensure!(told == 12, "{errors:?}");
+        let explained = errors.iter().filter(|error| error.contains("(fs.nr_open)")).count();
+        ensure!(explained == 12, "{errors:?}");
         Ok(())
     })
 }

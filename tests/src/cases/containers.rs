@@ -15,7 +15,7 @@ use super::{group, images::push_foreign};
 use crate::cluster::{Cluster, SOON, eventually, field};
 
 group!("containers": an_image_answers_through_every_node, containers_find_each_other,
-    a_container_outlives_its_daemon, what_cannot_run_is_said_and_paced);
+    a_container_outlives_its_daemon, start_failures_are_explained_and_back_off);
 
 /// The directory of the images that `cargo xtask images` builds.
 pub(super) const IMAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/images");
@@ -28,7 +28,7 @@ pub(super) fn push(c: &Cluster, name: &str) -> Result<()> {
 /// Pushes an image to the lab's registry under the Docker Hub name `other`.
 pub(super) fn push_as(c: &Cluster, name: &str, other: &str) -> Result<()> {
     let layout = Path::new(IMAGES).join(name);
-    ensure!(layout.exists(), "there is no image {name}: `cargo xtask images` makes it");
+    ensure!(layout.exists(), "there is no image {name}: `cargo xtask images` builds it");
     let from = format!("oci:{}:latest", layout.display());
     let library = if other.contains('/') { "" } else { "library/" };
     copy(c, &from, &format!("docker://{}/{library}{other}", registry::address()))
@@ -58,7 +58,7 @@ fn an_image_answers_through_every_node(c: &Cluster) -> Result<()> {
                 c.on("client", &["curl", "--silent", "--include", "-m", "3", &url])?.ok()?;
             ensure!(answer.contains("Welcome to nginx!"), "{url} answers {answer}");
             let by = answer.lines().find_map(|line| line.strip_prefix("X-Served-By: "));
-            served_by.insert(by.context("no name of a task")?.trim().to_owned());
+            served_by.insert(by.context("the response names no task")?.trim().to_owned());
         }
     }
     ensure!(served_by.len() == tasks.len(), "{served_by:?} served");
@@ -78,8 +78,8 @@ fn containers_find_each_other(c: &Cluster) -> Result<()> {
         let command = ["redis-cli", "-h", "store", "incr", "asked"];
         c.in_task(&task.id, &command)?.ok()?;
     }
-    let asked = sh(c, "store.1", "redis-cli get asked")?;
-    ensure!(asked.trim() == "3", "asked {asked} times");
+    let count = sh(c, "store.1", "redis-cli get asked")?;
+    ensure!(count.trim() == "3", "the counter is {count}");
     Ok(())
 }
 
@@ -92,7 +92,7 @@ fn a_container_outlives_its_daemon(c: &Cluster) -> Result<()> {
     .ok()?;
     let before = c.wait_running("box", 1)?;
     c.lab.restart_daemon_with("w1", &[])?;
-    eventually("exec in it again", SOON, || sh(c, "box.1", "touch /left-here"))?;
+    eventually("exec to work again", SOON, || sh(c, "box.1", "touch /left-here"))?;
     let after = c.wait_running("box", 1)?;
     ensure!(before[0].id == after[0].id, "{before:?} was replaced by {after:?}");
     sh(c, "box.1", "ls /left-here").map(drop)
@@ -100,19 +100,20 @@ fn a_container_outlives_its_daemon(c: &Cluster) -> Result<()> {
 
 /// Pushes `busybox:cut`, whose layer is truncated. All digests match the truncated data, so the
 /// damage shows only when the layer is unpacked.
-fn push_cut(c: &Cluster) -> Result<()> {
+fn push_truncated(c: &Cluster) -> Result<()> {
     let dir = c.lab.places().state.join("cut");
     let (path, manifest) = (format!("dir:{}", dir.display()), dir.join("manifest.json"));
     copy(c, &format!("oci:{IMAGES}/busybox:latest"), &path)?;
-    let read = |of: &Value| -> Result<Vec<u8>> {
-        Ok(fs::read(dir.join(field(of, "digest")?.replace("sha256:", "")))?)
+    let read = |descriptor: &Value| -> Result<Vec<u8>> {
+        Ok(fs::read(dir.join(field(descriptor, "digest")?.replace("sha256:", "")))?)
     };
-    let write = |of: &mut Value, content: &[u8]| -> Result<()> {
+    let write = |descriptor: &mut Value, content: &[u8]| -> Result<()> {
         let new = dir.join("new");
         fs::write(&new, content)?;
         let sum = c.on("client", &["sha256sum", &new.display().to_string()])?.ok()?;
         let hex = sum.split(' ').next().context("no sum")?;
-        (of["digest"], of["size"]) = (format!("sha256:{hex}").into(), content.len().into());
+        (descriptor["digest"], descriptor["size"]) =
+            (format!("sha256:{hex}").into(), content.len().into());
         Ok(fs::rename(&new, dir.join(hex))?)
     };
     let mut image: Value = serde_json::from_slice(&fs::read(&manifest)?)?;
@@ -127,11 +128,11 @@ fn push_cut(c: &Cluster) -> Result<()> {
 }
 
 /// `service ps` shows why a task cannot run, and the attempts to start it back off.
-fn what_cannot_run_is_said_and_paced(c: &Cluster) -> Result<()> {
+fn start_failures_are_explained_and_back_off(c: &Cluster) -> Result<()> {
     const FAILURES: usize = 3;
     push(c, "busybox")?;
     push_foreign(c)?;
-    push_cut(c)?;
+    push_truncated(c)?;
     let begin = Instant::now();
     let bad = [
         ("image", "nosuch:1 true", "Rejected", "nosuch:1 not found in registry"),
@@ -145,13 +146,13 @@ fn what_cannot_run_is_said_and_paced(c: &Cluster) -> Result<()> {
         c.docker("m1", &format!("{create} {what}"))?.ok()?;
     }
     for (name, _, state, reason) in bad {
-        let failures = eventually(&format!("failures for want of the {name}"), SOON, || {
+        let failures = eventually(&format!("the tasks of no-{name} to fail"), SOON, || {
             let columns = "{{.CurrentState}}|{{.Error}}";
             let list = format!("service ps --no-trunc --format {columns} no-{name}");
-            let told = c.docker("m1", &list)?.ok()?;
+            let output = c.docker("m1", &list)?.ok()?;
             let failed = |line: &&str| line.starts_with(state) && line.contains(reason);
-            let failures = told.lines().filter(failed).count();
-            ensure!(failures >= FAILURES, "{told}");
+            let failures = output.lines().filter(failed).count();
+            ensure!(failures >= FAILURES, "{output}");
             Ok(failures)
         })?;
         // The first retry comes after 1 s, and each further delay is twice the previous one.

@@ -10,51 +10,52 @@ use anyhow::{Context, Result, ensure};
 use mesh_lab::{Lab, host::netns_path};
 
 use super::{
+    encryption::{connected, tasks_on_each_node},
     group,
     ipv6::{from_task, start},
     restart::netns,
-    sealed::{connected, on_each},
 };
 use crate::{
     cluster::{Cluster, SOON, any_socket, eventually},
-    door::{DATAGRAM_TIMEOUT, Door},
+    dialer::{DATAGRAM_TIMEOUT, Dialer},
     wire::MARKER,
 };
 
-group!("datagrams": the_largest_pass_every_way; long: ipv6_keeps_its_mtu_over_a_narrow_underlay);
+group!("datagrams": the_largest_datagrams_pass_on_every_path;
+    long: ipv6_keeps_its_mtu_over_a_low_mtu_underlay);
 
 /// The largest UDP payload over IPv4.
 const LARGEST: usize = 65_507;
 /// A payload that fits the client's link in both families, and fits no tunnel.
-const BETWEEN: usize = 1450;
+const ABOVE_TUNNEL_MTU: usize = 1450;
 /// The port on which the case itself listens.
 const PORT: u16 = 9;
 const PUBLISHED: u16 = 8009;
 
-/// Sends a datagram to [`PORT`] in the namespace `at`, and sends it back from there. whoami cannot
-/// be used, since its answers are small.
-fn exchange(door: &Door, at: &Path, size: usize) -> Result<()> {
+/// Sends a datagram to [`PORT`] in the namespace `server_netns`, and sends it back from there.
+/// whoami cannot be used, since its answers are small.
+fn exchange(dialer: &Dialer, server_netns: &Path, size: usize) -> Result<()> {
     // The datagram holds a sequence of numbers, which reveals a misplaced fragment.
-    let words = (0..size).flat_map(|number| format!("{MARKER}{number}").into_bytes());
-    let sent: Vec<u8> = words.take(size).collect();
-    let own = SocketAddr::new(any_socket(door.to.ip()).ip(), PORT);
+    let pattern = (0..size).flat_map(|number| format!("{MARKER}{number}").into_bytes());
+    let sent: Vec<u8> = pattern.take(size).collect();
+    let own = SocketAddr::new(any_socket(dialer.to.ip()).ip(), PORT);
     // Each attempt has new sockets, and so cannot receive what an earlier attempt sent.
-    eventually(&format!("{size} bytes to pass {door}"), SOON, || {
-        let server = Lab::inside_netns(at, || Ok(UdpSocket::bind(own)?))?;
+    eventually(&format!("{size} bytes to pass {dialer}"), SOON, || {
+        let server = Lab::inside_netns(server_netns, || Ok(UdpSocket::bind(own)?))?;
         server.set_read_timeout(Some(DATAGRAM_TIMEOUT))?;
-        let (client, mut buffer) = (door.udp()?, vec![0; LARGEST + 1]);
+        let (client, mut buffer) = (dialer.udp()?, vec![0; LARGEST + 1]);
         client.send(&sent)?;
-        let (length, from) = server.recv_from(&mut buffer).context("on the way there")?;
-        ensure!(buffer[..length] == sent[..], "{length} other bytes came there");
+        let (length, from) = server.recv_from(&mut buffer).context("receive at the server")?;
+        ensure!(buffer[..length] == sent[..], "the server received {length} wrong bytes");
         server.send_to(&sent, from)?;
-        let length = client.recv(&mut buffer).context("on the way back")?;
-        ensure!(buffer[..length] == sent[..], "{length} other bytes came back");
+        let length = client.recv(&mut buffer).context("receive at the client")?;
+        ensure!(buffer[..length] == sent[..], "the client received {length} wrong bytes");
         Ok(())
     })
 }
 
-fn the_largest_pass_every_way(c: &Cluster) -> Result<()> {
-    c.network_by("meshctl", "--ipv6 app")?;
+fn the_largest_datagrams_pass_on_every_path(c: &Cluster) -> Result<()> {
+    c.network_via("meshctl", "--ipv6 app")?;
     // A task whose published port is closed takes five seconds to count as running. So this one
     // listens at first, and then leaves the port to the case.
     let script = format!("timeout 1 meshctl whoami --udp {PORT}; exec sleep 86400");
@@ -64,28 +65,28 @@ fn the_largest_pass_every_way(c: &Cluster) -> Result<()> {
     c.service_args(&Vec::from_iter(options.split(' ')), &["sh", "-c", &script])?;
     let far = c.wait_running("far", 1)?.remove(0);
     let near = start(c, ("near", "m1"), "--network app", "sleep 86400")?;
-    let there = netns(c, &far)?;
+    let server_netns = netns(c, &far)?;
 
     for address in far.addresses_on("app")?.into_iter().chain(c.vips("far", "app")?) {
-        exchange(&from_task(c, &near, address, PORT)?, &there, LARGEST)?;
+        exchange(&from_task(c, &near, address, PORT)?, &server_netns, LARGEST)?;
     }
     for address in c.lab.nodes().iter().flat_map(|node| c.lab.addresses(node)) {
-        exchange(&Door::outside(c, address, PUBLISHED), &there, LARGEST)?;
+        exchange(&Dialer::outside(c, address, PUBLISHED), &server_netns, LARGEST)?;
     }
-    let (entrances, outside) = (c.lab.addresses(&c.lab.node("m1")?), c.lab.member("client")?);
+    let (link_addresses, outside) = (c.lab.addresses(&c.lab.node("m1")?), c.lab.member("client")?);
     let client = netns_path(&c.lab.name().netns("client"));
-    for (entrance, outside) in entrances.into_iter().zip(c.lab.addresses(&outside)) {
+    for (node_address, outside) in link_addresses.into_iter().zip(c.lab.addresses(&outside)) {
         // The client forbids fragmenting such a packet, until an ICMP error tells it the path MTU.
-        exchange(&Door::outside(c, entrance, PUBLISHED), &there, BETWEEN)?;
+        exchange(&Dialer::outside(c, node_address, PUBLISHED), &server_netns, ABOVE_TUNNEL_MTU)?;
         exchange(&from_task(c, &near, outside, PORT)?, &client, LARGEST)?;
     }
     c.on("client", &["sh", "-c", "ip route flush cache && ip -6 route flush cache"])?.ok().map(drop)
 }
 
 /// The underlay has an MTU of 1,280, which is also the least that IPv6 allows a task.
-fn ipv6_keeps_its_mtu_over_a_narrow_underlay(c: &Cluster) -> Result<()> {
+fn ipv6_keeps_its_mtu_over_a_low_mtu_underlay(c: &Cluster) -> Result<()> {
     for encrypted in [true, false] {
-        let tasks = on_each(c, &format!("--ipv6 --opt encrypted={encrypted}"))?;
+        let tasks = tasks_on_each_node(c, &format!("--ipv6 --opt encrypted={encrypted}"))?;
         let (from, to, _) = connected(c, &tasks, "m1", "w1")?;
         let mtu = c.task_sh(&from.id, "cat /sys/class/net/eth0/mtu")?;
         ensure!(mtu == "1280", "the task has an MTU of {mtu}");
@@ -96,7 +97,7 @@ fn ipv6_keeps_its_mtu_over_a_narrow_underlay(c: &Cluster) -> Result<()> {
         for address in to.addresses_on("app")? {
             let url = format!("http://{}/?size=2MB", SocketAddr::new(address, 80));
             let length = c.task_sh(&from.id, &format!("curl -s --max-time 15 '{url}' | wc -c"))?;
-            ensure!(length.parse::<u64>()? >= 2_000_000, "{length} bytes came from {address}");
+            ensure!(length.parse::<u64>()? >= 2_000_000, "received {length} bytes from {address}");
         }
         c.empty()?;
     }

@@ -17,10 +17,10 @@ use crate::{
 
 group!("distance": far_nodes_are_steady_and_a_crash_is_noticed);
 
-const WATCHED: Duration = Duration::from_secs(60);
+const OBSERVATION_TIME: Duration = Duration::from_secs(60);
 /// Long enough for all nodes to measure their round-trip times and to exchange keys.
-const SETTLED: Duration = Duration::from_secs(5);
-const OUT_WITHIN: Duration = Duration::from_secs(3);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(3);
 const SILENT_CLEAR: &str = "peers whose data path is silent";
 const SILENT_ENCRYPTED: &str = "peers that are silent inside the tunnel";
 /// The log messages of a daemon that suspects a peer, or sees the leader change.
@@ -64,8 +64,8 @@ fn far_nodes_are_steady_and_a_crash_is_noticed(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.service("--name web --mode global --network app --publish 8080:80", WHOAMI)?;
     stays_steady(c)?;
-    a_started_daemon_doubts_nobody(c)?;
-    a_crashed_node_is_out_in_time(c)?;
+    a_started_daemon_suspects_no_peer(c)?;
+    a_crashed_node_is_withdrawn_in_time(c)?;
     a_dead_leader_is_replaced(c)
 }
 
@@ -74,21 +74,21 @@ fn stays_steady(c: &Cluster) -> Result<()> {
         let nodes = c.meshctl("m1", "node ls")?.ok()?;
         ensure!(nodes.matches("Reachable").count() == 2, "{nodes}");
         let logs = Logs::from_now(c)?;
-        thread::sleep(SETTLED);
+        thread::sleep(SETTLE_TIME);
         let suspicions = logs.suspicions()?;
         ensure!(suspicions.is_empty(), "{}", suspicions.join("\n"));
         Ok(())
     })?;
     let (logs, begin) = (Logs::from_now(c)?, Instant::now());
     let task = c.running("web")?.into_iter().find(|task| task.node == "w1");
-    while begin.elapsed() < WATCHED {
+    while begin.elapsed() < OBSERVATION_TIME {
         // Each of these commands sends RPCs to other nodes.
         for manager in ["m1", "m2", "m3"] {
             c.meshctl(manager, "network stats")?.ok()?;
             c.meshctl(manager, "status")?.ok()?;
         }
         task.iter().try_for_each(|task| c.in_task(&task.id, &["true"])?.ok().map(drop))?;
-        thread::sleep(SETTLED);
+        thread::sleep(SETTLE_TIME);
     }
     let suspicions = logs.suspicions()?;
     ensure!(suspicions.is_empty(), "{}", suspicions.join("\n"));
@@ -96,22 +96,22 @@ fn stays_steady(c: &Cluster) -> Result<()> {
 }
 
 /// A daemon that has just started has not measured the round-trip time to its peers yet.
-fn a_started_daemon_doubts_nobody(c: &Cluster) -> Result<()> {
+fn a_started_daemon_suspects_no_peer(c: &Cluster) -> Result<()> {
     c.lab.end_daemon("w1", DaemonSignal::Kill)?;
     let logs = Logs::from_now(c)?;
     c.lab.start("w1")?;
     c.wait_node("m1", "w1", "Ready")?;
-    thread::sleep(SETTLED);
+    thread::sleep(SETTLE_TIME);
     let suspicions = logs.lines("w1", &[SILENT_CLEAR, SILENT_ENCRYPTED, "suspect"])?;
     ensure!(suspicions.is_empty(), "{}", suspicions.join("\n"));
     Ok(())
 }
 
-fn a_crashed_node_is_out_in_time(c: &Cluster) -> Result<()> {
+fn a_crashed_node_is_withdrawn_in_time(c: &Cluster) -> Result<()> {
     let others: Vec<_> = c.lab.nodes().into_iter().filter(|node| node.name != "w2").collect();
     let addresses: Vec<_> = others.iter().map(|node| node.address).collect();
     let (load, logs) = (Load::through(c, &addresses, 8080, 20)?, Logs::from_now(c)?);
-    thread::sleep(OUT_WITHIN);
+    thread::sleep(WITHDRAW_TIMEOUT);
     let crashed = load.elapsed();
     c.lab.crash("w2")?;
     eventually("all to withdraw w2", SOON, || {
@@ -122,28 +122,28 @@ fn a_crashed_node_is_out_in_time(c: &Cluster) -> Result<()> {
         Ok(())
     })?;
     let took = load.elapsed() - crashed;
-    thread::sleep(SETTLED);
+    thread::sleep(SETTLE_TIME);
     let report = load.stop()?;
     println!("    withdrawn everywhere after {took:?}");
     ensure!(report.last_answer_of("w2").is_some(), "w2 answered nothing before: {report}");
     let lost_early = |request: &Request| request.start + request.latency < crashed;
     ensure!(!report.failed.iter().any(lost_early), "before the crash: {report}");
-    ensure!(took < OUT_WITHIN, "withdrawn after {took:?}");
-    ensure!(report.last_failure().is_none_or(|at| at < crashed + OUT_WITHIN), "{report}");
+    ensure!(took < WITHDRAW_TIMEOUT, "withdrawn after {took:?}");
+    ensure!(report.last_failure().is_none_or(|at| at < crashed + WITHDRAW_TIMEOUT), "{report}");
     Ok(())
 }
 
 fn a_dead_leader_is_replaced(c: &Cluster) -> Result<()> {
     let old = c.leader("m1")?;
-    let (ask, begin) = (if old == "m1" { "m2" } else { "m1" }, Instant::now());
+    let (via, begin) = (if old == "m1" { "m2" } else { "m1" }, Instant::now());
     c.lab.end_daemon(&old, DaemonSignal::Kill)?;
     let replaced = eventually("another leader", SOON, || {
-        ensure!(c.leader(ask)? != old, "{old} still leads");
+        ensure!(c.leader(via)? != old, "{old} still leads");
         Ok(())
     });
     println!("    another leader after {:?}", begin.elapsed());
     c.lab.start(&old)?;
     c.lab.start("w2")?;
     replaced?;
-    c.wait_node(ask, "w2", "Ready")
+    c.wait_node(via, "w2", "Ready")
 }

@@ -13,10 +13,9 @@ group!("dns": names_of_services_and_tasks, a_name_without_ipv6_has_no_aaaa,
     ports_ids_and_addresses_have_names, own_servers_search_and_options, a_task_serves_port_53,
     stacks_host_names_and_the_nodes_search_list);
 
-fn dig(c: &Cluster, words: &str) -> Result<String> {
-    let words: Vec<_> =
-        ["dig", "+time=2", "+tries=1"].into_iter().chain(words.split(' ')).collect();
-    c.in_task("shell.1", &words)?.ok()
+fn dig(c: &Cluster, args: &str) -> Result<String> {
+    let args: Vec<_> = ["dig", "+time=2", "+tries=1"].into_iter().chain(args.split(' ')).collect();
+    c.in_task("shell.1", &args)?.ok()
 }
 
 /// Creates the network `app`, the service `web` with three tasks, and the task `shell.1`. Waits
@@ -56,7 +55,7 @@ fn names_of_services_and_tasks(c: &Cluster) -> Result<()> {
 }
 
 fn a_name_without_ipv6_has_no_aaaa(c: &Cluster) -> Result<()> {
-    c.network_by("meshctl", "app")?;
+    c.network_via("meshctl", "app")?;
     c.shell()?;
     eventually("an empty answer", SOON, || {
         let answer = dig(c, "shell AAAA")?;
@@ -133,7 +132,7 @@ fn changes_show_soon(c: &Cluster) -> Result<()> {
         })?;
     }
     c.meshctl("m1", "service rm web")?.ok()?;
-    eventually("the name to go", SOON, || {
+    eventually("the name to stop resolving", SOON, || {
         let answer = dig(c, "+short web")?;
         ensure!(answer.is_empty(), "{answer:?}");
         Ok(())
@@ -224,8 +223,8 @@ fn own_servers_search_and_options(c: &Cluster) -> Result<()> {
     let conf = c.task_sh("stock.1", "cat /etc/resolv.conf")?;
     ensure!(conf.ends_with("options timeout:3 ndots:2"), "{conf:?}");
     let service = c.api("GET", "/services/stock")?;
-    let kept = &service["Spec"]["TaskTemplate"]["ContainerSpec"]["DNSConfig"];
-    ensure!(kept["Nameservers"][0] == "198.51.100.7", "{kept}");
+    let stored = &service["Spec"]["TaskTemplate"]["ContainerSpec"]["DNSConfig"];
+    ensure!(stored["Nameservers"][0] == "198.51.100.7", "{stored}");
     let create = "service create --detach --name bad --runtime process";
     for (flags, word) in [
         ("--dns 127.0.0.53", "loopback"),
@@ -259,7 +258,7 @@ fn stacks_host_names_and_the_nodes_search_list(c: &Cluster) -> Result<()> {
     let tasks = c.wait_running("b_db", 2)?;
     let second = tasks.iter().find(|task| task.name == "b_db.2").context("no b_db.2")?;
     let address = second.addresses.get("test").context("b_db.2 has no address")?;
-    eventually("the names of the own stack, and one outside", SOON, || {
+    eventually("the stack's own names and an external name", SOON, || {
         let (vip, db, host) =
             (dig(c, "+short b_db")?, dig(c, "+short db")?, dig(c, "+short db-2")?);
         ensure!(!vip.is_empty() && db == vip, "db is {db:?}, and b_db {vip:?}");
@@ -281,10 +280,10 @@ fn a_task_serves_port_53(c: &Cluster) -> Result<()> {
     let tasks = c.wait_running("own", 1)?;
     let address = tasks[0].addresses.get("app").cloned().unwrap_or_default();
     eventually("the task's own port 53", SOON, || {
-        let ask = format!("exec 3<>/dev/udp/{address}/53; echo -n hello >&3");
-        let script = format!("{ask}; timeout 2 dd bs=4096 count=1 status=none <&3");
-        let said = c.task_sh("shell.1", &script)?;
-        ensure!(said.contains("own.1"), "{said:?}");
+        let send = format!("exec 3<>/dev/udp/{address}/53; echo -n hello >&3");
+        let script = format!("{send}; timeout 2 dd bs=4096 count=1 status=none <&3");
+        let output = c.task_sh("shell.1", &script)?;
+        ensure!(output.contains("own.1"), "{output:?}");
         Ok(())
     })?;
     let found = c.in_task("own.1", &["dig", "+short", "+time=2", "+tries=1", "shell"])?.ok()?;

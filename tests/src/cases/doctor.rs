@@ -10,40 +10,45 @@ use serde_json::Value;
 use super::{group, restart::netns};
 use crate::cluster::{Cluster, SOON, WHOAMI, eventually, row_of};
 
-group!("doctor": faults_are_named_with_their_place, a_service_is_followed);
+group!("doctor": faults_are_reported_with_their_location, a_service_is_checked_end_to_end);
 
 /// Runs `doctor`. Returns its rows, as `check result from -> to: detail`, and its exit status.
-pub(super) fn doctor(c: &Cluster, node: &str, words: &str) -> Result<(Vec<String>, i32)> {
-    let ran = c.meshctl(node, &format!("doctor {words} --format json"))?;
+pub(super) fn doctor(c: &Cluster, node: &str, args: &str) -> Result<(Vec<String>, i32)> {
+    let output = c.meshctl(node, &format!("doctor {args} --format json"))?;
     let row = |line: &str| {
         let row: Value = serde_json::from_str(line)?;
         let [check, result, from, to, detail] = ["Check", "Result", "From", "To", "Detail"]
             .map(|key| row[key].as_str().unwrap_or_default().to_owned());
         Ok(format!("{check} {result} {from} -> {to}: {detail}"))
     };
-    ensure!(!ran.stdout.is_empty(), "{ran:?}");
-    Ok((ran.stdout.lines().map(row).collect::<Result<_>>()?, ran.status))
+    ensure!(!output.stdout.is_empty(), "{output:?}");
+    Ok((output.stdout.lines().map(row).collect::<Result<_>>()?, output.status))
 }
 
 /// Returns whether a row begins with `start` and contains `words`.
-fn is(row: &str, (start, words): &(&str, &str)) -> bool {
+fn row_matches(row: &str, (start, words): &(&str, &str)) -> bool {
     row.starts_with(start) && row.contains(words)
 }
 
-pub(super) fn has(rows: &[String], wanted: &[(&str, &str)]) -> Result<()> {
-    for one in wanted {
-        ensure!(rows.iter().any(|row| is(row, one)), "no {one:?} in\n{}", rows.join("\n"));
+pub(super) fn check_rows(rows: &[String], wanted: &[(&str, &str)]) -> Result<()> {
+    for pattern in wanted {
+        ensure!(
+            rows.iter().any(|row| row_matches(row, pattern)),
+            "no {pattern:?} in\n{}",
+            rows.join("\n")
+        );
     }
     Ok(())
 }
 
 /// Waits until `doctor` reports all rows in `wanted` and no other failure or warning.
-fn fails(c: &Cluster, words: &str, wanted: &[(&str, &str)]) -> Result<Vec<String>> {
-    eventually(&format!("`doctor {words}` to find {} faults", wanted.len()), SOON, || {
-        let (rows, status) = doctor(c, "m1", words)?;
-        has(&rows, wanted)?;
+fn wait_failures(c: &Cluster, args: &str, wanted: &[(&str, &str)]) -> Result<Vec<String>> {
+    eventually(&format!("`doctor {args}` to find {} faults", wanted.len()), SOON, || {
+        let (rows, status) = doctor(c, "m1", args)?;
+        check_rows(&rows, wanted)?;
         let is_wrong = |row: &&String| row.contains(" failed ") || row.contains(" warning ");
-        let others = rows.iter().filter(is_wrong).filter(|row| !wanted.iter().any(|w| is(row, w)));
+        let others =
+            rows.iter().filter(is_wrong).filter(|row| !wanted.iter().any(|w| row_matches(row, w)));
         // The loss that an injected fault has caused is remembered for a while.
         let others: Vec<_> = others.filter(|row| !row.starts_with("loss ")).collect();
         ensure!(others.is_empty(), "{others:#?}");
@@ -54,10 +59,10 @@ fn fails(c: &Cluster, words: &str, wanted: &[(&str, &str)]) -> Result<Vec<String
 
 /// Injects all faults at once, each between a different pair of nodes, so that no node is
 /// considered lost.
-fn faults_are_named_with_their_place(c: &Cluster) -> Result<()> {
+fn faults_are_reported_with_their_location(c: &Cluster) -> Result<()> {
     c.service("--name web --mode global --publish 8080:80", WHOAMI)?;
-    let rows = fails(c, "", &[])?;
-    has(
+    let rows = wait_failures(c, "", &[])?;
+    check_rows(
         &rows,
         &[
             ("path ok w1 -> 4 nodes", ""),
@@ -93,7 +98,7 @@ fn faults_are_named_with_their_place(c: &Cluster) -> Result<()> {
             );
             c.on(machine, &["nft", &script])?.ok()?;
         }
-        fails(
+        wait_failures(
             c,
             "",
             &[
@@ -109,7 +114,10 @@ fn faults_are_named_with_their_place(c: &Cluster) -> Result<()> {
             ],
         )?;
         // On a worker, `doctor` checks only what that worker depends on.
-        has(&doctor(c, "w2", "")?.0, &[("manager failed w2 -> m3", ""), ("node skipped", "")])?;
+        check_rows(
+            &doctor(c, "w2", "")?.0,
+            &[("manager failed w2 -> m3", ""), ("node skipped", "")],
+        )?;
         let network = c.meshctl("m1", "doctor network --format json")?.stdout;
         let failed: Vec<_> = network.lines().filter(|row| row.contains("\"failed\"")).collect();
         let is_blank = |row: &&str| row.contains("\"Passed\":0") && row.contains("Trip\":\"\"");
@@ -120,16 +128,16 @@ fn faults_are_named_with_their_place(c: &Cluster) -> Result<()> {
         c.on(machine, &["nft", "delete", "table", family, "doctor"])?;
     }
     found?;
-    fails(c, "", &[]).map(drop)
+    wait_failures(c, "", &[]).map(drop)
 }
 
-fn a_service_is_followed(c: &Cluster) -> Result<()> {
+fn a_service_is_checked_end_to_end(c: &Cluster) -> Result<()> {
     c.web("--replicas 2 --publish 8080:80")?;
     c.shell()?;
     c.network("other")?;
     c.service("--name apart --network name=other,alias=db", "sleep infinity")?;
-    let rows = fails(c, "service web", &[])?;
-    has(
+    let rows = wait_failures(c, "service web", &[])?;
+    check_rows(
         &rows,
         &[
             ("listen ok  -> web.2", "80/tcp"),
@@ -140,24 +148,31 @@ fn a_service_is_followed(c: &Cluster) -> Result<()> {
             ("port ok", "w1:8080/tcp"),
         ],
     )?;
-    fails(c, "service web --from apart", &[("name failed apart -> web", "share no network")])?;
+    wait_failures(
+        c,
+        "service web --from apart",
+        &[("name failed apart -> web", "share no network")],
+    )?;
     let closed = [
         ("listen failed", "nothing listens on 81/tcp; it listens on 7/tcp, 80/tcp"),
         ("call failed shell.1", "refused"),
     ];
-    fails(c, "service web --from shell --port 81", &closed)?;
+    wait_failures(c, "service web --from shell --port 81", &closed)?;
     // If the service listens on no port, `doctor` checks the path with a ping.
     let (rows, status) = doctor(c, "m1", "service shell --from web")?;
-    has(&rows, &[("listen warning", "no port"), ("call ok web.", "(shell.1 on")])?;
+    check_rows(&rows, &[("listen warning", "no port"), ("call ok web.", "(shell.1 on")])?;
     ensure!(status == 0, "{rows:#?}");
     c.service("--name hosted --network host", "sleep infinity")?;
-    has(&fails(c, "service hosted", &[])?, &[("listen skipped", "the host's network")])?;
+    check_rows(
+        &wait_failures(c, "service hosted", &[])?,
+        &[("listen skipped", "the host's network")],
+    )?;
 
-    let deaf = "table ip doctor { chain in { type filter hook input priority 1; \
+    let drop_rule = "table ip doctor { chain in { type filter hook input priority 1; \
                 tcp dport 7 drop; }; }";
-    c.in_task("web.2", &["nft", deaf])?.ok()?;
+    c.in_task("web.2", &["nft", drop_rule])?.ok()?;
     let (rows, _) = doctor(c, "m1", "service web --from shell --port 7")?;
-    has(&rows, &[("call ok", "(web.1 on"), ("call failed", "(web.2 on")])?;
+    check_rows(&rows, &[("call ok", "(web.1 on"), ("call failed", "(web.2 on")])?;
     a_full_queue_is_the_only_row(c)?;
     aliases_are_accepted_and_flagged(c)?;
     c.meshctl("m1", "doctor service nobody")?.refused(&["nobody", "not found"])
@@ -169,19 +184,25 @@ fn a_full_queue_is_the_only_row(c: &Cluster) -> Result<()> {
         listen(&server, Backlog::new(0)?)?;
         Ok((server, TcpStream::connect("127.0.0.1:5432")?))
     })?;
-    let ran = c.meshctl("m1", "doctor service shell --from web")?;
-    let rows: Vec<_> =
-        ran.stdout.lines().filter(|row| row.contains(" failed ") || row.contains(" ok ")).collect();
-    ensure!(matches!(rows[..], [row] if row.contains("queue of 5432/tcp is full")), "{ran:?}");
-    ensure!(ran.status == 1 && ran.stdout.contains("explained by the above"), "{ran:?}");
+    let result = c.meshctl("m1", "doctor service shell --from web")?;
+    let rows: Vec<_> = result
+        .stdout
+        .lines()
+        .filter(|row| row.contains(" failed ") || row.contains(" ok "))
+        .collect();
+    ensure!(matches!(rows[..], [row] if row.contains("queue of 5432/tcp is full")), "{result:?}");
+    ensure!(result.status == 1 && result.stdout.contains("explained by the above"), "{result:?}");
     Ok(())
 }
 
 fn aliases_are_accepted_and_flagged(c: &Cluster) -> Result<()> {
-    has(&doctor(c, "m1", "service db")?.0, &[("alias ok  -> db (other)", "leads to apart")])?;
+    check_rows(
+        &doctor(c, "m1", "service db")?.0,
+        &[("alias ok  -> db (other)", "leads to apart")],
+    )?;
     c.service("--name twin --network name=other,alias=db", "sleep infinity")?;
     let shared =
         [("alias warning", "apart, twin share it"), ("task ok", "apart.1"), ("task ok", "twin.1")];
-    has(&doctor(c, "m1", "service db")?.0, &shared)?;
+    check_rows(&doctor(c, "m1", "service db")?.0, &shared)?;
     c.meshctl("m1", "doctor service web --from db")?.refused(&["apart, twin", "name one"])
 }

@@ -13,9 +13,9 @@ use anyhow::{Context, Result, ensure};
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually};
 
-group!("events": what_happens_is_told_as_it_happens, the_past_is_remembered_and_has_an_end,
-    watching_ends_with_the_managers_office, networks_that_nothing_uses_are_pruned,
-    what_is_no_container_is_refused_with_the_remedy, disk_use_and_facts_are_told);
+group!("events": events_are_streamed_live, past_events_are_replayed_and_the_stream_ends,
+    the_stream_ends_when_its_manager_is_demoted, networks_that_nothing_uses_are_pruned,
+    connecting_a_task_is_refused_with_the_remedy, disk_usage_and_info_are_reported);
 
 /// A client that watches events, and the lines that it has printed so far.
 struct Watch {
@@ -28,13 +28,13 @@ impl Watch {
         let program = if client == "meshctl" { c.lab.meshctl().to_owned() } else { client.into() };
         let mut command = c.host_command(program, node);
         command.args(line.split_whitespace()).stdout(Stdio::piped());
-        let mut child = command.spawn().context("start it")?;
+        let mut child = command.spawn().context("start the client")?;
         let out = child.stdout.take().context("no output")?;
         let printed = Arc::new(Mutex::new(Vec::new()));
-        let kept = Arc::clone(&printed);
+        let shared = Arc::clone(&printed);
         thread::spawn(move || {
             for line in BufReader::new(out).lines().map_while(Result::ok) {
-                if let Ok(mut printed) = kept.lock() {
+                if let Ok(mut printed) = shared.lock() {
                     printed.push(line);
                 }
             }
@@ -76,7 +76,7 @@ fn wait_subscribed(c: &Cluster, watch: &Watch, name: &str) -> Result<()> {
     })
 }
 
-fn what_happens_is_told_as_it_happens(c: &Cluster) -> Result<()> {
+fn events_are_streamed_live(c: &Cluster) -> Result<()> {
     let stock = Watch::start(c, "docker", "m2", "events")?;
     let own =
         Watch::start(c, "meshctl", "m3", "events --filter type=service --filter type=network")?;
@@ -106,16 +106,16 @@ fn what_happens_is_told_as_it_happens(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn the_past_is_remembered_and_has_an_end(c: &Cluster) -> Result<()> {
+fn past_events_are_replayed_and_the_stream_ends(c: &Cluster) -> Result<()> {
     c.network("before")?;
     for (client, node) in [("meshctl", "m1"), ("docker", "m1"), ("meshctl", "m3")] {
-        eventually("the past", SOON, || {
+        eventually("past events", SOON, || {
             let begin = Instant::now();
             let line = ["events", "--since", "1m", "--until", "0s", "--filter", "network=before"];
             let printed = c.client(client, node, &line)?.ok()?;
             ensure!(printed.contains("network create"), "{client} on {node}: {printed:?}");
             ensure!(printed.lines().count() == 1, "{printed}");
-            ensure!(begin.elapsed() < Duration::from_secs(5), "it did not end by itself");
+            ensure!(begin.elapsed() < Duration::from_secs(5), "the stream did not end by itself");
             Ok(())
         })?;
     }
@@ -127,17 +127,17 @@ fn the_past_is_remembered_and_has_an_end(c: &Cluster) -> Result<()> {
         c.docker("m1", line)?.refused(&[words])?;
     }
     // A worker reports only its own events.
-    let told = c.meshctl("w1", "events --since 1h --until 0s --filter type=service")?.ok()?;
-    ensure!(told.is_empty(), "{told}");
+    let events = c.meshctl("w1", "events --since 1h --until 0s --filter type=service")?.ok()?;
+    ensure!(events.is_empty(), "{events}");
     Ok(())
 }
 
-fn watching_ends_with_the_managers_office(c: &Cluster) -> Result<()> {
+fn the_stream_ends_when_its_manager_is_demoted(c: &Cluster) -> Result<()> {
     let mut watch = Watch::start(c, "meshctl", "m3", "events")?;
     wait_subscribed(c, &watch, "office")?;
     c.meshctl("m1", "node demote m3")?.ok()?;
     let ended =
-        eventually("the stream to end", SOON, || watch.child.try_wait()?.context("it goes on"));
+        eventually("the stream to end", SOON, || watch.child.try_wait()?.context("still running"));
     c.meshctl("m1", "node promote m3")?.ok()?;
     c.wait_node("m1", "m3", "Reachable")?;
     ended.map(drop)
@@ -163,7 +163,7 @@ fn networks_that_nothing_uses_are_pruned(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn what_is_no_container_is_refused_with_the_remedy(c: &Cluster) -> Result<()> {
+fn connecting_a_task_is_refused_with_the_remedy(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.service("--name web --replicas 1", "sleep infinity")?;
     let remedy = "service update --network-add app web";
@@ -174,7 +174,7 @@ fn what_is_no_container_is_refused_with_the_remedy(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "network connect app web.1")?.refused(&["network-add"])
 }
 
-fn disk_use_and_facts_are_told(c: &Cluster) -> Result<()> {
+fn disk_usage_and_info_are_reported(c: &Cluster) -> Result<()> {
     c.service("--name all --mode global", "sleep infinity")?;
     for node in ["m1", "w1"] {
         let printed = c.docker(node, "system df")?.ok()?;

@@ -41,18 +41,18 @@ fn cfssl_signs_until_the_managers_take_over_again(c: &Cluster) -> Result<()> {
         },
     }});
     fs::write(dir.join("config.json"), config.to_string())?;
-    let there = |script| format!("cd {}; {script}", dir.display());
-    c.on("client", &["sh", "-ec", &there(CERTIFICATES)])?.ok()?;
+    let in_dir = |script| format!("cd {}; {script}", dir.display());
+    c.on("client", &["sh", "-ec", &in_dir(CERTIFICATES)])?.ok()?;
     let rotate = format!(
         "swarm ca --rotate --ca-cert {}/ca.crt --external-ca protocol=cfssl,url={SERVER}",
         dir.display()
     );
     c.meshctl("m1", &rotate)?.refused(&[SERVER, "refused"])?;
-    let mut serve = c.lab.exec("client", &["sh", "-ec", &there(SERVE)]);
+    let mut serve = c.lab.exec("client", &["sh", "-ec", &in_dir(SERVE)]);
     let _server = Server(serve.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
     eventually("the server", SOON, || c.meshctl("m1", &rotate)?.refused(&["the usual path"]))?;
 
-    a_cluster_begins_with_it(c, &dir)?;
+    a_cluster_is_created_with_the_external_ca(c, &dir)?;
     let issuer = || issuer(c, "w2");
     c.docker("m1", &format!("{rotate}/api/v1/cfssl/sign"))?.ok()?;
     ensure!(issuer()?.contains("Outside"), "{}", issuer()?);
@@ -69,7 +69,7 @@ fn issuer(c: &Cluster, node: &str) -> Result<String> {
 }
 
 /// Makes w2 leave, create its own cluster with the external CA, and then rejoin the lab's cluster.
-fn a_cluster_begins_with_it(c: &Cluster, dir: &Path) -> Result<()> {
+fn a_cluster_is_created_with_the_external_ca(c: &Cluster, dir: &Path) -> Result<()> {
     c.meshctl("w2", "swarm leave")?.ok()?;
     c.meshctl("m1", "node rm --force w2")?.ok()?;
     let init =

@@ -27,10 +27,10 @@ use crate::{
 };
 
 group!("faults": a_healthy_cluster_gives_no_false_alarm, answers_name_their_object,
-    faults_of_services_are_named, faults_of_machines_are_named, nodes_that_are_away_are_named;
-    long: a_narrow_link_is_named);
+    faults_of_services_are_named, faults_of_machines_are_named, unreachable_nodes_are_named;
+    long: a_low_mtu_link_is_named);
 
-const WITHIN: Duration = Duration::from_secs(10);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The faults that were injected and that `status` has not reported yet.
 struct Faults<'a> {
@@ -46,14 +46,14 @@ impl<'a> Faults<'a> {
 
     /// Records a fault that was just injected. `words` lists the phrases that its warning must
     /// contain, separated by `|`.
-    fn made(&mut self, ask: &'static str, words: &'static str) {
-        self.open.push((ask, words.split('|').collect(), Instant::now()));
+    fn expect_warning(&mut self, via: &'static str, words: &'static str) {
+        self.open.push((via, words.split('|').collect(), Instant::now()));
     }
 
     /// Creates a faulty service that runs `script`, and records the expected warning.
     fn service(&mut self, options: &str, script: &str, words: &'static str) -> Result<()> {
         self.c.create(&options.split_whitespace().collect::<Vec<_>>(), &["bash", "-c", script])?;
-        self.made("m1", words);
+        self.expect_warning("m1", words);
         Ok(())
     }
 
@@ -61,24 +61,26 @@ impl<'a> Faults<'a> {
     fn image(&mut self, line: &str, words: &'static str) -> Result<()> {
         let create = "service create --detach --no-resolve-image --stop-grace-period 0s";
         self.c.meshctl("m1", &format!("{create} {line}"))?.ok()?;
-        self.made("m1", words);
+        self.expect_warning("m1", words);
         Ok(())
     }
 
     /// Waits until every fault is reported. Each fault's deadline counts from its own injection.
-    fn are_named(&mut self) -> Result<()> {
+    fn wait_reported(&mut self) -> Result<()> {
         let mut late = Vec::new();
-        eventually("all faults to be judged", WITHIN * 3, || {
-            let asked: BTreeSet<_> = self.open.iter().map(|(ask, ..)| *ask).collect();
-            for node in asked {
-                let (began, said) = (Instant::now(), warnings(self.c, node)?);
-                self.open.retain(|(ask, words, made)| {
+        eventually("all faults to be reported or to time out", REPORT_TIMEOUT * 3, || {
+            let nodes: BTreeSet<_> = self.open.iter().map(|(via, ..)| *via).collect();
+            for node in nodes {
+                let (began, reported) = (Instant::now(), warnings(self.c, node)?);
+                self.open.retain(|(via, words, injected_at)| {
                     let names = |line: &&String| words.iter().all(|word| line.contains(word));
-                    match said.iter().find(names) {
-                        _ if *ask != node => return true,
-                        Some(line) => println!("  {:4.1} s {line}", made.elapsed().as_secs_f64()),
-                        None if began < *made + WITHIN => return true,
-                        None => late.push(format!("{node} lacks {words:?}: {said:#?}")),
+                    match reported.iter().find(names) {
+                        _ if *via != node => return true,
+                        Some(line) => {
+                            println!("  {:4.1} s {line}", injected_at.elapsed().as_secs_f64())
+                        }
+                        None if began < *injected_at + REPORT_TIMEOUT => return true,
+                        None => late.push(format!("{node} lacks {words:?}: {reported:#?}")),
                     }
                     false
                 });
@@ -86,7 +88,7 @@ impl<'a> Faults<'a> {
             ensure!(self.open.is_empty(), "{:?}", self.open);
             Ok(())
         })?;
-        ensure!(late.is_empty(), "not within {WITHIN:?}: {}", late.join("\n"));
+        ensure!(late.is_empty(), "not within {REPORT_TIMEOUT:?}: {}", late.join("\n"));
         Ok(())
     }
 }
@@ -98,11 +100,11 @@ fn warnings(c: &Cluster, node: &str) -> Result<Vec<String>> {
     Ok(lines.filter(|line| !line.contains("is a worker")).map(str::to_owned).collect())
 }
 
-fn all_is_well(c: &Cluster) -> Result<()> {
+fn wait_no_warnings(c: &Cluster) -> Result<()> {
     eventually("all warnings to end", SOON, || {
         for node in c.lab.nodes() {
-            let said = warnings(c, &node.name)?;
-            ensure!(said.is_empty(), "{}: {said:#?}", node.name);
+            let reported = warnings(c, &node.name)?;
+            ensure!(reported.is_empty(), "{}: {reported:#?}", node.name);
         }
         Ok(())
     })
@@ -130,7 +132,7 @@ impl Program {
         let mut command = c.lab.exec(machine, &["sh", "-ec", script]);
         let program = Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
         let listens = format!("ss -Hltn sport = {port} | grep -q .");
-        eventually("it to listen", SOON, || sh(c, machine, &listens))?;
+        eventually("the program to listen", SOON, || sh(c, machine, &listens))?;
         Ok(program)
     }
 }
@@ -147,8 +149,8 @@ fn raised(c: &Cluster) -> Result<BTreeSet<(String, String, Option<i64>)>> {
     let line = "events --since 60m --until 0s --filter type=warning --filter event=create";
     let mut all = BTreeSet::new();
     for node in c.lab.nodes() {
-        let told = c.meshctl(&node.name, &format!("{line} --format json"))?.ok()?;
-        for event in told.lines() {
+        let events = c.meshctl(&node.name, &format!("{line} --format json"))?.ok()?;
+        for event in events.lines() {
             let event: Value = serde_json::from_str(event)?;
             let (actor, at) = (&event["Actor"], event["timeNano"].as_i64());
             all.insert((field(actor, "ID")?, field(&actor["Attributes"], "text")?, at));
@@ -161,12 +163,12 @@ fn raised(c: &Cluster) -> Result<BTreeSet<(String, String, Option<i64>)>> {
 /// every warning raised meanwhile, except those that a manager had only briefly. To catch these
 /// too, the case polls all nodes throughout.
 fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
-    all_is_well(c)?;
+    wait_no_warnings(c)?;
     let (earlier, done) = (raised(c)?, AtomicBool::new(false));
     let (first, second) = (OnceLock::<String>::new(), OnceLock::<String>::new());
     // On a slow machine a restarted daemon can be down long enough to cause a correct warning.
     // Warnings about any other node are false alarms.
-    let is_true = |kind: &str, text: &str| {
+    let is_justified = |kind: &str, text: &str| {
         [&first, &second].into_iter().filter_map(OnceLock::get).any(|node| match kind {
             "node_away" => text.starts_with(&format!("node {node} is ")),
             "manager_unreachable" => text.contains(&format!("manager {node} cannot")),
@@ -175,27 +177,27 @@ fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
     };
     let none_was_raised = || -> Result<()> {
         let mut alarms = &raised(c)? - &earlier;
-        alarms.retain(|(kind, text, _)| !is_true(kind, text));
+        alarms.retain(|(kind, text, _)| !is_justified(kind, text));
         ensure!(alarms.is_empty(), "false alarms among the events: {alarms:#?}");
         Ok(())
     };
     let listen = || {
-        let mut heard = BTreeMap::new();
+        let mut false_alarms = BTreeMap::new();
         let _ = eventually("the end", SOON * 9, || {
             for node in c.lab.nodes() {
-                let said =
+                let reported =
                     c.lab.call(&node.name, "GET", "/mesh/warnings", None).unwrap_or_default();
-                for warning in list(&said) {
+                for warning in list(&reported) {
                     let (kind, text) = (field(warning, "Kind")?, field(warning, "Text")?);
-                    if !is_true(&kind, &text) {
-                        heard.insert(text, node.name.clone());
+                    if !is_justified(&kind, &text) {
+                        false_alarms.insert(text, node.name.clone());
                     }
                 }
             }
-            ensure!(done.load(Ordering::Relaxed), "it goes on");
+            ensure!(done.load(Ordering::Relaxed), "still running");
             Ok(())
         });
-        heard
+        false_alarms
     };
     let work = || -> Result<()> {
         c.web("--replicas 4 --publish 8080:80 --update-parallelism 2")?;
@@ -209,22 +211,22 @@ fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
             none_was_raised()?;
             c.lab.restart_daemon_with(restarted.get_or_init(|| node), &[])?;
         }
-        all_is_well(c)?;
+        wait_no_warnings(c)?;
         c.scale("web", 2)?;
         load.stop()?;
         none_was_raised()
     };
     thread::scope(|scope| {
-        let heard = scope.spawn(listen);
-        let worked = work();
+        let false_alarms = scope.spawn(listen);
+        let result = work();
         done.store(true, Ordering::Relaxed);
-        let heard = heard.join().ok().context("the listener panicked")?;
-        ensure!(heard.is_empty(), "false alarms: {heard:#?}");
-        worked
+        let false_alarms = false_alarms.join().ok().context("the listener panicked")?;
+        ensure!(false_alarms.is_empty(), "false alarms: {false_alarms:#?}");
+        result
     })?;
     // The absence of warnings proves something only if this case can detect a real one.
     c.create(&["--name", "unfit", "--constraint", "node.hostname==none"], &["true"])?;
-    eventually("a true warning to be heard", SOON, || {
+    eventually("a real warning to be reported", SOON, || {
         ensure!(raised(c)?.iter().any(|(_, text, _)| text.contains("service unfit")), "not yet");
         Ok(())
     })
@@ -244,14 +246,14 @@ fn answers_name_their_object(c: &Cluster) -> Result<()> {
         ("www.example.test", ["SERVFAIL", "(DNS server 192.0.2.1 cannot be reached"]),
     ] {
         eventually("an extended error", SOON, || {
-            let said = dig(name)?;
-            ensure!(words.iter().all(|word| said.contains(word)), "{said}");
+            let output = dig(name)?;
+            ensure!(words.iter().all(|word| output.contains(word)), "{output}");
             Ok(())
         })?;
     }
     let before = c.counter("w1", "dns_queries")?;
-    let said = c.task_sh("front.1", "for i in 1 2 3 4 5 6 7 8; do dig nosuch; done")?;
-    ensure!(said.contains("NXDOMAIN") && !said.contains("EDE"), "{said}");
+    let output = c.task_sh("front.1", "for i in 1 2 3 4 5 6 7 8; do dig nosuch; done")?;
+    ensure!(output.contains("NXDOMAIN") && !output.contains("EDE"), "{output}");
     eventually("the queries to be counted", Duration::from_secs(1), || {
         ensure!(c.counter("w1", "dns_queries")? >= before + 8, "not yet");
         Ok(())
@@ -267,7 +269,7 @@ fn answers_name_their_object(c: &Cluster) -> Result<()> {
 }
 
 /// A script that runs a TLS server with a self-signed certificate.
-const STRANGER: &str = "cd \"$DIR\"; openssl req -x509 -newkey ec -pkeyopt \
+const UNTRUSTED_SERVER: &str = "cd \"$DIR\"; openssl req -x509 -newkey ec -pkeyopt \
     ec_paramgen_curve:P-256 -nodes -subj /CN=stranger -out tls.crt -keyout tls.key; \
     exec openssl s_server -www -accept 5443 -cert tls.crt -key tls.key";
 const IDLE: &str = "exec sleep infinity";
@@ -276,7 +278,7 @@ fn faults_of_services_are_named(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     let dir = c.lab.places().state_dir("w1");
     let _registry =
-        Program::start(c, "router", &format!("DIR={}; {STRANGER}", dir.display()), 5443)?;
+        Program::start(c, "router", &format!("DIR={}; {UNTRUSTED_SERVER}", dir.display()), 5443)?;
     let _server = Program::start(c, "w2", "exec meshctl whoami --http 8022", 8022)?;
     c.network("--subnet 10.77.0.0/29 tiny")?;
     let at_9000 = "--publish mode=host,published=9000,target=80 --constraint node.hostname==w1";
@@ -334,15 +336,15 @@ fn faults_of_services_are_named(c: &Cluster) -> Result<()> {
         "service ill|exit status 1|--health-cmd",
     )?;
     c.meshctl("m1", "service update --detach --workdir /nowhere rolled")?.ok()?;
-    faults.made("m1", "service rolled: its update is paused|service rollback rolled");
+    faults.expect_warning("m1", "service rolled: its update is paused|service rollback rolled");
     faults.service(
         "--name deaf --publish 8081:81",
         &format!("exec {WHOAMI}"),
         "service deaf on node|listens on port 81/tcp",
     )?;
-    faults.are_named()?;
+    faults.wait_reported()?;
 
-    the_same_text_stands_elsewhere(c)?;
+    other_commands_show_the_same_warning(c)?;
     let why = c.meshctl("m1", "service why second")?.ok()?;
     ensure!(row_of(&why, "w1").ends_with("a task of first has host port 9000/tcp"), "{why}");
     let advice = c.meshctl("m1", "service why picky")?.stderr;
@@ -357,20 +359,21 @@ fn faults_of_services_are_named(c: &Cluster) -> Result<()> {
         Ok(())
     })?;
     c.empty()?;
-    all_is_well(c)
+    wait_no_warnings(c)
 }
 
-fn the_same_text_stands_elsewhere(c: &Cluster) -> Result<()> {
-    let said = warnings(c, "m1")?;
-    let text = said.iter().find(|line| line.starts_with("service deaf")).context("it is gone")?;
+fn other_commands_show_the_same_warning(c: &Cluster) -> Result<()> {
+    let reported = warnings(c, "m1")?;
+    let text =
+        reported.iter().find(|line| line.starts_with("service deaf")).context("it is gone")?;
     for line in ["service ps deaf", "service why deaf", "node ls"] {
-        let ran = c.meshctl("m2", line)?;
-        ensure!(ran.stderr.contains(&format!("warning: {text}\n")), "{ran:?}");
-        ensure!(ran.status == 0 && !ran.stdout.contains("warning"), "{ran:?}");
+        let result = c.meshctl("m2", line)?;
+        ensure!(result.stderr.contains(&format!("warning: {text}\n")), "{result:?}");
+        ensure!(result.status == 0 && !result.stdout.contains("warning"), "{result:?}");
     }
     eventually("its event", SOON, || {
-        let told = c.docker("m2", "events --since 1m --until 0s --filter type=warning")?.ok()?;
-        ensure!(told.contains("warning create port_closed") && told.contains(text), "{told}");
+        let events = c.docker("m2", "events --since 1m --until 0s --filter type=warning")?.ok()?;
+        ensure!(events.contains("warning create port_closed") && events.contains(text), "{events}");
         Ok(())
     })?;
     let node = c.wait_running("deaf", 1)?.remove(0).node;
@@ -385,36 +388,49 @@ fn faults_of_machines_are_named(c: &Cluster) -> Result<()> {
     c.network("--subnet 10.78.0.0/24 app")?;
     c.service("--name each --mode global --network app --publish 8080:80", WHOAMI)?;
     let tasks = c.wait_running("each", 5)?;
-    let ask = |node: &str, script: &str| {
-        let task = tasks.iter().find(|task| task.node == node).context("no task there")?;
+    let run_in_task = |node: &str, script: &str| {
+        let task = tasks.iter().find(|task| task.node == node).context("no task on that node")?;
         c.task_sh(&task.id, &format!("({script}) > /dev/null 2>&1 || true"))
     };
     let volumes = c.lab.places().state_dir("w1").join("volumes").display().to_string();
     let mut faults = Faults::new(c);
-    let named = (|| {
+    let result = (|| {
         c.lab.restart_daemon_with("w2", &["--fault-clock-ahead", "90", "--dns-rate-limit", "2"])?;
-        faults.made("m1", "node w2: its clock is 90 s ahead of that of manager|NTP");
+        faults.expect_warning("m1", "node w2: its clock is 90 s ahead of that of manager|NTP");
         c.wait_node("m1", "w2", "Ready")?;
         firewall(c, "w1", "input", "ip saddr 192.0.2.13 udp dport 4500 drop")?;
-        faults.made("m1", "node w1: no answer from node m3 at UDP port 4500 of 192.0.2.13");
+        faults
+            .expect_warning("m1", "node w1: no answer from node m3 at UDP port 4500 of 192.0.2.13");
         firewall(c, "w1", "output", "ip daddr 192.0.2.12 tcp dport 2377 reject with tcp reset")?;
-        faults.made("w1", "node w1: manager m2 cannot be reached at 192.0.2.12:2377: refused");
+        faults.expect_warning(
+            "w1",
+            "node w1: manager m2 cannot be reached at 192.0.2.12:2377: refused",
+        );
         firewall(c, "m2", "forward", "policy drop")?;
-        faults.made("m1", "node m2: tasks do not reach the world|table inet fault");
+        faults.expect_warning("m1", "node m2: tasks do not reach the world|table inet fault");
         sh(c, "w1", &format!("mount -t tmpfs -o size=1m small {volumes}"))?;
         sh(c, "w1", &format!("cat /dev/zero > {volumes}/filler 2> /dev/null || true"))?;
-        faults.made("m1", "node w1: the disk of|volumes is nearly full (under 5 % of its space");
+        faults.expect_warning(
+            "m1",
+            "node w1: the disk of|volumes is nearly full (under 5 % of its space",
+        );
         sh(c, "m3", "ip route add 10.78.0.128/25 via 192.0.2.1")?;
-        faults.made("m1", "node m3: subnet 10.78.0.0/24 of network app overlaps 10.78.0.128/25");
+        faults.expect_warning(
+            "m1",
+            "node m3: subnet 10.78.0.0/24 of network app overlaps 10.78.0.128/25",
+        );
         firewall(c, "m3", "input", "udp sport 53 drop")?;
-        ask("m3", "dig +tries=1 +time=1 www.example.test")?;
-        faults.made("m1", "node m3: DNS server 198.51.100.7 does not answer|/etc/resolv.conf");
-        ask(
+        run_in_task("m3", "dig +tries=1 +time=1 www.example.test")?;
+        faults.expect_warning(
+            "m1",
+            "node m3: DNS server 198.51.100.7 does not answer|/etc/resolv.conf",
+        );
+        run_in_task(
             "w2",
             "for j in 1 2 3; do for i in 1 2 3 4; do dig +tries=1 +time=1 each & done; wait; done",
         )?;
-        faults.made("m1", "service each on node w2|more than 2 names a second");
-        faults.are_named()
+        faults.expect_warning("m1", "service each on node w2|more than 2 names a second");
+        faults.wait_reported()
     })();
     for node in ["w1", "m2", "m3"] {
         open(c, node)?;
@@ -422,42 +438,48 @@ fn faults_of_machines_are_named(c: &Cluster) -> Result<()> {
     sh(c, "w1", &format!("umount {volumes} || true"))?;
     sh(c, "m3", "ip route del 10.78.0.128/25 || true")?;
     c.lab.restart_daemon_with("w2", &[])?;
-    named?;
-    all_is_well(c)
+    result?;
+    wait_no_warnings(c)
 }
 
 /// This fault has its own case, because a low MTU disrupts all other traffic to the node.
-fn a_narrow_link_is_named(c: &Cluster) -> Result<()> {
+fn a_low_mtu_link_is_named(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.service("--name each --mode global --network app", "sleep infinity")?;
     let mut faults = Faults::new(c);
     // The kernel accepts frames that exceed the MTU by a VLAN tag, so 1316 carries 1320 bytes.
     sh(c, "router", "ip link set w2 mtu 1316")?;
-    faults.made("m1", "the link of w2 carries 1320 bytes");
-    let named = faults.are_named();
+    faults.expect_warning("m1", "the link of w2 carries 1320 bytes");
+    let result = faults.wait_reported();
     sh(c, "router", &format!("ip link set w2 mtu {}", c.lab.topology().mtu))?;
-    named?;
-    all_is_well(c)
+    result?;
+    wait_no_warnings(c)
 }
 
-fn nodes_that_are_away_are_named(c: &Cluster) -> Result<()> {
+fn unreachable_nodes_are_named(c: &Cluster) -> Result<()> {
     let identity = c.lab.places().state_dir("m3").join("identity").display().to_string();
     let mut faults = Faults::new(c);
-    let named = (|| {
+    let result = (|| {
         // A mount point cannot be replaced, so m3 fails to store its renewed certificate.
         sh(c, "m3", &format!("mount --bind {identity} {identity}"))?;
         c.lab.end_daemon("w2", DaemonSignal::Stop)?;
-        faults.made("m1", "node w2 is disconnected: its daemon sends no heartbeats|start meshd");
+        faults.expect_warning(
+            "m1",
+            "node w2 is disconnected: its daemon sends no heartbeats|start meshd",
+        );
         firewall(c, "w1", "output", "tcp dport 2377 reject with tcp reset")?;
-        faults.made("w1", "node w1: no session with a manager|:2377");
+        faults.expect_warning("w1", "node w1: no session with a manager|:2377");
         c.meshctl("m1", "swarm ca --rotate --detach")?.ok()?;
-        faults.made("m1", "root certificate is being rotated, and waits for nodes m3, w1, w2;");
-        faults.made("m1", "node m3: its certificate is not renewed|identity|busy");
-        faults.are_named()
+        faults.expect_warning(
+            "m1",
+            "root certificate is being rotated, and waits for nodes m3, w1, w2;",
+        );
+        faults.expect_warning("m1", "node m3: its certificate is not renewed|identity|busy");
+        faults.wait_reported()
     })();
     sh(c, "m3", &format!("umount {identity} || true"))?;
     open(c, "w1")?;
     c.lab.start("w2")?;
-    named?;
-    all_is_well(c)
+    result?;
+    wait_no_warnings(c)
 }

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     cluster::{Cluster, SOON, WHOAMI, eventually, list},
-    door::Door,
+    dialer::Dialer,
 };
 
 group!("flows": each_connection_is_counted_once);
@@ -34,7 +34,7 @@ fn flows(c: &Cluster, arguments: &str) -> Result<BTreeSet<String>> {
 /// The services have unique names, because the nodes still hold the counts of other cases'
 /// services.
 fn each_connection_is_counted_once(c: &Cluster) -> Result<()> {
-    c.network_by("meshctl", "--ipv6 app")?;
+    c.network_via("meshctl", "--ipv6 app")?;
     let called = start(c, ("called", "w1"), "--network app -p 8007:7", WHOAMI)?;
     let caller = start(c, ("caller", "m1"), "--network app", "sleep infinity")?;
     let alone = start(c, ("alone", "w2"), "", "sleep infinity")?;
@@ -44,18 +44,18 @@ fn each_connection_is_counted_once(c: &Cluster) -> Result<()> {
     let inside = [c.vips("called", "app")?, called.addresses_on("app")?].concat();
     let outside = c.lab.addresses(&c.lab.member("client")?);
     ensure!(inside.len() == 4 && outside.len() == 2, "a family is missing");
-    let mut doors = Vec::new();
+    let mut dialers = Vec::new();
     for address in inside.iter().chain(&outside) {
-        doors.push(from_task(c, &caller, *address, 7)?);
+        dialers.push(from_task(c, &caller, *address, 7)?);
     }
-    doors.push(from_task(c, &alone, outside[0], 7)?);
+    dialers.push(from_task(c, &alone, outside[0], 7)?);
     for node in ["m2", "w1"] {
         let addresses = c.lab.addresses(&c.lab.node(node)?);
-        doors.extend(addresses.into_iter().map(|address| Door::outside(c, address, 8007)));
+        dialers.extend(addresses.into_iter().map(|address| Dialer::outside(c, address, 8007)));
     }
     // These first connections may need retries. The query makes every node take a reading, so the
     // window that follows excludes them exactly.
-    doors.iter().try_for_each(|door| answered(door)?.hang_up().map(drop))?;
+    dialers.iter().try_for_each(|dialer| answered(dialer)?.close().map(drop))?;
     flows(c, "")?;
     let since = format!("--since {:.6}", UNIX_EPOCH.elapsed()?.as_secs_f64());
     let before = scrape(c, "w1")?;
@@ -64,9 +64,9 @@ fn each_connection_is_counted_once(c: &Cluster) -> Result<()> {
     for probe in ["doctor service called --from caller --port 7", "trace caller.1 called:7/udp"] {
         c.meshctl("m1", probe)?.ok()?;
     }
-    doors.iter().try_for_each(|door| door.answers(2).map(drop))?;
+    dialers.iter().try_for_each(|dialer| dialer.answers(2).map(drop))?;
     for address in &inside {
-        from_task(c, &caller, *address, 7)?.ask_by_udp()?;
+        from_task(c, &caller, *address, 7)?.request_udp()?;
         from_task(c, &caller, *address, 81)?.is_closed()?;
     }
     let between = ["7/tcp,8,0", "7/udp,4,0", "81/tcp,4,4"];
@@ -96,14 +96,14 @@ fn each_connection_is_counted_once(c: &Cluster) -> Result<()> {
 }
 
 /// Two clients share one subscription to a node. It ends when both have disconnected.
-fn connections_are_streamed(c: &Cluster, closed: &Door) -> Result<()> {
+fn connections_are_streamed(c: &Cluster, closed: &Dialer) -> Result<()> {
     let followers = [Follower::start(c, "m1")?, Follower::start(c, "m2")?];
     closed.is_closed()?;
     for follower in followers {
         for outcome in ["opened", "refused"] {
             let event = follower.next()?;
-            let shown = [&event["Source"]["Name"], &event["Node"], &event["Outcome"]];
-            ensure!(shown == ["caller", "w1", outcome], "{event}");
+            let fields = [&event["Source"]["Name"], &event["Node"], &event["Outcome"]];
+            ensure!(fields == ["caller", "w1", outcome], "{event}");
         }
     }
     eventually("w1 to unsubscribe", SOON, || {
@@ -136,7 +136,7 @@ impl Follower {
     }
 
     fn next(&self) -> Result<Value> {
-        Ok(serde_json::from_str(&self.lines.recv_timeout(SOON).context("no event came")?)?)
+        Ok(serde_json::from_str(&self.lines.recv_timeout(SOON).context("no event arrived")?)?)
     }
 }
 

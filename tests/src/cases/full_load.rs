@@ -11,37 +11,37 @@ use std::{
 use anyhow::{Result, ensure};
 
 use super::{
+    encryption::{connected, epoch, tasks_on_each_node},
     group,
     restart::netns,
-    sealed::{connected, epoch, on_each},
 };
 use crate::{
-    asks::Asks,
+    background::Stream,
     cluster::{Cluster, run},
-    going::Stream,
+    prober::Prober,
 };
 
 group!("full_load": nothing_is_lost_while_keys_are_replaced);
 
 /// The minimum duration of the load.
-const LASTS: Duration = Duration::from_secs(60);
-/// A rotation every two seconds makes 30 in [`LASTS`], but a busy machine may miss some.
+const DURATION_MIN: Duration = Duration::from_secs(60);
+/// A rotation every two seconds makes 30 in [`DURATION_MIN`], but a busy machine may miss some.
 const ROTATIONS_MIN: u64 = 25;
 /// The time that a machine busy with other work gets to reach [`ROTATIONS_MIN`].
-const LASTS_MAX: Duration = Duration::from_secs(150);
+const DURATION_MAX: Duration = Duration::from_secs(150);
 /// The number of full-speed connections in each direction.
 const STREAMS: u16 = 2;
 
 fn nothing_is_lost_while_keys_are_replaced(c: &Cluster) -> Result<()> {
-    let tasks = on_each(c, "")?;
-    let (from, to, there) = connected(c, &tasks, "m1", "w1")?;
-    let (_, _, here) = connected(c, &tasks, "w1", "m1")?;
-    let ends = [(netns(c, &from)?, here), (netns(c, &to)?, there)];
+    let tasks = tasks_on_each_node(c, "")?;
+    let (from, to, to_address) = connected(c, &tasks, "m1", "w1")?;
+    let (_, _, from_address) = connected(c, &tasks, "w1", "m1")?;
+    let ends = [(netns(c, &from)?, from_address), (netns(c, &to)?, to_address)];
     let rotations = |before: [u64; 2]| -> Result<[u64; 2]> {
         Ok([epoch(c, "m1", "w1")? - before[0], epoch(c, "w1", "m1")? - before[1]])
     };
     let [one, other] = &ends;
-    let pings = [Asks::ping(&one.0, &other.1)?, Asks::ping(&other.0, &one.1)?];
+    let pings = [Prober::ping(&one.0, &other.1)?, Prober::ping(&other.0, &one.1)?];
     let mut streams = Vec::new();
     for port in 9000..9000 + STREAMS {
         for (from, to) in [(one, other), (other, one)] {
@@ -49,19 +49,19 @@ fn nothing_is_lost_while_keys_are_replaced(c: &Cluster) -> Result<()> {
             streams.push(Stream::start(&from.0, &to.0, address)?);
         }
     }
-    give_way(c)?;
+    lower_priority(c)?;
     let before = rotations([0; 2])?;
     let begin = Instant::now();
     let set = |time: &str| c.meshctl("m1", &format!("swarm update --key-rotation {time}"))?.ok();
     set("2s")?;
     let rotated = loop {
         // This sleep is deliberate: the case tests sustained load, and waits for no condition.
-        thread::sleep(LASTS.saturating_sub(begin.elapsed()).max(Duration::from_millis(500)));
+        thread::sleep(DURATION_MIN.saturating_sub(begin.elapsed()).max(Duration::from_millis(500)));
         match rotations(before) {
             Ok(rotated) if rotated.iter().all(|count| *count >= ROTATIONS_MIN) => {
                 break Ok(rotated);
             }
-            other if begin.elapsed() > LASTS_MAX => break other,
+            other if begin.elapsed() > DURATION_MAX => break other,
             _ => {}
         }
     };
@@ -83,7 +83,7 @@ fn nothing_is_lost_while_keys_are_replaced(c: &Cluster) -> Result<()> {
 
 /// Gives the packet processes the lowest priority, so that other work on the machine runs first and
 /// they use all the remaining time. The streams lower their own priority.
-fn give_way(c: &Cluster) -> Result<()> {
+fn lower_priority(c: &Cluster) -> Result<()> {
     let mut shell = Command::new("sh");
     let script =
         "for p in $(pgrep -f \"vtep --dir $0/\"); do renice -n 19 $(ls /proc/$p/task); done";

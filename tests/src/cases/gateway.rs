@@ -5,8 +5,8 @@ use anyhow::{Context, Result, ensure};
 use super::group;
 use crate::cluster::{Cluster, SOON, WHOAMI, eventually, field, host_of};
 
-group!("gateway": tasks_reach_the_world, it_sees_the_node, large_from_the_world,
-    internal_tasks_do_not;
+group!("gateway": tasks_reach_the_world, outside_hosts_see_the_nodes_address,
+    large_downloads_arrive_intact, internal_tasks_cannot_reach_the_outside;
     tunnel: replies_without_a_network, clients_in_the_tasks_subnets);
 
 fn tasks_reach_the_world(c: &Cluster) -> Result<()> {
@@ -23,7 +23,7 @@ fn tasks_reach_the_world(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn it_sees_the_node(c: &Cluster) -> Result<()> {
+fn outside_hosts_see_the_nodes_address(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.service("--name each --mode global --network app", "sleep infinity")?;
     for task in c.wait_running("each", 5)? {
@@ -34,7 +34,8 @@ fn it_sees_the_node(c: &Cluster) -> Result<()> {
         ensure!(host_of(&seen)? == node.address.to_string(), "{} is seen as {seen}", node.name);
         let udp = c.task_sh(
             &task.id,
-            "exec 3<>/dev/udp/198.51.100.7/7; echo hi >&3; timeout 2 dd bs=4096 count=1 status=none <&3",
+            "exec 3<>/dev/udp/198.51.100.7/7; echo hi >&3; \
+             timeout 2 dd bs=4096 count=1 status=none <&3",
         )?;
         ensure!(udp.contains(&format!("\"client\":\"{}:", node.address)), "by UDP: {udp}");
     }
@@ -42,7 +43,7 @@ fn it_sees_the_node(c: &Cluster) -> Result<()> {
 }
 
 /// TCP segments that the uplink merged must arrive intact on `gw0`.
-fn large_from_the_world(c: &Cluster) -> Result<()> {
+fn large_downloads_arrive_intact(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.shell()?;
     let script = "exec 3<>/dev/tcp/198.51.100.7/7; read -r -u3 who; \
@@ -54,13 +55,16 @@ fn large_from_the_world(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn internal_tasks_do_not(c: &Cluster) -> Result<()> {
+fn internal_tasks_cannot_reach_the_outside(c: &Cluster) -> Result<()> {
     c.network("--internal app")?;
     c.shell()?;
-    ensure!(c.task_sh("shell.1", "ip route show default")?.is_empty(), "it has a default route");
+    ensure!(
+        c.task_sh("shell.1", "ip route show default")?.is_empty(),
+        "the task has a default route"
+    );
     for target in ["198.51.100.7", "192.0.2.11", "192.0.2.1"] {
-        let ran = c.in_task("shell.1", &["ping", "-c1", "-W1", target])?;
-        ensure!(ran.status != 0, "an internal task reaches {target}");
+        let result = c.in_task("shell.1", &["ping", "-c1", "-W1", target])?;
+        ensure!(result.status != 0, "an internal task reaches {target}");
     }
     let links = c.task_sh("shell.1", "ip -br link")?;
     ensure!(!links.contains("gw0"), "{links}");
@@ -73,7 +77,7 @@ fn replies_without_a_network(c: &Cluster) -> Result<()> {
     c.service("--name lone --replicas 1 --publish 8080:80", WHOAMI)?;
     let answer = eventually("an answer", SOON, || c.fetch("client", "http://192.0.2.13:8080/"))?;
     let seen = field(&answer, "client")?;
-    ensure!(host_of(&seen).context("no port")? == "198.51.100.7", "it is seen as {seen}");
+    ensure!(host_of(&seen).context("no port")? == "198.51.100.7", "the source address is {seen}");
     let link = c.task_sh("lone.1", "ip -o link show gw0")?;
     ensure!(link.contains(": eth0@"), "{link}");
     Ok(())
@@ -86,7 +90,7 @@ fn clients_in_the_tasks_subnets(c: &Cluster) -> Result<()> {
     let ports = "--publish 8080:80 --publish mode=host,published=8081,target=80";
     let options = format!("--name web --network app --constraint node.hostname==w1 {ports}");
     c.service(&options, WHOAMI)?;
-    let (there, other) = (c.lab.node("w1")?.address, c.lab.node("m2")?.address);
+    let (task_node, other) = (c.lab.node("w1")?.address, c.lab.node("m2")?.address);
     // Addresses on `ingress` are leased in rotation, so the task may already have this one.
     let is_taken = c.task_sh("web.1", "ip -o -4 address")?.contains(" 10.0.0.200/");
     for client in ["10.79.0.200", if is_taken { "10.0.0.201" } else { "10.0.0.200" }] {
@@ -94,7 +98,7 @@ fn clients_in_the_tasks_subnets(c: &Cluster) -> Result<()> {
             c.on("client", &["ip", "address", verb, client, "dev", "lo"])?.ok()?;
             c.on("router", &["ip", "route", verb, client, "via", "198.51.100.7"])?.ok()
         };
-        let ask = |url: String| {
+        let fetch = |url: String| {
             let curl = ["curl", "-sS", "--max-time", "2", "--interface", client, &url];
             let what = format!("{url} to answer {client}");
             let answer = eventually(&what, SOON, || c.on("client", &curl)?.ok())?;
@@ -102,10 +106,11 @@ fn clients_in_the_tasks_subnets(c: &Cluster) -> Result<()> {
             Ok(())
         };
         address("add")?;
-        let places = [(there, 8080), (other, 8080), (there, 8081)];
-        let asked = places.iter().try_for_each(|(node, port)| ask(format!("http://{node}:{port}")));
+        let places = [(task_node, 8080), (other, 8080), (task_node, 8081)];
+        let result =
+            places.iter().try_for_each(|(node, port)| fetch(format!("http://{node}:{port}")));
         address("delete")?;
-        asked?;
+        result?;
     }
     Ok(())
 }

@@ -9,7 +9,8 @@ use serde_json::Value;
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually, list};
 
-group!("gossip": a_joiner_knows_all_at_once; long: membership_is_whole_after_gossip_was_blocked);
+group!("gossip": a_new_node_learns_all_members_at_once;
+    long: membership_recovers_after_gossip_was_blocked);
 
 /// Two rounds of anti-entropy.
 const TWO_ROUNDS: Duration = Duration::from_secs(60);
@@ -17,15 +18,15 @@ const TWO_ROUNDS: Duration = Duration::from_secs(60);
 /// Returns the value of a node's counter.
 fn counter(lab: &Lab, node: &str, name: &str) -> Result<u64> {
     let stats = lab.call(node, "GET", "/mesh/node/stats", None)?;
-    let of = |counter: &&Value| counter["Name"] == name;
-    let counter = list(&stats["Counters"]).iter().find(of);
+    let is_named = |counter: &&Value| counter["Name"] == name;
+    let counter = list(&stats["Counters"]).iter().find(is_named);
     counter.and_then(|c| c["Value"].as_u64()).with_context(|| format!("{node} has no {name}"))
 }
 
 /// Waits until each of `nodes` sees `count` other members, and returns how long that took.
-fn members(lab: &Lab, within: Duration, nodes: &[String], count: u64) -> Result<Duration> {
+fn wait_members(lab: &Lab, timeout: Duration, nodes: &[String], count: u64) -> Result<Duration> {
     let begin = Instant::now();
-    eventually(&format!("{count} members seen by each of {nodes:?}"), within, || {
+    eventually(&format!("{count} members seen by each of {nodes:?}"), timeout, || {
         for node in nodes {
             let seen = counter(lab, node, "gossip_members")?;
             ensure!(seen == count, "{node} sees {seen}");
@@ -36,7 +37,7 @@ fn members(lab: &Lab, within: Duration, nodes: &[String], count: u64) -> Result<
 }
 
 /// Returns the number of anti-entropy exchanges that a node has started or answered.
-fn compared(lab: &Lab, node: &str) -> Result<u64> {
+fn exchanges(lab: &Lab, node: &str) -> Result<u64> {
     Ok(counter(lab, node, "anti_entropy_calls")? + counter(lab, node, "anti_entropy_answers")?)
 }
 
@@ -44,27 +45,27 @@ fn names(lab: &Lab) -> Vec<String> {
     lab.nodes().into_iter().map(|node| node.name).collect()
 }
 
-fn a_joiner_knows_all_at_once(c: &Cluster) -> Result<()> {
-    members(&c.lab, SOON, &names(&c.lab), 4)?;
+fn a_new_node_learns_all_members_at_once(c: &Cluster) -> Result<()> {
+    wait_members(&c.lab, SOON, &names(&c.lab), 4)?;
     // Reopen the lab, as the command line does for each command.
     let lab = Lab::open(c.lab.name())?;
     let joined = lab.add_node(Role::Worker, Vec::new())?.name;
     let result = (|| {
         let lab = Lab::open(c.lab.name())?;
-        let took = members(&lab, Duration::from_secs(3), &names(&lab), 5)?;
-        println!("    all know {joined}, and it all, {took:?} after it had joined");
-        eventually("notes to be compared with it", Duration::from_secs(3), || {
-            ensure!(compared(&lab, &joined)? > 0, "none were");
+        let took = wait_members(&lab, Duration::from_secs(3), &names(&lab), 5)?;
+        println!("    membership converged {took:?} after {joined} joined");
+        eventually("an anti-entropy exchange with the new node", Duration::from_secs(3), || {
+            ensure!(exchanges(&lab, &joined)? > 0, "no exchange was counted");
             Ok(())
         })
     })();
     Lab::open(c.lab.name())?.remove_node(&joined)?;
     result?;
-    members(&c.lab, SOON, &names(&c.lab), 4).map(drop)
+    wait_members(&c.lab, SOON, &names(&c.lab), 4).map(drop)
 }
 
 /// One node drops gossip datagrams for longer than the suspicion timeout. All other traffic passes.
-fn membership_is_whole_after_gossip_was_blocked(c: &Cluster) -> Result<()> {
+fn membership_recovers_after_gossip_was_blocked(c: &Cluster) -> Result<()> {
     const BLOCK: &str = "nft 'add table inet blocked; \
         add chain inet blocked in { type filter hook input priority 0; }; \
         add chain inet blocked out { type filter hook output priority 0; }; \
@@ -72,23 +73,23 @@ fn membership_is_whole_after_gossip_was_blocked(c: &Cluster) -> Result<()> {
         add rule inet blocked out udp dport 7946 drop'";
     let lab = &c.lab;
     let all = names(lab);
-    members(lab, SOON, &all, 4)?;
-    let before = compared(lab, "w1")?;
+    wait_members(lab, SOON, &all, 4)?;
+    let before = exchanges(lab, "w1")?;
     c.on("w1", &["sh", "-c", BLOCK])?.ok()?;
     let apart = (|| {
         let (alone, others): (Vec<_>, Vec<_>) = all.iter().cloned().partition(|node| node == "w1");
-        members(lab, SOON, &others, 3)?;
-        members(lab, SOON, &alone, 0)
+        wait_members(lab, SOON, &others, 3)?;
+        wait_members(lab, SOON, &alone, 0)
     })();
     c.on("w1", &["nft", "delete", "table", "inet", "blocked"])?.ok()?;
     apart?;
-    let took = members(lab, TWO_ROUNDS, &all, 4)?;
-    eventually("notes to be compared with w1", TWO_ROUNDS, || {
-        let now = compared(lab, "w1")?;
+    let took = wait_members(lab, TWO_ROUNDS, &all, 4)?;
+    eventually("an anti-entropy exchange with w1", TWO_ROUNDS, || {
+        let now = exchanges(lab, "w1")?;
         ensure!(now > before, "{now} times, {before} before");
         Ok(())
     })?;
     let failed = counter(lab, "w1", "anti_entropy_failures")?;
-    println!("    whole {took:?} after the block, {failed} comparisons failed");
+    println!("    recovered {took:?} after the block, {failed} exchanges failed");
     Ok(())
 }

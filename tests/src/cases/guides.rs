@@ -60,7 +60,7 @@ fn every_command_works(c: &Cluster) -> Result<()> {
             "$" => run(true).and_then(converged).map(|()| work += 1),
             "!" => run(false).map(|()| refused += 1),
             "-" => run(false).map(|()| missing += 1),
-            "+" => eventually("it to succeed", SOON, || run(true)),
+            "+" => eventually("the command to succeed", SOON, || run(true)),
             _ => bail!("unknown mark: {line}"),
         };
         if let Err(e) = result {
@@ -87,8 +87,8 @@ fn shell(
 ) -> Result<()> {
     let detached = if env::var_os("MESH_TESTS_ATTACHED").is_some() { "" } else { DETACHED };
     let script = format!("exec 2>&1; cd {}\n{detached}\n{command}", dir.display());
-    let ran = c.on(node, &["bash", "-c", &script])?;
-    ensure!((ran.status == 0) == succeeds, "exit {}: {}", ran.status, ran.stdout);
-    ensure!(ran.stdout.contains(prints), "{prints:?} is not in {}", ran.stdout);
+    let result = c.on(node, &["bash", "-c", &script])?;
+    ensure!((result.status == 0) == succeeds, "exit {}: {}", result.status, result.stdout);
+    ensure!(result.stdout.contains(prints), "{prints:?} is not in {}", result.stdout);
     Ok(())
 }

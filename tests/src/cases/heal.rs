@@ -4,7 +4,7 @@
 //! [`WAVES`] lists the faults, which damage, remove and duplicate every kind of kernel object that
 //! mesh owns. The faults of one wave are injected together, so they target different objects. The
 //! node must count each repair, and its state, as [`STATE`] prints it, must be restored within
-//! [`HEALED`].
+//! [`REPAIR_TIMEOUT`].
 
 use std::{
     collections::BTreeSet,
@@ -17,12 +17,12 @@ use mesh_lab::topology::{CLIENT, CLIENT6};
 use super::group;
 use crate::cluster::{Cluster, SOON, Task, eventually};
 
-group!("heal": flow_state_may_be_anything, foreign_objects_stay;
+group!("heal": corrupt_flow_state_blocks_no_new_flow, foreign_objects_stay;
     tunnel: every_object_heals, a_restart_changes_nothing);
 
 /// The promised time within which everything is repaired. The time that the daemon's threads spent
 /// waiting for a processor is added to it, because that reflects the machine's load.
-const HEALED: Duration = Duration::from_secs(2);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Creates the service `each`, waits until traffic passes, and returns its tasks on `w1` and `w2`.
 fn set_up(c: &Cluster) -> Result<(Task, Task)> {
@@ -30,23 +30,24 @@ fn set_up(c: &Cluster) -> Result<(Task, Task)> {
     let ports = "--publish 8080:80 --publish 40000:80 --publish 127.0.0.1:8081:80";
     c.service(&format!("--name each --mode global --network app {ports}"), crate::cluster::WHOAMI)?;
     let tasks = c.wait_running("each", 5)?;
-    let on = |node: &str| tasks.iter().find(|t| t.node == node).cloned().context("no task there");
+    let on =
+        |node: &str| tasks.iter().find(|t| t.node == node).cloned().context("no task on that node");
     let pair = (on("w1")?, on("w2")?);
-    works(c, &pair)?;
+    wait_traffic(c, &pair)?;
     Ok(pair)
 }
 
 /// Waits until every kind of traffic that needs kernel state on `w1` passes.
-fn works(c: &Cluster, (from, to): &(Task, Task)) -> Result<()> {
+fn wait_traffic(c: &Cluster, (from, to): &(Task, Task)) -> Result<()> {
     let address = to.addresses.get("app").context("a task without an address")?;
     let address6 = to.addresses6.get("app").context("a task without an IPv6 address")?;
     let pings = format!(
         "for to in {address} {address6} {CLIENT} {CLIENT6}; do ping -c1 -W1 $to || exit 1; done"
     );
-    eventually("overlay, VIP, mesh and the way out", SOON, || {
+    eventually("overlay, VIP, routing mesh and outbound traffic", SOON, || {
         c.task_sh(&from.id, &pings)?;
         c.fetch_in_task(&from.id, "http://each/")?;
-        c.fetch_in_task_by("-6", &from.id, "http://each/")?;
+        c.fetch_in_task_over("-6", &from.id, "http://each/")?;
         c.fetch("client", "http://192.0.2.21:8080/")?;
         c.fetch("client", "http://[2001:db8:1::21]:8080/")
     })?;
@@ -61,44 +62,44 @@ fn sh(c: &Cluster, script: &str) -> Result<String> {
 struct Wave {
     /// Whether the repair recreates links or moves services to other slots. Map entries that refer
     /// to these by number then change, so only the number of entries is compared.
-    remakes: bool,
-    /// One shell command per fault. [`Wounded::prelude`] defines the variables and functions.
-    harms: &'static [&'static str],
+    recreates: bool,
+    /// One shell command per fault. [`FaultInjector::prelude`] defines the variables and functions.
+    faults: &'static [&'static str],
 }
 
-const fn keeps(harms: &'static [&'static str]) -> Wave {
-    Wave { remakes: false, harms }
+const fn in_place(faults: &'static [&'static str]) -> Wave {
+    Wave { recreates: false, faults }
 }
 
-const fn remakes(harms: &'static [&'static str]) -> Wave {
-    Wave { remakes: true, harms }
+const fn recreates(faults: &'static [&'static str]) -> Wave {
+    Wave { recreates: true, faults }
 }
 
 const WAVES: &[Wave] = &[
     // Links: change attributes of both veth ends and of the tunnel device.
-    keeps(&["ip link set $E down", "n ip link set gw0 down", "ip link set mesh-vxlan down"]),
-    keeps(&["ip link set $E mtu 1000", "n ip link set gw0 mtu 1000", "n ip link set lo down"]),
-    keeps(&["n ip link set eth0 mtu 1000", "ip link set $G mtu 1000"]),
-    keeps(&[
+    in_place(&["ip link set $E down", "n ip link set gw0 down", "ip link set mesh-vxlan down"]),
+    in_place(&["ip link set $E mtu 1000", "n ip link set gw0 mtu 1000", "n ip link set lo down"]),
+    in_place(&["n ip link set eth0 mtu 1000", "ip link set $G mtu 1000"]),
+    in_place(&[
         "ip link set $E address 02:11:22:33:44:55",
         "n ip link set gw0 address 02:11:22:33:44:56",
         "ip link set mesh-vxlan mtu 1000",
     ]),
-    keeps(&["ip link set $E alias ''", "n ip link set gw0 arp off", "n ip link set eth0 down"]),
-    keeps(&["n ip link set eth0 address 02:11:22:33:44:57", "ip link set $G arp off"]),
-    keeps(&[
+    in_place(&["ip link set $E alias ''", "n ip link set gw0 arp off", "n ip link set eth0 down"]),
+    in_place(&["n ip link set eth0 address 02:11:22:33:44:57", "ip link set $G arp off"]),
+    in_place(&[
         "ip link set mesh-vxlan alias ''",
         "ip link add bridge0 type bridge; ip link set $E master bridge0",
     ]),
-    keeps(&["ip link del bridge0; ip link set $E address 02:11:22:33:44:55 alias ''"]),
+    in_place(&["ip link del bridge0; ip link set $E address 02:11:22:33:44:55 alias ''"]),
     // Links: delete, rename, move to another namespace, and replace.
-    remakes(&["ip link del $E", "ip link del mesh-vxlan"]),
-    remakes(&["n ip link del eth0", "n ip link del gw0"]),
-    remakes(&[
+    recreates(&["ip link del $E", "ip link del mesh-vxlan"]),
+    recreates(&["n ip link del eth0", "n ip link del gw0"]),
+    recreates(&[
         "ip link set $E down; ip link set $E name lost0",
         "ip link set mesh-vxlan down; ip link set mesh-vxlan name lost1",
     ]),
-    remakes(&[
+    recreates(&[
         "n ip link set eth0 down; n ip link set eth0 name lost0",
         "n ip link set gw0 netns $HOST",
         // The daemon may repair the deletion before the second command runs.
@@ -106,39 +107,39 @@ const WAVES: &[Wave] = &[
          swap || swap",
     ]),
     // Links: add duplicates that look like mesh's own.
-    keeps(&[
+    in_place(&[
         "ip link add mv00000000ff type veth peer dup1; ip link set mv00000000ff alias mesh",
         "ip link add dup2 type veth peer dup3; \
          ip link set dup2 alias mesh address 02:00:00:00:00:00",
         "ip link add dup4 type vxlan external dstport 4790; ip link set dup4 alias mesh",
     ]),
     // Addresses, and the routes that the kernel creates for them.
-    keeps(&["n ip addr flush dev eth0", "n ip addr flush dev gw0", "n ip addr flush dev lo"]),
-    keeps(&["ip addr add 10.9.9.9/24 dev $E", "ip addr add 10.9.8.9/24 dev mesh-vxlan"]),
-    keeps(&["n ip route del $NET dev eth0", "n ip route del local $GW table local"]),
-    keeps(&[
+    in_place(&["n ip addr flush dev eth0", "n ip addr flush dev gw0", "n ip addr flush dev lo"]),
+    in_place(&["ip addr add 10.9.9.9/24 dev $E", "ip addr add 10.9.8.9/24 dev mesh-vxlan"]),
+    in_place(&["n ip route del $NET dev eth0", "n ip route del local $GW table local"]),
+    in_place(&[
         "n ip route del local $ETH table local",
         "n ip route del local 127.0.0.0/8 table local",
     ]),
     // Routes.
-    keeps(&["n ip route del default", "n ip -6 route del default", "ip route del $GW"]),
-    keeps(&["n ip route replace default dev eth0", "ip route replace $GW dev lo"]),
-    keeps(&["n ip route replace blackhole default", "ip route replace blackhole $GW"]),
-    keeps(&[
+    in_place(&["n ip route del default", "n ip -6 route del default", "ip route del $GW"]),
+    in_place(&["n ip route replace default dev eth0", "ip route replace $GW dev lo"]),
+    in_place(&["n ip route replace blackhole default", "ip route replace blackhole $GW"]),
+    in_place(&[
         "n ip route add default dev eth0 metric 5 proto 109",
         "ip route add $GW dev $G metric 7 proto 109",
         "ip route add 10.77.0.0/24 dev $G proto 109",
         "ip route add 10.78.0.1/32 dev $E proto 109",
     ]),
     // Neighbours.
-    keeps(&[
+    in_place(&[
         "ip neigh del $GW dev $G",
         "ip neigh add 10.9.9.1 lladdr 02:1:1:1:1:1 dev $G nud permanent",
     ]),
-    keeps(&["ip neigh replace $GW lladdr 02:11:22:33:44:55 dev $G nud permanent"]),
-    keeps(&["ip neigh replace $GW lladdr 02:11:22:33:44:55 dev $G nud stale"]),
+    in_place(&["ip neigh replace $GW lladdr 02:11:22:33:44:55 dev $G nud permanent"]),
+    in_place(&["ip neigh replace $GW lladdr 02:11:22:33:44:55 dev $G nud stale"]),
     // Sysctls.
-    keeps(&[
+    in_place(&[
         "echo > $NET4/ip_local_reserved_ports",
         "echo 0 > $NET4/conf/eth0/forwarding",
         "echo 0 > $NET4/conf/$G/forwarding",
@@ -151,17 +152,17 @@ const WAVES: &[Wave] = &[
         "n sh -c \"echo 1 > $NET6/conf/eth0/disable_ipv6\"",
     ]),
     // The nft tables.
-    keeps(&["nft flush ruleset"]),
-    keeps(&["nft delete table ip mesh"]),
-    keeps(&["nft delete table ip6 mesh"]),
-    keeps(&["nft flush chain ip mesh forward; nft delete chain ip mesh forward"]),
-    keeps(&["nft insert rule ip mesh postrouting accept"]),
-    keeps(&["nft add rule ip mesh forward iifname '\"mv*\"' oifname '\"mv*\"' drop"]),
-    keeps(&["nft add chain ip mesh more"]),
+    in_place(&["nft flush ruleset"]),
+    in_place(&["nft delete table ip mesh"]),
+    in_place(&["nft delete table ip6 mesh"]),
+    in_place(&["nft flush chain ip mesh forward; nft delete chain ip mesh forward"]),
+    in_place(&["nft insert rule ip mesh postrouting accept"]),
+    in_place(&["nft add rule ip mesh forward iifname '\"mv*\"' oifname '\"mv*\"' drop"]),
+    in_place(&["nft add chain ip mesh more"]),
     // Maps: delete, corrupt and add entries.
-    keeps(&["invent IPVS", "invent FIXED_MACS", "invent POLICY_NETNS", "invent SHARED_PORTS"]),
-    keeps(&["bpftool map update pinned $ANY/maps/MAGLEV key $(slot) value 9 9 0 0 0 0 0 0"]),
-    remakes(&[
+    in_place(&["invent IPVS", "invent FIXED_MACS", "invent POLICY_NETNS", "invent SHARED_PORTS"]),
+    in_place(&["bpftool map update pinned $ANY/maps/MAGLEV key $(slot) value 9 9 0 0 0 0 0 0"]),
+    recreates(&[
         "erase ADDRESSES",
         "erase ENDPOINTS",
         "erase PORTS",
@@ -173,7 +174,7 @@ const WAVES: &[Wave] = &[
         "erase LOCAL_RANGES",
         "erase LOCAL_ADDRS",
     ]),
-    remakes(&[
+    recreates(&[
         "clobber ADDRESSES",
         "clobber ENDPOINTS",
         "clobber PORTS",
@@ -187,7 +188,7 @@ const WAVES: &[Wave] = &[
         // The last map is compared in full, so the wait cannot end before its repair.
         "clobber LOCAL_ADDRS",
     ]),
-    keeps(&[
+    in_place(&[
         "invent ADDRESSES",
         "invent ENDPOINTS",
         "invent PORTS",
@@ -199,7 +200,7 @@ const WAVES: &[Wave] = &[
         "invent LOCAL_ADDRS",
     ]),
     // Programs: unpin, detach, replace, and attach twice.
-    keeps(&[
+    in_place(&[
         "tc qdisc del dev $E clsact",
         "tc filter del dev $G ingress",
         "rm $PINS/links/uplink",
@@ -213,7 +214,7 @@ const WAVES: &[Wave] = &[
         "rm $PINS/links/bind6",
         "[ ! -e $PINS/links/sealed ] || rm $PINS/links/sealed",
     ]),
-    keeps(&[
+    in_place(&[
         "tc filter del dev $E ingress",
         "bpftool link detach pinned $PINS/links/uplink",
         "bpftool link detach pinned $PINS/links/to-uplink",
@@ -227,22 +228,22 @@ const WAVES: &[Wave] = &[
         "[ ! -e $PINS/links/sealed ] || bpftool link detach pinned $PINS/links/sealed",
         "n tc qdisc del dev lo clsact",
     ]),
-    keeps(&[
+    in_place(&[
         "rm $PINS/links/uplink; bpftool link pin id $(link_id vxlan) $PINS/links/uplink",
         "bpftool link pin id $(link_id vxlan) $PINS/links/mv00000000ff",
         "n tc filter del dev lo egress",
     ]),
-    keeps(&["bpftool prog pin id $(program_of vxlan) $PINS/other; \
+    in_place(&["bpftool prog pin id $(program_of vxlan) $PINS/other; \
          n tc filter replace dev lo egress pref 28005 protocol all handle 1 \
          bpf da pinned $PINS/other; \
          rm $PINS/other"]),
-    keeps(&[
+    in_place(&[
         "bpftool prog pin id $(n tc filter show dev lo egress | grep -oE 'id [0-9]+' | cut -c4-) \
          $PINS/same; n tc filter add dev lo egress pref 7 protocol all bpf da pinned $PINS/same; \
          rm $PINS/same",
     ]),
     // Pins: remove, point at another map, and remove all at once.
-    keeps(&[
+    in_place(&[
         "rm $ANY/maps/ADDRESSES",
         "rm $ANY/maps/ENDPOINTS",
         "rm $ANY/maps/PORTS",
@@ -282,8 +283,8 @@ const WAVES: &[Wave] = &[
         "rm $ANY/maps/POLICY_STREAMS",
         "rm $ANY/maps/POLICY_DGRAMS",
     ]),
-    keeps(&["rm $PINS/maps/VTEPS"]),
-    keeps(&["rm -r $ANY/links", "rm -r $ANY/maps"]),
+    in_place(&["rm $PINS/maps/VTEPS"]),
+    in_place(&["rm -r $ANY/links", "rm -r $ANY/maps"]),
 ];
 
 /// The maps that the eBPF programs fill themselves. They are not restored, and no content of theirs
@@ -326,7 +327,7 @@ n sh -c "grep . $NET4/conf/all/rp_filter $NET4/conf/[eg]*/rp_filter $NET6/conf/[
     $NET6/conf/[eg]*/disable_ipv6"
 n ip -o -6 addr show scope global | grep -oE '[a-z]+[0-9]* +inet6 [^ ]+'
 ip -6 route show proto 109; n ip -6 route show | grep -v ^fe80
-# Each bridge of the host rightly gets a rule.
+# Ignore the rule that mesh adds for each bridge of the host.
 { nft -s list table ip mesh; nft -s list table ip6 mesh; } | grep -v bridge0
 for m in NODES VTEPS LOCAL_ADDRS LOCAL_RANGES IPVS FIXED_MACS POLICY_NETNS SHARED_PORTS; do
     echo $m; dump $m
@@ -343,18 +344,18 @@ tc filter show dev $E ingress; tc filter show dev $G ingress; n tc filter show d
 "#;
 
 /// Injects faults into `w1` and reads its kernel state.
-struct Wounded {
+struct FaultInjector {
     prelude: String,
 }
 
-impl Wounded {
+impl FaultInjector {
     fn new(c: &Cluster, task: &Task) -> Result<Self> {
         let node = c.lab.places().state_dir("w1");
         let pid = std::fs::read_to_string(node.join(format!("tasks/{}/shim.pid", task.id)))
             .context("read the process id of the task's shim")?;
         let pins = c.lab.places().pins_of("w1");
         let netns = c.lab.name().netns("w1");
-        let words = format!(
+        let functions = format!(
             "n() {{ nsenter -t {pid} -n \"$@\"; }}
             NET4=/proc/sys/net/ipv4 NET6=/proc/sys/net/ipv6 HOST={netns} PINS={pins}/v2
             ANY={pins}/v*
@@ -383,7 +384,7 @@ impl Wounded {
             pid = pid.trim(),
             pins = pins.display(),
         );
-        let mut prelude = words;
+        let mut prelude = functions;
         let found = sh(
             c,
             &format!(
@@ -392,49 +393,52 @@ impl Wounded {
                  NET=$(n ip -4 route show dev eth0 proto kernel | cut -d' ' -f1)"
             ),
         )?;
-        ensure!(!found.contains("= ") && !found.ends_with('='), "not all is there: {found}");
+        ensure!(
+            !found.contains("= ") && !found.ends_with('='),
+            "a link or address is missing: {found}"
+        );
         prelude += &found;
         prelude += "\n";
         Ok(Self { prelude })
     }
 
-    fn state(&self, c: &Cluster, remade: bool) -> Result<String> {
-        let remade = if remade { "REMADE=1" } else { "" };
-        let said = sh(c, &format!("{} {remade}\n{STATE} exit 0", self.prelude))?;
+    fn state(&self, c: &Cluster, recreated: bool) -> Result<String> {
+        let recreated = if recreated { "REMADE=1" } else { "" };
+        let output = sh(c, &format!("{} {recreated}\n{STATE} exit 0", self.prelude))?;
         // Sort the lines, because recreated links are listed in a different order.
-        let mut lines: Vec<_> = said.lines().collect();
+        let mut lines: Vec<_> = output.lines().collect();
         lines.sort_unstable();
         Ok(lines.join("\n"))
     }
 
     /// Injects a wave's faults, and returns how long the repair took.
-    fn harm(&self, c: &Cluster, before: &mut [String; 2], wave: &Wave) -> Result<Duration> {
+    fn inject(&self, c: &Cluster, before: &mut [String; 2], wave: &Wave) -> Result<Duration> {
         let [all, masked] = before;
-        let before = if wave.remakes { masked } else { &*all };
+        let before = if wave.recreates { masked } else { &*all };
         let healed = c.counter("w1", "healed")?;
         let waited = waited(c)?;
-        let script = format!("{} set -e\n{}", self.prelude, wave.harms.join("\n"));
+        let script = format!("{} set -e\n{}", self.prelude, wave.faults.join("\n"));
         sh(c, &script)?;
         let done = Instant::now();
         let took = loop {
-            let looked = done.elapsed();
+            let elapsed = done.elapsed();
             // The script may fail during the repair, while some objects are missing.
-            let now = self.state(c, wave.remakes).unwrap_or_default();
+            let now = self.state(c, wave.recreates).unwrap_or_default();
             if now == *before {
-                break looked;
+                break elapsed;
             }
             let waited = self::waited(c)?.saturating_sub(waited);
             ensure!(
-                looked < HEALED + waited,
-                "not healed in {looked:?}, of which it waited {waited:?} for a processor:\n{}",
+                elapsed < REPAIR_TIMEOUT + waited,
+                "not healed in {elapsed:?}, of which it waited {waited:?} for a processor:\n{}",
                 difference(before, &now)
             );
         };
-        if wave.remakes {
+        if wave.recreates {
             *all = self.state(c, false)?;
         }
         let healed = c.counter("w1", "healed")?.saturating_sub(healed);
-        ensure!(healed >= wave.harms.len() as u64, "only {healed} were counted");
+        ensure!(healed >= wave.faults.len() as u64, "only {healed} were counted");
         Ok(took)
     }
 }
@@ -458,30 +462,32 @@ fn waited(c: &Cluster) -> Result<Duration> {
 fn difference(before: &str, now: &str) -> String {
     let lines = |text: &str| text.lines().map(str::to_owned).collect::<BTreeSet<_>>();
     let (before, now) = (lines(before), lines(now));
-    let gone = before.difference(&now).map(|line| format!("- {line:.200}"));
+    let removed = before.difference(&now).map(|line| format!("- {line:.200}"));
     let new = now.difference(&before).map(|line| format!("+ {line:.200}"));
-    gone.chain(new).collect::<Vec<_>>().join("\n")
+    removed.chain(new).collect::<Vec<_>>().join("\n")
 }
 
 /// Damages every kind of kernel object that mesh owns, in every way that [`WAVES`] lists.
 fn every_object_heals(c: &Cluster) -> Result<()> {
     let pair = set_up(c)?;
-    let w1 = Wounded::new(c, &pair.0)?;
+    let w1 = FaultInjector::new(c, &pair.0)?;
     let mut before = [w1.state(c, false)?, w1.state(c, true)?];
     let mut longest = Duration::ZERO;
     for wave in WAVES {
-        let harms = wave.harms.join("; ");
-        longest = longest.max(w1.harm(c, &mut before, wave).with_context(|| harms)?);
+        let faults = wave.faults.join("; ");
+        longest = longest.max(w1.inject(c, &mut before, wave).with_context(|| faults)?);
     }
-    let harms: usize = WAVES.iter().map(|wave| wave.harms.len()).sum();
-    println!("    {harms} harms, the longest took {longest:?} to heal");
-    works(c, &pair)?;
+    let faults: usize = WAVES.iter().map(|wave| wave.faults.len()).sum();
+    println!("    {faults} faults, the slowest repair took {longest:?}");
+    wait_traffic(c, &pair)?;
     // Check that `WAVES` covers every pinned map and link.
-    let all: Vec<_> = WAVES.iter().flat_map(|wave| wave.harms).copied().collect();
+    let all: Vec<_> = WAVES.iter().flat_map(|wave| wave.faults).copied().collect();
     for map in sh(c, &format!("{} basename -a $ANY/maps/*", w1.prelude))?.lines() {
-        let harmed = |what: &str| all.iter().any(|harm| harm.contains(&format!("{what}{map}")));
-        ensure!(harmed("/maps/"), "no harm takes away the pin of {map}");
-        let contents = ["erase ", "clobber ", "invent "].iter().filter(|way| harmed(way)).count();
+        let is_covered =
+            |what: &str| all.iter().any(|fault| fault.contains(&format!("{what}{map}")));
+        ensure!(is_covered("/maps/"), "no fault removes the pin of {map}");
+        let contents =
+            ["erase ", "clobber ", "invent "].iter().filter(|verb| is_covered(verb)).count();
         // These are arrays, whose entries cannot be deleted or added.
         let least = match map {
             "CONFIG" | "MAGLEV" => 0,
@@ -495,7 +501,7 @@ fn every_object_heals(c: &Cluster) -> Result<()> {
             "LOCAL_RANGES" => 2,
             _ => 3,
         };
-        ensure!(FLOW_STATE.contains(&map) || contents >= least, "not all is done to {map}");
+        ensure!(FLOW_STATE.contains(&map) || contents >= least, "too few faults cover {map}");
     }
     for link in sh(c, &format!("{} basename -a $ANY/links/*", w1.prelude))?.lines() {
         let name = match link.trim_end_matches(|c: char| c.is_ascii_digit()) {
@@ -505,28 +511,32 @@ fn every_object_heals(c: &Cluster) -> Result<()> {
             _ if link.starts_with("mv") => "$E",
             _ => link,
         };
-        let harmed = |how: &str| {
-            let pins = ["$PINS", "$ANY"].map(|directory| format!("{how}{directory}/links/{name}"));
-            all.iter().any(|harm| pins.iter().any(|pin| harm.contains(pin)))
+        let is_covered = |command: &str| {
+            let pins =
+                ["$PINS", "$ANY"].map(|directory| format!("{command}{directory}/links/{name}"));
+            all.iter().any(|fault| pins.iter().any(|pin| fault.contains(pin)))
         };
-        ensure!(harmed("rm ") && harmed("detach pinned "), "not all is done to program {link}");
+        ensure!(
+            is_covered("rm ") && is_covered("detach pinned "),
+            "too few faults cover program {link}"
+        );
     }
     Ok(())
 }
 
 /// Flow state belongs to the eBPF programs. New flows pass even if it is lost or corrupted.
-fn flow_state_may_be_anything(c: &Cluster) -> Result<()> {
+fn corrupt_flow_state_blocks_no_new_flow(c: &Cluster) -> Result<()> {
     let pair = set_up(c)?;
-    let w1 = Wounded::new(c, &pair.0)?;
-    let harms = "
+    let w1 = FaultInjector::new(c, &pair.0)?;
+    let faults = "
         for m in FLOWS FLOWS_NEW; do
             while k=$(key $m); [ \"$k\" ]; do bpftool map delete pinned $ANY/maps/$m key $k; done
             invent $m
         done
         invent TRAFFIC; invent TRAFFIC_QUOTAS
         put VIP_CLIENTS '0 0 0 0' '9 9 9 9 9 9 9 9'";
-    sh(c, &format!("{}{harms}", w1.prelude))?;
-    works(c, &pair)?;
+    sh(c, &format!("{}{faults}", w1.prelude))?;
+    wait_traffic(c, &pair)?;
     // Now corrupt an existing entry in each flow table.
     sh(
         c,
@@ -535,7 +545,7 @@ fn flow_state_may_be_anything(c: &Cluster) -> Result<()> {
             w1.prelude
         ),
     )?;
-    works(c, &pair)
+    wait_traffic(c, &pair)
 }
 
 fn foreign_objects_stay(c: &Cluster) -> Result<()> {
@@ -551,7 +561,7 @@ fn foreign_objects_stay(c: &Cluster) -> Result<()> {
     let pair = set_up(c)?;
     c.lab.end_daemon("w1", mesh_lab::DaemonSignal::Kill)?;
     c.lab.start("w1")?;
-    works(c, &pair)?;
+    wait_traffic(c, &pair)?;
     c.empty()?;
     let after = seen()?;
     sh(c, "ip link del foreign0; nft delete table ip foreign")?;
@@ -566,7 +576,7 @@ fn a_restart_changes_nothing(c: &Cluster) -> Result<()> {
     let before = state()?;
     c.lab.end_daemon("w1", mesh_lab::DaemonSignal::Kill)?;
     c.lab.start("w1")?;
-    works(c, &pair)?;
+    wait_traffic(c, &pair)?;
     let after = state()?;
     ensure!(before == after, "before:\n{before}\nnow:\n{after}");
     Ok(())

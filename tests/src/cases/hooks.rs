@@ -8,7 +8,7 @@ use mesh_lab::{DaemonSignal, Role};
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually, run};
 
-group!("hooks": hooks_hear_of_tasks_and_may_refuse_them, hooks_hear_of_a_forced_leave);
+group!("hooks": hooks_run_for_tasks_and_may_refuse_them, hooks_run_at_a_forced_leave);
 
 /// A hook that logs each call and whether the interface exists. It rejects the service `denied`,
 /// and fails at every detach.
@@ -31,7 +31,7 @@ pub(super) fn install_hook(path: &Path, script: &str) -> Result<()> {
     run(install, format!("#!/bin/sh\n{script}\n").as_bytes())?.ok().map(drop)
 }
 
-fn hooks_hear_of_tasks_and_may_refuse_them(c: &Cluster) -> Result<()> {
+fn hooks_run_for_tasks_and_may_refuse_them(c: &Cluster) -> Result<()> {
     let dir = c.lab.places().hooks_dir("w1");
     let outcome = with_hooks_in(c, &dir);
     let _ = fs::remove_dir_all(&dir);
@@ -40,7 +40,7 @@ fn hooks_hear_of_tasks_and_may_refuse_them(c: &Cluster) -> Result<()> {
 
 fn with_hooks_in(c: &Cluster, dir: &Path) -> Result<()> {
     let on = "--network app --constraint node.hostname==w1 --restart-condition none";
-    let heard = |service: &str, expected: &[&str]| {
+    let check_calls = |service: &str, expected: &[&str]| {
         let calls = fs::read_to_string(dir.join(".calls"))?;
         let calls = calls.lines().filter(|call| call.contains(service));
         let calls: Vec<_> =
@@ -57,15 +57,18 @@ fn with_hooks_in(c: &Cluster, dir: &Path) -> Result<()> {
     c.lab.restart_daemon_with("w1", &[])?;
     let denied = format!("service create --runtime process --name denied {on} -- sleep 1d");
     c.meshctl("m1", &denied)?.refused(&["10-guard at after-attach of eth0", "not on this node"])?;
-    ensure!(c.tasks("denied")?.iter().all(|task| task.state == "rejected"), "it was started");
-    heard("denied", &all)?;
+    ensure!(
+        c.tasks("denied")?.iter().all(|task| task.state == "rejected"),
+        "the denied task was started"
+    );
+    check_calls("denied", &all)?;
 
     c.meshctl("m1", "service rm early later")?.ok()?;
     eventually("both detaches", SOON, || {
-        heard("early", &all[2..])?;
-        heard("later", &all)?;
-        let kept = c.lab.places().state_dir("w1").join("hooked");
-        ensure!(fs::read_dir(kept)?.count() == 0, "an attachment is left");
+        check_calls("early", &all[2..])?;
+        check_calls("later", &all)?;
+        let records = c.lab.places().state_dir("w1").join("hooked");
+        ensure!(fs::read_dir(records)?.count() == 0, "an attachment is left");
         Ok(())
     })?;
     let log = fs::read_to_string(c.lab.places().log("w1"))?;
@@ -82,7 +85,7 @@ fn with_hooks_in(c: &Cluster, dir: &Path) -> Result<()> {
 }
 
 /// The detach hooks run even on a node that cannot resume its membership, and so knows no tasks.
-fn hooks_hear_of_a_forced_leave(c: &Cluster) -> Result<()> {
+fn hooks_run_at_a_forced_leave(c: &Cluster) -> Result<()> {
     c.network("app")?;
     let node = c.lab.add_node(Role::Worker, Vec::new())?.name;
     let leave = || {

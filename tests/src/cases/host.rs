@@ -11,8 +11,8 @@ use crate::{
     load::Load,
 };
 
-group!("host": a_host_port_answers_on_its_node, the_network_is_the_nodes,
-    dockers_paths_are_the_nodes);
+group!("host": a_host_port_answers_on_its_node, a_task_can_use_the_host_network,
+    dockers_socket_and_log_paths_lead_to_the_node);
 
 const ON_W1: &str = "--constraint node.hostname==w1";
 
@@ -27,13 +27,15 @@ fn a_host_port_answers_on_its_node(c: &Cluster) -> Result<()> {
     ensure!(c.fetch("client", "http://192.0.2.22:8180/").is_err(), "w2 answers too");
 
     let ps = "service ps edge --format {{.Ports}}";
-    let shown = c.docker("m1", ps)?.ok()?;
-    ensure!(shown == c.meshctl("m1", ps)?.ok()?, "meshctl does not show {shown}");
-    let chosen = shown.trim().strip_prefix("*:8180->80/tcp,*:");
-    let chosen = chosen.and_then(|rest| rest.strip_suffix("->7/udp")).context(shown.clone())?;
-    let ask = format!("exec 3<>/dev/udp/192.0.2.21/{chosen}; echo >&3; timeout 3 dd count=1 <&3");
-    let said = c.on("client", &["bash", "-c", &ask])?.ok()?;
-    ensure!(said.contains(&old[0].id), "{said}");
+    let port_column = c.docker("m1", ps)?.ok()?;
+    ensure!(port_column == c.meshctl("m1", ps)?.ok()?, "meshctl does not show {port_column}");
+    let chosen = port_column.trim().strip_prefix("*:8180->80/tcp,*:");
+    let chosen =
+        chosen.and_then(|rest| rest.strip_suffix("->7/udp")).context(port_column.clone())?;
+    let script =
+        format!("exec 3<>/dev/udp/192.0.2.21/{chosen}; echo >&3; timeout 3 dd count=1 <&3");
+    let output = c.on("client", &["bash", "-c", &script])?.ok()?;
+    ensure!(output.contains(&old[0].id), "{output}");
     let listed = c.docker("w1", "ps --filter publish=8180 --format {{.Ports}}")?.ok()?;
     ensure!(listed.contains("0.0.0.0:8180->80/tcp"), "{listed}");
 
@@ -59,16 +61,19 @@ fn a_host_port_answers_on_its_node(c: &Cluster) -> Result<()> {
         .map(drop)
 }
 
-fn the_network_is_the_nodes(c: &Cluster) -> Result<()> {
+fn a_task_can_use_the_host_network(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     let settings = "cat /etc/resolv.conf /proc/sys/net/ipv4/ip_unprivileged_port_start; hostname";
-    let of_node = c.on("w1", &["sh", "-c", settings])?.ok()?;
+    let node_settings = c.on("w1", &["sh", "-c", settings])?.ok()?;
     let create = format!("service create --detach --init {ON_W1}");
     let server = "busybox busybox httpd -f -p 8181 -h /etc";
     c.docker("m1", &format!("{create} --name bare --network host {server}"))?.ok()?;
     c.wait_running("bare", 1)?;
-    let of_task = sh(c, "bare.1", settings)?;
-    ensure!(of_task == of_node, "the task has {of_task}, its node had {of_node}");
+    let task_settings = sh(c, "bare.1", settings)?;
+    ensure!(
+        task_settings == node_settings,
+        "the task has {task_settings}, its node had {node_settings}"
+    );
     let get = || c.on("client", &["curl", "-sfm3", "http://192.0.2.21:8181/hostname"])?.ok();
     ensure!(eventually("an answer", SOON, get)? == "w1");
     c.create(&["--name", "program", "--network", "host"], &["sleep", "1d"])?;
@@ -85,7 +90,7 @@ fn the_network_is_the_nodes(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn dockers_paths_are_the_nodes(c: &Cluster) -> Result<()> {
+fn dockers_socket_and_log_paths_lead_to_the_node(c: &Cluster) -> Result<()> {
     push(c, "nginx")?;
     let options = "--name agent -p mode=host,published=8182,target=80 \
                    --mount type=bind,src=/var/run/docker.sock,dst=/var/run/docker.sock,ro \
@@ -102,12 +107,12 @@ fn dockers_paths_are_the_nodes(c: &Cluster) -> Result<()> {
 
     let load = Load::through(c, &[[192, 0, 2, 21].into()], 8182, 50)?;
     c.lab.restart_daemon_with("w1", &[])?;
-    eventually("an answer of the new daemon", SOON, info)?;
+    eventually("an answer from the new daemon", SOON, info)?;
     load.stop()?.none_failed()?;
     let log = sh(c, "agent.1", &format!("cat /logs/{id}/{id}-json.log"))?;
     ensure!(log.contains(r#"{"log":"198.51.100.7 "#), "{log}");
     c.docker("m1", "service rm agent")?.ok()?;
-    eventually("the end of its log", SOON, || {
+    eventually("the log's removal", SOON, || {
         ensure!(!state.join("containers").join(id).exists(), "it is still there");
         Ok(())
     })

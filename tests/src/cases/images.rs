@@ -13,12 +13,12 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use serde_json::json;
 
 use super::{containers::push, group};
-use crate::cluster::{Cluster, Ran, SOON, Task, eventually, run};
+use crate::cluster::{Cluster, CommandResult, SOON, Task, eventually, run};
 
-group!("images": the_stock_cli_handles_images, an_image_goes_when_nothing_uses_it,
-    a_closed_registry_wants_a_login, a_registry_proves_who_it_is,
-    a_node_lost_while_it_pulls_goes_on_later, an_image_removed_while_its_task_starts_comes_back,
-    an_image_waits_for_a_node_that_it_is_for);
+group!("images": the_stock_cli_handles_images, unused_images_are_collected,
+    a_private_registry_requires_a_login, a_registrys_certificate_is_verified,
+    a_node_recovers_from_a_crash_during_a_pull, an_image_removed_while_its_task_starts_comes_back,
+    a_task_waits_for_a_node_of_its_platform);
 
 fn ids(c: &Cluster, node: &str, name: &str) -> Result<String> {
     c.docker(node, &format!("image ls --quiet {name}"))?.ok()
@@ -26,11 +26,11 @@ fn ids(c: &Cluster, node: &str, name: &str) -> Result<String> {
 
 /// Removes all images from the workers. It retries, because tasks of earlier cases may still be
 /// stopping.
-pub(super) fn no_images(c: &Cluster) -> Result<()> {
+pub(super) fn remove_all_images(c: &Cluster) -> Result<()> {
     eventually("nodes without images", SOON, || {
         for node in ["w1", "w2"] {
             c.docker(node, "image prune --all --force")?.ok()?;
-            ensure!(ids(c, node, "")?.is_empty(), "{node} has some");
+            ensure!(ids(c, node, "")?.is_empty(), "{node} still has images");
         }
         Ok(())
     })
@@ -38,7 +38,7 @@ pub(super) fn no_images(c: &Cluster) -> Result<()> {
 
 fn the_stock_cli_handles_images(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
-    no_images(c)?;
+    remove_all_images(c)?;
     let pulled = c.docker("w1", "pull busybox")?.ok()?;
     for line in ["latest: Pulling from library/busybox", "Pull complete", "Digest: sha256:"] {
         ensure!(pulled.contains(line), "{pulled}");
@@ -49,8 +49,9 @@ fn the_stock_cli_handles_images(c: &Cluster) -> Result<()> {
     c.docker("w1", "pull nosuch")?.refused(&["nosuch:latest not found"])?;
     let id = ids(c, "w1", "busybox")?;
     c.docker("w1", "history busybox")?.ok()?;
-    let shown = c.docker("w1", "image inspect --format {{.Os}}/{{.RootFS.Type}} busybox")?.ok()?;
-    ensure!(shown == "linux/layers", "{shown}");
+    let inspected =
+        c.docker("w1", "image inspect --format {{.Os}}/{{.RootFS.Type}} busybox")?.ok()?;
+    ensure!(inspected == "linux/layers", "{inspected}");
     let table = c.meshctl("w1", "image ls busybox")?.ok()?;
     ensure!(table.contains(&id) && table.starts_with("REPOSITORY"), "{table}");
 
@@ -60,7 +61,7 @@ fn the_stock_cli_handles_images(c: &Cluster) -> Result<()> {
     c.docker("w1", &format!("save --output {archive} busybox"))?.ok()?;
     let loaded = c.docker("w2", &format!("load --input {archive}"))?.ok()?;
     ensure!(loaded == "Loaded image: busybox:latest", "{loaded}");
-    ensure!(ids(c, "w2", "busybox")? == id, "it is another image there");
+    ensure!(ids(c, "w2", "busybox")? == id, "the loaded image has a different id");
     let own = format!("{}/own/box:2", registry::address());
     c.docker("w2", &format!("tag busybox {own}"))?.ok()?;
     let pushed = c.docker("w2", &format!("push {own}"))?.ok()?;
@@ -76,20 +77,22 @@ fn the_stock_cli_handles_images(c: &Cluster) -> Result<()> {
     for (node, action) in [("w1", "pull busybox:latest"), ("w2", &*format!("push {own}"))] {
         // The stock CLI rounds `--until` down to whole seconds.
         eventually("the event", SOON, || {
-            let told = c.docker(node, "events --since 1h --until 0s --filter type=image")?.ok()?;
-            ensure!(told.contains(&format!("image {action} (")), "{node}: {told}");
+            let output =
+                c.docker(node, "events --since 1h --until 0s --filter type=image")?.ok()?;
+            ensure!(output.contains(&format!("image {action} (")), "{node}: {output}");
             Ok(())
         })?;
     }
     Ok(())
 }
 
-fn an_image_goes_when_nothing_uses_it(c: &Cluster) -> Result<()> {
+fn unused_images_are_collected(c: &Cluster) -> Result<()> {
     for image in ["busybox", "redis"] {
         push(c, image)?;
-        let at = "--constraint node.hostname==w1";
+        let placement = "--constraint node.hostname==w1";
         let command = if image == "busybox" { "sleep 1d" } else { "" };
-        let line = format!("service create --detach --name use-{image} {at} {image} {command}");
+        let line =
+            format!("service create --detach --name use-{image} {placement} {image} {command}");
         c.docker("m1", &line)?.ok()?;
     }
     c.wait_running("use-busybox", 1)?;
@@ -104,13 +107,13 @@ fn an_image_goes_when_nothing_uses_it(c: &Cluster) -> Result<()> {
     // The restarted daemon can never have enough free space, so it collects all images that it may.
     // It must also protect the image of a task that it did not start itself.
     c.lab.restart_daemon_with("w1", &["--image-free-percent", "100"])?;
-    eventually("the unused image to go", SOON, || {
+    eventually("the unused image to be collected", SOON, || {
         let left = ids(c, "w1", "redis")?;
         ensure!(left.is_empty(), "{left} is left");
         Ok(())
     })?;
     ensure!(ids(c, "w1", "busybox")? == used, "an image in use is gone");
-    ensure!(!ids(c, "w1", "nginx")?.is_empty(), "what somebody pulled by hand is gone");
+    ensure!(!ids(c, "w1", "nginx")?.is_empty(), "a manually pulled image was collected");
     c.docker("w1", &format!("rmi --force {used}"))?.refused(&["is being used by task"])?;
     eventually("exec in the task", SOON, || c.in_task("use-busybox.1", &["true"])?.ok().map(drop))?;
     // Saving must still work, although the downloaded copies of the layers were collected first.
@@ -121,14 +124,14 @@ fn an_image_goes_when_nothing_uses_it(c: &Cluster) -> Result<()> {
 }
 
 /// A second registry, which requires a login and has one user.
-struct Closed {
+struct PrivateRegistry {
     process: Child,
     address: String,
     /// The directory in which the clients store credentials.
     config: PathBuf,
 }
 
-impl Closed {
+impl PrivateRegistry {
     /// Starts the registry. With a `name`, it serves only TLS, with a certificate for that name.
     fn start(c: &Cluster, name: Option<&str>) -> Result<Self> {
         let dir = c.lab.places().state.join("closed");
@@ -148,23 +151,23 @@ impl Closed {
         });
         fs::write(dir.join("config.yml"), config.to_string())?;
         let path = dir.join("config.yml");
-        let path = path.to_str().context("the lab's directory is no text")?;
+        let path = path.to_str().context("the lab's directory is not UTF-8")?;
         let mut serve: Command = c.lab.exec("client", &["docker-registry", "serve", path]);
         let serve = serve.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let address = format!("{}:5001", registry::address().ip());
-        let closed = Self { process: serve.spawn()?, address, config: dir.join("docker") };
-        eventually("the closed registry to answer", SOON, || {
+        let private = Self { process: serve.spawn()?, address, config: dir.join("docker") };
+        eventually("the private registry to answer", SOON, || {
             let url = format!(
                 "{}://{}/v2/",
                 if name.is_some() { "https" } else { "http" },
-                closed.address
+                private.address
             );
             c.on("w1", &["curl", "--silent", "--fail", "-k", "-u", "me:open-sesame", &url])?.ok()
         })?;
-        Ok(closed)
+        Ok(private)
     }
 
-    fn run(&self, c: &Cluster, program: &str, node: &str, line: &str) -> Result<Ran> {
+    fn run(&self, c: &Cluster, program: &str, node: &str, line: &str) -> Result<CommandResult> {
         let program = if program == "docker" { Path::new("docker") } else { c.lab.meshctl() };
         let mut command = c.host_command(program.to_owned(), node);
         command.env("DOCKER_CONFIG", &self.config).args(line.split_whitespace());
@@ -172,33 +175,33 @@ impl Closed {
     }
 }
 
-impl Drop for Closed {
+impl Drop for PrivateRegistry {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-fn a_closed_registry_wants_a_login(c: &Cluster) -> Result<()> {
+fn a_private_registry_requires_a_login(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
-    let closed = Closed::start(c, None)?;
-    let image = format!("{}/own/box", closed.address);
+    let private = PrivateRegistry::start(c, None)?;
+    let image = format!("{}/own/box", private.address);
     for program in ["docker", "meshctl"] {
-        let run = |node: &str, line: &str| closed.run(c, program, node, line);
+        let run = |node: &str, line: &str| private.run(c, program, node, line);
         run("m1", "image pull busybox")?.ok()?;
         run("m1", &format!("image tag busybox {image}"))?.ok()?;
         run("m1", &format!("image push {image}"))?.refused(&["docker login"])?;
-        let login = format!("login -u me {} -p", closed.address);
+        let login = format!("login -u me {} -p", private.address);
         run("m1", &format!("{login} wrong"))?.refused(&["unauthorized"])?;
-        let told = run("m1", &format!("{login} open-sesame"))?.ok()?;
-        ensure!(told.contains("Login Succeeded"), "{told}");
+        let output = run("m1", &format!("{login} open-sesame"))?.ok()?;
+        ensure!(output.contains("Login Succeeded"), "{output}");
         run("m1", &format!("image push {image}"))?.ok()?;
 
         let name = format!("closed-{program}");
         let what = format!("{image} sleep 1d");
-        let at = "--constraint node.hostname==w2 --restart-delay 1s";
-        run("m1", &format!("service create --detach --name {name} {at} {what}"))?.ok()?;
-        eventually("the reason of the task", SOON, || {
+        let placement = "--constraint node.hostname==w2 --restart-delay 1s";
+        run("m1", &format!("service create --detach --name {name} {placement} {what}"))?.ok()?;
+        eventually("the task's error", SOON, || {
             let tasks = c.tasks(&name)?;
             ensure!(tasks.iter().any(|task| task.error.contains("docker login")), "{tasks:?}");
             Ok(())
@@ -206,16 +209,16 @@ fn a_closed_registry_wants_a_login(c: &Cluster) -> Result<()> {
         run("m1", &format!("service update --detach --with-registry-auth {name}"))?.ok()?;
         let tasks = c.wait_running(&name, 1)?;
         // A task that already has its image keeps running when the credentials change.
-        run("m1", &format!("logout {}", closed.address))?.ok()?;
+        run("m1", &format!("logout {}", private.address))?.ok()?;
         run("m1", &format!("service update --detach --with-registry-auth {name}"))?.ok()?;
         eventually("the update to end", SOON, || {
             let service = c.api("GET", &format!("/services/{name}"))?;
-            let shown = service.to_string();
+            let inspected = service.to_string();
             ensure!(
-                !shown.contains("b3Blbi1zZXNhbWU") && !shown.contains("open-sesame"),
-                "{shown}"
+                !inspected.contains("b3Blbi1zZXNhbWU") && !inspected.contains("open-sesame"),
+                "{inspected}"
             );
-            ensure!(service["UpdateStatus"]["State"] != "updating", "{shown}");
+            ensure!(service["UpdateStatus"]["State"] != "updating", "{inspected}");
             Ok(())
         })?;
         let after = c.wait_running(&name, 1)?;
@@ -223,7 +226,7 @@ fn a_closed_registry_wants_a_login(c: &Cluster) -> Result<()> {
         c.meshctl("m1", &format!("service rm {name}"))?.ok()?;
         eventually("the image to be free", SOON, || {
             c.docker("w2", "image prune --all --force")?.ok()?;
-            ensure!(ids(c, "w2", &image)?.is_empty(), "it is there");
+            ensure!(ids(c, "w2", &image)?.is_empty(), "the image still exists");
             Ok(())
         })?;
         run("m1", &format!("image rm {image}"))?.ok()?;
@@ -238,16 +241,16 @@ fn certify(dir: &Path, name: &str) -> Result<serde_json::Value> {
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let (ca_key, key) = (KeyPair::generate()?, KeyPair::generate()?);
     fs::write(dir.join("ca.pem"), ca.self_signed(&ca_key)?.pem())?;
-    let of_registry = CertificateParams::new([name.to_owned()])?;
-    let of_registry = of_registry.signed_by(&key, &Issuer::new(ca, ca_key))?;
+    let leaf = CertificateParams::new([name.to_owned()])?;
+    let leaf = leaf.signed_by(&key, &Issuer::new(ca, ca_key))?;
     let (certificate, secret) = (dir.join("registry.pem"), dir.join("registry.key"));
-    fs::write(&certificate, of_registry.pem())?;
+    fs::write(&certificate, leaf.pem())?;
     fs::write(&secret, key.serialize_pem())?;
     Ok(json!({ "certificate": certificate, "key": secret }))
 }
 
-/// Runs `doing` while the system store of `m1` trusts this CA, as after `update-ca-certificates`.
-fn trusted(c: &Cluster, ca: &Path, doing: impl FnOnce() -> Result<()>) -> Result<()> {
+/// Runs `work` while the system store of `m1` trusts this CA, as after `update-ca-certificates`.
+fn with_trusted_ca(c: &Cluster, ca: &Path, work: impl FnOnce() -> Result<()>) -> Result<()> {
     const ALL: &str = "/etc/ssl/certs/ca-certificates.crt";
     let restarted = |script: &str| {
         c.on("m1", &["sh", "-ec", script])?.ok()?;
@@ -256,20 +259,20 @@ fn trusted(c: &Cluster, ca: &Path, doing: impl FnOnce() -> Result<()>) -> Result
     };
     let ca = ca.display();
     restarted(&format!("cat {ALL} {ca} > {ca}.all; mount --bind {ca}.all {ALL}"))?;
-    let done = doing();
+    let result = work();
     restarted(&format!("umount {ALL}"))?;
-    done
+    result
 }
 
 /// A registry reached by name needs a trusted certificate. By its address, which the lab's nodes
 /// treat as insecure, any certificate is accepted.
-fn a_registry_proves_who_it_is(c: &Cluster) -> Result<()> {
+fn a_registrys_certificate_is_verified(c: &Cluster) -> Result<()> {
     const NAME: &str = "v4only.example.test";
     const UNKNOWN: &[&str] = &["UnknownIssuer", "registry_certs_dir"];
     push(c, "busybox")?;
-    let closed = Closed::start(c, Some(NAME))?;
-    let run = |line: &str| closed.run(c, "docker", "m1", line);
-    let (by_name, by_address) = (format!("{NAME}:5001"), &closed.address);
+    let private = PrivateRegistry::start(c, Some(NAME))?;
+    let run = |line: &str| private.run(c, "docker", "m1", line);
+    let (by_name, by_address) = (format!("{NAME}:5001"), &private.address);
     let login = |registry: &str| run(&format!("login -u me -p open-sesame {registry}"));
     run("pull busybox")?.ok()?;
     run(&format!("tag busybox {by_address}/own/box"))?.ok()?;
@@ -284,15 +287,15 @@ fn a_registry_proves_who_it_is(c: &Cluster) -> Result<()> {
     let own = certs.join(&by_name);
     fs::create_dir_all(&own)?;
     c.lab.restart_daemon_with("w2", &["--registry-certs-dir", &certs.display().to_string()])?;
-    trusted(c, &ca, || {
+    with_trusted_ca(c, &ca, || {
         login(&by_name)?.ok()?;
-        let at = "--constraint node.hostname==w2 --restart-delay 1s";
-        let with = "service create --detach --with-registry-auth --name proven";
-        run(&format!("{with} {at} {by_name}/own/box sleep 1d"))?.ok()?;
-        eventually("the reason of the task", SOON, || {
+        let placement = "--constraint node.hostname==w2 --restart-delay 1s";
+        let create = "service create --detach --with-registry-auth --name proven";
+        run(&format!("{create} {placement} {by_name}/own/box sleep 1d"))?.ok()?;
+        eventually("the task's error", SOON, || {
             let tasks = c.tasks("proven")?;
-            let said = |error: &str| UNKNOWN.iter().all(|word| error.contains(word));
-            ensure!(tasks.iter().any(|task| said(&task.error)), "{tasks:?}");
+            let has_reason = |error: &str| UNKNOWN.iter().all(|word| error.contains(word));
+            ensure!(tasks.iter().any(|task| has_reason(&task.error)), "{tasks:?}");
             Ok(())
         })?;
         fs::copy(&ca, own.join("ca.crt"))?;
@@ -306,14 +309,14 @@ fn files(c: &Cluster, node: &str, directory: &str) -> (usize, u64) {
     let path = c.lab.places().state_dir(node).join("images").join(directory);
     let files = fs::read_dir(path).into_iter().flatten().flatten();
     files.fold((0, 0), |(count, bytes), file| {
-        (count + 1, bytes + file.metadata().map_or(0, |about| about.len()))
+        (count + 1, bytes + file.metadata().map_or(0, |metadata| metadata.len()))
     })
 }
 
 /// The machine crashes when it has downloaded part of a layer.
-fn a_node_lost_while_it_pulls_goes_on_later(c: &Cluster) -> Result<()> {
+fn a_node_recovers_from_a_crash_during_a_pull(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
-    no_images(c)?;
+    remove_all_images(c)?;
     let slow = Impairment { rate: Some(1_000_000), ..Impairment::default() };
     let workers = ["w1", "w2"];
     workers.iter().try_for_each(|node| c.lab.impair(node, slow))?;
@@ -321,7 +324,7 @@ fn a_node_lost_while_it_pulls_goes_on_later(c: &Cluster) -> Result<()> {
     c.docker("m1", &format!("service create --detach --name lost {at} busybox sleep 1d"))?.ok()?;
     let half = eventually("a part of a layer", SOON, || {
         let half = workers.iter().position(|node| files(c, node, "tmp").1 > 100_000);
-        half.context("nobody has any")
+        half.context("no download has begun")
     });
     let at = half.as_ref().map_or(0, |at| *at);
     let (lost, other) = (workers[at], workers[1 - at]);
@@ -349,12 +352,13 @@ fn an_image_removed_while_its_task_starts_comes_back(c: &Cluster) -> Result<()> 
     // Delete by id, because a task pulls the image again by digest, without the tag.
     let id = c.docker("w1", "image inspect --format {{.Id}} busybox")?.ok()?;
     let image = format!("/images/{}?force=1", id.trim());
-    let at = "--constraint node.hostname==w1";
-    c.docker("m1", &format!("service create --detach --name race {at} busybox sleep 1d"))?.ok()?;
+    let placement = "--constraint node.hostname==w1";
+    c.docker("m1", &format!("service create --detach --name race {placement} busybox sleep 1d"))?
+        .ok()?;
     eventually("the image to be in use", SOON, || {
         let removed = c.lab.call("w1", "DELETE", &image, None);
-        let said = removed.err().context("it was removed")?.to_string();
-        ensure!(said.contains("is being used by task race.1"), "{said}");
+        let message = removed.err().context("it was removed")?.to_string();
+        ensure!(message.contains("is being used by task race.1"), "{message}");
         Ok(())
     })?;
     c.wait_running("race", 1)?;
@@ -373,20 +377,20 @@ pub(super) fn push_foreign(c: &Cluster) -> Result<()> {
     c.on("client", &put)?.ok().map(drop)
 }
 
-fn an_image_waits_for_a_node_that_it_is_for(c: &Cluster) -> Result<()> {
+fn a_task_waits_for_a_node_of_its_platform(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     push_foreign(c)?;
     for program in ["docker", "meshctl"] {
         let run = |line: &str| {
-            let words: Vec<&str> = line.split_whitespace().collect();
-            c.client(program, "m1", &words)?.ok()
+            let args: Vec<&str> = line.split_whitespace().collect();
+            c.client(program, "m1", &args)?.ok()
         };
         let name = format!("foreign-{program}");
         run(&format!("service create --detach --name {name} busybox:foreign sleep 1d"))?;
-        eventually("the reason of the task", SOON, || {
+        eventually("the task's error", SOON, || {
             let tasks = c.tasks(&name)?;
-            let told = |task: &Task| task.error.contains("unsupported platform on");
-            ensure!(tasks.len() == 1 && tasks.iter().all(told), "{tasks:?}");
+            let has_reason = |task: &Task| task.error.contains("unsupported platform on");
+            ensure!(tasks.len() == 1 && tasks.iter().all(has_reason), "{tasks:?}");
             Ok(())
         })?;
         run(&format!("service update --detach --image busybox {name}"))?;

@@ -10,10 +10,10 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use mesh_lab::{Family, Member, Shape, topology::CLIENT6};
 
-use super::{doctor::doctor, group, restart::netns, trust::ids};
+use super::{availability::ids, doctor::doctor, group, restart::netns};
 use crate::{
     cluster::{Cluster, SOON, Task, WHOAMI, eventually, field, list},
-    door::{Call, Door},
+    dialer::{Connection, Dialer},
     runner::Skipped,
 };
 
@@ -24,7 +24,7 @@ group!("ipv6": a_network_may_lack_ipv4, ipv6_clients_are_served_or_refused_at_on
 const ECHO: u16 = 8007;
 
 /// Returns the addresses of all links of a node.
-pub(super) fn entrances(c: &Cluster, node: &Member) -> Result<Vec<IpAddr>> {
+pub(super) fn link_addresses(c: &Cluster, node: &Member) -> Result<Vec<IpAddr>> {
     let mut all = c.lab.addresses(node);
     if c.lab.shape(&node.name)? == Shape::Flat {
         let second = (node.second_address(), node.second_address6());
@@ -34,22 +34,22 @@ pub(super) fn entrances(c: &Cluster, node: &Member) -> Result<Vec<IpAddr>> {
 }
 
 /// Returns the path from a task to an address and port.
-pub(super) fn from_task(c: &Cluster, task: &Task, address: IpAddr, port: u16) -> Result<Door> {
-    Ok(Door { from: netns(c, task)?, to: SocketAddr::new(address, port) })
+pub(super) fn from_task(c: &Cluster, task: &Task, address: IpAddr, port: u16) -> Result<Dialer> {
+    Ok(Dialer { from: netns(c, task)?, to: SocketAddr::new(address, port) })
 }
 
 /// Waits until a connection is answered, and carries data both ways.
-pub(super) fn answered(door: &Door) -> Result<Call> {
-    let call = eventually(&format!("an answer {door}"), SOON, || door.call())?;
-    call.echo()?;
-    Ok(call)
+pub(super) fn answered(dialer: &Dialer) -> Result<Connection> {
+    let connection = eventually(&format!("an answer {dialer}"), SOON, || dialer.connect())?;
+    connection.echo()?;
+    Ok(connection)
 }
 
 /// Like [`answered`], and the server must see the caller's own address and port.
-pub(super) fn answered_as_itself(door: &Door) -> Result<Call> {
-    let call = answered(door)?;
-    ensure!(call.keeps_source, "{door} the caller is seen as {}", call.seen);
-    Ok(call)
+pub(super) fn wait_source_preserved(dialer: &Dialer) -> Result<Connection> {
+    let connection = answered(dialer)?;
+    ensure!(connection.preserves_source, "{dialer} the caller is seen as {}", connection.seen);
+    Ok(connection)
 }
 
 /// Creates a service with one task on a node, and returns that task.
@@ -75,54 +75,66 @@ fn needs_ipv6_outside(c: &Cluster) -> Result<()> {
 }
 
 fn both_families_reach_everything(c: &Cluster) -> Result<()> {
-    c.network_by("docker", "--ipv6 app")?;
+    c.network_via("docker", "--ipv6 app")?;
     let ports = format!("-p {ECHO}:7 -p {ECHO}:7/udp -p mode=host,published=8008,target=7");
     c.service(&format!("--name each --mode global --network app {ports}"), WHOAMI)?;
     let tasks = c.wait_running("each", c.lab.nodes().len())?;
     let from = tasks.iter().find(|task| task.node == "m1").context("no task on m1")?;
     let format = "{{.EnableIPv4}},{{.EnableIPv6}}{{range .IPAM.Config}},{{.Subnet}}{{end}}";
     for program in ["meshctl", "docker"] {
-        let shown = c.client(program, "m1", &["network", "inspect", "--format", format, "app"])?;
-        let shown = shown.ok()?;
+        let output = c.client(program, "m1", &["network", "inspect", "--format", format, "app"])?;
+        let output = output.ok()?;
         let is_local = |subnet: &str| subnet.starts_with("fd") && subnet.ends_with("/64");
-        let parts = Vec::from_iter(shown.split(','));
-        ensure!(matches!(parts[..], ["true", "true", _, v6] if is_local(v6)), "{program}: {shown}");
+        let parts = Vec::from_iter(output.split(','));
+        ensure!(
+            matches!(parts[..], ["true", "true", _, v6] if is_local(v6)),
+            "{program}: {output}"
+        );
     }
-    tasks_meet(c, from, &tasks)?;
+    tasks_reach_each_other(c, from, &tasks)?;
     names_resolve(c, from, &tasks)?;
     ports_answer(c)?;
     tasks.iter().try_for_each(|task| is_masqueraded(c, task))
 }
 
-fn tasks_meet(c: &Cluster, from: &Task, tasks: &[Task]) -> Result<()> {
+fn tasks_reach_each_other(c: &Cluster, from: &Task, tasks: &[Task]) -> Result<()> {
     for to in tasks {
         let addresses = to.addresses_on("app")?;
         ensure!(addresses.len() == 2, "{} has {addresses:?}", to.name);
         for address in addresses {
-            let call = answered_as_itself(&from_task(c, from, address, 7)?)?;
-            ensure!(call.node == to.node, "{address} is on {}, not on {}", call.node, to.node);
+            let connection = wait_source_preserved(&from_task(c, from, address, 7)?)?;
+            ensure!(
+                connection.node == to.node,
+                "{address} is on {}, not on {}",
+                connection.node,
+                to.node
+            );
         }
     }
     let vips = c.vips("each", "app")?;
     ensure!(matches!(vips[..], [IpAddr::V4(_), IpAddr::V6(_)]), "the VIPs are {vips:?}");
     for vip in vips {
-        let (door, mut nodes) = (from_task(c, from, vip, 7)?, BTreeSet::new());
-        eventually(&format!("all tasks to answer {door}"), SOON, || {
-            for call in door.calls(tasks.len())? {
+        let (dialer, mut nodes) = (from_task(c, from, vip, 7)?, BTreeSet::new());
+        eventually(&format!("all tasks to answer {dialer}"), SOON, || {
+            for connection in dialer.connect_many(tasks.len())? {
                 // A task that gets its own connection sees it come from the VIP.
-                ensure!(call.keeps_source || call.node == from.node, "{call:?}");
-                nodes.insert(call.node);
+                ensure!(
+                    connection.preserves_source || connection.node == from.node,
+                    "{connection:?}"
+                );
+                nodes.insert(connection.node);
             }
-            ensure!(nodes.len() == tasks.len(), "only those on {nodes:?} do");
+            ensure!(nodes.len() == tasks.len(), "only the tasks on {nodes:?} answer");
             Ok(())
         })?;
         // The backend's ICMP error must be translated, or the caller would not recognise it.
         let closed = from_task(c, from, vip, 81)?;
         eventually(&format!("a datagram to be refused {closed}"), SOON, || {
             let socket = closed.udp()?;
-            let heard = socket.send(b"hello").and_then(|_| socket.recv(&mut [0]));
-            let refused = heard.as_ref().is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused);
-            ensure!(refused, "{heard:?}");
+            let received = socket.send(b"hello").and_then(|_| socket.recv(&mut [0]));
+            let refused =
+                received.as_ref().is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused);
+            ensure!(refused, "{received:?}");
             Ok(())
         })?;
     }
@@ -150,13 +162,17 @@ fn names_resolve(c: &Cluster, from: &Task, tasks: &[Task]) -> Result<()> {
 
 fn ports_answer(c: &Cluster) -> Result<()> {
     for node in c.lab.nodes() {
-        for address in entrances(c, &node)? {
-            let door = Door::outside(c, address, ECHO);
-            let client = answered_as_itself(&door)?.seen;
-            let answer = eventually(&format!("UDP {door}"), SOON, || door.ask_by_udp())?;
+        for address in link_addresses(c, &node)? {
+            let dialer = Dialer::outside(c, address, ECHO);
+            let client = wait_source_preserved(&dialer)?.seen;
+            let answer = eventually(&format!("UDP {dialer}"), SOON, || dialer.request_udp())?;
             ensure!(field(&answer, "client")?.parse::<SocketAddr>()?.ip() == client, "{answer}");
-            let call = answered_as_itself(&Door::outside(c, address, 8008))?;
-            ensure!(call.node == node.name, "the host port at {address} leads to {}", call.node);
+            let connection = wait_source_preserved(&Dialer::outside(c, address, 8008))?;
+            ensure!(
+                connection.node == node.name,
+                "the host port at {address} leads to {}",
+                connection.node
+            );
         }
     }
     Ok(())
@@ -175,23 +191,23 @@ fn is_masqueraded(c: &Cluster, task: &Task) -> Result<()> {
 /// The tasks of an IPv6-only network still have IPv4 on `gw0`, for published ports and outbound
 /// traffic.
 fn a_network_may_lack_ipv4(c: &Cluster) -> Result<()> {
-    c.network_by("meshctl", "--ipv6 --ipv4=false --subnet fd00:71::/64 app")?;
+    c.network_via("meshctl", "--ipv6 --ipv4=false --subnet fd00:71::/64 app")?;
     let network = c.api("GET", "/networks/app")?;
     let subnets = Vec::from_iter(list(&network["IPAM"]["Config"]).iter().map(|it| &it["Subnet"]));
-    let is_as_asked = matches!(subnets[..], [only] if only == "fd00:71::/64");
-    ensure!(network["EnableIPv4"] == false && is_as_asked, "{network}");
+    let is_as_requested = matches!(subnets[..], [only] if only == "fd00:71::/64");
+    ensure!(network["EnableIPv4"] == false && is_as_requested, "{network}");
     let web = start(c, ("web", "w1"), &format!("--network app -p {ECHO}:7"), WHOAMI)?;
     let front = start(c, ("front", "m1"), "--network app", WHOAMI)?;
     let (addresses, vips) = (web.addresses_on("app")?, c.vips("web", "app")?);
     for address in addresses.into_iter().chain(vips) {
         ensure!(address.to_string().starts_with("fd00:71::"), "web has {address}");
-        answered_as_itself(&from_task(c, &front, address, 7)?)?;
+        wait_source_preserved(&from_task(c, &front, address, 7)?)?;
     }
-    eventually("web's name", SOON, || c.fetch_in_task_by("-6", &front.id, "http://web/"))?;
+    eventually("web's name", SOON, || c.fetch_in_task_over("-6", &front.id, "http://web/"))?;
     let ipv4 = c.task_sh(&front.id, "ip -4 -o address show eth0; dig +short web A")?;
     ensure!(ipv4.is_empty(), "there is IPv4: {ipv4}");
     for address in c.lab.addresses(&c.lab.node("m1")?) {
-        answered_as_itself(&Door::outside(c, address, ECHO))?;
+        wait_source_preserved(&Dialer::outside(c, address, ECHO))?;
     }
     is_masqueraded(c, &front)
 }
@@ -207,11 +223,11 @@ fn ipv6_clients_are_served_or_refused_at_once(c: &Cluster) -> Result<()> {
     addresses.extend(c.lab.addresses(&c.lab.node("w1")?));
     let answers = |port: u16, by_ipv6: bool| -> Result<()> {
         for &address in &addresses {
-            let door = Door::outside(c, address, port);
+            let dialer = Dialer::outside(c, address, port);
             if by_ipv6 || address.is_ipv4() {
-                answered_as_itself(&door)?;
+                wait_source_preserved(&dialer)?;
             } else {
-                eventually(&format!("a refusal {door}"), SOON, || door.is_closed())?;
+                eventually(&format!("a refusal {dialer}"), SOON, || dialer.is_closed())?;
             }
         }
         Ok(())
@@ -237,14 +253,15 @@ fn ipv6_clients_are_served_or_refused_at_once(c: &Cluster) -> Result<()> {
 fn routed_tasks_keep_their_addresses(c: &Cluster) -> Result<()> {
     const SUBNET: &str = "2001:db8:71::/64";
     needs_ipv6_outside(c)?;
-    c.network_by("docker", &format!("--ipv6 --subnet {SUBNET} --opt routed app"))?;
+    c.network_via("docker", &format!("--ipv6 --subnet {SUBNET} --opt routed app"))?;
     let web = start(c, ("web", "w1"), "--network app", WHOAMI)?;
     let address = *web.addresses6.get("app").context("a task without an IPv6 address")?;
     for node in ["m1", "w1"] {
         let via = c.lab.node(node)?.address6.to_string();
         c.on("router", &["ip", "-6", "route", "replace", SUBNET, "via", &via])?.ok()?;
-        answered_as_itself(&Door::outside(c, address, 7)).with_context(|| format!("via {node}"))?;
-        let out = answered_as_itself(&from_task(c, &web, CLIENT6.into(), 7)?)?;
+        wait_source_preserved(&Dialer::outside(c, address, 7))
+            .with_context(|| format!("via {node}"))?;
+        let out = wait_source_preserved(&from_task(c, &web, CLIENT6.into(), 7)?)?;
         ensure!(out.seen == address, "the task calls from {}, not from {address}", out.seen);
     }
     c.on("router", &["ip", "-6", "route", "delete", SUBNET])?.ok()?;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, ensure};
 
 use super::{
-    balance::{ALL, ECHO, all_go_on, balance_by, door, open_at, web},
+    balance::{ALL, ECHO, balance_by, check_all_alive, dialer, open_at, web},
     group,
 };
 use crate::cluster::{Cluster, SOON, Task, eventually, text};
@@ -25,15 +25,15 @@ fn run(c: &Cluster, node: &str, verb: &str) -> Result<String> {
 
 /// The virtual service for a node's published echo port, as `ipvsadm -Ln` lists it.
 #[derive(Debug)]
-struct Shown {
+struct VirtualService {
     /// The scheduler's name, followed by its flags.
     scheduler: String,
     /// Each backend's weight and active connections, keyed by its address and port.
     backends: BTreeMap<String, (usize, usize)>,
 }
 
-fn shown(c: &Cluster, node: &str) -> Result<Shown> {
-    let (table, service) = (run(c, node, "-Ln")?, door(c, node)?.to.to_string());
+fn virtual_service(c: &Cluster, node: &str) -> Result<VirtualService> {
+    let (table, service) = (run(c, node, "-Ln")?, dialer(c, node)?.to.to_string());
     let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let mut rows = rows.skip_while(|row| !row.starts_with(&["TCP", &service]));
     let scheduler =
@@ -43,30 +43,33 @@ fn shown(c: &Cluster, node: &str) -> Result<Shown> {
         let ["->", backend, "Route", weight, active, _] = row[..] else { break };
         backends.insert(backend.to_owned(), (weight.parse()?, active.parse()?));
     }
-    Ok(Shown { scheduler, backends })
+    Ok(VirtualService { scheduler, backends })
 }
 
 fn ipvsadm_shows_services_and_backends(c: &Cluster) -> Result<()> {
     const MAGLEV: &str = "mh (mh-fallback,mh-port)";
     web(c, "--lb weighted --lb-weight web.2=2 --lb-weight web.3=3")?;
-    let calls = door(c, "w1")?.calls(12)?;
+    let connections = dialer(c, "w1")?.connect_many(12)?;
     let address = |task: &Task| task.addresses.get("ingress").map(|address| format!("{address}:7"));
     let backends: Option<Vec<_>> = c.wait_running("web", 3)?.iter().map(address).collect();
     let backends = backends.context("a task is not on the ingress network")?;
     // `holds` receives the weights and the active connections, both in task order.
-    let shows = |node: &str, scheduler: &str, holds: &dyn Fn(&[usize], &[usize]) -> bool| {
+    let wait_listed = |node: &str, scheduler: &str, holds: &dyn Fn(&[usize], &[usize]) -> bool| {
         eventually(&format!("{node} to show {scheduler} and {backends:?}"), SOON, || {
-            let shown = shown(c, node)?;
-            let rows = backends.iter().filter_map(|backend| shown.backends.get(backend));
+            let virtual_service = virtual_service(c, node)?;
+            let rows = backends.iter().filter_map(|backend| virtual_service.backends.get(backend));
             let (weights, active): (Vec<_>, Vec<_>) = rows.copied().unzip();
-            let all = weights.len() == 3 && shown.backends.len() == 3;
-            ensure!(all && shown.scheduler == scheduler && holds(&weights, &active), "{shown:?}");
+            let all = weights.len() == 3 && virtual_service.backends.len() == 3;
+            ensure!(
+                all && virtual_service.scheduler == scheduler && holds(&weights, &active),
+                "{virtual_service:?}"
+            );
             Ok(())
         })
     };
     for node in ALL {
-        let open = if *node == "w1" { open_at(&calls) } else { [0; 3] };
-        shows(node, "wrr", &|weights, active| weights == [1, 2, 3] && active == open)?;
+        let open = if *node == "w1" { open_at(&connections) } else { [0; 3] };
+        wait_listed(node, "wrr", &|weights, active| weights == [1, 2, 3] && active == open)?;
     }
     for (algorithm, scheduler) in [
         ("round-robin", "rr"),
@@ -75,12 +78,12 @@ fn ipvsadm_shows_services_and_backends(c: &Cluster) -> Result<()> {
         ("maglev", MAGLEV),
     ] {
         balance_by(c, algorithm, [1; 3])?;
-        shows("w1", scheduler, &|weights, _| weights == [1; 3])?;
+        wait_listed("w1", scheduler, &|weights, _| weights == [1; 3])?;
     }
     c.meshctl("m1", "service scale --detach web=2")?.ok()?;
     let one_drains = |weights: &[usize], _: &[usize]| weights.iter().sum::<usize>() == 2;
-    shows("w1", MAGLEV, &one_drains).context("while a task drains")?;
+    wait_listed("w1", MAGLEV, &one_drains).context("while a task drains")?;
     run(c, "w1", "--clear")?;
-    shows("w1", MAGLEV, &one_drains).context("after a flush")?;
-    all_go_on(&calls)
+    wait_listed("w1", MAGLEV, &one_drains).context("after a flush")?;
+    check_all_alive(&connections)
 }

@@ -6,13 +6,13 @@ use anyhow::{Result, ensure};
 use mesh_lab::DaemonSignal;
 
 use super::group;
-use crate::cluster::{Cluster, Ran, SOON, eventually};
+use crate::cluster::{Cluster, CommandResult, SOON, eventually};
 
-group!("jobs": both_clients_see_a_job_through, a_failed_job_is_told,
-    spent_attempts_end_the_wait, a_job_runs_by_its_schedule,
-    a_node_alone_restarts_failures_only);
+group!("jobs": both_clients_wait_for_a_job, a_failed_job_is_reported,
+    exhausted_attempts_end_the_wait, a_job_runs_by_its_schedule,
+    a_node_without_a_manager_restarts_only_failed_tasks);
 
-fn create(c: &Cluster, program: &str, flags: &str, script: &str) -> Result<Ran> {
+fn create(c: &Cluster, program: &str, flags: &str, script: &str) -> Result<CommandResult> {
     let line = format!(
         "service create --no-resolve-image --container-label mesh.runtime=process \
          --restart-delay 0s {flags} host sh -c"
@@ -20,20 +20,20 @@ fn create(c: &Cluster, program: &str, flags: &str, script: &str) -> Result<Ran> 
     c.client(program, "m1", &line.split_whitespace().chain([script]).collect::<Vec<_>>())
 }
 
-fn both_clients_see_a_job_through(c: &Cluster) -> Result<()> {
+fn both_clients_wait_for_a_job(c: &Cluster) -> Result<()> {
     let parts = "--name parts --mode replicated-job --replicas 3 --max-concurrent 2";
-    for ran in [
+    for result in [
         create(c, "docker", parts, "true")?,
         create(c, "meshctl", "--name each --mode global-job", "true")?,
         c.meshctl("m1", "service update --replicas 2 --max-concurrent 1 parts")?,
         c.docker("m1", "service update --force each")?,
     ] {
-        let said = ran.ok()?;
-        ensure!(said.contains("job complete"), "{said}");
+        let output = result.ok()?;
+        ensure!(output.contains("job complete"), "{output}");
     }
     for program in ["docker", "meshctl"] {
-        let words = ["service", "ls", "--format", "{{.Mode}} {{.Replicas}}"];
-        let listed = c.client(program, "m1", &words)?.ok()?;
+        let args = ["service", "ls", "--format", "{{.Mode}} {{.Replicas}}"];
+        let listed = c.client(program, "m1", &args)?.ok()?;
         let expected = "global job 0/0 (2/2 completed)\nreplicated job 0/1 (2/2 completed)";
         ensure!(listed.trim() == expected, "{program}: {listed}");
     }
@@ -45,18 +45,18 @@ fn both_clients_see_a_job_through(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "service update --update-delay 1s parts")?.refused(&["jobs may not have"])
 }
 
-fn spent_attempts_end_the_wait(c: &Cluster) -> Result<()> {
+fn exhausted_attempts_end_the_wait(c: &Cluster) -> Result<()> {
     let why = ["non-zero exit (3)", "not started again"];
     create(c, "meshctl", "--name spent --restart-max-attempts 1", "exit 3")?.refused(&why)?;
-    ensure!(c.tasks("spent")?.len() == 2, "it gave up before the last attempt");
+    ensure!(c.tasks("spent")?.len() == 2, "the wait ended before the last attempt");
     c.meshctl("m1", "wait service spent")?.refused(&why)
 }
 
 fn a_job_runs_by_its_schedule(c: &Cluster) -> Result<()> {
     let flags = "--name cron --mode replicated-job --label mesh.schedule=";
     create(c, "docker", &format!("{flags}often"), "true")?.refused(&["cron expression"])?;
-    let said = create(c, "meshctl", &format!("{flags}@yearly"), "true")?.ok()?;
-    ensure!(said.contains("scheduled for") && c.tasks("cron")?.is_empty(), "{said}");
+    let output = create(c, "meshctl", &format!("{flags}@yearly"), "true")?.ok()?;
+    ensure!(output.contains("scheduled for") && c.tasks("cron")?.is_empty(), "{output}");
     let often = ["service", "update", "-d", "--label-add", "mesh.schedule=* * * * * *", "cron"];
     c.client("docker", "m1", &often)?.ok()?;
     eventually("two runs", SOON, || {
@@ -66,7 +66,7 @@ fn a_job_runs_by_its_schedule(c: &Cluster) -> Result<()> {
     })
 }
 
-fn a_failed_job_is_told(c: &Cluster) -> Result<()> {
+fn a_failed_job_is_reported(c: &Cluster) -> Result<()> {
     let flags = "--name half --mode replicated-job --replicas 2 --restart-max-attempts 1 \
                  --env SLOT={{.Task.Slot}}";
     let why = ["1 of 2 tasks failed", "non-zero exit (1)"];
@@ -78,7 +78,7 @@ fn a_failed_job_is_told(c: &Cluster) -> Result<()> {
 }
 
 /// While the manager is down, slot 0 succeeds at its first start and slot 1 at its third.
-fn a_node_alone_restarts_failures_only(c: &Cluster) -> Result<()> {
+fn a_node_without_a_manager_restarts_only_failed_tasks(c: &Cluster) -> Result<()> {
     let dir = c.lab.places().state_dir("w1").with_file_name("job-marks");
     fs::create_dir_all(&dir)?;
     let flags = format!(

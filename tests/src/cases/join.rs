@@ -6,15 +6,15 @@ use anyhow::{Context, Result, ensure};
 use mesh_lab::{Role, Shape};
 
 use super::{
+    encryption::{connected, path, send_marker, tasks_on_each_node},
     group,
-    sealed::{connected, on_each, path, send_marker},
 };
 use crate::cluster::{Cluster, SOON, eventually, field, row_of};
 
-group!("join": nothing_works_before_init, wrong_tokens, another_clusters_token, join_and_leave,
-    a_manager_joins_and_leaves, the_stock_client_joins,
-    a_new_cluster_has_the_configured_pools, by_addresses_of_ipv6,
-    by_other_ports_and_another_cipher, a_cluster_on_loopback_has_one_node,
+group!("join": nothing_works_before_init, invalid_tokens_are_refused,
+    another_clusters_token_is_refused, join_and_leave, a_manager_joins_and_leaves,
+    the_stock_client_joins, a_new_cluster_has_the_configured_pools, nodes_join_over_ipv6,
+    custom_ports_and_cipher_are_used, a_cluster_on_loopback_has_one_node,
     an_address_must_lead_to_the_joiner, a_join_that_fails_late_leaves_nothing,
     a_node_behind_nat_inits_and_joins, a_node_at_home_is_outbound_only);
 
@@ -29,7 +29,7 @@ pub(super) fn token(c: &Cluster, node: &str, role: &str) -> Result<String> {
     c.meshctl(node, &format!("swarm join-token -q {role}"))?.ok()
 }
 
-pub(super) fn join(c: &Cluster, node: &str, token: &str) -> Result<crate::cluster::Ran> {
+pub(super) fn join(c: &Cluster, node: &str, token: &str) -> Result<crate::cluster::CommandResult> {
     c.meshctl(node, &format!("swarm join --token {token} 192.0.2.11:2377"))
 }
 
@@ -55,7 +55,7 @@ fn nothing_works_before_init(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "swarm leave")?.refused(&["swarm"])
 }
 
-fn wrong_tokens(c: &Cluster) -> Result<()> {
+fn invalid_tokens_are_refused(c: &Cluster) -> Result<()> {
     init(c, "m1")?;
     c.meshctl("m1", "swarm init")?.refused(&["already"])?;
     let good = token(c, "m1", "worker")?;
@@ -69,7 +69,7 @@ fn wrong_tokens(c: &Cluster) -> Result<()> {
 }
 
 /// The token pins the CA, so the joiner itself refuses the other cluster.
-fn another_clusters_token(c: &Cluster) -> Result<()> {
+fn another_clusters_token_is_refused(c: &Cluster) -> Result<()> {
     init(c, "w1")?;
     let other = token(c, "w1", "worker")?;
     leave(c, "w1")?;
@@ -125,11 +125,11 @@ fn a_manager_joins_and_leaves(c: &Cluster) -> Result<()> {
 fn the_stock_client_joins(c: &Cluster) -> Result<()> {
     let docker = |node: &str, line: &str| c.docker(node, line);
     leave_all(c)?;
-    let said = docker("m1", "swarm init --advertise-addr 192.0.2.11")?.ok()?;
-    let command = said
+    let output = docker("m1", "swarm init --advertise-addr 192.0.2.11")?.ok()?;
+    let command = output
         .lines()
         .find_map(|line| line.trim().strip_prefix("docker "))
-        .with_context(|| format!("`swarm init` prints no command to join with: {said}"))?;
+        .with_context(|| format!("`swarm init` prints no command to join with: {output}"))?;
     ensure!(command.starts_with("swarm join --token SWMTKN-1-"), "{command}");
     ensure!(docker("w1", command)?.ok()?.contains("joined a swarm as a worker"));
     eventually("w1 to be ready", SOON, || {
@@ -161,13 +161,13 @@ fn a_new_cluster_has_the_configured_pools(c: &Cluster) -> Result<()> {
     fs::write(&configured, script)?;
     c.on("m1", &["chmod", "+x", &configured.display().to_string()])?.ok()?;
     c.lab.replace_daemon("m1", &configured, &[])?;
-    let made = c.docker("m1", "swarm init --advertise-addr eth0").and_then(|init| {
+    let created = c.docker("m1", "swarm init --advertise-addr eth0").and_then(|init| {
         init.ok()?;
         c.lab.call("m1", "GET", "/networks/ingress", None)
     });
     leave_all(c)?;
     c.lab.replace_daemon("m1", &meshd, &[])?;
-    let ingress = made?;
+    let ingress = created?;
     // The gateway range takes the pool's first four subnets.
     ensure!(ingress["IPAM"]["Config"][0]["Subnet"] == "10.77.1.0/26", "{ingress}");
     Ok(())
@@ -175,7 +175,7 @@ fn a_new_cluster_has_the_configured_pools(c: &Cluster) -> Result<()> {
 
 /// IPv6 addresses in the command override the IPv4 addresses in the daemons' options. Mixing
 /// address families is refused.
-fn by_addresses_of_ipv6(c: &Cluster) -> Result<()> {
+fn nodes_join_over_ipv6(c: &Cluster) -> Result<()> {
     leave_all(c)?;
     let nodes = c.lab.nodes();
     for node in &nodes {
@@ -191,11 +191,11 @@ fn by_addresses_of_ipv6(c: &Cluster) -> Result<()> {
     };
     let advertise = format!("swarm init --advertise-addr {}", c.lab.member("m1")?.address6);
     c.meshctl("m1", &advertise)?.refused(&["--data-path-addr", "IPv6"])?;
-    let said = c.docker("m1", &format!("swarm init {}", address("m1")?))?.ok()?;
-    let command = said
+    let output = c.docker("m1", &format!("swarm init {}", address("m1")?))?.ok()?;
+    let command = output
         .lines()
         .find_map(|line| line.trim().strip_prefix("docker swarm join "))
-        .with_context(|| format!("`swarm init` prints no command to join with: {said}"))?;
+        .with_context(|| format!("`swarm init` prints no command to join with: {output}"))?;
     c.docker("w1", &format!("swarm join {command}"))?.refused(&["IPv6", "--advertise-addr"])?;
     ensure!(state(c, "w1")? == "inactive");
     c.docker("w1", &format!("swarm join {} {command}", address("w1")?))?.ok()?;
@@ -209,7 +209,7 @@ fn by_addresses_of_ipv6(c: &Cluster) -> Result<()> {
 }
 
 /// This plan's daemons receive encrypted traffic on port 4600.
-fn by_other_ports_and_another_cipher(c: &Cluster) -> Result<()> {
+fn custom_ports_and_cipher_are_used(c: &Cluster) -> Result<()> {
     leave_all(c)?;
     let init = |port: u16| {
         let address = c.lab.member("m1")?.address;
@@ -222,27 +222,27 @@ fn by_other_ports_and_another_cipher(c: &Cluster) -> Result<()> {
     }
     init(5789)?.ok()?;
     // The managers use that port among themselves too.
-    let told = c.meshctl("m1", "swarm join-token manager")?.ok()?;
-    ensure!(told.contains(" 192.0.2.11:2399"), "{told}");
-    let there = format!("--token {} 192.0.2.11:2399", token(c, "m1", "manager")?);
-    c.docker("w1", &format!("swarm join --listen-addr 0.0.0.0:2399 {there}"))?.ok()?;
+    let output = c.meshctl("m1", "swarm join-token manager")?.ok()?;
+    ensure!(output.contains(" 192.0.2.11:2399"), "{output}");
+    let join_args = format!("--token {} 192.0.2.11:2399", token(c, "m1", "manager")?);
+    c.docker("w1", &format!("swarm join --listen-addr 0.0.0.0:2399 {join_args}"))?.ok()?;
     let taken = "service create --name no --publish 2399:80 --runtime process -- true";
     eventually("w1 to know of the port", SOON, || {
         c.meshctl("w1", taken)?.refused(&["2399", "managers"])
     })?;
-    let sealed = on_each(c, "--encrypt")?;
-    let (from, _, address) = connected(c, &sealed, "m1", "w1")?;
+    let encrypted = tasks_on_each_node(c, "--encrypt")?;
+    let (from, _, address) = connected(c, &encrypted, "m1", "w1")?;
     send_marker(c, &from, &address)?;
     let path = path(c, "m1", "w1")?;
     ensure!(path["Cipher"] == "chacha20-poly1305", "{path}");
     c.empty()?;
-    let clear = on_each(c, "--encrypt=false")?;
+    let clear = tasks_on_each_node(c, "--encrypt=false")?;
     let (from, _, address) = connected(c, &clear, "m1", "w1")?;
-    let seen = c.wire()?.in_the_clear(&c.lab, || send_marker(c, &from, &address))?;
-    ensure!(seen > 0, "nothing is said in the clear");
+    let seen = c.wire()?.allow_plaintext(&c.lab, || send_marker(c, &from, &address))?;
+    ensure!(seen > 0, "no plaintext was captured");
     let sockets = c.on("w1", &["ss", "-Hltun"])?.ok()?;
     for port in [":4600 ", ":5789 ", ":2399 "] {
-        ensure!(sockets.contains(port), "nobody listens at {port}: {sockets}");
+        ensure!(sockets.contains(port), "nothing listens on {port}: {sockets}");
     }
     c.empty()?;
     leave_all(c)
@@ -250,7 +250,7 @@ fn by_other_ports_and_another_cipher(c: &Cluster) -> Result<()> {
 
 fn a_cluster_on_loopback_has_one_node(c: &Cluster) -> Result<()> {
     leave_all(c)?;
-    let tried = (|| {
+    let result = (|| {
         c.docker("m1", "swarm init --advertise-addr 127.0.0.1")?.ok()?;
         c.web("--publish 8080:80")?;
         c.shell()?;
@@ -264,8 +264,8 @@ fn a_cluster_on_loopback_has_one_node(c: &Cluster) -> Result<()> {
         serves()?;
         c.lab.restart_daemon_with("m1", &[])?;
         serves()?;
-        let told = c.meshctl("m1", "swarm join-token worker")?.ok()?;
-        ensure!(told.contains("No other node can join"), "{told}");
+        let output = c.meshctl("m1", "swarm join-token worker")?.ok()?;
+        ensure!(output.contains("No other node can join"), "{output}");
         let token = token(c, "m1", "worker")?;
         join(c, "w1", &token)?.refused(&["loopback", "--advertise-addr"])?;
         let as_printed = format!("swarm join --token {token} 127.0.0.1:2377");
@@ -275,15 +275,15 @@ fn a_cluster_on_loopback_has_one_node(c: &Cluster) -> Result<()> {
         c.meshctl("m1", &format!("swarm backup {backup}"))?.ok()?;
         leave(c, "m1")?;
         let restore = format!("swarm restore --advertise-addr 192.0.2.11 {backup}");
-        let told = c.meshctl("m1", &restore)?.ok()?;
-        ensure!(told.contains("returning"), "the restore does not list its user: {told}");
+        let output = c.meshctl("m1", &restore)?.ok()?;
+        ensure!(output.contains("returning"), "the restore does not list its user: {output}");
         join(c, "w1", &token)?.ok()?;
         eventually("the new node to serve", SOON, || {
             c.fetch("client", "http://192.0.2.21:8080/").map(drop)
         })
     })();
     leave_all(c)?;
-    tried
+    result
 }
 
 /// Returns the host names that `node ls` lists.
@@ -301,12 +301,12 @@ pub(super) fn with_a_node(
     leave_all(c)?;
     c.lab.add_shaped_node(Role::Worker, shape, Vec::new())?;
     // Add the node's log to the error now, because removing the node deletes the log.
-    let tried = case().map_err(|error| {
+    let result = case().map_err(|error| {
         let log = fs::read_to_string(c.lab.places().log("w2")).unwrap_or_default();
         anyhow::anyhow!("{error:#}\nthe log of w2:\n{log}")
     });
     let removed = leave(c, "w2").and(leave_all(c)).and_then(|()| c.lab.remove_node("w2"));
-    tried.and(removed)
+    result.and(removed)
 }
 
 fn an_address_must_lead_to_the_joiner(c: &Cluster) -> Result<()> {
@@ -333,8 +333,8 @@ fn an_address_must_lead_to_the_joiner(c: &Cluster) -> Result<()> {
 /// or the resolver, which starts after the packet process, cannot create its directory.
 fn a_join_that_fails_late_leaves_nothing(c: &Cluster) -> Result<()> {
     init(c, "m1")?;
-    let look = "ip -brief link; nft list tables; ss -Hlntux | awk '{print $1, $5}' | sort";
-    let machine = || c.on("w1", &["sh", "-c", look])?.ok();
+    let script = "ip -brief link; nft list tables; ss -Hlntux | awk '{print $1, $5}' | sort";
+    let machine = || c.on("w1", &["sh", "-c", script])?.ok();
     let dir = c.lab.places().state_dir("w1");
     let fails = |role: &str, word: &str| {
         let before = machine()?;
@@ -363,18 +363,18 @@ fn a_join_that_fails_late_leaves_nothing(c: &Cluster) -> Result<()> {
 
 fn a_node_behind_nat_inits_and_joins(c: &Cluster) -> Result<()> {
     with_a_node(c, &Shape::Nat(None), || {
-        let made = c.meshctl("w2", "swarm init --advertise-addr 192.0.2.22")?;
-        ensure!(made.stderr.contains("public address of 172.20.22.5"), "{made:?}");
-        let said = made.ok()?;
-        let command = said.lines().find_map(|line| line.trim().strip_prefix("meshctl "));
+        let created = c.meshctl("w2", "swarm init --advertise-addr 192.0.2.22")?;
+        ensure!(created.stderr.contains("public address of 172.20.22.5"), "{created:?}");
+        let output = created.ok()?;
+        let command = output.lines().find_map(|line| line.trim().strip_prefix("meshctl "));
         c.meshctl("w1", command.context("no command to join with")?)?.ok()?;
         c.wait_node("w2", "w1", "Ready")?;
         leave(c, "w1")?;
         leave(c, "w2")?;
 
         init(c, "m1")?;
-        let said = join(c, "w2", &token(c, "m1", "manager")?)?.ok()?;
-        ensure!(said.contains("reach 172.20.22.5 at 192.0.2.22"), "{said}");
+        let output = join(c, "w2", &token(c, "m1", "manager")?)?.ok()?;
+        ensure!(output.contains("reach 172.20.22.5 at 192.0.2.22"), "{output}");
         c.wait_node("m1", "w2", "Reachable")?;
         c.lab.restart_daemon_with("w2", &[])?;
         c.wait_node("w2", "w2", "1:1")
@@ -386,12 +386,15 @@ fn a_node_at_home_is_outbound_only(c: &Cluster) -> Result<()> {
         init(c, "m1")?;
         join(c, "w2", &token(c, "m1", "manager")?)?.refused(&["manager", "workers' token"])?;
         ensure!(names(c, "m1")? == ["m1"] && state(c, "w2")? == "inactive");
-        let said = join(c, "w2", &token(c, "m1", "worker")?)?.ok()?;
-        ensure!(said.contains("outbound-only") && said.contains("7946"), "{said}");
+        let output = join(c, "w2", &token(c, "m1", "worker")?)?.ok()?;
+        ensure!(output.contains("outbound-only") && output.contains("7946"), "{output}");
         c.wait_node("m1", "w2", "Ready")?;
         c.wait_node("m1", "w2", "outbound-only")?;
-        let shown = c.meshctl("m1", "node inspect --pretty w2")?.ok()?;
-        ensure!(shown.contains("192.0.2.22") && shown.contains("192.168.1.5"), "{shown}");
+        let inspected = c.meshctl("m1", "node inspect --pretty w2")?.ok()?;
+        ensure!(
+            inspected.contains("192.0.2.22") && inspected.contains("192.168.1.5"),
+            "{inspected}"
+        );
         c.meshctl("m1", "node promote w2")?.refused(&["outbound-only"])
     })
 }

@@ -13,14 +13,14 @@ group!("jumbo": tasks_have_the_underlays_mtu, requests_and_answers_pass);
 fn tasks_have_the_underlays_mtu(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.service("--name each --mode global --network app", "sleep infinity")?;
-    let whole = c.mtu();
+    let full_mtu = c.mtu();
     let tasks = c.wait_running("each", c.lab.nodes().len())?;
     for task in &tasks {
         // No port is published, so traffic on `gw0` never enters an encrypted tunnel and needs no
         // room for its overhead.
-        for (link, whole) in [("eth0", whole), ("gw0", c.lab.topology().mtu - 50)] {
+        for (link, full_mtu) in [("eth0", full_mtu), ("gw0", c.lab.topology().mtu - 50)] {
             let mtu = c.task_sh(&task.id, &format!("cat /sys/class/net/{link}/mtu"))?;
-            ensure!(mtu == whole.to_string(), "{link} of {} has an MTU of {mtu}", task.name);
+            ensure!(mtu == full_mtu.to_string(), "{link} of {} has an MTU of {mtu}", task.name);
         }
     }
     let [from, to] = &tasks[..] else { anyhow::bail!("not two tasks: {tasks:?}") };
@@ -29,8 +29,8 @@ fn tasks_have_the_underlays_mtu(c: &Cluster) -> Result<()> {
         let size = (size - 28).to_string();
         c.in_task(&from.id, &["ping", "-c1", "-W1", "-M", "do", "-s", &size, address])
     };
-    eventually("a packet that fits to pass", SOON, || ping(whole)?.ok())?;
-    ensure!(ping(whole + 1)?.status != 0, "a packet that is too large passes");
+    eventually("a packet that fits to pass", SOON, || ping(full_mtu)?.ok())?;
+    ensure!(ping(full_mtu + 1)?.status != 0, "a packet that is too large passes");
     Ok(())
 }
 
@@ -41,7 +41,7 @@ fn requests_and_answers_pass(c: &Cluster) -> Result<()> {
         let length = eventually("20 MB through the VIP", SOON, || {
             c.task_sh("shell.1", "curl -s --max-time 10 'http://web/?size=20MB' | wc -c")
         })?;
-        ensure!(length.parse::<u64>().is_ok_and(|n| n >= 20_000_000), "{length} bytes came");
+        ensure!(length.parse::<u64>().is_ok_and(|n| n >= 20_000_000), "received {length} bytes");
     }
     for node in c.lab.nodes() {
         let script = format!(

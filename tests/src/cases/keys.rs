@@ -6,11 +6,11 @@ use mesh_lab::DaemonSignal;
 use super::group;
 use crate::cluster::{Cluster, SOON, WHOAMI, eventually, list};
 
-group!("keys": another_root_takes_its_place, a_rotation_outlives_its_leader,
-    who_was_away_is_shut_out_and_told, the_key_of_gossip_is_replaced);
+group!("keys": the_root_certificate_is_rotated, a_rotation_outlives_its_leader,
+    a_node_that_missed_a_rotation_is_rejected_and_logs_why, the_gossip_key_is_rotated);
 
 /// The node that misses a rotation and has to join again.
-const AWAY: &str = "w2";
+const ABSENT: &str = "w2";
 
 /// Starts a task on every node, all on one network, and returns their ids.
 fn tasks(c: &Cluster) -> Result<Vec<String>> {
@@ -26,10 +26,10 @@ fn ids(c: &Cluster, count: usize) -> Result<Vec<String>> {
 }
 
 /// Checks that no task was replaced, and that every task can reach every other.
-fn untouched(c: &Cluster, before: &[String]) -> Result<()> {
+fn check_untouched(c: &Cluster, before: &[String]) -> Result<()> {
     let tasks = c.wait_running("each", before.len())?;
     for from in &tasks {
-        ensure!(before.contains(&from.id), "{} is not of before", from.name);
+        ensure!(before.contains(&from.id), "{} was replaced", from.name);
         for to in &tasks {
             let address = to.addresses.get("app").context("no address")?;
             c.in_task(&from.id, &["ping", "-c1", "-W2", address])?.ok()?;
@@ -38,17 +38,17 @@ fn untouched(c: &Cluster, before: &[String]) -> Result<()> {
     Ok(())
 }
 
-fn root(c: &Cluster, ask: &str) -> Result<String> {
-    c.meshctl(ask, "swarm ca")?.ok()
+fn root(c: &Cluster, via: &str) -> Result<String> {
+    c.meshctl(via, "swarm ca")?.ok()
 }
 
-fn token(c: &Cluster, ask: &str) -> Result<String> {
-    c.meshctl(ask, "swarm join-token -q worker")?.ok()
+fn token(c: &Cluster, via: &str) -> Result<String> {
+    c.meshctl(via, "swarm join-token -q worker")?.ok()
 }
 
 /// Waits until `nodes` trust only the current root, according to both their files and `node ls`.
-fn all_trust(c: &Cluster, ask: &str, nodes: &[&str]) -> Result<()> {
-    let root = root(c, ask)?;
+fn wait_all_trust(c: &Cluster, via: &str, nodes: &[&str]) -> Result<()> {
+    let root = root(c, via)?;
     for node in nodes {
         let file = c.lab.places().state_dir(node).join("identity/ca.pem");
         eventually(&format!("{node} to trust the new root alone"), SOON, || {
@@ -57,17 +57,17 @@ fn all_trust(c: &Cluster, ask: &str, nodes: &[&str]) -> Result<()> {
             Ok(())
         })?;
     }
-    eventually("the managers to have heard of that", SOON, || {
-        let listed = c.meshctl(ask, "node ls --format {{.TLSStatus}}")?.ok()?;
+    eventually("the managers to list the nodes as Ready", SOON, || {
+        let listed = c.meshctl(via, "node ls --format {{.TLSStatus}}")?.ok()?;
         ensure!(listed.lines().filter(|word| *word == "Ready").count() == nodes.len(), "{listed}");
         Ok(())
     })
 }
 
-fn finished(c: &Cluster, ask: &str) -> Result<()> {
+fn wait_rotated(c: &Cluster, via: &str) -> Result<()> {
     eventually("the old root to be dropped", SOON, || {
-        let swarm = c.lab.call(ask, "GET", "/swarm", None)?;
-        ensure!(swarm["RootRotationInProgress"] == false, "it is still on its way");
+        let swarm = c.lab.call(via, "GET", "/swarm", None)?;
+        ensure!(swarm["RootRotationInProgress"] == false, "the rotation is still in progress");
         Ok(())
     })
 }
@@ -75,19 +75,19 @@ fn finished(c: &Cluster, ask: &str) -> Result<()> {
 const ALL: [&str; 5] = ["m1", "m2", "m3", "w1", "w2"];
 
 /// The stock CLI shows the rotation's progress, and returns when the rotation is complete.
-fn another_root_takes_its_place(c: &Cluster) -> Result<()> {
+fn the_root_certificate_is_rotated(c: &Cluster) -> Result<()> {
     let before = tasks(c)?;
     let (old_root, old_token) = (root(c, "m1")?, token(c, "m1")?);
-    let shown = c.docker("m1", "swarm ca --rotate")?.ok()?;
+    let output = c.docker("m1", "swarm ca --rotate")?.ok()?;
     let new_root = root(c, "m2")?;
-    ensure!(new_root != old_root, "the root is the old one");
-    ensure!(shown.contains(new_root.trim()), "{shown}");
-    all_trust(c, "m1", &ALL)?;
-    ensure!(token(c, "m1")? != old_token, "the join token is the old one");
+    ensure!(new_root != old_root, "the root did not change");
+    ensure!(output.contains(new_root.trim()), "{output}");
+    wait_all_trust(c, "m1", &ALL)?;
+    ensure!(token(c, "m1")? != old_token, "the join token did not change");
     for node in ALL {
         c.wait_node("m1", node, "Ready")?;
     }
-    untouched(c, &before)?;
+    check_untouched(c, &before)?;
     // Rotate again with `meshctl`, this time to a root that the operator supplies.
     let file = |name| c.lab.places().state_dir("m3").join(name).display().to_string();
     let (cert, key) = (file("own.crt"), file("own.key"));
@@ -96,11 +96,14 @@ fn another_root_takes_its_place(c: &Cluster) -> Result<()> {
     c.on("m3", &make)?.ok()?;
     let rotate = format!("swarm ca --rotate --ca-cert {cert} --ca-key");
     c.docker("m3", &format!("{rotate} {}", file("identity/key.pem")))?.refused(&["not the key"])?;
-    let shown = c.meshctl("m3", &format!("{rotate} {key}"))?.ok()?;
-    ensure!(shown.contains("5 of 5 nodes") && shown.contains("old one is dropped"), "{shown}");
-    ensure!(root(c, "m1")? == std::fs::read_to_string(cert)?.trim(), "the root is another one");
-    all_trust(c, "m1", &ALL)?;
-    untouched(c, &before)
+    let output = c.meshctl("m3", &format!("{rotate} {key}"))?.ok()?;
+    ensure!(output.contains("5 of 5 nodes") && output.contains("old one is dropped"), "{output}");
+    ensure!(
+        root(c, "m1")? == std::fs::read_to_string(cert)?.trim(),
+        "the root is not the supplied certificate"
+    );
+    wait_all_trust(c, "m1", &ALL)?;
+    check_untouched(c, &before)
 }
 
 /// The next leader continues the rotation.
@@ -108,90 +111,90 @@ fn a_rotation_outlives_its_leader(c: &Cluster) -> Result<()> {
     let before = tasks(c)?;
     let old_root = root(c, "m1")?;
     let leader = c.leader("m1")?;
-    let other = ALL.into_iter().find(|node| *node != leader).context("no other")?;
+    let other = ALL.into_iter().find(|node| *node != leader).context("no other manager")?;
     c.meshctl(&leader, "swarm ca --rotate --detach")?.ok()?;
     c.lab.end_daemon(&leader, DaemonSignal::Kill)?;
     // The rotation waits for the killed daemon, which takes part once it is back.
     let led = eventually("another leader", SOON, || {
         let now = c.leader(other)?;
-        ensure!(now != leader, "it is still {now}");
+        ensure!(now != leader, "the leader is still {now}");
         Ok(())
     });
     c.lab.start(&leader)?;
     led?;
-    finished(c, other)?;
-    ensure!(root(c, other)? != old_root, "the root is the old one");
-    all_trust(c, other, &ALL)?;
-    untouched(c, &before)
+    wait_rotated(c, other)?;
+    ensure!(root(c, other)? != old_root, "the root did not change");
+    wait_all_trust(c, other, &ALL)?;
+    check_untouched(c, &before)
 }
 
 /// A certificate signed by the old root is rejected once that root is dropped.
-fn who_was_away_is_shut_out_and_told(c: &Cluster) -> Result<()> {
+fn a_node_that_missed_a_rotation_is_rejected_and_logs_why(c: &Cluster) -> Result<()> {
     let before = tasks(c)?;
     let old_token = token(c, "m1")?;
-    c.lab.end_daemon(AWAY, DaemonSignal::Kill)?;
-    let tried = shut_out(c, &before);
+    c.lab.end_daemon(ABSENT, DaemonSignal::Kill)?;
+    let result = shut_out(c, &before);
     // Rejoin the node for the next case, whether or not this case passed.
-    c.lab.start(AWAY)?;
-    c.meshctl(AWAY, "swarm leave --force")?.ok()?;
-    let wrong = c.meshctl(AWAY, &format!("swarm join --token {old_token} 192.0.2.11:2377"))?;
+    c.lab.start(ABSENT)?;
+    c.meshctl(ABSENT, "swarm leave --force")?.ok()?;
+    let wrong = c.meshctl(ABSENT, &format!("swarm join --token {old_token} 192.0.2.11:2377"))?;
     let joined = token(c, "m1").and_then(|token| {
-        c.meshctl(AWAY, &format!("swarm join --token {token} 192.0.2.11:2377"))?.ok()
+        c.meshctl(ABSENT, &format!("swarm join --token {token} 192.0.2.11:2377"))?.ok()
     });
-    tried?;
+    result?;
     wrong.refused(&["does not match the token"])?;
     joined?;
-    c.wait_node("m1", AWAY, "Ready")?;
-    all_trust(c, "m1", &ALL)
+    c.wait_node("m1", ABSENT, "Ready")?;
+    wait_all_trust(c, "m1", &ALL)
 }
 
 fn shut_out(c: &Cluster, before: &[String]) -> Result<()> {
-    c.wait_away("m1", AWAY)?;
+    c.wait_disconnected("m1", ABSENT)?;
     c.meshctl("m1", "swarm ca --rotate --detach")?.ok()?;
     eventually("all others to have certificates of the new root", SOON, || {
         let swarm = c.lab.call("m1", "GET", "/swarm", None)?;
         let nodes = c.lab.call("m1", "GET", "/nodes", None)?;
-        let key = |of: &serde_json::Value| of["CertIssuerPublicKey"].clone();
+        let key = |info: &serde_json::Value| info["CertIssuerPublicKey"].clone();
         let wanted = key(&swarm["TLSInfo"]);
         let have = list(&nodes).iter().filter(|n| key(&n["Description"]["TLSInfo"]) == wanted);
         ensure!(have.count() == 4, "{nodes}");
-        ensure!(swarm["RootRotationInProgress"] == true, "nobody waits for {AWAY}");
+        ensure!(swarm["RootRotationInProgress"] == true, "the rotation does not wait for {ABSENT}");
         Ok(())
     })?;
     // An operator can end the wait by removing the missing node.
-    c.meshctl("m1", &format!("node rm --force {AWAY}"))?.ok()?;
-    finished(c, "m1")?;
-    all_trust(c, "m1", &ALL[..4])?;
+    c.meshctl("m1", &format!("node rm --force {ABSENT}"))?.ok()?;
+    wait_rotated(c, "m1")?;
+    wait_all_trust(c, "m1", &ALL[..4])?;
     let refused = |node: &str| c.counter(node, "rpc_handshakes_refused");
     let counted = refused("m1")? + refused("m2")? + refused("m3")?;
-    let log = c.lab.places().log(AWAY);
-    let told = || -> Result<usize> {
+    let log = c.lab.places().log(ABSENT);
+    let count_warnings = || -> Result<usize> {
         let text = std::fs::read_to_string(&log)?;
         Ok(text.matches("trust different root certificates").count())
     };
-    let said = told()?;
-    c.lab.start(AWAY)?;
-    eventually("the node to be told", SOON, || {
-        ensure!(told()? > said, "its log says nothing of the root");
+    let warnings_before = count_warnings()?;
+    c.lab.start(ABSENT)?;
+    eventually("the node to log the cause", SOON, || {
+        ensure!(count_warnings()? > warnings_before, "its log does not mention the root");
         Ok(())
     })?;
     let now = refused("m1")? + refused("m2")? + refused("m3")?;
     ensure!(now > counted, "no handshake was counted as refused");
     // The other nodes' tasks are not affected.
     let others: Vec<_> = ids(c, 4)?;
-    ensure!(others.iter().all(|id| before.contains(id)), "tasks of others have ended");
-    untouched(c, &others)
+    ensure!(others.iter().all(|id| before.contains(id)), "tasks on other nodes were replaced");
+    check_untouched(c, &others)
 }
 
-fn the_key_of_gossip_is_replaced(c: &Cluster) -> Result<()> {
+fn the_gossip_key_is_rotated(c: &Cluster) -> Result<()> {
     let before = tasks(c)?;
     let file = |node: &str| -> Result<serde_json::Value> {
         let path = c.lab.places().state_dir(node).join("member.json");
         Ok(serde_json::from_str(&std::fs::read_to_string(path)?)?)
     };
     let old = file("w1")?["gossip_key"].clone();
-    let shown = c.meshctl("m2", "swarm rotate-gossip-key")?.ok()?;
-    ensure!(shown.contains("is in use; the one before is dropped"), "{shown}");
+    let output = c.meshctl("m2", "swarm rotate-gossip-key")?.ok()?;
+    ensure!(output.contains("is in use; the previous key is dropped"), "{output}");
     for node in ALL {
         eventually(&format!("{node} to hold the new key alone"), SOON, || {
             let held = file(node)?;
@@ -202,5 +205,5 @@ fn the_key_of_gossip_is_replaced(c: &Cluster) -> Result<()> {
         })?;
         c.wait_node("m1", node, "Ready")?;
     }
-    untouched(c, &before)
+    check_untouched(c, &before)
 }

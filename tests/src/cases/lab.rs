@@ -22,24 +22,24 @@ use crate::{
     load::{Load, Outcome, RATE},
 };
 
-group!("lab": ps_as_the_contract_says, exec_is_the_command, env_points_at_the_node, links_are_cut,
-    daemons_and_machines_end_and_return, the_world_outside, a_taken_name_is_refused,
-    without_root_nothing_changes, nothing_is_left, killed_half_way,
-    partitions_cut_one_way_and_both, links_lose_and_are_slow, a_capture_holds_what_was_sent,
-    nodes_come_and_go,
-    a_load_is_the_clients_and_tells_what_failed);
+group!("lab": ps_prints_the_documented_fields, exec_passes_stdin_status_and_signals,
+    env_points_at_the_node, links_are_cut, daemons_and_machines_end_and_return,
+    the_client_serves_dns_and_http, a_taken_name_is_refused, without_root_nothing_changes,
+    down_leaves_nothing, down_cleans_up_after_a_killed_up, partitions_cut_one_way_and_both,
+    links_can_be_impaired, a_capture_holds_what_was_sent, nodes_come_and_go,
+    the_load_generator_reports_failures);
 
-fn lab_command(c: &Cluster, line: &str) -> Result<crate::cluster::Ran> {
+fn lab_command(c: &Cluster, line: &str) -> Result<crate::cluster::CommandResult> {
     c.meshctl("m1", &format!("lab --name {} {line}", c.lab.name()))
 }
 
 /// Returns a name for an extra lab, derived from this lab's name so that it cannot collide with the
 /// labs of other runs on the machine.
-fn beside(c: &Cluster, what: &str) -> String {
+fn extra_lab_name(c: &Cluster, what: &str) -> String {
     format!("{}-{what}", c.lab.name())
 }
 
-fn ps_as_the_contract_says(c: &Cluster) -> Result<()> {
+fn ps_prints_the_documented_fields(c: &Cluster) -> Result<()> {
     let rows = lab_command(c, "ps --format json")?.ok()?;
     let rows: Value = serde_json::from_str(&rows).context("ps prints JSON")?;
     let name = c.lab.name();
@@ -71,13 +71,13 @@ fn ps_as_the_contract_says(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn exec_is_the_command(c: &Cluster) -> Result<()> {
+fn exec_passes_stdin_status_and_signals(c: &Cluster) -> Result<()> {
     let socket = c.lab.places().socket("m1");
-    let said = c.on("m1", &["sh", "-c", "hostname; echo $MESH_HOST $DOCKER_HOST"])?.ok()?;
+    let output = c.on("m1", &["sh", "-c", "hostname; echo $MESH_HOST $DOCKER_HOST"])?.ok()?;
     let host = format!("unix://{}", socket.display());
-    ensure!(said == format!("m1\n{host} {host}"), "{said:?}");
-    let said = c.on("client", &["sh", "-c", "hostname; echo [$MESH_HOST$DOCKER_HOST]"])?.ok()?;
-    ensure!(said == "client\n[]", "{said:?}");
+    ensure!(output == format!("m1\n{host} {host}"), "{output:?}");
+    let output = c.on("client", &["sh", "-c", "hostname; echo [$MESH_HOST$DOCKER_HOST]"])?.ok()?;
+    ensure!(output == "client\n[]", "{output:?}");
     let echo = run(c.lab.exec("router", &["cat"]), b"through stdin")?.ok()?;
     ensure!(echo == "through stdin", "{echo:?}");
     ensure!(c.on("m1", &["sh", "-c", "exit 42"])?.status == 42);
@@ -105,15 +105,15 @@ fn shell(script: &str) -> Command {
 
 fn env_points_at_the_node(c: &Cluster) -> Result<()> {
     let socket = c.lab.places().socket("w1");
-    let said = lab_command(c, "env w1")?.ok()?;
+    let output = lab_command(c, "env w1")?.ok()?;
     let line = |name: &str| format!("export {name}=unix://{}", socket.display());
     let hosts = format!("{}\n{}", line("MESH_HOST"), line("DOCKER_HOST"));
-    ensure!(said == format!("{hosts}\nexport MESH_LAB={}", c.lab.name()), "{said:?}");
+    ensure!(output == format!("{hosts}\nexport MESH_LAB={}", c.lab.name()), "{output:?}");
     // After the `eval`, later commands in the same shell use this lab too.
     let mut chosen = Command::new("sh");
     chosen.args(["-c", r#"eval "$("$0" lab env w1 --name "$1")" && "$0" lab env w1"#]);
     chosen.arg(c.lab.meshctl()).arg(c.lab.name().as_str());
-    ensure!(run(chosen, b"")?.ok()? == said, "another lab is chosen");
+    ensure!(run(chosen, b"")?.ok()? == output, "another lab is chosen");
     // An empty variable selects no lab, so the default lab is used.
     let mut none = Command::new(c.lab.meshctl());
     none.args(["lab", "env", "nosuch"]).env("MESH_LAB", "");
@@ -149,21 +149,21 @@ fn daemons_and_machines_end_and_return(c: &Cluster) -> Result<()> {
         lab_command(c, &format!("node w1 {action}"))?.ok()?;
         ensure!(state_of(c, "w1") == Some(state), "after {action}: {:?}", state_of(c, "w1"));
         if state == NodeState::Crashed {
-            ensure!(c.lab.places().state_dir("w1").exists(), "a crash took the state directory");
+            ensure!(c.lab.places().state_dir("w1").exists(), "a crash removed the state directory");
             ensure!(!c.lab.places().cgroup_of("w1").exists(), "a crash left the cgroup");
         }
     }
     c.on("m1", &["ping", "-c1", "-W2", "192.0.2.21"])?.ok()?;
     // The router's MACs must not change, or its neighbours' ARP entries would become stale.
     let router = c.on("router", &["ip", "-brief", "link", "show", "type", "bridge"])?.ok()?;
-    for card in ["ee:00:c0:00:02:01", "ee:00:cb:00:71:01"] {
-        ensure!(router.contains(card), "the router has no {card}: {router}");
+    for mac in ["ee:00:c0:00:02:01", "ee:00:cb:00:71:01"] {
+        ensure!(router.contains(mac), "the router has no {mac}: {router}");
     }
     lab_command(c, "node client stop")?.refused(&["client"])
 }
 
-fn the_world_outside(c: &Cluster) -> Result<()> {
-    let dig = |words: &[&str]| c.on("m1", &[&["dig", "+short"], words].concat())?.ok();
+fn the_client_serves_dns_and_http(c: &Cluster) -> Result<()> {
+    let dig = |args: &[&str]| c.on("m1", &[&["dig", "+short"], args].concat())?.ok();
     ensure!(dig(&["www.example.test"])? == "198.51.100.7");
     ensure!(dig(&["-t", "AAAA", "www.example.test"])? == "2001:db8:2::7");
     ensure!(dig(&["many.example.test"])?.lines().count() == 40, "a truncated answer goes by TCP");
@@ -180,7 +180,7 @@ fn the_world_outside(c: &Cluster) -> Result<()> {
 fn a_taken_name_is_refused(c: &Cluster) -> Result<()> {
     lab_command(c, "up --no-cluster")?.refused(&["exists already", "down"])?;
     c.meshctl("m1", "lab --name No! up")?.refused(&["name"])?;
-    let none = beside(c, "none");
+    let none = extra_lab_name(c, "none");
     c.meshctl("m1", &format!("lab --name {none} ps"))?.refused(&[&none, "up"])?;
     for flags in ["--families ipv6 --underlay ipv4", "--families ipv6 --registry"] {
         c.meshctl("m1", &format!("lab --name {none} up {flags}"))?.refused(&["--families"])?;
@@ -190,21 +190,21 @@ fn a_taken_name_is_refused(c: &Cluster) -> Result<()> {
 
 fn without_root_nothing_changes(c: &Cluster) -> Result<()> {
     // Run a copy of the binary, because other users may have no access to the build directory.
-    let name = beside(c, "nobody");
+    let name = extra_lab_name(c, "nobody");
     let copy = std::env::temp_dir().join(format!("{name}-meshctl"));
     fs::copy(c.lab.meshctl(), &copy).context("copy meshctl")?;
     let mut up = Command::new(&copy);
     up.args(["lab", "up", "--name", &name]).uid(65534).gid(65534);
-    let ran = run(up, b"");
+    let result = run(up, b"");
     fs::remove_file(copy).context("remove the copy")?;
-    ran?.refused(&["root", "nothing was changed"])?;
+    result?.refused(&["root", "nothing was changed"])?;
     ensure!(!Path::new("/run/mesh-lab").join(&name).exists());
     ensure!(!Path::new("/var/lib/mesh-lab").join(&name).exists());
     Ok(())
 }
 
 /// Lists everything that a lab of this name has left on the host.
-fn traces(name: &str) -> Result<Vec<String>> {
+fn leftovers(name: &str) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for root in [
         "/run/mesh-lab",
@@ -237,8 +237,8 @@ fn traces(name: &str) -> Result<Vec<String>> {
 fn bpf_of(name: &str) -> Result<(Vec<u64>, Vec<u64>)> {
     let pins = run(shell(&format!("find /sys/fs/bpf/mesh/{name} -path '*/maps/*' -type f")), b"")?;
     let id = |pin: &str| -> Result<u64> {
-        let shown = run(shell(&format!("bpftool -j map show pinned {pin}")), b"")?.ok()?;
-        serde_json::from_str::<Value>(&shown)?["id"].as_u64().context("a map without id")
+        let output = run(shell(&format!("bpftool -j map show pinned {pin}")), b"")?.ok()?;
+        serde_json::from_str::<Value>(&output)?["id"].as_u64().context("a map without id")
     };
     let maps = pins.ok()?.lines().map(id).collect::<Result<Vec<_>>>()?;
     let all: Value = serde_json::from_str(&run(shell("bpftool -j prog show"), b"")?.ok()?)?;
@@ -249,12 +249,12 @@ fn bpf_of(name: &str) -> Result<(Vec<u64>, Vec<u64>)> {
     Ok((maps, programs))
 }
 
-fn nothing_is_left(c: &Cluster) -> Result<()> {
-    let name = &beside(c, "leaves");
+fn down_leaves_nothing(c: &Cluster) -> Result<()> {
+    let name = &extra_lab_name(c, "leaves");
     let links = run(shell("ip -br link | cut -d' ' -f1"), b"")?.ok()?;
     let lab = |line: &str| c.meshctl("m1", &format!("lab --name {name} {line}"));
     lab("up --managers 1 --workers 1 --shape m1=vpn,w1=home")?.ok()?;
-    ensure!(!traces(name)?.is_empty(), "the search finds nothing even of a lab that is up");
+    ensure!(!leftovers(name)?.is_empty(), "the search finds nothing, although the lab is up");
     // `lab down` must also kill a command that has detached into its own session.
     let mut stray = Command::new(c.lab.meshctl());
     stray.args(["lab", "--name", name, "exec", "w1", "--", "sh", "-c"]);
@@ -271,14 +271,14 @@ fn nothing_is_left(c: &Cluster) -> Result<()> {
     let (maps, programs) = bpf_of(name)?;
     ensure!(maps.len() >= 2 && programs.len() >= 4, "maps {maps:?}, programs {programs:?}");
     lab("down")?.ok()?;
-    let left = traces(name)?;
+    let left = leftovers(name)?;
     ensure!(left.is_empty(), "left over: {left:?}");
     // The kernel frees programs and maps only after a grace period.
     eventually("the kernel to have freed programs and maps", SOON, || {
         for (kind, ids) in [("map", &maps), ("prog", &programs)] {
             for id in ids {
-                let shown = run(shell(&format!("bpftool {kind} show id {id}")), b"")?;
-                ensure!(shown.status != 0, "{kind} {id} is left: {}", shown.stdout.trim());
+                let output = run(shell(&format!("bpftool {kind} show id {id}")), b"")?;
+                ensure!(output.status != 0, "{kind} {id} is left: {}", output.stdout.trim());
             }
         }
         Ok(())
@@ -290,8 +290,8 @@ fn nothing_is_left(c: &Cluster) -> Result<()> {
 }
 
 /// Kills `lab up` after delays that cover its whole run. `down` must clean up each time.
-fn killed_half_way(c: &Cluster) -> Result<()> {
-    let name: LabName = beside(c, "killed").parse()?;
+fn down_cleans_up_after_a_killed_up(c: &Cluster) -> Result<()> {
+    let name: LabName = extra_lab_name(c, "killed").parse()?;
     for milliseconds in [3, 8, 15, 25, 40, 70, 150, 400] {
         let mut up = Command::new(c.lab.meshctl());
         up.args(["lab", "up", "--managers", "1", "--workers", "1", "--name", name.as_str()]);
@@ -303,7 +303,7 @@ fn killed_half_way(c: &Cluster) -> Result<()> {
         mesh_lab::down(&name)?;
         // A machine's init process that had not joined its cgroup yet exits by itself.
         eventually("nothing to be left", SOON, || {
-            let left = traces(name.as_str())?;
+            let left = leftovers(name.as_str())?;
             ensure!(left.is_empty(), "killed after {milliseconds} ms it left {left:?}");
             Ok(())
         })?;
@@ -312,7 +312,7 @@ fn killed_half_way(c: &Cluster) -> Result<()> {
 }
 
 /// Sends `count` datagrams over the underlay from `from` to `to`, and returns how many arrive.
-fn arriving(c: &Cluster, from: &str, to: &str, count: usize) -> Result<usize> {
+fn count_delivered(c: &Cluster, from: &str, to: &str, count: usize) -> Result<usize> {
     const PORT: u16 = 9999;
     let address = c.lab.member(to)?.address;
     let socket = c.lab.inside(to, || {
@@ -345,15 +345,15 @@ fn arriving(c: &Cluster, from: &str, to: &str, count: usize) -> Result<usize> {
 fn partitions_cut_one_way_and_both(c: &Cluster) -> Result<()> {
     // Resolve the neighbours first, so that the partition drops datagrams and not ARP requests.
     let all = |from: &str, to: &str| -> Result<()> {
-        eventually(&format!("{to} to hear {from}"), SOON, || {
-            let came = arriving(c, from, to, 5)?;
-            ensure!(came == 5, "{came} of 5 datagrams from {from} to {to}");
+        eventually(&format!("{to} to receive from {from}"), SOON, || {
+            let received = count_delivered(c, from, to, 5)?;
+            ensure!(received == 5, "{received} of 5 datagrams from {from} to {to}");
             Ok(())
         })
     };
     let none = |from: &str, to: &str| -> Result<()> {
-        let came = arriving(c, from, to, 5)?;
-        ensure!(came == 0, "{came} of 5 datagrams from {from} to {to}, which are apart");
+        let received = count_delivered(c, from, to, 5)?;
+        ensure!(received == 0, "{received} of 5 datagrams from {from} to {to}, which are apart");
         Ok(())
     };
     all("m1", "w1")?;
@@ -366,7 +366,7 @@ fn partitions_cut_one_way_and_both(c: &Cluster) -> Result<()> {
     none("m1", "w1")?;
     none("w1", "m1")?;
     let arp = c.on("m1", &["sh", "-c", "ip neigh flush dev eth0; ping -c1 -W1 192.0.2.21"])?;
-    ensure!(arp.status != 0, "m1 pings w1, which is apart");
+    ensure!(arp.status != 0, "m1 reaches w1 across the partition");
     for node in ["m1", "w1"] {
         all("client", node)?;
         all(node, "client")?;
@@ -399,7 +399,7 @@ fn link(c: &Cluster) -> Result<String> {
 }
 
 /// Returns how long it takes to transfer one megabyte over TCP.
-fn megabyte(c: &Cluster, from: &str, to: &str) -> Result<Duration> {
+fn time_megabyte(c: &Cluster, from: &str, to: &str) -> Result<Duration> {
     const BYTES: usize = 1_000_000;
     let address = c.lab.member(from)?.address;
     let listener = c.lab.inside(from, || Ok(TcpListener::bind((address, 9998))?))?;
@@ -414,24 +414,27 @@ fn megabyte(c: &Cluster, from: &str, to: &str) -> Result<Duration> {
     stream.read_to_end(&mut bytes).context("receive")?;
     let took = begin.elapsed();
     sender.join().map_err(|_| anyhow!("the sender panicked"))??;
-    ensure!(bytes.len() == BYTES, "{} bytes came", bytes.len());
+    ensure!(bytes.len() == BYTES, "received {} bytes", bytes.len());
     Ok(took)
 }
 
-fn links_lose_and_are_slow(c: &Cluster) -> Result<()> {
+fn links_can_be_impaired(c: &Cluster) -> Result<()> {
     const SENT: usize = 2000;
     let before = link(c)?;
     lab_command(c, "link w1 impair --loss 20%")?.ok()?;
     let impaired = link(c)?;
-    ensure!(impaired.contains("gso_max_segs 1 "), "packets go together: {impaired}");
+    ensure!(impaired.contains("gso_max_segs 1 "), "GSO is still on: {impaired}");
     for (from, to) in [("m1", "w1"), ("w1", "m1")] {
-        let came = arriving(c, from, to, SENT)?;
+        let received = count_delivered(c, from, to, SENT)?;
         // The mean is 1600 and the standard deviation 18. The range allows ten standard deviations.
-        ensure!((1420..=1780).contains(&came), "{came} of {SENT} at 20 % loss, {from} to {to}");
+        ensure!(
+            (1420..=1780).contains(&received),
+            "{received} of {SENT} at 20 % loss, {from} to {to}"
+        );
     }
     // 8 Mbit/s: a megabyte takes a second.
     lab_command(c, "link w1 impair --rate 8mbit")?.ok()?;
-    let took = megabyte(c, "w1", "m1")?;
+    let took = time_megabyte(c, "w1", "m1")?;
     ensure!(took >= Duration::from_millis(800), "1 MB at 8 Mbit/s took {took:?}");
     let netem = c.on("router", &["modinfo", "sch_netem"])?.status == 0;
     let reorder = lab_command(c, "link w1 impair --delay 20ms --reorder 1%")?;
@@ -440,14 +443,14 @@ fn links_lose_and_are_slow(c: &Cluster) -> Result<()> {
     }
     // A delay works without netem too. A handshake and a slow start take several round trips.
     lab_command(c, "link w1 impair --delay 20ms")?.ok()?;
-    let took = megabyte(c, "w1", "m1")?;
+    let took = time_megabyte(c, "w1", "m1")?;
     ensure!(took >= Duration::from_millis(120), "1 MB at a delay of 20 ms took {took:?}");
     lab_command(c, "link w1 impair")?.refused(&["--loss"])?;
     lab_command(c, "link w1 impair --loss 5")?.refused(&["5%"])?;
     lab_command(c, "link w1 clear")?.ok()?;
     let after = link(c)?;
     ensure!(before == after, "after clear: {after}");
-    ensure!(arriving(c, "m1", "w1", 200)? == 200, "a link that was cleared loses packets");
+    ensure!(count_delivered(c, "m1", "w1", 200)? == 200, "a link that was cleared loses packets");
     Ok(())
 }
 
@@ -479,7 +482,7 @@ fn a_capture_holds_what_was_sent(c: &Cluster) -> Result<()> {
 }
 
 fn nodes_come_and_go(c: &Cluster) -> Result<()> {
-    let name: LabName = beside(c, "grows").parse()?;
+    let name: LabName = extra_lab_name(c, "grows").parse()?;
     let lab = |line: &str| c.meshctl("m1", &format!("lab --name {name} {line}"));
     let down = || lab("down")?.ok();
     lab("up --managers 1 --workers 0")?.ok()?;
@@ -523,13 +526,13 @@ fn nodes_come_and_go(c: &Cluster) -> Result<()> {
     let cleaned = down();
     result?;
     cleaned?;
-    let left = traces(name.as_str())?;
+    let left = leftovers(name.as_str())?;
     ensure!(left.is_empty(), "left over: {left:?}");
     Ok(())
 }
 
 /// In a lab without a cluster, the only servers to send requests to are the client's own.
-fn a_load_is_the_clients_and_tells_what_failed(c: &Cluster) -> Result<()> {
+fn the_load_generator_reports_failures(c: &Cluster) -> Result<()> {
     let for_a_second = |port| -> Result<_> {
         let load = Load::through(c, &[mesh_lab::topology::CLIENT], port, RATE)?;
         // This sleep is deliberate: the case measures one second of load.

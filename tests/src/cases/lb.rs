@@ -26,8 +26,8 @@ fn flags_change_the_balancing_and_no_task(c: &Cluster) -> Result<()> {
     ensure!(pretty.contains("Load Balancing: weighted\n Weights:       web.2=3"), "{pretty}");
 
     let totals = || -> Result<Vec<u64>> {
-        let shown = ctl("service lb --format {{.Total}} web")?.ok()?;
-        Ok(shown.lines().map(str::parse).collect::<Result<_, _>>()?)
+        let output = ctl("service lb --format {{.Total}} web")?.ok()?;
+        Ok(output.lines().map(str::parse).collect::<Result<_, _>>()?)
     };
     eventually("two rounds of turns at two nodes to be counted", SOON, || {
         let earlier = totals()?;
@@ -47,8 +47,11 @@ fn flags_change_the_balancing_and_no_task(c: &Cluster) -> Result<()> {
     ensure!(table.starts_with("Algorithm: weighted") && row == ["3", "active"], "{table}");
 
     ctl("service rollback --detach web")?.ok()?;
-    let shown: Value = serde_json::from_str(&ctl("service lb --format json web")?.ok()?)?;
-    ensure!(shown["Algorithm"] == "round-robin" && shown["Backends"][1]["Weight"] == 1, "{shown}");
+    let output: Value = serde_json::from_str(&ctl("service lb --format json web")?.ok()?)?;
+    ensure!(
+        output["Algorithm"] == "round-robin" && output["Backends"][1]["Weight"] == 1,
+        "{output}"
+    );
     ensure!(ids()? == before, "tasks were replaced");
     Ok(())
 }

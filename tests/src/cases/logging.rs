@@ -14,9 +14,9 @@ group!("logging": lines_are_json_with_ids, nothing_secret_is_logged);
 fn lines(c: &Cluster, node: &str) -> Result<Vec<Value>> {
     let text = fs::read_to_string(c.lab.places().log(node))?;
     // The last line may be half written.
-    let whole = text.rfind('\n').map_or("", |end| &text[..end]);
+    let complete = text.rfind('\n').map_or("", |end| &text[..end]);
     let parse = |line| serde_json::from_str(line).with_context(|| format!("{node}: {line}"));
-    whole.lines().map(parse).collect()
+    complete.lines().map(parse).collect()
 }
 
 fn is_id(value: &Value) -> bool {
@@ -32,7 +32,7 @@ fn lines_are_json_with_ids(c: &Cluster) -> Result<()> {
         let failed = c.tasks("bad")?.into_iter().find(|task| task.state == "failed");
         failed.context("no failed task")
     })?;
-    eventually("its end in its node's log", SOON, || {
+    eventually("the task's exit in its node's log", SOON, || {
         let lines = lines(c, &task.node)?;
         let line = lines.iter().find(|line| line["task"] == *task.id).context("no line")?;
         ensure!(line["message"] == "task ended" && line["level"] == "INFO", "{line}");
@@ -48,7 +48,7 @@ fn lines_are_json_with_ids(c: &Cluster) -> Result<()> {
                 ensure!(line[field].is_string(), "{node}: no {field}: {line}");
             }
             for id in ["node", "task", "service", "network", "cluster"] {
-                ensure!(line.get(id).is_none_or(is_id), "{node}: {id} is no id: {line}");
+                ensure!(line.get(id).is_none_or(is_id), "{node}: {id} is not an id: {line}");
             }
         }
     }

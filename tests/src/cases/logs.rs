@@ -12,12 +12,12 @@ use anyhow::{Context, Result, ensure};
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually, run};
 
-group!("logs": both_clients_show_the_output_of_all_nodes, one_task_alone, what_ended_is_still_told,
-    who_follows_gets_successors_too, who_falls_behind_is_told_what_is_missing,
-    a_node_that_does_not_answer_is_named);
+group!("logs": both_clients_show_the_output_of_all_nodes, a_single_tasks_output_is_shown,
+    an_exited_tasks_output_is_shown, follow_includes_replacement_tasks,
+    a_slow_reader_gets_a_count_of_missed_lines, a_node_that_does_not_answer_is_named);
 
 /// A client that follows logs. Dropping it kills the process.
-struct Following {
+struct Follower {
     child: Child,
     lines: Arc<Mutex<Vec<String>>>,
     errors: Arc<Mutex<Vec<String>>>,
@@ -35,7 +35,7 @@ fn collect(stream: impl Read + Send + 'static) -> Arc<Mutex<Vec<String>>> {
     lines
 }
 
-impl Following {
+impl Follower {
     fn start(c: &Cluster, program: &str, node: &str, line: &str) -> Result<Self> {
         let program =
             if program == "docker" { "docker".into() } else { c.lab.meshctl().to_owned() };
@@ -66,7 +66,7 @@ impl Following {
 
     fn wait_end(mut self) -> Result<Vec<String>> {
         eventually("the client to end", SOON, || {
-            let ended = self.child.try_wait()?.context("it goes on")?;
+            let ended = self.child.try_wait()?.context("still running")?;
             ensure!(ended.success(), "{ended}: {:?}", self.errors());
             Ok(())
         })?;
@@ -74,7 +74,7 @@ impl Following {
     }
 }
 
-impl Drop for Following {
+impl Drop for Follower {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -83,9 +83,10 @@ impl Drop for Following {
 
 /// Creates a service whose tasks print two lines with their node's name to stdout and one line to
 /// stderr, and then keep running.
-fn talkers(c: &Cluster, options: &[&str]) -> Result<()> {
-    let say = "echo one from $MESH_NODE; echo two from $MESH_NODE; echo oops >&2; sleep infinity";
-    c.service_args(options, &["sh", "-c", say])
+fn create_printers(c: &Cluster, options: &[&str]) -> Result<()> {
+    let script =
+        "echo one from $MESH_NODE; echo two from $MESH_NODE; echo oops >&2; sleep infinity";
+    c.service_args(options, &["sh", "-c", script])
 }
 
 /// Waits until the logs of `target` have `count` lines on stdout.
@@ -98,48 +99,48 @@ fn wait_lines(c: &Cluster, target: &str, count: usize) -> Result<()> {
 }
 
 fn both_clients_show_the_output_of_all_nodes(c: &Cluster) -> Result<()> {
-    talkers(c, &["--name", "all", "--mode", "global"])?;
+    create_printers(c, &["--name", "all", "--mode", "global"])?;
     c.wait_running("all", 5)?;
     wait_lines(c, "all", 10)?;
-    for (who, node) in [("docker", "m2"), ("meshctl", "m3")] {
+    for (client, node) in [("docker", "m2"), ("meshctl", "m3")] {
         let logs = |options: &str| {
             let line = format!("service logs {options} all");
-            if who == "docker" { c.docker(node, &line) } else { c.meshctl(node, &line) }
+            if client == "docker" { c.docker(node, &line) } else { c.meshctl(node, &line) }
         };
         let all = logs("")?;
-        ensure!(all.status == 0, "{who}: {}", all.stderr);
+        ensure!(all.status == 0, "{client}: {}", all.stderr);
         for node in ["m1", "m2", "m3", "w1", "w2"] {
             let line = all.stdout.lines().find(|line| line.ends_with(&format!("one from {node}")));
             let line =
-                line.with_context(|| format!("{who}: nothing of {node}:\n{}", all.stdout))?;
+                line.with_context(|| format!("{client}: nothing of {node}:\n{}", all.stdout))?;
             ensure!(line.starts_with("all.") && line.contains(&format!("@{node}")), "{line}");
         }
         ensure!(all.stderr.lines().filter(|line| line.ends_with("| oops")).count() == 5);
         // `--tail 1` shows each task's last line, whichever stream it was on.
         let last = logs("--tail 1")?;
         let count = last.stdout.lines().count() + last.stderr.lines().count();
-        ensure!(count == 5, "{who} --tail 1: {last:?}");
+        ensure!(count == 5, "{client} --tail 1: {last:?}");
         let raw = logs("--raw")?.ok()?;
         ensure!(raw.lines().all(|line| line.contains(" from ")) && !raw.contains('|'), "{raw}");
         let timed = logs("--timestamps --raw")?.ok()?;
         ensure!(timed.lines().all(|line| line.starts_with("20")), "{timed}");
         let mut sorted: Vec<_> = timed.lines().collect();
         sorted.sort_unstable();
-        ensure!(sorted == timed.lines().collect::<Vec<_>>(), "{who}: out of order:\n{timed}");
-        ensure!(logs("--since 2100-01-01T00:00:00Z")?.ok()?.is_empty(), "{who} --since");
-        ensure!(!logs("--since 10m")?.ok()?.is_empty(), "{who} --since 10m");
+        ensure!(sorted == timed.lines().collect::<Vec<_>>(), "{client}: out of order:\n{timed}");
+        ensure!(logs("--since 2100-01-01T00:00:00Z")?.ok()?.is_empty(), "{client} --since");
+        ensure!(!logs("--since 10m")?.ok()?.is_empty(), "{client} --since 10m");
         let details = logs("--details")?.ok()?;
-        let told = details.contains("com.docker.swarm.node.id=");
+        let has_node_id = details.contains("com.docker.swarm.node.id=");
         // The stock CLI strips the attributes that it interprets itself.
-        ensure!(told == (who == "meshctl"), "{who} --details: {details}");
+        ensure!(has_node_id == (client == "meshctl"), "{client} --details: {details}");
         logs("--tail some")?.refused(&["tail"])?;
     }
     c.docker("m1", "service logs nosuch")?.refused(&["no such", "nosuch"])?;
     c.meshctl("m1", "service logs nosuch")?.refused(&["no such", "nosuch"])
 }
 
-fn one_task_alone(c: &Cluster) -> Result<()> {
-    talkers(c, &["--name", "pair", "--replicas", "2"])?;
+fn a_single_tasks_output_is_shown(c: &Cluster) -> Result<()> {
+    create_printers(c, &["--name", "pair", "--replicas", "2"])?;
     let tasks = c.wait_running("pair", 2)?;
     wait_lines(c, "pair", 4)?;
     for task in &tasks {
@@ -153,12 +154,12 @@ fn one_task_alone(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn what_ended_is_still_told(c: &Cluster) -> Result<()> {
+fn an_exited_tasks_output_is_shown(c: &Cluster) -> Result<()> {
     let mut create = c.host_command(c.lab.meshctl().to_owned(), "m1");
     create.args(["service", "create", "--detach", "--name", "brief", "--runtime", "process"]);
     create.args(["--restart-condition", "none", "--", "sh", "-c", "echo last words; exit 3"]);
     run(create, b"")?.ok()?;
-    eventually("its end", SOON, || {
+    eventually("the process to exit", SOON, || {
         let tasks = c.tasks("brief")?;
         ensure!(tasks.iter().any(|task| task.state == "failed"), "{tasks:?}");
         Ok(())
@@ -171,26 +172,26 @@ fn what_ended_is_still_told(c: &Cluster) -> Result<()> {
     }
     // Following a task that has exited returns without waiting for more output.
     let line = format!("service logs --raw --follow {}", task.id);
-    let lines = Following::start(c, "meshctl", "m1", &line)?.wait_end()?;
+    let lines = Follower::start(c, "meshctl", "m1", &line)?.wait_end()?;
     ensure!(lines == ["last words"], "{lines:?}");
     Ok(())
 }
 
-fn who_follows_gets_successors_too(c: &Cluster) -> Result<()> {
+fn follow_includes_replacement_tasks(c: &Cluster) -> Result<()> {
     let options = ["--name", "tick", "--replicas", "1", "--restart-delay", "100ms"];
     let script = "echo begun as $MESH_TASK; read line < /tmp/mesh-tick-$MESH_TASK; echo $line";
     let script = format!("mkfifo /tmp/mesh-tick-$MESH_TASK; {script}");
     c.service_args(&options, &["sh", "-c", &script])?;
     let first = c.wait_running("tick", 1)?.pop().context("no task")?;
-    let all = Following::start(c, "docker", "m2", "service logs --follow --raw tick")?;
-    let place = Following::start(c, "meshctl", "m3", "service logs -f tick.1")?;
+    let all = Follower::start(c, "docker", "m2", "service logs --follow --raw tick")?;
+    let place = Follower::start(c, "meshctl", "m3", "service logs -f tick.1")?;
     all.wait_for(&["begun as", &first.id])?;
     place.wait_for(&["begun as", &first.id])?;
-    let say = |id: &str| {
+    let send_line = |id: &str| {
         let name = format!("/tmp/mesh-tick-tick.1.{id}");
         std::fs::write(&name, "good bye\n").and_then(|()| std::fs::remove_file(name))
     };
-    say(&first.id)?;
+    send_line(&first.id)?;
     all.wait_for(&["good bye"])?;
     let second = eventually("a successor", SOON, || {
         c.running("tick")?.into_iter().find(|task| task.id != first.id).context("none yet")
@@ -206,7 +207,7 @@ fn who_follows_gets_successors_too(c: &Cluster) -> Result<()> {
 }
 
 /// The log holds only about a hundred lines, so every reader falls behind during the burst.
-fn who_falls_behind_is_told_what_is_missing(c: &Cluster) -> Result<()> {
+fn a_slow_reader_gets_a_count_of_missed_lines(c: &Cluster) -> Result<()> {
     const LINES: usize = 5000;
     let options = "--name burst --constraint node.hostname==w1 --log-driver json-file \
                    --log-opt max-size=8k";
@@ -217,9 +218,9 @@ fn who_falls_behind_is_told_what_is_missing(c: &Cluster) -> Result<()> {
     c.service_args(&options.split_whitespace().collect::<Vec<_>>(), &["sh", "-c", &script])?;
     let task = c.wait_running("burst", 1)?.pop().context("no task")?;
     let readers = [
-        Following::start(c, "docker", "m2", "service logs --follow burst")?,
-        Following::start(c, "meshctl", "m1", "service logs --follow burst")?,
-        Following::start(c, "docker", "w1", &format!("logs --follow burst.1.{}", task.id))?,
+        Follower::start(c, "docker", "m2", "service logs --follow burst")?,
+        Follower::start(c, "meshctl", "m1", "service logs --follow burst")?,
+        Follower::start(c, "docker", "w1", &format!("logs --follow burst.1.{}", task.id))?,
     ];
     readers.iter().try_for_each(|reader| reader.wait_for(&["begun"]))?;
     std::fs::write(format!("/tmp/mesh-burst-{}", task.id), "go\n")?;
@@ -228,9 +229,9 @@ fn who_falls_behind_is_told_what_is_missing(c: &Cluster) -> Result<()> {
     };
     readers.iter().try_for_each(|reader| {
         eventually("each line to be shown or counted as missing", SOON, || {
-            let (shown, errors) = (reader.lines().len(), reader.errors());
+            let (printed, errors) = (reader.lines().len(), reader.errors());
             let missed: usize = errors.iter().filter_map(missing).sum();
-            ensure!(shown + missed == LINES, "{shown} lines and {errors:?}");
+            ensure!(printed + missed == LINES, "{printed} lines and {errors:?}");
             Ok(())
         })
     })
@@ -243,14 +244,14 @@ fn a_node_that_does_not_answer_is_named(c: &Cluster) -> Result<()> {
     c.service_args(&options, &["sh", "-c", script])?;
     c.wait_running("all", 5)?;
     wait_lines(c, "all", 5)?;
-    let follow = Following::start(c, "docker", "m1", "service logs -f --raw all")?;
+    let follow = Follower::start(c, "docker", "m1", "service logs -f --raw all")?;
     follow.wait_for(&["one from w2"])?;
     c.lab.end_daemon("w2", mesh_lab::DaemonSignal::Kill)?;
-    let told = told_of_w2(c);
-    let said = std::fs::write("/tmp/mesh-more-w2", "meanwhile\n");
+    let reported = check_w2_reported(c);
+    let result = std::fs::write("/tmp/mesh-more-w2", "meanwhile\n");
     c.lab.start("w2")?;
-    told?;
-    said?;
+    reported?;
+    result?;
     wait_lines(c, "all", 6)?;
     // The node's stream resumes where it broke off: no line is missing or repeated.
     follow.wait_for(&["meanwhile"])?;
@@ -262,14 +263,14 @@ fn a_node_that_does_not_answer_is_named(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn told_of_w2(c: &Cluster) -> Result<()> {
-    for (who, said) in [
+fn check_w2_reported(c: &Cluster) -> Result<()> {
+    for (client, result) in [
         ("docker", c.docker("m1", "service logs all")?),
         ("meshctl", c.meshctl("m2", "service logs all")?),
     ] {
-        ensure!(said.stdout.contains("one from w1"), "{who}: {said:?}");
-        ensure!(!said.stdout.contains("one from w2"), "{who}: {said:?}");
-        said.refused(&["incomplete", "w2"])?;
+        ensure!(result.stdout.contains("one from w1"), "{client}: {result:?}");
+        ensure!(!result.stdout.contains("one from w2"), "{client}: {result:?}");
+        result.refused(&["incomplete", "w2"])?;
     }
     Ok(())
 }

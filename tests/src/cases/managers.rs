@@ -7,11 +7,12 @@ use mesh_lab::DaemonSignal;
 
 use super::{
     group,
-    roles::{running, untouched, wait_role},
+    roles::{check_untouched, running, wait_role},
 };
-use crate::cluster::{Cluster, Ran, SOON, WHOAMI, eventually, list, run};
+use crate::cluster::{Cluster, CommandResult, SOON, WHOAMI, eventually, list, run};
 
-group!("managers": a_locked_manager_keeps_its_tasks, one_manager_goes_on_and_the_others_follow,
+group!("managers": a_locked_manager_keeps_its_tasks,
+    one_manager_forces_a_new_cluster_and_the_others_follow,
     a_backup_and_a_copied_directory_restore_elsewhere);
 
 /// Creates a service with a task on each node that `options` allow.
@@ -28,11 +29,11 @@ fn serves(c: &Cluster, node: &str) -> Result<()> {
 }
 
 /// Runs a command line of `docker` or `meshctl` with a key on standard input.
-fn with_key(c: &Cluster, node: &str, line: &str, key: &str) -> Result<Ran> {
-    let (program, words) = line.split_once(' ').context("no command")?;
+fn with_key(c: &Cluster, node: &str, line: &str, key: &str) -> Result<CommandResult> {
+    let (program, args) = line.split_once(' ').context("no command")?;
     let program = if program == "meshctl" { c.lab.meshctl().into() } else { program.into() };
     let mut command = c.host_command(program, node);
-    command.args(words.split(' '));
+    command.args(args.split(' '));
     run(command, format!("{key}\n").as_bytes())
 }
 
@@ -52,9 +53,9 @@ fn wait_encrypted(c: &Cluster, encrypted: bool) -> Result<()> {
 fn a_locked_manager_keeps_its_tasks(c: &Cluster) -> Result<()> {
     let before = tasks(c, "", 5)?;
     c.meshctl("m1", "swarm unlock-key --rotate")?.refused(&["autolock is not turned on"])?;
-    let said = c.docker("m1", "swarm update --autolock=true")?.ok()?;
+    let output = c.docker("m1", "swarm update --autolock=true")?.ok()?;
     let old = c.meshctl("m3", "swarm unlock-key -q")?.ok()?;
-    ensure!(old.starts_with("SWMKEY-1-") && said.contains(&old), "{said}");
+    ensure!(old.starts_with("SWMKEY-1-") && output.contains(&old), "{output}");
     wait_encrypted(c, true)?;
     let key = c.docker("m2", "swarm unlock-key --rotate -q")?.ok()?;
     c.lab.end_daemon("m2", DaemonSignal::Kill)?;
@@ -72,10 +73,10 @@ fn a_locked_manager_keeps_its_tasks(c: &Cluster) -> Result<()> {
     wait_role(c, "m1", "m2", true)?;
     c.meshctl("m2", "swarm update --autolock=false")?.ok()?;
     wait_encrypted(c, false)?;
-    untouched(c, "m1", &before)
+    check_untouched(c, "m1", &before)
 }
 
-fn one_manager_goes_on_and_the_others_follow(c: &Cluster) -> Result<()> {
+fn one_manager_forces_a_new_cluster_and_the_others_follow(c: &Cluster) -> Result<()> {
     const FORCE: &str = "swarm init --force-new-cluster";
     let before = tasks(c, "", 5)?;
     c.meshctl("w1", FORCE)?.refused(&["not a swarm manager"])?;
@@ -103,7 +104,7 @@ fn one_manager_goes_on_and_the_others_follow(c: &Cluster) -> Result<()> {
     let networks = c.meshctl("m2", "network ls")?.ok()?;
     ensure!(networks.contains("after") && !networks.contains("astray"), "{networks}");
     serves(c, "m3")?;
-    untouched(c, "m3", &before)
+    check_untouched(c, "m3", &before)
 }
 
 /// Waits until w1 itself reports `count` running tasks.
@@ -142,7 +143,10 @@ fn a_backup_and_a_copied_directory_restore_elsewhere(c: &Cluster) -> Result<()> 
             key,
         )
     };
-    fs::write(format!("{file}.cut"), fs::read(&file)?.split_last().context("it is empty")?.1)?;
+    fs::write(
+        format!("{file}.cut"),
+        fs::read(&file)?.split_last().context("the backup is empty")?.1,
+    )?;
     restore(".cut", &key)?.refused(&["truncated"])?;
     restore("", &format!("SWMKEY-1-{}", "A".repeat(43)))?.refused(&["encrypted"])?;
     restore("", &key)?.refused(&["the cluster is running"])?;
@@ -155,7 +159,7 @@ fn a_backup_and_a_copied_directory_restore_elsewhere(c: &Cluster) -> Result<()> 
     restore("", &key)?.refused(&["already part of a swarm"])?;
     wait_on_worker(c, 1)?;
     serves(c, "w2")?;
-    untouched(c, "w2", &before)?;
+    check_untouched(c, "w2", &before)?;
 
     for node in ["m1", "w2"] {
         c.lab.crash(node)?;
@@ -175,5 +179,5 @@ fn a_backup_and_a_copied_directory_restore_elsewhere(c: &Cluster) -> Result<()> 
     c.meshctl("m1", &late)?.ok()?;
     wait_on_worker(c, 2)?;
     serves(c, "m1")?;
-    untouched(c, "m1", &before)
+    check_untouched(c, "m1", &before)
 }

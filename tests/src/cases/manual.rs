@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::group;
 use crate::{
-    cluster::{Cluster, Ran, SOON, eventually, run},
+    cluster::{Cluster, CommandResult, SOON, eventually, run},
     manual::{
         self, Page,
         script::{Cue, Script},
@@ -25,7 +25,7 @@ const HARMLESS: &str =
 
 /// Arguments whose effect reaches beyond the lab: they install files, or select another daemon or
 /// lab.
-const BEYOND: &[&str] = &["cni install", "cni check", "lab up", "lab down", "lab env", "-H"];
+const OUTSIDE_LAB: &[&str] = &["cni install", "cni check", "lab up", "lab down", "lab env", "-H"];
 
 /// Arguments that could break the cluster for the next page. Only pages with a script may use them.
 const DISRUPTIVE: &[&str] = &[
@@ -41,9 +41,9 @@ const DISRUPTIVE: &[&str] = &[
 
 /// Timeouts in seconds: for a command that follows a stream, for a command on a page without a
 /// script, and for any other command.
-const FOLLOWED: u32 = 1;
-const UNSCRIPTED: u32 = 10;
-const HANGS: u32 = 90;
+const FOLLOW_TIMEOUT: u32 = 1;
+const UNSCRIPTED_TIMEOUT: u32 = 10;
+const COMMAND_TIMEOUT: u32 = 90;
 
 /// The exit status of timeout(1) when the time runs out.
 const INTERRUPTED: i32 = 124;
@@ -67,9 +67,9 @@ fn the_commands_of_the_pages_work(c: &Cluster) -> Result<()> {
     for page in &pages {
         let begin = Instant::now();
         match reader.follow(page, place(page).map(|place| &script.pages[place].cues[..])) {
-            Ok(worked) => {
+            Ok(succeeded) => {
                 let (all, took) = (page.commands.len(), begin.elapsed().as_secs_f64());
-                println!("    {}: {worked} of {all} commands ran ({took:.1} s)", page.path);
+                println!("    {}: {succeeded} of {all} commands ran ({took:.1} s)", page.path);
             }
             Err(e) => failures.push(format!("{e:#}")),
         }
@@ -94,34 +94,39 @@ impl Reader<'_> {
     /// Runs a page from top to bottom, and returns how many commands succeeded. `cues` is the
     /// page's script, if it has one.
     fn follow(&self, page: &Page, cues: Option<&[Cue]>) -> Result<usize> {
-        let (mut worked, mut named, plain) = (0, BTreeSet::new(), Cue::default());
+        let (mut succeeded, mut named, plain) = (0, BTreeSet::new(), Cue::default());
         for line in &page.commands {
-            let at = || format!("{}:{}: {}", page.path, line.number, line.text);
+            let location = || format!("{}:{}: {}", page.path, line.number, line.text);
             let cue = cues.unwrap_or_default().iter().find(|cue| line.text.contains(&cue.at));
             let fill = |text: String, (word, value): &(String, String)| text.replace(word, value);
             let text = cue.unwrap_or(&plain).with.iter().fold(line.text.clone(), fill);
-            let parsed = shell::parse(&text).with_context(at)?;
+            let parsed = shell::parse(&text).with_context(location)?;
             if !may_run(&parsed, cues.is_some()) || cue.is_some_and(|cue| cue.skip.is_some()) {
                 let idle = |cue: &Cue| cue.skip.is_none();
-                ensure!(!cue.is_some_and(idle), "{}\n  has a script, but may not run", at());
+                ensure!(!cue.is_some_and(idle), "{}\n  has a script, but may not run", location());
                 continue;
             }
-            self.provide(&parsed, &mut named).with_context(at)?;
+            self.provide(&parsed, &mut named).with_context(location)?;
             if cues.is_some() {
-                self.perform(&text, cue.unwrap_or(&plain)).with_context(at)?;
-                worked += 1;
+                self.perform(&text, cue.unwrap_or(&plain)).with_context(location)?;
+                succeeded += 1;
                 continue;
             }
             // The examples on a page without a script may need a fault or objects that do not exist
             // here. So a refusal is acceptable, but a usage error or a crash is not.
-            let Ran { status, stdout, .. } = self.shell(Some("m1"), &text, UNSCRIPTED)?;
-            ensure!([0, 1, INTERRUPTED].contains(&status), "{}\n  exit {status}: {stdout}", at());
+            let CommandResult { status, stdout, .. } =
+                self.shell(Some("m1"), &text, UNSCRIPTED_TIMEOUT)?;
+            ensure!(
+                [0, 1, INTERRUPTED].contains(&status),
+                "{}\n  exit {status}: {stdout}",
+                location()
+            );
             match status {
-                0 => worked += 1,
-                _ => println!("    needs a script: {}\n      {}", at(), stdout.trim()),
+                0 => succeeded += 1,
+                _ => println!("    needs a script: {}\n      {}", location(), stdout.trim()),
             }
         }
-        Ok(worked)
+        Ok(succeeded)
     }
 
     /// Creates each object that this command is the first to mention, unless the command creates
@@ -150,11 +155,14 @@ impl Reader<'_> {
 
     fn perform(&self, text: &str, cue: &Cue) -> Result<()> {
         cue.before.iter().try_for_each(|command| self.prepare(command))?;
-        let (seconds, expected) =
-            if cue.follows { (FOLLOWED, INTERRUPTED) } else { (HANGS, cue.fails.into()) };
+        let (seconds, expected) = if cue.follows {
+            (FOLLOW_TIMEOUT, INTERRUPTED)
+        } else {
+            (COMMAND_TIMEOUT, cue.fails.into())
+        };
         let attempt = || {
             let node = cue.on.as_deref().unwrap_or("m1");
-            let Ran { status, stdout, .. } = self.shell(Some(node), text, seconds)?;
+            let CommandResult { status, stdout, .. } = self.shell(Some(node), text, seconds)?;
             ensure!(status == expected, "exit {status}: {stdout}");
             for wanted in &cue.prints {
                 ensure!(stdout.contains(wanted), "{wanted:?} is not in {stdout}");
@@ -179,13 +187,13 @@ impl Reader<'_> {
 
     /// Runs a command of the script.
     fn prepare(&self, command: &str) -> Result<()> {
-        let Ran { status, stdout, .. } = self.shell(None, command, HANGS)?;
+        let CommandResult { status, stdout, .. } = self.shell(None, command, COMMAND_TIMEOUT)?;
         ensure!(status == 0, "{command}: exit {status}: {stdout}");
         Ok(())
     }
 
     /// Runs a command on a node, or outside the lab against `m1`.
-    fn shell(&self, node: Option<&str>, text: &str, seconds: u32) -> Result<Ran> {
+    fn shell(&self, node: Option<&str>, text: &str, seconds: u32) -> Result<CommandResult> {
         // `-it` needs a terminal, which `script` provides. Its input makes the container's shell
         // exit.
         let (text, typed) = match text.contains(" -it ") {
@@ -223,7 +231,7 @@ fn may_run(parsed: &Parsed, scripted: bool) -> bool {
         let daemon = words[0] == "meshd" && !has(&"config") && !has(&"metrics");
         let unfilled = |word: &String| word.contains('…') && !word.contains("$…");
         HARMLESS.split(' ').any(|program| program == words[0])
-            && !(daemon || BEYOND.iter().any(has) || words.iter().any(unfilled))
+            && !(daemon || OUTSIDE_LAB.iter().any(has) || words.iter().any(unfilled))
             && (scripted || !DISRUPTIVE.iter().any(has))
             && (scripted || !words.iter().any(|word| shell::is_placeholder(word)))
     };

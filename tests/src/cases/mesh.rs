@@ -12,14 +12,15 @@ use serde_json::Value;
 use super::group;
 use crate::{
     cluster::{Cluster, SOON, eventually, field, host_of},
-    door::Door,
+    dialer::Dialer,
     wire::MARKER,
 };
 
-group!("mesh": the_task_is_addressed_itself, a_taken_port_is_refused, removed_means_closed,
-    a_wide_range_leaves_nodes_their_own;
-    tunnel: every_node_answers_tcp, every_node_answers_udp, spread_over_tasks, large_both_ways,
-    many_at_once, nodes_reach_it_too, too_big_is_said, a_flow_outlives_the_daemons);
+group!("mesh": the_task_sees_its_own_address_as_destination, a_taken_port_is_refused,
+    a_removed_services_port_is_closed, a_wide_port_range_spares_outbound_connections;
+    tunnel: every_node_answers_tcp, every_node_answers_udp, requests_are_spread_over_tasks,
+    large_transfers_pass_both_ways, concurrent_requests_succeed, nodes_reach_published_ports,
+    an_oversized_packet_gets_an_icmp_error, a_flow_outlives_the_daemons);
 
 fn every_node_answers_tcp(c: &Cluster) -> Result<()> {
     c.web("--replicas 2 --publish 8080:80")?;
@@ -39,7 +40,7 @@ fn every_node_answers_udp(c: &Cluster) -> Result<()> {
     c.web("--replicas 2 --publish 8007:7/udp")?;
     for node in c.lab.nodes() {
         let answer = eventually(&format!("UDP through {}", node.name), SOON, || {
-            Door::outside(c, node.address, 8007).ask_by_udp()
+            Dialer::outside(c, node.address, 8007).request_udp()
         })?;
         let seen = field(&answer, "client")?;
         ensure!(host_of(&seen)? == CLIENT.to_string(), "through {} it is {seen}", node.name);
@@ -47,7 +48,7 @@ fn every_node_answers_udp(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn spread_over_tasks(c: &Cluster) -> Result<()> {
+fn requests_are_spread_over_tasks(c: &Cluster) -> Result<()> {
     c.web("--replicas 5 --publish 8080:80")?;
     eventually("all five tasks to answer through m1", SOON, || {
         let mut tasks = BTreeSet::new();
@@ -61,7 +62,7 @@ fn spread_over_tasks(c: &Cluster) -> Result<()> {
 
 /// Because DNAT happens late, the task sees its own address and target port as the destination,
 /// whichever node the client called.
-fn the_task_is_addressed_itself(c: &Cluster) -> Result<()> {
+fn the_task_sees_its_own_address_as_destination(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8080:80")?;
     let answer = eventually("an answer", SOON, || c.fetch("client", "http://192.0.2.12:8080/"))?;
     let server = field(&answer, "server")?;
@@ -70,7 +71,7 @@ fn the_task_is_addressed_itself(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn large_both_ways(c: &Cluster) -> Result<()> {
+fn large_transfers_pass_both_ways(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8080:80 --publish 8007:7")?;
     let tasks = c.wait_running("web", 1)?;
     let nodes = c.lab.nodes();
@@ -79,7 +80,7 @@ fn large_both_ways(c: &Cluster) -> Result<()> {
     let script = format!("curl -s --max-time 20 'http://{}:8080/?size=20MB' | wc -c", far.address);
     let length =
         eventually("20 MB from the task", SOON, || c.on("client", &["sh", "-c", &script])?.ok())?;
-    ensure!(length.parse::<u64>().is_ok_and(|n| n >= 20_000_000), "{length} bytes came");
+    ensure!(length.parse::<u64>().is_ok_and(|n| n >= 20_000_000), "received {length} bytes");
     let script = format!(
         "exec 3<>/dev/tcp/{}/8007; read -r -u3 who; (yes {MARKER} | head -c 5000000 >&3) & \
          head -c 5000000 <&3 | wc -c",
@@ -90,7 +91,7 @@ fn large_both_ways(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn many_at_once(c: &Cluster) -> Result<()> {
+fn concurrent_requests_succeed(c: &Cluster) -> Result<()> {
     c.web("--replicas 5 --publish 8080:80")?;
     eventually("an answer", SOON, || c.fetch("client", "http://192.0.2.11:8080/"))?;
     let script = "for i in $(seq 200); do echo http://192.0.2.1$((i % 3 + 1)):8080/; done | \
@@ -108,21 +109,21 @@ fn a_taken_port_is_refused(c: &Cluster) -> Result<()> {
     c.service("--name other --publish 8080:7/udp", crate::cluster::WHOAMI)
 }
 
-fn removed_means_closed(c: &Cluster) -> Result<()> {
+fn a_removed_services_port_is_closed(c: &Cluster) -> Result<()> {
     c.web("--replicas 2 --publish 8080:80")?;
     eventually("an answer", SOON, || c.fetch("client", "http://192.0.2.11:8080/"))?;
     c.meshctl("m1", "service rm web")?.ok()?;
     eventually("every node to be closed", SOON, || {
         for node in c.lab.nodes() {
             let url = format!("http://{}:8080/", node.address);
-            let ran = c.on("client", &["curl", "-s", "--max-time", "1", &url])?;
-            ensure!(ran.status != 0, "{} still answers", node.name);
+            let result = c.on("client", &["curl", "-s", "--max-time", "1", &url])?;
+            ensure!(result.status != 0, "{} still answers", node.name);
         }
         Ok(())
     })
 }
 
-fn nodes_reach_it_too(c: &Cluster) -> Result<()> {
+fn nodes_reach_published_ports(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8080:80")?;
     eventually("m1 to reach it through w2", SOON, || c.fetch("m1", "http://192.0.2.22:8080/"))?;
     Ok(())
@@ -130,15 +131,15 @@ fn nodes_reach_it_too(c: &Cluster) -> Result<()> {
 
 /// The client's packets fill its link's MTU, but the tunnel behind the port has a smaller one. The
 /// client must learn the path MTU from an ICMP "fragmentation needed" error, and not before.
-fn too_big_is_said(c: &Cluster) -> Result<()> {
+fn an_oversized_packet_gets_an_icmp_error(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8080:80 --publish 8007:7/udp")?;
     let tasks = c.wait_running("web", 1)?;
     let nodes = c.lab.nodes();
     let far = nodes.iter().find(|n| n.name != tasks[0].node).context("one node only")?;
     let path_mtu = || c.on("client", &["ip", "route", "get", &far.address.to_string()])?.ok();
     c.on("client", &["ip", "route", "flush", "cache"])?.ok()?;
-    let door = Door::outside(c, far.address, 8007);
-    eventually("UDP through the far node", SOON, || door.ask_by_udp())?;
+    let dialer = Dialer::outside(c, far.address, 8007);
+    eventually("UDP through the far node", SOON, || dialer.request_udp())?;
     ensure!(!path_mtu()?.contains("mtu"), "the path's MTU is known before: {}", path_mtu()?);
     let before = c.counter(&far.name, "too_big_sent")?;
     c.lab.inside("client", || {
@@ -174,19 +175,19 @@ fn a_flow_outlives_the_daemons(c: &Cluster) -> Result<()> {
         for worker in workers {
             c.lab.start(worker)?;
         }
-        let said = flow.join().map_err(|_| anyhow::anyhow!("the flow panicked"))??;
-        ensure!(said == "done", "{said:?}");
+        let output = flow.join().map_err(|_| anyhow::anyhow!("the flow panicked"))??;
+        ensure!(output == "done", "{output:?}");
         Ok(())
     })
 }
 
 /// The node's whole ephemeral port range is published. The node must still stay connected to its
 /// managers, and outbound requests of the node and its task must still get their replies.
-fn a_wide_range_leaves_nodes_their_own(c: &Cluster) -> Result<()> {
+fn a_wide_port_range_spares_outbound_connections(c: &Cluster) -> Result<()> {
     const NODE: &str = "w1";
-    let range = |of: &str| {
-        let of = format!("net.ipv4.ip_local_port_range={of}");
-        c.on(NODE, &["sysctl", "-qw", &of])?.ok().map(drop)
+    let range = |setting: &str| {
+        let setting = format!("net.ipv4.ip_local_port_range={setting}");
+        c.on(NODE, &["sysctl", "-qw", &setting])?.ok().map(drop)
     };
     let before = c.on(NODE, &["sysctl", "-n", "net.ipv4.ip_local_port_range"])?.ok()?;
     c.web(&format!(
@@ -194,15 +195,15 @@ fn a_wide_range_leaves_nodes_their_own(c: &Cluster) -> Result<()> {
          --publish 33000-35000:33000-35000 --publish 40001:7/udp"
     ))?;
     range("33000 35000")?;
-    let asked = ask_from_published_ports(c, NODE);
+    let result = connect_from_published_ports(c, NODE);
     range(&before)?;
-    asked
+    result
 }
 
-fn ask_from_published_ports(c: &Cluster, node: &str) -> Result<()> {
+fn connect_from_published_ports(c: &Cluster, node: &str) -> Result<()> {
     // Restart the daemon, so that it reopens all its connections from published ports.
     c.lab.end_daemon(node, mesh_lab::DaemonSignal::Stop)?;
-    c.wait_away("m1", node)?;
+    c.wait_disconnected("m1", node)?;
     c.lab.start(node)?;
     c.wait_node("m1", node, "Ready")?;
     let dig = "dig +short +time=2 +tries=1 -b 0.0.0.0#40001 www.example.test @198.51.100.7";
@@ -214,13 +215,13 @@ fn ask_from_published_ports(c: &Cluster, node: &str) -> Result<()> {
         c.on(node, &["sysctl", "-qw", &range])?.ok()
     };
     let url = format!("http://{CLIENT}/");
-    let ask = ["curl", "-s", "--max-time", "5", &url];
+    let curl = ["curl", "-s", "--max-time", "5", &url];
     // Use a port that is not reserved: mesh leaves some of the range to the host.
     choose("34902")?;
-    let own = c.on(node, &ask)?;
-    let from = [&ask[..4], &["--local-port", "34903", &url]].concat();
-    for (port, ran) in [("34902", own), ("34903", c.in_task("web.1", &from)?)] {
-        let answer: Value = serde_json::from_str(&ran.ok()?)?;
+    let own = c.on(node, &curl)?;
+    let from = [&curl[..4], &["--local-port", "34903", &url]].concat();
+    for (port, result) in [("34902", own), ("34903", c.in_task("web.1", &from)?)] {
+        let answer: Value = serde_json::from_str(&result.ok()?)?;
         let seen = field(&answer, "client")?;
         ensure!(seen.ends_with(port), "from port {port} it is seen as {seen}");
     }

@@ -11,7 +11,7 @@ use mesh_lab::http;
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually};
 
-group!("metrics": what_happens_is_counted, names_are_those_listed, the_cluster_is_counted,
+group!("metrics": node_activity_is_counted, all_names_are_documented, the_cluster_is_counted,
     scrapers_have_an_address_of_their_own);
 
 /// A node's samples, keyed by the metric name and labels as they appear in the text.
@@ -72,7 +72,7 @@ fn grown(c: &Cluster, node: &str, before: &Samples, series: &str, by: f64) -> Re
     })
 }
 
-fn what_happens_is_counted(c: &Cluster) -> Result<()> {
+fn node_activity_is_counted(c: &Cluster) -> Result<()> {
     c.network("--subnet 10.76.0.0/24 app")?;
     c.service("--name each --mode global --network app", "sleep infinity")?;
     let task = c.wait_running("each", 5)?.pop().context("no task")?;
@@ -112,15 +112,15 @@ fn the_cluster_is_counted(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn names_are_those_listed(c: &Cluster) -> Result<()> {
+fn all_names_are_documented(c: &Cluster) -> Result<()> {
     let listed = include_str!("../../../dist/metrics.md");
     let listed: BTreeSet<&str> =
         listed.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
     let samples = scrape(c, "m1")?;
     for series in samples.keys() {
         let name = series.split('{').next().unwrap_or_default();
-        let of = ["_bucket", "_sum", "_count"].iter().find_map(|end| name.strip_suffix(end));
-        ensure!(listed.contains(name) || of.is_some_and(|n| listed.contains(n)), "{series}");
+        let family = ["_bucket", "_sum", "_count"].iter().find_map(|end| name.strip_suffix(end));
+        ensure!(listed.contains(name) || family.is_some_and(|n| listed.contains(n)), "{series}");
     }
     // Labels have few distinct values, so the number of series does not grow with the cluster.
     ensure!(samples.len() < 1000, "{} series", samples.len());
@@ -129,19 +129,19 @@ fn names_are_those_listed(c: &Cluster) -> Result<()> {
 
 /// This plan's daemons also serve metrics on a TCP port, which must expose no other API route.
 fn scrapers_have_an_address_of_their_own(c: &Cluster) -> Result<()> {
-    let ask = |extra: &[&str], path: &str| {
+    let fetch = |extra: &[&str], path: &str| {
         let url = format!("http://192.0.2.21:9323{path}");
         let curl = ["curl", "-s", "-m", "10", "-w", "%{http_code}"];
         c.on("client", &[&curl[..], extra, &[&url]].concat())?.ok()
     };
-    let text = ask(&[], "/metrics")?;
+    let text = fetch(&[], "/metrics")?;
     parse(text.strip_suffix("200").context(text.clone())?.trim_start())?;
     for (extra, path, status) in [
         (&["-X", "POST"][..], "/metrics", "405"),
         (&[], "/nodes", "404"),
         (&["-X", "POST"], "/swarm/leave", "404"),
     ] {
-        let answer = ask(extra, path)?;
+        let answer = fetch(extra, path)?;
         ensure!(answer.ends_with(status), "{path}: {answer}");
     }
     Ok(())

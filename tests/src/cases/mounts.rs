@@ -9,7 +9,8 @@ use super::{
 };
 use crate::cluster::{Cluster, SOON, eventually};
 
-group!("mounts": a_database_keeps_its_rows, volumes_are_dockers, binds_are_the_nodes);
+group!("mounts": a_database_keeps_its_rows, volumes_work_as_in_docker,
+    bind_mounts_use_the_nodes_paths);
 
 /// Rows written to a real PostgreSQL server over an overlay network survive a service update.
 fn a_database_keeps_its_rows(c: &Cluster) -> Result<()> {
@@ -30,18 +31,18 @@ fn a_database_keeps_its_rows(c: &Cluster) -> Result<()> {
     .ok()?;
     c.wait_running("asker", 1)?;
     let first = c.wait_running("db", 1)?;
-    let ask = |query: &str| {
+    let psql = |query: &str| {
         let command = ["psql", "-h", "db", "-U", "postgres", "-qtAc", query];
-        eventually("an answer of the database", SOON, || c.in_task("asker.1", &command)?.ok())
+        eventually("an answer from the database", SOON, || c.in_task("asker.1", &command)?.ok())
     };
-    ask("drop table if exists kept; create table kept as select generate_series(1, 1000) as row")?;
+    psql("drop table if exists kept; create table kept as select generate_series(1, 1000) as row")?;
     c.docker("m1", "service update --detach --env-add AGAIN=1 db")?.ok()?;
     eventually("another task", SOON, || {
         let tasks = c.wait_running("db", 1)?;
         ensure!(tasks[0].id != first[0].id, "{tasks:?}");
         Ok(())
     })?;
-    let rows = ask("select count(*) from kept")?;
+    let rows = psql("select count(*) from kept")?;
     ensure!(rows.trim() == "1000", "{rows} rows are left");
     let volume = c.docker("w1", "volume inspect rows --format {{.Labels.of}}")?.ok()?;
     ensure!(volume.trim() == "db", "labels: {volume}");
@@ -49,7 +50,7 @@ fn a_database_keeps_its_rows(c: &Cluster) -> Result<()> {
 }
 
 /// The stock CLI's volume commands work on a node as they do with Docker.
-fn volumes_are_dockers(c: &Cluster) -> Result<()> {
+fn volumes_work_as_in_docker(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     c.docker("w1", "volume create --label tier=cold --opt type=tmpfs --opt device=tmpfs cold")?
         .ok()?;
@@ -67,22 +68,22 @@ fn volumes_are_dockers(c: &Cluster) -> Result<()> {
     // A restarted daemon still knows that the volume is mounted, and which task uses it.
     sh(c, "keeper.1", "echo kept >/cold/file")?;
     c.lab.restart_daemon_with("w1", &[])?;
-    let kept = eventually("exec in it again", SOON, || sh(c, "keeper.1", "cat /cold/file"))?;
-    ensure!(kept.trim() == "kept", "{kept}");
+    let content = eventually("exec to work again", SOON, || sh(c, "keeper.1", "cat /cold/file"))?;
+    ensure!(content.trim() == "kept", "{content}");
     let refused = c.docker("w1", "volume rm cold")?;
     ensure!(refused.ok().is_err(), "a volume in use was removed");
     let anonymous = "volume ls -q --filter label=com.docker.volume.anonymous";
     let own = c.docker("w1", anonymous)?.ok()?;
-    ensure!(own.lines().count() > 0, "no volume of its own");
+    ensure!(own.lines().count() > 0, "the task has no anonymous volume");
     c.docker("m1", "service rm keeper")?.ok()?;
-    eventually("the end of what was the task's own", SOON, || {
+    eventually("the anonymous volume's removal", SOON, || {
         let left = c.docker("w1", anonymous)?.ok()?;
         ensure!(!left.contains(own.lines().next().unwrap_or_default()), "{left}");
         c.docker("w1", "volume rm cold")?.ok().map(drop)
     })
 }
 
-fn binds_are_the_nodes(c: &Cluster) -> Result<()> {
+fn bind_mounts_use_the_nodes_paths(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     let create = "service create --detach --restart-condition none --constraint \
                   node.hostname==w2";
@@ -90,15 +91,16 @@ fn binds_are_the_nodes(c: &Cluster) -> Result<()> {
         .ok()?;
     eventually("the reason", SOON, || {
         let tasks = c.tasks("lost")?;
-        let said = tasks.iter().any(|task| task.error.contains("source path does not exist"));
-        ensure!(said, "{tasks:?}");
+        let reported = tasks.iter().any(|task| task.error.contains("source path does not exist"));
+        ensure!(reported, "{tasks:?}");
         Ok(())
     })?;
     let mounts = "--mount type=bind,src=/usr,dst=/host,readonly \
                   --mount type=tmpfs,dst=/memory,tmpfs-size=64k";
     c.docker("m1", &format!("{create} --name bound {mounts} busybox sleep 1d"))?.ok()?;
     c.wait_running("bound", 1)?;
-    let said = sh(c, "bound.1", "ls -d /host/bin; touch /host/x 2>&1; touch /memory/x && echo ok")?;
-    ensure!(said.contains("Read-only") && said.trim_end().ends_with("ok"), "{said}");
+    let output =
+        sh(c, "bound.1", "ls -d /host/bin; touch /host/x 2>&1; touch /memory/x && echo ok")?;
+    ensure!(output.contains("Read-only") && output.trim_end().ends_with("ok"), "{output}");
     Ok(())
 }

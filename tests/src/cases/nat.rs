@@ -5,9 +5,9 @@ use std::thread;
 use anyhow::{Context, Result, ensure};
 
 use super::{
+    encryption::lost,
     group,
-    sealed::lost,
-    six::{captured, is_udp6},
+    ipv6_underlay::{capture_frames, is_udp6},
 };
 use crate::cluster::{Cluster, SOON, Task, WHOAMI, eventually};
 
@@ -41,7 +41,8 @@ fn packets_follow_a_translated_node(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "network create --driver overlay app")?.ok()?;
     c.service("--name each --mode global --network app", WHOAMI)?;
     let tasks = c.wait_running("each", c.lab.nodes().len())?;
-    let on = |node: &str| tasks.iter().find(|t| t.node == node).cloned().context("no task there");
+    let on =
+        |node: &str| tasks.iter().find(|t| t.node == node).cloned().context("no task on that node");
     let (from, to) = (on("m1")?, on(NODE)?);
     let address = to.addresses.get("app").context("a task without an address")?.clone();
     let answers = || c.in_task(&from.id, &["ping", "-c1", "-W1", &address])?.ok().map(drop);
@@ -49,7 +50,7 @@ fn packets_follow_a_translated_node(c: &Cluster) -> Result<()> {
     let ended = follow(c, &from, &address, &answers);
     c.on(NODE, &["nft", "delete table inet translator"])?.ok()?;
     ended?;
-    eventually("an answer without it", SOON, answers)
+    eventually("an answer without NAT", SOON, answers)
 }
 
 fn follow(
@@ -69,7 +70,7 @@ fn follow(
                 translate(c, port)?;
                 eventually(&format!("an answer from port {port}"), SOON, answers)?;
             }
-            let frames = captured(c, NODE, answers)?;
+            let frames = capture_frames(c, NODE, answers)?;
             let [.., before, last] = PORTS;
             let to = |port| frames.iter().filter(|frame| is_udp6(frame, port)).count();
             ensure!(to(last) > 0 && to(before) == 0, "{} and {}", to(last), to(before));
@@ -79,7 +80,7 @@ fn follow(
         // that is about 10 pings.
         ensure!(lost <= 100 * PORTS.len(), "{lost} of 800 pings were lost");
         let fetched = fetched.join().map_err(|_| anyhow::anyhow!("the request panicked"))??;
-        ensure!(fetched.parse::<u64>().is_ok_and(|n| n >= 6_000_000), "{fetched} bytes came");
+        ensure!(fetched.parse::<u64>().is_ok_and(|n| n >= 6_000_000), "received {fetched} bytes");
         Ok(())
     })
 }

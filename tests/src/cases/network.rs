@@ -8,18 +8,18 @@ use crate::cluster::{Cluster, SOON, eventually, list};
 
 group!("network": create_inspect_remove, overlaps_are_refused, bad_subnets_are_refused,
     duplicate_names_are_refused, a_network_in_use_stays, malformed_and_oversized_bodies,
-    broadcasts_are_counted_drops, no_address_left;
-    tunnel: tasks_reach_each_other, tasks_on_one_node, networks_are_apart,
-    the_mtu_is_the_underlays);
+    broadcasts_are_counted_drops, a_task_waits_for_a_free_address;
+    tunnel: tasks_reach_each_other, tasks_on_one_node, networks_are_isolated,
+    the_mtu_follows_the_underlay);
 
 fn create_inspect_remove(c: &Cluster) -> Result<()> {
     c.network(
         "--subnet 10.71.0.0/16 --gateway 10.71.0.254 --ip-range 10.71.8.0/24 --attachable \
          --label color=blue --opt com.docker.network.driver.mtu=1400 blue",
     )?;
-    let shown = c.meshctl("m1", "network inspect blue")?.ok()?;
-    let shown: Value = serde_json::from_str(&shown).context("inspect prints JSON")?;
-    let blue = &shown[0];
+    let output = c.meshctl("m1", "network inspect blue")?.ok()?;
+    let output: Value = serde_json::from_str(&output).context("inspect prints JSON")?;
+    let blue = &output[0];
     let config = &blue["IPAM"]["Config"][0];
     ensure!(blue["Driver"] == "overlay" && blue["Scope"] == "swarm", "{blue}");
     ensure!(blue["Attachable"] == true && blue["Labels"]["color"] == "blue", "{blue}");
@@ -48,13 +48,13 @@ fn overlaps_are_refused(c: &Cluster) -> Result<()> {
         ("under", "192.0.2.128/25", "192.0.2.0/24, a route of m1"),
         ("resolver", "198.51.100.0/24", "198.51.100.7, a DNS server of m1"),
     ] {
-        let ran =
+        let result =
             c.meshctl("m1", &format!("network create -d overlay --subnet {subnet} {name}"))?;
-        ensure!(ran.status == 0 && ran.stderr.contains(used), "{ran:?}");
+        ensure!(result.status == 0 && result.stderr.contains(used), "{result:?}");
     }
     let create = "service create --detach --no-resolve-image --replicas 0 --network under busybox";
-    let ran = c.docker("m1", create)?;
-    ensure!(ran.status == 0 && ran.stderr.contains("overlaps 192.0.2.0/24"), "{ran:?}");
+    let result = c.docker("m1", create)?;
+    ensure!(result.status == 0 && result.stderr.contains("overlaps 192.0.2.0/24"), "{result:?}");
     Ok(())
 }
 
@@ -119,7 +119,7 @@ fn tasks_reach_each_other(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn networks_are_apart(c: &Cluster) -> Result<()> {
+fn networks_are_isolated(c: &Cluster) -> Result<()> {
     c.network("--internal one")?;
     c.network("--internal two")?;
     c.service("--name a --mode global --network one", "sleep infinity")?;
@@ -127,13 +127,13 @@ fn networks_are_apart(c: &Cluster) -> Result<()> {
     let (a, b) = (c.wait_running("a", 5)?, c.wait_running("b", 5)?);
     for to in &b {
         let address = to.addresses.get("two").context("a task without an address")?;
-        let ran = c.in_task(&a[0].id, &["ping", "-c1", "-W1", address])?;
-        ensure!(ran.status != 0, "a task on `one` reaches {address} on `two`");
+        let result = c.in_task(&a[0].id, &["ping", "-c1", "-W1", address])?;
+        ensure!(result.status != 0, "a task on `one` reaches {address} on `two`");
     }
     Ok(())
 }
 
-fn the_mtu_is_the_underlays(c: &Cluster) -> Result<()> {
+fn the_mtu_follows_the_underlay(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.service("--name each --mode global --network app", "sleep infinity")?;
     let tasks = c.wait_running("each", 5)?;
@@ -145,9 +145,9 @@ fn the_mtu_is_the_underlays(c: &Cluster) -> Result<()> {
         c.in_task(&tasks[0].id, &["ping", "-c1", "-W1", "-M", "do", "-s", size, address])
     };
     // Subtract the ping's IPv4 and ICMP headers.
-    let whole = c.mtu() - 28;
-    eventually("a packet that fits to pass", SOON, || ping(&whole.to_string())?.ok())?;
-    ensure!(ping(&(whole + 1).to_string())?.status != 0, "a packet that is too large passes");
+    let max_size = c.mtu() - 28;
+    eventually("a packet that fits to pass", SOON, || ping(&max_size.to_string())?.ok())?;
+    ensure!(ping(&(max_size + 1).to_string())?.status != 0, "a packet that is too large passes");
     Ok(())
 }
 
@@ -172,7 +172,7 @@ fn tasks_on_one_node(c: &Cluster) -> Result<()> {
         &from.id,
         &format!("curl -s --max-time 10 'http://{address}/?size=2MB' | wc -c"),
     )?;
-    ensure!(length.parse::<u64>().is_ok_and(|n| n >= 2_000_000), "{length} bytes came");
+    ensure!(length.parse::<u64>().is_ok_and(|n| n >= 2_000_000), "received {length} bytes");
     Ok(())
 }
 
@@ -183,8 +183,8 @@ fn broadcasts_are_counted_drops(c: &Cluster) -> Result<()> {
     for target in ["10.74.0.255", "224.0.0.1"] {
         let before = c.counter(&task.node, "multicast")?;
         let script = format!("ping -b -c 5 -i 0.02 -W 1 -I eth0 {target}");
-        let ran = c.in_task(&task.id, &["sh", "-c", &script])?;
-        ensure!(ran.status != 0, "{target} is answered: {}", ran.stdout);
+        let result = c.in_task(&task.id, &["sh", "-c", &script])?;
+        ensure!(result.status != 0, "{target} is answered: {}", result.stdout);
         let grown = c.counter(&task.node, "multicast")? - before;
         ensure!(grown >= 5, "{target}: `multicast` grew by {grown}");
     }
@@ -193,7 +193,7 @@ fn broadcasts_are_counted_drops(c: &Cluster) -> Result<()> {
 
 /// A task that cannot get an address reports why it is waiting, and the service converges once
 /// there are enough addresses.
-fn no_address_left(c: &Cluster) -> Result<()> {
+fn a_task_waits_for_a_free_address(c: &Cluster) -> Result<()> {
     // A /29 has six host addresses: the gateway, the VIP, and four for tasks.
     c.network("--subnet 10.75.0.0/29 small")?;
     let create = "service create --detach --name many --replicas 6 --network small \
@@ -202,7 +202,7 @@ fn no_address_left(c: &Cluster) -> Result<()> {
     let waiting = eventually("a task that waits for an address", SOON, || {
         let waiting =
             c.tasks("many")?.into_iter().find(|t| t.state == "pending" || t.state == "new");
-        let waiting = waiting.context("none waits")?;
+        let waiting = waiting.context("no task is pending")?;
         ensure!(!waiting.error.is_empty(), "{} gives no reason", waiting.name);
         Ok(waiting)
     })?;

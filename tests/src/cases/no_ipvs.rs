@@ -9,15 +9,15 @@ use crate::cluster::{Cluster, SOON, eventually};
 
 group!("no_ipvs": the_node_warns_and_serves);
 
-const WARNING: &str = "node w1: published ports are balanced by eBPF until IPVS can do it: the \
-    kernel has no IPVS: install its module and run `modprobe ip_vs`";
+const WARNING: &str = "node w1: published ports are balanced by eBPF until IPVS is available: \
+    the kernel has no IPVS: install its module and run `modprobe ip_vs`";
 
 /// If this machine's kernel does have IPVS, the case checks that the node uses it instead.
 fn the_node_warns_and_serves(c: &Cluster) -> Result<()> {
     c.service("--name web -p 8080:80", "meshctl whoami --http 80")?;
     c.wait_running("web", 1)?;
-    let told = |warns: bool, balances: bool| {
-        eventually("status to tell of w1's balancer", SOON, || {
+    let wait_status = |warns: bool, balances: bool| {
+        eventually("status to report w1's balancer", SOON, || {
             let status = c.meshctl("m1", "status")?.ok()?;
             let node = c.meshctl("m1", "node inspect --pretty w1")?.ok()?;
             ensure!(status.contains(WARNING) == warns, "{status}");
@@ -27,14 +27,14 @@ fn the_node_warns_and_serves(c: &Cluster) -> Result<()> {
     };
     c.lab.restart_daemon_with("w1", &["--balancer=ipvs"])?;
     // The node's probe for IPVS loads the kernel module, if there is one.
-    let asked = eventually("w1 to have asked the kernel", SOON, || {
+    let has_ipvs = eventually("w1 to probe for IPVS", SOON, || {
         let status = c.meshctl("w1", "status")?.ok()?;
         ensure!(status.contains("ip_vs") || status.contains("ipvsadm"), "{status}");
         Ok(Path::new("/proc/net/ip_vs").exists())
     });
-    let seen = asked.and_then(|has| told(!has, has));
+    let result = has_ipvs.and_then(|has| wait_status(!has, has));
     // Restore the default balancer, because other cases share this lab.
     c.lab.restart_daemon_with("w1", &[])?;
-    seen?;
-    told(false, false)
+    result?;
+    wait_status(false, false)
 }

@@ -7,19 +7,19 @@ use anyhow::{Context, Result, ensure};
 use mesh_lab::DaemonSignal;
 use serde_json::Value;
 
-use super::{group, trust::three_vote};
-use crate::cluster::{Cluster, Ran, SOON, WHOAMI, eventually, field, row_of};
+use super::{availability::wait_three_voters, group};
+use crate::cluster::{Cluster, CommandResult, SOON, WHOAMI, eventually, field, row_of};
 
-group!("node": constraints_choose_nodes, a_paused_node_takes_no_more, a_node_leaves_and_comes_back,
-    workers_go_on_without_managers, workers_go_on_without_a_majority,
-    a_worker_leaves_a_manager_without_a_leader);
+group!("node": constraints_choose_nodes, a_paused_node_gets_no_new_tasks,
+    a_node_leaves_and_comes_back, workers_continue_without_managers,
+    workers_continue_without_a_quorum, a_worker_leaves_a_manager_without_a_leader);
 
 /// Waits until `count` tasks of a service run, and returns their nodes.
-fn places(c: &Cluster, service: &str, count: usize) -> Result<BTreeSet<String>> {
+fn task_nodes(c: &Cluster, service: &str, count: usize) -> Result<BTreeSet<String>> {
     Ok(c.wait_running(service, count)?.into_iter().map(|task| task.node).collect())
 }
 
-fn moved(c: &Cluster, service: &str, to: &str) -> Result<()> {
+fn wait_moved(c: &Cluster, service: &str, to: &str) -> Result<()> {
     eventually(&format!("{service} to be on {to}"), SOON, || {
         let running = c.running(service)?;
         ensure!(running.len() == 1 && running[0].node == to, "{running:?}");
@@ -31,9 +31,9 @@ fn moved(c: &Cluster, service: &str, to: &str) -> Result<()> {
 fn constraints_choose_nodes(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "node update --label-add zone=a --label-add disk=ssd w1")?.ok()?;
     c.docker("m1", "node update --label-add zone=b w2")?.ok()?;
-    let shown: Value = serde_json::from_str(&c.docker("m1", "node inspect w1")?.ok()?)?;
-    ensure!(shown[0]["Spec"]["Labels"]["zone"] == "a", "{shown}");
-    let w1 = field(&shown[0], "ID")?;
+    let inspected: Value = serde_json::from_str(&c.docker("m1", "node inspect w1")?.ok()?)?;
+    ensure!(inspected[0]["Spec"]["Labels"]["zone"] == "a", "{inspected}");
+    let w1 = field(&inspected[0], "ID")?;
     let managers = BTreeSet::from(["m1", "m2", "m3"].map(str::to_owned));
     let only = |node: &str| BTreeSet::from([node.to_owned()]);
     let cases = [
@@ -57,8 +57,8 @@ fn constraints_choose_nodes(c: &Cluster) -> Result<()> {
     }
     for (name, constraint, count, nodes) in cases {
         for service in [format!("our-{name}"), format!("stock-{name}")] {
-            let there = places(c, &service, count)?;
-            ensure!(there == nodes, "{service} ({constraint}) runs on {there:?}");
+            let actual = task_nodes(c, &service, count)?;
+            ensure!(actual == nodes, "{service} ({constraint}) runs on {actual:?}");
         }
     }
     // A task moves when its constraint stops holding. An unsatisfiable constraint is explained.
@@ -66,42 +66,44 @@ fn constraints_choose_nodes(c: &Cluster) -> Result<()> {
         "--name picky --replicas 1 --constraint node.labels.zone==b --stop-grace-period 1s",
         WHOAMI,
     )?;
-    moved(c, "picky", "w2")?;
+    wait_moved(c, "picky", "w2")?;
     c.docker("m1", "node update --label-rm zone w2")?.ok()?;
     c.meshctl("m1", "node update --label-add zone=b w1")?.ok()?;
-    moved(c, "picky", "w1")?;
+    wait_moved(c, "picky", "w1")?;
     let only_w2 = "--constraint-rm node.labels.zone==b --constraint-add node.hostname==w2";
     c.meshctl("m1", &format!("service update --detach {only_w2} picky"))?.ok()?;
-    moved(c, "picky", "w2")?;
+    wait_moved(c, "picky", "w2")?;
     let nowhere = create("nowhere", "node.labels.zone==z", 1);
     c.meshctl("m1", &format!("{nowhere} --runtime process -- sleep infinity"))?.ok()?;
     eventually("the reason", SOON, || {
-        for said in [
+        for output in [
             c.meshctl("m1", "service ps --no-trunc nowhere")?.ok()?,
             c.docker("m1", "service ps --no-trunc nowhere")?.ok()?,
         ] {
-            ensure!(said.contains("no suitable node"), "{said}");
+            ensure!(output.contains("no suitable node"), "{output}");
         }
         Ok(())
     })?;
     c.meshctl("m1", "node update --label-rm zone --label-rm disk w1")?.ok().map(drop)
 }
 
-fn a_paused_node_takes_no_more(c: &Cluster) -> Result<()> {
+fn a_paused_node_gets_no_new_tasks(c: &Cluster) -> Result<()> {
     c.service("--name web --replicas 5", "sleep infinity")?;
     let before = c.wait_running("web", 5)?;
-    let there = before.iter().find(|task| task.node == "w1").context("w1 has no task")?;
+    let existing = before.iter().find(|task| task.node == "w1").context("w1 has no task")?;
     c.docker("m1", "node update --availability pause w1")?.ok()?;
     let paused = c.scale("web", 9).and_then(|tasks| {
         let on_w1: Vec<_> = tasks.iter().filter(|task| task.node == "w1").collect();
-        ensure!(on_w1.len() == 1 && on_w1[0].id == there.id, "{on_w1:?}");
+        ensure!(on_w1.len() == 1 && on_w1[0].id == existing.id, "{on_w1:?}");
         let ls = c.meshctl("m1", "node ls")?.ok()?;
         ensure!(row_of(&ls, "w1").contains("Pause"), "{ls}");
-        let shown = |ran: Result<Ran>| ran.and_then(Ran::ok);
-        for said in [shown(c.meshctl("m1", "node ps w1")), shown(c.docker("m1", "node ps w1"))] {
-            let said = said?;
-            ensure!(said.contains(&there.name) && said.contains("Running"), "{said}");
-            ensure!(said.matches("web.").count() == 1, "others' tasks are listed: {said}");
+        let stdout_of = |result: Result<CommandResult>| result.and_then(CommandResult::ok);
+        for output in
+            [stdout_of(c.meshctl("m1", "node ps w1")), stdout_of(c.docker("m1", "node ps w1"))]
+        {
+            let output = output?;
+            ensure!(output.contains(&existing.name) && output.contains("Running"), "{output}");
+            ensure!(output.matches("web.").count() == 1, "others' tasks are listed: {output}");
         }
         Ok(())
     });
@@ -121,34 +123,35 @@ fn a_node_leaves_and_comes_back(c: &Cluster) -> Result<()> {
         ensure!(running.len() == 5 && running.iter().all(|t| t.node != "w2"), "{running:?}");
         Ok(())
     })?;
-    let gone = c.docker("m1", "node rm w2")?.ok();
+    let removed = c.docker("m1", "node rm w2")?.ok();
     let token = c.docker("m1", "swarm join-token -q worker")?.ok()?;
     c.meshctl("w2", &format!("swarm join --token {token} 192.0.2.12:2377"))?.ok()?;
-    gone?;
+    removed?;
     c.wait_node("m1", "w2", "Ready")?;
     // The rejoined node gets tasks and serves requests.
     let tasks = c.scale("web", 9)?;
     ensure!(tasks.iter().any(|task| task.node == "w2"), "{tasks:?}");
-    eventually("an answer by w2", SOON, || c.fetch("client", "http://192.0.2.22:8080/")).map(drop)
+    eventually("an answer through w2", SOON, || c.fetch("client", "http://192.0.2.22:8080/"))
+        .map(drop)
 }
 
-fn workers_go_on_without_managers(c: &Cluster) -> Result<()> {
-    goes_on_without(c, &["m1", "m2", "m3"], || Ok(()))
+fn workers_continue_without_managers(c: &Cluster) -> Result<()> {
+    check_survives_without(c, &["m1", "m2", "m3"], || Ok(()))
 }
 
 /// The one remaining manager answers, but cannot commit anything without a quorum.
-fn workers_go_on_without_a_majority(c: &Cluster) -> Result<()> {
+fn workers_continue_without_a_quorum(c: &Cluster) -> Result<()> {
     let log = c.lab.places().log("w1");
     let alone = || -> Result<usize> {
         let log = std::fs::read_to_string(&log).context("read a log")?;
-        Ok(log.matches("no manager decides").count())
+        Ok(log.matches("this node now restarts ended tasks itself").count())
     };
     let before = alone()?;
-    goes_on_without(c, &["m2", "m3"], || {
+    check_survives_without(c, &["m2", "m3"], || {
         // Wait until w1 knows that there is no quorum. Until then it would report a task's exit to
         // the remaining manager, and leave the restart to it.
-        eventually("w1 to know", SOON, || {
-            ensure!(alone()? > before, "it takes the manager for one that decides");
+        eventually("w1 to notice the lost quorum", SOON, || {
+            ensure!(alone()? > before, "w1 has not logged the lost quorum");
             Ok(())
         })
     })
@@ -156,10 +159,10 @@ fn workers_go_on_without_a_majority(c: &Cluster) -> Result<()> {
 
 /// Kills `managers`. Names must still resolve, requests be answered, and a failed task be
 /// restarted. When the managers return, they must adopt the running task.
-fn goes_on_without(
+fn check_survives_without(
     c: &Cluster,
     managers: &[&str],
-    known: impl FnOnce() -> Result<()>,
+    wait_noticed: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     c.web("--mode global --constraint node.hostname==w1 --publish 8080:80 --restart-delay 100ms")?;
     let before = c.wait_running("web", 1)?.pop().context("no task")?;
@@ -171,14 +174,17 @@ fn goes_on_without(
         c.lab.end_daemon(manager, DaemonSignal::Kill)?;
     }
     let alone = (|| {
-        let looked = ["nsenter", "-t", &pid, "-n", "-m", "getent", "ahostsv4", "tasks.web"];
-        let found = c.on("w1", &looked)?.ok()?;
+        let lookup = ["nsenter", "-t", &pid, "-n", "-m", "getent", "ahostsv4", "tasks.web"];
+        let found = c.on("w1", &lookup)?.ok()?;
         let address = before.addresses.get("app").context("it is not on app")?;
         ensure!(found.contains(address), "tasks.web is {found}, not {address}");
-        known()?;
+        wait_noticed()?;
         c.on("w1", &["kill", "-KILL", &pid])?.ok()?;
-        eventually("it to be started again", SOON, || {
-            ensure!(!std::path::Path::new(&format!("/proc/{pid}")).exists(), "{pid} lives");
+        eventually("the task to be restarted", SOON, || {
+            ensure!(
+                !std::path::Path::new(&format!("/proc/{pid}")).exists(),
+                "process {pid} is still running"
+            );
             c.fetch("client", port)
         })
     })();
@@ -186,7 +192,7 @@ fn goes_on_without(
         c.lab.start(manager)?;
     }
     alone?;
-    eventually("the managers to take over what there is", SOON, || {
+    eventually("the managers to adopt the running task", SOON, || {
         let now = c.running("web")?;
         ensure!(now.len() == 1 && now[0].id == before.id, "{now:?}");
         let task = c.api("GET", &format!("/tasks/{}", before.id))?;
@@ -206,20 +212,20 @@ fn goes_on_without(
 /// The worker has a session with a manager that is cut off from the other managers. The worker can
 /// still reach all of them, so it must switch to the majority.
 fn a_worker_leaves_a_manager_without_a_leader(c: &Cluster) -> Result<()> {
-    three_vote(c)?;
+    wait_three_voters(c)?;
     let log = std::fs::read_to_string(c.lab.places().log("w1")).context("read a log")?;
     let (_, last) = log.rsplit_once(" session address=192.0.2.1").context("no session")?;
-    let cut = format!("m{}", last.chars().next().context("a cut line")?);
+    let cut = format!("m{}", last.chars().next().context("a truncated log line")?);
     let managers = ["m1", "m2", "m3"].map(str::to_owned);
     let (cut, others): (Vec<_>, Vec<_>) = managers.into_iter().partition(|name| *name == cut);
     let other = others.first().context("all managers are cut off")?.clone();
     c.lab.partition(&[cut, others], false)?;
     let begin = Instant::now();
-    let runs = eventually("a task of w1 by the majority", SOON, || {
+    let runs = eventually("the majority to run a task on w1", SOON, || {
         let create = "service create --detach --name there --replicas 1 --runtime process \
                       --constraint node.hostname==w1 -- sleep infinity";
-        let made = c.meshctl(&other, create)?;
-        ensure!(made.stderr.contains("already exists") || made.ok().is_ok(), "not yet");
+        let created = c.meshctl(&other, create)?;
+        ensure!(created.stderr.contains("already exists") || created.ok().is_ok(), "not yet");
         let tasks = c.meshctl(&other, "service ps there")?.ok()?;
         // "Running" appears twice: as the desired state and as the current state.
         ensure!(tasks.matches("Running").count() == 2, "{tasks}");

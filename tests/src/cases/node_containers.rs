@@ -12,9 +12,10 @@ use anyhow::{Context, Result, ensure};
 use super::{containers::push, group};
 use crate::cluster::{Cluster, SOON, eventually};
 
-group!("node_containers": ids_and_names_agree_everywhere, inspect_tells_what_it_has, commands_and_terminals_reach_containers,
-    one_attaches_to_a_program, what_is_done_by_hand_is_its_services_to_mend,
-    tasks_are_looked_into_from_any_manager, what_nothing_uses_is_pruned);
+group!("node_containers": ids_and_names_agree_everywhere, inspect_shows_mounts_and_health,
+    commands_and_terminals_reach_containers, attach_relays_output_and_status,
+    a_manually_stopped_container_is_replaced, tasks_can_be_inspected_from_any_manager,
+    unused_objects_are_pruned);
 
 /// Creates a busybox service on one node that runs `script`, and returns its container's id.
 fn run_on(c: &Cluster, node: &str, name: &str, options: &str, script: &str) -> Result<String> {
@@ -22,8 +23,8 @@ fn run_on(c: &Cluster, node: &str, name: &str, options: &str, script: &str) -> R
     let line = format!(
         "service create --detach --name {name} --constraint node.hostname=={node} {options}"
     );
-    let words = line.split_whitespace().chain(["busybox", "sh", "-c", script]);
-    c.client("docker", "m1", &words.collect::<Vec<_>>())?.ok()?;
+    let args = line.split_whitespace().chain(["busybox", "sh", "-c", script]);
+    c.client("docker", "m1", &args.collect::<Vec<_>>())?.ok()?;
     c.wait_running(name, 1)?;
     container(c, node, name)
 }
@@ -44,8 +45,8 @@ fn ids_and_names_agree_everywhere(c: &Cluster) -> Result<()> {
     ensure!(*of_task == *id, "{of_task} is shown as {id}");
     let name = format!("box.1.{}", task["ID"].as_str().context("no id")?);
     for needle in [&id, &id[..8], &name, &format!("/{name}")] {
-        let shown = c.docker("w1", &format!("inspect -f {{{{.Name}}}} {needle}"))?.ok()?;
-        ensure!(shown == format!("/{name}"), "{needle} is {shown}");
+        let output = c.docker("w1", &format!("inspect -f {{{{.Name}}}} {needle}"))?.ok()?;
+        ensure!(output == format!("/{name}"), "{needle} is {output}");
     }
     let row =
         c.docker("w1", "ps --format {{.Names}}|{{.Image}}|{{.Status}}|{{.Networks}}")?.ok()?;
@@ -55,25 +56,25 @@ fn ids_and_names_agree_everywhere(c: &Cluster) -> Result<()> {
     c.docker("w2", &format!("inspect {id}"))?.refused(&["no such"])?;
     ensure!(c.docker("w2", "ps -aq -f name=box")?.ok()?.is_empty(), "it is on w1");
     let (image, user) = ("{{.Image}}", "{{.State.Running}} {{.Config.WorkingDir}}");
-    let shown = c.client("docker", "w1", &["inspect", "-f", &format!("{image} {user}"), &id])?;
-    ensure!(shown.clone().ok()?.starts_with("sha256:"), "{shown:?}");
+    let output = c.client("docker", "w1", &["inspect", "-f", &format!("{image} {user}"), &id])?;
+    ensure!(output.clone().ok()?.starts_with("sha256:"), "{output:?}");
     Ok(())
 }
 
-fn inspect_tells_what_it_has(c: &Cluster) -> Result<()> {
+fn inspect_shows_mounts_and_health(c: &Cluster) -> Result<()> {
     let options = "--mount type=volume,source=data,target=/data --health-interval 1s";
     let id = run_on(c, "w1", "box", &format!("{options} --health-cmd true"), "sleep 1d")?;
-    let told = |what: &str| {
+    let inspect = |what: &str| {
         c.client("docker", "w1", &["inspect", "-f", &format!("{{{{json .{what}}}}}"), &id])?.ok()
     };
-    let check = told("Config.Healthcheck")?;
+    let check = inspect("Config.Healthcheck")?;
     ensure!(check == r#"{"Test":["CMD-SHELL","true"],"Interval":1000000000}"#, "{check}");
     let place = c.docker("w1", "volume inspect -f {{.Mountpoint}} data")?.ok()?;
-    let mounts = told("Mounts")?;
+    let mounts = inspect("Mounts")?;
     ensure!(mounts.contains(&format!(r#""Source":"{place}""#)), "{mounts}");
-    eventually("five tests of its health", SOON, || {
-        let tests = told("State.Health.Log")?.matches(r#""ExitCode":0"#).count();
-        ensure!(tests == 5, "{tests} are told of");
+    eventually("five health checks", SOON, || {
+        let tests = inspect("State.Health.Log")?.matches(r#""ExitCode":0"#).count();
+        ensure!(tests == 5, "{tests} are listed");
         Ok(())
     })?;
     Ok(())
@@ -81,7 +82,7 @@ fn inspect_tells_what_it_has(c: &Cluster) -> Result<()> {
 
 /// Runs a client in a terminal that `script(1)` provides, and returns all its output. For each pair
 /// in `keys`, the second string is typed once the first has appeared in the output.
-fn typed(
+fn run_in_terminal(
     c: &Cluster,
     node: &str,
     program: &str,
@@ -95,31 +96,31 @@ fn typed(
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn().context("start script(1)")?;
     let (mut stdin, mut stdout) = (child.stdin.take(), child.stdout.take().context("no output")?);
-    let (mut said, mut from) = (String::new(), 0);
+    let (mut output, mut from) = (String::new(), 0);
     let mut keys = keys.iter();
     let mut next = keys.next();
     let mut chunk = [0; 4096];
     loop {
-        while let Some((after, typed)) = next
-            && let Some(at) = said[from..].find(after)
+        while let Some((after, input)) = next
+            && let Some(at) = output[from..].find(after)
         {
             from += at + after.len();
-            stdin.as_mut().context("no input")?.write_all(typed.as_bytes())?;
+            stdin.as_mut().context("no input")?.write_all(input.as_bytes())?;
             next = keys.next();
         }
         let length = stdout.read(&mut chunk)?;
         if length == 0 {
             break;
         }
-        said.push_str(&String::from_utf8_lossy(&chunk[..length]));
+        output.push_str(&String::from_utf8_lossy(&chunk[..length]));
     }
     let status = child.wait()?;
-    Ok(format!("{said}\nexit {:?}", status.code()))
+    Ok(format!("{output}\nexit {:?}", status.code()))
 }
 
 fn commands_and_terminals_reach_containers(c: &Cluster) -> Result<()> {
     let id = run_on(c, "w1", "box", "", "sleep 1d")?;
-    let words = [
+    let args = [
         "exec",
         "-e",
         "A=1",
@@ -133,13 +134,18 @@ fn commands_and_terminals_reach_containers(c: &Cluster) -> Result<()> {
         "id -u; pwd; \
                   echo $A; echo oops >&2; exit 4",
     ];
-    let ran = c.client("docker", "w1", &words)?;
-    ensure!((ran.status, &*ran.stdout, &*ran.stderr) == (4, "1\n/tmp\n1\n", "oops\n"), "{ran:?}");
+    let result = c.client("docker", "w1", &args)?;
+    ensure!(
+        (result.status, &*result.stdout, &*result.stderr) == (4, "1\n/tmp\n1\n", "oops\n"),
+        "{result:?}"
+    );
     c.docker("w1", &format!("exec {id} nosuch"))?.refused(&["executable file not found"])?;
     c.docker("w1", &format!("exec -d {id} nosuch"))?.refused(&["executable file not found"])?;
     let detached = c.docker("w1", &format!("exec -d {id} touch /left-here"))?;
     detached.ok()?;
-    eventually("what it did", SOON, || c.docker("w1", &format!("exec {id} ls /left-here"))?.ok())?;
+    eventually("the detached command's file", SOON, || {
+        c.docker("w1", &format!("exec {id} ls /left-here"))?.ok()
+    })?;
     for (node, program, line) in [
         ("w1", "docker", format!("exec -it {id} sh")),
         ("m1", "meshctl", "task exec -it box.1 -- sh".to_owned()),
@@ -151,21 +157,21 @@ fn commands_and_terminals_reach_containers(c: &Cluster) -> Result<()> {
             ("42", "\x03"),
             ("# ", "exit 5\n"),
         ];
-        let said = typed(c, node, program, &line, &keys)?;
-        ensure!(said.contains("33 99") && said.contains("/dev/pts/"), "{program}: {said}");
-        ensure!(said.ends_with("exit Some(5)"), "{program}: {said}");
+        let output = run_in_terminal(c, node, program, &line, &keys)?;
+        ensure!(output.contains("33 99") && output.contains("/dev/pts/"), "{program}: {output}");
+        ensure!(output.ends_with("exit Some(5)"), "{program}: {output}");
     }
     Ok(())
 }
 
-fn one_attaches_to_a_program(c: &Cluster) -> Result<()> {
+fn attach_relays_output_and_status(c: &Cluster) -> Result<()> {
     let script = "until [ -e /end ]; do echo tick; sleep 0.2; done; exit 6";
     let id = run_on(c, "w1", "talk", "--restart-condition none", script)?;
     let attached = thread::scope(|scope| {
         let attached = scope.spawn(|| c.docker("w1", &format!("attach --no-stdin {id}")));
-        eventually("somebody is attached", SOON, || {
-            let told = "events --since 10m --until 0s --filter event=attach";
-            ensure!(!c.docker("w1", told)?.ok()?.is_empty(), "nobody is");
+        eventually("the client to attach", SOON, || {
+            let events = "events --since 10m --until 0s --filter event=attach";
+            ensure!(!c.docker("w1", events)?.ok()?.is_empty(), "no attach event");
             Ok(())
         })?;
         // Detach, because an exec that is still running when the main process exits is killed.
@@ -175,13 +181,13 @@ fn one_attaches_to_a_program(c: &Cluster) -> Result<()> {
     ensure!(attached.status == 6 && attached.stdout.starts_with("tick\n"), "{attached:?}");
     let id = run_on(c, "w1", "term", "--tty", "tty; exec sleep 1d")?;
     eventually("its terminal", SOON, || {
-        let said = c.docker("w1", &format!("logs {id}"))?.ok()?;
-        ensure!(said.starts_with("/dev/pts/"), "{said:?}");
+        let output = c.docker("w1", &format!("logs {id}"))?.ok()?;
+        ensure!(output.starts_with("/dev/pts/"), "{output:?}");
         Ok(())
     })
 }
 
-fn what_is_done_by_hand_is_its_services_to_mend(c: &Cluster) -> Result<()> {
+fn a_manually_stopped_container_is_replaced(c: &Cluster) -> Result<()> {
     let id = run_on(c, "w1", "box", "--stop-grace-period 1s --restart-delay 0s", "exec sleep 1d")?;
     let top = c.docker("w1", &format!("top {id}"))?.ok()?;
     ensure!(top.lines().count() == 2 && top.contains("sleep 1d"), "{top}");
@@ -199,39 +205,39 @@ fn what_is_done_by_hand_is_its_services_to_mend(c: &Cluster) -> Result<()> {
     c.docker("w1", &format!("rm {id}"))?.ok()?;
     c.docker("w1", &format!("inspect {id}"))?.refused(&["no such"])?;
     c.docker("w1", &format!("restart {next}"))?.ok()?;
-    eventually("another one", SOON, || {
+    eventually("another container", SOON, || {
         ensure!(container(c, "w1", "box")? != next, "{next} still runs");
         Ok(())
     })?;
     c.docker("w1", "container prune -f")?.ok()?;
     ensure!(c.docker("w1", "ps -aq -f status=exited")?.ok()?.is_empty(), "something is left");
     let events = "events --since 10m --until 0s --filter type=container --format {{.Action}}";
-    let told = c.meshctl("w1", events)?.ok()?;
+    let output = c.meshctl("w1", events)?.ok()?;
     for action in ["create", "start", "die", "stop"] {
-        ensure!(told.lines().any(|line| line == action), "no {action}: {told}");
+        ensure!(output.lines().any(|line| line == action), "no {action}: {output}");
     }
     Ok(())
 }
 
-fn tasks_are_looked_into_from_any_manager(c: &Cluster) -> Result<()> {
+fn tasks_can_be_inspected_from_any_manager(c: &Cluster) -> Result<()> {
     run_on(c, "w2", "box", "", "echo hello; exec sleep 1d")?;
-    let said = c.meshctl("m1", "task logs --raw box.1")?.ok()?;
-    ensure!(said == "hello", "{said}");
+    let output = c.meshctl("m1", "task logs --raw box.1")?.ok()?;
+    ensure!(output == "hello", "{output}");
     let stats = c.meshctl("m1", "task stats --format {{.Node}}|{{.PIDs}} box.1")?.ok()?;
     ensure!(stats == "w2|1", "{stats}");
     let user = c.meshctl("m1", "task exec -u 1 box.1 -- id -u")?.ok()?;
     ensure!(user == "1", "{user}");
     for (command, status) in [("nosuch", 127), ("/etc/passwd", 126)] {
-        let ran = c.meshctl("m1", &format!("task exec box.1 -- {command}"))?;
-        ensure!(ran.status == status && ran.stderr.contains(command), "{ran:?}");
+        let result = c.meshctl("m1", &format!("task exec box.1 -- {command}"))?;
+        ensure!(result.status == status && result.stderr.contains(command), "{result:?}");
     }
     Ok(())
 }
 
 /// As in Docker, `system prune` removes stopped containers and unused networks. `--all` adds unused
 /// images, and `--volumes` adds anonymous volumes.
-fn what_nothing_uses_is_pruned(c: &Cluster) -> Result<()> {
-    eventually("what earlier cases left to go", SOON, || {
+fn unused_objects_are_pruned(c: &Cluster) -> Result<()> {
+    eventually("the removal of earlier containers", SOON, || {
         c.docker("m1", "system prune --all --force")?.ok()?;
         let holds = c.docker("m1", "ps --all --quiet")?.ok()?;
         ensure!(holds.is_empty(), "{holds}");
@@ -254,7 +260,7 @@ fn what_nothing_uses_is_pruned(c: &Cluster) -> Result<()> {
     c.docker("m1", "pull redis")?.ok()?;
     c.docker("m1", "volume create named")?.ok()?;
     let nameless = c.docker("m1", "volume create")?.ok()?;
-    let has = |what: &str| -> Result<BTreeSet<String>> {
+    let lines_of = |what: &str| -> Result<BTreeSet<String>> {
         Ok(c.docker("m1", what)?.ok()?.lines().map(str::to_owned).collect())
     };
     let all = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
@@ -263,26 +269,27 @@ fn what_nothing_uses_is_pruned(c: &Cluster) -> Result<()> {
     // Nothing is 24 hours old, so nothing is removed.
     let none = c.docker("m1", "system prune --all --force --filter until=24h")?.ok()?;
     ensure!(none == "Total reclaimed space: 0B", "{none}");
-    let said = c.docker("m1", "system prune --force")?.ok()?;
-    let goes = format!("Deleted Containers:\n{ended}\n\nDeleted Networks:\nunused\n\nTotal recl");
-    ensure!(said.starts_with(&goes), "{said}");
-    ensure!(has("ps -aq --no-trunc")?.len() == 1, "another container");
+    let output = c.docker("m1", "system prune --force")?.ok()?;
+    let expected =
+        format!("Deleted Containers:\n{ended}\n\nDeleted Networks:\nunused\n\nTotal recl");
+    ensure!(output.starts_with(&expected), "{output}");
+    ensure!(lines_of("ps -aq --no-trunc")?.len() == 1, "another container");
     ensure!(
-        has(networks)? == all(&["bridge", "host", "ingress", "kept", "none"]),
+        lines_of(networks)? == all(&["bridge", "host", "ingress", "kept", "none"]),
         "{:?}",
-        has(networks)
+        lines_of(networks)
     );
-    ensure!(has(images)? == all(&["busybox", "redis"]), "{:?}", has(images));
-    ensure!(has("volume ls -q")?.contains(&nameless), "it was not asked for");
+    ensure!(lines_of(images)? == all(&["busybox", "redis"]), "{:?}", lines_of(images));
+    ensure!(lines_of("volume ls -q")?.contains(&nameless), "a volume was pruned without --volumes");
 
-    let said = c.docker("m1", "system prune --all --volumes --force")?.ok()?;
-    let goes = format!("Deleted Volumes:\n{nameless}\n\nDeleted Images:\nuntagged: redis");
-    ensure!(said.starts_with(&goes) && !said.contains("busybox"), "{said}");
-    ensure!(said.contains("\nuntagged: redis:latest\n") && said.contains("\ndeleted: sha256:"));
-    let reclaimed = said.lines().last().unwrap_or_default();
+    let output = c.docker("m1", "system prune --all --volumes --force")?.ok()?;
+    let expected = format!("Deleted Volumes:\n{nameless}\n\nDeleted Images:\nuntagged: redis");
+    ensure!(output.starts_with(&expected) && !output.contains("busybox"), "{output}");
+    ensure!(output.contains("\nuntagged: redis:latest\n") && output.contains("\ndeleted: sha256:"));
+    let reclaimed = output.lines().last().unwrap_or_default();
     ensure!(reclaimed.ends_with("MB"), "the image took more than {reclaimed}");
-    ensure!(has(images)? == all(&["busybox"]), "{:?}", has(images));
-    ensure!(has("volume ls -q")? == all(&["named", "used"]), "{:?}", has("volume ls -q"));
+    ensure!(lines_of(images)? == all(&["busybox"]), "{:?}", lines_of(images));
+    ensure!(lines_of("volume ls -q")? == all(&["named", "used"]), "{:?}", lines_of("volume ls -q"));
     c.docker("m1", "system df")?.ok()?;
     // Pruning also works on a worker, which has no networks to prune.
     c.docker("w1", "system prune --all --volumes --force")?.ok()?;

@@ -11,34 +11,34 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use super::{
+    encryption::{epoch_via, path_via},
     group,
-    sealed::{epoch_by, path_by},
 };
 use crate::{
     cluster::{Cluster, WHOAMI, eventually},
     load::{Load, RATE, Report},
 };
 
-group!("one_way": a_way_that_is_shut_is_left_out_until_it_is_open,
+group!("one_way": a_blocked_path_is_avoided_until_it_recovers,
     keys_that_fail_one_way_are_replaced_at_once);
 
 /// Tunnel packets from this node to [`TO`] are dropped.
 const FROM: &str = "m2";
 const TO: &str = "w1";
 /// The time allowed from the first lost packet until every balancer has stopped using the path.
-const OUT: Duration = Duration::from_secs(1);
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(1);
 /// Extra time for observing the change, which requires starting a command.
 const SLACK: Duration = Duration::from_secs(1);
 /// The time allowed from the first lost packet until there are new keys. One attempt may fail.
-const REKEYED: Duration = Duration::from_secs(4);
+const REKEY_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the load runs to show which nodes serve it.
-const A_WHILE: Duration = Duration::from_secs(1);
+const SAMPLE_TIME: Duration = Duration::from_secs(1);
 /// A longer timeout, because a peer that was recently silent several times must answer for longer
 /// before it is trusted again.
 const SOON: Duration = Duration::from_secs(20);
 
 /// Drops ESP packets from [`FROM`] to [`TO`]: those with one of `spis`, or all if `spis` is empty.
-fn shut(c: &Cluster, spis: &[u32]) -> Result<()> {
+fn block(c: &Cluster, spis: &[u32]) -> Result<()> {
     let spis: Vec<_> = spis.iter().map(|spi| format!("{spi:#x}")).collect();
     let spis = match spis.is_empty() {
         true => String::new(),
@@ -53,7 +53,7 @@ fn shut(c: &Cluster, spis: &[u32]) -> Result<()> {
 }
 
 /// Removes the drop rule, and returns how many packets it dropped.
-fn open(c: &Cluster) -> Result<u64> {
+fn unblock(c: &Cluster) -> Result<u64> {
     let listed = c.on("router", &["nft", "-j", "list", "table", "bridge", "one-way"])?.ok()?;
     c.on("router", &["nft", "delete", "table", "bridge", "one-way"])?.ok()?;
     let listed: Value = serde_json::from_str(&listed).context("nft's JSON")?;
@@ -74,13 +74,13 @@ impl Loads {
     fn start(c: &Cluster) -> Result<Self> {
         c.network("app")?;
         c.service("--name web --mode global --network app --publish 8080:80", WHOAMI)?;
-        let of = |wanted: &dyn Fn(&str) -> bool| {
+        let start_load = |wanted: &dyn Fn(&str) -> bool| {
             let nodes = c.lab.nodes().into_iter().filter(|node| wanted(&node.name));
             let addresses: Vec<_> = nodes.map(|node| node.address).collect();
             Load::through(c, &addresses, 8080, RATE / 2)
         };
-        let from = of(&|name| name == FROM)?;
-        let others = of(&|name| name != FROM && name != TO)?;
+        let from = start_load(&|name| name == FROM)?;
+        let others = start_load(&|name| name != FROM && name != TO)?;
         // Let every backend serve requests before the fault is injected.
         thread::sleep(Duration::from_millis(500));
         Ok(Self { from, others, tasks: ids(c)? })
@@ -104,16 +104,16 @@ fn ids(c: &Cluster) -> Result<BTreeSet<String>> {
 
 /// Counts the requests that started between `from` and `to` and were answered by [`TO`].
 fn served(report: &Report, from: Duration, to: Duration) -> usize {
-    let by_it = report.requests.iter().filter(|request| request.node.as_deref() == Some(TO));
-    by_it.filter(|request| (from..to).contains(&request.start)).count()
+    let from_node = report.requests.iter().filter(|request| request.node.as_deref() == Some(TO));
+    from_node.filter(|request| (from..to).contains(&request.start)).count()
 }
 
 /// Waits until [`FROM`] reports `state` for its path to [`TO`]. Returns the time taken and the
 /// path.
-fn becomes(c: &Cluster, state: &str) -> Result<(Duration, Value)> {
+fn wait_path_state(c: &Cluster, state: &str) -> Result<(Duration, Value)> {
     let begin = Instant::now();
     let path = eventually(&format!("the path to be {state}"), SOON, || {
-        let path = path_by(c, FROM, FROM, TO)?;
+        let path = path_via(c, FROM, FROM, TO)?;
         ensure!(path["State"] == state, "{path}");
         Ok(path)
     })?;
@@ -124,23 +124,23 @@ fn becomes(c: &Cluster, state: &str) -> Result<(Duration, Value)> {
 /// path, earlier losses can still make [`FROM`] mark it silent once more.
 fn stays_up(c: &Cluster) -> Result<()> {
     eventually("the path to stay up", SOON, || {
-        becomes(c, "up")?;
-        thread::sleep(A_WHILE);
-        let path = path_by(c, FROM, FROM, TO)?;
+        wait_path_state(c, "up")?;
+        thread::sleep(SAMPLE_TIME);
+        let path = path_via(c, FROM, FROM, TO)?;
         ensure!(path["State"] == "up", "{path}");
         Ok(())
     })
 }
 
-fn a_way_that_is_shut_is_left_out_until_it_is_open(c: &Cluster) -> Result<()> {
+fn a_blocked_path_is_avoided_until_it_recovers(c: &Cluster) -> Result<()> {
     let loads = Loads::start(c)?;
-    let before = epoch_by(c, FROM, FROM, TO)?;
-    let at = loads.from.elapsed();
-    shut(c, &[])?;
-    let tried = (|| {
-        let (took, path) = becomes(c, "silent")?;
+    let before = epoch_via(c, FROM, FROM, TO)?;
+    let blocked_at = loads.from.elapsed();
+    block(c, &[])?;
+    let result = (|| {
+        let (took, path) = wait_path_state(c, "silent")?;
         println!("    silent after {took:.1?}: {}", path["Reason"]);
-        ensure!(took < OUT + SLACK, "silent after {took:?}");
+        ensure!(took < WITHDRAW_TIMEOUT + SLACK, "silent after {took:?}");
         let reason = path["Reason"].as_str().unwrap_or_default().to_owned();
         ensure!(reason.contains("UDP port 4500"), "the reason is {reason:?}");
         let stats = c.meshctl(FROM, "network stats")?.ok()?;
@@ -148,26 +148,30 @@ fn a_way_that_is_shut_is_left_out_until_it_is_open(c: &Cluster) -> Result<()> {
         let doctor = c.meshctl(FROM, "doctor network")?;
         ensure!(doctor.status == 1 && doctor.stdout.contains("UDP port 4500"), "{doctor:?}");
         eventually("keys to be agreed on again", SOON, || {
-            let now = epoch_by(c, FROM, FROM, TO)?;
+            let now = epoch_via(c, FROM, FROM, TO)?;
             ensure!(now > before, "epoch {now}");
             Ok(())
         })
     })();
-    let opened = loads.from.elapsed();
-    let dropped = open(c)?;
-    tried?;
-    ensure!(dropped > 0, "no packet was lost: nothing was tried");
-    let (took, _) = becomes(c, "up")?;
+    let unblocked_at = loads.from.elapsed();
+    let dropped = unblock(c)?;
+    result?;
+    ensure!(dropped > 0, "the rule dropped no packet");
+    let (took, _) = wait_path_state(c, "up")?;
     stays_up(c)?;
     let report = loads.stop(c)?;
-    ensure!(served(&report, Duration::ZERO, at) > 0, "{TO} answered nothing before");
-    let out = served(&report, at + OUT, opened);
-    ensure!(out == 0, "{out} requests went to {TO} later than {OUT:?}");
+    ensure!(served(&report, Duration::ZERO, blocked_at) > 0, "{TO} answered nothing before");
+    let out = served(&report, blocked_at + WITHDRAW_TIMEOUT, unblocked_at);
+    ensure!(out == 0, "{out} requests went to {TO} later than {WITHDRAW_TIMEOUT:?}");
     if let Some(last) = report.last_failure() {
-        ensure!(last < at + OUT, "a request failed {:?} after", last.saturating_sub(at));
+        ensure!(
+            last < blocked_at + WITHDRAW_TIMEOUT,
+            "a request failed {:?} after",
+            last.saturating_sub(blocked_at)
+        );
     }
-    ensure!(served(&report, opened, Duration::MAX) > 0, "{TO} is not back after {took:?}");
-    println!("    {dropped} packets lost; up {took:.1?} after the way is open");
+    ensure!(served(&report, unblocked_at, Duration::MAX) > 0, "{TO} is not back after {took:?}");
+    println!("    {dropped} packets lost; up {took:.1?} after the block ended");
     Ok(())
 }
 
@@ -175,16 +179,16 @@ fn a_way_that_is_shut_is_left_out_until_it_is_open(c: &Cluster) -> Result<()> {
 fn keys_in_use(c: &Cluster) -> Result<(u64, Vec<u32>)> {
     let wire = c.wire()?;
     // Retry, because earlier losses may still trigger a key replacement.
-    eventually("keys that stay", SOON, || {
+    eventually("stable keys", SOON, || {
         wire.settle(&c.lab)?;
         wire.take_spis(&c.lab, FROM, TO)?;
-        let before = epoch_by(c, FROM, FROM, TO)?;
+        let before = epoch_via(c, FROM, FROM, TO)?;
         // Each queue has keys of its own, and the load uses all of them.
-        thread::sleep(A_WHILE);
+        thread::sleep(SAMPLE_TIME);
         wire.settle(&c.lab)?;
         let spis = wire.take_spis(&c.lab, FROM, TO)?;
         ensure!(!spis.is_empty(), "nothing goes from {FROM} to {TO}");
-        let now = epoch_by(c, FROM, FROM, TO)?;
+        let now = epoch_via(c, FROM, FROM, TO)?;
         ensure!(now == before, "epoch {before} became {now}");
         Ok((now, spis))
     })
@@ -195,11 +199,11 @@ fn keys_in_use(c: &Cluster) -> Result<(u64, Vec<u32>)> {
 fn keys_that_fail_one_way_are_replaced_at_once(c: &Cluster) -> Result<()> {
     let loads = Loads::start(c)?;
     let (before, spis) = keys_in_use(c)?;
-    let at = loads.from.elapsed();
-    shut(c, &spis)?;
-    let tried = (|| {
+    let blocked_at = loads.from.elapsed();
+    block(c, &spis)?;
+    let result = (|| {
         eventually("new keys", SOON, || {
-            let now = epoch_by(c, FROM, FROM, TO)?;
+            let now = epoch_via(c, FROM, FROM, TO)?;
             ensure!(now > before, "epoch {now}");
             Ok(())
         })?;
@@ -208,20 +212,24 @@ fn keys_that_fail_one_way_are_replaced_at_once(c: &Cluster) -> Result<()> {
         stays_up(c)?;
         Ok::<_, anyhow::Error>(rekeyed)
     })();
-    let opened = loads.from.elapsed();
-    let dropped = open(c)?;
-    let new = tried?;
-    let (rekeyed, stayed) = (new - at, opened - at);
+    let unblocked_at = loads.from.elapsed();
+    let dropped = unblock(c)?;
+    let new = result?;
+    let (rekeyed, stayed) = (new - blocked_at, unblocked_at - blocked_at);
     println!(
         "    {} SPIs, {dropped} packets lost; new keys after {rekeyed:.1?}, up until {stayed:.1?}",
         spis.len()
     );
-    ensure!(dropped > 0, "no packet was lost: nothing was tried");
-    ensure!(rekeyed < REKEYED, "new keys after {rekeyed:?}");
+    ensure!(dropped > 0, "the rule dropped no packet");
+    ensure!(rekeyed < REKEY_TIMEOUT, "new keys after {rekeyed:?}");
     let report = loads.stop(c)?;
-    ensure!(served(&report, new, opened) > 0, "{TO} is not back after {stayed:?}");
+    ensure!(served(&report, new, unblocked_at) > 0, "{TO} is not back after {stayed:?}");
     if let Some(last) = report.last_failure() {
-        ensure!(last < at + OUT, "a request failed {:?} after", last.saturating_sub(at));
+        ensure!(
+            last < blocked_at + WITHDRAW_TIMEOUT,
+            "a request failed {:?} after",
+            last.saturating_sub(blocked_at)
+        );
     }
     Ok(())
 }

@@ -17,7 +17,7 @@ fn answers_are_those_of_docker(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     let engine = serde_json::from_str(&read("engine.json")?).context("engine.json")?;
     // Remove what earlier cases left, or it would appear in the responses.
-    eventually("a node that holds nothing", SOON, || {
+    eventually("the node to be empty", SOON, || {
         c.docker("m1", "system prune --all --force")?.ok()?;
         c.docker("m1", "volume prune --all --force")?.ok()?;
         let holds = c.api("GET", "/system/df")?;

@@ -15,10 +15,10 @@ use anyhow::{Context, Result, anyhow, ensure};
 use mesh_lab::Lab;
 
 use super::{
-    bpf_path::both_become,
+    bpf_path::wait_both_states,
+    encryption::{connected, packet_process, tasks_on_each_node},
     group,
     restart::netns,
-    sealed::{connected, on_each, packet_process},
 };
 use crate::{
     cluster::{Cluster, SOON},
@@ -43,16 +43,16 @@ const COUNTERS: [(&str, u64); 4] =
 const PAUSE: Duration = Duration::from_millis(20);
 
 fn a_small_write_waits_for_a_stalled_process(c: &Cluster) -> Result<()> {
-    let (from, to, address) = connected(c, &on_each(c, "")?, "m1", "w1")?;
-    both_become(c, "on", "on")?;
+    let (from, to, address) = connected(c, &tasks_on_each_node(c, "")?, "m1", "w1")?;
+    wait_both_states(c, "on", "on")?;
     let ends = [netns(c, &from)?, netns(c, &to)?];
     let (mut client, mut server) = connect(&ends, &address, 8999)?;
     let process = packet_process(c, "w1")?;
     let while_stalled = |work: &mut dyn FnMut() -> std::io::Result<()>| {
         c.on("w1", &["kill", "-STOP", &process])?.ok()?;
-        let done = work();
+        let result = work();
         c.on("w1", &["kill", "-CONT", &process])?.ok()?;
-        Ok::<_, anyhow::Error>(done?)
+        Ok::<_, anyhow::Error>(result?)
     };
     let out_of_order = || Ok::<_, anyhow::Error>(counters(&ends[1])?["TCPOFOQueue"]);
     let before = out_of_order()?;
@@ -88,13 +88,14 @@ fn connect(ends: &[PathBuf; 2], address: &str, port: u16) -> Result<(TcpStream, 
 }
 
 fn a_mixed_load_is_no_more_disordered_than_without_the_bpf_path(c: &Cluster) -> Result<()> {
-    let (from, to, address) = connected(c, &on_each(c, "")?, "m1", "w1")?;
+    let (from, to, address) = connected(c, &tasks_on_each_node(c, "")?, "m1", "w1")?;
     let ends = [netns(c, &from)?, netns(c, &to)?];
     c.lab.restart_daemon_with("w1", &["--encrypt-in-bpf=false"])?;
-    let off = both_become(c, "peer_lacks_it", "off").and_then(|()| measure(&ends, &address, 9000));
+    let off =
+        wait_both_states(c, "peer_lacks_it", "off").and_then(|()| measure(&ends, &address, 9000));
     c.lab.restart_daemon_with("w1", &[])?;
     let off = off?;
-    both_become(c, "on", "on")?;
+    wait_both_states(c, "on", "on")?;
     let before = c.counter("m1", "bpf_encrypted")?;
     let on = measure(&ends, &address, 9100)?;
     let in_bpf = c.counter("m1", "bpf_encrypted")? - before;
@@ -117,7 +118,9 @@ fn measure(ends: &[PathBuf; 2], address: &str, first_port: u16) -> Result<[u64; 
             threads.push(scope.spawn(move || exchange(client, true)));
             threads.push(scope.spawn(move || exchange(server, false)));
         }
-        threads.into_iter().try_for_each(|it| it.join().map_err(|_| anyhow!("it panicked"))?)
+        threads
+            .into_iter()
+            .try_for_each(|it| it.join().map_err(|_| anyhow!("a thread panicked"))?)
     })?;
     let after = read()?;
     let mut grown = [0; 4];

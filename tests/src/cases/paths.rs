@@ -18,17 +18,17 @@ use crate::{
 };
 
 group!("paths": a_cut_node_gets_no_requests_until_it_is_back,
-    a_started_daemon_sends_nobody_to_a_dead_peer;
+    a_started_daemon_does_not_balance_to_a_dead_peer;
     long: a_node_cut_one_way_gets_no_requests, a_flapping_link_does_not_flap_services);
 
 /// The time allowed from a path's failure until every balancer has stopped using it.
-const SOON: Duration = Duration::from_secs(1);
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time allowed until a recovered path is used again. It is longer because probes wait for a
 /// lost ARP request, which is repeated after a second (`retrans_time_ms` in arp(7)).
-const BACK_SOON: Duration = Duration::from_millis(1500);
+const RECOVERY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Starts a task of `web` on each node, and a load through all nodes except `cut`.
-fn load_beside(c: &Cluster, cut: &str) -> Result<Load> {
+fn load_avoiding(c: &Cluster, cut: &str) -> Result<Load> {
     c.network("app")?;
     c.service("--name web --mode global --network app --publish 8080:80", WHOAMI)?;
     let others: Vec<_> =
@@ -52,16 +52,16 @@ fn ids(c: &Cluster) -> Result<BTreeSet<String>> {
 
 /// Returns the start time of the first request after `since` that a task on `node` answered.
 fn first_answer_of(report: &Report, node: &str, since: Duration) -> Option<Duration> {
-    let by_it = |request: &&crate::load::Request| request.node.as_deref() == Some(node);
-    report.requests.iter().filter(by_it).map(|r| r.start).find(|start| *start > since)
+    let from_node = |request: &&crate::load::Request| request.node.as_deref() == Some(node);
+    report.requests.iter().filter(from_node).map(|r| r.start).find(|start| *start > since)
 }
 
 /// A partitioned node must leave every balancer within a second, and return as soon as it is
 /// reachable again.
 fn cut_and_back(c: &Cluster, node: &str, one_way: bool) -> Result<()> {
-    let load = load_beside(c, node)?;
+    let load = load_avoiding(c, node)?;
     let before = ids(c)?;
-    let at = load.elapsed();
+    let cut_at = load.elapsed();
     cut(c, node, one_way)?;
     thread::sleep(Duration::from_millis(2500));
     let healed = load.elapsed();
@@ -75,16 +75,20 @@ fn cut_and_back(c: &Cluster, node: &str, one_way: bool) -> Result<()> {
         let starts = report.requests.iter().filter(at_node).map(|request| request.start);
         starts.filter(|start| (from..to).contains(start)).count()
     };
-    ensure!(served(Duration::ZERO, at) > 0, "{node} answered nothing before");
-    ensure!(served(at + SOON, healed) == 0, "{node} still answers while it is cut");
+    ensure!(served(Duration::ZERO, cut_at) > 0, "{node} answered nothing before");
+    ensure!(served(cut_at + WITHDRAW_TIMEOUT, healed) == 0, "{node} still answers while it is cut");
     if let Some(last) = report.last_failure() {
-        ensure!(last < at + SOON, "a request failed {:?} after the cut", last.saturating_sub(at));
+        ensure!(
+            last < cut_at + WITHDRAW_TIMEOUT,
+            "a request failed {:?} after the cut",
+            last.saturating_sub(cut_at)
+        );
     }
     let Some(first) = first_answer_of(&report, node, healed) else {
         anyhow::bail!("{node} answers nothing after it is back");
     };
     println!("    back after {:?} (of which healing {healing:?})", first - healed);
-    ensure!(first < healed + healing + BACK_SOON, "back after {:?}", first - healed);
+    ensure!(first < healed + healing + RECOVERY_TIMEOUT, "back after {:?}", first - healed);
     ensure!(ids(c)? == before, "tasks moved");
     Ok(())
 }
@@ -101,19 +105,19 @@ fn a_node_cut_one_way_gets_no_requests(c: &Cluster) -> Result<()> {
 
 /// A daemon that has just started does not know which peers are alive. It must probe them before it
 /// balances to them.
-fn a_started_daemon_sends_nobody_to_a_dead_peer(c: &Cluster) -> Result<()> {
+fn a_started_daemon_does_not_balance_to_a_dead_peer(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.service("--name web --mode global --network app --publish 8080:80", WHOAMI)?;
     let m2 = c.lab.node("m2")?.address;
     c.lab.crash("w2")?;
-    let load = crate::cluster::eventually("m2 to leave w2 out", SOON * 5, || {
+    let load = crate::cluster::eventually("m2 to leave w2 out", WITHDRAW_TIMEOUT * 5, || {
         // Ten requests could miss w2 by chance, so first wait until its daemon is reported missing,
         // which happens after its data path is.
-        c.wait_away("m2", "w2")?;
+        c.wait_disconnected("m2", "w2")?;
         for _ in 0..10 {
             let begin = Instant::now();
             c.fetch("client", &format!("http://{m2}:8080/"))?;
-            ensure!(begin.elapsed() < SOON, "a request took {:?}", begin.elapsed());
+            ensure!(begin.elapsed() < WITHDRAW_TIMEOUT, "a request took {:?}", begin.elapsed());
         }
         Load::through(c, &[m2], 8080, RATE)
     });
@@ -127,12 +131,12 @@ fn a_started_daemon_sends_nobody_to_a_dead_peer(c: &Cluster) -> Result<()> {
     println!("    {report}");
     report.none_failed()?;
     // A SYN sent to the dead peer would be retransmitted after a second, and show as latency.
-    ensure!(report.max < SOON, "a request waited {:?}", report.max);
+    ensure!(report.max < WITHDRAW_TIMEOUT, "a request waited {:?}", report.max);
     c.wait_node("m1", "w2", "Ready")
 }
 
 fn a_flapping_link_does_not_flap_services(c: &Cluster) -> Result<()> {
-    let load = load_beside(c, "w1")?;
+    let load = load_avoiding(c, "w1")?;
     let before = ids(c)?;
     for _ in 0..6 {
         cut(c, "w1", false)?;
@@ -156,7 +160,7 @@ fn a_flapping_link_does_not_flap_services(c: &Cluster) -> Result<()> {
         returns += usize::from(start - last > Duration::from_millis(400));
         last = start;
     }
-    println!("    six times cut, {returns} times back");
+    println!("    cut six times, returned {returns} times");
     ensure!(returns <= 3, "{returns} times back in the balancers");
     // Once the link is known to flap, no more requests are sent there, so none fail.
     if let Some(failure) = report.last_failure() {
@@ -166,8 +170,8 @@ fn a_flapping_link_does_not_flap_services(c: &Cluster) -> Result<()> {
     // The node is trusted again once it has answered probes without a gap for long enough.
     let begin = Instant::now();
     crate::cluster::eventually("w1 to serve again", Duration::from_secs(20), || {
-        let said = c.fetch("client", "http://192.0.2.22:8080/")?;
-        ensure!(said["node"] == "w1", "{said}");
+        let answer = c.fetch("client", "http://192.0.2.22:8080/")?;
+        ensure!(answer["node"] == "w1", "{answer}");
         Ok(())
     })?;
     println!("    trusted again after {:?}", begin.elapsed());

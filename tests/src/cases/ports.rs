@@ -11,12 +11,11 @@ use anyhow::{Context, Result, ensure};
 use super::group;
 use crate::{
     cluster::{Cluster, SOON, eventually, field},
-    door::Door,
+    dialer::Dialer,
 };
 
-group!("ports":
-    a_program_keeps_its_port, a_host_that_starts_anew_gives_no_port_away, nodes_reach_their_own,
-);
+group!("ports": a_program_keeps_its_port, a_service_keeps_its_port_across_a_reboot,
+    nodes_reach_their_own_published_ports, );
 
 /// The node that runs the conflicting program.
 const NODE: &str = "w1";
@@ -35,7 +34,7 @@ fn serve(c: &Cluster) -> Result<()> {
     })
 }
 
-fn end(c: &Cluster) -> Result<()> {
+fn stop_server(c: &Cluster) -> Result<()> {
     let script = format!("kill $(ss -4Hltnp sport = :{PORT} | grep -o 'pid=[0-9]*' | cut -d= -f2)");
     c.on(NODE, &["sh", "-c", &script])?.ok()?;
     eventually("the program to end", SOON, || {
@@ -47,11 +46,11 @@ fn end(c: &Cluster) -> Result<()> {
 
 /// Waits until the node has persisted the port's owner for its next daemon or, if `published` is
 /// false, has removed that record.
-fn is_kept(c: &Cluster, published: bool) -> Result<()> {
+fn wait_persisted(c: &Cluster, published: bool) -> Result<()> {
     let path = c.lab.places().state_dir(NODE).join("ports.json");
-    eventually("who has the port to be kept", SOON, || {
-        let kept = fs::read_to_string(&path)?;
-        ensure!(kept.contains(&format!("\"port\":{PORT},")) == published, "{kept}");
+    eventually("the port's owner to be persisted", SOON, || {
+        let stored = fs::read_to_string(&path)?;
+        ensure!(stored.contains(&format!("\"port\":{PORT},")) == published, "{stored}");
         Ok(())
     })
 }
@@ -70,19 +69,19 @@ fn answers(c: &Cluster, node: &str) -> Result<String> {
 /// the port after that gets an error.
 fn a_program_keeps_its_port(c: &Cluster) -> Result<()> {
     serve(c)?;
-    let tried = keeps(c);
-    let _ = end(c);
-    tried
+    let result = check_program_owns_port(c);
+    let _ = stop_server(c);
+    result
 }
 
-fn keeps(c: &Cluster) -> Result<()> {
+fn check_program_owns_port(c: &Cluster) -> Result<()> {
     let create = format!(
         "service create --detach --name web --replicas 2 --publish {PORT}:80 --runtime process -- \
          meshctl whoami --http 80"
     );
     let created = c.meshctl("m2", &create)?;
     let port = format!("{PORT}/tcp");
-    let names = |said: &str| ["meshctl", &port, NODE].iter().all(|word| said.contains(word));
+    let names = |output: &str| ["meshctl", &port, NODE].iter().all(|word| output.contains(word));
     ensure!(created.status == 0 && names(&created.stderr), "{created:?}");
     let holds = || {
         eventually("others to answer", SOON, || {
@@ -95,33 +94,33 @@ fn keeps(c: &Cluster) -> Result<()> {
         })
     };
     holds()?;
-    eventually("it to be told", SOON, || {
+    eventually("the conflict to be reported", SOON, || {
         for command in ["status", "service ps web"] {
-            let ran = c.meshctl("m1", command)?;
-            ensure!(names(&(ran.stdout.clone() + &ran.stderr)), "{ran:?}");
+            let result = c.meshctl("m1", command)?;
+            ensure!(names(&(result.stdout.clone() + &result.stderr)), "{result:?}");
         }
         Ok(())
     })?;
-    is_kept(c, true)?;
+    wait_persisted(c, true)?;
     // The port stays with the program even if the program is down while the daemon starts.
-    end(c)?;
+    stop_server(c)?;
     c.lab.end_daemon(NODE, mesh_lab::DaemonSignal::Stop)?;
     c.lab.start(NODE)?;
     c.wait_node("m1", NODE, "Ready")?;
     ensure!(answers(c, NODE).is_err(), "{NODE} answers for the program");
     serve(c)?;
     holds()?;
-    end(c)?;
-    let said = c.meshctl("m1", "service update --detach --publish-rm 1:80 web")?.stderr;
-    ensure!(said.contains("does not publish 1:80/tcp"), "{said}");
+    stop_server(c)?;
+    let output = c.meshctl("m1", "service update --detach --publish-rm 1:80 web")?.stderr;
+    ensure!(output.contains("does not publish 1:80/tcp"), "{output}");
     c.meshctl("m1", &format!("service update --detach --publish-rm {PORT}:80 web"))?.ok()?;
     eventually("the port to be free", SOON, || {
         ensure!(answers(c, "m1").is_err(), "m1 still answers");
         Ok(())
     })?;
-    is_kept(c, false)?;
-    let anew = format!("service update --detach --publish-add {PORT}:80 web");
-    let updated = c.meshctl("m1", &anew)?;
+    wait_persisted(c, false)?;
+    let republish = format!("service update --detach --publish-add {PORT}:80 web");
+    let updated = c.meshctl("m1", &republish)?;
     ensure!(updated.status == 0 && !names(&updated.stderr), "{updated:?}");
     eventually("the node to answer", SOON, || {
         let service = answers(c, NODE)?;
@@ -133,7 +132,7 @@ fn keeps(c: &Cluster) -> Result<()> {
 
 /// During boot a program binds a service's port before the daemon starts. The port must stay with
 /// the service, and the node's `status` must report the conflict.
-fn a_host_that_starts_anew_gives_no_port_away(c: &Cluster) -> Result<()> {
+fn a_service_keeps_its_port_across_a_reboot(c: &Cluster) -> Result<()> {
     c.web(&format!("--replicas 1 --publish {PORT}:80"))?;
     let is_the_service = || {
         let service = answers(c, NODE)?;
@@ -141,27 +140,27 @@ fn a_host_that_starts_anew_gives_no_port_away(c: &Cluster) -> Result<()> {
         Ok(())
     };
     eventually("the service to answer", SOON, is_the_service)?;
-    is_kept(c, true)?;
+    wait_persisted(c, true)?;
     c.lab.end_daemon(NODE, mesh_lab::DaemonSignal::Stop)?;
     // Simulate a reboot, which removes the pinned eBPF programs and maps.
     fs::remove_dir_all(c.lab.places().pins_of(NODE)).context("remove the pins")?;
     serve(c)?;
-    let tried = (|| {
+    let result = (|| {
         c.lab.start(NODE)?;
         eventually("the service to answer again", SOON, is_the_service)?;
-        eventually("it to be told", SOON, || {
+        eventually("the conflict to be reported", SOON, || {
             let status = c.meshctl(NODE, "status")?;
-            let told = format!("meshctl waits at port {PORT}/tcp");
-            ensure!(status.stdout.contains(&told), "{status:?}");
+            let expected = format!("meshctl listens on port {PORT}/tcp");
+            ensure!(status.stdout.contains(&expected), "{status:?}");
             Ok(())
         })
     })();
-    let _ = end(c);
-    tried
+    let _ = stop_server(c);
+    result
 }
 
 /// Nodes with and without a task reach the published port at their own addresses and at loopback.
-fn nodes_reach_their_own(c: &Cluster) -> Result<()> {
+fn nodes_reach_their_own_published_ports(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8007:7 --publish 8007:7/udp")?;
     for node in c.lab.nodes() {
         let (own, own6) = (IpAddr::V4(node.address), IpAddr::V6(node.address6));
@@ -170,10 +169,10 @@ fn nodes_reach_their_own(c: &Cluster) -> Result<()> {
             [(Ipv4Addr::LOCALHOST.into(), Some(own)), (Ipv6Addr::LOCALHOST.into(), None)];
         for (called, source) in [(own, Some(own)), (own6, Some(own6))].into_iter().chain(loopbacks)
         {
-            let door = Door::on(c, &node.name, called, 8007);
-            let what = format!("an answer {door} on {}", node.name);
-            let by_tcp = eventually(&what, SOON, || door.call())?.seen;
-            let by_udp = eventually(&what, SOON, || door.ask_by_udp())?;
+            let dialer = Dialer::on(c, &node.name, called, 8007);
+            let what = format!("an answer {dialer} on {}", node.name);
+            let by_tcp = eventually(&what, SOON, || dialer.connect())?.seen;
+            let by_udp = eventually(&what, SOON, || dialer.request_udp())?;
             for seen in [by_tcp, field(&by_udp, "client")?.parse::<SocketAddr>()?.ip()] {
                 let is_right =
                     source.map_or(seen.is_ipv6() && !seen.is_loopback(), |it| it == seen);

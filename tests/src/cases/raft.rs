@@ -9,68 +9,68 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
-use mesh_history::{Action, Dice, Recorder, check};
+use mesh_history::{Action, Recorder, SeededRng, check};
 use mesh_lab::{DaemonSignal, http};
 use serde_json::{Value, json};
 
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually, field, list, row_of};
 
-group!("raft": a_leader_is_cut_off, a_leader_is_heard_but_does_not_hear, two_of_five_die_at_once,
-    what_clients_see_is_linearizable, a_lost_disk_is_no_vote,
+group!("raft": a_leader_is_cut_off, a_leader_can_send_but_not_receive, two_of_five_die_at_once,
+    client_histories_are_linearizable, a_manager_without_its_store_does_not_vote,
     a_manager_removed_while_cut_off_ends_its_tasks;
-    long: a_leader_hears_but_is_not_heard, a_manager_that_comes_back_unseats_nobody);
+    long: a_leader_can_receive_but_not_send, a_manager_that_comes_back_unseats_nobody);
 
 const MANAGERS: [&str; 5] = ["m1", "m2", "m3", "m4", "m5"];
 /// The promised time within which writes succeed again after a partition.
-const AFTER_A_CUT: Duration = Duration::from_secs(3);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Several election timeouts.
 const ELECTIONS: Duration = Duration::from_secs(4);
 
-fn but(node: &str) -> Vec<String> {
+fn managers_except(node: &str) -> Vec<String> {
     MANAGERS.iter().filter(|&&other| other != node).map(|&other| other.to_owned()).collect()
 }
 
 /// Creates a network, trying each of `nodes` in turn, and returns how long that took.
-fn written(c: &Cluster, nodes: &[String], name: &str) -> Result<Duration> {
+fn time_write(c: &Cluster, nodes: &[String], name: &str) -> Result<Duration> {
     let begin = Instant::now();
     let mut turn = nodes.iter().cycle();
     eventually("a write", SOON, || {
-        let node = turn.next().context("nobody to ask")?;
-        let made = c.meshctl(node, &format!("network create --driver overlay {name}"))?;
+        let node = turn.next().context("no node to write through")?;
+        let created = c.meshctl(node, &format!("network create --driver overlay {name}"))?;
         // An earlier attempt succeeded, but its response was lost.
-        if made.stderr.contains("already exists") { Ok(()) } else { made.ok().map(drop) }
+        if created.stderr.contains("already exists") { Ok(()) } else { created.ok().map(drop) }
     })?;
     Ok(begin.elapsed())
 }
 
 fn all_reachable(c: &Cluster) -> Result<()> {
-    eventually("five managers that follow one", SOON, || {
-        for asked in MANAGERS {
-            let nodes = c.meshctl(asked, "node ls")?.ok()?;
+    eventually("five managers with one leader", SOON, || {
+        for manager in MANAGERS {
+            let nodes = c.meshctl(manager, "node ls")?.ok()?;
             let reachable = nodes.matches("Reachable").count();
-            ensure!(nodes.contains("Leader") && reachable == 4, "{asked} says\n{nodes}");
+            ensure!(nodes.contains("Leader") && reachable == 4, "{manager} says\n{nodes}");
         }
         Ok(())
     })
 }
 
-/// Partitions the leader as `how` specifies. The other managers must soon accept writes again, and
-/// all must agree after the partition heals.
+/// Partitions the leader as `split` specifies. The other managers must soon accept writes again,
+/// and all must agree after the partition heals.
 fn cut(
     c: &Cluster,
-    how: impl Fn(Vec<String>, Vec<String>) -> (Vec<Vec<String>>, bool),
+    split: impl Fn(Vec<String>, Vec<String>) -> (Vec<Vec<String>>, bool),
 ) -> Result<()> {
     all_reachable(c)?;
     let leader = c.leader("m1")?;
-    let others = but(&leader);
-    let (groups, one_way) = how(vec![leader.clone()], others.clone());
+    let others = managers_except(&leader);
+    let (groups, one_way) = split(vec![leader.clone()], others.clone());
     c.lab.partition(&groups, one_way)?;
-    let gap = written(c, &others, "after-the-cut");
+    let gap = time_write(c, &others, "after-the-cut");
     c.lab.heal()?;
     let gap = gap?;
     println!("    the others wrote after {gap:?}");
-    ensure!(gap < AFTER_A_CUT, "{gap:?}");
+    ensure!(gap < FAILOVER_TIMEOUT, "{gap:?}");
     all_reachable(c)?;
     c.meshctl(&leader, "network inspect after-the-cut")?.ok().map(drop)
 }
@@ -79,11 +79,11 @@ fn a_leader_is_cut_off(c: &Cluster) -> Result<()> {
     cut(c, |leader, others| (vec![leader, others], false))
 }
 
-fn a_leader_is_heard_but_does_not_hear(c: &Cluster) -> Result<()> {
+fn a_leader_can_send_but_not_receive(c: &Cluster) -> Result<()> {
     cut(c, |leader, others| (vec![others, leader], true))
 }
 
-fn a_leader_hears_but_is_not_heard(c: &Cluster) -> Result<()> {
+fn a_leader_can_receive_but_not_send(c: &Cluster) -> Result<()> {
     cut(c, |leader, others| (vec![leader, others], true))
 }
 
@@ -102,11 +102,12 @@ fn a_manager_that_comes_back_unseats_nobody(c: &Cluster) -> Result<()> {
     all_reachable(c)?;
     let leader = c.leader("m1")?;
     let before = terms_begun(c)?;
-    ensure!(before > 0, "the logs do not tell who leads");
-    let away = if leader == "m5" { "m4" } else { "m5" };
-    c.lab.partition(&[vec![away.to_owned()], but(away)], false)?;
-    let noticed =
-        eventually("it to notice", SOON, || c.meshctl(away, "network ls")?.refused(&["leader"]));
+    ensure!(before > 0, "no log records an election");
+    let isolated = if leader == "m5" { "m4" } else { "m5" };
+    c.lab.partition(&[vec![isolated.to_owned()], managers_except(isolated)], false)?;
+    let noticed = eventually("the manager to notice the partition", SOON, || {
+        c.meshctl(isolated, "network ls")?.refused(&["leader"])
+    });
     // Keep the partition for several more election timeouts.
     thread::sleep(Duration::from_secs(4));
     c.lab.heal()?;
@@ -114,7 +115,7 @@ fn a_manager_that_comes_back_unseats_nobody(c: &Cluster) -> Result<()> {
     // Write every tenth of a second, over several election timeouts.
     let mut longest = Duration::ZERO;
     for write in 0..15 {
-        longest = longest.max(written(c, std::slice::from_ref(&leader), &format!("n{write}"))?);
+        longest = longest.max(time_write(c, std::slice::from_ref(&leader), &format!("n{write}"))?);
         thread::sleep(Duration::from_millis(100));
     }
     all_reachable(c)?;
@@ -129,14 +130,14 @@ fn two_of_five_die_at_once(c: &Cluster) -> Result<()> {
     let second = if leader == "m2" { "m3" } else { "m2" };
     c.lab.end_daemon(&leader, DaemonSignal::Kill)?;
     c.lab.end_daemon(second, DaemonSignal::Kill)?;
-    let mut others = but(&leader);
+    let mut others = managers_except(&leader);
     others.retain(|other| other != second);
-    let gap = written(c, &others, "by-three");
+    let gap = time_write(c, &others, "by-three");
     c.lab.start(&leader)?;
     c.lab.start(second)?;
     let gap = gap?;
     println!("    three of five wrote after {gap:?}");
-    ensure!(gap < AFTER_A_CUT, "{gap:?}");
+    ensure!(gap < FAILOVER_TIMEOUT, "{gap:?}");
     all_reachable(c)?;
     for back in [leader.as_str(), second] {
         c.meshctl(back, "network inspect by-three")?.ok()?;
@@ -189,27 +190,27 @@ const REGISTERS: usize = 3;
 const CLIENTS: u64 = 9;
 
 fn client(c: &Cluster, registers: &[Register], number: u64, stop: &AtomicBool) {
-    let mut dice = Dice::new(number);
+    let mut rng = SeededRng::new(number);
     let mut value = number << 32;
     while !stop.load(Ordering::Relaxed) {
-        let register = &registers[dice.below(REGISTERS as u64) as usize];
-        let mut manager = || dice.pick(&MANAGERS).unwrap_or("m1");
+        let register = &registers[rng.below(REGISTERS as u64) as usize];
+        let mut manager = || rng.pick(&MANAGERS).unwrap_or("m1");
         let (reads, writes) = (manager(), manager());
         if let Some(seen) = register.read(c, reads) {
             value += 1;
             register.swap(c, writes, seen, value);
         }
-        thread::sleep(Duration::from_millis(dice.below(40)));
+        thread::sleep(Duration::from_millis(rng.below(40)));
     }
 }
 
 /// Kills leaders, and partitions them one way and both ways, while the clients write.
-fn trouble(c: &Cluster) -> Result<()> {
+fn inject_faults(c: &Cluster) -> Result<()> {
     let pause = || thread::sleep(Duration::from_millis(1500));
     let leader = || {
         eventually("a leader", SOON, || {
-            let told = |manager: &&str| c.leader(manager).ok();
-            MANAGERS.iter().find_map(told).context("nobody knows one")
+            let leader_via = |manager: &&str| c.leader(manager).ok();
+            MANAGERS.iter().find_map(leader_via).context("no manager knows a leader")
         })
     };
     for round in 0..2 {
@@ -218,7 +219,7 @@ fn trouble(c: &Cluster) -> Result<()> {
         pause();
         c.lab.start(&dead)?;
         let cut = leader()?;
-        let (alone, others) = (vec![cut.clone()], but(&cut));
+        let (alone, others) = (vec![cut.clone()], managers_except(&cut));
         let (groups, one_way) = match round {
             0 => ([alone, others], true),
             _ => ([others, alone], true),
@@ -227,16 +228,16 @@ fn trouble(c: &Cluster) -> Result<()> {
         pause();
         c.lab.heal()?;
         let cut = leader()?;
-        let mut others = but(&cut);
-        let with = others.pop().context("five managers")?;
-        c.lab.partition(&[vec![cut, with], others], false)?;
+        let mut others = managers_except(&cut);
+        let companion = others.pop().context("five managers")?;
+        c.lab.partition(&[vec![cut, companion], others], false)?;
         pause();
         c.lab.heal()?;
     }
     Ok(())
 }
 
-fn what_clients_see_is_linearizable(c: &Cluster) -> Result<()> {
+fn client_histories_are_linearizable(c: &Cluster) -> Result<()> {
     all_reachable(c)?;
     let names = (0..REGISTERS).map(|n| format!("register{n}"));
     let registers: Vec<_> =
@@ -246,18 +247,18 @@ fn what_clients_see_is_linearizable(c: &Cluster) -> Result<()> {
         c.meshctl("m1", &format!("{create} --name {name} -- sleep infinity"))?.ok()?;
     }
     let stop = AtomicBool::new(false);
-    let troubled = thread::scope(|scope| {
+    let injected = thread::scope(|scope| {
         for number in 1..=CLIENTS {
             let (registers, stop) = (&registers, &stop);
             scope.spawn(move || client(c, registers, number, stop));
         }
-        let troubled = trouble(c).and_then(|()| all_reachable(c));
+        let injected = inject_faults(c).and_then(|()| all_reachable(c));
         stop.store(true, Ordering::Relaxed);
-        troubled
+        injected
     });
     // Heal the network even after a failure, for the next case.
     c.lab.heal()?;
-    troubled?;
+    injected?;
     for Register { name, history } in registers {
         for manager in MANAGERS {
             let called = history.call();
@@ -267,7 +268,7 @@ fn what_clients_see_is_linearizable(c: &Cluster) -> Result<()> {
         let answered = operations.iter().filter(|o| o.answered.is_some()).count();
         let lost = operations.len() - answered;
         println!("    {name}: {answered} operations answered, {lost} not");
-        ensure!(answered > 30, "too few to say anything: {answered}");
+        ensure!(answered > 30, "only {answered} operations were answered");
         check(0, &operations).map_err(|error| anyhow!("{name}: {error}"))?;
     }
     Ok(())
@@ -282,7 +283,7 @@ fn named(c: &Cluster, name: &str) -> Result<Vec<(String, String)>> {
 
 /// A manager that has lost its store refuses to resume. After it is wiped and its old entry is
 /// removed, it joins again and votes.
-fn a_lost_disk_is_no_vote(c: &Cluster) -> Result<()> {
+fn a_manager_without_its_store_does_not_vote(c: &Cluster) -> Result<()> {
     all_reachable(c)?;
     let lost = if c.leader("m1")? == "m5" { "m4" } else { "m5" };
     let state = c.lab.places().state_dir(lost);
@@ -294,7 +295,7 @@ fn a_lost_disk_is_no_vote(c: &Cluster) -> Result<()> {
     let why = field(&info["Swarm"], "Error")?;
     ensure!(why.contains("raft.redb is gone") && why.contains("leave --force"), "{why}");
     c.meshctl(lost, "node ls")?.refused(&["cannot resume its membership"])?;
-    ensure!(!store.exists(), "a store was made in the place of the lost one");
+    ensure!(!store.exists(), "a new store replaced the lost one");
     // Simulate a reinstalled machine, which has no state and joins under its old name.
     c.lab.end_daemon(lost, DaemonSignal::Kill)?;
     fs::remove_dir_all(&state).context("wipe the node")?;
@@ -302,9 +303,9 @@ fn a_lost_disk_is_no_vote(c: &Cluster) -> Result<()> {
     let token = c.meshctl("m1", "swarm join-token -q manager")?.ok()?;
     let before = named(c, lost)?;
     // Wait first, because a join from the address of a live node is refused as an impostor.
-    c.wait_away("m1", lost)?;
+    c.wait_disconnected("m1", lost)?;
     c.meshctl(lost, &format!("swarm join --token {token} 192.0.2.11:2377"))?.ok()?;
-    let (old, _) = before.first().context("it was never there")?;
+    let (old, _) = before.first().context("the manager was not listed")?;
     let refused = c.meshctl("m1", &format!("node rm {old}"))?;
     if refused.status != 0 {
         c.meshctl("m1", &format!("node rm --force {old}"))?.ok()?;
@@ -316,14 +317,14 @@ fn a_lost_disk_is_no_vote(c: &Cluster) -> Result<()> {
     })?;
     all_reachable(c)?;
     // Prove that it votes: with two managers dead, the quorum needs it and the two others.
-    let mut dead = but(lost);
+    let mut dead = managers_except(lost);
     dead.truncate(2);
     let rest: Vec<_> =
         MANAGERS.iter().map(|&m| m.to_owned()).filter(|m| !dead.contains(m)).collect();
     for manager in &dead {
         c.lab.end_daemon(manager, DaemonSignal::Kill)?;
     }
-    let gap = written(c, &rest, "with-its-vote");
+    let gap = time_write(c, &rest, "with-its-vote");
     for manager in &dead {
         c.lab.start(manager)?;
     }
@@ -338,75 +339,80 @@ fn a_lost_disk_is_no_vote(c: &Cluster) -> Result<()> {
 /// store never receives the removal.
 fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
     all_reachable(c)?;
-    let away = if c.leader("m1")? == "m5" { "m4" } else { "m5" };
-    c.service(&format!("--name stays --constraint node.hostname=={away}"), "sleep infinity")?;
+    let isolated = if c.leader("m1")? == "m5" { "m4" } else { "m5" };
+    c.service(&format!("--name stays --constraint node.hostname=={isolated}"), "sleep infinity")?;
     let task = c.wait_running("stays", 1)?.pop().context("no task")?;
     let inspect = c.lab.call("m1", "GET", &format!("/tasks/{}", task.id), None)?;
     let pid = inspect["Status"]["ContainerStatus"]["PID"].as_u64().context("no pid")?;
-    c.lab.partition(&[vec![away.to_owned()], but(away)], false)?;
-    let removed = eventually("it to be removed", SOON, || {
-        c.meshctl("m1", &format!("node rm --force {away}"))?.ok()
+    c.lab.partition(&[vec![isolated.to_owned()], managers_except(isolated)], false)?;
+    let removed = eventually("the manager's removal", SOON, || {
+        c.meshctl("m1", &format!("node rm --force {isolated}"))?.ok()
     });
     // After a restart the manager contacts itself first, and finds only its stale store.
-    c.lab.end_daemon(away, DaemonSignal::Kill)?;
-    c.lab.start(away)?;
-    let up = eventually("it to be up", SOON, || c.meshctl(away, "node ls")?.refused(&["leader"]));
+    c.lab.end_daemon(isolated, DaemonSignal::Kill)?;
+    c.lab.start(isolated)?;
+    let up = eventually("the manager to start", SOON, || {
+        c.meshctl(isolated, "node ls")?.refused(&["leader"])
+    });
     let logged = |words: &str| -> Result<usize> {
-        Ok(fs::read_to_string(c.lab.places().log(away))?.matches(words).count())
+        Ok(fs::read_to_string(c.lab.places().log(isolated))?.matches(words).count())
     };
     // Raft logs this for each failed vote request. The case must see the message now, or its
     // absence later would prove nothing.
-    let asked = || logged("while requesting");
-    let mut last = asked()?;
-    let asks = eventually("it to ask for votes", SOON, || {
-        ensure!(asked()? > last, "its log shows no request");
+    let vote_requests = || logged("while requesting");
+    let mut last = vote_requests()?;
+    let campaigned = eventually("the manager to request votes", SOON, || {
+        ensure!(vote_requests()? > last, "its log shows no request");
         Ok(())
     });
     let runs = std::path::Path::new(&format!("/proc/{pid}")).exists();
     c.lab.heal()?;
     removed?;
     up?;
-    ensure!(runs, "its task ended before it could know");
+    ensure!(runs, "the task stopped during the partition");
     let ended = eventually("its task to end", SOON, || {
-        ensure!(!std::path::Path::new(&format!("/proc/{pid}")).exists(), "{pid} lives");
+        ensure!(
+            !std::path::Path::new(&format!("/proc/{pid}")).exists(),
+            "process {pid} is still running"
+        );
         Ok(())
     });
     let (mut since, mut again) = (Instant::now(), 0);
-    let silent = eventually("it to stop asking for votes", SOON, || {
+    let silent = eventually("the manager to stop requesting votes", SOON, || {
         // The task must stay stopped whichever manager the node asks next, although the node's own
         // store still lists it.
-        let info = c.lab.call(away, "GET", "/info", None)?;
+        let info = c.lab.call(isolated, "GET", "/info", None)?;
         again = again.max(info["ContainersRunning"].as_u64().context("no count")?);
-        let now = asked()?;
+        let now = vote_requests()?;
         if now != last {
             (last, since) = (now, Instant::now());
         }
         ensure!(since.elapsed() > ELECTIONS, "it asked {:?} ago", since.elapsed());
         Ok(())
     });
-    let told = logged("this node was removed")?;
-    let listed = c.meshctl(away, "node ls")?.refused(&["was removed"]);
+    let removal_logs = logged("this node was removed")?;
+    let listed = c.meshctl(isolated, "node ls")?.refused(&["was removed"]);
     let back = (|| {
         // Restart it in a partition, so that it must remember its removal by itself.
-        c.lab.partition(&[vec![away.to_owned()], but(away)], false)?;
-        c.lab.end_daemon(away, DaemonSignal::Kill)?;
-        let before = asked()?;
-        c.lab.start(away)?;
-        let remembered = c.meshctl(away, "node ls")?.refused(&["was removed"]);
-        let asked_again = asked()? - before;
+        c.lab.partition(&[vec![isolated.to_owned()], managers_except(isolated)], false)?;
+        c.lab.end_daemon(isolated, DaemonSignal::Kill)?;
+        let before = vote_requests()?;
+        c.lab.start(isolated)?;
+        let remembered = c.meshctl(isolated, "node ls")?.refused(&["was removed"]);
+        let new_requests = vote_requests()? - before;
         c.lab.heal()?;
         remembered?;
-        ensure!(asked_again == 0, "it asked for {asked_again} votes after its restart");
-        c.meshctl(away, "swarm leave")?.ok()?;
+        ensure!(new_requests == 0, "it asked for {new_requests} votes after its restart");
+        c.meshctl(isolated, "swarm leave")?.ok()?;
         let token = c.meshctl("m1", "swarm join-token -q manager")?.ok()?;
-        c.meshctl(away, &format!("swarm join --token {token} 192.0.2.11:2377"))?.ok()
+        c.meshctl(isolated, &format!("swarm join --token {token} 192.0.2.11:2377"))?.ok()
     })();
-    asks?;
+    campaigned?;
     ended?;
     silent?;
     listed?;
-    ensure!(told == 1, "its log says {told} times that it was removed");
-    ensure!(again == 0, "it was started again");
+    ensure!(removal_logs == 1, "its log says {removal_logs} times that it was removed");
+    ensure!(again == 0, "the task was restarted");
     back?;
     all_reachable(c)
 }

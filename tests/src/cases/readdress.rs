@@ -28,11 +28,11 @@ fn readdress(c: &Cluster, node: &str, (from, to): (&str, &str), gateway: &str) -
 }
 
 /// Waits until a manager shows a node as ready, with these public and private addresses.
-fn wait_at(c: &Cluster, (ask, node): (&str, &str), addresses: [&str; 2]) -> Result<()> {
+fn wait_at(c: &Cluster, (via, node): (&str, &str), addresses: [&str; 2]) -> Result<()> {
     eventually(&format!("{node} to be at {addresses:?}"), SOON * 2, || {
-        let shown = c.lab.call(ask, "GET", &format!("/nodes/{node}"), None)?;
-        let now = [&shown["Status"]["Addr"], &shown["NAT"]["PrivateAddr"]];
-        ensure!(shown["Status"]["State"] == "ready", "{}", shown["Status"]);
+        let inspected = c.lab.call(via, "GET", &format!("/nodes/{node}"), None)?;
+        let now = [&inspected["Status"]["Addr"], &inspected["NAT"]["PrivateAddr"]];
+        ensure!(inspected["Status"]["State"] == "ready", "{}", inspected["Status"]);
         ensure!(*now[0] == addresses[0] && *now[1] == addresses[1], "it is at {now:?}");
         Ok(())
     })
@@ -113,7 +113,7 @@ fn a_clone_of_a_node(c: &Cluster) -> Result<()> {
 
 fn a_manager_behind_nat_recovers_and_moves(c: &Cluster) -> Result<()> {
     with_a_node(c, &Shape::Nat(None), || {
-        let at = |private| wait_at(c, ("w2", "w2"), ["192.0.2.22", private]);
+        let wait_private = |private| wait_at(c, ("w2", "w2"), ["192.0.2.22", private]);
         let both = "--advertise-addr 192.0.2.22 --listen-addr 172.20.22.5:2377";
         c.docker("w2", &format!("swarm init {both} --data-path-addr 192.0.2.22"))?.ok()?;
         let token = token(c, "w2", "worker")?;
@@ -121,16 +121,16 @@ fn a_manager_behind_nat_recovers_and_moves(c: &Cluster) -> Result<()> {
         publish_on(c, "w2", "w1")?;
         serves(c, "w2", "w1")?;
         c.meshctl("w2", "swarm init --force-new-cluster")?.ok()?;
-        at("172.20.22.5")?;
+        wait_private("172.20.22.5")?;
         let backup = c.lab.places().state.join("nat.bak").display().to_string();
         c.meshctl("w2", &format!("swarm backup {backup}"))?.ok()?;
         c.meshctl("w2", "swarm leave --force")?.ok()?;
         c.meshctl("w2", &format!("swarm restore {backup}"))?.ok()?;
-        at("172.20.22.5")?;
+        wait_private("172.20.22.5")?;
         serves(c, "w2", "w1")?;
         readdress(c, "w2", ("172.20.22.5", "172.20.22.6"), "172.20.22.1")?;
         map(c, "192.0.2.22", "172.20.22.6")?;
-        at("172.20.22.6")?;
+        wait_private("172.20.22.6")?;
         serves(c, "w2", "w1")
     })
 }

@@ -13,16 +13,16 @@ use mesh_lab::DaemonSignal;
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually};
 
-group!("resources": what_takes_too_much_memory_is_killed_and_says_so, processes_stop_at_their_limit,
-    cpu_time_is_held, limits_outlive_the_daemon_and_go_with_the_task,
-    what_is_reserved_is_kept_and_a_task_waits, each_task_gets_its_own_things,
-    spread_over_labels_and_not_too_many_on_a_node, nonsense_is_refused_before_anything_changes,
-    both_clients_show_and_change_them);
+group!("resources": an_oom_kill_is_reported, processes_stop_at_their_limit,
+    cpu_time_is_limited, limits_outlive_the_daemon_and_go_with_the_task,
+    reservations_are_honoured_and_a_task_waits, each_task_gets_its_own_generic_resources,
+    spread_and_max_per_node_are_honoured, invalid_values_are_refused,
+    both_clients_show_and_update_resources);
 
 /// A shell command that uses 200 MB of memory.
 const HOG: &str = "head -c 200m /dev/zero | tail";
 
-fn what_takes_too_much_memory_is_killed_and_says_so(c: &Cluster) -> Result<()> {
+fn an_oom_kill_is_reported(c: &Cluster) -> Result<()> {
     let words = ["service", "create", "--detach", "--name", "hog", "--runtime", "process"];
     let limited = ["--limit-memory", "32m", "--restart-delay", "100ms", "--", "sh", "-c", HOG];
     c.client("meshctl", "m1", &[&words[..], &limited[..]].concat())?.ok()?;
@@ -35,8 +35,8 @@ fn what_takes_too_much_memory_is_killed_and_says_so(c: &Cluster) -> Result<()> {
         Ok(())
     })?;
     for client in ["meshctl", "docker"] {
-        let shown = c.client(client, "m2", &["service", "ps", "--no-trunc", "hog"])?.ok()?;
-        ensure!(shown.contains("out of memory, limit 32MiB"), "{client}: {shown}");
+        let output = c.client(client, "m2", &["service", "ps", "--no-trunc", "hog"])?.ok()?;
+        ensure!(output.contains("out of memory, limit 32MiB"), "{client}: {output}");
     }
     Ok(())
 }
@@ -49,19 +49,19 @@ fn processes_stop_at_their_limit(c: &Cluster) -> Result<()> {
     };
     fork(1)?.ok()?;
     fork(9)?.refused(&["cannot fork"])?;
-    ensure!(c.running("few")?.len() == 1, "the task itself goes on");
+    ensure!(c.running("few")?.len() == 1, "the task itself has stopped");
     Ok(())
 }
 
 /// Returns the CPU time of a process, from its user and system clock ticks.
-fn spent(pid: &str) -> Result<Duration> {
+fn cpu_time(pid: &str) -> Result<Duration> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let fields = stat.rsplit(") ").next().context("no fields")?.split(' ').skip(11).take(2);
     let ticks = fields.map(|field| Ok(field.parse::<u64>()?)).sum::<Result<u64>>()?;
     Ok(Duration::from_millis(ticks * 10))
 }
 
-fn cpu_time_is_held(c: &Cluster) -> Result<()> {
+fn cpu_time_is_limited(c: &Cluster) -> Result<()> {
     const MEASURED: Duration = Duration::from_millis(400);
     let stock = ["service", "create", "--detach", "--name", "spin", "--limit-cpu", "0.2"];
     let rest = ["--container-label", "mesh.runtime=process", "host"];
@@ -70,10 +70,10 @@ fn cpu_time_is_held(c: &Cluster) -> Result<()> {
     let task = c.wait_running("spin", 1)?.pop().context("no task")?;
     let pid = pid_of(c, &task.node, &task.id)?;
     let shell = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))?;
-    let (begin, before) = (Instant::now(), spent(shell.trim())?);
+    let (begin, before) = (Instant::now(), cpu_time(shell.trim())?);
     eventually("some CPU time", SOON, || {
-        let spent = spent(shell.trim())?.saturating_sub(before);
-        ensure!(spent >= MEASURED, "{spent:?}");
+        let cpu_time = cpu_time(shell.trim())?.saturating_sub(before);
+        ensure!(cpu_time >= MEASURED, "{cpu_time:?}");
         Ok(())
     })?;
     let took = begin.elapsed();
@@ -104,31 +104,31 @@ fn limits_outlive_the_daemon_and_go_with_the_task(c: &Cluster) -> Result<()> {
     c.service(&format!("--name kept {limits} --constraint node.hostname==w1"), "sleep infinity")?;
     let task = c.wait_running("kept", 1)?.pop().context("no task")?;
     let before = pid_of(c, "w1", &task.id)?;
-    ensure!(!cgroups(c, "w1", &task.id).is_empty(), "it has no cgroup");
+    ensure!(!cgroups(c, "w1", &task.id).is_empty(), "the task has no cgroup");
     c.lab.end_daemon("w1", DaemonSignal::Kill)?;
     c.lab.start("w1")?;
     c.wait_node("m1", "w1", "Ready")?;
     ensure!(pid_of(c, "w1", &task.id)? == before && c.running("kept")?[0].id == task.id);
     let hog = eventually("an exec in the task", SOON, || {
-        let ran = c.in_task("kept.1", &["sh", "-c", HOG])?;
-        ensure!(ran.status != 1, "{ran:?}");
-        Ok(ran)
+        let result = c.in_task("kept.1", &["sh", "-c", HOG])?;
+        ensure!(result.status != 1, "{result:?}");
+        Ok(result)
     })?;
     ensure!(hog.status == 137, "the limit is gone: {hog:?}");
     c.meshctl("m1", "service rm kept")?.ok()?;
-    eventually("all its cgroups to go", SOON, || {
+    eventually("the removal of the task's cgroups", SOON, || {
         let left = cgroups(c, "w1", &task.id);
         ensure!(left.is_empty(), "{left:?}");
         Ok(())
     })
 }
 
-fn what_is_reserved_is_kept_and_a_task_waits(c: &Cluster) -> Result<()> {
+fn reservations_are_honoured_and_a_task_waits(c: &Cluster) -> Result<()> {
     let node = c.api("GET", "/nodes/m1")?;
-    let has = &node["Description"]["Resources"];
+    let resources = &node["Description"]["Resources"];
     let cpus = std::thread::available_parallelism()?.get();
-    ensure!(has["NanoCPUs"] == cpus as u64 * 1_000_000_000, "{has} of {cpus} CPUs");
-    let memory = has["MemoryBytes"].as_u64().context("no memory")?;
+    ensure!(resources["NanoCPUs"] == cpus as u64 * 1_000_000_000, "{resources} of {cpus} CPUs");
+    let memory = resources["MemoryBytes"].as_u64().context("no memory")?;
     let total = fs::read_to_string("/proc/meminfo")?;
     let total = total.split_whitespace().nth(1).context("no total")?.parse::<u64>()?;
     ensure!(memory == total * 1024, "{memory} of {total} KiB");
@@ -157,8 +157,8 @@ fn what_is_reserved_is_kept_and_a_task_waits(c: &Cluster) -> Result<()> {
         })?;
     }
     for client in ["meshctl", "docker"] {
-        let shown = c.client(client, "m3", &["service", "ps", "--no-trunc", "more"])?.ok()?;
-        ensure!(shown.contains("insufficient CPUs on 5 nodes"), "{client}: {shown}");
+        let output = c.client(client, "m3", &["service", "ps", "--no-trunc", "more"])?.ok()?;
+        ensure!(output.contains("insufficient CPUs on 5 nodes"), "{client}: {output}");
     }
     // Scaling down frees CPUs, so `more` starts. `huge` still lacks memory.
     c.meshctl("m1", "service scale --detach full=4")?.ok()?;
@@ -170,59 +170,59 @@ fn what_is_reserved_is_kept_and_a_task_waits(c: &Cluster) -> Result<()> {
 }
 
 /// A node's operator declares generic resources. Each task gets its own, named in its environment.
-fn each_task_gets_its_own_things(c: &Cluster) -> Result<()> {
+fn each_task_gets_its_own_generic_resources(c: &Cluster) -> Result<()> {
     let restart = |options: &[&str]| {
         c.lab.replace_daemon("w2", &c.lab.meshctl().with_file_name("meshd"), options)?;
         c.wait_node("m1", "w2", "Ready")
     };
     restart(&["--generic-resources", "gpu=A,gpu=B"])?;
-    let tried = (|| {
+    let result = (|| {
         let line = "service create --detach --name gpus --replicas 3 --generic-resource gpu=1 \
                     --container-label mesh.runtime=process host sleep infinity";
         c.docker("m1", line)?.ok()?;
-        let told = |task: &crate::cluster::Task| {
+        let assigned = |task: &crate::cluster::Task| {
             c.in_task(&task.id, &["printenv", "DOCKER_RESOURCE_GPU"])?.ok()
         };
         let tasks = c.wait_running("gpus", 2)?;
-        let mut told = tasks.iter().map(told).collect::<Result<Vec<_>>>()?;
-        told.sort();
-        ensure!(told == ["A", "B"], "{told:?}");
+        let mut assigned = tasks.iter().map(assigned).collect::<Result<Vec<_>>>()?;
+        assigned.sort();
+        ensure!(assigned == ["A", "B"], "{assigned:?}");
         let node = c.api("GET", "/nodes/w2")?;
-        let has = &node["Description"]["Resources"]["GenericResources"];
-        ensure!(has[1]["NamedResourceSpec"]["Value"] == "B", "{has}");
-        eventually("the third to say what it lacks", SOON, || {
-            let shown = c.docker("m1", "service ps --no-trunc gpus")?.ok()?;
-            ensure!(shown.contains("insufficient gpu on 5 nodes"), "{shown}");
+        let resources = &node["Description"]["Resources"]["GenericResources"];
+        ensure!(resources[1]["NamedResourceSpec"]["Value"] == "B", "{resources}");
+        eventually("the third task to report the missing GPU", SOON, || {
+            let output = c.docker("m1", "service ps --no-trunc gpus")?.ok()?;
+            ensure!(output.contains("insufficient gpu on 5 nodes"), "{output}");
             Ok(())
         })
     })();
     restart(&[])?;
-    tried
+    result
 }
 
-fn spread_over_labels_and_not_too_many_on_a_node(c: &Cluster) -> Result<()> {
+fn spread_and_max_per_node_are_honoured(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "node update --label-add room=a w2")?.ok()?;
-    let tried = (|| {
+    let result = (|| {
         let spread = "--replicas 6 --placement-pref spread=node.labels.room";
         c.service(&format!("--name even {spread}"), "sleep infinity")?;
         let tasks = c.wait_running("even", 6)?;
-        let there = tasks.iter().filter(|task| task.node == "w2").count();
-        ensure!(there == 3, "{there} of 6 tasks in room a: {tasks:?}");
+        let on_w2 = tasks.iter().filter(|task| task.node == "w2").count();
+        ensure!(on_w2 == 3, "{on_w2} of 6 tasks in room a: {tasks:?}");
         let line = "service create --detach --name most --replicas 6 --replicas-max-per-node 1 \
                     --container-label mesh.runtime=process host sleep infinity";
         c.docker("m1", line)?.ok()?;
         c.wait_running("most", 5)?;
         let listed = c.meshctl("m1", "service ls --filter name=most")?.ok()?;
         ensure!(listed.contains("5/6 (max 1 per node)"), "{listed}");
-        let shown = c.docker("m1", "service ps --no-trunc most")?.ok()?;
-        ensure!(shown.contains("max replicas per node reached on 5 nodes"), "{shown}");
+        let output = c.docker("m1", "service ps --no-trunc most")?.ok()?;
+        ensure!(output.contains("max replicas per node reached on 5 nodes"), "{output}");
         Ok(())
     })();
     c.meshctl("m1", "node update --label-rm room w2")?.ok()?;
-    tried
+    result
 }
 
-fn nonsense_is_refused_before_anything_changes(c: &Cluster) -> Result<()> {
+fn invalid_values_are_refused(c: &Cluster) -> Result<()> {
     for (flag, words) in [
         ("--limit-cpu 0.0000000001", "precise"),
         ("--limit-cpu 0.0001", "at least 0.001"),
@@ -241,10 +241,10 @@ fn nonsense_is_refused_before_anything_changes(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "service inspect bad")?.refused(&["bad"])
 }
 
-fn both_clients_show_and_change_them(c: &Cluster) -> Result<()> {
-    let given = "--limit-cpu 0.5 --limit-memory 64m --limit-pids 20 --reserve-cpu 0.25 \
+fn both_clients_show_and_update_resources(c: &Cluster) -> Result<()> {
+    let options = "--limit-cpu 0.5 --limit-memory 64m --limit-pids 20 --reserve-cpu 0.25 \
                  --reserve-memory 8m --placement-pref spread=node.labels.x";
-    c.service(&format!("--name all {given}"), "sleep infinity")?;
+    c.service(&format!("--name all {options}"), "sleep infinity")?;
     let expected = |cpu: &str, memory: &str| {
         vec![
             " Limits:".to_owned(),
@@ -257,12 +257,12 @@ fn both_clients_show_and_change_them(c: &Cluster) -> Result<()> {
         ]
     };
     let shows = |client: &str, expected: &[String]| -> Result<()> {
-        let shown = c.client(client, "m2", &["service", "inspect", "--pretty", "all"])?.ok()?;
-        let shown: Vec<_> =
-            shown.lines().map(|l| l.split_whitespace().collect::<Vec<_>>()).collect();
-        let shown = shown.into_iter().map(|words| words.join(" ")).collect::<Vec<_>>().join("\n");
+        let output = c.client(client, "m2", &["service", "inspect", "--pretty", "all"])?.ok()?;
+        let output: Vec<_> =
+            output.lines().map(|l| l.split_whitespace().collect::<Vec<_>>()).collect();
+        let output = output.into_iter().map(|words| words.join(" ")).collect::<Vec<_>>().join("\n");
         for line in expected {
-            ensure!(shown.contains(line.trim()), "{client}: no {line:?} in\n{shown}");
+            ensure!(output.contains(line.trim()), "{client}: no {line:?} in\n{output}");
         }
         Ok(())
     };

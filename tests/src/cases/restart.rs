@@ -16,15 +16,15 @@ use mesh_lab::{DaemonSignal, Lab};
 
 use super::group;
 use crate::{
-    asks::Asks,
+    background::Background,
     cluster::{Cluster, SOON, Task, WHOAMI, eventually, list},
-    going::Going,
     load::{Load, RATE, TIMEOUT},
+    prober::Prober,
 };
 
-group!("restart": a_killed_daemon_is_not_felt, lost_records_are_not_felt,
-    an_end_without_a_daemon_is_reported, a_killed_resolver_fails_no_lookup;
-    long: an_upgraded_daemon_is_not_felt);
+group!("restart": a_killed_daemon_loses_no_traffic, corrupt_records_lose_no_traffic,
+    an_exit_without_a_daemon_is_reported, a_killed_resolver_fails_no_lookup;
+    long: a_restarted_daemon_loses_no_traffic);
 
 const NODE: &str = "w1";
 
@@ -36,8 +36,8 @@ struct Tally {
 }
 
 /// Queries the task's resolver for a service repeatedly, and stops at the first failure.
-fn lookups(netns: PathBuf) -> Going<Tally> {
-    Going::start(move |stop| {
+fn lookups(netns: PathBuf) -> Background<Tally> {
+    Background::start(move |stop| {
         Lab::inside_netns(&netns, || {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             socket.connect("127.0.0.11:53")?;
@@ -77,9 +77,9 @@ fn lookups(netns: PathBuf) -> Going<Tally> {
 
 /// Opens one connection from the client to the node's published echo port, and exchanges a message
 /// a hundred times a second.
-fn stream(c: &Cluster, to: SocketAddr) -> Going<Tally> {
+fn stream(c: &Cluster, to: SocketAddr) -> Background<Tally> {
     let lab = c.lab.clone();
-    Going::start(move |stop| {
+    Background::start(move |stop| {
         lab.inside("client", || {
             let mut stream = TcpStream::connect_timeout(&to, TIMEOUT)?;
             stream.set_read_timeout(Some(TIMEOUT))?;
@@ -132,34 +132,35 @@ pub(super) fn netns(c: &Cluster, task: &Task) -> Result<PathBuf> {
     Ok(format!("/proc/{}/ns/net", pid.trim()).into())
 }
 
-/// Runs `harm` three times while all kinds of traffic pass through `NODE`. No traffic may be lost,
+/// Runs `fault` three times while all kinds of traffic pass through `NODE`. No traffic may be lost,
 /// and no task restarted.
-fn not_felt(c: &Cluster, harm: impl Fn() -> Result<()>) -> Result<()> {
+fn check_undisturbed(c: &Cluster, fault: impl Fn() -> Result<()>) -> Result<()> {
     c.network("app")?;
     c.service(
         "--name each --mode global --network app --publish 8080:80 --publish 8007:7",
         WHOAMI,
     )?;
     let tasks = c.wait_running("each", 5)?;
-    let on = |node: &str| tasks.iter().find(|task| task.node == node).context("no task there");
-    let (here, there) = (on(NODE)?, on("w2")?);
+    let on =
+        |node: &str| tasks.iter().find(|task| task.node == node).context("no task on that node");
+    let (local, remote) = (on(NODE)?, on("w2")?);
     let address = c.lab.member(NODE)?.address;
     let before = processes(c)?;
 
-    let netns = netns(c, here)?;
+    let netns = netns(c, local)?;
     let load = Load::through(c, &[address], 8080, RATE)?;
-    let pings = Asks::ping(&netns, there.addresses.get("app").context("no address")?)?;
+    let pings = Prober::ping(&netns, remote.addresses.get("app").context("no address")?)?;
     let lookups = lookups(netns);
     let stream = stream(c, SocketAddr::from((address, 8007)));
     for _ in 0..3 {
-        harm()?;
+        fault()?;
     }
     let (pings, stream, lookups, load) = (pings.stop(), stream.stop(), lookups.stop(), load.stop());
     let (pings, stream) = (pings.context("pings")?, stream.context("the connection")?);
     let (lookups, load) = (lookups.context("lookups")?, load?);
     println!("    {load}; {pings} pings, {stream:?} on one connection, {lookups:?} lookups");
     load.none_failed()?;
-    ensure!(stream.done > 0 && lookups.done > 0, "nothing was tried");
+    ensure!(stream.done > 0 && lookups.done > 0, "no traffic was sent");
     eventually("the node to be ready", SOON, || ready(c))?;
     ensure!(processes(c)? == before, "before: {before:?}, now: {:?}", processes(c)?);
     ensure!(c.wait_running("each", 5)?.len() == 5);
@@ -174,16 +175,16 @@ fn ready(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_killed_daemon_is_not_felt(c: &Cluster) -> Result<()> {
-    not_felt(c, || {
+fn a_killed_daemon_loses_no_traffic(c: &Cluster) -> Result<()> {
+    check_undisturbed(c, || {
         c.lab.end_daemon(NODE, DaemonSignal::Kill)?;
         c.lab.start(NODE)?;
         eventually("the node to be ready", SOON, || ready(c))
     })
 }
 
-fn an_upgraded_daemon_is_not_felt(c: &Cluster) -> Result<()> {
-    not_felt(c, || {
+fn a_restarted_daemon_loses_no_traffic(c: &Cluster) -> Result<()> {
+    check_undisturbed(c, || {
         c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
         c.lab.start(NODE)?;
         eventually("the node to be ready", SOON, || ready(c))
@@ -192,22 +193,22 @@ fn an_upgraded_daemon_is_not_felt(c: &Cluster) -> Result<()> {
 
 /// After the node's stored records are corrupted, the kernel and the resolver keep their state
 /// until a manager sends the records again.
-fn lost_records_are_not_felt(c: &Cluster) -> Result<()> {
+fn corrupt_records_lose_no_traffic(c: &Cluster) -> Result<()> {
     const CUT: &str = "add table inet cut; \
         add chain inet cut out { type filter hook output priority 0; }; \
         add rule inet cut out tcp dport 2377 drop";
     /// Long enough for several reconciliation rounds of the new daemon.
-    const ALONE: Duration = Duration::from_secs(4);
-    let harmed = std::cell::Cell::new(false);
-    not_felt(c, || {
-        if harmed.replace(true) {
+    const ISOLATION_TIME: Duration = Duration::from_secs(4);
+    let injected = std::cell::Cell::new(false);
+    check_undisturbed(c, || {
+        if injected.replace(true) {
             return Ok(());
         }
         c.on(NODE, &["nft", CUT])?.ok()?;
         c.lab.end_daemon(NODE, DaemonSignal::Kill)?;
         fs::write(c.lab.places().state_dir(NODE).join("records.msgpack"), b"lost")?;
         c.lab.start(NODE)?;
-        thread::sleep(ALONE);
+        thread::sleep(ISOLATION_TIME);
         c.on(NODE, &["nft", "delete table inet cut"])?.ok()?;
         eventually("the node to be ready", SOON, || ready(c))
     })
@@ -215,7 +216,7 @@ fn lost_records_are_not_felt(c: &Cluster) -> Result<()> {
 
 /// A task exits while the daemon is down. The next daemon finds the exit status in the task's
 /// directory.
-fn an_end_without_a_daemon_is_reported(c: &Cluster) -> Result<()> {
+fn an_exit_without_a_daemon_is_reported(c: &Cluster) -> Result<()> {
     let options =
         ["--name", "brief", "--restart-condition", "none", "--constraint", "node.hostname==w1"];
     let script = "trap 'exit 7' TERM; while :; do sleep 0.05; done";
@@ -239,8 +240,8 @@ fn an_end_without_a_daemon_is_reported(c: &Cluster) -> Result<()> {
         ensure!(status["ContainerStatus"]["ExitCode"] == 7, "{status}");
         Ok(())
     })?;
-    let shown = c.meshctl("m1", "service ps --no-trunc brief")?.ok()?;
-    ensure!(shown.contains("exit (7)"), "{shown}");
+    let output = c.meshctl("m1", "service ps --no-trunc brief")?.ok()?;
+    ensure!(output.contains("exit (7)"), "{output}");
     Ok(())
 }
 
@@ -262,7 +263,7 @@ pub(super) fn resolver(c: &Cluster) -> Result<String> {
 /// Queries wait in the socket's buffer until the next resolver starts.
 fn a_killed_resolver_fails_no_lookup(c: &Cluster) -> Result<()> {
     let killed = std::cell::Cell::new(0);
-    not_felt(c, || {
+    check_undisturbed(c, || {
         for _ in 0..2 {
             let old = resolver(c)?;
             c.on(NODE, &["kill", "-KILL", &old])?.ok()?;

@@ -8,7 +8,7 @@ use super::group;
 use crate::cluster::{Cluster, SOON, eventually, list};
 
 group!("roles": a_worker_becomes_a_manager_and_back, the_leader_demotes_itself,
-    what_would_lose_the_majority_is_refused, roles_outlast_a_restart, certificates_follow_roles);
+    changes_that_would_lose_quorum_are_refused, roles_outlast_a_restart, certificates_follow_roles);
 
 /// Starts a task on every node. These tasks must survive the case.
 fn tasks(c: &Cluster) -> Result<Vec<(String, String)>> {
@@ -17,36 +17,36 @@ fn tasks(c: &Cluster) -> Result<Vec<(String, String)>> {
     running(c, "m1")
 }
 
-/// Returns the id and the node of each running task, as the manager `ask` reports them.
-pub(super) fn running(c: &Cluster, ask: &str) -> Result<Vec<(String, String)>> {
+/// Returns the id and the node of each running task, as the manager `via` reports them.
+pub(super) fn running(c: &Cluster, via: &str) -> Result<Vec<(String, String)>> {
     let filters = "%7B%22service%22:%5B%22all%22%5D,%22desired-state%22:%5B%22running%22%5D%7D";
-    let tasks = c.lab.call(ask, "GET", &format!("/tasks?filters={filters}"), None)?;
-    let of = list(&tasks).iter().filter(|task| task["Status"]["State"] == "running");
+    let tasks = c.lab.call(via, "GET", &format!("/tasks?filters={filters}"), None)?;
+    let active = list(&tasks).iter().filter(|task| task["Status"]["State"] == "running");
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
-    let mut tasks: Vec<_> = of.map(|task| (text(&task["ID"]), text(&task["NodeID"]))).collect();
+    let mut tasks: Vec<_> = active.map(|task| (text(&task["ID"]), text(&task["NodeID"]))).collect();
     tasks.sort();
     Ok(tasks)
 }
 
 /// Checks that the same tasks still run.
-pub(super) fn untouched(c: &Cluster, ask: &str, before: &[(String, String)]) -> Result<()> {
-    let now = running(c, ask)?;
-    ensure!(now == before, "tasks were touched: {before:?} {now:?}");
+pub(super) fn check_untouched(c: &Cluster, via: &str, before: &[(String, String)]) -> Result<()> {
+    let now = running(c, via)?;
+    ensure!(now == before, "the tasks changed: {before:?} {now:?}");
     Ok(())
 }
 
 /// Waits until a node is a reachable manager, or a worker if `manager` is false, according to both
-/// the node itself and `ask`.
-pub(super) fn wait_role(c: &Cluster, ask: &str, node: &str, manager: bool) -> Result<()> {
+/// the node itself and `via`.
+pub(super) fn wait_role(c: &Cluster, via: &str, node: &str, manager: bool) -> Result<()> {
     eventually(
         &format!("{node} to be a {}", if manager { "manager" } else { "worker" }),
         SOON,
         || {
-            let nodes = c.lab.call(ask, "GET", "/nodes", None)?;
+            let nodes = c.lab.call(via, "GET", "/nodes", None)?;
             let seen = list(&nodes).iter().find(|seen| seen["Description"]["Hostname"] == node);
             let status = &seen.context("it is not listed")?["ManagerStatus"];
-            ensure!(status.is_null() != manager, "{ask} says {status}");
-            ensure!(!manager || status["Reachability"] == "reachable", "{ask} says {status}");
+            ensure!(status.is_null() != manager, "{via} says {status}");
+            ensure!(!manager || status["Reachability"] == "reachable", "{via} says {status}");
             let own = c.lab.call(node, "GET", "/info", None)?;
             ensure!(own["Swarm"]["ControlAvailable"] == manager, "{node} says {}", own["Swarm"]);
             if manager {
@@ -59,15 +59,15 @@ pub(super) fn wait_role(c: &Cluster, ask: &str, node: &str, manager: bool) -> Re
 
 fn a_worker_becomes_a_manager_and_back(c: &Cluster) -> Result<()> {
     let before = tasks(c)?;
-    let said = c.docker("m1", "node promote w1")?.ok()?;
-    ensure!(said == "Node w1 promoted to a manager in the swarm.", "{said}");
+    let output = c.docker("m1", "node promote w1")?.ok()?;
+    ensure!(output == "Node w1 promoted to a manager in the swarm.", "{output}");
     wait_role(c, "m2", "w1", true)?;
     let again = c.meshctl("w1", "node promote w1")?.ok()?;
     ensure!(again == "Node w1 is already a manager.", "{again}");
     c.meshctl("w1", "network create --driver overlay made-on-w1")?.ok()?;
     c.docker("m3", "network inspect made-on-w1")?.ok()?;
-    let said = c.meshctl("m2", "node demote w1")?.ok()?;
-    ensure!(said == "Manager w1 demoted in the swarm.", "{said}");
+    let output = c.meshctl("m2", "node demote w1")?.ok()?;
+    ensure!(output == "Manager w1 demoted in the swarm.", "{output}");
     wait_role(c, "m1", "w1", false)?;
     c.meshctl("w1", "node ls")?.refused(&["not a swarm manager"])?;
     let again = c.docker("m1", "node demote w1")?.ok()?;
@@ -75,7 +75,7 @@ fn a_worker_becomes_a_manager_and_back(c: &Cluster) -> Result<()> {
     // A demoted manager must not keep the cluster's store.
     let store = c.lab.places().state_dir("w1").join("raft");
     ensure!(!store.exists(), "{} is still there", store.display());
-    untouched(c, "m1", &before)?;
+    check_untouched(c, "m1", &before)?;
     // The node still runs new tasks as a worker.
     c.service("--name here --replicas 1 --constraint node.hostname==w1", "sleep infinity")?;
     ensure!(c.wait_running("here", 1)?[0].node == "w1");
@@ -96,17 +96,18 @@ fn the_leader_demotes_itself(c: &Cluster) -> Result<()> {
     ensure!(took < Duration::from_secs(5), "no write for {took:?}");
     wait_role(c, other, &leader, false)?;
     ensure!(c.leader(other)? != leader);
-    untouched(c, other, &before)?;
+    check_untouched(c, other, &before)?;
     c.meshctl(other, &format!("node promote {leader}"))?.ok()?;
     wait_role(c, other, &leader, true)?;
     c.meshctl(&leader, "network inspect next")?.ok()?;
-    untouched(c, &leader, &before)
+    check_untouched(c, &leader, &before)
 }
 
-fn what_would_lose_the_majority_is_refused(c: &Cluster) -> Result<()> {
+fn changes_that_would_lose_quorum_are_refused(c: &Cluster) -> Result<()> {
     let leader = c.leader("m1")?;
     let mut others = ["m1", "m2", "m3"].into_iter().filter(|name| *name != leader);
-    let (up, down) = (others.next().context("no other")?, others.next().context("no third")?);
+    let (up, down) =
+        (others.next().context("no other manager")?, others.next().context("no third")?);
     c.lab.end_daemon(down, mesh_lab::DaemonSignal::Kill)?;
     let refused = (|| {
         // Try immediately, while heartbeats still count the dead manager as reachable.
@@ -129,11 +130,11 @@ fn what_would_lose_the_majority_is_refused(c: &Cluster) -> Result<()> {
     }
     c.meshctl(&leader, &format!("node demote {up}"))?.ok()?;
     wait_role(c, &leader, up, false)?;
-    for (who, said) in [
+    for (client, output) in [
         ("docker", c.docker(&leader, &format!("node demote {leader}"))?),
         ("meshctl", c.meshctl(&leader, &format!("node update --role worker {leader}"))?),
     ] {
-        said.refused(&["last manager of the swarm"]).context(who)?;
+        output.refused(&["last manager of the swarm"]).context(client)?;
     }
     for node in [up, down] {
         // Retry, because there is briefly no quorum just after a second voter was added.
@@ -162,7 +163,7 @@ fn roles_outlast_a_restart(c: &Cluster) -> Result<()> {
     c.lab.start("w2")?;
     wait_role(c, "m1", "w2", false)?;
     c.wait_node("m1", "w2", "Ready")?;
-    untouched(c, "m1", &before)
+    check_untouched(c, "m1", &before)
 }
 
 /// A node's role is in its certificate on disk, and in the one that it presents to other nodes.

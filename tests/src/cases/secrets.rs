@@ -15,18 +15,18 @@ use super::{
     containers::{push, sh},
     group,
 };
-use crate::cluster::{Cluster, Ran, SOON, eventually, run};
+use crate::cluster::{Cluster, CommandResult, SOON, eventually, run};
 
-group!("secrets": a_secret_is_where_it_should_be_and_nowhere_else, a_stack_comes_and_goes,
+group!("secrets": a_secret_is_where_it_should_be_and_nowhere_else, a_stack_is_deployed_and_removed,
     a_stack_is_the_same_to_both_clients, services_wait_for_their_dependencies,
-    a_task_starts_again_with_them,
-    large_ones_come_over_a_slow_link, meshctl_has_the_same_verbs,
-    tasks_wait_for_their_secrets_alone, a_driver_gives_the_value);
+    a_task_restarts_with_its_secrets,
+    a_large_config_crosses_a_slow_link, meshctl_has_the_same_verbs,
+    only_tasks_with_secrets_wait_for_a_manager, a_driver_gives_the_value);
 
 const SECRET: &str = "hunter2-on-no-disk";
 
 /// Runs a client against `m1`, with `input` on its standard input.
-fn with_stdin(c: &Cluster, program: &str, line: &str, input: &str) -> Result<Ran> {
+fn with_stdin(c: &Cluster, program: &str, line: &str, input: &str) -> Result<CommandResult> {
     let meshctl = (program == "meshctl").then(|| c.lab.meshctl().to_owned());
     let mut command = c.host_command(meshctl.unwrap_or_else(|| program.into()), "m1");
     command.args(line.split_whitespace());
@@ -54,7 +54,7 @@ impl Drop for Scratch {
 /// Lists the files of a node, including its log, that contain `text`.
 fn files_with(c: &Cluster, node: &str, text: &str) -> Result<String> {
     let places = c.lab.places();
-    eventually("a look at all files", SOON, || {
+    eventually("a complete search of the files", SOON, || {
         let mut grep = std::process::Command::new("grep");
         grep.args(["-rlaF", text]).arg(places.state_dir(node)).arg(places.log(node));
         let found = run(grep, b"")?;
@@ -69,11 +69,11 @@ fn files_with(c: &Cluster, node: &str, text: &str) -> Result<String> {
 fn nowhere_in_files(c: &Cluster) -> Result<()> {
     for node in c.lab.nodes() {
         let found = files_with(c, &node.name, SECRET)?;
-        ensure!(found.is_empty(), "{} has it in {found}", node.name);
+        ensure!(found.is_empty(), "{} has the secret in {found}", node.name);
         let places = c.lab.places();
         let log = places.log(&node.name).display().to_string();
         let known = files_with(c, &node.name, "serving")?;
-        ensure!(known.contains(&log), "not even the log's own words are found: {known}");
+        ensure!(known.contains(&log), "the search misses a known log line: {known}");
     }
     Ok(())
 }
@@ -101,13 +101,13 @@ fn a_secret_is_where_it_should_be_and_nowhere_else(c: &Cluster) -> Result<()> {
     )?
     .ok()?;
     let before = c.wait_running("vault", 1)?;
-    let look = "stat -c %a-%u /run/secrets/key; cat /run/secrets/key /etc/passwd";
-    let seen = || sh(c, "vault.1", look);
+    let script = "stat -c %a-%u /run/secrets/key; cat /run/secrets/key /etc/passwd";
+    let seen = || sh(c, "vault.1", script);
     let expected = format!("400-7\n{SECRET}vault on w1 has {SECRET}");
     ensure!(seen()? == expected, "{:?}", seen()?);
     nowhere_in_files(c)?;
     c.lab.restart_daemon_with("w1", &[])?;
-    let again = eventually("exec in it again", SOON, seen)?;
+    let again = eventually("exec to work again", SOON, seen)?;
     ensure!(again == expected, "{again:?}");
     ensure!(c.wait_running("vault", 1)?[0].id == before[0].id, "the task was replaced");
 
@@ -158,7 +158,7 @@ fn a_driver_gives_the_value(c: &Cluster) -> Result<()> {
 
 /// The daemon dies, and then the container is killed while no manager is running. The node must
 /// restart the container with its secret.
-fn a_task_starts_again_with_them(c: &Cluster) -> Result<()> {
+fn a_task_restarts_with_its_secrets(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     with_stdin(c, "docker", "secret create key -", SECRET)?.ok()?;
     c.docker(
@@ -181,7 +181,7 @@ fn a_task_starts_again_with_them(c: &Cluster) -> Result<()> {
         c.on("w2", &["kill", "-KILL", &before])?.ok()?;
         eventually("another container", SOON * 2, || {
             let pid = running()?;
-            ensure!(pid != before, "it is the same");
+            ensure!(pid != before, "the pid is unchanged");
             let path = format!("/proc/{pid}/root/run/secrets/key");
             let seen = c.on("w2", &["cat", &path])?.ok()?;
             ensure!(seen == SECRET, "{seen}");
@@ -198,7 +198,7 @@ fn a_task_starts_again_with_them(c: &Cluster) -> Result<()> {
 /// it would contain secrets.
 fn dies_without_a_core(c: &Cluster, node: &str) -> Result<()> {
     let daemon = || c.lab.ps().into_iter().find(|row| row.name == node).and_then(|row| row.pid);
-    let pid = daemon().context("it has no daemon")?.to_string();
+    let pid = daemon().context("the node has no daemon")?.to_string();
     let dir = fs::read_link(format!("/proc/{pid}/cwd"))?;
     let cores = || -> Result<BTreeSet<(PathBuf, SystemTime)>> {
         let file = |file: std::io::Result<fs::DirEntry>| {
@@ -215,14 +215,14 @@ fn dies_without_a_core(c: &Cluster, node: &str) -> Result<()> {
     let before = cores()?;
     c.on(node, &["prlimit", "--core=unlimited", "--pid", &pid])?.ok()?;
     c.on(node, &["kill", "-ABRT", &pid])?.ok()?;
-    eventually("its end", SOON, || {
-        ensure!(daemon().is_none(), "it lives");
+    eventually("the process to exit", SOON, || {
+        ensure!(daemon().is_none(), "the process is still running");
         Ok(())
     })?;
     let after = cores()?;
     let written: Vec<&PathBuf> = after.difference(&before).map(|(path, _)| path).collect();
     written.iter().try_for_each(fs::remove_file)?;
-    ensure!(written.is_empty(), "its memory was in {written:?}");
+    ensure!(written.is_empty(), "the daemon dumped core to {written:?}");
     Ok(())
 }
 
@@ -245,7 +245,7 @@ configs:
 ";
 
 /// Runs all `docker stack` commands on a typical stack file.
-fn a_stack_comes_and_goes(c: &Cluster) -> Result<()> {
+fn a_stack_is_deployed_and_removed(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     let dir = Scratch::new("stack.yml", STACK)?;
     for (name, text) in [
@@ -271,8 +271,8 @@ fn a_stack_comes_and_goes(c: &Cluster) -> Result<()> {
         ("secret ls", "app_password"),
         ("config ls --filter label=com.docker.stack.namespace=app", "app_site"),
     ] {
-        let said = c.docker("m1", line)?.ok()?;
-        ensure!(said.contains(words), "{line}: {said}");
+        let output = c.docker("m1", line)?.ok()?;
+        ensure!(output.contains(words), "{line}: {output}");
     }
     fs::write(dir.0.join("password"), "changed")?;
     c.docker("m1", &deploy)?.refused(&["only updates to Labels are allowed"])?;
@@ -326,11 +326,11 @@ fn a_stack_is_the_same_to_both_clients(c: &Cluster) -> Result<()> {
     let _others = [Scratch::new("password", SECRET)?, Scratch::new("site.conf", "x=1\n")?];
     let file = format!("{}/shared.yml", dir.0.display());
     for (first, second) in [("docker", "meshctl"), ("meshctl", "docker")] {
-        let by = |client: &str| {
+        let deploy_with = |client: &str| {
             let line = format!("stack deploy --detach -c {file} shop");
             if client == "docker" { c.docker("m1", &line) } else { c.meshctl("m1", &line) }
         };
-        by(first)?.ok()?;
+        deploy_with(first)?.ok()?;
         let tasks = || -> Result<Vec<String>> {
             let all = [c.wait_running("shop_web", 2)?, c.wait_running("shop_worker", 1)?];
             Ok(all.into_iter().flatten().map(|task| task.id).collect())
@@ -338,35 +338,35 @@ fn a_stack_is_the_same_to_both_clients(c: &Cluster) -> Result<()> {
         let before = tasks()?;
         let diff = c.meshctl("m1", &format!("stack diff -c {file} shop"))?.ok()?;
         ensure!(diff.is_empty(), "after {first}: {diff}");
-        let said = by(second)?.ok()?;
-        ensure!(second == "docker" || said.matches("is up to date").count() == 2, "{said}");
+        let output = deploy_with(second)?.ok()?;
+        ensure!(second == "docker" || output.matches("is up to date").count() == 2, "{output}");
         ensure!(tasks()? == before, "{second} replaced the tasks of {first}");
-        c.meshctl("m1", "stack ps shop --format {{.Name}}")?.ok().and_then(|said| {
-            ensure!(said.contains("shop_web.2"), "{said}");
+        c.meshctl("m1", "stack ps shop --format {{.Name}}")?.ok().and_then(|output| {
+            ensure!(output.contains("shop_web.2"), "{output}");
             Ok(())
         })?;
         c.meshctl("m1", "stack rm shop")?.ok()?;
         let left = c.meshctl("m1", "stack ls -q")?.ok()?;
         ensure!(!left.contains("shop"), "{left}");
     }
-    goes_on_after_a_failure(c, &dir.0)
+    a_deployment_resumes_after_a_failure(c, &dir.0)
 }
 
 /// The second service's port is taken. The error lists the objects already created, which remain
 /// and are reused by the next deployment.
-fn goes_on_after_a_failure(c: &Cluster, dir: &Path) -> Result<()> {
+fn a_deployment_resumes_after_a_failure(c: &Cluster, dir: &Path) -> Result<()> {
     let busy = "service create --detach --name busy -p 8182:80 busybox sleep 1d";
     c.meshctl("m1", busy)?.ok()?;
     let text = "services: {a: {image: busybox, command: sleep 1d}, b: {image: busybox, \
                 command: sleep 1d, ports: [8182:80]}}";
     fs::write(dir.join("half.yml"), text)?;
     let deploy = format!("stack deploy --detach -c {}/half.yml half", dir.display());
-    let told = ["service half_b", "done until then: network half_default, service half_a"];
-    c.meshctl("m1", &deploy)?.refused(&told)?;
+    let expected = ["service half_b", "applied so far: network half_default, service half_a"];
+    c.meshctl("m1", &deploy)?.refused(&expected)?;
     c.meshctl("m1", "service rm busy")?.ok()?;
-    let said = c.meshctl("m1", &deploy)?.ok()?;
-    let goes_on = "Service half_a is up to date\nCreating service half_b";
-    ensure!(said.starts_with(goes_on), "{said}");
+    let output = c.meshctl("m1", &deploy)?.ok()?;
+    let resumed = "Service half_a is up to date\nCreating service half_b";
+    ensure!(output.starts_with(resumed), "{output}");
     let typo =
         "{services: {c: {image: busybox, secrets: [tpyo]}}, secrets: {tpyo: {external: true}}}";
     with_stdin(c, "meshctl", "stack deploy --prune -c - half", typo)?.refused(&["tpyo"])?;
@@ -391,8 +391,8 @@ fn an_empty_name_switches_no_volume(c: &Cluster) -> Result<()> {
     let diff = with_name("diff", "")?.ok()?;
     ensure!(diff.starts_with("! volumes.data has an empty name"), "{diff}");
     with_name("deploy --detach", "data")?.ok()?;
-    let said = with_name("deploy --detach", "")?.ok()?;
-    ensure!(said.contains("old_db is up to date"), "{said}");
+    let output = with_name("deploy --detach", "")?.ok()?;
+    ensure!(output.contains("old_db is up to date"), "{output}");
     c.meshctl("m1", "stack rm old")?.ok()?;
     c.meshctl("w2", "volume create old_data")?.ok()?;
     let after_rm = with_name("deploy --detach", "");
@@ -457,10 +457,10 @@ fn meshctl_has_the_same_verbs(c: &Cluster) -> Result<()> {
     with_stdin(c, "meshctl", "secret create empty -", "")?.refused(&["larger than 0"])?;
     let listed = c.meshctl("m1", "secret ls --filter label=tier=db --format {{.Name}}")?.ok()?;
     ensure!(listed == "key", "{listed}");
-    let shown = c.meshctl("m1", "secret inspect key")?.ok()?;
-    ensure!(!shown.contains("Data"), "{shown}");
-    let shown = c.meshctl("m1", "config inspect --pretty site")?.ok()?;
-    ensure!(shown.ends_with("Data:\nx=1"), "{shown}");
+    let output = c.meshctl("m1", "secret inspect key")?.ok()?;
+    ensure!(!output.contains("Data"), "{output}");
+    let output = c.meshctl("m1", "config inspect --pretty site")?.ok()?;
+    ensure!(output.ends_with("Data:\nx=1"), "{output}");
     let create = "service create --detach --name safe --secret nosuch busybox sleep 1d";
     c.meshctl("m1", create)?.refused(&["secret nosuch not found"])?;
     c.meshctl("m1", &create.replace("nosuch", "key --config source=site,target=/x"))?.ok()?;
@@ -469,13 +469,15 @@ fn meshctl_has_the_same_verbs(c: &Cluster) -> Result<()> {
     ensure!(seen == format!("{SECRET}x=1"), "{seen:?}");
     c.meshctl("m1", "config rm site")?.refused(&["in use by the following service: safe"])?;
     c.meshctl("m1", "service update --detach --config-rm site --secret-rm key safe")?.ok()?;
-    eventually("a task without them", SOON, || sh(c, "safe.1", "! cat /run/secrets/key /x"))?;
+    eventually("a task without the secret and the config", SOON, || {
+        sh(c, "safe.1", "! cat /run/secrets/key /x")
+    })?;
     c.meshctl("m1", "secret rm key")?.ok()?;
     c.meshctl("m1", "config rm site")?.ok().map(drop)
 }
 
 /// A config of 900 kB takes 7 s on the slow link. The node must stay connected meanwhile.
-fn large_ones_come_over_a_slow_link(c: &Cluster) -> Result<()> {
+fn a_large_config_crosses_a_slow_link(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     with_stdin(c, "docker", "config create large -", &"x".repeat(900_000))?.ok()?;
     let create = "service create --detach --name slow --constraint node.hostname==w2 busybox \
@@ -484,17 +486,17 @@ fn large_ones_come_over_a_slow_link(c: &Cluster) -> Result<()> {
     let before = c.wait_running("slow", 1)?;
     c.lab.impair("w2", Impairment { rate: Some(1_000_000), ..Impairment::default() })?;
     c.docker("m1", "service update --detach --config-add large slow")?.ok()?;
-    let seen = eventually("the large one", SOON * 2, || sh(c, "slow.1", "wc -c </large"));
+    let seen = eventually("the large config", SOON * 2, || sh(c, "slow.1", "wc -c </large"));
     c.lab.clear("w2")?;
     ensure!(seen? == "900000");
-    ensure!(c.wait_running("slow", 1)?[0].id != before[0].id, "it is the old task");
+    ensure!(c.wait_running("slow", 1)?[0].id != before[0].id, "the task was not replaced");
     let rejected = c.docker("m1", "service ps slow --filter desired-state=shutdown")?.ok()?;
     ensure!(rejected.lines().count() == 2, "more than one task was replaced: {rejected}");
     Ok(())
 }
 
 /// A machine reboots while no manager answers. Only the tasks that need secrets wait for one.
-fn tasks_wait_for_their_secrets_alone(c: &Cluster) -> Result<()> {
+fn only_tasks_with_secrets_wait_for_a_manager(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     with_stdin(c, "docker", "secret create key -", SECRET)?.ok()?;
     let on_w2 = "service create --detach --restart-delay 1s --constraint node.hostname==w2";
@@ -507,15 +509,15 @@ fn tasks_wait_for_their_secrets_alone(c: &Cluster) -> Result<()> {
     c.lab.start("w2")?;
     let state = |service: &str| -> Result<String> {
         let listed = c.docker("w2", &format!("ps -aq --no-trunc --filter name={service}"))?.ok()?;
-        let container = listed.lines().next().context("it has no container")?;
-        let shown =
+        let container = listed.lines().next().context("the service has no container")?;
+        let inspect =
             format!("inspect {container} --format {{{{.State.Status}}}}:{{{{.State.Error}}}}");
-        c.docker("w2", &shown)?.ok()
+        c.docker("w2", &inspect)?.ok()
     };
-    let both = eventually("what needs no manager", SOON * 2, || {
+    let both = eventually("only the task without secrets to start", SOON * 2, || {
         let (open, shut) = (state("open")?, state("shut")?);
         ensure!(open.starts_with("running:"), "open is {open}, shut is {shut}");
-        ensure!(shut.contains("secrets and configs are with the managers"), "shut is {shut}");
+        ensure!(shut.contains("waiting for the task's secrets and configs"), "shut is {shut}");
         Ok(())
     });
     c.lab.start("m1")?;

@@ -8,11 +8,12 @@ use mesh_lab::Lab;
 use super::{group, restart};
 use crate::cluster::{Cluster, SOON, Task, eventually};
 
-group!("security": a_false_source_address, a_false_mac, no_path_around_the_overlay,
-    no_path_to_a_nodes_loopback, what_routers_and_servers_say_is_not_a_tasks_to_say;
-    tunnel: a_strangers_tunnel, another_nodes_tunnel, a_tunnel_without_sense,
-    frames_that_no_task_sends, a_task_in_its_nodes_name, no_path_to_another_network,
-    drops_are_shown);
+group!("security": a_spoofed_source_address_is_dropped, a_spoofed_mac_is_dropped,
+    no_path_around_the_overlay, no_path_to_a_nodes_loopback,
+    dhcp_offers_and_router_advertisements_are_dropped;
+    tunnel: vxlan_from_outside_the_cluster_is_dropped, vxlan_from_the_wrong_node_is_dropped,
+    malformed_vxlan_is_dropped, vlan_tagged_frames_are_dropped, a_task_cannot_impersonate_its_node,
+    no_path_to_another_network, drops_are_shown);
 
 /// The number of copies sent of each invalid packet.
 const COPIES: u64 = 20;
@@ -23,7 +24,8 @@ fn pair(c: &Cluster) -> Result<(Task, Task)> {
     c.network("app")?;
     c.service("--name each --mode global --network app", crate::cluster::WHOAMI)?;
     let tasks = c.wait_running("each", 5)?;
-    let on = |node: &str| tasks.iter().find(|t| t.node == node).cloned().context("no task there");
+    let on =
+        |node: &str| tasks.iter().find(|t| t.node == node).cloned().context("no task on that node");
     let (from, to) = (on("m2")?, on("w1")?);
     let address = address(&to)?;
     eventually("the pair to be connected", SOON, || {
@@ -37,7 +39,7 @@ fn address(task: &Task) -> Result<String> {
 }
 
 /// Captures a genuine packet between the two tasks at the switch, and returns its VXLAN payload.
-fn genuine(c: &Cluster, from: &Task, to: &Task) -> Result<Vec<u8>> {
+fn capture_vxlan(c: &Cluster, from: &Task, to: &Task) -> Result<Vec<u8>> {
     const PCAP_HEADERS: usize = 24 + 16;
     const OUTER_HEADERS: usize = 14 + 20 + 8;
     // Skip the data-path probes, which have VNI 0.
@@ -83,7 +85,7 @@ fn dropped_as(
 ) -> Result<()> {
     let received = || -> Result<u64> {
         let text = c.task_sh(&victim.id, "cat /sys/class/net/eth0/statistics/rx_packets")?;
-        text.parse().with_context(|| format!("{text:?} is no number"))
+        text.parse().with_context(|| format!("{text:?} is not a number"))
     };
     let before = (c.counter(node, counter)?, received()?);
     attack()?;
@@ -98,37 +100,38 @@ fn dropped_as(
 }
 
 /// The client is not a cluster node, so even a copy of a valid packet from it is dropped.
-fn a_strangers_tunnel(c: &Cluster) -> Result<()> {
+fn vxlan_from_outside_the_cluster_is_dropped(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
-    let payload = genuine(c, &from, &to)?;
+    let payload = capture_vxlan(c, &from, &to)?;
     let node = c.lab.node(&to.node)?.address;
     dropped_as(c, &to.node, "tunnel_source", &to, || inject(c, "client", node, &payload))
 }
 
 /// A node may only send for its own endpoints.
-fn another_nodes_tunnel(c: &Cluster) -> Result<()> {
+fn vxlan_from_the_wrong_node_is_dropped(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
-    let payload = genuine(c, &from, &to)?;
+    let payload = capture_vxlan(c, &from, &to)?;
     let node = c.lab.node(&to.node)?.address;
     ensure!(from.node != "m3" && to.node != "m3");
     dropped_as(c, &to.node, "tunnel_owner", &to, || inject(c, "m3", node, &payload))
 }
 
-fn a_false_source_address(c: &Cluster) -> Result<()> {
+fn a_spoofed_source_address_is_dropped(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
     let target = address(&to)?;
     // Send from an address that was not leased to this task.
     let script = format!(
-        "ip addr add 172.31.99.99/32 dev eth0; ping -c {COPIES} -i 0.02 -W 1 -I 172.31.99.99 {target}"
+        "ip addr add 172.31.99.99/32 dev eth0; \
+         ping -c {COPIES} -i 0.02 -W 1 -I 172.31.99.99 {target}"
     );
     dropped_as(c, &from.node, "source_address", &to, || {
-        let ran = c.in_task(&from.id, &["sh", "-c", &script])?;
-        ensure!(ran.status != 0, "pings from a false address are answered");
+        let result = c.in_task(&from.id, &["sh", "-c", &script])?;
+        ensure!(result.status != 0, "pings from a spoofed address are answered");
         Ok(())
     })
 }
 
-fn a_false_mac(c: &Cluster) -> Result<()> {
+fn a_spoofed_mac_is_dropped(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
     let target = address(&to)?;
     // The node restores the MAC immediately, so forge it again before each packet. Add a static
@@ -148,10 +151,10 @@ fn mac_of(c: &Cluster, task: &Task) -> Result<String> {
     c.task_sh(&task.id, "cat /sys/class/net/eth0/address")
 }
 
-fn a_tunnel_without_sense(c: &Cluster) -> Result<()> {
+fn malformed_vxlan_is_dropped(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
     let node = c.lab.node(&to.node)?.address;
-    let good = genuine(c, &from, &to)?;
+    let good = capture_vxlan(c, &from, &to)?;
     let sender = from.node.clone();
     // Truncated packets from the right node must neither pass nor crash anything.
     for length in [0, 1, 7, 8, 21, 22, 30, 41] {
@@ -164,11 +167,11 @@ fn a_tunnel_without_sense(c: &Cluster) -> Result<()> {
 
 /// A frame from the right node to the right task is still dropped, and counted by reason, if it has
 /// a VLAN tag. Valid traffic continues.
-fn frames_that_no_task_sends(c: &Cluster) -> Result<()> {
+fn vlan_tagged_frames_are_dropped(c: &Cluster) -> Result<()> {
     const ETHERTYPE: usize = 8 + 12;
     let (from, to) = pair(c)?;
     let node = c.lab.node(&to.node)?.address;
-    let mut tagged = genuine(c, &from, &to)?;
+    let mut tagged = capture_vxlan(c, &from, &to)?;
     tagged.splice(ETHERTYPE..ETHERTYPE, [0x81, 0x00, 0x00, 0x05]);
     let address = address(&to)?;
     dropped_as(c, &to.node, "ethertype", &to, || {
@@ -186,10 +189,10 @@ fn no_path_to_another_network(c: &Cluster) -> Result<()> {
     c.network("other")?;
     c.service("--name evil --mode global --network other", crate::cluster::WHOAMI)?;
     let tasks = c.wait_running("evil", 5)?;
-    let evil = tasks.iter().find(|task| task.node == to.node).context("no task there")?;
+    let evil = tasks.iter().find(|task| task.node == to.node).context("no task on that node")?;
     for goal in [&target, &vip] {
-        let ran = c.in_task(&evil.id, &["ping", "-c2", "-i0.1", "-W1", goal])?;
-        ensure!(ran.status != 0, "a task on `other` reaches {goal} on `app`");
+        let result = c.in_task(&evil.id, &["ping", "-c2", "-i0.1", "-W1", goal])?;
+        ensure!(result.status != 0, "a task on `other` reaches {goal} on `app`");
     }
     // Add a route and a neighbour entry, as if the target were on the same link.
     let script = format!(
@@ -197,8 +200,8 @@ fn no_path_to_another_network(c: &Cluster) -> Result<()> {
          dev eth0; ping -c {COPIES} -i 0.02 -W 1 {target}"
     );
     dropped_as(c, &evil.node, "no_endpoint", &to, || {
-        let ran = c.in_task(&evil.id, &["sh", "-c", &script])?;
-        ensure!(ran.status != 0, "a task on `other` reaches {target} by its MAC");
+        let result = c.in_task(&evil.id, &["sh", "-c", &script])?;
+        ensure!(result.status != 0, "a task on `other` reaches {target} by its MAC");
         Ok(())
     })
 }
@@ -225,8 +228,8 @@ fn no_path_to_a_nodes_loopback(c: &Cluster) -> Result<()> {
          timeout 2 bash -c 'exec 3<>/dev/tcp/127.0.0.1/{port}'; echo $?; \
          ip rule add pref 0 lookup local; ip rule del to 127.0.0.1 table 77"
     );
-    let said = c.task_sh(&from.id, &script)?;
-    ensure!(said.trim() != "0", "a task connects to 127.0.0.1:{port} of {node}");
+    let output = c.task_sh(&from.id, &script)?;
+    ensure!(output.trim() != "0", "a task connects to 127.0.0.1:{port} of {node}");
     let reached = listener.accept();
     ensure!(reached.is_err(), "a task reached 127.0.0.1:{port} of {node}: {reached:?}");
     Ok(())
@@ -234,7 +237,7 @@ fn no_path_to_a_nodes_loopback(c: &Cluster) -> Result<()> {
 
 /// A task's DHCP offers reach no other task. Nor do its IPv6 all-nodes multicasts, which router
 /// advertisements use.
-fn what_routers_and_servers_say_is_not_a_tasks_to_say(c: &Cluster) -> Result<()> {
+fn dhcp_offers_and_router_advertisements_are_dropped(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
     let own: Ipv4Addr = address(&from)?.parse()?;
     let all = Ipv4Addr::from_bits(own.to_bits() | 0xff);
@@ -258,13 +261,13 @@ fn what_routers_and_servers_say_is_not_a_tasks_to_say(c: &Cluster) -> Result<()>
 /// A task's packets to another node are masqueraded with its own node's address. Unless they are
 /// dropped, forged tunnel frames would appear to come from other tasks on that node, and the task
 /// could reach the ports reserved for traffic between nodes.
-fn a_task_in_its_nodes_name(c: &Cluster) -> Result<()> {
+fn a_task_cannot_impersonate_its_node(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
-    let payload = genuine(c, &from, &to)?;
+    let payload = capture_vxlan(c, &from, &to)?;
     c.network("other")?;
     c.service("--name evil --mode global --network other", crate::cluster::WHOAMI)?;
     let tasks = c.wait_running("evil", 5)?;
-    let evil = tasks.iter().find(|task| task.node == from.node).context("no task there")?;
+    let evil = tasks.iter().find(|task| task.node == from.node).context("no task on that node")?;
     let (own, peer) = (c.lab.node(&from.node)?.address, c.lab.node(&to.node)?.address);
     let bytes: String = payload.iter().map(|byte| format!("\\x{byte:02x}")).collect();
     let forge = |node: Ipv4Addr| {
@@ -279,8 +282,8 @@ fn a_task_in_its_nodes_name(c: &Cluster) -> Result<()> {
     for (node, port) in [(manager, 2377), (own, 2377), (peer, 7946), (own, 7946)] {
         let before = c.counter(&from.node, "node_port")?;
         let script = format!("timeout 1 bash -c 'exec 3<>/dev/tcp/{node}/{port}'");
-        let ran = c.in_task(&evil.id, &["bash", "-c", &script])?;
-        ensure!(ran.status != 0, "a task connects to port {port} of node {node}");
+        let result = c.in_task(&evil.id, &["bash", "-c", &script])?;
+        ensure!(result.status != 0, "a task connects to port {port} of node {node}");
         let grown = c.counter(&from.node, "node_port")? - before;
         ensure!(grown > 0, "port {port} of node {node}: not counted");
     }
@@ -295,9 +298,9 @@ fn no_path_around_the_overlay(c: &Cluster) -> Result<()> {
         c.on("router", &["ip", "route", verb, &format!("{target}/32"), "via", "192.0.2.21"])?.ok()
     };
     route("add")?;
-    let ran = c.on("client", &["ping", "-c2", "-W1", &target]);
+    let result = c.on("client", &["ping", "-c2", "-W1", &target]);
     route("del")?;
-    ensure!(ran?.status != 0, "the client reaches {target} on the overlay");
+    ensure!(result?.status != 0, "the client reaches {target} on the overlay");
     Ok(())
 }
 
@@ -307,9 +310,9 @@ fn drops_are_shown(c: &Cluster) -> Result<()> {
     let target = address(&to)?;
     let script = "ip link set eth0 address 02:00:00:00:00:01; ping -c 5 -i 0.02 -W 1 ".to_owned();
     c.in_task(&from.id, &["sh", "-c", &(script + &target)])?;
-    let shown = c.meshctl("m1", &format!("node stats {}", from.node))?.ok()?;
+    let output = c.meshctl("m1", &format!("node stats {}", from.node))?.ok()?;
     let line =
-        shown.lines().find(|line| line.starts_with("source_mac ")).context("no such line")?;
+        output.lines().find(|line| line.starts_with("source_mac ")).context("no such line")?;
     let words: Vec<_> = line.split_whitespace().collect();
     ensure!(words.len() == 3 && words[1] == "drop", "{line:?}");
     ensure!(words[2].parse::<u64>()? > 0, "{line:?}");

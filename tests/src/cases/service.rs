@@ -8,10 +8,11 @@ use super::group;
 use crate::cluster::{Cluster, SOON, Task, eventually};
 
 group!("service": replicas_are_spread, global_is_one_per_node, the_environment_of_a_task,
-    a_missing_command_fails_paced, what_never_runs_comes_back_ever_later, restart_conditions,
+    a_missing_command_respects_the_restart_delay, rejected_tasks_back_off, restart_conditions,
     a_killed_task_is_replaced, a_crashed_nodes_tasks_move, duplicate_names_are_refused,
-    bad_options_are_refused_by_name, stopping_is_asked_first, then_it_is_made, places_of_its_own,
-    exec_is_the_command, whoami_does_as_it_is_told);
+    bad_options_are_refused_by_name, a_task_gets_its_stop_signal_first,
+    a_task_is_killed_after_the_grace_period, a_task_has_its_own_namespaces_and_cgroup,
+    exec_runs_in_the_task, whoami_honours_its_parameters);
 
 fn replicas_are_spread(c: &Cluster) -> Result<()> {
     c.service("--name spread --replicas 5", "sleep infinity")?;
@@ -49,7 +50,7 @@ fn the_environment_of_a_task(c: &Cluster) -> Result<()> {
 
 /// A missing command gives a readable reason, and restarts follow the restart delay with no busy
 /// loop.
-fn a_missing_command_fails_paced(c: &Cluster) -> Result<()> {
+fn a_missing_command_respects_the_restart_delay(c: &Cluster) -> Result<()> {
     let create = "service create --detach --name broken --replicas 1 --restart-delay 2s \
                   --runtime process -- no-such-command --at-all";
     c.meshctl("m1", create)?.ok()?;
@@ -64,8 +65,8 @@ fn a_missing_command_fails_paced(c: &Cluster) -> Result<()> {
     let before = c.tasks("broken")?.len();
     // This sleep is deliberate: the case counts the attempts in a fixed time.
     thread::sleep(Duration::from_secs(6));
-    let tried = c.tasks("broken")?.len().saturating_sub(before);
-    ensure!((1..=4).contains(&tried), "{tried} restarts in 6 s with a delay of 2 s");
+    let restarts = c.tasks("broken")?.len().saturating_sub(before);
+    ensure!((1..=4).contains(&restarts), "{restarts} restarts in 6 s with a delay of 2 s");
     let ps = c.meshctl("m1", "service ps --no-trunc broken")?.ok()?;
     ensure!(ps.contains("no-such-command"), "service ps gives no reason:\n{ps}");
     Ok(())
@@ -73,16 +74,16 @@ fn a_missing_command_fails_paced(c: &Cluster) -> Result<()> {
 
 /// If a node cannot even prepare a task, as with a full disk, the retries back off and do not
 /// create hundreds of tasks.
-fn what_never_runs_comes_back_ever_later(c: &Cluster) -> Result<()> {
+fn rejected_tasks_back_off(c: &Cluster) -> Result<()> {
     let node = c.lab.ps().into_iter().find(|row| row.name == "w1").context("no w1")?;
     let tasks = node.state_dir.context("w1 has no state")?.join("tasks");
-    let away = tasks.with_file_name("tasks-away");
+    let backup = tasks.with_file_name("tasks-away");
     std::fs::create_dir_all(&tasks)?;
-    std::fs::rename(&tasks, &away)?;
+    std::fs::rename(&tasks, &backup)?;
     std::fs::write(&tasks, "no directory")?;
     let paced = never_runs_on_w1(c);
     std::fs::remove_file(&tasks)?;
-    std::fs::rename(&away, &tasks)?;
+    std::fs::rename(&backup, &tasks)?;
     paced?;
     c.meshctl("m1", "service update --detach --force lost")?.ok()?;
     c.wait_running("lost", 1).map(drop)
@@ -101,10 +102,11 @@ fn never_runs_on_w1(c: &Cluster) -> Result<()> {
     thread::sleep(Duration::from_secs(6));
     // Count the attempts from the events, because the task history keeps only a few.
     let events = "events --since 1m --until 0s --filter type=task --format json";
-    let said = c.meshctl("m1", events)?.ok()?;
-    let made: BTreeSet<_> = said.split('"').filter(|word| word.starts_with("lost.1.")).collect();
-    ensure!((2..=6).contains(&made.len()), "{} tasks in 6 s", made.len());
-    eventually("the reason why the next one waits", SOON, || {
+    let output = c.meshctl("m1", events)?.ok()?;
+    let created: BTreeSet<_> =
+        output.split('"').filter(|word| word.starts_with("lost.1.")).collect();
+    ensure!((2..=6).contains(&created.len()), "{} tasks in 6 s", created.len());
+    eventually("the reason why the next task waits", SOON, || {
         let ps = c.docker("m1", "service ps --no-trunc lost")?.ok()?;
         ensure!(ps.contains("Ready") && ps.contains("waits for"), "{ps}");
         Ok(())
@@ -131,9 +133,12 @@ fn restart_conditions(c: &Cluster) -> Result<()> {
     let ended = |tasks: &[Task], state: &str| tasks.iter().filter(|t| t.state == state).count();
     let never = c.tasks("never")?;
     ensure!(never.len() == 1 && ended(&never, "failed") == 1, "never: {never:?}");
-    ensure!(never[0].desired == "shutdown", "nobody wants it back: {never:?}");
-    let well = c.tasks("unless-well")?;
-    ensure!(well.len() == 1 && ended(&well, "complete") == 1, "unless-well: {well:?}");
+    ensure!(never[0].desired == "shutdown", "the desired state is not shutdown: {never:?}");
+    let succeeded = c.tasks("unless-well")?;
+    ensure!(
+        succeeded.len() == 1 && ended(&succeeded, "complete") == 1,
+        "unless-well: {succeeded:?}"
+    );
     eventually("three tries of `thrice`", SOON, || {
         let tasks = c.tasks("thrice")?;
         ensure!(ended(&tasks, "failed") == 3, "{tasks:?}");
@@ -206,23 +211,23 @@ fn bad_options_are_refused_by_name(c: &Cluster) -> Result<()> {
 }
 
 /// A task first gets its stop signal, and is killed only after the grace period.
-fn stopping_is_asked_first(c: &Cluster) -> Result<()> {
-    let heard = std::path::Path::new("/tmp/mesh-test-heard");
-    let _ = std::fs::remove_file(heard);
+fn a_task_gets_its_stop_signal_first(c: &Cluster) -> Result<()> {
+    let marker = std::path::Path::new("/tmp/mesh-test-heard");
+    let _ = std::fs::remove_file(marker);
     let script =
-        format!("trap 'echo bye > {}; exit 0' USR1; while :; do sleep 0.1; done", heard.display());
+        format!("trap 'echo bye > {}; exit 0' USR1; while :; do sleep 0.1; done", marker.display());
     let options = ["--name", "polite", "--stop-signal", "SIGUSR1", "--stop-grace-period", "10s"];
     c.service_args(&options, &["bash", "-c", &script])?;
     c.wait_running("polite", 1)?;
     c.meshctl("m1", "service rm polite")?.ok()?;
-    eventually("the signal to be heard", SOON, || {
-        std::fs::read_to_string(heard).context("the task did not hear it")
+    eventually("the signal to arrive", SOON, || {
+        std::fs::read_to_string(marker).context("the task did not receive the signal")
     })?;
-    std::fs::remove_file(heard).context("remove the note")
+    std::fs::remove_file(marker).context("remove the marker file")
 }
 
 /// A task that ignores the stop signal is killed when the grace period ends, and not before.
-fn then_it_is_made(c: &Cluster) -> Result<()> {
+fn a_task_is_killed_after_the_grace_period(c: &Cluster) -> Result<()> {
     let options = ["--name", "deaf", "--stop-grace-period", "2s"];
     c.service_args(&options, &["bash", "-c", "trap '' TERM; while :; do sleep 0.1; done"])?;
     let task = c.wait_running("deaf", 1)?.pop().context("no task")?;
@@ -231,7 +236,7 @@ fn then_it_is_made(c: &Cluster) -> Result<()> {
     let begin = std::time::Instant::now();
     c.meshctl("m1", "service rm deaf")?.ok()?;
     eventually("the task to be gone", SOON, || {
-        ensure!(!alive(), "it lives");
+        ensure!(!alive(), "the process is still running");
         Ok(())
     })?;
     let took = begin.elapsed();
@@ -247,15 +252,15 @@ fn pid_of(c: &Cluster, task: &Task) -> Result<u64> {
 }
 
 /// A task has namespaces and a cgroup of its own.
-fn places_of_its_own(c: &Cluster) -> Result<()> {
+fn a_task_has_its_own_namespaces_and_cgroup(c: &Cluster) -> Result<()> {
     c.service("--name one --replicas 1", "sleep infinity")?;
     let task = c.wait_running("one", 1)?.pop().context("no task")?;
     let pid = pid_of(c, &task)?;
     let node = c.lab.ps().into_iter().find(|row| row.name == task.node).context("no such node")?;
     let daemon = node.pid.context("no daemon")?;
     for kind in ["net", "mnt", "pid", "uts", "ipc"] {
-        let of = |pid: i64| std::fs::read_link(format!("/proc/{pid}/ns/{kind}"));
-        let (own, nodes) = (of(pid.try_into()?)?, of(daemon.into())?);
+        let namespace_of = |pid: i64| std::fs::read_link(format!("/proc/{pid}/ns/{kind}"));
+        let (own, nodes) = (namespace_of(pid.try_into()?)?, namespace_of(daemon.into())?);
         ensure!(own != nodes, "the task is in its node's {kind} namespace");
     }
     let cgroup = std::fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
@@ -265,7 +270,7 @@ fn places_of_its_own(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn whoami_does_as_it_is_told(c: &Cluster) -> Result<()> {
+fn whoami_honours_its_parameters(c: &Cluster) -> Result<()> {
     c.service(
         "--name web --replicas 1 --env COLOR=blue --publish 8080:80",
         crate::cluster::WHOAMI,
@@ -290,13 +295,13 @@ fn whoami_does_as_it_is_told(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn exec_is_the_command(c: &Cluster) -> Result<()> {
+fn exec_runs_in_the_task(c: &Cluster) -> Result<()> {
     c.service("--name box --replicas 3", "sleep infinity")?;
     for task in c.wait_running("box", 3)? {
         // Address the task by name and by id, through different managers.
         for (manager, name) in [("m1", &task.name), ("m3", &task.id)] {
-            let said = c.meshctl(manager, &format!("task exec {name} -- sh -c env"))?.ok()?;
-            ensure!(said.contains(&format!("MESH_NODE={}", task.node)), "{said}");
+            let output = c.meshctl(manager, &format!("task exec {name} -- sh -c env"))?.ok()?;
+            ensure!(output.contains(&format!("MESH_NODE={}", task.node)), "{output}");
         }
     }
     ensure!(c.in_task("box.1", &["sh", "-c", "exit 7"])?.status == 7);

@@ -46,9 +46,9 @@ fn expect(log: &Path, lines: &str) -> Result<()> {
 /// Runs what the unit `mesh-shutdown` runs, with the flags of the node's daemon.
 pub(super) fn shut_down(c: &Cluster, node: &str) -> Result<()> {
     let daemon = c.lab.daemon_command(node, &[])?;
-    let mut words: Vec<_> = daemon.get_args().map(|word| word.to_string_lossy()).collect();
-    words.splice(..0, [daemon.get_program().to_string_lossy(), "shutdown".into()]);
-    c.on(node, &words.iter().map(|word| &**word).collect::<Vec<_>>())?.ok().map(drop)
+    let mut args: Vec<_> = daemon.get_args().map(|word| word.to_string_lossy()).collect();
+    args.splice(..0, [daemon.get_program().to_string_lossy(), "shutdown".into()]);
+    c.on(node, &args.iter().map(|word| &**word).collect::<Vec<_>>())?.ok().map(drop)
 }
 
 fn reboot(c: &Cluster, log: &Path) -> Result<()> {

@@ -5,10 +5,10 @@ use anyhow::{Context, Result, ensure};
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually};
 
-group!("swarm": settings_change_and_count, settings_that_mean_nothing_here_are_refused,
+group!("swarm": changed_settings_take_effect, unsupported_settings_are_refused,
     both_clients_show_the_root);
 
-fn settings_change_and_count(c: &Cluster) -> Result<()> {
+fn changed_settings_take_effect(c: &Cluster) -> Result<()> {
     let history = |c: &Cluster| -> Result<i64> {
         let swarm = c.lab.call("m2", "GET", "/swarm", None)?;
         swarm["Spec"]["Orchestration"]["TaskHistoryRetentionLimit"].as_i64().context("no limit")
@@ -23,11 +23,11 @@ fn settings_change_and_count(c: &Cluster) -> Result<()> {
         let tasks = c.tasks("brief")?;
         let ended = tasks.iter().filter(|task| task.desired == "shutdown").count();
         let newest = tasks.first().context("no task")?;
-        let tried = c.api("GET", &format!("/tasks/{}", newest.id))?;
-        let since = tried["Version"]["Index"].as_u64().unwrap_or_default();
-        ensure!(ended <= 2, "{ended} ended ones are kept");
+        let inspected = c.api("GET", &format!("/tasks/{}", newest.id))?;
+        let since = inspected["Version"]["Index"].as_u64().unwrap_or_default();
+        ensure!(ended <= 2, "the history has {ended} stopped tasks");
         let first = c.api("GET", "/services/brief")?["Version"]["Index"].as_u64();
-        ensure!(since > first.unwrap_or_default() + 20, "too few tries to tell");
+        ensure!(since > first.unwrap_or_default() + 20, "too few restarts so far");
         Ok(())
     })?;
     let line = "swarm update --task-history-limit 5 --cert-expiry 720h --reschedule-after 20s";
@@ -43,7 +43,7 @@ fn settings_change_and_count(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "swarm update --reschedule-after 15s")?.ok().map(drop)
 }
 
-fn settings_that_mean_nothing_here_are_refused(c: &Cluster) -> Result<()> {
+fn unsupported_settings_are_refused(c: &Cluster) -> Result<()> {
     for (flag, word) in [
         ("--dispatcher-heartbeat 10s", "dispatcher-heartbeat"),
         ("--external-ca protocol=cfssl,url=ftp://192.0.2.9", "external-ca"),
@@ -66,8 +66,8 @@ fn settings_that_mean_nothing_here_are_refused(c: &Cluster) -> Result<()> {
 }
 
 fn both_clients_show_the_root(c: &Cluster) -> Result<()> {
-    let (theirs, ours) = (c.docker("m1", "swarm ca")?.ok()?, c.meshctl("m2", "swarm ca")?.ok()?);
-    ensure!(theirs.starts_with("-----BEGIN CERTIFICATE-----"), "{theirs}");
-    ensure!(theirs.trim() == ours.trim(), "{theirs}\n{ours}");
+    let (stock, ours) = (c.docker("m1", "swarm ca")?.ok()?, c.meshctl("m2", "swarm ca")?.ok()?);
+    ensure!(stock.starts_with("-----BEGIN CERTIFICATE-----"), "{stock}");
+    ensure!(stock.trim() == ours.trim(), "{stock}\n{ours}");
     Ok(())
 }

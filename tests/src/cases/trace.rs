@@ -32,15 +32,15 @@ impl Watch {
         let mut command = c.host_command(c.lab.meshctl().to_owned(), node);
         command.args(["trace", "--format", "json"]).args(line.split(' '));
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-        let mut said = String::new();
-        BufReader::new(child.stderr.as_mut().context("no pipe")?).read_line(&mut said)?;
+        let mut stderr = String::new();
+        BufReader::new(child.stderr.as_mut().context("no pipe")?).read_line(&mut stderr)?;
         let watch = Self(Some(child));
-        ensure!(said.starts_with("Waiting for"), "trace {line}: {said}");
+        ensure!(stderr.starts_with("Waiting for"), "trace {line}: {stderr}");
         Ok(watch)
     }
 
     fn end(mut self) -> Result<Value> {
-        let output = self.0.take().context("it has ended")?.wait_with_output()?;
+        let output = self.0.take().context("the trace has ended")?.wait_with_output()?;
         serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))
     }
 }
@@ -56,16 +56,17 @@ impl Drop for Watch {
 
 /// Runs a trace, and checks that its exit status matches its result.
 pub(super) fn trace(c: &Cluster, node: &str, line: &str) -> Result<Value> {
-    let ran = c.meshctl(node, &format!("trace --format json {line}"))?;
-    let trace: Value = serde_json::from_str(&ran.stdout).with_context(|| format!("{ran:?}"))?;
+    let result = c.meshctl(node, &format!("trace --format json {line}"))?;
+    let trace: Value =
+        serde_json::from_str(&result.stdout).with_context(|| format!("{result:?}"))?;
     let good = trace["Result"] == "answered" || trace["Result"] == "delivered";
-    ensure!(ran.status == i32::from(!good), "{ran:?}");
+    ensure!(result.status == i32::from(!good), "{result:?}");
     Ok(trace)
 }
 
-/// Checks a trace's result, its path, and that it contains `words`. `way` lists the nodes in order,
-/// with `<` where the reply begins: `m1 w1 < w1 m1`.
-pub(super) fn is(trace: &Value, result: &str, way: &str, words: &[&str]) -> Result<()> {
+/// Checks a trace's result, its path, and that it contains `words`. `path` lists the nodes in
+/// order, with `<` where the reply begins: `m1 w1 < w1 m1`.
+pub(super) fn check_trace(trace: &Value, result: &str, path: &str, words: &[&str]) -> Result<()> {
     let mut passed = Vec::new();
     for step in list(&trace["Steps"]) {
         if step["Answer"] == true && !passed.iter().any(|mark| mark == "<") {
@@ -74,7 +75,10 @@ pub(super) fn is(trace: &Value, result: &str, way: &str, words: &[&str]) -> Resu
         passed.push(field(step, "Node")?);
     }
     passed.dedup();
-    ensure!(trace["Result"] == result && passed.join(" ") == way, "not {result}, {way}: {trace:#}");
+    ensure!(
+        trace["Result"] == result && passed.join(" ") == path,
+        "not {result}, {path}: {trace:#}"
+    );
     let text = trace.to_string();
     let missing = words.iter().find(|word| !text.contains(*word));
     ensure!(missing.is_none(), "no {missing:?} in {trace:#}");
@@ -90,22 +94,22 @@ fn with_rule<T>(
 ) -> Result<T> {
     let chain = format!("chain c {{ type filter hook {hook} priority 1; {rule}; }}");
     c.on(machine, &["nft", &format!("table {family} traced {{ {chain}; }}")])?.ok()?;
-    let done = work();
+    let result = work();
     c.on(machine, &["nft", "delete", "table", family, "traced"])?.ok()?;
-    done
+    result
 }
 
 fn packets_are_followed_to_where_they_end(c: &Cluster) -> Result<()> {
     services(c)?;
     let healed = c.counter("w1", "healed")?;
-    ways(c)?;
+    check_paths(c)?;
     drops(c)?;
     losses(c)?;
-    ensure!(c.counter("w1", "healed")? == healed, "the change of programs passes for a repair");
+    ensure!(c.counter("w1", "healed")? == healed, "swapping the programs was counted as a repair");
     Ok(())
 }
 
-fn ways(c: &Cluster) -> Result<()> {
+fn check_paths(c: &Cluster) -> Result<()> {
     let tunnel = if c.wire().is_ok() { "encrypted tunnel to w1" } else { "clear tunnel to w1" };
     let table = c.meshctl("m2", "trace front web:80")?.ok()?;
     println!("{table}");
@@ -113,20 +117,25 @@ fn ways(c: &Cluster) -> Result<()> {
         ensure!(table.contains(words), "no {words:?} in {table}");
     }
     let sent = |line| trace(c, "m1", line);
-    is(&sent("front.1 web.1")?, "answered", "m1 w1 < w1 m1", &[tunnel, "echo reply"])?;
+    check_trace(&sent("front.1 web.1")?, "answered", "m1 w1 < w1 m1", &[tunnel, "echo reply"])?;
     let vip6 = c.vips("web", "app")?.pop().context("no VIP")?.to_string();
-    is(&trace(c, "m1", "-6 front.1 web:80")?, "answered", "m1 w1 < w1 m1", &[tunnel, &vip6])?;
+    check_trace(
+        &trace(c, "m1", "-6 front.1 web:80")?,
+        "answered",
+        "m1 w1 < w1 m1",
+        &[tunnel, &vip6],
+    )?;
     let masqueraded = ["to_host", "\"Source\":\"192.0.2.11:", "198.51.100.7 answered"];
-    is(&sent("front.1 www.example.test:7/udp")?, "answered", "m1 < m1", &masqueraded)?;
-    is(&sent("m2 w2:8080")?, "answered", "m2 w2 w1 < w1 w2 m2", &["mesh_in", "mesh_out"])?;
-    is(&sent("w2 web")?, "answered", "w2 w1 < w1 w2", &["host_lo"])?;
+    check_trace(&sent("front.1 www.example.test:7/udp")?, "answered", "m1 < m1", &masqueraded)?;
+    check_trace(&sent("m2 w2:8080")?, "answered", "m2 w2 w1 < w1 w2 m2", &["mesh_in", "mesh_out"])?;
+    check_trace(&sent("w2 web")?, "answered", "w2 w1 < w1 w2", &["host_lo"])?;
 
     let watch = Watch::start(c, "m1", "198.51.100.7 web:8080")?;
     c.fetch("client", "http://192.0.2.22:8080/")?;
-    is(&watch.end()?, "answered", "w2 w1 < w1 w2", &[tunnel, "198.51.100.7:"])?;
+    check_trace(&watch.end()?, "answered", "w2 w1 < w1 w2", &[tunnel, "198.51.100.7:"])?;
     let watch = Watch::start(c, "m1", "--watch front.1 web:80")?;
     c.fetch_in_task("front.1", "http://web/")?;
-    is(&watch.end()?, "answered", "m1 w1 < w1 m1", &["SYN-ACK"])?;
+    check_trace(&watch.end()?, "answered", "m1 w1 < w1 m1", &["SYN-ACK"])?;
     // A TTL of 1 is enough, because the eBPF programs are not a hop. This is why `ttl` stays zero.
     let web = c.running("web")?.remove(0).addresses.remove("app").context("no address")?;
     c.in_task("front.1", &["ping", "-c1", "-t1", "-W5", &web])?.ok().map(drop)
@@ -135,12 +144,17 @@ fn ways(c: &Cluster) -> Result<()> {
 fn drops(c: &Cluster) -> Result<()> {
     let sent = |line: &str| trace(c, "m1", line);
     let nobody = ["nothing listens on port 81", "port unreachable"];
-    is(&sent("front.1 web:81/udp")?, "refused", "m1 w1 < w1 m1", &nobody)?;
-    is(&sent("front.1 w1:7946")?, "dropped", "m1", &["\"Reason\":\"node_port\"", "use another"])?;
+    check_trace(&sent("front.1 web:81/udp")?, "refused", "m1 w1 < w1 m1", &nobody)?;
+    check_trace(
+        &sent("front.1 w1:7946")?,
+        "dropped",
+        "m1",
+        &["\"Reason\":\"node_port\"", "use another"],
+    )?;
     let own = c.running("front")?.remove(0).addresses.remove("app").context("no address")?;
     let (subnet, _) = own.rsplit_once('.').context("no IPv4 address")?;
     let hidden = ["\"Reason\":\"arp\"", "the subnet of network app"];
-    is(&sent(&format!("front.1 {subnet}.250:80"))?, "dropped", "m1", &hidden)?;
+    check_trace(&sent(&format!("front.1 {subnet}.250:80"))?, "dropped", "m1", &hidden)?;
     c.meshctl("m1", "trace w1 web.1:80")?.refused(&["only tasks on its networks"])?;
     c.meshctl("m1", "trace front.1 web:80 --size 100")?.refused(&["ping or a datagram"])?;
     c.meshctl("w1", "trace front.1 web:80")?.refused(&["not a swarm manager"])
@@ -156,12 +170,17 @@ fn losses(c: &Cluster) -> Result<()> {
         true => ["the answer went", "never came out on m1", "UDP 4500"],
         false => ["the answer left w1", "never reached m1", "UDP 4789"],
     };
-    is(&lost, "lost", "m1 w1 < w1", &words)?;
+    check_trace(&lost, "lost", "m1 w1 < w1", &words)?;
     let ruleset = || c.on("m1", &["nft", "-s", "list", "ruleset"])?.ok();
     let before = ruleset()?;
-    let kept = with_rule(c, ("m1", "ip", "forward"), "tcp dport 80 drop", || {
+    let filtered = with_rule(c, ("m1", "ip", "forward"), "tcp dport 80 drop", || {
         trace(c, "m1", "front.1 198.51.100.7:80 --timeout 300ms")
     })?;
     ensure!(ruleset()? == before && !before.contains("mesh-trace"), "a trace leaves rules behind");
-    is(&kept, "lost", "m1", &["the firewall of m1 dropped the packet: table ip traced, chain c"])
+    check_trace(
+        &filtered,
+        "lost",
+        "m1",
+        &["the firewall of m1 dropped the packet: table ip traced, chain c"],
+    )
 }

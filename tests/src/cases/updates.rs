@@ -5,9 +5,9 @@ use anyhow::{Result, ensure};
 use super::group;
 use crate::cluster::Cluster;
 
-group!("updates": a_missed_deadline_pauses_and_ps_says_why);
+group!("updates": a_missed_deadline_pauses_and_ps_shows_why);
 
-fn a_missed_deadline_pauses_and_ps_says_why(c: &Cluster) -> Result<()> {
+fn a_missed_deadline_pauses_and_ps_shows_why(c: &Cluster) -> Result<()> {
     c.service("--name late", "sleep 1d")?;
     let update = "service update --label-add mesh.progress-deadline=1s \
                   --constraint-add node.hostname==nowhere late";

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{group, restart::netns};
 use crate::{
     cluster::{Cluster, SOON, eventually, field},
-    door::Door,
+    dialer::Dialer,
 };
 
 group!("vip": echo_is_answered, scaling_is_followed, a_task_reaches_itself_through_its_vip,
@@ -24,9 +24,9 @@ fn answers(c: &Cluster, task: &str, url: &str, count: usize) -> Result<BTreeMap<
     let flags = Vec::from_iter(c.family_flags().iter().copied().cycle().take(count)).join(" ");
     let script =
         format!("for flag in {flags}; do curl $flag -s --max-time 5 {url} || exit 1; echo; done");
-    let said = c.task_sh(task, &script)?;
+    let output = c.task_sh(task, &script)?;
     let mut tasks = BTreeMap::new();
-    for line in said.lines().filter(|line| !line.trim().is_empty()) {
+    for line in output.lines().filter(|line| !line.trim().is_empty()) {
         let answer: Value = serde_json::from_str(line).with_context(|| format!("{line:?}"))?;
         *tasks.entry(field(&answer, "task")?).or_default() += 1;
     }
@@ -55,10 +55,10 @@ fn udp_is_answered(c: &Cluster) -> Result<()> {
     c.shell()?;
     let from = netns(c, &c.wait_running("shell", 1)?[0])?;
     for vip in c.vips("web", "app")? {
-        let door = Door { from: from.clone(), to: SocketAddr::new(vip, 7) };
+        let dialer = Dialer { from: from.clone(), to: SocketAddr::new(vip, 7) };
         let mut tasks = BTreeSet::new();
-        eventually(&format!("two tasks to answer by UDP {door}"), SOON, || {
-            let answer = door.ask_by_udp()?;
+        eventually(&format!("two tasks to answer by UDP {dialer}"), SOON, || {
+            let answer = dialer.request_udp()?;
             ensure!(field(&answer, "protocol")? == "udp", "{answer}");
             tasks.insert(field(&answer, "task")?);
             ensure!(tasks.len() > 1, "all by {tasks:?}");
@@ -97,7 +97,7 @@ fn a_task_reaches_itself_through_its_vip(c: &Cluster) -> Result<()> {
     c.web("--replicas 1")?;
     for flag in c.family_flags() {
         let what = format!("web.1 to reach web by {flag}");
-        eventually(&what, SOON, || c.fetch_in_task_by(flag, "web.1", "http://web/"))?;
+        eventually(&what, SOON, || c.fetch_in_task_over(flag, "web.1", "http://web/"))?;
     }
     Ok(())
 }
@@ -136,7 +136,7 @@ fn a_large_answer_arrives(c: &Cluster) -> Result<()> {
     for flag in c.family_flags().iter().cycle().take(10) {
         let script = format!("curl {flag} -s --max-time 10 'http://web/?size=20MB' | wc -c");
         let length = eventually("20 MB to arrive", SOON, || c.task_sh("shell.1", &script))?;
-        ensure!(length.parse::<u64>().is_ok_and(|n| n >= 20_000_000), "{length} bytes came");
+        ensure!(length.parse::<u64>().is_ok_and(|n| n >= 20_000_000), "received {length} bytes");
     }
     Ok(())
 }
@@ -153,8 +153,8 @@ fn a_flow_survives_scaling(c: &Cluster) -> Result<()> {
         for count in [5, 3, 6] {
             c.scale("web", count)?;
         }
-        let said = flow.join().map_err(|_| anyhow::anyhow!("the flow panicked"))??;
-        ensure!(said == "done", "{said:?}");
+        let output = flow.join().map_err(|_| anyhow::anyhow!("the flow panicked"))??;
+        ensure!(output == "done", "{output:?}");
         Ok(())
     })
 }

@@ -15,7 +15,7 @@ use crate::{
     runner::Skipped,
 };
 
-group!("wireguard": a_task_ends_a_tunnel);
+group!("wireguard": a_task_terminates_a_tunnel);
 
 /// Where `cargo xtask` unpacks wireguard-go.
 const PROGRAM: &str =
@@ -68,7 +68,7 @@ fn script(address: &str, keys: &Keys, settings: &str, then: &str) -> String {
     )
 }
 
-fn a_task_ends_a_tunnel(c: &Cluster) -> Result<()> {
+fn a_task_terminates_a_tunnel(c: &Cluster) -> Result<()> {
     if !Path::new(PROGRAM).exists() {
         let remedy = "`cargo xtask test --only long-labs` fetches it";
         return Err(Skipped(format!("there is no wireguard-go; {remedy}")).into());

@@ -84,25 +84,25 @@ impl Page {
         while let Some((number, line)) = lines.next() {
             if let Some(language) = fence(line) {
                 let block = lines.by_ref().take_while(|(_, line)| fence(line).is_none());
-                page.take_block(language, &block.collect::<Vec<_>>());
+                page.parse_block(language, &block.collect::<Vec<_>>());
             } else if line.starts_with('#') {
-                page.take_heading(line);
+                page.parse_heading(line);
             } else if !line.is_empty() {
                 // A span may go on in the paragraph's next line, but not in a table's next row.
-                let goes_on = |(_, next): &(usize, &str)| {
+                let continues = |(_, next): &(usize, &str)| {
                     !next.is_empty() && !next.starts_with(['|', '#']) && fence(next).is_none()
                 };
                 let mut paragraph = line.to_owned();
-                while let Some((_, next)) = lines.next_if(goes_on) {
+                while let Some((_, next)) = lines.next_if(continues) {
                     paragraph = format!("{paragraph}\n{next}");
                 }
-                page.take_paragraph(number, &paragraph);
+                page.parse_paragraph(number, &paragraph);
             }
         }
         page
     }
 
-    fn take_block(&mut self, language: &str, block: &[(usize, &str)]) {
+    fn parse_block(&mut self, language: &str, block: &[(usize, &str)]) {
         let prompted = block.iter().any(|(_, line)| line.starts_with("$ "));
         if !prompted && !matches!(language, "sh" | "bash") {
             return;
@@ -123,7 +123,7 @@ impl Page {
         }
     }
 
-    fn take_heading(&mut self, line: &str) {
+    fn parse_heading(&mut self, line: &str) {
         let title = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
         let anchor = title.replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), "");
         let mut numbered = (1..).map(|number| format!("{anchor}-{number}"));
@@ -134,7 +134,7 @@ impl Page {
         self.anchors.push(free);
     }
 
-    fn take_paragraph(&mut self, mut number: usize, paragraph: &str) {
+    fn parse_paragraph(&mut self, mut number: usize, paragraph: &str) {
         for (index, piece) in paragraph.split('`').enumerate() {
             if index % 2 == 1 {
                 let text = piece.replace('\n', " ").replace("\\|", "|");
@@ -158,20 +158,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_taken_apart() {
+    fn a_page_is_split_into_commands_spans_links_and_anchors() {
         let page = Page::parse(
             "x.md",
             "# The `host`'s name\n\nSee [`a`](a.md#b) and `node\nls`, not `[c](d)`.\n\n\
              ```sh\n# why\none \\\n  two\ncat <<'END'\nthree\nEND\n```\n\
              ```text\n$ four\nits output\n```\n```\nfive\n```\n## The host's name\n",
         );
-        let told = |lines: &[Line]| -> Vec<String> {
+        let numbered = |lines: &[Line]| -> Vec<String> {
             lines.iter().map(|line| format!("{} {}", line.number, line.text)).collect()
         };
         assert_eq!(page.anchors, ["the-hosts-name", "the-hosts-name-1"]);
-        assert_eq!(told(&page.links), ["3 a.md#b"]);
-        assert_eq!(told(&page.spans), ["3 a", "3 node ls", "4 [c](d)"]);
+        assert_eq!(numbered(&page.links), ["3 a.md#b"]);
+        assert_eq!(numbered(&page.spans), ["3 a", "3 node ls", "4 [c](d)"]);
         let commands = ["8 one \\\n  two", "10 cat <<'END'\nthree\nEND", "15 four"];
-        assert_eq!(told(&page.commands), commands);
+        assert_eq!(numbered(&page.commands), commands);
     }
 }

@@ -62,13 +62,13 @@ impl Script {
         let mut script = Self::default();
         for line in text.replace("\\\n", "").lines().map(str::trim) {
             if !line.is_empty() && !line.starts_with('#') {
-                script.take(line).with_context(|| format!("tests/manual.txt: {line}"))?;
+                script.parse_line(line).with_context(|| format!("tests/manual.txt: {line}"))?;
             }
         }
         Ok(script)
     }
 
-    fn take(&mut self, line: &str) -> Result<()> {
+    fn parse_line(&mut self, line: &str) -> Result<()> {
         let (key, value) = first_word(line);
         match key.as_str() {
             "setup" => self.setup.push(value),
@@ -80,7 +80,7 @@ impl Script {
                 if key == "at" {
                     cues.push(Cue { at: value, ..Cue::default() });
                 } else {
-                    cues.last_mut().context("no `at` is above it")?.take(&key, value)?;
+                    cues.last_mut().context("no `at` is above it")?.parse_line(&key, value)?;
                 }
             }
         }
@@ -89,7 +89,7 @@ impl Script {
 }
 
 impl Cue {
-    fn take(&mut self, key: &str, value: String) -> Result<()> {
+    fn parse_line(&mut self, key: &str, value: String) -> Result<()> {
         match key {
             "before" => self.before.push(value),
             "after" => self.after.push(value),

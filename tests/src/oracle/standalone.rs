@@ -6,7 +6,7 @@ use std::{fs, path::Path, process::Command};
 use anyhow::{Context, Result};
 use serde_json::{Map, Value, json};
 
-use super::{now, send, settled};
+use super::{masked, now, send};
 use crate::cluster::run;
 
 const STEPS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/oracle/standalone.txt");
@@ -26,7 +26,7 @@ pub fn ask(socket: &Path) -> Result<Value> {
             Some(script) => shell(socket, script, &begin),
             None => call(socket, step),
         };
-        answers.insert(name.to_owned(), settled(&answer.with_context(|| name.to_owned())?));
+        answers.insert(name.to_owned(), masked(&answer.with_context(|| name.to_owned())?));
     }
     Ok(Value::Object(answers))
 }
@@ -44,8 +44,8 @@ fn shell(socket: &Path, script: &str, begin: &str) -> Result<Value> {
     let mut shell = Command::new("timeout");
     shell.args(["-s", "KILL", "30", "bash", "-o", "pipefail", "-c", script]);
     shell.env("DOCKER_HOST", format!("unix://{}", socket.display())).env("BEGIN", begin);
-    let ran = run(shell, b"")?;
-    let words = || json!(ran.stdout.split_whitespace().collect::<Vec<_>>().join(" "));
-    let body = serde_json::from_str(&ran.stdout).unwrap_or_else(|_| words());
-    Ok(json!({ "status": ran.status, "body": body }))
+    let result = run(shell, b"")?;
+    let words = || json!(result.stdout.split_whitespace().collect::<Vec<_>>().join(" "));
+    let body = serde_json::from_str(&result.stdout).unwrap_or_else(|_| words());
+    Ok(json!({ "status": result.status, "body": body }))
 }

@@ -46,13 +46,13 @@ pub(super) fn ask(socket: &Path, node: &str) -> Result<Map<String, Value>> {
     let updates = UPDATES.iter().map(|case| (case, false));
     let cases = updates.chain(ROLLBACKS.iter().map(|case| (case, true)));
     thread::scope(|scope| {
-        let start = |(&(name, policy, program), back)| {
-            let ended = move || Service { socket, name }.run(node, policy, program, back);
+        let start = |(&(name, policy, program), is_rollback)| {
+            let ended = move || Service { socket, name }.run(node, policy, program, is_rollback);
             (name, scope.spawn(ended))
         };
         let running: Vec<_> = cases.map(start).collect();
         let ended = running.into_iter().map(|(name, thread)| {
-            let ended = thread.join().map_err(|_| anyhow!("it panicked"))?;
+            let ended = thread.join().map_err(|_| anyhow!("a thread panicked"))?;
             Ok((format!("update {name}"), ended.context(name)?))
         });
         ended.collect()
@@ -65,30 +65,30 @@ struct Service<'a> {
 }
 
 impl Service<'_> {
-    fn run(&self, node: &str, policy: &str, program: &str, back: bool) -> Result<Value> {
+    fn run(&self, node: &str, policy: &str, program: &str, is_rollback: bool) -> Result<Value> {
         let Self { socket, name } = self;
         // Failed tasks are not restarted, so only the update decides what runs in the end.
         let create = format!(
             "service create --detach --no-resolve-image --name {name} --replicas {REPLICAS} \
              --constraint node.id=={node} --stop-signal SIGKILL --restart-condition none \
              --update-monitor 1s --rollback-monitor 1s {policy} busybox {}",
-            if back { program } else { FIRST }
+            if is_rollback { program } else { FIRST }
         );
         docker(socket, create.split_whitespace())?;
         let update =
             |program| docker(socket, ["service", "update", "--detach", "--args", program, name]);
-        if back {
-            self.until("its first tasks", || Ok(self.tasks()?.len() >= REPLICAS))?;
+        if is_rollback {
+            self.wait_until("its first tasks", || Ok(self.tasks()?.len() >= REPLICAS))?;
             update(FIRST)?;
             self.ended("")?;
         }
-        self.until("its tasks to run", || Ok(self.running()?.len() == REPLICAS))?;
+        self.wait_until("its tasks to run", || Ok(self.running()?.len() == REPLICAS))?;
         let (before, running) = (self.tasks()?, self.running()?);
-        match back {
+        match is_rollback {
             true => docker(socket, ["service", "rollback", "--detach", name])?,
             false => update(program)?,
         };
-        let service = self.ended(if back { "rollback" } else { "" })?;
+        let service = self.ended(if is_rollback { "rollback" } else { "" })?;
         let message = service["UpdateStatus"]["Message"].as_str().unwrap_or_default();
         let ended = json!({
             "state": service["UpdateStatus"]["State"],
@@ -117,21 +117,21 @@ impl Service<'_> {
 
     /// Counts the batches, seconds apart, in which the change under test created tasks.
     fn steps(&self, before: &[Value]) -> Result<usize> {
-        let mut made = Vec::new();
+        let mut created = Vec::new();
         for task in self.tasks()? {
             let first = task["Spec"]["ContainerSpec"]["Args"][1] == "1d";
             if !first && before.iter().all(|old| old["ID"] != task["ID"]) {
-                made.push(
+                created.push(
                     task["CreatedAt"].as_str().unwrap_or_default().parse::<jiff::Timestamp>()?,
                 );
             }
         }
-        made.sort();
-        Ok(made.chunk_by(|a, b| b.duration_since(*a).as_secs() < 2).count())
+        created.sort();
+        Ok(created.chunk_by(|a, b| b.duration_since(*a).as_secs() < 2).count())
     }
 
-    fn until(&self, what: &str, is_so: impl Fn() -> Result<bool>) -> Result<()> {
-        eventually(what, TIMEOUT, || is_so()?.then_some(()).context("not yet"))
+    fn wait_until(&self, what: &str, condition: impl Fn() -> Result<bool>) -> Result<()> {
+        eventually(what, TIMEOUT, || condition()?.then_some(()).context("not yet"))
     }
 
     fn running(&self) -> Result<BTreeSet<String>> {

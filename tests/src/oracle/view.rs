@@ -38,7 +38,7 @@ const SYSCTLS: &str = "net fs.mqueue kernel.domainname kernel.msgmax kernel.msgm
                        kernel.sem kernel.shm_rmid_forced kernel.shmall kernel.shmmax kernel.shmmni";
 /// Sysctls that are ignored: connection counters, and those that differ only on machines with a
 /// strict `rp_filter`.
-const UNSTEADY: [&str; 2] = ["conntrack", "rp_filter"];
+const VOLATILE_SYSCTLS: [&str; 2] = ["conntrack", "rp_filter"];
 
 /// Maps each property that the script reports to its value.
 type View = BTreeMap<String, String>;
@@ -82,11 +82,11 @@ pub fn ask(socket: &Path) -> Result<Views> {
         })?;
         views.insert(name.trim_start_matches("view-").to_owned(), view);
     }
-    let said = docker(
+    let output = docker(
         socket,
         ["exec", &*container("view-confined")?, "sh", "-c", SCRIPT, "sh", "process"],
     )?;
-    views.insert("exec".to_owned(), parse(&said)?);
+    views.insert("exec".to_owned(), parse(&output)?);
     for line in ["service rm view-limited view-confined", "secret rm view", "config rm view"] {
         docker(socket, line.split(' '))?;
     }
@@ -94,18 +94,19 @@ pub fn ask(socket: &Path) -> Result<Views> {
         docker(socket, ["network", "rm", "view"])
     })?;
     let machine = Machine::read()?;
-    Ok(views.into_iter().map(|(name, view)| (name, machine.take_out_of(view))).collect())
+    Ok(views.into_iter().map(|(name, view)| (name, machine.subtract_from(view))).collect())
 }
 
 fn parse(text: &str) -> Result<View> {
     let pairs = text.lines().filter_map(|line| line.split_once('\t'));
-    let mut view: View = pairs.map(|(place, value)| (place.to_owned(), words(value))).collect();
+    let mut view: View =
+        pairs.map(|(place, value)| (place.to_owned(), collapse_whitespace(value))).collect();
     ensure!(view.remove("end").is_some(), "the script has not ended: {text}");
     Ok(view)
 }
 
 /// Collapses each run of whitespace to one space.
-fn words(text: &str) -> String {
+fn collapse_whitespace(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
@@ -120,22 +121,24 @@ impl Machine {
         let mut command = Command::new("unshare");
         command.args(["--net", "--ipc", "--uts", "busybox", "sysctl"]).args(SYSCTLS.split(' '));
         // Some sysctls cannot be read, so the exit status is ignored.
-        let said = run(command, b"")?.stdout;
-        let sysctls = said.lines().filter_map(|line| line.split_once(" ="));
-        let sysctls: View = sysctls.map(|(name, value)| (name.to_owned(), words(value))).collect();
+        let output = run(command, b"")?.stdout;
+        let sysctls = output.lines().filter_map(|line| line.split_once(" ="));
+        let sysctls: View =
+            sysctls.map(|(name, value)| (name.to_owned(), collapse_whitespace(value))).collect();
         ensure!(!sysctls.is_empty(), "cannot read the sysctls of a new namespace");
         let limits = fs::read_to_string("/proc/self/limits")?;
         let limits = limits.lines().filter_map(|line| line.strip_prefix("Max ")?.split_once("  "));
-        let limits = limits.map(|(name, values)| (name.to_owned(), words(values))).collect();
+        let limits =
+            limits.map(|(name, values)| (name.to_owned(), collapse_whitespace(values))).collect();
         Ok(Self { sysctls, limits })
     }
 
     /// Removes from a view the sysctls and limits that the container's runtime did not change.
-    fn take_out_of(&self, view: View) -> View {
+    fn subtract_from(&self, view: View) -> View {
         let changed = |(place, value): (String, String)| {
             let value = match place.split_once('.') {
                 Some(("sysctls", name)) => {
-                    let steady = !UNSTEADY.iter().any(|part| name.contains(part));
+                    let steady = !VOLATILE_SYSCTLS.iter().any(|part| name.contains(part));
                     // A new namespace has only `lo`, so it has no baseline for other links.
                     (steady && *self.sysctls.get(name)? != value).then_some(value)?
                 }
@@ -155,8 +158,8 @@ fn changed_limit(name: &str, seen: &str, inherited: &str) -> Option<String> {
         return None;
     }
     let hard = inherited.split(' ').nth(1);
-    let told = |value| if Some(value) == hard { "(the daemon's hard limit)" } else { value };
-    Some(seen.split(' ').take(2).map(told).collect::<Vec<_>>().join(" "))
+    let describe = |value| if Some(value) == hard { "(the daemon's hard limit)" } else { value };
+    Some(seen.split(' ').take(2).map(describe).collect::<Vec<_>>().join(" "))
 }
 
 /// Lists where the views differ, as `PLACE[VIEW]` with both values. A property that only one view
@@ -164,12 +167,15 @@ fn changed_limit(name: &str, seen: &str, inherited: &str) -> Option<String> {
 #[must_use]
 pub fn differences(engine: &Views, ours: &Views) -> BTreeMap<String, String> {
     let (mut found, nothing) = (BTreeMap::new(), View::new());
-    for (name, there) in engine {
-        let here = ours.get(name).unwrap_or(&nothing);
-        for place in there.keys().chain(here.keys()).collect::<BTreeSet<_>>() {
-            let [here, there] = [here, there].map(|view| view.get(place));
-            if here != there {
-                found.insert(format!("{place}[{name}]"), format!("{here:?} here, {there:?} there"));
+    for (name, in_engine) in engine {
+        let in_mesh = ours.get(name).unwrap_or(&nothing);
+        for place in in_engine.keys().chain(in_mesh.keys()).collect::<BTreeSet<_>>() {
+            let [in_mesh, in_engine] = [in_mesh, in_engine].map(|view| view.get(place));
+            if in_mesh != in_engine {
+                found.insert(
+                    format!("{place}[{name}]"),
+                    format!("{in_mesh:?} in mesh, {in_engine:?} in Docker"),
+                );
             }
         }
     }
@@ -197,13 +203,13 @@ mod tests {
             ("limits.processes", "7 7 processes"),
             ("limits.open files", "1024 9000 files"),
         ]);
-        let kept =
+        let expected =
             [("sysctls.net.b", "2"), ("limits.open files", "1024 (the daemon's hard limit)")];
-        assert_eq!(machine.take_out_of(seen), view(&kept));
+        assert_eq!(machine.subtract_from(seen), view(&expected));
     }
 
     #[test]
-    fn what_only_one_side_sees_is_a_difference() {
+    fn a_property_in_only_one_view_is_a_difference() {
         let views = |pairs| Views::from([("one".to_owned(), view(pairs))]);
         let found = differences(&views(&[("a", "1"), ("b", "")]), &views(&[("a", "1"), ("c", "")]));
         assert_eq!(found.keys().collect::<Vec<_>>(), ["b[one]", "c[one]"]);

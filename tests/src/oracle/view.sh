@@ -1,6 +1,6 @@
-# Prints what a process sees of its container, one `PLACE<tab>VALUE` a line, for busybox. What
-# depends on the kernel or on the version of cgroups is printed as what a program concludes from it.
-# Arguments: `process`, or `all SECOND SYSCTLS`, where the container is younger than that second.
+# A busybox script that prints what a process sees of its container, one `PLACE<tab>VALUE` per line.
+# Values that depend on the kernel or the cgroup version are normalized, as a program would read them.
+# Arguments: `process`, or `all SECOND SYSCTLS`, where SECOND precedes the creation of the container.
 
 say() { printf '%s\t%s\n' "$1" "$2"; }
 
@@ -43,7 +43,7 @@ files() {
   say names.servers "$(awk '$1 == "nameserver" { print $2 }' /etc/resolv.conf | xargs)"
 }
 
-# Each is harmless if it is covered by a mount, or if the kernel lacks it.
+# Each path is harmless if it is covered by a mount, or if the kernel lacks it.
 GUARDED='/proc/acpi /proc/asound /proc/bus /proc/fs /proc/interrupts /proc/irq /proc/kcore
   /proc/keys /proc/latency_stats /proc/sched_debug /proc/scsi /proc/sys /proc/sysrq-trigger
   /proc/timer_list /proc/timer_stats /sys/devices/virtual/powercap /sys/firmware'
@@ -54,7 +54,7 @@ mounts() {
   done
   awk -v guarded=" $(echo $GUARDED) " '
     index(guarded, " " $2 " ") || $2 ~ /^\/sys\/fs\/cgroup|thermal_throttle$/ { next }
-    # The file system and the flags of these are those of the directory of the daemon.
+    # These mounts inherit their file system and flags from the state directory of the daemon.
     $2 ~ /^\/etc\/|^\/volume$/ { print "mounts." $2 "\t" substr($4, 1, 2); next }
     { kept = $3
       for (i = split($4, words, ","); i > 0; i--)
@@ -62,7 +62,7 @@ mounts() {
       print "mounts." $2 "\t" kept }' /proc/mounts
 }
 
-# As runtimes do it: the type of /sys/fs/cgroup tells where the limits are.
+# Find the limits from the file system type of /sys/fs/cgroup, as language runtimes do.
 cgroups() {
   cd /sys/fs/cgroup || return
   if [ -e cgroup.controllers ]; then
@@ -77,7 +77,7 @@ cgroups() {
   say cgroups.memory "$memory"
   say cgroups.cpu "$cpu"
   say cgroups.pids "$pids"
-  # A node has used more than this, so it is the container's own.
+  # A whole node uses more than this, so a lower value must be the container's own.
   [ "${used:-0}" -gt 0 ] && [ "$used" -le 67108864 ] && say "cgroups.counts its memory" yes
   [ "${spent:-0}" -gt 0 ] && say "cgroups.counts its CPU time" yes
   say cgroups.others "$(find . -mindepth 2 -type d | xargs)"

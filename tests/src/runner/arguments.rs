@@ -10,11 +10,11 @@ pub(super) struct Arguments {
     filters: Vec<String>,
     skipped: Vec<String>,
     exact: bool,
-    pub(super) side_by_side: usize,
+    pub(super) parallel_plans: usize,
 }
 
 /// Plans mostly wait, but a two-core machine cannot run three clusters at once.
-const SIDE_BY_SIDE: usize = 2;
+const PARALLEL_PLANS: usize = 2;
 
 impl Arguments {
     pub(super) fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Self> {
@@ -23,7 +23,7 @@ impl Arguments {
             filters: Vec::new(),
             skipped: Vec::new(),
             exact: false,
-            side_by_side: SIDE_BY_SIDE,
+            parallel_plans: PARALLEL_PLANS,
         };
         while let Some(argument) = arguments.next() {
             match argument.as_str() {
@@ -33,9 +33,9 @@ impl Arguments {
                 option if option.starts_with("--skip=") => {
                     parsed.skipped.extend(option.strip_prefix("--skip=").map(str::to_owned));
                 }
-                "--test-threads" => parsed.side_by_side = threads(arguments.next().as_deref())?,
+                "--test-threads" => parsed.parallel_plans = threads(arguments.next().as_deref())?,
                 option if option.starts_with("--test-threads=") => {
-                    parsed.side_by_side = threads(option.split_once('=').map(|(_, n)| n))?;
+                    parsed.parallel_plans = threads(option.split_once('=').map(|(_, n)| n))?;
                 }
                 option if option.starts_with('-') => {}
                 _ => parsed.filters.push(argument),
@@ -46,14 +46,15 @@ impl Arguments {
 
     /// Whether a case is to run. The cases of long plans run only if a filter names them.
     pub(super) fn wants(&self, name: &str) -> bool {
-        let hit = |filter: &String| if self.exact { name == filter } else { name.contains(filter) };
-        if self.skipped.iter().any(hit) {
+        let is_match =
+            |filter: &String| if self.exact { name == filter } else { name.contains(filter) };
+        if self.skipped.iter().any(is_match) {
             return false;
         }
         if self.filters.is_empty() {
             return !name.starts_with(xtask::LONG_PLANS);
         }
-        self.filters.iter().any(hit)
+        self.filters.iter().any(is_match)
     }
 }
 
@@ -97,11 +98,11 @@ mod tests {
     }
 
     #[test]
-    fn threads_are_plans_side_by_side() -> Result<()> {
-        assert_eq!(parse(&[])?.side_by_side, SIDE_BY_SIDE);
-        assert_eq!(parse(&["--test-threads=3"])?.side_by_side, 3);
+    fn test_threads_sets_the_number_of_parallel_plans() -> Result<()> {
+        assert_eq!(parse(&[])?.parallel_plans, PARALLEL_PLANS);
+        assert_eq!(parse(&["--test-threads=3"])?.parallel_plans, 3);
         let two = parse(&["--test-threads", "1", "dns"])?;
-        assert_eq!((two.side_by_side, two.filters.len()), (1, 1));
+        assert_eq!((two.parallel_plans, two.filters.len()), (1, 1));
         assert!(parse(&["--test-threads"]).is_err() && parse(&["--test-threads=0"]).is_err());
         Ok(())
     }

@@ -19,8 +19,8 @@ use mesh_lab::Topology;
 
 use crate::cluster::{Cluster, binaries};
 use arguments::Arguments;
-use trial::{Job, KEEP};
-use verdict::{Tried, Verdict};
+use trial::{Job, KEEP_LABS};
+use verdict::{Results, Verdict};
 
 /// One test case.
 #[derive(Debug, Clone, Copy)]
@@ -99,7 +99,7 @@ pub fn in_vm() -> bool {
 #[must_use]
 pub fn run(in_vms: &[Plan], plans: &[Plan]) -> ExitCode {
     let (plans, elsewhere) = if in_vm() { (in_vms, &[][..]) } else { (plans, in_vms) };
-    match try_plans(plans, elsewhere) {
+    match run_plans(plans, elsewhere) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(e) => {
@@ -110,7 +110,7 @@ pub fn run(in_vms: &[Plan], plans: &[Plan]) -> ExitCode {
 }
 
 /// Runs the selected cases and returns whether the run passed.
-fn try_plans(plans: &[Plan], elsewhere: &[Plan]) -> Result<bool> {
+fn run_plans(plans: &[Plan], elsewhere: &[Plan]) -> Result<bool> {
     let arguments = Arguments::parse(env::args().skip(1))?;
     let mut jobs: Vec<_> =
         plans.iter().map(|plan| Job::new(plan, |name| arguments.wants(name))).collect();
@@ -124,7 +124,7 @@ fn try_plans(plans: &[Plan], elsewhere: &[Plan]) -> Result<bool> {
         return Ok(true);
     }
     if env::var_os("MESH_TESTS_NO_LABS").is_some() {
-        println!("lab tests left out, as MESH_TESTS_NO_LABS says");
+        println!("lab tests skipped: MESH_TESTS_NO_LABS is set");
         return Ok(true);
     }
     if !mesh_lab::host::is_root() {
@@ -136,51 +136,53 @@ fn try_plans(plans: &[Plan], elsewhere: &[Plan]) -> Result<bool> {
     }
     let begin = Instant::now();
     let verdict = match jobs.is_empty() {
-        true => Verdict::new(Tried::default(), None),
+        true => Verdict::new(Results::default(), None),
         false => {
-            let meshctl = binaries().context("build what is tested")?;
-            let first = try_jobs(&jobs, arguments.side_by_side, &meshctl);
-            let second = try_again(plans, &first, &meshctl);
+            let meshctl = binaries().context("build the binaries under test")?;
+            let first = run_jobs(&jobs, arguments.parallel_plans, &meshctl);
+            let second = retry(plans, &first, &meshctl);
             Verdict::new(first, second)
         }
     };
-    println!("\n{}", verdict.after(begin.elapsed()));
+    println!("\n{}", verdict.summary(begin.elapsed()));
     let closed = verdict.notes().close();
-    Ok(verdict.holds() && closed.inspect_err(|e| println!("{e:#}")).is_ok())
+    Ok(verdict.is_success() && closed.inspect_err(|e| println!("{e:#}")).is_ok())
 }
 
 /// Runs every job once.
-fn try_jobs(jobs: &[Job<'_>], at_once: usize, meshctl: &Path) -> Tried {
+fn run_jobs(jobs: &[Job<'_>], parallelism: usize, meshctl: &Path) -> Results {
     let (alone, together): (Vec<_>, Vec<_>) = jobs.iter().partition(|job| job.plan.alone);
-    let tried = side_by_side(&together, at_once, meshctl);
-    alone.into_iter().map(|job| job.run(meshctl)).fold(tried, Tried::and)
+    let results = run_in_parallel(&together, parallelism, meshctl);
+    alone.into_iter().map(|job| job.run(meshctl)).fold(results, Results::and)
 }
 
 /// Retries the failed cases one lab at a time, so that no other lab loads the machine.
-fn try_again(plans: &[Plan], first: &Tried, meshctl: &Path) -> Option<Tried> {
-    let again = first.again();
-    if again.is_empty() || env::var_os(KEEP).is_some() {
+fn retry(plans: &[Plan], first: &Results, meshctl: &Path) -> Option<Results> {
+    let to_retry = first.to_retry();
+    if to_retry.is_empty() || env::var_os(KEEP_LABS).is_some() {
         return None;
     }
-    println!("\ntrying again, alone: {}", Vec::from_iter(again.clone()).join(", "));
+    println!("\ntrying again, alone: {}", Vec::from_iter(to_retry.clone()).join(", "));
     // A plan is rerun even if only a check of its packet capture failed, and no case did.
-    let of = |plan: &&Plan| again.iter().any(|name| name.split('/').next() == Some(plan.name));
-    let jobs = plans.iter().filter(of).map(|plan| Job::new(plan, |name| again.contains(name)));
-    Some(jobs.map(|job| job.run(meshctl)).fold(Tried::default(), Tried::and))
+    let has_retries =
+        |plan: &&Plan| to_retry.iter().any(|name| name.split('/').next() == Some(plan.name));
+    let jobs =
+        plans.iter().filter(has_retries).map(|plan| Job::new(plan, |name| to_retry.contains(name)));
+    Some(jobs.map(|job| job.run(meshctl)).fold(Results::default(), Results::and))
 }
 
-/// Runs the jobs on `at_once` threads, which take them from a shared queue.
-fn side_by_side(jobs: &[&Job<'_>], at_once: usize, meshctl: &Path) -> Tried {
+/// Runs the jobs on `parallelism` threads, which take them from a shared queue.
+fn run_in_parallel(jobs: &[&Job<'_>], parallelism: usize, meshctl: &Path) -> Results {
     let next = AtomicUsize::new(0);
     let work = || {
         let take = || jobs.get(next.fetch_add(1, Ordering::Relaxed));
-        std::iter::from_fn(take).map(|job| job.run(meshctl)).fold(Tried::default(), Tried::and)
+        std::iter::from_fn(take).map(|job| job.run(meshctl)).fold(Results::default(), Results::and)
     };
     thread::scope(|scope| {
-        let threads: Vec<_> = (0..at_once.min(jobs.len())).map(|_| scope.spawn(work)).collect();
+        let threads: Vec<_> = (0..parallelism.min(jobs.len())).map(|_| scope.spawn(work)).collect();
         let joined = threads
             .into_iter()
             .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
-        joined.fold(Tried::default(), Tried::and)
+        joined.fold(Results::default(), Results::and)
     })
 }

@@ -15,13 +15,13 @@ use xtask::timeline::{Kind, Timeline};
 
 use super::{
     Case, Plan, Skipped,
-    verdict::{Failure, Tried},
+    verdict::{Failure, Results},
     watchdog::{TimedOut, Watchdog},
 };
 use crate::{cases::shapes, cluster::Cluster, wire::Wire};
 
 /// The environment variable that leaves labs up for inspection.
-pub(super) const KEEP: &str = "MESH_TESTS_KEEP";
+pub(super) const KEEP_LABS: &str = "MESH_TESTS_KEEP";
 
 /// The most labs that a plan gets. With that many failures the run has failed anyway, and further
 /// labs would only make it longer.
@@ -40,50 +40,52 @@ impl<'a> Job<'a> {
     }
 
     /// Runs the cases. If a lab does not come up, all remaining cases fail.
-    pub(super) fn run(&self, meshctl: &Path) -> Tried {
+    pub(super) fn run(&self, meshctl: &Path) -> Results {
         let begin = Instant::now();
         let plan = self.plan.name;
-        let mut tried = Tried::default();
+        let mut results = Results::default();
         let mut rest = &self.cases[..];
-        let keeps = std::env::var_os(KEEP).is_some();
+        let leaves_lab_up = std::env::var_os(KEEP_LABS).is_some();
         let watchdog = Watchdog::start(self.plan.step_timeout);
         for lab in 1.. {
-            let careful = lab < LABS_MAX && !keeps;
-            let more = self.try_cases(meshctl, &mut rest, careful, &watchdog).unwrap_or_else(|e| {
-                let reason = format!("{e:#}");
-                println!("{plan}: {reason}");
-                let cases = std::mem::take(&mut rest).iter().map(|(name, _)| name.clone());
-                let (name, cases) = (format!("{plan}/lab/comes-up"), cases.collect());
-                let failure = Failure { name, reason, cases, proven: false };
-                Tried { failed: vec![failure], ..Tried::default() }
-            });
-            tried = tried.and(more);
+            let stop_on_failure = lab < LABS_MAX && !leaves_lab_up;
+            let more = self
+                .run_cases(meshctl, &mut rest, stop_on_failure, &watchdog)
+                .unwrap_or_else(|e| {
+                    let reason = format!("{e:#}");
+                    println!("{plan}: {reason}");
+                    let cases = std::mem::take(&mut rest).iter().map(|(name, _)| name.clone());
+                    let (name, cases) = (format!("{plan}/lab/comes-up"), cases.collect());
+                    let failure = Failure { name, reason, cases, conclusive: false };
+                    Results { failed: vec![failure], ..Results::default() }
+                });
+            results = results.and(more);
             if rest.is_empty() {
                 break;
             }
         }
-        let (passed, failed) = (tried.passed.len(), tried.failed.len());
+        let (passed, failed) = (results.passed.len(), results.failed.len());
         let took = begin.elapsed().as_secs_f64();
         println!("plan {plan}: {passed} passed, {failed} failed in {took:.1} s");
-        tried
+        results
     }
 
     /// Runs cases from the front of `rest` in a new lab, and removes them from `rest`. With
-    /// `careful`, it stops after the first failure.
-    fn try_cases(
+    /// `stop_on_failure`, it stops after the first failure.
+    fn run_cases(
         &self,
         meshctl: &Path,
         rest: &mut &[(String, Case)],
-        careful: bool,
+        stop_on_failure: bool,
         watchdog: &Watchdog,
-    ) -> Result<Tried> {
+    ) -> Result<Results> {
         watchdog.check_plan()?;
         let (plan, timeline) = (self.plan, Timeline::inherited());
         // The prefix is configurable because several working trees may test on one machine.
         let prefix = std::env::var("MESH_TESTS_LAB").unwrap_or_else(|_| "test".to_owned());
         let name: LabName = format!("{prefix}-{}", plan.name).parse()?;
         let _span = timeline.begin(Kind::Lab, &name.to_string());
-        down(&name).context("clear away what an earlier run left")?;
+        down(&name).context("remove the lab of an earlier run")?;
         let clear_ingress = plan.clear.then_some(&"--clear-ingress");
         let options = UpOptions {
             topology: plan.topology,
@@ -98,7 +100,7 @@ impl<'a> Job<'a> {
             registry: plan.registry,
         };
         let begin = Instant::now();
-        let own = OwnLab(name.clone());
+        let own = LabGuard(name.clone());
         let wire = OnceCell::new();
         let progress = |step: &str| {
             println!("  {}: {step}", plan.name);
@@ -113,42 +115,42 @@ impl<'a> Job<'a> {
         let lab = watchdog.step(&name, &comes_up, up)?;
         raise_cpu_weight(&lab)?;
         let cluster = Cluster::new(lab, begin.elapsed(), plan.clear).with_ipv6(plan.ipv6);
-        let cluster = cluster.tapped(wire.into_inner().transpose()?);
-        let (mut tried, mut removed) = (Tried::default(), false);
+        let cluster = cluster.with_wire(wire.into_inner().transpose()?);
+        let (mut results, mut removed) = (Results::default(), false);
         while let Some(((case_name, case), others)) = rest.split_first() {
             let (_span, begin) = (timeline.begin(Kind::Case, case_name), Instant::now());
             let result = watchdog.step(&name, case_name, || run_case(&cluster, *case));
             removed = result.as_ref().is_err_and(|error| error.is::<TimedOut>());
-            tried.record(case_name, begin.elapsed(), result);
+            results.record(case_name, begin.elapsed(), result);
             *rest = others;
-            if removed || (careful && !tried.failed.is_empty()) {
+            if removed || (stop_on_failure && !results.failed.is_empty()) {
                 break;
             }
         }
         // The capture must be complete even if cases left the lab in a bad state.
-        let tapped = cluster.wire().ok().filter(|_| !removed);
-        let heard = tapped.map_or(Ok(()), |wire| wire.settle(&cluster.lab));
+        let capture = cluster.wire().ok().filter(|_| !removed);
+        let flushed = capture.map_or(Ok(()), |wire| wire.settle(&cluster.lab));
         let logs = cluster.logs();
         let wire = cluster.into_wire();
         drop(own);
         if let Some(mut wire) = wire {
             wire.stop();
             let name = |case| format!("{}/wire/{case}", plan.name);
-            let searched = heard.and(wire.searched());
-            tried.record(&name("is-searched"), begin.elapsed(), searched);
-            let before = tried.failed.len();
-            tried.record(&name("shows-nothing-that-is-said"), begin.elapsed(), wire.silent());
+            let searched = flushed.and(wire.searched());
+            results.record(&name("is-searched"), begin.elapsed(), searched);
+            let before = results.failed.len();
+            results.record(&name("leaks-no-plaintext"), begin.elapsed(), wire.check_no_leak());
             // A plaintext leak fails the run even if a retry passes.
-            tried.failed[before..].iter_mut().for_each(|failure| failure.proven = true);
+            results.failed[before..].iter_mut().for_each(|failure| failure.conclusive = true);
         }
-        if !tried.failed.is_empty() {
+        if !results.failed.is_empty() {
             println!("{logs}");
         }
-        Ok(tried)
+        Ok(results)
     }
 }
 
-impl Tried {
+impl Results {
     /// Records and prints the result of a case.
     fn record(&mut self, name: &str, took: Duration, result: Result<()>) {
         let took = took.as_secs_f64();
@@ -165,18 +167,18 @@ impl Tried {
                 println!("test {name} ... FAILED ({took:.1} s)\n    {e:#}");
                 let (name, reason) = (name.to_owned(), format!("{e:#}"));
                 let cases = vec![name.clone()];
-                self.failed.push(Failure { name, reason, cases, proven: false });
+                self.failed.push(Failure { name, reason, cases, conclusive: false });
             }
         }
     }
 }
 
 /// A guard that removes its lab when dropped.
-struct OwnLab(LabName);
+struct LabGuard(LabName);
 
-impl Drop for OwnLab {
+impl Drop for LabGuard {
     fn drop(&mut self) {
-        if std::env::var_os(KEEP).is_some() {
+        if std::env::var_os(KEEP_LABS).is_some() {
             println!("lab {} is kept; `meshctl lab down --name {}` removes it", self.0, self.0);
             return;
         }

@@ -11,7 +11,7 @@ use xtask::notes::Notes;
 
 /// With more failures than this, nothing is retried: the run has failed in any case, and the time
 /// is better spent on fixes.
-const AGAIN_MAX: usize = 10;
+const RETRIES_MAX: usize = 10;
 
 /// A failed case, or a lab that did not come up.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,19 +23,19 @@ pub(super) struct Failure {
     /// The affected cases: the failed case itself, or all cases of a lab that did not come up.
     pub(super) cases: Vec<String>,
     /// Whether the failure is conclusive, so that a retry cannot clear it.
-    pub(super) proven: bool,
+    pub(super) conclusive: bool,
 }
 
 /// The results of running some cases once.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Tried {
+pub(super) struct Results {
     pub(super) passed: Vec<String>,
     pub(super) failed: Vec<Failure>,
     /// Cases that cannot run here, and why.
     pub(super) skipped: BTreeMap<String, String>,
 }
 
-impl Tried {
+impl Results {
     /// Merges two sets of results.
     pub(super) fn and(mut self, other: Self) -> Self {
         self.passed.extend(other.passed);
@@ -45,9 +45,9 @@ impl Tried {
     }
 
     /// Returns the cases to retry.
-    pub(super) fn again(&self) -> BTreeSet<&str> {
-        let open = self.failed.iter().filter(|failure| !failure.proven);
-        if open.clone().count() > AGAIN_MAX {
+    pub(super) fn to_retry(&self) -> BTreeSet<&str> {
+        let open = self.failed.iter().filter(|failure| !failure.conclusive);
+        if open.clone().count() > RETRIES_MAX {
             return BTreeSet::new();
         }
         open.flat_map(|failure| &failure.cases).map(String::as_str).collect()
@@ -66,8 +66,9 @@ pub(super) struct Verdict {
 }
 
 impl Verdict {
-    /// Combines the first try with the retry of the cases in [`Tried::again`], if there was one.
-    pub(super) fn new(first: Tried, second: Option<Tried>) -> Self {
+    /// Combines the first try with the retry of the cases in [`Results::to_retry`], if there was
+    /// one.
+    pub(super) fn new(first: Results, second: Option<Results>) -> Self {
         let mut passed: BTreeSet<_> = first.passed.into_iter().collect();
         let mut skipped = first.skipped;
         let Some(second) = second else {
@@ -77,7 +78,7 @@ impl Verdict {
         skipped.extend(second.skipped);
         passed.extend(second.passed);
         let (mut failed, open): (Vec<_>, Vec<_>) =
-            first.failed.into_iter().partition(|failure| failure.proven);
+            first.failed.into_iter().partition(|failure| failure.conclusive);
         failed.extend(second.failed);
         let lost: BTreeSet<_> = failed.iter().flat_map(|f| &f.cases).cloned().collect();
         passed.retain(|case| !lost.contains(case));
@@ -95,7 +96,7 @@ impl Verdict {
     }
 
     /// Whether nothing failed.
-    pub(super) fn holds(&self) -> bool {
+    pub(super) fn is_success(&self) -> bool {
         self.failed.is_empty()
     }
 
@@ -110,7 +111,7 @@ impl Verdict {
     }
 
     /// Formats the summary: the counts, the duration, and each failure.
-    pub(super) fn after(&self, took: Duration) -> String {
+    pub(super) fn summary(&self, took: Duration) -> String {
         let cases: BTreeSet<_> = self.failed.iter().flat_map(|failure| &failure.cases).collect();
         let (passed, failed) = (self.passed, cases.len());
         let took = took.as_secs_f64();
@@ -135,91 +136,94 @@ mod tests {
             name: name.to_owned(),
             reason: format!("{name} broke"),
             cases: names(cases),
-            proven: false,
+            conclusive: false,
         }
     }
 
-    fn tried(passed: &[&str], failed: &[&str]) -> Tried {
+    fn results(passed: &[&str], failed: &[&str]) -> Results {
         let failed = failed.iter().map(|name| failure(name, &[name])).collect();
-        Tried { passed: names(passed), failed, ..Tried::default() }
+        Results { passed: names(passed), failed, ..Results::default() }
     }
 
     fn summary(verdict: &Verdict) -> String {
-        verdict.after(Duration::from_secs(9))
+        verdict.summary(Duration::from_secs(9))
     }
 
     #[test]
-    fn only_what_failed_is_tried_again() {
-        assert!(tried(&["a", "b"], &[]).again().is_empty());
-        assert_eq!(tried(&["a"], &["b", "c"]).again(), BTreeSet::from(["b", "c"]));
+    fn only_failed_cases_are_retried() {
+        assert!(results(&["a", "b"], &[]).to_retry().is_empty());
+        assert_eq!(results(&["a"], &["b", "c"]).to_retry(), BTreeSet::from(["b", "c"]));
     }
 
     #[test]
     fn a_lab_that_does_not_come_up_is_tried_again_with_all_its_cases() {
-        let first = tried(&["a"], &[]);
+        let first = results(&["a"], &[]);
         let first =
-            first.and(Tried { failed: vec![failure("lab", &["b", "c"])], ..Tried::default() });
-        assert_eq!(first.again(), BTreeSet::from(["b", "c"]));
-        let well = Verdict::new(first.clone(), Some(tried(&["b", "c"], &[])));
-        assert!(well.holds());
-        assert_eq!(summary(&well), "lab tests: 3 passed, 0 failed in 9.0 s");
-        assert_eq!(well.notes().unstable, ["lab: lab broke"]);
-        let ill = Verdict::new(first.clone(), Some(tried(&["b"], &["c"])));
-        assert!(!ill.holds());
-        assert_eq!(summary(&ill), "lab tests: 2 passed, 1 failed in 9.0 s\n    c: c broke");
-        let none = Tried { failed: vec![failure("lab", &["b", "c"])], ..Tried::default() };
+            first.and(Results { failed: vec![failure("lab", &["b", "c"])], ..Results::default() });
+        assert_eq!(first.to_retry(), BTreeSet::from(["b", "c"]));
+        let recovered = Verdict::new(first.clone(), Some(results(&["b", "c"], &[])));
+        assert!(recovered.is_success());
+        assert_eq!(summary(&recovered), "lab tests: 3 passed, 0 failed in 9.0 s");
+        assert_eq!(recovered.notes().unstable, ["lab: lab broke"]);
+        let still_failing = Verdict::new(first.clone(), Some(results(&["b"], &["c"])));
+        assert!(!still_failing.is_success());
+        assert_eq!(
+            summary(&still_failing),
+            "lab tests: 2 passed, 1 failed in 9.0 s\n    c: c broke"
+        );
+        let none = Results { failed: vec![failure("lab", &["b", "c"])], ..Results::default() };
         assert!(
             summary(&Verdict::new(first, Some(none))).starts_with("lab tests: 1 passed, 2 failed")
         );
     }
 
     #[test]
-    fn what_fails_twice_fails_the_run() {
-        let first = tried(&["a"], &["b", "c"]);
-        let verdict = Verdict::new(first, Some(tried(&["c"], &["b"])));
-        assert!(!verdict.holds());
+    fn a_case_that_fails_twice_fails_the_run() {
+        let first = results(&["a"], &["b", "c"]);
+        let verdict = Verdict::new(first, Some(results(&["c"], &["b"])));
+        assert!(!verdict.is_success());
         assert_eq!(verdict.failed, [failure("b", &["b"])]);
         assert_eq!(verdict.unstable, [failure("c", &["c"])]);
         assert_eq!(verdict.passed, 2);
     }
 
     #[test]
-    fn without_a_second_try_what_failed_has_failed() {
-        assert!(!Verdict::new(tried(&["a"], &["b"]), None).holds());
-        assert!(!Verdict::new(tried(&["a"], &["b"]), Some(Tried::default())).holds());
-        assert!(Verdict::new(tried(&["a"], &[]), None).holds());
+    fn a_failure_stands_without_a_retry() {
+        assert!(!Verdict::new(results(&["a"], &["b"]), None).is_success());
+        assert!(!Verdict::new(results(&["a"], &["b"]), Some(Results::default())).is_success());
+        assert!(Verdict::new(results(&["a"], &[]), None).is_success());
     }
 
     #[test]
-    fn what_is_skipped_neither_passed_nor_failed() {
+    fn a_skipped_case_neither_passes_nor_fails() {
         let skipped = BTreeMap::from([("b".to_owned(), "none here".to_owned())]);
-        let skips = Tried { skipped, ..Tried::default() };
-        let lab = Tried { failed: vec![failure("lab", &["b"])], ..Tried::default() };
+        let skips = Results { skipped, ..Results::default() };
+        let lab = Results { failed: vec![failure("lab", &["b"])], ..Results::default() };
         for verdict in [
-            Verdict::new(tried(&["a"], &[]).and(skips.clone()), None),
-            Verdict::new(tried(&["a"], &[]).and(lab), Some(skips)),
+            Verdict::new(results(&["a"], &[]).and(skips.clone()), None),
+            Verdict::new(results(&["a"], &[]).and(lab), Some(skips)),
         ] {
-            assert!(verdict.holds());
+            assert!(verdict.is_success());
             assert_eq!(verdict.passed, 1);
             assert_eq!(verdict.notes().skipped, ["b: none here"]);
         }
     }
 
     #[test]
-    fn a_run_that_is_lost_ends() {
-        let names: Vec<_> = (0..=AGAIN_MAX).map(|n| n.to_string()).collect();
+    fn too_many_failures_are_not_retried() {
+        let names: Vec<_> = (0..=RETRIES_MAX).map(|n| n.to_string()).collect();
         let names: Vec<_> = names.iter().map(String::as_str).collect();
-        assert!(tried(&[], &names).again().is_empty());
-        assert_eq!(tried(&[], &names[1..]).again().len(), AGAIN_MAX);
+        assert!(results(&[], &names).to_retry().is_empty());
+        assert_eq!(results(&[], &names[1..]).to_retry().len(), RETRIES_MAX);
     }
 
     #[test]
-    fn what_is_proven_is_not_tried_again() {
-        let mut first = tried(&["a"], &["wire", "b"]);
-        first.failed[0].proven = true;
-        assert_eq!(first.again(), BTreeSet::from(["b"]));
-        let verdict = Verdict::new(first, Some(tried(&["b", "wire"], &[])));
-        assert!(!verdict.holds());
+    fn a_conclusive_failure_is_not_retried() {
+        let mut first = results(&["a"], &["wire", "b"]);
+        first.failed[0].conclusive = true;
+        assert_eq!(first.to_retry(), BTreeSet::from(["b"]));
+        let verdict = Verdict::new(first, Some(results(&["b", "wire"], &[])));
+        assert!(!verdict.is_success());
         assert_eq!(verdict.passed, 2);
     }
 }

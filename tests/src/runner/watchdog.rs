@@ -66,12 +66,13 @@ impl Watchdog {
                 println!("{error:#}");
             }
         };
-        deadline::within(timeout + RETURN_TIMEOUT, exit, || limited(timeout, remove_lab, work)).0
+        deadline::within(timeout + RETURN_TIMEOUT, exit, || with_timeout(timeout, remove_lab, work))
+            .0
     }
 }
 
 /// Runs `work` and calls `interrupt` at the timeout. Interrupted work fails, whatever it returns.
-fn limited<T>(
+fn with_timeout<T>(
     timeout: Duration,
     interrupt: impl FnOnce() + Send,
     work: impl FnOnce() -> Result<T>,
@@ -93,7 +94,7 @@ mod tests {
     fn a_step_that_passes_only_once_its_lab_is_gone_has_failed() {
         let (remove, removed) = mpsc::channel::<()>();
         let waits = || removed.recv().map_or(Ok(()), Ok);
-        let error = limited(Duration::from_millis(1), || drop(remove), waits).unwrap_err();
+        let error = with_timeout(Duration::from_millis(1), || drop(remove), waits).unwrap_err();
         assert!(error.is::<TimedOut>(), "{error:#}");
     }
 

@@ -88,8 +88,8 @@ async fn create(docker: &Docker) -> Result<String> {
 }
 
 async fn expect(docker: &Docker, status: Status) -> Result<()> {
-    let shown = docker.inspect_container(NAME, None).await.context("inspect the container")?;
-    assert_eq!(shown.state.and_then(|state| state.status), Some(status));
+    let inspected = docker.inspect_container(NAME, None).await.context("inspect the container")?;
+    assert_eq!(inspected.state.and_then(|state| state.status), Some(status));
     let all = ListContainersOptions { all: true, ..Default::default() };
     let listed = docker.list_containers(Some(all)).await.context("list the containers")?;
     let found: Vec<_> = listed.iter().filter_map(|it| Some(it.state?.to_string())).collect();

@@ -17,13 +17,13 @@ use serde_json::{Value, json};
 
 use super::{become_allowed, become_denied, to_vips};
 use crate::{
+    background::Background,
     cases::{
         ipv6::{answered, from_task},
-        trace::{is, trace},
+        trace::{check_trace, trace},
     },
     cluster::{Cluster, SOON, WHOAMI, eventually, list, run},
-    door::Door,
-    going::Going,
+    dialer::Dialer,
     load::Load,
 };
 
@@ -51,7 +51,7 @@ pub(super) fn suggested_rules_are_audited_and_enforced(c: &Cluster) -> Result<()
         let url = format!("http://{}:8080/", node.address);
         eventually("the published port to answer", SOON, || c.fetch("client", &url))?;
     }
-    let (calls, load) = (keep_calling(usual.clone())?, Load::start(c, 8080, RATE)?);
+    let (calls, load) = (start_traffic(usual.clone())?, Load::start(c, 8080, RATE)?);
 
     let suggested = c.meshctl("m1", "policy suggest bank")?.ok()?;
     let expected = ["watched for", "api:7, jobs:7", "mesh.allow-to: none", "outside:80"];
@@ -60,7 +60,7 @@ pub(super) fn suggested_rules_are_audited_and_enforced(c: &Cluster) -> Result<()
     deploy(c, Some(&suggested))?;
     let forbidden = to_vips(c, &web, "bank_db", 7)?;
     eventually("both ends to audit the forbidden call", SOON, || {
-        forbidden.iter().try_for_each(|door| door.answers(1).map(drop))?;
+        forbidden.iter().try_for_each(|dialer| dialer.answers(1).map(drop))?;
         let flow = only_violation(c, &since)?;
         ensure!(flow["Denied"] == 0 && list(&flow["ForbiddenBy"]).len() == 2, "{flow}");
         Ok(())
@@ -116,12 +116,12 @@ fn deploy(c: &Cluster, rules: Option<&str>) -> Result<()> {
 }
 
 /// Keeps one connection in use on each path, as a pool does, and opens new ones beside it.
-fn keep_calling(doors: Vec<Door>) -> Result<Going<()>> {
-    let pool = doors.iter().map(answered).collect::<Result<Vec<_>>>()?;
-    Ok(Going::start(move |stop| {
+fn start_traffic(dialers: Vec<Dialer>) -> Result<Background<()>> {
+    let pool = dialers.iter().map(answered).collect::<Result<Vec<_>>>()?;
+    Ok(Background::start(move |stop| {
         while !stop.load(Ordering::Relaxed) {
-            doors.iter().try_for_each(|door| door.answers(1).map(drop))?;
-            pool.iter().try_for_each(|call| call.echo())?;
+            dialers.iter().try_for_each(|dialer| dialer.answers(1).map(drop))?;
+            pool.iter().try_for_each(|connection| connection.echo())?;
             thread::sleep(PAUSE);
         }
         Ok(())
@@ -181,13 +181,17 @@ fn the_rules_are_named(c: &Cluster) -> Result<()> {
     for (client, status, result, rules) in
         [("bank_api", 0, "allowed", ["db:7", "api:7"]), ("bank_web", 1, "denied", ["", ""])]
     {
-        let ran = c.meshctl("m1", &format!("policy check --format json {client} bank_db:7"))?;
-        let check: Value = serde_json::from_str(&ran.stdout).with_context(|| format!("{ran:?}"))?;
+        let output = c.meshctl("m1", &format!("policy check --format json {client} bank_db:7"))?;
+        let check: Value =
+            serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
         let named = list(&check["Ends"]).iter().map(|end| end["Rule"].as_str().unwrap_or_default());
-        ensure!(ran.status == status && check["Result"] == result && named.eq(rules), "{ran:?}");
+        ensure!(
+            output.status == status && check["Result"] == result && named.eq(rules),
+            "{output:?}"
+        );
     }
     let listed = c.meshctl("m1", "policy ls")?.ok()?;
     ensure!(listed.contains("api:7, jobs:7") && !listed.contains("audit"), "{listed}");
     let traced = trace(c, "m1", "bank_web bank_db:7")?;
-    is(&traced, "dropped", "m1", &["policy_outbound", "mesh.allow-to", "api:7"])
+    check_trace(&traced, "dropped", "m1", &["policy_outbound", "mesh.allow-to", "api:7"])
 }

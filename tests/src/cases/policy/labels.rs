@@ -6,11 +6,11 @@ use mesh_lab::topology::CLIENT;
 use super::{become_denied, update};
 use crate::{
     cases::{
-        doctor::{doctor, has},
+        doctor::{check_rows, doctor},
         ipv6::from_task,
     },
     cluster::{Cluster, SOON, WHOAMI, eventually},
-    door::Door,
+    dialer::Dialer,
 };
 
 const CREATE: &str = "service create --detach --no-resolve-image --replicas 0";
@@ -32,8 +32,11 @@ pub(super) fn mistakes_are_refused_or_flagged(c: &Cluster) -> Result<()> {
     let at_once = ["did you mean mesh.allow-from?", "set mesh.allow-to on the service"];
     for (program, name) in [("docker", "typo"), ("meshctl", "slip")] {
         let line = format!("{CREATE} --name {name} {labels} unused");
-        let ran = c.client(program, "m1", &Vec::from_iter(line.split_whitespace()))?;
-        ensure!(ran.status == 0 && at_once.iter().all(|it| ran.stderr.contains(it)), "{ran:?}");
+        let result = c.client(program, "m1", &Vec::from_iter(line.split_whitespace()))?;
+        ensure!(
+            result.status == 0 && at_once.iter().all(|it| result.stderr.contains(it)),
+            "{result:?}"
+        );
     }
     let status_warns = |expected: bool| {
         eventually("status to follow the labels", SOON, || {
@@ -56,12 +59,12 @@ pub(super) fn rules_do_not_cut_the_cluster(c: &Cluster) -> Result<()> {
     c.network("--label mesh.policy=deny app")?;
     let options = "--mode global --network app -p 8080:80 --allow-from none --allow-to none";
     c.service(&format!("--name closed {options}"), WHOAMI)?;
-    let mut doors = Vec::new();
+    let mut dialers = Vec::new();
     for task in c.wait_running("closed", c.lab.nodes().len())? {
-        doors.push(from_task(c, &task, CLIENT.into(), 7)?);
-        doors.push(Door::outside(c, c.lab.node(&task.node)?.address, 8080));
+        dialers.push(from_task(c, &task, CLIENT.into(), 7)?);
+        dialers.push(Dialer::outside(c, c.lab.node(&task.node)?.address, 8080));
     }
-    become_denied(&doors)?;
+    become_denied(&dialers)?;
     for manager in ["m1", "m2", "m3"] {
         c.meshctl(manager, &format!("service update --detach --label-add by={manager} closed"))?
             .ok()?;
@@ -69,6 +72,9 @@ pub(super) fn rules_do_not_cut_the_cluster(c: &Cluster) -> Result<()> {
     eventually("the doctor to find no fault", SOON, || {
         let (rows, status) = doctor(c, "m1", "")?;
         ensure!(status == 0, "{rows:#?}");
-        has(&rows, &[("manager ok m2 -> m3", ""), ("manager ok w2 -> m1", ""), ("path ok w1", "")])
+        check_rows(
+            &rows,
+            &[("manager ok m2 -> m3", ""), ("manager ok w2 -> m1", ""), ("path ok w1", "")],
+        )
     })
 }

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     cluster::{Cluster, SOON, Task, eventually},
-    door::Door,
+    dialer::Dialer,
 };
 
 group!("policy": mistakes_are_refused_or_flagged, rules_do_not_cut_the_cluster,
@@ -34,44 +34,47 @@ group!("policy": mistakes_are_refused_or_flagged, rules_do_not_cut_the_cluster,
 
 /// A connection that has no answer after this time was dropped. A broken path looks the same, so
 /// the cases also use each path while it is allowed, or find the denial in `flows`.
-const SILENCE: Duration = Duration::from_millis(300);
+const DROP_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The command of a task in whose namespace a case opens connections.
 const IDLE: &str = "sleep infinity";
 
 /// Checks that a new connection on each path is dropped silently.
-fn are_denied(doors: &[Door]) -> Result<()> {
-    let is_denied = |door: &Door| {
-        let connect = || Ok(TcpStream::connect_timeout(&door.to, SILENCE));
-        let outcome = Lab::inside_netns(&door.from, connect)?;
+fn are_denied(dialers: &[Dialer]) -> Result<()> {
+    let is_denied = |dialer: &Dialer| {
+        let connect = || Ok(TcpStream::connect_timeout(&dialer.to, DROP_TIMEOUT));
+        let outcome = Lab::inside_netns(&dialer.from, connect)?;
         let is_dropped = outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut);
-        ensure!(is_dropped, "{door:?} is not denied: {outcome:?}");
+        ensure!(is_dropped, "{dialer:?} is not denied: {outcome:?}");
         Ok(())
     };
     thread::scope(|scope| {
-        let probes = Vec::from_iter(doors.iter().map(|door| scope.spawn(move || is_denied(door))));
+        let probes =
+            Vec::from_iter(dialers.iter().map(|dialer| scope.spawn(move || is_denied(dialer))));
         probes.into_iter().try_for_each(|it| it.join().map_err(|_| anyhow!("a probe panicked"))?)
     })
 }
 
-fn become_denied(doors: &[Door]) -> Result<()> {
-    eventually("the rules to deny", SOON, || are_denied(doors))
+fn become_denied(dialers: &[Dialer]) -> Result<()> {
+    eventually("the rules to deny", SOON, || are_denied(dialers))
 }
 
 /// Waits until the echo server answers on each path.
-fn become_allowed(doors: &[Door]) -> Result<()> {
-    for door in doors {
+fn become_allowed(dialers: &[Dialer]) -> Result<()> {
+    for dialer in dialers {
         // A new attempt is quicker than TCP's retransmission of a denied one.
-        eventually(&format!("{door:?} to be allowed"), SOON, || {
-            Lab::inside_netns(&door.from, || Ok(TcpStream::connect_timeout(&door.to, SILENCE)?))
+        eventually(&format!("{dialer:?} to be allowed"), SOON, || {
+            Lab::inside_netns(&dialer.from, || {
+                Ok(TcpStream::connect_timeout(&dialer.to, DROP_TIMEOUT)?)
+            })
         })?;
-        answered(door)?.hang_up()?;
+        answered(dialer)?.close()?;
     }
     Ok(())
 }
 
 /// Returns the paths from a task to a port at each of a service's VIPs on `app`.
-fn to_vips(c: &Cluster, task: &Task, service: &str, port: u16) -> Result<Vec<Door>> {
+fn to_vips(c: &Cluster, task: &Task, service: &str, port: u16) -> Result<Vec<Dialer>> {
     c.vips(service, "app")?.into_iter().map(|vip| from_task(c, task, vip, port)).collect()
 }
 

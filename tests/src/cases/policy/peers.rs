@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 use super::{IDLE, are_denied, become_allowed, become_denied, to_vips, update};
 use crate::{
     cases::{
-        cni::{Container, address, done},
+        cni::{Container, address, check_success},
         ipv6::{answered, from_task, start},
         restart::netns,
     },
     cluster::{Cluster, SOON, WHOAMI, eventually, list},
-    door::Door,
+    dialer::Dialer,
 };
 
 /// The rules are created before the services that they select.
@@ -36,7 +36,7 @@ pub(super) fn rules_follow_services(c: &Cluster) -> Result<()> {
     let held = by_label.iter().map(answered).collect::<Result<Vec<_>>>()?;
     update(c, "copier", "--label-add role=retired")?;
     become_denied(&[by_label, to_vips(c, &member, "vault", 80)?].concat())?;
-    held.iter().try_for_each(|call| call.gets_reset())?;
+    held.iter().try_for_each(|connection| connection.gets_reset())?;
 
     // Replaced rule sets may still be deleted meanwhile, but scaling up must add no entries.
     let before = rule_entries(c, "w1")?;
@@ -108,29 +108,29 @@ pub(super) fn a_network_closes_its_members(c: &Cluster) -> Result<()> {
     backend.add(&json!({"service": "spoke"}), &[])?;
     let vip = c.vips("hub", "app")?[0];
     let to_hub =
-        |from: &Container<'_>| Door { from: from.netns().into(), to: SocketAddr::new(vip, 7) };
-    let of_lone = [to_hub(&lone), from_task(c, &hub, lone_address, 80)?];
-    let of_spoke = [
+        |from: &Container<'_>| Dialer { from: from.netns().into(), to: SocketAddr::new(vip, 7) };
+    let lone_dialers = [to_hub(&lone), from_task(c, &hub, lone_address, 80)?];
+    let spoke_dialers = [
         to_hub(&backend),
         from_task(c, &spoke, vip, 7)?,
         from_task(c, &spoke, CLIENT.into(), 7)?,
         from_task(c, &hub, spoke.addresses_on("app")?[0], 7)?,
     ];
-    become_denied(&[&of_lone[..], &of_spoke].concat())?;
+    become_denied(&[&lone_dialers[..], &spoke_dialers].concat())?;
 
     update(c, "spoke", "--allow-from hub:7 --allow-to hub:7,outside:7")?;
-    become_allowed(&of_spoke)?;
+    become_allowed(&spoke_dialers)?;
     eventually(
         "the closed container to resolve names, and its denials to be listed",
         SOON,
         || {
             ensure!(lone.resolve("hub")? == vip.to_string(), "hub does not resolve");
-            are_denied(&of_lone)?;
+            are_denied(&lone_dialers)?;
             let labels = c.meshctl("m1", "flows --denied --format {{.ForbiddenBy}} hub")?.ok()?;
             let expected = ["lone's mesh.allow-from", "lone's mesh.allow-to"];
             ensure!(expected.iter().all(|label| labels.contains(label)), "{labels}");
             Ok(())
         },
     )?;
-    [lone, backend].iter().try_for_each(|it| done(it.call("DEL", &Value::Null, &[])?))
+    [lone, backend].iter().try_for_each(|it| check_success(it.call("DEL", &Value::Null, &[])?))
 }

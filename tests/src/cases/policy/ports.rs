@@ -10,7 +10,7 @@ use crate::{
         ipv6::{answered, from_task, start},
     },
     cluster::{Cluster, WHOAMI},
-    door::Door,
+    dialer::Dialer,
 };
 
 group!("policy": a_published_port_admits_only_its_peers);
@@ -18,14 +18,14 @@ group!("policy": a_published_port_admits_only_its_peers);
 fn a_published_port_admits_only_its_peers(c: &Cluster) -> Result<()> {
     start(c, ("gate", "w1"), "-p 8007:7 -p mode=host,published=8008,target=7", WHOAMI)?;
     // A task has an IPv6 route only if one of its networks has IPv6.
-    c.network_by("meshctl", "--ipv6 app")?;
+    c.network_via("meshctl", "--ipv6 app")?;
     let guest = start(c, ("guest", "m1"), "--network app", IDLE)?;
     let [mut outside4, mut outside6, mut own_host, mut own_task] = [const { Vec::new() }; 4];
     for (node, port) in [("m1", 8007), ("w1", 8007), ("w1", 8008)] {
         for address in c.lab.addresses(&c.lab.node(node)?) {
             let outside = if address.is_ipv4() { &mut outside4 } else { &mut outside6 };
-            outside.push(Door::outside(c, address, port));
-            own_host.push(Door::on(c, node, address, port));
+            outside.push(Dialer::outside(c, address, port));
+            own_host.push(Dialer::on(c, node, address, port));
             if node == guest.node {
                 own_task.push(from_task(c, &guest, address, port)?);
             }
@@ -37,18 +37,18 @@ fn a_published_port_admits_only_its_peers(c: &Cluster) -> Result<()> {
         ("own-node:7".to_owned(), &own_host),
         ("guest:7".to_owned(), &own_task),
     ];
-    clients.iter().try_for_each(|(_, doors)| become_allowed(doors))?;
+    clients.iter().try_for_each(|(_, dialers)| become_allowed(dialers))?;
 
     // The first rule keeps these older connections, and the second ends them.
     let mut held = outside4.iter().map(answered).collect::<Result<Vec<_>>>()?;
     for (index, (rule, allowed)) in clients.iter().enumerate() {
         update(c, "gate", &format!("--label-add mesh.allow-from={rule}"))?;
         let others = clients.iter().filter(|(other, _)| other != rule);
-        become_denied(&Vec::from_iter(others.flat_map(|(_, doors)| doors.iter().cloned())))?;
+        become_denied(&Vec::from_iter(others.flat_map(|(_, dialers)| dialers.iter().cloned())))?;
         become_allowed(allowed)?;
         match index {
-            0 => held.iter().try_for_each(|call| call.echo())?,
-            _ => held.drain(..).try_for_each(|call| call.gets_reset())?,
+            0 => held.iter().try_for_each(|connection| connection.echo())?,
+            _ => held.drain(..).try_for_each(|connection| connection.gets_reset())?,
         }
     }
 
@@ -60,6 +60,6 @@ fn a_published_port_admits_only_its_peers(c: &Cluster) -> Result<()> {
 
     let held = own_task.iter().map(answered).collect::<Result<Vec<_>>>()?;
     update(c, "gate", "--label-rm mesh.allow-from")?;
-    clients.iter().try_for_each(|(_, doors)| become_allowed(doors))?;
-    held.iter().try_for_each(|call| call.echo())
+    clients.iter().try_for_each(|(_, dialers)| become_allowed(dialers))?;
+    held.iter().try_for_each(|connection| connection.echo())
 }

@@ -9,27 +9,27 @@ use anyhow::{Context, Result, ensure};
 use mesh_lab::{DaemonSignal, Role, Shape};
 
 use super::{
-    address_in, all_reach_all, is_direct, nothing_is_wrong, reaches, relay_of, serves, task_on,
+    address_in, all_reach_all, is_direct, reaches, relay_of, serves, task_on, wait_healthy,
 };
 use crate::{
-    asks::Asks,
-    cases::{group, restart::netns, sealed::on_each, trust::pause},
+    cases::{availability::pause, encryption::tasks_on_each_node, group, restart::netns},
     cluster::{Cluster, SOON, Task, WHOAMI, eventually},
+    prober::Prober,
 };
 
 group!("homes": a_plain_join_gives_working_networks, a_cloud_node_has_its_public_address,
-    both_nodes_of_one_home_serve, one_home_needs_no_loop_back, a_public_node_needs_no_relay,
+    both_nodes_of_one_home_serve, one_home_needs_no_hairpin_nat, a_public_node_needs_no_relay,
     a_node_returns_after_its_router_changes_address, a_node_returns_after_its_router_forgets_it,
-    one_restart_needs_no_other, neighbours_part_only_when_their_lan_fails,
+    one_restart_needs_no_other, neighbours_use_a_relay_only_when_their_lan_fails,
     a_new_home_learns_the_cluster, another_relay_takes_over);
 
 /// How long two homes may be unable to reach each other after their relay dies.
-const TAKE_OVER: Duration = Duration::from_secs(2);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The nodes behind home routers joined with nothing but a token and the manager's address.
 fn a_plain_join_gives_working_networks(c: &Cluster) -> Result<()> {
-    all_reach_all(c, &on_each(c, "")?, "app")?;
-    nothing_is_wrong(c)
+    all_reach_all(c, &tasks_on_each_node(c, "")?, "app")?;
+    wait_healthy(c)
 }
 
 fn a_cloud_node_has_its_public_address(c: &Cluster) -> Result<()> {
@@ -47,8 +47,8 @@ fn both_nodes_of_one_home_serve(c: &Cluster) -> Result<()> {
     ["m1", "w1"].into_iter().try_for_each(|node| serves(c, node, 8080, &["w2", "w3", "w4"]))
 }
 
-fn one_home_needs_no_loop_back(c: &Cluster) -> Result<()> {
-    let tasks = on_each(c, "")?;
+fn one_home_needs_no_hairpin_nat(c: &Cluster) -> Result<()> {
+    let tasks = tasks_on_each_node(c, "")?;
     reaches(c, task_on(&tasks, "w2")?, task_on(&tasks, "w3")?, "app")?;
     is_direct(c, "w2", "w3")?;
     // Nodes in different homes are not neighbours, even if their subnets are equal.
@@ -56,8 +56,8 @@ fn one_home_needs_no_loop_back(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn neighbours_part_only_when_their_lan_fails(c: &Cluster) -> Result<()> {
-    let tasks = on_each(c, "")?;
+fn neighbours_use_a_relay_only_when_their_lan_fails(c: &Cluster) -> Result<()> {
+    let tasks = tasks_on_each_node(c, "")?;
     let (from, to) = (task_on(&tasks, "w2")?, task_on(&tasks, "w3")?);
     is_direct(c, "w2", "w3")?;
     let changes = || -> Result<usize> {
@@ -88,7 +88,7 @@ fn neighbours_part_only_when_their_lan_fails(c: &Cluster) -> Result<()> {
 }
 
 fn a_public_node_needs_no_relay(c: &Cluster) -> Result<()> {
-    let tasks = on_each(c, "")?;
+    let tasks = tasks_on_each_node(c, "")?;
     for public in ["m1", "w1"] {
         reaches(c, task_on(&tasks, public)?, task_on(&tasks, "w4")?, "app")?;
         is_direct(c, public, "w4")?;
@@ -104,11 +104,11 @@ fn w4_is_back(c: &Cluster, tasks: &[Task]) -> Result<()> {
         reaches(c, own, other, "app")?;
     }
     c.wait_node("m1", "w4", "Ready")?;
-    nothing_is_wrong(c)
+    wait_healthy(c)
 }
 
 fn a_node_returns_after_its_router_changes_address(c: &Cluster) -> Result<()> {
-    let tasks = on_each(c, "")?;
+    let tasks = tasks_on_each_node(c, "")?;
     w4_is_back(c, &tasks)?;
     let new = c.lab.change_public_address("w4")?.to_string();
     w4_is_back(c, &tasks)?;
@@ -120,14 +120,14 @@ fn a_node_returns_after_its_router_changes_address(c: &Cluster) -> Result<()> {
 }
 
 fn a_node_returns_after_its_router_forgets_it(c: &Cluster) -> Result<()> {
-    let tasks = on_each(c, "")?;
+    let tasks = tasks_on_each_node(c, "")?;
     w4_is_back(c, &tasks)?;
     c.lab.forget_ports("w4")?;
     w4_is_back(c, &tasks)
 }
 
 fn one_restart_needs_no_other(c: &Cluster) -> Result<()> {
-    let tasks = on_each(c, "")?;
+    let tasks = tasks_on_each_node(c, "")?;
     for node in ["w4", "w1", "m1"] {
         c.lab.end_daemon(node, DaemonSignal::Kill)?;
         c.lab.start(node)?;
@@ -138,24 +138,24 @@ fn one_restart_needs_no_other(c: &Cluster) -> Result<()> {
 }
 
 fn a_new_home_learns_the_cluster(c: &Cluster) -> Result<()> {
-    let before = on_each(c, "")?;
+    let before = tasks_on_each_node(c, "")?;
     let new = c.lab.add_shaped_node(Role::Worker, &Shape::Home(None), Vec::new())?.name;
     let learned = c.wait_running("each", before.len() + 1).and_then(|tasks| {
         let own = task_on(&tasks, &new)?;
         before.iter().try_for_each(|other| reaches(c, own, other, "app"))?;
         let names = c.task_sh(&own.id, "dig +short tasks.each")?;
         ensure!(names.lines().count() == tasks.len(), "{names}");
-        nothing_is_wrong(c)
+        wait_healthy(c)
     });
     learned.and(c.lab.remove_node(&new))
 }
 
 fn another_relay_takes_over(c: &Cluster) -> Result<()> {
-    let tasks = on_each(c, "")?;
+    let tasks = tasks_on_each_node(c, "")?;
     let (from, to) = (task_on(&tasks, "w2")?, task_on(&tasks, "w4")?);
     reaches(c, from, to, "app")?;
     let relay = relay_of(c, "w2", "w4")?.context("two homes have a direct path")?;
-    let pings = Asks::ping(&netns(c, from)?, address_in(to, "app")?)?;
+    let pings = Prober::ping(&netns(c, from)?, address_in(to, "app")?)?;
     pause();
     // The relay may be the only manager, so make no API call until the relay is back.
     c.lab.set_link(&relay, false)?;
@@ -166,6 +166,6 @@ fn another_relay_takes_over(c: &Cluster) -> Result<()> {
     let first = answers.lost.first().context("the relay carried none of the pings")?;
     let gap = answers.lost.last().map_or(Duration::ZERO, |last| *last - *first);
     println!("    without {relay}, the homes were apart for {gap:.2?}");
-    ensure!(gap < TAKE_OVER, "{answers}");
+    ensure!(gap < FAILOVER_TIMEOUT, "{answers}");
     c.lab.nodes().iter().try_for_each(|node| c.wait_node("m1", &node.name, "Ready"))
 }

@@ -4,19 +4,19 @@ use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::{Result, ensure};
 
-use super::{address_in, all_reach_all, is_direct, nothing_is_wrong, relay_of, serves, task_on};
+use super::{address_in, all_reach_all, is_direct, relay_of, serves, task_on, wait_healthy};
 use crate::{
     cases::{
+        availability::{ids, pause},
         bpf_path, group,
         trace::trace,
-        trust::{ids, pause},
     },
     cluster::{Cluster, SOON, Task, eventually, row_of},
     load::Load,
 };
 
 group!("mixed": a_stack_is_updated_under_load, a_home_is_managed_like_any_node,
-    a_home_is_kept_from_what_it_cannot_do);
+    a_home_gets_no_promotion_and_no_clear_network);
 
 const STACK: &str = include_str!("stack.yml");
 const WEB: &str = "shop_web";
@@ -26,7 +26,7 @@ const NODES: [&str; 4] = ["m1", "w1", "w2", "w3"];
 const REACHABLE: [&str; 2] = ["m1", "w1"];
 /// Requests per second. Each crosses the lab's VPN and up to two packet processes.
 const RATE: u32 = 100;
-const ROLL_OUT: Duration = Duration::from_secs(60);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn deploy(c: &Cluster, release: &str) -> Result<()> {
     let file = c.lab.places().state.join("stack.yml");
@@ -52,12 +52,12 @@ fn a_stack_is_updated_under_load(c: &Cluster) -> Result<()> {
     }
     let relay = relay_of(c, "w2", "w3")?;
     ensure!(relay.as_deref().is_some_and(|it| REACHABLE.contains(&it)), "relayed by {relay:?}");
-    bpf_path::becomes(c, "w2", "w3", "relayed")?;
+    bpf_path::wait_path_state(c, "w2", "w3", "relayed")?;
 
     let (old, load) = (ids(c, WEB)?, Load::through(c, &addresses, 8080, RATE)?);
     pause();
     deploy(c, "two")?;
-    c.wait_replaced(WEB, NODES.len(), &old, ROLL_OUT)?;
+    c.wait_replaced(WEB, NODES.len(), &old, ROLLOUT_TIMEOUT)?;
     pause();
     let report = load.stop()?;
     println!("    {report}");
@@ -65,7 +65,7 @@ fn a_stack_is_updated_under_load(c: &Cluster) -> Result<()> {
     let answered: BTreeSet<_> =
         report.requests.iter().filter_map(|it| it.node.as_deref()).collect();
     ensure!(answered == BTreeSet::from(NODES), "only tasks on {answered:?} answered");
-    nothing_is_wrong(c)
+    wait_healthy(c)
 }
 
 /// A node behind a home router accepts no inbound connections, so each command goes through a
@@ -91,7 +91,7 @@ fn a_home_is_managed_like_any_node(c: &Cluster) -> Result<()> {
     })
 }
 
-fn a_home_is_kept_from_what_it_cannot_do(c: &Cluster) -> Result<()> {
+fn a_home_gets_no_promotion_and_no_clear_network(c: &Cluster) -> Result<()> {
     let nodes = c.meshctl("m1", "node ls")?.ok()?;
     ensure!(row_of(&nodes, "m1").contains("1:1"), "{nodes}");
     for node in NODES {

@@ -1,9 +1,9 @@
 //! Clusters whose nodes are not on one flat LAN: behind routers, NAT and a VPN, and in homes.
 
-pub mod alike;
 pub mod homes;
 pub mod mixed;
 pub mod underlay;
+pub mod uniform;
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use mesh_lab::{Shapes, topology::CLIENT};
 use serde_json::Value;
 
-use super::{doctor::doctor, sealed::path};
+use super::{doctor::doctor, encryption::path};
 use crate::cluster::{Cluster, SOON, Task, eventually, field, host_of, list};
 
 /// The plans whose labs are not flat, each with its argument for `lab up --shape`.
@@ -25,7 +25,7 @@ const PLANS: &[(&str, &str)] = &[
 ];
 
 /// Phrases that identify the advice about having fewer than three managers.
-const FEW_MANAGERS: [&str; 2] = ["no margin", "have an odd number"];
+const FEW_MANAGERS: [&str; 2] = ["no margin", "use an odd number"];
 
 /// The shapes of a plan's nodes.
 pub(crate) fn of_plan(plan: &str) -> Result<Shapes> {
@@ -46,7 +46,7 @@ fn reaches(c: &Cluster, from: &Task, to: &Task, network: &str) -> Result<()> {
     let curl = ["curl", "-sSf", "-m", "3", "-o", "/dev/null", "-w", "%{size_download}", &url];
     eventually(&format!("{} to reach {} on {network}", from.node, to.node), SOON, || {
         let size: u64 = c.in_task(&from.id, &curl)?.ok()?.parse()?;
-        ensure!(size >= 200_000, "{size} bytes came");
+        ensure!(size >= 200_000, "received {size} bytes");
         Ok(())
     })
 }
@@ -96,7 +96,7 @@ fn is_direct(c: &Cluster, a: &str, b: &str) -> Result<()> {
 }
 
 /// Waits until neither `status` nor `doctor` finds anything wrong.
-fn nothing_is_wrong(c: &Cluster) -> Result<()> {
+fn wait_healthy(c: &Cluster) -> Result<()> {
     eventually("`status` to have no warning", SOON, || {
         let status: Value = serde_json::from_str(&c.meshctl("m1", "status --format json")?.ok()?)?;
         let mut warnings = list(&status["Warnings"]).iter().filter_map(Value::as_str);

@@ -11,12 +11,12 @@ use anyhow::{Result, ensure};
 use mesh_lab::{Impairment, Role, Shape, host::netns_path};
 
 use crate::{
-    cases::{group, six::captured},
+    cases::{group, ipv6_underlay::capture_frames},
     cluster::{Cluster, SOON, eventually},
 };
 
-group!("underlay": each_is_seen_at_its_address, a_home_lets_nobody_in, a_home_changes_its_ports,
-    faults_work_in_every_shape, nodes_of_every_shape_come_and_go);
+group!("underlay": each_is_seen_at_its_address, a_home_blocks_inbound_traffic,
+    a_home_changes_its_ports, faults_work_in_every_shape, nodes_of_every_shape_come_and_go);
 
 const CALLABLE: [&str; 5] = ["m1", "m2", "m3", "w1", "client"];
 /// One node of each shape but the flat one.
@@ -69,8 +69,8 @@ fn each_is_seen_at_its_address(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_home_lets_nobody_in(c: &Cluster) -> Result<()> {
-    ensure!(call(c, "m1", "w2").is_err(), "a stranger gets in");
+fn a_home_blocks_inbound_traffic(c: &Cluster) -> Result<()> {
+    ensure!(call(c, "m1", "w2").is_err(), "an inbound packet reaches the home");
     ensure!(call(c, "w3", "w2").is_err(), "the router loops traffic back");
     exchange(&socket(c, "w3")?, &socket(c, "w2")?, c.lab.local_address("w2")?).map(drop)
 }
@@ -108,7 +108,7 @@ fn faults_work_in_every_shape(c: &Cluster) -> Result<()> {
         let loss = Impairment { loss: Some("100%".parse()?), ..Impairment::default() };
         cuts("loss", &|| c.lab.impair(node, loss), &|| c.lab.clear(node))?;
         cuts("a crash", &|| c.lab.crash(node), &|| c.lab.start(node))?;
-        let frames = captured(c, node, || calls_soon(c, node, "m1").map(drop))?;
+        let frames = capture_frames(c, node, || calls_soon(c, node, "m1").map(drop))?;
         ensure!(frames.iter().any(|frame| frame.ends_with(b"there")), "{node} captures nothing");
     }
     Ok(())

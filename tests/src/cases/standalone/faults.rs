@@ -7,22 +7,22 @@ use mesh_lab::DaemonSignal;
 
 use super::{NODE, Node, all, cases};
 use crate::{
-    cases::killed::{dies_after, things},
+    cases::daemon_crash::{artifacts, kill_daemon_after},
     cluster::{SOON, eventually},
 };
 
 cases!("faults": containers_outlive_the_daemon, a_reboot_follows_the_restart_policies,
     removal_leaves_nothing, the_daemon_may_die_at_any_step, a_full_disk_is_refused_and_recovers,
-    a_damaged_store_costs_no_files, a_removal_waits_for_a_copy, new_name_servers_are_used,
+    a_damaged_store_loses_no_files, a_removal_waits_for_a_copy, new_name_servers_are_used,
     restarts_may_overlap);
 
 const STATES: &str = "docker ps -a --format '{{.Names}}:{{.State}}' | sort";
 /// The whole life of a container that has every kind of resource.
-const LIFE: &str = "docker network create own; \
+const LIFECYCLE: &str = "docker network create own; \
     docker create --name box --network own -p 8080:80 -v /data $SERVER; \
     touch file; docker cp file box:/data; docker start box; docker restart box; \
     docker rm -fv box; docker network rm own";
-/// How often the daemon is killed, at steps spread evenly over [`LIFE`].
+/// How often the daemon is killed, at steps spread evenly over [`LIFECYCLE`].
 const KILLS: u64 = 8;
 
 fn containers_outlive_the_daemon(n: &Node<'_>) -> Result<()> {
@@ -64,24 +64,24 @@ fn a_reboot_follows_the_restart_policies(n: &Node<'_>) -> Result<()> {
 }
 
 /// The node's files, cgroups, links, addresses, routes and mounts.
-fn held(n: &Node<'_>) -> Result<BTreeSet<String>> {
+fn resources(n: &Node<'_>) -> Result<BTreeSet<String>> {
     let state = n.c.lab.places().state_dir(NODE);
     let script = format!("ip -br -4 addr; ip route; grep {} /proc/mounts; true", state.display());
-    let mut held = things(n.c)?;
-    held.extend(n.c.on(NODE, &["sh", "-c", &script])?.ok()?.lines().map(str::to_owned));
-    Ok(held)
+    let mut resources = artifacts(n.c)?;
+    resources.extend(n.c.on(NODE, &["sh", "-c", &script])?.ok()?.lines().map(str::to_owned));
+    Ok(resources)
 }
 
 /// What the node holds with one container, which keeps the data plane running.
 fn baseline(n: &Node<'_>) -> Result<BTreeSet<String>> {
     n.serve("witness", "-p 8081:80 -v /data")?;
     n.answers("client", &n.port(8081)?, "witness")?;
-    held(n)
+    resources(n)
 }
 
 fn returns_to(n: &Node<'_>, baseline: &BTreeSet<String>) -> Result<()> {
     eventually("nothing to be left", SOON, || {
-        let left = &held(n)? - baseline;
+        let left = &resources(n)? - baseline;
         ensure!(left.is_empty(), "{left:#?}");
         Ok(())
     })?;
@@ -90,28 +90,28 @@ fn returns_to(n: &Node<'_>, baseline: &BTreeSet<String>) -> Result<()> {
 
 fn removal_leaves_nothing(n: &Node<'_>) -> Result<()> {
     let baseline = baseline(n)?;
-    n.ok(LIFE)?;
+    n.ok(LIFECYCLE)?;
     n.ok("seq 8 | xargs -P 8 -n 1 docker run --rm -v /data -p 80 busybox true")?;
     returns_to(n, &baseline)
 }
 
 fn the_daemon_may_die_at_any_step(n: &Node<'_>) -> Result<()> {
     let baseline = baseline(n)?;
-    let steps = dies_after(n.c, u64::MAX, || n.ok(LIFE).map(drop))?;
+    let steps = kill_daemon_after(n.c, u64::MAX, || n.ok(LIFECYCLE).map(drop))?;
     let round = |step| {
         // The script fails at the command that loses its daemon.
-        dies_after(n.c, step, || n.sh(LIFE).map(drop))?;
+        kill_daemon_after(n.c, step, || n.sh(LIFECYCLE).map(drop))?;
         // The container either works, or its removal had begun and now ends.
         let usable = "if docker container inspect box; then \
                       docker start box; docker exec box true; docker rm -fv box; fi";
-        eventually("the container to work or to go", SOON, || n.ok(usable))?;
+        eventually("the container to work or be removed", SOON, || n.ok(usable))?;
         n.ok("docker network prune -f")?;
         returns_to(n, &baseline)
     };
     for step in (0..KILLS).map(|kill| 1 + steps * kill / KILLS) {
         round(step).with_context(|| format!("killed at step {step} of {steps}"))?;
     }
-    n.ok(LIFE).map(drop)
+    n.ok(LIFECYCLE).map(drop)
 }
 
 fn a_full_disk_is_refused_and_recovers(n: &Node<'_>) -> Result<()> {
@@ -138,7 +138,7 @@ fn a_full_disk_is_refused_and_recovers(n: &Node<'_>) -> Result<()> {
     n.reinstall()
 }
 
-fn a_damaged_store_costs_no_files(n: &Node<'_>) -> Result<()> {
+fn a_damaged_store_loses_no_files(n: &Node<'_>) -> Result<()> {
     let (lab, records) = (&n.c.lab, n.c.lab.places().state_dir(NODE).join("standalone"));
     n.serve("box", "-p 8080:80")?;
     let id = n.ok("docker exec box touch /kept; docker ps -q")?;

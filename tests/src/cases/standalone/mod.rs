@@ -7,7 +7,7 @@ pub mod clients;
 pub mod cluster;
 pub mod faults;
 pub mod files;
-pub mod life;
+pub mod lifecycle;
 pub mod networks;
 pub mod options;
 
@@ -16,7 +16,7 @@ use std::{fs, path::PathBuf};
 use anyhow::{Context, Result, ensure};
 
 use super::{containers::push, join};
-use crate::cluster::{Cluster, Ran, SOON, eventually, run};
+use crate::cluster::{Cluster, CommandResult, SOON, eventually, run};
 
 /// The node that runs the containers.
 const NODE: &str = "w1";
@@ -74,7 +74,7 @@ impl Node<'_> {
 
     /// Runs a script up to its first failure. The script may use `$SERVER`, and `$MANAGER` for
     /// the API of `m1`.
-    fn sh(&self, script: &str) -> Result<Ran> {
+    fn sh(&self, script: &str) -> Result<CommandResult> {
         let mut shell = self.c.host_command("timeout".into(), NODE);
         shell.args(["-s", "KILL", SCRIPT_SECONDS_MAX, "bash", "-euo", "pipefail", "-c", script]);
         shell.current_dir(self.scratch()).env("SERVER", SERVER);
@@ -120,13 +120,13 @@ impl Node<'_> {
     }
 
     /// Asks the server at `host` for its name, from a machine of the lab.
-    fn ask(&self, machine: &str, host: &str) -> Result<String> {
+    fn fetch_name(&self, machine: &str, host: &str) -> Result<String> {
         self.c.on(machine, &["curl", "-sS", "-m", "1", &format!("http://{host}/hostname")])?.ok()
     }
 
     /// Waits until a machine of the lab reaches the server `name` at `host`.
     fn answers(&self, machine: &str, host: &str, name: &str) -> Result<()> {
-        let answer = eventually("an answer", SOON, || self.ask(machine, host))?;
+        let answer = eventually("an answer", SOON, || self.fetch_name(machine, host))?;
         ensure!(answer == name, "{answer:?} answers at {host}, not {name}");
         Ok(())
     }

@@ -50,7 +50,10 @@ fn the_bridge_reaches_peers_and_the_host(n: &Node<'_>) -> Result<()> {
 fn the_world_sees_the_nodes_address(n: &Node<'_>) -> Result<()> {
     let answer = n.ok("docker run --rm busybox wget -qO- http://www.example.test/")?;
     let seen = field(&serde_json::from_str(&answer)?, "client")?;
-    ensure!(host_of(&seen)? == n.c.lab.node(NODE)?.address.to_string(), "it is seen as {seen}");
+    ensure!(
+        host_of(&seen)? == n.c.lab.node(NODE)?.address.to_string(),
+        "the source address is {seen}"
+    );
     Ok(())
 }
 
@@ -114,7 +117,10 @@ fn ports_answer_where_they_are_bound(n: &Node<'_>) -> Result<()> {
         n.answers(NODE, "127.0.0.1:8081", "near"),
         n.reaches("near", &n.port(8080)?, "open"),
     ])?;
-    ensure!(n.ask("client", &n.port(8081)?).is_err(), "a port on 127.0.0.1 answers the client");
+    ensure!(
+        n.fetch_name("client", &n.port(8081)?).is_err(),
+        "a port on 127.0.0.1 answers the client"
+    );
     Ok(())
 }
 
@@ -133,10 +139,10 @@ fn a_taken_port_is_refused(n: &Node<'_>) -> Result<()> {
 fn host_none_and_container_modes(n: &Node<'_>) -> Result<()> {
     n.serve("one", "--network none")?;
     n.ok("docker run -d --network host $SERVER")?;
-    let beside = "docker run --rm --network container:one busybox";
+    let run_joined = "docker run --rm --network container:one busybox";
     all([
         n.prints("docker exec one ip -o -4 addr | cut -d ' ' -f 2", "lo"),
-        n.prints(&format!("{beside} wget -qO- http://127.0.0.1/hostname"), "one"),
+        n.prints(&format!("{run_joined} wget -qO- http://127.0.0.1/hostname"), "one"),
         n.answers("client", &n.port(80)?, NODE),
     ])
 }
@@ -155,12 +161,15 @@ fn bad_networks_are_refused(n: &Node<'_>) -> Result<()> {
 fn containers_share_a_port_by_address(n: &Node<'_>) -> Result<()> {
     let outer = n.port(8080)?;
     let owners = [("one", "127.0.0.1:8080"), ("two", "127.0.0.2:8080"), ("three", outer.as_str())];
-    for (name, at) in owners {
-        n.serve(name, &format!("-p {at}:80"))?;
+    for (name, address) in owners {
+        n.serve(name, &format!("-p {address}:80"))?;
     }
-    all(owners.map(|(name, at)| n.answers(NODE, at, name)))?;
+    all(owners.map(|(name, address)| n.answers(NODE, address, name)))?;
     n.ok("docker stop one")?;
-    ensure!(n.ask(NODE, "127.0.0.1:8080").is_err(), "another container answers for a stopped one");
+    ensure!(
+        n.fetch_name(NODE, "127.0.0.1:8080").is_err(),
+        "another container answers for a stopped one"
+    );
     all([n.answers("client", &outer, "three"), n.reaches("two", &outer, "three")])
 }
 

@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use super::{Node, all, cases};
 
-cases!("options": options_reach_the_program, privileges_are_given_only_on_request,
+cases!("options": options_reach_the_program, privileges_are_granted_only_on_request,
     bad_options_leave_no_container, an_unhealthy_container_keeps_running);
 
 fn sees(n: &Node<'_>, options: &str, script: &str, expected: &str) -> Result<()> {
@@ -27,7 +27,7 @@ fn options_reach_the_program(n: &Node<'_>) -> Result<()> {
     ])
 }
 
-fn privileges_are_given_only_on_request(n: &Node<'_>) -> Result<()> {
+fn privileges_are_granted_only_on_request(n: &Node<'_>) -> Result<()> {
     let mount = "mount -t tmpfs own /tmp && echo allowed || echo denied";
     let host = fs::read_link("/proc/self/ns/pid")?;
     all([

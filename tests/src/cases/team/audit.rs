@@ -15,8 +15,8 @@ group!("audit": any_manager_shows_every_nodes_records, a_trail_outlasts_its_daem
 
 fn expect(c: &Cluster, flags: &str, lines: &[&str]) -> Result<()> {
     let format = "{{.Node}},{{.User}},{{.Action}},{{.Result}}";
-    let shown = c.meshctl("m3", &format!("audit --format {format} {flags}"))?.ok()?;
-    ensure!(shown.lines().eq(lines.iter().copied()), "audit {flags}: {shown}");
+    let output = c.meshctl("m3", &format!("audit --format {format} {flags}"))?.ok()?;
+    ensure!(output.lines().eq(lines.iter().copied()), "audit {flags}: {output}");
     Ok(())
 }
 

@@ -15,7 +15,7 @@ use crate::{
 };
 
 group!("autoscale": from_two_to_eight_and_back_fails_no_request, bad_settings_are_refused;
-    long: busy_tasks_get_company, a_new_leader_waits_for_its_own_calm_period);
+    long: cpu_load_adds_replicas, a_new_leader_waits_for_its_own_calm_period);
 
 /// The time within which the service must scale up after its load rises.
 const UP_WITHIN: Duration = Duration::from_secs(15);
@@ -33,9 +33,9 @@ services:
 ";
 
 fn has_replicas(c: &Cluster, service: &str, count: u64) -> Result<()> {
-    let shown = c.api("GET", &format!("/services/{service}"))?;
-    let replicas = &shown["Spec"]["Mode"]["Replicated"]["Replicas"];
-    ensure!(*replicas == count, "{replicas} replicas: {}", shown["AutoscaleStatus"]);
+    let output = c.api("GET", &format!("/services/{service}"))?;
+    let replicas = &output["Spec"]["Mode"]["Replicated"]["Replicas"];
+    ensure!(*replicas == count, "{replicas} replicas: {}", output["AutoscaleStatus"]);
     Ok(())
 }
 
@@ -57,8 +57,8 @@ fn from_two_to_eight_and_back_fails_no_request(c: &Cluster) -> Result<()> {
     c.docker("m1", &deploy)?.ok()?;
     has_replicas(c, "elastic_web", 8)?;
     c.meshctl("m2", "service scale elastic_web=3")?.refused(&["--autoscale off"])?;
-    let said = c.meshctl("m2", "service ps elastic_web")?.stderr;
-    ensure!(said.contains(" to 8, ") && said.contains("rate reached"), "{said}");
+    let stderr = c.meshctl("m2", "service ps elastic_web")?.stderr;
+    ensure!(stderr.contains(" to 8, ") && stderr.contains("rate reached"), "{stderr}");
     rush.stop()?.none_failed()?;
 
     eventually("two replicas", SOON * 2, || has_replicas(c, "elastic_web", 2))?;
@@ -85,7 +85,7 @@ fn bad_settings_are_refused(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn busy_tasks_get_company(c: &Cluster) -> Result<()> {
+fn cpu_load_adds_replicas(c: &Cluster) -> Result<()> {
     c.service("--name busy --autoscale max=2,cpu=2%,calm=5s", "sha256sum /dev/zero")?;
     eventually("two replicas", SOON * 2, || has_replicas(c, "busy", 2))
 }

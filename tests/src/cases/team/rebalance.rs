@@ -24,8 +24,8 @@ fn skew(c: &Cluster, options: &str) -> Result<()> {
 
 fn has_on_worker(c: &Cluster, count: usize) -> Result<()> {
     let nodes: Vec<_> = c.running("web")?.into_iter().map(|task| task.node).collect();
-    let there = nodes.iter().filter(|node| *node == "w1").count();
-    ensure!((nodes.len(), there) == (8, count), "the tasks run on {nodes:?}");
+    let on_worker = nodes.iter().filter(|node| *node == "w1").count();
+    ensure!((nodes.len(), on_worker) == (8, count), "the tasks run on {nodes:?}");
     Ok(())
 }
 

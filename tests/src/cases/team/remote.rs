@@ -26,14 +26,14 @@ group!("remote": a_deployer_works_on_its_own_stack_alone, streams_end_with_the_u
 const PORT: u16 = 2376;
 /// The promised second to close a connection, plus a second for the client to exit on a busy
 /// machine.
-const AT_ONCE: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const STACK: &str = "services: {web: {image: busybox, init: true, command: sleep 1000}}";
 const EVENTS: &str = "events --since 1h";
 
 /// A command that runs until its connection ends.
-struct Open(Child);
+struct Stream(Child);
 
-impl Open {
+impl Stream {
     /// Starts a command, and waits for its first output.
     fn start(user: &User<'_>, program: &str, line: &str) -> Result<Self> {
         let output = format!("{}/{program}.out", user.home);
@@ -49,11 +49,13 @@ impl Open {
     }
 
     fn ends_within(mut self, time: Duration) -> Result<()> {
-        eventually("the stream's end", time, || self.0.try_wait()?.map(drop).context("it is open"))
+        eventually("the stream's end", time, || {
+            self.0.try_wait()?.map(drop).context("the stream is still open")
+        })
     }
 }
 
-impl Drop for Open {
+impl Drop for Stream {
     fn drop(&mut self) {
         let _ = (self.0.kill(), self.0.wait());
     }
@@ -88,13 +90,13 @@ fn streams_end_with_the_users_rights(c: &Cluster) -> Result<()> {
     c.service("--name idle", "sleep infinity")?;
     c.wait_running("idle", 1)?;
     let ann = User::create(c, "ann", "--role admin")?;
-    let hijacked = Open::start(&ann, "meshctl", "task exec idle.1 -- tail -f /etc/passwd")?;
+    let hijacked = Stream::start(&ann, "meshctl", "task exec idle.1 -- tail -f /etc/passwd")?;
     c.meshctl("m2", "user update --role viewer ann")?.ok()?;
-    hijacked.ends_within(AT_ONCE)?;
+    hijacked.ends_within(CLOSE_TIMEOUT)?;
 
-    let events = Open::start(&ann, "docker", EVENTS)?;
+    let events = Stream::start(&ann, "docker", EVENTS)?;
     c.meshctl("m3", "user rm ann")?.ok()?;
-    events.ends_within(AT_ONCE)?;
+    events.ends_within(CLOSE_TIMEOUT)?;
     // A new user of the same name does not revive the certificate.
     c.meshctl("m1", "user create ann --role admin --output -")?.ok()?;
     ann.docker("service ls")?.refused(&["belongs to no user"])?;
@@ -111,22 +113,22 @@ fn only_a_users_certificate_opens_the_port(c: &Cluster) -> Result<()> {
     fs::write(format!("{home}/cert.pem"), foreign.cert.pem())?;
     fs::write(format!("{home}/key.pem"), foreign.signing_key.serialize_pem())?;
 
-    let showing = |dir: &str| format!("--cert {dir}/cert.pem --key {dir}/key.pem");
+    let cert_flags = |dir: &str| format!("--cert {dir}/cert.pem --key {dir}/key.pem");
     let answers = |flags: &str, url: &str| -> Result<bool> {
         let line = format!("-sS -m 10 --cacert {own}/ca.pem {flags} {url}/_ping");
         Ok(ann.run("curl", &line, "")?.status == 0)
     };
     let (m1, w1) = (c.lab.node("m1")?.address, c.lab.node("w1")?.address);
     let api = format!("https://{m1}:{PORT}");
-    ensure!(answers(&(showing(&own) + " --fail"), &api)?, "the user gets no answer");
+    ensure!(answers(&(cert_flags(&own) + " --fail"), &api)?, "the user gets no answer");
     for (flags, url) in [
         (String::new(), &api),
-        (showing(&node), &api),
-        (showing(home), &api),
-        (showing(&own) + " --tls-max 1.2", &api),
+        (cert_flags(&node), &api),
+        (cert_flags(home), &api),
+        (cert_flags(&own) + " --tls-max 1.2", &api),
         (String::new(), &format!("http://{m1}:{PORT}")),
-        (showing(&own), &format!("https://{w1}:{PORT}")),
-        (showing(&own) + " --insecure", &format!("https://{m1}:2377")),
+        (cert_flags(&own), &format!("https://{w1}:{PORT}")),
+        (cert_flags(&own) + " --insecure", &format!("https://{m1}:2377")),
     ] {
         ensure!(!answers(&flags, url)?, "{url} answers to `{flags}`");
     }
@@ -203,12 +205,12 @@ fn a_certificate_expires_unless_meshctl_renews_it(c: &Cluster) -> Result<()> {
     c.network("app")?;
     let ann = User::create(c, "ann", "--role viewer --cert-expiry 16s")?;
     let bob = User::create(c, "bob", "--role viewer --cert-expiry 16s")?;
-    let events = Open::start(&bob, "docker", EVENTS)?;
+    let events = Stream::start(&bob, "docker", EVENTS)?;
     eventually("the expiry", 2 * SOON, || {
         ann.meshctl("version")?.ok()?;
         bob.docker("service ls")?.refused(&["expired", "user issue bob"])
     })?;
-    events.ends_within(AT_ONCE)?;
+    events.ends_within(CLOSE_TIMEOUT)?;
     ann.docker("service ls")?.ok().map(drop)
 }
 
@@ -221,8 +223,8 @@ fn a_bundle_survives_two_rotations(c: &Cluster) -> Result<()> {
     for _ in 0..2 {
         ann.meshctl("user renew")?.ok()?;
     }
-    let shown = c.api("GET", "/mesh/users/ann")?;
-    ensure!(list(&shown["Certificates"]).len() == 2, "not one renewal: {shown}");
+    let output = c.api("GET", "/mesh/users/ann")?;
+    ensure!(list(&output["Certificates"]).len() == 2, "not one renewal: {output}");
     ann.docker("node ls")?.ok().map(drop)
 }
 
@@ -230,12 +232,12 @@ fn a_manager_that_is_cut_off_ends_its_sessions(c: &Cluster) -> Result<()> {
     c.network("app")?;
     let m3 = c.lab.node("m3")?.address;
     let ann = User::create(c, "ann", &format!("--role viewer --addr {m3}"))?;
-    let events = Open::start(&ann, "docker", EVENTS)?;
+    let events = Stream::start(&ann, "docker", EVENTS)?;
     let nodes = c.lab.nodes().into_iter().map(|node| node.name);
     let (cut, rest): (Vec<_>, Vec<_>) = nodes.partition(|name| name == "m3");
     c.lab.partition(&[cut, rest], false)?;
-    let tried = events.ends_within(SOON).and_then(|()| ann.meshctl("info")?.refused(&["leader"]));
+    let result = events.ends_within(SOON).and_then(|()| ann.meshctl("info")?.refused(&["leader"]));
     c.lab.heal()?;
-    tried?;
+    result?;
     eventually("m3 to serve again", SOON, || ann.docker("node ls")?.ok().map(drop))
 }

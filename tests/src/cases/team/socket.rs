@@ -37,7 +37,7 @@ fn curl(request: &str) -> String {
     format!("curl -sim20 --unix-socket /var/run/docker.sock localhost{request}")
 }
 
-fn ask(c: &Cluster, request: &str, status: u16) -> Result<String> {
+fn call_api(c: &Cluster, request: &str, status: u16) -> Result<String> {
     let answer = sh(c, "reader.1", &curl(request))?;
     ensure!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{request}: {answer}");
     Ok(answer)
@@ -53,15 +53,15 @@ fn a_task_on_a_worker_reads_and_cannot_write(c: &Cluster) -> Result<()> {
         ("/networks", "ingress"),
         ("/swarm", "TrustRoot"),
     ] {
-        let answer = ask(c, request, 200)?;
+        let answer = call_api(c, request, 200)?;
         let leaks = answer.contains("hunter2") || answer.contains("SWMTKN");
         ensure!(answer.contains(word) && !leaks, "{request}: {answer}");
     }
     for request in ["/services/reader -X DELETE", "/services/create -d {}", "/containers/json"] {
-        ask(c, request, 403)?;
+        call_api(c, request, 403)?;
     }
     c.lab.restart_daemon_with("w1", &[])?;
-    eventually("an answer through the new daemon", SOON, || ask(c, "/services", 200))?;
+    eventually("an answer through the new daemon", SOON, || call_api(c, "/services", 200))?;
 
     let old = c.running("reader")?.into_iter().map(|task| task.id).collect();
     c.docker("m1", "service update --detach --label-rm mesh.api reader")?.ok()?;
@@ -79,8 +79,8 @@ fn bad_labels_are_refused(c: &Cluster) -> Result<()> {
         c.docker("m1", &line)?.refused(&[words])?;
     }
     let routed = format!("{CREATE} --replicas 0 --label traefik.enable=true busybox");
-    let said = c.docker("m1", &routed)?.stderr;
-    ensure!(said.contains("traefik.swarm.lbswarm=true"), "{said}");
+    let stderr = c.docker("m1", &routed)?.stderr;
+    ensure!(stderr.contains("traefik.swarm.lbswarm=true"), "{stderr}");
     Ok(())
 }
 
@@ -89,9 +89,9 @@ fn the_socket_outlives_each_manager(c: &Cluster) -> Result<()> {
     let id = c.docker("w1", "ps -q --filter name=reader")?.ok()?;
     for manager in ["m1", "m2", "m3"] {
         c.lab.end_daemon(manager, DaemonSignal::Kill)?;
-        let ran = c.docker("w1", &format!("exec {id} {}", curl("/services")));
+        let result = c.docker("w1", &format!("exec {id} {}", curl("/services")));
         c.lab.restart_daemon_with(manager, &[])?;
-        let answer = ran?.ok()?;
+        let answer = result?.ok()?;
         ensure!(answer.starts_with("HTTP/1.1 200"), "without {manager}: {answer}");
         eventually("the manager's return", SOON, || c.leader(manager))?;
     }

@@ -4,7 +4,7 @@ use std::{fs, process::Command};
 
 use anyhow::Result;
 
-use crate::cluster::{Cluster, Ran, run};
+use crate::cluster::{Cluster, CommandResult, run};
 
 /// The user's context. It leads to m1, unless `--addr` named another manager.
 pub(super) const CONTEXT: &str = "lab";
@@ -44,15 +44,20 @@ impl<'a> User<'a> {
         command
     }
 
-    pub(super) fn run(&self, program: &str, line: &str, stdin: impl AsRef<[u8]>) -> Result<Ran> {
+    pub(super) fn run(
+        &self,
+        program: &str,
+        line: &str,
+        stdin: impl AsRef<[u8]>,
+    ) -> Result<CommandResult> {
         run(self.command(program, line), stdin.as_ref())
     }
 
-    pub(super) fn docker(&self, line: &str) -> Result<Ran> {
+    pub(super) fn docker(&self, line: &str) -> Result<CommandResult> {
         self.run("docker", line, "")
     }
 
-    pub(super) fn meshctl(&self, line: &str) -> Result<Ran> {
+    pub(super) fn meshctl(&self, line: &str) -> Result<CommandResult> {
         self.run("meshctl", line, "")
     }
 }

@@ -21,9 +21,9 @@ pub(super) fn an_upgrade_opens_no_address(c: &Cluster) -> Result<()> {
     c.meshctl("m1", &format!("swarm init --advertise-addr {own}"))?.ok()?;
     c.on("m1", &["ip", "route", "add", "local", ADDRESS, "dev", "eth0"])?.ok()?;
     c.on("router", &["ip", "route", "add", ADDRESS, "via", &own])?.ok()?;
-    let done = upgrade_and_open(c, &own);
+    let result = upgrade_and_open(c, &own);
     c.on("router", &["ip", "route", "del", ADDRESS])?.ok()?;
-    done
+    result
 }
 
 fn upgrade_and_open(c: &Cluster, own: &str) -> Result<()> {
@@ -35,7 +35,7 @@ fn upgrade_and_open(c: &Cluster, own: &str) -> Result<()> {
     c.service("--name web --publish 8080:80", WHOAMI)?;
     daemons::upgrade(c, "m1")?;
     eventually("status to name the address", SOON, || {
-        ensure!(is_named()?, "it is not named");
+        ensure!(is_named()?, "the address is not named");
         Ok(())
     })?;
     eventually("the node's own address", SOON, || fetch(own))?;
@@ -44,7 +44,7 @@ fn upgrade_and_open(c: &Cluster, own: &str) -> Result<()> {
     c.lab.restart_daemon_with("m1", &["--publish-on=all"])?;
     eventually("the route's address", SOON, || fetch(ADDRESS))?;
     eventually("the warning to end", SOON, || {
-        ensure!(!is_named()?, "it is still named");
+        ensure!(!is_named()?, "the address is still named");
         Ok(())
     })
 }

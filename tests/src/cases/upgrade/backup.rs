@@ -48,7 +48,7 @@ pub(super) fn a_backup_of_the_last_release_is_restored(c: &Cluster) -> Result<()
     // The restored manager starts a task from the restored config.
     new.ok("m1", "node update --availability active m1")?;
     c.wait_running("shop_web", 2)?;
-    workload.goes_on()?;
+    workload.check_usable()?;
 
     // Autolock was restored too, with the same key.
     daemons::install_current(c, "m1")?;

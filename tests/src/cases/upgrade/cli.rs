@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 
 use crate::{
-    cluster::{Cluster, Ran, run},
+    cluster::{Cluster, CommandResult, run},
     released::{self, Release},
 };
 
@@ -25,7 +25,13 @@ impl<'a> Cli<'a> {
     }
 
     /// Runs `line`, which is split at blanks, followed by the arguments `rest` as they are.
-    pub(super) fn run(&self, node: &str, line: &str, rest: &[&str], stdin: &str) -> Result<Ran> {
+    pub(super) fn run(
+        &self,
+        node: &str,
+        line: &str,
+        rest: &[&str],
+        stdin: &str,
+    ) -> Result<CommandResult> {
         let mut command = self.c.host_command(self.program.clone(), node);
         command.args(line.split_whitespace()).args(rest);
         run(command, stdin.as_bytes())

@@ -19,7 +19,7 @@ use crate::cluster::{Cluster, SOON, eventually};
 /// The pause between the requests on a busy connection.
 const PAUSE: Duration = Duration::from_millis(20);
 /// A migration needs a few rounds, and loads the programs once more.
-const MIGRATED: Duration = Duration::from_secs(60);
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maps that have version 2 in the last release, and version 3 now.
 const MOVED: &str = "FLOWS FLOWS_NEW ADDRESSES ENDPOINTS PORTS SERVICES LOADS EXPIRED";
@@ -61,7 +61,7 @@ impl Connections {
                 "cd {} && for m in {MOVED}; do ls v3/maps/$m && ! ls v2/maps/$m || exit 1; done",
                 pins.display()
             );
-            eventually(&format!("{} to migrate its flows", node.name), MIGRATED, || {
+            eventually(&format!("{} to migrate its flows", node.name), MIGRATION_TIMEOUT, || {
                 c.on(&node.name, &["sh", "-c", &moved])?.ok()
             })?;
         }

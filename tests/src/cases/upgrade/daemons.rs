@@ -74,7 +74,7 @@ pub(super) fn upgrade(c: &Cluster, node: &str) -> Result<()> {
 pub(super) fn wait_active(c: &Cluster, node: &str) -> Result<()> {
     eventually(&format!("{node} to be back"), SOON, || {
         let state = local_state(c, node)?;
-        ensure!(state == "active", "it is {state}");
+        ensure!(state == "active", "the state is {state}");
         if MANAGERS.contains(&node) {
             c.lab.call(node, "GET", "/nodes", None)?;
         }
@@ -135,7 +135,7 @@ pub(super) fn unlock(c: &Cluster, cli: &Cli<'_>, node: &str, key: &str) -> Resul
 pub(super) fn wait_state(c: &Cluster, node: &str, expected: &str) -> Result<()> {
     eventually(&format!("{node} to be in state {expected}"), SOON, || {
         let state = local_state(c, node)?;
-        ensure!(state == expected, "it is {state}");
+        ensure!(state == expected, "the state is {state}");
         Ok(())
     })
 }
@@ -153,7 +153,7 @@ pub(super) fn store_level(c: &Cluster) -> Result<u8> {
 pub(super) fn wait_level_raised(c: &Cluster) -> Result<()> {
     eventually("the store's level to rise", SOON, || {
         let level = store_level(c)?;
-        ensure!(level > Release::LAST.level, "it is {level}");
+        ensure!(level > Release::LAST.level, "the level is {level}");
         Ok(())
     })
 }

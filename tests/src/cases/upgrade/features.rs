@@ -23,7 +23,7 @@ use super::{
 use crate::{
     cases::{
         bpf_path,
-        doctor::{doctor, has},
+        doctor::{check_rows, doctor},
         shutdown::shut_down,
     },
     cluster::{Cluster, SOON, Task, WHOAMI, eventually},
@@ -55,7 +55,11 @@ pub(super) const FEATURES: &[Feature] = &[
     },
     Feature { name: "typed causes", check: the_old_workers_errors_get_causes, ports: &[] },
     Feature { name: "names of hosts and stacks", check: new_nodes_resolve_new_names, ports: &[] },
-    Feature { name: "volumes of all nodes", check: the_old_worker_is_named_as_unasked, ports: &[] },
+    Feature {
+        name: "volumes of all nodes",
+        check: the_old_workers_volumes_are_unknown,
+        ports: &[],
+    },
     Feature { name: "eth0 without a network", check: the_old_worker_keeps_gw0, ports: &[] },
     Feature {
         name: "a full ingress network",
@@ -96,7 +100,7 @@ pub(super) const FEATURES: &[Feature] = &[
     Feature { name: "SCTP", check: sctp_waits_for_the_old_worker, ports: &[] },
     Feature {
         name: "--lb-affinity, --lb-prefer",
-        check: the_old_worker_is_named_as_balancing_alike,
+        check: the_old_worker_is_named_as_ignoring_lb_options,
         ports: &[Port::Everywhere(8109)],
     },
 ];
@@ -107,9 +111,9 @@ pub(super) const NEED_NEW_MANAGERS: &[(&str, &str)] =
 
 /// A service is scaled down only if no measurement is missing.
 fn the_old_workers_load_is_measured(c: &Cluster) -> Result<()> {
-    let place = format!("--network app --constraint node.hostname=={WORKER}");
+    let placement = format!("--network app --constraint node.hostname=={WORKER}");
     let scale = "--replicas 2 --autoscale max=2,cpu=70%,rate=10,calm=5s";
-    c.service(&format!("--name idle {place} {scale}"), "sleep 1d")?;
+    c.service(&format!("--name idle {placement} {scale}"), "sleep 1d")?;
     eventually("a task to be removed", SOON * 2, || {
         ensure!(c.running("idle")?.len() == 1, "both tasks run");
         Ok(())
@@ -118,9 +122,9 @@ fn the_old_workers_load_is_measured(c: &Cluster) -> Result<()> {
 
 fn a_task_is_rebalanced_to_the_old_worker(c: &Cluster) -> Result<()> {
     let set = |state| c.meshctl("m1", &format!("node update --availability {state} {WORKER}"));
-    let place = "--constraint node.hostname!=m1 --constraint node.hostname!=m2";
+    let placement = "--constraint node.hostname!=m1 --constraint node.hostname!=m2";
     set("pause")?.ok()?;
-    let created = c.service(&format!("--name even --replicas 2 {place}"), "sleep 1d");
+    let created = c.service(&format!("--name even --replicas 2 {placement}"), "sleep 1d");
     set("active")?.ok()?;
     created?;
     c.meshctl("m1", "service rebalance even")?.ok()?;
@@ -129,8 +133,8 @@ fn a_task_is_rebalanced_to_the_old_worker(c: &Cluster) -> Result<()> {
 }
 
 fn the_old_worker_is_named_as_unaudited(c: &Cluster) -> Result<()> {
-    let ran = c.meshctl("m1", "audit")?;
-    ensure!(ran.stderr.contains(&format!("node {WORKER} runs an older version")), "{ran:?}");
+    let result = c.meshctl("m1", "audit")?;
+    ensure!(result.stderr.contains(&format!("node {WORKER} runs an older version")), "{result:?}");
     c.meshctl(WORKER, "audit")?.refused(&["too old"])
 }
 
@@ -174,7 +178,7 @@ fn the_old_workers_figures_are_unknown(c: &Cluster) -> Result<()> {
 
 /// The old worker would omit the `host-gateway` entry, and would try to pull an image by its id.
 fn new_specs_avoid_the_old_worker(c: &Cluster) -> Result<()> {
-    let place = format!("--constraint node.hostname=={WORKER} --no-resolve-image");
+    let placement = format!("--constraint node.hostname=={WORKER} --no-resolve-image");
     for (name, rest) in [
         ("gateway", "--host me:host-gateway busybox"),
         ("id", "sha256:85251b55"),
@@ -182,7 +186,8 @@ fn new_specs_avoid_the_old_worker(c: &Cluster) -> Result<()> {
         ("device", "--device /dev/null busybox"),
         ("reader", "--label mesh.api=read busybox"),
     ] {
-        c.meshctl("m1", &format!("service create --detach --name {name} {place} {rest}"))?.ok()?;
+        c.meshctl("m1", &format!("service create --detach --name {name} {placement} {rest}"))?
+            .ok()?;
         eventually("its task to wait for a newer node", SOON, || {
             let tasks = c.meshctl("m1", &format!("service ps --no-trunc {name}"))?.ok()?;
             ensure!(tasks.contains("meshd too old for this task"), "{tasks}");
@@ -194,10 +199,10 @@ fn new_specs_avoid_the_old_worker(c: &Cluster) -> Result<()> {
 
 /// The old worker's tasks would send their replies to clients in that subnet into the overlay.
 fn an_overlap_names_the_old_worker(c: &Cluster) -> Result<()> {
-    let ran = c.meshctl("m1", "network create -d overlay --subnet 192.0.2.128/25 lan")?;
+    let result = c.meshctl("m1", "network create -d overlay --subnet 192.0.2.128/25 lan")?;
     let expected = format!("on node {WORKER} meshd is of an earlier release");
     c.meshctl("m1", "network rm lan")?.ok()?;
-    ensure!(ran.stderr.contains(&expected), "{ran:?}");
+    ensure!(result.stderr.contains(&expected), "{result:?}");
     Ok(())
 }
 
@@ -206,9 +211,9 @@ fn keys_rotate_under_load_beside_the_old_worker(c: &Cluster) -> Result<()> {
     c.service("--name each --mode global --publish 8106:80", WHOAMI)?;
     ports::answer(c, &[Port::Everywhere(8106)])?;
     let as_expected = || {
-        bpf_path::becomes(c, "m1", "m2", "on")?;
-        bpf_path::becomes(c, "m1", WORKER, "peer_lacks_it")?;
-        bpf_path::becomes(c, WORKER, "m1", "old_release")
+        bpf_path::wait_path_state(c, "m1", "m2", "on")?;
+        bpf_path::wait_path_state(c, "m1", WORKER, "peer_lacks_it")?;
+        bpf_path::wait_path_state(c, WORKER, "m1", "old_release")
     };
     as_expected()?;
     let load = Load::start(c, 8106, RATE)?;
@@ -232,21 +237,24 @@ fn nat_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
 
 /// The old worker would give a task no IPv6 address.
 fn ipv6_tasks_avoid_the_old_worker(c: &Cluster) -> Result<()> {
-    c.network_by("meshctl", "--ipv6 six")?;
-    let place = format!("node.hostname=={WORKER}");
-    c.create(&["--name", "waits", "--network", "six", "--constraint", &place], &["sleep", "1d"])?;
+    c.network_via("meshctl", "--ipv6 six")?;
+    let placement = format!("node.hostname=={WORKER}");
+    c.create(
+        &["--name", "waits", "--network", "six", "--constraint", &placement],
+        &["sleep", "1d"],
+    )?;
     // The service has as many tasks as there are nodes, so one would normally go to the old worker.
     c.service("--name six --network six --replicas 4", WHOAMI)?;
     let tasks = c.wait_running("six", 4)?;
     ensure!(tasks.iter().all(|task| task.node != WORKER), "{tasks:?}");
-    eventually("an answer by IPv6", SOON, || c.fetch_in_task_by("-6", "six.1", "http://six/"))?;
+    eventually("an answer by IPv6", SOON, || c.fetch_in_task_over("-6", "six.1", "http://six/"))?;
     eventually("a task to say why it waits", SOON, || {
         let task = c.tasks("waits")?.pop().context("there is no task")?;
         ensure!(task.node.is_empty() && !task.error.is_empty(), "{task:?}");
         Ok(())
     })?;
     c.meshctl("m1", "service rm six waits")?.ok()?;
-    eventually("the network to go", SOON, || c.meshctl("m1", "network rm six")?.ok()).map(drop)
+    eventually("the network's removal", SOON, || c.meshctl("m1", "network rm six")?.ok()).map(drop)
 }
 
 /// The check of the ports after each row shows that none answers on IPv6.
@@ -283,11 +291,11 @@ fn sctp_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
 }
 
 /// The old worker ignores both settings, and still serves the port.
-fn the_old_worker_is_named_as_balancing_alike(c: &Cluster) -> Result<()> {
+fn the_old_worker_is_named_as_ignoring_lb_options(c: &Cluster) -> Result<()> {
     let create = format!("{CREATE} --name near -p 8109:80 --lb-prefer node host {WHOAMI}");
     let warns = |line: &str| {
-        let ran = c.meshctl("m1", line)?;
-        ensure!(ran.status == 0 && ran.stderr.contains(WORKER), "{ran:?}");
+        let result = c.meshctl("m1", line)?;
+        ensure!(result.status == 0 && result.stderr.contains(WORKER), "{result:?}");
         Ok(())
     };
     warns(&create)?;
@@ -299,12 +307,15 @@ fn the_old_worker_is_named_as_balancing_alike(c: &Cluster) -> Result<()> {
 /// The old worker counts nothing, but a new node counts the connections that come from it.
 fn the_old_worker_is_named_as_uncounted(c: &Cluster) -> Result<()> {
     c.service("--name called --network app --constraint node.hostname==m1", WHOAMI)?;
-    let place = format!("--constraint node.hostname=={WORKER}");
-    c.service(&format!("--name caller --network app {place}"), "sleep 1d")?;
+    let placement = format!("--constraint node.hostname=={WORKER}");
+    c.service(&format!("--name caller --network app {placement}"), "sleep 1d")?;
     eventually("an answer", SOON, || c.fetch_in_task("caller.1", "http://called/"))?;
-    let ran = c.meshctl("m1", "flows --format {{.Source}},{{.Port}} called")?;
+    let result = c.meshctl("m1", "flows --format {{.Source}},{{.Port}} called")?;
     let warning = format!("the flows of {WORKER} are not counted: meshd is too old");
-    ensure!(ran.stdout.contains("caller,80/tcp") && ran.stderr.contains(&warning), "{ran:?}");
+    ensure!(
+        result.stdout.contains("caller,80/tcp") && result.stderr.contains(&warning),
+        "{result:?}"
+    );
     c.meshctl(WORKER, "flows")?.refused(&["too old to show flows"])
 }
 
@@ -336,7 +347,7 @@ fn the_doctor_includes_the_old_worker(c: &Cluster) -> Result<()> {
     eventually("the doctor to find no fault", SOON, || {
         let (rows, status) = doctor(c, "m1", "")?;
         ensure!(status == 0, "{rows:#?}");
-        has(&rows, &[("node ok  -> w1", ""), ("path ok w1", "")])
+        check_rows(&rows, &[("node ok  -> w1", ""), ("path ok w1", "")])
     })
 }
 
@@ -346,8 +357,8 @@ fn the_old_worker_applies_the_drain_timeout(c: &Cluster) -> Result<()> {
     let worker = c.lab.node(WORKER)?.address;
     let mut connections = Vec::new();
     for (name, port, flag) in [("slow", 8102, ""), ("quick", 8103, "--drain-timeout 0s")] {
-        let place = format!("--constraint node.hostname=={WORKER}");
-        c.service(&format!("--name {name} {place} --publish {port}:7 {flag}"), WHOAMI)?;
+        let placement = format!("--constraint node.hostname=={WORKER}");
+        c.service(&format!("--name {name} {placement} --publish {port}:7 {flag}"), WHOAMI)?;
         let connect = || {
             let mut stream = TcpStream::connect_timeout(&(worker, port).into(), SOON)?;
             stream.set_read_timeout(Some(SOON))?;
@@ -409,8 +420,8 @@ fn new_nodes_resolve_new_names(c: &Cluster) -> Result<()> {
     let start = |name: &str, node: &str, options: &str| {
         let (stack, _) = name.split_once('_').context("the name has no stack")?;
         let label = format!("--label com.docker.stack.namespace={stack}");
-        let place = format!("--constraint node.hostname=={node}");
-        c.service(&format!("--name {name} {label} {place} {options}"), "sleep infinity")
+        let placement = format!("--constraint node.hostname=={node}");
+        c.service(&format!("--name {name} {label} {placement} {options}"), "sleep infinity")
     };
     let db = "--network name=app,alias=db --hostname db-{{.Task.Slot}}";
     start("a_db", WORKER, db)?;
@@ -447,7 +458,7 @@ fn new_nodes_resolve_new_names(c: &Cluster) -> Result<()> {
 
 /// `stack deploy` looks for a volume on all nodes, and warns about nodes that are too old to
 /// answer.
-fn the_old_worker_is_named_as_unasked(c: &Cluster) -> Result<()> {
+fn the_old_workers_volumes_are_unknown(c: &Cluster) -> Result<()> {
     let nodes = c.api("GET", "/mesh/volume/nosuch/nodes")?;
     ensure!(nodes == json!({"Found": [], "Unknown": [WORKER]}), "{nodes}");
     Ok(())
@@ -481,8 +492,8 @@ fn a_service_beyond_the_first_subnet_is_served(c: &Cluster) -> Result<()> {
 
 fn tasks_move_to_the_old_worker_at_a_shutdown(c: &Cluster) -> Result<()> {
     const NODE: &str = "m3";
-    let place = "--constraint node.hostname!=m1 --constraint node.hostname!=m2";
-    c.service(&format!("--name moves --replicas 2 --publish 8105:80 {place}"), WHOAMI)?;
+    let placement = "--constraint node.hostname!=m1 --constraint node.hostname!=m2";
+    c.service(&format!("--name moves --replicas 2 --publish 8105:80 {placement}"), WHOAMI)?;
     let nodes = || -> Result<Vec<String>> {
         Ok(c.running("moves")?.into_iter().map(|task| task.node).collect())
     };

@@ -10,14 +10,14 @@ use super::{
     snapshot::{Fields, Snapshot},
 };
 use crate::{
-    asks::{Asks, Question},
     cases::{
         cni,
-        doctor::{doctor, has},
+        doctor::{check_rows, doctor},
         restart::netns,
     },
     cluster::{Cluster, SOON, WHOAMI, eventually, list},
     load::Load,
+    prober::{Probe, Prober},
     released::Release,
 };
 
@@ -58,7 +58,7 @@ pub(super) fn from_the_first_release(c: &Cluster) -> Result<()> {
     daemons::upgrade(c, "m1")?;
     cni::beside_an_old_node(c)?;
     let task = tasks.iter().find(|task| task.node == WORKER).context("no task on the worker")?;
-    let lookups = Asks::start(&netns(c, task)?, Question::Lookup("web".into()))?;
+    let lookups = Prober::start(&netns(c, task)?, Probe::Lookup("web".into()))?;
     daemons::upgrade_worker(c, Release::FIRST)?;
     println!("    {} lookups", lookups.stop()?);
     new_constraint_works(c)?;
@@ -85,11 +85,11 @@ fn diagnostics_name_the_old_nodes(c: &Cluster) -> Result<()> {
     eventually("the doctor to skip the old node and its calls", SOON, || {
         let skipped = [("node skipped  -> m1", "too old"), ("port skipped m1 -> ", "too old")];
         let (rows, _) = doctor(c, "m2", "")?;
-        has(&rows, &skipped)?;
-        has(&rows, &[("node ok  -> m3", "")])?;
+        check_rows(&rows, &skipped)?;
+        check_rows(&rows, &[("node ok  -> m3", "")])?;
         // Each node calls the next one, in an order that differs from cluster to cluster.
-        has(&rows, &[("port ok", "m1:8080/tcp")])
-            .or_else(|_| has(&rows, &[("port ok", "w1:8080/tcp")]))
+        check_rows(&rows, &[("port ok", "m1:8080/tcp")])
+            .or_else(|_| check_rows(&rows, &[("port ok", "w1:8080/tcp")]))
     })?;
     c.meshctl("m1", "doctor")?.refused(&["too old for the doctor"])?;
     c.meshctl("m1", "trace m3 web")?.refused(&["too old to trace"])?;
@@ -113,8 +113,9 @@ fn new_constraint_works(c: &Cluster) -> Result<()> {
 fn old_behaviour_stays_and_is_named(c: &Cluster) -> Result<()> {
     eventually("status to name both", SOON, || {
         let status = c.meshctl("m1", "status")?.stdout;
-        let says = |who, what| status.lines().any(|line| line.contains(who) && line.contains(what));
-        ensure!(says("w1", "`publish_on`") && says("web", "as it is written"), "{status}");
+        let has_line =
+            |who, what| status.lines().any(|line| line.contains(who) && line.contains(what));
+        ensure!(has_line("w1", "`publish_on`") && has_line("web", "as it is written"), "{status}");
         Ok(())
     })?;
     eventually("the first link", SOON, || c.fetch("client", "http://192.0.2.21:8080/"))?;

@@ -24,8 +24,8 @@ pub(super) fn an_old_worker_keeps_its_gateway_range(c: &Cluster) -> Result<()> {
         ["m1", WORKER].iter().try_for_each(|node| c.on(node, &["nft", rules])?.ok().map(drop))
     };
     on_both(TAILSCALE)?;
-    let done = join_and_upgrade(c);
-    done.and(on_both("delete table ip vpn"))
+    let result = join_and_upgrade(c);
+    result.and(on_both("delete table ip vpn"))
 }
 
 fn join_and_upgrade(c: &Cluster) -> Result<()> {
@@ -44,7 +44,7 @@ fn join_and_upgrade(c: &Cluster) -> Result<()> {
         c.wait_running(name, 1).map(drop)
     };
     // The external DNS server can reply only if the task's address was masqueraded.
-    let goes_out = |task: &str, gateway: &str| -> Result<()> {
+    let check_outbound = |task: &str, gateway: &str| -> Result<()> {
         let script = format!("timeout 10 bash -c ': </dev/tcp/{outside}/53' && ip route");
         let routes = c.task_sh(task, &script)?;
         ensure!(routes.contains(&format!("default via {gateway} ")), "{task}: {routes}");
@@ -52,13 +52,13 @@ fn join_and_upgrade(c: &Cluster) -> Result<()> {
     };
     start("new", "m1")?;
     start("old", WORKER)?;
-    goes_out("new.1", "10.59.0.1")?;
-    goes_out("old.1", "100.127.0.1")?;
+    check_outbound("new.1", "10.59.0.1")?;
+    check_outbound("old.1", "100.127.0.1")?;
 
     daemons::upgrade(c, WORKER)?;
     start("upgraded", WORKER)?;
-    goes_out("old.1", "100.127.0.1")?;
-    goes_out("upgraded.1", "100.127.0.1")?;
+    check_outbound("old.1", "100.127.0.1")?;
+    check_outbound("upgraded.1", "100.127.0.1")?;
     let node = c.api("GET", &format!("/nodes/{WORKER}"))?;
     ensure!(node["Description"]["GatewayRange"] == "100.127.0.0/16", "{node}");
     eventually("status to name the rule", SOON, || {
@@ -68,6 +68,6 @@ fn join_and_upgrade(c: &Cluster) -> Result<()> {
         Ok(())
     })?;
     let advice = c.api("GET", "/info")?["Advice"].clone();
-    ensure!(list(&advice).is_empty(), "the rule is not in the new range's way: {advice}");
+    ensure!(list(&advice).is_empty(), "unexpected advice for the new range: {advice}");
     Ok(())
 }

@@ -93,7 +93,7 @@ pub(super) fn node_by_node_under_load(c: &Cluster) -> Result<()> {
     the_released_cli_works(&workload.old, &printed)?;
     running_tasks_get_ipv6(c)?;
     workload.redeploying_changes_nothing()?;
-    workload.goes_on()?;
+    workload.check_usable()?;
     workload.old.ok("m1", "stack rm shop").map(drop)
 }
 

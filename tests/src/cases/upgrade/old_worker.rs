@@ -42,10 +42,10 @@ pub(super) fn new_features_beside_an_old_worker(c: &Cluster) -> Result<()> {
     let mut failures = Vec::new();
     for feature in FEATURES {
         let begin = Instant::now();
-        let tried = try_feature(c, feature);
+        let result = try_feature(c, feature);
         let removed = remove_services(c, feature).and_then(|()| listeners.none_added(c));
         println!("    {} ({:.1?})", feature.name, begin.elapsed());
-        if let Err(error) = tried.and(removed) {
+        if let Err(error) = result.and(removed) {
             failures.push(format!("{}: {error:#}", feature.name));
         }
     }

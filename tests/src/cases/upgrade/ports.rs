@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Result, ensure};
 
 use crate::{
-    cases::ipv6::entrances,
+    cases::ipv6::link_addresses,
     cluster::{Cluster, SOON, eventually},
 };
 
@@ -61,7 +61,7 @@ fn answer_on(c: &Cluster, ports: &[Port], ipv6: bool) -> Result<()> {
     let probe = || {
         let mut wrong = Vec::new();
         for (node, port) in nodes.iter().flat_map(|node| ports.iter().map(move |it| (node, it))) {
-            for address in entrances(c, node)? {
+            for address in link_addresses(c, node)? {
                 let address = SocketAddr::new(address, port.number());
                 let answers = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok();
                 if answers != (port.answers_on(&node.name) && (ipv6 || address.is_ipv4())) {

@@ -19,11 +19,11 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Records the objects for which `keep` holds. It gets the path of the list, and the object.
+    /// Records the objects for which `include` holds. It gets the path of the list, and the object.
     pub(super) fn take(
         c: &Cluster,
         fields: &'static Fields,
-        keep: impl Fn(&str, &Value) -> bool,
+        include: impl Fn(&str, &Value) -> bool,
     ) -> Result<Self> {
         let mut objects = BTreeMap::new();
         for (path, pointers) in fields {
@@ -31,10 +31,11 @@ impl Snapshot {
             let all = if answer.is_array() { list(&answer) } else { std::slice::from_ref(&answer) };
             // Earlier releases have no local networks.
             let all = all.iter().filter(|object| object["Scope"] != "local");
-            for object in all.filter(|object| keep(path, object)) {
+            for object in all.filter(|object| include(path, object)) {
                 let id = object["ID"].as_str().or(object["Id"].as_str()).unwrap_or_default();
-                let selected =
-                    pointers.iter().map(|at| ((*at).to_owned(), json!(object.pointer(at))));
+                let selected = pointers
+                    .iter()
+                    .map(|pointer| ((*pointer).to_owned(), json!(object.pointer(pointer))));
                 objects.insert(format!("{path}/{id}"), selected.collect());
             }
         }
@@ -61,22 +62,22 @@ impl Snapshot {
 }
 
 /// Lists the values of `before` that `after` lacks or has changed.
-fn differences(at: &str, before: &Value, after: &Value, found: &mut Vec<String>) {
+fn differences(pointer: &str, before: &Value, after: &Value, found: &mut Vec<String>) {
     match (before, after) {
         (Value::Null, _) => {}
         (Value::Object(fields), Value::Object(_)) => {
             for (name, value) in fields {
-                let at = format!("{at}/{}", name.trim_start_matches('/'));
-                differences(&at, value, &after[name], found);
+                let pointer = format!("{pointer}/{}", name.trim_start_matches('/'));
+                differences(&pointer, value, &after[name], found);
             }
         }
         (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
             for (index, (old, new)) in old.iter().zip(new).enumerate() {
-                differences(&format!("{at}/{index}"), old, new, found);
+                differences(&format!("{pointer}/{index}"), old, new, found);
             }
         }
         _ if before == after => {}
-        _ => found.push(format!("{at} was {before}, and is {after}")),
+        _ => found.push(format!("{pointer} was {before}, and is {after}")),
     }
 }
 

@@ -18,12 +18,12 @@ use super::{
     snapshot::{Fields, Snapshot},
 };
 use crate::{
-    asks::{Asks, Question},
     cases::{
-        cni::{Container, address, attached, done, plugin},
+        cni::{Container, address, attached, check_success, plugin},
         containers::push,
     },
     cluster::{Cluster, SOON, eventually, field},
+    prober::{Probe, Prober},
     released::{self, Release},
 };
 
@@ -92,15 +92,15 @@ impl<'a> Workload<'a> {
         Ok(workload)
     }
 
-    /// Records the objects for which `keep` holds, except the tasks of the frequent job.
-    pub(super) fn snapshot(&self, keep: impl Fn(&str, &Value) -> bool) -> Result<Snapshot> {
+    /// Records the objects for which `include` holds, except the tasks of the frequent job.
+    pub(super) fn snapshot(&self, include: impl Fn(&str, &Value) -> bool) -> Result<Snapshot> {
         let often = field(&self.c.api("GET", "/services/often")?, "ID")?;
-        Snapshot::take(self.c, FIELDS, |path, it| it["ServiceID"] != *often && keep(path, it))
+        Snapshot::take(self.c, FIELDS, |path, it| it["ServiceID"] != *often && include(path, it))
     }
 
     /// Begins to query the worker's resolver.
-    pub(super) fn lookups(&self) -> Result<Asks> {
-        Asks::start(Path::new(&self.guest.netns()), Question::Lookup("shop_web".into()))
+    pub(super) fn lookups(&self) -> Result<Prober> {
+        Prober::start(Path::new(&self.guest.netns()), Probe::Lookup("shop_web".into()))
     }
 
     /// Connects from the guest to the VIP of `shop_web`.
@@ -127,7 +127,7 @@ impl<'a> Workload<'a> {
 
     /// Checks that the upgraded cluster can use the objects that the last release created. It
     /// replaces the tasks of `shop_store`.
-    pub(super) fn goes_on(&mut self) -> Result<()> {
+    pub(super) fn check_usable(&mut self) -> Result<()> {
         self.serves()?;
         self.jobs_follow_their_schedules()?;
         self.a_new_task_gets_the_secret_and_the_volume()?;
@@ -138,8 +138,9 @@ impl<'a> Workload<'a> {
         let earlier = task_ids(self.c, "often")?;
         eventually("the frequent job to run again", SOON, || {
             let tasks = self.c.tasks("often")?;
-            let ran = tasks.iter().any(|it| it.state == "complete" && !earlier.contains(&it.id));
-            ensure!(ran, "{tasks:?}");
+            let has_run =
+                tasks.iter().any(|it| it.state == "complete" && !earlier.contains(&it.id));
+            ensure!(has_run, "{tasks:?}");
             Ok(())
         })?;
         let runs = [self.c.tasks("once")?.len(), self.c.tasks("yearly")?.len()];
@@ -165,14 +166,16 @@ impl<'a> Workload<'a> {
     /// Runtimes call the old plugin until `meshctl cni install` is run again.
     fn the_attachment_is_checked_and_renewed(&mut self) -> Result<()> {
         let earlier = json!({"prevResult": self.attachment});
-        done(self.guest.call("CHECK", &earlier, &[])?).context("CHECK by the old plugin")?;
+        check_success(self.guest.call("CHECK", &earlier, &[])?)
+            .context("CHECK by the old plugin")?;
         let mut late = Container::new(self.c, "m1", "late")?;
         late.plugin = std::mem::replace(&mut self.guest.plugin, plugin(self.c));
         late.add(&Value::Null, &[])?;
         late.reaches("guest", &address(&self.attachment)?)?;
-        done(self.guest.call("CHECK", &earlier, &[])?).context("CHECK by the new plugin")?;
+        check_success(self.guest.call("CHECK", &earlier, &[])?)
+            .context("CHECK by the new plugin")?;
         for container in [&self.guest, &late] {
-            done(container.call("DEL", &Value::Null, &[])?)?;
+            check_success(container.call("DEL", &Value::Null, &[])?)?;
         }
         eventually("both attachments to end", SOON, || {
             // The list also has the containers of tasks.

@@ -3,13 +3,13 @@
 use anyhow::{Result, ensure};
 
 use super::{
-    balance::{self, ALL, all_go_on, door, follows_changes, under_load, web},
+    balance::{self, ALL, check_all_alive, dialer, follows_changes, under_load, web},
     group,
     ipvs::ipvsadm,
 };
 use crate::cluster::{Cluster, SOON, eventually};
 
-group!("mixed": a_change_of_balancer_fails_no_request, flows_are_shown,
+group!("mixed_balancers": a_change_of_balancer_fails_no_request, flows_are_shown,
     a_roll_out_fails_no_request, draining_fails_no_request, a_lost_node_fails_no_new_request);
 
 /// Switches m1 to eBPF, unless an earlier case has done so, and checks every node's balancer.
@@ -21,7 +21,7 @@ fn mixed(c: &Cluster) -> Result<&Cluster> {
         c.wait_node("m1", node, "Ready")?;
         eventually(&format!("{node} to have its balancer"), SOON, || {
             let table = ipvsadm(c, node)?;
-            ensure!(table.is_none() == (*node == "m1"), "its table of IPVS is {table:?}");
+            ensure!(table.is_none() == (*node == "m1"), "its IPVS command is {table:?}");
             Ok(())
         })?;
     }
@@ -31,9 +31,9 @@ fn mixed(c: &Cluster) -> Result<&Cluster> {
 fn a_change_of_balancer_fails_no_request(c: &Cluster) -> Result<()> {
     ensure!(ipvsadm(c, "m1")?.is_some(), "m1 does not balance by IPVS");
     web(c, "--lb round-robin")?;
-    let held = door(c, "m1")?.calls(6)?;
+    let held = dialer(c, "m1")?.connect_many(6)?;
     let (report, ()) = under_load(c, ALL, |_| follows_changes(mixed(c)?, "m1"))?;
-    all_go_on(&held)?;
+    check_all_alive(&held)?;
     report.none_failed()
 }
 

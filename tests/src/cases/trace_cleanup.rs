@@ -7,11 +7,11 @@ use mesh_lab::DaemonSignal;
 
 use super::{
     group,
-    trace::{Watch, is, services, trace},
+    trace::{Watch, check_trace, services, trace},
 };
 use crate::cluster::{Cluster, SOON, eventually};
 
-group!("trace_ends": a_trace_ends_with_whoever_asked_for_it);
+group!("trace_cleanup": a_trace_ends_with_its_client_or_daemon);
 
 /// Lists the eBPF programs on the links of a node's tasks, with their ids.
 fn programs(c: &Cluster, node: &str) -> Result<String> {
@@ -26,7 +26,7 @@ fn ids(listed: &str) -> BTreeSet<&str> {
     listed.split(" id ").skip(1).filter_map(|rest| rest.split_whitespace().next()).collect()
 }
 
-fn a_trace_ends_with_whoever_asked_for_it(c: &Cluster) -> Result<()> {
+fn a_trace_ends_with_its_client_or_daemon(c: &Cluster) -> Result<()> {
     services(c)?;
     let usual = programs(c, "w1")?;
     let is_over = |why: &str| {
@@ -44,14 +44,19 @@ fn a_trace_ends_with_whoever_asked_for_it(c: &Cluster) -> Result<()> {
     // The plans of `trace` lack this one path, on which the eBPF programs decapsulate a clear
     // tunnel themselves.
     let next = eventually("m1 to be free", SOON, || trace(c, "m1", "front.1 web:80"))?;
-    is(&next, "answered", "m1 w1 < w1 m1", &["leaves in VXLAN", "from the tunnel"])?;
+    check_trace(&next, "answered", "m1 w1 < w1 m1", &["leaves in VXLAN", "from the tunnel"])?;
 
     let _watch = Watch::start(c, "m2", "any w1:8080")?;
     c.lab.end_daemon("m2", DaemonSignal::Kill)?;
     let over = is_over("the trace to end with its manager").and_then(|()| {
         // The eBPF programs on m2 keep forwarding without their daemon.
         let blind = trace(c, "m1", "front.1 m2:8080")?;
-        is(&blind, "answered", "m1 < m1", &["what m2 did was not seen", "\"Node\":\"m2\""])?;
+        check_trace(
+            &blind,
+            "answered",
+            "m1 < m1",
+            &["what m2 did was not seen", "\"Node\":\"m2\""],
+        )?;
         c.meshctl("m1", "trace m2 web")?.refused(&["node m2 cannot trace"])
     });
     c.lab.start("m2")?;

@@ -5,11 +5,11 @@ use anyhow::{Result, ensure};
 
 use super::{Node, all, cases};
 
-cases!("life": run_passes_streams_and_status, a_program_that_cannot_run_has_dockers_status,
+cases!("lifecycle": run_passes_streams_and_status, a_program_that_cannot_run_has_dockers_status,
     a_second_start_keeps_files_and_output, stop_restart_and_kill, pause_and_unpause,
     a_name_has_one_container, failures_are_restarted_up_to_the_limit, update_changes_a_live_limit,
     rm_and_prune_spare_what_runs, anonymous_volumes_go_only_on_request, a_container_holds_its_image,
-    every_step_is_an_event, what_is_not_served_answers_501);
+    every_step_is_an_event, unsupported_routes_answer_501);
 
 const STATE: &str = "docker inspect -f '{{.State.Status}} {{.State.ExitCode}}' box";
 
@@ -84,10 +84,11 @@ fn failures_are_restarted_up_to_the_limit(n: &Node<'_>) -> Result<()> {
 fn update_changes_a_live_limit(n: &Node<'_>) -> Result<()> {
     n.ok("docker run -d --name box --network none -m 32m $SERVER")?;
     n.ok("docker update -m 48m --restart unless-stopped box")?;
-    let shown = "docker inspect -f '{{.HostConfig.Memory}} {{.HostConfig.RestartPolicy.Name}}' box";
+    let inspect =
+        "docker inspect -f '{{.HostConfig.Memory}} {{.HostConfig.RestartPolicy.Name}}' box";
     let limit = "cd /sys/fs/cgroup; cat memory.max || cat memory/memory.limit_in_bytes";
     all([
-        n.prints(shown, "50331648 unless-stopped"),
+        n.prints(inspect, "50331648 unless-stopped"),
         n.prints(&format!("docker exec box sh -c '{limit}'"), "50331648"),
     ])
 }
@@ -125,7 +126,7 @@ fn every_step_is_an_event(n: &Node<'_>) -> Result<()> {
     n.prints(&format!("{events} -f type=container -f container={id}"), expected)
 }
 
-fn what_is_not_served_answers_501(n: &Node<'_>) -> Result<()> {
+fn unsupported_routes_answer_501(n: &Node<'_>) -> Result<()> {
     all(["/build", "/commit", "/plugins/pull", "/containers/box/checkpoints"].map(|path| {
         let answer = n.c.raw("POST", path, b"{}")?;
         ensure!(answer.status == 501, "{path}: {} {}", answer.status, answer.message());

@@ -14,21 +14,21 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::json;
 
 use super::{
-    balance::{ECHO, door},
+    availability::ids,
+    balance::{ECHO, dialer},
     group,
-    ipv6::{answered, answered_as_itself, from_task},
+    ipv6::{answered, from_task, wait_source_preserved},
     join::{join, leave_all, token},
     restart::netns,
-    trust::ids,
 };
 use crate::{
     cluster::{Cluster, SOON, WHOAMI, eventually},
-    door::Door,
+    dialer::Dialer,
     load::TIMEOUT,
     runner::Skipped,
 };
 
-group!("room": networks_grow_under_running_tasks;
+group!("capacity": networks_grow_under_running_tasks;
     long: two_thousand_services_are_published, a_thousand_published_tasks_get_traffic);
 
 /// Runs in a lab without a cluster, and creates a cluster whose subnets hold only five tasks.
@@ -41,7 +41,7 @@ fn networks_grow_under_running_tasks(c: &Cluster) -> Result<()> {
     c.wait_node("m1", "w1", "Ready")?;
     c.web(&format!("--replicas 2 -p {ECHO}:7 --lb round-robin"))?;
     let (old, before) = (c.wait_running("web", 2)?.remove(0), ids(c, "web")?);
-    let held = answered(&door(c, "m1")?)?;
+    let held = answered(&dialer(c, "m1")?)?;
 
     let tasks = c.scale("web", TASKS)?;
     for network in ["app", "ingress"] {
@@ -49,13 +49,15 @@ fn networks_grow_under_running_tasks(c: &Cluster) -> Result<()> {
         ensure!(config[1]["Subnet"].is_string(), "{network} has not grown: {config}");
     }
     for task in &tasks {
-        answered_as_itself(&from_task(c, &old, task.addresses_on("app")?[0], 7)?)?;
+        wait_source_preserved(&from_task(c, &old, task.addresses_on("app")?[0], 7)?)?;
         answered(&from_task(c, task, CLIENT.into(), 7)?)?;
     }
-    for door in [door(c, "m1")?, door(c, "w1")?, from_task(c, &old, c.vips("web", "app")?[0], 7)?] {
-        eventually(&format!("all tasks to answer {door}"), SOON, || {
-            let tasks = BTreeSet::from_iter(door.answers(TASKS)?);
-            ensure!(tasks.len() == TASKS, "only {tasks:?} do");
+    for dialer in
+        [dialer(c, "m1")?, dialer(c, "w1")?, from_task(c, &old, c.vips("web", "app")?[0], 7)?]
+    {
+        eventually(&format!("all tasks to answer {dialer}"), SOON, || {
+            let tasks = BTreeSet::from_iter(dialer.answers(TASKS)?);
+            ensure!(tasks.len() == TASKS, "only {tasks:?} answer");
             Ok(())
         })?;
     }
@@ -86,12 +88,17 @@ fn two_thousand_services_are_published(c: &Cluster) -> Result<()> {
     for node in c.lab.nodes() {
         // The last service is tried first: a node that serves it knows all others.
         for port in PORTS.rev() {
-            let door = Door::outside(c, node.address, port);
+            let dialer = Dialer::outside(c, node.address, port);
             if runs(port) {
-                let call = eventually(&format!("an answer {door}"), SOON * 6, || door.call())?;
-                ensure!(call.task == format!("s{port}.1"), "{} answers {door}", call.task);
+                let connection =
+                    eventually(&format!("an answer {dialer}"), SOON * 6, || dialer.connect())?;
+                ensure!(
+                    connection.task == format!("s{port}.1"),
+                    "{} answers {dialer}",
+                    connection.task
+                );
             } else {
-                door.is_closed()?;
+                dialer.is_closed()?;
             }
         }
     }
@@ -103,20 +110,20 @@ fn two_thousand_services_are_published(c: &Cluster) -> Result<()> {
 fn a_thousand_published_tasks_get_traffic(c: &Cluster) -> Result<()> {
     const TASKS: usize = 1000;
     const MEMORY_KIB: u64 = 8 << 20;
-    const STARTED: Duration = Duration::from_secs(15 * 60);
+    const START_TIMEOUT: Duration = Duration::from_secs(15 * 60);
     if available_kib()? < MEMORY_KIB {
         return Err(Skipped(format!("{TASKS} tasks need 8 GiB of free memory")).into());
     }
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
     let (begin, options) = (Instant::now(), format!("--replicas {TASKS} -p {ECHO}:7 --lb rr"));
     let options = format!("--name web --stop-grace-period 0s {options}");
     c.create(&Vec::from_iter(options.split(' ')), &["sleep", "infinity"])?;
-    let tasks = eventually("all tasks to run", STARTED, || {
+    let tasks = eventually("all tasks to run", START_TIMEOUT, || {
         // Poll slowly, because listing so many tasks delays the manager in starting them.
         thread::sleep(Duration::from_secs(5));
         let tasks = c.running("web")?;
-        ensure!(tasks.len() == TASKS, "{} do", tasks.len());
+        ensure!(tasks.len() == TASKS, "only {} run", tasks.len());
         Ok(tasks)
     })?;
     println!("    running after {:.1?}", begin.elapsed());

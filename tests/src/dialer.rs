@@ -33,18 +33,18 @@ pub(crate) const DATAGRAM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A path to a service: the address to connect to, and the network namespace to connect from.
 #[derive(Debug, Clone)]
-pub(crate) struct Door {
+pub(crate) struct Dialer {
     pub(crate) from: PathBuf,
     pub(crate) to: SocketAddr,
 }
 
-impl fmt::Display for Door {
+impl fmt::Display for Dialer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "through {}", self.to)
     }
 }
 
-impl Door {
+impl Dialer {
     /// Returns the path from the lab's client to an address and port.
     pub(crate) fn outside(c: &Cluster, address: impl Into<IpAddr>, port: u16) -> Self {
         Self::on(c, "client", address, port)
@@ -57,21 +57,21 @@ impl Door {
     }
 
     /// Opens a connection.
-    pub(crate) fn call(&self) -> Result<Call> {
-        self.call_from(any_socket(self.to.ip()))
+    pub(crate) fn connect(&self) -> Result<Connection> {
+        self.connect_from(any_socket(self.to.ip()))
     }
 
     /// Opens `count` connections, each after the previous one was answered.
-    pub(crate) fn calls(&self, count: usize) -> Result<Vec<Call>> {
-        (0..count).map(|_| self.call()).collect()
+    pub(crate) fn connect_many(&self, count: usize) -> Result<Vec<Connection>> {
+        (0..count).map(|_| self.connect()).collect()
     }
 
     /// Opens a connection from `source`. The kernel chooses an address or port that is zero.
-    pub(crate) fn call_from(&self, source: SocketAddr) -> Result<Call> {
+    pub(crate) fn connect_from(&self, source: SocketAddr) -> Result<Connection> {
         let family = if self.to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
         let stream = Lab::inside_netns(&self.from, || {
             let fd = socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
-            // Dropping the socket without `hang_up` sends a reset, which frees its port at once.
+            // Dropping the socket without `close` sends a reset, which frees its port at once.
             setsockopt(&fd, sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?;
             bind(fd.as_raw_fd(), &SockaddrStorage::from(source))?;
             let stream = TcpStream::from(fd);
@@ -86,13 +86,15 @@ impl Door {
         BufReader::new(&stream)
             .read_line(&mut line)
             .with_context(|| format!("an answer {self}"))?;
-        let who: Value = serde_json::from_str(&line).with_context(|| format!("{line:?} {self}"))?;
-        let (seen, own): (SocketAddr, _) = (field(&who, "client")?.parse()?, stream.local_addr()?);
+        let identity: Value =
+            serde_json::from_str(&line).with_context(|| format!("{line:?} {self}"))?;
+        let (seen, local): (SocketAddr, _) =
+            (field(&identity, "client")?.parse()?, stream.local_addr()?);
         // The servers on the lab's client are not tasks, so their answers name no task and no node.
-        let [task, node] = ["task", "node"].map(|name| text(&who[name]).unwrap_or_default());
+        let [task, node] = ["task", "node"].map(|name| text(&identity[name]).unwrap_or_default());
         let task = task.rsplit_once('.').map_or("", |(name, _id)| name).to_owned();
-        let keeps_source = (seen.ip(), seen.port()) == (own.ip(), own.port());
-        Ok(Call { stream, task, node, seen: seen.ip(), keeps_source })
+        let preserves_source = (seen.ip(), seen.port()) == (local.ip(), local.port());
+        Ok(Connection { stream, task, node, seen: seen.ip(), preserves_source })
     }
 
     /// Checks that a connection is refused, so that the caller need not wait for a timeout.
@@ -100,10 +102,10 @@ impl Door {
         /// The errors caused by a TCP reset and by the ICMP errors for a closed port, a missing
         /// route and a policy.
         const REFUSALS: [Errno; 3] = [Errno::ECONNREFUSED, Errno::ENETUNREACH, Errno::EACCES];
-        match self.call() {
-            Ok(call) => bail!("{call:?} is answered {self}"),
+        match self.connect() {
+            Ok(connection) => bail!("{connection:?} is answered {self}"),
             Err(e) if e.downcast_ref::<Errno>().is_some_and(|it| REFUSALS.contains(it)) => Ok(()),
-            Err(e) => Err(e.context("it is not refused")),
+            Err(e) => Err(e.context("the connection was not refused")),
         }
     }
 
@@ -118,23 +120,23 @@ impl Door {
     }
 
     /// Sends a datagram to whoami, and returns its answer.
-    pub(crate) fn ask_by_udp(&self) -> Result<Value> {
+    pub(crate) fn request_udp(&self) -> Result<Value> {
         let (socket, mut buffer) = (self.udp()?, [0; 4096]);
         socket.send(b"hello")?;
         let length =
             socket.recv(&mut buffer).with_context(|| format!("no answer by UDP {self}"))?;
-        serde_json::from_slice(&buffer[..length]).context("no JSON by UDP")
+        serde_json::from_slice(&buffer[..length]).context("the UDP reply is not JSON")
     }
 
     /// Opens and closes `count` connections in sequence, and returns the task that answered each.
     pub(crate) fn answers(&self, count: usize) -> Result<Vec<String>> {
-        (0..count).map(|_| self.call()?.hang_up()).collect()
+        (0..count).map(|_| self.connect()?.close()).collect()
     }
 }
 
 /// An open connection.
 #[derive(Debug)]
-pub(crate) struct Call {
+pub(crate) struct Connection {
     stream: TcpStream,
     /// The task that answered, such as `web.1`.
     pub(crate) task: String,
@@ -143,17 +145,17 @@ pub(crate) struct Call {
     /// The address that the task sees.
     pub(crate) seen: IpAddr,
     /// Whether the task sees the caller's own address and port.
-    pub(crate) keeps_source: bool,
+    pub(crate) preserves_source: bool,
 }
 
-impl Call {
+impl Connection {
     /// Checks that the connection still carries data in both directions.
     pub(crate) fn echo(&self) -> Result<()> {
-        let (mut stream, mut back) = (&self.stream, [0; MARKER.len()]);
+        let (mut stream, mut echo) = (&self.stream, [0; MARKER.len()]);
         let echoed =
-            stream.write_all(MARKER.as_bytes()).and_then(|()| stream.read_exact(&mut back));
+            stream.write_all(MARKER.as_bytes()).and_then(|()| stream.read_exact(&mut echo));
         echoed.with_context(|| format!("{self:?} is lost"))?;
-        ensure!(back == MARKER.as_bytes(), "{self:?} gave back {back:?}");
+        ensure!(echo == MARKER.as_bytes(), "{self:?} echoed {echo:?}");
         Ok(())
     }
 
@@ -171,10 +173,10 @@ impl Call {
 
     /// Closes the connection gracefully and returns its task. The balancer has seen the close when
     /// this returns.
-    pub(crate) fn hang_up(self) -> Result<String> {
+    pub(crate) fn close(self) -> Result<String> {
         self.stream.shutdown(Shutdown::Write)?;
         let ended = (&self.stream).read_to_end(&mut Vec::new());
-        ended.with_context(|| format!("{self:?} does not end"))?;
+        ended.with_context(|| format!("{self:?} does not close"))?;
         Ok(self.task)
     }
 }

@@ -20,12 +20,12 @@ use crate::{cluster::SOON, wire::MARKER};
 
 /// A background thread that runs until it is stopped.
 #[derive(Debug)]
-pub struct Going<T> {
+pub struct Background<T> {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<Result<T>>>,
 }
 
-impl<T: Send + 'static> Going<T> {
+impl<T: Send + 'static> Background<T> {
     /// Runs `work` on a new thread. `work` must poll the stop flag that it is given.
     pub fn start(work: impl FnOnce(&AtomicBool) -> Result<T> + Send + 'static) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
@@ -39,21 +39,21 @@ impl<T: Send + 'static> Going<T> {
     /// Fails if the work failed or panicked.
     pub fn stop(mut self) -> Result<T> {
         self.stop.store(true, Ordering::Relaxed);
-        let thread = self.thread.take().context("it runs")?;
-        thread.join().map_err(|_| anyhow!("it panicked"))?
+        let thread = self.thread.take().context("the thread was already stopped")?;
+        thread.join().map_err(|_| anyhow!("a thread panicked"))?
     }
 }
 
-impl<T> Drop for Going<T> {
+impl<T> Drop for Background<T> {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 }
 
 /// Gives the calling thread the lowest scheduling priority.
-fn give_way() -> Result<()> {
+fn lower_priority() -> Result<()> {
     let thread = std::fs::read_link("/proc/thread-self").context("find this thread")?;
-    let thread = thread.file_name().context("a thread without a number")?;
+    let thread = thread.file_name().context("the thread has no id")?;
     let renice = Command::new("renice").args(["-n", "19"]).arg(thread).output();
     let renice = renice.context("start renice")?;
     ensure!(renice.status.success(), "renice: {}", String::from_utf8_lossy(&renice.stderr));
@@ -64,8 +64,8 @@ fn give_way() -> Result<()> {
 /// verifies every byte.
 #[derive(Debug)]
 pub struct Stream {
-    sender: Going<u64>,
-    receiver: Going<u64>,
+    sender: Background<u64>,
+    receiver: Background<u64>,
 }
 
 impl Stream {
@@ -85,8 +85,8 @@ impl Stream {
         // No read is longer than this block, so each is compared in at most two parts.
         let block: Arc<[u8]> = MARKER.bytes().cycle().take(MARKER.len() << 14).collect();
         let blocks = Arc::clone(&block);
-        let sender = Going::start(move |stop| {
-            give_way()?;
+        let sender = Background::start(move |stop| {
+            lower_priority()?;
             let mut sent = 0;
             while !stop.load(Ordering::Relaxed) {
                 sender.write_all(&blocks).with_context(|| format!("send after {sent} bytes"))?;
@@ -94,9 +94,9 @@ impl Stream {
             }
             Ok(sent)
         });
-        let receiver = Going::start(move |_| {
-            give_way()?;
-            let (mut buffer, mut received, mut at) = (vec![0; block.len()], 0_u64, 0);
+        let receiver = Background::start(move |_| {
+            lower_priority()?;
+            let (mut buffer, mut received, mut offset) = (vec![0; block.len()], 0_u64, 0);
             loop {
                 let length = receiver
                     .read(&mut buffer)
@@ -104,11 +104,11 @@ impl Stream {
                 if length == 0 {
                     return Ok(received);
                 }
-                let first = length.min(block.len() - at);
-                let same = buffer[..first] == block[at..at + first]
+                let first = length.min(block.len() - offset);
+                let same = buffer[..first] == block[offset..offset + first]
                     && buffer[first..length] == block[..length - first];
-                ensure!(same, "another byte than was sent, after {received}");
-                at = (at + length) % block.len();
+                ensure!(same, "corrupt data after {received} bytes");
+                offset = (offset + length) % block.len();
                 received += length as u64;
             }
         });
@@ -122,7 +122,7 @@ impl Stream {
     pub fn stop(self) -> Result<u64> {
         let sent = self.sender.stop()?;
         let received = self.receiver.stop()?;
-        ensure!(sent == received, "{sent} bytes were sent, {received} came");
+        ensure!(sent == received, "{sent} bytes were sent, but {received} arrived");
         Ok(sent)
     }
 }

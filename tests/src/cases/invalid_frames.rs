@@ -9,21 +9,22 @@ use mesh_linux::PacketSocket;
 use nix::{libc, net::if_::if_nametoindex};
 
 use super::{
+    encryption::{connected, tasks_on_each_node},
     group,
     restart::netns,
-    sealed::{connected, on_each},
 };
 use crate::{
-    asks::Asks,
     cluster::{Cluster, SOON, Task, eventually},
+    prober::Prober,
 };
 
-group!("frames": from_a_node_that_has_the_keys, from_a_task, longer_than_the_way_takes);
+group!("invalid_frames": invalid_frames_from_a_node_are_dropped,
+    invalid_frames_from_a_task_are_dropped, oversized_frames_are_dropped);
 
 /// The number of frames sent of each kind.
-const EACH: u64 = 4000;
+const FRAMES_PER_KIND: u64 = 4000;
 /// The number of frames in one burst, which is less than a link's queue holds.
-const AT_ONCE: u64 = 200;
+const BURST: u64 = 200;
 /// The marker in every test frame. No socket receives these frames, so a packet capture finds them,
 /// valid or not, by this marker.
 const SECRET: &[u8] = b"no-task-should-see-this";
@@ -38,10 +39,10 @@ pub(super) struct Datagram {
 impl Datagram {
     pub(super) fn new(c: &Cluster, from: &Task, to: &Task) -> Result<Self> {
         let mac = |task: &Task| -> Result<[u8; 6]> {
-            let said = c.task_sh(&task.id, "cat /sys/class/net/eth0/address")?;
-            let bytes = said.split(':').map(|byte| u8::from_str_radix(byte, 16));
+            let output = c.task_sh(&task.id, "cat /sys/class/net/eth0/address")?;
+            let bytes = output.split(':').map(|byte| u8::from_str_radix(byte, 16));
             let bytes: Vec<u8> = bytes.collect::<Result<_, _>>()?;
-            bytes.try_into().map_err(|bytes| anyhow::anyhow!("{bytes:?} is no MAC"))
+            bytes.try_into().map_err(|bytes| anyhow::anyhow!("{bytes:?} is not a MAC"))
         };
         let address = |task: &Task| -> Result<[u8; 4]> {
             let address = task.addresses.get("app").context("a task without an address")?;
@@ -67,7 +68,7 @@ impl Datagram {
     }
 
     /// Returns the invalid variants of the frame, each with the counter that must record its drop.
-    fn bad(&self) -> Vec<Bad> {
+    fn bad(&self) -> Vec<InvalidFrame> {
         let changed = |at: usize, to: &[u8]| {
             let mut frame = self.good();
             frame[at..at + to.len()].copy_from_slice(to);
@@ -88,13 +89,13 @@ impl Datagram {
             ("a length that is less than the header's", changed(16, &[0, 19]), "malformed"),
             ("a tag", tagged, "ethertype"),
             ("two tags", twice, "ethertype"),
-            ("of an EtherType that is nobody's", changed(12, &[0x12, 0x34]), "ethertype"),
+            ("an unknown EtherType", changed(12, &[0x12, 0x34]), "ethertype"),
         ]
     }
 }
 
 /// Reads all frames queued on `socket`, and counts those that contain [`SECRET`].
-fn secrets(socket: &PacketSocket) -> usize {
+fn count_marked(socket: &PacketSocket) -> usize {
     let (mut buffer, mut found) = ([0; 2048], 0);
     while let Ok(length) = socket.receive(&mut buffer) {
         let mut at = buffer[..length].windows(SECRET.len());
@@ -116,28 +117,28 @@ fn listen(c: &Cluster, task: &Task) -> Result<PacketSocket> {
 }
 
 /// An invalid frame's description, its bytes, and the name of the counter for its drops.
-type Bad = (&'static str, Vec<u8>, &'static str);
+type InvalidFrame = (&'static str, Vec<u8>, &'static str);
 
 /// Sends the invalid frames on `link`. Checks that the node `counting` counts their drops and that
 /// none reaches `victim`, while the valid frame arrives both before and after them.
-fn dropped(
+fn check_dropped(
     c: &Cluster,
     link: &PacketSocket,
     victim: &Task,
     counting: &str,
     good: &[u8],
-    bad: Vec<Bad>,
+    bad: Vec<InvalidFrame>,
 ) -> Result<()> {
-    let heard = listen(c, victim)?;
+    let capture = listen(c, victim)?;
     link.send(good)?;
-    eventually("the good one to come", SOON, || {
-        ensure!(secrets(&heard) > 0, "it has not");
+    eventually("the valid frame to arrive", SOON, || {
+        ensure!(count_marked(&capture) > 0, "no frame has arrived");
         Ok(())
     })?;
     for (what, frame, counter) in bad {
         let before = c.counter(counting, counter)?;
-        for sent in (1..=EACH / AT_ONCE).map(|burst| burst * AT_ONCE) {
-            for _ in 0..AT_ONCE {
+        for sent in (1..=FRAMES_PER_KIND / BURST).map(|burst| burst * BURST) {
+            for _ in 0..BURST {
                 link.send(&frame).with_context(|| format!("send {what}"))?;
             }
             eventually(&format!("{sent} drops of {what} as {counter}"), SOON, || {
@@ -147,32 +148,32 @@ fn dropped(
             })?;
         }
     }
-    let came = secrets(&heard);
-    ensure!(came == 0, "{came} frames without sense came to {}", victim.name);
+    let received = count_marked(&capture);
+    ensure!(received == 0, "{received} invalid frames reached {}", victim.name);
     link.send(good)?;
-    eventually("the good one to come after them", SOON, || {
-        ensure!(secrets(&heard) > 0, "it has not");
+    eventually("the second valid frame to arrive", SOON, || {
+        ensure!(count_marked(&capture) > 0, "no frame has arrived");
         Ok(())
     })
 }
 
 /// Runs `work` while the task `from` continuously pings `address`.
-fn beside(
+fn while_pinging(
     c: &Cluster,
     from: &Task,
     address: &str,
     work: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    let pings = Asks::ping(&netns(c, from)?, address)?;
+    let pings = Prober::ping(&netns(c, from)?, address)?;
     work()?;
-    println!("    {} pings beside it", pings.stop()?);
+    println!("    {} concurrent pings", pings.stop()?);
     Ok(())
 }
 
 /// A node encrypts and sends any frame written to its encrypted link, so the peer must validate the
 /// frame after decrypting it.
-fn from_a_node_that_has_the_keys(c: &Cluster) -> Result<()> {
-    let tasks = on_each(c, "")?;
+fn invalid_frames_from_a_node_are_dropped(c: &Cluster) -> Result<()> {
+    let tasks = tasks_on_each_node(c, "")?;
     let (from, to, address) = connected(c, &tasks, "m1", "w1")?;
     let frames = Datagram::new(c, &from, &to)?;
     let link = c.lab.inside("m1", || {
@@ -181,45 +182,47 @@ fn from_a_node_that_has_the_keys(c: &Cluster) -> Result<()> {
     })?;
     // Forge the source MAC: first the receiving task's own, then one that no endpoint has. The
     // receiver drops both, because neither belongs to the sending node.
-    let lies = [frames.macs[0], [2, 0, 0xff, 0xff, 0xff, 0xff]].map(|mac| {
+    let forged = [frames.macs[0], [2, 0, 0xff, 0xff, 0xff, 0xff]].map(|mac| {
         let mut frame = frames.good();
         frame[6..12].copy_from_slice(&mac);
-        ("another's name", frame, "esp_not_peers")
+        ("a forged source MAC", frame, "esp_not_peers")
     });
-    let bad = [frames.bad(), lies.to_vec()].concat();
-    beside(c, &from, &address, || dropped(c, &link, &to, "w1", &frames.good(), bad))
+    let bad = [frames.bad(), forged.to_vec()].concat();
+    while_pinging(c, &from, &address, || check_dropped(c, &link, &to, "w1", &frames.good(), bad))
 }
 
 /// Invalid frames from a task are dropped before they leave its node.
-fn from_a_task(c: &Cluster) -> Result<()> {
-    let tasks = on_each(c, "")?;
+fn invalid_frames_from_a_task_are_dropped(c: &Cluster) -> Result<()> {
+    let tasks = tasks_on_each_node(c, "")?;
     let (from, to, address) = connected(c, &tasks, "m1", "w1")?;
     let frames = Datagram::new(c, &from, &to)?;
     let link = Lab::inside_netns(&netns(c, &from)?, || {
         Ok(PacketSocket::open(if_nametoindex("eth0")?, 0)?)
     })?;
-    beside(c, &from, &address, || dropped(c, &link, &to, "m1", &frames.good(), frames.bad()))
+    while_pinging(c, &from, &address, || {
+        check_dropped(c, &link, &to, "m1", &frames.good(), frames.bad())
+    })
 }
 
 /// To send oversized frames, the sender first raises the MTU of its own link.
-fn longer_than_the_way_takes(c: &Cluster) -> Result<()> {
+fn oversized_frames_are_dropped(c: &Cluster) -> Result<()> {
     const LONG: usize = 3000;
-    let tasks = on_each(c, "")?;
+    let tasks = tasks_on_each_node(c, "")?;
     let (from, to, address) = connected(c, &tasks, "m1", "w1")?;
     let frames = Datagram::new(c, &from, &to)?;
     let mut long = frames.good();
     long.resize(LONG, 0);
     long[16..18].copy_from_slice(&u16::try_from(LONG - 14)?.to_be_bytes());
-    let heard = listen(c, &to)?;
+    let capture = listen(c, &to)?;
     let own = Lab::inside_netns(&netns(c, &from)?, || {
         Ok(PacketSocket::open(if_nametoindex("eth0")?, 0)?)
     })?;
     // The kernel counts the frames that the other end of the veth pair rejects.
     let refused = || -> Result<u64> {
-        let said = c.task_sh(&from.id, "cat /sys/class/net/eth0/statistics/tx_dropped")?;
-        said.parse().with_context(|| format!("{said:?} is no number"))
+        let output = c.task_sh(&from.id, "cat /sys/class/net/eth0/statistics/tx_dropped")?;
+        output.parse().with_context(|| format!("{output:?} is not a number"))
     };
-    beside(c, &from, &address, || {
+    while_pinging(c, &from, &address, || {
         // The node restores the MTU immediately, so raise it again before each frame.
         let before = refused()?;
         eventually("a task's frames to be refused", SOON, || {
@@ -231,7 +234,7 @@ fn longer_than_the_way_takes(c: &Cluster) -> Result<()> {
             Ok(())
         })
     })?;
-    let came = secrets(&heard);
-    ensure!(came == 0, "{came} frames that are too long came to {}", to.name);
+    let received = count_marked(&capture);
+    ensure!(received == 0, "{received} oversized frames reached {}", to.name);
     Ok(())
 }

@@ -4,23 +4,23 @@
 use anyhow::{Result, ensure};
 use mesh_lab::Shape;
 
-use super::{address_in, all_reach_all, is_direct, nothing_is_wrong, reaches, serves, task_on};
+use super::{address_in, all_reach_all, is_direct, reaches, serves, task_on, wait_healthy};
 use crate::{
-    cases::{bpf_path, group, sealed::on_each},
+    cases::{bpf_path, encryption::tasks_on_each_node, group},
     cluster::{Cluster, SOON, WHOAMI, eventually},
 };
 
-group!("alike": an_encrypted_network_works, a_clear_network_works, published_ports_answer,
+group!("uniform": an_encrypted_network_works, a_clear_network_works, published_ports_answer,
     a_crashed_manager_returns);
 
 fn an_encrypted_network_works(c: &Cluster) -> Result<()> {
-    let tasks = on_each(c, "")?;
+    let tasks = tasks_on_each_node(c, "")?;
     all_reach_all(c, &tasks, "app")?;
     is_direct(c, "m1", "w1")?;
     for to in tasks.iter().filter(|task| task.node != "m1") {
         bpf_path::is_taken(c, task_on(&tasks, "m1")?, &to.node, address_in(to, "app")?)?;
     }
-    nothing_is_wrong(c)?;
+    wait_healthy(c)?;
     if !matches!(c.lab.shape("m1")?, Shape::Nat(Some(_))) {
         return Ok(());
     }
@@ -29,7 +29,8 @@ fn an_encrypted_network_works(c: &Cluster) -> Result<()> {
     let (from, to) = (task_on(&tasks, "m1")?, task_on(&tasks, "w1")?);
     let private = c.lab.local_address("w1")?.octets();
     eventually("ESP to go to the private address", SOON, || {
-        let frames = crate::cases::six::captured(c, "m1", || reaches(c, to, from, "app"))?;
+        let frames =
+            crate::cases::ipv6_underlay::capture_frames(c, "m1", || reaches(c, to, from, "app"))?;
         let is_esp = |frame: &&Vec<u8>| frame.get(36..38) == Some(&4500_u16.to_be_bytes()[..]);
         let mut esp = frames.iter().filter(is_esp);
         ensure!(esp.any(|frame| frame[30..34] == private), "none of {} frames", frames.len());
@@ -38,8 +39,8 @@ fn an_encrypted_network_works(c: &Cluster) -> Result<()> {
 }
 
 fn a_clear_network_works(c: &Cluster) -> Result<()> {
-    all_reach_all(c, &on_each(c, "--opt encrypted=false")?, "app")?;
-    nothing_is_wrong(c)
+    all_reach_all(c, &tasks_on_each_node(c, "--opt encrypted=false")?, "app")?;
+    wait_healthy(c)
 }
 
 fn published_ports_answer(c: &Cluster) -> Result<()> {
@@ -64,7 +65,7 @@ fn published_ports_answer(c: &Cluster) -> Result<()> {
 
 /// After a crash, the manager must find its addresses and its link from its stored state alone.
 fn a_crashed_manager_returns(c: &Cluster) -> Result<()> {
-    let before = on_each(c, "")?;
+    let before = tasks_on_each_node(c, "")?;
     c.lab.crash("m1")?;
     c.lab.start("m1")?;
     let old = &task_on(&before, "m1")?.id;

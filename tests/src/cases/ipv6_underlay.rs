@@ -12,16 +12,16 @@ use anyhow::{Context, Result, ensure};
 use mesh_lab::topology::CLIENT;
 
 use super::{
+    encryption::{epoch, lost, path},
     group,
-    sealed::{epoch, lost, path},
 };
 use crate::{
     cluster::{Cluster, SOON, Task, WHOAMI, eventually, field, host_of, list},
     wire::MARKER,
 };
 
-group!("six": nodes_know_each_other, tasks_meet, clients_are_answered, keys_are_replaced,
-    a_clear_network_too, a_node_comes_and_goes);
+group!("ipv6_underlay": nodes_advertise_ipv6_addresses, tasks_reach_each_other,
+    clients_are_answered, keys_are_replaced, a_clear_network_works, a_node_comes_and_goes);
 
 /// Creates the network `app` with these options, and a task on each node.
 fn tasks(c: &Cluster, options: &str) -> Result<Vec<Task>> {
@@ -56,7 +56,7 @@ impl Pcap {
 }
 
 /// The frames that pass `node`'s link while `work` runs.
-pub(super) fn captured(
+pub(super) fn capture_frames(
     c: &Cluster,
     node: &str,
     work: impl FnOnce() -> Result<()>,
@@ -72,10 +72,10 @@ pub(super) fn captured(
             ensure!(pcap.bytes().len() >= HEADERS.0, "no header");
             Ok(())
         });
-        let worked = began.and_then(|()| work());
+        let result = began.and_then(|()| work());
         drop(end);
         capture.join().map_err(|_| anyhow::anyhow!("the capture panicked"))??;
-        worked
+        result
     })?;
     let bytes = pcap.bytes();
     let mut rest = bytes.get(HEADERS.0..).unwrap_or_default();
@@ -99,11 +99,11 @@ pub(super) fn is_udp6(frame: &[u8], port: u16) -> bool {
 
 /// Returns the source and destination addresses of an IPv4 frame.
 fn ends_v4(frame: &[u8]) -> Option<(Ipv4Addr, Ipv4Addr)> {
-    let of = |at: usize| {
+    let address_at = |at: usize| {
         let octets: [u8; 4] = frame.get(at..at + 4)?.try_into().ok()?;
         Some(Ipv4Addr::from(octets))
     };
-    (frame.get(12..14) == Some(&[8, 0])).then(|| Some((of(26)?, of(30)?))).flatten()
+    (frame.get(12..14) == Some(&[8, 0])).then(|| Some((address_at(26)?, address_at(30)?))).flatten()
 }
 
 fn any_contains(frames: &[Vec<u8>], word: &str) -> bool {
@@ -112,7 +112,7 @@ fn any_contains(frames: &[Vec<u8>], word: &str) -> bool {
 }
 
 /// Every node address that the API and the clients show is an IPv6 address.
-fn nodes_know_each_other(c: &Cluster) -> Result<()> {
+fn nodes_advertise_ipv6_addresses(c: &Cluster) -> Result<()> {
     for node in list(&c.api("GET", "/nodes")?) {
         let status = field(&node["Status"], "Addr")?;
         let manager = field(&node["ManagerStatus"], "Addr")?;
@@ -120,16 +120,16 @@ fn nodes_know_each_other(c: &Cluster) -> Result<()> {
         ensure!(manager == format!("[{status}]:2377"), "{manager}");
     }
     let first = c.lab.node("m1")?.address6;
-    for told in [c.meshctl("m1", "swarm join-token worker")?, c.docker("m1", "info")?] {
-        let told = told.ok()?;
-        ensure!(told.contains(&format!("[{first}]:2377")) || told.contains(&first.to_string()));
+    for output in [c.meshctl("m1", "swarm join-token worker")?, c.docker("m1", "info")?] {
+        let output = output.ok()?;
+        ensure!(output.contains(&format!("[{first}]:2377")) || output.contains(&first.to_string()));
     }
     Ok(())
 }
 
 /// Tasks reach each other by address, name and VIP, with packets up to the MTU. No packet between
 /// nodes uses IPv4, and none exposes the tasks' data.
-fn tasks_meet(c: &Cluster) -> Result<()> {
+fn tasks_reach_each_other(c: &Cluster) -> Result<()> {
     let tasks = tasks(c, "")?;
     for (from, to) in tasks.iter().zip(tasks.iter().cycle().skip(1)) {
         let ping = |size: u32| {
@@ -146,13 +146,13 @@ fn tasks_meet(c: &Cluster) -> Result<()> {
     }
     let [from, to, ..] = &tasks[..] else { anyhow::bail!("not two tasks") };
     let url = format!("http://{}/?size=1MB&{MARKER}", address(to)?);
-    let frames = captured(c, &to.node, || {
+    let frames = capture_frames(c, &to.node, || {
         c.in_task(&from.id, &["curl", "-s", "--max-time", "5", "-o", "/dev/null", &url])?.ok()?;
         Ok(())
     })?;
-    let sealed: usize = frames.iter().filter(|f| is_udp6(f, 4500)).map(Vec::len).sum();
-    ensure!(sealed > 1_000_000, "{sealed} bytes of ESP");
-    ensure!(!any_contains(&frames, MARKER), "the wire tells");
+    let encrypted: usize = frames.iter().filter(|f| is_udp6(f, 4500)).map(Vec::len).sum();
+    ensure!(encrypted > 1_000_000, "{encrypted} bytes of ESP");
+    ensure!(!any_contains(&frames, MARKER), "the marker is readable on the wire");
     let by_v4 = frames.iter().filter_map(|frame| ends_v4(frame)).find(|(from, to)| {
         let nodes = c.lab.nodes();
         let is_node = |ip: &Ipv4Addr| nodes.iter().any(|node| node.address == *ip);
@@ -174,10 +174,11 @@ fn clients_are_answered(c: &Cluster) -> Result<()> {
             let seen = field(&answer, "client")?;
             ensure!(host_of(&seen)? == CLIENT.to_string(), "through {} it is {seen}", node.name);
         }
-        let whole = format!("{url}?size=2MB");
-        let said = ["-s", "-o", "/dev/null", "-w", "%{size_download}", "--max-time", "10", &whole];
-        let length = c.on("client", &[&["curl"], &said[..]].concat())?.ok()?;
-        ensure!(length.parse::<u64>().is_ok_and(|n| n >= 2_000_000), "{length} bytes came");
+        let large_url = format!("{url}?size=2MB");
+        let flags =
+            ["-s", "-o", "/dev/null", "-w", "%{size_download}", "--max-time", "10", &large_url];
+        let length = c.on("client", &[&["curl"], &flags[..]].concat())?.ok()?;
+        ensure!(length.parse::<u64>().is_ok_and(|n| n >= 2_000_000), "received {length} bytes");
     }
     Ok(())
 }
@@ -209,19 +210,19 @@ fn keys_are_replaced(c: &Cluster) -> Result<()> {
 }
 
 /// On a clear network the tasks' data is visible on the wire, and the MTU is larger.
-fn a_clear_network_too(c: &Cluster) -> Result<()> {
+fn a_clear_network_works(c: &Cluster) -> Result<()> {
     let tasks = tasks(c, "--opt encrypted=false")?;
     let [from, to, ..] = &tasks[..] else { anyhow::bail!("not two tasks") };
-    let strangers = || c.counter(&to.node, "tunnel_source");
+    let source_drops = || c.counter(&to.node, "tunnel_source");
     // The counter may be above zero, because peers probe a joining node before it knows them.
-    let before = strangers()?;
-    let whole = (c.lab.topology().mtu - 70 - 28).to_string();
-    let ping = ["ping", "-c1", "-W1", "-M", "do", "-s", &whole, address(to)?];
+    let before = source_drops()?;
+    let max_size = (c.lab.topology().mtu - 70 - 28).to_string();
+    let ping = ["ping", "-c1", "-W1", "-M", "do", "-s", &max_size, address(to)?];
     eventually("a packet of full size to pass", SOON, || c.in_task(&from.id, &ping)?.ok())?;
     let url = format!("http://{}/?size=1MB&{MARKER}", address(to)?);
     let mut frames = Vec::new();
-    c.wire()?.in_the_clear(&c.lab, || {
-        frames = captured(c, &to.node, || {
+    c.wire()?.allow_plaintext(&c.lab, || {
+        frames = capture_frames(c, &to.node, || {
             c.in_task(&from.id, &["curl", "-s", "--max-time", "5", "-o", "/dev/null", &url])?
                 .ok()?;
             Ok(())
@@ -233,8 +234,8 @@ fn a_clear_network_too(c: &Cluster) -> Result<()> {
     // The node's probes are answered too, so no peer is considered dead.
     let path = path(c, &from.node, &to.node)?;
     ensure!(path["State"] == "up", "{path}");
-    let drops = strangers()? - before;
-    ensure!(drops == 0, "{drops} packets of nodes are taken for strangers'");
+    let drops = source_drops()? - before;
+    ensure!(drops == 0, "{drops} packets from nodes were dropped as foreign");
     Ok(())
 }
 
@@ -243,9 +244,9 @@ fn a_node_comes_and_goes(c: &Cluster) -> Result<()> {
     let before = tasks(c, "")?;
     let node = c.lab.add_node(mesh_lab::Role::Worker, Vec::new())?;
     let tasks = c.wait_running("each", before.len() + 1)?;
-    let new = tasks.iter().find(|task| task.node == node.name).context("no task there")?;
+    let new = tasks.iter().find(|task| task.node == node.name).context("no task on that node")?;
     for old in &before {
-        eventually("an answer of the new one", SOON, || {
+        eventually("an answer from the new node", SOON, || {
             c.in_task(&old.id, &["ping", "-c1", "-W1", address(new)?])?.ok()
         })?;
     }

@@ -15,15 +15,15 @@ use anyhow::{Context, Result, anyhow, ensure};
 use mesh_lab::{DaemonSignal, Lab};
 
 use super::{
-    churn::{dice, held, same},
+    churn::{check_same, resources, seeded_rng},
     containers::push,
     group,
-    images::no_images,
+    images::remove_all_images,
     restart::netns,
 };
 use crate::cluster::{Cluster, SOON, eventually, list, text};
 
-group!("killed": a_daemon_may_die_at_any_step_of_a_container,
+group!("daemon_crash": a_daemon_may_die_at_any_step_of_a_container,
     a_daemon_may_die_at_any_moment_of_a_pull);
 
 const NODE: &str = "w1";
@@ -41,21 +41,21 @@ const GOLDEN: u64 = 618;
 
 /// The files, cgroups and links that the node has for its containers, excluding what the containers
 /// write. Each item that appears or disappears is one step of a pull, start or removal.
-type Things = BTreeSet<String>;
+type Artifacts = BTreeSet<String>;
 
-pub(super) fn things(c: &Cluster) -> Result<Things> {
-    c.lab.inside(NODE, || Ok(list_things(c)))
+pub(super) fn artifacts(c: &Cluster) -> Result<Artifacts> {
+    c.lab.inside(NODE, || Ok(list_artifacts(c)))
 }
 
-/// Lists the node's [`Things`]. Must be called inside the node's network namespace.
-fn list_things(c: &Cluster) -> Things {
+/// Lists the node's [`Artifacts`]. Must be called inside the node's network namespace.
+fn list_artifacts(c: &Cluster) -> Artifacts {
     let (state, cgroup) = (c.lab.places().state_dir(NODE), c.lab.places().cgroup_of(NODE));
-    let mut found = Things::new();
+    let mut found = Artifacts::new();
     for directory in [state.join("tasks"), state.join("volumes"), state.join("images"), cgroup] {
         list_below(&directory, 3, &mut found);
     }
     for download in fs::read_dir(state.join("images/tmp")).into_iter().flatten().flatten() {
-        let pieces = download.metadata().map_or(0, |about| about.len() / PIECE);
+        let pieces = download.metadata().map_or(0, |metadata| metadata.len() / PIECE);
         found.extend((0..pieces).map(|piece| format!("{:?} {piece}", download.file_name())));
     }
     let links = fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
@@ -66,7 +66,7 @@ fn list_things(c: &Cluster) -> Things {
 
 /// Adds the entries of `directory` to `found`, `levels` deep. Entries that vanish during the walk
 /// are skipped.
-fn list_below(directory: &Path, levels: u32, found: &mut Things) {
+fn list_below(directory: &Path, levels: u32, found: &mut Artifacts) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = entry.path();
         let written = ["root", "upper", "work", "_data"].iter().any(|name| path.ends_with(name));
@@ -78,20 +78,20 @@ fn list_below(directory: &Path, levels: u32, found: &mut Things) {
     }
 }
 
-/// Runs `done`, and kills and restarts the daemon after `steps` steps, or when `done` returns if
+/// Runs `work`, and kills and restarts the daemon after `steps` steps, or when `work` returns if
 /// that is earlier. Returns the number of steps observed.
-pub(super) fn dies_after(
+pub(super) fn kill_daemon_after(
     c: &Cluster,
     steps: u64,
-    done: impl FnOnce() -> Result<()> + Send,
+    work: impl FnOnce() -> Result<()> + Send,
 ) -> Result<u64> {
     thread::scope(|scope| {
-        let mut last = things(c)?;
-        let done = scope.spawn(done);
+        let mut last = artifacts(c)?;
+        let work = scope.spawn(work);
         let seen = c.lab.inside(NODE, || {
             let mut seen = 0;
-            while seen < steps && !done.is_finished() {
-                let now = list_things(c);
+            while seen < steps && !work.is_finished() {
+                let now = list_artifacts(c);
                 seen += now.symmetric_difference(&last).count() as u64;
                 last = now;
             }
@@ -99,7 +99,7 @@ pub(super) fn dies_after(
         })?;
         c.lab.end_daemon(NODE, DaemonSignal::Kill)?;
         c.lab.start(NODE)?;
-        done.join().map_err(|_| anyhow!("a panic"))??;
+        work.join().map_err(|_| anyhow!("a thread panicked"))??;
         Ok(seen)
     })
 }
@@ -123,16 +123,16 @@ fn all_answer(c: &Cluster, from: &Path) -> Result<()> {
     let mut answered = BTreeSet::new();
     for task in &tasks {
         let address = task.addresses.get("app").context("a task without an address")?;
-        let said = Lab::inside_netns(from, || {
+        let response = Lab::inside_netns(from, || {
             let mut stream = TcpStream::connect((address.as_str(), 80))?;
             stream.set_read_timeout(Some(SOON))?;
             stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-            let mut said = String::new();
-            stream.read_to_string(&mut said)?;
-            Ok(said)
+            let mut response = String::new();
+            stream.read_to_string(&mut response)?;
+            Ok(response)
         })?;
-        let by = said.lines().find_map(|line| line.strip_prefix("X-Served-By: "));
-        answered.insert(by.context("no name of a task")?.trim().to_owned());
+        let by = response.lines().find_map(|line| line.strip_prefix("X-Served-By: "));
+        answered.insert(by.context("the response names no task")?.trim().to_owned());
     }
     ensure!(answered == wanted, "{answered:?} answered, not {wanted:?}");
     let containers = c.lab.call(NODE, "GET", "/containers/json", None)?;
@@ -143,108 +143,107 @@ fn all_answer(c: &Cluster, from: &Path) -> Result<()> {
 }
 
 /// The baseline: everything that exists apart from the service under test.
-struct Rest<'a> {
+struct Baseline<'a> {
     c: &'a Cluster,
     /// What the node holds without the service.
-    things: Things,
+    artifacts: Artifacts,
     /// The network namespace of a task that sends requests to the service's tasks.
-    asker: PathBuf,
+    client_netns: PathBuf,
 }
 
-impl<'a> Rest<'a> {
+impl<'a> Baseline<'a> {
     fn new(c: &'a Cluster) -> Result<Self> {
-        eventually("nodes that hold nothing", SOON, || {
-            let clean = |held: &String| !held.lines().any(|line| line.starts_with("mv"));
-            ensure!(held(c)?.values().all(clean), "earlier tasks are there");
+        eventually("the nodes to be empty", SOON, || {
+            let clean = |resources: &String| !resources.lines().any(|line| line.starts_with("mv"));
+            ensure!(resources(c)?.values().all(clean), "earlier tasks are there");
             Ok(())
         })?;
-        let things = things(c)?;
+        let artifacts = artifacts(c)?;
         c.network("app")?;
         c.service("--name asker --network app --constraint node.role==manager", "sleep infinity")?;
-        Ok(Self { c, things, asker: netns(c, &c.wait_running("asker", 1)?[0])? })
+        Ok(Self { c, artifacts, client_netns: netns(c, &c.wait_running("asker", 1)?[0])? })
     }
 
     fn all_answer(&self) -> Result<()> {
-        eventually("all tasks to answer", SOON, || all_answer(self.c, &self.asker))
+        eventually("all tasks to answer", SOON, || all_answer(self.c, &self.client_netns))
     }
 
     /// Removes the service, and waits until the node is back at the baseline.
     fn end(&self) -> Result<()> {
         self.c.docker("m1", "service rm box")?.ok()?;
-        eventually("nothing to be left on the node", SOON, || self.is_alone())
+        eventually("nothing to be left on the node", SOON, || self.check_restored())
     }
 
     /// Fails if the node differs from the baseline.
-    fn is_alone(&self) -> Result<()> {
-        let (now, before) = (things(self.c)?, &self.things);
-        let (more, gone): (Vec<_>, Vec<_>) =
+    fn check_restored(&self) -> Result<()> {
+        let (now, before) = (artifacts(self.c)?, &self.artifacts);
+        let (added, removed): (Vec<_>, Vec<_>) =
             (now.difference(before).collect(), before.difference(&now).collect());
-        ensure!(now == *before, "more {more:#?}, gone {gone:#?}");
+        ensure!(now == *before, "added {added:#?}, removed {removed:#?}");
         Ok(())
     }
 }
 
 fn a_daemon_may_die_at_any_step_of_a_container(c: &Cluster) -> Result<()> {
-    let mut dice = dice()?;
+    let mut rng = seeded_rng()?;
     push(c, "nginx")?;
     c.docker(NODE, "pull nginx")?.ok()?;
-    let rest = Rest::new(c)?;
-    let before = held(c)?.remove(NODE).unwrap_or_default();
+    let baseline = Baseline::new(c)?;
+    let before = resources(c)?.remove(NODE).unwrap_or_default();
     // An uninterrupted start and removal measure how many steps each has.
-    let starts = dies_after(c, u64::MAX, || start(c))?;
-    let ends = dies_after(c, u64::MAX, || rest.end())?;
+    let starts = kill_daemon_after(c, u64::MAX, || start(c))?;
+    let ends = kill_daemon_after(c, u64::MAX, || baseline.end())?;
     println!("    {starts} steps to start, {ends} to end");
     // The restarted daemon may not have learned yet that it no longer needs the network.
     let all = eventually("the maps to be as before", SOON, || {
-        let all = held(c)?;
+        let all = resources(c)?;
         let mut entries = all[NODE].lines().filter(|line| line.starts_with("{\"key\""));
         ensure!(entries.all(|entry| before.contains(entry)), "{}", all[NODE]);
         Ok(all)
     })?;
-    let (begin, first) = (Instant::now(), dice.below(1000));
-    let mut deaths = 0;
+    let (begin, first) = (Instant::now(), rng.below(1000));
+    let mut kills = 0;
     while begin.elapsed() < ROUNDS {
         let mut next = |steps: u64| {
-            deaths += 1;
-            (first + deaths * GOLDEN) % 1000 * steps / 1000
+            kills += 1;
+            (first + kills * GOLDEN) % 1000 * steps / 1000
         };
         let (start_at, end_at) = (next(starts), next(ends));
-        let killed = dies_after(c, start_at, || start(c))
-            .and_then(|_| rest.all_answer())
-            .and_then(|()| dies_after(c, end_at, || rest.end()));
-        killed.with_context(|| {
-            format!("killed {start_at} steps after the order, {end_at} after rm")
-        })?;
+        let killed = kill_daemon_after(c, start_at, || start(c))
+            .and_then(|_| baseline.all_answer())
+            .and_then(|()| kill_daemon_after(c, end_at, || baseline.end()));
+        killed
+            .with_context(|| format!("killed {start_at} steps after create, {end_at} after rm"))?;
     }
-    println!("    {deaths} deaths in {:.1?}", begin.elapsed());
-    eventually("nothing to be left", SOON, || same(&all, &held(c)?))
+    println!("    {kills} kills in {:.1?}", begin.elapsed());
+    eventually("nothing to be left", SOON, || check_same(&all, &resources(c)?))
 }
 
 /// The service triggers the pull, and its containers start afterwards.
 fn a_daemon_may_die_at_any_moment_of_a_pull(c: &Cluster) -> Result<()> {
-    let mut dice = dice()?;
+    let mut rng = seeded_rng()?;
     push(c, "nginx")?;
     c.docker(NODE, "pull nginx")?.ok()?;
-    no_images(c)?;
-    let rest = Rest::new(c)?;
-    let dies_after = |steps| {
-        let seen = dies_after(c, steps, || start(c))?;
-        rest.all_answer()?;
+    remove_all_images(c)?;
+    let baseline = Baseline::new(c)?;
+    let kill_daemon_after = |steps| {
+        let seen = kill_daemon_after(c, steps, || start(c))?;
+        baseline.all_answer()?;
         c.docker("m1", "service rm box")?.ok()?;
-        no_images(c)?;
-        eventually("nothing to be left on the node", SOON, || rest.is_alone())?;
+        remove_all_images(c)?;
+        eventually("nothing to be left on the node", SOON, || baseline.check_restored())?;
         Ok::<_, anyhow::Error>(seen)
     };
-    let steps = dies_after(u64::MAX)?;
+    let steps = kill_daemon_after(u64::MAX)?;
     println!("    {steps} steps to pull and start");
-    let all = held(c)?;
-    let (begin, first) = (Instant::now(), dice.below(1000));
-    let mut deaths = 0;
+    let all = resources(c)?;
+    let (begin, first) = (Instant::now(), rng.below(1000));
+    let mut kills = 0;
     while begin.elapsed() < PULLS {
-        deaths += 1;
-        let at = (first + deaths * GOLDEN) % 1000 * steps / 1000;
-        dies_after(at).with_context(|| format!("killed {at} steps after the order"))?;
+        kills += 1;
+        let step = (first + kills * GOLDEN) % 1000 * steps / 1000;
+        kill_daemon_after(step).with_context(|| format!("killed {step} steps after create"))?;
     }
-    println!("    {deaths} deaths in {:.1?}", begin.elapsed());
-    eventually("nothing to be left", SOON, || same(&all, &held(c)?))
+    println!("    {kills} kills in {:.1?}", begin.elapsed());
+    eventually("nothing to be left", SOON, || check_same(&all, &resources(c)?))
 }

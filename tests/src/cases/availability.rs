@@ -16,7 +16,7 @@ use crate::{
     load::{Load, RATE, Report},
 };
 
-group!("trust": ready_in_time, scaling_fails_no_request, a_roll_out_fails_no_request,
+group!("availability": ready_in_time, scaling_fails_no_request, a_roll_out_fails_no_request,
     a_drained_node_fails_no_request, one_replica_moves_without_a_gap,
     a_dead_daemon_fails_no_request, a_late_node_fails_no_request,
     a_crashed_worker_gets_no_requests, a_dead_daemon_keeps_its_tasks, a_minority_refuses_writes;
@@ -24,11 +24,11 @@ group!("trust": ready_in_time, scaling_fails_no_request, a_roll_out_fails_no_req
 
 const WEB: &str = "--publish 8080:80 --stop-grace-period 5s";
 /// The timeout for rolling out a few tasks, including their drain, on a busy machine.
-const ROLL_OUT: Duration = Duration::from_secs(60);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Five nodes are Ready in under 10 s. The case is in this group because its lab starts alone.
 fn ready_in_time(c: &Cluster) -> Result<()> {
-    ensure!(c.up_took < Duration::from_secs(10), "the lab took {:?}", c.up_took);
+    ensure!(c.startup_time < Duration::from_secs(10), "the lab took {:?}", c.startup_time);
     let nodes = c.api("GET", "/nodes")?;
     let ready = list(&nodes).iter().filter(|node| node["Status"]["State"] == "ready").count();
     ensure!(ready == 5, "{ready} of 5 are ready: {nodes}");
@@ -59,13 +59,13 @@ pub(super) fn ids(c: &Cluster, service: &str) -> Result<BTreeSet<String>> {
 pub(super) fn roll(c: &Cluster, node: &str, options: &str) -> Result<()> {
     let old = ids(c, "web")?;
     c.meshctl(node, &format!("service update --detach --force {options} web"))?.ok()?;
-    c.wait_replaced("web", old.len(), &old, ROLL_OUT)
+    c.wait_replaced("web", old.len(), &old, ROLLOUT_TIMEOUT)
 }
 
 /// Scales `web`, and waits until the surplus tasks have stopped.
 fn scale(c: &Cluster, count: usize) -> Result<()> {
     c.scale("web", count)?;
-    c.wait_replaced("web", count, &BTreeSet::new(), ROLL_OUT)
+    c.wait_replaced("web", count, &BTreeSet::new(), ROLLOUT_TIMEOUT)
 }
 
 fn scaling_fails_no_request(c: &Cluster) -> Result<()> {
@@ -84,7 +84,7 @@ fn a_roll_out_fails_no_request(c: &Cluster) -> Result<()> {
     let begin = Instant::now();
     let options = "--update-order stop-first --update-parallelism 2 --update-delay 2s";
     let report = under_load(c, || roll(c, "m1", options))?;
-    ensure!(begin.elapsed() > Duration::from_secs(2), "the delay was not kept");
+    ensure!(begin.elapsed() > Duration::from_secs(2), "the update delay was ignored");
     report.none_failed()
 }
 
@@ -100,11 +100,14 @@ fn a_drained_node_fails_no_request(c: &Cluster) -> Result<()> {
         for node in ["w1", "w2"] {
             c.meshctl("m1", &format!("node update --availability drain {node}"))?.ok()?;
         }
-        eventually("the drained nodes to be left", ROLL_OUT, || {
+        eventually("the drained nodes to be empty", ROLLOUT_TIMEOUT, || {
             let tasks = c.tasks("web")?;
             let alive: Vec<_> = tasks.iter().filter(|task| task.state == "running").collect();
             ensure!(alive.len() == 5, "{} run", alive.len());
-            ensure!(alive.iter().all(|task| !task.node.starts_with('w')), "not left yet");
+            ensure!(
+                alive.iter().all(|task| !task.node.starts_with('w')),
+                "tasks still run on the workers"
+            );
             Ok(())
         })
     });
@@ -122,7 +125,7 @@ fn one_replica_moves_without_a_gap(c: &Cluster) -> Result<()> {
     let report = under_load(c, || {
         let old = ids(c, "web")?;
         c.meshctl("m1", &format!("node update --availability drain {node}"))?.ok()?;
-        c.wait_replaced("web", 1, &old, ROLL_OUT)
+        c.wait_replaced("web", 1, &old, ROLLOUT_TIMEOUT)
     });
     c.meshctl("m1", &format!("node update --availability active {node}"))?.ok()?;
     report?.none_failed()
@@ -138,7 +141,7 @@ fn kill_daemon_when_it_serves(c: &Cluster, node: &str) -> Result<()> {
         for _ in 0..5 {
             tasks.insert(c.fetch("client", &url)?["task"].to_string());
         }
-        ensure!(tasks.len() == 5, "only {tasks:?} did");
+        ensure!(tasks.len() == 5, "only {tasks:?} answered");
         Ok(())
     })?;
     c.lab.end_daemon(node, DaemonSignal::Kill)
@@ -150,20 +153,20 @@ fn a_dead_daemon_fails_no_request(c: &Cluster) -> Result<()> {
     let report = under_load(c, || {
         scale(c, 7)?;
         // Wait first, or scaling down may choose the task on w2, which cannot be stopped.
-        c.wait_away("m1", "w2")?;
+        c.wait_disconnected("m1", "w2")?;
         scale(c, 3)?;
         let old = ids(c, "web")?;
-        let there = c.running("web")?.iter().filter(|task| task.node == "w2").count();
+        let on_w2 = c.running("web")?.iter().filter(|task| task.node == "w2").count();
         // Tasks on the dead daemon's node cannot be stopped, so they keep running.
         let options = "--update-order start-first --update-parallelism 1";
         c.meshctl("m1", &format!("service update --detach --force {options} web"))?.ok()?;
-        eventually("new tasks beside the dead daemon's", ROLL_OUT, || {
+        eventually("new tasks beside the dead daemon's", ROLLOUT_TIMEOUT, || {
             let mut tasks = c.tasks("web")?;
             tasks.retain(|task| task.state == "running");
             let fresh = tasks.iter().filter(|task| !old.contains(&task.id)).count();
             ensure!(
-                fresh == 3 && tasks.len() == 3 + there,
-                "{fresh} of {} new, {there} on w2",
+                fresh == 3 && tasks.len() == 3 + on_w2,
+                "{fresh} of {} new, {on_w2} on w2",
                 tasks.len()
             );
             Ok(())
@@ -199,7 +202,7 @@ fn a_crashed_worker_gets_no_requests(c: &Cluster) -> Result<()> {
         c.lab.nodes().iter().filter(|node| node.name != "w1").map(|node| node.address).collect();
     let load = Load::through(c, &others, 8080, RATE)?;
     pause();
-    let at = load.elapsed();
+    let crashed_at = load.elapsed();
     c.lab.crash("w1")?;
     thread::sleep(Duration::from_secs(3));
     let report = load.stop();
@@ -208,12 +211,12 @@ fn a_crashed_worker_gets_no_requests(c: &Cluster) -> Result<()> {
     let report = report?;
     moved?;
     println!("    {report}");
-    let last = report.last_failure().unwrap_or(at);
+    let last = report.last_failure().unwrap_or(crashed_at);
     println!(
         "    the last request that failed began {:?} after the crash",
-        last.saturating_sub(at)
+        last.saturating_sub(crashed_at)
     );
-    ensure!(last < at + Duration::from_secs(1), "{report}");
+    ensure!(last < crashed_at + Duration::from_secs(1), "{report}");
     c.wait_node("m1", "w1", "Ready")
 }
 
@@ -243,7 +246,7 @@ fn a_dead_daemon_keeps_its_tasks(c: &Cluster) -> Result<()> {
 
 /// Waits until all three managers are voters, which happens shortly after they join. Only the
 /// leader knows the voters.
-pub(super) fn three_vote(c: &Cluster) -> Result<()> {
+pub(super) fn wait_three_voters(c: &Cluster) -> Result<()> {
     eventually("three voters", SOON, || {
         let nodes = c.meshctl(&c.leader("m1")?, "node ls")?.ok()?;
         ensure!(nodes.matches("Reachable").count() == 2, "{nodes}");
@@ -252,7 +255,7 @@ pub(super) fn three_vote(c: &Cluster) -> Result<()> {
 }
 
 fn a_new_leader_writes_soon(c: &Cluster) -> Result<()> {
-    three_vote(c)?;
+    wait_three_voters(c)?;
     let mut gaps = Vec::new();
     for round in 0..5 {
         let dead = c.leader("m1")?;
@@ -266,7 +269,7 @@ fn a_new_leader_writes_soon(c: &Cluster) -> Result<()> {
         c.lab.start(&dead)?;
         wrote?;
         c.wait_node(other, &dead, "Reachable")?;
-        eventually("three managers that follow one", SOON, || c.leader("m1"))?;
+        eventually("three managers with one leader", SOON, || c.leader("m1"))?;
     }
     gaps.sort();
     println!("    times without writes: median {:?}, worst {:?}", gaps[2], gaps[4]);
@@ -276,7 +279,7 @@ fn a_new_leader_writes_soon(c: &Cluster) -> Result<()> {
 
 /// A minority of managers refuses writes and says why, while packets keep flowing.
 fn a_minority_refuses_writes(c: &Cluster) -> Result<()> {
-    three_vote(c)?;
+    wait_three_voters(c)?;
     c.web(&format!("--replicas 5 {WEB}"))?;
     let groups = [vec!["m1".to_owned()], ["m2", "m3", "w1", "w2"].map(str::to_owned).to_vec()];
     c.lab.partition(&groups, false)?;

@@ -7,7 +7,8 @@ use serde_json::Value;
 use super::group;
 use crate::cluster::{Cluster, SOON, eventually, field};
 
-group!("slow": a_lossy_path_is_named_until_it_recovers, a_cpu_limit_is_named_until_the_load_ends);
+group!("degradation": a_lossy_path_is_named_until_it_recovers,
+    a_cpu_limit_is_named_until_the_load_ends);
 
 /// Waits until `status` has exactly one warning, with these words, and checks that `doctor` has it.
 fn is_the_only_warning(c: &Cluster, words: &str) -> Result<()> {

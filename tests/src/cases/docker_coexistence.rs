@@ -15,9 +15,9 @@ use nix::{
 };
 
 use super::{containers::IMAGES, group, join};
-use crate::cluster::{Cluster, Ran, SOON, eventually, field, host_of, run};
+use crate::cluster::{Cluster, CommandResult, SOON, eventually, field, host_of, run};
 
-group!("engine": dockers_containers_and_the_mesh_live_together);
+group!("docker_coexistence": docker_engine_and_mesh_coexist);
 
 /// The directory into which `cargo xtask` unpacks Docker Engine.
 const PACKAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/peers/docker/package");
@@ -67,7 +67,7 @@ impl Engine {
         Ok(engine)
     }
 
-    fn run_cli(&self, line: &str) -> Result<Ran> {
+    fn run_cli(&self, line: &str) -> Result<CommandResult> {
         let mut docker = std::process::Command::new("docker");
         docker.env("DOCKER_HOST", format!("unix://{}/socket", self.directory.display()));
         docker.args(line.split_whitespace());
@@ -107,13 +107,16 @@ impl Engine {
 
 fn is_seen_as_the_node(c: &Cluster, answer: &serde_json::Value) -> Result<()> {
     let seen = field(answer, "client")?;
-    ensure!(host_of(&seen)? == c.lab.node(NODE)?.address.to_string(), "it is seen as {seen}");
+    ensure!(
+        host_of(&seen)? == c.lab.node(NODE)?.address.to_string(),
+        "the source address is {seen}"
+    );
     Ok(())
 }
 
 /// Docker's firewall drops the packets that tasks send to external hosts. `swarm init`, `status`
 /// and `doctor` all warn of this, and the command that they suggest fixes it.
-fn dockers_containers_and_the_mesh_live_together(c: &Cluster) -> Result<()> {
+fn docker_engine_and_mesh_coexist(c: &Cluster) -> Result<()> {
     join::leave_all(c)?;
     let engine = Engine::start(c)?;
     engine.serve()?;
@@ -125,11 +128,11 @@ fn dockers_containers_and_the_mesh_live_together(c: &Cluster) -> Result<()> {
     let status = c.meshctl(NODE, "status")?.ok()?;
     let doctor = c.meshctl(NODE, "doctor network")?.ok()?;
     let mut remedy = "";
-    for said in [&status, &doctor, &init.stderr] {
-        let line = said.lines().find(|line| line.contains("tasks do not reach the world"));
+    for output in [&status, &doctor, &init.stderr] {
+        let line = output.lines().find(|line| line.contains("tasks do not reach the world"));
         let found =
             line.and_then(|line| line.find("iptables -I DOCKER-USER").map(|at| &line[at..]));
-        remedy = found.with_context(|| format!("no remedy in {said}"))?;
+        remedy = found.with_context(|| format!("no remedy in {output}"))?;
     }
     c.on(NODE, &["sh", "-c", remedy])?.ok()?;
 

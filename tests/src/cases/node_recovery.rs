@@ -8,18 +8,18 @@ use serde_json::{Value, json};
 use super::group;
 use crate::cluster::{Cluster, SOON, WHOAMI, eventually, field, list};
 
-group!("life":
-    a_manager_goes_on_once_its_disk_has_room, a_node_that_most_miss_gives_its_tasks_away,
-    a_node_without_clear_packets_gives_its_tasks_away, a_worker_goes_on_with_another_address,
+group!("node_recovery":
+    a_manager_recovers_from_a_full_disk, tasks_leave_a_node_that_most_peers_cannot_reach,
+    tasks_leave_a_node_whose_clear_tunnel_is_blocked, a_worker_survives_an_address_change,
     a_worker_waits_for_its_port, a_worker_leaves_without_its_address,
-    a_worker_leaves_with_damaged_settings, a_removed_worker_says_so);
+    a_worker_leaves_with_damaged_settings, a_removed_worker_reports_its_removal);
 
 /// Returns a node as `m1` shows it. If several nodes have had the name, returns the newest.
 fn node(c: &Cluster, name: &str) -> Result<Value> {
     c.lab.call("m1", "GET", &format!("/nodes/{name}"), None)
 }
 
-fn is(c: &Cluster, name: &str, state: &str, words: &[&str]) -> Result<()> {
+fn wait_state(c: &Cluster, name: &str, state: &str, words: &[&str]) -> Result<()> {
     eventually(&format!("{name} to be {state}"), SOON * 2, || {
         let status = &node(c, name)?["Status"];
         let message = status["Message"].as_str().unwrap_or_default();
@@ -31,14 +31,14 @@ fn is(c: &Cluster, name: &str, state: &str, words: &[&str]) -> Result<()> {
 
 /// Adds an address to a node's uplink or deletes it. Deleting the address also removes the default
 /// route, so adding restores the route.
-fn address(c: &Cluster, name: &str, what: &str, address: &str) -> Result<()> {
-    let route = if what == "add" { "ip route replace default via 192.0.2.1" } else { "true" };
-    let script = format!("ip addr {what} {address}/24 dev eth0; {route}");
+fn address(c: &Cluster, name: &str, verb: &str, address: &str) -> Result<()> {
+    let route = if verb == "add" { "ip route replace default via 192.0.2.1" } else { "true" };
+    let script = format!("ip addr {verb} {address}/24 dev eth0; {route}");
     c.on(name, &["sh", "-ec", &script])?.ok().map(drop)
 }
 
 /// The manager's store is temporarily on a small disk, which an unrelated file fills.
-fn a_manager_goes_on_once_its_disk_has_room(c: &Cluster) -> Result<()> {
+fn a_manager_recovers_from_a_full_disk(c: &Cluster) -> Result<()> {
     const NODE: &str = "m3";
     let raft = c.lab.places().state_dir(NODE).join("raft").display().to_string();
     let on = |script: &str| c.on(NODE, &["sh", "-ec", script])?.ok();
@@ -48,19 +48,19 @@ fn a_manager_goes_on_once_its_disk_has_room(c: &Cluster) -> Result<()> {
          cp -a {raft}.kept/. {raft}"
     ))?;
     c.lab.start(NODE)?;
-    let tried = fill_and_free(c, NODE, &raft, &on);
+    let result = fill_and_free(c, NODE, &raft, &on);
     c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
     on(&format!(
         "rm -rf {raft}.kept {raft}/filler; cp -a {raft} {raft}.kept; umount {raft}; rm -rf {raft}; \
          mv {raft}.kept {raft}"
     ))?;
     c.lab.start(NODE)?;
-    tried?;
-    votes(c, NODE)
+    result?;
+    wait_voter(c, NODE)
 }
 
 /// Waits until a manager is a reachable voter. It may also have become the leader.
-fn votes(c: &Cluster, node: &str) -> Result<()> {
+fn wait_voter(c: &Cluster, node: &str) -> Result<()> {
     eventually(&format!("{node} to vote"), SOON, || {
         let nodes = c.meshctl("m1", "node ls")?.ok()?;
         let row = nodes.lines().find(|row| row.contains(&format!(" {node} "))).unwrap_or_default();
@@ -75,46 +75,46 @@ fn fill_and_free(
     raft: &str,
     on: &dyn Fn(&str) -> Result<String>,
 ) -> Result<()> {
-    votes(c, node)?;
+    wait_voter(c, node)?;
     on(&format!("cat /dev/zero > {raft}/filler 2> /dev/null || true"))?;
     // Write large entries, so that the raft log soon needs a new file.
-    let words = "x".repeat(200_000);
+    let padding = "x".repeat(200_000);
     for number in 0..10 {
-        let (name, labels) = (format!("large{number}"), json!({ "words": words }));
+        let (name, labels) = (format!("large{number}"), json!({ "words": padding }));
         let network = json!({ "Name": name, "Driver": "overlay", "Labels": labels });
         // If the full manager is the leader, writes fail until another manager takes over.
         let _ = c.lab.call("m1", "POST", "/networks/create", Some(&network));
     }
-    eventually("it to name its disk", SOON, || {
+    eventually("the manager to report its full disk", SOON, || {
         c.meshctl(node, "network ls")?.refused(&[raft, "No space left"])
     })?;
     on(&format!("rm {raft}/filler"))?;
-    eventually("it to go on by itself", SOON * 2, || c.meshctl(node, "network ls")?.ok())?;
-    votes(c, node)
+    eventually("the manager to recover", SOON * 2, || c.meshctl(node, "network ls")?.ok())?;
+    wait_voter(c, node)
 }
 
 /// The node's own firewall drops tunnel traffic, while its daemon stays reachable. Unencrypted
 /// tunnels are handled before the firewall, so only the encrypted port stops answering.
-fn a_node_that_most_miss_gives_its_tasks_away(c: &Cluster) -> Result<()> {
+fn tasks_leave_a_node_that_most_peers_cannot_reach(c: &Cluster) -> Result<()> {
     let chains = "chain in { type filter hook input priority 0; udp dport { 4500, 4789 } drop; }";
-    gives_its_tasks_away(c, ["w1", "inet", chains], "", "UDP port 4500 of")
+    check_tasks_move(c, ["w1", "inet", chains], "", "UDP port 4500 of")
 }
 
 /// Encrypted packets still pass, but no task uses an encrypted network.
-fn a_node_without_clear_packets_gives_its_tasks_away(c: &Cluster) -> Result<()> {
+fn tasks_leave_a_node_whose_clear_tunnel_is_blocked(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "network create --driver overlay --opt encrypted=false clear")?.ok()?;
     let chains = "chain both { type filter hook forward priority 1; \
                   iifname w1 udp dport 4789 drop; oifname w1 udp dport 4789 drop; }";
-    gives_its_tasks_away(c, ["router", "bridge", chains], "--network clear", "UDP port 4789")
+    check_tasks_move(c, ["router", "bridge", chains], "--network clear", "UDP port 4789")
 }
 
 /// Makes `machine` drop packets of `w1`, with `chains` in an nft table of `family`. The task on
 /// `w1` must then move to `w2`.
-fn gives_its_tasks_away(
+fn check_tasks_move(
     c: &Cluster,
     [machine, family, chains]: [&str; 3],
     options: &str,
-    said: &str,
+    text: &str,
 ) -> Result<()> {
     c.meshctl("m1", "node update --availability drain w2")?.ok()?;
     let options = format!("--name web --constraint node.role==worker {options}");
@@ -124,12 +124,12 @@ fn gives_its_tasks_away(
     }
     c.meshctl("m1", "swarm update --reschedule-after 8s")?.ok()?;
     c.on(machine, &["nft", &format!("table {family} cut {{ {chains}; }}")])?.ok()?;
-    let tried = (|| {
-        is(c, "w1", "disconnected", &["most nodes get no answer", said, "since"])?;
-        is(c, "w1", "down", &["its tasks are replaced"])?;
+    let result = (|| {
+        wait_state(c, "w1", "disconnected", &["most nodes get no answer", text, "since"])?;
+        wait_state(c, "w1", "down", &["its tasks are replaced"])?;
         eventually("status to say that no node takes its task", SOON, || {
-            let said = c.meshctl("m1", "status")?.stdout;
-            ensure!(said.contains("task of node w1 is not replaced: no suitable node"), "{said}");
+            let text = c.meshctl("m1", "status")?.stdout;
+            ensure!(text.contains("task of node w1 is not replaced: no suitable node"), "{text}");
             Ok(())
         })?;
         activate()?;
@@ -142,17 +142,17 @@ fn gives_its_tasks_away(
     activate()?;
     c.on(machine, &["nft", &format!("delete table {family} cut")])?.ok()?;
     c.meshctl("m1", "swarm update --reschedule-after 15s")?.ok()?;
-    tried?;
+    result?;
     c.wait_node("m1", "w1", "Ready")
 }
 
 /// The node's address changes, as it may with DHCP. The daemon restarts by itself.
-fn a_worker_goes_on_with_another_address(c: &Cluster) -> Result<()> {
+fn a_worker_survives_an_address_change(c: &Cluster) -> Result<()> {
     const NODE: &str = "w2";
     const OTHER: &str = "192.0.2.99";
     let old = c.lab.node(NODE)?.address.to_string();
     c.service(&format!("--name before --constraint node.hostname=={NODE}"), "sleep infinity")?;
-    let has = |from: &str, to: &str| -> Result<()> {
+    let change_address = |from: &str, to: &str| -> Result<()> {
         address(c, NODE, "del", from)?;
         address(c, NODE, "add", to)?;
         eventually(&format!("{NODE} to be at {to}"), SOON * 2, || {
@@ -161,10 +161,10 @@ fn a_worker_goes_on_with_another_address(c: &Cluster) -> Result<()> {
             Ok(())
         })
     };
-    let moved = has(&old, OTHER).and_then(|()| {
+    let moved = change_address(&old, OTHER).and_then(|()| {
         c.service(&format!("--name there --constraint node.hostname=={NODE}"), "sleep infinity")
     });
-    let back = has(OTHER, &old);
+    let back = change_address(OTHER, &old);
     moved?;
     back?;
     // After two restarts, the daemon can still stop and replace a task that it started before them.
@@ -189,19 +189,19 @@ fn a_worker_waits_for_its_port(c: &Cluster) -> Result<()> {
 /// The node's address is missing when the daemon starts, as a VPN address may be.
 fn a_worker_leaves_without_its_address(c: &Cluster) -> Result<()> {
     let own = c.lab.node("w1")?.address.to_string();
-    leaves_all_the_same(c, &|| address(c, "w1", "del", &own), &|| address(c, "w1", "add", &own))
+    check_leave_despite(c, &|| address(c, "w1", "del", &own), &|| address(c, "w1", "add", &own))
 }
 
 fn a_worker_leaves_with_damaged_settings(c: &Cluster) -> Result<()> {
     let settings = c.lab.places().state_dir("w1").join("member.json");
-    leaves_all_the_same(c, &|| Ok(std::fs::write(&settings, "{")?), &|| Ok(()))
+    check_leave_despite(c, &|| Ok(std::fs::write(&settings, "{")?), &|| Ok(()))
 }
 
-/// `harm` prevents `w1` from resuming its membership at startup. The node must still be able to
+/// `fault` prevents `w1` from resuming its membership at startup. The node must still be able to
 /// leave, and leave nothing behind.
-fn leaves_all_the_same(
+fn check_leave_despite(
     c: &Cluster,
-    harm: &dyn Fn() -> Result<()>,
+    fault: &dyn Fn() -> Result<()>,
     repair: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
     const NODE: &str = "w1";
@@ -210,14 +210,14 @@ fn leaves_all_the_same(
     let token = c.meshctl("m1", "swarm join-token -q worker")?.ok()?;
     let old = field(&node(c, NODE)?, "ID")?;
     c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
-    harm()?;
+    fault()?;
     let left = c.lab.start(NODE).and_then(|()| {
         c.meshctl(NODE, "swarm leave --force")?.ok()?;
         let swarm = &c.lab.call(NODE, "GET", "/info", None)?["Swarm"];
         ensure!(swarm["LocalNodeState"] == "inactive", "{swarm}");
         let places = c.lab.places();
-        for kept in [places.state_dir(NODE).join("tasks"), places.pins_of(NODE)] {
-            ensure!(!kept.exists(), "{} is left", kept.display());
+        for path in [places.state_dir(NODE).join("tasks"), places.pins_of(NODE)] {
+            ensure!(!path.exists(), "{} is left", path.display());
         }
         let links = c.on(NODE, &["ip", "-o", "link"])?.ok()?;
         ensure!(!links.contains(" mv") && !links.contains("mesh-"), "{links}");
@@ -233,7 +233,7 @@ fn leaves_all_the_same(
 }
 
 /// The node first starts while its address is temporarily missing, and is later removed.
-fn a_removed_worker_says_so(c: &Cluster) -> Result<()> {
+fn a_removed_worker_reports_its_removal(c: &Cluster) -> Result<()> {
     const NODE: &str = "w1";
     let state = || -> Result<Value> { Ok(c.lab.call(NODE, "GET", "/info", None)?["Swarm"].take()) };
     let old = c.lab.node(NODE)?.address.to_string();
@@ -247,7 +247,7 @@ fn a_removed_worker_says_so(c: &Cluster) -> Result<()> {
     });
     address(c, NODE, "add", &old)?;
     waits?;
-    eventually("it to resume its membership", SOON, || {
+    eventually("the node to resume its membership", SOON, || {
         let swarm = state()?;
         ensure!(swarm["LocalNodeState"] == "active", "{swarm}");
         Ok(())
@@ -256,13 +256,13 @@ fn a_removed_worker_says_so(c: &Cluster) -> Result<()> {
 
     let before = field(&node(c, NODE)?, "ID")?;
     c.meshctl("m1", &format!("node rm --force {NODE}"))?.ok()?;
-    eventually("it to know that it was removed", SOON, || {
+    eventually("the node to report its removal", SOON, || {
         let swarm = state()?;
         ensure!(field(&swarm, "Error")?.contains("was removed from the cluster"), "{swarm}");
         Ok(())
     })?;
-    let said = c.meshctl(NODE, "status")?.stdout;
-    ensure!(said.contains("was removed") && !said.contains("--force"), "{said}");
+    let text = c.meshctl(NODE, "status")?.stdout;
+    ensure!(text.contains("was removed") && !text.contains("--force"), "{text}");
     let token = c.meshctl("m1", "swarm join-token -q worker")?.ok()?;
     let join = format!("swarm join --token {token} 192.0.2.11:2377");
     c.meshctl(NODE, "swarm leave")?.ok()?;
@@ -272,12 +272,12 @@ fn a_removed_worker_says_so(c: &Cluster) -> Result<()> {
     c.meshctl(NODE, "swarm leave")?.ok()?;
     c.wait_node("m1", NODE, "Down")?;
     c.meshctl(NODE, &join)?.ok()?;
-    is(c, NODE, "ready", &[])?;
+    wait_state(c, NODE, "ready", &[])?;
     let nodes = c.lab.call("m1", "GET", "/nodes", None)?;
     let old = list(&nodes)
         .iter()
         .find(|node| node["Description"]["Hostname"] == NODE && node["Status"]["State"] == "down");
-    let old = field(old.context("the old one is not listed")?, "ID")?;
+    let old = field(old.context("the old node is not listed")?, "ID")?;
     ensure!(old != before);
     c.meshctl("m1", &format!("node rm {old}"))?.ok().map(drop)
 }

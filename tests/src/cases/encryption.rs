@@ -12,17 +12,18 @@ use mesh_linux::PacketSocket;
 use nix::net::if_::if_nametoindex;
 use serde_json::Value;
 
-use super::{frames::Datagram, group, metrics, restart::netns};
+use super::{group, invalid_frames::Datagram, metrics, restart::netns};
 use crate::{
-    asks::Asks,
     cluster::{Cluster, SOON, Task, WHOAMI, eventually, list},
+    prober::Prober,
     wire::MARKER,
 };
 
-group!("sealed": nobody_on_the_way_reads_it, a_clear_packet_gets_nowhere,
-    a_packet_is_taken_once, keys_are_replaced_while_packets_pass, the_packet_process_is_replaced,
-    its_link_is_put_right, who_cannot_seal_takes_no_task, networks_may_be_clear,
-    people_see_how_paths_fare);
+group!("encryption": traffic_is_unreadable_on_the_wire, unencrypted_packets_are_dropped,
+    replayed_packets_are_dropped, keys_are_replaced_while_packets_pass,
+    the_packet_process_is_replaced, the_encrypted_link_is_repaired,
+    a_node_that_cannot_encrypt_gets_no_task, networks_may_be_clear,
+    commands_show_the_state_of_paths);
 
 /// The UDP port on which nodes receive encrypted packets.
 const ESP_PORT: u16 = 4500;
@@ -30,12 +31,12 @@ const ESP_PORT: u16 = 4500;
 /// Creates a network with these options. Returns its tasks on `m2` and `w1`, and the address of the
 /// second.
 pub(super) fn pair(c: &Cluster, options: &str) -> Result<(Task, Task, String)> {
-    let tasks = on_each(c, options)?;
+    let tasks = tasks_on_each_node(c, options)?;
     connected(c, &tasks, "m2", "w1")
 }
 
 /// Creates the network `app` with these options, and a task of `each` on every node.
-pub(super) fn on_each(c: &Cluster, options: &str) -> Result<Vec<Task>> {
+pub(super) fn tasks_on_each_node(c: &Cluster, options: &str) -> Result<Vec<Task>> {
     c.meshctl("m1", &format!("network create --driver overlay {options} app"))?.ok()?;
     c.service("--name each --mode global --network app", WHOAMI)?;
     c.wait_running("each", c.lab.nodes().len())
@@ -48,7 +49,8 @@ pub(super) fn connected(
     from: &str,
     to: &str,
 ) -> Result<(Task, Task, String)> {
-    let on = |node: &str| tasks.iter().find(|t| t.node == node).cloned().context("no task there");
+    let on =
+        |node: &str| tasks.iter().find(|t| t.node == node).cloned().context("no task on that node");
     let (from, to) = (on(from)?, on(to)?);
     let address = to.addresses.get("app").context("a task without an address")?.clone();
     eventually("the pair to be connected", SOON, || {
@@ -67,7 +69,7 @@ pub(super) fn send_marker(c: &Cluster, from: &Task, address: &str) -> Result<()>
 
 /// The next case finds the marker on a clear network, which proves that the capture would detect it
 /// here.
-fn nobody_on_the_way_reads_it(c: &Cluster) -> Result<()> {
+fn traffic_is_unreadable_on_the_wire(c: &Cluster) -> Result<()> {
     let (from, to, address) = pair(c, "")?;
     let wire = c.wire()?;
     wire.settle(&c.lab)?;
@@ -82,7 +84,7 @@ fn nobody_on_the_way_reads_it(c: &Cluster) -> Result<()> {
 
 fn networks_may_be_clear(c: &Cluster) -> Result<()> {
     let (from, _, address) = pair(c, "--opt encrypted=false")?;
-    let seen = c.wire()?.in_the_clear(&c.lab, || send_marker(c, &from, &address))?;
+    let seen = c.wire()?.allow_plaintext(&c.lab, || send_marker(c, &from, &address))?;
     // The marker must be in at least the 20 requests.
     ensure!(seen >= 20, "{MARKER:?} is on the wire in {seen} frames");
     Ok(())
@@ -91,7 +93,7 @@ fn networks_may_be_clear(c: &Cluster) -> Result<()> {
 /// Sends unencrypted VXLAN with the VNI and MACs of an encrypted network, from a cluster node and
 /// from an outside host. The receiver must drop it and count the reason, whatever happens to its
 /// keys, firewall or daemon.
-fn a_clear_packet_gets_nowhere(c: &Cluster) -> Result<()> {
+fn unencrypted_packets_are_dropped(c: &Cluster) -> Result<()> {
     let (from, to, address) = pair(c, "")?;
     let node = c.lab.node(&to.node)?;
     let mut packet = vec![8, 0, 0, 0];
@@ -109,7 +111,7 @@ fn a_clear_packet_gets_nowhere(c: &Cluster) -> Result<()> {
         }
         Ok(())
     };
-    let gets_nowhere = |when: &str, work: &dyn Fn() -> Result<()>| -> Result<()> {
+    let check_dropped = |when: &str, work: &dyn Fn() -> Result<()>| -> Result<()> {
         let counters = [("clear", 20), ("tunnel_source", 20), ("clear_4790", 40)];
         let counted = || -> Result<Vec<u64>> {
             counters.iter().map(|(name, _)| c.counter(&to.node, name)).collect()
@@ -125,30 +127,30 @@ fn a_clear_packet_gets_nowhere(c: &Cluster) -> Result<()> {
         })
     };
     let on_node = |script| c.on(&to.node, &["sh", "-c", script])?.ok().map(drop);
-    let came = datagrams(c, &to)?;
-    let pings = Asks::ping(&netns(c, &from)?, &address)?;
-    gets_nowhere("at rest", &send)?;
-    gets_nowhere("while keys are replaced", &|| {
+    let received = datagrams(c, &to)?;
+    let pings = Prober::ping(&netns(c, &from)?, &address)?;
+    check_dropped("at rest", &send)?;
+    check_dropped("while keys are replaced", &|| {
         c.meshctl("m1", "network rotate-keys -d app")?.ok()?;
         send()
     })?;
-    gets_nowhere("after `nft flush ruleset`", &|| {
+    check_dropped("after `nft flush ruleset`", &|| {
         on_node("nft flush ruleset")?;
         send()
     })?;
-    gets_nowhere("after a reload of firewalld", &|| {
+    check_dropped("after a reload of firewalld", &|| {
         on_node(FIREWALLD_RELOAD)?;
         send()
     })?;
-    gets_nowhere("without its daemon", &|| {
+    check_dropped("without its daemon", &|| {
         c.lab.end_daemon(&to.node, DaemonSignal::Kill)?;
         let sent = send();
         c.lab.start(&to.node)?;
         sent
     })?;
-    println!("    {} pings beside it", pings.stop()?);
+    println!("    {} concurrent pings", pings.stop()?);
     let now = datagrams(c, &to)?;
-    ensure!(now == came, "the task had {came} datagrams, and has {now}");
+    ensure!(now == received, "the task had {received} datagrams, and has {now}");
     Ok(())
 }
 
@@ -166,22 +168,22 @@ fn vni(c: &Cluster, network: &str) -> Result<u32> {
 
 /// Returns how many UDP datagrams reached a task, whether or not a socket received them.
 fn datagrams(c: &Cluster, task: &Task) -> Result<u64> {
-    let said = c.task_sh(&task.id, "grep ^Udp: /proc/net/snmp | tail -1 | cut -d' ' -f2,3")?;
-    said.split(' ').map(|count| count.parse::<u64>().context("no number")).sum()
+    let output = c.task_sh(&task.id, "grep ^Udp: /proc/net/snmp | tail -1 | cut -d' ' -f2,3")?;
+    output.split(' ').map(|count| count.parse::<u64>().context("no number")).sum()
 }
 
 /// Replays a captured packet immediately, after a key rotation, and after a daemon restart. Each
 /// replay must be dropped, and `network stats` and the metrics must agree on the counts.
-fn a_packet_is_taken_once(c: &Cluster) -> Result<()> {
+fn replayed_packets_are_dropped(c: &Cluster) -> Result<()> {
     // Send from m1, because the first node has number 1, which is its label in the metrics.
-    let tasks = on_each(c, "")?;
+    let tasks = tasks_on_each_node(c, "")?;
     let (from, to, address) = connected(c, &tasks, "m1", "w1")?;
     let begin = metrics::scrape(c, &to.node)?;
-    let packet = caught(c, &from, &to, &address)?;
-    let came = datagrams(c, &to)?;
-    let pings = Asks::ping(&netns(c, &from)?, &address)?;
+    let packet = capture_esp(c, &from, &to, &address)?;
+    let received = datagrams(c, &to)?;
+    let pings = Prober::ping(&netns(c, &from)?, &address)?;
     let node = c.lab.node(&to.node)?;
-    let again = |when: &str| -> Result<()> {
+    let replay = |when: &str| -> Result<()> {
         let dropped = || -> Result<u64> {
             let path = path(c, &to.node, &from.node)?;
             path["ReplayDrops"].as_u64().with_context(|| format!("no drops in {path}"))
@@ -190,28 +192,28 @@ fn a_packet_is_taken_once(c: &Cluster) -> Result<()> {
         c.lab.inside(&from.node, || {
             Ok(UdpSocket::bind("0.0.0.0:0")?.send_to(&packet, (node.address, ESP_PORT))?)
         })?;
-        eventually(&format!("a packet to be dropped that came twice {when}"), SOON, || {
+        eventually(&format!("a replayed packet to be dropped {when}"), SOON, || {
             let now = dropped()?;
             ensure!(now == before + 1, "{before} before, {now} after");
             Ok(())
         })
     };
-    again("at once")?;
+    replay("at once")?;
     c.meshctl("m1", "network rotate-keys app")?.ok()?;
-    again("by old keys")?;
+    replay("after a key rotation")?;
     c.lab.end_daemon(&to.node, DaemonSignal::Kill)?;
     c.lab.start(&to.node)?;
-    again("with another daemon")?;
-    println!("    {} pings beside it", pings.stop()?);
+    replay("after a daemon restart")?;
+    println!("    {} concurrent pings", pings.stop()?);
     let now = datagrams(c, &to)?;
-    ensure!(now == came, "the task had {came} datagrams, and has {now}");
+    ensure!(now == received, "the task had {received} datagrams, and has {now}");
 
     let before = metrics::scrape(c, &to.node)?;
-    let told = c.meshctl("m1", "network stats --interval 0s --format json")?.ok()?;
+    let report = c.meshctl("m1", "network stats --interval 0s --format json")?.ok()?;
     let after = metrics::scrape(c, &to.node)?;
-    let rows = told.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>()?;
+    let rows = report.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>()?;
     let row = rows.iter().find(|row| row["Node"] == *to.node && row["Peer"] == *from.node);
-    let row = row.with_context(|| format!("no such path in {told}"))?;
+    let row = row.with_context(|| format!("no such path in {report}"))?;
     for (field, series) in [
         ("SentPackets", "packets_total{peer=\"1\",direction=\"out\"}"),
         ("ReceivedPackets", "packets_total{peer=\"1\",direction=\"in\"}"),
@@ -219,17 +221,17 @@ fn a_packet_is_taken_once(c: &Cluster) -> Result<()> {
         ("ReceivedBytes", "bytes_total{peer=\"1\",direction=\"in\"}"),
         ("ReplayDrops", "drops_total{peer=\"1\",reason=\"replay\"}"),
     ] {
-        let at = |samples| metrics::value(samples, &format!("mesh_encrypted_{series}"));
-        let shown = row[field].as_f64().with_context(|| format!("no {field} in {row}"))?;
-        let (begin, before, after) = (at(&begin), at(&before), at(&after));
+        let sample = |samples| metrics::value(samples, &format!("mesh_encrypted_{series}"));
+        let reported = row[field].as_f64().with_context(|| format!("no {field} in {row}"))?;
+        let (begin, before, after) = (sample(&begin), sample(&before), sample(&after));
         ensure!(begin < before, "{series} is still {begin}");
-        ensure!((before..=after).contains(&shown), "{field} {shown}: {before} to {after}");
+        ensure!((before..=after).contains(&reported), "{field} {reported}: {before} to {after}");
     }
     Ok(())
 }
 
 /// Captures an encrypted packet between two tasks from the underlay, and returns its UDP payload.
-fn caught(c: &Cluster, from: &Task, to: &Task, address: &str) -> Result<Vec<u8>> {
+fn capture_esp(c: &Cluster, from: &Task, to: &Task, address: &str) -> Result<Vec<u8>> {
     // Only a socket for all EtherTypes sees a packet before the programs decrypt it.
     const ALL: u16 = 3;
     // The length of the Ethernet, IPv4 and UDP headers.
@@ -242,8 +244,8 @@ fn caught(c: &Cluster, from: &Task, to: &Task, address: &str) -> Result<Vec<u8>>
     eventually("the packet on the wire", SOON, || {
         let mut frame = [0; 2048];
         while let Ok(length) = wire.receive(&mut frame) {
-            let sealed = frame[23] == 17 && frame[36..38] == ESP_PORT.to_be_bytes();
-            if sealed && (LENGTH + 100..LENGTH + 150).contains(&length) {
+            let encrypted = frame[23] == 17 && frame[36..38] == ESP_PORT.to_be_bytes();
+            if encrypted && (LENGTH + 100..LENGTH + 150).contains(&length) {
                 return Ok(frame[HEADERS..length].to_vec());
             }
         }
@@ -258,51 +260,51 @@ pub(super) fn lost(
     address: &str,
     work: impl FnOnce() -> Result<()>,
 ) -> Result<usize> {
-    let pings = Asks::ping(&netns(c, from)?, address)?;
-    let worked = work();
+    let pings = Prober::ping(&netns(c, from)?, address)?;
+    let result = work();
     let answers = pings.count()?;
     println!("    pings: {answers}");
-    worked.map(|()| answers.lost.len())
+    result.map(|()| answers.lost.len())
 }
 
 /// Returns the epoch of the keys with which `from` sends to `to`.
 pub(super) fn epoch(c: &Cluster, from: &str, to: &str) -> Result<u64> {
-    epoch_by(c, "m1", from, to)
+    epoch_via(c, "m1", from, to)
 }
 
-/// Like [`epoch`], but asks the node `ask`.
-pub(super) fn epoch_by(c: &Cluster, ask: &str, from: &str, to: &str) -> Result<u64> {
-    epoch_in(&paths_by(c, ask)?, from, to)
+/// Like [`epoch`], but asks the node `via`.
+pub(super) fn epoch_via(c: &Cluster, via: &str, from: &str, to: &str) -> Result<u64> {
+    epoch_in(&paths_via(c, via)?, from, to)
 }
 
-/// Like [`epoch`], but reads a result of [`paths_by`].
-pub(super) fn epoch_in(told: &Value, from: &str, to: &str) -> Result<u64> {
-    let path = path_in(told, from, to)?;
+/// Like [`epoch`], but reads a result of [`paths_via`].
+pub(super) fn epoch_in(report: &Value, from: &str, to: &str) -> Result<u64> {
+    let path = path_in(report, from, to)?;
     path["Epoch"].as_u64().with_context(|| format!("no epoch in {path}"))
 }
 
 /// Returns what `from` reports about its path to `to`.
 pub(super) fn path(c: &Cluster, from: &str, to: &str) -> Result<Value> {
-    path_by(c, "m1", from, to)
+    path_via(c, "m1", from, to)
 }
 
-/// Like `path`, but asks the node `ask`.
-pub(super) fn path_by(c: &Cluster, ask: &str, from: &str, to: &str) -> Result<Value> {
-    path_in(&paths_by(c, ask)?, from, to)
+/// Like `path`, but asks the node `via`.
+pub(super) fn path_via(c: &Cluster, via: &str, from: &str, to: &str) -> Result<Value> {
+    path_in(&paths_via(c, via)?, from, to)
 }
 
-/// Asks the node `ask` for every node's report on its paths. The call is slow if a node does not
+/// Asks the node `via` for every node's report on its paths. The call is slow if a node does not
 /// answer, because it waits for that node.
-pub(super) fn paths_by(c: &Cluster, ask: &str) -> Result<Value> {
-    c.lab.call(ask, "GET", "/mesh/network-paths", None)
+pub(super) fn paths_via(c: &Cluster, via: &str) -> Result<Value> {
+    c.lab.call(via, "GET", "/mesh/network-paths", None)
 }
 
-fn path_in(told: &Value, from: &str, to: &str) -> Result<Value> {
+fn path_in(report: &Value, from: &str, to: &str) -> Result<Value> {
     let named =
         |list_of: &Value, name: &str| list(list_of).iter().find(|one| one["Name"] == name).cloned();
-    named(&told["Nodes"], from)
+    named(&report["Nodes"], from)
         .and_then(|node| named(&node["Paths"], to))
-        .with_context(|| format!("no path from {from} to {to} in {told}"))
+        .with_context(|| format!("no path from {from} to {to} in {report}"))
 }
 
 fn keys_are_replaced_while_packets_pass(c: &Cluster) -> Result<()> {
@@ -337,7 +339,7 @@ fn the_packet_process_is_replaced(c: &Cluster) -> Result<()> {
             let old = process()?;
             c.on(&to.node, &["kill", "-KILL", &old])?.ok()?;
             let begin = Instant::now();
-            eventually("an answer by another process", SOON, || {
+            eventually("an answer through a new packet process", SOON, || {
                 let new = process()?;
                 ensure!(new != old, "process {old} is killed, and still there");
                 c.in_task(&from.id, &["ping", "-c1", "-W1", &address])?.ok()
@@ -355,24 +357,24 @@ fn the_packet_process_is_replaced(c: &Cluster) -> Result<()> {
 
 /// After any change to the encrypted link, packets pass again within the time allowed for other
 /// repairs.
-fn its_link_is_put_right(c: &Cluster) -> Result<()> {
+fn the_encrypted_link_is_repaired(c: &Cluster) -> Result<()> {
     let (from, to, address) = pair(c, "")?;
     // Use small pings: the node may measure a lower path MTU meanwhile, and probes it again only
     // much later.
     let ping = ["ping", "-c1", "-W1", &address];
-    for harm in [
+    for fault in [
         "set mesh-vtep down",
         "set mesh-vtep mtu 1000",
         "set mesh-vtep mtu 9000",
         "set mesh-vtep mtu 1000 down",
         "del mesh-vtep",
     ] {
-        let script = format!("ip link {harm}");
+        let script = format!("ip link {fault}");
         c.on(&to.node, &["sh", "-c", &script])?.ok()?;
-        eventually(&format!("the link to be right after {harm:?}"), SOON, || {
-            let shown = c.on(&to.node, &["ip", "-o", "link", "show", "mesh-vtep"])?.ok()?;
-            let right = shown.contains(&format!(" mtu {} ", c.mtu())) && shown.contains(",UP");
-            ensure!(right, "{shown}");
+        eventually(&format!("the link to be right after {fault:?}"), SOON, || {
+            let output = c.on(&to.node, &["ip", "-o", "link", "show", "mesh-vtep"])?.ok()?;
+            let right = output.contains(&format!(" mtu {} ", c.mtu())) && output.contains(",UP");
+            ensure!(right, "{output}");
             c.in_task(&from.id, &ping)?.ok()
         })?;
     }
@@ -381,7 +383,7 @@ fn its_link_is_put_right(c: &Cluster) -> Result<()> {
 
 /// Another program holds the node's ESP port. The node reports this, and its tasks go to other
 /// nodes.
-fn who_cannot_seal_takes_no_task(c: &Cluster) -> Result<()> {
+fn a_node_that_cannot_encrypt_gets_no_task(c: &Cluster) -> Result<()> {
     const NODE: &str = "w2";
     c.meshctl("m1", "network create app")?.ok()?;
     c.lab.end_daemon(NODE, DaemonSignal::Kill)?;
@@ -395,41 +397,41 @@ fn who_cannot_seal_takes_no_task(c: &Cluster) -> Result<()> {
     c.meshctl("m1", create)?.ok()?;
     let tasks = c.wait_running("web", 5)?;
     ensure!(tasks.iter().all(|task| task.node != NODE), "{tasks:?}");
-    let said = c.meshctl("m1", "service ps --no-trunc web")?.ok()?;
+    let output = c.meshctl("m1", "service ps --no-trunc web")?.ok()?;
     // Match whole words, because an id may contain the node's name too.
     let on = |line: &&str| line.split_whitespace().any(|word| word == NODE);
     // There may be no rejected task: once its peers find it unreachable, the node gets none.
-    if let Some(refused) = said.lines().find(on) {
+    if let Some(refused) = output.lines().find(on) {
         for word in ["Rejected", "network app is encrypted", "4500"] {
             ensure!(refused.contains(word), "{refused:?} lacks {word:?}");
         }
     }
     eventually("managers to say why", SOON, || {
         let status = c.meshctl("m1", "status")?;
-        let said = [NODE, "it cannot encrypt packets", "in use"].iter().all(|word| {
+        let reported = [NODE, "it cannot encrypt packets", "in use"].iter().all(|word| {
             status.stdout.lines().any(|line| line.contains(NODE) && line.contains(word))
         });
-        ensure!(said, "{status:?}");
+        ensure!(reported, "{status:?}");
         Ok(())
     })?;
     drop(port);
     c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
     c.lab.start(NODE)?;
-    eventually("it to seal again", SOON, || {
+    eventually("the node to encrypt again", SOON, || {
         let path = path(c, "m1", NODE)?;
         ensure!(path["State"] == "up", "{path}");
         Ok(())
     })
 }
 
-fn people_see_how_paths_fare(c: &Cluster) -> Result<()> {
+fn commands_show_the_state_of_paths(c: &Cluster) -> Result<()> {
     let (from, to, _) = pair(c, "")?;
     let path = path(c, &from.node, &to.node)?;
     ensure!(path["State"] == "up", "{path}");
     let stats = c.meshctl("m1", "network stats")?.ok()?;
     ensure!(stats.contains(&to.node), "{stats}");
     let info = c.docker("m1", "info")?.ok()?;
-    ensure!(info.contains("aes-256-gcm"), "docker info tells nothing: {info}");
+    ensure!(info.contains("aes-256-gcm"), "docker info lacks the cipher: {info}");
     let doctor = c.meshctl("m1", "doctor network")?.ok()?;
     ensure!(doctor.contains("1408"), "{doctor}");
     Ok(())

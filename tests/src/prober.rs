@@ -14,7 +14,7 @@ use mesh_esp::checksum::Sum;
 use mesh_lab::Lab;
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 
-use crate::{going::Going, wire::MARKER};
+use crate::{background::Background, wire::MARKER};
 
 /// Requests per second.
 const RATE: u32 = 100;
@@ -25,14 +25,14 @@ const ECHO_ID: u16 = 0x6d65;
 
 /// The kind of request to send.
 #[derive(Debug, Clone)]
-pub enum Question {
+pub enum Probe {
     /// An ICMP echo request whose payload is the marker.
     Ping(Ipv4Addr),
     /// A DNS query for a name's IPv4 address.
     Lookup(String),
 }
 
-impl Question {
+impl Probe {
     fn open(&self) -> Result<UdpSocket> {
         match self {
             Self::Ping(to) => {
@@ -69,29 +69,29 @@ impl Question {
     }
 
     /// Returns the sequence number of the request that a packet answers, if any.
-    fn answered(&self, packet: &[u8]) -> Option<u16> {
+    fn answered_sequence(&self, packet: &[u8]) -> Option<u16> {
         match self {
             Self::Ping(_) => echo_reply(packet),
-            Self::Lookup(_) => good_answer(packet),
+            Self::Lookup(_) => valid_answer_id(packet),
         }
     }
 }
 
 /// The results of a run of requests.
 #[derive(Debug, Clone, Default)]
-pub struct Answers {
+pub struct ProbeResults {
     /// The number of requests sent.
-    pub asked: usize,
+    pub sent: usize,
     /// The send times of the requests without a valid answer, relative to the first request.
     pub lost: Vec<Duration>,
     /// The longest wait for a valid answer.
     pub slowest: Duration,
 }
 
-impl fmt::Display for Answers {
+impl fmt::Display for ProbeResults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { asked, lost, .. } = self;
-        write!(f, "{} of {asked} were lost", lost.len())?;
+        let Self { sent, lost, .. } = self;
+        write!(f, "{} of {sent} were lost", lost.len())?;
         if !lost.is_empty() {
             write!(f, ", sent at {lost:.2?}")?;
         }
@@ -101,16 +101,16 @@ impl fmt::Display for Answers {
 
 /// Sends requests in the background until it is stopped or dropped.
 #[derive(Debug)]
-pub struct Asks(Going<Answers>);
+pub struct Prober(Background<ProbeResults>);
 
-impl Asks {
+impl Prober {
     /// Starts sending requests from a network namespace.
     ///
     /// # Errors
     /// Fails if the namespace does not exist or no socket can be opened in it.
-    pub fn start(netns: &Path, question: Question) -> Result<Self> {
-        let socket = Lab::inside_netns(netns, || question.open())?;
-        Ok(Self(Going::start(move |stop| ask(&socket, &question, stop))))
+    pub fn start(netns: &Path, probe: Probe) -> Result<Self> {
+        let socket = Lab::inside_netns(netns, || probe.open())?;
+        Ok(Self(Background::start(move |stop| send_probes(&socket, &probe, stop))))
     }
 
     /// Starts pinging an IPv4 address.
@@ -118,16 +118,16 @@ impl Asks {
     /// # Errors
     /// Fails if `to` is not an IPv4 address, or if [`Self::start`] fails.
     pub fn ping(netns: &Path, to: &str) -> Result<Self> {
-        Self::start(netns, Question::Ping(to.parse().with_context(|| format!("ping {to:?}"))?))
+        Self::start(netns, Probe::Ping(to.parse().with_context(|| format!("ping {to:?}"))?))
     }
 
     /// Stops sending, waits for outstanding answers, and returns the results.
     ///
     /// # Errors
     /// Fails if no request was sent, or if the run was so long that sequence numbers ran out.
-    pub fn count(self) -> Result<Answers> {
+    pub fn count(self) -> Result<ProbeResults> {
         let answers = self.0.stop()?;
-        ensure!(answers.asked > 0, "nothing was asked");
+        ensure!(answers.sent > 0, "no probe was sent");
         Ok(answers)
     }
 
@@ -138,45 +138,45 @@ impl Asks {
     pub fn stop(self) -> Result<usize> {
         let answers = self.count()?;
         ensure!(answers.lost.is_empty(), "{answers}");
-        Ok(answers.asked)
+        Ok(answers.sent)
     }
 }
 
-fn ask(socket: &UdpSocket, question: &Question, stop: &AtomicBool) -> Result<Answers> {
+fn send_probes(socket: &UdpSocket, probe: &Probe, stop: &AtomicBool) -> Result<ProbeResults> {
     let begin = Instant::now();
     let interval = Duration::from_secs(1) / RATE;
     // The send time of each request, or `None` once it is answered.
-    let mut open: Vec<Option<Instant>> = Vec::new();
+    let mut pending: Vec<Option<Instant>> = Vec::new();
     let (mut slowest, mut buffer) = (Duration::ZERO, [0; 1500]);
     let mut last = begin;
     loop {
         let now = Instant::now();
-        let due = begin + interval * u32::try_from(open.len()).context("too many questions")?;
+        let due = begin + interval * u32::try_from(pending.len()).context("too many probes")?;
         if stop.load(Ordering::Relaxed) {
-            if open.iter().all(Option::is_none) || now >= last + question.answer_timeout() {
+            if pending.iter().all(Option::is_none) || now >= last + probe.answer_timeout() {
                 break;
             }
         } else if now >= due {
-            let number = u16::try_from(open.len()).context("asked for too long")?;
+            let number = u16::try_from(pending.len()).context("the sequence numbers ran out")?;
             // A request that cannot be sent stays unanswered, so it counts as lost.
-            let _ = socket.send(&question.encode(number));
-            open.push(Some(now));
+            let _ = socket.send(&probe.encode(number));
+            pending.push(Some(now));
             last = now;
             continue;
         }
         let wait = due.saturating_duration_since(now).clamp(Duration::from_millis(1), interval);
-        socket.set_read_timeout(Some(wait)).context("set the time-out")?;
+        socket.set_read_timeout(Some(wait)).context("set the timeout")?;
         // An error means that the read timed out or that a request was lost. A lost request simply
         // stays unanswered.
         let Ok(length) = socket.recv(&mut buffer) else { continue };
-        let number = question.answered(buffer.get(..length).unwrap_or_default());
-        let asked = number.and_then(|number| open.get_mut(usize::from(number)));
-        if let Some(asked) = asked.and_then(Option::take) {
-            slowest = slowest.max(asked.elapsed());
+        let number = probe.answered_sequence(buffer.get(..length).unwrap_or_default());
+        let sent_at = number.and_then(|number| pending.get_mut(usize::from(number)));
+        if let Some(sent_at) = sent_at.and_then(Option::take) {
+            slowest = slowest.max(sent_at.elapsed());
         }
     }
-    let lost = open.iter().flatten().map(|asked| *asked - begin).collect();
-    Ok(Answers { asked: open.len(), lost, slowest })
+    let lost = pending.iter().flatten().map(|sent_at| *sent_at - begin).collect();
+    Ok(ProbeResults { sent: pending.len(), lost, slowest })
 }
 
 /// Builds an ICMP echo request (RFC 792).
@@ -211,7 +211,7 @@ fn query(number: u16, name: &str) -> Vec<u8> {
 }
 
 /// Returns the id of a DNS response that has no error code and at least one answer record.
-fn good_answer(packet: &[u8]) -> Option<u16> {
+fn valid_answer_id(packet: &[u8]) -> Option<u16> {
     let &[id0, id1, flags, code, _, _, a0, a1, ..] = packet.first_chunk::<12>()?;
     let good = flags & 0x80 != 0 && code & 0xf == 0 && (a0, a1) != (0, 0);
     good.then(|| u16::from_be_bytes([id0, id1]))
@@ -224,40 +224,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_echo_request_sums_to_nothing_and_its_reply_is_known() {
+    fn an_echo_request_has_a_valid_checksum_and_its_reply_is_recognized() {
         let mut packet = echo_request(513);
         assert!(Sum::of(&packet).is_valid());
         packet[0] = 0;
-        let mut whole = vec![0x45; 20];
-        whole.extend(&packet);
-        assert_eq!(echo_reply(&whole), Some(513));
-        whole[20] = 8;
-        assert_eq!(echo_reply(&whole), None, "a request is no reply");
-        assert_eq!(echo_reply(&whole[..24]), None);
+        let mut ip_packet = vec![0x45; 20];
+        ip_packet.extend(&packet);
+        assert_eq!(echo_reply(&ip_packet), Some(513));
+        ip_packet[20] = 8;
+        assert_eq!(echo_reply(&ip_packet), None, "a request is not a reply");
+        assert_eq!(echo_reply(&ip_packet[..24]), None);
     }
 
     #[test]
     fn only_an_address_is_a_good_answer() {
         let mut answer = query(7, "web.app");
         assert!(answer.ends_with(b"\x03web\x03app\0\0\x01\0\x01"));
-        assert_eq!(good_answer(&answer), None, "a query");
+        assert_eq!(valid_answer_id(&answer), None, "a query");
         answer[2] |= 0x80;
-        assert_eq!(good_answer(&answer), None, "no address");
+        assert_eq!(valid_answer_id(&answer), None, "no address");
         answer[7] = 1;
-        assert_eq!(good_answer(&answer), Some(7));
+        assert_eq!(valid_answer_id(&answer), Some(7));
         answer[3] = 2;
-        assert_eq!(good_answer(&answer), None, "SERVFAIL");
+        assert_eq!(valid_answer_id(&answer), None, "SERVFAIL");
     }
 
     /// The server fails every fifth query: it ignores three and answers one without an address.
     #[test]
-    fn what_is_not_answered_is_lost() {
+    fn unanswered_queries_count_as_lost() {
         let server = UdpSocket::bind("127.0.0.1:0").unwrap();
         let client = UdpSocket::bind("127.0.0.1:0").unwrap();
         client.connect(server.local_addr().unwrap()).unwrap();
         let stop = AtomicBool::new(false);
         let answers = thread::scope(|scope| {
-            let asker = scope.spawn(|| ask(&client, &Question::Lookup("web".into()), &stop));
+            let prober = scope.spawn(|| send_probes(&client, &Probe::Lookup("web".into()), &stop));
             let mut buffer = [0; 512];
             for number in 0..20 {
                 let (length, from) = server.recv_from(&mut buffer).unwrap();
@@ -269,8 +269,8 @@ mod tests {
             }
             stop.store(true, Ordering::Relaxed);
             drop(server);
-            asker.join().unwrap().unwrap()
+            prober.join().unwrap().unwrap()
         });
-        assert_eq!(answers.lost.len(), 4 + (answers.asked - 20), "{answers:?}");
+        assert_eq!(answers.lost.len(), 4 + (answers.sent - 20), "{answers:?}");
     }
 }
