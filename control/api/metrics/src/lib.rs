@@ -5,6 +5,7 @@
 //! `meshd::node::scrape`. No label holds a name that users choose, so the number of series does not
 //! grow with the workload. The exception is `mesh_flow_*`, which a setting turns on and bounds.
 
+mod deprecated;
 pub mod list;
 mod process;
 
@@ -22,14 +23,15 @@ use prometheus_client::{
     registry::Registry,
 };
 
+pub use deprecated::*;
 pub use list::ALL;
-pub use process::look as update_process_metrics;
+pub use process::update as update_process_metrics;
 
 /// The `Content-Type` of [`text`](text()).
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The most series of one metric; further label sets are ignored. Per-peer metrics have up to two
-/// series for each node.
+/// The maximum number of series per metric; further label sets are ignored. Per-peer metrics have
+/// up to two series for each node.
 const SERIES_MAX: usize = 4096;
 /// Upper bounds of the histograms' buckets, in seconds.
 const BOUNDS: [f64; 13] =
@@ -92,7 +94,7 @@ impl Metric {
     }
 
     /// Sets a gauge, or a counter that is maintained elsewhere.
-    #[expect(clippy::cast_precision_loss, reason = "what counts beyond 2^53 is not exact")]
+    #[expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
     pub fn set(&self, labels: &[&str], number: u64) {
         self.set_float(labels, number as f64);
     }
@@ -103,8 +105,8 @@ impl Metric {
     }
 
     /// Records a duration in a histogram.
-    pub fn observe(&self, labels: &[&str], took: Duration) {
-        let seconds = took.as_secs_f64();
+    pub fn observe(&self, labels: &[&str], duration: Duration) {
+        let seconds = duration.as_secs_f64();
         self.change(labels, |value| {
             value.number += seconds;
             value.buckets.resize(BOUNDS.len() + 1, 0);
@@ -113,9 +115,9 @@ impl Metric {
         });
     }
 
-    /// Records the time elapsed since `began` in a histogram.
-    pub fn observe_since(&self, labels: &[&str], began: Instant) {
-        self.observe(labels, began.elapsed());
+    /// Records the time elapsed since `start` in a histogram.
+    pub fn observe_since(&self, labels: &[&str], start: Instant) {
+        self.observe(labels, start.elapsed());
     }
 
     /// Removes all series. Use this for metrics that are rebuilt at each scrape.
@@ -179,9 +181,9 @@ impl Metric {
 
 /// All metrics, for the encoder.
 #[derive(Debug)]
-struct Everything;
+struct AllMetrics;
 
-impl Collector for Everything {
+impl Collector for AllMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         ALL.iter().try_for_each(|metric| metric.encode(&mut encoder))
     }
@@ -191,7 +193,7 @@ impl Collector for Everything {
 #[must_use]
 pub fn text() -> String {
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(Everything));
+    registry.register_collector(Box::new(AllMetrics));
     let mut text = String::new();
     // Writing to a string does not fail.
     let _ = text::encode(&mut text, &registry);
@@ -202,12 +204,12 @@ pub fn text() -> String {
 #[must_use]
 pub fn table() -> String {
     let mut table = format!(
-        "# Metrics\n\n{}\n{}\n\n{}\n{}\n\n| name | kind | labels | what it is |\n\
+        "# Metrics\n\n{}\n{}\n\n{}\n{}\n\n| name | kind | labels | description |\n\
          |---|---|---|---|\n",
-        "What `/metrics` has, on `--metrics-addr` and on the API's socket. Written by",
-        "`meshd metrics`; what is not known on a node (raft, on workers) is not there.",
+        "`/metrics` serves these on `--metrics-addr` and on the API socket. A node omits metrics",
+        "that do not apply to it, such as raft on a worker. `meshd metrics` generates this page.",
         "Names that begin with `engine_` or `swarm_` are Docker's, and mean the same here. The",
-        "dashboard for Grafana is [grafana/mesh.json](grafana/mesh.json).",
+        "Grafana dashboard is [grafana/mesh.json](grafana/mesh.json).",
     );
     for Metric { name, kind, labels, help, .. } in ALL {
         let kind = format!("{kind:?}").to_lowercase();
@@ -221,8 +223,8 @@ pub fn table() -> String {
 mod tests {
     use super::*;
 
-    static COUNTED: Metric = Metric::new("a_total", Kind::Counter, &["why"], "A");
-    static TIMED: Metric = Metric::new("b_seconds", Kind::Histogram, &[], "B");
+    static COUNTER: Metric = Metric::new("a_total", Kind::Counter, &["why"], "A");
+    static HISTOGRAM: Metric = Metric::new("b_seconds", Kind::Histogram, &[], "B");
 
     fn encoded(metric: &'static Metric) -> String {
         #[derive(Debug)]
@@ -241,26 +243,26 @@ mod tests {
 
     #[test]
     fn counters_are_encoded_and_their_series_are_bounded() {
-        COUNTED.count(&["x"]);
-        COUNTED.count(&["x"]);
-        COUNTED.count(&["a \"quoted\" word"]);
-        let text = encoded(&COUNTED);
+        COUNTER.count(&["x"]);
+        COUNTER.count(&["x"]);
+        COUNTER.count(&["a \"quoted\" word"]);
+        let text = encoded(&COUNTER);
         assert!(text.starts_with("# HELP a A\n# TYPE a counter\n"), "{text}");
         assert!(text.contains("a_total{why=\"x\"} 2.0\n"), "{text}");
         assert!(text.contains("a_total{why=\"a \\\"quoted\\\" word\"} 1.0\n"), "{text}");
         for series in 0..2 * SERIES_MAX {
-            COUNTED.count(&[&series.to_string()]);
+            COUNTER.count(&[&series.to_string()]);
         }
-        assert_eq!(encoded(&COUNTED).lines().count(), SERIES_MAX + 3, "bounded");
+        assert_eq!(encoded(&COUNTER).lines().count(), SERIES_MAX + 3, "bounded");
     }
 
     #[test]
     fn histogram_buckets_are_cumulative() {
-        let text = encoded(&TIMED);
-        assert!(text.contains("b_seconds_count 0\n"), "nothing yet, and yet there: {text}");
-        TIMED.observe(&[], Duration::from_millis(2));
-        TIMED.observe(&[], Duration::from_secs(60));
-        let text = encoded(&TIMED);
+        let text = encoded(&HISTOGRAM);
+        assert!(text.contains("b_seconds_count 0\n"), "an empty histogram is exported: {text}");
+        HISTOGRAM.observe(&[], Duration::from_millis(2));
+        HISTOGRAM.observe(&[], Duration::from_secs(60));
+        let text = encoded(&HISTOGRAM);
         for line in [
             "b_seconds_count 2\n",
             "b_seconds_bucket{le=\"0.001\"} 0\n",
@@ -273,17 +275,20 @@ mod tests {
     }
 
     #[test]
-    fn names_are_valid_and_of_one_kind() {
+    fn names_are_valid_unique_and_match_their_kind() {
         let mut names = std::collections::BTreeSet::new();
         for metric in ALL {
-            let word = |text: &str| {
+            let is_identifier = |text: &str| {
                 text.starts_with(|c: char| c.is_ascii_lowercase())
                     && text
                         .chars()
                         .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
             };
-            assert!(word(metric.name) && metric.labels.iter().all(|label| word(label)));
-            assert!(names.insert(metric.name), "{} is there twice", metric.name);
+            assert!(
+                is_identifier(metric.name)
+                    && metric.labels.iter().all(|label| is_identifier(label))
+            );
+            assert!(names.insert(metric.name), "{} is listed twice", metric.name);
             assert_eq!(
                 metric.kind == Kind::Counter,
                 // Swarm has gauges whose names end in `_total`.
@@ -298,11 +303,11 @@ mod tests {
     #[test]
     fn the_list_is_committed() {
         let committed = include_str!("../../../../dist/metrics.md");
-        assert_eq!(committed, table(), "write it anew: meshd metrics > dist/metrics.md");
+        assert_eq!(committed, table(), "regenerate it: meshd metrics > dist/metrics.md");
     }
 
     /// Splits an expression into words that could be names of metrics or labels.
-    fn words(expression: &str) -> impl Iterator<Item = &str> {
+    fn identifiers(expression: &str) -> impl Iterator<Item = &str> {
         expression.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_'))
     }
 
@@ -311,13 +316,13 @@ mod tests {
         let text = include_str!("../../../../dist/grafana/mesh.json");
         let dashboard: serde_json::Value = serde_json::from_str(text).unwrap();
         let find = |word: &str| {
-            let of = |end: &&str| word.strip_suffix(end);
-            let plain = ["_bucket", "_sum", "_count"].iter().find_map(of);
-            let is = |metric: &&&Metric| match metric.kind {
-                Kind::Histogram => Some(metric.name) == plain,
+            let strip = |end: &&str| word.strip_suffix(end);
+            let base_name = ["_bucket", "_sum", "_count"].iter().find_map(strip);
+            let is_match = |metric: &&&Metric| match metric.kind {
+                Kind::Histogram => Some(metric.name) == base_name,
                 Kind::Counter | Kind::Gauge => metric.name == word,
             };
-            ALL.iter().find(is).copied()
+            ALL.iter().find(is_match).copied()
         };
         let mut rows = Vec::new();
         for panel in dashboard["panels"].as_array().unwrap() {
@@ -328,20 +333,20 @@ mod tests {
             }
             for target in panel["targets"].as_array().unwrap() {
                 let expression = target["expr"].as_str().unwrap();
-                let ours = words(expression).filter(|word| {
+                let names = identifiers(expression).filter(|word| {
                     ["mesh_", "swarm_", "engine_", "process_"].iter().any(|p| word.starts_with(p))
                 });
-                let found: Vec<&Metric> = ours
+                let found: Vec<&Metric> = names
                     .map(|word| find(word).unwrap_or_else(|| panic!("{title}: no {word}")))
                     .collect();
-                assert!(!found.is_empty(), "{title} shows nothing of ours");
+                assert!(!found.is_empty(), "{title} uses no mesh metric");
                 let grouped = expression.split_once("by (").and_then(|(_, by)| by.split_once(')'));
                 for label in
-                    words(grouped.map_or("", |(labels, _)| labels)).filter(|w| !w.is_empty())
+                    identifiers(grouped.map_or("", |(labels, _)| labels)).filter(|w| !w.is_empty())
                 {
-                    let has = |metric: &&Metric| metric.labels.contains(&label);
+                    let has_label = |metric: &&Metric| metric.labels.contains(&label);
                     assert!(
-                        ["le", "instance"].contains(&label) || found.iter().any(has),
+                        ["le", "instance"].contains(&label) || found.iter().any(has_label),
                         "{title}: no label {label}"
                     );
                 }

@@ -10,7 +10,7 @@ use nix::{
 use super::list;
 
 /// Updates the process metrics. A value that cannot be read is skipped.
-pub fn look() {
+pub fn update() {
     // Parsing starts at field 3, the state, which follows the command name in parentheses.
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields: Vec<f64> = stat
