@@ -15,7 +15,7 @@ pub struct Audit {
     pub records: Vec<AuditRecord>,
     /// Whether older records match too.
     pub more: bool,
-    /// The node is no manager, so it shows only its own records.
+    /// The node is not a manager, so it shows only its own records.
     pub local_only: bool,
     /// The nodes whose records are missing.
     pub missing: Vec<UncountedNode>,

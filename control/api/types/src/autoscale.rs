@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AutoscaleStatus {
-    /// The fewest replicas.
+    /// The minimum number of replicas.
     pub min: u64,
-    /// The most replicas.
+    /// The maximum number of replicas.
     pub max: u64,
     /// Absent until the load has changed the number of replicas.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -21,9 +21,9 @@ pub struct AutoscaleStatus {
 pub struct AutoscaleDecision {
     /// The time, in RFC 3339.
     pub at: String,
-    /// The number before.
+    /// The number of replicas before the change.
     pub from: u64,
-    /// The number afterwards.
+    /// The number of replicas after the change.
     pub to: u64,
     /// The measured load and its target, for people to read.
     pub reason: String,

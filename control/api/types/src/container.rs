@@ -404,10 +404,10 @@ pub struct TaskStats {
     /// The CPU limit in CPUs, or 0 without a limit; `None` from a manager of release 1 or 2.
     pub cpu_limit: Option<f64>,
     /// The share of scheduler periods in which the task was paused at its CPU limit, in percent;
-    /// `None` without a limit, or if the task's node is of release 1 or 2.
+    /// `None` without a limit, or if the task's node runs release 1 or 2.
     pub throttled_percent: Option<f64>,
     /// How long the task has been paused since its start, summed over CPUs, in nanoseconds; `None`
-    /// like `ThrottledPercent`.
+    /// whenever `ThrottledPercent` is.
     pub throttled_time: Option<u64>,
     /// Memory usage in bytes, excluding reclaimable page cache.
     pub memory: u64,

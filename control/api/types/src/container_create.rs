@@ -24,10 +24,10 @@ pub struct ContainerCreate {
     pub open_stdin: bool,
     pub stdin_once: bool,
     pub env: Vec<String>,
-    #[serde(deserialize_with = "words")]
+    #[serde(deserialize_with = "string_or_list")]
     pub cmd: Option<Vec<String>>,
     /// `None` keeps the image's entry point, and `[""]` removes it.
-    #[serde(deserialize_with = "words")]
+    #[serde(deserialize_with = "string_or_list")]
     pub entrypoint: Option<Vec<String>>,
     pub healthcheck: Option<Healthcheck>,
     pub image: String,
@@ -193,15 +193,17 @@ pub struct ContainerUpdated {
 }
 
 /// Reads a list of strings. Docker also accepts a single string in its place.
-fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+fn string_or_list<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected a string or a list of strings")]
-    enum Words {
+    enum StringOrList {
         One(String),
         Many(Vec<String>),
     }
-    Ok(Option::<Words>::deserialize(deserializer)?.map(|words| match words {
-        Words::One(word) => vec![word],
-        Words::Many(words) => words,
+    Ok(Option::<StringOrList>::deserialize(deserializer)?.map(|value| match value {
+        StringOrList::One(item) => vec![item],
+        StringOrList::Many(items) => items,
     }))
 }

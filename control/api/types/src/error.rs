@@ -1,4 +1,4 @@
-//! The body of an error, and the causes that clients decide by.
+//! The body of an error, and the causes that clients can match on.
 
 use serde::{Deserialize, Serialize};
 
@@ -52,7 +52,7 @@ impl ErrorBody {
 /// Derives the causes that clients need from an error that has only a message.
 ///
 /// Decides by text: Docker and the releases up to level 2 send only a message. These are their
-/// fixed words, compared from the start so that no object's name can match.
+/// exact messages, compared from the start so that no object's name can match.
 pub(crate) fn legacy_cause(message: &str) -> Option<ErrorCause> {
     match message {
         "page not found" => Some(ErrorCause::UnknownRoute),

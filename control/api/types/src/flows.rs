@@ -50,7 +50,7 @@ pub struct FlowNode {
     pub watched: u64,
     /// How far back the node's counts in this answer go, in nanoseconds.
     pub covered: u64,
-    /// Connections that are in no flow, for lack of room.
+    /// The number of connections that are missing from the flows because a size limit was reached.
     pub unlisted: u64,
 }
 
@@ -64,11 +64,11 @@ pub struct Flow {
     pub destination: FlowPeer,
     /// `tcp`, `udp` or `sctp`.
     pub protocol: String,
-    /// The server's own port. Null stands for the ports for which a node had no room.
+    /// The server's own port. Null stands for all ports beyond a node's limit.
     pub port: Option<u16>,
     /// Attempts to connect, including the refused and the denied ones.
     pub connections: u64,
-    /// The attempts that met a closed port, or a service without a backend.
+    /// The attempts that reached a closed port, or a service without a backend.
     pub refused: u64,
     /// The attempts that rules dropped.
     pub denied: u64,
@@ -105,7 +105,7 @@ pub struct FlowPeer {
     /// What the peer is.
     pub kind: FlowPeerKind,
     /// The peer's name, or its address if it is outside. Empty for an unknown peer, and for the
-    /// outside addresses for which a node had no room.
+    /// outside addresses beyond a node's limit.
     pub name: String,
     /// The id of the service, attachment or node, unless it was removed.
     #[serde(rename = "ID", skip_serializing_if = "is_default")]
@@ -116,7 +116,7 @@ pub struct FlowPeer {
     /// Whether the service or attachment no longer exists.
     #[serde(skip_serializing_if = "is_default")]
     pub removed: bool,
-    /// The address by which the other end knows a node. The other end's own node has none.
+    /// For a node, its address as seen by the other end. Absent if the other end runs on that node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
 }

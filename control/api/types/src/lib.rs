@@ -19,9 +19,11 @@ mod balancing;
 mod container;
 mod container_create;
 mod container_spec;
+mod deprecated;
 mod doctor;
 mod error;
 mod events;
+mod exec;
 mod flows;
 mod image;
 mod job;
@@ -29,11 +31,12 @@ mod join_token;
 mod limits;
 mod network;
 mod node;
-mod own;
+mod paths;
 mod policy;
 mod rebalance;
 mod secret;
 mod service;
+mod status;
 mod swarm;
 mod system;
 mod task;
@@ -60,9 +63,11 @@ pub use container_spec::{
     AppArmorOptions, BindOptions, DriverConfig, Healthcheck, Mount, Privileges, SeccompOptions,
     TmpfsOptions, Ulimit, VolumeOptions,
 };
+pub use deprecated::*;
 pub use doctor::{Finding, Verdict};
 pub use error::{ErrorBody, ErrorCause};
 pub use events::{Actor, Event};
+pub use exec::{ExecRequest, Frame, FrameError, FrameKind};
 pub use flows::{
     Flow, FlowConnection, FlowEvent, FlowNode, FlowPeer, FlowPeerKind, FlowViolation, Flows,
     NoFlows,
@@ -84,10 +89,7 @@ pub use node::{
     BalancerInfo, EngineDescription, ManagerStatus, NatInfo, Node, NodeDescription, NodeSpec,
     NodeStatus, Platform, Resources, TlsInfo,
 };
-pub use own::{
-    Counter, EncryptionInfo, ExecRequest, Frame, FrameError, FrameKind, GossipKey, NetworkPath,
-    NetworkPaths, NodePaths, NodeStats, Status, StatusManager, StatusNode,
-};
+pub use paths::{EncryptionInfo, NetworkPath, NetworkPaths, NodePaths};
 pub use policy::{
     PolicyCheck, PolicyEnd, PolicyResult, PolicyRule, PolicySuggestion, SuggestedPolicy,
     WorkloadPolicy,
@@ -103,6 +105,7 @@ pub use service::{
     ServiceMode, ServiceSpec, ServiceStatus, SpreadOver, TaskTemplate, UpdateConfig, UpdateStatus,
     VirtualIp,
 };
+pub use status::{Counter, GossipKey, NodeStats, Status, StatusManager, StatusNode};
 pub use swarm::{
     CaConfig, ClusterSpec, Dispatcher, EncryptionConfig, ExternalCa, JoinTokens, Orchestration,
     RaftConfig, Swarm, SwarmInit, SwarmJoin, SwarmRestore, SwarmUnlock,

@@ -13,7 +13,7 @@ pub struct Rebalance {
     pub name: String,
     /// The moves, by slot.
     pub moves: Vec<TaskMove>,
-    /// Why the service's tasks cannot move, or why the last failed move has failed.
+    /// Why the service's tasks cannot move, or the error of the last failed move.
     pub error: String,
 }
 

@@ -1,0 +1,114 @@
+//! `/mesh/network-paths`: the encrypted paths between nodes.
+
+use serde::{Deserialize, Serialize};
+
+/// `GET /mesh/network-paths[?probe=true]`: the encrypted paths between all nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworkPaths {
+    /// All nodes of the cluster, by number.
+    pub nodes: Vec<NodePaths>,
+}
+
+/// One node's report of its encrypted paths.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NodePaths {
+    /// The node's id.
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    /// The node's name.
+    pub name: String,
+    /// Why the node sent no report; empty if it did.
+    pub error: String,
+    /// The node's encryption backend: `user`, `kernel` or `none`.
+    pub backend: String,
+    /// The IP address and UDP port at which the node receives encrypted packets; empty if it
+    /// receives none.
+    pub address: String,
+    /// The largest task packet that fits in the node's underlay MTU; 0 if unknown.
+    #[serde(rename = "MTU")]
+    pub mtu: u32,
+    /// The paths to the nodes with which this node shares an encrypted network.
+    pub paths: Vec<NetworkPath>,
+    /// Problems that the operator should check, such as firewalls that drop the tasks' packets.
+    pub advice: Vec<String>,
+}
+
+/// The encrypted path to one node.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworkPath {
+    /// The peer's node id.
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    /// The peer's name.
+    pub name: String,
+    /// `up`, `no keys` or `silent`.
+    pub state: String,
+    /// Why the path is not up.
+    pub reason: String,
+    /// The peer's encryption backend.
+    pub backend: String,
+    /// The cipher; empty without keys.
+    pub cipher: String,
+    /// The generation of the keys; `None` without keys.
+    pub epoch: Option<u64>,
+    /// The age of the keys, in seconds.
+    pub key_age: Option<u64>,
+    /// Packets sent.
+    pub sent_packets: u64,
+    /// Bytes sent.
+    pub sent_bytes: u64,
+    /// Packets received.
+    pub received_packets: u64,
+    /// Bytes received.
+    pub received_bytes: u64,
+    /// Packets dropped by the replay check: duplicates, or packets that arrived too late.
+    pub replay_drops: u64,
+    /// Packets dropped because they failed authentication: forged or damaged.
+    pub auth_drops: u64,
+    /// The path MTU: the largest task packet that passed; 0 if unknown.
+    #[serde(rename = "MTU")]
+    pub mtu: u32,
+    /// The largest packet size that was probed; 0 if unknown.
+    #[serde(rename = "ProbedMTU")]
+    pub probed_mtu: u32,
+    /// A probe's round-trip time in microseconds.
+    pub round_trip: Option<u64>,
+    /// `direct` or `relayed`; empty if the daemon predates relays.
+    pub route: String,
+    /// The name of the node that relays the packets; empty if there is none.
+    pub relay: String,
+    /// Packets of the peer that this node forwarded as a relay.
+    pub forwarded_packets: u64,
+    /// Bytes of those packets.
+    pub forwarded_bytes: u64,
+    /// `on` if single packets take the BPF path, or else why not, such as `off` or `relayed`; empty
+    /// if the daemon predates the BPF path.
+    #[serde(rename = "BPFPath")]
+    pub bpf_path: String,
+    /// How many of the sent packets took the BPF path.
+    #[serde(rename = "BPFSentPackets")]
+    pub bpf_sent_packets: u64,
+    /// How many of the received packets took the BPF path.
+    #[serde(rename = "BPFReceivedPackets")]
+    pub bpf_received_packets: u64,
+    /// The packet loss; `None` if the path is new or down, or its node runs release 1 or 2.
+    pub loss: Option<mesh_types::path::Loss>,
+}
+
+/// How a node encrypts: all its traffic in `GET /info`, one network in `GET /networks/{id}`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct EncryptionInfo {
+    /// The encryption backend of the node that served the request: `user`, `kernel` or `none`.
+    pub backend: String,
+    /// The ciphers in use with other nodes, or the cluster's setting while none is in use.
+    pub cipher: String,
+    /// The newest key generation in use; `None` while there are no keys.
+    pub epoch: Option<u64>,
+    /// The largest packet that a task may send; 0 if unknown.
+    #[serde(rename = "MTU")]
+    pub mtu: u32,
+}
