@@ -52,7 +52,7 @@ pub enum Error {
     #[error("no response within {0:?}")]
     Timeout(Duration),
     /// The connection closed before the response was complete.
-    #[error("it hung up")]
+    #[error("the daemon hung up")]
     Truncated,
     /// The response exceeds the client's limit.
     #[error("the response is longer than {0} bytes")]
@@ -84,7 +84,7 @@ impl Client<'_> {
             return Err(Error::TooLong(self.response_max));
         }
         // A daemon that refuses a request early responds and closes without reading the rest. So
-        // an error of the socket counts only if the response is incomplete.
+        // a socket error counts only if the response is incomplete.
         match (parse(&raw), received.err().or(sent.err())) {
             (Err(Error::Truncated), Some(error)) => Err(match error.kind() {
                 io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Error::Timeout(self.timeout),

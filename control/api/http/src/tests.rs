@@ -78,8 +78,8 @@ fn a_response_over_the_limit_is_an_error() {
 fn a_missing_daemon_differs_from_a_silent_daemon() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("sock");
-    let impatient = Client { timeout: Duration::from_millis(20), ..client(&socket) };
-    assert!(matches!(impatient.send("GET", "/", b""), Err(Error::Connect(_))));
+    let short_timeout = Client { timeout: Duration::from_millis(20), ..client(&socket) };
+    assert!(matches!(short_timeout.send("GET", "/", b""), Err(Error::Connect(_))));
     let _listener = UnixListener::bind(&socket).unwrap();
-    assert!(matches!(impatient.send("GET", "/", b""), Err(Error::Timeout(_))));
+    assert!(matches!(short_timeout.send("GET", "/", b""), Err(Error::Timeout(_))));
 }

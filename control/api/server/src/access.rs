@@ -28,8 +28,8 @@ use super::{
     ApiError, Shared, convert::service::raw_spec, read, request::typed, routes::Rule, volumes,
 };
 
-/// The other end of a connection, as its listener has established it. Every request has it among
-/// its extensions.
+/// The client of a connection, as authenticated by the listener. Every request carries it as an
+/// extension.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caller {
     /// A process on the node's own socket, which has full access.
@@ -60,14 +60,14 @@ impl<S: Send + Sync> FromRequestParts<S> for Access {
 }
 
 fn unknown_caller() -> ApiError {
-    let message = "the caller is no user of this cluster: ask an admin for a new certificate";
+    let message = "the caller is not a user of this cluster: ask an admin for a new certificate";
     ApiError::new(StatusCode::UNAUTHORIZED, message)
 }
 
 /// Removes the keys that the access checks never saw from a spec's JSON. An admin's client sends
 /// that JSON back with its next update, and may act on a key that this server ignores, such as
 /// `mounts` beside `Mounts`.
-fn keep_checked_json(spec: &mut ServiceSpec) -> Result<(), ApiError> {
+fn strip_unchecked_json(spec: &mut ServiceSpec) -> Result<(), ApiError> {
     let mut known: mesh_api::ServiceSpec = typed(raw_spec(spec))?;
     if !known.task_template.networks.is_empty() {
         known.networks.clear();
@@ -77,8 +77,8 @@ fn keep_checked_json(spec: &mut ServiceSpec) -> Result<(), ApiError> {
 }
 
 impl Access {
-    /// Looks up the caller's present rights.
-    pub(crate) fn of(node_api: &Shared, caller: Option<Caller>) -> Result<Self, ApiError> {
+    /// Looks up the caller's current rights.
+    pub(crate) fn for_caller(node_api: &Shared, caller: Option<Caller>) -> Result<Self, ApiError> {
         match caller.ok_or_else(unknown_caller)? {
             Caller::Local { .. } => Ok(Self::Local),
             Caller::Task(_) => Ok(Self::Task),
@@ -117,18 +117,19 @@ impl Access {
     }
 
     /// Whether the caller sees a secret or config.
-    pub(crate) fn sees(&self, payload: &Secret) -> bool {
-        self.is_admin() || self.user().is_some_and(|user| rules::may_use(user, payload))
+    pub(crate) fn sees(&self, secret: &Secret) -> bool {
+        self.is_admin() || self.user().is_some_and(|user| rules::may_use(user, secret))
     }
 
-    fn refusal(&self, why: impl Display) -> ApiError {
-        let who = match self {
+    fn refusal(&self, reason: impl Display) -> ApiError {
+        let caller = match self {
             Self::Local => "the local socket".to_owned(),
             Self::User(user) => format!("{} {}", user.rights.role, user.name),
             Self::Task => "a task's read-only socket".to_owned(),
         };
-        let message =
-            format!("permission denied for {who}: {why}. See /usr/share/doc/mesh/docs/roles.md");
+        let message = format!(
+            "permission denied for {caller}: {reason}. See /usr/share/doc/mesh/docs/roles.md"
+        );
         ApiError::new(StatusCode::FORBIDDEN, message)
     }
 
@@ -178,8 +179,8 @@ impl Access {
         self.check_own("service", &service.spec.name, &service.spec.labels)
     }
 
-    pub(crate) fn check_payload(&self, payload: &Secret) -> Result<(), ApiError> {
-        self.check_own(payload.kind.name(), &payload.spec.name, &payload.spec.labels)
+    pub(crate) fn check_secret(&self, secret: &Secret) -> Result<(), ApiError> {
+        self.check_own(secret.kind.name(), &secret.spec.name, &secret.spec.labels)
     }
 
     pub(crate) fn check_task(&self, store: &Store, task: &Task) -> Result<(), ApiError> {
@@ -202,7 +203,7 @@ impl Access {
     ) -> Result<Outcome, ApiError> {
         // The user's rights may have changed during a slow upload or a wait, so read them again.
         let access = match self.user() {
-            Some(user) => Self::of(node_api, Some(Caller::User(user.id)))?,
+            Some(user) => Self::for_caller(node_api, Some(Caller::User(user.id)))?,
             None => self.clone(),
         };
         if !access.is_admin() {
@@ -212,7 +213,7 @@ impl Access {
                 &mut command
                 && let Some(user) = access.user()
             {
-                keep_checked_json(spec)?;
+                strip_unchecked_json(spec)?;
                 let before = read(node_api, |store| Some(store.services.get(id)?.spec.clone()))?;
                 rules::volumes::restrict(user, spec, before.as_ref());
             }
@@ -232,13 +233,14 @@ impl Access {
         let Claim { stack, volumes } = claim;
         for name in &volumes {
             let nodes = volumes::locate(node_api, name).await?;
-            let fact = match (nodes.found.first(), nodes.unknown.first()) {
+            let conflict = match (nodes.found.first(), nodes.unknown.first()) {
                 (Some(node), _) => format!("already exists on node {node}"),
-                (None, Some(node)) => format!("may exist on node {node}, which gives no answer"),
+                (None, Some(node)) => format!("may exist on node {node}, which does not respond"),
                 (None, None) => continue,
             };
             return Err(self.refusal(format!(
-                "volume {} {fact}, so it may hold someone else's data: ask an admin to allow it",
+                "volume {} {conflict}, so it may hold someone else's data: ask an admin to allow \
+                 it",
                 quoted(name)
             )));
         }

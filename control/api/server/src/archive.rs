@@ -25,7 +25,7 @@ pub(crate) fn download(
     tokio::task::spawn_blocking(move || {
         if let Err(error) = write(BufWriter::with_capacity(CHUNK, ChunkWriter(sender.clone()))) {
             if !sender.is_closed() {
-                tracing::warn!(%error, "cannot write an archive to its end");
+                tracing::warn!(%error, "cannot finish writing an archive");
             }
             // The client must see a broken connection, not a truncated archive.
             let _ = sender.blocking_send(Err(error));
@@ -40,19 +40,19 @@ pub(crate) async fn upload<F: Future>(
     request: Request,
     read: impl FnOnce(Upload) -> F,
 ) -> F::Output {
-    let (sender, pieces) = mpsc::channel(BUFFERED_MAX);
+    let (sender, chunks) = mpsc::channel(BUFFERED_MAX);
     let feed = feed(request.into_body().into_data_stream(), sender);
-    tokio::join!(feed, read(Upload { pieces, piece: Bytes::new() })).1
+    tokio::join!(feed, read(Upload { chunks, chunk: Bytes::new() })).1
 }
 
 /// A writer that sends each chunk to a channel.
 pub(crate) struct ChunkWriter(mpsc::Sender<io::Result<Bytes>>);
 
 impl Write for ChunkWriter {
-    fn write(&mut self, piece: &[u8]) -> io::Result<usize> {
-        let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(piece)));
+    fn write(&mut self, chunk: &[u8]) -> io::Result<usize> {
+        let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(chunk)));
         sent.map_err(|_| io::ErrorKind::BrokenPipe)?;
-        Ok(piece.len())
+        Ok(chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -63,9 +63,9 @@ impl Write for ChunkWriter {
 /// Forwards a body, and drains the rest if the receiver stops. Otherwise the client would see a
 /// broken connection instead of the response.
 async fn feed(mut body: BodyDataStream, sender: mpsc::Sender<io::Result<Bytes>>) {
-    while let Some(piece) = body.next().await {
-        let broken = piece.is_err();
-        let _ = sender.send(piece.map_err(io::Error::other)).await;
+    while let Some(chunk) = body.next().await {
+        let broken = chunk.is_err();
+        let _ = sender.send(chunk.map_err(io::Error::other)).await;
         if broken {
             return;
         }
@@ -74,20 +74,20 @@ async fn feed(mut body: BodyDataStream, sender: mpsc::Sender<io::Result<Bytes>>)
 
 /// A blocking reader of a request's body.
 pub(crate) struct Upload {
-    pieces: mpsc::Receiver<io::Result<Bytes>>,
-    piece: Bytes,
+    chunks: mpsc::Receiver<io::Result<Bytes>>,
+    chunk: Bytes,
 }
 
 impl Read for Upload {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.piece.is_empty() {
-            match self.pieces.blocking_recv() {
-                Some(piece) => self.piece = piece?,
+        while self.chunk.is_empty() {
+            match self.chunks.blocking_recv() {
+                Some(chunk) => self.chunk = chunk?,
                 None => return Ok(0),
             }
         }
-        let most = buffer.len().min(self.piece.len());
-        self.piece.copy_to_slice(&mut buffer[..most]);
-        Ok(most)
+        let count = buffer.len().min(self.chunk.len());
+        self.chunk.copy_to_slice(&mut buffer[..count]);
+        Ok(count)
     }
 }

@@ -23,7 +23,7 @@ pub trait Attachments: Send + Sync {
     /// behind.
     async fn attach(self: Arc<Self>, request: Attach) -> Result<Attached, ApiError>;
 
-    /// Removes an interface, even if no manager is reachable. A missing interface is no error.
+    /// Removes an interface, even if no manager is reachable. A missing interface is not an error.
     ///
     /// # Errors
     /// After an error the interface is still attached.
@@ -47,7 +47,7 @@ pub trait Attachments: Send + Sync {
 }
 
 /// Returns `None` if the node is in no cluster, and so has no attachments.
-fn if_any(node_api: &Shared) -> Result<Option<Arc<dyn Attachments>>, ApiError> {
+fn attachments_if_member(node_api: &Shared) -> Result<Option<Arc<dyn Attachments>>, ApiError> {
     match node_api.local().swarm {
         SwarmState::Inactive => Ok(None),
         _ => node_api.attachments().map(Some),
@@ -61,13 +61,13 @@ pub(super) async fn attach(
 ) -> Result<Json<Attached>, ApiError> {
     let request: Attach = body.parse()?;
     let AttachmentKey { network, container, interface } = &request.key;
-    for (what, text, good) in [
-        ("name of a network", network, AttachmentKey::is_name(network)),
-        ("id of a container", container, AttachmentKey::is_name(container)),
-        ("name of an interface", interface, AttachmentKey::is_interface(interface)),
+    for (field, text, is_valid) in [
+        ("network name", network, AttachmentKey::is_name(network)),
+        ("container id", container, AttachmentKey::is_name(container)),
+        ("interface name", interface, AttachmentKey::is_interface(interface)),
     ] {
-        if !good {
-            return Err(ApiError::bad_request(format!("`{text}` is no {what}")));
+        if !is_valid {
+            return Err(ApiError::bad_request(format!("`{text}` is not a valid {field}")));
         }
     }
     node_api.attachments()?.attach(request).await.map(Json)
@@ -79,7 +79,7 @@ pub(super) async fn detach(
     body: Body,
 ) -> Result<StatusCode, ApiError> {
     let key = body.parse()?;
-    if let Some(attachments) = if_any(&node_api)? {
+    if let Some(attachments) = attachments_if_member(&node_api)? {
         attachments.detach(key).await?;
     }
     Ok(StatusCode::NO_CONTENT)
@@ -106,5 +106,7 @@ pub(super) async fn ready(
 
 /// `GET /mesh/attachments`.
 pub(super) async fn list(State(node_api): State<Shared>) -> Result<Json<Vec<Attached>>, ApiError> {
-    Ok(Json(if_any(&node_api)?.map(|attachments| attachments.list()).unwrap_or_default()))
+    Ok(Json(
+        attachments_if_member(&node_api)?.map(|attachments| attachments.list()).unwrap_or_default(),
+    ))
 }

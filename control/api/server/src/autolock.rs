@@ -9,7 +9,7 @@ use super::{ApiError, Shared, node_api::SwarmState, read, request::Body};
 
 const PREFIX: &str = "SWMKEY-1-";
 
-fn show(key: UnlockKey) -> String {
+fn format_key(key: UnlockKey) -> String {
     format!("{PREFIX}{}", STANDARD_NO_PAD.encode(key.0))
 }
 
@@ -31,31 +31,31 @@ pub(super) fn next(
             "cannot rotate because autolock is not turned on: use `swarm update --autolock`",
         ));
     }
-    let fresh = || {
+    let generate = || {
         let mut key = [0; 32];
         for half in key.chunks_mut(16) {
             half.copy_from_slice(&node_api.fresh_id().to_be_bytes());
         }
         UnlockKey(key)
     };
-    Ok(on.then(|| current.filter(|_| !rotate).unwrap_or_else(fresh)))
+    Ok(on.then(|| current.filter(|_| !rotate).unwrap_or_else(generate)))
 }
 
 /// `GET /swarm/unlockkey`.
 pub(super) async fn key(State(node_api): State<Shared>) -> Result<Json<SwarmUnlock>, ApiError> {
     let key = read(&node_api, |store| store.cluster.as_ref()?.unlock_key)?;
-    Ok(Json(SwarmUnlock { unlock_key: key.map(show).unwrap_or_default() }))
+    Ok(Json(SwarmUnlock { unlock_key: key.map(format_key).unwrap_or_default() }))
 }
 
 /// `POST /swarm/unlock`.
 pub(super) async fn unlock(State(node_api): State<Shared>, body: Body) -> Result<(), ApiError> {
-    let sent: SwarmUnlock = body.parse()?;
+    let input: SwarmUnlock = body.parse()?;
     if !matches!(node_api.local().swarm, SwarmState::Locked) {
         // Like Docker, report first that the node is not a manager.
         node_api.recall(&mut |_| {})?;
         return Err(ApiError::not_locked());
     }
-    node_api.unlock(parse(&sent.unlock_key)?).await
+    node_api.unlock(parse(&input.unlock_key)?).await
 }
 
 #[cfg(test)]
@@ -63,9 +63,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_read_as_it_is_shown_and_pasted() {
+    fn a_pasted_key_round_trips() {
         let key = UnlockKey([0xfb; 32]);
-        let text = show(key);
+        let text = format_key(key);
         assert_eq!(parse(&format!(" {text}\r\n")), Ok(key));
         for bad in ["", PREFIX, &text[1..], &text[..text.len() - 3], &format!("{text}AAAA")] {
             assert_eq!(parse(bad), Err(ApiError::invalid_unlock_key()), "{bad}");

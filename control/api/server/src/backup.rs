@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// `GET /mesh/swarm/backup`. A manager that cannot catch up returns its own copy of the store and
 /// marks it as stale: that copy may be all that is left of the cluster.
-pub(super) async fn make(State(node_api): State<Shared>) -> Result<impl IntoResponse, ApiError> {
+pub(super) async fn create(State(node_api): State<Shared>) -> Result<impl IntoResponse, ApiError> {
     let stale = node_api.catch_up().await.is_err().then_some([(BACKUP_STALE, "true")]);
     Ok((stale, node_api.backup().await?))
 }
@@ -33,22 +33,22 @@ pub(super) async fn restore(
     let Ok(Ok(body)) = timeout(TIMEOUT, to_bytes(body, LINE_BYTES_MAX + BACKUP_BYTES_MAX)).await
     else {
         return Err(ApiError::bad_request(format!(
-            "a backup must have at most {BACKUP_BYTES_MAX} bytes and arrive within {TIMEOUT:?}"
+            "a backup must be at most {BACKUP_BYTES_MAX} bytes and arrive within {TIMEOUT:?}"
         )));
     };
     let end = body.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n');
     let end = end.ok_or_else(|| ApiError::bad_request("expected a line of JSON, then a backup"))?;
-    let sent: SwarmRestore = serde_json::from_slice(&body[..end])
+    let input: SwarmRestore = serde_json::from_slice(&body[..end])
         .map_err(|error| ApiError::bad_request(format!("invalid JSON: {error}")))?;
-    let key = Some(sent.unlock_key.as_str()).filter(|key| !key.is_empty());
+    let key = Some(input.unlock_key.as_str()).filter(|key| !key.is_empty());
     let request = RestoreRequest {
         addresses: cluster::addresses(
-            &sent.listen_addr,
-            &sent.advertise_addr,
-            &sent.data_path_addr,
+            &input.listen_addr,
+            &input.advertise_addr,
+            &input.data_path_addr,
         )?,
-        availability: cluster::availability(&sent.availability)?,
-        availability_given: !sent.availability.is_empty(),
+        availability: cluster::availability(&input.availability)?,
+        availability_given: !input.availability.is_empty(),
         unlock_key: key.map(autolock::parse).transpose()?,
         backup: body.slice(end + 1..).to_vec().into(),
     };

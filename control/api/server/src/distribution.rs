@@ -37,11 +37,11 @@ pub(super) async fn inspect(
         .platforms
         .iter()
         .map(|platform| {
-            let mut shown = json!({"architecture": platform.architecture, "os": platform.os});
+            let mut view = json!({"architecture": platform.architecture, "os": platform.os});
             if let Some(variant) = &platform.variant {
-                shown["variant"] = json!(variant);
+                view["variant"] = json!(variant);
             }
-            shown
+            view
         })
         .collect();
     Ok(Json(json!({

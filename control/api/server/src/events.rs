@@ -65,7 +65,7 @@ const FILTERS: [&str; 15] = [
 ];
 
 /// What a client asked for.
-struct Wanted {
+struct Selection {
     filters: Filters,
     since_ns: Option<i64>,
     until_ns: Option<i64>,
@@ -85,8 +85,8 @@ pub(super) async fn stream(
             ApiError::bad_request(message)
         }),
     };
-    let wanted = Wanted { filters, since_ns: time("since")?, until_ns: time("until")? };
-    if let (Some(since), Some(until)) = (wanted.since_ns, wanted.until_ns)
+    let selection = Selection { filters, since_ns: time("since")?, until_ns: time("until")? };
+    if let (Some(since), Some(until)) = (selection.since_ns, selection.until_ns)
         && since > until
     {
         return Err(ApiError::bad_request("`since` time cannot be after `until` time"));
@@ -95,95 +95,102 @@ pub(super) async fn stream(
     let (feed, local) = (node_api.events().ok(), node_api.local_events());
     let (sender, receiver) = mpsc::channel(8);
     // As in Docker, either time bound includes past events.
-    let past = wanted.since_ns.is_some() || wanted.until_ns.is_some();
+    let with_history = selection.since_ns.is_some() || selection.until_ns.is_some();
     // The stream begins before the response, so a client misses no event of its next request.
-    let place = feed
-        .as_ref()
-        .map_or(0, |feed| feed.look(|log| if past { log.oldest() } else { log.next() }));
-    let local_place = if past { local.oldest() } else { *local.watch().borrow() };
+    let position = feed.as_ref().map_or(0, |feed| {
+        feed.with_log(|log| if with_history { log.oldest() } else { log.next() })
+    });
+    let local_position = if with_history { local.oldest() } else { *local.watch().borrow() };
     tokio::spawn(async move {
         // An error only means that the client disconnected.
-        let _ = follow((feed, place), (&local, local_place), &wanted, &access, &sender).await;
+        let _ =
+            follow((feed, position), (&local, local_position), &selection, &access, &sender).await;
     });
     let body = Body::from_stream(ReceiverStream::new(receiver).map(Ok::<_, Infallible>));
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
 }
 
 /// The client disconnected.
-struct Gone;
+struct Disconnected;
 
 async fn follow(
-    (mut feed, mut place): (Option<Feed>, u64),
-    (local, mut local_place): (&LocalEvents, u64),
-    wanted: &Wanted,
+    (mut feed, mut position): (Option<Feed>, u64),
+    (local, mut local_position): (&LocalEvents, u64),
+    selection: &Selection,
     access: &Access,
     sender: &mpsc::Sender<Bytes>,
-) -> Result<(), Gone> {
+) -> Result<(), Disconnected> {
     let send = async |event: &api::Event| {
         let mut line = serde_json::to_vec(event).unwrap_or_default();
         line.push(b'\n');
-        sender.send(line.into()).await.map_err(|_| Gone)
+        sender.send(line.into()).await.map_err(|_| Disconnected)
     };
     let mut local_next = local.watch();
     loop {
-        let events = feed.as_ref().map_or(Ok(Vec::new()), |feed| feed.look(|log| log.from(place)));
-        let (mut events, mut here) = match (events, local.from(local_place)) {
-            (Ok(events), Ok(here)) => (events, here),
-            (Err(Forgotten(count)), _) | (_, Err(count)) => return send(&lost(count)).await,
+        let events =
+            feed.as_ref().map_or(Ok(Vec::new()), |feed| feed.with_log(|log| log.from(position)));
+        let (mut events, mut local_events) = match (events, local.since(local_position)) {
+            (Ok(events), Ok(local_events)) => (events, local_events),
+            (Err(Forgotten(count)), _) | (_, Err(count)) => return send(&lost_event(count)).await,
         };
-        place += events.len() as u64;
-        local_place += here.len() as u64;
+        position += events.len() as u64;
+        local_position += local_events.len() as u64;
         if !access.is_admin() {
             // Hide the node's own events: they describe its containers, and quote `exec` commands.
-            here.clear();
+            local_events.clear();
             events = events.iter().filter_map(|it| redact::event(it)).map(Arc::new).collect();
         }
-        let events = events.iter().filter(|event| wanted.has(event)).map(|event| shown(event));
-        let here = here.iter().filter(|event| wanted.has_local(event)).map(|e| (**e).clone());
-        let mut all: Vec<api::Event> = events.chain(here).collect();
+        let events =
+            events.iter().filter(|event| selection.matches(event)).map(|event| to_api(event));
+        let local_events = local_events
+            .iter()
+            .filter(|event| selection.matches_local(event))
+            .map(|e| (**e).clone());
+        let mut all: Vec<api::Event> = events.chain(local_events).collect();
         all.sort_by_key(|event| event.time_nano);
         for event in &all {
             send(event).await?;
         }
         let now_ns = i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
-        let left = wanted.until_ns.map(|until| until.saturating_sub(now_ns));
-        let left = left.map(|left| Duration::from_nanos(u64::try_from(left).unwrap_or(0)));
-        if left == Some(Duration::ZERO) {
+        let remaining = selection.until_ns.map(|until| until.saturating_sub(now_ns));
+        let remaining =
+            remaining.map(|remaining| Duration::from_nanos(u64::try_from(remaining).unwrap_or(0)));
+        if remaining == Some(Duration::ZERO) {
             return Ok(());
         }
-        let over = async {
-            match left {
-                Some(left) => tokio::time::sleep(left).await,
+        let deadline = async {
+            match remaining {
+                Some(remaining) => tokio::time::sleep(remaining).await,
                 None => std::future::pending().await,
             }
         };
         let cluster_changed = async {
             match &mut feed {
-                Some(feed) => feed.next.wait_for(|next| *next > place).await.is_ok(),
+                Some(feed) => feed.next.wait_for(|next| *next > position).await.is_ok(),
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             // The feed closes when this node stops being a manager.
-            more = cluster_changed => if !more { return Ok(()) },
-            more = local_next.wait_for(|next| *next > local_place) => {
-                if more.is_err() {
+            is_open = cluster_changed => if !is_open { return Ok(()) },
+            is_open = local_next.wait_for(|next| *next > local_position) => {
+                if is_open.is_err() {
                     return Ok(());
                 }
             }
-            () = over => {}
-            () = sender.closed() => return Err(Gone),
+            () = deadline => {}
+            () = sender.closed() => return Err(Disconnected),
         }
     }
 }
 
 impl Feed {
-    fn look<T>(&self, look: impl FnOnce(&EventLog) -> T) -> T {
-        look(&self.log.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with_log<T>(&self, read: impl FnOnce(&EventLog) -> T) -> T {
+        read(&self.log.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-impl Wanted {
+impl Selection {
     fn in_time(&self, at_ns: i64) -> bool {
         self.since_ns.is_none_or(|since| at_ns >= since)
             && self.until_ns.is_none_or(|until| at_ns <= until)
@@ -192,7 +199,7 @@ impl Wanted {
     /// Whether a local event passes the filters. As in Docker, an object filter matches any id or
     /// name with that prefix, whatever the kind of object: `service=web` also matches the
     /// containers of `web`.
-    fn has_local(&self, event: &api::Event) -> bool {
+    fn matches_local(&self, event: &api::Event) -> bool {
         const OBJECTS: [&str; 9] = [
             "config",
             "container",
@@ -206,14 +213,15 @@ impl Wanted {
         ];
         let attributes = &event.actor.attributes;
         let name = attributes.get("name").map_or("", String::as_str);
-        let is = |wanted: &str| event.actor.id.starts_with(wanted) || name.starts_with(wanted);
+        let is_prefix =
+            |wanted: &str| event.actor.id.starts_with(wanted) || name.starts_with(wanted);
         // In exec events, the command follows the colon.
         let action = event.action.split(':').next().unwrap_or_default();
         let image = |wanted: &str| {
-            let of_image = event.kind == "image";
-            let name = attributes.get(if of_image { "name" } else { "image" });
+            let is_image = event.kind == "image";
+            let name = attributes.get(if is_image { "name" } else { "image" });
             forms(name.map_or("", String::as_str)).contains(&wanted)
-                || of_image && forms(&event.actor.id).contains(&wanted)
+                || is_image && forms(&event.actor.id).contains(&wanted)
         };
         self.in_time(event.time_nano)
             && self.filters.any("type", |wanted| wanted == event.kind)
@@ -221,28 +229,28 @@ impl Wanted {
             && self.filters.any("scope", |wanted| wanted == "local")
             && self.filters.labels("label", attributes)
             && self.filters.any("image", image)
-            && OBJECTS.iter().all(|key| self.filters.any(key, is))
+            && OBJECTS.iter().all(|key| self.filters.any(key, is_prefix))
             && self.filters.values("task").is_none()
     }
 
-    fn has(&self, event: &Event) -> bool {
+    fn matches(&self, event: &Event) -> bool {
         let at_ns = nanos(event.at_ms);
         let name = event.attributes.get("name").map_or("", String::as_str);
         // As in Docker, match a prefix of the id or name. An object filter excludes other kinds of
         // events, except task and warning events that name the object.
-        let is = |wanted: &str| event.id.starts_with(wanted) || name.starts_with(wanted);
-        let about = |key: &str, kind: EventKind| {
+        let is_prefix = |wanted: &str| event.id.starts_with(wanted) || name.starts_with(wanted);
+        let matches_object = |key: &str, kind: EventKind| {
             self.filters.any(key, |wanted| {
-                let names_it = || {
+                let mentions_object = || {
                     let mut named =
-                        event.attributes.get(key).into_iter().flat_map(|of| of.split(','));
+                        event.attributes.get(key).into_iter().flat_map(|names| names.split(','));
                     matches!(event.kind, EventKind::Task | EventKind::Warning)
-                        && named.any(|of| of.starts_with(wanted))
+                        && named.any(|names| names.starts_with(wanted))
                 };
-                (event.kind == kind && is(wanted)) || names_it()
+                (event.kind == kind && is_prefix(wanted)) || mentions_object()
             })
         };
-        let elsewhere = ["container", "daemon", "image", "plugin", "volume"];
+        let local_kinds = ["container", "daemon", "image", "plugin", "volume"];
         let kind = event.kind.name();
         // Docker has no task events, so a client must ask for them explicitly.
         let task_wanted = || {
@@ -257,13 +265,13 @@ impl Wanted {
             && self.filters.any("event", |wanted| wanted == event.action.name())
             && self.filters.any("scope", |wanted| wanted == "swarm")
             && self.filters.labels("label", &event.attributes)
-            && about("service", EventKind::Service)
-            && about("node", EventKind::Node)
-            && about("network", EventKind::Network)
-            && about("task", EventKind::Task)
-            && about("secret", EventKind::Secret)
-            && about("config", EventKind::Config)
-            && elsewhere.iter().all(|key| self.filters.values(key).is_none())
+            && matches_object("service", EventKind::Service)
+            && matches_object("node", EventKind::Node)
+            && matches_object("network", EventKind::Network)
+            && matches_object("task", EventKind::Task)
+            && matches_object("secret", EventKind::Secret)
+            && matches_object("config", EventKind::Config)
+            && local_kinds.iter().all(|key| self.filters.values(key).is_none())
     }
 }
 
@@ -271,7 +279,7 @@ fn nanos(ms: u64) -> i64 {
     i64::try_from(ms).unwrap_or(i64::MAX).saturating_mul(1_000_000)
 }
 
-fn shown(event: &Event) -> api::Event {
+fn to_api(event: &Event) -> api::Event {
     let time_nano = nanos(event.at_ms);
     api::Event {
         kind: event.kind.name().into(),
@@ -285,15 +293,15 @@ fn shown(event: &Event) -> api::Event {
 }
 
 /// The last event that a client gets if it read too slowly.
-fn lost(count: u64) -> api::Event {
+fn lost_event(count: u64) -> api::Event {
     let now = Timestamp::now();
-    let why = format!("{count} events were discarded before they were read: begin again");
+    let reason = format!("{count} events were discarded before they were read: subscribe again");
     api::Event {
         kind: "daemon".into(),
         action: "lost".into(),
         actor: api::Actor {
             id: String::new(),
-            attributes: api::Map::from([("error".to_owned(), why)]),
+            attributes: api::Map::from([("error".to_owned(), reason)]),
         },
         scope: "local".into(),
         time: now.as_second(),
@@ -318,11 +326,11 @@ mod tests {
 
     fn passes(filters: &str, event: &Event) -> bool {
         let filters = Filters::parse(filters, &FILTERS).unwrap();
-        Wanted { filters, since_ns: None, until_ns: None }.has(event)
+        Selection { filters, since_ns: None, until_ns: None }.matches(event)
     }
 
     #[test]
-    fn filters_are_dockers_and_tasks_are_asked_for() {
+    fn filters_match_as_in_docker_and_task_events_are_opt_in() {
         let (service, node) = (event(EventKind::Service, "web"), event(EventKind::Node, "web"));
         let task = event(EventKind::Task, "web.1.abc");
         let cases = [
@@ -347,15 +355,15 @@ mod tests {
     }
 
     #[test]
-    fn containers_are_found_by_what_docker_asks_for() {
+    fn local_events_match_dockers_filters() {
         let local = LocalEvents::default();
-        let about = [("name", "web.1.x"), ("image", "nginx:1@sha256:00"), ("tier", "front")];
-        let about = about.map(|(key, value)| (key.to_owned(), value.to_owned()));
-        local.tell("container", "exec_start: sh -c x", "abc".into(), about.into());
-        let event = &local.from(0).unwrap()[0];
+        let attributes = [("name", "web.1.x"), ("image", "nginx:1@sha256:00"), ("tier", "front")];
+        let attributes = attributes.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        local.record("container", "exec_start: sh -c x", "abc".into(), attributes.into());
+        let event = &local.since(0).unwrap()[0];
         let passes = |filters: &str| {
             let filters = Filters::parse(filters, &FILTERS).unwrap();
-            Wanted { filters, since_ns: None, until_ns: None }.has_local(event)
+            Selection { filters, since_ns: None, until_ns: None }.matches_local(event)
         };
         for filters in [
             "",
@@ -372,27 +380,27 @@ mod tests {
     }
 
     #[test]
-    fn times_bound_what_is_shown() {
-        let at = |since_ns, until_ns| {
-            let wanted = Wanted { filters: Filters::default(), since_ns, until_ns };
-            wanted.has(&event(EventKind::Service, "web"))
+    fn since_and_until_bound_the_events() {
+        let within = |since_ns, until_ns| {
+            let wanted = Selection { filters: Filters::default(), since_ns, until_ns };
+            wanted.matches(&event(EventKind::Service, "web"))
         };
         let second = 1_000_000_000;
-        assert!(at(Some(5 * second), Some(5 * second)) && at(None, None));
-        assert!(!at(Some(6 * second), None) && !at(None, Some(4 * second)));
-        assert_eq!(shown(&event(EventKind::Node, "n")).time, 5);
+        assert!(within(Some(5 * second), Some(5 * second)) && within(None, None));
+        assert!(!within(Some(6 * second), None) && !within(None, Some(4 * second)));
+        assert_eq!(to_api(&event(EventKind::Node, "n")).time, 5);
     }
 
     /// The client reads nothing while more events happen than the history holds.
     #[tokio::test]
     async fn a_slow_client_gets_an_error_and_its_stream_ends() {
-        let mut log = EventLog::keeping(4);
+        let mut log = EventLog::with_capacity(4);
         let mut store = mesh_control::store::Store::default();
-        log.look(&store, 0);
+        log.poll(&store, 0);
         let (next, watched) = watch::channel(0);
         let feed = Feed { log: Arc::new(Mutex::new(log)), next: watched };
         let (sender, mut receiver) = mpsc::channel(1);
-        let wanted = Wanted { filters: Filters::default(), since_ns: None, until_ns: None };
+        let wanted = Selection { filters: Filters::default(), since_ns: None, until_ns: None };
         let following = tokio::spawn({
             let feed = feed.clone();
             let local = LocalEvents::default();
@@ -403,7 +411,7 @@ mod tests {
         tokio::task::yield_now().await;
         for number in 1..100_u128 {
             add_network(&mut store, number);
-            let at = feed.log.lock().unwrap().look(&store, 0);
+            let at = feed.log.lock().unwrap().poll(&store, 0);
             next.send(at).unwrap();
             tokio::task::yield_now().await;
         }
@@ -411,7 +419,7 @@ mod tests {
         while let Some(line) = receiver.recv().await {
             lines.push(String::from_utf8(line.to_vec()).unwrap());
         }
-        assert!(following.await.unwrap(), "it ended by itself");
+        assert!(following.await.unwrap(), "the server ends the stream");
         assert!(lines.len() < 20, "{lines:?}");
         assert!(lines.pop().unwrap().contains("were discarded before they were read"));
         assert!(lines[0].contains(r#""Type":"node","Action":"create""#), "{lines:?}");
@@ -425,8 +433,8 @@ mod tests {
             let first = NewNode::example(id, Role::Manager, address.into());
             Command::Init(Box::new(InitCluster::example(first)))
         } else {
-            let sent = serde_json::json!({"Name": format!("n{number}"), "Driver": "overlay"});
-            let spec = super::super::convert::network::spec(serde_json::from_value(sent).unwrap());
+            let input = serde_json::json!({"Name": format!("n{number}"), "Driver": "overlay"});
+            let spec = super::super::convert::network::spec(serde_json::from_value(input).unwrap());
             let id = mesh_types::NetworkId::from_bits(number);
             Command::CreateNetwork { id, spec: spec.unwrap() }
         };

@@ -13,8 +13,8 @@ use mesh_types::{TaskId, secret::SecretKind};
 
 use super::ApiError;
 
-/// The most ids that the error for an ambiguous name or prefix lists.
-const SHOWN_MAX: usize = 5;
+/// The maximum number of ids that the error for an ambiguous name or prefix lists.
+const LISTED_MAX: usize = 5;
 
 pub(super) fn node<'a>(store: &'a Store, needle: &str) -> Result<&'a Node, ApiError> {
     let is_preferred = |node: &Node| node.status.state != NodeState::Down;
@@ -49,7 +49,7 @@ fn named<'a, R: Row<Id: FromStr + Display, Rank = (String, u128)>>(
     known.map_or_else(|| pick(kind, needle, rows(), |_| true), Ok)
 }
 
-pub(super) fn payload<'a>(
+pub(super) fn secret<'a>(
     store: &'a Store,
     kind: SecretKind,
     needle: &str,
@@ -85,9 +85,9 @@ pub(super) fn task<'a>(store: &'a Store, needle: &str) -> Result<&'a Task, ApiEr
 /// tasks.
 fn no_task(store: &Store, needle: &str) -> ApiError {
     let service = service(store, needle).ok();
-    let of = |task: &&Task| service.is_some_and(|service| task.service == service.id);
+    let in_service = |task: &&Task| service.is_some_and(|service| task.service == service.id);
     let rank = |task: &&Task| (task.status.state.is_final(), task.slot);
-    ApiError::not_found(match store.tasks.values().filter(of).min_by_key(rank) {
+    ApiError::not_found(match store.tasks.values().filter(in_service).min_by_key(rank) {
         None => format!("task {needle} not found"),
         Some(task) => {
             let slot = task.slot.map(|slot| format!("{}.{slot}", task.service_name));
@@ -97,15 +97,15 @@ fn no_task(store: &Store, needle: &str) -> ApiError {
     })
 }
 
-/// Finds the object that `needle` means. If several objects have exactly that name, those for which
-/// `is_preferred` is true are preferred.
+/// Finds the object that `needle` refers to. If several objects have exactly that name, those for
+/// which `is_preferred` is true are preferred.
 fn pick<'a, T>(
     kind: &str,
     needle: &str,
     objects: impl Iterator<Item = (String, String, &'a T)>,
     is_preferred: impl Fn(&T) -> bool,
 ) -> Result<&'a T, ApiError> {
-    let (mut named, mut alike, mut prefixed) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut named, mut case_insensitive, mut prefixed) = (Vec::new(), Vec::new(), Vec::new());
     for (id, name, object) in objects {
         if id == needle {
             return Ok(object);
@@ -113,7 +113,7 @@ fn pick<'a, T>(
         if name == needle {
             named.push((id, object));
         } else if name.eq_ignore_ascii_case(needle) {
-            alike.push((id, object));
+            case_insensitive.push((id, object));
         } else if !needle.is_empty() && id.starts_with(needle) {
             prefixed.push((id, object));
         }
@@ -121,12 +121,13 @@ fn pick<'a, T>(
     if named.iter().any(|(_, object)| is_preferred(object)) {
         named.retain(|(_, object)| is_preferred(object));
     }
-    let candidates = [named, alike, prefixed].into_iter().find(|found| !found.is_empty());
+    let candidates =
+        [named, case_insensitive, prefixed].into_iter().find(|found| !found.is_empty());
     match candidates.unwrap_or_default().as_slice() {
         [] => Err(ApiError::not_found(format!("{kind} {needle} not found"))),
-        [(_, one)] => Ok(one),
+        [(_, only)] => Ok(only),
         many => {
-            let ids: Vec<_> = many.iter().take(SHOWN_MAX).map(|(id, _)| id.as_str()).collect();
+            let ids: Vec<_> = many.iter().take(LISTED_MAX).map(|(id, _)| id.as_str()).collect();
             let more = if many.len() > ids.len() { ", …" } else { "" };
             Err(ApiError::bad_request(format!(
                 "{kind} {needle} is ambiguous ({} matches found): use an id, {}{more}",

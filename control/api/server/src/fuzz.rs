@@ -13,13 +13,13 @@ use super::{
 /// or an error.
 pub fn body(store: &Store, data: &[u8]) {
     let Some((kind, json)) = data.split_first() else { return };
-    let Ok(value) = Body::of(json).value() else { return };
+    let Ok(value) = Body::from_bytes(json).value() else { return };
     match kind % 6 {
         0 => {
             let Ok(spec) = convert::spec::service_spec(store, value) else { return };
             // `inspect` must be able to show the stored spec.
-            let shown = convert::service::raw_spec(&spec);
-            assert_eq!(shown["Name"].as_str().unwrap_or_default(), spec.name);
+            let view = convert::service::raw_spec(&spec);
+            assert_eq!(view["Name"].as_str().unwrap_or_default(), spec.name);
         }
         1 => {
             let Ok(request) = typed::<api::NetworkCreate>(value) else { return };
@@ -42,9 +42,9 @@ pub fn body(store: &Store, data: &[u8]) {
 /// If the spec does not survive the local store's format, or if an update that names nothing
 /// changes it.
 pub fn container(json: &[u8]) {
-    let Ok(value) = Body::of(json).value() else { return };
+    let Ok(value) = Body::from_bytes(json).value() else { return };
     let change = value["Update"].clone();
-    let convert = |sent| run::container(sent, &run::fixtures::image(), run::Context::default());
+    let convert = |input| run::container(input, &run::fixtures::image(), run::Context::default());
     let Ok((spec, _)) = run::parse(value).and_then(convert) else { return };
     let mut stored: mesh_local::Spec =
         serde_json::from_value(json!(spec)).expect("a stored spec can be read");

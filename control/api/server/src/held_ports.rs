@@ -25,21 +25,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the port warnings for a service that was just published. Queries every node that is not
 /// down.
-pub(crate) async fn ask(node_api: &Shared, id: ServiceId) -> Vec<String> {
-    let look = |store: &Store| {
+pub(crate) async fn query_warnings(node_api: &Shared, id: ServiceId) -> Vec<String> {
+    let snapshot = |store: &Store| {
         let service = store.services.get(&id).filter(|service| !service.ports.is_empty())?;
         Some((service.clone(), store.nodes.values().cloned().collect::<Vec<_>>()))
     };
-    let Ok(Some((service, nodes))) = read(node_api, look) else { return Vec::new() };
+    let Ok(Some((service, nodes))) = read(node_api, snapshot) else { return Vec::new() };
     let since = service.meta.version;
-    let asked = stream::iter(nodes).map(|node| async move {
+    let query = stream::iter(nodes).map(|node| async move {
         let down = node.is_down();
-        let asked = timeout(NODE_TIMEOUT, ask_node(node_api, node.id, since));
-        let held = if down { None } else { asked.await.ok().flatten() };
+        let query = timeout(NODE_TIMEOUT, ask_node(node_api, node.id, since));
+        let held = if down { None } else { query.await.ok().flatten() };
         // Without an answer, fall back on the node's last report, which may still be true.
         (node.name().to_owned(), down, held.unwrap_or(node.description.held_ports))
     });
-    let reports: Vec<(String, bool, Held)> = asked.buffered(CONCURRENCY).collect().await;
+    let reports: Vec<(String, bool, Held)> = query.buffered(CONCURRENCY).collect().await;
     let reports = reports.iter().map(|(name, down, held)| (&name[..], *down, held));
     warnings(&service, &reports.collect::<Vec<_>>())
 }

@@ -20,7 +20,7 @@ use super::{ApiError, Shared, convert, find, read, request::Body};
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const LIFETIMES: RangeInclusive<Duration> = Duration::from_secs(1)..=DAY.saturating_mul(366);
 
-/// `GET /mesh/join-tokens`: the valid tokens, the first to expire first.
+/// `GET /mesh/join-tokens`: the valid tokens, in order of expiry.
 pub(super) async fn list(
     State(node_api): State<Shared>,
 ) -> Result<Json<Vec<api::TemporaryToken>>, ApiError> {
@@ -29,7 +29,7 @@ pub(super) async fn list(
         let valid = store.join_tokens.iter().filter(|(_, token)| token.grants(now_ms).is_ok());
         let mut valid: Vec<_> = valid.collect();
         valid.sort_by_key(|(_, token)| token.expires_ms);
-        Json(valid.into_iter().map(|(id, token)| show(*id, token)).collect())
+        Json(valid.into_iter().map(|(id, token)| to_api(*id, token)).collect())
     })
 }
 
@@ -40,12 +40,12 @@ pub(super) async fn create(
 ) -> Result<Json<api::TemporaryToken>, ApiError> {
     let token = validate(&body.parse()?)?;
     // All tokens of a cluster pin the same root.
-    let lasting = node_api.join_tokens()?.worker.parse::<JoinToken>();
-    let lasting = lasting.map_err(|error| ApiError::unavailable(error.to_string()))?;
-    let whole = JoinToken { secret: node_api.fresh_id().to_be_bytes(), ..lasting };
-    let id = whole.id();
+    let permanent = node_api.join_tokens()?.worker.parse::<JoinToken>();
+    let permanent = permanent.map_err(|error| ApiError::unavailable(error.to_string()))?;
+    let full_token = JoinToken { secret: node_api.fresh_id().to_be_bytes(), ..permanent };
+    let id = full_token.id();
     node_api.propose(Command::CreateJoinToken { id, token }).await?;
-    Ok(Json(api::TemporaryToken { token: whole.to_string(), ..show(id, &token) }))
+    Ok(Json(api::TemporaryToken { token: full_token.to_string(), ..to_api(id, &token) }))
 }
 
 /// `DELETE /mesh/join-tokens/{id}`.
@@ -57,22 +57,22 @@ pub(super) async fn revoke(
     node_api.propose(Command::RevokeJoinToken { id }).await.map(drop)
 }
 
-fn validate(asked: &api::JoinTokenCreate) -> Result<TemporaryToken, ApiError> {
-    let invalid = |why| ApiError::bad_request(format!("cannot create a join token: {why}"));
-    let role = [Role::Worker, Role::Manager].into_iter().find(|role| role.name() == asked.role);
+fn validate(request: &api::JoinTokenCreate) -> Result<TemporaryToken, ApiError> {
+    let invalid = |reason| ApiError::bad_request(format!("cannot create a join token: {reason}"));
+    let role = [Role::Worker, Role::Manager].into_iter().find(|role| role.name() == request.role);
     let role = role.ok_or_else(|| invalid("its role must be worker or manager"))?;
-    let ttl = asked.ttl.map_or(DAY, Duration::from_nanos);
+    let ttl = request.ttl.map_or(DAY, Duration::from_nanos);
     if !LIFETIMES.contains(&ttl) {
         return Err(invalid("--ttl must be between 1s and 8784h (366 days)"));
     }
-    if asked.uses == Some(0) {
+    if request.uses == Some(0) {
         return Err(invalid("--uses must be at least 1, or be omitted for any number"));
     }
     let expires_ms = (Timestamp::now() + ttl).as_millisecond().unsigned_abs();
-    Ok(TemporaryToken { role, expires_ms, uses_left: asked.uses })
+    Ok(TemporaryToken { role, expires_ms, uses_left: request.uses })
 }
 
-fn show(id: TokenId, token: &TemporaryToken) -> api::TemporaryToken {
+fn to_api(id: TokenId, token: &TemporaryToken) -> api::TemporaryToken {
     api::TemporaryToken {
         id: id.to_string(),
         role: token.role.name().to_owned(),

@@ -110,8 +110,8 @@ impl fmt::Debug for CaseNormalizer<'_> {
 pub(super) fn find<'a>(value: &'a Value, path: &str) -> Option<&'a Value> {
     path.split('/').skip(1).try_fold(value, |value, key| {
         let object = value.as_object()?;
-        let like = || object.iter().find(|(other, _)| other.eq_ignore_ascii_case(key));
-        object.get(key).or_else(|| like().map(|(_, value)| value))
+        let ignoring_case = || object.iter().find(|(other, _)| other.eq_ignore_ascii_case(key));
+        object.get(key).or_else(|| ignoring_case().map(|(_, value)| value))
     })
 }
 
@@ -123,8 +123,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_apis_keys_get_their_case_and_the_users_keep_theirs() {
-        let mut sent = json!({
+    fn field_names_are_normalized_and_user_keys_are_not() {
+        let mut input = json!({
             "name": "web", "labels": {"name": "x", "Mode": "y"}, "Odd": {"name": 1},
             "mode": {"replicated": {"REPLICAS": 5}}, "UpdateConfig": null,
             "taskTemplate": {
@@ -132,9 +132,9 @@ mod tests {
                 "networks": [{"target": "app"}], "Resources": {"limits": {"nanocpus": 7}},
             },
         });
-        normalize_case::<api::ServiceSpec>(&mut sent);
+        normalize_case::<api::ServiceSpec>(&mut input);
         assert_eq!(
-            sent,
+            input,
             json!({
                 "Name": "web", "Labels": {"name": "x", "Mode": "y"}, "Odd": {"name": 1},
                 "Mode": {"Replicated": {"Replicas": 5}}, "UpdateConfig": null,
@@ -148,10 +148,10 @@ mod tests {
 
     #[test]
     fn the_exact_key_wins() {
-        let mut sent = json!({"name": "a", "Name": "b"});
-        normalize_case::<api::ServiceSpec>(&mut sent);
-        assert_eq!(sent, json!({"name": "a", "Name": "b"}));
-        assert_eq!(find(&sent, "/name"), Some(&json!("a")));
+        let mut input = json!({"name": "a", "Name": "b"});
+        normalize_case::<api::ServiceSpec>(&mut input);
+        assert_eq!(input, json!({"name": "a", "Name": "b"}));
+        assert_eq!(find(&input, "/name"), Some(&json!("a")));
         assert_eq!(find(&json!({"a": {"Bc": 1}}), "/A/bC"), Some(&json!(1)));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! This crate owns the JSON and the messages that clients see; every decision is made behind
 //! [`NodeApi`]. [`routes`] lists every route and its requirements. Handlers are grouped by object
-//! (`swarm`, `nodes`, `networks`, `services`, `tasks`, `own`). `convert` translates between the
+//! (`swarm`, `nodes`, `networks`, `services`, `tasks`). `convert` translates between the
 //! API's objects and the store's.
 
 pub mod access;
@@ -14,10 +14,13 @@ mod backup;
 mod balancing;
 pub mod containers;
 mod convert;
+mod deprecated;
 mod distribution;
 mod doctor;
+mod drain;
 mod error;
 pub mod events;
+mod fan_out;
 mod find;
 mod flows;
 #[cfg(feature = "fuzz")]
@@ -25,6 +28,7 @@ pub mod fuzz;
 mod held_ports;
 mod images;
 mod join_tokens;
+mod key_rotation;
 mod keys;
 mod listen;
 mod logs;
@@ -33,23 +37,22 @@ mod names;
 pub mod networks;
 pub mod node_api;
 mod nodes;
-mod own;
 mod paths;
 mod policy;
 mod quorum;
 mod rebalance;
-mod refused;
 mod request;
-mod rest;
 pub mod routes;
 mod secrets;
 mod services;
-mod survey;
+mod status;
 mod swarm;
 mod system;
+mod task_exec;
 mod task_stats;
 mod tasks;
 mod trace;
+mod unsupported;
 pub mod usage;
 pub mod users;
 mod volumes;
@@ -99,9 +102,9 @@ pub async fn serve(
 
 fn router(node_api: Shared) -> Router {
     let routes = routes::router(&node_api);
-    let again = routes.clone().fallback(not_found).with_state(node_api.clone());
+    let retry_router = routes.clone().fallback(not_found).with_state(node_api.clone());
     routes
-        .fallback(move |request| again.oneshot(routes::escape_slashes_in_name(request)))
+        .fallback(move |request| retry_router.oneshot(routes::escape_slashes_in_name(request)))
         .method_not_allowed_fallback(not_found)
         .layer(Extension(Arc::<containers::Execs>::default()))
         .layer(middleware::from_fn_with_state(node_api.clone(), finish))
@@ -115,14 +118,14 @@ async fn not_found() -> ApiError {
 
 /// The `/v1.NN` that a request's path began with.
 #[derive(Debug, Clone)]
-struct AskedVersion(String);
+struct RequestedVersion(String);
 
 /// Strips `/v1.NN` from the path. This must happen before routing, so it cannot be a layer of the
 /// router.
 fn strip_version(mut request: Request) -> Request {
     let path = request.uri().path();
     let Some((version, rest)) = split_version(path) else { return request };
-    let asked = AskedVersion(version.to_owned());
+    let requested = RequestedVersion(version.to_owned());
     let rest = match request.uri().query() {
         Some(query) => format!("{rest}?{query}"),
         None => rest.to_owned(),
@@ -132,7 +135,7 @@ fn strip_version(mut request: Request) -> Request {
     parts.path_and_query = Some(path_and_query);
     let Ok(uri) = Uri::from_parts(parts) else { return request };
     *request.uri_mut() = uri;
-    request.extensions_mut().insert(asked);
+    request.extensions_mut().insert(requested);
     request
 }
 
@@ -151,9 +154,9 @@ fn refuse_version(version: &str) -> Option<Response> {
         // A number too long to parse is too new.
         text => text.parse::<u32>().unwrap_or(u32::MAX),
     };
-    let asked: Vec<u32> = version.split('.').map(number).collect();
+    let requested: Vec<u32> = version.split('.').map(number).collect();
     let known = |(major, minor): (u32, u32)| [major, minor];
-    if asked[..] > known(API_VERSION)[..] {
+    if requested[..] > known(API_VERSION)[..] {
         let (major, minor) = API_VERSION;
         return Some(
             ApiError::bad_request(format!(
@@ -163,7 +166,7 @@ fn refuse_version(version: &str) -> Option<Response> {
             .into_response(),
         );
     }
-    if asked[..] < known(MIN_API_VERSION)[..] {
+    if requested[..] < known(MIN_API_VERSION)[..] {
         let (major, minor) = MIN_API_VERSION;
         // Plain text, as in Docker: such old clients do not understand JSON errors.
         let text = format!(
@@ -182,14 +185,16 @@ async fn finish(
     request: Request,
     next: Next,
 ) -> Response {
-    let refusal =
-        request.extensions().get::<AskedVersion>().and_then(|version| refuse_version(&version.0));
-    let began = Instant::now();
+    let refusal = request
+        .extensions()
+        .get::<RequestedVersion>()
+        .and_then(|version| refuse_version(&version.0));
+    let start = Instant::now();
     let method = method_name(request.method());
     // The metrics' label is the route's pattern, never a path that a client chose.
     let route = request.extensions().get::<MatchedPath>().cloned();
     let (parts, body) = request.into_parts();
-    let (body, rest) = rest::lend(body);
+    let (body, unread) = drain::wrap(body);
     let request = Request::from_parts(parts, body);
     let mut response = match refusal {
         Some(refusal) => {
@@ -199,11 +204,11 @@ async fn finish(
         None => next.run(request).await,
     };
     if response.status().is_client_error() || response.status().is_server_error() {
-        rest.discard().await;
+        unread.discard().await;
     }
     let route = route.as_ref().map_or("none", MatchedPath::as_str);
     list::API_REQUESTS.count(&[method, route, response.status().as_str()]);
-    list::API_SECONDS.observe_since(&[method], began);
+    list::API_SECONDS.observe_since(&[method], start);
     let headers = response.headers_mut();
     let (major, minor) = API_VERSION;
     if let Ok(version) = HeaderValue::from_str(&format!("{major}.{minor}")) {
@@ -231,15 +236,15 @@ fn method_name(method: &Method) -> &'static str {
 }
 
 /// Reads the store.
-fn read<T>(node_api: &Shared, look: impl FnOnce(&Store) -> T) -> Result<T, ApiError> {
-    let mut look = Some(look);
-    let mut seen = None;
+fn read<T>(node_api: &Shared, reader: impl FnOnce(&Store) -> T) -> Result<T, ApiError> {
+    let mut reader = Some(reader);
+    let mut result = None;
     node_api.read(&mut |store| {
-        if let Some(look) = look.take() {
-            seen = Some(look(store));
+        if let Some(reader) = reader.take() {
+            result = Some(reader(store));
         }
     })?;
-    seen.ok_or_else(ApiError::no_leader)
+    result.ok_or_else(ApiError::no_leader)
 }
 
 /// The time in ms since the epoch.
@@ -247,7 +252,7 @@ fn now_ms() -> u64 {
     jiff::Timestamp::now().as_millisecond().unsigned_abs()
 }
 
-/// Waits while a condition holds in the store, for at most `limit`. A timeout is no error.
+/// Waits while a condition holds in the store, for at most `limit`. A timeout is not an error.
 async fn wait_while(
     node_api: &Shared,
     limit: Duration,

@@ -70,11 +70,11 @@ impl Api {
         limits: Limits,
         permit: Option<OwnedSemaphorePermit>,
     ) {
-        let place = permit.map(|permit| ConnectionPermit { _permit: Arc::new(permit) });
+        let permit = permit.map(|permit| ConnectionPermit { _permit: Arc::new(permit) });
         let service = service_fn(move |request: http::Request<Incoming>| {
             let mut request = request.map(Body::new);
-            if let Some(place) = &place {
-                request.extensions_mut().insert(place.clone());
+            if let Some(permit) = &permit {
+                request.extensions_mut().insert(permit.clone());
             }
             let answer = self.clone().answer(caller, request);
             async move { Ok::<_, Infallible>(answer.await) }
@@ -128,8 +128,8 @@ pub(super) async fn serve(listener: UnixListener, limits: Limits, api: Api) -> i
 }
 
 /// Sends a 503 response, if that is possible without blocking.
-fn reject(stream: &UnixStream, most: usize) {
-    let body = format!("{{\"message\":\"too many connections to this daemon: at most {most}\"}}");
+fn reject(stream: &UnixStream, max: usize) {
+    let body = format!("{{\"message\":\"too many connections to this daemon: at most {max}\"}}");
     let answer = format!(
         "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\n\
          Content-Length: {}\r\nConnection: close\r\n\r\n{body}",

@@ -37,7 +37,7 @@ const SYSTEM_ERROR: u8 = 3;
 
 /// What a client asked for.
 #[derive(Debug, Clone, Copy)]
-struct Wanted {
+struct LogOptions {
     stdout: bool,
     stderr: bool,
     since_ns: i64,
@@ -68,7 +68,7 @@ impl Target {
     }
 
     /// Whether no more tasks can be created for this target.
-    fn is_over(self, store: &Store) -> bool {
+    fn is_finished(self, store: &Store) -> bool {
         match self {
             Self::Service(id) | Self::Slot(id, _) => !store.services.contains_key(&id),
             Self::Task(_) => true,
@@ -78,48 +78,49 @@ impl Target {
 
 /// A task that is assigned to a node, which may have output for it.
 #[derive(Debug, Clone, Copy)]
-struct Placed {
+struct PlacedTask {
     task: TaskId,
     service: ServiceId,
     node: NodeId,
     ended: bool,
 }
 
-fn placed(store: &Store, target: Target) -> Vec<Placed> {
-    let of = store.tasks.values().filter(|task| target.has(task));
-    of.filter_map(|task| {
-        let ended = task.status.state.is_final();
-        Some(Placed { task: task.id, service: task.service, node: task.node?, ended })
-    })
-    .collect()
+fn placed_tasks(store: &Store, target: Target) -> Vec<PlacedTask> {
+    let selected = store.tasks.values().filter(|task| target.has(task));
+    selected
+        .filter_map(|task| {
+            let ended = task.status.state.is_final();
+            Some(PlacedTask { task: task.id, service: task.service, node: task.node?, ended })
+        })
+        .collect()
 }
 
 /// `GET /services/{id}/logs`.
-pub(super) async fn of_service(
+pub(super) async fn service(
     State(node_api): State<Shared>,
     access: Access,
     Path(id): Path<String>,
     params: Params,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let wanted = wanted(&params)?;
+    let options = parse_options(&params)?;
     let (target, tty) = read(&node_api, |store| {
         let service = find::service(store, &id)?;
         access.check_service(service)?;
         Ok::<_, ApiError>((Target::Service(service.id), service.spec.task.container.tty))
     })??;
-    start(node_api, target, wanted, is_raw(tty, &headers))
+    start(node_api, target, options, is_raw(tty, &headers))
 }
 
 /// `GET /tasks/{id}/logs`. A name like `web.1` means the slot, with its earlier and later tasks.
-pub(super) async fn of_task(
+pub(super) async fn task(
     State(node_api): State<Shared>,
     access: Access,
     Path(id): Path<String>,
     params: Params,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let wanted = wanted(&params)?;
+    let options = parse_options(&params)?;
     let (target, tty) = read(&node_api, |store| {
         let task = find::task(store, &id)?;
         access.check_task(store, task)?;
@@ -131,7 +132,7 @@ pub(super) async fn of_task(
         };
         Ok::<_, ApiError>((target, task.spec.container.tty))
     })??;
-    start(node_api, target, wanted, is_raw(tty, &headers))
+    start(node_api, target, options, is_raw(tty, &headers))
 }
 
 /// Docker sends a terminal's output without frames, and its clients decide by the spec how to read
@@ -142,7 +143,7 @@ fn is_raw(tty: bool, headers: &HeaderMap) -> bool {
     tty && !agent.is_some_and(|agent| agent.as_bytes().starts_with(b"meshctl/"))
 }
 
-fn wanted(params: &Params) -> Result<Wanted, ApiError> {
+fn parse_options(params: &Params) -> Result<LogOptions, ApiError> {
     let (stdout, stderr) = (params.flag("stdout"), params.flag("stderr"));
     if !stdout && !stderr {
         return Err(ApiError::bad_request(
@@ -150,7 +151,7 @@ fn wanted(params: &Params) -> Result<Wanted, ApiError> {
         ));
     }
     if !matches!(params.text("until"), "" | "0") {
-        return Err(ApiError::not_implemented("the end of a service's logs (until)"));
+        return Err(ApiError::not_implemented("an end time for service logs (until)"));
     }
     let tail = match params.text("tail") {
         "" | "all" => None,
@@ -168,7 +169,7 @@ fn wanted(params: &Params) -> Result<Wanted, ApiError> {
             ))
         })?,
     };
-    Ok(Wanted {
+    Ok(LogOptions {
         stdout,
         stderr,
         since_ns,
@@ -194,13 +195,13 @@ pub(super) fn unix_ns(text: &str) -> Option<i64> {
 fn start(
     node_api: Shared,
     target: Target,
-    wanted: Wanted,
+    options: LogOptions,
     raw: bool,
 ) -> Result<Response, ApiError> {
-    let tasks = read(&node_api, |store| placed(store, target))?;
+    let tasks = read(&node_api, |store| placed_tasks(store, target))?;
     let (sender, receiver) = mpsc::channel(8);
-    let out = Out { sender, wanted, raw, about: BTreeMap::new() };
-    tokio::spawn(Gather { node_api, target, wanted, out }.run(tasks));
+    let out = LogWriter { sender, options, raw, tasks: BTreeMap::new() };
+    tokio::spawn(Collector { node_api, target, options, out }.run(tasks));
     let body = Body::from_stream(ReceiverStream::new(receiver).map(Ok::<_, Infallible>));
     let kind = if raw {
         "application/vnd.docker.raw-stream"
@@ -211,35 +212,35 @@ fn start(
 }
 
 /// Formats lines and sends them to the client.
-struct Out {
+struct LogWriter {
     sender: mpsc::Sender<Bytes>,
-    wanted: Wanted,
+    options: LogOptions,
     /// Whether lines are sent without frames.
     raw: bool,
-    about: BTreeMap<TaskId, Placed>,
+    tasks: BTreeMap<TaskId, PlacedTask>,
 }
 
 /// The client disconnected.
-struct Gone;
+struct Disconnected;
 
-impl Out {
-    fn remember_tasks(&mut self, tasks: &[Placed]) {
-        self.about.extend(tasks.iter().map(|task| (task.task, *task)));
+impl LogWriter {
+    fn remember_tasks(&mut self, tasks: &[PlacedTask]) {
+        self.tasks.extend(tasks.iter().map(|task| (task.task, *task)));
     }
 
-    async fn lines(&self, lines: &[LogLine]) -> Result<(), Gone> {
+    async fn lines(&self, lines: &[LogLine]) -> Result<(), Disconnected> {
         let mut out = BytesMut::new();
         for line in lines {
             let stream = if line.stderr { STDERR } else { STDOUT };
             let mut payload = Vec::with_capacity(line.text.len() + 64);
-            if self.wanted.timestamps {
+            if self.options.timestamps {
                 let at = Timestamp::from_nanosecond(line.at_ns.into()).unwrap_or_default();
                 payload.extend_from_slice(format!("{at:.9} ").as_bytes());
             }
-            if self.wanted.details
-                && let Some(about) = self.about.get(&line.task)
+            if self.options.details
+                && let Some(task) = self.tasks.get(&line.task)
             {
-                payload.extend_from_slice(context(about).as_bytes());
+                payload.extend_from_slice(context(task).as_bytes());
                 payload.push(b' ');
             }
             payload.extend_from_slice(&line.text);
@@ -248,7 +249,7 @@ impl Out {
         self.send(out.freeze()).await
     }
 
-    async fn warning(&self, text: &str) -> Result<(), Gone> {
+    async fn warning(&self, text: &str) -> Result<(), Disconnected> {
         let mut out = BytesMut::new();
         self.put(&mut out, SYSTEM_ERROR, text.as_bytes());
         self.send(out.freeze()).await
@@ -264,16 +265,16 @@ impl Out {
         }
     }
 
-    async fn send(&self, bytes: Bytes) -> Result<(), Gone> {
-        self.sender.send(bytes).await.map_err(|_| Gone)
+    async fn send(&self, bytes: Bytes) -> Result<(), Disconnected> {
+        self.sender.send(bytes).await.map_err(|_| Disconnected)
     }
 }
 
 /// The attributes that tell the CLI which task wrote a line. Ids need no escaping.
-fn context(about: &Placed) -> String {
+fn context(task: &PlacedTask) -> String {
     format!(
         "com.docker.swarm.node.id={},com.docker.swarm.service.id={},com.docker.swarm.task.id={}",
-        about.node, about.service, about.task
+        task.node, task.service, task.task
     )
 }
 
@@ -286,7 +287,7 @@ pub(super) fn frame(out: &mut BytesMut, stream: u8, payload: &[u8]) {
 
 /// The output stream of some tasks of one node.
 struct Source {
-    tasks: Vec<Placed>,
+    tasks: Vec<PlacedTask>,
     output: mpsc::Receiver<LogsOutput>,
     waiting: VecDeque<LogLine>,
     /// All existing lines have been received, or the stream has ended.
@@ -300,7 +301,7 @@ impl Source {
         match self.output.recv().await {
             Some(LogsOutput::Lines(lines)) => self.waiting.extend(lines),
             Some(LogsOutput::Now) => self.caught_up = true,
-            Some(LogsOutput::Failed(why)) => self.failed = Some(why),
+            Some(LogsOutput::Failed(reason)) => self.failed = Some(reason),
             None => {
                 self.caught_up = true;
                 return false;
@@ -310,16 +311,16 @@ impl Source {
     }
 }
 
-struct Gather {
+struct Collector {
     node_api: Shared,
     target: Target,
-    wanted: Wanted,
-    out: Out,
+    options: LogOptions,
+    out: LogWriter,
 }
 
 /// The progress of a task whose output is being followed.
 #[derive(Debug, Clone, Copy)]
-struct Followed {
+struct FollowState {
     /// The earliest timestamp that the task's next line can have.
     next_ns: i64,
     /// A stream for the task is open.
@@ -332,28 +333,28 @@ struct Followed {
 enum StreamUpdate {
     Lines(Vec<LogLine>),
     /// A stream has ended. Holds its tasks, as they were when it was opened, and whether it failed.
-    End(Vec<Placed>, bool),
+    End(Vec<PlacedTask>, bool),
 }
 
-impl Gather {
-    async fn run(mut self, tasks: Vec<Placed>) {
-        let gone = self.out.sender.clone();
+impl Collector {
+    async fn run(mut self, tasks: Vec<PlacedTask>) {
+        let client = self.out.sender.clone();
         tokio::select! {
             _ = self.gather(tasks) => {}
-            () = gone.closed() => {}
+            () = client.closed() => {}
         }
     }
 
-    async fn gather(&mut self, tasks: Vec<Placed>) -> Result<(), Gone> {
+    async fn gather(&mut self, tasks: Vec<PlacedTask>) -> Result<(), Disconnected> {
         self.out.remember_tasks(&tasks);
-        let since_ns = self.wanted.since_ns;
-        let asked = tasks.iter().map(|task| (*task, since_ns)).collect();
-        let mut sources = self.open(asked, false).await;
+        let since_ns = self.options.since_ns;
+        let requests = tasks.iter().map(|task| (*task, since_ns)).collect();
+        let mut sources = self.open(requests, false).await;
         let begun_ns = i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(since_ns);
         let mut next = BTreeMap::new();
         self.send_backlog(&mut sources, &mut next).await?;
-        if self.wanted.follow {
-            if self.wanted.tail.is_some() {
+        if self.options.follow {
+            if self.options.tail.is_some() {
                 // Lines that `tail` skipped must stay skipped when a task's stream is reopened.
                 for task in sources.iter().flat_map(|source| &source.tasks) {
                     next.entry(task.task).or_insert(begun_ns.max(since_ns));
@@ -373,27 +374,27 @@ impl Gather {
     /// Opens one stream per node, or several if the node has more than [`LOGS_TASKS_MAX`] tasks. A
     /// stream that cannot be opened becomes a failed source. With `resumed` the client is already
     /// following, so `tail` does not apply.
-    async fn open(&self, tasks: Vec<(Placed, i64)>, resumed: bool) -> Vec<Source> {
-        let mut by_node: BTreeMap<NodeId, Vec<(Placed, i64)>> = BTreeMap::new();
+    async fn open(&self, tasks: Vec<(PlacedTask, i64)>, resumed: bool) -> Vec<Source> {
+        let mut by_node: BTreeMap<NodeId, Vec<(PlacedTask, i64)>> = BTreeMap::new();
         for (task, since_ns) in tasks {
             by_node.entry(task.node).or_default().push((task, since_ns));
         }
         let mut opening = Vec::new();
         for (node, tasks) in &by_node {
-            for some in tasks.chunks(LOGS_TASKS_MAX) {
-                opening.push(self.open_one(*node, some, resumed));
+            for batch in tasks.chunks(LOGS_TASKS_MAX) {
+                opening.push(self.open_one(*node, batch, resumed));
             }
         }
         join_all(opening).await
     }
 
-    async fn open_one(&self, node: NodeId, tasks: &[(Placed, i64)], resumed: bool) -> Source {
+    async fn open_one(&self, node: NodeId, tasks: &[(PlacedTask, i64)], resumed: bool) -> Source {
         let request = LogsRequest {
             tasks: tasks.iter().map(|(task, since_ns)| (task.task, *since_ns)).collect(),
-            tail: self.wanted.tail.filter(|_| !resumed),
-            stdout: self.wanted.stdout,
-            stderr: self.wanted.stderr,
-            follow: self.wanted.follow,
+            tail: self.options.tail.filter(|_| !resumed),
+            stdout: self.options.stdout,
+            stderr: self.options.stderr,
+            follow: self.options.follow,
             resumed,
         };
         let (output, failed) = match self.node_api.task_logs(node, request).await {
@@ -409,7 +410,7 @@ impl Gather {
         &self,
         sources: &mut [Source],
         next: &mut BTreeMap<TaskId, i64>,
-    ) -> Result<(), Gone> {
+    ) -> Result<(), Disconnected> {
         let mut lines = Vec::new();
         loop {
             // The earliest line is known only when every source has a line or has caught up.
@@ -437,13 +438,13 @@ impl Gather {
         &mut self,
         sources: Vec<Source>,
         next: BTreeMap<TaskId, i64>,
-    ) -> Result<(), Gone> {
+    ) -> Result<(), Disconnected> {
         let (sender, mut updates) = mpsc::channel(16);
-        let mut followed: BTreeMap<TaskId, Followed> = BTreeMap::new();
+        let mut followed: BTreeMap<TaskId, FollowState> = BTreeMap::new();
         for source in sources {
             for task in &source.tasks {
-                let next_ns = next.get(&task.task).copied().unwrap_or(self.wanted.since_ns);
-                followed.insert(task.task, Followed { next_ns, open: true, done: false });
+                let next_ns = next.get(&task.task).copied().unwrap_or(self.options.since_ns);
+                followed.insert(task.task, FollowState { next_ns, open: true, done: false });
             }
             tokio::spawn(forward(source, sender.clone()));
         }
@@ -453,17 +454,17 @@ impl Gather {
                 Some(new) = updates.recv() => match new {
                     StreamUpdate::Lines(lines) => {
                         for line in &lines {
-                            if let Some(known) = followed.get_mut(&line.task) {
-                                known.next_ns = line.at_ns.saturating_add(1);
+                            if let Some(state) = followed.get_mut(&line.task) {
+                                state.next_ns = line.at_ns.saturating_add(1);
                             }
                         }
                         self.out.lines(&lines).await?;
                     }
-                    StreamUpdate::End(tasks, broke) => {
+                    StreamUpdate::End(tasks, failed) => {
                         for task in tasks {
-                            if let Some(known) = followed.get_mut(&task.task) {
-                                known.open = false;
-                                known.done = task.ended && !broke;
+                            if let Some(state) = followed.get_mut(&task.task) {
+                                state.open = false;
+                                state.done = task.ended && !failed;
                             }
                         }
                     }
@@ -471,27 +472,27 @@ impl Gather {
                 _ = ticks.tick() => {
                     let target = self.target;
                     // Without a leader, carry on with the streams that are open.
-                    let Ok((tasks, over)) = read(&self.node_api, |store| {
-                        (placed(store, target), target.is_over(store))
+                    let Ok((tasks, finished)) = read(&self.node_api, |store| {
+                        (placed_tasks(store, target), target.is_finished(store))
                     }) else { continue };
-                    let wanted = |task: &Placed| {
-                        followed.get(&task.task).is_none_or(|known| !known.open && !known.done)
+                    let needs_stream = |task: &PlacedTask| {
+                        followed.get(&task.task).is_none_or(|state| !state.open && !state.done)
                     };
-                    let new: Vec<Placed> = tasks.into_iter().filter(wanted).collect();
-                    let open = followed.values().any(|known| known.open);
-                    if over && !open && new.is_empty() {
+                    let new: Vec<PlacedTask> = tasks.into_iter().filter(needs_stream).collect();
+                    let open = followed.values().any(|state| state.open);
+                    if finished && !open && new.is_empty() {
                         return Ok(());
                     }
                     self.out.remember_tasks(&new);
-                    let mut asked = Vec::new();
+                    let mut requests = Vec::new();
                     for task in new {
-                        let known = followed.entry(task.task).or_insert(Followed {
-                            next_ns: self.wanted.since_ns, open: true, done: false,
+                        let state = followed.entry(task.task).or_insert(FollowState {
+                            next_ns: self.options.since_ns, open: true, done: false,
                         });
-                        known.open = true;
-                        asked.push((task, known.next_ns));
+                        state.open = true;
+                        requests.push((task, state.next_ns));
                     }
-                    for source in self.open(asked, true).await {
+                    for source in self.open(requests, true).await {
                         tokio::spawn(forward(source, sender.clone()));
                     }
                 }
@@ -535,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_dockers() {
+    fn frames_use_dockers_format() {
         let mut out = BytesMut::new();
         frame(&mut out, STDERR, b"hi\n");
         assert_eq!(&out[..], b"\x02\0\0\0\0\0\0\x03hi\n");

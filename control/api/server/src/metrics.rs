@@ -40,16 +40,16 @@ pub async fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Serves `GET /metrics`, and nothing else, until dropped.
 pub async fn serve(listener: TcpListener, node_api: Arc<dyn NodeApi>) {
-    let router = Router::new().route("/metrics", get(answer)).with_state(node_api);
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let router = Router::new().route("/metrics", get(scrape)).with_state(node_api);
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         // The semaphore is never closed.
-        let Ok(place) = Arc::clone(&room).acquire_owned().await else { return };
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
                 // Such errors are temporary, like a lack of file descriptors.
-                tracing::debug!(%error, "a scraper's connection was not accepted");
+                tracing::debug!(%error, "cannot accept a metrics connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -65,12 +65,12 @@ pub async fn serve(listener: TcpListener, node_api: Arc<dyn NodeApi>) {
             let _ =
                 timeout(CONNECTION_TIMEOUT, http.serve_connection(TokioIo::new(stream), service))
                     .await;
-            drop(place);
+            drop(permit);
         });
     }
 }
 
 /// `GET /metrics`.
-pub(crate) async fn answer(State(node_api): State<Arc<dyn NodeApi>>) -> Response {
+pub(crate) async fn scrape(State(node_api): State<Arc<dyn NodeApi>>) -> Response {
     ([(header::CONTENT_TYPE, CONTENT_TYPE)], node_api.metrics().await).into_response()
 }

@@ -1,5 +1,5 @@
 //! `/networks`: the cluster's overlays, and this node's local networks. A manager takes overlays
-//! from the store, and a worker shows those that it takes part in.
+//! from the store, and a worker shows the overlays that it is attached to.
 
 mod connect;
 mod node;
@@ -20,7 +20,7 @@ use mesh_control::{
     store::Store,
     warnings::{overlaps, policy},
 };
-use mesh_local::networks::{NetworkError, is_local, shown_id};
+use mesh_local::networks::{NetworkError, display_id, is_local};
 use mesh_types::{
     NetworkId, NodeId,
     spec::{NetworkAttachment, NetworkSpec, TaskSpec},
@@ -54,13 +54,13 @@ pub(super) fn manager(node_api: &Shared) -> Option<NodeId> {
     }
 }
 
-fn of_node(node_api: &Shared) -> Result<Arc<dyn Networks>, ApiError> {
-    let why = "this node cannot run containers, so it has no local networks: see the log of meshd";
-    node_api.networks().ok_or_else(|| ApiError::unavailable(why))
+fn node_networks(node_api: &Shared) -> Result<Arc<dyn Networks>, ApiError> {
+    let reason = "this node cannot run containers, so it has no local networks: see meshd's log";
+    node_api.networks().ok_or_else(|| ApiError::unavailable(reason))
 }
 
 /// The networks that do not come from the store, with their containers.
-fn known_here(node_api: &Shared) -> Vec<api::Network> {
+fn node_local_view(node_api: &Shared) -> Vec<api::Network> {
     let Some(networks) = node_api.networks() else { return Vec::new() };
     let mut all = Vec::from_iter(networks.local().iter().map(local_network::local));
     if manager(node_api).is_none() {
@@ -69,12 +69,13 @@ fn known_here(node_api: &Shared) -> Vec<api::Network> {
     all
 }
 
-/// The network that `needle` means on this node. A local network hides an overlay of its name.
-async fn find_here(node_api: &Shared, needle: &str) -> Option<NetworkId> {
+/// The network that `needle` refers to on this node. A local network hides an overlay with the same
+/// name.
+async fn find_on_node(node_api: &Shared, needle: &str) -> Option<NetworkId> {
     let (id, name) = node_api.networks()?.find(needle).ok()?;
     // An overlay's name takes precedence over an id prefix. Look in the store, because the node's
     // records may not have the overlay yet.
-    let is_prefix = name != needle && shown_id(id) != needle;
+    let is_prefix = name != needle && display_id(id) != needle;
     let yields = is_prefix
         && node_api.catch_up().await.is_ok()
         && read(node_api, |store| store.networks.named(needle).is_some()).unwrap_or(false);
@@ -96,7 +97,7 @@ pub(super) async fn list(
     filters.only("type", &["custom", "builtin"])?;
     let ids = Patterns::new(&filters, "id", &access)?;
     let names = Patterns::new(&filters, "name", &access)?;
-    let mut networks = known_here(&node_api);
+    let mut networks = node_local_view(&node_api);
     networks.retain_mut(|network| {
         // As in Docker, a list shows no containers.
         let is_used = !std::mem::take(&mut network.containers).is_empty();
@@ -105,8 +106,8 @@ pub(super) async fn list(
     if manager(&node_api).is_some() {
         read(&node_api, |store| {
             networks.extend(store.networks.values().filter_map(|network| {
-                let shown = convert::network::network(network);
-                matches(&filters, &shown, || used(store, network.id)).then_some(shown)
+                let view = convert::network::network(network);
+                matches(&filters, &view, || used(store, network.id)).then_some(view)
             }));
         })?;
     }
@@ -145,13 +146,13 @@ pub(super) async fn inspect(
         "global" => "swarm",
         scope => scope,
     };
-    let found = find_here(&node_api, &id).await.map(shown_id);
-    let found = known_here(&node_api).into_iter().find(|it| Some(&it.id) == found.as_ref());
-    let is_known_here = found.is_some();
+    let found = find_on_node(&node_api, &id).await.map(display_id);
+    let found = node_local_view(&node_api).into_iter().find(|it| Some(&it.id) == found.as_ref());
+    let is_on_node = found.is_some();
     if let Some(found) = found.filter(|found| scope.is_empty() || found.scope == scope) {
         return Ok(Json(found));
     }
-    let Some(here) = manager(&node_api) else { return Err(missing()) };
+    let Some(local_node) = manager(&node_api) else { return Err(missing()) };
     if !["", "swarm"].contains(&scope) {
         return Err(missing());
     }
@@ -161,13 +162,13 @@ pub(super) async fn inspect(
     }
     // The stock CLI uses this scope to look up a network that a service is to join.
     if params.text("scope") == "swarm"
-        && let Some(refused) = convert::network::refused(&id)
+        && let Some(unsupported) = convert::network::predefined_error(&id)
     {
-        return Err(refused);
+        return Err(unsupported);
     }
     let verbose = params.flag("verbose");
-    let (mut shown, encrypted, ingress, mtu, nodes) = read(&node_api, |store| {
-        let network = find::network(store, &id).map_err(|error| match is_known_here {
+    let (mut view, encrypted, ingress, mtu, nodes) = read(&node_api, |store| {
+        let network = find::network(store, &id).map_err(|error| match is_on_node {
             true => ApiError::not_found(format!(
                 "network {id} not found in the cluster: it is local to this node, and services \
                  need a network that was created with --driver overlay"
@@ -175,20 +176,23 @@ pub(super) async fn inspect(
             false => error,
         })?;
         let tasks = store.tasks.values();
-        let on_it = tasks.filter(|t| t.leases.iter().any(|l| l.kind.network() == Some(network.id)));
+        let on_network =
+            tasks.filter(|t| t.leases.iter().any(|l| l.kind.network() == Some(network.id)));
         let attached = store.attached_to(network.id).map(|(attachment, ..)| attachment.node);
-        let nodes: BTreeSet<NodeId> = on_it.filter_map(|task| task.node).chain(attached).collect();
-        let shown = convert::network::inspected(store, network, Some(here), verbose);
+        let nodes: BTreeSet<NodeId> =
+            on_network.filter_map(|task| task.node).chain(attached).collect();
+        let view = convert::network::inspected(store, network, Some(local_node), verbose);
         let spec = &network.spec;
-        Ok::<_, ApiError>((shown, spec.encrypted, spec.ingress, spec.mtu, nodes))
+        Ok::<_, ApiError>((view, spec.encrypted, spec.ingress, spec.mtu, nodes))
     })??;
     if encrypted {
-        shown.encryption = paths::here(&node_api, |node| ingress || nodes.contains(&node)).await;
+        view.encryption =
+            paths::local_summary(&node_api, |node| ingress || nodes.contains(&node)).await;
     }
-    if let (Some(encryption), Some(mtu)) = (&mut shown.encryption, mtu) {
+    if let (Some(encryption), Some(mtu)) = (&mut view.encryption, mtu) {
         encryption.mtu = mtu.get();
     }
-    Ok(Json(shown))
+    Ok(Json(view))
 }
 
 /// `POST /networks/create`.
@@ -198,10 +202,10 @@ pub(super) async fn create(
     body: Body,
 ) -> Result<(StatusCode, Json<api::NetworkCreated>), ApiError> {
     let request: api::NetworkCreate = body.parse()?;
-    if local_network::is_asked(&request) {
-        access.check_admin("create a network of one node: use --driver overlay")?;
+    if local_network::is_requested(&request) {
+        access.check_admin("create a local network: use --driver overlay")?;
         let spec = local_network::spec(request)?;
-        let id = shown_id(of_node(&node_api)?.create(spec).await?);
+        let id = display_id(node_networks(&node_api)?.create(spec).await?);
         return Ok((StatusCode::CREATED, Json(api::NetworkCreated { id, warning: String::new() })));
     }
     node_api.catch_up().await?;
@@ -220,7 +224,7 @@ pub(super) async fn create(
         }
         _ => {}
     }
-    if known_here(&node_api).iter().any(|local| local.name == spec.name) {
+    if node_local_view(&node_api).iter().any(|local| local.name == spec.name) {
         return Err(ApiError::conflict(format!(
             "network with name {} already exists on this node: remove it, or choose another name",
             spec.name
@@ -232,7 +236,7 @@ pub(super) async fn create(
     if let Some(networks) = node_api.networks().filter(|_| is_attachable) {
         networks.wait_for_overlay(id).await;
     }
-    // The network exists now, so a store that cannot be read is no error.
+    // The network exists now, so a store that cannot be read is not an error.
     let warning = read(&node_api, |store| {
         let network = store.networks.get(&id)?;
         let mut all = policy::of_network(network);
@@ -261,10 +265,10 @@ pub(super) async fn remove(
             format!("{id} is a pre-defined network and cannot be removed"),
         ));
     }
-    match find_here(&node_api, &id).await {
+    match find_on_node(&node_api, &id).await {
         Some(id) if is_local(id) => {
-            access.check_admin("remove a network of one node")?;
-            of_node(&node_api)?.remove(id).await?;
+            access.check_admin("remove a local network")?;
+            node_networks(&node_api)?.remove(id).await?;
             return Ok(StatusCode::NO_CONTENT);
         }
         None if manager(&node_api).is_none() && !may_hide_overlays(&node_api) => {
@@ -275,7 +279,7 @@ pub(super) async fn remove(
     let id = read(&node_api, |store| find::network(store, &id).map(|network| network.id))??;
     let timeout =
         read(&node_api, |store| removal_timeout(store.tasks_left_on(id).map(|t| &t.spec)))?;
-    wait_while(&node_api, timeout, |store| soon_free(store, id)).await?;
+    wait_while(&node_api, timeout, |store| will_be_released(store, id)).await?;
     access.propose(&node_api, Command::RemoveNetwork { id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -291,15 +295,15 @@ fn removal_timeout<'a>(tasks: impl Iterator<Item = &'a TaskSpec>) -> Duration {
 }
 
 /// Whether the network is held only by tasks of removed services, on nodes that can stop them.
-fn soon_free(store: &Store, id: NetworkId) -> bool {
+fn will_be_released(store: &Store, id: NetworkId) -> bool {
     let joins = |service: &Service| service.spec.networks.iter().any(|to| to.network == id);
-    let ends = |task: &Task| {
+    let will_end = |task: &Task| {
         let node = task.node.and_then(|node| store.nodes.get(&node));
         !store.services.contains_key(&task.service)
             && node.is_none_or(|node| !node.is_down() || node.is_cut_off())
     };
-    let mut left = store.tasks_left_on(id).peekable();
-    left.peek().is_some() && left.all(ends) && !store.services.values().any(joins)
+    let mut remaining = store.tasks_left_on(id).peekable();
+    remaining.peek().is_some() && remaining.all(will_end) && !store.services.values().any(joins)
 }
 
 /// `POST /networks/prune`: removes the unused networks. A network that comes into use meanwhile is
@@ -353,12 +357,12 @@ pub(super) async fn prune(
 /// Parses the filter `until`: a single timestamp, Unix time, or duration before now.
 pub(super) fn until_ms(filters: &Filters) -> Result<Option<u64>, ApiError> {
     let Some(values) = filters.values("until") else { return Ok(None) };
-    let one = values.first().filter(|_| values.len() == 1);
-    let text = one.ok_or_else(|| ApiError::bad_request("more than one until filter specified"))?;
+    let only = values.first().filter(|_| values.len() == 1);
+    let text = only.ok_or_else(|| ApiError::bad_request("more than one until filter specified"))?;
     let at = point_in_time(text, Timestamp::now()).ok_or_else(|| {
         ApiError::bad_request(format!(
-            "invalid until filter `{text}`: use 2026-01-02T15:04:05Z, Unix seconds, or a duration \
-             like 10m for how long ago"
+            "invalid until filter `{text}`: use 2026-01-02T15:04:05Z, Unix seconds, or an age such \
+             as 10m"
         ))
     })?;
     Ok(Some(u64::try_from(at.as_millisecond()).unwrap_or(0)))
@@ -379,13 +383,13 @@ mod tests {
     #[test]
     fn points_in_time_are_absolute_or_ago() {
         let now: Timestamp = "2026-01-02T15:04:05Z".parse().unwrap();
-        let at = |text| point_in_time(text, now).map(|at| at.as_second() - now.as_second());
-        assert_eq!(at("10m"), Some(-600));
-        assert_eq!(at("1h30m"), Some(-5400));
-        assert_eq!(at("2026-01-02T15:04:00Z"), Some(-5));
-        assert_eq!(at("1767366245"), Some(0));
+        let offset = |text| point_in_time(text, now).map(|at| at.as_second() - now.as_second());
+        assert_eq!(offset("10m"), Some(-600));
+        assert_eq!(offset("1h30m"), Some(-5400));
+        assert_eq!(offset("2026-01-02T15:04:00Z"), Some(-5));
+        assert_eq!(offset("1767366245"), Some(0));
         for bad in ["", "yesterday", "10 parsecs"] {
-            assert_eq!(at(bad), None, "{bad}");
+            assert_eq!(offset(bad), None, "{bad}");
         }
     }
 

@@ -149,7 +149,7 @@ pub trait NodeApi: Send + Sync + 'static {
     fn read(&self, f: &mut dyn FnMut(&Store)) -> Result<(), ApiError>;
 
     /// Like [`NodeApi::read`], but also works without a quorum. It serves the commands that help to
-    /// regain one.
+    /// regain the quorum.
     ///
     /// # Errors
     /// [`ApiError::not_in_swarm`], [`ApiError::worker`].
@@ -212,7 +212,8 @@ pub trait NodeApi: Send + Sync + 'static {
     /// The daemon's current metrics, in the text format of [`mesh_metrics`].
     async fn metrics(&self) -> String;
 
-    /// Asks a node, or this node for `None`. The methods below are shorthands for this call.
+    /// Sends a question to a node; `None` means this node. The methods below are shorthands for
+    /// this call.
     ///
     /// # Errors
     /// 404 if there is no such node, 503 if it does not answer.
@@ -232,7 +233,7 @@ pub trait NodeApi: Send + Sync + 'static {
     ) -> Result<mpsc::Receiver<LogsOutput>, ApiError> {
         let mut answer = None;
         self.ask(Some(node), Question::Logs(request, &mut answer)).await?;
-        answer.ok_or_else(question::unknown)
+        answer.ok_or_else(question::unsupported)
     }
 
     /// The resource usage of a node's tasks.
@@ -246,7 +247,7 @@ pub trait NodeApi: Send + Sync + 'static {
     ) -> Result<UsageResponse, ApiError> {
         let mut answer = None;
         self.ask(Some(node), Question::Usage(request, &mut answer)).await?;
-        answer.ok_or_else(question::unknown)
+        answer.ok_or_else(question::unsupported)
     }
 
     /// Whether a node has a volume of this name.
@@ -256,7 +257,7 @@ pub trait NodeApi: Send + Sync + 'static {
     async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, ApiError> {
         let mut answer = None;
         self.ask(Some(node), Question::Volume(name, &mut answer)).await?;
-        answer.ok_or_else(question::unknown)
+        answer.ok_or_else(question::unsupported)
     }
 
     /// The flows that a node has balanced to the backends of a service; `None` if its release does
@@ -309,7 +310,7 @@ pub trait NodeApi: Send + Sync + 'static {
     async fn trace(&self, node: NodeId, request: TraceRequest) -> Result<TraceResponse, ApiError> {
         let mut answer = None;
         self.ask(Some(node), Question::Trace(request, &mut answer)).await?;
-        answer.ok_or_else(question::unknown)
+        answer.ok_or_else(question::unsupported)
     }
 
     /// The data plane's counters on a node. `None` means this node.
@@ -319,7 +320,7 @@ pub trait NodeApi: Send + Sync + 'static {
     async fn node_stats(&self, node: Option<NodeId>) -> Result<NodeStats, ApiError> {
         let mut answer = None;
         self.ask(node, Question::Stats(&mut answer)).await?;
-        answer.ok_or_else(question::unknown)
+        answer.ok_or_else(question::unsupported)
     }
 
     /// The state of the encrypted paths from a node to its peers. `None` means this node. With
@@ -330,7 +331,7 @@ pub trait NodeApi: Send + Sync + 'static {
     async fn paths(&self, node: Option<NodeId>, probe: bool) -> Result<PathsResponse, ApiError> {
         let mut answer = None;
         self.ask(node, Question::Paths(PathsRequest { probe }, &mut answer)).await?;
-        answer.ok_or_else(question::unknown)
+        answer.ok_or_else(question::unsupported)
     }
 
     /// Runs diagnostic checks on a node. Only a manager may run them on another node. Returns

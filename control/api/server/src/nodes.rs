@@ -29,7 +29,7 @@ pub(super) async fn list(
     let leadership = node_api.leadership();
     let nodes = read(&node_api, |store| {
         let cluster = store.cluster.as_ref();
-        let keep = |node: &&Node| {
+        let is_selected = |node: &&Node| {
             filters.any("id", |id| node.id.to_string().starts_with(id))
                 && filters.any("name", |name| node.name().starts_with(name))
                 && filters.any("role", |role| role == node.spec.role.name())
@@ -40,7 +40,7 @@ pub(super) async fn list(
         store
             .nodes
             .values()
-            .filter(keep)
+            .filter(is_selected)
             .map(|node| convert::node::node(node, cluster, leadership.as_ref()))
             .collect()
     })?;
@@ -68,8 +68,8 @@ pub(super) async fn update(
 ) -> Result<(), ApiError> {
     let version = params.version("node")?;
     let version = Revision::new(version).map_err(|err| ApiError::bad_request(err.to_string()))?;
-    let sent: api::NodeSpec = body.parse()?;
-    let spec = convert::node::spec(sent)?;
+    let input: api::NodeSpec = body.parse()?;
+    let spec = convert::node::spec(input)?;
     let (id, role) =
         read(&node_api, |store| find::node(store, &id).map(|node| (node.id, node.spec.role)))??;
     if role == Role::Manager && spec.role == Role::Worker {

@@ -21,7 +21,7 @@ const SUMMARY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// `GET /mesh/network-paths[?probe=true]`: each node's report on its paths. A node that does not
 /// answer is listed with the reason. A node that has left is omitted.
-pub(super) async fn all(
+pub(super) async fn list(
     State(node_api): State<Shared>,
     access: Access,
     params: Params,
@@ -33,44 +33,50 @@ pub(super) async fn all(
     let (mut nodes, mut left) = (Vec::new(), BTreeSet::new());
     // Do not require a quorum: the paths may explain why there is none.
     node_api.recall(&mut |store| {
-        let away = |node: &Node| (node.is_down() && !node.is_cut_off()).then(|| why_away(node));
-        let (gone, known): (Vec<_>, Vec<_>) =
+        let down_reason =
+            |node: &Node| (node.is_down() && !node.is_cut_off()).then(|| describe_down(node));
+        let (departed, members): (Vec<_>, Vec<_>) =
             store.nodes.values().partition(|node| node.status.has_left());
-        left = gone.into_iter().map(|node| node.id).collect();
-        nodes = known.into_iter().map(|n| (n.number, n.id, n.name().to_owned(), away(n))).collect();
+        left = departed.into_iter().map(|node| node.id).collect();
+        nodes = members
+            .into_iter()
+            .map(|n| (n.number, n.id, n.name().to_owned(), down_reason(n)))
+            .collect();
     })?;
     nodes.sort_unstable();
-    let asked = stream::iter(nodes).map(|(_, id, name, away)| {
+    let queries = stream::iter(nodes).map(|(_, id, name, down_reason)| {
         let (node_api, left) = (&node_api, &left);
         async move {
-            let mut answer = match away {
-                Some(why) => Err(ApiError::unavailable(why)),
+            let mut answer = match down_reason {
+                Some(reason) => Err(ApiError::unavailable(reason)),
                 None => node_api.paths(Some(id), probe).await,
             };
             // Peers keep trying to reach a node that has left until it is removed.
-            answer.iter_mut().for_each(|said| said.paths.retain(|path| !left.contains(&path.node)));
-            of_node(id, name, answer)
+            answer
+                .iter_mut()
+                .for_each(|response| response.paths.retain(|path| !left.contains(&path.node)));
+            node_paths(id, name, answer)
         }
     });
-    Ok(Json(api::NetworkPaths { nodes: asked.buffered(CONCURRENCY).collect().await }))
+    Ok(Json(api::NetworkPaths { nodes: queries.buffered(CONCURRENCY).collect().await }))
 }
 
-fn why_away(node: &Node) -> String {
+fn describe_down(node: &Node) -> String {
     let NodeStatus { state, message, .. } = &node.status;
     format!("node {} is {}: {message}", node.name(), state.name())
 }
 
-fn of_node(id: NodeId, name: String, answer: Result<PathsResponse, ApiError>) -> api::NodePaths {
-    let shown = api::NodePaths { node_id: id.to_string(), name, ..api::NodePaths::default() };
+fn node_paths(id: NodeId, name: String, answer: Result<PathsResponse, ApiError>) -> api::NodePaths {
+    let view = api::NodePaths { node_id: id.to_string(), name, ..api::NodePaths::default() };
     match answer {
-        Err(error) => api::NodePaths { error: error.message, ..shown },
+        Err(error) => api::NodePaths { error: error.message, ..view },
         Ok(answer) => api::NodePaths {
             backend: answer.backend,
             address: answer.address.map(|address| address.to_string()).unwrap_or_default(),
             mtu: bytes(answer.mtu),
             paths: answer.paths.into_iter().map(path).collect(),
             advice: answer.advice,
-            ..shown
+            ..view
         },
     }
 }
@@ -119,25 +125,25 @@ fn path(report: PathReport) -> api::NetworkPath {
     }
 }
 
-/// Summarizes how this node encrypts traffic to the nodes that `to` selects. Returns `None` if the
-/// node cannot report its paths in time.
-pub(super) async fn here(
+/// Summarizes how this node encrypts traffic to the nodes that `is_selected` selects. Returns
+/// `None` if the node cannot report its paths in time.
+pub(super) async fn local_summary(
     node_api: &Shared,
-    to: impl Fn(NodeId) -> bool,
+    is_selected: impl Fn(NodeId) -> bool,
 ) -> Option<api::EncryptionInfo> {
-    let asked = tokio::time::timeout(SUMMARY_TIMEOUT, node_api.paths(None, false)).await;
-    let answer = asked.ok()?.ok()?;
+    let result = tokio::time::timeout(SUMMARY_TIMEOUT, node_api.paths(None, false)).await;
+    let answer = result.ok()?.ok()?;
     let setting = read(node_api, |store| store.cluster.as_ref().map(|c| c.spec.encryption.suite));
     let setting = setting.ok().flatten().flatten();
-    Some(summary(&answer, convert::cluster::cipher_name(setting), to))
+    Some(summary(&answer, convert::cluster::cipher_name(setting), is_selected))
 }
 
 fn summary(
     answer: &PathsResponse,
     setting: &str,
-    to: impl Fn(NodeId) -> bool,
+    is_selected: impl Fn(NodeId) -> bool,
 ) -> api::EncryptionInfo {
-    let paths = || answer.paths.iter().filter(|path| to(path.node));
+    let paths = || answer.paths.iter().filter(|path| is_selected(path.node));
     let ciphers: BTreeSet<_> = paths().filter_map(|path| path.suite).collect();
     let ciphers: Vec<_> = ciphers.iter().map(|suite| suite.name()).collect();
     api::EncryptionInfo {
@@ -197,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_summary_names_what_is_in_use_and_else_what_is_set() {
+    fn a_summary_shows_the_ciphers_in_use_or_else_the_setting() {
         let (aes, chacha) = (Some(Suite::Aes256Gcm), Some(Suite::Chacha20Poly1305));
         let answer = PathsResponse {
             backend: "user".into(),
@@ -206,19 +212,19 @@ mod tests {
             paths: vec![report(2, aes, 4), report(3, chacha, 9), report(4, None, 1)],
             advice: Vec::new(),
         };
-        let of = |numbers: &[u128]| {
+        let summary_for = |numbers: &[u128]| {
             summary(&answer, "auto", |node| numbers.iter().any(|n| node == NodeId::from_bits(*n)))
         };
-        let all = of(&[2, 3, 4]);
+        let all = summary_for(&[2, 3, 4]);
         assert_eq!((&*all.cipher, all.epoch), ("aes-256-gcm and chacha20-poly1305", Some(9)));
         assert_eq!(
-            security_option(&of(&[2])),
+            security_option(&summary_for(&[2])),
             "name=overlay-encryption,profile=aes-256-gcm by a process of meshd; MTU 1408"
         );
         let none = PathsResponse { backend: "none".into(), mtu: None, ..answer };
         let none = summary(&none, "auto", |_| false);
-        let said = "name=overlay-encryption,profile=this node cannot encrypt";
-        assert_eq!(security_option(&none), said);
+        let expected = "name=overlay-encryption,profile=this node cannot encrypt";
+        assert_eq!(security_option(&none), expected);
         assert_eq!((&*none.cipher, none.epoch), ("auto", None));
     }
 }

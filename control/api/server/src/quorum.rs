@@ -18,7 +18,7 @@ pub(super) enum Departure {
 }
 
 /// Probes the managers, and refuses a departure that would lose the quorum. Heartbeats are not
-/// enough, because a dead manager still looks reachable by them for a moment.
+/// enough, because they show a dead manager as reachable for a moment.
 pub(super) async fn check(
     node_api: &Shared,
     id: NodeId,
@@ -37,7 +37,7 @@ pub(super) async fn check(
         return Ok(());
     }
     let probed = node_api.probe_managers().await.ok_or_else(ApiError::no_leader)?;
-    if keeps_quorum(&probed, node.number, others.len(), departure) {
+    if preserves_quorum(&probed, node.number, others.len(), departure) {
         return Ok(());
     }
     let silent = others.iter().filter(|other| !probed.reachable.contains(&other.number));
@@ -46,7 +46,7 @@ pub(super) async fn check(
 }
 
 /// Whether enough managers other than `leaving` answered. `staying` managers remain afterwards.
-fn keeps_quorum(
+fn preserves_quorum(
     probed: &Leadership,
     leaving: NodeNumber,
     staying: usize,
@@ -62,7 +62,7 @@ fn keeps_quorum(
 
 fn refusal(name: &str, silent: &[&str], departure: Departure) -> String {
     // Clients match Docker's sentence about the raft.
-    let what = match departure {
+    let summary = match departure {
         Departure::Demotion => {
             format!("node {name} can't be demoted: can't remove member from the raft")
         }
@@ -82,7 +82,7 @@ fn refusal(name: &str, silent: &[&str], departure: Departure) -> String {
         ),
     };
     format!(
-        "{what}: this would result in a loss of quorum. {remedy}. \
+        "{summary}: this would result in a loss of quorum. {remedy}. \
          See /usr/share/doc/mesh/docs/managers.md#add-remove-replace"
     )
 }
@@ -117,7 +117,7 @@ mod tests {
             };
             let staying = (1..=voters).filter(|voter| *voter != node).count();
             let allowed = [Departure::Demotion, Departure::Removal]
-                .map(|departure| keeps_quorum(&probed, number(node), staying, departure));
+                .map(|departure| preserves_quorum(&probed, number(node), staying, departure));
             assert_eq!(allowed, [demoted, removed], "{node} of {probed:?}");
         }
     }

@@ -19,14 +19,14 @@ use super::{
     request::Params,
 };
 
-type Answer = Result<Json<Vec<api::Rebalance>>, ApiError>;
+type RebalanceResponse = Result<Json<Vec<api::Rebalance>>, ApiError>;
 
 /// `POST /mesh/rebalance[?dry-run=1]`: all replicated services that the caller may change.
 pub(super) async fn start_all(
     State(node_api): State<Shared>,
     access: Access,
     params: Params,
-) -> Answer {
+) -> RebalanceResponse {
     start(&node_api, &access, None, &params).await
 }
 
@@ -36,30 +36,35 @@ pub(super) async fn start_one(
     access: Access,
     Path(id): Path<String>,
     params: Params,
-) -> Answer {
+) -> RebalanceResponse {
     start(&node_api, &access, Some(&id), &params).await
 }
 
 /// `GET /mesh/rebalance`: the services whose tasks are moving, or have failed to move.
-pub(super) async fn list(State(node_api): State<Shared>, access: Access) -> Answer {
+pub(super) async fn list(State(node_api): State<Shared>, access: Access) -> RebalanceResponse {
     read(&node_api, |store| {
         let all = store.rebalances.iter().filter_map(|(id, it)| {
             let service = store.services.get(id)?;
             let error = redact::move_error(&access, store, service, &it.error);
-            Some(show(store, service, &it.moves, error))
+            Some(to_api(store, service, &it.moves, error))
         });
-        Json(all.filter(is_of_interest).collect())
+        Json(all.filter(has_moves_or_error).collect())
     })
 }
 
-async fn start(node_api: &Shared, access: &Access, only: Option<&str>, params: &Params) -> Answer {
-    let (commands, shown) = read(node_api, |store| plan(store, access, only))??;
+async fn start(
+    node_api: &Shared,
+    access: &Access,
+    only: Option<&str>,
+    params: &Params,
+) -> RebalanceResponse {
+    let (commands, rows) = read(node_api, |store| plan(store, access, only))??;
     if !params.flag("dry-run") {
         for command in commands {
             access.propose(node_api, command).await?;
         }
     }
-    Ok(Json(shown))
+    Ok(Json(rows))
 }
 
 fn plan(
@@ -74,33 +79,33 @@ fn plan(
     } else {
         plan_moves(store, store.services.values().filter(|it| access.check_service(it).is_ok()))
     };
-    let (mut commands, mut shown) = (Vec::new(), Vec::new());
+    let (mut commands, mut rows) = (Vec::new(), Vec::new());
     for (id, plan) in plans {
         let Some(service) = store.services.get(&id) else { continue };
         match plan {
-            Err(why) if only.is_some() => {
-                let refusal = format!("cannot rebalance service {}: {why}", service.spec.name);
+            Err(reason) if only.is_some() => {
+                let refusal = format!("cannot rebalance service {}: {reason}", service.spec.name);
                 return Err(Rejection::Precondition(refusal).into());
             }
             Err(Immovable::Mode) => {}
-            Err(why) => shown.push(show(store, service, &Moves::new(), why.to_string())),
+            Err(reason) => rows.push(to_api(store, service, &Moves::new(), reason.to_string())),
             // An empty plan is stored only to clear the failure of an earlier plan.
             Ok(moves) if moves.is_empty() && !store.rebalances.contains_key(&id) => {}
             Ok(moves) => {
-                shown.push(show(store, service, &moves, String::new()));
+                rows.push(to_api(store, service, &moves, String::new()));
                 commands.push(Command::Rebalance { service: id, moves });
             }
         }
     }
-    shown.retain(is_of_interest);
-    Ok((commands, shown))
+    rows.retain(has_moves_or_error);
+    Ok((commands, rows))
 }
 
-fn is_of_interest(shown: &api::Rebalance) -> bool {
-    !shown.moves.is_empty() || !shown.error.is_empty()
+fn has_moves_or_error(view: &api::Rebalance) -> bool {
+    !view.moves.is_empty() || !view.error.is_empty()
 }
 
-fn show(store: &Store, service: &Service, moves: &Moves, error: String) -> api::Rebalance {
+fn to_api(store: &Store, service: &Service, moves: &Moves, error: String) -> api::Rebalance {
     let moves = moves.iter().map(|(task, planned)| api::TaskMove {
         task_id: task.to_string(),
         slot: planned.slot,

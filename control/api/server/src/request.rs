@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::{ApiError, audit::SeenBody, keys};
+use super::{ApiError, audit::CapturedBody, keys};
 
 /// How long a request's body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -54,24 +54,24 @@ impl<S: Send + Sync> FromRequest<S> for Body {
         if announced.is_some_and(|length| length > limit as u64) {
             return Err(too_large());
         }
-        let seen = request.extensions().get::<SeenBody>().cloned();
+        let captured = request.extensions().get::<CapturedBody>().cloned();
         let bytes = timeout(BODY_TIMEOUT, to_bytes(request.into_body(), limit)).await;
-        let late = |_| {
+        let timed_out = |_| {
             ApiError::new(
                 StatusCode::REQUEST_TIMEOUT,
-                format!("the request's body did not come within {} s", BODY_TIMEOUT.as_secs()),
+                format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs()),
             )
         };
         // Either the limit was exceeded, or the connection broke and no client reads the response.
-        let bytes = bytes.map_err(late)?.map_err(|_| too_large())?;
+        let bytes = bytes.map_err(timed_out)?.map_err(|_| too_large())?;
         let media = content_type.split(';').next().unwrap_or_default().trim();
         if !bytes.is_empty() && !media.eq_ignore_ascii_case("application/json") {
             return Err(ApiError::bad_request(format!(
                 "unsupported Content-Type header ({content_type}): must be 'application/json'"
             )));
         }
-        if let Some(SeenBody(seen)) = seen {
-            seen.get_or_init(|| Self(bytes.clone()));
+        if let Some(CapturedBody(captured)) = captured {
+            captured.get_or_init(|| Self(bytes.clone()));
         }
         Ok(Self(bytes))
     }
@@ -79,7 +79,7 @@ impl<S: Send + Sync> FromRequest<S> for Body {
 
 impl Body {
     #[cfg(feature = "fuzz")]
-    pub(super) fn of(bytes: &[u8]) -> Self {
+    pub(super) fn from_bytes(bytes: &[u8]) -> Self {
         Self(Bytes::copy_from_slice(bytes))
     }
 
@@ -139,12 +139,12 @@ impl Params {
         )
     }
 
-    /// The object version that an update is based on; `what` names the object's kind.
-    pub(super) fn version(&self, what: &str) -> Result<u64, ApiError> {
+    /// The object version that an update is based on; `kind` names the object's kind.
+    pub(super) fn version(&self, kind: &str) -> Result<u64, ApiError> {
         let text = self.text("version");
         text.parse().map_err(|_| {
             ApiError::bad_request(format!(
-                "invalid {what} version '{text}': strconv.ParseUint: parsing \"{text}\": invalid \
+                "invalid {kind} version '{text}': strconv.ParseUint: parsing \"{text}\": invalid \
                  syntax"
             ))
         })
@@ -217,7 +217,7 @@ impl Filters {
     pub(super) fn labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values(key).is_none_or(|values| {
             values.iter().all(|wanted| match wanted.split_once('=') {
-                Some((name, value)) => labels.get(name).is_some_and(|have| have == value),
+                Some((name, value)) => labels.get(name).is_some_and(|actual| actual == value),
                 None => labels.contains_key(wanted),
             })
         })
@@ -227,7 +227,7 @@ impl Filters {
     pub(super) fn no_labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values(key).is_none_or(|values| {
             !values.iter().any(|unwanted| match unwanted.split_once('=') {
-                Some((name, value)) => labels.get(name).is_some_and(|have| have == value),
+                Some((name, value)) => labels.get(name).is_some_and(|actual| actual == value),
                 None => labels.contains_key(unwanted),
             })
         })

@@ -14,9 +14,9 @@ use mesh_control::model::UserRole;
 
 use super::{
     ApiError, Shared, access::Access, attachments, audit, autolock, backup, containers,
-    distribution, doctor, events, images, join_tokens, logs, metrics, networks, nodes, own, paths,
-    read, rebalance, refused, request::BodyLimit, secrets, services, swarm, system, task_stats,
-    tasks, trace, usage, users, volumes, warnings,
+    distribution, doctor, events, images, join_tokens, key_rotation, logs, metrics, networks,
+    nodes, paths, read, rebalance, request::BodyLimit, secrets, services, status, swarm, system,
+    task_exec, task_stats, tasks, trace, unsupported, usage, users, volumes, warnings,
 };
 
 /// What a route requires of the node.
@@ -85,18 +85,18 @@ fn table() -> Vec<Row> {
         row(POST, "/images/create", Admin, (Nothing, 0), images::create),
         row(POST, "/images/prune", Admin, (Nothing, 0), images::prune),
         row(GET, "/images/get", Admin, (Nothing, 0), images::get),
-        row(GET, "/images/search", Admin, (Nothing, 0), refused::always),
+        row(GET, "/images/search", Admin, (Nothing, 0), unsupported::refuse),
         // The handler streams an archive of any size.
         row(POST, "/images/load", Admin, (Nothing, 0), images::load),
-        row(GET, "/images/{*image}", Admin, (Nothing, 0), images::one),
+        row(GET, "/images/{*image}", Admin, (Nothing, 0), images::read),
         row(POST, "/images/{*image}", Admin, (Nothing, 0), images::change),
         row(DELETE, "/images/{*image}", Admin, (Nothing, 0), images::remove),
         row(POST, "/build/prune", Admin, (Nothing, 0), usage::prune_builds),
-        row(POST, "/build", Admin, (Nothing, 0), refused::always),
-        row(POST, "/build/cancel", Admin, (Nothing, 0), refused::always),
+        row(POST, "/build", Admin, (Nothing, 0), unsupported::refuse),
+        row(POST, "/build/cancel", Admin, (Nothing, 0), unsupported::refuse),
         // BuildKit uses these two routes.
-        row(POST, "/session", Admin, (Nothing, 0), refused::always),
-        row(POST, "/grpc", Admin, (Nothing, 0), refused::always),
+        row(POST, "/session", Admin, (Nothing, 0), unsupported::refuse),
+        row(POST, "/grpc", Admin, (Nothing, 0), unsupported::refuse),
         row(POST, "/swarm/init", Admin, (Nothing, JSON), swarm::init),
         row(POST, "/swarm/join", Admin, (Nothing, JSON), swarm::join),
         row(POST, "/swarm/leave", Admin, (Nothing, 0), swarm::leave),
@@ -121,7 +121,7 @@ fn table() -> Vec<Row> {
         row(GET, "/services/{id}", Viewer, (Manager, 0), services::inspect),
         row(DELETE, "/services/{id}", Deployer, (Manager, 0), services::remove),
         row(POST, "/services/{id}/update", Deployer, (Manager, JSON), services::update),
-        row(GET, "/services/{id}/logs", Deployer, (Manager, 0), logs::of_service),
+        row(GET, "/services/{id}/logs", Deployer, (Manager, 0), logs::service),
         row(GET, "/secrets", Deployer, (Manager, 0), secrets::list),
         row(POST, "/secrets/create", Deployer, (Manager, JSON), secrets::create),
         row(GET, "/secrets/{id}", Deployer, (Manager, 0), secrets::inspect),
@@ -134,7 +134,7 @@ fn table() -> Vec<Row> {
         row(POST, "/configs/{id}/update", Deployer, (Manager, JSON), secrets::update),
         row(GET, "/tasks", Viewer, (Manager, 0), tasks::list),
         row(GET, "/tasks/{id}", Viewer, (Manager, 0), tasks::inspect),
-        row(GET, "/tasks/{id}/logs", Deployer, (Manager, 0), logs::of_task),
+        row(GET, "/tasks/{id}/logs", Deployer, (Manager, 0), logs::task),
         // A node shows its own containers without a manager.
         row(GET, "/containers/json", Admin, (Nothing, 0), containers::list),
         row(POST, "/containers/create", Admin, (Nothing, JSON), containers::create),
@@ -160,11 +160,23 @@ fn table() -> Vec<Row> {
         row(PUT, "/containers/{id}/archive", Admin, (Nothing, 0), containers::files::write),
         row(GET, "/containers/{id}/changes", Admin, (Nothing, 0), containers::files::changes),
         row(GET, "/containers/{id}/export", Admin, (Nothing, 0), containers::files::export),
-        row(GET, "/containers/{id}/attach/ws", Admin, (Nothing, 0), refused::of_container),
-        row(GET, "/containers/{id}/checkpoints", Admin, (Nothing, 0), refused::always),
-        row(POST, "/containers/{id}/checkpoints", Admin, (Nothing, 0), refused::always),
-        row(DELETE, "/containers/{id}/checkpoints/{name}", Admin, (Nothing, 0), refused::always),
-        row(POST, "/commit", Admin, (Nothing, 0), refused::always),
+        row(
+            GET,
+            "/containers/{id}/attach/ws",
+            Admin,
+            (Nothing, 0),
+            unsupported::refuse_for_container,
+        ),
+        row(GET, "/containers/{id}/checkpoints", Admin, (Nothing, 0), unsupported::refuse),
+        row(POST, "/containers/{id}/checkpoints", Admin, (Nothing, 0), unsupported::refuse),
+        row(
+            DELETE,
+            "/containers/{id}/checkpoints/{name}",
+            Admin,
+            (Nothing, 0),
+            unsupported::refuse,
+        ),
+        row(POST, "/commit", Admin, (Nothing, 0), unsupported::refuse),
         row(GET, "/exec/{id}/json", Admin, (Nothing, 0), containers::inspect_exec),
         row(POST, "/exec/{id}/start", Admin, (Nothing, JSON), containers::start_exec),
         row(POST, "/exec/{id}/resize", Admin, (Nothing, 0), containers::resize_exec),
@@ -174,12 +186,12 @@ fn table() -> Vec<Row> {
         row(GET, "/volumes/{name}", Admin, (Nothing, 0), volumes::inspect),
         row(DELETE, "/volumes/{name}", Admin, (Nothing, 0), volumes::remove),
         row(PUT, "/volumes/{name}", Admin, (Nothing, JSON), volumes::update),
-        row(GET, "/plugins", Admin, (Nothing, 0), refused::no_plugins),
-        row(GET, "/plugins/{*name}", Admin, (Nothing, 0), refused::plugin),
-        row(POST, "/plugins/{*name}", Admin, (Nothing, 0), refused::always),
-        row(DELETE, "/plugins/{*name}", Admin, (Nothing, 0), refused::always),
-        row(GET, "/metrics", Viewer, (Nothing, 0), metrics::answer),
-        row(GET, "/mesh/status", Viewer, (Nothing, 0), own::status),
+        row(GET, "/plugins", Admin, (Nothing, 0), unsupported::list_plugins),
+        row(GET, "/plugins/{*name}", Admin, (Nothing, 0), unsupported::inspect_plugin),
+        row(POST, "/plugins/{*name}", Admin, (Nothing, 0), unsupported::refuse),
+        row(DELETE, "/plugins/{*name}", Admin, (Nothing, 0), unsupported::refuse),
+        row(GET, "/metrics", Viewer, (Nothing, 0), metrics::scrape),
+        row(GET, "/mesh/status", Viewer, (Nothing, 0), status::status),
         row(GET, "/mesh/warnings", Viewer, (Nothing, 0), warnings::list),
         row(GET, "/mesh/service/{id}/why", Viewer, (Manager, 0), warnings::why),
         row(POST, "/mesh/service/{id}/rebalance", Deployer, (Manager, 0), rebalance::start_one),
@@ -188,7 +200,7 @@ fn table() -> Vec<Row> {
         row(GET, "/mesh/join-tokens", Admin, (Manager, 0), join_tokens::list),
         row(POST, "/mesh/join-tokens", Admin, (Manager, JSON), join_tokens::create),
         row(DELETE, "/mesh/join-tokens/{id}", Admin, (Manager, 0), join_tokens::revoke),
-        row(GET, "/mesh/node/stats", Viewer, (Nothing, 0), own::stats),
+        row(GET, "/mesh/node/stats", Viewer, (Nothing, 0), status::stats),
         row(GET, "/mesh/service/{id}/lb", Viewer, (Manager, 0), super::balancing::show),
         row(GET, "/mesh/flows", Viewer, (Manager, 0), super::flows::list),
         row(GET, "/mesh/flows/follow", Viewer, (Manager, 0), super::flows::follow::stream),
@@ -196,21 +208,20 @@ fn table() -> Vec<Row> {
         row(GET, "/mesh/policy/check", Viewer, (Manager, 0), super::policy::check),
         row(GET, "/mesh/policy/suggest", Viewer, (Manager, 0), super::policy::suggest),
         row(GET, "/mesh/volume/{name}/nodes", Deployer, (Manager, 0), volumes::nodes),
-        row(GET, "/mesh/task/stats", Viewer, (Manager, 0), task_stats::all),
-        row(POST, "/mesh/task/{id}/exec", Deployer, (Manager, JSON), own::exec),
-        row(POST, "/mesh/gossip-key/rotate", Admin, (Manager, 0), own::rotate_gossip_key),
+        row(GET, "/mesh/task/stats", Viewer, (Manager, 0), task_stats::list),
+        row(POST, "/mesh/task/{id}/exec", Deployer, (Manager, JSON), task_exec::exec),
+        row(POST, "/mesh/gossip-key/rotate", Admin, (Manager, 0), key_rotation::rotate_gossip_key),
         row(GET, "/mesh/attachments", Admin, (Nothing, 0), attachments::list),
         row(POST, "/mesh/attachments", Admin, (Nothing, JSON), attachments::attach),
         row(POST, "/mesh/attachments/detach", Admin, (Nothing, JSON), attachments::detach),
         row(POST, "/mesh/attachments/check", Admin, (Nothing, JSON), attachments::check),
         row(GET, "/mesh/attachments/ready", Admin, (Nothing, 0), attachments::ready),
         // These diagnostics help to find out why there is no quorum.
-        row(GET, "/mesh/network-paths", Viewer, (Nothing, 0), paths::all),
+        row(GET, "/mesh/network-paths", Viewer, (Nothing, 0), paths::list),
         row(GET, "/mesh/audit", Admin, (Nothing, 0), audit::list),
-        row(GET, "/mesh/doctor", Admin, (Nothing, 0), doctor::all),
+        row(GET, "/mesh/doctor", Admin, (Nothing, 0), doctor::diagnose),
         row(GET, "/mesh/trace", Admin, (Nothing, 0), trace::run),
-        row(POST, "/mesh/network-keys/rotate", Admin, (Manager, 0), own::rotate_keys),
-        // A manager without a quorum can be backed up too. The restore handler reads its own body.
+        row(POST, "/mesh/network-keys/rotate", Admin, (Manager, 0), key_rotation::rotate_keys),
         row(GET, "/mesh/users", Admin, (Manager, 0), users::list),
         row(POST, "/mesh/users", Admin, (Manager, JSON), users::create),
         row(GET, "/mesh/users/{id}", Admin, (Manager, 0), users::inspect),
@@ -219,7 +230,8 @@ fn table() -> Vec<Row> {
         row(POST, "/mesh/users/{id}/issue", Admin, (Manager, JSON), users::issue),
         row(GET, "/mesh/self", Viewer, (Manager, 0), users::inspect_self),
         row(POST, "/mesh/self/renew", Viewer, (Manager, JSON), users::renew),
-        row(GET, "/mesh/swarm/backup", Admin, (Nothing, 0), backup::make),
+        // A manager without a quorum can be backed up too. The restore handler reads its own body.
+        row(GET, "/mesh/swarm/backup", Admin, (Nothing, 0), backup::create),
         row(POST, "/mesh/swarm/restore", Admin, (Nothing, 0), backup::restore),
     ]
 }
@@ -240,16 +252,16 @@ pub(super) fn router(node_api: &Shared) -> Router<Shared> {
 /// the client should get the usual error for an unknown name.
 pub(super) fn escape_slashes_in_name(mut request: Request) -> Request {
     let (method, uri) = (request.method().as_str(), request.uri());
-    let whole = |rule: Rule| {
+    let escaped = |rule: Rule| {
         let (start, rest) = rule.path.split_once('{').filter(|_| rule.method == method)?;
         let (_, end) = rest.split_once('}').filter(|(_, end)| !end.contains('{'))?;
         let name = uri.path().strip_prefix(start)?.strip_suffix(end)?;
         Some((end.len(), format!("{start}{}{end}", name.replace('/', "%2F"))))
     };
     // Prefer the route with the longest suffix, or else the verb would become part of the name.
-    let whole = rules().filter_map(whole).max_by_key(|(length, _)| *length);
+    let escaped = rules().filter_map(escaped).max_by_key(|(length, _)| *length);
     let query = uri.query().map_or(String::new(), |query| format!("?{query}"));
-    if let Some(uri) = whole.and_then(|(_, path)| format!("{path}{query}").parse().ok()) {
+    if let Some(uri) = escaped.and_then(|(_, path)| format!("{path}{query}").parse().ok()) {
         *request.uri_mut() = uri;
     }
     request
@@ -278,7 +290,7 @@ async fn check(node_api: &Shared, rule: Rule, request: &mut Request) -> Result<(
     request.extensions_mut().insert(BodyLimit(rule.body));
     admit(node_api, rule.needs).await?;
     // The store has caught up by now, so a write never passes with rights that were taken away.
-    let access = Access::of(node_api, request.extensions().get().copied())?;
+    let access = Access::for_caller(node_api, request.extensions().get().copied())?;
     access.check_route(&rule)?;
     request.extensions_mut().insert(access);
     Ok(())

@@ -47,10 +47,10 @@ impl<S: Send + Sync> FromRequestParts<S> for Requester {
 
 impl Requester {
     /// Writes an action to the audit log, with the user and the node.
-    fn audit(&self, node_api: &Shared, what: &str, kind: SecretKind, name: &str) {
+    fn audit(&self, node_api: &Shared, action: &str, kind: SecretKind, name: &str) {
         let (kind, uid) = (kind.name(), self.0);
         let node = networks::manager(node_api).map(tracing::field::display);
-        tracing::info!(target: AUDIT, kind, payload = name, node, uid, "{what}");
+        tracing::info!(target: AUDIT, kind, payload = name, node, uid, "{action}");
     }
 }
 
@@ -70,23 +70,23 @@ pub(super) async fn list(
     access: Access,
     params: Params,
 ) -> Result<Json<Vec<api::Secret>>, ApiError> {
-    let known: &[&str] = match kind {
+    let stored: &[&str] = match kind {
         SecretKind::Secret => &["id", "label", "name", "names"],
         SecretKind::Config => &["id", "label", "name"],
     };
-    let filters = params.filters(known)?;
-    let payloads = read(&node_api, |store| {
-        let all = store.payloads.of_kind(kind).filter(|payload| access.sees(payload));
-        let wanted = all.filter(|payload| {
-            let spec = &payload.spec;
-            filters.any("id", |id| payload.id.to_string().starts_with(id))
+    let filters = params.filters(stored)?;
+    let secrets = read(&node_api, |store| {
+        let all = store.payloads.of_kind(kind).filter(|secret| access.sees(secret));
+        let wanted = all.filter(|secret| {
+            let spec = &secret.spec;
+            filters.any("id", |id| secret.id.to_string().starts_with(id))
                 && filters.any("name", |name| spec.name.starts_with(name))
                 && filters.any("names", |name| spec.name == name)
                 && filters.labels("label", &spec.labels)
         });
-        wanted.map(convert::secrets::payload).collect()
+        wanted.map(convert::secrets::secret).collect()
     })?;
-    Ok(Json(payloads))
+    Ok(Json(secrets))
 }
 
 /// `GET /secrets/{id}`, `GET /configs/{id}`.
@@ -97,18 +97,18 @@ pub(super) async fn inspect(
     Path(id): Path<String>,
 ) -> Result<Json<api::Secret>, ApiError> {
     read(&node_api, |store| {
-        let payload = find::payload(store, kind, &id)?;
-        if !access.sees(payload) {
-            access.check_payload(payload)?;
+        let secret = find::secret(store, kind, &id)?;
+        if !access.sees(secret) {
+            access.check_secret(secret)?;
         }
-        Ok(Json(convert::secrets::payload(payload)))
+        Ok(Json(convert::secrets::secret(secret)))
     })?
 }
 
 /// `POST /secrets/create`, `POST /configs/create`.
 pub(super) async fn create(
     Kind(kind): Kind,
-    who: Requester,
+    requester: Requester,
     State(node_api): State<Shared>,
     access: Access,
     body: Body,
@@ -116,7 +116,7 @@ pub(super) async fn create(
     let spec = convert::secrets::spec(body.parse()?)?;
     let (id, name) = (SecretId::from_bits(node_api.fresh_id()), spec.name.clone());
     access.propose(&node_api, Command::CreatePayload { id, kind, spec }).await?;
-    who.audit(&node_api, "created", kind, &name);
+    requester.audit(&node_api, "created", kind, &name);
     Ok((StatusCode::CREATED, Json(api::SecretCreated { id: id.to_string() })))
 }
 
@@ -124,7 +124,7 @@ pub(super) async fn create(
 /// `docker stack deploy` sends the whole spec each time.
 pub(super) async fn update(
     Kind(kind): Kind,
-    who: Requester,
+    requester: Requester,
     State(node_api): State<Shared>,
     access: Access,
     Path(id): Path<String>,
@@ -133,53 +133,53 @@ pub(super) async fn update(
 ) -> Result<(), ApiError> {
     let version = params.version(kind.name())?;
     let version = Revision::new(version).map_err(|err| ApiError::bad_request(err.to_string()))?;
-    let sent: api::SecretSpec = body.parse()?;
+    let input: api::SecretSpec = body.parse()?;
     let id = read(&node_api, |store| {
-        let known = find::payload(store, kind, &id)?;
+        let stored = find::secret(store, kind, &id)?;
         // Check access first: the comparison below reveals whether a guess of the value is right.
-        access.check_payload(known)?;
-        let data = sent.data.as_ref().map(|data| data.0.bytes()).filter(|data| !data.is_empty());
-        let same = data.is_none_or(|data| data == known.spec.data.bytes());
-        let driver = sent.driver.as_ref().map(|it| &it.name).filter(|name| !name.is_empty());
-        let same_driver = driver.is_none() || driver == known.spec.driver.as_ref();
-        let templating = sent.templating.as_ref().map(|it| &it.name).filter(|it| !it.is_empty());
+        access.check_secret(stored)?;
+        let data = input.data.as_ref().map(|data| data.0.bytes()).filter(|data| !data.is_empty());
+        let same = data.is_none_or(|data| data == stored.spec.data.bytes());
+        let driver = input.driver.as_ref().map(|it| &it.name).filter(|name| !name.is_empty());
+        let same_driver = driver.is_none() || driver == stored.spec.driver.as_ref();
+        let templating = input.templating.as_ref().map(|it| &it.name).filter(|it| !it.is_empty());
         let same_templating = match templating {
-            Some(name) => known.spec.template && name == convert::secrets::GOLANG,
+            Some(name) => stored.spec.template && name == convert::secrets::GOLANG,
             // A client that sends only labels does not ask to turn templating off.
-            None => !known.spec.template || (data.is_none() && driver.is_none()),
+            None => !stored.spec.template || (data.is_none() && driver.is_none()),
         };
-        if sent.name != known.spec.name || !same || !same_driver || !same_templating {
-            let why = "only updates to Labels are allowed";
-            let refusal = ApiError::from(Rejection::Invalid(why.to_owned()));
+        if input.name != stored.spec.name || !same || !same_driver || !same_templating {
+            let reason = "only updates to Labels are allowed";
+            let refusal = ApiError::from(Rejection::Invalid(reason.to_owned()));
             return Err(refusal.because(api::ErrorCause::Immutable));
         }
-        Ok(known.id)
+        Ok(stored.id)
     })??;
-    access.propose(&node_api, Command::UpdatePayload { id, version, labels: sent.labels }).await?;
-    who.audit(&node_api, "changed the labels", kind, &sent.name);
+    access.propose(&node_api, Command::UpdatePayload { id, version, labels: input.labels }).await?;
+    requester.audit(&node_api, "changed the labels", kind, &input.name);
     Ok(())
 }
 
 /// `DELETE /secrets/{id}`, `DELETE /configs/{id}`.
 pub(super) async fn remove(
     Kind(kind): Kind,
-    who: Requester,
+    requester: Requester,
     State(node_api): State<Shared>,
     access: Access,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let (id, name) = read(&node_api, |store| {
-        let known = find::payload(store, kind, &id)?;
-        access.check_payload(known).map(|()| (known.id, known.spec.name.clone()))
+        let stored = find::secret(store, kind, &id)?;
+        access.check_secret(stored).map(|()| (stored.id, stored.spec.name.clone()))
     })??;
-    wait_while(&node_api, UPDATE_TIMEOUT, |store| soon_free(store, id)).await?;
+    wait_while(&node_api, UPDATE_TIMEOUT, |store| will_be_released(store, id)).await?;
     access.propose(&node_api, Command::RemovePayload { id }).await?;
-    who.audit(&node_api, "removed", kind, &name);
+    requester.audit(&node_api, "removed", kind, &name);
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Whether the secret or config is held only by running updates, which might roll back to it.
-fn soon_free(store: &Store, id: SecretId) -> bool {
+fn will_be_released(store: &Store, id: SecretId) -> bool {
     let mut held = store.may_return_to(id).peekable();
     held.peek().is_some()
         && held.all(|(_, state)| state == UpdateState::Updating)

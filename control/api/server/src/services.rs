@@ -83,14 +83,15 @@ fn standing_warnings(node_api: &Shared, id: ServiceId, joined: &[NetworkId]) -> 
         let overlaps = overlaps::of_service(store, service, joined);
         let policy = policy::of_service(store, service);
         let discovery = discovery::of(&service.spec).collect();
-        Some([advice::of(store, service), overlaps, ineffective, policy, discovery].concat())
+        Some([advice::warnings(store, service), overlaps, ineffective, policy, discovery].concat())
     });
     found.ok().flatten().unwrap_or_default()
 }
 
-fn warnings(outcome: Outcome, held: Vec<String>) -> Option<Vec<String>> {
-    let said = if let Outcome::Warnings(said) = outcome { said } else { Vec::new() };
-    let all: Vec<String> = said.into_iter().chain(held).collect();
+fn warnings(outcome: Outcome, extra: Vec<String>) -> Option<Vec<String>> {
+    let from_store =
+        if let Outcome::Warnings(from_store) = outcome { from_store } else { Vec::new() };
+    let all: Vec<String> = from_store.into_iter().chain(extra).collect();
     (!all.is_empty()).then_some(all)
 }
 
@@ -106,9 +107,9 @@ fn authorize(
     }
     spec.task.container.registry_auth = match headers.get("x-registry-auth") {
         // Anonymous credentials clear the stored ones: the user has logged out.
-        Some(sent) if !sent.is_empty() => {
+        Some(input) if !input.is_empty() => {
             let known = credentials(headers)? != Credentials::Anonymous;
-            sent.to_str().ok().filter(|_| known).map(|sent| RegistryAuth(sent.to_owned()))
+            input.to_str().ok().filter(|_| known).map(|input| RegistryAuth(input.to_owned()))
         }
         // Credentials are kept only for the registry that they were given for.
         _ => before
@@ -121,20 +122,20 @@ fn authorize(
 /// Refuses a change of the name or the mode, with Docker's status and message.
 fn refuse_name_or_mode_change(spec: &ServiceSpec, before: &ServiceSpec) -> Result<(), ApiError> {
     let kind = |spec: &ServiceSpec| std::mem::discriminant(&spec.mode);
-    let why = if spec.name != before.name {
+    let reason = if spec.name != before.name {
         "renaming services is not supported"
     } else if kind(spec) != kind(before) {
         "service mode change is not allowed"
     } else {
         return Ok(());
     };
-    let message = format!("rpc error: code = Unimplemented desc = {why}");
+    let message = format!("rpc error: code = Unimplemented desc = {reason}");
     Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, message))
 }
 
 /// Keeps the stored task spec if the client's template is unchanged, even if an older release
 /// interpreted that template differently. So scaling a service does not replace its running tasks.
-fn keep_tasks(spec: &mut ServiceSpec, before: &ServiceSpec) {
+fn preserve_task_spec(spec: &mut ServiceSpec, before: &ServiceSpec) {
     // The stock CLI adds the default tag to whatever it sends back, and drops `docker.io/library/`.
     let image = |spec: &ServiceSpec| spec.task.image.parse::<Reference>().ok();
     if spec.task.image.strip_suffix(":latest") == Some(&before.task.image)
@@ -147,12 +148,12 @@ fn keep_tasks(spec: &mut ServiceSpec, before: &ServiceSpec) {
         Some(spec.task_template)
     };
     if template(before).is_some_and(|old| template(spec) == Some(old)) {
-        let sent = std::mem::replace(&mut spec.task, before.task.clone());
-        // Clients send these outside of the template.
-        (spec.task.host_ports, spec.task.host_network) = (sent.host_ports, sent.host_network);
-        spec.task.container.reads_api = sent.container.reads_api;
+        let input = std::mem::replace(&mut spec.task, before.task.clone());
+        // Clients send these outside the template.
+        (spec.task.host_ports, spec.task.host_network) = (input.host_ports, input.host_network);
+        spec.task.container.reads_api = input.container.reads_api;
         if HostAccess::from_labels(&spec.labels) != HostAccess::from_labels(&before.labels) {
-            spec.task.container.host_access = sent.container.host_access;
+            spec.task.container.host_access = input.container.host_access;
         }
     }
 }
@@ -170,25 +171,25 @@ pub(super) async fn create(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<api::ServiceCreated>), ApiError> {
-    let sent = body.value()?;
+    let input = body.value()?;
     let random = node_api.fresh_id();
     let spec = read(&node_api, |store| {
-        let mut sent = sent;
-        keys::normalize_case::<api::ServiceSpec>(&mut sent);
-        if sent.get("Name").is_none_or(|name| name.is_null() || name == "") {
-            sent["Name"] =
+        let mut input = input;
+        keys::normalize_case::<api::ServiceSpec>(&mut input);
+        if input.get("Name").is_none_or(|name| name.is_null() || name == "") {
+            input["Name"] =
                 names::generate(random, |name| store.services.named(name).is_some()).into();
         }
-        let mut spec = service_spec(store, sent)?;
+        let mut spec = service_spec(store, input)?;
         authorize(&mut spec, &headers, None)?;
         Ok::<_, ApiError>(spec)
     })??;
     let id = ServiceId::from_bits(node_api.fresh_id());
     let outcome =
         access.propose(&node_api, Command::CreateService { id, spec: Box::new(spec) }).await?;
-    let mut held = held_ports::ask(&node_api, id).await;
-    held.extend(standing_warnings(&node_api, id, &[]));
-    let created = api::ServiceCreated { id: id.to_string(), warnings: warnings(outcome, held) };
+    let mut extra = held_ports::query_warnings(&node_api, id).await;
+    extra.extend(standing_warnings(&node_api, id, &[]));
+    let created = api::ServiceCreated { id: id.to_string(), warnings: warnings(outcome, extra) };
     Ok((StatusCode::CREATED, Json(created)))
 }
 
@@ -216,15 +217,15 @@ pub(super) async fn update(
         _ => return Err(ApiError::bad_request("unsupported registryAuthFrom value")),
     };
     // With `rollback` the body is ignored.
-    let sent = if rollback { None } else { Some(body.value()?) };
+    let input = if rollback { None } else { Some(body.value()?) };
     let (id, before, restricted, enforced, joined, command) = read(&node_api, |store| {
         let service = find::service(store, &id)?;
         access.check_service(service)?;
         let id = service.id;
-        let command = match sent {
+        let command = match input {
             None => Command::RollBackService { id, version },
-            Some(sent) => {
-                let mut spec = service_spec(store, sent)?;
+            Some(input) => {
+                let mut spec = service_spec(store, input)?;
                 refuse_name_or_mode_change(&spec, &service.spec)?;
                 let before = match &service.previous_spec {
                     previous if from_previous => previous.as_deref(),
@@ -232,7 +233,7 @@ pub(super) async fn update(
                 };
                 // The stored credentials may be an admin's, with access to other repositories too.
                 let before = before.filter(|it| access.is_admin() || share_repository(it, &spec));
-                keep_tasks(&mut spec, &service.spec);
+                preserve_task_spec(&mut spec, &service.spec);
                 volumes::inherit(&mut spec, &service.spec);
                 authorize(&mut spec, &headers, before)?;
                 Command::UpdateService { id, version, spec: Box::new(spec) }
@@ -247,18 +248,18 @@ pub(super) async fn update(
     let outcome = access.propose(&node_api, command).await?;
     // The update is committed, so a store that cannot be read only means no warnings.
     let updated = read(&node_api, |store| {
-        let now = store.services.get(&id)?;
-        let opened = policy::of_update(store, now, &enforced);
-        Some((now.ports != before, places::widened(&restricted, now), opened))
+        let current = store.services.get(&id)?;
+        let opened = policy::of_update(store, current, &enforced);
+        Some((current.ports != before, places::widened(&restricted, current), opened))
     });
     let (has_other_ports, widened, opened) = updated.ok().flatten().unwrap_or_default();
-    let mut held = Vec::from_iter(widened.into_iter().chain(opened));
+    let mut extra = Vec::from_iter(widened.into_iter().chain(opened));
     if has_other_ports {
-        held.extend(held_ports::ask(&node_api, id).await);
+        extra.extend(held_ports::query_warnings(&node_api, id).await);
     }
-    let now = standing_warnings(&node_api, id, &joined);
-    held.extend(now.into_iter().filter(|said| !known.contains(said)));
-    Ok(Json(serde_json::json!({ "Warnings": warnings(outcome, held) })))
+    let current = standing_warnings(&node_api, id, &joined);
+    extra.extend(current.into_iter().filter(|warning| !known.contains(warning)));
+    Ok(Json(serde_json::json!({ "Warnings": warnings(outcome, extra) })))
 }
 
 /// `DELETE /services/{id}`.
@@ -281,75 +282,78 @@ mod tests {
 
     #[test]
     fn a_service_of_an_older_release_is_scaled_without_new_tasks() {
-        let made = |replicas: u64, variable: &str| {
+        let spec_with = |replicas: u64, variable: &str| {
             let container = json!({
                 "Image": "host", "Args": ["true"], "Env": [variable], "Mounts": null,
                 "Labels": {"mesh.runtime": "process"},
             });
-            let sent = json!({
+            let input = json!({
                 "Name": "web", "TaskTemplate": {"ContainerSpec": container},
                 "Mode": {"Replicated": {"Replicas": replicas}},
             });
-            service_spec(&Store::default(), sent).unwrap()
+            service_spec(&Store::default(), input).unwrap()
         };
-        let mut before = made(1, "A={{.Task.Slot}}");
+        let mut before = spec_with(1, "A={{.Task.Slot}}");
         before.task.container.templates = false;
         let updated = |mut spec: ServiceSpec| {
-            keep_tasks(&mut spec, &before);
+            preserve_task_spec(&mut spec, &before);
             spec.task
         };
-        assert_eq!(updated(made(3, "A={{.Task.Slot}}")), before.task);
-        assert!(updated(made(3, "B={{.Task.Slot}}")).container.templates);
+        assert_eq!(updated(spec_with(3, "A={{.Task.Slot}}")), before.task);
+        assert!(updated(spec_with(3, "B={{.Task.Slot}}")).container.templates);
     }
 
     #[test]
     fn removing_only_the_label_ends_a_privilege() {
-        let made = |labels: serde_json::Value| {
-            let sent = json!({
+        let spec_with = |labels: serde_json::Value| {
+            let input = json!({
                 "Name": "web", "Labels": labels, "Mode": {"Replicated": {}},
                 "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}},
             });
-            service_spec(&Store::default(), sent).unwrap()
+            service_spec(&Store::default(), input).unwrap()
         };
-        let mut spec = made(json!({}));
-        keep_tasks(&mut spec, &made(json!({"mesh.privileged": "true"})));
+        let mut spec = spec_with(json!({}));
+        preserve_task_spec(&mut spec, &spec_with(json!({"mesh.privileged": "true"})));
         assert!(spec.task.container.host_access.is_default());
     }
 
     #[test]
     fn the_label_alone_gives_and_takes_the_read_only_socket() {
-        let made = |labels: serde_json::Value| {
-            let sent = json!({
+        let spec_with = |labels: serde_json::Value| {
+            let input = json!({
                 "Name": "web", "Labels": labels, "Mode": {"Replicated": {}},
                 "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}},
             });
-            service_spec(&Store::default(), sent)
+            service_spec(&Store::default(), input)
         };
-        let with = made(json!({"mesh.api": "read"})).unwrap();
-        let without = made(json!({})).unwrap();
-        for (sent, before, reads) in [(&with, &without, true), (&without, &with, false)] {
-            let mut spec = sent.clone();
-            keep_tasks(&mut spec, before);
+        let with = spec_with(json!({"mesh.api": "read"})).unwrap();
+        let without = spec_with(json!({})).unwrap();
+        for (input, before, reads) in [(&with, &without, true), (&without, &with, false)] {
+            let mut spec = input.clone();
+            preserve_task_spec(&mut spec, before);
             assert_eq!(spec.task.container.reads_api, reads);
         }
-        assert!(made(json!({"mesh.api": "write"})).unwrap_err().message.contains("use `read`"));
+        assert!(
+            spec_with(json!({"mesh.api": "write"})).unwrap_err().message.contains("use `read`")
+        );
     }
 
     #[test]
     fn another_spelling_of_the_image_keeps_the_tasks() {
-        let made = |image: &str| {
-            let sent = json!({
+        let spec_with = |image: &str| {
+            let input = json!({
                 "Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": image}},
                 "Mode": {"Replicated": {}},
             });
-            service_spec(&Store::default(), sent).unwrap()
+            service_spec(&Store::default(), input).unwrap()
         };
-        let before = made("docker.io/library/busybox");
-        for (image, kept) in [("busybox:latest", true), ("busybox:1", false), ("a/busybox", false)]
+        let before = spec_with("docker.io/library/busybox");
+        for (image, is_preserved) in
+            [("busybox:latest", true), ("busybox:1", false), ("a/busybox", false)]
         {
-            let mut spec = made(image);
-            keep_tasks(&mut spec, &before);
-            assert_eq!(spec.task == before.task, kept, "{image}");
+            let mut spec = spec_with(image);
+            preserve_task_spec(&mut spec, &before);
+            assert_eq!(spec.task == before.task, is_preserved, "{image}");
         }
     }
 }

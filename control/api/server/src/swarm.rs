@@ -47,8 +47,8 @@ pub(super) async fn init(
     } else {
         // Run in a task, so that a client that disconnects cannot leave a cluster with the wrong
         // root.
-        let made = tokio::spawn(init_with_external_ca(node_api, request)).await;
-        made.map_err(|error| ApiError::internal(error.to_string()))??
+        let joined = tokio::spawn(init_with_external_ca(node_api, request)).await;
+        joined.map_err(|error| ApiError::internal(error.to_string()))??
     };
     Ok(Json(node.to_string()))
 }
@@ -78,8 +78,8 @@ async fn rotate_to_external_ca(
     let cluster = || read(node_api, |store| store.cluster.clone())?.ok_or_else(ApiError::no_leader);
     let rotation = node_api.next_root(&cluster()?, root, &mut external).await?;
     // Read the cluster again, since the external CAs may have taken a while.
-    let now = cluster()?;
-    let (version, mut spec) = (now.meta.version, Box::new(now.spec));
+    let current = cluster()?;
+    let (version, mut spec) = (current.meta.version, Box::new(current.spec));
     spec.external_cas = external;
     node_api.propose(Command::UpdateCluster { version, spec }).await?;
     if let Some(rotation) = rotation.map(Box::new) {
@@ -88,7 +88,9 @@ async fn rotate_to_external_ca(
     let rotates = |store: &Store| store.cluster.as_ref().is_some_and(|it| it.ca_rotation.is_some());
     wait_while(node_api, FIRST_CERTIFICATE_TIMEOUT, rotates).await?;
     if read(node_api, rotates)? {
-        return Err(ApiError::unavailable("--external-ca gave this node no certificate in time"));
+        return Err(ApiError::unavailable(
+            "--external-ca did not issue a certificate for this node in time",
+        ));
     }
     Ok(())
 }
@@ -111,19 +113,22 @@ pub(super) async fn update(
     body: Body,
 ) -> Result<(), ApiError> {
     let version = params.version("swarm")?;
-    let sent: api::ClusterSpec = body.parse()?;
+    let input: api::ClusterSpec = body.parse()?;
     let (cluster, level) = read(&node_api, |store| (store.cluster.clone(), store.level))?;
     let cluster = cluster.ok_or_else(ApiError::no_leader)?;
     if cluster.meta.version.get() != version {
         return Err(mesh_control::command::Rejection::OutOfSequence.into());
     }
-    let own_root = convert::ca::own_root(&sent.ca_config)?;
-    let forced = sent.ca_config.force_rotate;
+    let own_root = convert::ca::own_root(&input.ca_config)?;
+    let forced = input.ca_config.force_rotate;
     // Simple clients send an empty spec to rotate tokens. That changes no setting.
-    let (locks, mut spec) = if sent == api::ClusterSpec::default() {
+    let (locks, mut spec) = if input == api::ClusterSpec::default() {
         (cluster.unlock_key.is_some(), cluster.spec.clone())
     } else {
-        (sent.encryption_config.auto_lock_managers, convert::cluster::update(sent, &cluster.spec)?)
+        (
+            input.encryption_config.auto_lock_managers,
+            convert::cluster::update(input, &cluster.spec)?,
+        )
     };
     let rotate_key = params.flag("rotateManagerUnlockKey");
     let key = autolock::next(&node_api, cluster.unlock_key, locks, rotate_key)?;
@@ -148,7 +153,7 @@ pub(super) async fn update(
     if let Some(rotation) = rotation.map(Box::new) {
         let forced = forced.max(cluster.ca_forced.saturating_add(1));
         node_api.propose(Command::RotateCa { forced, rotation }).await?;
-        tracing::info!("another root certificate takes the place of the cluster's");
+        tracing::info!("rotating the cluster's root certificate");
     }
     for (flag, role) in [("rotateWorkerToken", Role::Worker), ("rotateManagerToken", Role::Manager)]
     {

@@ -28,7 +28,7 @@ use super::{
 
 /// The build time in seconds since the Unix epoch, as reproducible builds set it. Other builds
 /// report no build time.
-const BUILT: Option<&str> = option_env!("SOURCE_DATE_EPOCH");
+const BUILD_EPOCH: Option<&str> = option_env!("SOURCE_DATE_EPOCH");
 
 /// `GET` and `HEAD /_ping`.
 pub(super) async fn ping(State(node_api): State<Shared>) -> impl IntoResponse {
@@ -74,7 +74,7 @@ pub(super) async fn version(State(node_api): State<Shared>) -> Json<VersionInfo>
         os: "linux".into(),
         arch: go_arch(&engine.architecture).into(),
         kernel_version: engine.kernel,
-        build_time: BUILT.and_then(built).unwrap_or_default(),
+        build_time: BUILD_EPOCH.and_then(build_time).unwrap_or_default(),
         components: Vec::new(),
     };
     let details = [
@@ -96,7 +96,7 @@ pub(super) async fn version(State(node_api): State<Shared>) -> Json<VersionInfo>
     Json(VersionInfo { components: vec![engine], ..info })
 }
 
-fn built(seconds: &str) -> Option<String> {
+fn build_time(seconds: &str) -> Option<String> {
     let at = Timestamp::from_second(seconds.parse().ok()?).ok()?;
     Some(at.to_string())
 }
@@ -110,19 +110,19 @@ pub(super) async fn info(State(node_api): State<Shared>, access: Access) -> Json
     let engine = local.engine;
     let [cpu, memory, pids] = engine.can_limit;
     let lacking = [(cpu, "cpu cfs quota"), (memory, "memory limit"), (pids, "pids limit")];
-    let lacking = lacking.iter().filter(|(can, _)| !can);
-    let lacking = lacking.map(|(_, what)| format!("No {what} support"));
-    let found = engine.warnings.iter().map(|said| match &said.service {
-        Some((_, name)) => format!("service {name}: {}", said.text),
-        None => said.text.clone(),
+    let lacking = lacking.iter().filter(|(supported, _)| !supported);
+    let lacking = lacking.map(|(_, text)| format!("No {text} support"));
+    let found = engine.warnings.iter().map(|warning| match &warning.service {
+        Some((_, name)) => format!("service {name}: {}", warning.text),
+        None => warning.text.clone(),
     });
     let warnings = lacking.chain(engine.advice.iter().cloned()).chain(found);
-    let warnings: Vec<String> = warnings.map(|what| format!("WARNING: {what}")).collect();
+    let warnings: Vec<String> = warnings.map(|text| format!("WARNING: {text}")).collect();
     let version = engine.cgroup_version.to_string();
     let labels: Vec<String> = engine.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
     let registries = registries(&engine);
     let (containers, running, paused) = containers::count(&node_api).await;
-    let encryption = paths::here(&node_api, |_| true).await;
+    let encryption = paths::local_summary(&node_api, |_| true).await;
     let mut security = engine.security;
     security.extend(encryption.iter().map(paths::security_option));
     let info = Info {
@@ -210,11 +210,11 @@ fn swarm_info(node_api: &Shared, local: &LocalState) -> SwarmInfo {
         SwarmState::Locked => {
             return SwarmInfo { local_node_state: "locked".into(), ..SwarmInfo::default() };
         }
-        SwarmState::Error(why) | SwarmState::Removed(why) => {
+        SwarmState::Error(reason) | SwarmState::Removed(reason) => {
             let removed = matches!(local.swarm, SwarmState::Removed(_));
             return SwarmInfo {
                 local_node_state: "error".into(),
-                error: why.clone(),
+                error: reason.clone(),
                 error_cause: removed.then_some(mesh_api::ErrorCause::NodeRemoved),
                 ..SwarmInfo::default()
             };
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn the_build_time_is_parsed_from_unix_seconds() {
-        assert_eq!(built("1766451600").as_deref(), Some("2025-12-23T01:00:00Z"));
-        assert_eq!((built(""), built("now")), (None, None));
+        assert_eq!(build_time("1766451600").as_deref(), Some("2025-12-23T01:00:00Z"));
+        assert_eq!((build_time(""), build_time("now")), (None, None));
     }
 }

@@ -17,7 +17,7 @@ use super::{ApiError, Shared, find, read, request::Params};
 /// The interval between the two samples from which CPU usage is computed.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-struct Asked {
+struct SampledTask {
     task: TaskId,
     name: String,
     node: NodeId,
@@ -27,29 +27,29 @@ struct Asked {
 }
 
 /// `GET /mesh/task/stats[?task=NAME,NAME]`: reports on the named tasks, or on all running tasks.
-pub(super) async fn all(
+pub(super) async fn list(
     State(node_api): State<Shared>,
     params: Params,
 ) -> Result<Json<Vec<api::TaskStats>>, ApiError> {
     let names: Vec<&str> = params.text("task").split(',').filter(|name| !name.is_empty()).collect();
-    let asked = read(&node_api, |store| {
+    let targets = read(&node_api, |store| {
         let runs = |task: &&Task| task.status.state == TaskState::Running;
         let tasks: Vec<&Task> = if names.is_empty() {
             store.tasks.values().filter(runs).collect()
         } else {
             names.iter().map(|name| find::task(store, name)).collect::<Result<_, _>>()?
         };
-        let asked = tasks.into_iter().filter_map(|task| {
+        let targets = tasks.into_iter().filter_map(|task| {
             let node = store.nodes.get(&task.node?)?;
             let (name, node_name) = (task.name(), node.name().to_owned());
             let nano_cpus = task.spec.resources.limits.amount.nano_cpus;
-            Some(Asked { task: task.id, name, node: node.id, node_name, nano_cpus })
+            Some(SampledTask { task: task.id, name, node: node.id, node_name, nano_cpus })
         });
-        Ok::<Vec<_>, ApiError>(asked.collect())
+        Ok::<Vec<_>, ApiError>(targets.collect())
     })??;
     let mut by_node: BTreeMap<NodeId, Vec<TaskId>> = BTreeMap::new();
-    for one in &asked {
-        by_node.entry(one.node).or_default().push(one.task);
+    for target in &targets {
+        by_node.entry(target.node).or_default().push(target.task);
     }
     let sample = || async {
         let answers = by_node.iter().map(|(node, tasks)| async {
@@ -61,24 +61,25 @@ pub(super) async fn all(
     let earlier = sample().await;
     tokio::time::sleep(SAMPLE_INTERVAL).await;
     let now = sample().await;
-    let stats = asked.into_iter().map(|one| {
-        let found = |looked: &BTreeMap<NodeId, Result<_, ApiError>>| match looked.get(&one.node) {
-            Some(Ok(answer)) => usage_of(answer, one.task),
-            Some(Err(error)) => Err(error.message.clone()),
-            None => Err("its node was not asked".to_owned()),
-        };
-        let usage = found(&earlier).and_then(|earlier| Ok((earlier, found(&now)?)));
-        shown(one, usage)
+    let stats = targets.into_iter().map(|target| {
+        let usage_in =
+            |samples: &BTreeMap<NodeId, Result<_, ApiError>>| match samples.get(&target.node) {
+                Some(Ok(answer)) => usage_of(answer, target.task),
+                Some(Err(error)) => Err(error.message.clone()),
+                None => Err("the task's node was not queried".to_owned()),
+            };
+        let usage = usage_in(&earlier).and_then(|earlier| Ok((earlier, usage_in(&now)?)));
+        to_api(target, usage)
     });
     Ok(Json(stats.collect()))
 }
 
 fn usage_of(answer: &mesh_types::usage::UsageResponse, task: TaskId) -> Result<Usage, String> {
-    answer.tasks.get(&task).cloned().ok_or_else(|| "it does not run".to_owned())
+    answer.tasks.get(&task).cloned().ok_or_else(|| "the task is not running".to_owned())
 }
 
-fn shown(asked: Asked, usage: Result<(Usage, Usage), String>) -> api::TaskStats {
-    let Asked { task, name, node, node_name, nano_cpus } = asked;
+fn to_api(target: SampledTask, usage: Result<(Usage, Usage), String>) -> api::TaskStats {
+    let SampledTask { task, name, node, node_name, nano_cpus } = target;
     let stats = api::TaskStats {
         task_id: task.to_string(),
         name,
@@ -114,14 +115,14 @@ mod tests {
     fn throttling_is_shown_only_with_a_limit_and_a_node_that_counts_periods() {
         let throttling = |nano_cpus, counts: bool| {
             let (task, node) = (TaskId::from_bits(1), NodeId::from_bits(1));
-            let asked =
-                Asked { task, name: "web.1".into(), node, node_name: "w1".into(), nano_cpus };
+            let target =
+                SampledTask { task, name: "web.1".into(), node, node_name: "w1".into(), nano_cpus };
             let sample = |periods, throttled| Usage {
                 cpu_periods: counts.then_some(periods),
                 throttled,
                 ..Usage::default()
             };
-            let stats = shown(asked, Ok((sample(100, (1, 50)), sample(110, (9, 700)))));
+            let stats = to_api(target, Ok((sample(100, (1, 50)), sample(110, (9, 700)))));
             (stats.cpu_limit, stats.throttled_percent, stats.throttled_time)
         };
         assert_eq!(throttling(20_000_000, true), (Some(0.02), Some(80.0), Some(700)));

@@ -11,7 +11,7 @@ use super::{ApiError, Shared, containers, images, volumes};
 /// `GET /system/df`.
 pub(super) async fn disk(State(node_api): State<Shared>) -> Result<Json<Value>, ApiError> {
     let state_dir = node_api.local().engine.state_dir;
-    let looked = tokio::task::spawn_blocking({
+    let measured = tokio::task::spawn_blocking({
         let (state_dir, volumes) = (state_dir.clone(), node_api.volumes().clone());
         move || {
             let state_dir = Path::new(&state_dir);
@@ -23,7 +23,8 @@ pub(super) async fn disk(State(node_api): State<Shared>) -> Result<Json<Value>, 
                     .any(|known| entry.file_name() == *known)
             });
             let rest = others.map(|entry| {
-                let file = |path: &Path| fs::symlink_metadata(path).map_or(0, |about| about.len());
+                let file =
+                    |path: &Path| fs::symlink_metadata(path).map_or(0, |metadata| metadata.len());
                 let path = entry.path();
                 if path.is_dir() { bytes(&path) } else { Ok(file(&path)) }
             });
@@ -31,11 +32,11 @@ pub(super) async fn disk(State(node_api): State<Shared>) -> Result<Json<Value>, 
             Ok::<_, io::Error>((raft, rest, volumes::usage(&volumes)))
         }
     });
-    let cannot = |error: io::Error| {
+    let to_error = |error: io::Error| {
         ApiError::internal(format!("cannot measure the disk usage of {state_dir}: {error}"))
     };
     let (raft, rest, volumes) =
-        looked.await.map_err(io::Error::other).and_then(|looked| looked).map_err(cannot)?;
+        measured.await.map_err(io::Error::other).and_then(|measured| measured).map_err(to_error)?;
     let (images, layers) = images::summaries(&node_api);
     Ok(Json(json!({
         "LayersSize": layers, "BuilderSize": 0, "Images": images, "BuildCache": [],
@@ -54,8 +55,8 @@ pub(super) async fn prune_builds() -> Json<Value> {
 pub fn bytes(dir: &Path) -> io::Result<u64> {
     let mut sum = 0;
     for entry in entries(dir)? {
-        let Ok(about) = entry.metadata() else { continue };
-        sum += if about.is_dir() { bytes(&entry.path())? } else { about.len() };
+        let Ok(metadata) = entry.metadata() else { continue };
+        sum += if metadata.is_dir() { bytes(&entry.path())? } else { metadata.len() };
     }
     Ok(sum)
 }

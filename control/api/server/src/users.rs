@@ -1,5 +1,5 @@
-//! `/mesh/users`, for admins, and `/mesh/self`, where a user sees itself and renews its
-//! certificate.
+//! `/mesh/users`, for admins, and `/mesh/self`, where users inspect their own account and renew
+//! their certificate.
 
 use std::time::Duration;
 
@@ -23,9 +23,9 @@ use super::{
 };
 
 /// The default and maximum lifetime of a user's certificate.
-const LIFE_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
+const LIFETIME_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
 /// A certificate's dates are in whole seconds.
-const LIFE_MIN: Duration = Duration::from_secs(1);
+const LIFETIME_MIN: Duration = Duration::from_secs(1);
 
 /// Signs users' certificates. A certificate identifies nobody until the store lists it.
 pub trait Issuer: Send + Sync {
@@ -38,7 +38,7 @@ pub trait Issuer: Send + Sync {
         cluster: &Cluster,
         name: &str,
         csr: &str,
-        life: Duration,
+        lifetime: Duration,
     ) -> Result<UserCertificate, ApiError>;
 
     /// Returns the digest of the certificate `held` (PEM), and the certificate to use from now on,
@@ -67,7 +67,7 @@ pub(super) async fn list(
         filters.any("name", |name| user.name.starts_with(name))
             && filters.any("role", |role| user.rights.role.name() == role)
     };
-    read(&node_api, |store| Json(store.users.values().filter(wanted).map(show).collect()))
+    read(&node_api, |store| Json(store.users.values().filter(wanted).map(to_api).collect()))
 }
 
 /// `GET /mesh/users/{id}`.
@@ -75,7 +75,7 @@ pub(super) async fn inspect(
     State(node_api): State<Shared>,
     Path(id): Path<String>,
 ) -> Result<Json<api::User>, ApiError> {
-    Ok(Json(show(&find(&node_api, &id)?)))
+    Ok(Json(to_api(&find(&node_api, &id)?)))
 }
 
 /// `POST /mesh/users`.
@@ -84,9 +84,9 @@ pub(super) async fn create(
     body: Body,
 ) -> Result<(StatusCode, Json<api::IssuedCertificate>), ApiError> {
     let api::UserCreate { name, spec, certificate: request } = body.parse()?;
-    let (rights, life) = (rights(&spec)?, life(&request)?);
+    let (rights, lifetime) = (rights(&spec)?, lifetime(&request)?);
     let (issuer, cluster) = issuer(&node_api)?;
-    let certificate = issuer.issue(&cluster, &name, &request.csr, life)?;
+    let certificate = issuer.issue(&cluster, &name, &request.csr, lifetime)?;
     let answer = issued(issuer, &cluster, &certificate);
     let id = UserId::from_bits(node_api.fresh_id());
     change(&node_api, id, UserChange::Create { name, rights, certificate }).await?;
@@ -115,7 +115,7 @@ pub(super) async fn issue(
     let request: api::CertificateRequest = body.parse()?;
     let user = find(&node_api, &id)?;
     let (issuer, cluster) = issuer(&node_api)?;
-    let certificate = issuer.issue(&cluster, &user.name, &request.csr, life(&request)?)?;
+    let certificate = issuer.issue(&cluster, &user.name, &request.csr, lifetime(&request)?)?;
     let answer = issued(issuer, &cluster, &certificate);
     let revoke_others = params.flag("revoke");
     change(&node_api, user.id, UserChange::AddCertificate { certificate, revoke_others }).await?;
@@ -133,7 +133,7 @@ pub(super) async fn remove(
 
 /// `GET /mesh/self`.
 pub(super) async fn inspect_self(access: Access) -> Result<Json<api::User>, ApiError> {
-    Ok(Json(show(caller(&access)?)))
+    Ok(Json(to_api(caller(&access)?)))
 }
 
 /// `POST /mesh/self/renew`. Every role may make this one write: it keeps the key and the rights.
@@ -188,12 +188,14 @@ fn rights(spec: &api::UserSpec) -> Result<Box<Rights>, ApiError> {
     }))
 }
 
-fn life(request: &api::CertificateRequest) -> Result<Duration, ApiError> {
-    let life = request.expiry.map_or(LIFE_MAX, Duration::from_nanos);
-    if !(LIFE_MIN..=LIFE_MAX).contains(&life) {
-        return Err(ApiError::bad_request("invalid --cert-expiry: give 1s to 2160h (90 days)"));
+fn lifetime(request: &api::CertificateRequest) -> Result<Duration, ApiError> {
+    let lifetime = request.expiry.map_or(LIFETIME_MAX, Duration::from_nanos);
+    if !(LIFETIME_MIN..=LIFETIME_MAX).contains(&lifetime) {
+        return Err(ApiError::bad_request(
+            "invalid --cert-expiry: must be from 1s to 2160h (90 days)",
+        ));
     }
-    Ok(life)
+    Ok(lifetime)
 }
 
 fn issued(
@@ -211,7 +213,7 @@ fn issued(
     })
 }
 
-fn show(user: &User) -> api::User {
+fn to_api(user: &User) -> api::User {
     let Rights { role, stacks, grants } = &user.rights;
     let certificate = |certificate: &UserCertificate| api::UserCertificate {
         fingerprint: certificate.digest.map(|byte| format!("{byte:02x}")).concat(),

@@ -46,11 +46,11 @@ async fn with_disk<T: Send + 'static>(
     work: impl FnOnce(&Volumes) -> Result<T, VolumeError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let volumes = node_api.volumes().clone();
-    let done = tokio::task::spawn_blocking(move || work(&volumes)).await;
-    Ok(done.map_err(|error| ApiError::internal(error.to_string()))??)
+    let result = tokio::task::spawn_blocking(move || work(&volumes)).await;
+    Ok(result.map_err(|error| ApiError::internal(error.to_string()))??)
 }
 
-fn shown(volume: Volume) -> api::Volume {
+fn to_api(volume: Volume) -> api::Volume {
     api::Volume {
         created_at: format!("{:.0}", volume.created),
         driver: "local".into(),
@@ -69,10 +69,10 @@ fn shown(volume: Volume) -> api::Volume {
 pub(super) fn usage(volumes: &Volumes) -> Vec<api::Volume> {
     let with_usage = |volume: Volume| {
         let usage = api::VolumeUsage { size: volume.size(), ref_count: volume.users.len() };
-        api::Volume { usage_data: Some(usage), ..shown(volume) }
+        api::Volume { usage_data: Some(usage), ..to_api(volume) }
     };
-    let here = volumes.list().into_iter().filter(|volume| volume.options.is_empty());
-    here.map(with_usage).collect()
+    let on_disk = volumes.list().into_iter().filter(|volume| volume.options.is_empty());
+    on_disk.map(with_usage).collect()
 }
 
 /// `GET /volumes`.
@@ -88,7 +88,7 @@ pub(super) async fn list(
             && filters.labels("label", &volume.labels)
     };
     let all = with_disk(&node_api, |volumes| Ok(volumes.list())).await?;
-    let volumes = all.into_iter().filter(wanted).map(shown).collect();
+    let volumes = all.into_iter().filter(wanted).map(to_api).collect();
     Ok(Json(api::VolumeList { volumes, warnings: None }))
 }
 
@@ -97,7 +97,7 @@ pub(super) async fn inspect(
     State(node_api): State<Shared>,
     Path(name): Path<String>,
 ) -> Result<Json<api::Volume>, ApiError> {
-    Ok(Json(shown(with_disk(&node_api, move |volumes| volumes.get(&name)).await?)))
+    Ok(Json(to_api(with_disk(&node_api, move |volumes| volumes.get(&name)).await?)))
 }
 
 /// `GET /mesh/volume/{name}/nodes`: queries all nodes concurrently.
@@ -136,21 +136,21 @@ pub(super) async fn create(
     State(node_api): State<Shared>,
     body: Body,
 ) -> Result<(StatusCode, Json<api::Volume>), ApiError> {
-    let sent: api::VolumeCreate = body.parse()?;
-    if sent.cluster_volume_spec.is_some() {
+    let input: api::VolumeCreate = body.parse()?;
+    if input.cluster_volume_spec.is_some() {
         return Err(ApiError::not_implemented("a cluster volume (ClusterVolumeSpec)"));
     }
     let new = NewVolume {
-        name: (!sent.name.is_empty()).then_some(sent.name),
-        driver: sent.driver,
-        labels: sent.labels,
-        options: sent.driver_opts,
+        name: (!input.name.is_empty()).then_some(input.name),
+        driver: input.driver,
+        labels: input.labels,
+        options: input.driver_opts,
     };
-    let made = with_disk(&node_api, |volumes| volumes.create(new)).await?;
-    Ok((StatusCode::CREATED, Json(shown(made))))
+    let created = with_disk(&node_api, |volumes| volumes.create(new)).await?;
+    Ok((StatusCode::CREATED, Json(to_api(created))))
 }
 
-/// `DELETE /volumes/{name}`. With `force`, a missing volume is no error.
+/// `DELETE /volumes/{name}`. With `force`, a missing volume is not an error.
 pub(super) async fn remove(
     State(node_api): State<Shared>,
     Path(name): Path<String>,
@@ -179,11 +179,12 @@ pub(super) async fn prune(
     let all = filters.values("all").is_some_and(|values| {
         values.iter().any(|value| ["1", "true"].contains(&value.to_ascii_lowercase().as_str()))
     });
-    let pruned = with_disk(&node_api, move |volumes| prune_these(volumes, &filters, all)).await?;
+    let pruned =
+        with_disk(&node_api, move |volumes| prune_matching(volumes, &filters, all)).await?;
     Ok(Json(pruned))
 }
 
-fn prune_these(
+fn prune_matching(
     volumes: &Volumes,
     filters: &Filters,
     all: bool,

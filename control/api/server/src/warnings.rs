@@ -44,13 +44,13 @@ pub(super) async fn list(
     let visible = |store: &Store, all| redact::warnings(&access, store, all);
     let found = match (params.text("service"), params.text("network")) {
         ("", "") => read(&node_api, |store| visible(store, warnings::all(store, own, now_ms)))
-            .unwrap_or_else(|_| own.iter().flat_map(Own::alone).collect()),
+            .unwrap_or_else(|_| own.iter().flat_map(Own::to_warnings).collect()),
         ("", name) => read(&node_api, |store| of_network(store, name))??,
         (name, _) => read(&node_api, |store| {
             of_service(store, name, own, now_ms).map(|all| visible(store, all))
         })??,
     };
-    let shown = |Warning { kind, nodes, service, peer, text, cause, brief }| api::Warning {
+    let to_api = |Warning { kind, nodes, service, peer, text, cause, brief }| api::Warning {
         kind,
         node_ids: nodes.iter().map(|(id, _)| id.to_string()).collect(),
         service_id: service.map(|(id, _)| id.to_string()).unwrap_or_default(),
@@ -59,7 +59,7 @@ pub(super) async fn list(
         cause,
         brief,
     };
-    Ok(Json(found.into_iter().map(shown).collect()))
+    Ok(Json(found.into_iter().map(to_api).collect()))
 }
 
 fn of_network(store: &Store, name: &str) -> Result<Vec<Warning>, ApiError> {
@@ -80,7 +80,7 @@ fn of_service(
     found.retain(|warning| match &warning.service {
         Some((id, _)) => *id == service.id,
         None => {
-            // One line stands for both ends of a lossy path.
+            // One warning covers both ends of a lossy path.
             let peer = warning.peer.filter(|_| warning.kind == Kind::PathLoss.name());
             warning.nodes.iter().map(|(node, _)| *node).chain(peer).any(|it| hosts.contains(&it))
         }

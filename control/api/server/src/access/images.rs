@@ -18,7 +18,7 @@ use crate::{ApiError, Shared, read};
 
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether two services have their images from one repository.
+/// Whether two services use images from the same repository.
 pub(crate) fn share_repository(one: &ServiceSpec, other: &ServiceSpec) -> bool {
     let repository = |spec| reference(spec).map(|image| image.familiar_name());
     repository(one) == repository(other)
@@ -54,14 +54,15 @@ pub(super) async fn check(
     let login = spec.task.container.registry_auth.as_ref();
     let login = login.and_then(|login| Credentials::from_header(login.0.as_bytes()).ok());
     let login = login.unwrap_or(Credentials::Anonymous);
-    let why = match timeout(REGISTRY_TIMEOUT, node_api.registry().resolve(&image, &login)).await {
+    let reason = match timeout(REGISTRY_TIMEOUT, node_api.registry().resolve(&image, &login)).await
+    {
         Ok(Ok(_)) => return Ok(()),
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("no answer within {REGISTRY_TIMEOUT:?}"),
     };
     Err(access.refusal(format!(
-        "the registry does not give {image} to this user ({why}), and a node's copy may be someone \
-         else's: check the name, log in and use --with-registry-auth, or ask an admin for the \
-         grant {grant}"
+        "the registry does not give this user access to {image} ({reason}), and a node's copy may \
+         be someone else's: check the name, log in and use --with-registry-auth, or ask an admin \
+         for the grant {grant}"
     )))
 }

@@ -19,7 +19,8 @@ use crate::{convert, request::typed};
 
 const HIDDEN: &str = "only an admin or a deployer of its stack sees the details";
 
-/// The fields of `GET /info`. Proxies and registry mirrors are missing: their URLs can hold logins.
+/// The fields of `GET /info`. Proxies and registry mirrors are omitted: their URLs can hold
+/// credentials.
 const INFO_FIELDS: &[&str] = &[
     "Advice",
     "Architecture",
@@ -118,7 +119,7 @@ pub(crate) fn service(
 
 fn service_spec(raw: Value) -> Value {
     let full: api::ServiceSpec = typed(raw).unwrap_or_default();
-    let shown = api::ServiceSpec {
+    let redacted = api::ServiceSpec {
         name: full.name,
         labels: full.labels,
         task_template: task_template(full.task_template),
@@ -128,7 +129,7 @@ fn service_spec(raw: Value) -> Value {
         networks: full.networks,
         endpoint_spec: full.endpoint_spec,
     };
-    serde_json::to_value(shown).unwrap_or_default()
+    serde_json::to_value(redacted).unwrap_or_default()
 }
 
 fn task_template(full: api::TaskTemplate) -> api::TaskTemplate {
@@ -179,7 +180,7 @@ pub(crate) fn task(access: &Access, store: &Store, task: &Task) -> api::Task {
         return full;
     }
     let status = full.status;
-    let is_shown = task.status.err.is_empty() || status.cause.is_some_and(has_public_text);
+    let is_public = task.status.err.is_empty() || status.cause.is_some_and(has_public_text);
     let cause = status.cause.map_or("failed", Cause::name);
     api::Task {
         id: full.id,
@@ -189,7 +190,7 @@ pub(crate) fn task(access: &Access, store: &Store, task: &Task) -> api::Task {
         labels: full.labels,
         spec: task_template(full.spec),
         status: api::TaskStatus {
-            err: if is_shown { status.err } else { format!("{cause}: {HIDDEN}") },
+            err: if is_public { status.err } else { format!("{cause}: {HIDDEN}") },
             timestamp: status.timestamp,
             state: status.state,
             message: status.message,
@@ -263,15 +264,15 @@ pub(crate) fn event(full: &Event) -> Option<Event> {
         EventKind::Warning => !can_quote_a_task(&full.id),
         EventKind::Secret | EventKind::Config => return None,
     };
-    let mut shown = full.clone();
-    shown.attributes.retain(|key, _| {
+    let mut redacted = full.clone();
+    redacted.attributes.retain(|key, _| {
         let stem = key.split('.').next().unwrap_or_default();
         EVENT_ATTRIBUTES.contains(&stem) || (has_text && key == "text")
     });
-    Some(shown)
+    Some(redacted)
 }
 
-/// The cluster for the caller. Lesser roles get no join tokens and no external CAs.
+/// Redacts the cluster for the caller. Non-admins get no join tokens and no external CAs.
 pub(crate) fn swarm(access: &Access, full: api::Swarm) -> api::Swarm {
     if access.is_admin() {
         return full;
@@ -304,7 +305,7 @@ pub(crate) fn swarm(access: &Access, full: api::Swarm) -> api::Swarm {
     }
 }
 
-/// The answer to `GET /info` for the caller.
+/// Redacts the response to `GET /info` for the caller.
 pub(crate) fn info(access: &Access, mut full: Value) -> Value {
     if let Some(fields) = full.as_object_mut().filter(|_| !access.is_admin()) {
         fields.retain(|key, _| INFO_FIELDS.contains(&key.as_str()));

@@ -37,15 +37,15 @@ pub(super) fn is_recorded(rule: &Rule) -> bool {
     }
 }
 
-fn words(path: &str) -> impl Iterator<Item = &str> {
-    path.split('/').filter(|word| !matches!(*word, "" | "mesh") && !word.starts_with('{'))
+fn path_segments(path: &str) -> impl Iterator<Item = &str> {
+    path.split('/').filter(|segment| !matches!(*segment, "" | "mesh") && !segment.starts_with('{'))
 }
 
 /// The kind of a route's objects, in the singular.
 pub(super) fn kind(rule: &Rule) -> &'static str {
-    match words(rule.path).next().unwrap_or_default() {
+    match path_segments(rule.path).next().unwrap_or_default() {
         "status" => "status",
-        word => word.strip_suffix('s').unwrap_or(word),
+        segment => segment.strip_suffix('s').unwrap_or(segment),
     }
 }
 
@@ -59,7 +59,7 @@ pub(super) fn action(rule: &Rule, needle: &str) -> String {
         ("POST", "/images/{*image}") => "tag",
         ("GET", "/containers/{id}/archive") => "copy-from",
         ("PUT", "/containers/{id}/archive") => "copy-to",
-        (method, path) => match (method, words(path).nth(1)) {
+        (method, path) => match (method, path_segments(path).nth(1)) {
             ("GET", None | Some("json")) => "read",
             (_, Some(verb)) => verb,
             ("DELETE", None) => "remove",
@@ -70,9 +70,9 @@ pub(super) fn action(rule: &Rule, needle: &str) -> String {
     format!("{} {verb}", kind(rule))
 }
 
-/// The name of the stored object that a path means. Clients mostly send ids.
+/// The name of the stored object that a path refers to. Clients mostly send ids.
 pub(super) fn stored_name(store: &Store, rule: &Rule, needle: &str) -> Option<String> {
-    let payload = |kind| find::payload(store, kind, needle).ok();
+    let find_secret = |kind| find::secret(store, kind, needle).ok();
     Some(match kind(rule) {
         _ if needle.is_empty() => return None,
         "service" => find::service(store, needle).ok()?.spec.name.clone(),
@@ -80,8 +80,8 @@ pub(super) fn stored_name(store: &Store, rule: &Rule, needle: &str) -> Option<St
         "network" => store.networks.get(&needle.parse().ok()?)?.spec.name.clone(),
         "node" => find::node(store, needle).ok()?.name().to_owned(),
         "task" => find::task(store, needle).ok()?.name(),
-        "secret" => payload(SecretKind::Secret)?.spec.name.clone(),
-        "config" => payload(SecretKind::Config)?.spec.name.clone(),
+        "secret" => find_secret(SecretKind::Secret)?.spec.name.clone(),
+        "config" => find_secret(SecretKind::Config)?.spec.name.clone(),
         "user" => store.users.get(&needle.parse::<UserId>().ok()?)?.name.clone(),
         "join-token" => find::join_token(store, needle).ok()?.to_string(),
         _ => return None,
@@ -89,7 +89,7 @@ pub(super) fn stored_name(store: &Store, rule: &Rule, needle: &str) -> Option<St
 }
 
 /// The object as the path names it.
-pub(super) fn given_name<'a>(rule: &Rule, needle: &'a str) -> &'a str {
+pub(super) fn name_in_path<'a>(rule: &Rule, needle: &'a str) -> &'a str {
     match (rule.method, kind(rule)) {
         // The caller may have given the token instead of its id.
         (_, "join-token") => "",
@@ -171,7 +171,7 @@ fn fields(action: &str, body: &Body) -> Option<Details> {
 }
 
 /// Copies fields by their JSON pointers. The body passes through the handler's type, so that both
-/// read the same value from keys in another case.
+/// read the same value even if a key's letter case differs.
 fn pick<T: Serialize + DeserializeOwned>(body: &Body, fields: &[(&str, &str)]) -> Option<Details> {
     let json = serde_json::to_value(body.parse::<T>().ok()?).ok()?;
     let found = fields.iter().filter_map(|&(key, pointer)| {
@@ -212,9 +212,9 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_parted_from_its_verb() {
+    fn an_image_name_is_split_from_its_verb() {
         let rule = rules().find(|it| (it.method, it.path) == ("POST", "/images/{*image}")).unwrap();
         assert_eq!(action(&rule, "team/web/push"), "image push");
-        assert_eq!(given_name(&rule, "team/web/push"), "team/web");
+        assert_eq!(name_in_path(&rule, "team/web/push"), "team/web");
     }
 }

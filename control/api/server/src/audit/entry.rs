@@ -24,7 +24,7 @@ use crate::{
 
 /// Receives a request's JSON body if the handler reads it. The audit never reads a body itself.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SeenBody(pub(crate) Arc<OnceLock<Body>>);
+pub(crate) struct CapturedBody(pub(crate) Arc<OnceLock<Body>>);
 
 /// A request in progress. It is recorded on drop, so a client cannot hide a write by disconnecting.
 pub(crate) struct Entry {
@@ -36,7 +36,7 @@ pub(crate) struct Entry {
     uri: Uri,
     /// The object as the path names it.
     needle: String,
-    body: SeenBody,
+    body: CapturedBody,
     execs: Option<Arc<Execs>>,
     /// Whether the request is of a recorded kind, and has passed its route's checks.
     is_admitted: bool,
@@ -48,7 +48,7 @@ impl Entry {
     pub(crate) async fn begin(node_api: &Shared, rule: Rule, request: &mut Request) -> Self {
         let params = request.extract_parts::<RawPathParams>().await.ok();
         let needle = params.and_then(|all| all.iter().next().map(|(_, value)| value.to_owned()));
-        let body = SeenBody::default();
+        let body = CapturedBody::default();
         request.extensions_mut().insert(body.clone());
         Self {
             node_api: Arc::clone(node_api),
@@ -92,7 +92,7 @@ impl Entry {
     fn look_up_names(&mut self) {
         let Self { node_api, rule, caller, role, needle, record, .. } = self;
         let (mut user, mut object) = (None, None);
-        // A node without a store keeps the names that the request gave.
+        // A node without a store uses the names from the request.
         let _ = node_api.recall(&mut |store| {
             if let Some(Caller::User(id)) = *caller {
                 let found = store.users.get(&id);
@@ -100,7 +100,7 @@ impl Entry {
             }
             object = describe::stored_name(store, rule, needle);
         });
-        record.object = object.unwrap_or_else(|| describe::given_name(rule, needle).to_owned());
+        record.object = object.unwrap_or_else(|| describe::name_in_path(rule, needle).to_owned());
         record.user = user.unwrap_or_else(|| match *caller {
             Some(Caller::Local { uid: Some(uid) }) => format!("uid:{uid}"),
             Some(Caller::User(id)) => format!("user:{id}"),
@@ -120,7 +120,7 @@ impl Entry {
         }
     }
 
-    /// After a server's error or a disconnect, a write may still have been applied.
+    /// After a server error or a disconnect, a write may still have been applied.
     fn class(&self) -> Class {
         if !self.is_admitted || self.status.is_some_and(|status| status.is_client_error()) {
             Class::Rejected

@@ -58,7 +58,8 @@ impl Files {
             }
             file = self.open_newest()?;
         } else if let Some(end) = size.checked_sub(1) {
-            // A crash or a full disk may have left half a line, which must not spoil this one.
+            // A crash or a full disk may have left a partial line, which must not corrupt this
+            // record.
             let mut last = [0];
             file.read_exact_at(&mut last, end)?;
             if last != *b"\n" {
@@ -118,13 +119,13 @@ mod tests {
         (0..200).for_each(|time| append(&mut files, time));
         let sizes = fs::read_dir(&files.dir).unwrap().map(|it| it.unwrap().metadata().unwrap());
         assert_eq!(sizes.map(|it| it.len() <= 500).collect::<Vec<_>>(), [true; FILES]);
-        let kept = times(&files, 1000);
-        assert!(kept[0] > 0 && kept.iter().copied().eq(kept[0]..200), "{kept:?}");
+        let retained = times(&files, 1000);
+        assert!(retained[0] > 0 && retained.iter().copied().eq(retained[0]..200), "{retained:?}");
         assert!(times(&files, 12).into_iter().eq(188..200));
     }
 
     #[test]
-    fn half_a_line_spoils_no_other_record() {
+    fn a_partial_line_corrupts_no_other_record() {
         let dir = tempfile::tempdir().unwrap();
         let mut files = Files { dir: dir.path().into(), name: "a", file_bytes: FILE_BYTES };
         append(&mut files, 1);

@@ -11,23 +11,24 @@ use mesh_types::{
 
 use super::trail::TEXT_MAX;
 use crate::{
-    ApiError, Shared, find,
+    ApiError, Shared,
+    fan_out::{self, QueriedNode},
+    find,
     logs::unix_ns,
     networks,
     node_api::Question,
     request::Params,
-    survey::{self, Asked},
 };
 
 const DEFAULT_LIMIT: usize = 1000;
 /// How many nodes are asked at once. This bounds the memory for their answers.
-const ASKED_AT_ONCE: usize = 16;
+const CONCURRENT_QUERIES: usize = 16;
 
 pub(crate) async fn list(
     State(node_api): State<Shared>,
     params: Params,
 ) -> Result<Json<Audit>, ApiError> {
-    let (request, only) = (parse(&params)?, params.text("node"));
+    let (request, node_filter) = (parse(&params)?, params.text("node"));
     let (mut audit, mut merged) = (Audit::default(), AuditPage::default());
     let mut add = |node: String, page: AuditPage| {
         let named = page.records.into_iter().map(|it| AuditRecord { node: node.clone(), ..it });
@@ -36,17 +37,17 @@ pub(crate) async fn list(
         audit.unstored.extend((page.unstored > 0).then_some((node, page.unstored)));
     };
     let mut nodes = Ok(Vec::new());
-    // The trail may explain a lost quorum, so reading it needs none.
-    if let Err(no_manager) = node_api.recall(&mut |store| nodes = select(store, only)) {
+    // The trail may explain a lost quorum, so reading it must not need a quorum.
+    if let Err(not_manager) = node_api.recall(&mut |store| nodes = select(store, node_filter)) {
         let name = node_api.local().engine.hostname;
-        if !only.is_empty() && only != name {
-            return Err(no_manager);
+        if !node_filter.is_empty() && node_filter != name {
+            return Err(not_manager);
         }
-        add(name, read_own(&node_api, &request).await?);
+        add(name, read_local(&node_api, &request).await?);
         audit.local_only = true;
     }
     let calls: Vec<_> = nodes?.into_iter().map(|node| ask(&node_api, node, &request)).collect();
-    let mut answers = stream::iter(calls).buffer_unordered(ASKED_AT_ONCE);
+    let mut answers = stream::iter(calls).buffer_unordered(CONCURRENT_QUERIES);
     while let Some(answer) = answers.next().await {
         match answer {
             Ok((node, page)) => add(node, page),
@@ -57,21 +58,21 @@ pub(crate) async fn list(
     Ok(Json(Audit { records: merged.records, more: merged.more, ..audit }))
 }
 
-fn select(store: &Store, only: &str) -> Result<Vec<Asked>, ApiError> {
-    match only {
-        "" => Ok(survey::nodes(store)),
-        only => Ok(vec![Asked::new(find::node(store, only)?)]),
+fn select(store: &Store, node_filter: &str) -> Result<Vec<QueriedNode>, ApiError> {
+    match node_filter {
+        "" => Ok(fan_out::nodes(store)),
+        node_filter => Ok(vec![QueriedNode::new(find::node(store, node_filter)?)]),
     }
 }
 
 async fn ask(
     node_api: &Shared,
-    node: Asked,
+    node: QueriedNode,
     request: &AuditRequest,
 ) -> Result<(String, AuditPage), UncountedNode> {
     let call = async {
         if networks::manager(node_api) == Some(node.id) {
-            return read_own(node_api, request).await.map(Some);
+            return read_local(node_api, request).await.map(Some);
         }
         let mut answer = None;
         node_api.ask(Some(node.id), Question::Audit(request, &mut answer)).await?;
@@ -81,7 +82,7 @@ async fn ask(
     Ok((node.name, page))
 }
 
-async fn read_own(node_api: &Shared, request: &AuditRequest) -> Result<AuditPage, ApiError> {
+async fn read_local(node_api: &Shared, request: &AuditRequest) -> Result<AuditPage, ApiError> {
     let trail = node_api.audit().ok_or_else(|| ApiError::not_implemented("an audit trail"))?;
     trail.read(request.clone()).await.map_err(|error| ApiError::internal(error.to_string()))
 }
@@ -118,6 +119,6 @@ fn optional<T>(
 ) -> Result<Option<T>, ApiError> {
     let text = params.text(name);
     let invalid =
-        || ApiError::bad_request(format!("invalid {name} {}: give {expected}", quoted(text)));
+        || ApiError::bad_request(format!("invalid {name} {}: expected {expected}", quoted(text)));
     (!text.is_empty()).then(|| parse(text).ok_or_else(invalid)).transpose()
 }

@@ -13,6 +13,6 @@ mod trail;
 
 pub use self::trail::Trail;
 pub(crate) use self::{
-    entry::{Entry, SeenBody},
+    entry::{CapturedBody, Entry},
     list::list,
 };

@@ -115,9 +115,9 @@ impl Trail {
         let mut queue = lock(&journal.queue);
         if queue.len() >= QUEUED_MAX {
             drop(queue);
-            return journal.give_up(&record, &io::Error::other("the disk is too slow"));
+            return journal.report_unstored(&record, &io::Error::other("the disk is too slow"));
         }
-        // The clock is read under the lock, so that the files are in the order of time.
+        // The clock is read under the lock, so that the files are in chronological order.
         record.time_nano = Timestamp::now().as_nanosecond().try_into().unwrap_or(i64::MAX);
         queue.push(record);
         // If the queue was not empty, a flush is already scheduled.
@@ -166,15 +166,15 @@ impl Journal {
         let batch = mem::take(&mut *lock(&self.queue));
         for record in batch {
             if let Err(error) = files.append(&record) {
-                self.give_up(&record, &error);
+                self.report_unstored(&record, &error);
             }
         }
     }
 
-    /// A full disk must not stop the API, which is needed to make room.
-    fn give_up(&self, record: &AuditRecord, error: &io::Error) {
+    /// A full disk must not stop the API, which is needed to free space.
+    fn report_unstored(&self, record: &AuditRecord, error: &io::Error) {
         self.unstored.fetch_add(1, Ordering::Relaxed);
-        tracing::warn!(%error, "cannot store a record of the audit trail; only the log has it");
+        tracing::warn!(%error, "cannot store an audit record; writing it only to the log");
         if !self.to_log {
             self.log(record);
         }
@@ -206,7 +206,7 @@ fn shorten(text: &mut String) {
 mod tests {
     use super::*;
 
-    fn about(object: &str) -> AuditRecord {
+    fn record_for(object: &str) -> AuditRecord {
         AuditRecord { object: object.to_owned(), ..AuditRecord::default() }
     }
 
@@ -219,8 +219,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let trail = Trail::new(dir.path(), false);
         trail.0.iter().for_each(|journal| lock(&journal.files).file_bytes = 1000);
-        trail.record(Class::Deployers, about("web"));
-        (0..100).for_each(|_| trail.record(Class::Rejected, about(&"é.€".repeat(9000))));
+        trail.record(Class::Deployers, record_for("web"));
+        (0..100).for_each(|_| trail.record(Class::Rejected, record_for(&"é.€".repeat(9000))));
         trail.flush().await;
         let records = read(&Trail::new(dir.path(), false)).await.records;
         assert_eq!(records[0].object, "web");
@@ -231,10 +231,10 @@ mod tests {
     async fn records_that_cannot_be_stored_are_counted() {
         let dir = tempfile::tempdir().unwrap();
         let trail = Trail::new(&dir.path().join("state/audit"), false);
-        trail.record(Class::Local, about("lost"));
+        trail.record(Class::Local, record_for("lost"));
         trail.flush().await;
         std::fs::create_dir(dir.path().join("state")).unwrap();
-        trail.record(Class::Local, about("kept"));
+        trail.record(Class::Local, record_for("kept"));
         let page = read(&trail).await;
         assert_eq!((page.unstored, page.records.len()), (1, 1));
     }

@@ -19,46 +19,50 @@ use mesh_types::{
 };
 
 /// Returns one warning for each problem with a service's balancing labels.
-pub(crate) fn of(store: &Store, service: &Service) -> Vec<String> {
+pub(crate) fn warnings(store: &Store, service: &Service) -> Vec<String> {
     let (spec, name) = (&service.spec, &service.spec.name);
     let balancing = match Balancing::from_labels(&spec.labels) {
         Ok(balancing) => balancing,
         Err(error) => return vec![format!("a label of {name} is ignored: {error}")],
     };
-    let mut said = Vec::new();
+    let mut warnings = Vec::new();
     if balancing.affinity.is_none() && spec.labels.contains_key(AFFINITY_TIMEOUT_LABEL) {
-        said.push(format!(
+        warnings.push(format!(
             "{AFFINITY_TIMEOUT_LABEL} has no effect on {name}: add --lb-affinity client-ip"
         ));
     }
     if balancing.is_default() {
-        return said;
+        return warnings;
     }
     let has_algorithm =
         balancing.algorithm != Algorithm::default() || balancing.weights != Weights::default();
-    let unused = |why: &str| {
-        let (one, other) = match has_algorithm {
+    let no_effect = |reason: &str| {
+        let (first, second) = match has_algorithm {
             true => (ALGORITHM_LABEL, WEIGHT_LABEL),
             false => (AFFINITY_LABEL, PREFER_LABEL),
         };
-        vec![format!("{one} and {other} have no effect on {name}: {why}")]
+        vec![format!("{first} and {second} have no effect on {name}: {reason}")]
     };
     if spec.endpoint_mode == EndpointMode::Dnsrr {
-        return unused("with dnsrr its clients choose a task themselves. Use --endpoint-mode vip");
+        return no_effect(
+            "with dnsrr its clients choose a task themselves. Use --endpoint-mode vip",
+        );
     }
     if spec.networks.is_empty() && service.ports.is_empty() {
-        return unused("nothing is balanced to it. Give it a network, or a port with mode=ingress");
+        return no_effect(
+            "nothing is balanced to it. Give it a network, or a port with mode=ingress",
+        );
     }
     let weights = &balancing.weights;
     if balancing.algorithm == Algorithm::RoundRobin && !weights.named.is_empty() {
-        said.push(format!("round-robin ignores the weights of {name}: use --lb weighted"));
+        warnings.push(format!("round-robin ignores the weights of {name}: use --lb weighted"));
     }
-    let unknown = unknown(store, service, weights);
-    if !unknown.is_empty() {
-        said.push(format!(
-            "{WEIGHT_LABEL} names {}, but there is no such node, nor such a backend of {name}: \
+    let unknown_names = unknown_names(store, service, weights);
+    if !unknown_names.is_empty() {
+        warnings.push(format!(
+            "{WEIGHT_LABEL} names {}, but there is no such node or backend of {name}: \
              `meshctl service lb {name}` shows the names",
-            listed(&unknown)
+            listed(&unknown_names)
         ));
     }
     if let Preference::Label(key) = &balancing.prefer
@@ -66,58 +70,63 @@ pub(crate) fn of(store: &Store, service: &Service) -> Vec<String> {
             node.spec.labels.contains_key(key) || node.description.engine_labels.contains_key(key)
         })
     {
-        said.push(format!(
+        warnings.push(format!(
             "{name} prefers no backend, since no node has the label {key}: use `meshctl node \
              update --label-add {key}=VALUE NODE`"
         ));
     }
     if has_algorithm {
-        said.extend(older(store, Level::FIRST, &format!("{name} by maglev without weights")));
+        warnings.extend(older_nodes(
+            store,
+            Level::FIRST,
+            &format!("{name} by maglev without weights"),
+        ));
     }
     if balancing.affinity.is_some() || !balancing.prefer.is_none() {
         let how = format!("{name} without affinity or preference");
-        said.extend(older(store, Level::from(2), &how));
+        warnings.extend(older_nodes(store, Level::from(2), &how));
     }
-    said
+    warnings
 }
 
 /// The names in the weights that match no node, attachment or task.
-fn unknown<'a>(store: &Store, service: &Service, weights: &'a Weights) -> Vec<&'a str> {
+fn unknown_names<'a>(store: &Store, service: &Service, weights: &'a Weights) -> Vec<&'a str> {
     let attached = store.attachments.values();
     let attached = attached.filter(|it| it.services.values().any(|id| *id == service.id));
     let names: BTreeSet<&str> =
         store.nodes.values().map(Node::name).chain(attached.map(|it| &*it.spec.name)).collect();
     // Any slot number is valid, since the service may be scaled up.
-    let is_place = |place: &str| match service.spec.mode {
+    let is_slot = |slot: &str| match service.spec.mode {
         ServiceMode::Global | ServiceMode::GlobalJob => {
-            place.parse::<NodeId>().is_ok_and(|node| store.nodes.contains_key(&node))
+            slot.parse::<NodeId>().is_ok_and(|node| store.nodes.contains_key(&node))
         }
-        _ => place.parse::<u64>().is_ok(),
+        _ => slot.parse::<u64>().is_ok(),
     };
-    let is_task = |who: &str| {
-        let place = who.strip_prefix(&service.spec.name).and_then(|rest| rest.strip_prefix('.'));
-        place.is_some_and(is_place)
+    let is_task = |name: &str| {
+        let slot = name.strip_prefix(&service.spec.name).and_then(|rest| rest.strip_prefix('.'));
+        slot.is_some_and(is_slot)
     };
     let named = weights.named.keys().map(String::as_str);
-    named.filter(|who| !names.contains(who) && !is_task(who)).collect()
+    named.filter(|name| !names.contains(name) && !is_task(name)).collect()
 }
 
 /// Warns about nodes up to `level`, which ignore a label. `how` says what they balance, and how.
-fn older(store: &Store, level: Level, how: &str) -> Option<String> {
+fn older_nodes(store: &Store, level: Level, how: &str) -> Option<String> {
     // At the first level the store shows every node as old, so no node can be named.
     if store.level <= Level::FIRST {
         return Some(format!(
             "a manager runs an older version of meshd: until all managers are upgraded, nodes may \
-             go on to balance {how}"
+             continue to balance {how}"
         ));
     }
-    let older = store.nodes.values().filter(|node| node.description.level <= level);
-    let mut older: Vec<&str> = older.filter(|node| !node.is_down()).map(Node::name).collect();
-    older.sort_unstable();
-    (!older.is_empty()).then(|| {
+    let older_nodes = store.nodes.values().filter(|node| node.description.level <= level);
+    let mut older_nodes: Vec<&str> =
+        older_nodes.filter(|node| !node.is_down()).map(Node::name).collect();
+    older_nodes.sort_unstable();
+    (!older_nodes.is_empty()).then(|| {
         format!(
-            "an older version of meshd runs on {}, and goes on to balance {how}: upgrade it",
-            listed(&older)
+            "an older version of meshd runs on {}, and continues to balance {how}: upgrade it",
+            listed(&older_nodes)
         )
     })
 }

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use super::{
     detach::DetachKeys,
     find, record_event,
-    stream::{Connection, Wanted, relay},
+    stream::{Connection, StreamOptions, relay},
 };
 use crate::{
     ApiError, Shared,
@@ -26,7 +26,7 @@ pub(crate) async fn attach(
     params: Params,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    let connection = Connection::of(&mut request);
+    let connection = Connection::from_request(&mut request);
     let (containers, container) = find(&node_api, &id).await?;
     container.check_responsive()?;
     let (task, tty) = (container.task(), container.assignment.spec.container.tty);
@@ -35,7 +35,7 @@ pub(crate) async fn attach(
     let stdin = streams && params.flag("stdin") && connection.has_input();
     let detach_keys = tty.then_some(DetachKeys::parse(params.text("detachKeys"))?);
     let mut session = match container.lifecycle(&*containers) {
-        _ if !streams => ended(),
+        _ if !streams => finished_session(),
         Some(lifecycle) => lifecycle.attach(task, stdin).await?,
         None if container.runs() => containers.attach(task).await?,
         None => {
@@ -47,16 +47,17 @@ pub(crate) async fn attach(
     };
     if params.flag("logs") && container.started_ms.is_some() {
         let tasks = vec![(task, i64::MIN)];
-        let past = LogsRequest { tasks, tail: None, stdout, stderr, follow: false, resumed: false };
-        session.output = after_logs(containers.logs(past), session.output);
+        let history =
+            LogsRequest { tasks, tail: None, stdout, stderr, follow: false, resumed: false };
+        session.output = after_logs(containers.logs(history), session.output);
     }
     record_event(&node_api, &container.assignment, "attach", []);
-    let wanted = Wanted { stdin, stdout, stderr, tty, ends_with_client: true, detach_keys };
-    Ok(connection.begin(tty, move |stream| relay(stream, session, wanted, |_| {})))
+    let options = StreamOptions { stdin, stdout, stderr, tty, ends_with_client: true, detach_keys };
+    Ok(connection.begin(tty, move |stream| relay(stream, session, options, |_| {})))
 }
 
 /// A session without live output.
-fn ended() -> ExecSession {
+fn finished_session() -> ExecSession {
     let ((input, _), (outputs, output)) = (mpsc::channel(1), mpsc::channel(1));
     // The channel has room for one item.
     let _ = outputs.try_send(ExecOutput::Exit(0));

@@ -1,4 +1,4 @@
-//! The keys with which a client leaves a terminal and lets its process run on. The stock CLI
+//! The keys that detach a client from a terminal and leave the process running. The stock CLI
 //! watches for them itself, but libraries leave that to the engine.
 
 use mesh_types::template::quoted;
@@ -6,7 +6,7 @@ use mesh_types::template::quoted;
 use crate::ApiError;
 
 const DEFAULT: &str = "ctrl-p,ctrl-q";
-/// The most keys in a sequence.
+/// The maximum number of keys in a sequence.
 const KEYS_MAX: usize = 32;
 
 /// Finds a sequence of keys in a client's input.
@@ -14,7 +14,7 @@ const KEYS_MAX: usize = 32;
 pub(super) struct DetachKeys {
     keys: Vec<u8>,
     /// The latest input, for as long as it may be the start of the sequence.
-    held: Vec<u8>,
+    pending: Vec<u8>,
 }
 
 impl DetachKeys {
@@ -28,18 +28,18 @@ impl DetachKeys {
                 quoted(text)
             ))
         })?;
-        Ok(Self { keys, held: Vec::new() })
+        Ok(Self { keys, pending: Vec::new() })
     }
 
     /// Returns the input that is meant for the process, and whether the sequence followed it.
     pub(super) fn filter(&mut self, input: &[u8]) -> (Vec<u8>, bool) {
         let mut passed = Vec::with_capacity(input.len());
         for &byte in input {
-            self.held.push(byte);
-            while !self.keys.starts_with(&self.held) {
-                passed.push(self.held.remove(0));
+            self.pending.push(byte);
+            while !self.keys.starts_with(&self.pending) {
+                passed.push(self.pending.remove(0));
             }
-            if self.held == self.keys {
+            if self.pending == self.keys {
                 return (passed, true);
             }
         }
@@ -61,7 +61,7 @@ mod tests {
     use super::DetachKeys;
 
     #[test]
-    fn only_the_whole_sequence_is_kept_from_the_process() {
+    fn only_the_complete_sequence_is_withheld() {
         let mut keys = DetachKeys::parse("").unwrap();
         assert_eq!(keys.filter(b"a\x10"), (b"a".to_vec(), false));
         assert_eq!(keys.filter(b"b\x10"), (b"\x10b".to_vec(), false));

@@ -20,7 +20,7 @@ use super::{
     Containers,
     detach::DetachKeys,
     find, record_event,
-    stream::{Connection, Wanted, relay},
+    stream::{Connection, StreamOptions, relay},
 };
 use crate::{
     ApiError, Shared,
@@ -44,8 +44,8 @@ pub(crate) struct Execs(Mutex<VecDeque<Arc<Exec>>>);
 struct Exec {
     id: String,
     task: TaskAssignment,
-    asked: api::ExecCreate,
-    now: Mutex<ExecState>,
+    config: api::ExecCreate,
+    state: Mutex<ExecState>,
 }
 
 /// The current state of an exec instance.
@@ -74,10 +74,10 @@ impl Execs {
     fn add(&self, exec: Exec) -> Result<(), ApiError> {
         let mut all = lock(&self.0);
         if all.len() >= EXECS_MAX {
-            let idle = all.iter().position(|exec| lock(&exec.now).phase != Phase::Running);
+            let idle = all.iter().position(|exec| lock(&exec.state).phase != Phase::Running);
             let full = || {
                 ApiError::unavailable(format!(
-                    "{EXECS_MAX} commands run in containers of this node"
+                    "{EXECS_MAX} exec commands are already running on this node"
                 ))
             };
             all.remove(idle.ok_or_else(full)?);
@@ -99,8 +99,8 @@ impl Execs {
     /// The ids of the instances that run in a container.
     pub(super) fn running_in(&self, task: TaskId) -> Vec<String> {
         let all = lock(&self.0);
-        let of = all.iter().filter(|exec| exec.task.id == task);
-        let running = of.filter(|exec| lock(&exec.now).phase == Phase::Running);
+        let in_task = all.iter().filter(|exec| exec.task.id == task);
+        let running = in_task.filter(|exec| lock(&exec.state).phase == Phase::Running);
         running.map(|exec| exec.id.clone()).collect()
     }
 }
@@ -117,19 +117,20 @@ pub(crate) async fn create(
     Path(id): Path<String>,
     body: Body,
 ) -> Result<Response, ApiError> {
-    let asked: api::ExecCreate = body.parse()?;
-    if asked.cmd.first().is_none_or(String::is_empty) {
+    let config: api::ExecCreate = body.parse()?;
+    if config.cmd.first().is_none_or(String::is_empty) {
         return Err(ApiError::bad_request("No exec command specified"));
     }
-    DetachKeys::parse(&asked.detach_keys)?;
-    let length: usize = asked.cmd.iter().chain(&asked.env).map(String::len).sum();
+    DetachKeys::parse(&config.detach_keys)?;
+    let length: usize = config.cmd.iter().chain(&config.env).map(String::len).sum();
     if length > COMMAND_MAX {
         return Err(ApiError::bad_request(format!(
-            "the command and its environment have {length} bytes: at most {COMMAND_MAX} are taken"
+            "the command and its environment total {length} bytes: at most {COMMAND_MAX} are \
+             allowed"
         )));
     }
     let (_, container) = find(&node_api, &id).await?;
-    if asked.privileged && !container.assignment.spec.container.host_access.privileged {
+    if config.privileged && !container.assignment.spec.container.host_access.privileged {
         return Err(ApiError::not_implemented(
             "a command with more privileges than its container \
                                               (--privileged)",
@@ -140,11 +141,12 @@ pub(crate) async fn create(
         return Err(not_running(&container.task().container_id()));
     }
     let id = format!("{:032x}{:032x}", node_api.fresh_id(), node_api.fresh_id());
-    let now = ExecState {
-        size: asked.console_size.map(size).unwrap_or_default(),
+    let state = ExecState {
+        size: config.console_size.map(size).unwrap_or_default(),
         ..ExecState::default()
     };
-    let exec = Exec { id: id.clone(), task: container.assignment, asked, now: Mutex::new(now) };
+    let exec =
+        Exec { id: id.clone(), task: container.assignment, config, state: Mutex::new(state) };
     let (task, command) = (exec.task.clone(), exec.command());
     execs.add(exec)?;
     record_event(&node_api, &task, format!("exec_create: {command}"), [("execID", id.clone())]);
@@ -160,9 +162,9 @@ struct Running(Arc<Exec>);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let mut now = lock(&self.0.now);
-        if now.phase == Phase::Running {
-            (now.phase, now.input) = (Phase::Ended(KILLED), None);
+        let mut state = lock(&self.0.state);
+        if state.phase == Phase::Running {
+            (state.phase, state.input) = (Phase::Ended(KILLED), None);
         }
     }
 }
@@ -174,17 +176,17 @@ pub(crate) async fn start(
     Path(id): Path<String>,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    let connection = Connection::of(&mut request);
+    let connection = Connection::from_request(&mut request);
     let body = Body::from_request(request, &()).await?;
-    let how: api::ExecStart = body.parse()?;
+    let start_config: api::ExecStart = body.parse()?;
     let chooses_framing = body.value()?.get("Tty").is_some();
     let exec = execs.find(&id)?;
     let containers =
         node_api.containers().ok_or_else(|| not_running(&exec.task.id.container_id()))?;
     {
-        let mut now = lock(&exec.now);
-        match now.phase {
-            Phase::Created => now.phase = Phase::Running,
+        let mut state = lock(&exec.state);
+        match state.phase {
+            Phase::Created => state.phase = Phase::Running,
             Phase::Running => {
                 return Err(ApiError::conflict(format!("exec command {id} is already running")));
             }
@@ -192,69 +194,70 @@ pub(crate) async fn start(
                 return Err(ApiError::conflict(format!("exec command {id} has already run")));
             }
         }
-        if let Some(given) = how.console_size {
-            now.size = size(given);
+        if let Some(console_size) = start_config.console_size {
+            state.size = size(console_size);
         }
     }
     let running = Running(exec);
-    if how.detach {
-        let (began, begins) = oneshot::channel();
+    if start_config.detach {
+        let (started_tx, started_rx) = oneshot::channel();
         // Run in a task, so that the command continues if the client disconnects.
         tokio::spawn(async move {
             let exec = &running.0;
             let session = match exec.run(&*containers).await {
                 Ok(session) => session,
-                Err(error) => return drop(began.send(Err(error))),
+                Err(error) => return drop(started_tx.send(Err(error))),
             };
-            let _ = began.send(Ok(()));
-            let (nobody, _) = tokio::io::duplex(1);
+            let _ = started_tx.send(Ok(()));
+            let (sink, _) = tokio::io::duplex(1);
             exec.record_event(&node_api, format!("exec_start: {}", exec.command()));
-            relay(nobody.into(), session, Wanted::default(), |last| exec.ended(last)).await;
+            relay(sink.into(), session, StreamOptions::default(), |last| exec.record_exit(last))
+                .await;
             exec.record_event(&node_api, "exec_die".to_owned());
         });
-        begins.await.map_err(|_| ApiError::internal("the command was abandoned"))??;
+        started_rx.await.map_err(|_| ApiError::internal("the command was abandoned"))??;
         return Ok(HttpBody::empty().into_response());
     }
-    let asked = &running.0.asked;
-    let wanted = Wanted {
-        stdin: asked.attach_stdin && connection.has_input(),
-        stdout: asked.attach_stdout,
-        stderr: asked.attach_stderr,
+    let config = &running.0.config;
+    let options = StreamOptions {
+        stdin: config.attach_stdin && connection.has_input(),
+        stdout: config.attach_stdout,
+        stderr: config.attach_stderr,
         // As in Docker, this request may ask for frames although the command has a terminal.
-        tty: if chooses_framing { how.tty } else { asked.tty },
+        tty: if chooses_framing { start_config.tty } else { config.tty },
         ends_with_client: false,
-        detach_keys: asked.tty.then_some(DetachKeys::parse(&asked.detach_keys)?),
+        detach_keys: config.tty.then_some(DetachKeys::parse(&config.detach_keys)?),
     };
-    Ok(connection.begin(wanted.tty, move |stream| async move {
+    Ok(connection.begin(options.tty, move |stream| async move {
         let exec = &running.0;
         // From here on, errors are reported in the stream.
         let session = match exec.run(&*containers).await {
             Ok(session) => session,
-            Err(error) => failed(error.message),
+            Err(error) => failed_session(error.message),
         };
         exec.record_event(&node_api, format!("exec_start: {}", exec.command()));
-        relay(stream, session, wanted, |last| exec.ended(last)).await;
+        relay(stream, session, options, |last| exec.record_exit(last)).await;
         exec.record_event(&node_api, "exec_die".to_owned());
     }))
 }
 
 /// A session that only reports why its command could not start.
-fn failed(why: String) -> ExecSession {
+fn failed_session(reason: String) -> ExecSession {
     let ((input, _), (outputs, output)) = (mpsc::channel(1), mpsc::channel(1));
     // The channel has room for one item.
-    let _ = outputs.try_send(ExecOutput::Failed(why));
+    let _ = outputs.try_send(ExecOutput::Failed(reason));
     ExecSession { input, output }
 }
 
 impl Exec {
     fn command(&self) -> String {
-        self.asked.cmd.join(" ")
+        self.config.cmd.join(" ")
     }
 
     /// Records an event about this instance.
     fn record_event(&self, node_api: &Shared, action: String) {
         let id = ("execID", self.id.clone());
-        match lock(&self.now).phase {
+        match lock(&self.state).phase {
             Phase::Ended(code) => {
                 record_event(node_api, &self.task, action, [id, ("exitCode", code.to_string())]);
             }
@@ -264,37 +267,37 @@ impl Exec {
 
     /// Starts the command in the container.
     async fn run(&self, containers: &dyn Containers) -> Result<ExecSession, ApiError> {
-        let asked = &self.asked;
-        let given = |text: &String| (!text.is_empty()).then(|| text.clone());
-        let size = lock(&self.now).size;
+        let config = &self.config;
+        let non_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
+        let size = lock(&self.state).size;
         let request = ExecRequest {
-            argv: asked.cmd.clone(),
-            env: asked.env.clone(),
-            dir: given(&asked.working_dir),
-            user: given(&asked.user),
-            tty: asked.tty.then_some(size),
+            argv: config.cmd.clone(),
+            env: config.env.clone(),
+            dir: non_empty(&config.working_dir),
+            user: non_empty(&config.user),
+            tty: config.tty.then_some(size),
         };
         match containers.exec(self.task.id, request).await {
             Ok(session) => {
-                let mut now = lock(&self.now);
-                now.input = Some(session.input.clone());
+                let mut state = lock(&self.state);
+                state.input = Some(session.input.clone());
                 // The terminal may have been resized while the command started.
-                if asked.tty && now.size != size {
-                    let _ = session.input.try_send(ExecInput::Resize(now.size));
+                if config.tty && state.size != size {
+                    let _ = session.input.try_send(ExecInput::Resize(state.size));
                 }
                 Ok(session)
             }
             Err(error) => {
-                self.ended(&ExecOutput::Failed(error.message.clone()));
+                self.record_exit(&ExecOutput::Failed(error.message.clone()));
                 Err(error)
             }
         }
     }
 
-    fn ended(&self, last: &ExecOutput) {
-        let mut now = lock(&self.now);
-        now.phase = Phase::Ended(last.status());
-        now.input = None;
+    fn record_exit(&self, last: &ExecOutput) {
+        let mut state = lock(&self.state);
+        state.phase = Phase::Ended(last.status());
+        state.input = None;
     }
 }
 
@@ -304,8 +307,8 @@ pub(crate) async fn inspect(
     Path(id): Path<String>,
 ) -> Result<Json<api::Exec>, ApiError> {
     let exec = execs.find(&id)?;
-    let (phase, asked) = (lock(&exec.now).phase, &exec.asked);
-    let (program, arguments) = asked.cmd.split_first().unzip();
+    let (phase, config) = (lock(&exec.state).phase, &exec.config);
+    let (program, arguments) = config.cmd.split_first().unzip();
     Ok(Json(api::Exec {
         id,
         running: phase == Phase::Running,
@@ -314,24 +317,24 @@ pub(crate) async fn inspect(
             Phase::Created | Phase::Running => None,
         },
         process_config: api::ExecProcess {
-            tty: asked.tty,
+            tty: config.tty,
             entrypoint: program.cloned().unwrap_or_default(),
             arguments: arguments.unwrap_or_default().to_vec(),
-            privileged: asked.privileged,
-            user: asked.user.clone(),
+            privileged: config.privileged,
+            user: config.user.clone(),
         },
-        open_stdin: asked.attach_stdin,
-        open_stderr: asked.attach_stderr,
-        open_stdout: asked.attach_stdout,
+        open_stdin: config.attach_stdin,
+        open_stderr: config.attach_stderr,
+        open_stdout: config.attach_stdout,
         can_remove: false,
         container_id: exec.task.id.container_id(),
-        detach_keys: asked.detach_keys.clone(),
+        detach_keys: config.detach_keys.clone(),
         pid: 0,
     }))
 }
 
 /// Parses the terminal size of a resize request.
-pub(super) fn wanted_size(params: &Params) -> Result<TerminalSize, ApiError> {
+pub(super) fn requested_size(params: &Params) -> Result<TerminalSize, ApiError> {
     let number = |key: &str, name: &str| {
         let text = params.text(key);
         text.parse().map_err(|_| {
@@ -347,17 +350,17 @@ pub(crate) async fn resize(
     Path(id): Path<String>,
     params: Params,
 ) -> Result<(), ApiError> {
-    let size = wanted_size(&params)?;
+    let size = requested_size(&params)?;
     let exec = execs.find(&id)?;
     let input = {
-        let mut now = lock(&exec.now);
-        if matches!(now.phase, Phase::Ended(_)) {
+        let mut state = lock(&exec.state);
+        if matches!(state.phase, Phase::Ended(_)) {
             return Err(ApiError::conflict(format!("exec command {id} has already run")));
         }
-        now.size = size;
-        now.input.clone()
+        state.size = size;
+        state.input.clone()
     };
-    if let Some(input) = input.filter(|_| exec.asked.tty) {
+    if let Some(input) = input.filter(|_| exec.config.tty) {
         // The send fails if the command ended meanwhile, and then there is no terminal to resize.
         let _ = input.send(ExecInput::Resize(size)).await;
     }
@@ -369,9 +372,9 @@ mod tests {
     use super::*;
 
     fn exec(number: usize, phase: Phase) -> Exec {
-        let now = Mutex::new(ExecState { phase, ..ExecState::default() });
+        let state = Mutex::new(ExecState { phase, ..ExecState::default() });
         let task = mesh_types::fixtures::assignment(1, Default::default());
-        Exec { id: number.to_string(), task, asked: api::ExecCreate::default(), now }
+        Exec { id: number.to_string(), task, config: api::ExecCreate::default(), state }
     }
 
     #[test]
@@ -383,7 +386,7 @@ mod tests {
         execs.add(exec(1, Phase::Ended(3))).unwrap();
         let ended = execs.find("1").unwrap();
         drop(Running(Arc::clone(&ended)));
-        assert_eq!(lock(&ended.now).phase, Phase::Ended(3));
+        assert_eq!(lock(&ended.state).phase, Phase::Ended(3));
     }
 
     #[test]

@@ -23,7 +23,7 @@ use crate::{ApiError, Shared, archive, request::Params};
 
 const STAT_HEADER: &str = "x-docker-container-path-stat";
 /// The paths that every start creates. Docker keeps them in a layer that `docker diff` skips.
-const MADE_BY_START: &[&str] = &[
+const CREATED_AT_START: &[&str] = &[
     "/.dockerenv",
     "/dev",
     "/etc/hostname",
@@ -66,7 +66,7 @@ pub(crate) async fn read(
     let (task, files) = open(&node_api, &id, true).await?;
     let find = move || {
         let path = path(&params)?;
-        let found = files.root().find(&path).map_err(|error| refusal(&error, &path, &id))?;
+        let found = files.root().find(&path).map_err(|error| copy_error(&error, &path, &id))?;
         let stat = [(STAT_HEADER, STANDARD.encode(stat(&found).to_string()))];
         // The handle comes first, so that it is closed before the files are unmounted.
         Ok((stat, (method != Method::HEAD).then_some((found, files))))
@@ -96,8 +96,11 @@ pub(crate) async fn write(
         let extract = move || {
             let path = path(&params)?;
             let owner = if as_user { files.user.clone() } else { Ok(None) };
-            let how = Extract { owner: owner.map_err(ApiError::bad_request)?, keep_kinds };
-            files.root().extract(&path, archive, how).map_err(|error| refusal(&error, &path, &id))
+            let options = Extract { owner: owner.map_err(ApiError::bad_request)?, keep_kinds };
+            files
+                .root()
+                .extract(&path, archive, options)
+                .map_err(|error| copy_error(&error, &path, &id))
         };
         blocking(extract).await?;
         record_event(&node_api, &task, "extract-to-dir", []);
@@ -134,16 +137,16 @@ pub(crate) async fn changes(
             ApiError::internal(format!("cannot compare container {id} with its image: {error}"))
         })
     };
-    Ok(Json(shown_changes(blocking(compare).await?)))
+    Ok(Json(changes_to_api(blocking(compare).await?)))
 }
 
-fn shown_changes(mut changes: BTreeMap<PathBuf, Change>) -> Vec<Value> {
-    for made in MADE_BY_START.iter().map(std::path::Path::new) {
-        if !changes.keys().any(|path| path.parent() == Some(made)) {
-            changes.remove(made);
+fn changes_to_api(mut changes: BTreeMap<PathBuf, Change>) -> Vec<Value> {
+    for created in CREATED_AT_START.iter().map(std::path::Path::new) {
+        if !changes.keys().any(|path| path.parent() == Some(created)) {
+            changes.remove(created);
         }
     }
-    let show = |(path, change): (PathBuf, Change)| {
+    let to_json = |(path, change): (PathBuf, Change)| {
         let kind = match change {
             Change::Modified => 0,
             Change::Added => 1,
@@ -151,7 +154,7 @@ fn shown_changes(mut changes: BTreeMap<PathBuf, Change>) -> Vec<Value> {
         };
         json!({"Path": path.to_string_lossy(), "Kind": kind})
     };
-    changes.into_iter().map(show).collect()
+    changes.into_iter().map(to_json).collect()
 }
 
 async fn open(
@@ -169,7 +172,7 @@ fn require_own_files(container: &Container) -> Result<(), ApiError> {
     match container.assignment.spec.runtime {
         Runtime::Oci => Ok(()),
         Runtime::Process => Err(ApiError::conflict(format!(
-            "{} runs a program of the host and has no files of its own: use those of its node",
+            "{} runs a host program and has no files of its own: use the node's file system",
             container.assignment.name
         ))),
     }
@@ -185,30 +188,30 @@ fn path(params: &Params) -> Result<String, ApiError> {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| ApiError::internal(error.to_string()))?
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|error| ApiError::internal(error.to_string()))?
 }
 
-fn refusal(error: &io::Error, path: &str, id: &str) -> ApiError {
+fn copy_error(error: &io::Error, path: &str, id: &str) -> ApiError {
     use io::ErrorKind as Kind;
-    let what = format!("cannot copy at {path} in container {id}: {error}");
+    let message = format!("cannot copy at {path} in container {id}: {error}");
     match error.kind() {
         Kind::NotFound => {
             ApiError::not_found(format!("Could not find the file {path} in container {id}"))
         }
         Kind::ReadOnlyFilesystem => ApiError::bad_request(format!(
-            "{what}: the rootfs or the volume is marked read-only, so copy to a writable volume"
+            "{message}: the rootfs or the volume is marked read-only, so copy to a writable volume"
         )),
         Kind::ResourceBusy => ApiError::conflict(format!(
-            "{what}: a mount cannot be replaced, so change its source or use `docker exec`"
+            "{message}: a mount cannot be replaced, so change its source or use `docker exec`"
         )),
         Kind::InvalidData | Kind::UnexpectedEof => ApiError::bad_request(format!(
-            "{what}: send a whole tar archive, plain or compressed by gzip or zstd"
+            "{message}: send a complete tar archive, plain or compressed by gzip or zstd"
         )),
         Kind::NotADirectory | Kind::IsADirectory | Kind::InvalidInput | Kind::InvalidFilename => {
-            ApiError::bad_request(what)
+            ApiError::bad_request(message)
         }
-        _ => ApiError::internal(what),
+        _ => ApiError::internal(message),
     }
 }
 
@@ -254,17 +257,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_are_those_of_go() {
+    fn modes_match_go() {
         let modes = [0o100_644, 0o040_755, 0o041_777, 0o120_777].map(go_mode);
         assert_eq!(modes, [420, 2_147_484_141, 2_148_532_735, 134_218_239]);
     }
 
     #[test]
-    fn a_start_alone_is_no_change() {
-        let shown = |paths: &[&str]| {
-            shown_changes(paths.iter().map(|path| (path.into(), Change::Added)).collect()).len()
+    fn files_created_at_start_are_not_changes() {
+        let count_changes = |paths: &[&str]| {
+            changes_to_api(paths.iter().map(|path| (path.into(), Change::Added)).collect()).len()
         };
-        assert_eq!(shown(&["/.dockerenv", "/etc", "/etc/hosts"]), 0);
-        assert_eq!(shown(&["/etc", "/etc/hosts", "/etc/motd"]), 2);
+        assert_eq!(count_changes(&["/.dockerenv", "/etc", "/etc/hosts"]), 0);
+        assert_eq!(count_changes(&["/etc", "/etc/hosts", "/etc/motd"]), 2);
     }
 }

@@ -5,7 +5,7 @@ use std::io;
 use axum::{Json, extract::State};
 use mesh_api as api;
 
-use super::{Container, all, pick, show};
+use super::{Container, all, inspect, pick};
 use crate::{
     ApiError, Shared,
     request::{Filters, Params, like},
@@ -40,92 +40,93 @@ pub(crate) async fn list(
             usize::try_from(limit).ok().filter(|limit| *limit > 0)
         }
     };
-    let with_ended = params.flag("all") || limit.is_some() || filters.values("status").is_some();
+    let include_stopped =
+        params.flag("all") || limit.is_some() || filters.values("status").is_some();
     // These filters may name a stopped container.
     let compares = filters.values("before").is_some() || filters.values("since").is_some();
     let mut found = match node_api.containers() {
-        Some(containers) if !with_ended && !compares => containers.list_live().await?,
+        Some(containers) if !include_stopped && !compares => containers.list_live().await?,
         _ => all(&node_api).await?,
     };
     // The newest first.
     found.sort_by_key(|container| {
         (std::cmp::Reverse(container.created_ms), container.assignment.id)
     });
-    let chosen = choose(&found, &filters, with_ended)?;
-    let mut shown = Vec::new();
+    let chosen = choose(&found, &filters, include_stopped)?;
+    let mut summaries = Vec::new();
     for container in chosen.into_iter().take(limit.unwrap_or(usize::MAX)) {
-        let mut summary = show::summary(container, crate::now_ms());
+        let mut summary = inspect::summary(container, crate::now_ms());
         if params.flag("size") {
-            let written = show::size(container).await?;
+            let written = inspect::size(container).await?;
             summary.size_rw = Some(written);
-            summary.size_root_fs = Some(show::root_size(container, written));
+            summary.size_root_fs = Some(inspect::root_size(container, written));
         }
-        shown.push(summary);
+        summaries.push(summary);
     }
-    Ok(Json(shown))
+    Ok(Json(summaries))
 }
 
 /// Lists all containers with the disk usage of their tasks, for `GET /system/df`.
 pub(crate) async fn usage(node_api: &Shared) -> Result<Vec<api::ContainerSummary>, ApiError> {
     let found = all(node_api).await?;
-    let counted = tokio::task::spawn_blocking(move || {
+    let summaries = tokio::task::spawn_blocking(move || {
         let with_size = |container: &Container| {
             let written = bytes(&container.dir)?;
             Ok(api::ContainerSummary {
                 size_rw: Some(written),
-                size_root_fs: Some(show::root_size(container, written)),
-                ..show::summary(container, crate::now_ms())
+                size_root_fs: Some(inspect::root_size(container, written)),
+                ..inspect::summary(container, crate::now_ms())
             })
         };
         found.iter().map(with_size).collect::<io::Result<_>>()
     });
-    counted.await.map_err(io::Error::other).flatten().map_err(|error| {
+    summaries.await.map_err(io::Error::other).flatten().map_err(|error| {
         ApiError::internal(format!("cannot measure the disk usage of containers: {error}"))
     })
 }
 
 /// Rejects invalid filter values.
 fn check(filters: &Filters) -> Result<(), ApiError> {
-    let bad = |key: &str, good: &dyn Fn(&str) -> bool| {
-        let bad = filters.values(key)?.iter().find(|value| !good(value))?;
+    let bad = |key: &str, is_valid: &dyn Fn(&str) -> bool| {
+        let bad = filters.values(key)?.iter().find(|value| !is_valid(value))?;
         Some(ApiError::bad_request(format!("invalid filter '{key}={bad}'")))
     };
     let health = ["healthy", "none", "starting", "unhealthy"];
-    let refused = bad("status", &|state| STATES.contains(&state))
+    let error = bad("status", &|state| STATES.contains(&state))
         .or_else(|| bad("exited", &|code| code.parse::<i32>().is_ok()))
         .or_else(|| bad("health", &|word| health.contains(&word)))
         .or_else(|| bad("is-task", &|word| ["1", "0", "true", "false"].contains(&word)));
-    refused.map_or(Ok(()), Err)
+    error.map_or(Ok(()), Err)
 }
 
 /// Selects the containers that pass the filters. `all` must be sorted newest first.
 fn choose<'a>(
     all: &'a [Container],
     filters: &Filters,
-    with_ended: bool,
+    include_stopped: bool,
 ) -> Result<Vec<&'a Container>, ApiError> {
     let ids: Vec<_> =
         all.iter().map(|c| (c.assignment.id.container_id(), c.assignment.name.clone())).collect();
     // Finds the index of the container that the filter `before` or `since` names.
-    let place = |key: &str| {
+    let index_of = |key: &str| {
         let Some(needle) = filters.values(key).and_then(|values| values.first()) else {
             return Ok(None);
         };
         let found = pick(&ids, needle)?;
         found.map(Some).ok_or_else(|| ApiError::not_found(format!("No such container: {needle}")))
     };
-    let (before, since) = (place("before")?, place("since")?);
-    let passes = |(at, container): &(usize, &Container)| {
-        (with_ended || container.is_up())
-            && before.is_none_or(|before| *at > before)
-            && since.is_none_or(|since| *at < since)
+    let (before, since) = (index_of("before")?, index_of("since")?);
+    let passes = |(index, container): &(usize, &Container)| {
+        (include_stopped || container.is_up())
+            && before.is_none_or(|before| *index > before)
+            && since.is_none_or(|since| *index < since)
             && matches(container, filters)
     };
     Ok(all.iter().enumerate().filter(passes).map(|(_, container)| container).collect())
 }
 
 fn matches(container: &Container, filters: &Filters) -> bool {
-    let shown = show::summary(container, 0);
+    let summary = inspect::summary(container, 0);
     let task = &container.assignment;
     let is_task = container.stored.is_none();
     let code = container.end.as_ref().filter(|_| !container.is_up()).map(|end| end.code);
@@ -135,45 +136,45 @@ fn matches(container: &Container, filters: &Filters) -> bool {
         let (Ok(first), Ok(last)) = (first.parse::<u16>(), last.parse::<u16>()) else {
             return false;
         };
-        let has = |port: &api::ContainerPort| {
+        let in_range = |port: &api::ContainerPort| {
             port.protocol == protocol && number(port).is_some_and(|at| (first..=last).contains(&at))
         };
-        shown.ports.iter().any(has)
+        summary.ports.iter().any(in_range)
     };
-    filters.any("id", |wanted| shown.id.starts_with(wanted) || like(wanted, &shown.id))
+    filters.any("id", |wanted| summary.id.starts_with(wanted) || like(wanted, &summary.id))
         // As in Docker, a name matches with or without its leading slash.
         && filters.any("name", |wanted| {
             like(wanted, &task.name) || like(wanted, &format!("/{}", task.name))
         })
-        && filters.labels("label", &shown.labels)
-        && filters.any("status", |wanted| wanted == shown.state)
+        && filters.labels("label", &summary.labels)
+        && filters.any("status", |wanted| wanted == summary.state)
         && filters.any("exited", |wanted| wanted.parse().ok() == code && code.is_some())
-        && filters.any("ancestor", |wanted| is_image(wanted, &shown))
+        && filters.any("ancestor", |wanted| is_image(wanted, &summary))
         && filters.any("network", |wanted| {
-            shown.network_settings.networks.iter().any(|(name, network)| {
+            summary.network_settings.networks.iter().any(|(name, network)| {
                 name == wanted || (!wanted.is_empty() && network.network_id.starts_with(wanted))
             })
         })
         && filters.any("volume", |wanted| {
-            shown.mounts.iter().any(|mount| mount.name == wanted || mount.destination == wanted)
+            summary.mounts.iter().any(|mount| mount.name == wanted || mount.destination == wanted)
         })
         && filters.any("expose", |wanted| port(wanted, |port| Some(port.private_port)))
         && filters.any("publish", |wanted| port(wanted, |port| port.public_port))
         && filters.any("is-task", |wanted| ["1", "true"].contains(&wanted) == is_task)
-        && filters.any("health", |wanted| wanted == show::health(container))
+        && filters.any("health", |wanted| wanted == inspect::health(container))
 }
 
 /// Whether a container uses the image `wanted`: an id, or a name with or without tag and digest.
-fn is_image(wanted: &str, shown: &api::ContainerSummary) -> bool {
-    let id = shown.image_id.strip_prefix("sha256:").unwrap_or(&shown.image_id);
+fn is_image(wanted: &str, summary: &api::ContainerSummary) -> bool {
+    let id = summary.image_id.strip_prefix("sha256:").unwrap_or(&summary.image_id);
     let by_id = wanted.strip_prefix("sha256:").unwrap_or(wanted);
-    let name = shown.image.split('@').next().unwrap_or_default();
+    let name = summary.image.split('@').next().unwrap_or_default();
     let tagless = match name.rsplit_once(':') {
         Some((tagless, tag)) if !tag.contains('/') => tagless,
         _ => name,
     };
     (by_id.len() >= 12 && id.starts_with(by_id))
-        || [&shown.image, name, tagless].contains(&wanted)
+        || [&summary.image, name, tagless].contains(&wanted)
         || wanted.strip_suffix(":latest") == Some(name)
 }
 
@@ -182,17 +183,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_meant_by_any_of_their_names() {
-        let shown = api::ContainerSummary {
+    fn an_image_matches_any_of_its_names() {
+        let summary = api::ContainerSummary {
             image: "reg:5000/web:2@sha256:00".into(),
             image_id: "sha256:0123456789abcdef".into(),
             ..api::ContainerSummary::default()
         };
         for name in ["reg:5000/web", "reg:5000/web:2", "0123456789ab", "sha256:0123456789abcdef"] {
-            assert!(is_image(name, &shown), "{name}");
+            assert!(is_image(name, &summary), "{name}");
         }
         for name in ["web", "reg:5000/web:1", "0123", "reg"] {
-            assert!(!is_image(name, &shown), "{name}");
+            assert!(!is_image(name, &summary), "{name}");
         }
     }
 }

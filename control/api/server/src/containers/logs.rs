@@ -43,8 +43,8 @@ pub(crate) async fn logs(
     if !stdout && !stderr {
         return Err(ApiError::bad_request("Bad parameters: you must choose at least one stream"));
     }
-    let time = |name: &str, none: i64| match params.text(name) {
-        "" | "0" => Ok(none),
+    let time = |name: &str, default: i64| match params.text(name) {
+        "" | "0" => Ok(default),
         text => unix_ns(text).ok_or_else(|| {
             ApiError::bad_request(format!(
                 "invalid value for \"{name}\": `{text}` is not a Unix time"
@@ -59,15 +59,16 @@ pub(crate) async fn logs(
         tail: params.text("tail").parse().ok(),
         stdout,
         stderr,
-        // A task that has not started soon will, but a standalone container may never start.
+        // A task that has not started yet will do so soon, but a standalone container may never
+        // start.
         follow: params.flag("follow") && (found.stored.is_none() || found.runs()),
         resumed: false,
     };
     let raw = found.assignment.spec.container.tty;
-    let shape = LineFormat { until_ns, timestamps: params.flag("timestamps"), raw };
+    let format = LineFormat { until_ns, timestamps: params.flag("timestamps"), raw };
     let output = containers.logs(request);
     let (sender, receiver) = mpsc::channel(8);
-    tokio::spawn(forward_lines(output, shape, sender));
+    tokio::spawn(forward_lines(output, format, sender));
     let body = Body::from_stream(ReceiverStream::new(receiver).map(Ok::<_, Infallible>));
     Ok(([(header::CONTENT_TYPE, media(!raw))], body).into_response())
 }
@@ -75,7 +76,7 @@ pub(crate) async fn logs(
 /// Forwards lines until the output ends, `until` is passed, or the client disconnects.
 async fn forward_lines(
     mut output: mpsc::Receiver<LogsOutput>,
-    shape: LineFormat,
+    format: LineFormat,
     sender: mpsc::Sender<Bytes>,
 ) {
     let mut caught_up = false;
@@ -84,22 +85,22 @@ async fn forward_lines(
             biased;
             received = output.recv() => received,
             // A quiet container has no later line to end the stream.
-            () = sleep(shape.time_left()), if caught_up && shape.until_ns < i64::MAX => return,
+            () = sleep(format.time_left()), if caught_up && format.until_ns < i64::MAX => return,
             () = sender.closed() => return,
         };
-        let (bytes, over) = match received {
+        let (bytes, finished) = match received {
             Some(LogsOutput::Lines(lines)) => {
-                let over = lines.iter().any(|line| line.at_ns > shape.until_ns);
-                (shape.show(&lines), over)
+                let finished = lines.iter().any(|line| line.at_ns > format.until_ns);
+                (format.format_lines(&lines), finished)
             }
             Some(LogsOutput::Now) => {
                 caught_up = true;
                 continue;
             }
-            Some(LogsOutput::Failed(why)) => (shape.one(3, why.as_bytes()), true),
+            Some(LogsOutput::Failed(reason)) => (format.format_message(3, reason.as_bytes()), true),
             None => return,
         };
-        if (!bytes.is_empty() && sender.send(bytes).await.is_err()) || over {
+        if (!bytes.is_empty() && sender.send(bytes).await.is_err()) || finished {
             return;
         }
     }
@@ -108,11 +109,11 @@ async fn forward_lines(
 impl LineFormat {
     /// How long lines from before `until` may still arrive.
     fn time_left(&self) -> Duration {
-        let left = i128::from(self.until_ns) - Timestamp::now().as_nanosecond();
-        Duration::from_nanos(left.try_into().unwrap_or(0)) + LINE_DELAY
+        let remaining = i128::from(self.until_ns) - Timestamp::now().as_nanosecond();
+        Duration::from_nanos(remaining.try_into().unwrap_or(0)) + LINE_DELAY
     }
 
-    fn show(&self, lines: &[LogLine]) -> Bytes {
+    fn format_lines(&self, lines: &[LogLine]) -> Bytes {
         let mut out = BytesMut::new();
         for line in lines.iter().filter(|line| line.at_ns <= self.until_ns) {
             let mut text = Vec::with_capacity(line.text.len() + 32);
@@ -126,7 +127,7 @@ impl LineFormat {
         out.freeze()
     }
 
-    fn one(&self, stream: u8, text: &[u8]) -> Bytes {
+    fn format_message(&self, stream: u8, text: &[u8]) -> Bytes {
         let mut out = BytesMut::new();
         self.add(&mut out, stream, text);
         out.freeze()
@@ -145,7 +146,7 @@ impl LineFormat {
 mod tests {
     use super::*;
 
-    async fn forwarded(shape: LineFormat, seconds: &[i64]) -> Vec<u8> {
+    async fn forwarded(format: LineFormat, seconds: &[i64]) -> Vec<u8> {
         let (send, output) = mpsc::channel(4);
         let (sender, mut receiver) = mpsc::channel(4);
         let line = |second: &i64| LogLine {
@@ -156,7 +157,7 @@ mod tests {
         };
         send.send(LogsOutput::Lines(seconds.iter().map(line).collect())).await.unwrap();
         send.send(LogsOutput::Now).await.unwrap();
-        let forwarder = tokio::spawn(forward_lines(output, shape, sender));
+        let forwarder = tokio::spawn(forward_lines(output, format, sender));
         let mut all = Vec::new();
         while let Some(bytes) = receiver.recv().await {
             all.extend_from_slice(&bytes);
@@ -177,8 +178,8 @@ mod tests {
         let (quiet, output) = mpsc::channel(1);
         let (sender, _client) = mpsc::channel(1);
         quiet.send(LogsOutput::Now).await.unwrap();
-        let shape = LineFormat { until_ns, timestamps: false, raw: true };
-        let forwarder = forward_lines(output, shape, sender);
+        let format = LineFormat { until_ns, timestamps: false, raw: true };
+        let forwarder = forward_lines(output, format, sender);
         tokio::time::timeout(Duration::from_secs(20), forwarder).await.unwrap();
         assert!(Timestamp::now() >= until, "it ended early");
     }

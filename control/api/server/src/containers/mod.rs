@@ -1,18 +1,18 @@
 //! `/containers` and `/exec`: the tasks and the standalone containers of this node. These routes
 //! need no manager, since they show only what the node itself knows.
 //!
-//! [`Containers`] is the interface to the node, [`show`] converts to Docker's format, and [`list`]
-//! filters.
+//! [`Containers`] is the interface to the node, [`mod@inspect`] converts to Docker's format, and
+//! [`list`] filters.
 
-mod act;
 mod attach;
-mod change;
+mod create_update;
 mod detach;
 mod exec;
 pub(super) mod files;
+mod inspect;
+mod lifecycle;
 mod list;
 mod logs;
-mod show;
 pub mod standalone;
 mod stats;
 mod stream;
@@ -47,16 +47,16 @@ use tokio::sync::mpsc;
 pub use self::files::Files;
 use self::standalone::Lifecycle;
 pub(super) use self::{
-    act::{kill, prune, remove, resize, restart, start, stop, wait},
     attach::attach,
-    change::{create, rename, set_paused, update},
+    create_update::{create, rename, set_paused, update},
     exec::{
         Execs, create as create_exec, inspect as inspect_exec, resize as resize_exec,
         start as start_exec,
     },
+    inspect::DRIVER,
+    lifecycle::{kill, prune, remove, resize, restart, start, stop, wait},
     list::{list, usage},
     logs::logs,
-    show::DRIVER,
     stats::stats,
     top::top,
 };
@@ -184,7 +184,7 @@ pub struct Container {
     pub end: Option<End>,
     /// What runs in it.
     pub program: Program,
-    /// Its image; `None` for programs of the host.
+    /// Its image; `None` for host programs.
     pub image: Option<Image>,
     /// What is mounted into it.
     pub mounts: Vec<api::MountPoint>,
@@ -276,12 +276,12 @@ impl Container {
 
     /// Fails if a client would wait in vain for the container's processes.
     fn check_responsive(&self) -> Result<(), ApiError> {
-        let why = match self.state() {
+        let reason = match self.state() {
             Status::Paused => "is paused, unpause the container first",
             Status::Restarting => "is restarting, wait until the container is running",
             _ => return Ok(()),
         };
-        Err(ApiError::conflict(format!("Container {} {why}", self.assignment.name)))
+        Err(ApiError::conflict(format!("Container {} {reason}", self.assignment.name)))
     }
 
     /// The life cycle of a standalone container. `None` for the container of a task.
@@ -299,9 +299,9 @@ pub fn time(ms: u64) -> String {
 /// The attributes of a container's events: its labels, its image and its name.
 #[must_use]
 pub fn attributes(task: &TaskAssignment) -> api::Map {
-    let mut attributes = show::labels(task);
-    let more = [("image", &task.spec.image), ("name", &task.name)];
-    attributes.extend(more.map(|(key, value)| (key.to_owned(), value.clone())));
+    let mut attributes = inspect::labels(task);
+    let extra = [("image", &task.spec.image), ("name", &task.name)];
+    attributes.extend(extra.map(|(key, value)| (key.to_owned(), value.clone())));
     attributes
 }
 
@@ -310,11 +310,11 @@ fn record_event<const N: usize>(
     node_api: &Shared,
     task: &TaskAssignment,
     action: impl Into<String>,
-    more: [(&str, String); N],
+    extra: [(&str, String); N],
 ) {
     let mut attributes = attributes(task);
-    attributes.extend(more.map(|(key, value)| (key.to_owned(), value)));
-    node_api.local_events().tell("container", action, task.id.container_id(), attributes);
+    attributes.extend(extra.map(|(key, value)| (key.to_owned(), value)));
+    node_api.local_events().record("container", action, task.id.container_id(), attributes);
 }
 
 /// All containers of this node.
@@ -341,17 +341,17 @@ pub(super) async fn find(
     let all = containers.candidates(needle.strip_prefix('/').unwrap_or(needle)).await?;
     let ids: Vec<_> =
         all.iter().map(|c| (c.task().container_id(), c.assignment.name.clone())).collect();
-    let place = pick(&ids, needle)?.ok_or_else(missing)?;
-    let found = all.into_iter().nth(place).ok_or_else(missing)?;
+    let index = pick(&ids, needle)?.ok_or_else(missing)?;
+    let found = all.into_iter().nth(index).ok_or_else(missing)?;
     Ok((containers, found))
 }
 
-/// Returns the index of the (id, name) pair that `needle` means.
+/// Returns the index of the (id, name) pair that `needle` refers to.
 fn pick(known: &[(String, String)], needle: &str) -> Result<Option<usize>, ApiError> {
     let name = needle.strip_prefix('/').unwrap_or(needle);
     // A whole id comes first, because users may name one container by the id of another.
     let named = known.iter().position(|(id, _)| id == needle);
-    let named = named.or_else(|| known.iter().position(|(_, of)| of == name));
+    let named = named.or_else(|| known.iter().position(|(_, candidate)| candidate == name));
     if named.is_some() || needle.is_empty() {
         return Ok(named);
     }
@@ -372,18 +372,18 @@ pub(super) async fn inspect(
     params: Params,
 ) -> Result<Json<serde_json::Value>, ApiError> {
     let (_, found) = find(&node_api, &id).await?;
-    let mut shown = show::inspected(&found);
-    shown.exec_ids = Some(execs.running_in(found.task())).filter(|ids| !ids.is_empty());
+    let mut view = inspect::inspected(&found);
+    view.exec_ids = Some(execs.running_in(found.task())).filter(|ids| !ids.is_empty());
     if params.flag("size") {
-        let written = show::size(&found).await?;
-        shown.size_rw = Some(written);
-        shown.size_root_fs = Some(show::root_size(&found, written));
+        let written = inspect::size(&found).await?;
+        view.size_rw = Some(written);
+        view.size_root_fs = Some(inspect::root_size(&found, written));
     }
-    let mut shown = serde_json::json!(shown);
+    let mut view = serde_json::json!(view);
     if let Some(stored) = &found.stored {
-        show::stored::add_request(&mut shown, &stored.spec.request);
+        inspect::stored::add_request(&mut view, &stored.spec.request);
     }
-    Ok(Json(shown))
+    Ok(Json(view))
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ pub(crate) async fn stats(
     }
     let (containers, container) = find(&node_api, &id).await?;
     if !container.runs() {
-        return Ok(Json(shown(&container, None, None)).into_response());
+        return Ok(Json(stats_json(&container, None, None)).into_response());
     }
     if streams {
         let (sender, receiver) = mpsc::channel(1);
@@ -45,12 +45,12 @@ pub(crate) async fn stats(
     }
     let first = containers.usage(container.task()).await?;
     if one_shot {
-        return Ok(Json(shown(&container, Some(&first), None)).into_response());
+        return Ok(Json(stats_json(&container, Some(&first), None)).into_response());
     }
     // Clients compute CPU usage from two samples.
     tokio::time::sleep(SAMPLE_INTERVAL).await;
     let second = containers.usage(container.task()).await?;
-    Ok(Json(shown(&container, Some(&second), Some(&first))).into_response())
+    Ok(Json(stats_json(&container, Some(&second), Some(&first))).into_response())
 }
 
 /// Streams samples until the container exits or the client disconnects.
@@ -59,57 +59,57 @@ async fn follow(
     container: Container,
     sender: mpsc::Sender<Bytes>,
 ) {
-    let (mut ticks, mut earlier) = (interval(SAMPLE_INTERVAL), None);
+    let (mut ticks, mut previous) = (interval(SAMPLE_INTERVAL), None);
     while !sender.is_closed() {
         ticks.tick().await;
-        let Ok(now) = containers.usage(container.task()).await else { return };
-        let mut line = shown(&container, Some(&now), earlier.as_ref()).to_string();
+        let Ok(current) = containers.usage(container.task()).await else { return };
+        let mut line = stats_json(&container, Some(&current), previous.as_ref()).to_string();
         line.push('\n');
         if sender.send(line.into()).await.is_err() {
             return;
         }
-        earlier = Some(now);
+        previous = Some(current);
     }
 }
 
-fn shown(container: &Container, now: Option<&Usage>, earlier: Option<&Usage>) -> Value {
+fn stats_json(container: &Container, current: Option<&Usage>, previous: Option<&Usage>) -> Value {
     let (id, name) = (container.task().container_id(), format!("/{}", container.assignment.name));
-    let Some(now) = now else { return json!({ "id": id, "name": name }) };
+    let Some(current) = current else { return json!({ "id": id, "name": name }) };
     let disk = |(read, written): (u64, u64)| {
         json!([
             { "major": 0, "minor": 0, "op": "read", "value": read },
             { "major": 0, "minor": 0, "op": "write", "value": written },
         ])
     };
-    let networks = now.network.iter().map(|(name, traffic)| (name.clone(), network(traffic)));
+    let networks = current.network.iter().map(|(name, traffic)| (name.clone(), network(traffic)));
     let pids = container.assignment.spec.resources.limits.pids;
     json!({
         "id": id,
         "name": name,
-        "read": at(now.at_ns),
-        "preread": at(earlier.map_or(0, |earlier| earlier.at_ns)),
+        "read": timestamp(current.at_ns),
+        "preread": timestamp(previous.map_or(0, |previous| previous.at_ns)),
         "num_procs": 0,
-        "pids_stats": { "current": now.tasks, "limit": if pids > 0 { pids } else { u64::MAX } },
-        "cpu_stats": cpu(now),
-        "precpu_stats": cpu(earlier.unwrap_or(&Usage::default())),
+        "pids_stats": { "current": current.tasks, "limit": if pids > 0 { pids } else { u64::MAX } },
+        "cpu_stats": cpu(current),
+        "precpu_stats": cpu(previous.unwrap_or(&Usage::default())),
         "memory_stats": {
-            "usage": now.memory,
-            "limit": now.memory_limit,
+            "usage": current.memory,
+            "limit": current.memory_limit,
             // Use the names of both cgroup versions, since clients look for one or the other.
             "stats": {
-                "inactive_file": now.inactive_file,
-                "total_inactive_file": now.inactive_file,
+                "inactive_file": current.inactive_file,
+                "total_inactive_file": current.inactive_file,
             },
         },
-        "blkio_stats": { "io_service_bytes_recursive": now.disk.map(disk) },
+        "blkio_stats": { "io_service_bytes_recursive": current.disk.map(disk) },
         "storage_stats": {},
         "networks": networks.collect::<serde_json::Map<_, _>>(),
     })
 }
 
-fn at(ns: u64) -> String {
-    let at = Timestamp::from_nanosecond(ns.into()).unwrap_or_default();
-    if ns == 0 { "0001-01-01T00:00:00Z".to_owned() } else { format!("{at:.9}") }
+fn timestamp(ns: u64) -> String {
+    let timestamp = Timestamp::from_nanosecond(ns.into()).unwrap_or_default();
+    if ns == 0 { "0001-01-01T00:00:00Z".to_owned() } else { format!("{timestamp:.9}") }
 }
 
 fn cpu(usage: &Usage) -> Value {

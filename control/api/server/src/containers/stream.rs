@@ -25,7 +25,7 @@ use tokio::{
 
 use super::detach::DetachKeys;
 use crate::{
-    AskedVersion,
+    RequestedVersion,
     listen::ConnectionPermit,
     logs::frame,
     node_api::{ExecInput, ExecOutput, ExecSession},
@@ -48,17 +48,21 @@ impl<T: AsyncRead + AsyncWrite + Send> Duplex for T {}
 
 /// Both directions of a client's connection.
 pub(super) struct Stream {
-    both: Pin<Box<dyn Duplex>>,
+    duplex_io: Pin<Box<dyn Duplex>>,
     /// Completes when the client has disconnected. The end of its input does not mean that: the
     /// stock CLI closes that direction at once if it has no input.
-    gone: Pin<Box<dyn Future<Output = ()> + Send>>,
+    disconnected: Pin<Box<dyn Future<Output = ()> + Send>>,
     /// The socket of an upgraded connection.
     socket: Option<Arc<UnixStream>>,
 }
 
 impl From<tokio::io::DuplexStream> for Stream {
     fn from(stream: tokio::io::DuplexStream) -> Self {
-        Self { both: Box::pin(stream), gone: Box::pin(std::future::pending()), socket: None }
+        Self {
+            duplex_io: Box::pin(stream),
+            disconnected: Box::pin(std::future::pending()),
+            socket: None,
+        }
     }
 }
 
@@ -68,8 +72,8 @@ impl Stream {
         match upgraded.downcast::<TokioIo<UnixStream>>() {
             Ok(parts) => Self::socket(parts.io.into_inner(), parts.read_buf),
             Err(other) => {
-                let gone = Box::pin(std::future::pending());
-                Ok(Self { both: Box::pin(TokioIo::new(other)), gone, socket: None })
+                let disconnected = Box::pin(std::future::pending());
+                Ok(Self { duplex_io: Box::pin(TokioIo::new(other)), disconnected, socket: None })
             }
         }
     }
@@ -78,8 +82,8 @@ impl Stream {
     fn socket(socket: UnixStream, read: Bytes) -> io::Result<Self> {
         let watched = std::os::unix::net::UnixStream::from(socket.as_fd().try_clone_to_owned()?);
         let watched = Arc::new(UnixStream::from_std(watched)?);
-        let kept = Arc::clone(&watched);
-        let gone = Box::pin(async move {
+        let handle = Arc::clone(&watched);
+        let disconnected = Box::pin(async move {
             // The socket is nearly always writable, so there is no event to wait for. Poll it.
             while let Ok(ready) = watched.ready(Interest::WRITABLE).await
                 && !ready.is_write_closed()
@@ -88,26 +92,26 @@ impl Stream {
             }
         });
         let (reader, writer) = socket.into_split();
-        let both = tokio::io::join(io::Cursor::new(read).chain(reader), writer);
-        Ok(Self { both: Box::pin(both), gone, socket: Some(kept) })
+        let duplex_io = tokio::io::join(io::Cursor::new(read).chain(reader), writer);
+        Ok(Self { duplex_io: Box::pin(duplex_io), disconnected, socket: Some(handle) })
     }
 }
 
 /// Waits until the client has read the response's headers. docker-py reads them through a buffer,
 /// but the stream from the raw socket, so it loses output that arrives with them.
-async fn head_is_read(socket: &UnixStream) {
+async fn wait_for_head_read(socket: &UnixStream) {
     let deadline = tokio::time::Instant::now() + HEAD_TIMEOUT;
     while has_unread_output(socket) && tokio::time::Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
-#[expect(unsafe_code, reason = "no crate of ours wraps TIOCOUTQ")]
+#[expect(unsafe_code, reason = "no dependency wraps TIOCOUTQ")]
 fn has_unread_output(socket: &UnixStream) -> bool {
     let mut queued: libc::c_int = 0;
     // SAFETY: the socket is open, and this request writes one int to the given address.
-    let done = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut queued) };
-    done == 0 && queued > 0
+    let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut queued) };
+    result == 0 && queued > 0
 }
 
 /// The connection of a request that is about to become a stream.
@@ -115,19 +119,19 @@ pub(super) struct Connection {
     /// Present if the client asked for an upgrade. Otherwise the client gets only output.
     upgrade: Option<OnUpgrade>,
     /// The permit under the connection limit, held for as long as the stream lasts.
-    place: Option<ConnectionPermit>,
+    permit: Option<ConnectionPermit>,
     /// Whether the client's API version knows the media type of multiplexed streams.
-    knows_frames: bool,
+    supports_frames: bool,
 }
 
 impl Connection {
-    pub(super) fn of(request: &mut Request) -> Self {
+    pub(super) fn from_request(request: &mut Request) -> Self {
         let upgradable = request.headers().contains_key(header::UPGRADE);
         let upgrade = upgradable.then(|| hyper::upgrade::on(&mut *request));
-        let place = request.extensions().get::<ConnectionPermit>().cloned();
-        let version = request.extensions().get::<AskedVersion>();
-        let minor = version.and_then(|AskedVersion(text)| text.split_once('.')?.1.parse().ok());
-        Self { upgrade, place, knows_frames: minor.is_none_or(|minor: u32| minor >= 42) }
+        let permit = request.extensions().get::<ConnectionPermit>().cloned();
+        let version = request.extensions().get::<RequestedVersion>();
+        let minor = version.and_then(|RequestedVersion(text)| text.split_once('.')?.1.parse().ok());
+        Self { upgrade, permit, supports_frames: minor.is_none_or(|minor: u32| minor >= 42) }
     }
 
     /// Whether the client can send input.
@@ -141,26 +145,28 @@ impl Connection {
         tty: bool,
         relay: impl FnOnce(Stream) -> F + Send + 'static,
     ) -> Response {
-        let Self { upgrade, place, knows_frames } = self;
+        let Self { upgrade, permit, supports_frames } = self;
         let mut headers = HeaderMap::new();
         let mut set = |name, value: &'static str| {
             headers.insert(name, http::HeaderValue::from_static(value));
         };
-        set(header::CONTENT_TYPE, media(!tty && knows_frames && upgrade.is_some()));
+        set(header::CONTENT_TYPE, media(!tty && supports_frames && upgrade.is_some()));
         let Some(upgrade) = upgrade else {
-            let (ours, theirs) = tokio::io::duplex(CHUNK);
-            let (held, dropped) = oneshot::channel::<()>();
-            let gone = Box::pin(async move { drop(dropped.await) });
-            tokio::spawn(relay(Stream { both: Box::pin(ours), gone, socket: None }));
-            return (headers, Body::from_stream(chunks(theirs, held))).into_response();
+            let (server, client) = tokio::io::duplex(CHUNK);
+            let (guard, dropped) = oneshot::channel::<()>();
+            let disconnected = Box::pin(async move { drop(dropped.await) });
+            tokio::spawn(relay(Stream { duplex_io: Box::pin(server), disconnected, socket: None }));
+            return (headers, Body::from_stream(chunks(client, guard))).into_response();
         };
         set(header::CONNECTION, "Upgrade");
         set(header::UPGRADE, "tcp");
         tokio::spawn(async move {
-            let _place = place;
+            let _permit = permit;
             match upgrade.await.map_err(io::Error::other).and_then(Stream::upgraded) {
                 Ok(stream) => relay(stream).await,
-                Err(error) => tracing::debug!(%error, "a client went away before its stream began"),
+                Err(error) => {
+                    tracing::debug!(%error, "a client disconnected before its stream began")
+                }
             }
         });
         (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
@@ -176,24 +182,24 @@ pub(super) fn media(frames: bool) -> &'static str {
     }
 }
 
-/// Reads `source` as a stream of chunks. `held` is dropped together with the stream.
+/// Reads `source` as a stream of chunks. `guard` is dropped together with the stream.
 fn chunks(
     source: impl AsyncRead + Send + Unpin,
-    held: oneshot::Sender<()>,
+    guard: oneshot::Sender<()>,
 ) -> impl futures::Stream<Item = io::Result<Bytes>> {
-    futures::stream::unfold((source, held), |(mut source, held)| async move {
+    futures::stream::unfold((source, guard), |(mut source, guard)| async move {
         let mut chunk = BytesMut::with_capacity(CHUNK);
         match source.read_buf(&mut chunk).await {
             Ok(0) => None,
-            Ok(_) => Some((Ok(chunk.freeze()), (source, held))),
-            Err(error) => Some((Err(error), (source, held))),
+            Ok(_) => Some((Ok(chunk.freeze()), (source, guard))),
+            Err(error) => Some((Err(error), (source, guard))),
         }
     })
 }
 
 /// Which streams a client wants, and how.
 #[derive(Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct StreamOptions {
     pub(super) stdin: bool,
     pub(super) stdout: bool,
     pub(super) stderr: bool,
@@ -205,68 +211,70 @@ pub(super) struct Wanted {
     pub(super) detach_keys: Option<DetachKeys>,
 }
 
-/// Relays a process's streams until it exits. Calls `ended` with the final item before it closes
+/// Relays a process's streams until it exits. Calls `on_exit` with the final item before it closes
 /// the client's stream.
 pub(super) async fn relay(
     stream: Stream,
     session: ExecSession,
-    wanted: Wanted,
-    ended: impl FnOnce(&ExecOutput),
+    options: StreamOptions,
+    on_exit: impl FnOnce(&ExecOutput),
 ) {
     let ExecSession { input, mut output } = session;
-    let Stream { both, mut gone, socket } = stream;
+    let Stream { duplex_io, mut disconnected, socket } = stream;
     if let Some(socket) = socket {
-        head_is_read(&socket).await;
+        wait_for_head_read(&socket).await;
     }
-    let (mut reader, mut writer) = tokio::io::split(both);
-    let mut listens = true;
-    let mut reading = Box::pin(read(&mut reader, input.clone(), &wanted));
-    let mut reads = true;
+    let (mut reader, mut writer) = tokio::io::split(duplex_io);
+    let mut output_open = true;
+    let mut reading = Box::pin(read(&mut reader, input.clone(), &options));
+    let mut input_open = true;
     let last = loop {
         let item = tokio::select! {
             item = output.recv() => item,
-            () = &mut gone, if wanted.ends_with_client => return,
-            end = &mut reading, if reads => {
-                reads = false;
+            () = &mut disconnected, if options.ends_with_client => return,
+            end = &mut reading, if input_open => {
+                input_open = false;
                 if end == InputEnd::Detached {
-                    listens = false;
+                    output_open = false;
                     let _ = writer.shutdown().await;
-                    if wanted.ends_with_client {
+                    if options.ends_with_client {
                         return;
                     }
                 }
                 continue;
             }
         };
-        let item = item.unwrap_or_else(|| ExecOutput::Failed("its node is gone".to_owned()));
+        let item = item.unwrap_or_else(|| {
+            ExecOutput::Failed("the connection to the container's node was lost".to_owned())
+        });
         let (kind, bytes) = match &item {
-            ExecOutput::Stdout(bytes) => (1, wanted.stdout.then_some(bytes)),
-            ExecOutput::Stderr(bytes) => (2, wanted.stderr.then_some(bytes)),
+            ExecOutput::Stdout(bytes) => (1, options.stdout.then_some(bytes)),
+            ExecOutput::Stderr(bytes) => (2, options.stderr.then_some(bytes)),
             ExecOutput::Exit(_) | ExecOutput::Failed(_) | ExecOutput::NotFound(_) => break item,
         };
         if let Some(bytes) = bytes
-            && listens
-            && write(&mut writer, kind, bytes, wanted.tty).await.is_err()
+            && output_open
+            && write(&mut writer, kind, bytes, options.tty).await.is_err()
         {
-            listens = false;
-            if wanted.ends_with_client {
+            output_open = false;
+            if options.ends_with_client {
                 return;
             }
         }
     };
-    ended(&last);
-    if let ExecOutput::Failed(why) | ExecOutput::NotFound(why) = &last
-        && listens
+    on_exit(&last);
+    if let ExecOutput::Failed(reason) | ExecOutput::NotFound(reason) = &last
+        && output_open
     {
         // The HTTP status was sent long ago, so report the error in the stream, as Docker does.
-        let _ = write(&mut writer, 2, format!("{why}\r\n").as_bytes(), wanted.tty).await;
+        let _ = write(&mut writer, 2, format!("{reason}\r\n").as_bytes(), options.tty).await;
     }
     let _ = writer.shutdown().await;
     drop(reading);
     // Closing a socket that has unread data resets the client's connection.
-    let mut nowhere = tokio::io::sink();
-    let rest = tokio::io::copy(&mut reader, &mut nowhere);
-    let _ = tokio::time::timeout(DRAIN_TIMEOUT, rest).await;
+    let mut sink = tokio::io::sink();
+    let drain = tokio::io::copy(&mut reader, &mut sink);
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
 }
 
 /// Writes the bytes in a frame, or unframed if `raw`.
@@ -297,11 +305,11 @@ enum InputEnd {
 async fn read(
     mut reader: impl AsyncRead + Unpin,
     input: mpsc::Sender<ExecInput>,
-    wanted: &Wanted,
+    options: &StreamOptions,
 ) -> InputEnd {
-    let mut keys = wanted.detach_keys.clone();
+    let mut keys = options.detach_keys.clone();
     // If the client did not ask for stdin, the end of input is sent at once.
-    let mut open = wanted.stdin;
+    let mut open = options.stdin;
     while open {
         let mut chunk = BytesMut::with_capacity(CHUNK);
         // A read error counts as the end of input.
@@ -327,28 +335,34 @@ mod tests {
 
     /// Returns the final item that is seen if the client hangs up while the process still runs.
     async fn exit_seen_by(ends_with_client: bool) -> Option<ExecOutput> {
-        let (ours, mut theirs) = tokio::io::duplex(64);
+        let (server, mut client) = tokio::io::duplex(64);
         let (input, _inputs) = mpsc::channel(1);
         let (outputs, output) = mpsc::channel(1);
-        let stream = Stream::from(ours);
-        let wanted = Wanted { stdin: true, stdout: true, ends_with_client, ..Wanted::default() };
+        let stream = Stream::from(server);
+        let options = StreamOptions {
+            stdin: true,
+            stdout: true,
+            ends_with_client,
+            ..StreamOptions::default()
+        };
         let mut seen = None;
-        let talk = async {
-            let said = |text: &'static str| ExecOutput::Stdout(Bytes::from_static(text.as_bytes()));
+        let driver = async {
+            let stdout =
+                |text: &'static str| ExecOutput::Stdout(Bytes::from_static(text.as_bytes()));
             outputs.send(ExecOutput::Stderr(Bytes::from_static(b"unwanted"))).await.unwrap();
-            outputs.send(said("hello")).await.unwrap();
+            outputs.send(stdout("hello")).await.unwrap();
             let mut read = [0; 13];
-            theirs.read_exact(&mut read).await.unwrap();
+            client.read_exact(&mut read).await.unwrap();
             assert_eq!(&read, b"\x01\0\0\0\0\0\0\x05hello");
-            drop(theirs);
-            for item in [said("to nobody"), said("more"), ExecOutput::Exit(3)] {
+            drop(client);
+            for item in [stdout("to nobody"), stdout("more"), ExecOutput::Exit(3)] {
                 let _ = outputs.send(item).await;
             }
         };
-        let carried = relay(stream, ExecSession { input, output }, wanted, |last| {
+        let relayed = relay(stream, ExecSession { input, output }, options, |last| {
             seen = Some(last.clone());
         });
-        tokio::join!(carried, talk);
+        tokio::join!(relayed, driver);
         seen
     }
 
@@ -358,7 +372,7 @@ mod tests {
         assert_eq!(exit_seen_by(true).await, None);
     }
 
-    const ALL: Wanted = Wanted {
+    const ALL: StreamOptions = StreamOptions {
         stdin: true,
         stdout: true,
         stderr: true,
@@ -369,44 +383,44 @@ mod tests {
 
     #[tokio::test]
     async fn output_does_not_arrive_with_the_head() {
-        let (mut ours, mut theirs) = UnixStream::pair().unwrap();
-        ours.write_all(b"head").await.unwrap();
+        let (mut server, mut client) = UnixStream::pair().unwrap();
+        server.write_all(b"head").await.unwrap();
         let ((input, _inputs), (outputs, output)) = (mpsc::channel(1), mpsc::channel(1));
         outputs.try_send(ExecOutput::Stdout(Bytes::from_static(b"output"))).unwrap();
-        let stream = Stream::socket(ours, Bytes::new()).unwrap();
+        let stream = Stream::socket(server, Bytes::new()).unwrap();
         let mut relayed = Box::pin(relay(stream, ExecSession { input, output }, ALL, |_| {}));
         assert!(futures::FutureExt::now_or_never(&mut relayed).is_none());
         tokio::spawn(relayed);
         for expected in ["head", "output"] {
             let mut read = Vec::<u8>::with_capacity(CHUNK);
-            theirs.read_buf(&mut read).await.unwrap();
+            client.read_buf(&mut read).await.unwrap();
             assert_eq!(read, expected.as_bytes());
         }
     }
 
     #[tokio::test]
     async fn detach_keys_end_the_stream_but_not_the_input_of_the_process() {
-        let (ours, mut theirs) = tokio::io::duplex(64);
+        let (server, mut client) = tokio::io::duplex(64);
         let ((input, mut inputs), (_outputs, output)) = (mpsc::channel(2), mpsc::channel(1));
-        let wanted = Wanted { detach_keys: DetachKeys::parse("").ok(), ..ALL };
-        tokio::spawn(relay(ours.into(), ExecSession { input, output }, wanted, |_| {}));
-        theirs.write_all(b"\x10\x11").await.unwrap();
-        assert_eq!(theirs.read(&mut [0]).await.unwrap(), 0);
+        let options = StreamOptions { detach_keys: DetachKeys::parse("").ok(), ..ALL };
+        tokio::spawn(relay(server.into(), ExecSession { input, output }, options, |_| {}));
+        client.write_all(b"\x10\x11").await.unwrap();
+        assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
         assert!(matches!(inputs.try_recv(), Err(mpsc::error::TryRecvError::Empty)));
     }
 
     #[tokio::test]
-    async fn input_that_nobody_read_does_not_break_the_end() {
-        let (ours, mut theirs) = UnixStream::pair().unwrap();
+    async fn unread_input_does_not_truncate_the_output() {
+        let (server, mut client) = UnixStream::pair().unwrap();
         // The process exits at once, and never reads this input.
-        theirs.write_all(&[b'x'; 100_000]).await.unwrap();
+        client.write_all(&[b'x'; 100_000]).await.unwrap();
         let ((input, _inputs), (outputs, output)) = (mpsc::channel(1), mpsc::channel(2));
         outputs.try_send(ExecOutput::Stdout(Bytes::from_static(b"no such table"))).unwrap();
         outputs.try_send(ExecOutput::Exit(1)).unwrap();
-        let stream = Stream::socket(ours, Bytes::new()).unwrap();
+        let stream = Stream::socket(server, Bytes::new()).unwrap();
         tokio::spawn(relay(stream, ExecSession { input, output }, ALL, |_| {}));
-        let mut said = String::new();
-        theirs.read_to_string(&mut said).await.unwrap();
-        assert_eq!(said, "no such table");
+        let mut received = String::new();
+        client.read_to_string(&mut received).await.unwrap();
+        assert_eq!(received, "no such table");
     }
 }

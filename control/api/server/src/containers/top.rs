@@ -24,21 +24,21 @@ pub(crate) async fn top(
     if !container.runs() {
         return Err(ApiError::conflict(format!("container {id} is not running")));
     }
-    let asked = params.text("ps_args");
-    let asked = if asked.trim().is_empty() { "-ef" } else { asked };
+    let args = params.text("ps_args");
+    let args = if args.trim().is_empty() { "-ef" } else { args };
     // List the container's processes first. A process that starts before `ps` runs is left out.
     let processes = containers.processes(container.task()).await?;
     let mut ps = Command::new("ps");
-    ps.args(asked.split_whitespace()).stdin(Stdio::null()).kill_on_drop(true);
+    ps.args(args.split_whitespace()).stdin(Stdio::null()).kill_on_drop(true);
     let output = timeout(PS_TIMEOUT, ps.output()).await;
-    let output = output.map_err(|_| ApiError::internal(format!("`ps {asked}` does not end")))?;
+    let output = output.map_err(|_| ApiError::internal(format!("`ps {args}` timed out")))?;
     let output = output.map_err(|error| {
         let hint = "it is in Debian's package procps";
         ApiError::internal(format!("cannot run `ps` on this node: {error}; {hint}"))
     })?;
     if !output.status.success() {
-        let why = String::from_utf8_lossy(&output.stderr);
-        return Err(ApiError::bad_request(format!("ps {asked}: {}", why.trim())));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(ApiError::bad_request(format!("ps {args}: {}", stderr.trim())));
     }
     table(&String::from_utf8_lossy(&output.stdout), &processes).map(Json)
 }
@@ -52,12 +52,13 @@ fn table(text: &str, processes: &BTreeSet<u32>) -> Result<api::ContainerTop, Api
         ApiError::bad_request("Couldn't find PID field in ps output: ask for the column pid too")
     })?;
     let row = |line: &str| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let ours = words.get(column)?.parse().is_ok_and(|pid: u32| processes.contains(&pid));
-        let (columns, last) = words.split_at(words.len().min(titles.len() - 1));
-        let mut row: Vec<String> = columns.iter().map(|word| (*word).to_owned()).collect();
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let in_container =
+            fields.get(column)?.parse().is_ok_and(|pid: u32| processes.contains(&pid));
+        let (columns, last) = fields.split_at(fields.len().min(titles.len() - 1));
+        let mut row: Vec<String> = columns.iter().map(|field| (*field).to_owned()).collect();
         row.push(last.join(" "));
-        ours.then_some(row)
+        in_container.then_some(row)
     };
     Ok(api::ContainerTop { processes: lines.filter_map(row).collect(), titles })
 }
@@ -67,11 +68,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_others_are_left_out() {
+    fn other_processes_are_omitted() {
         let text = "UID  PID CMD\nroot   1 init\nwww   42 nginx: worker process\nwww 421 other\n";
-        let shown = table(text, &[42, 7].into()).unwrap();
-        assert_eq!(shown.titles, ["UID", "PID", "CMD"]);
-        assert_eq!(shown.processes, [["www", "42", "nginx: worker process"]]);
+        let view = table(text, &[42, 7].into()).unwrap();
+        assert_eq!(view.titles, ["UID", "PID", "CMD"]);
+        assert_eq!(view.processes, [["www", "42", "nginx: worker process"]]);
         assert!(table("CMD\ninit\n", &[1].into()).unwrap_err().message.contains("PID"));
         assert!(table("", &[1].into()).is_err());
     }

@@ -11,11 +11,11 @@ const SERVERS_MAX: usize = 8;
 const URL_BYTES_MAX: usize = 2048;
 
 /// `--ca-cert` and `--ca-key`.
-pub(crate) fn own_root(sent: &api::CaConfig) -> Result<Option<OwnRoot>, ApiError> {
-    match (sent.signing_ca_cert.as_str(), sent.signing_ca_key.as_str()) {
+pub(crate) fn own_root(input: &api::CaConfig) -> Result<Option<OwnRoot>, ApiError> {
+    match (input.signing_ca_cert.as_str(), input.signing_ca_key.as_str()) {
         ("", "") => Ok(None),
         ("", _) => Err(ApiError::bad_request("--ca-key needs --ca-cert")),
-        (_, "") if sent.external_cas.is_empty() => {
+        (_, "") if input.external_cas.is_empty() => {
             Err(ApiError::bad_request("--ca-cert needs --ca-key or --external-ca"))
         }
         (cert, key) => Ok(Some(OwnRoot { cert: cert.into(), key: key.as_bytes().to_vec().into() })),
@@ -23,24 +23,25 @@ pub(crate) fn own_root(sent: &api::CaConfig) -> Result<Option<OwnRoot>, ApiError
 }
 
 /// The root of a new cluster. `swarm init` has no `--ca-cert`, so `cacert` names it.
-pub(super) fn first_root(sent: &api::CaConfig) -> Result<Option<OwnRoot>, ApiError> {
-    let own = own_root(sent)?;
-    if own.is_some() || sent.external_cas.is_empty() {
+pub(super) fn first_root(input: &api::CaConfig) -> Result<Option<OwnRoot>, ApiError> {
+    let own = own_root(input)?;
+    if own.is_some() || input.external_cas.is_empty() {
         return Ok(own);
     }
-    let named = sent.external_cas.iter().find(|ca| !ca.ca_cert.is_empty()).ok_or_else(|| {
+    let named = input.external_cas.iter().find(|ca| !ca.ca_cert.is_empty()).ok_or_else(|| {
         ApiError::bad_request("--external-ca needs the root that it signs with: add cacert=FILE")
     })?;
     Ok(Some(OwnRoot { cert: named.ca_cert.clone(), key: Vec::new().into() }))
 }
 
 /// `--external-ca`. The node validates the CAs' root certificates, and fills in missing ones.
-pub(super) fn external(sent: &api::CaConfig) -> Result<Vec<ExternalCa>, ApiError> {
-    let invalid = |why: String| ApiError::bad_request(format!("invalid --external-ca: {why}"));
-    if sent.external_cas.len() > SERVERS_MAX {
+pub(super) fn external(input: &api::CaConfig) -> Result<Vec<ExternalCa>, ApiError> {
+    let invalid =
+        |reason: String| ApiError::bad_request(format!("invalid --external-ca: {reason}"));
+    if input.external_cas.len() > SERVERS_MAX {
         return Err(invalid(format!("give at most {SERVERS_MAX}")));
     }
-    let one = |api::ExternalCa { protocol, url, options, ca_cert }: &api::ExternalCa| {
+    let convert = |api::ExternalCa { protocol, url, options, ca_cert }: &api::ExternalCa| {
         if !protocol.eq_ignore_ascii_case(PROTOCOL) {
             return Err(invalid(format!("protocol `{protocol}`: use {PROTOCOL}")));
         }
@@ -50,18 +51,19 @@ pub(super) fn external(sent: &api::CaConfig) -> Result<Vec<ExternalCa>, ApiError
         let uri = url.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("https"));
         // Credentials in the URL would show in `info`, and an invalid port would be taken for no
         // port.
-        let plain = uri.as_ref().and_then(Uri::authority).is_some_and(|at| {
-            !at.as_str().contains('@') && (at.as_str() == at.host() || at.port().is_some())
+        let plain = uri.as_ref().and_then(Uri::authority).is_some_and(|authority| {
+            !authority.as_str().contains('@')
+                && (authority.as_str() == authority.host() || authority.port().is_some())
         });
         if !plain || url.len() > URL_BYTES_MAX {
             return Err(invalid("the url must be https://HOST[:PORT]/PATH".into()));
         }
         Ok(ExternalCa { url: url.clone(), root: ca_cert.clone() })
     };
-    sent.external_cas.iter().map(one).collect()
+    input.external_cas.iter().map(convert).collect()
 }
 
-pub(super) fn show(ca: &ExternalCa) -> api::ExternalCa {
+pub(super) fn to_api(ca: &ExternalCa) -> api::ExternalCa {
     let ExternalCa { url, root: ca_cert } = ca.clone();
     api::ExternalCa { protocol: PROTOCOL.into(), url, ca_cert, options: api::Map::new() }
 }
@@ -71,15 +73,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_plain_https_urls_are_taken() {
-        let taken = |url: &str| {
-            let external_cas = vec![show(&ExternalCa { url: url.into(), root: String::new() })];
+    fn only_plain_https_urls_are_accepted() {
+        let is_accepted = |url: &str| {
+            let external_cas = vec![to_api(&ExternalCa { url: url.into(), root: String::new() })];
             external(&api::CaConfig { external_cas, ..api::CaConfig::default() }).is_ok()
         };
-        assert!(taken("https://ca.test/sign") && taken("https://[2001:db8::1]:8888/sign"));
+        assert!(
+            is_accepted("https://ca.test/sign") && is_accepted("https://[2001:db8::1]:8888/sign")
+        );
         for bad in ["", "ca.test", "http://ca.test", "https://a:b@ca.test", "https://ca.test:99999"]
         {
-            assert!(!taken(bad), "{bad}");
+            assert!(!is_accepted(bad), "{bad}");
         }
     }
 }

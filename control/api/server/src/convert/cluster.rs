@@ -80,7 +80,7 @@ pub(crate) fn spec(spec: &ClusterSpec) -> api::ClusterSpec {
         },
         ca_config: api::CaConfig {
             node_cert_expiry: spec.certificate_secs.saturating_mul(NANOS),
-            external_cas: spec.external_cas.iter().map(ca::show).collect(),
+            external_cas: spec.external_cas.iter().map(ca::to_api).collect(),
             ..api::CaConfig::default()
         },
         encryption_config: EncryptionConfig {
@@ -116,19 +116,19 @@ pub(crate) fn init(
 ) -> Result<InitRequest, ApiError> {
     refuse_other_settings(&request.spec)?;
     if request.spec.ca_config.force_rotate != 0 {
-        return Err(ApiError::not_implemented("ForceRotate in a cluster that is being made"));
+        return Err(ApiError::not_implemented("ForceRotate in a new cluster"));
     }
     // `publish_ipv6` defaults to off for the specs of earlier releases. New clusters turn it on.
     let defaults = ClusterSpec { publish_ipv6: true, ..defaults };
     let mut spec = ClusterSpec { labels: request.spec.labels.clone(), ..defaults.clone() };
     // Clients always send a subnet length: this default, unless the user chose another.
-    let usual = ClusterSpec::default().subnet_len;
+    let default_len = ClusterSpec::default().subnet_len;
     if !request.default_addr_pool.is_empty() {
         let pools = request.default_addr_pool.iter().map(|pool| ClusterSpec::pool(pool));
         spec.address_pools = pools.collect::<Result<_, _>>().map_err(invalid_pool)?;
-        spec.subnet_len = usual;
+        spec.subnet_len = default_len;
     }
-    if ![0, u32::from(usual)].contains(&request.subnet_size) {
+    if ![0, u32::from(default_len)].contains(&request.subnet_size) {
         spec.subnet_len = u8::try_from(request.subnet_size)
             .ok()
             .filter(|len| (8..=29).contains(len))
@@ -142,7 +142,7 @@ pub(crate) fn init(
     spec.check_pools().map_err(invalid_pool)?;
     if !request.gateway_range.is_empty() {
         let invalid =
-            |why: String| ApiError::bad_request(format!("invalid --gateway-range: {why}"));
+            |reason: String| ApiError::bad_request(format!("invalid --gateway-range: {reason}"));
         spec.gateway_range = Some(request.gateway_range.parse().map_err(invalid)?);
     }
     if request.data_path_port != 0 {
@@ -156,7 +156,7 @@ pub(crate) fn init(
                 ))
             })?;
     }
-    set(&mut spec, &request.spec)?;
+    apply_settings(&mut spec, &request.spec)?;
     spec.external_cas = ca::external(&request.spec.ca_config)?;
     let root = ca::first_root(&request.spec.ca_config)?;
     let has_settings = spec != defaults || root.is_some() || request.spec.publish_ipv6.is_some();
@@ -183,15 +183,15 @@ pub(crate) fn init(
 }
 
 /// Applies the settings that can be changed later. Omitted settings keep their values.
-fn set(spec: &mut ClusterSpec, sent: &api::ClusterSpec) -> Result<(), ApiError> {
-    if let Some(limit) = sent.orchestration.task_history_retention_limit {
+fn apply_settings(spec: &mut ClusterSpec, input: &api::ClusterSpec) -> Result<(), ApiError> {
+    if let Some(limit) = input.orchestration.task_history_retention_limit {
         spec.task_history = u32::try_from(limit).map_err(|_| {
             ApiError::bad_request(format!(
                 "invalid --task-history-limit {limit}: must not be negative"
             ))
         })?;
     }
-    if let Some(nanos) = sent.orchestration.reschedule_after {
+    if let Some(nanos) = input.orchestration.reschedule_after {
         if nanos < NANOS {
             return Err(ApiError::bad_request(
                 "invalid --reschedule-after: nodes send a heartbeat once a second, so it must be \
@@ -200,19 +200,19 @@ fn set(spec: &mut ClusterSpec, sent: &api::ClusterSpec) -> Result<(), ApiError> 
         }
         spec.reschedule_after_secs = nanos.div_ceil(NANOS);
     }
-    if sent.ca_config.node_cert_expiry != 0 {
-        let seconds = sent.ca_config.node_cert_expiry / NANOS;
+    if input.ca_config.node_cert_expiry != 0 {
+        let seconds = input.ca_config.node_cert_expiry / NANOS;
         if seconds < 3600 {
             return Err(ApiError::bad_request("minimum certificate expiry time must be 1h0m0s"));
         }
         spec.certificate_secs = seconds;
     }
-    spec.publish_ipv6 = sent.publish_ipv6.unwrap_or(spec.publish_ipv6);
-    let EncryptionConfig { key_rotation, data_path_cipher, .. } = &sent.encryption_config;
+    spec.publish_ipv6 = input.publish_ipv6.unwrap_or(spec.publish_ipv6);
+    let EncryptionConfig { key_rotation, data_path_cipher, .. } = &input.encryption_config;
     if let Some(nanos) = *key_rotation {
         if nanos < NANOS {
             return Err(ApiError::bad_request(
-                "invalid --key-rotation: keys must live for at least 1s",
+                "invalid --key-rotation: keys must be valid for at least 1s",
             ));
         }
         spec.encryption.rotate_secs = nanos / NANOS;
@@ -221,8 +221,8 @@ fn set(spec: &mut ClusterSpec, sent: &api::ClusterSpec) -> Result<(), ApiError> 
         None | Some("") => {}
         Some("auto") => spec.encryption.suite = None,
         Some(name) => {
-            let suite = name.parse().map_err(|why| {
-                ApiError::bad_request(format!("invalid --data-path-cipher: {why}, or auto"))
+            let suite = name.parse().map_err(|reason| {
+                ApiError::bad_request(format!("invalid --data-path-cipher: {reason}, or auto"))
             })?;
             spec.encryption.suite = Some(suite);
         }
@@ -232,16 +232,16 @@ fn set(spec: &mut ClusterSpec, sent: &api::ClusterSpec) -> Result<(), ApiError> 
 
 /// Stores the settings that have no effect. Clients send back what they were shown, or zero for
 /// what they leave out: neither is a change.
-fn set_inert(stored: &mut ClusterSpec, sent: &api::ClusterSpec) {
-    let shown = spec(stored);
-    let set = |setting: &mut Option<u64>, of: fn(&api::ClusterSpec) -> u64| {
-        if ![0, of(&shown)].contains(&of(sent)) {
-            *setting = Some(of(sent));
+fn set_inert(stored: &mut ClusterSpec, input: &api::ClusterSpec) {
+    let current = spec(stored);
+    let set = |setting: &mut Option<u64>, field: fn(&api::ClusterSpec) -> u64| {
+        if ![0, field(&current)].contains(&field(input)) {
+            *setting = Some(field(input));
         }
     };
     let inert = &mut stored.inert;
-    if !sent.name.is_empty() {
-        inert.name = Some(sent.name.clone()).filter(|name| name != NAME);
+    if !input.name.is_empty() {
+        inert.name = Some(input.name.clone()).filter(|name| name != NAME);
     }
     set(&mut inert.snapshot_interval, |it| it.raft.snapshot_interval);
     set(&mut inert.log_entries_for_slow_followers, |it| it.raft.log_entries_for_slow_followers);
@@ -253,21 +253,22 @@ fn set_inert(stored: &mut ClusterSpec, sent: &api::ClusterSpec) {
 /// `POST /swarm/update`: returns the new settings. Docker's clients send every field that they
 /// know.
 pub(crate) fn update(
-    sent: api::ClusterSpec,
+    input: api::ClusterSpec,
     current: &ClusterSpec,
 ) -> Result<ClusterSpec, ApiError> {
-    if !matches!(sent.name.as_str(), "" | NAME) && current.inert.name.as_ref() != Some(&sent.name) {
+    if !matches!(input.name.as_str(), "" | NAME) && current.inert.name.as_ref() != Some(&input.name)
+    {
         return Err(ApiError::bad_request(format!(
             "invalid Name: \"{}\": swarm spec must be named \"default\"",
-            sent.name
+            input.name
         )));
     }
-    refuse_other_settings(&sent)?;
+    refuse_other_settings(&input)?;
     let mut spec = current.clone();
-    set(&mut spec, &sent)?;
-    set_inert(&mut spec, &sent);
-    spec.external_cas = ca::external(&sent.ca_config)?;
-    spec.labels = sent.labels;
+    apply_settings(&mut spec, &input)?;
+    set_inert(&mut spec, &input);
+    spec.external_cas = ca::external(&input.ca_config)?;
+    spec.labels = input.labels;
     Ok(spec)
 }
 
@@ -348,9 +349,9 @@ pub(crate) fn addresses(
         )));
     }
     let (data_path, _) = node_address("--data-path-addr", data_path)?;
-    let everywhere =
+    let wildcard =
         |address: &NodeAddress| matches!(address, NodeAddress::Ip(ip) if ip.is_unspecified());
-    let listen = listen.filter(|address| !everywhere(address));
+    let listen = listen.filter(|address| !wildcard(address));
     Ok(Addresses { listen, port, advertise: advertised, data_path })
 }
 
@@ -390,8 +391,8 @@ fn node_address(flag: &str, text: &str) -> Result<(Option<NodeAddress>, Option<u
     }
 }
 
-fn invalid_pool(why: String) -> ApiError {
-    ApiError::bad_request(format!("invalid DefaultAddrPool: {why}"))
+fn invalid_pool(reason: String) -> ApiError {
+    ApiError::bad_request(format!("invalid DefaultAddrPool: {reason}"))
 }
 
 #[cfg(test)]
@@ -413,10 +414,10 @@ mod tests {
 
     #[test]
     fn only_a_client_that_names_publish_ipv6_changes_it() {
-        let sent = |publish_ipv6| api::ClusterSpec { publish_ipv6, ..Default::default() };
+        let input = |publish_ipv6| api::ClusterSpec { publish_ipv6, ..Default::default() };
         let request = |publish_ipv6, force_new_cluster| {
             init(api::SwarmInit {
-                spec: sent(publish_ipv6),
+                spec: input(publish_ipv6),
                 force_new_cluster,
                 ..Default::default()
             })
@@ -426,37 +427,37 @@ mod tests {
         for before in [false, true] {
             let old = ClusterSpec { publish_ipv6: before, ..ClusterSpec::default() };
             assert_eq!(spec(&old).publish_ipv6, Some(before));
-            assert_eq!(update(sent(None), &old).unwrap(), old);
-            assert_eq!(update(sent(Some(!before)), &old).unwrap().publish_ipv6, !before);
+            assert_eq!(update(input(None), &old).unwrap(), old);
+            assert_eq!(update(input(Some(!before)), &old).unwrap().publish_ipv6, !before);
         }
     }
 
     #[test]
-    fn a_silent_node_has_at_least_a_second() {
+    fn reschedule_after_is_at_least_one_second() {
         let after = |nanos| {
             let mut request = api::SwarmInit::default();
             request.spec.orchestration.reschedule_after = Some(nanos);
             init(request).map(|request| request.spec)
         };
-        let made = after(7_500_000_000).unwrap();
-        assert_eq!(made.reschedule_after_secs, 8);
-        assert_eq!(spec(&made).orchestration.reschedule_after, Some(8 * NANOS));
+        let parsed = after(7_500_000_000).unwrap();
+        assert_eq!(parsed.reschedule_after_secs, 8);
+        assert_eq!(spec(&parsed).orchestration.reschedule_after, Some(8 * NANOS));
         assert!(after(NANOS - 1).unwrap_err().message.contains("--reschedule-after"));
     }
 
     #[test]
     fn an_update_changes_what_it_names_and_refuses_the_rest_by_name() {
         let old = ClusterSpec { reschedule_after_secs: 60, ..ClusterSpec::default() };
-        let sent = |change: &dyn Fn(&mut api::ClusterSpec)| {
-            let mut sent = spec(&old);
+        let input = |change: &dyn Fn(&mut api::ClusterSpec)| {
+            let mut input = spec(&old);
             // Docker's clients do not know these fields.
-            sent.orchestration.reschedule_after = None;
-            sent.encryption_config = EncryptionConfig::default();
-            change(&mut sent);
-            update(sent, &old)
+            input.orchestration.reschedule_after = None;
+            input.encryption_config = EncryptionConfig::default();
+            change(&mut input);
+            update(input, &old)
         };
-        assert_eq!(sent(&|_| {}).unwrap(), old);
-        let new = sent(&|spec| {
+        assert_eq!(input(&|_| {}).unwrap(), old);
+        let new = input(&|spec| {
             spec.orchestration.task_history_retention_limit = Some(2);
             spec.ca_config.node_cert_expiry = 7200 * NANOS;
             spec.encryption_config.key_rotation = Some(2 * NANOS);
@@ -466,8 +467,8 @@ mod tests {
         let expected =
             ClusterSpec { task_history: 2, certificate_secs: 7200, encryption, ..old.clone() };
         assert_eq!(new.unwrap(), expected);
-        let refused = |change: &dyn Fn(&mut api::ClusterSpec)| sent(change).unwrap_err().message;
-        for (word, said) in [
+        let refused = |change: &dyn Fn(&mut api::ClusterSpec)| input(change).unwrap_err().message;
+        for (word, message) in [
             ("--external-ca", refused(&|s| s.ca_config.external_cas = vec![<_>::default()])),
             ("--dispatcher-heartbeat", refused(&|s| s.dispatcher.heartbeat_period = 1)),
             ("--snapshot-interval", refused(&|s| s.raft.snapshot_interval = 1)),
@@ -485,7 +486,7 @@ mod tests {
             ),
             ("1h0m0s", refused(&|s| s.ca_config.node_cert_expiry = NANOS)),
         ] {
-            assert!(said.contains(word), "{word}: {said}");
+            assert!(message.contains(word), "{word}: {message}");
         }
     }
 
@@ -499,27 +500,27 @@ mod tests {
             heartbeat_tick: 2,
         };
         let dispatcher = api::Dispatcher { heartbeat_period: 5 * NANOS };
-        let sent = api::ClusterSpec { raft, dispatcher, ..api::ClusterSpec::default() };
-        let stored = update(sent.clone(), &ClusterSpec::default()).unwrap();
-        let shown = spec(&stored);
-        assert_eq!((&shown.raft, &shown.dispatcher), (&sent.raft, &sent.dispatcher));
-        assert_eq!(update(shown, &stored).unwrap(), stored);
+        let input = api::ClusterSpec { raft, dispatcher, ..api::ClusterSpec::default() };
+        let stored = update(input.clone(), &ClusterSpec::default()).unwrap();
+        let view = spec(&stored);
+        assert_eq!((&view.raft, &view.dispatcher), (&input.raft, &input.dispatcher));
+        assert_eq!(update(view, &stored).unwrap(), stored);
         assert_eq!(update(api::ClusterSpec::default(), &stored).unwrap(), stored);
-        let request = api::SwarmInit { spec: sent, ..api::SwarmInit::default() };
+        let request = api::SwarmInit { spec: input, ..api::SwarmInit::default() };
         assert_eq!(init(request).unwrap().spec, ClusterSpec { publish_ipv6: true, ..stored });
     }
 
     #[test]
-    fn the_cipher_is_left_to_the_nodes_again() {
+    fn the_cipher_can_be_reset_to_auto() {
         let old = ClusterSpec {
             encryption: Encryption { suite: Some(Suite::Aes256Gcm), ..Encryption::default() },
             ..ClusterSpec::default()
         };
-        let mut sent = spec(&old);
-        assert_eq!(sent.encryption_config.data_path_cipher.as_deref(), Some("aes-256-gcm"));
-        assert_eq!(sent.encryption_config.key_rotation, Some(12 * 3600 * NANOS));
-        sent.encryption_config.data_path_cipher = Some("auto".into());
-        assert_eq!(update(sent, &old).unwrap().encryption, Encryption::default());
+        let mut input = spec(&old);
+        assert_eq!(input.encryption_config.data_path_cipher.as_deref(), Some("aes-256-gcm"));
+        assert_eq!(input.encryption_config.key_rotation, Some(12 * 3600 * NANOS));
+        input.encryption_config.data_path_cipher = Some("auto".into());
+        assert_eq!(update(input, &old).unwrap().encryption, Encryption::default());
     }
 
     #[test]
@@ -539,16 +540,16 @@ mod tests {
     }
 
     #[test]
-    fn managers_listen_where_they_are_told() {
-        let of = |listen, advertise| addresses(listen, advertise, "");
-        for everywhere in ["", "0.0.0.0", "0.0.0.0:2377", "[::]:2377", "::"] {
-            let made = of(everywhere, "").unwrap();
-            assert_eq!((made.listen, made.port), (None, 2377), "{everywhere}");
+    fn managers_listen_on_the_configured_address() {
+        let parse = |listen, advertise| addresses(listen, advertise, "");
+        for wildcard in ["", "0.0.0.0", "0.0.0.0:2377", "[::]:2377", "::"] {
+            let parsed = parse(wildcard, "").unwrap();
+            assert_eq!((parsed.listen, parsed.port), (None, 2377), "{wildcard}");
         }
-        let made = of("192.0.2.11:2399", "192.0.2.11").unwrap();
-        assert_eq!((made.listen, made.port), (made.advertise, 2399));
-        assert_eq!(of("0.0.0.0:2399", "192.0.2.11:2399").unwrap().port, 2399);
-        let refused = of("0.0.0.0:2399", "192.0.2.11:2377").unwrap_err();
+        let parsed = parse("192.0.2.11:2399", "192.0.2.11").unwrap();
+        assert_eq!((parsed.listen, parsed.port), (parsed.advertise, 2399));
+        assert_eq!(parse("0.0.0.0:2399", "192.0.2.11:2399").unwrap().port, 2399);
+        let refused = parse("0.0.0.0:2399", "192.0.2.11:2377").unwrap_err();
         assert!(refused.message.contains("--listen-addr (2399)"), "{refused}");
     }
 
@@ -585,11 +586,11 @@ mod tests {
             (Some("10.20.0.0/16"), 28, ("10.20.0.0/16", 28)),
         ] {
             let default_addr_pool = pool.into_iter().map(str::to_owned).collect();
-            let sent =
+            let input =
                 api::SwarmInit { default_addr_pool, subnet_size: size, ..Default::default() };
-            let made = super::init(sent, own.clone()).unwrap().spec;
-            let made = (made.address_pools, made.subnet_len);
-            assert_eq!(made, (pools(expected.0), expected.1), "{pool:?} {size}");
+            let parsed = super::init(input, own.clone()).unwrap().spec;
+            let parsed = (parsed.address_pools, parsed.subnet_len);
+            assert_eq!(parsed, (pools(expected.0), expected.1), "{pool:?} {size}");
         }
     }
 }

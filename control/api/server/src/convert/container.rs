@@ -16,34 +16,34 @@ use crate::ApiError;
 
 /// Converts a container spec to the store's form.
 pub(super) fn container(
-    sent: &api::ContainerSpec,
+    input: &api::ContainerSpec,
     resources: Option<&api::ResourceRequirements>,
 ) -> Result<Container, ApiError> {
-    let ulimits = sent.ulimits.iter().map(ulimit).collect::<Result<_, _>>()?;
-    let oom_score_adj = i32::try_from(sent.oom_score_adj).map_err(|_| {
-        let given = sent.oom_score_adj;
-        invalid(format!("invalid oom score adjustment {given}: use -1000 to 1000"))
+    let ulimits = input.ulimits.iter().map(ulimit).collect::<Result<_, _>>()?;
+    let oom_score_adj = i32::try_from(input.oom_score_adj).map_err(|_| {
+        let value = input.oom_score_adj;
+        invalid(format!("invalid oom score adjustment {value}: use -1000 to 1000"))
     })?;
-    let (hosts, node_names) = hosts(&sent.hosts)?;
+    let (hosts, node_names) = hosts(&input.hosts)?;
     Ok(Container {
-        user: (!sent.user.is_empty()).then(|| sent.user.clone()),
-        groups: sent.groups.clone(),
-        tty: sent.tty,
-        stdin: sent.open_stdin,
-        read_only: sent.read_only,
-        init: sent.init.unwrap_or_default(),
+        user: (!input.user.is_empty()).then(|| input.user.clone()),
+        groups: input.groups.clone(),
+        tty: input.tty,
+        stdin: input.open_stdin,
+        read_only: input.read_only,
+        init: input.init.unwrap_or_default(),
         hosts,
         node_names,
-        cap_add: capabilities(&sent.capability_add),
-        cap_drop: capabilities(&sent.capability_drop),
-        sysctls: sent.sysctls.clone(),
+        cap_add: capabilities(&input.capability_add),
+        cap_drop: capabilities(&input.capability_drop),
+        sysctls: input.sysctls.clone(),
         ulimits,
         oom_score_adj,
-        mounts: mounts::mounts(&sent.mounts)?,
-        payloads: secrets::references(sent)?,
-        swap_bytes: resources.and_then(|sent| sent.swap_bytes),
-        swappiness: swappiness(resources.and_then(|sent| sent.memory_swappiness))?,
-        privileges: sent.privileges.as_ref().map(privileges).transpose()?.unwrap_or_default(),
+        mounts: mounts::mounts(&input.mounts)?,
+        payloads: secrets::references(input)?,
+        swap_bytes: resources.and_then(|input| input.swap_bytes),
+        swappiness: swappiness(resources.and_then(|input| input.memory_swappiness))?,
+        privileges: input.privileges.as_ref().map(privileges).transpose()?.unwrap_or_default(),
         ..Container::default()
     })
 }
@@ -52,7 +52,7 @@ pub(super) fn container(
 pub(crate) fn spec(container: &Container) -> api::ContainerSpec {
     let limit = |value: Option<u64>| value.map_or(-1, |v| i64::try_from(v).unwrap_or(i64::MAX));
     let (secrets, configs) = secrets::lists(&container.payloads);
-    let of_node = container.node_names.iter().map(|name| format!("{HOST_GATEWAY} {name}"));
+    let gateway_hosts = container.node_names.iter().map(|name| format!("{HOST_GATEWAY} {name}"));
     api::ContainerSpec {
         user: container.user.clone().unwrap_or_default(),
         groups: container.groups.clone(),
@@ -60,7 +60,7 @@ pub(crate) fn spec(container: &Container) -> api::ContainerSpec {
         open_stdin: container.stdin,
         read_only: container.read_only,
         init: container.init.then_some(true),
-        hosts: container.hosts.iter().map(line).chain(of_node).collect(),
+        hosts: container.hosts.iter().map(line).chain(gateway_hosts).collect(),
         capability_add: container.cap_add.iter().cloned().collect(),
         capability_drop: container.cap_drop.iter().cloned().collect(),
         sysctls: container.sysctls.clone(),
@@ -77,7 +77,7 @@ pub(crate) fn spec(container: &Container) -> api::ContainerSpec {
         mounts: mounts::spec(&container.mounts),
         secrets,
         configs,
-        privileges: of_privileges(&container.privileges),
+        privileges: privileges_to_api(&container.privileges),
         ..api::ContainerSpec::default()
     }
 }
@@ -87,19 +87,19 @@ fn invalid(message: String) -> ApiError {
 }
 
 /// In Docker, -1 means the node's own setting.
-pub(super) fn swappiness(sent: Option<i64>) -> Result<Option<u8>, ApiError> {
-    match sent {
+pub(super) fn swappiness(input: Option<i64>) -> Result<Option<u8>, ApiError> {
+    match input {
         None | Some(-1) => Ok(None),
-        Some(given) => u8::try_from(given).map(Some).map_err(|_| {
+        Some(value) => u8::try_from(value).map(Some).map_err(|_| {
             invalid(format!(
-                "invalid memory swappiness {given}: use 0 to 100, or -1 for the node's"
+                "invalid memory swappiness {value}: use 0 to 100, or -1 for the node's default"
             ))
         }),
     }
 }
 
-fn privileges(sent: &api::Privileges) -> Result<Privileges, ApiError> {
-    let seccomp = sent.seccomp.clone().unwrap_or_default();
+fn privileges(input: &api::Privileges) -> Result<Privileges, ApiError> {
+    let seccomp = input.seccomp.clone().unwrap_or_default();
     let profile = match (seccomp.mode.as_str(), seccomp.profile.is_empty()) {
         ("" | "default" | "unconfined", true) => None,
         ("custom", false) => Some(profile(&seccomp.profile)?),
@@ -110,7 +110,7 @@ fn privileges(sent: &api::Privileges) -> Result<Privileges, ApiError> {
             )));
         }
     };
-    let apparmor = sent.app_armor.clone().unwrap_or_default();
+    let apparmor = input.app_armor.clone().unwrap_or_default();
     // The name is passed to the kernel inside a line of text.
     let is_name =
         |name: &str| name.len() <= 255 && name.bytes().all(|byte| byte.is_ascii_graphic());
@@ -125,7 +125,7 @@ fn privileges(sent: &api::Privileges) -> Result<Privileges, ApiError> {
         }
     };
     Ok(Privileges {
-        no_new_privileges: sent.no_new_privileges,
+        no_new_privileges: input.no_new_privileges,
         seccomp_unconfined: seccomp.mode == "unconfined",
         seccomp_profile: profile,
         apparmor_unconfined: apparmor.mode == "disabled",
@@ -135,15 +135,17 @@ fn privileges(sent: &api::Privileges) -> Result<Privileges, ApiError> {
 
 /// Decodes a seccomp profile from base64, validates it, and returns its JSON.
 fn profile(encoded: &str) -> Result<String, ApiError> {
-    let wrong = |why: String| invalid(format!("invalid seccomp profile: {why}"));
-    let bytes = BASE64_STANDARD.decode(encoded).map_err(|error| wrong(error.to_string()))?;
-    let text = String::from_utf8(bytes).map_err(|error| wrong(error.to_string()))?;
-    let profile: Profile = serde_json::from_str(&text).map_err(|error| wrong(error.to_string()))?;
-    profile.check().map_err(wrong)?;
+    let invalid_profile = |reason: String| invalid(format!("invalid seccomp profile: {reason}"));
+    let bytes =
+        BASE64_STANDARD.decode(encoded).map_err(|error| invalid_profile(error.to_string()))?;
+    let text = String::from_utf8(bytes).map_err(|error| invalid_profile(error.to_string()))?;
+    let profile: Profile =
+        serde_json::from_str(&text).map_err(|error| invalid_profile(error.to_string()))?;
+    profile.check().map_err(invalid_profile)?;
     Ok(text)
 }
 
-fn of_privileges(privileges: &Privileges) -> Option<api::Privileges> {
+fn privileges_to_api(privileges: &Privileges) -> Option<api::Privileges> {
     if *privileges == Privileges::default() {
         return None;
     }
@@ -174,9 +176,9 @@ fn of_privileges(privileges: &Privileges) -> Option<api::Privileges> {
 fn hosts(lines: &[String]) -> Result<(Vec<HostEntry>, Vec<String>), ApiError> {
     let (mut entries, mut node_names) = (Vec::new(), Vec::new());
     for line in lines {
-        let mut words = line.split_whitespace();
-        let address = words.next().unwrap_or_default();
-        let names: Vec<String> = words.map(str::to_owned).collect();
+        let mut fields = line.split_whitespace();
+        let address = fields.next().unwrap_or_default();
+        let names: Vec<String> = fields.map(str::to_owned).collect();
         match address.parse::<IpAddr>() {
             Ok(address) => entries.push(HostEntry { address, names }),
             Err(_) if address == HOST_GATEWAY && !names.is_empty() => node_names.extend(names),
@@ -195,22 +197,22 @@ fn line(entry: &HostEntry) -> String {
 }
 
 /// `net_admin` and `CAP_NET_ADMIN` are the same to Docker.
-fn capabilities(sent: &[String]) -> BTreeSet<String> {
+fn capabilities(input: &[String]) -> BTreeSet<String> {
     let name = |name: &String| {
         let name = name.trim().to_ascii_uppercase();
         if name == "ALL" || name.starts_with("CAP_") { name } else { format!("CAP_{name}") }
     };
-    sent.iter().map(name).collect()
+    input.iter().map(name).collect()
 }
 
-fn ulimit(sent: &api::Ulimit) -> Result<(String, Ulimit), ApiError> {
+fn ulimit(input: &api::Ulimit) -> Result<(String, Ulimit), ApiError> {
     let limit = |value: i64| match value {
         -1 => Ok(None),
         value => u64::try_from(value).map(Some).map_err(|_| {
-            invalid(format!("invalid ulimit {}={value}: use -1 for no limit", sent.name))
+            invalid(format!("invalid ulimit {}={value}: use -1 for no limit", input.name))
         }),
     };
-    Ok((sent.name.clone(), Ulimit { soft: limit(sent.soft)?, hard: limit(sent.hard)? }))
+    Ok((input.name.clone(), Ulimit { soft: limit(input.soft)?, hard: limit(input.hard)? }))
 }
 
 #[cfg(test)]
@@ -219,7 +221,7 @@ mod tests {
 
     use super::*;
 
-    fn made(json: Value) -> Result<Container, ApiError> {
+    fn convert(json: Value) -> Result<Container, ApiError> {
         container(&serde_json::from_value(json).unwrap(), None)
     }
 
@@ -235,24 +237,24 @@ mod tests {
             "Privileges": {"NoNewPrivileges": true, "AppArmor": {"Mode": "disabled"},
                 "Seccomp": {"Mode": "custom", "Profile": profile}},
         });
-        let there = made(json.clone()).unwrap();
-        assert_eq!(there.ulimits["core"], Ulimit { soft: Some(0), hard: None });
-        assert_eq!(there.hosts[0].names, ["db", "db.test"]);
-        assert_eq!(serde_json::to_value(spec(&there)).unwrap(), json);
+        let stored = convert(json.clone()).unwrap();
+        assert_eq!(stored.ulimits["core"], Ulimit { soft: Some(0), hard: None });
+        assert_eq!(stored.hosts[0].names, ["db", "db.test"]);
+        assert_eq!(serde_json::to_value(spec(&stored)).unwrap(), json);
         let own = json!({"Privileges": {"AppArmor": {"Mode": "custom", "Profile": "mine"}}});
-        assert_eq!(serde_json::to_value(spec(&made(own.clone()).unwrap())).unwrap(), own);
-        assert!(made(json!({"Init": false, "Hosts": [], "User": ""})).unwrap().is_default());
+        assert_eq!(serde_json::to_value(spec(&convert(own.clone()).unwrap())).unwrap(), own);
+        assert!(convert(json!({"Init": false, "Hosts": [], "User": ""})).unwrap().is_default());
     }
 
     #[test]
     fn capabilities_have_one_spelling() {
-        let there = made(json!({"CapabilityAdd": ["net_admin", "all", "CAP_CHOWN"]})).unwrap();
-        assert_eq!(Vec::from_iter(there.cap_add), ["ALL", "CAP_CHOWN", "CAP_NET_ADMIN"]);
+        let stored = convert(json!({"CapabilityAdd": ["net_admin", "all", "CAP_CHOWN"]})).unwrap();
+        assert_eq!(Vec::from_iter(stored.cap_add), ["ALL", "CAP_CHOWN", "CAP_NET_ADMIN"]);
     }
 
     #[test]
     fn unsupported_values_are_refused_by_name() {
-        for (json, status, words) in [
+        for (json, status, expected) in [
             (json!({"Hosts": ["db:10.0.0.9"]}), 400, "`db:10.0.0.9`"),
             (json!({"Hosts": ["host-gateway"]}), 400, "`host-gateway`"),
             (json!({"Ulimits": [{"Name": "core", "Soft": -2}]}), 400, "core=-2"),
@@ -270,8 +272,8 @@ mod tests {
             ),
             (json!({"OomScoreAdj": 5_000_000_000_i64}), 400, "5000000000"),
         ] {
-            let err = made(json).unwrap_err();
-            assert!(err.status == status && err.message.contains(words), "{}", err.message);
+            let err = convert(json).unwrap_err();
+            assert!(err.status == status && err.message.contains(expected), "{}", err.message);
         }
     }
 }

@@ -17,22 +17,23 @@ const OPTIONS_MAX: usize = 16;
 const NDOTS_MAX: u32 = 15;
 
 /// `--dns`, `--dns-search` and `--dns-option`.
-pub(super) fn config(sent: Option<api::DnsConfig>) -> Result<DnsSpec, ApiError> {
-    let Some(api::DnsConfig { nameservers, search, options }) = sent else {
+pub(super) fn config(dns_config: Option<api::DnsConfig>) -> Result<DnsSpec, ApiError> {
+    let Some(api::DnsConfig { nameservers, search, options }) = dns_config else {
         return Ok(DnsSpec::default());
     };
-    bounded("--dns (DNSConfig.Nameservers)", nameservers.len(), SERVERS_MAX)?;
-    bounded("--dns-search (DNSConfig.Search)", search.len(), SEARCH_MAX)?;
-    bounded("--dns-option (DNSConfig.Options)", options.len(), OPTIONS_MAX)?;
+    check_count("--dns (DNSConfig.Nameservers)", nameservers.len(), SERVERS_MAX)?;
+    check_count("--dns-search (DNSConfig.Search)", search.len(), SEARCH_MAX)?;
+    check_count("--dns-option (DNSConfig.Options)", options.len(), OPTIONS_MAX)?;
     let server = |text: &String| {
-        let bad = |why: &str| ApiError::bad_request(format!("DNSConfig: server `{text}` {why}"));
-        let ip: IpAddr = text.parse().map_err(|_| bad("is no IP address"))?;
+        let bad =
+            |reason: &str| ApiError::bad_request(format!("DNSConfig: server `{text}` {reason}"));
+        let ip: IpAddr = text.parse().map_err(|_| bad("is not an IP address"))?;
         if ip.is_unspecified() || ip.is_multicast() {
             return Err(bad("is not a valid server address"));
         }
         // A task's loopback address is that of its own resolver.
         if ip.is_loopback() {
-            return Err(bad("is a loopback address: tasks have their own, with nothing on it"));
+            return Err(bad("is a loopback address: inside a task it refers to the task itself"));
         }
         Ok(ip)
     };
@@ -53,11 +54,11 @@ pub(super) fn config(sent: Option<api::DnsConfig>) -> Result<DnsSpec, ApiError> 
     Ok(DnsSpec { servers, search, options })
 }
 
-fn bounded(what: &str, count: usize, most: usize) -> Result<(), ApiError> {
-    if count <= most {
+fn check_count(flag: &str, count: usize, max: usize) -> Result<(), ApiError> {
+    if count <= max {
         return Ok(());
     }
-    Err(ApiError::bad_request(format!("{what}: {count} are given, at most {most} are used")))
+    Err(ApiError::bad_request(format!("{flag}: got {count} values, but at most {max} are allowed")))
 }
 
 fn check_option(option: &str) -> Result<(), ApiError> {
@@ -73,7 +74,7 @@ fn check_option(option: &str) -> Result<(), ApiError> {
     let ndots = option.strip_prefix("ndots:");
     if ndots.is_some_and(|number| !number.parse().is_ok_and(|n: u32| n <= NDOTS_MAX)) {
         return Err(ApiError::bad_request(format!(
-            "DNSConfig: option `{option}`: ndots is a number from 0 to {NDOTS_MAX}"
+            "DNSConfig: option `{option}`: ndots must be a number from 0 to {NDOTS_MAX}"
         )));
     }
     Ok(())
@@ -81,13 +82,13 @@ fn check_option(option: &str) -> Result<(), ApiError> {
 
 /// An alias is like a service's name, but may have several labels and may begin with `*.`.
 pub(super) fn check_alias(alias: &str) -> Result<(), ApiError> {
-    let below = alias.strip_prefix("*.").unwrap_or(alias);
-    if is_domain(below) {
+    let domain = alias.strip_prefix("*.").unwrap_or(alias);
+    if is_domain(domain) {
         return Ok(());
     }
     Err(ApiError::bad_request(format!(
         "Networks: alias `{}` is not a valid name: expected labels of letters, digits, `-` and \
-         `_`, with dots between them, or such a name behind `*.`",
+         `_`, with dots between them, optionally prefixed with `*.`",
         alias.escape_debug()
     )))
 }
@@ -109,8 +110,8 @@ fn is_domain(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn sent(servers: &[&str], search: &[&str], options: &[&str]) -> Option<api::DnsConfig> {
-        let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
+    fn dns_config(servers: &[&str], search: &[&str], options: &[&str]) -> Option<api::DnsConfig> {
+        let owned = |values: &[&str]| values.iter().map(|value| (*value).to_owned()).collect();
         Some(api::DnsConfig {
             nameservers: owned(servers),
             search: owned(search),
@@ -121,30 +122,33 @@ mod tests {
     #[test]
     fn valid_dns_settings_are_stored() {
         assert_eq!(config(None).unwrap(), DnsSpec::default());
-        let given =
-            sent(&["10.0.0.9", "2001:db8::9"], &[".", "corp.example"], &["ndots:2", "rotate"]);
-        let spec = config(given).unwrap();
+        let input = dns_config(
+            &["10.0.0.9", "2001:db8::9"],
+            &[".", "corp.example"],
+            &["ndots:2", "rotate"],
+        );
+        let spec = config(input).unwrap();
         assert_eq!(spec.servers.len(), 2);
         assert_eq!(spec.search, ["corp.example"]);
-        assert_eq!(config(sent(&[], &["."], &[])).unwrap().search, ["."]);
+        assert_eq!(config(dns_config(&[], &["."], &[])).unwrap().search, ["."]);
         assert_eq!(spec.options, ["ndots:2", "rotate"]);
     }
 
     #[test]
     fn invalid_dns_settings_are_refused_by_name() {
-        let check = |given, part: &str| {
-            let error = config(given).unwrap_err();
+        let check = |input, part: &str| {
+            let error = config(input).unwrap_err();
             assert!(error.message.contains(part), "{}", error.message);
         };
-        check(sent(&["dns.example"], &[], &[]), "`dns.example`");
-        check(sent(&["127.0.0.53"], &[], &[]), "loopback");
-        check(sent(&["0.0.0.0"], &[], &[]), "not a valid server address");
-        check(sent(&["1.1.1.1"; 4], &[], &[]), "--dns");
-        check(sent(&[], &["a b"], &[]), "`a b`");
-        check(sent(&[], &["x"; 7], &[]), "--dns-search");
-        check(sent(&[], &[], &["ndots:2\nnameserver 192.0.2.1"]), "\\n");
-        check(sent(&[], &[], &["ndots:16"]), "0 to 15");
-        check(sent(&[], &[], &["ndots:x"]), "0 to 15");
+        check(dns_config(&["dns.example"], &[], &[]), "`dns.example`");
+        check(dns_config(&["127.0.0.53"], &[], &[]), "loopback");
+        check(dns_config(&["0.0.0.0"], &[], &[]), "not a valid server address");
+        check(dns_config(&["1.1.1.1"; 4], &[], &[]), "--dns");
+        check(dns_config(&[], &["a b"], &[]), "`a b`");
+        check(dns_config(&[], &["x"; 7], &[]), "--dns-search");
+        check(dns_config(&[], &[], &["ndots:2\nnameserver 192.0.2.1"]), "\\n");
+        check(dns_config(&[], &[], &["ndots:16"]), "0 to 15");
+        check(dns_config(&[], &[], &["ndots:x"]), "0 to 15");
     }
 
     #[test]

@@ -11,11 +11,11 @@ use crate::ApiError;
 const DURATION_MIN: Duration = Duration::from_millis(1);
 
 /// Validates a client's health check, and converts it to the store's form.
-pub(super) fn health(sent: Option<&api::Healthcheck>) -> Result<Option<Health>, ApiError> {
-    let Some(sent) = sent.filter(|sent| **sent != api::Healthcheck::default()) else {
+pub(super) fn health(input: Option<&api::Healthcheck>) -> Result<Option<Health>, ApiError> {
+    let Some(input) = input.filter(|input| **input != api::Healthcheck::default()) else {
         return Ok(None);
     };
-    match sent.test.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+    match input.test.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         [] | ["NONE"] | ["CMD", _, ..] | ["CMD-SHELL", _] => {}
         other => {
             return Err(ApiError::bad_request(format!(
@@ -24,26 +24,26 @@ pub(super) fn health(sent: Option<&api::Healthcheck>) -> Result<Option<Health>, 
             )));
         }
     }
-    let retries = u32::try_from(sent.retries).map_err(|_| {
-        let retries = sent.retries;
+    let retries = u32::try_from(input.retries).map_err(|_| {
+        let retries = input.retries;
         ApiError::bad_request(format!(
-            "ContainerSpec: Retries in HealthConfig cannot be {retries}: use a number from 0 on"
+            "ContainerSpec: Retries in HealthConfig cannot be {retries}: it must not be negative"
         ))
     })?;
     Ok(Some(Health {
-        test: sent.test.clone(),
-        interval: duration("Interval", sent.interval)?,
-        timeout: duration("Timeout", sent.timeout)?,
+        test: input.test.clone(),
+        interval: duration("Interval", input.interval)?,
+        timeout: duration("Timeout", input.timeout)?,
         retries: (retries > 0).then_some(retries),
-        start_period: duration("StartPeriod", sent.start_period)?,
-        start_interval: duration("StartInterval", sent.start_interval)?,
+        start_period: duration("StartPeriod", input.start_period)?,
+        start_interval: duration("StartInterval", input.start_interval)?,
     }))
 }
 
 fn duration(field: &str, nanos: i64) -> Result<Option<Duration>, ApiError> {
-    let given = u64::try_from(nanos).ok().map(Duration::from_nanos);
-    match given.filter(|given| given.is_zero() || *given >= DURATION_MIN) {
-        Some(given) => Ok((!given.is_zero()).then_some(given)),
+    let value = u64::try_from(nanos).ok().map(Duration::from_nanos);
+    match value.filter(|value| value.is_zero() || *value >= DURATION_MIN) {
+        Some(value) => Ok((!value.is_zero()).then_some(value)),
         None => Err(ApiError::bad_request(format!(
             "ContainerSpec: {field} in HealthConfig cannot be less than 1ms"
         ))),
@@ -66,7 +66,7 @@ pub(crate) fn healthcheck(health: &Health) -> api::Healthcheck {
 }
 
 /// Converts an image's health check to the API's form.
-pub(crate) fn of_image(check: &mesh_image::Healthcheck) -> api::Healthcheck {
+pub(crate) fn from_image(check: &mesh_image::Healthcheck) -> api::Healthcheck {
     healthcheck(&Health {
         test: check.test.clone(),
         interval: Some(check.interval),
@@ -81,34 +81,34 @@ pub(crate) fn of_image(check: &mesh_image::Healthcheck) -> api::Healthcheck {
 mod tests {
     use super::*;
 
-    fn sent(json: serde_json::Value) -> Result<Option<Health>, String> {
+    fn convert(json: serde_json::Value) -> Result<Option<Health>, String> {
         health(Some(&serde_json::from_value(json).unwrap())).map_err(|error| error.message)
     }
 
     #[test]
-    fn what_is_sent_comes_back() {
+    fn health_checks_round_trip() {
         for json in [
             serde_json::json!({"Test": ["CMD-SHELL", "true"], "Interval": 1_000_000}),
             serde_json::json!({"Test": ["CMD", "a", "b"], "Retries": 2, "StartPeriod": 5_000_000}),
             serde_json::json!({"Test": ["NONE"]}),
         ] {
-            let made = healthcheck(&sent(json.clone()).unwrap().unwrap());
-            assert_eq!(serde_json::to_value(made).unwrap(), json);
+            let parsed = healthcheck(&convert(json.clone()).unwrap().unwrap());
+            assert_eq!(serde_json::to_value(parsed).unwrap(), json);
         }
-        assert_eq!(sent(serde_json::json!({"Retries": 0})), Ok(None));
+        assert_eq!(convert(serde_json::json!({"Retries": 0})), Ok(None));
     }
 
     #[test]
     fn invalid_health_checks_are_refused() {
-        for (json, said) in [
+        for (json, expected) in [
             (serde_json::json!({"Interval": 999_999}), "Interval in HealthConfig cannot be less"),
             (serde_json::json!({"StartInterval": -1}), "StartInterval in HealthConfig cannot be"),
             (serde_json::json!({"Retries": -1}), "Retries in HealthConfig cannot be -1"),
             (serde_json::json!({"Test": ["CMD"]}), "Test in HealthConfig is"),
             (serde_json::json!({"Test": ["true"]}), "CMD-SHELL"),
         ] {
-            let error = sent(json.clone()).unwrap_err();
-            assert!(error.contains(said), "{json}: {error}");
+            let error = convert(json.clone()).unwrap_err();
+            assert!(error.contains(expected), "{json}: {error}");
         }
     }
 }

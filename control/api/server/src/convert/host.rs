@@ -21,13 +21,13 @@ pub(super) fn take(
     for network in networks.extract_if(.., |network| network.target == HOST_NETWORK) {
         if let Some(alias) = network.aliases.first() {
             return Err(ApiError::bad_request(format!(
-                "the network host has no names: leave the alias `{alias}` out"
+                "the host network does not support aliases: remove the alias `{alias}`"
             )));
         }
         task.host_network = true;
     }
-    for sent in ports.extract_if(.., |port| port.publish_mode == MODE) {
-        let mut port = spec::port(&sent)?;
+    for input in ports.extract_if(.., |port| port.publish_mode == MODE) {
+        let mut port = spec::port(&input)?;
         if task.host_network && port.published == 0 {
             port.published = port.target;
         }

@@ -14,12 +14,13 @@ use crate::ApiError;
 
 /// Reads the labels. A new service may wait for a node that grants its access. An update that no
 /// node grants is refused, because it would stop running tasks for successors that cannot start.
-pub(super) fn asked(store: &Store, spec: &api::ServiceSpec) -> Result<HostAccess, ApiError> {
-    let asked = HostAccess::from_labels(&spec.labels).map_err(ApiError::bad_request)?;
-    let denials = store.nodes.values().map(|node| node.description.allowed_access.denies(&asked));
+pub(super) fn from_labels(store: &Store, spec: &api::ServiceSpec) -> Result<HostAccess, ApiError> {
+    let requested = HostAccess::from_labels(&spec.labels).map_err(ApiError::bad_request)?;
+    let denials =
+        store.nodes.values().map(|node| node.description.allowed_access.denies(&requested));
     if let Some([denied, ..]) = denials.collect::<Option<Vec<_>>>().as_deref()
         && let Some(old) = store.services.values().find(|old| old.spec.name == spec.name)
-        && old.spec.task.container.host_access != asked
+        && old.spec.task.container.host_access != requested
     {
         return Err(ApiError::bad_request(format!(
             "no node allows the privileges and devices of service {} ({denied}): allow them in a \
@@ -28,7 +29,7 @@ pub(super) fn asked(store: &Store, spec: &api::ServiceSpec) -> Result<HostAccess
             spec.name
         )));
     }
-    Ok(asked)
+    Ok(requested)
 }
 
 /// Whether the tasks get the read-only socket. An unchanged label keeps its meaning, so a label

@@ -41,38 +41,39 @@ pub(super) struct Addressing {
 /// subnets.
 pub(super) fn addressing(request: &api::NetworkCreate) -> Result<Addressing, ApiError> {
     let options = &request.options;
-    let (mut made, mut ipv6) = by_family(&request.ipam.config)?;
+    let (mut parsed, mut ipv6) = by_family(&request.ipam.config)?;
     let has_ipv4 = family(request.enable_ipv4, options, IPV4_OPTION, true)?.unwrap_or(true);
     let has_ipv6 = family(request.enable_ipv6, options, IPV6_OPTION, false)?;
     let has_ipv6 = has_ipv6.unwrap_or(ipv6.subnet.is_some() || !has_ipv4);
     ipv6.routed = routed(options)?;
-    let names_ipv4 = made.subnet.is_some() || made.gateway.is_some() || made.ip_range.is_some();
-    let why = if !has_ipv4 && !has_ipv6 {
+    let names_ipv4 =
+        parsed.subnet.is_some() || parsed.gateway.is_some() || parsed.ip_range.is_some();
+    let reason = if !has_ipv4 && !has_ipv6 {
         "it has neither IPv4 nor IPv6: leave out --ipv4=false or --ipv6=false".to_owned()
     } else if !has_ipv4 && names_ipv4 {
-        "--ipv4=false does not go with an IPv4 --subnet, --gateway or --ip-range".to_owned()
+        "--ipv4=false cannot be combined with an IPv4 --subnet, --gateway or --ip-range".to_owned()
     } else if !has_ipv6 && ipv6 != Ipv6Spec::default() {
-        let what = if ipv6.routed { "routing" } else { "an IPv6 subnet, gateway or range" };
-        format!("{what} needs IPv6: add --ipv6, or the driver option {IPV6_OPTION}=true")
+        let subject = if ipv6.routed { "routing" } else { "an IPv6 subnet, gateway or range" };
+        format!("{subject} needs IPv6: add --ipv6, or the driver option {IPV6_OPTION}=true")
     } else {
-        made.ipv6 = has_ipv6.then_some(Ipv6Spec { only: !has_ipv4, ..ipv6 });
-        return Ok(made);
+        parsed.ipv6 = has_ipv6.then_some(Ipv6Spec { only: !has_ipv4, ..ipv6 });
+        return Ok(parsed);
     };
-    Err(ApiError::bad_request(format!("invalid network config of {}: {why}", request.name)))
+    Err(ApiError::bad_request(format!("invalid network config of {}: {reason}", request.name)))
 }
 
 /// Whether the request turns a family on or off, by its field or by its driver option. Older
-/// clients always send the field, so a field with the `usual` value yields to the option.
+/// clients always send the field, so a field with the `default` value yields to the option.
 fn family(
     field: Option<bool>,
     options: &Labels,
     key: &str,
-    usual: bool,
+    default: bool,
 ) -> Result<Option<bool>, ApiError> {
-    let option = switch(options, key)?;
-    if field == Some(!usual) && option == Some(usual) {
+    let option = bool_option(options, key)?;
+    if field == Some(!default) && option == Some(default) {
         return Err(ApiError::bad_request(format!(
-            "option {key}={usual} contradicts --ipv4 or --ipv6: leave the option out"
+            "option {key}={default} contradicts --ipv4 or --ipv6: leave the option out"
         )));
     }
     Ok(option.or(field))
@@ -89,7 +90,7 @@ fn routed(options: &Labels) -> Result<bool, ApiError> {
             )));
         }
     };
-    match (switch(options, ROUTED_OPTION)?, by_mode) {
+    match (bool_option(options, ROUTED_OPTION)?, by_mode) {
         (Some(own), Some(by_mode)) if own != by_mode => Err(ApiError::bad_request(format!(
             "options {ROUTED_OPTION} and {GATEWAY_MODE_OPTION} disagree: give one of them"
         ))),
@@ -98,7 +99,7 @@ fn routed(options: &Labels) -> Result<bool, ApiError> {
 }
 
 /// Reads a driver option that is on or off. As in Docker, an option without a value is on.
-pub(super) fn switch(options: &Labels, key: &str) -> Result<Option<bool>, ApiError> {
+pub(super) fn bool_option(options: &Labels, key: &str) -> Result<Option<bool>, ApiError> {
     match options.get(key).map(String::as_str) {
         None => Ok(None),
         Some("" | "true") => Ok(Some(true)),
@@ -111,21 +112,21 @@ pub(super) fn switch(options: &Labels, key: &str) -> Result<Option<bool>, ApiErr
 
 /// Sorts the values of `IPAM.Config` by family. Clients send the entries in any order.
 fn by_family(configs: &[api::IpamConfig]) -> Result<(Addressing, Ipv6Spec), ApiError> {
-    let (mut made, mut ipv6) = (Addressing::default(), Ipv6Spec::default());
+    let (mut parsed, mut ipv6) = (Addressing::default(), Ipv6Spec::default());
     for config in configs {
         match subnet("subnet", &config.subnet)? {
             Some(IpNetwork::V6(subnet)) => set_once(&mut ipv6.subnet, subnet, "IPv6 --subnet")?,
-            Some(subnet) => set_once(&mut made.subnet, subnet, "IPv4 --subnet")?,
+            Some(subnet) => set_once(&mut parsed.subnet, subnet, "IPv4 --subnet")?,
             None => {}
         }
         match subnet("ip-range", &config.ip_range)? {
             Some(IpNetwork::V6(range)) => set_once(&mut ipv6.ip_range, range, "IPv6 --ip-range")?,
-            Some(range) => set_once(&mut made.ip_range, range, "IPv4 --ip-range")?,
+            Some(range) => set_once(&mut parsed.ip_range, range, "IPv4 --ip-range")?,
             None => {}
         }
         match gateway(&config.gateway)? {
             Some(IpAddr::V6(gateway)) => set_once(&mut ipv6.gateway, gateway, "IPv6 --gateway")?,
-            Some(gateway) => set_once(&mut made.gateway, gateway, "IPv4 --gateway")?,
+            Some(gateway) => set_once(&mut parsed.gateway, gateway, "IPv4 --gateway")?,
             None => {}
         }
         for (name, text) in &config.auxiliary_addresses {
@@ -135,12 +136,12 @@ fn by_family(configs: &[api::IpamConfig]) -> Result<(Addressing, Ipv6Spec), ApiE
                 ))
             };
             let address = text.parse().map_err(|_| invalid("write NAME=IP"))?;
-            if made.aux_addresses.insert(name.clone(), address).is_some() {
-                return Err(invalid("give each address a name of its own"));
+            if parsed.aux_addresses.insert(name.clone(), address).is_some() {
+                return Err(invalid("give each address a unique name"));
             }
         }
     }
-    Ok((made, ipv6))
+    Ok((parsed, ipv6))
 }
 
 fn set_once<T>(field: &mut Option<T>, value: T, flag: &str) -> Result<(), ApiError> {
@@ -156,12 +157,12 @@ fn set_once<T>(field: &mut Option<T>, value: T, flag: &str) -> Result<(), ApiErr
     }
 }
 
-fn subnet(what: &str, text: &str) -> Result<Option<IpNetwork>, ApiError> {
+fn subnet(subject: &str, text: &str) -> Result<Option<IpNetwork>, ApiError> {
     if text.is_empty() {
         return Ok(None);
     }
-    let invalid = |why: String| {
-        ApiError::bad_request(format!("invalid network config: invalid {what} {text}: {why}"))
+    let invalid = |reason: String| {
+        ApiError::bad_request(format!("invalid network config: invalid {subject} {text}: {reason}"))
     };
     if !text.contains('/') {
         return Err(invalid("it needs a prefix length, like 10.1.0.0/24 or fd00:1::/64".into()));
@@ -186,7 +187,7 @@ fn gateway(text: &str) -> Result<Option<IpAddr>, ApiError> {
 }
 
 /// The subnets of a network, each with the user's settings for it.
-pub(super) fn shown(spec: &NetworkSpec, subnets: impl Iterator<Item = Subnet>) -> api::Ipam {
+pub(super) fn to_api(spec: &NetworkSpec, subnets: impl Iterator<Item = Subnet>) -> api::Ipam {
     let config = |Subnet { range, gateway }: Subnet| api::IpamConfig {
         subnet: range.to_string(),
         ip_range: ip_range(spec, range).map(|part| part.to_string()).unwrap_or_default(),
@@ -201,16 +202,18 @@ pub(super) fn shown(spec: &NetworkSpec, subnets: impl Iterator<Item = Subnet>) -
 
 /// The part of a subnet that addresses are leased from, if the user named one.
 fn ip_range(spec: &NetworkSpec, subnet: IpNetwork) -> Option<IpNetwork> {
-    let of_ipv6 = spec.ipv6.and_then(|ipv6| ipv6.ip_range).map(IpNetwork::V6);
-    spec.ip_range.into_iter().chain(of_ipv6).find(|part| subnet.contains(part.ip()))
+    let ipv6_range = spec.ipv6.and_then(|ipv6| ipv6.ip_range).map(IpNetwork::V6);
+    spec.ip_range.into_iter().chain(ipv6_range).find(|part| subnet.contains(part.ip()))
 }
 
 /// How full each subnet of a network is.
 pub(super) fn status(network: &Network) -> api::NetworkStatus {
-    let of = |Subnet { range, .. }: Subnet| {
+    let to_entry = |Subnet { range, .. }: Subnet| {
         (range.to_string(), usage(network, range, ip_range(&network.spec, range).unwrap_or(range)))
     };
-    api::NetworkStatus { ipam: api::IpamStatus { subnets: network.subnets().map(of).collect() } }
+    api::NetworkStatus {
+        ipam: api::IpamStatus { subnets: network.subnets().map(to_entry).collect() },
+    }
 }
 
 /// Counts as Docker does: a subnet's own address and IPv4's broadcast address are in use.
@@ -241,7 +244,7 @@ mod tests {
 
     use super::*;
 
-    fn asked(request: Value) -> Result<Addressing, ApiError> {
+    fn convert(request: Value) -> Result<Addressing, ApiError> {
         addressing(&serde_json::from_value(request).unwrap())
     }
 
@@ -264,34 +267,34 @@ mod tests {
                 ipv6(false, true),
             ),
         ] {
-            assert_eq!(asked(request.clone()).unwrap().ipv6, expected, "{request}");
+            assert_eq!(convert(request.clone()).unwrap().ipv6, expected, "{request}");
         }
-        let of_stack = asked(json!({"IPAM": subnets(&["fd00::/64"])})).unwrap();
-        assert_eq!((of_stack.subnet, of_stack.ipv6.map(|it| it.only)), (None, Some(false)));
+        let from_stack = convert(json!({"IPAM": subnets(&["fd00::/64"])})).unwrap();
+        assert_eq!((from_stack.subnet, from_stack.ipv6.map(|it| it.only)), (None, Some(false)));
     }
 
     #[test]
     fn each_family_has_its_own_subnet() {
-        let made = asked(json!({"IPAM": {"Config": [
+        let parsed = convert(json!({"IPAM": {"Config": [
             {"Subnet": "fd00::/64", "IPRange": "fd00::/80", "Gateway": "fd00::9",
                 "AuxiliaryAddresses": {"a": "fd00::5"}},
             {"Subnet": "10.1.0.0/24", "AuxiliaryAddresses": {"b": "10.1.0.5"}},
         ]}}));
-        let made = made.unwrap();
+        let parsed = parsed.unwrap();
         let ipv6 = Ipv6Spec {
             subnet: "fd00::/64".parse().ok(),
             gateway: "fd00::9".parse().ok(),
             ip_range: "fd00::/80".parse().ok(),
             ..Ipv6Spec::default()
         };
-        assert_eq!((made.subnet, made.ipv6), ("10.1.0.0/24".parse().ok(), Some(ipv6)));
-        assert_eq!((made.gateway, made.ip_range, made.aux_addresses.len()), (None, None, 2));
+        assert_eq!((parsed.subnet, parsed.ipv6), ("10.1.0.0/24".parse().ok(), Some(ipv6)));
+        assert_eq!((parsed.gateway, parsed.ip_range, parsed.aux_addresses.len()), (None, None, 2));
     }
 
     #[test]
     fn contradictions_are_refused() {
         let aux = |address: &str| json!({"AuxiliaryAddresses": {"a": address}});
-        for (request, status, words) in [
+        for (request, status, expected) in [
             (json!({"EnableIPv4": false, "EnableIPv6": false}), 400, "neither"),
             (json!({"EnableIPv4": false, "IPAM": subnets(&["10.1.0.0/24"])}), 400, "--ipv4=false"),
             (json!({"EnableIPv6": false, "IPAM": subnets(&["fd00::/64"])}), 400, "add --ipv6"),
@@ -300,13 +303,13 @@ mod tests {
             (json!({"Options": {"routed": "", GATEWAY_MODE_OPTION: "nat"}}), 400, "disagree"),
             (json!({"Options": {GATEWAY_MODE_OPTION: "isolated"}}), 400, "nat or routed"),
             (json!({"EnableIPv6": true, "Options": {IPV6_OPTION: "false"}}), 400, "contradicts"),
-            (json!({"IPAM": {"Config": [aux("10.1.0.5"), aux("fd00::5")]}}), 400, "of its own"),
+            (json!({"IPAM": {"Config": [aux("10.1.0.5"), aux("fd00::5")]}}), 400, "unique name"),
             (json!({"IPAM": subnets(&["10.1.0.0/24", "10.2.0.0/24"])}), 501, "IPv4 --subnet"),
             (json!({"IPAM": subnets(&["fd00::/64", "fd01::/64"])}), 501, "IPv6 --subnet"),
         ] {
-            let refusal = asked(request.clone()).unwrap_err();
+            let refusal = convert(request.clone()).unwrap_err();
             assert_eq!(refusal.status, status, "{request}");
-            assert!(refusal.message.contains(words), "{request}: {}", refusal.message);
+            assert!(refusal.message.contains(expected), "{request}: {}", refusal.message);
         }
     }
 

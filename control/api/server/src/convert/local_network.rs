@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 use mesh_api as api;
-use mesh_local::networks::{BRIDGE, Spec, shown_id};
+use mesh_local::networks::{BRIDGE, Spec, display_id};
 use mesh_types::{
     Mac,
     record::{EndpointRecord, LocalOptions, NO_SERVICE, Subnet},
@@ -27,7 +27,7 @@ const IPV4_MODE_OPTION: &str = "com.docker.network.bridge.gateway_mode_ipv4";
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 /// Whether a request is for a local network. As in Docker, `bridge` is the default driver.
-pub(crate) fn is_asked(request: &api::NetworkCreate) -> bool {
+pub(crate) fn is_requested(request: &api::NetworkCreate) -> bool {
     ["", "bridge"].contains(&request.driver.as_str())
 }
 
@@ -46,21 +46,21 @@ pub(crate) fn spec(request: api::NetworkCreate) -> Result<Spec, ApiError> {
         let invalid = |remedy: &str| {
             ApiError::bad_request(format!("invalid value `{value}` of option {key}: {remedy}"))
         };
-        let switch = || match value.to_ascii_lowercase().as_str() {
+        let parse_bool = || match value.to_ascii_lowercase().as_str() {
             "1" | "t" | "true" => Ok(true),
             "0" | "f" | "false" => Ok(false),
             _ => Err(invalid("use true or false")),
         };
         match key.as_str() {
-            ICC_OPTION => local.icc = switch()?,
-            MASQUERADE_OPTION => local.masquerade = switch()?,
+            ICC_OPTION => local.icc = parse_bool()?,
+            MASQUERADE_OPTION => local.masquerade = parse_bool()?,
             HOST_IP_OPTION => host_ip = Some(value.parse().map_err(|_| invalid("use an address"))?),
             MTU_OPTION | ipam::IPV4_OPTION | ipam::IPV6_OPTION => {}
             IPV4_MODE_OPTION | ipam::GATEWAY_MODE_OPTION if value == "nat" => {}
-            DEFAULT_OPTION if !switch()? => {}
+            DEFAULT_OPTION if !parse_bool()? => {}
             _ => {
-                let what = format!("the option --opt {key}={value} of the driver bridge");
-                return Err(ApiError::not_implemented(what));
+                let feature = format!("the option --opt {key}={value} of the driver bridge");
+                return Err(ApiError::not_implemented(feature));
             }
         }
     }
@@ -72,25 +72,25 @@ pub(crate) fn local(LocalNetwork { network, containers }: &LocalNetwork) -> api:
     let spec = &network.spec.common;
     let mut options = spec.options.clone();
     if network.id == BRIDGE {
-        let on = [DEFAULT_OPTION, ICC_OPTION, MASQUERADE_OPTION];
-        options.extend(on.map(|key| (key.to_owned(), "true".to_owned())));
+        let enabled = [DEFAULT_OPTION, ICC_OPTION, MASQUERADE_OPTION];
+        options.extend(enabled.map(|key| (key.to_owned(), "true".to_owned())));
     }
     let containers = containers.iter().map(|(task, name, lease)| {
-        let shown = match lease {
+        let view = match lease {
             Some(lease) => network::container(name.clone(), lease),
             None => api::AttachedContainer { name: name.clone(), ..Default::default() },
         };
-        (task.container_id(), shown)
+        (task.container_id(), view)
     });
     api::Network {
         name: spec.name.clone(),
-        id: shown_id(network.id),
+        id: display_id(network.id),
         created: time(network.created_ms),
         scope: "local".into(),
         driver: driver(network.id).into(),
         enable_ipv4: spec.ipv6.is_none_or(|ipv6| !ipv6.only),
         enable_ipv6: spec.ipv6.is_some(),
-        ipam: ipam::shown(spec, network.subnets.iter().copied()),
+        ipam: ipam::to_api(spec, network.subnets.iter().copied()),
         internal: spec.internal,
         attachable: spec.attachable,
         containers: containers.collect(),
@@ -130,7 +130,7 @@ pub(crate) fn overlay(Overlay { network, endpoints }: &Overlay) -> api::Network 
         driver: "overlay".into(),
         enable_ipv4: network.subnet.is_ipv4(),
         enable_ipv6: network.subnets().any(|subnet| subnet.range.is_ipv6()),
-        ipam: ipam::shown(&Spec::named(&network.name).common, network.subnets()),
+        ipam: ipam::to_api(&Spec::named(&network.name).common, network.subnets()),
         internal: network.internal,
         attachable: !network.ingress && endpoints.iter().any(|it| it.service == NO_SERVICE),
         ingress: network.ingress,
@@ -146,17 +146,17 @@ mod tests {
 
     use super::*;
 
-    fn asked(request: Value) -> Result<Spec, ApiError> {
+    fn convert(request: Value) -> Result<Spec, ApiError> {
         spec(serde_json::from_value(request).unwrap())
     }
 
     #[test]
     fn options_are_honoured_or_refused_by_name() {
-        assert_eq!(asked(json!({"Name": "own"})), Ok(Spec::named("own")));
+        assert_eq!(convert(json!({"Name": "own"})), Ok(Spec::named("own")));
         let options = json!({ICC_OPTION: "0", HOST_IP_OPTION: "127.0.0.1", MTU_OPTION: "1400"});
-        let made = asked(json!({"Options": options})).unwrap();
-        assert!(!made.local.icc && made.host_ip.is_some() && made.common.mtu.is_some());
-        for (request, status, words) in [
+        let parsed = convert(json!({"Options": options})).unwrap();
+        assert!(!parsed.local.icc && parsed.host_ip.is_some() && parsed.common.mtu.is_some());
+        for (request, status, expected) in [
             (json!({"Options": {"com.docker.network.bridge.name": "br0"}}), 501, "bridge.name"),
             (json!({"Options": {IPV4_MODE_OPTION: "routed"}}), 501, "=routed"),
             (json!({"Options": {"encrypted": ""}}), 501, "--opt encrypted"),
@@ -165,8 +165,8 @@ mod tests {
             (json!({"Labels": {STACK_LABEL: "shop"}}), 501, "--driver overlay"),
             (json!({"Name": "default"}), 403, "predefined"),
         ] {
-            let refusal = asked(request).unwrap_err();
-            assert!(refusal.status == status && refusal.message.contains(words), "{refusal:?}");
+            let refusal = convert(request).unwrap_err();
+            assert!(refusal.status == status && refusal.message.contains(expected), "{refusal:?}");
         }
     }
 }

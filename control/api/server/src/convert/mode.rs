@@ -35,13 +35,15 @@ pub(super) fn mode(spec: &api::ServiceSpec) -> Result<ServiceMode, ApiError> {
         ));
     }
     if let Some(cron) = spec.labels.get(schedule::LABEL) {
-        let refuse = |why: &str| ApiError::bad_request(format!("label {}: {why}", schedule::LABEL));
+        let refuse =
+            |reason: &str| ApiError::bad_request(format!("label {}: {reason}", schedule::LABEL));
         if !mode.is_job() {
             return Err(refuse("only jobs have a schedule: use --mode replicated-job"));
         }
         let now_ms = crate::now_ms();
-        schedule::next(cron, now_ms)
-            .map_err(|why| refuse(&format!("{why}; use a cron expression like `30 2 * * *`")))?;
+        schedule::next(cron, now_ms).map_err(|reason| {
+            refuse(&format!("{reason}; use a cron expression like `30 2 * * *`"))
+        })?;
     }
     Ok(mode)
 }
@@ -60,22 +62,22 @@ pub(super) fn autoscale_status(service: &Service) -> Option<api::AutoscaleStatus
 
 /// Converts a mode for clients. All numbers are filled in, since the stock CLI does not check for
 /// missing ones.
-pub(super) fn shown(mode: ServiceMode) -> api::ServiceMode {
-    let mut shown = api::ServiceMode::default();
+pub(super) fn to_api(mode: ServiceMode) -> api::ServiceMode {
+    let mut view = api::ServiceMode::default();
     match mode {
         ServiceMode::Replicated { replicas } => {
-            shown.replicated = Some(api::ReplicatedMode { replicas: Some(replicas) });
+            view.replicated = Some(api::ReplicatedMode { replicas: Some(replicas) });
         }
-        ServiceMode::Global => shown.global = Some(api::GlobalMode {}),
+        ServiceMode::Global => view.global = Some(api::GlobalMode {}),
         ServiceMode::ReplicatedJob { max_concurrent, completions } => {
-            shown.replicated_job = Some(api::ReplicatedJob {
+            view.replicated_job = Some(api::ReplicatedJob {
                 max_concurrent: Some(max_concurrent),
                 total_completions: Some(completions),
             });
         }
-        ServiceMode::GlobalJob => shown.global_job = Some(api::GlobalMode {}),
+        ServiceMode::GlobalJob => view.global_job = Some(api::GlobalMode {}),
     }
-    shown
+    view
 }
 
 /// The current run of a job.

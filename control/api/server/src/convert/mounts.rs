@@ -7,27 +7,27 @@ use mesh_types::container::{Mount, MountSource};
 use crate::ApiError;
 
 /// Converts mounts to the store's form.
-pub(super) fn mounts(sent: &[api::Mount]) -> Result<Vec<Mount>, ApiError> {
-    sent.iter().map(mount).collect()
+pub(super) fn mounts(input: &[api::Mount]) -> Result<Vec<Mount>, ApiError> {
+    input.iter().map(mount).collect()
 }
 
 /// Converts mounts to the API's form.
 pub(super) fn spec(mounts: &[Mount]) -> Vec<api::Mount> {
-    mounts.iter().map(sent).collect()
+    mounts.iter().map(to_api).collect()
 }
 
-fn mount(sent: &api::Mount) -> Result<Mount, ApiError> {
-    let kind = match sent.kind.as_str() {
+fn mount(input: &api::Mount) -> Result<Mount, ApiError> {
+    let kind = match input.kind.as_str() {
         "" => "volume",
         kind => kind,
     };
-    let invalid = |why: &str| {
-        ApiError::bad_request(format!("invalid mount config for type \"{kind}\": {why}"))
+    let invalid = |reason: &str| {
+        ApiError::bad_request(format!("invalid mount config for type \"{kind}\": {reason}"))
     };
     let source = match kind {
-        "bind" => bind(sent).map_err(invalid)?,
-        "volume" => volume(sent),
-        "tmpfs" => tmpfs(sent).map_err(|why| invalid(&why))?,
+        "bind" => bind(input).map_err(invalid)?,
+        "volume" => volume(input),
+        "tmpfs" => tmpfs(input).map_err(|reason| invalid(&reason))?,
         "npipe" => return Err(invalid("named pipes are for Windows: use bind, volume or tmpfs")),
         "cluster" | "image" => {
             return Err(ApiError::not_implemented(format!("--mount type={kind} (Mounts.Type)")));
@@ -35,25 +35,26 @@ fn mount(sent: &api::Mount) -> Result<Mount, ApiError> {
         _ => return Err(invalid("mount type unknown: use bind, volume or tmpfs")),
     };
     let others = [
-        ("bind", sent.bind_options.is_some(), "BindOptions"),
-        ("volume", sent.volume_options.is_some(), "VolumeOptions"),
-        ("tmpfs", sent.tmpfs_options.is_some(), "TmpfsOptions"),
+        ("bind", input.bind_options.is_some(), "BindOptions"),
+        ("volume", input.volume_options.is_some(), "VolumeOptions"),
+        ("tmpfs", input.tmpfs_options.is_some(), "TmpfsOptions"),
     ];
-    if let Some((_, _, field)) = others.iter().find(|(of, given, _)| *of != kind && *given) {
+    if let Some((_, _, field)) = others.iter().find(|(owner, is_set, _)| *owner != kind && *is_set)
+    {
         return Err(invalid(&format!("field {field} must not be specified")));
     }
     // Consistency applies only to file sharing on a Mac. It is ignored, as in Docker on Linux.
-    if !["", "default", "consistent", "cached", "delegated"].contains(&sent.consistency.as_str()) {
-        return Err(invalid("Consistency is default, consistent, cached or delegated"));
+    if !["", "default", "consistent", "cached", "delegated"].contains(&input.consistency.as_str()) {
+        return Err(invalid("Consistency must be default, consistent, cached or delegated"));
     }
-    Ok(Mount { target: sent.target.clone(), read_only: sent.read_only, source })
+    Ok(Mount { target: input.target.clone(), read_only: input.read_only, source })
 }
 
-fn bind(sent: &api::Mount) -> Result<MountSource, &'static str> {
-    let options = sent.bind_options.clone().unwrap_or_default();
+fn bind(input: &api::Mount) -> Result<MountSource, &'static str> {
+    let options = input.bind_options.clone().unwrap_or_default();
     // Read-only mounts are recursive by default, so this option only needs validation.
     if options.read_only_force_recursive {
-        if !sent.read_only {
+        if !input.read_only {
             return Err("ReadOnlyForceRecursive requires ReadOnly");
         }
         if options.read_only_non_recursive {
@@ -61,7 +62,7 @@ fn bind(sent: &api::Mount) -> Result<MountSource, &'static str> {
         }
     }
     Ok(MountSource::Bind {
-        path: sent.source.clone(),
+        path: input.source.clone(),
         propagation: (!options.propagation.is_empty()).then_some(options.propagation),
         non_recursive: options.non_recursive,
         writable_below: options.read_only_non_recursive,
@@ -69,12 +70,12 @@ fn bind(sent: &api::Mount) -> Result<MountSource, &'static str> {
     })
 }
 
-fn volume(sent: &api::Mount) -> MountSource {
-    let options = sent.volume_options.clone().unwrap_or_default();
+fn volume(input: &api::Mount) -> MountSource {
+    let options = input.volume_options.clone().unwrap_or_default();
     let driver = options.driver_config.unwrap_or_default();
     let text = |text: String| (!text.is_empty()).then_some(text);
     MountSource::Volume {
-        name: text(sent.source.clone()),
+        name: text(input.source.clone()),
         no_copy: options.no_copy,
         subpath: text(options.subpath),
         driver: text(driver.name),
@@ -83,17 +84,17 @@ fn volume(sent: &api::Mount) -> MountSource {
     }
 }
 
-fn tmpfs(sent: &api::Mount) -> Result<MountSource, String> {
-    if !sent.source.is_empty() {
+fn tmpfs(input: &api::Mount) -> Result<MountSource, String> {
+    if !input.source.is_empty() {
         return Err("field Source must not be specified".to_owned());
     }
-    let options = sent.tmpfs_options.clone().unwrap_or_default();
+    let options = input.tmpfs_options.clone().unwrap_or_default();
     let size_bytes = u64::try_from(options.size_bytes)
         .map_err(|_| format!("invalid size {}: give 0 or more bytes", options.size_bytes))?;
-    let option = |words: &Vec<String>| match words.as_slice() {
+    let option = |parts: &Vec<String>| match parts.as_slice() {
         [name] => Ok(name.clone()),
         [name, value] => Ok(format!("{name}={value}")),
-        _ => Err(format!("invalid option {words:?}: give a name, or a name and its value")),
+        _ => Err(format!("invalid option {parts:?}: give a name, or a name and its value")),
     };
     Ok(MountSource::Tmpfs {
         size_bytes: (size_bytes > 0).then_some(size_bytes),
@@ -102,9 +103,9 @@ fn tmpfs(sent: &api::Mount) -> Result<MountSource, String> {
     })
 }
 
-fn sent(mount: &Mount) -> api::Mount {
+fn to_api(mount: &Mount) -> api::Mount {
     let (target, read_only) = (mount.target.clone(), mount.read_only);
-    let bare = api::Mount { target, read_only, ..api::Mount::default() };
+    let base = api::Mount { target, read_only, ..api::Mount::default() };
     match mount.source.clone() {
         MountSource::Bind { path, propagation, non_recursive, writable_below, create } => {
             let options = api::BindOptions {
@@ -115,7 +116,7 @@ fn sent(mount: &Mount) -> api::Mount {
                 read_only_force_recursive: false,
             };
             let bind_options = (options != api::BindOptions::default()).then_some(options);
-            api::Mount { kind: "bind".into(), source: path, bind_options, ..bare }
+            api::Mount { kind: "bind".into(), source: path, bind_options, ..base }
         }
         MountSource::Volume { name, no_copy, subpath, driver, options, labels } => {
             let driver = api::DriverConfig { name: driver.unwrap_or_default(), options };
@@ -127,17 +128,17 @@ fn sent(mount: &Mount) -> api::Mount {
             };
             let volume_options = (options != api::VolumeOptions::default()).then_some(options);
             let source = name.unwrap_or_default();
-            api::Mount { kind: "volume".into(), source, volume_options, ..bare }
+            api::Mount { kind: "volume".into(), source, volume_options, ..base }
         }
         MountSource::Tmpfs { size_bytes, mode, options } => {
-            let words = |option: &String| option.splitn(2, '=').map(str::to_owned).collect();
+            let split = |option: &String| option.splitn(2, '=').map(str::to_owned).collect();
             let options = api::TmpfsOptions {
                 size_bytes: size_bytes.map_or(0, |size| i64::try_from(size).unwrap_or(i64::MAX)),
                 mode: mode.unwrap_or_default(),
-                options: options.iter().map(words).collect(),
+                options: options.iter().map(split).collect(),
             };
             let tmpfs_options = (options != api::TmpfsOptions::default()).then_some(options);
-            api::Mount { kind: "tmpfs".into(), tmpfs_options, ..bare }
+            api::Mount { kind: "tmpfs".into(), tmpfs_options, ..base }
         }
     }
 }
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn every_option_comes_back() {
+    fn every_option_round_trips() {
         let all = [
             json!({"Type": "bind", "Source": "/a", "Target": "/b", "ReadOnly": true,
                 "BindOptions": {"Propagation": "rslave", "NonRecursive": true,
@@ -166,8 +167,8 @@ mod tests {
             json!({"Type": "volume", "Target": "/b"}),
         ];
         for value in all {
-            let shown = serde_json::to_value(sent(&read(value.clone()).unwrap())).unwrap();
-            assert_eq!(shown, value);
+            let view = serde_json::to_value(to_api(&read(value.clone()).unwrap())).unwrap();
+            assert_eq!(view, value);
         }
     }
 
@@ -187,9 +188,9 @@ mod tests {
                 "requires ReadOnly",
             ),
         ];
-        for (value, status, words) in cases {
+        for (value, status, expected) in cases {
             let error = read(value).unwrap_err();
-            assert!(error.status == status && error.message.contains(words), "{error}");
+            assert!(error.status == status && error.message.contains(expected), "{error}");
         }
     }
 }

@@ -32,14 +32,14 @@ pub(crate) const PREDEFINED: [&str; 4] = ["bridge", "host", "none", "default"];
 
 /// The error, with an alternative, for a service that would join one of Docker's predefined
 /// networks. Returns `None` for `host` and for all other networks.
-pub(crate) fn refused(name: &str) -> Option<ApiError> {
-    let instead = match name {
+pub(crate) fn predefined_error(name: &str) -> Option<ApiError> {
+    let hint = match name {
         api::HOST_NETWORK => return None,
-        "none" => "let it join a network that was created with --internal",
+        "none" => "use a network created with --internal",
         _ => "leave it out, since tasks have outbound access without it",
     };
     PREDEFINED.contains(&name).then(|| {
-        let message = format!("--network {name} is not implemented by mesh: {instead}");
+        let message = format!("--network {name} is not implemented by mesh: {hint}");
         ApiError::new(StatusCode::NOT_IMPLEMENTED, message)
     })
 }
@@ -60,7 +60,7 @@ pub(crate) fn network(network: &Network) -> api::Network {
         driver: "overlay".into(),
         enable_ipv4: network.subnet.is_ipv4(),
         enable_ipv6: network.subnets().any(|subnet| subnet.range.is_ipv6()),
-        ipam: ipam::shown(&network.spec, network.subnets()),
+        ipam: ipam::to_api(&network.spec, network.subnets()),
         internal: network.spec.internal,
         attachable: network.spec.attachable,
         ingress: network.spec.ingress,
@@ -75,10 +75,10 @@ pub(crate) fn network(network: &Network) -> api::Network {
 pub(crate) fn inspected(
     store: &Store,
     found: &Network,
-    here: Option<NodeId>,
+    local_node: Option<NodeId>,
     verbose: bool,
 ) -> api::Network {
-    let mut shown = api::Network { status: Some(ipam::status(found)), ..network(found) };
+    let mut view = api::Network { status: Some(ipam::status(found)), ..network(found) };
     let attached: Vec<_> = store
         .tasks
         .values()
@@ -88,31 +88,31 @@ pub(crate) fn inspected(
         })
         .collect();
     for (task, lease) in
-        attached.iter().filter(|(task, _)| task.node.is_some() && task.node == here)
+        attached.iter().filter(|(task, _)| task.node.is_some() && task.node == local_node)
     {
-        shown.containers.insert(task.id.container_id(), container(task.name(), lease));
+        view.containers.insert(task.id.container_id(), container(task.name(), lease));
     }
     let mut nodes: Vec<NodeId> = attached.iter().filter_map(|(task, _)| task.node).collect();
     // List the attachments of all nodes: no other list has them.
     for (attachment, _, lease) in store.attached_to(found.id) {
         let mut id = attachment.spec.container.clone();
-        if shown.containers.contains_key(&id) {
+        if view.containers.contains_key(&id) {
             id = format!("{id}@{}", attachment.node);
         }
-        shown.containers.insert(id, container(attachment.spec.name.clone(), lease));
+        view.containers.insert(id, container(attachment.spec.name.clone(), lease));
         nodes.push(attachment.node);
     }
     nodes.sort_unstable();
     nodes.dedup();
-    shown.peers = nodes
+    view.peers = nodes
         .iter()
         .filter_map(|id| store.nodes.get(id))
         .map(|node| api::NetworkPeer { name: node.name().to_owned(), ip: node.vtep.to_string() })
         .collect();
     if verbose {
-        shown.services = Some(services(store, found, &attached));
+        view.services = Some(services(store, found, &attached));
     }
-    shown
+    view
 }
 
 pub(super) fn container(name: String, lease: &EndpointLease) -> api::AttachedContainer {
@@ -145,8 +145,12 @@ fn services(
     for service in store.services.values() {
         let others = others
             .iter()
-            .filter(|(of, interface, _)| of.services.get(&interface.ifname) == Some(&service.id))
-            .map(|(of, _, lease)| network_task(store, of.spec.name.clone(), Some(of.node), lease));
+            .filter(|(attachment, interface, _)| {
+                attachment.services.get(&interface.ifname) == Some(&service.id)
+            })
+            .map(|(attachment, _, lease)| {
+                network_task(store, attachment.spec.name.clone(), Some(attachment.node), lease)
+            });
         let tasks: Vec<_> = attached
             .iter()
             .filter(|(task, _)| task.service == service.id)
@@ -165,7 +169,7 @@ fn services(
         } else {
             Vec::new()
         };
-        let vip = |at: usize| vips.get(at).map(IpAddr::to_string).unwrap_or_default();
+        let vip = |index: usize| vips.get(index).map(IpAddr::to_string).unwrap_or_default();
         services.insert(
             service.spec.name.clone(),
             api::NetworkService { vip: vip(0), vip6: vip(1), ports, local_lb_index: 0, tasks },
@@ -217,7 +221,7 @@ pub(super) fn common_spec(request: api::NetworkCreate) -> Result<NetworkSpec, Ap
             format!("operation is not permitted on predefined {} network", request.name),
         ));
     }
-    let refused = [
+    let unsupported = [
         (request.config_only, "--config-only (ConfigOnly)"),
         (
             request.config_from.as_ref().is_some_and(|from| !from.network.is_empty()),
@@ -229,8 +233,8 @@ pub(super) fn common_spec(request: api::NetworkCreate) -> Result<NetworkSpec, Ap
             "--ipam-driver other than default (IPAM.Driver)",
         ),
     ];
-    if let Some((_, what)) = refused.iter().find(|(set, _)| *set) {
-        return Err(ApiError::not_implemented(what));
+    if let Some((_, feature)) = unsupported.iter().find(|(set, _)| *set) {
+        return Err(ApiError::not_implemented(feature));
     }
     let ipam::Addressing { subnet, gateway, ip_range, ipv6, aux_addresses } =
         ipam::addressing(&request)?;
@@ -268,7 +272,7 @@ fn check_driver(request: &api::NetworkCreate) -> Result<(), ApiError> {
     }
     if !["", "swarm", "global"].contains(&request.scope.as_str()) {
         return Err(ApiError::bad_request(format!(
-            "network scope {} does not go with the overlay driver: leave --scope out",
+            "network scope {} cannot be used with the overlay driver: leave --scope out",
             request.scope
         )));
     }
@@ -291,7 +295,7 @@ fn is_encrypted(options: &Labels) -> Result<bool, ApiError> {
     if let Some(other) = options.keys().map(String::as_str).find(|key| !is_known(*key)) {
         return Err(ApiError::not_implemented(format!("the driver option --opt {other}")));
     }
-    Ok(ipam::switch(options, ENCRYPTED_OPTION)?.unwrap_or(ENCRYPTED_BY_DEFAULT))
+    Ok(ipam::bool_option(options, ENCRYPTED_OPTION)?.unwrap_or(ENCRYPTED_BY_DEFAULT))
 }
 
 #[cfg(test)]
@@ -307,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_implemented_is_named() {
+    fn unimplemented_options_are_named() {
         type Change = fn(&mut api::NetworkCreate);
         let refusals: [(&str, Change); 4] = [
             ("--opt x", |n| drop(n.options.insert("x".into(), String::new()))),
@@ -315,12 +319,12 @@ mod tests {
             ("--ipam-driver", |n| n.ipam.driver = "dhcp".into()),
             ("network driver macvlan", |n| n.driver = "macvlan".into()),
         ];
-        for (word, change) in refusals {
+        for (expected, change) in refusals {
             let mut request = overlay();
             change(&mut request);
             let err = spec(request).unwrap_err();
-            assert_eq!(err.status, 501, "{word}");
-            assert!(err.message.contains(word), "{word}: {}", err.message);
+            assert_eq!(err.status, 501, "{expected}");
+            assert!(err.message.contains(expected), "{expected}: {}", err.message);
         }
         assert!(spec(overlay()).is_ok());
     }
@@ -338,16 +342,16 @@ mod tests {
 
     #[test]
     fn encryption_is_a_driver_option() {
-        let with = |value: &str| {
+        let with_value = |value: &str| {
             let mut request = overlay();
             request.options.insert(ENCRYPTED_OPTION.into(), value.into());
             spec(request)
         };
         for (value, encrypted) in [("", true), ("true", true), ("false", false)] {
-            assert_eq!(with(value).unwrap().encrypted, encrypted, "{value}");
+            assert_eq!(with_value(value).unwrap().encrypted, encrypted, "{value}");
         }
         for bad in ["yes", "1", "TRUE", "aes"] {
-            let refusal = with(bad).unwrap_err();
+            let refusal = with_value(bad).unwrap_err();
             assert_eq!(refusal.status, 400, "{bad}");
             assert!(refusal.message.contains("use true or false"), "{}", refusal.message);
         }

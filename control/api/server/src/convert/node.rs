@@ -27,7 +27,7 @@ pub(crate) fn node(
         description: description(node, cluster),
         status: api::NodeStatus {
             state: node.status.state.name().into(),
-            message: node.status.told(),
+            message: node.status.describe(),
             addr: node.address.ip().to_string(),
         },
         manager_status: (node.spec.role == Role::Manager).then(|| manager(node, leadership)),
@@ -58,30 +58,34 @@ fn manager(node: &Node, leadership: Option<&Leadership>) -> api::ManagerStatus {
 }
 
 fn description(node: &Node, cluster: Option<&Cluster>) -> api::NodeDescription {
-    let about = &node.description;
+    let description = &node.description;
     let drivers = DRIVERS.iter().map(|name| ("Log", *name));
     let plugins = drivers.chain([("Network", "overlay"), ("Volume", "local")]);
     let plugins = plugins.map(|(kind, name)| {
         [("Type", kind), ("Name", name)].map(|(k, v)| (k.to_owned(), v.to_owned())).into()
     });
-    let usual = cluster.and_then(|cluster| cluster.spec.gateway_range).unwrap_or_default();
+    let cluster_range = cluster.and_then(|cluster| cluster.spec.gateway_range).unwrap_or_default();
     api::NodeDescription {
-        hostname: about.hostname.clone(),
-        platform: api::Platform { architecture: about.architecture.clone(), os: about.os.clone() },
+        hostname: description.hostname.clone(),
+        platform: api::Platform {
+            architecture: description.architecture.clone(),
+            os: description.os.clone(),
+        },
         resources: api::Resources {
-            nano_cpus: about.nano_cpus,
-            memory_bytes: about.memory_bytes,
-            generic_resources: generic(&about.generic),
+            nano_cpus: description.nano_cpus,
+            memory_bytes: description.memory_bytes,
+            generic_resources: generic(&description.generic),
         },
         engine: api::EngineDescription {
-            engine_version: about.engine_version.clone(),
-            labels: about.engine_labels.clone(),
+            engine_version: description.engine_version.clone(),
+            labels: description.engine_labels.clone(),
             plugins: plugins.collect(),
         },
-        tls_info: cluster.map(|cluster| tls_info(&about.keys, cluster)).unwrap_or_default(),
-        gateway_range: (about.gateway_range != usual).then(|| about.gateway_range.to_string()),
-        allow_privileged: about.allowed_access.privileged,
-        allow_devices: about.allowed_access.devices.clone(),
+        tls_info: cluster.map(|cluster| tls_info(&description.keys, cluster)).unwrap_or_default(),
+        gateway_range: (description.gateway_range != cluster_range)
+            .then(|| description.gateway_range.to_string()),
+        allow_privileged: description.allowed_access.privileged,
+        allow_devices: description.allowed_access.devices.clone(),
     }
 }
 
@@ -106,8 +110,8 @@ fn tls_info(keys: &NodeKeys, cluster: &Cluster) -> api::TlsInfo {
 }
 
 /// `POST /nodes/{id}/update`.
-pub(crate) fn spec(sent: api::NodeSpec) -> Result<NodeSpec, ApiError> {
-    let role = match sent.role.to_ascii_lowercase().as_str() {
+pub(crate) fn spec(input: api::NodeSpec) -> Result<NodeSpec, ApiError> {
+    let role = match input.role.to_ascii_lowercase().as_str() {
         "worker" => Role::Worker,
         "manager" => Role::Manager,
         other => {
@@ -116,16 +120,16 @@ pub(crate) fn spec(sent: api::NodeSpec) -> Result<NodeSpec, ApiError> {
             )));
         }
     };
-    if sent.availability.is_empty() {
+    if input.availability.is_empty() {
         return Err(ApiError::bad_request(
             "invalid Availability: \"\": use active, pause or drain",
         ));
     }
     Ok(NodeSpec {
-        name: (!sent.name.is_empty()).then_some(sent.name),
-        labels: sent.labels,
+        name: (!input.name.is_empty()).then_some(input.name),
+        labels: input.labels,
         role,
-        availability: availability(&sent.availability)?,
+        availability: availability(&input.availability)?,
     })
 }
 
@@ -134,21 +138,21 @@ mod tests {
     use mesh_control::model::{NodeState, NodeStatus};
 
     #[test]
-    fn the_status_says_whether_a_nodes_tasks_are_replaced() {
+    fn the_status_reports_whether_a_nodes_tasks_are_replaced() {
         let since_ms = Some(1_795_218_673_250);
         let status = NodeStatus { message: "silent".into(), ..NodeStatus::default() };
-        let told = |state, lost| NodeStatus { state, lost, ..status.clone() }.told();
+        let describe = |state, lost| NodeStatus { state, lost, ..status.clone() }.describe();
         assert_eq!(
-            told(NodeState::Down, true),
+            describe(NodeState::Down, true),
             "silent (lost: its tasks are replaced where another node can take them)"
         );
         assert_eq!(
-            told(NodeState::Down, false),
+            describe(NodeState::Down, false),
             "silent (not lost: its tasks stay where they are)"
         );
-        assert_eq!(told(NodeState::Ready, false), "silent");
+        assert_eq!(describe(NodeState::Ready, false), "silent");
         assert_eq!(
-            NodeStatus { state: NodeState::Disconnected, since_ms, ..status }.told(),
+            NodeStatus { state: NodeState::Disconnected, since_ms, ..status }.describe(),
             "silent, since 2026-11-20T23:51:13Z (not lost: its tasks stay where they are)"
         );
     }

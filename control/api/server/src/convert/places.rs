@@ -9,7 +9,7 @@ use mesh_types::{
 };
 
 /// The places at which a port answers, each once. Empty if the port answers everywhere.
-pub(super) fn of(bindings: &Bindings, port: PortSpec) -> Vec<String> {
+pub(super) fn for_port(bindings: &Bindings, port: PortSpec) -> Vec<String> {
     let mut places: Vec<_> = bindings.of(port).collect();
     places.sort_unstable();
     places.dedup();
@@ -27,7 +27,7 @@ fn ports(service: &Service) -> impl Iterator<Item = PortSpec> {
 }
 
 /// Warns about the ports that were [`restricted`] before an update and now answer everywhere. The
-/// stock CLI drops the label without a word when it deploys a file that has addresses in `ports`.
+/// stock CLI silently drops the label when it deploys a file that has addresses in `ports`.
 pub(crate) fn widened(before: &[PortSpec], service: &Service) -> Option<String> {
     let bindings = service.bindings();
     // Clients know a port by its published number, so it stays the same port with another target.

@@ -19,19 +19,18 @@ use crate::ApiError;
 pub(crate) const GOLANG: &str = "golang";
 
 /// Converts a secret or config for clients. A secret's data is left out.
-pub(crate) fn payload(payload: &Secret) -> api::Secret {
-    let SecretSpec { name, labels, data, template, driver, template_options } =
-        payload.spec.clone();
+pub(crate) fn secret(secret: &Secret) -> api::Secret {
+    let SecretSpec { name, labels, data, template, driver, template_options } = secret.spec.clone();
     let templating = api::DriverConfig { name: GOLANG.into(), options: template_options };
     api::Secret {
-        id: payload.id.to_string(),
-        version: version(&payload.meta),
-        created_at: time(payload.meta.created_ms),
-        updated_at: time(payload.meta.updated_ms),
+        id: secret.id.to_string(),
+        version: version(&secret.meta),
+        created_at: time(secret.meta.created_ms),
+        updated_at: time(secret.meta.updated_ms),
         spec: api::SecretSpec {
             name,
             labels,
-            data: (payload.kind == SecretKind::Config).then_some(api::Data(data)),
+            data: (secret.kind == SecretKind::Config).then_some(api::Data(data)),
             driver: driver.map(|name| api::DriverConfig { name, ..Default::default() }),
             templating: template.then_some(templating),
         },
@@ -39,23 +38,23 @@ pub(crate) fn payload(payload: &Secret) -> api::Secret {
 }
 
 /// Converts the spec of a secret or config to the store's form.
-pub(crate) fn spec(sent: api::SecretSpec) -> Result<SecretSpec, ApiError> {
-    let driver = sent.driver.unwrap_or_default();
+pub(crate) fn spec(input: api::SecretSpec) -> Result<SecretSpec, ApiError> {
+    let driver = input.driver.unwrap_or_default();
     if !driver.options.is_empty() {
         return Err(ApiError::bad_request(
-            "Driver.Options (driver_opts) never reach a secret's driver: use labels",
+            "Driver.Options (driver_opts) are not passed to a secret's driver: use labels",
         ));
     }
-    let api::DriverConfig { name: templating, options } = sent.templating.unwrap_or_default();
+    let api::DriverConfig { name: templating, options } = input.templating.unwrap_or_default();
     if !["", GOLANG].contains(&templating.as_str()) {
         return Err(ApiError::bad_request(format!(
             "invalid --template-driver {templating} (Templating.Name): use {GOLANG}"
         )));
     }
     Ok(SecretSpec {
-        name: sent.name,
-        labels: sent.labels,
-        data: sent.data.map_or_else(|| Vec::new().into(), |data| data.0),
+        name: input.name,
+        labels: input.labels,
+        data: input.data.map_or_else(|| Vec::new().into(), |data| data.0),
         template: !templating.is_empty(),
         template_options: options,
         driver: Some(driver.name).filter(|name| !name.is_empty()),
@@ -63,12 +62,12 @@ pub(crate) fn spec(sent: api::SecretSpec) -> Result<SecretSpec, ApiError> {
 }
 
 /// The secrets and configs that a container's spec refers to.
-pub(super) fn references(sent: &api::ContainerSpec) -> Result<Vec<SecretRef>, ApiError> {
-    let secrets = sent.secrets.iter().map(|one| {
-        reference(SecretKind::Secret, &one.secret_id, &one.secret_name, one.file.as_ref())
+pub(super) fn references(input: &api::ContainerSpec) -> Result<Vec<SecretRef>, ApiError> {
+    let secrets = input.secrets.iter().map(|item| {
+        reference(SecretKind::Secret, &item.secret_id, &item.secret_name, item.file.as_ref())
     });
-    let configs = sent.configs.iter().map(|one| {
-        reference(SecretKind::Config, &one.config_id, &one.config_name, one.file.as_ref())
+    let configs = input.configs.iter().map(|item| {
+        reference(SecretKind::Config, &item.config_id, &item.config_name, item.file.as_ref())
     });
     secrets.chain(configs).collect()
 }
@@ -79,26 +78,29 @@ fn reference(
     name: &str,
     file: Option<&api::FileTarget>,
 ) -> Result<SecretRef, ApiError> {
-    let of = kind.name();
-    let refuse = |why: String| ApiError::from(Rejection::Invalid(why));
+    let kind_name = kind.name();
+    let refuse = |reason: String| ApiError::from(Rejection::Invalid(reason));
     if id.is_empty() || name.is_empty() {
-        return Err(refuse(format!("malformed {of} reference")));
+        return Err(refuse(format!("malformed {kind_name} reference")));
     }
     let file =
-        file.ok_or_else(|| refuse(format!("malformed {of} reference, no target provided")))?;
+        file.ok_or_else(|| refuse(format!("malformed {kind_name} reference, no target provided")))?;
     if file.name.is_empty() {
-        let why = format!("malformed file {of} reference, invalid target file name provided");
-        return Err(refuse(why));
+        let reason =
+            format!("malformed file {kind_name} reference, invalid target file name provided");
+        return Err(refuse(reason));
     }
-    let owner = |what: &str, text: &str| match text {
+    let owner = |field: &str, text: &str| match text {
         "" => Ok(0),
         text => text.parse::<u32>().map_err(|_| {
-            refuse(format!("{of} {name}: invalid {what} `{text}`: give a number, like 1000"))
+            refuse(format!(
+                "{kind_name} {name}: invalid {field} `{text}`: give a number, like 1000"
+            ))
         }),
     };
     Ok(SecretRef {
         kind,
-        id: id.parse::<SecretId>().map_err(|_| refuse(format!("{of} not found: {name}")))?,
+        id: id.parse::<SecretId>().map_err(|_| refuse(format!("{kind_name} not found: {name}")))?,
         name: name.to_owned(),
         target: file.name.clone(),
         uid: owner("uid", &file.uid)?,
@@ -109,18 +111,18 @@ fn reference(
 
 /// The inverse of [`references`].
 pub(super) fn lists(
-    payloads: &[SecretRef],
+    references: &[SecretRef],
 ) -> (Vec<api::SecretReference>, Vec<api::ConfigReference>) {
     let (mut secrets, mut configs) = (Vec::new(), Vec::new());
-    for payload in payloads {
+    for secret in references {
         let file = Some(api::FileTarget {
-            name: payload.target.clone(),
-            uid: payload.uid.to_string(),
-            gid: payload.gid.to_string(),
-            mode: payload.mode,
+            name: secret.target.clone(),
+            uid: secret.uid.to_string(),
+            gid: secret.gid.to_string(),
+            mode: secret.mode,
         });
-        let (id, name) = (payload.id.to_string(), payload.name.clone());
-        match payload.kind {
+        let (id, name) = (secret.id.to_string(), secret.name.clone());
+        match secret.kind {
             SecretKind::Secret => {
                 secrets.push(api::SecretReference { file, secret_id: id, secret_name: name });
             }
@@ -143,29 +145,29 @@ mod tests {
     }
 
     #[test]
-    fn references_come_back_as_they_were_sent() {
+    fn references_round_trip() {
         let id = SecretId::from_bits(7).to_string();
         let file = json!({"Name": "/etc/x", "UID": "33", "GID": "0", "Mode": 0o440});
         let secret = json!([{"File": file, "SecretID": id, "SecretName": "key"}]);
         let config = json!([{"File": file, "ConfigID": id, "ConfigName": "site"}]);
-        let there = read(json!({"Secrets": secret, "Configs": config})).unwrap();
-        assert_eq!((there[0].uid, there[0].mode, &there[1].name[..]), (33, 0o440, "site"));
-        assert_eq!(serde_json::to_value(lists(&there)).unwrap(), json!([secret, config]));
+        let stored = read(json!({"Secrets": secret, "Configs": config})).unwrap();
+        assert_eq!((stored[0].uid, stored[0].mode, &stored[1].name[..]), (33, 0o440, "site"));
+        assert_eq!(serde_json::to_value(lists(&stored)).unwrap(), json!([secret, config]));
     }
 
     #[test]
-    fn half_a_reference_is_refused_in_dockers_words() {
+    fn an_incomplete_reference_gets_dockers_error() {
         let id = SecretId::from_bits(7).to_string();
         let file = |uid: &str| json!({"Name": "x", "UID": uid});
-        for (secret, words) in [
+        for (secret, expected) in [
             (json!({"SecretName": "key"}), "malformed secret reference"),
             (json!({"SecretID": id, "SecretName": "key"}), "no target provided"),
             (json!({"SecretID": id, "SecretName": "key", "File": {}}), "invalid target file name"),
             (json!({"SecretID": "x", "SecretName": "key", "File": file("")}), "not found: key"),
             (json!({"SecretID": id, "SecretName": "key", "File": file("www")}), "uid `www`"),
         ] {
-            let refused = read(json!({"Secrets": [secret]})).unwrap_err();
-            assert!(refused.status == 400 && refused.message.contains(words), "{refused}");
+            let error = read(json!({"Secrets": [secret]})).unwrap_err();
+            assert!(error.status == 400 && error.message.contains(expected), "{error}");
         }
     }
 }

@@ -64,27 +64,27 @@ pub(crate) fn raw_spec(spec: &ServiceSpec) -> Value {
         normalize(&mut value, spec);
         return value;
     }
-    let made = api::ServiceSpec {
+    let rebuilt = api::ServiceSpec {
         name: spec.name.clone(),
         labels: spec.labels.clone(),
         task_template: task_template(&spec.task, &spec.networks),
-        mode: mode::shown(spec.mode),
+        mode: mode::to_api(spec.mode),
         update_config: Some(update::config(&spec.update)).filter(|_| !spec.mode.is_job()),
         rollback_config: Some(update::config(&spec.rollback)).filter(|_| !spec.mode.is_job()),
         networks: Vec::new(),
         endpoint_spec: Some(endpoint_spec(spec)),
     };
-    serde_json::to_value(made).unwrap_or_default()
+    serde_json::to_value(rebuilt).unwrap_or_default()
 }
 
 /// Removes nulls, and fills in the fields that clients read without checking. Update policies are
 /// filled in from the stored values, because an older release had another default parallelism.
-fn normalize(sent: &mut Value, spec: &ServiceSpec) {
-    api::strip_nulls(sent);
-    sent["Labels"] = json!(spec.labels);
-    // The autoscaler changes the number without a client.
+fn normalize(raw: &mut Value, spec: &ServiceSpec) {
+    api::strip_nulls(raw);
+    raw["Labels"] = json!(spec.labels);
+    // The autoscaler changes the replica count without updating the stored JSON.
     if let ServiceMode::Replicated { .. } = spec.mode {
-        sent["Mode"] = json!(mode::shown(spec.mode));
+        raw["Mode"] = json!(mode::to_api(spec.mode));
     }
     let always_shown = [
         ("/TaskTemplate", "ForceUpdate", json!(0)),
@@ -92,18 +92,18 @@ fn normalize(sent: &mut Value, spec: &ServiceSpec) {
         ("/TaskTemplate/ContainerSpec", "Isolation", json!("default")),
     ];
     for (parent, key, value) in always_shown {
-        if let Some(parent) = sent.pointer_mut(parent) {
+        if let Some(parent) = raw.pointer_mut(parent) {
             fill_in(parent, key, &value);
         }
     }
     for (key, policy) in [("UpdateConfig", &spec.update), ("RollbackConfig", &spec.rollback)] {
-        if let Some(sent) = sent.get_mut(key) {
+        if let Some(raw) = raw.get_mut(key) {
             let policy = serde_json::to_value(update::config(policy)).unwrap_or_default();
-            let shown = ["Parallelism", "FailureAction", "MaxFailureRatio", "Order"];
-            shown.into_iter().for_each(|key| fill_in(sent, key, &policy[key]));
+            let keys = ["Parallelism", "FailureAction", "MaxFailureRatio", "Order"];
+            keys.into_iter().for_each(|key| fill_in(raw, key, &policy[key]));
         }
     }
-    if let Some(endpoint) = sent.get_mut("EndpointSpec") {
+    if let Some(endpoint) = raw.get_mut("EndpointSpec") {
         fill_in(endpoint, "Mode", &json!("vip"));
         let ports = endpoint.get_mut("Ports").and_then(Value::as_array_mut);
         for port in ports.into_iter().flatten() {
@@ -115,7 +115,8 @@ fn normalize(sent: &mut Value, spec: &ServiceSpec) {
 
 /// Sets a field that is missing or an empty string.
 fn fill_in(object: &mut Value, key: &str, value: &Value) {
-    let lacks = |fields: &Map<String, Value>| fields.get(key).is_none_or(|have| *have == "");
+    let lacks =
+        |fields: &Map<String, Value>| fields.get(key).is_none_or(|existing| *existing == "");
     if let Some(fields) = object.as_object_mut().filter(|fields| lacks(fields)) {
         fields.insert(key.to_owned(), value.clone());
     }
@@ -131,9 +132,9 @@ fn endpoint_spec(spec: &ServiceSpec) -> api::EndpointSpec {
 }
 
 /// The given ports of the routing mesh, followed by the spec's host ports.
-fn ports(of_mesh: &[PortSpec], spec: &ServiceSpec, bindings: &Bindings) -> Vec<api::Port> {
-    let of_hosts = host::ports(&spec.task.host_ports, bindings);
-    of_mesh.iter().map(|it| port(it, bindings)).chain(of_hosts).collect()
+fn ports(ingress_ports: &[PortSpec], spec: &ServiceSpec, bindings: &Bindings) -> Vec<api::Port> {
+    let host_ports = host::ports(&spec.task.host_ports, bindings);
+    ingress_ports.iter().map(|it| port(it, bindings)).chain(host_ports).collect()
 }
 
 pub(super) fn port(port: &PortSpec, bindings: &Bindings) -> api::Port {
@@ -143,7 +144,7 @@ pub(super) fn port(port: &PortSpec, bindings: &Bindings) -> api::Port {
         target_port: port.target.into(),
         published_port: port.published.into(),
         publish_mode: "ingress".into(),
-        publish_on: places::of(bindings, *port),
+        publish_on: places::for_port(bindings, *port),
     }
 }
 
@@ -170,8 +171,8 @@ fn endpoint(store: &Store, service: &Service) -> api::Endpoint {
 
 /// Gives an endpoint's ports the names that they have in the spec, which alone stores them.
 fn name_ports(endpoint: &mut api::Endpoint, spec: &Value) {
-    let sent = spec["EndpointSpec"]["Ports"].as_array().into_iter().flatten();
-    let named = sent.filter(|port| port.get("Name").is_some());
+    let input = spec["EndpointSpec"]["Ports"].as_array().into_iter().flatten();
+    let named = input.filter(|port| port.get("Name").is_some());
     let named = named.filter_map(|port| serde_json::from_value::<api::Port>(port.clone()).ok());
     let key = |port: &api::Port, published: u32| {
         (port.protocol.clone(), port.publish_mode.clone(), port.target_port, published)
@@ -243,9 +244,9 @@ fn insert_defaults(spec: &mut Value) {
             (None | Some(Value::Null), default) => {
                 fields.insert(key.to_owned(), default);
             }
-            (Some(Value::Object(have)), Value::Object(default)) => {
+            (Some(Value::Object(existing)), Value::Object(default)) => {
                 for (key, value) in default {
-                    have.entry(key).or_insert(value);
+                    existing.entry(key).or_insert(value);
                 }
             }
             _ => {}
@@ -259,12 +260,12 @@ mod tests {
     use crate::convert::spec::service_spec;
 
     #[test]
-    fn a_spec_comes_back_as_docker_would_give_it() {
-        let shown = |sent: Value| raw_spec(&service_spec(&Store::default(), sent).unwrap());
+    fn a_spec_is_normalized_as_in_docker() {
+        let round_trip = |input: Value| raw_spec(&service_spec(&Store::default(), input).unwrap());
         let container = json!({"Image": "nginx", "Env": ["A=1"], "Odd": {"x": [1]}});
         let mut with_nulls = container.clone();
         (with_nulls["Mounts"], with_nulls["Privileges"]) = (json!(null), json!({"Seccomp": null}));
-        let sent = json!({
+        let input = json!({
             "Name": "web", "Labels": null, "TaskTemplate": {"ContainerSpec": with_nulls},
             "Networks": null, "UpdateConfig": {"Parallelism": 2, "Delay": 7}, "RollbackConfig": {},
             "EndpointSpec": {"Ports": [{"TargetPort": 80}, {"TargetPort": 5, "Protocol": "udp"}]},
@@ -283,12 +284,12 @@ mod tests {
                 {"TargetPort": 80, "Protocol": "tcp", "PublishMode": "ingress"},
                 {"TargetPort": 5, "Protocol": "udp", "PublishMode": "ingress"}]},
         });
-        assert_eq!(shown(sent), expected);
-        assert_eq!(shown(expected.clone()), expected);
+        assert_eq!(round_trip(input), expected);
+        assert_eq!(round_trip(expected.clone()), expected);
     }
 
     #[test]
-    fn defaults_fill_gaps_and_keep_what_is_there() {
+    fn defaults_fill_only_missing_fields() {
         let mut spec = json!({
             "TaskTemplate": {
                 "ContainerSpec": {"StopGracePeriod": 1},

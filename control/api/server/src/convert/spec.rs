@@ -1,6 +1,6 @@
 //! Converts a service spec from the client's JSON to the store's form. Features that are not
 //! implemented are refused by name, never ignored. Zero values and explicit defaults are accepted,
-//! since clients send them unasked.
+//! since clients always send them.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ const NOT_IMPLEMENTED: &[(&str, &str, &[&str])] = &[
     ("/TaskTemplate/ContainerSpec/Privileges/CredentialSpec", "--credential-spec", &[]),
     (
         "/TaskTemplate/ContainerSpec/Privileges/SELinuxContext",
-        "a context of SELinux",
+        "an SELinux context",
         &[r#"{"Disable":true}"#],
     ),
     ("/TaskTemplate/ContainerSpec/Isolation", "--isolation", &[r#""default""#]),
@@ -45,17 +45,17 @@ const NOT_IMPLEMENTED: &[(&str, &str, &[&str])] = &[
 
 /// Converts a service spec to the store's form. `raw` in the result is the same JSON with the
 /// number of replicas and the networks' ids filled in, as Docker does.
-pub(crate) fn service_spec(store: &Store, mut sent: Value) -> Result<ServiceSpec, ApiError> {
-    keys::normalize_case::<api::ServiceSpec>(&mut sent);
-    refuse_not_implemented(&sent)?;
-    let spec: api::ServiceSpec = typed(sent.clone())?;
+pub(crate) fn service_spec(store: &Store, mut input: Value) -> Result<ServiceSpec, ApiError> {
+    keys::normalize_case::<api::ServiceSpec>(&mut input);
+    refuse_not_implemented(&input)?;
+    let spec: api::ServiceSpec = typed(input.clone())?;
     let Some(container) = spec.task_template.container_spec.clone() else {
         return Err(ApiError::bad_request(
             "mismatched Runtime and *Spec fields: ContainerSpec is missing",
         ));
     };
     let mut task = task_spec(container, &spec.task_template)?;
-    task.container.host_access = host_access::asked(store, &spec)?;
+    task.container.host_access = host_access::from_labels(store, &spec)?;
     task.container.reads_api = host_access::reads_api(store, &spec)?;
     let mode = mode::mode(&spec)?;
     let mut targets = if spec.task_template.networks.is_empty() {
@@ -72,7 +72,7 @@ pub(crate) fn service_spec(store: &Store, mut sent: Value) -> Result<ServiceSpec
         "dnsrr" => EndpointMode::Dnsrr,
         other => {
             return Err(ApiError::bad_request(format!(
-                "EndpointSpec: unknown mode `{other}`: --endpoint-mode is vip or dnsrr"
+                "EndpointSpec: unknown mode `{other}`: --endpoint-mode must be vip or dnsrr"
             )));
         }
     };
@@ -80,7 +80,7 @@ pub(crate) fn service_spec(store: &Store, mut sent: Value) -> Result<ServiceSpec
     let update = update::policy("update", spec.update_config.as_ref())?;
     let rollback = update::policy("rollback", spec.rollback_config.as_ref())?;
     let ports = endpoint.ports.iter().map(port).collect::<Result<Vec<_>, _>>()?;
-    fill_in(&mut sent, mode, &networks);
+    fill_in(&mut input, mode, &networks);
     Ok(ServiceSpec {
         name: spec.name,
         labels: spec.labels,
@@ -91,22 +91,22 @@ pub(crate) fn service_spec(store: &Store, mut sent: Value) -> Result<ServiceSpec
         ports,
         update: UpdatePolicy { deadline, ..update },
         rollback: UpdatePolicy { deadline, ..rollback },
-        raw: Some(sent.to_string()),
+        raw: Some(input.to_string()),
     })
 }
 
 /// Warnings about the parts of a spec that are stored and shown, but have no effect.
 pub(crate) fn without_effect(spec: &ServiceSpec) -> Vec<String> {
-    let sent = typed::<api::ServiceSpec>(super::service::raw_spec(spec)).ok();
-    let placement = sent.and_then(|sent| sent.task_template.placement).unwrap_or_default();
+    let input = typed::<api::ServiceSpec>(super::service::raw_spec(spec)).ok();
+    let placement = input.and_then(|input| input.task_template.placement).unwrap_or_default();
     let mut warnings = resources::skipped(&placement.preferences);
     warnings.extend(host_access::misplaced(&spec.task));
     warnings
 }
 
-fn refuse_not_implemented(sent: &Value) -> Result<(), ApiError> {
+fn refuse_not_implemented(input: &Value) -> Result<(), ApiError> {
     for (path, flags, defaults) in NOT_IMPLEMENTED {
-        let Some(value) = keys::find(sent, path) else { continue };
+        let Some(value) = keys::find(input, path) else { continue };
         let is_default = defaults
             .iter()
             .any(|default| serde_json::from_str::<Value>(default).is_ok_and(|d| d == *value));
@@ -116,7 +116,7 @@ fn refuse_not_implemented(sent: &Value) -> Result<(), ApiError> {
         }
     }
     for networks in ["/TaskTemplate/Networks", "/Networks"] {
-        let items = sent.pointer(networks).and_then(Value::as_array).into_iter().flatten();
+        let items = input.pointer(networks).and_then(Value::as_array).into_iter().flatten();
         if items
             .into_iter()
             .any(|item| keys::find(item, "/DriverOpts").is_some_and(|opts| !is_empty(opts)))
@@ -141,15 +141,15 @@ pub(super) fn is_empty(value: &Value) -> bool {
 
 fn task_spec(
     container: api::ContainerSpec,
-    asked: &api::TaskTemplate,
+    task_template: &api::TaskTemplate,
 ) -> Result<TaskSpec, ApiError> {
     let runtime = match container.labels.get(RUNTIME_LABEL).map(String::as_str) {
         Some("process") => Runtime::Process,
         Some("oci") | None => Runtime::Oci,
         Some(other) => {
             return Err(ApiError::bad_request(format!(
-                "ContainerSpec: unknown runtime {RUNTIME_LABEL}={other}: use oci for a container of \
-                 the image, process for a program of the host"
+                "ContainerSpec: unknown runtime {RUNTIME_LABEL}={other}: use oci to run the image \
+                 in a container, or process to run a host program"
             )));
         }
     };
@@ -168,10 +168,10 @@ fn task_spec(
              `--` with meshctl)",
         ));
     }
-    let of_container = container::container(&container, asked.resources.as_ref())?;
+    let settings = container::container(&container, task_template.resources.as_ref())?;
     let health = health::health(container.healthcheck.as_ref())?;
     let text = |text: String| (!text.is_empty()).then_some(text);
-    let placement = asked.placement.clone().unwrap_or_default();
+    let placement = task_template.placement.clone().unwrap_or_default();
     let mut spec = TaskSpec {
         image: match runtime {
             // For a process the image is only a label. Drop the digest that a client adds if a
@@ -188,11 +188,11 @@ fn task_spec(
         labels: container.labels,
         stop_signal: text(container.stop_signal),
         stop_grace_period: container.stop_grace_period.map(Duration::from_nanos),
-        restart: restart_policy(asked.restart_policy.as_ref())?,
+        restart: restart_policy(task_template.restart_policy.as_ref())?,
         constraints: constraints(&placement.constraints)?,
-        force_update: asked.force_update,
+        force_update: task_template.force_update,
         dns: dns::config(container.dns_config)?,
-        resources: resources::resources(asked.resources.as_ref())?,
+        resources: resources::resources(task_template.resources.as_ref())?,
         spread: resources::spread(&placement.preferences)?,
         max_per_node: placement.max_replicas,
         platforms: match runtime {
@@ -203,8 +203,11 @@ fn task_spec(
         container: Container {
             // `NONE` disables the image's health check, and a process has no image.
             health: health.filter(|health| runtime == Runtime::Oci || health.test != ["NONE"]),
-            log: log_driver::log_driver("TaskTemplate: LogDriver", asked.log_driver.as_ref())?,
-            ..of_container
+            log: log_driver::log_driver(
+                "TaskTemplate: LogDriver",
+                task_template.log_driver.as_ref(),
+            )?,
+            ..settings
         },
         host_ports: Vec::new(),
         host_network: false,
@@ -213,23 +216,23 @@ fn task_spec(
     Ok(spec)
 }
 
-fn platform(sent: api::Platform) -> Platform {
-    let api::Platform { architecture, os } = sent;
+fn platform(input: api::Platform) -> Platform {
+    let api::Platform { architecture, os } = input;
     Platform { architecture, os }
 }
 
-fn constraints(sent: &[String]) -> Result<Vec<Constraint>, ApiError> {
+fn constraints(input: &[String]) -> Result<Vec<Constraint>, ApiError> {
     let parse = |text: &String| {
         text.parse::<Constraint>()
             .map_err(|err| ApiError::bad_request(format!("invalid Placement: {err}")))
     };
-    sent.iter().map(parse).collect()
+    input.iter().map(parse).collect()
 }
 
-fn restart_policy(sent: Option<&api::RestartPolicy>) -> Result<RestartPolicy, ApiError> {
+fn restart_policy(input: Option<&api::RestartPolicy>) -> Result<RestartPolicy, ApiError> {
     let default = RestartPolicy::default();
-    let Some(sent) = sent else { return Ok(default) };
-    let condition = match sent.condition.as_str() {
+    let Some(input) = input else { return Ok(default) };
+    let condition = match input.condition.as_str() {
         "" | "any" => RestartCondition::Any,
         "on-failure" => RestartCondition::OnFailure,
         "none" => RestartCondition::None,
@@ -241,9 +244,9 @@ fn restart_policy(sent: Option<&api::RestartPolicy>) -> Result<RestartPolicy, Ap
     };
     Ok(RestartPolicy {
         condition,
-        delay: sent.delay.map_or(default.delay, Duration::from_nanos),
-        max_attempts: sent.max_attempts.filter(|attempts| *attempts > 0),
-        window: sent.window.map_or(default.window, Duration::from_nanos),
+        delay: input.delay.map_or(default.delay, Duration::from_nanos),
+        max_attempts: input.max_attempts.filter(|attempts| *attempts > 0),
+        window: input.window.map_or(default.window, Duration::from_nanos),
     })
 }
 
@@ -256,26 +259,26 @@ fn attachment(store: &Store, target: api::NetworkTarget) -> Result<NetworkAttach
         Ok(network) => Ok(NetworkAttachment { network: network.id, aliases: target.aliases }),
         // Docker returns 500 for an unknown network in a spec, though a plain look-up returns 404.
         Err(err) if err.status == StatusCode::NOT_FOUND => {
-            Err(network::refused(name).unwrap_or_else(|| ApiError::internal(err.message)))
+            Err(network::predefined_error(name).unwrap_or_else(|| ApiError::internal(err.message)))
         }
         Err(err) => Err(err),
     }
 }
 
-pub(super) fn port(sent: &api::Port) -> Result<PortSpec, ApiError> {
-    if !["", "ingress", "host"].contains(&sent.publish_mode.as_str()) {
+pub(super) fn port(input: &api::Port) -> Result<PortSpec, ApiError> {
+    if !["", "ingress", "host"].contains(&input.publish_mode.as_str()) {
         return Err(ApiError::bad_request(format!(
             "EndpointSpec: unknown publish mode `{}`: use ingress or host",
-            sent.publish_mode
+            input.publish_mode
         )));
     }
-    if !sent.publish_on.is_empty() {
+    if !input.publish_on.is_empty() {
         return Err(ApiError::bad_request(format!(
-            "EndpointSpec: PublishOn is only shown: leave it out, and set the label \
+            "EndpointSpec: PublishOn is read-only: leave it out, and set the label \
              {BINDINGS_LABEL}"
         )));
     }
-    let protocol = match sent.protocol.as_str() {
+    let protocol = match input.protocol.as_str() {
         "" | "tcp" => Protocol::Tcp,
         "udp" => Protocol::Udp,
         "sctp" => Protocol::Sctp,
@@ -285,29 +288,29 @@ pub(super) fn port(sent: &api::Port) -> Result<PortSpec, ApiError> {
             )));
         }
     };
-    let number = |what: &str, value: u32| {
+    let number = |field: &str, value: u32| {
         u16::try_from(value).map_err(|_| {
             ApiError::bad_request(format!(
-                "EndpointSpec: {what} port {value} is out of range 1..=65535"
+                "EndpointSpec: {field} port {value} is out of range 1..=65535"
             ))
         })
     };
     Ok(PortSpec {
         protocol,
-        target: number("target", sent.target_port)?,
-        published: number("published", sent.published_port)?,
+        target: number("target", input.target_port)?,
+        published: number("published", input.published_port)?,
     })
 }
 
 /// Fills in the number of replicas and the networks' ids, which clients rely on.
-fn fill_in(sent: &mut Value, mode: ServiceMode, networks: &[NetworkAttachment]) {
-    sent["Mode"] = json!(mode::shown(mode));
-    let in_template = sent
+fn fill_in(input: &mut Value, mode: ServiceMode, networks: &[NetworkAttachment]) {
+    input["Mode"] = json!(mode::to_api(mode));
+    let in_template = input
         .pointer("/TaskTemplate/Networks")
         .and_then(Value::as_array)
         .is_some_and(|items| !items.is_empty());
     let path = if in_template { "/TaskTemplate/Networks" } else { "/Networks" };
-    let targets = sent.pointer_mut(path).and_then(Value::as_array_mut).into_iter().flatten();
+    let targets = input.pointer_mut(path).and_then(Value::as_array_mut).into_iter().flatten();
     for (target, attachment) in targets.zip(networks) {
         target["Target"] = Value::String(attachment.network.to_string());
     }
@@ -340,28 +343,28 @@ mod tests {
         })
     }
 
-    fn with(path: &str, value: Value) -> Value {
+    fn stock_with(path: &str, value: Value) -> Value {
         let mut spec = stock();
         let (parent, key) = path.rsplit_once('/').unwrap();
-        let mut at = &mut spec;
+        let mut cursor = &mut spec;
         for part in parent.split('/').filter(|part| !part.is_empty()) {
-            if at[part].is_null() {
-                at[part] = json!({});
+            if cursor[part].is_null() {
+                cursor[part] = json!({});
             }
-            at = &mut at[part];
+            cursor = &mut cursor[part];
         }
-        at[key] = value;
+        cursor[key] = value;
         spec
     }
 
     #[test]
     fn labels_give_privileges_and_devices() {
-        let made = |labels| service_spec(&Store::default(), with("/Labels", labels));
-        let spec = made(json!({"mesh.privileged": "true", "mesh.devices": "/dev/a, /dev/b:r"}));
+        let convert = |labels| service_spec(&Store::default(), stock_with("/Labels", labels));
+        let spec = convert(json!({"mesh.privileged": "true", "mesh.devices": "/dev/a, /dev/b:r"}));
         let access = spec.unwrap().task.container.host_access;
         assert!(access.privileged && access.devices.len() == 2);
         for label in ["mesh.privileged", "mesh.devices"] {
-            assert!(made(json!({label: "yes"})).unwrap_err().message.contains(label));
+            assert!(convert(json!({label: "yes"})).unwrap_err().message.contains(label));
         }
     }
 
@@ -379,12 +382,12 @@ mod tests {
     #[test]
     fn each_field_that_is_not_implemented_is_refused_by_name() {
         for (path, flags, defaults) in NOT_IMPLEMENTED {
-            let spec = with(path, json!({"something": ["set"]}));
+            let spec = stock_with(path, json!({"something": ["set"]}));
             let err = service_spec(&Store::default(), spec).unwrap_err();
             assert_eq!(err.status, 501, "{path}");
             assert!(err.message.contains(flags), "{path}: {}", err.message);
             for default in *defaults {
-                let spec = with(path, serde_json::from_str(default).unwrap());
+                let spec = stock_with(path, serde_json::from_str(default).unwrap());
                 assert!(service_spec(&Store::default(), spec).is_ok(), "{path} {default}");
             }
         }
@@ -443,16 +446,16 @@ mod tests {
             ("/UpdateConfig", json!({"Order": "x"}), 400, "--update-order"),
             ("/RollbackConfig", json!({"FailureAction": "x"}), 400, "--rollback-failure-action"),
         ];
-        for (path, value, status, words) in cases {
-            let err = service_spec(&Store::default(), with(path, value)).unwrap_err();
+        for (path, value, status, expected) in cases {
+            let err = service_spec(&Store::default(), stock_with(path, value)).unwrap_err();
             assert_eq!(err.status, status, "{path}: {}", err.message);
-            assert!(err.message.contains(words), "{path}: {}", err.message);
+            assert!(err.message.contains(expected), "{path}: {}", err.message);
         }
     }
 
     #[test]
     fn policies_and_constraints_reach_the_store() {
-        let mut spec = with(
+        let mut spec = stock_with(
             "/UpdateConfig",
             json!({"Parallelism": 0, "Delay": 2_000_000_000, "Order": "start-first"}),
         );
@@ -471,30 +474,30 @@ mod tests {
     }
 
     #[test]
-    fn platforms_are_those_of_an_image_that_runs() {
-        let mut sent = stock();
+    fn platforms_apply_only_to_containers() {
+        let mut input = stock();
         let platforms = json!([{"Architecture": "arm64", "OS": "linux"}, {"OS": "linux"}]);
-        sent["TaskTemplate"]["Placement"]["Platforms"] = platforms.clone();
-        assert_eq!(service_spec(&Store::default(), sent.clone()).unwrap().task.platforms, []);
-        sent["TaskTemplate"]["ContainerSpec"]["Labels"] = json!({});
-        let spec = service_spec(&Store::default(), sent).unwrap();
-        let of =
+        input["TaskTemplate"]["Placement"]["Platforms"] = platforms.clone();
+        assert_eq!(service_spec(&Store::default(), input.clone()).unwrap().task.platforms, []);
+        input["TaskTemplate"]["ContainerSpec"]["Labels"] = json!({});
+        let spec = service_spec(&Store::default(), input).unwrap();
+        let linux =
             |architecture: &str| Platform { architecture: architecture.into(), os: "linux".into() };
-        assert_eq!(spec.task.platforms, [of("arm64"), of("")]);
+        assert_eq!(spec.task.platforms, [linux("arm64"), linux("")]);
         assert_eq!(raw_spec(&spec)["TaskTemplate"]["Placement"]["Platforms"], platforms);
-        let of_task = serde_json::to_value(task_template(&spec.task, &[])).unwrap();
-        assert_eq!(of_task["Placement"]["Platforms"], platforms);
+        let task_json = serde_json::to_value(task_template(&spec.task, &[])).unwrap();
+        assert_eq!(task_json["Placement"]["Platforms"], platforms);
     }
 
     #[test]
-    fn without_a_runtime_it_is_a_container_of_the_image() {
+    fn the_default_runtime_is_oci() {
         let path = "/TaskTemplate/ContainerSpec";
-        let made = |container| service_spec(&Store::default(), with(path, container));
-        let spec = made(json!({"Image": "nginx"})).unwrap();
+        let convert = |container| service_spec(&Store::default(), stock_with(path, container));
+        let spec = convert(json!({"Image": "nginx"})).unwrap();
         assert_eq!((spec.task.runtime, spec.task.image.as_str()), (Runtime::Oci, "nginx"));
-        let error = made(json!({"Image": "Nginx"})).unwrap_err();
+        let error = convert(json!({"Image": "Nginx"})).unwrap_err();
         assert_eq!(error.status, 400);
-        assert!(error.message.contains("lower case"), "{error}");
+        assert!(error.message.contains("lowercase"), "{error}");
     }
 
     fn any_json() -> impl Strategy<Value = Value> {
@@ -520,8 +523,8 @@ mod tests {
             value in any_json(),
             key in "/(Mode|Networks|EndpointSpec|TaskTemplate|Labels|UpdateConfig)",
         ) {
-            let _ = service_spec(&Store::default(), with(&key, value.clone()));
-            let _ = service_spec(&Store::default(), with(NOT_IMPLEMENTED[index].0, value));
+            let _ = service_spec(&Store::default(), stock_with(&key, value.clone()));
+            let _ = service_spec(&Store::default(), stock_with(NOT_IMPLEMENTED[index].0, value));
         }
     }
 }

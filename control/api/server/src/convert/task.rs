@@ -17,18 +17,19 @@ use super::{container, health, host, ipam, log_driver, resources, time, version}
 pub(crate) fn up_to_date(store: &Store, task: &Task) -> bool {
     // The stock CLI takes the state of a job's slot from its least advanced task. It would wait for
     // ever for a task that was abandoned on a lost node.
-    let given_up = task.iteration.is_some()
+    let is_abandoned = task.iteration.is_some()
         && task.desired > TaskState::Running
         && !task.status.state.is_final();
-    !given_up && store.services.get(&task.service).is_some_and(|service| !service.outdates(task))
+    !is_abandoned
+        && store.services.get(&task.service).is_some_and(|service| !service.outdates(task))
 }
 
 /// A task's desired state as Docker would show it. In mesh an ended task holds its slot until it is
 /// replaced, whereas Docker marks it for shutdown at once. Docker also has no desired state below
 /// `Ready`.
 pub(crate) fn desired(task: &Task) -> TaskState {
-    let least = if task.status.state.is_final() { TaskState::Shutdown } else { TaskState::Ready };
-    task.desired.max(least)
+    let floor = if task.status.state.is_final() { TaskState::Shutdown } else { TaskState::Ready };
+    task.desired.max(floor)
 }
 
 /// Like [`desired`], except that a job's task is meant to complete.
@@ -105,15 +106,15 @@ fn error(store: &Store, task: &Task) -> String {
     };
     let Some(service) = store.services.get(&task.service) else { return err.to_owned() };
     let Some(failure) = service.paused_by(task) else { return err.to_owned() };
-    let what = match service.update.as_ref().map(|update| update.state) {
+    let operation = match service.update.as_ref().map(|update| update.state) {
         Some(UpdateState::RollbackPaused) => "rollback",
         _ => "update",
     };
     match (failure.overdue, err) {
-        (true, "") => format!("{what} paused: deadline missed"),
-        (true, _) => format!("{what} paused: deadline missed: {err}"),
-        (false, "") => format!("{what} paused: ended too early"),
-        (false, _) => format!("{what} paused: {err}"),
+        (true, "") => format!("{operation} paused: deadline missed"),
+        (true, _) => format!("{operation} paused: deadline missed: {err}"),
+        (false, "") => format!("{operation} paused: ended too early"),
+        (false, _) => format!("{operation} paused: {err}"),
     }
 }
 
@@ -147,13 +148,13 @@ fn network_ref(network: &Network) -> api::NetworkRef {
             scope: "swarm".into(),
         },
         ipam_options: api::IpamOptions {
-            configs: ipam::shown(&network.spec, network.subnets()).config,
+            configs: ipam::to_api(&network.spec, network.subnets()).config,
         },
     }
 }
 
-fn platform(of_image: &Platform) -> api::Platform {
-    let Platform { architecture, os } = of_image.clone();
+fn platform(platform: &Platform) -> api::Platform {
+    let Platform { architecture, os } = platform.clone();
     api::Platform { architecture, os }
 }
 

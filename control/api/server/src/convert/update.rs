@@ -10,50 +10,51 @@ use mesh_types::spec::{FailureAction, ServiceMode, UpdateOrder, UpdatePolicy};
 use super::time;
 use crate::ApiError;
 
-/// Converts `UpdateConfig` or `RollbackConfig`; `which` is the prefix of the flags that set it.
+/// Converts `UpdateConfig` or `RollbackConfig`; `prefix` is the prefix of the flags that set it.
 /// Omitted fields get Swarm's defaults, and so does a monitor of zero. A missing parallelism is
 /// read as 0, which means all tasks at once: Go clients always send the field, even when it is
 /// zero.
 pub(crate) fn policy(
-    which: &str,
-    sent: Option<&api::UpdateConfig>,
+    prefix: &str,
+    input: Option<&api::UpdateConfig>,
 ) -> Result<UpdatePolicy, ApiError> {
     let default = UpdatePolicy::default();
-    let Some(sent) = sent else { return Ok(default) };
-    let invalid =
-        |flag: &str, why: String| ApiError::bad_request(format!("invalid --{which}-{flag}: {why}"));
+    let Some(input) = input else { return Ok(default) };
+    let invalid = |flag: &str, reason: String| {
+        ApiError::bad_request(format!("invalid --{prefix}-{flag}: {reason}"))
+    };
     let duration =
         |flag: &str, nanos: Option<i64>, default: Duration| match nanos.map(u64::try_from) {
             None => Ok(default),
             Some(Ok(nanos)) => Ok(Duration::from_nanos(nanos)),
             Some(Err(_)) => Err(invalid(flag, "it must not be negative".to_owned())),
         };
-    let on_failure = match sent.failure_action.as_str() {
+    let on_failure = match input.failure_action.as_str() {
         "" | "pause" => FailureAction::Pause,
         "continue" => FailureAction::Continue,
         "rollback" => FailureAction::Rollback,
         other => {
-            let why = format!("`{other}` is neither pause nor continue nor rollback");
-            return Err(invalid("failure-action", why));
+            let reason = format!("`{other}` is not one of pause, continue or rollback");
+            return Err(invalid("failure-action", reason));
         }
     };
-    let order = match sent.order.as_str() {
+    let order = match input.order.as_str() {
         "" | "stop-first" => UpdateOrder::StopFirst,
         "start-first" => UpdateOrder::StartFirst,
         other => {
-            let why = format!("`{other}` is neither stop-first nor start-first");
-            return Err(invalid("order", why));
+            let reason = format!("`{other}` is neither stop-first nor start-first");
+            return Err(invalid("order", reason));
         }
     };
-    let ratio = sent.max_failure_ratio.unwrap_or_default();
+    let ratio = input.max_failure_ratio.unwrap_or_default();
     if !(0.0..=1.0).contains(&ratio) {
         return Err(invalid("max-failure-ratio", format!("{ratio} is not between 0 and 1")));
     }
     Ok(UpdatePolicy {
-        parallelism: sent.parallelism.unwrap_or(0),
-        delay: duration("delay", sent.delay, default.delay)?,
+        parallelism: input.parallelism.unwrap_or(0),
+        delay: duration("delay", input.delay, default.delay)?,
         on_failure,
-        monitor: duration("monitor", sent.monitor.filter(|nanos| *nanos != 0), default.monitor)?,
+        monitor: duration("monitor", input.monitor.filter(|nanos| *nanos != 0), default.monitor)?,
         // The ratio was validated above, so the cast is in range.
         max_failure_ppm: (ratio * 1e6).round() as u32,
         order,
@@ -66,7 +67,7 @@ pub(crate) fn policy(
 pub(super) fn deadline(labels: &api::Map, mode: ServiceMode) -> Result<Option<Duration>, ApiError> {
     const LABEL: &str = "mesh.progress-deadline";
     let Some(text) = labels.get(LABEL) else { return Ok(None) };
-    let invalid = |why| ApiError::bad_request(format!("invalid label {LABEL}={text}: {why}"));
+    let invalid = |reason| ApiError::bad_request(format!("invalid label {LABEL}={text}: {reason}"));
     if mode.is_job() {
         return Err(invalid("jobs have no rolling updates: leave it out"));
     }
@@ -114,7 +115,7 @@ mod tests {
 
     use super::*;
 
-    fn sent() -> api::UpdateConfig {
+    fn example() -> api::UpdateConfig {
         api::UpdateConfig {
             parallelism: Some(2),
             delay: Some(1_500_000_000),
@@ -126,14 +127,14 @@ mod tests {
     }
 
     #[test]
-    fn policies_go_there_and_back() {
-        let made = policy("update", Some(&sent())).unwrap();
-        assert_eq!((made.delay.as_millis(), made.max_failure_ppm), (1500, 250_000));
-        assert_eq!(config(&made), sent());
+    fn policies_round_trip() {
+        let parsed = policy("update", Some(&example())).unwrap();
+        assert_eq!((parsed.delay.as_millis(), parsed.max_failure_ppm), (1500, 250_000));
+        assert_eq!(config(&parsed), example());
     }
 
     #[test]
-    fn what_is_left_out_is_swarms_default() {
+    fn omitted_fields_get_swarms_defaults() {
         assert_eq!(policy("update", None), Ok(UpdatePolicy::default()));
         let empty = api::UpdateConfig { monitor: Some(0), ..api::UpdateConfig::default() };
         let all = UpdatePolicy { parallelism: 0, ..UpdatePolicy::default() };
@@ -141,9 +142,9 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused_by_its_flag() {
+    fn errors_name_the_invalid_flag() {
         let refused = |change: fn(&mut api::UpdateConfig), flag: &str| {
-            let mut config = sent();
+            let mut config = example();
             change(&mut config);
             let err = policy("rollback", Some(&config)).unwrap_err();
             assert_eq!(err.status, 400);
@@ -159,23 +160,23 @@ mod tests {
 
     #[test]
     fn a_running_update_has_not_completed() {
-        let going = UpdateStatus {
+        let in_progress = UpdateStatus {
             state: UpdateState::Updating,
             started_ms: 1_795_218_673_250,
             completed_ms: None,
             message: "update in progress".into(),
         };
-        let shown = serde_json::to_value(status(&going)).unwrap();
-        assert_eq!(shown["State"], "updating");
-        assert_eq!(shown["StartedAt"], "2026-11-20T23:51:13.250000000Z");
-        assert_eq!(shown.get("CompletedAt"), None);
+        let view = serde_json::to_value(status(&in_progress)).unwrap();
+        assert_eq!(view["State"], "updating");
+        assert_eq!(view["StartedAt"], "2026-11-20T23:51:13.250000000Z");
+        assert_eq!(view.get("CompletedAt"), None);
         let done = UpdateStatus {
             state: UpdateState::RollbackCompleted,
             completed_ms: Some(1_795_218_674_250),
-            ..going
+            ..in_progress
         };
-        let shown = serde_json::to_value(status(&done)).unwrap();
-        assert_eq!(shown["State"], "rollback_completed");
-        assert_eq!(shown["CompletedAt"], "2026-11-20T23:51:14.250000000Z");
+        let view = serde_json::to_value(status(&done)).unwrap();
+        assert_eq!(view["State"], "rollback_completed");
+        assert_eq!(view["CompletedAt"], "2026-11-20T23:51:14.250000000Z");
     }
 }

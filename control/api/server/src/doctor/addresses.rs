@@ -19,14 +19,16 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// The addresses of each node that has reported them.
 pub(crate) type Addresses = BTreeMap<NodeId, Vec<NodeAddress>>;
 
-/// Whether a node has reported addresses, and no IPv4 address that other machines could call.
-pub(super) fn lacks_ipv4(own: &[NodeAddress]) -> bool {
+/// Whether a node has reported its addresses, but none is an IPv4 address that other machines can
+/// reach.
+pub(super) fn lacks_ipv4(addresses: &[NodeAddress]) -> bool {
     let is_usable = |ip| matches!(ip, IpAddr::V4(ip) if !ip.is_loopback() && !ip.is_link_local());
-    !own.is_empty() && !own.iter().any(|it| it.publishes && is_usable(it.ip))
+    !addresses.is_empty() && !addresses.iter().any(|it| it.publishes && is_usable(it.ip))
 }
 
-/// A node that does not answer is left out. The calls that follow report its failure.
-pub(crate) async fn ask(node_api: &Shared, nodes: Vec<NodeId>) -> Addresses {
+/// Queries the nodes for their addresses. A node that does not respond is omitted; later checks
+/// report that failure.
+pub(crate) async fn query(node_api: &Shared, nodes: Vec<NodeId>) -> Addresses {
     let calls = nodes.into_iter().map(|node| async move {
         let request = DoctorRequest { addresses: true, ..DoctorRequest::default() };
         match timeout(TIMEOUT, node_api.doctor(node, request)).await {

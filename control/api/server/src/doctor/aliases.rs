@@ -9,8 +9,8 @@ use mesh_types::NetworkId;
 use super::{finding, note, plan::listed};
 use crate::{ApiError, find};
 
-/// The services that a user means by a name, an alias or an id. The list is never empty. Among the
-/// owners of an alias, those are chosen that `caller` would reach.
+/// Finds services by name, alias or id. The result is never empty. If several services share the
+/// alias, returns those that `caller` would reach through it.
 pub(super) fn services<'a>(
     store: &'a Store,
     name: &str,
@@ -19,8 +19,9 @@ pub(super) fn services<'a>(
     let has_alias = |service: &Service, caller: Option<&Service>| {
         service.spec.networks.iter().any(|joined| {
             joined.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(name))
-                && caller
-                    .is_none_or(|it| it.spec.networks.iter().any(|on| on.network == joined.network))
+                && caller.is_none_or(|it| {
+                    it.spec.networks.iter().any(|attached| attached.network == joined.network)
+                })
         })
     };
     let mut owners: Vec<_> = store.services.values().filter(|it| has_alias(it, None)).collect();
@@ -57,11 +58,11 @@ pub(crate) fn only_owner<'a, T>(
     )))
 }
 
-/// The services that have one name or alias on one network: the name of each, and its stack.
+/// The services that share a name or alias on one network. Maps each service's name to its stack.
 type Owners<'a> = BTreeMap<&'a str, Option<&'a str>>;
 
-/// Checks each alias that concerns a service whose name satisfies `is_meant`.
-pub(super) fn check(store: &Store, is_meant: impl Fn(&str) -> bool) -> Vec<Finding> {
+/// Checks the aliases of the services whose names satisfy `is_selected`.
+pub(super) fn check(store: &Store, is_selected: impl Fn(&str) -> bool) -> Vec<Finding> {
     let mut names: BTreeMap<(String, NetworkId), Owners<'_>> = BTreeMap::new();
     for spec in store.services.values().filter(|it| !it.removing).map(|it| &it.spec) {
         for joined in &spec.networks {
@@ -71,14 +72,14 @@ pub(super) fn check(store: &Store, is_meant: impl Fn(&str) -> bool) -> Vec<Findi
             }
         }
     }
-    let meant = names.iter().filter(|(_, owners)| owners.keys().any(|name| is_meant(name)));
-    let found = meant.filter_map(|((alias, network), owners)| {
+    let selected = names.iter().filter(|(_, owners)| owners.keys().any(|name| is_selected(name)));
+    let findings = selected.filter_map(|((alias, network), owners)| {
         evaluate(alias, &store.networks.get(network)?.spec.name, owners)
     });
-    found.collect()
+    findings.collect()
 }
 
-/// Returns `None` for a service's own name that is nobody's alias.
+/// Evaluates one name on one network. Returns `None` if no service uses the name as an alias.
 fn evaluate(alias: &str, network: &str, owners: &Owners<'_>) -> Option<Finding> {
     let to = format!("{alias} ({network})");
     let mut owners = owners.clone();
@@ -91,7 +92,7 @@ fn evaluate(alias: &str, network: &str, owners: &Owners<'_>) -> Option<Finding> 
         (None, 1) => {
             return Some(finding("alias", ("", &to), Verdict::Ok, format!("it leads to {names}")));
         }
-        // Stacks are meant to have their own `db` on a shared network.
+        // It is normal for several stacks on one network to each have an alias such as `db`.
         _ if stacks.len() == owners.len() => {
             let others = named.unwrap_or("any of them");
             let detail = format!(
@@ -116,18 +117,18 @@ mod tests {
 
     #[test]
     fn a_shared_alias_is_a_warning_unless_stacks_keep_its_callers_apart() {
-        let of = |owners: &[(&str, Option<&str>)]| {
+        let verdict = |owners: &[(&str, Option<&str>)]| {
             evaluate("db", "app", &owners.iter().copied().collect()).map(|it| (it.result, it.note))
         };
-        assert_eq!(of(&[("DB", None)]), None);
-        assert_eq!(of(&[("pg", None)]), Some((Verdict::Ok, false)));
-        assert_eq!(of(&[("a_db", Some("a")), ("b_db", Some("b"))]), Some((Verdict::Ok, true)));
+        assert_eq!(verdict(&[("DB", None)]), None);
+        assert_eq!(verdict(&[("pg", None)]), Some((Verdict::Ok, false)));
+        assert_eq!(verdict(&[("a_db", Some("a")), ("b_db", Some("b"))]), Some((Verdict::Ok, true)));
         for owners in [
             [("pg", None), ("my", None)],
             [("pg", None), ("db", None)],
             [("a_db", Some("a")), ("a_pg", Some("a"))],
         ] {
-            assert_eq!(of(&owners), Some((Verdict::Warning, false)), "{owners:?}");
+            assert_eq!(verdict(&owners), Some((Verdict::Warning, false)), "{owners:?}");
         }
     }
 }

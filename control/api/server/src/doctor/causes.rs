@@ -1,11 +1,11 @@
-//! Decides which failed calls follow from a fault that has a row of its own. A fault explains a
-//! call only if it lies on the call's path and would produce the outcome that was seen.
+//! Attributes failed calls to root causes that the report already lists. A fault explains a call
+//! only if it is on the call's path and would produce the observed outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{NodeId, ServiceId, TaskId, doctor::Outcome};
 
-/// What a step calls.
+/// The target of a step's call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Callee {
     pub(super) service: ServiceId,
@@ -18,12 +18,12 @@ pub(super) struct Callee {
 }
 
 impl Callee {
-    pub(super) fn of(service: ServiceId) -> Self {
+    pub(super) fn any_task(service: ServiceId) -> Self {
         Self { service, task: None, port: None, entry: None }
     }
 }
 
-/// The faults that failed rows have named.
+/// The faults that the report already lists as failures.
 #[derive(Debug, Default)]
 pub(super) struct Causes {
     /// The nodes whose daemons and data paths did not answer.
@@ -37,7 +37,7 @@ pub(super) struct Causes {
     /// The ports of running tasks on which nothing listens.
     pub(super) closed: Vec<Callee>,
     /// The ports of running tasks that refuse IPv6.
-    pub(super) ipv4_alone: Vec<Callee>,
+    pub(super) ipv4_only: Vec<Callee>,
     /// The ports of running tasks whose accept queue is full.
     pub(super) full: Vec<Callee>,
 }
@@ -45,7 +45,7 @@ pub(super) struct Causes {
 impl Causes {
     /// Returns the fault that explains a call's outcome, if any, and whether the explanation is
     /// certain. It is uncertain if a balancer may have chosen a healthy task.
-    pub(super) fn of(
+    pub(super) fn explain(
         &self,
         callee: Callee,
         is_ipv6: bool,
@@ -53,7 +53,7 @@ impl Causes {
     ) -> Option<(&'static str, bool)> {
         let Callee { service, task, port, entry } = callee;
         let candidates = self.running.get(&service).filter(|_| task.is_none()).map_or(1, |it| *it);
-        let among = |ports: &[Callee]| {
+        let count_tasks = |ports: &[Callee]| {
             let same = ports.iter().filter(|it| (it.service, it.port) == (service, port));
             let tasks = same.map(|it| it.task).filter(|it| task.is_none() || *it == task);
             tasks.collect::<BTreeSet<_>>().len()
@@ -64,9 +64,9 @@ impl Causes {
         let is_unserved = has_no_address || (port.is_some() && (is_refused || is_lost));
         let lost_at = entry.filter(|_| is_lost);
         let in_tasks = [
-            (is_refused, among(&self.closed), "a task does not listen there"),
-            (is_refused && is_ipv6, among(&self.ipv4_alone), "a task listens on IPv4 alone"),
-            (*outcome == Outcome::Silent, among(&self.full), "a task's accept queue is full"),
+            (is_refused, count_tasks(&self.closed), "a task does not listen there"),
+            (is_refused && is_ipv6, count_tasks(&self.ipv4_only), "a task listens on IPv4 alone"),
+            (*outcome == Outcome::Silent, count_tasks(&self.full), "a task's accept queue is full"),
         ];
         let in_task = in_tasks.into_iter().find(|(fits, faulty, _)| *fits && *faulty > 0);
         let causes = [
@@ -88,17 +88,17 @@ mod tests {
 
     #[test]
     fn a_fault_explains_only_the_calls_and_outcomes_that_fit_it() {
-        let vip = Callee { port: Some(80), ..Callee::of(ServiceId::from_bits(1)) };
+        let vip = Callee { port: Some(80), ..Callee::any_task(ServiceId::from_bits(1)) };
         let task = |id| Callee { task: Some(TaskId::from_bits(id)), ..vip };
         let causes = Causes { full: vec![task(1)], ..Causes::default() };
-        let explains = |callee, outcome| causes.of(callee, false, &outcome).is_some();
+        let explains = |callee, outcome| causes.explain(callee, false, &outcome).is_some();
         assert!(explains(vip, Outcome::Silent) && explains(task(1), Outcome::Silent));
         assert!(!explains(task(1), Outcome::Refused) && !explains(vip, Outcome::Answered(1)));
         assert!(!explains(task(2), Outcome::Silent));
         assert!(!explains(Callee { port: Some(81), ..vip }, Outcome::Silent));
         assert!(!explains(Callee { service: ServiceId::from_bits(2), ..vip }, Outcome::Silent));
         let one_of_two = Causes { running: [(vip.service, 2)].into(), ..causes };
-        let is_certain = |callee| one_of_two.of(callee, false, &Outcome::Silent).unwrap().1;
+        let is_certain = |callee| one_of_two.explain(callee, false, &Outcome::Silent).unwrap().1;
         assert!(is_certain(task(1)) && !is_certain(vip));
     }
 }

@@ -1,5 +1,5 @@
-//! At which addresses a published port answers, by its bindings and the cluster's settings. The
-//! doctor and the trace both expect answers only there.
+//! Computes the addresses at which a published port is reachable, from its bindings and the
+//! cluster's settings. The doctor and the trace expect responses only at those addresses.
 
 use std::{
     fmt,
@@ -68,7 +68,7 @@ pub(crate) fn publishes_ipv6(store: &Store) -> bool {
 /// Where one published port answers.
 #[derive(Debug, Clone)]
 pub(crate) struct Exposure {
-    /// Empty if the port is bound to no place.
+    /// The addresses and links that the port is bound to. Empty means all of them.
     places: Vec<Place>,
     publish_ipv6: bool,
 }
@@ -79,7 +79,7 @@ impl Exposure {
     }
 
     /// Whether the bindings allow this family, even if the cluster does not.
-    pub(crate) fn is_meant_for(&self, family: Family) -> bool {
+    pub(crate) fn bindings_allow(&self, family: Family) -> bool {
         let allows = |place: &Place| match place {
             Place::Address(address) => Family::of(*address) == family,
             Place::Link(_) => true,
@@ -89,7 +89,7 @@ impl Exposure {
 
     /// Whether the port may answer at any address of this family.
     pub(crate) fn has(&self, family: Family) -> bool {
-        self.is_meant_for(family) && (family == Family::V4 || self.publish_ipv6)
+        self.bindings_allow(family) && (family == Family::V4 || self.publish_ipv6)
     }
 
     /// Whether the port answers at all addresses of this family.
@@ -99,7 +99,7 @@ impl Exposure {
                 || self.places.contains(&Place::Address(family.unspecified())))
     }
 
-    /// Whether the port answers at this address, by whichever link a client arrives.
+    /// Whether the port answers at this address, regardless of the link that a client arrives on.
     pub(crate) fn answers_at(&self, address: IpAddr) -> bool {
         let family = Family::of(address);
         let is_named = self.places.contains(&Place::Address(address))
@@ -112,7 +112,7 @@ impl Exposure {
         self.places.iter().any(|place| matches!(place, Place::Link(name) if name == link))
     }
 
-    /// The places that the port is bound to, in words.
+    /// Formats the addresses and links that the port is bound to.
     pub(crate) fn places(&self) -> String {
         listed(&self.places)
     }
@@ -121,7 +121,7 @@ impl Exposure {
 #[cfg(test)]
 impl Exposure {
     /// The exposure of a port with this label, which may be empty.
-    pub(super) fn of_label(label: &str, publish_ipv6: bool) -> Self {
+    pub(super) fn from_label(label: &str, publish_ipv6: bool) -> Self {
         let port = PortSpec { protocol: mesh_types::Protocol::Tcp, target: 80, published: 8080 };
         let bindings = if label.is_empty() { Bindings::default() } else { label.parse().unwrap() };
         Self::new(&bindings, port, publish_ipv6)
@@ -144,7 +144,7 @@ mod tests {
             ("eth1", true, [false, false, false]),
             ("127.0.0.1:9090", true, [true, true, true]),
         ] {
-            let exposure = Exposure::of_label(label, publish_ipv6);
+            let exposure = Exposure::from_label(label, publish_ipv6);
             let answers = |address: &str| exposure.answers_at(address.parse().unwrap());
             assert_eq!(["127.0.0.1", "192.0.2.1", "::1"].map(answers), wanted, "{label}");
         }

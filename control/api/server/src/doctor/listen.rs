@@ -22,17 +22,17 @@ pub(super) type Ports = BTreeSet<(Protocol, u16)>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Ipv6 {
     Unused,
-    /// Those clients can fall back to IPv4.
-    Also,
-    /// Some of those clients have no IPv4 address to call.
+    /// IPv6 clients can fall back to IPv4.
+    WithFallback,
+    /// Some IPv6 clients have no IPv4 address to fall back to.
     Only,
 }
 
 impl Ipv6 {
-    fn of(has: impl Fn(Family) -> bool) -> Self {
+    fn from_families(has: impl Fn(Family) -> bool) -> Self {
         match (has(Family::V6), has(Family::V4)) {
             (false, _) => Self::Unused,
-            (true, true) => Self::Also,
+            (true, true) => Self::WithFallback,
             (true, false) => Self::Only,
         }
     }
@@ -42,15 +42,15 @@ impl Ipv6 {
 pub(super) struct Expected {
     /// The ports that must be open. If there is none, any port will do.
     pub(super) declared: Ports,
-    /// How the service's networks use IPv6, which concerns every port.
+    /// How the service's networks use IPv6, which applies to every port.
     networks: Ipv6,
-    /// How published ports use IPv6, by their targets.
+    /// How published ports use IPv6, keyed by target port.
     targets: BTreeMap<(Protocol, u16), Ipv6>,
 }
 
 impl Expected {
     /// `port` is the TCP port that the user asked about.
-    pub(super) fn of(
+    pub(super) fn new(
         store: &Store,
         service: &Service,
         port: Option<u16>,
@@ -64,13 +64,13 @@ impl Expected {
         for port in service.ports.iter().chain(&service.spec.task.host_ports) {
             let exposure = Exposure::new(&bound, *port, has_ipv6);
             let known = targets.entry((port.protocol, port.target)).or_insert(Ipv6::Unused);
-            *known = Ipv6::of(|family| exposure.has(family)).max(*known);
+            *known = Ipv6::from_families(|family| exposure.has(family)).max(*known);
             if without_ipv4.clone().any(|it| exposure.answers_at(it.ip)) {
                 *known = Ipv6::Only;
             }
         }
         let joined = service.spec.networks.iter().filter_map(|it| store.networks.get(&it.network));
-        let networks = joined.map(|network| Ipv6::of(|family| family.is_on(network)));
+        let networks = joined.map(|network| Ipv6::from_families(|family| family.is_on(network)));
         let declared = match port {
             Some(port) => Ports::from([(Protocol::Tcp, port)]),
             None => targets.keys().copied().collect(),
@@ -82,8 +82,8 @@ impl Expected {
         self.targets.get(&port).map_or(self.networks, |published| self.networks.max(*published))
     }
 
-    /// Evaluates an accept queue that stayed occupied. A port that clients are not known to use
-    /// fails no check.
+    /// Evaluates an accept queue that stayed occupied. The result is only a warning if clients are
+    /// not known to use the port.
     pub(super) fn evaluate_queue(&self, task: &str, queue: AcceptQueue) -> Finding {
         let AcceptQueue { port, backlog, .. } = queue;
         let is_used = self.declared.is_empty() || self.declared.contains(&(Protocol::Tcp, port));
@@ -91,7 +91,7 @@ impl Expected {
         let state = if queue.is_full() { "is full" } else { "does not empty" };
         let detail = format!(
             "the accept queue of {port}/tcp {state} (backlog {backlog}): the program accepts \
-             connections too slowly or not at all. Look at its log"
+             connections too slowly or not at all. Check its log"
         );
         finding("listen", ("", task), result, detail)
     }
@@ -104,71 +104,76 @@ impl Expected {
         if declared.is_empty() && !self.declared.is_empty() {
             return finding("listen", ends, Verdict::Skipped, "SCTP ports are not tried");
         }
-        let (result, detail) = listens(all, &declared);
-        let alone = on_ipv4_alone(all);
-        let with = |ipv6: Ipv6| {
-            let meant = alone.iter().filter(|port| declared.is_empty() || declared.contains(*port));
-            let ports: Ports = meant.filter(|port| self.ipv6(**port) == ipv6).copied().collect();
-            (!ports.is_empty()).then(|| format!("it listens on {} with IPv4 alone", named(&ports)))
+        let (result, detail) = check_listeners(all, &declared);
+        let ipv4_only = ipv4_only_ports(all);
+        let describe = |ipv6: Ipv6| {
+            let relevant =
+                ipv4_only.iter().filter(|port| declared.is_empty() || declared.contains(*port));
+            let ports: Ports = relevant.filter(|port| self.ipv6(**port) == ipv6).copied().collect();
+            (!ports.is_empty())
+                .then(|| format!("it listens on {} with IPv4 alone", format_ports(&ports)))
         };
-        match (result, with(Ipv6::Only), with(Ipv6::Also)) {
-            (Verdict::Ok, Some(what), _) => {
-                let why = format!(
-                    "{what}, but a network, a node or a published port has only IPv6: make it \
+        match (result, describe(Ipv6::Only), describe(Ipv6::WithFallback)) {
+            (Verdict::Ok, Some(problem), _) => {
+                let reason = format!(
+                    "{problem}, but a network, a node or a published port has only IPv6: make it \
                      bind [::]"
                 );
-                finding("listen", ends, Verdict::Failed, why)
+                finding("listen", ends, Verdict::Failed, reason)
             }
-            (Verdict::Ok, None, Some(what)) => {
-                let why = format!(
-                    "{what}, so IPv6 clients are refused at once and fall back to IPv4. To serve \
-                     both, make it bind [::]"
+            (Verdict::Ok, None, Some(problem)) => {
+                let reason = format!(
+                    "{problem}, so IPv6 clients are refused at once and fall back to IPv4. To \
+                     serve both, make it bind [::]"
                 );
-                note("listen", ends, &why)
+                note("listen", ends, &reason)
             }
             _ => finding("listen", ends, result, detail),
         }
     }
 }
 
-fn named(ports: &Ports) -> String {
+fn format_ports(ports: &Ports) -> String {
     listed(ports.iter().map(|(kind, port)| format!("{port}/{kind}")))
 }
 
-/// The reachable ports that no IPv6 client can reach.
-pub(super) fn on_ipv4_alone(all: &[(Protocol, SocketAddr)]) -> Ports {
-    let ipv6 = all.iter().filter(|(_, at)| at.ip().to_canonical().is_ipv6());
+/// The ports that are reachable over IPv4 but not over IPv6.
+pub(super) fn ipv4_only_ports(all: &[(Protocol, SocketAddr)]) -> Ports {
+    let ipv6 = all.iter().filter(|(_, socket)| socket.ip().to_canonical().is_ipv6());
     let ipv6: Vec<_> = ipv6.copied().collect();
     &reachable(all) - &reachable(&ipv6)
 }
 
 /// The listening ports that are not bound to a loopback address.
 pub(super) fn reachable(all: &[(Protocol, SocketAddr)]) -> Ports {
-    let open = all.iter().filter(|(_, at)| !at.ip().to_canonical().is_loopback());
-    open.map(|(protocol, at)| (*protocol, at.port())).collect()
+    let open = all.iter().filter(|(_, socket)| !socket.ip().to_canonical().is_loopback());
+    open.map(|(protocol, socket)| (*protocol, socket.port())).collect()
 }
 
 /// Checks that a task listens on the declared ports, or on any port if none is declared.
-fn listens(all: &[(Protocol, SocketAddr)], declared: &Ports) -> (Verdict, String) {
+fn check_listeners(all: &[(Protocol, SocketAddr)], declared: &Ports) -> (Verdict, String) {
     let open = reachable(all);
     let missing = declared.difference(&open).next();
-    let is_meant = |(kind, at): &&(Protocol, SocketAddr)| match missing {
-        Some(port) => *port == (*kind, at.port()),
+    let is_selected = |(kind, socket): &&(Protocol, SocketAddr)| match missing {
+        Some(port) => *port == (*kind, socket.port()),
         None => open.is_empty(),
     };
-    let bad = if missing.is_some() { Verdict::Failed } else { Verdict::Warning };
-    match (all.iter().find(is_meant), missing) {
-        (Some((_, at)), _) => (bad, format!("it listens on {at} alone: make it bind 0.0.0.0")),
+    let verdict = if missing.is_some() { Verdict::Failed } else { Verdict::Warning };
+    match (all.iter().find(is_selected), missing) {
+        (Some((_, socket)), _) => {
+            (verdict, format!("it listens on {socket} alone: make it bind 0.0.0.0"))
+        }
         (None, Some((kind, port))) if open.is_empty() => {
-            (bad, format!("nothing listens on {port}/{kind}, nor on another port"))
+            (verdict, format!("nothing listens on {port}/{kind}, nor on another port"))
         }
-        (None, Some((kind, port))) => {
-            (bad, format!("nothing listens on {port}/{kind}; it listens on {}", named(&open)))
-        }
-        (None, None) if open.is_empty() => (bad, "it listens on no port".to_owned()),
+        (None, Some((kind, port))) => (
+            verdict,
+            format!("nothing listens on {port}/{kind}; it listens on {}", format_ports(&open)),
+        ),
+        (None, None) if open.is_empty() => (verdict, "it listens on no port".to_owned()),
         (None, None) => {
             let ports = if declared.is_empty() { &open } else { declared };
-            (Verdict::Ok, format!("it listens on {}", named(ports)))
+            (Verdict::Ok, format!("it listens on {}", format_ports(ports)))
         }
     }
 }
@@ -179,47 +184,47 @@ mod tests {
 
     #[test]
     fn listening_ports_are_compared_with_declared_ports() {
-        let of = |sockets: &[&str], declared: &[u16]| {
+        let check = |sockets: &[&str], declared: &[u16]| {
             let all: Vec<_> =
-                sockets.iter().map(|at| (Protocol::Tcp, at.parse().unwrap())).collect();
+                sockets.iter().map(|socket| (Protocol::Tcp, socket.parse().unwrap())).collect();
             let declared = declared.iter().map(|port| (Protocol::Tcp, *port)).collect();
-            let (result, detail) = listens(&all, &declared);
+            let (result, detail) = check_listeners(&all, &declared);
             format!("{result:?}: {detail}")
         };
-        assert_eq!(of(&["[::]:80", "127.0.0.1:9"], &[80]), "Ok: it listens on 80/tcp");
-        assert_eq!(of(&["0.0.0.0:80", "127.0.0.1:9"], &[]), "Ok: it listens on 80/tcp");
+        assert_eq!(check(&["[::]:80", "127.0.0.1:9"], &[80]), "Ok: it listens on 80/tcp");
+        assert_eq!(check(&["0.0.0.0:80", "127.0.0.1:9"], &[]), "Ok: it listens on 80/tcp");
         let other = "Failed: nothing listens on 80/tcp; it listens on 8080/tcp";
-        assert_eq!(of(&["0.0.0.0:8080"], &[80]), other);
+        assert_eq!(check(&["0.0.0.0:8080"], &[80]), other);
         let own = "it listens on 127.0.0.1:80 alone: make it bind 0.0.0.0";
-        assert_eq!(of(&["0.0.0.0:9", "127.0.0.1:80"], &[80]), format!("Failed: {own}"));
-        assert_eq!(of(&["127.0.0.1:80"], &[]), format!("Warning: {own}"));
-        assert_eq!(of(&[], &[]), "Warning: it listens on no port");
+        assert_eq!(check(&["0.0.0.0:9", "127.0.0.1:80"], &[80]), format!("Failed: {own}"));
+        assert_eq!(check(&["127.0.0.1:80"], &[]), format!("Warning: {own}"));
+        assert_eq!(check(&[], &[]), "Warning: it listens on no port");
     }
 
     #[test]
-    fn ipv4_alone_fails_only_where_clients_cannot_fall_back() {
+    fn ipv4_only_fails_only_where_clients_cannot_fall_back() {
         let web = (Protocol::Tcp, 80);
-        let of = |sockets: &[&str], networks: Ipv6, published: Ipv6| {
+        let check = |sockets: &[&str], networks: Ipv6, published: Ipv6| {
             let all: Vec<_> =
-                sockets.iter().map(|at| (Protocol::Tcp, at.parse().unwrap())).collect();
+                sockets.iter().map(|socket| (Protocol::Tcp, socket.parse().unwrap())).collect();
             let targets = BTreeMap::from([(web, published)]);
             let expected = Expected { declared: Ports::from([web]), networks, targets };
-            let found = expected.evaluate("web.1", &all);
-            (found.result, found.note)
+            let findings = expected.evaluate("web.1", &all);
+            (findings.result, findings.note)
         };
-        let (well, noted, failed) =
+        let (ok, noted, failed) =
             ((Verdict::Ok, false), (Verdict::Ok, true), (Verdict::Failed, false));
         let ipv4 = ["0.0.0.0:80", "[::1]:80"];
-        assert_eq!(of(&ipv4, Ipv6::Unused, Ipv6::Unused), well);
-        assert_eq!(of(&ipv4, Ipv6::Unused, Ipv6::Also), noted);
-        assert_eq!(of(&ipv4, Ipv6::Also, Ipv6::Unused), noted);
-        assert_eq!(of(&ipv4, Ipv6::Only, Ipv6::Also), failed);
-        assert_eq!(of(&ipv4, Ipv6::Unused, Ipv6::Only), failed);
-        assert_eq!(of(&["[::]:80", "0.0.0.0:9"], Ipv6::Only, Ipv6::Only), well);
+        assert_eq!(check(&ipv4, Ipv6::Unused, Ipv6::Unused), ok);
+        assert_eq!(check(&ipv4, Ipv6::Unused, Ipv6::WithFallback), noted);
+        assert_eq!(check(&ipv4, Ipv6::WithFallback, Ipv6::Unused), noted);
+        assert_eq!(check(&ipv4, Ipv6::Only, Ipv6::WithFallback), failed);
+        assert_eq!(check(&ipv4, Ipv6::Unused, Ipv6::Only), failed);
+        assert_eq!(check(&["[::]:80", "0.0.0.0:9"], Ipv6::Only, Ipv6::Only), ok);
     }
 
     #[test]
-    fn a_port_of_sctp_is_not_missed() {
+    fn an_sctp_port_is_skipped() {
         let declared = Ports::from([(Protocol::Sctp, 9)]);
         let expected = Expected { declared, networks: Ipv6::Unused, targets: BTreeMap::new() };
         assert_eq!(expected.evaluate("web.1", &[]).result, Verdict::Skipped);

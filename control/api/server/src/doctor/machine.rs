@@ -12,101 +12,107 @@ use mesh_types::{
     doctor::{Gateway, NodeAddress, Outcome},
 };
 
-use super::{Answers, NodeResponse, finding};
+use super::{NodeResponse, Responses, finding};
 use crate::node_api::KnownManager;
 
 /// The largest acceptable clock skew, in milliseconds.
 const SKEW_MS: i64 = 1000;
 
-/// The nodes in `down` have failed their own check.
+/// `down` lists the nodes that are already reported as failed. A failure to reach them is
+/// secondary.
 pub(super) fn evaluate(
-    answers: &Answers,
+    answers: &Responses,
     managers: &[KnownManager],
     down: &BTreeSet<NodeId>,
 ) -> Vec<Finding> {
-    let mut found = clocks(answers.values());
+    let mut findings = clocks(answers.values());
     for NodeResponse { name, answer, .. } in answers.values() {
         let Some(facts) = &answer.node else { continue };
-        for (id, why) in &facts.managers {
+        for (id, reason) in &facts.managers {
             let Some(manager) = managers.iter().find(|it| it.node == *id) else { continue };
             let to = format!("{} ({})", manager.name, manager.address);
             let port = manager.address.port();
-            found.push(match why {
-                None => finding("manager", (name, &to), Verdict::Ok, "it takes new connections"),
-                Some(why) => {
-                    let detail = format!("{why}. Does it run, and is TCP port {port} open?");
+            findings.push(match reason {
+                None => finding("manager", (name, &to), Verdict::Ok, "it accepts new connections"),
+                Some(reason) => {
+                    let detail = format!("{reason}. Is it running, and is TCP port {port} open?");
                     let failed = finding("manager", (name, &to), Verdict::Failed, detail);
                     Finding { secondary: down.contains(id), ..failed }
                 }
             });
         }
         if facts.servers_changed {
-            let why = "/etc/resolv.conf names other servers than when meshd started: restart meshd";
-            found.push(finding("dns", (name, ""), Verdict::Warning, why));
+            let reason =
+                "/etc/resolv.conf lists different servers than when meshd started: restart meshd";
+            findings.push(finding("dns", (name, ""), Verdict::Warning, reason));
         } else if facts.servers.is_empty() {
-            let why = "/etc/resolv.conf names no server: tasks resolve only names of the cluster";
-            found.push(finding("dns", (name, ""), Verdict::Warning, why));
+            let reason =
+                "/etc/resolv.conf names no server: tasks resolve only names inside the cluster";
+            findings.push(finding("dns", (name, ""), Verdict::Warning, reason));
         }
         for (server, outcome) in &facts.servers {
             let (result, detail) = name_server(outcome);
-            found.push(finding("dns", (name, &server.ip().to_string()), result, detail));
+            findings.push(finding("dns", (name, &server.ip().to_string()), result, detail));
         }
         if facts.gateway.is_some() || !is_ipv6_only(facts.gateway6.as_ref(), &answer.addresses) {
             let to = facts.gateway.as_ref().map(|it| format!("{} ({})", it.address, it.link));
-            let (result, detail) = way_out(facts.gateway.as_ref());
-            found.push(finding("way out", (name, &to.unwrap_or_default()), result, detail));
+            let (result, detail) = check_gateway(facts.gateway.as_ref());
+            findings.push(finding("way out", (name, &to.unwrap_or_default()), result, detail));
         }
-        // A node that has IPv4 needs a way out for IPv6 only if its tasks use that.
+        // A node that has IPv4 needs an IPv6 gateway only if its tasks use IPv6.
         if let Some(gateway) = &facts.gateway6
             && (gateway.from_task.is_some() || facts.gateway.is_none())
         {
             let to = format!("{} ({})", gateway.address, gateway.link);
-            let (result, detail) = way_out6(gateway);
-            found.push(finding("way out", (name, &to), result, detail));
+            let (result, detail) = check_gateway6(gateway);
+            findings.push(finding("way out", (name, &to), result, detail));
         }
         let advice = facts.advice.iter();
-        found.extend(advice.map(|what| finding("host", (name, ""), Verdict::Warning, what)));
+        findings.extend(advice.map(|text| finding("host", (name, ""), Verdict::Warning, text)));
     }
-    found
+    findings
 }
 
 /// Compares each clock with the median of all clocks, provided that a majority agrees with the
 /// median.
 fn clocks<'a>(answers: impl Iterator<Item = &'a NodeResponse>) -> Vec<Finding> {
     // As in RFC 5905 section 8: the offset, and half of the round-trip delay as its error.
-    let measured = answers.map(|said| {
+    let measured = answers.map(|response| {
         let signed = |(from, to): (u64, u64)| (i128::from(from), i128::from(to));
-        let ((t1, t4), (t2, t3)) = (signed(said.asked_ms), signed(said.answer.clock_ms));
-        ((t2 - t1 + t3 - t4) / 2, (t4 - t1 - (t3 - t2)).max(0) / 2, &said.name)
+        let ((t1, t4), (t2, t3)) = (signed(response.call_ms), signed(response.answer.clock_ms));
+        ((t2 - t1 + t3 - t4) / 2, (t4 - t1 - (t3 - t2)).max(0) / 2, &response.name)
     });
     let measured: Vec<_> = measured.collect();
     let mut sorted = measured.clone();
     sorted.sort_unstable();
-    let middle = sorted.get(sorted.len() / 2).filter(|_| sorted.len() > 1);
-    let Some(&(middle, its_error, _)) = middle else { return Vec::new() };
+    let median = sorted.get(sorted.len() / 2).filter(|_| sorted.len() > 1);
+    let Some(&(median, median_error, _)) = median else { return Vec::new() };
     let agrees = |offset: i128, error: i128| {
-        (offset - middle).abs() <= i128::from(SKEW_MS) + error + its_error
+        (offset - median).abs() <= i128::from(SKEW_MS) + error + median_error
     };
     let agreeing = sorted.iter().filter(|(offset, error, _)| agrees(*offset, *error)).count();
-    if let [(least, _, behind), .., (most, _, ahead)] = sorted[..]
+    if let [(min, _, behind), .., (max, _, ahead)] = sorted[..]
         && 2 * agreeing <= sorted.len()
     {
         let detail = format!(
-            "{ahead} is {:.1} s ahead of {behind}: no majority says which is right. Run NTP on all",
-            (most - least) as f64 / 1000.0
+            "{ahead} is {:.1} s ahead of {behind}: there is no majority to decide which is right. \
+             Run NTP on all nodes",
+            (max - min) as f64 / 1000.0
         );
         return vec![finding("clock", ("", ""), Verdict::Failed, detail)];
     }
     let findings = measured.into_iter().map(|(offset, error, name)| {
-        let off = offset - middle;
+        let skew = offset - median;
         if agrees(offset, error) {
-            let detail = format!("within {} ms of the others", off.abs() + error + its_error + 1);
+            let detail =
+                format!("within {} ms of the others", skew.abs() + error + median_error + 1);
             return finding("clock", (name, ""), Verdict::Ok, detail);
         }
         let detail = format!(
-            "it is {:.1} s {} the others: certificates, schedules and logs go by it. Run NTP there",
-            off.abs() as f64 / 1000.0,
-            if off > 0 { "ahead of" } else { "behind" }
+            "it is {:.1} s {} the others: certificates, schedules and logs depend on the clock. \
+             Run NTP on that node",
+            skew.abs() as f64 / 1000.0,
+            if skew > 0 { "ahead of" } else { "behind" }
         );
         finding("clock", (name, ""), Verdict::Failed, detail)
     });
@@ -122,61 +128,66 @@ fn name_server(outcome: &Outcome) -> (Verdict, String) {
         // A server that serves only its own zone also answers like this, so it is only a warning.
         Outcome::Denied(code) => (
             Verdict::Warning,
-            format!("it answers {code} for the root zone: it may resolve no outside name"),
+            format!(
+                "it answers {code} for the root zone: it may be unable to resolve external names"
+            ),
         ),
         Outcome::Refused => (Verdict::Failed, format!("nothing listens on its port 53. {REMEDY}")),
         Outcome::Silent => (Verdict::Failed, format!("it does not answer. {REMEDY}")),
-        Outcome::Failed(why) => (Verdict::Failed, format!("{why}. {REMEDY}")),
-        Outcome::Untried(why) => (Verdict::Skipped, why.clone()),
+        Outcome::Failed(reason) => (Verdict::Failed, format!("{reason}. {REMEDY}")),
+        Outcome::Untried(reason) => (Verdict::Skipped, reason.clone()),
     }
 }
 
-/// Whether the node's way out is a link without IPv4, so that no IPv4 default route is missing.
-/// Other links do not count, because a local bridge may have IPv4 on any host.
+/// Whether the link to the node's IPv6 gateway has no IPv4 address. Such a node needs no IPv4
+/// default route. Other links do not count, because a local bridge may have IPv4 on any host.
 fn is_ipv6_only(gateway: Option<&Gateway<Ipv6Addr>>, addresses: &[NodeAddress]) -> bool {
     let is_ipv4 = |it: &NodeAddress| matches!(it.ip, IpAddr::V4(ip) if !ip.is_link_local());
     gateway.is_some_and(|out| !addresses.iter().any(|it| it.link == out.link && is_ipv4(it)))
 }
 
-fn way_out(gateway: Option<&Gateway>) -> (Verdict, String) {
+fn check_gateway(gateway: Option<&Gateway>) -> (Verdict, String) {
     let Some(Gateway { from_node, from_task, is_neighbour, .. }) = gateway else {
-        let why = "no default route of IPv4: tasks reach only what the node has routes to";
-        return (Verdict::Warning, why.to_owned());
+        let reason =
+            "no IPv4 default route: tasks reach only the networks that the node has routes to";
+        return (Verdict::Warning, reason.to_owned());
     };
     let (result, detail) = match (from_node, from_task) {
         (_, Some(Outcome::Answered(_))) => (Verdict::Ok, "the gateway answers tasks"),
         (Outcome::Answered(_), None) => {
-            (Verdict::Ok, "the gateway answers the node; no task here has a way out")
+            (Verdict::Ok, "the gateway answers the node; no task here has outbound access")
         }
         (Outcome::Answered(_), Some(_)) => (
             Verdict::Failed,
             "the gateway answers the node, but not its tasks: the host's firewall may drop or \
              reject forwarded packets",
         ),
-        (Outcome::Untried(why), _) => (Verdict::Skipped, &why[..]),
-        _ if *is_neighbour => (Verdict::Skipped, "the gateway's MAC is known, but no echo comes"),
-        _ => (Verdict::Failed, "the gateway answers neither echo nor ARP: look at the route"),
+        (Outcome::Untried(reason), _) => (Verdict::Skipped, &reason[..]),
+        _ if *is_neighbour => {
+            (Verdict::Skipped, "the gateway's MAC is known, but it does not answer pings")
+        }
+        _ => (Verdict::Failed, "the gateway answers neither echo nor ARP: check the route"),
     };
     (result, detail.to_owned())
 }
 
 /// Clients can often fall back to IPv4, so a fault is only a warning.
-fn way_out6(gateway: &Gateway<Ipv6Addr>) -> (Verdict, String) {
+fn check_gateway6(gateway: &Gateway<Ipv6Addr>) -> (Verdict, String) {
     let (result, detail) = match (&gateway.from_node, &gateway.from_task) {
         (_, Some(Outcome::Answered(_))) => (Verdict::Ok, "the gateway answers tasks"),
         (Outcome::Answered(_), None) => {
             (Verdict::Ok, "the gateway answers the node; no task here has masqueraded IPv6")
         }
-        (Outcome::Answered(_), Some(Outcome::Untried(why))) => {
-            return (Verdict::Ok, format!("the gateway answers the node; {why}"));
+        (Outcome::Answered(_), Some(Outcome::Untried(reason))) => {
+            return (Verdict::Ok, format!("the gateway answers the node; {reason}"));
         }
         (Outcome::Answered(_), Some(_)) => (
             Verdict::Warning,
             "the gateway answers the node, but not its tasks: the host's firewall may drop or \
              reject forwarded IPv6 packets",
         ),
-        (Outcome::Untried(why), _) => (Verdict::Skipped, &why[..]),
-        _ => (Verdict::Warning, "the gateway answers no ICMPv6 echo: look at the route"),
+        (Outcome::Untried(reason), _) => (Verdict::Skipped, &reason[..]),
+        _ => (Verdict::Warning, "the gateway answers no ICMPv6 echo: check the route"),
     };
     (result, detail.to_owned())
 }
@@ -189,46 +200,55 @@ mod tests {
 
     /// Returns the findings that are not OK. Each node is given as its clock's offset and the delay
     /// of its call, in ms.
-    fn wrong(nodes: &[(i64, u64)]) -> Vec<String> {
-        let said = nodes.iter().enumerate().map(|(number, (off, late))| {
-            let began = (1_000_000 + late).saturating_add_signed(*off);
+    fn clock_problems(nodes: &[(i64, u64)]) -> Vec<String> {
+        let responses = nodes.iter().enumerate().map(|(number, (skew, delay))| {
+            let began = (1_000_000 + delay).saturating_add_signed(*skew);
             let answer =
                 DoctorResponse { clock_ms: (began, began + 1500), ..DoctorResponse::default() };
             NodeResponse {
                 name: format!("n{number}"),
                 answer,
-                asked_ms: (1_000_000, 1_001_500 + late),
+                call_ms: (1_000_000, 1_001_500 + delay),
             }
         });
-        let found = clocks(said.collect::<Vec<_>>().iter()).into_iter();
-        let found = found.filter(|it| it.result != Verdict::Ok);
-        found.map(|it| format!("{}: {}", it.from, it.detail.split(':').next().unwrap())).collect()
+        let findings = clocks(responses.collect::<Vec<_>>().iter()).into_iter();
+        let findings = findings.filter(|it| it.result != Verdict::Ok);
+        findings
+            .map(|it| format!("{}: {}", it.from, it.detail.split(':').next().unwrap()))
+            .collect()
     }
 
     #[test]
     fn the_clock_that_differs_from_most_is_wrong() {
-        assert_eq!(wrong(&[(0, 0), (900, 0), (0, 9000)]), [""; 0], "a slow call is no skew");
-        assert_eq!(wrong(&[(0, 0), (-4000, 0), (0, 0)]), ["n1: it is 4.0 s behind the others"]);
+        assert_eq!(
+            clock_problems(&[(0, 0), (900, 0), (0, 9000)]),
+            [""; 0],
+            "a slow call is not clock skew"
+        );
+        assert_eq!(
+            clock_problems(&[(0, 0), (-4000, 0), (0, 0)]),
+            ["n1: it is 4.0 s behind the others"]
+        );
         // The wrong clock is that of the calling node.
-        let own = wrong(&[(0, 0), (-60_000, 0), (-60_000, 0)]);
+        let own = clock_problems(&[(0, 0), (-60_000, 0), (-60_000, 0)]);
         assert_eq!(own, ["n0: it is 60.0 s ahead of the others"]);
     }
 
     #[test]
-    fn the_way_out_of_ipv6_is_judged_by_what_was_tried() {
-        let judged = |from_node: Outcome, from_task: Outcome| {
+    fn the_ipv6_gateway_verdict_follows_the_probes() {
+        let verdict = |from_node: Outcome, from_task: Outcome| {
             let (link, address, from_task) = (String::new(), Ipv6Addr::LOCALHOST, Some(from_task));
-            way_out6(&Gateway { link, address, from_node, is_neighbour: false, from_task }).0
+            check_gateway6(&Gateway { link, address, from_node, is_neighbour: false, from_task }).0
         };
         let untried = || Outcome::Untried("the gateway is link-local".to_owned());
-        assert_eq!(judged(Outcome::Answered(1), Outcome::Answered(1)), Verdict::Ok);
-        assert_eq!(judged(Outcome::Answered(1), untried()), Verdict::Ok);
-        assert_eq!(judged(Outcome::Answered(1), Outcome::Silent), Verdict::Warning);
-        assert_eq!(judged(Outcome::Silent, untried()), Verdict::Warning);
+        assert_eq!(verdict(Outcome::Answered(1), Outcome::Answered(1)), Verdict::Ok);
+        assert_eq!(verdict(Outcome::Answered(1), untried()), Verdict::Ok);
+        assert_eq!(verdict(Outcome::Answered(1), Outcome::Silent), Verdict::Warning);
+        assert_eq!(verdict(Outcome::Silent, untried()), Verdict::Warning);
     }
 
     #[test]
-    fn only_a_way_out_that_has_ipv4_needs_its_default_route() {
+    fn only_an_uplink_with_ipv4_needs_an_ipv4_default_route() {
         let gateway = Gateway {
             link: "eth0".to_owned(),
             address: Ipv6Addr::LOCALHOST,
@@ -236,20 +256,21 @@ mod tests {
             is_neighbour: false,
             from_task: None,
         };
-        let beside = |link: &str, ip: &str| {
-            let at = NodeAddress { ip: ip.parse().unwrap(), link: link.into(), publishes: true };
-            is_ipv6_only(Some(&gateway), &[at])
+        let ipv6_only_with = |link: &str, ip: &str| {
+            let address =
+                NodeAddress { ip: ip.parse().unwrap(), link: link.into(), publishes: true };
+            is_ipv6_only(Some(&gateway), &[address])
         };
-        assert!(beside("eth0", "2001:db8::1") && beside("eth0", "169.254.0.7"));
-        assert!(beside("docker0", "172.17.0.1") && !beside("eth0", "192.0.2.1"));
+        assert!(ipv6_only_with("eth0", "2001:db8::1") && ipv6_only_with("eth0", "169.254.0.7"));
+        assert!(ipv6_only_with("docker0", "172.17.0.1") && !ipv6_only_with("eth0", "192.0.2.1"));
         assert!(!is_ipv6_only(None, &[]));
     }
 
     #[test]
     fn without_a_majority_no_clock_is_blamed() {
-        assert_eq!(wrong(&[(0, 0), (900, 0)]), [""; 0]);
-        assert_eq!(wrong(&[(0, 0), (4000, 0)]), [": n1 is 4.0 s ahead of n0"]);
-        let split = wrong(&[(0, 0), (0, 0), (-4000, 0), (-4000, 0)]);
+        assert_eq!(clock_problems(&[(0, 0), (900, 0)]), [""; 0]);
+        assert_eq!(clock_problems(&[(0, 0), (4000, 0)]), [": n1 is 4.0 s ahead of n0"]);
+        let split = clock_problems(&[(0, 0), (0, 0), (-4000, 0), (-4000, 0)]);
         assert_eq!(split, [": n1 is 4.0 s ahead of n2"]);
     }
 }

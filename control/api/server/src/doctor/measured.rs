@@ -23,10 +23,10 @@ pub(super) fn findings(store: &Store, service: Option<ServiceId>) -> Vec<Finding
             warning.peer == Some(node) || warning.nodes.iter().any(|(id, _)| *id == node)
         })
     };
-    let found = warnings::of_nodes(store, None).into_iter().filter_map(|warning| {
+    let findings = warnings::of_nodes(store, None).into_iter().filter_map(|warning| {
         let (_, check) = CHECKS.iter().find(|(kind, _)| kind.name() == warning.kind)?;
-        let is_meant = service.is_none_or(|service| concerns(&warning, service));
-        is_meant.then(|| finding(check, ("", ""), Verdict::Warning, warning.text))
+        let is_selected = service.is_none_or(|service| concerns(&warning, service));
+        is_selected.then(|| finding(check, ("", ""), Verdict::Warning, warning.text))
     });
-    found.collect()
+    findings.collect()
 }

@@ -1,6 +1,6 @@
 //! `/mesh/doctor`: runs checks on the nodes, and evaluates the results. [`paths`] and [`machine`]
 //! cover the whole cluster, [`service`] covers one service, and [`ports`] and [`tasks`] are used
-//! for both. [`causes`] marks the failures that follow from another.
+//! for both. [`causes`] marks the failures that another failure causes.
 
 pub(crate) mod addresses;
 pub(crate) mod aliases;
@@ -52,7 +52,7 @@ const ORDER: [&str; 17] = [
     "cpu", "listen", "name", "policy", "call", "port",
 ];
 const TOO_OLD: &str = "its meshd is too old to run checks: upgrade it. `meshctl doctor network` \
-                       tries its encrypted paths";
+                       checks its encrypted paths";
 
 fn finding(
     check: &str,
@@ -64,7 +64,7 @@ fn finding(
     Finding { check, from, to, result, detail: detail.into(), note: false, secondary: false }
 }
 
-/// A finding that passes, and that the table shows all the same.
+/// A passing finding that the CLI's table still shows.
 fn note(check: &str, ends: (&str, &str), detail: &str) -> Finding {
     Finding { note: true, ..finding(check, ends, Verdict::Ok, format!("note: {detail}")) }
 }
@@ -73,24 +73,24 @@ fn note(check: &str, ends: (&str, &str), detail: &str) -> Finding {
 struct NodeResponse {
     name: String,
     answer: DoctorResponse,
-    asked_ms: (u64, u64),
+    call_ms: (u64, u64),
 }
 
 /// The nodes that responded.
-type Answers = BTreeMap<NodeId, NodeResponse>;
+type Responses = BTreeMap<NodeId, NodeResponse>;
 
 /// `GET /mesh/doctor`.
-pub(super) async fn all(
+pub(super) async fn diagnose(
     State(node_api): State<Shared>,
     params: Params,
 ) -> Result<Json<Vec<Finding>>, ApiError> {
-    let mut found = match params.text("service") {
+    let mut findings = match params.text("service") {
         "" => cluster(&node_api).await?,
-        _ => service::follow(&node_api, &params).await?,
+        _ => service::diagnose(&node_api, &params).await?,
     };
-    found.sort_by_key(|finding| ORDER.iter().position(|check| *check == finding.check));
-    found.dedup();
-    Ok(Json(found))
+    findings.sort_by_key(|finding| ORDER.iter().position(|check| *check == finding.check));
+    findings.dedup();
+    Ok(Json(findings))
 }
 
 /// Whether a node's daemon can be called.
@@ -99,140 +99,149 @@ fn is_callable(node: &Node) -> bool {
 }
 
 /// Reads the store even without a quorum, since the doctor may explain why there is none.
-fn recall<T>(node_api: &Shared, look: impl Fn(&Store) -> T) -> Result<T, ApiError> {
-    let mut seen = None;
-    node_api.recall(&mut |store| seen = Some(look(store)))?;
-    seen.ok_or_else(ApiError::no_leader)
+fn read_stale<T>(node_api: &Shared, reader: impl Fn(&Store) -> T) -> Result<T, ApiError> {
+    let mut result = None;
+    node_api.recall(&mut |store| result = Some(reader(store)))?;
+    result.ok_or_else(ApiError::no_leader)
 }
 
 /// Checks the cluster. A manager checks all nodes; a worker can check only itself.
 async fn cluster(node_api: &Shared) -> Result<Vec<Finding>, ApiError> {
-    let asked = recall(node_api, |store| ports::nodes_to_ask(store, store.services.values()));
-    let addresses = addresses::ask(node_api, asked.unwrap_or_default()).await;
-    let known = recall(node_api, |store| {
-        let (mut plan, mut away) = (Plan::default(), BTreeSet::new());
-        // Every check of a node whose address is ambiguous would fail, and blame something else.
+    let nodes = read_stale(node_api, |store| ports::nodes_to_ask(store, store.services.values()));
+    let addresses = addresses::query(node_api, nodes.unwrap_or_default()).await;
+    let planned = read_stale(node_api, |store| {
+        let (mut plan, mut excluded) = (Plan::default(), BTreeSet::new());
+        // Skip nodes with conflicting addresses: all their checks would fail with misleading
+        // errors.
         for conflict in conflicts::all(store) {
             let names: Vec<_> = conflict.nodes.iter().map(|(_, name)| name.as_str()).collect();
-            away.extend(conflict.nodes.iter().map(|(id, _)| *id));
+            excluded.extend(conflict.nodes.iter().map(|(id, _)| *id));
             let names = names.join(", ");
-            plan.found.push(finding("node", ("", &names), Verdict::Failed, conflict.text));
+            plan.findings.push(finding("node", ("", &names), Verdict::Failed, conflict.text));
         }
         for node in store.nodes.values() {
-            if away.contains(&node.id) {
+            if excluded.contains(&node.id) {
                 continue;
             }
             if is_callable(node) && !node.status.has_left() {
                 plan.include(node.id, node.name());
                 continue;
             }
-            away.insert(node.id);
+            excluded.insert(node.id);
             if !node.status.has_left() {
                 let (state, message) = (node.status.state.name(), &node.status.message);
                 let rival = conflicts::superseded(store, node).unwrap_or_default();
-                let why = format!("it is {state}: {message}{rival}");
-                plan.found.push(finding("node", ("", node.name()), Verdict::Failed, why));
+                let reason = format!("it is {state}: {message}{rival}");
+                plan.findings.push(finding("node", ("", node.name()), Verdict::Failed, reason));
             }
         }
-        let mut planner = ports::Planner::new(store, &away, &addresses);
+        let mut planner = ports::Planner::new(store, &excluded, &addresses);
         for service in store.services.values() {
             planner.add(service, &mut plan);
         }
-        policy::skip_denied(store, &Workloads::of(store), &mut plan);
+        policy::skip_denied(store, &Workloads::from_store(store), &mut plan);
         let aliases = aliases::check(store, |_| true).into_iter();
-        plan.found.extend(aliases.filter(|it| it.result == Verdict::Warning));
-        plan.found.extend(measured::findings(store, None));
-        (plan, away)
+        plan.findings.extend(aliases.filter(|it| it.result == Verdict::Warning));
+        plan.findings.extend(measured::findings(store, None));
+        (plan, excluded)
     });
     let local = node_api.local();
-    let (plan, away) = match (known, local.swarm) {
-        (Ok(known), _) => known,
+    let (plan, excluded) = match (planned, local.swarm) {
+        (Ok(planned), _) => planned,
         (Err(_), SwarmState::Active(member)) => {
             let mut plan = Plan::default();
             plan.include(member.node, &local.engine.hostname);
-            let why = "this node is a worker: run it on a manager to try all nodes and their ports";
-            plan.found.push(finding("node", ("", "others"), Verdict::Skipped, why));
+            let reason =
+                "this node is a worker: run it on a manager to check all nodes and their ports";
+            plan.findings.push(finding("node", ("", "others"), Verdict::Skipped, reason));
             (plan, BTreeSet::new())
         }
         (Err(error), _) => return Err(error),
     };
     let managers = node_api.managers();
     let endpoints = managers.iter().map(|manager| (manager.node, manager.address)).collect();
-    let ran = run(node_api, plan, Some(endpoints)).await;
+    let results = run(node_api, plan, Some(endpoints)).await;
     let mut causes = Causes::default();
-    let mut found =
-        faults_behind_ports(node_api, &ran, &addresses, &mut causes).await.unwrap_or_default();
-    found.extend(ran.findings(causes));
-    let Ran { answers, silent, .. } = ran;
+    let mut findings =
+        faults_behind_ports(node_api, &results, &addresses, &mut causes).await.unwrap_or_default();
+    findings.extend(results.findings(causes));
+    let PlanResults { answers, silent, .. } = results;
     for NodeResponse { name, .. } in answers.values() {
-        found.push(finding("node", ("", name), Verdict::Ok, "its daemon answers"));
+        findings.push(finding("node", ("", name), Verdict::Ok, "its daemon answers"));
     }
-    let nat = recall(node_api, paths::NatFacts::of).unwrap_or_default();
-    found.extend(paths::evaluate(&answers, &away, &silent, &nat));
-    found.extend(recall(node_api, |store| routed::evaluate(store, &answers)).unwrap_or_default());
-    found.extend(machine::evaluate(&answers, &managers, &(&away | &silent)));
-    Ok(found)
+    let nat = read_stale(node_api, paths::NatFacts::from_store).unwrap_or_default();
+    findings.extend(paths::evaluate(&answers, &excluded, &silent, &nat));
+    findings.extend(
+        read_stale(node_api, |store| routed::evaluate(store, &answers)).unwrap_or_default(),
+    );
+    findings.extend(machine::evaluate(&answers, &managers, &(&excluded | &silent)));
+    Ok(findings)
 }
 
-/// Inspects the services whose published ports have failed, and returns the checks of their tasks
-/// that fail too.
+/// Inspects the services whose published ports have failed, and returns the failures found in their
+/// tasks.
 async fn faults_behind_ports(
     node_api: &Shared,
-    ran: &Ran,
+    results: &PlanResults,
     addresses: &Addresses,
     causes: &mut Causes,
 ) -> Result<Vec<Finding>, ApiError> {
-    let failed = ran.tried.iter().filter(|(step, outcome)| {
+    let failed = results.tried.iter().filter(|(step, outcome)| {
         step.tolerance == Tolerance::None
             && matches!(outcome, Outcome::Refused | Outcome::Silent | Outcome::Failed(_))
-            && step.callee.entry.is_none_or(|node| !ran.elsewhere.contains(&node))
+            && step.callee.entry.is_none_or(|node| !results.unpublished_at_vtep.contains(&node))
     });
     let failed: BTreeSet<_> = failed.map(|(step, _)| step.callee.service).collect();
-    causes.cut_off = recall(node_api, |store| paths::cut_off(store, &ran.answers, &failed))?;
-    let services: Vec<_> = recall(node_api, |store| {
+    causes.cut_off =
+        read_stale(node_api, |store| paths::cut_off(store, &results.answers, &failed))?;
+    let services: Vec<_> = read_stale(node_api, |store| {
         let services = failed.iter().filter_map(|id| store.services.get(id)).take(SERVICES_MAX);
-        services.map(|it| (it.clone(), Expected::of(store, it, None, addresses))).collect()
+        services.map(|it| (it.clone(), Expected::new(store, it, None, addresses))).collect()
     })?;
     let inspections: Vec<_> = services.iter().map(|(it, _)| tasks::inspect(node_api, it)).collect();
-    let (inspections, mut found) = (join_all(inspections).await, Vec::new());
+    let (inspections, mut findings) = (join_all(inspections).await, Vec::new());
     for ((service, expected), inspection) in services.iter().zip(inspections) {
         let Ok(inspection) = inspection else { continue };
-        found.extend(inspection.evaluate(service, expected, causes).found);
+        findings.extend(inspection.evaluate(service, expected, causes).findings);
     }
-    found.retain(|it| it.result == Verdict::Failed && it.check != "node");
-    Ok(found)
+    findings.retain(|it| it.result == Verdict::Failed && it.check != "node");
+    Ok(findings)
 }
 
 /// The results of a plan.
 #[derive(Default)]
-struct Ran {
+struct PlanResults {
     /// The findings that need no evaluation.
-    found: Vec<Finding>,
-    answers: Answers,
+    findings: Vec<Finding>,
+    answers: Responses,
     tried: Vec<(Step, Outcome)>,
     /// The nodes whose daemons did not answer.
     silent: BTreeSet<NodeId>,
     /// The nodes that publish no ports at their tunnel addresses.
-    elsewhere: BTreeSet<NodeId>,
+    unpublished_at_vtep: BTreeSet<NodeId>,
 }
 
-impl Ran {
+impl PlanResults {
     fn findings(&self, mut causes: Causes) -> Vec<Finding> {
         // Published ports work without the daemon, so a failed RPC alone explains no failed call.
         let silent = self.silent.iter().filter(|node| paths::is_unreachable(&self.answers, **node));
         causes.silent_nodes.extend(silent);
-        let steps = plan::evaluate(&self.tried, &self.elsewhere, &causes);
-        self.found.iter().cloned().chain(steps).collect()
+        let steps = plan::evaluate(&self.tried, &self.unpublished_at_vtep, &causes);
+        self.findings.iter().cloned().chain(steps).collect()
     }
 }
 
 /// Runs a plan's steps on their nodes. With `managers`, each node also checks itself and its
 /// connections to those managers.
-async fn run(node_api: &Shared, plan: Plan, managers: Option<Vec<(NodeId, SocketAddr)>>) -> Ran {
+async fn run(
+    node_api: &Shared,
+    plan: Plan,
+    managers: Option<Vec<(NodeId, SocketAddr)>>,
+) -> PlanResults {
     probes::announce(node_api, &plan).await;
-    let Plan { nodes, found } = plan;
-    let asked = nodes.into_iter().map(|(id, (name, mut steps))| {
-        // If a node has too many steps, it leaves out the last ones.
+    let Plan { nodes, findings } = plan;
+    let calls = nodes.into_iter().map(|(id, (name, mut steps))| {
+        // A node skips the steps beyond its limit, so the strictest steps go first.
         steps.sort_by_key(|step| step.tolerance);
         let tries = steps.iter().map(|step| step.tried.clone()).collect();
         let (node, addresses) = (managers.clone(), managers.is_some());
@@ -243,32 +252,35 @@ async fn run(node_api: &Shared, plan: Plan, managers: Option<Vec<(NodeId, Socket
             (id, name, steps, answer, (began, crate::now_ms()))
         }
     });
-    let asked: Vec<_> = asked.collect();
-    let responses: Vec<_> = stream::iter(asked).buffered(CONCURRENCY).collect().await;
-    let mut ran = Ran { found, ..Ran::default() };
-    for (id, name, steps, answer, asked_ms) in responses {
-        let (result, detail, why) = match answer {
+    let calls: Vec<_> = calls.collect();
+    let responses: Vec<_> = stream::iter(calls).buffered(CONCURRENCY).collect().await;
+    let mut results = PlanResults { findings, ..PlanResults::default() };
+    for (id, name, steps, answer, call_ms) in responses {
+        let (result, detail, reason) = match answer {
             Ok(Some(mut answer)) => {
-                let more = steps.len().saturating_sub(answer.outcomes.len());
-                if more > 0 {
-                    let why =
-                        format!("a node runs at most {TRIES_MAX} checks: {more} more were skipped");
-                    ran.found.push(finding("node", ("", &name), Verdict::Skipped, why));
+                let skipped = steps.len().saturating_sub(answer.outcomes.len());
+                if skipped > 0 {
+                    let reason = format!(
+                        "a node runs at most {TRIES_MAX} checks: {skipped} more were skipped"
+                    );
+                    results.findings.push(finding("node", ("", &name), Verdict::Skipped, reason));
                 }
-                ran.elsewhere.extend(answer.publishes_elsewhere.then_some(id));
-                ran.tried.extend(steps.into_iter().zip(answer.outcomes.drain(..)));
-                ran.answers.insert(id, NodeResponse { name, answer, asked_ms });
+                results.unpublished_at_vtep.extend(answer.publishes_elsewhere.then_some(id));
+                results.tried.extend(steps.into_iter().zip(answer.outcomes.drain(..)));
+                results.answers.insert(id, NodeResponse { name, answer, call_ms });
                 continue;
             }
             Ok(None) => (Verdict::Skipped, TOO_OLD.to_owned(), "the caller's meshd is too old"),
             Err(error) => {
-                ran.silent.insert(id);
+                results.silent.insert(id);
                 (Verdict::Failed, error.message, "the caller's meshd does not answer")
             }
         };
-        ran.found.push(finding("node", ("", &name), result, detail));
-        // The node's steps test other nodes and tasks, which must not look as if they had passed.
-        ran.tried.extend(steps.into_iter().map(|step| (step, Outcome::Untried(why.to_owned()))));
+        results.findings.push(finding("node", ("", &name), result, detail));
+        // Report this node's steps as skipped, so that their targets do not appear to have passed.
+        results
+            .tried
+            .extend(steps.into_iter().map(|step| (step, Outcome::Untried(reason.to_owned()))));
     }
-    ran
+    results
 }

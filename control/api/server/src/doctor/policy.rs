@@ -5,7 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use mesh_api::{PolicyResult, Verdict};
 use mesh_control::store::Store;
-use mesh_types::{NodeId, Protocol, ServiceId, doctor::What, policy::Remote, traffic::Identity};
+use mesh_types::{
+    NodeId, Protocol, ServiceId, doctor::CheckKind, policy::Remote, traffic::Identity,
+};
 
 use super::{
     finding, note,
@@ -25,26 +27,31 @@ fn call(client: Remote<'_>, server: ServiceId, port: Option<u16>) -> Connection<
 }
 
 /// Whether one service may call any of these TCP ports of another, or ping it.
-pub(super) fn may_call(all: &Workloads, from: ServiceId, to: ServiceId, ports: &[u16]) -> bool {
+pub(super) fn may_call(
+    workloads: &Workloads,
+    from: ServiceId,
+    to: ServiceId,
+    ports: &[u16],
+) -> bool {
     let mut ports = ports.iter().copied().map(Some).chain([None]);
-    ports.any(|port| call(tasks_of(from), to, port).denial(all).is_none())
+    ports.any(|port| call(tasks_of(from), to, port).denial(workloads).is_none())
 }
 
-/// Reports what rules do with the calls that the user has asked about. A client seldom needs all
+/// Reports how network policy treats the calls that the user asked about. A client seldom needs all
 /// ports of a server, so the check fails only if it may call none.
 pub(super) fn check_pair(
-    all: &Workloads,
+    workloads: &Workloads,
     (from, to): (ServiceId, ServiceId),
     ports: &[u16],
     plan: &mut Plan,
 ) {
-    let is_cut_off = !may_call(all, from, to, ports);
+    let is_cut_off = !may_call(workloads, from, to, ports);
     for &port in ports {
-        let ends = call(tasks_of(from), to, Some(port)).ends(all);
+        let ends = call(tasks_of(from), to, Some(port)).ends(workloads);
         let [client, server] = &ends[..] else { continue };
-        let called = format!("{}:{port}", server.workload);
-        let pair = (client.workload.as_str(), called.as_str());
-        plan.found.extend(ends.iter().filter_map(|end| {
+        let target = format!("{}:{port}", server.workload);
+        let pair = (client.workload.as_str(), target.as_str());
+        plan.findings.extend(ends.iter().filter_map(|end| {
             let detail = format!("{}; {}", end.reason, end.fix);
             match end.result {
                 PolicyResult::Allowed => None,
@@ -57,15 +64,15 @@ pub(super) fn check_pair(
     }
 }
 
-/// Replaces each step that rules deny with a skipped row that names them.
-pub(super) fn skip_denied(store: &Store, all: &Workloads, plan: &mut Plan) {
+/// Replaces each step that network policy denies with a skipped finding that names the rule.
+pub(super) fn skip_denied(store: &Store, workloads: &Workloads, plan: &mut Plan) {
     for (node, (_, steps)) in &mut plan.nodes {
         steps.retain(|step| {
             let Some((check, client)) = client_of(store, *node, step) else { return true };
-            let denial = call(client, step.callee.service, step.callee.port).denial(all);
+            let denial = call(client, step.callee.service, step.callee.port).denial(workloads);
             let Some(end) = denial else { return true };
-            let why = format!("network policy denies the doctor's call: {}", end.reason);
-            plan.found.push(finding(check, (&step.from, &step.to), Verdict::Skipped, why));
+            let reason = format!("network policy denies the doctor's call: {}", end.reason);
+            plan.findings.push(finding(check, (&step.from, &step.to), Verdict::Skipped, reason));
             false
         });
     }
@@ -73,8 +80,8 @@ pub(super) fn skip_denied(store: &Store, all: &Workloads, plan: &mut Plan) {
 
 /// The name of a step's check, and its client as the server's rules see it.
 fn client_of(store: &Store, node: NodeId, step: &Step) -> Option<(&'static str, Remote<'static>)> {
-    let called = match (&step.purpose, &step.tried.what) {
-        (Purpose::Port(_), What::Connect(to)) => to.ip(),
+    let target = match (&step.purpose, &step.tried.what) {
+        (Purpose::Port(_), CheckKind::Connect(to)) => to.ip(),
         (Purpose::Call, _) => {
             return Some(("call", tasks_of(store.tasks.get(&step.tried.from?)?.service)));
         }
@@ -83,9 +90,9 @@ fn client_of(store: &Store, node: NodeId, step: &Step) -> Option<(&'static str, 
     let caller = store.nodes.get(&node)?;
     let is_own = step.callee.entry == Some(node);
     // If the source address is not known, the call is made only if the rules allow every address.
-    let source = match called {
-        _ if caller.description.nat.is_none() && is_own && !called.is_loopback() => called,
-        _ if caller.description.nat.is_none() && caller.vtep.is_ipv4() == called.is_ipv4() => {
+    let source = match target {
+        _ if caller.description.nat.is_none() && is_own && !target.is_loopback() => target,
+        _ if caller.description.nat.is_none() && caller.vtep.is_ipv4() == target.is_ipv4() => {
             caller.vtep
         }
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -103,18 +110,20 @@ mod tests {
 
     #[test]
     fn a_named_caller_fails_only_if_it_may_call_no_port() {
-        let mut all = cluster();
-        label(&mut all, "shop_db", ALLOW_FROM, "api:5432");
+        let mut workloads = cluster();
+        label(&mut workloads, "shop_db", ALLOW_FROM, "api:5432");
         let [web, api, db] = [1, 2, 3].map(ServiceId::from_bits);
-        let results = |all: &Workloads, from, ports: &[u16]| {
+        let results = |workloads: &Workloads, from, ports: &[u16]| {
             let mut plan = Plan::default();
-            check_pair(all, (from, db), ports, &mut plan);
-            assert!(plan.found.iter().all(|it| it.detail.contains("mesh.allow-from (api:5432)")));
-            Vec::from_iter(plan.found.iter().map(|it| it.result))
+            check_pair(workloads, (from, db), ports, &mut plan);
+            assert!(
+                plan.findings.iter().all(|it| it.detail.contains("mesh.allow-from (api:5432)"))
+            );
+            Vec::from_iter(plan.findings.iter().map(|it| it.result))
         };
-        assert_eq!(results(&all, api, &[5432, 9187]), []);
-        assert_eq!(results(&all, web, &[5432]), [Verdict::Failed]);
-        label(&mut all, "shop_db", POLICY, "audit");
-        assert_eq!(results(&all, web, &[5432]), [Verdict::Ok]);
+        assert_eq!(results(&workloads, api, &[5432, 9187]), []);
+        assert_eq!(results(&workloads, web, &[5432]), [Verdict::Failed]);
+        label(&mut workloads, "shop_db", POLICY, "audit");
+        assert_eq!(results(&workloads, web, &[5432]), [Verdict::Ok]);
     }
 }

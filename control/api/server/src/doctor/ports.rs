@@ -1,7 +1,8 @@
 //! Tests each published port on each node, in each family that the port has.
 //!
-//! At a node's tunnel address the next node makes the call, so that it arrives on a link like a
-//! client's call. No other address need be reachable from there, so at those the node calls itself.
+//! A node's tunnel address is called by the next node in the list, so that the call arrives on a
+//! link as a client's would. The node calls its other addresses itself, because other nodes may be
+//! unable to reach them.
 
 use std::{
     collections::BTreeSet,
@@ -15,7 +16,7 @@ use mesh_control::{
 };
 use mesh_types::{
     NodeId, Protocol,
-    doctor::{NodeAddress, Try, What},
+    doctor::{CheckKind, NodeAddress, NodeCheck},
     spec::{PortSpec, ServiceMode},
     task::TaskState,
 };
@@ -32,18 +33,23 @@ fn is_present(node: &Node) -> bool {
     is_callable(node) && !node.status.has_left()
 }
 
-/// The nodes whose addresses the plan for these services needs. It needs none if IPv4 tunnel
-/// addresses serve for every call.
+/// The nodes whose addresses must be queried to plan the calls to these services. Empty if every
+/// call can use an IPv4 tunnel address.
 pub(super) fn nodes_to_ask<'a>(
     store: &Store,
     services: impl IntoIterator<Item = &'a Service>,
 ) -> Vec<NodeId> {
     let has_ipv6 = publishes_ipv6(store) || store.nodes.values().any(|node| node.vtep.is_ipv6());
-    let needs_more = services.into_iter().any(|service| {
+    let needs_addresses = services.into_iter().any(|service| {
         let has_ports = !service.ports.is_empty() || !service.spec.task.host_ports.is_empty();
         has_ports && (has_ipv6 || !service.bindings().is_empty())
     });
-    store.nodes.values().filter(|node| needs_more && is_present(node)).map(|node| node.id).collect()
+    store
+        .nodes
+        .values()
+        .filter(|node| needs_addresses && is_present(node))
+        .map(|node| node.id)
+        .collect()
 }
 
 /// Plans the calls to published ports.
@@ -55,7 +61,7 @@ pub(super) struct Planner<'a> {
     /// would slow the doctor down if they time out.
     called: BTreeSet<NodeId>,
     /// Whether the plan already says that the cluster does not publish on IPv6.
-    said_off: bool,
+    reported_ipv6_off: bool,
 }
 
 /// One published port on one node.
@@ -64,16 +70,26 @@ struct Site<'a> {
     port: PortSpec,
     exposure: Exposure,
     node: &'a Node,
-    /// The next node, which is the node itself if there is no other.
+    /// The node that calls the port: the next in the list, or `node` itself if it is the only one.
     caller: &'a Node,
 }
 
 impl<'a> Planner<'a> {
-    /// The nodes in `away` are left out.
-    pub(super) fn new(store: &'a Store, away: &BTreeSet<NodeId>, addresses: &'a Addresses) -> Self {
+    /// The nodes in `excluded` are left out.
+    pub(super) fn new(
+        store: &'a Store,
+        excluded: &BTreeSet<NodeId>,
+        addresses: &'a Addresses,
+    ) -> Self {
         let nodes =
-            store.nodes.values().filter(|node| is_present(node) && !away.contains(&node.id));
-        Self { store, nodes: nodes.collect(), addresses, called: BTreeSet::new(), said_off: false }
+            store.nodes.values().filter(|node| is_present(node) && !excluded.contains(&node.id));
+        Self {
+            store,
+            nodes: nodes.collect(),
+            addresses,
+            called: BTreeSet::new(),
+            reported_ipv6_off: false,
+        }
     }
 
     /// Plans the calls to a service's ports.
@@ -90,8 +106,8 @@ impl<'a> Planner<'a> {
         }
         let (bound, nodes) = (service.answers_at(), self.nodes.clone());
         for (&node, &caller) in nodes.iter().zip(nodes.iter().cycle().skip(1)) {
-            let here = running().filter(|task| task.node == Some(node.id));
-            for &port in service.ports.iter().chain(here.flat_map(|task| &task.host_ports)) {
+            let local_tasks = running().filter(|task| task.node == Some(node.id));
+            for &port in service.ports.iter().chain(local_tasks.flat_map(|task| &task.host_ports)) {
                 let exposure = Exposure::new(&bound, port, publishes_ipv6(store));
                 self.add_site(&Site { service, port, exposure, node, caller }, plan);
             }
@@ -99,8 +115,8 @@ impl<'a> Planner<'a> {
     }
 
     fn add_site(&mut self, site: &Site<'_>, plan: &mut Plan) {
-        if let Some((result, why)) = site.untried() {
-            plan.found.push(finding("port", ("", &site.name("")), result, why));
+        if let Some((result, reason)) = site.untried() {
+            plan.findings.push(finding("port", ("", &site.name("")), result, reason));
             return;
         }
         for family in Family::ALL {
@@ -109,10 +125,10 @@ impl<'a> Planner<'a> {
             }
             if site.exposure.has(family) {
                 self.add_calls(site, family, plan);
-            } else if site.exposure.is_meant_for(family) && !self.said_off {
-                self.said_off = true;
-                let why = format!("ports answer on IPv4 alone: {PUBLISH_IPV6} adds IPv6");
-                plan.found.push(finding("port", ("", "IPv6"), Verdict::Skipped, why));
+            } else if site.exposure.bindings_allow(family) && !self.reported_ipv6_off {
+                self.reported_ipv6_off = true;
+                let reason = format!("ports answer on IPv4 alone: {PUBLISH_IPV6} adds IPv6");
+                plan.findings.push(finding("port", ("", "IPv6"), Verdict::Skipped, reason));
             }
         }
     }
@@ -120,13 +136,14 @@ impl<'a> Planner<'a> {
     fn add_calls(&mut self, site: &Site<'_>, family: Family, plan: &mut Plan) {
         let (node, caller, exposure) = (site.node, site.caller, &site.exposure);
         let all = self.addresses;
-        let of = |node: &Node| all.get(&node.id).map(Vec::as_slice).unwrap_or_default();
+        let addresses_of = |node: &Node| all.get(&node.id).map(Vec::as_slice).unwrap_or_default();
         let is_alone = node.id == caller.id;
-        let address = address_to_call(exposure, family, node.vtep, of(node), is_alone);
-        let has_ipv4 = !lacks_ipv4(of(node)) || address.is_some_and(|it| it.is_loopback());
+        let address = address_to_call(exposure, family, node.vtep, addresses_of(node), is_alone);
+        let has_ipv4 =
+            !lacks_ipv4(addresses_of(node)) || address.is_some_and(|it| it.is_loopback());
         let falls_back = family == Family::V6 && exposure.has(Family::V4) && has_ipv4;
         let or_none = |tolerance| if falls_back { tolerance } else { Tolerance::None };
-        let why = match address {
+        let reason = match address {
             _ if family == Family::V6 && !node.description.ipv6 => {
                 "the node's release or kernel has no IPv6 for published ports".to_owned()
             }
@@ -136,7 +153,7 @@ impl<'a> Planner<'a> {
                 let may_reach = !is_alone && !node.is_outbound_only() && !address.is_loopback();
                 if falls_back
                     && may_reach
-                    && of(caller).iter().any(has_ipv6)
+                    && addresses_of(caller).iter().any(has_ipv6)
                     && self.called.insert(node.id)
                 {
                     site.call(caller, address, Tolerance::NoRoute, plan);
@@ -152,23 +169,25 @@ impl<'a> Planner<'a> {
                 plan.include(node.id, node.name());
                 return;
             }
-            None if of(node).is_empty() => "the node did not report its addresses".to_owned(),
+            None if addresses_of(node).is_empty() => {
+                "the node did not report its addresses".to_owned()
+            }
             None if exposure.covers(family) => format!("the node has no {family} address"),
             None => format!(
                 "it is published only on {}, where the doctor cannot call this node",
                 exposure.places()
             ),
         };
-        let how = if family == Family::V6 { ", IPv6" } else { "" };
-        plan.found.push(finding("port", ("", &site.name(how)), Verdict::Skipped, why));
+        let suffix = if family == Family::V6 { ", IPv6" } else { "" };
+        plan.findings.push(finding("port", ("", &site.name(suffix)), Verdict::Skipped, reason));
     }
 }
 
 impl Site<'_> {
-    /// Names the port in a finding. `how` is added to the service's name.
-    fn name(&self, how: &str) -> String {
+    /// Names the port in a finding. `suffix` is added to the service's name.
+    fn name(&self, suffix: &str) -> String {
         let PortSpec { published, protocol, .. } = self.port;
-        format!("{}:{published}/{protocol} ({}{how})", self.node.name(), self.service.spec.name)
+        format!("{}:{published}/{protocol} ({}{suffix})", self.node.name(), self.service.spec.name)
     }
 
     /// The finding for a port that is not called in either family.
@@ -180,7 +199,7 @@ impl Site<'_> {
             // A call would succeed, but reach the wrong program.
             (Some(program), _) => (
                 Verdict::Failed,
-                format!("{program} had the port first: stop it there, and publish the port anew"),
+                format!("{program} had the port first: stop it there, and publish the port again"),
             ),
             _ if is_nowhere => (
                 Verdict::Failed,
@@ -190,9 +209,10 @@ impl Site<'_> {
                     self.exposure.places()
                 ),
             ),
-            (_, Protocol::Udp) => {
-                (Verdict::Skipped, "only the program knows a datagram that it answers".to_owned())
-            }
+            (_, Protocol::Udp) => (
+                Verdict::Skipped,
+                "UDP ports are not tried: a valid request depends on the program".to_owned(),
+            ),
             (_, Protocol::Sctp) => (Verdict::Skipped, "SCTP ports are not tried".to_owned()),
             (_, Protocol::Tcp) => return None,
         })
@@ -200,17 +220,17 @@ impl Site<'_> {
 
     fn call(&self, from: &Node, address: IpAddr, tolerance: Tolerance, plan: &mut Plan) {
         let is_vtep = address == self.node.vtep;
-        let how =
+        let suffix =
             if is_vtep && address.is_ipv4() { String::new() } else { format!(", at {address}") };
-        let what = What::Connect(SocketAddr::new(address, self.port.published));
+        let what = CheckKind::Connect(SocketAddr::new(address, self.port.published));
         plan.include(from.id, from.name()).push(Step {
-            tried: Try { from: None, what },
+            tried: NodeCheck { from: None, what },
             from: from.name().to_owned(),
-            to: self.name(&how),
+            to: self.name(&suffix),
             callee: Callee {
                 port: Some(self.port.target),
                 entry: Some(self.node.id),
-                ..Callee::of(self.service.id)
+                ..Callee::any_task(self.service.id)
             },
             purpose: Purpose::Port(is_vtep.then_some(self.node.id)),
             tolerance,
@@ -220,7 +240,7 @@ impl Site<'_> {
 
 /// Chooses an address of a node at which the port must answer the doctor: the tunnel address if
 /// possible, and a loopback address last. `own` lists the node's addresses. A port that is bound to
-/// a link takes only calls that arrive by that link, so the caller must be another node.
+/// a link accepts only calls that arrive on that link, so the caller must be another node.
 fn address_to_call(
     exposure: &Exposure,
     family: Family,
@@ -259,7 +279,7 @@ mod tests {
             publishes,
         });
         let called = |label: &str, is_alone: bool| {
-            let exposure = Exposure::of_label(label, true);
+            let exposure = Exposure::from_label(label, true);
             Family::ALL.map(|family| {
                 let address = address_to_call(&exposure, family, own[2].ip, &own, is_alone);
                 address.map(|address| address.to_string()).unwrap_or_default()
@@ -281,7 +301,7 @@ mod tests {
             link: String::new(),
             publishes: true,
         });
-        let (exposure, vtep) = (Exposure::of_label("", true), own[1].ip);
+        let (exposure, vtep) = (Exposure::from_label("", true), own[1].ip);
         let called = Family::ALL.map(|it| address_to_call(&exposure, it, vtep, &own, false));
         assert_eq!(called, [Some(own[0].ip), Some(vtep)]);
         assert!(lacks_ipv4(&own) && !lacks_ipv4(&[]));

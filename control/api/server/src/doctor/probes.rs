@@ -1,24 +1,24 @@
-//! Announces a plan's connections, so that the nodes leave them out of their flows.
+//! Announces a plan's connections, so that the nodes exclude them from their flow statistics.
 
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use mesh_types::doctor::{DoctorRequest, What};
+use mesh_types::doctor::{CheckKind, DoctorRequest};
 use tokio::time::timeout;
 
-use super::{CONCURRENCY, is_callable, plan::Plan, recall};
+use super::{CONCURRENCY, is_callable, plan::Plan, read_stale};
 use crate::Shared;
 
 /// The timeout for one node. It is short because the checks wait for this step.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Calls all nodes, because a balancer decides which of them a connection reaches. A node that does
-/// not answer counts the probes.
+/// Calls all nodes, because a balancer decides which of them a connection reaches. A node that
+/// misses the announcement counts the probes as ordinary traffic.
 pub(super) async fn announce(node_api: &Shared, plan: &Plan) {
     if !connects(plan) {
         return;
     }
-    let nodes = recall(node_api, |store| {
+    let nodes = read_stale(node_api, |store| {
         let up = store.nodes.values().filter(|node| is_callable(node) && !node.status.has_left());
         Vec::from_iter(up.map(|node| node.id))
     });
@@ -32,5 +32,5 @@ pub(super) async fn announce(node_api: &Shared, plan: &Plan) {
 
 fn connects(plan: &Plan) -> bool {
     let mut steps = plan.nodes.values().flat_map(|(_, steps)| steps);
-    steps.any(|step| matches!(step.tried.what, What::Connect(_)))
+    steps.any(|step| matches!(step.tried.what, CheckKind::Connect(_)))
 }

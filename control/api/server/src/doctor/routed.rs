@@ -9,15 +9,15 @@ use mesh_types::{
     task::{EndpointLease, InterfaceKind},
 };
 
-use super::{Answers, finding};
+use super::{Responses, finding};
 
-/// Warns about each node that has a routed task and no default route of IPv6.
-pub(super) fn evaluate(store: &Store, answers: &Answers) -> Vec<Finding> {
+/// Warns about each node that has a routed task and no IPv6 default route.
+pub(super) fn evaluate(store: &Store, answers: &Responses) -> Vec<Finding> {
     let warning = |(node, user): (NodeId, &str)| {
         let response = answers.get(&node)?;
         response.answer.node.as_ref().filter(|facts| facts.gateway6.is_none())?;
         let detail = format!(
-            "no default route of IPv6, so {user} cannot answer at its routed address: add the \
+            "no IPv6 default route, so {user} cannot answer at its routed address: add the \
              route, or move {user} to another node"
         );
         Some(finding("way out", (&response.name, ""), Verdict::Warning, detail))

@@ -14,7 +14,7 @@ use mesh_control::{
 };
 use mesh_types::{
     NetworkId, Protocol,
-    doctor::{Outcome, Try, What},
+    doctor::{CheckKind, NodeCheck, Outcome},
 };
 
 use super::{
@@ -27,8 +27,8 @@ use super::{
     listen::{Expected, Ports},
     measured,
     plan::{Plan, Purpose, Step, Tolerance, listed},
-    policy, ports, recall, run,
-    tasks::{BACKENDS_MAX, Inspected, add, has_callable_node, inspect, label, runs},
+    policy, ports, read_stale, run,
+    tasks::{BACKENDS_MAX, InspectionReport, add, has_callable_node, inspect, label, runs},
 };
 use crate::{ApiError, Shared, policy::workloads::Workloads, request::Params};
 
@@ -38,13 +38,13 @@ const CALLERS_MAX: usize = 8;
 const PORTS_MAX: usize = 4;
 
 /// The ports that callers connect to.
-struct Called {
+struct TargetPorts {
     ports: Vec<u16>,
     /// The ports on which some task listens with IPv4 alone.
-    ipv4_alone: Ports,
+    ipv4_only: Ports,
 }
 
-pub(super) async fn follow(node_api: &Shared, params: &Params) -> Result<Vec<Finding>, ApiError> {
+pub(super) async fn diagnose(node_api: &Shared, params: &Params) -> Result<Vec<Finding>, ApiError> {
     let (name, from) = (params.text("service"), params.text("from"));
     let port = match params.text("port") {
         "" => None,
@@ -52,26 +52,26 @@ pub(super) async fn follow(node_api: &Shared, params: &Params) -> Result<Vec<Fin
             ApiError::bad_request(format!("port {text:?} is not a number from 1 to 65535"))
         })?),
     };
-    let caller = recall(node_api, |store| {
+    let caller = read_stale(node_api, |store| {
         let owners =
             if from.is_empty() { Vec::new() } else { aliases::services(store, from, None)? };
         aliases::only_owner(from, owners, |it| &it.spec.name).map(Option::<&Service>::cloned)
     })??;
-    let services = recall(node_api, |store| {
+    let services = read_stale(node_api, |store| {
         let services = aliases::services(store, name, caller.as_ref());
         services.map(|services| services.into_iter().cloned().collect::<Vec<_>>())
     })??;
-    let is_meant = |name: &str| services.iter().any(|service| service.spec.name == name);
-    let mut found = recall(node_api, |store| aliases::check(store, is_meant))?;
+    let is_selected = |name: &str| services.iter().any(|service| service.spec.name == name);
+    let mut findings = read_stale(node_api, |store| aliases::check(store, is_selected))?;
     if services.len() > SERVICES_MAX {
-        let why = format!("{SERVICES_MAX} of its {} services are tried", services.len());
-        found.push(finding("alias", ("", name), Verdict::Skipped, why));
+        let reason = format!("{SERVICES_MAX} of its {} services are tried", services.len());
+        findings.push(finding("alias", ("", name), Verdict::Skipped, reason));
     }
     let checks =
         services.iter().take(SERVICES_MAX).map(|it| check(node_api, it, caller.as_ref(), port));
     let checks: Vec<_> = checks.collect();
-    found.extend(try_join_all(checks).await?.concat());
-    Ok(found)
+    findings.extend(try_join_all(checks).await?.concat());
+    Ok(findings)
 }
 
 async fn check(
@@ -80,28 +80,29 @@ async fn check(
     caller: Option<&Service>,
     port: Option<u16>,
 ) -> Result<Vec<Finding>, ApiError> {
-    let asked = recall(node_api, |store| ports::nodes_to_ask(store, [service]))?;
+    let nodes = read_stale(node_api, |store| ports::nodes_to_ask(store, [service]))?;
     let (inspection, addresses) =
-        join(inspect(node_api, service), addresses::ask(node_api, asked)).await;
-    let expected = recall(node_api, |store| Expected::of(store, service, port, &addresses))?;
+        join(inspect(node_api, service), addresses::query(node_api, nodes)).await;
+    let expected = read_stale(node_api, |store| Expected::new(store, service, port, &addresses))?;
     let mut causes = Causes::default();
-    let Inspected { mut found, open, ipv4_alone } =
+    let InspectionReport { mut findings, open, ipv4_only } =
         inspection?.evaluate(service, &expected, &mut causes);
 
     let ports = if expected.declared.is_empty() { &open } else { &expected.declared };
     let ports = ports.iter().filter(|(protocol, _)| *protocol == Protocol::Tcp);
     let ports: Vec<u16> = ports.map(|(_, port)| *port).take(PORTS_MAX).collect();
-    let called = Called { ports, ipv4_alone };
-    let plan = recall(node_api, |store| calls(store, service, caller, &called, &addresses))?;
-    let ran = run(node_api, plan, None).await;
+    let targets = TargetPorts { ports, ipv4_only };
+    let plan = read_stale(node_api, |store| calls(store, service, caller, &targets, &addresses))?;
+    let results = run(node_api, plan, None).await;
     // The doctor's own calls may have filled a short accept queue.
-    if causes.full.is_empty() && ran.tried.iter().any(|(_, it)| *it == Outcome::Silent) {
+    if causes.full.is_empty() && results.tried.iter().any(|(_, it)| *it == Outcome::Silent) {
         causes = Causes::default();
-        found = inspect(node_api, service).await?.evaluate(service, &expected, &mut causes).found;
+        findings =
+            inspect(node_api, service).await?.evaluate(service, &expected, &mut causes).findings;
     }
-    found.extend(ran.findings(causes));
-    found.extend(recall(node_api, |store| measured::findings(store, Some(service.id)))?);
-    Ok(found)
+    findings.extend(results.findings(causes));
+    findings.extend(read_stale(node_api, |store| measured::findings(store, Some(service.id)))?);
+    Ok(findings)
 }
 
 fn is_on(task: &Task, network: NetworkId) -> bool {
@@ -113,60 +114,60 @@ fn calls(
     store: &Store,
     service: &Service,
     from: Option<&Service>,
-    called: &Called,
+    targets: &TargetPorts,
     addresses: &Addresses,
 ) -> Plan {
     let (mut plan, name) = (Plan::default(), &service.spec.name);
     let networks = |service: &Service| -> Vec<&Network> {
         service.spec.networks.iter().filter_map(|it| store.networks.get(&it.network)).collect()
     };
-    let (mut shared, workloads) = (networks(service), Workloads::of(store));
+    let (mut shared, workloads) = (networks(service), Workloads::from_store(store));
     if let Some(from) = from {
-        policy::check_pair(&workloads, (from.id, service.id), &called.ports, &mut plan);
-        let (its, theirs) = (shared.clone(), networks(from));
-        shared.retain(|network| theirs.iter().any(|other| other.id == network.id));
+        policy::check_pair(&workloads, (from.id, service.id), &targets.ports, &mut plan);
+        let (server_networks, client_networks) = (shared.clone(), networks(from));
+        shared.retain(|network| client_networks.iter().any(|other| other.id == network.id));
         if shared.is_empty() {
-            let on = |networks: &[&Network]| match networks {
+            let describe = |networks: &[&Network]| match networks {
                 [] => "no network".to_owned(),
                 _ => listed(networks.iter().map(|network| &network.spec.name)),
             };
             let caller = &from.spec.name;
-            let why = format!(
+            let reason = format!(
                 "they share no network: {name} is on {}, {caller} on {}. Use `meshctl service \
                  update --network-add`",
-                on(&its),
-                on(&theirs)
+                describe(&server_networks),
+                describe(&client_networks)
             );
-            plan.found.push(finding("name", (caller, name), Verdict::Failed, why));
+            plan.findings.push(finding("name", (caller, name), Verdict::Failed, reason));
         }
     } else if shared.is_empty() {
-        let why = "it is on no overlay network, so no task can call it by name";
-        plan.found.push(finding("name", ("", name), Verdict::Skipped, why));
+        let reason = "it is on no overlay network, so no task can call it by name";
+        plan.findings.push(finding("name", ("", name), Verdict::Skipped, reason));
     }
     for network in shared {
         let callers = store.tasks.values().filter(|task| {
-            let is_meant = from.is_none_or(|from| from.id == task.service);
-            is_meant && runs(task) && is_on(task, network.id) && has_callable_node(store, task)
+            let is_selected = from.is_none_or(|from| from.id == task.service);
+            is_selected && runs(task) && is_on(task, network.id) && has_callable_node(store, task)
         });
         let mut callers: Vec<_> = callers.collect();
         // Prefer the callers that the rules allow, and among those the tasks of other services.
         callers.sort_by_cached_key(|task| {
-            let may_call = policy::may_call(&workloads, task.service, service.id, &called.ports);
+            let may_call = policy::may_call(&workloads, task.service, service.id, &targets.ports);
             (!may_call, task.service == service.id, task.node, task.slot)
         });
         let mut nodes = BTreeSet::new();
         callers.retain(|task| nodes.len() < CALLERS_MAX && nodes.insert(task.node));
         if callers.is_empty() {
-            let why = format!("no task runs on {} to call it from", network.spec.name);
-            plan.found.push(finding("name", ("", name), Verdict::Skipped, why));
+            let reason = format!("no task runs on {} to call it from", network.spec.name);
+            plan.findings.push(finding("name", ("", name), Verdict::Skipped, reason));
         }
         for caller in callers {
             for family in Family::ALL.into_iter().filter(|family| family.is_on(network)) {
                 for (what, to, callee, purpose) in
-                    calls_on(store, service, (network, family), called)
+                    calls_on(store, service, (network, family), targets)
                 {
-                    let tolerance = called.tolerance(network, &what);
-                    let tried = Try { from: Some(caller.id), what };
+                    let tolerance = targets.tolerance(network, &what);
+                    let tried = NodeCheck { from: Some(caller.id), what };
                     let step =
                         Step { tried, from: label(store, caller), to, callee, purpose, tolerance };
                     add(store, &mut plan, caller, step);
@@ -179,11 +180,11 @@ fn calls(
     plan
 }
 
-impl Called {
+impl TargetPorts {
     /// On a dual-stack network, a task that listens on IPv4 alone may refuse IPv6 calls.
-    fn tolerance(&self, network: &Network, what: &What) -> Tolerance {
-        let is_refused = matches!(what, What::Connect(SocketAddr::V6(to))
-            if self.ipv4_alone.contains(&(Protocol::Tcp, to.port())));
+    fn tolerance(&self, network: &Network, what: &CheckKind) -> Tolerance {
+        let is_refused = matches!(what, CheckKind::Connect(SocketAddr::V6(to))
+            if self.ipv4_only.contains(&(Protocol::Tcp, to.port())));
         if is_refused && Family::V4.is_on(network) { Tolerance::Refusal } else { Tolerance::None }
     }
 }
@@ -193,40 +194,45 @@ fn calls_on(
     store: &Store,
     service: &Service,
     (network, family): (&Network, Family),
-    called: &Called,
-) -> Vec<(What, String, Callee, Purpose)> {
-    let any = Callee::of(service.id);
-    let (name, called, mut calls) = (&service.spec.name, &called.ports, Vec::new());
+    targets: &TargetPorts,
+) -> Vec<(CheckKind, String, Callee, Purpose)> {
+    let any = Callee::any_task(service.id);
+    let (name, targets, mut calls) = (&service.spec.name, &targets.ports, Vec::new());
     let mut all = service.vips.iter().filter(|(_, vip)| Family::of(*vip) == family);
     let vips: Vec<IpAddr> = all.clone().map(|(_, vip)| *vip).collect();
-    let vip = all.find(|(on, _)| *on == network.id).map(|(_, vip)| *vip);
+    let vip = all.find(|(id, _)| *id == network.id).map(|(_, vip)| *vip);
     // DNS omits an unencrypted network's addresses if the service also has an encrypted network
     // that lacks this family.
     let mut joined = service.spec.networks.iter().filter_map(|it| store.networks.get(&it.network));
     if network.spec.encrypted || !joined.any(|it| it.spec.encrypted && !family.is_on(it)) {
-        let (what, how) = match family {
-            Family::V4 => (What::Resolve(name.clone()), ""),
-            Family::V6 => (What::Resolve6(name.clone()), ", IPv6"),
+        let (what, suffix) = match family {
+            Family::V4 => (CheckKind::Resolve(name.clone()), ""),
+            Family::V6 => (CheckKind::Resolve6(name.clone()), ", IPv6"),
         };
         let wanted = Purpose::Name(if vip.is_some() { vips } else { Vec::new() });
-        calls.push((what, format!("{name} ({}{how})", network.spec.name), any, wanted));
+        calls.push((what, format!("{name} ({}{suffix})", network.spec.name), any, wanted));
     }
-    for to in called.iter().filter_map(|port| Some(SocketAddr::new(vip?, *port))) {
+    for to in targets.iter().filter_map(|port| Some(SocketAddr::new(vip?, *port))) {
         let callee = Callee { port: Some(to.port()), ..any };
-        calls.push((What::Connect(to), format!("{to} (VIP)"), callee, Purpose::Call));
+        calls.push((CheckKind::Connect(to), format!("{to} (VIP)"), callee, Purpose::Call));
     }
     for task in store.tasks.of(service.id).filter(|task| runs(task)).take(BACKENDS_MAX) {
         let leases = task.leases.iter().filter(|lease| lease.kind.network() == Some(network.id));
         let mut addresses = leases.flat_map(|lease| lease.addresses()).map(|it| it.ip());
         let Some(address) = addresses.find(|it| Family::of(*it) == family) else { continue };
         let (callee, task) = (Callee { task: Some(task.id), ..any }, label(store, task));
-        for to in called.iter().map(|port| SocketAddr::new(address, *port)) {
+        for to in targets.iter().map(|port| SocketAddr::new(address, *port)) {
             let callee = Callee { port: Some(to.port()), ..callee };
-            calls.push((What::Connect(to), format!("{to} ({task})"), callee, Purpose::Call));
+            calls.push((CheckKind::Connect(to), format!("{to} ({task})"), callee, Purpose::Call));
         }
         // Without a TCP port, a ping tests the path.
-        if called.is_empty() {
-            calls.push((What::ping(address), format!("{address} ({task})"), callee, Purpose::Call));
+        if targets.is_empty() {
+            calls.push((
+                CheckKind::ping(address),
+                format!("{address} ({task})"),
+                callee,
+                Purpose::Call,
+            ));
         }
     }
     calls

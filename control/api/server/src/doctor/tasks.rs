@@ -9,17 +9,17 @@ use mesh_control::{
 };
 use mesh_types::{
     Protocol, TaskId,
-    doctor::{Outcome, Try, What},
+    doctor::{CheckKind, NodeCheck, Outcome},
     task::TaskState,
 };
 
 use super::{
-    Ran,
+    PlanResults,
     causes::{Callee, Causes},
     finding, is_callable,
-    listen::{Expected, Ports, on_ipv4_alone, reachable},
+    listen::{Expected, Ports, ipv4_only_ports, reachable},
     plan::{Plan, Purpose, Step, Tolerance},
-    recall, run,
+    read_stale, run,
 };
 use crate::{ApiError, Shared};
 
@@ -30,28 +30,28 @@ const READS_QUEUES: u8 = 3;
 
 /// What the nodes have reported about one service's tasks.
 pub(super) struct Inspection {
-    ran: Ran,
+    results: PlanResults,
     running: BTreeSet<TaskId>,
     has_ready_task: bool,
 }
 
 /// The results of an [`Inspection`].
 #[derive(Default)]
-pub(super) struct Inspected {
-    pub(super) found: Vec<Finding>,
+pub(super) struct InspectionReport {
+    pub(super) findings: Vec<Finding>,
     /// The ports on which some task listens.
     pub(super) open: Ports,
     /// The ports on which some task listens with IPv4 alone.
-    pub(super) ipv4_alone: Ports,
+    pub(super) ipv4_only: Ports,
 }
 
 pub(super) async fn inspect(node_api: &Shared, service: &Service) -> Result<Inspection, ApiError> {
-    let (plan, running, has_ready_task) = recall(node_api, |store| {
+    let (plan, running, has_ready_task) = read_stale(node_api, |store| {
         let running = || store.tasks.of(service.id).filter(|task| runs(task));
         let is_ready = |task: &Task| !task.status.unhealthy && has_callable_node(store, task);
         (plan(store, service), running().map(|task| task.id).collect(), running().any(is_ready))
     })?;
-    Ok(Inspection { ran: run(node_api, plan, None).await, running, has_ready_task })
+    Ok(Inspection { results: run(node_api, plan, None).await, running, has_ready_task })
 }
 
 impl Inspection {
@@ -61,19 +61,19 @@ impl Inspection {
         service: &Service,
         expected: &Expected,
         causes: &mut Causes,
-    ) -> Inspected {
-        let Ran { found, answers, tried, .. } = self.ran;
-        let mut all = Inspected { found, ..Inspected::default() };
+    ) -> InspectionReport {
+        let PlanResults { findings, answers, tried, .. } = self.results;
+        let mut all = InspectionReport { findings, ..InspectionReport::default() };
         causes.running.insert(service.id, self.running.len());
         causes.unready.extend((!self.has_ready_task).then_some(service.id));
         for (Step { to, callee, .. }, outcome) in &tried {
-            if let Outcome::Untried(why) = outcome {
-                all.found.push(finding("listen", ("", to), Verdict::Skipped, why));
+            if let Outcome::Untried(reason) = outcome {
+                all.findings.push(finding("listen", ("", to), Verdict::Skipped, reason));
             }
             let (Outcome::Listeners(sockets), Some(task)) = (outcome, callee.task) else {
                 continue;
             };
-            let (open, ipv4_alone) = (reachable(sockets), on_ipv4_alone(sockets));
+            let (open, ipv4_only) = (reachable(sockets), ipv4_only_ports(sockets));
             let is_running = self.running.contains(&task);
             let backend = |&(protocol, port): &(Protocol, u16)| {
                 (is_running && protocol == Protocol::Tcp)
@@ -83,12 +83,13 @@ impl Inspection {
             if rows.iter().any(|row| row.result == Verdict::Failed) {
                 // A task counts as starting until it listens on its published ports.
                 if !is_running && open.is_empty() {
-                    let own = all.found.iter_mut().filter(|it| it.check == "task" && it.to == *to);
+                    let own =
+                        all.findings.iter_mut().filter(|it| it.check == "task" && it.to == *to);
                     own.for_each(|row| row.secondary = true);
                 }
                 causes.closed.extend(expected.declared.difference(&open).filter_map(backend));
                 if expected.declared.is_subset(&open) {
-                    causes.ipv4_alone.extend(ipv4_alone.iter().filter_map(backend));
+                    causes.ipv4_only.extend(ipv4_only.iter().filter_map(backend));
                 }
             }
             let queues = answers.values().flat_map(|node| &node.answer.queues);
@@ -100,9 +101,9 @@ impl Inspection {
                 rows.retain(|row| row.result != Verdict::Ok);
                 rows.push(row);
             }
-            all.found.extend(rows);
+            all.findings.extend(rows);
             all.open.extend(open);
-            all.ipv4_alone.extend(ipv4_alone);
+            all.ipv4_only.extend(ipv4_only);
         }
         all
     }
@@ -150,50 +151,50 @@ fn plan(store: &Store, service: &Service) -> Plan {
     // Tasks that are not running come first, since they matter most in the report.
     wanted.sort_by_key(|task| (runs(task), task.slot, task.node));
     if wanted.is_empty() {
-        let why = format!("it has no task that should run: see `meshctl service ps {name}`");
-        plan.found.push(finding("task", ("", name), Verdict::Failed, why));
+        let reason = format!("it has no task that should run: see `meshctl service ps {name}`");
+        plan.findings.push(finding("task", ("", name), Verdict::Failed, reason));
     }
     if wanted.len() > BACKENDS_MAX {
-        let why = format!("{BACKENDS_MAX} of {} tasks are tried", wanted.len());
-        plan.found.push(finding("task", ("", name), Verdict::Skipped, why));
+        let reason = format!("{BACKENDS_MAX} of {} tasks are tried", wanted.len());
+        plan.findings.push(finding("task", ("", name), Verdict::Skipped, reason));
     }
     for task in wanted.into_iter().take(BACKENDS_MAX) {
         let (status, to) = (&task.status, label(store, task));
-        let why = if status.err.is_empty() { &status.message } else { &status.err };
+        let reason = if status.err.is_empty() { &status.message } else { &status.err };
         let (result, detail) = if let Some(error) = last_failure(store, task) {
             (Verdict::Failed, format!("it restarts after a failure: {error}"))
         } else if !runs(task) {
             let state = format!("{:?}", status.state).to_lowercase();
-            (Verdict::Failed, format!("it is {state}: {why}"))
+            (Verdict::Failed, format!("it is {state}: {reason}"))
         } else if !has_callable_node(store, task) {
             (Verdict::Failed, "its node sends no heartbeats: see `meshctl node ls`".to_owned())
         } else if status.unhealthy {
-            (Verdict::Failed, format!("its health check fails: {why}"))
+            (Verdict::Failed, format!("its health check fails: {reason}"))
         } else {
             (Verdict::Ok, "it runs".to_owned())
         };
         let silent = task.node.filter(|_| runs(task) && !has_callable_node(store, task));
-        plan.found.extend(silent.map(|node| {
-            let why = "it is down: see `meshctl status`";
-            finding("node", ("", &store.node_name(node)), Verdict::Failed, why)
+        plan.findings.extend(silent.map(|node| {
+            let reason = "it is down: see `meshctl status`";
+            finding("node", ("", &store.node_name(node)), Verdict::Failed, reason)
         }));
         let row = finding("task", ("", &to), result, detail);
-        plan.found.push(Finding { secondary: silent.is_some(), ..row });
+        plan.findings.push(Finding { secondary: silent.is_some(), ..row });
         // A task that does not listen where it should may still count as starting.
         let has_process = matches!(status.state, TaskState::Starting | TaskState::Running);
         if has_process && task.spec.host_network {
-            let why = "it is on the host's network, where its sockets cannot be distinguished \
+            let reason = "it is on the host's network, where its sockets cannot be distinguished \
                        from the host's";
-            plan.found.push(finding("listen", ("", &to), Verdict::Skipped, why));
+            plan.findings.push(finding("listen", ("", &to), Verdict::Skipped, reason));
         } else if has_process && has_callable_node(store, task) {
             let node = task.node.and_then(|node| store.nodes.get(&node));
             if node.is_some_and(|node| node.description.level.get() < READS_QUEUES) {
-                let why = "the meshd of its node is too old to read accept queues";
-                plan.found.push(finding("listen", ("", &to), Verdict::Skipped, why));
+                let reason = "meshd on its node is too old to read accept queues";
+                plan.findings.push(finding("listen", ("", &to), Verdict::Skipped, reason));
             }
-            let tried = Try { from: Some(task.id), what: What::Listeners };
+            let tried = NodeCheck { from: Some(task.id), what: CheckKind::Listeners };
             let (purpose, tolerance) = (Purpose::Nothing, Tolerance::None);
-            let callee = Callee { task: Some(task.id), ..Callee::of(service.id) };
+            let callee = Callee { task: Some(task.id), ..Callee::any_task(service.id) };
             let step = Step { tried, callee, from: String::new(), to, purpose, tolerance };
             add(store, &mut plan, task, step);
         }

@@ -36,15 +36,15 @@ impl LocalEvents {
     }
 
     /// Records an event with the current time. `kind` and `action` use Docker's names.
-    pub fn tell(&self, kind: &str, action: impl Into<String>, id: String, attributes: api::Map) {
+    pub fn record(&self, kind: &str, action: impl Into<String>, id: String, attributes: api::Map) {
         let (now, action) = (Timestamp::now(), action.into());
-        let of_container = kind == "container";
+        let is_container = kind == "container";
         let event = api::Event {
             kind: kind.to_owned(),
             // Old clients read these three fields.
             status: action.clone(),
             id: id.clone(),
-            from: attributes.get("image").filter(|_| of_container).cloned().unwrap_or_default(),
+            from: attributes.get("image").filter(|_| is_container).cloned().unwrap_or_default(),
             action,
             actor: api::Actor { id, attributes },
             scope: "local".to_owned(),
@@ -67,7 +67,7 @@ impl LocalEvents {
             let (id, name) = image(&event);
             let mut attributes = labels(event.config);
             attributes.insert("name".to_owned(), name);
-            events.tell("image", event.action.name(), id, attributes);
+            events.record("image", event.action.name(), id, attributes);
         });
     }
 
@@ -88,12 +88,12 @@ impl LocalEvents {
         *self.next.borrow() - history.len() as u64
     }
 
-    /// Returns the events from number `place` on. If some of them are already forgotten, returns
+    /// Returns the events from number `position` on. If some of them are already forgotten, returns
     /// their count as the error.
-    pub(super) fn from(&self, place: u64) -> Result<Vec<Arc<api::Event>>, u64> {
+    pub(super) fn since(&self, position: u64) -> Result<Vec<Arc<api::Event>>, u64> {
         let history = self.history();
         let oldest = *self.next.borrow() - history.len() as u64;
-        let skip = place.checked_sub(oldest).ok_or(oldest.saturating_sub(place))?;
+        let skip = position.checked_sub(oldest).ok_or(oldest.saturating_sub(position))?;
         Ok(history.iter().skip(usize::try_from(skip).unwrap_or(usize::MAX)).cloned().collect())
     }
 }
@@ -116,13 +116,13 @@ mod tests {
     fn the_latest_are_remembered_in_order() {
         let events = LocalEvents::default();
         for number in 0..HISTORY_MAX + 5 {
-            events.tell("container", "start", number.to_string(), api::Map::new());
+            events.record("container", "start", number.to_string(), api::Map::new());
         }
         assert_eq!((events.oldest(), *events.watch().borrow()), (5, HISTORY_MAX as u64 + 5));
-        assert_eq!(events.from(0), Err(5));
-        let last = events.from(HISTORY_MAX as u64 + 3).unwrap();
+        assert_eq!(events.since(0), Err(5));
+        let last = events.since(HISTORY_MAX as u64 + 3).unwrap();
         let ids: Vec<_> = last.iter().map(|event| event.id.clone()).collect();
         assert_eq!(ids, [(HISTORY_MAX + 3).to_string(), (HISTORY_MAX + 4).to_string()]);
-        assert!(events.from(HISTORY_MAX as u64 + 5).unwrap().is_empty());
+        assert!(events.since(HISTORY_MAX as u64 + 5).unwrap().is_empty());
     }
 }

@@ -39,10 +39,10 @@ use super::{
 };
 use crate::{
     ApiError, Shared, convert,
+    fan_out::{self, QueriedNode},
     node_api::ConnectionStream,
     read,
     request::Params,
-    survey::{self, Asked},
 };
 
 /// How often new and silent nodes are called.
@@ -51,7 +51,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const OLD_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A node, and the result of calling it.
-type Called = (Asked, Result<ConnectionStream, UncountedNode>);
+type CallResult = (QueriedNode, Result<ConnectionStream, UncountedNode>);
 
 /// `GET /mesh/flows/follow`.
 pub(crate) async fn stream(
@@ -60,11 +60,12 @@ pub(crate) async fn stream(
 ) -> Result<Response, ApiError> {
     if !params.text("since").is_empty() {
         return Err(ApiError::bad_request(
-            "single connections are not stored, so they cannot be followed with \"since\"",
+            "individual connections are not stored, so they cannot be followed with \"since\"",
         ));
     }
-    let (peers, filter) =
-        read(&node_api, |store| (Peers::of(store), Filter::new(store, params.text("service"))))?;
+    let (peers, filter) = read(&node_api, |store| {
+        (Peers::from_store(store), Filter::new(store, params.text("service")))
+    })?;
     let Filter { selector, missing } = filter?;
     missing.map_or(Ok(()), Err)?;
     let follower = Follower {
@@ -91,9 +92,9 @@ struct Follower {
     node_api: Shared,
     request: ConnectionsRequest,
     peers: Peers,
-    calls: FuturesUnordered<BoxFuture<'static, Called>>,
+    calls: FuturesUnordered<BoxFuture<'static, CallResult>>,
     /// Each node's batches, and then `None` for the end of its stream.
-    streams: SelectAll<BoxStream<'static, (Arc<Asked>, Option<ConnectionBatch>)>>,
+    streams: SelectAll<BoxStream<'static, (Arc<QueriedNode>, Option<ConnectionBatch>)>>,
     /// The nodes that have a call or a stream.
     active: BTreeSet<NodeId>,
     /// The nodes that were reported as missing, and the earliest time for the next call to each.
@@ -106,13 +107,14 @@ impl Follower {
         let mut retry = Instant::now() + RETRY_INTERVAL;
         while events.is_empty() || client.send(lines(&events)).await.is_ok() {
             events = tokio::select! {
-                Some(called) = self.calls.next() => Vec::from_iter(self.accept(called)),
+                Some(result) = self.calls.next() => Vec::from_iter(self.accept(result)),
                 Some((node, batch)) = self.streams.next() => match batch {
                     Some(batch) => self.describe(&node, &batch),
                     None => {
-                        let reason = format!("the connection to node {} broke", node.name);
-                        let why = UncountedNode { node: node.name.clone(), too_old: false, reason };
-                        Vec::from_iter(self.fail(node.id, why))
+                        let reason = format!("the connection to node {} was lost", node.name);
+                        let uncounted =
+                            UncountedNode { node: node.name.clone(), too_old: false, reason };
+                        Vec::from_iter(self.fail(node.id, uncounted))
                     }
                 },
                 () = sleep_until(retry) => {
@@ -131,8 +133,8 @@ impl Follower {
         // The first retry ends the stream if this node is no longer a manager.
         let _ = self.call_nodes();
         let (mut nodes, mut events) = (Vec::new(), Vec::new());
-        while let Some(called) = self.calls.next().await {
-            match self.accept(called) {
+        while let Some(result) = self.calls.next().await {
+            match self.accept(result) {
                 Some(FlowEvent::Following { nodes: more }) => nodes.extend(more),
                 other => events.extend(other),
             }
@@ -145,7 +147,7 @@ impl Follower {
     /// Calls the nodes that have no stream. This needs no quorum, but fails on a demoted manager.
     fn call_nodes(&mut self) -> Result<(), ApiError> {
         let mut nodes = Vec::new();
-        self.node_api.recall(&mut |store| nodes = survey::nodes(store))?;
+        self.node_api.recall(&mut |store| nodes = fan_out::nodes(store))?;
         for node in nodes {
             let is_due = self.missing.get(&node.id).is_none_or(|due| *due <= Instant::now());
             if is_due && self.active.insert(node.id) {
@@ -155,10 +157,10 @@ impl Follower {
         Ok(())
     }
 
-    fn accept(&mut self, (node, answer): Called) -> Option<FlowEvent> {
+    fn accept(&mut self, (node, answer): CallResult) -> Option<FlowEvent> {
         let batches = match answer {
             Ok(batches) => batches.map(Some).chain(stream::iter([None])),
-            Err(why) => return self.fail(node.id, why),
+            Err(uncounted) => return self.fail(node.id, uncounted),
         };
         self.missing.remove(&node.id);
         let (nodes, node) = (vec![node.name.clone()], Arc::new(node));
@@ -167,20 +169,20 @@ impl Follower {
     }
 
     /// Schedules another call. Only the first failure in a row is reported.
-    fn fail(&mut self, node: NodeId, why: UncountedNode) -> Option<FlowEvent> {
+    fn fail(&mut self, node: NodeId, uncounted: UncountedNode) -> Option<FlowEvent> {
         self.active.remove(&node);
-        let pause = if why.too_old { OLD_RETRY_INTERVAL } else { Duration::ZERO };
+        let pause = if uncounted.too_old { OLD_RETRY_INTERVAL } else { Duration::ZERO };
         let is_first = self.missing.insert(node, Instant::now() + pause).is_none();
-        is_first.then_some(FlowEvent::Uncounted(why))
+        is_first.then_some(FlowEvent::Uncounted(uncounted))
     }
 
-    fn describe(&mut self, node: &Asked, batch: &ConnectionBatch) -> Vec<FlowEvent> {
+    fn describe(&mut self, node: &QueriedNode, batch: &ConnectionBatch) -> Vec<FlowEvent> {
         let peers = &mut self.peers;
         if !batch.connections.iter().flat_map(|it| workloads(&it.key)).all(|it| peers.has(it)) {
             // Without a store, the names that the node has sent will do.
             let _ = self.node_api.recall(&mut |store| {
                 if store.revision != peers.revision {
-                    *peers = Peers::of(store);
+                    *peers = Peers::from_store(store);
                 }
             });
         }
@@ -212,7 +214,7 @@ impl Follower {
     }
 }
 
-async fn call(node_api: Shared, node: Asked, request: ConnectionsRequest) -> Called {
+async fn call(node_api: Shared, node: QueriedNode, request: ConnectionsRequest) -> CallResult {
     let answer = node.ask(node_api.connections(node.id, &request)).await;
     (node, answer)
 }

@@ -17,11 +17,12 @@ use mesh_types::{
 
 use self::{peers::Peers, sum::Sum};
 use super::{
-    ApiError, Shared, find,
+    ApiError, Shared,
+    fan_out::{self, QueriedNode},
+    find,
     logs::unix_ns,
     read,
     request::Params,
-    survey::{self, Asked},
 };
 
 /// How many nodes are asked at a time. This bounds the memory that their reports take.
@@ -55,7 +56,12 @@ pub(crate) async fn collect(node_api: Shared, query: Query<'_>) -> Result<Flows,
     let window = move |now: Timestamp| Some(now.duration_since(since?).unsigned_abs());
     let (nodes, mut peers, filter, lacks_rules) = read(&node_api, |store| {
         let lacks_rules = query.denied && policy::records(store).is_empty();
-        (survey::nodes(store), Peers::of(store), Filter::new(store, query.service), lacks_rules)
+        (
+            fan_out::nodes(store),
+            Peers::from_store(store),
+            Filter::new(store, query.service),
+            lacks_rules,
+        )
     })?;
     let Filter { selector, missing } = filter?;
     let calls = stream::iter(nodes).map(move |node| {
@@ -70,7 +76,7 @@ pub(crate) async fn collect(node_api: Shared, query: Query<'_>) -> Result<Flows,
                 peers.learn(&node, &report.addresses);
                 sum.add(&node, &report, &peers);
             }
-            Err(why) => sum.uncounted.push(why),
+            Err(reason) => sum.uncounted.push(reason),
         }
     }
     let mut answer = sum.finish(window(now), &peers);
@@ -81,14 +87,14 @@ pub(crate) async fn collect(node_api: Shared, query: Query<'_>) -> Result<Flows,
         return Err(ApiError::not_found(message));
     }
     if query.denied {
-        keep_violations(&mut answer, lacks_rules);
+        retain_violations(&mut answer, lacks_rules);
     }
     Ok(answer)
 }
 
 /// The nodes cannot apply this filter, because a flow's allowed connections may be on another node
 /// than its violations.
-fn keep_violations(answer: &mut Flows, lacks_rules: bool) {
+fn retain_violations(answer: &mut Flows, lacks_rules: bool) {
     answer.flows.retain(|flow| !flow.forbidden_by.is_empty());
     answer.empty = match () {
         () if !answer.flows.is_empty() => None,
@@ -100,21 +106,21 @@ fn keep_violations(answer: &mut Flows, lacks_rules: bool) {
 
 async fn ask(
     node_api: Shared,
-    node: Asked,
+    node: QueriedNode,
     request: TrafficRequest,
-) -> Result<(Asked, TrafficReport), UncountedNode> {
+) -> Result<(QueriedNode, TrafficReport), UncountedNode> {
     let report = node.ask(node_api.traffic(node.id, &request)).await?;
     Ok((node, report))
 }
 
 fn since(text: &str, now: Timestamp) -> Result<Option<Timestamp>, ApiError> {
-    let why = match unix_ns(text).and_then(|ns| Timestamp::from_nanosecond(ns.into()).ok()) {
+    let reason = match unix_ns(text).and_then(|ns| Timestamp::from_nanosecond(ns.into()).ok()) {
         _ if text.is_empty() => return Ok(None),
         Some(since) if since <= now => return Ok(Some(since)),
         Some(since) => format!("{since:.0} is in the future: this manager's time is {now:.0}"),
         None => format!("`{text}` is not a Unix time"),
     };
-    Err(ApiError::bad_request(format!("invalid value for \"since\": {why}")))
+    Err(ApiError::bad_request(format!("invalid value for \"since\": {reason}")))
 }
 
 /// What the parameter `service` selects.

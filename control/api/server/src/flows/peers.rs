@@ -12,7 +12,7 @@ use mesh_types::{
     traffic_report::WorkloadNames,
 };
 
-use crate::{convert, survey::Asked};
+use crate::{convert, fan_out::QueriedNode};
 
 /// The services, attachments and nodes of one revision of the store.
 pub(super) struct Peers {
@@ -49,7 +49,7 @@ pub(super) fn forbidding_label(
 }
 
 impl Peers {
-    pub(super) fn of(store: &Store) -> Self {
+    pub(super) fn from_store(store: &Store) -> Self {
         let services = store.services.values().map(|service| {
             let stack = service.spec.stack().unwrap_or_default().to_owned();
             let named = peer(Kind::Service, &service.spec.name, service.id);
@@ -69,7 +69,7 @@ impl Peers {
     }
 
     /// Remembers the addresses that a node has reported, for [`Self::recognise`].
-    pub(super) fn learn(&mut self, node: &Asked, addresses: &[IpAddr]) {
+    pub(super) fn learn(&mut self, node: &QueriedNode, addresses: &[IpAddr]) {
         for address in addresses {
             let owner = self.reported.entry(*address).or_insert(Some(node.id));
             *owner = owner.filter(|owner| *owner == node.id);
@@ -90,7 +90,7 @@ impl Peers {
     pub(super) fn ends(
         &self,
         key: &TrafficKey,
-        node: &Asked,
+        node: &QueriedNode,
         names: &WorkloadNames,
     ) -> [FlowPeer; 2] {
         [key.source, key.destination].map(|end| match end {

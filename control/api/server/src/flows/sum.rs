@@ -10,9 +10,10 @@ use mesh_types::{
 };
 
 use super::peers::{Peers, forbidding_label};
-use crate::{convert, survey::Asked};
+use crate::{convert, fan_out::QueriedNode};
 
-/// The most flows that allowed connections add to an answer. Violations may add as many.
+/// The maximum number of allowed flows in a response. Violations have a separate limit of the same
+/// size.
 const FLOWS_MAX: usize = 100_000;
 
 type Key = ([FlowPeer; 2], Option<u16>, Protocol);
@@ -20,7 +21,7 @@ type Key = ([FlowPeer; 2], Option<u16>, Protocol);
 /// The sum of the reports so far.
 #[derive(Default)]
 pub(super) struct Sum {
-    flows: BTreeMap<Key, Parts>,
+    flows: BTreeMap<Key, FlowTotals>,
     /// How many of the flows were added by allowed connections, and how many by violations.
     added: [usize; 2],
     nodes: Vec<FlowNode>,
@@ -30,7 +31,7 @@ pub(super) struct Sum {
 
 /// The totals of one flow.
 #[derive(Default)]
-struct Parts {
+struct FlowTotals {
     passed: Total,
     violations: BTreeMap<Violation, Total>,
 }
@@ -43,12 +44,12 @@ struct Total {
 }
 
 impl Sum {
-    pub(super) fn add(&mut self, node: &Asked, report: &TrafficReport, peers: &Peers) {
+    pub(super) fn add(&mut self, node: &QueriedNode, report: &TrafficReport, peers: &Peers) {
         let now_ms = crate::now_ms();
         let mut unlisted = report.unlisted;
         for row in &report.rows {
             let key = (peers.ends(&row.key, node, &report.names), row.key.port, row.key.protocol);
-            let Some(total) = self.place(key, row.key.violation) else {
+            let Some(total) = self.total_mut(key, row.key.violation) else {
                 unlisted = unlisted.saturating_add(row.counts.connections);
                 continue;
             };
@@ -63,7 +64,7 @@ impl Sum {
     }
 
     /// Returns the total that a row adds to, unless the answer is full.
-    fn place(&mut self, mut key: Key, violation: Option<Violation>) -> Option<&mut Total> {
+    fn total_mut(&mut self, mut key: Key, violation: Option<Violation>) -> Option<&mut Total> {
         let added = &mut self.added[usize::from(violation.is_some())];
         // Outside addresses must leave room for the services of nodes that answer later.
         if *added >= FLOWS_MAX / 2 && !self.flows.contains_key(&key) {
@@ -75,7 +76,7 @@ impl Sum {
         }
         let parts = self.flows.entry(key).or_insert_with(|| {
             *added += 1;
-            Parts::default()
+            FlowTotals::default()
         });
         Some(match violation {
             Some(violation) => parts.violations.entry(violation).or_default(),
@@ -101,7 +102,7 @@ impl Sum {
     }
 }
 
-impl Parts {
+impl FlowTotals {
     /// Returns a figure for all attempts, for the denied attempts, and for the audited attempts.
     fn split(&self, figure: impl Fn(&Total) -> u64) -> [u64; 3] {
         let (mut denied, mut audited) = (0_u64, 0_u64);
@@ -151,13 +152,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_that_is_full_of_allowed_flows_has_room_for_a_denial() {
+    fn a_denial_fits_when_allowed_flows_are_at_their_limit() {
         let mut sum = Sum { added: [FLOWS_MAX - 1, 0], ..Sum::default() };
         let denial = Violation { direction: Direction::Inbound, mode: Mode::Enforce };
         for (port, violation, fits) in [(1, None, true), (2, None, false), (2, Some(denial), true)]
         {
             let key = ([FlowPeer::default(), FlowPeer::default()], Some(port), Protocol::Tcp);
-            assert_eq!(sum.place(key, violation).is_some(), fits);
+            assert_eq!(sum.total_mut(key, violation).is_some(), fits);
         }
     }
 }

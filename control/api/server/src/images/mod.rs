@@ -71,7 +71,7 @@ pub(super) fn summaries(node_api: &Shared) -> (Vec<api::ImageSummary>, u64) {
     for layer in images.iter().flat_map(|image| image.layers.iter().collect::<BTreeSet<_>>()) {
         *owners.entry(layer).or_default() += 1;
     }
-    let shown = images.iter().map(|image| {
+    let rows = images.iter().map(|image| {
         let layers = image.layers.iter().zip(&image.layer_sizes);
         let shared: u64 = layers.filter(|(layer, _)| owners[layer] > 1).map(|(_, s)| s).sum();
         api::ImageSummary {
@@ -80,18 +80,19 @@ pub(super) fn summaries(node_api: &Shared) -> (Vec<api::ImageSummary>, u64) {
             ..summary(image)
         }
     });
-    (shown.collect(), unpacked(&images))
+    (rows.collect(), unpacked_size(&images))
 }
 
 /// The total size of all layers in bytes. Shared layers count once.
-fn unpacked(images: &[Image]) -> u64 {
+fn unpacked_size(images: &[Image]) -> u64 {
     let layers = images.iter().flat_map(|image| image.layers.iter().zip(&image.layer_sizes));
     layers.collect::<BTreeMap<_, _>>().into_values().sum()
 }
 
 pub(super) fn find(node_api: &Shared, name: &str) -> Result<Image, ApiError> {
-    let shown = || name.parse::<Reference>().map_or(name.to_owned(), |name| name.to_string());
-    let missing = || ApiError::not_found(format!("No such image: {}", shown()));
+    let display_name =
+        || name.parse::<Reference>().map_or(name.to_owned(), |name| name.to_string());
+    let missing = || ApiError::not_found(format!("No such image: {}", display_name()));
     node_api.images().find(name).ok_or_else(missing)
 }
 
@@ -105,36 +106,37 @@ pub(super) async fn list(
     filters.only("dangling", &["true", "false", "1", "0"])?;
     let (dangling, until_ms) = (dangling(&filters), until_ms(&filters)?);
     let bound = |key| {
-        let one = filters.values(key).and_then(|names| names.first());
-        one.map(|name| find(&node_api, name).map(|image| created(&image))).transpose()
+        let first = filters.values(key).and_then(|names| names.first());
+        first.map(|name| find(&node_api, name).map(|image| created(&image))).transpose()
     };
     let (before, since) = (bound("before")?, bound("since")?);
     let mut images = node_api.images().list();
     images.retain(|image| {
-        let made = created(image);
+        let created_at = created(image);
         dangling.is_none_or(|wanted| wanted == image.repo_tags.is_empty())
             && until_ms.is_none_or(|until| is_older(image, until))
-            && before.is_none_or(|before| made < before)
-            && since.is_none_or(|since| made > since)
+            && before.is_none_or(|before| created_at < before)
+            && since.is_none_or(|since| created_at > since)
             && filters.labels("label", &labels(&image.config))
     });
-    let mut shown: Vec<_> = images.iter().map(summary).collect();
+    let mut rows: Vec<_> = images.iter().map(summary).collect();
     if filters.values("reference").is_some() {
         // An image's names that do not match are hidden too.
-        for image in &mut shown {
-            let wanted = |name: &String| filters.any("reference", |like| is_like(name, like));
+        for image in &mut rows {
+            let wanted =
+                |name: &String| filters.any("reference", |pattern| name_matches(name, pattern));
             image.repo_tags.retain(wanted);
             image.repo_digests.retain(wanted);
         }
-        shown.retain(|image| !image.repo_tags.is_empty() || !image.repo_digests.is_empty());
+        rows.retain(|image| !image.repo_tags.is_empty() || !image.repo_digests.is_empty());
     }
     if params.flag("shared-size") {
         let all: BTreeMap<_, _> =
             summaries(&node_api).0.into_iter().map(|image| (image.id, image.shared_size)).collect();
-        shown.iter_mut().for_each(|i| i.shared_size = all.get(&i.id).copied().unwrap_or(-1));
+        rows.iter_mut().for_each(|i| i.shared_size = all.get(&i.id).copied().unwrap_or(-1));
     }
-    shown.sort_by_key(|image| std::cmp::Reverse(image.created));
-    Ok(Json(shown))
+    rows.sort_by_key(|image| std::cmp::Reverse(image.created));
+    Ok(Json(rows))
 }
 
 fn dangling(filters: &Filters) -> Option<bool> {
@@ -143,13 +145,13 @@ fn dangling(filters: &Filters) -> Option<bool> {
 }
 
 fn is_older(image: &Image, until_ms: u64) -> bool {
-    let made = created(image).map_or(0, Timestamp::as_millisecond);
-    u64::try_from(made).unwrap_or(0) < until_ms
+    let created_at = created(image).map_or(0, Timestamp::as_millisecond);
+    u64::try_from(created_at).unwrap_or(0) < until_ms
 }
 
 /// Whether a pattern matches a name in any of its [`forms`].
-fn is_like(name: &str, pattern: &str) -> bool {
-    forms(name).iter().any(|whole| matches(whole.as_bytes(), pattern.as_bytes()))
+fn name_matches(name: &str, pattern: &str) -> bool {
+    forms(name).iter().any(|form| matches(form.as_bytes(), pattern.as_bytes()))
 }
 
 /// Returns a name in full, without its digest, and without its digest and tag.
@@ -176,9 +178,9 @@ fn matches(text: &[u8], pattern: &[u8]) -> bool {
             }
             _ => match star {
                 // Backtrack: the last `*` consumes one more character.
-                Some((place, taken)) if text[taken] != b'/' => {
-                    star = Some((place, taken + 1));
-                    (at, next) = (taken + 1, place + 1);
+                Some((star_index, taken)) if text[taken] != b'/' => {
+                    star = Some((star_index, taken + 1));
+                    (at, next) = (taken + 1, star_index + 1);
                 }
                 _ => return false,
             },
@@ -188,7 +190,7 @@ fn matches(text: &[u8], pattern: &[u8]) -> bool {
 }
 
 /// `GET /images/{name}/json`, `/history` and `/get`.
-pub(super) async fn one(
+pub(super) async fn read(
     State(node_api): State<Shared>,
     Path(path): Path<String>,
     headers: HeaderMap,
@@ -204,8 +206,8 @@ pub(super) async fn one(
 }
 
 fn inspect(image: &Image) -> api::ImageInspect {
-    let mut written: Value = serde_json::from_str(&image.config.json).unwrap_or_default();
-    let text = |key: &str| written[key].as_str().unwrap_or_default().to_owned();
+    let mut raw: Value = serde_json::from_str(&image.config.json).unwrap_or_default();
+    let text = |key: &str| raw[key].as_str().unwrap_or_default().to_owned();
     let platform = image.config.platform.clone();
     let layers = image.layers.iter().rev().map(|layer| layer.display().to_string());
     api::ImageInspect {
@@ -227,7 +229,7 @@ fn inspect(image: &Image) -> api::ImageInspect {
         },
         root_fs: api::RootFs { kind: "layers".to_owned(), layers: strings(&image.config.diff_ids) },
         metadata: json!({"LastTagTime": "0001-01-01T00:00:00Z"}),
-        config: written["config"].take(),
+        config: raw["config"].take(),
     }
 }
 
@@ -235,10 +237,10 @@ fn history(image: &Image) -> Vec<api::ImageHistory> {
     let mut sizes = image.layer_sizes.iter();
     let steps = image.config.oci.history().iter().flatten().map(|step| {
         let empty = step.empty_layer().unwrap_or(false);
-        let made = step.created().as_ref().and_then(|at| at.parse::<Timestamp>().ok());
+        let created_at = step.created().as_ref().and_then(|at| at.parse::<Timestamp>().ok());
         api::ImageHistory {
             id: "<missing>".to_owned(),
-            created: made.map_or(0, Timestamp::as_second),
+            created: created_at.map_or(0, Timestamp::as_second),
             created_by: step.created_by().clone().unwrap_or_default(),
             tags: None,
             size: if empty { 0 } else { sizes.next().copied().unwrap_or(0) },
@@ -285,13 +287,13 @@ async fn tag(node_api: &Shared, name: &str, params: &Params) -> Result<StatusCod
         return Err(ApiError::bad_request("refusing to create a tag with a digest reference"));
     }
     node_api.images().tag(image.id, &target).await?;
-    node_api.images().keep(image.id).await?;
+    node_api.images().pin(image.id).await?;
     Ok(StatusCode::CREATED)
 }
 
 fn reference(text: &str) -> Result<Reference, ApiError> {
-    let wrong = |error| ApiError::bad_request(format!("invalid reference format: {error}"));
-    text.parse().map_err(wrong)
+    let invalid = |error| ApiError::bad_request(format!("invalid reference format: {error}"));
+    text.parse().map_err(invalid)
 }
 
 /// `DELETE /images/{name}`.
@@ -323,8 +325,8 @@ pub(super) async fn prune(
     filters.only("dangling", &["true", "false", "1", "0"])?;
     let (all, until_ms) = (dangling(&filters) == Some(false), until_ms(&filters)?);
     let images = node_api.images();
-    let (mut before, mut gone) = (images.list(), Vec::new());
-    let size = unpacked(&before);
+    let (mut before, mut deletions) = (images.list(), Vec::new());
+    let size = unpacked_size(&before);
     before.retain(|image| {
         (all || image.repo_tags.is_empty())
             && until_ms.is_none_or(|until| is_older(image, until))
@@ -334,16 +336,16 @@ pub(super) async fn prune(
     let uses = images.uses();
     for image in before.iter().filter(|image| !uses.contains_key(&image.id)) {
         match images.remove(&image.id.to_string(), true).await {
-            Ok(removed) => gone.extend(removed.into_iter().map(deleted)),
+            Ok(removed) => deletions.extend(removed.into_iter().map(deleted)),
             // The image came into use or was removed meanwhile.
             Err(StoreError::Remove(_)) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    let space_reclaimed = size.saturating_sub(unpacked(&images.list()));
-    let about = api::Map::from([("reclaimed".to_owned(), space_reclaimed.to_string())]);
-    node_api.local_events().tell("image", "prune", String::new(), about);
-    let images_deleted = (!gone.is_empty()).then_some(gone);
+    let space_reclaimed = size.saturating_sub(unpacked_size(&images.list()));
+    let attributes = api::Map::from([("reclaimed".to_owned(), space_reclaimed.to_string())]);
+    node_api.local_events().record("image", "prune", String::new(), attributes);
+    let images_deleted = (!deletions.is_empty()).then_some(deletions);
     Ok(Json(api::ImagesPruned { images_deleted, space_reclaimed }))
 }
 
@@ -352,9 +354,9 @@ pub(super) async fn login(
     State(node_api): State<Shared>,
     body: Body,
 ) -> Result<Json<Value>, ApiError> {
-    let sent = body.value()?;
-    let address = sent["serveraddress"].as_str().unwrap_or_default().to_owned();
-    let credentials = Credentials::from_json(sent)
+    let input = body.value()?;
+    let address = input["serveraddress"].as_str().unwrap_or_default().to_owned();
+    let credentials = Credentials::from_json(input)
         .map_err(|_| ApiError::bad_request("the user name and password must be strings"))?;
     if credentials == Credentials::Anonymous {
         return Err(ApiError::bad_request("a login needs a name and a password"));
@@ -383,10 +385,10 @@ mod tests {
             ("registry.test:5000/a/b:1", "*/a/b:1"),
             ("a/b@sha256:00", "a/b"),
         ] {
-            assert!(is_like(name, pattern), "{name} {pattern}");
+            assert!(name_matches(name, pattern), "{name} {pattern}");
         }
         for (name, pattern) in [("nginx:latest", "ngin"), ("a/b:1", "*"), ("a/b:1", "a/?")] {
-            assert_eq!(is_like(name, pattern), pattern == "a/?", "{name} {pattern}");
+            assert_eq!(name_matches(name, pattern), pattern == "a/?", "{name} {pattern}");
         }
     }
 }

@@ -55,7 +55,7 @@ fn line(value: &Value) -> Result<Bytes, io::Error> {
     Ok(format!("{value}\r\n").into())
 }
 
-fn failed(error: &ApiError) -> Value {
+fn error_json(error: &ApiError) -> Value {
     json!({"errorDetail": {"message": error.message}, "error": error.message})
 }
 
@@ -67,7 +67,7 @@ fn lines(receiver: mpsc::Receiver<Result<Bytes, io::Error>>) -> Response {
 /// Maps a layer's state to Docker's status text.
 type StatusText = fn(LayerState) -> &'static str;
 
-fn pulled(state: LayerState) -> &'static str {
+fn pull_status(state: LayerState) -> &'static str {
     match state {
         LayerState::Waiting => "Pulling fs layer",
         LayerState::Downloading { .. } => "Downloading",
@@ -77,7 +77,7 @@ fn pulled(state: LayerState) -> &'static str {
     }
 }
 
-fn pushed(state: LayerState) -> &'static str {
+fn push_status(state: LayerState) -> &'static str {
     match state {
         LayerState::Waiting => "Preparing",
         LayerState::Downloading { .. } | LayerState::Extracting => "Pushing",
@@ -89,8 +89,8 @@ fn pushed(state: LayerState) -> &'static str {
 /// Returns a progress line for each layer whose state has changed since `before`, and one for a
 /// new retry.
 fn progress_lines(before: &Progress, now: &Progress, status_text: StatusText) -> Vec<Value> {
-    let changed = now.layers.iter().enumerate().filter(|(at, layer)| {
-        before.layers.get(*at).is_none_or(|before| before.state != layer.state)
+    let changed = now.layers.iter().enumerate().filter(|(index, layer)| {
+        before.layers.get(*index).is_none_or(|before| before.state != layer.state)
     });
     let retry = now.retry.iter().filter(|_| now.retry != before.retry);
     changed
@@ -128,7 +128,7 @@ async fn stream_progress(
                 Some(done) => done,
                 None => work.await,
             };
-            let _ = end.send(done.unwrap_or_else(|error: ApiError| vec![failed(&error)]));
+            let _ = end.send(done.unwrap_or_else(|error: ApiError| vec![error_json(&error)]));
         };
         let report = async {
             sender.send(line(&first)).await?;
@@ -140,13 +140,13 @@ async fn stream_progress(
                 }
                 before = now;
                 if let Some(last) = last {
-                    for last in last {
-                        sender.send(line(&last)).await?;
+                    for message in last {
+                        sender.send(line(&message)).await?;
                     }
                     return Ok::<_, mpsc::error::SendError<_>>(());
                 }
                 tokio::select! {
-                    Ok(said) = &mut ended => last = Some(said),
+                    Ok(messages) = &mut ended => last = Some(messages),
                     () = sleep(PROGRESS_INTERVAL) => {}
                 }
             }
@@ -173,7 +173,8 @@ pub(in super::super) async fn create(
     params: Params,
 ) -> Result<Response, ApiError> {
     if !params.text("fromSrc").is_empty() {
-        let message = "docker import is not implemented by mesh: `docker load` takes whole images";
+        let message =
+            "docker import is not implemented by mesh: use `docker load` with an image archive";
         return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, message));
     }
     let image = params.text("fromImage").trim_end_matches(':');
@@ -182,7 +183,7 @@ pub(in super::super) async fn create(
         digest if digest.contains(':') => format!("{image}@{digest}"),
         tag => format!("{image}:{tag}"),
     };
-    let wanted = reference(&name)?;
+    let image_ref = reference(&name)?;
     let last = name.rsplit('/').next().unwrap_or_default();
     if !last.contains([':', '@']) {
         return Err(ApiError::not_implemented("pull --all-tags (no tag)"));
@@ -193,39 +194,40 @@ pub(in super::super) async fn create(
     };
     // As in Docker, invalid credentials still allow a pull of a public image.
     let credentials = credentials(&headers).unwrap_or_default();
-    let which = wanted.digest().map(|digest| digest.to_string());
-    let which = which.or(wanted.tag().map(str::to_owned));
-    let first = json!({"status": format!("Pulling from {}", wanted.repository()), "id": which});
+    let id = image_ref.digest().map(|digest| digest.to_string());
+    let id = id.or(image_ref.tag().map(str::to_owned));
+    let first = json!({"status": format!("Pulling from {}", image_ref.repository()), "id": id});
     let (sender, progress) = watch::channel(Progress::default());
     let work = async move {
         let images = node_api.images();
-        let before = images.get(&wanted).map(|image| image.id);
+        let before = images.get(&image_ref).map(|image| image.id);
         let mut tries = 0;
         let image = loop {
             let registry = node_api.registry();
-            let image = images.pull(registry, &wanted, &credentials, &platform, &sender).await?;
+            let image = images.pull(registry, &image_ref, &credentials, &platform, &sender).await?;
             tries += 1;
-            match images.keep(image.id).await {
+            match images.pin(image.id).await {
                 Ok(()) => break image,
                 // The image was removed right after the pull.
                 Err(_) if tries < PULLS_MAX => {}
                 Err(error) => return Err(error.into()),
             }
         };
-        let mut own = image.repo_digests.iter();
-        let own = own.rfind(|name| name.familiar_name() == wanted.familiar_name());
-        let digest = wanted.digest().or(own.and_then(mesh_image::Reference::digest));
-        let said = digest.map(|digest| json!({"status": format!("Digest: {digest}")}));
-        let mut said: Vec<_> = said.into_iter().collect();
-        let news = if before == Some(image.id) {
+        let mut repo_digest = image.repo_digests.iter();
+        let repo_digest =
+            repo_digest.rfind(|name| name.familiar_name() == image_ref.familiar_name());
+        let digest = image_ref.digest().or(repo_digest.and_then(mesh_image::Reference::digest));
+        let messages = digest.map(|digest| json!({"status": format!("Digest: {digest}")}));
+        let mut messages: Vec<_> = messages.into_iter().collect();
+        let outcome = if before == Some(image.id) {
             "Image is up to date for"
         } else {
             "Downloaded newer image for"
         };
-        said.push(json!({"status": format!("Status: {news} {wanted}")}));
-        Ok(said)
+        messages.push(json!({"status": format!("Status: {outcome} {image_ref}")}));
+        Ok(messages)
     };
-    stream_progress(first, progress, pulled, work).await
+    stream_progress(first, progress, pull_status, work).await
 }
 
 /// `POST /images/{name}/push`.
@@ -240,21 +242,21 @@ pub(super) async fn push(
     if tag.is_empty() {
         return Err(ApiError::not_implemented("push --all-tags (no tag)"));
     }
-    let wanted = reference(&format!("{name}:{tag}"))?;
+    let image_ref = reference(&format!("{name}:{tag}"))?;
     let credentials = credentials(headers).unwrap_or_default();
-    let place = format!("{}/{}", wanted.registry(), wanted.repository());
-    let first = json!({"status": format!("The push refers to repository [{place}]")});
+    let repository = format!("{}/{}", image_ref.registry(), image_ref.repository());
+    let first = json!({"status": format!("The push refers to repository [{repository}]")});
     let (sender, progress) = watch::channel(Progress::default());
     let work = async move {
         let (images, registry) = (node_api.images(), node_api.registry());
-        let pushed = images.push(registry, &wanted, &credentials, &sender).await?;
+        let pushed = images.push(registry, &image_ref, &credentials, &sender).await?;
         let (digest, size) = (pushed.digest.to_string(), pushed.size);
         Ok(vec![
             json!({"status": format!("{tag}: digest: {digest} size: {size}")}),
             json!({"progressDetail": {}, "aux": {"Tag": tag, "Digest": digest, "Size": size}}),
         ])
     };
-    stream_progress(first, progress, pushed, work).await
+    stream_progress(first, progress, push_status, work).await
 }
 
 /// `GET /images/get?names=…`: several images in one archive.
@@ -297,7 +299,7 @@ pub(in super::super) async fn load(
 ) -> Result<Response, ApiError> {
     refuse_platform(&params)?;
     let loaded = archive::upload(request, |archive| node_api.images().load(archive)).await;
-    let said = match loaded {
+    let messages = match loaded {
         Ok(images) => {
             let names = images.iter().flat_map(|(image, names)| match &names[..] {
                 [] => vec![format!("Loaded image ID: {}\n", image.id)],
@@ -305,12 +307,12 @@ pub(in super::super) async fn load(
             });
             names.map(|name| json!({"stream": name})).collect()
         }
-        Err(error) => vec![failed(&ApiError::from(error))],
+        Err(error) => vec![error_json(&ApiError::from(error))],
     };
-    let (sender, receiver) = mpsc::channel(said.len().max(1));
-    for said in &said {
+    let (sender, receiver) = mpsc::channel(messages.len().max(1));
+    for message in &messages {
         // The channel has room for all lines.
-        let _ = sender.try_send(line(said));
+        let _ = sender.try_send(line(message));
     }
     Ok(lines(receiver))
 }
@@ -339,9 +341,9 @@ mod tests {
         let now = progress(&[LayerState::Exists, LayerState::Downloading { done, total }]);
         let line = json!({"status": "Downloading", "id": "e3b0c44298fc",
             "progressDetail": {"current": 3, "total": 8}});
-        assert_eq!(progress_lines(&before, &now, pulled), [line]);
-        assert_eq!(progress_lines(&Progress::default(), &now, pushed).len(), 2);
-        assert_eq!(progress_lines(&now, &now, pushed), Vec::<Value>::new());
+        assert_eq!(progress_lines(&before, &now, pull_status), [line]);
+        assert_eq!(progress_lines(&Progress::default(), &now, push_status).len(), 2);
+        assert_eq!(progress_lines(&now, &now, push_status), Vec::<Value>::new());
     }
 
     #[test]
@@ -349,27 +351,28 @@ mod tests {
         let retry = Retry { reason: "busy".into(), wait: Duration::from_secs(7), number: 2, of: 5 };
         let now = Progress { layers: Vec::new(), retry: Some(retry) };
         let line = json!({"status": "Retrying in 7 s (2 of 5): busy"});
-        assert_eq!(progress_lines(&Progress::default(), &now, pulled), [line]);
-        assert_eq!(progress_lines(&now, &now, pulled), Vec::<Value>::new());
+        assert_eq!(progress_lines(&Progress::default(), &now, pull_status), [line]);
+        assert_eq!(progress_lines(&now, &now, pull_status), Vec::<Value>::new());
     }
 
     /// The image has so many layers that the client's buffer of lines soon fills up.
     #[tokio::test]
     async fn a_slow_client_does_not_block_the_work() {
-        let (show, progress) = watch::channel(Progress::default());
+        let (publisher, progress) = watch::channel(Progress::default());
         let (end, ended) = oneshot::channel();
         let work = async move {
             let layer = LayerProgress { digest: Digest::of(b""), state: LayerState::Waiting };
-            show.send_replace(Progress::from(vec![layer; 4 * BUFFERED_MAX]));
+            publisher.send_replace(Progress::from(vec![layer; 4 * BUFFERED_MAX]));
             sleep(PROGRESS_INTERVAL).await;
             end.send(()).unwrap();
             Ok(vec![json!("the last")])
         };
-        let answer = stream_progress(json!("the first"), progress, pulled, work).await.unwrap();
+        let answer =
+            stream_progress(json!("the first"), progress, pull_status, work).await.unwrap();
         tokio::time::timeout(Duration::from_secs(10), ended).await.unwrap().unwrap();
-        let said = axum::body::to_bytes(answer.into_body(), usize::MAX).await.unwrap();
-        let said = String::from_utf8(said.to_vec()).unwrap();
-        assert_eq!(said.lines().count(), 2 + 4 * BUFFERED_MAX, "{said}");
-        assert!(said.ends_with("\"the last\"\r\n"), "{said}");
+        let body = axum::body::to_bytes(answer.into_body(), usize::MAX).await.unwrap();
+        let body = String::from_utf8(body.to_vec()).unwrap();
+        assert_eq!(body.lines().count(), 2 + 4 * BUFFERED_MAX, "{body}");
+        assert!(body.ends_with("\"the last\"\r\n"), "{body}");
     }
 }

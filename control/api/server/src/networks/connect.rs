@@ -11,7 +11,7 @@ use mesh_control::{model::Task, store::Store};
 use mesh_local::networks::{Join, NetworkError};
 use mesh_types::{Mac, TaskId, standalone::Link, template::quoted};
 
-use super::of_node;
+use super::node_networks;
 use crate::{ApiError, Shared, containers, find, read, request::Body};
 
 /// The driver option that names the interface.
@@ -33,12 +33,12 @@ pub(crate) fn join(network: &str, config: &api::EndpointConfig) -> Result<Join, 
             "invalid interface name `{name}`: use 1 to 15 letters and digits"
         )));
     }
-    let mac = parsed("MAC address", &config.mac_address)?.map(Mac::for_interface);
+    let mac = parse_optional("MAC address", &config.mac_address)?.map(Mac::for_interface);
     Ok(Join {
         aliases: config.aliases.clone().unwrap_or_default(),
         links: config.links.iter().flatten().map(|text| link(text)).collect::<Result<_, _>>()?,
-        address: parsed("IPv4 address", &ipam.ipv4_address)?,
-        address6: parsed("IPv6 address", &ipam.ipv6_address)?,
+        address: parse_optional("IPv4 address", &ipam.ipv4_address)?,
+        address6: parse_optional("IPv6 address", &ipam.ipv6_address)?,
         mac: mac.transpose().map_err(ApiError::bad_request)?,
         ifname,
         priority: config.gw_priority,
@@ -51,14 +51,14 @@ fn link(text: &str) -> Result<Link, ApiError> {
     let (container, alias) = text.split_once(':').unwrap_or((text, text));
     let [container, alias] = [container, alias].map(|it| it.rsplit('/').next().unwrap_or(it));
     if container.is_empty() || alias.is_empty() || alias.contains(':') {
-        let why = format!("invalid --link {}: use CONTAINER or CONTAINER:ALIAS", quoted(text));
-        return Err(ApiError::bad_request(why));
+        let reason = format!("invalid --link {}: use CONTAINER or CONTAINER:ALIAS", quoted(text));
+        return Err(ApiError::bad_request(reason));
     }
     Ok(Link { container: container.to_owned(), alias: alias.to_owned() })
 }
 
-fn parsed<T: FromStr>(what: &str, text: &str) -> Result<Option<T>, ApiError> {
-    let invalid = |_| ApiError::bad_request(format!("invalid {what}: {text}"));
+fn parse_optional<T: FromStr>(field: &str, text: &str) -> Result<Option<T>, ApiError> {
+    let invalid = |_| ApiError::bad_request(format!("invalid {field}: {text}"));
     (!text.is_empty()).then(|| text.parse().map_err(invalid)).transpose()
 }
 
@@ -70,7 +70,7 @@ pub(crate) async fn connect(
 ) -> Result<StatusCode, ApiError> {
     let request: api::NetworkConnect = body.parse()?;
     let join = join(&network, &request.endpoint_config.unwrap_or_default())?;
-    let networks = of_node(&node_api)?;
+    let networks = node_networks(&node_api)?;
     let (id, network) = networks.find(&network)?;
     let task = standalone(&node_api, &request.container, &network, "add").await?;
     complete(networks.connect(task, Join { id: Some(id), network, ..join })).await
@@ -83,7 +83,7 @@ pub(crate) async fn disconnect(
     body: Body,
 ) -> Result<StatusCode, ApiError> {
     let request: api::NetworkConnect = body.parse()?;
-    let networks = of_node(&node_api)?;
+    let networks = node_networks(&node_api)?;
     let join = match networks.find(&network) {
         Ok((id, name)) => Join { id: Some(id), ..Join::to(name) },
         // A stopped container may still name a network that was removed.
@@ -154,7 +154,7 @@ mod tests {
         assert_eq!(joined(zero), Ok(Join::to("app")));
         let fixed = joined(json!({"IPAMConfig": {"IPv4Address": "10.0.0.5"}}));
         assert_eq!(fixed.unwrap().address, "10.0.0.5".parse().ok());
-        for (config, status, words) in [
+        for (config, status, expected) in [
             (json!({"Links": ["a:b:c"]}), 400, "invalid --link"),
             (json!({"DriverOpts": {"x": ""}}), 501, "--driver-opt x"),
             (json!({"DriverOpts": {IFNAME_OPTION: "a/b"}}), 400, "interface name"),
@@ -162,7 +162,7 @@ mod tests {
             (json!({"MacAddress": "01:00:00:00:00:01"}), 400, "first byte"),
         ] {
             let refusal = joined(config).unwrap_err();
-            assert!(refusal.status == status && refusal.message.contains(words), "{refusal:?}");
+            assert!(refusal.status == status && refusal.message.contains(expected), "{refusal:?}");
         }
     }
 }

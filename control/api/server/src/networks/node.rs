@@ -50,7 +50,7 @@ pub trait Networks: Send + Sync {
     /// The container's networks are unchanged after an error.
     async fn connect(self: Arc<Self>, task: TaskId, join: Join) -> Result<(), ApiError>;
 
-    /// Takes the network of `join` from a standalone container.
+    /// Disconnects a standalone container from the network of `join`.
     ///
     /// # Errors
     /// As for [`Networks::connect`].

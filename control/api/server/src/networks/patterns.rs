@@ -12,7 +12,7 @@ const TEXT_MAX: usize = 256;
 /// The maximum size of one such expression once it is compiled, in bytes.
 const COMPILED_MAX: usize = 64 << 10;
 
-/// The values of one filter. A value that is no expression matches as a part of the text.
+/// The values of one filter. A value that is not a regular expression matches as a substring.
 pub(super) struct Patterns<'a>(Vec<(&'a str, Option<Regex>)>);
 
 impl<'a> Patterns<'a> {
@@ -23,14 +23,14 @@ impl<'a> Patterns<'a> {
                  at most {TEXT_MAX} bytes, and no long repetitions"
             ))
         };
-        let (mut all, mut left) = (Vec::new(), TEXT_MAX);
+        let (mut all, mut budget) = (Vec::new(), TEXT_MAX);
         for value in filters.values(key).into_iter().flatten().map(String::as_str) {
             let expression = if is_plain(value) {
                 None
             } else if access.is_admin() {
                 Regex::new(value).ok()
             } else {
-                left = left.checked_sub(value.len()).ok_or_else(too_large)?;
+                budget = budget.checked_sub(value.len()).ok_or_else(too_large)?;
                 match RegexBuilder::new(value).unicode(false).size_limit(COMPILED_MAX).build() {
                     Err(regex::Error::CompiledTooBig(_)) => return Err(too_large()),
                     compiled => compiled.ok(),

@@ -1,4 +1,4 @@
-//! What the API asks of one node of the cluster, through [`super::NodeApi::ask`].
+//! The requests that the API sends to one node of the cluster, through [`super::NodeApi::ask`].
 
 use mesh_types::{
     ServiceId,
@@ -20,7 +20,7 @@ pub type Answer<'a, T> = &'a mut Option<T>;
 
 /// A request with the output parameter for its answer. This pairs the two types without a generic
 /// method, which a trait object cannot have.
-#[expect(missing_debug_implementations, reason = "a stream of connections has none")]
+#[expect(missing_debug_implementations, reason = "ConnectionStream is not Debug")]
 pub enum Question<'a> {
     /// The output of tasks.
     Logs(LogsRequest, Answer<'a, mpsc::Receiver<LogsOutput>>),
@@ -47,6 +47,6 @@ pub enum Question<'a> {
 }
 
 /// The error for a question that the node's release does not support.
-pub(super) fn unknown() -> ApiError {
+pub(super) fn unsupported() -> ApiError {
     ApiError::not_implemented("this request to a node")
 }

@@ -11,7 +11,7 @@ use mesh_types::{
 };
 
 use super::{
-    connection::{Connection, own_node, single},
+    connection::{Connection, own_node, single_port},
     workloads::{Port, Workload, Workloads},
 };
 use crate::{ApiError, doctor::plan::listed};
@@ -30,7 +30,7 @@ impl End<'_> {
         if let Self::Workload(workload) = self { Some(workload) } else { None }
     }
 
-    /// This end for the filter of the node that has the address `node`.
+    /// This end as seen by the policy filter of the node with the address `node`.
     fn remote(&self, node: IpAddr) -> Remote<'_> {
         match self {
             Self::Workload(workload) => Remote::of_workload(workload.identity),
@@ -40,7 +40,7 @@ impl End<'_> {
         }
     }
 
-    fn shown(&self, port: Option<Port>) -> String {
+    fn display(&self, port: Option<Port>) -> String {
         let name = match self {
             Self::Workload(workload) => workload.name.clone(),
             Self::OwnNode => RulePeer::OwnNode.to_string(),
@@ -53,7 +53,7 @@ impl End<'_> {
 }
 
 /// The connection that is checked.
-struct Question<'a> {
+struct Query<'a> {
     all: &'a Workloads,
     client: End<'a>,
     server: End<'a>,
@@ -61,13 +61,13 @@ struct Question<'a> {
 }
 
 pub(super) fn check(all: &Workloads, from: &str, to: &str) -> Result<PolicyCheck, ApiError> {
-    let question = Question::parse(all, from, to)?;
+    let query = Query::parse(all, from, to)?;
     let (mut ends, mut results) = (Vec::<PolicyEnd>::new(), BTreeSet::new());
-    for (node, address) in question.nodes() {
-        let here: Vec<_> =
-            question.legs(node, address).iter().flat_map(|it| it.ends(all)).collect();
-        results.extend(here.iter().map(|end| end.result).max());
-        for end in here {
+    for (node, address) in query.nodes() {
+        let node_ends: Vec<_> =
+            query.legs(node, address).iter().flat_map(|it| it.ends(all)).collect();
+        results.extend(node_ends.iter().map(|end| end.result).max());
+        for end in node_ends {
             match ends.iter_mut().find(|it| it.workload == end.workload && it.label == end.label) {
                 Some(known) if known.result < end.result => *known = end,
                 Some(_) => {}
@@ -81,15 +81,15 @@ pub(super) fn check(all: &Workloads, from: &str, to: &str) -> Result<PolicyCheck
              published port: name one",
         ));
     };
-    let mut notes = question.notes(result);
+    let mut notes = query.notes(result);
     if results.len() > 1 {
         notes.push("the result depends on the client's node, and the strictest is shown".into());
     }
-    let (source, destination) = (question.client.shown(None), question.server.shown(question.port));
+    let (source, destination) = (query.client.display(None), query.server.display(query.port));
     Ok(PolicyCheck { source, destination, result, ends, notes })
 }
 
-impl<'a> Question<'a> {
+impl<'a> Query<'a> {
     fn parse(all: &'a Workloads, from: &str, to: &str) -> Result<Self, ApiError> {
         let parse = |text: &str| {
             text.parse::<Rule>().map_err(|error| ApiError::bad_request(error.to_string()))
@@ -136,7 +136,8 @@ impl<'a> Question<'a> {
 
     /// The nodes on which the client may be, with their addresses.
     fn nodes(&self) -> Vec<(NodeId, IpAddr)> {
-        let mut nodes: Vec<_> = self.all.nodes.iter().map(|(id, (_, at))| (*id, at[0])).collect();
+        let mut nodes: Vec<_> =
+            self.all.nodes.iter().map(|(id, (_, addresses))| (*id, addresses[0])).collect();
         let has_client = |(id, _): &(NodeId, IpAddr)| match &self.client {
             End::Workload(client) => client.nodes.contains(id),
             End::OwnNode => self.called_node() == Some(*id),
@@ -150,7 +151,11 @@ impl<'a> Question<'a> {
     }
 
     fn node_at(&self, address: IpAddr) -> Option<NodeId> {
-        self.all.nodes.iter().find(|(_, (_, at))| at.contains(&address)).map(|(id, _)| *id)
+        self.all
+            .nodes
+            .iter()
+            .find(|(_, (_, addresses))| addresses.contains(&address))
+            .map(|(id, _)| *id)
     }
 
     fn called_node(&self) -> Option<NodeId> {
@@ -165,7 +170,9 @@ impl<'a> Question<'a> {
         let entry = if server.is_own_node { Some(node) } else { self.called_node() };
         let Some((entry, called)) = entry.zip(server.address) else { return vec![direct] };
         let local = match self.client {
-            End::Address(at) => (self.node_at(at) == Some(entry)).then(|| own_node(at)),
+            End::Address(source_ip) => {
+                (self.node_at(source_ip) == Some(entry)).then(|| own_node(source_ip))
+            }
             _ => (entry == node).then_some(client),
         };
         let published = self.port.and_then(|it| Some((it, self.all.publisher(entry, it)?)));
@@ -221,15 +228,15 @@ impl<'a> Question<'a> {
         if server.targets().any(|target| target == port) {
             return None;
         }
-        let (name, shown) = (&server.name, single(port));
+        let (name, range) = (&server.name, single_port(port));
         match target_of(server, port) {
             Some(target) => Some(format!(
-                "{shown} is a published port of {name}, but rules name the target port: check \
+                "{range} is a published port of {name}, but rules name the target port: check \
                  {name}:{}",
-                single(target)
+                single_port(target)
             )),
             None => matches!(self.client, End::Address(_)).then(|| {
-                format!("{name} does not publish {shown}, so only a routed network leads there")
+                format!("{name} does not publish {range}, so only a routed network leads there")
             }),
         }
     }
@@ -260,7 +267,7 @@ fn find<'a>(all: &'a Workloads, peer: &RulePeer, stack: Option<&str>) -> Result<
             Ok(found.unwrap_or(End::Name(name)))
         }
         _ => Err(ApiError::bad_request(format!(
-            "`{peer}` stands for many peers: give one service, attached container, address or DNS \
+            "`{peer}` matches many peers: give one service, attached container, address or DNS \
              name, or `own-node`"
         ))),
     }
@@ -270,9 +277,9 @@ fn find_name<'a>(all: &'a Workloads, name: &str, stack: Option<&str>) -> Result<
     if let Some(found) = all.service(name, stack).or_else(|| all.named(Kind::Attachment, name)) {
         return Ok(End::Workload(found));
     }
-    let is_meant = |it: &&Workload| it.short_name().is_some_and(|it| it.eq_ignore_ascii_case(name));
+    let has_name = |it: &&Workload| it.short_name().is_some_and(|it| it.eq_ignore_ascii_case(name));
     let node = all.nodes.values().find(|(node, _)| node.eq_ignore_ascii_case(name));
-    match (&all.iter().filter(is_meant).collect::<Vec<_>>()[..], node) {
+    match (&all.iter().filter(has_name).collect::<Vec<_>>()[..], node) {
         ([only], _) => Ok(End::Workload(only)),
         ([], Some((_, addresses))) => Ok(End::Address(addresses[0])),
         ([], None) => Err(ApiError::not_found(format!(

@@ -1,5 +1,5 @@
-//! Says what the rules of both ends do with one connection, and how to allow it. `policy check`,
-//! `trace` and `doctor` all answer from here.
+//! Evaluates one connection against the rules of both ends, and suggests how to allow it. `policy
+//! check`, `trace` and `doctor` all use this module.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use mesh_types::policy::{
 use super::workloads::{Port, Workload, Workloads};
 use crate::doctor::plan::listed;
 
-/// A fix spells out its command only for a label with fewer rules than this.
+/// A suggested fix includes a full command only if the label has fewer rules than this.
 const COMMAND_RULES_MAX: usize = 16;
 
 /// A connection as one node's filter sees it.
@@ -21,16 +21,17 @@ pub(crate) struct Connection<'a> {
     server: Remote<'a>,
     /// The server's own port, or `None` for a ping.
     port: Option<Port>,
-    /// The published port of the client's own node, which the client's rules may name instead.
+    /// The address and published port that the client called on its own node. The client's rules
+    /// may allow these instead of the backend.
     called: Option<(Remote<'a>, Port)>,
 }
 
-/// The host of the node that filters, at one of its addresses.
+/// The `own-node` peer: the host that runs the filter, at one of its addresses.
 pub(crate) fn own_node(address: IpAddr) -> Remote<'static> {
     Remote { is_own_node: true, ..Remote::of_address(address) }
 }
 
-pub(super) fn single((protocol, port): Port) -> PortRange {
+pub(super) fn single_port((protocol, port): Port) -> PortRange {
     PortRange { protocol, first: port, last: port }
 }
 
@@ -92,21 +93,26 @@ impl<'a> Connection<'a> {
                 PolicyEnd { rule: rule.to_string(), reason, ..open }
             }
             Decision::Forbidden => {
-                let (result, but) = match policy.mode {
+                let (result, suffix) = match policy.mode {
                     Mode::Enforce => (PolicyResult::Denied, ""),
                     Mode::Audit => (PolicyResult::Audited, ", but audit mode lets it pass"),
                 };
-                let ports = self.port.map(single);
-                let missing = narrowest(all, owner, &peer).map(|peer| Rule { peer, ports });
-                let reason = why_forbidden(owner, direction) + but;
+                let ports = self.port.map(single_port);
+                let missing =
+                    most_specific_peer(all, owner, &peer).map(|peer| Rule { peer, ports });
+                let reason = why_forbidden(owner, direction) + suffix;
                 PolicyEnd { result, reason, fix: fix(owner, direction, missing), ..open }
             }
         })
     }
 }
 
-/// The narrowest way in which the rules of `owner` can name a peer.
-pub(super) fn narrowest(all: &Workloads, owner: &Workload, peer: &Remote) -> Option<RulePeer> {
+/// The most specific selector with which the rules of `owner` can match a peer.
+pub(super) fn most_specific_peer(
+    all: &Workloads,
+    owner: &Workload,
+    peer: &Remote,
+) -> Option<RulePeer> {
     match *peer {
         Remote { workload: Some(identity), .. } => all.rule_peer(owner, all.get(identity)?),
         Remote { is_own_node: true, .. } => Some(RulePeer::OwnNode),
@@ -137,8 +143,8 @@ fn fix(owner: &Workload, direction: Direction, missing: Option<Rule>) -> String 
     let (name, label) = (&owner.name, direction.label());
     if owner.kind == FlowPeerKind::Attachment {
         return format!(
-            "{name} is an attached container, and takes no labels: let it serve for a service \
-             that has rules. See /usr/share/doc/mesh/docs/cni.md#serving-behind-a-vip"
+            "{name} is an attached container, and cannot have labels: make it a backend of a \
+             service that has rules. See /usr/share/doc/mesh/docs/cni.md#serving-behind-a-vip"
         );
     }
     let Some(missing) = missing else {
@@ -149,11 +155,11 @@ fn fix(owner: &Workload, direction: Direction, missing: Option<Rule>) -> String 
     };
     let mut fix = format!("add `{missing}` to {name}'s {label}");
     fix.extend(owner.stack.as_ref().map(|stack| format!(" in the Compose file of {stack}")));
-    let present = owner.policy.rules(direction).unwrap_or_default();
-    if present.len() >= COMMAND_RULES_MAX {
+    let existing = owner.policy.rules(direction).unwrap_or_default();
+    if existing.len() >= COMMAND_RULES_MAX {
         return fix;
     }
-    let rules: Vec<_> = present.iter().map(|it| it.rule.clone()).chain([missing]).collect();
+    let rules: Vec<_> = existing.iter().map(|it| it.rule.clone()).chain([missing]).collect();
     let (flag, rules) = (label.replace("mesh.", "--"), format_rules(&rules).replace('\'', r"'\''"));
     let until = if owner.stack.is_some() { ", or until the next deployment" } else { "" };
     format!("{fix}{until}: meshctl service update {flag} '{rules}' {name}")

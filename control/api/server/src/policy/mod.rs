@@ -1,5 +1,5 @@
 //! `/mesh/policy`: lists the rules, checks one connection against them, and suggests rules from the
-//! flows. The handlers take a snapshot of the store, and everything else is a function of it.
+//! flows. The handlers take a snapshot of the store, and the rest is computed from that snapshot.
 
 mod check;
 pub(crate) mod connection;
@@ -18,7 +18,7 @@ use super::{ApiError, Shared, flows, read, request::Params};
 pub(super) async fn list(
     State(node_api): State<Shared>,
 ) -> Result<Json<Vec<WorkloadPolicy>>, ApiError> {
-    let all = read(&node_api, Workloads::of)?;
+    let all = read(&node_api, Workloads::from_store)?;
     let mut rows: Vec<_> = all.iter().map(Workload::describe).collect();
     rows.sort_by(|a, b| (a.kind, &a.name).cmp(&(b.kind, &b.name)));
     Ok(Json(rows))
@@ -29,7 +29,7 @@ pub(super) async fn check(
     State(node_api): State<Shared>,
     params: Params,
 ) -> Result<Json<PolicyCheck>, ApiError> {
-    let all = read(&node_api, Workloads::of)?;
+    let all = read(&node_api, Workloads::from_store)?;
     check::check(&all, params.text("from"), params.text("to")).map(Json)
 }
 
@@ -38,7 +38,7 @@ pub(super) async fn suggest(
     State(node_api): State<Shared>,
     params: Params,
 ) -> Result<Json<PolicySuggestion>, ApiError> {
-    let all = read(&node_api, Workloads::of)?;
+    let all = read(&node_api, Workloads::from_store)?;
     let stack = Some(params.text("stack")).filter(|name| !name.is_empty());
     if let Some(name) = stack.filter(|_| !all.iter().any(|it| it.stack.as_deref() == stack)) {
         return Err(ApiError::not_found(format!(

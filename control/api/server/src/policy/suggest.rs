@@ -1,7 +1,8 @@
-//! `policy suggest`: derives labels from the flows that were seen. It does no IO.
+//! `policy suggest`: derives policy labels from observed flows. It does no IO.
 //!
-//! Applying a suggestion must neither cut traffic nor weaken protection. So new rules come in audit
-//! mode, and a service that enforces its rules keeps its labels and gets only notes.
+//! Applying a suggestion must neither cut traffic nor weaken protection. New rules are therefore
+//! suggested in audit mode. A service that already enforces its rules keeps its labels and gets
+//! only notes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,14 +18,14 @@ use mesh_types::{
 };
 
 use super::{
-    connection::{Connection, narrowest, single},
+    connection::{Connection, most_specific_peer, single_port},
     workloads::{Workload, Workloads},
 };
 use crate::doctor::plan::listed;
 
 /// If one port has more outside addresses than this, `outside` replaces them.
 const ADDRESSES_MAX: usize = 16;
-/// Stands for the outside addresses that a node did not count singly.
+/// A placeholder for the outside addresses that a node counted together in one row.
 const OTHER_ADDRESSES: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// Suggests labels for the services of a stack, or for all services.
@@ -52,7 +53,8 @@ pub(super) fn suggest(
     services.into_iter().map(suggest).collect()
 }
 
-/// `flows` are in the order of [`Direction::BOTH`].
+/// Suggests labels for one service. `flows` has a list for each direction, in the order of
+/// [`Direction::BOTH`].
 fn for_service(all: &Workloads, owner: &Workload, flows: [Vec<&Flow>; 2]) -> SuggestedPolicy {
     let (service, stack) = (owner.name.clone(), owner.stack.clone().unwrap_or_default());
     let mut suggested = SuggestedPolicy { service, stack, ..SuggestedPolicy::default() };
@@ -69,22 +71,25 @@ fn for_service(all: &Workloads, owner: &Workload, flows: [Vec<&Flow>; 2]) -> Sug
         notes.push("No connection of this service was seen. Has it been used?".into());
     }
     for (direction, flows) in Direction::BOTH.into_iter().zip(flows) {
-        let (label, present) = (direction.label(), owner.policy.rules(direction));
+        let (label, existing) = (direction.label(), owner.policy.rules(direction));
         let mut draft =
-            Draft { all, owner, direction, wanted: BTreeMap::new(), remarks: BTreeMap::new() };
+            Draft { all, owner, direction, missing: BTreeMap::new(), remarks: BTreeMap::new() };
         flows.into_iter().for_each(|flow| draft.add(flow));
         let new = draft.finish(notes);
-        let mut rules: Vec<_> = present.into_iter().flatten().map(|it| it.rule.clone()).collect();
+        let mut rules: Vec<_> = existing.into_iter().flatten().map(|it| it.rule.clone()).collect();
         match mode {
             Mode::Audit => rules.extend(new),
-            Mode::Enforce if present.is_none() => {
+            Mode::Enforce if existing.is_none() => {
                 let new = format_rules(&new);
                 notes.push(format!("{label} stays open. To close it at once, set it to: {new}"));
                 continue;
             }
             Mode::Enforce if new.is_empty() => {}
             Mode::Enforce => {
-                notes.push(format!("{label} lacks what passed earlier: {}", format_rules(&new)));
+                notes.push(format!(
+                    "{label} does not cover traffic that passed earlier: {}",
+                    format_rules(&new)
+                ));
             }
         }
         labels.insert(label.to_owned(), format_rules(&rules));
@@ -92,12 +97,12 @@ fn for_service(all: &Workloads, owner: &Workload, flows: [Vec<&Flow>; 2]) -> Sug
     suggested
 }
 
-/// The heading of a list of peers or ports in a note.
+/// The kind of a note. Each note is a heading followed by the peers or ports that it applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Remark {
     Denied,
     Refused,
-    Gone,
+    PeerRemoved,
     Hidden,
     Assumed,
     Clients(PortRange),
@@ -114,28 +119,28 @@ impl Remark {
         String::from(match self {
             Self::Denied => "left out, because rules denied it",
             Self::Refused => "left out, because every attempt was refused",
-            Self::Gone => "left out, because the peer no longer exists",
+            Self::PeerRemoved => "left out, because the peer no longer exists",
             Self::Hidden => {
                 "left out, because this stack hides the name; use `label=KEY=VALUE` for"
             }
-            Self::Assumed => "not reported as forbidden, so taken to match a DNS name or a range",
+            Self::Assumed => "not reported as forbidden, so assumed to match a DNS name or a range",
             Self::Clients(port) => return format!("port {port} is published; clients seen"),
             Self::Unused => "no outside client was seen, but the port is published",
             Self::Unreachable => "the port is published, but no rule names an outside client",
-            Self::ManyAddresses => "too many addresses to list them; narrow this if you can",
-            Self::ManyPorts => "too many ports to list them, as in a scan; narrow or remove this",
+            Self::ManyAddresses => "too many addresses to list; narrow this if you can",
+            Self::ManyPorts => "too many ports to list, as in a scan; narrow or remove this",
             Self::Addresses => "addresses may change, so prefer the DNS name that the program uses",
             Self::OwnPort => "no shared network; calls to another node's port need its address too",
         })
     }
 }
 
-/// The rules that one direction of a service lacks.
+/// Collects the missing rules and the notes for one direction of a service.
 struct Draft<'a> {
     all: &'a Workloads,
     owner: &'a Workload,
     direction: Direction,
-    wanted: BTreeMap<PortRange, BTreeSet<RulePeer>>,
+    missing: BTreeMap<PortRange, BTreeSet<RulePeer>>,
     remarks: BTreeMap<Remark, BTreeSet<String>>,
 }
 
@@ -144,13 +149,13 @@ impl Draft<'_> {
         self.remarks.entry(remark).or_default().insert(item.to_string());
     }
 
-    /// Whether a present rule has all these ports and passes a test.
+    /// Whether an existing rule covers all of `ports` and satisfies `test`.
     fn has_rule(&self, ports: PortRange, test: impl Fn(&ResolvedRule) -> bool) -> bool {
         let covers = |it: PortRange| {
             it.protocol == ports.protocol && it.first <= ports.first && ports.last <= it.last
         };
-        let mut present = self.owner.policy.rules(self.direction).into_iter().flatten();
-        present.any(|it| it.rule.ports.is_none_or(covers) && test(it))
+        let mut existing = self.owner.policy.rules(self.direction).into_iter().flatten();
+        existing.any(|it| it.rule.ports.is_none_or(covers) && test(it))
     }
 
     fn add(&mut self, flow: &Flow) {
@@ -161,22 +166,23 @@ impl Draft<'_> {
         let end = if is_inbound { &flow.source } else { &flow.destination };
         let name = if end.name.is_empty() { "(others)" } else { &end.name };
         let Some(remote) = remote(self.all, end) else {
-            return self.remark(Remark::Gone, format!("{name}:{ports}"));
+            return self.remark(Remark::PeerRemoved, format!("{name}:{ports}"));
         };
         if self.has_rule(ports, |rule| rule.selects(&remote)) {
             return;
         }
-        let Some(peer) = narrowest(self.all, self.owner, &remote) else {
+        let Some(peer) = most_specific_peer(self.all, self.owner, &remote) else {
             return self.remark(Remark::Hidden, format!("{name}:{ports}"));
         };
         let mut rule = Rule { peer, ports: Some(ports) };
-        if let Some(why) = self.exclusion(flow, ports, &rule.peer) {
-            return self.remark(why, rule);
+        if let Some(remark) = self.exclusion(flow, ports, &rule.peer) {
+            return self.remark(remark, rule);
         }
         // If rules already limit the clients of a published port, do not suggest opening it to all.
-        let present = self.owner.policy.inbound.as_ref();
-        let has_label = present.is_some_and(|it| !it.is_empty() || self.owner.closed_by.is_empty());
-        let is_published = is_inbound && self.owner.targets().any(|it| single(it) == ports);
+        let existing = self.owner.policy.inbound.as_ref();
+        let has_label =
+            existing.is_some_and(|it| !it.is_empty() || self.owner.closed_by.is_empty());
+        let is_published = is_inbound && self.owner.targets().any(|it| single_port(it) == ports);
         match remote.workload.and_then(|identity| self.all.get(identity)) {
             Some(peer) if !is_inbound && peer.networks.is_disjoint(&self.owner.networks) => {
                 self.remark(Remark::OwnPort, &rule);
@@ -196,13 +202,13 @@ impl Draft<'_> {
         if flow.port.is_none() {
             self.remark(Remark::ManyPorts, &rule);
         }
-        self.wanted.entry(ports).or_default().insert(rule.peer);
+        self.missing.entry(ports).or_default().insert(rule.peer);
     }
 
-    /// Why a flow gets no rule, although no present rule is known to match it.
+    /// Returns the reason not to suggest a rule for a flow that no existing rule matches, if any.
     fn exclusion(&self, flow: &Flow, ports: PortRange, peer: &RulePeer) -> Option<Remark> {
         let was_denied = flow.forbidden_by.iter().any(|it| !it.audit);
-        // A connection that began before the window gives a row without attempts.
+        // A connection that began before the time window appears as a flow with zero attempts.
         let has_passed = flow.connections > flow.refused.saturating_add(flow.denied)
             || (flow.connections == 0 && !was_denied);
         let is_still_denied = || {
@@ -216,9 +222,9 @@ impl Draft<'_> {
         if !has_passed {
             return Some(Remark::Refused);
         }
-        // A flow has no DNS name, and may have no address. So a rule that names either may have
-        // matched on the node, which knew both.
-        let may_match = |present: &ResolvedRule| match present.rule.peer {
+        // Flows record no DNS name, and sometimes no address. The node knew both, so a name or
+        // range rule may have matched there even though it does not match here.
+        let may_match = |existing: &ResolvedRule| match existing.rule.peer {
             RulePeer::Name(_) => matches!(peer, RulePeer::Range(_) | RulePeer::Outside),
             RulePeer::Range(_) => matches!(peer, RulePeer::Outside | RulePeer::OwnNode),
             _ => false,
@@ -227,14 +233,14 @@ impl Draft<'_> {
         (!is_reported && self.has_rule(ports, may_match)).then_some(Remark::Assumed)
     }
 
-    /// Publishing a port says that clients are expected. So the first label allows them, even if
-    /// none has called yet.
+    /// Handles published ports that no outside client has called. Publishing implies that such
+    /// clients are expected, so they are allowed unless the service already has inbound rules.
     fn add_unused_ports(&mut self) {
         use RulePeer::{Any, Outside, OwnNode, Range};
         let is_outside = |peer: &RulePeer| matches!(peer, Any | Outside | OwnNode | Range(_));
         let owner = self.owner;
-        for ports in owner.targets().map(single) {
-            if self.wanted.get(&ports).is_some_and(|peers| peers.iter().any(is_outside))
+        for ports in owner.targets().map(single_port) {
+            if self.missing.get(&ports).is_some_and(|peers| peers.iter().any(is_outside))
                 || self.has_rule(ports, |it| is_outside(&it.rule.peer))
             {
                 continue;
@@ -243,7 +249,7 @@ impl Draft<'_> {
                 self.remark(Remark::Unreachable, ports);
             } else {
                 self.remark(Remark::Unused, Rule { peer: Outside, ports: Some(ports) });
-                self.wanted.entry(ports).or_default().insert(Outside);
+                self.missing.entry(ports).or_default().insert(Outside);
             }
         }
     }
@@ -254,7 +260,7 @@ impl Draft<'_> {
             self.add_unused_ports();
         }
         let mut rules = BTreeSet::new();
-        for (ports, mut peers) in std::mem::take(&mut self.wanted) {
+        for (ports, mut peers) in std::mem::take(&mut self.missing) {
             let is_address =
                 |peer: &RulePeer| matches!(peer, RulePeer::Range(_) | RulePeer::OwnNode);
             if peers.iter().filter(|peer| is_address(peer)).count() > ADDRESSES_MAX {
@@ -272,12 +278,12 @@ impl Draft<'_> {
         notes.extend(
             remarks.map(|(it, items)| format!("{label}: {}: {}", it.heading(), listed(items))),
         );
-        merged(rules)
+        merge_port_ranges(rules)
     }
 }
 
-/// Joins the adjacent and overlapping ports of each peer.
-fn merged(rules: BTreeSet<(RulePeer, PortRange)>) -> Vec<Rule> {
+/// Merges the adjacent and overlapping port ranges of each peer.
+fn merge_port_ranges(rules: BTreeSet<(RulePeer, PortRange)>) -> Vec<Rule> {
     let mut joined: Vec<Rule> = Vec::new();
     for (peer, next) in rules {
         let previous = joined.last_mut().filter(|rule| rule.peer == peer);

@@ -135,7 +135,7 @@ fn the_printed_fix_allows_the_connection_and_keeps_the_other_rules() {
 }
 
 #[test]
-fn notes_say_what_else_decides() {
+fn notes_mention_other_factors() {
     for (from, to, note) in [
         ("web", "blog_db:5432", "share no network"),
         ("api", "web:8080", "check shop_web:80"),
@@ -150,7 +150,7 @@ fn notes_say_what_else_decides() {
 
 #[test]
 fn an_end_that_is_unknown_or_not_one_peer_is_refused() {
-    for (from, to, words) in [
+    for (from, to, expected) in [
         ("backup", "db:5432", "shop_db, blog_db"),
         ("apo", "web:80", "apo not found"),
         ("stack=shop", "web:80", "many peers"),
@@ -161,6 +161,6 @@ fn an_end_that_is_unknown_or_not_one_peer_is_refused() {
         ("198.51.100.7", "203.0.113.9:80", "no rule applies"),
     ] {
         let message = check(&closed(), from, to).unwrap_err().message;
-        assert!(message.contains(words), "{message}");
+        assert!(message.contains(expected), "{message}");
     }
 }

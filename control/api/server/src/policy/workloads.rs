@@ -49,7 +49,7 @@ pub(crate) struct Workload {
     pub(crate) addresses: Vec<IpAddr>,
     /// Its published ports. A host port has the node on which it answers.
     pub(crate) ports: BTreeSet<(PortSpec, Option<NodeId>)>,
-    /// Both directions are open in the default.
+    /// Its rules. The default value leaves both directions open.
     pub(crate) policy: PolicyRecord,
     /// The names of its networks that have `mesh.policy=deny`.
     pub(crate) closed_by: Vec<String>,
@@ -58,7 +58,7 @@ pub(crate) struct Workload {
 }
 
 impl Workloads {
-    pub(crate) fn of(store: &Store) -> Self {
+    pub(crate) fn from_store(store: &Store) -> Self {
         let mut all = Self::default();
         let nodes = store.nodes.values().filter(|node| !node.status.has_left());
         all.nodes.extend(nodes.map(|it| (it.id, (it.name().into(), [it.address.ip(), it.vtep]))));
@@ -66,12 +66,12 @@ impl Workloads {
         all.add_services(store);
         all.add_attachments(store);
         let may_deny = store.networks.values().any(|it| it.spec.labels.contains_key(POLICY));
-        // Each look-up scans all workloads, so workloads with the same networks share one.
-        let mut known = BTreeMap::new();
+        // Each look-up scans all workloads, so workloads with the same networks share the result.
+        let mut cache = BTreeMap::new();
         for record in records(store) {
             let Some(workload) = all.by_identity.get_mut(&record.workload) else { continue };
             if may_deny {
-                let names = known.entry(workload.networks.clone());
+                let names = cache.entry(workload.networks.clone());
                 let names = names.or_insert_with(|| closing_networks(store, record.workload));
                 workload.closed_by = names.clone();
             }
@@ -155,7 +155,7 @@ impl Workloads {
         self.get(*self.by_name.get(&(kind, name.to_ascii_lowercase()))?)
     }
 
-    /// The service that `name` means in the rules of a service of `stack`.
+    /// The service that `name` refers to in the rules of a service of `stack`.
     pub(super) fn service(&self, name: &str, stack: Option<&str>) -> Option<&Workload> {
         let own = stack.and_then(|stack| self.named(Kind::Service, &format!("{stack}_{name}")));
         own.filter(|it| it.stack.as_deref() == stack).or_else(|| self.named(Kind::Service, name))
@@ -211,7 +211,7 @@ impl Workload {
         (inbound.is_some() || outbound.is_some()).then_some(*mode)
     }
 
-    /// The ports in its tasks to which published ports lead.
+    /// The target ports of its published ports.
     pub(super) fn targets(&self) -> impl Iterator<Item = Port> {
         self.ports.iter().map(|(spec, _)| (spec.protocol, spec.target))
     }

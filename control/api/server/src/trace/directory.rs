@@ -1,5 +1,5 @@
-//! A snapshot of the nodes, tasks, services and networks in the store, as far as a trace needs
-//! them.
+//! A snapshot of the nodes, tasks, services and networks in the store, with only the fields that a
+//! trace needs.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -23,8 +23,8 @@ use crate::{
 };
 
 /// The level of the first release that traces IPv6 and SCTP.
-const ALL_PACKETS: u8 = 3;
-/// How many characters of an id tables show.
+const IPV6_AND_SCTP_LEVEL: u8 = 3;
+/// The length of an abbreviated id in the CLI's tables.
 const SHORT_ID: usize = 12;
 
 #[derive(Debug, Default)]
@@ -39,7 +39,8 @@ pub(super) struct Directory {
     pub(super) network_names: BTreeMap<NetworkId, String>,
     /// Whether published ports answer on IPv6.
     pub(super) publish_ipv6: bool,
-    /// The encrypted routes from one node to another, as far as the senders have been asked.
+    /// The encrypted routes from one node to another. Only the senders that were queried have
+    /// entries.
     pub(super) routes: BTreeMap<(NodeId, NodeId), PathRoute>,
     /// The rules of network policy.
     pub(super) workloads: Workloads,
@@ -55,10 +56,10 @@ pub(super) struct Host {
     pub(super) addresses: Vec<IpAddr>,
     /// Whether its release traces neither IPv6 nor SCTP.
     pub(super) is_old: bool,
-    /// Only such a node may need a relay.
+    /// Whether the node accepts no inbound connections. Only such a node may need a relay.
     pub(super) outbound_only: bool,
     /// Why the node is not called, if it is down.
-    pub(super) away: Option<String>,
+    pub(super) down_reason: Option<String>,
 }
 
 /// A task that has a node, or an attachment.
@@ -70,10 +71,11 @@ pub(super) struct Party {
     pub(super) services: Vec<ServiceId>,
     /// Empty if the task uses its host's network.
     pub(super) interfaces: Vec<Interface>,
-    /// The subnet of its `gw0`, and the ingress network unless that subnet is the gateway range.
+    /// The network and subnet of its `gw0`. The network is `ingress`, or `None` for the gateway
+    /// range.
     pub(super) gateway_subnet: Option<(Option<NetworkId>, IpNetwork)>,
     pub(super) host_ports: Vec<PortSpec>,
-    /// Where those ports answer.
+    /// The addresses and links that those ports are bound to.
     pub(super) bindings: Bindings,
 }
 
@@ -92,17 +94,17 @@ pub(super) struct ServiceEntry {
     pub(super) id: ServiceId,
     pub(super) name: String,
     pub(super) stack: Option<String>,
-    pub(super) networks: Vec<Joined>,
+    pub(super) networks: Vec<ServiceNetwork>,
     pub(super) ports: Vec<PortSpec>,
-    /// Where those ports answer.
+    /// The addresses and links that those ports are bound to.
     pub(super) bindings: Bindings,
 }
 
 /// A service on one of its networks.
 #[derive(Debug)]
-pub(super) struct Joined {
+pub(super) struct ServiceNetwork {
     pub(super) network: NetworkId,
-    /// None with dnsrr, and one of each family on a dual-stack network.
+    /// The VIPs: one for each family of the network, or none with dnsrr.
     pub(super) vips: Vec<IpAddr>,
     pub(super) aliases: Vec<String>,
 }
@@ -112,10 +114,10 @@ impl Party {
         self.names.first().map_or("", String::as_str)
     }
 
-    /// The address of this task or attachment on a network: that of a family, or else the primary
+    /// The address of this task or attachment on a network. Without `family`, this is the primary
     /// address.
     pub(super) fn address_on(&self, network: NetworkId, family: Option<Family>) -> Option<IpAddr> {
-        let interface = self.interfaces.iter().find(|one| one.network == Some(network))?;
+        let interface = self.interfaces.iter().find(|it| it.network == Some(network))?;
         let fits = |address: &IpAddr| family.is_none_or(|family| family == Family::of(*address));
         interface.addresses.iter().copied().find(fits)
     }
@@ -128,33 +130,34 @@ impl Party {
 
     /// The IPv6 address at which the outside reaches it, if it is on a routed network.
     pub(super) fn routed(&self) -> Option<IpAddr> {
-        let gateway = self.interfaces.iter().find(|one| one.network.is_none())?;
+        let gateway = self.interfaces.iter().find(|it| it.network.is_none())?;
         gateway.addresses.iter().copied().find(IpAddr::is_ipv6)
     }
 
-    /// Whether an address identifies it. The IPv4 address of a `gw0` may be in use on every node.
+    /// Whether an address identifies this task or attachment. The IPv4 address of a `gw0` does not,
+    /// because every node may use the same one.
     pub(super) fn has(&self, address: IpAddr) -> bool {
-        self.interfaces.iter().any(|one| match one.network {
-            Some(_) => one.addresses.contains(&address),
-            None => address == IpAddr::V6(ipv6::gateway_address(one.endpoint)),
+        self.interfaces.iter().any(|it| match it.network {
+            Some(_) => it.addresses.contains(&address),
+            None => address == IpAddr::V6(ipv6::gateway_address(it.endpoint)),
         })
     }
 }
 
 impl Directory {
-    pub(super) fn of(store: &Store) -> Self {
+    pub(super) fn from_store(store: &Store) -> Self {
         let hosts = store.nodes.values().map(|node| Host {
             id: node.id,
             number: node.number,
             name: node.name().to_owned(),
             addresses: vec![node.address.ip(), node.vtep],
-            is_old: node.description.level.get() < ALL_PACKETS,
+            is_old: node.description.level.get() < IPV6_AND_SCTP_LEVEL,
             outbound_only: node.is_outbound_only(),
-            away: (node.is_down() && !node.is_cut_off())
+            down_reason: (node.is_down() && !node.is_cut_off())
                 .then(|| format!("it is {}: {}", node.status.state.name(), node.status.message)),
         });
         let mut hosts: Vec<_> = hosts.collect();
-        hosts.sort_by_key(|host| (host.away.is_some(), host.number));
+        hosts.sort_by_key(|host| (host.down_reason.is_some(), host.number));
         let live = |task: &&Task| !task.status.state.is_final();
         let mut tasks: Vec<_> = store.tasks.values().filter(live).collect();
         tasks.sort_by_key(|task| {
@@ -172,9 +175,9 @@ impl Directory {
         let parties = tasks.into_iter().filter_map(|task| party(store, task)).chain(attachments);
         let services = store.services.values().map(|service| {
             let joined = service.spec.networks.iter().map(|joined| {
-                let vips = service.vips.iter().filter(|(on, _)| *on == joined.network);
+                let vips = service.vips.iter().filter(|(id, _)| *id == joined.network);
                 let vips = vips.map(|(_, vip)| *vip).collect();
-                Joined { network: joined.network, vips, aliases: joined.aliases.clone() }
+                ServiceNetwork { network: joined.network, vips, aliases: joined.aliases.clone() }
             });
             ServiceEntry {
                 id: service.id,
@@ -200,7 +203,7 @@ impl Directory {
                 .collect(),
             publish_ipv6: publishes_ipv6(store),
             routes: BTreeMap::new(),
-            workloads: Workloads::of(store),
+            workloads: Workloads::from_store(store),
         }
     }
 
@@ -247,7 +250,7 @@ impl Directory {
     }
 
     pub(super) fn party_with(&self, endpoint: EndpointId) -> Option<&Party> {
-        let has = |party: &&Party| party.interfaces.iter().any(|one| one.endpoint == endpoint);
+        let has = |party: &&Party| party.interfaces.iter().any(|it| it.endpoint == endpoint);
         self.parties.iter().find(has)
     }
 
@@ -276,12 +279,12 @@ impl Directory {
 fn party(store: &Store, task: &Task) -> Option<Party> {
     let node = store.nodes.get(&task.node?)?;
     let (service, id) = (&task.service_name, task.id.to_string());
-    let places = match task.slot {
+    let slots = match task.slot {
         Some(slot) => vec![slot.to_string()],
         None => vec![node.name().to_owned(), node.id.to_string()],
     };
     let bound = store.services.get(&task.service).filter(|_| !task.host_ports.is_empty());
-    let names = places.iter().map(|place| format!("{service}.{place}"));
+    let names = slots.iter().map(|place| format!("{service}.{place}"));
     Some(Party {
         names: names.chain([task.name(), id.chars().take(SHORT_ID).collect(), id]).collect(),
         node: node.id,

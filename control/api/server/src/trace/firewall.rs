@@ -36,12 +36,12 @@ impl Firewalls {
         node: NodeId,
         fits: impl Fn(&FirewallDrop) -> bool,
     ) -> Option<&FirewallDrop> {
-        self.drops.iter().rev().find(|(at, it)| *at == node && fits(it)).map(|(_, it)| it)
+        self.drops.iter().rev().find(|(id, it)| *id == node && fits(it)).map(|(_, it)| it)
     }
 
-    /// The drop of a packet that a program left to its host, or of the host's answer to it. The
-    /// flag is set if an answer was dropped.
-    pub(super) fn after(
+    /// Finds the firewall drop of a packet that a BPF program passed to the host, or of the host's
+    /// answer to that packet. The returned flag is true if an answer was dropped.
+    pub(super) fn find_for_packet(
         &self,
         node: NodeId,
         packet: &Packet,
@@ -62,13 +62,14 @@ impl Firewalls {
 /// The summary and the advice for a drop. `action` says what the firewall did to which packet.
 pub(super) fn describe(node: &str, action: &str, drop: &FirewallDrop) -> (String, String) {
     let FirewallDrop { table, chain, handle, .. } = drop;
-    let (by, remedy) = match handle {
+    let (culprit, remedy) = match handle {
         Some(handle) => (
             format!("the rule with handle {handle}"),
             "change that rule, or accept the packet before it",
         ),
         None => ("the chain's policy".to_owned(), "add a rule that accepts the packet"),
     };
-    let summary = format!("the firewall of {node} {action}: table {table}, chain {chain}, by {by}");
+    let summary =
+        format!("the firewall of {node} {action}: table {table}, chain {chain}, by {culprit}");
     (summary, format!("on {node}, {remedy}; `nft -a list chain {table} {chain}` shows the rules"))
 }

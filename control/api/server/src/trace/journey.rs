@@ -1,5 +1,7 @@
 //! Reconstructs the path of one packet and its answer from the nodes' sightings. It does no IO.
 //!
+//! A sighting is one BPF program's record of a packet, before and after it processed the packet.
+//!
 //! The packet has no mark on the wire, and the nodes' clocks cannot be compared. So each step is
 //! derived from the previous one: the packet that one program sent is the packet that the next
 //! program received.
@@ -23,9 +25,9 @@ const IPVS: Mac = Mac([0x0a, 0, 0, 0, 0, 0]);
 
 /// A sighting, and the node that reported it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct NodeEvent {
     pub(super) node: NodeId,
-    pub(super) it: Sighting,
+    pub(super) sighting: Sighting,
 }
 
 /// What a program did with a packet.
@@ -33,7 +35,7 @@ pub(super) struct Seen {
 pub(super) enum Fate {
     Dropped,
     /// Turned the packet into an answer to its sender.
-    Turned,
+    Reflected,
     /// Sent the packet towards another node.
     Tunnel,
     /// Delivered the packet to this interface.
@@ -44,26 +46,26 @@ pub(super) enum Fate {
     Ipvs,
     /// Left the packet to the host's network stack.
     Host,
-    /// Sent the packet to the link that the host's routes name.
+    /// Sent the packet to the link chosen by the host's routes.
     Routed,
     /// Let the packet leave by the link.
     Out,
 }
 
-impl Seen {
+impl NodeEvent {
     pub(super) fn counted(&self, counter: &str) -> bool {
-        self.it.counted.iter().any(|name| name == counter)
+        self.sighting.counted.iter().any(|name| name == counter)
     }
 
     pub(super) fn fate(&self) -> Fate {
-        let Sighting { action, place, before, after, .. } = &self.it;
+        let Sighting { action, place, before, after, .. } = &self.sighting;
         match (action, place, after.to_mac.kind()) {
             (Action::Drop, ..) => Fate::Dropped,
             (Action::Pass, Place::LinkOut, _) => Fate::Out,
             (Action::Pass, Place::SealedOut, _) => Fate::Tunnel,
             (Action::Pass, Place::ToTask, Some(MacKind::Endpoint(id))) => Fate::Task(id),
             (Action::Pass, ..) => Fate::Host,
-            _ if after.kind != before.kind => Fate::Turned,
+            _ if after.kind != before.kind => Fate::Reflected,
             (.., Some(MacKind::Endpoint(id))) if !self.counted("to_tunnel") => Fate::Task(id),
             _ if self.counted("mesh_out") && after.to_mac == Mac([0; 6]) => Fate::Own,
             _ if self.counted("mesh_out") => Fate::Routed,
@@ -75,27 +77,27 @@ impl Seen {
 
     /// Whether the packet went to the encrypted link.
     pub(super) fn is_encrypted(&self) -> bool {
-        self.counted("to_sealed") || self.it.place == Place::SealedOut
+        self.counted("to_sealed") || self.sighting.place == Place::SealedOut
     }
 
     /// Whether the packet is meant for another node. A switch floods a frame to all its ports once
-    /// it has forgotten the receiver, as happens with a dead node. Such a copy is not part of the
+    /// the receiver's MAC has aged out, as happens with a dead node. Such a copy is not part of the
     /// path.
-    pub(super) fn is_stray(&self, all: &Directory) -> bool {
-        let Sighting { place, action, before, .. } = &self.it;
-        let meant = || match before.tunnelled {
-            true => all.node_for(before.to_mac),
-            false => all.host_at(receiver(before)).map(|host| host.id),
+    pub(super) fn is_stray(&self, directory: &Directory) -> bool {
+        let Sighting { place, action, before, .. } = &self.sighting;
+        let addressee = || match before.tunnelled {
+            true => directory.node_for(before.to_mac),
+            false => directory.host_at(receiver(before)).map(|host| host.id),
         };
         (*place, *action) == (Place::LinkIn, Action::Pass)
-            && meant().is_some_and(|node| node != self.node)
+            && addressee().is_some_and(|node| node != self.node)
     }
 
     /// Whether this is the first sighting of a packet that the plan looks for. `port` is the
     /// probe's source port.
     pub(super) fn begins(&self, plan: &Plan, port: Option<u16>) -> bool {
-        let Sighting { place, before: packet, action, .. } = &self.it;
-        let there = match (&plan.origin, place) {
+        let Sighting { place, before: packet, action, .. } = &self.sighting;
+        let at_origin = match (&plan.origin, place) {
             (Origin::Task(_, own), Place::Task) => {
                 // A task that forges its MAC is recognised by its probe's port.
                 own.iter().any(|id| Mac::from(*id) == packet.from_mac)
@@ -107,7 +109,7 @@ impl Seen {
             }
             _ => false,
         };
-        let asks = match (packet.kind, plan.transport) {
+        let is_request = match (packet.kind, plan.transport) {
             // If the ARP request or neighbour solicitation is dropped, the packet itself is never
             // sent.
             (Kind::Arp | Kind::Solicitation, _) => *action == Action::Drop,
@@ -119,8 +121,8 @@ impl Seen {
             }
             _ => false,
         };
-        there
-            && asks
+        at_origin
+            && is_request
             && !packet.tunnelled
             && plan.origin.node().is_none_or(|node| node == self.node)
             && (plan.addresses.is_empty() || plan.addresses.contains(&packet.dst.ip()))
@@ -130,53 +132,59 @@ impl Seen {
 /// The steps of a packet, and of its answer.
 #[derive(Debug, Default)]
 pub(super) struct Journey<'a> {
-    pub(super) steps: Vec<&'a Seen>,
+    pub(super) steps: Vec<&'a NodeEvent>,
     /// How many of the steps belong to the request. The rest belong to the answer.
-    pub(super) out: usize,
+    pub(super) request_len: usize,
 }
 
 impl<'a> Journey<'a> {
     /// Follows the packet and its answer from `first`, as far as they were seen.
-    pub(super) fn starting_at(first: &'a Seen, all: &'a [Seen]) -> Self {
-        let mut journey = Self { steps: vec![first], out: 0 };
-        let last = journey.follow(first, all);
-        journey.out = journey.steps.len();
-        if !matches!(last.fate(), Fate::Dropped | Fate::Turned)
-            && let Some(answer) = journey.answer_to(last, all)
+    pub(super) fn starting_at(first: &'a NodeEvent, events: &'a [NodeEvent]) -> Self {
+        let mut journey = Self { steps: vec![first], request_len: 0 };
+        let last = journey.follow(first, events);
+        journey.request_len = journey.steps.len();
+        if !matches!(last.fate(), Fate::Dropped | Fate::Reflected)
+            && let Some(answer) = journey.answer_to(last, events)
         {
             journey.steps.push(answer);
-            journey.follow(answer, all);
+            journey.follow(answer, events);
         }
         journey
     }
 
-    pub(super) fn request(&self) -> &[&'a Seen] {
-        &self.steps[..self.out]
+    pub(super) fn request(&self) -> &[&'a NodeEvent] {
+        &self.steps[..self.request_len]
     }
 
-    pub(super) fn answer(&self) -> &[&'a Seen] {
-        &self.steps[self.out..]
+    pub(super) fn answer(&self) -> &[&'a NodeEvent] {
+        &self.steps[self.request_len..]
     }
 
-    /// The first sighting of the answer to the packet that `last` sent on.
-    fn answer_to(&self, last: &Seen, all: &'a [Seen]) -> Option<&'a Seen> {
+    /// The first sighting of the answer to the packet that was forwarded in step `last`.
+    fn answer_to(&self, last: &NodeEvent, events: &'a [NodeEvent]) -> Option<&'a NodeEvent> {
         // An outside host's answer to a routed address may enter the cluster at any node.
-        let has_left = last.fate() == Fate::Out && !last.it.after.tunnelled;
-        let enters = |Seen { it, .. }: &Seen| {
-            (it.place, it.action) == (Place::LinkIn, Action::Redirect) && !it.before.tunnelled
+        let has_left = last.fate() == Fate::Out && !last.sighting.after.tunnelled;
+        let enters = |NodeEvent { sighting, .. }: &NodeEvent| {
+            (sighting.place, sighting.action) == (Place::LinkIn, Action::Redirect)
+                && !sighting.before.tunnelled
         };
-        let elsewhere = self.earliest(all, |seen| {
-            has_left && seen.node != last.node && enters(seen) && answers(&seen.it.before, last)
+        let elsewhere = self.earliest(events, |event| {
+            has_left
+                && event.node != last.node
+                && enters(event)
+                && answers(&event.sighting.before, last)
         });
         elsewhere.or_else(|| {
-            self.earliest(all, |seen| seen.node == last.node && answers(&seen.it.before, last))
+            self.earliest(events, |event| {
+                event.node == last.node && answers(&event.sighting.before, last)
+            })
         })
     }
 
     /// Appends the steps that follow `last`, and returns the final step.
-    fn follow(&mut self, mut last: &'a Seen, all: &'a [Seen]) -> &'a Seen {
+    fn follow(&mut self, mut last: &'a NodeEvent, events: &'a [NodeEvent]) -> &'a NodeEvent {
         while self.steps.len() < STEPS_MAX
-            && let Some(next) = self.after(last, all)
+            && let Some(next) = self.next_step(last, events)
         {
             self.steps.push(next);
             last = next;
@@ -185,15 +193,24 @@ impl<'a> Journey<'a> {
     }
 
     /// The earliest sighting that fits, and that is later than all steps so far on the same node.
-    fn earliest(&self, all: &'a [Seen], fits: impl Fn(&Seen) -> bool) -> Option<&'a Seen> {
-        let is_later = |seen: &Seen| {
-            self.steps.iter().all(|step| step.node != seen.node || step.it.at_ns < seen.it.at_ns)
+    fn earliest(
+        &self,
+        events: &'a [NodeEvent],
+        fits: impl Fn(&NodeEvent) -> bool,
+    ) -> Option<&'a NodeEvent> {
+        let is_later = |event: &NodeEvent| {
+            self.steps
+                .iter()
+                .all(|step| step.node != event.node || step.sighting.at_ns < event.sighting.at_ns)
         };
-        all.iter().filter(|seen| fits(seen) && is_later(seen)).min_by_key(|seen| seen.it.at_ns)
+        events
+            .iter()
+            .filter(|event| fits(event) && is_later(event))
+            .min_by_key(|event| event.sighting.at_ns)
     }
 
-    fn after(&self, last: &Seen, all: &'a [Seen]) -> Option<&'a Seen> {
-        let sent = &last.it.after;
+    fn next_step(&self, last: &NodeEvent, events: &'a [NodeEvent]) -> Option<&'a NodeEvent> {
+        let sent = &last.sighting.after;
         // Skip the first byte of the destination MAC: on its TAP, the packet process changes that
         // byte to mark a routing mesh frame that another node relayed.
         let in_tunnel = |Sighting { before, place, .. }: &Sighting| {
@@ -204,14 +221,16 @@ impl<'a> Journey<'a> {
                 && sent.to_mac.0[1..] == before.to_mac.0[1..]
         };
         let plain = |it: &Sighting| !it.before.tunnelled && is_same(sent, &it.before);
-        let find = |here: bool, places: &[Place], is: &dyn Fn(&Sighting) -> bool| {
-            self.earliest(all, |seen| {
-                (seen.node == last.node) == here && places.contains(&seen.it.place) && is(&seen.it)
+        let find = |same_node: bool, places: &[Place], is_match: &dyn Fn(&Sighting) -> bool| {
+            self.earliest(events, |event| {
+                (event.node == last.node) == same_node
+                    && places.contains(&event.sighting.place)
+                    && is_match(&event.sighting)
             })
         };
         let arrives = || find(false, &[Place::LinkIn, Place::Device, Place::SealedIn], &in_tunnel);
         match last.fate() {
-            Fate::Tunnel if last.it.place == Place::SealedOut => arrives(),
+            Fate::Tunnel if last.sighting.place == Place::SealedOut => arrives(),
             Fate::Tunnel => {
                 find(true, &[Place::LinkOut, Place::SealedOut], &in_tunnel).or_else(arrives)
             }
@@ -220,7 +239,7 @@ impl<'a> Journey<'a> {
             Fate::Host if sent.tunnelled => find(true, &[Place::Device], &in_tunnel),
             Fate::Host | Fate::Routed => find(true, &[Place::LinkOut, Place::ToTask], &plain),
             Fate::Ipvs => find(true, &[Place::Device], &plain),
-            Fate::Dropped | Fate::Turned | Fate::Task(_) | Fate::Own => None,
+            Fate::Dropped | Fate::Reflected | Fate::Task(_) | Fate::Own => None,
         }
     }
 }
@@ -232,28 +251,30 @@ pub(super) fn receiver(packet: &Packet) -> IpAddr {
 
 /// Whether two packets are the same, allowing for NAT of either the source or the destination.
 fn is_same(a: &Packet, b: &Packet) -> bool {
-    let marks = |p: &Packet| (p.kind, p.id, p.sequence);
-    // A host may fragment a packet, or reassemble it and cut it differently.
+    let identity = |p: &Packet| (p.kind, p.id, p.sequence);
+    // A host may fragment a packet, or reassemble it and fragment it differently.
     let fits = a.length == b.length || a.fragment || b.fragment;
-    // All datagrams from unconnected sockets have the IP identification 0.
-    let told_apart = a.id != 0
+    // All datagrams from unconnected sockets have the IP identification 0, so compare their ports.
+    let ports_agree = a.id != 0
         || a.sequence != 0
         || (a.src.port(), a.dst.port()) == (b.src.port(), b.dst.port());
-    marks(a) == marks(b) && fits && (a.src == b.src || a.dst == b.dst) && told_apart
+    identity(a) == identity(b) && fits && (a.src == b.src || a.dst == b.dst) && ports_agree
 }
 
-/// Whether `packet` answers the packet that the program in `last` sent on.
-fn answers(packet: &Packet, last: &Seen) -> bool {
-    let asked = &last.it.after;
+/// Whether `packet` answers the packet that was forwarded in step `last`.
+fn answers(packet: &Packet, last: &NodeEvent) -> bool {
+    let request = &last.sighting.after;
     match packet.kind {
-        Kind::Error(..) | Kind::Error6(..) => (packet.src, packet.dst) == (asked.src, asked.dst),
-        Kind::EchoReply if packet.sequence != asked.sequence => false,
+        Kind::Error(..) | Kind::Error6(..) => {
+            (packet.src, packet.dst) == (request.src, request.dst)
+        }
+        Kind::EchoReply if packet.sequence != request.sequence => false,
         Kind::SynAck
         | Kind::Reset
         | Kind::InitAck
         | Kind::Abort
         | Kind::Datagram
-        | Kind::EchoReply => (packet.dst, packet.src) == (asked.src, asked.dst),
+        | Kind::EchoReply => (packet.dst, packet.src) == (request.src, request.dst),
         Kind::Syn | Kind::Init | Kind::Echo | Kind::Arp | Kind::Solicitation => false,
     }
 }

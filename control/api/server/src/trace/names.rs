@@ -1,18 +1,18 @@
-//! Destinations that may not mean what the user expects: aliases, and addresses inside a subnet of
-//! the sender. It does no IO.
+//! Handles destinations that may not be what the user expects: aliases, and addresses inside a
+//! subnet of the sender. It does no IO.
 
 use std::{fmt, net::IpAddr};
 
 use ipnetwork::IpNetwork;
 use mesh_types::NetworkId;
 
-use super::directory::{Directory, Joined, Party, ServiceEntry};
+use super::directory::{Directory, Party, ServiceEntry, ServiceNetwork};
 use crate::{
     ApiError,
     doctor::{aliases::only_owner, exposure::Family, plan::listed},
 };
 
-impl Joined {
+impl ServiceNetwork {
     fn has_alias(&self, name: &str) -> bool {
         self.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(name))
     }
@@ -20,50 +20,56 @@ impl Joined {
 
 /// The service that has this alias on any network. It is an error if several have it.
 pub(super) fn aliased<'a>(
-    all: &'a Directory,
+    directory: &'a Directory,
     name: &str,
 ) -> Result<Option<&'a ServiceEntry>, ApiError> {
-    let owners = all.services.iter().filter(|it| it.networks.iter().any(|on| on.has_alias(name)));
+    let owners = directory
+        .services
+        .iter()
+        .filter(|it| it.networks.iter().any(|joined| joined.has_alias(name)));
     only_owner(name, owners.collect(), |service| &service.name)
 }
 
-/// The services that a name means for a task, and the network on which it does. As in DNS, the
-/// task's own stack comes first, and a service's name comes before aliases.
+/// Resolves a name as a task would, and returns the network and the matching services. As in DNS,
+/// the task's own stack comes first, and a service's name comes before aliases.
 pub(super) fn services_for<'a>(
-    all: &'a Directory,
+    directory: &'a Directory,
     task: &Party,
     name: &str,
     family: Option<Family>,
 ) -> Option<(NetworkId, Vec<&'a ServiceEntry>)> {
     let on_network = |network: NetworkId, stack: Option<&String>| {
         let members =
-            all.services.iter().filter(|it| stack.is_none() || it.stack.as_ref() == stack);
-        let members = members
-            .filter_map(|it| Some((it, it.networks.iter().find(|on| on.network == network)?)));
+            directory.services.iter().filter(|it| stack.is_none() || it.stack.as_ref() == stack);
+        let members = members.filter_map(|it| {
+            Some((it, it.networks.iter().find(|joined| joined.network == network)?))
+        });
         let found = match members.clone().find(|(it, _)| it.name.eq_ignore_ascii_case(name)) {
             Some((service, _)) => vec![service],
-            None => members.filter(|(_, on)| on.has_alias(name)).map(|(it, _)| it).collect(),
+            None => {
+                members.filter(|(_, joined)| joined.has_alias(name)).map(|(it, _)| it).collect()
+            }
         };
         (!found.is_empty()).then_some((network, found))
     };
-    let own = all.services.iter().find(|service| task.services.contains(&service.id));
+    let own = directory.services.iter().find(|service| task.services.contains(&service.id));
     let stacks = [own.and_then(|service| service.stack.as_ref()), None];
     stacks.into_iter().find_map(|stack| task.networks(family).find_map(|it| on_network(it, stack)))
 }
 
-/// Says so if a name leads a task to several services.
+/// Returns a note if a name resolves to several services for this task.
 pub(super) fn shared_alias(
-    all: &Directory,
+    directory: &Directory,
     task: &Party,
     name: &str,
     family: Option<Family>,
 ) -> Option<String> {
-    let (network, services) = services_for(all, task, name, family)?;
+    let (network, services) = services_for(directory, task, name, family)?;
     (services.len() > 1).then(|| {
         format!(
             "the services {} share the alias {name} on network {}, so a call may reach any of them",
             listed(services.iter().map(|service| &service.name)),
-            all.network_name(network)
+            directory.network_name(network)
         )
     })
 }
@@ -83,41 +89,45 @@ pub(super) struct OwnSubnet {
 }
 
 impl OwnSubnet {
-    pub(super) fn around(all: &Directory, task: &Party, address: IpAddr) -> Option<Self> {
+    pub(super) fn containing(directory: &Directory, task: &Party, address: IpAddr) -> Option<Self> {
         let family = Some(Family::of(address));
-        let overlays = all.networks.iter().filter(|(id, _)| task.address_on(*id, family).is_some());
+        let overlays =
+            directory.networks.iter().filter(|(id, _)| task.address_on(*id, family).is_some());
         let mut subnets =
             overlays.map(|(id, range)| (Some(*id), *range)).chain(task.gateway_subnet);
         let (network, range) = subnets.find(|(_, range)| range.contains(address))?;
         let is_gateway = |it: &Party| {
             it.gateway_subnet.is_some_and(|(on, own)| (on, own.ip()) == (network, address))
         };
-        let is_taken = all.parties.iter().any(is_gateway)
+        let is_taken = directory.parties.iter().any(is_gateway)
             || network.is_some_and(|network| {
-                let mut joined = all.services.iter().flat_map(|service| &service.networks);
+                let mut joined = directory.services.iter().flat_map(|service| &service.networks);
                 joined.any(|it| it.network == network && it.vips.contains(&address))
-                    || all.parties.iter().any(|it| it.address_on(network, family) == Some(address))
+                    || directory
+                        .parties
+                        .iter()
+                        .any(|it| it.address_on(network, family) == Some(address))
             });
         let is_fixed = task.gateway_subnet == Some((network, range));
         Some(Self {
             address,
             range,
             is_fixed,
-            network: network.map(|id| all.network_name(id)),
+            network: network.map(|id| directory.network_name(id)),
             is_taken,
         })
     }
 
     pub(super) fn advice(&self) -> String {
         match &self.network {
-            Some(_) if self.is_fixed => "if that is a server outside, the subnet hides it from \
+            Some(_) if self.is_fixed => "if that is an external server, the subnet hides it from \
                 tasks with published ports. See /usr/share/doc/mesh/docs/networks.md#subnets"
                 .to_owned(),
             Some(name) => format!(
-                "if that is a server outside, the subnet hides it: create {name} again with \
+                "if that is an external server, the subnet hides it: create {name} again with \
                  another `--subnet`. If it was a task's address, call the service by name"
             ),
-            None => "if that is a server outside, the range hides it. See \
+            None => "if that is an external server, the range hides it. See \
                      /usr/share/doc/mesh/docs/networks.md#the-gateway-range"
                 .to_owned(),
         }

@@ -1,5 +1,5 @@
-//! Derives from a trace's two names what to send, what to look for, and on which nodes. It does no
-//! IO.
+//! Plans a trace from its sender and destination: what to send, what to look for, and on which
+//! nodes. It does no IO.
 //!
 //! The plan only says where to look. The result shows what the nodes really saw.
 
@@ -47,9 +47,9 @@ impl Origin {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Plan {
-    /// The sender, in words.
+    /// A description of the sender.
     pub(super) from: String,
-    /// The destination, in words.
+    /// A description of the destination.
     pub(super) to: String,
     pub(super) origin: Origin,
     /// The source address, if it is known and no NAT changes it.
@@ -84,7 +84,7 @@ enum Source<'a> {
 }
 
 /// What a destination's name resolves to.
-enum Goal<'a> {
+enum Destination<'a> {
     /// Addresses on one of the sender's networks, and their possible backends.
     Overlay(NetworkId, Vec<IpAddr>, Vec<&'a Party>),
     /// An address of this node, or of any node.
@@ -97,14 +97,18 @@ enum Goal<'a> {
 impl Plan {
     /// Fails with 404 if either name is unknown, and with 400 if no packet can go from the sender
     /// to the destination.
-    pub(super) fn make(all: &Directory, from: &str, target: &Target) -> Result<Self, ApiError> {
-        let source = source(all, from)?;
+    pub(super) fn new(
+        directory: &Directory,
+        from: &str,
+        target: &Target,
+    ) -> Result<Self, ApiError> {
+        let source = source(directory, from)?;
         let mut port = target.port;
-        let goal = goal(all, source, target, &mut port)?;
+        let destination = destination(directory, source, target, &mut port)?;
         let (from, origin, client) = match source {
             Source::Task(task) => {
-                let endpoints = task.interfaces.iter().map(|one| one.endpoint).collect();
-                let from = format!("{} on {}", task.name(), all.node_name(task.node));
+                let endpoints = task.interfaces.iter().map(|it| it.endpoint).collect();
+                let from = format!("{} on {}", task.name(), directory.node_name(task.node));
                 (from, Origin::Task(task.node, endpoints), None)
             }
             Source::Node(host) => (format!("node {}", host.name), Origin::Node(host.id), None),
@@ -130,11 +134,12 @@ impl Plan {
             shared_alias: None,
         };
         if let Source::Task(task) = source {
-            plan.subnet = target.address.and_then(|address| OwnSubnet::around(all, task, address));
-            plan.shared_alias = names::shared_alias(all, task, &target.name, target.family);
+            plan.subnet =
+                target.address.and_then(|address| OwnSubnet::containing(directory, task, address));
+            plan.shared_alias = names::shared_alias(directory, task, &target.name, target.family);
         }
-        match goal {
-            Goal::Overlay(network, addresses, parties) => {
+        match destination {
+            Destination::Overlay(network, addresses, parties) => {
                 if let Source::Task(task) = source {
                     // DNS may have chosen the family, and a filter cannot mix two families.
                     let family = addresses.first().copied().map(Family::of);
@@ -143,18 +148,20 @@ impl Plan {
                 (plan.overlay, plan.addresses) = (true, addresses);
                 plan.nodes.extend(parties.iter().map(|party| party.node));
             }
-            Goal::Node(host, address) => plan.lead_to_node(all, (host, address), target, port)?,
-            Goal::Routed(address, party) => {
+            Destination::Node(host, address) => {
+                plan.target_node(directory, (host, address), target, port)?
+            }
+            Destination::Routed(address, party) => {
                 plan.addresses.push(address);
                 plan.nodes.push(party.node);
-                plan.nodes.extend(all.hosts.iter().map(|host| host.id));
+                plan.nodes.extend(directory.hosts.iter().map(|host| host.id));
             }
-            Goal::Outside(address) => {
+            Destination::Outside(address) => {
                 plan.addresses.push(address);
                 // The answer to a routed address may enter the cluster at any node.
                 let is_routed = matches!(source, Source::Task(task) if task.routed().is_some());
                 if is_routed && address.is_ipv6() {
-                    plan.nodes.extend(all.hosts.iter().map(|host| host.id));
+                    plan.nodes.extend(directory.hosts.iter().map(|host| host.id));
                 }
             }
         }
@@ -169,20 +176,21 @@ impl Plan {
         Ok(plan)
     }
 
-    fn lead_to_node(
+    fn target_node(
         &mut self,
-        all: &Directory,
+        directory: &Directory,
         (host, address): (Option<&Host>, Option<IpAddr>),
         target: &Target,
         port: Option<(Protocol, u16)>,
     ) -> Result<(), ApiError> {
         self.addresses.extend(address);
         self.nodes.extend(host.map(|host| host.id));
-        let published = self.lead_to_port(all, host, port);
+        let published = self.target_published_port(directory, host, port);
         let exposure = published.as_ref().map(|(_, exposure)| exposure);
-        if let Origin::Outside(at) = &mut self.origin {
-            *at = host.map(|host| host.id);
-            if target.family.is_none() && exposure.is_some_and(|it| !it.is_meant_for(Family::V4)) {
+        if let Origin::Outside(entry) = &mut self.origin {
+            *entry = host.map(|host| host.id);
+            if target.family.is_none() && exposure.is_some_and(|it| !it.bindings_allow(Family::V4))
+            {
                 self.family = Family::V6;
             }
         } else if let (Some(host), None) = (host, address) {
@@ -194,47 +202,51 @@ impl Plan {
                 .filter(|address| target.allows(*address))
                 .min_by_key(|it| (is_closed(*it), it.is_loopback(), Family::of(*it)));
             self.addresses.push(best.ok_or_else(|| {
-                let (family, name) = (target.family_word(), &host.name);
-                ApiError::bad_request(format!("no {family}address of {name} is known: name one"))
+                let (family, name) = (target.family_prefix(), &host.name);
+                ApiError::bad_request(format!(
+                    "no {family}address of {name} is known: specify an address"
+                ))
             })?);
         }
         if host.is_none() {
-            self.nodes.extend(all.hosts.iter().map(|host| host.id));
+            self.nodes.extend(directory.hosts.iter().map(|host| host.id));
         }
         // Without a destination address, the unspecified address stands for the whole family.
         let called = self.addresses.first().copied().unwrap_or(self.family.unspecified());
-        self.closed = published.and_then(|(what, exposure)| closed(&what, &exposure, called));
+        self.closed =
+            published.and_then(|(description, exposure)| closed(&description, &exposure, called));
         Ok(())
     }
 
     /// Adds the backends of a node's port. If mesh publishes that port, returns its description and
     /// where it answers.
-    fn lead_to_port(
+    fn target_published_port(
         &mut self,
-        all: &Directory,
+        directory: &Directory,
         host: Option<&Host>,
         port: Option<(Protocol, u16)>,
     ) -> Option<(String, Exposure)> {
-        let among = |ports: &[PortSpec]| ports.iter().copied().find(|it| Some(it.key()) == port);
-        let service = all.services.iter().find_map(|it| Some((it, among(&it.ports)?)));
+        let find_port =
+            |ports: &[PortSpec]| ports.iter().copied().find(|it| Some(it.key()) == port);
+        let service = directory.services.iter().find_map(|it| Some((it, find_port(&it.ports)?)));
         let (name, bindings, spec) = if let Some((service, spec)) = service {
-            self.nodes.extend(all.parties_of(service.id).map(|party| party.node));
+            self.nodes.extend(directory.parties_of(service.id).map(|party| party.node));
             (service.name.as_str(), &service.bindings, spec)
         } else {
             // A task on its host's network binds its ports itself.
-            let there = |party: &&Party| {
+            let is_on_host = |party: &&Party| {
                 !party.interfaces.is_empty() && host.is_none_or(|host| host.id == party.node)
             };
-            let mut holders = all.parties.iter().filter(there);
-            holders.find_map(|it| Some((it.name(), &it.bindings, among(&it.host_ports)?)))?
+            let mut holders = directory.parties.iter().filter(is_on_host);
+            holders.find_map(|it| Some((it.name(), &it.bindings, find_port(&it.host_ports)?)))?
         };
         self.target_port = Some(spec.target);
-        let what = format!("port {}/{} of {name}", spec.published, spec.protocol);
-        Some((what, Exposure::new(bindings, spec, all.publish_ipv6)))
+        let description = format!("port {}/{} of {name}", spec.published, spec.protocol);
+        Some((description, Exposure::new(bindings, spec, directory.publish_ipv6)))
     }
 
     /// Names the traced protocol if nodes of release 2 cannot trace it.
-    pub(super) fn novelty(&self) -> Option<&'static str> {
+    pub(super) fn newer_protocol(&self) -> Option<&'static str> {
         match (self.family, self.transport) {
             (Family::V6, _) => Some("IPv6"),
             (_, Transport::Sctp) => Some("SCTP"),
@@ -265,30 +277,32 @@ impl Plan {
     }
 }
 
-/// Says why a published port may not answer at an address, and what to do.
-fn closed(what: &str, exposure: &Exposure, address: IpAddr) -> Option<(String, String)> {
+/// Explains why a published port may not answer at an address, and what to do.
+fn closed(description: &str, exposure: &Exposure, address: IpAddr) -> Option<(String, String)> {
     let family = Family::of(address);
-    if exposure.is_meant_for(family) && !exposure.has(family) {
-        let why = format!("{what} does not answer on IPv6, which is off for published ports");
-        return Some((why, format!("run {PUBLISH_IPV6}")));
+    if exposure.bindings_allow(family) && !exposure.has(family) {
+        let reason =
+            format!("{description} does not answer on IPv6, which is off for published ports");
+        return Some((reason, format!("run {PUBLISH_IPV6}")));
     }
     (!exposure.answers_at(address)).then(|| {
-        let why = format!("{what} is published only on {}", exposure.places());
-        (why, format!("call it there, or change the service's label `{BINDINGS_LABEL}`"))
+        let reason = format!("{description} is published only on {}", exposure.places());
+        (reason, format!("call it there, or change the service's label `{BINDINGS_LABEL}`"))
     })
 }
 
-fn host_named<'a>(all: &'a Directory, name: &str) -> Option<&'a Host> {
-    let is = |host: &&Host| host.name.eq_ignore_ascii_case(name) || host.id.to_string() == name;
-    all.hosts.iter().find(is)
+fn host_named<'a>(directory: &'a Directory, name: &str) -> Option<&'a Host> {
+    let has_name =
+        |host: &&Host| host.name.eq_ignore_ascii_case(name) || host.id.to_string() == name;
+    directory.hosts.iter().find(has_name)
 }
 
-fn party_named<'a>(all: &'a Directory, name: &str) -> Option<&'a Party> {
-    all.parties.iter().find(|party| party.names.iter().any(|known| known == name))
+fn party_named<'a>(directory: &'a Directory, name: &str) -> Option<&'a Party> {
+    directory.parties.iter().find(|party| party.names.iter().any(|known| known == name))
 }
 
-fn service_named<'a>(all: &'a Directory, name: &str) -> Option<&'a ServiceEntry> {
-    all.services.iter().find(|service| service.name.eq_ignore_ascii_case(name))
+fn service_named<'a>(directory: &'a Directory, name: &str) -> Option<&'a ServiceEntry> {
+    directory.services.iter().find(|service| service.name.eq_ignore_ascii_case(name))
 }
 
 fn no_task(service: &ServiceEntry) -> ApiError {
@@ -296,28 +310,29 @@ fn no_task(service: &ServiceEntry) -> ApiError {
     ApiError::conflict(format!("no task of {name} runs: see `meshctl service ps {name}`"))
 }
 
-fn source<'a>(all: &'a Directory, name: &str) -> Result<Source<'a>, ApiError> {
+fn source<'a>(directory: &'a Directory, name: &str) -> Result<Source<'a>, ApiError> {
     // A task on its host's network sends as its node does.
-    let of = |party: &'a Party| match all.host(party.node) {
+    let to_source = |party: &'a Party| match directory.host(party.node) {
         Some(host) if party.interfaces.is_empty() => Source::Node(host),
         _ => Source::Task(party),
     };
     if let Some(address) = literal(name) {
-        let inside = all.host_at(address).map(Source::Node);
-        let inside = inside.or_else(|| all.parties.iter().find(|it| it.has(address)).map(of));
+        let inside = directory.host_at(address).map(Source::Node);
+        let inside =
+            inside.or_else(|| directory.parties.iter().find(|it| it.has(address)).map(to_source));
         let client = Some(address).filter(|address| !address.is_unspecified());
         return Ok(inside.unwrap_or(Source::Outside(client)));
     }
-    if let Some(party) = party_named(all, name) {
-        Ok(of(party))
-    } else if let Some(service) = service_named(all, name) {
-        all.parties_of(service.id).next().map(of).ok_or_else(|| no_task(service))
-    } else if let Some(host) = host_named(all, name) {
+    if let Some(party) = party_named(directory, name) {
+        Ok(to_source(party))
+    } else if let Some(service) = service_named(directory, name) {
+        directory.parties_of(service.id).next().map(to_source).ok_or_else(|| no_task(service))
+    } else if let Some(host) = host_named(directory, name) {
         Ok(Source::Node(host))
     } else if name == "any" {
         Ok(Source::Outside(None))
-    } else if let Some(service) = names::aliased(all, name)? {
-        all.parties_of(service.id).next().map(of).ok_or_else(|| no_task(service))
+    } else if let Some(service) = names::aliased(directory, name)? {
+        directory.parties_of(service.id).next().map(to_source).ok_or_else(|| no_task(service))
     } else {
         Err(ApiError::not_found(format!(
             "`{name}` is not a running task, service or node: name one of those, an address or \
@@ -327,97 +342,103 @@ fn source<'a>(all: &'a Directory, name: &str) -> Result<Source<'a>, ApiError> {
 }
 
 /// Resolves the destination. A missing `port` is filled in if the service publishes exactly one.
-fn goal<'a>(
-    all: &'a Directory,
+fn destination<'a>(
+    directory: &'a Directory,
     source: Source<'a>,
     target: &Target,
     port: &mut Option<(Protocol, u16)>,
-) -> Result<Goal<'a>, ApiError> {
+) -> Result<Destination<'a>, ApiError> {
     let name = target.name.as_str();
     if let Some(address) = target.address {
-        return at_address(all, source, address);
+        return at_address(directory, source, address);
     }
     let task = if let Source::Task(task) = source { Some(task) } else { None };
-    if let Some(goal) = task.and_then(|task| on_shared_network(all, task, target)) {
-        return goal;
+    if let Some(destination) = task.and_then(|task| on_shared_network(directory, task, target)) {
+        return destination;
     }
-    let (mut service, party) = (service_named(all, name), party_named(all, name));
+    let (mut service, party) = (service_named(directory, name), party_named(directory, name));
     // Outside the alias's network, a name with a dot is treated as an external DNS name.
     if service.is_none()
         && party.is_none()
-        && host_named(all, name).is_none()
+        && host_named(directory, name).is_none()
         && !name.contains('.')
     {
-        service = names::aliased(all, name)?;
+        service = names::aliased(directory, name)?;
     }
     if let Some(party) = party
         && let Some(address) = party.routed().filter(|address| target.allows(*address))
     {
-        return Ok(Goal::Routed(address, party));
+        return Ok(Destination::Routed(address, party));
     }
-    let party = party.or_else(|| all.parties_of(service?.id).next());
+    let party = party.or_else(|| directory.parties_of(service?.id).next());
     if let Some(party) = party.filter(|party| party.interfaces.is_empty()) {
-        return Ok(Goal::Node(all.host(party.node), None));
+        return Ok(Destination::Node(directory.host(party.node), None));
     }
     match (task, service) {
         (Some(task), _) if service.is_some() || party.is_some() => {
             Err(ApiError::bad_request(format!(
-                "{name} shares no {}network with {}: put both on one, or trace to a published \
-                 port as NODE:PORT",
-                target.family_word(),
+                "{name} shares no {}network with {}: attach both to the same network, or trace to \
+                 a published port as NODE:PORT",
+                target.family_prefix(),
                 task.name()
             )))
         }
-        (_, Some(service)) => published(all, source, service, port),
+        (_, Some(service)) => published(directory, source, service, port),
         _ if party.is_some() => Err(ApiError::bad_request(format!(
             "only tasks on its networks reach {name}: from elsewhere, trace to a published port"
         ))),
-        _ => host_named(all, name).map(|host| Goal::Node(Some(host), None)).ok_or_else(|| {
-            ApiError::not_found(format!(
+        _ => match host_named(directory, name) {
+            Some(host) => Ok(Destination::Node(Some(host), None)),
+            None => Err(ApiError::not_found(format!(
                 "`{name}` is not a service, running task or node, and DNS has no {}address for it",
-                target.family_word()
-            ))
-        }),
+                target.family_prefix()
+            ))),
+        },
     }
 }
 
 /// Finds a service or task of this name on one of the sender's networks that has the chosen family.
 fn on_shared_network<'a>(
-    all: &'a Directory,
+    directory: &'a Directory,
     task: &Party,
     target: &Target,
-) -> Option<Result<Goal<'a>, ApiError>> {
+) -> Option<Result<Destination<'a>, ApiError>> {
     let (name, family) = (target.name.as_str(), target.family);
-    let Some((network, services)) = names::services_for(all, task, name, family) else {
-        let party = party_named(all, name)?;
+    let Some((network, services)) = names::services_for(directory, task, name, family) else {
+        let party = party_named(directory, name)?;
         return task.networks(family).find_map(|network| {
-            Some(Ok(Goal::Overlay(network, vec![party.address_on(network, family)?], vec![party])))
+            Some(Ok(Destination::Overlay(
+                network,
+                vec![party.address_on(network, family)?],
+                vec![party],
+            )))
         });
     };
     let (mut addresses, mut parties) = (Vec::new(), Vec::new());
     for service in &services {
         let joined = service.networks.iter().filter(|joined| joined.network == network);
-        let own = all.parties_of(service.id).filter_map(|party| party.address_on(network, family));
+        let own =
+            directory.parties_of(service.id).filter_map(|party| party.address_on(network, family));
         match joined.flat_map(|joined| &joined.vips).find(|vip| target.allows(**vip)) {
             Some(vip) => addresses.push(*vip),
             None => addresses.extend(own),
         }
-        parties.extend(all.parties_of(service.id));
+        parties.extend(directory.parties_of(service.id));
     }
     if addresses.is_empty() {
         return Some(Err(no_task(services.first()?)));
     }
-    Some(Ok(Goal::Overlay(network, addresses, parties)))
+    Some(Ok(Destination::Overlay(network, addresses, parties)))
 }
 
 fn at_address<'a>(
-    all: &'a Directory,
+    directory: &'a Directory,
     source: Source<'a>,
     address: IpAddr,
-) -> Result<Goal<'a>, ApiError> {
+) -> Result<Destination<'a>, ApiError> {
     match source {
         Source::Node(host) if address.is_loopback() => {
-            return Ok(Goal::Node(Some(host), Some(address)));
+            return Ok(Destination::Node(Some(host), Some(address)));
         }
         _ if address.is_loopback() || address.is_unspecified() => {
             return Err(ApiError::bad_request(format!(
@@ -427,54 +448,63 @@ fn at_address<'a>(
         Source::Task(task) => {
             let family = Some(Family::of(address));
             let is_own = |network: NetworkId| task.address_on(network, family).is_some();
-            let mut own = all.networks.iter().filter(|(id, _)| is_own(*id));
+            let mut own = directory.networks.iter().filter(|(id, _)| is_own(*id));
             if let Some(&(network, _)) = own.find(|(_, subnet)| subnet.contains(address)) {
                 let has_vip = |service: &&ServiceEntry| {
                     let mut joined = service.networks.iter();
                     joined.any(|it| it.network == network && it.vips.contains(&address))
                 };
-                let behind = all.services.iter().filter(has_vip).flat_map(|s| all.parties_of(s.id));
+                let backends = directory
+                    .services
+                    .iter()
+                    .filter(has_vip)
+                    .flat_map(|s| directory.parties_of(s.id));
                 let is_at = |party: &&Party| party.address_on(network, family) == Some(address);
-                let at = all.parties.iter().filter(is_at);
-                return Ok(Goal::Overlay(network, vec![address], behind.chain(at).collect()));
+                let owners = directory.parties.iter().filter(is_at);
+                return Ok(Destination::Overlay(
+                    network,
+                    vec![address],
+                    backends.chain(owners).collect(),
+                ));
             }
         }
         Source::Node(_) | Source::Outside(_) => {}
     }
-    if let Some(party) = all.routed_at(address) {
-        return Ok(Goal::Routed(address, party));
+    if let Some(party) = directory.routed_at(address) {
+        return Ok(Destination::Routed(address, party));
     }
-    Ok(match (all.host_at(address), source) {
+    Ok(match (directory.host_at(address), source) {
         // Nodes have more addresses than the cluster knows.
-        (host @ Some(_), _) | (host, Source::Outside(_)) => Goal::Node(host, Some(address)),
-        (None, _) => Goal::Outside(address),
+        (host @ Some(_), _) | (host, Source::Outside(_)) => Destination::Node(host, Some(address)),
+        (None, _) => Destination::Outside(address),
     })
 }
 
 /// Resolves a service to a published port, which is how nodes and outside clients reach it.
 fn published<'a>(
-    all: &'a Directory,
+    directory: &'a Directory,
     source: Source<'a>,
     service: &ServiceEntry,
     port: &mut Option<(Protocol, u16)>,
-) -> Result<Goal<'a>, ApiError> {
-    let at_hosts = all.parties_of(service.id).flat_map(|party| &party.host_ports);
-    let ports: BTreeSet<_> = service.ports.iter().chain(at_hosts).map(PortSpec::key).collect();
+) -> Result<Destination<'a>, ApiError> {
+    let host_ports = directory.parties_of(service.id).flat_map(|party| &party.host_ports);
+    let ports: BTreeSet<_> = service.ports.iter().chain(host_ports).map(PortSpec::key).collect();
     if ports.len() == 1 {
         *port = port.or(ports.first().copied());
     }
     let Some(port) = port.filter(|port| ports.contains(port)) else {
         let name = &service.name;
-        let shown = |(protocol, port): &(Protocol, u16)| format!("{port}/{protocol}");
+        let format_port = |(protocol, port): &(Protocol, u16)| format!("{port}/{protocol}");
         return Err(ApiError::bad_request(if ports.is_empty() {
             format!("{name} publishes no port: only tasks on its networks reach it")
         } else {
-            let ports: Vec<_> = ports.iter().take(8).map(shown).collect();
+            let ports: Vec<_> = ports.iter().take(8).map(format_port).collect();
             format!("name a port that {name} publishes: {}", ports.join(", "))
         }));
     };
-    let Source::Node(own) = source else { return Ok(Goal::Node(None, None)) };
+    let Source::Node(own) = source else { return Ok(Destination::Node(None, None)) };
     let holds = |party: &&Party| party.host_ports.iter().any(|spec| spec.key() == port);
-    let holder = all.parties_of(service.id).filter(holds).min_by_key(|party| party.node != own.id);
-    Ok(Goal::Node(holder.and_then(|party| all.host(party.node)).or(Some(own)), None))
+    let holder =
+        directory.parties_of(service.id).filter(holds).min_by_key(|party| party.node != own.id);
+    Ok(Destination::Node(holder.and_then(|party| directory.host(party.node)).or(Some(own)), None))
 }

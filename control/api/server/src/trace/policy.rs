@@ -1,6 +1,6 @@
 //! Names the label and the rules behind a packet that was denied or audited. It does no IO.
 //!
-//! The programs only count that rules forbade a packet. The store says whose rules those are.
+//! The BPF programs report only that policy forbade a packet. The rules are looked up in the store.
 
 use mesh_api::{PolicyEnd, PolicyResult, Trace, TraceResult};
 use mesh_types::{
@@ -9,7 +9,7 @@ use mesh_types::{
     trace::{Place, Sighting, Transport},
 };
 
-use super::{journey::Seen, words::Facts};
+use super::{describe::Evidence, journey::NodeEvent};
 use crate::policy::{
     connection::{Connection, own_node},
     workloads::Workload,
@@ -17,15 +17,15 @@ use crate::policy::{
 
 /// The counter of packets that pass only because of audit mode.
 pub(super) const AUDITED: &str = "policy_audited";
-const BY_NAME: &str = "a rule with a DNS name allows only the addresses that the service has \
+const DNS_RULE_NOTE: &str = "a rule with a DNS name allows only the addresses that the service has \
     resolved on that node, and a trace does not ask its resolver: use --watch";
 
-impl Facts<'_> {
+impl Evidence<'_> {
     /// Replaces the general description of a denial, and adds a note for each end that audited.
     pub(super) fn with_rules(&self, mut trace: Trace) -> Trace {
         let request = self.journey.request();
-        let audited = request.iter().filter(|seen| seen.counted(AUDITED));
-        for end in audited.flat_map(|seen| self.ends_at(seen)) {
+        let audited = request.iter().filter(|event| event.counted(AUDITED));
+        for end in audited.flat_map(|event| self.ends_at(event)) {
             let note = format!("{}; before you enforce, {}", end.reason, end.fix);
             if end.result == PolicyResult::Audited && !trace.notes.contains(&note) {
                 trace.notes.push(note);
@@ -34,7 +34,7 @@ impl Facts<'_> {
         let Some(last) = request.last().filter(|_| trace.result == TraceResult::Dropped) else {
             return trace;
         };
-        let label = match last.it.reason.as_ref().map(|reason| reason.name.as_str()) {
+        let label = match last.sighting.reason.as_ref().map(|reason| reason.name.as_str()) {
             Some("policy_inbound") => ALLOW_FROM,
             Some("policy_outbound") => ALLOW_TO,
             _ => return trace,
@@ -53,29 +53,33 @@ impl Facts<'_> {
             self.sender().filter(|_| label == ALLOW_TO && self.probed && !self.plan.overlay);
         let rules = sender.and_then(|it| it.policy.rules(Direction::Outbound)).unwrap_or_default();
         if rules.iter().any(|it| matches!(it.rule.peer, RulePeer::Name(_))) {
-            trace.notes.push(BY_NAME.to_owned());
+            trace.notes.push(DNS_RULE_NOTE.to_owned());
         }
         trace
     }
 
     fn owner_of(&self, mac: Mac) -> Option<&Workload> {
-        self.all.workloads.iter().find(|it| it.endpoints.iter().any(|id| Mac::from(*id) == mac))
+        self.directory
+            .workloads
+            .iter()
+            .find(|it| it.endpoints.iter().any(|id| Mac::from(*id) == mac))
     }
 
     fn sender(&self) -> Option<&Workload> {
-        let first = &self.journey.steps.first()?.it;
+        let first = &self.journey.steps.first()?.sighting;
         // An attachment with a fixed MAC is known by its address.
-        let by_address = || self.all.workloads.at_address(first.before.src.ip());
+        let by_address = || self.directory.workloads.at_address(first.before.src.ip());
         self.owner_of(first.before.from_mac).or_else(by_address)
     }
 
-    fn ends_at(&self, seen: &Seen) -> Vec<PolicyEnd> {
-        self.connection_at(seen).map(|it| it.ends(&self.all.workloads)).unwrap_or_default()
+    fn ends_at(&self, event: &NodeEvent) -> Vec<PolicyEnd> {
+        self.connection_at(event).map(|it| it.ends(&self.directory.workloads)).unwrap_or_default()
     }
 
     /// The connection as the filter of one step saw it.
-    fn connection_at(&self, seen: &Seen) -> Option<Connection<'static>> {
-        let (Sighting { place, before, after, .. }, workloads) = (&seen.it, &self.all.workloads);
+    fn connection_at(&self, event: &NodeEvent) -> Option<Connection<'static>> {
+        let (Sighting { place, before, after, .. }, workloads) =
+            (&event.sighting, &self.directory.workloads);
         let protocol = match self.plan.transport {
             Transport::Tcp => Some(Protocol::Tcp),
             Transport::Udp => Some(Protocol::Udp),
@@ -91,21 +95,23 @@ impl Facts<'_> {
         let client = match place {
             Place::Task => remote(self.sender()?),
             Place::Loopback => own_node(before.src.ip()),
-            Place::ToTask if self.journey.steps.first() == Some(&seen) => own_node(before.src.ip()),
+            Place::ToTask if self.journey.steps.first() == Some(&event) => {
+                own_node(before.src.ip())
+            }
             _ => Remote::of_address(before.src.ip()),
         };
         if !matches!(place, Place::Task | Place::Loopback) {
             let port = protocol.zip(self.plan.target_port.or(Some(after.dst.port())));
             return Some(Connection::new(client, remote(self.owner_of(after.to_mac)?), port));
         }
-        let own = &self.all.host(seen.node)?.addresses;
+        let own = &self.directory.host(event.node)?.addresses;
         if to.is_loopback() {
             to = own.iter().copied().find(|it| it.is_ipv4() == to.is_ipv4()).unwrap_or(to);
         }
         if *place == Place::Task && !own.contains(&to) {
             return Some(Connection::new(client, Remote::of_address(to), port));
         }
-        Some(match port.and_then(|port| Some((port, workloads.publisher(seen.node, port)?))) {
+        Some(match port.and_then(|port| Some((port, workloads.publisher(event.node, port)?))) {
             Some((port, backend)) => Connection::to_own_port(client, (to, port), backend),
             None => Connection::new(client, own_node(to), port),
         })

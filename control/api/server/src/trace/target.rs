@@ -1,4 +1,4 @@
-//! Parses the destination of a trace, and settles its address family.
+//! Parses the destination of a trace, and determines its address family.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use crate::{ApiError, doctor::exposure::Family};
 pub(super) struct Target {
     pub(super) name: String,
     pub(super) port: Option<(Protocol, u16)>,
-    /// The address that the name spells, or that DNS has for a name outside the cluster.
+    /// The address, if the name is an IP literal or an external name that DNS has resolved.
     pub(super) address: Option<IpAddr>,
     /// The family that the user chose. Without one, IPv4 is used wherever it is possible.
     pub(super) family: Option<Family>,
@@ -46,14 +46,15 @@ impl Target {
         for address in literal(from).into_iter().chain(address) {
             if matches!(address, IpAddr::V6(address) if address.is_unicast_link_local()) {
                 return Err(ApiError::bad_request(format!(
-                    "{address} is link-local, and mesh carries nothing for it: name another address"
+                    "{address} is link-local, and mesh does not forward such traffic: name another \
+                     address"
                 )));
             }
             let chosen = *family.get_or_insert(Family::of(address));
             if chosen != Family::of(address) {
                 return Err(ApiError::bad_request(format!(
-                    "{address} is not an {chosen} address: a trace is of one family, which -4, -6 \
-                     or an address chooses"
+                    "{address} is not an {chosen} address: a trace uses one address family, chosen \
+                     by -4, -6 or an address"
                 )));
             }
         }
@@ -67,7 +68,7 @@ impl Target {
     }
 
     /// The chosen family's name and a space, for messages. It is empty if none was chosen.
-    pub(super) fn family_word(&self) -> String {
+    pub(super) fn family_prefix(&self) -> String {
         self.family.map(|family| format!("{family} ")).unwrap_or_default()
     }
 }

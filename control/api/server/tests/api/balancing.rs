@@ -66,21 +66,24 @@ async fn update(server: &Server, query: &str, spec: Value) -> (u16, Value) {
 #[tokio::test]
 async fn bad_labels_are_refused_and_good_ones_change_no_task() {
     let (server, _) = manager("lb-labels").await;
-    for (algorithm, weights, words) in [
+    for (algorithm, weights, expected) in [
         ("fastest", "1", ["mesh.lb", "fastest", "least-connections"]),
         ("wrr", "web.1=0", ["mesh.lb-weight", "0", "1000"]),
     ] {
-        let (status, said) =
+        let (status, body) =
             server.post("/services/create", balanced("web", algorithm, weights)).await;
-        assert!(status == 400 && words.iter().all(|word| message(&said).contains(word)), "{said}");
+        assert!(
+            status == 400 && expected.iter().all(|word| message(&body).contains(word)),
+            "{body}"
+        );
     }
-    let (status, said) = server.post("/services/create", balanced("web", "wrr", "m1=3")).await;
-    assert_eq!((status, &said["Warnings"]), (201, &Value::Null));
+    let (status, body) = server.post("/services/create", balanced("web", "wrr", "m1=3")).await;
+    assert_eq!((status, &body["Warnings"]), (201, &Value::Null));
     (0..5).for_each(|_| server.fake.tick());
     let (_, tasks) = server.get("/tasks").await;
     let ids = |tasks: &Value| -> Vec<_> {
-        let of = |task: &Value| (task["ID"].clone(), task["DesiredState"].clone());
-        tasks.as_array().unwrap().iter().map(of).collect()
+        let key = |task: &Value| (task["ID"].clone(), task["DesiredState"].clone());
+        tasks.as_array().unwrap().iter().map(key).collect()
     };
     assert_eq!(update(&server, "", balanced("web", "wrr", "1001")).await.0, 400);
     assert_eq!(update(&server, "", balanced("web", "sh", "web.2=9")).await.0, 200);
@@ -93,11 +96,11 @@ async fn bad_labels_are_refused_and_good_ones_change_no_task() {
 #[tokio::test]
 async fn labels_without_effect_are_warned_of_once() {
     let (server, _) = manager("lb-warnings").await;
-    let warned = async |spec: Value, words: &str| {
-        let (status, said) = server.post("/services/create", spec).await;
-        let warnings = said["Warnings"].as_array().cloned().unwrap_or_default();
-        let says = |text: &Value| text.as_str().unwrap().contains(words);
-        assert!(status == 201 && warnings.len() == 1 && says(&warnings[0]), "{said}");
+    let warned = async |spec: Value, expected: &str| {
+        let (status, body) = server.post("/services/create", spec).await;
+        let warnings = body["Warnings"].as_array().cloned().unwrap_or_default();
+        let mentions = |text: &Value| text.as_str().unwrap().contains(expected);
+        assert!(status == 201 && warnings.len() == 1 && mentions(&warnings[0]), "{body}");
     };
     warned(balanced("web", "rr", "web.1=3"), "round-robin ignores the weights").await;
     warned(balanced("s_a", "wrr", "a.1=3,s_a.7=2,m1=4,w9=5"), "names a.1, w9, but").await;
@@ -118,16 +121,16 @@ async fn labels_without_effect_are_warned_of_once() {
 #[tokio::test]
 async fn flows_are_summed_over_networks_and_the_nodes_that_answer() {
     let (server, m1) = manager("lb-flows").await;
-    let (_, made) = server.post("/services/create", balanced("web", "wrr", "web.2=5,2")).await;
+    let (_, created) = server.post("/services/create", balanced("web", "wrr", "web.2=5,2")).await;
     (0..5).for_each(|_| server.fake.tick());
     let mut endpoints: Vec<EndpointRecord> = Vec::new();
-    let service = made["ID"].as_str().unwrap().parse().unwrap();
+    let service = created["ID"].as_str().unwrap().parse().unwrap();
     server.fake.read(&mut |store| endpoints = backends(store, service)).unwrap();
     let (first, second): (Vec<_>, Vec<_>) =
         endpoints.iter().partition(|endpoint| endpoint.task_name.starts_with("web.1."));
     assert_eq!(first.len(), 2, "behind the VIP, and behind the port");
     // Two samples, `secs` seconds apart, between which web.1 got 10 flows on each network.
-    let looks = |secs: u64, unreached: &[NodeNumber]| {
+    let samples = |secs: u64, unreached: &[NodeNumber]| {
         [(0, 100), (secs, 110)].map(|(secs, total)| {
             let unreached = BTreeSet::from_iter(unreached.iter().copied());
             Some(LoadsResponse {
@@ -139,37 +142,37 @@ async fn flows_are_summed_over_networks_and_the_nodes_that_answer() {
     };
     let w1 = worker(&server, 1, NodeState::Ready, Level::OWN).await;
     let w2 = worker(&server, 2, NodeState::Ready, Level::OWN).await;
-    let shown = async || {
-        let (status, told) = server.get("/mesh/service/web/lb").await;
-        assert_eq!((status, &told["Algorithm"]), (200, &json!("weighted")), "{told}");
+    let fetch = async || {
+        let (status, report) = server.get("/mesh/service/web/lb").await;
+        assert_eq!((status, &report["Algorithm"]), (200, &json!("weighted")), "{report}");
         let keys = ["Name", "State", "Weight", "Flows", "Rate", "Total", "UnreachableFrom"];
         let row = |backend: &Value| json!(keys.map(|key| backend[key].clone()));
-        (Value::from_iter(told["Backends"].as_array().unwrap().iter().map(row)), told)
+        (Value::from_iter(report["Backends"].as_array().unwrap().iter().map(row)), report)
     };
 
     let on_m1 = [first[0].node];
-    server.fake.set_load_answers(m1, &looks(1, &[]));
-    server.fake.set_load_answers(w1, &looks(2, &on_m1));
-    server.fake.set_load_answers(w2, &looks(4, &[]));
-    let (rows, told) = shown().await;
+    server.fake.set_load_answers(m1, &samples(1, &[]));
+    server.fake.set_load_answers(w1, &samples(2, &on_m1));
+    server.fake.set_load_answers(w2, &samples(4, &[]));
+    let (rows, report) = fetch().await;
     let expected = json!([
         ["web.1", "active", 2, 18, 35.0, 660, ["w1"]],
         ["web.2", "active", 5, 0, 0.0, 0, ["w1"]],
     ]);
-    assert_eq!((rows, &told["Uncounted"]), (expected, &json!([])));
+    assert_eq!((rows, &report["Uncounted"]), (expected, &json!([])));
     let (_, app) = server.get("/networks/app").await;
     let on_app = first.iter().find(|it| app["Id"] == it.network.to_string()).unwrap();
-    assert_eq!(told["Backends"][0]["Addresses"], json!([on_app.address]));
+    assert_eq!(report["Backends"][0]["Addresses"], json!([on_app.address]));
 
     // w2, the only other node that reached the backends, stops responding.
     let old = worker(&server, 3, NodeState::Ready, Level::FIRST).await;
     worker(&server, 4, NodeState::Down, Level::OWN).await;
     let stop = TaskChange::Desire { id: second[0].task, state: TaskState::Shutdown };
     server.fake.propose(Command::ChangeTasks(vec![stop])).await.unwrap();
-    server.fake.set_load_answers(m1, &looks(1, &[]));
-    server.fake.set_load_answers(w1, &looks(2, &on_m1));
+    server.fake.set_load_answers(m1, &samples(1, &[]));
+    server.fake.set_load_answers(w1, &samples(2, &on_m1));
     server.fake.set_load_answers(old, &[None]);
-    let (rows, told) = shown().await;
+    let (rows, report) = fetch().await;
     let expected = json!([
         ["web.1", "unreachable", 2, 12, 30.0, 440, ["w1"]],
         ["web.2", "draining", 5, 0, 0.0, 0, ["w1"]],
@@ -179,7 +182,7 @@ async fn flows_are_summed_over_networks_and_the_nodes_that_answer() {
         {"Node": "w3", "TooOld": true, "Reason": "node w3 runs an older version of meshd"},
         {"Node": "w4", "TooOld": false, "Reason": "node w4 is down"},
     ]);
-    assert_eq!((rows, &told["Uncounted"]), (expected, &uncounted));
+    assert_eq!((rows, &report["Uncounted"]), (expected, &uncounted));
     assert_eq!(server.get("/mesh/service/nobody/lb").await.0, 404);
 }
 
@@ -190,8 +193,8 @@ async fn places_are_shown_and_their_loss_is_warned_of() {
     spec["Labels"] = json!({"mesh.publish-on": "[::1]:8080,127.0.0.1:8080"});
     spec["EndpointSpec"]["Ports"] = json!([{"TargetPort": 80, "PublishedPort": 8080},
         {"TargetPort": 9, "PublishedPort": 9, "Protocol": "sctp"}]);
-    let (status, said) = server.post("/services/create", spec.clone()).await;
-    assert_eq!(status, 201, "{said}");
+    let (status, body) = server.post("/services/create", spec.clone()).await;
+    assert_eq!(status, 201, "{body}");
     let endpoint = server.get("/services/web").await.1["Endpoint"].take();
     let (bound, other) = (&endpoint["Ports"][0], &endpoint["Ports"][1]);
     assert_eq!(bound["PublishOn"], json!(["127.0.0.1", "[::1]"]));
@@ -199,13 +202,13 @@ async fn places_are_shown_and_their_loss_is_warned_of() {
     assert_eq!(endpoint["Spec"]["Ports"][0]["PublishOn"], Value::Null);
     let mut renumbered = spec.clone();
     renumbered["EndpointSpec"]["Ports"][0]["PublishedPort"] = json!(8081);
-    let (_, said) = update(&server, "", renumbered).await;
-    assert!(said["Warnings"].to_string().contains("8081:80/tcp on all addresses"), "{said}");
+    let (_, body) = update(&server, "", renumbered).await;
+    assert!(body["Warnings"].to_string().contains("8081:80/tcp on all addresses"), "{body}");
     assert_eq!(update(&server, "", spec.clone()).await.0, 200);
     spec["Labels"] = json!({});
     spec["EndpointSpec"]["Ports"][0]["TargetPort"] = json!(81);
-    let (_, said) = update(&server, "", spec).await;
-    assert!(said["Warnings"].to_string().contains("8080:81/tcp on all addresses"), "{said}");
+    let (_, body) = update(&server, "", spec).await;
+    assert!(body["Warnings"].to_string().contains("8080:81/tcp on all addresses"), "{body}");
 }
 
 #[tokio::test]
@@ -218,14 +221,15 @@ async fn affinity_and_preference_are_shown_and_checked() {
         spec
     };
     let spec = labelled(json!({"mesh.lb-affinity": "client-ip", "mesh.lb-prefer": "label:zone"}));
-    let (_, said) = server.post("/services/create", spec).await;
-    assert!(said["Warnings"].to_string().contains("no node has the label zone"), "{said}");
-    let (_, shown) = server.get("/mesh/service/web/lb").await;
-    let shown = json!([shown["Affinity"], shown["AffinityTimeout"], shown["Prefer"]]);
-    assert_eq!(shown, json!(["client-ip", 10_800_000_000_000_u64, "label:zone"]));
-    let (_, said) = update(&server, "", labelled(json!({"mesh.lb-affinity-timeout": "1m"}))).await;
-    assert!(said["Warnings"].to_string().contains("--lb-affinity client-ip"), "{said}");
+    let (_, body) = server.post("/services/create", spec).await;
+    assert!(body["Warnings"].to_string().contains("no node has the label zone"), "{body}");
+    let (_, inspected) = server.get("/mesh/service/web/lb").await;
+    let inspected =
+        json!([inspected["Affinity"], inspected["AffinityTimeout"], inspected["Prefer"]]);
+    assert_eq!(inspected, json!(["client-ip", 10_800_000_000_000_u64, "label:zone"]));
+    let (_, body) = update(&server, "", labelled(json!({"mesh.lb-affinity-timeout": "1m"}))).await;
+    assert!(body["Warnings"].to_string().contains("--lb-affinity client-ip"), "{body}");
     worker(&server, 1, NodeState::Ready, Level::from(2)).await;
-    let (_, said) = update(&server, "", labelled(json!({"mesh.lb-prefer": "node"}))).await;
-    assert!(said["Warnings"].to_string().contains("meshd runs on w1"), "{said}");
+    let (_, body) = update(&server, "", labelled(json!({"mesh.lb-prefer": "node"}))).await;
+    assert!(body["Warnings"].to_string().contains("meshd runs on w1"), "{body}");
 }

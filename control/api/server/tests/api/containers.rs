@@ -29,22 +29,22 @@ use tokio::{
 use crate::{Server, message, standalone::Local, stock::Cli, web};
 
 /// Notified when a client's attachment to a container ends.
-static LEFT: Notify = Notify::const_new();
+static DETACHED: Notify = Notify::const_new();
 
-pub(crate) struct OfStore(pub(crate) Store, pub(crate) Arc<Local>);
+pub(crate) struct StoreContainers(pub(crate) Store, pub(crate) Arc<Local>);
 
 #[async_trait]
-impl Containers for OfStore {
+impl Containers for StoreContainers {
     async fn list(&self) -> Result<Vec<Container>, ApiError> {
         let nodes = self.0.nodes.keys();
         let all = nodes.flat_map(|node| assignments(&self.0, *node));
-        let made = all.map(|assignment| {
+        let containers = all.map(|assignment| {
             let status = self.0.tasks[&assignment.id].status.clone();
-            let began = status.state >= TaskState::Running;
+            let has_started = status.state >= TaskState::Running;
             let end = End { code: 0, oom: false, error: String::new(), at_ms: status.since_ms };
             Container {
                 created_ms: status.since_ms,
-                started_ms: began.then_some(status.since_ms),
+                started_ms: has_started.then_some(status.since_ms),
                 end: status.state.is_final().then_some(end),
                 program: Program {
                     argv: assignment.spec.args.clone(),
@@ -71,7 +71,7 @@ impl Containers for OfStore {
                 status,
             }
         });
-        Ok(made.chain(self.1.list()).collect())
+        Ok(containers.chain(self.1.list()).collect())
     }
 
     fn lifecycle(&self) -> Option<Arc<dyn Lifecycle>> {
@@ -109,13 +109,13 @@ impl Containers for OfStore {
         Ok(ExecSession { input, output })
     }
 
-    /// Sends no output, and notifies [`LEFT`] when the session is dropped.
+    /// Sends no output, and notifies [`DETACHED`] when the session is dropped.
     async fn attach(&self, _: TaskId) -> Result<ExecSession, ApiError> {
         let ((input, inputs), (send, output)) = (mpsc::channel(4), mpsc::channel(4));
         tokio::spawn(async move {
             send.closed().await;
             drop(inputs);
-            LEFT.notify_one();
+            DETACHED.notify_one();
         });
         Ok(ExecSession { input, output })
     }
@@ -199,7 +199,7 @@ fn image() -> Image {
 }
 
 /// Returns a manager with one running task, and the id of that task's container.
-async fn with_one(name: &str) -> (Server, String) {
+async fn with_running_task(name: &str) -> (Server, String) {
     let server = Server::manager(name).await;
     server.post("/services/create", web("web")).await;
     let id = running(&server).await;
@@ -221,7 +221,7 @@ async fn running(server: &Server) -> String {
 
 #[tokio::test]
 async fn ids_and_names_agree_with_the_tasks() {
-    let (server, id) = with_one("containers").await;
+    let (server, id) = with_running_task("containers").await;
     let (_, listed) = server.get("/containers/json").await;
     assert_eq!((listed[0]["Id"].as_str(), &listed[0]["State"]), (Some(&*id), &json!("running")));
     let name = listed[0]["Names"][0].as_str().unwrap().to_owned();
@@ -233,18 +233,18 @@ async fn ids_and_names_agree_with_the_tasks() {
     }
     let (status, answer) = server.get("/containers/nosuch/json").await;
     assert_eq!((status, message(&answer)), (404, "No such container: nosuch"));
-    let of = async |filters: &str| {
+    let count = async |filters: &str| {
         let (status, found) = server.get(&format!("/containers/json?filters={filters}")).await;
         (status, found.as_array().map_or(0, Vec::len))
     };
-    assert_eq!(of("%7B%22name%22%3A%5B%22%5Eweb%22%5D%7D").await, (200, 1));
-    assert_eq!(of("%7B%22status%22%3A%5B%22exited%22%5D%7D").await, (200, 0));
-    assert_eq!(of("%7B%22status%22%3A%5B%22odd%22%5D%7D").await.0, 400);
+    assert_eq!(count("%7B%22name%22%3A%5B%22%5Eweb%22%5D%7D").await, (200, 1));
+    assert_eq!(count("%7B%22status%22%3A%5B%22exited%22%5D%7D").await, (200, 0));
+    assert_eq!(count("%7B%22status%22%3A%5B%22odd%22%5D%7D").await.0, 400);
 }
 
 #[tokio::test]
-async fn images_and_services_say_together_what_a_container_has() {
-    let server = Server::manager("told").await;
+async fn a_container_merges_image_and_service_settings() {
+    let server = Server::manager("config").await;
     let mut spec = web("web");
     spec["EndpointSpec"]["Ports"] =
         json!([{"TargetPort": 80, "PublishedPort": 8080}, {"TargetPort": 80}]);
@@ -270,17 +270,20 @@ async fn nodes_without_containers_have_an_empty_list() {
 }
 
 #[tokio::test]
-async fn a_command_is_made_started_and_asked_about() {
-    let (server, id) = with_one("execs").await;
-    let make = format!("/containers/{id}/exec");
-    let (status, answer) = server.post(&make, json!({"Cmd": []})).await;
+async fn an_exec_is_created_started_and_inspected() {
+    let (server, id) = with_running_task("execs").await;
+    let create_path = format!("/containers/{id}/exec");
+    let (status, answer) = server.post(&create_path, json!({"Cmd": []})).await;
     assert_eq!((status, message(&answer)), (400, "No exec command specified"));
-    assert_eq!(server.post(&make, json!({"Cmd": ["id"], "DetachKeys": "ctrl-"})).await.0, 400);
+    assert_eq!(
+        server.post(&create_path, json!({"Cmd": ["id"], "DetachKeys": "ctrl-"})).await.0,
+        400
+    );
     // The output has frames despite the terminal, because the start turns `Tty` off.
     let command = json!({"Cmd": ["id"], "AttachStdout": true, "Tty": true});
-    let (status, made) = server.post(&make, command).await;
+    let (status, created) = server.post(&create_path, command).await;
     assert_eq!(status, 201);
-    let exec = made["Id"].as_str().unwrap();
+    let exec = created["Id"].as_str().unwrap();
     let (_, before) = server.get(&format!("/exec/{exec}/json")).await;
     assert_eq!((&before["Running"], &before["ExitCode"]), (&json!(false), &json!(null)));
     let start = format!("/exec/{exec}/start");
@@ -296,7 +299,7 @@ async fn a_command_is_made_started_and_asked_about() {
 
 #[tokio::test]
 async fn a_disconnect_is_noticed_without_any_output() {
-    let (server, id) = with_one("attached").await;
+    let (server, id) = with_running_task("attached").await;
     for (upgrade, status) in [("Connection: Upgrade\r\nUpgrade: tcp\r\n", "101"), ("", "200")] {
         let mut client = UnixStream::connect(server.dir.join("sock")).await.unwrap();
         let request = format!(
@@ -308,24 +311,24 @@ async fn a_disconnect_is_noticed_without_any_output() {
         client.read_exact(&mut head).await.unwrap();
         assert_eq!(String::from_utf8_lossy(&head), format!("HTTP/1.1 {status}"));
         drop(client);
-        let noticed = tokio::time::timeout(Duration::from_secs(10), LEFT.notified()).await;
+        let noticed = tokio::time::timeout(Duration::from_secs(10), DETACHED.notified()).await;
         assert!(noticed.is_ok(), "{status}");
     }
 }
 
 #[tokio::test]
 async fn the_removal_of_a_container_is_waited_for() {
-    let (server, id) = with_one("removed").await;
+    let (server, id) = with_running_task("removed").await;
     let path = format!("/containers/{id}/wait?condition=removed");
     assert_eq!(server.post(&path, json!({})).await, (200, json!({"StatusCode": 130})));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_stock_cli_looks_into_containers() {
+async fn the_stock_cli_inspects_containers() {
     if !crate::stock::installed().await {
         return;
     }
-    let (server, id) = with_one("stock-containers").await;
+    let (server, id) = with_running_task("stock-containers").await;
     let cli = Cli(&server);
     assert_eq!(cli.ok("ps -q").await, id[..12]);
     let table = cli.ok("ps --format {{.Names}}|{{.Command}}|{{.State}}|{{.Networks}}").await;

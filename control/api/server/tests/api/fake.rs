@@ -53,7 +53,7 @@ pub(crate) const TOKEN: &str = "SWMTKN-1-fake-worker";
 struct State {
     store: Store,
     standalone: Arc<crate::standalone::Local>,
-    me: Option<NodeId>,
+    node_id: Option<NodeId>,
     role: Role,
     next_id: u128,
     no_leader: bool,
@@ -79,16 +79,23 @@ pub(crate) struct NodeTraffic {
 }
 
 #[derive(Debug)]
-pub(crate) struct Fake(Mutex<State>, Events, OnceLock<Registry>, OwnVolumes, Images, Trail);
+pub(crate) struct Fake {
+    state: Mutex<State>,
+    events: Events,
+    registry: OnceLock<Registry>,
+    volumes: TempVolumes,
+    images: Images,
+    audit: Trail,
+}
 
 /// Volumes in a temporary directory, which is removed with them.
 #[derive(Debug)]
-struct OwnVolumes {
+struct TempVolumes {
     volumes: Volumes,
     _directory: TempDir,
 }
 
-impl Default for OwnVolumes {
+impl Default for TempVolumes {
     fn default() -> Self {
         let directory = tempfile::tempdir().unwrap();
         Self { volumes: Volumes::open(directory.path()).unwrap(), _directory: directory }
@@ -97,18 +104,25 @@ impl Default for OwnVolumes {
 
 impl Fake {
     /// Creates a node that stores its images below `dir`.
-    pub(crate) fn at(dir: &Path) -> Self {
+    pub(crate) fn new(dir: &Path) -> Self {
         let images = Images::open(&dir.join("images")).unwrap();
         let events = Events::default();
         events.local.subscribe_to(&images);
         let audit = Trail::new(&dir.join("audit"), false);
-        Self(Mutex::default(), events, OnceLock::new(), OwnVolumes::default(), images, audit)
+        Self {
+            state: Mutex::default(),
+            events,
+            registry: OnceLock::new(),
+            volumes: TempVolumes::default(),
+            images,
+            audit,
+        }
     }
 
     /// Sets the mirror of docker.io, before any registry is asked.
     pub(crate) fn use_mirror(&self, url: String) {
         let config = RegistryConfig { mirrors: vec![url], ..RegistryConfig::default() };
-        self.2.set(Registry::new(&config).unwrap()).unwrap();
+        self.registry.set(Registry::new(&config).unwrap()).unwrap();
     }
 }
 
@@ -121,7 +135,7 @@ struct Events {
 
 impl Default for Events {
     fn default() -> Self {
-        let log = Arc::new(Mutex::new(EventLog::keeping(100)));
+        let log = Arc::new(Mutex::new(EventLog::with_capacity(100)));
         Self { log, next: watch::Sender::new(0), local: Arc::default() }
     }
 }
@@ -149,9 +163,9 @@ impl State {
     fn orchestrate(&mut self) {
         let mut changes = Vec::new();
         let services: Vec<_> = self.store.services.values().cloned().collect();
-        let node = self.me.unwrap();
+        let node = self.node_id.unwrap();
         for service in services {
-            let mut have: BTreeMap<u64, TaskId> = BTreeMap::new();
+            let mut existing: BTreeMap<u64, TaskId> = BTreeMap::new();
             let wanted = match service.spec.mode {
                 _ if service.removing => 0,
                 ServiceMode::Replicated { replicas } => replicas,
@@ -160,17 +174,17 @@ impl State {
             };
             for task in self.store.tasks.values().filter(|task| task.service == service.id) {
                 let slot = task.slot.unwrap_or(1);
-                let good = slot <= wanted && task.spec_version == service.spec_version;
+                let is_current = slot <= wanted && task.spec_version == service.spec_version;
                 if task.desired > TaskState::Running {
                     continue;
                 }
-                if good && !task.status.state.is_final() {
-                    have.insert(slot, task.id);
+                if is_current && !task.status.state.is_final() {
+                    existing.insert(slot, task.id);
                 } else {
                     changes.push(TaskChange::Desire { id: task.id, state: TaskState::Shutdown });
                 }
             }
-            for slot in (1..=wanted).filter(|slot| !have.contains_key(slot)) {
+            for slot in (1..=wanted).filter(|slot| !existing.contains_key(slot)) {
                 let global = matches!(service.spec.mode, ServiceMode::Global);
                 let id = TaskId::from_bits(self.fresh());
                 changes.push(TaskChange::Create {
@@ -191,7 +205,7 @@ impl State {
 
     /// Advances every task by one state.
     fn advance(&mut self) {
-        let node = self.me.unwrap();
+        let node = self.node_id.unwrap();
         let (mut changes, mut statuses) = (Vec::new(), Vec::new());
         for task in self.store.tasks.values() {
             let next = match task.status.state {
@@ -234,7 +248,7 @@ impl State {
 
 impl Fake {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap()
+        self.state.lock().unwrap()
     }
 
     /// One round of the stand-in orchestrator.
@@ -243,8 +257,8 @@ impl Fake {
         if state.store.cluster.is_some() && state.role == Role::Manager {
             state.orchestrate();
             state.advance();
-            let next = self.1.log.lock().unwrap().look(&state.store, now_ms());
-            self.1.next.send_replace(next);
+            let next = self.events.log.lock().unwrap().poll(&state.store, now_ms());
+            self.events.next.send_replace(next);
         }
     }
 
@@ -259,7 +273,7 @@ impl Fake {
     }
 
     /// Makes the node stop answering requests for its data plane's counters.
-    pub(crate) fn fall_silent(&self) {
+    pub(crate) fn stop_responding(&self) {
         self.lock().silent = true;
     }
 
@@ -278,7 +292,7 @@ impl Fake {
     }
 
     fn check(state: &State) -> Result<(), ApiError> {
-        match (&state.me, state.role, state.no_leader) {
+        match (&state.node_id, state.role, state.no_leader) {
             (None, ..) => Err(ApiError::not_in_swarm()),
             (_, Role::Worker, _) => Err(ApiError::worker()),
             (_, _, true) => Err(ApiError::no_leader()),
@@ -304,17 +318,17 @@ fn description() -> NodeDescription {
 #[async_trait]
 impl NodeApi for Fake {
     fn volumes(&self) -> &Volumes {
-        &self.3.volumes
+        &self.volumes.volumes
     }
 
     fn registry(&self) -> &Registry {
-        self.2.get_or_init(|| Registry::new(&RegistryConfig::default()).unwrap())
+        self.registry.get_or_init(|| Registry::new(&RegistryConfig::default()).unwrap())
     }
 
     fn containers(&self) -> Option<Arc<dyn Containers>> {
         let state = self.lock();
-        let store = state.me.map(|_| state.store.clone()).unwrap_or_default();
-        Some(Arc::new(crate::containers::OfStore(store, Arc::clone(&state.standalone))))
+        let store = state.node_id.map(|_| state.store.clone()).unwrap_or_default();
+        Some(Arc::new(crate::containers::StoreContainers(store, Arc::clone(&state.standalone))))
     }
 
     async fn trace(
@@ -330,7 +344,7 @@ impl NodeApi for Fake {
     }
 
     fn images(&self) -> &Images {
-        &self.4
+        &self.images
     }
 
     fn local(&self) -> LocalState {
@@ -361,7 +375,7 @@ impl NodeApi for Fake {
             https_proxy: "http://xxxxx:xxxxx@proxy.test:3128".into(),
             no_proxy: ".test".into(),
         };
-        let swarm = match state.me {
+        let swarm = match state.node_id {
             None => SwarmState::Inactive,
             Some(node) => SwarmState::Active(Membership {
                 node,
@@ -400,7 +414,7 @@ impl NodeApi for Fake {
 
     fn managers(&self) -> Vec<KnownManager> {
         let state = self.lock();
-        let own = state.me.map(|node| KnownManager {
+        let own = state.node_id.map(|node| KnownManager {
             node,
             name: "m1".into(),
             address: ([192, 0, 2, 11], 2377).into(),
@@ -475,7 +489,7 @@ impl NodeApi for Fake {
 
     async fn init(&self, request: InitRequest) -> Result<NodeId, ApiError> {
         let mut state = self.lock();
-        if state.me.is_some() {
+        if state.node_id.is_some() {
             return Err(ApiError::already_in_swarm());
         }
         let (cluster, ingress, node) = (state.fresh(), state.fresh(), state.fresh());
@@ -499,27 +513,27 @@ impl NodeApi for Fake {
             description: None,
         };
         state.apply(Command::ReportNodes(vec![ready]))?;
-        state.me = Some(id);
+        state.node_id = Some(id);
         state.role = Role::Manager;
         Ok(id)
     }
 
     async fn join(&self, request: JoinRequest) -> Result<(), ApiError> {
         let mut state = self.lock();
-        if state.me.is_some() {
+        if state.node_id.is_some() {
             return Err(ApiError::already_in_swarm());
         }
         if request.token != TOKEN {
             return Err(ApiError::invalid_token());
         }
-        state.me = Some(NodeId::from_bits(state.fresh()));
+        state.node_id = Some(NodeId::from_bits(state.fresh()));
         state.role = Role::Worker;
         Ok(())
     }
 
     async fn leave(&self, force: bool) -> Result<(), ApiError> {
         let mut state = self.lock();
-        if state.me.is_none() {
+        if state.node_id.is_none() {
             return Err(ApiError::not_part_of_swarm());
         }
         if state.role == Role::Manager && !force {
@@ -578,24 +592,24 @@ impl NodeApi for Fake {
         let (send, output) = mpsc::channel(4);
         tokio::spawn(async move {
             let wanted = |stderr| if stderr { request.stderr } else { request.stdout };
-            let told = |second: i64, stderr, text: &'static [u8]| {
+            let lines_at = |second: i64, stderr, text: &'static [u8]| {
                 let at_ns = second * 1_000_000_000;
-                let of = request.tasks.iter().filter(|(_, since_ns)| *since_ns <= at_ns);
+                let tasks = request.tasks.iter().filter(|(_, since_ns)| *since_ns <= at_ns);
                 let line = |(task, _): &(TaskId, i64)| LogLine {
                     task: *task,
                     stderr,
                     at_ns,
                     text: Bytes::from_static(text),
                 };
-                LogsOutput::Lines(of.filter(|_| wanted(stderr)).map(line).collect())
+                LogsOutput::Lines(tasks.filter(|_| wanted(stderr)).map(line).collect())
             };
             if request.tail != Some(0) {
-                let _ = send.send(told(1, false, b"one\n")).await;
-                let _ = send.send(told(2, true, b"two\n")).await;
+                let _ = send.send(lines_at(1, false, b"one\n")).await;
+                let _ = send.send(lines_at(2, true, b"two\n")).await;
             }
             let _ = send.send(LogsOutput::Now).await;
             if request.follow {
-                let _ = send.send(told(3, false, b"three\n")).await;
+                let _ = send.send(lines_at(3, false, b"three\n")).await;
             }
         });
         Ok(output)
@@ -603,12 +617,18 @@ impl NodeApi for Fake {
 
     fn events(&self) -> Result<Feed, ApiError> {
         Self::check(&self.lock())?;
-        Ok(Feed { log: Arc::clone(&self.1.log), next: self.1.next.subscribe() })
+        Ok(Feed { log: Arc::clone(&self.events.log), next: self.events.next.subscribe() })
     }
 
-    async fn task_usage(&self, _: NodeId, asked: UsageRequest) -> Result<UsageResponse, ApiError> {
+    async fn task_usage(
+        &self,
+        _: NodeId,
+        request: UsageRequest,
+    ) -> Result<UsageResponse, ApiError> {
         let usage = Usage { tasks: 3, cpus: 2, memory: 1 << 20, ..Usage::default() };
-        Ok(UsageResponse { tasks: asked.tasks.into_iter().map(|id| (id, usage.clone())).collect() })
+        Ok(UsageResponse {
+            tasks: request.tasks.into_iter().map(|id| (id, usage.clone())).collect(),
+        })
     }
 
     async fn loads(&self, node: NodeId, _: ServiceId) -> Result<Option<LoadsResponse>, ApiError> {
@@ -643,11 +663,11 @@ impl NodeApi for Fake {
     }
 
     fn audit(&self) -> Option<&Trail> {
-        Some(&self.5)
+        Some(&self.audit)
     }
 
     fn local_events(&self) -> Arc<LocalEvents> {
-        Arc::clone(&self.1.local)
+        Arc::clone(&self.events.local)
     }
 
     /// Answers like a node that is too old to run checks.
@@ -660,7 +680,7 @@ impl NodeApi for Fake {
     }
 
     async fn paths(&self, _: Option<NodeId>, probe: bool) -> Result<PathsResponse, ApiError> {
-        self.lock().me.ok_or_else(ApiError::not_in_swarm)?;
+        self.lock().node_id.ok_or_else(ApiError::not_in_swarm)?;
         let path = PathReport {
             loss: None,
             node: NodeId::from_bits(77),
@@ -694,7 +714,7 @@ impl NodeApi for Fake {
         if self.lock().silent {
             std::future::pending::<()>().await;
         }
-        let node = self.lock().me.ok_or_else(ApiError::not_in_swarm)?;
+        let node = self.lock().node_id.ok_or_else(ApiError::not_in_swarm)?;
         let counter = |name: &str, value, is_drop| Counter { name: name.into(), value, is_drop };
         Ok(NodeStats {
             node,

@@ -27,7 +27,7 @@ use super::{
     message, web,
 };
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Creates the service `web` in the stack `shop`.
 async fn create_web(server: &Server) -> Identity {
@@ -77,9 +77,9 @@ async fn the_reports_of_all_nodes_are_summed_and_named() {
         ])
     );
     for it in flows {
-        let shown =
+        let inspected =
             json!([it["Destination"]["Stack"], it["Connections"], it["Refused"], it["Rate"]]);
-        assert_eq!(shown, json!(["shop", 10, 2, 0.1]));
+        assert_eq!(inspected, json!(["shop", 10, 2, 0.1]));
     }
     assert!(answer["Nodes"][1]["Watched"] == 900 && answer["Empty"].is_null(), "{answer}");
     let request = server.fake.traffic_of(w1, |it| it.request.clone());
@@ -91,8 +91,8 @@ async fn the_reports_of_all_nodes_are_summed_and_named() {
 /// Returns some fields of each flow, by their JSON pointers.
 async fn fields(server: &Server, query: &str, pointers: &[&str]) -> Value {
     let (_, answer) = server.get(&format!("/mesh/flows?{query}")).await;
-    let of = |flow: &Value| Value::from_iter(pointers.iter().map(|it| flow.pointer(it).cloned()));
-    answer["Flows"].as_array().unwrap().iter().map(of).collect()
+    let pick = |flow: &Value| Value::from_iter(pointers.iter().map(|it| flow.pointer(it).cloned()));
+    answer["Flows"].as_array().unwrap().iter().map(pick).collect()
 }
 
 #[tokio::test]
@@ -149,7 +149,7 @@ async fn each_violation_counts_once_and_names_its_label() {
 }
 
 #[tokio::test]
-async fn an_answer_without_violations_says_why() {
+async fn a_response_without_violations_has_a_reason() {
     let (server, m1) = manager("flows-allowed").await;
     let w1 = worker(&server, 1, NodeState::Ready, Level::OWN).await;
     let why = async || server.get("/mesh/flows?denied=true").await.1["Empty"].clone();
@@ -167,7 +167,7 @@ async fn an_answer_without_violations_says_why() {
 }
 
 #[tokio::test]
-async fn an_empty_answer_says_why() {
+async fn an_empty_response_has_a_reason() {
     let (server, m1) = manager("flows-empty").await;
     for (filtered, why) in [(0, "no_traffic"), (1, "filtered")] {
         server.fake.traffic_of(m1, |it| it.report.filtered = filtered);
@@ -179,7 +179,7 @@ async fn an_empty_answer_says_why() {
     assert_eq!(answer["Empty"], "uncounted");
     assert_eq!(answer["Uncounted"][0]["TooOld"], true);
     assert_eq!(answer["Uncounted"][1]["Reason"], "node w2 is down");
-    for (rest, status, words) in [
+    for (rest, status, expected) in [
         ("?service=nosuch", 404, "nosuch not found"),
         ("?service=nosuch", 404, "node w2 is down"),
         ("?since=yesterday", 400, "not a Unix time"),
@@ -188,14 +188,14 @@ async fn an_empty_answer_says_why() {
         ("/follow?since=1", 400, "not stored"),
     ] {
         let (got, answer) = server.get(&format!("/mesh/flows{rest}")).await;
-        assert!(got == status && message(&answer).contains(words), "{rest}: {answer}");
+        assert!(got == status && message(&answer).contains(expected), "{rest}: {answer}");
     }
 }
 
 /// Returns the next event, and skips the headers and the sizes of chunks.
 async fn next(lines: &mut Lines<BufReader<UnixStream>>) -> Value {
     loop {
-        let line = timeout(SOON, lines.next_line()).await.unwrap().unwrap().unwrap();
+        let line = timeout(TIMEOUT, lines.next_line()).await.unwrap().unwrap().unwrap();
         if line.starts_with('{') {
             return serde_json::from_str(&line).unwrap();
         }
@@ -223,20 +223,26 @@ async fn a_stream_reports_its_gaps_and_ends_with_its_client() {
     for lost in [0, 3] {
         let batch = ConnectionBatch { connections: vec![event], lost, ..Default::default() };
         node.send(batch).await.unwrap();
-        let shown = next(&mut lines).await;
-        assert!(shown["Destination"]["Name"] == "web" && shown["Port"] == 80, "{shown}");
+        let inspected = next(&mut lines).await;
+        assert!(
+            inspected["Destination"]["Name"] == "web" && inspected["Port"] == 80,
+            "{inspected}"
+        );
     }
     assert_eq!(next(&mut lines).await, json!({"Type": "lost", "Node": "m1", "Count": 3}));
     let violation = Some(Violation { direction: Inbound, mode: Enforce });
     let denied =
         Connection { key: TrafficKey { violation, ..key }, outcome: Outcome::Denied, ..event };
     node.send(ConnectionBatch { connections: vec![denied], ..Default::default() }).await.unwrap();
-    let shown = next(&mut lines).await;
-    assert!(shown["Outcome"] == "denied" && shown["ForbiddenBy"]["Workload"] == "web", "{shown}");
+    let inspected = next(&mut lines).await;
+    assert!(
+        inspected["Outcome"] == "denied" && inspected["ForbiddenBy"]["Workload"] == "web",
+        "{inspected}"
+    );
 
     drop(node);
-    assert_eq!(next(&mut lines).await["Reason"], "the connection to node m1 broke");
+    assert_eq!(next(&mut lines).await["Reason"], "the connection to node m1 was lost");
     assert_eq!(next(&mut lines).await, following);
     drop(lines);
-    timeout(SOON, follower().unwrap().closed()).await.unwrap();
+    timeout(TIMEOUT, follower().unwrap().closed()).await.unwrap();
 }

@@ -52,9 +52,9 @@ async fn images_are_loaded_shown_named_and_removed() {
     let id = list[0]["Id"].as_str().unwrap().to_owned();
     assert_eq!(list[0]["RepoTags"], json!(["web:1"]));
     assert_eq!(list[0]["RepoDigests"], json!([]));
-    let (_, shown) = server.get("/images/web:1/json").await;
-    assert_eq!((&shown["Id"], &shown["Config"]["Cmd"]), (&json!(id), &json!(["true"])));
-    assert_eq!(server.get("/images/web:1/json?manifests=1").await, (200, shown));
+    let (_, inspected) = server.get("/images/web:1/json").await;
+    assert_eq!((&inspected["Id"], &inspected["Config"]["Cmd"]), (&json!(id), &json!(["true"])));
+    assert_eq!(server.get("/images/web:1/json?manifests=1").await, (200, inspected));
     let (_, steps) = server.get("/images/web:1/history").await;
     assert_eq!((&steps[0]["Id"], &steps[0]["CreatedBy"]), (&json!(id), &json!("make")));
     for (filter, count) in [
@@ -74,8 +74,8 @@ async fn images_are_loaded_shown_named_and_removed() {
     let (status, answer) = server.json("DELETE", &format!("/images/{id}"), None).await;
     assert_eq!(status, 409, "{answer}");
     assert!(message(&answer).contains("must be forced"), "{answer}");
-    let (_, gone) = server.json("DELETE", "/images/web:1", None).await;
-    assert_eq!(gone, json!([{"Untagged": "web:1"}]));
+    let (_, deleted) = server.json("DELETE", "/images/web:1", None).await;
+    assert_eq!(deleted, json!([{"Untagged": "web:1"}]));
     let (_, pruned) = server.json("POST", "/images/prune", None).await;
     assert_eq!(pruned, json!({"ImagesDeleted": null, "SpaceReclaimed": 0}));
     let all = "/images/prune?filters={%22dangling%22:{%22false%22:true}}";
@@ -92,20 +92,20 @@ async fn image_events(server: &Server, filters: &str) -> Vec<String> {
     assert_eq!(answer.status, 200, "{}", answer.text());
     let events = answer.text();
     let events = events.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    let shown = events.map(|event| {
+    let inspected = events.map(|event| {
         assert_eq!((&event["Type"], &event["scope"]), (&json!("image"), &json!("local")));
-        let (action, about) = (&event["Action"], &event["Actor"]["Attributes"]);
-        assert!(about["tier"] == "web" || action == "prune", "{event}");
-        let name = about["name"].as_str().unwrap_or_default();
+        let (action, attributes) = (&event["Action"], &event["Actor"]["Attributes"]);
+        assert!(attributes["tier"] == "web" || action == "prune", "{event}");
+        let name = attributes["name"].as_str().unwrap_or_default();
         let name = if name.starts_with("sha256:") { "ID" } else { name };
         format!("{} {name}", action.as_str().unwrap())
     });
-    shown.collect()
+    inspected.collect()
 }
 
 #[tokio::test]
 async fn image_operations_emit_events() {
-    let server = Server::start("images-told");
+    let server = Server::start("images-events");
     load(&server, archive(&["web:1"])).await;
     server.json("POST", "/images/web:1/tag?repo=a.test:5000/b&tag=2", None).await;
     http::send(&server.dir, "GET", "/images/web:1/get", "", Vec::new()).await;
@@ -134,16 +134,16 @@ async fn an_archive_has_every_byte_of_its_images() {
     let path = "/images/get?names=web:1&names=web:2";
     let saved = http::send(&from.dir, "GET", path, "", Vec::new()).await;
     assert_eq!((saved.status, saved.header("content-type")), (200, "application/x-tar"));
-    let said = load(&to, saved.body.clone()).await;
-    assert!(said.contains("web:1") && said.contains("web:2"), "{said}");
+    let output = load(&to, saved.body.clone()).await;
+    assert!(output.contains("web:1") && output.contains("web:2"), "{output}");
     let again = http::send(&to.dir, "GET", path, "", Vec::new()).await;
-    assert!(saved.body == again.body, "it is another archive");
+    assert!(saved.body == again.body, "the archives differ");
 }
 
 #[tokio::test]
 async fn bad_image_requests_get_specific_errors() {
     let server = Server::start("images-wrong");
-    for (method, path, status, words) in [
+    for (method, path, status, expected) in [
         ("GET", "/images/nosuch/json", 404, "No such image: nosuch:latest"),
         ("GET", "/images/nosuch/get", 404, "No such image: nosuch"),
         ("GET", "/images/a/b/c", 404, "page not found"),
@@ -152,17 +152,17 @@ async fn bad_image_requests_get_specific_errors() {
         ("POST", "/images/nosuch/push?tag=1", 404, "An image does not exist locally"),
         ("POST", "/images/create?fromImage=Web&tag=1", 400, "invalid reference format"),
         ("POST", "/images/create?fromImage=web", 501, "--all-tags"),
-        ("POST", "/images/create?fromSrc=-", 501, "mesh: `docker load` takes"),
+        ("POST", "/images/create?fromSrc=-", 501, "mesh: use `docker load`"),
     ] {
-        let (was, answer) = server.json(method, path, None).await;
-        assert_eq!(was, status, "{method} {path}: {answer}");
-        assert!(message(&answer).contains(words), "{method} {path}: {answer}");
+        let (actual, answer) = server.json(method, path, None).await;
+        assert_eq!(actual, status, "{method} {path}: {answer}");
+        assert!(message(&answer).contains(expected), "{method} {path}: {answer}");
     }
     let (status, _) = server.post("/auth", json!({"serveraddress": "a.test"})).await;
     assert_eq!(status, 400);
     for archive in [b"no archive".to_vec(), vec![0; 1024], archive(&["web:1"])[..2000].to_vec()] {
-        let said: Value = serde_json::from_str(&load(&server, archive).await).unwrap();
-        assert!(said["error"].as_str().unwrap().contains("invalid archive"), "{said}");
+        let output: Value = serde_json::from_str(&load(&server, archive).await).unwrap();
+        assert!(output["error"].as_str().unwrap().contains("invalid archive"), "{output}");
     }
     assert_eq!(server.get("/images/json").await.1, json!([]));
 }

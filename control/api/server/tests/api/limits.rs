@@ -23,7 +23,7 @@ fn path(pattern: &str) -> String {
 }
 
 #[tokio::test]
-async fn every_route_keeps_its_rule() {
+async fn every_route_enforces_its_rule() {
     let outside = Server::start("rules-outside");
     let worker = Server::start("rules-worker");
     let token = json!({"RemoteAddrs": ["192.0.2.11:2377"], "JoinToken": fake::TOKEN});
@@ -40,12 +40,12 @@ async fn every_route_keeps_its_rule() {
             assert_eq!(status, 503, "{rule:?}: {answer}");
             message(&answer).to_owned()
         };
-        let words = ask(&outside).await;
-        assert!(words.starts_with("This node is not a swarm manager. Use"), "{rule:?}: {words}");
-        let words = ask(&worker).await;
-        assert!(words.contains("Worker nodes can't be used to view"), "{rule:?}: {words}");
-        let words = ask(&leaderless).await;
-        assert!(words.starts_with("The swarm does not have a leader."), "{rule:?}: {words}");
+        let error = ask(&outside).await;
+        assert!(error.starts_with("This node is not a swarm manager. Use"), "{rule:?}: {error}");
+        let error = ask(&worker).await;
+        assert!(error.contains("Worker nodes can't be used to view"), "{rule:?}: {error}");
+        let error = ask(&leaderless).await;
+        assert!(error.starts_with("The swarm does not have a leader."), "{rule:?}: {error}");
     }
     for rule in rules().filter(|rule| rule.body > 0) {
         let big = vec![b' '; rule.body + 1];
@@ -57,8 +57,8 @@ async fn every_route_keeps_its_rule() {
         assert!(message(&answer).contains("invalid JSON"), "{rule:?}: {answer}");
     }
     // These routes take no JSON body.
-    let taken = rules().filter(|rule| rule.method == "POST" && rule.body == 0);
-    let taken: Vec<_> = taken.map(|rule| rule.path).collect();
+    let bodyless = rules().filter(|rule| rule.method == "POST" && rule.body == 0);
+    let bodyless: Vec<_> = bodyless.map(|rule| rule.path).collect();
     let known = [
         "/images/create",
         "/images/prune",
@@ -93,7 +93,7 @@ async fn every_route_keeps_its_rule() {
         "/mesh/network-keys/rotate",
         "/mesh/swarm/restore",
     ];
-    assert_eq!(taken, known);
+    assert_eq!(bodyless, known);
     for method in ["PUT", "PATCH", "CONNECT", "TRACE", "OPTIONS"] {
         for rule in rules() {
             let (status, _) = manager.json(method, &path(rule.path), None).await;
@@ -104,7 +104,7 @@ async fn every_route_keeps_its_rule() {
 }
 
 #[tokio::test]
-async fn what_docker_has_and_mesh_has_not_is_refused_by_name() {
+async fn unsupported_docker_features_are_refused_by_name() {
     let server = Server::manager("refused").await;
     for (method, path, command) in [
         ("POST", "/build", "docker build"),
@@ -117,9 +117,9 @@ async fn what_docker_has_and_mesh_has_not_is_refused_by_name() {
         ("DELETE", "/containers/x/checkpoints/one", "docker checkpoint"),
     ] {
         let (status, answer) = server.json(method, path, None).await;
-        let words = format!("{command} is not implemented by mesh: ");
+        let expected = format!("{command} is not implemented by mesh: ");
         assert_eq!(status, 501, "{method} {path}: {answer}");
-        assert!(message(&answer).starts_with(&words), "{method} {path}: {answer}");
+        assert!(message(&answer).starts_with(&expected), "{method} {path}: {answer}");
     }
     assert_eq!(server.get("/plugins").await, (200, json!([])));
     // With any other status, `docker inspect` would stop its search here.
@@ -153,12 +153,12 @@ async fn raw(server: &Server, bytes: &[u8]) -> String {
     // The server may close the connection before everything is sent.
     let _ = stream.write_all(bytes).await;
     let mut answer = Vec::new();
-    let _ = timeout(TIMEOUT, stream.read_to_end(&mut answer)).await.expect("it goes on");
+    let _ = timeout(TIMEOUT, stream.read_to_end(&mut answer)).await.expect("the connection closes");
     String::from_utf8_lossy(&answer).into_owned()
 }
 
 #[tokio::test]
-async fn nonsense_is_answered_or_cut() {
+async fn malformed_requests_are_rejected() {
     let limits = Limits { request: Duration::from_secs(2), ..Limits::default() };
     let server = Server::limited("nonsense", limits);
     server.post("/swarm/init", json!({})).await;
@@ -205,7 +205,7 @@ async fn slow_and_many_clients_are_bounded() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(TIMEOUT, cut).await.expect("a slow request goes on for ever");
+    timeout(TIMEOUT, cut).await.expect("a slow request is cut off");
     assert!(began.elapsed() >= limits.request / 2);
     // Idle clients use up the connections. A new client gets an error until they have timed out.
     let mut silent = Vec::new();
@@ -223,7 +223,7 @@ async fn slow_and_many_clients_are_bounded() {
         if raw(&server, close).await.starts_with("HTTP/1.1 200") {
             break;
         }
-        assert!(Instant::now() < deadline, "silent connections keep their places");
+        assert!(Instant::now() < deadline, "idle connections were not closed");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -14,13 +14,13 @@ fn frames(mut body: &[u8]) -> Vec<(u8, String)> {
         frames.push((*stream, String::from_utf8_lossy(payload).into_owned()));
         body = rest;
     }
-    assert!(body.is_empty(), "torn: {body:?}");
+    assert!(body.is_empty(), "incomplete frame: {body:?}");
     frames
 }
 
 impl Server {
     /// A manager with a service of two tasks that run.
-    async fn two(name: &str) -> Self {
+    async fn with_two_tasks(name: &str) -> Self {
         let server = Self::manager(name).await;
         let mut spec = web("web");
         spec["Mode"] = json!({"Replicated": {"Replicas": 2}});
@@ -47,8 +47,8 @@ impl Server {
 }
 
 #[tokio::test]
-async fn lines_of_all_tasks_come_by_their_times() {
-    let server = Server::two("logs").await;
+async fn lines_of_all_tasks_are_merged_by_timestamp() {
+    let server = Server::with_two_tasks("logs").await;
     let all = server.logs("/services/web/logs?stdout=1&stderr=1&tail=all").await;
     let line = |stream, text: &str| (stream, text.to_owned());
     let expected = [line(1, "one\n"), line(1, "one\n"), line(2, "two\n"), line(2, "two\n")];
@@ -60,7 +60,7 @@ async fn lines_of_all_tasks_come_by_their_times() {
 
 #[tokio::test]
 async fn details_name_the_task_of_each_line() {
-    let server = Server::two("logs-details").await;
+    let server = Server::with_two_tasks("logs-details").await;
     let (_, tasks) = server.get("/tasks").await;
     let id = tasks[0]["ID"].as_str().unwrap();
     for name in [id.to_owned(), format!("web.{}", tasks[0]["Slot"])] {
@@ -77,26 +77,26 @@ async fn details_name_the_task_of_each_line() {
 
 #[tokio::test]
 async fn a_followed_stream_has_each_line_once_and_ends() {
-    let server = Server::two("logs-follow").await;
+    let server = Server::with_two_tasks("logs-follow").await;
     let (_, tasks) = server.get("/tasks").await;
     // The fake node ends the stream repeatedly, and the server must resume it where it ended.
     let path = format!("/tasks/{}/logs?follow=1", tasks[0]["ID"].as_str().unwrap());
     let (all, new) = (format!("{path}&stdout=1"), format!("{path}&stderr=1&tail=0"));
-    let told = async { tokio::join!(server.logs(&all), server.logs(&new)) };
+    let followers = async { tokio::join!(server.logs(&all), server.logs(&new)) };
     let removed = async {
         tokio::time::sleep(Duration::from_millis(1200)).await;
         server.json("DELETE", "/services/web", None).await
     };
-    let both = async { tokio::join!(told, removed) };
+    let both = async { tokio::join!(followers, removed) };
     let ((all, new), _) = tokio::time::timeout(Duration::from_secs(10), both).await.unwrap();
     assert_eq!(all, [(1, "one\n".to_owned()), (1, "three\n".to_owned())]);
-    assert_eq!(new, [], "what was there was not asked for");
+    assert_eq!(new, [], "tail=0 skips existing lines");
 }
 
 #[tokio::test]
 async fn bad_requests_are_refused_before_the_stream() {
-    let server = Server::two("logs-bad").await;
-    for (query, status, words) in [
+    let server = Server::with_two_tasks("logs-bad").await;
+    for (query, status, expected) in [
         ("", 400, "at least one stream"),
         ("?stdout=1&tail=some", 400, "tail"),
         ("?stdout=1&tail=-1", 400, "tail"),
@@ -105,7 +105,7 @@ async fn bad_requests_are_refused_before_the_stream() {
     ] {
         let (got, answer) = server.get(&format!("/services/web/logs{query}")).await;
         assert_eq!(got, status, "{query}: {answer}");
-        assert!(message(&answer).contains(words), "{query}: {answer}");
+        assert!(message(&answer).contains(expected), "{query}: {answer}");
     }
     for path in ["/services/nosuch/logs?stdout=1", "/tasks/nosuch/logs?stdout=1"] {
         let (status, answer) = server.get(path).await;

@@ -2,7 +2,7 @@
 //! clients are a plain HTTP client and, if it is installed, the stock `docker` CLI. The tests check
 //! the API's formats and messages, not the behaviour of the daemon behind it.
 
-#![allow(clippy::unwrap_used, reason = "helpers of tests fail by panicking")]
+#![allow(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
 mod autoscale;
 mod balancing;
@@ -51,7 +51,7 @@ impl Server {
         let dir = std::env::temp_dir().join(format!("mesh-api-{}-{name}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         let listener = UnixListener::bind(dir.join("sock")).unwrap();
-        let fake = Arc::new(Fake::at(&dir));
+        let fake = Arc::new(Fake::new(&dir));
         let (server, ticker) = (fake.clone(), fake.clone());
         let serve = tokio::spawn(async move {
             mesh_server::serve(listener, limits, server).await.unwrap();
@@ -135,14 +135,14 @@ async fn ping_names_versions_and_membership() {
 }
 
 #[tokio::test]
-async fn paths_go_with_every_known_version() {
+async fn every_supported_version_prefix_works() {
     let server = Server::start("versions");
     for path in ["/info", "/v1.24/info", "/v1.51/info", "/v1.50/version", "/version"] {
         assert_eq!(server.get(path).await.0, 200, "{path}");
     }
     let (status, answer) = server.get("/v1.99/info").await;
-    let words = "client version 1.99 is too new. Maximum supported API version is 1.51";
-    assert_eq!((status, message(&answer)), (400, words));
+    let expected = "client version 1.99 is too new. Maximum supported API version is 1.51";
+    assert_eq!((status, message(&answer)), (400, expected));
     for path in ["/v1.12/info", "/v1/info"] {
         let old = http::send(&server.dir, "GET", path, "", Vec::new()).await;
         assert_eq!(old.status, 400, "{path}");
@@ -161,7 +161,7 @@ async fn paths_go_with_every_known_version() {
 async fn names_with_slashes_are_unknown_names() {
     let server = Server::start("slashes");
     server.post("/swarm/init", json!({})).await;
-    for (method, path, said) in [
+    for (method, path, expected) in [
         ("GET", "/v1.51/containers/a/b/json?size=1", "No such container: a/b"),
         ("GET", "/containers/a/b/c/logs?stdout=1", "No such container: a/b/c"),
         ("POST", "/containers/library/nginx/exec", "No such container: library/nginx"),
@@ -175,12 +175,12 @@ async fn names_with_slashes_are_unknown_names() {
     ] {
         let body = (method == "POST").then(|| json!({"Cmd": ["ls"]}));
         let (status, answer) = server.json(method, path, body).await;
-        assert_eq!((status, message(&answer)), (404, said), "{method} {path}");
+        assert_eq!((status, message(&answer)), (404, expected), "{method} {path}");
     }
 }
 
 #[tokio::test]
-async fn a_node_outside_says_what_to_do() {
+async fn a_node_outside_a_cluster_returns_dockers_errors() {
     let server = Server::start("outside");
     for path in ["/nodes", "/services", "/tasks", "/swarm", "/services/x", "/nodes/x"] {
         let (status, answer) = server.get(path).await;
@@ -239,7 +239,7 @@ async fn joining_takes_the_right_token() {
 }
 
 #[tokio::test]
-async fn a_cluster_without_leader_says_so() {
+async fn a_missing_leader_is_reported() {
     let server = Server::manager("leaderless").await;
     server.fake.set_leaderless(true);
     for (method, path) in [("GET", "/services"), ("GET", "/swarm"), ("DELETE", "/services/x")] {
@@ -256,7 +256,7 @@ async fn a_cluster_without_leader_says_so() {
 }
 
 #[tokio::test]
-async fn a_backup_that_no_quorum_confirms_is_made_and_marked() {
+async fn a_backup_without_a_quorum_is_marked_stale() {
     let server = Server::manager("backup").await;
     for stale in [false, true] {
         let answer = http::send(&server.dir, "GET", "/mesh/swarm/backup", "", Vec::new()).await;
@@ -267,7 +267,7 @@ async fn a_backup_that_no_quorum_confirms_is_made_and_marked() {
 }
 
 #[tokio::test]
-async fn bad_bodies_are_refused_before_they_matter() {
+async fn invalid_bodies_are_refused() {
     let server = Server::manager("bodies").await;
     let path = "/services/create";
     let send =
@@ -293,7 +293,7 @@ async fn bad_bodies_are_refused_before_they_matter() {
 }
 
 #[tokio::test]
-async fn services_run_through_their_life() {
+async fn a_service_is_created_updated_and_removed() {
     let server = Server::manager("life").await;
     let (status, created) = server.post("/v1.50/services/create", web("web")).await;
     assert_eq!(status, 201, "{created}");
@@ -302,8 +302,8 @@ async fn services_run_through_their_life() {
 
     let (status, answer) = server.post("/services/create", web("web")).await;
     assert_eq!(status, 409);
-    let words = "name conflicts with an existing object: service web already exists";
-    assert!(message(&answer).ends_with(words));
+    let expected = "name conflicts with an existing object: service web already exists";
+    assert!(message(&answer).ends_with(expected));
 
     let (_, service) = server.get("/services/web?insertDefaults=false").await;
     let mut echoed = web("web");
@@ -354,7 +354,7 @@ async fn services_run_through_their_life() {
 
 /// docker-py sends a lower-case key when it scales a service.
 #[tokio::test]
-async fn keys_count_in_any_case() {
+async fn json_keys_are_case_insensitive() {
     let server = Server::manager("keys").await;
     server.post("/services/create", web("web")).await;
     let (_, service) = server.get("/services/web").await;
@@ -389,7 +389,7 @@ async fn a_service_without_a_name_gets_one() {
 }
 
 #[tokio::test]
-async fn what_can_never_run_is_refused_before_anything_changes() {
+async fn an_unrunnable_spec_is_not_stored() {
     let server = Server::manager("never").await;
     let mut spec = web("web");
     spec["TaskTemplate"]["ContainerSpec"]["StopSignal"] = json!("SIGFOO");
@@ -423,10 +423,10 @@ async fn tasks_are_filtered_by_the_server() {
     };
     assert_eq!(all[0]["Spec"]["ContainerSpec"]["Image"], "host");
     assert_eq!(all[0]["Status"]["ContainerStatus"]["PID"], 4711);
-    let (_, of_a) = tasks(json!({"service": {"a": true}})).await;
-    assert_eq!(of_a.as_array().map(Vec::len), Some(1));
+    let (_, tasks_of_a) = tasks(json!({"service": {"a": true}})).await;
+    assert_eq!(tasks_of_a.as_array().map(Vec::len), Some(1));
     let (_, fresh) = tasks(json!({"service": ["a"], "_up-to-date": {"true": true}})).await;
-    assert_eq!(fresh, of_a);
+    assert_eq!(fresh, tasks_of_a);
     let (_, stale) = tasks(json!({"service": ["a"], "_up-to-date": {"false": true}})).await;
     assert_eq!(stale, json!([]));
     let (status, answer) = tasks(json!({"service": ["nosuch"]})).await;
@@ -440,7 +440,7 @@ async fn tasks_are_filtered_by_the_server() {
     assert_eq!(tasks(json!({"label": ["mesh.runtime"]})).await.1, json!([]));
     assert_eq!(tasks(json!({"bogus": ["x"]})).await.0, 400);
     let (status, task) = server.get("/tasks/a.1").await;
-    assert_eq!((status, &task["ID"]), (200, &of_a[0]["ID"]));
+    assert_eq!((status, &task["ID"]), (200, &tasks_of_a[0]["ID"]));
 }
 
 #[tokio::test]
@@ -500,9 +500,9 @@ async fn networks_are_leased_shown_and_protected() {
         let (status, answer) = server.post(&rotate, json!({})).await;
         assert_eq!(status == 200, encrypted, "{answer}");
     }
-    let (_, sealed) = server.get("/networks/s1").await;
+    let (_, encrypted_network) = server.get("/networks/s1").await;
     let expected = json!({"Backend": "user", "Cipher": "auto", "Epoch": null, "MTU": 1408});
-    assert_eq!(sealed["Encryption"], expected, "no task is on it");
+    assert_eq!(encrypted_network["Encryption"], expected, "no task is on it");
     assert_eq!(server.post("/mesh/network-keys/rotate", json!({})).await.0, 200);
     let missing = server.post("/mesh/network-keys/rotate?network=nosuch", json!({})).await;
     assert_eq!(missing.0, 404);
@@ -545,16 +545,16 @@ async fn networks_are_leased_shown_and_protected() {
     assert_eq!((status, message(&answer)), (404, "network nosuch not found"));
     assert_eq!(server.get("/networks/host").await.1["Driver"], "host");
     let (status, answer) = server.get("/networks/none?scope=swarm").await;
-    let said = "--network none is not implemented by mesh: let it join";
-    assert!(status == 501 && message(&answer).starts_with(said), "{answer}");
+    let text = "--network none is not implemented by mesh: use a network";
+    assert!(status == 501 && message(&answer).starts_with(text), "{answer}");
 }
 
 #[tokio::test]
 async fn encrypted_paths_are_reported_with_their_faults() {
     let server = Server::manager("paths").await;
-    let (status, told) = server.get("/mesh/network-paths?probe=true").await;
-    assert_eq!(status, 200, "{told}");
-    let node = &told["Nodes"][0];
+    let (status, report) = server.get("/mesh/network-paths?probe=true").await;
+    assert_eq!(status, 200, "{report}");
+    let node = &report["Nodes"][0];
     assert_eq!((&node["Name"], &node["Error"]), (&json!("m1"), &json!("")));
     let path = &node["Paths"][0];
     assert_eq!((&path["Name"], &path["State"]), (&json!("w7"), &json!("silent")));
@@ -576,9 +576,9 @@ async fn encrypted_paths_are_reported_with_their_faults() {
     server.fake.propose(Command::AddNode(Box::new(new))).await.unwrap();
     let left = NodeReport { id, status: Some(NodeStatus::left()), description: None };
     server.fake.propose(Command::ReportNodes(vec![left])).await.unwrap();
-    let (_, told) = server.get("/mesh/network-paths").await;
-    let nodes = told["Nodes"].as_array().unwrap();
-    assert!(nodes.len() == 1 && nodes[0]["Paths"] == json!([]), "{told}");
+    let (_, report) = server.get("/mesh/network-paths").await;
+    let nodes = report["Nodes"].as_array().unwrap();
+    assert!(nodes.len() == 1 && nodes[0]["Paths"] == json!([]), "{report}");
 
     let (_, info) = server.get("/info").await;
     let expected = json!({"Backend": "user", "Cipher": "aes-256-gcm", "Epoch": 0, "MTU": 1408});
@@ -656,8 +656,8 @@ async fn exec_carries_streams_and_status() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let (status, answer) = server.get("/tasks/web").await;
-    let said = "`web` is a service: name a task, like `web.1`";
-    assert_eq!((status, message(&answer)), (404, said));
+    let expected = "`web` is a service: name a task, like `web.1`";
+    assert_eq!((status, message(&answer)), (404, expected));
     let path = "/mesh/task/web.1/exec";
     let frames = http::exec(&server.dir, path, json!({"Cmd": ["cat"]}), &[b"hello", b""]).await;
     assert_eq!(frames, [(1, b"hello".to_vec()), (4, 0i32.to_be_bytes().to_vec())]);
@@ -683,12 +683,12 @@ async fn exec_carries_streams_and_status() {
 
 /// Idle connections do not block a scraper for long.
 #[tokio::test]
-async fn metrics_are_served_past_silent_clients() {
+async fn metrics_are_served_despite_idle_clients() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let listener = mesh_server::metrics::listen(([127, 0, 0, 1], 0).into()).await.unwrap();
     let address = listener.local_addr().unwrap();
     let dir = std::env::temp_dir().join(format!("mesh-api-{}-scraped", std::process::id()));
-    let fake = Arc::new(Fake::at(&dir));
+    let fake = Arc::new(Fake::new(&dir));
     let serve = tokio::spawn(mesh_server::metrics::serve(listener, fake));
     let mut silent = Vec::new();
     for _ in 0..24 {
@@ -715,41 +715,41 @@ fn on_a_held_port() -> Value {
 /// If a host program already uses a published port, both the creation and a later inspection of the
 /// service show a warning.
 #[tokio::test]
-async fn ports_of_programs_are_named() {
+async fn a_port_held_by_a_host_program_gets_a_warning() {
     let server = Server::manager("held").await;
     let (status, created) = server.post("/services/create", on_a_held_port()).await;
     assert_eq!(status, 201, "{created}");
-    let told = created["Warnings"][0].as_str().unwrap();
-    assert!(["sshd", "22/tcp", "m1"].iter().all(|word| told.contains(word)), "{told}");
-    assert!(!told.contains("8080") && told.contains("nor anywhere else"), "{told}");
-    let (_, seen) = server.get("/services/web").await;
-    assert_eq!(seen["PortWarnings"], created["Warnings"]);
+    let warning = created["Warnings"][0].as_str().unwrap();
+    assert!(["sshd", "22/tcp", "m1"].iter().all(|word| warning.contains(word)), "{warning}");
+    assert!(!warning.contains("8080") && warning.contains("nor anywhere else"), "{warning}");
+    let (_, service) = server.get("/services/web").await;
+    assert_eq!(service["PortWarnings"], created["Warnings"]);
     let (_, other) = server.post("/services/create", web("other")).await;
     assert_eq!(other["Warnings"], Value::Null);
 }
 
 /// Whether a service answers elsewhere depends on the nodes that are up.
 #[tokio::test]
-async fn a_port_warning_says_whether_other_nodes_answer() {
+async fn a_port_warning_reports_whether_other_nodes_answer() {
     let server = Server::manager("free").await;
     server.post("/services/create", on_a_held_port()).await;
     let id = NodeId::from_bits(7);
     let node = NewNode::example(id, Role::Worker, ([192, 0, 2, 12], 2377).into());
     server.fake.propose(Command::AddNode(Box::new(node))).await.unwrap();
-    for (state, words) in
+    for (state, expected) in
         [(NodeState::Ready, "but on other nodes"), (NodeState::Down, "nor anywhere else")]
     {
         let status = Some(NodeStatus { state, ..NodeStatus::default() });
         let report = NodeReport { id, status, description: None };
         server.fake.propose(Command::ReportNodes(vec![report])).await.unwrap();
-        let (_, seen) = server.get("/services/web").await;
-        assert!(seen["PortWarnings"][0].as_str().unwrap().contains(words), "{seen}");
+        let (_, service) = server.get("/services/web").await;
+        assert!(service["PortWarnings"][0].as_str().unwrap().contains(expected), "{service}");
     }
 }
 
 /// A client that got an error would retry, and its retry would be refused.
 #[tokio::test]
-async fn an_update_that_was_done_is_no_error() {
+async fn a_committed_update_succeeds_despite_losing_the_leader() {
     let server = Server::manager("done").await;
     server.post("/services/create", web("web")).await;
     let (_, mut service) = server.get("/services/web").await;
@@ -762,9 +762,9 @@ async fn an_update_that_was_done_is_no_error() {
 
 /// The warning is based on the node's last report, and comes almost at once.
 #[tokio::test]
-async fn nobody_waits_long_for_a_silent_node() {
+async fn an_unresponsive_node_does_not_stall_service_creation() {
     let server = Server::manager("silent").await;
-    server.fake.fall_silent();
+    server.fake.stop_responding();
     let create = server.post("/services/create", on_a_held_port());
     let (_, created) = tokio::time::timeout(Duration::from_millis(2900), create).await.unwrap();
     assert!(created["Warnings"][0].as_str().unwrap().contains("sshd"), "{created}");

@@ -15,11 +15,11 @@ use tokio::time::timeout;
 use super::{Server, message, web};
 
 /// Far shorter than the time that a removal waits for stopping tasks.
-const AT_ONCE: Duration = Duration::from_secs(10);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A manager with a service on the network `app`. The task runs, and changes state only on a manual
 /// tick.
-async fn held(name: &str) -> Server {
+async fn with_network_in_use(name: &str) -> Server {
     let server = Server::manager(name).await;
     server.tasks[1].abort();
     let network = json!({"Name": "app", "Driver": "overlay"});
@@ -32,14 +32,14 @@ async fn held(name: &str) -> Server {
 }
 
 async fn refused_at_once(server: &Server) {
-    let removed = timeout(AT_ONCE, server.json("DELETE", "/networks/app", None)).await;
+    let removed = timeout(SHORT_TIMEOUT, server.json("DELETE", "/networks/app", None)).await;
     let (status, answer) = removed.expect("an answer at once");
     assert!(status == 400 && message(&answer).contains("in use by task web.1"), "{answer}");
 }
 
 #[tokio::test]
 async fn a_removal_waits_for_tasks_of_removed_services() {
-    let server = held("ending").await;
+    let server = with_network_in_use("ending").await;
     let (_, service) = server.get("/services/web").await;
     let mut spec = service["Spec"].clone();
     spec["TaskTemplate"]["Networks"] = json!([]);
@@ -53,12 +53,12 @@ async fn a_removal_waits_for_tasks_of_removed_services() {
     let early = timeout(Duration::from_millis(100), &mut removed).await;
     assert!(early.is_err(), "its task has not ended: {early:?}");
     server.fake.tick();
-    assert_eq!(timeout(AT_ONCE, removed).await.expect("it is free").0, 204);
+    assert_eq!(timeout(SHORT_TIMEOUT, removed).await.expect("it is free").0, 204);
 }
 
 #[tokio::test]
-async fn nobody_waits_for_a_node_that_is_down() {
-    let server = held("down").await;
+async fn a_removal_does_not_wait_for_a_node_that_is_down() {
+    let server = with_network_in_use("down").await;
     let (_, nodes) = server.get("/nodes").await;
     let id = nodes[0]["ID"].as_str().unwrap().parse().unwrap();
     let status = Some(NodeStatus { state: NodeState::Down, ..NodeStatus::default() });

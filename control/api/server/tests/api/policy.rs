@@ -22,7 +22,7 @@ async fn shop(name: &str) -> Server {
 }
 
 #[tokio::test]
-async fn rules_are_listed_checked_and_kept_in_a_suggestion() {
+async fn rules_are_listed_checked_and_preserved_in_a_suggestion() {
     let server = shop("policy-routes").await;
     let (_, listed) = server.get("/mesh/policy").await;
     assert_eq!(json!([listed[0]["Mode"], listed[0]["Inbound"]]), json!(["open", null]));

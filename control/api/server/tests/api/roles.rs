@@ -151,14 +151,14 @@ impl Client {
 
     /// Reads a service, sets one field and sends the spec back, as the CLIs do.
     async fn update(&self, status: u16, name: &str, path: &str, value: Value) {
-        let now = self.expect(200, &format!("GET /services/{name}"), &Value::Null).await;
-        let route = format!("POST /services/{name}/update?version={}", now["Version"]["Index"]);
-        self.expect(status, &route, &with(now["Spec"].clone(), path, value)).await;
+        let current = self.expect(200, &format!("GET /services/{name}"), &Value::Null).await;
+        let route = format!("POST /services/{name}/update?version={}", current["Version"]["Index"]);
+        self.expect(status, &route, &with_field(current["Spec"].clone(), path, value)).await;
     }
 
     async fn roll_back(&self, status: u16, name: &str) {
-        let now = self.expect(200, &format!("GET /services/{name}"), &Value::Null).await;
-        let version = &now["Version"]["Index"];
+        let current = self.expect(200, &format!("GET /services/{name}"), &Value::Null).await;
+        let version = &current["Version"]["Index"];
         let route = format!("POST /services/{name}/update?rollback=previous&version={version}");
         self.expect(status, &route, &Value::Null).await;
     }
@@ -173,7 +173,7 @@ fn service(stack: &str, name: &str) -> Value {
 }
 
 /// Sets a field. A path without a leading slash is relative to the container spec.
-fn with(mut spec: Value, path: &str, value: Value) -> Value {
+fn with_field(mut spec: Value, path: &str, value: Value) -> Value {
     let path = if path.starts_with('/') { path.to_owned() } else { format!("{CONTAINER}/{path}") };
     *path.split('/').skip(1).fold(&mut spec, |parent, key| &mut parent[key]) = value;
     spec
@@ -198,19 +198,19 @@ async fn every_route_admits_exactly_its_roles() {
     let body = json!("no object");
     for rule in rules() {
         let route = format!("{} {}", rule.method, rule.path);
-        let least = match route.as_str() {
+        let min_role = match route.as_str() {
             route if VIEWER.contains(&route) => UserRole::Viewer,
             route if DEPLOYER.contains(&route) => UserRole::Deployer,
             _ => UserRole::Admin,
         };
-        assert_eq!(rule.role, least, "{route}");
-        // This is no valid name of an image, so no registry is asked.
+        assert_eq!(rule.role, min_role, "{route}");
+        // This is not a valid image name, so no registry is asked.
         let route = route.replace(['{', '}'], "-").replace('*', "");
         for (role, user) in &users {
             let status = user.send(&route, &body).await.status();
-            assert_eq!(status == 403, *role < least, "{role}: {route}: {status}");
+            assert_eq!(status == 403, *role < min_role, "{role}: {route}: {status}");
         }
-        let reads = least == UserRole::Viewer && rule.method == "GET";
+        let reads = min_role == UserRole::Viewer && rule.method == "GET";
         if !reads {
             task.expect(403, &route, &body).await;
         }
@@ -229,7 +229,7 @@ async fn lesser_roles_see_no_confidential_value() {
         "Healthcheck": {"Test": ["CMD", "hunter2"]}, "Unknown": "hunter2",
         "Mounts": [{"Type": "volume", "Source": "data", "Target": "/a", "VolumeOptions": options}],
     });
-    create(&server, "services", with(service("blog", "db"), CONTAINER, container)).await;
+    create(&server, "services", with_field(service("blog", "db"), CONTAINER, container)).await;
     create(&server, "configs", json!({"Name": "hunter2", "Data": "YQ=="})).await;
     let owner = Client::deployer(&server, "blog", &[]).await;
     owner.update(200, "blog_db", "/Mode/Replicated/Replicas", json!(2)).await;
@@ -242,7 +242,7 @@ async fn lesser_roles_see_no_confidential_value() {
         Client::deployer(&server, "shop", &[]).await,
         Client::new(&server, Caller::Task(TaskId::from_bits(1))),
     ] {
-        for (path, shown) in [
+        for (path, visible) in [
             ("/services", "PASSWORD"),
             ("/services/blog_db?insertDefaults=true", "PreviousSpec"),
             ("/tasks", "PASSWORD"),
@@ -252,7 +252,7 @@ async fn lesser_roles_see_no_confidential_value() {
             (events.as_str(), ""),
         ] {
             let (status, text) = client.text(&format!("GET {path}"), &Value::Null).await;
-            assert!(status == 200 && text.contains(shown), "{path}: {text}");
+            assert!(status == 200 && text.contains(visible), "{path}: {text}");
             assert!(!text.contains("hunter2") && !text.contains("SWMTKN"), "{path}: {text}");
         }
     }

@@ -5,21 +5,21 @@ use serde_json::{Value, json};
 
 use super::Server;
 
-/// Panics unless `shown` has all that `sent` has.
-fn assert_has(shown: &Value, sent: &Value, path: &str) {
-    match sent {
+/// Panics unless `actual` contains every field of `expected`.
+fn assert_has(actual: &Value, expected: &Value, path: &str) {
+    match expected {
         Value::Object(fields) => {
-            for (key, sent) in fields {
-                assert_has(&shown[key], sent, &format!("{path}.{key}"));
+            for (key, expected) in fields {
+                assert_has(&actual[key], expected, &format!("{path}.{key}"));
             }
         }
         Value::Array(items) => {
-            assert_eq!(shown.as_array().map(Vec::len), Some(items.len()), "{path}");
-            for (index, sent) in items.iter().enumerate() {
-                assert_has(&shown[index], sent, &format!("{path}[{index}]"));
+            assert_eq!(actual.as_array().map(Vec::len), Some(items.len()), "{path}");
+            for (index, expected) in items.iter().enumerate() {
+                assert_has(&actual[index], expected, &format!("{path}[{index}]"));
             }
         }
-        _ => assert_eq!(shown, sent, "{path}"),
+        _ => assert_eq!(actual, expected, "{path}"),
     }
 }
 
@@ -35,13 +35,13 @@ impl Server {
         self.accepted(&format!("{object}/update?version={version}"), spec).await
     }
 
-    /// Checks the object's spec against `sent`, before and after it is sent back.
-    async fn round_trip(&self, object: &str, sent: &Value) {
-        let shown = self.get(object).await.1["Spec"].take();
-        assert_has(&shown, sent, object);
-        let answer = self.update(object, &shown).await;
+    /// Checks the object's spec against `input`, before and after it is sent back.
+    async fn round_trip(&self, object: &str, input: &Value) {
+        let inspected = self.get(object).await.1["Spec"].take();
+        assert_has(&inspected, input, object);
+        let answer = self.update(object, &inspected).await;
         assert_eq!(answer["Warnings"], Value::Null);
-        assert_eq!(self.get(object).await.1["Spec"], shown, "{object}");
+        assert_eq!(self.get(object).await.1["Spec"], inspected, "{object}");
     }
 }
 
@@ -64,7 +64,7 @@ async fn a_service_shows_every_field() {
     });
     let ports = json!([{"Name": "web", "TargetPort": 80}, {"Name": "own", "TargetPort": 81,
         "PublishedPort": 8081, "PublishMode": "host"}]);
-    let mut sent = json!({
+    let mut input = json!({
         "Name": "web", "Labels": {"a": "b"}, "Mode": {"Replicated": {"Replicas": 0}},
         "UpdateConfig": policy, "RollbackConfig": policy, "EndpointSpec": {"Ports": ports},
         "TaskTemplate": {
@@ -78,22 +78,26 @@ async fn a_service_shows_every_field() {
                 "Platforms": [{"Architecture": "amd64", "OS": "linux"}]},
         },
     });
-    let created = server.accepted("/services/create", &sent).await;
+    let created = server.accepted("/services/create", &input).await;
     assert!(created["Warnings"].to_string().contains("spread=node.id"), "{created}");
-    server.round_trip("/services/web", &sent).await;
-    let (_, shown) = server.get("/services/web").await;
-    assert_eq!(shown["Spec"]["TaskTemplate"]["ForceUpdate"], 0);
-    assert_has(&shown["Endpoint"], &json!({"Ports": ports, "Spec": {"Ports": ports}}), "Endpoint");
+    server.round_trip("/services/web", &input).await;
+    let (_, inspected) = server.get("/services/web").await;
+    assert_eq!(inspected["Spec"]["TaskTemplate"]["ForceUpdate"], 0);
+    assert_has(
+        &inspected["Endpoint"],
+        &json!({"Ports": ports, "Spec": {"Ports": ports}}),
+        "Endpoint",
+    );
     // An update is stored even if it changes only a field that has no effect.
-    sent["EndpointSpec"]["Ports"][0]["Name"] = json!("http");
-    server.update("/services/web", &sent).await;
-    server.round_trip("/services/web", &sent).await;
+    input["EndpointSpec"]["Ports"][0]["Name"] = json!("http");
+    server.update("/services/web", &input).await;
+    server.round_trip("/services/web", &input).await;
 }
 
 #[tokio::test]
 async fn the_swarm_and_its_nodes_show_every_field() {
     let server = Server::start("round-trip-swarm");
-    let sent = json!({
+    let input = json!({
         "Name": "mine", "Labels": {"a": "b"}, "Orchestration": {"TaskHistoryRetentionLimit": 0},
         "Raft": {"SnapshotInterval": 10_000, "KeepOldSnapshots": 0, "ElectionTick": 20,
             "HeartbeatTick": 2, "LogEntriesForSlowFollowers": 700},
@@ -101,25 +105,25 @@ async fn the_swarm_and_its_nodes_show_every_field() {
         "CAConfig": {"NodeCertExpiry": 7_200_000_000_000_u64},
         "EncryptionConfig": {"AutoLockManagers": false},
     });
-    let id = server.accepted("/swarm/init", &json!({"Spec": sent})).await;
-    server.round_trip("/swarm", &sent).await;
+    let id = server.accepted("/swarm/init", &json!({"Spec": input})).await;
+    server.round_trip("/swarm", &input).await;
     let node = format!("/nodes/{}", id.as_str().unwrap());
-    let sent =
+    let input =
         json!({"Name": "n", "Labels": {"a": "b"}, "Role": "manager", "Availability": "pause"});
-    server.update(&node, &sent).await;
-    server.round_trip(&node, &sent).await;
+    server.update(&node, &input).await;
+    server.round_trip(&node, &input).await;
 }
 
 #[tokio::test]
 async fn networks_volumes_secrets_and_configs_show_every_field() {
     let server = Server::manager("round-trip-rest").await;
     for kind in ["secrets", "configs"] {
-        let shown = json!({"Name": "key", "Labels": {"a": "b"},
+        let inspected = json!({"Name": "key", "Labels": {"a": "b"},
             "Templating": {"Name": "golang", "Options": {"c": "d"}}});
-        let mut sent = shown.clone();
-        sent["Data"] = json!("eA==");
-        server.accepted(&format!("/{kind}/create"), &sent).await;
-        server.round_trip(&format!("/{kind}/key"), &shown).await;
+        let mut input = inspected.clone();
+        input["Data"] = json!("eA==");
+        server.accepted(&format!("/{kind}/create"), &input).await;
+        server.round_trip(&format!("/{kind}/key"), &inspected).await;
     }
     let network = json!({
         "Name": "app", "Driver": "overlay", "Scope": "swarm", "Internal": true, "Attachable": true,
@@ -134,7 +138,7 @@ async fn networks_volumes_secrets_and_configs_show_every_field() {
     let volume =
         json!({"Name": "data", "Driver": "local", "Labels": {"a": "b"}, "DriverOpts": options});
     server.accepted("/volumes/create", &volume).await;
-    let shown =
+    let inspected =
         json!({"Name": "data", "Driver": "local", "Labels": {"a": "b"}, "Options": options});
-    assert_has(&server.get("/volumes/data").await.1, &shown, "volume");
+    assert_has(&server.get("/volumes/data").await.1, &inspected, "volume");
 }

@@ -24,15 +24,15 @@ async fn filtered(server: &Server, kind: &str, filter: &str) -> usize {
 async fn secrets_and_configs_are_created_shown_updated_and_removed() {
     let server = Server::manager("secrets").await;
     for kind in ["secrets", "configs"] {
-        let one = kind.trim_end_matches('s');
+        let singular = kind.trim_end_matches('s');
         let make = |name: &str, data: &str| json!({"Name": name, "Labels": {"tier": "db"}, "Data": data, "Templating": null});
         let create = format!("/{kind}/create");
         let (status, created) = server.post(&create, make("key", "aHVudGVyMg==")).await;
         assert_eq!((status, created["ID"].as_str().map(str::len)), (201, Some(25)), "{created}");
         let (status, answer) = server.post(&create, make("key", "eA==")).await;
         assert_eq!(status, 409);
-        assert!(message(&answer).ends_with(&format!("{one} key already exists")), "{answer}");
-        for (body, words) in [
+        assert!(message(&answer).ends_with(&format!("{singular} key already exists")), "{answer}");
+        for (body, expected) in [
             (make("-x", "eA=="), "invalid name, only 64"),
             (make("x", ""), "data must be larger than 0 and less than"),
             (make("x", &"A".repeat(1_400_000)), "data must be larger than 0 and less than"),
@@ -43,14 +43,14 @@ async fn secrets_and_configs_are_created_shown_updated_and_removed() {
             (json!({"Name": "x", "Data": "eA==", "Templating": {"Name": "jinja"}}), "use golang"),
         ] {
             let (status, answer) = server.post(&create, body).await;
-            assert!(status == 400 && message(&answer).contains(words), "{status} {answer}");
+            assert!(status == 400 && message(&answer).contains(expected), "{status} {answer}");
         }
 
         let path = format!("/{kind}/key");
-        let (status, shown) = server.get(&path).await;
-        assert_eq!((status, &shown["ID"]), (200, &created["ID"]));
-        let data = if one == "config" { json!("aHVudGVyMg==") } else { Value::Null };
-        assert_eq!(shown["Spec"]["Data"], data);
+        let (status, inspected) = server.get(&path).await;
+        assert_eq!((status, &inspected["ID"]), (200, &created["ID"]));
+        let data = if singular == "config" { json!("aHVudGVyMg==") } else { Value::Null };
+        assert_eq!(inspected["Spec"]["Data"], data);
         for (filter, count) in [
             (r#""name":["ke"]"#, 1),
             (r#""name":["ey"]"#, 0),
@@ -60,11 +60,11 @@ async fn secrets_and_configs_are_created_shown_updated_and_removed() {
             assert_eq!(filtered(&server, kind, filter).await, count, "{filter}");
         }
 
-        let index = &shown["Version"]["Index"];
+        let index = &inspected["Version"]["Index"];
         let update = format!("{path}/update?version={index}");
         let (status, answer) = server.post(&update, make("key", "eA==")).await;
-        let words = "only updates to Labels are allowed";
-        assert!(status == 400 && message(&answer).ends_with(words), "{answer}");
+        let expected = "only updates to Labels are allowed";
+        assert!(status == 400 && message(&answer).ends_with(expected), "{answer}");
         assert_eq!(answer["cause"], "immutable");
         let mut same = make("key", "aHVudGVyMg==");
         same["Labels"] = json!({"tier": "web"});
@@ -74,7 +74,7 @@ async fn secrets_and_configs_are_created_shown_updated_and_removed() {
 
         assert_eq!(server.json("DELETE", &path, None).await.0, 204);
         let (status, answer) = server.get(&path).await;
-        assert_eq!((status, message(&answer)), (404, &*format!("{one} key not found")));
+        assert_eq!((status, message(&answer)), (404, &*format!("{singular} key not found")));
     }
 }
 
@@ -86,8 +86,9 @@ async fn an_update_cannot_change_templating() {
         let spec = |templating| json!({"Name": name, "Data": "eA==", "Templating": templating});
         assert_eq!(server.post("/secrets/create", spec(own)).await.0, 201);
         for (body, status) in [(spec(other), 400), (spec(own), 200), (json!({"Name": name}), 200)] {
-            let (_, shown) = server.get(&format!("/secrets/{name}")).await;
-            let update = format!("/secrets/{name}/update?version={}", shown["Version"]["Index"]);
+            let (_, inspected) = server.get(&format!("/secrets/{name}")).await;
+            let update =
+                format!("/secrets/{name}/update?version={}", inspected["Version"]["Index"]);
             assert_eq!(server.post(&update, body.clone()).await.0, status, "{body}");
         }
     }
@@ -100,21 +101,21 @@ async fn services_refer_to_secrets() {
     let (_, created) = server.post("/secrets/create", data).await;
     let mut spec = web("web");
     let file = json!({"Name": "key", "UID": "0", "GID": "0", "Mode": 292});
-    let refers = json!([{"File": file, "SecretID": created["ID"], "SecretName": "key"}]);
+    let references = json!([{"File": file, "SecretID": created["ID"], "SecretName": "key"}]);
     let container = &mut spec["TaskTemplate"]["ContainerSpec"];
     (container["Labels"], container["Image"]) = (json!({}), json!("nginx"));
-    container["Secrets"] = refers.clone();
+    container["Secrets"] = references.clone();
     let mut twice = spec.clone();
-    twice["TaskTemplate"]["ContainerSpec"]["Secrets"] = json!([refers[0], refers[0]]);
+    twice["TaskTemplate"]["ContainerSpec"]["Secrets"] = json!([references[0], references[0]]);
     let (status, answer) = server.post("/services/create", twice).await;
     assert!(status == 400 && message(&answer).contains("conflicting target"), "{answer}");
-    let (status, made) = server.post("/services/create", spec).await;
-    assert_eq!(status, 201, "{made}");
+    let (status, response) = server.post("/services/create", spec).await;
+    assert_eq!(status, 201, "{response}");
     let (_, service) = server.get("/services/web").await;
-    assert_eq!(service["Spec"]["TaskTemplate"]["ContainerSpec"]["Secrets"], refers);
+    assert_eq!(service["Spec"]["TaskTemplate"]["ContainerSpec"]["Secrets"], references);
     let (status, answer) = server.json("DELETE", "/secrets/key", None).await;
-    let words = "secret 'key' is in use by the following service: web";
-    assert!(status == 400 && message(&answer).ends_with(words), "{status} {answer}");
+    let expected = "secret 'key' is in use by the following service: web";
+    assert!(status == 400 && message(&answer).ends_with(expected), "{status} {answer}");
     assert_eq!(server.json("DELETE", "/services/web", None).await.0, 200);
     assert_eq!(server.json("DELETE", "/secrets/key", None).await.0, 204);
 }
@@ -140,8 +141,8 @@ async fn a_replaced_secret_is_removed_when_the_update_completes() {
     };
     let end = async |service, state| {
         let mut spec_version = None;
-        let mut look = |store: &Store| spec_version = Some(store.services[&service].spec_version);
-        server.fake.read(&mut look).unwrap();
+        let mut reader = |store: &Store| spec_version = Some(store.services[&service].spec_version);
+        server.fake.read(&mut reader).unwrap();
         let (spec_version, message) = (spec_version.unwrap(), String::new());
         let change = TaskChange::Update { service, spec_version, state, message };
         server.fake.propose(Command::ChangeTasks(vec![change])).await.unwrap();
@@ -153,12 +154,12 @@ async fn a_replaced_secret_is_removed_when_the_update_completes() {
     let removed = server.json("DELETE", "/secrets/key", None);
     tokio::pin!(removed);
     let early = timeout(Duration::from_millis(100), &mut removed).await;
-    assert!(early.is_err(), "the update goes on: {early:?}");
+    assert!(early.is_err(), "the removal must wait for the update: {early:?}");
     // A paused update may never resume, so the removal does not wait for it.
     end(service, UpdateState::Paused).await;
     let (status, answer) = removed.await;
-    let words = "in use by the previous version of service web";
-    assert!(status == 400 && message(&answer).contains(words), "{status} {answer}");
+    let expected = "in use by the previous version of service web";
+    assert!(status == 400 && message(&answer).contains(expected), "{status} {answer}");
 
     without["TaskTemplate"]["ForceUpdate"] = json!(1);
     update(&spec).await;
@@ -166,7 +167,7 @@ async fn a_replaced_secret_is_removed_when_the_update_completes() {
     let removed = server.json("DELETE", "/secrets/key", None);
     tokio::pin!(removed);
     let early = timeout(Duration::from_millis(100), &mut removed).await;
-    assert!(early.is_err(), "the update goes on: {early:?}");
+    assert!(early.is_err(), "the removal must wait for the update: {early:?}");
     end(service, UpdateState::Completed).await;
     assert_eq!(removed.await.0, 204);
 }

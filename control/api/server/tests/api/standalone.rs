@@ -37,7 +37,7 @@ struct Entry {
 
 impl Local {
     pub(crate) fn list(&self) -> Vec<Container> {
-        let shown = |Entry { stored, .. }: &Entry| Container {
+        let to_container = |Entry { stored, .. }: &Entry| Container {
             assignment: stored.assignment(),
             status: TaskStatus::default(),
             created_ms: stored.created_ms,
@@ -54,15 +54,21 @@ impl Local {
             dir: "/nowhere".into(),
             stored: Some(Arc::new(stored.clone())),
         };
-        self.0.lock().unwrap().values().map(shown).collect()
+        self.0.lock().unwrap().values().map(to_container).collect()
     }
 
-    fn with<T>(&self, task: TaskId, change: impl FnOnce(&mut Entry) -> T) -> Result<T, ApiError> {
+    fn with_entry<T>(
+        &self,
+        task: TaskId,
+        change: impl FnOnce(&mut Entry) -> T,
+    ) -> Result<T, ApiError> {
         self.0.lock().unwrap().get_mut(&task).map(change).ok_or_else(|| ApiError::not_found("gone"))
     }
 
     fn enter(&self, task: TaskId, phase: Phase) -> Result<bool, ApiError> {
-        self.with(task, |entry| std::mem::replace(&mut entry.stored.state.phase, phase) != phase)
+        self.with_entry(task, |entry| {
+            std::mem::replace(&mut entry.stored.state.phase, phase) != phase
+        })
     }
 }
 
@@ -77,7 +83,7 @@ impl Lifecycle for Local {
     }
 
     async fn start(&self, task: TaskId) -> Result<bool, ApiError> {
-        self.with(task, |entry| {
+        self.with_entry(task, |entry| {
             entry.stored.state.started_ms = Some(2);
             let line = entry.stored.spec.task.command.join(" ");
             let Some(text) = line.strip_prefix("echo ") else { return };
@@ -107,11 +113,11 @@ impl Lifecycle for Local {
     }
 
     async fn rename(&self, task: TaskId, name: String) -> Result<(), ApiError> {
-        self.with(task, |entry| entry.stored.name = name)
+        self.with_entry(task, |entry| entry.stored.name = name)
     }
 
     async fn update(&self, task: TaskId, change: Change) -> Result<(), ApiError> {
-        self.with(task, |entry| change(Arc::make_mut(&mut entry.stored.spec)))?
+        self.with_entry(task, |entry| change(Arc::make_mut(&mut entry.stored.spec)))?
     }
 
     async fn remove(&self, task: TaskId, _: bool, _: bool) -> Result<(), ApiError> {
@@ -121,13 +127,13 @@ impl Lifecycle for Local {
 
     async fn wait(&self, task: TaskId, _: Until) -> Result<Waiting, ApiError> {
         let (sender, code) = oneshot::channel();
-        self.with(task, |entry| entry.waiting.push(sender))?;
+        self.with_entry(task, |entry| entry.waiting.push(sender))?;
         Ok(Box::pin(async move { Ok(code.await.unwrap()) }))
     }
 
     async fn attach(&self, task: TaskId, _: bool) -> Result<ExecSession, ApiError> {
         let ((input, _), (sender, output)) = (mpsc::channel(1), mpsc::channel(2));
-        self.with(task, |entry| entry.attached.push(sender))?;
+        self.with_entry(task, |entry| entry.attached.push(sender))?;
         Ok(ExecSession { input, output })
     }
 }
@@ -142,7 +148,7 @@ async fn with_image(name: &str) -> Server {
 #[tokio::test]
 async fn only_a_missing_image_makes_a_client_pull() {
     let server = with_image("create").await;
-    for (query, body, status, words) in [
+    for (query, body, status, expected) in [
         ("", json!({}), 400, "config cannot be empty"),
         ("", json!({"Image": "web"}), 404, "No such image: web:latest"),
         ("", json!({"Image": "a b"}), 400, "a b"),
@@ -155,15 +161,16 @@ async fn only_a_missing_image_makes_a_client_pull() {
         ("?platform=linux/s390x", json!({"Image": "web:1"}), 404, "does not match"),
     ] {
         let (got, answer) = server.post(&format!("/containers/create{query}"), body).await;
-        assert!(got == status && message(&answer).contains(words), "{got} {answer}");
+        assert!(got == status && message(&answer).contains(expected), "{got} {answer}");
     }
 }
 
 #[tokio::test]
 async fn each_verb_answers_as_in_docker() {
     let server = with_image("verbs").await;
-    let (status, made) = server.post("/containers/create?name=db", json!({"Image": "web:1"})).await;
-    assert_eq!((status, &made["Warnings"]), (201, &json!([])), "{made}");
+    let (status, created) =
+        server.post("/containers/create?name=db", json!({"Image": "web:1"})).await;
+    assert_eq!((status, &created["Warnings"]), (201, &json!([])), "{created}");
     assert_eq!(server.post("/containers/db/start", json!({"Binds": []})).await.0, 400);
     for (verb, status, state) in [
         ("stop", 304, "created"),
@@ -177,16 +184,16 @@ async fn each_verb_answers_as_in_docker() {
         ("stop?t=-1", 204, "exited"),
     ] {
         let (got, _) = server.json("POST", &format!("/containers/db/{verb}"), None).await;
-        let (_, shown) = server.get("/containers/db/json").await;
-        assert_eq!((got, &shown["State"]["Status"]), (status, &json!(state)), "{verb}");
+        let (_, inspected) = server.get("/containers/db/json").await;
+        assert_eq!((got, &inspected["State"]["Status"]), (status, &json!(state)), "{verb}");
         let (_, listed) = server.get("/containers/json").await;
-        assert_eq!(shown["State"]["Running"], listed != json!([]), "{verb}");
+        assert_eq!(inspected["State"]["Running"], listed != json!([]), "{verb}");
     }
     let replay = "/containers/db/attach?logs=1&stdout=1";
     let replay = http::send(&server.dir, "POST", replay, "", Vec::new()).await;
     assert!(replay.text().ends_with("line 3\n"), "{}", replay.text());
     let (_, pruned) = server.json("POST", "/containers/prune", None).await;
-    assert_eq!(pruned["ContainersDeleted"], json!([made["Id"]]));
+    assert_eq!(pruned["ContainersDeleted"], json!([created["Id"]]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

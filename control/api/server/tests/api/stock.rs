@@ -23,7 +23,7 @@ impl Cli<'_> {
             .kill_on_drop(true);
         let output = tokio::time::timeout(std::time::Duration::from_secs(60), command.output())
             .await
-            .unwrap_or_else(|_| panic!("docker {line}: no end after 60 s"))
+            .unwrap_or_else(|_| panic!("docker {line}: timed out after 60 s"))
             .unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         (output.status.code().unwrap_or(-1), text(&output.stdout), text(&output.stderr))
@@ -85,8 +85,8 @@ async fn swarm_and_node_verbs() {
     assert_eq!(spec, "pausemap[c:d]");
     assert!(docker.ok("node ls").await.contains("Pause"));
     assert!(docker.ok("node ps self").await.contains("DESIRED STATE"));
-    let refused = docker.fails("node rm m1").await;
-    assert!(refused.contains("last manager of the swarm"), "{refused}");
+    let stderr = docker.fails("node rm m1").await;
+    assert!(stderr.contains("last manager of the swarm"), "{stderr}");
     assert!(docker.ok("node inspect --pretty m1").await.contains("Hostname"));
     assert!(docker.fails("node demote m1").await.contains("demote the last manager"));
     assert!(docker.ok("node promote m1").await.contains("is already a manager"));
@@ -94,8 +94,8 @@ async fn swarm_and_node_verbs() {
     assert!(version.contains("1.51 (minimum version 1.24)"), "{version}");
     assert!(!version.contains("1970"), "{version}");
     let info = docker.ok("info").await;
-    for told in ["Managers: 1", "Storage Driver: overlay2", "Volume: local", "null overlay"] {
-        assert!(info.contains(told), "{told}: {info}");
+    for expected in ["Managers: 1", "Storage Driver: overlay2", "Volume: local", "null overlay"] {
+        assert!(info.contains(expected), "{expected}: {info}");
     }
     assert!(info.contains("Log: json-file local none journald"), "{info}");
     assert!(docker.fails("swarm leave").await.contains("--force"));
@@ -121,13 +121,13 @@ async fn network_verbs() {
     assert_eq!(docker.ok("network ls -q --no-trunc --filter name=app").await, id);
     assert!(docker.ok("network inspect -v app").await.contains("\"Services\""));
     assert!(docker.fails("network create -d overlay app").await.contains("already exists"));
-    docker.ok("network create -d overlay --opt encrypted sealed").await;
-    let shown = docker.ok("network inspect sealed --format {{.Options}}").await;
-    assert!(shown.contains("encrypted:"), "{shown}");
+    docker.ok("network create -d overlay --opt encrypted secure").await;
+    let inspected = docker.ok("network inspect secure --format {{.Options}}").await;
+    assert!(inspected.contains("encrypted:"), "{inspected}");
     let info = docker.ok("info").await;
     assert!(info.contains("overlay-encryption") && info.contains("MTU 1408"), "{info}");
-    let refused = docker.fails("network create -d overlay --opt encrypted=maybe e").await;
-    assert!(refused.contains("use true or false"), "{refused}");
+    let stderr = docker.fails("network create -d overlay --opt encrypted=maybe e").await;
+    assert!(stderr.contains("use true or false"), "{stderr}");
     assert!(docker.fails("network create -d macvlan x").await.contains("macvlan"));
     assert_eq!(docker.ok("network rm app").await, "app");
 }
@@ -188,8 +188,8 @@ async fn service_verbs() {
     docker.ok("service update -d --constraint-rm node.hostname==m1 --env-rm X web").await;
     assert!(!spec("TaskTemplate").await.contains("node.hostname"));
     docker.ok("service update -d --env-rm A --env-add X=y web").await;
-    let refused = docker.fails("service update -d --constraint-add node.mood==good web").await;
-    assert!(refused.contains("constraint `node.mood==good`"), "{refused}");
+    let stderr = docker.fails("service update -d --constraint-add node.mood==good web").await;
+    assert!(stderr.contains("constraint `node.mood==good`"), "{stderr}");
     let out = docker.ok("service update --replicas 1 --update-monitor 1s web").await;
     assert!(out.contains("converged"), "{out}");
     docker.ok("service update -d --env-rm X --env-add A=b web").await;
@@ -210,7 +210,7 @@ async fn service_verbs() {
         .fails(&format!("service create -d --publish 8080:80 --name other {PROCESS} host true"))
         .await;
     assert!(taken.contains("port '8080' is already in use by service"), "{taken}");
-    for (flags, word) in [
+    for (flags, fragment) in [
         ("--mount type=volume,source=a,target=/a", "--mount"),
         ("--limit-memory 1M", "at least 4MiB"),
         ("--constraint node.mood==good", "node.mood"),
@@ -220,8 +220,8 @@ async fn service_verbs() {
         ("--user nobody", "--user"),
     ] {
         let line = format!("service create -d --name no {flags} {PROCESS} host true");
-        let refused = docker.fails(&line).await;
-        assert!(refused.contains(word), "{flags}: {refused}");
+        let stderr = docker.fails(&line).await;
+        assert!(stderr.contains(fragment), "{flags}: {stderr}");
     }
     docker.ok("service create -d --name image --no-resolve-image nginx").await;
     assert_eq!(docker.ok("service rm image").await, "image");
@@ -250,7 +250,7 @@ async fn logs_verbs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_minority_says_that_it_has_no_leader() {
+async fn a_minority_reports_that_it_has_no_leader() {
     if !installed().await {
         return;
     }
@@ -272,8 +272,8 @@ async fn a_minority_says_that_it_has_no_leader() {
         "node rm m1",
     ];
     for line in lines {
-        let said = docker.fails(line).await;
-        assert!(said.contains("The swarm does not have a leader."), "{line}: {said}");
+        let stderr = docker.fails(line).await;
+        assert!(stderr.contains("The swarm does not have a leader."), "{line}: {stderr}");
     }
     let each = start.elapsed() / u32::try_from(lines.len()).unwrap();
     assert!(each < std::time::Duration::from_secs(5), "{each:?} each");

@@ -17,9 +17,9 @@ async fn a_task_reports_that_it_waits_for_its_predecessor() {
     assert_eq!(server.post("/services/create", web("web")).await.0, 201);
     (0..5).for_each(|_| server.fake.tick());
     let (_, old) = server.get("/tasks/web.1").await;
-    let of = |key: &str| old[key].as_str().unwrap().to_owned();
-    let (old, service) = (of("ID").parse().unwrap(), of("ServiceID").parse().unwrap());
-    let (id, node) = (TaskId::from_bits(7), of("NodeID").parse().unwrap());
+    let field = |key: &str| old[key].as_str().unwrap().to_owned();
+    let (old, service) = (field("ID").parse().unwrap(), field("ServiceID").parse().unwrap());
+    let (id, node) = (TaskId::from_bits(7), field("NodeID").parse().unwrap());
     let (slot, desired) = (Some(1), TaskState::Ready);
     let (start_at_ms, replaces) = (None, None);
     let ready = TaskStatus { state: TaskState::Ready, ..TaskStatus::default() };

@@ -5,16 +5,19 @@ use serde_json::json;
 use super::Server;
 
 #[tokio::test]
-async fn volumes_come_and_go_outside_of_a_cluster_too() {
+async fn volumes_work_outside_a_cluster() {
     let server = Server::start("volumes");
-    let sent = json!({"Name": "data", "Driver": "local", "DriverOpts": null,
+    let input = json!({"Name": "data", "Driver": "local", "DriverOpts": null,
         "Labels": {"tier": "db"}, "ClusterVolumeSpec": null});
-    let (status, made) = server.post("/volumes/create", sent.clone()).await;
-    assert_eq!((status, &made["Name"], &made["Options"]), (201, &json!("data"), &json!(null)));
-    assert!(made["CreatedAt"].as_str().unwrap().ends_with('Z'), "{made}");
+    let (status, created) = server.post("/volumes/create", input.clone()).await;
+    assert_eq!(
+        (status, &created["Name"], &created["Options"]),
+        (201, &json!("data"), &json!(null))
+    );
+    assert!(created["CreatedAt"].as_str().unwrap().ends_with('Z'), "{created}");
     // Creating a volume again returns the existing one.
-    assert_eq!(server.post("/volumes/create", sent).await, (201, made.clone()));
-    assert_eq!(server.get("/volumes/data").await, (200, made.clone()));
+    assert_eq!(server.post("/volumes/create", input).await, (201, created.clone()));
+    assert_eq!(server.get("/volumes/data").await, (200, created.clone()));
     let (status, unnamed) = server.post("/volumes/create", json!({})).await;
     assert_eq!((status, unnamed["Name"].as_str().unwrap().len()), (201, 64));
 
@@ -27,7 +30,7 @@ async fn volumes_come_and_go_outside_of_a_cluster_too() {
     assert_eq!(listed("{%22dangling%22:[%22false%22]}").await, (200, 0));
     assert_eq!(listed("{%22colour%22:[%22red%22]}").await.0, 400);
 
-    let mountpoint = made["Mountpoint"].as_str().unwrap();
+    let mountpoint = created["Mountpoint"].as_str().unwrap();
     std::fs::write(format!("{mountpoint}/rows"), [0; 100]).unwrap();
     let (_, disk) = server.get("/system/df").await;
     let volumes = disk["Volumes"].as_array().unwrap();
@@ -45,17 +48,17 @@ async fn volumes_come_and_go_outside_of_a_cluster_too() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_a_volume_is_refused() {
+async fn invalid_volumes_are_refused() {
     let server = Server::start("no-volumes");
-    for (sent, status, words) in [
+    for (input, status, expected) in [
         (json!({"Name": "a/b"}), 400, "absolute path"),
         (json!({"Name": "ok", "Driver": "rexray"}), 400, "plugin not found"),
         (json!({"Name": "ok", "DriverOpts": {"type": "nfs"}}), 400, "required option"),
         (json!({"Name": "ok", "ClusterVolumeSpec": {"Group": "x"}}), 501, "cluster volume"),
     ] {
-        let (got, answer) = server.post("/volumes/create", sent).await;
+        let (got, answer) = server.post("/volumes/create", input).await;
         let message = answer["message"].as_str().unwrap();
-        assert!(got == status && message.contains(words), "{got} {message}");
+        assert!(got == status && message.contains(expected), "{got} {message}");
     }
     assert_eq!(server.get("/volumes").await.1["Volumes"], json!([]));
 }

@@ -32,12 +32,12 @@ pub(super) fn privileges(options: &[String]) -> Result<api::Privileges, ApiError
             // Containers never get an SELinux label.
             ("label", "disable") | ("disable", "") => {}
             ("label", _) => {
-                let what = format!("an SELinux label (--security-opt {})", quoted(option));
-                return Err(ApiError::not_implemented(what));
+                let feature = format!("an SELinux label (--security-opt {})", quoted(option));
+                return Err(ApiError::not_implemented(feature));
             }
             ("credentialspec" | "writable-cgroups", _) => {
-                let what = format!("--security-opt {} (HostConfig.SecurityOpt)", quoted(option));
-                return Err(ApiError::not_implemented(what));
+                let feature = format!("--security-opt {} (HostConfig.SecurityOpt)", quoted(option));
+                return Err(ApiError::not_implemented(feature));
             }
             _ => {
                 return Err(ApiError::bad_request(format!(
@@ -53,9 +53,9 @@ pub(super) fn privileges(options: &[String]) -> Result<api::Privileges, ApiError
 
 pub(super) fn host_access(host: &api::HostSettings) -> Result<HostAccess, ApiError> {
     let mut devices = Vec::new();
-    for sent in &host.devices {
+    for input in &host.devices {
         let device =
-            Device::new(&sent.path_on_host, &sent.path_in_container, &sent.cgroup_permissions);
+            Device::new(&input.path_on_host, &input.path_in_container, &input.cgroup_permissions);
         devices.push(device.map_err(ApiError::bad_request)?);
     }
     for request in &host.device_requests {
@@ -106,7 +106,7 @@ fn cdi_names(request: &api::DeviceRequest) -> Result<Vec<String>, ApiError> {
 }
 
 /// Converts a device to the API's form.
-pub(crate) fn shown_device(device: &Device) -> api::DeviceMapping {
+pub(crate) fn device_to_api(device: &Device) -> api::DeviceMapping {
     let (target, access) = match device {
         Device::Path { target, access, .. } => (target, *access),
         Device::Cdi(name) => (name, DeviceAccess::ALL),

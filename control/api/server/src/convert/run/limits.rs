@@ -8,19 +8,19 @@ use mesh_types::{
 
 use crate::{ApiError, convert::container::swappiness};
 
-/// Docker's lowest memory limit. A container with less would not get through its start.
+/// Docker's lowest memory limit. A container with less would fail to start.
 const MEMORY_MIN: u64 = 6 << 20;
 /// The kernel's shortest quota is 1 ms, and the period is 100 ms.
 const NANO_CPUS_MIN: u64 = 10_000_000;
 
 pub(super) fn set(task: &mut TaskSpec, host: &api::HostSettings) -> Result<(), ApiError> {
-    for (what, bytes) in [("limit", host.memory), ("reservation", host.memory_reservation)] {
+    for (setting, bytes) in [("limit", host.memory), ("reservation", host.memory_reservation)] {
         if (1..MEMORY_MIN).contains(&bytes) {
-            return Err(ApiError::bad_request(format!("Minimum memory {what} allowed is 6MB")));
+            return Err(ApiError::bad_request(format!("Minimum memory {setting} allowed is 6MB")));
         }
     }
     if (1..NANO_CPUS_MIN).contains(&host.nano_cpus) {
-        return Err(ApiError::bad_request("invalid --cpus: give at least 0.01"));
+        return Err(ApiError::bad_request("invalid --cpus: must be at least 0.01"));
     }
     task.resources.limits = Limits {
         amount: Amount { nano_cpus: host.nano_cpus, memory_bytes: host.memory },

@@ -1,6 +1,6 @@
 //! Converts the request of `docker run` to the spec of a standalone container. Settings that
 //! services have too go through the same conversions and checks. A setting that mesh lacks is
-//! refused by name, unless it has its zero value, which clients send unasked.
+//! refused by name, unless it has its zero value, which clients always send.
 
 mod access;
 mod defaults;
@@ -16,7 +16,7 @@ mod unsupported;
 use std::time::Duration;
 
 use mesh_api as api;
-use mesh_control::check::task_fault;
+use mesh_control::check::task_error;
 use mesh_image::{Image, files};
 use mesh_local::{RestartPolicy, Spec};
 use mesh_types::{
@@ -27,7 +27,7 @@ use mesh_types::{
 };
 use serde_json::{Value, json};
 
-pub(crate) use self::access::shown_device;
+pub(crate) use self::access::device_to_api;
 use super::{dns, health, log_driver, spec::is_empty};
 use crate::{ApiError, request::typed};
 
@@ -64,55 +64,55 @@ pub(crate) struct Context {
 /// Reads the body of `POST /containers/create`.
 pub(crate) fn parse(body: Value) -> Result<api::ContainerCreate, ApiError> {
     unsupported::refuse(&body)?;
-    let sent: api::ContainerCreate = typed(body)?;
-    if sent.image.is_empty() {
+    let input: api::ContainerCreate = typed(body)?;
+    if input.image.is_empty() {
         return Err(ApiError::bad_request(
             "config cannot be empty in order to create a container: give an Image",
         ));
     }
-    Ok(sent)
+    Ok(input)
 }
 
 /// Returns the container's spec, and warnings for the user.
 pub(crate) fn container(
-    mut sent: api::ContainerCreate,
+    mut input: api::ContainerCreate,
     image: &Image,
     context: Context,
 ) -> Result<(Spec, Vec<String>), ApiError> {
     let Context { network_of, pid_of, inherited } = context;
     // The executor adds the image's volumes, so the mounts come before the image's defaults.
-    let mounts = storage::mounts(&sent, inherited)?;
-    defaults::of_image(&mut sent, image);
-    defaults::of_engine(&mut sent.host_config);
+    let mounts = storage::mounts(&input, inherited)?;
+    defaults::apply_image(&mut input, image);
+    defaults::apply_engine(&mut input.host_config);
     let mut warnings = Vec::new();
-    let networking = networking::wanted(&mut sent, network_of, &mut warnings)?;
-    normalize_pid_mode(&mut sent.host_config.pid_mode, pid_of)?;
-    let [rows, columns] = sent.host_config.console_size;
+    let networking = networking::take(&mut input, network_of, &mut warnings)?;
+    normalize_pid_mode(&mut input.host_config.pid_mode, pid_of)?;
+    let [rows, columns] = input.host_config.console_size;
     let mut spec = Spec {
-        task: task(&sent, image, mounts)?,
-        image_name: sent.image.clone(),
+        task: task(&input, image, mounts)?,
+        image_name: input.image.clone(),
         networking,
         network_of,
         pid_of,
-        domain: domain(&sent)?,
-        auto_remove: sent.host_config.auto_remove,
+        domain: domain(&input)?,
+        auto_remove: input.host_config.auto_remove,
         // As in Docker, a terminal outlives the client that detaches from it.
-        stdin_once: sent.stdin_once && !sent.tty,
-        request: json!(sent),
-        console_size: (sent.tty && rows > 0 && columns > 0).then_some((columns, rows)),
+        stdin_once: input.stdin_once && !input.tty,
+        request: json!(input),
+        console_size: (input.tty && rows > 0 && columns > 0).then_some((columns, rows)),
         ..Spec::default()
     };
-    set_updatable(&mut spec, &sent.host_config)?;
+    set_updatable(&mut spec, &input.host_config)?;
     Ok((spec, warnings))
 }
 
 /// Applies the body of `POST /containers/{id}/update`, in which a zero value means no change.
 pub(crate) fn update(spec: &mut Spec, body: Value) -> Result<(), ApiError> {
     unsupported::refuse(&json!({"HostConfig": body}))?;
-    let sent = json!(typed::<api::HostSettings>(body)?);
+    let input = json!(typed::<api::HostSettings>(body)?);
     let unset = json!(api::HostSettings::default());
     let mut host = spec.request["HostConfig"].clone();
-    let fields = sent.as_object().into_iter().flatten();
+    let fields = input.as_object().into_iter().flatten();
     for (field, value) in fields.filter(|(field, value)| unset[*field] != **value) {
         if UPDATABLE.contains(&field.as_str()) {
             host[field] = value.clone();
@@ -134,7 +134,7 @@ fn set_updatable(spec: &mut Spec, host: &api::HostSettings) -> Result<(), ApiErr
         return Err(conflicting("--restart", "--rm"));
     }
     limits::set(&mut spec.task, host)?;
-    task_fault(&spec.task).map_or(Ok(()), |fault| Err(ApiError::bad_request(fault)))
+    task_error(&spec.task).map_or(Ok(()), |error| Err(ApiError::bad_request(error)))
 }
 
 fn conflicting(one: &str, other: &str) -> ApiError {
@@ -152,12 +152,12 @@ fn normalize_pid_mode(mode: &mut String, pid_of: Option<TaskId>) -> Result<(), A
     Ok(())
 }
 
-fn domain(sent: &api::ContainerCreate) -> Result<Option<String>, ApiError> {
-    let name = &sent.domainname;
+fn domain(input: &api::ContainerCreate) -> Result<Option<String>, ApiError> {
+    let name = &input.domainname;
     if name.is_empty() {
         return Ok(None);
     }
-    if sent.host_config.uts_mode == "host" {
+    if input.host_config.uts_mode == "host" {
         return Err(conflicting("--domainname", "--uts host"));
     }
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
@@ -170,8 +170,8 @@ fn domain(sent: &api::ContainerCreate) -> Result<Option<String>, ApiError> {
     Ok(Some(name.clone()))
 }
 
-fn restart_policy(sent: &api::ContainerRestart) -> Result<RestartPolicy, ApiError> {
-    match (sent.name.as_str(), sent.maximum_retry_count) {
+fn restart_policy(input: &api::ContainerRestart) -> Result<RestartPolicy, ApiError> {
+    match (input.name.as_str(), input.maximum_retry_count) {
         ("no", 0) => Ok(RestartPolicy::No),
         ("always", 0) => Ok(RestartPolicy::Always),
         ("unless-stopped", 0) => Ok(RestartPolicy::UnlessStopped),
@@ -185,23 +185,24 @@ fn restart_policy(sent: &api::ContainerRestart) -> Result<RestartPolicy, ApiErro
 }
 
 fn task(
-    sent: &api::ContainerCreate,
+    input: &api::ContainerCreate,
     image: &Image,
     mounts: Vec<api::Mount>,
 ) -> Result<TaskSpec, ApiError> {
-    let host = &sent.host_config;
-    let command: Vec<String> = sent.entrypoint.iter().chain(&sent.cmd).flatten().cloned().collect();
+    let host = &input.host_config;
+    let command: Vec<String> =
+        input.entrypoint.iter().chain(&input.cmd).flatten().cloned().collect();
     if command.is_empty() {
         return Err(ApiError::bad_request("no command specified, and the image has none"));
     }
-    if host.uts_mode == "host" && !sent.hostname.is_empty() {
+    if host.uts_mode == "host" && !input.hostname.is_empty() {
         return Err(conflicting("--hostname", "--uts host"));
     }
     // The validation for services accepts templates, but standalone containers never expand them.
     let paths = mounts.iter().flat_map(|mount| [&mount.source, &mount.target]);
-    if let Some(text) = paths.chain([&sent.hostname]).find(|text| text.contains("{{")) {
+    if let Some(text) = paths.chain([&input.hostname]).find(|text| text.contains("{{")) {
         return Err(ApiError::bad_request(format!(
-            "invalid value {}: only services have templates",
+            "invalid value {}: only services support templates",
             quoted(text)
         )));
     }
@@ -211,18 +212,18 @@ fn task(
         image: image.id.to_string(),
         runtime: Runtime::Oci,
         command,
-        env: sent.env.clone(),
-        dir: text(&sent.working_dir).map(cleaned),
-        hostname: text(&sent.hostname),
-        labels: sent.labels.clone(),
-        stop_signal: text(&sent.stop_signal),
-        stop_grace_period: sent.stop_timeout.map(grace),
+        env: input.env.clone(),
+        dir: text(&input.working_dir).map(cleaned),
+        hostname: text(&input.hostname),
+        labels: input.labels.clone(),
+        stop_signal: text(&input.stop_signal),
+        stop_grace_period: input.stop_timeout.map(grace),
         dns: dns::config(Some(api::DnsConfig {
             nameservers: host.dns.clone(),
             search: host.dns_search.clone(),
             options: host.dns_options.clone(),
         }))?,
-        container: settings(sent, mounts)?,
+        container: settings(input, mounts)?,
         host_network: host.network_mode == api::HOST_NETWORK,
         ..TaskSpec::default()
     })
@@ -234,14 +235,14 @@ fn cleaned(dir: String) -> String {
     if dir.starts_with('/') { files::clean(dir).to_string_lossy().into_owned() } else { dir }
 }
 
-fn settings(sent: &api::ContainerCreate, mounts: Vec<api::Mount>) -> Result<Container, ApiError> {
-    let host = &sent.host_config;
+fn settings(input: &api::ContainerCreate, mounts: Vec<api::Mount>) -> Result<Container, ApiError> {
+    let host = &input.host_config;
     let hosts = host.extra_hosts.iter().map(|entry| networking::hosts_line(entry));
     let as_service = api::ContainerSpec {
-        user: sent.user.clone(),
+        user: input.user.clone(),
         groups: host.group_add.clone(),
-        tty: sent.tty,
-        open_stdin: sent.open_stdin,
+        tty: input.tty,
+        open_stdin: input.open_stdin,
         read_only: host.readonly_rootfs,
         init: host.init,
         hosts: hosts.collect::<Result<_, _>>()?,
@@ -256,7 +257,7 @@ fn settings(sent: &api::ContainerCreate, mounts: Vec<api::Mount>) -> Result<Cont
     };
     let api::LogConfig { kind: name, config: options } = host.log_config.clone();
     Ok(Container {
-        health: health::health(sent.healthcheck.as_ref())?,
+        health: health::health(input.healthcheck.as_ref())?,
         log: log_driver::log_driver("LogConfig", Some(&api::DriverConfig { name, options }))?,
         host_access: access::host_access(host)?,
         shm_bytes: Some(host.shm_size),

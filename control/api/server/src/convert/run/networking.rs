@@ -3,27 +3,27 @@
 use std::{collections::BTreeSet, mem, net::IpAddr};
 
 use mesh_api as api;
-use mesh_local::networks::{Join, PortRequest, Wanted};
+use mesh_local::networks::{Join, NetworkRequest, PortRequest};
 use mesh_types::{Protocol, TaskId, container::HOST_GATEWAY, template::quoted};
 
 use super::conflicting;
 use crate::{ApiError, networks::join};
 
 /// Takes the networks out of a request, and normalizes its network mode.
-pub(super) fn wanted(
-    sent: &mut api::ContainerCreate,
+pub(super) fn take(
+    input: &mut api::ContainerCreate,
     network_of: Option<TaskId>,
     warnings: &mut Vec<String>,
-) -> Result<Wanted, ApiError> {
-    let networks = mem::take(&mut sent.networking_config);
+) -> Result<NetworkRequest, ApiError> {
+    let networks = mem::take(&mut input.networking_config);
     if let Some(other) = network_of {
-        check_shared(sent, &networks)?;
-        sent.host_config.network_mode = format!("container:{}", other.container_id());
-        return Ok(Wanted::default());
+        check_shared(input, &networks)?;
+        input.host_config.network_mode = format!("container:{}", other.container_id());
+        return Ok(NetworkRequest::default());
     }
-    let mode = if sent.network_disabled { "none" } else { name(&sent.host_config.network_mode) };
+    let mode = if input.network_disabled { "none" } else { name(&input.host_config.network_mode) };
     let mode = mode.to_owned();
-    let joins = joins(&mode, networks, sent)?;
+    let joins = joins(&mode, networks, input)?;
     for Join { network, .. } in joins.iter().filter(|join| !join.links.is_empty()) {
         if is_exclusive(network) {
             return Err(conflicting("--link", &format!("--network {network}")));
@@ -32,16 +32,16 @@ pub(super) fn wanted(
             warnings.push("--link gives names, but sets no environment variables".to_owned());
         }
     }
-    let mut ports = ports(sent)?;
+    let mut ports = ports(input)?;
     if is_exclusive(&mode) && !ports.is_empty() {
         warnings.push(format!("Published ports are discarded when using {mode} network mode"));
         ports.clear();
     }
-    sent.exposed_ports.extend(
+    input.exposed_ports.extend(
         ports.iter().map(|port| (format!("{}/{}", port.target, port.protocol), api::Map::new())),
     );
-    sent.host_config.network_mode = mode;
-    Ok(Wanted { joins, ports })
+    input.host_config.network_mode = mode;
+    Ok(NetworkRequest { joins, ports })
 }
 
 fn name(network: &str) -> &str {
@@ -55,30 +55,30 @@ fn is_exclusive(network: &str) -> bool {
 
 /// Refuses the settings that belong to the owner of a shared network namespace.
 fn check_shared(
-    sent: &api::ContainerCreate,
+    input: &api::ContainerCreate,
     networks: &api::NetworkingConfig,
 ) -> Result<(), ApiError> {
-    let host = &sent.host_config;
+    let host = &input.host_config;
     let flags = [
-        ("--hostname", !sent.hostname.is_empty()),
-        ("--mac-address", !sent.mac_address.is_empty()),
+        ("--hostname", !input.hostname.is_empty()),
+        ("--mac-address", !input.mac_address.is_empty()),
         ("--link", host.links.as_ref().is_some_and(|links| !links.is_empty())),
         ("--dns", !host.dns.is_empty()),
         ("--add-host", !host.extra_hosts.is_empty()),
         ("--publish", !host.port_bindings.is_empty() || host.publish_all_ports),
-        ("NetworkDisabled", sent.network_disabled),
+        ("NetworkDisabled", input.network_disabled),
         ("a network", networks.endpoints_config.keys().any(|it| !it.starts_with("container:"))),
     ];
-    let given = flags.into_iter().find(|(_, is_given)| *is_given);
-    given.map_or(Ok(()), |(flag, _)| Err(conflicting(flag, "--network container:NAME")))
+    let conflict = flags.into_iter().find(|(_, is_set)| *is_set);
+    conflict.map_or(Ok(()), |(flag, _)| Err(conflicting(flag, "--network container:NAME")))
 }
 
-/// The networks to join, that of the mode first. As in Docker, the mode adds no network to a
-/// request that lists its networks.
+/// The networks to join, starting with the one that the network mode names. As in Docker, the mode
+/// adds no network to a request that lists its networks.
 fn joins(
     mode: &str,
     networks: api::NetworkingConfig,
-    sent: &api::ContainerCreate,
+    input: &api::ContainerCreate,
 ) -> Result<Vec<Join>, ApiError> {
     let mut all: Vec<_> = networks.endpoints_config.into_iter().collect();
     let mut others = all.iter().map(|(network, _)| name(network)).filter(|it| *it != mode);
@@ -91,27 +91,27 @@ fn joins(
     all.sort_by_key(|(network, _)| name(network) != mode);
     if let Some((_, first)) = all.first_mut() {
         if first.mac_address.is_empty() {
-            first.mac_address.clone_from(&sent.mac_address);
+            first.mac_address.clone_from(&input.mac_address);
         }
         if first.links.as_ref().is_none_or(Vec::is_empty) {
-            first.links.clone_from(&sent.host_config.links);
+            first.links.clone_from(&input.host_config.links);
         }
     }
     all.iter().map(|(network, config)| join(name(network), config)).collect()
 }
 
-fn ports(sent: &api::ContainerCreate) -> Result<Vec<PortRequest>, ApiError> {
+fn ports(input: &api::ContainerCreate) -> Result<Vec<PortRequest>, ApiError> {
     let mut all = Vec::new();
-    for (port, bindings) in &sent.host_config.port_bindings {
+    for (port, bindings) in &input.host_config.port_bindings {
         let port = on_any_port(port)?;
         for binding in bindings {
-            all.push(bound(&port, binding)?);
+            all.push(with_binding(&port, binding)?);
         }
         all.extend(bindings.is_empty().then_some(port));
     }
-    if sent.host_config.publish_all_ports {
+    if input.host_config.publish_all_ports {
         let mut seen: BTreeSet<_> = all.iter().map(|port| (port.protocol, port.target)).collect();
-        for port in sent.exposed_ports.keys() {
+        for port in input.exposed_ports.keys() {
             let port = on_any_port(port)?;
             all.extend(seen.insert((port.protocol, port.target)).then_some(port));
         }
@@ -133,7 +133,7 @@ fn on_any_port(text: &str) -> Result<PortRequest, ApiError> {
     Ok(PortRequest { protocol, target, host_ip: None, host_ports: None })
 }
 
-fn bound(port: &PortRequest, binding: &api::PortBinding) -> Result<PortRequest, ApiError> {
+fn with_binding(port: &PortRequest, binding: &api::PortBinding) -> Result<PortRequest, ApiError> {
     let (address, range) = (binding.host_ip.as_str(), binding.host_port.as_str());
     let host_ip = (!address.is_empty()).then(|| address.parse::<IpAddr>()).transpose();
     let host_ip = host_ip.map_err(|_| invalid_port(address, "use an IP address of the host"))?;

@@ -34,19 +34,22 @@ impl Context {
 /// All mounts that a request asks for. Inherited mounts, and after them anonymous volumes, take
 /// only the paths that are still free.
 pub(super) fn mounts(
-    sent: &api::ContainerCreate,
+    input: &api::ContainerCreate,
     inherited: Vec<api::Mount>,
 ) -> Result<Vec<api::Mount>, ApiError> {
-    let host = &sent.host_config;
+    let host = &input.host_config;
     let mut all = host.mounts.clone();
     for text in &host.binds {
-        all.push(parse_volume(text, &host.volume_driver).map_err(|why| {
-            ApiError::bad_request(format!("invalid volume specification {}: {why}", quoted(text)))
+        all.push(parse_volume(text, &host.volume_driver).map_err(|reason| {
+            ApiError::bad_request(format!(
+                "invalid volume specification {}: {reason}",
+                quoted(text)
+            ))
         })?);
     }
     all.extend(host.tmpfs.iter().map(|(target, options)| tmpfs(target, options)));
     let mut taken: BTreeSet<_> = all.iter().map(|mount| PathBuf::from(&mount.target)).collect();
-    let anonymous = sent.volumes.keys().map(|path| volume("", path, &host.volume_driver, false));
+    let anonymous = input.volumes.keys().map(|path| volume("", path, &host.volume_driver, false));
     let others = inherited.into_iter().rev().chain(anonymous);
     all.extend(others.filter(|mount| taken.insert(PathBuf::from(&mount.target))));
     Ok(all)

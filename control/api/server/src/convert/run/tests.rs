@@ -4,18 +4,18 @@ use mesh_types::{container::MountSource, host_access::Device};
 
 use super::{fixtures::image, *};
 
-fn made(mut body: Value) -> Result<Spec, ApiError> {
+fn convert(mut body: Value) -> Result<Spec, ApiError> {
     body["Image"] = json!("web");
     container(parse(body)?, &image(), Context::default()).map(|(spec, _)| spec)
 }
 
 fn with_host(host: Value) -> Result<Spec, ApiError> {
-    made(json!({"HostConfig": host}))
+    convert(json!({"HostConfig": host}))
 }
 
 #[test]
 fn the_image_supplies_defaults_but_no_privileges() {
-    let Spec { task, request, .. } = made(json!({"env": ["B=own"]})).unwrap();
+    let Spec { task, request, .. } = convert(json!({"env": ["B=own"]})).unwrap();
     assert_eq!(request["Env"], json!(["B=own", "A=image"]));
     assert_eq!((task.dir.as_deref(), task.runtime), (Some("/srv"), Runtime::Oci));
     assert!(task.labels.contains_key("mesh.privileged") && task.container.host_access.is_default());
@@ -30,15 +30,15 @@ fn an_entry_point_replaces_the_arguments_of_the_image() {
         (json!({"Entrypoint": []}), "serve"),
         (json!({"Entrypoint": [""], "Cmd": ["x"]}), "x"),
     ] {
-        assert_eq!(made(body).unwrap().task.command.join(" "), argv);
+        assert_eq!(convert(body).unwrap().task.command.join(" "), argv);
     }
-    assert_eq!(made(json!({"Entrypoint": [""]})).unwrap_err().status, 400);
+    assert_eq!(convert(json!({"Entrypoint": [""]})).unwrap_err().status, 400);
 }
 
 #[test]
 fn anonymous_volumes_yield_to_other_mounts() {
     let host = json!({"Binds": ["/srv:/a:ro,Z", "data:/b:nocopy"], "Tmpfs": {"/c": "size=1m"}});
-    let spec = made(json!({"Volumes": {"/a/": {}, "/d": {}}, "HostConfig": host})).unwrap();
+    let spec = convert(json!({"Volumes": {"/a/": {}, "/d": {}}, "HostConfig": host})).unwrap();
     let [a, b, c, d] = &spec.task.container.mounts[..] else { panic!("{spec:?}") };
     assert!(a.read_only && matches!(a.source, MountSource::Bind { create: true, .. }));
     assert!(matches!(b.source, MountSource::Volume { name: Some(_), no_copy: true, .. }));
@@ -55,7 +55,8 @@ fn the_network_of_the_mode_comes_first() {
         ("b", json!({"a": {}, "b": {}}), "b a"),
     ] {
         let networks = json!({"EndpointsConfig": networks});
-        let spec = made(json!({"HostConfig": {"NetworkMode": mode}, "NetworkingConfig": networks}));
+        let spec =
+            convert(json!({"HostConfig": {"NetworkMode": mode}, "NetworkingConfig": networks}));
         let names = spec.unwrap().networking.joins.into_iter().map(|join| join.network);
         assert_eq!(Vec::from_iter(names).join(" "), joined);
     }
@@ -97,7 +98,7 @@ fn an_update_changes_only_what_it_names() {
 
 #[test]
 fn invalid_and_unsupported_settings_are_refused_by_name() {
-    for (host, status, words) in [
+    for (host, status, expected) in [
         (json!({"blkioweight": 10}), 501, "--blkio-weight"),
         (json!({"IpcMode": "container:x"}), 501, "--ipc"),
         (json!({"PidMode": "guest"}), 400, "--pid"),
@@ -118,14 +119,14 @@ fn invalid_and_unsupported_settings_are_refused_by_name() {
         (json!({"DeviceRequests": [{"Driver": "nvidia", "Count": i64::MAX}]}), 400, "too many"),
     ] {
         let error = with_host(host).unwrap_err();
-        assert!(error.status == status && error.message.contains(words), "{words}: {error}");
+        assert!(error.status == status && error.message.contains(expected), "{expected}: {error}");
     }
 }
 
 #[test]
 fn a_domain_name_cannot_add_lines_to_the_hosts_file() {
-    assert_eq!(made(json!({"Domainname": "a.test"})).unwrap().domain.unwrap(), "a.test");
+    assert_eq!(convert(json!({"Domainname": "a.test"})).unwrap().domain.unwrap(), "a.test");
     for name in ["a\n192.0.2.1 b".to_owned(), "a".repeat(DOMAIN_MAX + 1)] {
-        assert_eq!(made(json!({"Domainname": name})).unwrap_err().status, 400);
+        assert_eq!(convert(json!({"Domainname": name})).unwrap_err().status, 400);
     }
 }

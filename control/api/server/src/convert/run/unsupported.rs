@@ -42,13 +42,13 @@ const FIELDS: &[(&str, &str, &[&str])] = &[
 pub(super) fn refuse(body: &Value) -> Result<(), ApiError> {
     for (path, flag, supported) in FIELDS {
         let Some(value) = keys::find(body, path).filter(|value| !is_empty(value)) else { continue };
-        let what = match value.as_str() {
+        let feature = match value.as_str() {
             Some(text) if supported.contains(&text) => continue,
             Some(text) => format!("{flag} {}", quoted(text)),
             None => (*flag).to_owned(),
         };
         let field = path.trim_start_matches('/').replace('/', ".");
-        return Err(ApiError::not_implemented(format!("{what} ({field})")));
+        return Err(ApiError::not_implemented(format!("{feature} ({field})")));
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use proptest::{collection::vec, prelude::*, sample::select};
 use super::*;
 use crate::policy::suggest::suggest;
 
-/// An empty name stands for the addresses that a node has folded.
+/// An empty name stands for the addresses that a node has merged into one row.
 fn peer(name: &str) -> FlowPeer {
     let kind = match name {
         "box" => Kind::Attachment,

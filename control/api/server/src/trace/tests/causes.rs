@@ -7,13 +7,14 @@ use super::*;
 /// Describes a probe of `front.1` that ends at its first program.
 fn one_step(to: &str, kind: Kind, action: Action, firewalls: &Firewalls) -> Trace {
     let sent = packet(kind, ("172.30.0.9:40000", to), (Mac::from(endpoint(1)), Mac::GATEWAY));
-    let mut steps = [seen((1, 1, Place::Task), (sent, sent), action, &[])];
+    let mut steps = [event((1, 1, Place::Task), (sent, sent), action, &[])];
     let [name, what, remedy] =
         [if kind == Kind::Arp { "arp" } else { "gateway_peer" }, "", ""].map(str::to_owned);
-    steps[0].it.reason = (action == Action::Drop).then_some(Reason { name, what, remedy });
-    let (all, plan) = (&cluster(), &plan("front.1", to).unwrap());
+    steps[0].sighting.reason = (action == Action::Drop).then_some(Reason { name, what, remedy });
+    let (directory, plan) = (&cluster(), &plan("front.1", to).unwrap());
     let (journey, watched) = (Journey::starting_at(&steps[0], &steps), [node(1)].into());
-    Facts { all, plan, journey, probed: true, heard: None, watched, firewalls }.describe()
+    Evidence { directory, plan, journey, probed: true, probe_result: None, watched, firewalls }
+        .describe()
 }
 
 #[test]
@@ -25,7 +26,7 @@ fn a_chain_is_blamed_only_for_the_traced_packet() {
         Some(vec![FirewallDrop { src, dst, table, chain, handle: Some(4) }])
     };
     let named = "n1 dropped the packet: table ip filter, chain FORWARD, by the rule with handle 4";
-    for (at, report, words) in [
+    for (at, report, expected) in [
         (1, drop("172.30.0.9:40000", server), named),
         (1, drop("192.0.2.1:40000", server), named),
         (1, drop(server, "172.30.0.9:40000"), "n1 dropped the answer"),
@@ -36,7 +37,7 @@ fn a_chain_is_blamed_only_for_the_traced_packet() {
         let mut firewalls = Firewalls::default();
         firewalls.add(node(at), report);
         let trace = one_step(server, Kind::Syn, Action::Pass, &firewalls);
-        assert!(trace.summary.contains(words) || trace.advice.contains(words), "{trace:?}");
+        assert!(trace.summary.contains(expected) || trace.advice.contains(expected), "{trace:?}");
         assert_eq!(trace.result, TraceResult::Lost);
     }
 }
@@ -57,10 +58,10 @@ fn an_alias_names_either_end_and_is_flagged_when_shared() {
     assert_eq!(plan("www", "front:80").unwrap().from, "web.1 on n2");
     assert_eq!(plan("n1", "www").unwrap().port, 8080);
     assert_eq!(plan("front.1", "www:80").unwrap().shared_alias, None);
-    let mut all = cluster();
-    all.services[0].networks[0].aliases = vec!["WWW".into(), "web".into()];
-    let shared = plan_in(&all, "front.1", "www:80", None).unwrap();
+    let mut directory = cluster();
+    directory.services[0].networks[0].aliases = vec!["WWW".into(), "web".into()];
+    let shared = plan_in(&directory, "front.1", "www:80", None).unwrap();
     assert!(shared.shared_alias.unwrap().contains("front, web share the alias www on network app"));
-    assert_eq!(plan_in(&all, "front.1", "web:80", None).unwrap().addresses, [ip("10.0.1.2")]);
-    assert!(plan_in(&all, "www", "n1", None).unwrap_err().contains("front, web"));
+    assert_eq!(plan_in(&directory, "front.1", "web:80", None).unwrap().addresses, [ip("10.0.1.2")]);
+    assert!(plan_in(&directory, "www", "n1", None).unwrap_err().contains("front, web"));
 }

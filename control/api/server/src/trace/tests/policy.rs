@@ -11,9 +11,9 @@ use crate::policy::{tests::label, workloads::Workload};
 
 /// `front` may call nothing, and `web` takes only `db`.
 fn with_rules() -> Directory {
-    let mut all = cluster();
-    for (service, party) in all.services.iter().zip(&all.parties) {
-        all.workloads.insert(Workload {
+    let mut directory = cluster();
+    for (service, party) in directory.services.iter().zip(&directory.parties) {
+        directory.workloads.insert(Workload {
             identity: Identity::of_service(service.id),
             kind: FlowPeerKind::Service,
             name: service.name.clone(),
@@ -23,15 +23,16 @@ fn with_rules() -> Directory {
             ..Workload::default()
         });
     }
-    label(&mut all.workloads, "front", ALLOW_TO, "none");
-    label(&mut all.workloads, "web", ALLOW_FROM, "db:80");
-    all
+    label(&mut directory.workloads, "front", ALLOW_TO, "none");
+    label(&mut directory.workloads, "web", ALLOW_FROM, "db:80");
+    directory
 }
 
-fn traced(all: &Directory, (from, to): (&str, &str), steps: &[Seen]) -> Trace {
-    let (plan, firewalls) = (&plan_in(all, from, to, None).unwrap(), &Firewalls::default());
+fn traced(directory: &Directory, (from, to): (&str, &str), steps: &[NodeEvent]) -> Trace {
+    let (plan, firewalls) = (&plan_in(directory, from, to, None).unwrap(), &Firewalls::default());
     let (journey, watched) = (Journey::starting_at(&steps[0], steps), [node(1), node(2)].into());
-    Facts { all, plan, journey, probed: false, heard: None, watched, firewalls }.describe()
+    Evidence { directory, plan, journey, probed: false, probe_result: None, watched, firewalls }
+        .describe()
 }
 
 #[test]
@@ -49,9 +50,9 @@ fn a_denial_names_the_label_its_rules_and_the_missing_rule() {
     ] {
         let macs = (Mac::from(endpoint(1)), Mac::from(endpoint(2)));
         let syn = packet(Kind::Syn, (&format!("{from}:40000"), to), macs);
-        let mut step = seen((1, 1, place), (syn, syn), Action::Drop, &[counter]);
+        let mut step = event((1, 1, place), (syn, syn), Action::Drop, &[counter]);
         let [name, what, remedy] = [counter, "", ""].map(str::to_owned);
-        step.it.reason = Some(Reason { name, what, remedy });
+        step.sighting.reason = Some(Reason { name, what, remedy });
         let trace = traced(&with_rules(), (from, to), &[step]);
         assert!(trace.summary.contains(summary) && trace.advice.contains(rules), "{trace:?}");
     }
@@ -59,11 +60,13 @@ fn a_denial_names_the_label_its_rules_and_the_missing_rule() {
 
 #[test]
 fn an_audited_packet_is_answered_with_one_note_for_each_end() {
-    let (mut all, mut steps) = (with_rules(), call());
-    ["front", "web"].into_iter().for_each(|name| label(&mut all.workloads, name, POLICY, "audit"));
-    assert_eq!(traced(&all, ("front.1", "web:80"), &steps).notes.len(), 0);
-    steps.iter_mut().for_each(|step| step.it.counted.push("policy_audited".into()));
-    let trace = traced(&all, ("front.1", "web:80"), &steps);
+    let (mut directory, mut steps) = (with_rules(), call());
+    ["front", "web"]
+        .into_iter()
+        .for_each(|name| label(&mut directory.workloads, name, POLICY, "audit"));
+    assert_eq!(traced(&directory, ("front.1", "web:80"), &steps).notes.len(), 0);
+    steps.iter_mut().for_each(|step| step.sighting.counted.push("policy_audited".into()));
+    let trace = traced(&directory, ("front.1", "web:80"), &steps);
     assert_eq!((trace.result, trace.notes.len()), (TraceResult::Answered, 2), "{trace:?}");
     assert!(trace.notes[1].contains("add `front:80` to web's mesh.allow-from"), "{trace:?}");
 }
@@ -74,8 +77,8 @@ fn an_answer_is_followed_through_the_filter_of_its_task() {
     let syn = packet(Kind::Syn, (task, host), (Mac::from(endpoint(1)), Mac::GATEWAY));
     let answer = packet(Kind::SynAck, (host, task), (Mac::GATEWAY, Mac::from(endpoint(1))));
     let steps = [
-        seen((1, 1, Place::Task), (syn, syn), Action::Pass, &["to_host"]),
-        seen((1, 2, Place::ToTask), (answer, answer), Action::Pass, &[]),
+        event((1, 1, Place::Task), (syn, syn), Action::Pass, &["to_host"]),
+        event((1, 2, Place::ToTask), (answer, answer), Action::Pass, &[]),
     ];
     let trace = traced(&cluster(), ("front.1", host), &steps);
     assert_eq!(trace.result, TraceResult::Answered);

@@ -61,7 +61,7 @@ async fn no_confidential_value_is_recorded() {
     const VALUE: &str = "hunter22";
     let server = cluster("audit-values").await;
     let local = Client::new(&server, Caller::Local { uid: Some(7) });
-    let web = |path, value| with(service("shop", "web"), path, value);
+    let web = |path, value| with_field(service("shop", "web"), path, value);
     let requests = [
         ("POST /secrets/create", json!({"name": "key", "Data": VALUE})),
         ("POST /secrets/create", json!({"Name": "bad", "Labels": VALUE})),

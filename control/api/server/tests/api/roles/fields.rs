@@ -3,7 +3,7 @@
 use mesh_control::model::{GrantKind, UserRole};
 use serde_json::{Value, json};
 
-use super::{Client, STACK, cluster, create, service, with};
+use super::{Client, STACK, cluster, create, service, with_field};
 use crate::message;
 
 /// A grant, and the path and value of a field that needs it.
@@ -13,7 +13,7 @@ fn mount(kind: &str, source: &str, (key, value): (&str, Value)) -> Value {
     json!([{"Type": kind, "Source": source, "Target": "/a", key: value}])
 }
 
-fn of_services(secret: &Value, config: &Value) -> Vec<Case> {
+fn service_cases(secret: &Value, config: &Value) -> Vec<Case> {
     let writable = |kind, source| mount(kind, source, ("ReadOnly", json!(false)));
     let bind = json!({"DriverConfig": {"Options": {"type": "none", "o": "bind", "device": "/"}}});
     let port = |mode| json!([{"TargetPort": 22, "PublishedPort": 22, "PublishMode": mode}]);
@@ -70,27 +70,29 @@ async fn every_guarded_field_needs_its_grant() {
     for (stack, name) in [("blog", "net"), ("shop", "shared"), ("shop_eu", "net")] {
         create(&server, "networks", network(stack, name)).await;
     }
-    let db = with(service("blog", "db"), "/Labels/mesh.allow-from", json!("label=tier=trusted"));
-    let db = with(db, "/TaskTemplate/Networks", json!([{"Target": "shop_shared"}]));
+    let db =
+        with_field(service("blog", "db"), "/Labels/mesh.allow-from", json!("label=tier=trusted"));
+    let db = with_field(db, "/TaskTemplate/Networks", json!([{"Target": "shop_shared"}]));
     create(&server, "services", db).await;
 
-    let of_networks = vec![
+    let network_cases = vec![
         ("network-options", "/IPAM/Config", json!([{"Subnet": "10.9.0.0/24"}])),
         ("name=proxy", "/Name", json!("proxy")),
     ];
-    let of_secrets = vec![("secret-driver=vault", "/Driver/Name", json!("vault"))];
+    let secret_cases = vec![("secret-driver=vault", "/Driver/Name", json!("vault"))];
     let viewer = Client::user(&server, UserRole::Viewer.into()).await;
     let admin = Client::user(&server, UserRole::Admin.into()).await;
     let deployer = Client::deployer(&server, "shop", &[]).await;
     let mut untried = GrantKind::ALL.to_vec();
     for (kind, plain, cases) in [
-        ("services", service("shop", "web"), of_services(&secret, &config)),
-        ("networks", network("shop", "net"), of_networks),
-        ("secrets", json!({"Name": "shop_key", "Labels": {STACK: "shop"}}), of_secrets),
+        ("services", service("shop", "web"), service_cases(&secret, &config)),
+        ("networks", network("shop", "net"), network_cases),
+        ("secrets", json!({"Name": "shop_key", "Labels": {STACK: "shop"}}), secret_cases),
     ] {
         for (grant, path, value) in cases {
             untried.retain(|kind| grant.split('=').next() != Some(kind.syntax().0));
-            let (route, spec) = (format!("POST /{kind}/create"), with(plain.clone(), path, value));
+            let (route, spec) =
+                (format!("POST /{kind}/create"), with_field(plain.clone(), path, value));
             viewer.expect(403, &route, &spec).await;
             let refusal = deployer.expect(403, &route, &spec).await;
             assert!(message(&refusal).contains(grant), "{grant}: {refusal}");
@@ -118,7 +120,7 @@ async fn an_ordinary_spec_needs_no_grant_and_keeps_no_unchecked_key() {
         ("/TaskTemplate/Networks", json!([{"Target": "shop_net", "Aliases": ["a.example.org"]}])),
         ("/EndpointSpec/Ports", json!([{"TargetPort": 80, "PublishedPort": 443}])),
     ];
-    let set = |spec, (path, value)| with(spec, path, value);
+    let set = |spec, (path, value)| with_field(spec, path, value);
     let spec = fields.into_iter().fold(service("shop", "web"), set);
     deployer.expect(201, "POST /services/create", &spec).await;
     let stored = server.get("/services/shop_web").await.1.to_string();

@@ -4,7 +4,7 @@ use axum::{Router, http::StatusCode};
 use mesh_control::model::UserRole;
 use serde_json::{Value, json};
 
-use super::{Client, STACK, cluster, create, registry, service, with};
+use super::{Client, STACK, cluster, create, registry, service, with_field};
 use crate::message;
 
 const CREATE: &str = "POST /services/create";
@@ -14,12 +14,13 @@ async fn another_stack_is_out_of_reach() {
     let server = cluster("roles-foreign").await;
     let object = |stack: &str| json!({"Name": "blog_a", "Labels": {STACK: stack}});
     create(&server, "services", service("blog", "a")).await;
-    create(&server, "networks", with(object("blog"), "/Driver", json!("overlay"))).await;
+    create(&server, "networks", with_field(object("blog"), "/Driver", json!("overlay"))).await;
     for kind in ["secrets", "configs"] {
-        create(&server, kind, with(object("blog"), "/Data", json!("YQ=="))).await;
+        create(&server, kind, with_field(object("blog"), "/Data", json!("YQ=="))).await;
     }
     let deployer = Client::deployer(&server, "shop", &[]).await;
-    let body = with(with(object("shop"), "/Cmd", json!(["id"])), "/Data", json!("Yg=="));
+    let body =
+        with_field(with_field(object("shop"), "/Cmd", json!(["id"])), "/Data", json!("Yg=="));
     for route in [
         "DELETE /services/blog_a",
         "DELETE /networks/blog_a",
@@ -37,17 +38,17 @@ async fn another_stack_is_out_of_reach() {
     }
     assert_eq!(deployer.expect(200, "GET /configs", &body).await, json!([]));
     deployer.expect(403, CREATE, &service("wiki", "a")).await;
-    deployer.expect(403, CREATE, &with(service("shop", "a"), "/Labels", json!({}))).await;
+    deployer.expect(403, CREATE, &with_field(service("shop", "a"), "/Labels", json!({}))).await;
     deployer.expect(201, CREATE, &service("shop", "a")).await;
     deployer.update(403, "shop_a", "/Labels", json!({STACK: "blog"})).await;
     deployer.update(403, "blog_a", "/Labels", json!({STACK: "shop"})).await;
 }
 
 #[tokio::test]
-async fn what_an_admin_added_runs_no_code_of_the_deployer() {
+async fn a_deployer_cannot_run_code_with_access_that_an_admin_added() {
     let server = cluster("roles-more").await;
     let mounts = json!([{"Type": "bind", "Source": "/", "Target": "/host"}]);
-    create(&server, "services", with(service("shop", "a"), "Mounts", mounts)).await;
+    create(&server, "services", with_field(service("shop", "a"), "Mounts", mounts)).await;
     let deployer = Client::deployer(&server, "shop", &[]).await;
     deployer.expect(403, "POST /mesh/task/shop_a.1/exec", &json!({"Cmd": ["id"]})).await;
     deployer.update(200, "shop_a", "/Mode/Replicated/Replicas", json!(3)).await;
@@ -61,13 +62,13 @@ async fn what_an_admin_added_runs_no_code_of_the_deployer() {
 #[tokio::test]
 async fn the_first_deployer_owns_a_new_stack() {
     let server = cluster("roles-owner").await;
-    let trusts = with(service("blog", "db"), "/Labels/mesh.allow-from", json!("backup_job"));
+    let trusts = with_field(service("blog", "db"), "/Labels/mesh.allow-from", json!("backup_job"));
     create(&server, "services", trusts).await;
     let first = Client::user(&server, UserRole::Deployer.into()).await;
     let second = Client::user(&server, UserRole::Deployer.into()).await;
     let mounting = |name: &str| {
         let mounts = json!([{"Type": "volume", "Source": name, "Target": "/a"}]);
-        with(service("shop", "db"), "Mounts", mounts)
+        with_field(service("shop", "db"), "Mounts", mounts)
     };
     let refusal = first.expect(403, CREATE, &mounting("shop_left")).await;
     assert!(message(&refusal).contains("already exists on node"), "{refusal}");
@@ -89,7 +90,7 @@ async fn an_image_that_the_registry_withholds_needs_a_grant() {
     let deployer = Client::deployer(&server, "shop", &[]).await;
     deployer.expect(201, CREATE, &service("shop", "public")).await;
     // No service names the image, but any node may still hold it.
-    let spec = |image: &str| with(service("shop", "a"), "Image", json!(image));
+    let spec = |image: &str| with_field(service("shop", "a"), "Image", json!(image));
     for image in [format!("{image}:2"), format!("{image}@sha256:{}", "a".repeat(64))] {
         let refusal = deployer.expect(403, CREATE, &spec(&image)).await;
         assert!(message(&refusal).contains(&grant), "{refusal}");
@@ -103,7 +104,7 @@ async fn an_image_that_the_registry_withholds_needs_a_grant() {
 async fn only_its_own_grant_gives_the_socket() {
     const LABEL: &str = "/Labels/mesh.api";
     let server = cluster("roles-socket").await;
-    let reader = |name| with(service("shop", name), LABEL, json!("read"));
+    let reader = |name| with_field(service("shop", name), LABEL, json!("read"));
     create(&server, "services", reader("a")).await;
     let deployer = Client::deployer(&server, "shop", &["label=*"]).await;
     deployer.expect(403, CREATE, &reader("b")).await;

@@ -4,7 +4,7 @@ use mesh_control::model::UserRole;
 use mesh_server::NodeApi;
 use serde_json::{Value, json};
 
-use super::{Client, cluster, create, service, with};
+use super::{Client, cluster, create, service, with_field};
 use crate::Server;
 
 const FORCE: &str = "/TaskTemplate/ForceUpdate";
@@ -15,7 +15,7 @@ fn mounts(names: &[&str]) -> Value {
 }
 
 fn database() -> Value {
-    with(service("shop", "db"), "Mounts", mounts(&["shop_data"]))
+    with_field(service("shop", "db"), "Mounts", mounts(&["shop_data"]))
 }
 
 fn plain(server: &Server) -> Vec<String> {

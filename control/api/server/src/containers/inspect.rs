@@ -34,7 +34,7 @@ pub(super) fn labels(task: &TaskAssignment) -> Labels {
     if task.standalone.is_some() {
         return labels;
     }
-    let more = [
+    let swarm_labels = [
         ("node.id", task.node.to_string()),
         ("service.id", task.service.to_string()),
         ("service.name", task.service_name.clone()),
@@ -42,7 +42,7 @@ pub(super) fn labels(task: &TaskAssignment) -> Labels {
         ("task.id", task.id.to_string()),
         ("task.name", task.name.clone()),
     ];
-    labels.extend(more.map(|(key, value)| (format!("com.docker.swarm.{key}"), value)));
+    labels.extend(swarm_labels.map(|(key, value)| (format!("com.docker.swarm.{key}"), value)));
     labels
 }
 
@@ -53,7 +53,7 @@ pub(super) fn health(container: &Container) -> &str {
 
 /// The human-readable status that `docker ps` shows.
 fn status(container: &Container, now_ms: u64) -> String {
-    let since = |ms: u64| human(Duration::from_millis(now_ms.saturating_sub(ms)));
+    let since = |ms: u64| format_duration(Duration::from_millis(now_ms.saturating_sub(ms)));
     match (container.state(), container.started_ms, &container.end) {
         (Status::Running, Some(started), _) => {
             let health = match health(container) {
@@ -76,7 +76,7 @@ fn status(container: &Container, now_ms: u64) -> String {
 }
 
 /// Formats a duration as Docker's CLI does.
-fn human(duration: Duration) -> String {
+fn format_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let (minutes, hours) = (seconds / 60, (seconds + 1800) / 3600);
     match (seconds, minutes, hours) {
@@ -128,7 +128,7 @@ fn networks(container: &Container) -> BTreeMap<String, api::EndpointSettings> {
     if let Some(stored) = &container.stored {
         return stored::networks(stored, &container.interfaces);
     }
-    let of = |interface: &Interface| {
+    let to_entry = |interface: &Interface| {
         let name = &interface.name;
         let name = if name.is_empty() { interface.network.to_string() } else { name.clone() };
         (name, endpoint_settings(interface))
@@ -137,10 +137,10 @@ fn networks(container: &Container) -> BTreeMap<String, api::EndpointSettings> {
         let network_id = api::HOST_NETWORK.to_owned();
         (network_id.clone(), api::EndpointSettings { network_id, ..Default::default() })
     });
-    container.interfaces.iter().map(of).chain(host).collect()
+    container.interfaces.iter().map(to_entry).chain(host).collect()
 }
 
-/// The id of the container's image; empty for programs of the host.
+/// The id of the container's image; empty for host programs.
 fn image_id(container: &Container) -> String {
     container.image.as_ref().map(|image| image.id.to_string()).unwrap_or_default()
 }
@@ -182,9 +182,9 @@ fn host_ports(container: &Container, (target, kind): &(u16, String)) -> Vec<Sock
 /// The list entries for a port: one for each of its mappings, or a single one if it has none.
 fn listed_port(container: &Container, port: &(u16, String)) -> Vec<api::ContainerPort> {
     let listed = |public: Option<SocketAddr>| api::ContainerPort {
-        ip: public.map(|at| at.ip().to_string()),
+        ip: public.map(|socket| socket.ip().to_string()),
         private_port: port.0,
-        public_port: public.map(|at| at.port()),
+        public_port: public.map(|socket| socket.port()),
         protocol: port.1.clone(),
     };
     let public = host_ports(container, port);
@@ -193,14 +193,15 @@ fn listed_port(container: &Container, port: &(u16, String)) -> Vec<api::Containe
 }
 
 fn bindings(container: &Container) -> BTreeMap<String, Option<Vec<api::Map>>> {
-    let binding = |at: SocketAddr| {
-        [("HostIp".into(), at.ip().to_string()), ("HostPort".into(), at.port().to_string())].into()
+    let binding = |socket: SocketAddr| {
+        [("HostIp".into(), socket.ip().to_string()), ("HostPort".into(), socket.port().to_string())]
+            .into()
     };
-    let of = |port: (u16, String)| {
+    let to_entry = |port: (u16, String)| {
         let bound: Vec<api::Map> = host_ports(container, &port).into_iter().map(binding).collect();
         (format!("{}/{}", port.0, port.1), (!bound.is_empty()).then_some(bound))
     };
-    open_ports(container).into_iter().map(of).collect()
+    open_ports(container).into_iter().map(to_entry).collect()
 }
 
 fn network_mode(spec: &TaskSpec) -> String {
@@ -209,21 +210,22 @@ fn network_mode(spec: &TaskSpec) -> String {
 
 /// The effective health check: the image supplies whatever the service leaves unset.
 fn healthcheck(container: &Container) -> Option<api::Healthcheck> {
-    let of_image = container.image.as_ref().and_then(|image| image.config.healthcheck.as_ref());
-    let of_image = of_image.map(health::of_image);
+    let from_image = container.image.as_ref().and_then(|image| image.config.healthcheck.as_ref());
+    let from_image = from_image.map(health::from_image);
     let own = container.assignment.spec.container.health.as_ref().map(health::healthcheck);
-    merge_healthchecks(own, of_image)
+    merge_healthchecks(own, from_image)
 }
 
 fn merge_healthchecks(
     own: Option<api::Healthcheck>,
-    of_image: Option<api::Healthcheck>,
+    from_image: Option<api::Healthcheck>,
 ) -> Option<api::Healthcheck> {
-    let (Some(own), Some(of_image)) = (&own, &of_image) else { return own.or(of_image) };
-    let either =
-        |of: fn(&api::Healthcheck) -> i64| if of(own) == 0 { of(of_image) } else { of(own) };
+    let (Some(own), Some(from_image)) = (&own, &from_image) else { return own.or(from_image) };
+    let either = |field: fn(&api::Healthcheck) -> i64| {
+        if field(own) == 0 { field(from_image) } else { field(own) }
+    };
     Some(api::Healthcheck {
-        test: if own.test.is_empty() { &of_image.test } else { &own.test }.clone(),
+        test: if own.test.is_empty() { &from_image.test } else { &own.test }.clone(),
         interval: either(|check| check.interval),
         timeout: either(|check| check.timeout),
         start_period: either(|check| check.start_period),
@@ -264,7 +266,7 @@ pub(super) fn inspected(container: &Container) -> api::Container {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let file = |name: &str| text(&container.dir.join(name));
     // Docker shows this zero time for something that has not happened yet.
-    let at = |ms: Option<u64>| ms.map_or_else(|| "0001-01-01T00:00:00Z".to_owned(), time);
+    let timestamp = |ms: Option<u64>| ms.map_or_else(|| "0001-01-01T00:00:00Z".to_owned(), time);
     let runs = container.runs();
     let lost = container.state() == Status::Exited && container.end.is_none();
     // If the last exit belongs to an earlier run, only its time is shown.
@@ -285,8 +287,8 @@ pub(super) fn inspected(container: &Container) -> api::Container {
             pid: container.status.pid.filter(|_| runs).unwrap_or_default(),
             exit_code: end.map_or(if lost { 255 } else { 0 }, |end| end.code),
             error: end.map_or_else(|| container.status.err.clone(), |end| end.error.clone()),
-            started_at: at(container.started_ms),
-            finished_at: at(container.end.as_ref().map(|end| end.at_ms)),
+            started_at: timestamp(container.started_ms),
+            finished_at: timestamp(container.end.as_ref().map(|end| end.at_ms)),
             health: container.health.clone(),
             ..api::ContainerState::default()
         },
@@ -313,14 +315,14 @@ pub(super) fn inspected(container: &Container) -> api::Container {
 }
 
 fn host_config(spec: &TaskSpec, log: Option<&LogDriver>) -> api::HostConfig {
-    let (asked, limits) = (&spec.container, &spec.resources.limits);
-    let usual = || LogDriver { name: "json-file".into(), ..LogDriver::default() };
-    let log = log.cloned().unwrap_or_else(usual);
-    let hosts = asked
+    let (settings, limits) = (&spec.container, &spec.resources.limits);
+    let default_driver = || LogDriver { name: "json-file".into(), ..LogDriver::default() };
+    let log = log.cloned().unwrap_or_else(default_driver);
+    let hosts = settings
         .hosts
         .iter()
         .flat_map(|host| host.names.iter().map(move |name| format!("{name}:{}", host.address)))
-        .chain(asked.node_names.iter().map(|name| format!("{name}:{HOST_GATEWAY}")));
+        .chain(settings.node_names.iter().map(|name| format!("{name}:{HOST_GATEWAY}")));
     let list = |set: &BTreeSet<String>| (!set.is_empty()).then(|| set.iter().cloned().collect());
     api::HostConfig {
         network_mode: network_mode(spec),
@@ -329,28 +331,28 @@ fn host_config(spec: &TaskSpec, log: Option<&LogDriver>) -> api::HostConfig {
         memory: limits.amount.memory_bytes,
         nano_cpus: limits.amount.nano_cpus,
         pids_limit: (limits.pids > 0).then_some(limits.pids),
-        cap_add: list(&asked.cap_add),
-        cap_drop: list(&asked.cap_drop),
+        cap_add: list(&settings.cap_add),
+        cap_drop: list(&settings.cap_drop),
         dns: spec.dns.servers.iter().map(ToString::to_string).collect(),
         dns_options: spec.dns.options.clone(),
         dns_search: spec.dns.search.clone(),
         extra_hosts: hosts.collect(),
-        group_add: asked.groups.clone(),
-        init: asked.init,
-        oom_score_adj: asked.oom_score_adj,
-        readonly_rootfs: asked.read_only,
-        security_opt: security_options(&asked.privileges),
-        sysctls: asked.sysctls.clone(),
-        ulimits: convert::container::spec(asked).ulimits,
-        privileged: asked.host_access.privileged,
-        devices: asked.host_access.devices.iter().map(convert::run::shown_device).collect(),
+        group_add: settings.groups.clone(),
+        init: settings.init,
+        oom_score_adj: settings.oom_score_adj,
+        readonly_rootfs: settings.read_only,
+        security_opt: security_options(&settings.privileges),
+        sysctls: settings.sysctls.clone(),
+        ulimits: convert::container::spec(settings).ulimits,
+        privileged: settings.host_access.privileged,
+        devices: settings.host_access.devices.iter().map(convert::run::device_to_api).collect(),
         ..api::HostConfig::default()
     }
 }
 
 /// The privileges in the form that `docker run --security-opt` takes.
 fn security_options(privileges: &Privileges) -> Vec<String> {
-    let unconfined = |is: bool| is.then(|| "unconfined".to_owned());
+    let unconfined = |is_set: bool| is_set.then(|| "unconfined".to_owned());
     let seccomp = unconfined(privileges.seccomp_unconfined);
     let apparmor = unconfined(privileges.apparmor_unconfined);
     [
@@ -402,8 +404,8 @@ pub(super) async fn size(container: &Container) -> Result<u64, ApiError> {
         return Ok(0);
     }
     let upper: PathBuf = container.dir.join("upper");
-    let counted = tokio::task::spawn_blocking(move || bytes(&upper)).await;
-    counted.map_err(io::Error::other).flatten().map_err(|error| {
+    let measured = tokio::task::spawn_blocking(move || bytes(&upper)).await;
+    measured.map_err(io::Error::other).flatten().map_err(|error| {
         let name = &container.assignment.name;
         ApiError::internal(format!("cannot measure how much container {name} wrote: {error}"))
     })
@@ -417,15 +419,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_container_was_asked_for_is_shown() {
+    fn host_config_shows_the_requested_settings() {
         let mut spec = TaskSpec::default();
-        let asked = &mut spec.container;
-        (asked.init, asked.oom_score_adj, asked.groups) = (true, -5, vec!["video".into()]);
+        let settings = &mut spec.container;
+        (settings.init, settings.oom_score_adj, settings.groups) = (true, -5, vec!["video".into()]);
         let names = ["db", "db.test"].map(str::to_owned).to_vec();
-        asked.hosts = vec![HostEntry { address: [10, 0, 0, 9].into(), names }];
-        asked.sysctls = [("net.core.somaxconn".to_owned(), "9".to_owned())].into();
-        asked.ulimits = [("core".to_owned(), Ulimit { soft: Some(0), hard: None })].into();
-        asked.privileges = Privileges {
+        settings.hosts = vec![HostEntry { address: [10, 0, 0, 9].into(), names }];
+        settings.sysctls = [("net.core.somaxconn".to_owned(), "9".to_owned())].into();
+        settings.ulimits = [("core".to_owned(), Ulimit { soft: Some(0), hard: None })].into();
+        settings.privileges = Privileges {
             no_new_privileges: true,
             seccomp_unconfined: true,
             apparmor_profile: Some("mine".into()),
@@ -434,7 +436,7 @@ mod tests {
         let options = [("tag".to_owned(), "x".to_owned())].into();
         let log = LogDriver { name: "syslog".into(), options };
         let security = ["seccomp=unconfined", "apparmor=mine", "no-new-privileges=true"];
-        let shown = serde_json::to_value(host_config(&spec, Some(&log))).unwrap();
+        let view = serde_json::to_value(host_config(&spec, Some(&log))).unwrap();
         for (key, value) in [
             ("ExtraHosts", json!(["db:10.0.0.9", "db.test:10.0.0.9"])),
             ("GroupAdd", json!(["video"])),
@@ -445,14 +447,14 @@ mod tests {
             ("Sysctls", json!({"net.core.somaxconn": "9"})),
             ("Ulimits", json!([{"Name": "core", "Soft": 0, "Hard": -1}])),
         ] {
-            assert_eq!(shown[key], value, "{key}");
+            assert_eq!(view[key], value, "{key}");
         }
         assert_eq!(host_config(&TaskSpec::default(), None).log_config.kind, "json-file");
     }
 
     #[test]
     fn each_family_has_its_own_fields() {
-        let shown = |address: &str, address6: Option<&str>, gateway: &str| {
+        let view = |address: &str, address6: Option<&str>, gateway: &str| {
             let network = mesh_types::NetworkId::from_bits(1);
             let lease = mesh_types::task::EndpointLease {
                 endpoint: mesh_types::EndpointId::MIN,
@@ -464,13 +466,13 @@ mod tests {
             };
             let (gateway, gateway6) = (gateway.parse().ok(), "fd00::1".parse().ok());
             let interface = Interface { lease, network, name: String::new(), gateway, gateway6 };
-            let shown = json!(endpoint_settings(&interface));
+            let view = json!(endpoint_settings(&interface));
             let keys = ["IPAddress", "Gateway", "GlobalIPv6Address", "IPv6Gateway"];
-            json!(keys.map(|key| shown[key].clone()))
+            json!(keys.map(|key| view[key].clone()))
         };
-        let both = shown("10.0.1.5/24", Some("fd00::5/64"), "10.0.1.1");
+        let both = view("10.0.1.5/24", Some("fd00::5/64"), "10.0.1.1");
         assert_eq!(both, json!(["10.0.1.5", "10.0.1.1", "fd00::5", "fd00::1"]));
-        assert_eq!(shown("fd00::5/64", None, "fd00::9"), json!([null, null, "fd00::5", "fd00::9"]));
+        assert_eq!(view("fd00::5/64", None, "fd00::9"), json!([null, null, "fd00::5", "fd00::9"]));
     }
 
     #[test]
@@ -495,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_read_as_dockers() {
+    fn durations_are_formatted_as_in_docker() {
         for (seconds, text) in [
             (0, "Less than a second"),
             (1, "1 second"),
@@ -510,7 +512,7 @@ mod tests {
             (61 * 86400, "2 months"),
             (800 * 86400, "2 years"),
         ] {
-            assert_eq!(human(Duration::from_secs(seconds)), text, "{seconds}");
+            assert_eq!(format_duration(Duration::from_secs(seconds)), text, "{seconds}");
         }
     }
 }

@@ -17,7 +17,8 @@ use mesh_types::{TaskId, signal::parse_signal, spec::RestartCondition};
 use tokio::time::interval;
 
 use super::{
-    Container, Containers, all, exec::wanted_size, find, record_event, show, standalone::Until,
+    Container, Containers, all, exec::requested_size, find, inspect, record_event,
+    standalone::Until,
 };
 use crate::{ApiError, Shared, networks::until_ms, request::Params};
 
@@ -50,7 +51,7 @@ fn grace(params: &Params, container: &Container) -> Result<Option<Duration>, Api
     Ok(u64::try_from(seconds).ok().map(Duration::from_secs))
 }
 
-fn how_to_stop(params: &Params, container: &Container) -> Result<Stop, ApiError> {
+fn stop_options(params: &Params, container: &Container) -> Result<Stop, ApiError> {
     Ok(Stop { signal: signal(params)?, grace: grace(params, container)?, restarts: false })
 }
 
@@ -59,12 +60,12 @@ fn status_of(changed: bool) -> StatusCode {
 }
 
 /// Stops the container of a task, and waits until it has exited.
-async fn end(
+async fn stop_task(
     containers: &dyn Containers,
     container: &Container,
     params: &Params,
 ) -> Result<(), ApiError> {
-    let Stop { signal, grace, .. } = how_to_stop(params, container)?;
+    let Stop { signal, grace, .. } = stop_options(params, container)?;
     containers.stop(container.task(), signal, grace).await?;
     containers.exit(container.task()).await.map(drop)
 }
@@ -77,13 +78,13 @@ pub(crate) async fn stop(
 ) -> Result<StatusCode, ApiError> {
     let (containers, container) = find(&node_api, &id).await?;
     if let Some(lifecycle) = container.lifecycle(&*containers) {
-        let stop = how_to_stop(&params, &container)?;
+        let stop = stop_options(&params, &container)?;
         return lifecycle.stop(container.task(), stop).await.map(status_of);
     }
     if !container.runs() {
         return Ok(StatusCode::NOT_MODIFIED);
     }
-    end(&*containers, &container, &params).await?;
+    stop_task(&*containers, &container, &params).await?;
     record_event(&node_api, &container.assignment, "stop", []);
     Ok(StatusCode::NO_CONTENT)
 }
@@ -96,7 +97,7 @@ pub(crate) async fn restart(
 ) -> Result<StatusCode, ApiError> {
     let (containers, container) = find(&node_api, &id).await?;
     if let Some(lifecycle) = container.lifecycle(&*containers) {
-        let stop = how_to_stop(&params, &container)?;
+        let stop = stop_options(&params, &container)?;
         lifecycle.restart(container.task(), stop).await?;
         return Ok(StatusCode::NO_CONTENT);
     }
@@ -104,17 +105,17 @@ pub(crate) async fn restart(
     let replaced = task.spec.restart.condition == RestartCondition::Any;
     if !container.runs() || !replaced {
         let service = &task.service_name;
-        let why = if replaced {
+        let reason = if replaced {
             "it has ended"
         } else {
             "its service does not replace a task that exits with status 0"
         };
         return Err(ApiError::conflict(format!(
-            "Cannot restart container {id}: {why}; `docker service update --force {service}` makes \
-             new ones"
+            "Cannot restart container {id}: {reason}; `docker service update --force {service}` \
+             creates new containers"
         )));
     }
-    end(&*containers, &container, &params).await?;
+    stop_task(&*containers, &container, &params).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -144,8 +145,8 @@ pub(crate) async fn start(
     }
     let service = &container.assignment.service_name;
     Err(ApiError::conflict(format!(
-        "Cannot start container {id}: service {service} starts its own; `docker service update \
-         --force {service}` makes new ones"
+        "Cannot start container {id}: service {service} starts its own containers; `docker service \
+         update --force {service}` creates new containers"
     )))
 }
 
@@ -167,7 +168,7 @@ pub(crate) async fn kill(
         return Err(ApiError::conflict(message));
     }
     match signal {
-        None | Some(SIGKILL) => killed(&*containers, container.task()).await?,
+        None | Some(SIGKILL) => kill_task(&*containers, container.task()).await?,
         Some(signal) => containers.signal(container.task(), signal).await?,
     }
     let signal = signal.unwrap_or(SIGKILL).to_string();
@@ -177,10 +178,12 @@ pub(crate) async fn kill(
 
 const SIGKILL: i32 = 9;
 
-async fn killed(containers: &dyn Containers, task: TaskId) -> Result<(), ApiError> {
+async fn kill_task(containers: &dyn Containers, task: TaskId) -> Result<(), ApiError> {
     containers.stop(task, Some(SIGKILL), Some(Duration::ZERO)).await?;
-    let hangs = || ApiError::internal("it was killed and does not end: it hangs in the kernel");
-    tokio::time::timeout(KILL_TIMEOUT, containers.exit(task)).await.map_err(|_| hangs())?.map(drop)
+    let stuck = || {
+        ApiError::internal("the container was killed but has not exited: it is stuck in the kernel")
+    };
+    tokio::time::timeout(KILL_TIMEOUT, containers.exit(task)).await.map_err(|_| stuck())?.map(drop)
 }
 
 /// `POST /containers/{id}/wait`: sends the headers at once, and the exit status when it is known.
@@ -224,13 +227,13 @@ async fn wait_for_task(
     until: Until,
 ) -> Result<i32, ApiError> {
     // A task never runs twice, so for one that has exited, `next-exit` means its removal.
-    let gone = until == Until::Removed || (until == Until::NextExit && !container.runs());
+    let awaits_removal = until == Until::Removed || (until == Until::NextExit && !container.runs());
     let code = match &container.end {
         Some(end) => Ok(end.code),
         None => containers.exit(container.task()).await,
     };
     let mut ticks = interval(POLL_INTERVAL);
-    while gone && containers.is_there(container.task()).await {
+    while awaits_removal && containers.is_there(container.task()).await {
         ticks.tick().await;
     }
     code
@@ -242,7 +245,7 @@ pub(crate) async fn resize(
     Path(id): Path<String>,
     params: Params,
 ) -> Result<(), ApiError> {
-    let size = wanted_size(&params)?;
+    let size = requested_size(&params)?;
     let (containers, container) = find(&node_api, &id).await?;
     if !container.runs() {
         return Err(ApiError::conflict(format!("container {id} is not running")));
@@ -276,7 +279,7 @@ pub(crate) async fn remove(
                  before removing or force remove"
             )));
         }
-        killed(&*containers, container.task()).await?;
+        kill_task(&*containers, container.task()).await?;
     } else if container.state() == Status::Created {
         return Err(ApiError::conflict(format!(
             "cannot remove container \"/{name}\": its service is about to start it"
@@ -296,16 +299,16 @@ pub(crate) async fn prune(
     let mut pruned = api::ContainersPruned::default();
     let Some(containers) = node_api.containers() else { return Ok(Json(pruned)) };
     for container in all(&node_api).await? {
-        let labels = show::labels(&container.assignment);
+        let labels = inspect::labels(&container.assignment);
         let is_unused = container.state() == Status::Created && container.stored.is_some();
-        let goes = (is_unused || container.state() == Status::Exited)
+        let should_prune = (is_unused || container.state() == Status::Exited)
             && until_ms.is_none_or(|until| container.created_ms < until)
             && filters.labels("label", &labels)
             && filters.no_labels("label!", &labels);
-        if !goes {
+        if !should_prune {
             continue;
         }
-        let (task, size) = (container.task(), show::size(&container).await?);
+        let (task, size) = (container.task(), inspect::size(&container).await?);
         let removed = match container.lifecycle(&*containers) {
             Some(lifecycle) => lifecycle.remove(task, false, false).await,
             None => containers.remove(task).await,
@@ -319,6 +322,6 @@ pub(crate) async fn prune(
         pruned.containers_deleted.push(task.container_id());
     }
     let reclaimed = [("reclaimed".to_owned(), pruned.space_reclaimed.to_string())];
-    node_api.local_events().tell("container", "prune", String::new(), reclaimed.into());
+    node_api.local_events().record("container", "prune", String::new(), reclaimed.into());
     Ok(Json(pruned))
 }

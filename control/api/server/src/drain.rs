@@ -18,15 +18,15 @@ use tokio::{sync::oneshot, time::timeout};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Receives the unread part of a body once the handler has dropped the body.
-pub(super) struct Rest(oneshot::Receiver<Body>);
+pub(super) struct UnreadBody(oneshot::Receiver<Body>);
 
 /// Wraps a body for the handler, and returns a handle to the part that the handler leaves unread.
-pub(super) fn lend(body: Body) -> (Body, Rest) {
-    let (back, rest) = oneshot::channel();
-    (Body::new(Lent { body, back: Some(back) }), Rest(rest))
+pub(super) fn wrap(body: Body) -> (Body, UnreadBody) {
+    let (sender, rest) = oneshot::channel();
+    (Body::new(ReturnOnDrop { body, sender: Some(sender) }), UnreadBody(rest))
 }
 
-impl Rest {
+impl UnreadBody {
     /// Reads and discards the unread part, until its end or the timeout.
     pub(super) async fn discard(mut self) {
         let Ok(rest) = self.0.try_recv() else { return };
@@ -37,21 +37,21 @@ impl Rest {
 }
 
 /// Gives the body back when it is dropped.
-struct Lent {
+struct ReturnOnDrop {
     body: Body,
-    back: Option<oneshot::Sender<Body>>,
+    sender: Option<oneshot::Sender<Body>>,
 }
 
-impl Drop for Lent {
+impl Drop for ReturnOnDrop {
     fn drop(&mut self) {
-        if let Some(back) = self.back.take() {
+        if let Some(sender) = self.sender.take() {
             // After a successful response there may be no receiver.
-            let _ = back.send(mem::take(&mut self.body));
+            let _ = sender.send(mem::take(&mut self.body));
         }
     }
 }
 
-impl HttpBody for Lent {
+impl HttpBody for ReturnOnDrop {
     type Data = Bytes;
     type Error = axum::Error;
 

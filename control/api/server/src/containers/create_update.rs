@@ -29,30 +29,30 @@ pub(crate) async fn create(
     params: Params,
     body: Body,
 ) -> Result<(StatusCode, Json<api::ContainerCreated>), ApiError> {
-    let sent = run::parse(body.value()?)?;
+    let input = run::parse(body.value()?)?;
     let name = Some(params.text("name")).filter(|name| !name.is_empty()).map(str::to_owned);
-    let image = image(&node_api, &sent.image, params.text("platform"))?;
+    let image = image(&node_api, &input.image, params.text("platform"))?;
     let mut context = Context::default();
-    if let Some(other) = sent.host_config.network_mode.strip_prefix("container:") {
-        context.network_of = Some(named(&node_api, other).await?.task());
+    if let Some(other) = input.host_config.network_mode.strip_prefix("container:") {
+        context.network_of = Some(find_referenced(&node_api, other).await?.task());
     }
-    if let Some(other) = sent.host_config.pid_mode.strip_prefix("container:") {
-        context.pid_of = Some(named(&node_api, other).await?.task());
+    if let Some(other) = input.host_config.pid_mode.strip_prefix("container:") {
+        context.pid_of = Some(find_referenced(&node_api, other).await?.task());
     }
-    for entry in &sent.host_config.volumes_from {
+    for entry in &input.host_config.volumes_from {
         let (other, mode) = entry.split_once(':').unwrap_or((entry, "rw"));
-        context.inherit(named(&node_api, other).await?.mounts, mode)?;
+        context.inherit(find_referenced(&node_api, other).await?.mounts, mode)?;
     }
-    let (spec, warnings) = run::container(sent, &image, context)?;
+    let (spec, warnings) = run::container(input, &image, context)?;
     let lifecycle = node_api.containers().and_then(|containers| containers.lifecycle());
-    let why = "this node cannot run containers: the log of meshd says why, at its start";
-    let lifecycle = lifecycle.ok_or_else(|| ApiError::unavailable(why))?;
+    let reason = "this node cannot run containers: see the startup messages in meshd's log";
+    let lifecycle = lifecycle.ok_or_else(|| ApiError::unavailable(reason))?;
     let task = lifecycle.create(name, spec).await?;
     Ok((StatusCode::CREATED, Json(api::ContainerCreated { id: task.container_id(), warnings })))
 }
 
 /// Finds a container that the request names. A 404 would make the client pull the image.
-async fn named(node_api: &Shared, name: &str) -> Result<Container, ApiError> {
+async fn find_referenced(node_api: &Shared, name: &str) -> Result<Container, ApiError> {
     match find(node_api, name).await {
         Err(error) if error.status == StatusCode::NOT_FOUND => {
             Err(ApiError::bad_request(error.message))
@@ -88,13 +88,13 @@ async fn find_standalone(
     node_api: &Shared,
     id: &str,
     verb: &str,
-    instead: &str,
+    hint: &str,
 ) -> Result<(Arc<dyn Lifecycle>, TaskId), ApiError> {
     let (containers, container) = find(node_api, id).await?;
     let lifecycle = container.lifecycle(&*containers).ok_or_else(|| {
         let service = &container.assignment.service_name;
         let message = format!(
-            "docker {verb} is not implemented by mesh for the tasks of service {service}: {instead}"
+            "docker {verb} is not implemented by mesh for the tasks of service {service}: {hint}"
         );
         ApiError::new(StatusCode::NOT_IMPLEMENTED, message)
     })?;
@@ -107,8 +107,8 @@ pub(crate) async fn rename(
     Path(id): Path<String>,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
-    let instead = "their containers have the names of the tasks";
-    let (lifecycle, task) = find_standalone(&node_api, &id, "rename", instead).await?;
+    let hint = "their containers have the names of the tasks";
+    let (lifecycle, task) = find_standalone(&node_api, &id, "rename", hint).await?;
     lifecycle.rename(task, params.text("name").to_owned()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -118,8 +118,8 @@ pub(crate) async fn set_paused<const PAUSED: bool>(
     State(node_api): State<Shared>,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    let instead = "`docker service scale SERVICE=0` ends them";
-    let (lifecycle, task) = find_standalone(&node_api, &id, "pause", instead).await?;
+    let hint = "`docker service scale SERVICE=0` ends them";
+    let (lifecycle, task) = find_standalone(&node_api, &id, "pause", hint).await?;
     lifecycle.set_paused(task, PAUSED).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -130,10 +130,10 @@ pub(crate) async fn update(
     Path(id): Path<String>,
     body: Body,
 ) -> Result<Json<api::ContainerUpdated>, ApiError> {
-    let sent = body.value()?;
-    let instead = "limits are set by `docker service update --limit-memory`";
-    let (lifecycle, task) = find_standalone(&node_api, &id, "update", instead).await?;
-    let change: Change = Box::new(move |spec| run::update(spec, sent));
+    let input = body.value()?;
+    let hint = "limits are set by `docker service update --limit-memory`";
+    let (lifecycle, task) = find_standalone(&node_api, &id, "update", hint).await?;
+    let change: Change = Box::new(move |spec| run::update(spec, input));
     lifecycle.update(task, change).await?;
     Ok(Json(api::ContainerUpdated::default()))
 }

@@ -1,4 +1,4 @@
-//! Asks the nodes for counts that each keeps for itself, and says why a node's counts are missing.
+//! Sends a query to each node, with a timeout, and reports why a node gave no result.
 
 use std::time::Duration;
 
@@ -13,50 +13,51 @@ use super::ApiError;
 const NODE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A node to query.
-pub(super) struct Asked {
+pub(super) struct QueriedNode {
     pub(super) id: NodeId,
     pub(super) number: NodeNumber,
     pub(super) name: String,
     /// Why the node is not called, if it is down.
-    away: Option<String>,
+    down_reason: Option<String>,
 }
 
 /// Lists the cluster's nodes by number.
-pub(super) fn nodes(store: &Store) -> Vec<Asked> {
+pub(super) fn nodes(store: &Store) -> Vec<QueriedNode> {
     let members = store.nodes.values().filter(|node| !node.status.has_left());
-    let mut nodes: Vec<Asked> = members.map(Asked::new).collect();
+    let mut nodes: Vec<QueriedNode> = members.map(QueriedNode::new).collect();
     nodes.sort_by_key(|node| node.number);
     nodes
 }
 
 /// Whether a node is down. A node that is only cut off from the managers still serves traffic.
-pub(super) fn is_away(node: &Node) -> bool {
+pub(super) fn is_unavailable(node: &Node) -> bool {
     node.is_down() && !node.is_cut_off()
 }
 
-impl Asked {
+impl QueriedNode {
     pub(super) fn new(node: &Node) -> Self {
         let name = node.name().to_owned();
-        let away = is_away(node).then(|| format!("node {name} is {}", node.status.state.name()));
-        Self { id: node.id, number: node.number, name, away }
+        let down_reason =
+            is_unavailable(node).then(|| format!("node {name} is {}", node.status.state.name()));
+        Self { id: node.id, number: node.number, name, down_reason }
     }
 
-    /// Awaits a call to this node, unless the node is down. A call that returns `None` has found
-    /// the node's release too old.
+    /// Awaits a call to this node, unless the node is down. The call returns `None` if the node's
+    /// release is too old for it.
     pub(super) async fn ask<T>(
         &self,
         call: impl Future<Output = Result<Option<T>, ApiError>>,
     ) -> Result<T, UncountedNode> {
         let name = &self.name;
-        let not = |too_old, reason| Err(UncountedNode { node: name.clone(), too_old, reason });
-        if let Some(why) = &self.away {
-            return not(false, why.clone());
+        let fail = |too_old, reason| Err(UncountedNode { node: name.clone(), too_old, reason });
+        if let Some(why) = &self.down_reason {
+            return fail(false, why.clone());
         }
         match timeout(NODE_TIMEOUT, call).await {
             Ok(Ok(Some(answer))) => Ok(answer),
-            Ok(Ok(None)) => not(true, format!("node {name} runs an older version of meshd")),
-            Ok(Err(error)) => not(false, error.message),
-            Err(_) => not(false, format!("node {name} did not answer within {NODE_TIMEOUT:?}")),
+            Ok(Ok(None)) => fail(true, format!("node {name} runs an older version of meshd")),
+            Ok(Err(error)) => fail(false, error.message),
+            Err(_) => fail(false, format!("node {name} did not answer within {NODE_TIMEOUT:?}")),
         }
     }
 }

@@ -20,24 +20,24 @@ fn reason(path: &str) -> (&'static str, &'static str) {
         _ => {}
     }
     match path.rsplit('/').next().unwrap_or_default() {
-        "ws" => ("an attachment by WebSocket", "use `docker attach`, which needs no WebSocket"),
+        "ws" => ("attaching over WebSocket", "use `docker attach`, which needs no WebSocket"),
         "commit" => ("docker commit", "build an image, and push it to a registry"),
-        "search" => ("docker search", "look at the registry's own pages"),
+        "search" => ("docker search", "search on the registry's website"),
         _ => ("docker build", "build images elsewhere, and push or load them"),
     }
 }
 
 fn refusal(uri: &Uri) -> ApiError {
-    let (command, instead) = reason(uri.path());
+    let (command, hint) = reason(uri.path());
     let message = format!(
-        "{command} is not implemented by mesh: {instead}. \
+        "{command} is not implemented by mesh: {hint}. \
          See /usr/share/doc/mesh/docs/differences.md#not-available"
     );
     ApiError::new(StatusCode::NOT_IMPLEMENTED, message)
 }
 
 /// Refuses an operation on a container. An unknown container gets a 404 instead.
-pub(super) async fn of_container(
+pub(super) async fn refuse_for_container(
     State(node_api): State<Shared>,
     Path(id): Path<String>,
     uri: Uri,
@@ -46,12 +46,12 @@ pub(super) async fn of_container(
 }
 
 /// Refuses any other unsupported operation.
-pub(super) async fn always(uri: Uri) -> ApiError {
+pub(super) async fn refuse(uri: Uri) -> ApiError {
     refusal(&uri)
 }
 
 /// `GET /plugins/NAME/json`, which `docker inspect` tries for a name that matches no other object.
-pub(super) async fn plugin(Path(name): Path<String>, uri: Uri) -> ApiError {
+pub(super) async fn inspect_plugin(Path(name): Path<String>, uri: Uri) -> ApiError {
     match name.strip_suffix("/json") {
         Some(name) => ApiError::not_found(format!("plugin \"{name}\" not found")),
         None => refusal(&uri),
@@ -59,6 +59,6 @@ pub(super) async fn plugin(Path(name): Path<String>, uri: Uri) -> ApiError {
 }
 
 /// `GET /plugins`.
-pub(super) async fn no_plugins() -> Json<Value> {
+pub(super) async fn list_plugins() -> Json<Value> {
     Json(json!([]))
 }

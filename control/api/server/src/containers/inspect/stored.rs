@@ -8,7 +8,7 @@ use std::{
 use mesh_api as api;
 use mesh_local::{
     Container,
-    networks::{Join, shown_id},
+    networks::{Join, display_id},
 };
 use serde_json::{Value, json};
 
@@ -24,14 +24,14 @@ pub(super) fn networks(
         let key = if address.is_ipv4() { "IPv4Address" } else { "IPv6Address" };
         (key.to_owned(), address.to_string())
     };
-    let of = |join: &Join| {
+    let to_entry = |join: &Join| {
         let leased = stored.leased.joins.iter().find(|it| it.network == join.network);
-        let held = leased.and_then(|leased| leased.id);
-        let interface = interfaces.iter().find(|it| Some(it.network) == held);
+        let leased_id = leased.and_then(|leased| leased.id);
+        let interface = interfaces.iter().find(|it| Some(it.network) == leased_id);
         let mac_address = join.mac.map(|mac| mac.to_string()).unwrap_or_default();
         let unplugged = api::EndpointSettings { mac_address, ..api::EndpointSettings::default() };
         let settings = api::EndpointSettings {
-            network_id: held.or(join.id).map(shown_id).unwrap_or_default(),
+            network_id: leased_id.or(join.id).map(display_id).unwrap_or_default(),
             aliases: join.aliases.clone(),
             links: join.links.iter().map(|it| format!("{}:{}", it.container, it.alias)).collect(),
             dns_names: leased.map(|leased| leased.aliases.clone()).unwrap_or_default(),
@@ -41,7 +41,7 @@ pub(super) fn networks(
         };
         (join.network.clone(), settings)
     };
-    stored.spec.networking.joins.iter().map(of).collect()
+    stored.spec.networking.joins.iter().map(to_entry).collect()
 }
 
 /// The node's addresses and ports that lead to one port of the container.
@@ -55,19 +55,19 @@ pub(super) fn host_ports(stored: &Container, target: u16, protocol: &str) -> Vec
 
 /// Shows the settings in the client's own notation. Tools such as Ansible compare them with what
 /// they would send, and replace a container that differs.
-pub(crate) fn add_request(shown: &mut Value, request: &Value) {
-    let log = shown["HostConfig"]["LogConfig"].take();
+pub(crate) fn add_request(view: &mut Value, request: &Value) {
+    let log = view["HostConfig"]["LogConfig"].take();
     for (key, value) in request.as_object().into_iter().flatten() {
         match key.as_str() {
-            "HostConfig" => shown[key] = value.clone(),
+            "HostConfig" => view[key] = value.clone(),
             // The effective values include the defaults of the node and the image.
             "Hostname" | "Healthcheck" | "StopSignal" => {}
-            _ => shown["Config"][key] = value.clone(),
+            _ => view["Config"][key] = value.clone(),
         }
     }
-    shown["HostConfig"]["LogConfig"] = log;
+    view["HostConfig"]["LogConfig"] = log;
     // Many scripts read the addresses on the default network from these older fields.
-    let settings = &mut shown["NetworkSettings"];
+    let settings = &mut view["NetworkSettings"];
     let bridge = settings["Networks"].get("bridge").cloned().unwrap_or_default();
     for key in ["IPAddress", "Gateway", "GlobalIPv6Address", "IPv6Gateway", "MacAddress"] {
         settings[key] = json!(bridge[key].as_str().unwrap_or_default());

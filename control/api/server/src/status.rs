@@ -1,0 +1,108 @@
+//! `/mesh/status` and `/mesh/node/stats`: a node's state and its counters.
+
+use axum::{Json, extract::State};
+use mesh_api as api;
+use mesh_control::{level::Level, model::Role};
+
+use super::{
+    ApiError, Shared, find,
+    node_api::{KnownManager, SwarmState},
+    read,
+    request::Params,
+};
+
+/// `GET /mesh/status`. It also works on workers and outside a cluster.
+pub(super) async fn status(State(node_api): State<Shared>) -> Result<Json<api::Status>, ApiError> {
+    let local = node_api.local();
+    let mut status = api::Status {
+        version: local.engine.version,
+        daemon_level: Level::OWN.get(),
+        ..api::Status::default()
+    };
+    let member = match local.swarm {
+        SwarmState::Inactive => {
+            status.state = "inactive".into();
+            return Ok(Json(status));
+        }
+        SwarmState::Pending => {
+            status.state = "pending".into();
+            return Ok(Json(status));
+        }
+        SwarmState::Locked => {
+            status.state = "locked".into();
+            return Ok(Json(status));
+        }
+        SwarmState::Error(reason) | SwarmState::Removed(reason) => {
+            status.state = "error".into();
+            status.error = reason;
+            return Ok(Json(status));
+        }
+        SwarmState::Active(member) => member,
+    };
+    status.state = "active".into();
+    status.node_id = member.node.to_string();
+    status.cluster_id = member.cluster.to_string();
+    status.role = member.role.name().into();
+    let to_api = |manager: KnownManager| api::StatusManager {
+        id: manager.node.to_string(),
+        name: manager.name,
+        addr: manager.address.to_string(),
+        answers: manager.answers,
+    };
+    status.managers = node_api.managers().into_iter().map(to_api).collect();
+    if member.role == Role::Worker {
+        return Ok(Json(status));
+    }
+    let leader = node_api.leadership().map(|known| known.leader);
+    let full = read(&node_api, |store| {
+        let mut nodes: Vec<_> = store.nodes.values().collect();
+        nodes.sort_by_key(|node| node.number);
+        let to_api = |node: &&mesh_control::model::Node| api::StatusNode {
+            id: node.id.to_string(),
+            number: node.number.get(),
+            name: node.name().to_owned(),
+            role: node.spec.role.name().into(),
+            state: node.status.state.name().into(),
+            addr: node.address.ip().to_string(),
+        };
+        let leader_node = nodes.iter().find(|node| Some(node.number) == leader);
+        let leader = leader_node.map(|node| node.id.to_string()).unwrap_or_default();
+        let gossip_key = store.cluster.as_ref().map(|cluster| {
+            let keys = cluster.gossip_keys();
+            api::GossipKey { epoch: keys.epoch.get(), rotating: keys.next.is_some() }
+        });
+        let nodes = nodes.iter().map(to_api).collect();
+        api::Status {
+            revision: store.revision.get(),
+            leader_id: leader,
+            nodes,
+            gossip_key: gossip_key.unwrap_or_default(),
+            ..status.clone()
+        }
+    });
+    match full {
+        Ok(full) => Ok(Json(full)),
+        Err(err) => Ok(Json(api::Status { error: err.message, ..status })),
+    }
+}
+
+/// `GET /mesh/node/stats[?node=…]`. Every node serves its own counters; a manager serves those of
+/// any node.
+pub(super) async fn stats(
+    State(node_api): State<Shared>,
+    params: Params,
+) -> Result<Json<api::NodeStats>, ApiError> {
+    let node = match params.text("node") {
+        "" | "self" => None,
+        name => Some(read(&node_api, |store| find::node(store, name).map(|node| node.id))??),
+    };
+    let stats = node_api.node_stats(node).await?;
+    let counters = stats.counters.into_iter();
+    Ok(Json(api::NodeStats {
+        node_id: stats.node.to_string(),
+        hostname: stats.hostname,
+        counters: counters
+            .map(|c| api::Counter { name: c.name, value: c.value, drop: c.is_drop })
+            .collect(),
+    }))
+}

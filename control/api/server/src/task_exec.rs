@@ -1,0 +1,154 @@
+//! Runs a command in a task on any node, and relays its streams.
+
+use std::io;
+
+use axum::{
+    extract::{Path, Request, State},
+    http::{StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use bytes::Bytes;
+use hyper_util::rt::TokioIo;
+use mesh_api::{self as api, Frame, FrameKind};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    sync::mpsc,
+};
+
+use super::{
+    ApiError, Shared,
+    access::Access,
+    find,
+    listen::ConnectionPermit,
+    node_api::{ExecInput, ExecOutput, ExecRequest, ExecSession, TerminalSize},
+    read,
+    request::Body,
+};
+
+/// `POST /mesh/task/{id}/exec`: an upgraded connection that carries [`Frame`]s.
+pub(super) async fn exec(
+    State(node_api): State<Shared>,
+    access: Access,
+    Path(id): Path<String>,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    let upgradable = request.headers().contains_key(header::UPGRADE);
+    let upgrade = hyper::upgrade::on(&mut request);
+    let permit = request.extensions().get::<ConnectionPermit>().cloned();
+    let body = <Body as axum::extract::FromRequest<()>>::from_request(request, &()).await?;
+    let config: api::ExecRequest = body.parse()?;
+    if config.cmd.first().is_none_or(String::is_empty) {
+        return Err(ApiError::bad_request("no command given: Cmd is empty"));
+    }
+    if !upgradable {
+        return Err(ApiError::bad_request(
+            "exec needs a connection of its own: send `Connection: Upgrade` and `Upgrade: tcp`",
+        ));
+    }
+    let task = read(&node_api, |store| {
+        let task = find::task(store, &id)?;
+        access.check_exec(store, task).map(|()| task.id)
+    })??;
+    let non_empty = |text: String| (!text.is_empty()).then_some(text);
+    let command = ExecRequest {
+        argv: config.cmd,
+        env: config.env,
+        dir: non_empty(config.working_dir),
+        user: non_empty(config.user),
+        tty: config.terminal.map(|[rows, columns]| TerminalSize { columns, rows }),
+    };
+    let session = node_api.task_exec(task, command).await?;
+    tokio::spawn(async move {
+        let _permit = permit;
+        match upgrade.await {
+            Ok(stream) => relay(TokioIo::new(stream), session).await,
+            Err(error) => {
+                tracing::debug!(%error, "exec: the client disconnected before the upgrade")
+            }
+        }
+    });
+    let headers = [
+        (header::CONNECTION, "Upgrade"),
+        (header::UPGRADE, "tcp"),
+        (header::CONTENT_TYPE, "application/vnd.docker.multiplexed-stream"),
+    ];
+    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+}
+
+/// Relays an exec's streams until the process ends or the client disconnects. The session is then
+/// dropped, which kills the process if it still runs.
+async fn relay(stream: impl AsyncRead + AsyncWrite, session: ExecSession) {
+    let (reader, mut writer) = tokio::io::split(stream);
+    let ExecSession { input, mut output } = session;
+    let forward_output = async {
+        while let Some(item) = output.recv().await {
+            let last = item.is_last();
+            write_output(&mut writer, item).await?;
+            if last {
+                break;
+            }
+        }
+        writer.shutdown().await
+    };
+    let result = tokio::select! {
+        result = forward_output => result,
+        result = read_input(reader, input) => result,
+    };
+    if let Err(error) = result {
+        tracing::debug!(%error, "exec: stream ended");
+    }
+}
+
+async fn write_output(writer: &mut (impl AsyncWrite + Unpin), item: ExecOutput) -> io::Result<()> {
+    let status = item.status();
+    let (kind, bytes) = match item {
+        ExecOutput::Stdout(bytes) => (FrameKind::Stdout, bytes),
+        ExecOutput::Stderr(bytes) => (FrameKind::Stderr, bytes),
+        ExecOutput::Failed(reason) | ExecOutput::NotFound(reason) => {
+            (FrameKind::Failed, Bytes::from(reason))
+        }
+        ExecOutput::Exit(_) => (FrameKind::Exit, Bytes::new()),
+    };
+    for chunk in bytes.chunks(Frame::PAYLOAD_MAX as usize) {
+        writer.write_all(&Frame { kind, payload: chunk.to_vec() }.encode()).await?;
+    }
+    if matches!(kind, FrameKind::Failed | FrameKind::Exit) {
+        writer.write_all(&Frame::number(FrameKind::Exit, status).encode()).await?;
+    }
+    Ok(())
+}
+
+/// Forwards the client's frames until it disconnects. The end of standard input alone does not make
+/// this function return.
+async fn read_input(
+    mut reader: impl AsyncRead + Unpin,
+    input: mpsc::Sender<ExecInput>,
+) -> io::Result<()> {
+    loop {
+        let mut header = [0; Frame::HEADER_LEN];
+        reader.read_exact(&mut header).await?;
+        let (kind, length) = Frame::decode_header(header).map_err(io::Error::other)?;
+        let mut payload = vec![0; length];
+        reader.read_exact(&mut payload).await?;
+        let item = match kind {
+            FrameKind::Stdin if payload.is_empty() => ExecInput::Eof,
+            FrameKind::Stdin => ExecInput::Stdin(Bytes::from(payload)),
+            FrameKind::Signal => match (Frame { kind, payload }).as_number() {
+                Some(signal) => ExecInput::Signal(signal),
+                None => return Err(io::Error::other("a signal frame needs 4 bytes")),
+            },
+            FrameKind::Resize => match <[u8; 4]>::try_from(&payload[..]) {
+                Ok([a, b, c, d]) => ExecInput::Resize(TerminalSize {
+                    rows: u16::from_be_bytes([a, b]),
+                    columns: u16::from_be_bytes([c, d]),
+                }),
+                Err(_) => return Err(io::Error::other("a resize frame needs 4 bytes")),
+            },
+            other => return Err(io::Error::other(format!("client sent a {other:?} frame"))),
+        };
+        if input.send(item).await.is_err() {
+            // The process takes no more input, but its output must still be relayed.
+            std::future::pending::<()>().await;
+        }
+    }
+}
