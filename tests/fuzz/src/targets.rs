@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::LazyLock, time::Duration
 
 use mesh_control::{command::Command, store::Store, token::JoinToken};
 use mesh_dns::index::Index;
-use mesh_gossip::{Config, Expected, Gossip, GossipKey, Keyring, Member, Timings, seal::Sealer};
+use mesh_gossip::{
+    Config, Expected, Gossip, GossipKey, Keyring, Member, Timings, seal::DatagramCipher,
+};
 use mesh_types::{
     ClusterId, Epoch, NodeId, NodeNumber, TaskId,
     balance::Balancing,
@@ -103,7 +105,7 @@ fn gossip(data: &[u8]) {
         .map(|peer| (peer.number, Expected { id: peer.id, address: peer.address }))
         .collect();
     gossip.set_members(now, expected.clone());
-    let mut encryptor = Sealer::new(CLUSTER, keys(), [3; 16]);
+    let mut encryptor = DatagramCipher::new(CLUSTER, keys(), [3; 16]);
     for (n, part) in parts(data).into_iter().enumerate() {
         now += Duration::from_millis(20);
         match n % 4 {
@@ -146,7 +148,7 @@ fn gossip_seeds() -> Vec<Vec<u8>> {
             gossip
         })
         .collect();
-    let (mut seeds, mut decryptor) = (Vec::new(), Sealer::new(CLUSTER, keys(), [9; 16]));
+    let (mut seeds, mut decryptor) = (Vec::new(), DatagramCipher::new(CLUSTER, keys(), [9; 16]));
     for _ in 0..40 {
         now += Duration::from_millis(50);
         let mut sent = Vec::new();
