@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::LazyLock, time::Duration
 use mesh_control::{command::Command, store::Store, token::JoinToken};
 use mesh_dns::index::Index;
 use mesh_gossip::{
-    Config, Expected, Gossip, GossipKey, Keyring, Member, Timings, seal::DatagramCipher,
+    Config, Expected, Gossip, GossipKey, Keyring, Member, Timings, encryption::DatagramCipher,
 };
 use mesh_types::{
     ClusterId, Epoch, NodeId, NodeNumber, TaskId,
