@@ -32,7 +32,7 @@ impl Cluster {
         let subject = Subject { node: NodeId::from_bits(u128::from(n)), role, cluster: self.id };
         let key_pem = pki::generate_key().unwrap();
         let public = pki::public_key(&key_pem).unwrap();
-        let life = Duration::from_secs(7200);
+        let lifetime = Duration::from_secs(7200);
         Identity {
             node: subject.node,
             number: NodeNumber::new(n).unwrap(),
@@ -40,7 +40,7 @@ impl Cluster {
             cluster: self.id,
             role,
             ca_pem: self.root.cert_pem.clone(),
-            cert_pem: self.root.sign(subject, &public, life, since).unwrap(),
+            cert_pem: self.root.sign(subject, &public, lifetime, since).unwrap(),
             key_pem,
             data_key: [n as u8; 32],
             lock: Lock::Off,

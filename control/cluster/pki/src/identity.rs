@@ -3,7 +3,7 @@
 //!
 //! The files change atomically: a new directory is written and then renamed into place. A crash
 //! leaves the old or the new identity, never a key without its certificate. With autolock,
-//! `keys.sealed` replaces `key.pem` and the data key: see [`Lock`].
+//! `keys.encrypted` replaces `key.pem` and the data key: see [`Lock`].
 
 mod lock;
 
@@ -93,7 +93,7 @@ struct NodeFile {
     voter: Option<NodeNumber>,
     cluster: ClusterId,
     role: Role,
-    /// `None` if the key is encrypted in `keys.sealed`.
+    /// `None` if the key is encrypted in `keys.encrypted`.
     data_key: Option<String>,
 }
 
@@ -153,10 +153,10 @@ impl Identity {
             let path = current.join(name);
             fs::read_to_string(&path).map(Zeroizing::new).map_err(io_at(&path))
         };
-        let bad =
+        let malformed =
             |name: &str, why: String| IdentityError::Malformed { path: current.join(name), why };
         let file: NodeFile =
-            serde_json::from_str(&read(NODE)?).map_err(|e| bad(NODE, e.to_string()))?;
+            serde_json::from_str(&read(NODE)?).map_err(|e| malformed(NODE, e.to_string()))?;
         let (key_pem, data_key, lock) = match &file.data_key {
             None => {
                 (Zeroizing::default(), [0; 32], Lock::Locked(read(ENCRYPTED_KEYS)?.to_string()))
@@ -166,7 +166,9 @@ impl Identity {
                     .decode(data_key)
                     .ok()
                     .and_then(|key| <[u8; 32]>::try_from(key).ok())
-                    .ok_or_else(|| bad(NODE, "the data key is not 32 bytes of base64".into()))?;
+                    .ok_or_else(|| {
+                        malformed(NODE, "the data key is not 32 bytes of base64".into())
+                    })?;
                 (read(KEY)?, data_key, Lock::Off)
             }
         };
@@ -182,7 +184,7 @@ impl Identity {
             data_key,
             lock,
         };
-        identity.check().map_err(|e| bad(CERT, e))?;
+        identity.check().map_err(|e| malformed(CERT, e))?;
         // A crash may have left a directory with unencrypted keys. If it cannot be removed, the
         // next `save` reports the error.
         let _ = (remove_dir(&old), remove_dir(&new));
@@ -198,14 +200,14 @@ impl Identity {
         let subject = pki::subject(&cert).map_err(text)?;
         let expected = Subject { node: self.node, role: self.role, cluster: self.cluster };
         if subject != expected {
-            return Err(format!("the certificate is of {subject:?}, not of {expected:?}"));
+            return Err(format!("the certificate identifies {subject:?}, not {expected:?}"));
         }
         if self.is_locked() {
             return Ok(());
         }
         let key = pki::public_key(&self.key_pem).map_err(text)?;
         if pki::PublicKey::of(&cert).map_err(text)? != key {
-            return Err(format!("{CERT} is not of the key in {KEY}"));
+            return Err(format!("{CERT} does not match the key in {KEY}"));
         }
         Ok(())
     }
@@ -217,7 +219,7 @@ impl Identity {
     pub fn save(&self, state_dir: &Path) -> Result<(), IdentityError> {
         let IdentityDirs { current, new, old } = identity_dirs(state_dir);
         self.check().map_err(|why| IdentityError::Malformed { path: current.clone(), why })?;
-        let sealed = self.encrypted_keys().map_err(io_at(&current))?;
+        let encrypted = self.encrypted_keys().map_err(io_at(&current))?;
         private_dir(state_dir)?;
         remove_dir(&new)?;
         private_dir(&new)?;
@@ -227,12 +229,12 @@ impl Identity {
             voter: Some(self.voter),
             cluster: self.cluster,
             role: self.role,
-            data_key: sealed.is_none().then(|| STANDARD.encode(self.data_key)),
+            data_key: encrypted.is_none().then(|| STANDARD.encode(self.data_key)),
         };
         let json = serde_json::to_string_pretty(&file)
             .map_err(|e| io_at(&new.join(NODE))(io::Error::other(e)))?;
-        match &sealed {
-            Some(sealed) => write(&new.join(ENCRYPTED_KEYS), sealed)?,
+        match &encrypted {
+            Some(encrypted) => write(&new.join(ENCRYPTED_KEYS), encrypted)?,
             None => write(&new.join(KEY), &self.key_pem)?,
         }
         write(&new.join(CERT), &self.cert_pem)?;
@@ -377,14 +379,14 @@ mod tests {
     fn a_certificate_is_renewed_between_half_and_four_fifths_of_its_life() {
         let identity = identity();
         let (from, to) = pki::validity(&pki::parse_pem(&identity.cert_pem).unwrap()).unwrap();
-        let life = to.duration_since(from).unwrap();
-        assert!(!identity.renewal_due(from + life.mul_f64(0.49)));
-        assert!(identity.renewal_due(from + life.mul_f64(0.81)));
+        let lifetime = to.duration_since(from).unwrap();
+        assert!(!identity.renewal_due(from + lifetime.mul_f64(0.49)));
+        assert!(identity.renewal_due(from + lifetime.mul_f64(0.81)));
         assert!(!identity.expired(to) && identity.expired(to + Duration::from_secs(1)));
     }
 
     #[test]
-    fn a_crash_between_the_renames_leaves_the_old_one() {
+    fn a_crash_between_the_renames_leaves_the_old_identity() {
         let dir = dir("crash");
         identity().save(&dir).unwrap();
         fs::rename(dir.join("identity"), dir.join("identity.old")).unwrap();
@@ -397,8 +399,8 @@ mod tests {
         let dir = dir("torn");
         identity().save(&dir).unwrap();
         fs::write(dir.join("identity/key.pem"), pki::generate_key().unwrap().as_bytes()).unwrap();
-        let refused = Identity::load(&dir).unwrap_err().to_string();
-        assert!(refused.contains("is not of the key"), "{refused}");
+        let error = Identity::load(&dir).unwrap_err().to_string();
+        assert!(error.contains("does not match the key"), "{error}");
         fs::remove_file(dir.join("identity/key.pem")).unwrap();
         assert!(Identity::load(&dir).is_err());
         fs::remove_dir_all(&dir).unwrap();

@@ -12,7 +12,7 @@ use super::{PkiError, Root, parse_der, parse_pems, to_pem, validity};
 /// The size is limited because every handshake carries up to two roots.
 const CERT_BYTES_MAX: usize = 8 << 10;
 /// The minimum remaining validity of an imported root, as in Swarm.
-const LIFE_MIN: Duration = Duration::from_secs(364 * 24 * 3600);
+const VALIDITY_MIN: Duration = Duration::from_secs(364 * 24 * 3600);
 
 impl Root {
     /// Validates the contents of `--ca-cert` and `--ca-key`. Only the certificate itself is taken
@@ -20,18 +20,24 @@ impl Root {
     pub fn import(cert: &str, key: &[u8], now: SystemTime) -> anyhow::Result<Self> {
         let certs = parse_pems(cert).context("--ca-cert")?;
         let [der] = certs.as_slice() else {
-            anyhow::bail!("--ca-cert holds {} certificates: give the root alone", certs.len());
+            anyhow::bail!(
+                "--ca-cert holds {} certificates: it must hold only the root",
+                certs.len()
+            );
         };
-        ensure!(der.len() <= CERT_BYTES_MAX, "--ca-cert has more than {CERT_BYTES_MAX} bytes");
+        ensure!(der.len() <= CERT_BYTES_MAX, "--ca-cert is larger than {CERT_BYTES_MAX} bytes");
         let parsed = parse_der(der).context("--ca-cert")?;
-        let signs = parsed
+        let can_sign = parsed
             .key_usage()
             .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
-        ensure!(parsed.is_ca() && signs, "--ca-cert is not a CA: it needs CA:TRUE and keyCertSign");
+        ensure!(
+            parsed.is_ca() && can_sign,
+            "--ca-cert is not a CA: it needs CA:TRUE and keyCertSign"
+        );
         name(&parsed).context("--ca-cert")?;
         let (from, to) = validity(der)?;
         ensure!(
-            from <= now && now + LIFE_MIN <= to,
+            from <= now && now + VALIDITY_MIN <= to,
             "--ca-cert is valid from {} to {}: it must be valid now and for another year",
             parsed.validity().not_before,
             parsed.validity().not_after

@@ -32,7 +32,7 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 use zeroize::Zeroizing;
 
 /// A root is valid for 20 years, as in Swarm.
-const ROOT_LIFE: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
+const ROOT_LIFETIME: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 /// Certificates are backdated by an hour, to tolerate that much clock skew.
 const BACKDATE: Duration = Duration::from_secs(3600);
 /// The minimum lifetime of a certificate. A shorter one would leave no time for renewal.
@@ -42,7 +42,7 @@ pub const SHORTEST_LIFE: Duration = Duration::from_secs(3600);
 #[derive(Debug, Error)]
 pub enum PkiError {
     /// Generating a key or signing failed.
-    #[error("cannot make the certificate of {subject}: {source}")]
+    #[error("cannot create the certificate of {subject}: {source}")]
     Make {
         /// Whose certificate was being created.
         subject: String,
@@ -53,7 +53,7 @@ pub enum PkiError {
     #[error("not a certificate: {0}")]
     Parse(String),
     /// The certificate's subject does not identify a node.
-    #[error("the certificate names no node of a cluster: {0}")]
+    #[error("the certificate does not identify a cluster node: {0}")]
     Names(String),
     /// The root's subject cannot be reproduced as the issuer of the certificates that it signs.
     #[error("the root's subject must have each attribute once, on its own, in ASCII or UTF-8")]
@@ -103,12 +103,12 @@ fn failed(subject: &str) -> impl Fn(rcgen::Error) -> PkiError + use<> {
     move |source| PkiError::Make { subject: subject.clone(), source }
 }
 
-fn set_validity(params: &mut CertificateParams, now: SystemTime, life: Duration) {
+fn set_validity(params: &mut CertificateParams, now: SystemTime, lifetime: Duration) {
     let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     // `date_time_ymd` yields rcgen's date type without a direct dependency on its crate.
     let epoch = date_time_ymd(1970, 1, 1);
     params.not_before = epoch + since.saturating_sub(BACKDATE);
-    params.not_after = epoch + since + life;
+    params.not_after = epoch + since + lifetime;
 }
 
 impl Root {
@@ -164,7 +164,7 @@ impl Root {
         &self,
         subject: Subject,
         public_key: &PublicKey,
-        life: Duration,
+        lifetime: Duration,
         now: SystemTime,
     ) -> Result<String, PkiError> {
         let failed = failed(&format!("node {}", subject.node));
@@ -174,7 +174,7 @@ impl Root {
         params.distinguished_name.push(DnType::OrganizationalUnitName, unit(subject.role));
         params.distinguished_name.push(DnType::OrganizationName, subject.cluster.to_string());
         params.use_authority_key_identifier_extension = true;
-        set_validity(&mut params, now, life.max(SHORTEST_LIFE));
+        set_validity(&mut params, now, lifetime.max(SHORTEST_LIFE));
         Ok(params.signed_by(&key, &issuer).map_err(&failed)?.pem())
     }
 
@@ -198,7 +198,7 @@ fn root_params(cluster: ClusterId, now: SystemTime, path_length: u8) -> Certific
     let text = |text: &str| text.try_into().map_or_else(|_| text.into(), DnValue::PrintableString);
     params.distinguished_name.push(DnType::OrganizationName, text(&cluster.to_string()));
     params.distinguished_name.push(DnType::CommonName, text("swarm-ca"));
-    set_validity(&mut params, now, ROOT_LIFE);
+    set_validity(&mut params, now, ROOT_LIFETIME);
     params
 }
 
@@ -239,8 +239,8 @@ impl PublicKey {
     /// [`PkiError::Key`] if the input is not a key, or is a key of another type.
     pub fn from_der(der: &[u8]) -> Result<Self, PkiError> {
         let info = SubjectPublicKeyInfo::from_der(der).map_err(|_| PkiError::Key)?;
-        let right = info.algorithm() == &PKCS_ECDSA_P256_SHA256;
-        if right { Ok(Self(der.to_vec())) } else { Err(PkiError::Key) }
+        let is_p256 = info.algorithm() == &PKCS_ECDSA_P256_SHA256;
+        if is_p256 { Ok(Self(der.to_vec())) } else { Err(PkiError::Key) }
     }
 
     /// Returns the DER-encoded SubjectPublicKeyInfo.
@@ -339,7 +339,7 @@ pub fn parse_pems(pem: &str) -> Result<Vec<CertificateDer<'static>>, PkiError> {
 fn parse_der<'a>(cert: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, PkiError> {
     match X509Certificate::from_der(cert) {
         Ok(([], parsed)) => Ok(parsed),
-        Ok(_) => Err(PkiError::Parse("bytes after its end".into())),
+        Ok(_) => Err(PkiError::Parse("trailing bytes".into())),
         Err(error) => Err(PkiError::Parse(error.to_string())),
     }
 }
@@ -355,28 +355,28 @@ pub fn is_self_issued(cert: &CertificateDer<'_>) -> Result<bool, PkiError> {
 /// # Errors
 /// [`PkiError`] if the certificate is not a node certificate.
 pub fn subject(cert: &CertificateDer<'_>) -> Result<Subject, PkiError> {
-    fn one<'a>(
-        what: &str,
+    fn single_value<'a>(
+        attribute: &str,
         mut values: impl Iterator<Item = &'a x509_parser::x509::AttributeTypeAndValue<'a>>,
     ) -> Result<&'a str, PkiError> {
         let value = values.next().and_then(|value| value.as_str().ok());
         match (value, values.next()) {
             (Some(value), None) => Ok(value),
-            _ => Err(PkiError::Names(format!("not exactly one {what}"))),
+            _ => Err(PkiError::Names(format!("expected exactly one {attribute}"))),
         }
     }
     let parsed = parse_der(cert)?;
     let name: &X509Name<'_> = parsed.subject();
-    let names = |e: mesh_types::IdParseError| PkiError::Names(e.to_string());
-    let role = match one("OU", name.iter_organizational_unit())? {
+    let invalid_name = |e: mesh_types::IdParseError| PkiError::Names(e.to_string());
+    let role = match single_value("OU", name.iter_organizational_unit())? {
         "swarm-manager" => Role::Manager,
         "swarm-worker" => Role::Worker,
         other => return Err(PkiError::Names(format!("unknown role `{other}`"))),
     };
     Ok(Subject {
-        node: one("CN", name.iter_common_name())?.parse().map_err(names)?,
+        node: single_value("CN", name.iter_common_name())?.parse().map_err(invalid_name)?,
         role,
-        cluster: one("O", name.iter_organization())?.parse().map_err(names)?,
+        cluster: single_value("O", name.iter_organization())?.parse().map_err(invalid_name)?,
     })
 }
 
@@ -399,8 +399,8 @@ pub fn validity(cert: &CertificateDer<'_>) -> Result<(SystemTime, SystemTime), P
 /// [`PkiError::Parse`].
 pub fn renew_at(cert: &CertificateDer<'_>, random: f64) -> Result<SystemTime, PkiError> {
     let (from, to) = validity(cert)?;
-    let life = to.duration_since(from).unwrap_or_default();
-    Ok(from + life.mul_f64(0.5 + 0.3 * random.clamp(0.0, 1.0)))
+    let lifetime = to.duration_since(from).unwrap_or_default();
+    Ok(from + lifetime.mul_f64(0.5 + 0.3 * random.clamp(0.0, 1.0)))
 }
 
 #[cfg(test)]
@@ -417,17 +417,17 @@ mod tests {
         let now = SystemTime::now();
         let root = Root::generate(ClusterId::from_bits(7), now).unwrap();
         let key = public_key(&generate_key().unwrap()).unwrap();
-        let life = Duration::from_secs(90 * 24 * 3600);
+        let lifetime = Duration::from_secs(90 * 24 * 3600);
         for role in [Role::Manager, Role::Worker] {
-            let pem = root.sign(subject_of(5, role), &key, life, now).unwrap();
+            let pem = root.sign(subject_of(5, role), &key, lifetime, now).unwrap();
             let cert = parse_pem(&pem).unwrap();
             assert_eq!(subject(&cert).unwrap(), subject_of(5, role));
             assert_eq!(PublicKey::of(&cert).unwrap(), key);
             let (from, to) = validity(&cert).unwrap();
             assert!(from <= now - Duration::from_secs(3599));
-            assert!(to <= now + life && to > now + life - Duration::from_secs(2));
+            assert!(to <= now + lifetime && to > now + lifetime - Duration::from_secs(2));
             let renew = renew_at(&cert, 0.5).unwrap().duration_since(from).unwrap();
-            assert!(renew > (life / 2) && renew < life.mul_f64(0.8));
+            assert!(renew > (lifetime / 2) && renew < lifetime.mul_f64(0.8));
         }
     }
 

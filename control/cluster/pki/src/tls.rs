@@ -89,12 +89,16 @@ impl fmt::Display for Expect {
 
 impl Expect {
     fn check(self, subject: Subject) -> Result<(), String> {
-        let fits = match self {
+        let matches = match self {
             Self::Node(node) => subject.node == node,
             Self::Manager => subject.role == Role::Manager,
             Self::Member => true,
         };
-        if fits { Ok(()) } else { Err(format!("it is {}, not {self}", Peer::Node(subject))) }
+        if matches {
+            Ok(())
+        } else {
+            Err(format!("the peer is {}, not {self}", Peer::Node(subject)))
+        }
     }
 }
 
@@ -129,15 +133,16 @@ fn store(roots: Vec<CertificateDer<'static>>) -> Result<RootCertStore, Error> {
 /// Returns the root that directly signed `leaf`. The current time is ignored.
 pub fn issuer(leaf: &CertificateDer<'_>, roots: &[CertificateDer<'static>]) -> Option<RootId> {
     let (since, _) = pki::validity(leaf).ok()?;
-    let then = UnixTime::since_unix_epoch(since.duration_since(SystemTime::UNIX_EPOCH).ok()?);
+    let issued_at = UnixTime::since_unix_epoch(since.duration_since(SystemTime::UNIX_EPOCH).ok()?);
     let parsed = ParsedCertificate::try_from(leaf).ok()?;
-    let all = provider().signature_verification_algorithms.all;
-    let signed = |root: &&CertificateDer<'static>| {
+    let algorithms = provider().signature_verification_algorithms.all;
+    let is_issuer = |root: &&CertificateDer<'static>| {
         store(vec![(*root).clone()]).is_ok_and(|root| {
-            verify_server_cert_signed_by_trust_anchor(&parsed, &root, &[], then, all).is_ok()
+            verify_server_cert_signed_by_trust_anchor(&parsed, &root, &[], issued_at, algorithms)
+                .is_ok()
         })
     };
-    roots.iter().find(signed).map(|root| pki::digest(root))
+    roots.iter().find(is_issuer).map(|root| pki::digest(root))
 }
 
 /// Checks that a node that trusts only `root` would accept `chain` now. Both are PEM.
@@ -235,7 +240,7 @@ impl MemberOrJoiner {
         self.members.verify_client_cert(leaf, rest, now)?;
         let subject = pki::subject(leaf).map_err(refused)?;
         if subject.cluster != self.cluster {
-            return Err(refused(format!("it is of cluster {}", subject.cluster)));
+            return Err(refused(format!("the peer belongs to cluster {}", subject.cluster)));
         }
         Ok(Peer::Node(subject))
     }
@@ -262,7 +267,7 @@ impl ClientCertVerifier for MemberOrJoiner {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(refused("TLS 1.2 is not spoken between nodes"))
+        Err(refused("TLS 1.2 is not supported between nodes"))
     }
 
     fn verify_tls13_signature(
@@ -370,7 +375,7 @@ impl ServerCertVerifier for ServerVerifier {
                 let pinned = rest.iter().find(|cert| pki::digest(cert) == *digest);
                 let pinned = pinned.ok_or_else(|| {
                     refused(
-                        "the manager's cluster is not the one that the join token is for: its root \
+                        "the join token is for another cluster: the manager's root \
                          certificate does not match the token",
                     )
                 })?;
@@ -382,7 +387,7 @@ impl ServerCertVerifier for ServerVerifier {
         let subject = pki::subject(leaf).map_err(refused)?;
         match &self.trust {
             Trust::Roots(_, cluster) if subject.cluster != *cluster => {
-                return Err(refused(format!("it is of cluster {}", subject.cluster)));
+                return Err(refused(format!("the peer belongs to cluster {}", subject.cluster)));
             }
             _ => {}
         }
@@ -396,7 +401,7 @@ impl ServerCertVerifier for ServerVerifier {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(refused("TLS 1.2 is not spoken between nodes"))
+        Err(refused("TLS 1.2 is not supported between nodes"))
     }
 
     fn verify_tls13_signature(

@@ -29,7 +29,8 @@ pub fn requested_key(csr: &str) -> Option<PublicKey> {
     PublicKey::from_der(request.certification_request_info.subject_pki.raw).ok()
 }
 
-/// Whether a certificate claims to be of a user of this cluster. Only the store can confirm that.
+/// Whether a certificate claims to belong to a user of this cluster. Only the store can confirm
+/// that.
 pub(crate) fn claims_user(cert: &CertificateDer<'_>, cluster: ClusterId) -> bool {
     let Ok(parsed) = parse_der(cert) else { return false };
     let (name, cluster) = (parsed.subject(), cluster.to_string());
@@ -62,14 +63,14 @@ impl Root {
         &self,
         (name, cluster): (&str, ClusterId),
         key: &PublicKey,
-        life: Duration,
+        lifetime: Duration,
         now: SystemTime,
     ) -> Result<UserCertificate, PkiError> {
         let failed = failed("a user");
         let key = SubjectPublicKeyInfo::from_der(key.der()).map_err(&failed)?;
         let mut params = leaf_params((name, UNIT, cluster), ExtendedKeyUsagePurpose::ClientAuth);
-        set_validity(&mut params, now, life);
-        // Managers check only the end, and clients derive the time to renew from both dates.
+        set_validity(&mut params, now, lifetime);
+        // Managers check only the expiry, and clients derive the time to renew from both dates.
         params.not_before += BACKDATE;
         let cert = params.signed_by(&key, &self.issuer().map_err(&failed)?).map_err(&failed)?;
         let end = validity(cert.der())?.1.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -77,7 +78,7 @@ impl Root {
         Ok(UserCertificate { digest: digest(cert.der()), expires_ms, pem: cert.pem() })
     }
 
-    /// Returns a certificate from this root for the key of `held`, with over half its lifetime
+    /// Returns a certificate from this root for the key of `current`, with over half its lifetime
     /// left. One of `known` is preferred: a CI job that starts from the same bundle each time would
     /// otherwise push the user's other certificates out of the store.
     ///
@@ -86,11 +87,11 @@ impl Root {
     pub fn renew_user(
         &self,
         user: (&str, ClusterId),
-        held: &CertificateDer<'_>,
+        current: &CertificateDer<'_>,
         known: &[UserCertificate],
         now: SystemTime,
     ) -> Result<UserCertificate, PkiError> {
-        let (key, root) = (PublicKey::of(held)?, parse_pem(&self.cert_pem)?);
+        let (key, root) = (PublicKey::of(current)?, parse_pem(&self.cert_pem)?);
         let root = parse_der(&root)?;
         for candidate in known.iter().rev() {
             let cert = parse_pem(&candidate.pem)?;
@@ -101,7 +102,7 @@ impl Root {
                 return Ok(candidate.clone());
             }
         }
-        let (from, to) = validity(held)?;
+        let (from, to) = validity(current)?;
         self.sign_user(user, &key, to.duration_since(from).unwrap_or_default(), now)
     }
 }
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_request_for_a_p256_key_is_taken() {
+    fn only_a_request_for_a_p256_key_is_accepted() {
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap().serialize_pem();
         for bad in ["", "text", &key, &request(&key).unwrap()] {
             assert_eq!(requested_key(bad), None);
@@ -140,9 +141,9 @@ mod tests {
     fn a_certificate_is_renewed_once_for_its_age_or_for_a_new_root() {
         let (cluster, now) = (Cluster::new(1), SystemTime::now());
         let mut known = vec![ann(&cluster, now), ann(&cluster, now + 40 * DAY)];
-        let held = parse_pem(&known[0].pem).unwrap();
+        let current = parse_pem(&known[0].pem).unwrap();
         let renew = |root: &Root, known: &[UserCertificate], days: u32| {
-            root.renew_user(("ann", cluster.id), &held, known, now + days * DAY).unwrap()
+            root.renew_user(("ann", cluster.id), &current, known, now + days * DAY).unwrap()
         };
         assert_eq!(renew(&cluster.root, &known, 44), known[0]);
         assert!(!known.contains(&renew(&Cluster::new(1).root, &known, 1)));

@@ -46,8 +46,8 @@ use super::{
 
 /// The maximum size of a response, in bytes.
 const RESPONSE_LIMIT: usize = 64 << 20;
-/// How often a connection through a tunnel is checked, and closed if it carries no call. It costs
-/// a manager's resources, unlike a direct one.
+/// How often a connection through a tunnel is checked, and closed if it carries no call. Unlike a
+/// direct connection, it uses a manager's resources.
 const TUNNEL_IDLE_CHECK: Duration = Duration::from_secs(15);
 /// The initial and the maximum backoff. After a failed connection attempt, calls fail immediately
 /// until the backoff has passed.
@@ -123,7 +123,7 @@ struct Shared {
     distances: Distances,
     slots: Mutex<HashMap<Key, Arc<tokio::sync::Mutex<Slot>>>>,
     /// Holds the connections of [`RpcClient::task_api`].
-    for_tasks: Mutex<Option<RpcClient>>,
+    task_client: Mutex<Option<RpcClient>>,
 }
 
 impl std::fmt::Debug for RpcClient {
@@ -145,7 +145,7 @@ impl RpcClient {
             directory: watch::Sender::default(),
             distances: Distances::default(),
             slots: Mutex::default(),
-            for_tasks: Mutex::default(),
+            task_client: Mutex::default(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -192,17 +192,18 @@ impl RpcClient {
         let opened = self.connect(key, vec![Path::Private(address, node)]).await;
         let (sender, _) = opened.map_err(|why| unreachable(key, why))?;
         let connection = Some(Connection { sender, users: Arc::default() });
-        let (once, slot) = (self.unconnected(), Slot { connection, ..Slot::default() });
-        once.slots().insert(key, Arc::new(tokio::sync::Mutex::new(slot)));
-        once.call(address, key.1, Route::Neighbour, &request, timeout).await
+        let (client, slot) = (self.unconnected(), Slot { connection, ..Slot::default() });
+        client.slots().insert(key, Arc::new(tokio::sync::Mutex::new(slot)));
+        client.call(address, key.1, Route::Neighbour, &request, timeout).await
     }
 
-    /// Whether a node behind NAT accepts a new connection other than at its private address.
+    /// Whether a node behind NAT accepts a new connection at its public address or through a
+    /// tunnel.
     pub async fn answers_publicly(&self, node: NodeId, port: u16) -> bool {
         let directory = self.directory();
-        let Some(behind) = directory.nodes.get(&node) else { return false };
-        let address = SocketAddr::new(behind.public, port);
-        let paths = directory.public_paths(address, node, behind);
+        let Some(peer) = directory.nodes.get(&node) else { return false };
+        let address = SocketAddr::new(peer.public, port);
+        let paths = directory.public_paths(address, node, peer);
         self.connect((address, Expect::Node(node)), paths).await.is_ok()
     }
 
@@ -219,7 +220,7 @@ impl RpcClient {
     pub fn set_tls(&self, tls: ClientTls) {
         *self.shared.tls.write().unwrap_or_else(PoisonError::into_inner) = tls;
         self.slots().clear();
-        *self.for_tasks() = None;
+        *self.task_client() = None;
     }
 
     /// Sets the distance of the node at each address: its round-trip time beyond that of a LAN.
@@ -230,8 +231,8 @@ impl RpcClient {
     /// Extends a LAN timeout for the distance to `address`. Every call extends its timeout this
     /// way.
     #[must_use]
-    pub fn timeout(&self, address: SocketAddr, on_a_lan: Duration) -> Duration {
-        self.shared.distances.extend(address.ip(), on_a_lan)
+    pub fn timeout(&self, address: SocketAddr, lan_timeout: Duration) -> Duration {
+        self.shared.distances.extend(address.ip(), lan_timeout)
     }
 
     /// Drops the pooled connections to a peer that has left permanently.
@@ -239,8 +240,8 @@ impl RpcClient {
         self.slots().retain(|(at, _), _| *at != address);
     }
 
-    fn for_tasks(&self) -> std::sync::MutexGuard<'_, Option<Self>> {
-        self.shared.for_tasks.lock().unwrap_or_else(PoisonError::into_inner)
+    fn task_client(&self) -> std::sync::MutexGuard<'_, Option<Self>> {
+        self.shared.task_client.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn slots(&self) -> std::sync::MutexGuard<'_, HashMap<Key, Arc<tokio::sync::Mutex<Slot>>>> {
@@ -354,7 +355,7 @@ impl RpcClient {
         request: &TaskApiRequest,
         timeout: Duration,
     ) -> Result<FrameReader<TaskApiOutput>, CallError> {
-        let client = self.for_tasks().get_or_insert_with(|| self.unconnected()).clone();
+        let client = self.task_client().get_or_insert_with(|| self.unconnected()).clone();
         client.shared.directory.send_replace(self.directory());
         let (key, timeout) = ((address, Expect::Manager), self.timeout(address, timeout));
         client.stream(key, Route::TaskApi, request, timeout, FRAME_LIMIT).await
@@ -411,7 +412,7 @@ impl RpcClient {
         timeout: Duration,
     ) -> Result<ResponseBody, CallError> {
         let (address, deadline) = (key.0, Instant::now() + timeout);
-        let late = || CallError::Timeout { route, address, patience: timeout };
+        let timed_out = || CallError::Timeout { route, address, patience: timeout };
         let Connection { mut sender, users } = match timeout_at(deadline, self.connected(key)).await
         {
             Ok(connection) => connection?,
@@ -433,7 +434,7 @@ impl RpcClient {
                     why: mesh_types::with_sources(&error),
                 });
             }
-            Err(_) => return Err(late()),
+            Err(_) => return Err(timed_out()),
         };
         if response.status() == StatusCode::OK {
             return Ok(BoxBody::new(response.into_body().map_frame(move |frame| {
@@ -443,7 +444,7 @@ impl RpcClient {
         }
         let status = response.status();
         let refusal = Limited::new(response.into_body(), 64 << 10).collect();
-        let refusal = timeout_at(deadline, refusal).await.map_err(|_| late())?;
+        let refusal = timeout_at(deadline, refusal).await.map_err(|_| timed_out())?;
         let refusal =
             refusal.ok().and_then(|body| rmp_serde::from_slice::<RpcError>(&body.to_bytes()).ok());
         Err(match refusal {
@@ -532,10 +533,12 @@ pub async fn join(
     let broken = |why: String| CallError::Broken { route: Route::Join, address, why };
     let root = pki::parse_pem(&answer.ca_pem).map_err(|e| broken(e.to_string()))?;
     if pki::digest(&root) != root_digest {
-        return Err(broken("the root certificate in the answer is not the token's".into()));
+        return Err(broken(
+            "the root certificate in the response does not match the join token".into(),
+        ));
     }
     if !answer.keys.roots.contains(&answer.ca_pem) {
-        return Err(broken("the answer trusts other roots than the token's".into()));
+        return Err(broken("the trusted roots in the response lack the join token's root".into()));
     }
     Ok(answer)
 }

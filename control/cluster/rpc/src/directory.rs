@@ -84,12 +84,17 @@ impl Directory {
     }
 
     /// Lists the paths to a node that do not use its private address.
-    pub(crate) fn public_paths(&self, at: SocketAddr, id: NodeId, node: &BehindNat) -> Vec<Path> {
+    pub(crate) fn public_paths(
+        &self,
+        address: SocketAddr,
+        id: NodeId,
+        node: &BehindNat,
+    ) -> Vec<Path> {
         if node.outbound_only && !self.is_manager(id) {
             return self.managers.iter().map(|manager| Path::Tunnel(*manager, id)).collect();
         }
-        let ip = if at.ip() == node.private { node.public } else { at.ip() };
-        vec![Path::Public(SocketAddr::new(ip, at.port()))]
+        let ip = if address.ip() == node.private { node.public } else { address.ip() };
+        vec![Path::Public(SocketAddr::new(ip, address.port()))]
     }
 
     fn is_manager(&self, id: NodeId) -> bool {
@@ -176,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_private_address_is_never_tried_for_another_node() {
+    fn a_node_never_tries_its_own_private_address_for_a_peer() {
         let mut directory = seen_by(3);
         directory.nodes.get_mut(&id(2)).unwrap().private = private(3).ip();
         assert_eq!(directory.paths(public(2), Expect::Manager), [Path::Public(public(2))]);

@@ -21,10 +21,10 @@ impl Distances {
     }
 
     /// Returns the timeout of a call to `address`. An unknown address may be as far as any other.
-    pub(crate) fn extend(&self, address: IpAddr, on_a_lan: Duration) -> Duration {
+    pub(crate) fn extend(&self, address: IpAddr, lan_timeout: Duration) -> Duration {
         let distances = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let distance = distances.get(&address).or_else(|| distances.values().max());
-        on_a_lan.saturating_add(distance.copied().unwrap_or_default() * ROUND_TRIPS)
+        lan_timeout.saturating_add(distance.copied().unwrap_or_default() * ROUND_TRIPS)
     }
 }
 

@@ -93,7 +93,7 @@ pub struct FrameReader<T> {
     body: Incoming,
     splitter: Splitter,
     limit: usize,
-    of: PhantomData<fn() -> T>,
+    message_type: PhantomData<fn() -> T>,
 }
 
 impl<T> std::fmt::Debug for FrameReader<T> {
@@ -108,13 +108,13 @@ impl<T: DeserializeOwned> FrameReader<T> {
         limit: usize,
     ) -> Self {
         let body: Incoming = Box::pin(body);
-        Self { body, splitter: Splitter::default(), limit, of: PhantomData }
+        Self { body, splitter: Splitter::default(), limit, message_type: PhantomData }
     }
 
     /// Continues reading the stream with another message type.
     pub(crate) fn then<U>(self) -> FrameReader<U> {
         let Self { body, splitter, limit, .. } = self;
-        FrameReader { body, splitter, limit, of: PhantomData }
+        FrameReader { body, splitter, limit, message_type: PhantomData }
     }
 
     /// Returns the next message, or `None` at the end of the stream. This method is cancel safe.
@@ -147,12 +147,12 @@ impl<T: DeserializeOwned> FrameReader<T> {
 #[derive(Debug)]
 pub struct FrameWriter<T> {
     sender: mpsc::Sender<Bytes>,
-    of: PhantomData<fn(T)>,
+    message_type: PhantomData<fn(T)>,
 }
 
 impl<T> Clone for FrameWriter<T> {
     fn clone(&self) -> Self {
-        Self { sender: self.sender.clone(), of: PhantomData }
+        Self { sender: self.sender.clone(), message_type: PhantomData }
     }
 }
 
@@ -167,7 +167,7 @@ impl<T: Serialize> FrameWriter<T> {
 
     /// Continues the stream with another message type.
     pub(crate) fn then<U>(self) -> FrameWriter<U> {
-        FrameWriter { sender: self.sender, of: PhantomData }
+        FrameWriter { sender: self.sender, message_type: PhantomData }
     }
 
     /// Waits until the other side has closed the stream.
@@ -187,7 +187,7 @@ const QUEUE_LENGTH: usize = 4;
 
 pub(crate) fn channel<T>() -> (FrameWriter<T>, FrameBody) {
     let (sender, body) = bytes();
-    (FrameWriter { sender, of: PhantomData }, body)
+    (FrameWriter { sender, message_type: PhantomData }, body)
 }
 
 /// Creates a body of plain bytes, which ends when the sender is dropped.

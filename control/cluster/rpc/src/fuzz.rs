@@ -119,13 +119,13 @@ pub fn examples() -> Vec<Vec<u8>> {
 }
 
 fn bytes(message: &impl Serialize) -> Vec<u8> {
-    rmp_serde::to_vec_named(message).expect("it encodes")
+    rmp_serde::to_vec_named(message).expect("a message can be encoded")
 }
 
 fn round_trip<T: Serialize + DeserializeOwned>(body: &[u8]) {
     let Ok(first) = rmp_serde::from_slice::<T>(body) else { return };
     let encoded = bytes(&first);
-    let second: T = rmp_serde::from_slice(&encoded).expect("what was encoded is decoded");
+    let second: T = rmp_serde::from_slice(&encoded).expect("an encoded message can be decoded");
     assert_eq!(bytes(&second), encoded);
 }
 
@@ -134,7 +134,7 @@ fn round_trip<T: Serialize + DeserializeOwned>(body: &[u8]) {
 pub fn frames(data: &[u8]) {
     const LIMIT: usize = 256;
     let Some((step, stream)) = data.split_first() else { return };
-    let pieces = |step: usize| {
+    let decode_in_chunks = |step: usize| {
         let (mut splitter, mut out) = (Splitter::default(), Vec::new());
         for piece in stream.chunks(step) {
             splitter.push(piece);
@@ -148,9 +148,9 @@ pub fn frames(data: &[u8]) {
         }
         out
     };
-    let whole = pieces(stream.len().max(1));
-    assert!(whole.iter().all(|message| message.len() <= LIMIT));
-    assert_eq!(whole, pieces(usize::from(*step).max(1)));
+    let unsplit = decode_in_chunks(stream.len().max(1));
+    assert!(unsplit.iter().all(|message| message.len() <= LIMIT));
+    assert_eq!(unsplit, decode_in_chunks(usize::from(*step).max(1)));
 }
 
 /// Parses a route's path. A path that parses must format back to the same text.

@@ -175,7 +175,8 @@ impl Route {
     #[must_use]
     pub fn body_limit(self) -> usize {
         match self {
-            // A task takes about 2 KiB, and 100,000 of them leave ended tasks behind.
+            // A task takes about 2 KiB, and a store with 100,000 running tasks also holds ended
+            // ones.
             Self::Raft(RpcKind::Snapshot) => 1024 * MIB,
             Self::Raft(_) => 16 * MIB,
             Self::AntiEntropy => mesh_gossip::MAX_SYNC,

@@ -117,10 +117,11 @@ pub struct JoinResponse {
     pub keys: ClusterKeys,
     /// The address under which the cluster knows the node.
     pub address: SocketAddr,
-    /// The node's private side, if the call back found NAT or did not reach the node.
+    /// The node's private addresses, if the call back found NAT or did not reach the node.
     #[serde(default)]
     pub nat: Option<Nat>,
-    /// Whether the managers forget the node if it leaves before its first session, or has none.
+    /// Whether the managers forget the node if it leaves before its first session, or never opens
+    /// one.
     #[serde(default)]
     pub provisional: bool,
     /// VXLAN's UDP port.
@@ -222,7 +223,7 @@ impl ServiceNames {
     /// the store's revision.
     pub fn since(store: &Store, sent: &mut Option<Revision>) -> Option<Self> {
         let changes = sent.replace(store.revision).and_then(|sent| store.changes(sent));
-        let whole = changes.is_none();
+        let is_complete = changes.is_none();
         let service = |id| if let ObjectId::Service(id) = id { Some(id) } else { None };
         let ids: Vec<ServiceId> = match changes {
             Some(changes) => changes.into_iter().filter_map(service).collect(),
@@ -232,8 +233,8 @@ impl ServiceNames {
             let service = store.services.get(&id).filter(|service| !service.removing);
             (id, service.map(|service| service.spec.name.clone()))
         };
-        (whole || !ids.is_empty())
-            .then(|| Self { whole, names: ids.into_iter().map(name).collect() })
+        (is_complete || !ids.is_empty())
+            .then(|| Self { whole: is_complete, names: ids.into_iter().map(name).collect() })
     }
 
     /// Applies this update to the names that a node knows. Returns whether they may have changed.
@@ -435,14 +436,15 @@ pub struct RenewResponse {
 /// The request of [`Route::Neighbour`](super::Route::Neighbour).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NeighbourRequest {
-    /// Whether this call tests the way back, for a trial that the called node began.
+    /// Whether this call tests the reverse direction, for a trial that the called node began.
     pub reverse: bool,
 }
 
 /// The answer to a [`NeighbourRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NeighbourResponse {
-    /// Whether the call came from the caller's private address, and the way back works too.
+    /// Whether the call came from the caller's private address, and the reverse direction works
+    /// too.
     pub near: bool,
 }
 
@@ -549,3 +551,15 @@ pub struct SecretChunk {
     /// Whether the secret or config is a template.
     pub template: bool,
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `SecretChunk`")]
+pub type PayloadPart = SecretChunk;
+
+#[doc(hidden)]
+#[deprecated(note = "use `SecretRequest`")]
+pub type PayloadsRequest = SecretRequest;
+
+#[doc(hidden)]
+#[deprecated(note = "use `SecretResponse`")]
+pub type PayloadsResponse = SecretResponse;

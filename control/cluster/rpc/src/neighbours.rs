@@ -15,7 +15,7 @@ use mesh_types::{
 pub const TRIALS_MAX: usize = 16;
 /// The pause after the first failed trial. Each further failure makes it four times as long.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
-/// The longest pause between trials of a peer that is no neighbour, and of one that is.
+/// The longest pause between trials of a peer that is not a neighbour, and of one that is.
 const LONGEST_PAUSE: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(10));
 /// Above this many peers the longest pauses grow, so that a node's rate of trials does not.
 const SMALL_CLUSTER: u32 = 20;
@@ -118,7 +118,7 @@ impl Neighbours {
     }
 
     /// Checks a neighbour at once, because its data path has stopped answering.
-    pub fn doubt(&mut self, now: Duration, number: NodeNumber) {
+    pub fn recheck(&mut self, now: Duration, number: NodeNumber) {
         if let Some(peer) = self.peers.get_mut(&number).filter(|peer| peer.trial.neighbour) {
             peer.due = peer.due.map(|_| now);
         }
@@ -130,8 +130,8 @@ impl Neighbours {
         self.peers.values().filter(|peer| !peer.lost).filter_map(|peer| peer.due).min()
     }
 
-    /// Starts up to `room` due trials. Pass the result of each to [`Self::finished`].
-    pub fn start(&mut self, now: Duration, room: usize) -> Vec<Trial> {
+    /// Starts up to `limit` due trials. Pass the result of each to [`Self::finished`].
+    pub fn start(&mut self, now: Duration, limit: usize) -> Vec<Trial> {
         let Some((public, private)) = self.addresses else { return Vec::new() };
         let bits = |address| u128::from_be_bytes(wide(address));
         let is_due = |peer: &&mut Peer| !peer.lost && peer.due.is_some_and(|due| due <= now);
@@ -145,7 +145,7 @@ impl Neighbours {
             peer.due = None;
             peer.trial
         };
-        due.into_iter().take(room).map(start).collect()
+        due.into_iter().take(limit).map(start).collect()
     }
 
     /// Records the result of a trial that this node started, or that the peer asked for.
@@ -161,6 +161,14 @@ impl Neighbours {
         let longest = if peer.trial.neighbour { LONGEST_PAUSE.1 } else { LONGEST_PAUSE.0 } * growth;
         let backoff = peer.failures.checked_sub(1).map(|n| FIRST_PAUSE * 4u32.pow(n.min(10)));
         peer.due = Some(now + backoff.map_or(longest, |backoff| backoff.min(longest)));
+    }
+}
+
+impl Neighbours {
+    #[doc(hidden)]
+    #[deprecated(note = "use `recheck`")]
+    pub fn doubt(&mut self, now: Duration, number: NodeNumber) {
+        self.recheck(now, number);
     }
 }
 
@@ -211,7 +219,7 @@ mod tests {
         assert_eq!(node.next_timer(), None, "this node has no private address");
         node.set_nodes(START, &nodes([(1, 5), (2, 5), (3, 6)]));
         let tried: Vec<_> = node.start(START, 9).iter().map(|trial| trial.number).collect();
-        assert_eq!(tried, [number(3)], "node 2 has this node's address, in another home");
+        assert_eq!(tried, [number(3)], "node 2 has this node's address, in another LAN");
         assert_eq!((node.start(SEC, 9), node.found()), (Vec::new(), Found::new()));
     }
 
@@ -225,7 +233,7 @@ mod tests {
         node.finished(START, trial, Verdict::Unknown);
         assert_eq!(node.found(), found);
         node.finished(START, trial, Verdict::Near);
-        node.doubt(SEC, number(2));
+        node.recheck(SEC, number(2));
         assert_eq!(node.start(SEC, 1), [trial]);
         node.finished(SEC, trial, Verdict::Far);
         assert_eq!(node.found(), Found::new());
@@ -244,7 +252,7 @@ mod tests {
 
     #[test]
     fn the_rate_of_trials_does_not_grow_with_the_cluster() {
-        for (verdict, most_per_hour) in [(Verdict::Near, 7200), (Verdict::Unknown, 240)] {
+        for (verdict, max_per_hour) in [(Verdict::Near, 7200), (Verdict::Unknown, 240)] {
             for size in [20, 200] {
                 let mut node = Neighbours::new(number(1), Found::new());
                 node.set_nodes(START, &nodes((1..=size).map(|n| (n, n))));
@@ -255,7 +263,7 @@ mod tests {
                         node.finished(now, trial, verdict);
                     }
                 }
-                assert!((1..=5 * most_per_hour).contains(&late_trials), "{size}: {late_trials}");
+                assert!((1..=5 * max_per_hour).contains(&late_trials), "{size}: {late_trials}");
             }
         }
     }

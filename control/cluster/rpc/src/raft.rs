@@ -39,7 +39,7 @@ impl Transport for RaftTransport {
         let answer = self.client.call_bytes(address, Expect::Manager, route, body, timeout).await;
         answer.map_err(|error| match error {
             CallError::Unreachable { .. } => TransportError::Unreachable(error.to_string()),
-            CallError::Timeout { patience, .. } => TransportError::Timeout(patience),
+            CallError::Timeout { patience: timeout, .. } => TransportError::Timeout(timeout),
             CallError::Broken { .. } | CallError::Refused(_) => {
                 TransportError::Failed(error.to_string())
             }

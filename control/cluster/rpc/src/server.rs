@@ -172,7 +172,8 @@ async fn accept(
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted.map(|(stream, remote)| {
-                // This fails only if the connection is already broken, as the handshake then is.
+                // This fails only if the connection is already broken, and then the handshake fails
+                // too.
                 let _ = stream.set_nodelay(true);
                 (Box::new(stream) as Box<dyn Stream>, remote, handler.knows(remote.ip()))
             }),
@@ -186,7 +187,7 @@ async fn accept(
             Ok(accepted) => accepted,
             Err(error) => {
                 // The usual cause is a lack of file descriptors, so give connections time to end.
-                tracing::warn!(%error, "cannot accept connections of other nodes");
+                tracing::warn!(%error, "cannot accept connections from other nodes");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -194,7 +195,10 @@ async fn accept(
         let Some(admission) = Admission::admit(&shared, remote.ip(), known) else {
             let refusals = handler.refusals();
             if refusals.count(&refusals.connections) {
-                tracing::warn!(address = %remote, "too many connections without a certificate: refused");
+                tracing::warn!(
+                    address = %remote,
+                    "refused a connection: too many are unauthenticated"
+                );
             }
             continue;
         };
@@ -258,8 +262,8 @@ async fn connection(
     shared: &Shared,
     handler: Arc<dyn RpcHandler>,
 ) -> Result<(), Ended> {
-    let mut trust = shared.tls.subscribe();
-    let tls = trust.borrow_and_update().clone();
+    let mut tls_updates = shared.tls.subscribe();
+    let tls = tls_updates.borrow_and_update().clone();
     let acceptor = TlsAcceptor::from(tls.config.clone().ok_or_else(|| broken(TlsError::Locked))?);
     let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream))
         .await
@@ -274,13 +278,13 @@ async fn connection(
     // A member releases its unauthenticated slot. A joiner keeps the slot, but for a limited time.
     let (_slots, time_limit) = match &peer {
         Peer::Node(subject) => {
-            let share = shared.members.take(subject.node, CONNECTIONS_PER_NODE);
-            let share = share.ok_or_else(|| {
+            let slot = shared.members.take(subject.node, CONNECTIONS_PER_NODE);
+            let slot = slot.ok_or_else(|| {
                 refused(format!("{peer} has more than {CONNECTIONS_PER_NODE} connections already"))
             })?;
             let connection = admission.connection.take();
             drop(admission);
-            ((None, Some((share, connection))), None)
+            ((None, Some((slot, connection))), None)
         }
         Peer::Joiner(_) => ((Some(admission), None), Some(JOIN_TIMEOUT)),
     };
@@ -309,7 +313,7 @@ async fn connection(
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(4 << 20);
     let served = builder.serve_connection(TokioIo::new(stream), service);
-    let late = async {
+    let deadline = async {
         match time_limit {
             Some(time_limit) => tokio::time::sleep(time_limit).await,
             None => std::future::pending().await,
@@ -317,27 +321,29 @@ async fn connection(
     };
     tokio::select! {
         served = served => served.map_err(broken),
-        why = invalidated(trust, &certs) => Err(refused(format!("a connection is cut: {why}"))),
-        () = late => Err(broken("a joining node's connection timed out")),
+        why = invalidated(tls_updates, &certs) => {
+            Err(refused(format!("the connection was closed: {why}")))
+        }
+        () = deadline => Err(broken("a joining node's connection timed out")),
     }
 }
 
 /// Waits until the peer's certificate is no longer valid, and returns the reason.
 async fn invalidated(
-    mut trust: watch::Receiver<ServerTls>,
+    mut tls_updates: watch::Receiver<ServerTls>,
     certs: &[CertificateDer<'_>],
 ) -> rustls::Error {
     let end = certs.first().and_then(|leaf| Some(pki::validity(leaf).ok()?.1));
     loop {
         // Wake up a little after the expiry, because a certificate is valid through its last
         // second.
-        let left = end.map_or(REVERIFY_INTERVAL, |end| {
-            let left = end.duration_since(SystemTime::now()).unwrap_or_default();
-            left + Duration::from_millis(1100)
+        let remaining = end.map_or(REVERIFY_INTERVAL, |end| {
+            let remaining = end.duration_since(SystemTime::now()).unwrap_or_default();
+            remaining + Duration::from_millis(1100)
         });
         let verified = {
-            let _ = timeout(left.min(REVERIFY_INTERVAL), trust.changed()).await;
-            trust.borrow_and_update().peer(Some(certs))
+            let _ = timeout(remaining.min(REVERIFY_INTERVAL), tls_updates.changed()).await;
+            tls_updates.borrow_and_update().peer(Some(certs))
         };
         if let Err(why) = verified {
             return why;

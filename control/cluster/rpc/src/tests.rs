@@ -218,7 +218,7 @@ fn client(identity: &Identity) -> RpcClient {
     RpcClient::new(ClientTls::member(identity).unwrap())
 }
 
-async fn raw(
+async fn call_raw(
     client: &RpcClient,
     to: SocketAddr,
     expect: Expect,
@@ -239,11 +239,11 @@ fn join_request() -> JoinRequest {
     }
 }
 
-fn denied(answer: &Result<Bytes, CallError>) -> bool {
+fn is_denied(answer: &Result<Bytes, CallError>) -> bool {
     matches!(answer, Err(CallError::Refused(e)) if e.kind == RpcErrorKind::Denied)
 }
 
-fn cut(answer: &Result<Bytes, CallError>) -> bool {
+fn is_disconnected(answer: &Result<Bytes, CallError>) -> bool {
     // With TLS 1.3 a client may finish its side of the handshake before it is refused.
     matches!(answer, Err(CallError::Unreachable { .. } | CallError::Broken { .. }))
 }
@@ -264,7 +264,7 @@ async fn a_worker_cannot_call_manager_routes() {
     let (server, echo) = listen(&cluster.node(1, Role::Manager)).await;
     let worker = client(&cluster.node(2, Role::Worker));
     for route in all_routes() {
-        let answer = raw(&worker, server.address(), Expect::Manager, route).await;
+        let answer = call_raw(&worker, server.address(), Expect::Manager, route).await;
         let open = matches!(
             route,
             Route::Session
@@ -280,12 +280,12 @@ async fn a_worker_cannot_call_manager_routes() {
                 | Route::Neighbour
                 | Route::Tunnel(_)
         );
-        assert_eq!(denied(&answer), !open, "{route}: {answer:?}");
+        assert_eq!(is_denied(&answer), !open, "{route}: {answer:?}");
     }
     let served = echo.calls.load(Ordering::SeqCst);
     let manager = client(&cluster.node(3, Role::Manager));
     for route in RpcKind::ALL.map(Route::Raft) {
-        raw(&manager, server.address(), Expect::Manager, route).await.unwrap();
+        call_raw(&manager, server.address(), Expect::Manager, route).await.unwrap();
     }
     assert_eq!(echo.calls.load(Ordering::SeqCst), served + RpcKind::ALL.len());
 }
@@ -298,8 +298,8 @@ async fn a_joiner_can_only_join_and_only_its_tokens_cluster() {
     let joiner = RpcClient::new(ClientTls::joiner(&key, cluster.digest()).unwrap());
     for route in all_routes() {
         if route != Route::Join {
-            let answer = raw(&joiner, server.address(), Expect::Manager, route).await;
-            assert!(denied(&answer), "{route}: {answer:?}");
+            let answer = call_raw(&joiner, server.address(), Expect::Manager, route).await;
+            assert!(is_denied(&answer), "{route}: {answer:?}");
         }
     }
     assert_eq!(echo.calls.load(Ordering::SeqCst), 0);
@@ -326,23 +326,25 @@ async fn a_joiner_does_not_send_its_token_to_a_worker() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_of_different_clusters_reject_each_other() {
-    let (ours, theirs) = (Cluster::new(1), Cluster::new(2));
+    let (ours, foreign) = (Cluster::new(1), Cluster::new(2));
     let (server, echo) = listen(&ours.node(1, Role::Manager)).await;
     // The other cluster's node does not trust our server.
-    let them = theirs.node(2, Role::Manager);
-    assert!(cut(&raw(&client(&them), server.address(), Expect::Member, Route::Report).await));
+    let foreign_node = foreign.node(2, Role::Manager);
+    assert!(is_disconnected(
+        &call_raw(&client(&foreign_node), server.address(), Expect::Member, Route::Report).await
+    ));
     // Our server does not trust that node either, even if the node trusts our root.
-    let mut liar = theirs.node(2, Role::Manager);
+    let mut liar = foreign.node(2, Role::Manager);
     liar.ca_pem.clone_from(&ours.root.cert_pem);
     liar.cluster = ours.id;
-    let answer = raw(&client(&liar), server.address(), Expect::Member, Route::Report).await;
-    assert!(cut(&answer), "{answer:?}");
+    let answer = call_raw(&client(&liar), server.address(), Expect::Member, Route::Report).await;
+    assert!(is_disconnected(&answer), "{answer:?}");
     // This certificate is signed by our root, but names another cluster.
-    let mixed = Cluster { id: theirs.id, root: ours.root.clone() };
+    let mixed = Cluster { id: foreign.id, root: ours.root.clone() };
     let mut mixed = mixed.node(3, Role::Manager);
     mixed.cluster = ours.id;
-    let answer = raw(&client(&mixed), server.address(), Expect::Member, Route::Report).await;
-    assert!(cut(&answer), "{answer:?}");
+    let answer = call_raw(&client(&mixed), server.address(), Expect::Member, Route::Report).await;
+    assert!(is_disconnected(&answer), "{answer:?}");
     assert_eq!(echo.calls.load(Ordering::SeqCst), 0);
 }
 
@@ -352,18 +354,20 @@ async fn an_expired_certificate_is_refused_both_ways() {
     let long_ago = SystemTime::now() - Duration::from_secs(30 * 24 * 3600);
     let (server, echo) = listen(&cluster.node(1, Role::Manager)).await;
     let old = client(&cluster.node_since(2, Role::Manager, long_ago));
-    let answer = raw(&old, server.address(), Expect::Member, Route::Report).await;
-    assert!(cut(&answer), "{answer:?}");
+    let answer = call_raw(&old, server.address(), Expect::Member, Route::Report).await;
+    assert!(is_disconnected(&answer), "{answer:?}");
     assert_eq!(echo.calls.load(Ordering::SeqCst), 0);
     echo.refused(1).await;
     let (server, echo) = listen(&cluster.node_since(3, Role::Manager, long_ago)).await;
     let fresh = client(&cluster.node(4, Role::Manager));
-    assert!(cut(&raw(&fresh, server.address(), Expect::Member, Route::Report).await));
+    assert!(is_disconnected(
+        &call_raw(&fresh, server.address(), Expect::Member, Route::Report).await
+    ));
     assert_eq!(echo.calls.load(Ordering::SeqCst), 0);
 }
 
 /// Opens an idle stream, calls `change`, and waits for the stream to break.
-async fn ends(client: &RpcClient, to: SocketAddr, change: impl FnOnce()) {
+async fn assert_stream_breaks(client: &RpcClient, to: SocketAddr, change: impl FnOnce()) {
     let request = ExecRequest {
         task: TaskId::from_bits(1),
         argv: vec!["cat".into()],
@@ -377,7 +381,7 @@ async fn ends(client: &RpcClient, to: SocketAddr, change: impl FnOnce()) {
     let (_input, mut output) = client.exec(to, Expect::Member, &request, TIMEOUT).await.unwrap();
     assert_eq!(output.next().await.unwrap(), Some(ExecOutput::Started));
     change();
-    let end = timeout(TIMEOUT, output.next()).await.expect("the stream goes on");
+    let end = timeout(TIMEOUT, output.next()).await.expect("the stream did not end");
     assert!(end.is_err(), "{end:?}");
 }
 
@@ -390,18 +394,22 @@ async fn a_connection_ends_with_the_certificate_that_opened_it() {
     let since = SystemTime::now() - Duration::from_secs(7200 - 3);
     let old = cluster.node_since(2, Role::Manager, since);
     let healthy = client(&cluster.node(3, Role::Manager));
-    ends(&client(&old), server.address(), || {}).await;
+    assert_stream_breaks(&client(&old), server.address(), || {}).await;
     echo.refused(1).await;
     // Use a new client, which has no connection that is in the middle of closing.
-    let answer = raw(&client(&old), server.address(), Expect::Member, Route::AntiEntropy).await;
-    assert!(cut(&answer), "{answer:?}");
+    let answer =
+        call_raw(&client(&old), server.address(), Expect::Member, Route::AntiEntropy).await;
+    assert!(is_disconnected(&answer), "{answer:?}");
     echo.refused(2).await;
-    raw(&healthy, server.address(), Expect::Member, Route::AntiEntropy).await.unwrap();
+    call_raw(&healthy, server.address(), Expect::Member, Route::AntiEntropy).await.unwrap();
 
     // A connection also ends when the server stops trusting the root that signed its certificate.
     let other = Cluster::new(1);
     let renewed = other.node(1, Role::Manager);
-    ends(&healthy, server.address(), || server.set_tls(ServerTls::new(&renewed).unwrap())).await;
+    assert_stream_breaks(&healthy, server.address(), || {
+        server.set_tls(ServerTls::new(&renewed).unwrap())
+    })
+    .await;
     echo.refused(3).await;
 }
 
@@ -411,11 +419,11 @@ fn stages(old: &Cluster, new: &Cluster, n: u64) -> [Identity; 4] {
     let cross = old.root.cross_sign(&new.root, old.id, SystemTime::now()).unwrap();
     let both = format!("{}{}", old.root.cert_pem, new.root.cert_pem);
     let before = old.node(n, Role::Manager);
-    let told = Identity { ca_pem: both.clone(), ..before.clone() };
+    let trusts_both = Identity { ca_pem: both.clone(), ..before.clone() };
     let mut after = new.node(n, Role::Manager);
     after.cert_pem.push_str(&cross);
     let renewed = Identity { ca_pem: both, ..after.clone() };
-    [before, told, renewed, after]
+    [before, trusts_both, renewed, after]
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -423,19 +431,29 @@ async fn nodes_can_connect_during_a_root_rotation() {
     let (old, new) = (Cluster::new(1), Cluster::new(1));
     let (old_id, new_id) = (old.digest(), new.digest());
     let key = pki::generate_key().unwrap();
-    for (theirs, server) in stages(&old, &new, 1).iter().enumerate() {
+    for (server_stage, server) in stages(&old, &new, 1).iter().enumerate() {
         let (trusts, issuer) = server.roots();
-        assert_eq!(issuer, Some(if theirs < 2 { old_id } else { new_id }), "{theirs}");
-        assert_eq!(trusts.contains(&old_id), theirs < 3, "{theirs}");
-        assert_eq!(trusts.contains(&new_id), theirs > 0, "{theirs}");
+        assert_eq!(issuer, Some(if server_stage < 2 { old_id } else { new_id }), "{server_stage}");
+        assert_eq!(trusts.contains(&old_id), server_stage < 3, "{server_stage}");
+        assert_eq!(trusts.contains(&new_id), server_stage > 0, "{server_stage}");
         let (server, echo) = listen(server).await;
-        for (ours, me) in stages(&old, &new, 2).iter().enumerate() {
+        for (client_stage, identity) in stages(&old, &new, 2).iter().enumerate() {
             let answer =
-                raw(&client(me), server.address(), Expect::Manager, Route::AntiEntropy).await;
+                call_raw(&client(identity), server.address(), Expect::Manager, Route::AntiEntropy)
+                    .await;
             // A node that has dropped the old root rejects the certificates from that root.
-            let apart = ours.max(theirs) == 3 && ours.min(theirs) < 2;
-            assert_eq!(answer.is_ok(), !apart, "{ours} to {theirs}: {answer:?}");
-            assert_eq!(cut(&answer), apart, "{ours} to {theirs}: {answer:?}");
+            let incompatible =
+                client_stage.max(server_stage) == 3 && client_stage.min(server_stage) < 2;
+            assert_eq!(
+                answer.is_ok(),
+                !incompatible,
+                "{client_stage} to {server_stage}: {answer:?}"
+            );
+            assert_eq!(
+                is_disconnected(&answer),
+                incompatible,
+                "{client_stage} to {server_stage}: {answer:?}"
+            );
         }
         // The same holds for join tokens: the server's chain must lead to the root that they pin.
         for (token, root) in [(0, old_id), (3, new_id)] {
@@ -443,9 +461,9 @@ async fn nodes_can_connect_during_a_root_rotation() {
             let request = join_request();
             let answer = client::join(server.address(), &key, root, &request, TIMEOUT).await;
             assert!(answer.is_err());
-            let told = echo.calls.load(Ordering::SeqCst) == 1;
-            let fits = if token == 0 { theirs < 3 } else { theirs >= 2 };
-            assert_eq!(told, fits, "token {token} to {theirs}: {answer:?}");
+            let token_sent = echo.calls.load(Ordering::SeqCst) == 1;
+            let should_succeed = if token == 0 { server_stage < 3 } else { server_stage >= 2 };
+            assert_eq!(token_sent, should_succeed, "token {token} to {server_stage}: {answer:?}");
         }
     }
 }
@@ -462,25 +480,25 @@ async fn only_the_key_of_a_joiners_certificate_is_used() {
     params.distinguished_name.push(DnType::OrganizationalUnitName, pki::unit(Role::Manager));
     params.distinguished_name.push(DnType::OrganizationName, cluster.id.to_string());
     params.subject_alt_names.push(SanType::IpAddress([192, 0, 2, 1].into()));
-    let show = |key: KeyPair| {
+    let tls_with_key = |key: KeyPair| {
         let cert = params.self_signed(&key).unwrap();
         ClientTls::showing(&cert.pem(), &key.serialize_pem(), cluster.digest()).unwrap()
     };
     let p256 = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let key = pki::PublicKey::of_pair(&p256);
-    let joiner = RpcClient::new(show(p256));
+    let joiner = RpcClient::new(tls_with_key(p256));
     for route in all_routes() {
-        let answer = raw(&joiner, server.address(), Expect::Manager, route).await;
-        assert_eq!(denied(&answer), route != Route::Join, "{route}: {answer:?}");
+        let answer = call_raw(&joiner, server.address(), Expect::Manager, route).await;
+        assert_eq!(is_denied(&answer), route != Route::Join, "{route}: {answer:?}");
     }
     let _: Result<JoinResponse, _> =
         joiner.call(server.address(), Expect::Manager, Route::Join, &join_request(), TIMEOUT).await;
-    let shown = echo.joiner.lock().unwrap().clone().unwrap();
-    assert_eq!(shown.public_key, key);
+    let presented = echo.joiner.lock().unwrap().clone().unwrap();
+    assert_eq!(presented.public_key, key);
     // The issued certificate contains none of those claims.
     let subject = Subject { node: NodeId::from_bits(9), role: Role::Worker, cluster: cluster.id };
     let life = Duration::from_secs(7200);
-    let pem = cluster.root.sign(subject, &shown.public_key, life, SystemTime::now()).unwrap();
+    let pem = cluster.root.sign(subject, &presented.public_key, life, SystemTime::now()).unwrap();
     let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).unwrap();
     let cert = pem.parse_x509().unwrap();
     assert_eq!(pki::subject(&pem.contents.clone().into()).unwrap(), subject);
@@ -492,9 +510,9 @@ async fn only_the_key_of_a_joiners_certificate_is_used() {
 
     // Keys of other types are rejected.
     for kind in [&rcgen::PKCS_ED25519, &rcgen::PKCS_ECDSA_P384_SHA384] {
-        let joiner = RpcClient::new(show(KeyPair::generate_for(kind).unwrap()));
-        let answer = raw(&joiner, server.address(), Expect::Manager, Route::Join).await;
-        assert!(cut(&answer), "{answer:?}");
+        let joiner = RpcClient::new(tls_with_key(KeyPair::generate_for(kind).unwrap()));
+        let answer = call_raw(&joiner, server.address(), Expect::Manager, Route::Join).await;
+        assert!(is_disconnected(&answer), "{answer:?}");
     }
     assert!(pki::PublicKey::from_der(RSA_512).is_err(), "RSA");
 }
@@ -525,15 +543,15 @@ const RSA_512: &[u8] = &{
 async fn a_client_connects_only_to_the_expected_identity() {
     let cluster = Cluster::new(1);
     let (server, _) = listen(&cluster.node(1, Role::Worker)).await;
-    let me = client(&cluster.node(2, Role::Manager));
-    for (expect, fits) in [
+    let caller = client(&cluster.node(2, Role::Manager));
+    for (expect, should_succeed) in [
         (Expect::Member, true),
         (Expect::Node(NodeId::from_bits(1)), true),
         (Expect::Node(NodeId::from_bits(3)), false),
         (Expect::Manager, false),
     ] {
-        let answer = raw(&me, server.address(), expect, Route::AntiEntropy).await;
-        assert_eq!(answer.is_ok(), fits, "{expect}: {answer:?}");
+        let answer = call_raw(&caller, server.address(), expect, Route::AntiEntropy).await;
+        assert_eq!(answer.is_ok(), should_succeed, "{expect}: {answer:?}");
     }
 }
 
@@ -541,10 +559,10 @@ async fn a_client_connects_only_to_the_expected_identity() {
 async fn tls_1_2_and_no_certificate_are_refused() {
     let cluster = Cluster::new(1);
     let (server, echo) = listen(&cluster.node(35, Role::Manager)).await;
-    let me = cluster.node(2, Role::Manager);
+    let caller = cluster.node(2, Role::Manager);
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(pki::parse_pem(&me.ca_pem).unwrap()).unwrap();
-    let key = rustls_pki_types::PrivateKeyDer::from_pem_slice(me.key_pem.as_bytes()).unwrap();
+    roots.add(pki::parse_pem(&caller.ca_pem).unwrap()).unwrap();
+    let key = rustls_pki_types::PrivateKeyDer::from_pem_slice(caller.key_pem.as_bytes()).unwrap();
     let builder = |version| {
         rustls::ClientConfig::builder_with_provider(Arc::new(
             rustls::crypto::ring::default_provider(),
@@ -553,10 +571,10 @@ async fn tls_1_2_and_no_certificate_are_refused() {
         .unwrap()
         .with_root_certificates(roots.clone())
     };
-    let certs = vec![pki::parse_pem(&me.cert_pem).unwrap()];
+    let certs = vec![pki::parse_pem(&caller.cert_pem).unwrap()];
     let old = builder(&rustls::version::TLS12).with_client_auth_cert(certs, key).unwrap();
-    let bare = builder(&rustls::version::TLS13).with_no_client_auth();
-    for (config, alert) in [(old, "ProtocolVersion"), (bare, "CertificateRequired")] {
+    let anonymous = builder(&rustls::version::TLS13).with_no_client_auth();
+    for (config, alert) in [(old, "ProtocolVersion"), (anonymous, "CertificateRequired")] {
         let stream = TcpStream::connect(server.address()).await.unwrap();
         // 35 encodes as `z`. An id needs a letter to be a valid DNS name.
         let name = NodeId::from_bits(35).to_string().try_into().unwrap();
@@ -576,9 +594,9 @@ async fn tls_1_2_and_no_certificate_are_refused() {
 async fn sessions_stream_and_commands_talk_both_ways() {
     let cluster = Cluster::new(1);
     let (server, _) = listen(&cluster.node(1, Role::Manager)).await;
-    let me = client(&cluster.node(2, Role::Manager));
+    let caller = client(&cluster.node(2, Role::Manager));
     let request = SessionRequest { revision: Revision::new(7).unwrap(), ..Default::default() };
-    let mut updates = me.session(server.address(), &request, TIMEOUT).await.unwrap();
+    let mut updates = caller.session(server.address(), &request, TIMEOUT).await.unwrap();
     for n in 7..107 {
         assert_eq!(updates.next().await.unwrap().unwrap().delta.to.get(), n);
     }
@@ -587,7 +605,7 @@ async fn sessions_stream_and_commands_talk_both_ways() {
     let to = Expect::Node(NodeId::from_bits(1));
     let tasks = (1..4).map(|n| (TaskId::from_bits(n), 7)).collect();
     let request = LogsRequest { tasks, ..LogsRequest::default() };
-    let mut lines = me.logs(server.address(), to, &request, TIMEOUT).await.unwrap();
+    let mut lines = caller.logs(server.address(), to, &request, TIMEOUT).await.unwrap();
     for n in 1..4 {
         let Some(LogsOutput::Lines(line)) = lines.next().await.unwrap() else { panic!("no {n}") };
         assert_eq!((line[0].task, &line[0].text[..]), (TaskId::from_bits(n), &b"x\n"[..]));
@@ -604,7 +622,7 @@ async fn sessions_stream_and_commands_talk_both_ways() {
         stdin: true,
         causes: true,
     };
-    let (input, mut output) = me.exec(server.address(), to, &command, TIMEOUT).await.unwrap();
+    let (input, mut output) = caller.exec(server.address(), to, &command, TIMEOUT).await.unwrap();
     assert_eq!(output.next().await.unwrap(), Some(ExecOutput::Started));
     for n in 0..50u8 {
         let data = Bytes::from(vec![n; 10_000]);
@@ -620,10 +638,10 @@ async fn sessions_stream_and_commands_talk_both_ways() {
 async fn an_oversized_or_malformed_body_is_refused() {
     let cluster = Cluster::new(1);
     let (server, echo) = listen(&cluster.node(1, Role::Manager)).await;
-    let me = client(&cluster.node(2, Role::Manager));
+    let caller = client(&cluster.node(2, Role::Manager));
     for body in [vec![0; Route::Session.body_limit() + 1], b"{}".to_vec(), Vec::new()] {
         let length = body.len();
-        let answer = me
+        let answer = caller
             .call_bytes(server.address(), Expect::Manager, Route::Session, body.into(), TIMEOUT)
             .await;
         let invalid =
@@ -636,7 +654,7 @@ async fn an_oversized_or_malformed_body_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_connection_is_cut_and_many_leave_room_for_members() {
+async fn silent_connections_time_out_and_do_not_block_members() {
     let cluster = Cluster::new(1);
     let (server, _) = listen(&cluster.node(1, Role::Manager)).await;
     let start = Instant::now();
@@ -645,69 +663,72 @@ async fn a_silent_connection_is_cut_and_many_leave_room_for_members() {
     assert!(matches!(end, Ok(Ok(0) | Err(_))), "{end:?}");
     assert!(start.elapsed() > Duration::from_secs(4));
     // Many unauthenticated connections from one address do not affect members that are connected.
-    let me = client(&cluster.node(2, Role::Manager));
-    raw(&me, server.address(), Expect::Manager, Route::AntiEntropy).await.unwrap();
+    let caller = client(&cluster.node(2, Role::Manager));
+    call_raw(&caller, server.address(), Expect::Manager, Route::AntiEntropy).await.unwrap();
     let mut flood = Vec::new();
     for _ in 0..200 {
         flood.push(TcpStream::connect(server.address()).await.unwrap());
     }
-    raw(&me, server.address(), Expect::Manager, Route::AntiEntropy).await.unwrap();
+    call_raw(&caller, server.address(), Expect::Manager, Route::AntiEntropy).await.unwrap();
     drop(flood);
     // New members can connect once those connections are closed.
     let other = client(&cluster.node(3, Role::Manager));
     let deadline = Instant::now() + TIMEOUT;
-    while raw(&other, server.address(), Expect::Manager, Route::AntiEntropy).await.is_err() {
-        assert!(Instant::now() < deadline, "the flood's places are not given back");
+    while call_raw(&other, server.address(), Expect::Manager, Route::AntiEntropy).await.is_err() {
+        assert!(Instant::now() < deadline, "the flood's slots were not released");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 /// One node cannot exceed its connection limit, however many certificates it has had.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_with_very_many_connections_takes_none_from_the_others() {
+async fn one_member_cannot_use_up_all_connections() {
     let cluster = Cluster::new(1);
     let (server, echo) = listen(&cluster.node(1, Role::Manager)).await;
     let greedy = cluster.node(2, Role::Worker);
     let mut held = Vec::new();
     let refused = loop {
-        let one = client(&greedy);
-        match raw(&one, server.address(), Expect::Manager, Route::AntiEntropy).await {
-            Ok(_) => held.push(one),
+        let caller = client(&greedy);
+        match call_raw(&caller, server.address(), Expect::Manager, Route::AntiEntropy).await {
+            Ok(_) => held.push(caller),
             Err(error) => break error,
         }
-        assert!(held.len() < 1000, "there is no end");
+        assert!(held.len() < 1000, "the limit was not enforced");
     };
-    assert!(cut(&Err(refused)));
+    assert!(is_disconnected(&Err(refused)));
     assert!(held.len() >= 16, "only {}", held.len());
     echo.refused(1).await;
     let other = client(&cluster.node(3, Role::Worker));
-    raw(&other, server.address(), Expect::Manager, Route::AntiEntropy).await.unwrap();
+    call_raw(&other, server.address(), Expect::Manager, Route::AntiEntropy).await.unwrap();
     // Closing the connections frees their slots.
     held.clear();
     let deadline = Instant::now() + TIMEOUT;
-    let again = client(&greedy);
-    while raw(&again, server.address(), Expect::Manager, Route::AntiEntropy).await.is_err() {
-        assert!(Instant::now() < deadline, "its places are not given back");
+    let reconnecting = client(&greedy);
+    while call_raw(&reconnecting, server.address(), Expect::Manager, Route::AntiEntropy)
+        .await
+        .is_err()
+    {
+        assert!(Instant::now() < deadline, "the member's slots were not released");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_finds_a_peer_that_came_back() {
+async fn a_client_reconnects_to_a_restarted_peer() {
     let cluster = Cluster::new(1);
     let identity = cluster.node(1, Role::Manager);
     let (server, _) = listen(&identity).await;
     let at = server.address();
-    let me = client(&cluster.node(2, Role::Worker));
-    raw(&me, at, Expect::Manager, Route::AntiEntropy).await.unwrap();
+    let caller = client(&cluster.node(2, Role::Worker));
+    call_raw(&caller, at, Expect::Manager, Route::AntiEntropy).await.unwrap();
     drop(server);
     let deadline = Instant::now() + TIMEOUT;
-    while raw(&me, at, Expect::Manager, Route::AntiEntropy).await.is_ok() {
+    while call_raw(&caller, at, Expect::Manager, Route::AntiEntropy).await.is_ok() {
         assert!(Instant::now() < deadline, "the listener is still there");
     }
     let tls = ServerTls::new(&identity).unwrap();
     let _server = RpcServer::bind(at, tls, Arc::new(Echo::default())).await.unwrap();
-    while let Err(error) = raw(&me, at, Expect::Manager, Route::AntiEntropy).await {
+    while let Err(error) = call_raw(&caller, at, Expect::Manager, Route::AntiEntropy).await {
         assert!(Instant::now() < deadline, "{error}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

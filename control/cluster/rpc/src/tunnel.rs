@@ -17,7 +17,7 @@ use tokio::{
 
 /// The header that names the node to reach, or the ticket to accept.
 pub(crate) const HEADER: &str = "mesh-tunnel";
-/// The most bytes that are passed on at once. It is the size of the largest TLS record.
+/// The maximum number of bytes that are forwarded at once: the size of the largest TLS record.
 const CHUNK: usize = 16 << 10;
 
 /// Identifies a caller that waits at a manager. Only the called node can redeem it.

@@ -39,9 +39,10 @@ impl Identity {
     /// Returns the identity with its keys decrypted, or `None` if it is not locked with `key`.
     #[must_use]
     pub fn unlock(&self, key: UnlockKey) -> Option<Self> {
-        let Lock::Locked(sealed) = &self.lock else { return None };
-        let sealed = STANDARD.decode(sealed.trim()).ok()?;
-        let plain = Zeroizing::new(Sealer::new(&key.0).ok()?.open(ASSOCIATED_DATA, &sealed).ok()?);
+        let Lock::Locked(encrypted) = &self.lock else { return None };
+        let encrypted = STANDARD.decode(encrypted.trim()).ok()?;
+        let plain =
+            Zeroizing::new(Sealer::new(&key.0).ok()?.open(ASSOCIATED_DATA, &encrypted).ok()?);
         let (data_key, key_pem) = plain.split_first_chunk()?;
         let key_pem = Zeroizing::new(str::from_utf8(key_pem).ok()?.to_owned());
         Some(Self { key_pem, data_key: *data_key, lock: Lock::Unlocked(key), ..self.clone() })
@@ -51,12 +52,12 @@ impl Identity {
     pub(super) fn encrypted_keys(&self) -> io::Result<Option<String>> {
         match &self.lock {
             Lock::Off => Ok(None),
-            Lock::Locked(sealed) => Ok(Some(sealed.clone())),
+            Lock::Locked(encrypted) => Ok(Some(encrypted.clone())),
             Lock::Unlocked(key) => {
                 let plain = [&self.data_key, self.key_pem.as_bytes()].concat();
-                let sealed =
-                    Sealer::new(&key.0).and_then(|sealer| sealer.seal(ASSOCIATED_DATA, plain));
-                Ok(Some(STANDARD.encode(sealed.map_err(io::Error::other)?)))
+                let encrypted =
+                    Sealer::new(&key.0).and_then(|cipher| cipher.seal(ASSOCIATED_DATA, plain));
+                Ok(Some(STANDARD.encode(encrypted.map_err(io::Error::other)?)))
             }
         }
     }
@@ -88,8 +89,8 @@ mod tests {
             assert!(!text.contains("PRIVATE") && !text.contains(&STANDARD.encode(clear.data_key)));
         }
         assert!(locked.unlock(UnlockKey([8; 32])).is_none());
-        let open = locked.unlock(key).unwrap();
-        assert_eq!((open.key_pem, open.data_key), (clear.key_pem, clear.data_key));
+        let unlocked = locked.unlock(key).unwrap();
+        assert_eq!((unlocked.key_pem, unlocked.data_key), (clear.key_pem, clear.data_key));
         fs::remove_dir_all(&dir).unwrap();
     }
 }

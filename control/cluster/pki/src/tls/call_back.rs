@@ -33,13 +33,14 @@ pub fn server(key_pem: &str) -> Result<Arc<ServerConfig>, TlsError> {
 }
 
 /// Builds the manager's configuration. Its handshake proves only that the server has the key of the
-/// certificate that it shows, so the caller must compare that key. The manager shows none.
+/// certificate that it presents, so the caller must compare that key. The manager presents no
+/// certificate.
 ///
 /// # Errors
 /// [`TlsError`] if the provider lacks TLS 1.3.
 pub fn client() -> Result<Arc<ClientConfig>, TlsError> {
     let provider = provider();
-    let verifier = HasItsKey(provider.signature_verification_algorithms);
+    let verifier = KeyPossessionVerifier(provider.signature_verification_algorithms);
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
@@ -52,9 +53,9 @@ pub fn client() -> Result<Arc<ClientConfig>, TlsError> {
 
 /// Accepts any certificate whose key signs the handshake.
 #[derive(Debug)]
-struct HasItsKey(WebPkiSupportedAlgorithms);
+struct KeyPossessionVerifier(WebPkiSupportedAlgorithms);
 
-impl ServerCertVerifier for HasItsKey {
+impl ServerCertVerifier for KeyPossessionVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -72,7 +73,7 @@ impl ServerCertVerifier for HasItsKey {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(refused("TLS 1.2 is not spoken between nodes"))
+        Err(refused("TLS 1.2 is not supported between nodes"))
     }
 
     fn verify_tls13_signature(

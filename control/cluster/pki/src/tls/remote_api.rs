@@ -28,11 +28,11 @@ use crate::{Root, failed, set_validity, user};
 pub const SERVER_LIFE: Duration = Duration::from_secs(48 * 3600);
 
 /// Builds the listener's configuration, with a new certificate for `names`: host names and
-/// addresses. Each root in `former` cross-signs `root`, for the clients that trust only that one.
-/// OpenSSL tries just the first of them.
+/// addresses. Each root in `former` cross-signs `root`, for the clients that trust only that former
+/// root. OpenSSL tries only the first cross-signed certificate.
 ///
-/// The handshake proves only that the client has the key of the certificate that it shows, so the
-/// caller must find that certificate in the store.
+/// The handshake proves only that the client has the key of the certificate that it presents, so
+/// the caller must find that certificate in the store.
 ///
 /// # Errors
 /// [`TlsError`] if a root or a name is unusable.
@@ -54,7 +54,8 @@ pub fn server(
     }
     let (certs, key) = chain(&[&pem], &Zeroizing::new(key.serialize_pem()))?;
     let provider = provider();
-    let verifier = ClaimsUser { cluster, algorithms: provider.signature_verification_algorithms };
+    let verifier =
+        UserSubjectVerifier { cluster, algorithms: provider.signature_verification_algorithms };
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(Arc::new(verifier))
@@ -64,15 +65,15 @@ pub fn server(
     Ok(Arc::new(config))
 }
 
-/// Accepts a certificate with the subject of a user. One that has expired or was revoked passes
+/// Accepts a certificate with the subject of a user. An expired or revoked certificate passes
 /// too, because a TLS alert could not tell its holder what to do.
 #[derive(Debug)]
-struct ClaimsUser {
+struct UserSubjectVerifier {
     cluster: ClusterId,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ClientCertVerifier for ClaimsUser {
+impl ClientCertVerifier for UserSubjectVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         // With hints, Go's client would withhold a certificate from an earlier root.
         &[]
@@ -135,10 +136,10 @@ mod tests {
 
     fn handshake(
         (listener, name): (&Arc<ServerConfig>, &'static str),
-        trusts: &Cluster,
-        shows: Option<&Identity>,
+        trusted: &Cluster,
+        identity: Option<&Identity>,
     ) -> Result<(), Error> {
-        let client = web_client(&trusts.root.cert_pem, shows).unwrap();
+        let client = web_client(&trusted.root.cert_pem, identity).unwrap();
         let mut from = Connection::from(ClientConnection::new(client, name.try_into().unwrap())?);
         let mut to = Connection::from(ServerConnection::new(Arc::clone(listener))?);
         while from.is_handshaking() || to.is_handshaking() {

@@ -24,8 +24,8 @@ use crate::{directory::Path, tunnel::TunnelCall};
 
 /// Limits a connection attempt, because packets to or from a peer may be dropped silently.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// If a path has neither worked nor failed after this time, the next one is tried beside it, as in
-/// Happy Eyeballs (RFC 8305).
+/// If a path has neither worked nor failed after this time, the next one is tried in parallel, as
+/// in Happy Eyeballs (RFC 8305).
 const HEAD_START: Duration = Duration::from_millis(400);
 /// The TCP maximum segment size in both directions (the base size of RFC 4821). A node behind a
 /// link that drops large packets must stay reachable, at least to report that problem.
@@ -58,9 +58,11 @@ impl RpcClient {
                 Some(Path::Public(_)) => why,
                 Some(Path::Private(at, _)) => format!("at its private address {at}: {why}"),
                 Some(Path::Tunnel(..)) => {
-                    format!("it is outbound-only, and no manager has an RPC tunnel to it: {why}")
+                    format!(
+                        "the node is outbound-only, and no manager has an RPC tunnel to it: {why}"
+                    )
                 }
-                None => "it is outbound-only, and no manager is known".to_owned(),
+                None => "the node is outbound-only, and no manager is known".to_owned(),
             })
         })
     }
@@ -80,7 +82,9 @@ impl RpcClient {
             match finished? {
                 (path, Ok(sender)) => return Some((sender, path)),
                 (path, Err(why)) if paths.first() == Some(&path) => *first_error = Some(why),
-                (_, Err(reason)) => tracing::debug!(peer = %expect, reason, "a spare path failed"),
+                (_, Err(reason)) => {
+                    tracing::debug!(peer = %expect, reason, "a fallback path failed")
+                }
             }
         }
     }
@@ -114,7 +118,7 @@ impl RpcClient {
             let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
             let subject = leaf.and_then(|leaf| mesh_pki::subject(leaf).ok());
             if subject.is_none_or(|subject| subject.role != Role::Manager) {
-                return Err(format!("it is worker {node}, not {expect}"));
+                return Err(format!("the peer is worker {node}, not {expect}"));
             }
         }
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The first and the longest pause before a node listens at a manager again.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// The pause after a manager has answered that this node is not in the cluster.
 const PAUSE_WHEN_REMOVED: Duration = Duration::from_secs(60);
 /// The maximum size of an encoded ticket, in bytes.
@@ -54,17 +54,17 @@ impl RpcClient {
             let mut tasks = JoinSet::new();
             let mut listening: BTreeMap<ManagerAddress, AbortHandle> = BTreeMap::new();
             loop {
-                let now = directory.borrow_and_update().clone();
-                let wanted = if now.is_outbound_only() { &now.managers[..] } else { &[] };
+                let current = directory.borrow_and_update().clone();
+                let wanted = if current.is_outbound_only() { &current.managers[..] } else { &[] };
                 listening.retain(|manager, task| {
-                    let stays = wanted.contains(manager);
-                    if !stays {
+                    let is_wanted = wanted.contains(manager);
+                    if !is_wanted {
                         task.abort();
                     }
-                    stays
+                    is_wanted
                 });
                 for manager in wanted {
-                    let listen = || client.clone().keep_listening(*manager, inlet.clone());
+                    let listen = || client.clone().listen_with_retries(*manager, inlet.clone());
                     listening.entry(*manager).or_insert_with(|| tasks.spawn(listen()));
                 }
                 while tasks.try_join_next().is_some() {}
@@ -75,18 +75,21 @@ impl RpcClient {
         }
     }
 
-    async fn keep_listening(self, manager: ManagerAddress, inlet: Inlet) {
-        let mut pause = PAUSE.0;
+    async fn listen_with_retries(self, manager: ManagerAddress, inlet: Inlet) {
+        let mut pause = BACKOFF.0;
         loop {
-            let began = Instant::now();
+            let started = Instant::now();
             match self.listen(manager, &inlet).await {
                 Ok(()) => {}
                 Err(CallError::Refused(error)) if error.kind == RpcErrorKind::NotFound => {
                     sleep(PAUSE_WHEN_REMOVED).await;
                 }
-                Err(error) => tracing::debug!(node = %manager.node, %error, "no RPC tunnels"),
+                Err(error) => {
+                    tracing::debug!(node = %manager.node, %error, "cannot listen for RPC tunnels")
+                }
             }
-            pause = if began.elapsed() > PAUSE.1 { PAUSE.0 } else { (pause * 2).min(PAUSE.1) };
+            pause =
+                if started.elapsed() > BACKOFF.1 { BACKOFF.0 } else { (pause * 2).min(BACKOFF.1) };
             sleep(pause).await;
         }
     }

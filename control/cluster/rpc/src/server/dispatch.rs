@@ -1,6 +1,6 @@
 //! Serves one call: authorizes it, reads and decodes its body, and passes it to the handler.
 
-use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt, stream::BoxStream};
@@ -31,19 +31,22 @@ pub(super) async fn serve(
     tunnels: Arc<Tunnels>,
 ) -> Answer {
     let path = request.uri().path();
-    let named = Route::parse(path).filter(|_| request.method() == Method::POST);
-    let route = match authorize(named, path, peer, &*handler).await {
+    let parsed = Route::parse(path).filter(|_| request.method() == Method::POST);
+    let route = match authorize(parsed, path, peer, &*handler).await {
         Ok(route) => route,
         Err(error) => {
             let refusals = handler.refusals();
             let permanent = matches!(error.kind, RpcErrorKind::Denied | RpcErrorKind::NotFound);
             if permanent && refusals.count(&refusals.calls) {
-                tracing::warn!(%peer, address = %remote, route = path, %error, "a call was refused");
+                tracing::warn!(
+                    %peer, address = %remote, route = path, %error,
+                    "a call was refused"
+                );
             }
             return refuse(&error);
         }
     };
-    let answered = match peer {
+    let result = match peer {
         Peer::Joiner(key) => {
             let from = Joiner { public_key: key.clone(), remote };
             joiner_call(route, from, (request.into_body(), bodies), &*handler).await
@@ -52,7 +55,7 @@ pub(super) async fn serve(
             member_call(route, (*subject, remote), (request, bodies), handler, tunnels).await
         }
     };
-    answered.unwrap_or_else(|error| {
+    result.unwrap_or_else(|error| {
         tracing::debug!(%peer, %route, %error, "a call failed");
         refuse(&error)
     })
@@ -80,11 +83,11 @@ async fn authorize(
 async fn joiner_call(
     route: Route,
     from: Joiner,
-    body: Unread<'_>,
+    body: UnreadBody<'_>,
     handler: &dyn RpcHandler,
 ) -> Result<Answer, RpcError> {
-    let request = message(&read(body, route).await?)?;
-    done(&handler.join(from, request).await?)
+    let request = decode(&read(body, route).await?)?;
+    respond(&handler.join(from, request).await?)
 }
 
 async fn member_call(
@@ -95,16 +98,18 @@ async fn member_call(
     tunnels: Arc<Tunnels>,
 ) -> Result<Answer, RpcError> {
     let (head, body) = request.into_parts();
-    let body: Unread<'_> = (body, bodies);
+    let body: UnreadBody<'_> = (body, bodies);
     match route {
         Route::Tunnel(call) => {
             tunnels.serve(call, from, Request::from_parts(head, body.0), &*handler).await
         }
         Route::Neighbour => {
-            let request = message(&read(body, route).await?)?;
-            done(&handler.neighbour(from, remote.ip().to_canonical(), request).await?)
+            let request = decode(&read(body, route).await?)?;
+            respond(&handler.neighbour(from, remote.ip().to_canonical(), request).await?)
         }
-        Route::Join => Err(RpcError::new(RpcErrorKind::Denied, "this node is in the cluster")),
+        Route::Join => {
+            Err(RpcError::new(RpcErrorKind::Denied, "this node is already in the cluster"))
+        }
         Route::Raft(kind) => {
             let body = read(body, route).await?;
             Ok(bytes(StatusCode::OK, handler.raft(from, kind, body).await?))
@@ -114,70 +119,70 @@ async fn member_call(
             Ok(bytes(StatusCode::OK, handler.anti_entropy(from, body).await?))
         }
         Route::Keys => {
-            let request = message(&read(body, route).await?)?;
-            done(&handler.keys(from, request).await?)
+            let request = decode(&read(body, route).await?)?;
+            respond(&handler.keys(from, request).await?)
         }
         Route::Payloads => {
-            let request = message(&read(body, route).await?)?;
-            done(&handler.payloads(from, request).await?)
+            let request = decode(&read(body, route).await?)?;
+            respond(&handler.payloads(from, request).await?)
         }
         Route::TaskApi => {
-            let request = message(&read(body, route).await?)?;
+            let request = decode(&read(body, route).await?)?;
             Ok(streamed(handler.task_api(from, request).await?, from.node, route))
         }
         Route::Attachments => {
-            let request = message(&read(body, route).await?)?;
-            done(&handler.attachments(from, request).await?)
+            let request = decode(&read(body, route).await?)?;
+            respond(&handler.attachments(from, request).await?)
         }
-        Route::Recovery => done(&handler.recovery(message(&read(body, route).await?)?)?),
-        Route::Stats => done(&handler.stats(from).await?),
+        Route::Recovery => respond(&handler.recovery(decode(&read(body, route).await?)?)?),
+        Route::Stats => respond(&handler.stats(from).await?),
         Route::Paths => {
-            let request = message(&read(body, route).await?)?;
-            done(&handler.paths(from, request).await?)
+            let request = decode(&read(body, route).await?)?;
+            respond(&handler.paths(from, request).await?)
         }
         Route::Loads => {
-            let request = message(&read(body, route).await?)?;
-            done(&handler.loads(from, request).await?)
+            let request = decode(&read(body, route).await?)?;
+            respond(&handler.loads(from, request).await?)
         }
         Route::Volume => {
-            let request = message(&read(body, route).await?)?;
-            done(&handler.volume(request).await?)
+            let request = decode(&read(body, route).await?)?;
+            respond(&handler.volume(request).await?)
         }
         Route::Doctor => {
-            let request = message(&read(body, route).await?)?;
-            done(&handler.doctor(from, request).await?)
+            let request = decode(&read(body, route).await?)?;
+            respond(&handler.doctor(from, request).await?)
         }
         Route::Link => {
-            let request = message(&read(body, route).await?)?;
-            done(&handler.link(from, request).await?)
+            let request = decode(&read(body, route).await?)?;
+            respond(&handler.link(from, request).await?)
         }
         Route::Usage => {
-            let request = message(&read(body, route).await?)?;
-            done(&handler.usage(from, request).await?)
+            let request = decode(&read(body, route).await?)?;
+            respond(&handler.usage(from, request).await?)
         }
-        Route::Trace => done(&handler.trace(message(&read(body, route).await?)?).await?),
-        Route::Leave => done(&handler.leave(from).await?),
+        Route::Trace => respond(&handler.trace(decode(&read(body, route).await?)?).await?),
+        Route::Leave => respond(&handler.leave(from).await?),
         Route::Report => {
-            let request = message(&read(body, route).await?)?;
-            done(&handler.report(from, request).await?)
+            let request = decode(&read(body, route).await?)?;
+            respond(&handler.report(from, request).await?)
         }
         Route::Session => {
-            let request = message(&read(body, route).await?)?;
+            let request = decode(&read(body, route).await?)?;
             let request = SessionRequest { seen: Some(remote.ip()), ..request };
             Ok(streamed(handler.session(from, request).await?, from.node, route))
         }
-        Route::Audit => done(&handler.audit(message(&read(body, route).await?)?).await?),
-        Route::Traffic => done(&handler.traffic(message(&read(body, route).await?)?).await?),
+        Route::Audit => respond(&handler.audit(decode(&read(body, route).await?)?).await?),
+        Route::Traffic => respond(&handler.traffic(decode(&read(body, route).await?)?).await?),
         Route::Connections => {
-            let request = message(&read(body, route).await?)?;
+            let request = decode(&read(body, route).await?)?;
             Ok(streamed(handler.connections(request).await?, from.node, route))
         }
         Route::Renew => {
-            let request = message(&read(body, route).await?)?;
-            done(&handler.renew(from, request).await?)
+            let request = decode(&read(body, route).await?)?;
+            respond(&handler.renew(from, request).await?)
         }
         Route::Logs => {
-            let request = message(&read(body, route).await?)?;
+            let request = decode(&read(body, route).await?)?;
             let (writer, body) = frames::channel();
             tokio::spawn(async move { handler.logs(from, request, writer).await });
             Ok(Response::new(BoxBody::new(body)))
@@ -186,9 +191,9 @@ async fn member_call(
             let mut reader = FrameReader::<ExecRequest>::new(body.0, route.body_limit());
             let request = timeout(BODY_TIMEOUT, reader.next()).await;
             let request = request
-                .map_err(|_| invalid("no request came in time"))?
+                .map_err(|_| invalid("timed out waiting for the request"))?
                 .map_err(invalid)?
-                .ok_or_else(|| invalid("no request came"))?;
+                .ok_or_else(|| invalid("the stream ended before the request"))?;
             let (writer, body) = frames::channel();
             tokio::spawn(async move {
                 handler.exec(from, request, reader.then(), writer).await;
@@ -222,32 +227,33 @@ fn streamed<T: Serialize + Send + Sync + 'static>(
 }
 
 /// An unread body, and the remaining body budget of its connection.
-type Unread<'a> = (Incoming, &'a Semaphore);
+type UnreadBody<'a> = (Incoming, &'a Semaphore);
 
-async fn read((body, bodies): Unread<'_>, route: Route) -> Result<Bytes, RpcError> {
+async fn read((body, bodies): UnreadBody<'_>, route: Route) -> Result<Bytes, RpcError> {
     let limit = route.body_limit().min(u32::MAX as usize);
-    let (room, carriage) = match route {
+    let (budget_kib, transfer_time) = match route {
         Route::Raft(_) => {
             let size = usize::try_from(body.size_hint().lower()).unwrap_or(limit).min(limit);
             (0, mesh_raft::carriage(size))
         }
         _ => (u32::try_from(limit >> 10).unwrap_or(u32::MAX).min(BODIES_KIB), Duration::ZERO),
     };
-    let whole = timeout(BODY_TIMEOUT + carriage, async {
+    let collected = timeout(BODY_TIMEOUT + transfer_time, async {
         // Acquiring cannot fail, because the semaphore is never closed.
-        let _room = bodies.acquire_many(room).await;
+        let _permit = bodies.acquire_many(budget_kib).await;
         Limited::new(body, limit).collect().await
     });
-    let whole = whole.await;
-    let whole = whole.map_err(|_| invalid(format!("{route}: the body did not come in time")))?;
-    Ok(whole.map_err(|e| invalid(format!("{route}: {e}")))?.to_bytes())
+    let collected = collected.await;
+    let collected =
+        collected.map_err(|_| invalid(format!("{route}: timed out reading the body")))?;
+    Ok(collected.map_err(|e| invalid(format!("{route}: {e}")))?.to_bytes())
 }
 
-fn message<T: DeserializeOwned>(body: &[u8]) -> Result<T, RpcError> {
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, RpcError> {
     rmp_serde::from_slice(body).map_err(invalid)
 }
 
-fn done<T: Serialize>(message: &T) -> Result<Answer, RpcError> {
+fn respond<T: Serialize>(message: &T) -> Result<Answer, RpcError> {
     let body = rmp_serde::to_vec_named(message);
     let body = body.map_err(|e| RpcError::new(RpcErrorKind::Internal, e))?;
     Ok(bytes(StatusCode::OK, body.into()))

@@ -119,7 +119,7 @@ pub trait RpcHandler: Send + Sync + 'static {
 
     /// Records of this node's audit trail.
     async fn audit(&self, _: AuditRequest) -> Result<AuditPage, RpcError> {
-        Err(RpcError::new(RpcErrorKind::Unavailable, "this node keeps no audit trail"))
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no audit trail"))
     }
 
     /// This node's counts of connections between workloads.
@@ -137,7 +137,7 @@ pub trait RpcHandler: Send + Sync + 'static {
 
     /// Whether this node has a volume.
     async fn volume(&self, _: VolumeRequest) -> Result<VolumeResponse, RpcError> {
-        Err(RpcError::new(RpcErrorKind::Unavailable, "this node keeps no volumes"))
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no volumes"))
     }
 
     /// Answers a request from the read-only socket of one of the caller's tasks.

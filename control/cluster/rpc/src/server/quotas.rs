@@ -22,10 +22,10 @@ impl<K: Eq + Hash + Copy> Quotas<K> {
         Arc::new(Self(Mutex::default()))
     }
 
-    pub(super) fn take(self: &Arc<Self>, key: K, most: usize) -> Option<QuotaSlot<K>> {
+    pub(super) fn take(self: &Arc<Self>, key: K, limit: usize) -> Option<QuotaSlot<K>> {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(key).or_default();
-        if *count >= most {
+        if *count >= limit {
             return None;
         }
         *count += 1;

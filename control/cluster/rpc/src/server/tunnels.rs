@@ -51,7 +51,7 @@ pub(super) struct Tunnels {
 #[derive(Default)]
 struct State {
     /// The last number that was given to a ticket or to a listener.
-    last: u64,
+    last_number: u64,
     listeners: HashMap<NodeId, Listener>,
     callers: HashMap<(NodeId, Ticket), Caller>,
 }
@@ -64,20 +64,20 @@ struct Listener {
 }
 
 struct Caller {
-    body: Passed,
-    accepted: oneshot::Sender<Passed>,
+    body: RelayedBody,
+    accepted: oneshot::Sender<RelayedBody>,
 }
 
 /// A tunnel's share of the limits, which is released when both directions have ended.
 type Slots = Arc<(QuotaSlot<(NodeId, NodeId)>, [QuotaSlot<NodeId>; 2], QuotaSlot<()>)>;
 
 /// One direction of a tunnel.
-struct Passed {
+struct RelayedBody {
     body: Incoming,
     slots: Slots,
 }
 
-impl Body for Passed {
+impl Body for RelayedBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -91,9 +91,9 @@ impl Body for Passed {
 }
 
 /// Withdraws a ticket when its caller stops waiting, for whatever reason.
-struct Waiting<'a>(&'a Tunnels, (NodeId, Ticket));
+struct TicketGuard<'a>(&'a Tunnels, (NodeId, Ticket));
 
-impl Drop for Waiting<'_> {
+impl Drop for TicketGuard<'_> {
     fn drop(&mut self) {
         self.0.state().callers.remove(&self.1);
     }
@@ -137,7 +137,7 @@ impl Tunnels {
         request: Request<Incoming>,
         handler: &dyn RpcHandler,
     ) -> Result<Answer, RpcError> {
-        let passed = match call {
+        let relayed = match call {
             TunnelCall::Listen => return Ok(self.listen(from, request.into_body())),
             TunnelCall::Open => {
                 let to = header(&request)?;
@@ -148,7 +148,7 @@ impl Tunnels {
                 self.accept(from.node, ticket, request.into_body())?
             }
         };
-        Ok(Response::new(BoxBody::new(passed)))
+        Ok(Response::new(BoxBody::new(relayed)))
     }
 
     /// Registers a listener. It replaces the node's earlier listener, whose connection a NAT router
@@ -158,8 +158,8 @@ impl Tunnels {
         let node = subject.node;
         let (number, waiting) = {
             let mut state = self.state();
-            state.last += 1;
-            let number = state.last;
+            state.last_number += 1;
+            let number = state.last_number;
             state.listeners.insert(node, Listener { number, subject, tickets: tickets.clone() });
             let waiting = state.callers.keys().filter(|(to, _)| *to == node);
             (number, waiting.map(|(_, ticket)| *ticket).collect::<Vec<_>>())
@@ -187,36 +187,42 @@ impl Tunnels {
         to: NodeId,
         body: Incoming,
         handler: &dyn RpcHandler,
-    ) -> Result<Passed, RpcError> {
-        let absent = || unavailable(format!("node {to} is not connected to the manager"));
-        let subject = self.state().listeners.get(&to).ok_or_else(absent)?.subject;
+    ) -> Result<RelayedBody, RpcError> {
+        let not_connected = || unavailable(format!("node {to} is not connected to the manager"));
+        let subject = self.state().listeners.get(&to).ok_or_else(not_connected)?.subject;
         // The node may have been removed since it began to listen.
         handler.vouch(subject, Standing::Stored).await.map_err(unavailable)?;
-        let body = Passed { body, slots: self.slots(from, to)? };
+        let body = RelayedBody { body, slots: self.slots(from, to)? };
         let (accepted, answer) = oneshot::channel();
         let (ticket, listener) = {
             let mut state = self.state();
-            let listener = state.listeners.get(&to).cloned().ok_or_else(absent)?;
-            state.last += 1;
-            let ticket = state.last;
+            let listener = state.listeners.get(&to).cloned().ok_or_else(not_connected)?;
+            state.last_number += 1;
+            let ticket = state.last_number;
             state.callers.insert((to, ticket), Caller { body, accepted });
             (ticket, listener)
         };
-        let _waiting = Waiting(self, (to, ticket));
+        let _waiting = TicketGuard(self, (to, ticket));
         let answered = timeout(ACCEPT_TIMEOUT, async move {
             // If this fails, the node's next listener gets the ticket.
             let _ = listener.tickets.send(&ticket).await;
             answer.await
         });
-        let late = || unavailable(format!("node {to} did not accept within {ACCEPT_TIMEOUT:?}"));
-        answered.await.ok().and_then(Result::ok).ok_or_else(late)
+        let timed_out =
+            || unavailable(format!("node {to} did not accept within {ACCEPT_TIMEOUT:?}"));
+        answered.await.ok().and_then(Result::ok).ok_or_else(timed_out)
     }
 
-    fn accept(&self, node: NodeId, ticket: Ticket, body: Incoming) -> Result<Passed, RpcError> {
-        let gone = || unavailable("the caller no longer waits");
-        let caller = self.state().callers.remove(&(node, ticket)).ok_or_else(gone)?;
+    fn accept(
+        &self,
+        node: NodeId,
+        ticket: Ticket,
+        body: Incoming,
+    ) -> Result<RelayedBody, RpcError> {
+        let caller_left = || unavailable("the caller is no longer waiting");
+        let caller = self.state().callers.remove(&(node, ticket)).ok_or_else(caller_left)?;
         let slots = Arc::clone(&caller.body.slots);
-        caller.accepted.send(Passed { body, slots }).map_err(|_| gone())?;
+        caller.accepted.send(RelayedBody { body, slots }).map_err(|_| caller_left())?;
         Ok(caller.body)
     }
 
@@ -224,12 +230,12 @@ impl Tunnels {
         let pair = self.per_pair.take((from, to), TUNNELS_PER_PAIR).ok_or_else(|| {
             unavailable(format!("node {from} has {TUNNELS_PER_PAIR} RPC tunnels to node {to}"))
         })?;
-        let of = |node: NodeId| {
+        let node_slot = |node: NodeId| {
             let full = || format!("node {node} has {TUNNELS_PER_NODE} RPC tunnels at the manager");
             self.per_node.take(node, TUNNELS_PER_NODE).ok_or_else(|| unavailable(full()))
         };
         let full = || unavailable(format!("the manager carries {TUNNELS_MAX} RPC tunnels"));
-        let nodes = [of(from)?, of(to)?];
+        let nodes = [node_slot(from)?, node_slot(to)?];
         Ok(Arc::new((pair, nodes, self.total.take((), TUNNELS_MAX).ok_or_else(full)?)))
     }
 }
@@ -241,12 +247,12 @@ mod tests {
     #[test]
     fn one_caller_cannot_use_up_the_tunnels_of_a_node() {
         let tunnels = Tunnels::new();
-        let [greedy, other, home] = [1, 2, 3].map(NodeId::from_bits);
+        let [greedy, other, target] = [1, 2, 3].map(NodeId::from_bits);
         let held: Vec<Slots> =
-            (0..TUNNELS_PER_NODE).filter_map(|_| tunnels.slots(greedy, home).ok()).collect();
+            (0..TUNNELS_PER_NODE).filter_map(|_| tunnels.slots(greedy, target).ok()).collect();
         assert_eq!(held.len(), TUNNELS_PER_PAIR);
-        assert!(tunnels.slots(other, home).is_ok());
+        assert!(tunnels.slots(other, target).is_ok());
         drop(held);
-        assert!(tunnels.slots(greedy, home).is_ok());
+        assert!(tunnels.slots(greedy, target).is_ok());
     }
 }

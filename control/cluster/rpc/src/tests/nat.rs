@@ -14,7 +14,7 @@ use crate::{
 const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 const PUBLIC: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 2));
 /// The outbound-only node.
-const HOME: u64 = 5;
+const OUTBOUND_ONLY: u64 = 5;
 
 fn id(n: u64) -> NodeId {
     NodeId::from_bits(n.into())
@@ -25,7 +25,7 @@ struct Site {
     cluster: Cluster,
     managers: Vec<(RpcServer, Arc<Echo>)>,
     addresses: Vec<ManagerAddress>,
-    home: (RpcServer, Arc<Echo>),
+    target: (RpcServer, Arc<Echo>),
     tasks: JoinSet<()>,
 }
 
@@ -39,33 +39,34 @@ impl Site {
             addresses.push(ManagerAddress { node: id(n), number, address, private: None });
             managers.push((server, echo));
         }
-        let home = listen(&cluster.node(HOME, Role::Worker)).await;
-        let mut site = Self { cluster, managers, addresses, home, tasks: JoinSet::new() };
-        let accept = site.client(HOME, Role::Worker).accept_tunnels(site.home.0.inlet());
+        let target = listen(&cluster.node(OUTBOUND_ONLY, Role::Worker)).await;
+        let mut site = Self { cluster, managers, addresses, target, tasks: JoinSet::new() };
+        let accept = site.client(OUTBOUND_ONLY, Role::Worker).accept_tunnels(site.target.0.inlet());
         site.tasks.spawn(accept);
         site
     }
 
     fn client(&self, n: u64, role: Role) -> RpcClient {
         let client = client(&self.cluster.node(n, role));
-        let home =
+        let target =
             BehindNat { public: PUBLIC, private: LOOPBACK, outbound_only: true, neighbour: false };
-        let (nodes, managers) = ([(id(HOME), home)].into(), self.addresses.clone());
+        let (nodes, managers) = ([(id(OUTBOUND_ONLY), target)].into(), self.addresses.clone());
         client.set_directory(Directory { own: Some(id(n)), nodes, managers });
         client
     }
 
     fn public(&self) -> SocketAddr {
-        SocketAddr::new(PUBLIC, self.home.0.address().port())
+        SocketAddr::new(PUBLIC, self.target.0.address().port())
     }
 
     /// Sends `body` to the outbound-only node until it comes back.
-    async fn echoes(&self, caller: &RpcClient, body: Bytes) {
-        let (at, expect, began) = (self.public(), Expect::Node(id(HOME)), Instant::now());
+    async fn assert_echoes(&self, caller: &RpcClient, body: Bytes) {
+        let (at, expect, started) =
+            (self.public(), Expect::Node(id(OUTBOUND_ONLY)), Instant::now());
         loop {
             match caller.call_bytes(at, expect, Route::AntiEntropy, body.clone(), TIMEOUT).await {
                 Ok(answer) => return assert!(answer == body),
-                Err(error) => assert!(began.elapsed() < TIMEOUT, "{error}"),
+                Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -77,10 +78,10 @@ async fn a_tunnel_carries_calls_under_the_callers_own_identity() {
     let site = Site::start().await;
     let (worker, manager) = (site.client(3, Role::Worker), site.client(1, Role::Manager));
     // The body is larger than every flow control window on the way.
-    site.echoes(&worker, (0..5_000_000_u32).map(|n| (n % 251) as u8).collect()).await;
-    let (at, expect) = (site.public(), Expect::Node(id(HOME)));
-    assert!(denied(&raw(&worker, at, expect, Route::Stats).await));
-    raw(&manager, at, expect, Route::Stats).await.unwrap();
+    site.assert_echoes(&worker, (0..5_000_000_u32).map(|n| (n % 251) as u8).collect()).await;
+    let (at, expect) = (site.public(), Expect::Node(id(OUTBOUND_ONLY)));
+    assert!(is_denied(&call_raw(&worker, at, expect, Route::Stats).await));
+    call_raw(&manager, at, expect, Route::Stats).await.unwrap();
     assert!(site.managers.iter().all(|(_, echo)| echo.calls.load(Ordering::SeqCst) == 0));
 }
 
@@ -88,14 +89,14 @@ async fn a_tunnel_carries_calls_under_the_callers_own_identity() {
 async fn tunnels_move_to_another_manager_and_come_back() {
     let mut site = Site::start().await;
     let caller = site.client(3, Role::Worker);
-    site.echoes(&caller, "both".into()).await;
+    site.assert_echoes(&caller, "both".into()).await;
     site.managers.remove(0);
-    site.echoes(&caller, "the second".into()).await;
+    site.assert_echoes(&caller, "the second".into()).await;
     site.managers.clear();
     let tls = ServerTls::new(&site.cluster.node(1, Role::Manager)).unwrap();
-    let again = RpcServer::bind(site.addresses[0].address, tls, Arc::new(Echo::default()));
-    let _again = again.await.unwrap();
-    site.echoes(&caller, "the first".into()).await;
+    let restarted = RpcServer::bind(site.addresses[0].address, tls, Arc::new(Echo::default()));
+    let _restarted = restarted.await.unwrap();
+    site.assert_echoes(&caller, "the first".into()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,7 +104,7 @@ async fn a_manager_that_hangs_delays_a_call_but_does_not_fail_it() {
     let mut site = Site::start().await;
     let hung = tokio::net::TcpListener::bind((LOOPBACK, 0)).await.unwrap();
     site.addresses[0].address = hung.local_addr().unwrap();
-    site.echoes(&site.client(3, Role::Worker), "past it".into()).await;
+    site.assert_echoes(&site.client(3, Role::Worker), "past it".into()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -112,7 +113,7 @@ async fn closed_tunnels_do_not_count_towards_any_limit() {
     site.addresses.truncate(1);
     let caller = site.client(3, Role::Worker);
     for _ in 0..260 {
-        site.echoes(&caller, "again".into()).await;
+        site.assert_echoes(&caller, "again".into()).await;
         caller.forget(site.public());
     }
 }
@@ -120,10 +121,11 @@ async fn closed_tunnels_do_not_count_towards_any_limit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_does_not_listen_is_named_as_outbound_only() {
     let mut site = Site::start().await;
-    site.echoes(&site.client(3, Role::Worker), "there".into()).await;
+    site.assert_echoes(&site.client(3, Role::Worker), "there".into()).await;
     site.tasks.shutdown().await;
     let caller = site.client(4, Role::Worker);
-    let answer = raw(&caller, site.public(), Expect::Node(id(HOME)), Route::Link).await;
+    let answer =
+        call_raw(&caller, site.public(), Expect::Node(id(OUTBOUND_ONLY)), Route::Link).await;
     let Err(CallError::Unreachable { why, .. }) = answer else { panic!("{answer:?}") };
     assert!(why.contains("outbound-only"), "{why}");
 }
@@ -131,17 +133,17 @@ async fn a_node_that_does_not_listen_is_named_as_outbound_only() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_private_address_must_lead_to_the_intended_manager() {
     let cluster = Cluster::new(1);
-    for (there, role, fits) in
+    for (listener, role, should_succeed) in
         [(1, Role::Manager, true), (2, Role::Manager, false), (1, Role::Worker, false)]
     {
-        let (server, _) = listen(&cluster.node(there, role)).await;
+        let (server, _) = listen(&cluster.node(listener, role)).await;
         let caller = client(&cluster.node(3, Role::Worker));
         let manager =
             BehindNat { public: PUBLIC, private: LOOPBACK, outbound_only: false, neighbour: true };
         let nodes = [(id(1), manager)].into();
         caller.set_directory(Directory { nodes, ..Directory::default() });
         let at = SocketAddr::new(PUBLIC, server.address().port());
-        let answer = raw(&caller, at, Expect::Manager, Route::AntiEntropy).await;
-        assert_eq!(answer.is_ok(), fits, "node {there} as {role:?}: {answer:?}");
+        let answer = call_raw(&caller, at, Expect::Manager, Route::AntiEntropy).await;
+        assert_eq!(answer.is_ok(), should_succeed, "node {listener} as {role:?}: {answer:?}");
     }
 }
