@@ -22,7 +22,7 @@ use thiserror::Error;
 
 const MAGIC: &[u8] = b"mesh-backup\n";
 const LAYOUT: u8 = 1;
-const PLACE: &str = "backup";
+const ASSOCIATED_DATA: &str = "backup";
 
 /// The contents of a backup.
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -41,14 +41,14 @@ pub(crate) struct Backup {
 /// Why a file cannot be restored.
 #[derive(Debug, PartialEq, Eq, Error)]
 pub(crate) enum BadBackup {
-    #[error("this is not a backup of mesh: give a file that `meshctl swarm backup` wrote")]
+    #[error("this is not a backup of mesh: use a file that `meshctl swarm backup` wrote")]
     Foreign,
     #[error("the backup is truncated: copy it again, or use another one")]
     Truncated,
     #[error("the backup is damaged: copy it again, or use another one")]
     Damaged,
     #[error(
-        "the backup is of another version of meshd (layout {0}, level {1}): restore it with the \
+        "the backup is from another version of meshd (layout {0}, level {1}): restore it with the \
          version that made it, or a later one"
     )]
     Version(u8, u8),
@@ -65,14 +65,14 @@ impl Backup {
         let key = self.store.cluster.as_ref().and_then(|cluster| cluster.unlock_key);
         let mut body = rmp_serde::to_vec_named(self)?;
         if let Some(UnlockKey(key)) = key {
-            body = Sealer::new(&key)?.seal(PLACE, body)?;
+            body = Sealer::new(&key)?.seal(ASSOCIATED_DATA, body)?;
         }
         let flags = [LAYOUT, self.store.level.get(), key.is_some().into()];
         let mut file = [MAGIC, &flags, &(body.len() as u64).to_be_bytes(), &body].concat();
         file.extend_from_slice(digest(&SHA256, &file).as_ref());
         anyhow::ensure!(
             file.len() <= BACKUP_BYTES_MAX,
-            "the backup would have more than {BACKUP_BYTES_MAX} bytes: remove unused configs and \
+            "the backup would exceed {BACKUP_BYTES_MAX} bytes: remove unused configs and \
              secrets, or copy the state directory"
         );
         Ok(file)
@@ -98,8 +98,10 @@ impl Backup {
         let body = if encrypted == 0 {
             Cow::Borrowed(body)
         } else {
-            let sealer = Sealer::new(&key.ok_or(Key)?.0);
-            Cow::Owned(sealer.and_then(|sealer| sealer.open(PLACE, body)).map_err(|_| Key)?)
+            let cipher = Sealer::new(&key.ok_or(Key)?.0);
+            Cow::Owned(
+                cipher.and_then(|cipher| cipher.open(ASSOCIATED_DATA, body)).map_err(|_| Key)?,
+            )
         };
         // The checksum matches, so a body that does not decode was written by another version.
         rmp_serde::from_slice(&body).map_err(|_| Version(layout, level))
@@ -127,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_and_every_changed_byte_is_refused() {
+    fn every_truncation_and_every_changed_byte_is_refused() {
         let file = backup(None).encode().unwrap();
         assert!(Backup::decode(&file, None) == Ok(backup(None)));
         for at in 0..file.len() {
@@ -152,11 +154,11 @@ mod tests {
     }
 
     #[test]
-    fn autolock_seals_it() {
+    fn autolock_encrypts_the_backup() {
         let key = Some(UnlockKey([1; 32]));
-        let shows = |file: &[u8]| file.windows(8).any(|part| part == b"root key");
+        let contains_key = |file: &[u8]| file.windows(8).any(|part| part == b"root key");
         let file = backup(key).encode().unwrap();
-        assert!(!shows(&file) && shows(&backup(None).encode().unwrap()));
+        assert!(!contains_key(&file) && contains_key(&backup(None).encode().unwrap()));
         assert!(Backup::decode(&file, key) == Ok(backup(key)));
         for wrong in [None, Some(UnlockKey([2; 32]))] {
             assert_eq!(Backup::decode(&file, wrong).err(), Some(BadBackup::Key));

@@ -27,9 +27,9 @@ pub(crate) async fn sign(url: &str, tls: Arc<ClientConfig>, request: &Value) -> 
 }
 
 async fn post(uri: Uri, tls: Arc<ClientConfig>, request: &Value) -> Result<String> {
-    let at = uri.authority().context("the URL has no host")?;
-    let host = at.host().trim_matches(['[', ']']);
-    let stream = TcpStream::connect((host, at.port_u16().unwrap_or(443))).await?;
+    let authority = uri.authority().context("the URL has no host")?;
+    let host = authority.host().trim_matches(['[', ']']);
+    let stream = TcpStream::connect((host, authority.port_u16().unwrap_or(443))).await?;
     let stream = TlsConnector::from(tls).connect(ServerName::try_from(host.to_owned())?, stream);
     let stream = stream.await.context("TLS, with the root as the only trusted certificate")?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
@@ -37,7 +37,7 @@ async fn post(uri: Uri, tls: Arc<ClientConfig>, request: &Value) -> Result<Strin
     let mut driver = JoinSet::new();
     driver.spawn(connection);
     let request = Request::post(uri.path_and_query().map_or("/", |path| path.as_str()))
-        .header(header::HOST, at.as_str())
+        .header(header::HOST, authority.as_str())
         .header(header::CONTENT_TYPE, "application/json")
         .body(Full::new(Bytes::from(request.to_string())))?;
     let (head, body) = sender.send_request(request).await?.into_parts();

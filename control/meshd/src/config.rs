@@ -32,15 +32,15 @@ const COMMENT_COLUMNS: usize = 96;
 
 /// The errors in a configuration, one line for each.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mistakes(Vec<String>);
+pub struct ConfigErrors(Vec<String>);
 
-impl fmt::Display for Mistakes {
+impl fmt::Display for ConfigErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0.join("\n"))
     }
 }
 
-impl std::error::Error for Mistakes {}
+impl std::error::Error for ConfigErrors {}
 
 /// The effective value of one option.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -84,7 +84,7 @@ pub struct Effective {
 ///
 /// # Errors
 /// Lists every error in the file, or every conflict among the merged options.
-pub fn effective(given: &ArgMatches, file: Option<&Path>) -> Result<Effective, Mistakes> {
+pub fn effective(args: &ArgMatches, file: Option<&Path>) -> Result<Effective, ConfigErrors> {
     let entries = read(file)?;
     let mut command = definitions();
     for (key, entry) in &entries {
@@ -96,30 +96,30 @@ pub fn effective(given: &ArgMatches, file: Option<&Path>) -> Result<Effective, M
     let flags = definitions();
     let flags = flags.get_arguments().filter_map(|arg| {
         let id = arg.get_id().as_str();
-        let flagged = given.value_source(id) == Some(ValueSource::CommandLine);
+        let has_flag = args.value_source(id) == Some(ValueSource::CommandLine);
         let mut flag = OsString::from(format!("--{}=", arg.get_long()?));
-        flag.push(flagged.then(|| given.get_raw(id))??.next()?);
+        flag.push(has_flag.then(|| args.get_raw(id))??.next()?);
         Some(flag)
     });
     let matches = command
         .clone()
         .try_get_matches_from(flags)
-        .map_err(|e| Mistakes(vec![clap_message(&e)]))?;
+        .map_err(|e| ConfigErrors(vec![clap_message(&e)]))?;
     let mut options = Options::from_arg_matches(&matches)
-        .map_err(|error| Mistakes(vec![clap_message(&error)]))?;
+        .map_err(|error| ConfigErrors(vec![clap_message(&error)]))?;
     let mut settings: Vec<Setting> =
         keys(&command).map(|arg| setting(arg, &matches, &entries)).collect();
-    let contradictions = options.contradictions().into_iter().map(|(key, why)| {
+    let conflicts = options.contradictions().into_iter().map(|(key, why)| {
         let setting = settings.iter().find(|setting| setting.key == key);
         let place = setting.and_then(|setting| setting.place.as_deref()).unwrap_or("default");
         format!("{place}: `{key}`: {why}")
     });
-    let contradictions: Vec<String> = contradictions.collect();
-    if contradictions.is_empty() {
+    let conflicts: Vec<String> = conflicts.collect();
+    if conflicts.is_empty() {
         proxies::inherit(&mut options, &mut settings);
         Ok(Effective { options, settings })
     } else {
-        Err(Mistakes(contradictions))
+        Err(ConfigErrors(conflicts))
     }
 }
 
@@ -127,21 +127,22 @@ pub fn effective(given: &ArgMatches, file: Option<&Path>) -> Result<Effective, M
 #[must_use]
 pub fn example() -> String {
     let mut text = String::new();
-    let about = [
+    let header = [
         &format!(
-            "The configuration of meshd: {DEFAULT_PATH}, unless --config or MESH_CONFIG names another."
+            "The configuration of meshd: {DEFAULT_PATH}, unless --config or MESH_CONFIG names \
+             another."
         ),
-        "Written by `meshd config example`; `meshd config check` says what is in effect, and why.",
+        "Written by `meshd config example`; `meshd config check` shows the effective values.",
         "Each key is also a flag and a variable: `dns_ttl` is --dns-ttl and MESH_DNS_TTL. A flag \
          overrides the variable, which overrides this file. A value in capitals has no default.",
     ];
-    for line in about.iter().flat_map(|paragraph| wrapped(paragraph)) {
+    for line in header.iter().flat_map(|paragraph| wrap(paragraph)) {
         let _ = writeln!(text, "# {line}");
     }
     for arg in keys(&definitions()) {
         text.push('\n');
         let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string);
-        for line in wrapped(&help.unwrap_or_default()) {
+        for line in wrap(&help.unwrap_or_default()) {
             let _ = writeln!(text, "# {line}");
         }
         let value = match arg.get_default_values().first().and_then(|value| value.to_str()) {
@@ -210,68 +211,70 @@ struct Entry {
     place: String,
 }
 
-fn read(file: Option<&Path>) -> Result<BTreeMap<String, Entry>, Mistakes> {
+fn read(file: Option<&Path>) -> Result<BTreeMap<String, Entry>, ConfigErrors> {
     let path = file.map_or_else(|| PathBuf::from(DEFAULT_PATH), Path::to_owned);
-    let mistake = |why: &dyn fmt::Display| {
-        Mistakes(vec![format!("cannot read the configuration {}: {why}", path.display())])
+    let read_error = |why: &dyn fmt::Display| {
+        ConfigErrors(vec![format!("cannot read the configuration {}: {why}", path.display())])
     };
     let size = match fs::metadata(&path) {
         Ok(metadata) => metadata.len(),
         Err(error) if file.is_none() && error.kind() == std::io::ErrorKind::NotFound => {
             return Ok(BTreeMap::new());
         }
-        Err(error) => return Err(mistake(&error)),
+        Err(error) => return Err(read_error(&error)),
     };
     if size > BYTES_MAX {
-        return Err(mistake(&format!("{size} bytes is too large for a configuration file")));
+        return Err(read_error(&format!("{size} bytes is too large for a configuration file")));
     }
-    let text = fs::read_to_string(&path).map_err(|error| mistake(&error))?;
+    let text = fs::read_to_string(&path).map_err(|error| read_error(&error))?;
     parse(&text, &path.display().to_string())
 }
 
 /// Parses the file's text, and reports all errors at once.
-fn parse(text: &str, name: &str) -> Result<BTreeMap<String, Entry>, Mistakes> {
+fn parse(text: &str, name: &str) -> Result<BTreeMap<String, Entry>, ConfigErrors> {
     let place = |at: usize| {
         let line = text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;
         format!("{name}:{line}")
     };
     let table = DeTable::parse(text).map_err(|error| {
         let at = error.span().map_or(0, |span| span.start);
-        Mistakes(vec![format!("{}: {}", place(at), error.message())])
+        ConfigErrors(vec![format!("{}: {}", place(at), error.message())])
     })?;
     let mut command = definitions();
     // Clap can name an option in an error only after the command is built.
     command.build();
     let mut found: Vec<_> = table.get_ref().iter().collect();
     found.sort_by_key(|(key, _)| key.span().start);
-    let (mut entries, mut mistakes) = (BTreeMap::new(), Vec::new());
+    let (mut entries, mut errors) = (BTreeMap::new(), Vec::new());
     for (key, value) in found {
         let (place, key) = (place(key.span().start), key.get_ref());
-        let read = match keys(&command).find(|arg| arg.get_id() == &**key) {
+        let parsed = match keys(&command).find(|arg| arg.get_id() == &**key) {
             Some(arg) => flag_value(arg, value.get_ref()),
             None => Err(format!("no such key{}", did_you_mean(key, &command))),
         };
-        match read {
+        match parsed {
             Ok(value) => drop(entries.insert(key.to_string(), Entry { value, place })),
-            Err(why) => mistakes.push(format!("{place}: `{key}`: {why}")),
+            Err(why) => errors.push(format!("{place}: `{key}`: {why}")),
         }
     }
-    if mistakes.is_empty() { Ok(entries) } else { Err(Mistakes(mistakes)) }
+    if errors.is_empty() { Ok(entries) } else { Err(ConfigErrors(errors)) }
 }
 
 /// Checks that any text either parses or yields errors that name the file.
 #[cfg(feature = "fuzz")]
 pub fn fuzz(text: &str) {
-    if let Err(Mistakes(mistakes)) = parse(text, "meshd.toml") {
-        assert!(!mistakes.is_empty() && mistakes.iter().all(|why| why.starts_with("meshd.toml:")));
+    if let Err(ConfigErrors(errors)) = parse(text, "meshd.toml") {
+        assert!(!errors.is_empty() && errors.iter().all(|why| why.starts_with("meshd.toml:")));
     }
 }
 
 fn did_you_mean(word: &str, command: &Command) -> String {
-    let likeness = |arg: &Arg| strsim::jaro_winkler(word, arg.get_id().as_str());
-    let near =
-        keys(command).map(|arg| (likeness(arg), arg)).filter(|(like, _)| *like > SIMILARITY_MIN);
-    near.max_by(|(a, _), (b, _)| a.total_cmp(b))
+    let similarity = |arg: &Arg| strsim::jaro_winkler(word, arg.get_id().as_str());
+    let similar = keys(command)
+        .map(|arg| (similarity(arg), arg))
+        .filter(|(score, _)| *score > SIMILARITY_MIN);
+    similar
+        .max_by(|(a, _), (b, _)| a.total_cmp(b))
         .map_or_else(String::new, |(_, arg)| format!("; did you mean `{}`?", arg.get_id()))
 }
 
@@ -317,7 +320,7 @@ fn flag_value(arg: &Arg, value: &DeValue<'_>) -> Result<String, String> {
                 Err(error) => return Err(format!("{}: {error}", integer.as_str())),
             }
         }
-        _ => return Err(format!("this is {}, not {}", value.type_str(), kind.name())),
+        _ => return Err(format!("expected {}, found {}", kind.name(), value.type_str())),
     };
     let validator = Command::new("meshd").no_binary_name(true).arg(arg.clone());
     let flag = format!("--{}={text}", arg.get_long().unwrap_or_default());
@@ -330,8 +333,8 @@ fn flag_value(arg: &Arg, value: &DeValue<'_>) -> Result<String, String> {
 /// Returns the message of a clap error, without its prefix and usage hints.
 fn clap_message(error: &clap::Error) -> String {
     let text = error.to_string();
-    let words = text.split("\n\n").next().unwrap_or_default().replace("\n ", "");
-    words.strip_prefix("error: ").unwrap_or(&words).trim().to_owned()
+    let message = text.split("\n\n").next().unwrap_or_default().replace("\n ", "");
+    message.strip_prefix("error: ").unwrap_or(&message).trim().to_owned()
 }
 
 fn value_name(arg: &Arg) -> &str {
@@ -339,7 +342,7 @@ fn value_name(arg: &Arg) -> &str {
 }
 
 /// Wraps text at [`COMMENT_COLUMNS`].
-fn wrapped(text: &str) -> Vec<String> {
+fn wrap(text: &str) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in text.split_whitespace() {
         if let Some(line) = lines.last_mut()
@@ -354,11 +357,15 @@ fn wrapped(text: &str) -> Vec<String> {
     lines
 }
 
+#[doc(hidden)]
+#[deprecated(note = "use `ConfigErrors`")]
+pub type Mistakes = ConfigErrors;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn mistakes(text: &str) -> String {
+    fn errors(text: &str) -> String {
         parse(text, "f.toml").unwrap_err().to_string()
     }
 
@@ -372,8 +379,8 @@ mod tests {
             if arg.is_hide_set() {
                 // A forgotten file must not be able to inject faults.
                 assert_eq!(variable, None, "{id}");
-                let said = mistakes(&format!("{id} = 1"));
-                assert!(said.contains("no such key"), "{said}");
+                let message = errors(&format!("{id} = 1"));
+                assert!(message.contains("no such key"), "{message}");
             } else {
                 assert_eq!(variable, Some(format!("MESH_{}", id.to_uppercase())));
                 assert!(example().contains(&format!("\n#{id} = ")), "{id}");
@@ -385,7 +392,7 @@ mod tests {
     #[test]
     fn the_example_is_committed_and_its_keys_can_be_set() {
         let committed = include_str!("../../../dist/meshd.toml");
-        assert_eq!(committed, example(), "write it anew: meshd config example > dist/meshd.toml");
+        assert_eq!(committed, example(), "regenerate it: meshd config example > dist/meshd.toml");
         assert_eq!(parse(&example(), "f.toml"), Ok(BTreeMap::new()));
         let command = definitions();
         let with_default: Vec<_> =
@@ -417,22 +424,22 @@ mod tests {
             "f.toml:2: `dns_tll`: no such key; did you mean `dns_ttl`?",
             "f.toml:4: `dns_ttl`: invalid value '86401': 86401 is not in 0..=86400",
             "f.toml:5: `state_dir`: invalid value 'var': not an absolute path",
-            "f.toml:6: `socket`: this is integer, not a string in quotes",
+            "f.toml:6: `socket`: expected a string in quotes, found integer",
             "f.toml:7: `advertise_addr`: invalid value '0.0.0.0': not the address of one machine",
             "f.toml:8: `dns`: no such key; did you mean `dns_ttl`?",
         ];
-        assert_eq!(mistakes(text), expected.join("\n"));
+        assert_eq!(errors(text), expected.join("\n"));
         assert_eq!(
-            mistakes("dns_ttl = \"30\""),
-            "f.toml:1: `dns_ttl`: this is string, not an integer"
+            errors("dns_ttl = \"30\""),
+            "f.toml:1: `dns_ttl`: expected an integer, found string"
         );
-        assert!(mistakes("log = 'a'\nlog = 'b'").starts_with("f.toml:2: "), "told twice");
-        assert!(mistakes("log = 'a'\nlog").starts_with("f.toml:2: "), "no TOML");
+        assert!(errors("log = 'a'\nlog = 'b'").starts_with("f.toml:2: "), "duplicate key");
+        assert!(errors("log = 'a'\nlog").starts_with("f.toml:2: "), "invalid TOML");
     }
 
     #[test]
     fn a_missing_file_is_fine_unless_it_was_named() {
-        let said = read(Some(Path::new("/nonexistent/meshd.toml"))).unwrap_err().to_string();
-        assert!(said.contains("/nonexistent/meshd.toml: No such file"), "{said}");
+        let message = read(Some(Path::new("/nonexistent/meshd.toml"))).unwrap_err().to_string();
+        assert!(message.contains("/nonexistent/meshd.toml: No such file"), "{message}");
     }
 }

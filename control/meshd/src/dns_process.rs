@@ -54,7 +54,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// The longest delay between restarts of a resolver that keeps dying.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// A connection that lasted this long resets the restart delay.
-const GOOD_CONNECTION: Duration = Duration::from_millis(500);
+const STABLE_CONNECTION: Duration = Duration::from_millis(500);
 /// The longest interval between attempts to connect to the resolver.
 const POLL_MAX: Duration = Duration::from_millis(100);
 
@@ -127,7 +127,7 @@ impl Resolver {
     /// If `dir` cannot be created.
     pub fn start(exe: &Path, dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir).map_err(|error| {
-            io::Error::new(error.kind(), format!("cannot make {}: {error}", dir.display()))
+            io::Error::new(error.kind(), format!("cannot create {}: {error}", dir.display()))
         })?;
         let paths = Paths {
             exe: exe.to_owned(),
@@ -139,7 +139,7 @@ impl Resolver {
         let (publish, status) = watch::channel(None);
         let (stop, stopping) = watch::channel(false);
         let journal = handover::journal()
-            .inspect_err(|error| tracing::warn!(%error, "no journal for the resolver"))
+            .inspect_err(|error| tracing::warn!(%error, "cannot create the resolver's journal"))
             .ok();
         let supervisor = Supervisor {
             paths: paths.clone(),
@@ -147,7 +147,7 @@ impl Resolver {
             publish,
             stopping,
             child: None,
-            kept: Mutex::default(),
+            held: Mutex::default(),
             journal,
         };
         let supervisor = tokio::spawn(supervisor.run());
@@ -220,7 +220,7 @@ impl Resolver {
                 task,
                 reason: match status.tasks.get(&task) {
                     Some(Some(reason)) => reason.clone(),
-                    Some(None) | None => "it does not know the task yet".to_owned(),
+                    Some(None) | None => "the resolver does not know the task yet".to_owned(),
                 },
             },
         })
@@ -248,7 +248,7 @@ struct Supervisor {
     publish: watch::Sender<Option<Status>>,
     stopping: watch::Receiver<bool>,
     child: Option<Child>,
-    kept: Mutex<HeldSockets>,
+    held: Mutex<HeldSockets>,
     /// `None` if the journal could not be allocated. The queries that a resolver has already
     /// received are then lost when it dies.
     journal: Option<OwnedFd>,
@@ -263,10 +263,11 @@ impl HeldSockets {
     /// that has just started does not know which tasks exist.
     fn retain(&mut self, snapshot: Option<&Snapshot>) {
         let Some(snapshot) = snapshot else { return };
-        let there: BTreeMap<_, _> =
+        let namespaces: BTreeMap<_, _> =
             snapshot.tasks.iter().map(|view| (view.task, &view.netns)).collect();
-        self.0
-            .retain(|task, sockets| there.get(task).is_some_and(|netns| **netns == sockets.netns));
+        self.0.retain(|task, sockets| {
+            namespaces.get(task).is_some_and(|netns| **netns == sockets.netns)
+        });
     }
 
     /// Whether every socket that the resolver serves would stay bound if it exited.
@@ -278,7 +279,7 @@ impl HeldSockets {
 /// How a connection to the resolver ended.
 enum Ended {
     Lost(io::Error),
-    /// The resolver was of another build, and was terminated.
+    /// The resolver was from another build, and was terminated.
     Outdated,
     Stopped,
 }
@@ -291,7 +292,7 @@ impl Supervisor {
         loop {
             if let Ok(stream) = UnixStream::connect(&self.paths.socket).await {
                 let since = Instant::now();
-                let ended = self.converse(stream).await;
+                let ended = self.serve_connection(stream).await;
                 self.publish.send_replace(None);
                 match ended {
                     Ended::Stopped => return self.reap().await,
@@ -301,7 +302,7 @@ impl Supervisor {
                         tracing::warn!(%error, "lost the resolver process");
                     }
                 }
-                if since.elapsed() >= GOOD_CONNECTION {
+                if since.elapsed() >= STABLE_CONNECTION {
                     (pause, spawn_at) = (PAUSE_MIN, Instant::now());
                     continue;
                 }
@@ -324,7 +325,10 @@ impl Supervisor {
         match self.child.as_mut().map(Child::try_wait) {
             Some(Ok(None)) => true,
             Some(Ok(Some(status))) => {
-                tracing::warn!(%status, log = %self.paths.log.display(), "the resolver process ended");
+                tracing::warn!(
+                    %status, log = %self.paths.log.display(),
+                    "the resolver process ended"
+                );
                 self.child = None;
                 false
             }
@@ -375,10 +379,10 @@ impl Supervisor {
         differs.then_some(Pid::from_raw(pid))
     }
 
-    async fn converse(&mut self, stream: UnixStream) -> Ended {
+    async fn serve_connection(&mut self, stream: UnixStream) -> Ended {
         let (outdated, mut terminated) = (self.outdated(&stream), false);
         let (mut reader, mut writer) = stream.into_split();
-        let (pushed, stopping, kept) = (&mut self.pushed, &mut self.stopping, &self.kept);
+        let (pushed, stopping, held) = (&mut self.pushed, &mut self.stopping, &self.held);
         let (latest, leaving) = (pushed.clone(), stopping.clone());
         let journal = &self.journal;
         let (greeted, mut greeting) = watch::channel(None::<(bool, bool)>);
@@ -392,12 +396,12 @@ impl Supervisor {
                     return Ended::Lost(error);
                 }
             }
-            if takes_sockets && let Err(error) = hand_over(&mut writer, kept).await {
+            if takes_sockets && let Err(error) = hand_over(&mut writer, held).await {
                 return Ended::Lost(error);
             }
             loop {
                 let snapshot = pushed.borrow_and_update().clone();
-                lock(kept).retain(snapshot.as_deref());
+                lock(held).retain(snapshot.as_deref());
                 if let Some(snapshot) = snapshot {
                     let frame = pass_over(snapshot.endpoints.len(), || {
                         encode(&Request::Snapshot(Box::new(Arc::unwrap_or_clone(snapshot))))
@@ -426,17 +430,17 @@ impl Supervisor {
             let mut warned = BTreeSet::new();
             loop {
                 let (mut status, fds) = match handover::receive::<Status>(&mut reader).await {
-                    Ok(Some(told)) => told,
+                    Ok(Some(received)) => received,
                     Ok(None) => return Ended::Lost(io::ErrorKind::UnexpectedEof.into()),
                     Err(error) => return Ended::Lost(error),
                 };
                 match Sockets::pair(std::mem::take(&mut status.sockets), fds) {
                     Ok(sockets) => {
                         let sockets = sockets.into_iter().map(|(task, s)| (task, Arc::new(s)));
-                        let mut kept = lock(kept);
-                        kept.0.extend(sockets);
+                        let mut held = lock(held);
+                        held.0.extend(sockets);
                         // A task may have ended since its sockets were sent.
-                        kept.retain(latest.borrow().as_deref());
+                        held.retain(latest.borrow().as_deref());
                     }
                     Err(error) => return Ended::Lost(error),
                 }
@@ -444,7 +448,8 @@ impl Supervisor {
                 for (task, dropped) in &status.limited {
                     if warned.insert(*task) {
                         tracing::warn!(
-                            %task, dropped, "asks for names faster than --dns-rate-limit allows"
+                            %task, dropped,
+                            "a task sends DNS queries faster than --dns-rate-limit allows"
                         );
                     }
                 }
@@ -453,13 +458,13 @@ impl Supervisor {
         };
         let replace = async {
             if let Some(pid) = outdated
-                && replaceable(latest.clone(), publish.subscribe(), kept).await
+                && wait_until_replaceable(latest.clone(), publish.subscribe(), held).await
                 && !*leaving.borrow()
             {
                 // `Shutdown` would delete the snapshot that the successor starts from.
                 terminated = kill(pid, Signal::SIGTERM)
                     .inspect(|()| tracing::info!("replacing the resolver of another build"))
-                    .inspect_err(|error| tracing::warn!(%error, "the old resolver stays"))
+                    .inspect_err(|error| tracing::warn!(%error, "cannot stop the old resolver"))
                     .is_ok();
             }
             std::future::pending::<Ended>().await
@@ -479,31 +484,31 @@ impl Supervisor {
     }
 }
 
-fn lock(kept: &Mutex<HeldSockets>) -> std::sync::MutexGuard<'_, HeldSockets> {
-    kept.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(held: &Mutex<HeldSockets>) -> std::sync::MutexGuard<'_, HeldSockets> {
+    held.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Waits until the resolver can be replaced: meshd holds all its sockets and has a snapshot. Before
 /// the first snapshot this daemon's startup may still fail, and then nothing would start a
 /// successor.
-async fn replaceable(
+async fn wait_until_replaceable(
     mut pushed: watch::Receiver<Option<Arc<Snapshot>>>,
     mut status: watch::Receiver<Option<Status>>,
-    kept: &Mutex<HeldSockets>,
+    held: &Mutex<HeldSockets>,
 ) -> bool {
     let started = pushed.wait_for(Option::is_some).await.is_ok();
-    let has_all = |now: &Option<Status>| now.as_ref().is_some_and(|now| lock(kept).has_all(now));
+    let has_all = |now: &Option<Status>| now.as_ref().is_some_and(|now| lock(held).has_all(now));
     started && status.wait_for(has_all).await.is_ok()
 }
 
 /// Gives a resolver the sockets that its predecessor left.
-async fn hand_over(writer: &mut OwnedWriteHalf, kept: &Mutex<HeldSockets>) -> io::Result<()> {
-    let kept: Vec<_> = lock(kept).0.iter().map(|(task, s)| (*task, Arc::clone(s))).collect();
-    for some in kept.chunks(PER_FRAME) {
-        let of =
+async fn hand_over(writer: &mut OwnedWriteHalf, held: &Mutex<HeldSockets>) -> io::Result<()> {
+    let held: Vec<_> = lock(held).0.iter().map(|(task, s)| (*task, Arc::clone(s))).collect();
+    for chunk in held.chunks(PER_FRAME) {
+        let owner =
             |(task, s): &(TaskId, Arc<Sockets>)| SocketsOf { task: *task, netns: s.netns.clone() };
-        let request = Request::Sockets(some.iter().map(of).collect());
-        let fds: Vec<_> = some.iter().flat_map(|(_, sockets)| sockets.fds()).collect();
+        let request = Request::Sockets(chunk.iter().map(owner).collect());
+        let fds: Vec<_> = chunk.iter().flat_map(|(_, sockets)| sockets.fds()).collect();
         handover::send(writer, &request, &fds).await?;
     }
     Ok(())
@@ -586,7 +591,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_is_started_found_again_replaced_and_ended() {
+    async fn the_resolver_is_started_replaced_reconnected_and_stopped() {
         let dir = std::env::temp_dir().join(format!("h5-process-{}", process::id()));
         let _cleanup = Cleanup(dir.clone());
         fs::create_dir_all(&dir).unwrap();
@@ -614,9 +619,9 @@ mod tests {
         resolver.wait_ready(task, LIMIT).await.unwrap();
 
         resolver.shutdown().await;
-        let gone = Instant::now() + LIMIT;
+        let deadline = Instant::now() + LIMIT;
         while dir.join("dns/control.sock").exists() {
-            assert!(Instant::now() < gone, "it did not end");
+            assert!(Instant::now() < deadline, "the resolver did not exit");
             sleep(Duration::from_millis(10)).await;
         }
     }
@@ -628,12 +633,12 @@ mod tests {
         let tasks = [(first, None), (second, None), (failed, Some("opening".to_owned()))];
         let status = Status { tasks: tasks.into(), ..Status::default() };
         let fd = || OwnedFd::from(fs::File::open("/dev/null").unwrap());
-        let mut kept = HeldSockets::default();
+        let mut held = HeldSockets::default();
         for task in [first, second] {
-            assert!(!kept.has_all(&status));
-            kept.0.insert(task, Arc::new(Sockets { netns: "/n".into(), udp: fd(), tcp: fd() }));
+            assert!(!held.has_all(&status));
+            held.0.insert(task, Arc::new(Sockets { netns: "/n".into(), udp: fd(), tcp: fd() }));
         }
-        assert!(kept.has_all(&status));
+        assert!(held.has_all(&status));
     }
 
     /// An idle resolver reports its status only once, so the snapshot alone must end the wait.
@@ -641,11 +646,12 @@ mod tests {
     async fn an_old_resolver_stays_until_there_is_a_snapshot() {
         let snapshots = watch::Sender::new(None);
         let status = watch::Sender::new(Some(Status::default()));
-        let kept = Mutex::default();
-        let mut waits = Box::pin(replaceable(snapshots.subscribe(), status.subscribe(), &kept));
-        assert!(timeout(Duration::ZERO, &mut waits).await.is_err());
+        let held = Mutex::default();
+        let mut waiting =
+            Box::pin(wait_until_replaceable(snapshots.subscribe(), status.subscribe(), &held));
+        assert!(timeout(Duration::ZERO, &mut waiting).await.is_err());
         snapshots.send_replace(Some(Arc::new(Snapshot::default())));
-        assert!(timeout(LIMIT, waits).await.unwrap());
+        assert!(timeout(LIMIT, waiting).await.unwrap());
     }
 
     #[tokio::test]

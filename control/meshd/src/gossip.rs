@@ -1,4 +1,4 @@
-//! The IO shell of gossip: drives [`mesh_gossip`] with a UDP socket, RPCs and the clock.
+//! Drives [`mesh_gossip`] with a UDP socket, RPCs and the clock.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,9 +31,9 @@ use tokio::{
 /// The gossip port, which is the same on every node.
 pub const GOSSIP_PORT: u16 = mesh_types::record::NodeRecord::GOSSIP_PORT;
 
-/// How many events a slow reader may lag. It then loses the oldest events, but [`Shell::members`]
-/// stays correct.
-const EVENTS: usize = 256;
+/// How many events a slow reader may lag. It then loses the oldest events, but
+/// [`GossipHandle::members`] stays correct.
+const EVENT_CAPACITY: usize = 256;
 
 /// The limit on concurrent anti-entropy calls, outgoing and incoming each. One call may carry the
 /// whole membership of a large cluster.
@@ -54,7 +54,7 @@ pub trait Compare: Send + Sync + 'static {
 
 /// The gossip configuration of this node.
 #[derive(Debug, Clone)]
-pub struct ShellConfig {
+pub struct GossipConfig {
     /// This node's number.
     pub number: NodeNumber,
     /// This node's id.
@@ -72,7 +72,7 @@ pub struct ShellConfig {
 /// This node's running gossip. Dropping it stops gossip without notifying the other members, as a
 /// restart needs; [`leave`](Self::leave) notifies them.
 #[derive(Debug)]
-pub struct Shell {
+pub struct GossipHandle {
     commands: mpsc::UnboundedSender<Command>,
     members: watch::Receiver<BTreeMap<NodeNumber, MemberView>>,
     accusations: watch::Receiver<Accusations>,
@@ -97,8 +97,8 @@ enum Command {
 #[derive(Debug, Clone)]
 pub struct Answers {
     commands: mpsc::UnboundedSender<Command>,
-    room: Arc<Semaphore>,
-    compared: Arc<SyncCounters>,
+    permits: Arc<Semaphore>,
+    sync_counters: Arc<SyncCounters>,
     members: watch::Receiver<BTreeMap<NodeNumber, MemberView>>,
 }
 
@@ -134,12 +134,12 @@ impl Answers {
         }
         let full =
             |_| Unanswered::Busy("this node has too many anti-entropy exchanges in progress");
-        let _place = self.room.try_acquire().map_err(full)?;
+        let _permit = self.permits.try_acquire().map_err(full)?;
         let (done, answer) = oneshot::channel();
-        let gone = Unanswered::Busy("gossip has ended on this node");
-        self.commands.send(Command::Sync { from, request, done }).map_err(|_| gone.clone())?;
-        let answer = answer.await.map_err(|_| gone)?.map_err(Unanswered::Refused)?;
-        self.compared.answers.fetch_add(1, Ordering::Relaxed);
+        let stopped = Unanswered::Busy("gossip has ended on this node");
+        self.commands.send(Command::Sync { from, request, done }).map_err(|_| stopped.clone())?;
+        let answer = answer.await.map_err(|_| stopped)?.map_err(Unanswered::Refused)?;
+        self.sync_counters.answers.fetch_add(1, Ordering::Relaxed);
         Ok(answer.into())
     }
 
@@ -148,7 +148,7 @@ impl Answers {
     /// under a retired key, or replayed).
     #[must_use]
     pub fn counters(&self) -> [(&'static str, u64); 5] {
-        let SyncCounters { calls, failures, answers, dropped } = &*self.compared;
+        let SyncCounters { calls, failures, answers, dropped } = &*self.sync_counters;
         let members = u64::try_from(self.members.borrow().len()).unwrap_or(u64::MAX);
         [
             ("anti_entropy_calls", calls.load(Ordering::Relaxed)),
@@ -160,12 +160,12 @@ impl Answers {
     }
 }
 
-impl Shell {
+impl GossipHandle {
     /// Opens the socket and starts gossiping; needs a tokio runtime.
     ///
     /// # Errors
     /// If the socket cannot be opened. The error names the address.
-    pub fn start(config: ShellConfig, caller: impl Compare) -> io::Result<Self> {
+    pub fn start(config: GossipConfig, caller: impl Compare) -> io::Result<Self> {
         Self::start_on(config.address.ip(), config, caller)
     }
 
@@ -173,17 +173,17 @@ impl Shell {
     ///
     /// # Errors
     /// If the socket cannot be opened. The error names the address.
-    pub fn start_on(local: IpAddr, config: ShellConfig, caller: impl Compare) -> io::Result<Self> {
+    pub fn start_on(local: IpAddr, config: GossipConfig, caller: impl Compare) -> io::Result<Self> {
         let address = SocketAddr::new(local, config.address.port());
-        let named = |error: io::Error| {
+        let with_address = |error: io::Error| {
             io::Error::new(
                 error.kind(),
                 format!("cannot open gossip socket udp {address}: {error}"),
             )
         };
-        let socket = std::net::UdpSocket::bind(address).map_err(named)?;
-        socket.set_nonblocking(true).map_err(named)?;
-        let socket = UdpSocket::from_std(socket).map_err(named)?;
+        let socket = std::net::UdpSocket::bind(address).map_err(with_address)?;
+        socket.set_nonblocking(true).map_err(with_address)?;
+        let socket = UdpSocket::from_std(socket).map_err(with_address)?;
 
         // Each start needs a higher `bump` than the last. Only a clock that was set back breaks
         // that. The other members then declare this incarnation dead, and the node takes the number
@@ -206,11 +206,11 @@ impl Shell {
         let (commands, inbox) = mpsc::unbounded_channel();
         let (publish, members) = watch::channel(BTreeMap::new());
         let (accuse, accusations) = watch::channel(Accusations::new());
-        let events = broadcast::Sender::new(EVENTS);
+        let events = broadcast::Sender::new(EVENT_CAPACITY);
         let answers = Answers {
             commands: commands.clone(),
-            room: Arc::new(Semaphore::new(SYNC_CALLS_MAX)),
-            compared: Arc::default(),
+            permits: Arc::new(Semaphore::new(SYNC_CALLS_MAX)),
+            sync_counters: Arc::default(),
             members: members.clone(),
         };
         let driver = Driver {
@@ -223,7 +223,7 @@ impl Shell {
             events: events.clone(),
             caller: Arc::new(caller),
             calls: JoinSet::new(),
-            compared: Arc::clone(&answers.compared),
+            sync_counters: Arc::clone(&answers.sync_counters),
         };
         let driver = tokio::spawn(driver.run());
         Ok(Self { commands, members, accusations, events, answers, driver })
@@ -297,7 +297,7 @@ impl Shell {
     }
 }
 
-impl Drop for Shell {
+impl Drop for GossipHandle {
     fn drop(&mut self) {
         self.driver.abort();
     }
@@ -313,7 +313,7 @@ struct Driver {
     events: broadcast::Sender<Event>,
     caller: Arc<dyn Compare>,
     calls: JoinSet<(Member, Result<Bytes, String>)>,
-    compared: Arc<SyncCounters>,
+    sync_counters: Arc<SyncCounters>,
 }
 
 enum Input {
@@ -348,7 +348,7 @@ impl Driver {
                     list::GOSSIP_DATAGRAMS.count(&["in"]);
                     let handled = self.gossip.handle_datagram_from(now, from, &buffer[..length]);
                     if let Err(reason) = handled {
-                        self.compared.dropped.fetch_add(1, Ordering::Relaxed);
+                        self.sync_counters.dropped.fetch_add(1, Ordering::Relaxed);
                         tracing::debug!(address = %from, %reason, "gossip datagram dropped");
                     }
                     // The timers must run even under a flood of datagrams.
@@ -393,16 +393,16 @@ impl Driver {
     }
 
     fn handle_sync_result(&mut self, now: Duration, peer: &Member, answer: Result<Bytes, String>) {
-        let taken = answer.and_then(|answer| {
-            let taken = self.gossip.handle_sync_response(now, peer, &answer);
-            taken.map_err(|reason| reason.to_string())
+        let result = answer.and_then(|answer| {
+            let result = self.gossip.handle_sync_response(now, peer, &answer);
+            result.map_err(|reason| reason.to_string())
         });
-        let count = match &taken {
-            Ok(()) => &self.compared.calls,
-            Err(_) => &self.compared.failures,
+        let count = match &result {
+            Ok(()) => &self.sync_counters.calls,
+            Err(_) => &self.sync_counters.failures,
         };
         count.fetch_add(1, Ordering::Relaxed);
-        if let Err(reason) = taken {
+        if let Err(reason) = result {
             tracing::debug!(number = %peer.number, %reason, "an anti-entropy exchange failed");
         }
     }
@@ -426,7 +426,7 @@ impl Driver {
         let mut had_events = false;
         while let Some(event) = self.gossip.poll_event() {
             had_events = true;
-            let (name, number) = described(&event);
+            let (name, number) = describe_event(&event);
             list::GOSSIP_EVENTS.count(&[name]);
             match number {
                 Some(number) => tracing::info!(%number, event = name, "membership"),
@@ -452,7 +452,7 @@ impl Driver {
 }
 
 /// Returns an event's name, and the node whose membership changed.
-fn described(event: &Event) -> (&'static str, Option<NodeNumber>) {
+fn describe_event(event: &Event) -> (&'static str, Option<NodeNumber>) {
     match event {
         Event::Up(number) => ("up", Some(*number)),
         Event::Down(number) => ("down", Some(*number)),
@@ -471,6 +471,14 @@ pub(crate) fn update<T: PartialEq>(channel: &watch::Sender<T>, new: T) -> bool {
     })
 }
 
+#[doc(hidden)]
+#[deprecated(note = "use `GossipHandle`")]
+pub type Shell = GossipHandle;
+
+#[doc(hidden)]
+#[deprecated(note = "use `GossipConfig`")]
+pub type ShellConfig = GossipConfig;
+
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
@@ -481,8 +489,8 @@ mod tests {
 
     use super::*;
 
-    fn config(n: u64, port: u16) -> ShellConfig {
-        ShellConfig {
+    fn config(n: u64, port: u16) -> GossipConfig {
+        GossipConfig {
             number: NodeNumber::new(n).unwrap(),
             id: NodeId::from_bits(u128::from(n)),
             cluster: ClusterId::from_bits(1),
@@ -499,7 +507,7 @@ mod tests {
     #[async_trait]
     impl Compare for Direct {
         async fn compare(&self, _: &Member, request: Bytes) -> Result<Bytes, String> {
-            let (own, peer) = self.0.get().ok_or("nobody is there yet")?;
+            let (own, peer) = self.0.get().ok_or("the peer has not started")?;
             peer.answer(*own, request).await.map_err(|error| error.to_string())
         }
     }
@@ -509,11 +517,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn two_shells_meet_and_one_leaves() {
+    async fn two_nodes_meet_and_one_leaves() {
         let (a, b) = (config(1, free_port()), config(2, free_port()));
         let to_b = b.address;
-        let a = Shell::start(a, Direct::default()).unwrap();
-        let b = Shell::start(b, Direct::default()).unwrap();
+        let a = GossipHandle::start(a, Direct::default()).unwrap();
+        let b = GossipHandle::start(b, Direct::default()).unwrap();
         a.announce(to_b);
         let mut seen = a.members();
         let limit = Duration::from_secs(10);
@@ -527,13 +535,13 @@ mod tests {
     }
 
     /// Waits until `count` datagrams have been dropped.
-    async fn dropped(shell: &Shell, count: u64) {
+    async fn dropped(gossip: &GossipHandle, count: u64) {
         let all = async {
-            while shell.answers().counters()[4].1 < count {
+            while gossip.answers().counters()[4].1 < count {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let counted = || shell.answers().counters()[4].1;
+        let counted = || gossip.answers().counters()[4].1;
         assert!(timeout(Duration::from_secs(10), all).await.is_ok(), "only {}", counted());
     }
 
@@ -543,38 +551,38 @@ mod tests {
         let (to_a, to_b, cluster) = (a.address, b.address, a.cluster);
         let (old, new) =
             (a.keys.clone(), GossipKey { epoch: Epoch::MIN.next().unwrap(), secret: [2; 32] });
-        let a = Shell::start(a, Direct::default()).unwrap();
-        let b = Shell::start(b, Direct::default()).unwrap();
+        let a = GossipHandle::start(a, Direct::default()).unwrap();
+        let b = GossipHandle::start(b, Direct::default()).unwrap();
         a.announce(to_b);
         let limit = Duration::from_secs(10);
         let mut members = a.members();
         timeout(limit, members.wait_for(|m| m.len() == 1)).await.unwrap().unwrap();
         let before = members.borrow_and_update().clone();
-        let evil = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let stranger = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         // Garbage, an empty datagram, and the largest datagram that UDP allows.
-        let mut sealer = Sealer::new(cluster, old.clone(), [9; 16]);
-        let garbage = sealer.seal(b"no message at all").unwrap();
+        let mut cipher = Sealer::new(cluster, old.clone(), [9; 16]);
+        let garbage = cipher.seal(b"no message at all").unwrap();
         for datagram in [&[7; 100][..], &[], &[1; 65_507], &garbage, &garbage] {
-            evil.send_to(datagram, to_a).await.unwrap();
+            stranger.send_to(datagram, to_a).await.unwrap();
         }
         dropped(&a, 5).await;
         // A wrong key, and the right key with the wrong cluster id.
         let other = Keyring::new(GossipKey { epoch: Epoch::MIN, secret: [3; 32] });
-        for mut sealer in [
+        for mut cipher in [
             Sealer::new(cluster, other, [9; 16]),
             Sealer::new(ClusterId::from_bits(2), old.clone(), [9; 16]),
         ] {
-            evil.send_to(&sealer.seal(b"x").unwrap(), to_a).await.unwrap();
+            stranger.send_to(&cipher.seal(b"x").unwrap(), to_a).await.unwrap();
         }
         dropped(&a, 7).await;
         // After both nodes rotate their keys, a datagram under the old key is dropped.
         let both = Keyring { primary: old.primary.clone(), others: vec![new.clone()] };
         let used = Keyring { primary: new.clone(), others: vec![old.primary] };
         for keys in [both, used, Keyring::new(new)] {
-            [&a, &b].into_iter().for_each(|shell| shell.set_keys(keys.clone()));
+            [&a, &b].into_iter().for_each(|gossip| gossip.set_keys(keys.clone()));
         }
         let counted = a.answers().counters()[4].1;
-        evil.send_to(&sealer.seal(b"late").unwrap(), to_a).await.unwrap();
+        stranger.send_to(&cipher.seal(b"late").unwrap(), to_a).await.unwrap();
         dropped(&a, counted + 1).await;
         // The membership is unchanged, and the members still gossip.
         let after = members.borrow_and_update().clone();
@@ -585,9 +593,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_taken_port_is_named() {
-        let taken = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let config = config(1, taken.local_addr().unwrap().port());
-        let error = Shell::start(config.clone(), Direct::default()).unwrap_err().to_string();
+        let occupied = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let config = config(1, occupied.local_addr().unwrap().port());
+        let error = GossipHandle::start(config.clone(), Direct::default()).unwrap_err().to_string();
         assert!(error.contains(&config.address.to_string()), "{error}");
     }
 
@@ -597,32 +605,32 @@ mod tests {
         b.timings.sync = Duration::from_millis(50);
         let (to_b, a_id, b_id) = (b.address, a.id, b.id);
         let to_a = Direct::default();
-        let a = Shell::start(a, Direct::default()).unwrap();
+        let a = GossipHandle::start(a, Direct::default()).unwrap();
         let answers = a.answers();
         assert!(to_a.0.set((b_id, answers.clone())).is_ok());
-        let b = Shell::start(b, to_a).unwrap();
+        let b = GossipHandle::start(b, to_a).unwrap();
         a.announce(to_b);
         let limit = Duration::from_secs(10);
-        let compared = async {
+        let sync_counters = async {
             let counts = || (b.answers().counters(), answers.counters());
             while counts().0[0].1 < 2 || counts().1[2].1 < 2 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        timeout(limit, compared).await.unwrap();
+        timeout(limit, sync_counters).await.unwrap();
         // Node a also learns of b's report about a third node's data path.
         let third = NodeNumber::new(3).unwrap();
         b.set_silent(BTreeSet::from([third]));
         let mut accusations = a.accusations();
-        let heard = accusations.wait_for(|all| all.contains_key(&third));
-        timeout(limit, heard).await.unwrap().unwrap();
+        let received = accusations.wait_for(|all| all.contains_key(&third));
+        timeout(limit, received).await.unwrap().unwrap();
 
         let refused = answers.answer(a_id, Bytes::from_static(b"garbage")).await;
         assert!(matches!(refused, Err(Unanswered::Refused(_))), "{refused:?}");
         let long = answers.answer(b_id, vec![1; MAX_SYNC + 1].into()).await;
         assert!(matches!(long, Err(Unanswered::Refused(_))), "{long:?}");
         drop(a);
-        let gone = answers.answer(b_id, Bytes::from_static(b"garbage")).await;
-        assert!(matches!(gone, Err(Unanswered::Busy(_))), "{gone:?}");
+        let stopped = answers.answer(b_id, Bytes::from_static(b"garbage")).await;
+        assert!(matches!(stopped, Err(Unanswered::Busy(_))), "{stopped:?}");
     }
 }

@@ -21,17 +21,17 @@ use tracing_subscriber::{
     util::SubscriberInitExt as _,
 };
 
-/// How lines look.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
 /// The rate limit for each call site.
-const LINES: Rate = Rate { burst: 50, every: Duration::from_millis(200) };
+const LINE_RATE: Rate = Rate { burst: 50, every: Duration::from_millis(200) };
 /// How often suppressed lines are reported.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
@@ -47,40 +47,42 @@ pub fn start(filter: &str, format: LogFormat) {
         LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).with_current_span(false).boxed(),
     };
-    tracing_subscriber::registry().with(wanted(filter)).with(lines).with(Limit).init();
+    tracing_subscriber::registry().with(build_filter(filter)).with(lines).with(RateLimit).init();
 }
 
 /// Builds the operator's filter, with the audit log always enabled.
-fn wanted(filter: &str) -> EnvFilter {
+fn build_filter(filter: &str) -> EnvFilter {
     let all = format!("{},{AUDIT}=info", with_parts(filter));
     EnvFilter::try_new(all).unwrap_or_else(|_| EnvFilter::new("info"))
 }
 
 /// Extends a filter's directives for `meshd` to its [`PARTS`], unless the filter names them.
 fn with_parts(filter: &str) -> String {
-    let mut of_parts = Vec::new();
+    let mut directives = Vec::new();
     for directive in filter.split(',').map(str::trim) {
         let (module, level) = directive.split_at(directive.find('=').unwrap_or(directive.len()));
-        for (part, logs_as) in PARTS {
-            let below = module.strip_prefix(part);
-            if below.is_some() || (module.starts_with("meshd") && part.starts_with(module)) {
-                of_parts.push((module.len(), format!("{logs_as}{}{level}", below.unwrap_or(""))));
+        for (part, target) in PARTS {
+            let submodule = module.strip_prefix(part);
+            if submodule.is_some() || (module.starts_with("meshd") && part.starts_with(module)) {
+                directives
+                    .push((module.len(), format!("{target}{}{level}", submodule.unwrap_or(""))));
             }
         }
     }
     // The last directive for a target wins, so the most specific one goes last.
-    of_parts.sort_by_key(|(length, _)| *length);
-    let all = of_parts.into_iter().map(|(_, directive)| directive).chain([filter.to_owned()]);
+    directives.sort_by_key(|(length, _)| *length);
+    let all = directives.into_iter().map(|(_, directive)| directive).chain([filter.to_owned()]);
     all.collect::<Vec<_>>().join(",")
 }
 
 /// Periodically logs how many lines were suppressed. Runs until dropped.
-pub async fn tell_left_out() {
+pub async fn report_suppressed() {
     let mut ticks = tokio::time::interval(REPORT_EVERY);
     loop {
         ticks.tick().await;
         // Release the lock first, because logging a line takes it too.
-        let suppressed: Vec<_> = lock().values_mut().filter_map(CallSite::take_left_out).collect();
+        let suppressed: Vec<_> =
+            lock().values_mut().filter_map(CallSite::take_suppressed).collect();
         for (place, left_out) in suppressed {
             tracing::warn!(
                 place,
@@ -93,9 +95,9 @@ pub async fn tell_left_out() {
 
 /// Keeps a call site in a loop from filling the disk. `debug` and `trace` lines and the audit log
 /// are never limited.
-struct Limit;
+struct RateLimit;
 
-impl<S: Subscriber> Layer<S> for Limit {
+impl<S: Subscriber> Layer<S> for RateLimit {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
         if *metadata.level() > Level::INFO || metadata.target() == AUDIT {
@@ -109,9 +111,9 @@ impl<S: Subscriber> Layer<S> for Limit {
 
 /// Locks the table of call sites that have logged. The program's size bounds the table.
 fn lock() -> MutexGuard<'static, HashMap<callsite::Identifier, CallSite>> {
-    static PLACES: LazyLock<Mutex<HashMap<callsite::Identifier, CallSite>>> =
+    static CALL_SITES: LazyLock<Mutex<HashMap<callsite::Identifier, CallSite>>> =
         LazyLock::new(Mutex::default);
-    PLACES.lock().unwrap_or_else(PoisonError::into_inner)
+    CALL_SITES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The rate limit state of one call site.
@@ -132,16 +134,22 @@ impl CallSite {
 
     /// Whether one more line may be written.
     fn admit(&mut self, now: Duration) -> bool {
-        let admitted = self.allowance.take(LINES, now);
+        let admitted = self.allowance.take(LINE_RATE, now);
         self.left_out += u64::from(!admitted);
         admitted
     }
 
     /// Returns the call site's name and the number of lines suppressed since the last call, if any.
-    fn take_left_out(&mut self) -> Option<(String, u64)> {
+    fn take_suppressed(&mut self) -> Option<(String, u64)> {
         let left_out = std::mem::take(&mut self.left_out);
         (left_out > 0).then(|| (self.name.clone(), left_out))
     }
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `report_suppressed`")]
+pub async fn tell_left_out() {
+    report_suppressed().await;
 }
 
 #[cfg(test)]
@@ -149,31 +157,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_for_the_daemon_is_for_its_parts_too() {
-        for (filter, with) in [
+    fn a_filter_for_meshd_also_covers_its_other_crates() {
+        for (filter, expected) in [
             ("info,openraft=warn", "info,openraft=warn"),
             ("meshd=debug", "mesh_agent=debug,mesh_server=debug,mesh_rpc=debug,meshd=debug"),
             ("meshd::rpc=debug", "mesh_rpc=debug,meshd::rpc=debug"),
             ("meshd::agent::core=trace", "mesh_agent::core=trace,meshd::agent::core=trace"),
             (
                 "meshd::api=warn,meshd=debug",
-                "mesh_agent=debug,mesh_server=debug,mesh_rpc=debug,mesh_server=warn,meshd::api=warn,meshd=debug",
+                "mesh_agent=debug,mesh_server=debug,mesh_rpc=debug,mesh_server=warn,\
+                 meshd::api=warn,meshd=debug",
             ),
         ] {
-            assert_eq!(with_parts(filter), with);
+            assert_eq!(with_parts(filter), expected);
         }
     }
 
     #[test]
     fn a_call_site_is_rate_limited_and_that_is_reported() {
         let began = Duration::from_secs(60);
-        let mut place =
+        let mut call_site =
             CallSite { name: "x:1".into(), allowance: Allowance::default(), left_out: 0 };
-        assert_eq!((0..LINES.burst + 7).filter(|_| place.admit(began)).count(), 50);
-        assert_eq!(place.take_left_out(), Some(("x:1".to_owned(), 7)));
-        assert_eq!(place.take_left_out(), None);
-        assert!(!place.admit(began + LINES.every / 2));
-        assert!(place.admit(began + LINES.every));
+        assert_eq!((0..LINE_RATE.burst + 7).filter(|_| call_site.admit(began)).count(), 50);
+        assert_eq!(call_site.take_suppressed(), Some(("x:1".to_owned(), 7)));
+        assert_eq!(call_site.take_suppressed(), None);
+        assert!(!call_site.admit(began + LINE_RATE.every / 2));
+        assert!(call_site.admit(began + LINE_RATE.every));
     }
 
     /// Returns the lines that pass through the whole subscriber.
@@ -194,18 +203,19 @@ mod tests {
         let writer = sink.clone();
         let lines = tracing_subscriber::fmt::layer().with_writer(move || writer.clone());
         let lines = lines.json().flatten_event(true);
-        let all = tracing_subscriber::registry().with(wanted(filter)).with(lines).with(Limit);
+        let all =
+            tracing_subscriber::registry().with(build_filter(filter)).with(lines).with(RateLimit);
         tracing::subscriber::with_default(all, write);
         let text = String::from_utf8(sink.0.lock().unwrap().clone()).unwrap();
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
     #[test]
-    fn the_audit_log_is_neither_filtered_nor_cut() {
+    fn the_audit_log_is_neither_filtered_nor_rate_limited() {
         for filter in ["warn", "off", "meshd=error", "warn,audit=off", "warn,"] {
             let lines = logged(filter, || {
                 tracing::info!("something else");
-                for number in 0..3 * LINES.burst {
+                for number in 0..3 * LINE_RATE.burst {
                     tracing::info!(target: AUDIT, number, "gave a task a secret");
                 }
             });
@@ -214,17 +224,17 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_json_and_loops_are_cut() {
+    fn lines_are_json_and_repeats_are_rate_limited() {
         let lines = logged("debug", || {
-            for number in 0..3 * LINES.burst {
+            for number in 0..3 * LINE_RATE.burst {
                 tracing::info!(number, "round and round");
                 tracing::debug!(number, "in detail");
             }
         });
-        let of = |level| lines.iter().filter(|line| line["level"] == level).count();
+        let count = |level| lines.iter().filter(|line| line["level"] == level).count();
         // On a slow machine the limit may let a few more lines through.
-        assert!((50..100).contains(&of("INFO")), "{}", of("INFO"));
-        assert_eq!(of("DEBUG"), 150);
+        assert!((50..100).contains(&count("INFO")), "{}", count("INFO"));
+        assert_eq!(count("DEBUG"), 150);
         assert_eq!(
             (&lines[0]["message"], &lines[0]["number"]),
             (&"round and round".into(), &0.into())

@@ -30,7 +30,7 @@ fn main() -> ExitCode {
         // The shim supervises one task: its namespaces, output and exit status. It is on the path
         // of each task's start, so it skips the option parser. It forks, so no thread may exist
         // yet.
-        [what, dir] if what == "task-shim" => {
+        [subcommand, dir] if subcommand == "task-shim" => {
             mesh_executor::shim::main(Path::new(dir)).map_err(Into::into)
         }
         _ => run(),
@@ -69,13 +69,13 @@ fn run() -> Result<()> {
         Some(Other::Config(command)) => configuration(&matches, command),
         Some(Other::Shutdown { config, options }) => {
             log::start("info", LogFormat::Text);
-            let given = matches.subcommand_matches("shutdown").context("no subcommand")?;
-            match config::effective(given, config.as_deref()) {
+            let flags = matches.subcommand_matches("shutdown").context("no subcommand")?;
+            match config::effective(flags, config.as_deref()) {
                 Ok(effective) => shutdown::run(&effective.options),
                 // A file that was edited since the daemon's start must not cost the tasks their
                 // grace periods.
                 Err(error) => {
-                    tracing::warn!(%error, "going on without the configuration file");
+                    tracing::warn!(%error, "continuing without the configuration file");
                     shutdown::run(&options)
                 }
             }
@@ -95,10 +95,10 @@ fn configuration(matches: &ArgMatches, command: ConfigCommand) -> Result<()> {
             left_out.iter().for_each(|why| eprintln!("left out: {why}"));
         }
         ConfigCommand::Check { file, format, options: _ } => {
-            let given = ["config", "check"].iter().try_fold(matches, |matches, name| {
+            let args = ["config", "check"].iter().try_fold(matches, |matches, name| {
                 matches.subcommand_matches(name).context("no subcommand")
             })?;
-            let effective = config::effective(given, file.as_deref())?;
+            let effective = config::effective(args, file.as_deref())?;
             service::socket_group(effective.options.socket_group.as_deref())?;
             match format {
                 Format::Table => print!("{}", config::table(&effective.settings)),
@@ -113,13 +113,13 @@ fn daemon(options: Options) -> Result<()> {
     log::start(&options.log, options.log_format);
     anyhow::ensure!(
         nix::unistd::geteuid().is_root(),
-        "meshd makes namespaces, links and BPF programs: run it as root"
+        "meshd creates namespaces, links and BPF programs: run it as root"
     );
     // A core dump would contain the tasks' secrets and the cluster's keys.
     nix::sys::prctl::set_dumpable(false).context("disabling core dumps")?;
     // The modes of containers' files must not depend on the caller's umask.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
-    service::take_descriptors();
+    service::raise_descriptor_limit();
     memory::configure_allocator();
     tokio::runtime::Builder::new_multi_thread()
         // One thread would do, and use a fifth less CPU when idle. With two, a brief stall of one
@@ -153,9 +153,9 @@ async fn serve(options: Options) -> Result<()> {
     let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let mut power = signal(SignalKind::from_raw(shutdown::SIGNAL as i32))?;
     tracing::info!(socket = %socket.display(), version = VERSION, "serving");
-    tokio::spawn(log::tell_left_out());
+    tokio::spawn(log::report_suppressed());
     service::notify("READY=1");
-    let (mut again, mut drained) = (false, false);
+    let (mut must_restart, mut drained) = (false, false);
     let shut_down = async {
         power.recv().await;
         node.shut_down().await;
@@ -166,8 +166,8 @@ async fn serve(options: Options) -> Result<()> {
         }
         () = task_api.serve(Arc::clone(&node)) => {}
         reason = node.must_restart() => {
-            tracing::error!(reason, "the daemon ends, to start with that");
-            again = true;
+            tracing::error!(reason, "restarting the daemon to apply a change");
+            must_restart = true;
         }
         () = shut_down => drained = true,
         _ = term.recv() => {}
@@ -185,7 +185,7 @@ async fn serve(options: Options) -> Result<()> {
     }
     node.stop().await;
     let _ = fs::remove_file(&socket);
-    if again {
+    if must_restart {
         service::restart();
     }
     Ok(())

@@ -46,28 +46,28 @@ mod tests {
     fn a_burst_on_many_threads_leaves_little_behind() {
         const ALONE: &str = "MESH_TEST_ALONE";
         if env::var_os(ALONE).is_none() {
-            let mut again = Command::new(env::current_exe().unwrap());
-            again.args(["--exact", thread::current().name().unwrap(), "--test-threads=1"]);
-            let ran = again.env(ALONE, "1").output().unwrap();
-            let said = String::from_utf8_lossy(&ran.stdout);
-            assert!(said.contains("1 passed"), "{said}");
+            let mut command = Command::new(env::current_exe().unwrap());
+            command.args(["--exact", thread::current().name().unwrap(), "--test-threads=1"]);
+            let output = command.env(ALONE, "1").output().unwrap();
+            let stdout = String::from_utf8_lossy(&output.stdout);
+            assert!(stdout.contains("1 passed"), "{stdout}");
             return;
         }
         configure_allocator();
         let before = resident_kib();
         drop(black_box(vec![1_u8; 24 << 20]));
-        let all = Barrier::new(8);
+        let barrier = Barrier::new(8);
         thread::scope(|scope| {
             for _ in 0..8 {
                 scope.spawn(|| {
-                    all.wait();
+                    barrier.wait();
                     let blocks: Vec<_> = (0..128).map(|_| vec![1_u8; 32 << 10]).collect();
-                    all.wait();
+                    barrier.wait();
                     drop(black_box(blocks));
                 });
             }
         });
         let grown = resident_kib().saturating_sub(before);
-        assert!(grown < 8 << 10, "{grown} KiB of 32 MiB stay");
+        assert!(grown < 8 << 10, "{grown} KiB of 32 MiB were not released");
     }
 }

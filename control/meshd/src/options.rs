@@ -27,7 +27,7 @@ use crate::log::LogFormat;
 /// Options of the daemon.
 #[derive(Debug, Clone, Args)]
 pub struct Options {
-    /// Where the node keeps its identity, its raft log and its tasks.
+    /// The directory for the node's identity, raft log and tasks.
     #[arg(
         long,
         env = "MESH_STATE_DIR",
@@ -45,11 +45,11 @@ pub struct Options {
         value_name = "PATH"
     )]
     pub socket: PathBuf,
-    /// The group that may use the API's socket besides root; its members have root's power. By
-    /// default `mesh`, if that group exists.
+    /// The group that may use the API's socket besides root; its members effectively have root
+    /// access. By default `mesh`, if that group exists.
     #[arg(long, env = "MESH_SOCKET_GROUP", value_name = "GROUP")]
     pub socket_group: Option<String>,
-    /// The node's name; the host name if not given.
+    /// The node's name. Defaults to the host name.
     #[arg(long, env = "MESH_NODE_NAME", value_parser = node_name, value_name = "NAME")]
     pub node_name: Option<String>,
     /// Labels of this machine, for constraints on `engine.labels`. (`node update` sets
@@ -95,7 +95,8 @@ pub struct Options {
         value_name = "DEVICE,..."
     )]
     pub allow_devices: List,
-    /// The directories of CDI files, which describe devices such as GPUs; a later one wins.
+    /// The directories of CDI files, which describe devices such as GPUs; later directories take
+    /// precedence.
     #[arg(
         long,
         env = "MESH_CDI_SPEC_DIRS",
@@ -107,17 +108,17 @@ pub struct Options {
     /// The address at which other nodes reach this one, unless `swarm init` or `join` gives one.
     #[arg(long, env = "MESH_ADVERTISE_ADDR", value_parser = own_address, value_name = "IP")]
     pub advertise_addr: Option<IpAddr>,
-    /// The address of this node's tunnels; the advertised address if not given.
+    /// The address of this node's tunnels. Defaults to the advertised address.
     #[arg(long, env = "MESH_DATA_PATH_ADDR", value_parser = own_address, value_name = "IP")]
     pub data_path_addr: Option<IpAddr>,
-    /// The underlay link; the one with the data path address if not given.
+    /// The underlay link. Defaults to the link that has the data path address.
     #[arg(long, env = "MESH_UPLINK", value_parser = link, value_name = "LINK")]
     pub uplink: Option<String>,
     /// Where published ports answer: on `all` addresses, or on the listed links, addresses and
     /// prefixes. The default is `all`; an upgraded node keeps the addresses that it had.
     #[arg(long, env = "MESH_PUBLISH_ON", value_parser = publish_on, value_name = "all|LINK|IP,...")]
     pub publish_on: Option<PublishOn>,
-    /// What chooses the backends of published ports for clients outside: the BPF programs (ebpf),
+    /// The load balancer for external clients of published ports: the BPF programs (ebpf),
     /// or the kernel's IPVS (ipvs). Nodes of one cluster may differ.
     #[arg(
         long,
@@ -156,12 +157,12 @@ pub struct Options {
     )]
     pub default_addr_pool_mask_length: u32,
     /// The range of the addresses by which tasks reach the outside (gw0), if this node creates the
-    /// cluster; 10.59.0.0/16 if not given, unless the host uses that. `meshctl swarm init
+    /// cluster. Defaults to 10.59.0.0/16, unless the host uses that range. `meshctl swarm init
     /// --gateway-range` overrides it.
     #[arg(long, env = "MESH_GATEWAY_RANGE", value_name = "SUBNET")]
     pub gateway_range: Option<GatewayRange>,
     /// The pools of local networks, with the prefix length of their subnets: 10.200.0.0/16:24. The
-    /// network `bridge` takes the first free subnet. Docker's pools if not given.
+    /// network `bridge` takes the first free subnet. Defaults to Docker's pools.
     #[arg(long, env = "MESH_LOCAL_ADDR_POOLS", value_name = "RANGE[:BITS],...")]
     pub local_addr_pools: Option<mesh_local::networks::Pools>,
     /// Where BPF objects are pinned.
@@ -173,10 +174,10 @@ pub struct Options {
         value_name = "DIR"
     )]
     pub pin_dir: PathBuf,
-    /// The cgroup (v2) that tasks live under; `mesh` below the cgroup2 mount if not given.
+    /// The parent cgroup (v2) of tasks. Defaults to `mesh` below the cgroup2 mount.
     #[arg(long, env = "MESH_CGROUP_PARENT", value_parser = absolute, value_name = "DIR")]
     pub cgroup_parent: Option<PathBuf>,
-    /// A directory put first in the PATH of host programs; meshd's own directory if not given.
+    /// A directory put first in the PATH of host programs. Defaults to meshd's own directory.
     #[arg(long, env = "MESH_PATH_DIR", value_parser = absolute, value_name = "DIR")]
     pub path_dir: Option<PathBuf>,
     /// Send and receive through the kernel's VXLAN device instead of writing VXLAN headers in BPF.
@@ -212,8 +213,8 @@ pub struct Options {
         value_name = "BACKEND"
     )]
     pub encryption_backend: BackendChoice,
-    /// Encrypt and decrypt single packets in the BPF programs, which shortens requests. If false,
-    /// the packet process takes all packets.
+    /// Encrypt and decrypt single packets in the BPF programs, which lowers latency. If false, the
+    /// packet process handles all packets.
     #[arg(
         long,
         env = "MESH_ENCRYPT_IN_BPF",
@@ -246,7 +247,7 @@ pub struct Options {
         value_name = "SECONDS"
     )]
     pub dns_ttl: u32,
-    /// The most DNS queries over UDP per task and second; 0: no limit.
+    /// The maximum number of DNS queries over UDP per task per second; 0: no limit.
     #[arg(
         long,
         env = "MESH_DNS_RATE_LIMIT",
@@ -285,16 +286,16 @@ pub struct Options {
         value_name = "DIR"
     )]
     pub registry_certs_dir: PathBuf,
-    /// The proxy for registries over plain HTTP: http[s]://[USER:PASSWORD@]HOST[:PORT]. If not
-    /// given, that of the variable HTTP_PROXY or http_proxy.
+    /// The proxy for registries over plain HTTP: http[s]://[USER:PASSWORD@]HOST[:PORT]. Defaults to
+    /// the variable HTTP_PROXY or http_proxy.
     #[arg(long, env = "MESH_HTTP_PROXY", hide_env_values = true, value_name = "URL")]
     pub http_proxy: Option<ProxyUrl>,
-    /// The proxy for registries over HTTPS. If not given, that of the variable HTTPS_PROXY or
+    /// The proxy for registries over HTTPS. Defaults to the variable HTTPS_PROXY or
     /// https_proxy.
     #[arg(long, env = "MESH_HTTPS_PROXY", hide_env_values = true, value_name = "URL")]
     pub https_proxy: Option<ProxyUrl>,
-    /// Registries that are reached without a proxy: domains, addresses or networks. If not given,
-    /// those of the variable NO_PROXY or no_proxy.
+    /// Registries that are reached without a proxy: domains, addresses or networks. Defaults to the
+    /// variable NO_PROXY or no_proxy.
     #[arg(long, env = "MESH_NO_PROXY", value_name = "HOST,...")]
     pub no_proxy: Option<String>,
     /// On managers: the directory of the programs that `secret create --driver` names.
@@ -306,7 +307,7 @@ pub struct Options {
         value_name = "DIR"
     )]
     pub secret_drivers_dir: PathBuf,
-    /// Where the programs are that this node calls before and after each attach and detach.
+    /// The directory of the programs that this node calls before and after each attach and detach.
     #[arg(
         long,
         env = "MESH_HOOKS_DIR",
@@ -315,7 +316,7 @@ pub struct Options {
         value_name = "DIR"
     )]
     pub hooks_dir: PathBuf,
-    /// Seconds that one call of a hook may take; then it is killed, and has failed.
+    /// The timeout of each hook call, in seconds. A slower hook is killed, and the call fails.
     #[arg(
         long,
         env = "MESH_HOOK_TIMEOUT",
@@ -397,13 +398,14 @@ pub struct Options {
     /// For tests of slow nodes: every change reaches the kernel this many milliseconds late.
     #[arg(long, hide = true, default_value_t = 0, value_name = "MS")]
     pub fault_apply_late: u64,
-    /// For tests of large clusters: so many nodes alone probe each data path, however few exist.
+    /// For tests of large clusters: only this many nodes probe each data path, even in a small
+    /// cluster.
     #[arg(long, hide = true, default_value_t = 0, value_name = "N")]
     pub fault_watchers: usize,
     /// For tests of wrong clocks: this node's clock runs this many seconds ahead.
     #[arg(long, hide = true, default_value_t = 0, value_name = "SECONDS")]
     pub fault_clock_ahead: u32,
-    /// For tests of clear networks: the ingress network of a cluster made here is one.
+    /// For tests of clear networks: a cluster created here gets an unencrypted ingress network.
     #[arg(
         long,
         hide = true,
@@ -490,7 +492,7 @@ pub struct Pools(pub Vec<IpNetwork>);
 fn pools(text: &str) -> Result<Pools, String> {
     let Ok(List(pools)) = list(text);
     if pools.is_empty() {
-        return Err("a cluster needs at least one".to_owned());
+        return Err("a cluster needs at least one pool".to_owned());
     }
     pools.iter().map(|pool| ClusterSpec::pool(pool)).collect::<Result<_, _>>().map(Pools)
 }
@@ -520,7 +522,7 @@ pub enum BackendChoice {
 pub enum Balancer {
     /// The BPF programs.
     Ebpf,
-    /// The kernel's IPVS; the programs while that cannot.
+    /// The kernel's IPVS, or the BPF programs while IPVS is unavailable.
     Ipvs,
 }
 
@@ -548,9 +550,9 @@ fn own_address(text: &str) -> Result<IpAddr, String> {
 }
 
 fn link(text: &str) -> Result<String, String> {
-    let named = (1..=LINK_NAME_MAX).contains(&text.len())
+    let is_valid = (1..=LINK_NAME_MAX).contains(&text.len())
         && !text.contains(|c: char| c == '/' || c.is_whitespace());
-    if named { Ok(text.to_owned()) } else { Err("not the name of a link".to_owned()) }
+    if is_valid { Ok(text.to_owned()) } else { Err("not the name of a link".to_owned()) }
 }
 
 fn publish_on(text: &str) -> Result<PublishOn, String> {
@@ -568,16 +570,16 @@ fn publish_on(text: &str) -> Result<PublishOn, String> {
 }
 
 fn node_name(text: &str) -> Result<String, String> {
-    let named = (1..=NODE_NAME_MAX).contains(&text.len())
+    let is_valid = (1..=NODE_NAME_MAX).contains(&text.len())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c));
-    let rule = || format!("1 to {NODE_NAME_MAX} letters, digits, `.`, `-` and `_` make a name");
-    if named { Ok(text.to_owned()) } else { Err(rule()) }
+    let rule = || format!("a name must be 1 to {NODE_NAME_MAX} letters, digits, `.`, `-` or `_`");
+    if is_valid { Ok(text.to_owned()) } else { Err(rule()) }
 }
 
 /// Validates a namespace's name, which becomes a file name and a word in suggested commands.
 fn netns_name(text: &str) -> Result<String, String> {
     if text.starts_with(['.', '-']) {
-        return Err("a name begins with a letter or a digit".to_owned());
+        return Err("a name must begin with a letter or a digit".to_owned());
     }
     node_name(text)
 }
@@ -593,7 +595,8 @@ fn labels(text: &str) -> Result<Labels, String> {
     let long = |(key, value): (&String, &String)| key.len().max(value.len()) > LABEL_BYTES_MAX;
     if labels.len() > LABELS_MAX || labels.iter().any(long) {
         return Err(format!(
-            "give at most {LABELS_MAX} labels, with keys and values of {LABEL_BYTES_MAX} bytes"
+            "give at most {LABELS_MAX} labels, with keys and values of at most {LABEL_BYTES_MAX} \
+             bytes"
         ));
     }
     Ok(labels)
@@ -630,41 +633,41 @@ impl Options {
     /// Lists the conflicts between options, each as the option at fault and the reason.
     #[must_use]
     pub fn contradictions(&self) -> Vec<(&'static str, String)> {
-        let mut found = Vec::new();
+        let mut conflicts = Vec::new();
         if let (Some(advertised), Some(data)) = (self.advertise_addr, self.data_path_addr)
             && advertised.is_ipv4() != data.is_ipv4()
         {
             let why = format!("{data} and the advertised {advertised} are IPv4 and IPv6");
-            found.push(("data_path_addr", why));
+            conflicts.push(("data_path_addr", why));
         }
         if let Err(why) = self.cluster().check_pools() {
-            found.push(("default_addr_pool", why));
+            conflicts.push(("default_addr_pool", why));
         }
         if let Err(why) = self.logging().check() {
             let known = mesh_types::logging::DRIVERS.contains(&self.log_driver.as_str());
-            let at_fault = if known { "log_opts" } else { "log_driver" };
-            found.push((at_fault, why));
+            let culprit = if known { "log_opts" } else { "log_driver" };
+            conflicts.push((culprit, why));
         }
         let Proxies { http, https, .. } = self.proxies();
         for (key, url) in [("http_proxy", http), ("https_proxy", https)] {
-            found.extend(url.check().err().map(|why| (key, why.to_owned())));
+            conflicts.extend(url.check().err().map(|why| (key, why.to_owned())));
         }
         let length = self.socket.as_os_str().len();
         if length > SOCKET_PATH_MAX {
-            let why = format!("{length} bytes: a socket's path has {SOCKET_PATH_MAX} at most");
-            found.push(("socket", why));
+            let why = format!("{length} bytes: a socket's path must not exceed {SOCKET_PATH_MAX}");
+            conflicts.push(("socket", why));
         }
         if let Some(group) = &self.socket_group
             && self.socket.starts_with(&self.state_dir)
         {
             let why = format!(
-                "`{group}` does not reach {}: {} is for root alone",
+                "`{group}` cannot reach {}: only root can access {}",
                 self.socket.display(),
                 self.state_dir.display()
             );
-            found.push(("socket_group", why));
+            conflicts.push(("socket_group", why));
         }
-        found
+        conflicts
     }
 
     /// Returns the proxies for registries.
@@ -744,3 +747,7 @@ impl Options {
         })
     }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `BackendChoice`")]
+pub type SealerChoice = BackendChoice;

@@ -33,11 +33,11 @@ const OLD_DAEMON_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Raises the limit on file descriptors to the maximum, since each connection takes one. Tasks
 /// start with the usual limit: see the shim.
-pub fn take_descriptors() {
+pub fn raise_descriptor_limit() {
     if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE)
         && let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, hard, hard)
     {
-        tracing::warn!(%error, "there are {soft} descriptors, and no more connections than that");
+        tracing::warn!(%error, "cannot raise the limit of {soft} file descriptors");
     }
 }
 
@@ -55,12 +55,13 @@ pub fn socket_group(named: Option<&str>) -> Result<Option<Gid>> {
     match (group, named) {
         (Some(group), _) => Ok(Some(group.gid)),
         (None, None) => {
-            tracing::debug!(group = name, "no such group: the API is for root alone");
+            tracing::debug!(group = name, "no such group: only root may use the API");
             Ok(None)
         }
         (None, Some(_)) => {
             anyhow::bail!(
-                "socket_group: no group `{name}` here: `groupadd --system {name}` makes it"
+                "socket_group: there is no group `{name}`: create it with `groupadd --system \
+                 {name}`"
             )
         }
     }
@@ -73,7 +74,7 @@ pub fn socket_group(named: Option<&str>) -> Result<Option<Gid>> {
 /// Another daemon serves the socket, or permission to create it is denied.
 pub fn listen(path: &Path, group: Option<Gid>) -> Result<UnixListener> {
     let parent = path.parent().context("the socket's path has no directory")?;
-    fs::create_dir_all(parent).with_context(|| format!("making {}", parent.display()))?;
+    fs::create_dir_all(parent).with_context(|| format!("creating {}", parent.display()))?;
     let deadline = Instant::now() + OLD_DAEMON_TIMEOUT;
     while UnixStream::connect(path).is_ok() {
         if Instant::now() >= deadline {
@@ -93,7 +94,7 @@ pub fn listen(path: &Path, group: Option<Gid>) -> Result<UnixListener> {
     let owned = chown(path, None, Some(group.unwrap_or(Gid::from_raw(0)).as_raw()));
     owned
         .and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(0o660)))
-        .with_context(|| format!("giving {} to its group", path.display()))?;
+        .with_context(|| format!("setting the group and mode of {}", path.display()))?;
     Ok(listener)
 }
 
@@ -108,9 +109,9 @@ pub fn notify(state: &str) {
 /// Restarts the daemon. Under systemd it exits with a failure, and otherwise it executes itself.
 pub fn restart() -> ! {
     if env::var_os("NOTIFY_SOCKET").is_none() {
-        let again = |program| Command::new(program).args(env::args_os().skip(1)).exec();
-        let error = env::current_exe().map_or_else(|error| error, again);
-        tracing::error!(%error, "the daemon cannot start itself again");
+        let exec = |program| Command::new(program).args(env::args_os().skip(1)).exec();
+        let error = env::current_exe().map_or_else(|error| error, exec);
+        tracing::error!(%error, "the daemon cannot restart itself");
     }
     process::exit(1)
 }
@@ -123,6 +124,12 @@ fn send_state(socket: &OsStr, state: &str) -> io::Result<()> {
     UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address).map(drop)
 }
 
+#[doc(hidden)]
+#[deprecated(note = "use `raise_descriptor_limit`")]
+pub fn take_descriptors() {
+    raise_descriptor_limit();
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -130,8 +137,8 @@ mod tests {
     #[test]
     fn a_named_group_must_exist() {
         assert_eq!(socket_group(Some("root")).unwrap(), Some(Gid::from_raw(0)));
-        let said = socket_group(Some("no-such-group")).unwrap_err().to_string();
-        assert!(said.contains("groupadd --system no-such-group"), "{said}");
+        let message = socket_group(Some("no-such-group")).unwrap_err().to_string();
+        assert!(message.contains("groupadd --system no-such-group"), "{message}");
     }
 
     #[test]

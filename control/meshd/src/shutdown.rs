@@ -21,7 +21,7 @@ use tokio::{
 use crate::options::Options;
 
 /// Tells the daemon that the machine shuts down. A daemon that is still starting, or of an older
-/// release, dies of it and leaves its tasks running.
+/// release, is killed by it and leaves its tasks running.
 pub const SIGNAL: Signal = Signal::SIGPWR;
 
 /// The interval between checks that the daemon still runs.
@@ -39,7 +39,7 @@ pub fn run(options: &Options) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.context("starting the runtime")?.block_on(async {
         if let Err(error) = stop_daemon(&options.socket).await {
-            tracing::info!(error = mesh_types::whole(&error), "the daemon does not drain the node");
+            tracing::info!(error = mesh_types::whole(&error), "the daemon did not drain the node");
         }
         let config = ExecutorConfig::new(options.tasks_dir(), options.cgroup());
         let executor = Runtimes::new(config, Arc::new(NoImages))?;

@@ -44,7 +44,7 @@ fn setting(settings: &Value, key: &str) -> (String, String, String) {
 }
 
 #[test]
-fn flags_override_variables_and_these_the_file() {
+fn flags_override_variables_which_override_the_file() {
     let text = "dns_ttl = 1\ndns_rate_limit = 1\nconntrack_entries = 2048\n\
                 vxlan_via_device = true\nnode_name = 'file'\n";
     let file = File::new("precedence", text);
@@ -69,8 +69,8 @@ fn flags_override_variables_and_these_the_file() {
     // The table format, with the file given as an argument.
     let (_, out, _) = meshd(&["config", "check", path], &[]);
     let row = out.lines().find(|line| line.starts_with("conntrack_entries ")).unwrap();
-    let words: Vec<_> = row.split_whitespace().collect();
-    assert_eq!(words, ["conntrack_entries", "2048", &format!("{path}:3")]);
+    let cells: Vec<_> = row.split_whitespace().collect();
+    assert_eq!(cells, ["conntrack_entries", "2048", &format!("{path}:3")]);
 }
 
 #[test]
@@ -102,9 +102,9 @@ fn proxies_come_from_the_usual_variables_last_and_show_no_password() {
         (&["--help"], "MESH_HTTPS_PROXY", 0),
     ] {
         let (status, out, err) = meshd(args, &[(variable, "socks5://me:hunter2@p.test")]);
-        let said = out + &err;
-        assert!(status == Some(expected) && !said.contains("hunter2"), "{said}");
-        assert!(args == ["--help"] || said.contains("SOCKS is not supported"), "{said}");
+        let output = out + &err;
+        assert!(status == Some(expected) && !output.contains("hunter2"), "{output}");
+        assert!(args == ["--help"] || output.contains("SOCKS is not supported"), "{output}");
     }
 }
 
@@ -159,8 +159,8 @@ fn a_root_without_etc_group_has_no_groups() {
     }
     let check = |flags: &[&str]| {
         let script = r#"mount -t tmpfs empty /etc && exec "$0" config check /dev/null "$@""#;
-        let words = ["--mount", "sh", "-c", script, env!("CARGO_BIN_EXE_meshd")];
-        let output = Command::new("unshare").args(words).args(flags).output().unwrap();
+        let args = ["--mount", "sh", "-c", script, env!("CARGO_BIN_EXE_meshd")];
+        let output = Command::new("unshare").args(args).args(flags).output().unwrap();
         (output.status.code(), String::from_utf8(output.stderr).unwrap())
     };
     let (status, err) = check(&[]);
@@ -176,7 +176,7 @@ fn dist(name: &str) -> PathBuf {
 /// This meshd has every flag that the unit passes. If systemd is installed, it must accept the unit
 /// without a warning.
 #[test]
-fn the_unit_fits() {
+fn the_systemd_unit_is_valid() {
     let unit = fs::read_to_string(dist("meshd.service")).unwrap();
     let start = unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).unwrap();
     let (_, help, _) = meshd(&["--help"], &[]);
@@ -192,9 +192,9 @@ fn the_unit_fits() {
     let verified = Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(&copy).output();
     let _ = fs::remove_file(&copy);
     if let Ok(output) = verified {
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        let ours: Vec<_> = said.lines().filter(|line| line.contains("meshd")).collect();
-        assert!(output.status.success() && ours.is_empty(), "{said}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        let ours: Vec<_> = stderr.lines().filter(|line| line.contains("meshd")).collect();
+        assert!(output.status.success() && ours.is_empty(), "{stderr}");
     }
     // The package creates the group that the daemon looks for.
     let group = fs::read_to_string(dist("mesh.sysusers.conf")).unwrap();

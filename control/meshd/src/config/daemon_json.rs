@@ -6,7 +6,7 @@ use mesh_image::ProxyUrl;
 use mesh_types::{container::LogDriver, spec::Labels};
 use serde_json::{Map, Value};
 
-use super::{BYTES_MAX, Mistakes, parse};
+use super::{BYTES_MAX, ConfigErrors, parse};
 
 /// The result of translating a `daemon.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -18,69 +18,70 @@ pub struct Imported {
 }
 
 /// Docker's keys that need no setting here or are set elsewhere, each with its advice.
-const ELSEWHERE: &[(&str, &str)] = &[
+const ADVICE: &[(&str, &str)] = &[
     ("live-restore", "not needed: tasks always outlive the daemon"),
     ("storage-driver", "not needed: images are stacked by overlayfs"),
-    ("exec-opts", "not needed: there is one way to use cgroups"),
-    ("iptables", "not needed: mesh has nftables of its own"),
-    ("ip-forward", "not needed: mesh forwards for tasks alone"),
+    ("exec-opts", "not needed: mesh has only one cgroup driver"),
+    ("iptables", "not needed: mesh has its own nftables rules"),
+    ("ip-forward", "not needed: mesh forwards only its tasks' traffic"),
     ("userland-proxy", "not needed: published ports need no process"),
     ("experimental", "not needed"),
-    ("dns", "give `service create --dns`"),
-    ("dns-search", "give `service create --dns-search`"),
-    ("dns-opts", "give `service create --dns-option`"),
-    ("init", "give `service create --init`"),
-    ("no-new-privileges", "give `meshctl service create --security-opt no-new-privileges`"),
-    ("seccomp-profile", "give `meshctl service create --security-opt seccomp=FILE`"),
+    ("dns", "use `service create --dns`"),
+    ("dns-search", "use `service create --dns-search`"),
+    ("dns-opts", "use `service create --dns-option`"),
+    ("init", "use `service create --init`"),
+    ("no-new-privileges", "use `meshctl service create --security-opt no-new-privileges`"),
+    ("seccomp-profile", "use `meshctl service create --security-opt seccomp=FILE`"),
     ("cgroup-parent", "set `cgroup_parent` to the directory of a cgroup (v2)"),
-    ("mtu", "give `network create --opt com.docker.network.driver.mtu=…`"),
+    ("mtu", "use `network create --opt com.docker.network.driver.mtu=…`"),
     ("bip", "make its subnet the first of `local_addr_pools`"),
-    ("fixed-cidr", "give `network create --driver bridge --ip-range`"),
+    ("fixed-cidr", "use `network create --driver bridge --ip-range`"),
     ("bridge", "local networks use no bridge device"),
-    ("icc", "give `network create --opt com.docker.network.bridge.enable_icc=false`"),
+    ("icc", "use `network create --opt com.docker.network.bridge.enable_icc=false`"),
 ];
 
 /// Reads and translates a file.
 ///
 /// # Errors
 /// The file cannot be read, is too large, or is not a JSON object.
-pub fn import(path: &Path) -> Result<Imported, Mistakes> {
-    let mistake = |why: String| Mistakes(vec![format!("cannot import {}: {why}", path.display())]);
-    let size = fs::metadata(path).map_err(|error| mistake(error.to_string()))?.len();
+pub fn import(path: &Path) -> Result<Imported, ConfigErrors> {
+    let import_error =
+        |why: String| ConfigErrors(vec![format!("cannot import {}: {why}", path.display())]);
+    let size = fs::metadata(path).map_err(|error| import_error(error.to_string()))?.len();
     if size > BYTES_MAX {
-        return Err(mistake(format!("{size} bytes is too large for a configuration file")));
+        return Err(import_error(format!("{size} bytes is too large for a configuration file")));
     }
-    let text = fs::read_to_string(path).map_err(|error| mistake(error.to_string()))?;
+    let text = fs::read_to_string(path).map_err(|error| import_error(error.to_string()))?;
     let name = path.display().to_string();
-    translate(&text, &name).map_err(|error| mistake(error.to_string()))
+    translate(&text, &name).map_err(|error| import_error(error.to_string()))
 }
 
 fn translate(json: &str, name: &str) -> serde_json::Result<Imported> {
-    let mut sent: Map<String, Value> = serde_json::from_str(json)?;
-    let mut made = Imported { text: format!("# From {name}.\n"), left_out: Vec::new() };
-    made.log_driver(sent.remove("log-driver"), sent.remove("log-opts"));
-    if let Some(pools) = sent.remove("default-address-pools") {
-        made.pools(&pools);
+    let mut input: Map<String, Value> = serde_json::from_str(json)?;
+    let mut imported = Imported { text: format!("# From {name}.\n"), left_out: Vec::new() };
+    imported.log_driver(input.remove("log-driver"), input.remove("log-opts"));
+    if let Some(pools) = input.remove("default-address-pools") {
+        imported.pools(&pools);
     }
-    if let Some(proxies) = sent.remove("proxies") {
-        made.proxies(&proxies);
+    if let Some(proxies) = input.remove("proxies") {
+        imported.proxies(&proxies);
     }
-    for (key, value) in sent {
+    for (key, value) in input {
         match translate_key(&key, &value) {
-            Ok((ours, value)) => made.set(&key, ours, &value),
-            Err(why) => made.left_out.push(format!("`{key}`: {why}")),
+            Ok((option, value)) => imported.set(&key, option, &value),
+            Err(why) => imported.left_out.push(format!("`{key}`: {why}")),
         }
     }
-    Ok(made)
+    Ok(imported)
 }
 
 /// Translates one of Docker's keys into the name of our option and its value in TOML.
 fn translate_key(key: &str, value: &Value) -> Result<(&'static str, String), String> {
-    let text = || value.as_str().map(quoted).ok_or_else(|| "not a string".to_owned());
+    let text = || value.as_str().map(quoted).ok_or_else(|| "must be a string".to_owned());
     let list = || {
-        let items = value.as_array().ok_or_else(|| "not a list".to_owned())?;
+        let items = value.as_array().ok_or_else(|| "must be a list".to_owned())?;
         let items: Option<Vec<&str>> = items.iter().map(Value::as_str).collect();
-        items.ok_or_else(|| "not a list of strings".to_owned())
+        items.ok_or_else(|| "must be a list of strings".to_owned())
     };
     Ok(match key {
         "registry-mirrors" => ("registry_mirrors", quoted(&list()?.join(","))),
@@ -93,7 +94,7 @@ fn translate_key(key: &str, value: &Value) -> Result<(&'static str, String), Str
         "swarm-default-advertise-addr" => ("advertise_addr", text()?),
         // Use the same disk, but stay apart from Docker's data.
         "data-root" => {
-            let root = value.as_str().ok_or("not a string")?;
+            let root = value.as_str().ok_or("must be a string")?;
             ("state_dir", quoted(&format!("{}/mesh", root.trim_end_matches('/'))))
         }
         "debug" if value == true => ("log", quoted("debug")),
@@ -106,30 +107,32 @@ fn translate_key(key: &str, value: &Value) -> Result<(&'static str, String), Str
         },
         "default-ulimits" => ("default_ulimits", quoted(&ulimits(value)?)),
         _ => {
-            let known = ELSEWHERE.iter().find(|(known, _)| *known == key);
-            return Err(known.map_or("there is nothing like it here", |(_, why)| why).to_owned());
+            let known = ADVICE.iter().find(|(known, _)| *known == key);
+            return Err(known.map_or("mesh has no equivalent", |(_, why)| why).to_owned());
         }
     })
 }
 
 fn ulimits(value: &Value) -> Result<String, String> {
-    let limits = value.as_object().ok_or_else(|| "not an object".to_owned())?;
+    let limits = value.as_object().ok_or_else(|| "must be an object".to_owned())?;
     // Docker reads a missing limit as 0.
-    let one = |(name, limit): (&String, &Value)| {
+    let format_limit = |(name, limit): (&String, &Value)| {
         let [soft, hard] = ["Soft", "Hard"].map(|key| limit[key].as_i64().unwrap_or(0));
         format!("{name}={soft}:{hard}")
     };
-    Ok(limits.iter().map(one).collect::<Vec<_>>().join(","))
+    Ok(limits.iter().map(format_limit).collect::<Vec<_>>().join(","))
 }
 
 impl Imported {
     /// Translates the address pools. The pools of overlays must have one subnet size.
-    fn pools(&mut self, sent: &Value) {
+    fn pools(&mut self, input: &Value) {
         let key = "default-address-pools";
         let pool = |pool: &Value| Some((pool["base"].as_str()?.to_owned(), pool["size"].as_u64()?));
-        let pools = sent.as_array().and_then(|pools| pools.iter().map(pool).collect());
+        let pools = input.as_array().and_then(|pools| pools.iter().map(pool).collect());
         let Some(pools): Option<Vec<(String, u64)>> = pools else {
-            return self.left_out.push(format!("`{key}`: not a list of pools with base and size"));
+            return self
+                .left_out
+                .push(format!("`{key}`: must be a list of pools with base and size"));
         };
         let Some((_, size)) = pools.first() else { return };
         let local = Vec::from_iter(pools.iter().map(|(base, size)| format!("{base}:{size}")));
@@ -146,16 +149,16 @@ impl Imported {
     }
 
     /// Translates the proxies. Messages never quote a proxy's URL, which may contain a password.
-    fn proxies(&mut self, sent: &Value) {
-        let Some(sent) = sent.as_object() else {
-            return self.left_out.push("`proxies`: not an object".to_owned());
+    fn proxies(&mut self, input: &Value) {
+        let Some(input) = input.as_object() else {
+            return self.left_out.push("`proxies`: must be an object".to_owned());
         };
-        for (key, value) in sent {
+        for (key, value) in input {
             let checked = match (key.as_str(), value.as_str()) {
                 ("http-proxy" | "https-proxy", Some(url)) => ProxyUrl::from(url).check(),
                 ("no-proxy", Some(_)) => Ok(()),
-                (_, Some(_)) => Err("there is nothing like it here"),
-                (_, None) => Err("not a string"),
+                (_, Some(_)) => Err("mesh has no equivalent"),
+                (_, None) => Err("must be a string"),
             };
             match checked {
                 Ok(()) => self.set("proxies", &key.replace('-', "_"), &value.to_string()),
@@ -165,10 +168,10 @@ impl Imported {
     }
 
     /// Adds a line if the daemon would accept it, and otherwise lists the key as left out.
-    fn set(&mut self, key: &str, ours: &str, value: &str) {
-        let line = format!("{ours} = {value}\n");
-        if self.text.contains(&format!("\n{ours} = ")) {
-            return self.left_out.push(format!("`{key}`: another key has set `{ours}`"));
+    fn set(&mut self, key: &str, option: &str, value: &str) {
+        let line = format!("{option} = {value}\n");
+        if self.text.contains(&format!("\n{option} = ")) {
+            return self.left_out.push(format!("`{key}`: another key has set `{option}`"));
         }
         match parse(&line, "") {
             Ok(_) => self.text.push_str(&line),
@@ -187,13 +190,13 @@ impl Imported {
         }
         let name = name.as_ref().and_then(Value::as_str).unwrap_or("json-file").to_owned();
         let mut driver = LogDriver { name, options: Labels::new() };
-        let mut sent: Vec<_> = match options {
-            Some(Value::Object(sent)) => sent.into_iter().collect(),
+        let mut input: Vec<_> = match options {
+            Some(Value::Object(input)) => input.into_iter().collect(),
             _ => Vec::new(),
         };
         // The address comes first, because some drivers are invalid without one.
-        sent.sort_by_key(|(key, _)| !key.ends_with("-address"));
-        for (key, value) in sent {
+        input.sort_by_key(|(key, _)| !key.ends_with("-address"));
+        for (key, value) in input {
             let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             driver.options.insert(key.clone(), value);
             if let Err(why) = driver.check() {
@@ -222,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_there_is_here_is_translated_and_the_rest_named() {
+    fn supported_keys_are_translated_and_the_rest_are_listed() {
         let json = r#"{
             "log-driver": "json-file",
             "log-opts": {"max-size": "10m", "max-file": "3", "compress": "true", "labels": "a,b"},
@@ -243,12 +246,12 @@ mod tests {
             "bip": "10.9.0.1/24",
             "shiny": 1
         }"#;
-        let made = translate(json, "daemon.json").unwrap();
+        let imported = translate(json, "daemon.json").unwrap();
         let expected = r#"# From daemon.json.
 log_driver = "json-file"
 log_opts = "labels=a,b,max-file=3,max-size=10m"
 "#;
-        assert!(made.text.starts_with(expected), "{}", made.text);
+        assert!(imported.text.starts_with(expected), "{}", imported.text);
         for line in [
             r#"registry_mirrors = "https://mirror.example:5000,http://10.0.0.1""#,
             r#"insecure_registries = "10.0.0.0/8""#,
@@ -261,29 +264,33 @@ log_opts = "labels=a,b,max-file=3,max-size=10m"
             r#"default_ulimits = "nofile=1024:64000""#,
             r#"generic_resources = "gpu=UUID1,gpu=UUID2,ssd=4""#,
         ] {
-            assert!(made.text.lines().any(|have| have == line), "{line}: {}", made.text);
+            assert!(
+                imported.text.lines().any(|actual| actual == line),
+                "{line}: {}",
+                imported.text
+            );
         }
-        assert!(parse(&made.text, "meshd.toml").is_ok());
-        let left_out = made.left_out.join("\n");
-        for said in [
+        assert!(parse(&imported.text, "meshd.toml").is_ok());
+        let left_out = imported.left_out.join("\n");
+        for message in [
             "`log-opts`: `compress`: log option compress=true",
             "`live-restore`: not needed",
-            "`init`: give `service create --init`",
-            "`no-new-privileges`: give `meshctl service create --security-opt",
-            "`seccomp-profile`: give `meshctl service create --security-opt",
+            "`init`: use `service create --init`",
+            "`no-new-privileges`: use `meshctl service create --security-opt",
+            "`seccomp-profile`: use `meshctl service create --security-opt",
             "`cgroup-parent`: set `cgroup_parent`",
             "`metrics-addr`: ",
             "`bip`: make its subnet the first",
-            "`shiny`: there is nothing like it here",
+            "`shiny`: mesh has no equivalent",
         ] {
-            assert!(left_out.contains(said), "{said}: {left_out}");
+            assert!(left_out.contains(message), "{message}: {left_out}");
         }
-        assert_eq!(made.left_out.len(), 9, "{left_out}");
+        assert_eq!(imported.left_out.len(), 9, "{left_out}");
     }
 
     #[test]
-    fn pools_that_do_not_go_together_are_named() {
-        for (pools, said) in [
+    fn invalid_pools_are_reported() {
+        for (pools, message) in [
             (
                 r#"[{"base": "10.1.0.0/16", "size": 24}, {"base": "10.2.0.0/16", "size": 26}]"#,
                 "sizes",
@@ -292,9 +299,14 @@ log_opts = "labels=a,b,max-file=3,max-size=10m"
             (r#""10.1.0.0/16""#, "base and size"),
             (r#"[{"base": "10.1.0.9/16", "size": 24}]"#, "it should be 10.1.0.0/16"),
         ] {
-            let made = translate(&format!(r#"{{"default-address-pools": {pools}}}"#), "d").unwrap();
-            assert!(made.left_out.concat().contains(said), "{pools}: {:?}", made.left_out);
-            assert!(!made.text.contains("default_addr_pool ="), "{}", made.text);
+            let imported =
+                translate(&format!(r#"{{"default-address-pools": {pools}}}"#), "d").unwrap();
+            assert!(
+                imported.left_out.concat().contains(message),
+                "{pools}: {:?}",
+                imported.left_out
+            );
+            assert!(!imported.text.contains("default_addr_pool ="), "{}", imported.text);
         }
     }
 
@@ -302,20 +314,23 @@ log_opts = "labels=a,b,max-file=3,max-size=10m"
     fn proxies_are_translated_and_an_unusable_one_is_not_quoted() {
         let json = r#"{"proxies": {"http-proxy": "socks5://me:secret@p.test",
             "https-proxy": "http://me:secret@p.test:3128", "no-proxy": "*.test,10.0.0.0/8"}}"#;
-        let made = translate(json, "d").unwrap();
+        let imported = translate(json, "d").unwrap();
         let expected = "# From d.\nhttps_proxy = \"http://me:secret@p.test:3128\"\n\
                         no_proxy = \"*.test,10.0.0.0/8\"\n";
-        assert_eq!(made.text, expected);
-        let said = made.left_out.concat();
-        assert!(said.contains("`http-proxy`: SOCKS") && !said.contains("secret"), "{said}");
+        assert_eq!(imported.text, expected);
+        let message = imported.left_out.concat();
+        assert!(
+            message.contains("`http-proxy`: SOCKS") && !message.contains("secret"),
+            "{message}"
+        );
     }
 
     #[test]
-    fn a_driver_that_is_not_here_is_named() {
+    fn an_unsupported_log_driver_is_reported() {
         let json = r#"{"log-driver": "splunk", "log-opts": {"splunk-token": "x"}}"#;
-        let made = translate(json, "d").unwrap();
-        assert_eq!(made.text, "# From d.\n");
-        assert!(made.left_out.last().unwrap().contains("there is no log driver `splunk`"));
+        let imported = translate(json, "d").unwrap();
+        assert_eq!(imported.text, "# From d.\n");
+        assert!(imported.left_out.last().unwrap().contains("there is no log driver `splunk`"));
         assert!(translate("[]", "d").is_err());
     }
 }

@@ -8,7 +8,7 @@ use mesh_image::ProxyUrl;
 use super::{Setting, Source};
 use crate::options::Options;
 
-/// An option's value as it may be shown.
+/// Returns an option's value for display, with any password masked.
 pub(super) fn masked(key: &str, value: &str) -> String {
     match key {
         "http_proxy" | "https_proxy" => ProxyUrl::from(value).to_string(),

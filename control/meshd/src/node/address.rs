@@ -17,9 +17,9 @@ use mesh_control::model::Role;
 use tokio::{net::TcpStream, time::timeout};
 
 use super::{
+    advertise,
     member::Member,
     persist::{self, Settings},
-    reached,
 };
 use crate::options::Options;
 
@@ -31,15 +31,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Addresses, each with the name of its link.
-type Own = BTreeSet<(String, IpAddr)>;
+type LinkAddresses = BTreeSet<(String, IpAddr)>;
 
 /// Returns this machine's addresses, or none if they cannot be listed.
-fn own() -> Own {
-    reached::host_addresses().unwrap_or_default()
+fn local_addresses() -> LinkAddresses {
+    advertise::host_addresses().unwrap_or_default()
 }
 
-fn link_of(own: &Own, ip: IpAddr) -> Option<&String> {
-    own.iter().find(|(_, there)| *there == ip).map(|(link, _)| link)
+fn link_of(own: &LinkAddresses, ip: IpAddr) -> Option<&String> {
+    own.iter().find(|(_, address)| *address == ip).map(|(link, _)| link)
 }
 
 /// Returns the address at which a task reaches this machine. Every task with outside access has
@@ -48,10 +48,10 @@ pub(super) fn for_tasks(advertised: IpAddr, ipv6: bool) -> Option<IpAddr> {
     if advertised.is_ipv4() && !advertised.is_loopback() {
         return Some(advertised);
     }
-    for_tasks_among(&own(), advertised, ipv6)
+    for_tasks_among(&local_addresses(), advertised, ipv6)
 }
 
-fn for_tasks_among(own: &Own, advertised: IpAddr, ipv6: bool) -> Option<IpAddr> {
+fn for_tasks_among(own: &LinkAddresses, advertised: IpAddr, ipv6: bool) -> Option<IpAddr> {
     let all = || std::iter::once(advertised).chain(own.iter().map(|(_, ip)| *ip));
     let first = |v6: bool| all().find(|ip| ip.is_ipv6() == v6 && !ip.is_loopback());
     first(false).or(first(true).filter(|_| ipv6))
@@ -59,10 +59,10 @@ fn for_tasks_among(own: &Own, advertised: IpAddr, ipv6: bool) -> Option<IpAddr> 
 
 /// Records in the settings which link each of their addresses is on.
 pub(super) fn with_links(settings: Settings) -> Settings {
-    on_links(settings, &own())
+    on_links(settings, &local_addresses())
 }
 
-fn on_links(mut settings: Settings, own: &Own) -> Settings {
+fn on_links(mut settings: Settings, own: &LinkAddresses) -> Settings {
     let all = [settings.local_address(), settings.local_vtep()].into_iter().chain(settings.listen);
     let link = |ip| Some((ip, link_of(own, ip).or(settings.links.get(&ip))?.clone()));
     settings.links = all.filter_map(link).collect();
@@ -72,7 +72,9 @@ fn on_links(mut settings: Settings, own: &Own) -> Settings {
 /// Returns the configured addresses that differ from those that the node joins with.
 pub(super) fn overruled(options: &Options, address: IpAddr, vtep: IpAddr) -> BTreeSet<IpAddr> {
     let both = [(options.advertise_addr, address), (options.data_path_addr, vtep)];
-    both.into_iter().filter_map(|(named, taken)| named.filter(|named| *named != taken)).collect()
+    both.into_iter()
+        .filter_map(|(configured, actual)| configured.filter(|configured| *configured != actual))
+        .collect()
 }
 
 /// Whether an address is certainly local. This avoids listing all addresses, which is slow on a
@@ -80,20 +82,20 @@ pub(super) fn overruled(options: &Options, address: IpAddr, vtep: IpAddr) -> BTr
 pub(super) fn is_local(ip: IpAddr) -> bool {
     let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
     // With `ip_nonlocal_bind` set, binding succeeds for any address.
-    let honest = fs::read_to_string(format!("/proc/sys/net/{family}/ip_nonlocal_bind"));
-    honest.is_ok_and(|value| value.trim() == "0") && UdpSocket::bind((ip, 0)).is_ok()
+    let nonlocal_bind = fs::read_to_string(format!("/proc/sys/net/{family}/ip_nonlocal_bind"));
+    nonlocal_bind.is_ok_and(|value| value.trim() == "0") && UdpSocket::bind((ip, 0)).is_ok()
 }
 
 /// Returns the node's advertised and data path addresses that this machine no longer has.
-fn gone(settings: &Settings, own: &Own) -> BTreeSet<IpAddr> {
+fn missing_addresses(settings: &Settings, own: &LinkAddresses) -> BTreeSet<IpAddr> {
     let both = [settings.local_address(), settings.local_vtep()];
     both.into_iter().filter(|ip| !ip.is_loopback() && link_of(own, *ip).is_none()).collect()
 }
 
 /// Whether the node may not replace these addresses: it is a manager, and advertises one of them.
-fn must_keep(role: Role, settings: &Settings, gone: &BTreeSet<IpAddr>) -> bool {
+fn is_irreplaceable(role: Role, settings: &Settings, missing: &BTreeSet<IpAddr>) -> bool {
     let advertised = [settings.address.ip(), settings.vtep];
-    role == Role::Manager && advertised.iter().any(|ip| gone.contains(ip))
+    role == Role::Manager && advertised.iter().any(|ip| missing.contains(ip))
 }
 
 /// Returns the settings with addresses that this machine has now. If an address is replaced without
@@ -107,33 +109,33 @@ pub(super) async fn current(
     settings: Settings,
     waited: Duration,
 ) -> Result<Settings> {
-    let own = own();
-    let gone = gone(&settings, &own);
-    let Some(missing) = gone.first() else { return Ok(on_links(settings, &own)) };
-    if must_keep(role, &settings, &gone) {
+    let own = local_addresses();
+    let missing = missing_addresses(&settings, &own);
+    let Some(first) = missing.first() else { return Ok(on_links(settings, &own)) };
+    if is_irreplaceable(role, &settings, &missing) {
         bail!(
-            "no link of this machine has the address {missing}. A manager keeps the address that it \
-             joined with, for the others to find it: give it back, or `swarm leave --force`, `node \
-             rm --force` it on another manager, and join again. If this is a restored copy \
-             and the other managers are gone, run `swarm init --force-new-cluster`"
+            "no link of this machine has the address {first}. A manager keeps the address that it \
+             joined with, because other nodes find it there. Restore the address, or run `swarm \
+             leave --force` here and `node rm --force` on another manager, and join again. If this \
+             is a restored copy and the other managers are gone, run `swarm init \
+             --force-new-cluster`"
         );
     }
     if waited < GRACE_PERIOD {
-        bail!("no link of this machine has the address {missing} yet");
+        bail!("no link of this machine has the address {first} yet");
     }
-    let from = reached_from(&settings).await;
-    let new = replaced(options, &settings, &own, from).ok_or_else(|| {
-        let link = settings.links.get(missing).map_or("its link", String::as_str);
+    let from = source_towards_managers(&settings).await;
+    let new = replace_missing(options, &settings, &own, from).ok_or_else(|| {
+        let link = settings.links.get(first).map_or("its link", String::as_str);
         anyhow!(
-            "no link of this machine has the address {missing}, and no other on {link} can take \
-             its place. To move this node to another link, set `advertise_addr` and \
-             `data_path_addr` in its configuration"
+            "no link of this machine has the address {first}, and no other on {link} can replace \
+             it. To move this node to another link, set `advertise_addr` and `data_path_addr` in \
+             its configuration"
         )
     })?;
     tracing::warn!(
         address = %new.local_address(),
-        "this node has another address than the one that it joined with, {missing}: it goes on with \
-         this one"
+        "this node has lost the address that it joined with, {first}: continuing with a new address"
     );
     Ok(new)
 }
@@ -141,56 +143,58 @@ pub(super) async fn current(
 /// Replaces missing addresses with the configured ones, or else with addresses on the same links.
 /// An advertised address that is not configured must be `from`, the source address of connections
 /// to managers.
-fn replaced(
+fn replace_missing(
     options: &Options,
     settings: &Settings,
-    own: &Own,
+    own: &LinkAddresses,
     from: Option<IpAddr>,
 ) -> Option<Settings> {
     let (old, vtep) = (settings.local_address(), settings.local_vtep());
-    let there = |ip: IpAddr| link_of(own, ip).map(|_| ip);
+    let if_local = |ip: IpAddr| link_of(own, ip).map(|_| ip);
     // Configuring the missing address itself only selects its link.
     // Behind NAT, a configured address that this machine lacks is the public one.
-    let named = |ip: Option<IpAddr>| {
-        let ip = ip.filter(|ip| settings.nat.is_none() || there(*ip).is_some());
-        ip.filter(|ip| !settings.overruled.contains(ip) && !gone(settings, own).contains(ip))
+    let configured = |ip: Option<IpAddr>| {
+        let ip = ip.filter(|ip| settings.nat.is_none() || if_local(*ip).is_some());
+        ip.filter(|ip| {
+            !settings.overruled.contains(ip) && !missing_addresses(settings, own).contains(ip)
+        })
     };
-    let beside = |gone: IpAddr| -> Vec<IpAddr> {
-        let on_link = own.iter().filter(|(link, _)| settings.links.get(&gone) == Some(link));
-        on_link.map(|(_, ip)| *ip).filter(|ip| ip.is_ipv4() == gone.is_ipv4()).collect()
+    let on_same_link = |missing: IpAddr| -> Vec<IpAddr> {
+        let on_link = own.iter().filter(|(link, _)| settings.links.get(&missing) == Some(link));
+        on_link.map(|(_, ip)| *ip).filter(|ip| ip.is_ipv4() == missing.is_ipv4()).collect()
     };
-    let only_beside = |gone: IpAddr| match beside(gone)[..] {
+    let only_on_same_link = |missing: IpAddr| match on_same_link(missing)[..] {
         [only] => Some(only),
         _ => None,
     };
-    let new = match (there(old), named(options.advertise_addr)) {
+    let new = match (if_local(old), configured(options.advertise_addr)) {
         (Some(same), _) => same,
-        (None, Some(named)) => there(named)?,
-        (None, None) => from.filter(|from| beside(old).contains(from))?,
+        (None, Some(configured)) => if_local(configured)?,
+        (None, None) => from.filter(|from| on_same_link(old).contains(from))?,
     };
-    let follows = |ip: IpAddr| if ip == old { Some(new) } else { only_beside(ip) };
-    let new_vtep = match (there(vtep), named(options.data_path_addr)) {
+    let replacement = |ip: IpAddr| if ip == old { Some(new) } else { only_on_same_link(ip) };
+    let new_vtep = match (if_local(vtep), configured(options.data_path_addr)) {
         (Some(same), _) => same,
-        (None, Some(named)) => there(named)?,
-        (None, None) => follows(vtep)?,
+        (None, Some(configured)) => if_local(configured)?,
+        (None, None) => replacement(vtep)?,
     };
     let listen = match settings.listen {
-        Some(listen) => Some(there(listen).or_else(|| follows(listen))?),
+        Some(listen) => Some(if_local(listen).or_else(|| replacement(listen))?),
         None => None,
     };
     // All tunnels of the cluster use one address family.
-    let alike = new_vtep.is_ipv4() == vtep.is_ipv4() && new.is_ipv4() == old.is_ipv4();
+    let same_family = new_vtep.is_ipv4() == vtep.is_ipv4() && new.is_ipv4() == old.is_ipv4();
     let mut settings = settings.clone();
     settings.set_local(new, new_vtep);
     settings.listen = listen;
-    alike.then(|| on_links(settings, own))
+    same_family.then(|| on_links(settings, own))
 }
 
 /// Returns the source address of a connection to a manager, if any manager accepts one.
-async fn reached_from(settings: &Settings) -> Option<IpAddr> {
+async fn source_towards_managers(settings: &Settings) -> Option<IpAddr> {
     if settings.nat.is_some_and(|nat| !nat.outbound_only) {
         // This node may be the only manager. The route to its own public address leads to its NAT.
-        return reached::source_towards(settings.address.ip()).ok();
+        return advertise::source_towards(settings.address.ip()).ok();
     }
     for manager in &settings.managers {
         let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(manager.address)).await;
@@ -206,7 +210,7 @@ async fn reached_from(settings: &Settings) -> Option<IpAddr> {
 /// restart: everything that listens on the old address must start again. Returns `None` if the
 /// member is gone.
 pub(super) async fn lost(member: Weak<Member>) -> Option<String> {
-    let mut since = Duration::ZERO;
+    let mut missing_for = Duration::ZERO;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let member = member.upgrade()?;
@@ -219,21 +223,21 @@ pub(super) async fn lost(member: Weak<Member>) -> Option<String> {
         let (role, both) =
             (member.identity().role, [settings.local_address(), settings.local_vtep()]);
         if role == Role::Manager && settings.nat.is_none() || both.into_iter().all(is_local) {
-            since = Duration::ZERO;
+            missing_for = Duration::ZERO;
             continue;
         }
-        let own = own();
-        let gone = gone(&settings, &own);
-        if gone.is_empty() || must_keep(role, &settings, &gone) {
-            since = Duration::ZERO;
+        let own = local_addresses();
+        let missing = missing_addresses(&settings, &own);
+        if missing.is_empty() || is_irreplaceable(role, &settings, &missing) {
+            missing_for = Duration::ZERO;
             continue;
         }
-        since += POLL_INTERVAL;
-        if since < GRACE_PERIOD {
+        missing_for += POLL_INTERVAL;
+        if missing_for < GRACE_PERIOD {
             continue;
         }
-        let from = reached_from(&settings).await;
-        if let Some(new) = replaced(&member.options, &settings, &own, from) {
+        let from = source_towards_managers(&settings).await;
+        if let Some(new) = replace_missing(&member.options, &settings, &own, from) {
             // Otherwise the next start would wait for the old address to return.
             if let Err(error) = persist::save_settings(&member.options.state_dir, &new) {
                 let error = mesh_types::whole(&error);
@@ -254,13 +258,13 @@ mod tests {
     use super::*;
 
     #[derive(clap::Parser)]
-    struct Given {
+    struct Cli {
         #[command(flatten)]
         options: Options,
     }
 
-    fn options(given: &[&str]) -> Options {
-        Given::parse_from([&["meshd"][..], given].concat()).options
+    fn options(args: &[&str]) -> Options {
+        Cli::parse_from([&["meshd"][..], args].concat()).options
     }
 
     fn settings(address: &str, vtep: &str) -> Settings {
@@ -282,7 +286,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn machine(addresses: &[(&str, &str)]) -> Own {
+    fn machine(addresses: &[(&str, &str)]) -> LinkAddresses {
         addresses.iter().map(|(link, address)| ((*link).to_owned(), ip(address))).collect()
     }
 
@@ -292,7 +296,7 @@ mod tests {
         (&'static [&'static str], [&'static str; 2], &'static str, Option<[&'static str; 2]>);
 
     #[test]
-    fn another_address_takes_the_place_of_one_that_is_gone() {
+    fn a_missing_address_is_replaced() {
         let all = [("eth0", "192.0.2.99"), ("eth1", "203.0.113.5"), ("eth0", "2001:db8::9")];
         let cases: &[Case] = &[
             (&[], ["192.0.2.21", "192.0.2.21"], "192.0.2.99", Some(["192.0.2.99", "192.0.2.99"])),
@@ -321,11 +325,11 @@ mod tests {
             ),
             (&[], ["192.0.2.21", "192.0.2.21"], "2001:db8::9", None),
         ];
-        for (given, [address, vtep], from, expected) in cases {
+        for (args, [address, vtep], from, expected) in cases {
             let old = settings(address, vtep);
-            let new = replaced(&options(given), &old, &machine(&all), Some(ip(from)));
+            let new = replace_missing(&options(args), &old, &machine(&all), Some(ip(from)));
             let new = new.map(|new| [new.address.ip(), new.vtep]);
-            assert_eq!(new, expected.map(|new| new.map(ip)), "{given:?} {address} {vtep}");
+            assert_eq!(new, expected.map(|new| new.map(ip)), "{args:?} {address} {vtep}");
         }
     }
 
@@ -346,28 +350,28 @@ mod tests {
         let joined = Settings { nat: nat(old), ..settings("198.51.100.21", "198.51.100.21") };
         let joined = on_links(joined, &machine(&[("eth0", "192.0.2.21")]));
         let own = machine(&[("eth0", "192.0.2.99")]);
-        assert!(!must_keep(Role::Manager, &joined, &gone(&joined, &own)));
+        assert!(!is_irreplaceable(Role::Manager, &joined, &missing_addresses(&joined, &own)));
         let configured = ["--advertise-addr", "198.51.100.21", "--data-path-addr", "198.51.100.21"];
-        for given in [&[][..], &configured] {
-            let moved = replaced(&options(given), &joined, &own, Some(new)).unwrap();
+        for args in [&[][..], &configured] {
+            let moved = replace_missing(&options(args), &joined, &own, Some(new)).unwrap();
             assert_eq!((moved.address.ip(), moved.vtep, moved.nat), (public, public, nat(new)));
         }
     }
 
     #[test]
-    fn what_the_command_to_join_named_stays_on_its_link() {
+    fn an_address_from_the_join_command_stays_on_its_link() {
         let (public, private) = (ip("192.0.2.99"), ip("10.8.0.2"));
         let own = machine(&[("eth0", "192.0.2.99")]);
         let configured = options(&["--advertise-addr", "192.0.2.99"]);
         let overruled = overruled(&configured, private, private);
         let joined = Settings { overruled, ..settings("10.8.0.2", "10.8.0.2") };
         let joined: Settings = serde_json::from_str(&json!(joined).to_string()).unwrap();
-        assert_eq!(replaced(&configured, &joined, &own, Some(public)), None);
+        assert_eq!(replace_missing(&configured, &joined, &own, Some(public)), None);
         let renewed = machine(&[("eth0", "192.0.2.99"), ("vpn", "10.8.0.3")]);
-        let new = replaced(&configured, &joined, &renewed, Some(ip("10.8.0.3"))).unwrap();
+        let new = replace_missing(&configured, &joined, &renewed, Some(ip("10.8.0.3"))).unwrap();
         assert_eq!(new.links, [(ip("10.8.0.3"), "vpn".to_owned())].into());
 
         let listens = Settings { listen: Some(private), ..settings("192.0.2.21", "192.0.2.21") };
-        assert_eq!(replaced(&options(&[]), &listens, &own, Some(public)), None);
+        assert_eq!(replace_missing(&options(&[]), &listens, &own, Some(public)), None);
     }
 }

@@ -22,10 +22,10 @@ use mesh_control::{
 use mesh_types::{NodeId, TokenId};
 
 use super::{
+    advertise::{ONE_MACHINE, ensure_reachable, is_unicast},
     call_back, clock,
-    handler::{addresses, denied, not_proposed, unavailable},
+    handler::{addresses, denied, proposal_error, unavailable},
     manager::Manager,
-    reached::{ONE_MACHINE, is_unicast, reachable},
     signer::sign,
 };
 use crate::{
@@ -46,7 +46,7 @@ const TOTAL: Rate = Rate { burst: 100, every: Duration::from_millis(200) };
 
 /// Admits nodes, and counts their failed attempts.
 pub(super) struct Admission {
-    tries: Mutex<Allowances<IpAddr>>,
+    attempts: Mutex<Allowances<IpAddr>>,
     refused: AtomicU64,
     limited: AtomicU64,
 }
@@ -54,7 +54,7 @@ pub(super) struct Admission {
 impl Default for Admission {
     fn default() -> Self {
         Self {
-            tries: Mutex::new(Allowances::new(PER_SOURCE, TOTAL)),
+            attempts: Mutex::new(Allowances::new(PER_SOURCE, TOTAL)),
             refused: AtomicU64::new(0),
             limited: AtomicU64::new(0),
         }
@@ -62,7 +62,7 @@ impl Default for Admission {
 }
 
 /// Why a token is invalid.
-enum Wrong {
+enum InvalidToken {
     /// The reason goes only to this node's log, never to the caller.
     Unknown(&'static str),
     /// The token was valid once, so its holder may know the reason.
@@ -76,10 +76,11 @@ struct Ticket {
     temporary: Option<TokenId>,
 }
 
-fn validate_token(token: &str, store: &Store, cluster: &Cluster) -> Result<Ticket, Wrong> {
-    let token: JoinToken = token.parse().map_err(|_| Wrong::Unknown("it is not a valid token"))?;
+fn validate_token(token: &str, store: &Store, cluster: &Cluster) -> Result<Ticket, InvalidToken> {
+    let token: JoinToken =
+        token.parse().map_err(|_| InvalidToken::Unknown("it is not a valid token"))?;
     let root = pki::parse_pem(&cluster.ca_cert_pem);
-    let root = root.map_err(|_| Wrong::Unknown("the root cannot be read"))?;
+    let root = root.map_err(|_| InvalidToken::Unknown("the root certificate cannot be parsed"))?;
     // All checks always run, so the timing does not reveal which failed.
     let why = match (token.pins(&root), token.role(cluster), store.join_tokens.get(&token.id())) {
         (false, ..) => {
@@ -87,12 +88,12 @@ fn validate_token(token: &str, store: &Store, cluster: &Cluster) -> Result<Ticke
         }
         (true, Ok(role), _) => return Ok(Ticket { role, temporary: None }),
         (true, Err(_), Some(stored)) => {
-            let role = stored.grants(clock::wall_ms()).map_err(Wrong::Lapsed)?;
+            let role = stored.grants(clock::wall_ms()).map_err(InvalidToken::Lapsed)?;
             return Ok(Ticket { role, temporary: Some(token.id()) });
         }
         (true, Err(_), None) => "its secret is unknown to this cluster, or was rotated or revoked",
     };
-    Err(Wrong::Unknown(why))
+    Err(InvalidToken::Unknown(why))
 }
 
 impl Admission {
@@ -113,8 +114,8 @@ impl Admission {
         ))
     }
 
-    fn tries<T>(&self, f: impl FnOnce(&mut Allowances<IpAddr>) -> T) -> T {
-        f(&mut self.tries.lock().unwrap_or_else(PoisonError::into_inner))
+    fn attempts<T>(&self, f: impl FnOnce(&mut Allowances<IpAddr>) -> T) -> T {
+        f(&mut self.attempts.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Validates a token, and returns the cluster and the role that the token grants. Only a wrong
@@ -137,7 +138,7 @@ impl Admission {
         // First a cheap check against this manager's local store.
         let wrong = validate().is_ok_and(|result| result.is_err());
         if wrong {
-            self.tries(|tries| tries.take(source, clock::monotonic()))
+            self.attempts(|attempts| attempts.take(source, clock::monotonic()))
                 .map_err(|exceeded| self.too_many(exceeded))?;
         }
         // The final decision needs a current store: the token may just have been rotated.
@@ -146,12 +147,12 @@ impl Admission {
             Ok(valid) => Ok(valid),
             Err(why) => {
                 let (why, refusal) = match why {
-                    Wrong::Unknown(why) => (why, denied("invalid join token")),
-                    Wrong::Lapsed(it) => ("it has expired or is used up", denied(it)),
+                    InvalidToken::Unknown(why) => (why, denied("invalid join token")),
+                    InvalidToken::Lapsed(it) => ("it has expired or is used up", denied(it)),
                 };
                 if !wrong {
                     // The token passed the first check, so this attempt has not been counted yet.
-                    let _ = self.tries(|tries| tries.take(source, clock::monotonic()));
+                    let _ = self.attempts(|attempts| attempts.take(source, clock::monotonic()));
                 }
                 self.refused.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!(
@@ -184,7 +185,7 @@ impl Admission {
         if let Some(address) = loopback {
             return Err(invalid(format!(
                 "this cluster has one node and no other can join it: its manager advertises the \
-                 loopback address {address}. Make the cluster again with another \
+                 loopback address {address}. Recreate the cluster with another \
                  --advertise-addr, from a backup if it has services. {ONE_MACHINE}"
             )));
         }
@@ -193,8 +194,9 @@ impl Admission {
         let description = NodeDescription { nat, joining: true, ..request.description };
         description.check().map_err(invalid)?;
         // The store checks this too, but only a store of the current level can name the old nodes.
-        let fits = manager.raft.read(|store| nat.map_or(Ok(()), |nat| store.check_nat(node, nat)));
-        fits.map_err(|rejection| invalid(rejection.to_string()))?;
+        let nat_check =
+            manager.raft.read(|store| nat.map_or(Ok(()), |nat| store.check_nat(node, nat)));
+        nat_check.map_err(|rejection| invalid(rejection.to_string()))?;
         let provisional = description.clone().at(manager.raft.read(|store| store.level)).joining;
         let applicant = (&from.public_key, request.csr.as_deref());
         let cert_pem = sign(&cluster, (node, role), applicant, caller).await?;
@@ -210,7 +212,7 @@ impl Admission {
             None => Command::AddNode(Box::new(new)),
         };
         let outcome = manager.propose(command).await;
-        let Outcome::Node(number) = outcome.map_err(|error| not_proposed(&error))? else {
+        let Outcome::Node(number) = outcome.map_err(|error| proposal_error(&error))? else {
             return Err(RpcError::new(RpcErrorKind::Internal, "the store gave the node no number"));
         };
         // After a leak, the operator must find the nodes that the token admitted.
@@ -251,7 +253,7 @@ async fn place(
     let address = claim.address();
     // A join through a forwarded port comes from loopback. Storing that address would block all
     // later joins.
-    reachable(address).map_err(|error| invalid(error.to_string()))?;
+    ensure_reachable(address).map_err(|error| invalid(error.to_string()))?;
     let Some(applicant) = request.call_back else { return Ok(claim.unverified()) };
     if address != seen && !is_unicast(address) {
         return Err(invalid(format!(

@@ -52,9 +52,9 @@ use crate::{
 
 /// A manager that does not answer within this time does not count towards the quorum.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-const BUSY: &str = "this node is joining or leaving already";
+const BUSY: &str = "this node is already joining or leaving";
 const REMOVED: &str = "this node was removed from the cluster, and its tasks ended: `meshctl \
-    swarm leave` cleans up here, then it can join again. \
+    swarm leave` cleans up, and the node can then join again. \
     See /usr/share/doc/mesh/docs/troubleshooting.md#a-removed-node";
 
 impl From<MembershipError> for ApiError {
@@ -69,8 +69,8 @@ impl From<MembershipError> for ApiError {
             MembershipError::WrongBackupKey(why) => Self::new(http::StatusCode::UNAUTHORIZED, why),
             MembershipError::Locked => Self::locked(),
             MembershipError::NotLocked => Self::not_locked(),
-            MembershipError::NoMember => Self::not_part_of_swarm(),
-            MembershipError::NoManager => Self::worker(),
+            MembershipError::NotAMember => Self::not_part_of_swarm(),
+            MembershipError::NotAManager => Self::worker(),
             MembershipError::NotResumed(_) => Self::unavailable(error.to_string()),
         }
     }
@@ -123,14 +123,14 @@ impl Node {
     /// Changes the membership; one change at a time.
     async fn become_member(
         &self,
-        make: impl Future<Output = Result<Arc<Member>, MembershipError>>,
+        start: impl Future<Output = Result<Arc<Member>, MembershipError>>,
     ) -> Result<NodeId, ApiError> {
         let changing = self.changing.try_lock().map_err(|_| ApiError::unavailable(BUSY))?;
         if matches!(self.state(), State::Active(_) | State::Error(_)) {
             return Err(ApiError::already_in_swarm());
         }
         self.set_state(State::Pending);
-        match make.await {
+        match start.await {
             Ok(member) => {
                 let (node, dataplane) = (member.identity().node, member.dataplane.clone());
                 self.set_state(State::Active(member));
@@ -150,7 +150,7 @@ impl Node {
 
 /// Returns the error for a manager that can neither write nor confirm that its store is current.
 /// `stopped` is the reason why its store has stopped, if it has.
-fn undecided(member: &Member, stopped: Option<&str>) -> ApiError {
+fn no_quorum_error(member: &Member, stopped: Option<&str>) -> ApiError {
     let (own, settings) = (member.identity(), member.settings.borrow());
     let managers = &settings.managers;
     // A demoted manager drops off the list shortly before it becomes a worker.
@@ -161,8 +161,8 @@ fn undecided(member: &Member, stopped: Option<&str>) -> ApiError {
     match stopped {
         None => ApiError::no_leader(),
         Some(why) => ApiError::unavailable(format!(
-            "the store of this manager stopped: {why}. It starts again by itself once it can; \
-             until then ask another manager"
+            "the store of this manager stopped: {why}. It restarts automatically; until then, use \
+             another manager"
         )),
     }
 }
@@ -171,8 +171,8 @@ fn undecided(member: &Member, stopped: Option<&str>) -> ApiError {
 fn quorum(member: &Member, manager: &Manager) -> Result<(), ApiError> {
     let leadership = manager.raft.leadership();
     let leadership = leadership.borrow();
-    let decides = leadership.has_quorum;
-    decides.then_some(()).ok_or_else(|| undecided(member, leadership.stopped.as_deref()))
+    let has_quorum = leadership.has_quorum;
+    has_quorum.then_some(()).ok_or_else(|| no_quorum_error(member, leadership.stopped.as_deref()))
 }
 
 impl Node {
@@ -198,8 +198,8 @@ impl Node {
             }
             State::Error(why) => {
                 return Err(ApiError::unavailable(format!(
-                    "this node cannot resume its membership ({why}). That is tried again; use \
-                     `--force` to forget it."
+                    "this node cannot resume its membership ({why}). It keeps retrying; use \
+                     `--force` to discard the membership."
                 )));
             }
         };
@@ -214,7 +214,7 @@ impl Node {
         }
         self.set_state(State::Inactive);
         member.leave().await.map_err(|error| {
-            ApiError::internal(format!("left, but something is left behind: {}", whole(&error)))
+            ApiError::internal(format!("left the cluster, but cleanup failed: {}", whole(&error)))
         })
     }
 }
@@ -260,7 +260,9 @@ impl NodeApi for Node {
                 }
                 let settings = member.settings.borrow();
                 let own = (settings.address.ip(), settings.nat);
-                engine.advice.extend(super::reached::private_only(own, &settings.managers));
+                engine
+                    .advice
+                    .extend(super::advertise::private_address_advice(own, &settings.managers));
                 let identity = member.identity();
                 SwarmState::Active(Membership {
                     node: identity.node,
@@ -358,7 +360,7 @@ impl NodeApi for Node {
         // A worker, or a manager whose store has stopped, knows the managers but not the voters.
         let voters = voters.filter(|voters| !voters.is_empty());
         let managers = member.settings.borrow().managers.clone();
-        let votes = |manager: &ManagerAddress| {
+        let is_voter = |manager: &ManagerAddress| {
             voters.as_ref().is_none_or(|voters| voters.contains_key(&manager.number))
         };
         let known = |manager: ManagerAddress| {
@@ -371,7 +373,7 @@ impl NodeApi for Node {
                     || record.is_some_and(|record| alive.contains(&record.number)),
             }
         };
-        managers.into_iter().filter(votes).map(known).collect()
+        managers.into_iter().filter(is_voter).map(known).collect()
     }
 
     fn recall(&self, f: &mut dyn FnMut(&Store)) -> Result<(), ApiError> {
@@ -385,8 +387,8 @@ impl NodeApi for Node {
         let Ok((member, manager)) = self.manager() else { return Ok(()) };
         quorum(&member, &manager)?;
         manager.raft.read_barrier().await.map(drop).map_err(|error| match error {
-            ReadError::NoLeader => undecided(&member, None),
-            ReadError::Stopped(why) => undecided(&member, Some(&why)),
+            ReadError::NoLeader => no_quorum_error(&member, None),
+            ReadError::Stopped(why) => no_quorum_error(&member, Some(&why)),
         })
     }
 
@@ -428,8 +430,9 @@ impl NodeApi for Node {
     async fn set_unlock_key(&self, key: Option<UnlockKey>) -> Result<(), ApiError> {
         self.propose(Command::SetUnlockKey(key)).await?;
         self.member()?.follow_unlock_key().await.map_err(|error| {
-            let what = "autolock is changed, but not on this manager's disk yet: keep the old key";
-            failed(error.context(what)).into()
+            let context =
+                "autolock was changed, but not on this manager's disk yet: keep the old key";
+            failed(error.context(context)).into()
         })
     }
 
@@ -462,10 +465,10 @@ impl NodeApi for Node {
         let (member, manager) = self.manager()?;
         manager.propose(command).await.map_err(|error| match error {
             ProposeError::Rejected(rejection) => rejection.into(),
-            ProposeError::NoLeader => undecided(&member, None),
+            ProposeError::NoLeader => no_quorum_error(&member, None),
             ProposeError::TooLarge { .. } => ApiError::bad_request(error.to_string()),
             ProposeError::Behind { .. } => ApiError::deadline_exceeded(),
-            ProposeError::Stopped(why) => undecided(&member, Some(&why)),
+            ProposeError::Stopped(why) => no_quorum_error(&member, Some(&why)),
         })
     }
 
@@ -482,8 +485,8 @@ impl NodeApi for Node {
                 // A new cluster would erase what was copied here while the daemon ran.
                 if !matches!(Identity::load(&node.machine.options.state_dir), Ok(None)) {
                     return Err(ApiError::conflict(
-                        "the state directory was filled after meshd started: restart meshd, then \
-                         try again",
+                        "the state directory was populated after meshd started: restart meshd, \
+                         then try again",
                     ));
                 }
             }
@@ -523,12 +526,12 @@ impl NodeApi for Node {
             let node = task.node.filter(|id| store.nodes.contains_key(id));
             // Allow commands in a task that runs but is not healthy yet, so that it can be
             // debugged.
-            let runs = task.status.pid.is_some() && task.status.state == TaskState::Starting;
-            Some((task.name(), task.status.state, runs, node))
+            let has_process = task.status.pid.is_some() && task.status.state == TaskState::Starting;
+            Some((task.name(), task.status.state, has_process, node))
         });
-        let (name, state, runs, node) =
+        let (name, state, has_process, node) =
             found.ok_or_else(|| ApiError::not_found(format!("task {task} not found")))?;
-        let Some(node) = node.filter(|_| runs || state == TaskState::Running) else {
+        let Some(node) = node.filter(|_| has_process || state == TaskState::Running) else {
             return Err(ApiError::conflict(format!(
                 "task {name} is not running: it is {}",
                 format!("{state:?}").to_lowercase()
@@ -548,8 +551,8 @@ impl NodeApi for Node {
         // An older daemon would silently ignore the user and the terminal.
         if (call.user.is_some() || call.tty.is_some()) && peer.may_be_old {
             return Err(ApiError::bad_request(format!(
-                "node {} runs an older version of meshd, which has neither terminals nor other \
-                 users for commands: upgrade it, or leave out -t and -u",
+                "node {} runs an older version of meshd, which cannot run commands with a terminal \
+                 or as another user: upgrade it, or omit -t and -u",
                 peer.name
             )));
         }

@@ -43,9 +43,9 @@ use tokio::{
 
 use self::{
     error::AttachError,
-    managers::{Managers, NotDone},
-    namespace::Inside,
-    state_file::{Files, Kept},
+    managers::{ManagerError, Managers},
+    namespace::NamespaceState,
+    state_file::{Files, Record},
 };
 use super::{dataplane, persist::read_all};
 use crate::{options::Options, rpc::messages::AttachmentsRequest};
@@ -60,7 +60,7 @@ const RECORDS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a detach waits for the managers. After that, they are updated in the background.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of locks that containers are hashed to, which bounds concurrent changes.
-const TURNS: usize = 256;
+const LOCK_COUNT: usize = 256;
 /// The maximum number of concurrent updates to the managers, which write them in one batch.
 const UPDATES_MAX: usize = 32;
 /// The number of servers that a `resolv.conf` holds. Services have the same limit.
@@ -69,13 +69,13 @@ const DNS_SERVERS_MAX: usize = 3;
 /// The attachments of this node.
 pub(crate) struct Attached {
     /// The attachments by container id.
-    all: Mutex<BTreeMap<String, Kept>>,
+    all: Mutex<BTreeMap<String, Record>>,
     /// A change to an attachment holds the lock that its container's id hashes to.
-    turns: Vec<tokio::sync::Mutex<()>>,
+    locks: Vec<tokio::sync::Mutex<()>>,
     hasher: RandomState,
     /// Set when the store may differ from `all`.
-    unsure: AtomicBool,
-    leaves: AtomicBool,
+    needs_sync: AtomicBool,
+    leaving: AtomicBool,
     containers_changed: watch::Sender<()>,
     boot: String,
     files: Files,
@@ -99,13 +99,15 @@ impl Attached {
         agent: AgentHandle,
     ) -> Self {
         let files = Files(options.state_dir.join(state_file::DIR));
-        let all = read_all::<Kept>(&files.0).into_iter();
+        let all = read_all::<Record>(&files.0).into_iter();
         Self {
-            all: Mutex::new(all.map(|(_, kept)| (kept.container().to_owned(), kept)).collect()),
-            turns: (0..TURNS).map(|_| tokio::sync::Mutex::default()).collect(),
+            all: Mutex::new(
+                all.map(|(_, record)| (record.container().to_owned(), record)).collect(),
+            ),
+            locks: (0..LOCK_COUNT).map(|_| tokio::sync::Mutex::default()).collect(),
             hasher: RandomState::new(),
-            unsure: AtomicBool::new(true),
-            leaves: AtomicBool::new(false),
+            needs_sync: AtomicBool::new(true),
+            leaving: AtomicBool::new(false),
             containers_changed: watch::Sender::default(),
             boot: namespace::boot(),
             files,
@@ -121,8 +123,9 @@ impl Attached {
     /// Lists the attachments of this boot, for the plumber to take over.
     pub(super) fn plugged(&self) -> Vec<(TaskAssignment, PathBuf)> {
         let all = self.all();
-        let of_this_boot = all.values().filter(|kept| kept.boot == self.boot && !kept.standalone);
-        of_this_boot.map(|kept| (kept.task(), kept.path.clone())).collect()
+        let of_this_boot =
+            all.values().filter(|record| record.boot == self.boot && !record.standalone);
+        of_this_boot.map(|record| (record.task(), record.path.clone())).collect()
     }
 
     /// Removes ended attachments, and keeps the store in step with the node. Runs until aborted.
@@ -135,7 +138,7 @@ impl Attached {
     async fn remove_ended(&self) {
         loop {
             self.run_queued_detaches().await;
-            let ended = |kept: &Kept| !kept.lives(&self.boot);
+            let ended = |record: &Record| !record.is_alive(&self.boot);
             self.end_where("its namespace has ended", ended).await;
             sleep(TICK).await;
         }
@@ -145,11 +148,11 @@ impl Attached {
         let mut compared = Instant::now();
         loop {
             let due = compared.elapsed() >= COMPARE_EVERY;
-            if (self.unsure.swap(false, Ordering::SeqCst) || due) && self.files.is_used() {
+            if (self.needs_sync.swap(false, Ordering::SeqCst) || due) && self.files.is_used() {
                 compared = Instant::now();
                 if let Err(error) = self.compare().await {
-                    tracing::debug!(%error, "attachments are not compared with the store yet");
-                    self.unsure.store(true, Ordering::SeqCst);
+                    tracing::debug!(%error, "cannot compare attachments with the store yet");
+                    self.needs_sync.store(true, Ordering::SeqCst);
                 }
             }
             sleep(TICK).await;
@@ -158,25 +161,25 @@ impl Attached {
 
     /// Removes all attachments and refuses new ones, for `swarm leave`.
     pub(super) async fn leave(&self) {
-        self.leaves.store(true, Ordering::SeqCst);
+        self.leaving.store(true, Ordering::SeqCst);
         self.disconnect_containers().await;
-        self.end_where("the node leaves", |_| true).await;
+        self.end_where("the node is leaving", |_| true).await;
         // If this fails, `node rm` releases the remaining leases.
         if self.files.is_used() {
             let _ = timeout(DETACH_TIMEOUT, self.compare()).await;
         }
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<String, Kept>> {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<String, Record>> {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn get(&self, container: &str) -> Option<Kept> {
+    fn get(&self, container: &str) -> Option<Record> {
         self.all().get(container).cloned()
     }
 
-    async fn turn(&self, container: &str) -> tokio::sync::MutexGuard<'_, ()> {
-        self.turns[self.hasher.hash_one(container) as usize % TURNS].lock().await
+    async fn lock_container(&self, container: &str) -> tokio::sync::MutexGuard<'_, ()> {
+        self.locks[self.hasher.hash_one(container) as usize % LOCK_COUNT].lock().await
     }
 
     /// Rolls back what the previous daemon left unfinished, and plugs the other attachments in
@@ -184,15 +187,16 @@ impl Attached {
     async fn resume(&self) {
         let containers: Vec<String> = self.all().keys().cloned().collect();
         let resume = async |container: &String| {
-            let _turn = self.turn(container).await;
-            let Some(kept) = self.get(container).filter(|kept| kept.lives(&self.boot)) else {
+            let _guard = self.lock_container(container).await;
+            let Some(record) = self.get(container).filter(|record| record.is_alive(&self.boot))
+            else {
                 return;
             };
-            let done = match kept.unfinished.clone() {
-                Some(key) => self.unplug(kept, &key.interface).await,
-                None => self.plug(&kept).await,
+            let result = match record.unfinished.clone() {
+                Some(key) => self.unplug(record, &key.interface).await,
+                None => self.plug(&record).await,
             };
-            if let Err(error) = done {
+            if let Err(error) = result {
                 tracing::warn!(%error, "cannot restore an attachment");
             }
         };
@@ -202,42 +206,46 @@ impl Attached {
     /// Performs the detaches that clients queued while no daemon was answering.
     async fn run_queued_detaches(&self) {
         for (path, key) in read_all::<AttachmentKey>(&self.detaches) {
-            let _turn = self.turn(&key.container).await;
+            let _guard = self.lock_container(&key.container).await;
             // Another caller has done this detach meanwhile, and the interface may be a new one.
             if !path.exists() {
                 continue;
             }
-            let done = match self.find(&key) {
-                Some((kept, _)) => self.unplug(kept, &key.interface).await,
+            let result = match self.find(&key) {
+                Some((record, _)) => self.unplug(record, &key.interface).await,
                 None => Ok(()),
             };
-            match done {
+            match result {
                 Ok(()) => drop(std::fs::remove_file(path)),
-                Err(error) => tracing::warn!(%error, "a queued detach is not done yet"),
+                Err(error) => tracing::warn!(%error, "a queued detach failed, and will be retried"),
             }
         }
     }
 
-    async fn end_where(&self, reason: &str, is_over: impl Fn(&Kept) -> bool) {
-        let over: Vec<String> =
-            self.all().iter().filter(|(_, kept)| is_over(kept)).map(|(id, _)| id.clone()).collect();
+    async fn end_where(&self, reason: &str, has_ended: impl Fn(&Record) -> bool) {
+        let ended: Vec<String> = self
+            .all()
+            .iter()
+            .filter(|(_, record)| has_ended(record))
+            .map(|(id, _)| id.clone())
+            .collect();
         let end = async |container: &String| {
-            let _turn = self.turn(container).await;
-            if let Some(kept) = self.get(container).filter(&is_over)
-                && let Err(error) = self.end(&kept, reason).await
+            let _guard = self.lock_container(container).await;
+            if let Some(record) = self.get(container).filter(&has_ended)
+                && let Err(error) = self.end(&record, reason).await
             {
-                tracing::warn!(task = %kept.attachment.id, %error, "cannot remove an attachment");
+                tracing::warn!(task = %record.attachment.id, %error, "cannot remove an attachment");
             }
         };
         // Remove them concurrently, so that the data plane handles many in one round.
-        futures::future::join_all(over.iter().map(end)).await;
+        futures::future::join_all(ended.iter().map(end)).await;
     }
 
     /// Sends the managers every attachment that differs between this node and the store.
-    async fn compare(&self) -> Result<(), NotDone> {
+    async fn compare(&self) -> Result<(), ManagerError> {
         let stored = match self.managers.ask(&AttachmentsRequest::List).await {
             // The managers no longer know this node, so its addresses will be leased to others.
-            Err(NotDone::Unknown(why)) => {
+            Err(ManagerError::Unknown(why)) => {
                 self.end_where(&why, |_| true).await;
                 return Ok(());
             }
@@ -245,43 +253,46 @@ impl Attached {
         };
         let stored: BTreeMap<TaskId, Attachment> = stored.into_iter().map(|a| (a.id, a)).collect();
         // Bindings that the store dropped are sent again once the cluster is upgraded.
-        let lost = self.all().values().any(Kept::has_lost_bindings);
+        let lost = self.all().values().any(Record::has_lost_bindings);
         let rebinds = lost && self.managers.ask(&AttachmentsRequest::MayBind).await.is_ok();
-        let differ: BTreeSet<(String, TaskId)> = {
+        let differing: BTreeSet<(String, TaskId)> = {
             let all = self.all();
-            let own = all.values().map(|kept| &kept.attachment);
-            let same = |one: &Attachment| {
-                stored.get(&one.id) == all.get(&one.spec.container).map(|kept| &kept.attachment)
-                    && stored.get(&one.id) == Some(one)
+            let own = all.values().map(|record| &record.attachment);
+            let same = |attachment: &Attachment| {
+                stored.get(&attachment.id)
+                    == all.get(&attachment.spec.container).map(|record| &record.attachment)
+                    && stored.get(&attachment.id) == Some(attachment)
             };
-            let unbound = all.values().filter(|kept| rebinds && kept.has_lost_bindings());
-            let differ = own.chain(stored.values()).filter(|one| !same(one));
-            let differ = differ.chain(unbound.map(|kept| &kept.attachment));
-            differ.map(|one| (one.spec.container.clone(), one.id)).collect()
+            let unbound = all.values().filter(|record| rebinds && record.has_lost_bindings());
+            let differing = own.chain(stored.values()).filter(|attachment| !same(attachment));
+            let differing = differing.chain(unbound.map(|record| &record.attachment));
+            differing.map(|attachment| (attachment.spec.container.clone(), attachment.id)).collect()
         };
-        let away = &AtomicBool::new(false);
+        let has_failed = &AtomicBool::new(false);
         let update_store = |(container, id): (String, TaskId)| async move {
             // The list may be stale by now, but the update sends the current state.
-            let _turn = self.turn(&container).await;
+            let _guard = self.lock_container(&container).await;
             self.update_store(&container, id)
                 .await
-                .inspect_err(|_| away.store(true, Ordering::SeqCst))
+                .inspect_err(|_| has_failed.store(true, Ordering::SeqCst))
         };
         // After a failure no new update starts, but running updates finish.
-        let differ = differ.into_iter().take_while(move |_| !away.load(Ordering::SeqCst));
-        let results = stream::iter(differ).map(update_store).buffer_unordered(UPDATES_MAX).boxed();
+        let differing =
+            differing.into_iter().take_while(move |_| !has_failed.load(Ordering::SeqCst));
+        let results =
+            stream::iter(differing).map(update_store).buffer_unordered(UPDATES_MAX).boxed();
         let results: Vec<_> = results.collect().await;
         results.into_iter().collect()
     }
 
     /// Writes this node's version of an attachment to the store, or removes the attachment from the
     /// store if this node no longer has it.
-    async fn update_store(&self, container: &str, id: TaskId) -> Result<(), NotDone> {
-        let Some(kept) = self.get(container).filter(|kept| kept.attachment.id == id) else {
+    async fn update_store(&self, container: &str, id: TaskId) -> Result<(), ManagerError> {
+        let Some(record) = self.get(container).filter(|record| record.attachment.id == id) else {
             return self.managers.ask(&AttachmentsRequest::End { id }).await.map(drop);
         };
-        let followed = match self.lease(&kept).await {
-            Ok(new) if new.attachment.leases == kept.attachment.leases => self.save(&new),
+        let result = match self.lease(&record).await {
+            Ok(new) if new.attachment.leases == record.attachment.leases => self.save(&new),
             // `gw0` was removed with a network, or a restored store made new leases.
             Ok(new) => {
                 self.wait_for_records(&new).await?;
@@ -290,77 +301,78 @@ impl Attached {
                     failed => failed,
                 }
             }
-            Err(NotDone::Rejected(why)) => self.end(&kept, &why.to_string()).await,
+            Err(ManagerError::Rejected(why)) => self.end(&record, &why.to_string()).await,
             Err(why) => return Err(why),
         };
-        if let Err(error) = followed {
+        if let Err(error) = result {
             tracing::warn!(task = %id, %error, "an attachment differs from the store");
         }
         Ok(())
     }
 
     /// Writes the attachment's spec to the store, and returns the attachment with its leases.
-    async fn lease(&self, kept: &Kept) -> Result<Kept, NotDone> {
-        let (id, spec) = (kept.attachment.id, Box::new(kept.spec()));
+    async fn lease(&self, record: &Record) -> Result<Record, ManagerError> {
+        let (id, spec) = (record.attachment.id, Box::new(record.spec()));
         let stored = self.managers.ask(&AttachmentsRequest::Set { id, spec }).await?.pop();
-        let attachment = stored.ok_or_else(|| NotDone::Away("its leases are gone".into()))?;
-        Ok(Kept { attachment, ..kept.clone() })
+        let attachment =
+            stored.ok_or_else(|| ManagerError::Unavailable("its leases are gone".into()))?;
+        Ok(Record { attachment, ..record.clone() })
     }
 
-    fn save(&self, kept: &Kept) -> Result<(), AttachError> {
-        self.all().insert(kept.container().to_owned(), kept.clone());
-        self.files.save(kept).map_err(|error| self.not_persisted(&error))
+    fn save(&self, record: &Record) -> Result<(), AttachError> {
+        self.all().insert(record.container().to_owned(), record.clone());
+        self.files.save(record).map_err(|error| self.write_error(&error))
     }
 
-    fn not_persisted(&self, error: &std::io::Error) -> AttachError {
+    fn write_error(&self, error: &std::io::Error) -> AttachError {
         AttachError::Failed(format!("cannot write in {}: {error}", self.files.0.display()))
     }
 
-    async fn plug(&self, kept: &Kept) -> Result<(), AttachError> {
-        if kept.standalone {
+    async fn plug(&self, record: &Record) -> Result<(), AttachError> {
+        if record.standalone {
             self.containers_changed.send_replace(());
             return Ok(());
         }
-        let plugged = self.plumber.attach(&kept.task(), &kept.path).await;
+        let plugged = self.plumber.attach(&record.task(), &record.path).await;
         plugged.map_err(|error| AttachError::Failed(whole(&error)))
     }
 
     /// Removes one interface on this node. The store is updated later.
-    async fn unplug(&self, kept: Kept, ifname: &str) -> Result<(), AttachError> {
-        let rest = kept.without(ifname);
-        if rest.attachment.spec.interfaces.is_empty() || !rest.lives(&self.boot) {
+    async fn unplug(&self, record: Record, ifname: &str) -> Result<(), AttachError> {
+        let rest = record.without(ifname);
+        if rest.attachment.spec.interfaces.is_empty() || !rest.is_alive(&self.boot) {
             return self.end(&rest, "it was detached").await;
         }
         self.plug(&rest).await?;
-        self.unsure.store(true, Ordering::SeqCst);
+        self.needs_sync.store(true, Ordering::SeqCst);
         self.save(&rest)
     }
 
     /// Removes all of an attachment's interfaces on this node. The store is updated later.
-    async fn end(&self, kept: &Kept, reason: &str) -> Result<(), AttachError> {
-        if !kept.standalone {
-            let detached = self.plumber.detach(kept.attachment.id).await;
+    async fn end(&self, record: &Record, reason: &str) -> Result<(), AttachError> {
+        if !record.standalone {
+            let detached = self.plumber.detach(record.attachment.id).await;
             detached.map_err(|error| AttachError::Failed(whole(&error)))?;
         }
-        self.forget(kept, reason);
+        self.forget(record, reason);
         Ok(())
     }
 
-    fn forget(&self, kept: &Kept, reason: &str) {
-        let task = kept.attachment.id;
+    fn forget(&self, record: &Record, reason: &str) {
+        let task = record.attachment.id;
         self.files.remove(task);
-        self.all().remove(kept.container());
-        self.unsure.store(true, Ordering::SeqCst);
-        tracing::info!(%task, path = %kept.path.display(), reason, "an attachment ended");
-        if kept.standalone {
+        self.all().remove(record.container());
+        self.needs_sync.store(true, Ordering::SeqCst);
+        tracing::info!(%task, path = %record.path.display(), reason, "an attachment ended");
+        if record.standalone {
             self.containers_changed.send_replace(());
         }
     }
 
-    fn find(&self, key: &AttachmentKey) -> Option<(Kept, mesh_api::Attached)> {
-        let kept = self.get(&key.container)?;
-        let shown = kept.shown().find(|shown| shown.key == *key)?;
-        Some((kept, shown))
+    fn find(&self, key: &AttachmentKey) -> Option<(Record, mesh_api::Attached)> {
+        let record = self.get(&key.container)?;
+        let described = record.api_interfaces().find(|described| described.key == *key)?;
+        Some((record, described))
     }
 
     async fn add(&self, request: Attach) -> Result<mesh_api::Attached, AttachError> {
@@ -375,10 +387,10 @@ impl Attached {
             )));
         }
         self.run_queued_detaches().await;
-        let _turn = self.turn(&key.container).await;
-        let inside = namespace::inspect(&request.netns, &key.interface).await?;
+        let _guard = self.lock_container(&key.container).await;
+        let observed = namespace::inspect(&request.netns, &key.interface).await?;
         // The container was restarted, and its runtime never detached the old namespace.
-        if let Some(old) = self.get(&key.container).filter(|old| !old.lives(&self.boot)) {
+        if let Some(old) = self.get(&key.container).filter(|old| !old.is_alive(&self.boot)) {
             self.end(&old, "its namespace has ended").await?;
             self.update_store(&key.container, old.attachment.id).await?;
         }
@@ -386,22 +398,23 @@ impl Attached {
         if request.bindings.needs_support() && self.find(&key).is_none() {
             self.managers.ask(&AttachmentsRequest::MayBind).await?;
         }
-        let before = self.claim(&request, &inside)?;
-        if let Some(asked) = before.asked.iter().find(|it| it.key.interface == key.interface) {
+        let before = self.claim(&request, &observed)?;
+        if let Some(existing) = before.requests.iter().find(|it| it.key.interface == key.interface)
+        {
             // The plugin of an earlier release sent no bindings for a call with `0.0.0.0`.
-            let is_earlier = asked.bindings.is_empty() && !request.bindings.needs_support();
+            let is_earlier = existing.bindings.is_empty() && !request.bindings.needs_support();
             let bindings = if is_earlier { Default::default() } else { request.bindings };
-            if *asked != (Attach { netns: asked.netns.clone(), bindings, ..request }) {
+            if *existing != (Attach { netns: existing.netns.clone(), bindings, ..request }) {
                 return Err(AttachError::Conflict(format!(
                     "container {} has {} on network {} already, with other settings: detach it \
                      first",
-                    key.container, key.interface, asked.key.network
+                    key.container, key.interface, existing.key.network
                 )));
             }
             self.plug(&before).await?;
-            return self.seen(&key).await;
+            return self.verify(&key).await;
         }
-        let mut wanted = Kept { unfinished: Some(key.clone()), ..before.clone() };
+        let mut wanted = Record { unfinished: Some(key.clone()), ..before.clone() };
         wanted.attachment.spec.interfaces.push(Interface {
             ifname: key.interface.clone(),
             network: key.network.clone(),
@@ -414,25 +427,25 @@ impl Attached {
             bindings: request.bindings.clone(),
             starting: request.service.is_some(),
         });
-        wanted.asked.push(request);
+        wanted.requests.push(request);
         let _expected = self.dataplane.expect_attach();
-        let leased = match self.files.begin() {
+        let leased = match self.files.create_dir() {
             Ok(()) => self.lease(&wanted).await.map_err(AttachError::from),
-            Err(error) => Err(self.not_persisted(&error)),
+            Err(error) => Err(self.write_error(&error)),
         };
-        let (was_leased, first) = (leased.is_ok(), before.asked.is_empty());
+        let (was_leased, first) = (leased.is_ok(), before.requests.is_empty());
         let Err(error) = async { self.finish(leased?, &key).await }.await else {
-            return self.seen(&key).await;
+            return self.verify(&key).await;
         };
-        self.unsure.store(true, Ordering::SeqCst);
+        self.needs_sync.store(true, Ordering::SeqCst);
         if first && !was_leased {
             self.all().remove(&key.container);
         } else if was_leased {
-            let undone = match first {
+            let rollback = match first {
                 true => self.end(&before, "it could not be plugged in").await,
                 false => self.save(&before).and(self.plug(&before).await),
             };
-            if let Err(error) = undone {
+            if let Err(error) = rollback {
                 tracing::warn!(%error, "cannot roll back a failed attachment");
             }
             // Release the lease now, so that a retry finds its address free.
@@ -445,31 +458,31 @@ impl Attached {
 
     /// Waits for the records of an attachment's leases. Its rules, and the records of its networks'
     /// services and other endpoints, arrive in the same delta or before.
-    async fn wait_for_records(&self, kept: &Kept) -> Result<(), NotDone> {
+    async fn wait_for_records(&self, record: &Record) -> Result<(), ManagerError> {
         let has = |set: &RecordSet, lease: &EndpointLease| {
             lease.kind.network().is_none_or(|on| set.endpoints.contains_key(&(on, lease.endpoint)))
         };
-        let (mut records, leases) = (self.records.clone(), &kept.attachment.leases);
-        let heard = records.wait_for(|set| leases.iter().all(|lease| has(set, lease)));
-        if !matches!(timeout(RECORDS_TIMEOUT, heard).await, Ok(Ok(_))) {
-            return Err(NotDone::Away("none sends the records".into()));
+        let (mut records, leases) = (self.records.clone(), &record.attachment.leases);
+        let received = records.wait_for(|set| leases.iter().all(|lease| has(set, lease)));
+        if !matches!(timeout(RECORDS_TIMEOUT, received).await, Ok(Ok(_))) {
+            return Err(ManagerError::Unavailable("the records did not arrive".into()));
         }
         Ok(())
     }
 
     /// Plugs in the leased interface, and then reports to its service that it is running.
-    async fn finish(&self, mut kept: Kept, key: &AttachmentKey) -> Result<(), AttachError> {
-        self.save(&kept)?;
-        namespace::prepare(&kept.path).await?;
-        self.wait_for_records(&kept).await?;
-        self.plug(&kept).await?;
-        let interfaces = &mut kept.attachment.spec.interfaces;
+    async fn finish(&self, mut record: Record, key: &AttachmentKey) -> Result<(), AttachError> {
+        self.save(&record)?;
+        namespace::prepare(&record.path).await?;
+        self.wait_for_records(&record).await?;
+        self.plug(&record).await?;
+        let interfaces = &mut record.attachment.spec.interfaces;
         if interfaces.last_mut().is_some_and(|new| std::mem::take(&mut new.starting)) {
-            kept = self.lease(&kept).await?;
+            record = self.lease(&record).await?;
         }
-        let (task, path) = (kept.attachment.id, kept.path.display());
-        tracing::info!(%task, network = key.network, %path, "a namespace is attached");
-        self.save(&Kept { unfinished: None, ..kept })
+        let (task, path) = (record.attachment.id, record.path.display());
+        tracing::info!(%task, network = key.network, %path, "attached a namespace");
+        self.save(&Record { unfinished: None, ..record })
     }
 
     /// The subnets of a network, or none if this node has not received its record.
@@ -482,39 +495,48 @@ impl Attached {
     /// Returns the attachment of the request's container, or creates one without interfaces. A
     /// namespace can have only one owner, since the data plane would remove the first owner's
     /// interfaces.
-    fn claim(&self, request: &Attach, inside: &Inside) -> Result<Kept, AttachError> {
+    fn claim(&self, request: &Attach, observed: &NamespaceState) -> Result<Record, AttachError> {
         let AttachmentKey { container, interface, .. } = &request.key;
-        let taken = |why: String| {
+        let conflict = |why: String| {
             Err(AttachError::Conflict(format!("cannot attach {}: {why}", request.netns.display())))
         };
         let tasks = self.agent.snapshot();
-        let is_it = |path: &PathBuf| namespace::identify(path).is_ok_and(|id| id == inside.id);
+        let is_same_netns =
+            |path: &PathBuf| namespace::identify(path).is_ok_and(|id| id == observed.id);
         let mut tasks = tasks.tasks.values().chain(tasks.left.values());
-        if let Some(task) = tasks.find(|task| task.netns.as_ref().is_some_and(is_it)) {
+        if let Some(task) = tasks.find(|task| task.netns.as_ref().is_some_and(is_same_netns)) {
             let name = &task.assignment.name;
-            return taken(match task.assignment.standalone {
-                Some(_) => format!("it is container {name}'s; use `docker network connect`"),
-                None => format!("it is task {name}'s; use `service update --network-add`"),
+            return conflict(match task.assignment.standalone {
+                Some(_) => format!("it belongs to container {name}; use `docker network connect`"),
+                None => format!("it belongs to task {name}; use `service update --network-add`"),
             });
         }
         let mut all = self.all();
-        if self.leaves.load(Ordering::SeqCst) {
+        if self.leaving.load(Ordering::SeqCst) {
             return Err(AttachError::Leaving);
         }
-        let owns = |kept: &&Kept| kept.netns == inside.id && kept.boot == self.boot;
+        let owns = |record: &&Record| record.netns == observed.id && record.boot == self.boot;
         if let Some(other) = all.values().find(owns).filter(|it| it.container() != container) {
-            return taken(format!("it is container {}'s; detach that first", other.container()));
+            return conflict(format!(
+                "it belongs to container {}; detach that first",
+                other.container()
+            ));
         }
         let known = all.get(container);
-        if let Some(known) = known.filter(|known| known.netns != inside.id) {
+        if let Some(known) = known.filter(|known| known.netns != observed.id) {
             let path = known.path.display();
-            return taken(format!("container {container} is attached in {path}; detach it first"));
+            return conflict(format!(
+                "container {container} is attached in {path}; detach it first"
+            ));
         }
-        let ours = known.is_some_and(|it| it.asked.iter().any(|a| a.key.interface == *interface));
-        if inside.links.contains_key(interface) && !ours {
-            return taken(format!("it has an interface {interface} already; choose another name"));
+        let ours =
+            known.is_some_and(|it| it.requests.iter().any(|a| a.key.interface == *interface));
+        if observed.links.contains_key(interface) && !ours {
+            return conflict(format!(
+                "it has an interface {interface} already; choose another name"
+            ));
         }
-        let fresh = || Kept {
+        let fresh = || Record {
             attachment: Attachment {
                 id: TaskId::from_bits(rand::random()),
                 node: self.managers.node,
@@ -522,16 +544,16 @@ impl Attached {
                     container: container.clone(),
                     name: request.name.clone(),
                     // If another plugin has already set a default route, that route stays.
-                    way_out: !inside.has_default_route,
+                    way_out: !observed.has_default_route,
                     interfaces: Vec::new(),
                 },
                 leases: Vec::new(),
                 services: BTreeMap::new(),
             },
             path: request.netns.clone(),
-            netns: inside.id,
+            netns: observed.id,
             boot: self.boot.clone(),
-            asked: Vec::new(),
+            requests: Vec::new(),
             unfinished: None,
             standalone: false,
         };
@@ -539,38 +561,38 @@ impl Attached {
     }
 
     /// Checks that the namespace's interfaces match their leases, and describes one interface.
-    async fn seen(&self, key: &AttachmentKey) -> Result<mesh_api::Attached, AttachError> {
+    async fn verify(&self, key: &AttachmentKey) -> Result<mesh_api::Attached, AttachError> {
         let AttachmentKey { network, container, interface } = key;
-        let found = self.find(key).filter(|(kept, _)| kept.lives(&self.boot));
-        let (kept, shown) = found.ok_or_else(|| {
+        let found = self.find(key).filter(|(record, _)| record.is_alive(&self.boot));
+        let (record, described) = found.ok_or_else(|| {
             AttachError::NotFound(format!(
                 "container {container} has no {interface} on network {network}: attach it"
             ))
         })?;
-        let inside = namespace::inspect(&kept.path, interface).await?;
-        let (records, leases) = (Arc::clone(&self.records.borrow()), &kept.attachment.leases);
+        let observed = namespace::inspect(&record.path, interface).await?;
+        let (records, leases) = (Arc::clone(&self.records.borrow()), &record.attachment.leases);
         for lease in leases {
             let (ifname, expected) = (lease.ifname(), addresses::expected(lease, leases, &records));
-            let has = |address: IpAddr| inside.addresses.contains(&(ifname.clone(), address));
+            let has = |address: IpAddr| observed.addresses.contains(&(ifname.clone(), address));
             if !expected.iter().all(|address| has(address.ip()))
-                || inside.links.get(&ifname) != Some(&Some(lease.mac()))
+                || observed.links.get(&ifname) != Some(&Some(lease.mac()))
             {
                 return Err(AttachError::Conflict(format!(
-                    "{ifname} of container {container} is not up with {} and {}: somebody changed \
-                     it, and meshd puts it back within seconds",
+                    "{ifname} of container {container} is not up with {} and {}: another program \
+                     changed it, and meshd restores it within seconds",
                     Vec::from_iter(expected.iter().map(ToString::to_string)).join(", "),
                     lease.mac()
                 )));
             }
         }
-        Ok(mesh_api::Attached { mtu: inside.mtu, ..shown })
+        Ok(mesh_api::Attached { mtu: observed.mtu, ..described })
     }
 
     async fn remove(&self, key: AttachmentKey) -> Result<(), AttachError> {
-        let _turn = self.turn(&key.container).await;
-        let Some((kept, _)) = self.find(&key) else { return Ok(()) };
-        let id = kept.attachment.id;
-        self.unplug(kept, &key.interface).await?;
+        let _guard = self.lock_container(&key.container).await;
+        let Some((record, _)) = self.find(&key) else { return Ok(()) };
+        let id = record.attachment.id;
+        self.unplug(record, &key.interface).await?;
         // The next attachment may need the same address or port.
         let _ = timeout(DETACH_TIMEOUT, self.update_store(&key.container, id)).await;
         Ok(())

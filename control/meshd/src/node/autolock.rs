@@ -39,11 +39,12 @@ impl Machine {
 
     /// Loads the identity from disk, and unlocks it if the operator has given the key.
     pub(super) fn load_identity(&self) -> Result<Identity> {
-        let kept = Identity::load(&self.options.state_dir)?.context("its identity is gone")?;
+        let stored =
+            Identity::load(&self.options.state_dir)?.context("the node's identity is missing")?;
         let mut lock = self.lock();
         let identity = match *lock {
-            Lock::Unlocked(key) => kept.unlock(key).unwrap_or(kept),
-            Lock::Off | Lock::Locked(_) => kept,
+            Lock::Unlocked(key) => stored.unlock(key).unwrap_or(stored),
+            Lock::Off | Lock::Locked(_) => stored,
         };
         if identity.is_locked() && *lock != identity.lock {
             tracing::warn!("this manager is locked until `swarm unlock`; tasks and traffic go on");
@@ -74,17 +75,17 @@ impl Node {
         if !self.is_locked() {
             return Err(MembershipError::NotLocked);
         }
-        let open = |identity: &Identity| {
+        let unlock = |identity: &Identity| {
             identity.unlock(key).ok_or_else(|| {
                 tracing::warn!("this manager was given a wrong unlock key");
                 MembershipError::WrongUnlockKey
             })
         };
         if let State::Active(member) = self.state() {
-            let started = member.start_unlocked(open(&member.identity())?).await;
-            started.context("the key is right, but this manager stays locked").map_err(failed)?;
+            let started = member.start_unlocked(unlock(&member.identity())?).await;
+            started.context("the key is correct, but this manager stays locked").map_err(failed)?;
         } else {
-            self.machine.set_lock(open(&self.machine.load_identity().map_err(failed)?)?.lock);
+            self.machine.set_lock(unlock(&self.machine.load_identity().map_err(failed)?)?.lock);
             self.set_state(resume::attempt(&self.machine, Duration::ZERO).await);
         }
         tracing::info!("this manager is unlocked");
@@ -105,7 +106,8 @@ impl Member {
         let server = RpcServer::bind(listening, ServerTls::new(&identity)?, handler).await?;
         let raft =
             member::start_raft(&self.options, &identity, address, &self.client, true).await?;
-        *self.parts() = Some(role::lead(&self.handler, &self.client, Manager::new(raft), server));
+        *self.parts() =
+            Some(role::start_manager(&self.handler, &self.client, Manager::new(raft), server));
         self.use_identity(identity)
     }
 
@@ -136,7 +138,7 @@ impl Member {
         let new = Identity { lock, ..Identity::clone(&self.identity()) };
         block_in_place(|| new.save(&self.options.state_dir))?;
         self.identity.send_replace(Arc::new(new));
-        tracing::info!(state, "this manager's keys follow a change of autolock");
+        tracing::info!(state, "rewrote this manager's keys after autolock changed");
         Ok(())
     }
 }
@@ -150,11 +152,11 @@ pub(super) async fn run(member: Weak<Member>) {
             let _role = member.leaving.lock().await;
             (member.identity.subscribe(), member.manager().map(|manager| manager.raft.watch()))
         };
-        let followed = member.follow_unlock_key().await;
+        let result = member.follow_unlock_key().await;
         drop(member);
-        match (followed, revisions) {
+        match (result, revisions) {
             (Err(error), _) => {
-                tracing::warn!(error = whole(&error), "a change of autolock is not on disk yet");
+                tracing::warn!(error = whole(&error), "cannot persist a change of autolock yet");
                 tokio::time::sleep(RETRY).await;
             }
             (Ok(()), None) => drop(identity.changed().await),

@@ -13,7 +13,7 @@ use crate::rpc::RpcClient;
 /// How long a node may take to answer. A rise of the load is noticed within five measurements,
 /// which must fit into 15 s even while a node hangs.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// The most calls to one node at a time. Other calls share the connection.
+/// The maximum number of concurrent calls to one node. Other calls share the connection.
 const CALLS_MAX: usize = 16;
 
 /// Runs until aborted. This is a separate task, so that a slow node delays no other leader loop.
@@ -30,8 +30,9 @@ pub(super) async fn run(manager: &Manager, client: &RpcClient) {
         if !leading.me_leader {
             continue;
         }
-        let asked = manager.raft.read(probes).into_iter();
-        let answers = join_all(asked.map(|(node, probe)| read(manager, client, node, probe))).await;
+        let requests = manager.raft.read(probes).into_iter();
+        let answers =
+            join_all(requests.map(|(node, probe)| read(manager, client, node, probe))).await;
         let (readings, now) = (answers.into_iter().collect(), clock::monotonic());
         let commands =
             manager.raft.read(|store| autoscaler.decide(store, readings, now, clock::wall_ms()));
@@ -62,8 +63,8 @@ async fn ask(peer: &Peer, Probe { tasks, services }: Probe, reading: &mut Readin
     let loads = |service| async move {
         peer.ask(&LoadsRequest { service }).await.ok().map(|loads| (service, loads))
     };
-    for some in services.chunks(CALLS_MAX) {
-        let calls: Vec<_> = some.iter().copied().map(loads).collect();
+    for chunk in services.chunks(CALLS_MAX) {
+        let calls: Vec<_> = chunk.iter().copied().map(loads).collect();
         reading.services.extend(join_all(calls).await.into_iter().flatten());
     }
 }

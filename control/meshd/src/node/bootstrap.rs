@@ -22,16 +22,16 @@ use mesh_types::{ClusterId, NetworkId, NodeId, NodeNumber, whole};
 use super::{
     Machine,
     address::{overruled, with_links},
+    advertise::{
+        NodeAddresses, ONE_MACHINE, assumed_nat, default_address, ensure_compatible,
+        ensure_reachable, host_addresses, is_own, source_towards, unspecified_like,
+    },
     call_back::{self, Listeners},
     clock,
     error::{MembershipError, failed},
     facts, host_networks,
     member::{self, MANAGER_PORT, Member},
     persist::{self, Settings},
-    reached::{
-        ONE_MACHINE, Reached, any_like, assumed_nat, compatible, default_address, host_addresses,
-        is_own, reachable, source_towards,
-    },
     roots,
 };
 use crate::{
@@ -56,10 +56,11 @@ pub(crate) async fn init(
     request: InitRequest,
 ) -> Result<Arc<Member>, MembershipError> {
     let options = &machine.options;
-    let Reached { listen, advertise, vtep } = Reached::new(options, &request.addresses)?;
+    let NodeAddresses { listen, advertise, vtep } =
+        NodeAddresses::new(options, &request.addresses)?;
     let ip = advertise.map_or_else(default_address, Ok)?;
     let vtep = vtep.unwrap_or(ip);
-    compatible("data path", vtep, ip)?;
+    ensure_compatible("data path", vtep, ip)?;
     let nat = assumed_nat((ip, vtep), listen)?;
     preflight(options)?;
     let engine = machine.start_engine().await.map_err(failed)?;
@@ -72,7 +73,7 @@ pub(crate) async fn init(
     let unlock_key = request.autolock.then(|| UnlockKey(rand::random()));
     let key_pem = pki::generate_key().map_err(failed)?;
     let subject = Subject { node, role: Role::Manager, cluster };
-    let life = Duration::from_secs(request.spec.certificate_secs);
+    let lifetime = Duration::from_secs(request.spec.certificate_secs);
     let public = pki::public_key(&key_pem).map_err(failed)?;
     let identity = Identity {
         node,
@@ -82,7 +83,7 @@ pub(crate) async fn init(
         cluster,
         role: Role::Manager,
         ca_pem: root.cert_pem.clone(),
-        cert_pem: root.sign(subject, &public, life, now).map_err(failed)?,
+        cert_pem: root.sign(subject, &public, lifetime, now).map_err(failed)?,
         key_pem,
         data_key: identity::fresh_data_key().map_err(failed)?,
         lock: unlock_key.into(),
@@ -144,16 +145,16 @@ pub(crate) async fn init(
     raft.bootstrap().await.map_err(failed)?;
     let propose = |command| raft.propose(Proposal { now_ms: clock::wall_ms(), command });
     // The only manager is this one, so the cluster can use this version's level.
-    let made = async {
+    let outcome = async {
         propose(Command::RaiseLevel(Level::OWN)).await?;
-        let made = propose(command).await?;
+        let outcome = propose(command).await?;
         if unlock_key.is_none() {
-            Ok(made)
+            Ok(outcome)
         } else {
             propose(Command::SetUnlockKey(unlock_key)).await
         }
     };
-    if let Err(error) = made.await {
+    if let Err(error) = outcome.await {
         raft.shutdown().await;
         let _ = member::forget(options);
         return Err(match error {
@@ -162,7 +163,7 @@ pub(crate) async fn init(
         });
     }
     save_membership(options, &identity, &settings).map_err(failed)?;
-    tracing::info!(%cluster, %node, %address, "made a cluster");
+    tracing::info!(%cluster, %node, %address, "created a cluster");
     begin(machine, identity, settings, Some((raft, client))).await
 }
 
@@ -173,8 +174,9 @@ pub(crate) async fn join(
 ) -> Result<Arc<Member>, MembershipError> {
     let options = &machine.options;
     let token: JoinToken = request.token.parse().map_err(|_| MembershipError::InvalidToken)?;
-    let Reached { listen, advertise, vtep } = Reached::new(options, &request.addresses)?;
-    [advertise, vtep].into_iter().flatten().try_for_each(reachable)?;
+    let NodeAddresses { listen, advertise, vtep } =
+        NodeAddresses::new(options, &request.addresses)?;
+    [advertise, vtep].into_iter().flatten().try_for_each(ensure_reachable)?;
     preflight(options)?;
     machine.start_engine().await.map_err(failed)?;
     member::forget(options).map_err(failed)?;
@@ -191,7 +193,7 @@ pub(crate) async fn join(
         call_back: None,
     };
     let joiner = Joiner { options, key_pem: &key_pem, token, listen };
-    let (manager, answer) = joiner.admitted(&request.remotes, &call).await?;
+    let (manager, answer) = joiner.request_admission(&request.remotes, &call).await?;
     let identity = Identity {
         node: answer.node,
         number: answer.number,
@@ -238,12 +240,14 @@ pub(crate) async fn join(
     };
     let withdrawn: Result<(), _> =
         client.call(manager, Expect::Manager, Route::Leave, &(), WITHDRAW_TIMEOUT).await;
-    let row = match (answer.provisional, withdrawn) {
+    let hint = match (answer.provisional, withdrawn) {
         (true, Ok(())) => return Err(error),
         (true, Err(_)) => "The managers forget this node within two minutes".to_owned(),
-        (false, _) => format!("Managers of an earlier release keep a row: run `node rm -f {node}`"),
+        (false, _) => {
+            format!("Managers of an earlier release still list this node: run `node rm -f {node}`")
+        }
     };
-    Err(MembershipError::Failed(format!("{error} ({row}.)")))
+    Err(MembershipError::Failed(format!("{error} ({hint}.)")))
 }
 
 /// Starts a node that the manager at `manager` has admitted. After a failure nothing is left on
@@ -282,7 +286,7 @@ async fn start_joined(
             if let Some((raft, _)) = raft {
                 raft.shutdown().await;
             }
-            return Err(forgotten(machine, &error).await);
+            return Err(roll_back(machine, &error).await);
         }
     };
     // The address that this node has just called is known to work. Others may be mistyped.
@@ -291,8 +295,8 @@ async fn start_joined(
         let advertised: Vec<_> = advertised.iter().map(ToString::to_string).collect();
         return Err(MembershipError::Failed(format!(
             "the manager answers at {manager}, but this node reaches none at the addresses that \
-             the managers advertise ({}): let firewalls pass those, or correct the managers' \
-             --advertise-addr. {SEE}",
+             the managers advertise ({}): allow those addresses in your firewalls, or correct the \
+             managers' --advertise-addr. {SEE}",
             advertised.join(", ")
         )));
     }
@@ -324,19 +328,19 @@ pub(super) async fn begin(
 ) -> Result<Arc<Member>, MembershipError> {
     match Member::start(machine, identity, settings, raft).await {
         Ok(member) => Ok(member),
-        Err(error) => Err(forgotten(machine, &error).await),
+        Err(error) => Err(roll_back(machine, &error).await),
     }
 }
 
 /// Deletes the state of a member that did not start, and returns the error for the operator.
-async fn forgotten(machine: &Machine, error: &anyhow::Error) -> MembershipError {
+async fn roll_back(machine: &Machine, error: &anyhow::Error) -> MembershipError {
     // The parts that did start have changed the kernel, and have started processes.
     if let Err(error) = member::sweep(machine).await {
-        tracing::warn!(error = whole(&error), "something of a failed join may be left");
+        tracing::warn!(error = whole(&error), "cannot clean up after a failed join");
     }
     MembershipError::Failed(match member::forget(&machine.options) {
         Ok(()) => whole(error),
-        Err(more) => format!("{}; and {}", whole(error), whole(&more)),
+        Err(cleanup_error) => format!("{}; and {}", whole(error), whole(&cleanup_error)),
     })
 }
 
@@ -350,7 +354,7 @@ struct Joiner<'a> {
 
 impl Joiner<'_> {
     /// Sends the join request to each manager in turn. Returns the address that admitted the node.
-    async fn admitted(
+    async fn request_admission(
         &self,
         remotes: &[String],
         call: &messages::JoinRequest,
@@ -404,7 +408,7 @@ impl Joiner<'_> {
             }
         };
         let advertised = Some(call.address.ip()).filter(|ip| !ip.is_unspecified());
-        let listen = self.listen.unwrap_or(any_like(advertised.unwrap_or(source)));
+        let listen = self.listen.unwrap_or(unspecified_like(advertised.unwrap_or(source)));
         // A join that names this very machine as the manager must not reach its own listener.
         let managers = (source != manager.ip()).then_some(call.address.port());
         let listeners = Listeners::bind((listen, GOSSIP_PORT).into(), managers, self.key_pem).await;
@@ -423,8 +427,8 @@ impl Joiner<'_> {
 /// Adds the default port to a manager's address or name if it has none. Accepts `IP`, `IP:PORT`,
 /// `[IP6]`, `[IP6]:PORT`, `NAME` and `NAME:PORT`.
 fn with_port(remote: &str) -> String {
-    let bare = remote.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(remote);
-    match bare.parse::<IpAddr>() {
+    let host = remote.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(remote);
+    match host.parse::<IpAddr>() {
         Ok(ip) => SocketAddr::new(ip, MANAGER_PORT).to_string(),
         Err(_) if remote.contains(':') => remote.to_owned(),
         Err(_) => format!("{remote}:{MANAGER_PORT}"),
@@ -443,10 +447,14 @@ fn save_membership(
 /// Checks the kernel's features, before anything is changed.
 pub(super) fn preflight(options: &Options) -> Result<(), MembershipError> {
     let missing = mesh_linux::preflight(&options.pin_dir);
-    if missing.is_empty() { Ok(()) } else { Err(MembershipError::Failed(unfit(&missing))) }
+    if missing.is_empty() {
+        Ok(())
+    } else {
+        Err(MembershipError::Failed(missing_features_message(&missing)))
+    }
 }
 
-fn unfit(missing: &[mesh_linux::Missing]) -> String {
+fn missing_features_message(missing: &[mesh_linux::Missing]) -> String {
     let lacks: Vec<_> =
         missing.iter().map(|m| format!("it lacks {}: {}", m.what, m.remedy)).collect();
     format!(
@@ -460,15 +468,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_machine_lacks_is_called_so() {
+    fn the_error_names_each_missing_feature() {
         let missing = mesh_linux::Missing { what: "a bpffs".into(), remedy: "mount one".into() };
-        let said = unfit(&[missing]);
-        assert!(said.contains("cannot be a node: it lacks a bpffs: mount one. See"), "{said}");
+        let message = missing_features_message(&[missing]);
+        assert!(
+            message.contains("cannot be a node: it lacks a bpffs: mount one. See"),
+            "{message}"
+        );
     }
 
     #[test]
-    fn managers_are_named_in_many_ways() {
-        for (given, expected) in [
+    fn a_manager_address_gets_the_default_port() {
+        for (input, expected) in [
             ("192.0.2.1", "192.0.2.1:2377"),
             ("192.0.2.1:99", "192.0.2.1:99"),
             ("2001:db8::1", "[2001:db8::1]:2377"),
@@ -477,7 +488,7 @@ mod tests {
             ("m1", "m1:2377"),
             ("m1.example.test:99", "m1.example.test:99"),
         ] {
-            assert_eq!(with_port(given), expected, "{given}");
+            assert_eq!(with_port(input), expected, "{input}");
         }
     }
 }

@@ -47,8 +47,9 @@ pub(super) struct Listeners {
 }
 
 impl Listeners {
-    /// Listens at the address for all nodes, and if possible at the managers' port. A worker does
-    /// not need that port, and only the manager knows which role the token grants.
+    /// Listens at `nodes`, the address that every node serves, and if possible at the managers'
+    /// port. A worker does not need that port, and only the manager knows which role the token
+    /// grants.
     pub(super) async fn bind(
         nodes: SocketAddr,
         managers: Option<u16>,

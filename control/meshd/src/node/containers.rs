@@ -16,11 +16,11 @@ pub(super) use self::{api::NodeContainers, events::watch};
 pub(super) async fn usage_of(agent: &AgentHandle, request: UsageRequest) -> UsageResponse {
     let executor = Arc::clone(agent.executor());
     let read_files = move || {
-        let used = request
+        let usages = request
             .tasks
             .into_iter()
             .filter_map(|task| Some((task, usage::usage(&executor.files(task)?).ok()?)));
-        UsageResponse { tasks: used.collect() }
+        UsageResponse { tasks: usages.collect() }
     };
     tokio::task::spawn_blocking(read_files).await.unwrap_or_default()
 }

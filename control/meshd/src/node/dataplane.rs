@@ -38,7 +38,7 @@ use crate::{options::Options, rpc::messages::CounterValue};
 const FIRST_ADVICE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The number of a node outside any cluster.
-pub(crate) const ALONE: NodeNumber = NodeNumber::MIN;
+pub(crate) const STANDALONE_NODE: NodeNumber = NodeNumber::MIN;
 
 /// The facts about a member that the engine needs.
 #[derive(Debug, Clone, Copy)]
@@ -72,7 +72,7 @@ impl Facts {
     /// Placeholder values for a node without settings. A teardown needs only pins and names.
     pub(crate) fn unknown() -> Self {
         Self {
-            node: ALONE,
+            node: STANDALONE_NODE,
             vtep: IpAddr::from([0, 0, 0, 0]),
             vxlan_port: 0,
             gateway_range: GatewayRange::default(),
@@ -205,10 +205,10 @@ impl Handle {
         *self.underlay_mtu.borrow()
     }
 
-    async fn ask<T>(&self, make: impl FnOnce(oneshot::Sender<T>) -> Request) -> Result<T> {
+    async fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> Result<T> {
         let (done, answer) = oneshot::channel();
         let stopped = || anyhow!("the data plane driver has stopped");
-        self.requests.send(make(done)).await.map_err(|_| stopped())?;
+        self.requests.send(request(done)).await.map_err(|_| stopped())?;
         answer.await.map_err(|_| stopped())
     }
 
@@ -255,7 +255,7 @@ impl Handle {
     }
 
     /// Runs a short closure on the engine. A round follows if the closure asks for other programs.
-    pub(crate) async fn with<T: Send + 'static>(
+    pub(crate) async fn with_engine<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Engine) -> T + Send + 'static,
     ) -> Result<T> {
@@ -291,7 +291,7 @@ fn engine_config(options: &Options, facts: Option<Facts>) -> EngineConfig {
         let config = engine_config(options, Some(Facts::unknown())).without_cluster();
         return EngineConfig { encrypt_in_bpf: false, ..config };
     };
-    let unchosen = match (facts.publishes_everywhere, facts.publishes_at_routes) {
+    let default_publish_on = match (facts.publishes_everywhere, facts.publishes_at_routes) {
         (true, true) => PublishOn::All,
         (true, false) => PublishOn::Assigned,
         (false, _) => PublishOn::Uplink,
@@ -300,7 +300,7 @@ fn engine_config(options: &Options, facts: Option<Facts>) -> EngineConfig {
         node: facts.node,
         vtep: facts.vtep,
         uplink: options.uplink.clone(),
-        publish_on: options.publish_on.clone().unwrap_or(unchosen),
+        publish_on: options.publish_on.clone().unwrap_or(default_publish_on),
         pin_dir: options.pin_dir.clone(),
         ipvs_netns: options.ipvs_netns.clone(),
         vxlan_port: facts.vxlan_port,
@@ -324,7 +324,7 @@ pub(crate) async fn sweep(options: &Options, facts: Facts) -> Result<()> {
         let leases: BTreeMap<TaskId, Lease> = read_persisted(&files[0]);
         engine.restore(leases.into_values().collect());
         let report = tokio::runtime::Handle::current().block_on(engine.teardown());
-        nothing_left(report, &files)
+        finish_teardown(report, &files)
     });
     swept.await.context("taking down the data plane")?
 }
@@ -335,8 +335,8 @@ fn bpffs(config: &EngineConfig) -> Result<()> {
 }
 
 /// Finishes a teardown: deletes the state files, and fails if anything is left in the kernel.
-fn nothing_left(report: Report, kept: &[PathBuf]) -> Result<()> {
-    for file in kept {
+fn finish_teardown(report: Report, state_files: &[PathBuf]) -> Result<()> {
+    for file in state_files {
         let _ = std::fs::remove_file(file);
     }
     let failures: Vec<String> = report.failures.into_iter().map(|f| f.message).collect();

@@ -2,8 +2,7 @@
 //!
 //! The engine lives as long as the daemon, and has two sources of tasks and records: the local
 //! store, and the cluster while the node is a member. It leaves the tasks and the kernel state of
-//! an earlier daemon alone until it is told which case applies, by [`Engine::run_alone`] or by
-//! [`Engine::join`].
+//! an earlier daemon alone until [`Engine::run_standalone`] or [`Engine::join`] is called.
 
 mod names;
 pub(super) mod network;
@@ -23,7 +22,7 @@ use self::network::{Network, Running};
 pub(crate) use super::records::Generation;
 use super::{
     Machine, attachments::Attached, containers, dataplane::Facts, host_networks,
-    plumbing::Plumbing, secrets::FromManagers,
+    plumbing::Plumbing, secrets::ManagerSecrets,
 };
 use crate::gossip::update;
 
@@ -37,7 +36,7 @@ pub(crate) struct Engine {
     agent: AgentHandle,
     pub(super) network: Arc<Network>,
     plumbing: Arc<Plumbing>,
-    payloads: Arc<ClusterSecrets>,
+    secrets: Arc<ClusterSecrets>,
     attached: watch::Sender<Option<Arc<Attached>>>,
     /// The subnets of the local networks that users have created. The managers avoid them.
     pub(super) local_subnets: watch::Sender<BTreeSet<IpNetwork>>,
@@ -52,14 +51,14 @@ impl Engine {
         let Machine { options, facts, events, .. } = machine;
         let network = Arc::new(Network::new(options)?);
         let plumbing = Arc::new(Plumbing::new(options, Arc::clone(&network)));
-        let payloads = Arc::<ClusterSecrets>::default();
+        let secrets = Arc::<ClusterSecrets>::default();
         let config = AgentConfig {
             state_dir: options.state_dir.clone(),
             node_name: facts.hostname.clone(),
             path_dir: options.path_prefix(),
             resolv_conf: AgentConfig::RESOLV_CONF.to_owned(),
             step_timeout: AgentConfig::STEP_TIMEOUT,
-            payloads: Arc::clone(&payloads) as _,
+            payloads: Arc::clone(&secrets) as _,
         };
         let executor = Arc::new(executor(machine)?);
         let agent = Agent::start_held(config, executor, Arc::clone(&plumbing) as _).await?;
@@ -72,7 +71,7 @@ impl Engine {
         tokio::spawn(Arc::clone(&network).follow_names());
         tokio::spawn(containers::watch(agent.watch(), Arc::clone(events)));
         let (attached, local_subnets) = Default::default();
-        Ok(Arc::new(Self { agent, network, plumbing, payloads, attached, local_subnets }))
+        Ok(Arc::new(Self { agent, network, plumbing, secrets, attached, local_subnets }))
     }
 
     /// The agent, to which each source gives its tasks.
@@ -101,7 +100,7 @@ impl Engine {
         self.network.local.borrow().generation
     }
 
-    /// Waits until the kernel has these local records. A data plane that does not run needs none.
+    /// Waits until the kernel has these local records. Returns at once if no data plane is running.
     ///
     /// # Errors
     /// The data plane does not converge.
@@ -135,8 +134,8 @@ impl Engine {
     }
 
     /// Serves the local store alone, on a node that has no membership to resume.
-    pub(super) async fn run_alone(&self) {
-        self.network.run_alone().await;
+    pub(super) async fn run_standalone(&self) {
+        self.network.run_standalone().await;
     }
 
     /// Adds the cluster as a source. `running` comes from [`Network::start_member`].
@@ -144,12 +143,12 @@ impl Engine {
         &self,
         running: Running,
         attached: Arc<Attached>,
-        payloads: FromManagers,
+        secrets: ManagerSecrets,
     ) {
         for (task, netns) in attached.plugged() {
             self.network.names.add(&task, &netns);
         }
-        self.payloads.0.send_replace(Some(Arc::new(payloads)));
+        self.secrets.0.send_replace(Some(Arc::new(secrets)));
         self.network.serve(running).await;
         self.attached.send_replace(Some(attached));
         self.agent.join();
@@ -158,20 +157,20 @@ impl Engine {
     /// Removes the cluster as a source, once its tasks have ended. See [`Network::leave`].
     pub(super) async fn leave(&self, facts: Facts) -> Result<()> {
         self.attached.send_replace(None);
-        self.payloads.0.send_replace(None);
+        self.secrets.0.send_replace(None);
         self.network.leave(facts).await
     }
 
     /// Like [`Engine::leave`], for a membership that does not run. Its tasks are killed.
     pub(super) async fn sweep(&self, facts: Facts) -> Result<()> {
         let executor = self.agent.executor();
-        let stays = |task| executor.files(task).is_some_and(|dir| dir.is_standalone());
+        let is_standalone = |task| executor.files(task).is_some_and(|dir| dir.is_standalone());
         for (task, _) in executor.list().await? {
-            if !stays(task) {
+            if !is_standalone(task) {
                 executor.remove(task).await?;
             }
         }
-        self.plumbing.hooks.detach_all(stays, self.leave(facts)).await?;
+        self.plumbing.hooks.detach_all(is_standalone, self.leave(facts)).await?;
         self.agent.stop_all(SWEEP_TIMEOUT).await
     }
 }
@@ -198,7 +197,7 @@ fn executor(machine: &Machine) -> Result<Runtimes> {
 
 /// Fetches secrets and configs from the managers of the cluster that the node is in now.
 #[derive(Debug, Default)]
-struct ClusterSecrets(watch::Sender<Option<Arc<FromManagers>>>);
+struct ClusterSecrets(watch::Sender<Option<Arc<ManagerSecrets>>>);
 
 #[async_trait]
 impl SecretSource for ClusterSecrets {
@@ -208,7 +207,7 @@ impl SecretSource for ClusterSecrets {
         id: SecretId,
     ) -> Result<Option<SecretContent>, SecretError> {
         let managers = self.0.borrow().clone();
-        let alone = || SecretError::NotYet("this node is in no cluster".to_owned());
-        managers.ok_or_else(alone)?.payload(task, id).await
+        let no_cluster = || SecretError::NotYet("this node is not in a cluster".to_owned());
+        managers.ok_or_else(no_cluster)?.payload(task, id).await
     }
 }

@@ -28,11 +28,11 @@ pub(crate) enum MembershipError {
     Locked,
     #[error("this node is not locked")]
     NotLocked,
-    #[error("this node is in no cluster")]
-    NoMember,
-    #[error("this node is no manager")]
-    NoManager,
-    #[error("this node cannot resume its membership: {0}. It is tried again")]
+    #[error("this node is not in a cluster")]
+    NotAMember,
+    #[error("this node is not a manager")]
+    NotAManager,
+    #[error("this node cannot resume its membership: {0}. It keeps retrying")]
     NotResumed(String),
 }
 

@@ -22,16 +22,16 @@ use crate::rpc::{
 
 const CHUNK: usize = 32 << 10;
 /// The default capacity of a pipe. A terminal holds no more than that either.
-const PIPE: usize = 64 << 10;
+const PIPE_CAPACITY: usize = 64 << 10;
 /// After a command has exited, streams that are silent for this long count as closed. Only
 /// processes that the command left behind still hold them open.
-const QUIET: Duration = Duration::from_millis(100);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The most output that can be unread when a command exits. At that moment the shim may enlarge an
 /// attached client's pipe, so that a slow client loses nothing.
 fn capacity(stream: &pipe::Receiver) -> usize {
     let bytes = fcntl(stream, FcntlArg::F_GETPIPE_SZ).ok();
-    bytes.and_then(|bytes| bytes.try_into().ok()).unwrap_or(PIPE)
+    bytes.and_then(|bytes| bytes.try_into().ok()).unwrap_or(PIPE_CAPACITY)
 }
 
 /// Converts an API request for the executor.
@@ -50,11 +50,11 @@ pub(super) async fn start(
     task: TaskId,
     spec: ExecSpec,
 ) -> Result<node_api::ExecSession, ExecutorError> {
-    agent.executor().exec(task, spec).await.map(carry)
+    agent.executor().exec(task, spec).await.map(spawn_relay)
 }
 
 /// Spawns a task that relays the session's streams through channels.
-pub(super) fn carry(session: ExecSession) -> node_api::ExecSession {
+pub(super) fn spawn_relay(session: ExecSession) -> node_api::ExecSession {
     let ((input, inputs), (outputs, output)) = (mpsc::channel(8), mpsc::channel(8));
     tokio::spawn(async move {
         let last = run(session, inputs, &outputs).await;
@@ -73,18 +73,18 @@ async fn run(
     let ExecSession { stdin, mut stdout, mut stderr, terminal, mut control } = session;
     let mut stdin = Some(stdin);
     // Pending input. The command may never read it, and its output must still be relayed.
-    let mut waiting = Bytes::new();
+    let mut pending_input = Bytes::new();
     let (mut out, mut err) = (vec![0; CHUNK], vec![0; CHUNK]);
     let (mut out_open, mut err_open) = (true, true);
     let mut ended = None;
-    let (mut out_left, mut err_left) = (PIPE, PIPE);
-    let gone = || ExecOutput::Failed("the caller went away".to_owned());
+    let (mut out_left, mut err_left) = (PIPE_CAPACITY, PIPE_CAPACITY);
+    let disconnected = || ExecOutput::Failed("the caller disconnected".to_owned());
     loop {
         if let Some(end) = ended.take_if(|_| !out_open && !err_open) {
             return end;
         }
         let sent = tokio::select! {
-            () = output.closed() => return gone(),
+            () = output.closed() => return disconnected(),
             read = stdout.read(&mut out), if out_open => match read {
                 Ok(n) if n > 0 => {
                     out_left = out_left.saturating_sub(if ended.is_some() { n } else { 0 });
@@ -101,16 +101,16 @@ async fn run(
                 }
                 _ => { err_open = false; Ok(()) }
             },
-            written = write(&mut stdin, &waiting), if !waiting.is_empty() => {
+            written = write(&mut stdin, &pending_input), if !pending_input.is_empty() => {
                 match written {
-                    Some(length) => waiting.advance(length),
-                    None => { waiting.clear(); stdin = None; }
+                    Some(length) => pending_input.advance(length),
+                    None => { pending_input.clear(); stdin = None; }
                 }
                 Ok(())
             }
-            message = input.recv(), if waiting.is_empty() => {
+            message = input.recv(), if pending_input.is_empty() => {
                 match message {
-                    Some(ExecInput::Stdin(bytes)) => waiting = bytes,
+                    Some(ExecInput::Stdin(bytes)) => pending_input = bytes,
                     // Older shims would deliver the signal to the task's main process.
                     Some(ExecInput::Signal(_)) if ended.is_some() => {}
                     Some(ExecInput::Signal(signal)) => { let _ = control.signal(signal).await; }
@@ -121,11 +121,11 @@ async fn run(
                     // A terminal has no end of file: the user ends the input with a key.
                     Some(ExecInput::Eof) if terminal.is_some() => {}
                     Some(ExecInput::Eof) => stdin = None,
-                    None => return gone(),
+                    None => return disconnected(),
                 }
                 Ok(())
             }
-            () = tokio::time::sleep(QUIET), if ended.is_some() => {
+            () = tokio::time::sleep(DRAIN_TIMEOUT), if ended.is_some() => {
                 (out_open, err_open) = (false, false);
                 Ok(())
             }
@@ -139,7 +139,7 @@ async fn run(
             }
         };
         if sent.is_err() {
-            return gone();
+            return disconnected();
         }
     }
 }

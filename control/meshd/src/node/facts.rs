@@ -14,16 +14,16 @@ use crate::options::Options;
 #[must_use]
 pub(crate) fn read(options: &Options, version: &str) -> EngineFacts {
     let uname = nix::sys::utsname::uname().ok();
-    let of = |part: fn(&nix::sys::utsname::UtsName) -> &std::ffi::OsStr| {
+    let uname_field = |part: fn(&nix::sys::utsname::UtsName) -> &std::ffi::OsStr| {
         uname.as_ref().map(|u| part(u).to_string_lossy().into_owned()).unwrap_or_default()
     };
     let cgroups = Hierarchies::observe(&options.cgroup()).unwrap_or_default();
     let proxies = options.proxies();
     EngineFacts {
-        hostname: options.node_name.clone().unwrap_or_else(|| of(|u| u.nodename())),
+        hostname: options.node_name.clone().unwrap_or_else(|| uname_field(|u| u.nodename())),
         version: version.to_owned(),
-        kernel: of(|u| u.release()),
-        architecture: of(|u| u.machine()),
+        kernel: uname_field(|u| u.release()),
+        architecture: uname_field(|u| u.machine()),
         operating_system: os_release("PRETTY_NAME").unwrap_or_else(|| "Linux".to_owned()),
         os_version: os_release("VERSION_ID").unwrap_or_default(),
         cpus: std::thread::available_parallelism().map_or(1, usize::from),
@@ -74,7 +74,7 @@ fn security() -> Vec<String> {
     let apparmor = apparmor::is_enabled().then(|| match apparmor::load() {
         Ok(()) => "name=apparmor",
         Err(reason) => {
-            tracing::warn!(reason, "containers run without a profile of AppArmor");
+            tracing::warn!(reason, "containers run without an AppArmor profile");
             "name=apparmor,profile=unconfined"
         }
     });

@@ -34,17 +34,17 @@ use tokio::{sync::watch, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
+    address_change,
     admit::Admission,
     attachments, clock, containers, dataplane, doctor,
     encryption::Encryptor,
     exec, logs,
     manager::Manager,
-    moves,
     neighbours::Finder,
     path_mtu::MtuDiscovery,
-    redirect::Uplink,
+    redirect::ManagerTracker,
     secret_driver::Drivers,
-    secrets::{self, Found},
+    secrets::{self, SecretLookup},
     signer::sign,
     task_api::{ApiSlot, answer},
     trace::Tracer,
@@ -74,9 +74,9 @@ use crate::{
 };
 
 /// Changes that follow each other within this time are batched into one update.
-const PAUSE: Duration = Duration::from_millis(1);
+const BATCH_GAP: Duration = Duration::from_millis(1);
 /// The longest time for which a batch of changes is delayed.
-const GATHER: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// How long a call waits for this manager to catch up with the leader.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum length of each text in a task's status, in bytes.
@@ -99,7 +99,7 @@ pub(super) struct Parts {
     pub(super) upstreams: Vec<SocketAddr>,
     pub(super) flows: traffic::Sources,
     pub(super) client: RpcClient,
-    pub(super) uplink: Arc<Uplink>,
+    pub(super) manager_tracker: Arc<ManagerTracker>,
     /// This node's identity, which it presents to external CAs.
     pub(super) identity: watch::Receiver<Arc<Identity>>,
 }
@@ -140,15 +140,15 @@ pub(crate) struct Handler {
     refusals: Refusals,
 }
 
-pub(super) fn unavailable(what: impl std::fmt::Display) -> RpcError {
-    RpcError::new(RpcErrorKind::Unavailable, what)
+pub(super) fn unavailable(message: impl std::fmt::Display) -> RpcError {
+    RpcError::new(RpcErrorKind::Unavailable, message)
 }
 
-pub(super) fn denied(what: impl std::fmt::Display) -> RpcError {
-    RpcError::new(RpcErrorKind::Denied, what)
+pub(super) fn denied(message: impl std::fmt::Display) -> RpcError {
+    RpcError::new(RpcErrorKind::Denied, message)
 }
 
-pub(super) fn not_proposed(error: &ProposeError) -> RpcError {
+pub(super) fn proposal_error(error: &ProposeError) -> RpcError {
     let kind = match error {
         ProposeError::Rejected(_) | ProposeError::TooLarge { .. } => RpcErrorKind::Invalid,
         ProposeError::NoLeader | ProposeError::Behind { .. } | ProposeError::Stopped(_) => {
@@ -205,25 +205,25 @@ impl Handler {
 
     fn manager(&self) -> Result<Arc<Manager>, RpcError> {
         let manager = self.manager.read().unwrap_or_else(PoisonError::into_inner).clone();
-        manager.ok_or_else(|| unavailable("this node is no manager, or still starting"))
+        manager.ok_or_else(|| unavailable("this node is not a manager, or is still starting"))
     }
 
-    /// Refuses a caller unless this node's records list it as a node that satisfies `right`.
-    fn recorded(
+    /// Refuses a caller unless this node's records list it as a node that satisfies `is_allowed`.
+    fn require_record(
         &self,
         caller: NodeId,
-        what: &str,
-        right: impl Fn(&NodeRecord) -> bool,
+        kind: &str,
+        is_allowed: impl Fn(&NodeRecord) -> bool,
     ) -> Result<(), RpcError> {
         let records = self.records.borrow();
-        if records.nodes.values().any(|node| node.id == caller && right(node)) {
+        if records.nodes.values().any(|node| node.id == caller && is_allowed(node)) {
             return Ok(());
         }
         if records.nodes.is_empty() {
             // No manager has sent any records yet.
             return Err(unavailable(STARTING));
         }
-        Err(denied(format!("node {caller} is no {what} that this node knows of")))
+        Err(denied(format!("node {caller} is not a {kind} that this node knows")))
     }
 
     /// Refuses a caller that may not take part in raft. The store decides, so a demoted or removed
@@ -232,17 +232,17 @@ impl Handler {
     /// its leader yet.
     fn check_raft_peer(&self, caller: NodeId) -> Result<(), RpcError> {
         let manager = self.manager()?;
-        let leads = manager.raft.leadership().borrow().me_leader;
-        let (heard, number) = manager.raft.read(|store| {
+        let is_leader = manager.raft.leadership().borrow().me_leader;
+        let (is_allowed, number) = manager.raft.read(|store| {
             let known = store.cluster.is_none() || store.nodes.contains_key(&caller);
-            let heard = store.may_be_manager(caller) && (known || !leads);
-            (heard, store.nodes.get(&caller).map(Node::voter))
+            let is_allowed = store.may_be_manager(caller) && (known || !is_leader);
+            (is_allowed, store.nodes.get(&caller).map(Node::voter))
         });
         // A manager that is being demoted takes part until the others no longer need its vote.
-        if heard || number.is_some_and(|number| manager.raft.takes_part(number)) {
+        if is_allowed || number.is_some_and(|number| manager.raft.takes_part(number)) {
             return Ok(());
         }
-        Err(denied(format!("node {caller} is no manager of this cluster")))
+        Err(denied(format!("node {caller} is not a manager of this cluster")))
     }
 
     /// Returns the counters, the applied revision, and the published ports that local programs
@@ -300,7 +300,7 @@ impl Handler {
     }
 
     /// Returns the manager if `node` is in the cluster. `NotFound` is final: the node was removed.
-    async fn known(&self, node: NodeId) -> Result<Arc<Manager>, RpcError> {
+    async fn manager_knowing(&self, node: NodeId) -> Result<Arc<Manager>, RpcError> {
         let manager = self.manager()?;
         let known = || manager.raft.read(|store| store.nodes.contains_key(&node));
         if known() {
@@ -323,7 +323,7 @@ impl Handler {
 
 /// Keeps only the statuses of the node's own tasks, once each, and truncates their texts. Every
 /// manager stores each report.
-fn own(
+fn sanitize_statuses(
     store: &Store,
     node: NodeId,
     mut statuses: Vec<(TaskId, TaskStatus)>,
@@ -343,10 +343,10 @@ fn own(
 }
 
 /// Waits until this manager has applied every write that was committed before the call.
-pub(super) async fn current(manager: &Manager) -> Result<(), RpcError> {
+pub(super) async fn catch_up(manager: &Manager) -> Result<(), RpcError> {
     let barrier = timeout(CATCH_UP_TIMEOUT, manager.raft.read_barrier()).await;
-    let late = |_| unavailable("this manager reaches no majority of the managers");
-    barrier.map_err(late)?.map(drop).map_err(unavailable)
+    let timed_out = |_| unavailable("this manager cannot reach a majority of the managers");
+    barrier.map_err(timed_out)?.map(drop).map_err(unavailable)
 }
 
 #[async_trait]
@@ -354,10 +354,12 @@ impl RpcHandler for Handler {
     async fn vouch(&self, from: Subject, standing: Standing) -> Result<(), RpcError> {
         match standing {
             Standing::None => Ok(()),
-            Standing::Stored => self.known(from.node).await.map(drop),
+            Standing::Stored => self.manager_knowing(from.node).await.map(drop),
             Standing::Voice => self.check_raft_peer(from.node),
-            Standing::RecordedNode => self.recorded(from.node, "node", |_| true),
-            Standing::RecordedManager => self.recorded(from.node, "manager", |node| node.manager),
+            Standing::RecordedNode => self.require_record(from.node, "node", |_| true),
+            Standing::RecordedManager => {
+                self.require_record(from.node, "manager", |node| node.manager)
+            }
         }
     }
 
@@ -386,20 +388,20 @@ impl RpcHandler for Handler {
         let manager = self.manager()?;
         // A lagging manager would send stale tasks, and a partitioned manager would never learn
         // that it or the node was removed.
-        current(&manager).await?;
-        self.known(from.node).await?;
+        catch_up(&manager).await?;
+        self.manager_knowing(from.node).await?;
         // No node is ahead of the leader, unless the leader runs on an old copy of the state.
         if manager.is_behind(from.node, request.revision) {
-            tracing::warn!(node = %from.node, reason = OLD_COPY, "a node gets no session");
+            tracing::warn!(node = %from.node, reason = OLD_COPY, "refused a node's session");
             return Err(RpcError::new(RpcErrorKind::Invalid, OLD_COPY));
         }
         let level = request.description.level;
-        let moved = moves::follow(&manager, self.caller(), from.node, &request).await;
-        moved.map_err(|error| not_proposed(&error))?;
-        let described = manager.described(from.node, request.description).await;
-        described.map_err(|error| not_proposed(&error))?;
+        let moved = address_change::follow(&manager, self.caller(), from.node, &request).await;
+        moved.map_err(|error| proposal_error(&error))?;
+        let described = manager.update_description(from.node, request.description).await;
+        described.map_err(|error| proposal_error(&error))?;
         // Count the node as alive only now: a node without a session cannot receive tasks.
-        manager.heard(&[from.node]);
+        manager.record_heartbeats(&[from.node]);
         let (updates, stream) = tokio::sync::mpsc::channel(4);
         tokio::spawn(async move {
             let mut feed = Feed {
@@ -410,19 +412,19 @@ impl RpcHandler for Handler {
                 level,
                 managers: Vec::new(),
                 keys: None,
-                named: None,
+                names_revision: None,
             };
             let mut revisions = manager.raft.watch();
             loop {
                 revisions.borrow_and_update();
-                let Some(update) = feed.step(&manager) else { return };
+                let Some(update) = feed.next_update(&manager) else { return };
                 if updates.send(update).await.is_err() {
                     return;
                 }
                 if let Ok(Ok(())) = timeout(HEARTBEAT, revisions.changed()).await {
-                    let began = Instant::now();
-                    while began.elapsed() < GATHER
-                        && let Ok(Ok(())) = timeout(PAUSE, revisions.changed()).await
+                    let started = Instant::now();
+                    while started.elapsed() < BATCH_DELAY
+                        && let Ok(Ok(())) = timeout(BATCH_GAP, revisions.changed()).await
                     {
                     }
                 }
@@ -436,50 +438,51 @@ impl RpcHandler for Handler {
         from: Subject,
         request: ReportRequest,
     ) -> Result<ReportResponse, RpcError> {
-        let manager = self.known(from.node).await?;
-        manager.heard(&[from.node]);
+        let manager = self.manager_knowing(from.node).await?;
+        manager.record_heartbeats(&[from.node]);
         // The caller's certificate may be older than its role, so check the store too.
         let voter = manager.raft.read(|store| {
             let node = store.nodes.get(&from.node)?;
             (node.spec.role == Role::Manager).then(|| node.voter())
         });
         if let Some(voter) = voter.filter(|_| from.role == Role::Manager) {
-            manager.understands(voter, request.level);
-            let heard = manager.nodes_of(request.heard, |node| *node);
-            manager.heard(&heard);
-            manager.set_distances(&heard, &request.distances_ms);
+            manager.record_level(voter, request.level);
+            let reporters = manager.retain_known_nodes(request.heard, |node| *node);
+            manager.record_heartbeats(&reporters);
+            manager.set_distances(&reporters, &request.distances_ms);
             let mut missed: BTreeMap<_, _> = request.missed_by.into_iter().collect();
-            let mut sealed_only: BTreeMap<_, _> = request.sealed_only_by.into_iter().collect();
+            let mut encrypted_only: BTreeMap<_, _> = request.sealed_only_by.into_iter().collect();
             let mut clear_only: BTreeMap<_, _> = request.clear_only_by.into_iter().collect();
-            for node in heard {
-                let of = |said: &mut BTreeMap<_, _>| said.remove(&node).unwrap_or_default();
-                manager.reaches_clear_only(node, of(&mut clear_only));
-                manager.misses(node, of(&mut missed), of(&mut sealed_only));
+            for node in reporters {
+                let take = |by_node: &mut BTreeMap<_, _>| by_node.remove(&node).unwrap_or_default();
+                manager.record_clear_only(node, take(&mut clear_only));
+                manager.record_missed(node, take(&mut missed), take(&mut encrypted_only));
             }
-            for (node, revision) in manager.nodes_of(request.acks, |(node, _)| *node) {
-                manager.acked(node, revision);
+            for (node, revision) in manager.retain_known_nodes(request.acks, |(node, _)| *node) {
+                manager.record_ack(node, revision);
             }
         }
-        manager.reached(&manager.nodes_of(request.reached, |node| *node));
+        manager.record_reached(&manager.retain_known_nodes(request.reached, |node| *node));
         if let Some(missed) = request.missed {
             manager.set_distances(&[from.node], &request.distances_ms);
-            let known = |nodes| manager.nodes_of(nodes, |node| *node);
-            manager.reaches_clear_only(from.node, known(request.clear_only));
-            manager.misses(from.node, known(missed), known(request.sealed_only));
+            let known = |nodes| manager.retain_known_nodes(nodes, |node| *node);
+            manager.record_clear_only(from.node, known(request.clear_only));
+            manager.record_missed(from.node, known(missed), known(request.sealed_only));
         }
         // A report that a manager forwards carries no acknowledgement of its own.
         if request.acked > Revision::MIN {
-            manager.acked(from.node, request.acked);
+            manager.record_ack(from.node, request.acked);
         }
         let outdated = request.daemon.and_then(|daemon| manager.reported_by(from.node, daemon));
         if let Some(description) = request.description.or(outdated) {
-            let described = manager.described(from.node, description).await;
-            described.map_err(|error| not_proposed(&error))?;
+            let described = manager.update_description(from.node, description).await;
+            described.map_err(|error| proposal_error(&error))?;
         }
-        let statuses = manager.raft.read(|store| own(store, from.node, request.statuses));
+        let statuses =
+            manager.raft.read(|store| sanitize_statuses(store, from.node, request.statuses));
         if !statuses.is_empty() {
             let reported = manager.tasks_reported(from.node, statuses).await;
-            reported.map_err(|error| not_proposed(&error))?;
+            reported.map_err(|error| proposal_error(&error))?;
         }
         let answer = |store: &Store| ReportResponse {
             revision: store.revision,
@@ -507,8 +510,8 @@ impl RpcHandler for Handler {
     async fn renew(&self, from: Subject, request: RenewRequest) -> Result<RenewResponse, RpcError> {
         let invalid = |error| RpcError::new(RpcErrorKind::Invalid, error);
         let key = pki::PublicKey::from_der(&request.public_key).map_err(invalid)?;
-        let manager = self.known(from.node).await?;
-        current(&manager).await?;
+        let manager = self.manager_knowing(from.node).await?;
+        catch_up(&manager).await?;
         let (node, cluster) = manager
             .raft
             .read(|store| Some((store.nodes.get(&from.node)?.clone(), store.cluster.clone()?)))
@@ -520,7 +523,7 @@ impl RpcHandler for Handler {
             _ => node.spec.role,
         };
         if role == Role::Worker && request.voter.is_some_and(|voter| !manager.raft.is_out(voter)) {
-            return Err(unavailable("the node's vote is still being given back"));
+            return Err(unavailable("the node's vote is still being removed"));
         }
         let (applicant, caller) = ((&key, request.csr.as_deref()), self.caller());
         let cert_pem = sign(&cluster, (from.node, role), applicant, caller.as_deref()).await?;
@@ -553,11 +556,11 @@ impl RpcHandler for Handler {
         let handle =
             handle.ok_or_else(|| unavailable("this node has not started encryption yet"))?;
         let number = self.number_of(from.node).ok_or_else(|| unavailable(STARTING))?;
-        handle.asked(number, request).await.map_err(unavailable)
+        handle.answer(number, request).await.map_err(unavailable)
     }
 
     fn recovery(&self, request: RecoveryRequest) -> Result<RecoveryResponse, RpcError> {
-        Ok(self.parts()?.uplink.answer(request))
+        Ok(self.parts()?.manager_tracker.answer(request))
     }
 
     async fn stats(&self, _: Subject) -> Result<StatsResponse, RpcError> {
@@ -632,11 +635,13 @@ impl RpcHandler for Handler {
         request: SecretRequest,
     ) -> Result<SecretResponse, RpcError> {
         let manager = self.manager()?;
-        let leads = manager.raft.leadership().borrow().me_leader;
+        let is_leader = manager.raft.leadership().borrow().me_leader;
         match manager.raft.read(|store| secrets::part(store, from.node, request))? {
-            Found::Stored(response) => Ok(response),
-            Found::External(_) if !leads => Err(unavailable("only a leader runs secret drivers")),
-            Found::External(question) => Ok(self.drivers.ask(question).await),
+            SecretLookup::Stored(response) => Ok(response),
+            SecretLookup::External(_) if !is_leader => {
+                Err(unavailable("only a leader runs secret drivers"))
+            }
+            SecretLookup::External(question) => Ok(self.drivers.ask(question).await),
         }
     }
 
@@ -661,8 +666,8 @@ impl RpcHandler for Handler {
     }
 
     async fn leave(&self, from: Subject) -> Result<(), RpcError> {
-        let manager = self.known(from.node).await?;
-        manager.left(from.node).await.map_err(|error| not_proposed(&error))
+        let manager = self.manager_knowing(from.node).await?;
+        manager.record_leave(from.node).await.map_err(|error| proposal_error(&error))
     }
 }
 
@@ -675,20 +680,20 @@ struct Feed {
     /// The level of this session's daemon. The store may still hold an earlier daemon's level.
     level: Level,
     managers: Vec<ManagerAddress>,
-    keys: Option<(ClusterKeys, Common)>,
+    keys: Option<(ClusterKeys, SharedSpec)>,
     /// The revision up to which the node has the names of services.
-    named: Option<Revision>,
+    names_revision: Option<Revision>,
 }
 
 /// The parts of the cluster's spec that all nodes apply.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Common {
+struct SharedSpec {
     data_path_port: u16,
     encryption: Encryption,
 }
 
-impl Common {
-    fn of(spec: &ClusterSpec) -> Self {
+impl SharedSpec {
+    fn from_spec(spec: &ClusterSpec) -> Self {
         Self { data_path_port: spec.data_path_port, encryption: spec.encryption }
     }
 }
@@ -696,7 +701,7 @@ impl Common {
 impl Feed {
     /// Builds the update with everything that the node lacks. Returns `None` if the node has left
     /// the cluster, or if this node is no longer a manager.
-    fn step(&mut self, manager: &Manager) -> Option<NodeUpdate> {
+    fn next_update(&mut self, manager: &Manager) -> Option<NodeUpdate> {
         if manager.is_closed() {
             return None;
         }
@@ -712,7 +717,8 @@ impl Feed {
             let TaskSet { assigned, ended, gone } = set;
             (update.assignments, update.ended, update.gone) = (Some(assigned), ended, gone);
         }
-        update.services = manager.raft.read(|store| ServiceNames::since(store, &mut self.named));
+        update.services =
+            manager.raft.read(|store| ServiceNames::since(store, &mut self.names_revision));
         let managers = addresses(manager);
         if self.managers != managers {
             update.managers = Some(managers.clone());
@@ -720,12 +726,12 @@ impl Feed {
         }
         let keys = manager.raft.read(|store| {
             let cluster = store.cluster.as_ref()?;
-            Some((ClusterKeys::of(cluster), Common::of(&cluster.spec)))
+            Some((ClusterKeys::of(cluster), SharedSpec::from_spec(&cluster.spec)))
         });
         if self.keys != keys {
             let (cluster_keys, spec) = keys.clone().unzip();
             update.keys = cluster_keys;
-            update.data_path_port = spec.map(|spec: Common| spec.data_path_port);
+            update.data_path_port = spec.map(|spec: SharedSpec| spec.data_path_port);
             update.encryption = spec.map(|spec| spec.encryption);
             self.keys = keys;
         }
@@ -748,5 +754,4 @@ pub(super) fn addresses(manager: &Manager) -> Vec<ManagerAddress> {
 }
 
 #[cfg(test)]
-#[path = "handler_tests.rs"]
 pub(super) mod tests;

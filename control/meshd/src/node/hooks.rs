@@ -27,7 +27,7 @@ use super::persist::read_all;
 use crate::options::Options;
 
 /// The subdirectory of the state directory with one file for each attachment that hooks know.
-pub(super) const KEPT: &str = "hooked";
+pub(super) const STATE_DIR: &str = "hooked";
 /// The maximum number of hooks that run concurrently.
 const RUNS_MAX: usize = 64;
 
@@ -35,7 +35,7 @@ const RUNS_MAX: usize = 64;
 pub(crate) struct Hooks {
     dir: PathBuf,
     limit: Duration,
-    kept: PathBuf,
+    records_dir: PathBuf,
     runs: Semaphore,
     /// Includes attachments made without hooks, so that a hook installed later sees their detach.
     known: Mutex<BTreeMap<TaskId, Attachment>>,
@@ -43,18 +43,18 @@ pub(crate) struct Hooks {
 
 impl Hooks {
     /// Creates the hooks from the node's options.
-    pub(super) fn of(options: &Options) -> Self {
+    pub(super) fn from_options(options: &Options) -> Self {
         let limit = Duration::from_secs(options.hook_timeout.into());
         Self::new(options.hooks_dir.clone(), limit, &options.state_dir)
     }
 
     /// Uses the programs in `dir`, with `limit` as the timeout of each call.
     fn new(dir: PathBuf, limit: Duration, state_dir: &Path) -> Self {
-        let kept = state_dir.join(KEPT);
-        let known = read_all::<Attachment>(&kept).into_iter();
+        let records_dir = state_dir.join(STATE_DIR);
+        let known = read_all::<Attachment>(&records_dir).into_iter();
         let known =
             Mutex::new(known.map(|(_, attachment)| (attachment.task, attachment)).collect());
-        Self { dir, limit, kept, runs: Semaphore::new(RUNS_MAX), known }
+        Self { dir, limit, records_dir, runs: Semaphore::new(RUNS_MAX), known }
     }
 
     /// Runs `plug`, which gives the namespace exactly the interfaces of `wanted`, and calls the
@@ -82,34 +82,35 @@ impl Hooks {
             self.known().insert(task, wanted);
             return plug.await;
         }
-        let (stand, gone) = match earlier {
+        let (existing, removed) = match earlier {
             Some(earlier) => {
-                let stand = earlier.interfaces.iter().filter(|old| old.accepted);
-                let stand = stand.map(|old| old.spec.clone()).collect();
-                let stays = |old: &Interface| wanted.interfaces.iter().any(|new| new.is(&old.spec));
-                (stand, earlier.only(|old| !stays(old)))
+                let existing = earlier.interfaces.iter().filter(|old| old.accepted);
+                let existing = existing.map(|old| old.spec.clone()).collect();
+                let stays =
+                    |old: &Interface| wanted.interfaces.iter().any(|new| new.matches(&old.spec));
+                (existing, earlier.filtered(|old| !stays(old)))
             }
-            None => (held.await?, wanted.only(|_| false)),
+            None => (held.await?, wanted.filtered(|_| false)),
         };
-        let mut begun = wanted.clone();
-        for interface in &mut begun.interfaces {
-            interface.accepted = stand.iter().any(|spec| interface.is(spec));
+        let mut pending = wanted.clone();
+        for interface in &mut pending.interfaces {
+            interface.accepted = existing.iter().any(|spec| interface.matches(spec));
         }
-        let new = begun.only(|interface| !interface.accepted);
-        if new.interfaces.is_empty() && gone.interfaces.is_empty() {
+        let new = pending.filtered(|interface| !interface.accepted);
+        if new.interfaces.is_empty() && removed.interfaces.is_empty() {
             self.known().insert(task, wanted);
             return plug.await;
         }
-        let hooks = if new.interfaces.is_empty() { or_none(hooks, task) } else { hooks? };
+        let hooks = if new.interfaces.is_empty() { or_empty(hooks, task) } else { hooks? };
         if !new.interfaces.is_empty() {
-            begun.interfaces.extend_from_slice(&gone.interfaces);
-            self.persist(begun).await?;
+            pending.interfaces.extend_from_slice(&removed.interfaces);
+            self.persist(pending).await?;
         }
-        self.notify(&hooks, Stage::BeforeDetach, &gone).await;
-        self.ask(&hooks, Stage::BeforeAttach, &new).await?;
+        self.notify(&hooks, Stage::BeforeDetach, &removed).await;
+        self.call_until_failure(&hooks, Stage::BeforeAttach, &new).await?;
         plug.await?;
-        self.notify(&hooks, Stage::AfterDetach, &gone).await;
-        self.ask(&hooks, Stage::AfterAttach, &new).await?;
+        self.notify(&hooks, Stage::AfterDetach, &removed).await;
+        self.call_until_failure(&hooks, Stage::AfterAttach, &new).await?;
         self.persist(wanted).await
     }
 
@@ -124,7 +125,7 @@ impl Hooks {
     ) -> Result<()> {
         let known = self.known().get(&task).cloned();
         let Some(attachment) = known else { return unplug.await };
-        let hooks = or_none(call::list(&self.dir), task);
+        let hooks = or_empty(call::list(&self.dir), task);
         self.notify(&hooks, Stage::BeforeDetach, &attachment).await;
         unplug.await?;
         self.notify(&hooks, Stage::AfterDetach, &attachment).await;
@@ -145,8 +146,8 @@ impl Hooks {
         let mut all = self.known().clone();
         all.retain(|task, _| !stays(*task));
         let Some(any) = all.keys().next() else { return unplug.await };
-        let hooks = or_none(call::list(&self.dir), *any);
-        let notify = |stage| join_all(all.values().map(|one| self.notify(&hooks, stage, one)));
+        let hooks = or_empty(call::list(&self.dir), *any);
+        let notify = |stage| join_all(all.values().map(|each| self.notify(&hooks, stage, each)));
         notify(Stage::BeforeDetach).await;
         unplug.await?;
         notify(Stage::AfterDetach).await;
@@ -162,13 +163,18 @@ impl Hooks {
     }
 
     /// Calls the hooks in order, and stops at the first failure.
-    async fn ask(&self, hooks: &[PathBuf], stage: Stage, attachment: &Attachment) -> Result<()> {
+    async fn call_until_failure(
+        &self,
+        hooks: &[PathBuf],
+        stage: Stage,
+        attachment: &Attachment,
+    ) -> Result<()> {
         for hook in hooks {
             for request in attachment.requests(stage) {
                 let _run = self.runs.acquire().await;
                 call::run(hook, &request, self.limit)
                     .await
-                    .map_err(|failed| anyhow!(failed.why))?;
+                    .map_err(|failure| anyhow!(failure.why))?;
             }
         }
         Ok(())
@@ -179,13 +185,14 @@ impl Hooks {
         for hook in hooks {
             for request in attachment.requests(stage) {
                 let _run = self.runs.acquire().await;
-                let Err(failed) = call::run(hook, &request, self.limit).await else { continue };
+                let Err(failure) = call::run(hook, &request, self.limit).await else { continue };
                 tracing::warn!(
-                    task = %attachment.task, reason = failed.why, "a hook failed; the detach goes on"
+                    task = %attachment.task, reason = failure.why,
+                    "a hook failed; the detach goes on"
                 );
                 // Otherwise the task's addresses and its replacement would wait for one timeout per
                 // interface.
-                if failed.hung {
+                if failure.timed_out {
                     break;
                 }
             }
@@ -196,20 +203,22 @@ impl Hooks {
     async fn persist(&self, mut attachment: Attachment) -> Result<()> {
         attachment.on_disk = true;
         let task = attachment.task;
-        let (dir, file) = (self.kept.clone(), self.file(task));
+        let (dir, file) = (self.records_dir.clone(), self.file(task));
         let bytes = serde_json::to_vec(&attachment)?;
         let write = move || {
             fs::create_dir_all(&dir)?;
             write_atomic(&file, &bytes)
         };
         let written = tokio::task::spawn_blocking(write).await?;
-        written.with_context(|| format!("noting the hooks' calls in {}", self.kept.display()))?;
+        written.with_context(|| {
+            format!("recording the hooks' calls in {}", self.records_dir.display())
+        })?;
         self.known().insert(task, attachment);
         Ok(())
     }
 
     fn file(&self, task: TaskId) -> PathBuf {
-        self.kept.join(format!("{task}.json"))
+        self.records_dir.join(format!("{task}.json"))
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeMap<TaskId, Attachment>> {
@@ -218,7 +227,7 @@ impl Hooks {
 }
 
 /// Treats an unreadable hooks directory as empty, because nothing may block a detach.
-fn or_none(hooks: Result<Vec<PathBuf>>, task: TaskId) -> Vec<PathBuf> {
+fn or_empty(hooks: Result<Vec<PathBuf>>, task: TaskId) -> Vec<PathBuf> {
     hooks.unwrap_or_else(|error| {
         tracing::warn!(%task, error = %whole(&error), "cannot notify the hooks of a detach");
         Vec::new()

@@ -48,9 +48,9 @@ fn remote_servers(read: impl Fn(&str) -> String) -> BTreeSet<IpAddr> {
 /// The servers that a resolv.conf(5) names.
 fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
     let server = |line: &str| {
-        let mut words = line.split_whitespace();
-        words.next().filter(|key| *key == "nameserver")?;
-        nameserver(words.next()?)
+        let mut fields = line.split_whitespace();
+        fields.next().filter(|key| *key == "nameserver")?;
+        nameserver(fields.next()?)
     };
     resolv_conf.lines().filter_map(server).collect()
 }

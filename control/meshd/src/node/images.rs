@@ -59,12 +59,12 @@ impl NodeImages {
         })?;
         let (directory, tasks) = (options.images_dir(), options.tasks_dir());
         let days = u64::from(options.image_unused_days);
-        let keep = Keep {
+        let retention = Keep {
             unused: (days > 0).then(|| Duration::from_secs(days * 86_400)),
             free_percent: u8::try_from(options.image_free_percent).unwrap_or(100),
         };
         let open = move || {
-            let store = Store::with_rules(&directory, Limits::default(), keep);
+            let store = Store::with_rules(&directory, Limits::default(), retention);
             let store = store.context("opening the images")?;
             let held = held(&store, &tasks);
             let held = held.with_context(|| format!("reading {}", tasks.display()))?;
@@ -76,17 +76,17 @@ impl NodeImages {
     }
 
     /// Returns a task's image. For a removed task, returns the local image that now has that name.
-    pub(crate) fn of(&self, task: &TaskAssignment) -> Option<mesh_image::Image> {
-        self.made_of(task).or_else(|| self.named(&task.spec))
+    pub(crate) fn for_task(&self, task: &TaskAssignment) -> Option<mesh_image::Image> {
+        self.held_image(task).or_else(|| self.resolve(&task.spec))
     }
 
-    fn made_of(&self, task: &TaskAssignment) -> Option<mesh_image::Image> {
+    fn held_image(&self, task: &TaskAssignment) -> Option<mesh_image::Image> {
         let held = self.held().get(&task.id)?.iter().filter_map(Hold::image).collect();
-        meant(held, self.named(&task.spec).as_ref())
+        choose_image(held, self.resolve(&task.spec).as_ref())
     }
 
     /// Finds the local image that the task's image name or id refers to now.
-    fn named(&self, task: &TaskSpec) -> Option<mesh_image::Image> {
+    fn resolve(&self, task: &TaskSpec) -> Option<mesh_image::Image> {
         let by_name = self.store.get(&task.image.parse().ok()?);
         by_name.or_else(|| self.store.find(ImageId::parse(&task.image)?.digits()))
     }
@@ -102,7 +102,7 @@ impl NodeImages {
         progress: &watch::Sender<String>,
     ) -> Result<mesh_image::Image, Failure> {
         if let Some(id) = ImageId::parse(&task.image) {
-            match (self.named(task), id) {
+            match (self.resolve(task), id) {
                 (Some(image), _) if image.id.hex().starts_with(id.digits()) => return Ok(image),
                 (_, ImageId::Prefixed(_)) => {
                     let text = format!(
@@ -133,11 +133,11 @@ impl NodeImages {
             std::future::pending::<()>().await;
         };
         // As in Swarm, the local image is used while the registry is unreachable or busy.
-        let here = self.store.get(&reference);
-        let late = async {
+        let local = self.store.get(&reference);
+        let deadline = async {
             sleep(REGISTRY_TIMEOUT).await;
             let has_answered = !sender.borrow().layers.is_empty();
-            if here.is_none() || has_answered {
+            if local.is_none() || has_answered {
                 std::future::pending::<()>().await;
             }
         };
@@ -146,16 +146,16 @@ impl NodeImages {
                 Ok(image) => return Ok(image),
                 Err(error) => pull_failure(&error),
             },
-            () = late => format!("no answer within {} s", REGISTRY_TIMEOUT.as_secs()).into(),
+            () = deadline => format!("no answer within {} s", REGISTRY_TIMEOUT.as_secs()).into(),
             () = report_progress => String::new().into(),
         };
-        let Some(here) = here else { return Err(failure) };
+        let Some(local) = local else { return Err(failure) };
         tracing::warn!(
             image = task.image,
             reason = failure.text,
             "cannot pull a newer image; using the local image"
         );
-        Ok(here)
+        Ok(local)
     }
 }
 
@@ -200,7 +200,7 @@ async fn collect(store: Store) {
                 let compressed = Bytes(compressed);
                 tracing::info!("removed {images} unused images, and {compressed} of downloads");
             }
-            Err(error) => tracing::warn!(%error, "cannot remove images that nothing uses"),
+            Err(error) => tracing::warn!(%error, "cannot remove unused images"),
         }
     }
 }
@@ -215,7 +215,7 @@ impl Images for NodeImages {
         let kind = if task.standalone.is_some() { "container" } else { "task" };
         let holder = format!("{kind} {}", task.name);
         // A container keeps its image for life.
-        if task.standalone.is_some() && self.made_of(task).is_some() {
+        if task.standalone.is_some() && self.held_image(task).is_some() {
             return Ok(());
         }
         for _ in 0..PULLS_MAX {
@@ -226,17 +226,17 @@ impl Images for NodeImages {
                 return Ok(());
             }
         }
-        Err(format!("{} was removed again and again while it was pulled", task.spec.image).into())
+        Err(format!("{} was removed repeatedly while it was being pulled", task.spec.image).into())
     }
 
     async fn find(&self, task: &TaskAssignment) -> Result<Image, String> {
-        let image = self.made_of(task);
+        let image = self.held_image(task);
         let image = image.ok_or_else(|| format!("No such image: {}", task.spec.image))?;
         Ok(Image { config: image.config.oci.clone(), layers: image.layers })
     }
 
     fn id(&self, task: &TaskAssignment) -> Option<String> {
-        self.made_of(task).map(|image| image.id.to_string())
+        self.held_image(task).map(|image| image.id.to_string())
     }
 
     fn ended(&self, task: TaskId) {
@@ -248,13 +248,13 @@ impl Images for NodeImages {
     }
 
     fn health(&self, task: &TaskAssignment) -> ImageHealth {
-        self.made_of(task).map(|image| health(&image.config)).unwrap_or_default()
+        self.held_image(task).map(|image| health(&image.config)).unwrap_or_default()
     }
 }
 
 /// Chooses a task's image among those that it holds. After a restart it holds every image with the
 /// same layers, and the one that the task names is preferred.
-fn meant(
+fn choose_image(
     mut held: Vec<mesh_image::Image>,
     named: Option<&mesh_image::Image>,
 ) -> Option<mesh_image::Image> {
@@ -268,34 +268,36 @@ fn health(config: &Config) -> ImageHealth {
     let json: Value = serde_json::from_str(&config.json).unwrap_or_default();
     let shell = json.pointer("/config/Shell").cloned();
     let shell = shell.and_then(|shell| serde_json::from_value(shell).ok()).unwrap_or_default();
-    let given = |time: Duration| (!time.is_zero()).then_some(time);
+    let non_zero = |time: Duration| (!time.is_zero()).then_some(time);
     let check = config.healthcheck.clone().unwrap_or_default();
     let check = Health {
         test: check.test,
-        interval: given(check.interval),
-        timeout: given(check.timeout),
+        interval: non_zero(check.interval),
+        timeout: non_zero(check.timeout),
         retries: (check.retries > 0).then_some(check.retries),
-        start_period: given(check.start_period),
-        start_interval: given(check.start_interval),
+        start_period: non_zero(check.start_period),
+        start_interval: non_zero(check.start_interval),
     };
     ImageHealth { check, shell }
 }
 
 /// Describes the progress of a pull in one line.
 fn summary(progress: &Progress) -> String {
-    let (mut complete, mut have, mut all) = (0, 0, 0);
+    let (mut complete, mut downloaded, mut size) = (0, 0, 0);
     for layer in &progress.layers {
         match layer.state {
             LayerState::Complete | LayerState::Exists => complete += 1,
-            LayerState::Downloading { done, total } => (have, all) = (have + done, all + total),
+            LayerState::Downloading { done, total } => {
+                (downloaded, size) = (downloaded + done, size + total)
+            }
             LayerState::Waiting | LayerState::Extracting => {}
         }
     }
     let layers = format!("{complete} of {} layers", progress.layers.len());
     match &progress.retry {
         Some(retry) => format!("{layers}. {retry}"),
-        None if all == 0 => layers,
-        None => format!("{layers}, {} of {}", Bytes(have), Bytes(all)),
+        None if size == 0 => layers,
+        None => format!("{layers}, {} of {}", Bytes(downloaded), Bytes(size)),
     }
 }
 
@@ -307,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_images_with_the_same_layers_a_task_has_the_one_that_it_names() {
+    fn among_images_with_the_same_layers_the_named_one_is_chosen() {
         let image = |command: &str| {
             let config = format!(
                 r#"{{"architecture":"amd64","os":"linux","config":{{"Cmd":["{command}"]}},
@@ -324,11 +326,11 @@ mod tests {
             }
         };
         let [a, b, other] = ["a", "b", "other"].map(image);
-        let of = |named| meant(vec![a.clone(), b.clone()], named).unwrap().id;
-        assert_eq!([of(Some(&a)), of(Some(&b))], [a.id, b.id]);
+        let choose = |named| choose_image(vec![a.clone(), b.clone()], named).unwrap().id;
+        assert_eq!([choose(Some(&a)), choose(Some(&b))], [a.id, b.id]);
         // The name now refers to another image, or to none.
-        assert_eq!([of(Some(&other)), of(None)], [a.id; 2]);
-        assert!(meant(Vec::new(), Some(&a)).is_none());
+        assert_eq!([choose(Some(&other)), choose(None)], [a.id; 2]);
+        assert!(choose_image(Vec::new(), Some(&a)).is_none());
     }
 
     /// The archive of `web:1`, an image with a health check and one empty layer.

@@ -38,7 +38,7 @@ pub(super) fn are_known(task: &TaskAssignment, records: &RecordSet) -> bool {
 }
 
 /// Whether the task can send IPv6 packets out of the cluster's networks.
-pub(super) fn lead_out_by_ipv6(task: &TaskAssignment, records: &RecordSet) -> bool {
+pub(super) fn has_ipv6_egress(task: &TaskAssignment, records: &RecordSet) -> bool {
     task.leases.iter().any(|lease| {
         lease.addresses().any(|address| address.is_ipv6())
             && network_of(lease, records).is_some_and(|network| !network.internal)
@@ -47,7 +47,7 @@ pub(super) fn lead_out_by_ipv6(task: &TaskAssignment, records: &RecordSet) -> bo
 
 /// The lease with the task's default route: its `gw0`, or else its first on a local network that is
 /// not internal.
-pub(super) fn way_out<'a>(
+pub(super) fn default_route_lease<'a>(
     task: &'a TaskAssignment,
     records: &RecordSet,
 ) -> Option<&'a EndpointLease> {
@@ -66,7 +66,7 @@ pub(super) fn specs(
 ) -> Result<Vec<InterfaceSpec>> {
     // This is the upper bound for any tunnel. The data plane knows each tunnel's own overhead.
     let inside = underlay.inside_vxlan(false);
-    let way_out = way_out(task, records);
+    let default_route_lease = default_route_lease(task, records);
     let spec = |lease: &EndpointLease| -> Result<InterfaceSpec> {
         let network = network_of(lease, records);
         let unknown = || format!("this node knows no network with the address {}", lease.address);
@@ -77,7 +77,7 @@ pub(super) fn specs(
             address6: lease.address6,
             vni: network.map(|n| n.vni),
             gateway: gateway(lease, records).with_context(unknown)?,
-            default_route: way_out == Some(lease),
+            default_route: default_route_lease == Some(lease),
             owns_route: task.standalone.is_some(),
             mtu: match (lease.kind, network.and_then(|n| n.mtu)) {
                 (InterfaceKind::Local { .. }, mtu) => mtu.unwrap_or(Mtu::ETHERNET),
@@ -155,13 +155,13 @@ pub(super) mod tests {
             let kind = InterfaceKind::Local { network: id, index };
             task.leases.push(EndpointLease { kind, ..lease.clone() });
         }
-        let ways = |task: &TaskAssignment| -> Vec<_> {
+        let default_routes = |task: &TaskAssignment| -> Vec<_> {
             let all = specs(task, &records, Mtu::ETHERNET).unwrap().into_iter();
             all.filter(|it| it.default_route).map(|it| (it.ifname, it.mtu.get())).collect()
         };
-        assert_eq!(ways(&task), [("eth1".to_owned(), 1500)]);
+        assert_eq!(default_routes(&task), [("eth1".to_owned(), 1500)]);
         task.leases.push(EndpointLease { kind: InterfaceKind::LocalGateway, ..lease });
-        assert_eq!(ways(&task), [("gw0".to_owned(), 1450)]);
+        assert_eq!(default_routes(&task), [("gw0".to_owned(), 1450)]);
     }
 
     #[test]
@@ -195,8 +195,8 @@ pub(super) mod tests {
         let (task, mut records) = (task("fd00::5/64", None), records(&[("fd00::/64", "fd00::9")]));
         let spec = specs(&task, &records, Mtu::ETHERNET).unwrap().remove(0);
         assert_eq!(spec.gateway.to_string(), "fd00::9");
-        assert!(lead_out_by_ipv6(&task, &records));
+        assert!(has_ipv6_egress(&task, &records));
         records.networks.get_mut(&NETWORK).unwrap().internal = true;
-        assert!(!lead_out_by_ipv6(&task, &records));
+        assert!(!has_ipv6_egress(&task, &records));
     }
 }

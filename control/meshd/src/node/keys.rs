@@ -1,4 +1,4 @@
-//! Negotiates pairwise keys with other nodes. This is the IO shell of [`mesh_esp::keys`]: it
+//! Negotiates pairwise keys with other nodes. This does the IO for [`mesh_esp::keys`]: it
 //! provides the clock, makes the calls, and installs the keys.
 
 use std::{
@@ -40,7 +40,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// rate.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of queued requests from other nodes.
-const ASKED_MAX: usize = 256;
+const REQUESTS_MAX: usize = 256;
 
 /// The time since boot, which continues across restarts of meshd.
 #[derive(Debug, Clone, Copy)]
@@ -93,7 +93,7 @@ pub(crate) struct Pair {
     pub(crate) age: Option<Duration>,
 }
 
-struct Asked {
+struct PeerRequest {
     from: NodeNumber,
     request: Request,
     answer: oneshot::Sender<Answer>,
@@ -102,7 +102,7 @@ struct Asked {
 /// A handle to the negotiation loop, which stops when the last handle is dropped.
 #[derive(Debug, Clone)]
 pub(crate) struct Handle {
-    asks: mpsc::Sender<Asked>,
+    requests: mpsc::Sender<PeerRequest>,
     status: watch::Receiver<Arc<BTreeMap<NodeNumber, Status>>>,
     clock: Clock,
     _task: Arc<Task>,
@@ -122,15 +122,15 @@ impl Handle {
     ///
     /// # Errors
     /// Too many requests are queued, or this node is stopping.
-    pub(crate) async fn asked(
+    pub(crate) async fn answer(
         &self,
         from: NodeNumber,
         request: Request,
     ) -> Result<Answer, &'static str> {
         let (answer, answered) = oneshot::channel();
-        let asked = self.asks.try_send(Asked { from, request, answer });
-        asked.map_err(|_| "too many key exchanges are pending")?;
-        answered.await.map_err(|_| "this node ends")
+        let queued = self.requests.try_send(PeerRequest { from, request, answer });
+        queued.map_err(|_| "too many key exchanges are pending")?;
+        answered.await.map_err(|_| "this node is stopping")
     }
 
     /// Returns the state of the keys with every peer.
@@ -166,7 +166,7 @@ pub(crate) fn start(
     install: Arc<dyn Install>,
 ) -> Handle {
     let clock = Clock::new();
-    let (asks, asked) = mpsc::channel(ASKED_MAX);
+    let (requests, inbox) = mpsc::channel(REQUESTS_MAX);
     let random = SystemRandom::new();
     let entropy = Box::new(move |bytes: &mut [u8]| {
         // Never make keys without entropy. The kernel's generator is ready long before meshd
@@ -190,10 +190,10 @@ pub(crate) fn start(
         next_token: 0,
         work: JoinSet::new(),
         installing: false,
-        again: None,
+        retry_at: None,
     };
-    let task = tokio::spawn(driver.run(inputs, asked)).abort_handle();
-    Handle { asks, status, clock, _task: Arc::new(Task(task)) }
+    let task = tokio::spawn(driver.run(inputs, inbox)).abort_handle();
+    Handle { requests, status, clock, _task: Arc::new(Task(task)) }
 }
 
 fn settings(encryption: Encryption) -> Settings {
@@ -205,7 +205,7 @@ fn settings(encryption: Encryption) -> Settings {
 }
 
 /// The result of a background job.
-enum Done {
+enum JobResult {
     Called { id: u64, answer: Result<Answer, Failure> },
     Installed(Result<u64, String>),
     Sent(BTreeMap<SaId, u64>),
@@ -221,15 +221,15 @@ struct Driver {
     /// The peers' requests that wait for an answer, by token.
     waiting: HashMap<u64, oneshot::Sender<Answer>>,
     next_token: u64,
-    work: JoinSet<Done>,
+    work: JoinSet<JobResult>,
     /// Whether an installation is running. Only one may run at a time.
     installing: bool,
     /// The earliest time at which a failed installation is retried.
-    again: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
 impl Driver {
-    async fn run(mut self, mut inputs: Inputs, mut asked: mpsc::Receiver<Asked>) {
+    async fn run(mut self, mut inputs: Inputs, mut inbox: mpsc::Receiver<PeerRequest>) {
         inputs.view.mark_changed();
         inputs.reached.mark_changed();
         let mut usage_poll = interval(POLL_INTERVAL);
@@ -240,9 +240,9 @@ impl Driver {
             }
             let now = self.clock.now();
             self.keyring.tick(now);
-            self.follow(now);
+            self.process_outputs(now);
             let wake = self.keyring.wake(self.clock.now()).map(|at| self.clock.instant(at));
-            let due = wake.into_iter().chain(self.again).min();
+            let due = wake.into_iter().chain(self.retry_at).min();
             let due = async {
                 match due {
                     // Timers have millisecond resolution, and this one must not fire early.
@@ -251,13 +251,13 @@ impl Driver {
                 }
             };
             tokio::select! {
-                Some(asked) = asked.recv() => self.asked(asked),
-                Some(Ok(done)) = self.work.join_next(), if !self.work.is_empty() => {
-                    self.done(done);
+                Some(request) = inbox.recv() => self.handle_request(request),
+                Some(Ok(result)) = self.work.join_next(), if !self.work.is_empty() => {
+                    self.handle_result(result);
                 }
                 Ok(()) = inputs.view.changed() => {
                     self.view = Arc::clone(&inputs.view.borrow_and_update());
-                    self.want(inputs.settings.borrow().removed);
+                    self.update_wanted(inputs.settings.borrow().removed);
                 }
                 Ok(()) = inputs.silent.changed() => {
                     let silent = inputs.silent.borrow_and_update().clone();
@@ -270,12 +270,12 @@ impl Driver {
                 Ok(()) = inputs.settings.changed() => {
                     let encryption = inputs.settings.borrow_and_update().encryption;
                     self.keyring.set_settings(settings(encryption));
-                    self.want(inputs.settings.borrow().removed);
+                    self.update_wanted(inputs.settings.borrow().removed);
                 }
                 Ok(()) = inputs.bpf.changed() => {}
                 _ = usage_poll.tick() => {
                     let install = Arc::clone(&self.install);
-                    self.work.spawn(async move { Done::Sent(install.sent().await) });
+                    self.work.spawn(async move { JobResult::Sent(install.sent().await) });
                 }
                 () = due => {}
             }
@@ -284,7 +284,7 @@ impl Driver {
 
     /// Tells the keyring which peers need keys. A `removed` node requests none, since every peer
     /// would refuse it and log each refusal.
-    fn want(&mut self, removed: bool) {
+    fn update_wanted(&mut self, removed: bool) {
         // There are no records, as when the persisted ones are unreadable. Keep the installed keys.
         if self.view.revision == Revision::MIN {
             return;
@@ -296,7 +296,7 @@ impl Driver {
         self.keyring.set_wanted(self.clock.now(), self.view.revision, &wanted.collect());
     }
 
-    fn asked(&mut self, Asked { from, request, answer }: Asked) {
+    fn handle_request(&mut self, PeerRequest { from, request, answer }: PeerRequest) {
         self.waiting.retain(|_, waiting| !waiting.is_closed());
         let token = self.next_token;
         self.next_token += 1;
@@ -304,35 +304,35 @@ impl Driver {
         self.keyring.asked(self.clock.now(), token, from, request);
     }
 
-    fn done(&mut self, done: Done) {
+    fn handle_result(&mut self, result: JobResult) {
         let now = self.clock.now();
-        match done {
-            Done::Called { id, answer } => self.keyring.answered(now, id, answer),
-            Done::Installed(Ok(generation)) => {
+        match result {
+            JobResult::Called { id, answer } => self.keyring.answered(now, id, answer),
+            JobResult::Installed(Ok(generation)) => {
                 self.installing = false;
                 self.keyring.installed(now, generation);
             }
-            Done::Installed(Err(error)) => {
+            JobResult::Installed(Err(error)) => {
                 self.installing = false;
                 self.keyring.not_installed();
-                self.again = Some(Instant::now() + RETRY_DELAY);
+                self.retry_at = Some(Instant::now() + RETRY_DELAY);
                 tracing::warn!(error, "keys are not installed yet");
             }
-            Done::Sent(sent) => self.keyring.sent(&sent),
+            JobResult::Sent(sent) => self.keyring.sent(&sent),
         }
     }
 
     /// Carries out the keyring's outputs: installations, answers and calls.
-    fn follow(&mut self, now: Duration) {
-        if self.again.is_some_and(|at| at <= Instant::now()) {
-            self.again = None;
+    fn process_outputs(&mut self, now: Duration) {
+        if self.retry_at.is_some_and(|at| at <= Instant::now()) {
+            self.retry_at = None;
         }
         if !self.installing
-            && self.again.is_none()
+            && self.retry_at.is_none()
             && let Some((generation, peers)) = self.keyring.poll_peers()
         {
             self.installing = true;
-            self.work.spawn(put(Arc::clone(&self.install), generation, peers));
+            self.work.spawn(install_peers(Arc::clone(&self.install), generation, peers));
         }
         while let Some(output) = self.keyring.poll() {
             match output {
@@ -353,11 +353,11 @@ impl Driver {
                                 // The connection is not needed again for hours.
                                 client.forget(address);
                             }
-                            Done::Called { id, answer: answer.map_err(failure) }
+                            JobResult::Called { id, answer: answer.map_err(failure) }
                         });
                     }
                     None => {
-                        let unsent = Failure::Unsent("the records do not say where it is".into());
+                        let unsent = Failure::Unsent("the peer's address is unknown".into());
                         self.keyring.answered(now, id, Err(unsent));
                     }
                 },
@@ -388,9 +388,9 @@ impl Driver {
     }
 }
 
-async fn put(install: Arc<dyn Install>, generation: u64, peers: Vec<Peer>) -> Done {
+async fn install_peers(install: Arc<dyn Install>, generation: u64, peers: Vec<Peer>) -> JobResult {
     let installed = install.install(peers).await;
-    Done::Installed(installed.map(|()| generation).map_err(|error| whole(&error)))
+    JobResult::Installed(installed.map(|()| generation).map_err(|error| whole(&error)))
 }
 
 fn failure(error: CallError) -> Failure {

@@ -24,7 +24,7 @@ pub(crate) trait Listener: Sync {
     fn deliver(&self, output: LogsOutput) -> impl Future<Output = bool> + Send;
 
     /// Returns once the receiver is gone.
-    fn gone(&self) -> impl Future<Output = ()> + Send;
+    fn disconnected(&self) -> impl Future<Output = ()> + Send;
 }
 
 impl Listener for FrameWriter<LogsOutput> {
@@ -32,7 +32,7 @@ impl Listener for FrameWriter<LogsOutput> {
         self.send(&output).await.is_ok()
     }
 
-    async fn gone(&self) {
+    async fn disconnected(&self) {
         self.closed().await;
     }
 }
@@ -42,7 +42,7 @@ impl Listener for mpsc::Sender<LogsOutput> {
         self.send(output).await.is_ok()
     }
 
-    async fn gone(&self) {
+    async fn disconnected(&self) {
         self.closed().await;
     }
 }
@@ -101,7 +101,7 @@ pub(crate) async fn serve(
         }
         tokio::select! {
             () = tokio::time::sleep(POLL_INTERVAL) => {}
-            () = output.gone() => return Ok(()),
+            () = output.disconnected() => return Ok(()),
         }
     }
 }
@@ -121,7 +121,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, String> {
     let done = tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other).flatten();
-    done.map_err(|error| format!("its output cannot be read: {error}"))
+    done.map_err(|error| format!("cannot read the task's output: {error}"))
 }
 
 /// Turns the RPC stream into a channel, on a manager. An error becomes the last message.

@@ -42,11 +42,11 @@ use super::clock;
 /// The interval at which the leader checks liveness.
 const TICK: Duration = Duration::from_millis(500);
 /// How long the leader batches acknowledgements, which arrive from several nodes at about one time.
-const GATHER: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// The number of events that are kept for later queries.
 const EVENTS_MAX: usize = 2048;
 /// How long changes are batched before events are derived from them.
-const EVENTS_GATHER: Duration = Duration::from_millis(20);
+const EVENTS_BATCH_DELAY: Duration = Duration::from_millis(20);
 /// The interval between polls for warnings. A shorter-lived warning may produce no event.
 const WARNINGS_EVERY: Duration = Duration::from_secs(2);
 
@@ -65,7 +65,7 @@ pub(crate) struct Manager {
     wakeup: Notify,
     events: Feed,
     /// The sender of the event feed, until the task that publishes events takes it.
-    feeder: Mutex<Option<watch::Sender<Number>>>,
+    feed_tx: Mutex<Option<watch::Sender<Number>>>,
     closed: AtomicBool,
     /// See [`Manager::is_behind`].
     ahead: Mutex<BTreeSet<NodeId>>,
@@ -94,12 +94,12 @@ impl Manager {
     /// Wraps a started raft.
     #[must_use]
     pub(crate) fn new(raft: Raft) -> Arc<Self> {
-        let (feeder, next) = watch::channel(0);
+        let (feed_tx, next) = watch::channel(0);
         let events = Feed { log: Arc::new(Mutex::new(EventLog::keeping(EVENTS_MAX))), next };
         Arc::new(Self {
             raft,
             events,
-            feeder: Mutex::new(Some(feeder)),
+            feed_tx: Mutex::new(Some(feed_tx)),
             liveness: Mutex::default(),
             copies: Mutex::default(),
             log: Mutex::default(),
@@ -141,13 +141,17 @@ impl Manager {
 
     /// Filters another node's report down to the items about nodes of this cluster. Other items
     /// would be kept in memory to no purpose.
-    pub(crate) fn nodes_of<T>(&self, mut items: Vec<T>, of: impl Fn(&T) -> NodeId) -> Vec<T> {
-        self.raft.read(|store| items.retain(|item| store.nodes.contains_key(&of(item))));
+    pub(crate) fn retain_known_nodes<T>(
+        &self,
+        mut items: Vec<T>,
+        node_of: impl Fn(&T) -> NodeId,
+    ) -> Vec<T> {
+        self.raft.read(|store| items.retain(|item| store.nodes.contains_key(&node_of(item))));
         items
     }
 
     /// Records a heartbeat of these nodes, received directly or through another manager.
-    pub(crate) fn heard(&self, nodes: &[NodeId]) {
+    pub(crate) fn record_heartbeats(&self, nodes: &[NodeId]) {
         let now = clock::monotonic();
         let mut liveness = lock(&self.liveness);
         for node in nodes {
@@ -180,16 +184,16 @@ impl Manager {
     }
 
     /// Stores a node's description if it has changed. Fields above the store's level are dropped.
-    pub(crate) async fn described(
+    pub(crate) async fn update_description(
         &self,
         node: NodeId,
         mut description: NodeDescription,
     ) -> Result<(), ProposeError> {
         description.copied = lock(&self.copies).is_copied(node, clock::monotonic());
         let mut description = description.at(self.raft.read(|store| store.level));
-        // Drop warnings about a peer that is down, or every node would write one to the log and
-        // later its end. Nodes repeat such warnings, so one that persists is written once the peer
-        // is back.
+        // Drop warnings about a peer that is down, or every node would write such a warning to the
+        // raft log, and later clear it. Nodes repeat such warnings, so one that persists is written
+        // once the peer is back.
         self.raft.read(|store| {
             let is_down = |peer: NodeId| store.nodes.get(&peer).is_none_or(Node::is_down);
             description.warnings.retain(|warning| !warning.peer.is_some_and(is_down));
@@ -209,14 +213,14 @@ impl Manager {
     }
 
     /// Records the revision that a node's kernel has applied. This is kept in memory, never stored.
-    pub(crate) fn acked(&self, node: NodeId, revision: Revision) {
+    pub(crate) fn record_ack(&self, node: NodeId, revision: Revision) {
         if lock(&self.acked).insert(node, revision) != Some(revision) {
             self.wakeup.notify_one();
         }
     }
 
     /// Records the level that a manager reports.
-    pub(crate) fn understands(&self, manager: NodeNumber, level: Level) {
+    pub(crate) fn record_level(&self, manager: NodeNumber, level: Level) {
         if lock(&self.levels).insert(manager, level) == Some(level) {
             return;
         }
@@ -231,7 +235,7 @@ impl Manager {
     }
 
     /// Records that the data paths of these nodes have just answered probes.
-    pub(crate) fn reached(&self, nodes: &[NodeId]) {
+    pub(crate) fn record_reached(&self, nodes: &[NodeId]) {
         let now = clock::monotonic();
         let mut liveness = lock(&self.liveness);
         for node in nodes {
@@ -239,18 +243,24 @@ impl Manager {
         }
     }
 
-    /// Records that node `by` gets no answer from the data paths of `peers`, and only encrypted
-    /// answers from `sealed_only`.
-    pub(crate) fn misses(&self, by: NodeId, peers: Vec<NodeId>, sealed_only: Vec<NodeId>) {
-        let (peers, sealed_only) = (peers.into_iter().collect(), sealed_only.into_iter().collect());
-        if lock(&self.liveness).misses(by, peers, sealed_only) {
+    /// Records that node `reporter` gets no answer from the data paths of `peers`, and only
+    /// encrypted answers from `encrypted_only`.
+    pub(crate) fn record_missed(
+        &self,
+        reporter: NodeId,
+        peers: Vec<NodeId>,
+        encrypted_only: Vec<NodeId>,
+    ) {
+        let (peers, encrypted_only) =
+            (peers.into_iter().collect(), encrypted_only.into_iter().collect());
+        if lock(&self.liveness).misses(reporter, peers, encrypted_only) {
             self.wakeup.notify_one();
         }
     }
 
     /// Records which of the peers that a node cannot reach still answer it in the clear.
-    pub(crate) fn reaches_clear_only(&self, by: NodeId, peers: Vec<NodeId>) {
-        lock(&self.liveness).reaches_clear_only(by, peers.into_iter().collect());
+    pub(crate) fn record_clear_only(&self, reporter: NodeId, peers: Vec<NodeId>) {
+        lock(&self.liveness).reaches_clear_only(reporter, peers.into_iter().collect());
     }
 
     /// Collects the report for the leader: the nodes with recent heartbeats or probe replies, and
@@ -258,15 +268,16 @@ impl Manager {
     fn follower_report(&self, distance: Duration) -> FollowerReport {
         let (now, window) = (clock::monotonic(), HEARTBEAT * 2);
         let liveness = lock(&self.liveness);
-        let heard = liveness.recent(now, window);
+        let reporters = liveness.recent(now, window);
         let reached = liveness.recently_reached(now, window);
-        let (missed, sealed_only) = liveness.missed(now, window);
-        let clear_only = liveness.clear_only(&heard);
-        let distances = heard.iter().map(|it| (*it, liveness.distance(it) + distance)).collect();
+        let (missed, encrypted_only) = liveness.missed(now, window);
+        let clear_only = liveness.clear_only(&reporters);
+        let distances =
+            reporters.iter().map(|it| (*it, liveness.distance(it) + distance)).collect();
         drop(liveness);
         let acked = lock(&self.acked);
-        let acks = heard.iter().filter_map(|node| Some((*node, *acked.get(node)?))).collect();
-        FollowerReport { heard, reached, missed, sealed_only, clear_only, acks, distances }
+        let acks = reporters.iter().filter_map(|node| Some((*node, *acked.get(node)?))).collect();
+        FollowerReport { reporters, reached, missed, encrypted_only, clear_only, acks, distances }
     }
 
     /// Stores the task statuses that a node reports.
@@ -276,14 +287,14 @@ impl Manager {
         statuses: Vec<(TaskId, TaskStatus)>,
     ) -> Result<(), ProposeError> {
         // The creation times of the tasks that are reported as running for the first time.
-        let begun: Vec<u64> = self.raft.read(|store| {
+        let created_times: Vec<u64> = self.raft.read(|store| {
             let running = statuses.iter().filter(|(_, status)| status.state == TaskState::Running);
             let tasks = running.filter_map(|(id, _)| store.tasks.get(id));
             tasks.filter(|task| task.running.is_none()).map(|task| task.meta.created_ms).collect()
         });
         self.propose(Command::ReportTasks { node, statuses }).await?;
         let now = clock::wall_ms();
-        for created in begun {
+        for created in created_times {
             let delay = Duration::from_millis(now.saturating_sub(created));
             list::SWARM_SCHEDULING.observe(&[], delay);
         }
@@ -291,8 +302,8 @@ impl Manager {
     }
 
     /// Marks a node that announced its leave as down at once, so that its tasks are replaced. A
-    /// node that never had a session is taking back a failed join, and is removed.
-    pub(crate) async fn left(&self, node: NodeId) -> Result<(), ProposeError> {
+    /// node that never had a session is rolling back a failed join, and is removed.
+    pub(crate) async fn record_leave(&self, node: NodeId) -> Result<(), ProposeError> {
         if self.raft.read(|store| store.nodes.get(&node).is_some_and(|it| it.description.joining)) {
             return self.propose(Command::RemoveNode { id: node, force: true }).await.map(drop);
         }
@@ -300,7 +311,7 @@ impl Manager {
         self.propose(Command::ReportNodes(vec![report])).await.map(drop)
     }
 
-    /// Returns the delta that brings a node up to date, and the task changes that `told` lacks.
+    /// Returns the delta that brings a node up to date, and the task changes that `sent` lacks.
     /// Returns `None` if the node is not in this cluster. A store that lags the node sends nothing,
     /// because an older set of tasks would stop the newer ones.
     pub(crate) fn view(
@@ -308,7 +319,7 @@ impl Manager {
         node: NodeId,
         from: Revision,
         held: &BTreeSet<Scope>,
-        told: &mut NodeTasks,
+        sent: &mut NodeTasks,
     ) -> Option<View> {
         self.raft.read(|store| {
             if store.revision < from {
@@ -318,8 +329,8 @@ impl Manager {
             store.nodes.get(&node)?;
             let mut log = lock(&self.log);
             log.update(store);
-            let tasks = told.update(store);
-            let delta = log.delta(from, held, &told.scopes(store));
+            let tasks = sent.update(store);
+            let delta = log.delta(from, held, &sent.scopes(store));
             Some(View { delta, tasks })
         })
     }
@@ -335,7 +346,7 @@ impl Manager {
     }
 
     /// Runs until aborted.
-    pub(crate) async fn run(self: Arc<Self>, forward: impl AsyncForward) {
+    pub(crate) async fn run(self: Arc<Self>, forward: impl ReportForwarder) {
         tokio::join!(
             self.pulse_liveness(),
             self.lead_or_follow(forward),
@@ -351,38 +362,38 @@ impl Manager {
 
     /// Derives events from the store's changes and warnings. All subscriptions end when this does.
     async fn run_events(&self) {
-        let Some(feeder) = lock(&self.feeder).take() else { return };
+        let Some(feed_tx) = lock(&self.feed_tx).take() else { return };
         tokio::select! {
-            () = self.publish_changes(&feeder) => {}
-            () = self.publish_warnings(&feeder) => {}
+            () = self.publish_changes(&feed_tx) => {}
+            () = self.publish_warnings(&feed_tx) => {}
         }
     }
 
-    async fn publish_warnings(&self, feeder: &watch::Sender<Number>) {
+    async fn publish_warnings(&self, feed_tx: &watch::Sender<Number>) {
         let (mut revisions, mut board) = (self.raft.watch(), Board::default());
         loop {
             tokio::time::sleep(WARNINGS_EVERY).await;
             revisions.borrow_and_update();
             let events = self.raft.read(|store| board.look(store, clock::wall_ms()));
             let next = lock(&self.events.log).tell(events);
-            feeder.send_if_modified(|known| std::mem::replace(known, next) != next);
+            feed_tx.send_if_modified(|known| std::mem::replace(known, next) != next);
             if board.is_empty() && revisions.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    async fn publish_changes(&self, feeder: &watch::Sender<Number>) {
+    async fn publish_changes(&self, feed_tx: &watch::Sender<Number>) {
         let mut revisions = self.raft.watch();
         loop {
             revisions.borrow_and_update();
-            let look = |store: &Store| lock(&self.events.log).look(store, clock::wall_ms());
-            let next = self.raft.read(look);
-            feeder.send_if_modified(|known| std::mem::replace(known, next) != next);
+            let poll = |store: &Store| lock(&self.events.log).look(store, clock::wall_ms());
+            let next = self.raft.read(poll);
+            feed_tx.send_if_modified(|known| std::mem::replace(known, next) != next);
             if revisions.changed().await.is_err() {
                 return;
             }
-            tokio::time::sleep(EVENTS_GATHER).await;
+            tokio::time::sleep(EVENTS_BATCH_DELAY).await;
         }
     }
 
@@ -396,7 +407,7 @@ impl Manager {
     }
 
     /// Runs the leader's loops while this node leads, and otherwise forwards reports to the leader.
-    async fn lead_or_follow(&self, forward: impl AsyncForward) {
+    async fn lead_or_follow(&self, forward: impl ReportForwarder) {
         let mut revisions = self.raft.watch();
         let mut leadership = self.raft.leadership();
         let mut memory = LeaderMemory::default();
@@ -409,7 +420,7 @@ impl Manager {
             tokio::select! {
                 Ok(()) = revisions.changed() => {}
                 Ok(()) = leadership.changed() => {}
-                () = self.wakeup.notified() => tokio::time::sleep(GATHER).await,
+                () = self.wakeup.notified() => tokio::time::sleep(BATCH_DELAY).await,
                 () = tokio::time::sleep_until(wake) => {}
             }
             wake = Instant::now() + TICK;
@@ -527,24 +538,24 @@ impl Manager {
     async fn align_voters(&self, voters: &BTreeSet<NodeNumber>, learners: &BTreeSet<NodeNumber>) {
         let recent: BTreeSet<NodeId> =
             lock(&self.liveness).recent(clock::monotonic(), HEARTBEAT * 2).into_iter().collect();
-        let (add, keep) = self.raft.read(|store| {
+        let (add, wanted) = self.raft.read(|store| {
             let managers = || store.nodes.values().filter(|n| n.spec.role == Role::Manager);
             // Check the store too: a node that leaves is down there at once, despite a recent
             // heartbeat.
             let alive = |n: &&Node| {
-                let understands = n.description.level >= store.level;
-                n.status.state == NodeState::Ready && recent.contains(&n.id) && understands
+                let supports_level = n.description.level >= store.level;
+                n.status.state == NodeState::Ready && recent.contains(&n.id) && supports_level
             };
             let add = managers()
                 .filter(|n| !voters.contains(&n.voter()))
                 .find(alive)
                 .map(|n| (n.voter(), n.address));
-            let keep: BTreeSet<NodeNumber> = managers().map(Node::voter).collect();
-            (add, keep)
+            let wanted: BTreeSet<NodeNumber> = managers().map(Node::voter).collect();
+            (add, wanted)
         });
         // Remove this manager last. It hands over, and the next leader removes it.
         let me = self.raft.number();
-        let others = voters.union(learners).filter(|number| !keep.contains(number));
+        let others = voters.union(learners).filter(|number| !wanted.contains(number));
         let remove = others.copied().max_by_key(|number| *number != me);
         if let Some((number, address)) = add {
             tracing::info!(%number, %address, "adding a voter");
@@ -552,7 +563,7 @@ impl Manager {
                 tracing::warn!(%number, %error, "could not add a voter");
             }
         } else if remove == Some(me) {
-            if let Err(error) = self.raft.hand_over(&keep).await {
+            if let Err(error) = self.raft.hand_over(&wanted).await {
                 tracing::warn!(%error, "this manager is demoted, and could not hand over yet");
             }
         } else if let Some(number) = remove {
@@ -568,13 +579,13 @@ impl Manager {
 #[derive(Debug, Default)]
 pub(crate) struct FollowerReport {
     /// The nodes whose daemons sent a heartbeat.
-    pub(crate) heard: Vec<NodeId>,
+    pub(crate) reporters: Vec<NodeId>,
     /// The nodes whose data paths answered.
     pub(crate) reached: Vec<NodeId>,
     /// For each node, the peers whose data paths do not answer it. Nodes with none are omitted.
     pub(crate) missed: Vec<(NodeId, Vec<NodeId>)>,
     /// For each node, the peers that answer it encrypted but not in the clear.
-    pub(crate) sealed_only: Vec<(NodeId, Vec<NodeId>)>,
+    pub(crate) encrypted_only: Vec<(NodeId, Vec<NodeId>)>,
     /// For each node, the missed peers that still answer it in the clear.
     pub(crate) clear_only: Vec<(NodeId, Vec<NodeId>)>,
     /// The revision that each node's kernel has applied.
@@ -584,7 +595,7 @@ pub(crate) struct FollowerReport {
 }
 
 /// How a follower forwards its reports to the leader.
-pub(crate) trait AsyncForward: Send + Sync + 'static {
+pub(crate) trait ReportForwarder: Send + Sync + 'static {
     /// Sends a report to the leader.
     fn forward(
         &self,
@@ -605,10 +616,10 @@ pub(super) mod tests {
     use super::*;
 
     /// A transport that reaches no other manager.
-    pub(in crate::node) struct Nobody;
+    pub(in crate::node) struct NoPeers;
 
     #[async_trait]
-    impl Transport for Nobody {
+    impl Transport for NoPeers {
         async fn call(
             &self,
             _: NodeNumber,
@@ -621,12 +632,12 @@ pub(super) mod tests {
         }
     }
 
-    impl AsyncForward for Nobody {
+    impl ReportForwarder for NoPeers {
         async fn forward(&self, _: NodeNumber, _: SocketAddr, _: FollowerReport) {}
     }
 
     /// Returns this thread's CPU time. The first field of `schedstat` holds it in nanoseconds.
-    fn busy() -> Duration {
+    fn cpu_time() -> Duration {
         let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
         Duration::from_nanos(text.split(' ').next().unwrap().parse().unwrap())
     }
@@ -637,15 +648,15 @@ pub(super) mod tests {
         let dir = std::env::temp_dir().join(format!("meshd-manager-{}", std::process::id()));
         let address = (Ipv4Addr::LOCALHOST, 2377).into();
         let config = RaftConfig::new(dir.clone(), NodeNumber::MIN, address, [1; 32]);
-        let raft = Raft::start(config, Arc::new(Nobody)).await.unwrap();
+        let raft = Raft::start(config, Arc::new(NoPeers)).await.unwrap();
         let manager = Manager::new(raft.clone());
         raft.shutdown().await;
-        let began = busy();
-        let looked = Duration::from_millis(500);
-        let ran = tokio::time::timeout(looked, Arc::clone(&manager).run(Nobody)).await;
-        let busy = busy() - began;
+        let began = cpu_time();
+        let window = Duration::from_millis(500);
+        let result = tokio::time::timeout(window, Arc::clone(&manager).run(NoPeers)).await;
+        let busy = cpu_time() - began;
         std::fs::remove_dir_all(&dir).unwrap();
-        assert!(ran.is_err(), "its loops ended");
-        assert!(busy < looked / 5, "it was busy for {busy:?} of {looked:?}");
+        assert!(result.is_err(), "the manager's loops ended");
+        assert!(busy < window / 5, "it was busy for {busy:?} of {window:?}");
     }
 }

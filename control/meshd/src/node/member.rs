@@ -32,22 +32,22 @@ use super::{
     facts,
     handler::{Handler, Parts},
     host_networks,
-    manager::{AsyncForward, FollowerReport, Manager},
+    manager::{FollowerReport, Manager, ReportForwarder},
     neighbours::{self, Finder},
     path_mtu::MtuDiscovery,
     persist::{self, Settings},
     probe,
     records::Records,
-    redirect::Uplink,
+    redirect::ManagerTracker,
     role::{self, ManagerParts},
-    secrets::FromManagers,
+    secrets::ManagerSecrets,
     session::{Answers, Session, in_ms},
     traffic::Sources,
-    warnings::{self, Contact, Outlets},
+    warnings::{self, Contact, WarningSinks},
 };
 use crate::{
     dns_process::Resolver,
-    gossip::{Compare, GOSSIP_PORT, Shell, ShellConfig, update},
+    gossip::{Compare, GOSSIP_PORT, GossipConfig, GossipHandle, update},
     identity::Identity,
     options::Options,
     rpc::{
@@ -86,7 +86,7 @@ pub(crate) struct Member {
     /// Answers calls of other nodes.
     pub(crate) handler: Arc<Handler>,
     pub(super) resolver: Arc<Resolver>,
-    gossip: Arc<Mutex<Option<Shell>>>,
+    gossip: Arc<Mutex<Option<GossipHandle>>>,
     /// The public address under which gossip has announced this node.
     pub(super) announced: IpAddr,
     pub(super) options: Options,
@@ -96,7 +96,7 @@ pub(crate) struct Member {
     /// Measures the path MTU to peers.
     pub(super) mtu_discovery: MtuDiscovery,
     /// Which managers this node follows.
-    pub(super) uplink: Arc<Uplink>,
+    pub(super) manager_tracker: Arc<ManagerTracker>,
     /// The node's current warnings.
     pub(super) warnings: watch::Receiver<Vec<NodeWarning>>,
     /// What the node reports about itself.
@@ -151,13 +151,13 @@ pub(crate) async fn start_raft(
     synced.await.context("syncing the state directory")?;
     let mut config = raft_config(options, identity, address);
     config.resume = resume;
-    config.observe = |timed, took| {
+    config.observe = |timed, elapsed| {
         let metric = match timed {
             Timed::Write => &list::SWARM_TRANSACTION,
             Timed::Apply => &list::SWARM_WRITE,
             Timed::Snapshot => &list::SWARM_SNAPSHOT,
         };
-        metric.observe(&[], took);
+        metric.observe(&[], elapsed);
     };
     let transport = Arc::new(RaftTransport::new(client.clone()));
     Raft::start(config, transport).await.context("starting the store")
@@ -178,7 +178,7 @@ impl Member {
             Some((raft, client)) => (Some(raft), client),
             None => (None, RpcClient::new(ClientTls::member(&identity)?)),
         };
-        let (changing, settings_watched) = watch::channel(Arc::new(settings.clone()));
+        let (settings_tx, settings_watched) = watch::channel(Arc::new(settings.clone()));
         // These come first, since even raft's first call may need a private address.
         let found = neighbours::persisted(&options.state_dir);
         let records = Arc::new(Records::new(
@@ -208,7 +208,7 @@ impl Member {
         let dir = options.state_dir.clone();
         tasks.spawn(Arc::clone(&finder).run(Arc::clone(&records), settings_watched.clone(), dir));
         let (gossip_keys, gateway_range) = (settings.gossip, settings.gateway_range);
-        let whole_until = settings.whole_until(&watched.borrow());
+        let complete_revision = settings.complete_revision(&watched.borrow());
         let network = Network::start(
             options,
             &engine,
@@ -220,11 +220,11 @@ impl Member {
         )
         .await?;
         control.handler.advance(|stages| stages.api = Some(Arc::clone(&machine.task_api)));
-        let payloads = FromManagers {
+        let secrets = ManagerSecrets {
             node: identity.node,
             client: control.client.clone(),
             settings: settings_watched.clone(),
-            turn: tokio::sync::Mutex::default(),
+            preferred: tokio::sync::Mutex::default(),
         };
         let managers =
             Managers::new(identity.node, control.client.clone(), settings_watched.clone());
@@ -248,8 +248,8 @@ impl Member {
             dataplane.clone(),
             agent.clone(),
         ));
-        // Nothing below can fail, so the cluster's tasks may move again.
-        engine.join(running, Arc::clone(&attached), payloads).await;
+        // Nothing below can fail, so the cluster's tasks may start and stop again.
+        engine.join(running, Arc::clone(&attached), secrets).await;
         tasks.spawn(Arc::clone(&attached).run());
         let (dir, pairs) = (options.state_dir.clone(), options.flow_metrics_pairs as usize);
         tasks.spawn(Arc::clone(&handler.traffic).run(flows.clone(), dir, pairs));
@@ -268,7 +268,7 @@ impl Member {
             ..host_networks::with_routes(facts::describe(&machine.facts, options), &engine)
         };
         let (description, described) = watch::channel(base);
-        let outlets = Outlets {
+        let sinks = WarningSinks {
             name: machine.facts.hostname.clone(),
             own: watch::Sender::default(),
             description: description.clone(),
@@ -285,12 +285,12 @@ impl Member {
             description,
         ));
         tasks.spawn(follow_mtu(dataplane.underlay(), Arc::clone(&encryptor)));
-        let heard = watch::Sender::new(whole_until);
-        let uplink = Arc::new(Uplink {
-            heard: heard.subscribe(),
+        let received = watch::Sender::new(complete_revision);
+        let manager_tracker = Arc::new(ManagerTracker {
+            received: received.subscribe(),
             records: watched.clone(),
             settings: settings_watched.clone(),
-            decided: Mutex::default(),
+            last_update: Mutex::default(),
             redirect: watch::Sender::default(),
         });
         let started = Parts {
@@ -304,7 +304,7 @@ impl Member {
             upstreams,
             flows,
             client: client.clone(),
-            uplink: Arc::clone(&uplink),
+            manager_tracker: Arc::clone(&manager_tracker),
             identity: identity.subscribe(),
         };
         handler.advance(|stages| stages.parts = Some(Arc::new(started)));
@@ -313,13 +313,13 @@ impl Member {
             identity: identity.subscribe(),
             options: options.clone(),
             client: client.clone(),
-            heard,
-            uplink: Arc::clone(&uplink),
+            received,
+            manager_tracker: Arc::clone(&manager_tracker),
             contact: Arc::clone(&handler.contact),
             resolver: Arc::clone(&resolver),
-            kept: persist::PersistedRecords::new(&options.state_dir),
+            persisted: persist::PersistedRecords::new(&options.state_dir),
             records,
-            settings: changing,
+            settings: settings_tx,
             agent: agent.clone(),
             description: described,
             applied,
@@ -343,29 +343,29 @@ impl Member {
             probes,
             encryptor,
             mtu_discovery,
-            uplink,
-            warnings: outlets.own.subscribe(),
-            description: outlets.description.clone(),
+            manager_tracker,
+            warnings: sinks.own.subscribe(),
+            description: sinks.description.clone(),
             server,
             parts: Mutex::new(parts),
             leaving: tokio::sync::Mutex::new(false),
         };
         distances.mark_changed();
-        member.follow(distances, |shell, distances| shell.set_distances(distances.clone()));
-        member.follow(watched, move |shell, records| {
-            shell.set_topology(nat.borrow().topology());
-            shell.update_members(expected(records));
+        member.follow(distances, |handle, distances| handle.set_distances(distances.clone()));
+        member.follow(watched, move |handle, records| {
+            handle.set_topology(nat.borrow().topology());
+            handle.update_members(expected(records));
         });
-        member.follow(silent, |shell, silent| shell.set_silent(silent.clone()));
-        member.follow(member.settings.clone(), move |shell, settings| {
-            shell.set_keys(keyring(&settings.gossip));
+        member.follow(silent, |handle, silent| handle.set_silent(silent.clone()));
+        member.follow(member.settings.clone(), move |handle, settings| {
+            handle.set_keys(keyring(&settings.gossip));
             held.send_replace(settings.gossip);
         });
         let member = Arc::new(member);
         tokio::spawn(role::run(Arc::downgrade(&member), member.settings.clone()));
         tokio::spawn(role::supervise_store(Arc::downgrade(&member)));
         tokio::spawn(autolock::run(Arc::downgrade(&member)));
-        tokio::spawn(warnings::run(Arc::downgrade(&member), outlets));
+        tokio::spawn(warnings::run(Arc::downgrade(&member), sinks));
         Ok(member)
     }
 
@@ -398,14 +398,14 @@ impl Member {
     fn follow<T: Send + Sync + 'static>(
         &self,
         mut value: watch::Receiver<T>,
-        notify: impl Fn(&Shell, &T) + Send + 'static,
+        notify: impl Fn(&GossipHandle, &T) + Send + 'static,
     ) {
         let gossip = Arc::clone(&self.gossip);
         tokio::spawn(async move {
             while value.changed().await.is_ok() {
                 let new = value.borrow_and_update();
                 match gossip.lock().unwrap_or_else(PoisonError::into_inner).as_ref() {
-                    Some(shell) => notify(shell, &new),
+                    Some(handle) => notify(handle, &new),
                     None => return,
                 }
             }
@@ -417,7 +417,7 @@ impl Member {
         let gossip = self.gossip.lock().unwrap_or_else(PoisonError::into_inner);
         let mut alive: BTreeSet<NodeNumber> = gossip
             .as_ref()
-            .map(|shell| shell.members().borrow().keys().copied().collect())
+            .map(|handle| handle.members().borrow().keys().copied().collect())
             .unwrap_or_default();
         drop(gossip);
         alive.insert(self.identity().number);
@@ -430,38 +430,45 @@ pub(super) struct Forward {
     pub(super) contact: Arc<Contact>,
 }
 
-impl AsyncForward for Forward {
+impl ReportForwarder for Forward {
     async fn forward(&self, _leader: NodeNumber, address: SocketAddr, report: FollowerReport) {
-        let FollowerReport { heard, reached, missed, sealed_only, clear_only, acks, distances } =
-            report;
+        let FollowerReport {
+            reporters,
+            reached,
+            missed,
+            encrypted_only,
+            clear_only,
+            acks,
+            distances,
+        } = report;
         let request = ReportRequest {
             distances_ms: distances.into_iter().filter_map(in_ms).collect(),
-            heard,
+            heard: reporters,
             reached,
             missed_by: missed,
-            sealed_only_by: sealed_only,
+            sealed_only_by: encrypted_only,
             clear_only_by: clear_only,
             acks,
             level: Level::OWN,
             ..ReportRequest::default()
         };
-        let asked_ms = clock::wall_ms();
+        let sent_ms = clock::wall_ms();
         let sent: Result<ReportResponse, _> = self
             .client
             .call(address, Expect::Manager, Route::Report, &request, Duration::from_secs(1))
             .await;
         match sent {
-            Ok(answer) => self.contact.compare(address, asked_ms, answer.now_ms),
+            Ok(answer) => self.contact.compare(address, sent_ms, answer.now_ms),
             Err(error) => tracing::debug!(%error, "could not forward the nodes' heartbeats"),
         }
     }
 }
 
 /// Runs gossip's anti-entropy exchange over mutual TLS.
-struct Comparer(RpcClient);
+struct AntiEntropyClient(RpcClient);
 
 #[async_trait]
-impl Compare for Comparer {
+impl Compare for AntiEntropyClient {
     async fn compare(&self, member: &Peer, request: Bytes) -> Result<Bytes, String> {
         let (address, expect) = (member.address, Expect::Node(member.id));
         let answer = self
@@ -475,8 +482,12 @@ impl Compare for Comparer {
     }
 }
 
-fn start_gossip(identity: &Identity, settings: &Settings, client: RpcClient) -> Result<Shell> {
-    let config = ShellConfig {
+fn start_gossip(
+    identity: &Identity,
+    settings: &Settings,
+    client: RpcClient,
+) -> Result<GossipHandle> {
+    let config = GossipConfig {
         number: identity.number,
         id: identity.node,
         cluster: identity.cluster,
@@ -484,7 +495,7 @@ fn start_gossip(identity: &Identity, settings: &Settings, client: RpcClient) -> 
         keys: keyring(&settings.gossip),
         timings: Timings::LAN,
     };
-    Shell::start_on(settings.local_address(), config, Comparer(client))
+    GossipHandle::start_on(settings.local_address(), config, AntiEntropyClient(client))
         .context("starting gossip on UDP port 7946")
 }
 
@@ -539,7 +550,7 @@ fn answers(silent: &BTreeSet<NodeNumber>, reached: &BTreeSet<NodeNumber>) -> Ans
 /// Repeats each value of `source` after a delay, for fault injection.
 fn delayed<T: Clone + Send + Sync + 'static>(
     mut source: watch::Receiver<T>,
-    late: Duration,
+    delay: Duration,
     tasks: &mut Tasks,
 ) -> watch::Receiver<T> {
     let (sender, receiver) = watch::channel(source.borrow_and_update().clone());
@@ -547,7 +558,7 @@ fn delayed<T: Clone + Send + Sync + 'static>(
     tasks.spawn(async move {
         while source.changed().await.is_ok() {
             let value = source.borrow_and_update().clone();
-            let _ = queue.send((tokio::time::Instant::now() + late, value));
+            let _ = queue.send((tokio::time::Instant::now() + delay, value));
         }
     });
     tasks.spawn(async move {
@@ -566,17 +577,17 @@ fn merged<A, B, C>(
     mut a: watch::Receiver<A>,
     mut b: watch::Receiver<B>,
     tasks: &mut Tasks,
-    of: impl Fn(&A, &B) -> C + Send + 'static,
+    combine: impl Fn(&A, &B) -> C + Send + 'static,
 ) -> watch::Receiver<C>
 where
     A: Send + Sync + 'static,
     B: Send + Sync + 'static,
     C: PartialEq + Send + Sync + 'static,
 {
-    let (sender, receiver) = watch::channel(of(&a.borrow(), &b.borrow()));
+    let (sender, receiver) = watch::channel(combine(&a.borrow(), &b.borrow()));
     tasks.spawn(async move {
         loop {
-            update(&sender, of(&a.borrow_and_update(), &b.borrow_and_update()));
+            update(&sender, combine(&a.borrow_and_update(), &b.borrow_and_update()));
             let changed = tokio::select! {
                 changed = a.changed() => changed,
                 changed = b.changed() => changed,
@@ -629,27 +640,29 @@ async fn describe(
     description: watch::Sender<NodeDescription>,
 ) {
     let mut ports = dataplane.held_ports();
-    let (mut seals, mut advice) = (encryptor.opened(), dataplane.advice());
+    let (mut backend, mut advice) = (encryptor.opened(), dataplane.advice());
     let mut ipvs = dataplane.ipvs();
     loop {
         keys.identity.borrow_and_update();
         keys.gossip.borrow_and_update();
-        let named = ports.borrow_and_update().clone();
-        let held_ports = named.into_iter().take(NodeDescription::HELD_MAX).collect();
-        let why = seals.borrow_and_update().as_ref().err().cloned();
-        let unsealed = why.map(|why| why.chars().take(NodeDescription::REASON_MAX).collect());
+        let holders = ports.borrow_and_update().clone();
+        let held_ports = holders.into_iter().take(NodeDescription::HELD_MAX).collect();
+        let why = backend.borrow_and_update().as_ref().err().cloned();
+        let encryption_error =
+            why.map(|why| why.chars().take(NodeDescription::REASON_MAX).collect());
         let held = keys.held();
-        let said = advice.borrow_and_update().clone().into_iter();
-        let said = said.chain(mtu_advice.borrow_and_update().clone());
-        let said = said.map(|what| what.chars().take(NodeDescription::ADVICE_LENGTH_MAX).collect());
-        let advised = said.take(NodeDescription::ADVICE_MAX).collect();
+        let items = advice.borrow_and_update().clone().into_iter();
+        let items = items.chain(mtu_advice.borrow_and_update().clone());
+        let items =
+            items.map(|item| item.chars().take(NodeDescription::ADVICE_LENGTH_MAX).collect());
+        let advised = items.take(NodeDescription::ADVICE_MAX).collect();
         let ipvs_netns = ipvs.borrow_and_update().clone();
         description.send_if_modified(|current| {
             let new = NodeDescription {
                 ipvs_netns,
                 keys: held,
                 held_ports,
-                unsealed,
+                unsealed: encryption_error,
                 advice: advised,
                 ..current.clone()
             };
@@ -659,7 +672,7 @@ async fn describe(
         });
         let changed = tokio::select! {
             changed = ports.changed() => changed,
-            changed = seals.changed() => changed,
+            changed = backend.changed() => changed,
             changed = advice.changed() => changed,
             changed = ipvs.changed() => changed,
             changed = mtu_advice.changed() => changed,

@@ -3,8 +3,8 @@
 //! - [`engine`] runs tasks and containers for two sources: the cluster and [`standalone`].
 //! - [`bootstrap`] creates or joins a cluster, and [`admit`] answers a join. [`member`] starts and
 //!   stops a member's parts. [`resume`] handles a restart, [`address`] a changed address.
-//! - [`reached`] resolves the addresses that the operator gives, [`call_back`] verifies them at a
-//!   join, and [`moves`] keeps them current in the store.
+//! - [`advertise`] resolves the addresses that the operator gives, [`call_back`] verifies them at a
+//!   join, and [`address_change`] keeps them current in the store.
 //! - [`session`] receives records and assignments, [`plumbing`] attaches tasks, [`dataplane`]
 //!   drives the kernel. [`hooks`] calls the operator's programs around each attach and detach.
 //! - [`records`] localizes the records for all of those, with the [`neighbours`] found behind NAT.
@@ -14,19 +14,22 @@
 //! - [`distance`] lets the timers between nodes follow their round-trip times.
 //! - [`doctor`] checks the node's dependencies on request.
 //! - [`images`] and [`containers`] are this node's images and containers.
-//! - [`role`] promotes and demotes this node. [`shutdown`] drains it when the machine shuts down.
+//! - [`role`] promotes and demotes this node, and [`renewal`] renews its certificate. [`shutdown`]
+//!   drains it when the machine shuts down.
 //! - [`autolock`] encrypts a manager's keys. [`recovery`] handles a lost quorum or restores a
 //!   backup, and [`redirect`] notifies the other nodes.
-//! - [`remote`] serves the API to users on other machines, and [`task_api`] to tasks.
+//! - [`remote_api`] serves the API to users on other machines, and [`task_api`] to tasks.
 //! - [`simulated`] runs the path from a delta to the maps without a cluster, for benchmarks.
 //! - [`autoscale`] measures the load of services for the leader.
-//! - [`traffic`] remembers who talked to whom.
+//! - [`traffic`] records the connections between workloads.
 //! - [`warnings`] detects problems on this node.
-//! - [`manager`] runs the leader's loops; [`handler`] answers other nodes; [`api`] the API, for
-//!   which [`peer`] asks other nodes.
+//! - [`manager`] runs the leader's loops; [`handler`] answers other nodes; [`api`] serves the API,
+//!   and queries other nodes through [`peer`].
 
 mod address;
+mod address_change;
 mod admit;
+mod advertise;
 mod api;
 mod attachments;
 mod autolock;
@@ -53,7 +56,6 @@ mod loads;
 mod logs;
 mod manager;
 mod member;
-mod moves;
 mod neighbours;
 mod path_mtu;
 mod peer;
@@ -61,11 +63,11 @@ mod persist;
 mod plumbing;
 mod probe;
 mod program;
-mod reached;
 pub(crate) mod records;
 mod recovery;
 mod redirect;
 mod remote_api;
+mod renewal;
 mod resume;
 mod role;
 mod roots;
@@ -133,7 +135,7 @@ impl Machine {
         }
         // This comes last, because the first round would remove whatever has no records.
         if is_new && matches!(Identity::load(&options.state_dir), Ok(None)) {
-            engine.run_alone().await;
+            engine.run_standalone().await;
         }
         Ok(Arc::clone(engine))
     }
@@ -173,7 +175,7 @@ impl Node {
     /// If the state directory cannot be used.
     pub async fn start(options: Options, version: &str) -> Result<Arc<Self>> {
         private_dir(&options.state_dir)
-            .with_context(|| format!("making {}", options.state_dir.display()))?;
+            .with_context(|| format!("creating {}", options.state_dir.display()))?;
         clock::set_ahead(Duration::from_secs(options.fault_clock_ahead.into()));
         let facts = facts::read(&options, version);
         let images = Arc::new(NodeImages::open(&options).await?);
@@ -209,7 +211,7 @@ impl Node {
             scraping: tokio::sync::Mutex::new(()),
             me: Weak::clone(me),
         });
-        tokio::spawn(resume::again(Arc::downgrade(&node)));
+        tokio::spawn(resume::retry(Arc::downgrade(&node)));
         Ok(node)
     }
 

@@ -35,7 +35,7 @@ use crate::{
 const CALL_TIMEOUT: Duration = Duration::from_secs(7);
 /// The pause after a change of the neighbours. Each change costs a round of the data plane, so
 /// results that arrive together are published together.
-const GATHER: Duration = Duration::from_millis(50);
+const BATCH_DELAY: Duration = Duration::from_millis(50);
 
 /// Reads the persisted neighbours. If they are lost, trials find them again.
 pub(super) fn persisted(dir: &Path) -> Found {
@@ -106,18 +106,18 @@ impl Finder {
     }
 
     async fn verdict(&self, trial: Trial) -> Verdict {
-        let mut called = self.call(trial, false).await;
+        let mut result = self.call(trial, false).await;
         if trial.neighbour
-            && matches!(called, Err(CallError::Unreachable { .. }))
+            && matches!(result, Err(CallError::Unreachable { .. }))
             && self.client.answers_publicly(trial.id, GOSSIP_PORT).await
         {
             // The peer may have come back from a restart in between.
-            called = self.call(trial, false).await;
-            if matches!(called, Err(CallError::Unreachable { .. })) {
+            result = self.call(trial, false).await;
+            if matches!(result, Err(CallError::Unreachable { .. })) {
                 return Verdict::Far;
             }
         }
-        called.unwrap_or_else(|error| {
+        result.unwrap_or_else(|error| {
             tracing::debug!(number = %trial.number, %error, "a private address does not answer");
             Verdict::Unknown
         })
@@ -129,7 +129,7 @@ impl Finder {
         while paths.changed().await.is_ok() {
             let silent = paths.borrow_and_update().missed.clone();
             for number in silent.difference(&missed) {
-                self.core().doubt(self.start.elapsed(), *number);
+                self.core().recheck(self.start.elapsed(), *number);
                 self.changed.notify_one();
             }
             missed = silent;
@@ -175,7 +175,7 @@ impl Finder {
                     tracing::warn!(%error, "cannot persist the neighbours for a restart");
                 }
                 published = found;
-                sleep(GATHER).await;
+                sleep(BATCH_DELAY).await;
             }
         }
     }

@@ -104,7 +104,7 @@ pub(super) struct Peer {
     pub(super) client: RpcClient,
     pub(super) address: SocketAddr,
     pub(super) expect: Expect,
-    /// Whether the store lists the node as one of release 1.
+    /// Whether the store lists the node as running release 1.
     pub(super) may_be_old: bool,
     /// Whether that is certain. While any manager is old, the store lists every node as old.
     pub(super) is_old: bool,

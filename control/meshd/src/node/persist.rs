@@ -124,7 +124,7 @@ impl Settings {
 
     /// Returns the revision up to which the records are complete. Records that an older meshd
     /// persisted count as missing, so that the managers send them again.
-    pub(crate) fn whole_until(&self, records: &RecordSet) -> Revision {
+    pub(crate) fn complete_revision(&self, records: &RecordSet) -> Revision {
         if self.level == Level::OWN { records.revision } else { Revision::MIN }
     }
 }
@@ -187,8 +187,8 @@ pub(crate) fn records(dir: &Path) -> RecordSet {
         }
     };
     // A crash may have truncated the last delta. A manager sends it again.
-    while let Ok(step) = rmp_serde::from_read::<_, Delta>(&mut bytes) {
-        records.apply(step);
+    while let Ok(delta) = rmp_serde::from_read::<_, Delta>(&mut bytes) {
+        records.apply(delta);
     }
     records
 }
@@ -206,18 +206,19 @@ impl PersistedRecords {
     /// Persists a delta. `records` returns the result of applying it, and is seldom called.
     pub(crate) fn append(
         &mut self,
-        step: &Delta,
+        delta: &Delta,
         records: impl FnOnce() -> Arc<RecordSet>,
     ) -> Result<()> {
         let all = || rmp_serde::to_vec_named(&*records()).map_err(io::Error::other);
-        let mut kept = self.0.keep(&rmp_serde::to_vec_named(step)?, all);
+        let mut result = self.0.keep(&rmp_serde::to_vec_named(delta)?, all);
         // A delta lost in a power cut is sent again. A reset replaces the old records, so sync it.
-        // Rules are synced too, or a node that boots without a manager would run its tasks open.
-        let sets_rules = step.upserts.iter().any(|record| matches!(record, Record::Policy(_)));
-        if sets_rules || !step.reset.is_empty() {
-            kept = kept.and_then(|()| self.0.sync());
+        // Rules are synced too, or a node that boots without a manager would run its tasks without
+        // their rules.
+        let sets_rules = delta.upserts.iter().any(|record| matches!(record, Record::Policy(_)));
+        if sets_rules || !delta.reset.is_empty() {
+            result = result.and_then(|()| self.0.sync());
         }
-        kept.context("writing the records")
+        result.context("writing the records")
     }
 }
 
@@ -262,11 +263,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_are_kept_step_by_step() {
+    fn records_are_persisted_delta_by_delta() {
         let dir = std::env::temp_dir().join(format!("meshd-persist-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
         assert_eq!(records(&dir), RecordSet::default());
-        let mut kept = PersistedRecords::new(&dir);
+        let mut persisted = PersistedRecords::new(&dir);
         let mut held = RecordSet::default();
         for number in 1..=5_u128 {
             let network = NetworkRecord {
@@ -284,20 +285,20 @@ mod tests {
                 rotated: None,
                 local: None,
             };
-            let step = Delta {
+            let delta = Delta {
                 to: Revision::new(number as u64).unwrap(),
                 scopes: [Scope::Cluster].into(),
                 upserts: vec![Record::Network(network)],
                 ..Delta::default()
             };
-            held.apply(step.clone());
-            kept.append(&step, || Arc::new(held.clone())).unwrap();
+            held.apply(delta.clone());
+            persisted.append(&delta, || Arc::new(held.clone())).unwrap();
             assert_eq!(records(&dir), held);
         }
         let path = dir.join(RECORDS);
         let bytes = fs::read(&path).unwrap();
         fs::write(&path, &bytes[..bytes.len() - 3]).unwrap();
-        assert_eq!(records(&dir).revision, Revision::new(4).unwrap(), "half a step is none");
+        assert_eq!(records(&dir).revision, Revision::new(4).unwrap(), "a partial delta");
         fs::remove_dir_all(&dir).unwrap();
     }
 
@@ -305,7 +306,7 @@ mod tests {
     fn staged_settings_count_only_with_their_identity() {
         let dir = std::env::temp_dir().join(format!("meshd-staged-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
-        let of = |voter: u64| -> Settings {
+        let settings_for = |voter: u64| -> Settings {
             let (node, address) = (mesh_types::NodeId::from_bits(1), "192.0.2.11:2377");
             let settings = json!({
                 "address": address, "vtep": "192.0.2.11", "data_path_port": 4789,
@@ -314,20 +315,20 @@ mod tests {
             });
             serde_json::from_value(settings).unwrap()
         };
-        save_settings(&dir, &of(1)).unwrap();
+        save_settings(&dir, &settings_for(1)).unwrap();
         // Simulate a crash before the new identity was saved, and then a crash after that.
         for voter in [1, 9] {
-            stage_settings(&dir, &of(9)).unwrap();
+            stage_settings(&dir, &settings_for(9)).unwrap();
             settle(&dir, NodeNumber::new(voter).unwrap()).unwrap();
-            assert_eq!(settings(&dir).unwrap(), of(voter));
+            assert_eq!(settings(&dir).unwrap(), settings_for(voter));
             assert!(!dir.join(STAGED).exists());
         }
         fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]
-    fn what_an_older_meshd_kept_comes_anew() {
-        let kept_by = |level: Option<Level>| {
+    fn records_from_an_older_meshd_are_fetched_again() {
+        let written_by = |level: Option<Level>| {
             let mut settings = json!({
                 "address": "192.0.2.11:2377", "vtep": "192.0.2.11", "data_path_port": 4789,
                 "gossip_key": vec![0; 32], "managers": [],
@@ -339,7 +340,7 @@ mod tests {
         };
         let revision = Revision::new(7).unwrap();
         let records = RecordSet { revision, ..RecordSet::default() };
-        assert_eq!(kept_by(Some(Level::OWN)).whole_until(&records), revision);
-        assert_eq!(kept_by(None).whole_until(&records), Revision::MIN);
+        assert_eq!(written_by(Some(Level::OWN)).complete_revision(&records), revision);
+        assert_eq!(written_by(None).complete_revision(&records), Revision::MIN);
     }
 }

@@ -42,7 +42,7 @@ pub(crate) struct Plumbing {
 
 impl Plumbing {
     pub(super) fn new(options: &Options, network: Arc<Network>) -> Self {
-        Self { network, hooks: Hooks::of(options) }
+        Self { network, hooks: Hooks::from_options(options) }
     }
 }
 
@@ -84,15 +84,15 @@ async fn check_host_ports(running: &Running, task: &TaskAssignment) -> Result<()
         Some(key) => records.current().endpoints.get(&key).map(|it| it.host_ports.clone()),
         None => None,
     };
-    let of_cluster = leased.as_ref().unwrap_or(&task.spec.host_ports);
-    if let Some(endpoint) = on_ingress.filter(|_| !of_cluster.is_empty()) {
-        let looked = async {
+    let cluster_ports = leased.as_ref().unwrap_or(&task.spec.host_ports);
+    if let Some(endpoint) = on_ingress.filter(|_| !cluster_ports.is_empty()) {
+        let ports_applied = async {
             let recorded = records.wait_for(|set| set.endpoints.contains_key(&endpoint));
             let since = recorded.await.records.revision;
             dataplane.applied().wait_for(|applied| *applied >= since).await.map(drop)
         };
-        let _ = timeout(RECORDS_TIMEOUT, looked).await;
-        ports.extend(of_cluster);
+        let _ = timeout(RECORDS_TIMEOUT, ports_applied).await;
+        ports.extend(cluster_ports);
     }
     let held = dataplane.held_ports();
     for port in ports {
@@ -114,7 +114,8 @@ async fn records_for(running: &Running, task: &TaskAssignment) -> Result<Arc<Rec
     match timeout(RECORDS_TIMEOUT, complete).await {
         Ok(version) => Ok(version.records),
         Err(_) => anyhow::bail!(
-            "this node has not received the task's networks after {} s: no manager reached?",
+            "this node has not received the task's networks after {} s: check that it can reach a \
+             manager",
             RECORDS_TIMEOUT.as_secs()
         ),
     }
@@ -138,7 +139,7 @@ impl Plumber for Plumbing {
         }
         let advertised =
             self.network.current().and_then(|it| Some(it.cluster.as_ref()?.advertised));
-        let ipv6 = task.spec.host_network || interfaces::lead_out_by_ipv6(task, &records);
+        let ipv6 = task.spec.host_network || interfaces::has_ipv6_egress(task, &records);
         address::for_tasks(advertised.unwrap_or(Ipv4Addr::LOCALHOST.into()), ipv6).context(
             "--host NAME:host-gateway: this node has no IPv4 address besides loopback, and the \
              task cannot reach it by IPv6. Give one of its links an IPv4 address, or attach the \
@@ -157,7 +158,7 @@ impl Plumber for Plumbing {
         }
         // A task of a membership that was swept must not start the data plane again.
         let is_member = self.network.current().is_some_and(|running| running.cluster.is_some());
-        anyhow::ensure!(is_member || task.standalone.is_some(), "this node is in no cluster");
+        anyhow::ensure!(is_member || task.standalone.is_some(), "this node is not in a cluster");
         let in_use = self.network.start_using().await?;
         let running @ Running { dataplane, resolver, cluster, .. } = &*in_use.running;
         let records = records_for(running, task).await?;
@@ -186,18 +187,18 @@ impl Plumber for Plumbing {
         };
         // This can run concurrently: the resolver listens on `lo`, which exists before the
         // interfaces.
-        let resolves = async {
+        let resolver_ready = async {
             self.network.names.add(task, netns);
             self.network.push_names();
             let ready = resolver.wait_ready(task.id, RESOLVER_TIMEOUT).await;
             ready.context("the task has no resolver")
         };
         let plug = async {
-            tokio::try_join!(plugged, resolves)?;
+            tokio::try_join!(plugged, resolver_ready)?;
             check_host_ports(running, task).await
         };
-        let held = in_time(dataplane.held(task.id, netns));
-        self.hooks.attach(attachment, held, in_time(plug)).await
+        let held = with_timeout(dataplane.held(task.id, netns));
+        self.hooks.attach(attachment, held, with_timeout(plug)).await
     }
 
     async fn close(&self, task: TaskId) -> Result<()> {
@@ -206,18 +207,18 @@ impl Plumber for Plumbing {
     }
 
     fn sockets(&self, netns: &Path, connections: bool) -> std::io::Result<Sockets> {
-        let looked = Netns::open(netns)?.run(|| Sockets::here(connections));
-        looked.or_else(|_| Sockets::of(netns))
+        let sockets = Netns::open(netns)?.run(|| Sockets::here(connections));
+        sockets.or_else(|_| Sockets::of(netns))
     }
 
     async fn detach(&self, task: TaskId) -> Result<()> {
-        self.hooks.detach(task, in_time(self.network.unplug(task))).await
+        self.hooks.detach(task, with_timeout(self.network.unplug(task))).await
     }
 }
 
-async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    let late = || format!("the data plane did not finish within {} s", PLUG_TIMEOUT.as_secs());
-    timeout(PLUG_TIMEOUT, work).await.with_context(late)?
+async fn with_timeout<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let timed_out = || format!("the data plane did not finish within {} s", PLUG_TIMEOUT.as_secs());
+    timeout(PLUG_TIMEOUT, work).await.with_context(timed_out)?
 }
 
 /// Returns one of the task's encrypted networks, if it has any.

@@ -1,4 +1,4 @@
-//! The IO shell of [`mesh_paths::probe`]: probes the peers' data paths and publishes the results.
+//! Drives [`mesh_paths::probe`]: probes the peers' data paths and publishes the results.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -78,14 +78,14 @@ pub(crate) fn start(
     accusations: watch::Receiver<Accusations>,
 ) -> Result<Handle> {
     let socket = open(vtep)?;
-    let (withdraw, withdrawn) = watch::channel(BTreeSet::new());
-    let (reach, reached) = watch::channel(BTreeSet::new());
-    let (report_silent, silent) = watch::channel(BTreeSet::new());
-    let (measure, distances) = watch::channel(Distances::new());
-    let (report_lossy, lossy) = watch::channel(BTreeSet::new());
+    let (withdrawn_tx, withdrawn) = watch::channel(BTreeSet::new());
+    let (reached_tx, reached) = watch::channel(BTreeSet::new());
+    let (silent_tx, silent) = watch::channel(BTreeSet::new());
+    let (distances_tx, distances) = watch::channel(Distances::new());
+    let (lossy_tx, lossy) = watch::channel(BTreeSet::new());
     let (has_verdicts_tx, has_verdicts) = watch::channel(false);
     let probes = Probes::new(own, limits);
-    let shell = Shell {
+    let driver = Driver {
         own,
         vtep,
         port,
@@ -94,14 +94,14 @@ pub(crate) fn start(
         records,
         accusations,
         probes,
-        withdraw,
-        reach,
-        report_silent,
-        measure,
-        report_lossy,
+        withdrawn_tx,
+        reached_tx,
+        silent_tx,
+        distances_tx,
+        lossy_tx,
         has_verdicts_tx,
     };
-    let task = tokio::spawn(shell.run()).abort_handle();
+    let task = tokio::spawn(driver.run()).abort_handle();
     Ok(Handle { withdrawn, reached, silent, distances, lossy, has_verdicts, task })
 }
 
@@ -129,7 +129,7 @@ fn open(vtep: IpAddr) -> Result<UdpSocket> {
     UdpSocket::from_std(socket).with_context(failed)
 }
 
-struct Shell {
+struct Driver {
     own: NodeNumber,
     vtep: IpAddr,
     port: u16,
@@ -139,15 +139,15 @@ struct Shell {
     records: watch::Receiver<Arc<RecordSet>>,
     accusations: watch::Receiver<Accusations>,
     probes: Probes,
-    withdraw: watch::Sender<BTreeSet<NodeNumber>>,
-    reach: watch::Sender<BTreeSet<NodeNumber>>,
-    report_silent: watch::Sender<BTreeSet<NodeNumber>>,
-    measure: watch::Sender<Distances>,
-    report_lossy: watch::Sender<BTreeSet<NodeNumber>>,
+    withdrawn_tx: watch::Sender<BTreeSet<NodeNumber>>,
+    reached_tx: watch::Sender<BTreeSet<NodeNumber>>,
+    silent_tx: watch::Sender<BTreeSet<NodeNumber>>,
+    distances_tx: watch::Sender<Distances>,
+    lossy_tx: watch::Sender<BTreeSet<NodeNumber>>,
     has_verdicts_tx: watch::Sender<bool>,
 }
 
-impl Shell {
+impl Driver {
     async fn run(mut self) {
         let mut buffer = [0; 256];
         self.records.mark_changed();
@@ -197,7 +197,7 @@ impl Shell {
     /// Whether a peer was last published as reached, and as neither withdrawn nor silent.
     fn is_healthy(&self, peer: NodeNumber) -> bool {
         let within = |set: &watch::Sender<BTreeSet<NodeNumber>>| set.borrow().contains(&peer);
-        within(&self.reach) && !within(&self.withdraw) && !within(&self.report_silent)
+        within(&self.reached_tx) && !within(&self.withdrawn_tx) && !within(&self.silent_tx)
     }
 
     fn reopen(&mut self) {
@@ -205,7 +205,7 @@ impl Shell {
         match open(self.vtep) {
             Ok(socket) => self.socket = socket,
             // This is retried after another period of silence.
-            Err(error) => tracing::warn!(error = %whole(&error), "no other probe socket"),
+            Err(error) => tracing::warn!(error = %whole(&error), "cannot reopen the probe socket"),
         }
     }
 
@@ -227,13 +227,13 @@ impl Shell {
     fn publish(&self) {
         let withdrawn = self.probes.withdrawn();
         let numbers: Vec<String> = withdrawn.iter().map(ToString::to_string).collect();
-        if update(&self.withdraw, withdrawn) {
+        if update(&self.withdrawn_tx, withdrawn) {
             tracing::info!(numbers = numbers.join(" "), "peers whose data path is silent");
         }
-        update(&self.reach, self.probes.reached(clock::monotonic()));
-        update(&self.report_silent, self.probes.silent());
-        update(&self.measure, self.probes.distances());
-        update(&self.report_lossy, self.probes.lossy());
+        update(&self.reached_tx, self.probes.reached(clock::monotonic()));
+        update(&self.silent_tx, self.probes.silent());
+        update(&self.distances_tx, self.probes.distances());
+        update(&self.lossy_tx, self.probes.lossy());
         update(&self.has_verdicts_tx, self.probes.judged());
     }
 }

@@ -26,20 +26,20 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 
 /// Which output of a program is captured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Listen {
+pub(super) enum Capture {
     /// Standard output, until it is closed. Standard error is discarded.
-    Answer,
+    Stdout,
     /// Both streams, until the program exits. Processes that it leaves running are not awaited.
     Everything,
 }
 
 /// Why a run has no exit status. A program that had started was killed, with its process group.
 #[derive(Debug)]
-pub(super) enum Fault {
+pub(super) enum RunError {
     Start(io::Error),
-    Late,
+    Timeout,
     /// The program printed [`OUTPUT_MAX`] bytes.
-    Flood,
+    OutputLimit,
     Read(io::Error),
 }
 
@@ -67,10 +67,10 @@ pub(super) async fn run(
     command: Command,
     input: &[u8],
     limit: Duration,
-    listen: Listen,
+    capture: Capture,
     output: &mut Vec<u8>,
-) -> Result<ExitStatus, Fault> {
-    let (mut running, printed) = start(command, listen).map_err(Fault::Start)?;
+) -> Result<ExitStatus, RunError> {
+    let (mut running, output_pipe) = start(command, capture).map_err(RunError::Start)?;
     let stdin = running.0.stdin.take();
     let write = async move {
         if let Some(mut stdin) = stdin {
@@ -81,47 +81,47 @@ pub(super) async fn run(
     };
     let exchange = async {
         tokio::select! {
-            ended = read(&mut running.0, printed, listen, output) => ended,
+            ended = read(&mut running.0, output_pipe, capture, output) => ended,
             never = write => never,
         }
     };
-    timeout(limit, exchange).await.unwrap_or(Err(Fault::Late))
+    timeout(limit, exchange).await.unwrap_or(Err(RunError::Timeout))
 }
 
 /// Spawns the program. Consumes `command`, which would otherwise hold the pipe open.
-fn start(mut command: Command, listen: Listen) -> io::Result<(Running, pipe::Receiver)> {
+fn start(mut command: Command, capture: Capture) -> io::Result<(Running, pipe::Receiver)> {
     let (reader, writer) = io::pipe()?;
-    let printed = pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?;
-    let diagnostics = match listen {
-        Listen::Answer => Stdio::null(),
-        Listen::Everything => writer.try_clone()?.into(),
+    let output_pipe = pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?;
+    let diagnostics = match capture {
+        Capture::Stdout => Stdio::null(),
+        Capture::Everything => writer.try_clone()?.into(),
     };
     command.process_group(0).stdin(Stdio::piped()).stdout(writer).stderr(diagnostics);
-    Ok((Running(command.spawn()?), printed))
+    Ok((Running(command.spawn()?), output_pipe))
 }
 
 async fn read(
     child: &mut Child,
-    printed: pipe::Receiver,
-    listen: Listen,
+    output_pipe: pipe::Receiver,
+    capture: Capture,
     output: &mut Vec<u8>,
-) -> Result<ExitStatus, Fault> {
-    let mut printed = printed.take(OUTPUT_MAX as u64);
+) -> Result<ExitStatus, RunError> {
+    let mut output_pipe = output_pipe.take(OUTPUT_MAX as u64);
     loop {
         tokio::select! {
             biased;
-            read = printed.read_buf(output) => match read.map_err(Fault::Read)? {
-                _ if output.len() >= OUTPUT_MAX => return Err(Fault::Flood),
-                0 => return child.wait().await.map_err(Fault::Read),
+            read = output_pipe.read_buf(output) => match read.map_err(RunError::Read)? {
+                _ if output.len() >= OUTPUT_MAX => return Err(RunError::OutputLimit),
+                0 => return child.wait().await.map_err(RunError::Read),
                 _ => {}
             },
-            status = child.wait(), if listen == Listen::Everything => {
+            status = child.wait(), if capture == Capture::Everything => {
                 // Drain the pipe directly: the runtime may not have noticed the last output yet.
-                let left = printed.limit();
-                let rest = printed.into_inner().into_nonblocking_fd().map_err(Fault::Read)?;
-                let mut rest = io::Read::take(io::PipeReader::from(rest), left);
+                let remaining = output_pipe.limit();
+                let rest = output_pipe.into_inner().into_nonblocking_fd().map_err(RunError::Read)?;
+                let mut rest = io::Read::take(io::PipeReader::from(rest), remaining);
                 let _ = io::Read::read_to_end(&mut rest, output);
-                return status.map_err(Fault::Read);
+                return status.map_err(RunError::Read);
             }
         }
     }

@@ -82,7 +82,7 @@ impl NatView {
 
     fn directory(&self, own: NodeId, settings: &Settings) -> Directory {
         // A new node knows the managers and itself before it has records.
-        let itself = settings.nat.map(|Nat { address: private, outbound_only, .. }| {
+        let own_entry = settings.nat.map(|Nat { address: private, outbound_only, .. }| {
             let public = settings.address.ip();
             (own, BehindNat { public, private, outbound_only, neighbour: false })
         });
@@ -101,7 +101,7 @@ impl NatView {
             };
             Some((node.id, behind))
         });
-        let nodes = listed.chain(recorded).chain(itself).collect();
+        let nodes = listed.chain(recorded).chain(own_entry).collect();
         let mut managers = settings.managers.clone();
         // A manager uses its own tunnels first. Other nodes spread theirs over the managers.
         managers.sort_by_key(|manager| manager.node.bits() ^ own.bits());
@@ -126,8 +126,8 @@ pub(crate) fn pass_over<T: Send>(endpoints: usize, pass: impl FnOnce() -> T + Se
         let _ = rustix::process::nice(NICE);
         pass()
     };
-    let ended = tokio::task::block_in_place(|| thread::scope(|scope| scope.spawn(pass).join()));
-    ended.unwrap_or_else(|why| panic::resume_unwind(why))
+    let result = tokio::task::block_in_place(|| thread::scope(|scope| scope.spawn(pass).join()));
+    result.unwrap_or_else(|why| panic::resume_unwind(why))
 }
 
 /// Delays a consumer that copies all records after a change, if they are many. The data plane gets
@@ -203,19 +203,19 @@ impl Records {
     }
 
     /// Applies a delta from a manager.
-    pub(super) fn apply(&self, step: Delta) {
+    pub(super) fn apply(&self, delta: Delta) {
         let is_node = |key| matches!(key, RecordKey::Node(_));
-        let nodes_change = step.reset.contains(&Scope::Cluster)
-            || !step.scopes.contains(&Scope::Cluster)
-            || step.removals.iter().copied().any(is_node)
-            || step.upserts.iter().any(|record| is_node(record.key()));
+        let nodes_change = delta.reset.contains(&Scope::Cluster)
+            || !delta.scopes.contains(&Scope::Cluster)
+            || delta.removals.iter().copied().any(is_node)
+            || delta.upserts.iter().any(|record| is_node(record.key()));
         if !nodes_change {
-            return self.localized.apply(step);
+            return self.localized.apply(delta);
         }
-        self.localized.modify(Some(step.clone()), |records| {
+        self.localized.modify(Some(delta.clone()), |records| {
             let before = self.view();
             before.restore(records);
-            records.apply(step);
+            records.apply(delta);
             self.publish(NatView::new(records, before.found.clone()), records);
         });
     }
@@ -303,11 +303,11 @@ mod tests {
         let records = Records::new(own, Default::default(), settings, client.clone());
         assert!(client.directory().nodes[&identity.node].outbound_only, "before any record");
         let mut sent = RecordSet::default();
-        let mut apply = |step: Delta| {
+        let mut apply = |delta: Delta| {
             // With a reader, the change is made to an earlier version.
             let _reader = records.current();
-            sent.apply(step.clone());
-            records.apply(step);
+            sent.apply(delta.clone());
+            records.apply(delta);
             assert_eq!(*records.as_sent(), sent);
         };
         let at = |n| records.current().nodes[&number(n)].address.to_string();

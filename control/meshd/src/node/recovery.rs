@@ -25,11 +25,12 @@ use tokio::{task::block_in_place, time::timeout};
 use zeroize::Zeroizing;
 
 use super::{
-    Machine, Node, State, bootstrap, clock,
+    Machine, Node, State,
+    advertise::{self, NodeAddresses},
+    bootstrap, clock,
     error::{MembershipError, failed},
     member::{self, MANAGER_PORT, Member},
     persist::{self, Settings},
-    reached::{self, Reached},
     redirect, resume, signer,
 };
 use crate::{
@@ -65,7 +66,7 @@ struct Plan<'a> {
 
 impl<'a> Plan<'a> {
     /// Creates a plan with the node's persisted addresses.
-    fn kept(old: &'a Identity, settings: &Settings, request: &InitRequest) -> Self {
+    fn from_settings(old: &'a Identity, settings: &Settings, request: &InitRequest) -> Self {
         Self {
             old: Some(old),
             survivor: Survivor {
@@ -83,29 +84,34 @@ impl<'a> Plan<'a> {
     }
 
     /// Uses the addresses that the operator gave, or else the former ones if this machine has them.
-    fn placed(self, options: &Options, given: &Addresses) -> Result<Self, MembershipError> {
-        let Reached { listen, advertise, vtep } = Reached::new(options, given)?;
-        let (own, old) = (reached::host_addresses()?, self.survivor);
-        let here = |ip: IpAddr| reached::is_own(&own, ip).then_some(ip);
+    fn with_addresses(
+        self,
+        options: &Options,
+        requested: &Addresses,
+    ) -> Result<Self, MembershipError> {
+        let NodeAddresses { listen, advertise, vtep } = NodeAddresses::new(options, requested)?;
+        let (own, old) = (advertise::host_addresses()?, self.survivor);
+        let if_local = |ip: IpAddr| advertise::is_own(&own, ip).then_some(ip);
         // Behind 1:1 NAT the private address shows whether this is the same place.
-        let local = here(old.nat.map_or(old.address.ip(), |nat| nat.address));
+        let local = if_local(old.nat.map_or(old.address.ip(), |nat| nat.address));
         let ip = advertise.or(local.map(|_| old.address.ip()));
-        let ip = ip.map_or_else(reached::default_address, Ok)?;
+        let ip = ip.map_or_else(advertise::default_address, Ok)?;
         if !old.address.ip().is_loopback() {
             // The cluster's other nodes will be redirected to this address.
-            reached::reachable(ip)?;
+            advertise::ensure_reachable(ip)?;
         }
-        let apart = here(old.vtep).filter(|vtep| *vtep != old.address.ip() && !vtep.is_loopback());
-        let vtep = vtep.or(apart).unwrap_or(ip);
-        reached::compatible("data path", vtep, ip)?;
+        let separate_vtep =
+            if_local(old.vtep).filter(|vtep| *vtep != old.address.ip() && !vtep.is_loopback());
+        let vtep = vtep.or(separate_vtep).unwrap_or(ip);
+        advertise::ensure_compatible("data path", vtep, ip)?;
         // Clients send the default port when the user gives none.
-        let port = if given.port == MANAGER_PORT { old.address.port() } else { given.port };
-        let stays = ip == old.address.ip();
-        let nat = reached::assumed_nat((ip, vtep), listen.or(local.filter(|_| stays)))?;
+        let port = if requested.port == MANAGER_PORT { old.address.port() } else { requested.port };
+        let is_same_address = ip == old.address.ip();
+        let nat = advertise::assumed_nat((ip, vtep), listen.or(local.filter(|_| is_same_address)))?;
         let local = nat.map_or(ip, |nat| nat.address);
-        let follows = |listen| here(listen).filter(|_| stays).unwrap_or(local);
+        let listen_address = |listen| if_local(listen).filter(|_| is_same_address).unwrap_or(local);
         let survivor = Survivor { address: SocketAddr::new(ip, port), vtep, nat, ..old };
-        Ok(Self { survivor, listen: listen.or(self.listen.map(follows)), ..self })
+        Ok(Self { survivor, listen: listen.or(self.listen.map(listen_address)), ..self })
     }
 
     /// Returns a certificate and its key. A backup has none, and a copied one may have expired. An
@@ -128,7 +134,7 @@ impl<'a> Plan<'a> {
     /// Builds the new store, identity and settings. Nothing is written yet.
     async fn prepare(self, mut store: Store, seen: Marks) -> Result<Prepared, MembershipError> {
         let (Survivor { id, address, vtep, nat }, now_ms) = (self.survivor, clock::wall_ms());
-        let seen = scattered(&store, seen);
+        let seen = skip_random_ids(&store, seen);
         store.recover(self.survivor, seen, now_ms)?;
         let (Some(cluster), Some(node)) = (store.cluster.clone(), store.nodes.get(&id).cloned())
         else {
@@ -219,7 +225,9 @@ impl<'a> Plan<'a> {
                     %error,
                     "this node follows the recovery only at the address of a manager that it knows"
                 ),
-                Err(error) => tracing::info!(%node, %error, "a node is away during the recovery"),
+                Err(error) => {
+                    tracing::info!(%node, %error, "a node is unreachable during the recovery")
+                }
             }
         }
         if let Some(node) = denied.filter(|_| !accepted) {
@@ -238,7 +246,7 @@ impl<'a> Plan<'a> {
     async fn prepare_copy(self, store: Store, own: Marks) -> Result<Prepared, MembershipError> {
         let began = Instant::now();
         loop {
-            let last = began.elapsed() > redirect::MANAGED;
+            let last = began.elapsed() > redirect::MANAGER_SILENCE_MAX;
             match self.survey(&store).await? {
                 Survey { seen, managed: None } => {
                     return self.prepare(store, seen.merge(own)).await;
@@ -260,7 +268,7 @@ impl<'a> Plan<'a> {
 /// Skips a random number of node numbers and VNIs, whose ranges are too small to derive from the
 /// clock. Two restores of one backup are then unlikely to lease the same ones while the nodes are
 /// unreachable.
-fn scattered(store: &Store, seen: Marks) -> Marks {
+fn skip_random_ids(store: &Store, seen: Marks) -> Marks {
     let Some(cluster) = &store.cluster else { return seen };
     let gap = rand::random_range(0..1_u64 << 14);
     let node = NodeNumber::new(cluster.next_node.get() + gap).ok();
@@ -291,7 +299,7 @@ impl Prepared {
             persist::stage_settings(dir, &settings)?;
             // A save can fail after its rename, so check which identity is on disk.
             identity.save(dir).or_else(|error| match Identity::load(dir) {
-                Ok(Some(kept)) if kept.voter == identity.voter => Ok(()),
+                Ok(Some(saved)) if saved.voter == identity.voter => Ok(()),
                 _ => Err(anyhow::Error::from(error)),
             })
         };
@@ -319,9 +327,9 @@ pub(super) async fn restore(
     let options = &machine.options;
     let backup = block_in_place(|| Backup::decode(request.backup.bytes(), request.unlock_key));
     let Backup { node: id, publishes_everywhere, publishes_at_routes, store } =
-        backup.map_err(|bad| match bad {
-            BadBackup::Key => MembershipError::WrongBackupKey(bad.to_string()),
-            _ => MembershipError::Invalid(bad.to_string()),
+        backup.map_err(|error| match error {
+            BadBackup::Key => MembershipError::WrongBackupKey(error.to_string()),
+            _ => MembershipError::Invalid(error.to_string()),
         })?;
     let damaged = || MembershipError::Invalid(BadBackup::Damaged.to_string());
     let node = store.nodes.get(&id).ok_or_else(damaged)?;
@@ -340,8 +348,10 @@ pub(super) async fn restore(
         autolock: false,
     };
     bootstrap::preflight(options)?;
-    let prepared =
-        plan.placed(options, &request.addresses)?.prepare_copy(store, Marks::default()).await?;
+    let prepared = plan
+        .with_addresses(options, &request.addresses)?
+        .prepare_copy(store, Marks::default())
+        .await?;
     member::forget(options).map_err(failed)?;
     // Without an identity there are no old settings to preserve.
     persist::save_settings(&options.state_dir, &prepared.settings).map_err(failed)?;
@@ -369,12 +379,12 @@ impl Node {
         match self.state() {
             State::Active(member) => member.force_new(&request).await?,
             State::Error(_) => self.force_new_from_disk(&request).await?,
-            State::Inactive | State::Pending => return Err(MembershipError::NoMember),
+            State::Inactive | State::Pending => return Err(MembershipError::NotAMember),
         }
         let member = match self.state() {
             State::Active(member) => member,
             State::Error(why) => return Err(MembershipError::NotResumed(why)),
-            State::Inactive | State::Pending => return Err(MembershipError::NoMember),
+            State::Inactive | State::Pending => return Err(MembershipError::NotAMember),
         };
         member.await_quorum(QUORUM_TIMEOUT).await;
         Ok(member.identity().node)
@@ -385,10 +395,11 @@ impl Node {
         let (machine, options) = (&self.machine, &self.machine.options);
         let old = machine.load_identity().map_err(failed)?;
         if old.role != Role::Manager {
-            return Err(MembershipError::NoManager);
+            return Err(MembershipError::NotAManager);
         }
         let settings = persist::settings(&options.state_dir).map_err(failed)?;
-        let plan = Plan::kept(&old, &settings, request).placed(options, &request.addresses)?;
+        let plan = Plan::from_settings(&old, &settings, request)
+            .with_addresses(options, &request.addresses)?;
         bootstrap::preflight(options)?;
         let store = salvage(options, &old, plan).await?;
         let (identity, _) = plan.prepare_copy(store, Marks::default()).await?.commit(options)?;
@@ -402,16 +413,16 @@ impl Member {
     /// Replaces the store of a running manager. Its tasks and data plane are not affected.
     async fn force_new(&self, request: &InitRequest) -> Result<(), MembershipError> {
         let _role = self.leaving.lock().await;
-        let (Some(manager), uplink) = (self.manager(), &self.uplink) else {
-            return Err(MembershipError::NoManager);
+        let (Some(manager), manager_tracker) = (self.manager(), &self.manager_tracker) else {
+            return Err(MembershipError::NotAManager);
         };
         let (options, old) = (&self.options, self.identity());
-        let plan = Plan::kept(&old, &self.settings.borrow(), request);
-        if plan.placed(options, &request.addresses)?.survivor != plan.survivor {
+        let plan = Plan::from_settings(&old, &self.settings.borrow(), request);
+        if plan.with_addresses(options, &request.addresses)?.survivor != plan.survivor {
             let Survivor { address, vtep, .. } = plan.survivor;
             return Err(MembershipError::Invalid(format!(
                 "a running manager keeps its addresses: give --advertise-addr {} and \
-                 --data-path-addr {vtep}, and no other port than {}",
+                 --data-path-addr {vtep}, and port {}",
                 address.ip(),
                 address.port()
             )));
@@ -424,16 +435,18 @@ impl Member {
         let replace = async {
             let store = salvage(options, &old, plan).await?;
             let prepared = if current {
-                let seen = plan.survey(&store).await?.seen.merge(uplink.seen());
+                let seen = plan.survey(&store).await?.seen.merge(manager_tracker.seen());
                 plan.prepare(store, seen).await?
             } else {
-                plan.prepare_copy(store, uplink.seen()).await?
+                plan.prepare_copy(store, manager_tracker.seen()).await?
             };
             let revision = prepared.store.revision;
             let (identity, Settings { managers, .. }) = prepared.commit(options)?;
             // Redirect the session before the role is checked again, or a former manager would
             // demote this one.
-            uplink.redirect.send_replace(RecoveryRequest { revision, managers: managers.clone() });
+            manager_tracker
+                .redirect
+                .send_replace(RecoveryRequest { revision, managers: managers.clone() });
             let mut settings = self.settings.clone();
             let _ =
                 timeout(QUORUM_TIMEOUT, settings.wait_for(|now| now.managers == managers)).await;
@@ -444,8 +457,6 @@ impl Member {
         // This opens the old store after a failure, and the new one otherwise.
         let started = self.reopen_store().await;
         replaced?;
-        started
-            .context("the cluster is recovered, but its store does not start yet")
-            .map_err(failed)
+        started.context("the cluster is recovered, but its store cannot start yet").map_err(failed)
     }
 }

@@ -40,30 +40,30 @@ const CALLS_MAX: usize = 128;
 /// heartbeat since.
 const FRESH_MS: u64 = 5000;
 /// A manager that was silent for this long does not count as working.
-pub(super) const MANAGED: Duration = HEARTBEAT.saturating_mul(2);
+pub(super) const MANAGER_SILENCE_MAX: Duration = HEARTBEAT.saturating_mul(2);
 
 /// The state of a node's session that recovery calls read and redirect.
-pub(super) struct Uplink {
-    pub(super) heard: watch::Receiver<Revision>,
+pub(super) struct ManagerTracker {
+    pub(super) received: watch::Receiver<Revision>,
     pub(super) records: watch::Receiver<Arc<RecordSet>>,
     pub(super) settings: watch::Receiver<Arc<Settings>>,
     /// The source and time of the last update from a manager with a quorum.
-    pub(super) decided: Mutex<Option<(SocketAddr, Instant)>>,
+    pub(super) last_update: Mutex<Option<(SocketAddr, Instant)>>,
     /// The latest recovery. The session switches to its managers.
     pub(super) redirect: watch::Sender<RecoveryRequest>,
 }
 
-impl Uplink {
+impl ManagerTracker {
     /// Records an update from a manager with a quorum. `None` means that the node has no such
     /// manager.
     pub(super) fn managed_by(&self, manager: Option<SocketAddr>) {
         let now = manager.map(|manager| (manager, Instant::now()));
-        *self.decided.lock().unwrap_or_else(PoisonError::into_inner) = now;
+        *self.last_update.lock().unwrap_or_else(PoisonError::into_inner) = now;
     }
 
     /// The highest revision and ids that this node has seen.
     pub(super) fn seen(&self) -> Marks {
-        let revision = *self.heard.borrow();
+        let revision = *self.received.borrow();
         let node = self.settings.borrow().managers.iter().map(|manager| manager.number).max();
         Marks::of(&self.records.borrow()).merge(Marks { revision, node, ..Marks::default() })
     }
@@ -77,8 +77,9 @@ impl Uplink {
         if is_newer {
             self.redirect.send_replace(request);
         }
-        let decided = *self.decided.lock().unwrap_or_else(PoisonError::into_inner);
-        let managed_by = decided.filter(|(_, at)| at.elapsed() < MANAGED).map(|(by, _)| by);
+        let last_update = *self.last_update.lock().unwrap_or_else(PoisonError::into_inner);
+        let managed_by =
+            last_update.filter(|(_, at)| at.elapsed() < MANAGER_SILENCE_MAX).map(|(by, _)| by);
         RecoveryResponse { seen, managed_by }
     }
 }
@@ -95,11 +96,11 @@ pub(super) fn directory(store: &Store, own: NodeId) -> Directory {
         let Nat { address: private, outbound_only, .. } = node.description.nat?;
         Some(BehindNat { public: node.address.ip(), private, outbound_only, neighbour: false })
     };
-    let here = store.nodes.get(&own).and_then(behind_nat);
+    let own_nat = store.nodes.get(&own).and_then(behind_nat);
     let nodes = store.nodes.values().filter_map(|node| {
-        let there = behind_nat(node)?;
-        let neighbour = here.is_some_and(|here| here.may_reach(&there));
-        Some((node.id, BehindNat { neighbour, ..there }))
+        let peer_nat = behind_nat(node)?;
+        let neighbour = own_nat.is_some_and(|own_nat| own_nat.may_reach(&peer_nat));
+        Some((node.id, BehindNat { neighbour, ..peer_nat }))
     });
     let managers = store.nodes.values().filter(|node| node.spec.role == Role::Manager);
     let mut managers: Vec<_> = managers.map(handler::address).collect();
@@ -136,8 +137,8 @@ pub(super) async fn announce(manager: &Manager, client: &RpcClient) {
             Some(Some(recovered)) => {
                 let fresh = clock::wall_ms().abs_diff(recovered.at_ms) < FRESH_MS;
                 let missed = |node: &&Node| {
-                    let waits = fresh || node.is_down();
-                    waits && !node.status.has_left()
+                    let may_have_missed = fresh || node.is_down();
+                    may_have_missed && !node.status.has_left()
                 };
                 let nodes = manager
                     .raft

@@ -20,9 +20,10 @@ async fn try_resume(machine: &Machine, waited: Duration) -> Result<Arc<Member>> 
     let dir = &machine.options.state_dir;
     let identity = machine.load_identity()?;
     persist::settle(dir, identity.voter)?;
-    let kept = persist::settings(dir)?;
-    let settings = address::current(&machine.options, identity.role, kept.clone(), waited).await?;
-    if settings != kept {
+    let persisted = persist::settings(dir)?;
+    let settings =
+        address::current(&machine.options, identity.role, persisted.clone(), waited).await?;
+    if settings != persisted {
         persist::save_settings(dir, &settings)?;
     }
     Member::start(machine, identity, settings, None).await
@@ -38,7 +39,7 @@ pub(super) async fn attempt(machine: &Machine, waited: Duration) -> State {
 }
 
 /// Retries until the node has resumed its membership or has left.
-pub(super) async fn again(node: Weak<Node>) {
+pub(super) async fn retry(node: Weak<Node>) {
     let (began, mut pause) = (Instant::now(), PAUSE.0);
     let mut logged = String::new();
     loop {
@@ -46,7 +47,7 @@ pub(super) async fn again(node: Weak<Node>) {
             let Some(node) = node.upgrade() else { return };
             let State::Error(error) = node.state() else { return };
             if logged != error {
-                tracing::error!(error, "this node cannot resume its membership; it is tried again");
+                tracing::error!(error, "this node cannot resume its membership; retrying");
             }
             logged = error;
         }

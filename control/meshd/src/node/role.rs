@@ -1,5 +1,5 @@
 //! Promotes or demotes this node as the store says, while its tasks keep running. The same
-//! mechanism renews its certificate.
+//! loop triggers the [renewal](super::renewal) of its certificate.
 //!
 //! A promotion changes first the store, then the certificate, and then the voters. In a demotion
 //! the vote goes before the certificate: managers sign a worker's certificate only once the node's
@@ -24,20 +24,14 @@ use super::{
 };
 use crate::{
     identity::{self, Identity, Lock},
-    pki,
-    rpc::{
-        Route, RpcClient, RpcServer,
-        messages::{RenewRequest, RenewResponse},
-    },
-    tls::{ClientTls, Expect, ServerTls},
+    rpc::{RpcClient, RpcServer},
+    tls::ServerTls,
 };
 
-/// The delay before a failed role change or renewal is retried. The next constant is the interval
-/// between checks of the certificate's age.
+/// The delay before a failed role change or renewal is retried.
 const RETRY: Duration = Duration::from_millis(500);
+/// The interval between checks of the certificate's age.
 const CERTIFICATE_CHECK: Duration = Duration::from_secs(30);
-/// How long a manager may take to sign.
-const SIGN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The interval between checks that a manager's store is running.
 const STORE_CHECK: Duration = Duration::from_secs(1);
@@ -62,17 +56,17 @@ impl Drop for ManagerParts {
 }
 
 /// Starts a manager: it answers other nodes and runs the leader's loops.
-pub(super) fn lead(
+pub(super) fn start_manager(
     handler: &Handler,
     client: &RpcClient,
     manager: Arc<Manager>,
     server: RpcServer,
 ) -> ManagerParts {
-    let run = begin(handler, client, &manager);
+    let run = spawn_loops(handler, client, &manager);
     ManagerParts { manager, run, server }
 }
 
-fn begin(
+fn spawn_loops(
     handler: &Handler,
     client: &RpcClient,
     manager: &Arc<Manager>,
@@ -102,7 +96,8 @@ fn stopped(manager: &Manager) -> Option<String> {
 /// member is gone. The node's other parts keep running meanwhile. This also keeps a removed manager
 /// out of elections, since no leader tells its store that it was removed.
 pub(super) async fn supervise_store(member: Weak<Member>) {
-    let (mut pause, mut tried, mut logged) = (RESTART_DELAY.0, None::<Instant>, String::new());
+    let (mut pause, mut last_attempt, mut logged) =
+        (RESTART_DELAY.0, None::<Instant>, String::new());
     loop {
         tokio::time::sleep(STORE_CHECK).await;
         let stopped = {
@@ -114,19 +109,19 @@ pub(super) async fn supervise_store(member: Weak<Member>) {
             stopped(&manager)
         };
         let Some(reason) = stopped else { continue };
-        if tried.is_none_or(|tried| tried.elapsed() > STABLE_RUN) {
+        if last_attempt.is_none_or(|last_attempt| last_attempt.elapsed() > STABLE_RUN) {
             (pause, logged) = (RESTART_DELAY.0, String::new());
-            tracing::error!(reason, "the store of this manager stopped; it is started again");
+            tracing::error!(reason, "the store of this manager stopped; restarting it");
         }
         tokio::time::sleep(pause).await;
-        (pause, tried) = ((pause * 2).min(RESTART_DELAY.1), Some(Instant::now()));
+        (pause, last_attempt) = ((pause * 2).min(RESTART_DELAY.1), Some(Instant::now()));
         let Some(member) = member.upgrade() else { return };
         match member.restart_store().await {
             Ok(()) => tracing::info!("the store of this manager runs again"),
             Err(error) => {
                 let error = whole(&error);
                 if logged != error {
-                    tracing::warn!(error, "the store of this manager does not start yet");
+                    tracing::warn!(error, "the store of this manager cannot start yet");
                 }
                 logged = error;
             }
@@ -143,22 +138,22 @@ pub(super) async fn run(member: Weak<Member>, mut settings: watch::Receiver<Arc<
             return;
         }
         let Some(member) = member.upgrade() else { return };
-        let taken = member.take_role().await;
-        member.handler.contact.renewal(taken.as_ref().err().map(whole));
-        delay = match taken {
+        let result = member.reconcile_role().await;
+        member.handler.contact.renewal(result.as_ref().err().map(whole));
+        delay = match result {
             Ok(()) => CERTIFICATE_CHECK,
             Err(error) => {
                 let error = whole(&error);
                 if member.identity().expired(SystemTime::now()) {
                     tracing::error!(
                         error,
-                        "this node's certificate ran out, and no other node talks to it any more; \
-                         its tasks and their traffic go on with what is known. `node rm --force` \
-                         it on a manager, `swarm leave --force` here, and join again"
+                        "this node's certificate has expired, so other nodes reject it; its tasks \
+                         and their traffic continue with the last known state. Run `node rm \
+                         --force` on a manager and `swarm leave --force` here, and join again"
                     );
                     CERTIFICATE_CHECK
                 } else {
-                    tracing::debug!(error, "role and certificate stay for now");
+                    tracing::debug!(error, "cannot update the role or the certificate yet");
                     RETRY
                 }
             }
@@ -168,7 +163,7 @@ pub(super) async fn run(member: Weak<Member>, mut settings: watch::Receiver<Arc<
 
 impl Member {
     /// Takes the role that the list of managers gives this node, and renews the certificate if due.
-    async fn take_role(&self) -> Result<()> {
+    async fn reconcile_role(&self) -> Result<()> {
         let leaving = self.leaving.lock().await;
         if *leaving || self.identity().is_locked() {
             return Ok(());
@@ -176,90 +171,26 @@ impl Member {
         let identity = self.identity();
         let managers = self.settings.borrow().managers.clone();
         let listed = managers.iter().find(|manager| manager.node == identity.node);
-        let right = match identity.role {
+        let role_matches = match identity.role {
             Role::Manager => listed.is_some_and(|me| me.number == identity.voter),
             Role::Worker => listed.is_none(),
         };
-        let identity = self.trust(identity)?;
-        let roots = self.settings.borrow().roots.clone();
-        let signer = roots.last().and_then(|pem| pki::parse_pem(pem).ok());
-        let signer = signer.map(|root| pki::digest(&root));
-        let replaced = signer.is_some() && identity.roots().1 != signer;
-        let stale = replaced || identity.renewal_due(SystemTime::now());
-        if managers.is_empty() || (right && !stale) {
+        let identity = self.adopt_roots(identity)?;
+        let stale = self.needs_renewal(&identity);
+        if managers.is_empty() || (role_matches && !stale) {
             return Ok(());
         }
-        let key_pem = pki::generate_key()?;
-        let request = RenewRequest {
-            public_key: pki::public_key(&key_pem)?.der().to_vec().into(),
-            voter: (identity.role == Role::Manager).then_some(identity.voter),
-            csr: Some(pki::request(&key_pem)?),
-        };
-        let mut answer: Result<RenewResponse> = Err(anyhow::anyhow!("there is no other manager"));
-        // Ask this node last. A demoted manager's own store is stale, and a promoted node is not a
-        // manager yet.
-        let (me, others): (Vec<_>, Vec<_>) =
-            managers.into_iter().partition(|manager| manager.node == identity.node);
-        for manager in others.into_iter().chain(me) {
-            let expect = Expect::Node(manager.node);
-            let call =
-                self.client.call(manager.address, expect, Route::Renew, &request, SIGN_TIMEOUT);
-            match call.await {
-                Ok(signed) => {
-                    answer = Ok(signed);
-                    break;
-                }
-                Err(error) => answer = Err(error.into()),
-            }
-        }
-        let answer = answer?;
-        let new = Identity {
-            role: answer.role,
-            voter: answer.voter,
-            cert_pem: answer.cert_pem,
-            key_pem,
-            ..Identity::clone(&identity)
-        };
+        let (new, lock) = self.request_certificate(&identity, managers).await?;
         match (identity.role, new.role) {
-            (Role::Worker, Role::Manager) => {
-                self.promoted(Identity { lock: answer.unlock_key.into(), ..new }).await
-            }
-            (Role::Manager, Role::Worker) => self.demoted(new).await,
+            (Role::Worker, Role::Manager) => self.promote(Identity { lock, ..new }).await,
+            (Role::Manager, Role::Worker) => self.demote(new).await,
             _ => {
-                ensure!(stale, "the manager that was asked knows of no other role");
-                self.renewed(new)?;
+                ensure!(stale, "the signing manager does not know of the role change yet");
+                self.save_identity(new)?;
                 tracing::info!(node = %identity.node, "the certificate is renewed");
                 Ok(())
             }
         }
-    }
-
-    /// Adopts the roots that the managers trust. This must precede any call to them.
-    fn trust(&self, identity: Arc<Identity>) -> Result<Arc<Identity>> {
-        let ca_pem = self.settings.borrow().roots.concat();
-        if ca_pem.is_empty() || ca_pem == identity.ca_pem {
-            return Ok(identity);
-        }
-        self.renewed(Identity { ca_pem, ..Identity::clone(&identity) })?;
-        tracing::info!("the roots that this node trusts have changed");
-        Ok(self.identity())
-    }
-
-    /// Saves a new identity of the same role, and uses it for future connections.
-    fn renewed(&self, new: Identity) -> Result<()> {
-        new.save(&self.options.state_dir)?;
-        self.use_identity(new)
-    }
-
-    pub(super) fn use_identity(&self, new: Identity) -> Result<()> {
-        let server = ServerTls::new(&new)?;
-        self.client.set_tls(ClientTls::member(&new)?);
-        self.server.set_tls(server.clone());
-        if let Some(parts) = self.parts().as_ref() {
-            parts.server.set_tls(server);
-        }
-        self.identity.send_replace(Arc::new(new));
-        Ok(())
     }
 
     /// Restarts a manager's store if it has stopped.
@@ -282,13 +213,13 @@ impl Member {
         let manager = Manager::new(raft?);
         if let Some(parts) = self.parts().as_mut() {
             parts.run.abort();
-            parts.run = begin(&self.handler, &self.client, &manager);
+            parts.run = spawn_loops(&self.handler, &self.client, &manager);
             parts.manager = manager;
         }
         Ok(())
     }
 
-    async fn promoted(&self, new: Identity) -> Result<()> {
+    async fn promote(&self, new: Identity) -> Result<()> {
         let new = Identity { data_key: identity::fresh_data_key()?, ..new };
         let (address, listening) = {
             let settings = self.settings.borrow();
@@ -306,12 +237,12 @@ impl Member {
             return Err(error).context("persisting the manager's identity");
         }
         self.use_identity(new)?;
-        *self.parts() = Some(lead(&self.handler, &client, Manager::new(raft), server));
+        *self.parts() = Some(start_manager(&self.handler, &client, Manager::new(raft), server));
         tracing::info!(node = %self.identity().node, "this node is a manager now");
         Ok(())
     }
 
-    async fn demoted(&self, new: Identity) -> Result<()> {
+    async fn demote(&self, new: Identity) -> Result<()> {
         // A worker's identity is not locked. Replace the data key, so that it does not lie
         // unencrypted beside a store that a crash leaves behind.
         let new = Identity { data_key: identity::fresh_data_key()?, lock: Lock::Off, ..new };

@@ -18,13 +18,18 @@ use crate::{
     tls,
 };
 
-fn nobody(cluster: ClusterId) -> Subject {
+fn test_subject(cluster: ClusterId) -> Subject {
     Subject { node: NodeId::from_bits(1), role: Role::Worker, cluster }
 }
 
 /// Signs a test certificate for a node, and discards its key.
-fn sample(root: &Root, cluster: ClusterId, now: SystemTime) -> Result<String, PkiError> {
-    root.sign(nobody(cluster), &pki::public_key(&pki::generate_key()?)?, pki::SHORTEST_LIFE, now)
+fn test_certificate(root: &Root, cluster: ClusterId, now: SystemTime) -> Result<String, PkiError> {
+    root.sign(
+        test_subject(cluster),
+        &pki::public_key(&pki::generate_key()?)?,
+        pki::SHORTEST_LIFE,
+        now,
+    )
 }
 
 /// Generates a root for a cluster, or imports and tests the operator's.
@@ -39,8 +44,9 @@ pub(super) fn first(
             // A root without a key cannot sign, so its external CAs are tested instead.
             return Ok(root);
         }
-        let tried = tls::accepts(&root.cert_pem, &sample(&root, cluster, now)?, cluster);
-        tried.context("nodes would not accept what --ca-cert signs").map(|()| root)
+        let accepted =
+            tls::accepts(&root.cert_pem, &test_certificate(&root, cluster, now)?, cluster);
+        accepted.context("nodes would not accept certificates that --ca-cert signs").map(|()| root)
     });
     checked.map_err(|error| MembershipError::Invalid(whole(&error)))
 }
@@ -69,7 +75,7 @@ async fn change(
 ) -> anyhow::Result<Option<CaRotation>> {
     let key_pem = pki::generate_key()?;
     let (key, csr) = (pki::public_key(&key_pem)?, pki::request(&key_pem)?);
-    let (subject, applicant) = (nobody(cluster.id), (&key, Some(csr.as_str())));
+    let (subject, applicant) = (test_subject(cluster.id), (&key, Some(csr.as_str())));
     // Drop the outgoing root's external CAs, which clients send back unchanged.
     external.retain(|ca| ca.root == new.cert_pem || !cluster.spec.external_cas.contains(ca));
     for ca in external.iter_mut() {
@@ -77,8 +83,8 @@ async fn change(
             || pki::parse_pem(&ca.root).ok() == pki::parse_pem(&new.cert_pem).ok();
         ensure!(same, "--external-ca {}: its cacert is not the root that signs", ca.url);
         ca.root.clone_from(&new.cert_pem);
-        let alone = Signer { root: &new, external: std::slice::from_ref(ca), caller };
-        alone.leaf(subject, applicant, pki::SHORTEST_LIFE).await?;
+        let signer_for_ca = Signer { root: &new, external: std::slice::from_ref(ca), caller };
+        signer_for_ca.leaf(subject, applicant, pki::SHORTEST_LIFE).await?;
     }
     // The roots in use keep their external CAs: the rotation may fail to start, or be replaced.
     let needed = |ca: &&ExternalCa| ca.root != new.cert_pem && cluster.roots().contains(&&*ca.root);
@@ -131,17 +137,18 @@ mod tests {
         let old = Root::generate(id, now - Duration::from_secs(7200 * 24 * 3600)).unwrap();
         let both = format!("{}{}", *good.key_pem, good.cert_pem).replace('\n', "\r\n");
         assert_eq!(import(&both, &both).unwrap().cert_pem, good.cert_pem, "nodes get no key");
-        for (cert, key, words) in [
+        for (cert, key, expected) in [
             ("text", good.key_pem.as_str(), "not a certificate"),
             (&good.cert_pem.repeat(2), &good.key_pem, "2 certificates"),
-            (&sample(&good, id, now).unwrap(), &good.key_pem, "not a CA"),
+            (&test_certificate(&good, id, now).unwrap(), &good.key_pem, "not a CA"),
             (&old.cert_pem, &old.key_pem, "another year"),
             (&good.cert_pem, "text", "PKCS #8"),
             (&good.cert_pem, &old.key_pem, "not the key of"),
         ] {
             let error = import(cert, key).unwrap_err();
-            let is_refused = matches!(&error, MembershipError::Invalid(why) if why.contains(words));
-            assert!(is_refused, "{words}: {error}");
+            let is_refused =
+                matches!(&error, MembershipError::Invalid(why) if why.contains(expected));
+            assert!(is_refused, "{expected}: {error}");
         }
     }
 }

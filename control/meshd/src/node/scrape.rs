@@ -149,7 +149,7 @@ async fn collect_member(member: &Member) {
     // A node that is starting has no counters yet.
     for CounterValue { name, value, is_drop } in member.handler.counters().await.unwrap_or_default()
     {
-        let (metric, label) = place(&name, is_drop);
+        let (metric, label) = metric_for(&name, is_drop);
         let labels: &[&str] = if metric.labels().is_empty() { &[] } else { &[label] };
         metric.set(labels, value);
     }
@@ -229,8 +229,8 @@ impl Member {
     fn collect_metrics(&self) {
         list::DNS_UP.set(&[], u64::from(self.resolver.status().borrow().is_some()));
         let own = self.warnings.borrow().clone();
-        let about_mtu = self.mtu_discovery.advice.borrow().len();
-        let advice = self.dataplane.advice().borrow().len() + about_mtu;
+        let mtu_advice = self.mtu_discovery.advice.borrow().len();
+        let advice = self.dataplane.advice().borrow().len() + mtu_advice;
         let kinds = own.iter().map(|warning| warning.kind.as_str());
         count_warnings(
             &list::WARNINGS,
@@ -272,10 +272,10 @@ fn collect_manager(manager: &Manager) {
     list::RAFT_MEMBERS.set(&["voter"], leadership.voters.len() as u64);
     list::RAFT_MEMBERS.set(&["learner"], leadership.learners.len() as u64);
     let progress = manager.raft.progress();
-    for (of, index) in
+    for (label, index) in
         [("last", progress.last), ("applied", progress.applied), ("snapshot", progress.snapshot)]
     {
-        list::RAFT_INDEX.set(&[of], index);
+        list::RAFT_INDEX.set(&[label], index);
     }
     for (number, known) in &progress.others {
         let lag = progress.last.saturating_sub(*known);
@@ -315,7 +315,7 @@ fn tally(states: impl Iterator<Item = TaskState>) -> BTreeMap<TaskState, u64> {
 }
 
 /// Maps one of the node's counters to its metric and label.
-fn place(name: &str, is_drop: bool) -> (&'static Metric, &str) {
+fn metric_for(name: &str, is_drop: bool) -> (&'static Metric, &str) {
     match name {
         "to_local" | "to_tunnel" | "from_tunnel" | "mesh_in" | "mesh_out" | "to_host" => {
             (&list::OVERLAY_PACKETS, name)
@@ -350,14 +350,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_have_a_place_with_the_labels_of_their_metric() {
+    fn each_counter_maps_to_a_metric_and_a_label() {
         for (name, is_drop, metric, label) in [
             ("malformed", true, &list::OVERLAY_DROPS, "malformed"),
             ("to_tunnel", false, &list::OVERLAY_PACKETS, "to_tunnel"),
             ("arp_answered", false, &list::OVERLAY_EVENTS, "arp_answered"),
             ("dns_rate_limited", true, &list::DNS_DROPS, "rate_limited"),
         ] {
-            let (found, as_label) = place(name, is_drop);
+            let (found, as_label) = metric_for(name, is_drop);
             assert_eq!((found.name(), as_label), (metric.name(), label));
         }
     }

@@ -25,12 +25,12 @@ pub(super) fn of_task(tasks_dir: &Path, task: TaskId) -> Vec<String> {
 /// Returns the search list if the file has `ndots:0`. With any other value, every C library applies
 /// the search list itself.
 fn domains(text: &str) -> Vec<String> {
-    let words = |key: &str| {
+    let values = |key: &str| {
         let line = text.lines().rev().find_map(|line| line.strip_prefix(key));
         line.unwrap_or_default().split_whitespace()
     };
-    let ndots = words("options ").rev().find_map(|option| option.strip_prefix("ndots:"));
-    if ndots == Some("0") { words("search ").map(str::to_owned).collect() } else { Vec::new() }
+    let ndots = values("options ").rev().find_map(|option| option.strip_prefix("ndots:"));
+    if ndots == Some("0") { values("search ").map(str::to_owned).collect() } else { Vec::new() }
 }
 
 #[cfg(test)]

@@ -21,15 +21,15 @@ use tokio::{
 };
 use zeroize::Zeroizing;
 
-pub(super) use self::protocol::Question;
+pub(super) use self::protocol::DriverRequest;
 use self::protocol::{Answer, Scope};
-use super::program::{self, Fault, Listen, OUTPUT_MAX};
+use super::program::{self, Capture, OUTPUT_MAX, RunError};
 use crate::rpc::messages::{SecretChunk, SecretResponse};
 
 /// A program that takes longer is killed.
-const RUN_MAX: Duration = Duration::from_secs(30);
+const RUN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout including the wait in the queue, so that tasks behind a hung driver fail together.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of drivers that run concurrently.
 const RUNS_MAX: usize = 16;
 /// How long the first call for a task waits for the answer. The node's other tasks queue behind it.
@@ -51,7 +51,7 @@ enum Reuse {
     #[default]
     Unknown,
     /// The tasks share this value, which was fetched at this time.
-    Of(Sensitive, Instant),
+    Value(Sensitive, Instant),
     /// Each task gets its own value, so none waits for another.
     Never,
 }
@@ -75,20 +75,22 @@ impl Drivers {
 
     /// Answers a node's request. A value is sent in one part, since another leader could fetch a
     /// different value.
-    pub(super) async fn ask(self: &Arc<Self>, question: Question) -> SecretResponse {
-        let Some((mut outcome, wait)) = self.begin(&question) else {
-            return SecretResponse::Pending("too many tasks ask secret drivers".to_owned());
+    pub(super) async fn ask(self: &Arc<Self>, request: DriverRequest) -> SecretResponse {
+        let Some((mut outcome, wait)) = self.begin(&request) else {
+            return SecretResponse::Pending(
+                "too many tasks are waiting for secret drivers".to_owned(),
+            );
         };
         let _ = timeout(wait, outcome.changed()).await;
         let outcome = outcome.borrow().clone();
-        let Question { driver, name: payload, task, template, scope, .. } = question;
+        let DriverRequest { driver, name: secret, task, template, scope, .. } = request;
         let Scope { node, service, .. } = scope;
         match outcome {
             None => SecretResponse::Pending(format!("driver {driver} has not answered yet")),
             Some(Err(why)) => SecretResponse::Failed(format!("driver {driver}: {why}")),
             Some(Ok(data)) => {
                 tracing::info!(
-                    target: AUDIT, %task, %node, %service, payload, "gave a task a secret"
+                    target: AUDIT, %task, %node, %service, payload = secret, "gave a task a secret"
                 );
                 SecretResponse::Part(SecretChunk { data, left: 0, template })
             }
@@ -97,45 +99,46 @@ impl Drivers {
 
     /// Starts a run for a task unless there is one. Returns the channel for the answer and how long
     /// to wait on it, or `None` if there are too many answers.
-    fn begin(self: &Arc<Self>, question: &Question) -> Option<(Outcome, Duration)> {
-        let (mut answers, key) = (self.answers(), (question.scope, question.task));
+    fn begin(self: &Arc<Self>, request: &DriverRequest) -> Option<(Outcome, Duration)> {
+        let (mut answers, key) = (self.answers(), (request.scope, request.task));
         if let Some((outcome, _)) = answers.get(&key) {
             return Some((outcome.clone(), Duration::ZERO));
         }
         if answers.len() >= ANSWERS_MAX {
             return None;
         }
-        let sibling = answers.range((question.scope, TaskId::from_bits(0))..).next();
-        let sibling = sibling.filter(|((scope, _), _)| *scope == question.scope);
+        let sibling = answers.range((request.scope, TaskId::from_bits(0))..).next();
+        let sibling = sibling.filter(|((scope, _), _)| *scope == request.scope);
         let shared = sibling.map(|(_, (_, shared))| Arc::clone(shared)).unwrap_or_default();
         let (sender, outcome) = watch::channel(None);
         answers.insert(key, (outcome.clone(), Arc::clone(&shared)));
-        let (drivers, question) = (Arc::clone(self), question.clone());
+        let (drivers, request) = (Arc::clone(self), request.clone());
         tokio::spawn(async move {
-            let value = timeout(ANSWER_MAX, drivers.value(&question, &shared)).await;
-            let late = |_| Err("earlier runs of drivers took too long".to_owned());
-            sender.send_replace(Some(value.unwrap_or_else(late)));
+            let value = timeout(ANSWER_TIMEOUT, drivers.value(&request, &shared)).await;
+            let timed_out = |_| Err("earlier runs of drivers took too long".to_owned());
+            sender.send_replace(Some(value.unwrap_or_else(timed_out)));
             sleep(CACHE_TTL).await;
             drivers.answers().remove(&key);
         });
         Some((outcome, WAIT))
     }
 
-    async fn value(&self, question: &Question, shared: &Shared) -> Result<Sensitive, String> {
+    async fn value(&self, request: &DriverRequest, shared: &Shared) -> Result<Sensitive, String> {
         let shared = shared.lock().await;
         let shared = match &*shared {
-            Reuse::Of(value, at) if at.elapsed() < CACHE_TTL => return Ok(value.clone()),
-            Reuse::Of(..) | Reuse::Unknown => Some(shared),
+            Reuse::Value(value, at) if at.elapsed() < CACHE_TTL => return Ok(value.clone()),
+            Reuse::Value(..) | Reuse::Unknown => Some(shared),
             Reuse::Never => {
                 drop(shared);
                 None
             }
         };
         let _run = self.runs.acquire().await;
-        let path = self.dir.join(&question.driver);
-        let Answer { value, reuse } = run(&path, question.json.as_bytes(), RUN_MAX).await?;
+        let path = self.dir.join(&request.driver);
+        let Answer { value, reuse } = run(&path, request.json.as_bytes(), RUN_TIMEOUT).await?;
         if let Some(mut shared) = shared {
-            *shared = if reuse { Reuse::Of(value.clone(), Instant::now()) } else { Reuse::Never };
+            *shared =
+                if reuse { Reuse::Value(value.clone(), Instant::now()) } else { Reuse::Never };
         }
         Ok(value)
     }
@@ -145,14 +148,16 @@ async fn run(path: &Path, input: &[u8], limit: Duration) -> Result<Answer, Strin
     // Allocate once: a growing buffer would leave copies of the secret in freed memory.
     let mut output = Zeroizing::new(Vec::with_capacity(OUTPUT_MAX + 1));
     // The driver's standard error may quote the secret, so it is discarded.
-    let ended = program::run(program::command(path), input, limit, Listen::Answer, &mut output);
-    let status = ended.await.map_err(|fault| match fault {
-        Fault::Start(error) => {
+    let ended = program::run(program::command(path), input, limit, Capture::Stdout, &mut output);
+    let status = ended.await.map_err(|failure| match failure {
+        RunError::Start(error) => {
             format!("the leader cannot run {}: {error}; install it on all managers", path.display())
         }
-        Fault::Late => format!("it did not answer within {} s", limit.as_secs()),
-        Fault::Flood => format!("cannot read its answer: it has {OUTPUT_MAX} bytes or more"),
-        Fault::Read(error) => format!("cannot read its answer: {error}"),
+        RunError::Timeout => format!("it did not answer within {} s", limit.as_secs()),
+        RunError::OutputLimit => {
+            format!("cannot read its answer: it has {OUTPUT_MAX} bytes or more")
+        }
+        RunError::Read(error) => format!("cannot read its answer: {error}"),
     })?;
     Answer::read(status, &output)
 }

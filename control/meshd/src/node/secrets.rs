@@ -15,7 +15,7 @@ use mesh_types::{
 use tokio::sync::{Mutex, watch};
 
 use super::{
-    handler::unavailable, persist::Settings, secret_driver::Question, session::candidates,
+    handler::unavailable, persist::Settings, secret_driver::DriverRequest, session::candidates,
 };
 use crate::{
     rpc::{
@@ -31,50 +31,60 @@ const PART_TIMEOUT: Duration = Duration::from_secs(5);
 const PART_MAX: usize = 100 << 10;
 
 /// Where the content of a secret or config comes from.
-pub(super) enum Found {
+pub(super) enum SecretLookup {
     /// The store has the answer.
     Stored(SecretResponse),
     /// A secret driver must be asked.
-    External(Question),
+    External(DriverRequest),
 }
 
 /// Looks up a part of a secret or config on a manager, for a task of the calling node.
-pub(super) fn part(store: &Store, node: NodeId, request: SecretRequest) -> Result<Found, RpcError> {
-    let SecretRequest { task, payload, from } = request;
-    let its = store.tasks.get(&task).filter(|task| task.node == Some(node));
+pub(super) fn part(
+    store: &Store,
+    node: NodeId,
+    request: SecretRequest,
+) -> Result<SecretLookup, RpcError> {
+    let SecretRequest { task, payload: secret, from } = request;
+    let assigned = store.tasks.get(&task).filter(|task| task.node == Some(node));
     // This manager may lag the one that assigned the task, so the node should retry.
-    let its = its.filter(|task| task.desired <= TaskState::Running);
-    let its = its.ok_or_else(|| {
+    let assigned = assigned.filter(|task| task.desired <= TaskState::Running);
+    let assigned = assigned.ok_or_else(|| {
         unavailable(format!("task {task} is not assigned to this node in the manager's store"))
     })?;
     let invalid = |why: String| RpcError::new(RpcErrorKind::Invalid, why);
-    let wanted = its.spec.container.payloads.iter().find(|wanted| wanted.id == payload);
+    let wanted = assigned.spec.container.payloads.iter().find(|wanted| wanted.id == secret);
     let wanted =
-        wanted.ok_or_else(|| invalid(format!("task {task} does not refer to {payload}")))?;
+        wanted.ok_or_else(|| invalid(format!("task {task} does not refer to {secret}")))?;
     // The secret or config is older than the task, so if it is missing it was removed.
-    let Some(found) = store.payloads.get(&payload) else {
-        return Ok(Found::Stored(SecretResponse::Removed));
+    let Some(found) = store.payloads.get(&secret) else {
+        return Ok(SecretLookup::Stored(SecretResponse::Removed));
     };
     if let Some(driver) = &found.spec.driver {
-        let service = store.services.get(&its.service).filter(|_| !its.status.state.is_final());
+        let service =
+            store.services.get(&assigned.service).filter(|_| !assigned.status.state.is_final());
         let service = service.ok_or_else(|| invalid(format!("task {task} has ended")))?;
-        return Ok(Found::External(Question::new(driver, found, service, its, node)));
+        return Ok(SecretLookup::External(DriverRequest::new(
+            driver, found, service, assigned, node,
+        )));
     }
     let rest = found.spec.data.bytes().get(from..);
-    let rest = rest.ok_or_else(|| invalid(format!("{payload} has no byte {from}")))?;
+    let rest = rest.ok_or_else(|| invalid(format!("{secret} has no byte {from}")))?;
     let data = &rest[..rest.len().min(PART_MAX)];
     if wanted.kind == SecretKind::Secret && from == 0 {
-        let (service, payload) = (its.service, &wanted.name);
-        tracing::info!(target: AUDIT, %task, %node, %service, payload, "gave a task a secret");
+        let (service, secret) = (assigned.service, &wanted.name);
+        tracing::info!(
+            target: AUDIT, %task, %node, %service, payload = secret,
+            "gave a task a secret"
+        );
     }
     let (left, template) = (rest.len() - data.len(), found.spec.template);
     let part = SecretChunk { data: data.to_vec().into(), left, template };
-    Ok(Found::Stored(SecretResponse::Part(part)))
+    Ok(SecretLookup::Stored(SecretResponse::Part(part)))
 }
 
 /// Fetches secrets and configs from the managers.
 #[derive(Debug)]
-pub(super) struct FromManagers {
+pub(super) struct ManagerSecrets {
     /// This node.
     pub(super) node: NodeId,
     /// Calls the managers.
@@ -83,24 +93,25 @@ pub(super) struct FromManagers {
     pub(super) settings: watch::Receiver<Arc<Settings>>,
     /// Serializes fetches, because concurrent ones could all time out on a slow link. The value is
     /// the manager that answered last, which is tried first, since a dead manager costs a timeout.
-    pub(super) turn: Mutex<Option<SocketAddr>>,
+    pub(super) preferred: Mutex<Option<SocketAddr>>,
 }
 
-impl FromManagers {
+impl ManagerSecrets {
     /// Fetches the missing parts. Returns whether the content is a template, or `None` if it was
     /// removed. The inner error is the leader's result from a secret driver, so asking another
     /// manager would not help.
-    async fn complete(
+    async fn fetch_remaining(
         &self,
         manager: SocketAddr,
-        (task, payload): (TaskId, SecretId),
+        (task, secret): (TaskId, SecretId),
         parts: &mut Vec<Sensitive>,
     ) -> Result<Result<Option<bool>, SecretError>, CallError> {
         loop {
             let from = parts.iter().map(|part| part.bytes().len()).sum();
-            let (route, request) = (Route::Payloads, SecretRequest { task, payload, from });
-            let asked = self.client.call(manager, Expect::Manager, route, &request, PART_TIMEOUT);
-            let SecretChunk { data, left, template } = match asked.await? {
+            let (route, request) = (Route::Payloads, SecretRequest { task, payload: secret, from });
+            let response =
+                self.client.call(manager, Expect::Manager, route, &request, PART_TIMEOUT);
+            let SecretChunk { data, left, template } = match response.await? {
                 SecretResponse::Part(part) => part,
                 SecretResponse::Removed => return Ok(Ok(None)),
                 SecretResponse::Pending(why) => return Ok(Err(SecretError::NotYet(why))),
@@ -115,22 +126,22 @@ impl FromManagers {
 }
 
 #[async_trait]
-impl SecretSource for FromManagers {
+impl SecretSource for ManagerSecrets {
     async fn payload(
         &self,
         task: TaskId,
         id: SecretId,
     ) -> Result<Option<SecretContent>, SecretError> {
-        let mut answers = self.turn.lock().await;
+        let mut preferred = self.preferred.lock().await;
         let (mut why, mut parts) = ("this node knows no manager".to_owned(), Vec::new());
         let mut managers = candidates(&self.settings.borrow().managers, self.node);
-        managers.sort_by_key(|manager| Some(*manager) != *answers);
+        managers.sort_by_key(|manager| Some(*manager) != *preferred);
         for manager in managers {
-            match self.complete(manager, (task, id), &mut parts).await {
+            match self.fetch_remaining(manager, (task, id), &mut parts).await {
                 Ok(template) => {
-                    *answers = Some(manager);
-                    let whole = || parts.iter().map(Sensitive::bytes).collect::<Vec<_>>().concat();
-                    let content = |template| SecretContent { id, data: whole().into(), template };
+                    *preferred = Some(manager);
+                    let joined = || parts.iter().map(Sensitive::bytes).collect::<Vec<_>>().concat();
+                    let content = |template| SecretContent { id, data: joined().into(), template };
                     return Ok(template?.map(content));
                 }
                 Err(error) => why = error.to_string(),

@@ -26,7 +26,7 @@ use mesh_types::{
 };
 use tokio::{sync::watch, time::Instant};
 
-use super::{clock, persist, records::Records, redirect::Uplink, warnings::Contact};
+use super::{clock, persist, records::Records, redirect::ManagerTracker, warnings::Contact};
 use crate::{
     dns_process::Resolver,
     identity::Identity,
@@ -49,7 +49,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const STATUSES_MAX: usize = 512;
 /// The rate limit for logging that the managers refuse this node.
 const LOG_RATE: Rate = Rate { burst: 1, every: Duration::from_secs(60) };
-const ANOTHER_ROOT: &str =
+const ROOT_MISMATCH: &str =
     "it trusts another root certificate than the managers, and has to leave and join again";
 /// The first and the longest delay between rounds over all managers.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
@@ -58,7 +58,7 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_
 const PAUSE_WHEN_REMOVED: Duration = Duration::from_secs(60);
 
 /// Distinguishes this daemon from one that runs on a copy of its state directory.
-static DAEMON: LazyLock<u64> = LazyLock::new(rand::random);
+static DAEMON_ID: LazyLock<u64> = LazyLock::new(rand::random);
 
 /// The state and the channels of a session.
 pub(crate) struct Session {
@@ -73,9 +73,9 @@ pub(crate) struct Session {
     /// The records; this module alone applies deltas to them.
     pub(super) records: Arc<Records>,
     /// Persists the records.
-    pub(crate) kept: persist::PersistedRecords,
+    pub(crate) persisted: persist::PersistedRecords,
     /// The revision up to which the records are complete; this module alone writes it.
-    pub(crate) heard: watch::Sender<Revision>,
+    pub(crate) received: watch::Sender<Revision>,
     /// The settings that follow the cluster; this module alone writes them after the start.
     pub(crate) settings: watch::Sender<Arc<persist::Settings>>,
     /// Runs the tasks.
@@ -87,7 +87,7 @@ pub(crate) struct Session {
     /// Which peers' data paths answer probes, and which do not.
     pub(crate) paths: watch::Receiver<DataPaths>,
     /// Delivers recoveries to the session, and records the current manager.
-    pub(super) uplink: Arc<Uplink>,
+    pub(super) manager_tracker: Arc<ManagerTracker>,
     /// Records the results of calls.
     pub(super) contact: Arc<Contact>,
     /// Receives the names of services.
@@ -102,7 +102,7 @@ pub(crate) struct DataPaths {
     /// Peers that do not answer on a path on which they should.
     pub(crate) missed: BTreeSet<NodeNumber>,
     /// Peers that answer only encrypted. The managers know whether clear networks are in use.
-    pub(crate) sealed_only: BTreeSet<NodeNumber>,
+    pub(crate) encrypted_only: BTreeSet<NodeNumber>,
     /// Peers that are missed, but answer in the clear.
     pub(crate) clear_only: BTreeSet<NodeNumber>,
 }
@@ -115,12 +115,12 @@ pub(crate) struct Answers {
 }
 
 impl DataPaths {
-    /// Combines both paths. `inside` misses only peers that this node needs to reach encrypted.
-    pub(crate) fn of(clear: &Answers, inside: &Answers) -> Self {
-        let missed = &(&clear.missed - &inside.reached) | &inside.missed;
+    /// Combines both paths. `encrypted.missed` lists only peers that need an encrypted path.
+    pub(crate) fn combine(clear: &Answers, encrypted: &Answers) -> Self {
+        let missed = &(&clear.missed - &encrypted.reached) | &encrypted.missed;
         Self {
-            reached: &clear.reached | &inside.reached,
-            sealed_only: &clear.missed - &missed,
+            reached: &clear.reached | &encrypted.reached,
+            encrypted_only: &clear.missed - &missed,
             clear_only: &(&missed & &clear.reached) - &clear.missed,
             missed,
         }
@@ -130,7 +130,7 @@ impl DataPaths {
 impl Session {
     /// Runs until aborted.
     pub(crate) async fn run(mut self) {
-        let mut redirects = self.uplink.redirect.subscribe();
+        let mut redirects = self.manager_tracker.redirect.subscribe();
         if self.is_removed() {
             self.end_as_removed();
         }
@@ -139,7 +139,7 @@ impl Session {
                 () = self.follow() => {}
                 Ok(()) = redirects.changed() => {}
             }
-            tracing::warn!("the cluster was recovered: this node turns to its new managers");
+            tracing::warn!("the cluster was recovered: this node switches to its new managers");
             self.agent.set_managed(false);
             let managers = redirects.borrow_and_update().managers.clone();
             self.change_settings(|new| (new.managers, new.removed) = (managers, false));
@@ -159,9 +159,9 @@ impl Session {
                     continue;
                 }
                 let began = clock::monotonic();
-                let ended = self.with(manager).await;
+                let ended = self.run_with(manager).await;
                 self.agent.set_managed(false);
-                self.uplink.managed_by(None);
+                self.manager_tracker.managed_by(None);
                 match ended {
                     Ok(()) => tracing::info!(address = %manager, "the session ended"),
                     Err(error) if is_removed(&error) => {
@@ -173,20 +173,19 @@ impl Session {
                     Err(error) => {
                         let refused = is_refused(&error);
                         let error = whole(&error);
-                        self.contact.session(Some(match is_of_another_root(&error) {
-                            true => format!("{ANOTHER_ROOT} ({error})"),
+                        self.contact.session(Some(match is_root_mismatch(&error) {
+                            true => format!("{ROOT_MISMATCH} ({error})"),
                             false => error.clone(),
                         }));
-                        if is_of_another_root(&error)
-                            && log_limit.take(LOG_RATE, clock::monotonic())
+                        if is_root_mismatch(&error) && log_limit.take(LOG_RATE, clock::monotonic())
                         {
                             tracing::error!(
                                 address = %manager,
                                 error,
                                 "this node and the managers trust different root certificates: the \
                                  root was changed while this node was away, and the old one is \
-                                 dropped. Its tasks go on. `node rm` it on a manager, `swarm leave \
-                                 --force` here, and join again"
+                                 dropped. Its tasks keep running. Run `node rm` on a manager and \
+                                 `swarm leave --force` here, and join again"
                             );
                         } else if refused && log_limit.take(LOG_RATE, clock::monotonic()) {
                             tracing::warn!(address = %manager, error, "this node has no session");
@@ -214,16 +213,16 @@ impl Session {
         tracing::error!(
             node = %self.node,
             "this node was removed from the cluster: its tasks end. `meshctl swarm leave` cleans \
-             up here; then it can join again"
+             up, and the node can then join again"
         );
         self.agent.assign(TaskSet::default());
     }
 
-    async fn with(&mut self, manager: SocketAddr) -> Result<()> {
+    async fn run_with(&mut self, manager: SocketAddr) -> Result<()> {
         let request = {
             let (records, settings) = (self.records.current(), self.settings.borrow());
             SessionRequest {
-                revision: *self.heard.borrow(),
+                revision: *self.received.borrow(),
                 scopes: records.scopes.clone(),
                 description: self.description.borrow_and_update().clone(),
                 place: Some(Place { address: settings.address, vtep: settings.vtep }),
@@ -240,7 +239,7 @@ impl Session {
             contact: Arc::clone(&self.contact),
             statuses: self.agent.statuses(),
             applied: self.applied.clone(),
-            heard: self.heard.subscribe(),
+            received: self.received.subscribe(),
             paths: self.paths.clone(),
             records: self.records.subscribe(),
             description: self.description.clone(),
@@ -251,7 +250,7 @@ impl Session {
         self.change_settings(|settings| settings.removed = false);
         self.contact.session(None);
         tracing::info!(address = %manager, "session");
-        let mut decided = clock::monotonic();
+        let mut last_quorum = clock::monotonic();
         loop {
             let silence = self.client.timeout(manager, SILENCE_TIMEOUT);
             let update = tokio::select! {
@@ -266,14 +265,14 @@ impl Session {
             self.apply(update);
             // A manager without a quorum cannot replace tasks that end on this node.
             self.agent.set_managed(!undecided);
-            self.uplink.managed_by((!undecided).then_some(manager));
+            self.manager_tracker.managed_by((!undecided).then_some(manager));
             if !undecided {
-                decided = clock::monotonic();
+                last_quorum = clock::monotonic();
             }
             // Other managers may be on the majority's side of a partition.
-            let given_up = clock::monotonic().saturating_sub(decided) >= SILENCE_TIMEOUT;
+            let timed_out = clock::monotonic().saturating_sub(last_quorum) >= SILENCE_TIMEOUT;
             let others = self.settings.borrow().managers.len() > 1;
-            anyhow::ensure!(!(given_up && others), "the manager follows no leader");
+            anyhow::ensure!(!(timed_out && others), "the manager follows no leader");
             if reports.is_finished() {
                 return reports.await.context("reporting")?;
             }
@@ -339,16 +338,17 @@ impl Session {
 
     /// Applies a delta, and wakes the records' watchers only if the records change. The revision
     /// alone advances with every entry of the managers' log.
-    fn apply_records(&mut self, step: Delta) {
-        let to = step.to;
+    fn apply_records(&mut self, delta: Delta) {
+        let to = delta.to;
         let content =
-            !(step.upserts.is_empty() && step.removals.is_empty() && step.reset.is_empty());
-        if content || self.records.current().scopes != step.scopes {
-            self.records.apply(step.clone());
-            persist_blocking(|| self.kept.append(&step, || self.records.as_sent()));
+            !(delta.upserts.is_empty() && delta.removals.is_empty() && delta.reset.is_empty());
+        if content || self.records.current().scopes != delta.scopes {
+            self.records.apply(delta.clone());
+            persist_blocking(|| self.persisted.append(&delta, || self.records.as_sent()));
         }
         // Publish the revision last, so that a reader who sees it also sees its records.
-        self.heard.send_if_modified(|heard| std::mem::replace(heard, to.max(*heard)) < to);
+        self.received
+            .send_if_modified(|received| std::mem::replace(received, to.max(*received)) < to);
     }
 }
 
@@ -388,7 +388,7 @@ fn is_refused(error: &anyhow::Error) -> bool {
 ///
 /// Decides by text: under TLS 1.3 a server's alert arrives after the handshake, through h2, which
 /// keeps only the text of an IO error. The texts are taken from rustls, so it may reword them.
-fn is_of_another_root(error: &str) -> bool {
+fn is_root_mismatch(error: &str) -> bool {
     use rustls::{AlertDescription, CertificateError, Error};
     // All roots of one cluster have the same name, so the usual failure is a bad signature.
     let known = [
@@ -420,7 +420,7 @@ struct Reporter {
     contact: Arc<Contact>,
     statuses: StatusFeed,
     applied: watch::Receiver<Revision>,
-    heard: watch::Receiver<Revision>,
+    received: watch::Receiver<Revision>,
     paths: watch::Receiver<DataPaths>,
     records: watch::Receiver<Arc<RecordSet>>,
     description: watch::Receiver<NodeDescription>,
@@ -436,19 +436,19 @@ impl Reporter {
     /// Returns the revision to acknowledge. Once the kernel has applied all records, that is the
     /// latest revision received.
     fn acked(&mut self) -> Revision {
-        // Read `heard` first: records that arrive after this are not in the kernel yet.
-        let heard = *self.heard.borrow_and_update();
+        // Read `received` first: records that arrive after this are not in the kernel yet.
+        let received = *self.received.borrow_and_update();
         let applied = *self.applied.borrow_and_update();
-        if applied >= self.records.borrow().revision { heard.max(applied) } else { applied }
+        if applied >= self.records.borrow().revision { received.max(applied) } else { applied }
     }
 
     async fn run(&mut self) -> Result<()> {
         // Send the description and the statuses again when the level rises, since the managers may
         // have stored only a part of them.
-        let (mut level, mut risen) = (None, false);
+        let (mut level, mut level_rose) = (None, false);
         let (mut sent, mut distance) = (Instant::now(), Distance::default());
         loop {
-            let mut description = risen.then(|| self.description.borrow().clone());
+            let mut description = level_rose.then(|| self.description.borrow().clone());
             let statuses = tokio::select! {
                 statuses = self.statuses.next() => {
                     let mut statuses = statuses.context("the agent ended")?;
@@ -460,12 +460,12 @@ impl Reporter {
                     changed.context("the data plane ended")?;
                     Vec::new()
                 }
-                changed = self.heard.changed() => {
+                changed = self.received.changed() => {
                     changed.context("the session ended")?;
                     Vec::new()
                 }
                 changed = self.description.changed() => {
-                    changed.context("the node's facts ended")?;
+                    changed.context("the node's description is no longer updated")?;
                     description = Some(self.description.borrow().clone());
                     Vec::new()
                 }
@@ -475,14 +475,14 @@ impl Reporter {
                 }
                 () = tokio::time::sleep_until(sent + HEARTBEAT) => Vec::new(),
             };
-            let DataPaths { reached, missed, sealed_only, clear_only } =
+            let DataPaths { reached, missed, encrypted_only, clear_only } =
                 self.paths.borrow_and_update().clone();
             let request = ReportRequest {
                 statuses,
                 acked: self.acked(),
                 reached: self.ids(&reached),
                 missed: Some(self.ids(&missed)),
-                sealed_only: self.ids(&sealed_only),
+                sealed_only: self.ids(&encrypted_only),
                 clear_only: self.ids(&clear_only),
                 description,
                 distances_ms: distance
@@ -490,11 +490,11 @@ impl Reporter {
                     .and_then(|it| in_ms((self.node, it)))
                     .into_iter()
                     .collect(),
-                daemon: Some(*DAEMON),
+                daemon: Some(*DAEMON_ID),
                 level: Level::OWN,
                 ..ReportRequest::default()
             };
-            let asked_ms = clock::wall_ms();
+            let sent_ms = clock::wall_ms();
             sent = Instant::now();
             let answer: ReportResponse = self
                 .client
@@ -504,11 +504,11 @@ impl Reporter {
             if request.statuses.is_empty() && request.description.is_none() {
                 distance.record(sent.elapsed());
             }
-            self.contact.compare(self.manager, asked_ms, answer.now_ms);
+            self.contact.compare(self.manager, sent_ms, answer.now_ms);
             let before = level.replace(answer.level);
-            risen = answer.level > before.unwrap_or(Level::FIRST);
+            level_rose = answer.level > before.unwrap_or(Level::FIRST);
             self.statuses.confirm(request.statuses);
-            if risen && before.is_some() {
+            if level_rose && before.is_some() {
                 self.statuses.restart();
             }
         }

@@ -23,7 +23,7 @@ impl Node {
         let _ = timeout(STOP_TIMEOUT, self.machine.audit.flush()).await;
         let Some(engine) = self.machine.engine.get() else { return };
         if let Ok(Err(error)) = timeout(STOP_TIMEOUT, engine.network.remove_if_unused()).await {
-            tracing::warn!(error = whole(&error), "a part of the unused data plane is left");
+            tracing::warn!(error = whole(&error), "cannot remove all of the unused data plane");
         }
     }
 
@@ -34,7 +34,7 @@ impl Node {
             State::Active(member) => Some(member),
             State::Inactive | State::Pending | State::Error(_) => None,
         };
-        tracing::info!("the machine shuts down: stopping this node's tasks");
+        tracing::info!("the machine is shutting down: stopping this node's tasks");
         // The only node of a cluster keeps its tasks assigned, so that they start after the boot
         // even while the manager is locked.
         let member = member.filter(|member| !is_only_node(member));

@@ -48,11 +48,11 @@ pub(super) async fn sign(
 ) -> Result<String, RpcError> {
     let signer =
         Signer { root: &signing_root(cluster), external: &cluster.spec.external_cas, caller };
-    let life = Duration::from_secs(cluster.spec.certificate_secs);
-    let leaf = signer.leaf(Subject { node, role, cluster: cluster.id }, applicant, life).await;
+    let lifetime = Duration::from_secs(cluster.spec.certificate_secs);
+    let leaf = signer.leaf(Subject { node, role, cluster: cluster.id }, applicant, lifetime).await;
     let leaf = leaf.map_err(|error| {
         let error = mesh_types::whole(&error);
-        tracing::warn!(%node, error, "a node gets no certificate");
+        tracing::warn!(%node, error, "cannot issue a node's certificate");
         RpcError::new(RpcErrorKind::Unavailable, error)
     })?;
     Ok(leaf + cluster.ca_rotation.as_ref().map_or("", |next| &next.cross_pem))
@@ -68,15 +68,19 @@ impl Signer<'_> {
         &self,
         subject: Subject,
         (key, csr): Applicant<'_>,
-        life: Duration,
+        lifetime: Duration,
     ) -> Result<String> {
         if self.urls().is_empty() && !self.root.key_pem.is_empty() {
-            return Ok(self.root.sign(subject, key, life, SystemTime::now())?);
+            return Ok(self.root.sign(subject, key, lifetime, SystemTime::now())?);
         }
         let csr = csr.context("this cluster has an external CA: upgrade the node's meshd")?;
         let node = subject.node.to_string();
         let names = [json!({"O": subject.cluster.to_string(), "OU": pki::unit(subject.role)})];
-        let request = json!({"certificate_request": csr, "hosts": [node], "subject": {"CN": node, "names": names}});
+        let request = json!({
+            "certificate_request": csr,
+            "hosts": [node],
+            "subject": {"CN": node, "names": names},
+        });
         self.ask(&request, |cert| check(self.root, cert, subject, key)).await
     }
 
@@ -98,15 +102,16 @@ impl Signer<'_> {
         let mut urls = self.urls();
         // A server that hangs must not use up the time of every attempt.
         urls.shuffle(&mut rand::rng());
-        let mut failed = anyhow!("the managers do not have the root's key: give an --external-ca");
+        let mut last_error =
+            anyhow!("the managers do not have the root's key: give an --external-ca");
         for url in urls {
             let cert = cfssl::sign(url, tls.clone(), request).await;
             match cert.and_then(|cert| check(&cert).map(|()| cert)) {
                 Ok(cert) => return Ok(cert),
-                Err(error) => failed = error.context(format!("--external-ca {url}")),
+                Err(error) => last_error = error.context(format!("--external-ca {url}")),
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 }
 
@@ -116,8 +121,8 @@ fn check(root: &Root, cert: &str, subject: Subject, key: &PublicKey) -> Result<(
     tls::accepts(&root.cert_pem, cert, subject.cluster)
         .context("it must sign with the root, for `server auth` and `client auth`")?;
     let cert = pki::parse_pem(cert)?;
-    let asked = pki::subject(&cert)? == subject && PublicKey::of(&cert)? == *key;
-    ensure!(asked, "its certificate has other names or another key than the node");
+    let matches = pki::subject(&cert)? == subject && PublicKey::of(&cert)? == *key;
+    ensure!(matches, "its certificate does not match the node's names and key");
     Ok(())
 }
 

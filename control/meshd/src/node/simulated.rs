@@ -40,7 +40,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The node. It needs a multi-threaded runtime whose threads are in the node's network namespace.
 pub struct SimulatedNode {
     records: Versions,
-    kept: PersistedRecords,
+    persisted: PersistedRecords,
     dataplane: dataplane::Handle,
     resolver: Arc<Resolver>,
     _consumers: JoinSet<()>,
@@ -81,8 +81,8 @@ impl SimulatedNode {
         let mut consumers = JoinSet::new();
         consumers.spawn(follow_records(records.subscribe(), node, watch::Sender::default()));
         consumers.spawn(push_names(records.subscribe(), Arc::clone(&resolver)));
-        let kept = PersistedRecords::new(&options.state_dir);
-        Ok(Self { records, kept, dataplane, resolver, _consumers: consumers })
+        let persisted = PersistedRecords::new(&options.state_dir);
+        Ok(Self { records, persisted, dataplane, resolver, _consumers: consumers })
     }
 
     /// Plugs in a task.
@@ -99,12 +99,12 @@ impl SimulatedNode {
     ///
     /// # Errors
     /// The delta cannot be persisted, or the data plane does not converge.
-    pub async fn apply(&mut self, step: &Delta) -> Result<Duration> {
+    pub async fn apply(&mut self, delta: &Delta) -> Result<Duration> {
         let (began, mut applied) = (Instant::now(), self.dataplane.applied());
-        self.records.apply(step.clone());
-        block_in_place(|| self.kept.append(step, || self.records.current()))?;
+        self.records.apply(delta.clone());
+        block_in_place(|| self.persisted.append(delta, || self.records.current()))?;
         let failure = || format!("a delta is not applied: {:?}", self.dataplane.failure());
-        let reached = applied.wait_for(|applied| *applied >= step.to);
+        let reached = applied.wait_for(|applied| *applied >= delta.to);
         timeout(APPLY_TIMEOUT, reached).await.with_context(failure)??;
         Ok(began.elapsed())
     }
@@ -114,8 +114,8 @@ impl SimulatedNode {
     /// # Errors
     /// The round has changed something, or has failed.
     pub async fn audit(&self) -> Result<()> {
-        let report = self.dataplane.with(|engine| engine.round().now_or_never()).await?;
-        let report = report.context("the round did not run to its end")?;
+        let report = self.dataplane.with_engine(|engine| engine.round().now_or_never()).await?;
+        let report = report.context("the round did not finish")?;
         ensure!(report.is_converged() && report.applied.is_empty(), "an audit found {report:?}");
         Ok(())
     }

@@ -58,8 +58,8 @@ impl Tracer {
     ) -> Result<TraceResponse> {
         let mut running = self.0.lock().await;
         let mut response = TraceResponse::default();
-        let own = running.as_ref().is_some_and(|running| running.id == id);
-        if own && matches!(step, TraceStep::Look(_)) {
+        let is_current = running.as_ref().is_some_and(|running| running.id == id);
+        if is_current && matches!(step, TraceStep::Look(_)) {
             traffic::expect_probes(&dataplane).await;
         }
         match (step, running.as_mut()) {
@@ -78,12 +78,12 @@ impl Tracer {
                     Some(Running { id, title, tap, filter: None, firewall: None, sender, until });
                 tokio::spawn(Arc::clone(&self).expire(dataplane, id));
             }
-            (TraceStep::End, _) if own => {
+            (TraceStep::End, _) if is_current => {
                 *running = None;
                 end(&dataplane).await;
             }
             (TraceStep::End, _) => {}
-            (step, Some(running)) if own => response = running.step(step)?,
+            (step, Some(running)) if is_current => response = running.step(step)?,
             _ => bail!("the trace has ended there: the manager was too slow, or meshd restarted"),
         }
         Ok(response)
@@ -120,13 +120,15 @@ impl Running {
             self.tap.look(filter, LEASE).context("setting the trace filter")?;
         }
         match step {
-            TraceStep::Send => self.sender.as_mut().context("it has nothing to send")?.send(),
+            TraceStep::Send => {
+                self.sender.as_mut().context("the node has no probe to send")?.send()
+            }
             TraceStep::Take => {
                 // Read the socket first, so that the programs' sightings cover all that it
                 // received.
                 response.heard = self.sender.as_mut().and_then(Sender::heard);
-                let taken = self.tap.take().context("reading the trace events")?;
-                (response.sightings, response.crowded) = taken;
+                let events = self.tap.take().context("reading the trace events")?;
+                (response.sightings, response.crowded) = events;
                 response.firewall = self.firewall.as_mut().and_then(FirewallWatch::take);
             }
             TraceStep::Begin { .. } | TraceStep::Look(_) | TraceStep::End => {}
@@ -138,14 +140,14 @@ impl Running {
 /// Opens the probe's socket, in the sender's namespace.
 async fn open(dataplane: &Handle, probe: Probe) -> Result<Sender> {
     if probe.size.is_some_and(|size| !SIZES.contains(&size)) {
-        bail!("a packet has {} to {} bytes", SIZES.start(), SIZES.end());
+        bail!("a packet must have {} to {} bytes", SIZES.start(), SIZES.end());
     }
     let identifier = rand::random_range(1..=u16::MAX);
     let open = move || Sender::open(probe, identifier);
     let opened = match probe.from {
         None => open(),
         Some(endpoint) => {
-            let netns = dataplane.with(move |engine| engine.namespace_of(endpoint)).await?;
+            let netns = dataplane.with_engine(move |engine| engine.namespace_of(endpoint)).await?;
             let netns = netns.context("the sender is not plugged in there")?;
             tokio::task::spawn_blocking(move || netns.run(open)).await?
         }
@@ -155,13 +157,13 @@ async fn open(dataplane: &Handle, probe: Probe) -> Result<Sender> {
 
 /// Loads and attaches the tracing variants of the BPF programs.
 async fn begin(dataplane: &Handle) -> Result<Tap> {
-    let load = dataplane.with(|engine| engine.load_traced()).await?;
+    let load = dataplane.with_engine(|engine| engine.load_traced()).await?;
     let loaded = tokio::task::spawn_blocking(load).await?;
     let (traced, tap) = loaded.context("loading the traced programs")?;
-    dataplane.with(|engine| engine.set_traced(Some(traced))).await??;
+    dataplane.with_engine(|engine| engine.set_traced(Some(traced))).await??;
     // Allow two rounds, since a round fails on the link of a task that ends at that moment.
     for _ in 0..2 {
-        if !dataplane.with(|engine| engine.is_swapping()).await? {
+        if !dataplane.with_engine(|engine| engine.is_swapping()).await? {
             return Ok(tap);
         }
     }
@@ -172,7 +174,7 @@ async fn begin(dataplane: &Handle) -> Result<Tap> {
 /// Restores the normal programs, in the next round or a later one.
 async fn end(dataplane: &Handle) {
     // A data plane that has stopped has no programs to restore.
-    let _ = dataplane.with(|engine| engine.set_traced(None)).await;
+    let _ = dataplane.with_engine(|engine| engine.set_traced(None)).await;
 }
 
 /// Runs a step on the manager that directs the trace.

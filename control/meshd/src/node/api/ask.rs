@@ -44,14 +44,14 @@ pub(super) async fn ask(
             *answer = Some(checks.map_err(|error| ApiError::unavailable(error.message))?);
         }
         Question::Trace(request, answer) if node == own => {
-            *answer = Some(trace::ask_self(&member, request).await.map_err(not_traced)?);
+            *answer = Some(trace::ask_self(&member, request).await.map_err(trace_failed)?);
         }
         question => {
             let (_, manager) = this.manager()?;
             let Some(peer) = Peer::find(&manager, &member.client, node) else {
                 return Err(ApiError::not_found(match question {
                     Question::Logs(..) => format!("node {node} is not in the cluster any more"),
-                    Question::Trace(..) => "it has left the cluster".to_owned(),
+                    Question::Trace(..) => "the node has left the cluster".to_owned(),
                     _ => format!("node {node} not found"),
                 }));
             };
@@ -63,7 +63,7 @@ pub(super) async fn ask(
 
 async fn ask_peer(node: NodeId, peer: &Peer, question: Question<'_>) -> Result<(), ApiError> {
     let failed = |error: CallError| call_failed(peer, &error);
-    let named = |error: CallError| unanswered(peer, &error);
+    let peer_error = |error: CallError| unanswered(peer, &error);
     match question {
         Question::Logs(request, answer) => {
             let opened = peer.client.logs(peer.address, peer.expect, &request, CALL_TIMEOUT);
@@ -78,17 +78,17 @@ async fn ask_peer(node: NodeId, peer: &Peer, question: Question<'_>) -> Result<(
         }
         Question::Loads(..) if peer.is_old => {}
         Question::Loads(service, answer) => {
-            *answer = unless_old(peer.ask(&LoadsRequest { service }).await).map_err(named)?;
+            *answer = unless_old(peer.ask(&LoadsRequest { service }).await).map_err(peer_error)?;
         }
         Question::Audit(request, answer) => {
-            *answer = unless_old(peer.ask(request).await).map_err(named)?;
+            *answer = unless_old(peer.ask(request).await).map_err(peer_error)?;
         }
         Question::Traffic(request, answer) => {
-            *answer = unless_old(peer.ask(request).await).map_err(named)?;
+            *answer = unless_old(peer.ask(request).await).map_err(peer_error)?;
         }
         Question::Connections(request, answer) => {
             let opened = peer.client.connections(peer.address, peer.expect, request, CALL_TIMEOUT);
-            let Some(reader) = unless_old(opened.await).map_err(named)? else { return Ok(()) };
+            let Some(reader) = unless_old(opened.await).map_err(peer_error)? else { return Ok(()) };
             let batches = stream::unfold(reader, |mut reader| async move {
                 let batch = reader.next().await.ok()??;
                 Some((batch, reader))
@@ -96,7 +96,7 @@ async fn ask_peer(node: NodeId, peer: &Peer, question: Question<'_>) -> Result<(
             *answer = Some(batches.boxed());
         }
         Question::Trace(request, answer) => {
-            *answer = Some(trace::ask(peer, &request).await.map_err(not_traced)?);
+            *answer = Some(trace::ask(peer, &request).await.map_err(trace_failed)?);
         }
         Question::Stats(answer) => {
             let report = peer.ask(&StatsRequest::default()).await.map_err(failed)?;
@@ -122,7 +122,7 @@ fn stats(node: NodeId, hostname: &str, report: StatsResponse) -> NodeStats {
     NodeStats { node, hostname: hostname.to_owned(), counters, applied, held_ports }
 }
 
-fn not_traced(error: anyhow::Error) -> ApiError {
+fn trace_failed(error: anyhow::Error) -> ApiError {
     ApiError::unavailable(whole(&error))
 }
 

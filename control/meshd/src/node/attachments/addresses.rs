@@ -13,8 +13,8 @@ use mesh_types::{
 use super::AttachError;
 
 /// Parses the requested addresses into the primary address and the second one. A prefix length, if
-/// given, must match the subnet's. The store checks all else, also for a network that this node has
-/// not received yet.
+/// given, must match the subnet's. The store checks everything else, even for a network that this
+/// node has not received yet.
 pub(super) fn requested(
     request: &Attach,
     subnets: &[Subnet],
@@ -22,24 +22,27 @@ pub(super) fn requested(
     let name = &request.key.network;
     let (mut ipv4, mut ipv6) = (None, None);
     for text in request.address.iter().chain(&request.address6) {
-        let asked: IpNetwork = text.parse().map_err(|_| {
+        let parsed: IpNetwork = text.parse().map_err(|_| {
             AttachError::Invalid(format!(
                 "`{text}` is not a valid address: write it like 10.0.1.5 or fd00::5"
             ))
         })?;
-        let (ranges, ip) = (subnets.iter().map(|subnet| subnet.range), asked.ip());
+        let (ranges, ip) = (subnets.iter().map(|subnet| subnet.range), parsed.ip());
         let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
         let is_second = match ip {
             IpAddr::V4(_) => ipv4.replace(ip).is_some(),
             IpAddr::V6(address) => ipv6.replace(address).is_some(),
         };
         let other_prefix = |range: &IpNetwork| {
-            range.contains(ip) && text.contains('/') && range.prefix() != asked.prefix()
+            range.contains(ip) && text.contains('/') && range.prefix() != parsed.prefix()
         };
         let why = if is_second {
             format!("{text} is a second {family} address: give one of each family")
         } else if let Some(range) = ranges.clone().find(other_prefix) {
-            format!("{text} has another prefix length than network {name} ({range}): leave it out")
+            format!(
+                "{text} has a different prefix length than network {name} ({range}): omit the \
+                 length"
+            )
         } else if !subnets.is_empty() && ranges.clone().all(|it| it.is_ipv4() != ip.is_ipv4()) {
             format!("network {name} has no {family} addresses: leave {text} out")
         } else {
@@ -75,7 +78,7 @@ mod tests {
     use super::*;
 
     /// The primary and the second address, or the error.
-    fn asked(ranges: &[&str], address: &str, address6: Option<&str>) -> String {
+    fn describe_result(ranges: &[&str], address: &str, address6: Option<&str>) -> String {
         let subnet = |range: &&str| {
             let range: IpNetwork = range.parse().unwrap();
             Subnet { range, gateway: range.ip() }
@@ -98,12 +101,12 @@ mod tests {
             (&dual[..0], "10.0.1.5/8", None, "(Some(10.0.1.5), None)"),
             (&dual[1..2], "10.0.1.5", None, "has no IPv4"),
             (&dual[..1], "10.0.1.5", Some("fd00::5"), "has no IPv6"),
-            (&dual[..], "fd00::5/80", None, "another prefix length"),
+            (&dual[..], "fd00::5/80", None, "different prefix length"),
             (&dual[..], "fd00::5", Some("fd00::6"), "a second IPv6"),
             (&dual[..], "[fd00::5]", None, "is not a valid address"),
         ] {
-            let said = asked(ranges, address, address6);
-            assert!(said.contains(expected), "{address}: {said}");
+            let outcome = describe_result(ranges, address, address6);
+            assert!(outcome.contains(expected), "{address}: {outcome}");
         }
     }
 }

@@ -8,7 +8,7 @@ use mesh_api::{self as api, Attach, AttachmentKey};
 use mesh_control::command::Rejection;
 use mesh_server::{ApiError, attachments::Attachments};
 
-use super::{AttachError, Attached, AttachmentsRequest, Kept, NotDone};
+use super::{AttachError, Attached, AttachmentsRequest, ManagerError, Record};
 
 /// Runs `work` to completion, even if the requesting client disconnects.
 async fn run_to_completion<T: Send + 'static>(
@@ -28,8 +28,8 @@ impl Attachments for Attached {
     }
 
     async fn check(&self, key: AttachmentKey) -> Result<api::Attached, ApiError> {
-        let _turn = self.turn(&key.container).await;
-        Ok(self.seen(&key).await?)
+        let _guard = self.lock_container(&key.container).await;
+        Ok(self.verify(&key).await?)
     }
 
     async fn ready(&self, network: String, service: Option<String>) -> Result<(), ApiError> {
@@ -37,7 +37,7 @@ impl Attachments for Attached {
     }
 
     fn list(&self) -> Vec<api::Attached> {
-        self.all().values().flat_map(Kept::shown).collect()
+        self.all().values().flat_map(Record::api_interfaces).collect()
     }
 }
 
@@ -55,12 +55,14 @@ impl From<AttachError> for ApiError {
     }
 }
 
-impl From<NotDone> for ApiError {
-    fn from(why: NotDone) -> Self {
+impl From<ManagerError> for ApiError {
+    fn from(why: ManagerError) -> Self {
         let status = match &why {
-            NotDone::Rejected(Rejection::Exhausted(_)) => StatusCode::INSUFFICIENT_STORAGE,
-            NotDone::Rejected(rejection) => Self::from(rejection.clone()).status,
-            NotDone::Unknown(_) | NotDone::Away(_) => StatusCode::SERVICE_UNAVAILABLE,
+            ManagerError::Rejected(Rejection::Exhausted(_)) => StatusCode::INSUFFICIENT_STORAGE,
+            ManagerError::Rejected(rejection) => Self::from(rejection.clone()).status,
+            ManagerError::Unknown(_) | ManagerError::Unavailable(_) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
         };
         Self::new(status, why.to_string())
     }

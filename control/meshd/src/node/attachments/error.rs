@@ -1,6 +1,6 @@
 //! Why a namespace is not attached or detached. [`super::api`] gives each reason its status.
 
-use super::NotDone;
+use super::ManagerError;
 
 /// A request for an attachment was refused, or has failed.
 #[derive(Debug, thiserror::Error)]
@@ -21,7 +21,7 @@ pub(super) enum AttachError {
     #[error("{0}")]
     Failed(String),
     #[error(transparent)]
-    Managers(#[from] NotDone),
+    Managers(#[from] ManagerError),
     #[error("this node is leaving its cluster")]
     Leaving,
 }

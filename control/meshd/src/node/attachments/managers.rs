@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use crate::{
     node::{
-        handler::{current, not_proposed},
+        handler::{catch_up, proposal_error},
         manager::Manager,
         persist::Settings,
         session::candidates,
@@ -44,13 +44,13 @@ pub(in crate::node) async fn answer(
         AttachmentsRequest::Set { id, spec } => (id, Command::Attach { node, id, spec }),
         AttachmentsRequest::End { id } => (id, Command::Detach { node, id }),
         AttachmentsRequest::List => {
-            current(manager).await?;
+            catch_up(manager).await?;
             return Ok(Ok(manager
                 .raft
                 .read(|store| store.attachments.on(node).cloned().collect())));
         }
         AttachmentsRequest::Ready { network, service } => {
-            current(manager).await?;
+            catch_up(manager).await?;
             return Ok(manager.raft.read(|store| {
                 let any = Command::Detach { node, id: TaskId::from_bits(0) };
                 any.fit(store.level)?;
@@ -58,7 +58,7 @@ pub(in crate::node) async fn answer(
             }));
         }
         AttachmentsRequest::MayBind => {
-            current(manager).await?;
+            catch_up(manager).await?;
             let checked = manager.raft.read(Store::takes_bound_attachments);
             return Ok(checked.map(|()| Vec::new()));
         }
@@ -69,13 +69,13 @@ pub(in crate::node) async fn answer(
             own.cloned().into_iter().collect()
         }))),
         Err(ProposeError::Rejected(rejection)) => Ok(Err(rejection)),
-        Err(error) => Err(not_proposed(&error)),
+        Err(error) => Err(proposal_error(&error)),
     }
 }
 
 /// Why a request to the managers failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NotDone {
+pub(super) enum ManagerError {
     /// The store rejected the request, and nothing changed.
     #[error(transparent)]
     Rejected(Rejection),
@@ -83,8 +83,8 @@ pub(super) enum NotDone {
     #[error("{0}: this node was removed from the cluster, or its managers need an upgrade")]
     Unknown(String),
     /// No manager gave a result. The request may still have been applied.
-    #[error("no manager decides now ({0}): try again, or see `meshctl status`")]
-    Away(String),
+    #[error("no manager is available ({0}): try again, or see `meshctl status`")]
+    Unavailable(String),
 }
 
 /// The client for attachment requests to the managers.
@@ -109,24 +109,24 @@ impl Managers {
     pub(super) async fn ask(
         &self,
         request: &AttachmentsRequest,
-    ) -> Result<Vec<Attachment>, NotDone> {
+    ) -> Result<Vec<Attachment>, ManagerError> {
         let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let (mut managers, first) =
             (candidates(&self.settings.borrow().managers, self.node), *last());
         managers.sort_by_key(|manager| Some(*manager) != first);
-        let mut why = "this node knows none".to_owned();
+        let mut why = "this node knows no manager".to_owned();
         let mut old = Vec::new();
         for manager in managers {
-            let asked: Result<AttachmentsResponse, _> = (self.client)
+            let response: Result<AttachmentsResponse, _> = (self.client)
                 .call(manager, Expect::Manager, Route::Attachments, request, CALL_TIMEOUT)
                 .await;
-            match asked {
+            match response {
                 Ok(answer) => {
                     *last() = Some(manager);
-                    return answer.map_err(NotDone::Rejected);
+                    return answer.map_err(ManagerError::Rejected);
                 }
                 Err(CallError::Refused(refusal)) if refusal.kind == RpcErrorKind::NotFound => {
-                    return Err(NotDone::Unknown(refusal.message));
+                    return Err(ManagerError::Unknown(refusal.message));
                 }
                 Err(CallError::Refused(refusal))
                     if refusal.kind == RpcErrorKind::Invalid
@@ -138,9 +138,9 @@ impl Managers {
             }
         }
         if old.is_empty() {
-            return Err(NotDone::Away(why));
+            return Err(ManagerError::Unavailable(why));
         }
-        Err(NotDone::Rejected(Rejection::Precondition(format!(
+        Err(ManagerError::Rejected(Rejection::Precondition(format!(
             "publishing on one address (hostIP) needs this version on all nodes: upgrade meshd, \
              first on the managers at {}",
             listed(&old)

@@ -27,7 +27,7 @@ pub(super) fn boot() -> String {
 }
 
 /// The observed state of a namespace.
-pub(super) struct Inside {
+pub(super) struct NamespaceState {
     pub(super) id: NetnsId,
     /// The interfaces by name, with their MACs.
     pub(super) links: BTreeMap<String, Option<Mac>>,
@@ -39,13 +39,13 @@ pub(super) struct Inside {
 }
 
 /// Inspects the namespace at `path`, and one interface in it.
-pub(super) async fn inspect(path: &Path, interface: &str) -> Result<Inside, AttachError> {
+pub(super) async fn inspect(path: &Path, interface: &str) -> Result<NamespaceState, AttachError> {
     let (owned, interface): (PathBuf, _) = (path.to_owned(), interface.to_owned());
     let inspected = tokio::task::spawn_blocking(move || inspect_blocking(&owned, &interface)).await;
     inspected.map_err(io::Error::other).flatten().map_err(|error| {
         AttachError::NoNamespace(format!(
             "{} is not a network namespace to attach: {error}. Give the path of the container's \
-             own, as meshd sees it",
+             namespace, as meshd sees it",
             path.display()
         ))
     })
@@ -60,13 +60,13 @@ pub(super) async fn prepare(path: &Path) -> Result<(), AttachError> {
     })
 }
 
-fn inspect_blocking(path: &Path, interface: &str) -> io::Result<Inside> {
+fn inspect_blocking(path: &Path, interface: &str) -> io::Result<NamespaceState> {
     let (own, id) = (Netns::current()?.id(), identify(path)?);
     if !path.is_absolute() || id.dev != own.dev {
         return Err(io::Error::other("it is not an absolute path of a namespace"));
     }
     if id == own {
-        return Err(io::Error::other("it is the node's own"));
+        return Err(io::Error::other("it is the node's own namespace"));
     }
     Netns::open(path)?.run(|| {
         let (mut links, mut addresses) = (BTreeMap::new(), BTreeSet::new());
@@ -86,6 +86,6 @@ fn inspect_blocking(path: &Path, interface: &str) -> io::Result<Inside> {
         // namespace.
         let mtu = fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{interface}/mtu"));
         let mtu = mtu.ok().and_then(|mtu| mtu.trim().parse().ok()).unwrap_or(0);
-        Ok(Inside { id, links, addresses, mtu, has_default_route })
+        Ok(NamespaceState { id, links, addresses, mtu, has_default_route })
     })
 }

@@ -12,7 +12,7 @@ use mesh_local::networks::NetworkError;
 use mesh_types::{NetworkId, NodeId, TaskId, task::EndpointLease};
 use tokio::{sync::watch, time::timeout};
 
-use super::{Attached, AttachmentsRequest, DETACH_TIMEOUT, Kept, NotDone};
+use super::{Attached, AttachmentsRequest, DETACH_TIMEOUT, ManagerError, Record};
 
 /// How long `swarm leave` waits for containers to be disconnected from their overlays.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,14 +25,14 @@ impl Attached {
     }
 
     pub(in crate::node) fn is_leaving(&self) -> bool {
-        self.leaves.load(Ordering::SeqCst)
+        self.leaving.load(Ordering::SeqCst)
     }
 
     /// The leases of all standalone containers.
     pub(in crate::node) fn containers(&self) -> BTreeMap<TaskId, Vec<EndpointLease>> {
         let all = self.all();
-        let standalone = all.values().filter(|kept| kept.standalone);
-        standalone.map(|kept| (kept.attachment.id, kept.attachment.leases.clone())).collect()
+        let standalone = all.values().filter(|record| record.standalone);
+        standalone.map(|record| (record.attachment.id, record.attachment.leases.clone())).collect()
     }
 
     /// Fires when the store has changed or ended a container's leases, and when the node leaves.
@@ -53,13 +53,13 @@ impl Attached {
         id: TaskId,
         mut spec: AttachmentSpec,
     ) -> Result<Vec<EndpointLease>, NetworkError> {
-        let _turn = self.turn(&spec.container).await;
+        let _guard = self.lock_container(&spec.container).await;
         if self.is_leaving() {
             let why = "this node is leaving its cluster, so containers cannot join overlays";
             return Err(NetworkError::Forbidden(why.into()));
         }
-        if let Some(Kept { attachment: held, .. }) = self.get(&spec.container) {
-            keep_addresses(&mut spec, &held.spec);
+        if let Some(Record { attachment: held, .. }) = self.get(&spec.container) {
+            reuse_addresses(&mut spec, &held.spec);
             if held.spec == spec {
                 return Ok(held.leases);
             }
@@ -68,30 +68,30 @@ impl Attached {
             self.managers.ask(&AttachmentsRequest::MayBind).await?;
         }
         let (node, leases, services) = (self.node(), Vec::new(), BTreeMap::new());
-        let wanted = Kept {
+        let wanted = Record {
             attachment: Attachment { id, node, spec, leases, services },
             path: PathBuf::new(),
             netns: NetnsId { dev: 0, ino: 0 },
             boot: self.boot.clone(),
-            asked: Vec::new(),
+            requests: Vec::new(),
             unfinished: None,
             standalone: true,
         };
         // After a failure, the next comparison releases any leases that the store made.
-        let kept = self.lease_and_persist(&wanted).await;
-        let kept = kept.inspect_err(|_| self.unsure.store(true, Ordering::SeqCst))?;
-        let leases = kept.attachment.leases.clone();
-        self.all().insert(kept.container().to_owned(), kept);
+        let record = self.lease_and_persist(&wanted).await;
+        let record = record.inspect_err(|_| self.needs_sync.store(true, Ordering::SeqCst))?;
+        let leases = record.attachment.leases.clone();
+        self.all().insert(record.container().to_owned(), record);
         Ok(leases)
     }
 
-    async fn lease_and_persist(&self, wanted: &Kept) -> Result<Kept, NetworkError> {
-        let failed = |error| NetworkError::Failed(self.not_persisted(&error).to_string());
-        self.files.begin().map_err(failed)?;
-        let kept = self.lease(wanted).await?;
-        self.wait_for_records(&kept).await?;
-        self.files.save(&kept).map_err(failed)?;
-        Ok(kept)
+    async fn lease_and_persist(&self, wanted: &Record) -> Result<Record, NetworkError> {
+        let failed = |error| NetworkError::Failed(self.write_error(&error).to_string());
+        self.files.create_dir().map_err(failed)?;
+        let record = self.lease(wanted).await?;
+        self.wait_for_records(&record).await?;
+        self.files.save(&record).map_err(failed)?;
+        Ok(record)
     }
 
     /// Ends a container's attachment, even if no manager answers. `is_needed` runs under the
@@ -102,9 +102,9 @@ impl Attached {
         is_needed: impl FnOnce() -> bool,
     ) {
         let container = id.container_id();
-        let _turn = self.turn(&container).await;
-        let Some(kept) = self.get(&container).filter(|_| !is_needed()) else { return };
-        self.forget(&kept, "its container has left the overlays");
+        let _guard = self.lock_container(&container).await;
+        let Some(record) = self.get(&container).filter(|_| !is_needed()) else { return };
+        self.forget(&record, "its container has left the overlays");
         // The next container may need the same address or port, and is checked against the records.
         let mut records = self.records.clone();
         let released = async {
@@ -127,7 +127,7 @@ impl Attached {
 }
 
 /// The store fills in the addresses that a request leaves open.
-fn keep_addresses(spec: &mut AttachmentSpec, held: &AttachmentSpec) {
+fn reuse_addresses(spec: &mut AttachmentSpec, held: &AttachmentSpec) {
     for interface in &mut spec.interfaces {
         if let Some(held) = held.interfaces.iter().find(|it| it.network == interface.network) {
             interface.address = interface.address.or(held.address);
@@ -136,14 +136,16 @@ fn keep_addresses(spec: &mut AttachmentSpec, held: &AttachmentSpec) {
     }
 }
 
-impl From<NotDone> for NetworkError {
-    fn from(why: NotDone) -> Self {
+impl From<ManagerError> for NetworkError {
+    fn from(why: ManagerError) -> Self {
         let kind = match &why {
-            NotDone::Rejected(Rejection::Exists(_)) => Self::Taken,
-            NotDone::Rejected(Rejection::Exhausted(_)) => Self::Exhausted,
-            NotDone::Rejected(Rejection::Forbidden(_)) | NotDone::Unknown(_) => Self::Forbidden,
-            NotDone::Rejected(_) => Self::Invalid,
-            NotDone::Away(_) => Self::Unavailable,
+            ManagerError::Rejected(Rejection::Exists(_)) => Self::Taken,
+            ManagerError::Rejected(Rejection::Exhausted(_)) => Self::Exhausted,
+            ManagerError::Rejected(Rejection::Forbidden(_)) | ManagerError::Unknown(_) => {
+                Self::Forbidden
+            }
+            ManagerError::Rejected(_) => Self::Invalid,
+            ManagerError::Unavailable(_) => Self::Unavailable,
         };
         kind(why.to_string())
     }

@@ -21,7 +21,7 @@ pub(in crate::node) const DIR: &str = "attachments";
 
 /// The record of one attached namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Kept {
+pub(super) struct Record {
     /// The attachment as the store has it or should have it.
     pub(super) attachment: Attachment,
     pub(super) path: PathBuf,
@@ -29,23 +29,24 @@ pub(super) struct Kept {
     pub(super) netns: NetnsId,
     pub(super) boot: String,
     /// The request that created each interface.
-    pub(super) asked: Vec<Attach>,
+    #[serde(rename = "asked")]
+    pub(super) requests: Vec<Attach>,
     /// The interface that is being plugged in. If a new daemon finds this set, the container
     /// runtime has seen the attach fail.
     pub(super) unfinished: Option<AttachmentKey>,
-    /// Whether this belongs to a standalone container. It then has no `path`, `netns` or `asked`,
-    /// and lasts until the local store releases it.
+    /// Whether this belongs to a standalone container. It then has no `path`, `netns` or
+    /// `requests`, and lasts until the local store releases it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) standalone: bool,
 }
 
-impl Kept {
+impl Record {
     pub(super) fn container(&self) -> &str {
         &self.attachment.spec.container
     }
 
     /// Whether `path` still refers to the same namespace.
-    pub(super) fn lives(&self, boot: &str) -> bool {
+    pub(super) fn is_alive(&self, boot: &str) -> bool {
         if self.standalone {
             return true;
         }
@@ -60,21 +61,23 @@ impl Kept {
     pub(super) fn spec(&self) -> AttachmentSpec {
         let mut spec = self.attachment.spec.clone();
         for interface in &mut spec.interfaces {
-            if let Some(asked) = self.asked.iter().find(|it| it.key.interface == interface.ifname) {
-                interface.bindings.clone_from(&asked.bindings);
+            if let Some(request) =
+                self.requests.iter().find(|it| it.key.interface == interface.ifname)
+            {
+                interface.bindings.clone_from(&request.bindings);
             }
         }
         spec
     }
 
-    /// Whether the store dropped bindings. While a manager is old it drops `0.0.0.0`, without which
-    /// the port would answer on IPv6 after the upgrade.
+    /// Whether the store dropped bindings. An older manager drops the binding `0.0.0.0`, and
+    /// without it the port would answer on IPv6 after the upgrade.
     pub(super) fn has_lost_bindings(&self) -> bool {
         self.spec() != self.attachment.spec
     }
 
     /// Lists the interfaces that other runtimes asked for, in the API's form.
-    pub(super) fn shown(&self) -> impl Iterator<Item = Attached> {
+    pub(super) fn api_interfaces(&self) -> impl Iterator<Item = Attached> {
         self.attachment.interfaces().filter(|_| !self.standalone).map(|(interface, lease)| {
             Attached {
                 key: AttachmentKey {
@@ -97,24 +100,25 @@ impl Kept {
         spec.interfaces.retain(|interface| interface.ifname != ifname);
         leases.retain(|lease| lease.name.as_deref() != Some(ifname));
         services.remove(ifname);
-        self.asked.retain(|asked| asked.key.interface != ifname);
+        self.requests.retain(|request| request.key.interface != ifname);
         self.unfinished.take_if(|key| key.interface == ifname);
         self
     }
 
     /// Describes the attachment as a task, which is the form that the plumber takes.
     pub(super) fn task(&self) -> TaskAssignment {
-        let Attachment { id, node, spec: of, leases, services } = &self.attachment;
-        let mut spec = TaskSpec { host_ports: of.ports(), ..TaskSpec::default() };
-        let servers = self.asked.iter().map(|asked| &asked.dns_servers).find(|all| !all.is_empty());
+        let Attachment { id, node, spec: attachment_spec, leases, services } = &self.attachment;
+        let mut spec = TaskSpec { host_ports: attachment_spec.ports(), ..TaskSpec::default() };
+        let servers =
+            self.requests.iter().map(|request| &request.dns_servers).find(|all| !all.is_empty());
         spec.dns.servers = servers.cloned().unwrap_or_default();
-        let serves = of.interfaces.iter().find_map(|interface| {
+        let served = attachment_spec.interfaces.iter().find_map(|interface| {
             Some((*services.get(&interface.ifname)?, interface.service.clone()?))
         });
-        let (service, service_name) = serves.unwrap_or((NO_SERVICE, String::new()));
+        let (service, service_name) = served.unwrap_or((NO_SERVICE, String::new()));
         TaskAssignment {
             id: *id,
-            name: of.name.clone(),
+            name: attachment_spec.name.clone(),
             service,
             service_name,
             service_labels: Default::default(),
@@ -141,7 +145,7 @@ impl Files {
     }
 
     /// Creates the directory durably. Call this before requesting the first lease.
-    pub(super) fn begin(&self) -> io::Result<()> {
+    pub(super) fn create_dir(&self) -> io::Result<()> {
         if self.is_used() {
             return Ok(());
         }
@@ -149,17 +153,17 @@ impl Files {
         self.0.parent().map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all())
     }
 
-    pub(super) fn save(&self, kept: &Kept) -> io::Result<()> {
-        write_unsynced(&self.of(kept.attachment.id), &serde_json::to_vec(kept)?)
+    pub(super) fn save(&self, record: &Record) -> io::Result<()> {
+        write_unsynced(&self.path_of(record.attachment.id), &serde_json::to_vec(record)?)
     }
 
     pub(super) fn remove(&self, id: TaskId) {
         // If the file stays, the next daemon finds that its namespace or its entry in the store is
         // gone.
-        let _ = fs::remove_file(self.of(id));
+        let _ = fs::remove_file(self.path_of(id));
     }
 
-    fn of(&self, id: TaskId) -> PathBuf {
+    fn path_of(&self, id: TaskId) -> PathBuf {
         self.0.join(format!("{id}.json"))
     }
 }
@@ -174,9 +178,9 @@ mod tests {
     #[test]
     fn bindings_that_the_store_dropped_are_asked_for_again() {
         let key = AttachmentKey { interface: "eth0".into(), ..AttachmentKey::default() };
-        let asked = Attach { key, bindings: "0.0.0.0:80".parse().unwrap(), ..Attach::default() };
+        let request = Attach { key, bindings: "0.0.0.0:80".parse().unwrap(), ..Attach::default() };
         let interfaces = vec![Interface { ifname: "eth0".into(), ..Interface::default() }];
-        let mut kept = Kept {
+        let mut record = Record {
             attachment: Attachment {
                 id: TaskId::from_bits(1),
                 node: NodeId::from_bits(1),
@@ -187,13 +191,13 @@ mod tests {
             path: PathBuf::new(),
             netns: NetnsId { dev: 0, ino: 0 },
             boot: String::new(),
-            asked: vec![asked],
+            requests: vec![request],
             unfinished: None,
             standalone: false,
         };
-        assert!(kept.has_lost_bindings());
-        kept.attachment.spec = kept.spec();
-        assert_eq!(kept.attachment.spec.bindings(), kept.asked[0].bindings);
-        assert!(!kept.has_lost_bindings());
+        assert!(record.has_lost_bindings());
+        record.attachment.spec = record.spec();
+        assert_eq!(record.attachment.spec.bindings(), record.requests[0].bindings);
+        assert!(!record.has_lost_bindings());
     }
 }

@@ -61,12 +61,12 @@ impl Containers for NodeContainers {
         let session = self.executor().exec(task, exec::spec(request)).await;
         let mut session = session.map_err(conflict)?;
         session.control.started().await.map_err(conflict)?;
-        Ok(exec::carry(session))
+        Ok(exec::spawn_relay(session))
     }
 
     async fn attach(&self, task: TaskId) -> Result<ExecSession, ApiError> {
         let session = self.executor().attach(task).await.map_err(conflict)?;
-        Ok(exec::carry(session))
+        Ok(exec::spawn_relay(session))
     }
 
     async fn resize(&self, task: TaskId, size: TerminalSize) -> Result<(), ApiError> {
@@ -83,7 +83,7 @@ impl Containers for NodeContainers {
         signal: Option<i32>,
         grace: Option<Duration>,
     ) -> Result<(), ApiError> {
-        tracing::info!(%task, "a task is stopped by hand");
+        tracing::info!(%task, "stopping a task on request");
         let stopped = self.executor().stop(task, signal, grace.unwrap_or(Duration::MAX));
         stopped.await.map_err(conflict)
     }
@@ -96,11 +96,11 @@ impl Containers for NodeContainers {
     async fn remove(&self, task: TaskId) -> Result<(), ApiError> {
         // Wait for the agent to unplug the task. Only then is its exit reported to the managers.
         let mut view = self.engine.agent().watch();
-        let over = view
+        let finished = view
             .wait_for(|view| view.tasks.get(&task).is_none_or(|task| task.status.state.is_final()));
-        let late = || ApiError::internal(format!("task {task} is still being taken down"));
-        let over = timeout(UNPLUG_TIMEOUT, over).await.map_err(|_| late())?;
-        over.map_err(|_| late())?;
+        let timed_out = || ApiError::internal(format!("task {task} is still being taken down"));
+        let finished = timeout(UNPLUG_TIMEOUT, finished).await.map_err(|_| timed_out())?;
+        finished.map_err(|_| timed_out())?;
         let removed = self.executor().remove(task).await;
         removed.map_err(|error| ApiError::internal(error.to_string()))
     }
@@ -181,11 +181,12 @@ impl NodeContainers {
         task: TaskId,
         read_files: fn(&TaskDir) -> io::Result<T>,
     ) -> Result<T, ApiError> {
-        let gone = |error| ApiError::conflict(format!("task {task} does not run here: {error}"));
+        let not_running =
+            |error| ApiError::conflict(format!("task {task} is not running here: {error}"));
         let dir = self.executor().files(task);
-        let dir = dir.ok_or_else(|| gone(io::ErrorKind::NotFound.into()))?;
+        let dir = dir.ok_or_else(|| not_running(io::ErrorKind::NotFound.into()))?;
         let result = tokio::task::spawn_blocking(move || read_files(&dir)).await;
-        result.map_err(io::Error::other).flatten().map_err(gone)
+        result.map_err(io::Error::other).flatten().map_err(not_running)
     }
 }
 

@@ -22,7 +22,7 @@ use mesh_types::{
     task::{InterfaceKind, TaskAssignment},
 };
 
-use crate::node::{images::NodeImages, reached};
+use crate::node::{advertise, images::NodeImages};
 
 /// Where the details of containers come from. The methods block.
 pub(super) struct Sources {
@@ -34,7 +34,7 @@ pub(super) struct Sources {
 impl Sources {
     /// Describes a task of the cluster. It has a container only while it has files.
     pub(super) fn task(&self, task: &TaskView) -> Option<Container> {
-        let About { spec, created_ms, started_ms, exit } = self.about(task.assignment.id)?;
+        let About { spec, created_ms, started_ms, exit } = self.read_info(task.assignment.id)?;
         let end = exit.map(|exit| End {
             code: exit.code,
             oom: exit.oom,
@@ -54,7 +54,7 @@ impl Sources {
         let mesh_local::Container { id, created_ms, ref state, .. } = *stored;
         // A stop in progress overrides the signal and the grace period in the agent's assignment.
         let assignment = TaskAssignment { spec: stored.spec.task.clone(), ..stored.assignment() };
-        let spec = self.about(id).map(|about| about.spec);
+        let spec = self.read_info(id).map(|info| info.spec);
         let mut common = self.common(assignment, view.get(id).map(|task| &**task), spec);
         common.assignment.spec.image.clone_from(&stored.spec.image_name);
         let end = state.exit.clone().map(|exit| End {
@@ -66,7 +66,7 @@ impl Sources {
         Container { created_ms, started_ms: state.started_ms, end, stored: Some(stored), ..common }
     }
 
-    fn about(&self, task: TaskId) -> Option<About> {
+    fn read_info(&self, task: TaskId) -> Option<About> {
         // One unreadable task must not hide the others.
         About::read(&self.executor.files(task)?).unwrap_or_else(|error| {
             tracing::warn!(%task, %error, "cannot read a task");
@@ -74,22 +74,22 @@ impl Sources {
         })
     }
 
-    /// Describes all but a container's history.
+    /// Describes a container, except for its times and its exit.
     fn common(
         &self,
         assignment: TaskAssignment,
         task: Option<&TaskView>,
         mut spec: Option<ShimSpec>,
     ) -> Container {
-        let of_image = spec.as_mut().and_then(|spec| spec.container.take()).unwrap_or_default();
+        let container = spec.as_mut().and_then(|spec| spec.container.take()).unwrap_or_default();
         let log = spec.as_mut().and_then(|spec| spec.log.take());
         let program = spec.map(|spec| Program {
             argv: spec.argv,
             env: spec.env,
             dir: spec.dir.map(|dir| dir.to_string_lossy().into_owned()).unwrap_or_default(),
             hostname: spec.hostname,
-            user: of_image.user,
-            stop_signal: of_image.stop_signal,
+            user: container.user,
+            stop_signal: container.stop_signal,
         });
         let has_image = assignment.spec.runtime == Runtime::Oci;
         let dir = self.executor.files(assignment.id);
@@ -100,13 +100,13 @@ impl Sources {
             started_ms: None,
             end: None,
             program: program.unwrap_or_default(),
-            image: has_image.then(|| self.images.of(&assignment)).flatten(),
-            mounts: of_image.mounts.into_iter().map(mount).collect(),
+            image: has_image.then(|| self.images.for_task(&assignment)).flatten(),
+            mounts: container.mounts.into_iter().map(mount).collect(),
             log: log.map(|log| log.driver),
             health: task.and_then(|task| task.health.clone()).map(|health| ContainerHealth {
                 status: health.status.name().to_owned(),
                 failing_streak: health.failing_streak,
-                log: health.log.into_iter().map(test).collect(),
+                log: health.log.into_iter().map(health_test).collect(),
             }),
             netns: task.and_then(|task| task.netns.clone()),
             dir: dir.map(|dir| dir.path().to_owned()).unwrap_or_default(),
@@ -152,16 +152,16 @@ fn host_addresses(
     })?;
     let has_ipv6 = records.networks.get(&endpoint.network)?.publish_ipv6
         && records.nodes.get(&endpoint.node)?.ipv6;
-    let answers = |address: &IpAddr| match address {
+    let is_served = |address: &IpAddr| match address {
         IpAddr::V4(_) => true,
         IpAddr::V6(address) => has_ipv6 && !address.is_unicast_link_local(),
     };
     let is_link = |place: &Place| matches!(place, Place::Link(_));
     let own = match endpoint.bindings.0.iter().any(|binding| is_link(&binding.place)) {
-        true => reached::host_addresses().unwrap_or_default(),
+        true => advertise::host_addresses().unwrap_or_default(),
         false => BTreeSet::new(),
     };
-    let at = |place: &Place| match place {
+    let addresses_at = |place: &Place| match place {
         Place::Address(address) => vec![*address],
         Place::Link(name) if name == "lo" => {
             vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]
@@ -170,40 +170,40 @@ fn host_addresses(
             own.iter().filter(|(link, _)| link == name).map(|(_, address)| *address).collect()
         }
     };
-    let of = |port: &PortSpec| {
+    let port_addresses = |port: &PortSpec| {
         let mut places = endpoint.bindings.of(*port).peekable();
         let all: BTreeSet<IpAddr> = match places.peek() {
-            Some(_) => places.flat_map(at).collect(),
+            Some(_) => places.flat_map(addresses_at).collect(),
             None => [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()].into(),
         };
-        (*port, all.into_iter().filter(answers).collect())
+        (*port, all.into_iter().filter(is_served).collect())
     };
-    Some(task.spec.host_ports.iter().map(of).collect())
+    Some(task.spec.host_ports.iter().map(port_addresses).collect())
 }
 
 fn mount(mount: ContainerMount) -> MountPoint {
     let text = |path: PathBuf| path.to_string_lossy().into_owned();
-    let shown =
+    let common =
         MountPoint { destination: text(mount.target), rw: !mount.read_only, ..Default::default() };
     match mount.source {
         ContainerMountSource::Bind { path, propagation, .. } => MountPoint {
             kind: "bind".into(),
             source: text(path),
             propagation: if propagation.is_empty() { "rprivate".into() } else { propagation },
-            ..shown
+            ..common
         },
         ContainerMountSource::Volume { name, path, .. } => MountPoint {
             kind: "volume".into(),
             name,
             source: text(path),
             driver: "local".into(),
-            ..shown
+            ..common
         },
-        ContainerMountSource::Tmpfs { .. } => MountPoint { kind: "tmpfs".into(), ..shown },
+        ContainerMountSource::Tmpfs { .. } => MountPoint { kind: "tmpfs".into(), ..common },
     }
 }
 
-fn test(result: HealthResult) -> HealthTest {
+fn health_test(result: HealthResult) -> HealthTest {
     let HealthResult { start_ms, end_ms, exit_code, output } = result;
     HealthTest { start: time(start_ms), end: time(end_ms), exit_code, output }
 }

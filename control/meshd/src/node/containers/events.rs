@@ -58,13 +58,13 @@ fn publish_changes(before: &AgentView, now: &AgentView, events: &LocalEvents) {
     let status = |task: &TaskView| task.health.as_ref().map(|health| health.status);
     for (phase, task) in containers(now) {
         let id = task.assignment.id;
-        let seen = container(before, id);
+        let earlier = container(before, id);
         // An unchanged task is the same allocation in both views.
-        if seen.is_some_and(|(_, seen)| std::ptr::eq(seen, task)) {
+        if earlier.is_some_and(|(_, earlier)| std::ptr::eq(earlier, task)) {
             continue;
         }
         // A container that runs again starts over with `create`.
-        let old = seen.map(|(old, _)| old).filter(|old| *old <= phase);
+        let old = earlier.map(|(old, _)| old).filter(|old| *old <= phase);
         let steps = [(Phase::Created, "create"), (Phase::Running, "start"), (Phase::Ended, "die")];
         // A short-lived container may never have been seen as created or running.
         for (_, action) in steps.iter().filter(|(step, _)| Some(*step) > old && *step <= phase) {
@@ -74,7 +74,7 @@ fn publish_changes(before: &AgentView, now: &AgentView, events: &LocalEvents) {
             }
             events.tell("container", *action, id.container_id(), attributes);
         }
-        let known = seen.and_then(|(_, task)| status(task));
+        let known = earlier.and_then(|(_, task)| status(task));
         let new =
             |health: &HealthStatus| *health != HealthStatus::Starting && known != Some(*health);
         if let Some(health) = status(task).filter(new) {
@@ -82,8 +82,8 @@ fn publish_changes(before: &AgentView, now: &AgentView, events: &LocalEvents) {
             events.tell("container", action, id.container_id(), attributes(&task.assignment));
         }
     }
-    let gone = containers(before).map(|(_, task)| &task.assignment);
-    for task in gone.filter(|task| container(now, task.id).is_none()) {
+    let previous = containers(before).map(|(_, task)| &task.assignment);
+    for task in previous.filter(|task| container(now, task.id).is_none()) {
         events.tell("container", "destroy", task.id.container_id(), attributes(task));
     }
 }
@@ -107,9 +107,9 @@ mod tests {
     }
 
     #[test]
-    fn no_step_of_a_container_is_left_out() {
-        let (runs, ended) = (view(Some(9), None), view(None, Some(3)));
-        let told = |before: Option<&TaskView>, now: Option<&TaskView>| {
+    fn no_lifecycle_event_is_skipped() {
+        let (running, ended) = (view(Some(9), None), view(None, Some(3)));
+        let actions = |before: Option<&TaskView>, now: Option<&TaskView>| {
             let events = LocalEvents::default();
             let view = |task: Option<&TaskView>| AgentView {
                 tasks: task
@@ -122,10 +122,10 @@ mod tests {
             events.all().iter().map(|event| event.action.clone()).collect::<Vec<_>>()
         };
         assert_eq!(phase(&ended), Some(Phase::Ended));
-        assert_eq!(told(None, Some(&runs)), ["create", "start"]);
-        assert_eq!(told(None, Some(&ended)), ["create", "start", "die"]);
-        assert_eq!(told(Some(&runs), Some(&runs)), Vec::<String>::new());
-        assert_eq!(told(Some(&runs), Some(&ended)), ["die"]);
-        assert_eq!(told(Some(&runs), None), ["destroy"]);
+        assert_eq!(actions(None, Some(&running)), ["create", "start"]);
+        assert_eq!(actions(None, Some(&ended)), ["create", "start", "die"]);
+        assert_eq!(actions(Some(&running), Some(&running)), Vec::<String>::new());
+        assert_eq!(actions(Some(&running), Some(&ended)), ["die"]);
+        assert_eq!(actions(Some(&running), None), ["destroy"]);
     }
 }

@@ -19,12 +19,12 @@ const FIREWALLS_CHANGED: Duration = Duration::from_secs(5);
 const ONE_LINK: &str = "published ports answer on the underlay's link alone, as before this \
     node's upgrade: set `publish_on` in meshd.toml to `all`, or to links and addresses";
 /// Why published ports do not answer at an address, and what to do.
-const AS_BEFORE: &str = "as before this node's upgrade: set `publish_on` in meshd.toml to `all`, \
-    or to links and addresses. If it is `all` already, set it to `0.0.0.0/0,::/0`";
-const NOT_NAMED: &str = "since a link's name does not cover `local` routes: add the addresses to \
-    `publish_on` in meshd.toml";
-/// The most addresses or ports that the advice names.
-const NAMED_MAX: usize = 8;
+const LEGACY_ADDRESSES: &str = "as before this node's upgrade: set `publish_on` in meshd.toml to \
+    `all`, or to links and addresses. If it is `all` already, set it to `0.0.0.0/0,::/0`";
+const UNLISTED_ADDRESSES: &str = "since a link's name does not cover `local` routes: add the \
+    addresses to `publish_on` in meshd.toml";
+/// The maximum number of addresses or ports that the advice lists.
+const LISTED_MAX: usize = 8;
 /// The advice when the kernel does not consult mesh before a program binds a port.
 const UNGUARDED: &str = "programs that bind a published port get no error, and receive no traffic \
                          on it";
@@ -32,10 +32,10 @@ const UNGUARDED: &str = "programs that bind a published port get no error, and r
 const UNRESERVED: &str = "programs that ask for any port may be given a published one, and \
                           receive no traffic on it";
 /// The advice when the owners of ports cannot be determined.
-const UNSEEN: &str = "new published ports may not answer on this node, since it cannot be seen \
-    whether programs have them";
+const OWNERS_UNKNOWN: &str = "new published ports may not answer on this node, since meshd cannot \
+    check whether programs have bound them";
 /// The advice when IPVS is configured but not in use.
-const NO_IPVS: &str = "published ports are balanced by eBPF until IPVS can do it";
+const NO_IPVS: &str = "published ports are balanced by eBPF until IPVS is available";
 /// The advice when the kernel refuses the table that masquerades IPv6.
 const NO_NAT6: &str = "tasks' IPv6 connections to the outside are refused, since this kernel \
     cannot masquerade IPv6: use a kernel with CONFIG_NF_TABLES_IPV6 and NAT, and restart meshd";
@@ -75,7 +75,7 @@ impl Adviser {
         if why != self.without_ipvs {
             (self.without_ipvs, self.last) = (why, None);
         }
-        let held: Vec<String> = engine.ports().filter_map(held_on_ipv6).take(NAMED_MAX).collect();
+        let held: Vec<String> = engine.ports().filter_map(held_on_ipv6).take(LISTED_MAX).collect();
         if held != self.without_ipv6 {
             (self.without_ipv6, self.last) = (held, None);
         }
@@ -91,12 +91,12 @@ impl Adviser {
         }
         self.last = Some((Instant::now(), rules));
         let ranges = engine.gateway_ranges();
-        let unheard = engine.scan_unguarded_listeners();
+        let scan_listeners = engine.scan_unguarded_listeners();
         let (done, found) = oneshot::channel();
         // Use a separate thread, so that rounds continue: some hosts have tens of thousands of
         // rules.
         let check = std::thread::Builder::new().name("firewalls".into()).spawn(move || {
-            let _ = done.send(obstacles(&ranges).into_iter().chain(unheard()).collect());
+            let _ = done.send(obstacles(&ranges).into_iter().chain(scan_listeners()).collect());
         });
         self.running = check.is_ok().then_some(found);
     }
@@ -111,27 +111,27 @@ impl Adviser {
 
     /// Publishes the current advice, and logs each item that is new.
     pub(super) fn advise(&self, engine: &mut Engine, found: Vec<Missing>) {
-        let found = found.iter().map(|Missing { what, remedy }| format!("{what}: {remedy}"));
+        let found = found.iter().map(|Missing { what: item, remedy }| format!("{item}: {remedy}"));
         let one_link = self.publish_on == PublishOn::Uplink && engine.could_publish_on_more();
         let unguarded = engine.unguarded().map(|why| format!("{UNGUARDED}: {why}"));
-        let unseen = engine.unseen().map(|why| format!("{UNSEEN}: {why}"));
+        let unseen = engine.unseen().map(|why| format!("{OWNERS_UNKNOWN}: {why}"));
         let own = one_link.then(|| ONE_LINK.to_owned()).into_iter();
         let own = own.chain(withheld(&self.publish_on, &engine.withheld_addresses()));
         let unreserved = engine.unreserved().map(|why| format!("{UNRESERVED}: {why}"));
         let no_ipvs = self.without_ipvs.iter().map(|why| format!("{NO_IPVS}: {why}"));
         let on_loopback = engine.ports().filter(|_| engine.lacks_ipv4_loopback());
-        let own = own.chain(on_loopback.filter_map(closed_on_loopback).take(NAMED_MAX));
+        let own = own.chain(on_loopback.filter_map(closed_on_loopback).take(LISTED_MAX));
         let own = own.chain(self.without_nat6.iter().map(|why| format!("{NO_NAT6} (nft: {why})")));
         let own = own.chain(no_ipvs).chain(unguarded).chain(unreserved).chain(unseen);
         let advice: Vec<_> = own.chain(self.without_ipv6.iter().cloned()).chain(found).collect();
-        for reason in advice.iter().filter(|what| !self.published.borrow().contains(what)) {
+        for reason in advice.iter().filter(|item| !self.published.borrow().contains(item)) {
             tracing::warn!(reason, "this machine needs attention");
         }
         self.published.send_replace(advice);
     }
 }
 
-/// The advice about a port that a program keeps on IPv6 alone, if the port would answer there.
+/// The advice about a port that a program has bound only on IPv6, if the port would answer there.
 fn held_on_ipv6(held: &PublishedPort) -> Option<String> {
     let PublishedPort { protocol, port, answers, reach, .. } = held;
     let program = held.program6.as_ref()?;
@@ -159,12 +159,16 @@ fn closed_on_loopback(bound: &PublishedPort) -> Option<String> {
 fn withheld(publish_on: &PublishOn, addresses: &BTreeSet<IpNetwork>) -> Option<String> {
     let name =
         |it: &IpNetwork| if it.prefix() == 32 { it.ip().to_string() } else { it.to_string() };
-    let mut named = addresses.iter().take(NAMED_MAX).map(name).collect::<Vec<_>>().join(", ");
-    if addresses.len() > NAMED_MAX {
-        named = format!("{named} and {} more", addresses.len() - NAMED_MAX);
+    let mut list = addresses.iter().take(LISTED_MAX).map(name).collect::<Vec<_>>().join(", ");
+    if addresses.len() > LISTED_MAX {
+        list = format!("{list} and {} more", addresses.len() - LISTED_MAX);
     }
-    let why = if matches!(publish_on, PublishOn::Only(_)) { NOT_NAMED } else { AS_BEFORE };
-    (!addresses.is_empty()).then(|| format!("published ports do not answer at {named}, {why}"))
+    let why = if matches!(publish_on, PublishOn::Only(_)) {
+        UNLISTED_ADDRESSES
+    } else {
+        LEGACY_ADDRESSES
+    };
+    (!addresses.is_empty()).then(|| format!("published ports do not answer at {list}, {why}"))
 }
 
 #[cfg(test)]
@@ -172,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_port_that_names_ipv4_loopback_is_missed_there() {
+    fn loopback_advice_is_only_for_ports_bound_to_ipv4_loopback() {
         let advice = |address: &str| {
             let service = mesh_types::ids::ServiceId::from_bits(1);
             let port = serde_json::json!({

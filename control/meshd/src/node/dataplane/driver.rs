@@ -22,9 +22,9 @@ use tokio::{
 use super::{
     Attach, Facts, Handle, Inputs, Request,
     advice::Adviser,
-    engine_config,
+    engine_config, finish_teardown,
     name_gate::{NameGate, ResolverStatus},
-    nothing_left, open_engine,
+    open_engine,
     state_file::{LEASES, PORTS, PersistedPorts, persist, read_persisted},
 };
 use crate::{
@@ -45,16 +45,16 @@ const TICK: Duration = Duration::from_secs(1);
 /// the kernel is still releasing, is often gone in a moment.
 const RETRY: Duration = Duration::from_millis(100);
 /// See [`Handle::expect_attach`].
-const EXPECTED_WITHIN: Duration = Duration::from_millis(10);
+const EXPECTED_ATTACH_TIMEOUT: Duration = Duration::from_millis(10);
 /// The maximum number of consecutive rounds at the [`RETRY`] interval.
 const RETRIES_MAX: u32 = 5;
 
 /// How often [`Engine::check_maps`] runs in a tick, unless a change is waiting.
 const CHECKS_PER_TICK: usize = 8;
-/// The most failures of network policy that become warnings. The log has all.
+/// The maximum number of failures of network policy that become warnings. The log has all.
 const POLICY_WARNINGS_MAX: usize = 8;
 
-const RECORDS_LOST: &str = "this node's records are lost, and no manager has sent them anew yet";
+const RECORDS_LOST: &str = "this node's records are lost, and no manager has sent them again yet";
 
 /// An engine whose programs and maps are loaded, but which has attached nothing yet.
 pub(crate) struct Loaded {
@@ -136,7 +136,7 @@ pub(crate) async fn start(
                 ports_file,
                 held_ports,
                 records,
-                given: Version::default(),
+                engine_version: Version::default(),
                 name_gate: NameGate::new(resolver),
                 withdrawn,
                 encryptor,
@@ -147,7 +147,7 @@ pub(crate) async fn start(
                 flows,
                 clear_path_mtu,
                 traffic,
-                complaints: BTreeMap::new(),
+                logged_failures: BTreeMap::new(),
                 adviser: Adviser::new(publish_on.clone(), advice),
                 publish_on,
                 inherited_all,
@@ -155,7 +155,7 @@ pub(crate) async fn start(
                 ipvs_netns,
                 failure,
                 policy_failures,
-                undone: 0,
+                failed_rounds: 0,
             };
             driver.engine.set_balancer(balancer);
             driver.engine.restore(driver.leases.values().cloned().collect());
@@ -211,7 +211,7 @@ struct Driver {
     held_ports: watch::Sender<BTreeMap<String, String>>,
     records: AllRecords,
     /// The records that the engine has.
-    given: Version,
+    engine_version: Version,
     name_gate: NameGate,
     /// Nodes whose data path is silent.
     withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
@@ -225,7 +225,7 @@ struct Driver {
     clear_path_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
     traffic: watch::Sender<u64>,
     /// Recent failures and when each was logged, so that each is logged about once a minute.
-    complaints: BTreeMap<String, Instant>,
+    logged_failures: BTreeMap<String, Instant>,
     publish_on: PublishOn,
     /// See [`PersistedPorts::inherits_all`].
     inherited_all: bool,
@@ -236,7 +236,7 @@ struct Driver {
     failure: watch::Sender<Option<String>>,
     policy_failures: watch::Sender<Vec<String>>,
     /// The number of consecutive rounds that did not converge.
-    undone: u32,
+    failed_rounds: u32,
 }
 
 impl Driver {
@@ -251,7 +251,8 @@ impl Driver {
         // Loading the programs leaves some 17 MiB free in the middle of the heap.
         let mut trimmed = false;
         loop {
-            let (was_busy, undone) = (std::mem::replace(&mut busy, true), self.undone);
+            let (was_busy, failed_rounds) =
+                (std::mem::replace(&mut busy, true), self.failed_rounds);
             let request = async {
                 match next.take() {
                     Some(request) => Some(request),
@@ -293,7 +294,7 @@ impl Driver {
                 },
                 () = self.records.changed() => {
                     if next.is_none() && self.expected.receiver_count() > 0 {
-                        next = match timeout(EXPECTED_WITHIN, requests.recv()).await {
+                        next = match timeout(EXPECTED_ATTACH_TIMEOUT, requests.recv()).await {
                             Ok(Some(Request::Attach(first))) => {
                                 self.attach_waiting(first, &mut requests).await
                             }
@@ -309,7 +310,7 @@ impl Driver {
                 _ = tick.tick() => {
                     busy = false;
                     self.check_maps();
-                    if was_busy || self.undone > 0 || self.engine.is_round_due() {
+                    if was_busy || self.failed_rounds > 0 || self.engine.is_round_due() {
                         self.round(Cause::Timer).await;
                         self.observe_host();
                     }
@@ -320,7 +321,9 @@ impl Driver {
                 }
             }
             // Reset the timer only after a round, so that a stream of requests cannot postpone it.
-            if self.undone != undone && (1..=RETRIES_MAX).contains(&self.undone) {
+            if self.failed_rounds != failed_rounds
+                && (1..=RETRIES_MAX).contains(&self.failed_rounds)
+            {
                 tick.reset_after(RETRY);
             }
         }
@@ -411,12 +414,12 @@ impl Driver {
         self.unplug_leaving().await;
         // An attach programs everything, as a round does, so the engine needs current inputs.
         self.update_engine().await;
-        let (who, wanted): (Vec<_>, Vec<_>) = batch
+        let (callers, wanted): (Vec<_>, Vec<_>) = batch
             .into_iter()
             .map(|Attach { task, netns, interfaces, done }| ((task, done), (netns, interfaces)))
             .unzip();
         let plugged = self.engine.attach_all(&wanted).await;
-        for ((task, done), plugged) in who.into_iter().zip(plugged) {
+        for ((task, done), plugged) in callers.into_iter().zip(plugged) {
             let plugged = plugged.map(|lease| drop(self.leases.insert(task, lease)));
             let _ = done.send(plugged.map_err(anyhow::Error::from));
         }
@@ -471,7 +474,7 @@ impl Driver {
     /// Lists the published ports that a local program or a container had first.
     fn held(&self) -> BTreeMap<String, String> {
         let held = self.engine.ports().filter(|port| port.answers == Answers::Nowhere);
-        let named = |held: &PublishedPort| {
+        let entry = |held: &PublishedPort| {
             (format!("{}/{}", held.port, held.protocol), held.program.clone().unwrap_or_default())
         };
         // The managers limit the length of a holder's name.
@@ -479,7 +482,7 @@ impl Driver {
         let containers = containers.map(|((protocol, port), name)| {
             (format!("{port}/{protocol}"), format!("container {name:.64}"))
         });
-        containers.chain(held.map(named)).collect()
+        containers.chain(held.map(entry)).collect()
     }
 
     /// Publishes the ports that local programs hold, and logs each new one.
@@ -498,11 +501,11 @@ impl Driver {
 
     /// Publishes which balancer is in use, if that changed.
     fn publish_balancer(&self) {
-        let serves = self.engine.balancer() == Balancer::Ipvs;
-        if serves && self.ipvs.borrow().is_none() {
+        let uses_ipvs = self.engine.balancer() == Balancer::Ipvs;
+        if uses_ipvs && self.ipvs.borrow().is_none() {
             tracing::info!("IPVS balances published ports");
         }
-        update(&self.ipvs, serves.then(|| self.ipvs_netns.clone()));
+        update(&self.ipvs, uses_ipvs.then(|| self.ipvs_netns.clone()));
     }
 
     /// Persists the owners of published ports, if they changed.
@@ -526,7 +529,7 @@ impl Driver {
                 self.mtu
                     .send_if_modified(|mtu| std::mem::replace(mtu, underlay.mtu) != underlay.mtu);
             }
-            Err(why) => self.complain(format!("the underlay: {why}")),
+            Err(why) => self.log_failure(format!("the underlay: {why}")),
         }
         match self.engine.all_host_routes() {
             Ok(routes) => {
@@ -536,7 +539,7 @@ impl Driver {
                     changed
                 });
             }
-            Err(error) => self.complain(format!("the host's routes: {error}")),
+            Err(error) => self.log_failure(format!("the host's routes: {error}")),
         }
     }
 
@@ -548,7 +551,7 @@ impl Driver {
 
     async fn round(&mut self, cause: Cause) {
         if self.lacks_records() {
-            self.complain(
+            self.log_failure(
                 "the persisted records are lost: nothing is repaired until managers send them"
                     .into(),
             );
@@ -575,10 +578,10 @@ impl Driver {
         self.publish_balancer();
         list::RECONCILER_SECONDS.observe_since(&["dataplane"], began);
         list::RECONCILER_ROUNDS.count(&["dataplane", if converged { "done" } else { "undone" }]);
-        self.undone = if converged { 0 } else { self.undone.saturating_add(1) };
+        self.failed_rounds = if converged { 0 } else { self.failed_rounds.saturating_add(1) };
         if converged {
-            update(&self.applied, self.given.records.revision);
-            update(&self.applied_local, self.given.local.generation);
+            update(&self.applied, self.engine_version.records.revision);
+            update(&self.applied_local, self.engine_version.local.generation);
         }
         // These need records, which hold the published ports and the tasks' outbound addresses.
         if is_complete {
@@ -606,8 +609,9 @@ impl Driver {
         let records = Arc::clone(&version.records);
         let interfaces = self.leases.values().flat_map(|lease| &lease.interfaces);
         self.name_gate.pass(&records, interfaces.map(|interface| interface.identity)).await;
-        self.engine.update_records(records, |_| self.records.difference(&self.given, &version));
-        self.given = version;
+        self.engine
+            .update_records(records, |_| self.records.difference(&self.engine_version, &version));
+        self.engine_version = version;
         self.engine.set_withdrawn(self.withdrawn.borrow().clone());
         self.engine.set_encrypted_link(self.encryptor.link.borrow().clone());
         self.engine.set_withdrawn_encrypted(self.encryptor.withdrawn.borrow().clone());
@@ -626,16 +630,16 @@ impl Driver {
         }
         let converged = report.is_converged();
         for failure in report.failures {
-            self.complain(failure.message);
+            self.log_failure(failure.message);
         }
-        report.policy_failures.into_iter().for_each(|message| self.complain(message));
-        self.complaints.retain(|_, since| since.elapsed() < Duration::from_secs(60));
+        report.policy_failures.into_iter().for_each(|message| self.log_failure(message));
+        self.logged_failures.retain(|_, since| since.elapsed() < Duration::from_secs(60));
         converged
     }
 
-    fn complain(&mut self, what: String) {
-        self.complaints.entry(what).or_insert_with_key(|what| {
-            tracing::warn!(reason = %what, "kernel state is not as desired");
+    fn log_failure(&mut self, message: String) {
+        self.logged_failures.entry(message).or_insert_with_key(|message| {
+            tracing::warn!(reason = %message, "kernel state is not as desired");
             Instant::now()
         });
     }
@@ -651,7 +655,7 @@ impl Driver {
     }
 
     async fn teardown(self) -> Result<()> {
-        nothing_left(self.engine.teardown().await, &[self.leases_file, self.ports_file])
+        finish_teardown(self.engine.teardown().await, &[self.leases_file, self.ports_file])
     }
 }
 

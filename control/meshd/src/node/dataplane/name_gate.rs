@@ -1,4 +1,4 @@
-//! Keeps a new name rule from the kernel until the resolver has written the name's known addresses.
+//! Delays a new DNS name rule until the resolver has written the name's known addresses.
 //! In the other order, the rule would reset the open connections that it is meant to allow.
 
 use std::{collections::BTreeSet, time::Duration};
@@ -7,7 +7,8 @@ use mesh_dns::{control::Status, snapshot::patterns_of};
 use mesh_types::{record::RecordSet, traffic::Identity};
 use tokio::{sync::watch, time::timeout};
 
-/// How long new rules wait for the resolver. They must hold within a second even if it is down.
+/// How long new rules wait for the resolver. They must apply within a second even if the resolver
+/// is down.
 const RESOLVER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The resolver's status, which is `None` while it is not connected.

@@ -86,16 +86,16 @@ pub(super) fn read_persisted<T: DeserializeOwned + Default>(path: &Path) -> T {
 /// Persists a value with `write`, which decides whether to sync. Returns whether that succeeded.
 pub(super) fn persist(
     path: &Path,
-    what: &impl Serialize,
+    value: &impl Serialize,
     write: fn(&Path, &[u8]) -> io::Result<()>,
 ) -> bool {
-    let kept = serde_json::to_vec(what)
+    let result = serde_json::to_vec(value)
         .map_err(anyhow::Error::from)
         .and_then(|bytes| Ok(write(path, &bytes)?));
-    if let Err(error) = &kept {
+    if let Err(error) = &result {
         tracing::error!(path = %path.display(), error = %whole(error), "cannot persist state");
     }
-    kept.is_ok()
+    result.is_ok()
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! A node's checks for `meshctl doctor`: its [`paths`], the managers, its name servers, its
-//! gateways, and the requested [`tries`]. The node contacts only what it is configured with.
+//! gateways, and the requested [`checks`]. The node contacts only what it is configured with.
 
+mod checks;
 mod paths;
-mod tries;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,7 +30,7 @@ use nix::{
 use tokio::task::spawn_blocking;
 
 use super::{
-    clock, dataplane, handler::Handler, host_networks::upstreams, reached::ip_of, traffic,
+    advertise::ip_of, clock, dataplane, handler::Handler, host_networks::upstreams, traffic,
 };
 use crate::{
     rpc::{
@@ -61,12 +61,12 @@ pub(super) async fn answer(
     let listing = request.tries.iter().take(TRIES_MAX).filter(|it| it.what == What::Listeners);
     let queues = listing.filter_map(|it| {
         let task = it.from?;
-        let queues = tries::occupied_queues(tasks.tasks.get(&task)?.netns.clone()?);
+        let queues = checks::occupied_queues(tasks.tasks.get(&task)?.netns.clone()?);
         Some(async move { queues.await.into_iter().map(|it| (task, it)).collect::<Vec<_>>() })
     });
     let queues: Vec<_> = queues.collect();
     let queues = stream::iter(queues).buffered(CONCURRENT_MAX).concat();
-    let made = request.tries.into_iter().take(TRIES_MAX).map(|Try { from, mut what }| {
+    let attempts = request.tries.into_iter().take(TRIES_MAX).map(|Try { from, mut what }| {
         // A router need not loop packets back to its own public address.
         if let (None, What::Connect(to)) = (from, &mut what) {
             to.set_ip(directory.localize(to.ip()));
@@ -75,20 +75,21 @@ pub(super) async fn answer(
         async move {
             match netns {
                 Some(None) => Outcome::Untried("the task is gone".to_owned()),
-                netns => tries::make(netns.flatten(), what).await,
+                netns => checks::run(netns.flatten(), what).await,
             }
         }
     });
-    let made: Vec<_> = made.collect();
+    let attempts: Vec<_> = attempts.collect();
     // The gateway's silence would prove nothing about the host if a task's rules dropped the ping.
     let enforcing = enforcing_outbound(handler);
-    let open = || {
+    let unrestricted = || {
         let all = tasks.cluster_tasks().map(|(_, task)| task);
         all.filter(|task| !enforcing.contains(&Identity::of_service(task.assignment.service)))
     };
-    let own = open().filter(|task| !task.assignment.spec.host_network);
-    let own: Vec<_> = own.filter_map(|task| task.netns.clone()).take(TASKS_MAX).collect();
-    let interfaces = open().flat_map(|task| {
+    let namespaces = unrestricted().filter(|task| !task.assignment.spec.host_network);
+    let namespaces: Vec<_> =
+        namespaces.filter_map(|task| task.netns.clone()).take(TASKS_MAX).collect();
+    let interfaces = unrestricted().flat_map(|task| {
         let leases = task.assignment.leases.iter();
         leases.filter_map(|lease| Some((lease.endpoint, task.netns.clone()?)))
     });
@@ -96,16 +97,17 @@ pub(super) async fn answer(
     let node = async {
         match request.node {
             Some(managers) => {
-                let own6 = masqueraded6(&parts.dataplane, interfaces).await.unwrap_or_default();
-                facts(handler, managers, own, own6).await.map(Some)
+                let namespaces6 =
+                    masqueraded6(&parts.dataplane, interfaces).await.unwrap_or_default();
+                facts(handler, managers, namespaces, namespaces6).await.map(Some)
             }
             None => Ok(None),
         }
     };
-    let outcomes = stream::iter(made).buffered(CONCURRENT_MAX).collect();
+    let outcomes = stream::iter(attempts).buffered(CONCURRENT_MAX).collect();
     let (outcomes, queues, node, places) =
-        tokio::join!(outcomes, queues, node, Places::of(&parts.dataplane));
-    let publishes_elsewhere = places.as_ref().is_some_and(Places::exclude_vtep);
+        tokio::join!(outcomes, queues, node, PublishAddresses::read(&parts.dataplane));
+    let publishes_elsewhere = places.as_ref().is_some_and(PublishAddresses::exclude_vtep);
     let addresses = match places.filter(|_| request.addresses) {
         Some(places) => spawn_blocking(move || places.addresses()).await.unwrap_or_default(),
         None => Vec::new(),
@@ -122,20 +124,20 @@ fn enforcing_outbound(handler: &Handler) -> BTreeSet<Identity> {
 }
 
 /// Where the node's published ports answer.
-struct Places {
+struct PublishAddresses {
     vtep: IpAddr,
     /// The node's addresses except loopback, each with whether ports answer there.
     answers: BTreeMap<IpAddr, bool>,
 }
 
-impl Places {
+impl PublishAddresses {
     /// Returns `None` if the data plane does not answer in time.
-    async fn of(dataplane: &dataplane::Handle) -> Option<Self> {
-        let asked = dataplane.with(|engine| {
+    async fn read(dataplane: &dataplane::Handle) -> Option<Self> {
+        let response = dataplane.with_engine(|engine| {
             let underlay = engine.underlay().ok()?;
             Some(Self { vtep: underlay.vtep, answers: underlay.addresses })
         });
-        tokio::time::timeout(CALL_TIMEOUT, asked).await.ok()?.ok()?
+        tokio::time::timeout(CALL_TIMEOUT, response).await.ok()?.ok()?
     }
 
     fn exclude_vtep(&self) -> bool {
@@ -174,11 +176,11 @@ async fn facts(
     let used = in_use(&parts.upstreams);
     let servers_changed = used != in_use(&upstreams());
     let servers =
-        used.into_iter().map(|server| async move { (server, tries::ask_for_root(server).await) });
+        used.into_iter().map(|server| async move { (server, checks::ask_for_root(server).await) });
     let servers = join_all(servers);
     let (paths, managers, servers, gateway, gateway6) = tokio::join!(
         paths::diagnose(handler, identity.number),
-        reach(parts.client.unconnected(), managers),
+        call_managers(parts.client.unconnected(), managers),
         servers,
         gateway(tasks),
         gateway6(tasks6),
@@ -188,12 +190,12 @@ async fn facts(
 
 /// Returns the name servers that the resolver uses: the first of the list, except itself.
 fn in_use(servers: &[SocketAddr]) -> Vec<SocketAddr> {
-    let others = servers.iter().filter(|server| server.ip() != tries::RESOLVER);
+    let others = servers.iter().filter(|server| server.ip() != checks::RESOLVER);
     others.take(MAX_UPSTREAMS).copied().collect()
 }
 
 /// Calls each manager over a new connection, since a firewall may let only established ones pass.
-async fn reach(
+async fn call_managers(
     client: RpcClient,
     managers: Vec<(NodeId, SocketAddr)>,
 ) -> Vec<(NodeId, Option<String>)> {
@@ -221,7 +223,7 @@ async fn gateway(tasks: Vec<PathBuf>) -> Option<Gateway> {
         return Some(Gateway { link, address, from_node, is_neighbour: false, from_task: None });
     }
     let from_task = ping_from_task(tasks, address.into());
-    let (from_node, from_task) = tokio::join!(tries::ping(None, address.into()), from_task);
+    let (from_node, from_task) = tokio::join!(checks::ping(None, address.into()), from_task);
     let neighbours = fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default();
     let is_neighbour = is_neighbour(&neighbours, address);
     Some(Gateway { link, address, from_node, is_neighbour, from_task })
@@ -238,11 +240,11 @@ async fn gateway6(tasks: Vec<PathBuf>) -> Option<Gateway<Ipv6Addr>> {
     let peer = SocketAddrV6::new(address, 0, 0, if_nametoindex(link.as_str()).ok()?);
     let from_task = async {
         if address.is_unicast_link_local() && !tasks.is_empty() {
-            return Some(Outcome::Untried("tasks cannot call a link-local address".to_owned()));
+            return Some(Outcome::Untried("tasks cannot reach a link-local address".to_owned()));
         }
         ping_from_task(tasks, address.into()).await
     };
-    let (from_node, from_task) = tokio::join!(tries::ping_scoped(None, peer.into()), from_task);
+    let (from_node, from_task) = tokio::join!(checks::ping_scoped(None, peer.into()), from_task);
     Some(Gateway { link, address, from_node, is_neighbour: false, from_task })
 }
 
@@ -250,10 +252,10 @@ async fn gateway6(tasks: Vec<PathBuf>) -> Option<Gateway<Ipv6Addr>> {
 async fn ping_from_task(tasks: Vec<PathBuf>, to: IpAddr) -> Option<Outcome> {
     for netns in tasks {
         // A task that is only on internal networks has no such route.
-        if !tries::has_route(netns.clone(), to).await {
+        if !checks::has_route(netns.clone(), to).await {
             continue;
         }
-        match tries::ping(Some(netns), to).await {
+        match checks::ping(Some(netns), to).await {
             // The task has ended.
             Outcome::Untried(_) => {}
             outcome => return Some(outcome),
@@ -268,11 +270,11 @@ async fn masqueraded6(
     dataplane: &dataplane::Handle,
     interfaces: Vec<(EndpointId, PathBuf)>,
 ) -> Option<Vec<PathBuf>> {
-    let asked = dataplane.with(move |engine| {
+    let response = dataplane.with_engine(move |engine| {
         let found = interfaces.into_iter().filter(|(id, _)| engine.masquerades_ipv6(*id));
         found.map(|(_, netns)| netns).take(TASKS_MAX).collect()
     });
-    tokio::time::timeout(CALL_TIMEOUT, asked).await.ok()?.ok()
+    tokio::time::timeout(CALL_TIMEOUT, response).await.ok()?.ok()
 }
 
 /// Parses `/proc/net/ipv6_route` as [`default_route`] parses the table of IPv4.

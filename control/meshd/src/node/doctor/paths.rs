@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// How long to watch for packets. A peer that gets no answer probes at least once a second.
-const WATCH: Duration = Duration::from_millis(1500);
+const CAPTURE_TIME: Duration = Duration::from_millis(1500);
 /// A NAT keepalive, which the ESP port drops silently (RFC 3948 section 2.3).
 const KEEPALIVE: [u8; 1] = [0xff];
 
@@ -54,7 +54,7 @@ pub(super) async fn diagnose(handler: &Handler, own: NodeNumber) -> Result<NodeF
     let reached = reached.borrow().clone();
     let arrived = |path: &PathReport| path.rx_packets + path.auth_drops + path.replay_drops;
     let before: BTreeMap<_, _> = before.paths.iter().map(|it| (it.number, arrived(it))).collect();
-    let sealed: BTreeMap<_, _> = after.paths.iter().map(|path| (path.number, path)).collect();
+    let encrypted: BTreeMap<_, _> = after.paths.iter().map(|path| (path.number, path)).collect();
     let has_clear: BTreeSet<_> = clear_nodes(own, &records).map(|node| node.number).collect();
     let path = |node: &NodeRecord| {
         let (peer, to) = (node.number, |port| SocketAddr::new(node.vtep, port));
@@ -65,20 +65,28 @@ pub(super) async fn diagnose(handler: &Handler, own: NodeNumber) -> Result<NodeF
         } else if seen.contains(&Seen::Reply(peer)) {
             WayState::AnswersDropped
         } else {
-            silence(tunnel.ip(), to(tunnel.port()), &probe::encode_request(own, peer, 0))
+            diagnose_silence(tunnel.ip(), to(tunnel.port()), &probe::encode_request(own, peer, 0))
         };
         let clear = Way { port: tunnel.port(), heard: seen.contains(&Seen::Request(peer)), state };
-        let sealed = sealed.get(&peer).map(|path| Way {
+        let encrypted = encrypted.get(&peer).map(|path| Way {
             port: node.esp_port,
             heard: arrived(path) != before.get(&peer).copied().unwrap_or(0),
             state: match &path.state {
                 PathState::Up => WayState::Answered,
                 PathState::NoKeys(why) => WayState::NoKeys(why.clone()),
-                PathState::Silent(_) => silence(tunnel.ip(), to(node.esp_port), &KEEPALIVE),
+                PathState::Silent(_) => {
+                    diagnose_silence(tunnel.ip(), to(node.esp_port), &KEEPALIVE)
+                }
             },
         });
-        let carries = measured.paths.get(&peer).copied();
-        PathFacts { peer: node.id, name: node.name.clone(), carries, clear, sealed }
+        let path_mtu = measured.paths.get(&peer).copied();
+        PathFacts {
+            peer: node.id,
+            name: node.name.clone(),
+            carries: path_mtu,
+            clear,
+            sealed: encrypted,
+        }
     };
     Ok(NodeFacts {
         mtu: measured.mtu,
@@ -95,7 +103,7 @@ pub(super) async fn diagnose(handler: &Handler, own: NodeNumber) -> Result<NodeF
 }
 
 /// Sends a datagram to a silent peer, to check whether it can leave this node at all.
-fn silence(from: IpAddr, to: SocketAddr, datagram: &[u8]) -> WayState {
+fn diagnose_silence(from: IpAddr, to: SocketAddr, datagram: &[u8]) -> WayState {
     let sent = UdpSocket::bind((from, 0)).and_then(|socket| {
         socket.set_nonblocking(true)?;
         socket.send_to(datagram, to)
@@ -105,7 +113,7 @@ fn silence(from: IpAddr, to: SocketAddr, datagram: &[u8]) -> WayState {
 
 /// Captures the clear probes for this node on its links, before any BPF program or firewall.
 async fn capture_matching(own: NodeNumber, v6: bool) -> io::Result<BTreeSet<Seen>> {
-    let until = Instant::now() + WATCH;
+    let until = Instant::now() + CAPTURE_TIME;
     // The UDP payload follows the Ethernet, IP and UDP headers.
     let payload = 14 + if v6 { 40 } else { 20 } + 8;
     let socket =
@@ -117,8 +125,8 @@ async fn capture_matching(own: NodeNumber, v6: bool) -> io::Result<BTreeSet<Seen
             continue;
         };
         // A VPN's link has no Ethernet header.
-        let at = |payload: usize| probe::seen(own, head.get(payload..length)?);
-        seen.extend(at(payload).or_else(|| at(payload - 14)));
+        let parse_at = |payload: usize| probe::seen(own, head.get(payload..length)?);
+        seen.extend(parse_at(payload).or_else(|| parse_at(payload - 14)));
     }
     // Closing a packet socket blocks until the kernel's readers are done.
     tokio::task::spawn_blocking(move || drop(socket));

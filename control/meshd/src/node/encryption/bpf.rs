@@ -63,12 +63,12 @@ impl Local {
         }
     }
 
-    /// Calls `give` with duplicates of the maps, if there are any. A failure only turns the BPF
+    /// Calls `send` with duplicates of the maps, if there are any. A failure only turns the BPF
     /// path off, because the packet process can carry all traffic without the maps.
-    pub(super) fn hand_over(&self, give: impl FnOnce((OwnedFd, OwnedFd)) -> io::Result<()>) {
+    pub(super) fn hand_over(&self, send: impl FnOnce((OwnedFd, OwnedFd)) -> io::Result<()>) {
         let Some((peers, inbound)) = &self.maps else { return };
-        let given = peers.try_clone().and_then(|peers| give((peers, inbound.try_clone()?)));
-        if let Err(error) = given {
+        let result = peers.try_clone().and_then(|peers| send((peers, inbound.try_clone()?)));
+        if let Err(error) = result {
             tracing::warn!(%error, "the packet process did not get the maps of the BPF path");
             let _ = self.maps_error.set(error.to_string());
         }
@@ -137,7 +137,7 @@ pub(super) struct ToPeer {
     /// See [`Local::state`].
     pub(super) local: BpfState,
     /// The cipher that the cluster's settings name.
-    pub(super) named: Option<Suite>,
+    pub(super) configured_suite: Option<Suite>,
     pub(super) route: Route,
     /// Whether the keys for sending include a BPF SA, or `None` if there are no keys.
     pub(super) has_sa: Option<bool>,
@@ -153,7 +153,7 @@ impl ToPeer {
         match self {
             Self { local, .. } if local != BpfState::On => local,
             Self { sending: true, .. } => BpfState::On,
-            Self { named: Some(Suite::Aes256Gcm), .. } => BpfState::AesNamed,
+            Self { configured_suite: Some(Suite::Aes256Gcm), .. } => BpfState::AesNamed,
             Self { route: Route::Relayed, .. } => BpfState::Relayed,
             Self { has_sa: None, .. } => BpfState::NoKeys,
             Self { has_sa: Some(false), .. } => BpfState::Peer,
@@ -230,7 +230,7 @@ mod tests {
         let route = Route::Learned;
         let mut path = ToPeer {
             local: BpfState::On,
-            named: None,
+            configured_suite: None,
             route,
             has_sa: Some(true),
             sending: true,
@@ -247,7 +247,7 @@ mod tests {
         assert_eq!(path.state(), BpfState::NoKeys);
         path.route = Route::Relayed;
         assert_eq!(path.state(), BpfState::Relayed);
-        path.named = Some(Suite::Aes256Gcm);
+        path.configured_suite = Some(Suite::Aes256Gcm);
         assert_eq!(path.state(), BpfState::AesNamed);
         path.local = BpfState::Off;
         assert_eq!(path.state(), BpfState::Off);

@@ -1,12 +1,12 @@
-//! Encrypted networks on this node: the encryption backend ([`sealer`]), its inputs ([`view`], and
+//! Encrypted networks on this node: the encryption backend ([`backend`]), its inputs ([`view`], and
 //! the peers that have keys), and the probes that test the encrypted paths ([`probe`]).
 
+mod backend;
 pub(crate) mod bpf;
 mod nat;
 mod paths;
 mod probe;
 mod proof;
-mod sealer;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,8 +31,8 @@ use tokio::{
 
 pub(crate) use self::nat::Obstacle;
 use self::{
-    paths::{Keyed, Known, Negotiation, Usage, keyed},
-    sealer::ProcessEncryptor,
+    backend::Backend,
+    paths::{KeyInfo, Negotiation, PathFacts, Usage, keyed},
 };
 use super::{keys, persist};
 use crate::{
@@ -44,7 +44,7 @@ use crate::{
 /// The delay before a failed installation is retried.
 const INSTALL_RETRY: Duration = Duration::from_millis(500);
 /// How long changes to endpoints are batched, since they tend to come together.
-const GATHER: Duration = Duration::from_millis(10);
+const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// How often the encrypted link is checked, which is as often as the engine checks other links.
 const HEAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between polls of the traffic to each peer.
@@ -123,7 +123,7 @@ impl Drop for Tasks {
 }
 
 /// The encryption backend, or the reason why there is none, with the remedy.
-pub(crate) type Opened = Result<Arc<ProcessEncryptor>, String>;
+pub(crate) type Opened = Result<Arc<Backend>, String>;
 
 /// The encrypted networks of a running node.
 #[derive(Debug)]
@@ -131,11 +131,11 @@ pub(crate) struct Encryptor {
     facts: Facts,
     bpf: Arc<bpf::Local>,
     settings: watch::Receiver<Arc<persist::Settings>>,
-    opens: watch::Sender<Opened>,
+    backend_state: watch::Sender<Opened>,
     view: watch::Receiver<Arc<View>>,
     installed: watch::Receiver<Revision>,
     links: Links,
-    keyed: watch::Receiver<BTreeMap<NodeNumber, Keyed>>,
+    keyed: watch::Receiver<BTreeMap<NodeNumber, KeyInfo>>,
     keys: watch::Receiver<Option<keys::Handle>>,
     probes: Arc<probe::Handle>,
     _tasks: Tasks,
@@ -143,7 +143,7 @@ pub(crate) struct Encryptor {
 
 /// A request to install these peers.
 #[derive(Debug)]
-struct Peers {
+struct InstallRequest {
     peers: Vec<Peer>,
     done: oneshot::Sender<Result<()>>,
 }
@@ -172,70 +172,72 @@ impl Encryptor {
             );
         }
         let first = Arc::new(View::new(facts.node, &records.borrow()));
-        let (view, viewed) = watch::channel(first);
+        let (view, current_view) = watch::channel(first);
         tasks.spawn(follow_records(records, facts.node, view));
         let links = Links::default();
         let (with_keys, known) = watch::channel(BTreeMap::new());
-        let (installed, how_far) = watch::channel(Revision::MIN);
-        let (installs, asked) = mpsc::channel(1);
+        let (installed, installed_revision) = watch::channel(Revision::MIN);
+        let (installs, requests) = mpsc::channel(1);
         let mut installer = Installer {
             node: facts.node,
-            sealer: None,
-            view: viewed.clone(),
+            backend: None,
+            view: current_view.clone(),
             last: None,
             peers: Vec::new(),
             keyed: with_keys,
             installed,
         };
-        if let Ok(sealer) = &opened {
-            links.publish(sealer);
-            installer.adopt(Arc::clone(sealer));
+        if let Ok(backend) = &opened {
+            links.publish(backend);
+            installer.adopt(Arc::clone(backend));
         }
-        let opens = watch::Sender::new(opened.clone());
-        tasks.spawn(installer.run(asked, opens.subscribe()));
+        let backend_state = watch::Sender::new(opened.clone());
+        tasks.spawn(installer.run(requests, backend_state.subscribe()));
         let inputs = probe::Inputs {
             own: facts.node,
             limits,
-            link: links.named.subscribe(),
-            view: viewed.clone(),
+            link: links.name_and_mtu.subscribe(),
+            view: current_view.clone(),
             keyed: known.clone(),
             accusations,
-            backend: opens.subscribe(),
+            backend: backend_state.subscribe(),
             attached: bpf.attached.subscribe(),
         };
         let probes = Arc::new(probe::start(inputs));
         let (has_keys, keys) = watch::channel(None);
-        let (view, silent) = (viewed.clone(), probes.silent.clone());
+        let (view, silent) = (current_view.clone(), probes.silent.clone());
         let (local, own_settings) = (Arc::clone(&bpf), settings.clone());
-        let agree = move |sealer: &Arc<ProcessEncryptor>| {
-            let (how, queues) = sealer.ability();
-            let facts = esp::Facts { node: facts.node, queues, backend: how, aes: keys::has_aes() };
-            let restored = sealer.tables();
-            let bpf = local.watch_ability(how);
+        let start_negotiation = move |backend: &Arc<Backend>| {
+            let (kind, queues) = backend.ability();
+            let facts =
+                esp::Facts { node: facts.node, queues, backend: kind, aes: keys::has_aes() };
+            let restored = backend.tables();
+            let bpf = local.watch_ability(kind);
             let inputs = keys::Inputs { view, silent, reached, settings, bpf, restored };
-            let installs = Installs { sealer: Arc::clone(sealer), asks: installs };
+            let installs = InstallerHandle { backend: Arc::clone(backend), requests: installs };
             has_keys.send_replace(Some(keys::start(facts, inputs, client, Arc::new(installs))));
         };
         let (task_links, task_probes) = (links.clone(), Arc::clone(&probes));
-        if let Ok(sealer) = opened {
-            agree(&sealer);
-            tasks.spawn(supervise(sealer, task_links, task_probes));
+        if let Ok(backend) = opened {
+            start_negotiation(&backend);
+            tasks.spawn(supervise(backend, task_links, task_probes));
         } else {
-            let (options, opens, bpf) = (options.clone(), opens.clone(), Arc::clone(&bpf));
+            let (options, backend_state, bpf) =
+                (options.clone(), backend_state.clone(), Arc::clone(&bpf));
             tasks.spawn(async move {
-                let sealer = retry(&options, facts, &bpf, &opens).await;
-                task_links.publish(&sealer);
-                agree(&sealer);
-                supervise(sealer, task_links, task_probes).await;
+                let backend = retry(&options, facts, &bpf, &backend_state).await;
+                task_links.publish(&backend);
+                start_negotiation(&backend);
+                supervise(backend, task_links, task_probes).await;
             });
         }
         Self {
             facts,
             bpf,
             settings: own_settings,
-            opens,
-            view: viewed,
-            installed: how_far,
+            backend_state,
+            view: current_view,
+            installed: installed_revision,
             links,
             keyed: known,
             keys,
@@ -244,13 +246,13 @@ impl Encryptor {
         }
     }
 
-    fn sealer(&self) -> Opened {
-        self.opens.borrow().clone()
+    fn backend(&self) -> Opened {
+        self.backend_state.borrow().clone()
     }
 
     /// Watches the encryption backend, or the reason why there is none.
     pub(crate) fn opened(&self) -> watch::Receiver<Opened> {
-        self.opens.subscribe()
+        self.backend_state.subscribe()
     }
 
     /// Waits until each peer has answered inside the tunnel or been withdrawn.
@@ -306,10 +308,10 @@ impl Encryptor {
         records: &RecordSet,
         reached: &BTreeSet<NodeNumber>,
     ) -> PathsResponse {
-        let found = self.probes.found(search).await;
-        let sealer = self.sealer();
-        let (name, usage) = match &sealer {
-            Ok(sealer) => (sealer.ability().0.name(), sealer.usage().await),
+        let measurements = self.probes.measurements(search).await;
+        let backend = self.backend();
+        let (name, usage) = match &backend {
+            Ok(backend) => (backend.ability().0.name(), backend.usage().await),
             Err(_) => ("none", BTreeMap::new()),
         };
         let mtu = self.links.link.borrow().as_ref().map(|link| link.mtu);
@@ -318,34 +320,34 @@ impl Encryptor {
         let negotiations =
             pairs.into_iter().map(|(number, pair)| (number, Negotiation::from(pair.status)));
         let negotiations = negotiations.collect();
-        let known = Known {
+        let facts = PathFacts {
             view: &view,
             records,
             keyed: &self.keyed.borrow().clone(),
             negotiations: &negotiations,
             usage: &usage,
-            found: &found,
+            measurements: &measurements,
             withdrawn: &self.probes.withdrawn.borrow().clone(),
             reached,
             obstacles: &self.obstacles(),
             port: self.port(),
             mtu,
-            missing: sealer.as_ref().err().map(String::as_str),
+            missing: backend.as_ref().err().map(String::as_str),
             bpf: self.bpf_state(),
-            named: self.settings.borrow().encryption.suite,
+            configured_suite: self.settings.borrow().encryption.suite,
             now: since_boot(),
         };
         PathsResponse {
             backend: name.to_owned(),
-            address: sealer.is_ok().then_some(self.facts.esp),
+            address: backend.is_ok().then_some(self.facts.esp),
             mtu,
-            paths: known.reports(),
+            paths: facts.reports(),
             advice: Vec::new(),
         }
     }
 
     fn bpf_state(&self) -> BpfState {
-        self.sealer().map_or(BpfState::NoKeys, |sealer| self.bpf.state(sealer.ability().0))
+        self.backend().map_or(BpfState::NoKeys, |backend| self.bpf.state(backend.ability().0))
     }
 
     /// The failure that keeps this node off the BPF path, if that is the only obstacle.
@@ -361,11 +363,13 @@ impl Encryptor {
     /// For each peer, the NAT problem that would explain its silence. Other peers are omitted.
     pub(crate) fn obstacles(&self) -> BTreeMap<NodeNumber, Obstacle> {
         let view = Arc::clone(&self.view.borrow());
-        let (Ok(sealer), Some(keys)) = (self.sealer(), self.keys()) else { return BTreeMap::new() };
-        let (outbound_only, backend) = (view.routes.outbound_only, Some(sealer.ability().0));
+        let (Ok(backend), Some(keys)) = (self.backend(), self.keys()) else {
+            return BTreeMap::new();
+        };
+        let (outbound_only, kind) = (view.routes.outbound_only, Some(backend.ability().0));
         let obstacle = |(peer, pair): (NodeNumber, keys::Pair)| {
-            let own = nat::End { outbound_only, backend };
-            Some((peer, Obstacle::of(view.routes.to(peer), own, pair.status.backend)?))
+            let own = nat::End { outbound_only, backend: kind };
+            Some((peer, Obstacle::diagnose(view.routes.to(peer), own, pair.status.backend)?))
         };
         keys.pairs().into_iter().filter_map(obstacle).collect()
     }
@@ -383,15 +387,15 @@ impl Encryptor {
 
     /// Returns the backend's drop counters, by reason.
     pub(crate) async fn drops(&self) -> Vec<(&'static str, u64)> {
-        match self.sealer() {
-            Ok(sealer) => sealer.drops().await,
+        match self.backend() {
+            Ok(backend) => backend.drops().await,
             Err(_) => Vec::new(),
         }
     }
 
     /// Returns why this node cannot encrypt, with the remedy, or `None` if it can.
     pub(crate) fn missing(&self) -> Option<String> {
-        self.sealer().err()
+        self.backend().err()
     }
 
     /// Returns the handle to key negotiation, if this node can encrypt.
@@ -401,22 +405,22 @@ impl Encryptor {
 
     /// Adjusts the encrypted link's MTU to a new MTU of the underlay.
     pub(crate) async fn set_underlay_mtu(&self, underlay: Mtu) {
-        let Ok(sealer) = self.sealer() else { return };
+        let Ok(backend) = self.backend() else { return };
         let mtu = underlay.inside_esp(self.facts.esp.is_ipv6());
-        if sealer.link().mtu == mtu {
+        if backend.link().mtu == mtu {
             return;
         }
-        if let Err(error) = sealer.set_mtu(mtu).await {
+        if let Err(error) = backend.set_mtu(mtu).await {
             tracing::warn!(error = %whole(&error), "cannot change the MTU of the encrypted link");
             return;
         }
-        self.links.publish(&sealer);
+        self.links.publish(&backend);
     }
 
     /// Stops and removes the backend, as when the node leaves its cluster.
     pub(crate) async fn shutdown(&self) -> Result<()> {
-        match self.sealer() {
-            Ok(sealer) => sealer.shutdown().await,
+        match self.backend() {
+            Ok(backend) => backend.shutdown().await,
             Err(_) => Ok(()),
         }
     }
@@ -424,28 +428,28 @@ impl Encryptor {
 
 /// Forwards requests to install peers to the [`Installer`].
 #[derive(Debug)]
-struct Installs {
-    sealer: Arc<ProcessEncryptor>,
-    asks: mpsc::Sender<Peers>,
+struct InstallerHandle {
+    backend: Arc<Backend>,
+    requests: mpsc::Sender<InstallRequest>,
 }
 
 #[async_trait]
-impl Install for Installs {
+impl Install for InstallerHandle {
     async fn install(&self, peers: Vec<Peer>) -> Result<()> {
         let (done, answer) = oneshot::channel();
         let stopped = "the key installer has stopped";
-        self.asks.send(Peers { peers, done }).await.ok().context(stopped)?;
+        self.requests.send(InstallRequest { peers, done }).await.ok().context(stopped)?;
         answer.await.context(stopped)?
     }
 
     async fn sent(&self) -> BTreeMap<SaId, u64> {
-        self.sealer.sent().await
+        self.backend.sent().await
     }
 }
 
 /// Removes the encryption backend of a membership that cannot be resumed.
 pub(crate) async fn sweep(options: &Options) -> Result<()> {
-    ProcessEncryptor::sweep(options).await
+    Backend::sweep(options).await
 }
 
 impl Tasks {
@@ -459,19 +463,19 @@ impl Tasks {
 struct Links {
     link: watch::Sender<Option<EncryptedLink>>,
     /// The link's name and MTU.
-    named: watch::Sender<Option<(String, Mtu)>>,
+    name_and_mtu: watch::Sender<Option<(String, Mtu)>>,
 }
 
 impl Links {
     /// Publishes the current link, and returns whether it changed.
-    fn publish(&self, sealer: &ProcessEncryptor) -> bool {
-        update(&self.named, Some(sealer.named()));
-        update(&self.link, Some(sealer.link()))
+    fn publish(&self, backend: &Backend) -> bool {
+        update(&self.name_and_mtu, Some(backend.name_and_mtu()));
+        update(&self.link, Some(backend.link()))
     }
 }
 
 async fn open(options: &Options, facts: Facts, bpf: &Arc<bpf::Local>) -> Opened {
-    ProcessEncryptor::open(options, facts, bpf).await.map(Arc::new).map_err(|error| whole(&error))
+    Backend::open(options, facts, bpf).await.map(Arc::new).map_err(|error| whole(&error))
 }
 
 /// Retries until a backend starts.
@@ -479,49 +483,49 @@ async fn retry(
     options: &Options,
     facts: Facts,
     bpf: &Arc<bpf::Local>,
-    opens: &watch::Sender<Opened>,
-) -> Arc<ProcessEncryptor> {
+    backend_state: &watch::Sender<Opened>,
+) -> Arc<Backend> {
     loop {
         sleep(RETRY).await;
         let opened = open(options, facts, bpf).await;
-        let _ = opens.send_replace(opened.clone());
-        if let Ok(sealer) = opened {
+        let _ = backend_state.send_replace(opened.clone());
+        if let Ok(backend) = opened {
             tracing::info!("this node can encrypt now");
-            return sealer;
+            return backend;
         }
     }
 }
 
 /// Repairs the backend when needed, gives it the path MTUs, and monitors its traffic.
-async fn supervise(sealer: Arc<ProcessEncryptor>, links: Links, probes: Arc<probe::Handle>) {
-    let follows = follow_path_mtus(Arc::clone(&sealer), probes.path_mtu.clone());
-    tokio::join!(heal_link(Arc::clone(&sealer), links), follows, poll_usage(sealer, probes));
+async fn supervise(backend: Arc<Backend>, links: Links, probes: Arc<probe::Handle>) {
+    let follows = follow_path_mtus(Arc::clone(&backend), probes.path_mtu.clone());
+    tokio::join!(heal_link(Arc::clone(&backend), links), follows, poll_usage(backend, probes));
 }
 
 /// Gives the backend the same path MTUs as the BPF programs, which leave oversized frames to it.
 async fn follow_path_mtus(
-    sealer: Arc<ProcessEncryptor>,
+    backend: Arc<Backend>,
     mut mtus: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
 ) {
     mtus.mark_changed();
     while mtus.changed().await.is_ok() {
-        let found = mtus.borrow_and_update().clone();
-        sealer.set_path_mtus(found).await;
+        let current = mtus.borrow_and_update().clone();
+        backend.set_path_mtus(current).await;
     }
 }
 
 /// Periodically checks the backend and its link, and repairs them.
-async fn heal_link(sealer: Arc<ProcessEncryptor>, links: Links) {
+async fn heal_link(backend: Arc<Backend>, links: Links) {
     let mut last_error = String::new();
     loop {
         sleep(HEAL_INTERVAL).await;
-        match sealer.heal().await {
+        match backend.heal().await {
             Ok(false) => {}
             Ok(true) => {
                 tracing::warn!("healed the encryption backend, which someone else had changed");
-                if links.publish(&sealer) {
+                if links.publish(&backend) {
                     // The new link has the old name, so notify the receivers explicitly.
-                    links.named.send_replace(Some(sealer.named()));
+                    links.name_and_mtu.send_replace(Some(backend.name_and_mtu()));
                 }
             }
             Err(error) => {
@@ -538,11 +542,11 @@ async fn heal_link(sealer: Arc<ProcessEncryptor>, links: Links) {
 }
 
 /// Reports the peers to which tasks send traffic, since their path MTU matters most.
-async fn poll_usage(sealer: Arc<ProcessEncryptor>, probes: Arc<probe::Handle>) {
+async fn poll_usage(backend: Arc<Backend>, probes: Arc<probe::Handle>) {
     let mut before: BTreeMap<NodeNumber, Usage> = BTreeMap::new();
     loop {
         sleep(USAGE_INTERVAL).await;
-        let now = sealer.usage().await;
+        let now = backend.usage().await;
         let is_busy = |peer: &NodeNumber, usage: &Usage| {
             let before = before.get(peer).copied().unwrap_or_default();
             let sent = usage.tx_bytes.saturating_sub(before.tx_bytes);
@@ -589,19 +593,19 @@ fn since_boot() -> Duration {
 /// Combines endpoints and peers into tables, and installs one version at a time.
 struct Installer {
     node: NodeNumber,
-    sealer: Option<Arc<ProcessEncryptor>>,
+    backend: Option<Arc<Backend>>,
     view: watch::Receiver<Arc<View>>,
     /// The view that was installed last.
     last: Option<Arc<View>>,
     peers: Vec<Peer>,
-    keyed: watch::Sender<BTreeMap<NodeNumber, Keyed>>,
+    keyed: watch::Sender<BTreeMap<NodeNumber, KeyInfo>>,
     installed: watch::Sender<Revision>,
 }
 
 impl Installer {
     /// Continues from the tables that the backend already has.
-    fn adopt(&mut self, sealer: Arc<ProcessEncryptor>) {
-        let restored = sealer.tables();
+    fn adopt(&mut self, backend: Arc<Backend>) {
+        let restored = backend.tables();
         self.last = restored.as_ref().map(|tables| {
             Arc::new(View {
                 ingress: tables.ingress,
@@ -612,40 +616,44 @@ impl Installer {
         });
         self.peers = restored.map(|tables| tables.peers).unwrap_or_default();
         self.keyed.send_replace(keyed(&self.peers));
-        self.sealer = Some(sealer);
+        self.backend = Some(backend);
     }
 
-    async fn run(mut self, mut asked: mpsc::Receiver<Peers>, mut opened: watch::Receiver<Opened>) {
+    async fn run(
+        mut self,
+        mut requests: mpsc::Receiver<InstallRequest>,
+        mut opened: watch::Receiver<Opened>,
+    ) {
         self.view.mark_changed();
-        let mut again = None;
+        let mut retry_at = None;
         loop {
             let due = async {
-                match again {
+                match retry_at {
                     Some(at) => sleep_until(at).await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
                 // Key negotiation waits for these, so install them at once.
-                Some(Peers { peers, done }) = asked.recv() => {
+                Some(InstallRequest { peers, done }) = requests.recv() => {
                     let _ = done.send(self.install(Some(peers)).await);
                     continue;
                 }
                 Ok(()) = opened.changed() => {
                     let opened = opened.borrow_and_update().clone();
-                    let Ok(sealer) = opened else { continue };
-                    self.adopt(sealer);
+                    let Ok(backend) = opened else { continue };
+                    self.adopt(backend);
                 }
                 Ok(()) = self.view.changed() => {
-                    if !self.is_known(&self.view.borrow()) {
-                        let soon = Instant::now() + GATHER;
-                        again = Some(again.map_or(soon, |at: Instant| at.min(soon)));
+                    if !self.is_installed(&self.view.borrow()) {
+                        let soon = Instant::now() + BATCH_DELAY;
+                        retry_at = Some(retry_at.map_or(soon, |at: Instant| at.min(soon)));
                         continue;
                     }
                 }
                 () = due => {}
             }
-            again = match self.install(None).await {
+            retry_at = match self.install(None).await {
                 Ok(()) => None,
                 Err(error) => {
                     let error = whole(&error);
@@ -657,7 +665,7 @@ impl Installer {
     }
 
     /// Whether the endpoints of this view are installed.
-    fn is_known(&self, view: &View) -> bool {
+    fn is_installed(&self, view: &View) -> bool {
         self.last.as_ref().is_some_and(|last| last.has_same_tables(view))
     }
 
@@ -665,17 +673,17 @@ impl Installer {
     async fn install(&mut self, peers: Option<Vec<Peer>>) -> Result<()> {
         let view = Arc::clone(&self.view.borrow_and_update());
         // The persisted records were unreadable, so keep the installed endpoints.
-        let blind = view.revision == Revision::MIN && self.last.is_some();
-        if let Some(sealer) = &self.sealer
-            && (peers.is_some() || !(self.is_known(&view) || blind))
+        let lacks_records = view.revision == Revision::MIN && self.last.is_some();
+        if let Some(backend) = &self.backend
+            && (peers.is_some() || !(self.is_installed(&view) || lacks_records))
         {
             let peers = peers.unwrap_or_else(|| self.peers.clone());
-            let known = if blind { self.last.as_ref().unwrap_or(&view) } else { &view };
-            sealer.install(known.tables(self.node, peers.clone())).await?;
+            let known = if lacks_records { self.last.as_ref().unwrap_or(&view) } else { &view };
+            backend.install(known.tables(self.node, peers.clone())).await?;
             update(&self.keyed, keyed(&peers));
             self.peers = peers;
         }
-        if !blind {
+        if !lacks_records {
             update(&self.installed, view.revision);
             self.last = Some(view);
         }

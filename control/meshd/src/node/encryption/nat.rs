@@ -1,4 +1,4 @@
-//! Explains why NAT keeps encrypted packets from a peer, and what the operator can do.
+//! Explains why NAT blocks encrypted packets to a peer, and what the operator can do.
 
 use mesh_esp::{Route, keys::BackendKind};
 use mesh_types::record::NodeRecord;
@@ -23,7 +23,7 @@ pub(crate) enum Obstacle {
     /// Both nodes are outbound-only.
     NoRelay,
     /// The peer is outbound-only, so its packets must arrive here first.
-    NotHeard,
+    PeerMustSendFirst,
 }
 
 /// The facts about one end of a path.
@@ -35,7 +35,7 @@ pub(super) struct End {
 
 impl Obstacle {
     /// Returns `None` if NAT explains nothing on this route.
-    pub(super) fn of(route: Route, own: End, peer: Option<BackendKind>) -> Option<Self> {
+    pub(super) fn diagnose(route: Route, own: End, peer: Option<BackendKind>) -> Option<Self> {
         let is_kernel = |backend| backend == Some(BackendKind::Kernel);
         match route {
             Route::Learned | Route::Relayed if is_kernel(own.backend) => Some(Self::OwnKernel),
@@ -43,7 +43,7 @@ impl Obstacle {
                 Some(Self::PeerKernel)
             }
             Route::Relayed => Some(Self::NoRelay),
-            Route::Learned => Some(Self::NotHeard),
+            Route::Learned => Some(Self::PeerMustSendFirst),
             Route::Announced | Route::Neighbour => None,
         }
     }
@@ -65,7 +65,7 @@ impl Obstacle {
                  let both reach the ESP port of a manager or another reachable node with the \
                  `user` backend"
             ),
-            Self::NotHeard => format!(
+            Self::PeerMustSendFirst => format!(
                 "no answer from node {name}, which is outbound-only and must send first; let \
                  firewalls pass its packets to UDP port {own_port} of this node, and the replies"
             ),
@@ -81,15 +81,15 @@ mod tests {
 
     #[test]
     fn the_kernel_is_blamed_only_where_nat_must_be_followed() {
-        let of = |route, outbound_only, own, peer| {
-            Obstacle::of(route, End { outbound_only, backend: Some(own) }, Some(peer))
+        let diagnose = |route, outbound_only, own, peer| {
+            Obstacle::diagnose(route, End { outbound_only, backend: Some(own) }, Some(peer))
         };
-        assert_eq!(of(Route::Announced, false, Kernel, Kernel), None);
-        assert_eq!(of(Route::Neighbour, true, User, Kernel), None);
-        assert_eq!(of(Route::Announced, true, User, User), None);
-        assert_eq!(of(Route::Announced, true, User, Kernel), Some(Obstacle::PeerKernel));
-        assert_eq!(of(Route::Learned, false, Kernel, User), Some(Obstacle::OwnKernel));
-        assert_eq!(of(Route::Learned, false, User, User), Some(Obstacle::NotHeard));
-        assert_eq!(of(Route::Relayed, true, User, User), Some(Obstacle::NoRelay));
+        assert_eq!(diagnose(Route::Announced, false, Kernel, Kernel), None);
+        assert_eq!(diagnose(Route::Neighbour, true, User, Kernel), None);
+        assert_eq!(diagnose(Route::Announced, true, User, User), None);
+        assert_eq!(diagnose(Route::Announced, true, User, Kernel), Some(Obstacle::PeerKernel));
+        assert_eq!(diagnose(Route::Learned, false, Kernel, User), Some(Obstacle::OwnKernel));
+        assert_eq!(diagnose(Route::Learned, false, User, User), Some(Obstacle::PeerMustSendFirst));
+        assert_eq!(diagnose(Route::Relayed, true, User, User), Some(Obstacle::NoRelay));
     }
 }

@@ -17,7 +17,7 @@ use mesh_types::{
 };
 use mesh_vtep::BpfStats;
 
-use super::{Obstacle, View, bpf::ToPeer, probe::Found};
+use super::{Obstacle, View, bpf::ToPeer, probe::Measurement};
 use crate::rpc::messages::{PathReport, PathState};
 
 /// The traffic to and from a peer since it was installed in the backend.
@@ -39,7 +39,7 @@ pub(super) struct Usage {
 
 /// Describes the keys that encrypt packets to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Keyed {
+pub(super) struct KeyInfo {
     suite: Suite,
     epoch: Epoch,
     /// When the keys were made, in seconds since boot.
@@ -64,11 +64,11 @@ impl From<Status> for Negotiation {
 }
 
 /// Returns the peers that have keys for sending.
-pub(super) fn keyed(peers: &[Peer]) -> BTreeMap<NodeNumber, Keyed> {
+pub(super) fn keyed(peers: &[Peer]) -> BTreeMap<NodeNumber, KeyInfo> {
     let keyed = peers.iter().filter_map(|peer| {
         let sa = peer.tx.first()?;
         let bpf = peer.bpf_tx.as_ref().map(|sa| sa.epoch);
-        let keyed = Keyed { suite: sa.suite, epoch: sa.epoch, at_secs: peer.made.at_secs, bpf };
+        let keyed = KeyInfo { suite: sa.suite, epoch: sa.epoch, at_secs: peer.made.at_secs, bpf };
         Some((peer.node, keyed))
     });
     keyed.collect()
@@ -76,13 +76,13 @@ pub(super) fn keyed(peers: &[Peer]) -> BTreeMap<NodeNumber, Keyed> {
 
 /// Everything that is currently known about the peers.
 #[derive(Clone, Copy)]
-pub(super) struct Known<'a> {
+pub(super) struct PathFacts<'a> {
     pub(super) view: &'a View,
     pub(super) records: &'a RecordSet,
-    pub(super) keyed: &'a BTreeMap<NodeNumber, Keyed>,
+    pub(super) keyed: &'a BTreeMap<NodeNumber, KeyInfo>,
     pub(super) negotiations: &'a BTreeMap<NodeNumber, Negotiation>,
     pub(super) usage: &'a BTreeMap<NodeNumber, Usage>,
-    pub(super) found: &'a BTreeMap<NodeNumber, Found>,
+    pub(super) measurements: &'a BTreeMap<NodeNumber, Measurement>,
     /// The peers that get no new flows.
     pub(super) withdrawn: &'a BTreeSet<NodeNumber>,
     /// The peers that answer outside the tunnel.
@@ -98,12 +98,12 @@ pub(super) struct Known<'a> {
     /// Whether this node can send on the BPF path at all.
     pub(super) bpf: BpfState,
     /// The cipher that the cluster's settings name.
-    pub(super) named: Option<Suite>,
+    pub(super) configured_suite: Option<Suite>,
     /// The time since boot.
     pub(super) now: Duration,
 }
 
-impl Known<'_> {
+impl PathFacts<'_> {
     pub(super) fn reports(&self) -> Vec<PathReport> {
         self.view.wanted.keys().filter_map(|number| self.report(*number)).collect()
     }
@@ -113,26 +113,26 @@ impl Known<'_> {
         let keyed = self.keyed.get(&number);
         let negotiation = self.negotiations.get(&number).cloned().unwrap_or_default();
         let usage = self.usage.get(&number).copied().unwrap_or_default();
-        let found = self.found.get(&number).copied().unwrap_or_default();
+        let measured = self.measurements.get(&number).copied().unwrap_or_default();
         let state = match (self.missing, keyed) {
             (Some(why), _) => PathState::NoKeys(format!("this node cannot encrypt: {why}")),
             (None, None) => PathState::NoKeys(
-                negotiation.error.unwrap_or_else(|| "keys are being agreed on".to_owned()),
+                negotiation.error.unwrap_or_else(|| "keys are being negotiated".to_owned()),
             ),
             (None, Some(_)) if self.withdrawn.contains(&number) => {
-                PathState::Silent(self.silence(record, negotiation.error))
+                PathState::Silent(self.explain_silence(record, negotiation.error))
             }
             (None, Some(_)) => PathState::Up,
         };
         // Heavy loss withdraws a peer again and again, so the loss is also shown for a silent path.
-        let loss = found.loss.filter(|loss| state == PathState::Up || loss.lost > 0);
+        let loss = measured.loss.filter(|loss| state == PathState::Up || loss.lost > 0);
         // Measurements from before the failure are stale.
-        let found = if state == PathState::Up { found } else { Found::default() };
+        let measured = if state == PathState::Up { measured } else { Measurement::default() };
         let route = self.view.routes.to(number);
         let relay = usage.relay.and_then(|relay| self.records.nodes.get(&relay));
         let to_peer = ToPeer {
             local: self.bpf,
-            named: self.named,
+            configured_suite: self.configured_suite,
             route,
             has_sa: keyed.map(|keyed| keyed.bpf.is_some()),
             sending: usage.bpf.sending,
@@ -152,9 +152,9 @@ impl Known<'_> {
             rx_bytes: usage.rx_bytes,
             replay_drops: usage.replay_drops,
             auth_drops: usage.auth_drops,
-            mtu: found.mtu,
+            mtu: measured.mtu,
             probed: self.mtu.map(|mtu| route.mtu(mtu)),
-            rtt_us: found.round_trip.and_then(|took| u64::try_from(took.as_micros()).ok()),
+            rtt_us: measured.round_trip.and_then(|rtt| u64::try_from(rtt.as_micros()).ok()),
             loss,
             state,
             route: match (route, relay) {
@@ -174,24 +174,24 @@ impl Known<'_> {
         })
     }
 
-    fn silence(&self, peer: &NodeRecord, error: Option<String>) -> String {
-        let (seen, end) = if let Some(obstacle) = self.obstacles.get(&peer.number) {
+    fn explain_silence(&self, peer: &NodeRecord, error: Option<String>) -> String {
+        let (symptom, end) = if let Some(obstacle) = self.obstacles.get(&peer.number) {
             (obstacle.explain(peer, self.port), ".")
         } else if self.view.routes.outbound_only {
             let port = format!("UDP port {} of {}", peer.esp_port, peer.vtep);
             (format!("no answer: can this outbound-only node send to {port}?"), "")
         } else if self.reached.contains(&peer.number) {
             let port = match (peer.esp_port, self.port) {
-                (its, own) if its == own => format!("is UDP port {its} open both ways?"),
-                (its, own) => format!("are UDP ports {its} there and {own} here open?"),
+                (remote, own) if remote == own => format!("is UDP port {remote} open both ways?"),
+                (remote, own) => format!("are UDP ports {remote} there and {own} here open?"),
             };
             (format!("no answer inside the tunnel, only outside: {port}"), "")
         } else {
             ("no answer, neither inside the tunnel nor outside".to_owned(), ".")
         };
         match error {
-            Some(error) => format!("{seen}{end} New keys: {error}"),
-            None => seen,
+            Some(error) => format!("{symptom}{end} New keys: {error}"),
+            None => symptom,
         }
     }
 }
@@ -208,7 +208,7 @@ mod tests {
     const PEER: NodeNumber = NodeNumber::MIN;
 
     #[test]
-    fn a_path_says_why_it_does_not_work() {
+    fn a_broken_path_reports_its_cause() {
         let ip = IpAddr::from([192, 0, 2, 1]);
         let mut records = RecordSet::default();
         let node = NodeRecord {
@@ -234,23 +234,23 @@ mod tests {
         let view = View { wanted: BTreeMap::from([(PEER, wanted)]), ..View::default() };
         let suite = Suite::Aes256Gcm;
         let keys =
-            BTreeMap::from([(PEER, Keyed { suite, epoch: Epoch::MIN, at_secs: 40, bpf: None })]);
+            BTreeMap::from([(PEER, KeyInfo { suite, epoch: Epoch::MIN, at_secs: 40, bpf: None })]);
         let (nobody, peer) = (BTreeSet::new(), BTreeSet::from([PEER]));
-        let found = Found {
+        let measured = Measurement {
             round_trip: Some(Duration::from_micros(250)),
             mtu: Mtu::new(1400).ok(),
             loss: None,
         };
-        let found = BTreeMap::from([(PEER, found)]);
+        let measured = BTreeMap::from([(PEER, measured)]);
         let failed = Negotiation { backend: Some("user"), error: Some("refused".into()) };
         let negotiations = BTreeMap::from([(PEER, failed)]);
-        let known = Known {
+        let facts = PathFacts {
             view: &view,
             records: &records,
             keyed: &keys,
             negotiations: &BTreeMap::new(),
             usage: &BTreeMap::new(),
-            found: &found,
+            measurements: &measured,
             withdrawn: &nobody,
             reached: &peer,
             obstacles: &BTreeMap::new(),
@@ -258,39 +258,44 @@ mod tests {
             mtu: Mtu::new(1408).ok(),
             missing: None,
             bpf: BpfState::On,
-            named: None,
+            configured_suite: None,
             now: Duration::from_secs(100),
         };
-        let one = |known: Known<'_>| known.reports().pop().unwrap();
-        let report = one(Known { ..known });
+        let report_of = |facts: PathFacts<'_>| facts.reports().pop().unwrap();
+        let report = report_of(PathFacts { ..facts });
         assert_eq!((report.state, report.keys_age_secs), (PathState::Up, Some(60)));
         assert_eq!((report.rtt_us, report.mtu.map(Mtu::get)), (Some(250), Some(1400)));
-        let state = one(Known { withdrawn: &peer, negotiations: &negotiations, ..known }).state;
+        let state =
+            report_of(PathFacts { withdrawn: &peer, negotiations: &negotiations, ..facts }).state;
         let PathState::Silent(why) = state else { panic!("{state:?}") };
         assert!(why.starts_with("no answer inside the tunnel, only outside"), "{why}");
         assert!(why.contains("4501 there and 4500 here") && why.ends_with("refused"), "{why}");
-        let report = one(Known { withdrawn: &peer, ..known });
-        assert_eq!((report.rtt_us, report.mtu), (None, None), "they are of before it failed");
-        let silent = Known { withdrawn: &peer, reached: &nobody, ..known };
-        assert!(matches!(one(silent).state, PathState::Silent(why) if why.contains("neither")));
-        let state = one(Known { negotiations: &negotiations, ..silent }).state;
+        let report = report_of(PathFacts { withdrawn: &peer, ..facts });
+        assert_eq!((report.rtt_us, report.mtu), (None, None), "stale measurements are shown");
+        let silent = PathFacts { withdrawn: &peer, reached: &nobody, ..facts };
+        assert!(
+            matches!(report_of(silent).state, PathState::Silent(why) if why.contains("neither"))
+        );
+        let state = report_of(PathFacts { negotiations: &negotiations, ..silent }).state;
         assert!(
             matches!(state, PathState::Silent(why) if why.ends_with("side. New keys: refused"))
         );
-        let report = one(Known { keyed: &BTreeMap::new(), negotiations: &negotiations, ..known });
+        let report =
+            report_of(PathFacts { keyed: &BTreeMap::new(), negotiations: &negotiations, ..facts });
         assert_eq!((report.state, report.suite), (PathState::NoKeys("refused".into()), None));
         assert_eq!(report.backend, "user");
-        let none = one(Known { missing: Some("no TAP"), ..known }).state;
+        let none = report_of(PathFacts { missing: Some("no TAP"), ..facts }).state;
         assert_eq!(none, PathState::NoKeys("this node cannot encrypt: no TAP".into()));
 
         let mut view = view.clone();
         (view.routes.outbound_only, view.routes.outbound_peers) = (true, peer.clone());
         let obstacles = BTreeMap::from([(PEER, Obstacle::NoRelay)]);
-        let report = one(Known { view: &view, withdrawn: &peer, obstacles: &obstacles, ..known });
+        let report =
+            report_of(PathFacts { view: &view, withdrawn: &peer, obstacles: &obstacles, ..facts });
         assert_eq!((report.route, report.probed.map(Mtu::get)), (PathRoute::NoRelay, Some(1372)));
         assert!(matches!(report.state, PathState::Silent(why) if why.contains("any relay")));
         let usage = BTreeMap::from([(PEER, Usage { relay: Some(PEER), ..Usage::default() })]);
-        let route = one(Known { view: &view, usage: &usage, ..known }).route;
+        let route = report_of(PathFacts { view: &view, usage: &usage, ..facts }).route;
         assert_eq!(route, PathRoute::Relayed { number: PEER, name: "m1".into() });
     }
 }

@@ -26,7 +26,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Opened, View, paths::Keyed, proof::Prover};
+use super::{Opened, View, paths::KeyInfo, proof::Prover};
 use crate::{
     gossip::{Accusations, update},
     node::{clock, probe::VERDICT_TIMEOUT},
@@ -39,7 +39,7 @@ const OPEN_RETRY: Duration = Duration::from_secs(1);
 /// The maximum number of replies that are read in one batch.
 const REPLIES_MAX: usize = 256;
 /// A placeholder for the peers' addresses, which the link hides. The link authenticates replies.
-const NOWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+const NO_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// The inputs of the probes.
 pub(super) struct Inputs {
@@ -49,7 +49,7 @@ pub(super) struct Inputs {
     pub(super) link: watch::Receiver<Option<(String, Mtu)>>,
     pub(super) view: watch::Receiver<Arc<View>>,
     /// The peers that have keys for sending.
-    pub(super) keyed: watch::Receiver<BTreeMap<NodeNumber, Keyed>>,
+    pub(super) keyed: watch::Receiver<BTreeMap<NodeNumber, KeyInfo>>,
     pub(super) accusations: watch::Receiver<Accusations>,
     pub(super) backend: watch::Receiver<Opened>,
     /// The state of this daemon's programs, once they are attached. Without them the packet process
@@ -59,7 +59,7 @@ pub(super) struct Inputs {
 
 /// The measurements of the path to one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Found {
+pub(super) struct Measurement {
     /// The round-trip time.
     pub(super) round_trip: Option<Duration>,
     /// The largest inner packet that was seen to pass.
@@ -68,11 +68,11 @@ pub(super) struct Found {
     pub(super) loss: Option<Loss>,
 }
 
-enum Ask {
+enum Request {
     /// Requests the current measurements.
-    Now(oneshot::Sender<BTreeMap<NodeNumber, Found>>),
+    Now(oneshot::Sender<BTreeMap<NodeNumber, Measurement>>),
     /// Requests the measurements after a new search.
-    Search(oneshot::Sender<BTreeMap<NodeNumber, Found>>),
+    Search(oneshot::Sender<BTreeMap<NodeNumber, Measurement>>),
     /// Traffic flows to these peers.
     Busy(BTreeSet<NodeNumber>),
     /// The paths to these peers may have changed.
@@ -100,7 +100,7 @@ pub(super) struct Handle {
     /// Peers whose paths keep losing packets.
     pub(super) lossy: watch::Receiver<BTreeSet<NodeNumber>>,
     has_verdicts: watch::Receiver<bool>,
-    asks: mpsc::Sender<Ask>,
+    requests: mpsc::Sender<Request>,
     task: AbortHandle,
 }
 
@@ -112,10 +112,10 @@ impl Handle {
     }
 
     /// Returns the measurements of the peers' paths, after a new search if `search` is set.
-    pub(super) async fn found(&self, search: bool) -> BTreeMap<NodeNumber, Found> {
+    pub(super) async fn measurements(&self, search: bool) -> BTreeMap<NodeNumber, Measurement> {
         let (done, answer) = oneshot::channel();
-        let ask = if search { Ask::Search(done) } else { Ask::Now(done) };
-        let _ = self.asks.send(ask).await;
+        let request = if search { Request::Search(done) } else { Request::Now(done) };
+        let _ = self.requests.send(request).await;
         let answer = timeout(SEARCH_TIMEOUT, answer).await;
         answer.ok().and_then(Result::ok).unwrap_or_default()
     }
@@ -123,13 +123,13 @@ impl Handle {
     /// Reports the peers to which traffic flows, so that their path MTU is checked sooner.
     pub(super) fn busy(&self, peers: BTreeSet<NodeNumber>) {
         // If the queue is full, it holds a recent report already.
-        let _ = self.asks.try_send(Ask::Busy(peers));
+        let _ = self.requests.try_send(Request::Busy(peers));
     }
 
     /// Starts a search of the paths to these peers at once.
     pub(super) fn suspect(&self, peers: BTreeSet<NodeNumber>) {
         // If the queue is full, the paths are probed in their regular turn.
-        let _ = self.asks.try_send(Ask::Suspect(peers));
+        let _ = self.requests.try_send(Request::Suspect(peers));
     }
 }
 
@@ -141,38 +141,38 @@ impl Drop for Handle {
 
 /// Starts probing.
 pub(super) fn start(inputs: Inputs) -> Handle {
-    let (withdraw, withdrawn) = watch::channel(BTreeSet::new());
-    let (reach, reached) = watch::channel(BTreeSet::new());
-    let (report_silent, silent) = watch::channel(BTreeSet::new());
-    let (fit, path_mtu) = watch::channel(BTreeMap::new());
-    let (measure, distances) = watch::channel(Distances::new());
-    let (report, reported) = watch::channel(BTreeSet::new());
-    let (fit_direct, direct_mtu) = watch::channel(BTreeMap::new());
-    let (report_lossy, lossy) = watch::channel(BTreeSet::new());
+    let (withdrawn_tx, withdrawn) = watch::channel(BTreeSet::new());
+    let (reached_tx, reached) = watch::channel(BTreeSet::new());
+    let (silent_tx, silent) = watch::channel(BTreeSet::new());
+    let (path_mtu_tx, path_mtu) = watch::channel(BTreeMap::new());
+    let (distances_tx, distances) = watch::channel(Distances::new());
+    let (reported_tx, reported) = watch::channel(BTreeSet::new());
+    let (direct_mtu_tx, direct_mtu) = watch::channel(BTreeMap::new());
+    let (lossy_tx, lossy) = watch::channel(BTreeSet::new());
     let (has_verdicts_tx, has_verdicts) = watch::channel(false);
-    let (asks, asked) = mpsc::channel(16);
-    let shell = Shell {
+    let (requests, inbox) = mpsc::channel(16);
+    let driver = Driver {
         probes: Probes::new(inputs.own, inputs.limits),
         // ESP pads to four bytes (RFC 4303 section 2.4).
         paths: PathMtus::new(Mtu::MIN).in_steps_of(4),
         prover: Prover::new(inputs.own, inputs.backend.clone()),
         keyed: BTreeMap::new(),
-        ticked: Duration::ZERO,
+        last_tick: Duration::ZERO,
         inputs,
         socket: None,
         opened: None,
         searching: Vec::new(),
-        withdraw,
-        reach,
-        report_silent,
-        fit,
-        measure,
-        report,
-        fit_direct,
-        report_lossy,
+        withdrawn_tx,
+        reached_tx,
+        silent_tx,
+        path_mtu_tx,
+        distances_tx,
+        reported_tx,
+        direct_mtu_tx,
+        lossy_tx,
         has_verdicts_tx,
     };
-    let task = tokio::spawn(shell.run(asked)).abort_handle();
+    let task = tokio::spawn(driver.run(inbox)).abort_handle();
     Handle {
         withdrawn,
         reached,
@@ -183,38 +183,38 @@ pub(super) fn start(inputs: Inputs) -> Handle {
         reported,
         lossy,
         has_verdicts,
-        asks,
+        requests,
         task,
     }
 }
 
-struct Shell {
+struct Driver {
     inputs: Inputs,
     probes: Probes,
     /// Path MTU discovery. Sizes include a relay's envelope, so all routes have the same maximum.
     paths: PathMtus,
     prover: Prover,
     /// The peers that have keys for sending.
-    keyed: BTreeMap<NodeNumber, Keyed>,
-    ticked: Duration,
+    keyed: BTreeMap<NodeNumber, KeyInfo>,
+    last_tick: Duration,
     socket: Option<AsyncFd<PacketSocket>>,
     /// When opening the socket was last attempted.
     opened: Option<Duration>,
     /// The callers that wait for a search to finish.
-    searching: Vec<oneshot::Sender<BTreeMap<NodeNumber, Found>>>,
-    withdraw: watch::Sender<BTreeSet<NodeNumber>>,
-    reach: watch::Sender<BTreeSet<NodeNumber>>,
-    report_silent: watch::Sender<BTreeSet<NodeNumber>>,
-    fit: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
-    measure: watch::Sender<Distances>,
-    report: watch::Sender<BTreeSet<NodeNumber>>,
-    fit_direct: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
-    report_lossy: watch::Sender<BTreeSet<NodeNumber>>,
+    searching: Vec<oneshot::Sender<BTreeMap<NodeNumber, Measurement>>>,
+    withdrawn_tx: watch::Sender<BTreeSet<NodeNumber>>,
+    reached_tx: watch::Sender<BTreeSet<NodeNumber>>,
+    silent_tx: watch::Sender<BTreeSet<NodeNumber>>,
+    path_mtu_tx: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
+    distances_tx: watch::Sender<Distances>,
+    reported_tx: watch::Sender<BTreeSet<NodeNumber>>,
+    direct_mtu_tx: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
+    lossy_tx: watch::Sender<BTreeSet<NodeNumber>>,
     has_verdicts_tx: watch::Sender<bool>,
 }
 
-impl Shell {
-    async fn run(mut self, mut asked: mpsc::Receiver<Ask>) {
+impl Driver {
+    async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
         self.inputs.view.mark_changed();
         self.inputs.link.mark_changed();
         self.inputs.keyed.mark_changed();
@@ -226,7 +226,7 @@ impl Shell {
                 received = receive(self.socket.as_ref()) => match received {
                     Ok(replies) => {
                         replies.into_iter().for_each(|reply| self.answered(reply));
-                        self.prover.act();
+                        self.prover.poll();
                     }
                     // The link is gone, or has been replaced.
                     Err(_) => self.socket = None,
@@ -253,9 +253,9 @@ impl Shell {
                 }
                 Ok(()) = self.inputs.attached.changed() => self.choose_bpf_peers(),
                 Ok(()) = self.inputs.accusations.changed() => self.apply_inputs(),
-                Some(ask) = asked.recv() => self.asked(ask),
+                Some(request) = requests.recv() => self.handle_request(request),
                 () = sleep(due) => self.tick(),
-                () = self.prover.due() => self.prover.act(),
+                () = self.prover.due() => self.prover.poll(),
             }
         }
     }
@@ -264,7 +264,7 @@ impl Shell {
     fn apply_inputs(&mut self) {
         let view = Arc::clone(&self.inputs.view.borrow_and_update());
         let numbers = view.wanted.keys().copied().chain([self.inputs.own]);
-        self.probes.set_nodes(&numbers.map(|number| (number, NOWHERE)).collect());
+        self.probes.set_nodes(&numbers.map(|number| (number, NO_ADDRESS)).collect());
         self.probes.set_accused(&self.inputs.accusations.borrow_and_update());
         self.choose_bpf_peers();
         self.publish();
@@ -274,20 +274,20 @@ impl Shell {
     fn choose_bpf_peers(&mut self) {
         let Some(programs) = self.inputs.attached.borrow().clone() else { return };
         let view = Arc::clone(&self.inputs.view.borrow());
-        let able = self
+        let eligible = self
             .keyed
             .iter()
             .filter(|_| programs == BpfPath::On)
             .filter(|(peer, _)| view.routes.to(**peer) != Route::Relayed);
-        let able = able.filter_map(|(peer, keyed)| Some((*peer, keyed.bpf?)));
-        self.probes.look(self.prover.proofs.set_peers(&able.collect()));
-        self.prover.act();
+        let eligible = eligible.filter_map(|(peer, keyed)| Some((*peer, keyed.bpf?)));
+        self.probes.look(self.prover.proofs.set_peers(&eligible.collect()));
+        self.prover.poll();
         self.prover.retain(|peer| self.keyed.contains_key(peer));
     }
 
     /// Returns the time of the next tick, unless an event comes first.
     fn wake(&self) -> Duration {
-        let search = if self.paths.searching() { self.ticked + PERIOD } else { Duration::MAX };
+        let search = if self.paths.searching() { self.last_tick + PERIOD } else { Duration::MAX };
         self.probes.wake().min(search)
     }
 
@@ -299,42 +299,43 @@ impl Shell {
         if self.paths.answered(now, peer, nonce) {
             return self.publish();
         }
-        self.probes.answered(now, peer, NOWHERE, nonce);
-        let is_well =
-            || self.reach.borrow().contains(&peer) && !self.withdraw.borrow().contains(&peer);
-        if !is_well() {
+        self.probes.answered(now, peer, NO_ADDRESS, nonce);
+        let is_healthy = || {
+            self.reached_tx.borrow().contains(&peer) && !self.withdrawn_tx.borrow().contains(&peer)
+        };
+        if !is_healthy() {
             self.publish();
         }
-        if is_well() {
-            let distance = self.measure.borrow().get(&peer).copied().unwrap_or_default();
+        if is_healthy() {
+            let distance = self.distances_tx.borrow().get(&peer).copied().unwrap_or_default();
             self.prover.proofs.reached(now, peer, distance, &mut rand::random);
         }
     }
 
-    fn asked(&mut self, ask: Ask) {
-        match ask {
-            Ask::Now(done) => {
-                let _ = done.send(self.found());
+    fn handle_request(&mut self, request: Request) {
+        match request {
+            Request::Now(done) => {
+                let _ = done.send(self.measurements());
             }
-            Ask::Search(done) => {
+            Request::Search(done) => {
                 let peers: Vec<_> = self.inputs.view.borrow().wanted.keys().copied().collect();
                 peers.iter().for_each(|peer| self.paths.search(*peer));
                 self.probes.look(peers);
                 self.searching.push(done);
             }
-            Ask::Busy(peers) => peers.into_iter().for_each(|peer| self.paths.busy(peer)),
-            Ask::Suspect(peers) => peers.into_iter().for_each(|peer| self.paths.search(peer)),
+            Request::Busy(peers) => peers.into_iter().for_each(|peer| self.paths.busy(peer)),
+            Request::Suspect(peers) => peers.into_iter().for_each(|peer| self.paths.search(peer)),
         }
     }
 
-    fn found(&self) -> BTreeMap<NodeNumber, Found> {
+    fn measurements(&self) -> BTreeMap<NodeNumber, Measurement> {
         let (round_trips, mtus) = (self.probes.round_trips(), self.paths.found());
         let losses = self.probes.losses();
         let view = self.inputs.view.borrow();
         let found = view.wanted.keys().map(|peer| {
             let round_trip = round_trips.get(peer).copied();
             let mtu = mtus.get(peer).map(|mtu| view.routes.to(*peer).mtu(*mtu));
-            (*peer, Found { round_trip, mtu, loss: losses.get(peer).copied() })
+            (*peer, Measurement { round_trip, mtu, loss: losses.get(peer).copied() })
         });
         found.collect()
     }
@@ -352,7 +353,7 @@ impl Shell {
         };
         match open() {
             Ok(socket) => self.socket = Some(socket),
-            Err(error) => tracing::debug!(%error, "no probes inside the tunnel yet"),
+            Err(error) => tracing::debug!(%error, "cannot probe inside the tunnel yet"),
         }
     }
 
@@ -362,12 +363,12 @@ impl Shell {
         }
         // Read the clock after opening, which may block and must not count towards a round trip.
         let now = clock::monotonic();
-        self.ticked = now;
+        self.last_tick = now;
         let small = self.probes.tick(now, &mut rand::random);
         let small = small.into_iter().map(|(peer, _, nonce)| (peer, 0, nonce));
         let reached = self.probes.reached(now);
         self.paths.set_peers(&self.inputs.view.borrow().wanted.keys().copied().collect(), &reached);
-        self.paths.set_distances(&self.measure.borrow());
+        self.paths.set_distances(&self.distances_tx.borrow());
         let large = self.paths.tick(now, &mut rand::random);
         let view = Arc::clone(&self.inputs.view.borrow());
         let large = large.into_iter().map(|(peer, size, nonce)| {
@@ -386,10 +387,10 @@ impl Shell {
             }
         }
         self.prover.proofs.set_failing(&self.probes.withdrawn());
-        self.prover.act();
+        self.prover.poll();
         self.publish();
         if !self.searching.is_empty() && !self.paths.may_be_stale() {
-            let found = self.found();
+            let found = self.measurements();
             for done in self.searching.drain(..) {
                 let _ = done.send(found.clone());
             }
@@ -399,10 +400,10 @@ impl Shell {
     fn publish(&self) {
         let (known, lost) = (self.probes.round_trips(), self.probes.withdrawn());
         let (keyed, view) = (&self.keyed, self.inputs.view.borrow());
-        let well = |peer: &NodeNumber| {
+        let is_healthy = |peer: &NodeNumber| {
             keyed.contains_key(peer) && known.contains_key(peer) && !lost.contains(peer)
         };
-        let withdrawn = view.wanted.keys().filter(|peer| !well(peer)).copied().collect();
+        let withdrawn = view.wanted.keys().filter(|peer| !is_healthy(peer)).copied().collect();
         let silent =
             lost.iter().filter(|peer| keyed.contains_key(peer) && view.wanted.contains_key(peer));
         let silent: BTreeSet<_> = silent.copied().collect();
@@ -410,16 +411,16 @@ impl Shell {
         let numbers = |set: &BTreeSet<NodeNumber>| {
             set.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
         };
-        let said = numbers(&silent);
-        update(&self.report, &self.probes.silent() & &silent);
-        if update(&self.report_silent, silent) {
-            tracing::info!(numbers = said, "peers that are silent inside the tunnel");
+        let silent_list = numbers(&silent);
+        update(&self.reported_tx, &self.probes.silent() & &silent);
+        if update(&self.silent_tx, silent) {
+            tracing::info!(numbers = silent_list, "peers that are silent inside the tunnel");
         }
-        update(&self.withdraw, withdrawn);
-        update(&self.reach, self.probes.reached(clock::monotonic()));
-        update(&self.measure, self.probes.distances());
+        update(&self.withdrawn_tx, withdrawn);
+        update(&self.reached_tx, self.probes.reached(clock::monotonic()));
+        update(&self.distances_tx, self.probes.distances());
         self.publish_mtus();
-        update(&self.report_lossy, self.probes.lossy());
+        update(&self.lossy_tx, self.probes.lossy());
         update(&self.has_verdicts_tx, self.probes.judged() || self.inputs.link.borrow().is_none());
     }
 
@@ -429,13 +430,14 @@ impl Shell {
         let mut direct = self.paths.found();
         let relayed = view.routes.outbound_peers.iter().copied();
         let relayed = relayed.filter(|peer| view.routes.to(*peer) == Route::Relayed);
-        // The envelope is allowed for from the first packet on, before any probe has returned.
+        // Leave space for the relay's envelope from the first packet, before any probe has
+        // returned.
         let relayed = relayed
             .filter_map(|peer| Some((peer, Route::Relayed.mtu(direct.remove(&peer).or(link)?))));
         let mut all: BTreeMap<_, _> = relayed.collect();
         all.extend(&direct);
-        update(&self.fit, all);
-        update(&self.fit_direct, direct);
+        update(&self.path_mtu_tx, all);
+        update(&self.direct_mtu_tx, direct);
     }
 }
 

@@ -1,5 +1,5 @@
-//! Sends the probes that prove the BPF path, and passes the verdicts to the packet process. This is
-//! the IO shell of [`mesh_paths::proof`]. Replies arrive with those of the [other
+//! Sends the probes that prove the BPF path, and passes the verdicts to the packet process. This
+//! does the IO for [`mesh_paths::proof`]. Replies arrive with those of the [other
 //! probes](super::probe).
 
 use std::{collections::BTreeMap, io};
@@ -16,7 +16,7 @@ use crate::node::clock;
 pub(super) struct Prover {
     own: NodeNumber,
     pub(super) proofs: Proofs,
-    /// Sends with the mark that keeps a probe from the packet process.
+    /// Sends with the mark that stops a probe from falling back to the packet process.
     socket: Option<PacketSocket>,
     backend: watch::Receiver<Opened>,
     /// At most one job, so that verdicts are written in order. It waits while the packet process
@@ -44,7 +44,7 @@ impl Prover {
         Ok(())
     }
 
-    /// Waits until [`Self::act`] is due.
+    /// Waits until [`Self::poll`] is due.
     pub(super) async fn due(&mut self) {
         let wake = self.proofs.wake();
         let delay = wake.unwrap_or_default().saturating_sub(clock::monotonic());
@@ -56,7 +56,7 @@ impl Prover {
     }
 
     /// Sends the probes that are due, and applies new verdicts.
-    pub(super) fn act(&mut self) {
+    pub(super) fn poll(&mut self) {
         for (peer, nonce) in self.proofs.tick(clock::monotonic()) {
             if let Some(socket) = &self.socket {
                 // A probe that the programs cannot send is a lost probe.
@@ -71,10 +71,10 @@ impl Prover {
             return;
         }
         verdicts.iter().for_each(|(peer, verdict)| self.log(*peer, *verdict));
-        let Ok(sealer) = self.backend.borrow().clone() else { return };
+        let Ok(backend) = self.backend.borrow().clone() else { return };
         self.writing.spawn_blocking(move || {
             for (peer, verdict) in verdicts {
-                sealer.set_verified(peer, verdict == Verdict::Verified);
+                backend.set_verified(peer, verdict == Verdict::Verified);
             }
         });
     }

@@ -64,7 +64,7 @@ impl Names {
         if !has_interfaces(task) {
             return;
         }
-        let named = |lease: &EndpointLease| match lease.kind {
+        let network_of = |lease: &EndpointLease| match lease.kind {
             InterfaceKind::Overlay { network, .. } | InterfaceKind::Local { network, .. } => {
                 Some(network)
             }
@@ -73,9 +73,9 @@ impl Names {
         let view = TaskView {
             task: task.id,
             netns: netns.to_owned(),
-            networks: task.leases.iter().filter_map(named).collect(),
+            networks: task.leases.iter().filter_map(network_of).collect(),
             // A task that is only on internal networks must not reach the outside by its resolver.
-            forward: task.leases.iter().any(|lease| named(lease).is_none()),
+            forward: task.leases.iter().any(|lease| network_of(lease).is_none()),
             servers: task.spec.dns.servers.clone(),
             search: search_list::of_task(&self.tasks_dir, task.id),
             links: task.standalone.as_ref().map(|own| own.links.clone()).unwrap_or_default(),
@@ -100,7 +100,7 @@ impl Names {
     }
 
     /// Omits everything but standalone containers.
-    pub(super) fn keep_standalone(&self) {
+    pub(super) fn retain_standalone(&self) {
         self.lock().retain(|_, task| task.is_standalone);
     }
 
@@ -115,7 +115,8 @@ impl Names {
             return;
         }
         let records = running.records.current();
-        // A machine outside a cluster may roam. As in Docker, a new container gets its new servers.
+        // A machine outside a cluster may roam. As in Docker, a new container gets the host's
+        // current DNS servers.
         let upstreams = match running.cluster {
             Some(_) => running.upstreams.clone(),
             None => host_networks::upstreams(),

@@ -37,10 +37,10 @@ use crate::{
 /// How long a task waits for the node to join, or to resume its membership.
 const HELD_TIMEOUT: Duration = Duration::from_secs(30);
 const HELD: &str = "this node's networks wait until it has resumed its membership in the cluster: \
-    `meshctl info` says why it cannot, and `meshctl swarm leave --force` forgets the cluster";
+    `meshctl info` shows the reason, and `meshctl swarm leave --force` forgets the cluster";
 /// How long changes to the names of services on other networks are batched. Those names affect only
 /// the resolver's explanations.
-const NAMES_GATHER: Duration = Duration::from_secs(1);
+const NAMES_BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// The node's data plane and resolver.
 pub(in crate::node) struct Network {
@@ -63,14 +63,14 @@ type ResolverSlot = Option<Arc<Resolver>>;
 #[derive(Clone)]
 enum State {
     /// The kernel's state may be that of a member, which a driver without the cluster's records
-    /// would remove. So no driver starts until the member does, or is given up.
+    /// would remove. So no driver starts until the membership is resumed or discarded.
     Held,
     /// The node is in no cluster, and has not needed a data plane yet.
     Idle,
     Running(Arc<Running>),
 }
 
-/// A data plane and a resolver that run.
+/// A running data plane and resolver.
 pub(in crate::node) struct Running {
     pub(in crate::node) records: AllRecords,
     pub(in crate::node) dataplane: dataplane::Handle,
@@ -122,7 +122,7 @@ impl Network {
     }
 
     fn local_records(&self) -> AllRecords {
-        AllRecords::alone(dataplane::ALONE, self.local.subscribe())
+        AllRecords::standalone(dataplane::STANDALONE_NODE, self.local.subscribe())
     }
 
     /// Returns the running network, and starts it if this is its first use.
@@ -141,7 +141,7 @@ impl Network {
             drop(unchanged);
             let mut resolver = self.changing.write().await;
             if matches!(*state.borrow(), State::Idle) {
-                self.start_alone(&mut resolver).await?;
+                self.start_standalone(&mut resolver).await?;
             }
         }
     }
@@ -168,15 +168,15 @@ impl Network {
 
     /// Releases the network of a daemon that starts outside a cluster, and takes over the data
     /// plane of its predecessor, if that had one.
-    pub(super) async fn run_alone(&self) {
+    pub(super) async fn run_standalone(&self) {
         let mut resolver = self.changing.write().await;
         self.state.send_replace(State::Idle);
         if dataplane::leased(&self.options).is_some()
-            && let Err(error) = self.start_alone(&mut resolver).await
+            && let Err(error) = self.start_standalone(&mut resolver).await
         {
             tracing::error!(
                 error = whole(&error),
-                "the data plane does not start; the next container tries again"
+                "cannot start the data plane; the next container start will retry"
             );
         }
     }
@@ -221,13 +221,13 @@ impl Network {
             return Ok(());
         }
         self.state.send_replace(State::Idle);
-        self.names.keep_standalone();
+        self.names.retain_standalone();
         if !self.names.is_empty() {
             if let Some(running) = running {
                 running.dataplane.stop().await;
                 running.resolver.services.send_modify(|services| services.clear());
             }
-            return self.start_alone(&mut resolver).await?.converge().await;
+            return self.start_standalone(&mut resolver).await?.converge().await;
         }
         let removed = match running {
             Some(running) => running.dataplane.teardown().await,
@@ -246,7 +246,7 @@ impl Network {
         running.dataplane.teardown().await.and(self.end_resolver(&mut resolver).await)
     }
 
-    async fn start_alone(&self, resolver: &mut ResolverSlot) -> Result<dataplane::Handle> {
+    async fn start_standalone(&self, resolver: &mut ResolverSlot) -> Result<dataplane::Handle> {
         mesh_linux::leave_free_ports(&self.options.pin_dir);
         let loaded = dataplane::load(&self.options, None).await?;
         let leased = dataplane::leased(&self.options).unwrap_or_default();
@@ -331,14 +331,14 @@ impl Network {
             records.mark_unchanged();
             services.mark_unchanged();
             self.push_names();
-            let elsewhere = async {
+            let services_changed = async {
                 // This cannot fail, since `running` holds the sender.
                 let _ = services.changed().await;
-                sleep(NAMES_GATHER).await;
+                sleep(NAMES_BATCH_DELAY).await;
             };
             tokio::select! {
                 () = records.changed() => {}
-                () = elsewhere => {}
+                () = services_changed => {}
             }
         }
     }

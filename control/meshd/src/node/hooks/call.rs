@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use serde::Deserialize;
 
 use super::protocol::Request;
-use crate::node::program::{self, Fault, Listen, OUTPUT_MAX};
+use crate::node::program::{self, Capture, OUTPUT_MAX, RunError};
 
 /// The maximum number of characters of a hook's output in the task's error.
 const QUOTE_MAX: usize = 512;
@@ -19,10 +19,10 @@ const IGNORED: [&str; 8] =
     ["~", ".disabled", ".dpkg-dist", ".dpkg-new", ".dpkg-old", ".dpkg-tmp", ".rpmnew", ".rpmsave"];
 
 /// A failed call of a hook.
-pub(super) struct Failed {
+pub(super) struct HookFailure {
     pub(super) why: String,
     /// Whether the hook timed out.
-    pub(super) hung: bool,
+    pub(super) timed_out: bool,
 }
 
 /// Lists the hooks, sorted by name. Files that are not executable are included, so that a forgotten
@@ -43,33 +43,37 @@ pub(super) fn list(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-pub(super) async fn run(hook: &Path, request: &Request, limit: Duration) -> Result<(), Failed> {
+pub(super) async fn run(
+    hook: &Path,
+    request: &Request,
+    limit: Duration,
+) -> Result<(), HookFailure> {
     let mut command = program::command(hook);
     command.arg(request.stage.name()).envs(request.variables.clone());
     let (input, mut output) = (request.json.as_bytes(), Vec::new());
-    let ended = program::run(command, input, limit, Listen::Everything, &mut output).await;
-    let what = match &ended {
+    let ended = program::run(command, input, limit, Capture::Everything, &mut output).await;
+    let problem = match &ended {
         Ok(status) if status.success() => return Ok(()),
         Ok(status) => format!("failed ({status})"),
-        Err(Fault::Start(error)) => not_started(error),
-        Err(Fault::Late) => {
+        Err(RunError::Start(error)) => explain_start_error(error),
+        Err(RunError::Timeout) => {
             format!("was killed after {} s (hook_timeout)", limit.as_secs_f32())
         }
-        Err(Fault::Flood) => format!("was killed for printing {} MiB", OUTPUT_MAX >> 20),
-        Err(Fault::Read(error)) => format!("has unreadable output: {error}"),
+        Err(RunError::OutputLimit) => format!("was killed for printing {} MiB", OUTPUT_MAX >> 20),
+        Err(RunError::Read(error)) => format!("has unreadable output: {error}"),
     };
     let Request { stage, ifname, .. } = request;
-    let mut why = format!("hook {} at {} of {ifname} {what}", hook.display(), stage.name());
-    let said = quote(&output);
-    if !said.is_empty() {
-        why = format!("{why}: {said}");
+    let mut why = format!("hook {} at {} of {ifname} {problem}", hook.display(), stage.name());
+    let excerpt = quote(&output);
+    if !excerpt.is_empty() {
+        why = format!("{why}: {excerpt}");
     }
-    Err(Failed { why, hung: matches!(ended, Err(Fault::Late)) })
+    Err(HookFailure { why, timed_out: matches!(ended, Err(RunError::Timeout)) })
 }
 
-fn not_started(error: &io::Error) -> String {
+fn explain_start_error(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::PermissionDenied {
-        "is not executable: run `chmod +x` on it, or take it out of the directory".to_owned()
+        "is not executable: run `chmod +x` on it, or remove it from the directory".to_owned()
     } else {
         format!("cannot be run: {error}; it must be a program, or name its interpreter after `#!`")
     }

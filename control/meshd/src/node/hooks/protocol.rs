@@ -79,7 +79,7 @@ pub(super) struct Interface {
 
 impl Interface {
     /// Whether `spec` describes this interface. A change of the MTU does not make a new interface.
-    pub(super) fn is(&self, spec: &InterfaceSpec) -> bool {
+    pub(super) fn matches(&self, spec: &InterfaceSpec) -> bool {
         self.spec.endpoint == spec.endpoint && self.spec.ifname == spec.ifname
     }
 
@@ -153,9 +153,9 @@ impl Attachment {
     }
 
     /// Returns a copy with only the selected interfaces.
-    pub(super) fn only(&self, which: impl FnMut(&Interface) -> bool) -> Self {
+    pub(super) fn filtered(&self, predicate: impl FnMut(&Interface) -> bool) -> Self {
         let mut part = self.clone();
-        part.interfaces.retain(which);
+        part.interfaces.retain(predicate);
         part
     }
 
@@ -172,8 +172,8 @@ impl Attachment {
         let Interface { network, kind, spec, .. } = interface;
         // Hooks know the gateway as `gw0`, whatever the task calls it.
         let ifname = spec.altname().unwrap_or(&spec.ifname);
-        let lives = self.inode.is_some() && inode(&self.netns) == self.inode;
-        let netns = if lives { &self.netns } else { Path::new("") };
+        let exists = self.inode.is_some() && inode(&self.netns) == self.inode;
+        let netns = if exists { &self.netns } else { Path::new("") };
         let (ips, routes) = interface.ips_and_routes();
         let json = json!({
             "cniVersion": CNI_VERSION,

@@ -15,18 +15,18 @@ const NOTE: &str = "echo ${0##*/} $1 >>notes";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node's directories, and a file that stands in for the namespace.
-struct Bench {
+struct Fixture {
     root: TempDir,
     ifnames: &'static [&'static str],
     limit: Duration,
 }
 
-impl Bench {
+impl Fixture {
     fn new(hooks: &[(&str, &str)]) -> Self {
-        let bench = Self { root: TempDir::new().unwrap(), ifnames: &["eth0"], limit: TIMEOUT };
-        fs::write(bench.path("netns"), "").unwrap();
-        hooks.iter().for_each(|(name, script)| bench.install(name, "755", script));
-        bench
+        let fixture = Self { root: TempDir::new().unwrap(), ifnames: &["eth0"], limit: TIMEOUT };
+        fs::write(fixture.path("netns"), "").unwrap();
+        hooks.iter().for_each(|(name, script)| fixture.install(name, "755", script));
+        fixture
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -82,9 +82,9 @@ impl Bench {
         }
     }
 
-    async fn note(&self, what: &str) -> Result<()> {
+    async fn note(&self, text: &str) -> Result<()> {
         let mut notes = fs::File::options().create(true).append(true).open(self.path("notes"))?;
-        Ok(writeln!(notes, "{what}")?)
+        Ok(writeln!(notes, "{text}")?)
     }
 
     /// Returns the notes written since the last call.
@@ -94,8 +94,8 @@ impl Bench {
         notes.trim().replace('\n', ", ")
     }
 
-    async fn attach(&self, hooks: &Hooks, stands: bool) -> Result<(), String> {
-        let held = self.attachment().only(|_| stands).interfaces;
+    async fn attach(&self, hooks: &Hooks, is_plugged: bool) -> Result<(), String> {
+        let held = self.attachment().filtered(|_| is_plugged).interfaces;
         let held = async { Ok(held.into_iter().map(|interface| interface.spec).collect()) };
         let attached = hooks.attach(self.attachment(), held, self.note("plug"));
         attached.await.map_err(|error| whole(&error))
@@ -111,30 +111,30 @@ impl Bench {
 }
 
 #[tokio::test]
-async fn hooks_are_called_around_both_in_the_order_of_their_names() {
+async fn hooks_run_in_name_order_around_attach_and_detach() {
     let others = [".swp", "a~", "a.dpkg-old", "c.disabled", "lib/d"].map(|name| (name, NOTE));
-    let bench = Bench::new(&[&[("b", NOTE), ("a", NOTE)], &others[..]].concat());
-    let hooks = bench.daemon();
-    bench.attach(&hooks, false).await.unwrap();
+    let fixture = Fixture::new(&[&[("b", NOTE), ("a", NOTE)], &others[..]].concat());
+    let hooks = fixture.daemon();
+    fixture.attach(&hooks, false).await.unwrap();
     let calls = "a before-attach, b before-attach, plug, a after-attach, b after-attach";
-    assert_eq!(bench.notes(), calls);
-    bench.detach(&hooks).await;
-    assert_eq!(bench.notes(), calls.replace("attach", "detach").replace("plug", "unplug"));
-    bench.detach(&hooks).await;
-    bench.detach(&bench.daemon()).await;
-    assert_eq!(bench.notes(), "unplug, unplug", "they hear of one detach");
+    assert_eq!(fixture.notes(), calls);
+    fixture.detach(&hooks).await;
+    assert_eq!(fixture.notes(), calls.replace("attach", "detach").replace("plug", "unplug"));
+    fixture.detach(&hooks).await;
+    fixture.detach(&fixture.daemon()).await;
+    assert_eq!(fixture.notes(), "unplug, unplug", "hooks are called for only one detach");
 }
 
 #[tokio::test]
 async fn a_hook_gets_the_variables_and_the_json_of_cni() {
-    let mut bench = Bench::new(&[("a", "env >$1.$CNI_IFNAME.env; cat >$1.$CNI_IFNAME")]);
-    bench.ifnames = &["eth0", "gw0"];
-    let (hooks, netns) = (bench.daemon(), bench.path("netns").display().to_string());
-    bench.attach(&hooks, false).await.unwrap();
-    let read = |name| fs::read_to_string(bench.path(name)).unwrap();
-    let given: Value = serde_json::from_str(&read("before-attach.gw0")).unwrap();
-    assert_eq!([&given["name"], &given["mesh"]["labels"]["a"]], ["app", "b"]);
-    let result = &given["prevResult"];
+    let mut fixture = Fixture::new(&[("a", "env >$1.$CNI_IFNAME.env; cat >$1.$CNI_IFNAME")]);
+    fixture.ifnames = &["eth0", "gw0"];
+    let (hooks, netns) = (fixture.daemon(), fixture.path("netns").display().to_string());
+    fixture.attach(&hooks, false).await.unwrap();
+    let read = |name| fs::read_to_string(fixture.path(name)).unwrap();
+    let input: Value = serde_json::from_str(&read("before-attach.gw0")).unwrap();
+    assert_eq!([&input["name"], &input["mesh"]["labels"]["a"]], ["app", "b"]);
+    let result = &input["prevResult"];
     assert_eq!(result["interfaces"][0]["sandbox"], netns);
     let ip = json!({"address": "10.0.1.5/24", "gateway": "10.0.1.1", "interface": 0});
     assert_eq!(result["ips"], json!([ip]));
@@ -145,8 +145,8 @@ async fn a_hook_gets_the_variables_and_the_json_of_cni() {
     }
 
     // The path now refers to another namespace.
-    fs::rename(bench.path("text"), &netns).unwrap();
-    bench.detach(&hooks).await;
+    fs::rename(fixture.path("text"), &netns).unwrap();
+    fixture.detach(&hooks).await;
     let variables = read("before-detach.eth0.env");
     assert!(variables.contains("CNI_COMMAND=DEL") && variables.contains("CNI_NETNS=\n"));
 }
@@ -162,8 +162,8 @@ fn an_ipv6_address_follows_the_ipv4_address() {
     let specs = interfaces::specs(&task, &records, Mtu::ETHERNET).unwrap();
     let attachment = Attachment::new(&task, Path::new(""), &records, &specs);
     let requests = attachment.requests(Stage::AfterAttach);
-    let given: Vec<Value> = requests.map(|it| serde_json::from_str(&it.json).unwrap()).collect();
-    let [overlay, gateway] = [0, 1].map(|at: usize| &given[at]["prevResult"]);
+    let input: Vec<Value> = requests.map(|it| serde_json::from_str(&it.json).unwrap()).collect();
+    let [overlay, gateway] = [0, 1].map(|at: usize| &input[at]["prevResult"]);
     let ips = json!([
         {"address": "10.0.1.5/24", "gateway": "10.0.1.1", "interface": 0},
         {"address": "fd00::5/64", "gateway": "fd00::9", "interface": 0},
@@ -177,21 +177,21 @@ fn an_ipv6_address_follows_the_ipv4_address() {
 async fn a_refusal_ends_the_attach_and_is_quoted() {
     for (stage, calls) in [("before-attach", ""), ("after-attach", "b before-attach, plug")] {
         let refuse = format!("[ $1 = {stage} ] || exit 0; echo not; echo today >&2; exit 3");
-        let bench = Bench::new(&[("a", &refuse), ("b", NOTE)]);
-        let (why, hook) = (bench.refusal().await, bench.path("hooks/a"));
-        let words = format!("at {stage} of eth0 failed (exit status: 3): not today");
-        assert_eq!(why, format!("hook {} {words}", hook.display()));
-        assert_eq!(bench.notes(), calls);
-        bench.detach(&bench.daemon()).await;
-        assert_eq!(bench.notes(), "b before-detach, unplug, b after-detach");
+        let fixture = Fixture::new(&[("a", &refuse), ("b", NOTE)]);
+        let (why, hook) = (fixture.refusal().await, fixture.path("hooks/a"));
+        let message = format!("at {stage} of eth0 failed (exit status: 3): not today");
+        assert_eq!(why, format!("hook {} {message}", hook.display()));
+        assert_eq!(fixture.notes(), calls);
+        fixture.detach(&fixture.daemon()).await;
+        assert_eq!(fixture.notes(), "b before-detach, unplug, b after-detach");
     }
     let cni = r#"echo '{"code":100,"msg":"no","details":"full"}'; exit 1"#;
-    assert!(Bench::new(&[("a", cni)]).refusal().await.ends_with("1): no: full"));
+    assert!(Fixture::new(&[("a", cni)]).refusal().await.ends_with("1): no: full"));
 }
 
 #[tokio::test]
 async fn hooks_are_called_for_each_added_or_removed_interface() {
-    let mut bench = Bench::new(&[("a", "echo $1 $CNI_IFNAME >>notes; [ $CNI_IFNAME != bad ]")]);
+    let mut fixture = Fixture::new(&[("a", "echo $1 $CNI_IFNAME >>notes; [ $CNI_IFNAME != bad ]")]);
     for (ifnames, calls) in [
         (&["eth0"][..], "before-attach eth0, plug, after-attach eth0"),
         (&["eth0", "eth1"], "before-attach eth1, plug, after-attach eth1"),
@@ -199,106 +199,110 @@ async fn hooks_are_called_for_each_added_or_removed_interface() {
         (&["eth0", "eth1"], "before-detach bad, plug, after-detach bad"),
         (&["eth1"], "before-detach eth0, plug, after-detach eth0"),
     ] {
-        bench.ifnames = ifnames;
-        let attached = bench.attach(&bench.daemon(), false).await;
-        assert_eq!((attached.is_err(), &*bench.notes()), (ifnames.contains(&"bad"), calls));
+        fixture.ifnames = ifnames;
+        let attached = fixture.attach(&fixture.daemon(), false).await;
+        assert_eq!((attached.is_err(), &*fixture.notes()), (ifnames.contains(&"bad"), calls));
     }
-    bench.detach(&bench.daemon()).await;
-    assert_eq!(bench.notes(), "before-detach eth1, unplug, after-detach eth1");
+    fixture.detach(&fixture.daemon()).await;
+    assert_eq!(fixture.notes(), "before-detach eth1, unplug, after-detach eth1");
 }
 
 #[tokio::test]
 async fn no_failure_stops_a_detach() {
-    let mut bench = Bench::new(&[]);
-    (bench.ifnames, bench.limit) = (&["eth0", "gw0"], Duration::from_secs(4));
-    let hooks = bench.daemon();
-    bench.attach(&hooks, false).await.unwrap();
-    bench.install("a", "644", NOTE);
-    bench.install("b", "755", &format!("[ $1 = after-detach ] && exit; {NOTE}; sleep 100"));
-    bench.install("c", "755", "yes");
-    bench.install("d", "755", "echo $CNI_IFNAME >>notes; exit 1");
-    bench.detach(&hooks).await;
-    assert_eq!(bench.notes(), "plug, b before-detach, eth0, gw0, unplug, eth0, gw0");
+    let mut fixture = Fixture::new(&[]);
+    (fixture.ifnames, fixture.limit) = (&["eth0", "gw0"], Duration::from_secs(4));
+    let hooks = fixture.daemon();
+    fixture.attach(&hooks, false).await.unwrap();
+    fixture.install("a", "644", NOTE);
+    fixture.install("b", "755", &format!("[ $1 = after-detach ] && exit; {NOTE}; sleep 100"));
+    fixture.install("c", "755", "yes");
+    fixture.install("d", "755", "echo $CNI_IFNAME >>notes; exit 1");
+    fixture.detach(&hooks).await;
+    assert_eq!(fixture.notes(), "plug, b before-detach, eth0, gw0, unplug, eth0, gw0");
 }
 
 #[tokio::test]
 async fn a_hook_that_hangs_is_killed_with_its_group() {
-    let mut bench = Bench::new(&[("a", "sleep 100 & echo $! >child; echo waiting; wait")]);
-    bench.limit = Duration::from_secs(1);
-    let why = bench.refusal().await;
+    let mut fixture = Fixture::new(&[("a", "sleep 100 & echo $! >child; echo waiting; wait")]);
+    fixture.limit = Duration::from_secs(1);
+    let why = fixture.refusal().await;
     assert!(why.ends_with("was killed after 1 s (hook_timeout): waiting"), "{why}");
-    let child = fs::read_to_string(bench.path("child")).unwrap();
+    let child = fs::read_to_string(fixture.path("child")).unwrap();
     let stat = format!("/proc/{}/stat", child.trim());
-    let gone = async {
+    let exited = async {
         while fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z ")) {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(TIMEOUT, gone).await.expect("its child lives");
+    timeout(TIMEOUT, exited).await.expect("the hook's child is still running");
 }
 
 #[tokio::test]
-async fn what_a_hook_leaves_running_is_not_waited_for() {
+async fn a_hooks_background_process_is_not_awaited() {
     // The background process holds the output open until the test's directory is removed.
     let script = "(while [ -e netns ]; do sleep 0.1; done) & echo last words; exit 1";
-    let why = Bench::new(&[("a", script)]).refusal().await;
+    let why = Fixture::new(&[("a", script)]).refusal().await;
     assert!(why.ends_with("(exit status: 1): last words"), "{why}");
 }
 
 #[tokio::test]
 async fn output_is_bounded() {
-    let why = Bench::new(&[("a", "yes ä")]).refusal().await;
+    let why = Fixture::new(&[("a", "yes ä")]).refusal().await;
     assert!(why.contains("was killed for printing 1 MiB: …") && why.len() < 1200, "{why}");
-    let bench = Bench::new(&[("a", "head -c 1000000 /dev/zero >&2")]);
-    bench.attach(&bench.daemon(), false).await.unwrap();
+    let fixture = Fixture::new(&[("a", "head -c 1000000 /dev/zero >&2")]);
+    fixture.attach(&fixture.daemon(), false).await.unwrap();
 }
 
 #[tokio::test]
-async fn what_cannot_be_run_refuses() {
-    let bench = Bench::new(&[]);
-    fs::write(bench.path("hooks"), "").unwrap();
-    assert!(bench.refusal().await.contains("cannot list the hooks"));
-    fs::remove_file(bench.path("hooks")).unwrap();
-    bench.install("b", "644", NOTE);
-    assert!(bench.refusal().await.contains("hooks/b at before-attach of eth0 is not executable"));
-    std::os::unix::fs::symlink("nowhere", bench.path("hooks/a")).unwrap();
-    assert!(bench.refusal().await.contains("cannot be run: No such file"));
-    assert_eq!(bench.notes(), "");
+async fn a_hook_that_cannot_run_fails_the_attach() {
+    let fixture = Fixture::new(&[]);
+    fs::write(fixture.path("hooks"), "").unwrap();
+    assert!(fixture.refusal().await.contains("cannot list the hooks"));
+    fs::remove_file(fixture.path("hooks")).unwrap();
+    fixture.install("b", "644", NOTE);
+    assert!(fixture.refusal().await.contains("hooks/b at before-attach of eth0 is not executable"));
+    std::os::unix::fs::symlink("nowhere", fixture.path("hooks/a")).unwrap();
+    assert!(fixture.refusal().await.contains("cannot be run: No such file"));
+    assert_eq!(fixture.notes(), "");
 }
 
 #[tokio::test]
-async fn a_restart_calls_none_for_what_is_attached() {
-    let bench = Bench::new(&[("a", NOTE)]);
-    bench.attach(&bench.daemon(), false).await.unwrap();
-    bench.notes();
-    bench.attach(&bench.daemon(), false).await.unwrap();
-    assert_eq!(bench.notes(), "plug");
-    bench.detach(&bench.daemon()).await;
-    assert_eq!(bench.notes(), "a before-detach, unplug, a after-detach");
+async fn a_restart_calls_no_hooks_for_existing_attachments() {
+    let fixture = Fixture::new(&[("a", NOTE)]);
+    fixture.attach(&fixture.daemon(), false).await.unwrap();
+    fixture.notes();
+    fixture.attach(&fixture.daemon(), false).await.unwrap();
+    assert_eq!(fixture.notes(), "plug");
+    fixture.detach(&fixture.daemon()).await;
+    assert_eq!(fixture.notes(), "a before-detach, unplug, a after-detach");
     // Without a readable record, the task counts as attached before there were hooks.
-    fs::write(bench.daemon().file(TASK), "{").unwrap();
-    bench.attach(&bench.daemon(), true).await.unwrap();
-    assert_eq!(bench.notes(), "plug");
+    fs::write(fixture.daemon().file(TASK), "{").unwrap();
+    fixture.attach(&fixture.daemon(), true).await.unwrap();
+    assert_eq!(fixture.notes(), "plug");
 }
 
 #[tokio::test]
-async fn an_attach_that_was_cut_short_or_lost_is_new() {
-    let bench = Bench::new(&[("a", NOTE)]);
-    let cut = async { Err(anyhow!("the daemon dies")) };
-    bench.daemon().attach(bench.attachment(), async { Ok(Vec::new()) }, cut).await.unwrap_err();
-    bench.attach(&bench.daemon(), true).await.unwrap();
-    assert_eq!(bench.notes(), "a before-attach, a before-attach, plug, a after-attach");
-    fs::rename(bench.path("text"), bench.path("netns")).unwrap();
-    bench.attach(&bench.daemon(), false).await.unwrap();
-    let anew = "a before-detach, a after-detach, a before-attach, plug, a after-attach";
-    assert_eq!(bench.notes(), anew);
+async fn an_interrupted_or_lost_attach_calls_the_hooks_again() {
+    let fixture = Fixture::new(&[("a", NOTE)]);
+    let interrupted = async { Err(anyhow!("the daemon dies")) };
+    fixture
+        .daemon()
+        .attach(fixture.attachment(), async { Ok(Vec::new()) }, interrupted)
+        .await
+        .unwrap_err();
+    fixture.attach(&fixture.daemon(), true).await.unwrap();
+    assert_eq!(fixture.notes(), "a before-attach, a before-attach, plug, a after-attach");
+    fs::rename(fixture.path("text"), fixture.path("netns")).unwrap();
+    fixture.attach(&fixture.daemon(), false).await.unwrap();
+    let calls = "a before-detach, a after-detach, a before-attach, plug, a after-attach";
+    assert_eq!(fixture.notes(), calls);
 }
 
 #[tokio::test]
 async fn without_hooks_nothing_is_asked_or_written() {
-    let bench = Bench::new(&[]);
-    let hooks = bench.daemon();
-    let attached = hooks.attach(bench.attachment(), pending(), bench.note("plug"));
-    futures::FutureExt::now_or_never(attached).expect("it waited").unwrap();
-    assert!(!bench.path(KEPT).exists());
+    let fixture = Fixture::new(&[]);
+    let hooks = fixture.daemon();
+    let attached = hooks.attach(fixture.attachment(), pending(), fixture.note("plug"));
+    futures::FutureExt::now_or_never(attached).expect("the attach did not finish at once").unwrap();
+    assert!(!fixture.path(STATE_DIR).exists());
 }

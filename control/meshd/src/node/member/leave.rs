@@ -30,11 +30,11 @@ impl Member {
     /// It continues after a failure and returns the first one, since the node is out either way.
     pub(crate) async fn leave(self: Arc<Self>) -> Result<()> {
         *self.leaving.lock().await = true;
-        let mut first = None;
-        let mut note = |what: &str, result: Result<()>| {
+        let mut first_error = None;
+        let mut note = |step: &str, result: Result<()>| {
             if let Err(error) = result {
-                tracing::warn!(step = what, error = %whole(&error), "leaving went wrong");
-                first.get_or_insert(error.context(what.to_owned()));
+                tracing::warn!(step = step, error = %whole(&error), "a step of leaving failed");
+                first_error.get_or_insert(error.context(step.to_owned()));
             }
         };
         self.attached.leave().await;
@@ -48,27 +48,27 @@ impl Member {
             // The managers unassign the tasks, and each task's end must be reported while the
             // session lasts. Otherwise the tasks' addresses stay leased until the node is removed.
             self.agent.released(stop.saturating_add(RELEASE_TIMEOUT)).await;
-            note("giving the vote back", self.give_vote_back().await);
+            note("giving up the vote", self.give_up_vote().await);
         }
         self.tasks.end();
-        note("ending tasks", self.agent.stop_all(stop.saturating_add(LEAVE_TIMEOUT)).await);
+        note("stopping tasks", self.agent.stop_all(stop.saturating_add(LEAVE_TIMEOUT)).await);
         let gossip = self.gossip.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(gossip) = gossip {
             gossip.leave().await;
         }
         let facts = Facts::new(self.identity().number, &self.settings.borrow());
         note("taking down the data plane", self.engine.leave(facts).await);
-        note("ending the encryption backend", self.encryptor.shutdown().await);
+        note("stopping the encryption backend", self.encryptor.shutdown().await);
         let parts = self.parts().take();
         if let Some(parts) = parts {
             parts.manager.raft.shutdown().await;
         }
         note("forgetting the cluster", forget(&self.options));
-        first.map_or(Ok(()), Err)
+        first_error.map_or(Ok(()), Err)
     }
 
     /// Gives up this manager's vote. Otherwise the last of two managers would have no quorum.
-    async fn give_vote_back(&self) -> Result<()> {
+    async fn give_up_vote(&self) -> Result<()> {
         let Some(manager) = self.manager() else { return Ok(()) };
         let removed = manager.raft.remove_voter(manager.raft.number());
         tokio::time::timeout(VOTE_TIMEOUT, removed)
@@ -83,7 +83,7 @@ impl Member {
         let managers = self.settings.borrow().managers.clone();
         let own = self.identity().node;
         for manager in managers.into_iter().filter(|m| m.node != own) {
-            let told: Result<(), _> = self
+            let response: Result<(), _> = self
                 .client
                 .call(
                     manager.address,
@@ -93,7 +93,7 @@ impl Member {
                     Duration::from_secs(3),
                 )
                 .await;
-            match told {
+            match response {
                 Ok(()) => return true,
                 Err(error) => {
                     tracing::debug!(node = %manager.node, %error, "could not notify a manager");
@@ -137,7 +137,7 @@ pub(in crate::node) fn forget(options: &Options) -> Result<()> {
     Identity::remove(&options.state_dir)?;
     persist::remove(&options.state_dir)?;
     remove_store(options)?;
-    for dir in [options.tasks_dir(), options.logs_dir(), options.state_dir.join(hooks::KEPT)] {
+    for dir in [options.tasks_dir(), options.logs_dir(), options.state_dir.join(hooks::STATE_DIR)] {
         // This fails as long as standalone containers have files there.
         let _ = std::fs::remove_dir(dir);
     }

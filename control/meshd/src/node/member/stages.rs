@@ -14,7 +14,7 @@ use super::{
     start_raft,
 };
 use crate::{
-    gossip::{GOSSIP_PORT, Shell},
+    gossip::{GOSSIP_PORT, GossipHandle},
     identity::Identity,
     node::{
         dataplane, distance,
@@ -43,7 +43,7 @@ pub(super) struct Control {
     pub(super) client: RpcClient,
     pub(super) handler: Arc<Handler>,
     pub(super) server: RpcServer,
-    pub(super) gossip: Shell,
+    pub(super) gossip: GossipHandle,
     pub(super) parts: Option<ManagerParts>,
 }
 
@@ -85,7 +85,7 @@ impl Control {
                     Some(raft) => raft,
                     None => start_raft(options, identity, advertised, &client, true).await?,
                 };
-                Some(role::lead(&handler, &client, Manager::new(raft), server))
+                Some(role::start_manager(&handler, &client, Manager::new(raft), server))
             }
         };
         Ok(Self { client, handler, server, gossip, parts })
@@ -108,10 +108,10 @@ impl Network {
         node: NodeNumber,
         Control { client, handler, gossip, .. }: &Control,
         (records, history): (&watch::Receiver<Arc<RecordSet>>, History),
-        changing: &watch::Receiver<Arc<Settings>>,
+        settings_rx: &watch::Receiver<Arc<Settings>>,
         tasks: &mut Tasks,
     ) -> Result<Self> {
-        let settings = Arc::clone(&changing.borrow());
+        let settings = Arc::clone(&settings_rx.borrow());
         let facts = dataplane::Facts::new(node, &settings);
         let probes = probe::start(
             facts.node,
@@ -128,7 +128,7 @@ impl Network {
             options,
             (encryption_facts(options, facts, &settings), bpf),
             records.clone(),
-            changing.clone(),
+            settings_rx.clone(),
             client.clone(),
             (limits(options), gossip.accusations()),
             probes.reached.clone(),
@@ -153,7 +153,9 @@ impl Network {
         let all = with_local(records.clone());
         let applied_from = match options.fault_apply_late {
             0 => all.clone(),
-            late => with_local(delayed(records.clone(), Duration::from_millis(late), tasks)),
+            delay_ms => {
+                with_local(delayed(records.clone(), Duration::from_millis(delay_ms), tasks))
+            }
         };
         let inputs = dataplane::Inputs {
             records: applied_from,
@@ -175,8 +177,8 @@ impl Network {
             encryptor: Arc::clone(&encryptor),
             limits: dataplane.clear_path_mtu.clone(),
         };
-        let (mtu_discovery, measures) = MtuDiscovery::new(inputs, client.clone());
-        tasks.spawn(measures);
+        let (mtu_discovery, discovery_task) = MtuDiscovery::new(inputs, client.clone());
+        tasks.spawn(discovery_task);
         Ok(Self { probes, encryptor, running, mtu_discovery, distances })
     }
 
@@ -210,8 +212,8 @@ impl Network {
         // A peer counts as reached over either the clear or the encrypted path.
         let applied = merged(dataplane.applied(), encryptor.installed(), tasks, |a, b| *a.min(b));
         let clear = merged(probes.withdrawn.clone(), probes.reached.clone(), tasks, answers);
-        let inside = merged(encryptor.silent(), encryptor.reached(), tasks, answers);
-        let paths = merged(clear, inside, tasks, DataPaths::of);
+        let encrypted = merged(encryptor.silent(), encryptor.reached(), tasks, answers);
+        let paths = merged(clear, encrypted, tasks, DataPaths::combine);
         (applied, paths)
     }
 }

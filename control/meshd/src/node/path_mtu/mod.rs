@@ -22,7 +22,7 @@ use tokio::{
 };
 
 pub(super) use self::{blame::Measured, prober::Inputs};
-use super::reached::ip_of;
+use super::advertise::ip_of;
 use crate::{
     gossip::{GOSSIP_PORT, update},
     rpc::{
@@ -60,24 +60,24 @@ pub(crate) struct MtuDiscovery {
 impl MtuDiscovery {
     /// Returns the handle, and the future that the caller must run for it.
     pub(super) fn new(inputs: Inputs, client: RpcClient) -> (Self, impl Future<Output = ()>) {
-        let (searches, asked) = mpsc::channel(16);
-        let (measure, measured) = watch::channel(Measured::nothing(*inputs.mtu.borrow()));
+        let (searches, requests) = mpsc::channel(16);
+        let (measured_tx, measured) = watch::channel(Measured::nothing(*inputs.mtu.borrow()));
         let (advice_tx, advice) = watch::channel(Vec::new());
         let (tunnel, records) = (inputs.tunnel, inputs.records.clone());
-        let explains =
+        let advise =
             explain((inputs.own, tunnel.ip()), measured.clone(), records, client, advice_tx);
         let run = async move {
-            tokio::join!(prober::run(inputs, asked, measure), explains);
+            tokio::join!(prober::run(inputs, requests, measured_tx), advise);
         };
         (Self { tunnel, searches, measured, advice }, run)
     }
 
     /// Measures the paths to these peers again, and returns all measurements.
     pub(super) async fn measure(&self, peers: BTreeSet<NodeNumber>) -> Measured {
-        let (done, over) = oneshot::channel();
+        let (done, finished) = oneshot::channel();
         let searched = async {
             if !peers.is_empty() && self.searches.send((peers, done)).await.is_ok() {
-                let _ = over.await;
+                let _ = finished.await;
             }
         };
         let _ = timeout(SEARCH_TIMEOUT, searched).await;
@@ -85,16 +85,21 @@ impl MtuDiscovery {
     }
 
     /// Answers a peer's question about this node's link.
-    pub(super) async fn link(&self, from: Option<NodeNumber>, asks: LinkRequest) -> LinkResponse {
+    pub(super) async fn link(
+        &self,
+        from: Option<NodeNumber>,
+        request: LinkRequest,
+    ) -> LinkResponse {
         // Do not measure a path that is already known to be low: all peers of such a link will ask.
-        let news = from.filter(|peer| asks.narrow && !self.measured.borrow().has_low_mtu(*peer));
-        let measured = self.measure(news.into_iter().collect()).await;
+        let to_measure =
+            from.filter(|peer| request.narrow && !self.measured.borrow().has_low_mtu(*peer));
+        let measured = self.measure(to_measure.into_iter().collect()).await;
         LinkResponse { mtu: measured.mtu, carries: measured.own_link() }
     }
 }
 
 /// Whether an address is on a point-to-point link, such as a VPN's. Its MTU allows for the VPN's
-/// own headers and cannot be raised, so it is no fault that other nodes have a larger one.
+/// own headers and cannot be raised, so it is not a problem that other nodes have a larger one.
 pub(super) fn is_on_vpn(ip: IpAddr) -> bool {
     let mut entries = nix::ifaddrs::getifaddrs().into_iter().flatten();
     entries.any(|entry| {
@@ -119,8 +124,8 @@ async fn explain(
         let now = measured.borrow_and_update().clone();
         let records = Arc::clone(&records.borrow());
         let compare = compared != Some(now.mtu) || !advice_tx.borrow().is_empty();
-        let asked = now.to_ask(compare).into_iter().filter_map(|peer| records.nodes.get(&peer));
-        let asked = asked.map(|node| {
+        let calls = now.to_ask(compare).into_iter().filter_map(|peer| records.nodes.get(&peer));
+        let calls = calls.map(|node| {
             let (client, request) = (&client, LinkRequest { narrow: now.has_low_mtu(node.number) });
             let address = SocketAddr::new(node.address, GOSSIP_PORT);
             async move {
@@ -131,8 +136,8 @@ async fn explain(
                 (node.number, answer.ok())
             }
         });
-        let called = join_all(asked).await;
-        answers = blame::or_last(called, answers);
+        let responses = join_all(calls).await;
+        answers = blame::or_last(responses, answers);
         if *measured.borrow() != now {
             continue;
         }
@@ -148,10 +153,10 @@ async fn explain(
         };
         let advice = now.explain(own, &answers, name);
         drop(records);
-        for reason in advice.iter().filter(|what| !advice_tx.borrow().contains(what)) {
+        for reason in advice.iter().filter(|item| !advice_tx.borrow().contains(item)) {
             tracing::warn!(reason, "large packets do not pass");
         }
-        let again = match advice.is_empty() {
+        let recheck_after = match advice.is_empty() {
             false => Some(RECHECK_INTERVALS.0),
             true => now.narrow().next().map(|_| RECHECK_INTERVALS.1),
         };
@@ -162,7 +167,7 @@ async fn explain(
                     return;
                 }
             }
-            () = sleep(again.unwrap_or_default()), if again.is_some() => {}
+            () = sleep(recheck_after.unwrap_or_default()), if recheck_after.is_some() => {}
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The IO shell of [`PathMtus`] for the clear tunnel: sends large probes and publishes the results.
+//! Drives [`PathMtus`] for the clear tunnel: sends large probes and publishes the results.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -45,7 +45,7 @@ pub(crate) struct Inputs {
     pub(crate) limits: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
 }
 
-struct Shell {
+struct Driver {
     inputs: Inputs,
     paths: PathMtus,
     socket: Option<UdpSocket>,
@@ -60,10 +60,10 @@ struct Shell {
 /// Probes until it is dropped.
 pub(super) async fn run(
     inputs: Inputs,
-    mut asked: mpsc::Receiver<Search>,
+    mut requests: mpsc::Receiver<Search>,
     measured: watch::Sender<Measured>,
 ) {
-    let mut shell = Shell {
+    let mut driver = Driver {
         paths: PathMtus::new(Mtu::MIN),
         socket: None,
         encrypted: inputs.encryptor.direct_mtu(),
@@ -72,26 +72,26 @@ pub(super) async fn run(
         inputs,
         measured,
     };
-    let (mut ticked, mut head) = (Duration::ZERO, [0; LEN]);
+    let (mut last_tick, mut head) = (Duration::ZERO, [0; LEN]);
     loop {
-        let pause = if shell.paths.searching() { PERIOD } else { TURN };
-        let due = (ticked + pause).saturating_sub(clock::monotonic());
+        let pause = if driver.paths.searching() { PERIOD } else { TURN };
+        let due = (last_tick + pause).saturating_sub(clock::monotonic());
         tokio::select! {
             // Handle received replies before overdue timers.
             biased;
-            Ok((length, from)) = receive(shell.socket.as_ref(), &mut head) => {
-                shell.answered(head.get(..length).unwrap_or_default(), from);
+            Ok((length, from)) = receive(driver.socket.as_ref(), &mut head) => {
+                driver.answered(head.get(..length).unwrap_or_default(), from);
             }
-            Some((peers, done)) = asked.recv() => {
-                peers.iter().for_each(|peer| shell.paths.search(*peer));
-                shell.inputs.encryptor.suspect(peers);
-                shell.waiting.retain(|done| !done.is_closed());
-                shell.waiting.push(done);
-                ticked = Duration::ZERO;
+            Some((peers, done)) = requests.recv() => {
+                peers.iter().for_each(|peer| driver.paths.search(*peer));
+                driver.inputs.encryptor.suspect(peers);
+                driver.waiting.retain(|done| !done.is_closed());
+                driver.waiting.push(done);
+                last_tick = Duration::ZERO;
             }
             () = sleep(due) => {
-                ticked = clock::monotonic();
-                shell.tick(ticked);
+                last_tick = clock::monotonic();
+                driver.tick(last_tick);
             }
         }
     }
@@ -105,7 +105,7 @@ async fn receive(socket: Option<&UdpSocket>, head: &mut [u8]) -> io::Result<(usi
     }
 }
 
-impl Shell {
+impl Driver {
     fn answered(&mut self, head: &[u8], from: SocketAddr) {
         let Some((peer, nonce)) = decode_reply(head) else { return };
         let vtep = self.inputs.records.borrow().nodes.get(&peer).map(|node| node.vtep);
@@ -117,7 +117,7 @@ impl Shell {
         }
     }
 
-    fn want(&self) -> Mtu {
+    fn max_mtu(&self) -> Mtu {
         self.inputs.mtu.borrow().inside_vxlan(self.inputs.tunnel.is_ipv6())
     }
 
@@ -126,7 +126,7 @@ impl Shell {
         let records = Arc::clone(&self.inputs.records.borrow());
         let peers =
             clear_nodes(own, &records).map(|node| node.number).filter(|it| *it != own).collect();
-        self.paths.set_want(self.want());
+        self.paths.set_want(self.max_mtu());
         self.paths.set_peers(&peers, &self.inputs.reached.borrow());
         self.paths.set_distances(&self.inputs.distances.borrow());
         if self.inputs.traffic.has_changed().unwrap_or(false) {
@@ -160,9 +160,12 @@ impl Shell {
     }
 
     fn publish(&mut self) {
-        let (found, want) = (self.paths.found(), self.want());
-        let limits: BTreeMap<_, _> =
-            found.iter().filter(|(_, mtu)| **mtu < want).map(|(peer, mtu)| (*peer, *mtu)).collect();
+        let (found, max_mtu) = (self.paths.found(), self.max_mtu());
+        let limits: BTreeMap<_, _> = found
+            .iter()
+            .filter(|(_, mtu)| **mtu < max_mtu)
+            .map(|(peer, mtu)| (*peer, *mtu))
+            .collect();
         let before = self.inputs.limits.borrow().clone();
         if before != limits {
             let peers = before.keys().chain(limits.keys());
@@ -176,10 +179,10 @@ impl Shell {
         let mut reached = self.inputs.reached.borrow().clone();
         // Measurements of a path that is silent now are stale.
         let clear = found.into_iter().filter(|(peer, _)| reached.contains(peer)).collect();
-        let inside = self.inputs.encryptor.reached().borrow().clone();
+        let reached_encrypted = self.inputs.encryptor.reached().borrow().clone();
         let mut encrypted = self.encrypted.borrow().clone();
-        encrypted.retain(|peer, _| inside.contains(peer));
-        reached.extend(inside);
+        encrypted.retain(|peer, _| reached_encrypted.contains(peer));
+        reached.extend(reached_encrypted);
         let link = (*self.inputs.mtu.borrow(), self.inputs.tunnel.is_ipv6());
         update(&self.measured, Measured::new(link, &reached, &clear, &encrypted));
         if self.paths.may_be_stale() {

@@ -93,7 +93,7 @@ impl AllRecords {
     }
 
     /// The records of a node outside any cluster.
-    pub(crate) fn alone(node: NodeNumber, local: watch::Receiver<LocalRecords>) -> Self {
+    pub(crate) fn standalone(node: NodeNumber, local: watch::Receiver<LocalRecords>) -> Self {
         let cluster = watch::channel(Arc::default()).1;
         Self { node, cluster, history: None, local, merged: Arc::default() }
     }
@@ -129,10 +129,10 @@ impl AllRecords {
             let is_same = Arc::ptr_eq(&old.cluster, &new.cluster)
                 && old.local.generation == new.local.generation;
             if !is_same {
-                let step = self.delta(&new, self.difference(&old, &new)?);
+                let delta = self.delta(&new, self.difference(&old, &new)?);
                 drop(old);
-                versions.modify(Some(step.clone()), |records| {
-                    records.apply(step);
+                versions.modify(Some(delta.clone()), |records| {
+                    records.apply(delta);
                     // Localizing changes the nodes without a delta.
                     if records.nodes != new.cluster.nodes {
                         records.nodes.clone_from(&new.cluster.nodes);
@@ -166,18 +166,18 @@ impl AllRecords {
     fn delta(&self, version: &Version, keys: impl IntoIterator<Item = RecordKey>) -> Delta {
         let Version { cluster, local, .. } = version;
         let (to, scopes) = (cluster.revision, cluster.scopes.clone());
-        let mut step = Delta { to, scopes, ..Delta::default() };
-        let here = |record| match record {
+        let mut delta = Delta { to, scopes, ..Delta::default() };
+        let on_this_node = |record| match record {
             Record::Endpoint(it) => Record::Endpoint(EndpointRecord { node: self.node, ..it }),
             other => other,
         };
         for key in keys {
-            match get(&local.records, key).map(here).or_else(|| get(cluster, key)) {
-                Some(record) => step.upserts.push(record),
-                None => step.removals.push(key),
+            match get(&local.records, key).map(on_this_node).or_else(|| get(cluster, key)) {
+                Some(record) => delta.upserts.push(record),
+                None => delta.removals.push(key),
             }
         }
-        step
+        delta
     }
 
     /// Waits for a change of either source. A source that has ended no longer changes.
@@ -265,13 +265,15 @@ mod tests {
         let feed = (cluster.subscribe(), cluster.history());
         let all = AllRecords::new(NodeNumber::MIN, feed, local.clone());
         assert!(Arc::ptr_eq(&all.current(), &cluster.current()));
-        assert!(all.lack_cluster() && !AllRecords::alone(NodeNumber::MIN, local).lack_cluster());
+        assert!(
+            all.lack_cluster() && !AllRecords::standalone(NodeNumber::MIN, local).lack_cluster()
+        );
     }
 
     #[test]
     fn every_version_is_the_union_of_its_sources_and_names_its_changes() {
         let mut seed = 1_u64;
-        let mut below = |bound: u64| {
+        let mut random_below = |bound: u64| {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (seed >> 33) % bound
         };
@@ -282,19 +284,22 @@ mod tests {
         let all = AllRecords::new(node, feed, local.subscribe());
         let (mut old, mut known) = (Version::default(), 0);
         for round in 1..2000 {
-            match below(3) {
-                0 => own.insert(endpoint(BRIDGE, below(3), round)),
-                1 => own.remove(endpoint(BRIDGE, below(3), 0).key()),
+            match random_below(3) {
+                0 => own.insert(endpoint(BRIDGE, random_below(3), round)),
+                1 => own.remove(endpoint(BRIDGE, random_below(3), 0).key()),
                 _ => cluster.apply(Delta {
                     to: Revision::new(round).unwrap(),
-                    reset: [Scope::Cluster, scope].into_iter().filter(|_| below(40) == 0).collect(),
+                    reset: [Scope::Cluster, scope]
+                        .into_iter()
+                        .filter(|_| random_below(40) == 0)
+                        .collect(),
                     scopes: [Scope::Cluster, scope].into(),
-                    upserts: vec![endpoint(OVERLAY, below(20), round)],
-                    removals: vec![endpoint(OVERLAY, below(20), 0).key()],
+                    upserts: vec![endpoint(OVERLAY, random_below(20), round)],
+                    removals: vec![endpoint(OVERLAY, random_below(20), 0).key()],
                 }),
             }
             local.send_if_modified(|local| local.replace(own.clone()));
-            if below(2) == 0 {
+            if random_below(2) == 0 {
                 continue;
             }
             let (new, mut expected) = (all.version(), RecordSet::clone(&cluster.current()));

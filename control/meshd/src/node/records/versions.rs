@@ -14,12 +14,12 @@ use mesh_types::{
 };
 use tokio::sync::watch;
 
-/// The most earlier versions that are kept. The data plane, the resolver and the encrypted link can
-/// each be reading a different one.
+/// The maximum number of earlier versions that are kept. The data plane, the resolver and the
+/// encrypted link can each be reading a different one.
 const SPARES_MAX: usize = 3;
-/// The most deltas that a [`Spare`] may lag behind.
+/// The maximum number of deltas that a [`Spare`] may lag behind.
 const MISSED_MAX: usize = 256;
-/// The most keys in the [`History`].
+/// The maximum number of keys in the [`History`].
 const KEYS_MAX: usize = 1024;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -47,15 +47,15 @@ impl History {
         (*forgotten < Some(revision)).then(|| later.map(|(_, key)| *key).collect())
     }
 
-    fn add(&self, before: &RecordSet, step: &Delta) {
+    fn add(&self, before: &RecordSet, delta: &Delta) {
         let Keys { keys, forgotten } = &mut *lock(&self.0);
         // Such a delta removes records without naming them.
-        if !step.reset.is_empty() || !before.scopes.is_subset(&step.scopes) {
+        if !delta.reset.is_empty() || !before.scopes.is_subset(&delta.scopes) {
             keys.clear();
             *forgotten = Some(before.revision);
             return;
         }
-        for key in step.upserts.iter().map(Record::key).chain(step.removals.iter().copied()) {
+        for key in delta.upserts.iter().map(Record::key).chain(delta.removals.iter().copied()) {
             if keys.len() == KEYS_MAX {
                 *forgotten = keys.pop_front().map(|(revision, _)| revision);
             }
@@ -74,7 +74,7 @@ impl Spare {
     /// Returns records that equal `current`.
     fn catch_up(self, current: &RecordSet) -> RecordSet {
         let mut records = Arc::unwrap_or_clone(self.records);
-        self.missed.into_iter().for_each(|step| records.apply(Arc::unwrap_or_clone(step)));
+        self.missed.into_iter().for_each(|delta| records.apply(Arc::unwrap_or_clone(delta)));
         // Localizing changes the nodes without a delta.
         if records.nodes != current.nodes {
             records.nodes.clone_from(&current.nodes);
@@ -113,13 +113,13 @@ impl Versions {
     }
 
     /// Publishes the version that a delta leads to.
-    pub(crate) fn apply(&self, step: Delta) {
-        self.modify(Some(step.clone()), |records| records.apply(step));
+    pub(crate) fn apply(&self, delta: Delta) {
+        self.modify(Some(delta.clone()), |records| records.apply(delta));
     }
 
-    /// Publishes a new version. `edit` must apply `step`, and may change nodes and neighbours too.
-    pub(crate) fn modify(&self, step: Option<Delta>, edit: impl FnOnce(&mut RecordSet)) {
-        // Freeing a version takes long, so that waits until the readers have the new one.
+    /// Publishes a new version. `edit` must apply `delta`, and may change nodes and neighbours too.
+    pub(crate) fn modify(&self, delta: Option<Delta>, edit: impl FnOnce(&mut RecordSet)) {
+        // Freeing a version is slow, so that waits until the readers have the new one.
         let mut discarded = Vec::new();
         self.current.send_modify(|current| {
             let mut spares = lock(&self.spares);
@@ -132,9 +132,9 @@ impl Versions {
                 let records = std::mem::replace(current, Arc::new(next));
                 spares.push(Spare { records, missed: Vec::new() });
             }
-            if let Some(step) = step.map(Arc::new) {
-                self.history.add(current, &step);
-                spares.iter_mut().for_each(|spare| spare.missed.push(Arc::clone(&step)));
+            if let Some(delta) = delta.map(Arc::new) {
+                self.history.add(current, &delta);
+                spares.iter_mut().for_each(|spare| spare.missed.push(Arc::clone(&delta)));
             }
             let lagging = spares.iter().take_while(|spare| spare.missed.len() > MISSED_MAX).count();
             let surplus = lagging.max(spares.len().saturating_sub(SPARES_MAX));
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn readers_of_any_version_get_the_next_one_and_all_keys_that_differ() {
         let mut seed = 1_u64;
-        let mut below = |bound: u64| {
+        let mut random_below = |bound: u64| {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (seed >> 33) % bound
         };
@@ -193,21 +193,22 @@ mod tests {
         let (mut readers, mut known) = (vec![versions.current(); 5], 0);
         for round in 0..1000 {
             let scope = Scope::Network(NETWORK);
-            let mut upserts = vec![service(below(30), round)];
+            let mut upserts = vec![service(random_below(30), round)];
             // This pushes the other keys out of the history.
-            upserts.extend(vec![service(0, round); if below(100) == 0 { KEYS_MAX } else { 0 }]);
-            let step = Delta {
+            upserts
+                .extend(vec![service(0, round); if random_below(100) == 0 { KEYS_MAX } else { 0 }]);
+            let delta = Delta {
                 // A delta that only changes the scopes repeats a revision.
                 to: Revision::new(1 + round * 2 / 3).unwrap(),
-                reset: (below(100) == 0).then_some(scope).into_iter().collect(),
-                scopes: (below(100) > 0).then_some(scope).into_iter().collect(),
+                reset: (random_below(100) == 0).then_some(scope).into_iter().collect(),
+                scopes: (random_below(100) > 0).then_some(scope).into_iter().collect(),
                 upserts,
-                removals: vec![service(below(30), 0).key()],
+                removals: vec![service(random_below(30), 0).key()],
             };
-            expected.apply(step.clone());
-            versions.apply(step);
+            expected.apply(delta.clone());
+            versions.apply(delta);
             assert_eq!(*versions.current(), expected);
-            let Some(reader) = readers.get_mut(below(7) as usize) else { continue };
+            let Some(reader) = readers.get_mut(random_below(7) as usize) else { continue };
             let old = std::mem::replace(reader, versions.current());
             let Some(keys) = versions.history().since(old.revision) else { continue };
             known += 1;

@@ -47,7 +47,7 @@ impl ServerConfigs {
             addresses: [local, member.settings.borrow().address.ip()],
             roots: former.iter().chain([&root]).map(|root| root.cert_pem.clone()).collect(),
         };
-        self.0.retain(|_, (made, _)| made.elapsed().is_ok_and(|age| age < SERVER_LIFE / 2));
+        self.0.retain(|_, (created, _)| created.elapsed().is_ok_and(|age| age < SERVER_LIFE / 2));
         if let Some((_, config)) = self.0.get(&inputs) {
             return Ok(Arc::clone(config));
         }

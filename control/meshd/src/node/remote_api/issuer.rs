@@ -15,7 +15,7 @@ use crate::{
     pki::{self, PkiError},
 };
 
-fn unsigned(error: PkiError) -> ApiError {
+fn signing_failed(error: PkiError) -> ApiError {
     ApiError::internal(error.to_string())
 }
 
@@ -25,34 +25,38 @@ impl Issuer for Node {
         cluster: &Cluster,
         name: &str,
         csr: &str,
-        life: Duration,
+        lifetime: Duration,
     ) -> Result<UserCertificate, ApiError> {
         let key = pki::user::requested_key(csr).ok_or_else(|| {
             ApiError::bad_request(
-                "--csr is not a signing request (PEM) for an ECDSA P-256 key: make one with \
+                "--csr is not a signing request (PEM) for an ECDSA P-256 key: create one with \
                  `meshctl user request`",
             )
         })?;
         let root = own_root(cluster).ok_or_else(|| ApiError::bad_request(NO_EXTERNAL_CA))?;
-        root.sign_user((name, cluster.id), &key, life, SystemTime::now()).map_err(unsigned)
+        root.sign_user((name, cluster.id), &key, lifetime, SystemTime::now())
+            .map_err(signing_failed)
     }
 
     fn renew(
         &self,
         cluster: &Cluster,
         User { name, certificates, .. }: &User,
-        held: &str,
+        current: &str,
     ) -> Result<([u8; 32], UserCertificate), ApiError> {
         let mut valid = certificates.iter().filter(|it| it.expires_ms > clock::wall_ms());
-        let held = pki::parse_pem(held).ok();
-        let Some(held) = held.filter(|held| valid.any(|it| it.digest == pki::digest(held))) else {
+        let current = pki::parse_pem(current).ok();
+        let Some(current) =
+            current.filter(|current| valid.any(|it| it.digest == pki::digest(current)))
+        else {
             return Err(ApiError::bad_request(format!(
-                "this is not a valid certificate of user {name}: send the one of this connection"
+                "this is not a valid certificate of user {name}: send the certificate that this \
+                 connection uses"
             )));
         };
         let root = own_root(cluster).ok_or_else(|| ApiError::bad_request(NO_EXTERNAL_CA))?;
-        let next = root.renew_user((name, cluster.id), &held, certificates, SystemTime::now());
-        Ok((pki::digest(&held), next.map_err(unsigned)?))
+        let next = root.renew_user((name, cluster.id), &current, certificates, SystemTime::now());
+        Ok((pki::digest(&current), next.map_err(signing_failed)?))
     }
 
     fn endpoint(&self) -> (String, bool) {

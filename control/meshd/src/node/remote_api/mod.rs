@@ -1,12 +1,12 @@
 //! The remote API: mutual TLS on `api_addr`, served while this node is a manager.
 //!
-//! A new connection waits in the [`lobby`] until its certificate is found in the store. It then
-//! becomes a [`session`], which ends when the user's rights do. [`certificates`] signs for the
-//! listener, and [`issuer`] for users.
+//! A new connection is one of the pending [`handshakes`] until its certificate is found in the
+//! store. It then becomes a [`session`], which ends when the user's rights do. [`certificates`]
+//! signs for the listener, and [`issuer`] for users.
 
 mod certificates;
+mod handshakes;
 mod issuer;
-mod lobby;
 mod session;
 
 use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
@@ -27,23 +27,23 @@ use tokio::{
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 pub(super) use self::certificates::NO_EXTERNAL_CA;
-use self::{certificates::ServerConfigs, lobby::Lobby, session::Login};
+use self::{certificates::ServerConfigs, handshakes::PendingHandshakes, session::Login};
 use super::{Node, clock};
 use crate::pki;
 
-/// How long a connection may stay in the lobby.
+/// How long a connection may take to authenticate.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const SESSIONS_MAX: usize = 2048;
-const SESSIONS_OF_USER_MAX: usize = 256;
-/// The silence after which TCP probes a client, so that a vanished one gives up its sessions.
+const SESSIONS_PER_USER: usize = 256;
+/// The silence after which TCP probes a client, so that a vanished client's sessions end.
 const KEEPALIVE_SECS: u32 = 60;
 /// The rate limit for log messages about refused connections.
 const LOG_RATE: Rate = Rate { burst: 5, every: Duration::from_secs(10) };
 
 type Stream = TlsStream<TcpStream>;
 
-/// How a connection leaves the lobby.
-enum Arrival {
+/// The outcome of a connection's authentication.
+enum Outcome {
     /// The handshake is complete, and the certificate was looked up in the store.
     Checked(Box<Stream>, Result<Login, ApiError>),
     Failed(io::Error),
@@ -72,7 +72,7 @@ impl RemoteApi {
             api: Api::new(Arc::clone(&node) as _),
             node,
             configs: ServerConfigs::default(),
-            lobby: Lobby::new(),
+            handshakes: PendingHandshakes::new(),
             sessions: JoinSet::new(),
             users: HashMap::new(),
             logged: Allowance::default(),
@@ -80,14 +80,16 @@ impl RemoteApi {
         loop {
             tokio::select! {
                 accepted = self.0.accept() => match accepted {
-                    Ok((stream, address)) => server.greet(stream, address),
+                    Ok((stream, address)) => server.start_handshake(stream, address),
                     Err(error) => {
                         // The usual cause is a lack of file descriptors, which takes time to pass.
                         tracing::warn!(%error, "cannot accept connections to the remote API");
                         tokio::time::sleep(Duration::from_millis(100)).await;
                     }
                 },
-                Some((address, arrival)) = server.lobby.next() => server.admit(address, arrival),
+                Some((address, outcome)) = server.handshakes.next() => {
+                    server.admit(address, outcome);
+                }
                 Some(ended) = server.sessions.join_next_with_id() => {
                     server.users.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));
                 }
@@ -100,7 +102,7 @@ struct Server {
     node: Arc<Node>,
     api: Api,
     configs: ServerConfigs,
-    lobby: Lobby<Arrival>,
+    handshakes: PendingHandshakes<Outcome>,
     sessions: JoinSet<()>,
     /// The user of each session.
     users: HashMap<tokio::task::Id, UserId>,
@@ -108,7 +110,7 @@ struct Server {
 }
 
 impl Server {
-    fn greet(&mut self, stream: TcpStream, address: SocketAddr) {
+    fn start_handshake(&mut self, stream: TcpStream, address: SocketAddr) {
         let Ok(local) = stream.local_addr() else { return };
         match self.configs.get(&self.node, local.ip().to_canonical()) {
             Ok(config) => self.wait_for(address, log_in(Arc::clone(&self.node), config, stream)),
@@ -119,27 +121,27 @@ impl Server {
     fn wait_for(
         &mut self,
         address: SocketAddr,
-        step: impl Future<Output = io::Result<Arrival>> + Send + 'static,
+        step: impl Future<Output = io::Result<Outcome>> + Send + 'static,
     ) {
-        self.lobby.enter(address, async {
+        self.handshakes.add(address, async {
             match timeout(LOGIN_TIMEOUT, step).await {
-                Ok(Ok(arrival)) => arrival,
+                Ok(Ok(outcome)) => outcome,
                 Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-                    Arrival::Failed(error)
+                    Outcome::Failed(error)
                 }
                 // A load balancer's health check connects and leaves, which is not worth a warning.
-                Ok(Err(_)) | Err(_) => Arrival::Closed,
+                Ok(Err(_)) | Err(_) => Outcome::Closed,
             }
         });
     }
 
-    fn admit(&mut self, address: SocketAddr, arrival: Arrival) {
-        let (stream, login) = match arrival {
-            Arrival::Checked(stream, login) => (*stream, login),
-            Arrival::Failed(error) => return self.log_refusal(address, &error.to_string()),
-            Arrival::Closed => return,
+    fn admit(&mut self, address: SocketAddr, outcome: Outcome) {
+        let (stream, login) = match outcome {
+            Outcome::Checked(stream, login) => (*stream, login),
+            Outcome::Failed(error) => return self.log_refusal(address, &error.to_string()),
+            Outcome::Closed => return,
         };
-        match login.and_then(|login| self.check_room(login.user).map(|()| login)) {
+        match login.and_then(|login| self.check_capacity(login.user).map(|()| login)) {
             Ok(login) => {
                 let user = login.user;
                 let session = session::run(Arc::clone(&self.node), self.api.clone(), login, stream);
@@ -158,14 +160,14 @@ impl Server {
         }
     }
 
-    fn check_room(&self, user: UserId) -> Result<(), ApiError> {
+    fn check_capacity(&self, user: UserId) -> Result<(), ApiError> {
         let own = self.users.values().filter(|it| **it == user).count();
-        if own < SESSIONS_OF_USER_MAX && self.users.len() < SESSIONS_MAX {
+        if own < SESSIONS_PER_USER && self.users.len() < SESSIONS_MAX {
             return Ok(());
         }
         let why = format!(
-            "too many connections to this manager (at most {SESSIONS_OF_USER_MAX} of one user, \
-             and {SESSIONS_MAX} in all): close some, or use another manager"
+            "too many connections to this manager (at most {SESSIONS_PER_USER} per user, and \
+             {SESSIONS_MAX} in total): close some, or use another manager"
         );
         Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, why))
     }
@@ -177,22 +179,22 @@ impl Server {
     }
 }
 
-async fn log_in(node: Arc<Node>, config: Arc<ServerConfig>, tcp: TcpStream) -> io::Result<Arrival> {
+async fn log_in(node: Arc<Node>, config: Arc<ServerConfig>, tcp: TcpStream) -> io::Result<Outcome> {
     tcp.set_nodelay(true)?;
     setsockopt(&tcp, sockopt::KeepAlive, &true)?;
     setsockopt(&tcp, sockopt::TcpKeepIdle, &KEEPALIVE_SECS)?;
     let stream = TlsAcceptor::from(config).accept(tcp).await?;
-    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let digest = pki::digest(shown.ok_or(io::ErrorKind::InvalidData)?);
+    let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let digest = pki::digest(presented.ok_or(io::ErrorKind::InvalidData)?);
     // Another manager may just have created or removed the user.
     let login = node.catch_up().await.and_then(|()| {
         node.manager()?.1.raft.read(|store| Login::find(store, digest, clock::wall_ms()))
     });
-    Ok(Arrival::Checked(Box::new(stream), login))
+    Ok(Outcome::Checked(Box::new(stream), login))
 }
 
 /// Answers with an error. The request is not parsed, because its sender may be anybody.
-async fn refuse(mut stream: Stream, error: ApiError) -> io::Result<Arrival> {
+async fn refuse(mut stream: Stream, error: ApiError) -> io::Result<Outcome> {
     let ApiError { status, message, cause, .. } = error;
     let body = serde_json::to_string(&ErrorBody { message, cause })?;
     let head = format!(
@@ -206,5 +208,5 @@ async fn refuse(mut stream: Stream, error: ApiError) -> io::Result<Arrival> {
     stream.shutdown().await?;
     // Closing with unread data would reset the connection, and could lose the response.
     tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
-    Ok(Arrival::Closed)
+    Ok(Outcome::Closed)
 }

@@ -57,13 +57,13 @@ impl Login {
         Err(ApiError::new(StatusCode::UNAUTHORIZED, why))
     }
 
-    fn holds(&self, store: &Store, now_ms: u64) -> bool {
+    fn is_valid(&self, store: &Store, now_ms: u64) -> bool {
         let user = store.users.get(&self.user).filter(|user| user.rights == self.rights);
         user.and_then(|user| expiry(user, self.digest)).is_some_and(|expiry| now_ms < expiry)
     }
 
     /// Returns once the login is no longer valid, or this node can no longer verify it.
-    async fn lapsed(&self, node: &Node) {
+    async fn invalidated(&self, node: &Node) {
         let mut confirmed = Instant::now();
         loop {
             let mut revisions = {
@@ -73,8 +73,8 @@ impl Login {
                 if manager.raft.leadership().borrow().has_quorum {
                     confirmed = Instant::now();
                 }
-                let holds = manager.raft.read(|store| self.holds(store, clock::wall_ms()));
-                if !holds || confirmed.elapsed() > QUORUM_GRACE {
+                let is_valid = manager.raft.read(|store| self.is_valid(store, clock::wall_ms()));
+                if !is_valid || confirmed.elapsed() > QUORUM_GRACE {
                     return;
                 }
                 revisions
@@ -104,17 +104,17 @@ pub(super) async fn run(node: Arc<Node>, api: Api, login: Login, client: Stream)
     };
     tokio::select! {
         () = serve => {}
-        () = relay(client, near, login.lapsed(&node)) => {}
+        () = relay(client, near, login.invalidated(&node)) => {}
         _ = watched.ready(Interest::ERROR) => {}
     }
     Ok(())
 }
 
-/// Copies both ways until the API's output ends, the client is lost, or `lapsed` returns.
+/// Copies both ways until the API's output ends, the client is lost, or `invalidated` returns.
 async fn relay(
     client: impl AsyncRead + AsyncWrite,
     api: impl AsyncRead + AsyncWrite,
-    lapsed: impl Future<Output = ()>,
+    invalidated: impl Future<Output = ()>,
 ) {
     let (mut from_client, mut to_client) = io::split(client);
     let (mut from_api, mut to_api) = io::split(api);
@@ -129,7 +129,7 @@ async fn relay(
     let permitted_input = async {
         tokio::select! {
             biased;
-            () = lapsed => sleep(FLUSH).await,
+            () = invalidated => sleep(FLUSH).await,
             () = input => {}
         }
     };
@@ -169,12 +169,12 @@ mod tests {
         assert!(Login::find(&store, digest, 100).is_err());
         assert!(Login::find(&store, [2; 32], 1).is_err());
         let login = Login::find(&store, digest, 1).unwrap();
-        assert!(login.holds(&store, 99) && !login.holds(&store, 100));
-        assert!(!login.holds(&Store::default(), 1));
+        assert!(login.is_valid(&store, 99) && !login.is_valid(&store, 100));
+        assert!(!login.is_valid(&Store::default(), 1));
         let demoted = User { rights: UserRole::Viewer.into(), ..ann.clone() };
         for changed in [demoted, User { certificates: Vec::new(), ..ann }] {
             store.users.insert(id, changed);
-            assert!(!login.holds(&store, 1));
+            assert!(!login.is_valid(&store, 1));
         }
     }
 

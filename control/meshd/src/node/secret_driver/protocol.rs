@@ -28,7 +28,7 @@ pub(super) struct Scope {
 
 /// A request to a driver for one task.
 #[derive(Debug, Clone)]
-pub(in crate::node) struct Question {
+pub(in crate::node) struct DriverRequest {
     pub(super) driver: String,
     /// The secret's name.
     pub(super) name: String,
@@ -38,7 +38,7 @@ pub(in crate::node) struct Question {
     pub(super) json: String,
 }
 
-impl Question {
+impl DriverRequest {
     pub(in crate::node) fn new(
         driver: &str,
         secret: &Secret,
@@ -106,26 +106,26 @@ impl Answer {
     pub(super) fn read(status: ExitStatus, output: &[u8]) -> Result<Self, String> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
-        struct Sent {
+        struct Response {
             value: Option<String>,
             err: Option<String>,
             do_not_reuse: Option<bool>,
         }
-        let sent = match serde_json::from_slice(output) {
-            Ok(Sent { err: Some(err), .. }) if !err.is_empty() => {
+        let response = match serde_json::from_slice(output) {
+            Ok(Response { err: Some(err), .. }) if !err.is_empty() => {
                 let plain = err.chars().map(|c| if c.is_control() { ' ' } else { c });
                 return Err(plain.take(ERROR_MAX).collect());
             }
             _ if !status.success() => return Err(format!("it failed ({status})")),
             Err(_) => return Err("its answer is not a JSON object with Value or Err".to_owned()),
-            Ok(sent) => sent,
+            Ok(response) => response,
         };
-        let encoded = Zeroizing::new(sent.value.unwrap_or_default());
+        let encoded = Zeroizing::new(response.value.unwrap_or_default());
         let value = BASE64_STANDARD.decode(&*encoded).map_err(|_| "its Value is not in base64")?;
         let (value, limit) = (Sensitive::from(value), SecretKind::Secret.limit());
         if !(1..limit).contains(&value.bytes().len()) {
             return Err(format!("its Value must be larger than 0 and less than {limit} bytes"));
         }
-        Ok(Self { value, reuse: sent.do_not_reuse != Some(true) })
+        Ok(Self { value, reuse: response.do_not_reuse != Some(true) })
     }
 }

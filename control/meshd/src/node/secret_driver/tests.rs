@@ -12,9 +12,9 @@ use tokio::{
 use super::*;
 
 /// A directory with one driver, `d`.
-struct Bench(Arc<Drivers>);
+struct Fixture(Arc<Drivers>);
 
-impl Bench {
+impl Fixture {
     fn new(name: &str, script: &str) -> Self {
         let dir = std::env::temp_dir().join(format!("meshd-driver-{}-{name}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
@@ -26,42 +26,43 @@ impl Bench {
         Self(Drivers::new(dir))
     }
 
-    async fn get(&self, question: Question) -> Result<String, String> {
+    async fn get(&self, request: DriverRequest) -> Result<String, String> {
         loop {
-            match self.0.ask(question.clone()).await {
+            match self.0.ask(request.clone()).await {
                 SecretResponse::Part(part) => {
                     return Ok(String::from_utf8_lossy(part.data.bytes()).into());
                 }
                 SecretResponse::Failed(why) => return Err(why),
                 SecretResponse::Pending(_) => sleep(Duration::from_millis(20)).await,
-                SecretResponse::Removed => panic!("no driver says that"),
+                SecretResponse::Removed => panic!("a driver never reports a removal"),
             }
         }
     }
 }
 
-impl Drop for Bench {
+impl Drop for Fixture {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0.dir);
     }
 }
 
-fn question(task: u128, node: u128) -> Question {
+fn request(task: u128, node: u128) -> DriverRequest {
     let (secret, service) = (SecretId::from_bits(1), ServiceId::from_bits(1));
     let scope =
         Scope { secret, service, spec_version: Revision::MIN, node: NodeId::from_bits(node) };
     let (task, json) = (TaskId::from_bits(task), "{}".to_owned());
-    Question { driver: "d".into(), name: "key".into(), template: false, scope, task, json }
+    DriverRequest { driver: "d".into(), name: "key".into(), template: false, scope, task, json }
 }
 
 #[tokio::test]
 async fn tasks_of_a_node_share_a_value_unless_the_driver_forbids_it() {
-    for own in [false, true] {
-        let script = format!(r#"printf '{{"Value":"%s","DoNotReuse":{own}}}' $(echo $$ | base64)"#);
-        let bench = Bench::new("reuse", &script);
-        let get = async |task, node| bench.get(question(task, node)).await.unwrap();
+    for do_not_reuse in [false, true] {
+        let script =
+            format!(r#"printf '{{"Value":"%s","DoNotReuse":{do_not_reuse}}}' $(echo $$ | base64)"#);
+        let fixture = Fixture::new("reuse", &script);
+        let get = async |task, node| fixture.get(request(task, node)).await.unwrap();
         let (first, second, elsewhere) = tokio::join!(get(1, 1), get(2, 1), get(3, 2));
-        assert_eq!(first != second, own);
+        assert_eq!(first != second, do_not_reuse);
         assert_ne!(first, elsewhere);
         assert_eq!(get(1, 1).await, first, "a call that is repeated runs nothing");
     }
@@ -73,25 +74,25 @@ async fn tasks_with_values_of_their_own_do_not_wait_for_each_other() {
     let script = r#"echo >>$0.runs
         until [ $(wc -l <$0.runs) = 1 ] || [ $(wc -l <$0.runs) = 4 ]; do sleep 0.05; done
         echo '{"Value":"eA==","DoNotReuse":true}'"#;
-    let bench = Bench::new("together", script);
-    let get = async |task| bench.get(question(task, 1)).await.unwrap();
+    let fixture = Fixture::new("together", script);
+    let get = async |task| fixture.get(request(task, 1)).await.unwrap();
     tokio::join!(get(1), get(2), get(3), get(4));
 }
 
 #[tokio::test]
 async fn a_slow_driver_is_waited_for_within_a_limit() {
     let script = r#"until [ -e $0.go ]; do sleep 0.05; done; echo '{"Value":"eA=="}'"#;
-    let bench = Bench::new("slow", script);
-    let late = run(&bench.0.dir.join("d"), b"", Duration::from_millis(50)).await;
-    assert!(late.is_err_and(|why| why.contains("did not answer")));
-    assert!(matches!(bench.0.ask(question(1, 1)).await, SecretResponse::Pending(_)));
-    fs::write(bench.0.dir.join("d.go"), "").unwrap();
-    assert_eq!(bench.get(question(1, 1)).await.unwrap(), "x");
+    let fixture = Fixture::new("slow", script);
+    let timed_out = run(&fixture.0.dir.join("d"), b"", Duration::from_millis(50)).await;
+    assert!(timed_out.is_err_and(|why| why.contains("did not answer")));
+    assert!(matches!(fixture.0.ask(request(1, 1)).await, SecretResponse::Pending(_)));
+    fs::write(fixture.0.dir.join("d.go"), "").unwrap();
+    assert_eq!(fixture.get(request(1, 1)).await.unwrap(), "x");
 }
 
 #[tokio::test]
 async fn bad_answers_are_named_and_not_quoted() {
-    for (script, words) in [
+    for (script, expected) in [
         (r#"echo '{"Err":"sealed"}'; exit 1"#, "driver d: sealed"),
         (r#"echo '{"Value":"eA=="}'; echo hunter2 >&2; exit 3"#, "exit status: 3"),
         (r#"echo '"hunter2"'"#, "not a JSON object"),
@@ -100,8 +101,8 @@ async fn bad_answers_are_named_and_not_quoted() {
         (r#"printf '{"Value":"%s"}' $(head -c 512000 /dev/zero | base64 -w0)"#, "less than"),
         ("yes hunter2", "bytes or more"),
     ] {
-        let why = Bench::new("bad", script).get(question(1, 1)).await.unwrap_err();
-        assert!(why.contains(words) && !why.contains("hunter2"), "{script}: {why}");
+        let why = Fixture::new("bad", script).get(request(1, 1)).await.unwrap_err();
+        assert!(why.contains(expected) && !why.contains("hunter2"), "{script}: {why}");
     }
 }
 
@@ -128,16 +129,17 @@ async fn the_example_reads_from_vault() {
     let address = listener.local_addr().unwrap();
     tokio::spawn(mock_vault(listener));
     let get = async |token: &str, name: &str, labels| {
-        let bench = Bench::new("vault", include_str!("../../../../../dist/secret-drivers/vault"));
+        let fixture =
+            Fixture::new("vault", include_str!("../../../../../dist/secret-drivers/vault"));
         let settings = format!("VAULT_ADDR=http://{address}\nVAULT_TOKEN={token}\n");
-        fs::write(bench.0.dir.join("d.conf"), settings).unwrap();
+        fs::write(fixture.0.dir.join("d.conf"), settings).unwrap();
         let json = json!({"SecretName": name, "SecretLabels": labels}).to_string();
-        bench.get(Question { json, ..question(1, 1) }).await
+        fixture.get(DriverRequest { json, ..request(1, 1) }).await
     };
     assert_eq!(get("good", "db", json!({})).await.unwrap(), "a\\n\"b\n");
     let port = json!({"vault.path": "db", "vault.field": "port"});
     assert_eq!(get("good", "other", port).await.unwrap(), "5432");
-    for (token, labels, words) in [
+    for (token, labels, expected) in [
         ("bad", json!({}), "403"),
         ("", json!({}), "set VAULT_ADDR and VAULT_TOKEN"),
         ("good", json!({"vault.path": "gone"}), "404"),
@@ -145,6 +147,6 @@ async fn the_example_reads_from_vault() {
         ("good", json!({"vault.field": "user"}), "has no field user"),
     ] {
         let why = get(token, "db", labels).await.unwrap_err();
-        assert!(why.contains(words), "{why}");
+        assert!(why.contains(expected), "{why}");
     }
 }

@@ -87,7 +87,7 @@ impl Lifecycle for Standalone {
     async fn attach(&self, task: TaskId, stdin: bool) -> Result<ExecSession, ApiError> {
         self.slot(task)?;
         let session = self.executor().attach_standalone(task, stdin).await;
-        Ok(exec::carry(session.map_err(ContainerError::from)?))
+        Ok(exec::spawn_relay(session.map_err(ContainerError::from)?))
     }
 }
 
@@ -107,7 +107,7 @@ impl From<ContainerError> for ApiError {
         let message = error.to_string();
         match error {
             E::Network(error) => error.into(),
-            E::Gone(_) => Self::not_found(message),
+            E::NotFound(_) => Self::not_found(message),
             // The image was removed during the request. Only this status makes the CLI pull it.
             E::Executor(error) if error.cause() == Cause::ImageNotFound => Self::not_found(message),
             E::Refused { .. }
@@ -121,7 +121,7 @@ impl From<ContainerError> for ApiError {
             | E::NotStarted { .. }
             | E::NotAttached(_)
             | E::Disk(_)
-            | E::Hangs
+            | E::Unkillable
             | E::SlowRemoval => Self::internal(message),
         }
     }

@@ -120,7 +120,7 @@ fn read(path: &Path, id: TaskId) -> Option<Container> {
     let lines = bytes.rsplit(|byte| *byte == b'\n');
     let mut versions = lines.filter_map(|line| serde_json::from_slice::<Container>(line).ok());
     let latest = versions.find(|container| container.id == id);
-    Some(latest.unwrap_or_else(|| damaged(path, id, "no line is a whole version")))
+    Some(latest.unwrap_or_else(|| damaged(path, id, "no line is a complete version")))
 }
 
 fn damaged(path: &Path, id: TaskId, reason: &str) -> Container {
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_record_keeps_its_container_and_an_unwritten_record_goes() {
+    fn a_damaged_record_keeps_its_container_and_an_empty_file_is_removed() {
         let (_dir, disk) = disk();
         fs::write(disk.path(ID), "rubbish").unwrap();
         assert_eq!(disk.load().unwrap(), [Container::damaged(ID)]);

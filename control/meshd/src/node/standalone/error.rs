@@ -10,7 +10,7 @@ use mesh_types::{Failure, TaskId};
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ContainerError {
     #[error("No such container: {}", .0.container_id())]
-    Gone(TaskId),
+    NotFound(TaskId),
     #[error("container {name} {refusal}")]
     Refused { name: String, refusal: Refusal },
     #[error(transparent)]
@@ -19,17 +19,17 @@ pub(crate) enum ContainerError {
     Network(#[from] NetworkError),
     #[error(transparent)]
     Executor(#[from] ExecutorError),
-    /// The CLI takes its exit status from the words of `reason`.
+    /// The CLI takes its exit status from the text of `reason`.
     #[error("cannot start container {name}: {reason}")]
     NotStarted { name: String, reason: String, code: i32 },
     #[error("cannot change the container's interfaces: {0}")]
     NotAttached(Failure),
     #[error("cannot record the container in the state directory of meshd: {0}")]
     Disk(io::Error),
-    #[error("the container was killed and does not end: it hangs in the kernel")]
-    Hangs,
+    #[error("the container was killed but has not exited: it is stuck in the kernel")]
+    Unkillable,
     #[error("the container's files are still being removed: see the log of meshd")]
     SlowRemoval,
-    #[error("the machine shuts down, so no container starts")]
+    #[error("cannot start a container while the machine is shutting down")]
     ShuttingDown,
 }

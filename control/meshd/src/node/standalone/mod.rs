@@ -1,21 +1,21 @@
-//! The shell of the local store, which is the engine's source of standalone containers.
+//! The IO side of the local store, which is the engine's source of standalone containers.
 //!
 //! [`mesh_local`] decides. A change takes the container's lock ([`slot`]), edits a draft, writes it
 //! to [`disk`], and only then shows it to the agent and to clients. Containers share no lock that
 //! is held across IO, so they start and stop in parallel.
 //!
-//! [`verbs`] and [`settings`] serve users through [`api`], and [`supervise`] follows the agent.
+//! [`lifecycle`] and [`settings`] serve users through [`api`], and [`supervise`] follows the agent.
 //! [`networks`] and [`overlays`] lease addresses and ports.
 
 mod api;
 mod disk;
 mod error;
+mod lifecycle;
 mod networks;
 mod overlays;
 mod settings;
 mod slot;
 mod supervise;
-mod verbs;
 
 use std::{
     cmp::Reverse,
@@ -56,7 +56,7 @@ pub(crate) struct Standalone {
     events: Arc<LocalEvents>,
     disk: Disk,
     index: Mutex<Index>,
-    shuts_down: AtomicBool,
+    shutting_down: AtomicBool,
     /// For the supervisors, which outlive the request that creates their container.
     me: Weak<Self>,
 }
@@ -78,7 +78,7 @@ impl Standalone {
         events: Arc<LocalEvents>,
     ) -> anyhow::Result<Arc<Self>> {
         let disk = Disk(options.state_dir.join(RECORDS_DIR));
-        let expected = lasting(engine.agent());
+        let expected = expected_containers(engine.agent());
         let loaded = on_disk(&disk, move |disk| disk.load_expecting(expected)).await;
         let mut containers = loaded.with_context(|| format!("reading {}", disk.0.display()))?;
         recover(engine.agent(), &mut containers).await?;
@@ -93,7 +93,7 @@ impl Standalone {
             events,
             disk,
             index: Mutex::default(),
-            shuts_down: AtomicBool::new(false),
+            shutting_down: AtomicBool::new(false),
             me: Weak::clone(me),
         });
         // A power cut may bring back a removed container whose name has been reused since.
@@ -111,7 +111,7 @@ impl Standalone {
 
     /// Starts no container from now on. Restarts that become due happen after the boot.
     pub(super) fn shut_down(&self) {
-        self.shuts_down.store(true, Ordering::Relaxed);
+        self.shutting_down.store(true, Ordering::Relaxed);
     }
 
     /// The latest version of every container.
@@ -120,7 +120,7 @@ impl Standalone {
     }
 
     fn is_shutting_down(&self) -> bool {
-        self.shuts_down.load(Ordering::Relaxed)
+        self.shutting_down.load(Ordering::Relaxed)
     }
 
     fn index(&self) -> MutexGuard<'_, Index> {
@@ -128,7 +128,7 @@ impl Standalone {
     }
 
     fn slot(&self, id: TaskId) -> Result<Arc<Slot>, ContainerError> {
-        self.index().slots.get(&id).cloned().ok_or(ContainerError::Gone(id))
+        self.index().slots.get(&id).cloned().ok_or(ContainerError::NotFound(id))
     }
 
     fn executor(&self) -> &Arc<dyn Executor> {
@@ -193,7 +193,7 @@ impl Standalone {
 
 /// The containers whose files must not be removed as leftovers. The agent gets a container only
 /// after its record is synced, and the record is deleted last. So a missing record means damage.
-fn lasting(agent: &AgentHandle) -> BTreeSet<TaskId> {
+fn expected_containers(agent: &AgentHandle) -> BTreeSet<TaskId> {
     let view = agent.snapshot();
     let tasks = view.tasks.values().map(|task| &task.assignment);
     tasks

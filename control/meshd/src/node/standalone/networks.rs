@@ -1,4 +1,4 @@
-//! The shell of [`mesh_local::networks`]: stores the local networks, gives their records to the
+//! The IO side of [`mesh_local::networks`]: stores the local networks, gives their records to the
 //! engine, asks the managers for overlay leases, and records the events.
 
 mod api;
@@ -55,7 +55,7 @@ impl Networks {
         let stored = read_all::<Network>(&state_dir.join(DIR)).into_iter().map(|(_, it)| it);
         let pools = options.local_addr_pools.clone().unwrap_or_default();
         let state =
-            local::Networks::restore(pools, stored, held, rand::random(), &Host::of(&engine));
+            local::Networks::restore(pools, stored, held, rand::random(), &Host::observe(&engine));
         engine.set_local_records(state.records());
         let (state, writing) = (Mutex::new(state), Mutex::default());
         Arc::new(Self { state, writing, state_dir, engine, events })
@@ -91,7 +91,7 @@ impl Networks {
         if needs_cluster && attached.is_none() && self.may_have_attachments() {
             return Err(not_resumed());
         }
-        let mut plan = self.state().plan(holder, wanted, &Host::of(&self.engine))?;
+        let mut plan = self.state().plan(holder, wanted, &Host::observe(&self.engine))?;
         if let Some(spec) = overlays::spec(task, &plan) {
             let leases = match attached {
                 Some(attached) => attached.lease_container(task, spec).await,
@@ -145,8 +145,8 @@ impl Networks {
     }
 
     fn record_event(&self, action: &str, id: NetworkId, name: &str, container: Option<TaskId>) {
-        let about = [("name", name.to_owned()), ("type", server::driver(id).to_owned())];
-        let all = about.into_iter().chain(container.map(|it| ("container", it.container_id())));
+        let common = [("name", name.to_owned()), ("type", server::driver(id).to_owned())];
+        let all = common.into_iter().chain(container.map(|it| ("container", it.container_id())));
         let attributes = all.map(|(key, value)| (key.to_owned(), value)).collect();
         self.events.tell("network", action, local::shown_id(id), attributes);
     }
@@ -167,13 +167,13 @@ impl Networks {
     fn create(&self, spec: Spec) -> Result<NetworkId, NetworkError> {
         let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         let network =
-            self.state().prepare(spec, rand::random(), now_ms, &Host::of(&self.engine))?;
+            self.state().prepare(spec, rand::random(), now_ms, &Host::observe(&self.engine))?;
         let (id, name) = (network.id, network.name().to_owned());
         if let Err(error) = self.save(&network) {
             for path in [self.file(id).with_added_extension("new"), self.file(id)] {
                 let _ = fs::remove_file(path);
             }
-            return Err(self.not_written(&name, &error));
+            return Err(self.write_error(&name, &error));
         }
         self.state().insert(network);
         self.record_event("create", id, &name, None);
@@ -185,13 +185,13 @@ impl Networks {
         if let Err(error) = fs::remove_file(self.file(id))
             && error.kind() != io::ErrorKind::NotFound
         {
-            let error = self.not_written(network.name(), &error);
+            let error = self.write_error(network.name(), &error);
             self.state().insert(network);
             return Err(error);
         }
         self.record_event("destroy", id, network.name(), None);
         let synced = fs::File::open(self.state_dir.join(DIR)).and_then(|dir| dir.sync_all());
-        synced.map_err(|error| self.not_written(network.name(), &error))
+        synced.map_err(|error| self.write_error(network.name(), &error))
     }
 
     fn save(&self, network: &Network) -> io::Result<()> {
@@ -207,7 +207,7 @@ impl Networks {
         self.state_dir.join(DIR).join(format!("{id}.json"))
     }
 
-    fn not_written(&self, name: &str, error: &io::Error) -> NetworkError {
+    fn write_error(&self, name: &str, error: &io::Error) -> NetworkError {
         let dir = self.state_dir.join(DIR);
         NetworkError::Failed(format!("cannot write network {name} in {}: {error}", dir.display()))
     }
@@ -229,7 +229,7 @@ struct Host<'a> {
 }
 
 impl<'a> Host<'a> {
-    fn of(engine: &'a Engine) -> Self {
+    fn observe(engine: &'a Engine) -> Self {
         let node = engine.attached().borrow().as_ref().map(|attached| attached.node());
         Self { engine, cluster: engine.cluster_records(), node }
     }

@@ -69,20 +69,21 @@ async fn compare(store: &Arc<Standalone>, attached: &Attached) {
         disconnect_all(store).await;
     }
     let (held, leased) = (held(store), attached.containers());
-    // These containers stopped while the membership did not run, or the daemon died in their start.
+    // These containers stopped while the membership did not run, or the daemon died while starting
+    // them.
     let unused = Vec::from_iter(leased.keys().copied().filter(|task| !held.contains_key(task)));
     join_all(unused.into_iter().map(|task| store.networks.release_overlays(task))).await;
     for (task, leases) in held {
         // A run that a reboot has ended holds its leases until the agent reports that. Without a
         // manager, the container would lose its overlays for all later runs.
-        let goes_on = store
+        let keeps_running = store
             .slot(task)
             .is_ok_and(|slot| slot.get().assignment().desired == TaskState::Running);
-        if !goes_on || leased.get(&task) == Some(&leases) {
+        if !keeps_running || leased.get(&task) == Some(&leases) {
             continue;
         }
         let Err(error) = store.rewire(task, |_| Ok(())).await else { continue };
-        tracing::warn!(%task, %error, "a container's overlay leases are not renewed");
+        tracing::warn!(%task, %error, "cannot renew a container's overlay leases");
         // Without a lease, the container's addresses may be leased to others.
         if !attached.containers().contains_key(&task) {
             disconnect(store, task).await;
@@ -113,6 +114,6 @@ async fn disconnect(store: &Arc<Standalone>, task: TaskId) {
         Ok(())
     };
     if let Err(error) = store.rewire(task, leave).await {
-        tracing::warn!(%task, %error, "a container is not disconnected from its overlays");
+        tracing::warn!(%task, %error, "cannot disconnect a container from its overlays");
     }
 }

@@ -11,7 +11,7 @@ use super::ContainerError;
 pub(super) struct Slot {
     pub(super) latest: watch::Sender<Arc<Container>>,
     /// Set when nothing is left of the container, not even its name.
-    pub(super) gone: watch::Sender<bool>,
+    pub(super) removed: watch::Sender<bool>,
     changing: Mutex<()>,
 }
 
@@ -25,7 +25,7 @@ pub(super) struct Edit<'a> {
 impl Slot {
     pub(super) fn new(container: Container) -> Self {
         let latest = watch::Sender::new(Arc::new(container));
-        Self { latest, gone: watch::Sender::new(false), changing: Mutex::new(()) }
+        Self { latest, removed: watch::Sender::new(false), changing: Mutex::new(()) }
     }
 
     pub(super) fn get(&self) -> Arc<Container> {
@@ -56,17 +56,17 @@ impl Slot {
     /// Waits for a version that meets the condition, or else for the removal.
     pub(super) async fn until(&self, condition: impl Fn(&Container) -> bool) -> Arc<Container> {
         let mut latest = self.latest.subscribe();
-        let met =
+        let matching =
             async move { latest.wait_for(move |it| condition(it)).await.map(|it| Arc::clone(&it)) };
         tokio::select! {
-            Ok(container) = met => container,
-            () = self.until_gone() => self.get(),
+            Ok(container) = matching => container,
+            () = self.until_removed() => self.get(),
         }
     }
 
-    pub(super) async fn until_gone(&self) {
+    pub(super) async fn until_removed(&self) {
         // This cannot fail, since `self` holds the sender.
-        let _ = self.gone.subscribe().wait_for(|gone| *gone).await;
+        let _ = self.removed.subscribe().wait_for(|removed| *removed).await;
     }
 }
 

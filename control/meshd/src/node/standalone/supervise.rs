@@ -68,9 +68,9 @@ impl Standalone {
             match event {
                 Event::Start => self.emit(container, "start", []),
                 Event::Oom => self.emit(container, "oom", []),
-                Event::Die { code, ran } => {
-                    let ran = ("execDuration", ran.as_secs().to_string());
-                    self.emit(container, "die", [("exitCode", code.to_string()), ran]);
+                Event::Die { code, ran: duration } => {
+                    let duration = ("execDuration", duration.as_secs().to_string());
+                    self.emit(container, "die", [("exitCode", code.to_string()), duration]);
                 }
             }
         }
@@ -105,7 +105,7 @@ impl Standalone {
         index.names.release(&container.name, id);
         drop(index);
         self.emit(container, "destroy", []);
-        slot.gone.send_replace(true);
+        slot.removed.send_replace(true);
     }
 }
 

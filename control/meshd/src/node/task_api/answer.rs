@@ -19,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
     node::{
-        handler::{current, denied},
+        handler::{catch_up, denied},
         manager::Manager,
     },
     rpc::{
@@ -32,7 +32,7 @@ use crate::{
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// How long a response outlives the quorum. An election should not end a stream of events.
 const QUORUM_GRACE: Duration = Duration::from_secs(3);
-/// The most bytes of a body in one message.
+/// The maximum number of body bytes in one message.
 const CHUNK: usize = 64 << 10;
 
 /// Whether `node` runs this task with the read-only socket. The right ends when the managers want
@@ -52,12 +52,12 @@ pub(in crate::node) async fn authorize(
     node: NodeId,
     task: TaskId,
 ) -> Result<(), RpcError> {
-    current(manager).await?;
+    catch_up(manager).await?;
     if manager.raft.read(|store| may_read(store, node, task)) {
         return Ok(());
     }
     Err(denied(format!(
-        "permission denied: task {task} is being stopped, or is no task of this node with the \
+        "permission denied: task {task} is being stopped, or is not a task of this node with the \
          label mesh.api=read"
     )))
 }
@@ -76,7 +76,7 @@ pub(in crate::node) fn start(
     tokio::spawn(async move {
         tokio::select! {
             _ = respond(api, task, request, &output) => {}
-            () = lapsed(manager, node, task) => {}
+            () = invalidated(manager, node, task) => {}
             () = output.closed() => {}
         }
     });
@@ -106,7 +106,7 @@ async fn respond(
 }
 
 /// Returns once the task may no longer read, or this manager can no longer verify that.
-async fn lapsed(manager: Weak<Manager>, node: NodeId, task: TaskId) {
+async fn invalidated(manager: Weak<Manager>, node: NodeId, task: TaskId) {
     let mut confirmed = Instant::now();
     loop {
         sleep(CHECK_EVERY).await;
@@ -114,8 +114,8 @@ async fn lapsed(manager: Weak<Manager>, node: NodeId, task: TaskId) {
         if manager.raft.leadership().borrow().has_quorum {
             confirmed = Instant::now();
         }
-        let holds = manager.raft.read(|store| may_read(store, node, task));
-        if !holds || confirmed.elapsed() > QUORUM_GRACE {
+        let is_valid = manager.raft.read(|store| may_read(store, node, task));
+        if !is_valid || confirmed.elapsed() > QUORUM_GRACE {
             return;
         }
     }

@@ -32,7 +32,8 @@ use crate::{
     },
 };
 
-/// The most open requests of all tasks. They fit into the streams of one connection to a manager.
+/// The maximum number of open requests across all tasks. They fit into the streams of one
+/// connection to a manager.
 const REQUESTS_MAX: usize = 240;
 /// A manager that takes longer to accept a request is skipped.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
@@ -132,7 +133,7 @@ async fn ask(
     // Some routes wait for every node. The connection's pings detect a manager that dies meanwhile.
     let first = parts.next().await.map_err(|error| broken(error.to_string()))?;
     let Some(TaskApiOutput::Head { status, headers }) = first else {
-        return Err(broken("no response came".to_owned()));
+        return Err(broken("the manager sent no response".to_owned()));
     };
     let head = Response::builder().status(status);
     Ok((headers.iter().fold(head, |head, (name, value)| head.header(name, &value[..])), parts))
@@ -161,7 +162,8 @@ fn read_ahead(
     receiver
 }
 
-/// A response that was cut ends with an error, so that its client cannot take it for complete.
+/// A response that was cut ends with an error, so that its client cannot mistake it for a complete
+/// one.
 fn body(mut parts: mpsc::Receiver<TaskApiOutput>) -> Body {
     let frames = stream::poll_fn(move |context| {
         parts.poll_recv(context).map(|part| match part {
@@ -192,7 +194,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_cut_response_is_not_taken_for_complete() {
+    async fn a_truncated_response_ends_with_an_error() {
         for is_complete in [true, false] {
             let (sender, parts) = mpsc::channel(2);
             sender.send(TaskApiOutput::Data("[]".into())).await.unwrap();

@@ -80,7 +80,7 @@ impl TaskApi {
                     }
                     Err(error) => {
                         // The usual cause is a lack of file descriptors, which takes time to pass.
-                        tracing::warn!(%error, "cannot accept connections of tasks to the API");
+                        tracing::warn!(%error, "cannot accept tasks' connections to the API");
                         sleep(Duration::from_millis(100)).await;
                     }
                 },

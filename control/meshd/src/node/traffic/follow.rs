@@ -51,7 +51,7 @@ impl Follower {
             return;
         }
         match self.batches.try_reserve() {
-            Ok(place) => place.send(ConnectionBatch {
+            Ok(permit) => permit.send(ConnectionBatch {
                 names: names.of(connections.iter().map(|it| &it.key)),
                 connections,
                 lost: std::mem::take(&mut self.lost),
@@ -106,15 +106,15 @@ impl Monitor {
         match subscription.take() {
             Ok((events, lost)) => {
                 let (now_ns, now_ms) = (monotonic_ns(), clock::wall_ms());
-                let dated = |ConnectionEvent { at_ns, key, client, server, outcome }| {
+                let with_wall_time = |ConnectionEvent { at_ns, key, client, server, outcome }| {
                     let at_ms = now_ms.saturating_sub(now_ns.saturating_sub(at_ns) / 1_000_000);
                     Connection { at_ms, key, client, server, outcome }
                 };
-                let events: Vec<_> = events.into_iter().map(dated).collect();
+                let events: Vec<_> = events.into_iter().map(with_wall_time).collect();
                 followers.iter_mut().for_each(|it| it.send(&events, lost, &state.names));
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot read the events of connections");
+                tracing::warn!(%error, "cannot read connection events");
                 // The managers report the end of their streams, and subscribe again.
                 followers.clear();
             }
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn allowed_connections_take_no_room_from_a_follower_of_violations() {
+    fn allowed_connections_do_not_fill_the_queue_of_a_follower_of_violations() {
         let (batches, mut receiver) = mpsc::channel(1);
         let request = ConnectionsRequest { selector: None, violations_only: true };
         let mut follower = Follower { request, batches, lost: 0 };

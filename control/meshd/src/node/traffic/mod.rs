@@ -25,9 +25,9 @@ use mesh_types::{
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{
+    advertise::{interface_addresses, ip_of},
     dataplane,
     persist::FLOW_NAMES,
-    reached::{interface_addresses, ip_of},
     records::AllRecords,
 };
 
@@ -41,7 +41,7 @@ const LEARN_PAUSE: (Duration, u32) = (Duration::from_millis(250), 200);
 /// Leaves the coming probes out of the flows, which would otherwise suggest rules for them.
 pub(super) async fn expect_probes(dataplane: &dataplane::Handle) {
     // A data plane that has stopped counts nothing.
-    let _ = dataplane.with(|engine| engine.traffic().expect_probes(PROBE_WINDOW)).await;
+    let _ = dataplane.with_engine(|engine| engine.traffic().expect_probes(PROBE_WINDOW)).await;
 }
 
 /// Lists the addresses by which other machines may know this host.
@@ -64,7 +64,7 @@ pub(super) struct Sources {
 
 impl Sources {
     async fn counters(&self) -> Result<Traffic> {
-        self.dataplane.with(|engine| engine.traffic()).await
+        self.dataplane.with_engine(|engine| engine.traffic()).await
     }
 
     fn update(&self, names: &mut Names) {
@@ -114,7 +114,7 @@ impl State {
 
 impl Monitor {
     /// Runs `work` on a blocking thread, since it may walk a large table.
-    async fn with<T: Send + 'static>(
+    async fn with_state<T: Send + 'static>(
         self: &Arc<Self>,
         sources: &Sources,
         work: impl FnOnce(&mut State, &Sources) -> Result<T> + Send + 'static,
@@ -149,7 +149,7 @@ impl Monitor {
         let counters = sources.counters().await?;
         for reading in 0_u64.. {
             let counters = counters.clone();
-            let used = self.with(sources, move |state, sources| {
+            let used = self.with_state(sources, move |state, sources| {
                 state.sample(&counters, sources)?;
                 if !reading.is_multiple_of(CLEAN_EVERY) {
                     return Ok(None);
@@ -176,13 +176,13 @@ impl Monitor {
     async fn learn_names(self: &Arc<Self>, sources: &Sources) {
         let (mut records, mut tasks) = (sources.records.clone(), sources.agent.watch());
         loop {
-            let took = self.with(sources, |state, sources| {
+            let elapsed = self.with_state(sources, |state, sources| {
                 let began = Instant::now();
                 sources.update(&mut state.names);
                 Ok(began.elapsed())
             });
             let (pause_min, factor) = LEARN_PAUSE;
-            let pause = took.await.unwrap_or_default() * factor;
+            let pause = elapsed.await.unwrap_or_default() * factor;
             sleep(pause.clamp(pause_min, SAMPLE_INTERVAL)).await;
             let changed = tokio::select! {
                 () = records.changed() => Ok(()),
@@ -201,7 +201,7 @@ impl Monitor {
         request: TrafficRequest,
     ) -> Result<TrafficReport> {
         let counters = sources.counters().await?;
-        let report = self.with(sources, move |state, sources| {
+        let report = self.with_state(sources, move |state, sources| {
             state.sample(&counters, sources)?;
             let addresses = state.addresses.clone();
             Ok(TrafficReport { addresses, ..state.history.report(&request, &state.names) })

@@ -16,21 +16,26 @@ pub(super) fn poll(member: &Member, records: &RecordSet) -> Option<(Finding, IpA
     let mut peers = silent.iter().filter_map(|it| records.nodes.get(it));
     let (peer, address) = peers.find_map(|peer| Some((peer, shared(own, peer, is_local)?)))?;
     let text = format!(
-        "this machine has the same address {address} as node {}; take the address off one of them",
+        "this machine has the same address {address} as node {}; remove the address from one of \
+         them",
         peer.name
     );
-    Some((Finding::new(Kind::AddressConflict, 1, address, &text).about(peer.id), address))
+    Some((Finding::new(Kind::AddressConflict, 1, address, &text).with_peer(peer.id), address))
 }
 
 /// The address of a silent peer that this machine has, unless the peer may be this machine from
 /// before it joined again. The managers see for themselves that two records have one address, and
 /// only they know whether both daemons run.
-fn shared(own: &NodeRecord, peer: &NodeRecord, is_here: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
+fn shared(
+    own: &NodeRecord,
+    peer: &NodeRecord,
+    has_address: impl Fn(IpAddr) -> bool,
+) -> Option<IpAddr> {
     if peer.is_outbound_only() || (peer.lost && peer.name == own.name) {
         return None;
     }
     let is_recorded = |ip: IpAddr| ip == own.vtep || ip == own.address;
-    [peer.vtep, peer.address].into_iter().find(|ip| !is_recorded(*ip) && is_here(*ip))
+    [peer.vtep, peer.address].into_iter().find(|ip| !is_recorded(*ip) && has_address(*ip))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use tokio::{net::TcpStream, task::JoinSet, time::timeout};
 
 use super::Finding;
 use crate::{
-    node::{clock, member::Member, redirect::MANAGED},
+    node::{clock, member::Member, redirect::MANAGER_SILENCE_MAX},
     rpc::RpcClient,
 };
 
@@ -23,7 +23,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Managers with which this node has no session are tried once in this many polls.
 const TRY_EVERY: u64 = 4;
 /// In large clusters the interval grows, so that a manager gets about this many attempts per poll.
-const TRIES_MAX: u64 = 10;
+const ATTEMPTS_PER_POLL: u64 = 10;
 /// The largest tolerated difference between clocks.
 const SKEW_MS: u64 = 2000;
 /// When a clock comparison expires. A manager that is in use is called every second.
@@ -31,10 +31,10 @@ const SKEW_TTL: Duration = Duration::from_secs(3);
 
 /// The results of this node's calls to managers.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Contact(Mutex<Noted>);
+pub(in crate::node) struct Contact(Mutex<ContactState>);
 
 #[derive(Debug, Default)]
-struct Noted {
+struct ContactState {
     session: Option<String>,
     renewal: Option<String>,
     /// How many milliseconds this node's clock is ahead of each manager's, if beyond the tolerance.
@@ -42,7 +42,7 @@ struct Noted {
 }
 
 impl Contact {
-    fn lock(&self) -> MutexGuard<'_, Noted> {
+    fn lock(&self) -> MutexGuard<'_, ContactState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -56,12 +56,17 @@ impl Contact {
         self.lock().renewal = failure;
     }
 
-    /// Compares clocks with a manager that was called at `asked_ms`. Older versions send no time.
-    pub(in crate::node) fn compare(&self, manager: SocketAddr, asked_ms: u64, its_ms: Option<u64>) {
-        let mut noted = self.lock();
-        match its_ms.and_then(|its_ms| skew(asked_ms, its_ms, clock::wall_ms())) {
-            Some(ahead) => noted.skews.insert(manager, (ahead, Instant::now())),
-            None => noted.skews.remove(&manager),
+    /// Compares clocks with a manager that was called at `sent_ms`. Older versions send no time.
+    pub(in crate::node) fn compare(
+        &self,
+        manager: SocketAddr,
+        sent_ms: u64,
+        manager_ms: Option<u64>,
+    ) {
+        let mut state = self.lock();
+        match manager_ms.and_then(|manager_ms| skew(sent_ms, manager_ms, clock::wall_ms())) {
+            Some(ahead) => state.skews.insert(manager, (ahead, Instant::now())),
+            None => state.skews.remove(&manager),
         };
     }
 }
@@ -69,8 +74,9 @@ impl Contact {
 /// Returns a lower bound on how far this clock is ahead (negative: behind), if beyond the
 /// tolerance. The other clock was read between request and response, so a slow response is never
 /// mistaken for a wrong clock.
-fn skew(asked_ms: u64, its_ms: u64, answered_ms: u64) -> Option<i64> {
-    let (ahead, behind) = (asked_ms.saturating_sub(its_ms), its_ms.saturating_sub(answered_ms));
+fn skew(sent_ms: u64, manager_ms: u64, answered_ms: u64) -> Option<i64> {
+    let (ahead, behind) =
+        (sent_ms.saturating_sub(manager_ms), manager_ms.saturating_sub(answered_ms));
     match (ahead > SKEW_MS, behind > SKEW_MS) {
         (true, false) => i64::try_from(ahead).ok(),
         (false, true) => i64::try_from(behind).ok().map(|behind| -behind),
@@ -81,15 +87,18 @@ fn skew(asked_ms: u64, its_ms: u64, answered_ms: u64) -> Option<i64> {
 /// Tests the managers' ports, since a session proves only that one manager is reachable.
 #[derive(Debug, Default)]
 pub(super) struct Managers {
-    tries: JoinSet<(SocketAddr, Option<ErrorKind>)>,
+    attempts: JoinSet<(SocketAddr, Option<ErrorKind>)>,
     /// The managers whose last connection attempt failed.
     failing: BTreeMap<SocketAddr, ErrorKind>,
 }
 
 impl Managers {
     pub(super) fn poll(&mut self, member: &Member, records: &RecordSet, poll: u64) -> Vec<Finding> {
-        let decided = *member.uplink.decided.lock().unwrap_or_else(PoisonError::into_inner);
-        let session = decided.filter(|(_, at)| at.elapsed() < MANAGED).map(|(address, _)| address);
+        let last_update =
+            *member.manager_tracker.last_update.lock().unwrap_or_else(PoisonError::into_inner);
+        let session = last_update
+            .filter(|(_, at)| at.elapsed() < MANAGER_SILENCE_MAX)
+            .map(|(address, _)| address);
         let mut others = member.settings.borrow().managers.clone();
         let own = member.identity().node;
         others.retain(|manager| manager.node != own);
@@ -99,17 +108,17 @@ impl Managers {
             Some((it.address, SocketAddr::new(ip, it.address.port())))
         });
         let spare: BTreeMap<_, _> = ports.collect();
-        let named = |address: SocketAddr| {
+        let identify = |address: SocketAddr| {
             let id = others.iter().find(|manager| manager.address == address)?.node;
             let record = records.nodes.values().find(|record| record.id == id);
             Some((id, record.map_or_else(|| id.to_string(), |record| record.name.clone())))
         };
-        let every = TRY_EVERY.max(records.nodes.len() as u64 / TRIES_MAX);
+        let every = TRY_EVERY.max(records.nodes.len() as u64 / ATTEMPTS_PER_POLL);
         self.try_ports(&member.client, &spare, poll.is_multiple_of(every));
 
         let mut found = Vec::new();
         for (address, error) in &self.failing {
-            let Some((id, name)) = named(*address) else { continue };
+            let Some((id, name)) = identify(*address) else { continue };
             let why = match error {
                 ErrorKind::TimedOut => "no answer; let firewalls pass that TCP port".to_owned(),
                 ErrorKind::ConnectionRefused => {
@@ -119,34 +128,34 @@ impl Managers {
                 other => format!("{other}; check routes and firewalls"),
             };
             let text = format!("manager {name} cannot be reached at {address}: {why}");
-            found.push(Finding::new(Kind::ManagerUnreachable, 3, error, &text).about(id));
+            found.push(Finding::new(Kind::ManagerUnreachable, 3, error, &text).with_peer(id));
         }
-        let mut noted = member.handler.contact.lock();
+        let mut state = member.handler.contact.lock();
         if session.is_none() {
-            let why = noted.session.as_deref().unwrap_or("no manager with a quorum answers");
+            let why = state.session.as_deref().unwrap_or("no manager with a quorum answers");
             let text = format!(
                 "no session with a manager, so its tasks keep running but get no updates: {why}; \
                  see `meshctl status` on a manager"
             );
             found.push(Finding::new(Kind::NoSession, 5, "", &text));
         }
-        if let Some(why) = &noted.renewal {
+        if let Some(why) = &state.renewal {
             let text = format!(
                 "its certificate is not renewed: {why}; fix that before the certificate expires, \
                  or the node has to join again"
             );
             found.push(Finding::new(Kind::Certificate, 4, "renewal", &text));
         }
-        noted.skews.retain(|_, (_, at)| at.elapsed() < SKEW_TTL);
-        for (address, (ahead, _)) in &noted.skews {
-            let Some((id, name)) = named(*address) else { continue };
-            let how = if *ahead > 0 { "ahead of" } else { "behind" };
+        state.skews.retain(|_, (_, at)| at.elapsed() < SKEW_TTL);
+        for (address, (ahead, _)) in &state.skews {
+            let Some((id, name)) = identify(*address) else { continue };
+            let direction = if *ahead > 0 { "ahead of" } else { "behind" };
             let text = format!(
-                "its clock is {} s {how} that of manager {name}, which upsets restart delays, \
-                 schedules and certificates; run NTP on both",
+                "its clock is {} s {direction} that of manager {name}, which disrupts restart \
+                 delays, schedules and certificates; run NTP on both",
                 ahead.unsigned_abs().saturating_add(500) / 1000
             );
-            found.push(Finding::new(Kind::Clock, 2, how, &text).about(id));
+            found.push(Finding::new(Kind::Clock, 2, direction, &text).with_peer(id));
         }
         let stopped = member.manager().and_then(|it| it.raft.leadership().borrow().stopped.clone());
         found.extend(stopped.map(|why| {
@@ -164,20 +173,20 @@ impl Managers {
         managers: &BTreeMap<SocketAddr, SocketAddr>,
         due: bool,
     ) {
-        while let Some(tried) = self.tries.try_join_next() {
-            match tried {
+        while let Some(result) = self.attempts.try_join_next() {
+            match result {
                 Ok((address, Some(error))) => self.failing.insert(address, error),
                 Ok((address, None)) => self.failing.remove(&address),
                 Err(_) => None,
             };
         }
         self.failing.retain(|address, _| managers.contains_key(address));
-        if !self.tries.is_empty() {
+        if !self.attempts.is_empty() {
             return;
         }
         for (&address, &to) in managers.iter().filter(|it| due || self.failing.contains_key(it.0)) {
             let limit = client.timeout(to, CONNECT_TIMEOUT);
-            self.tries.spawn(async move {
+            self.attempts.spawn(async move {
                 match timeout(limit, TcpStream::connect(to)).await {
                     Ok(connected) => (address, connected.err().map(|error| error.kind())),
                     Err(_) => (address, Some(ErrorKind::TimedOut)),
@@ -192,7 +201,7 @@ mod tests {
     use super::skew;
 
     #[test]
-    fn a_slow_answer_is_no_wrong_clock() {
+    fn a_slow_response_is_not_clock_skew() {
         assert_eq!(skew(100_000, 100_001, 109_000), None);
         assert_eq!(skew(100_000, 108_999, 109_000), None);
         assert_eq!(skew(100_000, 70_000, 100_010), Some(30_000));

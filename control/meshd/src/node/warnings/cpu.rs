@@ -51,7 +51,8 @@ impl CpuLimits {
                     nano_cpus as f64 / 1e9
                 );
                 let service = (task.service, task.service_name.clone());
-                self.found.push(Finding::new(Kind::CpuLimit, 1, "", &text).of(Some(service)));
+                self.found
+                    .push(Finding::new(Kind::CpuLimit, 1, "", &text).with_service(Some(service)));
             }
         }
     }

@@ -43,11 +43,11 @@ pub(super) struct Machine {
     read: Vec<Finding>,
     routes: Option<watch::Receiver<HostRoutes>>,
     /// The subnets of this node's networks, each with its network's name and whether that is
-    /// `ingress`. `hidden` has the routes they overlap.
+    /// `ingress`. `overlapping` has the routes they overlap.
     networks: Vec<(String, IpNetwork, bool)>,
-    hidden: Vec<Finding>,
+    overlapping: Vec<Finding>,
     /// An identity, with the expiry times of its certificate and of its last root.
-    ends: Option<(Arc<Identity>, Option<SystemTime>, Option<SystemTime>)>,
+    expiries: Option<(Arc<Identity>, Option<SystemTime>, Option<SystemTime>)>,
 }
 
 impl Machine {
@@ -64,18 +64,18 @@ impl Machine {
             self.read = tokio::task::spawn_blocking(read).await.unwrap_or_default();
         }
         self.check_routes(member, records);
-        let mut found: Vec<Finding> = self.read.iter().chain(&self.hidden).cloned().collect();
+        let mut found: Vec<Finding> = self.read.iter().chain(&self.overlapping).cloned().collect();
         found.extend(self.certificates(member));
-        let (flows, most) = *member.dataplane.flows().borrow();
+        let (flows, max) = *member.dataplane.flows().borrow();
         let limit = "`conntrack_entries` in meshd.toml, and reboot the node";
-        found.extend(table("flow table", flows, most, limit));
+        found.extend(table("flow table", flows, max, limit));
         for (at, why) in member.dataplane.policy_failures.borrow().iter().enumerate() {
             found.push(Finding::new(Kind::TableFull, 2, format!("policy {at}"), why));
         }
         found.extend(member.dataplane.failure().map(|why| {
             let text = format!(
-                "the kernel rejects a change, so packets may be misrouted: {why}; it is tried \
-                 again, and meshd's log has all failures"
+                "the kernel rejects a change, so packets may be misrouted: {why}; meshd retries, \
+                 and its log has all failures"
             );
             Finding::new(Kind::Kernel, 4, "", &text)
         }));
@@ -99,7 +99,7 @@ impl Machine {
         }
         let servers = member.description.borrow().dns_servers.clone();
         let routes = routes.borrow_and_update();
-        let hides = |(name, subnet, ingress): &(String, IpNetwork, bool)| {
+        let find_overlap = |(name, subnet, ingress): &(String, IpNetwork, bool)| {
             let overlap =
                 Overlap::find(*subnet, routes.main.iter().chain(&routes.extra), &servers)?;
             let text = format!(
@@ -109,14 +109,14 @@ impl Machine {
             );
             Some(Finding::new(Kind::SubnetOverlap, 2, name, &text))
         };
-        self.hidden = networks.iter().filter_map(hides).collect();
+        self.overlapping = networks.iter().filter_map(find_overlap).collect();
         self.networks = networks;
     }
 
     fn certificates(&mut self, member: &Member) -> Vec<Finding> {
         let identity = member.identity();
-        self.ends.take_if(|(known, ..)| !Arc::ptr_eq(known, &identity));
-        let (_, own, root) = self.ends.get_or_insert_with(|| {
+        self.expiries.take_if(|(known, ..)| !Arc::ptr_eq(known, &identity));
+        let (_, own, root) = self.expiries.get_or_insert_with(|| {
             let end = |pem: &str| {
                 let certs = pki::parse_pems(pem).unwrap_or_default();
                 Some(pki::validity(certs.last()?).ok()?.1)
@@ -151,14 +151,14 @@ impl Machine {
 }
 
 fn bpf_refused(refusal: &Refusal) -> Finding {
-    let (what, why, remedy) = match refusal {
+    let (problem, why, remedy) = match refusal {
         Refusal::Programs(why) => ("the kernel refused", why, "upgrade the kernel"),
         Refusal::Maps(why) => ("the packet process lacks the maps of", why, "remove that cause"),
     };
     // The verifier's reason may be long, and the remedy must not be cut off.
     let why: String = why.chars().take(NodeWarning::LENGTH_MAX / 4).collect();
     let text = format!(
-        "{what} the BPF programs that encrypt single packets ({why}), so requests on encrypted \
+        "{problem} the BPF programs that encrypt single packets ({why}), so requests on encrypted \
          networks take longer; {remedy}, or set `encrypt_in_bpf = false` in meshd.toml, and \
          restart meshd"
     );
@@ -172,15 +172,15 @@ fn disks(dirs: &[PathBuf]) -> Vec<Finding> {
         let device = std::os::unix::fs::MetadataExt::dev(&dir.metadata().ok()?);
         let disk = statvfs(dir).ok().filter(|_| seen.insert(device))?;
         let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-        let room = (bytes(disk.blocks_available()), bytes(disk.blocks()));
-        short_of(dir, room, (disk.files_available(), disk.files()))
+        let space = (bytes(disk.blocks_available()), bytes(disk.blocks()));
+        check_disk(dir, space, (disk.files_available(), disk.files()))
     };
     dirs.iter().filter_map(check).collect()
 }
 
 /// Checks bytes and inodes, each given as free and total. Some file systems count no inodes.
-fn short_of(dir: &Path, (free, size): (u64, u64), inodes: (u64, u64)) -> Option<Finding> {
-    let left = if free < DISK_FREE.min(size / 20) {
+fn check_disk(dir: &Path, (free, size): (u64, u64), inodes: (u64, u64)) -> Option<Finding> {
+    let threshold = if free < DISK_FREE.min(size / 20) {
         "5 % of its space"
     } else if inodes.0 < (inodes.1 / 100).min(10_000) {
         "1 % of its inodes"
@@ -188,9 +188,9 @@ fn short_of(dir: &Path, (free, size): (u64, u64), inodes: (u64, u64)) -> Option<
         return None;
     };
     let text = format!(
-        "the disk of {} is nearly full (under {left} is free), and a full disk stops new tasks and \
-         writes; make room: on that node, `meshctl system df` shows what mesh keeps, `df` and `du` \
-         what else fills it",
+        "the disk of {} is nearly full (under {threshold} is free), and a full disk stops new \
+         tasks and writes; free some space: on that node, `meshctl system df` shows mesh's usage, \
+         and `df` and `du` show the rest",
         dir.display()
     );
     Some(Finding::new(Kind::Disk, 2, dir.display(), &text))
@@ -206,10 +206,10 @@ fn conntrack() -> Option<Finding> {
     table("host's conntrack table", read("count")?, read("max")?, limit)
 }
 
-fn table(name: &str, used: u64, most: u64, limit: &str) -> Option<Finding> {
-    (most > 0 && used >= most - most / 10).then(|| {
+fn table(name: &str, used: u64, max: u64, limit: &str) -> Option<Finding> {
+    (max > 0 && used >= max - max / 10).then(|| {
         let text = format!(
-            "the {name} is nearly full (90 % of {most} entries or more), and a full one loses \
+            "the {name} is nearly full (90 % of {max} entries or more), and a full one loses \
              connections; raise {limit}"
         );
         Finding::new(Kind::TableFull, 4, name, &text)
@@ -222,16 +222,17 @@ mod tests {
 
     #[test]
     fn a_large_disk_is_not_full_by_percent_alone() {
-        let said = |room, inodes| short_of(Path::new("/d"), room, inodes).map(|it| it.warning.text);
-        assert_eq!(said((20 << 30, 4 << 40), (0, 0)), None);
-        assert_eq!(said((500 << 20, 1 << 30), (500, 1000)), None);
-        assert!(said((9 << 20, 1 << 30), (0, 0)).unwrap().contains("5 % of its space"));
-        assert!(said((1 << 30, 1 << 30), (3, 1000)).unwrap().contains("1 % of its inodes"));
+        let warning =
+            |space, inodes| check_disk(Path::new("/d"), space, inodes).map(|it| it.warning.text);
+        assert_eq!(warning((20 << 30, 4 << 40), (0, 0)), None);
+        assert_eq!(warning((500 << 20, 1 << 30), (500, 1000)), None);
+        assert!(warning((9 << 20, 1 << 30), (0, 0)).unwrap().contains("5 % of its space"));
+        assert!(warning((1 << 30, 1 << 30), (3, 1000)).unwrap().contains("1 % of its inodes"));
     }
 
     #[test]
-    fn another_reading_is_the_same_warning() {
-        let disk = |free, inodes| short_of(Path::new("/d"), (free, 1 << 30), (inodes, 1000));
+    fn a_new_reading_does_not_change_the_warning() {
+        let disk = |free, inodes| check_disk(Path::new("/d"), (free, 1 << 30), (inodes, 1000));
         let flows = |used| table("table", used, 100, "it");
         for (one, other) in [
             (disk(9 << 20, 500), disk(3 << 20, 400)),
@@ -244,7 +245,7 @@ mod tests {
 
     #[test]
     fn a_table_is_full_from_nine_tenths() {
-        let full = |used, most| table("table", used, most, "it").is_some();
+        let full = |used, max| table("table", used, max, "it").is_some();
         assert_eq!([full(0, 0), full(89, 100), full(90, 100)], [false, false, true]);
     }
 }

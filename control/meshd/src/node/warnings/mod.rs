@@ -33,7 +33,7 @@ use crate::gossip::update;
 /// The poll interval. Time is counted in polls, since a suspended daemon observes nothing.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The text of a warning stays unchanged for this many polls.
-const STEADY: u64 = 30;
+const STABLE_POLLS: u64 = 30;
 /// Warnings about peers are sent to the managers once in this many polls.
 const REPEAT_EVERY: u64 = 4;
 
@@ -52,12 +52,12 @@ impl Finding {
         Self { warning: NodeWarning::new(kind, text), detail: detail.to_string(), polls }
     }
 
-    fn of(mut self, service: Option<(ServiceId, String)>) -> Self {
+    fn with_service(mut self, service: Option<(ServiceId, String)>) -> Self {
         self.warning.service = service;
         self
     }
 
-    fn about(mut self, peer: NodeId) -> Self {
+    fn with_peer(mut self, peer: NodeId) -> Self {
         self.warning.peer = Some(peer);
         self
     }
@@ -67,11 +67,11 @@ type Key = (String, Option<ServiceId>, Option<NodeId>, String);
 
 /// The current findings, each with its count of consecutive polls and its warning, if it has one.
 #[derive(Debug, Default)]
-struct Standing(BTreeMap<Key, (u64, Option<NodeWarning>)>);
+struct ActiveFindings(BTreeMap<Key, (u64, Option<NodeWarning>)>);
 
-impl Standing {
+impl ActiveFindings {
     /// Records the findings of one poll. Returns the warnings that began or ended with it.
-    fn take(&mut self, found: Vec<Finding>) -> Vec<(Action, NodeWarning)> {
+    fn record(&mut self, found: Vec<Finding>) -> Vec<(Action, NodeWarning)> {
         let (mut before, mut changes) = (std::mem::take(&mut self.0), Vec::new());
         for Finding { warning, detail, polls } in found {
             let service = warning.service.as_ref().map(|(id, _)| *id);
@@ -82,7 +82,7 @@ impl Standing {
                 if seen == polls {
                     changes.push((Action::Create, warning.clone()));
                 }
-                if seen >= polls && (seen - polls).is_multiple_of(STEADY) {
+                if seen >= polls && (seen - polls).is_multiple_of(STABLE_POLLS) {
                     published = Some(warning);
                 }
                 (seen, published)
@@ -100,7 +100,7 @@ impl Standing {
 }
 
 /// The destinations of warnings.
-pub(super) struct Outlets {
+pub(super) struct WarningSinks {
     /// The node's name.
     pub(super) name: String,
     /// For this node's API.
@@ -111,8 +111,8 @@ pub(super) struct Outlets {
 }
 
 /// Polls for problems until the member is gone.
-pub(super) async fn run(member: Weak<Member>, outlets: Outlets) {
-    let mut standing = Standing::default();
+pub(super) async fn run(member: Weak<Member>, sinks: WarningSinks) {
+    let mut active = ActiveFindings::default();
     let mut managers = contact::Managers::default();
     let mut machine = machine::Machine::default();
     let mut tasks = tasks::Tasks::default();
@@ -137,15 +137,15 @@ pub(super) async fn run(member: Weak<Member>, outlets: Outlets) {
                 shared = Some(address);
             }
         }
-        outlets
+        sinks
             .description
             .send_if_modified(|it| std::mem::replace(&mut it.conflict, shared) != shared);
-        for (action, warning) in standing.take(found) {
-            outlets.publish(&member, action, warning);
+        for (action, warning) in active.record(found) {
+            sinks.publish(&member, action, warning);
         }
-        let warnings = standing.warnings();
-        outlets.description.send_if_modified(|it| report(&mut it.warnings, &warnings, poll));
-        update(&outlets.own, warnings);
+        let warnings = active.warnings();
+        sinks.description.send_if_modified(|it| report(&mut it.warnings, &warnings, poll));
+        update(&sinks.own, warnings);
     }
 }
 
@@ -163,7 +163,7 @@ fn is_reported(warning: &NodeWarning) -> bool {
     warning.kind != Kind::NoSession.name()
 }
 
-impl Outlets {
+impl WarningSinks {
     fn publish(&self, member: &Member, action: Action, warning: NodeWarning) {
         let (kind, reason) = (&warning.kind, &warning.text);
         match action {
@@ -195,17 +195,17 @@ mod tests {
         };
         let clock = Finding::new(Kind::Clock, 1, "", "ahead");
         assert_eq!(sent(clock.clone()), [1]);
-        assert_eq!(sent(clock.about(NodeId::from_bits(2))), [1, 4, 8]);
+        assert_eq!(sent(clock.with_peer(NodeId::from_bits(2))), [1, 4, 8]);
     }
 
     #[test]
-    fn a_finding_must_last_and_then_keeps_its_words() {
-        let mut standing = Standing::default();
+    fn a_finding_must_persist_and_then_keeps_its_text() {
+        let mut active = ActiveFindings::default();
         let mut poll = |text: Option<&str>| {
             let found = text.map(|text| Finding::new(Kind::Disk, 2, "/", text));
             // Two tasks may produce the same finding.
-            let changes = standing.take(found.iter().chain(&found).cloned().collect());
-            let published: Vec<_> = standing.warnings().into_iter().map(|it| it.text).collect();
+            let changes = active.record(found.iter().chain(&found).cloned().collect());
+            let published: Vec<_> = active.warnings().into_iter().map(|it| it.text).collect();
             (changes.first().map(|(action, _)| *action), published.join("|"))
         };
         let nothing = (None, String::new());
@@ -214,7 +214,7 @@ mod tests {
             [(); 3].map(|()| nothing.clone())
         );
         assert_eq!(poll(Some("c")), (Some(Action::Create), "c".to_owned()));
-        for _ in 1..STEADY {
+        for _ in 1..STABLE_POLLS {
             assert_eq!(poll(Some("d")), (None, "c".to_owned()));
         }
         assert_eq!(poll(Some("e")), (None, "e".to_owned()));

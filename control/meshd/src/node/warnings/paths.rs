@@ -33,10 +33,10 @@ pub(super) fn silent(member: &Member, records: &RecordSet) -> Vec<Finding> {
                 // The peer reports that itself.
                 Obstacle::PeerKernel => return None,
                 Obstacle::NoRelay => Kind::NoRelay,
-                Obstacle::NotHeard => Kind::PathSilent,
+                Obstacle::PeerMustSendFirst => Kind::PathSilent,
             };
             let text = obstacle.explain(peer, member.encryptor.port());
-            return Some(Finding::new(kind, POLLS, "", &text).about(peer.id));
+            return Some(Finding::new(kind, POLLS, "", &text).with_peer(peer.id));
         }
         let encrypted = encrypted.contains(&peer.number);
         let clear = clear.contains(&peer.number) && shares_clear(records, peer.number);
@@ -51,11 +51,11 @@ pub(super) fn silent(member: &Member, records: &RecordSet) -> Vec<Finding> {
             false => "let firewalls pass that both ways",
         };
         let text = format!(
-            "no answer from node {} at UDP {ports} of {}, so tasks there are out of reach on \
+            "no answer from node {} at UDP {ports} of {}, so tasks there are unreachable on \
              {networks}; {remedy}",
             peer.name, peer.vtep
         );
-        Some(Finding::new(Kind::PathSilent, POLLS, ports, &text).about(peer.id))
+        Some(Finding::new(Kind::PathSilent, POLLS, ports, &text).with_peer(peer.id))
     };
     let peers = encrypted.union(&clear).filter(|number| alive.contains(number));
     peers.filter_map(|number| silent(records.nodes.get(number)?)).take(PEERS_MAX).collect()
@@ -79,7 +79,7 @@ pub(super) fn lossy(member: &Member, records: &RecordSet) -> Vec<Finding> {
              check both nodes and their links for errors, overload and rate limits{figures}",
             peer.name, peer.vtep
         );
-        Some(Finding::new(Kind::PathLoss, 1, port, &text).about(peer.id))
+        Some(Finding::new(Kind::PathLoss, 1, port, &text).with_peer(peer.id))
     };
     encrypted.union(&clear).filter_map(finding).take(PEERS_MAX).collect()
 }

@@ -33,7 +33,7 @@ pub(super) struct Tasks {
     /// Each task's count of dropped queries, and the poll in which it last grew.
     limited: BTreeMap<TaskId, (u64, Option<u64>)>,
     /// Whether an earlier poll has read the resolver's status.
-    heard: bool,
+    has_baseline: bool,
 }
 
 fn service(task: &TaskView) -> (ServiceId, String) {
@@ -55,20 +55,20 @@ impl Tasks {
                 && !(it.ports.is_empty() && it.spec.resources.limits.pids == 0)
         };
         self.visited.retain(|id, _| view.tasks.get(id).is_some_and(watched));
-        let (mut well, mut others) = (Vec::new(), Vec::new());
+        let (mut healthy, mut others) = (Vec::new(), Vec::new());
         for (id, task) in view.tasks.iter().filter(|(_, task)| watched(task)) {
             match self.visited.get(id) {
                 Some((at, found)) if found.is_empty() => {
-                    well.extend((at + REVISIT_AFTER <= poll).then_some((*at, task)));
+                    healthy.extend((at + REVISIT_AFTER <= poll).then_some((*at, task)));
                 }
                 visited => others.push((visited.map_or(0, |(at, _)| *at), task)),
             }
         }
-        well.sort_by_key(|(at, _)| *at);
+        healthy.sort_by_key(|(at, _)| *at);
         others.sort_by_key(|(at, _)| *at);
-        well.truncate(VISITS.0);
+        healthy.truncate(VISITS.0);
         others.truncate(VISITS.1);
-        for (_, task) in [well, others].concat() {
+        for (_, task) in [healthy, others].concat() {
             self.visited.insert(task.assignment.id, (poll, visit(member, records, task).await));
         }
         let mut found = self.names(member, &view, poll);
@@ -81,12 +81,12 @@ impl Tasks {
         let status = status.borrow();
         let Some(status) = status.as_ref() else {
             let text = format!(
-                "its resolver process does not run, so its tasks cannot resolve names; {} says why",
+                "its resolver process is not running, so its tasks cannot resolve names; see {}",
                 member.options.state_dir.join("dns/log").display()
             );
             return vec![Finding::new(Kind::DnsResolver, 5, "", &text)];
         };
-        let of = |task: TaskId| {
+        let service_of = |task: TaskId| {
             let task = view.tasks.get(&task)?;
             task.assignment.standalone.is_none().then(|| service(task))
         };
@@ -103,35 +103,35 @@ impl Tasks {
             found.push(Finding::new(Kind::DnsResolver, 2, "name rules", &text));
         }
         for failing in &status.failing {
-            let (service, remedy) = match failing.task.map(of) {
+            let (service, remedy) = match failing.task.map(service_of) {
                 Some(None) => continue,
                 Some(service) => (service, "give the service another --dns"),
                 None => (None, "set another server in /etc/resolv.conf and restart meshd"),
             };
-            let what = format!("DNS server {} {}", failing.server.ip(), failing.why);
+            let problem = format!("DNS server {} {}", failing.server.ip(), failing.why);
             let text = format!(
-                "{what}, so names outside the cluster fail or are slow; fix the server or the \
+                "{problem}, so names outside the cluster fail or are slow; fix the server or the \
                  route to it, or {remedy}"
             );
-            found.push(Finding::new(Kind::DnsServer, 1, what, &text).of(service));
+            found.push(Finding::new(Kind::DnsServer, 1, problem, &text).with_service(service));
         }
         self.limited.retain(|task, _| status.limited.contains_key(task));
         // Drops that the resolver counted before this daemon started do not cause a warning.
-        let heard = std::mem::replace(&mut self.heard, true);
+        let has_baseline = std::mem::replace(&mut self.has_baseline, true);
         for (task, dropped) in &status.limited {
-            let before = if heard { 0 } else { *dropped };
+            let before = if has_baseline { 0 } else { *dropped };
             let (known, at) = self.limited.entry(*task).or_insert((before, None));
             if std::mem::replace(known, *dropped) != *dropped {
                 *at = Some(poll);
             }
-            let service = of(*task).filter(|_| at.is_some_and(|at| poll < at + LIMITED));
+            let service = service_of(*task).filter(|_| at.is_some_and(|at| poll < at + LIMITED));
             found.extend(service.map(|service| {
                 let text = format!(
                     "a task asks for more than {} names a second, and further queries are dropped; \
                      cache names in the program, or raise `dns_rate_limit` in meshd.toml",
                     member.options.dns_rate_limit
                 );
-                Finding::new(Kind::DnsRate, 1, "", &text).of(Some(service))
+                Finding::new(Kind::DnsRate, 1, "", &text).with_service(Some(service))
             }));
         }
         found
@@ -164,18 +164,18 @@ async fn visit(member: &Member, records: &RecordSet, task: &TaskView) -> Vec<Fin
         }
         found.extend(refuses_ipv4(it, &sockets, records));
     }
-    let most = it.spec.resources.limits.pids;
-    if most > 0 {
+    let max = it.spec.resources.limits.pids;
+    if max > 0 {
         let used = usage_of(&member.agent, UsageRequest { tasks: vec![it.id] }).await;
-        if used.tasks.get(&it.id).is_some_and(|usage| usage.tasks >= most) {
+        if used.tasks.get(&it.id).is_some_and(|usage| usage.tasks >= max) {
             let text = format!(
-                "a task has all of its {most} processes and threads, and can start no more; raise \
+                "a task has all of its {max} processes and threads, and can start no more; raise \
                  --limit-pids"
             );
             found.push(Finding::new(Kind::PidsLimit, 2, "", &text));
         }
     }
-    found.into_iter().map(|finding| finding.of(Some(service(task)))).collect()
+    found.into_iter().map(|finding| finding.with_service(Some(service(task)))).collect()
 }
 
 /// Finds a port on which the task accepts only IPv6, although it is published for IPv4 clients too.
@@ -209,8 +209,8 @@ fn answers_ipv4(bindings: &Bindings, port: PortSpec) -> bool {
 }
 
 fn sockets(netns: &Path) -> Option<Sockets> {
-    let looked = Netns::open(netns).ok()?.run(|| Sockets::here(false));
-    looked.or_else(|_| Sockets::of(netns)).ok()
+    let sockets = Netns::open(netns).ok()?.run(|| Sockets::here(false));
+    sockets.or_else(|_| Sockets::of(netns)).ok()
 }
 
 #[cfg(test)]

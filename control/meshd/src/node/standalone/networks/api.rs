@@ -20,7 +20,7 @@ impl server::Networks for Standalone {
     }
 
     fn overlays(&self) -> Vec<Overlay> {
-        let Host { cluster, node, .. } = Host::of(&self.networks.engine);
+        let Host { cluster, node, .. } = Host::observe(&self.networks.engine);
         node.map(|node| Overlay::all_on(node, &cluster)).unwrap_or_default()
     }
 

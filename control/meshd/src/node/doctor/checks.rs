@@ -30,7 +30,7 @@ const LISTENERS_MAX: usize = 1024;
 /// How many more times an occupied accept queue is read, and the pause before each reading.
 const QUEUE_READINGS: (u32, Duration) = (10, Duration::from_millis(50));
 
-pub(super) async fn make(netns: Option<PathBuf>, what: What) -> Outcome {
+pub(super) async fn run(netns: Option<PathBuf>, what: What) -> Outcome {
     let resolver = SocketAddr::from((RESOLVER, 53));
     match what {
         What::Connect(to) => connect(netns, to).await,
@@ -40,7 +40,7 @@ pub(super) async fn make(netns: Option<PathBuf>, what: What) -> Outcome {
             ask(netns, resolver, |id| ask::question(id, Some(name.as_str()))).await
         }
         What::Resolve6(name) => ask(netns, resolver, |id| ask::question6(id, &name)).await,
-        What::Listeners => match inside(netns, mesh_linux::listeners).await {
+        What::Listeners => match in_namespace(netns, mesh_linux::listeners).await {
             Ok(mut all) => {
                 // A manager of release 2 could not read a response that names SCTP.
                 all.retain(|(protocol, at)| at.ip() != RESOLVER && *protocol != Protocol::Sctp);
@@ -55,7 +55,7 @@ pub(super) async fn make(netns: Option<PathBuf>, what: What) -> Outcome {
 /// Lists a task's accept queues that are empty in none of the readings, each at its median length.
 /// A healthy server has waiting connections too, but only for a moment.
 pub(super) async fn occupied_queues(netns: PathBuf) -> Vec<AcceptQueue> {
-    let read = || inside(Some(netns.clone()), mesh_linux::accept_queues);
+    let read = || in_namespace(Some(netns.clone()), mesh_linux::accept_queues);
     let first = read().await.unwrap_or_default().into_iter().take(LISTENERS_MAX);
     let mut queues: Vec<_> = first.map(|(socket, queue)| (socket, vec![queue])).collect();
     for _ in 0..QUEUE_READINGS.0 {
@@ -76,17 +76,17 @@ pub(super) async fn occupied_queues(netns: PathBuf) -> Vec<AcceptQueue> {
     medians.collect()
 }
 
-/// Runs `make` in a namespace. A socket stays in the namespace in which it was created.
-async fn inside<T: Send + 'static>(
+/// Runs `work` in a namespace. A socket stays in the namespace in which it was created.
+async fn in_namespace<T: Send + 'static>(
     netns: Option<PathBuf>,
-    make: impl FnOnce() -> io::Result<T> + Send + 'static,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Outcome> {
-    let made = tokio::task::spawn_blocking(move || match netns {
-        Some(path) => Netns::open(&path)?.run(make),
-        None => make(),
+    let result = tokio::task::spawn_blocking(move || match netns {
+        Some(path) => Netns::open(&path)?.run(work),
+        None => work(),
     });
-    let made = made.await.unwrap_or_else(|error| Err(io::Error::other(error)));
-    made.map_err(|error| Outcome::Untried(error.to_string()))
+    let result = result.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+    result.map_err(|error| Outcome::Untried(error.to_string()))
 }
 
 fn answered(began: Instant) -> Outcome {
@@ -105,7 +105,7 @@ async fn connect(netns: Option<PathBuf>, to: SocketAddr) -> Outcome {
         let socket = if to.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
         mesh_linux::mark_as_probe(&socket, to.is_ipv6()).map(|()| socket)
     };
-    let socket = match inside(netns, open).await {
+    let socket = match in_namespace(netns, open).await {
         Ok(socket) => socket,
         Err(untried) => return untried,
     };
@@ -120,7 +120,7 @@ async fn connect(netns: Option<PathBuf>, to: SocketAddr) -> Outcome {
 /// Whether a task has a route to an address. Nothing is sent, so no firewall affects the result.
 pub(super) async fn has_route(netns: PathBuf, to: IpAddr) -> bool {
     let connect = move || std::net::UdpSocket::bind((unspecified(to), 0))?.connect((to, 9));
-    inside(Some(netns), connect).await.is_ok()
+    in_namespace(Some(netns), connect).await.is_ok()
 }
 
 /// The unspecified address of the same family.
@@ -154,7 +154,7 @@ pub(super) async fn ping_scoped(netns: Option<PathBuf>, peer: SocketAddr) -> Out
         let is_reply = icmp.first() == Some(&reply) && icmp.get(4..6)? == id.to_be_bytes();
         is_reply.then(|| answered(began))
     };
-    exchange(inside(netns, open).await, peer, &request, read).await
+    exchange(in_namespace(netns, open).await, peer, &request, read).await
 }
 
 /// Queries one of the node's name servers for the root.
@@ -177,7 +177,7 @@ async fn ask(
         Said::Addresses(addresses) => Some(Outcome::Resolved(addresses)),
         Said::Error(code) => Some(Outcome::Denied(code)),
     };
-    let socket = inside(netns, move || std::net::UdpSocket::bind((any, 0))).await;
+    let socket = in_namespace(netns, move || std::net::UdpSocket::bind((any, 0))).await;
     exchange(socket, server, &question, read).await
 }
 
@@ -192,7 +192,7 @@ async fn exchange(
         Ok(socket) => socket,
         Err(untried) => return untried,
     };
-    let tried = async {
+    let result = async {
         socket.set_nonblocking(true)?;
         socket.connect(to)?;
         let (socket, mut buffer) = (UdpSocket::from_std(socket)?, vec![0; 4096]);
@@ -209,5 +209,5 @@ async fn exchange(
         }
         io::Result::Ok(Outcome::Silent)
     };
-    tried.await.unwrap_or_else(|error| failed(&error))
+    result.await.unwrap_or_else(|error| failed(&error))
 }

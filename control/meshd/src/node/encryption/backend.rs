@@ -27,7 +27,7 @@ const QUEUES_MAX: usize = 4;
 
 /// This node's encryption backend. It keeps running when dropped, since packets need no daemon.
 #[derive(Debug)]
-pub(crate) struct ProcessEncryptor {
+pub(crate) struct Backend {
     kind: Kind,
     mtu: Mutex<Mtu>,
     logged: Mutex<Logged>,
@@ -66,7 +66,7 @@ async fn blocking<T: Send + 'static>(
     spawn_blocking(work).await.context("a call to the encryption backend did not finish")?
 }
 
-impl ProcessEncryptor {
+impl Backend {
     /// Starts the backend that the options select, or reconnects to it.
     ///
     /// # Errors
@@ -105,7 +105,7 @@ impl ProcessEncryptor {
         let dir = dir(options);
         blocking(move || {
             KernelEncryptor::sweep(&dir)?;
-            Vtep::sweep(&dir).context("ending the packet process")
+            Vtep::sweep(&dir).context("stopping the packet process")
         })
         .await
     }
@@ -122,7 +122,7 @@ impl ProcessEncryptor {
     }
 
     /// The link's name and MTU.
-    pub(super) fn named(&self) -> (String, Mtu) {
+    pub(super) fn name_and_mtu(&self) -> (String, Mtu) {
         let name = match &self.kind {
             Kind::User(vtep) => vtep.link(),
             Kind::Kernel(_) => ENCRYPTED_LINK_NAME,
@@ -142,7 +142,7 @@ impl ProcessEncryptor {
     pub(super) fn tables(&self) -> Option<Tables> {
         match &self.kind {
             Kind::User(vtep) => vtep.tables(),
-            Kind::Kernel(sealer) => lock(sealer).as_ref()?.tables().cloned(),
+            Kind::Kernel(xfrm) => lock(xfrm).as_ref()?.tables().cloned(),
         }
     }
 
@@ -154,9 +154,9 @@ impl ProcessEncryptor {
                 vtep.install(&tables).context("the packet process")?;
                 Ok(Installed::default())
             }
-            Kind::Kernel(sealer) => match &mut *lock(&sealer) {
-                Some(sealer) => Ok(sealer.install(&tables)?),
-                None => bail!("this node leaves"),
+            Kind::Kernel(xfrm) => match &mut *lock(&xfrm) {
+                Some(xfrm) => Ok(xfrm.install(&tables)?),
+                None => bail!("this node is leaving"),
             },
         })
         .await?;
@@ -171,7 +171,8 @@ impl ProcessEncryptor {
         }
     }
 
-    /// Logs each new failure once. A failure affects only some pairs of nodes, so it is no error.
+    /// Logs each new failure once. A failure affects only some pairs of nodes, so it is not an
+    /// error.
     fn log_failures(&self, installed: Installed) {
         let failures: BTreeSet<String> = installed.failures.into_iter().collect();
         let mut logged = lock(&self.logged);
@@ -190,10 +191,10 @@ impl ProcessEncryptor {
     /// Returns the traffic to and from each peer.
     pub(super) async fn usage(&self) -> BTreeMap<NodeNumber, Usage> {
         let kind = self.kind.clone();
-        let used = blocking(move || match kind {
+        let result = blocking(move || match kind {
             Kind::User(vtep) => {
                 let stats = vtep.stats();
-                let of = |peer: &mesh_vtep::PeerStats| Usage {
+                let usage_of = |peer: &mesh_vtep::PeerStats| Usage {
                     tx_packets: peer.tx_packets,
                     tx_bytes: peer.tx_bytes,
                     rx_packets: peer.rx_packets,
@@ -205,31 +206,32 @@ impl ProcessEncryptor {
                     forwarded_bytes: peer.forwarded_bytes,
                     bpf: peer.bpf,
                 };
-                let peers = stats.peers.iter().map(|(node, peer)| (*node, of(peer))).collect();
+                let peers =
+                    stats.peers.iter().map(|(node, peer)| (*node, usage_of(peer))).collect();
                 Ok((peers, stats.restarts))
             }
-            Kind::Kernel(sealer) => {
-                let mut sealer = lock(&sealer);
-                let Some(sealer) = &mut *sealer else { return Ok((BTreeMap::new(), 0)) };
-                let peers = sealer.peers()?;
+            Kind::Kernel(xfrm) => {
+                let mut xfrm = lock(&xfrm);
+                let Some(xfrm) = &mut *xfrm else { return Ok((BTreeMap::new(), 0)) };
+                let peers = xfrm.peers()?;
                 Ok((peers.into_iter().map(|(node, peer)| (node, Usage::from(peer))).collect(), 0))
             }
         })
         .await;
-        match used {
+        match result {
             Ok((peers, restarts)) => {
                 let mut logged = lock(&self.logged);
-                let died =
+                let deaths =
                     restarts.saturating_sub(std::mem::replace(&mut logged.restarts, restarts));
                 drop(logged);
-                if died > 0 {
-                    (0..died).for_each(|_| list::ESP_LOST.count(&[]));
+                if deaths > 0 {
+                    (0..deaths).for_each(|_| list::ESP_LOST.count(&[]));
                     tracing::warn!("the packet process died, and was started again");
                 }
                 peers
             }
             Err(error) => {
-                tracing::debug!(error = %whole(&error), "no counters of the encryption backend");
+                tracing::debug!(error = %whole(&error), "cannot read the encryption counters");
                 BTreeMap::new()
             }
         }
@@ -240,8 +242,8 @@ impl ProcessEncryptor {
         let kind = self.kind.clone();
         let sent = blocking(move || match kind {
             Kind::User(vtep) => Ok(vtep.sent()),
-            Kind::Kernel(sealer) => match &mut *lock(&sealer) {
-                Some(sealer) => Ok(sealer.sent()?),
+            Kind::Kernel(xfrm) => match &mut *lock(&xfrm) {
+                Some(xfrm) => Ok(xfrm.sent()?),
                 None => Ok(BTreeMap::new()),
             },
         });
@@ -258,7 +260,7 @@ impl ProcessEncryptor {
         Ok(())
     }
 
-    /// Sets the path MTUs at which the packet process fragments. XFRM goes by its routes alone.
+    /// Sets the path MTUs at which the packet process fragments. XFRM uses only its routes' MTUs.
     pub(super) async fn set_path_mtus(&self, mtus: BTreeMap<NodeNumber, Mtu>) {
         if let Kind::User(vtep) = self.kind.clone() {
             let _ = spawn_blocking(move || vtep.set_path_mtus(mtus)).await;
@@ -271,8 +273,8 @@ impl ProcessEncryptor {
         let kind = self.kind.clone();
         let healed = blocking(move || match kind {
             Kind::User(vtep) => Ok(Installed { changed: vtep.heal()?, ..Installed::default() }),
-            Kind::Kernel(sealer) => match &mut *lock(&sealer) {
-                Some(sealer) => Ok(sealer.heal()?),
+            Kind::Kernel(xfrm) => match &mut *lock(&xfrm) {
+                Some(xfrm) => Ok(xfrm.heal()?),
                 None => Ok(Installed::default()),
             },
         })
@@ -286,9 +288,9 @@ impl ProcessEncryptor {
     pub(super) async fn shutdown(&self) -> Result<()> {
         let kind = self.kind.clone();
         blocking(move || match kind {
-            Kind::User(vtep) => vtep.shutdown().context("ending the packet process"),
-            Kind::Kernel(sealer) => match lock(&sealer).take() {
-                Some(sealer) => Ok(sealer.teardown()?),
+            Kind::User(vtep) => vtep.shutdown().context("stopping the packet process"),
+            Kind::Kernel(xfrm) => match lock(&xfrm).take() {
+                Some(xfrm) => Ok(xfrm.teardown()?),
                 None => Ok(()),
             },
         })
@@ -310,7 +312,8 @@ fn user(options: &Options, facts: Facts, mtu: Mtu, bpf: &bpf::Local) -> Result<K
     };
     let opened = Vtep::open(config).with_context(|| {
         format!(
-            "no packet process (it needs /dev/net/tun, `modprobe tun`, and UDP {} for itself)",
+            "cannot start the packet process (it needs /dev/net/tun, `modprobe tun`, and exclusive \
+             use of UDP {})",
             facts.esp
         )
     });
@@ -332,11 +335,11 @@ fn kernel(options: &Options, facts: Facts) -> Result<Kind> {
     }
     let directory = dir(options);
     std::fs::create_dir_all(&directory)
-        .with_context(|| format!("making {}", directory.display()))?;
-    Vtep::sweep(&directory).context("ending the packet process")?;
+        .with_context(|| format!("creating {}", directory.display()))?;
+    Vtep::sweep(&directory).context("stopping the packet process")?;
     let holder = vec![exe()?.into_os_string(), "hold".into()];
-    let sealer = KernelEncryptor::open(KernelConfig { local: facts.esp, directory, holder })?;
-    Ok(Kind::Kernel(Arc::new(Mutex::new(Some(sealer)))))
+    let xfrm = KernelEncryptor::open(KernelConfig { local: facts.esp, directory, holder })?;
+    Ok(Kind::Kernel(Arc::new(Mutex::new(Some(xfrm)))))
 }
 
 impl From<PeerUsage> for Usage {

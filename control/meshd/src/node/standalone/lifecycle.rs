@@ -78,14 +78,14 @@ impl Standalone {
         if self.is_shutting_down() {
             return Err(ContainerError::ShuttingDown);
         }
-        let begun = match self.lease(&edit.draft).await {
+        let result = match self.lease(&edit.draft).await {
             Ok(leased) => {
                 edit.draft.begin_run(leased);
                 self.save(edit).await
             }
             Err(error) => Err(error.into()),
         };
-        if let Err(error) = &begun {
+        if let Err(error) = &result {
             self.networks.release(edit.draft.id).await;
             edit.draft = Container::clone(&edit.slot.get());
             if matches!(error, ContainerError::Network(NetworkError::Unavailable(_))) {
@@ -96,7 +96,7 @@ impl Standalone {
             self.save_or_warn(edit).await;
         }
         self.publish(edit);
-        begun
+        result
     }
 
     /// Waits until the program has ended. Returns false if there was nothing to stop.
@@ -108,7 +108,7 @@ impl Standalone {
         }
         // Scripts reuse the name of a container with `--rm` right after its stop.
         if slot.get().state.phase == Phase::Removing {
-            let _ = timeout(REMOVE_TIMEOUT, slot.until_gone()).await;
+            let _ = timeout(REMOVE_TIMEOUT, slot.until_removed()).await;
         }
         Ok(has_stopped)
     }
@@ -125,15 +125,15 @@ impl Standalone {
         self.save_or_warn(&edit).await;
         self.publish(&edit);
         if edit.draft.state.phase == Phase::Running {
-            let own = || parse_signal(edit.draft.spec.task.stop_signal.as_deref()?).ok();
-            let signal = stop.signal.or_else(own).unwrap_or(SIGTERM);
+            let configured = || parse_signal(edit.draft.spec.task.stop_signal.as_deref()?).ok();
+            let signal = stop.signal.or_else(configured).unwrap_or(SIGTERM);
             self.emit(&edit.draft, "kill", [("signal", signal.to_string())]);
         }
         let run = edit.draft.state.run;
         drop(edit);
         let limit = stop.grace.unwrap_or(Duration::MAX).saturating_add(KILL_TIMEOUT);
         let ended = slot.until(|it| it.state.run != run || !it.state.phase.is_active());
-        timeout(limit, ended).await.map(|_| true).map_err(|_| ContainerError::Hangs)
+        timeout(limit, ended).await.map(|_| true).map_err(|_| ContainerError::Unkillable)
     }
 
     pub(super) async fn restart_container(&self, slot: &Slot, stop: Stop) -> Result<()> {
@@ -194,6 +194,6 @@ impl Standalone {
             }
             self.end_run(slot, Stop::KILL).await?;
         }
-        timeout(REMOVE_TIMEOUT, slot.until_gone()).await.map_err(|_| ContainerError::SlowRemoval)
+        timeout(REMOVE_TIMEOUT, slot.until_removed()).await.map_err(|_| ContainerError::SlowRemoval)
     }
 }

@@ -1,6 +1,6 @@
-//! The connections that are not authenticated yet. A full lobby never rejects a new connection,
-//! because idle connections could then lock everybody out. It drops the oldest connection of the
-//! source that has the most.
+//! The connections that are not authenticated yet. At the limit, the oldest connection of the
+//! source that has the most is evicted. Rejecting new connections instead would let idle
+//! connections lock everybody out.
 
 use std::{
     cmp::Reverse,
@@ -12,32 +12,32 @@ use tokio::task::{AbortHandle, JoinSet};
 
 const WAITING_MAX: usize = 256;
 
-pub(super) struct Lobby<T> {
+pub(super) struct PendingHandshakes<T> {
     tasks: JoinSet<(SocketAddr, T)>,
     /// Each task with its [`source`], oldest first.
     waiting: Vec<(IpAddr, AbortHandle)>,
 }
 
-impl<T: Send + 'static> Lobby<T> {
+impl<T: Send + 'static> PendingHandshakes<T> {
     pub(super) fn new() -> Self {
         Self { tasks: JoinSet::new(), waiting: Vec::new() }
     }
 
-    /// Runs `work` for a client. The work is aborted if the lobby needs room for other clients.
-    pub(super) fn enter(
+    /// Runs `work` for a client. The work is aborted if the connection is evicted.
+    pub(super) fn add(
         &mut self,
         client: SocketAddr,
         work: impl Future<Output = T> + Send + 'static,
     ) {
         self.waiting.retain(|(_, task)| !task.is_finished());
         if self.waiting.len() >= WAITING_MAX {
-            self.make_room();
+            self.evict();
         }
         let task = self.tasks.spawn(async move { (client, work.await) });
         self.waiting.push((source(client.ip()), task));
     }
 
-    /// Returns the next result, or `None` if nobody waits. It is safe to cancel.
+    /// Returns the next result, or `None` if no connection is pending. It is safe to cancel.
     pub(super) async fn next(&mut self) -> Option<(SocketAddr, T)> {
         loop {
             if let Ok(done) = self.tasks.join_next().await? {
@@ -46,7 +46,7 @@ impl<T: Send + 'static> Lobby<T> {
         }
     }
 
-    fn make_room(&mut self) {
+    fn evict(&mut self) {
         let mut sources = HashMap::new();
         for (at, (source, _)) in self.waiting.iter().enumerate() {
             sources.entry(*source).or_insert((0_usize, Reverse(at))).0 += 1;
@@ -73,13 +73,13 @@ mod tests {
 
     #[tokio::test]
     async fn idle_connections_displace_only_their_own_source() {
-        let mut lobby = Lobby::new();
+        let mut handshakes = PendingHandshakes::new();
         let crowd = |host| SocketAddr::from(([0x2001, 0xdb8, 0, 0, 0, 0, 0, host], 1));
-        lobby.enter(([192, 0, 2, 1], 1).into(), ready("early"));
-        (0..1000_u16).for_each(|host| lobby.enter(crowd(host), pending()));
-        lobby.enter(crowd(0), ready("late"));
-        assert_eq!(lobby.waiting.len(), WAITING_MAX);
-        let mut served = [lobby.next().await.unwrap().1, lobby.next().await.unwrap().1];
+        handshakes.add(([192, 0, 2, 1], 1).into(), ready("early"));
+        (0..1000_u16).for_each(|host| handshakes.add(crowd(host), pending()));
+        handshakes.add(crowd(0), ready("late"));
+        assert_eq!(handshakes.waiting.len(), WAITING_MAX);
+        let mut served = [handshakes.next().await.unwrap().1, handshakes.next().await.unwrap().1];
         served.sort_unstable();
         assert_eq!(served, ["early", "late"]);
     }

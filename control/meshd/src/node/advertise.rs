@@ -27,7 +27,7 @@ use crate::{options::Options, rpc::messages::ManagerAddress};
 pub(super) const ONE_MACHINE: &str = "See /usr/share/doc/mesh/docs/install.md#one-machine";
 
 /// The node's addresses, as far as the request or the configuration specifies them.
-pub(super) struct Reached {
+pub(super) struct NodeAddresses {
     pub(super) listen: Option<IpAddr>,
     /// Behind 1:1 NAT this is not an address of this host.
     pub(super) advertise: Option<IpAddr>,
@@ -35,13 +35,13 @@ pub(super) struct Reached {
     pub(super) vtep: Option<IpAddr>,
 }
 
-impl Reached {
-    pub(super) fn new(options: &Options, given: &Addresses) -> Result<Self, MembershipError> {
+impl NodeAddresses {
+    pub(super) fn new(options: &Options, requested: &Addresses) -> Result<Self, MembershipError> {
         let own = host_addresses()?;
-        let found = |address: &Option<NodeAddress>| {
+        let resolve = |address: &Option<NodeAddress>| {
             address.as_ref().map(|address| resolve_among(&own, address)).transpose()
         };
-        let listen = found(&given.listen)?;
+        let listen = resolve(&requested.listen)?;
         if let Some(listen) = listen.filter(|ip| !is_own(&own, *ip)) {
             return Err(MembershipError::Invalid(format!(
                 "must specify a listening address: {listen} is not an address of this host. Behind \
@@ -50,8 +50,9 @@ impl Reached {
         }
         // A node that listens on loopback cannot be reached at the configured address.
         let local = listen.filter(IpAddr::is_loopback);
-        let advertise = found(&given.advertise)?.or(local).or(options.advertise_addr).or(listen);
-        let vtep = found(&given.data_path)?.or(options.data_path_addr);
+        let advertise =
+            resolve(&requested.advertise)?.or(local).or(options.advertise_addr).or(listen);
+        let vtep = resolve(&requested.data_path)?.or(options.data_path_addr);
         if let Some(vtep) = vtep.filter(|ip| Some(*ip) != advertise && !is_own(&own, *ip)) {
             return Err(MembershipError::Invalid(format!(
                 "the data path address {vtep} is not an address of this host. Behind 1:1 NAT, give \
@@ -59,8 +60,8 @@ impl Reached {
             )));
         }
         if let Some(advertise) = advertise {
-            vtep.map_or(Ok(()), |vtep| compatible("data path", vtep, advertise))?;
-            listen.map_or(Ok(()), |listen| compatible("listen", listen, advertise))?;
+            vtep.map_or(Ok(()), |vtep| ensure_compatible("data path", vtep, advertise))?;
+            listen.map_or(Ok(()), |listen| ensure_compatible("listen", listen, advertise))?;
             if let Some(listen) = listen.filter(|it| advertise.is_loopback() && *it != advertise) {
                 return Err(MembershipError::Invalid(format!(
                     "a node that listens on {listen} cannot reach itself at the advertised \
@@ -95,20 +96,20 @@ pub(super) fn is_unicast(ip: IpAddr) -> bool {
 }
 
 /// The unspecified address of the same family.
-pub(super) fn any_like(ip: IpAddr) -> IpAddr {
+pub(super) fn unspecified_like(ip: IpAddr) -> IpAddr {
     if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
 }
 
 /// The source address of this host's route to an address. Nothing is sent.
 pub(super) fn source_towards(ip: IpAddr) -> std::io::Result<IpAddr> {
-    let socket = UdpSocket::bind((any_like(ip), 0))?;
+    let socket = UdpSocket::bind((unspecified_like(ip), 0))?;
     socket.connect((ip, MANAGER_PORT))?;
     Ok(socket.local_addr()?.ip())
 }
 
-/// Returns the private side of a cluster's only manager, if it advertises an address that this host
-/// does not have. No other node can verify the result. `private` is the address that the operator
-/// chose or that the node had before.
+/// Returns the private addresses of a cluster's only manager, if it advertises an address that this
+/// host does not have. No other node can verify the result. `private` is the address that the
+/// operator chose or that the node had before.
 pub(super) fn assumed_nat(
     (public, vtep): (IpAddr, IpAddr),
     private: Option<IpAddr>,
@@ -119,7 +120,7 @@ pub(super) fn assumed_nat(
     let address = private.map_or_else(|| private_for(public), Ok)?;
     tracing::warn!(
         address = %public,
-        "this host lacks the advertised address: it is taken to lead to {address} by 1:1 NAT"
+        "this host lacks the advertised address: assuming that it is mapped to {address} by 1:1 NAT"
     );
     let vtep = if vtep == public { address } else { vtep };
     Ok(Some(Nat { address, vtep, outbound_only: false }))
@@ -149,7 +150,7 @@ fn private_for(public: IpAddr) -> Result<IpAddr, MembershipError> {
 /// The advice for a node that advertises a private address, although a manager behind NAT has a
 /// public one. This happens after a join at that manager's private address, since the manager then
 /// sees and calls back the node's private address.
-pub(super) fn private_only(
+pub(super) fn private_address_advice(
     (advertised, nat): (IpAddr, Option<Nat>),
     managers: &[ManagerAddress],
 ) -> Option<String> {
@@ -176,27 +177,27 @@ pub(super) fn ip_of(address: SockaddrStorage) -> Option<IpAddr> {
 }
 
 /// Refuses a loopback address for a node that has, or may have, peers.
-pub(super) fn reachable(address: IpAddr) -> Result<(), MembershipError> {
+pub(super) fn ensure_reachable(address: IpAddr) -> Result<(), MembershipError> {
     if !address.is_loopback() {
         return Ok(());
     }
     Err(MembershipError::Invalid(format!(
-        "other nodes cannot reach this one at the loopback address {address}, which serves only \
+        "other nodes cannot reach this one at the loopback address {address}, which is valid only \
          for a new cluster of one node: give another --advertise-addr. {ONE_MACHINE}"
     )))
 }
 
 /// Checks that an address has the family of the advertised one, and is loopback only if the
 /// advertised one is. The advertised address alone then shows whether other nodes can join.
-pub(super) fn compatible(
-    what: &str,
+pub(super) fn ensure_compatible(
+    kind: &str,
     address: IpAddr,
     advertised: IpAddr,
 ) -> Result<(), MembershipError> {
     if address.is_loopback() && !advertised.is_loopback() {
         return Err(MembershipError::Invalid(format!(
-            "the {what} address {address} is a loopback address, and the advertised {advertised} \
-             is not: give another {what} address, or --advertise-addr {address} for a cluster of \
+            "the {kind} address {address} is a loopback address, and the advertised {advertised} \
+             is not: give another {kind} address, or --advertise-addr {address} for a cluster of \
              one node. {ONE_MACHINE}"
         )));
     }
@@ -204,7 +205,7 @@ pub(super) fn compatible(
         return Ok(());
     }
     Err(MembershipError::Invalid(format!(
-        "the {what} address {address} and the advertised {advertised} are IPv4 and IPv6: give \
+        "the {kind} address {address} and the advertised {advertised} are IPv4 and IPv6: give \
          --advertise-addr, --data-path-addr and --listen-addr of one family"
     )))
 }
@@ -247,7 +248,7 @@ pub(super) fn default_address() -> Result<IpAddr, MembershipError> {
     choose(&host_addresses()?, source_towards(outside.into()).ok())
 }
 
-/// Whether this is an IPv4 address outside the private ranges and that of carriers and VPNs.
+/// Whether this is an IPv4 address outside the private ranges and the carrier-grade NAT range.
 fn is_public(ip: IpAddr) -> bool {
     let is_shared = |v4: Ipv4Addr| matches!(v4.octets(), [100, 64..128, ..]);
     matches!(ip, IpAddr::V4(v4) if !v4.is_private() && !is_shared(v4))
@@ -257,13 +258,13 @@ fn choose(
     addresses: &BTreeSet<(String, IpAddr)>,
     default_source: Option<IpAddr>,
 ) -> Result<IpAddr, MembershipError> {
-    let of = |v4: bool| addresses.iter().filter(move |(_, ip)| ip.is_ipv4() == v4);
-    let v4 = of(true).count() > 0;
-    let routed = of(v4).find(|(_, ip)| Some(*ip) == default_source);
-    if let Some((_, ip)) = routed.filter(|_| of(v4).all(|(_, ip)| is_public(*ip))) {
+    let of_family = |v4: bool| addresses.iter().filter(move |(_, ip)| ip.is_ipv4() == v4);
+    let v4 = of_family(true).count() > 0;
+    let routed = of_family(v4).find(|(_, ip)| Some(*ip) == default_source);
+    if let Some((_, ip)) = routed.filter(|_| of_family(v4).all(|(_, ip)| is_public(*ip))) {
         return Ok(*ip);
     }
-    match of(v4).collect::<Vec<_>>().as_slice() {
+    match of_family(v4).collect::<Vec<_>>().as_slice() {
         [(_, ip)] => Ok(*ip),
         [] => Err(MembershipError::Invalid(
             "could not find the system's IP address - specify one with --advertise-addr".into(),
@@ -297,15 +298,18 @@ mod tests {
             private,
         };
         let behind_nat = [manager(public, Some(private))];
-        let advice = private_only((own, None), &behind_nat).unwrap();
+        let advice = private_address_advice((own, None), &behind_nat).unwrap();
         for word in ["172.20.1.5", "192.0.2.11:2377", "--advertise-addr"] {
             assert!(advice.contains(word), "{advice}");
         }
         let nat = Some(Nat { address: own, vtep: own, outbound_only: true });
-        assert_eq!(private_only((own, nat), &behind_nat), None);
-        assert_eq!(private_only((IpAddr::from([192, 0, 2, 21]), None), &behind_nat), None);
+        assert_eq!(private_address_advice((own, nat), &behind_nat), None);
+        assert_eq!(
+            private_address_advice((IpAddr::from([192, 0, 2, 21]), None), &behind_nat),
+            None
+        );
         for other in [manager(public, None), manager(private, None), manager(private, Some(own))] {
-            assert_eq!(private_only((own, None), &[other]), None, "{other:?}");
+            assert_eq!(private_address_advice((own, None), &[other]), None, "{other:?}");
         }
     }
 
@@ -327,28 +331,28 @@ mod tests {
     #[test]
     fn the_default_route_decides_among_public_addresses_only() {
         let routed = IpAddr::from([192, 0, 2, 11]);
-        let beside = |other: [u8; 4]| {
+        let choose_with = |other: [u8; 4]| {
             let both = [("eth0".to_owned(), other.into()), ("eth1".to_owned(), routed)];
             choose(&both.into(), Some(routed)).ok()
         };
-        assert_eq!(beside([203, 0, 113, 11]), Some(routed));
-        assert_eq!(beside([10, 0, 0, 2]), None);
-        assert_eq!(beside([100, 101, 0, 2]), None);
+        assert_eq!(choose_with([203, 0, 113, 11]), Some(routed));
+        assert_eq!(choose_with([10, 0, 0, 2]), None);
+        assert_eq!(choose_with([100, 101, 0, 2]), None);
     }
 
     #[test]
-    fn loopback_is_taken_only_when_it_is_named() {
+    fn loopback_is_used_only_when_it_is_named() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let lo = NodeAddress::Link("lo".into());
         for text in ["127.0.0.1", "127.0.1.1", "::1"] {
             assert_eq!(resolve_among(&BTreeSet::new(), &NodeAddress::Ip(ip(text))), Ok(ip(text)));
-            assert!(reachable(ip(text)).is_err());
+            assert!(ensure_reachable(ip(text)).is_err());
         }
         assert_eq!(resolve_among(&BTreeSet::new(), &lo), Ok(ip("127.0.0.1")));
         let routed = [("lo".to_owned(), ip("192.0.2.1"))].into();
         assert_eq!(resolve_among(&routed, &lo), Ok(ip("192.0.2.1")));
-        assert!(compatible("data path", ip("192.0.2.1"), ip("127.0.0.1")).is_ok());
-        assert!(compatible("data path", ip("127.0.0.1"), ip("192.0.2.1")).is_err());
+        assert!(ensure_compatible("data path", ip("192.0.2.1"), ip("127.0.0.1")).is_ok());
+        assert!(ensure_compatible("data path", ip("127.0.0.1"), ip("192.0.2.1")).is_err());
     }
 
     #[test]
@@ -357,8 +361,8 @@ mod tests {
             resolve_among(&BTreeSet::new(), &NodeAddress::Ip(text.parse().unwrap())).is_ok()
         };
         assert!(found("192.0.2.11") && found("2001:db8::11"));
-        for odd in ["0.0.0.0", "224.0.0.1", "255.255.255.255", "169.254.0.9", "::", "fe80::1"] {
-            assert!(!found(odd), "{odd}");
+        for invalid in ["0.0.0.0", "224.0.0.1", "255.255.255.255", "169.254.0.9", "::", "fe80::1"] {
+            assert!(!found(invalid), "{invalid}");
         }
     }
 
@@ -371,10 +375,10 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_of_one_family() {
+    fn a_nodes_addresses_must_share_one_family() {
         let [v4, v6]: [IpAddr; 2] = [[192, 0, 2, 1].into(), "2001:db8::1".parse().unwrap()];
-        let together = |a, b| compatible("data path", a, b).is_ok();
-        assert!(together(v4, v4) && together(v6, v6));
-        assert!(!together(v4, v6) && !together(v6, v4));
+        let is_compatible = |a, b| ensure_compatible("data path", a, b).is_ok();
+        assert!(is_compatible(v4, v4) && is_compatible(v6, v6));
+        assert!(!is_compatible(v4, v6) && !is_compatible(v6, v4));
     }
 }

@@ -24,7 +24,7 @@ use super::*;
 use crate::{
     fixtures::Cluster,
     identity::Identity,
-    node::manager::tests::Nobody,
+    node::manager::tests::NoPeers,
     rpc::{CallError, Route, RpcClient, RpcServer, client, fixtures::all_routes, messages::Place},
     tls::{ClientTls, Expect, ServerTls},
 };
@@ -32,7 +32,7 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running manager with number 1.
-struct Bench {
+struct Fixture {
     cluster: Cluster,
     handler: Arc<Handler>,
     records: watch::Sender<Arc<RecordSet>>,
@@ -43,7 +43,7 @@ struct Bench {
 
 const SECRETS: ([u8; 16], [u8; 16]) = ([1; 16], [2; 16]);
 
-impl Bench {
+impl Fixture {
     /// Starts a manager that was admitted but has not received its store yet.
     async fn joining(name: &str) -> Self {
         let cluster = Cluster::new(1);
@@ -56,26 +56,26 @@ impl Bench {
         let tls = ServerTls::new(&identity).unwrap();
         let server = RpcServer::bind(any, tls, Arc::clone(&handler) as _).await.unwrap();
         let config = RaftConfig::new(dir.clone(), NodeNumber::MIN, server.address(), [1; 32]);
-        let raft = Raft::start(config, Arc::new(Nobody)).await.unwrap();
+        let raft = Raft::start(config, Arc::new(NoPeers)).await.unwrap();
         let manager = Manager::new(raft);
         handler.set_manager(Some(Arc::clone(&manager)));
         Self { cluster, handler, records, manager, server, dir }
     }
 
     async fn start(name: &str) -> Self {
-        let bench = Self::joining(name).await;
-        bench.manager.raft.bootstrap().await.unwrap();
-        bench
+        let fixture = Self::joining(name).await;
+        fixture.manager.raft.bootstrap().await.unwrap();
+        fixture
             .propose(Command::Init(Box::new(InitCluster {
-                id: bench.cluster.id,
-                ca_cert_pem: bench.cluster.root.cert_pem.clone(),
-                ca_key_pem: bench.cluster.root.key_pem.to_string(),
+                id: fixture.cluster.id,
+                ca_cert_pem: fixture.cluster.root.cert_pem.clone(),
+                ca_key_pem: fixture.cluster.root.key_pem.to_string(),
                 worker_secret: SECRETS.0,
                 manager_secret: SECRETS.1,
                 ..InitCluster::example(new_node(1, Role::Manager))
             })))
             .await;
-        bench
+        fixture
     }
 
     async fn propose(&self, command: Command) {
@@ -122,14 +122,14 @@ impl Bench {
         match caller.call_bytes(at, Expect::Member, route, body, TIMEOUT).await {
             Err(CallError::Refused(error)) => match error.kind {
                 RpcErrorKind::Denied => Answer::Denied,
-                RpcErrorKind::NotFound => Answer::Gone,
+                RpcErrorKind::NotFound => Answer::Removed,
                 // The call was allowed, and failed on its empty body or on a missing part of this
                 // node.
-                _ => Answer::Heard,
+                _ => Answer::Allowed,
             },
-            Err(CallError::Unreachable { .. } | CallError::Broken { .. }) => Answer::Cut,
+            Err(CallError::Unreachable { .. } | CallError::Broken { .. }) => Answer::Disconnected,
             Err(other) => panic!("{route}: {other}"),
-            Ok(_) => Answer::Heard,
+            Ok(_) => Answer::Allowed,
         }
     }
 
@@ -176,54 +176,54 @@ type Expected<'a> = &'a dyn Fn(Route) -> Answer;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Answer {
-    Heard,
+    Allowed,
     Denied,
-    Gone,
-    Cut,
+    Removed,
+    Disconnected,
 }
 
 /// A joining manager's agent calls its own node first. It must quickly move on to another manager,
 /// because only its report there gets the node a store.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_that_joins_has_nobody_wait_for_its_store() {
-    let bench = Bench::joining("joining").await;
-    let own = client(&bench.cluster.node(1, Role::Manager));
-    let (at, body) = (bench.server.address(), Bytes::from_static(b"\x80"));
+async fn a_joining_manager_refuses_sessions_without_waiting() {
+    let fixture = Fixture::joining("joining").await;
+    let own = client(&fixture.cluster.node(1, Role::Manager));
+    let (at, body) = (fixture.server.address(), Bytes::from_static(b"\x80"));
     let answer = own.call_bytes(at, Expect::Member, Route::Session, body, TIMEOUT).await;
     let Err(CallError::Refused(error)) = answer else { panic!("{answer:?}") };
     // If the manager had waited for a leader, the error would say that there is none.
     assert!(error.to_string().contains(STARTING), "{error}");
-    bench.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everybody_gets_as_far_as_certificate_and_store_say() {
-    let bench = Bench::start("table").await;
-    let worker = bench.add(2, Role::Worker).await;
-    let manager = bench.add(3, Role::Manager).await;
-    let demoted = bench.add(4, Role::Manager).await;
-    let node = bench.manager.raft.read(|store| store.nodes[&NodeId::from_bits(4)].clone());
+async fn access_follows_the_certificate_and_the_store() {
+    let fixture = Fixture::start("table").await;
+    let worker = fixture.add(2, Role::Worker).await;
+    let manager = fixture.add(3, Role::Manager).await;
+    let demoted = fixture.add(4, Role::Manager).await;
+    let node = fixture.manager.raft.read(|store| store.nodes[&NodeId::from_bits(4)].clone());
     let spec = NodeSpec { role: Role::Worker, ..node.spec };
-    bench.propose(Command::UpdateNode { id: node.id, version: node.meta.version, spec }).await;
-    let removed_manager = bench.add(5, Role::Manager).await;
-    let removed_worker = bench.add(6, Role::Worker).await;
-    bench.remove(5).await;
-    bench.remove(6).await;
-    bench.record();
+    fixture.propose(Command::UpdateNode { id: node.id, version: node.meta.version, spec }).await;
+    let removed_manager = fixture.add(5, Role::Manager).await;
+    let removed_worker = fixture.add(6, Role::Worker).await;
+    fixture.remove(5).await;
+    fixture.remove(6).await;
+    fixture.record();
     let long_ago = SystemTime::now() - Duration::from_secs(30 * 24 * 3600);
-    let expired = client(&bench.cluster.node_since(3, Role::Manager, long_ago));
+    let expired = client(&fixture.cluster.node_since(3, Role::Manager, long_ago));
     // A certificate with this cluster's names, signed by another root.
     let mut stranger = Cluster::new(1).node(3, Role::Manager);
-    stranger.ca_pem.clone_from(&bench.cluster.root.cert_pem);
+    stranger.ca_pem.clone_from(&fixture.cluster.root.cert_pem);
     let stranger = client(&stranger);
-    let mixed = Cluster { root: bench.cluster.root.clone(), ..Cluster::new(2) };
+    let mixed = Cluster { root: fixture.cluster.root.clone(), ..Cluster::new(2) };
     let mut mixed = mixed.node(3, Role::Manager);
-    mixed.cluster = bench.cluster.id;
+    mixed.cluster = fixture.cluster.id;
     let mixed = client(&mixed);
     let key = pki::generate_key().unwrap();
-    let joiner = RpcClient::new(ClientTls::joiner(&key, bench.cluster.digest()).unwrap());
+    let joiner = RpcClient::new(ClientTls::joiner(&key, fixture.cluster.digest()).unwrap());
 
-    let of_node = |route| {
+    let for_node = |route| {
         let open = [
             Route::Session,
             Route::Report,
@@ -238,14 +238,14 @@ async fn everybody_gets_as_far_as_certificate_and_store_say() {
             Route::Neighbour,
         ];
         if open.contains(&route) || matches!(route, Route::Tunnel(_)) {
-            Answer::Heard
+            Answer::Allowed
         } else {
             Answer::Denied
         }
     };
-    let of_manager = |route| if route == Route::Join { Answer::Denied } else { Answer::Heard };
-    let of_joiner = |route| if route == Route::Join { Answer::Heard } else { Answer::Denied };
-    let of_removed = |route| match route {
+    let for_manager = |route| if route == Route::Join { Answer::Denied } else { Answer::Allowed };
+    let for_joiner = |route| if route == Route::Join { Answer::Allowed } else { Answer::Denied };
+    let for_removed = |route| match route {
         Route::Session
         | Route::Report
         | Route::Renew
@@ -253,59 +253,60 @@ async fn everybody_gets_as_far_as_certificate_and_store_say() {
         | Route::Payloads
         | Route::TaskApi
         | Route::Tunnel(_)
-        | Route::Attachments => Answer::Gone,
+        | Route::Attachments => Answer::Removed,
         _ => Answer::Denied,
     };
-    let nobody = |_| Answer::Cut;
+    let nobody = |_| Answer::Disconnected;
     let callers: [(&str, RpcClient, Expected<'_>); 9] = [
-        ("worker", worker, &of_node),
-        ("manager", manager.clone(), &of_manager),
-        ("demoted manager", demoted, &of_node),
-        ("removed manager", removed_manager, &of_removed),
-        ("removed worker", removed_worker, &of_removed),
+        ("worker", worker, &for_node),
+        ("manager", manager.clone(), &for_manager),
+        ("demoted manager", demoted, &for_node),
+        ("removed manager", removed_manager, &for_removed),
+        ("removed worker", removed_worker, &for_removed),
         ("expired manager", expired, &nobody),
         ("stranger", stranger, &nobody),
         ("node of another cluster", mixed, &nobody),
-        ("joiner", joiner, &of_joiner),
+        ("joiner", joiner, &for_joiner),
     ];
-    for (who, caller, expected) in callers {
+    for (label, caller, expected) in callers {
         for route in all_routes() {
-            let before = bench.counter("rpc_calls_refused");
-            assert_eq!(bench.call(&caller, route).await, expected(route), "{who}: {route}");
-            let counted = bench.counter("rpc_calls_refused") - before;
-            let refused = [Answer::Denied, Answer::Gone].contains(&expected(route));
-            assert_eq!(counted, u64::from(refused), "{who}: {route}");
+            let before = fixture.counter("rpc_calls_refused");
+            assert_eq!(fixture.call(&caller, route).await, expected(route), "{label}: {route}");
+            let counted = fixture.counter("rpc_calls_refused") - before;
+            let refused = [Answer::Denied, Answer::Removed].contains(&expected(route));
+            assert_eq!(counted, u64::from(refused), "{label}: {route}");
         }
     }
-    assert!(bench.counter("rpc_handshakes_refused") >= 3);
+    assert!(fixture.counter("rpc_handshakes_refused") >= 3);
     // The manager still works, and its store is unchanged.
-    assert_eq!(bench.call(&manager, Route::Session).await, Answer::Heard);
-    assert_eq!(bench.manager.raft.read(|store| store.nodes.len()), 4);
-    bench.stop().await;
+    assert_eq!(fixture.call(&manager, Route::Session).await, Answer::Allowed);
+    assert_eq!(fixture.manager.raft.read(|store| store.nodes.len()), 4);
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_nodes_report_is_limited_in_size() {
-    let bench = Bench::start("words").await;
-    let worker = bench.add(2, Role::Worker).await;
+    let fixture = Fixture::start("words").await;
+    let worker = fixture.add(2, Role::Worker).await;
     let report = async |description: NodeDescription| {
         let request = ReportRequest { description: Some(description), ..ReportRequest::default() };
-        let at = bench.server.address();
-        let said: Result<ReportResponse, _> =
+        let at = fixture.server.address();
+        let response: Result<ReportResponse, _> =
             worker.call(at, Expect::Manager, Route::Report, &request, TIMEOUT).await;
-        said
+        response
     };
-    let named = |length| NodeDescription { hostname: "a".repeat(length), ..Default::default() };
-    report(named(64)).await.unwrap();
-    let before = bench.manager.raft.read(|store| store.nodes.clone());
+    let with_hostname =
+        |length| NodeDescription { hostname: "a".repeat(length), ..Default::default() };
+    report(with_hostname(64)).await.unwrap();
+    let before = fixture.manager.raft.read(|store| store.nodes.clone());
     for description in [
-        named(1 << 20),
-        NodeDescription { os: "a".repeat(300), ..named(1) },
+        with_hostname(1 << 20),
+        NodeDescription { os: "a".repeat(300), ..with_hostname(1) },
         NodeDescription {
             host_routes: (0..20_000u32)
                 .map(|n| ipnetwork::Ipv4Network::from(std::net::Ipv4Addr::from_bits(n)).into())
                 .collect(),
-            ..named(1)
+            ..with_hostname(1)
         },
     ] {
         match report(description).await {
@@ -313,22 +314,23 @@ async fn a_nodes_report_is_limited_in_size() {
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(bench.manager.raft.read(|store| store.nodes.clone()), before);
+    assert_eq!(fixture.manager.raft.read(|store| store.nodes.clone()), before);
     // Statuses of tasks that are not the node's own are dropped.
     let status = TaskStatus { err: "x".repeat(1 << 16), ..TaskStatus::default() };
     let statuses = vec![(TaskId::from_bits(1), status)];
-    let kept = bench.manager.raft.read(|store| own(store, NodeId::from_bits(2), statuses));
-    assert_eq!(kept, Vec::new());
-    bench.stop().await;
+    let sanitized =
+        fixture.manager.raft.read(|store| sanitize_statuses(store, NodeId::from_bits(2), statuses));
+    assert_eq!(sanitized, Vec::new());
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_tokens_get_one_error_and_are_rate_limited() {
-    let bench = Bench::start("tokens").await;
-    let root = pki::parse_pem(&bench.cluster.root.cert_pem).unwrap();
+    let fixture = Fixture::start("tokens").await;
+    let root = pki::parse_pem(&fixture.cluster.root.cert_pem).unwrap();
     let token = |secret| JoinToken::new(&root, secret).to_string();
     let old = token(SECRETS.0);
-    bench.propose(Command::RotateToken { role: Role::Worker, secret: [7; 16] }).await;
+    fixture.propose(Command::RotateToken { role: Role::Worker, secret: [7; 16] }).await;
     let other = Cluster::new(2);
     let foreign = pki::parse_pem(&other.root.cert_pem).unwrap();
     let wrong = [
@@ -340,7 +342,7 @@ async fn wrong_tokens_get_one_error_and_are_rate_limited() {
         "SWMTKN-1-x-y".to_owned(),
     ];
     for token in &wrong {
-        match bench.join(token).await {
+        match fixture.join(token).await {
             Err(CallError::Refused(error)) => {
                 assert_eq!(
                     (error.kind, &*error.message),
@@ -350,14 +352,14 @@ async fn wrong_tokens_get_one_error_and_are_rate_limited() {
             other => panic!("{token}: {other:?}"),
         }
     }
-    assert_eq!(bench.counter("join_tokens_refused"), 6);
+    assert_eq!(fixture.counter("join_tokens_refused"), 6);
     // Valid tokens are still accepted, each for its role.
-    assert_eq!(bench.join(&token([7; 16])).await.unwrap().role, Role::Worker);
-    assert_eq!(bench.join(&token(SECRETS.1)).await.unwrap().role, Role::Manager);
+    assert_eq!(fixture.join(&token([7; 16])).await.unwrap().role, Role::Worker);
+    assert_eq!(fixture.join(&token(SECRETS.1)).await.unwrap().role, Role::Manager);
     // A caller that keeps guessing is rate-limited.
     let mut limited = 0;
     for _ in 0..10 {
-        match bench.join(&old).await {
+        match fixture.join(&old).await {
             Err(CallError::Refused(error)) if error.kind == RpcErrorKind::Unavailable => {
                 assert!(error.message.contains("too many attempts"), "{error}");
                 limited += 1;
@@ -367,49 +369,49 @@ async fn wrong_tokens_get_one_error_and_are_rate_limited() {
         }
     }
     assert!(limited >= 5, "{limited} of 10 were limited");
-    assert_eq!(bench.counter("join_tries_limited"), limited);
-    assert_eq!(bench.manager.raft.read(|store| store.nodes.len()), 3);
-    bench.stop().await;
+    assert_eq!(fixture.counter("join_tries_limited"), limited);
+    assert_eq!(fixture.manager.raft.read(|store| store.nodes.len()), 3);
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_leaves_before_its_first_session_leaves_no_row() {
-    let bench = Bench::start("withdrawn").await;
-    bench.propose(Command::RaiseLevel(Level::OWN)).await;
-    let root = pki::parse_pem(&bench.cluster.root.cert_pem).unwrap();
-    let (token, at) = (JoinToken::new(&root, SECRETS.0).to_string(), bench.server.address());
+async fn a_node_that_leaves_before_its_first_session_is_removed() {
+    let fixture = Fixture::start("withdrawn").await;
+    fixture.propose(Command::RaiseLevel(Level::OWN)).await;
+    let root = pki::parse_pem(&fixture.cluster.root.cert_pem).unwrap();
+    let (token, at) = (JoinToken::new(&root, SECRETS.0).to_string(), fixture.server.address());
     for has_session in [false, true] {
         let key_pem = pki::generate_key().unwrap();
-        let answer = bench.join_with(&token, &key_pem).await.unwrap();
+        let answer = fixture.join_with(&token, &key_pem).await.unwrap();
         assert!(answer.provisional);
         let (node, cert_pem) = (answer.node, answer.cert_pem);
         let own =
-            client(&Identity { node, cert_pem, key_pem, ..bench.cluster.node(2, Role::Worker) });
+            client(&Identity { node, cert_pem, key_pem, ..fixture.cluster.node(2, Role::Worker) });
         if has_session {
             own.session(at, &SessionRequest::default(), TIMEOUT).await.unwrap();
         }
         let left: Result<(), _> = own.call(at, Expect::Manager, Route::Leave, &(), TIMEOUT).await;
         left.unwrap();
-        assert_eq!(bench.manager.raft.read(|store| store.nodes.contains_key(&node)), has_session);
+        assert_eq!(fixture.manager.raft.read(|store| store.nodes.contains_key(&node)), has_session);
     }
-    bench.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_takes_anothers_address_is_known_to_run() {
-    let bench = Bench::start("conflict").await;
-    bench.propose(Command::RaiseLevel(Level::OWN)).await;
-    let worker = bench.add(2, Role::Worker).await;
+async fn an_address_conflict_is_stored_in_the_nodes_description() {
+    let fixture = Fixture::start("conflict").await;
+    fixture.propose(Command::RaiseLevel(Level::OWN)).await;
+    let worker = fixture.add(2, Role::Worker).await;
     let status = Some(NodeStatus { state: NodeState::Ready, ..NodeStatus::default() });
     let ready = NodeReport { id: NodeId::from_bits(1), status, description: None };
-    bench.propose(Command::ReportNodes(vec![ready])).await;
+    fixture.propose(Command::ReportNodes(vec![ready])).await;
     let open = async |like: u64, nat| {
         let NewNode { address, vtep, .. } = new_node(like, Role::Worker);
         let description = NodeDescription { nat, ..NodeDescription::default() };
         let place = Some(Place { address, vtep });
         let request = SessionRequest { place, description, ..SessionRequest::default() };
-        let opened = worker.session(bench.server.address(), &request, TIMEOUT).await.is_ok();
-        let stored = bench.manager.raft.read(|store| store.nodes[&NodeId::from_bits(2)].clone());
+        let opened = worker.session(fixture.server.address(), &request, TIMEOUT).await.is_ok();
+        let stored = fixture.manager.raft.read(|store| store.nodes[&NodeId::from_bits(2)].clone());
         (opened, stored.description.conflict, stored.description.nat)
     };
     let taken = new_node(1, Role::Manager).vtep;
@@ -418,22 +420,22 @@ async fn a_node_that_takes_anothers_address_is_known_to_run() {
     let claimed = Some(Nat { address: taken, vtep: taken, outbound_only: true });
     assert_eq!(open(1, claimed).await, (false, Some(taken), None));
     assert_eq!(open(3, None).await, (true, None, None));
-    bench.stop().await;
+    fixture.stop().await;
 }
 
 /// An older node would take an incremental update for its full task list, and stop the other tasks.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_nodes_that_understand_incremental_updates_get_them() {
-    let bench = Bench::start("changes").await;
-    let worker = bench.add(2, Role::Worker).await;
+    let fixture = Fixture::start("changes").await;
+    let worker = fixture.add(2, Role::Worker).await;
     let node = NodeId::from_bits(2);
     let service = ServiceId::from_bits(7);
-    bench.propose(Command::CreateService { id: service, spec: Box::new(program()) }).await;
+    fixture.propose(Command::CreateService { id: service, spec: Box::new(program()) }).await;
     let mut sessions = Vec::new();
     for level in [Level::FIRST, Level::OWN] {
         let description = NodeDescription { level, ..NodeDescription::default() };
         let request = SessionRequest { description, ..SessionRequest::default() };
-        let at = bench.server.address();
+        let at = fixture.server.address();
         let mut session = worker.session(at, &request, TIMEOUT).await.unwrap();
         let first = session.next().await.unwrap().unwrap();
         assert_eq!((first.assignments, first.gone), (Some(Vec::new()), None));
@@ -442,7 +444,7 @@ async fn only_nodes_that_understand_incremental_updates_get_them() {
     for slot in 1..=3_u64 {
         let id = TaskId::from_bits(slot.into());
         let desired = TaskState::Running;
-        let made = TaskChange::Create {
+        let create = TaskChange::Create {
             id,
             service,
             slot: Some(slot),
@@ -451,28 +453,28 @@ async fn only_nodes_that_understand_incremental_updates_get_them() {
             start_at_ms: None,
             replaces: None,
         };
-        bench.propose(Command::ChangeTasks(vec![made, TaskChange::Assign { id, node }])).await;
-        let mut told = Vec::new();
+        fixture.propose(Command::ChangeTasks(vec![create, TaskChange::Assign { id, node }])).await;
+        let mut updates = Vec::new();
         for session in &mut sessions {
-            let of_it = loop {
+            let summary = loop {
                 let update = session.next().await.unwrap().unwrap();
                 let tasks = update.assignments.unwrap_or_default();
                 if tasks.iter().any(|task| task.id == id) {
                     break (tasks.len() as u64, update.gone.is_some());
                 }
             };
-            told.push(of_it);
+            updates.push(summary);
         }
-        assert_eq!(told, [(slot, false), (1, true)]);
+        assert_eq!(updates, [(slot, false), (1, true)]);
     }
-    bench.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secrets_go_to_the_node_of_their_task_alone() {
-    let bench = Bench::start("secrets").await;
-    let (worker, other) = (bench.add(2, Role::Worker).await, bench.add(3, Role::Worker).await);
-    bench.propose(Command::RaiseLevel(Level::OWN)).await;
+    let fixture = Fixture::start("secrets").await;
+    let (worker, other) = (fixture.add(2, Role::Worker).await, fixture.add(3, Role::Worker).await);
+    fixture.propose(Command::RaiseLevel(Level::OWN)).await;
     let (id, kind, name) = (SecretId::from_bits(1), SecretKind::Secret, "key".to_owned());
     let (labels, data) = (Default::default(), vec![7; 300_000].into());
     let spec = SecretSpec {
@@ -483,15 +485,15 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
         driver: None,
         template_options: Default::default(),
     };
-    bench.propose(Command::CreatePayload { id, kind, spec }).await;
+    fixture.propose(Command::CreatePayload { id, kind, spec }).await;
     let target = name.clone();
     let wanted = SecretRef { kind, id, name, target, uid: 0, gid: 0, mode: 0o444 };
     let mut spec = Box::new(program());
     (spec.task.runtime, spec.task.container.payloads) = (Runtime::Oci, vec![wanted]);
     let service = ServiceId::from_bits(7);
-    bench.propose(Command::CreateService { id: service, spec }).await;
+    fixture.propose(Command::CreateService { id: service, spec }).await;
     let (task, node) = (TaskId::from_bits(1), NodeId::from_bits(2));
-    let made = TaskChange::Create {
+    let create = TaskChange::Create {
         id: task,
         service,
         slot: Some(1),
@@ -500,12 +502,15 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
         start_at_ms: None,
         replaces: None,
     };
-    bench.propose(Command::ChangeTasks(vec![made, TaskChange::Assign { id: task, node }])).await;
-    let ask = async |caller: &RpcClient, payload, from| -> Result<SecretResponse, _> {
-        let (at, request) = (bench.server.address(), SecretRequest { task, payload, from });
+    fixture
+        .propose(Command::ChangeTasks(vec![create, TaskChange::Assign { id: task, node }]))
+        .await;
+    let ask = async |caller: &RpcClient, secret, from| -> Result<SecretResponse, _> {
+        let (at, request) =
+            (fixture.server.address(), SecretRequest { task, payload: secret, from });
         caller.call(at, Expect::Manager, Route::Payloads, &request, TIMEOUT).await
     };
-    let refused = async |caller, payload, from| match ask(caller, payload, from).await {
+    let refused = async |caller, secret, from| match ask(caller, secret, from).await {
         Err(CallError::Refused(error)) => error.kind,
         answer => panic!("{answer:?}"),
     };
@@ -514,8 +519,8 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
         answer => panic!("{answer:?}"),
     };
     let part = part_from(0).await;
-    let had = part.data.bytes().len();
-    assert!(had < 200_000 && part.left == 300_000 - had, "it comes in parts: {had}");
+    let length = part.data.bytes().len();
+    assert!(length < 200_000 && part.left == 300_000 - length, "it comes in parts: {length}");
     let part = part_from(299_999).await;
     assert_eq!((part.data.bytes(), part.left), (&[7][..], 0));
     assert_eq!(refused(&worker, id, 300_001).await, RpcErrorKind::Invalid);
@@ -525,30 +530,30 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
 
     // The service no longer uses the secret, but an older task that uses it should still run.
     let known = |store: &Store| store.services[&service].clone();
-    let before = bench.manager.raft.read(known);
+    let before = fixture.manager.raft.read(known);
     let (version, mut spec) = (before.meta.version, Box::new(before.spec));
     spec.task.container.payloads.clear();
-    bench.propose(Command::UpdateService { id: service, version, spec }).await;
-    let spec_version = bench.manager.raft.read(known).spec_version;
+    fixture.propose(Command::UpdateService { id: service, version, spec }).await;
+    let spec_version = fixture.manager.raft.read(known).spec_version;
     let (state, message) = (UpdateState::Completed, String::new());
     let done = TaskChange::Update { service, spec_version, state, message };
-    bench.propose(Command::ChangeTasks(vec![done])).await;
-    bench.propose(Command::RemovePayload { id }).await;
+    fixture.propose(Command::ChangeTasks(vec![done])).await;
+    fixture.propose(Command::RemovePayload { id }).await;
     assert_eq!(ask(&worker, id, 0).await.unwrap(), SecretResponse::Removed);
-    bench.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_reads_the_api_only_while_it_has_a_task_with_the_socket() {
-    let bench = Bench::start("task-api").await;
-    let (worker, other) = (bench.add(2, Role::Worker).await, bench.add(3, Role::Worker).await);
-    bench.propose(Command::RaiseLevel(Level::OWN)).await;
+    let fixture = Fixture::start("task-api").await;
+    let (worker, other) = (fixture.add(2, Role::Worker).await, fixture.add(3, Role::Worker).await);
+    fixture.propose(Command::RaiseLevel(Level::OWN)).await;
     for (bits, reads_api) in [(1, true), (2, false)] {
         let (id, service) = (TaskId::from_bits(bits), ServiceId::from_bits(bits));
         let mut spec = Box::new(ServiceSpec { name: format!("proxy{bits}"), ..program() });
         (spec.task.runtime, spec.task.container.reads_api) = (Runtime::Oci, reads_api);
-        bench.propose(Command::CreateService { id: service, spec }).await;
-        let made = TaskChange::Create {
+        fixture.propose(Command::CreateService { id: service, spec }).await;
+        let create = TaskChange::Create {
             id,
             service,
             slot: Some(1),
@@ -558,24 +563,24 @@ async fn a_node_reads_the_api_only_while_it_has_a_task_with_the_socket() {
             replaces: None,
         };
         let assigned = TaskChange::Assign { id, node: NodeId::from_bits(2) };
-        bench.propose(Command::ChangeTasks(vec![made, assigned])).await;
+        fixture.propose(Command::ChangeTasks(vec![create, assigned])).await;
     }
     let refusal = async |caller: &RpcClient, bits| {
         let task = TaskId::from_bits(bits);
         let request = TaskApiRequest { task, method: "GET".into(), target: "/services".into() };
-        match caller.task_api(bench.server.address(), &request, TIMEOUT).await {
+        match caller.task_api(fixture.server.address(), &request, TIMEOUT).await {
             Err(CallError::Refused(error)) => error,
             answer => panic!("{answer:?}"),
         }
     };
-    // The bench has no API, so this is as far as an authorized request gets.
+    // The fixture has no API, so this is as far as an authorized request gets.
     assert_eq!(refusal(&worker, 1).await.message, STARTING);
     for (caller, task) in [(&other, 1), (&worker, 2), (&worker, 3)] {
         assert_eq!(refusal(caller, task).await.kind, RpcErrorKind::Denied, "task {task}");
     }
-    bench.propose(Command::RemoveService { id: ServiceId::from_bits(1) }).await;
+    fixture.propose(Command::RemoveService { id: ServiceId::from_bits(1) }).await;
     assert_eq!(refusal(&worker, 1).await.kind, RpcErrorKind::Denied);
-    bench.stop().await;
+    fixture.stop().await;
 }
 
 fn program() -> ServiceSpec {

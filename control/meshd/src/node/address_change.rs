@@ -33,17 +33,17 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// What a session's request means for the node's addresses.
 #[derive(Debug, PartialEq, Eq)]
-struct Move {
+struct AddressChange {
     /// The addresses to store now.
     place: Place,
     /// The addresses to store instead if the node answers only there.
     candidate: Option<Place>,
 }
 
-impl Move {
-    fn of(node: &Node, request: &SessionRequest) -> Option<Self> {
+impl AddressChange {
+    fn from_request(node: &Node, request: &SessionRequest) -> Option<Self> {
         let (reported, stored) = (request.place?, node.address.ip());
-        let at = |public: IpAddr| Place {
+        let place_at = |public: IpAddr| Place {
             address: SocketAddr::new(public, reported.address.port()),
             vtep: if reported.vtep == reported.address.ip() { public } else { reported.vtep },
         };
@@ -59,11 +59,14 @@ impl Move {
             let seen = seen.filter(|ip| *ip != private || nat.address == stored);
             // The store lets such a node share any address, so it must not choose one.
             let public = seen.unwrap_or(stored);
-            return Some(Self { place: Place { vtep: public, ..at(public) }, candidate: None });
+            return Some(Self {
+                place: Place { vtep: public, ..place_at(public) },
+                candidate: None,
+            });
         }
         let is_new =
             |ip: &IpAddr| node.spec.role == Role::Worker && ![stored, private].contains(ip);
-        Some(Self { place: at(stored), candidate: seen.filter(is_new).map(at) })
+        Some(Self { place: place_at(stored), candidate: seen.filter(is_new).map(place_at) })
     }
 }
 
@@ -74,15 +77,17 @@ pub(super) async fn follow(
     id: NodeId,
     request: &SessionRequest,
 ) -> Result<(), ProposeError> {
-    let found = manager.raft.read(|store| Move::of(store.nodes.get(&id)?, request));
-    let Some(Move { place, candidate }) = found else { return Ok(()) };
+    let found =
+        manager.raft.read(|store| AddressChange::from_request(store.nodes.get(&id)?, request));
+    let Some(AddressChange { place, candidate }) = found else { return Ok(()) };
     if let Err(error) = store(manager, id, place).await {
         // The node gets no session, so this is the only way to show that it runs, and why it cannot
         // work.
         let taken = |store: &Store| store.holder(id, place.address.ip(), place.vtep).map(|it| it.1);
         if let (ProposeError::Rejected(_), Some(taken)) = (&error, manager.raft.read(taken)) {
-            let said = NodeDescription { conflict: Some(taken), ..request.description.clone() };
-            manager.described(id, said).await?;
+            let description =
+                NodeDescription { conflict: Some(taken), ..request.description.clone() };
+            manager.update_description(id, description).await?;
         }
         return Err(error);
     }
@@ -93,8 +98,8 @@ pub(super) async fn follow(
 }
 
 /// Moves a node behind 1:1 NAT whose provider gave it another public address, as many do when a
-/// machine was stopped. A node may also just call out by another address than the one that leads to
-/// it, so both addresses are tried.
+/// machine was stopped. A node may also use different addresses for outgoing and incoming
+/// connections, so both addresses are tried.
 async fn try_candidate(manager: Arc<Manager>, own: Arc<Identity>, id: NodeId, places: [Place; 2]) {
     let Ok(tls) = ClientTls::member(&own) else { return };
     let client = RpcClient::new(tls);
@@ -102,7 +107,7 @@ async fn try_candidate(manager: Arc<Manager>, own: Arc<Identity>, id: NodeId, pl
     if tokio::join!(old, new) == (false, true)
         && let Err(error) = store(&manager, id, places[1]).await
     {
-        tracing::warn!(node = %id, %error, "a node's new public address is not stored");
+        tracing::warn!(node = %id, %error, "cannot store a node's new public address");
     }
 }
 
@@ -123,7 +128,7 @@ async fn store(manager: &Manager, id: NodeId, place: Place) -> Result<(), Propos
         return Ok(());
     }
     manager.propose(Command::MoveNode { id, address, vtep }).await?;
-    tracing::info!(node = %id, %address, "a node has another address");
+    tracing::info!(node = %id, %address, "a node's address changed");
     Ok(())
 }
 
@@ -134,14 +139,14 @@ mod tests {
 
     use super::*;
 
-    fn at(last: u8) -> Place {
+    fn place_at(last: u8) -> Place {
         let vtep = IpAddr::from([192, 0, 2, last]);
         Place { address: (vtep, 2377).into(), vtep }
     }
 
     /// The move of a node that is stored at 21 and reports 22.
     fn moved(outbound_only: Option<bool>, role: Role, seen: [u8; 4]) -> (Place, Option<Place>) {
-        reporting(at(22), outbound_only, role, seen)
+        reporting(place_at(22), outbound_only, role, seen)
     }
 
     fn reporting(
@@ -163,34 +168,38 @@ mod tests {
             meta: Default::default(),
             spec: NodeSpec { role, ..NodeSpec::default() },
             description: NodeDescription { nat, ..NodeDescription::default() },
-            address: at(21).address,
-            vtep: at(21).vtep,
+            address: place_at(21).address,
+            vtep: place_at(21).vtep,
             status: NodeStatus::default(),
             lost_since_ms: None,
         };
         let (place, seen) = (Some(place), Some(seen.into()));
         let request = SessionRequest { place, seen, ..SessionRequest::default() };
-        let Move { place, candidate } = Move::of(&node, &request).unwrap();
+        let AddressChange { place, candidate } =
+            AddressChange::from_request(&node, &request).unwrap();
         (place, candidate)
     }
 
     #[test]
     fn an_outbound_only_node_does_not_choose_its_tunnel_address() {
-        let claimed = Place { vtep: at(11).vtep, ..at(21) };
-        assert_eq!(reporting(claimed, Some(true), Role::Worker, [192, 0, 2, 21]), (at(21), None));
+        let claimed = Place { vtep: place_at(11).vtep, ..place_at(21) };
+        assert_eq!(
+            reporting(claimed, Some(true), Role::Worker, [192, 0, 2, 21]),
+            (place_at(21), None)
+        );
     }
 
     #[test]
-    fn the_public_address_follows_what_the_manager_can_know() {
+    fn the_public_address_follows_the_source_of_the_session() {
         let other = [192, 0, 2, 23];
-        assert_eq!(moved(None, Role::Worker, other), (at(22), None));
-        assert_eq!(moved(Some(true), Role::Worker, other), (at(23), None));
-        assert_eq!(moved(Some(true), Role::Worker, [127, 0, 0, 1]), (at(21), None));
-        assert_eq!(moved(Some(false), Role::Worker, other), (at(21), Some(at(23))));
-        assert_eq!(moved(Some(false), Role::Manager, other), (at(21), None));
+        assert_eq!(moved(None, Role::Worker, other), (place_at(22), None));
+        assert_eq!(moved(Some(true), Role::Worker, other), (place_at(23), None));
+        assert_eq!(moved(Some(true), Role::Worker, [127, 0, 0, 1]), (place_at(21), None));
+        assert_eq!(moved(Some(false), Role::Worker, other), (place_at(21), Some(place_at(23))));
+        assert_eq!(moved(Some(false), Role::Manager, other), (place_at(21), None));
         for known in [[192, 0, 2, 21], [172, 20, 1, 5]] {
-            assert_eq!(moved(Some(true), Role::Worker, known), (at(21), None));
-            assert_eq!(moved(Some(false), Role::Worker, known), (at(21), None));
+            assert_eq!(moved(Some(true), Role::Worker, known), (place_at(21), None));
+            assert_eq!(moved(Some(false), Role::Worker, known), (place_at(21), None));
         }
     }
 }

@@ -1,0 +1,105 @@
+//! Renews this node's certificate. The loop in [`super::role`] drives this, because a change of
+//! role needs a new certificate too.
+
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use anyhow::Result;
+use mesh_control::model::Role;
+
+use super::member::Member;
+use crate::{
+    identity::{Identity, Lock},
+    pki,
+    rpc::{
+        Route,
+        messages::{ManagerAddress, RenewRequest, RenewResponse},
+    },
+    tls::{ClientTls, Expect, ServerTls},
+};
+
+/// How long a manager may take to sign.
+const SIGN_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Member {
+    /// Whether the certificate is old enough to renew, or its root no longer signs.
+    pub(super) fn needs_renewal(&self, identity: &Identity) -> bool {
+        let roots = self.settings.borrow().roots.clone();
+        let signer = roots.last().and_then(|pem| pki::parse_pem(pem).ok());
+        let signer = signer.map(|root| pki::digest(&root));
+        let replaced = signer.is_some() && identity.roots().1 != signer;
+        replaced || identity.renewal_due(SystemTime::now())
+    }
+
+    /// Generates a key and has a manager sign it. Returns the new identity, with the role that the
+    /// store records, and the lock that the node must use if it was promoted.
+    pub(super) async fn request_certificate(
+        &self,
+        identity: &Identity,
+        managers: Vec<ManagerAddress>,
+    ) -> Result<(Identity, Lock)> {
+        let key_pem = pki::generate_key()?;
+        let request = RenewRequest {
+            public_key: pki::public_key(&key_pem)?.der().to_vec().into(),
+            voter: (identity.role == Role::Manager).then_some(identity.voter),
+            csr: Some(pki::request(&key_pem)?),
+        };
+        let mut answer: Result<RenewResponse> = Err(anyhow::anyhow!("there is no other manager"));
+        // Ask this node last. A demoted manager's own store is stale, and a promoted node is not a
+        // manager yet.
+        let (me, others): (Vec<_>, Vec<_>) =
+            managers.into_iter().partition(|manager| manager.node == identity.node);
+        for manager in others.into_iter().chain(me) {
+            let expect = Expect::Node(manager.node);
+            let call =
+                self.client.call(manager.address, expect, Route::Renew, &request, SIGN_TIMEOUT);
+            match call.await {
+                Ok(signed) => {
+                    answer = Ok(signed);
+                    break;
+                }
+                Err(error) => answer = Err(error.into()),
+            }
+        }
+        let answer = answer?;
+        let new = Identity {
+            role: answer.role,
+            voter: answer.voter,
+            cert_pem: answer.cert_pem,
+            key_pem,
+            ..Identity::clone(identity)
+        };
+        Ok((new, answer.unlock_key.into()))
+    }
+
+    /// Adopts the roots that the managers trust. This must precede any call to them.
+    pub(super) fn adopt_roots(&self, identity: Arc<Identity>) -> Result<Arc<Identity>> {
+        let ca_pem = self.settings.borrow().roots.concat();
+        if ca_pem.is_empty() || ca_pem == identity.ca_pem {
+            return Ok(identity);
+        }
+        self.save_identity(Identity { ca_pem, ..Identity::clone(&identity) })?;
+        tracing::info!("the roots that this node trusts have changed");
+        Ok(self.identity())
+    }
+
+    /// Saves a new identity of the same role, and uses it for future connections.
+    pub(super) fn save_identity(&self, new: Identity) -> Result<()> {
+        new.save(&self.options.state_dir)?;
+        self.use_identity(new)
+    }
+
+    /// Uses an identity for all future connections.
+    pub(super) fn use_identity(&self, new: Identity) -> Result<()> {
+        let server = ServerTls::new(&new)?;
+        self.client.set_tls(ClientTls::member(&new)?);
+        self.server.set_tls(server.clone());
+        if let Some(parts) = self.parts().as_ref() {
+            parts.server.set_tls(server);
+        }
+        self.identity.send_replace(Arc::new(new));
+        Ok(())
+    }
+}
