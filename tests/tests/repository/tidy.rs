@@ -399,3 +399,18 @@ fn log_lines_have_one_word_per_thing() {
     }
     assert!(wrong.is_empty(), "fields of log lines that are not listed:\n{}", wrong.join("\n"));
 }
+
+#[test]
+fn the_architecture_maps_only_files_that_exist() {
+    let page = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
+    let map = page.split("\n## ").find(|section| section.starts_with("Where to find it")).unwrap();
+    let mut paths = Vec::new();
+    for row in map.lines().filter(|line| line.starts_with("| `")) {
+        let mut quoted = row.split('`').skip(1).step_by(2);
+        let directory = Path::new(quoted.next().unwrap());
+        paths.extend(quoted.map(|file| directory.join(file)));
+    }
+    assert!(!paths.is_empty(), "the map has no rows");
+    paths.retain(|path| !root().join(path).exists());
+    assert!(paths.is_empty(), "ARCHITECTURE.md names files that do not exist: {paths:?}");
+}
