@@ -4,3 +4,4 @@ mod causes;
 mod manual;
 mod surface;
 mod tidy;
+mod vocabulary;

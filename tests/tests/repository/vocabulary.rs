@@ -1,0 +1,61 @@
+//! Checks that private names use the field's terms, so that a search for a term finds the code.
+
+use std::fs;
+
+use crate::tidy::{files, relative_path};
+
+/// Words that must not appear in a name, and the terms to use instead.
+const AVOIDED: &[(&[&str], &str)] = &[
+    (&["patience"], "timeout"),
+    (&["said", "told", "tell"], "message, output, send or report"),
+    (&["hear", "heard", "hearsay"], "receive"),
+    (&["news"], "notification"),
+    (&["doubt"], "health check"),
+    (&["shelf"], "state file"),
+    (&["burden"], "load"),
+    (&["judge", "judged"], "validate or evaluate"),
+    (&["mend"], "fix"),
+];
+const KEYWORDS: &[&str] = &["let", "const", "static", "fn", "struct", "enum", "type", "mod"];
+const QUALIFIERS: &[&str] = &["pub(crate)", "pub(super)", "async", "mut"];
+
+/// Returns the private name that a line declares. Exported names are skipped, because released
+/// names must stay.
+fn declared_name(line: &str) -> Option<&str> {
+    let mut tokens = line.split_whitespace().filter(|token| !QUALIFIERS.contains(token));
+    tokens.next().filter(|token| KEYWORDS.contains(token))?;
+    let name = tokens.find(|token| !KEYWORDS.contains(token))?;
+    name.split(|c: char| !c.is_alphanumeric() && c != '_').next()
+}
+
+/// Returns the better term if the line declares a name with an avoided word.
+fn advice(line: &str) -> Option<&'static str> {
+    let name = heck::AsSnakeCase(declared_name(line)?).to_string();
+    let is_used = |word: &&str| name.split('_').any(|part| part == *word);
+    AVOIDED.iter().find(|(words, _)| words.iter().any(is_used)).map(|(_, term)| *term)
+}
+
+#[test]
+fn avoided_words_are_found_in_each_case_style() {
+    for line in ["let mut patience = 1;", "const DNS_PATIENCE: u8", "pub(crate) struct MyPatience;"]
+    {
+        assert_eq!(advice(line), Some("timeout"), "{line}");
+    }
+    for line in ["struct SaId(u64);", "fn heartbeat() {", "pub fn patience() {", "// let news"] {
+        assert_eq!(advice(line), None, "{line}");
+    }
+}
+
+#[test]
+fn private_names_use_the_standard_terms() {
+    let mut offences = Vec::new();
+    for path in files(&[".rs"]) {
+        for (line, number) in fs::read_to_string(&path).unwrap().lines().zip(1..) {
+            if let Some(term) = advice(line) {
+                let path = relative_path(&path);
+                offences.push(format!("{path}:{number}: use {term}: {}", line.trim()));
+            }
+        }
+    }
+    assert!(offences.is_empty(), "rename these:\n{}", offences.join("\n"));
+}
