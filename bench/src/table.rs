@@ -119,7 +119,7 @@ impl Report<'_> {
         print!("{table}");
         let Some(dir) = dir else { return Ok(()) };
         let results = Results { conditions: [*details, &[machine()]].concat().join("; "), rows };
-        fs::create_dir_all(dir).with_context(|| format!("making {}", dir.display()))?;
+        fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
         fs::write(dir.join(format!("{stem}.md")), table)?;
         fs::write(
             dir.join(format!("{stem}.json")),

@@ -50,7 +50,7 @@ pub(super) struct Testbed {
 impl Testbed {
     pub(super) fn make(disk: &Path) -> Result<Self> {
         let dir = disk.join(format!("{PREFIX}-{}", std::process::id()));
-        fs::create_dir_all(&dir).with_context(|| format!("making {}", dir.display()))?;
+        fs::create_dir_all(&dir).with_context(|| format!("creating {}", dir.display()))?;
         let testbed = Self { dir };
         testbed.remove_namespaces();
         sh(&format!("ip netns add {PREFIX}-bridge"))?;

@@ -73,7 +73,7 @@ impl Hosts {
             switch.sh(&format!("ip link set {link} master br0"))?;
         }
         fs::create_dir_all(&hosts.dir)
-            .with_context(|| format!("making {}", hosts.dir.display()))?;
+            .with_context(|| format!("creating {}", hosts.dir.display()))?;
         Ok(hosts)
     }
 

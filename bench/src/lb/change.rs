@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, env, fs, path::PathBuf, time::Duration};
 
 use anyhow::Result;
 use clap::Parser;
-use mesh_lab::Crowd;
+use mesh_lab::SyntheticNode;
 use mesh_types::{
     Revision,
     record::{Delta, Record},
@@ -13,7 +13,7 @@ use meshd::{node::simulated::SimulatedNode, options::Options};
 
 use crate::table::{Figure, Row, Verdict};
 
-/// What each round removes and adds again, in the order of [`Crowd::sample`].
+/// What each round removes and adds again, in the order of [`SyntheticNode::sample`].
 const KINDS: [&str; 2] = ["a backend", "a service with its backends"];
 const TARGET_MS: f64 = 20.0;
 /// The pause in a stream of changes. A second is not a multiple of it, so some changes coincide
@@ -42,7 +42,7 @@ pub(super) fn directory(name: &str) -> PathBuf {
 /// Returns rows for single changes and for a stream of them, and one for the warm-up.
 pub(super) fn rows(name: &str, services: u16, rounds: u16) -> Result<[Row; 5]> {
     eprintln!("making single changes among {services} services …");
-    let crowd = Crowd::bare(name)?;
+    let crowd = SyntheticNode::without_data_plane(name)?;
     let config = crowd.config()?;
     let options = Options {
         state_dir: directory(name),
@@ -84,11 +84,11 @@ fn row(measure: &str, times: Times) -> Row {
 /// Returns the times of the warm-up, of the stream, and of the single changes.
 async fn measure(
     node: &mut SimulatedNode,
-    crowd: &Crowd,
+    crowd: &SyntheticNode,
     services: u16,
     rounds: u16,
 ) -> Result<[Times; 3]> {
-    let mut all = Crowd::records(services)?;
+    let mut all = SyntheticNode::records(services)?;
     for record in &mut all {
         if let Record::Network(network) = record {
             network.encrypted = true;
@@ -111,7 +111,9 @@ async fn measure(
     let mut times = <[Times; 3]>::default();
     for ((rounds, pause), times) in phases.into_iter().zip(&mut times) {
         for round in 0..rounds {
-            for (records, times) in Crowd::sample(services, round)?.into_iter().zip(&mut *times) {
+            for (records, times) in
+                SyntheticNode::sample(services, round)?.into_iter().zip(&mut *times)
+            {
                 let gone = Delta { removals: records.iter().map(Record::key).collect(), ..next()? };
                 for step in [gone, Delta { upserts: records, ..next()? }] {
                     tokio::time::sleep(pause).await;
@@ -121,7 +123,7 @@ async fn measure(
         }
     }
     // Every removal was undone, so the audit alone would also pass if the maps had never changed.
-    let [backend, _] = Crowd::sample(services, 0)?;
+    let [backend, _] = SyntheticNode::sample(services, 0)?;
     node.apply(&Delta { removals: backend.iter().map(Record::key).collect(), ..next()? }).await?;
     node.audit().await?;
     Ok(times)

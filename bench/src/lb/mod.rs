@@ -8,7 +8,7 @@ use std::{fs, thread, time::Duration};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, ValueEnum, value_parser};
-use mesh_lab::{Crowd, Family};
+use mesh_lab::{Family, SyntheticNode};
 use serde_json::json;
 
 use crate::{
@@ -122,7 +122,7 @@ pub(crate) fn clean() {
     Subject::remove_labs(LAB);
     Cluster::remove(LAB);
     for (_, node) in [ALONE, AMONG] {
-        Crowd::remove(node);
+        SyntheticNode::remove(node);
     }
     peers::remove(&balancers::HOSTS.map(|(name, _)| name));
     let _ = fs::remove_dir_all(change::directory(AMONG.1));
@@ -265,10 +265,11 @@ fn between_tasks(subject: Subject, options: &Lb) -> Result<Row> {
 /// so the cost of larger tables shows more than it would between nodes.
 fn among_backends(options: &Lb) -> Result<Row> {
     eprintln!("setting up a node with {} services and their backends …", options.services);
-    let (alone, among) = (Crowd::up(ALONE.1, 1)?, Crowd::up(AMONG.1, options.services)?);
+    let (alone, among) =
+        (SyntheticNode::up(ALONE.1, 1)?, SyntheticNode::up(AMONG.1, options.services)?);
     let paths = [(ALONE.0, &alone), (AMONG.0, &among)].map(|(name, crowd)| {
         let (client, server) = (Netns(crowd.caller()), Netns(crowd.backend()));
-        (Path { name, client, server, to: Crowd::VIP.to_string() }, CONN_PORT)
+        (Path { name, client, server, to: SyntheticNode::VIP.to_string() }, CONN_PORT)
     });
     let figures = interleaved(&CPU, &paths, options)?;
     let verdicts = Vec::from_iter(Verdict::of(&figures, AMONG.0, ALONE.0, -1.05));
@@ -379,8 +380,8 @@ fn backends_heading(Lb { rounds, services, .. }: &Lb) -> String {
          publishes a port. In each round a backend of such a service goes and comes back, and then \
          the whole service. A change is timed from the decoded delta until the daemon's driver \
          acknowledges it, while the resolver and the encrypted link's view follow it too.\n",
-        Crowd::BACKENDS,
-        Crowd::PEERS,
-        Crowd::PUBLISHED_EVERY
+        SyntheticNode::BACKENDS,
+        SyntheticNode::PEERS,
+        SyntheticNode::PUBLISHED_EVERY
     )
 }

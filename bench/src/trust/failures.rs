@@ -7,9 +7,9 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use mesh_tests::{
-    asks::{Asks, Question},
     cluster::eventually,
     load::{Outcome, Report},
+    prober::{Probe, Prober},
 };
 use nix::{
     sys::signal::{Signal, kill as signal},
@@ -156,8 +156,8 @@ pub(super) fn daemon_killed(testbed: &Testbed) -> Result<Vec<Figure>> {
     let (task, peer) = (testbed.spot(NODE)?, testbed.spot("w2")?);
     testbed.step(&format!("killing the daemon of {NODE}, and starting it again"));
     let load = testbed.load()?;
-    let pings = Asks::start(&task.netns, Question::Ping(peer.address))?;
-    let lookups = Asks::start(&task.netns, Question::Lookup(super::testbed::SERVICE.to_owned()))?;
+    let pings = Prober::start(&task.netns, Probe::Ping(peer.address))?;
+    let lookups = Prober::start(&task.netns, Probe::Lookup(super::testbed::SERVICE.to_owned()))?;
     pause();
     and_back(testbed.lab(), NODE, || {
         kill(testbed.lab(), NODE)?;
@@ -175,9 +175,9 @@ pub(super) fn daemon_killed(testbed: &Testbed) -> Result<Vec<Figure>> {
     let report = load.stop()?;
     ensure!(testbed.spot(NODE)?.id == task.id, "the task on {NODE} was replaced");
     Ok(vec![
-        Figure::count("pings between tasks lost", pings.lost.len(), pings.asked).at_most(0.0),
+        Figure::count("pings between tasks lost", pings.lost.len(), pings.sent).at_most(0.0),
         failed(&report).at_most(0.0),
-        Figure::count("look-ups failed", lookups.lost.len(), lookups.asked).at_most(0.0),
+        Figure::count("look-ups failed", lookups.lost.len(), lookups.sent).at_most(0.0),
     ])
 }
 
@@ -187,7 +187,7 @@ pub(super) fn resolver_killed(testbed: &Testbed) -> Result<Vec<Figure>> {
     let task = testbed.spot(NODE)?;
     let old = testbed.resolver(NODE)?;
     testbed.step(&format!("killing the resolver of {NODE}"));
-    let lookups = Asks::start(&task.netns, Question::Lookup(super::testbed::SERVICE.to_owned()))?;
+    let lookups = Prober::start(&task.netns, Probe::Lookup(super::testbed::SERVICE.to_owned()))?;
     pause();
     signal(Pid::from_raw(old), Signal::SIGKILL).context("kill the resolver")?;
     eventually("another resolver", TIMEOUT, || {
@@ -197,7 +197,7 @@ pub(super) fn resolver_killed(testbed: &Testbed) -> Result<Vec<Figure>> {
     thread::sleep(Duration::from_secs(1));
     let lookups = lookups.count()?;
     Ok(vec![
-        Figure::count("look-ups failed", lookups.lost.len(), lookups.asked).at_most(0.0),
+        Figure::count("look-ups failed", lookups.lost.len(), lookups.sent).at_most(0.0),
         Figure::time("the slowest look-up answered", lookups.slowest),
     ])
 }

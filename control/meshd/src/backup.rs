@@ -14,7 +14,7 @@ use std::borrow::Cow;
 
 use mesh_api::BACKUP_BYTES_MAX;
 use mesh_control::{level::Level, model::UnlockKey, store::Store};
-use mesh_raft::Sealer;
+use mesh_raft::RecordCipher;
 use mesh_types::NodeId;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::{Deserialize, Serialize};
@@ -65,7 +65,7 @@ impl Backup {
         let key = self.store.cluster.as_ref().and_then(|cluster| cluster.unlock_key);
         let mut body = rmp_serde::to_vec_named(self)?;
         if let Some(UnlockKey(key)) = key {
-            body = Sealer::new(&key)?.seal(ASSOCIATED_DATA, body)?;
+            body = RecordCipher::new(&key)?.seal(ASSOCIATED_DATA, body)?;
         }
         let flags = [LAYOUT, self.store.level.get(), key.is_some().into()];
         let mut file = [MAGIC, &flags, &(body.len() as u64).to_be_bytes(), &body].concat();
@@ -98,7 +98,7 @@ impl Backup {
         let body = if encrypted == 0 {
             Cow::Borrowed(body)
         } else {
-            let cipher = Sealer::new(&key.ok_or(Key)?.0);
+            let cipher = RecordCipher::new(&key.ok_or(Key)?.0);
             Cow::Owned(
                 cipher.and_then(|cipher| cipher.open(ASSOCIATED_DATA, body)).map_err(|_| Key)?,
             )

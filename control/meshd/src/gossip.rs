@@ -483,7 +483,7 @@ pub type ShellConfig = GossipConfig;
 mod tests {
     use std::net::Ipv4Addr;
 
-    use mesh_gossip::{GossipKey, seal::Sealer};
+    use mesh_gossip::{GossipKey, encryption::DatagramCipher};
     use mesh_types::Epoch;
     use tokio::time::timeout;
 
@@ -560,7 +560,7 @@ mod tests {
         let before = members.borrow_and_update().clone();
         let stranger = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         // Garbage, an empty datagram, and the largest datagram that UDP allows.
-        let mut cipher = Sealer::new(cluster, old.clone(), [9; 16]);
+        let mut cipher = DatagramCipher::new(cluster, old.clone(), [9; 16]);
         let garbage = cipher.seal(b"no message at all").unwrap();
         for datagram in [&[7; 100][..], &[], &[1; 65_507], &garbage, &garbage] {
             stranger.send_to(datagram, to_a).await.unwrap();
@@ -569,8 +569,8 @@ mod tests {
         // A wrong key, and the right key with the wrong cluster id.
         let other = Keyring::new(GossipKey { epoch: Epoch::MIN, secret: [3; 32] });
         for mut cipher in [
-            Sealer::new(cluster, other, [9; 16]),
-            Sealer::new(ClusterId::from_bits(2), old.clone(), [9; 16]),
+            DatagramCipher::new(cluster, other, [9; 16]),
+            DatagramCipher::new(ClusterId::from_bits(2), old.clone(), [9; 16]),
         ] {
             stranger.send_to(&cipher.seal(b"x").unwrap(), to_a).await.unwrap();
         }

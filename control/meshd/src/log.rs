@@ -12,7 +12,7 @@ use std::{
 };
 
 use clap::ValueEnum;
-use mesh_control::limit::{Allowance, Rate};
+use mesh_control::rate_limit::{Allowance, Rate};
 use mesh_server::AUDIT;
 use tracing::{Event, Level, Metadata, Subscriber, callsite};
 use tracing_subscriber::{

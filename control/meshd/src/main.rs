@@ -6,7 +6,7 @@ use std::{ffi::OsString, fs, path::Path, process::ExitCode, sync::Arc};
 use anyhow::{Context, Result};
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
 use mesh_server::{Limits, metrics};
-use mesh_types::whole;
+use mesh_types::error_chain;
 use meshd::{
     cli::{Cli, ConfigCommand, Format, Other},
     config,
@@ -38,7 +38,7 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            for line in whole(&error).lines() {
+            for line in error_chain(&error).lines() {
                 eprintln!("meshd: {line}");
             }
             ExitCode::FAILURE

@@ -501,7 +501,7 @@ fn ulimits(text: &str) -> Result<BTreeMap<String, Ulimit>, String> {
     let Ok(List(limits)) = list(text);
     let limit = |text: &String| {
         let (name, limit) = Ulimit::parse(text)?;
-        limit.fault(&name).map_or(Ok((name, limit)), Err)
+        limit.validation_error(&name).map_or(Ok((name, limit)), Err)
     };
     limits.iter().map(limit).collect()
 }

@@ -39,7 +39,10 @@ pub fn run(options: &Options) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.context("starting the runtime")?.block_on(async {
         if let Err(error) = stop_daemon(&options.socket).await {
-            tracing::info!(error = mesh_types::whole(&error), "the daemon did not drain the node");
+            tracing::info!(
+                error = mesh_types::error_chain(&error),
+                "the daemon did not drain the node"
+            );
         }
         let config = ExecutorConfig::new(options.tasks_dir(), options.cgroup());
         let executor = Runtimes::new(config, Arc::new(NoImages))?;

@@ -128,7 +128,7 @@ impl From<Malformed> for Drop {
 mod tests {
     use std::net::SocketAddr;
 
-    use mesh_esp::{Endpoint, Peer, Tables, tables::Made};
+    use mesh_esp::{Endpoint, Peer, Tables, tables::KeyMetadata};
     use mesh_types::{EndpointId, NodeNumber, Vni};
 
     use super::*;
@@ -149,7 +149,7 @@ mod tests {
             rx: vec![],
             bpf_tx: None,
             bpf_rx: Vec::new(),
-            made: Made::default(),
+            made: KeyMetadata::default(),
         };
         let endpoint = |(n, offset, vni): (u64, u64, u32)| Endpoint {
             id: EndpointId::new(n * 16 + offset).unwrap_or(EndpointId::MIN),

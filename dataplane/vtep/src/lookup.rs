@@ -346,7 +346,7 @@ impl Lookup {
 
 #[cfg(test)]
 mod tests {
-    use mesh_esp::{Endpoint, KeyMaterial, Peer, Queue, RxSa, Suite, TxSa, tables::Made};
+    use mesh_esp::{Endpoint, KeyMaterial, Peer, Queue, RxSa, Suite, TxSa, tables::KeyMetadata};
     use mesh_types::{EndpointId, Epoch, Vni};
 
     use super::*;
@@ -401,7 +401,7 @@ mod tests {
                 rx: rx.collect(),
                 bpf_tx: None,
                 bpf_rx: Vec::new(),
-                made: Made::default(),
+                made: KeyMetadata::default(),
             }
         };
         let endpoint = |id: u64| Endpoint {

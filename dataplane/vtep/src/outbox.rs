@@ -88,7 +88,7 @@ impl<'a> Outbox<'a> {
         let (hop, start) = relay.map_or((peer, 0), |relay| (relay, envelope::LEN));
         let hop_entry = self.resolve(lookup, hop)?;
         let count = segments.count();
-        self.reserve(count * (start + wire::sealed_len(segments.full_len()) + TAILROOM))?;
+        self.reserve(count * (start + wire::packet_len(segments.full_len()) + TAILROOM))?;
         let (sa, first) = self.reserve_sequences(entry, count)?;
         let outer = relay.map(|_| self.reserve_sequences(hop_entry, count)).transpose()?;
         let mut bytes = 0;

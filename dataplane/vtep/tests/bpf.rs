@@ -22,7 +22,7 @@ use mesh_ebpf_abi::esp::{self, Destination, window};
 use mesh_esp::{
     Endpoint, KeyMaterial, Peer, Queue, RxSa, SaId, Slot, Suite, Tables, TxSa,
     aead::SealingKey,
-    tables::Made,
+    tables::KeyMetadata,
     wire::{self, HEADROOM, TAILROOM},
 };
 use mesh_types::{EndpointId, Epoch, NodeNumber, Vni, mac::KIND_MESH_RETURN, net::Mtu};
@@ -195,7 +195,7 @@ fn tables(sends: u8, receives: &[u8]) -> Tables {
         rx: Vec::new(),
         bpf_tx: Some(sa(sends, 10 + sends)),
         bpf_rx: receives.iter().map(rx).collect(),
-        made: Made::default(),
+        made: KeyMetadata::default(),
     };
     let endpoint = |(id, on)| Endpoint {
         id: EndpointId::new(id).unwrap(),

@@ -18,7 +18,7 @@ use std::{
 use mesh_esp::{
     Endpoint, KeyMaterial, Peer, Queue, RxSa, SaId, Slot, Suite, Tables,
     aead::SealingKey,
-    tables::Made,
+    tables::KeyMetadata,
     wire::{self, HEADROOM, TAILROOM},
 };
 use mesh_types::{EndpointId, Epoch, NodeNumber, Spi, Vni, net::Mtu};
@@ -92,7 +92,7 @@ fn tables(rx: &[&Sa]) -> Tables {
         rx: rx.iter().map(|sa| sa.rx.clone()).collect(),
         bpf_tx: None,
         bpf_rx: Vec::new(),
-        made: Made::default(),
+        made: KeyMetadata::default(),
     };
     let endpoints = vec![endpoint(7, 1), endpoint(8, 2)];
     Tables {

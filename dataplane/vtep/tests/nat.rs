@@ -17,7 +17,7 @@ use std::{
 use mesh_esp::{
     Endpoint, KeyMaterial, Peer, Queue, RxSa, SaId, Slot, Suite, Tables, TxSa,
     aead::SealingKey,
-    tables::Made,
+    tables::KeyMetadata,
     wire::{self, HEADROOM, TAILROOM},
 };
 use mesh_types::{EndpointId, Epoch, NodeNumber, Spi, Vni, net::Mtu};
@@ -96,7 +96,7 @@ fn tables(peer: SocketAddr) -> Tables {
         rx: vec![RxSa { spi, id: SaId(2), epoch, suite, keys: keys(2) }],
         bpf_tx: None,
         bpf_rx: Vec::new(),
-        made: Made::default(),
+        made: KeyMetadata::default(),
     };
     let endpoints = vec![endpoint(7, 1), endpoint(8, 2)];
     Tables {

@@ -103,8 +103,8 @@ pub fn ingress<A: Family, const FROM: u8>(
     }
     // A known flow keeps its backend whatever IPVS chose, so that it survives the loss of IPVS's
     // table and a change of balancer.
-    let (asked, key) = Arrival::of(config, ip, config.node);
-    let mut target = follow::<false>(&asked, key, config.node, 0);
+    let (request, key) = PortRequest::of(config, ip, config.node);
+    let mut target = follow::<false>(&request, key, config.node, 0);
     let known = target.endpoint != 0;
     if FROM == FROM_LINK
         && !known
@@ -121,7 +121,7 @@ pub fn ingress<A: Family, const FROM: u8>(
         // IPVS's table lags slightly behind the maps, so its choice may be stale.
         let serves = |it: &Endpoint| it.flags & (EP_WITHDRAWN | EP_CLOSED) == 0;
         let holds = FROM == FROM_IPVS && get!(ENDPOINTS, &chosen).is_some_and(serves);
-        let mut arrival = asked.arrival(published, config.node, if holds { chosen } else { 0 });
+        let mut arrival = request.arrival(published, config.node, if holds { chosen } else { 0 });
         arrival.state = FLOW_STATE_COUNTED.into();
         let called = if FROM == FROM_HERE { ip.called } else { ip.tuple.dst };
         if FROM != FROM_IPVS
@@ -157,15 +157,15 @@ pub fn ingress<A: Family, const FROM: u8>(
     if endpoint.ifindex != 0 {
         return deliver(ctx, config, ip, &target, endpoint);
     }
-    let (encrypted, mtu) = (endpoint.flags & EP_ENCRYPTED != 0, encap::mesh_mtu(config, endpoint));
-    if encrypted && config.sealed_ifindex == 0 {
+    let (sealed, mtu) = (endpoint.flags & EP_ENCRYPTED != 0, encap::mesh_mtu(config, endpoint));
+    if sealed && config.sealed_ifindex == 0 {
         return Err(Counter::DropNoSeal);
     }
     if FROM == FROM_HERE {
         // The caller's address has been replaced by now, so an error could not reach it.
         ip.shape &= !shape::DONT_FRAGMENT;
     }
-    if let Some(verdict) = oversize(ctx, config, ip, mtu, encrypted) {
+    if let Some(verdict) = oversize(ctx, config, ip, mtu, sealed) {
         if FROM == FROM_IPVS && verdict.is_ok() {
             // The error is for the client, who is not behind this link.
             return Ok(ROUTE);
@@ -176,7 +176,7 @@ pub fn ingress<A: Family, const FROM: u8>(
 }
 
 /// The details of a packet to a published port that flow tracking needs besides the key.
-struct Arrival {
+struct PortRequest {
     now: u64,
     /// TCP's flags.
     flags: u8,
@@ -184,15 +184,15 @@ struct Arrival {
     port: PublishedKey,
 }
 
-impl Arrival {
+impl PortRequest {
     /// `node` is the packet's ingress node.
     #[inline(always)]
     fn of<'a, A: Family>(config: &Config, ip: &'a mut Ip<A>, node: u64) -> (Self, &'a mut FlowKey) {
         let Tuple { dport_be: port_be, protocol, .. } = ip.tuple;
         let port = PublishedKey { port_be, protocol, pad: 0 };
         let (now, hash) = (flows::now(), ip.tuple.hash());
-        let asked = Self { now, flags: ip.tcp_flags, hash, port };
-        (asked, scope::apply(config, ip.key(FLOW_MESH, 0), node))
+        let request = Self { now, flags: ip.tcp_flags, hash, port };
+        (request, scope::apply(config, ip.key(FLOW_MESH, 0), node))
     }
 
     #[inline(always)]
@@ -212,8 +212,13 @@ impl Arrival {
 /// unknown, is the endpoint `gone`, or is withdrawn and has never replied. With `RELAYED`, replies
 /// from remote backends bypass this node. `node` is the packet's ingress node.
 #[inline(always)]
-fn follow<const RELAYED: bool>(asked: &Arrival, key: &FlowKey, node: u64, gone: u64) -> Target {
-    let Some(entry) = flows::find(key, asked.now) else { return Target::none() };
+fn follow<const RELAYED: bool>(
+    request: &PortRequest,
+    key: &FlowKey,
+    node: u64,
+    gone: u64,
+) -> Target {
+    let Some(entry) = flows::find(key, request.now) else { return Target::none() };
     let value = entry.value();
     let target = Target::of(value);
     let alone = RELAYED && value.state & FLOW_STATE_ALONE != 0;
@@ -224,9 +229,9 @@ fn follow<const RELAYED: bool>(asked: &Arrival, key: &FlowKey, node: u64, gone: 
     }
     entry.comes_by(key, node);
     let holds = if alone {
-        entry.relay(asked.flags, asked.now)
+        entry.relay(request.flags, request.now)
     } else {
-        entry.advance(key, false, asked.flags, asked.now)
+        entry.advance(key, false, request.flags, request.now)
     };
     if !holds {
         return Target::none();
@@ -399,9 +404,9 @@ pub fn forwarded<A: Family, const VIA: u8>(
         }
         return errors::to_backend(ctx, config, ip, node);
     }
-    let (asked, key) = Arrival::of(config, ip, node);
+    let (request, key) = PortRequest::of(config, ip, node);
     let mut target = Target::none();
-    if let Some(entry) = flows::find(key, asked.now) {
+    if let Some(entry) = flows::find(key, request.now) {
         target = Target::of(entry.value());
         if target.endpoint != id {
             // The ingress node has chosen another backend, and its choice takes precedence.
@@ -409,14 +414,14 @@ pub fn forwarded<A: Family, const VIA: u8>(
             target.endpoint = 0;
         } else {
             entry.comes_by(key, node);
-            if !entry.advance(key, false, asked.flags, asked.now) {
+            if !entry.advance(key, false, request.flags, request.now) {
                 target.endpoint = 0;
             }
         }
     }
     if target.endpoint == 0 {
-        let published = get!(PUBLISHED, &asked.port).ok_or(Counter::DropMesh)?;
-        admit::<A>(ctx, key, &mut asked.arrival(published, node, id), &mut target);
+        let published = get!(PUBLISHED, &request.port).ok_or(Counter::DropMesh)?;
+        admit::<A>(ctx, key, &mut request.arrival(published, node, id), &mut target);
         if target.endpoint == 0 {
             return Err(target.error);
         }
@@ -459,15 +464,15 @@ fn relay<A: Family>(
     if !ip.has_ports() {
         return None;
     }
-    let (asked, key) = Arrival::of(config, ip, ingress.id());
-    let mut target = follow::<true>(&asked, key, ingress.id(), gone);
+    let (request, key) = PortRequest::of(config, ip, ingress.id());
+    let mut target = follow::<true>(&request, key, ingress.id(), gone);
     if target.endpoint == 0 {
         // The packet may be for the routed address of a task that is gone, and then nobody has
         // checked where the port answers.
-        let published = get!(PUBLISHED, &asked.port).filter(|it| {
+        let published = get!(PUBLISHED, &request.port).filter(|it| {
             !A::IS_V6 || it.flags & (PUBLISHED_IPV6 | PUBLISHED_BOUND6) == PUBLISHED_IPV6
         })?;
-        admit::<A>(ctx, key, &mut asked.arrival(published, ingress.id(), 0), &mut target);
+        admit::<A>(ctx, key, &mut request.arrival(published, ingress.id(), 0), &mut target);
     }
     let endpoint = get!(ENDPOINTS, &target.endpoint)?;
     count(Counter::MeshRebalanced);

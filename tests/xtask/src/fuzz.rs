@@ -205,7 +205,7 @@ fn programs(plan: Plan) -> Command {
     let tests = ["test", "--workspace", "--quiet", "--test", "kernel"];
     let mut command = cargo(&tests);
     command
-        .args(["--", "storm", "--nocapture"])
+        .args(["--", "fuzz::", "--nocapture"])
         .env(PROGRAMS_SECONDS, plan.each.as_secs().to_string());
     command
 }

@@ -10,10 +10,10 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use xtask::notes::Notes;
 
 use self::{guest::Guest, initramfs::initramfs, kernel::Kernel};
@@ -38,7 +38,7 @@ const KERNEL_TEST: &str = "kernel";
 /// takes seconds for each node of each test.
 const ESSENTIAL: &[&str] = &[
     "wire::mixed",
-    "wire::sealed_kernel",
+    "wire::encrypted_kernel",
     "bpf_path::exchange",
     "a_published_port_is_in_use",
     "vpn::a_trace_follows",
@@ -67,14 +67,14 @@ const THOROUGH: &[&str] = &[
     "answers_to_published_ports_arrive",
     "corruption_heals",
     "every_link_has_the_published_ports",
-    "filters_behind_ours_are_asked",
+    "filters_behind_ours_still_run",
     "flows_survive_a_migration",
     "foreign_objects_are_untouched",
     "no_host_becomes_a_router",
     "the_way_out_is_masqueraded",
     "traced_programs_report",
     "xfrm::",
-    "ipvs::it_balances_heals_and_goes",
+    "ipvs::it_balances_heals_and_is_removed",
 ];
 /// The tests of IPv6 and of fragments. Together with [`THOROUGH`] they would take a guest longer
 /// than its [`DEADLINE`], so they get a guest of their own.

@@ -240,7 +240,7 @@ pub(super) async fn lost(member: Weak<Member>) -> Option<String> {
         if let Some(new) = replace_missing(&member.options, &settings, &own, from) {
             // Otherwise the next start would wait for the old address to return.
             if let Err(error) = persist::save_settings(&member.options.state_dir, &new) {
-                let error = mesh_types::whole(&error);
+                let error = mesh_types::error_chain(&error);
                 tracing::warn!(error, "cannot persist this node's new address");
             }
             let (old, new) = (settings.local_address(), new.local_address());

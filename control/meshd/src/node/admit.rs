@@ -14,8 +14,8 @@ use futures::future::join_all;
 use mesh_control::{
     admission::{Answer, Claim, Placement, SEE},
     command::{Command, NewNode, Outcome},
-    limit::{Allowances, Exceeded, Rate},
     model::{Cluster, Lapsed, NodeDescription, NodeSpec, Role},
+    rate_limit::{Allowances, Exceeded, Rate},
     store::Store,
     token::JoinToken,
 };

@@ -30,7 +30,7 @@ use mesh_server::{
         LocalState, Membership, NextRoot, NodeApi, Question, RestoreRequest, SwarmState,
     },
 };
-use mesh_types::{NodeId, NodeNumber, TaskId, task::TaskState, whole};
+use mesh_types::{NodeId, NodeNumber, TaskId, error_chain, task::TaskState};
 use mesh_volume::Volumes;
 
 use super::{
@@ -192,7 +192,7 @@ impl Node {
             State::Error(_) if force => {
                 super::member::sweep(&self.machine)
                     .await
-                    .map_err(|error| ApiError::internal(whole(&error)))?;
+                    .map_err(|error| ApiError::internal(error_chain(&error)))?;
                 self.set_state(State::Inactive);
                 return Ok(());
             }
@@ -214,7 +214,10 @@ impl Node {
         }
         self.set_state(State::Inactive);
         member.leave().await.map_err(|error| {
-            ApiError::internal(format!("left the cluster, but cleanup failed: {}", whole(&error)))
+            ApiError::internal(format!(
+                "left the cluster, but cleanup failed: {}",
+                error_chain(&error)
+            ))
         })
     }
 }

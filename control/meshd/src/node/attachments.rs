@@ -31,10 +31,9 @@ use mesh_agent::{AgentHandle, Plumber};
 use mesh_api::{Attach, AttachmentKey};
 use mesh_control::model::{Attachment, AttachmentSpec, Interface};
 use mesh_types::{
-    TaskId,
+    TaskId, error_chain,
     record::{RecordSet, Subnet},
     task::{EndpointLease, TaskAssignment},
-    whole,
 };
 use tokio::{
     sync::watch,
@@ -334,7 +333,7 @@ impl Attached {
             return Ok(());
         }
         let plugged = self.plumber.attach(&record.task(), &record.path).await;
-        plugged.map_err(|error| AttachError::Failed(whole(&error)))
+        plugged.map_err(|error| AttachError::Failed(error_chain(&error)))
     }
 
     /// Removes one interface on this node. The store is updated later.
@@ -352,7 +351,7 @@ impl Attached {
     async fn end(&self, record: &Record, reason: &str) -> Result<(), AttachError> {
         if !record.standalone {
             let detached = self.plumber.detach(record.attachment.id).await;
-            detached.map_err(|error| AttachError::Failed(whole(&error)))?;
+            detached.map_err(|error| AttachError::Failed(error_chain(&error)))?;
         }
         self.forget(record, reason);
         Ok(())

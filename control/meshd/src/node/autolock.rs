@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use mesh_control::model::UnlockKey;
-use mesh_types::whole;
+use mesh_types::error_chain;
 use tokio::{task::block_in_place, time::timeout};
 
 use super::{
@@ -156,7 +156,10 @@ pub(super) async fn run(member: Weak<Member>) {
         drop(member);
         match (result, revisions) {
             (Err(error), _) => {
-                tracing::warn!(error = whole(&error), "cannot persist a change of autolock yet");
+                tracing::warn!(
+                    error = error_chain(&error),
+                    "cannot persist a change of autolock yet"
+                );
                 tokio::time::sleep(RETRY).await;
             }
             (Ok(()), None) => drop(identity.changed().await),

@@ -17,7 +17,7 @@ use mesh_control::{
 };
 use mesh_raft::Raft;
 use mesh_server::node_api::{InitRequest, JoinRequest};
-use mesh_types::{ClusterId, NetworkId, NodeId, NodeNumber, whole};
+use mesh_types::{ClusterId, NetworkId, NodeId, NodeNumber, error_chain};
 
 use super::{
     Machine,
@@ -336,11 +336,13 @@ pub(super) async fn begin(
 async fn roll_back(machine: &Machine, error: &anyhow::Error) -> MembershipError {
     // The parts that did start have changed the kernel, and have started processes.
     if let Err(error) = member::sweep(machine).await {
-        tracing::warn!(error = whole(&error), "cannot clean up after a failed join");
+        tracing::warn!(error = error_chain(&error), "cannot clean up after a failed join");
     }
     MembershipError::Failed(match member::forget(&machine.options) {
-        Ok(()) => whole(error),
-        Err(cleanup_error) => format!("{}; and {}", whole(error), whole(&cleanup_error)),
+        Ok(()) => error_chain(error),
+        Err(cleanup_error) => {
+            format!("{}; and {}", error_chain(error), error_chain(&cleanup_error))
+        }
     })
 }
 

@@ -2,7 +2,7 @@
 //! its HTTP status, and Docker's wording where clients expect that.
 
 use mesh_control::command::Rejection;
-use mesh_types::whole;
+use mesh_types::error_chain;
 
 /// A change of the node's membership was refused, or has failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,5 +38,5 @@ pub(crate) enum MembershipError {
 
 /// Reports a failure with all its causes.
 pub(super) fn failed(error: impl Into<anyhow::Error>) -> MembershipError {
-    MembershipError::Failed(whole(&error.into()))
+    MembershipError::Failed(error_chain(&error.into()))
 }

@@ -15,9 +15,9 @@ use mesh_agent::AgentHandle;
 use mesh_control::{
     level::Level,
     model::{ClusterSpec, Node, Role},
-    pace::HEARTBEAT,
     store::Store,
     stream::NodeTasks,
+    timing::HEARTBEAT,
 };
 use mesh_esp::keys;
 use mesh_raft::{ProposeError, RpcKind};
@@ -582,7 +582,7 @@ impl RpcHandler for Handler {
 
     async fn traffic(&self, request: TrafficRequest) -> Result<TrafficReport, RpcError> {
         let report = self.traffic.report(&self.parts()?.flows, request).await;
-        report.map_err(|error| unavailable(mesh_types::whole(&error)))
+        report.map_err(|error| unavailable(mesh_types::error_chain(&error)))
     }
 
     async fn connections(
@@ -590,7 +590,7 @@ impl RpcHandler for Handler {
         request: ConnectionsRequest,
     ) -> Result<BoxStream<'static, ConnectionBatch>, RpcError> {
         let batches = self.traffic.follow(&self.parts()?.flows, request).await;
-        let batches = batches.map_err(|error| unavailable(mesh_types::whole(&error)))?;
+        let batches = batches.map_err(|error| unavailable(mesh_types::error_chain(&error)))?;
         Ok(ReceiverStream::new(batches).boxed())
     }
 
@@ -621,7 +621,7 @@ impl RpcHandler for Handler {
     async fn trace(&self, request: TraceRequest) -> Result<TraceResponse, RpcError> {
         let dataplane = &self.parts()?.dataplane;
         let done = self.tracer.serve(dataplane, request).await;
-        done.map_err(|error| unavailable(mesh_types::whole(&error)))
+        done.map_err(|error| unavailable(mesh_types::error_chain(&error)))
     }
 
     async fn usage(&self, _: Subject, request: UsageRequest) -> Result<UsageResponse, RpcError> {
@@ -713,7 +713,7 @@ impl Feed {
         let mut update = NodeUpdate { delta, undecided, ..NodeUpdate::default() };
         if let Some(changes) = view.tasks {
             // Release 1 does not understand incremental updates of its tasks.
-            let set = if self.level > Level::FIRST { changes } else { self.tasks.whole() };
+            let set = if self.level > Level::FIRST { changes } else { self.tasks.full_set() };
             let TaskSet { assigned, ended, gone } = set;
             (update.assignments, update.ended, update.gone) = (Some(assigned), ended, gone);
         }

@@ -18,7 +18,7 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use futures::future::join_all;
 use mesh_executor::contract::write_atomic;
-use mesh_types::{TaskId, task::InterfaceSpec, whole};
+use mesh_types::{TaskId, error_chain, task::InterfaceSpec};
 use tokio::sync::Semaphore;
 
 pub(super) use self::protocol::Attachment;
@@ -229,7 +229,7 @@ impl Hooks {
 /// Treats an unreadable hooks directory as empty, because nothing may block a detach.
 fn or_empty(hooks: Result<Vec<PathBuf>>, task: TaskId) -> Vec<PathBuf> {
     hooks.unwrap_or_else(|error| {
-        tracing::warn!(%task, error = %whole(&error), "cannot notify the hooks of a detach");
+        tracing::warn!(%task, error = %error_chain(&error), "cannot notify the hooks of a detach");
         Vec::new()
     })
 }

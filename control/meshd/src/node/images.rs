@@ -14,8 +14,8 @@ use mesh_executor::{
     contract::{ShimSpec, TaskDir},
 };
 use mesh_image::{
-    Collected, Config, Credentials, Hold, Keep, LayerState, Limits, Platform, Progress, PullError,
-    Reference, Registry, RegistryConfig, RegistryError, Store,
+    Collected, Config, Credentials, Hold, LayerState, Limits, Platform, Progress, PullError,
+    Reference, Registry, RegistryConfig, RegistryError, Retention, Store,
 };
 use mesh_types::{
     Cause, Failure, TaskId, container::Health, image_id::ImageId, resources::Bytes, spec::TaskSpec,
@@ -59,7 +59,7 @@ impl NodeImages {
         })?;
         let (directory, tasks) = (options.images_dir(), options.tasks_dir());
         let days = u64::from(options.image_unused_days);
-        let retention = Keep {
+        let retention = Retention {
             unused: (days > 0).then(|| Duration::from_secs(days * 86_400)),
             free_percent: u8::try_from(options.image_free_percent).unwrap_or(100),
         };

@@ -13,7 +13,7 @@ use mesh_esp::{
         Answer, BpfAbility, Facts, Failure, Keyring, Output, Request, Settings, Status, Wanted,
     },
 };
-use mesh_types::{Encryption, NodeNumber, Revision, whole};
+use mesh_types::{Encryption, NodeNumber, Revision, error_chain};
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -301,7 +301,7 @@ impl Driver {
         let token = self.next_token;
         self.next_token += 1;
         self.waiting.insert(token, answer);
-        self.keyring.asked(self.clock.now(), token, from, request);
+        self.keyring.handle_request(self.clock.now(), token, from, request);
     }
 
     fn handle_result(&mut self, result: JobResult) {
@@ -390,7 +390,7 @@ impl Driver {
 
 async fn install_peers(install: Arc<dyn Install>, generation: u64, peers: Vec<Peer>) -> JobResult {
     let installed = install.install(peers).await;
-    JobResult::Installed(installed.map(|()| generation).map_err(|error| whole(&error)))
+    JobResult::Installed(installed.map(|()| generation).map_err(|error| error_chain(&error)))
 }
 
 fn failure(error: CallError) -> Failure {

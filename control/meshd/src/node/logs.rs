@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mesh_agent::{AgentHandle, AgentView};
-use mesh_executor::logs::{LogEntry, LogReader, LogWanted, MergedLogs};
+use mesh_executor::logs::{LogEntry, LogFilter, LogReader, MergedLogs};
 use mesh_types::TaskId;
 use tokio::sync::mpsc;
 
@@ -62,7 +62,7 @@ pub(crate) async fn serve(
     let mut files = Vec::new();
     for (task, since_ns) in &request.tasks {
         let (since_ns, tail) = (*since_ns, request.tail);
-        let wanted = LogWanted { stdout: request.stdout, stderr: request.stderr, since_ns, tail };
+        let wanted = LogFilter { stdout: request.stdout, stderr: request.stderr, since_ns, tail };
         files.push((*task, agent.logs(*task), wanted));
     }
     let resumed = request.resumed;

@@ -11,16 +11,16 @@ use std::{
 };
 
 use mesh_control::{
+    clones::CloneDetector,
     command::{Command, NodeReport, Outcome, Proposal, Rejection},
-    copies::Copies,
     events::{EventLog, Number},
     leader::{LeaderMemory, decide},
     level::Level,
     liveness::Liveness,
     model::{Node, NodeDescription, NodeState, NodeStatus, Role},
-    pace::HEARTBEAT,
     store::Store,
     stream::{NodeTasks, RecordLog},
+    timing::HEARTBEAT,
     warnings::Board,
 };
 use mesh_metrics::list;
@@ -55,7 +55,7 @@ pub(crate) struct Manager {
     /// The replicated store.
     pub(crate) raft: Raft,
     liveness: Mutex<Liveness>,
-    copies: Mutex<Copies>,
+    copies: Mutex<CloneDetector>,
     log: Mutex<RecordLog>,
     acked: Mutex<BTreeMap<NodeId, Revision>>,
     /// The levels that managers have reported since this one became the leader.
@@ -95,7 +95,7 @@ impl Manager {
     #[must_use]
     pub(crate) fn new(raft: Raft) -> Arc<Self> {
         let (feed_tx, next) = watch::channel(0);
-        let events = Feed { log: Arc::new(Mutex::new(EventLog::keeping(EVENTS_MAX))), next };
+        let events = Feed { log: Arc::new(Mutex::new(EventLog::with_capacity(EVENTS_MAX))), next };
         Arc::new(Self {
             raft,
             events,
@@ -155,7 +155,7 @@ impl Manager {
         let now = clock::monotonic();
         let mut liveness = lock(&self.liveness);
         for node in nodes {
-            liveness.heard(*node, now);
+            liveness.record_heartbeat(*node, now);
         }
         drop(liveness);
     }
@@ -374,8 +374,8 @@ impl Manager {
         loop {
             tokio::time::sleep(WARNINGS_EVERY).await;
             revisions.borrow_and_update();
-            let events = self.raft.read(|store| board.look(store, clock::wall_ms()));
-            let next = lock(&self.events.log).tell(events);
+            let events = self.raft.read(|store| board.poll(store, clock::wall_ms()));
+            let next = lock(&self.events.log).append(events);
             feed_tx.send_if_modified(|known| std::mem::replace(known, next) != next);
             if board.is_empty() && revisions.changed().await.is_err() {
                 return;
@@ -387,7 +387,7 @@ impl Manager {
         let mut revisions = self.raft.watch();
         loop {
             revisions.borrow_and_update();
-            let poll = |store: &Store| lock(&self.events.log).look(store, clock::wall_ms());
+            let poll = |store: &Store| lock(&self.events.log).poll(store, clock::wall_ms());
             let next = self.raft.read(poll);
             feed_tx.send_if_modified(|known| std::mem::replace(known, next) != next);
             if revisions.changed().await.is_err() {

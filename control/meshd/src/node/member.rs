@@ -626,7 +626,7 @@ impl Keys {
             issuer,
             trusts,
             opens: std::iter::once(gossip.epoch).chain(next).collect(),
-            seals: Some(gossip.sealing()),
+            seals: Some(gossip.encryption_epoch()),
         }
     }
 }

@@ -93,7 +93,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use mesh_server::{audit::Trail, events::LocalEvents, node_api::EngineFacts};
-use mesh_types::whole;
+use mesh_types::error_chain;
 use mesh_volume::Volumes;
 use tokio::sync::OnceCell;
 
@@ -130,7 +130,10 @@ impl Machine {
         let open = || Standalone::open(options, Arc::clone(engine), Arc::clone(events));
         // The cluster's tasks do not depend on the local store.
         if let Err(error) = self.standalone.get_or_try_init(open).await {
-            tracing::error!(error = whole(&error), "this node cannot run standalone containers");
+            tracing::error!(
+                error = error_chain(&error),
+                "this node cannot run standalone containers"
+            );
             return Ok(Arc::clone(engine));
         }
         // This comes last, because the first round would remove whatever has no records.
@@ -198,7 +201,7 @@ impl Node {
             standalone: OnceCell::new(),
         };
         if let Err(error) = machine.start_engine().await {
-            tracing::error!(error = whole(&error), "this node cannot run tasks");
+            tracing::error!(error = error_chain(&error), "this node cannot run tasks");
         }
         let state = match identity {
             None => State::Inactive,

@@ -94,7 +94,7 @@ impl Request for TraceRequest {
     type Answer = TraceResponse;
 
     fn timeout(&self) -> Duration {
-        self.step.patience()
+        self.step.timeout()
     }
 }
 

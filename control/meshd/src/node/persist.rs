@@ -210,7 +210,7 @@ impl PersistedRecords {
         records: impl FnOnce() -> Arc<RecordSet>,
     ) -> Result<()> {
         let all = || rmp_serde::to_vec_named(&*records()).map_err(io::Error::other);
-        let mut result = self.0.keep(&rmp_serde::to_vec_named(delta)?, all);
+        let mut result = self.0.persist(&rmp_serde::to_vec_named(delta)?, all);
         // A delta lost in a power cut is sent again. A reset replaces the old records, so sync it.
         // Rules are synced too, or a node that boots without a manager would run its tasks without
         // their rules.

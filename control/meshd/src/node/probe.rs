@@ -15,9 +15,8 @@ use mesh_paths::{
     probe::{Limits, Probes},
 };
 use mesh_types::{
-    NodeNumber,
+    NodeNumber, error_chain,
     record::{NodeRecord, RecordSet},
-    whole,
 };
 use tokio::{
     net::UdpSocket,
@@ -205,7 +204,9 @@ impl Driver {
         match open(self.vtep) {
             Ok(socket) => self.socket = socket,
             // This is retried after another period of silence.
-            Err(error) => tracing::warn!(error = %whole(&error), "cannot reopen the probe socket"),
+            Err(error) => {
+                tracing::warn!(error = %error_chain(&error), "cannot reopen the probe socket")
+            }
         }
     }
 
@@ -234,6 +235,6 @@ impl Driver {
         update(&self.silent_tx, self.probes.silent());
         update(&self.distances_tx, self.probes.distances());
         update(&self.lossy_tx, self.probes.lossy());
-        update(&self.has_verdicts_tx, self.probes.judged());
+        update(&self.has_verdicts_tx, self.probes.is_settled());
     }
 }

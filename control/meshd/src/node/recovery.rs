@@ -365,7 +365,7 @@ pub(super) async fn restore(
 /// Commits the staged settings. If this fails, the next start does it.
 fn settle(options: &Options, identity: &Identity) {
     if let Err(error) = persist::settle(&options.state_dir, identity.voter) {
-        tracing::warn!(error = mesh_types::whole(&error), "the new settings stay staged");
+        tracing::warn!(error = mesh_types::error_chain(&error), "the new settings stay staged");
     }
 }
 

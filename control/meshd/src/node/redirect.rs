@@ -15,8 +15,8 @@ use std::{
 use futures::{StreamExt as _, stream};
 use mesh_control::{
     model::{Node, Role},
-    pace::HEARTBEAT,
     store::{Marks, Store},
+    timing::HEARTBEAT,
 };
 use mesh_types::{NodeId, Revision, nat::Nat, record::RecordSet};
 use tokio::sync::watch;

@@ -10,7 +10,7 @@ use std::{
 use anyhow::Result;
 
 use super::{Machine, Node, State, address, member::Member, persist};
-use mesh_types::whole;
+use mesh_types::error_chain;
 
 /// The first and the longest delay between attempts.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
@@ -34,7 +34,7 @@ async fn try_resume(machine: &Machine, waited: Duration) -> Result<Arc<Member>> 
 pub(super) async fn attempt(machine: &Machine, waited: Duration) -> State {
     match try_resume(machine, waited).await {
         Ok(member) => State::Active(member),
-        Err(error) => State::Error(whole(&error)),
+        Err(error) => State::Error(error_chain(&error)),
     }
 }
 

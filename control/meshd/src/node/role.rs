@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use mesh_control::model::Role;
-use mesh_types::whole;
+use mesh_types::error_chain;
 use tokio::sync::watch;
 
 use super::{
@@ -119,7 +119,7 @@ pub(super) async fn supervise_store(member: Weak<Member>) {
         match member.restart_store().await {
             Ok(()) => tracing::info!("the store of this manager runs again"),
             Err(error) => {
-                let error = whole(&error);
+                let error = error_chain(&error);
                 if logged != error {
                     tracing::warn!(error, "the store of this manager cannot start yet");
                 }
@@ -139,11 +139,11 @@ pub(super) async fn run(member: Weak<Member>, mut settings: watch::Receiver<Arc<
         }
         let Some(member) = member.upgrade() else { return };
         let result = member.reconcile_role().await;
-        member.handler.contact.renewal(result.as_ref().err().map(whole));
+        member.handler.contact.renewal(result.as_ref().err().map(error_chain));
         delay = match result {
             Ok(()) => CERTIFICATE_CHECK,
             Err(error) => {
-                let error = whole(&error);
+                let error = error_chain(&error);
                 if member.identity().expired(SystemTime::now()) {
                     tracing::error!(
                         error,

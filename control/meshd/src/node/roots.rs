@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use anyhow::{Context as _, ensure};
 use mesh_control::model::{CaRotation, Cluster, ExternalCa, Role};
 use mesh_server::node_api::{NextRoot, OwnRoot};
-use mesh_types::{ClusterId, NodeId, whole};
+use mesh_types::{ClusterId, NodeId, error_chain};
 
 use super::{
     error::{MembershipError, failed},
@@ -48,7 +48,7 @@ pub(super) fn first(
             tls::accepts(&root.cert_pem, &test_certificate(&root, cluster, now)?, cluster);
         accepted.context("nodes would not accept certificates that --ca-cert signs").map(|()| root)
     });
-    checked.map_err(|error| MembershipError::Invalid(whole(&error)))
+    checked.map_err(|error| MembershipError::Invalid(error_chain(&error)))
 }
 
 /// See [`mesh_server::NodeApi::next_root`].
@@ -64,7 +64,7 @@ pub(super) async fn next(
         NextRoot::Own(own) => first(cluster.id, Some(&own), SystemTime::now())?,
     };
     let change = change(cluster, new, external, Some(caller)).await;
-    change.map_err(|error| MembershipError::Invalid(whole(&error)))
+    change.map_err(|error| MembershipError::Invalid(error_chain(&error)))
 }
 
 async fn change(

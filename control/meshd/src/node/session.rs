@@ -13,16 +13,15 @@ use anyhow::{Context, Result};
 use mesh_agent::{AgentHandle, StatusFeed};
 use mesh_control::{
     level::Level,
-    limit::{Allowance, Rate},
     model::{NodeDescription, Role},
-    pace::HEARTBEAT,
+    rate_limit::{Allowance, Rate},
+    timing::HEARTBEAT,
 };
 use mesh_paths::distance::Distance;
 use mesh_types::{
-    NodeId, NodeNumber, Revision,
+    NodeId, NodeNumber, Revision, error_chain,
     record::{Delta, Record, RecordSet},
     task::TaskSet,
-    whole,
 };
 use tokio::{sync::watch, time::Instant};
 
@@ -172,7 +171,7 @@ impl Session {
                     }
                     Err(error) => {
                         let refused = is_refused(&error);
-                        let error = whole(&error);
+                        let error = error_chain(&error);
                         self.contact.session(Some(match is_root_mismatch(&error) {
                             true => format!("{ROOT_MISMATCH} ({error})"),
                             false => error.clone(),
@@ -404,7 +403,7 @@ fn is_root_mismatch(error: &str) -> bool {
 /// thread: there are few worker threads, and raft's heartbeats must not wait for the disk.
 fn persist_blocking(save: impl FnOnce() -> Result<()>) {
     if let Err(error) = tokio::task::block_in_place(save) {
-        tracing::error!(error = %whole(&error), "cannot persist state for a restart");
+        tracing::error!(error = %error_chain(&error), "cannot persist state for a restart");
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh_control::model::{Node as StoredNode, NodeDescription};
-use mesh_types::whole;
+use mesh_types::error_chain;
 use tokio::time::timeout;
 
 use super::{Node, State, manager::Manager, member::Member};
@@ -23,7 +23,10 @@ impl Node {
         let _ = timeout(STOP_TIMEOUT, self.machine.audit.flush()).await;
         let Some(engine) = self.machine.engine.get() else { return };
         if let Ok(Err(error)) = timeout(STOP_TIMEOUT, engine.network.remove_if_unused()).await {
-            tracing::warn!(error = whole(&error), "cannot remove all of the unused data plane");
+            tracing::warn!(
+                error = error_chain(&error),
+                "cannot remove all of the unused data plane"
+            );
         }
     }
 
@@ -46,7 +49,7 @@ impl Node {
             standalone.shut_down();
         }
         if let Err(error) = engine.agent().shut_down().await {
-            tracing::warn!(error = whole(&error), "not all tasks have stopped");
+            tracing::warn!(error = error_chain(&error), "not all tasks have stopped");
         }
         if let Some(manager) = member.and_then(|member| member.manager()) {
             step_down(&manager).await;

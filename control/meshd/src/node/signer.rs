@@ -51,7 +51,7 @@ pub(super) async fn sign(
     let lifetime = Duration::from_secs(cluster.spec.certificate_secs);
     let leaf = signer.leaf(Subject { node, role, cluster: cluster.id }, applicant, lifetime).await;
     let leaf = leaf.map_err(|error| {
-        let error = mesh_types::whole(&error);
+        let error = mesh_types::error_chain(&error);
         tracing::warn!(%node, error, "cannot issue a node's certificate");
         RpcError::new(RpcErrorKind::Unavailable, error)
     })?;

@@ -117,7 +117,7 @@ impl Running {
                 .ok();
         }
         if let Some(filter) = &self.filter {
-            self.tap.look(filter, LEASE).context("setting the trace filter")?;
+            self.tap.set_filter(filter, LEASE).context("setting the trace filter")?;
         }
         match step {
             TraceStep::Send => {
@@ -126,7 +126,7 @@ impl Running {
             TraceStep::Take => {
                 // Read the socket first, so that the programs' sightings cover all that it
                 // received.
-                response.heard = self.sender.as_mut().and_then(Sender::heard);
+                response.heard = self.sender.as_mut().and_then(Sender::outcome);
                 let events = self.tap.take().context("reading the trace events")?;
                 (response.sightings, response.crowded) = events;
                 response.firewall = self.firewall.as_mut().and_then(FirewallWatch::take);
@@ -179,7 +179,7 @@ async fn end(dataplane: &Handle) {
 
 /// Runs a step on the manager that directs the trace.
 pub(super) async fn ask_self(member: &Member, request: TraceRequest) -> Result<TraceResponse> {
-    let limit = request.step.patience();
+    let limit = request.step.timeout();
     let done = timeout(limit, member.handler.tracer.serve(&member.dataplane, request)).await;
     done.map_err(|_| anyhow!(TOO_SLOW))?
 }

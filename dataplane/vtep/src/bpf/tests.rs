@@ -9,7 +9,9 @@ use std::{
 };
 
 use mesh_ebpf_abi::esp::{INBOUND_CAPACITY, PEERS_CAPACITY, PLACES};
-use mesh_esp::{KeyMaterial, Peer, Queue, RxSa, SaId, Slot, Suite, Tables, TxSa, tables::Made};
+use mesh_esp::{
+    KeyMaterial, Peer, Queue, RxSa, SaId, Slot, Suite, Tables, TxSa, tables::KeyMetadata,
+};
 use mesh_types::{Epoch, NodeNumber, Spi};
 
 use super::{
@@ -59,7 +61,7 @@ fn peer(peer: u8, sends: u8, receives: &[u8]) -> Peer {
         rx: Vec::new(),
         bpf_tx: Some(tx(peer, sends)),
         bpf_rx: receives.iter().map(|number| rx(peer, *number)).collect(),
-        made: Made::default(),
+        made: KeyMetadata::default(),
     }
 }
 

@@ -13,7 +13,7 @@ use std::{
 };
 
 use mesh_esp::{
-    Endpoint, KeyMaterial, Made, Peer, Queue, Routes, RxSa, SaId, Slot, Suite, Tables, TxSa,
+    Endpoint, KeyMaterial, KeyMetadata, Peer, Queue, Routes, RxSa, SaId, Slot, Suite, Tables, TxSa,
 };
 use mesh_types::{EndpointId, Epoch, NodeNumber, Vni, net::Mtu};
 use mesh_vtep::{Config, PeerStats, Vtep};
@@ -67,7 +67,7 @@ fn tables(own: u8) -> Tables {
             .collect(),
         bpf_tx: None,
         bpf_rx: Vec::new(),
-        made: Made::default(),
+        made: KeyMetadata::default(),
     };
     let endpoint = |node: u8| Endpoint {
         id: EndpointId::new(node.into()).unwrap(),

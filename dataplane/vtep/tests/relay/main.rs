@@ -222,7 +222,7 @@ fn packet(sequence: u64) -> Vec<u8> {
 /// The same, with an inner frame of this length.
 fn packet_of(sequence: u64, length: usize) -> Vec<u8> {
     let sa = sa(ACTOR, B, 0);
-    let mut packet = vec![0; wire::sealed_len(length)];
+    let mut packet = vec![0; wire::packet_len(length)];
     packet[HEADROOM..][..14].copy_from_slice(&[2, 0, 0, 0, 0, B, 2, 0, 0, 0, 0, ACTOR, 0x88, 0xb7]);
     let key = SealingKey::new(sa.suite, &sa.keys);
     wire::seal_relayed(&key, sa.spi, sequence, 4097, &mut packet, length).unwrap();

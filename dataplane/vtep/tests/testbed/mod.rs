@@ -11,7 +11,7 @@ use std::{
 };
 
 use mesh_esp::{
-    Endpoint, KeyMaterial, Peer, Queue, RxSa, SaId, Slot, Suite, Tables, TxSa, tables::Made,
+    Endpoint, KeyMaterial, Peer, Queue, RxSa, SaId, Slot, Suite, Tables, TxSa, tables::KeyMetadata,
 };
 use mesh_types::{EndpointId, Epoch, NodeNumber, Spi, Vni, net::Mtu};
 use mesh_vtep::{Config, Vtep};
@@ -206,7 +206,7 @@ impl Testbed {
                     .collect(),
                 bpf_tx: None,
                 bpf_rx: Vec::new(),
-                made: Made::default(),
+                made: KeyMetadata::default(),
             }],
             endpoints: [0, 1]
                 .map(|node| Endpoint {

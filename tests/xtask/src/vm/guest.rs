@@ -6,10 +6,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use xtask::notes::UNSTABLE_MAX;
 
-use super::{DEADLINE, kernel::Kernel, machine::Machine};
+use super::{
+    DEADLINE,
+    kernel::Kernel,
+    machine::{Clock, Machine},
+};
 
 /// A machine that is booted to run tests.
 pub(super) struct Guest<'a> {
@@ -165,9 +169,8 @@ impl Console {
 
 #[cfg(test)]
 mod tests {
-    use anyhow::anyhow;
 
-    use super::{Console, FAILURE_LINES_MAX, Notes, UNSTABLE_MAX, summarize};
+    use super::*;
 
     fn parse(text: &str) -> (Console, Vec<&str>) {
         let mut console = Console::default();

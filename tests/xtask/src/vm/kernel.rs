@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-use super::{KERNELS, arm64, quiet, text};
+use super::{KERNELS, quiet, text};
 use crate::architecture::Architecture;
 
 pub(super) struct Kernel {

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context, Result};
 
-use super::kernel::Kernel;
+use super::{KERNELS, kernel::Kernel};
 use crate::architecture::Architecture;
 
 /// The guest's kernel command line. Without KVM on a busy host the guest's timer may be late, and

@@ -7,7 +7,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use mesh_api::{self as api, EncryptionConfig, TlsInfo};
 use mesh_control::{
     model::{Availability, Cluster, ClusterSpec},
-    pace::{HEARTBEAT, SNAPSHOT_ENTRIES, Timers},
+    timing::{HEARTBEAT, SNAPSHOT_ENTRIES, Timers},
 };
 use mesh_types::Suite;
 use x509_parser::prelude::{FromDer as _, X509Certificate};

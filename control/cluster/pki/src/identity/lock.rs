@@ -4,7 +4,7 @@ use std::io;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use mesh_control::model::UnlockKey;
-use mesh_raft::Sealer;
+use mesh_raft::RecordCipher;
 use zeroize::Zeroizing;
 
 use super::Identity;
@@ -42,7 +42,7 @@ impl Identity {
         let Lock::Locked(encrypted) = &self.lock else { return None };
         let encrypted = STANDARD.decode(encrypted.trim()).ok()?;
         let plain =
-            Zeroizing::new(Sealer::new(&key.0).ok()?.open(ASSOCIATED_DATA, &encrypted).ok()?);
+            Zeroizing::new(RecordCipher::new(&key.0).ok()?.open(ASSOCIATED_DATA, &encrypted).ok()?);
         let (data_key, key_pem) = plain.split_first_chunk()?;
         let key_pem = Zeroizing::new(str::from_utf8(key_pem).ok()?.to_owned());
         Some(Self { key_pem, data_key: *data_key, lock: Lock::Unlocked(key), ..self.clone() })
@@ -55,8 +55,8 @@ impl Identity {
             Lock::Locked(encrypted) => Ok(Some(encrypted.clone())),
             Lock::Unlocked(key) => {
                 let plain = [&self.data_key, self.key_pem.as_bytes()].concat();
-                let encrypted =
-                    Sealer::new(&key.0).and_then(|cipher| cipher.seal(ASSOCIATED_DATA, plain));
+                let encrypted = RecordCipher::new(&key.0)
+                    .and_then(|cipher| cipher.seal(ASSOCIATED_DATA, plain));
                 Ok(Some(STANDARD.encode(encrypted.map_err(io::Error::other)?)))
             }
         }

@@ -234,7 +234,7 @@ async fn read((body, bodies): UnreadBody<'_>, route: Route) -> Result<Bytes, Rpc
     let (budget_kib, transfer_time) = match route {
         Route::Raft(_) => {
             let size = usize::try_from(body.size_hint().lower()).unwrap_or(limit).min(limit);
-            (0, mesh_raft::carriage(size))
+            (0, mesh_raft::transfer_time(size))
         }
         _ => (u32::try_from(limit >> 10).unwrap_or(u32::MAX).min(BODIES_KIB), Duration::ZERO),
     };

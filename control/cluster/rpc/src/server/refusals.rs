@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh_control::limit::{Allowance, Rate};
+use mesh_control::rate_limit::{Allowance, Rate};
 
 /// The rate at which refusals are logged. Further refusals are only counted.
 const LOG_RATE: Rate = Rate { burst: 20, every: Duration::from_secs(2) };

@@ -5,7 +5,7 @@ use mesh_server::{
     ApiError,
     node_api::{Counter, NodeStats, Question},
 };
-use mesh_types::{NodeId, whole};
+use mesh_types::{NodeId, error_chain};
 
 use crate::{
     node::{
@@ -123,7 +123,7 @@ fn stats(node: NodeId, hostname: &str, report: StatsResponse) -> NodeStats {
 }
 
 fn trace_failed(error: anyhow::Error) -> ApiError {
-    ApiError::unavailable(whole(&error))
+    ApiError::unavailable(error_chain(&error))
 }
 
 /// Converts a call's error. A peer's refusal keeps the wording of a local refusal.

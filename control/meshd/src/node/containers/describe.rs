@@ -10,7 +10,7 @@ use std::{
 use mesh_agent::{AgentView, HealthResult, TaskView};
 use mesh_api::{ContainerHealth, HealthTest, MountPoint};
 use mesh_executor::{
-    About, Executor,
+    Executor, TaskMetadata,
     contract::{ContainerMount, ContainerMountSource, ShimSpec},
 };
 use mesh_server::containers::{Container, End, Interface, Program, time};
@@ -34,7 +34,8 @@ pub(super) struct Sources {
 impl Sources {
     /// Describes a task of the cluster. It has a container only while it has files.
     pub(super) fn task(&self, task: &TaskView) -> Option<Container> {
-        let About { spec, created_ms, started_ms, exit } = self.read_info(task.assignment.id)?;
+        let TaskMetadata { spec, created_ms, started_ms, exit } =
+            self.read_info(task.assignment.id)?;
         let end = exit.map(|exit| End {
             code: exit.code,
             oom: exit.oom,
@@ -66,9 +67,9 @@ impl Sources {
         Container { created_ms, started_ms: state.started_ms, end, stored: Some(stored), ..common }
     }
 
-    fn read_info(&self, task: TaskId) -> Option<About> {
+    fn read_info(&self, task: TaskId) -> Option<TaskMetadata> {
         // One unreadable task must not hide the others.
-        About::read(&self.executor.files(task)?).unwrap_or_else(|error| {
+        TaskMetadata::read(&self.executor.files(task)?).unwrap_or_else(|error| {
             tracing::warn!(%task, %error, "cannot read a task");
             None
         })

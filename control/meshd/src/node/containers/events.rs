@@ -72,19 +72,19 @@ fn publish_changes(before: &AgentView, now: &AgentView, events: &LocalEvents) {
             if let Some(code) = task.status.exit_code.filter(|_| *action == "die") {
                 attributes.insert("exitCode".to_owned(), code.to_string());
             }
-            events.tell("container", *action, id.container_id(), attributes);
+            events.record("container", *action, id.container_id(), attributes);
         }
         let known = earlier.and_then(|(_, task)| status(task));
         let new =
             |health: &HealthStatus| *health != HealthStatus::Starting && known != Some(*health);
         if let Some(health) = status(task).filter(new) {
             let action = format!("health_status: {}", health.name());
-            events.tell("container", action, id.container_id(), attributes(&task.assignment));
+            events.record("container", action, id.container_id(), attributes(&task.assignment));
         }
     }
     let previous = containers(before).map(|(_, task)| &task.assignment);
     for task in previous.filter(|task| container(now, task.id).is_none()) {
-        events.tell("container", "destroy", task.id.container_id(), attributes(task));
+        events.record("container", "destroy", task.id.container_id(), attributes(task));
     }
 }
 

@@ -114,7 +114,7 @@ impl Adviser {
         let found = found.iter().map(|Missing { what: item, remedy }| format!("{item}: {remedy}"));
         let one_link = self.publish_on == PublishOn::Uplink && engine.could_publish_on_more();
         let unguarded = engine.unguarded().map(|why| format!("{UNGUARDED}: {why}"));
-        let unseen = engine.unseen().map(|why| format!("{OWNERS_UNKNOWN}: {why}"));
+        let unseen = engine.port_check_error().map(|why| format!("{OWNERS_UNKNOWN}: {why}"));
         let own = one_link.then(|| ONE_LINK.to_owned()).into_iter();
         let own = own.chain(withheld(&self.publish_on, &engine.withheld_addresses()));
         let unreserved = engine.unreserved().map(|why| format!("{UNRESERVED}: {why}"));

@@ -4,7 +4,7 @@ use std::{io, path::Path};
 
 use mesh_dataplane::PublishedPort;
 use mesh_linux::PublishOn;
-use mesh_types::whole;
+use mesh_types::error_chain;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// The file of the current leases.
@@ -93,7 +93,7 @@ pub(super) fn persist(
         .map_err(anyhow::Error::from)
         .and_then(|bytes| Ok(write(path, &bytes)?));
     if let Err(error) = &result {
-        tracing::error!(path = %path.display(), error = %whole(error), "cannot persist state");
+        tracing::error!(path = %path.display(), error = %error_chain(error), "cannot persist state");
     }
     result.is_ok()
 }

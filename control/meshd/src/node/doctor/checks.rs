@@ -7,11 +7,11 @@ use std::{
     time::Duration,
 };
 
-use mesh_dns::ask::{self, Said};
+use mesh_dns::ask::{self, Reply};
 use mesh_linux::netns::Netns;
 use mesh_types::{
     Protocol,
-    doctor::{AcceptQueue, Outcome, What},
+    doctor::{AcceptQueue, CheckKind, Outcome},
 };
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use tokio::{
@@ -30,17 +30,17 @@ const LISTENERS_MAX: usize = 1024;
 /// How many more times an occupied accept queue is read, and the pause before each reading.
 const QUEUE_READINGS: (u32, Duration) = (10, Duration::from_millis(50));
 
-pub(super) async fn run(netns: Option<PathBuf>, what: What) -> Outcome {
+pub(super) async fn run(netns: Option<PathBuf>, what: CheckKind) -> Outcome {
     let resolver = SocketAddr::from((RESOLVER, 53));
     match what {
-        What::Connect(to) => connect(netns, to).await,
-        What::Ping(to) => ping(netns, to.into()).await,
-        What::Ping6(to) => ping(netns, to.into()).await,
-        What::Resolve(name) => {
+        CheckKind::Connect(to) => connect(netns, to).await,
+        CheckKind::Ping(to) => ping(netns, to.into()).await,
+        CheckKind::Ping6(to) => ping(netns, to.into()).await,
+        CheckKind::Resolve(name) => {
             ask(netns, resolver, |id| ask::question(id, Some(name.as_str()))).await
         }
-        What::Resolve6(name) => ask(netns, resolver, |id| ask::question6(id, &name)).await,
-        What::Listeners => match in_namespace(netns, mesh_linux::listeners).await {
+        CheckKind::Resolve6(name) => ask(netns, resolver, |id| ask::question6(id, &name)).await,
+        CheckKind::Listeners => match in_namespace(netns, mesh_linux::listeners).await {
             Ok(mut all) => {
                 // A manager of release 2 could not read a response that names SCTP.
                 all.retain(|(protocol, at)| at.ip() != RESOLVER && *protocol != Protocol::Sctp);
@@ -173,9 +173,9 @@ async fn ask(
         return Outcome::Untried("that is not a valid DNS name".to_owned());
     };
     let any = unspecified(server.ip());
-    let read = move |datagram: &[u8]| match ask::said(id, datagram)? {
-        Said::Addresses(addresses) => Some(Outcome::Resolved(addresses)),
-        Said::Error(code) => Some(Outcome::Denied(code)),
+    let read = move |datagram: &[u8]| match ask::parse_reply(id, datagram)? {
+        Reply::Addresses(addresses) => Some(Outcome::Resolved(addresses)),
+        Reply::Error(code) => Some(Outcome::Denied(code)),
     };
     let socket = in_namespace(netns, move || std::net::UdpSocket::bind((any, 0))).await;
     exchange(socket, server, &question, read).await

@@ -17,8 +17,8 @@ use mesh_dns::forward::MAX_UPSTREAMS;
 use mesh_types::{
     EndpointId, NodeId,
     doctor::{
-        ADDRESSES_MAX, DoctorRequest, DoctorResponse, Gateway, NodeAddress, NodeFacts, Outcome,
-        TRIES_MAX, Try, What,
+        ADDRESSES_MAX, CheckKind, DoctorRequest, DoctorResponse, Gateway, NodeAddress, NodeCheck,
+        NodeFacts, Outcome, TRIES_MAX,
     },
     policy::Mode,
     traffic::Identity,
@@ -58,7 +58,7 @@ pub(super) async fn answer(
     }
     let tasks = parts.agent.snapshot();
     let directory = parts.client.directory();
-    let listing = request.tries.iter().take(TRIES_MAX).filter(|it| it.what == What::Listeners);
+    let listing = request.tries.iter().take(TRIES_MAX).filter(|it| it.what == CheckKind::Listeners);
     let queues = listing.filter_map(|it| {
         let task = it.from?;
         let queues = checks::occupied_queues(tasks.tasks.get(&task)?.netns.clone()?);
@@ -66,9 +66,9 @@ pub(super) async fn answer(
     });
     let queues: Vec<_> = queues.collect();
     let queues = stream::iter(queues).buffered(CONCURRENT_MAX).concat();
-    let attempts = request.tries.into_iter().take(TRIES_MAX).map(|Try { from, mut what }| {
+    let attempts = request.tries.into_iter().take(TRIES_MAX).map(|NodeCheck { from, mut what }| {
         // A router need not loop packets back to its own public address.
-        if let (None, What::Connect(to)) = (from, &mut what) {
+        if let (None, CheckKind::Connect(to)) = (from, &mut what) {
             to.set_ip(directory.localize(to.ip()));
         }
         let netns = from.map(|task| tasks.tasks.get(&task).and_then(|task| task.netns.clone()));

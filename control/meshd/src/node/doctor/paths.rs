@@ -13,7 +13,7 @@ use mesh_dataplane::probe::{self, Seen};
 use mesh_linux::PacketSocket;
 use mesh_types::{
     NodeNumber,
-    doctor::{NodeFacts, PathFacts, Way, WayState},
+    doctor::{NodeFacts, PathFacts, TunnelFacts, TunnelState},
     path::{PathReport, PathState, PathsRequest},
     record::NodeRecord,
 };
@@ -59,21 +59,22 @@ pub(super) async fn diagnose(handler: &Handler, own: NodeNumber) -> Result<NodeF
     let path = |node: &NodeRecord| {
         let (peer, to) = (node.number, |port| SocketAddr::new(node.vtep, port));
         let state = if !has_clear.contains(&peer) {
-            WayState::Unused
+            TunnelState::Unused
         } else if reached.contains(&peer) {
-            WayState::Answered
+            TunnelState::Answered
         } else if seen.contains(&Seen::Reply(peer)) {
-            WayState::AnswersDropped
+            TunnelState::AnswersDropped
         } else {
             diagnose_silence(tunnel.ip(), to(tunnel.port()), &probe::encode_request(own, peer, 0))
         };
-        let clear = Way { port: tunnel.port(), heard: seen.contains(&Seen::Request(peer)), state };
-        let encrypted = encrypted.get(&peer).map(|path| Way {
+        let clear =
+            TunnelFacts { port: tunnel.port(), heard: seen.contains(&Seen::Request(peer)), state };
+        let encrypted = encrypted.get(&peer).map(|path| TunnelFacts {
             port: node.esp_port,
             heard: arrived(path) != before.get(&peer).copied().unwrap_or(0),
             state: match &path.state {
-                PathState::Up => WayState::Answered,
-                PathState::NoKeys(why) => WayState::NoKeys(why.clone()),
+                PathState::Up => TunnelState::Answered,
+                PathState::NoKeys(why) => TunnelState::NoKeys(why.clone()),
                 PathState::Silent(_) => {
                     diagnose_silence(tunnel.ip(), to(node.esp_port), &KEEPALIVE)
                 }
@@ -103,12 +104,12 @@ pub(super) async fn diagnose(handler: &Handler, own: NodeNumber) -> Result<NodeF
 }
 
 /// Sends a datagram to a silent peer, to check whether it can leave this node at all.
-fn diagnose_silence(from: IpAddr, to: SocketAddr, datagram: &[u8]) -> WayState {
+fn diagnose_silence(from: IpAddr, to: SocketAddr, datagram: &[u8]) -> TunnelState {
     let sent = UdpSocket::bind((from, 0)).and_then(|socket| {
         socket.set_nonblocking(true)?;
         socket.send_to(datagram, to)
     });
-    sent.map_or_else(|error| WayState::NotSent(error.to_string()), |_| WayState::Silent)
+    sent.map_or_else(|error| TunnelState::NotSent(error.to_string()), |_| TunnelState::Silent)
 }
 
 /// Captures the clear probes for this node on its links, before any BPF program or firewall.

@@ -13,7 +13,7 @@ use mesh_dataplane::{EncryptedLink, EncryptedLinkKind, object::ENCRYPTED_LINK_NA
 use mesh_esp::{SaId, Tables, keys};
 use mesh_linux::{Installed, KernelConfig, KernelEncryptor, PeerUsage};
 use mesh_metrics::list;
-use mesh_types::{NodeNumber, net::Mtu, whole};
+use mesh_types::{NodeNumber, error_chain, net::Mtu};
 use mesh_vtep::Vtep;
 use tokio::task::spawn_blocking;
 
@@ -86,12 +86,16 @@ impl Backend {
                 BackendChoice::User => user()?,
                 BackendChoice::Kernel => kernel()?,
                 // If an earlier daemon used the kernel, keep using it.
-                BackendChoice::Auto if KernelEncryptor::is_left(&dir(&options)) => {
+                BackendChoice::Auto if KernelEncryptor::has_leftover_socket(&dir(&options)) => {
                     kernel().or_else(|_| user())?
                 }
                 BackendChoice::Auto => user().or_else(|first| {
                     kernel().map_err(|second| {
-                        anyhow::anyhow!("{}; and the kernel: {}", whole(&first), whole(&second))
+                        anyhow::anyhow!(
+                            "{}; and the kernel: {}",
+                            error_chain(&first),
+                            error_chain(&second)
+                        )
                     })
                 })?,
             };
@@ -231,7 +235,7 @@ impl Backend {
                 peers
             }
             Err(error) => {
-                tracing::debug!(error = %whole(&error), "cannot read the encryption counters");
+                tracing::debug!(error = %error_chain(&error), "cannot read the encryption counters");
                 BTreeMap::new()
             }
         }

@@ -22,7 +22,7 @@ pub(crate) use mesh_esp::view::View;
 use mesh_esp::{Peer, SaId, keys as esp};
 use mesh_linux::BpfPath;
 use mesh_paths::{distance::Distances, probe::Limits};
-use mesh_types::{NodeNumber, Revision, net::Mtu, path::BpfState, record::RecordSet, whole};
+use mesh_types::{NodeNumber, Revision, error_chain, net::Mtu, path::BpfState, record::RecordSet};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::AbortHandle,
@@ -411,7 +411,7 @@ impl Encryptor {
             return;
         }
         if let Err(error) = backend.set_mtu(mtu).await {
-            tracing::warn!(error = %whole(&error), "cannot change the MTU of the encrypted link");
+            tracing::warn!(error = %error_chain(&error), "cannot change the MTU of the encrypted link");
             return;
         }
         self.links.publish(&backend);
@@ -475,7 +475,7 @@ impl Links {
 }
 
 async fn open(options: &Options, facts: Facts, bpf: &Arc<bpf::Local>) -> Opened {
-    Backend::open(options, facts, bpf).await.map(Arc::new).map_err(|error| whole(&error))
+    Backend::open(options, facts, bpf).await.map(Arc::new).map_err(|error| error_chain(&error))
 }
 
 /// Retries until a backend starts.
@@ -529,7 +529,7 @@ async fn heal_link(backend: Arc<Backend>, links: Links) {
                 }
             }
             Err(error) => {
-                let error = whole(&error);
+                let error = error_chain(&error);
                 if last_error != error {
                     tracing::warn!(error, "cannot heal the encryption backend");
                 }
@@ -656,7 +656,7 @@ impl Installer {
             retry_at = match self.install(None).await {
                 Ok(()) => None,
                 Err(error) => {
-                    let error = whole(&error);
+                    let error = error_chain(&error);
                     tracing::warn!(error, "endpoints of encrypted networks are not installed yet");
                     Some(Instant::now() + INSTALL_RETRY)
                 }

@@ -240,7 +240,7 @@ impl Driver {
                 Ok(()) = self.inputs.link.changed() => {
                     (self.socket, self.opened) = (None, None);
                     if let Some((_, mtu)) = &*self.inputs.link.borrow_and_update() {
-                        self.paths.set_want(*mtu);
+                        self.paths.set_max_size(*mtu);
                     }
                 }
                 Ok(()) = self.inputs.keyed.changed() => {
@@ -280,7 +280,7 @@ impl Driver {
             .filter(|_| programs == BpfPath::On)
             .filter(|(peer, _)| view.routes.to(**peer) != Route::Relayed);
         let eligible = eligible.filter_map(|(peer, keyed)| Some((*peer, keyed.bpf?)));
-        self.probes.look(self.prover.proofs.set_peers(&eligible.collect()));
+        self.probes.probe_now(self.prover.proofs.set_peers(&eligible.collect()));
         self.prover.poll();
         self.prover.retain(|peer| self.keyed.contains_key(peer));
     }
@@ -320,7 +320,7 @@ impl Driver {
             Request::Search(done) => {
                 let peers: Vec<_> = self.inputs.view.borrow().wanted.keys().copied().collect();
                 peers.iter().for_each(|peer| self.paths.search(*peer));
-                self.probes.look(peers);
+                self.probes.probe_now(peers);
                 self.searching.push(done);
             }
             Request::Busy(peers) => peers.into_iter().for_each(|peer| self.paths.busy(peer)),
@@ -421,7 +421,10 @@ impl Driver {
         update(&self.distances_tx, self.probes.distances());
         self.publish_mtus();
         update(&self.lossy_tx, self.probes.lossy());
-        update(&self.has_verdicts_tx, self.probes.judged() || self.inputs.link.borrow().is_none());
+        update(
+            &self.has_verdicts_tx,
+            self.probes.is_settled() || self.inputs.link.borrow().is_none(),
+        );
     }
 
     fn publish_mtus(&self) {

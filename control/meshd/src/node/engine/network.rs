@@ -16,7 +16,7 @@ use std::{
 use anyhow::{Context, Result};
 use futures::future::join_all;
 use mesh_executor::remove_tree;
-use mesh_types::{TaskId, whole};
+use mesh_types::{TaskId, error_chain};
 use tokio::{
     sync::{RwLock, RwLockReadGuard, watch},
     time::{sleep, timeout},
@@ -175,7 +175,7 @@ impl Network {
             && let Err(error) = self.start_standalone(&mut resolver).await
         {
             tracing::error!(
-                error = whole(&error),
+                error = error_chain(&error),
                 "cannot start the data plane; the next container start will retry"
             );
         }

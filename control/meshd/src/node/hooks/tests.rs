@@ -98,7 +98,7 @@ impl Fixture {
         let held = self.attachment().filtered(|_| is_plugged).interfaces;
         let held = async { Ok(held.into_iter().map(|interface| interface.spec).collect()) };
         let attached = hooks.attach(self.attachment(), held, self.note("plug"));
-        attached.await.map_err(|error| whole(&error))
+        attached.await.map_err(|error| error_chain(&error))
     }
 
     async fn refusal(&self) -> String {

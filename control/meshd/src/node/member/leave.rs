@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use mesh_executor::remove_tree;
-use mesh_types::{NodeNumber, whole};
+use mesh_types::{NodeNumber, error_chain};
 
 use super::Member;
 use crate::{
@@ -33,7 +33,7 @@ impl Member {
         let mut first_error = None;
         let mut note = |step: &str, result: Result<()>| {
             if let Err(error) = result {
-                tracing::warn!(step = step, error = %whole(&error), "a step of leaving failed");
+                tracing::warn!(step = step, error = %error_chain(&error), "a step of leaving failed");
                 first_error.get_or_insert(error.context(step.to_owned()));
             }
         };

@@ -61,7 +61,7 @@ impl MtuDiscovery {
     /// Returns the handle, and the future that the caller must run for it.
     pub(super) fn new(inputs: Inputs, client: RpcClient) -> (Self, impl Future<Output = ()>) {
         let (searches, requests) = mpsc::channel(16);
-        let (measured_tx, measured) = watch::channel(Measured::nothing(*inputs.mtu.borrow()));
+        let (measured_tx, measured) = watch::channel(Measured::empty(*inputs.mtu.borrow()));
         let (advice_tx, advice) = watch::channel(Vec::new());
         let (tunnel, records) = (inputs.tunnel, inputs.records.clone());
         let advise =
@@ -158,7 +158,7 @@ async fn explain(
         }
         let recheck_after = match advice.is_empty() {
             false => Some(RECHECK_INTERVALS.0),
-            true => now.narrow().next().map(|_| RECHECK_INTERVALS.1),
+            true => now.low_mtu_paths().next().map(|_| RECHECK_INTERVALS.1),
         };
         update(&advice_tx, advice);
         tokio::select! {

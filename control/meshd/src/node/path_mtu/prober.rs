@@ -126,7 +126,7 @@ impl Driver {
         let records = Arc::clone(&self.inputs.records.borrow());
         let peers =
             clear_nodes(own, &records).map(|node| node.number).filter(|it| *it != own).collect();
-        self.paths.set_want(self.max_mtu());
+        self.paths.set_max_size(self.max_mtu());
         self.paths.set_peers(&peers, &self.inputs.reached.borrow());
         self.paths.set_distances(&self.inputs.distances.borrow());
         if self.inputs.traffic.has_changed().unwrap_or(false) {
@@ -173,7 +173,7 @@ impl Driver {
             self.inputs.encryptor.suspect(changed.copied().collect());
             self.inputs.limits.send_replace(limits);
         }
-        if !self.paths.stands(clock::monotonic()) {
+        if !self.paths.is_reportable(clock::monotonic()) {
             return;
         }
         let mut reached = self.inputs.reached.borrow().clone();

@@ -13,9 +13,9 @@ use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use http::StatusCode;
 use mesh_api::ErrorBody;
-use mesh_control::limit::{Allowance, Rate};
+use mesh_control::rate_limit::{Allowance, Rate};
 use mesh_server::{Api, ApiError, NodeApi as _};
-use mesh_types::{UserId, whole};
+use mesh_types::{UserId, error_chain};
 use nix::sys::socket::{setsockopt, sockopt};
 use rustls::ServerConfig;
 use tokio::{
@@ -114,7 +114,7 @@ impl Server {
         let Ok(local) = stream.local_addr() else { return };
         match self.configs.get(&self.node, local.ip().to_canonical()) {
             Ok(config) => self.wait_for(address, log_in(Arc::clone(&self.node), config, stream)),
-            Err(error) => self.log_refusal(address, &whole(&error)),
+            Err(error) => self.log_refusal(address, &error_chain(&error)),
         }
     }
 

@@ -187,7 +187,7 @@ impl Standalone {
         let own = [("image", spec.image_name.clone()), ("name", name.clone())];
         let own = own.into_iter().chain(more).map(|(key, value)| (key.to_owned(), value));
         let attributes = spec.task.labels.clone().into_iter().chain(own).collect();
-        self.events.tell("container", action, id.container_id(), attributes);
+        self.events.record("container", action, id.container_id(), attributes);
     }
 }
 

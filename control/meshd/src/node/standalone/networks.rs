@@ -14,7 +14,7 @@ use std::{
 use ipnetwork::IpNetwork;
 use mesh_executor::contract::write_atomic;
 use mesh_local::networks::{
-    self as local, Holder, Join, Leased, Network, NetworkError, Spec, Surroundings, Wanted,
+    self as local, Holder, Join, Leased, Network, NetworkError, NetworkRequest, Spec, Surroundings,
 };
 use mesh_server::{events::LocalEvents, networks as server};
 use mesh_types::{NetworkId, NodeId, Protocol, TaskId, record::RecordSet};
@@ -75,7 +75,7 @@ impl Networks {
     }
 
     /// See [`local::Networks::check`].
-    pub(super) fn check(&self, wanted: &mut Wanted) -> Result<(), NetworkError> {
+    pub(super) fn check(&self, wanted: &mut NetworkRequest) -> Result<(), NetworkError> {
         self.state().check(wanted, &self.engine.cluster_records())
     }
 
@@ -84,7 +84,7 @@ impl Networks {
     pub(super) async fn lease(
         &self,
         holder: Holder<'_>,
-        wanted: &Wanted,
+        wanted: &NetworkRequest,
     ) -> Result<Leased, NetworkError> {
         let (task, attached) = (holder.task, self.attached());
         let needs_cluster = wanted.joins.iter().any(Join::is_overlay);
@@ -148,7 +148,7 @@ impl Networks {
         let common = [("name", name.to_owned()), ("type", server::driver(id).to_owned())];
         let all = common.into_iter().chain(container.map(|it| ("container", it.container_id())));
         let attributes = all.map(|(key, value)| (key.to_owned(), value)).collect();
-        self.events.tell("network", action, local::shown_id(id), attributes);
+        self.events.record("network", action, local::display_id(id), attributes);
     }
 
     /// Runs a change of the files on a thread, where a client that hangs up cannot interrupt it.

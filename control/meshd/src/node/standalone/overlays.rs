@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use mesh_control::model::{AttachmentSpec, Interface};
-use mesh_local::networks::{Join, Plan, Wanted};
+use mesh_local::networks::{Join, NetworkRequest, Plan};
 use mesh_types::{
     TaskId,
     task::{EndpointLease, TaskState},
@@ -109,7 +109,7 @@ async fn disconnect(store: &Arc<Standalone>, task: TaskId) {
     // A network that did not exist when the container was created has its id only in the leases.
     let joins = store.networks.state().held().get(&task).map(|held| held.joins.clone());
     let overlays = Vec::from_iter(joins.into_iter().flatten().filter(Join::is_overlay));
-    let leave = move |wanted: &mut Wanted| {
+    let leave = move |wanted: &mut NetworkRequest| {
         wanted.joins.retain(|join| !overlays.iter().any(|overlay| overlay.is_same(join)));
         Ok(())
     };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mesh_local::{
     Container, Spec,
-    networks::{NetworkError, Wanted},
+    networks::{NetworkError, NetworkRequest},
 };
 use mesh_types::{TaskId, task::TaskState};
 
@@ -57,7 +57,7 @@ impl Standalone {
     pub(super) async fn rewire(
         &self,
         id: TaskId,
-        change: impl FnOnce(&mut Wanted) -> Result<(), NetworkError> + Send,
+        change: impl FnOnce(&mut NetworkRequest) -> Result<(), NetworkError> + Send,
     ) -> Result<(), ContainerError> {
         let slot = self.slot(id)?;
         let mut edit = slot.edit_settled().await?;

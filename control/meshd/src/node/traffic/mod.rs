@@ -18,9 +18,9 @@ use mesh_linux::{Traffic, monotonic_ns};
 use mesh_metrics::list;
 use mesh_types::{
     doctor::ADDRESSES_MAX,
+    error_chain,
     policy::{Direction, Mode},
     traffic_report::{TrafficReport, TrafficRequest, WorkloadNames},
-    whole,
 };
 use tokio::{task::spawn_blocking, time::sleep};
 
@@ -133,7 +133,7 @@ impl Monitor {
         self.state.lock().await.pairs = Pairs::new(pairs);
         let sample = async {
             while let Err(error) = self.sample_periodically(&sources, &path, &mut saved).await {
-                tracing::warn!(error = %whole(&error), "cannot update the history of flows");
+                tracing::warn!(error = %error_chain(&error), "cannot update the history of flows");
                 sleep(SAMPLE_INTERVAL).await;
             }
         };

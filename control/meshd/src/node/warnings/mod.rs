@@ -176,9 +176,9 @@ impl WarningSinks {
             return;
         }
         let own = Own { node: identity.node, name: &self.name, warnings: &[warning], advice: &[] };
-        for warning in own.alone() {
+        for warning in own.to_warnings() {
             let event = warning.event(action, clock::wall_ms());
-            self.events.tell(event.kind.name(), action.name(), event.id, event.attributes);
+            self.events.record(event.kind.name(), action.name(), event.id, event.attributes);
         }
     }
 }

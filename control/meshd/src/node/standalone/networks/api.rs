@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use mesh_local::networks::{Join, NetworkError, Spec, Wanted};
+use mesh_local::networks::{Join, NetworkError, NetworkRequest, Spec};
 use mesh_server::{
     ApiError,
     networks::{self as server, LocalNetwork, Overlay},
@@ -44,7 +44,7 @@ impl server::Networks for Standalone {
 
     async fn connect(self: Arc<Self>, task: TaskId, join: Join) -> Result<(), ApiError> {
         let networks = Arc::clone(&self.networks);
-        let connect = move |wanted: &mut Wanted| {
+        let connect = move |wanted: &mut NetworkRequest| {
             let running = networks.state().held().get(&task).map(|held| held.name.clone());
             wanted.connect(join, running.as_deref())?;
             networks.check(wanted)
