@@ -26,7 +26,7 @@ pub(crate) fn variables(
     let content = text.trim_end_matches(['\n', '\r']);
     let line_end = if content.contains('\n') { '\n' } else { '\r' };
     if line_end == '\n' && content.contains('\r') {
-        warnings.push(format!("{file} has a CR inside a line: it does not end the line"));
+        warnings.push(format!("{file} has a CR inside a line, which is not a line break"));
     } else if content.contains('\r') {
         warnings.push(format!(
             "{file} has lines that end with CR alone, which `docker` joins into one: save it \

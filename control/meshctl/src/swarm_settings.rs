@@ -258,7 +258,7 @@ impl std::fmt::Display for Progress {
         let Self { renewed, nodes, down, done } = self;
         write!(f, "{renewed} of {nodes} nodes have certificates of the new root")?;
         if *down > 0 {
-            write!(f, ", {down} not renewed and down")?;
+            write!(f, ", {down} down and not renewed")?;
         }
         if *done { f.write_str("; the old one is dropped") } else { Ok(()) }
     }
@@ -289,9 +289,7 @@ pub(crate) async fn rotate_gossip_key(client: &Client, detach: bool) -> Result<(
         let now: Status = client.get("/mesh/status").await?;
         if now.gossip_key.epoch > before.gossip_key.epoch && !now.gossip_key.rotating {
             let epoch = now.gossip_key.epoch;
-            return print_line(format!(
-                "Gossip key {epoch} is in use; the previous key is dropped."
-            ));
+            return print_line(format!("Gossip key {epoch} is in use; the one before is dropped."));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -333,7 +331,7 @@ mod tests {
         assert!(actual.done);
         assert_eq!(
             actual.to_string(),
-            "2 of 3 nodes have certificates of the new root, 1 not renewed and down; the old one \
+            "2 of 3 nodes have certificates of the new root, 1 down and not renewed; the old one \
              is dropped"
         );
     }

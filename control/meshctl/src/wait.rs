@@ -173,7 +173,7 @@ async fn poll_until(
         if deadline.has_passed() {
             let waited = Duration::from_nanos(options.timeout).as_secs_f64();
             bail!(TimedOut(format!(
-                "{subject} did not meet the condition after {waited} s: {last}"
+                "{subject} did not meet the condition within {waited} s: {last}"
             )));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -181,7 +181,7 @@ async fn serve(options: Options) -> Result<()> {
         tracing::info!("stopping; the node is ready for the machine's shutdown");
     } else {
         // Tasks, the resolver and the kernel's state keep running.
-        tracing::info!("stopping; tasks and traffic go on");
+        tracing::info!("stopping; tasks and traffic continue");
     }
     node.stop().await;
     let _ = fs::remove_file(&socket);

@@ -37,7 +37,7 @@ pub fn raise_descriptor_limit() {
     if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE)
         && let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, hard, hard)
     {
-        tracing::warn!(%error, "cannot raise the limit of {soft} file descriptors");
+        tracing::warn!(%error, "cannot raise the file descriptor limit above {soft}");
     }
 }
 

@@ -40,7 +40,7 @@ causes! {
     InsufficientMemory "insufficient_memory" "Nodes have too little unreserved memory.";
     InsufficientResources "insufficient_resources" "Nodes lack CPUs or generic resources.";
     HostPortInUse "host_port_in_use" "Other tasks have its host-mode port.";
-    MaxReplicas "max_replicas" "Nodes run as many of the service's tasks as they may.";
+    MaxReplicas "max_replicas" "Nodes have reached the limit of replicas per node.";
     Constraints "constraints" "Nodes do not meet its constraints.";
     NoNode "no_node" "No available node has its platform, runtime and features.";
     Pulling "pulling" "Its image is being pulled, or copied into its volumes. Not an error.";

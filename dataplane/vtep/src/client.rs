@@ -126,7 +126,7 @@ impl Vtep {
     pub fn open(config: Config) -> io::Result<Self> {
         let invalid = |what| Err(io::Error::new(io::ErrorKind::InvalidInput, what));
         if !(1..=Queue::MAX).contains(&config.queues) {
-            return invalid(format!("{} queues is not from 1 to {}", config.queues, Queue::MAX));
+            return invalid(format!("got {} queues; use 1 to {}", config.queues, Queue::MAX));
         }
         fs::create_dir_all(&config.dir)?;
         fs::set_permissions(&config.dir, fs::Permissions::from_mode(0o700))?;

@@ -8,7 +8,7 @@
 //! among them: a meshd that knows [`Setup::maps`] asks for them with [`Request::Maps`]. All other
 //! messages pass between processes of the same version.
 
-#![allow(unsafe_code, reason = "owning the descriptors that a message brought")]
+#![allow(unsafe_code, reason = "takes ownership of received descriptors")]
 
 use std::{
     io::{self, IoSlice, IoSliceMut, Write as _},

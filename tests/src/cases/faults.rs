@@ -313,7 +313,7 @@ fn faults_of_services_are_named(c: &Cluster) -> Result<()> {
     faults.service(
         "--name forks --limit-pids 4 --stop-grace-period 0s",
         "while :; do sleep 1000 & done",
-        "service forks on node|all of its 4 processes|--limit-pids",
+        "service forks on node|its limit of 4 processes|--limit-pids",
     )?;
     faults.service(
         "--name asks --dns 192.0.2.1",

@@ -194,7 +194,7 @@ fn the_gossip_key_is_rotated(c: &Cluster) -> Result<()> {
     };
     let old = file("w1")?["gossip_key"].clone();
     let output = c.meshctl("m2", "swarm rotate-gossip-key")?.ok()?;
-    ensure!(output.contains("is in use; the previous key is dropped"), "{output}");
+    ensure!(output.contains("is in use; the one before is dropped"), "{output}");
     for node in ALL {
         eventually(&format!("{node} to hold the new key alone"), SOON, || {
             let held = file(node)?;

@@ -87,7 +87,7 @@ impl Api {
             .with_upgrades()
             .await;
         if let Err(error) = served {
-            tracing::debug!(%error, "a connection to the API broke");
+            tracing::debug!(%error, "an API connection failed");
         }
     }
 }

@@ -42,7 +42,7 @@ pub(super) async fn exec(
     }
     if !upgradable {
         return Err(ApiError::bad_request(
-            "exec needs a connection of its own: send `Connection: Upgrade` and `Upgrade: tcp`",
+            "exec needs a dedicated connection: send `Connection: Upgrade` and `Upgrade: tcp`",
         ));
     }
     let task = read(&node_api, |store| {

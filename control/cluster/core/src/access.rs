@@ -32,11 +32,11 @@ pub enum Denial {
     #[error("only an admin may {0}")]
     AdminOnly(&'static str),
     /// Holds the object's kind and name.
-    #[error("{0} is in none of this user's stacks")]
+    #[error("{0} is not in any of this user's stacks")]
     ForeignObject(String),
     #[error("the stack {} is not this user's: choose another name, or ask an admin", quoted(.0))]
     ForeignStack(String),
-    #[error("{0} is in no stack: use `stack deploy`, or add the label {STACK_LABEL}=STACK")]
+    #[error("{0} is not in a stack: use `stack deploy`, or add the label {STACK_LABEL}=STACK")]
     NoStack(String),
     #[error("{object} needs an admin's grant: `meshctl user update USER{}`", flags(.grants))]
     NotGranted { object: String, grants: BTreeSet<Grant> },

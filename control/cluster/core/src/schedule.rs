@@ -22,7 +22,7 @@ pub fn next(schedule: &str, after_ms: u64) -> Result<u64, String> {
     let cron = schedule.parse::<Cron>().map_err(|error| error.to_string())?;
     let after = DateTime::from_timestamp((after_ms / 1000).cast_signed(), 0);
     let next = after.and_then(|after| cron.find_next_occurrence(&after, false).ok());
-    Ok(next.ok_or("that time never comes")?.timestamp_millis().unsigned_abs())
+    Ok(next.ok_or("the schedule never fires")?.timestamp_millis().unsigned_abs())
 }
 
 /// A time in ms since the epoch, to the second: `2026-11-20T23:51:13Z`.

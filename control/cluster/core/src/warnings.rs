@@ -311,7 +311,10 @@ fn node_away(store: &Store, private_only: &PrivateOnly, node: &Node) -> Option<W
         _ if status.state == NodeState::Ready => String::new(),
         Silent::Daemon => "; start meshd there, or see `meshctl status` there".to_owned(),
         Silent::DataPath => {
-            format!("; {}", private_only.why(node.id).unwrap_or("`meshctl doctor` tries each path"))
+            format!(
+                "; {}",
+                private_only.why(node.id).unwrap_or("`meshctl doctor` checks each path")
+            )
         }
         // A machine outside the cluster that has taken the address looks like a dead node.
         Silent::Both | Silent::Nothing => format!(

@@ -280,7 +280,7 @@ async fn connection(
         Peer::Node(subject) => {
             let slot = shared.members.take(subject.node, CONNECTIONS_PER_NODE);
             let slot = slot.ok_or_else(|| {
-                refused(format!("{peer} has more than {CONNECTIONS_PER_NODE} connections already"))
+                refused(format!("{peer} already has more than {CONNECTIONS_PER_NODE} connections"))
             })?;
             let connection = admission.connection.take();
             drop(admission);

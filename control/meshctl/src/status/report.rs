@@ -151,7 +151,7 @@ pub(super) fn report(overview: &Overview) -> Report {
     }
     if !swarm.control_available {
         let advice = match report.node.role {
-            "manager" => "this manager is locked: `meshctl swarm unlock`".to_owned(),
+            "manager" => "this manager is locked: run `meshctl swarm unlock`".to_owned(),
             // A removed node has stopped retrying, and its error already says what to do.
             "none" if swarm.error_cause() == Some(mesh_api::ErrorCause::NodeRemoved) => {
                 return report;
@@ -168,7 +168,7 @@ pub(super) fn report(overview: &Overview) -> Report {
                     report.notes.push(STANDALONE);
                     return report;
                 }
-                "this node is in no cluster: `meshctl swarm init` or `join`".to_owned()
+                "this node is not in a cluster: run `meshctl swarm init` or `join`".to_owned()
             }
             _ => "this node is a worker: ask a manager for the cluster's status".to_owned(),
         };

@@ -272,7 +272,7 @@ fn a_worker_reports_only_itself() {
                     Warning: this node is a worker: ask a manager for the cluster's status";
     assert_eq!(text, expected);
     overview.info.swarm.node_id.clear();
-    assert!(report(&overview).text(false, false).contains("in no cluster"));
+    assert!(report(&overview).text(false, false).contains("not in a cluster"));
     overview.info.swarm.local_node_state = "error".into();
     assert!(report(&overview).text(false, false).contains("keeps trying"));
     overview.info.swarm.error = "this node was removed from the cluster".into();

@@ -69,7 +69,7 @@ pub(crate) async fn show(client: &Client, quiet: bool) -> Result<()> {
         return print_line(unlock_key);
     }
     print_lines([
-        "To unlock a restarted manager, run 'meshctl swarm unlock' and enter this key:",
+        "To unlock a restarted manager, run 'meshctl swarm unlock' and give this key:",
         "",
         &format!("    {unlock_key}"),
         "",

@@ -36,7 +36,10 @@ pub(crate) struct RestoreArgs {
 
 pub(super) async fn save(client: &Client, BackupArgs { file }: &BackupArgs) -> Result<()> {
     let piped = file == Path::new("-");
-    ensure!(!(piped && io::stdout().is_terminal()), "a backup is binary: give a file or a pipe");
+    ensure!(
+        !(piped && io::stdout().is_terminal()),
+        "a backup is binary: write it to a file or a pipe"
+    );
     let (headers, body) = client.stream_with_headers("/mesh/swarm/backup").await?;
     let backup = body.collect().await.context("the connection to the daemon broke")?.to_bytes();
     if headers.contains_key(BACKUP_STALE) {

@@ -53,7 +53,10 @@ impl BundleArgs {
         let default = || format!("{}.dockercontext", user.replace('/', "_")).into();
         let path = self.output.clone().unwrap_or_else(default);
         if path == Path::new("-") {
-            ensure!(!io::stdout().is_terminal(), "a bundle is binary: give a file or a pipe");
+            ensure!(
+                !io::stdout().is_terminal(),
+                "a bundle is binary: write it to a file or a pipe"
+            );
             let (bundle, _) = self.build(client, user, issue_certificate).await?;
             let written = io::stdout().write_all(&bundle).and_then(|()| io::stdout().flush());
             return written.context("cannot write the bundle");

@@ -381,7 +381,7 @@ impl Attached {
         let mac = mac.map_err(AttachError::Invalid)?;
         if request.dns_servers.len() > DNS_SERVERS_MAX {
             return Err(AttachError::Invalid(format!(
-                "{} DNS servers are too many: at most {DNS_SERVERS_MAX}",
+                "too many DNS servers ({}): the limit is {DNS_SERVERS_MAX}",
                 request.dns_servers.len()
             )));
         }
@@ -405,7 +405,7 @@ impl Attached {
             let bindings = if is_earlier { Default::default() } else { request.bindings };
             if *existing != (Attach { netns: existing.netns.clone(), bindings, ..request }) {
                 return Err(AttachError::Conflict(format!(
-                    "container {} has {} on network {} already, with other settings: detach it \
+                    "container {} already has {} on network {}, with other settings: detach it \
                      first",
                     key.container, key.interface, existing.key.network
                 )));
@@ -532,7 +532,7 @@ impl Attached {
             known.is_some_and(|it| it.requests.iter().any(|a| a.key.interface == *interface));
         if observed.links.contains_key(interface) && !ours {
             return conflict(format!(
-                "it has an interface {interface} already; choose another name"
+                "it already has an interface {interface}; choose another name"
             ));
         }
         let fresh = || Record {

@@ -47,7 +47,9 @@ impl Machine {
             Lock::Off | Lock::Locked(_) => stored,
         };
         if identity.is_locked() && *lock != identity.lock {
-            tracing::warn!("this manager is locked until `swarm unlock`; tasks and traffic go on");
+            tracing::warn!(
+                "this manager is locked until `swarm unlock`; tasks and traffic continue"
+            );
         }
         lock.clone_from(&identity.lock);
         Ok(identity)

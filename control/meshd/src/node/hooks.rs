@@ -188,7 +188,7 @@ impl Hooks {
                 let Err(failure) = call::run(hook, &request, self.limit).await else { continue };
                 tracing::warn!(
                     task = %attachment.task, reason = failure.why,
-                    "a hook failed; the detach goes on"
+                    "a hook failed; the detach continues"
                 );
                 // Otherwise the task's addresses and its replacement would wait for one timeout per
                 // interface.

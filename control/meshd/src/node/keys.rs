@@ -382,7 +382,11 @@ impl Driver {
             if let Some(reason) = &status.error
                 && before.and_then(|before| before.error.as_ref()) != Some(reason)
             {
-                tracing::info!(number = node.get(), reason, "no new keys with a peer yet");
+                tracing::info!(
+                    number = node.get(),
+                    reason,
+                    "cannot negotiate new keys with a peer yet"
+                );
             }
         }
     }

@@ -117,7 +117,7 @@ pub(super) async fn supervise_store(member: Weak<Member>) {
         (pause, last_attempt) = ((pause * 2).min(RESTART_DELAY.1), Some(Instant::now()));
         let Some(member) = member.upgrade() else { return };
         match member.restart_store().await {
-            Ok(()) => tracing::info!("the store of this manager runs again"),
+            Ok(()) => tracing::info!("the store of this manager is running again"),
             Err(error) => {
                 let error = error_chain(&error);
                 if logged != error {
@@ -238,7 +238,7 @@ impl Member {
         }
         self.use_identity(new)?;
         *self.parts() = Some(start_manager(&self.handler, &client, Manager::new(raft), server));
-        tracing::info!(node = %self.identity().node, "this node is a manager now");
+        tracing::info!(node = %self.identity().node, "this node is now a manager");
         Ok(())
     }
 
@@ -254,7 +254,7 @@ impl Member {
             parts.manager.raft.shutdown().await;
         }
         member::remove_store(&self.options)?;
-        tracing::info!(node = %self.identity().node, "this node is a worker now");
+        tracing::info!(node = %self.identity().node, "this node is now a worker");
         Ok(())
     }
 }

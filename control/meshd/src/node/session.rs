@@ -49,7 +49,7 @@ const STATUSES_MAX: usize = 512;
 /// The rate limit for logging that the managers refuse this node.
 const LOG_RATE: Rate = Rate { burst: 1, every: Duration::from_secs(60) };
 const ROOT_MISMATCH: &str =
-    "it trusts another root certificate than the managers, and has to leave and join again";
+    "it trusts a different root certificate than the managers, and must leave and join again";
 /// The first and the longest delay between rounds over all managers.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 /// The delay between rounds of a removed node. The node keeps trying, because managers that were

@@ -71,6 +71,6 @@ async fn step_down(manager: &Manager) {
     let staying = managers.iter().filter(|node| !node.description.is_shutting_down());
     let staying = staying.map(StoredNode::voter).collect();
     if let Ok(Err(error)) = timeout(MANAGER_TIMEOUT, manager.raft.hand_over(&staying)).await {
-        tracing::info!(%error, "no other manager takes over the leadership");
+        tracing::info!(%error, "no other manager took over the leadership");
     }
 }

@@ -71,7 +71,7 @@ impl Tracer {
                 };
                 let tap = begin(&dataplane).await?;
                 title.truncate(title.floor_char_boundary(TITLE_MAX));
-                tracing::info!(reason = title, "a trace begins");
+                tracing::info!(reason = title, "a trace started");
                 response.port = sender.as_ref().map_or(0, Sender::port);
                 let until = Instant::now() + FIRST_LEASE;
                 *running =
@@ -96,7 +96,7 @@ impl Tracer {
             let mut running = self.0.lock().await;
             let Some(own) = running.as_ref().filter(|running| running.id == id) else { return };
             if own.until <= Instant::now() {
-                tracing::info!(reason = own.title, "a trace ends: its manager is silent");
+                tracing::info!(reason = own.title, "stopping a trace: its manager is silent");
                 *running = None;
                 return end(&dataplane).await;
             }

@@ -52,7 +52,7 @@ impl PendingClients {
         let clients = by_task.entry(task).or_default();
         clients.retain(|client| !client.control.is_closed());
         if clients.len() >= SESSIONS_MAX {
-            let reason = format!("{SESSIONS_MAX} clients already await the start: detach some");
+            let reason = format!("{SESSIONS_MAX} clients are already waiting: detach some");
             return Err(io::Error::other(reason));
         }
         clients.push(Client { stdin: with_stdin.then_some(stdin), stdout, stderr, control });

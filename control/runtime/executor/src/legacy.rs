@@ -8,9 +8,9 @@ use mesh_types::{Cause, Failure};
 #[must_use]
 pub fn exec_failure(text: String) -> Failure {
     if text.starts_with("not a request") {
-        let explained = "the task was started by an older version of meshd, which has neither \
-                         terminals nor other users for commands: replace it with `docker service \
-                         update --force SERVICE`";
+        let explained = "the task was started by an older version of meshd, which cannot run \
+                         commands with a terminal or as another user: replace it with `docker \
+                         service update --force SERVICE`";
         return explained.into();
     }
     // These messages have user input in the middle, so only their ends are matched.

@@ -112,7 +112,7 @@ pub enum ReferenceError {
     #[error("the image's name is longer than {REPOSITORY_BYTES_MAX} characters")]
     Long,
     /// The registry is not a valid host with an optional port.
-    #[error("`{0}` is not a valid registry: write HOST or HOST:PORT in front of the first slash")]
+    #[error("`{0}` is not a valid registry: write HOST or HOST:PORT before the first slash")]
     Registry(String),
     /// The repository has capital letters, which registries do not accept.
     #[error("`{0}` has capital letters: image names must be lowercase")]

@@ -73,7 +73,7 @@ fn cause_and_remedy(counter: Counter) -> Option<(&'static str, &'static str)> {
             "send it to a task's own address",
         ),
         Counter::DropMalformed => (
-            "it is too short, has a bad header, or is for the tunnel's port at the wrong address",
+            "it is too short, has a bad header, or is tunnel traffic that no node would send",
             "capture it at the sender, and inspect its headers",
         ),
         Counter::DropSourceMac | Counter::DropSourceAddr => (

@@ -200,7 +200,7 @@ fn new_specs_avoid_the_old_worker(c: &Cluster) -> Result<()> {
 /// The old worker's tasks would send their replies to clients in that subnet into the overlay.
 fn an_overlap_names_the_old_worker(c: &Cluster) -> Result<()> {
     let result = c.meshctl("m1", "network create -d overlay --subnet 192.0.2.128/25 lan")?;
-    let expected = format!("on node {WORKER} meshd is of an earlier release");
+    let expected = format!("on node {WORKER} meshd is from an earlier release");
     c.meshctl("m1", "network rm lan")?.ok()?;
     ensure!(result.stderr.contains(&expected), "{result:?}");
     Ok(())
@@ -449,7 +449,7 @@ fn new_nodes_resolve_new_names(c: &Cluster) -> Result<()> {
     })?;
     let warnings = c.api("GET", "/mesh/warnings")?.to_string();
     let expected = format!(
-        "node {WORKER}: meshd is of an earlier release, so tasks there do not resolve the \
+        "node {WORKER}: meshd is from an earlier release, so tasks there do not resolve the \
          --hostname of a_db, b_db, and may reach another stack by the name db"
     );
     ensure!(warnings.contains(&expected), "{warnings}");

@@ -199,7 +199,7 @@ fn mtu_findings(
     }
     let wider = all.values().filter(|peer| peer.mtu > mtu).count();
     let mut findings = vec![if wider * 2 >= all.len() && !own.on_vpn {
-        let detail = format!("{}, as its MTU says: most nodes have more", link(mtu));
+        let detail = format!("{}, which is its MTU: most nodes have more", link(mtu));
         finding("mtu", (name, ""), Verdict::Warning, detail)
     } else {
         finding("mtu", (name, ""), Verdict::Ok, link(widest))

@@ -359,7 +359,7 @@ pub(super) async fn login(
     let credentials = Credentials::from_json(input)
         .map_err(|_| ApiError::bad_request("the user name and password must be strings"))?;
     if credentials == Credentials::Anonymous {
-        return Err(ApiError::bad_request("a login needs a name and a password"));
+        return Err(ApiError::bad_request("a user name and a password are required"));
     }
     // Docker still sends its own registry's address of 2013: https://index.docker.io/v1/.
     let host = address.split_once("://").map_or(&address[..], |(_, rest)| rest);

@@ -270,7 +270,7 @@ pub(in super::super) async fn get(
     let names = names.map_err(|error| ApiError::bad_request(error.body_text()))?.0.into_iter();
     let names: Vec<_> = names.filter(|(key, _)| key == "names").map(|(_, name)| name).collect();
     if names.is_empty() {
-        return Err(ApiError::bad_request("no image is named: give names=NAME"));
+        return Err(ApiError::bad_request("no image specified: use names=NAME"));
     }
     save(node_api, &names, &params, &headers).await
 }

@@ -66,7 +66,7 @@ fn for_service(all: &Workloads, owner: &Workload, flows: [Vec<&Flow>; 2]) -> Sug
     let mode = owner.mode().unwrap_or(Mode::Audit);
     labels.insert(POLICY.to_owned(), mode.to_string());
     if mode == Mode::Enforce {
-        notes.push("This service enforces its rules already, so they are unchanged.".into());
+        notes.push("This service already enforces its rules, so they are unchanged.".into());
     } else if flows.iter().all(Vec::is_empty) {
         notes.push("No connection of this service was seen. Has it been used?".into());
     }

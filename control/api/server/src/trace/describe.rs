@@ -335,7 +335,7 @@ impl Evidence<'_> {
         if fate == Fate::Reflected && after.kind.is_too_big() {
             let (size, mtu) = (last.sighting.before.length, after.sequence);
             let summary =
-                format!("{subject} has {size} bytes, and the path from {node} takes {mtu}");
+                format!("{subject} has {size} bytes, and the path from {node} carries {mtu}");
             let advice = "its sender was notified, and should send smaller packets; `meshctl \
                  doctor network` shows what passes";
             return verdict(TraceResult::Dropped, summary, advice);
@@ -608,7 +608,7 @@ impl Evidence<'_> {
                 ),
             ),
             Fate::Host if !self.is_for_host(last) => {
-                verdict(Lost, format!("the host of {node} did not send {subject} on"), forward)
+                verdict(Lost, format!("the host of {node} did not forward {subject}"), forward)
             }
             Fate::Host if *place == Place::Task && !self.probed => verdict(
                 Unknown,

@@ -346,7 +346,7 @@ impl Tracer {
     async fn begin(&mut self) -> Result<Option<u16>, String> {
         for &node in &self.plan.nodes {
             let over_limit = (self.nodes.participants.len() >= NODES_MAX)
-                .then(|| format!("a trace watches {NODES_MAX} nodes at most"));
+                .then(|| format!("a trace watches at most {NODES_MAX} nodes"));
             let host = self.directory.host(node);
             // An old node could not even read the request.
             let newer_protocol =

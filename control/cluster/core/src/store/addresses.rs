@@ -83,7 +83,7 @@ impl Store {
         Err(Rejection::Precondition(format!(
             "address {taken} is that of node {} ({}), which is up: give this machine another \
              address, or name another with --advertise-addr and --data-path-addr. If that node is \
-             an earlier membership of this machine, wait until it is down, or remove it",
+             this machine from an earlier join, wait until it is down, or remove it",
             other.name(),
             other.id
         )))

@@ -427,7 +427,7 @@ fn check(spec: &AttachmentSpec) -> Result<(), Rejection> {
         }
         if !networks.insert(network.to_ascii_lowercase()) {
             return Err(Rejection::Exists(format!(
-                "{} is on network {network} already, and has one interface on each network",
+                "{} is already on network {network}, and can have only one interface there",
                 spec.name
             )));
         }

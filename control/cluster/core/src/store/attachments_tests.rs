@@ -125,7 +125,7 @@ fn invalid_attachments_are_rejected_with_the_remedy() {
             "not a unicast MAC",
         ),
         (vec![Interface { ifname: "gw0".into(), ..on("app") }], "gw0 is taken"),
-        (vec![on("app"), on("APP")], "one interface on each network"),
+        (vec![on("app"), on("APP")], "only one interface there"),
         (vec![Interface { aliases: vec!["web.app".into()], ..on("app") }], "without dots"),
         (Vec::new(), "needs a network"),
     ] {

@@ -182,7 +182,7 @@ fn publish_ipv6_reaches_the_ingress_record_and_guards_ipv6_bindings() {
 
     assert_eq!(propose(&mut bench, Command::AddNode(Box::new(new_node(2, Role::Worker)))), "");
     let message =
-        "node n2: meshd is of an earlier release, so published ports do not answer on IPv6";
+        "node n2: meshd is from an earlier release, so published ports do not answer on IPv6";
     assert!(bench.warnings().contains(message), "{}", bench.warnings());
     assert_eq!(publish_ipv6(&mut bench, false), "");
     assert!(!is_sent(&bench) && !bench.warnings().contains(message));

@@ -168,7 +168,7 @@ fn ingress_spec(encrypted: bool) -> NetworkSpec {
 
 fn check_encryption(spec: &ClusterSpec) -> Result<(), Rejection> {
     if spec.encryption.rotate_secs == 0 {
-        return Err(Rejection::Invalid("keys must live for at least a second".into()));
+        return Err(Rejection::Invalid("keys must be valid for at least a second".into()));
     }
     Ok(())
 }

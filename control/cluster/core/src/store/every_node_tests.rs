@@ -52,7 +52,7 @@ fn sctp_and_old_nodes_exclude_each_other() {
         bench.node_level(2, Level::from(2));
         let message = bench.warnings();
         assert!(
-            message.starts_with("node n2: meshd is of an earlier release, which is"),
+            message.starts_with("node n2: meshd is from an earlier release, which is"),
             "{message}"
         );
     }

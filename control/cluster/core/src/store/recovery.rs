@@ -102,7 +102,7 @@ impl Store {
         };
         if own.vtep.is_ipv4() != vtep.is_ipv4() {
             return Err(Rejection::Precondition(format!(
-                "this manager's tunnels ended at {}, and {vtep} is of the other IP version: give \
+                "this manager's tunnels ended at {}, and {vtep} has the other IP version: give \
                  an --advertise-addr of the cluster's version",
                 own.vtep
             )));

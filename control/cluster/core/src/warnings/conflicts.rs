@@ -53,7 +53,7 @@ fn warning(pair: [(&str, NodeId); 2], address: IpAddr) -> Warning {
     let [(one, _), (other, _)] = pair;
     let text = format!(
         "nodes {one} and {other} have the same address {address}, so its packets reach either \
-         machine; take the address off one of them: a worker then moves to its new address"
+         machine; remove the address from one of them: a worker then moves to its new address"
     );
     let nodes = pair.map(|(name, id)| (id, name.to_owned())).into();
     Warning { nodes, ..Warning::new(Kind::AddressConflict, &text) }

@@ -23,7 +23,7 @@ pub(super) fn all(store: &Store) -> Vec<Warning> {
     let warning = |effect: String| {
         let subject = named_nodes(&names);
         let text =
-            format!("{subject}: meshd is of an earlier release, {effect}; upgrade meshd there");
+            format!("{subject}: meshd is from an earlier release, {effect}; upgrade meshd there");
         let nodes = old.iter().map(|node| (node.id, node.name().to_owned())).collect();
         Warning { nodes, ..Warning::new(Kind::OldNode, &text) }
     };

@@ -59,7 +59,7 @@ pub(super) fn warning(store: &Store) -> Option<Warning> {
         list(aliases).map(|aliases| format!("may reach another stack by the name {aliases}")),
     ];
     let text = format!(
-        "{}: meshd is of an earlier release, so tasks there {}; upgrade meshd there",
+        "{}: meshd is from an earlier release, so tasks there {}; upgrade meshd there",
         named_nodes(&Vec::from_iter(nodes.iter().map(|(name, _)| *name))),
         Vec::from_iter(effects.into_iter().flatten()).join(", and "),
     );
@@ -138,8 +138,8 @@ mod tests {
         assert_eq!(start(&mut bench, "a_db", "n1", None), "");
         assert_eq!(start(&mut bench, "b_db", "n1", None), "", "no caller is on an old node");
         assert_eq!(start(&mut bench, "c_web", "n3", None), "", "its stack has no db");
-        let expected = "node n2: meshd is of an earlier release, so tasks there may reach another \
-                        stack by the name db; upgrade meshd there";
+        let expected = "node n2: meshd is from an earlier release, so tasks there may reach \
+                        another stack by the name db; upgrade meshd there";
         assert_eq!(start(&mut bench, "b_app", "n2", None), expected);
         let message = start(&mut bench, "d_queue", "n1", Some("broker"));
         assert!(message.starts_with("nodes n2, n3: "), "{message}");

@@ -58,7 +58,7 @@ impl fmt::Display for Overlap {
 #[must_use]
 pub fn remedy(ingress: bool) -> &'static str {
     if ingress {
-        "a node also cannot reach any of them that its tasks are assigned; if that matters, create \
+        "a node also loses access to the addresses assigned to its tasks; if that matters, create \
          the cluster again with another `swarm init --default-addr-pool`"
     } else {
         "if they need to, create the network again with another --subnet"
@@ -111,8 +111,8 @@ fn of_old_nodes(store: &Store) -> Option<String> {
     old.sort_unstable();
     (!old.is_empty()).then(|| {
         format!(
-            "; on {} meshd is of an earlier release, so tasks there also do not answer clients of \
-             published ports in this subnet until it is upgraded",
+            "; on {} meshd is from an earlier release, so tasks there also do not answer clients \
+             of published ports in this subnet until it is upgraded",
             named_nodes(&old)
         )
     })
@@ -148,7 +148,7 @@ mod tests {
         assert!(!warning(&bench.store).contains("earlier release"));
         bench.node_level(2, Level::from(2));
         let message = warning(&bench.store);
-        assert!(message.contains("on node n2 meshd is of an earlier release"), "{message}");
+        assert!(message.contains("on node n2 meshd is from an earlier release"), "{message}");
     }
 
     #[test]

@@ -36,7 +36,7 @@ pub(super) fn diagnose(store: &Store, task: &Task) -> Diagnosis {
     let mut unplaced = false;
     let text = match (status.state, status.err.trim()) {
         (TaskState::Running, "") => {
-            format!("a task is out of reach{location}; see the warning of its node")
+            format!("a task is unreachable{location}; see the warning of its node")
         }
         (TaskState::Complete, _) => {
             format!("its program ended with status 0{location}; {}", logs(task))

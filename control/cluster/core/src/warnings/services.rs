@@ -91,7 +91,7 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
         let text = one_line(&format!("{noun} {name}: {text}"));
         let mut warning = Warning::new(kind, &text);
         if unplaced {
-            warning.text += &format!("; `meshctl service why {name}` says what each node lacks");
+            warning.text += &format!("; `meshctl service why {name}` shows what each node lacks");
             warning.brief = Some(text);
         }
         Warning { service: Some((service.id, name.clone())), cause, ..warning }

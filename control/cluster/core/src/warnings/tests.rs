@@ -94,7 +94,7 @@ fn a_constraint_is_named_until_it_is_dropped() {
     bench.run();
     let expected = "service web: 0 of 2 tasks run: no suitable node (scheduling constraints not \
                 satisfied on 2 nodes): node.labels.disk==ssd fails on 2 nodes; change the \
-                constraint, or label or add a node that meets it; `meshctl service why web` says \
+                constraint, or label or add a node that meets it; `meshctl service why web` shows \
                 what each node lacks";
     assert_eq!(texts(&bench), [expected]);
     bench.update_service(web, |spec| spec.task.constraints.clear()).unwrap();

@@ -81,7 +81,7 @@ impl<T> Histogram<T> {
 
 /// Quantiles of a [`Histogram`], each rounded down to a power of two.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
+#[expect(missing_docs, reason = "the names are self-explanatory")]
 pub struct PercentileStats {
     pub samples: u64,
     pub p0_1: u64,

@@ -56,7 +56,7 @@ pub(super) async fn prepare(path: &Path) -> Result<(), AttachError> {
     let owned = path.to_owned();
     let done = tokio::task::spawn_blocking(move || Netns::open(&owned)?.set_loopback_up()).await;
     done.map_err(io::Error::other).flatten().map_err(|error| {
-        AttachError::Failed(format!("cannot set lo up in {}: {error}", path.display()))
+        AttachError::Failed(format!("cannot bring lo up in {}: {error}", path.display()))
     })
 }
 

@@ -462,7 +462,10 @@ impl Driver {
         self.update_engine().await;
         let report = self.engine.close(&lease).await;
         self.persist_leases();
-        anyhow::ensure!(self.log_round(report), "the kernel is not as desired; see the log");
+        anyhow::ensure!(
+            self.log_round(report),
+            "the kernel is not in the desired state; see the log"
+        );
         Ok(())
     }
 
@@ -625,7 +628,7 @@ impl Driver {
             tracing::warn!(
                 healed = report.healed,
                 objects = report.applied.join("; "),
-                "healed kernel state that someone else had changed"
+                "healed kernel state after an external change"
             );
         }
         let converged = report.is_converged();

@@ -230,12 +230,12 @@ impl Backend {
                 drop(logged);
                 if deaths > 0 {
                     (0..deaths).for_each(|_| list::ESP_LOST.count(&[]));
-                    tracing::warn!("the packet process died, and was started again");
+                    tracing::warn!("the packet process died and was restarted");
                 }
                 peers
             }
             Err(error) => {
-                tracing::debug!(error = %error_chain(&error), "cannot read the encryption counters");
+                tracing::debug!(error = %error_chain(&error), "cannot read encryption counters");
                 BTreeMap::new()
             }
         }

@@ -145,7 +145,9 @@ impl Driver {
         }
         if self.socket.is_none() {
             self.socket = open(tunnel.ip())
-                .inspect_err(|error| tracing::debug!(%error, "no socket for large probes yet"))
+                .inspect_err(
+                    |error| tracing::debug!(%error, "cannot open a socket for large probes yet"),
+                )
                 .ok();
         }
         for (peer, size, nonce) in self.paths.tick(now, &mut rand::random) {

@@ -93,7 +93,7 @@ impl Tasks {
         let mut found = Vec::new();
         let cause = match &status.learning_failure {
             Some(error) => Some(format!("cannot write their addresses to the kernel ({error})")),
-            None => (!status.learns_names).then(|| "is still that of release 1 or 2".to_owned()),
+            None => (!status.learns_names).then(|| "is still from release 1 or 2".to_owned()),
         };
         if let Some(cause) = cause.filter(|_| member.resolver.has_name_rules()) {
             let text = format!(
@@ -169,7 +169,7 @@ async fn visit(member: &Member, records: &RecordSet, task: &TaskView) -> Vec<Fin
         let used = usage_of(&member.agent, UsageRequest { tasks: vec![it.id] }).await;
         if used.tasks.get(&it.id).is_some_and(|usage| usage.tasks >= max) {
             let text = format!(
-                "a task has all of its {max} processes and threads, and can start no more; raise \
+                "a task has reached its limit of {max} processes and threads; raise \
                  --limit-pids"
             );
             found.push(Finding::new(Kind::PidsLimit, 2, "", &text));

@@ -410,7 +410,7 @@ impl Shim {
             | Request::AttachEarly { .. }
                 if self.sessions >= SESSIONS_MAX =>
             {
-                Err(format!("{SESSIONS_MAX} commands already run in this task: stop some first"))
+                Err(format!("{SESSIONS_MAX} commands are running in this task: stop some first"))
             }
             Request::Exec { argv, env, dir } => {
                 let exec = Exec { argv, env, dir, user: None, tty: None };

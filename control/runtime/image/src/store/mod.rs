@@ -86,7 +86,7 @@ pub enum StoreError {
         source: io::Error,
     },
     /// Another process owns the store.
-    #[error("{0} is in use by another process: each needs a directory of its own")]
+    #[error("{0} is in use by another process: each needs its own directory")]
     Busy(PathBuf),
     /// The state file was written by a newer release.
     #[error(

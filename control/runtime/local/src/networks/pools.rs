@@ -136,7 +136,7 @@ impl UsedRanges {
         for (name, address) in &spec.aux_addresses {
             if !all.iter().any(|subnet| subnets::is_host(*address, subnet.range)) {
                 return Err(NetworkError::Invalid(format!(
-                    "auxiliary address {name}={address} is in no subnet of the network: give its \
+                    "auxiliary address {name}={address} is outside the network's subnets: give its \
                      --subnet too"
                 )));
             }

@@ -53,7 +53,7 @@ impl Pair {
         let public = PublicKey::from(offer.half.public);
         let shared = secret.diffie_hellman(&public);
         if !shared.was_contributory() {
-            return own.answer(token, Answer::Refused("the public key is of low order".into()));
+            return own.answer(token, Answer::Refused("the public key has low order".into()));
         }
         let count = own.facts.queues.min(offer.half.queues);
         let Some(half) = own.half(now, node, &secret, count, Vec::new()) else {

@@ -30,7 +30,7 @@ fn a_chain_is_blamed_only_for_the_traced_packet() {
         (1, drop("172.30.0.9:40000", server), named),
         (1, drop("192.0.2.1:40000", server), named),
         (1, drop(server, "172.30.0.9:40000"), "n1 dropped the answer"),
-        (1, drop("172.30.0.9:40001", server), "did not send the packet on"),
+        (1, drop("172.30.0.9:40001", server), "did not forward the packet"),
         (2, drop("172.30.0.9:40000", server), "nftables reported no drop"),
         (1, None, "forward chain"),
     ] {
