@@ -67,6 +67,10 @@ const VMS: &[(&str, Part)] = &[
     ("dataplane/linux/", Part::OldestKernel),
     ("ebpf/", Part::OldestKernel),
     ("tests/xtask/src/vm.rs", Part::OldestKernel),
+    ("tests/xtask/src/vm/guest.rs", Part::OldestKernel),
+    ("tests/xtask/src/vm/initramfs.rs", Part::OldestKernel),
+    ("tests/xtask/src/vm/kernel.rs", Part::OldestKernel),
+    ("tests/xtask/src/vm/machine.rs", Part::OldestKernel),
     ("dist/mesh", Part::Systemd),
     ("tests/xtask/src/vm/systemd", Part::Systemd),
 ];

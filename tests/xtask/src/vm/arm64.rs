@@ -41,9 +41,9 @@ const NO_SIMULATIONS: &str = "--skip sim:: --skip tests::histories --skip tests:
 /// Leaves out the tests that need `user.*` extended attributes. The guest has only tmpfs, which
 /// lacks them before Linux 6.6.
 const NO_ATTRIBUTES: &str = "--skip logs::tests::a_gap_is --skip logs::tests::a_rotation_while \
-                             --skip logs::tests::an_older_file --skip logs::tests::only_a_reader \
+                             --skip logs::tests::an_older_file --skip logs::tests::only_a_resumed \
                              --skip logs::tests::output_is_read_once \
-                             --skip log::tests::a_reader_that_falls_behind \
+                             --skip log::tests::a_slow_reader_gets \
                              --skip unpack::tests::attributes_and";
 /// The kernel tests that send packets through the programs, as this kernel compiles them for arm64.
 const KERNEL_TESTS: &str = "wire::mixed bpf_path::cipher";
