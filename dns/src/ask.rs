@@ -62,8 +62,7 @@ pub fn parse_reply(id: u16, datagram: &[u8]) -> Option<Reply> {
 }
 
 #[doc(hidden)]
-#[deprecated(note = "use `Reply`")]
-pub type Said = Reply;
+pub use Reply as Said;
 
 #[doc(hidden)]
 #[deprecated(note = "use `parse_reply`")]

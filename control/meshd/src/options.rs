@@ -749,5 +749,4 @@ impl Options {
 }
 
 #[doc(hidden)]
-#[deprecated(note = "use `BackendChoice`")]
-pub type SealerChoice = BackendChoice;
+pub use BackendChoice as SealerChoice;

@@ -579,5 +579,4 @@ pub const LOOPBACK_IFINDEX: u32 = 1;
 pub type SealedLink = EncryptedLink;
 
 #[doc(hidden)]
-#[deprecated(note = "use `EncryptedLinkKind`")]
-pub type SealedKind = EncryptedLinkKind;
+pub use EncryptedLinkKind as SealedKind;

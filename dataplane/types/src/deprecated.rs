@@ -27,8 +27,7 @@ pub mod payload {
     pub type PayloadContent = SecretContent;
 
     #[doc(hidden)]
-    #[deprecated(note = "use `SecretKind`")]
-    pub type PayloadKind = SecretKind;
+    pub use crate::secret::SecretKind as PayloadKind;
 
     #[doc(hidden)]
     #[deprecated(note = "use `SecretRef`")]

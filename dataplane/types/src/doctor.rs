@@ -231,13 +231,11 @@ pub struct Gateway<A = Ipv4Addr> {
 pub type Try = NodeCheck;
 
 #[doc(hidden)]
-#[deprecated(note = "use `CheckKind`")]
-pub type What = CheckKind;
+pub use CheckKind as What;
 
 #[doc(hidden)]
 #[deprecated(note = "use `TunnelFacts`")]
 pub type Way = TunnelFacts;
 
 #[doc(hidden)]
-#[deprecated(note = "use `TunnelState`")]
-pub type WayState = TunnelState;
+pub use TunnelState as WayState;

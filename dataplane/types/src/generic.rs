@@ -163,8 +163,7 @@ fn parse_term(term: &str) -> Option<(&str, Units)> {
 }
 
 #[doc(hidden)]
-#[deprecated(note = "use `Units`")]
-pub type Things = Units;
+pub use Units as Things;
 
 #[cfg(test)]
 mod tests {

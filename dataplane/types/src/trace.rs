@@ -375,5 +375,4 @@ pub const BEGIN_PATIENCE: Duration = BEGIN_TIMEOUT;
 pub const STEP_PATIENCE: Duration = STEP_TIMEOUT;
 
 #[doc(hidden)]
-#[deprecated(note = "use `ProbeResult`")]
-pub type Heard = ProbeResult;
+pub use ProbeResult as Heard;

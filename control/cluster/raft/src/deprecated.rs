@@ -7,8 +7,7 @@ use std::time::Duration;
 pub type Sealer = crate::RecordCipher;
 
 #[doc(hidden)]
-#[deprecated(note = "use `CipherError`")]
-pub type SealError = crate::CipherError;
+pub use crate::CipherError as SealError;
 
 #[doc(hidden)]
 #[deprecated(note = "use `transfer_time`")]

@@ -561,5 +561,4 @@ pub type PayloadPart = SecretChunk;
 pub type PayloadsRequest = SecretRequest;
 
 #[doc(hidden)]
-#[deprecated(note = "use `SecretResponse`")]
-pub type PayloadsResponse = SecretResponse;
+pub use SecretResponse as PayloadsResponse;

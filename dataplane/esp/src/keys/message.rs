@@ -271,8 +271,7 @@ impl Answer {
 }
 
 #[doc(hidden)]
-#[deprecated(note = "use `BackendKind`")]
-pub type SealerKind = BackendKind;
+pub use BackendKind as SealerKind;
 
 #[cfg(test)]
 mod tests {

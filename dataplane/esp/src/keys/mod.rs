@@ -40,7 +40,7 @@ use mesh_types::{Epoch, NodeNumber, Revision, Spi, Suite};
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroize;
 
-#[expect(deprecated, reason = "the former name was exported here too")]
+#[doc(hidden)]
 pub use self::message::SealerKind;
 pub use self::message::{Abilities, Answer, BackendKind, Body, BpfAbility, EPOCH_MAX, Request};
 use self::{pair::Pair, slots::Slots};
